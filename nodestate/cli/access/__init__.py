@@ -1,1 +1,1 @@
-"""Commands for who may read what: `acl`, `namespace` and `var`."""
+"""The commands for access control and secrets: `acl`, `namespace` and `var`."""

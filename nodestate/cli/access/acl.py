@@ -1,4 +1,4 @@
-"""`acl`: policies, roles and tokens."""
+"""The `acl` commands, which manage policies, roles and tokens."""
 
 import argparse
 from typing import Annotated, Final
@@ -103,7 +103,7 @@ async def _bootstrap(session: Session, client: Client, path: str | None = None) 
     token = await client.acl.bootstrap(secret)
     try:
         show_token(session, token)
-    except CommandError:  # of the template; this secret cannot be read a second time
+    except CommandError:  # the template failed, and the secret cannot be read again
         session.args.template = None
         show_token(session, token)
         raise

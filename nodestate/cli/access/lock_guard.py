@@ -1,9 +1,13 @@
-"""A program that becomes the command of `var lock`, and leaves a guard beside it.
+"""A launcher that makes sure that the command of `var lock` does not outlive the lock.
 
-The guard kills the command's processes at a deadline, or at the end of a pipe whose lines bring
-a later deadline and the command's sessions. So the command ends in time even if `var lock` is
-killed or frozen. The arguments are the pipe's descriptor, the first deadline and the command.
-It imports only the standard library.
+`var lock` runs this file with three arguments: a pipe's descriptor, a deadline, and the user's
+command. The launcher forks a guard process, and then replaces itself with the command.
+
+The guard kills the command's processes at the deadline, or when the pipe is closed. Each line that
+`var lock` writes into the pipe has a later deadline and the ids of the command's sessions. So the
+command ends in time even if `var lock` is killed or frozen.
+
+This file imports only the standard library.
 """
 
 import os
@@ -18,7 +22,8 @@ from pathlib import Path
 from typing import Final
 
 CHECK_S_MAX: Final = 0.5
-"""How often the clock is read: timeouts stand still while a machine sleeps."""
+"""The longest wait between two readings of the clock. One long timeout would not do, since timeouts
+stand still while the machine is suspended."""
 READ_BYTES: Final = 1 << 16
 KILL_ROUNDS_MAX: Final = 100
 KILL_ROUND_S: Final = 0.02
@@ -26,7 +31,7 @@ PS_S_MAX: Final = 5.0
 HAS_PROC: Final = Path("/proc/self/stat").exists()
 EXIT_NOT_RUN: Final = 126
 EXIT_NOT_FOUND: Final = 127
-"""As a shell's."""
+"""The exit codes that a shell uses for a command that cannot be run, or is not found."""
 
 
 def _now_s() -> float:
@@ -35,7 +40,7 @@ def _now_s() -> float:
 
 
 def _living() -> Iterator[tuple[int, int]]:
-    """Yield the id of each process that is no zombie, and its parent's."""
+    """Yield the process id and the parent's id of each process that is not a zombie."""
     if not HAS_PROC:
         listed = subprocess.check_output(
             ["/bin/ps", "-A", "-o", "pid=", "-o", "ppid=", "-o", "stat="],
@@ -54,10 +59,11 @@ def _living() -> Iterator[tuple[int, int]]:
 
 
 class CommandProcesses:
-    """The processes of the command's session, and of each session that one of them began.
+    """Finds and kills all processes of the command that runs under the lock.
 
-    One process group is not enough: `timeout` and a shell's job control make their own. A
-    daemon is not found, since its parent has ended before anybody looks.
+    These are the processes of the command's Unix session, and of each session that one of them
+    began. One process group is not enough: `timeout` and a shell's job control make their own
+    groups. A daemon is not found, since its parent has ended before the processes are listed.
     """
 
     def __init__(self, session_id: int) -> None:
@@ -70,7 +76,7 @@ class CommandProcesses:
             with suppress(OSError):
                 sessions[pid], groups[pid] = os.getsid(pid), os.getpgid(pid)
                 parents[pid] = parent
-        # The id of a session that has ended may be given to a stranger.
+        # Forget sessions that have ended: an unrelated process may be given the same id.
         new, found = self.session_ids.intersection(sessions.values()), set[int]()
         while new:
             found |= new
@@ -80,7 +86,10 @@ class CommandProcesses:
         return {groups[pid] for pid in sessions if sessions[pid] in found}
 
     def kill(self) -> bool:
-        """Kill in rounds, since a process may fork meanwhile; say whether all have ended."""
+        """Kill all the command's processes, and return whether they have all ended.
+
+        The kill is repeated in rounds, since a process may fork meanwhile.
+        """
         with suppress(OSError, subprocess.SubprocessError):
             for _ in range(KILL_ROUNDS_MAX):
                 if not (groups := self.find_groups()):
@@ -94,7 +103,7 @@ class CommandProcesses:
 
 def signal_groups(groups: set[int], number: int) -> None:
     for group in groups:
-        with suppress(OSError):  # it has ended, or is another user's
+        with suppress(OSError):  # the group has ended, or is another user's
             os.killpg(group, number)
 
 
@@ -116,15 +125,17 @@ def _guard(pipe: int, deadline_s: float, processes: CommandProcesses) -> None:
 
 def main() -> int:
     pipe, deadline_s, words = int(sys.argv[1]), float(sys.argv[2]), sys.argv[3:]
-    # Python's own settings; the command would inherit "ignore".
+    # Python ignores these signals, and the command would inherit that.
     for number in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(number, signal.SIG_DFL)
-    # The guard keeps this mask, so a signal to all of a service's processes passes it by.
+    # Block all signals. The guard keeps them blocked, so that it survives a signal that is sent to
+    # all processes of a service.
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     processes = CommandProcesses(os.getpid())
     if (pid := os.fork()) == 0:
-        os.setsid()  # the guard is none of the command's processes
-        # A grandchild: a command that waits for all its children must not wait for it.
+        os.setsid()  # the guard must not count as one of the command's processes
+        # The guard is a grandchild, so a command that waits for all its children does not wait for
+        # the guard.
         if os.fork() == 0:
             _guard(pipe, deadline_s, processes)
         os._exit(0)

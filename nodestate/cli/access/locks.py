@@ -1,4 +1,4 @@
-"""`var lock`: run a command while a variable's lock is held, and no longer; `var unlock`."""
+"""`var lock` runs a command only while it holds a variable's lock; `var unlock` revokes a lock."""
 
 import asyncio
 import os
@@ -23,16 +23,19 @@ from nodestate.wire.variables import LockShown, VariableShown
 
 RETRIES_DEFAULT: Final = 5
 CALM_S: Final = 120.0
-"""After so long without a failure, `-max-retry` counts from the start."""
+"""After this long without a failure, the count of failures for `-max-retry` starts again."""
 TERM_PART: Final = 0.2
 KILL_PART: Final = 0.05
-"""The parts of the lease that are left when the command gets SIGTERM, and SIGKILL."""
+"""The command gets SIGTERM when the fraction `TERM_PART` of the lock's lease is left, and SIGKILL
+when `KILL_PART` is left."""
 LOOK_S: Final = 0.05
-"""How often the lease is looked at while the command runs."""
+"""How often the lock's lease is checked while the command runs."""
 ORDERLY_END_S_MAX: Final = 300.0
-"""After a signal: how long the command's other processes may outlast its first."""
+"""How long the command's other processes may keep running after a signal, once its first process
+has ended."""
 ENDING: Final = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
-"""These go to all of the command's process groups, and other signals to the first."""
+"""The signals that are passed on to all of the command's process groups. Other signals go only to
+the group of its first process."""
 PASSED_ON: Final = (*ENDING, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH)
 _EXIT_SIGNALLED: Final = 128
 
@@ -48,7 +51,10 @@ def _seconds(session: Session, flag: str, in_file: str, default_s: float) -> flo
 def _arguments(
     session: Session, words: list[str]
 ) -> tuple[str, VariableShown, list[str]]:
-    """Return the path, what the file has if one is named, and the command."""
+    """Split the arguments into the variable's path, the content of `@file`, and the command.
+
+    Without an `@file`, the second value is an empty variable.
+    """
     read = VariableShown()
     path = words.pop(0) if words and not words[0].startswith("@") else ""
     if words and words[0].startswith("@"):
@@ -133,7 +139,8 @@ async def _acquire(session: Session, lock: Lock, pause_s: float) -> None:
         try:
             return await lock.acquire()
         except NodestateError as error:
-            # A contender that waits for months outlasts more than a few elections.
+            # Count only failures that come close together: a process that waits months for the lock
+            # sees more elections than `-max-retry` allows.
             now_s = session.clock.monotonic_s()
             is_in_a_row = now_s - failed_at_s < pause_s + CALM_S
             failure_count, failed_at_s = failure_count * is_in_a_row + 1, now_s
@@ -143,7 +150,7 @@ async def _acquire(session: Session, lock: Lock, pause_s: float) -> None:
 
 
 async def _run(session: Session, lock: Lock, words: list[str]) -> int:
-    """Return the command's exit code; none of its processes is left by then."""
+    """Run the command under the lock, and return its exit code once its processes are killed."""
     environment = {
         **session.environment,
         "NODESTATE_LOCK_INDEX": str(lock.index),
@@ -185,7 +192,10 @@ async def _run(session: Session, lock: Lock, words: list[str]) -> int:
 
 
 class _GuardedCommand:
-    """The running command. Its processes are listed on a thread, so that renewals go on."""
+    """The user's command while it runs, with the pipe to its guard process (see `lock_guard`).
+
+    The command's processes are listed on a thread, so that the lock is renewed meanwhile.
+    """
 
     def __init__(
         self,
@@ -223,7 +233,11 @@ class _GuardedCommand:
         lock_guard.signal_groups(groups, number)
 
     async def is_at_work(self) -> bool:
-        """Say whether to wait: a shell dies of a signal before its worker has ended."""
+        """Say whether the command still counts as running.
+
+        After a signal, a shell may die before its worker has ended. So the command's other
+        processes then count too, for up to `ORDERLY_END_S_MAX`.
+        """
         code = self._first.returncode
         if code is None:
             return True
@@ -240,7 +254,7 @@ class _GuardedCommand:
         return now_s - self._first_ended_s < ORDERLY_END_S_MAX
 
     async def kill(self) -> int:
-        """Kill what is left, and return the first process's exit code."""
+        """Kill the command's remaining processes, and return the first process's exit code."""
         if not await asyncio.to_thread(self._processes.kill):
             outliving_reader(self._session.console.error)(
                 "Warning: some of the command's processes could not be killed"
@@ -251,7 +265,10 @@ class _GuardedCommand:
 
 @contextmanager
 def _noting_signals() -> Iterator[list[int]]:
-    """Yield a list that gets the signals to pass on; those ignored, as by nohup, stay so."""
+    """Catch the signals in `PASSED_ON`, and yield a list to which each caught signal is appended.
+
+    A signal that is ignored already, as under nohup, stays ignored.
+    """
     loop, noted = asyncio.get_running_loop(), list[int]()
     numbers = [one for one in PASSED_ON if signal.getsignal(one) != signal.SIG_IGN]
     if threading.current_thread() is not threading.main_thread():

@@ -1,4 +1,4 @@
-"""`namespace`: list, status, apply, delete."""
+"""The `namespace` commands: list, inspect, status, apply and delete."""
 
 from functools import partial
 from pathlib import Path

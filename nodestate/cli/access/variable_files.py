@@ -1,7 +1,10 @@
-"""A variable as a file, in JSON or HCL, and a value as a file. No error quotes a value.
+"""Reads and writes the files of the `var` commands: a variable in JSON or HCL, or a single value.
 
-Nomad reads these files as HCL 1: with heredocs and Go's escapes, and `${…}` as plain text.
-Neither parser of `nodestate.hcl` reads that dialect, and their errors quote the text.
+No error quotes a value, which may be a secret.
+
+This module has its own HCL parser. Nomad reads these files as HCL 1: with heredocs and Go's
+escapes, and `${…}` as plain text. Neither parser of `nodestate.hcl` reads that dialect, and their
+errors quote the text.
 """
 
 import re
@@ -22,7 +25,7 @@ FORMATS: Final = ("hcl", "json")
 
 
 def read_value(session: Session, path: str, hint_if_empty: str) -> str:
-    """Return a file or standard input unchanged, also its byte order mark and line ends."""
+    """Return the exact text of a file or standard input, with any byte order mark and line ends."""
     content = session.read_bytes(path, FILE_BYTES_MAX + 1)
     name = "standard input" if path == STANDARD_INPUT else path
     if not content:  # mostly because the command before the pipe has failed
@@ -63,7 +66,7 @@ def read_variable(session: Session, path: str, form: str | None) -> VariableShow
 _FIELDS: Final = {
     one.name: one.encode_name for one in msgspec.structs.fields(VariableShown)
 }
-"""From a key in HCL to the key in JSON."""
+"""The JSON key for each HCL key."""
 _INTERPOLATION: Final = r"\$\{[^{}\n]*\}"
 _TOKEN: Final = re.compile(
     rf"""(?:[\s,]|(?:\#|//).*|/\*(?s:.*?)\*/|(?!))*+
@@ -75,7 +78,7 @@ _TOKEN: Final = re.compile(
 )
 _NUMBER: Final = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?")
 _BOOLEANS: Final = {"true": "1", "false": "0"}
-"""As Nomad stores them."""
+"""The texts that Nomad stores for HCL's booleans."""
 _ESCAPE: Final = re.compile(
     rf"""{_INTERPOLATION}
     |\\(?:x(?P<hex>[0-9a-fA-F]{{2}})|(?P<octal>[0-3][0-7]{{2}})
@@ -179,5 +182,5 @@ def _quoted(text: str) -> str:
             return _ESCAPED.get(one, one)
         return f"\\u{ord(one):04x}" if ord(one) <= 0xFFFF else f"\\U{ord(one):08x}"
 
-    # Behind `${`, HCL would take escapes as they stand.
+    # Escape the `$` of `${`: inside `${…}`, HCL would not decode escapes.
     return '"' + "".join(map(escaped, text)).replace("${", "\\u0024{") + '"'

@@ -1,4 +1,4 @@
-"""`var`: put, get, list, purge."""
+"""The `var` commands that read and write variables: put, get, list and purge."""
 
 import re
 from contextlib import suppress
@@ -56,7 +56,7 @@ def _lock_id(session: Session) -> str:
 
 
 def _refusal(error: CommandError) -> str:
-    """Return the server's text, if the cause is a conflict."""
+    """Return the server's error text if `error` was caused by a 409 Conflict; else ""."""
     cause = error.__cause__
     if isinstance(cause, ResponseError) and cause.status == 409:
         return cause.text
@@ -66,7 +66,7 @@ def _refusal(error: CommandError) -> str:
 def _items(
     session: Session, words: list[str], *, empty_removes: bool
 ) -> dict[str, str]:
-    """Read `key=value`, `key=@file` and `key=-`; an error quotes no value."""
+    """Return the items given as `key=value`, `key=@file` or `key=-`. No error quotes a value."""
     hint = "key= removes the key" if empty_removes else "key= stores an empty value"
     items = {}
     for number, word in enumerate(words, 1):
@@ -86,7 +86,11 @@ def _items(
 
 
 def _to_put(session: Session, words: list[str]) -> VariableShown:
-    """Return what the arguments describe; `modify_index` is that of a variable read before."""
+    """Return the variable that the arguments of `var put` describe.
+
+    Its `modify_index`, for check-and-set, comes from the given file. It is 0 without a file, or if
+    the variable goes to another path or namespace than the file names.
+    """
     args = session.args
     is_path = words and words[0] != STANDARD_INPUT and not words[0].startswith("@")
     if words[:1] == [STANDARD_INPUT] and words[1:] and not getattr(args, "in"):
@@ -187,13 +191,13 @@ async def _put(
         raise session.refuse("-force, -merge and -check-index can't be combined")
     lock_id, sent = _lock_id(session), _to_put(session, [*words])
     cas = sent.modify_index if args.check_index is None else args.check_index
-    # A locked variable always exists, and is its holder's to replace.
+    # A locked variable always exists, so the lock's holder may replace it without -force.
     is_forced = args.force or (lock_id and not cas and args.check_index is None)
     if sent.namespace:
         client.namespace = sent.namespace
     items, dropped = sent.items or {}, ""
     if not args.merge and (is_forced or not cas):
-        with suppress(NodestateError):  # there may be none, or no right to read it
+        with suppress(NodestateError):  # the variable may not exist, or not be readable
             stored = (await client.variables.read(sent.path)).items or {}
             dropped = ", ".join(f'"{key}"' for key in sorted(stored.keys() - items))
     try:
