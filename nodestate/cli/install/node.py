@@ -1,4 +1,4 @@
-"""`node install` and `node uninstall`."""
+"""`node install` and `node uninstall`, which set up and remove the agent's systemd service."""
 
 import argparse
 import asyncio
@@ -63,7 +63,8 @@ _AGENT: Final = DECLARED["node agent"].parser()
 _FLAGS: Final = [
     replace(one, text=one.help, default=None) for one in _AGENT.declared.values()
 ]
-"""The agent's flags without their defaults, which tells the given ones from the others."""
+"""The flags of `node agent`, each with the default `None`, so that a flag that was given can be
+told from one that was not."""
 _PARSER: Final = Flags("node agent", _FLAGS)
 _AFTER: Final = " docker.service containerd.service dbus.service nodestate.service"
 _LINES: Final = f"""\
@@ -98,7 +99,9 @@ def _install(session: Session) -> None:
     settings |= {"keep_tasks": True} | _given(session.args)
     agent = _checked(session, settings)
     token = read_join_token(agent)
-    if token and token.fingerprint:  # these would replace its CA at the next start
+    # A token with a fingerprint brings its own CA. The `ca_*` settings would replace that CA at the
+    # agent's next start.
+    if token and token.fingerprint:
         settings = {k: v for k, v in settings.items() if not k.startswith("ca_")}
     data = Path(settings["data_dir"])
     files = _files(agent, settings, variables)
@@ -136,7 +139,7 @@ def _install(session: Session) -> None:
 
 
 def _given(args: argparse.Namespace) -> dict[str, Any]:
-    """Return the given flags as `-config` has them, with absolute paths."""
+    """Return the given flags as the settings of a `-config` file, with absolute paths."""
     settings = {}
     for flag in _FLAGS:
         key = flag.name.replace("-", "_")
@@ -164,19 +167,21 @@ def _earlier_flags(session: Session, variables: str) -> dict[str, Any]:
     found = dict(re.findall(r"""(?m)^\s*(\w+) *= *["']?(.*?)["']?\s*$""", variables))
     flags = _from_variables(session, found) | flags
     if user:
-        # The files of its tasks, also in host volumes, belong to that user.
+        # The unit was made by hand. Its user stays the tasks' user, since that user owns the tasks'
+        # files, including those in host volumes.
         as_before = {"task_user": "" if user == "root" else user, "keep_tasks": False}
         return _DEFAULTS | as_before | flags
     if text.startswith(service.MARK):
         return flags
     shell = _from_variables(session, session.environment)
     if session.args.join or session.args.join_file or session.setting("", "JOIN_TOKEN"):
-        shell.pop("token", None)  # the operator's own, which the node does not need
+        # The shell has the operator's own ACL token, which a node that joins does not need.
+        shell.pop("token", None)
     return _DEFAULTS | shell | flags
 
 
 def _checked(session: Session, settings: Mapping[str, Any]) -> Session:
-    """Refuse what the agent would refuse, and return the session that it would have."""
+    """Check the settings as the agent would, and return the session that the agent would run in."""
     args = _AGENT.parse([])
     for key, value in settings.items():
         setattr(args, key, list(value.items()) if isinstance(value, dict) else value)
@@ -210,7 +215,8 @@ def _files(session: Session, settings: dict[str, Any], variables: str) -> servic
         files[VARIABLES] = InstalledFile(rest.encode(), "(not shown)\n")
     if kept.get("docker"):
         files[CONTAINER_ORDER] = service.systemd_file(f"[Unit]\nBefore={UNIT.name}\n")
-    # A leader, the other main tasks and the sidecars stop one after the other.
+    # An allocation stops in three stages, each of which may take the whole kill timeout: its leader
+    # task, the other main tasks, and the sidecars.
     stop_ns = 3 * duration_flag(session, "max-kill-timeout")
     stop_ns += duration_flag(session, "drain-on-shutdown")
     if stop_ns > REBOOT_S_MAX * NANOSECONDS:
@@ -230,7 +236,10 @@ def _files(session: Session, settings: dict[str, Any], variables: str) -> servic
 
 
 async def _probe(agent: Session, token: JoinText | None, data: Path) -> None:
-    """Ask a server the new way: a node that tried it in vain would miss its heartbeats."""
+    """Check that a server answers with the new connection settings, before the agent uses them.
+
+    An agent that restarted with wrong settings would miss its heartbeats.
+    """
     with tempfile.TemporaryDirectory() as scratch:
         ca_folder = Path(scratch) if token and token.fingerprint else data
         try:

@@ -1,4 +1,4 @@
-"""`server install` and `server uninstall`."""
+"""`server install` and `server uninstall`, which set up and remove a server's systemd service."""
 
 import os
 import pwd
@@ -66,8 +66,8 @@ def _install(session: Session, folder: str | None = None) -> None:
     config = load_config(source, {}, given)
     settings = {"data_dir": config.data_dir} | tomllib.loads(read_text(source)) | given
     if config.backup_public_keys:
-        # They may be from the folder's `backup.pub`. As a setting, they also reach an earlier
-        # release that is put back, which reads no such file.
+        # The keys may come from the folder's `backup.pub`. Written as a setting, they still apply
+        # after a downgrade to a release that does not read that file.
         settings["backup_public_keys"] = config.backup_public_keys
     files = _relocate(source.parent, settings) | service.tunnel_order(UNIT)
     data = Path(settings["data_dir"])
@@ -115,7 +115,11 @@ def _install(session: Session, folder: str | None = None) -> None:
 
 
 def _relocate(folder: Path, settings: dict[str, Any]) -> dict[Path, InstalledFile]:
-    """Change the paths into the folder to their new places, and return the files to write."""
+    """Change the paths in `settings` that point into `folder` to their installed locations.
+
+    Returns the files to install: the settings file, and copies of the files in `folder` that the
+    server only reads.
+    """
     files = {}
     for name in filter(is_path, settings):
         place = path = Path(os.path.normpath(folder / settings[name]))
@@ -132,7 +136,10 @@ def _relocate(folder: Path, settings: dict[str, Any]) -> dict[Path, InstalledFil
 
 
 def _brought_data(folder: Path, config: ServerConfig, data: Path) -> Path | None:
-    """Return the data that came in the folder, as after an import, and is to be moved."""
+    """Return the data directory that came with `folder` and must be moved to `data`, if any.
+
+    A server's folder has such a directory after an import, for example.
+    """
     if has_files(data) and not (data / "lock").exists():
         raise CommandError(f"data_dir {data} has files that are no server's data")
     for brought in (folder / config.data_dir, folder / "data"):
@@ -152,7 +159,10 @@ def _brought_data(folder: Path, config: ServerConfig, data: Path) -> Path | None
 
 
 def _check_reach(writable: list[Path]) -> None:
-    """Try the program as the service's user, who may not exist yet."""
+    """Check that the service can run nodestate, and that none of its paths is in a private /tmp.
+
+    The program is run as the service's user, or as `nobody` if that user does not exist yet.
+    """
     user = service.account(USER) or pwd.getpwnam("nobody")
     program = service.program()
     for path in (Path(program[0]), *writable):
@@ -169,10 +179,11 @@ def _check_reach(writable: list[Path]) -> None:
 def _owning(
     writable: list[Path], brought: Path | None, earlier_user: str
 ) -> Iterator[None]:
-    """Give the service its folders and data.
+    """Create the server's directories, move `brought` data there, and give them to its user.
 
-    If the body fails, a unit made by hand starts again. It must find its data, through a
-    link if that was moved: without data it would form an empty cluster.
+    If the `with` block fails and the earlier unit was made by hand, that unit is started again. It
+    must then find its data, or it would form an empty cluster. So `earlier_user` gets the data
+    back, and moved data leaves a symbolic link at its old path until the block has succeeded.
     """
     data, taken = writable[0], []
     try:
@@ -195,7 +206,8 @@ def _owning(
 
 
 def _move(brought: Path, data: Path, *, leaves_link: bool) -> None:
-    # The source goes last, and at once: after half a copy, a rerun finds both and refuses.
+    # The source is removed last, by a single rename. If the copy is interrupted, a rerun finds data
+    # in both places and refuses to go on.
     unless_in_use = ("flock", "--verbose", "--nonblock", brought / "lock")
     try:
         with TemporaryDirectory(prefix=".install-", dir=brought.parent) as aside:

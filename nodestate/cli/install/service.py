@@ -1,4 +1,4 @@
-"""What both installations share: files, users, and the calls to systemd."""
+"""The code that `server install` and `node install` share: files, users, and calls to systemd."""
 
 import json
 import os
@@ -72,7 +72,7 @@ WantedBy=multi-user.target
 
 
 class InstalledFile(NamedTuple):
-    """A file that root owns; `-dry-run` prints `shown` in the place of the content."""
+    """A file to install, owned by root. `-dry-run` prints `shown` instead of `content`."""
 
     content: bytes
     shown: str = ""
@@ -96,7 +96,10 @@ def call(*words: str | Path, cwd: str | Path = "/", **options: Any) -> str:
 
 
 def program() -> list[str]:
-    """Return the words that start nodestate. Links stay: an upgrade may move them."""
+    """Return the command line that starts nodestate.
+
+    Symbolic links are not resolved, since an upgrade may point them elsewhere.
+    """
     script = Path(sys.argv[0]).absolute()
     if script.name == "nodestate":
         return [str(script)]
@@ -104,7 +107,10 @@ def program() -> list[str]:
 
 
 def quoted(*words: str | Path) -> str:
-    """Quote paths for a unit, whose settings differ in how they read escapes."""
+    """Quote paths for a systemd unit.
+
+    A path that would need escapes is refused, since a unit's settings differ in how they read them.
+    """
     for word in map(str, words):
         if not word.isprintable() or set(word) & set("\"'\\$"):
             raise CommandError(f"{word!r}: a unit cannot name a path with such signs")
@@ -134,7 +140,11 @@ def systemd_file(text: str) -> InstalledFile:
 
 
 def tunnel_order(unit: Path) -> dict[Path, InstalledFile]:
-    """Return drop-ins for the tasks' slice, and for templates: `After=` takes no glob."""
+    """Return the systemd drop-ins that order `unit` and the tasks' slice after VPN tunnels.
+
+    `After=` takes no glob, so it cannot name all instances of a template such as `wg-quick@`. Each
+    template gets a drop-in with `Before=` instead.
+    """
     before = systemd_file(f"[Unit]\nBefore={unit.name} {SLICE}\n")
     files = {f"{one}@.service": before for one in _TUNNEL_TEMPLATES.split()}
     files[SLICE] = systemd_file(f"[Unit]\n{_AFTER_TUNNELS}\n")
@@ -153,7 +163,11 @@ def read_earlier(session: Session, path: Path) -> str:
 
 
 def made_by_hand(session: Session, unit: Path) -> tuple[list[str], str]:
-    """Return the flags and the user of a unit made by hand; refuse what would be lost."""
+    """Return the flags and the user of an existing unit that the install command did not write.
+
+    Returns `([], "")` if there is no such unit. Raises `CommandError` if the unit has a line that
+    replacing it would lose, or if a drop-in sets `ExecStart` or `User`.
+    """
     for path in unit.with_suffix(".service.d").glob("*.conf"):
         if re.search(r"(?m)^\s*(ExecStart|User)\s*=", read_earlier(session, path)):
             raise CommandError(f"{path}: move ExecStart and User into {unit} first")
@@ -199,7 +213,7 @@ def add_user(name: str, home: Path) -> None:
 
 
 def has_files(folder: Path) -> bool:
-    """Return whether a folder is in use; false if only root could tell."""
+    """Return whether a folder has entries besides `lost+found`; false if it cannot be read."""
     with suppress(FileNotFoundError, PermissionError):
         return any(one.name != "lost+found" for one in folder.iterdir())
     return False
@@ -213,9 +227,10 @@ def state_of(unit: Path) -> dict[str, str]:
 
 @contextmanager
 def _staged(files: Files) -> Iterator[dict[Path, Path]]:
-    """Give each path a folder beside it, with the file's `next` and any `earlier` version.
+    """Write each file into a temporary folder beside its path, and yield the folders by path.
 
-    After that, only renames are left, so a full disk cannot keep them from being undone.
+    A folder has the new file as `next`, and the present file, if any, as `earlier`. Installing or
+    restoring a file is then only a rename, so a full disk cannot prevent a rollback.
     """
     with ExitStack() as stack:
         folders = {}
@@ -246,7 +261,11 @@ def _put_in_place(folders: Mapping[Path, Path], version: str) -> None:
 
 @contextmanager
 def replacing(session: Session, unit: Path, files: Files) -> Iterator[None]:
-    """Write the files, and stop the service. Undo both if the body fails to start it."""
+    """Install the files and stop the service, for a `with` block that starts it again.
+
+    If the block fails, the earlier files are restored, and the service is restarted if it was
+    running. If the block succeeds, the service is enabled.
+    """
     was_running = state_of(unit)["ActiveState"] in {"active", "activating"}
     session.console.begin_changes()
     # A lost ssh connection must not leave the service stopped, or a join token in its file.
@@ -273,7 +292,10 @@ def replacing(session: Session, unit: Path, files: Files) -> Iterator[None]:
 
 
 def start(session: Session, unit: Path) -> str:
-    """Return the service's status once it is up. Raise `CommandError` with its log."""
+    """Start the service, and return its status text once it is up.
+
+    If it does not come up, raise `CommandError` with the end of its log.
+    """
     call("systemctl", "start", "--no-block", unit.name)
     deadline_s = session.clock.monotonic_s() + START_S_MAX
     while True:
