@@ -1,6 +1,7 @@
-"""`node roll`: which nodes are left, whether the roll may begin, and `-plan`.
+"""The command `node roll`, which drains nodes in turn and runs a program for each.
 
-`rolling.py` carries it out.
+This module finds the nodes that are left to roll, checks that the roll may begin, and shows
+`-plan`. `rolling.py` carries the roll out.
 """
 
 import asyncio
@@ -70,9 +71,10 @@ from nodestate.model.text import NANOSECONDS, quoted
 from nodestate.wire.nodes import DrainSpec, NodeStub, ProspectShown
 
 PARALLEL_MAX: Final = 64
-"""Each node under way has a blocking query, on one of the client's connections."""
+"""The limit of `-parallel`. Each node that is being rolled has a blocking query open, which takes
+one of the client's connections."""
 PLAN_NODES_MAX: Final = 200
-"""The nodes that `-plan` previews: each preview costs the server a copy of its tables."""
+"""How many nodes `-plan` previews at most. Each preview costs the server a copy of its tables."""
 _DATA_UNKNOWN: Final = "Data that is not named here may be left behind."
 _NO_AGENT: Final = "An external node reports no restart: the command must wait until its machine is back."
 _DOING: Final = "Error preparing the roll"
@@ -190,7 +192,7 @@ def _check_flags(session: Session, nodes: Sequence[str]) -> None:
     if bool(args.filter) == bool(nodes):
         raise session.refuse(NODES_OR_FILTER)
     program, *words = args.program
-    # Without one, `-- reboot` would reboot this machine.
+    # An argument must have a placeholder. Otherwise `-- reboot` would reboot this machine.
     if PLACEHOLDER.search(program) or not any(map(PLACEHOLDER.search, words)):
         raise session.refuse(
             "An argument of the command must say which node: {} stands for its name, "
@@ -212,7 +214,7 @@ def _options(session: Session, nodes: Sequence[str]) -> Options:
     return Options(
         owner=args.owner or f"roll-{_digest([choice, *args.program])}",
         choice=choice,
-        # Without the arguments, which may hold a secret.
+        # The default reason leaves out the program's arguments, which may hold a secret.
         reason=args.m or f"node roll: {PurePath(args.program[0]).name}",
         parallel=args.parallel,
         drain=DrainSpec(
@@ -239,10 +241,11 @@ def _digest(words: Sequence[str]) -> str:
 
 
 class _Survey(msgspec.Struct, frozen=True, kw_only=True):
-    """The nodes of the roll's `Scope` by id, and what is left of the roll.
+    """The state of a roll before a run begins: which nodes are done, held, and left to roll.
 
-    `targets` has the nodes that are `left`, and the skipped ones that the roll still holds.
-    `gone` has the typed names that no node has any more.
+    `fleet` has all nodes in the roll's `Scope`, and `held` the progress stored in each of the
+    roll's holds, both by node id. `targets` has the nodes that are `left`, plus the skipped nodes
+    that the roll still holds. `gone` has the names from the command line that no node has any more.
     """
 
     fleet: dict[str, NodeStub]
@@ -261,7 +264,8 @@ async def _survey(
     if args.filter:
         chosen = await matching(client.nodes, FRESH, args.filter)
         external_ids = {one.id for one in chosen if one.external}
-        # Not by name: the command may change it, and new nodes have to come last.
+        # Nodes are ordered by creation, not by name: the program may rename a node, and new nodes
+        # have to come last.
         places = {one.id: f"{one.create_index:020d} {one.id}" for one in chosen}
     else:
         external_ids = set()
@@ -272,14 +276,16 @@ async def _survey(
             except NoNodeError as error:
                 gone[name] = error
                 continue
-            # A node that is gone keeps its place, or the next one might count as done.
+            # A name that is gone still counts in the numbering. Otherwise the next node would move
+            # up, and might count as done.
             places.setdefault(named.id, f"{len(places) + len(gone):09d}")
             if named.external:
                 external_ids.add(named.id)
     in_scope, _ = await Scope(client.nodes, options.owner, external_ids).read(FRESH)
     fleet = {one.id: one for one in in_scope}
     held = _progress_by_node(fleet, options)
-    # Only the same names resume a roll, and its first run has found them all.
+    # An unknown name is an error for a new roll only. A roll is resumed with the same names, and
+    # its first run found them all, so that node has gone since.
     if gone and not held:
         raise next(iter(gone.values()))
     if not (places or held):
@@ -288,7 +294,8 @@ async def _survey(
             hint="external nodes need a filter with External == true",
         )
     reached = max((one.reached for one in held.values()), default="")
-    # The command may have changed a node under way so that the filter no longer matches.
+    # A held node may have no place: the program may have changed it so that the filter no longer
+    # matches.
     under_way = sorted(
         held, key=lambda id_: (-[*Step].index(held[id_].step), places.get(id_, ""))
     )
@@ -351,13 +358,17 @@ def _progress_by_node(
 def _arguments(
     words: Sequence[str], node: NodeStub, living: Counter[tuple[str, str]]
 ) -> list[str]:
-    """Fill in the command; `living` counts the nodes that are not down by `values_of`."""
+    """Return the program's command line for a node, with the placeholders filled in.
+
+    Raises `CommandError` if a value is unsafe, or if another node that is not down has it too.
+    `living` counts the nodes that are not down, for each pair of placeholder and value.
+    """
     start = f'Node "{node.id}" cannot be rolled'
     hint = "{id} gives the command the id of any node; -skip leaves a node out"
     for placeholder, value in values_of(node).items():
         has_twin = living[placeholder, value] > (node.status != NodeStatus.DOWN)
         if value and has_twin and any(placeholder in word for word in words):
-            # The command might reach the other machine, whose work has not left.
+            # The program might reach the other machine, which has not been drained.
             text = f"{start}: {placeholder} is {quoted(value)} for another node too"
             raise CommandError(text, hint=hint)
     try:
@@ -367,7 +378,10 @@ def _arguments(
 
 
 def _check_last_run(session: Session, survey: _Survey, options: Options) -> None:
-    """Refuse to go on unless the run that has the holds is known to have ended."""
+    """Raise `CommandError` if the run that last wrote the roll's holds may still be at work.
+
+    `-take-over` skips this check.
+    """
     for noted in () if session.args.take_over else survey.held.values():
         if noted.host != platform.node():
             state = f"was last run on {quoted(noted.host)}, and may still be at work"
@@ -382,7 +396,7 @@ def _check_last_run(session: Session, survey: _Survey, options: Options) -> None
 
 
 def _obstacle(survey: _Survey, options: Options) -> str:
-    """Say what would stop the roll, whether now or at a later node."""
+    """Return what would stop the roll, now or at a later node; "" if nothing would."""
     nodes = [survey.fleet[one.id] for one in survey.left]
     away = [
         label_of(one)
@@ -427,7 +441,11 @@ def _table(survey: _Survey, outlooks: dict[str, str] | None = None) -> str:
 async def _show_plan(
     session: Session, client: Client, survey: _Survey, options: Options
 ) -> int:
-    """Preview the nodes as they would be drained together, and alone where that fails."""
+    """Print what the roll would do, for `-plan`; the exit code says whether it would stop.
+
+    Drains are previewed in batches of `-parallel` nodes. If the allocations of a batch find no
+    room, each of its nodes is previewed alone.
+    """
     ids = [one.id for one in survey.left if not one.is_external][:PLAN_NODES_MAX]
     labels = {one.id: one.label for one in survey.left}
     outlooks = {one.id: "none" for one in survey.left if one.is_external}
@@ -461,9 +479,10 @@ async def _costs(
     options: Options,
     known: Sequence[ProspectShown] = (),
 ) -> list[str]:
-    """Say who would notice the roll, and which data it would leave behind.
+    """Return lines about the jobs that the roll would disrupt, and the data it would leave behind.
 
-    `known` is from previews of single turns: servers up to 0.5.0 name data only in those.
+    `known` has the allocations from previews of single batches of nodes. Servers up to 0.5.0 name
+    the data that is left behind only in such previews.
     """
     ids = [one.id for one in survey.left if not one.is_external]
     if not ids:
@@ -476,7 +495,8 @@ async def _costs(
     except (NodestateError, TimeoutError):
         unknown = "Who would notice is not known: the server gave no preview"
         return [unknown, *data_left(known, names), _DATA_UNKNOWN]
-    # A preview cannot open the nodes that a resumed roll holds, so its gaps would be wrong.
+    # A preview cannot treat the nodes that a resumed roll holds as eligible again, so the gaps in
+    # service that it predicts would be wrong.
     lines = [] if survey.held else list(gaps(preview))
     lines += data_left([*known, *preview.allocations], names)
     lines += hidden_data(preview)
@@ -498,7 +518,7 @@ def _fates_text(fates: Counter[str]) -> str:
 
 
 def _way_on(roll: Roll, options: Options) -> str:
-    """Say what the roll has left, and how to go on or give up."""
+    """Return the text for a stopped roll: its progress, its holds, and how to resume or give up."""
     text = f"{roll.done_count} of {counted(roll.total, 'node')} rolled"
     if not roll.held:
         return f"{text}; this run holds none."

@@ -1,6 +1,6 @@
-"""The program that `node roll` runs for each node: its arguments, and the mark of its process.
+"""Builds the arguments of the program that `node roll` runs for a node, and identifies processes.
 
-Agents choose their nodes' names and addresses, so neither is trusted to be a plain word.
+Agents choose their nodes' names and addresses, so neither is trusted to be safe as an argument.
 """
 
 import re
@@ -16,7 +16,7 @@ from nodestate.wire.nodes import NodeStub
 
 PLACEHOLDER: Final = re.compile(r"\{(?:id|address)?\}")
 PLAIN: Final = re.compile(r"(?:\w|::)[\w.:-]*", re.ASCII)
-"""A text that means nothing to a shell, a terminal or a parser of flags."""
+"""Matches a text that has no special meaning to a shell, a terminal or a parser of flags."""
 
 
 def values_of(node: NodeStub) -> dict[str, str]:
@@ -24,7 +24,11 @@ def values_of(node: NodeStub) -> dict[str, str]:
 
 
 def arguments_for(words: Sequence[str], node: NodeStub) -> list[str]:
-    """Fill in the placeholders; `ValueError` if a value could be taken for something else."""
+    """Return `words` with each placeholder replaced by the node's name, id or address.
+
+    Raises `ValueError` if a value is missing, or could be read as more than a name, such as a flag
+    or a second command.
+    """
     values = values_of(node)
     for word in words:
         for placeholder in PLACEHOLDER.findall(word):
@@ -37,16 +41,20 @@ def arguments_for(words: Sequence[str], node: NodeStub) -> list[str]:
                 raise ValueError(f"{placeholder} is nothing that an argument can hold")
             start = f"{placeholder} is {quoted(value)}, which"
             if node.external or not _is_one_word(value):
-                # Even as a whole argument: `ssh` joins its arguments for the remote shell.
+                # Such a value is unsafe even as a whole argument, since `ssh` joins its arguments
+                # for the remote shell.
                 raise ValueError(f"{start} could pass for a flag or a second command")
             if word != placeholder:
-                # As in `logs/{}` or `root@{}`.
+                # The placeholder is only part of an argument, as in `logs/{}` or `root@{}`.
                 raise ValueError(f"{start} must be a whole argument")
     return [PLACEHOLDER.sub(lambda found: values[found[0]], word) for word in words]
 
 
 def warnings_for(words: Sequence[str], node: NodeStub) -> list[str]:
-    """Warn of values that mean nothing to a shell, but may to a program, as `root@mail` to ssh."""
+    """Return a warning for each value that is safe in a shell, but that the program may interpret.
+
+    For example, ssh reads the node name `root@mail` as a user and a host.
+    """
     return [
         f'{placeholder} is {quoted(value)} for node "{node.id}", and the command could take it for more'
         " than a name; -skip leaves a node out"
@@ -64,7 +72,7 @@ def _is_one_word(value: str) -> bool:
 
 
 def process_mark(pid: int) -> str:
-    """Return `pid@start`, which no later process has; "" if the process has ended."""
+    """Return `pid@start time`, which no later process shares; "" if the process has ended."""
     with suppress(psutil.Error):
         process = psutil.Process(pid)
         if process.status() != psutil.STATUS_ZOMBIE:
@@ -73,6 +81,6 @@ def process_mark(pid: int) -> str:
 
 
 def living_pid(mark: str) -> int:
-    """Return the pid of a `process_mark` of this machine, 0 if that process has ended."""
+    """Return the pid in a `process_mark` made on this machine; 0 if that process has ended."""
     pid = re.match("[0-9]{1,9}", mark)
     return int(pid[0]) if pid and process_mark(int(pid[0])) == mark else 0

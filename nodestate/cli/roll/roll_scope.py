@@ -1,4 +1,4 @@
-"""Which nodes a roll sees: all ordinary nodes, and only those external nodes that it takes.
+"""Lists the nodes that matter to a roll: all ordinary nodes, and the external nodes that it rolls.
 
 An inventory may have 100,000 external nodes, so the servers are asked to leave the others out.
 """
@@ -14,18 +14,21 @@ from nodestate.query.filters import compile_filter
 from nodestate.wire.nodes import NodeStub
 
 IDS_IN_FILTER_MAX: Final = 200
-"""The external nodes that fit a filter. A roll of more is sent the other external nodes too."""
+"""How many ids of external nodes fit into a filter expression. If a roll has more, the servers send
+all external nodes, and the others are left out here."""
 _ID_END_LENGTH: Final = 8
-"""Ids that are counted up, or made from the time, differ most at their end."""
+"""How many characters from the end of each id go into the filter. Sequential or time-based ids
+differ most at their end."""
 _ORDINARY: Final = "External != true"
 
 
 async def matching(nodes: Nodes, query: Query, expression: str) -> list[NodeStub]:
-    """Return the nodes that `-filter` takes: external nodes only if it tests `External`."""
+    """Return the nodes that match `-filter`; external nodes only if the filter tests `External`."""
     try:
         fields = compile_filter(expression).fields
     except RequestError:
-        # The server says what is wrong, or is newer and knows more fields.
+        # Send the filter anyway: the server either reports the error, or is newer and knows more
+        # fields.
         found = await nodes.list(query, filter=expression)
     else:
         if "External" in fields:
@@ -35,7 +38,10 @@ async def matching(nodes: Nodes, query: Query, expression: str) -> list[NodeStub
 
 
 class Scope:
-    """The ordinary nodes, and the external nodes that are in `external_ids` or held by `owner`."""
+    """The set of nodes that a roll reads from the servers.
+
+    It has all ordinary nodes, and each external node that is in `external_ids` or held by `owner`.
+    """
 
     def __init__(
         self, nodes: Nodes, owner: str, external_ids: AbstractSet[str]

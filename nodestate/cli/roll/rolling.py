@@ -1,12 +1,17 @@
-"""A roll under way: drain a node, wait for its work, run the program, wait for the node, open it.
+"""Carries out `node roll`, which maintains a set of nodes in turn.
 
-All that a roll knows is in the `Meta` of its holds, so a later run goes on where this one
-was killed. Nodes are taken in order, and a hold says how far the roll has `reached`: a node
-up to there without a hold is done. So no hold is released before another one says as much;
-if there is none, the next node is held for that, without a drain.
+For each node, the roll places a hold that drains it, waits until the moved allocations are healthy,
+runs the user's program, waits for the node to return, and releases the hold.
 
-Every write reads the node and then uses `cas`. That makes it safe to repeat after an unknown
-outcome, and keeps two rolls, or two runs of one roll, off each other's nodes.
+All of a roll's progress is stored in the `Meta` of its holds, so a later run resumes where an
+earlier one was killed. Nodes are taken in order, and each hold records how far the roll has
+`reached`: a node up to that point without a hold is done. So a hold is released only after another
+hold records the same progress. If the roll has no other hold, it places one on the next node for
+this purpose, without a drain.
+
+Every write first reads the node, and then uses check-and-set (`cas`). That makes the write safe to
+repeat after an unknown outcome, and keeps two rolls, or two runs of one roll, off each other's
+nodes.
 """
 
 import asyncio
@@ -42,16 +47,18 @@ from nodestate.wire.nodes import DrainShown, DrainSpec, NodeStub
 T = TypeVar("T")
 
 LOOK_S: Final = 2.0
-"""The longest blocking query: a timeout or another node's failure is noticed this late."""
+"""The longest wait of a blocking query. A timeout or another node's failure is noticed up to this
+late."""
 RETRY_S: Final = 1.0
 SERVERS_S_MAX: Final = 300.0
-"""How long the servers may be without an answer: the program may restart one of them."""
+"""How long a request is retried while the servers do not answer. The user's program may be
+restarting one of them."""
 SUSPICION_S_MAX: Final = 60.0
-"""How long a roll waits for an unreachable node that may have the room that it needs."""
+"""How long a roll waits for an unreachable node that may have room for the drained allocations."""
 LAST_NOTE_S_MAX: Final = 5.0
-"""How long a roll that has stopped, perhaps for lack of servers, tries to note that."""
+"""How long a stopped roll tries to mark its holds as stopped. The servers may be unreachable."""
 TELL_S: Final = 30.0
-"""How long a drain or a restart may take before a line says what it waits for."""
+"""How long a drain or a restart may take before the roll prints what it is waiting for."""
 NO_RESTART: Final = (
     "it has not restarted; a command that restarts nothing needs -no-restart"
 )
@@ -62,13 +69,16 @@ _OR_IGNORE: Final = ". -ignore-health goes on regardless"
 NAMES_SHOWN_MAX: Final = 10
 DRIVERS_MAX: Final = 24
 DRIVER_CHARACTERS_MAX: Final = 16
-"""With these limits the drivers that a hold notes fit `HOLD_META_BYTES_MAX`."""
+"""These two limits make the list of drivers in a hold's `Meta` fit `HOLD_META_BYTES_MAX`."""
 FRESH: Final = Query(consistent=True)
 _UNUSUAL: Final = 'Status != "ready" or Holds is not empty'
 
 
 class Step(StrEnum):
-    """How far a held node is; `NEXT` is only closed."""
+    """The step that the roll has reached on a node that it holds.
+
+    At `NEXT`, the node is only ineligible: its drain has not begun.
+    """
 
     NEXT = "next"
     DRAIN = "drain"
@@ -77,16 +87,18 @@ class Step(StrEnum):
 
 
 class Progress(msgspec.Struct, frozen=True, kw_only=True):
-    """The `Meta` of a roll's hold.
+    """A roll's progress, as it is stored in the `Meta` of each of the roll's holds.
 
-    `choice` is a digest of how the nodes were chosen, `reached` the last `Target.place` that
-    has had a hold. `run` is the id of the run that has the hold, on `host`, where `process`
-    and `program` are the marks of its processes. `ready_index` and `drivers` are what the
-    node had before the program.
+    `choice` is a digest of the filter or the names that chose the nodes. `reached` is the highest
+    `Target.place` of any node that the roll has held. `run` is the id of the run that last wrote
+    the hold, and `host` is that run's machine. `process` and `program` are the `process_mark` of
+    that run and of the user's program. `ready_index` and `drivers` are the hold's `ready_index` and
+    the node's healthy drivers from before the program ran.
 
-    For the web page: `reached_count` of the `total` nodes have had a hold. It rises with
-    `reached`, so the largest in any hold, less the holds, is the number that are done.
-    `stopped` is set by a run that fails or is interrupted; one that is killed cannot.
+    The other fields are for the web page. `reached_count` says how many of the `total` nodes the
+    roll has held so far. It rises with `reached`, so the number of finished nodes is the largest
+    `reached_count` in any hold, minus the number of holds. `stopped` is set by a run that fails or
+    is interrupted; a run that is killed cannot set it.
     """
 
     step: Step
@@ -104,25 +116,28 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def has_ended(self) -> bool:
-        """Say whether the run is known to be over; one on another machine may not be."""
+        """Say whether the run is known to have ended; always false for a run on another machine."""
         return self.host == platform.node() and not living_pid(self.process)
 
 
 def progress_of(hold: Hold | None) -> Progress | None:
-    """Return what a roll has noted in a hold; `None` if it is not a roll's."""
+    """Return the progress stored in a hold; `None` if the hold does not belong to a roll."""
     with suppress(msgspec.ValidationError):
         return msgspec.convert(hold and hold.meta, Progress, strict=False)
     return None
 
 
 def rolls_at(holds: Iterable[Hold]) -> dict[str, Progress]:
-    """Return the rolls that have begun with a node, by their owners."""
+    """Return, by owner, the progress of each roll that is past `Step.NEXT` in a node's holds."""
     noted = ((one.owner, progress_of(one)) for one in holds)
     return {owner: one for owner, one in noted if one and one.step is not Step.NEXT}
 
 
 def check_not_abandoned(node: NodeStub, own: str) -> None:
-    """Stop at a node at which another roll has stopped: waiting for it would be in vain."""
+    """Raise `StopError` if another roll began with this node, and its run has ended.
+
+    Waiting for that roll would be in vain. `own` is the owner of this roll's holds.
+    """
     for owner, noted in rolls_at(node.holds).items():
         if owner != own and noted.has_ended:
             raise StopError(
@@ -133,7 +148,11 @@ def check_not_abandoned(node: NodeStub, own: str) -> None:
 
 
 class Target(msgspec.Struct, frozen=True, kw_only=True):
-    """A node to roll; `place` sorts it, and `label` is safe to show and to type."""
+    """A node to roll.
+
+    `place` is the key that orders the roll's nodes. `label` is a name for the node that is safe to
+    print and to type.
+    """
 
     id: str
     label: str
@@ -170,7 +189,7 @@ class _OthersHold(NamedTuple):
 
 
 class StopError(Exception):
-    """Why the roll cannot go on."""
+    """An error that stops the roll; its text says why."""
 
 
 class _GoneError(StopError):
@@ -178,7 +197,10 @@ class _GoneError(StopError):
 
 
 def check_down(nodes: Iterable[NodeStub], options: Options) -> None:
-    """Stop if too many nodes are down; one that is held is down with somebody's knowledge."""
+    """Raise `StopError` if more nodes are down or disconnected than `-max-down` allows.
+
+    Skipped nodes do not count. Nor do held nodes, since somebody knows that they are down.
+    """
     down = [
         label_of(one)
         for one in nodes
@@ -203,10 +225,10 @@ def some_of(names: Sequence[str]) -> str:
 
 
 class Roll:
-    """One run of a roll.
+    """One run of a roll, which takes each node through its drain, the program and its return.
 
-    `held` is what earlier runs have left, by node id. `targets` are the nodes that are not
-    `done`, those with a hold first.
+    `targets` are the nodes that are not yet `done`, with the held nodes first. `held` is the
+    progress that earlier runs have stored in their holds, by node id.
     """
 
     def __init__(
@@ -250,7 +272,10 @@ class Roll:
     # The fleet
 
     async def run(self) -> None:
-        """Roll until all nodes are done, `failures` says why not, or the output is closed."""
+        """Roll the nodes until all are done, the roll fails, or the output can't be written.
+
+        The reasons for a failure are in `failures` afterwards.
+        """
         if self._is_ending:
             return
         self._session.console.begin_changes()
@@ -267,11 +292,17 @@ class Roll:
 
     @property
     def _is_ending(self) -> bool:
-        """Say whether no further node may begin. Only a failure cuts begun nodes short."""
+        """Say whether the roll must begin no further node, after a failure or lost output.
+
+        Only a failure also cuts short the nodes that have begun.
+        """
         return bool(self.failures) or self._session.console.has_lost_reader
 
     async def _note_stop(self) -> None:
-        """Mark the holds that are left, with one attempt each: only the page reads the mark."""
+        """Mark the remaining holds as `stopped`.
+
+        Each write is tried only once, since only the web page reads the mark.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(LAST_NOTE_S_MAX):
                 for id_ in list(self.held):
@@ -284,7 +315,7 @@ class Roll:
         skipped = [one for one in self._waiting if one in self._options.skipped]
         for target in [self._waiting.pop(id_) for id_ in skipped]:
             if self.held[target.id].step in {Step.COMMAND, Step.RETURN}:
-                # Nobody knows what the program has left of it.
+                # The program may have left the node in any state, so it stays ineligible.
                 reason = f"skipped by {self._options.owner}"
                 close = self._nodes.set_eligibility
                 await self._ask(partial(close, target.id, INELIGIBLE, reason=reason))
@@ -326,7 +357,12 @@ class Roll:
                 await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
 
     async def _begin(self, target: Target, *, is_alone: bool) -> bool:
-        """Start a node's drain, unless that has to wait for a node of this or another roll."""
+        """Start the node's drain, and return whether the node can now be rolled.
+
+        False means to try again later: the node has to wait for another node of this roll or for
+        another roll, or this roll is ending. Raises `StopError` if the node cannot be drained.
+        `is_alone` says that this roll is working on no other node.
+        """
         known = self.held.get(target.id)
         if known is not None and known.step in {Step.COMMAND, Step.RETURN}:
             return True
@@ -363,7 +399,10 @@ class Roll:
         raise StopError(f"{target.label} cannot be drained. {obstacle}")
 
     async def _check_fleet(self) -> list[NodeStub]:
-        """Return the nodes that are held or not ready, or stop the roll."""
+        """Return the nodes that are held or not ready.
+
+        Raises `StopError` if too many nodes are down, or if another run has taken over the holds.
+        """
         fleet, _ = await self._ask(partial(self._scope.read, FRESH, _UNUSUAL))
         for hold in (hold for one in fleet for hold in one.holds):
             if hold.owner == self._options.owner:
@@ -383,7 +422,10 @@ class Roll:
         }
 
     async def _lack_of_room(self, target: Target, fleet: Iterable[NodeStub]) -> str:
-        """Say what finds no room, of this node's work and of that on its way already."""
+        """Return a text about the allocations that would find no room; "" if all would.
+
+        The preview covers this node, and the nodes that any roll is draining already.
+        """
         if self._options.ignores_room or target.is_external:
             return ""
         ids = [one.id for one in fleet if one.drain and rolls_at(one.holds)]
@@ -399,7 +441,7 @@ class Roll:
         return "; ".join(lacks(preview))
 
     async def _await_others(self, others: set[_OthersHold]) -> bool:
-        """Wait until another roll has begun or finished a node; false if none does."""
+        """Wait until another roll begins or finishes a node; return false if none does in time."""
         # A roll that only holds its next node may itself be waiting for this one.
         has_begun = any(one.has_begun for one in others)
         limit_s = self._options.drain_s_max if has_begun else TELL_S
@@ -447,10 +489,11 @@ class Roll:
             self._draw()
 
     async def _await_drain(self, target: Target) -> None:
-        """Return once the agent has reported all work as stopped, or another node has failed.
+        """Wait until the agent has reported all drained allocations as stopped, or the roll fails.
 
-        By the drain's view: unlike the list of allocations, it counts those of jobs that the
-        token may not read. A drain that waits for a broken replacement stops the roll.
+        This reads the server's view of the drain, and not the list of allocations, because the view
+        also counts the allocations of jobs that the token may not read. A drain that waits for a
+        broken replacement stops the roll.
         """
         spec, began_s, index = self._options.drain, self._clock.monotonic_s(), 0
         told_s = looked_s = well_s = began_s
@@ -458,7 +501,8 @@ class Roll:
         limit_s = self._options.drain_s_max + spec.deadline / NANOSECONDS
         self._say(target, "draining", doing="draining")
         while not self.failures:
-            # Not at every change: it costs the server a pass over the jobs' allocations.
+            # Health is not asked for at every change, since that costs the server a pass over the
+            # jobs' allocations.
             looks = not self._options.ignores_health and self._is_over(looked_s, LOOK_S)
             read = self._nodes.drain_view(target.id, query=_after(index), missing=looks)
             found = await self._ask(read.answer)
@@ -496,9 +540,10 @@ class Roll:
             self._draw()
 
     async def _await_work(self, target: Target, *, is_held: bool) -> None:
-        """Return once what has left the node is healthy, or another node has failed.
+        """Wait until the allocations that moved off the node are healthy, or the roll fails.
 
-        With `-ignore-room`, work that finds no room is waited for only after the node is open.
+        With `-ignore-room`, allocations that find no room are waited for only once the node is
+        eligible again, and not while `is_held`.
         """
         if target.is_external:
             return
@@ -519,7 +564,11 @@ class Roll:
                 return  # an earlier run's work is awaited only to begin the next node
 
     def _check_work(self, view: DrainShown, since_s: float, *, is_held: bool) -> str:
-        """Say which moved work is not healthy; stop if that is final, or lasts too long."""
+        """Return a text about the moved allocations that are not healthy; "" if all are.
+
+        Raises `StopError` if one of them has been given up, or if `-health-timeout` has passed
+        since `since_s`.
+        """
         excused = "room" if is_held and self._options.ignores_room else ""
         missing = [one for one in view.missing or () if one.lacks != excused]
         if lost := [one for one in missing if one.lacks == "given_up"]:
@@ -535,7 +584,7 @@ class Roll:
         return text
 
     async def _await_last_attempt(self, target: Target) -> None:
-        """Wait for the program of a run that was killed, and for the node after it."""
+        """Wait until the program of an earlier, killed run has ended, and the node is ready."""
         began_s = self._clock.monotonic_s()
         while pid := living_pid(self._orphans.get(target.id, "")):
             text = f"the command of the last run is still at work (pid {pid})"
@@ -554,7 +603,8 @@ class Roll:
                 target.arguments,
                 lambda line: console.output(f"{target.label} | {line}"),
             ) as process:
-                # No reason to end the program halfway: the next write fails as well.
+                # A failed write is no reason to end the program halfway. The next write fails as
+                # well, and stops the roll then.
                 with suppress(StopError):
                     await self._note(target, program=process_mark(process.pid))
                 async with asyncio.timeout(self._options.command_s_max):
@@ -594,7 +644,10 @@ class Roll:
     async def _await_node(
         self, target: Target, lack: Callable[[Node, Hold], str], *, settle_s: float
     ) -> None:
-        """Wait until the node has lacked nothing, and not restarted, for `settle_s`."""
+        """Wait until the node has been in order, without a restart, for `settle_s` seconds.
+
+        `lack` returns what is still wrong with the node, or "" if it is in order.
+        """
         began_s = good_since_s = self._clock.monotonic_s()
         index, last = 0, None
         while True:
@@ -630,7 +683,10 @@ class Roll:
         return StopError(f"somebody has released the hold on {target.label}")
 
     def _own(self, hold: Hold) -> Progress:
-        """Return the progress in a hold of this roll's owner, unless another run has it."""
+        """Return the progress in one of this roll's holds.
+
+        Raises `StopError`, and forgets all holds and waiting nodes, if another run has taken over.
+        """
         noted = progress_of(hold)
         if noted is None or noted.run not in self._runs:
             self.held.clear()
@@ -641,7 +697,11 @@ class Roll:
     async def _note(
         self, target: Target, step: Step | None = None, **more: str
     ) -> bool:
-        """Place or update the node's hold; false if another roll has begun with the node."""
+        """Place or update the node's hold, and store the roll's progress in it.
+
+        Returns false, without a write, if a drain is to start but another roll has begun with the
+        node.
+        """
         async with self._writing:
             return await self._ask(lambda: self._write(target, step, more))
 
@@ -694,7 +754,7 @@ class Roll:
         return True
 
     async def _release(self, target: Target) -> str:
-        """Release the node's hold, and say whether it is open then."""
+        """Release the hold, and return the node's state: open, left closed, or still held."""
 
         async def release() -> Node:
             node = await self._nodes.read(target.id, FRESH)
@@ -713,7 +773,11 @@ class Roll:
         return "open" if node.scheduling_eligibility == ELIGIBLE else "left closed"
 
     async def _pass_on_progress(self, target: Target) -> None:
-        """See to it that another hold than this node's says how far the roll is."""
+        """Store the roll's progress in the hold of another node, before this node's is released.
+
+        Holds are the only record of the progress. If the roll has no other hold, the next waiting
+        node gets one.
+        """
         others = [id_ for id_ in self.held if id_ != target.id]
         if any(self.held[id_].reached == self._reached for id_ in others):
             return
@@ -728,7 +792,11 @@ class Roll:
     # The servers, and the terminal
 
     async def _ask(self, ask: Callable[[], Awaitable[T]]) -> T:
-        """Ask until a server answers, through an election or a restart."""
+        """Call `ask` until a server answers, retrying through an election or a restart.
+
+        A check-and-set conflict is retried too. Any other error, or one that lasts for
+        `SERVERS_S_MAX`, is raised as `StopError`.
+        """
         began_s = self._clock.monotonic_s()
         while True:
             try:
