@@ -1,4 +1,4 @@
-"""Hands the notices of `node watch` to the user's command, in batches that the command takes."""
+"""Sends the lines of `node watch` to the user's alert command, in batches and with retries."""
 
 import asyncio
 import math
@@ -16,17 +16,19 @@ GATHER_S: Final = 5.0
 RETRY_S_MAX: Final = 60.0
 WAITING_NODES_MAX: Final = 200_000
 BATCH_BYTES_MIN: Final = 1500
-"""Batches shrink no further. Chats take that much: Discord's limit is 2,000 characters."""
+"""After a failure the size limit of a batch is halved, but not below this. Chat services accept
+this much: Discord's limit is 2,000 characters."""
 SHARED_FAILURES_MAX: Final = 5
-"""After so many failures in the smallest batches, a notice is tried alone."""
+"""After a notice has failed this often in batches of the smallest size, it is sent alone."""
 
 
 class Alerts:
-    """The notices that wait for the command.
+    """The queue of notices (lines of `node watch`) that wait for the user's alert command.
 
-    A node has one notice, so a stale line never follows a newer one. New notices share no batch
-    with failed ones, since the command may refuse one of those for ever. For the same reason,
-    a batch that keeps failing is followed by one of its notices alone, each in turn.
+    The queue has at most one notice for each node, so a stale line never follows a newer one. New
+    notices never share a batch with notices that have failed, since the command may refuse one of
+    those for ever. For the same reason, if a batch keeps failing, its notices are sent alone in
+    turn.
     """
 
     def __init__(self, session: Session) -> None:
@@ -61,7 +63,10 @@ class Alerts:
                 pauses.reset()
 
     async def end_with(self, notice: Notice) -> None:
-        """Send the notice alone, and then begin further batches for one `-command-timeout`."""
+        """Send the watch's last notice alone, and then the notices that still wait.
+
+        No further batch is begun once one `-command-timeout` has passed after that first notice.
+        """
         if failure := await self._run(self._line(notice)):
             self._warn(f"the command {failure}, and is not tried again")
         clock = self._session.clock
@@ -73,7 +78,10 @@ class Alerts:
                 return
 
     async def _send_batch(self) -> str:
-        """Return how the command failed. Then, or if cancelled, the batch waits again."""
+        """Run the command on one batch, and return why it failed, or "" if it succeeded.
+
+        A batch that fails or is cancelled is queued again.
+        """
         is_retry = bool(self._failed) and (self._is_retry_next or not self._new)
         batch = self._take(self._failed if is_retry else self._new)
         content = b"".join(map(self._line, batch))
@@ -83,7 +91,8 @@ class Alerts:
         finally:
             if failure:
                 self._put_back(batch)
-        # While the command works, the queues take turns: a flapping node starves no retry.
+        # As long as the command succeeds, new and failed notices take turns, so that a flapping
+        # node cannot starve the retries.
         self._is_retry_next = not (failure or is_retry)
         if failure:
             self._batch_bytes_max = max(len(content) // 2, BATCH_BYTES_MIN)
@@ -138,7 +147,7 @@ class Alerts:
         return line
 
     async def _run(self, content: bytes) -> str:
-        """Run the command once, and return how it failed; "" if it did not."""
+        """Run the command with `content` as its input; return why it failed, or "" on success."""
         args = self._session.args
         write_line = self._session.console.error
         try:

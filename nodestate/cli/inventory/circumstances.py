@@ -1,6 +1,7 @@
-"""What a node's events say: since when and why the node is down, and why it is closed.
+"""Works out from a node's events since when and why it is down, and why it is ineligible.
 
-`StatusUpdatedAt` is not that time, since a hold or a change of eligibility moves it too.
+`StatusUpdatedAt` does not say since when a node is down, because a hold or a change of eligibility
+updates it too.
 """
 
 from typing import Final
@@ -20,7 +21,10 @@ from nodestate.model.node import INELIGIBLE, Node, NodeEvent
 
 
 class Circumstances(Struct, frozen=True, gc=False):
-    """A node's last outage, and the reason for closing it. 0 and "" stand for unknown."""
+    """When a node's last outage began and ended, its `cause`, and the `reason` it is ineligible.
+
+    0 and "" stand for unknown.
+    """
 
     down_ns: int = 0
     cause: str = ""
@@ -34,10 +38,11 @@ UNKNOWN: Final = Circumstances()
 def circumstances_of(
     node: Node, old: Node | None = None, known: Circumstances = UNKNOWN
 ) -> Circumstances:
-    """Add what is new in `node` to what is `known` of its older record `old`.
+    """Return the node's circumstances: `known`, updated with the events that are new since `old`.
 
-    A node keeps only ten events, so `known` may say more than they do. It is dropped if events
-    were missed in between, since the node may have returned and failed again.
+    `old` is the previous record of the node, and `known` is the result for that record. A node
+    keeps only ten events, so `known` may say more than they do. `known` is dropped if events were
+    missed in between, since the node may have returned and failed again.
     """
     events = node.events
     if old is not None and old.events and old.events[-1] in events:
@@ -50,7 +55,8 @@ def circumstances_of(
         if event.message in CAUSE_OF_EVENT:
             known = Circumstances(at_ns, CAUSE_OF_EVENT[event.message])
         elif event.message == nodes.REGISTERED and node.external:
-            # It was registered as down, or else any outage has a later event of its own.
+            # Assume that the node was registered as down. If it was not, any outage has a later
+            # event of its own, which replaces this assumption.
             known = Circumstances(at_ns, REPORTED)
         elif event.message in RETURN_EVENTS:
             known = UNKNOWN if known.back_ns else replace(known, back_ns=at_ns)
@@ -64,7 +70,8 @@ def _reason_of(node: Node, events: tuple[NodeEvent, ...], earlier: str) -> str:
     if node.scheduling_eligibility != INELIGIBLE:
         return ""
     if node.holds:
-        # This hold is made from the events, so it too may have lost the reason.
+        # The hold of the owner `ELIGIBILITY` is made from the node's events. If the event was gone
+        # by then, the hold has no reason, so `earlier` is used.
         closing = hold_of(node, ELIGIBILITY)
         return "" if closing is None else closing.reason or earlier
     return why_closed(node, events, earlier)

@@ -1,4 +1,8 @@
-"""Finds out by TCP or ping whether a machine is up, and tells that from the prober's own trouble."""
+"""Checks by TCP or ping whether a machine is up.
+
+A failure of the machine is told apart from a problem of the prober, the process that does the
+checking.
+"""
 
 import asyncio
 import errno
@@ -17,16 +21,18 @@ from nodestate.model.node import NodeStatus
 from nodestate.portable import allow_open_files
 
 CONNECT_S_MAX: Final = 2.0
-"""Long enough for the system to send a lost first packet again."""
+"""The timeout of a connection; long enough for the system to resend a lost first packet."""
 RESEND_S: Final = 1.0
-"""When a ping or a connection sends its lost first packet again."""
+"""The time after which a ping or a connection resends a lost first packet."""
 LOOKUP_S_MAX: Final = 30.0
-"""Above the resolver's own limits: with its first name server down, each look-up takes 5 s."""
+"""The timeout of a name look-up. It is above the resolver's own limits: while the first name server
+is down, each look-up takes 5 s."""
 LOOKUP_THREADS: Final = 32
 LOOKUPS_MAX: Final = 128
-"""Few enough that each look-up gets a thread in time, also from a slow resolver."""
+"""How many look-ups may be under way; few enough that each gets a thread before its timeout, even
+with a slow resolver."""
 ADDRESSES_MAX: Final = 8
-"""The addresses of one host name that are tried."""
+"""How many addresses of one host name are tried at most."""
 SOCKETS_MAX: Final = 2048
 SPARE_FILES: Final = 128
 """File descriptors that are left for look-ups, and for the connections to the servers."""
@@ -36,7 +42,8 @@ _DISCARD_PORT: Final = 9
 _OF_MACHINE: Final = frozenset(
     {errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.EHOSTDOWN, errno.ETIMEDOUT}
 )
-"""Any other error may be the prober's own, and so says nothing of a machine."""
+"""The errors that mean that the machine is down. Any other error may be a problem of the prober,
+and so says nothing about the machine."""
 _AFTER_ACCEPT: Final = frozenset({errno.ECONNRESET, errno.EPIPE})
 _FORBIDDEN: Final = frozenset({errno.EACCES, errno.EPERM})
 _WITHOUT_IPV6: Final = _FORBIDDEN | {
@@ -48,7 +55,11 @@ _WITHOUT_IPV6: Final = _FORBIDDEN | {
 
 
 class ProbeResult(NamedTuple):
-    """What a probe found. Without a `status`, `cause` is the prober's own trouble."""
+    """The result of probing one machine.
+
+    If `status` is `None`, the prober could not tell, and `cause` describes the prober's own
+    problem.
+    """
 
     status: NodeStatus | None
     cause: str
@@ -76,7 +87,8 @@ class Dialer:
         )
         self._sockets = asyncio.Semaphore(self.socket_count)
         self._lookup_places = asyncio.Semaphore(LOOKUPS_MAX)
-        # Not the event loop's threads: the client needs those to look up the servers.
+        # Look-ups get their own threads, since the client needs the event loop's threads to look up
+        # the servers.
         self._lookups = ThreadPoolExecutor(
             min(LOOKUP_THREADS, files_max // 8), "lookup"
         )
@@ -85,7 +97,10 @@ class Dialer:
         self._lookups.shutdown(wait=False, cancel_futures=True)
 
     async def probe_again(self, host: str, ports: Sequence[ProbePort]) -> ProbeResult:
-        """Make the second try, without which no machine counts as down."""
+        """Probe a machine for the second time; no machine counts as down after only one try.
+
+        Silence gives no status if the prober's neighbour (ARP) table overflowed meanwhile.
+        """
         overflow_count = _neighbour_overflows()
         verdict = await self.probe(host, ports)
         if verdict.is_silent and _neighbour_overflows() > overflow_count:
@@ -97,7 +112,7 @@ class Dialer:
         return verdict
 
     async def probe(self, host: str, ports: Sequence[ProbePort]) -> ProbeResult:
-        """Ask all ports of all of the host's addresses, until one answers."""
+        """Try all ports on all of the host's addresses concurrently, until one answers."""
         try:
             ips = [host] if family_of(host) else await self._look_up(host)
         except (OSError, UnicodeError) as error:
@@ -119,7 +134,8 @@ class Dialer:
                             other.cancel()
                         return task.result()
         failures = [task.result() for task in tasks]
-        # Many probers have no IPv6. A host with both kinds of address would then never be down.
+        # Many probers have no IPv6. If that error counted, a host with both kinds of address would
+        # never be reported as down.
         if socket.AF_INET in map(family_of, ips):
             failures = [one for one in failures if not one.lacks_ipv6]
         return _of_failures(failures)
@@ -132,8 +148,9 @@ class Dialer:
 
     async def _ask(self, ip: str, port: ProbePort) -> ProbeResult:
         async with self._sockets:
-            # A router's "network unreachable" takes as long as silence, and is asked as often.
-            # Else a prober whose uplink fails would blame the fleet before it misses the servers.
+            # If a router answers "network unreachable", wait as long and ask as often as for a
+            # silent machine. Otherwise a prober whose uplink fails would report all machines as
+            # down before it notices that no server answers.
             for pause_s in (RESEND_S, CONNECT_S_MAX - RESEND_S):
                 code = await (
                     ping_error(ip) if port == PING else connect_error(ip, port)
@@ -188,10 +205,10 @@ def _of_failures(failures: Sequence[ProbeResult]) -> ProbeResult:
 
 
 def _neighbour_overflows() -> int:
-    """Count how often Linux had no room for a neighbour; 0 where the system does not tell.
+    """Count how often Linux's neighbour (ARP) tables were full; 0 if the system does not tell.
 
-    By default, there is room for 1,024 machines on the prober's own links. A packet to a
-    further machine is dropped, and a connection gets no error for that.
+    By default, there is room for 1,024 machines on the prober's own links. A packet to a further
+    machine is dropped, and the connection gets no error for that.
     """
     count = 0
     for path in NEIGHBOUR_STATISTICS:
@@ -225,13 +242,15 @@ async def connect_error(ip: str, port: int) -> int:
                     await asyncio.get_running_loop().sock_connect(
                         connection, (ip, port)
                     )
-                # On the prober's own machine, a socket may get the closed port and meet itself.
+                # When the prober probes a closed port of its own machine, the socket may get that
+                # port as its local port, and connect to itself.
                 return (
                     errno.ECONNREFUSED
                     if connection.getsockname()[:2] == (ip, port)
                     else 0
                 )
-            # The time may have run out only because this process stood still: ask the socket.
+            # The timeout may have passed only because this process was paused, so ask the socket
+            # for its state.
             with suppress(OSError):
                 connection.getpeername()
                 return 0

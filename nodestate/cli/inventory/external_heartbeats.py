@@ -11,13 +11,18 @@ from nodestate.wire.nodes import ExternalHeard
 
 NAMES_BYTES_MAX: Final = 64 << 20
 NODES_PER_REQUEST_MAX: Final = 5000
-"""Few enough to fit in a body, and to be answered in time if every node changes."""
+"""How many nodes one request names at most; few enough to fit in a request body, and to be answered
+in time even if every node changes."""
 
 
 async def heartbeat_external(
     session: Session, client: Client, arguments: Sequence[str]
 ) -> None:
-    """Print only changes, so that cron stays quiet; fail at the end if a node is unknown."""
+    """Report the named external nodes as ready, or with `-down` as down.
+
+    Only changes are printed, so that cron stays quiet. An unknown name fails the command, but only
+    after all other nodes have been reported.
+    """
     if not arguments:
         raise session.refuse("-external takes names or ids, or - to read them")
     is_down = session.args.down or session.args.status == "down"
@@ -37,7 +42,8 @@ async def heartbeat_external(
             answers.append(await client.nodes.heartbeat_external(down=batch))
         else:
             answers.append(await client.nodes.heartbeat_external(ready=batch))
-    # Texts in one list cause no `Errors`.
+    # `errors` is not merged: the servers refuse no entry if all are strings, and all are in the
+    # same list (ready or down).
     heard = ExternalHeard(
         index=max((one.index for one in answers), default=0),
         changed=tuple(name for one in answers for name in one.changed),

@@ -1,4 +1,4 @@
-"""Looks up a machine's addresses, and tells a name without any from a failed name server.
+"""Looks up a host name's addresses, and tells a name that has none from a name server that fails.
 
 `getaddrinfo` cannot tell the two apart: glibc returns the error of its last source. With RHEL's
 `hosts: files dns myhostname`, a silent name server gives `EAI_NONAME` for every machine.
@@ -12,13 +12,16 @@ from dns import flags, name, resolver
 from dns.exception import DNSException
 
 RESEND_S: Final = 1.0
-"""Time for another query, after the name server has been silent once."""
+"""The extra time for a second query, after the first one has got no answer."""
 
 _NO_SUCH_NAME: Final = frozenset({socket.EAI_NONAME, socket.EAI_NODATA})
 
 
 def addresses_of(host: str) -> list[str]:
-    """Return no address only if the first name server confirms that. Blocks; raises `OSError`."""
+    """Return the host's IP addresses. The call blocks, and raises `OSError` if the look-up fails.
+
+    The list is empty only if the first name server confirms that the name has no address.
+    """
     try:
         found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except socket.gaierror as error:
@@ -33,10 +36,14 @@ def addresses_of(host: str) -> list[str]:
 
 
 def is_confirmed_missing(host: str) -> bool:
-    """Ask the first name server of `resolv.conf` for the name, also in each search domain."""
+    """Say whether the first name server of `resolv.conf` confirms that the host has no address.
+
+    The name is asked for as it is, and in each search domain.
+    """
     try:
         servers = resolver.Resolver()
-        # A later one is often public, and denies all of the site's names while the first is down.
+        # Later name servers are not asked. They are often public ones, which would deny all of the
+        # site's names while the first is down.
         servers.nameservers = servers.nameservers[:1]
         servers.lifetime = servers.timeout + RESEND_S
         domains = servers.search or [servers.domain]

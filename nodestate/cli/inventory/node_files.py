@@ -1,4 +1,4 @@
-"""The nodes that `node register` is given: by its flags, by a file, or by both."""
+"""Reads the nodes that `node register` is to register from its flags, from a file, or from both."""
 
 import platform
 from typing import Any
@@ -33,7 +33,11 @@ _READING = "Error reading nodes"
 
 
 def given_machines(session: Session) -> MachineList:
-    """Return what is to be registered. Nodes in JSON have the flags' values filled in."""
+    """Return the machines to register.
+
+    External nodes in JSON already have the flags' values filled in. The rows of a table or list do
+    not; see `flag_fields`.
+    """
     args = session.args
     if (args.column or args.sheet) and not (args.external and args.file):
         raise session.refuse("-column and -sheet need -external and -file")
@@ -150,14 +154,17 @@ def flag_fields(session: Session) -> Fields:
 
 
 def _check_flags(session: Session) -> None:
-    """Refuse a wrong flag once, and not as a fault of each row."""
+    """Check the flags on a sample row, so that a wrong flag gives one error, not one per row."""
     sample = Machine(place="", name="a", fields={NAME: "a", ADDRESS: "a"})
     if error := change_for(sample, None, flag_fields(session)).error:
         raise session.refuse(f"A flag is wrong: {error}")
 
 
 def _filled_in(node: dict[str, Any], given: dict[str, Any]) -> dict[str, Any]:
-    """Add what the node lacks, also inside its maps. A file may spell `Meta` in any case."""
+    """Return `node` with its missing keys taken from `given`, also within `Attributes` and `Meta`.
+
+    A file may spell those two keys in any letter case.
+    """
     filled = given | node
     for name in ("Attributes", "Meta"):
         own = value_at(node, name)

@@ -38,7 +38,7 @@ CHECKS_APART_S: Final = 1.0
     "node watch",
     "-- mail -s nodes ops@example.com",
     does="read",
-    asks="server",  # which takes -stale away: an outdated list would give false lines
+    asks="server",  # so there is no -stale: an outdated list would give false lines
     program="behind --",
     writes_log=True,
     flags=[
@@ -89,8 +89,9 @@ async def _watch(session: Session, client: Client) -> None:
             alerts.keep_sending(),
         )
     except NodestateError:
-        # After a token has expired, no alert would look like no outage. A refusal at the start
-        # is not told: under systemd, that would be a mail at each restart.
+        # Tell the alert command that the watch has ended, as it does when its token expires.
+        # Otherwise the lack of alerts would look like a lack of outages. A refusal at the start
+        # sends no alert: under systemd, that would be a mail at each restart.
         if args.program and nodes.index:
             ended = Notice(time=session.now(), changes=(WATCH_ENDED,))
             log_line(session.console.output, ended.line(is_json=args.json))

@@ -1,4 +1,4 @@
-"""What `node watch` tells: of a node that has changed, or of the servers."""
+"""Builds the lines (notices) that `node watch` prints about a changed node or the servers."""
 
 import errno
 from collections.abc import Callable, Iterator
@@ -25,15 +25,21 @@ _PHRASES: Final = {
     SERVERS_BACK: "The servers answer again",
     WATCH_ENDED: "The watch has ended, as a server refuses it: see its log, and its token",
 }
-"""Any other change is what the node now is, such as `down` or `draining`."""
+"""The wording of special changes. Any other change is the node's new state, and is worded like `is
+down` or `is draining`."""
 _CAUSES: Final = {REPORTED: "reported down", TTL: "not heard of within its TTL"}
 SILENT: Final = frozenset({NodeStatus.DOWN, NodeStatus.DISCONNECTED})
 _SHORTENINGS: Final = ((256, 4), (64, 2), (16, 1))
-"""The characters of each text, and the number of holds, that a line keeps if it is too long."""
+"""The stages in which a line that is too long is shortened. Each says how many characters of each
+text are kept, and how many holds."""
 
 
 class Notice(Record, frozen=True, kw_only=True):
-    """One line. `earlier` has the changes, from `earlier_time` on, that were merged into it."""
+    """One line of `node watch`: what has changed about a node, or about the servers.
+
+    If older notices were merged into this one, `earlier` has their changes, and `earlier_time` is
+    the time of the oldest.
+    """
 
     time: str
     changes: tuple[str, ...]
@@ -46,7 +52,7 @@ class Notice(Record, frozen=True, kw_only=True):
     holds: tuple[Hold, ...] = ()
     earlier: tuple[str, ...] = ()
     earlier_time: str = ""
-    # No key has the word "down": scripts look for it in the whole line.
+    # No JSON key may contain the word "down", since scripts search the whole line for it.
     since: str = ""
     cause: str = ""
     reason: str = ""
@@ -72,7 +78,8 @@ class Notice(Record, frozen=True, kw_only=True):
             return replace(self, since=since, cause=known.cause, reason=known.reason)
         if not was_silent:
             return replace(self, reason=known.reason)
-        # A return gets no reason: "shut down for new disks" would look like an outage to scripts.
+        # The line for a node that is back has no reason. To scripts, a reason such as "shut down
+        # for new disks" would look like an outage.
         if not 0 < known.down_ns <= known.back_ns:
             return self
         seconds = round((known.back_ns - known.down_ns) / NANOSECONDS)
@@ -92,7 +99,7 @@ class Notice(Record, frozen=True, kw_only=True):
         return replace(merged, after_seconds=older.after_seconds)
 
     def ever_shorter(self) -> Iterator[Self]:
-        """Yield the notice, and then versions with less and less of the users' texts."""
+        """Yield the notice, and then ever shorter versions, with cut texts and fewer holds."""
         yield self
         for length, hold_count in _SHORTENINGS:
             holds = (
@@ -108,7 +115,10 @@ class Notice(Record, frozen=True, kw_only=True):
             )
 
     def line(self, *, is_json: bool) -> str:
-        """Return one line, whatever the node's texts: `mail` runs a line that begins with `~!`."""
+        """Format the notice as exactly one line, even if the node's texts have line breaks.
+
+        A second line would be dangerous: `mail` runs a line that begins with `~!` as a command.
+        """
         if is_json:
             return printable(encode_json(self).decode())
         text = " and ".join(_PHRASES.get(one, f"is {one}") for one in self.changes)
@@ -132,7 +142,7 @@ class Notice(Record, frozen=True, kw_only=True):
         return printable(f"{self.time} {'; '.join(parts)}")
 
     def _outage_text(self) -> str:
-        """Return what follows `is down` or `is ready`."""
+        """Return the text after `is down` or `is ready`: the outage's start, or its length."""
         if self.after_seconds is not None:
             return f" after {_duration_text(self.after_seconds)}"
         return f" since {self.since} ({_CAUSES[self.cause]})" if self.since else ""
@@ -143,7 +153,7 @@ def _cut(text: str, length: int) -> str:
 
 
 def _duration_text(seconds: int) -> str:
-    """Write `5m` or `2d3h10s`."""
+    """Format seconds as a duration such as `5m` or `2d3h10s`."""
     text = ""
     for unit, length in (("d", 86_400), ("h", 3600), ("m", 60), ("s", 1)):
         count, seconds = divmod(seconds, length)

@@ -1,4 +1,4 @@
-"""What `node outages -summary` prints: one row for each node."""
+"""Prints the table or CSV of `node outages -summary`, which has one row for each node."""
 
 from typing import Final
 

@@ -1,4 +1,4 @@
-"""`node outages`: what was down, when, and for how long."""
+"""The command `node outages`, which lists which nodes were down, when, and for how long."""
 
 from typing import Annotated, Final
 

@@ -16,14 +16,16 @@ from typing import Final, NamedTuple
 
 REQUESTS_MAX: Final = 2
 REPLY_S_MAX: Final = 1.0
-"""The wait after each request. A late reply to the first request counts in the second wait."""
+"""How long to wait for a reply after each request. A late reply to the first request still counts
+during the second wait."""
 READS_MAX: Final = 64
-"""The packets that one socket reads in an iteration of the event loop."""
+"""How many packets are read from one socket at most, in one iteration of the event loop."""
 PACKET_BYTES_MAX: Final = 256
 
 _HEADER_BYTES: Final = 8
 _TOKEN_BYTES: Final = 56
-"""The size that the program `ping` sends, and that every device therefore answers."""
+"""The size of a request's random payload. The program `ping` sends this size, so every device
+answers it."""
 
 
 class _Icmp(NamedTuple):
@@ -41,7 +43,7 @@ _ICMP: Final = {
 
 
 def reason_against_pings() -> str:
-    """Say why this process can ping no machine; empty if it can. Sends nothing."""
+    """Return why this process cannot send pings, or "" if it can. The check sends nothing."""
     try:
         _open(socket.AF_INET).close()
     except PermissionError:
@@ -60,12 +62,13 @@ def _open(family: socket.AddressFamily) -> socket.socket:
 
 
 async def ping_error(ip: str) -> int:
-    """Return the system's error number, or 0 if the machine answers."""
+    """Ping a machine. Return 0 if it answers, and otherwise the system's error number."""
     if ":" in ip:
         ip = str(IPv6Address(ip).ipv4_mapped or ip)
     family = socket.AF_INET6 if ":" in ip else socket.AF_INET
     icmp = _ICMP[family]
-    # The kernel reuses identifiers, so only the token tells a late reply to an earlier ping.
+    # The kernel reuses ICMP identifiers, so only this random payload tells the reply to this ping
+    # from a late reply to an earlier ping.
     token = os.urandom(_TOKEN_BYTES)
     try:
         with _open(family) as channel:
@@ -84,7 +87,7 @@ async def ping_error(ip: str) -> int:
 
 
 def echo_request(request_type: int, sequence: int, token: bytes) -> bytes:
-    """Return the packet with its checksum (RFC 1071), which macOS does not fill in."""
+    """Return an ICMP echo request with its checksum (RFC 1071), which macOS does not fill in."""
     rest = struct.pack("!HH", 0, sequence) + token
     checksum = -int.from_bytes(bytes([request_type, 0]) + rest) % 0xFFFF
     return struct.pack("!BBH", request_type, 0, checksum) + rest
@@ -100,7 +103,7 @@ async def _wait_for_reply(channel: socket.socket, ip: str, token: bytes) -> bool
                 readable.clear()
                 await readable.wait()
     except TimeoutError:
-        # The time may have run out only because this process stood still.
+        # The timeout may have passed only because this process was paused, so read once more.
         return _read_reply(channel, ip, token)
     finally:
         loop.remove_reader(channel.fileno())
@@ -108,7 +111,7 @@ async def _wait_for_reply(channel: socket.socket, ip: str, token: bytes) -> bool
 
 
 def _read_reply(channel: socket.socket, ip: str, token: bytes) -> bool:
-    """Say whether the reply is among the packets that wait. An ICMP error raises `OSError`."""
+    """Read the queued packets, and say whether one is the reply. An ICMP error raises `OSError`."""
     family = channel.family
     for _ in range(READS_MAX):
         try:

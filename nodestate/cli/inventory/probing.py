@@ -1,7 +1,8 @@
 """`node probe`: checks the external nodes, and reports which are up and which are down.
 
-Machines wait in a queue for a worker, and verdicts wait for the next report. So neither a silent
-machine nor a silent server holds up the probes of other machines.
+Machines wait in a queue until a worker task probes them, and the results wait for the next report
+to the servers. So neither a silent machine nor a silent server holds up the probes of other
+machines.
 """
 
 import asyncio
@@ -50,10 +51,12 @@ FAILURES_MAX: Final = 10_000
 REPORT_NODES_MAX: Final = 1000
 REPORTS_APART_S: Final = 0.25
 REPORT_S_MAX: Final = 5.0
-"""With `-every`, a report is then sent again: `follow()` has left a frozen server by then."""
+"""With `-every`, a report that is not answered within this time is sent again. By then, `follow()`
+has moved on from a frozen server to another one."""
 PROBES_PER_TTL_MIN: Final = 2
 CUT_OFF_S_MIN: Final = 4.0
-"""Above the usual age of the followed list, 2 s, and below the 5 s of a silent machine's probe."""
+"""The prober counts as cut off from the servers once its list of nodes is this old. The value is
+above the list's usual age, 2 s, and below the 5 s that it takes to probe a silent machine."""
 
 _FIELDS: Final = ("Name", "External", "Address", "Status", "TTL", f"Meta.{PORT_KEY}")
 
@@ -123,7 +126,11 @@ class _Finding(NamedTuple):
 
 
 class _Prober:
-    """Probes `nodes` once, or with `every_s` until an error ends it."""
+    """Probes external nodes, and reports to the servers which are up and which are down.
+
+    If `every_s` is 0, it makes one pass over `nodes`. Otherwise it begins a pass every `every_s`
+    seconds, until an error ends it.
+    """
 
     def __init__(
         self,
@@ -143,18 +150,19 @@ class _Prober:
         self._every_s = every_s
         self._failures_min: int = session.args.failures
         self._failures: Counter[str] = Counter()
-        """The passes that each node has failed since its last success."""
+        """How many passes each node has failed since its last success."""
         # Host names have their own queue, or a dead name server would hold up all machines.
         self._by_ip: asyncio.Queue[Node] = asyncio.Queue()
         self._by_name: asyncio.Queue[Node] = asyncio.Queue()
         self._second_tries = SecondTries(self._clock)
         self._queued_s: dict[str, float] = {}
-        """Since when each node waits for its verdict."""
+        """The time at which each node was queued, for the nodes whose probe has no result yet."""
         self._doubted: dict[str, Node] = {}
-        """Nodes that failed while no server answered; they are probed again when one does."""
+        """The nodes that failed their probe while no server answered. They are probed again when a
+        server answers."""
         self._unreported: dict[str, _Finding] = {}
         self._statuses: dict[str, NodeStatus | None] = {}
-        """What was last reported of each node, or else its status at first sight."""
+        """The status that was last reported for each node, or else its status when first seen."""
         self._troubles: dict[str, str] = {}
         self._untold_troubles: defaultdict[str, list[str]] = defaultdict(list)
 
@@ -208,7 +216,11 @@ class _Prober:
         return isinstance(nodes, FollowedNodes) and nodes.age_s >= CUT_OFF_S_MIN
 
     async def _work(self, queue: asyncio.Queue[Node]) -> NoReturn:
-        """Make first tries. A second try has its own task, so that its wait holds up no node."""
+        """Take nodes from the queue, and probe each for the first time.
+
+        A node that fails gets its second try in a task of its own, so that the wait for that try
+        holds up no other node.
+        """
         async with asyncio.TaskGroup() as group:
             while True:
                 node = await queue.get()
@@ -235,8 +247,8 @@ class _Prober:
         await self._second_tries.wait_for_turn(node, len(ports))
         was_cut_off = was_cut_off or self._is_cut_off()
         verdict = await self._dialer.probe_again(address, ports)
-        # Without its own network, a prober finds every machine silent. It would report the
-        # whole fleet as down in the moment that the network returns.
+        # A prober that has lost its own network finds every machine silent. If that counted, it
+        # would report all machines as down as soon as the network returns.
         if verdict.status is NodeStatus.DOWN and (was_cut_off or self._is_cut_off()):
             verdict = ProbeResult(
                 None, "no server answers, so the prober may be cut off"
@@ -264,7 +276,7 @@ class _Prober:
 
     def _check_ttl(self, node: Node, status: NodeStatus, took_s: float) -> None:
         pass_s = max(self._every_s, took_s)
-        # A machine that is down takes longer, but needs no heartbeat.
+        # Probing a machine that is down takes longer, but such a machine needs no heartbeat.
         pace_s = pass_s if status is NodeStatus.READY else self._every_s
         forgiven_count = self._failures_min - 1
         ttl_s_min = PROBES_PER_TTL_MIN * pace_s + forgiven_count * pass_s
@@ -323,7 +335,7 @@ class _Prober:
                 self._print(self._session.console.error, "The servers answer again")
 
     async def _report(self, limit_s: float | None) -> None:
-        """Report the verdicts that wait. After an error, the rest of them still wait."""
+        """Send the unreported results to the servers; after an error, the unsent ones are kept."""
         for text, names in self._untold_troubles.items():
             self._warn(f"{some_of(sorted(names))}: {text}")
         self._untold_troubles.clear()
@@ -334,7 +346,7 @@ class _Prober:
             for finding in batch:
                 newer = self._unreported.pop(finding.node.id, finding)
                 if newer is not finding:
-                    # It goes behind those that have waited.
+                    # A newer result arrived meanwhile. Queue it behind those that have waited.
                     self._unreported[finding.node.id] = newer
 
     def _is_current(self, finding: _Finding) -> bool:
@@ -356,7 +368,8 @@ class _Prober:
         purged = set(heard.unknown)
         verb = "would be" if session.args.plan else "is"
         for node, (status, cause, *_) in findings:
-            # If an answer was lost, the repeated report changes nothing.
+            # `changed` alone is not enough: if the server's answer was lost, the repeated report
+            # changes nothing.
             is_news = node.id in changed or self._statuses.get(node.id) is not status
             self._statuses[node.id] = status
             if is_news and node.id not in purged:

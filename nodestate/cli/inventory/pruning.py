@@ -1,4 +1,4 @@
-"""`node register -prune`: purges the external nodes that a list no longer has."""
+"""`node register -prune`: purges the external nodes that are no longer in the imported list."""
 
 from collections.abc import Sequence
 from http import HTTPStatus
@@ -24,7 +24,10 @@ _REASON: Final = "no longer in the list of machines"
 async def find_unlisted(
     session: Session, client: Client, given: MachineList, plan: RegisterPlan
 ) -> list[Entry]:
-    """Return the nodes to purge, and name those that are skipped."""
+    """Return the external nodes that match `-prune` and are not in the given list.
+
+    A held node is left out, with a warning. If the list has a bad row, no node is returned.
+    """
     names = {one.name for one in given.machines} | given.left_out
     ids = {one.known.id for one in plan.changes if one.known}  # JSON may rename a node
     fields = (NAME, "External", "Holds", "ModifyIndex")

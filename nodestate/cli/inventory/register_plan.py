@@ -1,4 +1,4 @@
-"""What `node register` would change: it compares the given nodes with those of the cluster."""
+"""Works out what `node register` would change, by comparing the given nodes with the cluster's."""
 
 import asyncio
 import re
@@ -30,15 +30,17 @@ from nodestate.wire.nodes import APPLIED_KEYS
 
 READS_AT_ONCE: Final = 16
 CONSISTENT: Final = Query(consistent=True)
-"""A follower that lags would have an import undo the latest changes, or skip a needed one."""
+"""The query for reading the cluster's nodes. With the answer of a follower that lags, an import
+would undo the latest changes, or skip a needed change."""
 
 
 class RegisterPlan(msgspec.Struct, frozen=True, kw_only=True):
-    """A change for each of the given machines, in their order."""
+    """What `node register` will do: one change for each given machine, in the input's order."""
 
     changes: list[MachineChange]
     replaced_by: dict[int, int]
-    """For the position of a machine whose name comes again, the position that counts."""
+    """If a machine is listed more than once, only its last entry counts. This maps the position in
+    `changes` of each earlier entry to the position of the last."""
     warnings: list[str]
 
     @property
@@ -95,7 +97,8 @@ async def make_plan(
     except ResponseError as error:
         if given.machines[0].whole is None or args.plan or args.prune:
             raise
-        # A whole node can be registered without a read, and by a caller who may not read.
+        # A node given in JSON or by flags is sent whole. So it can be registered without a read,
+        # even by a caller who may not read nodes.
         if error.status != HTTPStatus.FORBIDDEN:
             warnings.append(f"cannot tell what this removes from a node: {error}")
         may_read = False
@@ -128,7 +131,7 @@ async def make_plan(
 async def _known_nodes(
     session: Session, client: Client, given: MachineList
 ) -> list[KnownNode]:
-    """Return at least the nodes that the given ones may replace."""
+    """Read the cluster's nodes that the given machines may replace, and possibly others too."""
     args = session.args
     if not (args.id or args.file or args.external):
         return []  # the node's id is new
@@ -158,7 +161,7 @@ async def _names_in_any_case(client: Client, name: str) -> list[str]:
     try:
         return [one[NAME] async for one in node_entries(client, [NAME], wanted)]
     except ResponseError:
-        return []  # they are only for a warning
+        return []  # the names are needed only for a warning
 
 
 def _compare(
@@ -178,7 +181,11 @@ def _compare(
 async def _read_applied_meta(
     session: Session, client: Client, changes: list[MachineChange]
 ) -> None:
-    """Correct the changes by what `node meta apply` has set; ask for a node only if need be."""
+    """Correct `changes` in place, to allow for the metadata that `node meta apply` has set.
+
+    A node's metadata is requested separately only if the list of nodes did not say which keys were
+    set that way.
+    """
     flags = flag_fields(session)
 
     async def correct(position: int, known: KnownNode) -> None:

@@ -27,13 +27,19 @@ _BATCH_BYTES: Final = 4 << 20  # and of `batch_body_bytes_max`
 
 
 class _InDoubt(NodeRegistered, frozen=True, kw_only=True):
-    """A node whose answer was lost. It may be registered, so its id and secret are shown."""
+    """The result for a node whose registration got no answer.
+
+    The node may be registered all the same, so its id and secret are shown.
+    """
 
     error: str = "outcome unknown"
 
 
 class Registrations:
-    """The requests for one plan. Nodes are known by their positions in the plan."""
+    """Sends the registrations of one `RegisterPlan` in batches, and prints the results.
+
+    A node is identified by its position in the plan's `changes`.
+    """
 
     def __init__(
         self,
@@ -56,8 +62,9 @@ class Registrations:
             for one in plan.changes
         ]
         has_given_ids = session.args.id or session.args.file or session.args.external
-        # A second run would generate other ids or secrets, so it would not repeat this write.
-        # With an idempotency key, the client reports a lost answer as an unknown outcome.
+        # If an id or a secret was generated here, a second run would generate another, and so would
+        # not repeat this write. Such a request gets an idempotency key, with which the client
+        # reports a lost answer as an unknown outcome.
         self._needs_key = any(self._new_secrets) or not has_given_ids
 
     async def run(self) -> bool:
@@ -88,9 +95,10 @@ class Registrations:
         return not any(result.error for result in self._results.values())
 
     async def _send(self, positions: Sequence[int]) -> None:
-        """Send nodes in one request, or in halves if a server or a proxy takes no such body."""
+        """Send nodes in one request, or in halves if a server or proxy finds it too large."""
         nodes = [self._plan.changes[n].body for n in positions]
-        # A server may hang up on a far too large body before its refusal can be read.
+        # Check the size first: if a body is far too large, a server may hang up before its refusal
+        # can be read.
         if len(nodes) == 1 or len(msgspec.json.encode(nodes)) < _BATCH_BYTES:
             try:
                 self._results.update(
@@ -180,7 +188,7 @@ class Registrations:
 
 
 def _result_without_request(change: MachineChange) -> NodeRegistered | None:
-    """Return the result of a row that is bad, or changes nothing.
+    """Return the result for a row that is invalid or changes nothing; `None` if it must be sent.
 
     A node in JSON is always sent: only the servers know which of its keys have no effect.
     """

@@ -1,4 +1,7 @@
-"""`node register` and `node heartbeat`: for external nodes, or an agent's calls made by hand."""
+"""The commands `node register` and `node heartbeat`.
+
+They serve external nodes (machines without an agent), and let a user make an agent's calls by hand.
+"""
 
 from collections.abc import Sequence
 from typing import Final
@@ -27,7 +30,7 @@ from nodestate.model.text import format_duration, quoted
 
 SECRET_ID_VARIABLE = "NODESTATE_SECRET_ID"  # noqa: S105  a name
 RATE_LIMIT_WAIT_S_MAX: Final = 120.0
-"""For how long one request of an import is repeated after a 429."""
+"""How long one request of an import is retried while the servers answer 429 (rate limit)."""
 _REGISTERING = "Error registering node"
 
 
@@ -142,7 +145,8 @@ async def _register(session: Session, client: Client) -> int:
             return EXIT_FAILED if plan.has_bad_row else EXIT_OK
         if has_changes:
             confirm(session, "make these changes", "Canceling registration")
-            # The answer may have taken long. What others have changed meanwhile must be kept.
+            # The user may have taken long to answer. Plan again, to keep what others have changed
+            # meanwhile.
             plan = await make_plan(session, client, given)
 
     sending = Registrations(session, client, plan, secret_id, is_single=given.is_single)

@@ -1,7 +1,8 @@
-"""Decides when each machine that has failed a probe gets its second try.
+"""Decides when `node probe` gives each machine that has failed a probe its second try.
 
-A firewall with a rate limit drops most of a burst. If the second tries left together, as the first
-tries do, the firewall would drop them too, and living machines would be reported as down.
+A firewall with a rate limit drops most of a burst. If the second tries were all sent at once, as
+the first tries are, the firewall would drop them too, and living machines would be reported as
+down.
 """
 
 import asyncio
@@ -21,11 +22,13 @@ SECOND_TRY_S: Final = 1.0
 APART_S: Final = 0.01
 QUEUED_S_MAX: Final = 10.0
 TTL_SHARE_MAX: Final = 0.25
-"""Of the pause and the queue together."""
+"""The largest fraction of a node's TTL that the pause and the wait in the queue may take
+together."""
 BURST_S: Final = 0.25
-"""Time for a pass's first tries to leave, and for a firewall's limit to recover from them."""
+"""How long it takes to send the first tries of a pass, and for a firewall's rate limit to recover
+from them."""
 DEADLINES_MAX: Final = 64
-"""So many deadlines, from all parts of a long queue, decide the pace."""
+"""How many deadlines are sampled at most, evenly from a long queue, to decide the pace."""
 
 
 class _Turn(NamedTuple):
@@ -34,18 +37,27 @@ class _Turn(NamedTuple):
 
 
 class SecondTries:
-    """The queue for second tries, with one place for each port of a node. `run` gives turns."""
+    """A queue that spreads the second tries of probes over time.
+
+    A node waits in `wait_for_turn`, and takes one place in the queue for each of its ports. `run`
+    must be running: it gives the nodes their turns.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        # Ready nodes go first: they may be alive, and their TTLs run. Both lists are by deadline.
+        # Nodes that are still `ready` go first: they may be alive, and their TTLs are running out.
+        # Both lists are sorted by deadline.
         self._ready: list[_Turn] = []
         self._others: list[_Turn] = []
         self._joined = asyncio.Event()
         self._burst_began_s = -math.inf
 
     def give_way(self) -> None:
-        """Keep the queued nodes out of a new pass's burst and its resends, if they have the time."""
+        """Note that a new pass begins, so that the queued second tries avoid its burst.
+
+        No turns are given while the pass's first packets are sent or resent, unless the nodes'
+        deadlines leave no time for that.
+        """
         if self._ready or self._others:
             self._burst_began_s = self._clock.monotonic_s()
 
@@ -57,8 +69,8 @@ class SecondTries:
         await self._clock.sleep(min(SECOND_TRY_S, wait_s_max))
         if wait_s_max > SECOND_TRY_S:
             queue = self._ready if node.status is NodeStatus.READY else self._others
-            # A firewall counts packets. The node asks all its ports at its first place, and its
-            # further places keep the next node away.
+            # A firewall counts packets, so the node takes one place for each port. It tries all its
+            # ports when its first place comes up; its other places only delay the next node.
             for _ in range(port_count):
                 insort(queue, turn, key=attrgetter("deadline_s"))
             self._joined.set()
@@ -72,7 +84,7 @@ class SecondTries:
             self._joined.clear()
 
     def _give_turns(self) -> float:
-        """Give the next turn, and any that cannot wait. Return the time until the next."""
+        """Give the next turn, and any that cannot wait; return the seconds until the next call."""
         now_s = self._clock.monotonic_s()
         gap_s = min(APART_S, *self._gaps_s(now_s))
         pause_s = max(gap_s, TIMER_GRAIN_S)
@@ -87,14 +99,19 @@ class SecondTries:
         return pause_s
 
     def _gaps_s(self, now_s: float) -> Iterator[float]:
-        """Yield the widest gaps at which the whole queue, and each front part, is in time."""
+        """Yield upper bounds for the time between two turns, so that the deadlines are met.
+
+        The first bound lets the whole queue finish by its last deadline. Each further bound lets
+        the first nodes of the queue, up to a sampled one, finish by that node's deadline.
+        """
 
         def gap_s(deadline_s: float, count: int) -> float:
             return max(deadline_s - now_s, TIMER_GRAIN_S) / count
 
         last_s = max(one.deadline_s for one in self._ready[-1:] + self._others[-1:])
         yield gap_s(last_s, len(self._ready) + len(self._others))
-        # One dead machine's short TTL must not rush all ready nodes: it goes out of turn.
+        # Only the list that is served first is sampled. A dead machine with a short TTL must not
+        # rush all ready nodes, so `_give_turns` lets it go out of turn instead.
         front = self._ready or self._others
         stride = len(front) // DEADLINES_MAX + 1
         for count in range(len(front), 0, -stride):
