@@ -1,10 +1,11 @@
-"""The lab's two kinds of agent and their tasks: ours, and one with the habits of Nomad's.
+"""The lab's simulated agents and their tasks: one kind acts as our agent, one as Nomad's.
 
-Nomad's agent forgives less than ours, and the servers have to make up for that:
+Nomad's agent is less forgiving than ours, and the servers have to make up for that:
 
 - After a restart it fetches every listed allocation and reports on each, also finished ones.
-- All its news go in one call, which it repeats for ever if the call is refused.
-- It reports only changes. A task that has ended stays so, whatever a restore brings back.
+- It sends all its updates in one call, and repeats that call for ever if it is refused.
+- It reports only changes. A task that has ended stays ended, even if a snapshot restore brings its
+  allocation back.
 """
 
 from collections.abc import Callable
@@ -30,14 +31,14 @@ BEHAVIOUR: Final = Behaviour(
     healthy_after_ns=100 * MS,
 )
 BROKEN_BEHAVIOUR: Final = replace(BEHAVIOUR, failure_rate=1.0, life=Span(0, 90 * MS))
-"""Every task fails before it could be found healthy."""
+"""The behaviour of a broken job: every task fails before it could be found healthy."""
 BROKEN_COMMAND: Final = "/bin/false"
 FINISHED_KEPT_MAX: Final = 5
-"""Finished allocations that outlast a restart; Nomad's agent keeps about 50."""
+"""How many finished allocations a `NomadAgent` keeps over a restart; Nomad keeps about 50."""
 
 
 def is_broken(group: TaskGroup | None) -> bool:
-    """Say whether the group is of a job version whose tasks always fail."""
+    """Say whether the group belongs to a job version whose tasks always fail."""
     tasks = () if group is None else group.tasks
     return any(task.config == {"command": BROKEN_COMMAND} for task in tasks)
 
@@ -72,12 +73,16 @@ class Task(TaskMachine):
 
 
 class NomadTask(Task):
-    """Reports only changes, or when it is sent as `unknown` and still wanted."""
+    """A simulated allocation that reports its status as Nomad's agent does.
+
+    It reports only when its status changes, or when the servers list it as `unknown` and still want
+    it to run.
+    """
 
     @override
     def see(self, assignment: Assignment, now_ns: int) -> None:
         if assignment.client_status == UNKNOWN and assignment.is_wanted:
-            # A reconnect, which takes nothing but the index from the servers' copy.
+            # The node has reconnected. Take only the index from the servers' copy.
             index = assignment.alloc_modify_index
             assignment = replace(
                 self.assignment, client_status=UNKNOWN, alloc_modify_index=index
@@ -110,7 +115,10 @@ class Agent(NodeAgent):
 
 
 class NomadAgent(Agent):
-    """Keeps its running tasks and its latest finished ones over a restart."""
+    """A simulated agent that behaves as Nomad's does.
+
+    It keeps its running tasks and its most recently finished tasks over a restart.
+    """
 
     task_class: type[Task] = NomadTask
     _is_restarted = False
@@ -132,7 +140,7 @@ class NomadAgent(Agent):
         if self._is_restarted:
             while not await self._succeeds(self.register(NodeStatus.INITIALIZING)):
                 await self._servers.pause(RETRY_S)
-            self._is_ready = True  # its first heartbeat says so, without a rejoin
+            self._is_ready = True  # no rejoin: the first heartbeat reports `ready`
         await super()._communicate()
 
     @override

@@ -44,7 +44,10 @@ UNANSWERED: Final = (Answer.FAILED, Answer.UNKNOWN)
 
 
 class Request(NamedTuple):
-    """One request about a node such as `n3`; a read with an `after_index` blocks."""
+    """One request about a node, which has a scenario's name such as `n3`.
+
+    A read with an `after_index` is a blocking query.
+    """
 
     op: str
     verb: Verb
@@ -55,7 +58,7 @@ class Request(NamedTuple):
 
 
 class Reply(NamedTuple):
-    """The result of one request, in the terms of a history."""
+    """The result of one request, with the fields that the history records."""
 
     answer: Answer
     at_index: int = 0
@@ -66,7 +69,7 @@ class Reply(NamedTuple):
 
 
 class Sender(Protocol):
-    """How clients reach servers."""
+    """The transport through which clients send requests to real or simulated servers."""
 
     def node_id(self, node: str) -> str:
         """Return the node id for a scenario's node name."""
@@ -76,7 +79,10 @@ class Sender(Protocol):
 
 
 class Clients:
-    """All clients of one run; `now` gives the nanoseconds since it began."""
+    """The clients that read, write and watch nodes during one run.
+
+    `note` records each answer in the history. `now` returns the nanoseconds since the run began.
+    """
 
     def __init__(
         self,
@@ -135,7 +141,7 @@ class Clients:
     async def _follow(
         self, request: Request, server: str, goes_on: Callable[[], bool]
     ) -> int:
-        """Watch for as long as a server answers; return the last index that it showed."""
+        """Repeat a blocking query until it fails or `goes_on` is false; return the latest index."""
         while goes_on():
             called_ns = self._now()
             reply = await self._send(server, request)
@@ -170,7 +176,7 @@ class Clients:
         return reply
 
     async def take(self, step: Write | Read | Follow, server: str) -> None:
-        """Run one listed operation; a `Follow` lasts until it is cancelled or fails."""
+        """Run one operation of the scenario; a `Follow` lasts until it is cancelled or fails."""
         op = f"op{step.op}"
         match step:
             case Read():
@@ -194,7 +200,7 @@ class Clients:
         nodes: Sequence[str] = (),
         verbs: Sequence[Verb] = tuple(WEIGHTS),
     ) -> None:
-        """Send seeded operations until `stop` is set; finish those in flight."""
+        """Send random operations until `stop` is set, then wait for the requests in flight."""
         nodes = nodes or [f"n{number}" for number in range(workload.nodes)]
         weights = [WEIGHTS[verb] for verb in verbs]
         pause_s = workload.clients / max(workload.operations_per_s, 0.001)
@@ -263,7 +269,7 @@ class Clients:
 
 
 async def is_set(event: asyncio.Event, within_s: float | None) -> bool:
-    """Wait for an event, and say whether it came in time."""
+    """Wait for the event, and say whether it was set within `within_s` seconds."""
     try:
         async with asyncio.timeout(within_s):
             await event.wait()

@@ -22,7 +22,7 @@ _DRIVERS: Final = {
 
 
 def node_id(number: int) -> str:
-    """Return a node's id; ids are spread evenly, as random ones are."""
+    """Return the id of the node with this number; ids are spread as evenly as random UUIDs."""
     return _uuid(f"node {number}")
 
 
@@ -35,7 +35,7 @@ def _uuid(text: str) -> str:
 
 
 def make_node(number: int) -> dict[str, Any]:
-    """Return a registration: about 2 KB when read in full, 0.9 KB in the list."""
+    """Return a node's registration; the node is about 2 KB in full, and 0.9 KB in the node list."""
     address = str(FIRST_ADDRESS + number % NODES_MAX)
     return {
         "ID": node_id(number),

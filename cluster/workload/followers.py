@@ -1,7 +1,9 @@
-"""Clients that keep a copy of a list: followers with `since`, watchers with `index`.
+"""Clients that each keep a copy of a list of nodes or allocations up to date.
 
-They move between servers, pause, and lose answers. They check nothing:
-`cluster.checkers.followers` compares their copies with the replayed log.
+A follower asks only for the changes, with the query parameter `since`. A watcher reads the whole
+list again, with a blocking query on `index`. Both kinds move between servers, pause, and lose
+answers. They check nothing: `cluster.checkers.followers` compares their copies with the replayed
+log.
 """
 
 import asyncio
@@ -34,12 +36,13 @@ LISTS: Final[Mapping[str, tuple[str, Mapping[str, str]]]] = {
     ),
 }
 FOLLOWED: Final = tuple(LISTS)[:-1]
-"""Only nodes have `since`."""
+"""The lists that followers use. The list of allocations does not support `since`."""
 WATCHED: Final = tuple(LISTS)[2:]
-"""Only these have answers that outlast a change of their table."""
+"""The lists that watchers use. Only these lists can stay the same when their table changes."""
 OF_ALLOCATIONS: Final = ("usage of open nodes", "running allocations")
 OF_JOBS: Final = ("full nodes", *OF_ALLOCATIONS)
-"""Without jobs there are no allocations, and simulated nodes have ids that are no UUIDs."""
+"""The lists that only a scenario with jobs uses. Without jobs there are no allocations, and the ids
+of simulated nodes are not UUIDs."""
 EACH_COUNT: Final = 3
 """How many followers, and how many watchers, a run has."""
 WAITS_MS: Final = (0, 300, 1000, 1000)
@@ -50,7 +53,7 @@ LOSS_CHANCE: Final = 0.1
 
 
 class Got(NamedTuple):
-    """An answer with status 200; `Listing` explains the indexes."""
+    """A server's answer with status 200; `cluster.history.Listing` explains the two indexes."""
 
     headers: Mapping[str, str]
     body: bytes
@@ -59,7 +62,7 @@ class Got(NamedTuple):
 
 
 Get = Callable[[str, str, str], Awaitable[Got | None]]
-"""Sends a server a path and a query; returns `None` if the server cannot answer."""
+"""Reads a list, given a server, a path and a query; returns `None` if the server cannot answer."""
 
 
 class _Entry(msgspec.Struct):
@@ -68,7 +71,7 @@ class _Entry(msgspec.Struct):
 
 
 def describe(entries: Iterable[bytes]) -> str:
-    """Return a list as a short string, such as `2 entries 5f…`, whatever its order."""
+    """Return a count and a hash of the entries, such as `2 entries 5f…`; order is ignored."""
     ordered = sorted(entries)
     digest = blake2b(b",".join(ordered), digest_size=8).hexdigest()
     return f"{len(ordered)} entries {digest}"
@@ -76,7 +79,7 @@ def describe(entries: Iterable[bytes]) -> str:
 
 @contextmanager
 def following(stage: Stage, get: Get, scenario: Scenario) -> Iterator[None]:
-    """Run followers and watchers for the block, if the scenario has that part."""
+    """Run followers and watchers during the `with` block, if the scenario has `Part.FOLLOWERS`."""
     seed = scenario.seed
     rng = Random(f"{seed}/followers")  # noqa: S311  it has to be repeatable
     unfit = () if scenario.has_jobs else OF_JOBS
@@ -140,7 +143,8 @@ async def _keep_copy(
             floor_index=got.floor_index,
         )
         stage.note(listing)
-        # A watcher ignores a server that lags. A follower must not have to.
+        # A watcher ignores an answer whose index is older than its copy. A follower makes no such
+        # check, because `since` has to be safe without it.
         if rng.random() >= LOSS_CHANCE and (has_since or listing.index >= index):
             copy, index, last_server = after, listing.index, server
             cursor = got.headers.get(CURSOR_HEADER, "")

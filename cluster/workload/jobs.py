@@ -1,7 +1,7 @@
-"""Agents and operators, for simulated and real servers.
+"""The simulated agents and operators of a scenario, and the jobs that the operators register.
 
-Answers to agents (`agents`) and operators are not in the history: their effects are
-in the log, which `cluster.checkers.jobs` checks.
+Both real and simulated servers get this workload. The answers to agents and operators are not
+recorded in the history. Their effects are in the Raft log, which `cluster.checkers.jobs` checks.
 """
 
 import asyncio
@@ -32,13 +32,13 @@ NO_TASK_DROPPED: Final = "no running task is dropped wrongly"
 DATACENTER: Final = "work"
 """The agents' own datacenter, so that the clients' nodes do not disturb the jobs."""
 GROUP: Final = "group"
-"""The name of each job's group, and with real agents of the group's service."""
+"""The name of each job's task group. In jobs for real agents, the group's service has it too."""
 LIST_FILE: Final = "local/instances"
-"""Where a task's template lists the ids of the instances of the service `GROUP`."""
+"""The file into which a task's template writes the instance ids of the service `GROUP`."""
 SPARES: Final = ("spare1", "spare2")
 SPARE_CPU: Final = 50_000
 SPARE_GPUS: Final = 32
-"""The spare nodes have GPUs only if a job asks for any."""
+"""How many GPUs a spare node gets if any job asks for GPUs; otherwise it gets none."""
 LOOK_S: Final = 0.5
 LOOKS_AT_REST: Final = 4
 PROGRESS_DEADLINE_NS: Final = 365 * 86_400_000 * MS
@@ -46,10 +46,11 @@ PROGRESS_DEADLINE_NS: Final = 365 * 86_400_000 * MS
 
 
 class Jobs(ABC):
-    """The agents and operators of one run; a subclass connects them to its servers.
+    """The agents and operators of one run; a subclass connects them to real or simulated servers.
 
-    `agents` has the live agents; `counts` has the outcomes of the operators' requests;
-    `undone_ids` has the allocations that a restore removed, or that were collected as lost.
+    `agents` holds the live agents, and `counts` counts the outcomes of the operators' requests.
+    `undone_ids` holds the ids of allocations that a snapshot restore removed, or that were garbage
+    collected while lost; an agent may rightly drop their tasks.
     """
 
     def __init__(self, stage: Stage, clock: Clock, seed: int) -> None:
@@ -201,7 +202,7 @@ async def _register_again(agent: NodeAgent) -> None:
 
 
 def _node_of(step: ops.Enlist, broken_gpus: int = 0) -> dict[str, Any]:
-    """Return what an agent registers."""
+    """Return the node record that the agent of `step` registers."""
     node = identity_of(step.node, step.cpu).node
     node["NodeClass"] = step.node_class
     if step.rack:
@@ -234,7 +235,10 @@ def datacenters_of(step: ops.RunTasks) -> tuple[str, ...]:
 
 
 def changed_job(job: ops.RunTasks, change: str) -> ops.RunTasks:
-    """Return a job after a change of `ops.JobChange` that registers it; a system job has no count."""
+    """Return the job as it is registered after `change`, a value of `ops.JobChange`.
+
+    Scaling leaves a system job unchanged, since such a job has no count.
+    """
     match change:
         case "update":
             return replace(job, restart_delay_ms=job.restart_delay_ms + 1)
@@ -346,7 +350,7 @@ def job_with_tasks(step: ops.RunTasks) -> dict[str, Any]:
 
 
 def job_of(step: ops.RunJob) -> dict[str, Any]:
-    """Return a job of one group; failed allocations are rescheduled without limit."""
+    """Return a job with one group for simulated agents; rescheduling has no limit."""
     resources: dict[str, Any] = {"CPU": step.cpu, "MemoryMB": 16}
     if step.gpus:
         resources["Devices"] = [{"Name": "gpu", "Count": step.gpus}]

@@ -1,6 +1,7 @@
-"""What clients, operators and agents do in a scenario, as data.
+"""The operations that a scenario can list: what its clients, operators and agents do, as data.
 
-An operation names a server, or `leader` or `follower`, resolved when it is sent.
+An operation's `server` is a server's name, or `leader` or `follower`, which is resolved when the
+request is sent. `scripts/lab doctor --operations` prints the docstring of each operation.
 """
 
 from typing import Annotated, Final, Literal
@@ -12,11 +13,11 @@ Percent = Annotated[int, Meta(ge=0, le=100)]
 
 
 class Workload(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The clients' operations that are drawn from the seed.
+    """The settings for the clients' random operations, which are drawn from the seed.
 
-    `clients` each send one request at a time, `operations_per_s` in total, about
-    `nodes` nodes; `watchers` watch those nodes. A retry follows an unknown outcome, and
-    goes to another server.
+    Each of the `clients` sends one request at a time. Together they send `operations_per_s`
+    requests a second, which concern `nodes` different nodes; `watchers` watch those nodes. A write
+    that failed, or whose outcome is unknown, may be retried, usually on another server.
     """
 
     clients: Annotated[int, Meta(ge=0, le=10_000)] = 4
@@ -35,7 +36,7 @@ class _Operation(
     gc=False,
     forbid_unknown_fields=True,
 ):
-    """Any operation; `at_ms` is its time from the start of the scenario."""
+    """The base of all operations; `at_ms` is the time from the start of the scenario."""
 
     at_ms: int
 
@@ -91,11 +92,11 @@ class ReadVariable(_Request, frozen=True, kw_only=True, tag="read_variable"):
 
 
 class Contend(_Request, frozen=True, kw_only=True, tag="contend"):
-    """Ask for a variable's lock for up to `wait_ms`, and keep it for `hold_ms`.
+    """Try to acquire a variable's lock for up to `wait_ms`, and hold the lock for `hold_ms`.
 
-    The holder writes and renews every `renew_ms`. Then it stands still for `pause_ms`, if
-    that is set, and renews and writes once more. At last it releases the lock, or dies.
-    With `has_keys`, it repeats a request under the same idempotency key.
+    The holder writes the variable and renews the lock every `renew_ms`. If `pause_ms` is set, the
+    holder then pauses that long, and renews and writes once more. Finally it releases the lock,
+    unless it `dies`. With `has_keys`, a retried request keeps its idempotency key.
     """
 
     path: str
@@ -113,9 +114,9 @@ class Contend(_Request, frozen=True, kw_only=True, tag="contend"):
 
 
 class Enlist(_Operation, frozen=True, kw_only=True, tag="enlist"):
-    """Start an agent, which registers its node with `cpu` MHz of capacity.
+    """Start a simulated agent, which registers its node with `cpu` MHz of capacity.
 
-    With `is_nomad` it speaks RPC, and has the habits of Nomad's agent.
+    With `is_nomad` the agent speaks RPC, and behaves as Nomad's agent does.
     """
 
     node: str
@@ -127,7 +128,7 @@ class Enlist(_Operation, frozen=True, kw_only=True, tag="enlist"):
 
 
 class Refit(_Operation, frozen=True, kw_only=True, tag="refit"):
-    """Have an agent register again: in this rack and class, with its first GPUs unhealthy."""
+    """Have an agent register again, in this rack and class, with `broken_gpus` unhealthy GPUs."""
 
     node: str
     rack: str = ""
@@ -156,13 +157,13 @@ class Perish(_Operation, frozen=True, kw_only=True, tag="perish"):
 
 
 class FailTask(_Operation, frozen=True, kw_only=True, tag="fail_task"):
-    """Let one of the tasks that a node runs fail."""
+    """Make one of a node's running tasks fail."""
 
     node: str
 
 
 class CompleteTask(_Operation, frozen=True, kw_only=True, tag="complete_task"):
-    """Let one of a node's service or system tasks end as `complete` while it is wanted."""
+    """End one of a node's service or system tasks as `complete`, though it should keep running."""
 
     node: str
 
@@ -183,17 +184,18 @@ class RunJob(_Request, frozen=True, kw_only=True, tag="run_job"):
     only_on: str = ""
     """If set, the only node that the job may run on."""
     is_broken: bool = False
-    """Its tasks fail at every start. After the faults an operator mends the job."""
+    """Whether the job's tasks fail at every start. After the faults an operator repairs the job."""
     services: tuple[str, ...] = ()
-    """The names under which the registry lists each running allocation."""
+    """The names of the services that each running allocation registers."""
     every_s: int = 0
-    """If set, the job is periodic, and is due at each second that this divides."""
+    """If set, the job is periodic, and is due at each second that is a multiple of this number."""
     prohibit_overlap: bool = False
     gpus: int = 0
-    """How many each instance needs."""
+    """How many GPUs each allocation needs."""
     is_parameterized: bool = False
     start_first: str = ""
-    """What the group says, "true" or "false": in `migrate`, or in `meta` with `is_by_meta`."""
+    """The group's `start_first` setting: "true", "false", or "" for none. It is put into the
+    `migrate` block, or into `meta` with `is_by_meta`."""
     is_by_meta: bool = False
     is_sticky: bool = False
 
@@ -206,14 +208,14 @@ class StopJob(_Request, frozen=True, kw_only=True, tag="stop_job"):
 
 
 class StopAllocation(_Request, frozen=True, kw_only=True, tag="stop_allocation"):
-    """Do `alloc stop` for a job's live allocation number `place`."""
+    """Run `alloc stop` on one of a job's live allocations, chosen by the index `place`."""
 
     job: str
     place: int = 0
 
 
 class DrainNode(_Request, frozen=True, kw_only=True, tag="drain_node"):
-    """Drain a node; the deadline is -1 to force it at once, 0 for none."""
+    """Drain a node; a `deadline_ms` of -1 forces the drain at once, and 0 means no deadline."""
 
     node: str
     deadline_ms: int
@@ -248,7 +250,7 @@ class PurgeNode(_Request, frozen=True, kw_only=True, tag="purge_node"):
 
 
 class GiveUpNodes(_Request, frozen=True, kw_only=True, tag="give_up_nodes"):
-    """Do `node give-up` for all nodes that are in doubt."""
+    """Run `node give-up`: stop waiting for the nodes that a network failure may have silenced."""
 
 
 class SaveState(_Request, frozen=True, kw_only=True, tag="save_state"):
@@ -274,7 +276,7 @@ class RemoveKeys(_Request, frozen=True, kw_only=True, tag="remove_keys"):
 
 
 class ReportCondition(_Request, frozen=True, kw_only=True, tag="report_condition"):
-    """Report that a node's condition is `healthy` or `unhealthy`; "" clears it."""
+    """Report a node's condition as `healthy` or `unhealthy`; an empty `status` clears it."""
 
     node: str
     condition: str
@@ -292,7 +294,7 @@ class PutRule(_Request, frozen=True, kw_only=True, tag="put_rule"):
     recover_ms: int = 0
     drains: bool = False
     repair: str = ""
-    """The job that it dispatches."""
+    """The id of the repair job that the rule dispatches, if any."""
     nodes: int = 0
     percent: int = 0
     is_per_rack: bool = False
@@ -308,20 +310,20 @@ class DeleteRule(_Request, frozen=True, kw_only=True, tag="delete_rule"):
 
 
 class ResumeRule(_Request, frozen=True, kw_only=True, tag="resume_rule"):
-    """Tell a suspended rule to go on."""
+    """Resume a suspended node rule."""
 
     rule: str
 
 
 class ReleaseNode(_Request, frozen=True, kw_only=True, tag="release_node"):
-    """Release a rule's hold by hand."""
+    """Release by hand the hold that a node rule has placed on a node."""
 
     rule: str
     node: str
 
 
 class SetBudget(_Request, frozen=True, kw_only=True, tag="set_budget"):
-    """Set the budget over all rules; an empty one is no limit."""
+    """Set how many nodes all node rules together may hold; 0 in both keys means no limit."""
 
     nodes: int = 0
     percent: int = 0
@@ -331,7 +333,7 @@ class SetBudget(_Request, frozen=True, kw_only=True, tag="set_budget"):
 
 
 class AddMachine(_Operation, frozen=True, kw_only=True, tag="add_machine"):
-    """Start a real agent; with ACLs it gets a join token of `join_uses` uses."""
+    """Start a real agent on a simulated machine; with ACLs its join token has `join_uses` uses."""
 
     node: str
     keeps_tasks: bool = False
@@ -340,19 +342,19 @@ class AddMachine(_Operation, frozen=True, kw_only=True, tag="add_machine"):
     join_uses: int = 1
     knows_one_server: bool = False
     room: int = 100
-    """How many directories of allocations fit on its disk."""
+    """How many allocation directories fit on the machine's disk."""
     asks: tuple[str, ...] = ()
-    """The services that are looked up on it."""
+    """The names of the services that the lab keeps looking up through this machine's agent."""
     takes_work: bool = True
     datacenter: str = ""
-    """If set, it takes only the work of jobs that name this datacenter."""
+    """If set, the machine takes work only from jobs that name this datacenter."""
     renders_templates: bool = False
-    """Its tasks get real directories, since the agent writes templates by itself."""
+    """Whether tasks get real directories, which the agent needs to write templates."""
     cpu: int = 4000
 
 
 class TaskPlan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A task; `command` has the words of a `cluster.simulation.machine.Behaviour`."""
+    """A task of a job; `command` has the words of a `cluster.simulation.machine.Behaviour`."""
 
     name: str
     command: str = "task"
@@ -364,11 +366,12 @@ class TaskPlan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     kill_timeout_ms: int = 1000
     cpu: int = 20
     lists_by: Literal["", "service", "nomadService"] = ""
-    """If set, a template lists the groups' service with that function, and restarts the task."""
+    """If set, the task has a template that lists the instances of the groups' service with this
+    template function. A change of the list restarts the task."""
 
 
 class RunTasks(_Request, frozen=True, kw_only=True, tag="run_tasks"):
-    """Register a job of one group. A new `version` replaces its allocations; a `tag` not."""
+    """Register a job of one group. A new `version` replaces allocations; a new `tag` does not."""
 
     job: str
     kind: str = "service"
@@ -377,14 +380,14 @@ class RunTasks(_Request, frozen=True, kw_only=True, tag="run_tasks"):
     tag: int = 0
     has_service: bool = False
     has_checks: bool = False
-    """Its services are of provider `consul`, each with a script check."""
+    """Whether the job's services have the provider `consul`, each with a script check."""
     has_update: bool = False
     has_canary: bool = False
     is_sticky: bool = False
     has_port: bool = False
     has_distinct_hosts: bool = False
     stops_first: bool = False
-    """The group says `start_first = false`."""
+    """Whether the group sets `start_first = false`."""
     may_reschedule: bool = True
     shutdown_delay_ms: int = 0
     restart_attempts: int = 1
@@ -394,12 +397,16 @@ class RunTasks(_Request, frozen=True, kw_only=True, tag="run_tasks"):
     stop_after_disconnect_ms: int = 0
     max_run_ms: int = 0
     datacenters: tuple[str, ...] = ()
-    """Without any, the one that machines are in by default."""
+    """The job's datacenters; if empty, the machines' default datacenter."""
     tasks: tuple[TaskPlan, ...]
 
 
 class EndAgent(_Operation, frozen=True, kw_only=True, tag="end_agent"):
-    """End an agent, now or at its crash point `at_write`; the next starts after `for_ms`."""
+    """End an agent, and start a new agent on its machine after `for_ms`.
+
+    With `at_write`, the agent first passes that many crash points, which lie around its disk writes
+    and task starts.
+    """
 
     node: str
     how: Literal["stop", "kill", "shutdown", "reboot", "power_cut"] = "kill"
@@ -407,7 +414,7 @@ class EndAgent(_Operation, frozen=True, kw_only=True, tag="end_agent"):
     for_ms: int = 100
     switches_keeping: bool = False
     changes_address: bool = False
-    """The next agent finds the machine with another IP address."""
+    """Whether the machine has another IP address when the next agent starts."""
 
 
 class BreakDisk(_Operation, frozen=True, kw_only=True, tag="break_disk"):
@@ -419,7 +426,7 @@ class BreakDisk(_Operation, frozen=True, kw_only=True, tag="break_disk"):
 
 
 class Hang(_Operation, frozen=True, kw_only=True, tag="hang"):
-    """Let a machine's driver answer nothing, or let no signal end a process, for a while."""
+    """For a while, make a machine's task driver hang, or its processes survive every signal."""
 
     node: str
     how: Literal["driver", "stops"] = "driver"
@@ -427,7 +434,7 @@ class Hang(_Operation, frozen=True, kw_only=True, tag="hang"):
 
 
 class DamageFile(_Operation, frozen=True, kw_only=True, tag="damage_file"):
-    """Damage the agent's file number `place`, or remove the files of a kept run."""
+    """Damage the agent's file with the index `place`, or remove the driver's files of one task."""
 
     node: str
     how: Literal["flip", "cut", "empty", "noise", "remove", "remove_run"]
@@ -448,7 +455,7 @@ class Partition(_Operation, frozen=True, kw_only=True, tag="partition"):
     how: Literal["silent", "refused", "unanswered"] = "refused"
     for_ms: int
     servers: tuple[str, ...] = ()
-    """Those that it is cut off from; without any, all."""
+    """The servers that the machine is cut off from; if empty, all servers."""
 
 
 class Reconnect(_Operation, frozen=True, kw_only=True, tag="reconnect"):
@@ -458,7 +465,7 @@ class Reconnect(_Operation, frozen=True, kw_only=True, tag="reconnect"):
 
 
 class RestartTask(_Operation, frozen=True, kw_only=True, tag="restart_task"):
-    """Do `alloc restart` for a machine's process number `place`, or for its allocation."""
+    """Run `alloc restart` on a machine's task with the index `place`, or on its allocation."""
 
     node: str
     place: int = 0
@@ -466,7 +473,7 @@ class RestartTask(_Operation, frozen=True, kw_only=True, tag="restart_task"):
 
 
 class EndProcess(_Operation, frozen=True, kw_only=True, tag="end_process"):
-    """Let a machine's process number `place` exit."""
+    """Make a machine's process with the index `place` exit with `code`."""
 
     node: str
     place: int = 0
@@ -478,7 +485,7 @@ CHECK: Final = "check-service"
 
 
 class SetChecks(_Operation, frozen=True, kw_only=True, tag="set_checks"):
-    """Let the checks of a machine's allocation number `place` exit with `code` from now on."""
+    """Make the checks of a machine's allocation with the index `place` exit with `code`."""
 
     node: str
     place: int = 0
@@ -496,7 +503,7 @@ Decision = Literal[
     "verdict",
     "collection",
 ]
-"""The kinds of entry that the leader decides on by itself."""
+"""The kinds of log entry that the leader proposes on its own initiative."""
 NodeChange = Literal[
     "close",
     "open",
@@ -531,15 +538,16 @@ MachineChange = Literal[
     "reconnect",
 ]
 RULE: Final = "disk"
-"""The name of the node rule, and of the condition, that an aim's changes are about."""
+"""The name of the node rule, and of the node condition, that the changes of an `Aim` act on."""
 
 
 class Aim(_Operation, frozen=True, kw_only=True, tag="aim"):
-    """Change a node or job between a decision of the leader and that decision's entry.
+    """Provoke a race: change a node or job between a decision of the leader and its log entry.
 
-    The aim waits for the next `entry` of its kind, after letting `skip` of them pass. Of the nodes
-    or jobs that the entry names, the one with the number `place` gets the `change`. The entry is
-    held back for `hold_ms` meanwhile. Aims that meet the same entry act one after the other.
+    The aim waits for the next log entry of the kind `entry`, after letting `skip` such entries
+    pass. The index `place` chooses one of the nodes or jobs that the entry names. The aim applies
+    `change` to that node or job, and meanwhile holds the entry back for `hold_ms`. Aims that meet
+    the same entry act one after the other.
     """
 
     op: int

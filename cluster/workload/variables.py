@@ -1,7 +1,7 @@
-"""Clients that write, delete and read variables, rotate and remove root keys, and record the answers.
+"""Clients that write, delete and read variables, and rotate and remove root keys.
 
-They check nothing: `cluster.checkers.variables` does. Each write is sent once, and has a
-value of its own, so a read shows which write it saw.
+The clients only record the answers; `cluster.checkers.variables` checks them. Each write is sent
+once and has a unique value, so a read shows which write it saw.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ from cluster.workload.clients import UNANSWERED, is_set
 
 ITEM: Final = "value"
 SHARED_PATHS: Final = ("shared/a", "shared/b", "shared/c")
-"""These are replaced and deleted. Any other drawn path is written once, and stays."""
+"""The paths that are overwritten and deleted. Any other random path is written once, and stays."""
 PAUSE_S_MAX: Final = 0.4
 WEIGHTS: Final = {VariableVerb.PUT: 4, VariableVerb.DELETE: 1, VariableVerb.READ: 5}
 KEY_PAUSE_S_MAX: Final = 2.0
@@ -31,13 +31,13 @@ KEY_ROUND: Final = (
     VariableVerb.REMOVE_KEY,
 )
 LAST_RETRIES: Final = 8
-"""How many of the last reads on one server may be repeated."""
+"""How many retries the final reads of all variables get on each server, in total."""
 LAST_RETRY_S: Final = 1.0
 ERROR_LENGTH_MAX: Final = 200
 
 
 class Answered(NamedTuple):
-    """How a request ended, its `X-Nomad-Index`, and the body or the error's text."""
+    """The result of a request: its outcome, its `X-Nomad-Index`, and the body or error text."""
 
     answer: Answer
     at_index: int = 0
@@ -45,7 +45,7 @@ class Answered(NamedTuple):
 
 
 def answer_of(status: int, outcome: str) -> Answer:
-    """Return what a status and `X-Nodestate-Outcome` say of a variable's request."""
+    """Return the outcome of a variable request, from its HTTP status and `X-Nodestate-Outcome`."""
     if status < HTTPStatus.MULTIPLE_CHOICES:
         return Answer.DONE
     if status == HTTPStatus.NOT_FOUND:
@@ -54,11 +54,11 @@ def answer_of(status: int, outcome: str) -> Answer:
 
 
 Send = Callable[[str, VariableVerb, str, bytes], Awaitable[Answered]]
-"""Sends a server one request about a path, with a body; a read is consistent."""
+"""Sends one request, given a server, a verb, a path and a body. Reads are consistent."""
 
 
 class VariableClients:
-    """All clients of variables in one run; `paths` has those that were ever written."""
+    """The clients that use variables during one run; `paths` holds every path ever written to."""
 
     def __init__(
         self,
@@ -104,7 +104,11 @@ class VariableClients:
         return answer
 
     async def restore(self, kept: dict[str, int], restoring: Awaitable[object]) -> None:
-        """Await a restore of these variables; after an error it may still happen."""
+        """Await a snapshot restore, and record it in the history.
+
+        `kept` maps each variable in the snapshot to its `ModifyIndex`. If `restoring` raises, the
+        outcome is recorded as unknown, since the restore may still happen.
+        """
         called_ns, answer = self._now(), Answer.UNKNOWN
         try:
             await restoring
@@ -122,7 +126,7 @@ class VariableClients:
             )
 
     async def take(self, step: ops.VariableStep, server: str) -> None:
-        """Run one listed operation."""
+        """Send the request that a step of the scenario describes."""
         verb = {
             ops.PutVariable: VariableVerb.PUT,
             ops.DeleteVariable: VariableVerb.DELETE,
@@ -131,7 +135,7 @@ class VariableClients:
         await self.ask(server, verb, step.path)
 
     async def run(self, servers: Sequence[str], stop: asyncio.Event, seed: int) -> None:
-        """Send seeded requests, each without waiting for the last, until `stop` is set."""
+        """Send random requests until `stop` is set, without waiting for earlier answers."""
         rng = Random(f"{seed}/variables")  # noqa: S311  no secrets
         async with asyncio.TaskGroup() as group:
             for number in itertools.count():
@@ -149,7 +153,10 @@ class VariableClients:
     async def change_keys(
         self, servers: Sequence[str], stop: asyncio.Event, seed: int
     ) -> None:
-        """Rotate, and ask for the removal of every key: the servers must refuse those in use."""
+        """Rotate the root key and ask to remove every key, over and over until `stop` is set.
+
+        The servers must refuse to remove a key that is in use.
+        """
         rng = Random(f"{seed}/keys")  # noqa: S311  no secrets
         async with asyncio.TaskGroup() as group:
             for verb in itertools.cycle(KEY_ROUND):
@@ -166,14 +173,14 @@ class VariableClients:
             await self.ask(server, verb, key_id)
 
     async def key_states(self, server: str) -> dict[str, str] | None:
-        """Return the state of each root key by its id; `None` without an answer."""
+        """Return the state of each root key by its id, or `None` if the request fails."""
         answer, _, body = await self._send(server, VariableVerb.LIST_KEYS, "", b"")
         if answer is not Answer.DONE:
             return None
         return {one["KeyID"]: one["State"] for one in msgspec.json.decode(body)}
 
     async def read_all(self, servers: Sequence[str]) -> None:
-        """Read every variable on every server of a healed cluster, with some patience."""
+        """Read every variable on every server of a healed cluster, retrying a few failed reads."""
 
         async def read_on(server: str) -> None:
             retries_left = LAST_RETRIES
