@@ -1,8 +1,8 @@
-"""Finds out, by trying, which faults this machine allows.
+"""Finds out which faults this machine allows, by trying the tools that they need.
 
-A rung is a level of requirements: Python alone, strace, or user namespaces.
-`scripts/lab doctor` prints the findings and the faults that are skipped. A skipped
-fault never counts as withstood.
+Each fault belongs to a rung, which is a level of requirements: Python alone, strace, or user
+namespaces. `scripts/lab doctor` prints the findings and the faults that are skipped. The servers
+never count as having survived a skipped fault.
 """
 
 import argparse
@@ -24,7 +24,7 @@ INSIDE_VARIABLE: Final = "LAB_NETWORK"
 NAMESPACES: Final = ("unshare", "--user", "--map-root-user", "--net", "--mount")
 """The command prefix that gives a program its own network, with root's rights in it."""
 BOOT_CLOCK: Final = ("unshare", "--user", "--map-root-user", "--time", "--monotonic")
-"""The command prefix that shifts the monotonic clock; the seconds follow it."""
+"""The command prefix that shifts the monotonic clock; its next argument is the shift in seconds."""
 _OWN_NETWORK: Final = (
     "ip link set lo up && ip tuntap add dev trial mode tun && "
     "test -w /proc/sys/net/ipv4/conf/trial/route_localnet"
@@ -32,7 +32,7 @@ _OWN_NETWORK: Final = (
 
 
 class Finding(msgspec.Struct, frozen=True):
-    """One capability that was tried; `problem` says why it is missing, else ""."""
+    """The result of trying one capability; `problem` says why it is missing, or else is ""."""
 
     rung: int
     what: str
@@ -40,12 +40,12 @@ class Finding(msgspec.Struct, frozen=True):
 
 
 class Health(msgspec.Struct, frozen=True):
-    """What this machine allows."""
+    """The findings about this machine, which decide the faults that can be injected here."""
 
     findings: tuple[Finding, ...]
 
     def reason_against(self, rung: int) -> str:
-        """Return why this rung's faults cannot be injected here, "" if they can."""
+        """Return why this machine cannot inject the faults of requirement level `rung`, or ""."""
         problems = (
             f"{one.what}: {one.problem}"
             for one in self.findings
@@ -54,7 +54,7 @@ class Health(msgspec.Struct, frozen=True):
         return "; ".join(problems)
 
     def skipped(self) -> dict[str, str]:
-        """Return the faults that real servers cannot have here, each with the reason."""
+        """Return the faults that cannot be injected into real servers here, each with a reason."""
         reasons = {}
         for fault in CATALOGUE.values():
             if Engine.REAL not in fault.engines():
@@ -80,8 +80,8 @@ def examine() -> Health:
 
 def enter_own_network() -> None:
     """Re-execute this command in a network namespace; returns only inside it."""
-    # Mark with the pid: it survives exec, and a child that inherits the variable has
-    # another.
+    # The marker holds our pid, which survives exec. A child process inherits the variable but has
+    # another pid, so the marker does not apply to the child.
     if os.environ.get(INSIDE_VARIABLE) != str(os.getpid()):
         os.environ[INSIDE_VARIABLE] = str(os.getpid())
         command = [*NAMESPACES, sys.executable, "-m", "cluster", *sys.argv[1:]]
@@ -144,7 +144,7 @@ def add_doctor_arguments(doctor: argparse.ArgumentParser) -> None:
 
 
 def run_doctor(options: argparse.Namespace) -> int:
-    """Print what this machine allows; the exit code is 0 if real servers can be tried."""
+    """Print which faults this machine allows; return 0 if it can run real servers under faults."""
     if options.operations:
         print("\n".join(describe_operations()))
         return 0

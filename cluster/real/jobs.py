@@ -1,4 +1,7 @@
-"""Agents and operators for real servers; they use the same relays as all clients."""
+"""The simulated agents and operators that keep real servers busy with jobs.
+
+Like all clients, they reach the servers through the relays that inject network faults.
+"""
 
 import asyncio
 import random
@@ -33,15 +36,16 @@ from nodestate.testing.proxy import close_listener
 from nodestate.wire.nodes import DrainSpec
 
 NODES: Final = ("n1", "n2", "n3", "n4")
-"""The nodes that are drained. They are the larger ones, so that new work goes there."""
+"""The nodes that operators drain. They are larger than the others, so that new work goes there."""
 LARGE_CPU: Final = 50_000
 SMALL_CPU: Final = 5000
 PINNED: Final = "pinned"
-"""The name of a node, and of a job that keeps it draining through every fault."""
+"""The name of a node, and of a job that can run only there. The job keeps the node's drain from
+ending through all faults."""
 PAUSE_S: Final = (0.1, 0.6)
 """The range of the pause between two operator requests."""
 PERIODIC: Final = {"ticks": (3, False), "rounds": (2, True)}
-"""Each periodic job's `every_s` and `prohibit_overlap`; a child runs for up to 4 s."""
+"""The `every_s` and `prohibit_overlap` of each periodic job. A launched job runs for up to 4 s."""
 REST_S_MAX: Final = 60.0
 WEIGHTS: Final[Mapping[type[ops.WorkStep], float]] = {
     ops.DrainNode: 4,
@@ -50,17 +54,21 @@ WEIGHTS: Final[Mapping[type[ops.WorkStep], float]] = {
     ops.UndrainNode: 2,
     ops.StopJob: 1,
 }
-"""`OpenNode` weighs more than in the simulation, or soon all nodes would be ineligible."""
+"""The relative frequency of each operator request. `OpenNode` is more frequent than in the
+simulation, or soon all nodes would be ineligible."""
 
 
 class RealJobs(Jobs):
-    """Operators with seeded requests, and agents of which half speak RPC."""
+    """The job workload for real servers: operators who send random requests, and agents.
+
+    Half of the simulated agents speak Nomad's RPC, and the others HTTP.
+    """
 
     def __init__(self, stage: RealStage, seed: int, parts: Collection[Part]) -> None:
         super().__init__(stage, SystemClock(), seed)
         self.has_begun = asyncio.Event()
         self.waited_for_rest: Span | None = None
-        """Set if the work did not come to rest in time."""
+        """The period in which the lab waited for the work to finish; set only if it gave up."""
         self._real = stage
         self._periodic = PERIODIC if Part.LAUNCHES in parts else {}
         self._has_services = Part.SERVICES in parts
@@ -90,7 +98,8 @@ class RealJobs(Jobs):
             await asyncio.gather(*self._orders)
             await self.order(ops.StopJob(**draw.request(), job=PINNED))
             if self._has_services:
-                # The operators may have stopped both, and left nothing to compare.
+                # The operators may have stopped both service jobs, which would leave no service
+                # instances to compare.
                 await self.order(draw.run_job("api"))
             await self._stop_launches()
             # The log's checker reports whatever is left unfinished.
@@ -128,7 +137,10 @@ class RealJobs(Jobs):
         await self.order(ops.DrainNode(**draw.request(), node=PINNED, deadline_ms=0))
 
     async def _stop_launches(self) -> None:
-        """Stop the periodic jobs after one more launch, or once its absence is a violation."""
+        """Wait for one more launch of a periodic job, then stop the periodic jobs.
+
+        The wait also ends once the lack of a launch has lasted long enough to be a violation.
+        """
         if not self._periodic:
             return
         seen: set[str] | None = None
@@ -151,7 +163,7 @@ class RealJobs(Jobs):
 
     @override
     async def send(self, step: ops.OrderStep) -> None:
-        """Ask whichever server answers, with the client's retries."""
+        """Send the request to whichever server answers, with the client's usual retries."""
         jobs, nodes = self._operator.jobs, self._operator.nodes
         node = identity_of(getattr(step, "node", "")).node_id
         match step:
@@ -187,10 +199,11 @@ RESTART_SHARE: Final = 0.5
 
 
 class Cutter:
-    """Cuts each connection at a drawn byte of either direction, or at a drawn time.
+    """A TCP proxy that cuts the agents' RPC connections at random points, until `is_calm` is set.
 
-    `cut_count` counts the cuts at a byte, `leaderless_count` the reads that a server
-    refused for lack of a leader.
+    Each connection is cut after a random number of bytes in either direction, or after a random
+    time. `cut_count` counts the cuts of the first kind. `leaderless_count` counts the reads that a
+    server refused for lack of a leader.
     """
 
     def __init__(self, seed: int, is_calm: asyncio.Event) -> None:
@@ -201,7 +214,7 @@ class Cutter:
 
     @asynccontextmanager
     async def link_to(self, address: str) -> AsyncIterator[RpcLink]:
-        """Give a link whose connections go through the cutter."""
+        """Yield an RPC link to `address` whose connections go through this proxy."""
         relays: set[asyncio.Task[None]] = set()
 
         def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -249,9 +262,9 @@ class Cutter:
 
 
 class _RestartingLink(RpcLink):
-    """Often reads without an index, as Nomad's agent does after a restart.
+    """An RPC link that often reads its allocations without an index, like a restarted Nomad agent.
 
-    That can expose a stale answer: given an index, a lagging server would just wait.
+    Such a read can expose a stale answer. Given an index, a lagging server would just wait.
     """
 
     def __init__(self, address: str, cutter: Cutter) -> None:

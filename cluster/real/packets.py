@@ -1,9 +1,10 @@
-"""Packet loss, duplication and reordering between local servers, below real TCP.
+"""Loses, duplicates and reorders the IP packets between local servers, below real TCP.
 
-In a network namespace of its own, which needs no root, packets for 127.1.0.N are routed
-to a TUN device that this process reads. It writes each back, addressed to 127.0.0.N and
-from 127.1.0.M, unless it loses, doubles or delays it. Swapping the second bytes of the
-two addresses keeps every checksum valid, so nothing else has to change.
+The lab runs in a network namespace of its own, which needs no root. There, a packet from 127.0.0.M
+to 127.1.0.N is routed to a TUN device that this process reads. The process writes the packet back
+as one from 127.1.0.M to 127.0.0.N, and may drop, duplicate or delay it on the way. Swapping the
+second bytes of the two addresses keeps every checksum valid, so nothing else in the packet has to
+change.
 """
 
 import asyncio
@@ -21,7 +22,7 @@ DEVICE: Final = "lab0"
 PACKET_BYTES_MAX: Final = 65_535
 PACKETS_PER_TURN_MAX: Final = 256
 OVERTAKEN_S: Final = 0.005
-"""The delay of a packet that others are to overtake."""
+"""How long a packet is delayed so that later packets overtake it."""
 _TUNSETIFF: Final = 0x400454CA
 _TUN_WITHOUT_HEADER: Final = 0x1001
 _ROUTES: Final = (
@@ -36,7 +37,7 @@ _TARGET: Final = slice(16, 20)
 
 
 class Loss(NamedTuple):
-    """The shares of packets that are lost, doubled and overtaken."""
+    """The fractions of packets that are lost, duplicated, and delayed to arrive out of order."""
 
     lost: float = 0.0
     doubled: float = 0.0
@@ -44,7 +45,7 @@ class Loss(NamedTuple):
 
 
 class Packets:
-    """The TUN device, and the faults applied to the packets that pass it."""
+    """A forwarder that reads packets from the TUN device, applies faults, and writes them back."""
 
     def __init__(self, seed: int) -> None:
         self.affected_count = 0
@@ -83,7 +84,7 @@ class Packets:
         if packet[0] >> 4 != 4:
             return
         sender = ".".join(map(str, packet[_SOURCE]))
-        # Out to 127.1.0.N, back in to 127.0.0.N; and the other way round for the sender.
+        # The receiver changes from 127.1.0.N to 127.0.0.N, and the sender the other way round.
         packet[13], packet[17] = 1, 0
         receiver = ".".join(map(str, packet[_TARGET]))
         loss = self._losses.get((sender, receiver))

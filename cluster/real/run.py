@@ -57,9 +57,9 @@ ONE_STATE: Final = "servers end up level"
 ROTATIONS_END: Final = "every full rotation ends"
 SNAPSHOT_PATH: Final = "/v1/operator/snapshot"
 TAIL_ENTRIES: Final = 60
-"""How many entries a log keeps before its snapshot."""
-# Elections within about a second. Long TTLs, since the clients' nodes send no
-# heartbeats. Snapshots and state digests every few hundred entries.
+"""How many entries before its snapshot a server keeps in its log."""
+# Elections end within about a second. The TTLs are long, since the clients' nodes send no
+# heartbeats. Snapshots and state digests are made every few hundred entries.
 SETTINGS: Final[dict[str, Setting]] = {
     "election_timeout_s_min": 0.5,
     "election_timeout_s_max": 1.0,
@@ -92,10 +92,10 @@ async def play_real(
     player: Player,
     on_end: Callable[[Callable[[], None]], None] = lambda _: None,
 ) -> Path:
-    """Start the servers, play, stop them, and return the file with the history.
+    """Start the servers, play the scenario, stop the servers, and return the history's path.
 
-    `on_end` receives a function that ends the run early; the cluster is still healed,
-    and the history written.
+    `on_end` receives a function that ends the run early. Even then the cluster is healed, and the
+    history is written.
     """
     on_end(player.stop)
     with ExitStack() as stack:
@@ -117,7 +117,10 @@ async def wait_for_cluster(stage: RealStage) -> None:
 
 @contextmanager
 def recording(stage: RealStage) -> Iterator[Path]:
-    """Write a history that begins now, and print each fault when it is over."""
+    """Write the run's history during the `with` block, and yield the path of the file.
+
+    The history's clock starts now. Each fault is also printed when it has ended.
+    """
     path = stage.directory / HISTORY_NAME
     with HistoryWriter(path) as writer:
 
@@ -145,7 +148,10 @@ def _tell(fault: Fault) -> None:
 
 
 async def storm_and_calm(stage: RealStage, scenario: Scenario, player: Player) -> None:
-    """Play the faults under client load, heal, and keep the clients going a while."""
+    """Inject the faults under client load, heal the cluster, and run the final checks.
+
+    The clients keep going for a while after the healing.
+    """
     run = _describe(stage, scenario)
     stage.note(run)
     jobs = RealJobs(stage, scenario.seed, scenario.parts)
@@ -188,15 +194,18 @@ async def storm_and_calm(stage: RealStage, scenario: Scenario, player: Player) -
         await stage.variables.read_all(stage.names)
         if Part.RESTORE in scenario.parts and not player.is_stopped:
             await _bring_variables_back(stage, player)
-        stage.variables.paths.clear()  # the next piece of a soak has a history of its own
-    except* Exception as errors:  # noqa: BLE001  it makes the run inconclusive
+        stage.variables.paths.clear()  # a soak test's next storm has its own history
+    except* Exception as errors:  # noqa: BLE001  an error makes the run inconclusive
         player.stop()
         stage.remark(LAB_WORKS, repr(errors.exceptions[0]))
     stage.note(replace(run, duration_ns=stage.now()))
 
 
 async def _demand_rekeyed(stage: RealStage) -> None:
-    """Wait until no full rotation is at work, whichever leader began it."""
+    """Wait for all full rotations of the root key to end; record a violation on a timeout.
+
+    A rotation must end whichever leader began it.
+    """
     since_ns = stage.now()
     while True:
         states = await stage.variables.key_states(stage.leader() or stage.names[0])
@@ -211,9 +220,10 @@ async def _demand_rekeyed(stage: RealStage) -> None:
 
 
 async def _bring_variables_back(stage: RealStage, player: Player) -> None:
-    """Save a snapshot, delete all variables, empty each server in turn, and restore it.
+    """Save a snapshot, delete all variables, wipe each server in turn, and restore the snapshot.
 
-    Meanwhile no variable uses the root key, and no log has one.
+    Between the deletion and the restore no variable uses the root key, and the variables' writes
+    are compacted out of every log.
     """
     print("restoring the variables on emptied servers", file=sys.stderr, flush=True)
     variables, name = stage.variables, stage.leader() or stage.names[0]
@@ -236,7 +246,7 @@ async def _bring_variables_back(stage: RealStage, player: Player) -> None:
 
 
 async def _look_at_last(stage: RealStage, name: str) -> None:
-    """Read the node list for the checkers, and check that no watcher is left."""
+    """Read a server's node list one last time, and check that no blocking query is left on it."""
     request = Request(f"last-{name}", Verb.READ, ALL_NODES)
     since_ns = stage.now()
     if await stage.clients.ask(request, [name] * ATTEMPTS_MAX) is not Answer.DONE:

@@ -1,6 +1,6 @@
-"""Requests to real servers, over HTTP.
+"""Sends the requests of the lab's clients to real servers, over HTTP.
 
-Any server with Nomad's API will do. Without our outcome header, a server error counts
+Any server with Nomad's API will do. A server error without the header `X-Nodestate-Outcome` counts
 as an unknown outcome.
 """
 
@@ -33,13 +33,14 @@ from nodestate.model.outcome import NOT_YET
 KEY_HEADER: Final = "Idempotency-Key"
 OUTCOME_HEADER: Final = "X-Nodestate-Outcome"
 WHILE_DRAINING: Final = b"while it is draining"
-"""Nomad's status for this refusal has many meanings, so the text is matched."""
+"""Part of the refusal of a write to a draining node. The text is matched because Nomad's HTTP
+status for this refusal has many meanings."""
 WHILE_HELD: Final = b"node is held by"
 ASK_S: Final = 5.0
 DRAIN_NS: Final = 3_600_000_000_000
 DIGEST_LENGTH: Final = 16
 NODE: Final = re.compile("n([0-9]{1,7})")
-"""A scenario's name for a node of `workload.fleet`; any other name is a node id."""
+"""Matches a scenario's name for a node of `workload.fleet`; any other name is a node id."""
 _VARIABLE_REQUESTS: Final = {
     VariableVerb.PUT: ("POST", "/v1/var/{}"),
     VariableVerb.DELETE: ("DELETE", "/v1/var/{}"),
@@ -71,7 +72,7 @@ class _Row(msgspec.Struct, gc=False):
 
 
 class HttpSender:
-    """Sends requests over HTTP; `urls` maps server names to addresses."""
+    """The clients' `Sender` for real servers, over HTTP; `urls` maps server names to addresses."""
 
     def __init__(self, session: aiohttp.ClientSession, urls: Mapping[str, str]) -> None:
         self._session = session
@@ -87,7 +88,7 @@ class HttpSender:
             path = (f"/v1/node/{node}" if node else "/v1/nodes") + _query(request)
         else:
             path, body = to_request(verb, node, _number(request.node), request.op)
-            # Not PUT, which aiohttp may send again by itself, as it may DELETE.
+            # Writes avoid PUT, which aiohttp may resend by itself. It may also resend a DELETE.
             method = "DELETE" if verb is Verb.RELEASE else "POST"
             headers = {} if verb in KEYLESS else {KEY_HEADER: request.op}
         try:
@@ -119,7 +120,7 @@ class HttpSender:
         )
 
     async def get_list(self, server: str, path: str, query: str) -> Got | None:
-        """Read a list; this is a `workload.followers.Get`."""
+        """Read a list, or return `None` on a failure; implements `workload.followers.Get`."""
         url, timeout = (
             f"{self._urls[server]}{path}?{query}",
             aiohttp.ClientTimeout(ASK_S),
@@ -148,7 +149,7 @@ class HttpSender:
             return Answered(Answer.UNKNOWN, body=repr(error).encode())
         answer = answer_of(reply.status, reply.headers.get(OUTCOME_HEADER, ""))
         if method == "DELETE" and answer is Answer.FAILED:
-            answer = Answer.UNKNOWN  # aiohttp may have sent it before
+            answer = Answer.UNKNOWN  # aiohttp may have sent an earlier attempt
         return Answered(answer, int(reply.headers.get("X-Nomad-Index", 0)), content)
 
 
@@ -165,7 +166,7 @@ def _query(read: Request) -> str:
 
 
 def to_answer(status: int, outcome: str, text: bytes = b"") -> Answer:
-    """Return what a status, `X-Nodestate-Outcome` and the text of an error say."""
+    """Classify a response by its HTTP status, its `X-Nodestate-Outcome` and its error text."""
     if status != 200 and (WHILE_DRAINING in text or WHILE_HELD in text):
         return Answer.DRAINING
     if text == NOT_YET.encode():
@@ -218,7 +219,7 @@ def to_request(
 
 
 def to_seen(node: str, answer: Answer, body: bytes) -> str:
-    """Return the state of a node, or of the list, as an answer shows it."""
+    """Return the state of the node or list in a response, as a short string for the history."""
     if answer is Answer.ABSENT:
         return ABSENT
     if answer is not Answer.DONE:

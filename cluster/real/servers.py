@@ -1,8 +1,8 @@
-"""One real server under the lab's control, and its reported status.
+"""One real server process under the lab's control, and the status that it reports.
 
-Each server has an advertised address, where a relay listens, and a private one. It has
-a file of orders for its disk and clock, and a data directory that can be damaged while
-it is down.
+Each server has an advertised address, where the lab's fault proxy (a relay) listens, and a private
+address behind that proxy. The server reads its disk and clock faults from a file of "orders". The
+lab can damage its data directory while the server is down.
 """
 
 import os
@@ -28,13 +28,13 @@ LOOPBACK: Final = "127.0.0.1"
 
 
 class Member:
-    """One server: its process, addresses, orders and files."""
+    """One real server of the lab's cluster: its process, addresses, files and injected faults."""
 
     def __init__(self, files: ServerFiles, number: int, directory: Path) -> None:
         peer_port, http_port, *rpc_ports = take_free_ports(4)
         self.name = files.name
         self.host = f"127.0.0.{number + 1}"
-        """The loopback address on which this server alone listens for peers."""
+        """The loopback address on which this server, and no other, listens for peers."""
         self.files = files
         self.process = ServerProcess(files)
         self.peer_port = peer_port
@@ -48,7 +48,7 @@ class Member:
         """How many active faults allow the server to be down."""
         self.excused_until_s = 0.0
         self.shadow = directory / f"{files.name}.shadow"
-        # The server has another working directory.
+        # The path must be absolute, since the server runs in another working directory.
         self._directory = directory.absolute()
         self._order_file = OrderFile(directory / f"{files.name}.orders")
         self.orders = Orders()
@@ -93,7 +93,7 @@ class Member:
         return 0
 
     def memory_mib(self) -> float:
-        """Return the server's memory, 0 if it is not answering."""
+        """Return the server's memory use, or 0 if the server is not answering."""
         if self.standing.role != DOWN:
             with suppress(OSError, StopIteration):
                 return round(memory_mib(self.process.pid), 1)
@@ -156,7 +156,7 @@ class Member:
     # The journal, for the checkers
 
     def keep_log(self) -> None:
-        """Copy the journal aside, since the next disk fault may destroy it."""
+        """Copy the journal aside for the checkers, since the next disk fault may destroy it."""
         log = self._directory / LOGS_NAME / f"{self.name}-{self.life}"
         log.mkdir(parents=True, exist_ok=True)
         # A server that runs may move a file to the archive meanwhile.
@@ -169,7 +169,7 @@ class Member:
                     shutil.copyfile(archive / file.name, log / file.name)
 
     def wait_to_be_added(self) -> None:
-        """Replace the list of servers in the settings by `join`."""
+        """Make the server wait to be added: in its settings, `join` replaces the server list."""
         path = self.files.config_path
         own, has_list, _ = path.read_text("utf-8").partition("[[servers]]")
         if has_list:

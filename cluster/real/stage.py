@@ -1,4 +1,7 @@
-"""The `Stage` of real processes: behind relays, with the lab's clock and disk."""
+"""The `Stage` for real servers: injects faults into server processes on this machine.
+
+The servers run behind relays (TCP proxies), with a clock and a disk that the lab controls.
+"""
 
 import asyncio
 import io
@@ -48,12 +51,14 @@ NO_END: Final = "servers go on"
 NO_SILENT_LOSS: Final = "a damaged disk is refused, or has lost nothing"
 NO_LOGGED_LOSS: Final = "no running server loses entries or its journal"
 LOSSES: Final = ("follower has lost entries that it had acknowledged", JOURNAL_LOST)
-"""No fault puts an old disk back, or takes the journal from a running server."""
+"""Log messages that report a loss of data. Each is a violation, since no fault puts an old disk
+back, or takes the journal from a running server."""
 NO_EXCEPTION: Final = "no leader service raises an exception"
 RAISED: Final = re.compile('leader service failed|"set_aside"')
 CAUSED_BY_FAULT: Final = re.compile("JournalError|variables not encrypted again")
-"""A failed disk may reach a service before it ends the server, and a root key may be taken away.
-The services handle a lost leader and an unknown outcome themselves."""
+"""Matches the exceptions of leader services that a fault may cause. A disk error may reach a
+service before it stops the server, and a fault may take a root key away. The services handle a lost
+leader and an unknown outcome themselves."""
 START_S_MAX: Final = 180.0
 """How long a damaged server may take to answer or to end, on a very busy machine."""
 ANSWER_LENGTH_MAX: Final = 200
@@ -64,16 +69,17 @@ ENDING_S: Final = 10.0
 LAG_MAX: Final = 50
 """How many entries a server may lag and still count as caught up."""
 BOOT_CLOCK_S: Final = 1_000_000
-"""Added to every shift, since a monotonic clock cannot be below zero."""
+"""Added to every shift of a monotonic clock, since that clock cannot be below zero."""
 ERRAND_TRIES: Final = {"add": 40, "save_snapshot": 5}
 MEMBER: Final = re.compile(r"Suffrage:(\w+) ID:(\S+)")
 WAITERS: Final = "nodestate_api_waiters"
 
 
 class RealStage(Stage):
-    """A cluster in a directory; `record` receives each record of the history.
+    """A cluster of real server processes, with the means to inject faults into them.
 
-    With `packets`, traffic between servers also passes the TUN device.
+    The servers keep their files under `directory`. `record` receives each record of the history.
+    With `packets`, traffic between servers also passes the TUN device, where packets can be lost.
     """
 
     def __init__(
@@ -95,7 +101,7 @@ class RealStage(Stage):
         self.began_ns = time.monotonic_ns()
         self.destroying = asyncio.Lock()
         self.errand_answers: dict[tuple[Errand, str], str] = {}
-        """The last answer to each errand about each member."""
+        """The last answer to each administrative request, by its kind and the member concerned."""
         self._links = Links(seed)
         self._packets = packets
         self._hindrances: list[Hindrance] = []
@@ -106,7 +112,7 @@ class RealStage(Stage):
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Run relays and servers for the block; the servers may not serve at once."""
+        """Run the relays and servers during the `with` block; servers may not be ready at first."""
         async with AsyncExitStack() as stack:
             if self._packets is not None:
                 self._packets.start()
@@ -115,7 +121,8 @@ class RealStage(Stage):
                 for relay in self._relays_of(member):
                     await relay.start()
                     stack.push_async_callback(relay.close)
-            # On a thread: stopping servers still talk through the relays on this loop.
+            # Stop the servers from a thread: while they shut down, they still talk through the
+            # relays, which run on this event loop.
             processes = [member.process for member in self.members.values()]
             stack.push_async_callback(asyncio.to_thread, stop_all, processes)
             self.heal()
@@ -131,7 +138,7 @@ class RealStage(Stage):
             yield
 
     def _route(self, member: Member, sender: str) -> tuple[str, str | None]:
-        """Return where a relay reaches a member's peer port, and from which address."""
+        """Return the address of a member's peer port, and the source address for a relay to use."""
         known = self.members.get(sender)
         if self._packets is None or known is None:
             return f"{member.host}:{member.peer_port}", None
@@ -162,13 +169,13 @@ class RealStage(Stage):
         self.record(record)
 
     def remark_late(self, promise: str, text: str, since_ns: int) -> None:
-        """Record that the lab has waited in vain, which a busy machine may excuse."""
+        """Record a timed-out wait as a violation, which a busy machine may excuse."""
         now_ns = self.now()
         waited = (since_ns, now_ns)
         self.note(Remark(at_ns=now_ns, promise=promise, text=text, waited=waited))
 
     def remark_logs(self) -> None:
-        """Record each loss of data, and each defect, that was logged since the last call."""
+        """Record a violation for each data loss or defect that was logged since the last call."""
         for name, member in self.members.items():
             for line in member.new_log_lines():
                 if any(loss in line for loss in LOSSES):
@@ -190,7 +197,7 @@ class RealStage(Stage):
                         code, log = member.process.exit_code, member.process.log_tail()
                         self.remark(NO_END, f"{name} ended with {code}:\n{log}")
                     self.start(name)
-            except Exception as error:  # noqa: BLE001  it makes the run inconclusive
+            except Exception as error:  # noqa: BLE001  an error makes the run inconclusive
                 self.remark(LAB_WORKS, repr(error))
                 await asyncio.sleep(LOOK_S)
 
@@ -228,7 +235,7 @@ class RealStage(Stage):
         *,
         within_s: float = ASK_S,
     ) -> bytes | None:
-        """Send a request that bypasses the relays; `None` unless the answer is 200."""
+        """Send a request that bypasses the relays; return the body if the status is 200."""
         status, content = await self._exchange(name, method, path, body, within_s)
         return content if status == 200 else None
 
@@ -432,7 +439,7 @@ class RealStage(Stage):
             self._set_links(directions)
 
     def _set_links(self, directions: Sequence[Direction]) -> None:
-        """Apply the sum of all active hindrances, so that ending one keeps the others."""
+        """Apply all active link faults together, so that ending one fault keeps the others."""
         for direction in directions:
             link = self._links.link(*direction)
             mine = [one for one in self._hindrances if direction in one.directions]

@@ -1,4 +1,7 @@
-"""`scripts/lab storm`: real servers, faults that this machine allows, a verdict."""
+"""The command `scripts/lab storm`: injects faults into real servers, and prints a verdict.
+
+Faults that this machine does not allow are skipped.
+"""
 
 import argparse
 import asyncio
@@ -56,7 +59,7 @@ from nodestate.local.probe import open_session
 NODES_PER_CLIENT: Final = 3
 """Few clients per node keep the linearizability search fast."""
 WATCHERS: Final = 10
-"""Two for the list, and two for each of four nodes."""
+"""The number of watchers: two for the node list, and two for each of four nodes."""
 SCENARIO_NAME: Final = "scenario.toml"
 PACKETS_RUNG: Final = 2
 
@@ -187,7 +190,11 @@ def read_playable(path: Path) -> Scenario:
 
 
 def is_playable(operation: ClientStep | WorkStep | Contend) -> bool:
-    """Say whether real clients can send an operation: by HTTP, for a node like `n3`."""
+    """Say whether the lab's HTTP clients can send this operation to real servers.
+
+    They can send requests about variables, watch the node list, and read, write or watch a node
+    with a name like `n3`.
+    """
     if not isinstance(operation, Write | Read | Follow):
         return isinstance(operation, VariableStep)
     is_known = not isinstance(operation, Write) or operation.verb in set(WEIGHTS)
@@ -209,15 +216,18 @@ def _directory(options: argparse.Namespace) -> Path:
 
 
 def to_ledger(faults: Sequence[Fault], skipped: Mapping[str, str]) -> str:
-    """Return for each kind how often it was done and had an effect, or why it was not."""
+    """Return a table of how often each kind of fault was injected and had an effect.
+
+    For a kind that was skipped, the table gives the reason.
+    """
     done = Counter(fault.kind for fault in faults if not fault.skipped)
     noticed = Counter(fault.kind for fault in faults if fault.observed)
     return fault_table(Engine.REAL, done, noticed, skipped)
 
 
-# `--address`: servers that we neither start nor break. Their log cannot be read, so
-# only the linearizability search checks operations, and watchers get the checks that
-# need no log.
+# The rest of this file serves `--address`: servers that the lab neither starts nor breaks. Their
+# log cannot be read, so only the linearizability search checks operations, and watchers get the
+# checks that need no log.
 
 
 NODES_MAX: Final = 50
@@ -291,7 +301,7 @@ async def _find_nodes(
 
 
 def _before(nodes: Sequence[dict[str, Any]]) -> list[Operation]:
-    """Return made-up operations that bring the node model to each node's state."""
+    """Return made-up operations that tell the checkers each node's state before the run."""
     operations = []
     for node in nodes:
         verbs = [Verb.REGISTER]
