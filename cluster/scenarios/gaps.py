@@ -1,8 +1,8 @@
-"""Draws the scenarios `gaps`: changes that fall between a decision of the leader and its entry.
+"""Draws the scenario family `gaps`: races between a decision of the leader and its log entry.
 
-A few real agents run up to five jobs. Each incident makes the leader decide something, and comes
-with aims (`cluster.simulation.aims`) at the entries that follow from it. The servers have no
-faults, so that a seed's time goes to the races.
+A few real agents run up to five jobs. Each incident, such as a drain, makes the leader decide
+something. Aims (`cluster.simulation.aims`) hold the resulting entries back, and meanwhile change a
+node or a job. No faults are injected into the servers, so that a run spends its time on the races.
 """
 
 import random
@@ -21,11 +21,12 @@ from cluster.workload.jobs import changed_job
 SERVER_COUNTS: Final = (1,) * 9 + (3,)
 BEGINNING_MS: Final = 3000
 PAUSES_MS: Final = (300, 1500, 2500, 4000)
-"""Between two incidents."""
+"""The choices for the pause between two incidents."""
 SILENCE_MS: Final = 8000
-"""Longer than the TTL and the grace."""
+"""How long a node is cut off: longer than the heartbeat TTL plus its grace period."""
 HOLDS_MS: Final = (30, 30, 300, 900)
-"""Time for an operator's write, for an agent's report, or for a restart of the agent."""
+"""The choices for how long an entry is held back: long enough for an operator's write, for an
+agent's report, or for a restart of the agent."""
 STOPS: Final = ("stop_s=0.1", "stop_s=1", "stop_s=2", "stop_s=2 stop_code=0")
 
 _EITHER: Final = (False, True)
@@ -42,7 +43,7 @@ ENTRIES: Final[Mapping[str, Sequence[ops.Decision]]] = {
     "silence": ("verdict", "verdict", "suspicion", "plan", "plan"),
     "collect": ("collection",),
 }
-"""The incidents, each with the entries that it leads to."""
+"""The incidents, each with the kinds of log entry that it makes the leader propose."""
 INCIDENTS: Final = (*ENTRIES, "move", "move", "move", "replace", "drain")
 ANY_CHANGE: Final[Sequence[str]] = (
     *get_args(ops.NodeChange),
@@ -64,7 +65,8 @@ CONTRARY: Final[Mapping[ops.Decision, Sequence[str]]] = {
     "verdict": ("reconnect", "reconnect kill_agent", "purge_node reconnect", "drain"),
     "collection": ("rerun", "replace", "scale_up", "reconnect", "purge_job rerun"),
 }
-"""The changes that most likely take away an entry's reason. Several words follow each other."""
+"""For each kind of entry, the changes that are most likely to make the entry outdated. A string
+with several words stands for several changes in a row."""
 
 
 def draw_gaps(seed: int, server_count: int | None) -> Scenario:
@@ -83,6 +85,8 @@ def draw_gaps(seed: int, server_count: int | None) -> Scenario:
 
 
 class _Draw:
+    """Draws the machines, jobs, incidents and aims of one scenario."""
+
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
         self._nodes = ("m1", "m2", "m3")[: rng.choice((1, 2, 2, 2, 2, 3, 3))]
@@ -118,7 +122,7 @@ class _Draw:
             yield from self._incident(incident, at_ms)
             if incident == "silence":
                 at_ms += SILENCE_MS // 2
-        # With all nodes open again, whatever was dropped has to be made up for.
+        # Once all nodes are eligible again, the leader has to redo every decision that was dropped.
         yield from self._reopening(at_ms + max(PAUSES_MS))
 
     def _reopening(self, at_ms: int) -> Iterator[ops.Operation]:
@@ -127,7 +131,7 @@ class _Draw:
             yield ops.UndrainNode(**self._request(at_ms), node=node, mark_eligible=True)
 
     def _machines(self) -> Iterator[ops.AddMachine]:
-        """Yield the machines. One that joins late leaves the first work crowded on the others."""
+        """Yield the machines. If one joins late, the first allocations crowd onto the others."""
         rng = self._rng
         for number, node in enumerate(self._nodes):
             is_late = number > 0 and rng.choice(_EITHER)
@@ -166,7 +170,7 @@ class _Draw:
         )
 
     def _aims(self, entry: ops.Decision, at_ms: int) -> Iterator[ops.Aim]:
-        """Yield the aims at one entry."""
+        """Yield aims that hold back the same entry of the kind `entry`, and make random changes."""
         rng = self._rng
         skip = rng.choice((0, 0, 0, 1))
         for _ in range(rng.choice((1, 1, 2))):
@@ -192,7 +196,8 @@ class _Draw:
         later_ms = at_ms + rng.choice(PAUSES_MS)
         match name:
             case "move":
-                # While this write is synced, the stops gather, and so get into one plan.
+                # While this write is being synced, the stops below queue up, so that one plan
+                # handles them all.
                 yield ops.OpenNode(**request, node=node, is_open=True)
                 for place in range(1 if rng.choice(_SELDOM) else job.count):
                     yield ops.StopAllocation(

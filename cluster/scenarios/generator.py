@@ -1,4 +1,4 @@
-"""Scenarios drawn from seeds: short ones for the simulation, long storms for real servers.
+"""Draws scenarios from seeds: short ones for the simulation, long storms for real servers.
 
 Each simulated scenario has a random subset of the faults, at rates of its own, so that
 one kind cannot always mask another (swarm testing). Real time is too costly for that: a
@@ -7,7 +7,7 @@ promises: damage that survives a restart hits a fixed minority of simulated disk
 one real disk at a time.
 
 The servers' limits are set low, so that segments fill, snapshots become due and followers fall
-behind within seconds. `SCENARIOS` has the faults of each family. What happens beside them:
+behind within seconds. `SCENARIOS` has the faults of each family. The families' workloads are:
 
 - `all`, `calm`, and the families that are named after their faults: clients register, drain,
   hold and purge a few shared nodes, read them and watch them. After an unknown outcome, some
@@ -17,15 +17,16 @@ behind within seconds. `SCENARIOS` has the faults of each family. What happens b
   In the end the jobs are mended and large nodes join, and the cluster must come to rest.
 - `health`: nodes in two racks and two classes fall ill and recover, alone or all at once.
   Operators change rules and release their holds, and every job needs GPUs.
-- `variables`: clients use variables, and operators rotate keys and restore snapshots. Only here
-  are members replaced and keyrings lost; those two faults never overlap each other.
-- `locks`: contenders acquire and renew locks, and release them, die or stand still. Operators
-  rotate keys and restore snapshots, but revoke no lock. `health-locks` adds them to `health`.
-- `followers`: a scenario of one of `FOLLOWED`, with clients that keep copies of lists.
+- `variables`: clients use variables, and operators rotate keys and restore snapshots. Keyrings are
+  lost only here, and members are replaced only here and in `agents`. The two faults never overlap.
+- `locks`: clients acquire and renew locks, and then release them, die or pause. Operators
+  rotate keys and restore snapshots, but revoke no lock. `health-locks` is `health` with such
+  clients.
+- `followers`: one of the families in `FOLLOWED`, with clients that keep copies of lists.
 - `inventory`: `work` with such clients, and with tools that keep external nodes and tag nodes.
-- `agents`: see `cluster.scenarios.hosts`. `gaps`: see `cluster.scenarios.gaps`.
+- `agents`, `silence` and `gaps`: see the modules `hosts`, `silence` and `gaps` of this package.
 
-Only the simulation has drains that start first.
+Only the simulation has drains that start a replacement before they stop the old allocation.
 """
 
 import math
@@ -82,7 +83,8 @@ VERBS: Final = (
     "miss",
 )
 FIRST_DRAWN_OP: Final = 20_000
-"""Lower numbers are for operations that a scenario lists."""
+"""The number of the first operation drawn for a `workload`. Lower numbers are left for the
+operations that a scenario lists."""
 SETTINGS: Final = {
     "raft_heartbeat_s": 0.2,
     "election_timeout_s_min": 0.6,
@@ -96,15 +98,15 @@ HOUR_MS: Final = 3_600_000
 NEAR_MS: Final = 1000
 FAR_MS: Final = (-24 * HOUR_MS, -HOUR_MS, HOUR_MS, 24 * HOUR_MS)
 WRONG_CLOCK_LASTS_MS: Final = (0, 0, 1500, 5000)
-"""With 0 the clock stays wrong, also when its server starts again."""
+"""The choices for how long a clock stays wrong; 0 is for good, even over a server's restart."""
 FAR_JUMPS_MS: Final = 12 * HOUR_MS
 HISTORY_EVERY: Final = 4
-"""In one seed of this many, simulated servers keep a history, and its past is read."""
+"""In one seed of this many, simulated servers keep a history, and a client reads past states."""
 HOLDS_EVERY: Final = 7
 """In one seed of this many, clients also hold nodes and release them."""
 VARIABLES_EVERY: Final = 6
-"""In one seed of this many, of any kinds of faults, clients also use variables, and service
-jobs register services."""
+"""In one seed of this many, whatever its faults, clients also use variables, and service jobs
+register services."""
 FOLLOWERS_EVERY: Final = 10
 """In one seed of this many, of any family without real agents, clients keep copies of lists."""
 FIRST_VARIABLE_OP: Final = 10_000
@@ -169,13 +171,13 @@ CHOICES: Final[Mapping[str, Choices]] = {
     "lose_answers": {"target": _SOME},
     "park_watchers": {"count": (30,)},
 }
-"""The values drawn for each kind's parameters, and for unusual targets and durations."""
+"""The choices for each fault's parameters, and for its target and duration if they are unusual."""
 REAL_CHOICES: Final[Mapping[str, Choices]] = {
-    "kill_when": {"target": (FOLLOWER,)},  # the leader cannot begin to lead
-    "bridge": {"target": (FOLLOWER,)},  # followers have nothing to say to each other
+    "kill_when": {"target": (FOLLOWER,)},  # only a follower can become leader
+    "bridge": {"target": (FOLLOWER,)},  # followers send each other no messages
     "strand": {"target": (LEADER,), "for_ms": range(6000, 8000)},
     "limit_bandwidth": {"bytes_per_s": (20_000,)},
-    "replace": {"target": _ONE, "how": ("emptied", "removed")},  # seconds for each
+    "replace": {"target": _ONE, "how": ("emptied", "removed")},  # slow, so never all
     "starve": {"sync_ms": (2500,)},
     "cut_snapshot": {"pieces": (1,)},
     "flood": {"count": (200,)},
@@ -199,7 +201,8 @@ VARIANTS: Final[Mapping[str, tuple[str, Choices]]] = {
         {"by_ms": (400, 1500, 4000), "for_ms": range(200, 4200)},
     ),
 }
-"""Narrower choices for a kind, which are drawn under a name of their own."""
+"""Variants of faults, which are drawn under a name of their own. Each has the kind of fault, and
+narrower choices for its parameters."""
 
 _KILLS: Final = "kill|power_loss kill_syncing kill_leading kill_snapshotting power_off"
 _RESTARTS: Final = "restart|rolling_restart|crash_loop|shift_boot_clock"
@@ -223,8 +226,8 @@ SCENARIOS: Final = {
     f" isolate cut pause {_RESTARTS}",
     "members": f"{_MEMBERS} kill|power_loss kill_leading kill_snapshotting isolate",
     "calm": "",
-    AGENTS: "",  # `cluster.scenarios.hosts` draws these
-    SILENCE: "",  # and `cluster.scenarios.silence` these
+    AGENTS: "",  # drawn by `cluster.scenarios.hosts`
+    SILENCE: "",  # drawn by `cluster.scenarios.silence`
     GAPS: "",  # `cluster.scenarios.gaps` draws aims in place of faults
     FOLLOWERS: "",
     INVENTORY: "",
@@ -236,13 +239,15 @@ SCENARIOS: Final = {
     " break|refuse slow linger slow_disk transfer starve save_snapshot jump_clock jump_clock"
     " drift_clock cut_clients|lose_answers",
 }
-"""The kinds of fault in each family of scenarios; kinds joined by `|` are drawn as one."""
+"""The kinds of fault in each family of scenarios. Kinds joined by `|` count as one choice when a
+scenario's subset of faults is drawn."""
 SCENARIOS[HEALTH_LOCKS] = SCENARIOS[HEALTH]
 ADDED: Final = {
     "damage_snapshot": ("all", "disks", "members"),
     "slow_apply": ("all", "hangs", WORK, HEALTH, VARIABLES, LOCKS, HEALTH_LOCKS),
 }
-"""Kinds that are added to a share of the seeds of these families, whatever else was drawn."""
+"""Kinds of fault that a share of the seeds get on top of their other faults, each with the families
+in which that happens."""
 ADDED_SHARE: Final = 0.25
 _CLOCK_FAULTS: Final = ("jump_clock", "drift_clock")
 _TRAPS: Final = ("kill_when", "tear_write", "fail_disk", "read_only", "fill_disk")
@@ -254,10 +259,12 @@ STORM_QUIET_MS: Final = 8000
 """How long clients go on after the last fault, to check that they are served again."""
 STORM_KINDS_MIN: Final = 10
 STORM_FIRST: Final = ("stall_syncs", "starve", "lose_sectors", "power_off")
-"""Faults dealt early in every storm: they expose bugs that no other shows from outside."""
+"""Faults that come early in every storm, since no other fault makes their bugs visible from outside
+a server."""
 LONG_STORM_S: Final = 240
 LONG_STORM_FIRST: Final = ("empty_all", "replace_all", "replace_alone", "lose_keyrings")
-"""Also dealt early in a long storm, which then has to replace each member three times."""
+"""Faults that also come early in a long storm, which thus has to replace each member three
+times."""
 
 WORK_DURATION_MS: Final = 12_000
 WORK_BEGINNING_MS: Final = 1_500
@@ -276,12 +283,13 @@ JOBS: Final = {"api": "service", "web": "service", "sums": "batch", "logs": "sys
 SERVICES: Final = ("http", "admin", "metrics")
 ROLLED: Final = "web"
 UPDATES: Final = ((1, 0), (1, 0), (2, 0), (1, 1), (2, 2))
-"""`max_parallel` and `canary` of the job that has an update block."""
+"""The choices for `max_parallel` and `canary` in the update block of the job `ROLLED`."""
 DRAIN_DEADLINES_MS: Final = (0, 0, 800, 3000, 60_000, -1)
 START_FIRST_EVERY: Final = 2
-"""In one seed of this many, groups and operators ask drains to start first."""
+"""In one seed of this many, groups and operators ask drains to start replacements first."""
 TROUBLE_SHARE: Final = 0.35
-"""The chance of each: a broken version of a service, restarts of agents, and restores."""
+"""The chance of each complication, such as a broken version of a service, restarts of agents, or
+snapshot restores."""
 CHORES_COUNT: Final = 20
 """The size of a batch job that leaves more finished allocations than one report may have."""
 RESTART_LASTS_MS: Final = (100, 1000, 5000)
@@ -297,10 +305,11 @@ WORK_STEPS: Final[Mapping[type[ops.WorkStep], tuple[float, Mapping[str, Any]]]] 
     ops.Perish: (0.4, {}),
     ops.FailTask: (1, {}),
 }
-"""Each step's weight and fields; a field has choices, or the chance of being true."""
+"""The weight of each kind of step, and how to draw its fields: a tuple has a field's choices, and a
+float is the chance that the field is true."""
 
 RULES: Final = ("disk", "disk-too", "memory")
-"""Each is first written for the condition that its name begins with."""
+"""The names of the node rules. A rule is usually about the condition that its name begins with."""
 CONDITIONS: Final = ("disk", "disk", "disk", "memory")
 REPAIR: Final = "repair"
 LABELS: Final = {"rack": ("r1", "r2"), "node_class": ("big", "big", "small")}
@@ -316,7 +325,7 @@ RULE_FIELDS: Final[Mapping[str, Sequence[Any]]] = {
     "within_ms": (4000, 1000 * HOUR_MS),
 }
 BUDGETS: Final = ((1, 0), (2, 0), (3, 0), (0, 10), (0, 40), (0, 50), (2, 75))
-"""A number of nodes and a share."""
+"""The choices for the budget of node rules, as (number of nodes, percent)."""
 ALL_CLOCKS_EVERY: Final = 3
 """In one seed of this many of the scenario `health`, all clocks jump, and no job runs."""
 
@@ -330,7 +339,8 @@ CONTENDER_FIELDS: Final[Mapping[str, Sequence[Any]]] = {
     "dies": (False, False, True),
     "has_keys": _EITHER,
 }
-"""A renewal or a pause of about two TTLs races with the lock's expiry."""
+"""The choices for the fields of `Contend`. A renewal interval or a pause of about two TTLs races
+with the lock's expiry."""
 
 
 def _draw_step(
@@ -350,7 +360,7 @@ def _draw_step(
 def draw_storm(
     seed: int, *, seconds: float, servers: int, workload: Workload, skipped: Set[str]
 ) -> Scenario:
-    """Return a storm for real servers, without the kinds that are to be skipped."""
+    """Return a random scenario for real servers, without the kinds of fault in `skipped`."""
     rng = random.Random(f"{seed}/storm")  # noqa: S311  no secrets
     kinds = sorted(
         name
@@ -385,7 +395,10 @@ def draw_storm(
 def _deal(
     rng: random.Random, kinds: Sequence[str], early: Sequence[str]
 ) -> Iterator[str]:
-    """Yield kinds endlessly, in shuffled rounds that each contain all of them."""
+    """Yield kinds of fault endlessly, in shuffled rounds that each contain every kind.
+
+    The faults in `early` come near the start of each round.
+    """
     first = [one for one in early if VARIANTS.get(one, (one,))[0] in kinds]
     rest = [one for one in kinds if one not in first]
     while kinds:
@@ -401,10 +414,10 @@ def draw_scenario(
     kinds: str = "all",
     duration_ms: int = DURATION_MS,
 ) -> Scenario:
-    """Return the scenario of a seed; the seed also draws the default server count.
+    """Return the simulated scenario that a seed gives in the family `kinds`.
 
-    A longer scenario has more faults and operations. One with jobs ignores
-    `duration_ms`.
+    Without `server_count`, the seed also decides the number of servers. A longer scenario has more
+    faults and operations. A scenario with jobs ignores `duration_ms`.
     """
     if kinds == AGENTS:
         return draw_hosts(seed, server_count)
@@ -447,7 +460,7 @@ def draw_scenario(
     else:
         operations = _add_holds(seed, _draw_operations(rng, names, duration_ms))
     if kinds != VARIABLES and seed % VARIABLES_EVERY == 0:
-        # A stream of their own, which leaves the seed's other draws alone.
+        # Variables use their own random generator, so the seed's other draws stay the same.
         own = random.Random(f"variables {seed}")  # noqa: S311  as above
         operations += _draw_variables(own, names, range(duration_ms))
         operations = [
@@ -490,7 +503,11 @@ def draw_scenario(
 
 
 def _draw_followers(seed: int, server_count: int | None, duration_ms: int) -> Scenario:
-    """Add followers to another family, and often cursors that get too old, and an install."""
+    """Draw a scenario of another family, and add clients that keep copies of lists.
+
+    Often the servers remember so few writes that the clients' cursors expire. Often, too, a server
+    is isolated so that it has to install a snapshot.
+    """
     rng = random.Random(f"followers {seed}")  # noqa: S311  it has to be repeatable
     drawn = draw_scenario(seed, server_count, rng.choice(FOLLOWED), duration_ms)
     if rng.random() < TROUBLE_SHARE:
@@ -500,7 +517,8 @@ def _draw_followers(seed: int, server_count: int | None, duration_ms: int) -> Sc
         at_ms = rng.randrange(drawn.duration_ms // 4, drawn.duration_ms // 2)
         behind = Step(at_ms=at_ms, fault="isolate", target=FOLLOWER, for_ms=1500)
         settings = {**drawn.settings, "snapshot_entries": 6, "snapshot_tail_entries": 0}
-        # In small chunks an install would outlast the followers, and a write's deadline.
+        # With small chunks, the snapshot install would last longer than the clients run, and longer
+        # than a write's deadline.
         quick = replace(drawn.environment, chunk_bytes=Environment().chunk_bytes)
         steps = (*drawn.steps, behind)
         drawn = replace(drawn, steps=steps, settings=settings, environment=quick)
@@ -508,7 +526,10 @@ def _draw_followers(seed: int, server_count: int | None, duration_ms: int) -> Sc
 
 
 def _draw_inventory(seed: int, server_count: int | None) -> Scenario:
-    """Add tools and followers to `work`, with a failover, a restore and collections."""
+    """Draw a scenario of the family `work`, and add inventory tools and clients that copy lists.
+
+    The scenario also gets a kill of the leader, a snapshot restore and forced garbage collections.
+    """
     rng = random.Random(f"inventory {seed}")  # noqa: S311  it has to be repeatable
     work = draw_scenario(seed, server_count, WORK)
     last_op = max(getattr(one, "op", 0) for one in work.operations)
@@ -539,8 +560,8 @@ def _draw_inventory(seed: int, server_count: int | None) -> Scenario:
 def moves_time_far(scenario: Scenario) -> bool:
     """Say whether the cluster's time may jump so far that state version 4 is needed.
 
-    Before version 4, a timestamp that is a day ahead expires every idempotency key. One
-    wrong clock of three moves no timestamp.
+    Before version 4, a timestamp that is a day ahead expires every idempotency key. A single wrong
+    clock among three or more servers does not affect the timestamps.
     """
     moves = [one for one in scenario.steps if one.fault in _CLOCK_FAULTS]
     targets = {one.target for one in moves}
@@ -559,7 +580,8 @@ def moves_time_far(scenario: Scenario) -> bool:
 def _draw_wrong_clock(seed: int, names: Sequence[str]) -> Iterator[Step]:
     """Draw jumps of one server's clock, for a scenario with jobs.
 
-    The cluster's time follows a majority of clocks, and work would wait for the day to pass.
+    Only one clock jumps, because the cluster's time follows the majority of clocks. If that time
+    moved by a day, the jobs' work would have to wait for the day to pass.
     """
     rng = random.Random(f"clock {seed}")  # noqa: S311  it has to be repeatable
     more: Choices = {"target": (rng.choice(names),), "by_ms": FAR_MS}
@@ -579,7 +601,7 @@ def _draw_wrong_time(rng: random.Random) -> Iterator[Step]:
 def _draw_added(
     seed: int, fragile: Sequence[str], kinds: str, duration_ms: int
 ) -> Iterator[Step]:
-    """Draw the faults of `ADDED`, and leave the seed's other draws alone."""
+    """Draw the faults of `ADDED` with separate generators, so the seed's other draws stay as is."""
     more: Mapping[str, Choices] = {
         # A server that is killed before it has mended its snapshot does not start again.
         "damage_snapshot": {"target": fragile},
@@ -656,7 +678,7 @@ def _draw_operations(
 
 
 def with_services(rng: random.Random, step: ops.RunJob) -> ops.RunJob:
-    """Give a version of a service job the first of `SERVICES`, and some of the others."""
+    """Give a service job the first of `SERVICES`, and a random subset of the others."""
     if step.kind != "service":
         return step
     first, *others = SERVICES
@@ -683,10 +705,11 @@ def _draw_variables(
 def _draw_secrets_and_restores(
     rng: random.Random, servers: Sequence[str]
 ) -> list[Operation]:
-    """Draw the clients and operators of the scenario `variables`.
+    """Draw what clients and operators do in the family `variables`.
 
-    In some, all variables are written early, saved, deleted, and restored at the end: a key
-    that nothing uses meanwhile has to outlast the members.
+    In some scenarios all variables are written early, saved in a snapshot, deleted, and restored at
+    the end. No variable uses the root key in between, yet the key has to survive the replacement of
+    the servers.
     """
     is_brought_back = rng.random() < TROUBLE_SHARE
     end_ms = rng.choice((2 * WORK_BEGINNING_MS, WORK_DURATION_MS))
@@ -696,7 +719,7 @@ def _draw_secrets_and_restores(
     if is_brought_back:
         paths = sorted({one.path for one in drawn if isinstance(one, ops.PutVariable)})
         drawn.append(ops.SaveState(**draw.request(end_ms + 200)))
-        # Often enough for the writes to be compacted.
+        # Repeat the deletions often enough that the writes are compacted out of the log.
         for number, path in enumerate(paths * math.ceil(30 / max(len(paths), 1))):
             at_ms = end_ms + 300 + 10 * number
             drawn.append(ops.DeleteVariable(**draw.request(at_ms), path=path))
@@ -709,7 +732,7 @@ def _draw_secrets_and_restores(
 
 
 def _draw_contenders(rng: random.Random, servers: Sequence[str]) -> Iterator[Operation]:
-    """Draw the contenders for a few locks, and an operator who restores a snapshot."""
+    """Draw clients that compete for a few locks, and sometimes restores of a snapshot."""
     paths = [f"locks/{number}" for number in range(rng.choice((1, 2, 3)))]
     draw = WorkDraw(rng, servers, (), ())
     for _ in range(rng.choice((4, 6)) * len(paths)):
@@ -727,7 +750,7 @@ def _draw_contenders(rng: random.Random, servers: Sequence[str]) -> Iterator[Ope
 
 
 def _draw_rotations(seed: int, servers: Sequence[str]) -> Iterator[Operation]:
-    """Draw rotations and removals of root keys, and leave the seed's other draws alone."""
+    """Draw rotations and removals of root keys, without changing the seed's other draws."""
     rng = random.Random(f"rotations {seed}")  # noqa: S311  it has to be repeatable
     for number in range(rng.choice((0, 2, 6))):
         at_ms = rng.randrange(WORK_BEGINNING_MS // 2, WORK_DURATION_MS)
@@ -740,7 +763,7 @@ def _draw_rotations(seed: int, servers: Sequence[str]) -> Iterator[Operation]:
 
 
 def _draw_losses(rng: random.Random, names: Sequence[str]) -> Iterator[Step]:
-    """Draw replaced members and lost keyrings; they wait for each other."""
+    """Draw faults that replace members or delete keyrings; such faults run one at a time."""
     kinds = ["lose_keyring"] + ["replace"] * 3 * (len(names) > 1)
     for _ in range(rng.choice((1, 2, 3))):
         at_ms = rng.randrange(WORK_BEGINNING_MS // 2, WORK_DURATION_MS // 2)
@@ -748,7 +771,7 @@ def _draw_losses(rng: random.Random, names: Sequence[str]) -> Iterator[Step]:
 
 
 def _add_holds(seed: int, operations: list[Operation]) -> list[Operation]:
-    """Turn some writes into holds and releases, and leave the seed's other draws alone."""
+    """In some seeds, turn some writes into holds and releases; other draws stay the same."""
     if seed % HOLDS_EVERY:
         return operations
     rng = random.Random(f"holds {seed}")  # noqa: S311  it has to be repeatable
@@ -761,7 +784,7 @@ def _add_holds(seed: int, operations: list[Operation]) -> list[Operation]:
 
 
 class _Clients(NamedTuple):
-    """Draws the operations of simulated clients."""
+    """A generator of random reads, writes and watches for the clients of a simulation."""
 
     rng: random.Random
     servers: Sequence[str]
@@ -855,7 +878,11 @@ def _draw_work(rng: random.Random, servers: Sequence[str]) -> Iterator[Operation
 def _add_agent_trouble(
     seed: int, servers: Sequence[str], work: Sequence[Operation]
 ) -> list[Operation]:
-    """Add agents like Nomad's, restarts, early ends, broken versions and restores."""
+    """Make some agents behave as Nomad's, and add random trouble to the operations in `work`.
+
+    The trouble is restarts of agents, tasks that end early, broken job versions, and snapshot
+    restores.
+    """
     rng = random.Random(f"agents {seed}")  # noqa: S311  it has to be repeatable
     nomad_share = rng.choice((0.0, 0.5, 1.0, 1.0))
     drawn = [
@@ -898,7 +925,10 @@ def _add_agent_trouble(
 def _add_start_first(
     seed: int, servers: Sequence[str], work: list[Operation]
 ) -> list[Operation]:
-    """Let groups and drains ask to start first, and add drains that something interrupts."""
+    """In some seeds, make groups and drains ask that replacements start before old work stops.
+
+    Those seeds also get further drains, each interrupted by another operation.
+    """
     if seed % START_FIRST_EVERY:
         return work
     rng = random.Random(f"start first {seed}")  # noqa: S311  it has to be repeatable
@@ -934,7 +964,7 @@ def _add_start_first(
 def _draw_health(
     rng: random.Random, servers: Sequence[str], *, has_work: bool
 ) -> Iterator[Operation]:
-    """Draw nodes that fall ill and recover, the rules for them, and jobs that need GPUs."""
+    """Draw nodes that turn unhealthy and recover, node rules for them, and jobs that need GPUs."""
     nodes = [f"n{number}" for number in range(1, rng.randrange(5, 9))]
     rules = RULES[: rng.choice((1, 2, 2, 3))]
     jobs = rng.sample(("api", "web", "sums"), rng.randrange(2, 4) if has_work else 0)
@@ -967,7 +997,7 @@ def _draw_health(
 
 @dataclass
 class WorkDraw:
-    """Draws the steps of agents and operators, for both engines."""
+    """A generator of random steps of agents and operators, for simulated and real servers."""
 
     rng: random.Random
     servers: Sequence[str]
@@ -1014,7 +1044,7 @@ class WorkDraw:
 
 @dataclass
 class HealthDraw(WorkDraw):
-    """Also draws reports and rules, and gives the jobs GPUs."""
+    """A `WorkDraw` that also draws node conditions and node rules, and whose jobs need GPUs."""
 
     rules: Sequence[str] = ()
 
@@ -1043,7 +1073,7 @@ class HealthDraw(WorkDraw):
         return ops.SetBudget(**self.request(at_ms), nodes=nodes, percent=percent)
 
     def incident(self, at_ms: int) -> Iterator[Operation]:
-        """Draw reports, and often something that happens while the rules act on them."""
+        """Draw reports of a node condition, and often an operation that races with the rules."""
         rng, condition = self.rng, self.rng.choice(CONDITIONS)
         nodes = rng.sample(self.nodes, rng.choice((1, 1, 1, 1, 2, len(self.nodes))))
         status = rng.choice(("unhealthy",) * 4 + ("healthy",) * 4 + ("",))

@@ -1,15 +1,18 @@
-"""Draws the scenarios `agents`: real agents on machines in memory, their jobs and faults.
+"""Draws the scenario family `agents`: real agents on simulated machines, with jobs and faults.
 
-Each seed has a few kinds of incidents. Incidents come in bursts, since most faults of an
-agent need a second event while the first is still being dealt with.
+Each seed has a few kinds of incident. Incidents come in bursts, since most bugs of an agent show
+only if a second event arrives while the first is still being handled.
 
 The agents run with and without `-keep-tasks`, ACLs and join tokens. Their jobs have lifecycle
 hooks, sidecars, services, restart policies and time limits. Agents crash around their writes,
-machines reboot and lose power, disks fail, files are damaged, and servers vanish or forget.
-Half of the seeds are about moves instead: work that is slow to stop, or has state, meets drains,
-reboots and hangs, often without spare room. Every twentieth seed restarts an agent while it stops
-tasks for `stop_on_client_after`. `cluster.checkers.hosts`, `instances`, `fences` and `names` judge
-that. The scheduler is judged in the other families.
+machines reboot and lose power, disks fail, files are damaged, and servers vanish or forget state.
+
+Half of the seeds are about moving allocations instead: work that is slow to stop, or has state,
+meets drains, reboots and hangs, often without spare capacity. Every twentieth seed restarts an
+agent while it stops tasks for `stop_on_client_after`.
+
+The checkers `hosts`, `instances`, `fences` and `names` in `cluster.checkers` judge these scenarios.
+The scheduler is judged in the other families.
 """
 
 import random
@@ -37,13 +40,17 @@ SETTINGS: Final = {
     "failover_heartbeat_ttl_s": 6.0,
     "propose_timeout_s": 3.0,
 }
-"""Few and slow servers leave most of a seed's processor time to the agents."""
+"""The servers' settings. Few servers with slow timers leave most of a run's processor time to the
+agents."""
 DOUBTS_S: Final = (0.0, 0.0, 3.0, 600.0)
-"""Mostly none or short: a doubt covers many of these small fleets, and work must get lost."""
+"""The choices for `network_doubt_s`, mostly zero or short. In fleets this small, the servers would
+often suspect the network and wait for silent nodes, but the scenarios need allocations to be
+lost."""
 GAPS_MS: Final = (0, 5, 50, 250, 600, 1500, 3000)
 LASTS_MS: Final = (100, 1000, 3000, 9000)
 HANGS_MS: Final = (1000, 3000, 9000, 15_000) * 5 + (75_000, 130_000)
-"""A scenario lasts as long as its hangs, so the long ones are few."""
+"""The choices for how long a hang lasts. Few are long, since a scenario lasts until its hangs
+end."""
 
 _Choices = Mapping[str, Sequence[Any]]
 _EITHER: Final = (False, True)
@@ -140,7 +147,8 @@ FAULTS: Final = (
     "crash exit|restart|replace|update crash",
     "stop|replace|restart end|end|reboot|damage|restore",
 )
-"""Several words follow each other closely; of those joined by `|`, one is drawn."""
+"""The incidents that inject faults. The words of one string are incidents that follow each other
+closely; of words joined by `|`, one is chosen."""
 MOVES: Final = (
     *(
         "evacuate",
@@ -168,10 +176,11 @@ SLOW_STOPS: Final = (
 )
 SLOW_KILL_TIMEOUT_MS: Final = 6000
 MAIN_CPU: Final = 1000
-"""So much more than its companions need that a machine's room is counted in main tasks."""
+"""The CPU of a group's main task. The other tasks need so much less that a machine's capacity can
+be counted in main tasks."""
 NAMES: Final = (GROUP_SERVICE, "main", "second", "proxy", "notify", "shipper")
 ONLOOKER: Final = "m0"
-"""A machine that has no tasks, and so hears of instances only from the servers."""
+"""A machine that runs no tasks, and so learns of service instances only from the servers."""
 LAGS: Final = ("lag", "lag servers", "lag partition", "lag end") * 2
 NAME_FAULTS: Final = (
     *("servers", "restore", "damage"),
@@ -179,7 +188,8 @@ NAME_FAULTS: Final = (
 )
 FENCE_SEEDS_EVERY: Final = 20
 FENCE_GRACE_S: Final = 10.0
-"""The default grace. A fenced stop's wait for the registry has to fit into the grace."""
+"""The default of `heartbeat_grace_s`. An agent that stops a task for `stop_on_client_after` first
+waits for the service registry, and that wait has to fit into the grace period."""
 
 
 def draw_hosts(seed: int, server_count: int | None) -> Scenario:
@@ -217,13 +227,15 @@ def draw_hosts(seed: int, server_count: int | None) -> Scenario:
 
 
 def _with_limit(one: Step | ops.Operation, rng: random.Random) -> Step | ops.Operation:
-    """Draw each version's `max_run_duration`: updates set, change and remove it."""
+    """Draw a `max_run_duration` for a batch job's version, so updates set, change and remove it."""
     if isinstance(one, ops.RunTasks) and one.kind == "batch":
         return replace(one, max_run_ms=rng.choice(MAX_RUNS_MS))
     return one
 
 
 class _Draw:
+    """Draws the machines, jobs and incidents of one scenario."""
+
     duration_ms = DURATION_MS
 
     def __init__(self, rng: random.Random, servers: Sequence[str]) -> None:
@@ -263,7 +275,11 @@ class _Draw:
     def with_names(
         self, drawn: Sequence[Step | ops.Operation]
     ) -> Iterator[Step | ops.Operation]:
-        """Add checks that fail, flap and heal, and faults around the news of them."""
+        """Yield the steps in `drawn`, extended to test the lookup of services by name.
+
+        Services get checks that fail, flap and recover, and faults strike while the checks' results
+        are spreading.
+        """
         rng = self._rng
         checked = {name for name in self._jobs if rng.random() < 0.8}
         for one in drawn:
@@ -349,12 +365,12 @@ class _Draw:
                 )
             case _:
                 kind, choices = MACHINE_FAULTS[name]
-                if name == "damage":  # only an agent that starts reads its files
+                if name == "damage":  # an agent reads its files only at its start
                     yield from self._incident(
                         rng.choice(("end", "end", "reboot")), node, at_ms
                     )
                     at_ms += rng.choice((50, 50, 50, -500))
-                # One step of the clock seldom falls into a delay or a timeout.
+                # Step the clock repeatedly: a single step seldom hits a delay or a timeout.
                 for later_ms in range(0, 4000, 400) if name == "clock" else (0,):
                     yield kind(
                         at_ms=at_ms + later_ms, node=node, **self._fields(choices)
@@ -396,7 +412,10 @@ class _Draw:
 
 
 class _DrawMoves(_Draw):
-    """Fewer tasks and faults of one machine, and more that takes an instance to another."""
+    """Draws a scenario about allocations that move from one machine to another.
+
+    Compared with `_Draw`, it has fewer tasks, and fewer faults that concern only one machine.
+    """
 
     @override
     def everything(self) -> Iterator[Step | ops.Operation]:
@@ -421,7 +440,7 @@ class _DrawMoves(_Draw):
                 at_ms += rng.choice(GAPS_MS)
 
     def _machines(self, *, is_full: bool) -> Iterator[ops.AddMachine]:
-        """Yield the machines; those of a full cluster have room for its jobs and no more."""
+        """Yield the machines; with `is_full` they have just enough CPU for the drawn jobs."""
         jobs = self._jobs.values()
         everywhere = sum(one.kind == "system" for one in jobs)
         total = sum(one.count for one in jobs) - everywhere
@@ -484,7 +503,10 @@ class _DrawMoves(_Draw):
 
 
 class _DrawFence(_Draw):
-    """A single writer that is slow to stop is cut off, and its agent restarts during the stop."""
+    """Draws a scenario about `stop_on_client_after`, for a task that must never run twice at once.
+
+    The task is slow to stop. Its machine is cut off, and the agent restarts during the stop.
+    """
 
     duration_ms = 38_000
 

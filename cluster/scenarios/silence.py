@@ -1,15 +1,21 @@
-"""Draws the scenarios `silence`: real agents with the default TTLs, and links that hang.
+"""Draws the scenario family `silence`: real agents with the default TTLs, and links that hang.
 
-A fleet is plain, is a single node, has a remote datacenter, or has retired machines. Nodes are
-cut off briefly or die, servers freeze, and links to single servers swallow bytes. All nodes, or
-most, or a datacenter, are cut off and return one by one, also around an election. All servers
-lose power, also with machines that boot late.
+There are four kinds of fleet: plain, a single node, with a remote datacenter, and with retired
+machines. The incidents are:
 
-The jobs are plain, and operators give at most two orders for each incident. So the judges can
-blame most stops on silence; `cluster.checkers.liveness` has their promises.
+- Nodes are cut off briefly, or die.
+- Servers freeze, and the links to single servers silently drop data.
+- All nodes, most nodes, or a datacenter are cut off, and return one by one, sometimes around an
+  election.
+- All servers lose power, sometimes along with machines that then boot late.
 
-Most seeds add one complication to a silence, with a job that it may harm: an update of a sticky
-service, a scale-down without spare room, a restore, or a machine's new address.
+The jobs are simple, and operators send at most two requests for each incident. So the checkers can
+attribute most stopped allocations to a node's silence; `cluster.checkers.liveness` lists what they
+check.
+
+Most seeds add one complication while a node is silent, along with a job that it may harm: an update
+of a service with a sticky disk, a scale-down without spare capacity, a snapshot restore, or a
+machine's new address.
 """
 
 import itertools
@@ -31,15 +37,15 @@ SETTINGS: Final = {
     "election_timeout_s_min": 1.2,
     "services_healthy_only": True,
 }
-"""Slow servers leave most of a seed's processor time to the agents."""
+"""The servers' settings. Slow timers leave most of a run's processor time to the agents."""
 DOUBTS_S: Final = (0.0, 10.0, 600.0, 600.0, 600.0, 600.0)
 BEGINNING_MS: Final = 3000
 RETIREMENT_MS: Final = 4500
 FIRST_INCIDENT_MS: Final = 7000
 DOWN_MS: Final = 26_000
-"""By when a node with a short TTL is down."""
+"""The length of silence after which a node with a short TTL has been marked `down`."""
 BRIEF_MS: Final = (5000, 7000, 12_000, 18_000)
-"""Long enough for a suspicion, and too short for `down`."""
+"""Lengths of silence that make the servers suspect a node, but not mark it `down`."""
 LONG_MS: Final = (24_000, 27_000, 30_000, 40_000)
 STAGGERS_MS: Final = (0, 0, 300, 2000, 8000, 15_000, 40_000)
 REMOTE: Final = "remote"
@@ -49,7 +55,7 @@ INCIDENTS: Final = {
     "remote": ("blip", "death", "cut", "cut_remote", "cut_remote", "cut_remote"),
     "retired": ("death", "death", "cut"),
 }
-"""By the kind of fleet."""
+"""The incidents that can happen to each kind of fleet; each is a method of `_Draw`."""
 FLEETS: Final = ("plain",) * 4 + ("remote", "remote", "single", "retired")
 OTHER_JOBS: Final[dict[str, dict[str, Any]]] = {
     "batch": {"kind": "batch", "count": 2},
@@ -125,6 +131,8 @@ def _absences(drawn: Sequence[Step | ops.Operation]) -> list[_Absence]:
 
 
 class _Draw:
+    """Draws the machines, jobs, incidents and complications of one scenario."""
+
     def __init__(self, rng: random.Random, servers: Sequence[str], fleet: str) -> None:
         self.servers = servers
         self._rng = rng
@@ -132,7 +140,7 @@ class _Draw:
         self._jobs: list[ops.RunTasks] = []
         counts = {"single": (1,), "retired": (2,)}.get(fleet, (2, 3, 3, 3, 4))
         self._nodes = ("m1", "m2", "m3", "m4")[: rng.choice(counts)]
-        """The nodes that work; the retired ones come on top."""
+        """The nodes that run jobs. The fleet's retired nodes are not among them."""
         self._remote: Sequence[str] = ()
         if fleet == "remote":
             self._remote = self._nodes[-(len(self._nodes) // 2) :]
@@ -158,7 +166,7 @@ class _Draw:
         rng = self._rng
         everywhere = (DATACENTER, REMOTE)
         jobs = {name: OTHER_JOBS[name] for name in rng.sample(sorted(OTHER_JOBS), 2)}
-        if "outage" in incidents:  # so that a machine that boots late has a disk
+        if "outage" in incidents:  # the machine that boots late needs a sticky disk
             jobs["sticky"] = {"is_sticky": True, "count": len(self._nodes)}
         for name, fields in jobs.items():
             life = f" run_s={rng.choice((20, 45))}" if name == "batch" else ""
@@ -171,7 +179,7 @@ class _Draw:
         self._add_job(
             "web", task, count=count, has_service=True, datacenters=everywhere
         )
-        if rng.random() < 0.4:  # the only instance of the service with its tag
+        if rng.random() < 0.4:  # the service's only instance with this tag
             self._add_job(
                 "primary", task, has_service=True, tag=1, datacenters=everywhere
             )
@@ -189,7 +197,7 @@ class _Draw:
         return {"at_ms": at_ms, "op": next(self._op_numbers), "server": LEADER}
 
     def retirements(self, end_ms: int) -> _Drawn:
-        """Drain the retired nodes, and mostly switch them off until the faults end."""
+        """Drain the retired nodes, and in most scenarios switch them off until the faults end."""
         stay_on = self._rng.random() < 0.3
         for node in self._retired:
             yield ops.DrainNode(
@@ -224,7 +232,11 @@ class _Draw:
             yield Step(at_ms=at_ms, fault="pause", target=LEADER, for_ms=for_ms)
 
     def hang(self, at_ms: int) -> _Drawn:
-        """Let up to a minority of the servers hang, and some links to all but one of the rest."""
+        """Pause or isolate at most a minority of the servers, and make some nodes' links hang.
+
+        The hanging links lead to other servers than those. If there are several servers, at least
+        one stays within the nodes' reach.
+        """
         rng = self._rng
         for_ms = rng.choice(LONG_MS[1:])
         servers = rng.sample(self.servers, len(self.servers))
@@ -255,14 +267,17 @@ class _Draw:
         for turn, node in enumerate(nodes):
             later_ms = at_ms + rng.choice(GAPS_MS[:5])
             own_ms = for_ms + rng.choice(STAGGERS_MS)
-            if turn == 0:  # at least one stays away until it would be down
+            if turn == 0:  # one node stays away long enough to go `down`
                 own_ms = max(own_ms, LONG_MS[2])
             yield self._partition(node, later_ms, own_ms)
         if rng.random() < 0.35:
             yield self._election(at_ms + rng.randrange(-2000, for_ms + 8000))
 
     def outage(self, at_ms: int) -> _Drawn:
-        """Switch all servers off. One machine is back late, and the others may lose power too."""
+        """Switch all servers off, and keep one machine away until long after they are back.
+
+        The other machines may lose power too.
+        """
         rng = self._rng
         for_ms = rng.choice(BRIEF_MS)
         fault = rng.choice(("power_loss", "kill"))
@@ -305,7 +320,7 @@ class _Draw:
         yield replace(job, **sent, count=self._rng.randrange(1, count))
 
     def restore(self, absence: _Absence) -> _Drawn:
-        """Undo one update or two, which the absent node may have seen."""
+        """Restore a snapshot that undoes one or two job updates; the absent node may know them."""
         rng = self._rng
         job = self._job_at_risk(is_sticky=True)
         yield job
@@ -319,7 +334,10 @@ class _Draw:
         yield ops.RestoreState(**self._sent_at(max(restore_ms, at_ms + 1000)))
 
     def new_address(self, absence: _Absence) -> _Drawn:
-        """Restart the absent machine, or only its agent, just before it is heard again."""
+        """Give the absent machine a new address, just before the servers hear from it again.
+
+        For that, the machine loses power, or only its agent is killed.
+        """
         rng = self._rng
         fields: dict[str, Any] = {"has_distinct_hosts": rng.random() < 0.7}
         if rng.random() < 0.5:
@@ -346,7 +364,7 @@ class _Draw:
         return replace(job, **fields)
 
     def _moment_in(self, absence: _Absence) -> int:
-        """Return a time in an absence, mostly once the node is down."""
+        """Return a random time during a node's absence, usually after the node is marked down."""
         is_late = absence.for_ms > DOWN_MS and self._rng.random() < 0.75
         earliest_ms = DOWN_MS if is_late else 0
         return absence.at_ms + self._rng.randrange(earliest_ms, absence.for_ms)
@@ -354,7 +372,7 @@ class _Draw:
     # Operators
 
     def orders(self, faults: Sequence[_Fault]) -> _Drawn:
-        """Give up to two orders while a node is away, mostly once it is down."""
+        """Draw up to two operator requests during a node's absence, usually once it is down."""
         rng = self._rng
         absences = [one for one in _absences(faults) if one.for_ms > DOWN_MS]
         for _ in range(rng.choice((0, 0, 1, 1, 2)) if absences else 0):
