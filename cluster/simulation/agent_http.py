@@ -1,4 +1,7 @@
-"""HTTP between real agents and simulated servers: the real client and routes, in memory."""
+"""Carries HTTP between real agents and simulated servers in memory.
+
+The agent's real HTTP client and the servers' real routes run; only the sockets are replaced.
+"""
 
 import asyncio
 import random
@@ -33,7 +36,10 @@ RETRANSMIT_S: Final = 0.5
 
 
 class HttpPorts:
-    """The servers' HTTP ports, with permissions and errors as the real ports have them."""
+    """The HTTP ports of the simulated servers, which pass requests through the real middleware.
+
+    So permissions are checked, and errors are answered, as on a real port.
+    """
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self.cluster = cluster
@@ -58,7 +64,7 @@ class HttpPorts:
     async def upgrade(
         self, server: SimulatedServer, request: Request, end: End
     ) -> None:
-        """Serve a WebSocket until it ends, or send the status of the refusal."""
+        """Serve a WebSocket until it closes; if the route refuses, send the HTTP status instead."""
         reply = await self._handle(server, request, socket=end)
         if isinstance(reply, UpgradeReply):
             await reply.run()
@@ -71,7 +77,7 @@ class HttpPorts:
         middleware = self._middleware.get(server) or self._open(server)
         query, body = urlencode(request.parameters, doseq=True), request.body or b""
         assert isinstance(body, bytes)
-        _, place = middleware._find(request.path)  # noqa: SLF001  the lab is inside
+        _, place = middleware._find(request.path)  # noqa: SLF001  the lab uses internals
         call: Any = DirectCall(
             server, place.id_text, query, request.path, request.method, body
         )
@@ -92,10 +98,12 @@ class HttpPorts:
 
 
 class Uplink:
-    """A machine's connections to the servers; `partitions` has those that are active.
+    """One simulated machine's network connections to the servers.
 
-    `on_reply` is also told when the request was sent, and `on_counted` when a ping was
-    answered that has begun a new TTL.
+    `partitions` holds the partitions that currently affect the machine. `on_reply` is called with
+    the address, the request, its reply, and the time at which the request was sent. `on_counted` is
+    called with the time at which the agent answered a ping, if that answer restarted the node's
+    heartbeat TTL.
     """
 
     def __init__(
@@ -109,7 +117,7 @@ class Uplink:
         self._power_loss_count = 0
         self._sockets: list[End] = []
         self._under_way: dict[asyncio.Task[Reply], bool] = {}
-        """Says of each request whether it is a blocking query."""
+        """The requests in flight, each mapped to whether it is a blocking query."""
         self._ports = ports
         self._rng = rng
         self._struck = struck
@@ -166,7 +174,10 @@ class Uplink:
         return server
 
     def hang_up(self, *, has_power_loss: bool = False) -> None:
-        """End the blocking queries of an agent that has ended; a power loss closes no socket."""
+        """Cancel the blocking queries of an agent that has ended, and close its WebSockets.
+
+        After a power loss the WebSockets are not closed, so the servers are not told.
+        """
         if has_power_loss:
             self._power_loss_count += 1
         for asking, is_blocking in self._under_way.items():
@@ -177,7 +188,10 @@ class Uplink:
         self._sockets = []
 
     async def socket(self, address: str, request: Request) -> End:
-        """Open a WebSocket. It carries pings: the lab calls an agent's allocations directly."""
+        """Open a WebSocket to a server, and return the agent's end.
+
+        The socket carries only pings, since the lab calls an agent's allocations directly.
+        """
         near, far, status = AgentEnd(self.on_counted), End(), None
         name = self._ports.addresses().get(address, "")
 
@@ -218,7 +232,7 @@ class Uplink:
             is_whole = any(not one.servers for one in self.partitions)
             whom = "a partition" if is_whole else "one server's link"
             self._struck[f"messages held up by {whom}"] += 1
-        while "silent" in self.faults(server):  # noqa: ASYNC110  as TCP does
+        while "silent" in self.faults(server):  # noqa: ASYNC110  TCP retransmits too
             await asyncio.sleep(RETRANSMIT_S)
         if any(one in breaking for one in self.faults(server)):
             self._struck["messages lost in a partition"] += 1

@@ -1,4 +1,4 @@
-"""Nomad's RPC between simulated agents and servers: the real code, on connections in memory."""
+"""Connects simulated agents to simulated servers with the real code of Nomad's RPC, in memory."""
 
 import asyncio
 from collections.abc import Mapping
@@ -22,7 +22,7 @@ _HOST: Final = "127.0.0.1"
 
 
 class RpcPorts:
-    """The servers' ports for agents; each is opened by the first agent that connects."""
+    """The RPC ports of the simulated servers; each opens when the first agent connects to it."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
@@ -65,7 +65,10 @@ def _open_port(server: SimulatedServer) -> tuple[RpcServer, MemoryBudget]:
 
 
 class _Pipe(asyncio.Transport):
-    """One direction of a connection; the receiver runs in the context of its process."""
+    """An in-memory transport for one direction of a connection.
+
+    The receiver's callbacks run in `context`, which belongs to the receiver's simulated process.
+    """
 
     def __init__(self, receiver: Connection, context: Context) -> None:
         super().__init__({"peername": (_HOST, 0), "sockname": (_HOST, 0)})
@@ -95,9 +98,10 @@ class _Pipe(asyncio.Transport):
 
 
 class NomadLink(RpcLink):
-    """Takes from a server only what has a higher index, as Nomad's agent does.
+    """An in-memory RPC link from a simulated agent to one server, which behaves as Nomad's agent.
 
-    It records in `heard_until_s` when each node's latest TTL expires.
+    The link accepts a list of allocations, or a single allocation, only if its index is higher than
+    the known one. It records in `heard_until_s` when each node's latest heartbeat TTL expires.
     """
 
     def __init__(

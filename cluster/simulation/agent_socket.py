@@ -13,13 +13,13 @@ from nodestate.rpc import yamux
 
 
 class Message(NamedTuple):
-    """`data` is the status of the handshake, or bytes, or `None` for the end."""
+    """One WebSocket message; `data` is the handshake's status, a payload, or `None` for a close."""
 
     data: int | bytes | None
 
 
 class End:
-    """One end, as the route and the agent use those of aiohttp."""
+    """One end of an in-memory WebSocket, with the aiohttp methods that route and agent use."""
 
     def __init__(self) -> None:
         self.arrived: asyncio.Queue[Message] = asyncio.Queue()
@@ -51,7 +51,11 @@ class End:
 
 
 class AgentEnd(End):
-    """Tells `on_counted` of each moment at which, by a server's ping, a new TTL has begun."""
+    """The agent's end of the WebSocket, which also watches the server's pings.
+
+    A ping says whether the answer to the previous ping restarted the node's heartbeat TTL. If so,
+    `on_counted` is called with the time at which that previous ping arrived.
+    """
 
     def __init__(self, on_counted: Callable[[float], None]) -> None:
         super().__init__()
@@ -61,7 +65,7 @@ class AgentEnd(End):
     @override
     async def receive(self) -> Message:
         message = await super().receive()
-        # Nobody calls an agent here, so all frames are bare headers.
+        # The simulated servers make no calls to agents, so every frame is a header without a body.
         frames = message.data if isinstance(message.data, bytes) else b""
         for _, kind, flags, _, value in yamux.HEADER.iter_unpack(frames):
             if kind == yamux.PING and flags & yamux.SYN and value:
@@ -72,7 +76,10 @@ class AgentEnd(End):
 
 
 class WebSocketResponse:
-    """Stands in for aiohttp's class in the route; the request has the server's `End`."""
+    """A stand-in for aiohttp's `WebSocketResponse`, for the route that accepts agents' sockets.
+
+    It passes calls on to the server's `End`, which `prepare` takes from `request.socket`.
+    """
 
     def __init__(self, **_: object) -> None:
         self._end = End()
@@ -89,7 +96,10 @@ class WebSocketResponse:
 
 
 def carry(sender: End, receiver: End, travel: Callable[[], Awaitable[None]]) -> None:
-    """Pass messages on in order until the end; if `travel` raises, both ends are reset."""
+    """Start a task that delivers the messages of `sender` to `receiver` in order, until a close.
+
+    `travel` is awaited for each message. If it raises `ConnectionError`, both ends are closed.
+    """
 
     async def pass_on() -> None:
         try:
@@ -103,5 +113,6 @@ def carry(sender: End, receiver: End, travel: Callable[[], Awaitable[None]]) -> 
             sender.hang_up()
         receiver.hang_up()
 
-    # The loop keeps its tasks. This one belongs to neither process, and outlives both.
+    # The event loop keeps a reference to the task. The empty context makes the task belong to
+    # neither simulated process, so it outlives both.
     asyncio.get_running_loop().create_task(pass_on(), context=Context())

@@ -1,4 +1,8 @@
-"""Turns an aim's change into an ordinary step about what the held entry names."""
+"""Turns the `change` of an aim into an ordinary step of a scenario.
+
+An aim (`cluster.simulation.aims`) holds back a log entry of the leader. The step acts on a node,
+job or allocation that this entry names.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -16,7 +20,7 @@ from nodestate.fsm.state import State
 
 DRAIN_MS: Final = 3000
 CUT_OFF_MS: Final = 7000
-"""Longer than the TTL and the grace of the drawn scenarios."""
+"""How long `cut_off` lasts: longer than the heartbeat TTL plus grace in the drawn scenarios."""
 
 _Makers = Mapping[str, Callable[..., ops.WorkStep]]
 _OF_NODES: Final[_Makers] = {
@@ -48,7 +52,11 @@ _EXIT_CODES: Final = {"fail_task": 1, "finish_task": 0}
 
 
 class Changes:
-    """Remembers each job as it was last registered, since a change of a job starts from that."""
+    """A builder of the steps that carry out the changes of aims.
+
+    It remembers each job as it was last registered, since a change to a job starts from that
+    version.
+    """
 
     def __init__(self) -> None:
         self._jobs: dict[str, ops.RunTasks] = {}
@@ -60,9 +68,9 @@ class Changes:
     def step_for(
         self, aim: ops.Aim, named: Named, state: State, machine: SimulatedMachine
     ) -> ops.WorkStep | None:
-        """Return the step of an aim; `machine` is that of the node which the aim chooses.
+        """Return the step that makes the aim's change; `machine` belongs to the chosen node.
 
-        Return `None` for a new version of a job that `run_tasks` has not registered.
+        Return `None` if the change needs a new version of a job that `run_tasks` never registered.
         """
         change = aim.change
         request: dict[str, Any] = {"at_ms": aim.at_ms, "op": aim.op, "server": LEADER}
@@ -93,6 +101,6 @@ class Changes:
 
 
 def _place_among(ids: Sequence[str], named: Named, aim: ops.Aim) -> int:
-    """Return the place of an allocation that the entry names; of any other if none is there."""
+    """Return an index into `ids` of an allocation that the entry names, or else `aim.place`."""
     places = [place for place, id_ in enumerate(ids) if id_ in named.allocation_ids]
     return places[aim.place % len(places)] if places else aim.place

@@ -1,8 +1,9 @@
-"""Holds back an entry that the leader has decided on, while its nodes and jobs are changed.
+"""Provokes races: holds back a log entry of the leader while the entry's nodes or jobs change.
 
-The leader decides on the state that it has applied, and its entry is applied to a later state: one
-with all the entries that were still being committed. On an idle machine that gap is too short for
-random timing to hit. An `Aim` opens the gap around one entry, as a slow disk would.
+The leader decides on the basis of the state that it has applied. But the resulting entry is applied
+to a later state, which includes all entries that were still being committed. On an idle machine
+that gap is too short for random timing to hit. An `Aim` widens the gap for one entry, as a slow
+disk would.
 """
 
 import asyncio
@@ -35,7 +36,7 @@ DECISIONS: Final[Mapping[type, Decision]] = {
 
 
 class Named(NamedTuple):
-    """What an entry is about: the names of nodes, and the ids of jobs and allocations."""
+    """The nodes (by name), and the jobs and allocations (by id), that a log entry concerns."""
 
     nodes: list[str]
     jobs: list[str]
@@ -55,7 +56,10 @@ class _Waiting:
 
 
 class Aims:
-    """The aims that wait for their entries. `strike` makes an aim's change."""
+    """The scenario's aims, each waiting to hold back one of the leader's log entries.
+
+    When an aim's entry comes, the callback `strike` makes the aim's change to a node or job.
+    """
 
     def __init__(self) -> None:
         self.strike: Callable[[Aim, Named], None] = lambda *_: None
@@ -63,14 +67,15 @@ class Aims:
         """The aims whose entry had not come by the end."""
         self._waiting: list[_Waiting] = []
         self._held_until_s = 0.0
-        # Operators and machines must not be paused or killed with the leader that proposes.
+        # Changes run in this context, not in that of the proposing leader. Otherwise operators and
+        # machines would be paused or killed along with the leader.
         self._context = copy_context()
 
     def add(self, aim: Aim) -> None:
         self._waiting.append(_Waiting(aim, aim.skip))
 
     def meet(self, command: Command, state: State) -> float:
-        """Begin the changes of the aims at this entry; return how many seconds to hold it back."""
+        """Trigger the aims that wait for this command; return how many seconds to hold it back."""
         decision = DECISIONS.get(type(command))
         met = [one for one in self._waiting if one.aim.entry == decision]
         if not met:
@@ -91,7 +96,7 @@ class Aims:
         return hold_s
 
     async def end(self) -> None:
-        """Give up the aims that still wait, and let the others make their changes."""
+        """Count the aims that still wait as missed, and wait for the triggered aims to finish."""
         self.missed += [one.aim for one in self._waiting]
         self._waiting.clear()
         left_s = self._held_until_s - asyncio.get_running_loop().time()
@@ -100,7 +105,7 @@ class Aims:
 
 
 class HeldProposer:
-    """The proposer of a simulated leader's services, whose entries aims may hold back."""
+    """A wrapper around a simulated leader's proposer, which delays the entries that aims target."""
 
     def __init__(self, proposer: Proposer, view: StateView, aims: Aims) -> None:
         self.propose = proposer.propose
@@ -112,9 +117,11 @@ class HeldProposer:
     async def propose_as_leader(
         self, command: Command, *, term: int, deadline_s: float
     ) -> Outcome:
-        """Propose after the hold. The leader's entries keep their order, as in a real log.
+        """Propose the command, after any delay that an aim asks for.
 
-        Only a plan may be overtaken: a large one is computed over many turns of the event loop.
+        Later commands wait behind a delayed command, so the leader's entries keep their order, as
+        in a real log. Only a plan may be overtaken, since a large plan really is computed over many
+        turns of the event loop.
         """
         hold_s = self._aims.meet(command, self._view.state())
         if hold_s and isinstance(command, commands.ApplyPlan):
@@ -129,10 +136,11 @@ class HeldProposer:
 
 
 def named_in(command: Command, state: State) -> Named:
-    """Return what an entry names.
+    """Return the nodes, jobs and allocations that a command concerns.
 
-    An entry that names only nodes is also about their work, and one that names only jobs about
-    the nodes that run those jobs. If there is no such work, all nodes or jobs count.
+    A command that names only nodes also concerns the work on those nodes. A command that names only
+    jobs also concerns the nodes that run those jobs. If that finds no nodes, or no jobs, then all
+    nodes, or all jobs, are returned.
     """
     node_keys, job_keys, ids = _keys_in(command, state)
     allocations = [state.allocations[id_] for id_ in ids if id_ in state.allocations]

@@ -34,7 +34,7 @@ _HEARTBEAT: Final = b"{}"
 
 
 class _Line(msgspec.Struct, rename="pascal"):
-    """A stream line without its events; those are compared as bytes."""
+    """A line of the event stream, decoded without its events, which are compared as bytes."""
 
     index: int = 0
     gap: dict[str, Any] | None = None
@@ -128,13 +128,13 @@ class Consumer:
 
 
 class Consumers:
-    """The consumers of one scenario; creating this starts them."""
+    """All clients of the event stream in one scenario; the constructor starts them."""
 
     def __init__(
         self, cluster: SimulatedCluster, seed: int, *, is_idle: bool = False
     ) -> None:
-        # A separate generator, so that the consumers do not change the storm's other
-        # draws.
+        # A separate random generator, so that the consumers do not change the scenario's other
+        # random draws.
         rng = random.Random(f"{seed}/consumers")  # noqa: S311  it has to be repeatable
         self._consumers = [
             Consumer(cluster, topics, rng) for topics in TOPICS if not is_idle
@@ -147,7 +147,8 @@ class Consumers:
         for consumer in self._consumers:
             consumer.is_calm = True
             consumer.leave()
-        # The agents have ended, so the leader goes on to suspect their nodes.
+        # The log may still grow: the agents have ended, so the leader marks their nodes as
+        # unreachable.
         for _ in range(CATCH_UPS_MAX):
             self._last_index = self._judge.commit_index
             await asyncio.sleep(CATCH_UP_S)
@@ -183,7 +184,7 @@ def expected_lines(
 
 
 def judge_told(told: Sequence[Told], expected: Mapping[int, bytes]) -> Iterator[str]:
-    """Yield the first duplicate, missing or wrong line that a consumer received."""
+    """Describe the first duplicate, missing or wrong line that a consumer received, if any."""
     next_index = 1
     for one in told:
         if one.index < next_index:

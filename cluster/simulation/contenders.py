@@ -1,7 +1,8 @@
-"""Contenders for locks on variables: they acquire, renew, write, pause, release and die.
+"""Simulated clients that compete for locks on variables.
 
-They record what they are told, and `cluster.checkers.locks` judges that. A contender goes
-on after its lease has ended, as a process does that was frozen, until a server refuses it.
+These contenders acquire a lock, renew it, write, pause, and release the lock or die. They record
+the servers' answers, which `cluster.checkers.locks` checks. A contender keeps acting as the holder
+after its lease has ended, like a process that was frozen, until a server refuses it.
 """
 
 import asyncio
@@ -21,11 +22,13 @@ from nodestate.model.outcome import LOCK_NOT_HELD, LOCKED
 
 WRITE: Final = ""
 PATIENCE_S: Final = 0.6
-"""After this a contender asks the next server; its first request may still take effect."""
+"""How long a contender waits before it asks the next server. The first request may still take
+effect."""
 ATTEMPTS_MAX: Final = 6
 AGAIN_S: Final = 0.15
 FREE_SLACK_S: Final = 2.0
-"""What a lock may take to come free beyond two TTLs and its delay, under one leader."""
+"""How much longer than two TTLs plus its lock delay a lock may take to become free, if the leader
+stays the same."""
 TERMS_MAX: Final = 5
 """How many leaders in turn get the time to free a lock after the faults."""
 _REFUSALS: Final = frozenset({LOCKED, LOCK_NOT_HELD})
@@ -44,7 +47,7 @@ class _Told(NamedTuple):
 
 
 class Contenders:
-    """All contenders of one run."""
+    """All clients that compete for locks in one run; `tenures` records each holding of a lock."""
 
     def __init__(self, stage: SimulatedStage) -> None:
         self.tenures: list[Tenure] = []
@@ -96,7 +99,7 @@ class Contenders:
 
 
 class _Contender:
-    """One contender, which stays with a server for as long as that answers."""
+    """One client that competes for a lock; it stays with a server until a request fails."""
 
     def __init__(
         self,
@@ -138,7 +141,7 @@ class _Contender:
             await self._write(tenure)
 
     async def _acquire(self) -> Tenure | None:
-        """Ask until `wait_ms` are over."""
+        """Try to acquire the lock until the step's `wait_ms` have passed; `None` if that fails."""
         step, now = self._step, self._stage.now
         until_ns = now() + step.wait_ms * MS
         tenure = Tenure(f"c{step.op}", step.path, step.ttl_ms * MS, step.delay_ms * MS)
@@ -192,8 +195,9 @@ class _Contender:
                 following = stage.names.index(self._server) + 1
                 self._server = stage.names[following % len(stage.names)]
                 await asyncio.sleep(AGAIN_S)
-            # A repeated write may be answered with the outcome of the first request. A
-            # lease counts from the request that was answered, as any HTTP client's would.
+            # A retried write may be answered with the outcome of the first attempt, so its time is
+            # that of the first attempt. A lease counts from the attempt that was answered, as it
+            # would for any HTTP client.
             sent_ns = first_ns if verb == WRITE else stage.now()
             status, index, content = await self._send(verb, body, key)
             name = verb or "lock-write"

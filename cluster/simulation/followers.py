@@ -1,4 +1,8 @@
-"""Answers the lists of followers and filtered watchers, and looks how long they wait."""
+"""Serves lists from simulated servers to the clients of `cluster.workload.followers`.
+
+It also records how far the server had applied the log while a query stayed blocked, so that the
+checker can tell whether the answer came late.
+"""
 
 import asyncio
 from typing import Any, Final
@@ -17,14 +21,15 @@ from nodestate.calls.problems import ProblemError
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 
 LOOK_S: Final = 0.1
-"""An answer that is due must come between two looks."""
+"""The interval at which a blocked query is inspected. An answer that is due must come within one
+interval."""
 _HANDLERS: Final = {"/v1/nodes": list_nodes, "/v1/allocations": list_allocations}
 
 
 async def get_list(
     stage: SimulatedStage, name: str, path: str, query: str
 ) -> Got | None:
-    """Call a list's handler on a server; this is a `workload.followers.Get`."""
+    """Call the route handler of a list on a server; implements `workload.followers.Get`."""
     server = stage.cluster.running(name)
     if server is None:
         return None
@@ -54,7 +59,7 @@ async def get_list(
         floor = NEVER if is_forgetful else max(replica.snapshot_index, FIRST_INDEX)
         return Got(headers, reply.body.plain, overdue_index, floor)
 
-    # It may wait for a leader both before and after it blocks.
+    # The request may wait for a leader both before and after it blocks.
     limit_s = 2 * (server.config.propose_timeout_s + max(WAITS_MS) / 1000)
     try:
         return await stage.sender.ask_once(f"{path}?{query}", server, serve(), limit_s)

@@ -1,4 +1,7 @@
-"""Real agents on machines in memory: their operator, and the faults that strike them."""
+"""Runs nodestate's real agent on simulated machines, and injects faults into those machines.
+
+This module also plays the machines' operator, who restarts agents and hands out join tokens.
+"""
 
 import asyncio
 from collections.abc import Iterator, Sequence
@@ -62,7 +65,10 @@ _HOST: Final[ContextVar["Host | None"]] = ContextVar("host", default=None)
 
 
 class SimulatedHosts(SimulatedJobs):
-    """Operators, and machines in place of simulated agents."""
+    """The job workload of a scenario in which real agents on simulated machines run the jobs.
+
+    It passes each step to the operators or to a machine, and feeds the checkers of agents.
+    """
 
     def __init__(self, stage: SimulatedStage, scenario: Scenario) -> None:
         super().__init__(stage, scenario.seed)
@@ -166,7 +172,10 @@ class SimulatedHosts(SimulatedJobs):
             self._suspects.look()
 
     def _sound_servers(self) -> list[str]:
-        """Return the servers that work, and have lacked a leader for an election at most."""
+        """Return the servers that run normally, and have had contact with a leader recently.
+
+        The last contact may be as old as the time that one election can take.
+        """
         return [
             one.server_id
             for one in self._cluster.running_servers()
@@ -212,7 +221,7 @@ class SimulatedHosts(SimulatedJobs):
 
 
 class Host:
-    """A machine whose agent is started again after each end, as by systemd."""
+    """A simulated machine with a real agent, which is restarted whenever it ends, as by systemd."""
 
     def __init__(
         self,
@@ -301,8 +310,9 @@ class Host:
                 if self._step.asks:
                     machine.process.spawn(self._ask_for_names(self._agent))
                 await self._agent.run(self._told_to_stop)
-            except Exception as error:  # noqa: BLE001  a finding
-                # An agent that knows of no earlier join ends at a bad join token.
+            except Exception as error:  # noqa: BLE001  reported as a violation
+                # An agent may exit on a refused join token, but only if it knows of no earlier
+                # join.
                 is_refused = isinstance(error, ResponseError) and error.status == 403
                 if not is_refused or self._kept or machine.alive():
                     self.judge.blame(NO_DEFECT, f"the agent ended with {error!r}")
@@ -348,7 +358,7 @@ class Host:
             return
         machine.struck[f"agents ended by {step.how}"] += 1
         if step.how == "shutdown" and not self._in_reach():
-            self.judge.on_cut_off()  # the node may be down before the next look
+            self.judge.on_cut_off()  # the node may go down before the next check
         if step.how in ("stop", "shutdown"):
             self.judge.on_told_to_stop(is_going_down=step.how == "shutdown")
             self._told_to_stop.set()
@@ -472,7 +482,7 @@ class Host:
                 await (allocation.restart(task) if task else allocation.restart_all())
                 self.machine.struck["restarts by a user"] += 1
 
-    # The way to the servers
+    # Connections to the servers
 
     def is_cut_off(self) -> bool:
         return bool(self._uplink.partitions) or not self._knows_a_server()
@@ -534,12 +544,13 @@ class Host:
         self._set_faults()
 
     async def let_in(self) -> None:
-        """Give what an agent cannot get by itself: an address, or a new join token."""
+        """Act as the operator: give a locked-out agent the servers' addresses, or a join token."""
         if not self._knows_a_server():
             self.machine.struck["agents that missed all new servers"] += 1
             self._given = list(self._ports.addresses())
             self._end(ops.EndAgent(at_ms=0, node=self.machine.name))
-        # Not before the tasks have ended: the refusal alone has to stop them.
+        # Give a new token only once the tasks have ended: the servers' refusal alone has to make
+        # the agent stop them.
         if self.judge.node() is None and not self.machine.alive():
             await self._give_join_token()
 
@@ -571,7 +582,7 @@ class Host:
 
 
 class _AgentLog:
-    """Takes the place of structlog's logger, and gives each agent's lines to its judge."""
+    """A stand-in for structlog's logger, which passes each agent's log lines to its checker."""
 
     def __init__(self, *_: object, **__: object) -> None:
         pass

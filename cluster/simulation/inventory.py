@@ -1,4 +1,4 @@
-"""Tools that keep one inventory together, through the servers' real routes."""
+"""Simulated tools that share one inventory of external nodes, through the servers' real routes."""
 
 import asyncio
 from collections.abc import Iterator
@@ -20,7 +20,8 @@ from nodestate.client.messages import Request
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 
 NAMES: Final = ("switch1", "switch2", "switch3", "n1")
-"""Few, so that the tools meet. An ordinary node has the last name too."""
+"""The names of the external nodes. They are few, so that the tools' requests conflict. An ordinary
+node is also called `n1`."""
 PAUSE_S_MAX: Final = 0.6
 ROOM: Final = {
     "Cpu": {"CpuShares": 10**5},
@@ -29,11 +30,15 @@ ROOM: Final = {
 }
 WEIGHTS: Final = {"register": 8, "tag": 8, "probe": 4, "drain": 1, "purge": 1}
 WAITS_MAX: Final = 3
-"""How often one request may wait for a leader: to catch up, to ask it, and to write."""
+"""How often one request may wait for a leader: to catch up, to query the leader, and to write."""
 
 
 class InventoryTools:
-    """Each tool registers, probes, drains and purges nodes, and tags them under its own key."""
+    """The inventory tools of one run.
+
+    Each tool registers external nodes, sends their heartbeats, and drains and purges them. It also
+    tags nodes: it sets a metadata key that is named after the tool.
+    """
 
     def __init__(self, stage: SimulatedStage, scenario: Scenario) -> None:
         self.acknowledged: list[Tag] = []
@@ -92,7 +97,7 @@ class InventoryTools:
         return is_done
 
     def _draw_node(self) -> dict[str, Any]:
-        """Return a node with room for every job, and with its own value for some tool's key."""
+        """Return an external node that every job would fit on, with one tool's metadata key set."""
         rng = self._rng
         return {
             "External": True,

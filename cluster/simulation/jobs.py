@@ -1,4 +1,8 @@
-"""Connects agents and operators to simulated servers; checks TTLs and idle writes."""
+"""Connects the simulated agents and operators to simulated servers.
+
+It also checks that no node is marked down before its heartbeat TTL has expired, and that an idle
+cluster writes no log entries.
+"""
 
 import asyncio
 from collections import Counter
@@ -76,15 +80,17 @@ BEATS: Final = "nobody is marked down who beats"
 QUIET: Final = "a quiet cluster writes nothing"
 
 REST_S_MAX: Final = 450.0
-"""Long enough for a failed evaluation's delayed retry."""
+"""How long all work may take to finish: long enough for a failed evaluation's delayed retry."""
 BROKEN_S: Final = 8.0
-"""How long a broken job stays so after the faults: longer than its reschedule delay."""
+"""How long a broken job stays broken after the faults: longer than its reschedule delay."""
 RULES_S: Final = 10.0
-"""Longer than any wait of a rule that is to end, and than any life time of a condition."""
+"""How long node rules get to settle: longer than any wait of a rule that is meant to end, and than
+the TTL of any condition."""
 FIRST_MENDING_OP: Final = 30_000
 REPORT_ALLOCATIONS_MAX: Final = 8
 REPORT_PART_BYTES_MAX: Final = 8 << 10
-"""Stand for the servers' limits on a report, so that dozens of allocations exceed them."""
+"""These two values replace the servers' limits on an agent's report. They are low, so that dozens
+of allocations exceed them."""
 
 T = TypeVar("T")
 
@@ -99,9 +105,9 @@ class _Saved(NamedTuple):
 
 
 class SimulatedJobs(Jobs):
-    """Agents and operators that call into the processes of simulated servers.
+    """The simulated agents and operators of one run, which call simulated servers in memory.
 
-    `reports` has the reports of conditions that were acknowledged.
+    `reports` holds the reports of node conditions that a server has acknowledged.
     """
 
     def __init__(self, stage: SimulatedStage, seed: int) -> None:
@@ -175,7 +181,10 @@ class SimulatedJobs(Jobs):
     async def _report(
         self, server: SimulatedServer, op: str, step: ops.ReportCondition
     ) -> None:
-        """Call the handler of the route, which may answer a repeat without an entry."""
+        """Set or clear a node's condition through the route's handler, and record the report.
+
+        The handler may answer a repeated report without writing a log entry.
+        """
         node_id, first = identity_of(step.node).node_id, self._last_index()
         path = f"/v1/node/{node_id}/condition/{step.condition}"
         method, handler, body = "DELETE", conditions.clear_condition, b""
@@ -217,7 +226,10 @@ class SimulatedJobs(Jobs):
         return max(self._cluster.judge.entries, default=0)
 
     async def _restore(self, server: SimulatedServer, op: str) -> None:
-        """Stage and finish a restore. One that is cut short is left for the leader to end."""
+        """Restore the saved snapshot: propose its pieces, then the command that finishes it.
+
+        If the restore is interrupted, ending it is left to the leader.
+        """
         if self._saved is None:
             raise ResponseError(404, "no snapshot was saved")
         saved = self._restored[op] = self._saved
@@ -241,7 +253,8 @@ class SimulatedJobs(Jobs):
 
         for number in range(len(steps) - 1):
             await take(number)
-        # Only keys that may have been removed: the servers have to keep all others.
+        # Put back only the root keys that an operator may have removed. The servers have to keep
+        # all other keys themselves.
         if keys := [
             one for one in self._backed_up.values() if one.key_id in saved.key_ids
         ]:
@@ -266,7 +279,7 @@ class SimulatedJobs(Jobs):
         return list(unfinished(state, self.agents, state.nodes))
 
     def _on_change(self, index: int, events: Sequence[Event]) -> None:
-        """Look at an entry when the first server applies it."""
+        """Check an entry's events and track the allocations, when the first server applies it."""
         if index <= self._seen_index:
             return
         self._seen_index = index
@@ -278,7 +291,8 @@ class SimulatedJobs(Jobs):
                 kept_ids = self._restored[event.restore_id].allocation_ids
                 self.undone_ids |= self._placed_ids - kept_ids
             elif isinstance(event, AllocationRemoved):
-                # A forced collection does not wait until the agent of lost work is back.
+                # A forced garbage collection removes a lost allocation without waiting for its
+                # agent to return.
                 removed = event.allocation
                 if removed.is_server_terminal and removed.client_status == LOST:
                     self.undone_ids.add(removed.id)
@@ -319,7 +333,7 @@ class SimulatedJobs(Jobs):
             judge.blame(QUIET, f"behind {written} came {dict(kinds)}")
 
     async def _mend_jobs(self) -> None:
-        """Register a working version of each job that is broken, or none would come to rest."""
+        """Register a working version of each broken job; otherwise its work would never finish."""
         if not self._broken:
             return
         await asyncio.sleep(BROKEN_S)
@@ -338,7 +352,7 @@ class SimulatedJobs(Jobs):
             await asyncio.sleep(LOOK_S)
 
     def _check_ends(self) -> None:
-        """Compare the leader's state with what really runs on the nodes."""
+        """Check that no allocation that has ended on its node is live in the leader's state."""
         if (leader := self._cluster.leader()) is None:
             return
         ended_ids = {
@@ -363,9 +377,10 @@ class SimulatedJobs(Jobs):
 
 
 class _DirectLink(HttpLink):
-    """Calls the functions behind the agents' routes, and fails as HTTP would.
+    """A simulated agent's link to one server, which calls the functions behind the HTTP routes.
 
-    It records in `heard_until_s` when each node's latest TTL expires.
+    Failures raise the errors that they would over HTTP. The link records in `heard_until_s` when
+    each node's latest heartbeat TTL expires.
     """
 
     def __init__(
@@ -447,13 +462,13 @@ async def _assignments(call: DirectCall, query: Query, since: str) -> Listing:
 
 
 def _as(kind: type[msgspec.Struct], record: msgspec.Struct, **more: object) -> Any:
-    """Return the fields of a record that `kind` has, as encoding and decoding would."""
+    """Convert a record to `kind` by copying their common fields, as encoding and decoding would."""
     names = (name for name in kind.__struct_fields__ if hasattr(record, name))
     return kind(**{name: getattr(record, name) for name in names}, **more)
 
 
 def live_allocation_ids(state: State, job_id: str) -> list[str]:
-    """Return a job's live allocations, in the order in which a step's `place` counts them."""
+    """Return the sorted ids of a job's live allocations; a step's `place` is an index into them."""
     return sorted(
         one.id
         for one in state.allocations.values()

@@ -1,10 +1,13 @@
-"""A machine in memory that outlives its agents: files, directories, processes and a clock.
+"""A simulated machine for the real agent: files, directories, processes and a clock, in memory.
+
+The machine outlives the agents that run on it. To start an agent:
 
     machine = SimulatedMachine()
     agent = HostAgent(links, machine.for_agent(), clock=machine.clock, ids=ids)
     machine.process.spawn(agent.run(told_to_stop))
 
-`Behaviour` says how a task's `args` decide what its processes do.
+A run is one process of a task; a kept run outlives its agent (`-keep-tasks`). `Behaviour` says how
+a task's `args` decide what its processes do.
 """
 
 import asyncio
@@ -50,7 +53,7 @@ from nodestate.wire.agent_proxy import ResourceUsage
 WRITE_BACK_S: Final = 30.0
 """After this long a change is on the disk without a sync, as on Linux."""
 ANSWER_S_MAX: Final = 10.0
-"""How long a driver that hangs takes to open, as Docker's does."""
+"""How long opening a hanging driver waits before it gives up, as Docker's driver does."""
 MISSING: Final = "missing"
 """The command that cannot be started."""
 NO_ROOT: Final = Path("/nonexistent/allocations")
@@ -65,25 +68,27 @@ _FEATURES: Final = (
 )
 
 Cause = Literal["task", "agent", "release", "supervisor", "machine"]
-"""Who acts: `release` is the driver on a stray, `supervisor` acts for a dead agent."""
+"""Who caused an event of a process. `release` is the driver clearing away a leftover process;
+`supervisor` is the task's supervisor process, which acts for a dead agent."""
 
 
 class Behaviour(NamedTuple):
-    """What a process does, from words such as `run_s=5` and `code=1,1,0`.
+    """The behaviour of a simulated process, parsed from words such as `run_s=5` and `code=1,1,0`.
 
-    A list has one value for each attempt to start the task; the last value stays.
+    A comma-separated list has one value for each attempt to start the task; the last value also
+    applies to all later attempts.
     """
 
     run_s: float = math.inf
     code: float = 0
     stop_s: float = 0.0
-    """From the kill signal to the end; `inf` ignores the signal."""
+    """The time from the kill signal to the exit; with `inf` the process ignores the signal."""
     stop_code: float | None = None
-    """The exit code after the kill signal; without one the signal ends the process."""
+    """The exit code after the kill signal; with `None` the process dies of the signal."""
     start_s: float = 0.0
     """How long the driver takes before the process exists."""
     busy: float = 0
-    """1 fails the start with a `TemporaryLaunchError`."""
+    """If 1, the start fails with a `TemporaryLaunchError`."""
 
     @classmethod
     def of(cls, words: Sequence[str], attempt: int = 0) -> Self:
@@ -98,7 +103,11 @@ class Behaviour(NamedTuple):
 
 
 class Happening(NamedTuple):
-    """A line of the trace. `stop` is the kill signal, `signal` any other but `kill`."""
+    """One event in the life of a simulated process, as recorded in the machine's `trace`.
+
+    Of the kinds, `stop` is the task's configured kill signal, `kill` is SIGKILL, and `signal` is
+    any other signal.
+    """
 
     at_s: float
     kind: Literal["start", "stop", "signal", "kill", "command", "end"]
@@ -109,11 +118,11 @@ class Happening(NamedTuple):
 
 
 class Hang:
-    """A part of a machine that may hang for a while, and then catches up."""
+    """A switch that makes a part of a machine hang; waiting calls go on when the hang ends."""
 
     def __init__(self, machine: "SimulatedMachine") -> None:
         self.over_s = -math.inf
-        """When the latest hang has ended; infinite while it lasts."""
+        """When the latest hang ended; infinite while a hang lasts."""
         self._loop = machine.loop
         self._is_over = asyncio.Event()
         self._held: list[Callable[[], None]] = []
@@ -145,9 +154,11 @@ class Hang:
 
 
 class SimulatedMachine:
-    """`trace` has all that happened to `runs`; `struck` counts the faults that took effect.
+    """A machine in memory, on which real agents run one after the other.
 
-    `process` belongs to the latest agent. A reboot replaces `clock`.
+    `runs` holds every task process that was started, and `trace` everything that happened to those
+    processes. `struck` counts the faults that took effect. `process` is the simulated process of
+    the latest agent. A reboot replaces `clock`.
     """
 
     def __init__(
@@ -176,14 +187,14 @@ class SimulatedMachine:
         self.folders = MemoryFolders(self, root)
         self.driver = MemoryDriver(self)
         self.stops = Hang(self)
-        """While it is on no signal ends a process, as on a network disk that is gone."""
+        """While this hang is on, no signal ends a process, as when a network disk is gone."""
         self.runs: list[SimulatedRun] = []
         self.trace: list[Happening] = []
         self.on_happening: Callable[[Happening], None] = lambda _: None
         self.check_codes: dict[str, int] = {}
-        """By allocation, the exit code of `CHECK`, if not 0."""
+        """The exit code of the command `CHECK`, by allocation id; the default is 0."""
         self.on_finding: Callable[..., None] = lambda *_, **__: None
-        """Is told what an agent learns about a check or a process."""
+        """Called whenever an agent learns whether a check passes or a process runs."""
         self.struck: Counter[str] = Counter()
         self._trap: tuple[int, Callable[[], None]] | None = None
 
@@ -206,11 +217,11 @@ class SimulatedMachine:
         )
 
     def alive(self, task: str = "") -> list["SimulatedRun"]:
-        """Return the processes that run, of all tasks or of those with one name."""
+        """Return the running processes of the tasks named `task`, or by default of all tasks."""
         return [one for one in self.runs if one.exit is None and task in ("", one.task)]
 
     def kill_agent(self) -> None:
-        """Kill the agent as SIGKILL does; the supervisors of tied runs stop their tasks."""
+        """Kill the agent as SIGKILL does; supervisors then stop the tasks that are not kept."""
         self.process.kill()
         for run in self.alive():
             if not run.is_kept:
@@ -250,9 +261,10 @@ class SimulatedMachine:
     def crash_at(
         self, point: int | None, crash: Callable[[], None] | None = None
     ) -> None:
-        """Kill the agent, or call `crash`, at a crash point; 0 is the next, `None` is none.
+        """Arrange to kill the agent, or to call `crash`, at a later crash point.
 
-        There are points before, in and after each write, and around each start.
+        `point` is the number of crash points to pass first, so 0 is the next; `None` cancels the
+        crash. Crash points lie before, in and after each write, and around each start of a task.
         """
         self._trap = None if point is None else (point, crash or self.kill_agent)
 
@@ -273,7 +285,7 @@ class SimulatedMachine:
             self.loop.call_later(seconds, callback, *args, context=Context())
 
     def loses_change(self, at_s: float) -> bool:
-        """Draw whether a power loss undoes an unsynced change of that time."""
+        """Decide at random whether a power loss undoes an unsynced change made at `at_s`."""
         return self.loop.time() - at_s < WRITE_BACK_S and self.rng.random() < 0.7
 
     def _read_facts(
@@ -307,10 +319,11 @@ def _os_error(number: int) -> OSError:
 
 
 class MemoryStore:
-    """The agent's files. A full disk refuses new files; a failing disk refuses all changes.
+    """The agent's files, on a disk in memory that can be slow, full or failing.
 
-    `refused` has the last part of each path that could not be written, and `behind` each
-    file that has not been written since.
+    A full disk refuses writes that need room; a failing disk refuses all changes. `refused` holds
+    the last component of each path whose change was refused. `behind` holds the names of the files
+    that have not been written since such a refusal.
     """
 
     def __init__(self, machine: SimulatedMachine) -> None:
@@ -387,7 +400,7 @@ class MemoryStore:
         self._removed.clear()
 
     async def wait(self) -> None:
-        """Take the time of a write, and pass a crash point."""
+        """Sleep for as long as a write takes, then pass a crash point."""
         await asyncio.sleep(self._machine.rng.random() * self.delay_s_max)
         await self.hang.wait()
         await self._machine.crash_point()
@@ -405,11 +418,12 @@ class MemoryStore:
 
 
 class MemoryFolders:
-    """`made` has each allocation's tasks with their payloads; `room` counts directories.
+    """The directories of a machine's allocations, in memory.
 
-    `written` has the runs whose data a directory holds, and `evicted` those whose data was
-    removed while the disk was short of room. If `root` exists, each task also gets a real
-    directory there, for its templates.
+    `made` maps each allocation to its tasks and their payloads. `room` is how many allocation
+    directories fit on the disk. `written` maps each allocation to the runs (task processes) whose
+    data its directory holds. `evicted` holds the runs whose data was removed while the disk was
+    short of room. If `root` exists, each task also gets a real directory there, for its templates.
     """
 
     def __init__(self, machine: SimulatedMachine, root: Path) -> None:
@@ -470,7 +484,7 @@ class MemoryFolders:
 
 
 class SimulatedRun:
-    """One process of a task. `cause` says who ended it, or first told it to stop."""
+    """One simulated process of a task; `cause` says who ended it, or first told it to stop."""
 
     def __init__(
         self, machine: SimulatedMachine, start: Start, behaviour: Behaviour
@@ -485,7 +499,7 @@ class SimulatedRun:
         self.cause: Cause | None = None
         self.started_s, self.ended_s = machine.loop.time(), math.inf
         self.seen_s = math.inf
-        """From when the driver could tell of its end."""
+        """The time from which the driver could report that the process has ended."""
         self._machine = machine
         self._behaviour = behaviour
         self.ended = asyncio.Event()
@@ -508,7 +522,7 @@ class SimulatedRun:
         self.seen_s = self._machine.loop.time()
 
     def wind_down(self, cause: Cause) -> None:
-        """Stop as a supervisor does by itself, with the launch's signal and timeout."""
+        """Stop the process as its supervisor would: send the kill signal, and later SIGKILL."""
         if not self.is_stopping:
             self.is_stopping = True
             self.ask_to_stop(self.launch["kill_signal"], cause)
@@ -538,9 +552,13 @@ class SimulatedRun:
             self._deliver(cause, partial(self.end, -signal.SIGKILL, cause))
 
     def _deliver(self, cause: Cause, effect: Callable[[], None]) -> None:
-        """Let a signal take effect. One that waits for the driver ends with its agent."""
+        """Deliver a signal: call `effect`, once no hang holds the signal up.
+
+        A signal that waits for a hanging driver is lost if the agent that sent it dies meanwhile.
+        """
         machine, sender = self._machine, self._machine.process
-        # A supervisor needs no driver.
+        # A supervisor sends its signals without the driver, so a hanging driver does not delay
+        # them.
         is_held = machine.driver.hang.is_on and not self.is_stopping
         machine.struck["signals held up by a hang"] += is_held or machine.stops.is_on
 
@@ -598,7 +616,7 @@ class SimulatedRun:
 
 
 class _SilentCommand:
-    """A command that reads and writes nothing."""
+    """A simulated command in a task, which reads no input and writes no output."""
 
     def __init__(self, machine: SimulatedMachine, behaviour: Behaviour) -> None:
         self._code = int(behaviour.code)
@@ -628,10 +646,12 @@ class _SilentCommand:
 
 
 class MemoryDriver:
-    """The driver `raw_exec`. It starts whatever it is told to, also a task's double.
+    """A simulated `raw_exec` driver, which runs tasks as `SimulatedRun`s.
 
-    `kept` stands for the files of kept runs, by allocation and task. While its `hang` is
-    on it behaves as Docker's driver does without its daemon: processes go on, and calls wait.
+    It starts whatever it is told to, even a second copy of a running task. `kept` stands for the
+    files that let the next agent take up a process (`-keep-tasks`), by allocation and task. While
+    `hang` is on, the driver behaves as Docker's driver does without its daemon: processes keep
+    running, and calls wait.
     """
 
     def __init__(self, machine: SimulatedMachine) -> None:
@@ -691,7 +711,8 @@ class MemoryDriver:
         key = (start.assignment.id, start.task.name)
         await self._machine.store.wait()
         run = self.kept.get(key)
-        # A silent driver goes by the record: the run may go on, and then needs its checks.
+        # A hanging driver trusts the agent's record: the process may still be running, and then its
+        # health checks have to run.
         is_presumed = self.hang.is_on and run is not None and run.id == start.run_id
         if not is_presumed:
             await self.hang.wait()

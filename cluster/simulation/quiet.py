@@ -1,4 +1,4 @@
-"""A logger and metrics that cost a simulated server nothing."""
+"""A logger and metrics for simulated servers, which record nothing and so cost no time."""
 
 import sys
 from collections.abc import Callable
@@ -10,7 +10,7 @@ from nodestate.raft.core import ENTRIES_LOST
 
 
 class QuietLogger:
-    """A logger that writes nothing, but fails the run at a line that no fault excuses."""
+    """A logger that writes nothing, but fails the run on a message that no fault can explain."""
 
     def __init__(self, judge: Judge) -> None:
         self._judge = judge
@@ -24,13 +24,16 @@ class QuietLogger:
     debug = warning = critical = info
 
     def error(self, event: str, **fields: object) -> None:
-        """Blame a follower that has lost entries: no fault of the lab puts a disk back."""
+        """Record a violation if a follower has lost entries: no fault ever restores an old disk."""
         if event == ENTRIES_LOST:
             text = f"{fields['peer']} had acknowledged {fields['index']}, and lacks it"
             self._judge.blame(MEMORY, text)
 
     def exception(self, event: str, **fields: object) -> None:
-        """Stop the server when a leader service logs an exception, also about one record."""
+        """Re-raise an exception that a leader service logs, which stops the simulated server.
+
+        That includes an exception for which the service would only set one record aside.
+        """
         error = sys.exception()
         is_of_service = event == SERVICE_FAILED or "set_aside" in fields
         if is_of_service and error is not None:

@@ -70,7 +70,8 @@ SECRET: Final = bytes(32)
 DEADLINE_S: Final = 1.5
 GRACE_S: Final = 0.1
 LATE_S_MAX: Final = 0.05
-"""A woken reader answers at once; this leaves room for a loop that is busy."""
+"""How late a blocking query may answer once its answer is due. It should answer at once; this
+leaves room for a busy event loop."""
 KEYS_S_MAX: Final = 6.0
 """How much longer than its deadline a request may take for its exchanges of root keys."""
 _VARIABLE_ROUTES: Final = {
@@ -88,7 +89,7 @@ _ANSWERS: Final = {
 
 
 class DirectSender:
-    """Runs each request in the process of its server."""
+    """The clients' `Sender` for simulated servers; it runs each request in the server's process."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
@@ -149,7 +150,7 @@ class DirectSender:
     async def send_lock(
         self, server: str, path: str, query: str, body: bytes, key: str
     ) -> tuple[int, int, bytes]:
-        """Call the handler of a variable's write; return the status, index and body."""
+        """Pass a lock request to the variable handler; return the status, index and body."""
         asked = self._cluster.running(server)
         if asked is None:
             return HTTPStatus.SERVICE_UNAVAILABLE, 0, b""
@@ -166,7 +167,7 @@ class DirectSender:
         return reply.status, int(found[1]), reply.body.plain
 
     async def rotate_key(self, asked: SimulatedServer, *, is_full: bool) -> None:
-        """Call the handler of a rotation, and check where the new key is."""
+        """Rotate the root key through the route's handler; check that a majority has the key."""
         path, query = "/v1/operator/keyring/rotate", "full" if is_full else ""
         call = DirectCall(asked, "", query, path, "PUT", b"")
         keys, mark = self._cluster.keys, self._cluster.keys.mark()
@@ -184,7 +185,7 @@ class DirectSender:
             await self.ask_once("a rotation", asked, serve(), limit_s)
 
     async def remove_key(self, asked: SimulatedServer, key_id: str) -> None:
-        """Call the handler of a key's removal, which refuses a key that is needed."""
+        """Remove a root key through the route's handler, which refuses a key that is needed."""
         path = f"/v1/operator/keyring/key/{key_id}"
         call = DirectCall(asked, key_id, "", path, "DELETE", b"")
         removing, limit_s = (
@@ -310,7 +311,7 @@ def _show(state: State, name: str) -> Reply:
 
 
 def state_of(node: Node | None) -> str:
-    """Return a node's state in the notation of histories."""
+    """Return a node's state as the history records it, such as `ready eligible`."""
     if node is None:
         return ABSENT
     owners = [one.owner for one in node.holds or ()]
@@ -371,7 +372,7 @@ def registration(
 
 
 class _Request(dict[object, object]):
-    """Like aiohttp's request, it has attributes, and stores what a handler puts into it."""
+    """A stand-in for aiohttp's request: an object with attributes that is also a dictionary."""
 
     def __init__(self, **attributes: object) -> None:
         super().__init__()
@@ -379,7 +380,7 @@ class _Request(dict[object, object]):
 
 
 class _ArrivedBody:
-    """Stands for aiohttp's stream of a body that has arrived whole."""
+    """A stand-in for aiohttp's stream of a request body, for a body that has fully arrived."""
 
     def __init__(self, body: bytes) -> None:
         self._unread = body

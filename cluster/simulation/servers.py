@@ -1,4 +1,7 @@
-"""Replicas in one process: started, killed, paused and restarted, each on its own disk."""
+"""Simulated servers and their cluster: real replicas in one process, each on its own fake disk.
+
+A server can be started, paused, killed and restarted.
+"""
 
 import asyncio
 import math
@@ -56,12 +59,15 @@ from nodestate.watch import Watch
 FIRST_PORT: Final = 4001
 FIRST_HTTP_PORT: Final = 5001
 HISTORY_LOSS_CHANCE: Final = 0.25
-"""Of a power loss taking the history's file along."""
+"""The chance that a power loss also destroys the server's history file."""
 
 
 @dataclass(eq=False)
 class Parked:
-    """A blocking read of one node or all; `due_s` is when its answer became due."""
+    """A blocking query that waits on a server, for the node `key`, or for all nodes if `None`.
+
+    `due_s` is the time at which its answer became due.
+    """
 
     key: NodeKey | None
     index: int
@@ -69,13 +75,16 @@ class Parked:
 
 
 def table_index(state: State, key: NodeKey | None) -> int:
-    """Return the index that a blocking read of a node, or of all, compares with."""
+    """Return the index of a node's last change, or of the node table's if there is no such node.
+
+    A blocking query compares its own index with this index.
+    """
     node = None if key is None else state.node(key)
     return state.table_index(NODES) if node is None else node.modify_index
 
 
 class WatchedReplica(Replica):
-    """A replica that the judge checks at every tick, entry and message."""
+    """A replica that reports every tick, entry and message to the checker of Raft's invariants."""
 
     judge: Judge
     keys: KeyJudge
@@ -103,7 +112,7 @@ class WatchedReplica(Replica):
         self._check_served()
 
     def _check_served(self) -> None:
-        """Take the applied index for served whenever a stale read would be answered."""
+        """Report the applied index to the judge, if the server would answer a stale read now."""
         if self.recovery() is Recovery.DONE:
             self.judge.on_serving(self._server_id, self.applied_index())
 
@@ -191,7 +200,10 @@ class WatchedReplica(Replica):
 
 
 class SimulatedServer:
-    """One server, from a start until it is killed; `parked` has its blocking reads."""
+    """One simulated server process, from its start until it is killed.
+
+    `parked` holds the blocking queries that are waiting on the server.
+    """
 
     def __init__(
         self, cluster: "SimulatedCluster", name: str, rng: random.Random
@@ -233,7 +245,7 @@ class SimulatedServer:
         )
         self.replica.watch_with(cluster.judge, cluster.keys, self._on_adopted)
         self.replica.apply_delay = ApplyDelay(
-            Engine._apply_committed,  # noqa: SLF001  the lab is inside
+            Engine._apply_committed,  # noqa: SLF001  the lab uses internals
             lambda: cluster.apply_delays_ms[name],
             lambda: cluster.apply_delay_counts.update([name]),
         )
@@ -344,11 +356,11 @@ class SimulatedServer:
 
 
 class SimulatedCluster:
-    """The servers of a cluster, with their disks, their network and their judge.
+    """A simulated cluster: its servers, their disks and network, and the checker `judge`.
 
-    `on_failure` is called when a server's task fails, which would stop a real server.
-    With `has_work` the servers run the leader's services. They keep a history only if
-    the settings say so.
+    `on_failure` is called when a server's task fails, which would stop a real server. With
+    `has_work` the servers run the leader's services, such as the scheduler. The servers keep a
+    history only if the settings have `history_enabled`.
     """
 
     def __init__(
@@ -465,7 +477,7 @@ class SimulatedCluster:
             self.kill(name, has_power_loss=False)
 
     def leader(self) -> SimulatedServer | None:
-        """Return the leader that is ready; of two, the one with the later term."""
+        """Return the server that is ready to lead; if several are, the one with the latest term."""
         ready = [s for s in self.servers.values() if s.replica.is_ready_to_lead()]
         return max(ready, key=lambda s: s.replica.status().term, default=None)
 

@@ -52,11 +52,10 @@ REFUSALS: Final = (CorruptRecordError, FormationError, JournalError, SnapshotErr
 
 
 class SimulatedStage(Stage):
-    """A simulated cluster with its clients.
+    """A simulated cluster with its clients, and the means to inject faults into the servers.
 
-    A server whose disk fails may stop by itself; the disk works again at its next
-    start. A server that refuses to start on a damaged disk stays down until it is
-    wiped.
+    A server whose disk fails may stop by itself; the disk works again at the server's next start. A
+    server that refuses to start on a damaged disk stays down until its disk is wiped.
     """
 
     def __init__(self, cluster: SimulatedCluster) -> None:
@@ -73,7 +72,7 @@ class SimulatedStage(Stage):
         )
         self.destroying = asyncio.Lock()
         self.moves_servers = False
-        """Whether a server that joins anew has another HTTP address."""
+        """Whether a server that is wiped and joins again gets another HTTP address."""
         self._judge = cluster.judge
         self._now_ns = 0
         self._is_calm = False
@@ -315,7 +314,11 @@ class SimulatedStage(Stage):
 
     @contextmanager
     def _judging_removal(self, member: str) -> Iterator[None]:
-        """Judge by the leader's log, since such a removal is never committed or answered."""
+        """Check that a removal of `member` in the `with` block leaves a majority of voters alive.
+
+        The check reads the leader's own configuration, since a removal that leaves no living
+        majority is never committed or answered.
+        """
         cluster = self.cluster
         leader = cluster.leader()
         engine = None if leader is None else leader.replica.engine
@@ -345,7 +348,8 @@ class SimulatedStage(Stage):
 
         async def save() -> bytes | None:
             saved = await server.administration.save_snapshot(deadline_s=DEADLINE_S)
-            # Damage after the server's check is for the client to find.
+            # The server cannot notice damage that comes after its own check; finding such damage is
+            # the client's job.
             is_judged = len(self.cluster.flipped) == flip_count
             return self.cluster.disks[name].read_file(saved.name) if is_judged else None
 
@@ -490,7 +494,7 @@ class SimulatedStage(Stage):
             return False
         disk.flip_bit(files[-1], bit % (8 * disk.used_bytes(files[-1])))
         self.cluster.flipped.append((name, files[-1]))
-        self._damaged.add(name)  # it may be killed before it has mended the file
+        self._damaged.add(name)  # the server may be killed before it mends the file
         return True
 
     @override
@@ -514,7 +518,7 @@ class SimulatedStage(Stage):
 
 
 class _Stranger:
-    """A connection that is no peer: sends some bytes, and notes when it is closed."""
+    """A client of the peer port that is not a peer: it sends some bytes, and notes the hang-up."""
 
     def __init__(self, sent: bytes) -> None:
         self.lost = asyncio.Event()

@@ -73,14 +73,16 @@ from nodestate.testing.simulated import loop
 from nodestate.testing.simulated.ports import SimulatedClock
 
 SEARCH_STEPS_MAX: Final = 20_000
-"""Kept low: here the linearizability search is only a second opinion."""
+"""The limit of the linearizability search. It is low, since the simulation's other checks make the
+search only a second opinion."""
 SETTLE_S_MAX: Final = 20.0
 RAISE_LOOK_S: Final = 0.1
 SEGMENT_BYTES: Final = 64 << 10
 """Small, because preallocating a journal segment costs more than filling it."""
 LARGE_ENTRY_BYTES: Final = 512
 SLICED_EVENTS_MIN: Final = 2
-"""Low, so that small plans, too, are decided some turns before they are written."""
+"""Replaces the state machine's threshold for deciding an entry in slices. It is low, so that small
+plans, too, are decided some turns of the event loop before they are written."""
 SETTINGS: Final = {
     "election_timeout_s_min": 0.5,
     "election_timeout_s_max": 1.0,
@@ -151,7 +153,8 @@ async def _play(
     raising = stage.begin(_raise_version(stage, version))
     if moves_time_far(scenario):
         await asyncio.wait([raising], timeout=SETTLE_S_MAX)
-    # With real agents, the time goes to those: `work` judges events and the scheduler.
+    # Scenarios with real agents spend their time on the agents. The family `work` checks the event
+    # stream and the scheduler.
     consumers = Consumers(cluster, scenario.seed, is_idle=has_hosts)
     traveller = Traveller(cluster, scenario.seed)
     contenders = Contenders(stage)
@@ -237,8 +240,8 @@ def _result(
     judge.counts["searches undecided"] = sum(
         "undecided" in one.reason for one in verdicts
     )
-    # Remarks come first: they are seen from inside, nearest to the cause. Failures of
-    # the lab count as violations here, since the seed reproduces them too.
+    # Violations that were seen from inside (remarks) come first, since they are nearest to the
+    # cause. Failures of the lab count as violations here, since the seed reproduces them too.
     violations = [Violation(one.promise, one.text) for one in history.remarks]
     violations += [
         Violation(verdict.promise, verdict.first.what)
@@ -290,7 +293,7 @@ async def _demand_progress(stage: SimulatedStage) -> None:
     async def write(server: SimulatedServer) -> None:
         name, problem = server.server_id, ""
         if cluster.has_work:
-            # A barrier, because a new node would give the scheduler work.
+            # Write a barrier, because registering a node would give the scheduler work.
             barrier = server.proposer.barrier(deadline_s=DEADLINE_S)
             try:
                 await stage.sender.ask_once("barrier", server, barrier)
@@ -319,7 +322,7 @@ async def _demand_variables(stage: SimulatedStage) -> None:
 
 
 async def _demand_votes(stage: SimulatedStage) -> None:
-    """Check that no member stays a learner, as one would that never got the root keys."""
+    """Check that every member becomes a voter; a learner that lacks the root keys never would."""
 
     def learners() -> list[str]:
         # A server that has refused its damaged disk stays down, and is not among these.
@@ -339,7 +342,7 @@ async def _demand_votes(stage: SimulatedStage) -> None:
 
 
 async def _demand_rekeyed(stage: SimulatedStage) -> None:
-    """Check that every full rotation ends, whichever leader began it."""
+    """Check that every full rotation of the root key ends, whichever leader began it."""
 
     def unfinished() -> list[str]:
         leader = stage.cluster.leader()
@@ -353,7 +356,10 @@ async def _demand_rekeyed(stage: SimulatedStage) -> None:
 
 
 async def _demand_keys(stage: SimulatedStage) -> None:
-    """Check that each member has just the right keys, also after its file has vanished."""
+    """Check that each member has all current root keys, and has erased the removed keys.
+
+    Then delete every member's keyring file, and check that the right keys come back.
+    """
     cluster, leader = stage.cluster, stage.cluster.leader()
     if leader is None:
         return
@@ -431,7 +437,7 @@ def _log_of(judge: Judge) -> Iterator[Found]:
 
 
 def _happenings(history: History) -> Iterator[str]:
-    """Yield a name for each thing that is worth counting."""
+    """Yield the name of a counter in `Played.counts` for each notable event in the history."""
     for fault in history.faults:
         if not fault.skipped:
             yield f"fault {fault.kind}"

@@ -1,9 +1,10 @@
-"""A reader of the past, and its checks.
+"""A simulated client that reads past states with `at_index`, and checks the answers.
 
-The traveller reads from any server, and remembers the answer with the index that the server
-had applied. Later it asks any server for that index: the answer must be the same, byte for
-byte, unless that server says that its history does not reach so far. At the end all servers
-must tell each entry of the history alike, and list the outages that the traveller has seen.
+This client, the traveller, reads from a random server, and remembers the answer along with the
+index that the server had applied. Later it asks a random server for the state at that index. The
+answer must be the same, byte for byte, unless that server says that its history does not cover the
+index. At the end, all servers must agree on each entry of their history, and must list the node
+outages that the traveller has seen.
 """
 
 import asyncio
@@ -28,20 +29,20 @@ OUTAGES: Final = "a node is in a listed outage exactly while lists showed it as 
 LOOK_S: Final = 0.1
 ANSWER_S_MAX: Final = 3.0
 LAST_READS: Final = 8
-"""Reads of the past that each server gets once the cluster is healed."""
+"""How many reads of past states each server gets once the cluster is healed."""
 _ROUTES: Final = {route.name: route for route in ROUTES}
 _OUT_OF_REACH: Final = ("before the history's beginning", "is not reached")
 
 
 class Asked(NamedTuple):
-    """A read: its route's name, and the id in its path."""
+    """A read request: the name of its route, and the id in its path."""
 
     route: str
     id: str = ""
 
 
 class Told(NamedTuple):
-    """An answer, with its `X-Nomad-Index`."""
+    """A server's answer: its status, its `X-Nomad-Index` header line, and its body."""
 
     status: int
     index_line: bytes
@@ -51,11 +52,11 @@ class Told(NamedTuple):
 def _reads_of(state: State) -> Iterator[Asked]:
     yield Asked("nodes.list")
     if not state.jobs:
-        return  # without jobs, nodes have ids that no path can name
+        return  # without jobs, node ids are not valid in a URL path
     yield from map(Asked, ("jobs.list", "allocations.list", "evaluations.list"))
     for node in state.nodes.values():
         if node.id == node.name:
-            continue  # a client's node has such an id beside jobs too
+            continue  # the clients' nodes have such ids even if there are jobs
         yield from (Asked(f"node.{one}", node.id) for one in ("read", "allocations"))
     for _, job_id in state.jobs:
         parts = ("read", "summary", "allocations", "deployments")
@@ -64,7 +65,10 @@ def _reads_of(state: State) -> Iterator[Asked]:
 
 
 class Traveller:
-    """The reader of one scenario; creating this starts it, if the servers keep a history."""
+    """A client that checks that reads of past states give the answers that were given then.
+
+    The constructor starts the client, if the servers keep a history.
+    """
 
     def __init__(self, cluster: SimulatedCluster, seed: int) -> None:
         self._cluster = cluster
@@ -74,7 +78,7 @@ class Traveller:
         self._task = None if self._is_over else asyncio.create_task(self._travel())
 
     async def finish(self) -> None:
-        """Ask every server once more, and compare their histories."""
+        """Stop the client, read from every server again, and compare the servers' histories."""
         if self._task is None:
             return
         self._is_over = True
@@ -160,7 +164,7 @@ class Traveller:
         page = msgspec.json.decode(
             answer.body, type=HistoryPage, dec_hook=from_json_value
         )
-        # Across a gap a server may not know what a change led to.
+        # If a server's history has a gap, the server may not know what a change led to.
         for entry in () if page.gaps else page.entries:
             if told.setdefault(entry.index, entry) != entry:
                 text = f"{server.server_id} tells entry {entry.index} otherwise"
@@ -169,7 +173,11 @@ class Traveller:
     async def _ask(
         self, server: SimulatedServer, asked: Asked, query: str = ""
     ) -> Told | None:
-        """Return the answer; `None` if the server is gone, not ready, or cannot go back so far."""
+        """Send a stale read, and return the answer.
+
+        Return `None` if the server is gone or not ready, or if its history does not cover the
+        requested index.
+        """
 
         async def ask() -> Told:
             call = DirectCall(
