@@ -1,4 +1,4 @@
-"""The catalogue of faults, which `@fault` fills, and `Act`, one active fault."""
+"""The catalogue of all kinds of fault, which `@fault` fills, and `Act`, a fault in progress."""
 
 import asyncio
 import inspect
@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple, get_args
 from cluster.stage import Count, Engine, Stage
 
 RUNGS: Final = ("Python alone", "strace", "user namespaces without root")
-"""What a fault needs of the machine, indexed by `FaultKind.rung`."""
+"""The levels of support that a fault may need from the machine, indexed by `FaultKind.rung`."""
 CONDITIONS: Final = {
     "snapshot_needed": "the others have dropped log that the target lacks",
     "leader_changed": "another server leads than when the fault began",
@@ -28,7 +28,10 @@ Doing = Callable[..., AsyncIterator[None]]
 
 
 class Parameter(NamedTuple):
-    """A parameter of a fault: a value of the default's type, or one of `choices`."""
+    """A parameter that a scenario may give to a fault.
+
+    Its value has the type of `default` or, if there are `choices`, is one of them.
+    """
 
     name: str
     default: Value
@@ -36,12 +39,12 @@ class Parameter(NamedTuple):
 
 
 class FaultKind(NamedTuple):
-    """One kind of fault; related kinds share a `number`, and remedies have 0.
+    """An entry of the catalogue: describes one kind of fault, and has the function that injects it.
 
-    `absent` says why the simulation lacks the fault or, if `do` is `None`, why both
-    engines do. An `is_brief` fault ends by itself; others last as long as the step
-    says, or until the scenario ends. On real servers an `is_lonely` fault waits until
-    the cluster is healthy and no other fault is active.
+    Related kinds share a `number`; remedies such as `heal` have 0. `absent` says why the simulation
+    lacks the fault or, if `do` is `None`, why real servers lack it too. An `is_brief` fault ends by
+    itself; others last as long as the scenario's step says, or until the scenario ends. On real
+    servers an `is_lonely` fault waits until the cluster is healthy and no other fault is active.
     """
 
     number: int
@@ -79,7 +82,7 @@ CATALOGUE: Final = {
 
 
 def fault(number: int, **traits: Any) -> Callable[[Doing], Doing]:
-    """Enter a function in the catalogue; `traits` are fields of `FaultKind`."""
+    """Return a decorator that adds a fault to `CATALOGUE`; `traits` are fields of `FaultKind`."""
 
     def register(doing: Doing) -> Doing:
         name = doing.__name__.rstrip("_")
@@ -99,9 +102,10 @@ def fault(number: int, **traits: Any) -> Callable[[Doing], Doing]:
 
 
 class Act(AsyncExitStack):
-    """One active fault; its exit stack undoes the fault, even after an error.
+    """A fault in progress: has its stage and target servers, and counts its observed effects.
 
-    `name` is unique in a run. `is_timed` says that the step gave the fault an end.
+    It is also an exit stack, which undoes the fault when the fault ends, even after an error.
+    `name` is unique in a run. `is_timed` is false if the fault lasts until the scenario ends.
     """
 
     def __init__(
@@ -121,13 +125,13 @@ class Act(AsyncExitStack):
             self._seen[what] += count
 
     def keep(self, harm: AbstractContextManager[Count], what: str) -> Count:
-        """Hold `harm` until the fault ends, then record `what` with its count."""
+        """Enter `harm` until the fault ends; then record its count as the effect `what`."""
         count = self.enter_context(harm)
         self.callback(lambda: self.see(what, count()))
         return count
 
     def excuse(self, *names: str) -> None:
-        """Allow servers to be down until the fault ends, then start them again."""
+        """Allow these servers to be down until the fault ends, and then start them again."""
         for name in names:
             self.enter_context(self.stage.excused(name))
 

@@ -1,6 +1,7 @@
-"""Disk faults: calls that fail while a server runs, and damage found at its start.
+"""Disk faults: calls that fail while a server runs, and damaged files that it finds at its start.
 
-`place` chooses a file, and a bit, byte or sector in it, modulo their number.
+The parameter `place` is any integer. It chooses a file, and a bit, byte or sector in that file,
+each modulo the number that there are.
 """
 
 import errno
@@ -16,7 +17,8 @@ SECTOR_BYTES: Final = 512
 HANGING_MS: Final = 30_000
 """How long syncs hang before a power loss, so that there are unsynced writes to lose."""
 HANGING_S: Final = 0.3
-"""How long real servers run with hanging syncs; they must acknowledge nothing then."""
+"""How long real servers run with hanging syncs before a power loss. They must acknowledge nothing
+in that time."""
 
 
 def slow_syncs(act: Act, by_ms: int, file: str = "") -> DiskOrder:
@@ -98,7 +100,10 @@ def _used_bytes(content: bytes) -> int:
 async def _damage(
     act: Act, place: int, change: Callable[[bytes, int], bytes | None]
 ) -> None:
-    """Change the file that `place` chooses, or the next one that `change` alters."""
+    """Stop each target, apply `change` to one of its files, and start the target again.
+
+    `place` chooses the file. If `change` leaves that file as it is, the next file is tried.
+    """
 
     def harm(files: Mapping[str, bytes]) -> tuple[str, bytes | None] | None:
         names = [name for name in sorted(files) if _used_bytes(files[name])]

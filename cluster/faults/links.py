@@ -1,6 +1,7 @@
-"""Faults of the links between servers, and between clients and servers.
+"""Faults of the network links between servers, and between clients and servers.
 
-`other` names the server at the other end of the target's links; without it, all others.
+The parameter `other` names the server at the other end of the target's links. If it is empty, the
+fault hits the links to all other servers.
 """
 
 import asyncio
@@ -20,7 +21,10 @@ AFFECTED: Final = "something on its way was affected"
 
 
 def outward(act: Act, other: str = "", side: Sequence[str] = ()) -> list[Direction]:
-    """Return the directions in which the targets, or another side, send."""
+    """Return the (sender, receiver) pairs from the targets, or from `side`, to `other`.
+
+    An empty `other` stands for all servers.
+    """
     pairs = product(side or act.targets, act.stage.find(other))
     return [(sender, receiver) for sender, receiver in pairs if sender != receiver]
 

@@ -1,4 +1,4 @@
-"""Faults that only real processes can have: system calls, limits, packets and sockets."""
+"""Faults that only real processes can have: system calls, resource limits, packets and sockets."""
 
 import asyncio
 import resource
@@ -65,7 +65,10 @@ async def kill_at_call(
 
 @contextmanager
 def _limited(act: Act, kind: int, limit: int, complaint: str) -> Iterator[None]:
-    """Set a resource limit on the target, and look for `complaint` in its log."""
+    """Limit a resource of the target's process during the block.
+
+    If the target logs `complaint` meanwhile, that is recorded as the fault's effect.
+    """
     member = real_stage(act).members[act.target]
     pid, logged = member.process.pid, member.follow_log()
     usual = resource.getrlimit(kind)
@@ -91,7 +94,7 @@ def _limited(act: Act, kind: int, limit: int, complaint: str) -> Iterator[None]:
 async def limit_memory(act: Act, *, mib: int = 300) -> AsyncIterator[None]:
     """Let a server run out of memory."""
     with _limited(act, resource.RLIMIT_AS, mib << 20, "MemoryError"):
-        # A body too large for the memory that the process already has.
+        # Send a body that is too large for the memory that the process already has.
         await real_stage(act).request(
             act.target, "POST", "/v1/nodes", b" " * LARGE_BYTES
         )
@@ -149,7 +152,10 @@ async def slow_reader(act: Act, *, count: int = 20) -> AsyncIterator[None]:
 
 
 def count_calls(trace: Path, call: str) -> int:
-    """Return the most calls that one thread made: strace counts per thread."""
+    """Return the most times that any single thread made `call`, according to a strace log.
+
+    Threads are counted separately because strace's `when=` counts calls per thread.
+    """
     if not trace.exists():
         return 0
     lines = (line.split(maxsplit=1) for line in trace.read_text("utf-8").splitlines())
@@ -161,8 +167,8 @@ def count_calls(trace: Path, call: str) -> int:
 async def stall_syncs(act: Act, *, by_ms: int = 600) -> AsyncIterator[None]:
     """Stall the disks of each majority in turn: a lone write has to wait for them.
 
-    Other clients are blocked, since a write that shares a sync with others might wait
-    for it by accident.
+    A write that is acknowledged sooner is a violation. Other clients are blocked, since a write
+    that shares a sync with other writes might wait for that sync by accident.
     """
     stage = real_stage(act)
     others = Hindrance([(CLIENTS, name) for name in stage.names], is_cut=True)

@@ -1,4 +1,4 @@
-"""Faults of membership and snapshots, and crowds of clients."""
+"""Faults that involve the cluster's membership, its snapshots, or many clients at once."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -18,10 +18,10 @@ SOUND: Final = "no server hands out a damaged snapshot"
 SHA256_BYTES: Final = 32
 STARVED_S: Final = 2.0
 SNAPSHOTS_MAX: Final = 15
-"""How often a real leader is asked for a snapshot, to make it compact its log sooner."""
+"""The most times that a real leader is asked for a snapshot, to make it compact its log sooner."""
 SENT_S: Final = 10.0
 FLOODED_NODES: Final = tuple(f"n{900_000 + number}" for number in range(10))
-"""No other client writes to these."""
+"""The nodes that `flood` registers. No other client writes to them."""
 PARKED: Final = Request("parked", Verb.READ, "n1", True, 1 << 40, 120_000)
 
 
@@ -29,8 +29,8 @@ PARKED: Final = Request("parked", Verb.READ, "n1", True, 1 << 40, 120_000)
 async def starve(act: Act, *, sync_ms: int = 0) -> AsyncIterator[None]:
     """Isolate a follower until the others have compacted the entries that it lacks.
 
-    With `sync_ms`, its syncs are that slow afterwards, and it is sent consistent reads
-    while it reaches the leader but has not caught up.
+    With `sync_ms`, each of the follower's disk syncs is afterwards delayed by that long. The
+    follower is then sent consistent reads while it can reach the leader but has not caught up.
     """
     with isolated(act, act.targets, what=""):
         yield
@@ -58,7 +58,7 @@ async def _is_left_behind(act: Act) -> bool:
 async def cut_snapshot(act: Act, *, pieces: int = 1) -> AsyncIterator[None]:
     """Reset the connection that carries a snapshot, after some chunks.
 
-    A single target is starved first, so that it needs one.
+    If there is only one target, it is first isolated until it needs a snapshot.
     """
     stage = act.stage
     if len(act.targets) == 1:
@@ -79,7 +79,8 @@ async def damage_snapshot(
 ) -> AsyncIterator[None]:
     """Flip one bit of a running server's snapshot, which an operator or a peer then needs.
 
-    For a peer, the target is made leader, and another server is starved first.
+    With `reader="peer"`, the target is made leader, and another server is first isolated until it
+    needs the snapshot.
     """
     stage, name = act.stage, act.target
     starved = Act(stage, act.name, [_another(act)])
@@ -93,7 +94,9 @@ async def damage_snapshot(
         act.see(f"{name}'s snapshot was damaged", stage.flip_in_snapshot(name, place))
     if reader == "peer":
         if stage.engine is Engine.SIM:
-            return  # a save would mend the file; the peer has to catch up after healing
+            # A download would save a new snapshot, and so mend the file. The peer has to
+            # catch up after the faults are healed.
+            return
         since_ns = stage.now()
         if not await stage.allow(stage.is_whole):
             text = f"{starved.target} does not catch up with {name}"
@@ -121,7 +124,7 @@ async def remove(act: Act, *, member: str = "") -> AsyncIterator[None]:
 async def add(act: Act, *, member: str = "") -> AsyncIterator[None]:
     """Have the target add a member to the cluster.
 
-    If no member is named, one is first removed and its disk wiped.
+    If no `member` is named, another server is first removed and its disk wiped, and is then added.
     """
     stage = act.stage
     if not member:

@@ -1,4 +1,4 @@
-"""Faults of processes and their clocks."""
+"""Faults that kill, pause, slow down or restart server processes, or move their clocks."""
 
 import asyncio
 from collections.abc import AsyncIterator

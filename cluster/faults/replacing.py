@@ -1,6 +1,7 @@
-"""Faults that destroy root keys: members that are replaced, and keyrings that vanish.
+"""Faults that destroy copies of the root keys, by replacing members or removing their keyrings.
 
-They do what the manual allows an operator, as fast as it allows, and one at a time.
+The faults do only what the manual allows an operator to do, as fast as the manual allows. Only one
+of them runs at a time.
 """
 
 import asyncio
@@ -16,7 +17,7 @@ ASK_AGAIN_S: Final = 0.25
 
 
 class _StuckError(Exception):
-    """A change of the members did not come about; the argument is its `Replacement`."""
+    """A membership change did not happen in time; the argument is its `Replacement` record."""
 
 
 @fault(36, is_brief=True, is_lonely=True, servers_min=3)
@@ -28,9 +29,9 @@ async def replace(
 ) -> AsyncIterator[None]:
     """Replace the targets by empty servers, each as soon as the one before has its vote.
 
-    An `emptied` server stays a member. One that is `removed` joins anew. With `alone` the
-    cluster shrinks to the target, which after `alone_ms` is replaced by each other server in
-    turn, and grows again.
+    With `how="emptied"`, a server loses its data but stays a member. With `"removed"`, it is
+    removed and joins anew. With `"alone"`, the cluster first shrinks to the target. After
+    `alone_ms`, each other server in turn replaces the only member, and then the cluster grows back.
     """
     stage = act.stage
     async with stage.destroying:
@@ -51,7 +52,7 @@ async def replace(
 
 
 async def _add_missing(act: Act) -> None:
-    """Add the servers that a failed replacement has left out, or later checks would fail too."""
+    """Add the servers that a failed replacement left out, so that later checks do not fail too."""
     stage = act.stage
     await stage.allow(stage.configuration)
     members = stage.configuration()
@@ -92,7 +93,7 @@ async def _replace_alone(act: Act, alone_s: float) -> None:
 
 
 async def _remove(act: Act, name: str) -> None:
-    """Remove a member, and delete its directory as soon as that is certain."""
+    """Remove a member, and wipe its data directory as soon as the removal is certain."""
     await _until(
         act, name, "was not removed", lambda now: name not in now.votes, "remove"
     )
@@ -127,9 +128,11 @@ async def _until(
     is_done: Callable[[Members], bool],
     errand: Errand | None = None,
 ) -> Members:
-    """Return the configuration once it is as wanted; meanwhile send the leader `errand`.
+    """Wait until the cluster's configuration satisfies `is_done`, and return that configuration.
 
-    A request through another server could be held up, and arrive in a later step.
+    Meanwhile the operator's request `errand`, if any, is sent again and again. It goes straight to
+    the leader: a request through another server could be held up, and arrive during a later step.
+    Raises `_StuckError` after `WHOLE_S`.
     """
     stage, loop = act.stage, asyncio.get_running_loop()
     give_up_at_s = loop.time() + WHOLE_S
@@ -162,8 +165,9 @@ def _failure(act: Act, name: str, what: str, errand: Errand | None) -> Replaceme
 async def lose_keyring(act: Act, *, is_emptied: bool = False) -> AsyncIterator[None]:
     """Remove or empty the keyring of running servers, write a variable, and kill them.
 
-    When the fault ends, an operator adds the backups to the files. That is left out if the
-    write was acknowledged and no disk had a key: the servers have then lost the variables.
+    When the fault ends, the backed-up keys are added to the keyring files, as an operator would do.
+    The backups are not restored if the write was acknowledged while no disk had a key: the servers
+    have then lost the variables.
     """
     stage = act.stage
 
