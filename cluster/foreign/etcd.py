@@ -1,7 +1,8 @@
-"""Registers as keys of etcd 3.4 or later, through its JSON gateway.
+"""The example adapter: lets the lab use keys of etcd 3.4 or later as registers, over JSON.
 
 Every adapter is a class `Adapter(http, address, **options)`. The lab makes one instance for each
-server, with an aiohttp session, the server's `${client}` and the `--option` flags. Its coroutines:
+server, with an aiohttp session, the server's `${client}` address and the `--option` flags. An
+adapter has these coroutines:
 
 - `read(key)` returns the value as a string, or `None`;
 - `write(key, value)` returns nothing;
@@ -23,7 +24,10 @@ import aiohttp
 
 
 class Adapter:
-    """With `reads="serializable"` a server answers from its own, maybe old, state."""
+    """Reads and writes keys on one etcd server, through etcd's JSON gateway.
+
+    With `reads="serializable"` the server answers from its own state, which may be out of date.
+    """
 
     def __init__(
         self, http: aiohttp.ClientSession, address: str, reads: str = "linearizable"

@@ -1,4 +1,4 @@
-"""The `Stage` of another system's servers, for the faults that work from outside."""
+"""Runs another system's servers as a `Stage`, for the faults that need no help from a server."""
 
 import asyncio
 import socket
@@ -75,7 +75,10 @@ class ForeignServer(Member):
 
 
 class ForeignStage(RealStage):
-    """Runs only in its own network namespace, since it changes the routes."""
+    """The `Stage` through which the lab's faults act on another system's servers.
+
+    It may run only in a network namespace of its own, since it changes the routes.
+    """
 
     def __init__(self, servers: Sequence[ForeignServer], seed: int) -> None:
         self.servers = servers
@@ -106,10 +109,14 @@ class ForeignStage(RealStage):
         )
 
     def _owner_of(self, dialled: Member, address: tuple[str, int]) -> str:
-        """Return the server whose process owns a socket; this works for any protocol."""
+        """Return the name of the server that has connected to `dialled` from `address`.
+
+        The server is found by which process owns the socket, so this works for any protocol.
+        Returns `CLIENTS` if no server owns the socket.
+        """
         link = f"socket:[{_inode(address, (dialled.host, PORTS['peer']))}]"
         for server in self.servers:
-            with suppress(OSError):  # it has ended
+            with suppress(OSError):  # the server's process has ended
                 for descriptor in Path(f"/proc/{server.process.pid}/fd").iterdir():
                     with suppress(FileNotFoundError):
                         if descriptor.readlink().name == link:
@@ -143,14 +150,14 @@ class ForeignStage(RealStage):
         if fails:
             self.kill(
                 name
-            )  # it may have given up on its disk: an operator would restart it
+            )  # the server may have given up on its disk: an operator would restart it
 
 
 def _inode(near: tuple[str, int], far: tuple[str, int]) -> int | None:
-    """Look up one TCP socket, see sock_diag(7); `None` if it is gone.
+    """Return the inode of one TCP socket, or `None` if the socket is gone; see sock_diag(7).
 
-    psutil reads all of /proc/net/tcp, which can take 40 ms. The peers of a server that is
-    down dial so often that the relays would then have no time for anything else.
+    psutil would read all of /proc/net/tcp, which can take 40 ms. The peers of a server that is down
+    try to connect so often that the relays would then have no time for anything else.
     """
     request = struct.pack("=BBxxi", socket.AF_INET, socket.IPPROTO_TCP, _ANY)
     hosts = socket.inet_aton(near[0]), socket.inet_aton(far[0])

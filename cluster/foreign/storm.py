@@ -1,4 +1,8 @@
-"""`scripts/lab foreign`: clients use another system's registers while faults hit it."""
+"""`scripts/lab foreign`: tests another system's keys for linearizability, under faults.
+
+Clients read and write the keys as registers while faults hit the servers. Such a run is called a
+storm.
+"""
 
 import argparse
 import asyncio
@@ -50,12 +54,14 @@ RUNS: Final = Path(".data/lab")
 CLIENT_COUNT: Final = 6
 OPERATIONS_PER_KEY: Final = 100
 UNKNOWN_WEIGHT: Final = 15
-"""The weight of a write of unknown outcome: each may double the search for its key."""
+"""A write of unknown outcome counts as this many of a key's `OPERATIONS_PER_KEY`, because each such
+write may double the checker's search for that key."""
 THINK_S_MAX: Final = 0.04
 ANSWER_S_MAX: Final = 1.0
 RECOVERY_S_MAX: Final = 60.0
 LATE_S_MAX: Final = 3.0
-"""Beyond this total lag of our own event loop, a slow recovery may be the lab's fault."""
+"""If the lab's own event loop has lagged by more than this in total, a slow recovery may be the
+lab's fault."""
 LOOK_S: Final = 0.2
 LAST_READS_MAX: Final = 10
 KILL_ALL: Final = "kill_all"
@@ -146,7 +152,10 @@ def _servers(
 
 
 class _Storm:
-    """Injects one fault at a time; after each, every server has to serve again."""
+    """One run against another system: drives the clients, and injects one fault at a time.
+
+    After each fault, every server has to serve requests again.
+    """
 
     def __init__(self, stage: ForeignStage, options: argparse.Namespace) -> None:
         self._stage = stage
@@ -201,7 +210,11 @@ class _Storm:
             await Player(stage, scenario, skipped).play(())
 
     async def _is_serving(self) -> bool:
-        """Wait until each server takes a write and a read; false after any problem."""
+        """Wait until each server answers a write and a read; return whether all is well.
+
+        The result is false once the stage has recorded any problem, such as a server that does not
+        recover.
+        """
         stage, waiting = self._stage, list(self._stage.servers)
         end_s, late_s = time.monotonic() + RECOVERY_S_MAX, 0.0
         while waiting and not stage.problems:
@@ -252,7 +265,7 @@ class _Storm:
         old: str = "",
         new: str = "",
     ) -> bool:
-        """Carry out one operation, write it down, and say whether it was answered."""
+        """Carry out one operation, record it in the history, and return whether it was answered."""
         self._keys.add(key)
         op, called_ns = f"op{next(self._numbers)}", self._stage.now()
         answer, seen = Answer.DONE, ""
@@ -269,7 +282,7 @@ class _Storm:
                     if not await server.adapter.swap(key, old, new):
                         answer = Answer.REFUSED
         except NO_ANSWER:
-            # Also for a refused connection: it may have been a library's second attempt.
+            # Even a refused connection is unknown: it may have been a library's second attempt.
             answer = Answer.UNKNOWN
         self._stage.note(
             Operation(

@@ -1,4 +1,7 @@
-"""Another system as its TOML file describes it, and its adapter: see `etcd.toml` and `etcd.py`."""
+"""Loads the TOML file that describes another system, and the adapter that talks to its servers.
+
+`etcd.toml` and `etcd.py` are the documented examples.
+"""
 
 import runpy
 import shutil
@@ -17,7 +20,7 @@ PORTS: Final = {"client": 7001, "peer": 7002, "peer_listen": 7003}
 
 
 class System(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The contents of the TOML file."""
+    """The TOML file that says how to start another system's servers, and names their adapter."""
 
     adapter: str
     command: Annotated[tuple[str, ...], msgspec.Meta(min_length=1)]
@@ -43,7 +46,7 @@ class System(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 
 def addresses(number: int) -> dict[str, str]:
-    """Return a server's name and addresses, keyed by their placeholders."""
+    """Return a server's name and addresses, keyed by their placeholders in the TOML file."""
     host = f"127.0.0.{10 + number}"
     found = {"name": f"server{number}", "host": host}
     for name, port in PORTS.items():
