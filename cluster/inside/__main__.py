@@ -1,4 +1,4 @@
-"""`python -m cluster.inside agent …`: the service, with the lab's clock, disk and network."""
+"""`python -m cluster.inside agent …`: runs a server with the lab's clock, disk and network."""
 
 import os
 import sys
@@ -47,7 +47,7 @@ def run() -> int:
 
 
 def _broken_on_purpose(flaw: str) -> AbstractContextManager[None]:
-    """Switch one rule of the service off, if any is named."""
+    """Return a context that plants the bug named `flaw` (see `cluster.flaws`), if one is named."""
     if not flaw:
         return nullcontext()
     # Imported late: it loads the whole simulation, which other servers do not need.

@@ -1,4 +1,4 @@
-"""Delays a leader's applying, in real and simulated servers."""
+"""Makes a leader apply its committed entries late, in real and simulated servers."""
 
 import asyncio
 from collections.abc import Callable
@@ -6,10 +6,12 @@ from typing import Any
 
 
 class ApplyDelay:
-    """Stands in for an engine's `_apply_committed`, which is passed as `apply`.
+    """Delays the applying of committed entries while a server is the leader.
 
-    A leader applies nothing until its oldest waiting entry has waited for `delay_ms`. It goes on
-    replicating, committing and answering, so its followers are ahead of it.
+    Its method `apply` replaces the Raft engine's `_apply_committed`; the original is passed to the
+    constructor. A leader applies nothing until its oldest waiting entry has waited for `delay_ms`.
+    The leader goes on replicating, committing and answering, so its followers apply entries before
+    it does.
     """
 
     def __init__(

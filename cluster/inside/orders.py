@@ -1,4 +1,7 @@
-"""The clock and disk faults that the lab orders for a server, and their effects."""
+"""Orders: the lab's instructions to a server to inject clock, disk and apply faults.
+
+The lab passes them to a real server in a file, and the server records their effects in another.
+"""
 
 from enum import StrEnum
 from pathlib import Path
@@ -24,7 +27,7 @@ SNAPSHOT: Final = "snapshot-"
 
 
 class Action(StrEnum):
-    """What a server does with its disk."""
+    """A kind of disk operation that a fault can hit."""
 
     WRITE = "write"
     SYNC = "sync"
@@ -33,19 +36,20 @@ class Action(StrEnum):
 
 
 class Effect(StrEnum):
-    """What an order does to a disk action."""
+    """What a `DiskOrder` does to the disk operation that it hits."""
 
     FAIL = "fail"
     DELAY = "delay"
     KILL = "kill"
     TEAR = "tear"
-    """Write the first part, and die."""
+    """Write only the first part of the data, and then kill the server."""
 
 
 class DiskOrder(msgspec.Struct, frozen=True, kw_only=True):
-    """A fault for one action on the files whose names begin with `file`.
+    """An instruction to inject a fault into one kind of disk operation of a server.
 
-    With `only_growth`, writes within a file's size succeed, as on a full disk.
+    It applies to the files whose names begin with `file`. With `only_growth`, writes within a
+    file's size succeed, as on a full disk.
     """
 
     order_id: str
@@ -70,7 +74,11 @@ class Orders(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class OrderFile:
-    """The file of orders: the lab writes it, and a server's process reads it."""
+    """The file through which the lab tells a server's process which faults to inject.
+
+    The lab writes it, and the server reads it. The server records each effect in a second file
+    beside it.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -96,7 +104,7 @@ class OrderFile:
         return self._orders
 
     def note_effect(self, order_id: str) -> None:
-        """Record an order's effect, unbuffered: the process may be about to die."""
+        """Record that an order took effect; unbuffered, since the process may be about to die."""
         with self._effects_path.open("ab", buffering=0) as effects:
             effects.write(f"{order_id}\n".encode())
 

@@ -1,4 +1,4 @@
-"""A real server's disk, clock and network, which obey the lab's orders."""
+"""The disk, clock and network of a real server in the lab, which inject the faults it orders."""
 
 import os
 import pathlib
@@ -25,7 +25,11 @@ from nodestate.replication.network import SystemListener, SystemNetwork
 
 
 class LabCalls:
-    """Replaces the module `os` in the disk code; other names pass through to `os`."""
+    """Stands in for the module `os` in a server's disk code, to inject the lab's disk faults.
+
+    It also records unsynced changes in `shadow`, for a simulated power cut. Names that it does not
+    define pass through to `os`.
+    """
 
     def __init__(self, orders: OrderFile, shadow: Shadow) -> None:
         self._orders = orders
@@ -86,7 +90,7 @@ class LabCalls:
         os.unlink(path, dir_fd=dir_fd)
 
     def _path_of(self, path: str | pathlib.Path, dir_fd: int | None) -> pathlib.Path:
-        # The lab moves no directory under its server, so a descriptor's path stays right.
+        # The lab never moves a running server's directory, so a descriptor's path stays valid.
         if dir_fd is None:
             return pathlib.Path(path)
         return self._directories[dir_fd] / path
@@ -116,7 +120,11 @@ class LabCalls:
             self.shadow.after_sync(name)
 
     def obey(self, action: Action, name: str, *, grows: bool = True) -> Effect | None:
-        """Carry out the first order for an action; a torn write is left to the caller."""
+        """Inject the first disk fault that matches an action on the file `name`; return its effect.
+
+        The fault may raise `OSError`, sleep or kill the process. A torn write is left to the
+        caller.
+        """
         for order in self._orders.read().disk:
             is_meant = order.action is action and name.startswith(order.file)
             if not is_meant or (order.only_growth and not grows):
@@ -133,10 +141,10 @@ class LabCalls:
 
 
 class LabPath(pathlib.PosixPath):
-    """A path whose renames and removals go through `LabCalls`; for the history's file."""
+    """A path whose renames and removals go through `LabCalls`; used for the history's file."""
 
     calls: "LabCalls"
-    """Set once in a process, before the first path is made."""
+    """Must be set once in each process, before the first `LabPath` is made."""
 
     @override
     def replace(self, target: "str | os.PathLike[str]") -> "LabPath":
@@ -160,7 +168,7 @@ def die() -> None:
 
 
 class LabClock(SystemClock):
-    """The system clock, with the wall time shifted as the orders say."""
+    """The system clock, with the wall time shifted by the offset that the lab has ordered."""
 
     def __init__(self, orders: OrderFile) -> None:
         self._orders = orders
@@ -177,7 +185,10 @@ class LabClock(SystemClock):
 
 
 class LabNetwork(SystemNetwork):
-    """Listens behind a relay."""
+    """The system network, but listening on the address in `LISTEN_VARIABLE`, if that is set.
+
+    A relay of the lab listens on the server's advertised address, and forwards connections here.
+    """
 
     @override
     async def listen(

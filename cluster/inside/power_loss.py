@@ -1,9 +1,9 @@
-"""Power loss for real servers: records unsynced changes, and undoes some later.
+"""Simulates a power loss for real servers: records unsynced changes, and later undoes some.
 
-A killed process loses nothing that it has written, since the kernel keeps it. So before
-each write the old bytes are saved in a shadow directory, until the next sync. A
-replaced or removed file is kept until its directory is synced. After the kill a random
-part of these changes is undone, page by page.
+A killed process loses nothing that it has written, since the kernel keeps the data. So before each
+write the old bytes are saved in a shadow directory, until the next sync. A replaced or removed file
+is kept until its directory is synced. After the kill a random part of these changes is undone, page
+by page.
 
 Removed journal segments are archived for good: the checkers need the whole log.
 """
@@ -23,7 +23,7 @@ _UNDO: Final = ".undo"
 
 
 class Undo(msgspec.Struct, frozen=True, array_like=True):
-    """The bytes that a write overwrote."""
+    """The record that undoes one write: its offset and length, and the bytes that it overwrote."""
 
     offset: int
     length: int
@@ -31,7 +31,10 @@ class Undo(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Shadow:
-    """The undo records of one data directory; only a file's writer adds to its records."""
+    """A directory of records from which the unsynced changes of a data directory can be undone.
+
+    Only the writer of a file adds to that file's records.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -87,7 +90,7 @@ class Shadow:
             kept.hardlink_to(path)
 
     def after_directory_sync(self) -> None:
-        """Drop the notes of renames and removals, which are durable now."""
+        """Drop the undo records of renames and removals, which are durable now."""
         for suffix in (_OLD, _NEW):
             for kept in self._path.glob(f"*{suffix}"):
                 kept.unlink(missing_ok=True)
@@ -99,7 +102,7 @@ def archive_of(shadow: Path) -> Path:
 
 
 def lose_power(data_dir: Path, shadow: Path, draw: random.Random) -> int:
-    """Undo any part of what was not synced; return how many changes were undone.
+    """Undo a random part of the unsynced changes, and return how many were undone.
 
     The server must be dead. All undo records are removed afterwards.
     """
@@ -135,7 +138,7 @@ def _undo_writes(path: Path, notes: bytes, draw: random.Random) -> int:
         for write in reversed(writes):
             end = write.offset + write.length
             for start, stop in _pages(write.offset, end):
-                # A page is on disk, or not, as a whole.
+                # A page reaches the disk either completely or not at all.
                 if not lost.setdefault(start // PAGE_BYTES, draw.random() < 0.5):
                     continue
                 before = write.before[start - write.offset : stop - write.offset]
