@@ -1,14 +1,31 @@
-"""What a server keeps on its disk: the journal and the snapshots.
+"""Stores a server's durable data in its data directory: the journal and the snapshots.
 
-`disk` is the only module that writes the data directory, through the descriptor in `directory`;
-`identity` says whose the directory is, and `backups` copies snapshots out of it.
-`journal` is the write-ahead log, `records` its
-format; `snapshots` is the store of snapshot files, `snapshot_format` their format, and
-`snapshot_events` keeps the newest events beside them; `applied` marks how far the server got
-before a restart. Everything has a checksum: damage to the journal or a snapshot is found when
-the file is read, and is never skipped: a server does not start on such a file, and a running
-server writes a damaged snapshot again from memory.
+- `journal` is the write-ahead log, and `records` is its format.
+- `snapshots` is the store of snapshot files, and `snapshot_format` is their format.
+  `snapshot_events` keeps the newest events beside them, and `backups` copies snapshots to another
+  directory.
+- `applied` records how far the server had applied the log before a restart.
+- `identity` records which server and which cluster the directory belongs to.
+- `disk` is the only module that writes the data directory. It does so through the descriptor in
+  `directory`, and writes the journal on the thread in `writer`.
+- Commands read a running server's directory through `read_only`, without taking its lock.
+  `journal_reader` yields the records, and `stored_log` rebuilds the log from them.
 
-Commands read a running server's directory through `read_only`, without its lock:
-`journal_reader` yields the records, and `stored_log` says what they make of each entry.
+Everything has a checksum. Damage to the journal or a snapshot is found when the file is read, and
+is never skipped: a server does not start on such a file, and a running server writes a damaged
+snapshot again from memory.
+
+Terms:
+
+- A *segment* is one of the journal's preallocated files.
+- A *change* is an appended entry, a truncation, a new term or vote, or a *snapshot mark*, which
+  replaces all entries by a snapshot. Each change is one record, and its *position* is its sequence
+  number in the journal.
+- A *round* is one write and sync of the buffered changes. The *closing mark* is written after each
+  round's sync, and says up to which position the journal is durable.
+- A snapshot holds the state as a sequence of encoded *pieces*. A *frame* is a group of pieces that
+  are compressed together.
+- A *staged* file is written under a temporary name, and renamed when it is complete.
+- The *incarnation* is a random id that a data directory gets when it is first used. A directory is
+  *foreign* if its identity file names another incarnation or cluster.
 """

@@ -1,13 +1,13 @@
-"""The file `applied`: the last entry that this server may have shown to a client.
+"""The file `applied`, which marks the last entry that this server may have shown to a client.
 
-After a restart the server must not answer from an older state. The mark is written before
-new state can be read, into a page that is mapped into memory: that takes no system call and
-no sync. Such a page survives the death of the process, but not that of the machine. So the
-mark names the boot of the machine in which it was written, and is exact only in that boot,
-or if the server synced it when it stopped.
+After a restart the server must not answer from an older state. So the mark is written before new
+state can be read. It goes into a memory-mapped page, which takes no system call and no sync. Such a
+page survives a crash of the process, but not a crash of the machine. The mark therefore includes
+the machine's boot id, and is exact only during that boot, or if the server synced it when it
+stopped.
 
-A sync would not help against a power cut: a server whose disk hangs goes on applying what
-the others commit.
+Syncing each mark would not protect against a power cut: a server whose disk hangs goes on applying
+what the other servers commit.
 """
 
 import struct
@@ -23,14 +23,18 @@ log = structlog.get_logger(__name__)
 
 APPLIED_FILE: Final = "applied"
 _MARK: Final = struct.Struct("<16sQQ")
-"""Boot id, index and term. A checksum of them and of the incarnation follows."""
+"""The layout of the mark: boot id, index and term. It is followed by a checksum of these fields and
+of the directory's incarnation."""
 _CHECKSUM: Final = struct.Struct("<I")
 _SYNCED: Final = bytes(16)
-"""In place of the boot id: the server has stopped, and the mark is on disk."""
+"""Stored in place of the boot id when the server has stopped and synced the mark."""
 
 
 class AppliedMark(NamedTuple):
-    """A committed entry that was applied here; if `is_exact`, no later one was shown."""
+    """The index and term of a committed entry that this server has applied.
+
+    If `is_exact`, the server has shown no later entry to a client.
+    """
 
     at_index: int
     term: int
@@ -38,7 +42,10 @@ class AppliedMark(NamedTuple):
 
 
 class AppliedFile:
-    """One start's use of the file; `found` is the mark that earlier starts left, if any."""
+    """Keeps the mark of the last applied entry in the file `applied`, while the server runs.
+
+    `found` is the mark that earlier runs left in the file, or `None`.
+    """
 
     def __init__(self, disk: Disk, incarnation: str) -> None:
         self._disk = disk
@@ -64,13 +71,13 @@ class AppliedFile:
             disk.replace_file(APPLIED_FILE, blank)
 
     def record(self, index: int, term: int) -> None:
-        """Mark an entry; no state after a later one may ever have been shown."""
+        """Mark an entry as applied; call only if no later state was ever shown to a client."""
         self._exact = index, term
         if self._mapped is not None:
             self._mapped.write(_encode(self._seed, self._boot_id, index, term))
 
     def close(self) -> None:
-        """Make the mark durable; no later state may be shown from here on."""
+        """Make the mark durable. The caller must not show clients any later state afterwards."""
         if self._mapped is not None:
             self._mapped.close()
             self._mapped = None

@@ -1,7 +1,9 @@
-"""The directory of scheduled backups. Everything here blocks: call it on a thread.
+"""Writes, checks and prunes the scheduled backups in the backup directory.
 
-Other servers, other clusters and the operator may have files in the directory too. A file
-is ours only if its name and its header both say so.
+Everything here blocks, so call it on a thread.
+
+Other servers, other clusters and the operator may have files in the directory too. A file counts as
+this server's backup only if both its name and its header match.
 """
 
 import os
@@ -37,7 +39,7 @@ _TIME: Final = "%Y%m%dT%H%M%SZ"
 
 
 class BackupFile(NamedTuple):
-    """One backup. They sort by index first, since a clock may have been wrong."""
+    """One backup file. Backups sort by log index first, since a clock may have been wrong."""
 
     at_index: int
     at_s: int
@@ -47,7 +49,10 @@ class BackupFile(NamedTuple):
 
 
 class BackupDirectory:
-    """One server's backups of one cluster. Errors are `OSError` and `SnapshotError`."""
+    """The backups that one server has written of one cluster, in the backup directory.
+
+    Methods raise `OSError` and `SnapshotError`.
+    """
 
     def __init__(self, config: ServerConfig, cluster_id: str) -> None:
         self._config = config
@@ -58,14 +63,18 @@ class BackupDirectory:
         self._name = re.compile(name)
         self._unfinished = re.compile(rf"\.{name}{re.escape(UNFINISHED_SUFFIX)}")
         self.files: list[BackupFile] = []
-        """Our sound backups as last seen, the oldest first; replaced, never changed."""
+        """Our undamaged backups as last seen, the oldest first. The list is replaced, never changed
+        in place."""
         self.damaged: set[Path] = set()
-        """Our other backups. They stay for the operator, and displace no sound one."""
+        """Our damaged or unreadable backups. They are left for the operator, and do not count
+        towards the number of backups that are kept."""
         self.tables: dict[BackupFile, set[str] | None] = {}
-        """The tables that have records, by backup as last scanned; `None` if it is damaged."""
+        """For each backup of the last scan, the tables with records in it; `None` if it is
+        damaged."""
         self._unsynced: Path | None = None
-        """The backup whose name may not be durable. It does not count, or it would postpone the
-        next attempt. It stays until that attempt, in case the directory can never be synced."""
+        """A backup whose name may not be durable, because the directory's sync has not succeeded.
+        It is not counted as a backup, since that would postpone the next attempt. Its file is kept
+        until that attempt, in case the directory can never be synced."""
         self._is_parent_unsynced = False
 
     def scan(self) -> None:
@@ -85,8 +94,8 @@ class BackupDirectory:
         self.damaged = {one.path for one in found if tables.get(one) is None}
 
     def _list(self) -> list[BackupFile]:
-        """Return our backups, and remove what an interrupted one has left."""
-        # Not the parents: they may be missing because a volume is not mounted.
+        """Return our backups, and remove the temporary files of interrupted backups."""
+        # Do not create parent directories: they may be missing because a volume is not mounted.
         with suppress(FileExistsError):
             self._path.mkdir(DIRECTORY_MODE)
             self._is_parent_unsynced = True
@@ -100,7 +109,10 @@ class BackupDirectory:
         return found
 
     def check_room(self) -> None:
-        """Raise unless the snapshot fits beside the journal, and its copy here."""
+        """Raise `SnapshotError` unless a backup can be written and there is room for it.
+
+        The data directory needs room for the snapshot, and the backup directory for its copy.
+        """
         if not os.access(self._path, os.W_OK):
             raise SnapshotError(f"{self._path} may not be written")
         expected_bytes = self.files[-1].byte_count if self.files else 0
@@ -108,7 +120,7 @@ class BackupDirectory:
             self._check_free(path, expected_bytes)
 
     def add(self, saved: SavedSnapshot, at_s: int, sealed_keys: bytes) -> None:
-        """Copy a snapshot; it gets its name once it is synced and has been read back."""
+        """Copy a snapshot to a new backup, which gets its name once it is synced and verified."""
         when = datetime.fromtimestamp(at_s, UTC).strftime(_TIME)
         path = self._path / f"{self._prefix}{when}-{saved.index}.snap"
         if os.path.lexists(path):
@@ -117,7 +129,7 @@ class BackupDirectory:
         unfinished = path.with_name(f".{path.name}{UNFINISHED_SUFFIX}")
         descriptor = os.open(unfinished, os.O_RDWR | os.O_CREAT | os.O_EXCL, FILE_MODE)
         try:
-            # Once it is open, compaction may remove the snapshot.
+            # Compaction may remove the snapshot, which does no harm once its file is open.
             with (
                 os.fdopen(descriptor, "r+b") as target,
                 Path(self._config.data_dir, saved.name).open("rb") as source,
@@ -150,7 +162,7 @@ class BackupDirectory:
     def _write(self, target: BinaryIO, slices: Iterator[bytes]) -> None:
         synced_bytes = 0
         for content in slices:
-            # The journal and other programs write meanwhile.
+            # Check before each write: the journal and other programs use up space meanwhile.
             self._check_free(self._path, len(content))
             target.write(content)
             target.flush()
@@ -198,7 +210,10 @@ def _slices(file: BinaryIO) -> Iterator[bytes]:
 
 
 def with_sealed_keys(source: BinaryIO, sealed_keys: bytes) -> Iterator[bytes]:
-    """Yield a snapshot with the keys in its header; its end only if the source is whole."""
+    """Yield the bytes of the snapshot in `source`, with `sealed_keys` put into its header.
+
+    If the source is damaged or incomplete, raises `SnapshotError` before the footer is yielded.
+    """
     meta = decode_opening(source.read(OPENING_BYTES_MAX))
     source.seek(0)
     scanner, encoder = SnapshotScanner(), SnapshotEncoder()
@@ -210,7 +225,7 @@ def with_sealed_keys(source: BinaryIO, sealed_keys: bytes) -> Iterator[bytes]:
 
 
 def _read_back(file: BinaryIO) -> bytes:
-    """Check every byte as the disk has it, not the page cache; return the first frame."""
+    """Verify the whole file from the disk, not the page cache, and return its first frame."""
     forget_cached(file.fileno())
     file.seek(0)
     scanner, first = SnapshotScanner(), b""

@@ -1,6 +1,7 @@
 """An open directory. Its files are reached through its descriptor, never by their paths.
 
-Somebody may move a data directory under its server, and give the path to another cluster's.
+A path is not safe to use: somebody may move a data directory while its server runs, and put another
+cluster's directory at the same path.
 """
 
 import os
@@ -18,10 +19,13 @@ FOREIGN: Final = "the directory now has another server's data"
 
 
 class Directory:
-    """Errors are `OSError`. `path` is where the directory was opened, for messages.
+    """An open directory, used through its descriptor. Methods raise `OSError`.
 
-    With an `owner`, no name is added or removed while the directory is foreign: a mount point
-    is emptied and filled again rather than moved.
+    `path` is where the directory was opened, and serves only for messages.
+
+    If `owner` is set, no file is created, renamed or removed while the directory is foreign, which
+    means that its identity file names another incarnation or cluster. The descriptor alone does not
+    prevent that case: a mount point is emptied and filled again rather than moved.
     """
 
     def __init__(self, path: Path, owner: DirectoryIdentity | None = None) -> None:
@@ -38,7 +42,8 @@ class Directory:
         try:
             return is_foreign(self.read(IDENTITY_FILE), self.owner)
         except OSError:
-            # Only a valid identity proves it. A bad sector must not end all writing.
+            # Only a valid identity file proves that the directory is foreign. A bad sector must not
+            # end all writing.
             return False
 
     def names(self) -> list[str]:

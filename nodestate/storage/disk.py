@@ -1,7 +1,7 @@
-"""The real disk: a data directory of one server.
+"""Implements `ports.Disk` with the real files in one server's data directory.
 
-Only this module writes there, apart from the history. Every `OSError` becomes a `JournalError`
-that names the file and what was tried.
+Apart from the history, only this module writes to that directory. Every `OSError` becomes a
+`JournalError` that names the file and the operation.
 """
 
 import asyncio
@@ -40,9 +40,11 @@ LOCK_NAME: Final = "lock"
 UNFINISHED_SUFFIX: Final = ".tmp"
 OTHERS_MASK: Final = 0o077
 ZEROS_BYTES: Final = 1 << 20
-"""Bytes of a new file written between syncs; one large sync would delay the journal's."""
+"""How many bytes of a new file are written between syncs. One large sync would delay the journal's
+syncs."""
 STAGED_BYTES_UNSYNCED_MAX: Final = 4 << 20
-"""Bytes of a snapshot written between syncs, for the same reason."""
+"""How many bytes of a snapshot are written between syncs. One large sync would delay the journal's
+syncs."""
 NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 NO_SYNC: Final = "the file system cannot sync: a power cut may lose the file's changes"
 _ANEW: Final = os.O_RDWR | os.O_CREAT | os.O_TRUNC
@@ -51,12 +53,12 @@ MakeRoom = Callable[[], None]
 
 
 class SystemDisk:
-    """The files in one directory, and the three threads that write them.
+    """A server's data directory, and the three threads that write its files.
 
-    One thread writes and syncs the journal, one makes and removes segments, and one reads
-    and writes snapshots: so the journal never waits for either.
+    One thread writes and syncs the journal, one creates and removes the journal's segments, and one
+    reads and writes snapshots. So the journal's writes never queue behind the other work.
 
-    A write that finds the disk full calls `make_room`, on its thread, and is tried once more.
+    A write that finds the disk full calls `make_room` on the writing thread, and is retried once.
     """
 
     def __init__(self, path: Path, make_room: MakeRoom = lambda: None) -> None:
@@ -64,7 +66,7 @@ class SystemDisk:
         self._absolute_path = path
         self._make_room = make_room
         self._lock: int | None = None
-        # The last is in use. Earlier ones stay open, since a thread may still work in them.
+        # The last directory is in use. Earlier ones stay open, since a thread may still use them.
         self._directories: list[Directory] = []
         self._writer = WriterThread()
         self._maker = started_pool(1, "journal-maker")
@@ -101,7 +103,10 @@ class SystemDisk:
         return False
 
     def reclaim(self) -> None:
-        """Take the directory at the path, if ours or its lock was removed or replaced."""
+        """Open and lock the path again, if the directory or its lock was removed or replaced.
+
+        A missing directory is created. A directory with another server's data is left alone.
+        """
         self._path = self._current_path()
         if not (self._holds_path() or self.is_path_foreign()):
             with _as_journal_error("lock", self._path):
@@ -123,8 +128,9 @@ class SystemDisk:
 
     def _take_path(self, owner: DirectoryIdentity | None) -> None:
         if not self._path.is_dir():
-            # A rescue makes a link's removed target again. A start does not: the target
-            # may be on a volume that is not mounted.
+            # If the path is a link whose target is gone, a running server (`owner` is set) creates
+            # the target again, to rescue its data. A starting server does not: the target may be on
+            # a volume that is not mounted.
             target = Path(os.path.realpath(self._path)) if owner else self._path
             target.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
         directory = Directory(self._path, owner)
@@ -140,7 +146,7 @@ class SystemDisk:
 
     def _move_lock_to(self, directory: Directory) -> None:
         lock = directory.open(LOCK_NAME, os.O_RDWR | os.O_CREAT)
-        if self._holds(os.fstat(lock)):  # it was moved there with the other files
+        if self._holds(os.fstat(lock)):  # our lock file was moved there with the others
             os.close(lock)
             return
         try:
@@ -167,7 +173,7 @@ class SystemDisk:
         return self._directories[-1]
 
     def lock_to_read(self) -> None:
-        """Lock a directory against servers, to read it; changes nothing in it."""
+        """Lock the directory for reading, so that no server starts in it; changes no file."""
         with _as_journal_error("lock", self._path):
             if not self._path.is_dir():
                 raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))
@@ -187,7 +193,7 @@ class SystemDisk:
             self._lock = lock
 
     def names(self) -> list[str]:
-        """Return the names of the files, without the lock and unfinished ones."""
+        """Return the sorted names of the files, except the lock file and temporary files."""
         with _as_journal_error("list", self._path):
             return sorted(
                 name
@@ -196,7 +202,10 @@ class SystemDisk:
             )
 
     async def stamp_of(self, name: str) -> FileStamp | None:
-        """Look a name up at the path, without blocking the event loop."""
+        """Return a file's inode and size, or `None` if it is missing; does not block the loop.
+
+        The file is looked up by its path, not through the open directory.
+        """
         path = self._path_of(name)
         with _as_journal_error("find", path):
             try:
@@ -263,7 +272,7 @@ class SystemDisk:
             self._directory.sync()
 
     async def discard_file(self, name: str) -> None:
-        """Remove a file without blocking the event loop: a whole segment takes long."""
+        """Remove a file on a thread: removing a whole segment would block the event loop."""
         loop = asyncio.get_running_loop()
         await loop.run_in_executor(self._maker, self.remove_file, name)
 
@@ -305,7 +314,7 @@ class SystemDisk:
         return boot_id()
 
     def stage_file(self, name: str) -> "StagedSystemFile":
-        """Begin a file that gets its name when it is finished."""
+        """Begin a file under a temporary name; it is renamed to `name` when it is finished."""
         self._staged_count += 1
         return StagedSystemFile(
             self._directory,
@@ -327,7 +336,7 @@ class SystemDisk:
         return await loop.run_in_executor(self._snapshot_writer, work)
 
     def close(self) -> None:
-        """Wait for the threads and unlock the directory; close the files first."""
+        """Wait for the threads and unlock the directory. The caller must close its files first."""
         self._writer.shutdown()
         self._maker.shutdown()
         self._snapshot_writer.shutdown()
@@ -372,7 +381,7 @@ class SystemFile:
         return FileStamp(status.st_ino, status.st_size)
 
     def read(self, offset: int, length: int) -> bytes:
-        """Return as many of these bytes as there are."""
+        """Return `length` bytes from `offset` on, or fewer if the file ends earlier."""
         with _as_journal_error("read", self._path):
             return _read_all(self._descriptor, offset, length)
 
@@ -384,10 +393,11 @@ class SystemFile:
         trailer: bytes = b"",
         note: tuple[DiskFile, bytes] | None = None,
     ) -> None:
-        """Write `data`, sync, then write `trailer` after it and `note` to another file.
+        """Write and sync `data`; then write `trailer` and `note`, which are not synced.
 
-        All on the writer thread, in one call. After an error the file cannot be written any
-        more: what is on disk is unknown.
+        `trailer` goes right after `data`. `note` is another file, and the bytes to write at its
+        start. All of this happens in one call on the writer thread. After an error the file cannot
+        be written any more, because what is on disk is unknown.
         """
         await self._writer.run(partial(self._write, offset, data, trailer, note))
 
@@ -438,7 +448,7 @@ class SystemFile:
 
 
 class MappedSystemFile:
-    """A file in shared memory, which the system writes to the disk when it likes."""
+    """A memory-mapped file. The kernel decides when its changes are written to the disk."""
 
     def __init__(self, memory: mmap.mmap) -> None:
         self._memory = memory
@@ -472,7 +482,7 @@ class StagedSystemFile:
         self._is_over = False
 
     async def append(self, data: bytes) -> None:
-        """Write, and sync every few megabytes: one large sync would delay the journal's."""
+        """Append `data`. Syncs every few megabytes, as one large sync would delay the journal."""
         await self._run(self._append, data)
 
     async def sync(self) -> None:
@@ -488,7 +498,7 @@ class StagedSystemFile:
         await self._run(self._finish)
 
     def abandon(self) -> None:
-        """Remove the file, once the thread is done with it; does not wait."""
+        """Have the thread remove the unfinished file after its queued work; does not wait."""
         self._writer.submit(self._abandon)
 
     # The methods below run on the snapshots' thread.
@@ -528,7 +538,7 @@ class StagedSystemFile:
             self._is_over = True
             return
         self._close()
-        # If this fails, the next start removes it.
+        # If this fails, the server's next start removes the file.
         with suppress(OSError):
             self._directory.remove(self._unfinished)
 
@@ -555,11 +565,11 @@ class StagedSystemFile:
 
 
 def _close_to_others(directory: Path) -> None:
-    """Take the permissions of other users from a data directory and its files, and log it.
+    """Remove other users' permissions from a data directory and its files, and log the change.
 
-    What this server creates has none. This is for a directory that systemd or a person
-    made, and for files out of a backup. A directory of another user, or with anything but
-    plain files in it (`data_dir = "/tmp"`), is left as it is.
+    What this server creates is private already. This function is for a directory that systemd or a
+    person made, and for files out of a backup. A directory that belongs to another user, or has
+    anything but plain files in it (`data_dir = "/tmp"`), is left as it is.
     """
     status = directory.stat()
     is_open = bool(stat.S_IMODE(status.st_mode) & OTHERS_MASK)
@@ -579,7 +589,8 @@ def _close_to_others(directory: Path) -> None:
         except OSError as error:
             if each == directory:
                 raise
-            # A mounted file may be read-only, or another user's. The directory hides it.
+            # A mounted file may be read-only, or another user's. The directory's own permissions
+            # keep other users away from it.
             reason = system_reason(error)
             log.warning("file is open to others", path=str(each), error=reason)
         else:
@@ -613,7 +624,10 @@ def _journal_error(action: str, path: Path, error: OSError) -> JournalError:
 
 
 def _with_room(make_room: MakeRoom, work: Callable[..., T], *arguments: object) -> T:
-    """Do work that may be repeated. Not a bare sync: after a failed one the data may be gone."""
+    """Call `work`; if the disk is full, call `make_room` and try `work` once more.
+
+    `work` must be safe to repeat. A sync alone is not: after a failed sync the data may be gone.
+    """
     try:
         return work(*arguments)
     except OSError as error:
@@ -635,7 +649,10 @@ def _write_and_rename(directory: Directory, name: str, content: bytes) -> None:
 
 
 def _allocate(directory: Directory, name: str, bytes_allocated: int) -> int:
-    """Create a file of zeros: syncs are slower on blocks that were never written."""
+    """Create a file that is filled with zeros, and return its descriptor.
+
+    The zeros are really written, because syncs are slower on blocks that were never written.
+    """
     unfinished = name + UNFINISHED_SUFFIX
     descriptor = directory.open(unfinished, _ANEW)
     try:
@@ -667,7 +684,7 @@ def _read_piece(directory: Directory, name: str, offset: int, length: int) -> by
 
 
 def _read_all(descriptor: int, offset: int, length: int) -> bytes:
-    """Read until the end; one system call returns 2 GiB at most."""
+    """Read `length` bytes, or up to the file's end; one system call returns 2 GiB at most."""
     pieces: list[bytes] = []
     while length > 0:
         piece = os.pread(descriptor, length, offset)

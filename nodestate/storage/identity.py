@@ -1,4 +1,4 @@
-"""The file `identity`: whose a data directory is."""
+"""The file `identity`, which records the server and cluster that a data directory belongs to."""
 
 import zlib
 from typing import Final
@@ -30,7 +30,10 @@ class _IdentityFile(msgspec.Struct, frozen=True):
 
 
 def read_identity(disk: Disk, server_id: str) -> DirectoryIdentity | None:
-    """Return the identity, if any; FormationError if it is damaged, or is another server's."""
+    """Return the data directory's identity, or `None` if it has no identity file.
+
+    Raises FormationError if the file is damaged, or is another server's.
+    """
     content = disk.read_file(IDENTITY_FILE)
     if content is None:
         return None
@@ -72,7 +75,7 @@ def load_identity(
 def check_cluster(
     identity: DirectoryIdentity | None, file_name: str, cluster_id: str
 ) -> None:
-    """Raise FormationError if a file is of another cluster than the identity records."""
+    """Raise FormationError if a file's `cluster_id` differs from the cluster in `identity`."""
     if identity is not None and _differ(identity.cluster_id, cluster_id):
         raise FormationError(
             f"the data directory has files of two clusters: {file_name} is of cluster"

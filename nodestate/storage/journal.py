@@ -1,13 +1,15 @@
-"""The write-ahead journal: append, truncate, sync, compact, recover.
+"""The write-ahead journal, which keeps a server's Raft log, term and vote on its disk.
 
-Changes are made in memory at once and buffered in order. One task writes and syncs them:
-what arrives during a sync goes into the next round (group commit). Only what
-`durable_position` and `durable_index` cover may be promised to other servers.
+Changes are made in memory at once, and buffered in order. Each has a position: its sequence number
+in the journal. One task writes and syncs the buffer in rounds: what arrives during a sync goes into
+the next round (group commit). Only what `durable_position` and `durable_index` cover may be
+promised to other servers.
 
-A journal is a row of segments of fixed size, preallocated so that a sync has no file size to
-write. Only the closing mark after the last record is ever overwritten: it says up to where
-the journal is durable until a later record does. The file `durable` says so, too, for a disk
-that loses the end of the journal together with that mark.
+The journal is a sequence of files of fixed size, called segments. They are preallocated, so that a
+sync does not have to write a new file size. After each round, a closing mark is written behind the
+last record, to say up to which position the journal is durable. The next round overwrites the mark,
+and its records say the same; nothing else is ever overwritten. The file `durable` has that position
+too, in case the disk loses the end of the journal together with the mark.
 
 Entries that a snapshot covers are dropped, from memory at once and from disk a whole segment
 at a time. The log then begins after its base, the last entry that was dropped.
@@ -81,10 +83,11 @@ def present_segments(names: Sequence[str]) -> list[int]:
 
 
 class SegmentUse(msgspec.Struct, gc=False):
-    """A segment's file: its number, its stamp, and the highest index in it.
+    """What the journal knows about one of its segment files.
 
-    Truncated entries and snapshot marks count; it is 0 if there are none. `checksum` is that
-    of the first `written_bytes`, which end before the closing mark.
+    `stamp` is the file's inode and size. `highest_index` is the highest log index in the segment,
+    or 0 if there is none; truncated entries and snapshot marks count too. `checksum` covers the
+    file's first `written_bytes`, which end before the closing mark.
     """
 
     number: int
@@ -99,7 +102,7 @@ class SegmentUse(msgspec.Struct, gc=False):
 
 
 class ShortJournalError(CorruptRecordError):
-    """The journal is in order up to `last_index`, but the file `durable` knows of more."""
+    """The journal is valid up to `last_index`, but the file `durable` says that it was longer."""
 
     def __init__(self, text: str, last_index: int) -> None:
         super().__init__(text)
@@ -107,11 +110,12 @@ class ShortJournalError(CorruptRecordError):
 
 
 class Recovered:
-    """What a journal holds, and where its next record goes.
+    """The result of `recover`: what a journal holds, and where its next record goes.
 
-    `file` is `None` if nothing was ever written; `ahead` is a blank segment that was
-    preallocated; `durable_file` is there once `recover` returns. `is_old_format` says that
-    the segment in use has format 1, whose header does not say where the log ends.
+    `file` is the segment in use, or `None` if nothing was ever written. `ahead` is the next
+    segment, if it was preallocated and is still blank. `durable_file` is set once `recover`
+    returns. `is_old_format` says that the segment in use has format 1, whose header does not say
+    where the log ends.
     """
 
     def __init__(self) -> None:
@@ -137,15 +141,15 @@ class Recovered:
                 file.close()
 
     def begin_late(self, header: Segment, position: int) -> None:
-        """Begin with a segment whose predecessors were removed, from its header."""
+        """Start from the header of the oldest segment left, after earlier ones were removed."""
         self.position = position
         self.hard_state = header.hard_state
         self._rebase(header.log_end or LogBase(_UNKNOWN, _UNKNOWN))
 
     def agrees_on_log_end(self, log_end: LogBase | None) -> bool:
-        """Say whether a header's end of the log fits what was read before it.
+        """Say whether `log_end`, from a segment's header, matches the records replayed so far.
 
-        Takes it over if the end was not known.
+        If the end of the log was not known yet, `log_end` is adopted.
         """
         if log_end is None or log_end == self._log_end():
             return True
@@ -166,9 +170,9 @@ class Recovered:
         self.segments.append(SegmentUse(number, stamp, highest_index))
 
     def settle_base(self, snapshot: LogBase | None) -> str:
-        """Fix the base of the log, or return what the snapshot fails to cover.
+        """Determine the log's base, and return "" or a description of what `snapshot` leaves out.
 
-        No entry above the snapshot is lost.
+        The base is the entry just before the log's first. No entry after the snapshot is lost.
         """
         covered = snapshot or LogBase(0, 0)
         if self.base.index == _UNKNOWN:
@@ -191,7 +195,7 @@ class Recovered:
         return ""
 
     def _replay_record(self, record: JournalRecord) -> int:
-        """Return the index of an entry or a snapshot mark, 0 for any other record."""
+        """Replay a record, and return its index if it is an entry or a snapshot mark, else 0."""
         index = 0
         if record.kind == RecordKind.ENTRY:
             entry = decode_entry(record.payload)
@@ -250,14 +254,14 @@ def recover(
 ) -> Recovered:
     """Read every segment, cut a torn tail, and make what was kept durable.
 
-    A bad record after everything that is known to have been durable is a torn tail: it
-    was never acknowledged, and is cut. If a later record, a segment's header or the file
-    `durable` says that it was durable, it is damage: that raises `CorruptRecordError`, and
-    nothing on disk is changed. A server must not go on without what it promised.
+    A bad record after everything that is known to have been durable is a torn tail: it was never
+    acknowledged, and is cut. A bad record is damage if a later record, a segment's header or the
+    file `durable` says that the record was durable. Damage raises `CorruptRecordError`, and nothing
+    on disk is changed: a server must not go on without data that it has acknowledged.
 
-    `snapshot` is where the newest durable and verified snapshot ends. The log that is
-    recovered begins at or before that. If installing the snapshot was interrupted, the log
-    may end before it or hold other entries: then the snapshot replaces it.
+    `snapshot` is the last entry of the newest durable and verified snapshot. The recovered log
+    begins at or before that entry. If installing the snapshot was interrupted, the log may end
+    before that entry or hold other entries: the snapshot then replaces the log.
 
     `check_first` gets entry 1, if the log still has it, and may raise before anything is changed.
     """
@@ -333,7 +337,7 @@ def _check_durable(disk: Disk, recovered: Recovered) -> None:
         return
     durable = decode_durable(content)
     if isinstance(durable, RecordFault):
-        # The journal itself is in order, and one damaged file proves nothing against it.
+        # The journal itself is valid, and a damaged `durable` is no evidence that it has lost data.
         log.warning("file cannot be read", file=DURABLE_FILE, reason=durable.reason)
     elif recovered.position < durable:
         text = _refusal(
@@ -389,17 +393,17 @@ def _begin_late(name: str, data: bytes, number: int, recovered: Recovered) -> No
 def _check_follows(
     segment: _SegmentRead, recovered: Recovered, previous: _SegmentRead | None
 ) -> None:
-    """Refuse a segment that proves that the one before it has lost records.
+    """Raise `CorruptRecordError` if `segment` proves that the previous segment lost records.
 
-    A segment is begun when all of the one before it is durable, and preallocated only
-    when the one before it is in use.
+    A segment is first written only when the whole previous segment is durable, and is preallocated
+    only when the previous segment is in use.
     """
     if recovered.ahead is not None:
         _refuse(segment.name, 0, "the segment before it is blank")
     if previous is None or not previous.scan.fault:
         return
-    # A closing mark is never synced and may be torn; every other record is longer. If
-    # more than that is lost, the segment's own header knows, or its size tells.
+    # A closing mark is never synced and may be torn; every other record is longer. If more than the
+    # mark is lost, the next segment's header or the size of the file reveals it.
     if previous.scan.used - previous.scan.end <= RECORD_BYTES_MIN:
         return
     if not segment.scan.is_blank:
@@ -438,12 +442,11 @@ def _check_segment(segment: _SegmentRead, number: int, recovered: Recovered) -> 
 
 
 def _settle(segment: _SegmentRead, recovered: Recovered) -> None:
-    """Make durable what was kept, and wipe durably what was not.
+    """Make the last segment's valid records durable, and overwrite its torn tail with zeros.
 
-    Records that nothing proves durable may be in the system's memory alone, and a sync
-    that failed before may have marked them clean: so they are written again, the same
-    bytes in the same place. What is cut is overwritten, or parts of it could be taken
-    for records one day.
+    Records that are not proven durable may be only in the page cache, and an earlier failed sync
+    may have marked their pages clean. So they are written again, the same bytes in the same place.
+    The torn tail is overwritten because parts of it could otherwise be taken for records later.
     """
     scan = segment.scan
     start = _unproven_offset(scan)
@@ -466,7 +469,7 @@ def _settle(segment: _SegmentRead, recovered: Recovered) -> None:
 
 
 def _unproven_offset(scan: SegmentScan) -> int:
-    """Return where the first record starts that nothing later knows to be durable."""
+    """Return the offset of the first record that no later record proves durable."""
     offset = 0
     for record in scan.records[1:]:
         if record.position > scan.synced:
@@ -501,13 +504,16 @@ COMPARED_BYTES: Final = 4 << 20
 DURABLE_SYNC_S: Final = 1.0
 """How long after a change the file `durable` is synced.
 
-It is written before anything is acknowledged, so only a power cut can make it lag behind. A
-sync of it in each round would double the time that a write waits for the disk.
+The file is written before anything is acknowledged, so only a power cut can make it lag behind.
+Syncing it in each round would double the time that a write waits for the disk.
 """
 
 
 class _Change(NamedTuple):
-    """A change other than an entry that waits to be written, and the log's end after it."""
+    """A buffered change that is not an entry: a truncation, a hard state or a snapshot mark.
+
+    `log_end` is the log's last entry after the change.
+    """
 
     kind: RecordKind
     payload: bytes
@@ -515,7 +521,7 @@ class _Change(NamedTuple):
 
 
 class _Round(msgspec.Struct, frozen=True, gc=False):
-    """What goes to disk in one write, and the closing mark that follows its sync."""
+    """One group commit: the records of one write, and the closing mark written after the sync."""
 
     data: bytes
     mark: bytes
@@ -523,10 +529,10 @@ class _Round(msgspec.Struct, frozen=True, gc=False):
 
 
 class Journal:
-    """The log and the hard state of one server, as kept on its disk.
+    """The Raft log and the hard state (term and vote) of one server, as kept on its disk.
 
-    After a failed write or sync every change raises `JournalError`: what is on disk is
-    unknown, and only a restart finds out.
+    After a failed write or sync, every change raises `JournalError`: what is on disk is unknown
+    until a restart reads it again.
     """
 
     def __init__(
@@ -544,7 +550,7 @@ class Journal:
         self._clock = clock
         self._base = recovered.base
         self._entries = recovered.entries
-        # The position of the change that brought each entry, in step with `_entries`.
+        # The position of the change that appended each entry; parallel to `_entries`.
         self._positions = recovered.positions
         self._hard_state = recovered.hard_state
         self._position = recovered.position
@@ -555,7 +561,8 @@ class Journal:
         self._buffered_bytes = 0
         self._arrived = Wakeup()
         self._segments = deque(recovered.segments)
-        # Older segments can be deleted once this one's header is durable.
+        # The newest segment whose header is durable and has the log's end. Only older segments may
+        # be deleted.
         self._sparing_number = 0 if recovered.is_old_format else recovered.number
         self._discarding = asyncio.Lock()
         self._discarded_number = 0  # of the last segment whose removal has begun
@@ -584,12 +591,12 @@ class Journal:
         clock: Clock,
         metrics: Metrics,
     ) -> Self:
-        """Recover what the disk holds; all of it is durable when this returns.
+        """Recover the journal from the disk; all of it is durable when this returns.
 
-        `snapshot` is where the newest durable and verified snapshot ends. The log goes
-        on behind it or, where it holds that entry, begins earlier.
+        `snapshot` is the last entry of the newest durable and verified snapshot. The log begins
+        right after that entry, or earlier if the log still holds the entry.
 
-        Raises `CorruptRecordError` if what was durable once is damaged or missing, and
+        Raises `CorruptRecordError` if data that was once durable is damaged or missing, and
         `JournalError` if the disk cannot be used.
         """
         disk.lock()
@@ -614,19 +621,19 @@ class Journal:
         return self._hard_state.voted_for
 
     def base_index(self) -> int:
-        """Return the index of the entry before the first, 0 while the log is whole."""
+        """Return the index just before the log's first entry; 0 if no entry was ever dropped."""
         return self._base.index
 
     def first_index(self) -> int:
-        """Return the index of the first entry, or of the next if there is none."""
+        """Return the first entry's index, or the next entry's if the log is empty."""
         return self._base.index + 1
 
     def last_index(self) -> int:
-        """Return the index of the last entry, that of the base if there is none."""
+        """Return the last entry's index, or `base_index` if the log is empty."""
         return self._base.index + len(self._entries)
 
     def last_term(self) -> int:
-        """Return the term of the last entry, that of the base if there is none."""
+        """Return the last entry's term, or the term at `base_index` if the log is empty."""
         return self._entries[-1].term if self._entries else self._base.term
 
     def entry(self, index: int) -> Entry:
@@ -634,7 +641,7 @@ class Journal:
         return self._entries[self._offset_of(index)]
 
     def entries_between(self, first: int, last: int) -> list[Entry]:
-        """Return the entries from one index up to another, which must all be there."""
+        """Return the entries from `first` to `last` inclusive, which must all be in the log."""
         base_index = self._base.index
         assert base_index < first <= last <= base_index + len(self._entries), (
             first,
@@ -643,22 +650,22 @@ class Journal:
         return self._entries[first - base_index - 1 : last - base_index]
 
     def term_at(self, index: int) -> int:
-        """Return the term of the entry at `index`, which must be there or be the base."""
+        """Return the term at `index`, which must be in the log or be `base_index`."""
         offset = index - self._base.index
         assert 0 <= offset <= len(self._entries), index
         return self._entries[offset - 1].term if offset else self._base.term
 
     def holds(self, entry: LogBase) -> bool:
-        """Say whether this is the base or an entry of the log."""
+        """Say whether the log has an entry of this index and term, or begins right after it."""
         if not self._base.index <= entry.index <= self.last_index():
             return False
         return self.term_at(entry.index) == entry.term
 
     def entries_from(self, index: int, bytes_max: int) -> tuple[Entry, ...]:
-        """Return entries from `index` on: as many as fit, at least one if there is one.
+        """Return as many entries from `index` on as fit `bytes_max`, but at least one, if any.
 
-        Each counts for what it takes in the journal, which is more than its body. None
-        may be asked for that is at or before the base.
+        An entry counts with the size of its record in the journal, which is more than its body.
+        `index` must be greater than `base_index`.
         """
         if index > self.last_index():
             return ()
@@ -702,7 +709,7 @@ class Journal:
     def reset_to(self, base: LogBase) -> None:
         """Begin the log after a durable snapshot, whose last entry is `base`.
 
-        If the log holds that entry, what follows it is kept; otherwise all entries go.
+        If the log holds that entry, the entries after it are kept; otherwise all are dropped.
         """
         self._check_usable()
         assert base.index >= self._base.index, (base, self._base)
@@ -715,7 +722,7 @@ class Journal:
         self._buffer_change(RecordKind.SNAPSHOT, encode_snapshot_mark(base))
 
     def first_within(self, indexes: range, bytes_max: int) -> int:
-        """Return the first of these indexes from which on their bodies fit `bytes_max`."""
+        """Return where the longest tail of `indexes` begins whose entry bodies fit `bytes_max`."""
         first = self.first_index()
         start, stop = max(indexes.start - first, 0), max(indexes.stop - first, 0)
         for entry in reversed(self._entries[start:stop]):
@@ -727,8 +734,8 @@ class Journal:
     async def compact(self, keep_from: int) -> None:
         """Drop the entries before `keep_from`, which a durable snapshot covers.
 
-        They leave memory at once. Segments without any other entry are removed, oldest
-        first, by the time this returns; if that fails, they are left for the next time.
+        The entries leave memory at once. Segments that hold no later entry are removed, oldest
+        first, before this returns. A segment whose removal fails is left for the next compaction.
         """
         self._check_usable()
         self._let_go_to(min(keep_from - 1, self.last_index()))
@@ -740,13 +747,13 @@ class Journal:
                 self._segments.popleft()
 
     async def find_loss(self) -> str:
-        """Describe the first needed segment that is not in its place, or return ""."""
+        """Describe the first needed segment that is missing, replaced or resized, or return ""."""
         for segment in tuple(self._segments):
             # On sshfs and overlayfs, only an open file keeps its inode number.
             is_open = segment.number == self._number
             name = segment_name(segment.number)
             loss = await self._loss_of(name, segment.stamp, is_open=is_open)
-            # Judged after the wait, during which a compaction may have begun.
+            # Check after the `await`: meanwhile a compaction may have begun to remove this segment.
             if loss and segment.number > self._discarded_number:
                 return loss
         return ""
@@ -754,7 +761,8 @@ class Journal:
     async def find_change(self) -> str:
         """Describe the first segment whose content this journal did not write, or return "".
 
-        `cp` over a file keeps its stamp. This reads all segments: call it once `run` has ended.
+        `cp` over a file can keep its inode and size, so `find_loss` would not notice. This method
+        reads all segments: call it only after `run` has ended.
         """
         known = {one.number: one for one in self._segments}
         for number in present_segments(self._disk.names()):
@@ -779,16 +787,17 @@ class Journal:
         return checksum == segment.checksum
 
     async def mend_durable_file(self) -> None:
-        """Write the file `durable` again, if it is not in its place or has another position.
+        """Rewrite the file `durable` if it is missing, was replaced, or has a wrong position.
 
         If the whole directory was replaced by a copy, the copy's journal and `durable` agree.
-        The next start would then succeed without the later entries and votes.
+        Without this rewrite, the next start would succeed although later entries and votes are
+        lost.
         """
         displaced = self._durable_file
         loss = await self._loss_of(DURABLE_FILE, displaced.stamp())
         content = encode_durable(self._durable_position)
         found = decode_durable(displaced.read(0, len(content)))
-        # A round that was in flight at the stop has left a later position.
+        # A write that was in flight when `run` stopped may have left a later position.
         if loss or found not in range(self._durable_position, self._position + 1):
             self._disk.replace_file(DURABLE_FILE, content)
             self._durable_file = self._disk.open_file(DURABLE_FILE)
@@ -822,7 +831,7 @@ class Journal:
         self._buffer_change(RecordKind.HARD_STATE, encode_hard_state(hard_state))
 
     def position(self) -> int:
-        """Return the number of the last change made."""
+        """Return the sequence number of the last change, whether or not it is durable yet."""
         return self._position
 
     def durable_position(self) -> int:
@@ -830,10 +839,10 @@ class Journal:
         return self._durable_position
 
     def durable_index(self) -> int:
-        """Return the highest index whose present entry is durable.
+        """Return the highest index whose current entry is durable.
 
-        A sync that was begun before a truncation does not count for the entries that
-        replaced the old ones: they have later positions.
+        A sync that began before a truncation does not count for the entries that replaced the
+        truncated ones, because the new entries have later positions.
         """
         positions = self._positions
         if not positions or positions[-1] <= self._durable_position:
@@ -845,14 +854,14 @@ class Journal:
         return self._buffered_bytes
 
     def disk_bytes(self) -> int:
-        """Return the size of these files."""
+        """Return the total size of the segment files, including a preallocated one."""
         total_bytes = sum(segment.stamp.byte_count for segment in self._segments)
         return total_bytes + self._ahead_bytes()
 
     async def run(self, on_durable: Callable[[], None]) -> None:
-        """Write and sync whatever arrives, for ever; call back after each sync.
+        """Write and sync buffered changes for ever, and call `on_durable` after each round.
 
-        To be called once: after a cancelled write nobody knows what is on disk. Raises
+        Call this only once: after a cancelled write, what is on disk is unknown. Raises
         `JournalError` when a write or sync fails.
         """
         assert not self._is_running
@@ -919,7 +928,7 @@ class Journal:
         return LogBase(self._entries[-1].index, self._entries[-1].term)
 
     def _let_go_to(self, index: int) -> None:
-        """Drop the entries up to `index`, which becomes the base."""
+        """Drop the entries up to `index` from memory; the log then begins after `index`."""
         if index <= self._base.index:
             return
         base = LogBase(index, self.term_at(index))
@@ -931,8 +940,8 @@ class Journal:
     def _can_spare_first(self, keep_from: int) -> bool:
         """Say whether recovery can do without the oldest segment.
 
-        It can if the header of a later one is durable, with the log's end and the hard
-        state, and the snapshot covers every entry that was ever in this one.
+        It can under two conditions. A later segment's header, which has the log's end and the hard
+        state, is durable. And the snapshot covers every entry that was ever in the oldest segment.
         """
         first = self._segments[0] if self._segments else None
         return (
@@ -959,7 +968,7 @@ class Journal:
         self._arrived.set()
 
     async def _write_round(self) -> None:
-        """Write and sync what fits into this segment; the rest is for the next round."""
+        """Write and sync the buffered changes that fit into one segment; the rest stay buffered."""
         needed_bytes = self._next_bytes()
         if self._file is None or not self._fits(self._offset + needed_bytes):
             await self._begin_segment(needed_bytes)
@@ -988,7 +997,7 @@ class Journal:
         self._arrived.set()
 
     def _write_now(self) -> None:
-        """Write and sync the only change there is; blocks the event loop: for the start."""
+        """Write and sync the single buffered change, blocking the event loop; for start-up."""
         needed_bytes = self._next_bytes()
         if not self._fits(self._offset + needed_bytes):
             self._begin_segment_now(needed_bytes)
@@ -1010,7 +1019,10 @@ class Journal:
         return RECORD_BYTES_MIN + len(change.payload)
 
     def _take_round(self) -> _Round:
-        """Encode the round, and move on as if it were written."""
+        """Take the changes for one write from the buffer, and encode them.
+
+        The offset in the segment advances as if they were written already.
+        """
         parts: list[bytes] = []
         # Every earlier round is durable, since there is one in flight at a time.
         synced = position = self._durable_position
@@ -1081,11 +1093,11 @@ class Journal:
         )
 
     def _fits(self, end: int) -> bool:
-        """Say whether a record may end there: the closing mark must fit behind it."""
+        """Say whether a record may end at offset `end`: the closing mark must fit after it."""
         return end + RECORD_BYTES_MIN <= self._file_bytes
 
     async def _begin_segment(self, needed_bytes: int) -> None:
-        """Go on in the next segment, which is made larger for a record that needs it."""
+        """Switch to the next segment, which is made larger if the next record needs more room."""
         bytes_min = SEGMENT_BYTES_MIN + needed_bytes
         if self._making_ahead is not None:
             # Usually ready by now. If it failed, a new file is made below.
@@ -1129,7 +1141,7 @@ class Journal:
         self._segments.append(SegmentUse(self._number, file.stamp(), 0))
 
     def _make_segment_ahead(self) -> None:
-        """Preallocate the next segment once this one is half full."""
+        """Preallocate the next segment once the current segment is half full."""
         if self._ahead is not None or self._making_ahead is not None:
             return
         if self._offset < self._file_bytes // 2:
@@ -1142,5 +1154,5 @@ class Journal:
 
 
 def _has_result(task: asyncio.Task[DiskFile]) -> bool:
-    """Say whether it ended well; reading the exception also marks it as seen."""
+    """Say whether the task has succeeded; this also marks its exception, if any, as retrieved."""
     return task.done() and not task.cancelled() and task.exception() is None

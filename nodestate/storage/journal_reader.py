@@ -1,4 +1,4 @@
-"""Reads a journal's records beside its running server, and later the records that were added.
+"""Reads a journal's records, also while its server runs, and follows the records added later.
 
 Unlike a server's start, the reader repairs nothing: it yields the records up to the first
 fault, and then the fault.
@@ -32,10 +32,10 @@ PIECE_BYTES: Final = 16 << 10
 
 
 class FaultFound(msgspec.Struct, frozen=True, kw_only=True, rename=nomad_name):
-    """Where and why reading stopped early.
+    """A fault that stopped the reading of a journal: where it is, and what is wrong.
 
-    With `was_durable`, data that had been synced is damaged, and the server will not start.
-    Otherwise the fault is a write that is under way, or a torn one that the next start cuts off.
+    If `was_durable`, data that had been synced is damaged, and the server will not start. Otherwise
+    the fault is a write that is under way, or a torn write that the next start cuts off.
     """
 
     file: str
@@ -51,7 +51,10 @@ class FaultFound(msgspec.Struct, frozen=True, kw_only=True, rename=nomad_name):
 
 
 class _Place(msgspec.Struct):
-    """How far a segment was read. Its file stays open, because a compaction may remove it."""
+    """The reader's progress in one segment.
+
+    The segment's file is kept open, because a compaction may remove it.
+    """
 
     number: int
     file: OpenFile
@@ -61,7 +64,7 @@ class _Place(msgspec.Struct):
 
 
 class JournalReader:
-    """One journal, from its oldest segment on.
+    """Reads one journal from its oldest segment on; each `read` resumes after the previous one.
 
     If a compaction removes segments before they are read, the reader goes on with the oldest
     segment that is left. The position in that segment's header then shows the gap.
@@ -82,7 +85,7 @@ class JournalReader:
 
         Raises `JournalError` if there is no journal, or a file cannot be read.
         """
-        # Before the segments: a running server moves this position on while they are read.
+        # Read the durable position before the segments: a running server advances it meanwhile.
         durable = self.durable_position()
         if self._place is not None:
             yield from _added_records(self._place)
@@ -90,15 +93,16 @@ class JournalReader:
                 return
         suspected = None
         while fault := (yield from self._scan_segments(durable)):
-            # Beside a writer, a scan can miss a record, and then meet the proof that the record
-            # was durable. The next scan finds that record, so only damage is found twice.
+            # While the server writes, a scan can miss a record, and then meet a later record which
+            # says that the missed one was durable. The next scan finds the missed record. So only a
+            # fault that is found twice is real damage.
             if not fault.was_durable or (fault.file, fault.offset) == suspected:
                 yield fault
                 return
             suspected = fault.file, fault.offset
 
     def durable_position(self) -> int | None:
-        """Return `None` if the file with that position is missing or damaged."""
+        """Return the position in the file `durable`, or `None` if it is missing or damaged."""
         durable = decode_durable(self._directory.read_file(DURABLE_FILE) or b"")
         return None if isinstance(durable, RecordFault) else durable
 
@@ -188,7 +192,10 @@ class JournalReader:
 
 
 def _added_records(place: _Place) -> Iterator[JournalRecord]:
-    """Yield the whole records behind `place`, and move it on; little else is read."""
+    """Yield the complete records after `place`, and advance `place` past them.
+
+    Unlike a scan of the segment, this reads little more than the new records.
+    """
     piece = b""
     piece_offset = place.offset
     while True:
@@ -226,10 +233,10 @@ def _lost_end(
 
 
 def _position_before(data: bytes, number: int, position: int | None) -> int:
-    """Return the position that segment `number` follows.
+    """Return the position of the last change before segment `number`.
 
-    That is `position`, where the previous segment ended. For the first segment it is `None`, and
-    the result is read from the segment's header.
+    That is `position`, where the previous segment ended. For the first segment `position` is
+    `None`, and the result is read from the segment's header.
     """
     if position is not None:
         return position

@@ -1,6 +1,7 @@
-"""A data directory that is only read, perhaps beside its running server.
+"""Gives read-only access to a data directory, whose server may be running.
 
-Nothing here takes the directory's lock: a killed server must be able to start under a reader.
+Nothing here takes the directory's lock: a killed server must be able to restart while a reader is
+at work.
 """
 
 import errno
@@ -14,7 +15,10 @@ from nodestate.errors import JournalError, system_reason
 
 
 class NoJournalError(JournalError):
-    """The directory is gone, or has no segment, as before its server's first write."""
+    """There is no journal: the directory is gone, or has no segment file.
+
+    A directory also has no segment before its server's first write.
+    """
 
 
 class OpenFile(Protocol):
@@ -39,7 +43,10 @@ class ReadableDirectory(Protocol):
 
 
 class ReadOnlyDirectory:
-    """Reaches files by their paths, and so notices a directory that was made anew."""
+    """A data directory on the real disk, read without its lock; a `ReadableDirectory`.
+
+    Files are opened by their paths, so a reader notices when the directory is created anew.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path

@@ -1,8 +1,12 @@
-"""The format of the journal's records: bytes to values and back, without I/O.
+"""Encodes and decodes the records of the journal, without any I/O.
 
-A record is a magic number, a checksum, the payload's length, its kind, its position (the
-number of the change), the position up to which the journal was durable when it was written,
-and the payload. `scan_segment` decides what of a damaged file can be used.
+A record consists of a magic number, a checksum, the payload's length, the record's kind, its
+position (the sequence number of the change), the position up to which the journal was durable when
+the record was written, and the payload.
+
+A segment is one file of the journal. It has a header record, then one record for each change, and
+last a closing mark: a `SYNCED` record, which the next write overwrites. `scan_segment` decides how
+much of a damaged segment can be used.
 """
 
 import struct
@@ -14,11 +18,11 @@ import msgspec
 from msgspec import Meta
 
 FORMAT_VERSION: Final = 2
-"""What is written. Version 1, which is still read, says nothing of the log's end."""
+"""The version that is written. Version 1 is still read; its segment headers lack the log's end."""
 SEGMENT_BYTES_MIN: Final = 1024
-"""Room for any segment header; a shorter file has lost its end."""
+"""Any segment header fits into this many bytes; a shorter file has lost its end."""
 PAYLOAD_BYTES_MAX: Final = 16 << 20
-"""Twice what a frame may carry, so that whatever arrives can be kept."""
+"""Twice what a network frame may carry, so that any entry from a peer can be stored."""
 VOTE_BYTES_MAX: Final = 255
 
 Natural = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
@@ -27,8 +31,8 @@ _MAGIC: Final = b"\xf1nsR"
 _HEADER: Final = struct.Struct("<4sIIBQQ")
 _PLACE: Final = struct.Struct("<QQ")
 _ENTRY: Final = struct.Struct("<QQ")
-# What the checksum covers, packed in one step: the place of the record, which is not
-# written, the header from the length on, and for an entry its index and term.
+# The fields that the checksum covers, packed in one step: the record's segment number and offset
+# (which are not stored), the header from the length on, and for an entry its index and term.
 _CHECKED: Final = struct.Struct("<QQIBQQ")
 _CHECKED_ENTRY: Final = struct.Struct("<QQIBQQQQ")
 _CHECKED_FROM: Final = 8
@@ -66,9 +70,9 @@ class Entry(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class LogBase(NamedTuple):
-    """Index and term of the entry before a log or a segment begins, (0, 0) for none.
+    """The index and term of the entry just before a log or a segment; (0, 0) if there is none.
 
-    Also of the last entry that a snapshot covers.
+    The same type also names the last entry that a snapshot covers.
     """
 
     index: Natural  # type: ignore[assignment]  # hides tuple.index, which nobody needs
@@ -83,9 +87,10 @@ class HardState(NamedTuple):
 
 
 class Segment(NamedTuple):
-    """A segment's header: number, size, and hard state and end of the log before it.
+    """The header of a segment, which is one file of the journal.
 
-    `log_end` is `None` in a segment of version 1.
+    `hard_state` and `log_end` are the term and vote, and the log's last entry, as they were before
+    the segment's first change. `log_end` is `None` in a segment of format version 1.
     """
 
     number: int
@@ -113,10 +118,10 @@ class RecordFault(NamedTuple):
 class SegmentScan(NamedTuple):
     """The result of scanning one segment.
 
-    `records` are the valid ones, without the closing mark. `position` is that of the
-    last, and `end` the offset after it; `fault` says what is wrong there, or is "".
-    `used` is the length without trailing zeros. `synced` is the highest durable
-    position claimed by any valid record, including those after the fault.
+    `records` are the valid records, without the closing mark. `position` is the position of the
+    last valid record, and `end` is the offset after that record. `fault` says what is wrong at
+    `end`, or is "". `used` is the segment's length without trailing zeros. `synced` is the highest
+    position that any valid record says was durable, including records after the fault.
     """
 
     records: list[JournalRecord]
@@ -128,14 +133,14 @@ class SegmentScan(NamedTuple):
 
     @property
     def is_blank(self) -> bool:
-        """Say whether nothing was ever written here."""
+        """Say whether nothing was ever written to the segment."""
         return self.used == 0
 
 
 def encode_record(
     kind: int, payload: bytes, *, position: int, synced: int, number: int, offset: int
 ) -> bytes:
-    """Return the record that belongs at `offset` of segment `number`, and only there."""
+    """Encode a record, whose checksum is valid only at `offset` of segment `number`."""
     checked = _CHECKED.pack(number, offset, len(payload), kind, position, synced)
     checksum = zlib.crc32(payload, zlib.crc32(checked)).to_bytes(4, "little")
     return b"".join((_MAGIC, checksum, checked[_PLACE.size :], payload))
@@ -144,9 +149,10 @@ def encode_record(
 def encode_entry_head(
     entry: Entry, position: int, synced: int, number: int, offset: int
 ) -> bytes:
-    """Return the record of an entry up to its body, which follows as it is.
+    """Encode an entry's record without the entry's body, which the caller appends unchanged.
 
-    The same bytes as from `encode_record`, in fewer steps: nearly all records are entries.
+    Together they are the same bytes as from `encode_record`. This way takes fewer steps, and nearly
+    all records are entries.
     """
     length = _ENTRY.size + len(entry.body)
     checked = _CHECKED_ENTRY.pack(
@@ -164,13 +170,16 @@ def encode_durable(position: int) -> bytes:
 
 
 def decode_durable(data: bytes) -> int | RecordFault:
-    """Read that position, or say why it cannot be read."""
+    """Return the position stored in the file `durable`, or why it cannot be read."""
     record = decode_record(data, 0, 0)
     return record if isinstance(record, RecordFault) else record.position
 
 
 def record_bytes(data: bytes, offset: int) -> int:
-    """Return how many bytes from `offset` on `decode_record` needs, as far as `data` tells."""
+    """Return how many bytes `decode_record` needs for the record at `offset`.
+
+    If `data` ends before the record's header does, this is only the size of a header.
+    """
     if offset + _HEADER.size > len(data):
         return _HEADER.size
     length: int = _HEADER.unpack_from(data, offset)[2]
@@ -207,10 +216,11 @@ def decode_record(
 
 
 def scan_segment(data: bytes, number: int, position: int) -> SegmentScan:
-    """Read a whole segment that follows the change at `position`.
+    """Decode and check a whole segment, whose first change follows the change at `position`.
 
-    The checksum covers the place of a record, so a copy of one inside an entry's body
-    is never taken for evidence, and neither is one that the disk put elsewhere.
+    A record's checksum covers its segment number and offset. So a copy of a record inside an
+    entry's body is never taken for a valid record, and neither is a record that the disk wrote to
+    the wrong place.
     """
     used = _used_bytes(data)
     records: list[JournalRecord] = []
@@ -225,7 +235,7 @@ def scan_segment(data: bytes, number: int, position: int) -> SegmentScan:
         if fault:
             break
         if found.kind == RecordKind.SYNCED:
-            # The next round overwrites this mark, so nothing whole can stand behind it.
+            # The next write overwrites this closing mark, so no valid record can follow it.
             if found.end < used:
                 fault = "bytes behind the closing mark"
             break
@@ -247,7 +257,7 @@ def encode_truncation(index: int) -> bytes:
 
 
 def decode_truncation(payload: bytes) -> int:
-    """Read from which index on entries are removed."""
+    """Return the index of the first entry that a truncation removes."""
     (index,) = _INDEX.unpack(payload)
     return int(index)
 
@@ -258,7 +268,7 @@ def encode_snapshot_mark(base: LogBase) -> bytes:
 
 
 def decode_snapshot_mark(payload: bytes) -> LogBase:
-    """Read up to where a snapshot replaced all entries."""
+    """Return the last entry of the snapshot that replaced all entries."""
     return LogBase(*_LOG_BASE.unpack(payload))
 
 
@@ -304,7 +314,10 @@ def decode_segment(payload: bytes) -> Segment | RecordFault:
 
 
 def _used_bytes(data: bytes) -> int:
-    """Return the length without trailing zeros; `rstrip` alone takes 0.1 s for a new segment."""
+    """Return the length without trailing zeros.
+
+    A plain `rstrip` would take 0.1 s for a new segment.
+    """
     end = len(data)
     while data.endswith(_ZEROS, 0, end):
         end -= len(_ZEROS)
@@ -313,7 +326,7 @@ def _used_bytes(data: bytes) -> int:
 
 
 def _order_fault(record: JournalRecord, position: int, *, is_first: bool) -> str:
-    """Say what is wrong with a whole record as the next one, or ""."""
+    """Return why a valid record cannot come next after `position`, or "" if it can."""
     if is_first != (record.kind == RecordKind.SEGMENT):
         return f"kind {record.kind} in the wrong place"
     # The header and the closing mark are no changes: they repeat the last position.

@@ -1,4 +1,4 @@
-"""The file that keeps the newest events beside the snapshots."""
+"""Saves the newest events in a file beside the snapshots, so that they survive a restart."""
 
 from functools import partial
 from typing import Final
@@ -21,11 +21,11 @@ from nodestate.storage.snapshot_format import (
 
 EVENT_FILE_NAME: Final = "events"
 FILE_BYTES_MAX: Final = 32 << 20
-"""How much of the event history is written, before compression; the newest entries."""
+"""The most bytes of events that are written, before compression. The newest are kept."""
 
 
 class _Head(msgspec.Struct, frozen=True, kw_only=True):
-    """The first piece: no event after this index is missing."""
+    """The first piece of the file. No event after `missing_index` is missing from the file."""
 
     missing_index: int
 
@@ -36,10 +36,10 @@ _HEAD: Final = msgpack_decoder(_Head)
 class EventFile:
     """The event history on disk, so that event streams can resume after a restart.
 
-    Entries after a snapshot are applied again at a start, which brings their events back.
-    Those of earlier entries are written to this file before each snapshot. It has the format
-    of a snapshot, with an entry's events for a piece. If it is missing, damaged or older than
-    the snapshot, the server starts all the same, and consumers are told of the gap.
+    At a start, the entries after the snapshot are applied again, which brings their events back.
+    The events of earlier entries are written to this file before each snapshot. The file has the
+    format of a snapshot, in which each piece holds one entry's events. If the file is missing,
+    damaged or older than the snapshot, the server still starts, and consumers are told of the gap.
     """
 
     def __init__(
@@ -83,7 +83,7 @@ class EventFile:
             raise
 
     async def _encoded(self, index: int) -> list[bytes]:
-        """Return the head, and as many of the newest entries up to `index` as fit."""
+        """Return the file's pieces: the head, then the newest entries up to `index` that fit."""
         missing_index = min(self._history.missing_index, index)
         pace = Pace(self._clock)
         pieces: list[bytes] = []
@@ -101,7 +101,7 @@ class EventFile:
         return pieces
 
     def load_now(self, snapshot: SnapshotMeta) -> None:
-        """Restore the history up to a snapshot, blocking the event loop: for the start."""
+        """Restore the event history up to a snapshot, blocking the event loop; for start-up."""
         try:
             found = self._read(snapshot)
         except (JournalError, SnapshotError, msgspec.MsgspecError) as error:
@@ -116,7 +116,10 @@ class EventFile:
         )
 
     def _read(self, snapshot: SnapshotMeta) -> tuple[int, list[Recorded]] | None:
-        """Return the history in the file, `None` if it ends before the snapshot."""
+        """Return the file's `missing_index` and its entries.
+
+        Returns `None` if the file is missing, is another cluster's, or ends before the snapshot.
+        """
         content = self._disk.read_file(EVENT_FILE_NAME)
         if content is None:
             return None
@@ -136,7 +139,7 @@ class EventFile:
 
 
 def _groups(pieces: list[bytes]) -> list[list[bytes]]:
-    """Divide the pieces into frames."""
+    """Divide the pieces into groups of about `FRAME_BYTES`, one group for each frame."""
     groups: list[list[bytes]] = [[]]
     byte_count = 0
     for piece in pieces:

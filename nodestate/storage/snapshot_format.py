@@ -1,11 +1,11 @@
-"""The format of a snapshot file.
+"""Encodes and decodes snapshot files, which have this layout.
 
     magic, format, length of the header, its CRC-32, the header
     length of the frame, its CRC-32, the frame: pieces of the state, compressed together
     ... more frames ...
     zero instead of a length, number of frames, length of the file, SHA-256 of all before
 
-The header can be read alone. The rest counts only once the footer has been checked.
+The header can be read alone. The frames may be trusted only once the footer has been checked.
 Clients check the last SHA-256 without knowing the format, so every format must end with it.
 """
 
@@ -24,10 +24,10 @@ from nodestate.model.encoding import MSGPACK, msgpack_decoder
 
 FORMAT: Final = 1
 FRAME_BYTES_MAX: Final = 256 << 20
-"""The most that one frame may take up, compressed and not."""
+"""The largest size of one frame, both compressed and uncompressed."""
 OWN_FRAME_BYTES_MAX: Final = 2 << 30
-"""The same, uncompressed, for the cluster's own files: earlier releases wrote frames of any
-size, and a server that cannot read its snapshot does not start."""
+"""The largest uncompressed frame in the cluster's own snapshots. It is higher because earlier
+releases wrote frames of any size, and a server that cannot read its snapshot does not start."""
 FRAME_BYTES: Final = 256 << 10
 """How much of a state is compressed at once."""
 HEADER_BYTES_MAX: Final = 1 << 20
@@ -52,8 +52,9 @@ NEWER: Final = "it was written by a newer version of nodestate"
 class SnapshotMeta(msgspec.Struct, frozen=True, kw_only=True):
     """A snapshot's header: the last entry that it covers, and the members at that entry.
 
-    `configuration` is opaque here; entry `configuration_index` set it. Only a backup has
-    `sealed_keys`, the root keys sealed for an operator; older releases skip them.
+    `configuration` encodes the cluster's membership, and is opaque to this package; the entry at
+    `configuration_index` set it. Only a backup has `sealed_keys`, the root keys encrypted for an
+    operator; older releases skip that field.
     """
 
     index: int
@@ -69,12 +70,12 @@ _PIECES: Final = msgpack_decoder(list[bytes])
 
 
 def snapshot_name(index: int, term: int) -> str:
-    """Return the name of the file; names sort as indexes do."""
+    """Return the file name of a snapshot; the names sort in the order of their indexes."""
     return f"snapshot-{index:020d}-{term}.snap"
 
 
 def parse_name(name: str) -> tuple[int, int] | None:
-    """Return the index and the term in a file's name, `None` if it is no snapshot's."""
+    """Return the index and term in a snapshot's file name, or `None` for any other name."""
     match = _NAME.fullmatch(name)
     return None if match is None else (int(match[1]), int(match[2]))
 
@@ -87,7 +88,7 @@ def encode_opening(meta: SnapshotMeta) -> bytes:
 
 
 def decode_opening(content: bytes) -> SnapshotMeta:
-    """Return what the header says, from `OPENING_BYTES_MAX` of a file or all of it."""
+    """Decode the header, given a file's first `OPENING_BYTES_MAX` bytes or the whole file."""
     if len(content) < PREAMBLE_BYTES:
         raise SnapshotError(f"it ends at byte {len(content)}, in its preamble")
     length = _check_preamble(content)
@@ -98,7 +99,10 @@ def decode_opening(content: bytes) -> SnapshotMeta:
 
 
 class SnapshotEncoder:
-    """Makes the bytes of one file, in order; each method may run on another thread."""
+    """Encodes one snapshot file: call `opening`, then `frame` for each frame, then `footer`.
+
+    The calls must be made in order, but each may run on a different thread.
+    """
 
     def __init__(self) -> None:
         self.byte_count = 0
@@ -115,7 +119,7 @@ class SnapshotEncoder:
         return self.frame_of(self._compressor.compress(MSGPACK.encode(pieces)))
 
     def frame_of(self, payload: bytes) -> bytes:
-        """Return the next frame, from a payload of another file."""
+        """Return the next frame, given a payload that is compressed already, as in another file."""
         self._frame_count += 1
         return self._counted(_FRAME.pack(len(payload), crc32(payload)) + payload)
 
@@ -133,7 +137,7 @@ class SnapshotEncoder:
 
 
 class SnapshotScanner:
-    """Reads a file in slices of any size, and checks every byte of it.
+    """Parses a snapshot file that is fed to it in slices of any size, and checks every byte.
 
     After a `SnapshotError` nothing of the file may be used.
     """
@@ -147,7 +151,7 @@ class SnapshotScanner:
         self._is_over = False
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Return the payloads of the frames that this completes, for `decode_frame`."""
+        """Take the next bytes, and return the payloads that they complete, for `decode_frame`."""
         self._buffer += data
         if self._meta is None and not self._take_opening():
             return []
@@ -231,7 +235,7 @@ def decode_frame(payload: bytes, *, bytes_max: int = FRAME_BYTES_MAX) -> list[by
 
 
 def _check_preamble(content: bytes | bytearray) -> int:
-    """Return the length of the header."""
+    """Check the start of a snapshot file, and return the length of its header."""
     magic, version, length, _ = _PREAMBLE.unpack_from(content)
     if magic != MAGIC:
         raise SnapshotError("it does not begin as a snapshot does")

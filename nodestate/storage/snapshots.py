@@ -1,10 +1,10 @@
-"""Snapshot files: the store that writes, receives and loads them, and uploads.
+"""Writes, receives and loads a server's snapshot files, and checks those that operators upload.
 
 A file gets its name only once it is synced and every byte has been read back from the disk
 and verified. An error before that leaves the older snapshots as they were.
 
-A state is encoded and loaded on the event loop, in slices; compressing, checking, writing and
-reading are done by the disk's thread.
+A state is encoded and loaded on the event loop, in slices. Compressing, checking, writing and
+reading are done on the disk's snapshot thread.
 """
 
 import gc
@@ -52,14 +52,14 @@ ADVICE: Final = (
 
 
 class SnapshotInfo(SnapshotMeta, frozen=True, kw_only=True):
-    """A snapshot that is durable here."""
+    """The header, size and file name of a snapshot that is durable on this server's disk."""
 
     byte_count: int
     name: str
 
 
 class SnapshotStore:
-    """The snapshots of one server. What fails is a `SnapshotError` or a `JournalError`."""
+    """The snapshot files of one server. Methods raise `SnapshotError` or `JournalError`."""
 
     def __init__(self, disk: Disk, clock: Clock) -> None:
         """`disk` must be locked."""
@@ -71,13 +71,13 @@ class SnapshotStore:
         self.state_bytes = 0
         """The uncompressed size of the state that was last written or loaded."""
         self.allocation_count = 0
-        """How many allocations that state had."""
+        """The number of allocations in the state that was last written or loaded."""
 
     def newest(self) -> SnapshotInfo | None:
         """Return the newest snapshot, `None` if there is none.
 
-        Raises if its header cannot be read. An older one cannot take its place, since the
-        log may begin after the newest.
+        Raises if its header cannot be read. There is no fallback to an older snapshot, since the
+        log may lack the entries between the two.
         """
         return self._info_of(self._names[-1]) if self._names else None
 
@@ -100,10 +100,13 @@ class SnapshotStore:
         return ""
 
     async def write(self, meta: SnapshotMeta, state: State) -> SnapshotInfo:
-        """Return once it is durable and verified; `state` must not change meanwhile."""
+        """Write a snapshot of `state`, and return once the file is durable and verified.
+
+        `state` must not change meanwhile.
+        """
         name = snapshot_name(meta.index, meta.term)
         if name in self._names and name not in self._damaged:
-            # It has the same content, and may be being sent to a peer.
+            # The existing file has the same content, and a peer may be receiving it right now.
             return self._info_of(name)
         staged = self._disk.stage_file(name)
         try:
@@ -145,8 +148,9 @@ class SnapshotStore:
 
         async def seal() -> tuple[SnapshotInfo, State]:
             await staged.sync()
-            # Load it before it gets its name: a restart has to load what has one, and a
-            # snapshot that only a newer version can read must not stop this server.
+            # Load the snapshot before the file gets its name. A restart has to load the newest
+            # named file, and a snapshot that only a newer version can read must not stop this
+            # server.
             with _naming(name, NOT_KEPT):
                 meta, state = await self._scan_and_load(
                     staged.read, SnapshotMeta(index=index, term=term)
@@ -158,7 +162,7 @@ class SnapshotStore:
     async def read_piece(
         self, info: SnapshotInfo | SavedSnapshot, offset: int, length: int
     ) -> bytes:
-        """Return a part of its file; `SnapshotError` if that has been removed."""
+        """Return a part of a snapshot's file; raises `SnapshotError` if the file was removed."""
         if info.name not in self._names:
             raise SnapshotError(f"{info.name} is gone: newer ones have taken its place")
         try:
@@ -167,7 +171,10 @@ class SnapshotStore:
             raise SnapshotError(str(error)) from error
 
     async def prune(self, keep: int = KEPT) -> None:
-        """Remove all but the newest `keep`, not counting damaged ones; the newest stays."""
+        """Remove all snapshots but the newest `keep` undamaged ones.
+
+        The newest snapshot always stays, even if it is damaged.
+        """
         kept = [one for one in self._names if one not in self._damaged][-max(keep, 1) :]
         for name in [one for one in self._names[:-1] if one not in kept]:
             await self._disk.discard_file(name)
@@ -212,7 +219,7 @@ class SnapshotStore:
     async def _keep(
         self, staged: StagedFile, meta: SnapshotMeta, byte_count: int
     ) -> SnapshotInfo:
-        """Give a verified file its name."""
+        """Rename a verified file to its final name, and add it to the store."""
         await staged.finish()
         info = _info(meta, byte_count)
         if info.name not in self._names:
@@ -248,7 +255,7 @@ class SnapshotStore:
         self.state_bytes = loader.byte_count
         self.allocation_count = len(state.allocations)
         if len(state.nodes) >= FROZEN_NODES_MIN:
-            # Otherwise the next garbage collection would walk all of it in one pause.
+            # Otherwise the next garbage collection would walk the whole state in one pause.
             gc.freeze()
         return state
 
@@ -301,7 +308,7 @@ def load_content(content: bytes, wanted: SnapshotMeta) -> StateLoader:
 
 
 async def release(state: State, clock: Clock) -> None:
-    """Free a large state in slices: at once it would block the event loop.
+    """Free a large state in slices, since freeing it all at once would block the event loop.
 
     Nothing else may use `state` any more.
     """
@@ -380,7 +387,7 @@ def _check_identity(meta: SnapshotMeta, wanted: SnapshotMeta) -> None:
 
 @contextmanager
 def _naming(name: str, consequence: str) -> Iterator[None]:
-    """Add the file's name, and what follows from the error, to its text."""
+    """Add the snapshot's name and `consequence` to a `SnapshotError` raised in the block."""
     try:
         yield
     except SnapshotError as error:
@@ -405,14 +412,15 @@ UPLOAD_NAME: Final = "restore.snap"
 VERSION_MAX: Final = 1 << 62
 """Restored jobs get higher versions later, which must still fit into 63 bits."""
 UPLOAD_NESTING_MAX: Final = 512
-"""What every server can decode: Python's own limit depends on its version and on the stack."""
+"""The deepest nesting that every server can decode. Python's own limit depends on its version and
+on the stack."""
 
 
 class DiskUpload:
-    """`ports.SnapshotUpload`: a snapshot that an operator sends, to be restored.
+    """A snapshot that an operator uploads to restore it; implements `ports.SnapshotUpload`.
 
-    Its file is never taken for a snapshot of the log, and is removed by `close` or the next
-    start.
+    The file is never mistaken for one of this server's own snapshots. `close` removes it, or else
+    the server's next start does.
     """
 
     def __init__(self, disk: Disk) -> None:
@@ -477,7 +485,7 @@ class DiskUpload:
 
 
 def find_misfit(state: State) -> str:
-    """Return why a state cannot be restored though it can be read, or ""."""
+    """Return why a state that was decoded successfully cannot be restored, or "" if it can."""
     if not state.node_secrets.keys() <= state.nodes.keys():
         return "it has the secret of a node that it does not have"
     for job in (*state.jobs.values(), *state.job_versions.values()):

@@ -1,4 +1,7 @@
-"""One server's log, as a reader of its data directory sees it: which entries stand, and how far."""
+"""Rebuilds a server's log from its data directory, for commands that only read the directory.
+
+The result says which entries are still in the log, and how far the server has applied them.
+"""
 
 from bisect import bisect_right
 from contextlib import closing
@@ -24,9 +27,11 @@ from nodestate.storage.records import (
 )
 
 MARK_READS_MAX: Final = 3
-"""The server writes its mark without a lock, so a read can get half of a new one."""
+"""How many times the file `applied` is read before giving up. The server writes the file without a
+lock, so a read can see half of an update."""
 READINGS_BETWEEN_CHECKS: Final = 40
-"""A server may go on writing behind damage. Its journal is then not checked at each reading."""
+"""How many readings are skipped between two checks of a damaged journal. A server may go on writing
+after the damaged place, and the whole journal is not to be checked each time."""
 
 EntryKey = tuple[int, int]
 """Index and term, which name one entry in the whole cluster."""
@@ -38,11 +43,12 @@ class Fate(Enum):
     IN_LOG = auto()
     REPLACED = auto()
     DISCARDED = auto()
-    """An installed snapshot took the log's place. It may have another entry at this index."""
+    """An installed snapshot replaced the log. The snapshot may cover another entry at this
+    index."""
 
 
 class StoredEntry(msgspec.Struct, gc=False):
-    """An entry; `position` is the number of its record in the journal."""
+    """A log entry as read from the journal; `position` is the sequence number of its record."""
 
     index: int
     term: int
@@ -56,10 +62,13 @@ class StoredEntry(msgspec.Struct, gc=False):
 
 
 class StoredLog:
-    """Call `read_mark` and then `read_journal`, and both again to follow a running server.
+    """One server's log, rebuilt from the files in its data directory.
 
-    `entries` is the log, without a gap up to `last_index`. `dropped` has the entries that have
-    left the log. `fault` is what ended the last reading.
+    Call `read_mark` and then `read_journal`; repeat both to follow a running server.
+
+    `entries` is the log, without a gap up to `last_index`. `dropped` has the entries that have left
+    the log. `mark` is the last entry that the server has applied. `fault` is what ended the last
+    reading early, if anything did.
     """
 
     def __init__(self, directory: ReadableDirectory) -> None:
@@ -104,9 +113,10 @@ class StoredLog:
         return entry.fate is Fate.IN_LOG and entry.index <= self.applied_index
 
     def read_mark(self) -> None:
-        """Read which entry the server has applied last; `mark` stays if there is no valid one.
+        """Set `mark` to the last entry that the server has applied, as the file `applied` says.
 
-        Raises `FormationError` if a newer release has written the directory's identity.
+        `mark` is not updated if that file is missing or invalid. Raises `FormationError` if a newer
+        release has written the directory's identity.
         """
         try:
             identity = decode_identity(self.directory.read_file(IDENTITY_FILE) or b"")
@@ -127,15 +137,15 @@ class StoredLog:
     def read_journal(self) -> list[StoredEntry]:
         """Read the new records, and return the entries that were added, dropped or applied.
 
-        Nothing behind damage is ever read. If a copy has replaced the files, all its entries are
-        returned. Raises `JournalError` as `JournalReader.read` does.
+        Records after a damaged place are never read. If a copy has replaced the files, all entries
+        of the copy are returned. Raises `JournalError` as `JournalReader.read` does.
         """
         if not self._may_read_on():
             return []
         was_read_before = self._position > 0
         self._read_records()
         if self.damage and was_read_before:
-            # The open segment may be a file that a copy has replaced: ask the present files.
+            # A copy may have replaced the open segment: check the files that are there now.
             self.fault = self._find_damage()
             if self.fault is None:
                 self._start_over()
@@ -153,13 +163,17 @@ class StoredLog:
         self._changed += self.entries[start:stop]
 
     def forget_up_to(self, index: int) -> None:
-        """Free the applied entries up to `index`, so that following needs no more memory."""
+        """Free the applied entries up to `index`, so that memory does not grow with the log."""
         del self.entries[
             : max(min(index, self.applied_index) + 1 - self.first_index, 0)
         ]
 
     def _may_read_on(self) -> bool:
-        """Say no while the files are damaged; start over once a sound copy has replaced them."""
+        """Say whether reading may continue, which it may not while the files are damaged.
+
+        Once an undamaged copy has replaced the files, this resets the log, to be read from its
+        start.
+        """
         durable = self._reader.durable_position()
         if durable is None or durable == self._durable:
             return not (self.damage or self._is_outdated)
@@ -183,7 +197,7 @@ class StoredLog:
         return False
 
     def _find_damage(self) -> FaultFound | None:
-        """Read the whole journal from files that are opened anew."""
+        """Read the whole journal from newly opened files, and return the first damage, if any."""
         with closing(JournalReader(self.directory)) as reader:
             for found in reader.read():
                 if isinstance(found, FaultFound) and found.was_durable:
@@ -206,11 +220,14 @@ class StoredLog:
                 self._take(found)
 
     def _last_index_towards(self, mark: LogBase) -> int:
-        """Return the last index from which this log certainly leads to `mark`, 0 if none does.
+        """Return the last index up to which this log certainly agrees with the applied entries.
+
+        `mark` is the last applied entry. The result is 0 if no such index is known.
 
         A server may apply an entry before its journal has that entry. The journal then ends
-        earlier, or still has a deposed leader's entries, so the index alone proves nothing.
-        An entry of the mark's term does lead to the mark: one leader wrote both, in one row.
+        earlier, or still has a deposed leader's entries, so the index alone proves nothing. But an
+        entry of the mark's term, at or before the mark, does agree: one leader wrote both, in one
+        sequence.
         """
         count = bisect_right(self.entries, mark.term, key=lambda entry: entry.term)
         count = min(count, mark.index + 1 - self.first_index)
@@ -219,7 +236,7 @@ class StoredLog:
         return self.entries[count - 1].index
 
     def _take(self, record: JournalRecord) -> None:
-        """Do to the log what the record says."""
+        """Apply one record of the journal to the log."""
         if record.kind == RecordKind.ENTRY:
             entry = decode_entry(record.payload)
             stored = StoredEntry(entry.index, entry.term, record.position, entry.body)
@@ -244,7 +261,7 @@ class StoredLog:
         self._position = record.position
 
     def _begin_anew(self) -> None:
-        """Forget what was read: no record will tell what became of those entries."""
+        """Forget the entries read so far: no later record will tell what became of them."""
         self._drop_from(0, Fate.DISCARDED)
         self.dropped = []
         self.last_index = 0

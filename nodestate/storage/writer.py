@@ -1,7 +1,7 @@
-"""The thread that writes and syncs the journal; scheduled backups have another one.
+"""A worker thread that writes and syncs the journal. Scheduled backups use a second instance.
 
-It is no `ThreadPoolExecutor`, whose locks and chained futures cost more processor time than
-a small write and its sync.
+It is not a `ThreadPoolExecutor`, because an executor's locks and chained futures cost more
+processor time than a small write and its sync.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ _Queue = SimpleQueue[tuple[Work, _Result] | None]
 
 
 class WriterThread:
-    """Runs work in the order given, also if whoever waits for it is cancelled."""
+    """A thread that runs functions in the order given, even if their callers are cancelled."""
 
     def __init__(self, name: str = "journal-writer") -> None:
         self._queue: _Queue = SimpleQueue()
@@ -35,14 +35,14 @@ class WriterThread:
         return result
 
     def run_now(self, work: Work) -> None:
-        """Block until the work is done."""
+        """Run `work` on the thread, and block until it is done."""
         assert self._stop.alive, "the disk is closed"
         result: Future[None] = Future()
         self._queue.put((work, result))
         result.result()
 
     def stop(self) -> None:
-        """Let the thread end after its work, and do not wait for that."""
+        """Let the thread end after its queued work; does not wait."""
         self._stop()
 
     def shutdown(self) -> None:
@@ -58,7 +58,7 @@ def _serve(queue: _Queue) -> None:
             work()
         except BaseException as error:  # noqa: BLE001  raised where the result is awaited
             failure = error
-        del work  # it holds the written bytes, and its file
+        del work  # release the written bytes and the file that it refers to
         if isinstance(result, Future):
             _finish(result, failure)
         else:
