@@ -1,7 +1,10 @@
-"""A chunk: the changes of consecutive entries, in columns by table, and its stored form.
+"""Encodes and decodes chunks, the units in which the history is stored.
+
+A chunk holds the changes of consecutive log entries, in columns by table. Its stored form has a
+small head, and frames: groups of records that are compressed together.
 
 Every change passes through here, so the columns are built with `zip` and `map`, which run no
-bytecode for each one. A reader unpacks only the columns and records that it needs.
+bytecode for each change. A reader unpacks only the columns and records that it needs.
 """
 
 from bisect import bisect_left
@@ -31,9 +34,10 @@ from nodestate.model.secrets import without_secrets
 
 COMPRESSION_LEVEL: Final = 1
 UNPACKED_BYTES_MAX: Final = 64 << 20
-"""Of a head or a frame; one that says more is not decompressed."""
+"""The largest uncompressed size of a head or a frame. One that claims more is not decompressed."""
 
-# The hook is for `Timestamp`, and fails for a `Secret`. Maps keep their order, as answers do.
+# The hook encodes a `Timestamp`, and fails for a `Secret`. Maps keep their order, as they do in the
+# API's answers.
 _encode: Final = msgspec.msgpack.Encoder(enc_hook=attrgetter("ns")).encode
 _compress: Final = zstandard.ZstdCompressor(
     level=COMPRESSION_LEVEL, write_checksum=True
@@ -41,11 +45,14 @@ _compress: Final = zstandard.ZstdCompressor(
 _DECOMPRESSOR: Final = zstandard.ZstdDecompressor()
 
 Storable = Annotated[int, msgspec.Meta(ge=-(1 << 63), le=(1 << 63) - 1)]
-"""An integer of SQLite."""
+"""An integer that SQLite can store."""
 
 
 class Entry(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """An entry of the log that changed something; `at_ns` is 0 if it has no time."""
+    """The history's note of one log entry: its operation, and who asked for it, when and why.
+
+    Only entries that changed something are recorded. `at_ns` is 0 if the entry has no time.
+    """
 
     index: int
     at_ns: int
@@ -56,9 +63,10 @@ class Entry(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class Span(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """The entries that a chunk stands for, their times, and the tables that they changed.
+    """The summary of a chunk: its range of log entries, their times, and the tables they changed.
 
-    A chunk may hold more entries than these: one from a peer is cut to size by its span.
+    `tables` has the tables' names, each between spaces. A chunk may hold more entries than its span
+    names: a chunk from a peer is cut to size by narrowing only its span.
     """
 
     first: Storable
@@ -87,7 +95,7 @@ class Packed(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class Indexed(NamedTuple):
-    """A chunk, and the hashes of the keys that it has changes of."""
+    """A packed chunk, and the hashes of its changed records' keys, for the file's index."""
 
     packed: Packed
     hashes: list[int]
@@ -98,7 +106,11 @@ class Indexed(NamedTuple):
 
 
 class Columns(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """What is known of each change of a table without its record; a column may be empty."""
+    """The facts about one table's changes that can be read without decoding the records.
+
+    Each list has one item for each change. The lists of ids, names and namespaces are empty for a
+    table that lacks them, and `job_ids` for a table that does not need it.
+    """
 
     indexes: list[int]
     is_created: list[bool]
@@ -115,10 +127,10 @@ class _PackedPart(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class _Head(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """All that a reader unpacks of a chunk which it passes over.
+    """The head of a stored chunk, which is all that a reader decodes of a chunk that it skips.
 
-    It repeats the span and has the frames' checksum, so that no part of one chunk is taken
-    for another's. Chunks of 0.2.0 lack the checksum.
+    The head repeats the span and has the frames' checksum, so that a part of one chunk is never
+    taken for a part of another. Chunks written by release 0.2.0 lack the checksum.
     """
 
     span: Span
@@ -128,7 +140,7 @@ class _Head(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class _Details(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """The last frame: the entries, and the `Columns` of each table."""
+    """The last frame of a stored chunk: its encoded entries, and the `Columns` of each table."""
 
     entries: bytes
     columns: dict[str, bytes]
@@ -145,15 +157,16 @@ _INDEX: Final = attrgetter("index")
 
 
 def key_hashes(keys: Sequence[Any]) -> Iterator[int]:
-    """Return what the file finds the chunks of these records by."""
+    """Return the hash of each key; the file's index finds a record's chunks by that hash."""
     return map(crc32, map(_encode, keys))
 
 
 class Part(NamedTuple):
-    """The changes of one table, in order.
+    """The changes of one table within a chunk, in order.
 
-    `before` gives the record before a change; for a node in the file, a `Patch`. Nodes in
-    memory have `afters`, so that they are told as their patches will be, also before a restore.
+    `before(position)` returns the record before that change; for a node in a stored chunk it
+    returns a `Patch`. Nodes in a chunk in memory have `afters`, the records after each change. With
+    those, a change is shown just as its patch will show it later, even if a restore follows.
     """
 
     keys: Sequence[Any]
@@ -163,9 +176,9 @@ class Part(NamedTuple):
 
 
 class Batch:
-    """A chunk in memory, which holds the records themselves.
+    """A chunk that is not yet encoded: the changes of consecutive entries, with their records.
 
-    `ends` has, for each entry, the number of changes up to and including its own.
+    `ends` has, for each entry, the number of changes up to and including that entry's.
     `table_indexes` are `State.indexes` before the first entry.
     """
 
@@ -215,9 +228,10 @@ class Batch:
         return parts
 
     def pack(self, counts: dict[str, int]) -> Generator[None, None, Indexed]:
-        """Return the stored form; yields where the caller may pause.
+        """Encode the batch, and return its stored form; yields where the caller may pause.
 
-        `counts` is for `make_patches`, and the same for all batches.
+        `counts` is the number of changes by node, which `make_patches` updates. Pass the same
+        dictionary for all batches that are stored.
         """
         frames: list[bytes] = []
         hashes: set[int] = set()
@@ -248,7 +262,7 @@ def _packed(span: Span, head: _Head, frames: list[bytes], details: _Details) -> 
 
 
 class _Held(NamedTuple):
-    """A part in memory, and its records."""
+    """One table's changes in a `Batch`, with the records before and after each change."""
 
     part: Part
     befores: Sequence[Any]
@@ -294,7 +308,7 @@ _FAULTS: Final = (
     msgspec.MsgspecError,
     zstandard.ZstdError,
     LookupError,
-    NotImplementedError,  # what msgspec says to an extension type
+    NotImplementedError,  # msgspec raises it for a MessagePack extension type
     RecursionError,
     TypeError,
     ValueError,
@@ -302,7 +316,7 @@ _FAULTS: Final = (
 
 
 class _Unpacking(AbstractContextManager[None]):
-    """Turns what the damaged bytes of a chunk raise into our own error."""
+    """Turns the errors from decoding a chunk's damaged bytes into `DamagedChunkError`."""
 
     def __init__(self, first: int) -> None:
         self._first = first
@@ -314,7 +328,10 @@ class _Unpacking(AbstractContextManager[None]):
 
 
 class Stored:
-    """A chunk from the file or from a peer. Its methods raise `DamagedChunkError`."""
+    """An encoded chunk from the file or from a peer, whose parts are decoded on demand.
+
+    The constructor and the methods raise `DamagedChunkError`.
+    """
 
     def __init__(self, packed: Packed) -> None:
         span = self.span = packed.span
@@ -338,7 +355,7 @@ class Stored:
             return _ENTRIES.decode(self._details.entries)
 
     def entry(self, index: int) -> Entry:
-        """Return one of the entries, without decoding all."""
+        """Return the entry with this log index, without decoding all entries."""
         with self._unpacking:
             raw = self._raw_entries
             at = bisect_left(raw, index, key=lambda one: _ENTRY.decode(one).index)
@@ -357,7 +374,10 @@ class Stored:
         return _BLOBS.decode(self._packed.frames)
 
     def verify(self) -> Generator[None, None, Indexed]:
-        """Check all of it but the records' fields; yields where the caller may pause."""
+        """Check the whole chunk except the records' fields, and return it with its key hashes.
+
+        Yields where the caller may pause.
+        """
         hashes: set[int] = set()
         _ = self.entries
         # A newer release may record more tables.
@@ -373,10 +393,11 @@ class Stored:
         return Indexed(self._packed, [*hashes])
 
     def without(self, erasures: Erasures) -> Generator[None, None, Packed | None]:
-        """Return the chunk without what is erased, `None` if it has nothing of that.
+        """Return the chunk without the changes that `erasures` cover, or `None` if it has none.
 
-        Also outside its span. The entries stay, for their times; one that is left without
-        changes loses its reason. Yields where the caller may pause.
+        Changes outside the chunk's span are removed too. All entries stay, because their times are
+        needed, but an entry that is left without changes loses its reason. Yields where the caller
+        may pause.
         """
         if self._head.span.first >= erasures.index:
             return None
@@ -413,7 +434,7 @@ class Stored:
         return _packed(self.span, head, frames, _Details(_encode(entries), columns))
 
     def _unerased(self, table: str, erasures: Erasures) -> list[bool]:
-        """Say of each change of a job's record whether it stays."""
+        """Return, for each change in a table of job-related records, whether it is not erased."""
         kind, part = KINDS[table], self.part(table)
         columns = part.columns()
         if kind.table.types[0] is JobVersionKey:
@@ -428,9 +449,10 @@ class Stored:
         return [*map(ge, columns.indexes, map(ends.__getitem__, jobs))]
 
     def _old_job_id(self, table: str, position: int) -> str:
-        """Return the job of a change in a chunk of 0.2.0, which has no column for it.
+        """Return the job id of a change in a chunk from release 0.2.0, which has no such column.
 
-        Of a new record that chunk has only id and name, so the job may not be known.
+        For a newly created record such a chunk has only the id and the name, so the job may be
+        unknown. The result is then "".
         """
         part = self.part(table)
         name = part.columns().names[position]
@@ -464,10 +486,10 @@ class Stored:
         try:
             if self._frame[0] != number:
                 if not (frame := self._frames[number]):
-                    return None  # all of its records are new
+                    return None  # an empty frame: all its changes created records
                 self._frame = number, _RECORDS.decode(_decompress(frame))
             return kind.images.decode(self._frame[1][place])
-        except _FAULTS as error:  # `with` would cost a third of a patch's decoding
+        except _FAULTS as error:  # `with` would make decoding a patch a third slower
             raise DamagedChunkError(self.span.first, str(error)) from error
 
 

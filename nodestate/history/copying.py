@@ -1,7 +1,8 @@
-"""Filling the gaps of one server's history from its peers, the newest changes first.
+"""Fills the gaps in one server's history from its peers, the newest changes first.
 
-A request is a range of indexes, and its answer the newest chunks that have some of them.
-A peer of an earlier release, or one without a history, refuses it as it does any unknown kind.
+A request is a range of log indexes. The answer has the newest chunks that overlap the range. A peer
+of an earlier release, or one without a history, refuses the request, as it refuses any request of
+an unknown kind.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -18,15 +19,17 @@ from nodestate.model.encoding import MSGPACK, msgpack_decoder
 
 COPIED_CHUNKS_MAX: Final = 32
 COPIED_BYTES: Final = 1 << 20
-"""An answer ends with the chunk that brings it to this size: heartbeats wait behind it."""
+"""An answer ends with the chunk that brings it to this size, since Raft's heartbeats wait behind
+the answer."""
 COPIED_CHUNK_BYTES_MAX: Final = 6 << 20
-"""A larger chunk might not fit in a frame, and is not copied."""
+"""A larger chunk might not fit in a network frame, and is not copied."""
 PAUSE_S: Final = 0.05
-"""After each answer, so that copying leaves both servers to their clients."""
+"""The pause after each answer, so that copying leaves both servers time for their clients."""
 BACKOFF_S_MIN: Final = 1.0
 BACKOFF_S_MAX: Final = 300.0
 AWAITED_BACKOFF_S_MAX: Final = 4.0
-"""Once rounds that bring nothing are further apart, what damage took counts as a gap."""
+"""After damage, reads that need the lost entries are refused while peers are asked for them. Once
+the back-off between fruitless rounds exceeds this, the loss counts as an ordinary gap."""
 
 AskPeer = Callable[[str, bytes], Awaitable[bytes]]
 
@@ -37,7 +40,7 @@ _CHUNKS: Final = msgpack_decoder(list[Packed])
 async def answer(
     history: History, applied_index: Callable[[], int], request: bytes
 ) -> bytes:
-    """Answer a peer's request."""
+    """Return the newest stored chunks that overlap the range of indexes that a peer asks for."""
     first, last = _RANGE.decode(request)
     last = min(last, applied_index())
     if first <= last and history.unwritten_index() <= last:
@@ -66,9 +69,10 @@ async def answer(
 async def fill_gaps(
     history: History, peer_ids: Callable[[], Sequence[str]], ask: AskPeer
 ) -> None:
-    """Copy what peers have and this server lacks; a task, which never raises.
+    """Copy the history that peers have and this server lacks. Runs as a task, and never raises.
 
-    What nobody gave is asked for again, ever more rarely: the peer that has it may be down.
+    Gaps that no peer filled are asked for again, with a growing back-off: the peer that has those
+    entries may be down.
     """
     history.peer_ids = peer_ids
     backoff_s, left = BACKOFF_S_MIN, list[tuple[int, int]]()
@@ -99,7 +103,7 @@ async def _copy_from(history: History, peer_id: str, ask: AskPeer) -> None:
             given = _CHUNKS.decode(await ask(peer_id, MSGPACK.encode((first, last))))
             chunks = []
             for packed in given[:COPIED_CHUNKS_MAX]:
-                with suppress(DamagedChunkError):  # another peer's may be sound
+                with suppress(DamagedChunkError):  # another peer's copy may be sound
                     verifying = Stored(packed).verify()
                     chunks.append(await in_slices(verifying, history.clock))
             if chunks:

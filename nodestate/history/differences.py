@@ -1,6 +1,7 @@
-"""The fields in which two records differ, by their names and values in JSON.
+"""Finds the fields in which two records differ, with the names and values that JSON has.
 
-It is for people: indexes, time stamps and bookkeeping are left out, and long values are cut.
+The result is for people to read: indexes, timestamps and bookkeeping are left out, and long values
+are cut.
 """
 
 from collections.abc import Iterator
@@ -28,11 +29,11 @@ from nodestate.texts import common_length
 from nodestate.wire.history import FieldChange
 
 FIELDS_MAX: Final = 64
-"""Changed fields that are shown of one record."""
+"""The most changed fields that are shown for one record."""
 VALUE_LENGTH_MAX: Final = 1024
-"""Characters of a text that are shown, or bytes of another value's JSON."""
+"""The most characters that are shown of a text, or bytes of another value's JSON."""
 CONTEXT_LENGTH: Final = 40
-"""What is kept of the common beginning of two long texts."""
+"""How many characters of two long texts are shown before their first difference."""
 
 _STAMPS: Final = frozenset(
     {"CreateTime", "FinishedAt", "LastRestart", "ModifyTime", "RequireProgressBy"}
@@ -45,22 +46,26 @@ _BOOKKEEPING: Final = frozenset(
     | {"ExplicitPace", "HasReportedHealth", "KeyID", "Metrics", "WasHealthy"}
 )
 _OF_ONE_TYPE: Final = frozenset({(Condition, "Name"), (Condition, "Until")})
-"""Further fields that are not shown: one is in the path, and each renewal moves the other."""
+"""Fields that are hidden only in one type. A condition's name is in the field's path already, and
+its `Until` changes with each renewal."""
 _SIGNALS: Final = ".Attributes.os.signals"
-"""Nomad's agent lists them in another order after each start."""
+"""The path of a node's list of signals. Nomad's agent lists them in another order after each start,
+which is not shown as a change."""
 _OF_NEW: Final[dict[type, tuple[str, ...]]] = {
     Allocation: ("NodeName", "DesiredStatus", "ClientStatus"),
     Evaluation: ("TriggeredBy",),
 }
-"""What is shown of a new record, unless it is as every allocation begins."""
+"""The fields that are shown of a new record, by its type. The values `run` and `pending` are left
+out, since every allocation begins with them."""
 
 
 def differences(before: Any, after: Any) -> tuple[FieldChange, ...]:
-    """Compare two records, or two maps of fields; `before` is `None` for a new one.
+    """Return the fields that differ between two records, or between two maps of fields.
 
-    A node's events mostly repeat its other fields, so they are shown only if nothing else
-    changed. An allocation whose task fails or restarts gets a field `Failure`: the event that
-    says why may be one of many, or have come with an earlier report.
+    `before` is `None` for a new record. A node's events mostly repeat its other fields, so they are
+    shown only if nothing else changed. An allocation whose task fails or restarts gets an extra
+    field `Failure` with the cause, because the event that has the cause may be one of many, or may
+    have come with an earlier report.
     """
     if before is None and isinstance(after, msgspec.Struct):
         return tuple(
@@ -131,7 +136,7 @@ def _members(before: Any, after: Any) -> list[tuple[str, Any, Any]] | None:
 
 @cache
 def _fields_of(record_type: type[msgspec.Struct]) -> tuple[tuple[str, str, Any], ...]:
-    """Return attribute, name in JSON and default of each field that is shown."""
+    """Return the attribute name, the JSON name and the default of each field that is shown."""
     return tuple(
         (one.name, one.encode_name, one.default)
         for one in msgspec.structs.fields(record_type)
@@ -143,7 +148,10 @@ def _fields_of(record_type: type[msgspec.Struct]) -> tuple[tuple[str, str, Any],
 
 
 def _by_name(items: Any) -> dict[str, Any] | None:
-    """Return a list of records by name, if each has its own: task groups, tasks, holds."""
+    """Return a list's records by name (or owner), or `None` unless each has a unique one.
+
+    Task groups, tasks and holds are such lists.
+    """
     if not isinstance(items, list | tuple):
         return None
     named = {getattr(one, "name", getattr(one, "owner", "")): one for one in items}
@@ -182,7 +190,7 @@ def _shown(value: Any) -> Any:
 
 
 def _pruned(value: Any) -> Any:
-    """Return a value without the fields that are not shown, or not set."""
+    """Return a value without its fields that are hidden or not set."""
     if isinstance(value, msgspec.Struct):
         return {
             name: _pruned(one)

@@ -1,7 +1,8 @@
-"""Which changes and records the state's erasures cover.
+"""Decides which changes and records an erasure covers; an erasure removes a job's past.
 
-Nothing that they cover is written to the file or given to a reader. What the file had before
-is taken out chunk by chunk, and the file is then copied, which leaves its unused bytes behind.
+Nothing that an erasure covers is written to the history file or given to a reader. What the file
+held already is removed chunk by chunk. The file is then replaced by a copy, which does not have the
+old file's unused bytes.
 """
 
 from typing import Any, Final
@@ -18,14 +19,17 @@ FAILING_GAUGE: Final = "nodestate_history_failing"
 
 
 class Erasures:
-    """The erasures of a state, as they are now; `index` is that of the newest."""
+    """A copy of a state's erasures, each of which removes one job's past from the history.
+
+    `index` is the log index of the newest erasure.
+    """
 
     def __init__(self, state: State) -> None:
         self._erasures = state.erasures.copy()
         self.index = last_erasure_index(state)
 
     def index_of(self, namespace: str, job_id: str) -> int:
-        """Return the index before which a job is erased, 0 if it is not."""
+        """Return the log index before which a job's history is erased, or 0 if it never was."""
         found = (
             self._erasures.get(JobKey((namespace, one))) for one in lineage(job_id)
         )

@@ -1,15 +1,18 @@
-"""The SQLite file of one server's history; only this module talks to SQLite.
+"""Stores one server's history in an SQLite file; only this module talks to SQLite.
 
-A row is a chunk. `postings` says which chunks have changes of a record. It is divided into
-generations, so that insertions touch a few hot pages however large the file is.
+Each row of `chunks` is a chunk: the changes of consecutive log entries. `postings` is the index. A
+posting pairs the hash of a record's key with a chunk that has changes of that record. The postings
+are divided into generations, and new ones go into the newest generation, so that insertions touch
+only a few hot pages however large the file is.
 
-SQLite has no checksums, and a posting that is lost looks like a record that did not change. So
-the `seal` has the sum of the postings in each range of hashes, and a lookup adds up the range
-that it reads. A chunk whose postings are not under the seal is `unindexed`, and may have any
-record: so it is after damage, and in a file that an earlier release has written.
+SQLite has no checksums, and a lost posting looks like a record that did not change. So the table
+`seal` has a sum of the postings for each range of hashes, and a lookup adds up the range that it
+reads and compares the sums. A chunk whose postings the seal does not cover is `unindexed`: readers
+must assume that it may have any record. Chunks are unindexed after damage, and in a file that an
+earlier release has written.
 
-The `sqlite3` module gives up the interpreter lock at every row, and getting it back from a
-busy event loop takes milliseconds. So many values go in and out as one JSON text.
+The `sqlite3` module gives up the interpreter lock at every row, and getting the lock back from a
+busy event loop takes milliseconds. Therefore many values are passed in and out as one JSON text.
 """
 
 import asyncio
@@ -47,51 +50,59 @@ T = TypeVar("T")
 FILE_NAME: Final = "history.sqlite"
 LOG_NAME: Final = f"{FILE_NAME}-wal"
 COPY_NAME: Final = f"{FILE_NAME}.tmp"
-"""A start removes files with this suffix."""
+"""The name of the copy that `rewrite` makes. A server's start removes files with this suffix."""
 FORMAT: Final = 1
 UNINDEXED_FORMAT: Final = 2
-"""Of a file with unindexed chunks: 0.2.0 discards it, and does not pass over those."""
+"""The format number of a file with unindexed chunks. It makes release 0.2.0 discard the file; that
+release's lookups would otherwise miss those chunks."""
 DISPLACED: Final = "the disk was full, and the journal or a snapshot needed its room"
 FOREIGN: Final = "its path leads to another server's data"
 FILE_MODE: Final = 0o600
 PAGE_BYTES: Final = 4096
 POSTING_BYTES: Final = 24
-"""What a posting takes in the file, at most."""
+"""The most bytes that one posting takes in the file."""
 GENERATION_POSTINGS_MAX: Final = 1 << 14
 TRANSACTION_BYTES_MAX: Final = 16 << 20
 UNSYNCED_BYTES_MAX: Final = 4 << 20
-"""Bytes between checkpoints; one large sync would delay the journal's."""
+"""The most bytes written between two checkpoints; one large sync would delay the journal's
+syncs."""
 KEPT_BYTES_MIN: Final = 2 << 20
-"""What the history may grow to however full the disk is."""
+"""The history may grow to this size however full the disk is."""
 SHORT_TRANSACTION_BYTES: Final = 256 << 10
-"""What is added or given back at once while the disk is short, unless one chunk is larger."""
+"""How many bytes are added or freed at once while the disk is nearly full, unless one chunk is
+larger."""
 GIVE_WAY_S_MAX: Final = 5.0
 """How long a writer that found the disk full waits for the file's thread."""
 BUCKET_BITS: Final = 22
-"""Hashes that differ only in so many low bits share a sum."""
+"""Hashes that differ only in this many low bits share one sum in the seal."""
 MODULUS: Final = 65521
 _TERM: Final = f"(hash % {MODULUS} + 1) * (first % {MODULUS} + 1)"
-"""What a posting adds to its sum: any flipped bit changes it."""
+"""The SQL for what a posting adds to its sum in the seal; any flipped bit changes the value."""
 _FORMAT_VERSIONS: Final = slice(18, 20)
-"""In SQLite's header; with one above 2 it takes the file for read-only."""
+"""Where SQLite's header has its two format versions. With a version above 2, SQLite treats the file
+as read-only."""
 
 
 class Bounds(NamedTuple):
-    """How large the file and its write-ahead log may be together, and what stays free."""
+    """The limits on the history's use of the disk.
+
+    `bytes_max` is for the file and its write-ahead log together. The file stops growing when less
+    than `free_bytes_min` is free on its disk.
+    """
 
     bytes_max: int
     free_bytes_min: int
 
     @property
     def transaction_bytes(self) -> int:
-        """Return how much may be added at once; a larger chunk cannot be kept."""
+        """Return how many bytes one transaction may add; a larger chunk cannot be stored."""
         return min(self.bytes_max // 12, TRANSACTION_BYTES_MAX)
 
     @property
     def kept_bytes(self) -> int:
-        """Return what the file is trimmed to.
+        """Return the size that the file is trimmed to.
 
-        The rest is for one transaction in the file, and for the write-ahead log.
+        The rest of `bytes_max` is room for one more transaction, and for the write-ahead log.
         """
         return self.bytes_max - 4 * self.transaction_bytes
 
@@ -102,16 +113,22 @@ def cost_of(chunk: Indexed) -> int:
 
 
 class _Seal(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """What the index must add up to; it is written in the transaction that changes the index."""
+    """The sums that the file's index must add up to, by which damage to the index is found.
+
+    The seal is written in the same transaction that changes the index.
+    """
 
     sums: tuple[int, ...] = (0,) * (1 << 32 - BUCKET_BITS)
     chunk_sum: int = 0
-    """Of the indexed chunks, each with its generation."""
+    """The sum of a checksum of each indexed chunk's first index and generation."""
     erased_index: int = 0
 
 
 class Found(NamedTuple):
-    """The first indexes of the chunks that have each hash, and of those that may have any."""
+    """The result of a lookup in the file's index; each chunk is named by its first log index.
+
+    `firsts` has the chunks for each hash. The chunks in `unindexed` may have any hash.
+    """
 
     firsts: dict[int, list[int]]
     unindexed: frozenset[int]
@@ -148,62 +165,69 @@ _PASSING: Final = frozenset(
         sqlite3.SQLITE_READONLY,
     }
 )
-"""Errors that say nothing against what the file holds."""
+"""SQLite errors that do not mean that the file is damaged."""
 _SUMS: Final = msgspec.json.Decoder(dict[int, int])
 _LOOKED_UP: Final = msgspec.json.Decoder(dict[int, tuple[int, list[int]]])
 _OF_BAD_VALUES: Final = (LookupError, OverflowError, TypeError, ValueError)
 
 
 class HistoryFile:
-    """The file in a directory, used on a thread of its own, which starts at the first call.
+    """The SQLite file that stores one server's history as chunks of changes.
 
-    Without a directory it is in memory and used on the event loop, as simulations need it.
+    The file is used on a thread of its own, which starts at the first call. If `directory` is
+    `None`, the database is in memory and is used on the event loop, as simulations need.
+
     Calls raise `HistoryError`, or `DamagedHistoryError` if only `discard` can help.
     """
 
     def __init__(self, directory: Path | None) -> None:
         self._path = None if directory is None else directory / FILE_NAME
         self._thread: ThreadPoolExecutor | None = None
-        self._lock = threading.Lock()  # against `give_way`
-        self._closing = threading.Lock()  # to interrupt what is being closed may crash
+        self._lock = threading.Lock()  # keeps `give_way` out during other work
+        self._closing = threading.Lock()  # interrupting a closing connection may crash
         self._connection: sqlite3.Connection | None = None
         self._bounds = Bounds(0, 0)
         self._inode = 0
         self._is_displaced = False
         self._seal = _Seal()
-        self._generations: dict[int, int] = {}  # of each indexed chunk
+        self._generations: dict[int, int] = {}  # by each indexed chunk's first index
         self._chunk_counts: Counter[int] = Counter()  # by generation
         self._generation = 0
-        self._posted: set[int] = set()  # the chunks that this generation has had
-        self._posting_room = 0  # in this generation
+        self._posted: set[int] = set()  # chunks ever posted in this generation
+        self._posting_room = 0  # how many more postings this generation takes
         self._unused_bytes = 0
         self._free_bytes = 0
-        self._frozen_bytes = 0  # what is kept while the disk is short; else 0
+        self._frozen_bytes = 0  # the size limit while the disk is nearly full; else 0
         self.is_path_foreign: Callable[[], bool] = lambda: False
-        """SQLite works by path, so the file rests while another server's data is there."""
+        """Says whether the path now leads to another server's data. SQLite finds its files by path,
+        so the file is not used while that is so."""
         self.unindexed: frozenset[int] = frozenset()
         """The first indexes of the chunks that wait for `index`."""
         self.byte_count = 0
         """The bytes in use, as of the last write."""
         self.is_new = False
-        """Whether the last `open` has made the file."""
+        """Whether the last `open` created the file."""
         self.was_seal_broken = False
-        """Whether the last `open` has found other chunks than the seal has."""
+        """Whether the last `open` found a seal that was damaged or did not match the chunks."""
 
     @property
     def is_disk_short(self) -> bool:
-        """Say whether the file has stopped growing, so as to leave the disk to the journal."""
+        """Say whether the disk is nearly full: the file stops growing, to spare the journal."""
         return self._frozen_bytes > 0
 
     @property
     def transaction_bytes(self) -> int:
-        """Return how much is added at once, unless one chunk is larger."""
+        """Return how many bytes are added in one transaction, unless one chunk is larger."""
         usual = self._bounds.transaction_bytes
         return min(usual, SHORT_TRANSACTION_BYTES) if self.is_disk_short else usual
 
     @property
     def kept_bytes(self) -> int:
-        """Return what the file is trimmed to: on a short disk, no more than stays free."""
+        """Return the size that the file is trimmed to.
+
+        On a nearly full disk the file does not grow, and keeps no more bytes than stay free. It may
+        still keep `KEPT_BYTES_MIN`.
+        """
         if not self.is_disk_short:
             return self._bounds.kept_bytes
         half = (self.byte_count + self._unused_bytes + self._free_bytes) // 2
@@ -213,7 +237,7 @@ class HistoryFile:
 
     @property
     def erased_index(self) -> int:
-        """Return up to which erasure no byte of the file has anything that is erased."""
+        """Return the index of the last erasure whose data is gone from every byte of the file."""
         return self._seal.erased_index
 
     @property
@@ -222,7 +246,7 @@ class HistoryFile:
 
     @property
     def is_there(self) -> bool:
-        """Say whether the directory has the file or its log, open or not."""
+        """Say whether the file or its write-ahead log exists, whether or not it is open."""
         return any(map(os.path.isfile, self._paths()))
 
     @property
@@ -239,7 +263,7 @@ class HistoryFile:
         await self._run(self._check)
 
     async def add(self, chunks: Sequence[Indexed]) -> None:
-        """Store chunks, all or none; each replaces the one with its first index."""
+        """Store chunks in one transaction; each replaces any chunk with the same first index."""
         await self._run(self._add, chunks)
 
     async def index(self, chunks: Sequence[Indexed]) -> None:
@@ -251,7 +275,7 @@ class HistoryFile:
         await self._run(self._discard_index)
 
     async def read(self, spans: Sequence[Span]) -> list[Packed]:
-        """Return the chunks of these spans, without those that were removed meanwhile."""
+        """Return the chunks of these spans, leaving out any chunk that was removed meanwhile."""
         return await self._run(self._read, spans)
 
     async def find(self, hashes: Sequence[int]) -> Found:
@@ -269,8 +293,8 @@ class HistoryFile:
     async def rewrite(self, cluster_id: str) -> list[Span]:
         """Replace the file by a copy of its rows, and return the spans as `open` does.
 
-        Only that is sure to leave nothing of deleted rows, in free pages, in the unused parts
-        of other pages, or in the write-ahead log.
+        Only a copy is sure to keep nothing of deleted rows. Their bytes may otherwise remain in
+        free pages, in the unused parts of other pages, or in the write-ahead log.
         """
         return await self._run(self._rewrite, cluster_id)
 
@@ -278,7 +302,7 @@ class HistoryFile:
         await self._run(self._set_erased_index, index)
 
     async def sync(self) -> None:
-        """Have all chunks on the disk."""
+        """Make all stored chunks durable."""
         await self._run(self._execute, "PRAGMA wal_checkpoint")
 
     async def discard(self) -> None:
@@ -286,9 +310,10 @@ class HistoryFile:
         await self._run(self._discard)
 
     def give_way(self) -> None:
-        """Delete the file, for a writer that found the disk full; blocks, on any thread.
+        """Delete the file to make room for a write that found the disk full.
 
-        Calls raise `DisplacedHistoryError` from then on, until `discard`.
+        This blocks, and may be called on any thread. Other calls raise `DisplacedHistoryError` from
+        then on, until `discard`.
         """
         with self._closing:
             if self._connection is not None:
@@ -303,7 +328,7 @@ class HistoryFile:
                 self._lock.release()
 
     def close(self) -> None:
-        """Wait for the thread, and close the file; one in memory keeps what it has."""
+        """Wait for the thread, and close the file. A database in memory keeps its contents."""
         if self._thread is not None:
             self._thread.submit(self._alone, self._disconnect)
             self._thread.shutdown()
@@ -328,7 +353,7 @@ class HistoryFile:
         except (MemoryError, RuntimeError) as error:  # no thread can be started
             raise HistoryError(repr(error)) from error
 
-    # These run on the thread.
+    # The methods below run on the file's thread.
 
     def _alone(self, work: Callable[..., T], *arguments: Any) -> T:
         with self._lock:
@@ -379,7 +404,8 @@ class HistoryFile:
         self._check_path()
         if self._path is not None:
             self._disconnect()
-            # SQLite would let everybody read it. It gives its other file this one's mode.
+            # Create the file here, because SQLite would let everybody read it. SQLite gives the
+            # write-ahead log the same mode.
             descriptor = os.open(self._path, os.O_CREAT | os.O_RDWR, FILE_MODE)
             with open(descriptor, "rb") as file:  # noqa: PTH123  no path
                 header = file.read(_FORMAT_VERSIONS.stop)
@@ -397,8 +423,9 @@ class HistoryFile:
                 weakref.finalize(self, self._connection.close)
         unsynced_bytes = min(self._bounds.transaction_bytes // 2, UNSYNCED_BYTES_MAX)
         self._connection.executescript(
-            # Shared use needs a mapped file, whose faults would kill the process with
-            # SIGBUS; and another reader would keep the write-ahead log from being reused.
+            # Lock exclusively. Shared use needs a memory-mapped file, whose I/O errors would kill
+            # the process with SIGBUS; and another reader would keep the write-ahead log from being
+            # reused.
             "PRAGMA locking_mode = EXCLUSIVE;"
             f"PRAGMA page_size = {PAGE_BYTES};"
             "PRAGMA secure_delete = OFF;"
@@ -424,7 +451,7 @@ class HistoryFile:
         ).fetchone()
         spans = msgspec.json.decode(listed, type=list[Span])
         in_order = sorted(spans, key=attrgetter("first"))
-        # A reader passes over chunks by their spans.
+        # Check the spans now: readers skip chunks by their spans, without reading the chunks.
         if [*map(_checksum, spans)] != msgspec.json.decode(checksums) or any(
             one.last >= later.first for one, later in pairwise(in_order)
         ):
@@ -435,7 +462,10 @@ class HistoryFile:
         return in_order
 
     def _open_index(self, generations: dict[int, int]) -> None:
-        """Take the index as it is if the seal has these chunks in these generations."""
+        """Keep the file's index if the seal matches the stored chunks, and else discard the index.
+
+        `generations` has each chunk's generation, by the chunk's first index.
+        """
         listed = self._execute("SELECT json_group_array(generation) FROM generations")
         kept = {*_integers(listed)}
         self._generation = max([0, *kept, *generations.values()])
@@ -463,7 +493,10 @@ class HistoryFile:
         self._measure()
 
     def _transaction(self) -> sqlite3.Connection:
-        """Begin one; the result commits it at the end of a `with`, or rolls it back."""
+        """Begin a transaction, and return the connection.
+
+        Leaving the connection's `with` block commits, or rolls back after an exception.
+        """
         self._execute("BEGIN")
         return self._connected()
 
@@ -481,15 +514,19 @@ class HistoryFile:
     def _index(
         self, chunks: Sequence[Indexed], rows: Sequence[tuple[Any, ...]] = ()
     ) -> None:
-        """Write the spans and postings of chunks, with any `rows` of their contents."""
+        """Write the spans and postings of chunks, and in the same transaction any `rows`.
+
+        `rows` are the chunks' contents; there are none if stored chunks are only being indexed.
+        """
         self._check()
         needed_bytes = sum(map(cost_of, chunks))
-        # In the write-ahead log, and in the file.
+        # The chunks need room twice: in the write-ahead log, and in the file.
         if self.is_disk_short and self._free_bytes < 2 * needed_bytes:
             raise HistoryError("its disk is full")
         hashes = {one.span.first: own for one, own in chunks}
         if self._posting_room <= 0 or not self._posted.isdisjoint(hashes):
-            # A transaction rewrites all pages of its generation.
+            # Begin a new generation, and limit its size: a transaction rewrites all pages of its
+            # generation.
             fitting = self._bounds.transaction_bytes // 4 // POSTING_BYTES
             self._posting_room = min(fitting, GENERATION_POSTINGS_MAX)
             self._generation, self._posted = self._generation + 1, set()
@@ -519,9 +556,12 @@ class HistoryFile:
         self._measure()
 
     def _commit(self, left: set[int], entered: dict[int, int], sums: list[int]) -> None:
-        """End a transaction in which chunks have left their generation, or entered one.
+        """Update the seal, and commit a transaction that added, replaced or removed chunks.
 
-        A generation without chunks loses its postings.
+        Chunks are named by their first index. Those in `left` leave their old generation, if they
+        had one, and `entered` maps chunks to their new generation. A generation that is left
+        without chunks loses its postings. `sums` are the seal's sums, with any new postings added
+        already.
         """
         before = {k: self._generations[k] for k in left if k in self._generations}
         changes = Counter(entered.values())
@@ -565,7 +605,7 @@ class HistoryFile:
         )
         found = {row[0]: row[1:] for row in rows}
         return [
-            # A chunk that is lost has empty blobs, and so is found to be damaged.
+            # A chunk whose row is lost gets empty blobs, so that decoding reports it as damaged.
             Packed(span, *found.get(span.first, (b"", b"")))
             for span in spans
             if span.first in self._generations or span.first in self.unindexed
@@ -610,7 +650,7 @@ class HistoryFile:
 
     def _rewrite(self, cluster_id: str) -> list[Span]:
         self._check_in_place()
-        # Damage may have left a chunk without its span, where no erasure has looked.
+        # Damage may have left a chunk without its span. No erasure has looked at such a chunk.
         self._execute(
             "DELETE FROM chunks WHERE first NOT IN (SELECT value FROM json_each(?))",
             _json([*self._generations, *self.unindexed]),

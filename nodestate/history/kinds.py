@@ -1,4 +1,7 @@
-"""The tables whose changes are recorded. Any other, such as those of secrets, is left out."""
+"""Lists the tables whose changes the history records, and how each is stored and shown.
+
+Any other table, such as those of secrets, is left out of the history.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -16,7 +19,7 @@ from nodestate.model.secrets import holds_secrets
 LEADER: Final = "leader"
 MEMBERS: Final = "members"
 RESTORE: Final = "restore"
-"""Names of tables for what changes outside the state."""
+"""Pseudo-tables, for changes outside the state: of the leader, of the members, and restores."""
 
 Fields = dict[str, Any]
 
@@ -28,13 +31,16 @@ _JOB_ID: Final = attrgetter("job_id")
 
 @dataclass(frozen=True)
 class Kind:
-    """How a table's changes are recorded and shown.
+    """Describes how the changes of one table are recorded and shown.
 
-    Without a `word` they serve time travel alone. Without a `table` a record is a `Fields`,
-    and is stored both before and after. The functions take a record; `id_of_key` is for
-    kinds whose records have no id. `frame_records` are encoded and compressed in one step, and
-    unpacked to read one of them: so few, where one may have a megabyte. A kind with
-    `job_id_of` is erased with its job.
+    - `word` is the kind's name in answers. If it is empty, the changes serve only reads of the
+      past.
+    - `table` is `None` for a change outside the state. Its record is then a `Fields`, and is stored
+      both before and after the change.
+    - The `*_of` functions take a record. `id_of_key` takes a key, for kinds without `id_of`.
+    - `frame_records` records are encoded and compressed together, and all are decompressed to read
+      one. So the number is small for tables whose records may have a megabyte.
+    - A kind with `job_id_of` is erased together with its job.
     """
 
     word: str
@@ -53,7 +59,7 @@ class Kind:
 
     @cached_property
     def has_job_ids(self) -> bool:
-        """Say whether its changes need a column of job ids, which neither key nor name is."""
+        """Say whether chunks need a column of job ids, because neither key nor name has the id."""
         is_apart = self.job_id_of not in {None, self.name_of}
         return is_apart and self.table.types[0] is str
 
@@ -112,6 +118,6 @@ KINDS: Final = {
     MEMBERS: Kind("member"),
     RESTORE: Kind("restore"),
 }
-"""By table, in the order in which an entry's changes are shown."""
+"""The kinds by table name, in the order in which an entry's changes are shown."""
 
 TABLE_OF_WORD: Final = {kind.word: name for name, kind in KINDS.items() if kind.word}

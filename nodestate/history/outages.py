@@ -1,4 +1,8 @@
-"""Finds the outages of nodes by undoing the history, so an outage's end is met before its start."""
+"""Finds the outages of nodes: the periods in which a node was down or disconnected.
+
+The search undoes the history from the newest change backwards, so it meets an outage's end before
+its start.
+"""
 
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable, Collection, Iterator
@@ -34,7 +38,11 @@ _LAPSES: Final = {
 
 
 class SearchedNode(NamedTuple):
-    """A node's last record, and for how much of the window the history knows the node."""
+    """A node that an outage search has covered.
+
+    `node` is its last record. `known_ns` is for how long, within the searched time window, the
+    history knows the node.
+    """
 
     node: Node
     is_purged: bool
@@ -42,7 +50,10 @@ class SearchedNode(NamedTuple):
 
 
 class _Found(msgspec.Struct, gc=False):
-    """An outage, as far back as it is known yet. `node` is the node's last record."""
+    """An outage that the backward search has found; `start` is filled in when the search meets it.
+
+    `node` is the node's last record.
+    """
 
     node: Node
     status: str
@@ -56,7 +67,11 @@ class _Found(msgspec.Struct, gc=False):
 
 
 class OutageSearch:
-    """One search, among the nodes whose last record `is_wanted`; with `keys`, only among those."""
+    """One search of the history for the outages of nodes within a time window.
+
+    It covers the nodes whose last record passes `is_wanted`. If `keys` is given, only those nodes
+    are considered.
+    """
 
     def __init__(
         self,
@@ -78,14 +93,16 @@ class OutageSearch:
         self._answer = OutageList()
         self._without_start: dict[NodeKey, _Found] = {}
         self._without_reason: dict[NodeKey, list[_Found]] = {}
-        """A node keeps only ten events, so an older record may have to say why it is closed."""
+        """The outages during maintenance whose reason is not yet known. A node keeps only ten
+        events, so only an older record may still say why the node was made ineligible."""
 
     async def between(
         self, since_ns: int, until_ns: int, now_ns: int
     ) -> tuple[OutageList, Iterator[Outage]]:
-        """Return the answer, and apart from it the outages; `RequestError` if over a limit.
+        """Search a time window; return an `OutageList` without outages, and the outages apart.
 
-        Each outage is made and freed as it is taken: freeing all at once would hold up the loop.
+        Raises `RequestError` if the search exceeds a limit. The iterator builds and frees each
+        outage as it is taken, since freeing all at once would block the event loop.
         """
         timeline = self._timeline
         begins = await timeline.travel_beginning()
@@ -164,7 +181,7 @@ class OutageSearch:
                 self._undo(change)
                 await pace.pause_if_due()
 
-        # Before the window, only the nodes with an unfinished outage are followed.
+        # Before the window, follow only the nodes with an outage that lacks its start or reason.
         unfinished = self._without_start.keys() | self._without_reason.keys()
         earlier = timeline.undo_nodes(
             first_index, self._since_index, undone, unfinished
@@ -188,7 +205,8 @@ class OutageSearch:
             if not was_out:
                 self._note_start(key, after, entry)
             elif after.scheduling_eligibility != INELIGIBLE:
-                # The earliest change that leaves the node open is met last.
+                # The search goes backwards, so this ends as the earliest time in the outage at
+                # which the node was eligible.
                 self._without_start[key].opened_ns = entry.at_ns
         self._explain(key, before)
         if entry.index <= self._since_index:
@@ -202,7 +220,7 @@ class OutageSearch:
             self._note_joining(key, after, Timestamp(entry.at_ns))
 
     def _note_joining(self, key: NodeKey, node: Node, at: Timestamp) -> None:
-        """Take the node for absent in all time before, until an earlier purge is met."""
+        """Count the node as absent for all time before `at`; an earlier purge corrects that."""
         self._absent_ns[key] += self._answer.inside_ns(NO_TIME, at)
         if self._keys is not None:
             self._answer.joined.setdefault(node.id, at)
@@ -245,14 +263,17 @@ class OutageSearch:
         if key not in self._without_reason:
             return
         if node is None or node.scheduling_eligibility != INELIGIBLE:
-            del self._without_reason[key]  # the node was closed without a reason
+            del self._without_reason[key]  # it was made ineligible without a reason
         elif reason := _maintenance_reason(node):
             for found in self._without_reason.pop(key):
                 found.reason = reason
 
 
 def _cause(node: Node, start: Entry) -> str:
-    """Say how an outage began; of one from before the history, only the node's events tell."""
+    """Return the cause of an outage, or "" if it is unknown.
+
+    If the outage began before the history does, the cause comes from the node's events.
+    """
     if start.index:
         return TTL if start.operation in _LAPSES else REPORTED
     for event in reversed(node.events):

@@ -1,8 +1,8 @@
-"""The stored form of a node's change, which leaves out what stayed the same.
+"""Makes and undoes patches: the stored form of a node's change, without what stayed the same.
 
-A node has kilobytes of facts and events, and most writes only move its status or close it:
-encoding it whole would cost a fifth of such a write. So the node before a change is found by
-undoing patches, from the next one that has the whole node, or else from today's node.
+A node has kilobytes of facts and events, and most writes only change its status or eligibility.
+Encoding the whole node would cost a fifth of such a write. So the node before a change is found by
+undoing patches, starting from the next patch that has the whole node, or else from today's node.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -23,11 +23,14 @@ from nodestate.model.node import (
 from nodestate.model.text import Timestamp
 
 WHOLE_EVERY: Final = 16
-"""One in this many changes of a node has the whole node, which bounds the undoing."""
+"""One in this many patches of a node has the whole node, which limits how many must be undone."""
 
 
 class _Moving(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """The fields that every patch has. A change of any other is stored whole."""
+    """The fields of a node that change often, and that every patch has.
+
+    If a field changes that patches do not cover, the whole node is stored.
+    """
 
     status: NodeStatus
     status_description: str
@@ -38,7 +41,7 @@ class _Moving(msgspec.Struct, frozen=True, gc=False, array_like=True):
     last_drain: LastDrain | None
 
 
-# Slices of a node's fields cost a third of picking them by name.
+# Slicing the tuple of a node's fields takes a third of the time of picking them by name.
 _START: Final = Node.__struct_fields__.index("status")
 _END: Final = _START + len(_Moving.__struct_fields__)
 _REST: Final = _END + 3
@@ -52,19 +55,24 @@ _EVENT: Final = msgpack_decoder(NodeEvent)
 
 
 class Patch(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """A change of a node that existed: its oldest events were `dropped`, and others `added`."""
+    """One change of an existing node, in the form in which the history stores it.
+
+    `was` and `now` are the often-changing fields before and after the change. `dropped` are the
+    oldest events, which the change removed, and `added` are the new events. `before` and `after`
+    are the whole node, which only some patches have.
+    """
 
     modify_index: int
-    """The node's before the change."""
+    """The node's `modify_index` before the change."""
     was: _Moving
     now: _Moving
     dropped: tuple[NodeEvent, ...]
     added: tuple[msgspec.Raw, ...]
-    """Undoing only counts them."""
+    """The new events stay encoded, because undoing needs only their number."""
     before: Node | None = None
     after: Node | None = None
     untils: tuple[Timestamp, ...] | None = None
-    """Only of a renewal of conditions: the `until` of each before it."""
+    """Set only if the change just renewed the node's conditions: each one's former `until`."""
 
 
 def _with_untils(node: Node, untils: Iterable[Timestamp]) -> Node:
@@ -74,7 +82,7 @@ def _with_untils(node: Node, untils: Iterable[Timestamp]) -> Node:
 
 
 def renewed_untils(before: Node, after: Node) -> tuple[Timestamp, ...] | None:
-    """Return the former ends of a node's conditions, if nothing else of it has changed."""
+    """Return each condition's former `until` if the change only renewed conditions, else `None`."""
     was, now = before.conditions, after.conditions
     if not was or not now or was == now or len(was) != len(now):
         return None
@@ -88,7 +96,10 @@ def _with(node: Node, moving: _Moving, events: tuple[NodeEvent, ...]) -> Node:
 
 
 def compared(patches: Sequence[Patch]) -> tuple[Node, Node]:
-    """Return two nodes that differ as the node before and after consecutive changes did."""
+    """Return two nodes whose differences are those that these consecutive patches made.
+
+    The nodes serve only for comparing: fields that did not change may be left at their defaults.
+    """
     pairs = [(one.before, one.after) for one in patches if one.before and one.after]
     before, after = (pairs[0][0], pairs[-1][1]) if pairs else (Node(), Node())
     added = tuple(_EVENT.decode(event) for patch in patches for event in patch.added)
@@ -99,7 +110,10 @@ def compared(patches: Sequence[Patch]) -> tuple[Node, Node]:
 
 
 class Undoing:
-    """Consecutive changes of one node, none of them whole, the oldest first."""
+    """Collects consecutive patches of one node, oldest first, so as to undo them all at once.
+
+    It is for patches that lack the whole node.
+    """
 
     __slots__ = ("_added_count", "_dropped", "_modify_index", "_untils", "_was")
 
@@ -128,7 +142,11 @@ def make_patches(
     afters: Sequence[Node | None],
     counts: dict[str, int],
 ) -> Iterator[tuple[Any, ...] | None]:
-    """Yield what encodes as a `Patch` for each change; `counts` says when a node is whole."""
+    """Yield for each change a tuple that encodes as a `Patch`, or `None` for a new node.
+
+    `counts` counts each node's changes, and is updated: it decides which patches get the whole
+    node.
+    """
     for key, before, after in zip(keys, befores, afters, strict=True):
         if before is None:
             yield None
@@ -145,7 +163,8 @@ def make_patches(
             cut = _dropped_count(was, now)
         added = now[len(was) - cut :]
         patch = before.modify_index, moving, new[_START:_END], was[:cut], added
-        # Counts begin apart, or nodes that change in step would all be whole at once.
+        # Each node's count starts at a different number. Otherwise nodes that change in step would
+        # all be stored whole at the same time.
         count = counts[key] = counts.get(key, len(counts)) + 1
         if before.conditions and (untils := renewed_untils(before, after)):
             yield *patch, None if count % WHOLE_EVERY else before, None, untils

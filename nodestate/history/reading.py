@@ -1,6 +1,7 @@
-"""Reading the history: pages of entries, tables as they were, and what differs between two.
+"""Reads the history: pages of entries, tables at an earlier index, and diffs of two indexes.
 
-All of it runs in slices on the event loop, on a `Timeline` that stays at one index.
+All reading runs in slices on the event loop, through a `Timeline`: a view of the history that stays
+at one log index while further entries are applied.
 """
 
 from bisect import bisect_left, bisect_right
@@ -50,29 +51,29 @@ from nodestate.wire.history import (
 )
 
 SHOWN_CHANGES_MAX: Final = 20
-"""Changed records that are shown of one entry. Nodes are shown beyond that, since whoever looks
-at a failed rack wants each name, and their batches have a limit already."""
+"""The most changed records that are shown for one entry. Nodes are exempt: a person who looks at a
+failed rack wants each name, and a batch of nodes has a limit already."""
 PAGE_CHANGES_MAX: Final = 4000
-"""A page ends with the entry that brings it to so many shown records."""
+"""A page ends with the entry that brings it to this many shown records."""
 LOOKED_UP_KEYS_MAX: Final = 256
 """For more nodes than these, reading every chunk is cheaper than looking each node up."""
 DIFFERING_RECORDS_MAX: Final = 500
-"""Records of one kind that a diff shows."""
+"""The most records of one kind that a diff shows."""
 SEARCH_S_MAX: Final = 0.5
 """How long one page searches; it then ends early, with a token for the next."""
 UNDO_S_MAX: Final = 20.0
 """How long a read of the past may take to undo the later changes."""
 AHEAD_NS_MAX: Final = 5 * NANOSECONDS
-"""A time this far ahead stands for now: the reader's clock is another one."""
+"""A requested time up to this far in the future means now, since the client's clock may differ."""
 ACTOR_PREFIX_LENGTH_MIN: Final = 8
 FETCHED_CHUNKS_MAX: Final = 32
 CACHED_CHUNKS_MAX: Final = 64
 STEP_RECORDS: Final = 256
-"""Records that are looked at between two looks at the clock."""
+"""How many records are handled between two checks of whether to let other tasks run."""
 STEP_CHANGES: Final = 16
-"""Changes that are decoded between two looks at the clock."""
+"""How many changes are decoded between two checks of whether to let other tasks run."""
 UNDONE_RECORDS_MAX: Final = 200_000
-"""Old records of one table that a read of the past may hold in memory."""
+"""The most old records of one table that a read of the past may hold in memory."""
 COPYING: Final = "the history was damaged here, and is being copied; try again"
 
 _FIRST: Final = attrgetter("first")
@@ -82,7 +83,7 @@ _LOST: Final = object()
 
 
 class Subject(NamedTuple):
-    """One changed record, as far as it is known without decoding it."""
+    """Identifies a changed record, by the facts that a chunk gives without decoding the record."""
 
     table: str
     key: Any
@@ -92,7 +93,7 @@ class Subject(NamedTuple):
 
 
 class NodeChange(NamedTuple):
-    """One change of a node; a record is `None` where the node did not exist."""
+    """One change of a node. `before` is `None` for a new node, and `after` for a purged node."""
 
     entry: Entry
     key: NodeKey
@@ -101,7 +102,7 @@ class NodeChange(NamedTuple):
 
 
 class When(msgspec.Struct, frozen=True):
-    """A moment of the past: an index, or else a time."""
+    """A moment in the past: the log index `index`, or the time `at_ns` if `index` is `None`."""
 
     index: int | None
     at_ns: int = 0
@@ -112,9 +113,10 @@ Sees = Callable[[Subject], bool] | None
 
 
 class Wanted(msgspec.Struct, frozen=True, kw_only=True):
-    """Which entries a page has. With a `key` the tables have keys of one type.
+    """The filters that select the entries for one page of the history.
 
-    `text` and `value` are case-folded.
+    `count` is the page's size. If `key` is given, all of `tables` must have keys of its type.
+    `text` and `value` must be case-folded.
     """
 
     tables: Collection[str]
@@ -142,7 +144,11 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _Found(NamedTuple):
-    """A record that an entry changed, and the positions of its first and last change."""
+    """A record that one entry changed.
+
+    `first` and `last` are the positions of the entry's first and last change of the record, among
+    the chunk's changes of that table.
+    """
 
     subject: Subject
     chunk: Chunk
@@ -151,7 +157,10 @@ class _Found(NamedTuple):
 
 
 class _Match(NamedTuple):
-    """An entry of a page, how many wanted records it changed, and the first of them."""
+    """An entry for a page, with the records that it changed and that the filters select.
+
+    `counts` has the number of those records by kind, and `shown` has the ones that are shown.
+    """
 
     entry: Entry
     counts: dict[str, int]
@@ -174,14 +183,18 @@ async def reading(history: History, view: StateView) -> AsyncIterator["Timeline"
 
 
 class Timeline:
-    """The history up to `index`, and the tables at that index."""
+    """A reader's fixed view of the history up to log index `index`, and of the tables there.
+
+    Entries that are applied later do not change the view.
+    """
 
     def __init__(self, history: History, index: int) -> None:
         self._history = history
         self._pace = Pace(history.clock, steps_max=1024)
         self.index = index
         self.ages: NamespaceAges | None = None
-        """If set, what is older than its namespace is left out."""
+        """If set, records and changes that are older than their namespace are hidden. They may
+        belong to an earlier owner of the namespace's name."""
         self._began_s = history.clock.monotonic_s()
         self._began = history.began_index, history.began_ns
         self._tables: dict[str, Pinned[Any, Any]] = {
@@ -212,7 +225,8 @@ class Timeline:
                 self._in_memory[spans[-1].first] = batch
         firsts = [*map(_FIRST, spans[1:]), index + 1]
         if spans and spans[0].last == FIRST_INDEX < firsts[0] - 1:
-            # The formation, then a snapshot: in an imported cluster nothing lies between.
+            # The history has the cluster's formation, and then jumps to a snapshot. In an imported
+            # cluster no entries lie between, so drop the formation and report no gap.
             del spans[0], firsts[0]
             self._stored_count = max(self._stored_count - 1, 0)
         after_lasts = [span.last + 1 for span in spans]
@@ -220,7 +234,7 @@ class Timeline:
         self.gaps = [(start, first - 1) for start, first in pairs if start < first]
 
     def note(self, change: Change) -> None:
-        """Keep what an entry after `index` overwrites."""
+        """Keep the record that a change after `index` overwrites, so that the view stays fixed."""
         if change.table in self._tables:
             self._tables[change.table].note(change)
 
@@ -238,7 +252,7 @@ class Timeline:
     async def _walk(
         self, spans: Iterable[Span], count: int = 4, *, is_cached: bool = True
     ) -> AsyncIterator[tuple[Span, Chunk]]:
-        """Yield the chunks of spans, reading `count` of them first, and then ever more."""
+        """Yield each span with its chunk; reads `count` chunks first, then more at a time."""
         rest, count = iter(spans), min(count, FETCHED_CHUNKS_MAX)
         while some := [*islice(rest, count)]:
             known = {
@@ -250,7 +264,7 @@ class Timeline:
             if missing:
                 read = await self._history.file.read(missing)
                 if self._history.revision != self._revision:
-                    raise TrimmedHistoryError  # a new copy may be cut elsewhere
+                    raise TrimmedHistoryError  # a peer's chunks may have other bounds
                 packed = {one.span.first: one for one in read}
             for span in some:
                 chunk = known[span.first]
@@ -280,17 +294,21 @@ class Timeline:
         return chunk if rest is None else Stored(rest)
 
     async def _look_up(self, keys: Sequence[Any]) -> None:
-        """Learn which chunks of the file have these keys."""
+        """Look up in the file's index which chunks have these keys, and remember the result."""
         hashes = [*{*key_hashes(keys)}.difference(self._postings)]
         if hashes and self._stored_count:
             found = await self._history.file.find(hashes)
             if self._history.revision != self._revision:
-                raise TrimmedHistoryError  # the postings may be of other chunks than ours
+                raise TrimmedHistoryError  # the index may now describe other chunks
             self._postings |= found.firsts
             self._unindexed |= found.unindexed
 
     async def _look_up_next(self, found: Iterable[_Found]) -> None:
-        """Look up at once the records whose next change is needed to show this one."""
+        """Look up, in one query, the chunks that have the next change of each of these records.
+
+        The next change holds the record as it was after this change. Nodes are left out: their
+        patches have both sides.
+        """
         subjects = (one.subject for one in found)
         await self._look_up([s.key for s in subjects if not KINDS[s.table].is_patched])
 
@@ -310,13 +328,13 @@ class Timeline:
                 if place < self._stored_count and spans[place].first == first
             ]
             spans = stored + spans[self._stored_count :]
-        word = f" {table} "  # `Span.has`, without a call for each of many thousands
+        word = f" {table} "  # `Span.has`, inlined: there may be many thousand spans
         return [span for span in spans if word in span.tables]
 
-    # How far it reaches
+    # How far back the history reaches
 
     def beginning(self) -> Moment:
-        """Return the index after which entries are known, and the time from which."""
+        """Return where the history begins: the index just before its first entry, and a time."""
         index = self._spans[0].first - 1 if self._spans else self.index
         return Moment(index=index, time=Timestamp(self._time_after(index)))
 
@@ -333,7 +351,7 @@ class Timeline:
         return Moment(index=index, time=Timestamp(at_ns))
 
     def _time_after(self, index: int) -> int:
-        """Return the earliest time of which it is known that `index` was applied by then."""
+        """Return the earliest time by which entry `index` is known to have been applied."""
         start = bisect_right(self._spans, index, key=_LAST)
         later = map(attrgetter("earliest_ns"), islice(self._spans, start, None))
         began_index, began_ns = self._began
@@ -362,11 +380,17 @@ class Timeline:
         return index
 
     async def known_index_at(self, at_ns: int, begins: Moment) -> int:
-        """Return the index at a time, or that of `travel_beginning` for an earlier time."""
+        """Return the log index at a time, or `begins.index` if the time is before that index.
+
+        `begins` is the result of `travel_beginning`.
+        """
         return max(await self._last_index_until(at_ns, begins), begins.index)
 
     def _check_whole_after(self, index: int) -> None:
-        """Refuse to answer without later entries that a peer is about to give back."""
+        """Raise `TrimmedHistoryError` if entries after `index` are missing, but may soon be back.
+
+        That is the case after damage, while the lost entries are being copied from peers.
+        """
         lacking_index = self.gaps[-1][1] if self.gaps else self.beginning().index
         if self._awaits_copy and max(index, 0) < lacking_index:
             raise TrimmedHistoryError(COPYING)
@@ -378,7 +402,8 @@ class Timeline:
             if span.last > begins.index and 0 < span.earliest_ns <= at_ns
         ]
         async for span, chunk in self._walk(spans):
-            # Also before the span: the times of a chunk that was cut are those of all of it.
+            # Search the entries before the span too: a chunk whose span was narrowed still has the
+            # times of the whole chunk.
             for entry in reversed(chunk.entries):
                 if 0 < entry.at_ns <= at_ns and entry.index <= span.last:
                     return entry.index
@@ -393,7 +418,10 @@ class Timeline:
         keys: Collection[Any] | None = None,
         only: Callable[[Any], bool] | None = None,
     ) -> dict[Any, Any]:
-        """Return a table at an index from `index_at`: those of `keys` that `only` picks."""
+        """Return a table's records by key, as they were at `index`, which comes from `index_at`.
+
+        If `keys` is given, only those records are read. If `only` is given, it filters the records.
+        """
         undone = await self._undo(table, index, keys, only)
         if keys is None:
             records = self._tables[table].live.copy()
@@ -422,9 +450,12 @@ class Timeline:
         keys: Collection[Any] | None = None,
         only: Callable[[Any], bool] | None = None,
     ) -> dict[Any, Any]:
-        """Return the records that changed after an index, as they were; `None` if absent."""
+        """Return the records that changed after `index`, by key, as they were at `index`.
+
+        The value is `None` if the record did not exist then, or if `only` rejects it.
+        """
         undone: dict[Any, Any] = {}
-        patches: dict[Any, Undoing] = {}  # until their whole node comes
+        patches: dict[Any, Undoing] = {}  # by node, until a patch has the whole node
         old_count = 0
 
         def keep(key: Any, record: Any) -> None:
@@ -437,7 +468,7 @@ class Timeline:
 
         spans = [one for one in await self._spans_with(table, keys) if one.last > index]
         if self._history.first_index() > index + 1:
-            raise TrimmedHistoryError  # with the postings that `spans` were found by
+            raise TrimmedHistoryError  # trimmed meanwhile, so `spans` may lack chunks
         async for span, chunk in self._walk(spans):
             part = chunk.part(table)
             if all(map(undone.__contains__, part.keys)):
@@ -481,8 +512,9 @@ class Timeline:
     ) -> AsyncGenerator[NodeChange, None]:
         """Yield each change of a node after `index` and up to `last_index`, the newest first.
 
-        `undone` has the nodes that differ from today's at `last_index`, and is taken back along
-        the way. With `keys`, only those nodes are read; the caller may remove keys meanwhile.
+        `undone` must have the nodes that differed from today's at `last_index`, as they were then.
+        Each change is undone in it before the change is yielded. With `keys`, only those nodes are
+        read; the caller may remove keys meanwhile.
         """
         is_few = keys is not None and len(keys) <= LOOKED_UP_KEYS_MAX
         spans = await self._spans_with(NODES, keys if is_few else None)
@@ -514,7 +546,7 @@ class Timeline:
                 await self._pace.pause_if_due()
 
     async def indexes_at(self, index: int) -> dict[str, int]:
-        """Return `State.indexes` as it was at an index from `index_at`."""
+        """Return `State.indexes` as it was at `index`, which must come from `index_at`."""
         indexes = self._indexes.copy()
         if max(indexes.values()) <= index:
             return indexes
@@ -538,7 +570,7 @@ class Timeline:
     async def diff(
         self, tables: Sequence[str], from_index: int, to_index: int, sees: Sees
     ) -> HistoryDiff:
-        """Return the records that differ between two indexes from `index_at`."""
+        """Return the records that differ between two indexes, which must come from `index_at`."""
         counts: Counter[str] = Counter()
         changes: list[RecordChange] = []
         for table in filter(self._tables.__contains__, tables):
@@ -557,7 +589,7 @@ class Timeline:
                 if sees is not None and not sees(subject):
                     continue
                 fields = () if after is None else differences(before, after)
-                # Of a record with secrets, no field says that those were changed.
+                # A record with secrets is listed anyway: no shown field tells of a changed secret.
                 if fields or before is None or after is None or kind.has_secrets:
                     counts[kind.word] += 1
                     if len(shown) < DIFFERING_RECORDS_MAX:
@@ -574,7 +606,7 @@ class Timeline:
     # Pages of entries
 
     async def page(self, wanted: Wanted) -> tuple[HistoryPage, int]:
-        """Return a page, and the index at which the next one begins; 0 after the last."""
+        """Return a page of entries, and the index at which the next page begins, or 0 if none."""
         matches, next_index = await self._search(wanted)
         self._check_whole_after(next_index or wanted.after_index)
         await self._look_up_next(
@@ -620,10 +652,10 @@ class Timeline:
         matches: list[_Match] = []
         shown_count = 0
         has_searched = False
-        # One record mostly has a single change in a chunk.
+        # A single record mostly has one change in a chunk, so a page needs a chunk for each entry.
         chunk_count = 1 if wanted.key is None else wanted.count + 1
-        # Patches are shown without their neighbours, so each chunk is let go of at once:
-        # the unpacked chunks of a whole page take megabytes.
+        # A patch can be shown without reading other chunks, so each chunk is freed at once: the
+        # unpacked chunks of a whole page take megabytes.
         is_patched = all(KINDS[one].is_patched for one in wanted.tables)
         walk = self._walk(candidates, chunk_count, is_cached=not is_patched)
         async for span, chunk in walk:
@@ -678,7 +710,10 @@ class Timeline:
         return _Match(entry, dict(counts), shown)
 
     async def _is_renewal(self, entry: Entry, found: _Found) -> bool:
-        """Say whether a change only prolongs life times; pages would show little else."""
+        """Say whether a change only extends the lifetimes of a node's conditions.
+
+        Pages leave such renewals out, or they would show little else.
+        """
         part = found.chunk.part(found.subject.table)
         before = part.before(found.first)
         if type(before) is Patch:
@@ -734,15 +769,18 @@ class Timeline:
         return _change(subject, action, differences(before, after))
 
     async def _after(self, subject: Subject, index: int) -> Any:
-        """Return a record after entry `index`, which is what its next change found."""
+        """Return a record as it was after entry `index`, or `_LOST` if that cannot be known.
+
+        The result is the "before" of the record's next change, or else today's record.
+        """
         record, found_index = await self._next_change(subject, index)
         if getattr(record, "modify_index", 0) == index:
             return record
-        # Something that is not in the history may have changed it in between.
+        # A change that the history lacks, in a gap or by a restore, may lie in between.
         is_interrupted = any(index < first <= found_index for first, _ in self.gaps)
         if record is None or is_interrupted:
             return _LOST
-        # By the entry, not by its chunk: each server cuts its chunks elsewhere.
+        # Judge by the restore's own index, not by its chunk's span: chunk bounds differ by server.
         spans = await self._spans_with(RESTORE)
         near = (one for one in spans if one.last > index and one.first <= found_index)
         async for _, chunk in self._walk(near):
@@ -755,8 +793,8 @@ class Timeline:
         spans = await self._spans_with(subject.table, [subject.key])
         for one in spans[bisect_right(spans, index, key=_LAST) :]:
             if self._unindexed and self._age_s() > UNDO_S_MAX:
-                raise TrimmedHistoryError  # a new read finds more of the chunks indexed
-            # One at a time: mostly the first or the second has it.
+                raise TrimmedHistoryError  # a retry will find more chunks indexed
+            # Read one chunk at a time: the change is mostly in the first or the second.
             async for span, chunk in self._walk([one]):
                 part = chunk.part(subject.table)
                 indexes = part.columns().indexes
@@ -771,13 +809,13 @@ class Timeline:
 def _indexes_moved(
     table: str, names: Collection[str], *, is_removed: bool
 ) -> Collection[str]:
-    """Return those of `State.indexes` that the change of a record moves."""
+    """Return the names in `State.indexes` whose index a change in `table` advances."""
     if table == RESTORE:
         return [*names]
     if table == ALLOCATIONS and is_removed:
         return table, REMOVED_ALLOCATIONS
     if table == State.job_versions.name:
-        # A version also goes with its last allocation, which is no change of a job.
+        # A job version is also removed with its last allocation, which does not change the job.
         return () if is_removed else (JOBS,)
     return (JOBS if table == State.job_summaries.name else table,)
 
@@ -834,7 +872,7 @@ def _places(part: Part, key: Any) -> Iterator[int]:
 
 
 def _entries_of(span: Span, chunk: Chunk, wanted: Wanted | None = None) -> list[Entry]:
-    """Return the entries within a span; with `wanted`, those that it may be about."""
+    """Return a chunk's entries within `span`; with `wanted`, only those that may match it."""
     if wanted is not None and wanted.key is not None:
         own: set[int] = set()
         for part in map(chunk.part, filter(span.has, wanted.tables)):
@@ -881,6 +919,6 @@ def _changed_by(entry: Entry, chunk: Chunk, wanted: Wanted) -> Iterator[_Found |
 
 
 def _begins(table: str, id_: str, prefix: str) -> bool:
-    if table == State.nodes.name:  # its id keeps the letter case of its registration
+    if table == State.nodes.name:  # a node's id keeps its registered letter case
         return id_.lower().startswith(prefix.lower())
     return id_.startswith(prefix)

@@ -1,4 +1,8 @@
-"""`History`: takes the changes of applied entries, and keeps the file behind the replica."""
+"""Records the changes of applied log entries, and writes them to the history file later.
+
+Changes are collected in batches in memory. Background tasks encode each batch as a chunk, store it,
+and trim the file, so that applying an entry never waits for the file.
+"""
 
 import asyncio
 from bisect import bisect_left
@@ -42,28 +46,29 @@ from nodestate.ports import Metrics
 from nodestate.watch import WatchKey
 
 HISTORY_KEY: Final[WatchKey] = ("history",)
-"""Touched whenever entries were applied."""
+"""The watch key that is touched whenever entries were applied."""
 
 
 BYTES_PER_CHANGE: Final = 1024
-"""In the limits below, so many bytes of entries weigh as much as one more change."""
+"""In the limits below, this many bytes of log entries count as one more change."""
 CHUNK_CHANGES: Final = 256
 """A chunk is closed by the entry that brings it to this many changes."""
 WRITTEN_CHANGES_MIN: Final = 2048
-"""What waits before a transaction is worth its cost."""
+"""How many changes must wait before a transaction is worth its cost."""
 QUEUED_CHANGES_MAX: Final = 1 << 16
-"""What may wait behind the oldest chunk; beyond that the oldest becomes a gap."""
+"""How many changes may wait behind the oldest queued batch. Beyond that, the oldest batch is
+dropped and becomes a gap."""
 WRITTEN_CHUNKS_MAX: Final = 64
 REVISITED_CHUNKS_MAX: Final = 32
-"""Stored chunks that are looked at again between two writes."""
+"""How many stored chunks are read again between two writes, to index them or to apply erasures."""
 TRIMMED_CHUNKS_MAX: Final = 64
 TRIMMED_PART: Final = 64
 """A file that is too large loses one chunk in this many at a time."""
 RETRY_S: Final = 5.0
 UPKEEP_S: Final = 10.0
-"""How often a quiet server looks at its file."""
+"""How often an idle server checks and trims its file."""
 OPEN_S_MAX: Final = 3600.0
-"""How long a chunk stays open on a quiet server."""
+"""How long a batch may stay open on an idle server, before it is closed and written."""
 SAVE_S_MAX: Final = 2.0
 """How long a snapshot waits for the history to be on disk."""
 
@@ -79,10 +84,11 @@ class _Queued:
 
 
 class History:
-    """One server's history. The replica calls `begin`, and then `record` for each entry.
+    """One server's history of changes. The replica calls `begin`, then `record` for each entry.
 
-    What is known is, from old to new: `spans` in the file, batches that wait, and the changes
-    since. `problem` says why the file cannot be used, and is empty if it can.
+    From old to new, the history consists of the chunks in the file (listed in `spans`), the closed
+    batches that wait to be written, and the open batch. `problem` says why the file cannot be used,
+    and is empty if it can.
     """
 
     def __init__(
@@ -109,11 +115,13 @@ class History:
         """The last entry that changed something, or else `began_index`."""
         self.cluster_id = ""
         self.revision = 0
-        """Rises when the file is opened or mended: `spans` from before may not be in it."""
+        """Increases when the file is opened or repaired. Spans that a reader took under an earlier
+        revision may no longer match the file."""
         self.gap_found = asyncio.Event()
         self.peer_ids: Callable[[], Sequence[str]] = tuple
         self.awaits_copy = False
-        """Damage may have left gaps, and the peers have not been asked enough for them."""
+        """True while damage may have left gaps that the peers have not been asked for often
+        enough."""
         # The open batch
         self._first = 1
         self._table_indexes: dict[str, int] = {}  # before entry `_first`
@@ -128,7 +136,7 @@ class History:
         self._is_open = False
         self._closed_until_s = 0.0
         self._was_short = False
-        self._revisited: list[int] = []  # chunks to look at again, from the end
+        self._revisited: list[int] = []  # chunks to index or erase, last first
         self._erasing_index = 0  # the erasure that `_revisited` was filled for
         self._is_losing = False
         self._has_new_gap = False
@@ -168,7 +176,10 @@ class History:
     # Called by the replica
 
     def begin(self, state: State, index: int) -> None:
-        """Follow a state that is at an index: at the start, and after a snapshot install."""
+        """Start recording the changes of `state`, which is at log index `index`.
+
+        Call this at the server's start, and after a snapshot install.
+        """
         if self._entries:
             self._close_batch(self.changed_index)
         self.state = state
@@ -182,7 +193,10 @@ class History:
     def record(
         self, index: int, command: Command, who: Attribution, byte_count: int = 0
     ) -> None:
-        """Take the changes since the last call for those of this entry, of so many bytes."""
+        """Record the changes since the last call as those of the log entry at `index`.
+
+        `byte_count` is the entry's size, which counts towards the limits on batches.
+        """
         if type(command) in _UNUSUAL:
             self._note_unusual(command)
         self._byte_count += byte_count
@@ -201,7 +215,7 @@ class History:
             self._woken.set()
 
     def pass_over(self) -> None:
-        """Forget what an entry without events wrote: only idempotency keys."""
+        """Discard the changes of an entry without events, which are only idempotency keys."""
         del self._changes[self._ends[-1] if self._ends else 0 :]
 
     def record_of_cluster(
@@ -219,9 +233,9 @@ class History:
             self._close_batch(entry.index)
 
     async def save(self, index: int) -> None:
-        """Write the history up to an applied index, which the log will no longer replay.
+        """Make the history durable up to an applied index, which the log will no longer replay.
 
-        Gives up after `SAVE_S_MAX`, and at once if the file is known to fail.
+        Gives up after `SAVE_S_MAX`, and at once if the file is known to be unusable.
         """
         if self._first <= index:
             self._close_batch(max(index, self.changed_index))
@@ -248,11 +262,11 @@ class History:
         self._byte_count, self._opened_s = 0, self.clock.monotonic_s()
         for column in (self._entries, self._ends, self._changes):
             column.clear()
-        # The newest does not count either: one entry may outweigh the limit.
+        # Neither the oldest nor the newest batch counts: a single entry may outweigh the limit.
         while self._queued_weight - self._queue[0].weight - weight > QUEUED_CHANGES_MAX:
             self._lose(self._dequeue(), "changes came faster than they were written")
-        # Each server waits for up to twice as much, and differently each time: if all wrote
-        # at the same index, no majority would be left undisturbed.
+        # Wait for up to twice the minimum, by an amount that differs by server and from time to
+        # time. If all servers wrote at the same index, no majority would be left undisturbed.
         jitter = crc32(f"{self._server_id} {self._queue[0].batch.first}".encode())
         if self._queued_weight >= WRITTEN_CHANGES_MIN + jitter % WRITTEN_CHANGES_MIN:
             self._woken.set()
@@ -266,7 +280,7 @@ class History:
 
     def _lose(self, batch: Batch, reason: str, defect: Exception | None = None) -> None:
         if batch.last <= self._written_index():
-            return  # a replay
+            return  # the file has these entries already: the log is being replayed
         self._lost.add(len(batch.entries))
         self._has_new_gap = True
         if not self._is_losing:
@@ -289,26 +303,26 @@ class History:
             await self._with_file(self.file.check)
 
     def unwritten_index(self) -> int:
-        """Return the first entry of those that are in memory."""
+        """Return the index of the first entry whose history is still in memory."""
         return self._queue[0].batch.first if self._queue else self._first
 
     def first_index(self) -> int:
-        """Return the first entry that is known, in the file or in memory."""
+        """Return the index of the first entry in the history, be it in the file or in memory."""
         return self.spans[0].first if self.spans else self.unwritten_index()
 
     def unwritten(self, applied_index: int) -> list[Batch]:
-        """Return what is not yet in the file, up to the last applied entry."""
+        """Return the batches that are not yet in the file, up to the last applied entry."""
         batches = [one.batch for one in self._queue]
         if self._first <= applied_index:
             batches.append(self._open_batch(applied_index))
         return batches
 
     async def report(self, error: HistoryError) -> None:
-        """Take note of what went wrong for a reader."""
+        """Handle an error that a reader met: discard what is damaged, or else set `problem`."""
         revision = self.revision
 
         async def fail() -> None:
-            # Of several readers that met the same damage, only the first has it mended.
+            # If several readers met the same damage, only the first report leads to a repair.
             if self.revision == revision:
                 raise error
 
@@ -316,7 +330,10 @@ class History:
         self._woken.set()
 
     def gaps(self) -> list[tuple[int, int]]:
-        """Return the first and last indexes of what the file lacks and would keep, in order."""
+        """Return the ranges of entries that the file lacks, in order, as first and last index.
+
+        Entries that were trimmed, or are still in memory, do not count as missing.
+        """
         if self.problem or not self._is_open:
             return []
         end = self.unwritten_index()
@@ -325,7 +342,7 @@ class History:
         return [(a + 1, b - 1) for (_, a), (b, _) in pairwise(ends) if a + 1 < b]
 
     async def add_copies(self, chunks: Sequence[Indexed]) -> int:
-        """Store the parts of a peer's chunks that lie in gaps; return how many there were."""
+        """Store the parts of a peer's chunks that lie in gaps; return how many were stored."""
         missing: list[Indexed] = []
 
         async def add() -> None:
@@ -344,17 +361,17 @@ class History:
     # The file
 
     async def pack_ahead(self) -> None:
-        """Pack each batch as soon as it is closed; a task, which never raises.
+        """Encode each batch as soon as it is closed. Runs as a task, and never raises.
 
-        If a transaction's batches were packed only when it begins, the writes of that moment
-        would wait for all of that packing.
+        If all batches of a transaction were encoded when it begins, the cluster's writes at that
+        moment would have to wait for all of that encoding.
         """
         while True:
             await self._batch_closed.wait()
             async with self._file_lock:
                 self._batch_closed.clear()
                 if not self.problem:
-                    with suppress(Exception):  # `_pack` meets it again, and tells it
+                    with suppress(Exception):  # `_pack` retries, and logs the error
                         await self._pack_queued()
 
     async def _pack_queued(self) -> None:
@@ -366,8 +383,9 @@ class History:
 
     async def _chunk_of(self, queued: _Queued) -> Indexed:
         if queued.chunk is None:
-            # The entry that closed it may have taken long. If every batch waited, steady
-            # writes would close batches faster than they are packed.
+            # Let other work run before the newest batch is packed: applying the entry that closed
+            # it may have taken long. Older batches do not pause, or steady writes would close
+            # batches faster than they are packed.
             if queued is self._queue[-1]:
                 await give_way(self.clock)
             packing = queued.batch.pack(self._node_change_counts)
@@ -375,7 +393,7 @@ class History:
         return queued.chunk
 
     async def write_behind(self) -> None:
-        """Write what waits, and trim the file; a task, which never raises."""
+        """Write the queued batches, and trim the file. Runs as a task, and never raises."""
         while True:
             if not self._woken.is_set:
                 timer = self.clock.call_later(UPKEEP_S, self._woken.set)
@@ -400,9 +418,9 @@ class History:
                 self.gap_found.set()
 
     async def _with_file(self, work: Callable[[], Awaitable[None]]) -> bool:
-        """Do work that changes the file, and say whether the file can be used.
+        """Run `work` under the file's lock, and say whether the file can still be used.
 
-        What is damaged is discarded; any other fault becomes the `problem`.
+        A damaged chunk, index or file is discarded. Any other error is stored in `problem`.
         """
         async with self._file_lock:
             try:
@@ -417,7 +435,8 @@ class History:
                         exc_info=None if is_foreseen else error,
                     )
                 self.problem = f"the history file cannot be used: {reason}"
-                # A new connection also knows what the failed one has or has not written.
+                # Open the file again next time: that also shows what the failed connection has or
+                # has not written.
                 self._is_open = False
                 return False
             return True
@@ -434,7 +453,8 @@ class History:
                 self._revisit_anew()
                 self._note_damage("history index discarded", error)
         except DisplacedHistoryError as error:
-            # Whoever needs the room must get it before a new file does.
+            # The file was deleted to free disk space. Wait, so that the write that needs the space
+            # gets it before a new history file does.
             self._closed_until_s = self.clock.monotonic_s() + RETRY_S
             await self._discard_file()
             self.logger.warning("history file discarded", error=str(error))
@@ -485,12 +505,12 @@ class History:
             self.logger.info("history begins anew", index=self.unwritten_index())
 
     async def _write(self, *, is_synced: bool) -> None:
-        """Write the batches that wait now; those that come meanwhile wait for the next call."""
+        """Write the batches that are queued now; those queued meanwhile wait for the next call."""
         last = self._first - 1
         await self.file.check()
         await self._trim()
         while self._queue and self._queue[0].batch.last <= last:
-            # One is enough to learn that the file still fails.
+            # After a failure, one batch is enough to learn whether the file still fails.
             count = 1 if self.problem else WRITTEN_CHUNKS_MAX
             some = [*islice(self._queue, count)]
             await self._store(await self._pack(some))
@@ -506,16 +526,19 @@ class History:
             self.logger.info("history file usable again")
 
     async def _pack(self, some: list[_Queued]) -> list[Indexed]:
-        """Pack what the file lacks: after a restart the log replays entries that it has."""
+        """Encode these batches as chunks, leaving out the entries that the file has already.
+
+        The file has entries already when the log replays them after a restart.
+        """
         chunks, known, pace = [], self._written_index(), Pace(self.clock)
         for queued in some:
             batch = queued.batch
             if batch.last <= known:
-                self._has_new_gap = True  # `gaps` looks no further than the replay
+                self._has_new_gap = True  # the replay moves on, so `gaps` sees further
                 continue
             try:
                 chunk = await self._chunk_of(queued)
-            except Exception as error:  # noqa: BLE001  or no later batch would be written
+            except Exception as error:  # noqa: BLE001  one bad batch must not block the rest
                 self._lose(batch, "a defect", error)
                 continue
             if self._fits(chunk):
@@ -535,7 +558,7 @@ class History:
         self._revisited, self._erasing_index = sorted(self.file.unindexed), 0
 
     async def _revisit(self) -> None:
-        """Take a step in indexing and erasing stored chunks, the newest first."""
+        """Index a few more stored chunks, or apply the erasures to them, the newest first."""
         erasures = Erasures(self.state)
         is_erasing = self.file.erased_index < erasures.index
         if is_erasing and self._erasing_index != erasures.index:
@@ -560,14 +583,17 @@ class History:
         del self._revisited[-REVISITED_CHUNKS_MAX:]
 
     async def _erased(self, packed: Packed, erasures: Erasures) -> Indexed | None:
-        """Return a chunk without what is erased, `None` if it has nothing of that."""
+        """Return a chunk without the changes that `erasures` cover, or `None` if it has none."""
         if not erasures.index:
             return None
         rest = await in_slices(Stored(packed).without(erasures), self.clock)
         return await in_slices(Stored(rest).verify(), self.clock) if rest else None
 
     async def _finish_erasing(self, index: int) -> None:
-        """Copy the file, whose chunks are erased; the oldest go if the disk has no room."""
+        """Rewrite the file once its chunks are erased, so that no erased byte remains in it.
+
+        If the disk has no room for the copy, the oldest chunks are dropped first.
+        """
         trimmed_index = self._trimmed_index
         while self.spans and not self.file.has_room_for_copy:
             await self._drop_oldest(self._step_count())
@@ -585,18 +611,21 @@ class History:
         self.logger.info("history erased", index=index)
 
     def _place_of(self, first: int) -> slice:
-        """Return the slice of `spans` that has the chunk with this first index, or would."""
+        """Return the slice of `spans` where the chunk with this first index is, or would go."""
         start = bisect_left(self.spans, first, key=_FIRST)
         return slice(start, bisect_left(self.spans, first + 1, start, key=_FIRST))
 
     async def _store(self, chunks: list[Indexed]) -> None:
-        """Add chunks that fit, in transactions after each of which the file is trimmed."""
+        """Apply the erasures to chunks and store them, trimming the file after each transaction.
+
+        The caller must have checked each chunk with `_fits`.
+        """
         erasures = Erasures(self.state)
         rest = deque(
             [await self._erased(one.packed, erasures) or one for one in chunks]
         )
         if rest and self.file.erased_index > erasures.index:
-            # The log is being replayed: these may have what a later entry erases.
+            # The log is being replayed: these chunks may hold data that a later entry erases.
             await self.file.set_erased_index(erasures.index)
         while rest:
             some = [rest.popleft()]
@@ -617,7 +646,7 @@ class History:
                     advice="less than history_free_bytes_min is free on its disk",
                 )
             else:
-                # Peers may still have what went for lack of room.
+                # Peers may still have the chunks that were trimmed for lack of room.
                 self._trimmed_index, self._has_new_gap = 0, True
         while count := self._excess_count():
             await self._drop_oldest(count)
@@ -639,13 +668,13 @@ class History:
             return 0
         if self.file.byte_count > self.file.kept_bytes:
             return self._step_count()
-        # A clock that is years ahead at the start must not age everything at once: only the
-        # time that this server has run counts beyond the newest entry.
+        # A clock that is years ahead at the start must not expire everything at once. So "now" is
+        # at most the newest entry's time plus the time that this server has run.
         newest_ns = next(filter(None, (s.latest_ns for s in reversed(self.spans))), 0)
         run_ns = int((self.clock.monotonic_s() - self._started_s) * NANOSECONDS)
         now_ns = min(self.clock.now_ns(), newest_ns + run_ns)
         oldest_ns = now_ns - int(self._age_s_max * NANOSECONDS)
         old = [*takewhile(lambda span: span.latest_ns < oldest_ns, self.spans)]
-        # Chunks without a time go only with a later one that is too old.
+        # Chunks without a time are removed only together with a dated chunk that is too old.
         is_dated = any(span.latest_ns for span in old)
         return min(len(old), TRIMMED_CHUNKS_MAX) if is_dated else 0

@@ -37,7 +37,10 @@ class _Downtime(msgspec.Struct, gc=False):
 async def summarize(
     search: OutageSearch, clock: Clock, since_ns: int, until_ns: int, now_ns: int
 ) -> tuple[OutageSummary, list[NodeUptime]]:
-    """Return the answer, and apart from it the nodes; `RequestError` if over a limit."""
+    """Return an `OutageSummary` without nodes, and apart from it each node's uptime, worst first.
+
+    Raises `RequestError` if the search exceeds a limit.
+    """
     window, outages = await search.between(since_ns, until_ns, now_ns)
     pace = Pace(clock)
     downtimes: defaultdict[str, _Downtime] = defaultdict(_Downtime)
