@@ -1,14 +1,18 @@
-"""A cluster on this machine, for `nodestate up`, `nodestate local` and `scripts/run`.
+"""Runs a cluster on this machine, for `nodestate up`, `nodestate local` and `scripts/run`.
 
-The process of `up` is the keeper (`keeper`). It starts the servers, then its guests: this
-machine's node (`node`), and `simulated` nodes: idle ones, a `demo`, or those of a snapshot
-(`rehearsal`). It stops them in reverse order. Its children are in a process group that is
-killed when the keeper ends, even by SIGKILL.
+The process of `up` is called the *keeper* (module `keeper`). It starts the servers and then its
+*guests*, and stops them in reverse order. A guest is anything that runs beside the servers: this
+machine's node (`node`), or simulated nodes (`simulated`). Simulated nodes are idle, play a `demo`,
+or stand in for the nodes of a snapshot, which is called a `rehearsal`. To run something else beside
+the servers, add a `keeper.Guest`. The keeper's children are in a process group that is killed when
+the keeper ends, even by SIGKILL.
 
-Other terminals act through `cluster`: by signals, and by files beside the data directories
-(the keeper's lock, requests to start a server). Servers are known only from outside, by
-their configuration files and signals (`processes`), by their `switches`, and over HTTP
-(`probe`). `nodestate.testing` and the lab use these three modules as well.
+Commands in other terminals act on the cluster through `cluster`. They use signals, and files beside
+the data directories: the keeper's lock, and requests to start a server. A server has a *fault*
+while it is down, paused, or isolated from its peers.
 
-Whatever else is to run beside the servers is one more `keeper.Guest`.
+This package deals with servers only from outside: through their configuration files and signals
+(`processes`), through a shared file that isolates a server or skews its clock (`switches`), and
+over HTTP (`probe`). `nodestate.testing` and the lab (the repository's `cluster/`) use these three
+modules as well.
 """

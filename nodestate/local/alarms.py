@@ -14,9 +14,10 @@ _SHOWN_FIELDS: Final = ("event", "error", "file")
 
 
 class LogAlarms:
-    """Follows a log from its present end.
+    """Follows a server's log from its current end, and picks out the lines that are alarms.
 
-    The file stays open, since whoever deletes `*.log` takes the log along with the journal.
+    The file is kept open, so it can still be read if it is deleted: a user who deletes `*.log`
+    removes the server's log along with its journal.
     """
 
     def __init__(self, files: ServerFiles) -> None:
@@ -45,7 +46,10 @@ class LogAlarms:
 
 
 def with_plain_advice(log_tail: str) -> str:
-    """Repeat the last line's advice as text: JSON's escapes would spoil a command in it."""
+    """Return `log_tail`, with its last line repeated as plain text if that line has advice.
+
+    In a JSON log, the escapes would spoil a command in the advice.
+    """
     last_line = log_tail.rpartition("\n")[2]
     if '"advice":' not in last_line:
         return log_tail

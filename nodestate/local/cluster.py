@@ -1,7 +1,11 @@
-"""A local cluster's files and processes, and what any terminal can do to them.
+"""Finds a local cluster's files and processes, and controls them from any terminal.
 
-Servers are found by their command lines, so those started by hand are found too. Only
-processes of this network namespace count: in another, the same address is another server's.
+The "keeper" is the process of `nodestate up`, which starts the servers and holds the cluster's lock
+file.
+
+Servers are found by their command lines, so servers that were started by hand are found too. Only
+processes in this network namespace count: in another namespace, the same address belongs to another
+server.
 """
 
 import asyncio
@@ -58,11 +62,13 @@ PAUSED: Final = "paused"
 ISOLATED: Final = "isolated"
 CONFIGS: Final = "server*.toml"
 SECRET_NAME: Final = "rehearsal.token"  # noqa: S105  a file's name
-"""Makes a directory a rehearsal's. It has `takeover.rehearsal.Rehearsal.secret`."""
+"""This file marks the directory of a rehearsal: a cluster that was started from a snapshot, with
+simulated agents. It holds `takeover.rehearsal.Rehearsal.secret`."""
 PORT_STEP: Final = 1000
-"""From one server's ports to the next server's: 4646, 5646, 6646."""
+"""The distance between the ports of one server and the next: 4646, 5646, 6646."""
 NODE_STOP_S: Final = 40.0
-"""A task has 30 s at most to stop; then its agent tells the servers."""
+"""How long a node's agent may take to stop. A task has 30 s at most to stop, and the agent then
+tells the servers."""
 KEEPER_STOP_S: Final = NODE_STOP_S + STOP_S + 5.0
 SERVING_S: Final = 60.0
 ELECTION_S_MAX: Final = 10.0
@@ -72,11 +78,11 @@ _FAULT_OF_STATUS: Final[Mapping[str, str]] = {
     psutil.STATUS_ZOMBIE: DOWN,
 }
 _KEEPER_WORDS: Final = frozenset({"up", "cluster.up"})
-"""One of these is in a keeper's command line."""
+"""The command line of a keeper has one of these words."""
 
 
 class Wording(NamedTuple):
-    """The commands that messages name: to start the cluster, and to act on it."""
+    """The commands that messages tell the user to run, to start the cluster or to control it."""
 
     up: str = "nodestate up"
     control: str = "nodestate local"
@@ -91,7 +97,10 @@ INSTALLED: Final = Wording()
 
 
 class _Holder(msgspec.Struct, frozen=True):
-    """What the keeper writes into its lock; up to 0.5.0 without the namespaces."""
+    """The content of the cluster's lock file, written by the process of `up` that holds it.
+
+    Releases up to 0.5.0 do not write `namespaces`.
+    """
 
     pid: int
     directory: str
@@ -107,9 +116,9 @@ def write_configs(
     has_rpc: bool,
     settings: Mapping[str, Setting] | None = None,
 ) -> list[Path]:
-    """Write the servers' configuration files; port 0 takes free ports.
+    """Write the servers' configuration files; if `port` is 0, free ports are chosen.
 
-    The first server has `port` for HTTP, and the next two for peers and agents.
+    The first server has `port` for HTTP, and the next two ports for peers and for agents.
     """
     ports = [port + PORT_STEP * n + offset for n in range(count) for offset in range(3)]
     if port == 0:
@@ -123,7 +132,11 @@ def write_configs(
 
 
 class LocalCluster:
-    """The servers of some configuration files, whose paths start at `directory`."""
+    """A cluster on this machine, given by its servers' configuration files.
+
+    Its methods find, stop, pause, isolate and restart the servers, from any terminal. Relative
+    paths in the configuration files start at `directory`.
+    """
 
     def __init__(
         self,
@@ -139,16 +152,18 @@ class LocalCluster:
                 f"cannot read the servers' settings: {error!r}"
             ) from error
         self.say = outliving_reader(say)
-        """Tells what is being done; the work goes on if nobody reads it."""
+        """Prints a progress message. If the output is closed, the message is dropped and the work
+        goes on."""
         self.show = say
-        """Prints what was asked for, and fails at a closed pipe."""
+        """Prints output that the user asked for. Unlike `say`, it fails at a closed pipe."""
         self.wording = wording
         self._lock = self.servers[0].data_dir.with_name(LOCK_NAME)
         self.cuts_path = self._lock.with_name("links.json")
-        """Exists while the lab has relays between the servers."""
+        """Lists the cut links between servers. It exists while the lab runs relays between them."""
         self.faults_path = self._lock.with_name(switches.FAULTS_NAME)
         self.requests_path = self._lock.with_name("cluster.requests")
-        """Exists while the keeper has simulated nodes."""
+        """The directory for requests to simulated nodes. It exists while the keeper has such
+        nodes."""
         self._require_namespace("net")
 
     @property
@@ -158,14 +173,14 @@ class LocalCluster:
 
     @property
     def token(self) -> str:
-        """Return the management token of a rehearsal with ACLs, else `""`."""
+        """Return the management token if the cluster is a rehearsal with ACLs, else `""`."""
         first = self.servers[0]
         path = first.directory / SECRET_NAME
         has_acls = tomllib.loads(read_text(first.config_path)).get("acl_enabled")
         return read_text(path).strip() if has_acls and path.exists() else ""
 
     def faults(self, pids: Mapping[str, int] | None = None) -> dict[str, list[str]]:
-        """Return the servers that are `down`, `paused` or `isolated`, with these words."""
+        """Return the faults (`down`, `paused`, `isolated`) of each server that has any, by name."""
         pids = self.pids() if pids is None else pids
         found = {}
         for files in self.servers:
@@ -179,7 +194,10 @@ class LocalCluster:
         return {name: words for name, words in found.items() if words}
 
     def _forget_faults(self) -> None:
-        """Make no file here: `up` may be removing the directory at the same time."""
+        """Remove the files that record faults and requests to simulated nodes.
+
+        This must not create any file: `up` may be removing the directory at the same time.
+        """
         own = *map(switches_path, self.servers), *map(_role_path, self.servers)
         for path in (self.cuts_path, self.faults_path, *own):
             path.unlink(missing_ok=True)
@@ -189,7 +207,11 @@ class LocalCluster:
 
     @contextmanager
     def kept(self, *, fresh: bool) -> Iterator[None]:
-        """Hold the keeper's lock, over free ports and no requests of an earlier run."""
+        """Hold the cluster's lock during the block, as the process that runs the servers.
+
+        Before the block, this checks that the ports are free, and removes the faults and requests
+        of an earlier run. With `fresh`, it also deletes the servers' data and logs.
+        """
         self._lock.parent.mkdir(parents=True, exist_ok=True)
         with self._lock.open("ab") as lock:
             try:
@@ -220,7 +242,10 @@ class LocalCluster:
                 self._forget_faults()
 
     def how_to_stop(self) -> str:
-        """Advise a command with the address: without one, it may stop another cluster."""
+        """Return advice on how to stop this cluster.
+
+        The advised command names the address, because without one it might stop another cluster.
+        """
         down = f"{program_to_type()} local down -address {self.servers[0].http}"
         return f"stop it with Ctrl-C or `{down}`"
 
@@ -249,9 +274,9 @@ class LocalCluster:
     # For other terminals
 
     def down(self) -> None:
-        """Stop the keeper with its servers, then those that were started by hand."""
+        """Stop the process of `up` with its servers, then any servers that were started by hand."""
         if keeper := self.keeper_pid():
-            self._require_namespace("pid")  # or that number is a stranger's here
+            self._require_namespace("pid")  # else its pid names another process here
             os.kill(keeper, SIGTERM)
             if not wait_for_stop(
                 lambda: not self.keeper_pid(),
@@ -268,7 +293,7 @@ class LocalCluster:
         self.say("stopped" if keeper or left_behind else "not running")
 
     def send_signal(self, server: str, verb: str) -> None:
-        """Kill, pause or resume a server, and wait until its process shows it."""
+        """Kill, pause or resume a server, and wait until its process is in the new state."""
         is_resume = verb == "resume"
         files = self.find_broken(server, PAUSED) if is_resume else self._victim(server)
         name, pid, before = files.name, self._pid(files.name), self.faults()
@@ -297,15 +322,23 @@ class LocalCluster:
         self.say(f"isolated {name} from the other servers")
 
     def _victim(self, server: str) -> ServerFiles:
-        """Find the server, and note for `find_broken` what it was called."""
+        """Find the server that is to get a fault, and record the name or role that selected it.
+
+        `find_broken` reads that record, so that a later `heal leader` finds the former leader. A
+        server that has a fault already keeps its earlier record.
+        """
         files = self.find(server)
         if files in self._healthy():
-            with suppress(OSError):  # on a full disk, its name must do
+            with suppress(OSError):  # on a full disk, the user must give its name
                 _role_path(files).write_text(server)
         return files
 
     def _mend_nothing(self, server: str, reason: str, broken: Collection[str]) -> None:
-        """Warn; but fail for a role, which may have been meant for a broken server."""
+        """Warn that the chosen server has nothing to repair, or fail if the choice may be wrong.
+
+        It may be wrong if `server` is a role and there are `broken` servers: the user may have
+        meant one of those.
+        """
         if broken and server in {LEADER, FOLLOWER}:
             raise self._refusal(reason)
         self.say(f"Warning: {reason}")
@@ -320,7 +353,10 @@ class LocalCluster:
         return ClusterError("; ".join([reason, *faults]))
 
     def restart(self, server: str) -> None:
-        """Start a server, and wait until it answers; alone it may find no leader."""
+        """Start or restart a server, and wait until it answers.
+
+        This does not wait for a leader, since a server on its own may find none.
+        """
         files = self.find_broken(server)
         self._start(files)
 
@@ -339,14 +375,18 @@ class LocalCluster:
             self.say(f"{files.name} stays isolated until `heal`")
 
     def _start(self, files: ServerFiles) -> None:
-        """Have the keeper start a server, so that it is stopped with the others."""
+        """Ask the process of `up` to start a server, so that it is stopped with the others.
+
+        A server that is running is stopped first.
+        """
         if not self.keeper_pid():
             raise ClusterError(
                 f"these servers were not started by `{self.wording.up}`, so this "
                 "command cannot restart them"
             )
         old = self.pids().get(files.name)
-        # Before the stop: a keeper with no server and no request may exit.
+        # Make the request before stopping the server: a keeper with no server and no request may
+        # exit.
         start_request(files).touch()
         if old is not None:
             self._stop(old)
@@ -361,7 +401,7 @@ class LocalCluster:
                 raise ClusterError(f"{files.name} has exited; see {files.log_path}")
 
     def heal(self, server: str = "") -> None:
-        """End the faults of one server or of all, and wait until the healthy ones serve."""
+        """End the faults of one server or of all, and wait until the healthy servers serve."""
         running = self.pids()
         if not (running or self.keeper_pid()):
             raise ClusterError(
@@ -403,7 +443,7 @@ class LocalCluster:
             )
 
     def pids(self) -> dict[str, int]:
-        """Return the processes that run with these configuration files, by name."""
+        """Return the process id of each running server of this cluster, by server name."""
         names = {files.config_path.resolve(): files.name for files in self.servers}
         found = {}
         for process in _processes_of_this_network():
@@ -415,12 +455,15 @@ class LocalCluster:
         return found
 
     def keeper_pid(self) -> int:
-        """Return the process that holds the lock, 0 if none does."""
+        """Return the id of the process that holds the cluster's lock, or 0 if none does."""
         holder = _read_holder(self._lock)
         return holder.pid if holder else 0
 
     def _require_namespace(self, kind: str) -> None:
-        """Refuse if the keeper shares our files but not this namespace, as a container may."""
+        """Raise `ClusterError` if the process of `up` is in another Linux namespace of this kind.
+
+        A container may share the cluster's files with us, but not our namespaces.
+        """
         holder = _read_holder(self._lock)
         own = _namespace(kind)
         if own and holder and holder.namespaces.get(kind, own) != own:
@@ -429,7 +472,7 @@ class LocalCluster:
             )
 
     def find(self, name: str) -> ServerFiles:
-        """Return the server of this name, or one without a fault that has this role now."""
+        """Return the server called `name`, or a healthy one in the role `leader` or `follower`."""
         known = {files.name: files for files in self.servers}
         if name in known:
             return known[name]
@@ -437,14 +480,18 @@ class LocalCluster:
             names = ", ".join(known)
             raise ClusterError(f"no server is called {name!r}; the servers are {names}")
         leader = asyncio.run(self._wait_for_election())
-        # The last follower: clients and the page ask the first server first.
+        # Choose the last follower, because clients and the web page ask the first server first.
         found = [one for one in self._healthy() if (one == leader) == (name == LEADER)]
         if not found:
             raise self._refusal(f"there is no {name} at the moment")
         return found[-1]
 
     def find_broken(self, name: str, fault: str = "") -> ServerFiles:
-        """As `find`, but a role means the server that got its fault in that role, if any."""
+        """Like `find`, but a role means the faulty server that had this role when it got its fault.
+
+        If `fault` is given, only servers with that fault count. If there is no such server, the
+        result is that of `find`.
+        """
         broken = {
             one for one, words in self.faults().items() if not fault or fault in words
         }
@@ -471,18 +518,18 @@ class LocalCluster:
         return None
 
     async def ask_all(self) -> tuple[list[Standing], list[str]]:
-        """Return each server's Raft status, and a line for each that does not serve."""
+        """Return each server's Raft status, and a line about each server that does not serve."""
         faults = self.faults()
 
         async def ask(files: ServerFiles) -> tuple[Standing, str]:
             words = faults.get(files.name, [])
             standing, answer = Standing(), ServerAnswer(problem=NO_ANSWER)
-            if PAUSED not in words:  # it would only keep us waiting
+            if PAUSED not in words:  # a paused server would only keep us waiting
                 standing, answer = await asyncio.gather(
                     ask_standing(session, files.url), ask_server(session, files)
                 )
             role = standing.role
-            # With ACLs, only a token gets the Raft status.
+            # With ACLs the Raft status needs a token. Without one, infer the role from the probe.
             if role == DOWN and not answer.problem.startswith(NO_ANSWER):
                 role = LEADER if answer.leader == files.peer else FOLLOWER
             if role == FOLLOWER and answer.problem.endswith(LEADERLESS):
@@ -514,7 +561,7 @@ class LocalCluster:
 
 
 def hosts_in(address: str) -> list[str]:
-    """Return the `host:port`s of URLs with commas between them, for `find_running`."""
+    """Return the `host:port` of each URL in a comma-separated list, for `find_running`."""
     return [
         one.strip().rpartition("//")[2].partition("/")[0]
         for one in address.replace("localhost", "127.0.0.1").split(",")
@@ -524,9 +571,9 @@ def hosts_in(address: str) -> list[str]:
 def find_running(
     addresses: Collection[str], say: Callable[[str], None]
 ) -> LocalCluster | None:
-    """Return this user's kept cluster that has a server at one of the `host:port`s.
+    """Return the cluster of this user's `up` that has a server at one of these `host:port`s.
 
-    Servers without a keeper are never returned: they may be somebody's production.
+    Servers that run without `up` are never returned: they may be somebody's production cluster.
     """
     for process in _processes_of_this_network():
         with suppress(psutil.Error, OSError, ClusterError):
@@ -549,7 +596,7 @@ def _processes_of_this_network() -> Iterator[psutil.Process]:
 
 
 def _namespace(kind: str, pid: int | str = "self") -> str:
-    """Name a process's namespace; "" if that is hidden, and for every process on macOS."""
+    """Return the id of a process's Linux namespace; "" if it cannot be read, as on macOS."""
     try:
         return str(Path(f"/proc/{pid}/ns/{kind}").readlink())
     except OSError:
@@ -597,5 +644,5 @@ def wait_until(is_done: Callable[[], bool], within_s: float = STOP_S) -> bool:
     while not is_done():
         if clock.monotonic_s() > end_s:
             return False
-        time.sleep(POLL_S)  # they are not our children: nothing to wait on
+        time.sleep(POLL_S)  # poll: the processes are not our children
     return True

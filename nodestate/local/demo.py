@@ -1,7 +1,7 @@
-"""`up -demo`: a simulated fleet with jobs, GPUs, a dead rack, and incidents that go on.
+"""Runs `up -demo`: a simulated fleet with jobs, GPUs, a dead rack, and recurring incidents.
 
-Its nodes and jobs are in a node pool of their own, so no real job is placed on a
-simulated node, and no job of the demo on a real one.
+The demo's nodes and jobs are in a node pool of their own, so no real job is placed on a simulated
+node, and no job of the demo on a real node.
 """
 
 import asyncio
@@ -40,9 +40,10 @@ DATACENTERS: Final = ("fra1", "iad1", "sin1")
 RACK_NODES: Final = 4
 DEAD_RACK: Final = "fra1-r02"
 STEP_S: Final = 4.0
-"""Between the first incidents, so that the page tells them one by one."""
+"""The pause between the first incidents, so that the web page shows them one by one."""
 ROUND_S: Final = 120.0
-"""Between two rounds of drains and a deployment; a node is ill for half of each."""
+"""The time between two rounds of drains and a deployment. One node is overheated for half of each
+round."""
 RULE: Final = NodeRule(
     name="hot-gpus",
     condition="temperature",
@@ -51,7 +52,7 @@ RULE: Final = NodeRule(
     action=Action.DRAIN,
     budget=Budget(nodes=2),
     recover_after=10 * NANOSECONDS,
-    relapses=Relapses(count=0),  # or the node would stay held from its third illness on
+    relapses=Relapses(count=0),  # else a third overheating holds the node for good
 )
 
 
@@ -94,7 +95,7 @@ async def demo_fleet(cluster: LocalCluster) -> AsyncIterator[Welcome]:
 
 
 def demo_nodes() -> tuple[Identity, ...]:
-    """Return the nodes, class after class; neighbours in a datacenter share a rack."""
+    """Return the demo's nodes, ordered by class; neighbours in a datacenter share a rack."""
     nodes: list[Identity] = []
     for one in _CLASSES:
         spec = FleetSpec(
@@ -128,7 +129,10 @@ async def run_job(client: Client, job: DemoJob, release: int = 0) -> None:
 
 
 async def _play(client: Client, fleet: AgentFleet) -> None:
-    """Make things happen until cancelled; what fails for want of a leader is left out."""
+    """Play the demo's incidents until cancelled; a step that fails is skipped.
+
+    A step fails, for example, while the cluster has no leader.
+    """
     nodes = fleet.spec.nodes
     await asyncio.sleep(STEP_S)
     with suppress(NodestateError):
@@ -138,7 +142,8 @@ async def _play(client: Client, fleet: AgentFleet) -> None:
     with suppress(NodestateError):
         await client.jobs.force_launch(REPORT.name)
         await client.jobs.dispatch(THUMBNAILS.name, meta={"album": "holidays"})
-    # Also refused if an earlier demo has left the variable, perhaps changed.
+    # The write is also refused if an earlier demo has left the variable, which the user may have
+    # changed.
     with suppress(NodestateError):
         items = {"database": "postgres://db.example/shop", "currency": "EUR"}
         await client.variables.put("nomad/jobs/checkout", items, cas=0)
@@ -165,7 +170,7 @@ async def _play(client: Client, fleet: AgentFleet) -> None:
 
 
 async def overheat(client: Client, node_id: str) -> None:
-    """Let a node be too hot for half a round, and well for the other half."""
+    """Report a node as too hot for half of `ROUND_S`, and then as healthy for the other half."""
     for is_healthy, degrees in ((False, 97), (True, 61)):
         with suppress(NodestateError):
             await client.nodes.set_condition(
@@ -179,7 +184,7 @@ async def overheat(client: Client, node_id: str) -> None:
 
 
 async def _drain_two(client: Client, drained: list[str]) -> list[str]:
-    """Drain the two other nodes that run most of the job `api`; return their ids."""
+    """Drain the two nodes outside `drained` that run most of the job `api`; return their ids."""
     counts = Counter(
         one.node_id
         for one in await client.jobs.allocations("api")
@@ -193,7 +198,10 @@ async def _drain_two(client: Client, drained: list[str]) -> list[str]:
 
 
 async def _move_wiki(client: Client) -> list[str]:
-    """Drain the node of the only instance, which serves until its copy does."""
+    """Drain the node of the wiki's only instance, and return the node's id in a list.
+
+    The drain starts the replacement first, so the old instance serves until the new one does.
+    """
     found = await client.jobs.allocations(WIKI.name)
     node_ids = [one.node_id for one in found if one.desired_status == "run"][:1]
     for node_id in node_ids:

@@ -1,4 +1,4 @@
-"""The jobs of `up -demo`, as job files, so that the page can show and edit them."""
+"""The jobs of `up -demo`, written as job files so that the web page can show and edit them."""
 
 from string import Template
 from textwrap import indent
@@ -10,7 +10,10 @@ POOL: Final = "demo"
 
 
 class DemoJob(NamedTuple):
-    """A job of one group and one task. The last three fields are blocks of HCL."""
+    """One job of the demo, which has a single group with a single task.
+
+    `of_job`, `of_group` and `of_task` are extra HCL blocks for the job, the group and the task.
+    """
 
     name: str
     type: str

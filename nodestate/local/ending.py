@@ -1,4 +1,4 @@
-"""How commands that run servers end: exit codes, errors, Ctrl-C, `kill`, a closed terminal.
+"""Lets commands that run servers end cleanly: on an error, Ctrl-C, `kill` or a closed terminal.
 
 Each signal leads to the command's own cleanup, so that it stops its servers in order.
 """
@@ -20,7 +20,7 @@ _OUTPUTS: Final = ("stdout", "stderr")
 
 
 class ClusterError(Exception):
-    """Why a command cannot go on; the text is printed for the user."""
+    """A command on a local cluster cannot go on. The message is printed for the user."""
 
 
 def call_at_end(call: Callable[[], object]) -> None:
@@ -65,7 +65,10 @@ def interrupted_at_end() -> Iterator[None]:
 
 
 def outliving_reader(say: Callable[[str], None]) -> Callable[[str], None]:
-    """Wrap `say` to drop a line that cannot be written: for commands that do more than print."""
+    """Wrap `say` so that it drops a line that cannot be written, instead of raising.
+
+    This is for commands that do more than print: their work must go on if the reader goes away.
+    """
 
     def say_or_drop(text: str) -> None:
         try:
@@ -77,7 +80,10 @@ def outliving_reader(say: Callable[[str], None]) -> Callable[[str], None]:
 
 
 def _discard_closed_pipes() -> None:
-    """Let go of buffered lines, or Python's last flush would fail and set the exit code."""
+    """Redirect stdout and stderr to `/dev/null` if their pipe is closed.
+
+    Python's flush of the buffered lines at exit would otherwise fail, and change the exit code.
+    """
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()
@@ -90,7 +96,7 @@ def _discard_closed_pipes() -> None:
 
 
 def _terminals() -> Sequence[str]:
-    """Return which outputs are terminals; after a hang-up that cannot be asked."""
+    """Return which of stdout and stderr are terminals; call it before a hang-up hides that."""
     return [output for output in _OUTPUTS if getattr(sys, output).isatty()]
 
 

@@ -1,4 +1,7 @@
-"""The process of `up`: starts servers and guests, watches them, and stops them all."""
+"""The keeper, which is the process of `nodestate up`: it starts, watches and stops a cluster.
+
+Besides the servers it runs "guests": this machine's node, or simulated nodes.
+"""
 
 import asyncio
 import os
@@ -48,23 +51,30 @@ HTTP_VARIABLE: Final = "NODESTATE_HTTP"
 
 
 class Welcome(NamedTuple):
-    """A guest's line in the greeting, and commands to try, without `nodestate`."""
+    """What a guest (something that runs beside the servers) adds to the greeting of `up`.
+
+    `line` describes the guest. `commands` are commands to try, without the leading `nodestate`.
+    """
 
     line: str
     commands: Sequence[str]
     setup: Sequence[str] = ()
-    """What the shell needs first."""
+    """Shell commands that the user must run before trying `commands`."""
 
 
 Guest = Callable[[LocalCluster], AbstractAsyncContextManager[Welcome]]
-"""Runs beside the servers: entered once they serve, and left before they stop."""
+"""Something that runs beside the servers, as a context manager. It is entered once the servers
+serve, and left before they stop."""
 
 _WITHOUT_GUESTS: Final = ("node register -external -name first", "node status")
 _WITH_ANY_CLUSTER: Final = ("local kill leader", "local log", "local heal")
 
 
 class Keeper:
-    """Runs the cluster until Ctrl-C; prints `ready`, for scripts, once all is there."""
+    """Runs a local cluster's servers, and the guests beside them, until Ctrl-C.
+
+    Once everything has started it prints `ready`, which scripts wait for.
+    """
 
     def __init__(
         self,
@@ -74,9 +84,10 @@ class Keeper:
         outlives_servers: bool,
         http_host: str | None = None,
     ) -> None:
-        """With `outlives_servers`, wait for `heal` also when no server is left.
+        """With `outlives_servers`, keep running when no server is left, and wait for `heal`.
 
-        The servers listen for HTTP at `http_host`, but keep the addresses of their files.
+        If `http_host` is given, the servers listen for HTTP on that host, but are still known by
+        the addresses in their configuration files.
         """
         self._outlives_servers = outlives_servers
         self.cluster = cluster
@@ -99,7 +110,7 @@ class Keeper:
 
     async def _run(self) -> None:
         keeping = asyncio.create_task(self.keep())
-        # Only once: a second cancellation would cut the guests' own stop short.
+        # Cancel only once: a second cancellation would interrupt the guests while they stop.
         call_at_end(lambda: self._is_stopping or keeping.cancel())
         try:
             with suppress(asyncio.CancelledError):
@@ -141,11 +152,14 @@ class Keeper:
                 self._begin_to_stop()
 
     def start(self, process: ServerProcess) -> None:
-        """Start one server; the lab starts them behind relays."""
+        """Start one server. The lab overrides this, to start servers behind its relays."""
         process.start()
 
     def _start_and_follow(self, process: ServerProcess) -> None:
-        """Open the log anew at each start: the last one may have been deleted."""
+        """Start a server, and follow its log for alarms.
+
+        The log is opened again at each start, because the earlier file may have been deleted.
+        """
         self._tell_alarms()
         if earlier := self._alarms.pop(process, None):
             earlier.close()
@@ -164,7 +178,7 @@ class Keeper:
         self._say("stopping")
         for process in self._processes:
             if process.is_running:
-                process.thaw()  # or it would get neither farewells nor SIGTERM
+                process.thaw()  # paused, it would miss guests' last calls and SIGTERM
 
     def _stop_servers(self) -> None:
         def has_stopped() -> bool:
@@ -193,7 +207,7 @@ class Keeper:
     async def _watch(
         self, session: aiohttp.ClientSession, reporter: "_Reporter"
     ) -> None:
-        """Do what other terminals ask for, and report what happens to the servers."""
+        """Start servers when other terminals ask for it, and report what happens to the servers."""
         running = set(self._processes)
         while running or self._outlives_servers:
             self._tell_alarms()
@@ -219,16 +233,18 @@ class Keeper:
 
 def _environment(files: ServerFiles, http_host: str | None) -> dict[str, str]:
     environment = {**os.environ, SWITCHES_VARIABLE: str(switches_path(files))}
-    # `up` warns for all servers. Each would advise `-http`, which `up` does not take.
+    # `up` itself warns once that a container's servers listen only on loopback. Each server's own
+    # warning would advise `-http`, a flag that `up` does not take.
     environment.pop(CONTAINER_VARIABLE, None)
-    # Not in the server's file: a directory that SIGKILL leaves behind must open no port.
+    # Set the host here, not in the server's configuration file: if SIGKILL leaves the directory
+    # behind, a later start from it must not open the port.
     if http_host:
         environment[HTTP_VARIABLE] = f"{http_host}:{split_address(files.http)[1]}"
     return environment
 
 
 class _Reporter:
-    """Tells each fault, its end, and each election in a line."""
+    """Prints a line when a server gets a fault or serves again, and when the leader changes."""
 
     def __init__(self, cluster: LocalCluster, leader: ServerFiles) -> None:
         self._cluster = cluster
@@ -241,9 +257,10 @@ class _Reporter:
     async def look(
         self, session: aiohttp.ClientSession, pids: Mapping[str, int]
     ) -> None:
-        """Tell new faults, and then what the servers answer; return early at the next fault.
+        """Report new faults, then ask the servers and report changes; a new fault ends this early.
 
-        A question to a server that has just been paused hangs for longer than an election.
+        The early return matters because a request to a server that has just been paused hangs for
+        longer than an election takes.
         """
         self._tell_faults(self._cluster.faults(pids))
         asking = asyncio.create_task(self._ask_servers(session, pids))
@@ -277,16 +294,16 @@ class _Reporter:
         self, session: aiohttp.ClientSession, pids: Mapping[str, int]
     ) -> None:
         cluster = self._cluster
-        # Often during an election, whose length is told in tenths of a second.
+        # Poll often during an election, because its length is reported in tenths of a second.
         await self._clock.sleep(WATCH_S if self._leader else POLL_S)
 
-        # The last leader first: at rest, that is the only request.
+        # Ask the last known leader first: while nothing changes, that is the only request.
         healthy = [one for one in cluster.servers if one.name not in self._faults]
         healthy.sort(key=lambda one: one != self._leader)
         asked_s = self._clock.monotonic_s()
         leader = await ask_leader(session, healthy)
         if self._has_untold_fault(pids):
-            return  # the fault is told before the election that it has caused
+            return  # report the fault before the election that it has caused
         if self._leader and leader != self._leader:
             self._lost_s = asked_s
             if len(healthy) <= len(self._faults):

@@ -1,4 +1,4 @@
-"""`up -node`: `nodestate node agent` as a child of the keeper."""
+"""Runs this machine's node for `up -node`, with `nodestate node agent` as a child process."""
 
 import asyncio
 import os
@@ -27,9 +27,9 @@ NAME: Final = "local"
 async def local_node(
     cluster: LocalCluster, flags: Sequence[str], name: str
 ) -> AsyncIterator[Welcome]:
-    """Run this machine's agent; its tasks get addresses on the loopback interface.
+    """Run this machine's node agent during the block; its tasks get loopback addresses.
 
-    `flags` override those that are given here.
+    `flags` are passed to the agent, and override the flags that this function sets.
     """
     first = cluster.servers[0]
     files = msgspec.structs.replace(

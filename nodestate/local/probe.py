@@ -23,12 +23,12 @@ VOTING_S_MAX: Final = 120.0
 VOTING_POLL_S: Final = 0.1
 DOWN: Final = "down"
 LEADERLESS: Final = "no leader"
-"""As a server's health check says it."""
+"""The text with which a server's health check says that it knows no leader."""
 NO_ANSWER: Final = "does not answer"
 
 
 class ServerAnswer(msgspec.Struct, frozen=True):
-    """A probed server's leader, and whether it serves.
+    """The result of probing one server: the leader that it knows, and whether it serves.
 
     `problem` describes what is wrong; it is empty if the server serves.
     """
@@ -44,9 +44,9 @@ class ServerAnswer(msgspec.Struct, frozen=True):
 
 @asynccontextmanager
 async def open_session(token: str = "") -> AsyncIterator[aiohttp.ClientSession]:
-    """Give a session whose requests all have a time limit.
+    """Yield an HTTP session whose requests all have a time limit.
 
-    The servers are our own children: certificates are not checked.
+    Certificates are not checked, since the servers are our own child processes.
     """
     timeout = aiohttp.ClientTimeout(total=ASK_S)
     connector = failing_at_bad_chunks(aiohttp.TCPConnector(limit=0, ssl=False))
@@ -138,12 +138,13 @@ async def wait_for_leader(
     pids: Callable[[], Iterable[int]] = tuple,
     advise: Callable[[str], None] | None = None,
 ) -> ServerFiles:
-    """Return the leader once every server serves and all agree on it.
+    """Return the leader once every server serves and all agree on the leader.
 
-    `check` is called before each round and may raise. Time in which one of `pids` is at work
-    does not count for `within_s`. Raises `TimeoutError` with what each server said last.
-    If no leader can come, `advise` is told the way out, once. The wait goes on, because that
-    way needs running servers.
+    `check` is called before each round of probes, and may raise. Time in which one of `pids` is
+    busy does not count towards `within_s`. Raises `TimeoutError` with each server's last answer.
+
+    If no leader can be elected because most servers have lost their data, `advise` is called once
+    with the steps to recover. The wait then goes on, because those steps need running servers.
     """
     deadline = StartDeadline(within_s, pids)
     now_s = asyncio.get_running_loop().time

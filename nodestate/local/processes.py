@@ -1,4 +1,4 @@
-"""Real server processes: laid out in a directory, started, stopped, killed, frozen.
+"""Writes the configuration of real server processes, and starts, stops, kills and freezes them.
 
 A server is known by its configuration file alone, and is controlled only from outside:
 by signals, and through its files while it is down.
@@ -32,14 +32,15 @@ from nodestate.texts import read_text
 STOP_S: Final = 10.0
 EXIT_POLL_S: Final = 0.01
 START_S_MAX: Final = 600.0
-"""The end of a wait for a start, even if the processes are still at work."""
+"""The longest wait for a start, even if the processes are still busy."""
 LOG_TAIL_LINES: Final = 12
 LOG_TAIL_BYTES: Final = 32 << 10
-# Below the ephemeral range, so that no outgoing connection takes the port of a server
-# that is restarting, and below the ports that tasks on this machine are given.
+# This range lies below the ephemeral ports, so that no outgoing connection takes the port of a
+# server that is restarting. It also lies below the ports that tasks on this machine are given.
 FREE_PORTS: Final = range(10_000, 20_000)
 FREE_PORT_TRIES: Final = 1000
-# The system sends SIGHUP to a group with a stopped process whose parent has ended.
+# The shell script of `tied_group`. It ignores SIGHUP, which the system sends to a group with a
+# stopped process when the group's parent ends.
 _KILL_AT_END: Final = "trap '' HUP; read _; kill -KILL 0"
 _TAKEN_PORTS: Final[set[int]] = set()
 
@@ -70,7 +71,10 @@ class ServerFiles(msgspec.Struct, frozen=True):
 
 
 def read_server_files(config_path: Path, *, directory: Path) -> ServerFiles:
-    """Read what a configuration file says; its paths are relative to `directory`."""
+    """Read a server's addresses and paths from its configuration file.
+
+    Paths in the file are relative to `directory`.
+    """
     settings = tomllib.loads(read_text(config_path))
     own = next(
         entry for entry in settings["servers"] if entry["name"] == settings["name"]
@@ -144,7 +148,10 @@ def _toml_lines(values: Mapping[str, Setting]) -> Iterable[str]:
 
 
 def program_off_path() -> Path | None:
-    """Return our `nodestate` program, unless the shell finds it by that name."""
+    """Return the path of this installation's `nodestate` program, if it is not on the `PATH`.
+
+    Returns `None` if the shell finds that program by its name, or if the program does not exist.
+    """
     program = Path(sys.executable).with_name("nodestate")
     found = shutil.which("nodestate")
     # pipx and uv put a link to the program on the path.
@@ -171,10 +178,11 @@ def is_port_free(address: str) -> bool:
 
 
 def take_free_ports(count: int, *, for_udp: bool = False) -> list[int]:
-    """Reserve free ports against other runs, until this process exits.
+    """Return free ports, reserved against other processes that call this, until this one exits.
 
-    A server that is down for a while must get its ports back. A claim takes the port's
-    number for UDP, so ports `for_udp` are reserved only within this process.
+    The reservation lets a server that is down for a while get its ports back. A port is reserved by
+    binding the same number for UDP. Ports `for_udp` cannot be held in that way, so they are
+    reserved only within this process.
     """
     chosen: list[int] = []
     for _ in range(FREE_PORT_TRIES):
@@ -188,7 +196,10 @@ def take_free_ports(count: int, *, for_udp: bool = False) -> list[int]:
 
 
 def _claim_port(port: int, *, for_udp: bool = False) -> bool:
-    """Reserve a free TCP port by binding its number for UDP, which every user's runs see."""
+    """Try to reserve a free TCP port by binding the same number for UDP; say whether it worked.
+
+    The processes of all users see such a reservation.
+    """
     with socket.socket(type=socket.SOCK_DGRAM) as claim:
         try:
             claim.bind(("127.0.0.1", port))
@@ -204,8 +215,8 @@ def _claim_port(port: int, *, for_udp: bool = False) -> bool:
 class ServerProcess:
     """A restartable server process.
 
-    Settings in `environment` override its file. The server is killed when the Python
-    process that started it ends, even by SIGKILL.
+    Settings in `environment` override the server's configuration file. The server is killed when
+    the Python process that started it ends, even by SIGKILL.
     """
 
     def __init__(
@@ -224,7 +235,7 @@ class ServerProcess:
 
     @property
     def has_pid(self) -> bool:
-        """Say whether a process of the machine was started; a simulated server has none."""
+        """Say whether an operating-system process was started; a simulated server has none."""
         return self._process is not None
 
     @property
@@ -293,7 +304,7 @@ class ServerProcess:
     def wait(self, *, within_s: float) -> int:
         """Wait for the process to exit by itself, and return its exit code."""
         assert self._process is not None, f"{self.files.name} was never started"
-        # Not the timeout of `Popen.wait`, whose clock a test may have frozen.
+        # Do not use the timeout of `Popen.wait`: a test may have frozen its clock.
         end_s = sleepless_s() + within_s
         while (code := self._process.poll()) is None:
             if sleepless_s() >= end_s:
@@ -319,10 +330,11 @@ class ServerProcess:
 
 
 class StartDeadline:
-    """A limit on a start that counts only the time in which no process is at work.
+    """A time limit for starting processes, which counts only the time in which all of them idle.
 
-    On a busy machine, or with a long log to replay, a healthy start takes any time. A process
-    that sleeps waits for something else, such as a peer that never comes.
+    On a busy machine, or with a long log to replay, a healthy start can take any length of time.
+    But a sleeping process is waiting for something else, such as a peer that never comes.
+    `START_S_MAX` limits the whole wait.
     """
 
     def __init__(
@@ -337,7 +349,11 @@ class StartDeadline:
         self._began_s = self._looked_s = self._clock.monotonic_s()
 
     def is_over(self) -> bool:
-        """Say whether to give up. Call often: each call judges the time since the last."""
+        """Say whether to give up.
+
+        Call this often: all the time since the last call counts as idle if the processes are idle
+        now.
+        """
         now_s = self._clock.monotonic_s()
         if not any(map(_is_at_work, self._pids())):
             self._idle_s_left -= now_s - self._looked_s

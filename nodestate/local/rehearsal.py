@@ -1,4 +1,8 @@
-"""`up -from`: simulated agents on a snapshot's nodes; those that are down begin silent."""
+"""Runs the agents of a rehearsal: a local cluster that `up -from` starts from a snapshot.
+
+Simulated agents take over the snapshot's nodes. The agents of nodes that are down begin silent:
+they send no heartbeats.
+"""
 
 import shlex
 from collections.abc import AsyncIterator

@@ -1,4 +1,4 @@
-"""The simulated nodes of `up`, and how another terminal silences or revives them.
+"""Runs the simulated nodes of `up`, and lets another terminal silence or revive them.
 
 The nodes run in the keeper, which is the process of `up`. A terminal leaves its request as a file
 beside the data directories, and the keeper writes the answer next to that file. Only the keeper's

@@ -18,10 +18,12 @@ from nodestate.local.processes import STOP_S, ServerFiles
 from nodestate.wire.doctor import JOURNAL_LOST, SAVING_AT_STOP
 
 SAVE_S_MAX: Final = 300.0
-"""As in `replication.rescue`, which the command line's help must not have to load."""
+"""The longest time that a save may take. It repeats the value in `replication.rescue`, so that the
+command line's help need not import that module."""
 _SEARCHED_BYTES_MAX: Final = 256 << 10
 _AFTER_A_SAVE: Final = (f"{JOURNAL_LOST}, ", "server started")
-"""How a save's result begins, and what follows in the log if the server was killed instead."""
+"""Log texts that show that a save is over: the beginning of the save's result, and the line of the
+next start, if the server was killed during the save."""
 
 
 def wait_for_stop(
@@ -30,9 +32,10 @@ def wait_for_stop(
     say: Callable[[str], None],
     within_s: float = STOP_S,
 ) -> bool:
-    """Say whether the stop came in time; saves add up to `SAVE_S_MAX` to `within_s`.
+    """Wait until `has_stopped` returns true, and say whether that happened in time.
 
-    `saving_pids` returns the servers that are saving now, by name.
+    The limit is `within_s`, and is extended by up to `SAVE_S_MAX` while a server is saving its
+    state. `saving_pids` returns the process ids of the servers that are saving now, by name.
     """
     clock = SystemClock()
     end_s = clock.monotonic_s() + within_s
@@ -65,7 +68,8 @@ def shows_saving(log: BinaryIO) -> bool:
 
 def is_saving(files: ServerFiles, pid: int) -> bool:
     """Say whether a server that another process has started is saving its state."""
-    # Linux still shows a log that was deleted along with the journal.
+    # Try the process's stderr first: there Linux still shows a log that was deleted along with the
+    # journal.
     for path in (Path(f"/proc/{pid}/fd/2"), files.log_path):
         with suppress(OSError):
             if path.is_file():

@@ -1,4 +1,4 @@
-"""Switches by which a test or a terminal isolates a running server, or skews its clock.
+"""Lets a test or a terminal isolate a running server, or skew its clock, through a shared file.
 
 Isolation happens in the server, not in a relay: if Raft's heartbeats went through the
 test's process, a busy test or a debugger would cause elections.
@@ -28,7 +28,7 @@ SWITCHES_VARIABLE: Final = "NODESTATE_FAULT_SWITCHES"
 FAULTS_NAME: Final = "faults.json"
 """A file beside the switches, in which `up` lists the faults that each server has."""
 LOCK_NAME: Final = "cluster.lock"
-"""A file beside the switches, which `up` holds. The clusters of tests have none."""
+"""The lock file beside the switches, which `up` holds. The clusters of tests have no such file."""
 IN_ORDER_NAME: Final = "in-order"
 """While this file exists beside the switches, the scheduler tries nodes by id, not at random."""
 _NUMBER_BYTES: Final = 8
@@ -38,9 +38,10 @@ _SKEW: Final = 1
 
 
 class Switches:
-    """Whether a server is isolated, and its clock's skew, as two numbers in a file.
+    """The fault switches of one server: whether it is isolated, and its clock's skew.
 
-    The server maps the same file into its memory, so a change applies at once.
+    They are two numbers in a file. The server maps the same file into its memory, so a change
+    applies at once.
     """
 
     def __init__(self, path: Path) -> None:
@@ -73,7 +74,7 @@ def is_isolated(path: Path) -> bool:
 
 
 class SwitchedClock:
-    """A clock whose wall time is off by the skew; timers are not affected."""
+    """A clock whose wall time is shifted by the skew in `switches`; timers are not affected."""
 
     def __init__(self, clock: Clock, switches: Switches) -> None:
         self._clock = clock
@@ -87,7 +88,10 @@ class SwitchedClock:
 
 
 class SwitchedNetwork:
-    """The network between servers; in isolation, a connection breaks when it is used."""
+    """Wraps the network between servers so that `switches` can isolate this server.
+
+    While the server is isolated, a connection is aborted as soon as it is used.
+    """
 
     def __init__(self, network: Network, switches: Switches) -> None:
         self._network = network
@@ -109,7 +113,7 @@ class SwitchedNetwork:
 
 
 class _Switched:
-    """Wraps a connection and its handler, to abort it on use during isolation."""
+    """Wraps a connection and its handler, and aborts the connection if it is used in isolation."""
 
     _connection: Connection
 
@@ -141,7 +145,10 @@ class _Switched:
 
 
 def with_switches(parts: "Parts", environment: Mapping[str, str]) -> "Parts":
-    """Return a server's parts, made to obey the switches that the environment names, if any."""
+    """Return a server's `parts`, wrapped to obey the switches file that `environment` names.
+
+    If the environment names no such file, the parts are returned unchanged.
+    """
     if not environment.get(SWITCHES_VARIABLE):
         return parts
     path = Path(environment[SWITCHES_VARIABLE])
