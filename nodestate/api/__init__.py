@@ -1,35 +1,39 @@
-"""HTTP in front: Nomad's API to the letter, except where we differ on purpose.
+"""The HTTP API, which follows Nomad's exactly, except where we differ on purpose.
 
-A handler decodes, asks whether it may, settles time and ids, builds a command and
-proposes it; or it reads the replica and renders what it found. Nothing here decides
-what a change does: that is the state machine's. The package only knows ports.
+A handler for a write decodes the request, checks the caller's permission, fixes the time and any
+new ids, builds a command and proposes it. A handler for a read renders what it finds in the
+replica. Only the state machine decides what a change does. This package reaches the rest of the
+server through `nodestate.ports`.
 
-Every request takes one way. `server` is what aiohttp calls; `middleware` finds the route,
-runs the handler, turns what went wrong into a status and a text by the one table in
-`calls.problems`, measures, and writes the answer. `call` is what a handler is given, and asks for
-its rights before anything is read; `replies` is what it returns.
+Every request takes the same path. `server` listens, and builds aiohttp's server. `middleware` finds
+the route, checks the permission, runs the handler, turns errors into a status and a text with the
+table in `calls.problems`, records metrics, and writes the answer. A handler is given a
+`call.HttpCall`, and returns a `replies.Reply`.
 
-A `route.Route` is one row in `ROUTES`, at the end of its handler's module in `endpoints`:
-path, methods, permission, what it takes and answers. The OpenAPI document, the API reference,
-metric labels, the audit log and the error for a missing id follow from it.
+A `route.Route` is one row in `ROUTES`, at the end of its handler's module in `endpoints`. It has
+the path, the methods, the *need* (the permission that a caller must have), and the types of request
+and answer. The OpenAPI document, the API reference, metric labels, the audit log and the error for
+a missing id are all derived from the routes.
 
-A read of a record is `begin_read`, then `read`; a list is `read_list`, of a table's `View` in
-`views`, which also gives its event topic and its search context. What agents ask for is in
-`calls.agents`, which knows a `Caller` and no HTTP.
+To read a record, a handler calls `begin_read` and then `read`. To list a table, it calls
+`read_list` with the table's *view* from `views`, which says how the table is shown as a list, as an
+event topic and as a search context. Agents' requests are handled in `calls.agents`, which knows a
+`Caller` and nothing of HTTP.
 
 What must stay true:
 
-- Index and body of an answer come from the same uninterrupted step.
+- An answer's index and its body are read from the state with no `await` between them.
 - A blocking read registers, then reads, then waits, in that order.
-- Work is not done twice: `lists` keeps a record's JSON as long as the record is the same
-  object, and a list as long as its table has the same index; a thousand watchers of one
-  list are one encoding, and a slow reader holds up a slice of it and not a copy.
-- An event stream is a place in the history of the replica, and holds nothing else: a slow
-  consumer costs the others nothing. A consumer that misses an event is told so.
-- Whatever comes from outside has a limit with a name, and an error says which.
-- No log line, event or error has a SecretID. A node's is in no answer either: only its
-  digest leaves `calls.agents`. A token's is in those in which Nomad's clients read it.
-- A write that was sent and not heard of is answered `unknown`, never as done or failed.
+- Work is not done twice: `lists` caches a record's JSON while the record is the same object, and a
+  list while its table has the same index. A thousand watchers of one list share one encoding, and a
+  slow reader has only a slice of that encoding buffered, not a copy.
+- An event stream holds only its position in the replica's recent events, so a slow consumer costs
+  the others nothing. A consumer that misses an event is told so.
+- Every input from outside has a named limit, and the error for exceeding the limit names it.
+- No log line, event or error contains a SecretID. A node's SecretID is in no answer either: only
+  its digest leaves `calls.agents`. A token's SecretID is in the answers from which Nomad's clients
+  read it.
+- A write that was sent but never confirmed is answered as `unknown`, never as done or failed.
 
 In a busy server, connections and requests wait in `overload`, which starts tasks to set connections
 up. A handler runs in the task of its connection.

@@ -1,7 +1,7 @@
 """`HttpCall`, which every handler is given, and the steps that all reads and lists share.
 
-A read waits until the replica is fresh enough, blocks until its index is past the one asked
-for, and then checks the caller's permission again.
+A read waits until the replica is fresh enough, blocks until the data's index is greater than the
+request's `index`, and then checks the caller's permission again.
 """
 
 import asyncio
@@ -82,7 +82,7 @@ from nodestate.wire.nodes import REQUIRE_LEADER_HEADER
 
 _READS: Final = frozenset({"GET", "HEAD"})
 _WHEN: Final = frozenset({"index", "wait", "stale", "consistent"})
-"""Parameters of a read that say when it is answered, and not with what."""
+"""The parameters that affect when a read is answered, but not what the answer contains."""
 _INDEX_LINE: Final = b"X-Nomad-Index: %d\r\n"
 X_NOMAD_TOKEN: Final = istr("X-Nomad-Token")
 AUTHORIZATION: Final = istr("Authorization")
@@ -104,9 +104,10 @@ class Permitted(msgspec.Struct, frozen=True, gc=False):
 
 
 class Services(Backend):
-    """What HTTP requests share beside the backend: caches, and counts of long requests.
+    """Everything that a server's HTTP requests share: the `Backend`, caches and request counts.
 
-    It observes the replica on behalf of its caches of encoded records and lists.
+    It is an `Observer` of the replica, so that its caches of encoded records and lists follow the
+    state.
     """
 
     @override
@@ -143,7 +144,7 @@ class Services(Backend):
 
     @contextmanager
     def limit(self, what: str, name: str, count_max: int) -> Iterator[None]:
-        """Count a request under the limit of this name; 429 if the limit is reached."""
+        """Count a running request against the limit `name`; raise a 429 if that is reached."""
         if self.running[name] >= count_max:
             raise too_many(what, name, count_max)
         self.running[name] += 1
@@ -165,13 +166,13 @@ class Services(Backend):
         self.filters = KeptFilters(self.change_logs, self.clock)
 
     def note(self, change: Change) -> None:
-        """Drop a removed record from the caches. They find a changed one outdated by themselves."""
+        """Drop a removed record from the caches, which detect changed records by themselves."""
         if change.after is not None:
             return
         table, key, removed, _ = change
         if table == NODES:
             self.nodes.drop(key)
-            key = removed.id  # as its list has it
+            key = removed.id  # the list cache is keyed by node id
         elif table == JOBS:
             self.jobs.drop(key)
         self.allocations.note_removal(table, key)
@@ -183,7 +184,7 @@ CountCheck = Callable[[dict[str, Any]], None]
 
 
 class HttpCall(Caller):
-    """One HTTP request."""
+    """One HTTP request as its handler sees it, with methods to read it and to build the answer."""
 
     __slots__ = (
         "_is_plain",
@@ -215,7 +216,8 @@ class HttpCall(Caller):
         self.content = b""
         """The body, once a handler has read it."""
         self.gate: Gate | nullcontext[None] = _NO_GATE
-        """Where the request was admitted; `with call.gate:` takes a place there."""
+        """The overload gate that admitted the request. Work inside `with call.gate:` counts towards
+        that gate's limit on concurrent requests."""
         self.has_waited = False
         self.scan_gate: Gate | None = None
         """A closed gate that the request has bypassed, and must wait at before it scans."""
@@ -223,7 +225,7 @@ class HttpCall(Caller):
         self.socket_token = ""
         """The token in a WebSocket's first message: a browser can set no header there."""
         self.warnings: tuple[str, ...] = ()
-        """The parts of the request that have no effect; see `ignored`."""
+        """Warnings about the parts of the request that have no effect; see `ignored`."""
 
     # What was asked
 
@@ -277,7 +279,7 @@ class HttpCall(Caller):
         return self.content
 
     def stand_for(self, digest: bytes) -> None:
-        """Use this in place of the body for the idempotency fingerprint."""
+        """Use `digest` in place of the body for the idempotency fingerprint."""
         self.content = digest
 
     async def decoded(self, kind: type[T], check: CountCheck | None = None) -> T:
@@ -295,9 +297,11 @@ class HttpCall(Caller):
         return sent
 
     def take_namespace(self, named: str, *, overrides: bool = False) -> None:
-        """Make a body's namespace the request's, unless the query has one that goes first.
+        """Use `named`, the namespace in the body, as the request's namespace.
 
-        The handler must then check the permission in it: the route's need could not.
+        If the query names another namespace, the query wins unless `overrides` is set, and the
+        caller is warned of the ignored value. The handler must then check the permission in the
+        namespace, because the route's own check ran before the body was read.
         """
         asked = self.query.get("namespace", "")
         if named in {"", asked}:
@@ -312,14 +316,17 @@ class HttpCall(Caller):
         self.query = {**self.query, "namespace": named}
 
     def lenient_flag(self, name: str, *, default: bool = False) -> bool:
-        """Return a flag that releases ignored: a wrong value is a warning, not an error."""
+        """Return a boolean parameter; an invalid value gives a warning and `default`.
+
+        This is for flags that earlier releases ignored, so that no value of them is an error.
+        """
         value = parse_bool(self.query.get(name, "") or str(default))
         if value is None:
             self.warn(f"{no_effect('parameter', name)} unless it is true or false")
         return default if value is None else value
 
     async def warn_before_version(self, version: int, field: str) -> None:
-        """Warn of a field that is dropped until every server knows a state version."""
+        """Warn that `field` has no effect, if the cluster has not reached this state version."""
         await self.wait_for_version(version)
         if not await self.cluster_has(version):
             self.warn(f"{no_effect('field', field)} until every server is upgraded")
@@ -349,7 +356,10 @@ class HttpCall(Caller):
 
     @override
     def has_agent_certificate(self) -> bool:
-        """Also take a certificate that names no role, as from an operator's own CA."""
+        """Say whether the client's certificate is an agent's, or a trusted one without a role.
+
+        A certificate from an operator's own CA may name no role.
+        """
         return self.certificate_holder() is not Holder.OTHER
 
     @override
@@ -370,8 +380,8 @@ class HttpCall(Caller):
     @override
     def is_gone(self) -> bool:
         connection = self.connection()
-        # Our client sends a FIN only when it gives up. If the network has held its request up,
-        # nothing else shows how old the request is.
+        # `nodestate.client` sends a FIN only when it gives up. If the network has delayed its
+        # request, the FIN is the only sign that the request is old.
         if connection.has_fin and api_request.is_from_our_client(self.request.headers):
             connection.drop_work()
         return connection.is_gone()
@@ -390,7 +400,10 @@ class HttpCall(Caller):
         self.has_waited = True
 
     async def wait_to_scan(self) -> None:
-        """Wait behind the other scans, unless this is a blocking query that has news."""
+        """Wait for a turn to scan a table, if the request has bypassed its gate.
+
+        A blocking query that has already waited for a change does not wait again.
+        """
         gate = self.scan_gate
         if gate is None:
             return
@@ -404,8 +417,10 @@ class HttpCall(Caller):
     def _is_patient(self) -> bool:
         """Say whether a write may wait at its gate beyond its deadline.
 
-        Our client retries after a refusal, but leaves after 10 s with an unknown outcome. And
-        writes whose hang-ups a proxy hides must not take the connections that heartbeats need.
+        A write from `nodestate.client` may not: that client retries after a refusal, but gives up
+        after 10 s with an unknown outcome. Near a limit on connections, no write may wait longer: a
+        proxy may hide hang-ups, and abandoned writes must not use up the connections that
+        heartbeats need.
         """
         if api_request.is_from_our_client(self.request.headers):
             return False
@@ -419,7 +434,8 @@ class HttpCall(Caller):
     def repeats_permitted(self, need: Need) -> bool:
         """Reuse the connection's last permission check, if token, need and ACLs are the same.
 
-        That saves much of what ACLs cost. Not with query parameters: they may name another
+        Returns whether the check was reused, which saves much of what ACLs cost. It is not reused
+        for a request with query parameters other than `stale`, since they may name another
         namespace.
         """
         request = self.request
@@ -445,7 +461,7 @@ class HttpCall(Caller):
     def remember_permitted(self) -> None:
         """Cache the check for the connection's next request, unless the token can expire."""
         secret = self.request.headers.get(X_NOMAD_TOKEN, "")
-        # One that is blank leaves it to the other header to say who asks.
+        # If this header is blank, the token comes from `Authorization` instead.
         if self._need is None or not secret.strip() or not secret.isascii():
             return
         token = self._identity.token
@@ -485,7 +501,11 @@ class HttpCall(Caller):
             return await super()._submit(command)
 
     async def propose_without_key(self, command: Command) -> Accepted:
-        """Propose what must not be replayed, or a write's early part: the last has the key."""
+        """Propose a command without the request's idempotency key, and restart the deadline.
+
+        Use this for a command whose outcome must not be replayed, or for the earlier commands of a
+        write that has several, where only the last may carry the key.
+        """
         key, self._key = self._key, ""
         try:
             accepted = await self.propose(command)
@@ -495,12 +515,15 @@ class HttpCall(Caller):
         return accepted
 
     def drop_key(self) -> None:
-        """Go on without the idempotency key: what follows must happen with each repeat."""
+        """Forget the idempotency key, so that a repeated request is carried out again."""
         self._key = ""
 
     @override
     def idempotency(self) -> IdempotencyKey | None:
-        """Return the key and the fingerprint, in which an unread body has no part."""
+        """Return the idempotency key with the request's fingerprint, or `None` without a key.
+
+        A body that the handler has not read is not part of the fingerprint.
+        """
         if not self._key:
             return None
         fingerprint = api_request.fingerprint(
@@ -548,8 +571,8 @@ def problem_reply(problem: Problem, *, is_write: bool) -> Reply:
     return reply
 
 
-# Reads: `begin_read` until the state here is fresh enough, then `read` until it is past the
-# index that is asked for.
+# Reads. `begin_read` waits until the replica is fresh enough, and then `read` waits until the
+# data's index is greater than the request's `index`.
 
 NEVER_HEARD_MS: Final = 9223372036854
 """Nomad's `X-Nomad-LastContact` before any contact with a leader: Go's longest duration."""
@@ -558,7 +581,7 @@ _LEADER_KNOWN_NOW: Final = b"X-Nomad-KnownLeader: true\r\nX-Nomad-LastContact: 0
 
 
 async def begin_read(call: HttpCall) -> ReadOptions:
-    """Return how a read is to be answered, once the state here is fresh enough for it."""
+    """Parse the read's options, wait until the replica is fresh enough, and return them."""
     options = call.read_options()
     is_ready = is_recovered if options.is_stale else is_fresh
     if options.is_consistent or not is_ready(call.services):
@@ -575,9 +598,9 @@ async def read(
 ) -> tuple[State, bytes]:
     """Return the state to answer a read from, and the read's headers.
 
-    `index` gives the index of the answer. A blocking read waits until that is past the one
-    asked for, and checks whenever a watched key is touched. The state changes at the next
-    `await`: take the records out before.
+    `index` gives the index of the answer. A blocking read waits until that index is greater than
+    the request's, and checks again whenever a watched key is touched. The state may change at the
+    next `await`, so take the records out of it first.
     """
     if options.index:
         await wait_until_past(call, options, watched, index, *more_watched)
@@ -591,7 +614,10 @@ async def read_news(
     index: Callable[[State], int],
     interest: Interest,
 ) -> tuple[State, bytes]:
-    """`read` of services or variables, where the index also rises with others' changes."""
+    """Like `read`, but a blocking read waits for a change that matches `interest`.
+
+    This is for services and variables, whose index also rises when unrelated records change.
+    """
     if options.index:
         await wait_for_news(call, options, interest, index)
     state = call.services.view.state()
@@ -601,7 +627,7 @@ async def read_news(
 async def read_job_record(
     call: HttpCall, options: ReadOptions, key: JobKey
 ) -> tuple[State, Job | None, bytes]:
-    """`read` for an answer that changes only with one job; also return that job."""
+    """Like `read`, for an answer that changes only with one job; also return that job."""
     state, headers = await read(
         call, options, lambda now: now.record_index(JOBS, now.job(key)), job_key(key)
     )
@@ -614,9 +640,9 @@ def read_headers(call: HttpCall, options: ReadOptions, index: int) -> bytes:
 
 
 def contact_lines(services: Services, options: ReadOptions) -> bytes:
-    """Return the headers that say how fresh an answer can be.
+    """Return the headers that say whether a leader is known, and when it was last heard from.
 
-    A consistent read is as fresh as one that the leader answers, and says so.
+    A consistent read is as fresh as a read on the leader, so it gets the leader's values.
     """
     if options.is_consistent:
         return _LEADER_KNOWN_NOW
@@ -633,7 +659,7 @@ def contact_lines(services: Services, options: ReadOptions) -> bytes:
 
 
 def permits_at_once(call: HttpCall, need: Need) -> bool:
-    """Check the permission without waiting; `False` if `authorize` has to decide."""
+    """Return `True` if the permission holds without waiting; else `authorize` has to decide."""
     try:
         call.permit(need)
     except (ProblemError, PermissionDeniedError):
@@ -682,7 +708,7 @@ def select_page(
     is_wanted: Callable[[Any], bool] | None,
     namespace: str = ALL_NAMESPACES,
 ) -> Selection:
-    """Return a selection, with the `per_page` and `reverse` that every list takes."""
+    """Return a `Selection` with the `per_page` and `reverse` parameters that every list takes."""
     return Selection(
         namespace,
         prefix=prefix,
@@ -739,7 +765,7 @@ async def read_list(
         else:
             await wait_until_past(call, options, keys[0], view.index, *keys[1:])
     if selection.filter and sees(call, ALL_NAMESPACES) is not None:
-        # A kept filter would also run on the rows that this caller may not see.
+        # Do not cache the filter: it would also run on rows that this caller may not see.
         selection = replace(selection, filter="")
     if (is_seen := sees(call, selection.namespace)) is not None:
         selection = replace(selection, sees=is_seen)
@@ -749,9 +775,9 @@ async def read_list(
         if needs_scan:
             await call.wait_to_scan()
         else:
-            selection = replace(selection, filter="")  # keeping it would take a scan
-    # Taken after the waits: a restore or an install replaces the caches, and a reader that
-    # held the old ones would keep them in memory, and fill them a second time.
+            selection = replace(selection, filter="")  # caching it would take a scan
+    # Get the cache only after the waits. A restore or a snapshot install replaces the caches, and a
+    # reader that held the old caches would keep them in memory, and fill them a second time.
     lists = services.lists[view]
     if encode is None and selection.is_whole() and not call.is_pretty():
         listed = await lists.whole(state(), selection.namespace)
@@ -792,7 +818,10 @@ async def shared_list(
     asked: Hashable,
     make: Callable[[], Awaitable[tuple[bytes, Body]]],
 ) -> SharedList:
-    """`SharedLists.at`, where only the request that makes the list takes a place."""
+    """Return a list that identical requests share; see `SharedLists.at`.
+
+    Only the request that builds the list counts towards its gate's limit on concurrent requests.
+    """
 
     async def make_in_place() -> tuple[bytes, Body]:
         with call.gate:
@@ -803,7 +832,10 @@ async def shared_list(
 
 
 def _while_wanted(call: HttpCall, work: Hashable) -> AbstractContextManager[None]:
-    """End a filter's work, which may take minutes, once all its callers have left."""
+    """Return a context in which filtering is cancelled once all callers of `work` have left.
+
+    Running a filter may take minutes.
+    """
     if "filter" not in call.query or call.gate is _NO_GATE:
         return nullcontext()
     return call.services.readers.setdefault(work, Readers()).including(call)
@@ -823,11 +855,11 @@ async def list_body(call: HttpCall, parts: Sequence[bytes]) -> Body:
     return Body(join_pretty_list(pretty))
 
 
-# What all requests about ACLs share: are there any, who asks, and how to answer.
+# Helpers for the ACL endpoints.
 #
-# Whether somebody may ask at all is known before a handler is called. What only a record
-# can tell, whether a policy, a role or a token is the caller's own, is looked at in the
-# handlers, in the state that is answered from.
+# The route's permission is checked before a handler is called. Whether a policy, a role or a token
+# is the caller's own depends on the record. So the handlers check that, in the state from which
+# they answer.
 
 ACL_DISABLED: Final = "ACL support disabled"
 

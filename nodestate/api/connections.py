@@ -1,7 +1,7 @@
-"""HTTP connections: limits on their number and headers, and how they end.
+"""Manages HTTP connections: limits their number and their headers, and decides when they end.
 
-A thin layer over aiohttp's protocol, whose parser, keep-alive and pipelining stay as they
-are. At most 32 pipelined requests wait in its parser; then reading pauses.
+This is a thin layer over aiohttp's protocol, whose parser, keep-alive and pipelining are unchanged.
+At most 32 pipelined requests wait in the parser; then reading pauses.
 """
 
 import asyncio
@@ -46,12 +46,14 @@ WRITE_S_MAX: Final = 30.0
 """How long a client may leave a slice of an answer unread before it is cut off."""
 FAREWELL_S_MAX: Final = 0.1
 """A stopping server still answers, with `Connection: close`, until no connection has begun or ended
-for so long. A client that sends just after a close cannot know whether its request was done."""
+for this long. A client that sends a request just after the server has closed the connection cannot
+know whether the request was carried out."""
 ITERATIONS_TO_FIRST_REQUEST: Final = 8
-"""The event loop's iterations from the set-up of a connection to its first request, with a margin.
-On a slow server they outlast any fixed time, and the connection would seem idle."""
+"""How many event loop iterations pass between a connection's set-up and its first request, with a
+margin. On a slow server these iterations outlast any fixed time, and the connection would seem
+idle."""
 NEAR_LIMIT_PART: Final = 7 / 8
-"""From this part of a limit on connections, overdue writes wait no longer."""
+"""Above this fraction of a limit on connections, writes past their deadline stop waiting."""
 
 _EMPTY_LINE: Final = b"\r\n\r\n"
 _ANSWER: Final = (
@@ -66,7 +68,7 @@ _ANSWER: Final = (
 
 
 class Refusals:
-    """Encoded answers for connections that are over a limit."""
+    """Ready-made HTTP responses for connections that exceed a limit or have waited too long."""
 
     def __init__(self, headers: str = "") -> None:
         self._headers = headers
@@ -113,7 +115,7 @@ class Malformed(Sent):
 
 
 class _Request(web.BaseRequest):
-    """Has what every request needs as plain attributes; aiohttp's are lazy properties."""
+    """aiohttp's request, with the commonly used fields as plain attributes, not lazy properties."""
 
     __slots__ = (
         "content",
@@ -161,15 +163,19 @@ async def _in_turn(handling: Coroutine[Any, Any, Any]) -> Any:
 
 
 class Connection(RequestHandler):
-    """One client's connection; `on_lost` is called once it has ended.
+    """The aiohttp protocol of one client's connection, with our limits and handling of hang-ups.
 
-    `address` is the key of per-address limits. `next_request_s` belongs to `RequestRates`,
-    `permitted` to `HttpCall.repeats_permitted`, and `unsent` to `replies.send`. `task` runs the
-    connection's requests, and `body` is that of the latest one; the first request sets both.
+    A client may send a TCP FIN and still wait for its answers. So after a FIN, the connection lasts
+    until its requests are answered, or are older than `absence.YOUNG_S`.
 
-    After a FIN, the connection lasts until its requests are answered, or are no longer young.
-    `is_long_wait` is true from `begin_long_wait` until the next request, and `is_answering` from
-    the start of a finite answer.
+    - `on_lost` is called once the connection has ended.
+    - `address` is the key of per-address limits.
+    - `task` runs the connection's requests, and `body` is the body of the latest request. The first
+      request sets both.
+    - `is_long_wait` is true from `begin_long_wait` until the next request.
+    - `is_answering` is true from the start of a finite answer until the next request.
+    - `next_request_s` is used by `RequestRates`, `permitted` by `HttpCall.repeats_permitted`, and
+      `unsent` by `replies.send`.
     """
 
     __slots__ = (
@@ -233,7 +239,7 @@ class Connection(RequestHandler):
 
     @override
     async def start(self) -> None:
-        """Serve the requests; then drop all that would leave the connection in a cycle."""
+        """Serve the requests, then drop the references that would form a reference cycle."""
         try:
             await super().start()
         finally:
@@ -257,15 +263,15 @@ class Connection(RequestHandler):
 
     @override
     def data_received(self, data: bytes) -> None:
-        """Parse, and limit the size and time of headers that arrive in pieces."""
+        """Parse the data. If headers arrive in pieces, limit their size and how long they take."""
         is_idle = self._waiter is not None and not self._messages
         was_in_body = not is_idle and self._is_in_body()
         if data:
             is_next = is_idle and self.body is not None and not self._head_byte_count
             self._age.note_bytes(of_next_request=is_next)
         RequestHandler.data_received(self, data)
-        # The common case: the data ends with the empty line of a complete request head.
-        # That line may have begun in the piece before.
+        # The common case: the data ends with the empty line of a complete request head. The empty
+        # line may have begun in the previous piece.
         is_whole = self._messages and (self._head_tail + data).endswith(_EMPTY_LINE)
         if not (is_whole or was_in_body) and self._has_half_a_head():
             # Each read of a body makes aiohttp call this method without data.
@@ -333,7 +339,7 @@ class Connection(RequestHandler):
 
     @override
     def pause_writing(self) -> None:
-        """Wait for a slow reader, but not for ever."""
+        """Pause for a slow reader, and abort the connection if that lasts `WRITE_S_MAX`."""
         super().pause_writing()
         transport = self.transport
         if transport is not None:
@@ -354,12 +360,15 @@ class Connection(RequestHandler):
 
     @override
     def eof_received(self) -> bool:  # type: ignore[override]  # asyncio takes a bool
-        """Return whether the transport stays open for the answers, which TLS cannot."""
+        """Handle the client's FIN, and return whether the transport stays open for the answers.
+
+        A TLS transport cannot stay open after a FIN.
+        """
         self._note_fin()
         return self.transport is not None and self.ssl_context is None
 
     def _note_fin(self) -> None:
-        """Go on with young requests that have arrived whole, or else close the connection."""
+        """Handle a FIN: keep serving recent, complete requests, or else close the connection."""
         if self._fin_timer is not None or self.transport is None:
             return
         is_handling = self._waiter is None and self.task and not self.task.done()
@@ -382,9 +391,10 @@ class Connection(RequestHandler):
             self.task.add_done_callback(lambda _: self._end_after_fin())
 
     def drop_work(self) -> None:
-        """Take the FIN for a hang-up, but finish an answer that has begun.
+        """Treat the client's FIN as a hang-up, but finish an answer that has begun.
 
-        A slow reader needs over a second for a large answer. A caller who has left resets it.
+        A slow reader may need over a second for a large answer. If the caller has really left, its
+        side resets the connection.
         """
         if self.is_answering and self._waiter is None and self.ssl_context is None:
             self.close()
@@ -414,10 +424,10 @@ class Connection(RequestHandler):
 
     @override
     def connection_lost(self, exc: BaseException | None) -> None:
-        """Wake the client's blocking read, if it has one.
+        """Clean up after the connection, and call `on_lost`, which wakes a blocking read.
 
-        TLS closes the transport at a FIN. aiohttp would drop the requests then, so it is told of
-        the loss only after them.
+        TLS closes the transport at a FIN, and aiohttp would then drop the pending requests. So in
+        that case aiohttp is told of the loss only after those requests.
         """
         is_tls = self.transport is not None and self.ssl_context is not None
         if is_tls and exc is None:
@@ -484,10 +494,10 @@ class _Abort(asyncio.Protocol):
 
 
 class ConnectionServer(web.Server):
-    """Makes a `Connection` for each client, up to a limit.
+    """aiohttp's low-level server, extended with limits on connections and a graceful shutdown.
 
-    `judge` answers malformed requests. `on_stop` is called when shutdown begins, and
-    `on_stopped` awaited after the last connection has closed.
+    It makes a `Connection` for each client. `judge` answers malformed requests. `on_stop` is called
+    when shutdown begins, and `on_stopped` is awaited after the last connection has closed.
     """
 
     def __init__(
@@ -549,7 +559,7 @@ class ConnectionServer(web.Server):
             self.arrivals.add(accepted, address, tls, serve, connected_s)
         elif isinstance(refusal, _Abort):
             accepted.close()
-        else:  # there may be room by its turn
+        else:  # over a limit now, but there may be room when its turn comes
             self.arrivals.add(
                 accepted, None, tls, lambda: judge() or serve(), connected_s
             )
@@ -559,8 +569,9 @@ class ConnectionServer(web.Server):
     ) -> asyncio.Protocol | None:
         """Return the protocol that refuses a new connection, `None` if there is room.
 
-        Waiting connections count only against a newcomer. In a flood, newcomers fill the queue
-        while a connection is being set up, and each would be refused after its wait.
+        Queued connections count towards the limits only if `is_newcomer`, that is, for a socket
+        that was just accepted. In a flood, newcomers refill the queue while a connection is being
+        set up, so every connection would otherwise be refused after its wait.
         """
         if not is_for_client(descriptor):
             return _Abort()
@@ -611,7 +622,7 @@ class ConnectionServer(web.Server):
         self.arrivals.is_stopping = True
         farewell_s = math.inf if timeout is None else timeout
         if not await self._say_farewell(farewell_s / 2):
-            # Those connections that are being set up can no longer be turned away with an answer.
+            # Connections that are already being set up cannot be turned away, so wait again.
             self.arrivals.turn_all_away()
             await self._say_farewell(farewell_s)
         await self.arrivals.close()
@@ -619,14 +630,14 @@ class ConnectionServer(web.Server):
         self.pre_shutdown()
         tasks = [cast(Connection, one).task for one in self.connections]
         await super().shutdown(timeout)
-        # aiohttp forgets the task of a client that has left, and awaits none that it cancels.
-        # Such a request, a restore for one, would go on after the disk is closed.
+        # aiohttp forgets the task of a client that has left, and awaits none that it cancels. Such
+        # a request, for example a restore, would go on after the disk is closed.
         if running := [task for task in tasks if task is not None and task.cancel()]:
             await asyncio.wait(running, timeout=timeout)
         await self._on_stopped()
 
     async def _say_farewell(self, limit_s: float) -> bool:
-        """Wait until all who have connected are answered, or idle; `False` if time runs out."""
+        """Wait until all connections are closed or idle; return `False` if `limit_s` runs out."""
         loop = asyncio.get_running_loop()
         ends_s = loop.time() + limit_s
         while self.connection_count or not self.arrivals.is_empty:

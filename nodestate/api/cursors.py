@@ -1,8 +1,8 @@
-"""`?since=`: the changes of a list since an earlier answer, which any server may have given.
+"""Implements `?since=`, which lists only the changes since an earlier answer of any server.
 
-A cursor is the earlier answer's index, plus a digest of the cluster's id and of the parameters
-that shape the list. A server remembers only recent changes, and none from before a restore. An
-older cursor therefore gets the whole list.
+The value of `since` is a cursor: the earlier answer's index, plus a digest of the cluster's id and
+of the parameters that shape the list. A server remembers only recent changes, and none from before
+a restore. A request with an older cursor therefore gets the whole list.
 """
 
 import re

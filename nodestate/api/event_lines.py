@@ -1,4 +1,4 @@
-"""Encode log entries as event stream lines, once for all with the same selection."""
+"""Encodes log entries as event stream lines, once for all consumers with the same selection."""
 
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
@@ -52,7 +52,8 @@ class Outline(NamedTuple):
 
 
 _JOB_WRITES: Final = (JobRegistered, JobStopped, JobPurged)
-"""Their evaluations have their type: Traefik and UIs filter by it."""
+"""An evaluation that one of these events creates is streamed with that event's type, because
+Traefik and UIs filter by the type."""
 
 
 def outline(event: Event, leading: Event) -> Outline | None:
@@ -64,7 +65,7 @@ def outline(event: Event, leading: Event) -> Outline | None:
     if view is None or view.topic is None or type(event) not in view.topic.types:
         return None
     if type(leading) is JobStabilityUpdated:
-        return None  # set by hand, perhaps of an old version: no event in Nomad either
+        return None  # set by hand, perhaps on an old version; Nomad sends no event
     topic = view.topic
     record = topic.record_of(event)
     if record is None:
@@ -125,13 +126,14 @@ ALL_KEYS: Final = "*"
 SELECTIONS_KEPT_MAX: Final = 4096
 
 Keys = frozenset[str] | None
-"""Keys that are wanted of a topic, `None` for all."""
+"""The keys that a consumer wants from a topic; `None` means all keys."""
 
 
 class Selection:
-    """A consumer's topics, keys and namespace; compared by identity.
+    """The topics, keys and namespace that a consumer of the event stream subscribes to.
 
-    Build it with `select`, so that equal selections share encoded lines.
+    Instances are compared by identity. Build them with `select`, so that equal selections are the
+    same object and share encoded lines.
     """
 
     __slots__ = ("_keys_by_topic", "_selected", "has_details", "namespace", "topics")
@@ -171,7 +173,7 @@ class Selection:
         return tuple(kind for _, topic in self._selected for kind in topic.types)
 
     def changed_index(self, state: State) -> int:
-        """Return when any of these tables last changed."""
+        """Return the last index at which a table of the selected topics changed."""
         return max((state.indexes[table] for table in self.tables()), default=0)
 
     def need(self) -> Need:
@@ -196,9 +198,10 @@ def _union(one: Keys, other: Keys) -> Keys:
 def select(
     topics: tuple[str, ...], namespace: str, *, has_details: bool = False
 ) -> Selection:
-    """Parse `Topic`, `Topic:*` or `Topic:key`; no topic selects everything.
+    """Return the selection for `topics`, each written as `Topic`, `Topic:*` or `Topic:key`.
 
-    As in Nomad, an unknown topic is no error: clients ask for those of other versions.
+    An empty `topics` selects everything. As in Nomad, an unknown topic is not an error, because
+    clients ask for topics of other versions.
     """
     found: dict[str, Keys] = {}
     for text in topics or (ALL_TOPICS,):
@@ -225,8 +228,8 @@ def _is_management(permissions: Permissions, _: str) -> bool:
 _RIGHTS_WITHOUT_EVENTS: Final[dict[str, Callable[[Permissions, str], bool]]] = {
     "Operator": lambda permissions, _: permissions.allows_operator_read,
 }
-"""Topics that clients ask for, and that have no table here. Any unknown one, and `*`, needs a
-management token."""
+"""The permissions for topics that clients ask for, but that have no table here. Any other unknown
+topic, and `*`, needs a management token."""
 
 
 LINES_KEPT_MAX: Final = 20_000
@@ -238,19 +241,21 @@ NOTHING: Final = b""
 
 _Key = tuple[int, Selection, Permissions | None, int | None]
 
-# Nomad's Go package hands out each line that has an index, and its users take the last event
-# of each. So a line without events ends with one of these keys, which other clients ignore.
-# Headers cannot tell the clients apart: programs and proxies set what they like.
+# Nomad's Go client passes every line that has an index on to its users, who take the line's last
+# event. So a line without events ends with one of the keys below, which keep that client from
+# passing the line on as events, and which other clients ignore. Request headers cannot tell the
+# clients apart: programs and proxies set what they like.
 _SKIPPED_IN_GO: Final = b'"index":0'
-"""Go matches keys in any case and takes the last, so it sees a heartbeat."""
+"""Go matches JSON keys in any letter case and takes the last, so it sees a heartbeat line."""
 _ERROR_IN_GO: Final = b'"Err":"events may be missing"'
-"""Go cannot decode a text into its field `Err`, so it hands out an error."""
+"""The Go client cannot decode a string into its field `Err`, so it reports an error."""
 
 
 def gap_line(gap: Gap, *, is_first: bool = False) -> bytes:
-    """Return a gap notice. As with Nomad, Go gets an error only in the middle of a stream.
+    """Return the line that tells a consumer that events may be missing.
 
-    An error in the first line would meet every attempt to resume at the same index.
+    As with Nomad, the Go client gets an error only in the middle of a stream. An error in the first
+    line would recur on every attempt to resume at the same index.
     """
     shown = GapShown(wanted_index=gap.wanted_index, next_index=gap.next_index)
     line = EventsStreamed(
@@ -260,7 +265,7 @@ def gap_line(gap: Gap, *, is_first: bool = False) -> bytes:
 
 
 def error_line(next_index: int, text: str) -> bytes:
-    """Return the last line of a stream that the server ends; Go's error is the `EOF`."""
+    """Return the last line of a stream that the server ends; the Go client sees only `EOF`."""
     line = EventsStreamed(
         index=next_index - 1, events=(), gap=ABSENT, error=text, details=ABSENT
     )
@@ -272,7 +277,7 @@ def _line(line: EventsStreamed, last_key: bytes) -> bytes:
 
 
 class EventLines:
-    """Encodes lines and caches the newest."""
+    """Encodes the lines of all event streams, and caches the newest so that streams share them."""
 
     def __init__(self) -> None:
         self._kept: OrderedDict[_Key, bytes] = OrderedDict()
@@ -288,11 +293,11 @@ class EventLines:
         permissions: Permissions | None,
         ages: NamespaceAges | None = None,
     ) -> bytes:
-        """Return an entry's line for a selection, or `NOTHING`.
+        """Return a log entry's line for a selection, or `NOTHING` if no event is selected.
 
-        `permissions` limits it to readable namespaces, and `ages` to what is no older than
-        those. Raises `msgspec.MsgspecError` if a newer release stored events that this one
-        cannot decode.
+        `permissions` limits the line to namespaces that the consumer may read. `ages` hides records
+        that are older than their namespace. Raises `msgspec.MsgspecError` if a newer release stored
+        events that this release cannot decode.
         """
         key = (entry.index, selection, permissions, ages.index if ages else None)
         line = self._kept.get(key)
@@ -331,7 +336,7 @@ class EventLines:
 def _details_key(entry: Recorded) -> bytes:
     known = entry.attribution
     if known is None:
-        return b""  # stored by a release that did not keep it
+        return b""  # the entry was stored by a release that kept no attribution
     details = EntryDetails(
         time=Timestamp(known.at_ns),
         actor=known.asked_by,

@@ -1,6 +1,6 @@
-"""The descriptions of fields in the OpenAPI document: the docstrings below the fields.
+"""Reads the docstrings below struct fields, to describe those fields in the OpenAPI document.
 
-Python keeps no such docstring, so they cost nothing until they are read from the source here.
+Python discards such docstrings, so they cost nothing until this module parses the source.
 """
 
 import ast
@@ -30,11 +30,14 @@ _BORROWS_FROM: Final[dict[type, type]] = {
     DrainSpec: DrainStrategy,
     EligibilitySent: DrainSent,
 }
-"""A field without a docstring means the same as its namesake in this other record."""
+"""Maps a record to another record from which its undocumented fields take their descriptions."""
 
 
 def field_texts(record: type) -> dict[str, str]:
-    """Return a record's own, inherited and borrowed texts, by the fields' Python names."""
+    """Return the descriptions of a record's fields, by the fields' Python names.
+
+    Descriptions from base classes and from `_BORROWS_FROM` are included.
+    """
     texts: dict[str, str] = {}
     for cls in reversed(record.__mro__):
         if cls in _BORROWS_FROM:

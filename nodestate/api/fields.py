@@ -1,4 +1,4 @@
-"""`?fields=`: lists of nodes and allocations with only the keys that are asked for."""
+"""Implements `?fields=`, which limits listed nodes and allocations to the requested keys."""
 
 from collections.abc import Callable, Collection
 from operator import attrgetter
@@ -36,7 +36,7 @@ def _amounts(of: Claim | Totals | Usage) -> Amounts:
 
 
 def _taken_from(answer: Callable[[Node], bytes], key: str) -> Callable[[Node], Any]:
-    """Return a getter that reuses a key computed by the full encoder."""
+    """Return a getter that encodes a node with `answer`, and takes `key` from that JSON."""
     return lambda node: _KEYS.decode(answer(node))[key]
 
 
@@ -65,7 +65,10 @@ _NODE_GETTERS: Final[dict[str, Callable[[Node], Any]]] = {
 
 
 def _parse(text: str, known: Collection[str], maps: tuple[str, ...] = ()) -> list[str]:
-    """Return each name once, `ID` first; `maps` are prefixes that any key may follow."""
+    """Parse the value of `fields`, and return each name once, with `ID` first.
+
+    `maps` are prefixes such as `Meta.`, which any key may follow. Other names must be in `known`.
+    """
     names = [name.strip() for name in text.split(",")]
     if len(names) > FIELDS_MAX:
         raise RequestError(f"`fields` has more than {FIELDS_MAX} names (FIELDS_MAX)")
@@ -79,7 +82,7 @@ def _parse(text: str, known: Collection[str], maps: tuple[str, ...] = ()) -> lis
 
 
 class NodeFields:
-    """The keys of nodes that a request asks for."""
+    """Encodes nodes with only the keys that a request's `fields` parameter names."""
 
     def __init__(self, text: str) -> None:
         names = _parse(
@@ -115,7 +118,7 @@ class NodeFields:
 
 
 class AllocationFields:
-    """The keys of allocations that a request asks for."""
+    """Encodes allocations with only the keys that a request's `fields` parameter names."""
 
     def __init__(self, text: str) -> None:
         self._names = _parse(

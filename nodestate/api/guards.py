@@ -1,4 +1,4 @@
-"""The rate limits before a request's handler, and the audit line after it."""
+"""Applies the rate limits before a request's handler runs, and writes the audit line after."""
 
 import re
 from hashlib import sha256
@@ -27,7 +27,7 @@ from nodestate.model.command import AGENT_PREFIX, ANONYMOUS
 
 NO_ROUTE: Final = "none"
 HIDDEN: Final = "hidden"
-"""Stands in the audit log for an id that is, or may be, a secret."""
+"""Written to the audit log in place of an id that is, or may be, a secret."""
 X_REQUEST_ID: Final = istr("X-Request-Id")
 
 _INDEX: Final = re.compile(rb"X-Nomad-Index: ([0-9]+)\r\n")

@@ -1,9 +1,9 @@
 """Warnings about the parts of a request that have no effect.
 
-Nomad ignores what it does not know, and so did our releases, so such a request is not
-refused. Its answer gets one `X-Nodestate-Warning` header for each part. A route's declared
-parameters say what has an effect; `HttpCall.parsed` does the same for the keys of a body.
-While the scheduler is paused, a request that would wait for it is warned of that as well.
+Nomad ignores unknown parameters and fields, and so did our earlier releases, so such a request is
+not refused. Its answer gets one `X-Nodestate-Warning` header for each ignored part. Parameters are
+checked against those that the route declares; `HttpCall.parsed` checks the keys of a body. A
+request that depends on the scheduler is also warned while the scheduler is paused.
 """
 
 from collections.abc import Iterator
@@ -16,9 +16,9 @@ from nodestate.calls.options import Query
 from nodestate.model.text import parse_bool
 
 WARNINGS_MAX: Final = 10
-"""Warnings in one answer; further ones are only counted."""
+"""The most warnings that one answer shows; further warnings are only counted."""
 EMPTY_BODY_BYTES_MAX: Final = len(b"null\r\n")
-"""Clients send `{}` or `null` where there is nothing to say."""
+"""An unread body up to this size causes no warning: clients send `{}` or `null` for no body."""
 UNREAD_BODY: Final = "the request body has no effect here"
 UNREADABLE: Final = (
     "a parameter with `;` or a stray `%` is ignored: send them as %3B and %25"
@@ -35,16 +35,16 @@ SCHEDULED_ROUTES: Final = frozenset(
     | {"node.drain", "node.evaluate", "node.hold", "node.read_drain", "nodes.preview"}
     | {"jobs.list", "job.read", "job.summary", "evaluation.read", "deployment.progress"}
 )
-"""The routes that give the scheduler work, or show how far it is. Whoever may use one is told
-of a pause, even without the right to read the scheduler's settings."""
+"""The routes that give the scheduler work, or show its progress. Whoever may use such a route is
+told of a pause, even without the right to read the scheduler's settings."""
 
 _ALWAYS_SENT: Final = frozenset({"namespace", "wait"})
-"""Clients add these from their settings to every request."""
+"""These parameters cause no warning: clients add them to every request, from their settings."""
 _TRUE_IF_BARE: Final = frozenset(
     {"consistent", "details", "force", "global", "ignore_system_jobs", "pretty"}
     | {"reverse", "stale", "start_first"}
 )
-"""The flags that `read_flag` reads. As in Nomad, the others need a value."""
+"""The flags that are true without a value (see `read_flag`). As in Nomad, others need a value."""
 _LINE: Final = f"{WARNING.name}: %b\r\n".encode("ascii")
 
 
@@ -72,7 +72,7 @@ class ParameterCheck:
         )
 
     def warnings(self, query: Query, query_text: str) -> Iterator[str]:
-        """Yield a warning for each parameter that asks for something and does not get it."""
+        """Yield a warning for each query parameter that has no effect on the route."""
         for name, value in query.items():
             if name in self._taken:
                 if not value and name in self._need_value:

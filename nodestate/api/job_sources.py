@@ -1,4 +1,4 @@
-"""Job submissions: the file that a job version was written as, kept for people to read."""
+"""Handles job submissions: the source file of a job version, which is kept for people to read."""
 
 from typing import Final
 
@@ -21,7 +21,7 @@ BAD_VERSION: Final = "Unable to parse job submission version parameter"
 
 
 async def read_registration(call: HttpCall) -> JobSent:
-    """Return the body of a registration; its submission may take it past `body_bytes_max`."""
+    """Decode a job registration; only one with a job source may exceed `body_bytes_max`."""
     config = call.services.config
     body = await call.body_within("batch_body_bytes_max", config.batch_body_bytes_max)
     sent = call.parsed(body, JobSent, check_counts)
@@ -33,7 +33,7 @@ async def read_registration(call: HttpCall) -> JobSent:
 
 
 async def why_not_kept(call: HttpCall, sent: SubmissionSent) -> str:
-    """Return the warning for a submission that the job is registered without, or `""`."""
+    """Return a warning if the job's source cannot be stored with the job, or else `""`."""
     if not await call.cluster_has(NAMESPACES_VERSION):
         return "The job's source is not kept until every server is upgraded."
     flags = sent.variable_flags or {}

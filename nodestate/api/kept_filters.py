@@ -88,7 +88,7 @@ class Matches:
 
 
 class KeptFilters:
-    """The `Matches` of the most recently used filters, by table name and filter text."""
+    """Caches which keys pass the most recently used filters, by table name and filter text."""
 
     def __init__(self, logs: ChangeLogs, clock: Clock) -> None:
         self._logs = logs

@@ -32,7 +32,7 @@ class Sifted:
 
 
 class ReaderQueues:
-    """The locks that one server's readers queue for, and the results that equal readers share."""
+    """Makes the readers of list changes take turns, and lets identical readers share a result."""
 
     def __init__(self) -> None:
         self.verdicts: SharedWork[Sifted] = SharedWork()
@@ -139,7 +139,7 @@ class ListChanges:
         If neither is the case, `index` is raised past the changes so far.
         """
         list_index = self.view.index(self.call.services.view.state())
-        # A shared verdict may be older than the list, so one round may not be enough.
+        # A result shared by another reader may be older than the list, so check repeatedly.
         while self.index < list_index:
             verdict = await self.queues.verdicts.result(
                 self._question(), lambda: self.sift(stops_at_first=True)

@@ -37,33 +37,33 @@ from nodestate.watch import WatchKey, prefix_key, table_key
 SLICE_NODES: Final = 128
 """Records that are handled between two checks whether to yield to the event loop."""
 SHORT_STEPS_MAX: Final = 8
-"""A filter's work of more steps is a scan, which waits behind the other scans."""
+"""Filtering that takes more steps than this counts as a scan, and waits behind other scans."""
 THREAD_PARTS_MIN: Final = 8192
-"""A list of so many records has several megabytes."""
+"""A list of this many records has several megabytes, and is joined on a thread."""
 ENTRY_BYTES_MAX: Final = 128 << 20
-"""Cached list entries of one table: enough for about 150,000 nodes."""
+"""The limit on one table's cached list entries; it is enough for about 150,000 nodes."""
 STRAY_ENTRIES_MAX: Final = 1000
-"""Cached entries of deleted records, beyond which they are cleared out."""
+"""When the cache has this many more entries than the table has records, it is cleaned up."""
 LISTS_MAX: Final = 4
-"""Cached whole lists of one table: one for each namespace, and one of all."""
+"""How many whole lists of one table are cached; each is of one namespace, or of all."""
 PICKED_ROWS_MAX: Final = 4096
-"""So many rows that pass a kept filter are taken out one by one; more, with the whole table."""
+"""If up to this many rows pass a cached filter, only they are copied; else the whole table is."""
 KEPT_BYTES_MAX: Final = 64 << 20
-"""Cached single records of one kind; the oldest are evicted first."""
+"""The limit on the cached single records of one kind; the oldest are evicted first."""
 JOB_BYTES_MAX: Final = 16 << 20
-"""Cached jobs, in the form that allocations embed."""
+"""The limit on the cache of jobs in the form in which allocations embed them."""
 
 _LAST_CHARACTER: Final = chr(0x10FFFF)
 
 
 def slices(length: int, size: int = SLICE_NODES) -> Iterator[slice]:
-    """Yield the parts of a long piece of work, between which others may have a turn."""
+    """Yield slices that cover `length` items, so that the caller can pause between them."""
     for start in range(0, length, size):
         yield slice(start, start + size)
 
 
 def short_rows_max(step_rows: int) -> int:
-    """Return on how many rows a filter may be tried before that is a scan."""
+    """Return the most rows that a filter may test without counting as a scan."""
     return SHORT_STEPS_MAX * step_rows
 
 
@@ -73,7 +73,7 @@ T = TypeVar("T")
 async def encode_parts(
     clock: Clock, records: Sequence[T], encode: Callable[[T], bytes]
 ) -> list[bytes]:
-    """Return the JSON of each record, in slices."""
+    """Return the JSON of each record, yielding to the event loop now and then."""
     return await in_slices(mapped(encode, records), clock)
 
 
@@ -89,20 +89,22 @@ async def joined(parts: Sequence[bytes]) -> Body:
 
 
 Creation = tuple[int, str]
-"""The index that made a record, and its id: where it stands in the order of creation."""
+"""A record's create index and its id, which is the sort key of lists in order of creation."""
 
 R = TypeVar("R")
 
 
 class Selection(msgspec.Struct, frozen=True):
-    """Which records a list has, in which order, and where it begins.
+    """Describes a list request: which records it wants, in which order, and from which page.
 
-    `token` is the key of the first record, or with `is_by_creation` a creation; empty is
-    the first page. `sees` says which rows the caller may see, where that is not all.
-
-    `filter` is the text of `is_wanted`, if that depends on the record alone and the keys that
-    pass are to be kept. `look` gives what the list shows of a row, if a write may leave that equal.
-    `step_rows` is how many rows `is_wanted` may be tried on without a pause.
+    - `token` is where the page begins: the first record's key, or its `Creation` if
+      `is_by_creation`. It is empty for the first page.
+    - `is_wanted` tests a row against the request's filter.
+    - `sees` says whether the caller may see a row; it is `None` if the caller may see all rows.
+    - `filter` is the expression behind `is_wanted`. It is set only if the result depends on the
+      record alone, and the keys that pass are to be cached (see `kept_filters`).
+    - `look` returns what the list shows of a row. It is set if a write may leave that unchanged.
+    - `step_rows` is how many rows `is_wanted` may test without a pause.
     """
 
     namespace: str = ALL_NAMESPACES
@@ -118,12 +120,12 @@ class Selection(msgspec.Struct, frozen=True):
     step_rows: int = SLICE_NODES
 
     def is_whole(self) -> bool:
-        """Say whether this is all of the namespace, in the usual order."""
+        """Say whether the whole namespace is selected, in the default order."""
         is_part = self.prefix or self.token or self.per_page or self.is_reverse
         return not is_part and self.is_wanted is None and self.sees is None
 
     def has_all(self) -> bool:
-        """Say whether every record under the prefix is listed, without a check of its own."""
+        """Say whether every record under the prefix is listed, so that none needs to be tested."""
         is_any_wanted = self.is_wanted is None and self.sees is None
         return is_any_wanted and self.namespace == ALL_NAMESPACES
 
@@ -142,10 +144,10 @@ class Selection(msgspec.Struct, frozen=True):
 
 
 class SortedRows(msgspec.Struct, frozen=True):
-    """The rows of a list at an index, with its keys sorted.
+    """A table's rows at one index, with their keys in sorted order.
 
-    `creations` are sorted, too, where lists may be by creation. `is_by_namespace` says that
-    keys are pairs which begin with the namespace.
+    `creations` has the rows' sorted `Creation` keys, if the table can be listed in order of
+    creation. `is_by_namespace` says that each key is a pair which begins with the namespace.
     """
 
     index: int
@@ -155,7 +157,7 @@ class SortedRows(msgspec.Struct, frozen=True):
     is_by_namespace: bool = False
 
     def copy(self) -> "SortedRows":
-        """Return the rows as they are now, whatever happens to the state."""
+        """Return a copy that later changes of the state do not affect."""
         return replace(
             self,
             records=self.records.copy(),
@@ -168,14 +170,14 @@ _NO_ROWS: Final = SortedRows(-1, {}, [])
 
 
 class Page(NamedTuple, Generic[T]):
-    """Some records, in the order of the list, and the first one of the next page."""
+    """One page of a list: its records in order, and the first record of the next page, if any."""
 
     records: list[T]
     following: T | None
 
 
 def _steps(table: SortedRows, selection: Selection) -> Steps[Page[Any]]:
-    """Return a page; yield between the slices of the search for it."""
+    """Find the selected page; this generator yields between steps, and returns the page."""
     records, per_page = table.records, selection.per_page
     is_by_creation = selection.is_by_creation
     keys = (table.creations or []) if is_by_creation else table.keys
@@ -185,7 +187,7 @@ def _steps(table: SortedRows, selection: Selection) -> Steps[Page[Any]]:
         is_reverse=selection.is_reverse,
         within=_within(table, selection),
     )
-    # Keys with one prefix are no range across namespaces.
+    # Keys sort by namespace first, so across namespaces an id prefix is not one range of keys.
     is_prefix_of_all = (
         table.is_by_namespace
         and selection.prefix
@@ -202,7 +204,7 @@ def _steps(table: SortedRows, selection: Selection) -> Steps[Page[Any]]:
             ids = (key for key in ids if key[1].startswith(selection.prefix))
         part = map(records.__getitem__, ids)
         found += part if has_all else filter(selection.has, part)
-        # One more than the page has: that is where the next one begins.
+        # Find one record more than the page holds: the next page begins with that record.
         if per_page and len(found) > per_page:
             return Page(found[:per_page], found[per_page])
         if piece.stop < len(positions):
@@ -234,14 +236,14 @@ def _within(table: SortedRows, selection: Selection) -> range | None:
 
 
 class EncodedList(msgspec.Struct, frozen=True):
-    """The whole list, and the index of the table that it shows."""
+    """The JSON of a whole list, and the table's index at which it was built."""
 
     index: int
     body: Body
 
 
 class TableLists(Generic[R]):
-    """The cached lists of one view.
+    """Builds the lists and pages of one view, and caches their encodings.
 
     A list is built from a copy of the table, so that the work can yield to the event loop.
     """
@@ -269,7 +271,7 @@ class TableLists(Generic[R]):
         if self._copy.index == index:
             return self._copy
         records, rows = getattr(state, view.table.name), view.rows_in(state)
-        # A `dict` other than the table's may have other keys, too.
+        # A view's own `dict` of rows may have keys that the table lacks.
         keyed = rows if isinstance(rows, dict) else records
         if order is None or keyed is not records:
             self._copy = SortedRows(index, rows.copy(), sorted(keyed))
@@ -283,7 +285,7 @@ class TableLists(Generic[R]):
         )
 
     def watched(self, state: State, selection: Selection) -> list[WatchKey]:
-        """Return the keys of whatever may change a list."""
+        """Return the watch keys that a write touches if it may change the selected list."""
         name, beginning = self._view.table.name, selection.prefix
         if self._view.is_keyed_by_namespace:
             namespace = selection.namespace
@@ -293,7 +295,7 @@ class TableLists(Generic[R]):
         return [own, *map(table_key, self._view.also_reads(state))]
 
     def token_of(self, row: Any, selection: Selection) -> str:
-        """Return the token of the page that begins with a row, nothing for `None`."""
+        """Return the `next_token` of the page that begins with `row`, or "" if `row` is `None`."""
         if row is None:
             return ""
         id_ = self._view.id_of(row)
@@ -302,12 +304,15 @@ class TableLists(Generic[R]):
         return f"{row.create_index}.{id_}" if selection.is_by_creation else id_
 
     async def whole(self, state: State, namespace: str = ALL_NAMESPACES) -> EncodedList:
-        """Return all of a namespace as it is now or newer; one is made at a time."""
+        """Return the encoded list of a whole namespace, as of the current index or later.
+
+        Only one list of each namespace is built at a time.
+        """
         wanted_index = self._view.index(state)
         kept = self._kept.get(namespace)
         if kept is not None and kept.index >= wanted_index:
             return kept
-        # The lock lets the waiting requests go on one in a turn of the event loop.
+        # The lock also resumes only one waiting request in each turn of the event loop.
         async with self._making.setdefault(namespace, asyncio.Lock()):
             kept = self._kept.get(namespace)
             if kept is None or kept.index < wanted_index:
@@ -327,7 +332,10 @@ class TableLists(Generic[R]):
         return made
 
     async def needs_scan(self, state: State, selection: Selection) -> bool:
-        """Say whether the list has many rows to look at, and no page that its first rows fill."""
+        """Say whether answering needs a scan, that is, testing many rows.
+
+        A page needs no scan if the first rows fill it.
+        """
         table = self._rows(state)
         within = _within(table, selection)
         row_count = len(table.keys if within is None else within)
@@ -368,7 +376,7 @@ class TableLists(Generic[R]):
         return table.index, await in_slices(_steps(table, selection), self._clock)
 
     async def entries(self, rows: Sequence[R]) -> list[bytes]:
-        """Return the entries of many rows, in slices; a cached one costs no call."""
+        """Return the JSON of each row, from the cache if possible; yield to the loop at times."""
         parts: list[bytes] = []
         pace = Pace(self._clock)
         for piece in slices(len(rows)):
@@ -403,14 +411,14 @@ class TableLists(Generic[R]):
         self._entry_bytes -= len(self._entries.pop(id_)[1])
 
     def note_removal(self, key: Hashable) -> None:
-        """Let go of a removed record, and of the lists, which are all out of date."""
+        """Drop a removed record from the cache, and all cached lists, which are now outdated."""
         if key in self._entries:
             self._forget(key)
         self._copy = _NO_ROWS
         self._kept.clear()
 
     def copy(self, state: State) -> SortedRows:
-        """Return a copy of the table as it is now, shared by all who ask at its index."""
+        """Return a copy of the table as it is now; callers at the same index share the copy."""
         table = self._rows(state)
         if self._copy.index < table.index:
             self._copy = table.copy()
@@ -422,7 +430,7 @@ class TableLists(Generic[R]):
 
 
 class Lists:
-    """The lists of all views: `lists[view]`."""
+    """Holds the list cache of each view; `lists[view]` returns it, and creates it if needed."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -454,18 +462,21 @@ class _Kept(NamedTuple):
 
 
 class RecordCache(Generic[K]):
-    """Encoded records by key; an entry is valid while its records are the same objects."""
+    """Caches the JSON of single records, by key.
+
+    An entry is valid while the records from which it was encoded are the same objects.
+    """
 
     def __init__(self, bytes_max: int = KEPT_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
-        # A plain map that loses its first record again and again is ever slower at it.
+        # Not a plain `dict`, which gets slower each time that its first item is removed.
         self._kept: OrderedDict[K, _Kept] = OrderedDict()
         self._kept_bytes = 0
 
     def body(
         self, key: K, encode: Callable[[], bytes], record: object, other: object = None
     ) -> Body:
-        """Return the cached JSON for these records, or else call `encode`."""
+        """Return the JSON cached for `record` and `other`, or else call `encode` and cache it."""
         kept = self._kept.get(key)
         if kept is not None:
             if kept.record is record and kept.other is other:
@@ -484,7 +495,7 @@ class RecordCache(Generic[K]):
 
 
 class AllocationCache:
-    """Allocations in full, each with the version of the job that it runs."""
+    """Caches the full JSON of allocations, which embeds the job version that each one runs."""
 
     def __init__(self) -> None:
         self._kept: RecordCache[str] = RecordCache()
@@ -497,7 +508,7 @@ class AllocationCache:
             self._jobs.drop(key)
 
     def body(self, state: State, allocation: Allocation) -> Body:
-        """Return an allocation that is read alone, with its job as `state` has it."""
+        """Return the JSON for a read of one allocation, with its job taken from `state`."""
         shown, job = with_task_ports(allocation), state.job_of(allocation)
         if shown is allocation:
             return self.with_job(allocation, job)

@@ -1,4 +1,4 @@
-"""What a request about a variable says of its lock, and the lock's id."""
+"""Parses the lock parameters of requests about variables, and makes the ids of locks."""
 
 from hashlib import sha256
 from typing import Final
@@ -16,7 +16,7 @@ RELEASE: Final = "lock-release"
 REVOKE: Final = "lock-revoke"
 
 DEFAULT_NS: Final = 15 * NANOSECONDS
-"""Of both `TTL` and `LockDelay`."""
+"""The default of both `TTL` and `LockDelay`."""
 TTL_NS_MIN: Final = NANOSECONDS
 DURATION_NS_MAX: Final = 24 * 3600 * NANOSECONDS
 
@@ -47,11 +47,11 @@ def _duration_ns(name: str, text: str, ns_min: int) -> int:
     if not ns_min <= ns <= DURATION_NS_MAX:
         bounds = f"{format_duration(ns_min)} and {format_duration(DURATION_NS_MAX)}"
         raise RequestError(f"Lock.{name} must be between {bounds}")
-    return ns + -ns % _MILLISECOND_NS  # as it is shown, and never less than was asked
+    return ns + -ns % _MILLISECOND_NS  # rounded up to whole ms, as it is shown
 
 
 def check_unchanged(sent: LockSent, held: VariableLock) -> None:
-    """Refuse other durations than the lock has: its holder would count with them."""
+    """Refuse a `TTL` or `LockDelay` unlike the held lock's: the holder would rely on it."""
     if (sent.ttl and ttl_ns(sent) != held.ttl_ns) or (
         sent.lock_delay and delay_ns(sent) != held.delay_ns
     ):
@@ -59,15 +59,15 @@ def check_unchanged(sent: LockSent, held: VariableLock) -> None:
 
 
 def digest_of(lock_id: str) -> bytes:
-    """Return what the log has in place of an id; empty for no id."""
+    """Return the SHA-256 that the log stores in place of a lock id; empty if the id is empty."""
     return sha256(lock_id.encode()).digest() if lock_id else b""
 
 
 def new_id(call: HttpCall) -> str:
-    """Return the id for an acquisition; a repeated request gets the same one.
+    """Return the id of a new lock; a request repeated with its idempotency key gets the same id.
 
-    Only its digest is kept, so it is made again from what stands for the request's body,
-    which nobody can work out without the root key.
+    Only the id's digest is stored, so a repeat has to derive the id again. It is derived from
+    `call.content`, here an HMAC of the body, which nobody can compute without the root key.
     """
     used = call.idempotency()
     if used is None:

@@ -1,4 +1,4 @@
-"""What every HTTP request goes through: origin check, routing, limits, audit, metrics."""
+"""The steps that every HTTP request passes: origin check, routing, limits, audit and metrics."""
 
 import re
 from collections.abc import Mapping
@@ -72,7 +72,8 @@ _STATUS_LABELS: Final = {status.value: str(status.value) for status in HTTPStatu
 class Target(NamedTuple):
     """A request target, split into path and query, and the resource that it names.
 
-    `query` is `None` if it has too many parameters. On `quiet_route` each has an effect.
+    `query` is `None` if it has too many parameters. `quiet_route` is a route on which the query is
+    known to cause no warning, so that the parameters need no check there.
     """
 
     path: str
@@ -89,13 +90,13 @@ class Target(NamedTuple):
 
 @lru_cache(maxsize=1)
 def _routing(region: str) -> tuple[RouteTable, Mapping[str, ParameterCheck]]:
-    """Return the route table and each route's check; the servers of a process share them."""
+    """Return the route table and each route's `ParameterCheck`, shared by a process's servers."""
     table = RouteTable()
     return table, {one.name: ParameterCheck(one, region) for one in table.routes}
 
 
 class Middleware:
-    """Takes each request from aiohttp, and answers it."""
+    """Takes each request from aiohttp, routes and checks it, runs its handler, and answers."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
@@ -154,7 +155,7 @@ class Middleware:
         route: Route | None,
         arrived_at_s: float,
     ) -> tuple[HttpCall, Problem | None]:
-        """Wait for the request's turn; return its call, and why it is refused, if it is."""
+        """Wait for the request's turn; return its `HttpCall`, and the problem if it is refused."""
         call = HttpCall(
             self._services,
             request,
@@ -177,7 +178,7 @@ class Middleware:
         return call, self._origins.problem_with(request)
 
     async def _serve(self, call: HttpCall, route: Route, target: Target) -> Reply:
-        """Check the query, let the route answer, and name the cluster if the caller asks."""
+        """Check the query, run the route, and add the cluster's id if the caller asks for it."""
         admin = self._services.admin
         headers = call.request.headers
         index_of = headers.get(INDEX_CLUSTER_HEADER)
@@ -230,7 +231,7 @@ class Middleware:
         await self._guards.close()
 
     def stop(self) -> None:
-        """End blocking reads, and refuse the requests that wait: their queue may outlast the stop."""
+        """End blocking reads, and refuse queued requests, whose wait could outlast the shutdown."""
         self._services.stop()
         for gate in self._gates.values():
             gate.admit_soon()
@@ -274,7 +275,7 @@ class Middleware:
             reply.headers += _request_id_line(request_id)
 
     def _resolve(self, request: web.BaseRequest) -> Target:
-        """Route a request target and parse its query; short ones that recur are cached."""
+        """Route a request target and parse its query; cache short targets that may recur."""
         path, query_text = _split_target(request)
         path, place = self._find(path)
         if query_text.count("&") >= PARAMETERS_MAX:
@@ -297,7 +298,7 @@ class Middleware:
         return target
 
     def _find(self, path: str) -> tuple[str, Match]:
-        """Return a path unescaped and with doubled slashes collapsed, and where it leads."""
+        """Return the path, unescaped and with doubled slashes collapsed, and what it matches."""
         if "//" in path:
             path = self._routes.clean(path)
         if "%" not in path:

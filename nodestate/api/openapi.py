@@ -48,8 +48,8 @@ from nodestate.wire.nodes import (
 )
 from nodestate.wire.work import AllocationStub, FullAllocation, TaskStateShown
 
-# JSON Schemas. A record has one for each direction. Responses have every field except
-# opt-in ones, and may gain fields in a later release; `_allow_partial_entries` has the
+# JSON Schemas. A record has one schema for requests and another for responses. Responses have every
+# field except opt-in ones, and may gain fields in a later release; `_allow_partial_entries` has the
 # exceptions. Requests may omit any field or set it to `null`, and unknown fields are ignored.
 
 REFERENCE: Final = "#/components/schemas/"
@@ -83,8 +83,8 @@ class JsonSchemas:
             case inspect.DictType():
                 values = self._part(info.value_type)
                 if values == ANYTHING:
-                    # Spelt out, this makes openapi-generator wrap each nullable record
-                    # beside it in a type that Go cannot encode again.
+                    # With an explicit `additionalProperties`, openapi-generator wraps each nullable
+                    # record beside this field in a type that Go cannot encode again.
                     return {"type": "object"}
                 return {"type": "object", "additionalProperties": values}
             case inspect.ListType() | inspect.VarTupleType():
@@ -194,7 +194,7 @@ _RELEASED_NAMES: Final = {
     NodeStub: "Stub",
     DrainSpec: "DrainSpecSent",
 }
-"""Schemas that clients know by another name than the class has."""
+"""The schema names that released clients know, where they differ from the class names."""
 _SCALARS: Final[dict[type[inspect.Type], Schema]] = {
     inspect.StrType: TEXT,
     inspect.BoolType: BOOLEAN,
@@ -242,7 +242,7 @@ CLUSTER: Final = Header(
     is_certain=False,
 )
 OF_MISSING: Final = tuple(replace(header, is_certain=False) for header in OF_READ)
-"""Optional on a 404: a missing record has them, an unknown path does not."""
+"""The headers of a read are optional on a 404: a missing record has them, an unknown path not."""
 RETRY: Final = Header(
     "Retry-After", "Seconds after which to ask again.", integer(minimum=0)
 )
@@ -303,7 +303,7 @@ def _complete(sent: JsonSchemas, received: JsonSchemas) -> None:
 
 
 def _allow_partial_entries(sent: JsonSchemas) -> None:
-    """Widen the entries of the lists that take `fields` or `since`.
+    """Allow partial and extra keys in the entries of lists that take `fields` or `since`.
 
     A generated client has one type for all answers of a route, and refuses an entry that
     lacks a required key. A union of a whole and a partial record would change that type, and
@@ -374,7 +374,7 @@ class _Shared:
         }
 
     def refer(self, kind: str, name: str, written: Schema) -> Schema:
-        """Return a `$ref`, or the schema itself if its name means something else."""
+        """Return a `$ref` to `written`, or `written` itself if another part has that name."""
         if self.parts[kind].setdefault(name, written) != written:
             return written
         return {"$ref": f"#/components/{kind}/{name}"}
@@ -568,7 +568,8 @@ _CANNOT_BLOCK: Final = {
     "description": "Deprecated where a request cannot block: leave it out.",
     "deprecated": True,
 }
-"""Such a parameter stays in the document, because generated clients have an argument for it."""
+"""Marks `index` and `wait` as deprecated on routes that cannot block. They stay in the document,
+because generated clients have arguments for them."""
 _REQUEST_ID: Final = {
     "name": "X-Request-Id",
     "in": "header",

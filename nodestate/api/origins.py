@@ -8,7 +8,8 @@ DNS rebinding: once loaded, a page can make its own name resolve to this machine
 browser then takes this server for the page's origin, and lets the page read. `Host` still
 has the page's name, so a loopback listener accepts only IP addresses and its own names.
 
-Programs pass both checks: they send neither header, and an address or known name as `Host`.
+Clients other than browsers pass both checks: they send neither `Origin` nor `Sec-Fetch-Site`, and
+their `Host` is an address or a known name.
 """
 
 import ipaddress
@@ -108,7 +109,7 @@ def _is_local(name: str) -> bool:
 
 
 def _is_address(name: str) -> bool:
-    """Say whether it is an IP address, which DNS rebinding cannot produce."""
+    """Say whether `name` is an IP address, which DNS rebinding cannot produce."""
     try:
         ipaddress.ip_address(name)
     except ValueError:

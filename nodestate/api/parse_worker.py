@@ -1,8 +1,8 @@
 """The process in which a server parses job files: `python -m nodestate.api.parse_worker`.
 
-It reads a `ParseSent` from each line of standard input, and answers with a line of JSON:
-the job and its warnings, or the text of an error. It ends when its input does. The evaluator
-has its own limits; those here hold even for a cost that it does not count.
+It reads a `ParseSent` from each line of standard input, and answers with a line of JSON: the job
+and its warnings, or the text of an error. It ends when its input does. The HCL evaluator limits its
+own work. The limits on time and memory here also cover work that the evaluator does not count.
 """
 
 import os

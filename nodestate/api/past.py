@@ -1,7 +1,7 @@
-"""Time travel: `at` and `at_index` on reads.
+"""Implements `?at=` and `?at_index=`, which answer a read from an earlier state.
 
-The tables that a route reads are rebuilt as they were, and the route's own handler answers
-from them: so the answer is what it was then. Who may see it is decided by today's ACLs.
+The tables that a route reads are rebuilt from the history, and the route's own handler answers from
+them, so the answer is what it would have been then. Today's ACLs decide who may see it.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
@@ -30,9 +30,9 @@ from nodestate.wire.history import AT_INDEX_HEADER
 
 HISTORY_READS_MAX: Final = 32
 PAST_READS_MAX: Final = 4
-"""Reads of the past at once; each may hold a copy of whole tables."""
+"""How many reads of the past may run at once; each may hold a copy of whole tables."""
 LOADED_RECORDS: Final = 128
-"""Records that are entered into a table's indexes in one step."""
+"""How many records are added to a table's indexes in one step."""
 CATCH_UP_S_MAX: Final = 1.0
 HISTORY_OFF: Final = "this server keeps no history (history_enabled)"
 TRIMMED: Final = "the history was trimmed or mended while it was read; try again"
@@ -77,7 +77,10 @@ async def timeline_of(call: HttpCall) -> AsyncIterator[Timeline]:
 
 @asynccontextmanager
 async def travelling(call: HttpCall, *moments: When | None) -> AsyncIterator[Timeline]:
-    """Yield the history for a read of the past, once the moments' indexes are applied."""
+    """Yield the history for a read of the past.
+
+    If one of `moments` names an index that is not applied here yet, wait briefly for it first.
+    """
     services = call.services
     if (await begin_read(call)).index:
         raise RequestError("the past does not change: `index` cannot wait for it")
@@ -85,7 +88,7 @@ async def travelling(call: HttpCall, *moments: When | None) -> AsyncIterator[Tim
     with services.limit("reads of the past", "PAST_READS_MAX", PAST_READS_MAX):
         wanted = max((one.index or 0 for one in moments if one), default=0)
         if wanted > services.view.applied_index():
-            # Another server may have given the index, and be a moment ahead.
+            # The index may come from another server that is slightly ahead of this one.
             await services.view.wait_until_applied(wanted, deadline_s=CATCH_UP_S_MAX)
         async with timeline_of(call) as timeline:
             yield timeline
@@ -113,7 +116,7 @@ def parse_number(query: Query, name: str) -> int | None:
 
 
 def parse_when(query: Query, name: str) -> When | None:
-    """Return the moment that `name` or `name_index` gives; `None` without both."""
+    """Return the moment in the parameter `name` or `<name>_index`; `None` if neither is set."""
     at_ns, index = parse_time(query, name), parse_number(query, f"{name}_index")
     if at_ns is not None and index is not None:
         raise RequestError(f"`{name}` and `{name}_index` exclude each other")
@@ -121,9 +124,9 @@ def parse_when(query: Query, name: str) -> When | None:
 
 
 class PastState:
-    """A `StateView` for handlers, of a state that gets the tables which they read.
+    """A `StateView` of the state at an earlier index, with only the tables that `load` rebuilt.
 
-    Reading a table that was not loaded raises: an empty one would give a wrong answer.
+    Reading a table that was not loaded raises, because an empty table would give a wrong answer.
     """
 
     def __init__(self, call: HttpCall, timeline: Timeline, index: int) -> None:
@@ -149,10 +152,11 @@ class PastState:
         is_listed: bool = False,
         is_only_summed: bool = False,
     ) -> Collection[Any]:
-        """Rebuild a table, once: those of `keys` that `only` picks. Return the records.
+        """Rebuild a table as it was, and return its records; call this once for each table.
 
-        A table that `is_listed` gets no index but its order. One that `is_only_summed` also
-        gets the records that the caller may not see.
+        `keys` and `only`, if given, limit which records are loaded. With `is_listed`, only the
+        index that sorts the table is built. With `is_only_summed`, records that the caller may not
+        see are loaded too, since they only go into totals.
         """
         for part in (table, *table.indexes):
             setattr(self._state, part.name, self._parts[part])
@@ -176,7 +180,7 @@ class PastState:
 
 
 def with_past(route: Route) -> Route:
-    """Give a route `at` and `at_index`, if it has a `load`."""
+    """Add the parameters `at` and `at_index` to a route, if the route has a `load` function."""
     if route.load is None:
         return route
     now = route.handler

@@ -1,4 +1,4 @@
-"""What only an HTTP request can get wrong: its path, its method, its bytes."""
+"""The errors that only HTTP requests can have: a wrong path, a wrong method, or bad syntax."""
 
 import re
 from typing import Final
@@ -93,15 +93,16 @@ _CAUSES: Final[tuple[tuple[type[BadHttpMessage], str, str], ...]] = (
         "the request line or a header does not end in CRLF",
     ),
 )
-"""What aiohttp's parsers, in C and in Python, raise and how its message begins; and our text.
+"""Maps the errors of aiohttp's C and Python parsers to our own texts.
 
-The first match counts. A message goes on to quote the request, which may hold a token. So no text
-is taken from it, and no pattern reads past the colon that ends the parser's own words.
+Each row has an exception class, a pattern for the start of its message, and our text. The first
+match counts. The rest of a message quotes the request, which may hold a token. So no text is taken
+from the message, and no pattern reads past the colon that ends the parser's own words.
 """
 
 
 def no_such_path(path: str) -> Problem:
-    """Return the answer for a path that leads nowhere."""
+    """Return the 404 for an unknown path."""
     return Problem(404, f"no such path: {path[:LONG_SHOWN_MAX]}")
 
 

@@ -1,6 +1,7 @@
-"""Rate limits.
+"""Limits the rate of requests from each client and on each connection.
 
-A client is a valid token, or else an address (`calls.caller.client_of`).
+A client is identified by its token if that is valid, or else by its address
+(`calls.caller.client_of`).
 
 The generic cell rate algorithm keeps one number for each client: when its next request is
 due at the allowed rate. A request is refused if it is more than a burst ahead of that.
@@ -19,7 +20,7 @@ BURST_S: Final = 2.0
 """A burst may have this many seconds' worth of requests, and at least one."""
 ROUNDING_S: Final = 1e-6
 CLIENTS_MAX: Final = 65_536
-"""Clients whose rate is tracked; when there are more, idle ones are dropped first."""
+"""The most clients whose rate is tracked; when there are more, idle clients are dropped first."""
 
 ONE_CLIENT: Final = "requests_per_second_max"
 ONE_CONNECTION: Final = "connection_requests_per_second_max"
@@ -66,7 +67,7 @@ class RequestRates:
         if len(self._next_s) < CLIENTS_MAX:
             return
         if now_s - self._swept_at_s > BURST_S:
-            # Drop clients whose whole burst is available again: they equal new ones.
+            # Drop clients whose whole burst is available again: they are the same as new clients.
             self._swept_at_s = now_s
             self._next_s = OrderedDict(
                 (client, next_s)

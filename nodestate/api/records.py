@@ -1,7 +1,7 @@
-"""What allocations, evaluations and deployments share: they are asked for by id alone.
+"""Shared code for the endpoints of allocations, evaluations and deployments.
 
-Only the record tells its namespace. One that the caller may not read is answered as if it
-were not there.
+A request names such a record by its id alone, so only the record itself tells its namespace. A
+record that the caller may not read is answered as if it did not exist.
 """
 
 from collections.abc import Callable
@@ -52,7 +52,7 @@ async def permit_change(
             raise PermissionDeniedError(capability)
         raise ProblemError(Problem(404, not_found))
 
-    # A record that is not known here may be in the log already.
+    # A record that this replica lacks may already be in the log, so catch up first.
     is_manager = call.identity().permissions.is_management
     if not is_manager and find(services.view.state()) is None:
         await wait_until_linearizable(services, deadline_s=call.remaining_s())
@@ -65,7 +65,7 @@ NO_SHUTDOWN_DELAY: Final = flag(
 
 
 async def skips_shutdown_delay(call: HttpCall) -> bool:
-    """Read `?no_shutdown_delay`. During an upgrade the stop goes on without it, as before."""
+    """Return whether `?no_shutdown_delay` is set; until all servers know it, warn and ignore it."""
     if not call.lenient_flag(NO_SHUTDOWN_DELAY.name):
         return False
     if not await call.cluster_has(NAMESPACES_VERSION):
@@ -76,7 +76,7 @@ async def skips_shutdown_delay(call: HttpCall) -> bool:
 
 
 def visible(call: HttpCall, record: R | None) -> R | None:
-    """Return a record of work if the caller may read it."""
+    """Return the record if the caller may read jobs in its namespace, or else `None`."""
     is_seen = record is not None and call.may(READ_JOB, record.namespace)
     return record if is_seen else None
 
@@ -86,7 +86,7 @@ async def read_record(
 ) -> tuple[State, R | None, bytes]:
     """Return the state, the record if the caller may read it, and the headers.
 
-    `others` are the tables of the job's records that the answer depends on as well.
+    `others` names further tables whose records of the same job also affect the answer.
     """
 
     def stored(state: State) -> R | None:
@@ -109,7 +109,7 @@ async def read_record(
 def by_creation(
     query: Query, noun: str, is_wanted: Callable[[Any], bool] | None
 ) -> Selection:
-    """Return the page that is asked for: the oldest first, or by id under a prefix."""
+    """Return the `Selection` that the query asks for: oldest first, or by id with a `prefix`."""
     namespace = request.read_namespace(query, may_be_all=True)
     prefix = record_id_prefix(query.get("prefix", ""), noun)
     token = _parse_token(query.get("next_token", ""))

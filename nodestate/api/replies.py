@@ -1,7 +1,8 @@
-"""Answers as bytes: head and body in one write, large bodies in slices.
+"""Defines the replies that handlers return, and writes them to the connection.
 
-A body may be shared by many answers. It is gzipped once for all of them; a large one on a
-thread, because zlib releases the interpreter lock.
+Head and body go out in one write, except that large bodies are written in slices. Many answers may
+share one body, which is gzipped once for all of them. A large body is gzipped on a thread, because
+zlib releases the interpreter lock.
 """
 
 import asyncio
@@ -25,7 +26,8 @@ COPIED_BYTES_MAX: Final = 16 << 10
 STALLED_S_MAX: Final = 20.0
 """How long the reader of an endless stream may leave a slice unread.
 
-Less than the connection's `WRITE_S_MAX`, so that the reader can still be told why it ends.
+This is less than the connection's `WRITE_S_MAX`, so that the reader can still be told why the
+stream ends.
 """
 GZIP_LEVEL: Final = 3
 GZIP_INLINE_BYTES_MAX: Final = 8 << 10
@@ -42,7 +44,7 @@ NO_SNIFFING: Final = b"X-Content-Type-Options: nosniff\r\n"
 """Keeps browsers from taking users' text for a page or a script."""
 _HEAD: Final = b"%b%b%b%bContent-Length: %d\r\n%b%b" + NO_SNIFFING + b"\r\n"
 _NO_BUFFERING: Final = b"X-Accel-Buffering: no\r\n"
-"""Without it, nginx holds back the headers and the newest lines until its buffer is full."""
+"""Without this header, nginx holds back the headers and newest lines until its buffer is full."""
 _ENDLESS_HEAD: Final = (
     b"%b%b%b%bConnection: close\r\n" + _NO_BUFFERING + NO_SNIFFING + b"\r\n"
 )
@@ -64,7 +66,7 @@ class Body:
         self._gzipped: bytes | asyncio.Future[bytes] | None = None
 
     def byte_count(self) -> int:
-        """Return how much memory it takes, in both of its forms."""
+        """Return the size of the plain body plus that of the gzipped body, if it exists yet."""
         gzipped = self._gzipped if isinstance(self._gzipped, bytes) else b""
         return len(self.plain) + len(gzipped)
 
@@ -88,11 +90,11 @@ def _gzip(plain: bytes) -> bytes:
 
 
 MADE_WHILE_SENT: Final = Body(b"")
-"""What a `StreamReply` has in place of its body."""
+"""The placeholder body of replies that produce their content while they are sent."""
 
 
 class Reply:
-    """What a handler answers: a status, header lines of its own, and a body."""
+    """A handler's answer: a status, encoded header lines, and a body."""
 
     __slots__ = ("body", "closes", "headers", "status")
 
@@ -119,7 +121,7 @@ class StreamReply(Reply):
 
 
 class EndlessReply(Reply):
-    """A stream that goes on until one side ends it.
+    """An answer that streams until the client or the server ends it.
 
     A stalled reader is sent `last_words` and cut off. `release` is called at the end,
     whatever the cause.
@@ -191,7 +193,7 @@ class Unsent:
                     slow.abort()
 
     def remove(self, thing: object, reader: asyncio.Transport) -> None:
-        """Remove a reader; the buffer stops counting with its last one."""
+        """Remove a reader of a buffer; a buffer without readers is no longer counted."""
         kept = self._kept.get(thing)
         if kept is not None:
             kept.readers.discard(reader)
@@ -206,7 +208,7 @@ class Unsent:
 
 
 class Sent:
-    """What aiohttp is given in place of a response: everything is written already.
+    """A stand-in for aiohttp's response object, for an answer that is already written.
 
     aiohttp uses only `keep_alive`, `prepare` and `write_eof` of a response.
     """
@@ -234,7 +236,7 @@ def _date_line(now_s: int) -> bytes:
 
 @lru_cache(maxsize=256)
 def accepts_gzip(accept_encoding: str) -> bool:
-    """Say whether gzip is named with a weight above zero; `*` does not name it."""
+    """Say whether `Accept-Encoding` names gzip with a weight above zero; `*` does not count."""
     for part in accept_encoding.split(","):
         name, _, parameters = part.partition(";")
         if name.strip().lower() != "gzip":

@@ -50,13 +50,13 @@ STALE_QUERIES: Final = frozenset({"stale", "stale=", "stale=true"})
 
 
 def bare_read(config: ServerConfig) -> ReadOptions:
-    """Return how to answer a read without parameters."""
+    """Return the `ReadOptions` of a read that has no parameters."""
     is_consistent = config.read_consistency == CONSISTENT_READS
     return CONSISTENT_READ if is_consistent else PLAIN_READ
 
 
 def parse_query(text: str) -> Query:
-    """Return the parameters by name: the first of repeated ones, and no undecodable ones."""
+    """Parse a query string; a repeated name keeps its first value, and bad pairs are dropped."""
     found: dict[str, str] = {}
     for pair in text.split("&"):
         # Go drops pairs that it cannot decode, and those with a semicolon.
@@ -99,7 +99,10 @@ NO_BOOL: Final = 'Failed to parse value of "{name}" ({text}) as a bool'
 def read_word_flag(
     query: Query, name: str, refusal: str = f"{NO_BOOL}: expected true or false"
 ) -> bool:
-    """Return a flag for which empty means false; the default refusal is that for jobs."""
+    """Return a boolean parameter for which an empty value means false.
+
+    `refusal` is the error text for an invalid value; the default is the text for job endpoints.
+    """
     text = query.get(name, "")
     value = parse_bool(text) if text else False
     if value is None:
@@ -175,7 +178,7 @@ def read_cas(query: Query) -> int | None:
 
 
 def parse_index(text: str) -> int:
-    """Return an index, 0 for none."""
+    """Parse a log index; an empty text gives 0."""
     if not text:
         return 0
     if not (text.isascii() and text.isdigit()):
@@ -196,11 +199,12 @@ BODY_S_MAX: Final = 10.0
 """How long a body may take to arrive; for a streamed upload, each piece."""
 BODY_LENGTH: Final = "the length of the body in bytes"
 DIGITS_MAX: Final = 20
-"""Characters of an integer with its sign: more never fit 64 bits, and are slow to parse."""
+"""The most characters of an integer, with its sign. Longer integers never fit 64 bits, and are slow
+to parse."""
 
 PARTS_MAX: Final = 250_000
-"""About how many JSON values a body may have, since parsing blocks the event loop. The
-largest batch has room for 500 for each node."""
+"""About how many JSON values a body may have, since parsing blocks the event loop. In the largest
+batch of registrations, this allows 500 values for each node."""
 
 NOT_UTF8: Final = "the body has bytes that are not UTF-8: they were read as U+FFFD"
 LONE_SURROGATE: Final = "the body has the escape of a lone surrogate, which UTF-8 lacks: it was read as U+FFFD"
@@ -214,7 +218,8 @@ _READ_AHEAD: Final = web.RequestKey("read_ahead", bytes)
 _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 _WHITE_SPACE: Final = " \t\n\r"
 _NEXT_OBJECT: Final = re.compile(f"[{_WHITE_SPACE},{BYTE_ORDER_MARK}]*[{{]")
-"""Objects that were joined by hand have commas between them, and joined files their marks."""
+"""Matches the start of a second object. Objects that were joined by hand have commas between them,
+and concatenated files may have byte-order marks."""
 _SURROGATES: Final = re.compile("[\ud800-\udfff]")
 
 
@@ -266,7 +271,7 @@ async def read_ahead(
     try:
         yield
     finally:
-        # An idle connection may keep its last request.
+        # Free the body, because an idle connection may keep its last request alive.
         del request[_READ_AHEAD]
 
 
@@ -343,7 +348,8 @@ async def _read_piece(request: web.BaseRequest) -> bytes:
 def parse_body(body: bytes, warn: Callable[[str], None] = lambda _: None) -> Any:
     """Parse a JSON body; `RequestError` if it is malformed.
 
-    `warn` is told of each part that is replaced or ignored, in a text that quotes nothing.
+    `warn` is called for each part that is replaced or ignored, with a text that quotes nothing from
+    the body.
     """
     if len(body) > PARTS_MAX and sum(map(body.count, b",{[")) > PARTS_MAX:
         raise too_large("the number of values in the body", "PARTS_MAX", PARTS_MAX)
@@ -389,7 +395,7 @@ def _refuse_constant(_: str) -> NoReturn:
 
 
 def _parse_integer(digits: str) -> int | float:
-    """Return an integer, or a float if it is too long: its field may be one that is ignored."""
+    """Parse an integer; one that is too long becomes a float, as its field may be ignored."""
     return int(digits) if len(digits) <= DIGITS_MAX else float(digits)
 
 
@@ -438,7 +444,10 @@ _KEY: Final = re.compile("[!-~]{1,255}")
 
 
 def read_reason(headers: CIMultiDictProxy[str]) -> str:
-    """Return `X-Nodestate-Reason`: UTF-8, which a browser can only send percent-encoded."""
+    """Return the `X-Nodestate-Reason` header, decoded as UTF-8.
+
+    Percent escapes are decoded too, because a browser has no other way to send UTF-8 in a header.
+    """
     sent = _bytes(headers[REASON])
     try:
         reason = unquote_to_bytes(sent).decode()
@@ -453,7 +462,10 @@ def read_reason(headers: CIMultiDictProxy[str]) -> str:
 
 
 def is_from_our_client(headers: Mapping[str, str]) -> bool:
-    """Recognise `nodestate.client` of any release; it sends no `User-Agent` that names it."""
+    """Say whether the headers are those of `nodestate.client`, of any release.
+
+    That client sends no `User-Agent` that names it, so other headers have to identify it.
+    """
     if "Accept" not in headers:
         return False
     if headers.get(INDEX_CLUSTER_HEADER) == "*":

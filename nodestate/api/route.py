@@ -1,7 +1,7 @@
-"""`Route`: a path's methods, handler and permission, and what it takes and answers.
+"""Defines `Route`: a path with its methods, handler, permission, and request and answer types.
 
-Each module declares its `ROUTES` beside its handlers, `routes` collects them, and `openapi`
-describes them. The parameters, headers and statuses that many routes share are here too.
+Each endpoint module declares its `ROUTES` beside its handlers, `routes` collects them, and
+`openapi` describes them. The parameters, headers and statuses that many routes share are here too.
 """
 
 from collections.abc import Awaitable, Callable
@@ -53,7 +53,7 @@ DELETES: Final = ("DELETE",)
 
 
 class Parameter(msgspec.Struct, frozen=True):
-    """A query parameter. `ignored` warns of those that a route does not declare."""
+    """A query parameter of a route. The module `ignored` warns of undeclared parameters."""
 
     name: str
     description: str
@@ -63,14 +63,14 @@ class Parameter(msgspec.Struct, frozen=True):
 
 
 class Header(msgspec.Struct, frozen=True):
-    """A header of an answer; one that is not `is_certain` may be left out."""
+    """A response header of a route; unless `is_certain`, an answer may lack it."""
 
     name: str
     description: str
     schema: Schema = msgspec.field(default_factory=TEXT.copy)
     is_certain: bool = True
     component: str = ""
-    """Its key in the OpenAPI document, if another header has the same name."""
+    """The header's key in the OpenAPI document, needed if another header has the same name."""
 
 
 class Operation(msgspec.Struct, frozen=True, kw_only=True):
@@ -147,7 +147,10 @@ class Route(msgspec.Struct, frozen=True):
 
     @property
     def awaits_audit_line(self) -> bool:
-        """Say whether the answer waits for its line while an enforced audit log works."""
+        """Say whether the answer waits until its line is on disk, if the audit log is enforced.
+
+        There is no wait while that log cannot be written.
+        """
         is_agents_write = self.audit is Audit.HARMLESS and self.need is NODE_SECRET
         return self.takes_audit_line or is_agents_write
 

@@ -130,7 +130,7 @@ ROUTES: Final[tuple[Route, ...]] = tuple(
 
 
 class Resource:
-    """What there is at one path: a route for each method."""
+    """The routes of one path, by HTTP method."""
 
     __slots__ = ("allowed", "by_method")
 
@@ -233,14 +233,14 @@ class RouteTable:
                 below[prefix].missing = Match(
                     None, missing=route.missing_id, missing_status=route.missing_status
                 )
-        # A longer prefix before the shorter one that it begins with: `pool` is no node.
+        # Try longer prefixes first, or `/v1/node/pool/...` would be taken for a node called `pool`.
         self._below = dict(sorted(below.items(), reverse=True))
 
     def clean(self, path: str) -> str:
-        """Return a path, not yet unescaped, in which doubled slashes are one.
+        """Collapse the doubled slashes in a path that is still escaped.
 
-        An address that ends in a slash makes them. Where an id was left out they stay:
-        `/v1/node//drain` is no node called `drain`.
+        A client whose base URL ends in a slash sends them. They stay where an id was left out:
+        `/v1/node//drain` must not be taken for a node called `drain`.
         """
         cleaned = DOUBLED_SLASHES.sub("/", path)
         start, _, word = cleaned.removesuffix("/").rpartition("/")
@@ -251,7 +251,7 @@ class RouteTable:
         return f"{start}//{word}" if lacks_id else cleaned
 
     def without_action(self, place: Match) -> Match:
-        """Take `/v1/job/web/action` for the job `web/action`, as no action is named."""
+        """Match `/v1/job/web/action` as the job `web/action`, for a query without `action`."""
         by_tail = self._below["/v1/job/"].by_tail
         if place.resource is not by_tail["/action"]:
             return place
@@ -260,7 +260,8 @@ class RouteTable:
     def find_escaped(self, path: str) -> Match:
         """Match a path that has escapes; an escaped slash belongs to the id.
 
-        `/v1/job/web%2F` is the job `web/`: taken for `web`, it would stop the wrong job.
+        `/v1/job/web%2F` names the job `web/`. If it matched `web`, a request could stop the wrong
+        job.
         """
         parts = (unquote(one, errors="surrogateescape") for one in path.split("/"))
         place = self.find("/".join(one.replace("/", _ESCAPED_SLASH) for one in parts))
@@ -269,8 +270,8 @@ class RouteTable:
     def find(self, path: str) -> Match:
         """Match a path; one trailing slash is ignored.
 
-        An exact path wins over one with an id: `/v1/acl/token/self` names no accessor. A
-        bare prefix with its slash is a missing id.
+        An exact path wins over a path with an id: in `/v1/acl/token/self`, `self` is not an
+        accessor id. A path that ends where its id should begin gets the error for a missing id.
         """
         resource = self._exact.get(path)
         if path in self._below:

@@ -28,9 +28,10 @@ from nodestate.tls.contexts import (
 
 
 def build_server(services: Services) -> ConnectionServer:
-    """Return the server that a listener is given; needs the running loop.
+    """Return the HTTP server to pass to `HttpListener`; call this on the running loop.
 
-    Not a `web.Application`: its router, signals and middlewares cost more than a read.
+    This is not a `web.Application`, whose router, signals and middlewares take more time than
+    answering a read.
     """
 
     def is_cut_off() -> bool:
@@ -60,7 +61,7 @@ def build_server(services: Services) -> ConnectionServer:
     return server
 
 
-# Where clients are listened for: plain HTTP, or HTTPS if there is a certificate.
+# The listener: plain HTTP, or HTTPS if there is a certificate.
 
 BACKLOG_MAX: Final = 4096
 ACCEPTS_PER_ITERATION_MAX: Final = 512
@@ -71,7 +72,10 @@ TLS_FAREWELL_S_MAX: Final = 2.0
 
 
 class _Session(ssl.SSLObject):
-    """Refuses a TLS handshake when file descriptors run low: unfinished ones hold one, too."""
+    """A TLS session that refuses the handshake when file descriptors run low.
+
+    A connection holds a descriptor even while its handshake is unfinished.
+    """
 
     @override
     def do_handshake(self) -> None:
@@ -81,23 +85,24 @@ class _Session(ssl.SSLObject):
 
 
 class HttpListener:
-    """Accepts connections for a server of aiohttp's."""
+    """Listens on the HTTP port, and passes accepted sockets to a `ConnectionServer`."""
 
     def __init__(self, server: ConnectionServer, config: ServerConfig) -> None:
         """Read the certificate, if there is one; `ConfigError` if it cannot be used."""
         self._server = server
         self._config = config
-        # Read here, so that what is wrong with it is known before a log is replayed.
+        # Load the certificate now, so that a bad one is reported before the log is replayed.
         self._tls = _tls_arguments(config)
         self._expires_at_s = certificate_expires_at_s(config, "http_tls_cert")
         self._authority = http_authority(config)
         self._sockets: list[socket.socket] = []
         self._backlog_since_s: dict[socket.socket, float] = {}
-        """For each backlog that is not empty, when its first client may have connected."""
+        """For each listening socket with a backlog, the earliest time at which a client in that
+        backlog may have connected."""
         self._of_loop: asyncio.Server | None = None
 
     def expires_at_s(self) -> float:
-        """Return the Unix time at which the certificate ends; 0 if there is none."""
+        """Return the Unix time at which the certificate expires; 0 if there is none."""
         return self._expires_at_s
 
     def authority(self) -> str:
@@ -105,7 +110,7 @@ class HttpListener:
         return self._authority
 
     async def start(self) -> str:
-        """Listen, and return the address: with the port that was bound."""
+        """Start listening, and return the address with the port that was actually bound."""
         host, port = listen_address(self._config, "http")
         loop = asyncio.get_running_loop()
         try:
@@ -136,14 +141,18 @@ class HttpListener:
             self._of_loop.close()
         while self._sockets:
             listening = self._sockets.pop()
-            # Closing resets the backlog, whose clients could not know what became of their writes.
+            # Accept the backlog first. Closing would reset those connections, and their clients
+            # could not know what became of their writes.
             self._accept(listening, 2 * BACKLOG_MAX)
             asyncio.get_running_loop().remove_reader(listening.fileno())
             listening.close()
         self._server.absence.stop()
 
     def _take_over(self, bound: asyncio.Server) -> None:
-        """Listen at the sockets that the loop has bound; the loop would set each client up at once."""
+        """Take the bound sockets away from the event loop, and accept connections on them here.
+
+        The loop would set each connection up at once, without the queue of `Arrivals`.
+        """
         with closing(bound):
             self._sockets = [
                 socket.socket(fileno=os.dup(one.fileno())) for one in bound.sockets
@@ -160,8 +169,9 @@ class HttpListener:
             loop.add_reader(listening.fileno(), self._accept_some, listening)
 
     def _accept_some(self, listening: socket.socket) -> None:
-        # The queue gets half of the descriptors. With a low limit, a burst would take them all,
-        # and clients would be cut off who can wait in the backlog.
+        # Queued connections may use half of the file descriptors. With a low limit on open files, a
+        # burst would otherwise take them all, and cut off clients that could have waited in the
+        # kernel's backlog.
         room = most_with_clients() // 2 - self._server.arrivals.count
         self._accept(listening, min(room, ACCEPTS_PER_ITERATION_MAX))
 

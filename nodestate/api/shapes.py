@@ -1,4 +1,4 @@
-"""From records to the JSON that is sent, and from a job that is sent to its record."""
+"""Encodes the state's records as the JSON that the HTTP API sends, in Nomad's form."""
 
 from collections.abc import Callable, Mapping, Sequence
 from hashlib import blake2b
@@ -48,13 +48,13 @@ PRETTY_INDENT: Final = 4
 
 
 _LINE_IN_LIST: Final = b"\n" + b" " * PRETTY_INDENT
-# Escaped by Nomad too: to JavaScript of old they end a line.
+# Nomad escapes these two characters as well: older JavaScript takes them for line ends.
 _LINE_SEPARATOR: Final = "\u2028".encode()
 _PARAGRAPH_SEPARATOR: Final = "\u2029".encode()
 
 
 def encode(value: Any) -> bytes:
-    """Return the compact JSON of a record or a shape, as Nomad escapes it."""
+    """Return the compact JSON of a value, escaped as Nomad does it."""
     encoded = encode_json(value)
     if b"\xe2\x80" not in encoded:
         return encoded
@@ -69,8 +69,8 @@ def prettify(encoded: bytes) -> bytes:
 
 
 def prettify_part(encoded: bytes) -> bytes:
-    """Indent an entry as it stands inside an indented list."""
-    # JSON has no line break inside a text, so every one of them is the indenter's.
+    """Indent one encoded entry for its place inside an indented list."""
+    # A JSON string cannot contain a raw line break, so each one here comes from the formatter.
     indented = msgspec.json.format(encoded, indent=PRETTY_INDENT)
     return indented.replace(b"\n", _LINE_IN_LIST)
 
@@ -93,8 +93,8 @@ def join_list(parts: Sequence[bytes]) -> bytes:
     return b",".join(bracketed)
 
 
-# Stored resources leave out the fields that are not set. These send the ones that Nomad always
-# sends: a field with a factory is never left out.
+# Stored resources omit the fields that are not set. These subclasses add the fields that Nomad
+# always sends: msgspec never omits a field whose default comes from such a factory.
 
 
 class _TaskCpu(CpuResources, frozen=True, kw_only=True):
@@ -150,9 +150,9 @@ def encode_pool(pool: NodePool) -> bytes:
     return encode(describe_pool(pool))
 
 
-# What a line of a task's history says to people, in Nomad's words.
+# The `DisplayMessage` of task events, in Nomad's words.
 #
-# An agent may leave the text out; it is then made of what the line is about whenever the
+# An agent may leave the message out. It is then built from the event's other fields whenever the
 # allocation is shown.
 
 _WITHIN_POLICY: Final = "Restart within policy"
@@ -260,11 +260,11 @@ _DESCRIPTIONS: Final[dict[str, Callable[[TaskEvent], str]]] = {
 
 # Allocations as they are sent: in full with their job, and as entries of lists.
 #
-# What the record does not have is derived here: the resources in the forms of before Nomad
-# 0.9, the texts of tasks' histories. Every key is there, whatever its value.
+# Fields that the record lacks are derived here: the resources in the format of Nomad before 0.9,
+# and the messages of task events. Every key is sent, whatever its value.
 
 NULL_JOB: Final = msgspec.Raw(b"null")
-"""The job of an allocation of which no version is kept any more."""
+"""The `Job` of an allocation whose job version is no longer stored."""
 
 
 def encode_job_of_allocation(job: Job | None) -> msgspec.Raw:
@@ -273,15 +273,19 @@ def encode_job_of_allocation(job: Job | None) -> msgspec.Raw:
 
 
 def job_as_run(job: Job) -> Job:
-    """Return a job as it stands in its allocations.
+    """Return a job in the form in which its allocations embed it.
 
-    Without its stability: that changes later, while the allocations keep their indexes.
+    `Stable` is cleared and `ModifyIndex` is fixed, because a job becomes stable later, without a
+    change of its allocations' indexes.
     """
     return replace(job, stable=False, modify_index=job.job_modify_index)
 
 
 def with_task_ports(allocation: Allocation) -> Allocation:
-    """Add the ports of tasks' own networks to the shared ones, as Nomad's single read does."""
+    """Add the ports of the tasks' networks to the allocation's shared ports.
+
+    Nomad does the same when a single allocation is read.
+    """
     resources = allocation.allocated_resources
     added = tuple(
         AllocatedPort(
@@ -310,7 +314,10 @@ def _shown_allocated(resources: AllocatedResources) -> AllocatedResources:
 
 
 def _shown_metric(metric: AllocMetric) -> AllocMetric:
-    """Where Nomad has null, this has `{}`: the client of 0.2.0 takes no null there."""
+    """Return placement metrics as they are sent, with 0 or `{}` for fields that are not set.
+
+    Nomad sends null for `ResourcesExhausted`, but our client of release 0.2.0 refuses null there.
+    """
     return replace(
         metric,
         nodes_in_pool=metric.nodes_in_pool or 0,
@@ -321,7 +328,7 @@ def _shown_metric(metric: AllocMetric) -> AllocMetric:
 def shown_failures(
     by_group: Mapping[str, AllocMetric] | None,
 ) -> dict[str, AllocMetric] | None:
-    """Return `FailedTGAllocs`."""
+    """Return an evaluation's `FailedTGAllocs`: the metrics of failed placements, by group."""
     if by_group is None:
         return None
     return {group: _shown_metric(metric) for group, metric in by_group.items()}
@@ -431,7 +438,7 @@ def encode_evaluation(evaluation: Evaluation) -> bytes:
     return encode(shown_evaluation(evaluation))
 
 
-# Jobs: in full, as entries of lists, and as they are submitted.
+# Jobs: in full, as entries of lists, and the answer to a write.
 
 
 def encode_job(job: Job) -> bytes:
@@ -467,7 +474,7 @@ def encode_job_stub(
 
 
 def listed_part(job: Job) -> Job:
-    """Return as much of a job as its entry in the list shows to all who may list it."""
+    """Return a job with only the fields that the job list shows to everyone who may list it."""
     return Job(
         create_index=job.create_index,
         datacenters=job.datacenters,
@@ -488,11 +495,11 @@ def listed_part(job: Job) -> Job:
 
 
 def describe_job_write(accepted: Accepted, *, warnings: str = ABSENT) -> JobWritten:
-    """Return the answer to what was done to a job."""
+    """Return the answer to a write of a job."""
     return JobWritten(
         eval_create_index=accepted.eval_create_index,
         eval_id=accepted.eval_ids[0] if accepted.eval_ids else "",
-        # A parent that is sent again unchanged is not written.
+        # A periodic or parameterized job that is registered again unchanged is not written.
         index=accepted.index or accepted.job_modify_index,
         job_modify_index=accepted.job_modify_index,
         warnings=warnings,

@@ -44,9 +44,10 @@ class SharedWork(Generic[T]):
 
 
 class Readers:
-    """The requests that await one piece of work, which is cancelled once all their callers have left.
+    """Tracks the requests that await one piece of work, and cancels it once all have hung up.
 
-    If the work ended with the first caller, the next would begin it anew, with less time left.
+    If the work ended when the first caller left, the next caller would start it again, with less
+    time left.
     """
 
     def __init__(self) -> None:

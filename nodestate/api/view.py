@@ -1,4 +1,4 @@
-"""`View`: how one table is shown, as a list, as an event topic and as a search context."""
+"""Defines `View`: how a table is shown as a list, as an event topic and as a search context."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -17,11 +17,12 @@ R = TypeVar("R")
 
 IsSeen = Callable[[Any], bool]
 Sees = Callable[[Caller, str], IsSeen | None]
-"""Gives the check of a row for a caller and a namespace; `None` if every row is visible."""
+"""Takes a caller and a namespace, and returns a test of whether the caller may see a row, or `None`
+if every row is visible."""
 
 
 def seen_with(capability: Capability) -> Sees:
-    """Show the rows of the namespaces in which the caller has a capability."""
+    """Return a `Sees` that shows the rows of namespaces in which the caller has `capability`."""
 
     def sees(call: Caller, namespace: str) -> IsSeen | None:
         if call.identity().permissions.is_management:
@@ -34,7 +35,7 @@ def seen_with(capability: Capability) -> Sees:
 
 
 def seen_if(allows: Callable[[Permissions, Any], bool]) -> Sees:
-    """Show the rows that the caller's permissions allow."""
+    """Return a `Sees` that shows the rows for which `allows(permissions, row)` is true."""
 
     def sees(call: Caller, _: str) -> IsSeen | None:
         permissions = call.identity().permissions
@@ -66,16 +67,17 @@ class DerivedRows:
         return self._row_of(key, *self._sources)
 
     def copy(self) -> Self:
-        """Return a copy that later entries do not change."""
+        """Return a copy that later writes to the state do not change."""
         return type(self)(self._row_of, *(one.copy() for one in self._sources))
 
 
 class Topic(NamedTuple):
     """A table's events as a topic of the event stream.
 
-    `types` has Nomad's name for each streamed event class. An empty name is that of a side
-    effect, which takes the name of its entry's first event. `record_of` gives the payload:
-    the record after the entry, or before it for a deletion; `None` is no event.
+    `types` maps each streamed event class to Nomad's name for it. An empty name marks a side
+    effect, which takes the name of the first event in its log entry. `record_of` returns an event's
+    payload: the record after the entry, or before it for a deletion. If it returns `None`, the
+    event is not streamed.
     """
 
     name: str
@@ -86,12 +88,13 @@ class Topic(NamedTuple):
 
 
 class Search(NamedTuple):
-    """A table as a context of `/v1/search`.
+    """Describes how `/v1/search` searches one table, which Nomad calls a context.
 
-    `prefix_of` turns what was typed into a prefix of keys, or `None` if no key can begin so.
-    `name_of` gives a fuzzy search a record's name, followed by its scope; without it a fuzzy
-    search of all contexts matches id prefixes. The error for an unknown context leaves out
-    one that `is_later`, as Nomad's does.
+    - `prefix_of` turns the typed text into a key prefix, or `None` if no key can begin that way.
+    - `name_of` returns a record's name for a fuzzy search, followed by the record's scope. Without
+      `name_of`, a fuzzy search of all contexts matches id prefixes.
+    - `is_later` leaves the context out of the list in the error for an unknown context, to match
+      Nomad's text.
     """
 
     context: str
@@ -102,17 +105,19 @@ class Search(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class View(Generic[R]):
-    """How a table is shown; `R` is a row of its list, usually the table's record.
+    """Describes how the API lists, streams and searches one table.
 
-    - `id_of` gives the id by which a row is paged, found and streamed.
-    - `encode` gives a row's entry in the list.
-    - `sees` hides the rows that a caller may not see. With `is_personal` that depends on the
-      token itself, so callers with equal permissions share no list.
-    - `may_read` says who may stream or search a namespace. Without it a stream needs a
-      management token, and anybody may search the rows that `sees` shows.
-    - `rows` is for rows that are more than the table's records, and `also_reads` names the
-      other tables whose change is a change of the list. `changed_rows` is to such rows what
-      `ChangeLogs.since` is to records.
+    `R` is the type of a row in the list, usually the table's record.
+
+    - `id_of` returns the id by which a row is paged, found and streamed.
+    - `encode` returns a row's JSON in the list.
+    - `sees` hides the rows that a caller may not see. `is_personal` says that this depends on the
+      token itself, so that callers with equal permissions cannot share a list.
+    - `may_read` says who may stream or search a namespace. Without it a stream needs a management
+      token, and anybody may search the rows that `sees` shows.
+    - `rows` returns the rows, if they are not simply the table's records. `also_reads` names the
+      other tables whose changes alter the list. `changed_rows` returns the rows that changed since
+      an index, as `ChangeLogs.since` does for records.
     """
 
     table: Table[Any, Any]

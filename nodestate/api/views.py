@@ -1,4 +1,4 @@
-"""The view of every table that is listed, streamed or searched."""
+"""Declares a `View` for every table that the API lists, streams or searches."""
 
 from functools import partial
 from operator import attrgetter
@@ -77,7 +77,7 @@ NODES: Final = View[Node](
         "Node",
         {
             events.NodeRegistered: "NodeRegistration",
-            # The type that the change has if a real agent makes it, and registers again.
+            # The same type as when a real agent changes its metadata, and registers again.
             events.NodeMetaUpdated: "NodeRegistration",
             events.NodePurged: "NodeDeregistration",
             events.NodeEligibilityUpdated: "NodeEligibility",
@@ -94,7 +94,7 @@ NODES: Final = View[Node](
 
 
 class NodeRow(NamedTuple):
-    """A node, and what its allocations take."""
+    """A row of the node list: a node, the resources its allocations use, and applied metadata."""
 
     node: Node
     usage: Usage
@@ -119,7 +119,7 @@ def _changed_node_rows(
     keys.update(nodes)
     old_usages = {key: state.usage_of(key) for key in keys}
     for id_, (old, new) in allocations.items():
-        State.usage_by_node.update(old_usages, id_, new, old)  # backwards
+        State.usage_by_node.update(old_usages, id_, new, old)  # undo the change
     changed: Changed = {}
     for key in keys:
         old, new = nodes.get(key) or (state.node(key), state.node(key))
@@ -379,7 +379,7 @@ ACL_POLICIES: Final = View[ACLPolicy](
             events.ACLPolicyDeleted: "ACLPolicyDeleted",
         },
         attrgetter("policy"),
-        # Not parsed: that would hold up the server for each line of a stream.
+        # The rules are not parsed: that would hold up the server for each line of a stream.
         lambda policy: encode(PolicyAnswer(**asdict(policy), rules_json=None)),
     ),
 )
@@ -428,7 +428,7 @@ NAMESPACES: Final = View[Namespace](
         lambda permissions, one: permissions.allows_any_in_namespace(one.name)
     ),
     rows=all_namespaces,
-    # Until the state has the table, a namespace is there if a job is in it.
+    # Before this state version, a namespace exists if it has a job.
     also_reads=lambda state: (
         () if state.version >= NAMESPACES_VERSION else (State.jobs.name,)
     ),

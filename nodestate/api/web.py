@@ -25,12 +25,12 @@ from nodestate.config.settings import is_loopback
 
 DIRECTORY: Final = Path(__file__).parent.parent / "web"
 EXAMPLES: Final = DIRECTORY.parent / "examples"
-"""What `job init` writes; the editor offers the same."""
+"""The example job files that `job init` writes; the page's job editor offers them too."""
 ROOT: Final = "/ui/"
 ASSETS: Final = "/ui/assets/"
 INDEX: Final = "/ui/assets/index.html"
 PAGE_HEADER: Final = istr("X-Nodestate-Page")
-"""The page's script sends it with every request. A form or a link cannot."""
+"""The page's script sends this header with every request. A form or a link cannot send it."""
 WITHOUT_PAGE_HEADER: Final = Problem(
     403, f"a write from the web page needs the header {PAGE_HEADER}"
 )
@@ -69,7 +69,7 @@ _ADDRESS: Final = re.compile(r"(?!0\.0\.0\.0:)([a-z0-9.-]+)(:[0-9]+)")
 
 @cache
 def _files() -> Mapping[str, Body]:
-    """Read all files once, by URL path: no request names a path on the disk."""
+    """Return the page's files by URL path; they are read once, so no request names a disk path."""
     return {
         prefix + path.relative_to(folder).as_posix(): Body(path.read_bytes())
         for prefix, folder in ((ASSETS, DIRECTORY), (f"{ASSETS}examples/", EXAMPLES))
@@ -79,9 +79,10 @@ def _files() -> Mapping[str, Body]:
 
 
 def lacks_page_header(request: web.BaseRequest) -> bool:
-    """Say whether a form or a link of our page has sent a request; the page has no such.
+    """Say whether a request comes from a form or a link in our page, and not from its script.
 
-    Any script of the same origin may write: behind a proxy, `/ui/` may be Nomad's own page.
+    The page never writes in that way. Any script of the same origin may still write, because behind
+    a proxy `/ui/` may be Nomad's own page.
     """
     headers = request.headers
     is_from_page = headers.get(REFERER, "").startswith(headers[ORIGIN] + ROOT)
@@ -94,7 +95,7 @@ def lacks_page_header(request: web.BaseRequest) -> bool:
 
 
 class WebPage:
-    """The page as one server serves it."""
+    """Serves the web page's files, and the CORS headers that let the page use other servers."""
 
     def __init__(self, services: Services) -> None:
         self._config = services.config
@@ -116,7 +117,7 @@ class WebPage:
             location = f"Location: {ROOT}{query and '?'}{query}\r\n".encode("ascii")
             text = b"the web page is at /ui/; for the API try /v1/nodes?pretty"
             return Reply(307, TEXT_TYPE + location, Body(text))
-        # Every view has a path of its own, which the script reads.
+        # Each screen has its own path. All get the index file, whose script reads the path.
         name = path if path.startswith(ASSETS) else INDEX
         body = (await asyncio.to_thread(_files)).get(name)
         if body is None:
@@ -124,7 +125,7 @@ class WebPage:
         servers = " ".join(self._other_origins()).encode("ascii")
         if name == INDEX:
             body = Body(body.plain.replace(b"{{servers}}", servers))
-        # To the policy, `http://host` does not cover `ws://host`.
+        # In a content security policy, `http://host` does not cover `ws://host`.
         sockets = b"".join(
             b" ws" + one.removeprefix(b"http") for one in servers.split()
         )
@@ -133,16 +134,16 @@ class WebPage:
 
     def has_failed_over(self, request: web.BaseRequest) -> bool:
         """Say whether a request is from the page of another server of this cluster."""
-        # A WebSocket can have no header of ours, but only a script can open one.
+        # A WebSocket cannot carry our header, but only a script can open a WebSocket.
         is_script = PAGE_HEADER in request.headers or UPGRADE in request.headers
         return is_script and self._trusts_origin(request)
 
     def share(self, request: web.BaseRequest, reply: Reply) -> None:
-        """Add the CORS headers if a page that has failed over asks."""
+        """Add CORS headers to the reply if the request is from a page of a trusted origin."""
         is_for_page = PAGE_HEADER in request.headers or request.method == "OPTIONS"
         if not (is_for_page and self._trusts_origin(request)):
             return
-        # `http_response_headers` may have set it, and browsers refuse two of them.
+        # `http_response_headers` may have set this header, and browsers refuse a duplicate.
         if b"access-control-allow-origin:" not in reply.headers.lower():
             origin = request.headers[ORIGIN].encode()
             reply.headers += b"Access-Control-Allow-Origin: %b\r\n" % origin
