@@ -1,6 +1,6 @@
-"""What a server answers, under the names that programs import from here.
+"""Re-exports the types of the server's answers, under the names that users' programs import.
 
-The classes are those of `nodestate.wire`.
+Nearly all of the classes are defined in `nodestate.wire`.
 """
 
 from nodestate.client.operator import SnapshotSent

@@ -1,6 +1,7 @@
-"""How a client meets a server over TLS, and OpenSSL's errors in words.
+"""Builds the TLS contexts of clients, and turns OpenSSL's errors into readable text.
 
-Apart from `nodestate.tls.contexts` so that a command does not load what only a server needs.
+This is separate from `nodestate.tls.contexts`, so that a command does not load what only a server
+needs.
 """
 
 import os
@@ -26,9 +27,9 @@ def client_context(
     client_key: str = "",
     skip_verify: bool = False,
 ) -> ssl.SSLContext:
-    """Return how a client meets a server: the system's CAs unless others are given.
+    """Return a client's TLS context, which trusts the system's CAs unless others are given.
 
-    `ConfigError` names the file that cannot be used.
+    Raises `ConfigError`, naming the file, if a file cannot be used.
     """
     if bool(client_cert) != bool(client_key):
         raise ConfigError("a client's certificate and its key go together")
@@ -66,14 +67,17 @@ def client_context(
 
 
 def _reason_with_pipes(error: OSError, *names: str) -> str:
-    # A command may make several clients, of which only the first finds a pipe filled.
+    # A command may create several clients, and only the first finds any data in a pipe.
     if any(is_pipe(Path(name)) for name in names):
         return f"{reason_of(error)}; perhaps because {PIPE_READ_ONCE}"
     return reason_of(error)
 
 
 def _trust_folder(context: ssl.SSLContext, folder: str, loaded: str = "") -> None:
-    """Trust every file, as Go does. OpenSSL finds only those with a hashed name."""
+    """Trust every certificate file in a folder, as Go does.
+
+    OpenSSL alone finds only files with a hashed name. `loaded` is a file that is already trusted.
+    """
     context.load_verify_locations(capath=folder)
     hashed = map(str, Path(folder).glob("????????.0"))
     known = {os.path.realpath(one) for one in (loaded, *hashed)}
@@ -89,7 +93,7 @@ def shared_context(
 ) -> ssl.SSLContext:
     """Return a context for HTTPS with the system's CAs, which the first call loads.
 
-    `is_lax` also takes the old ciphers and short keys that Go's clients take.
+    With `is_lax`, the context also accepts the old ciphers and short keys that Go's clients accept.
     """
     context = client_context(skip_verify=skip_verify)
     context.set_alpn_protocols(["http/1.1"])
@@ -99,7 +103,7 @@ def shared_context(
 
 
 def reason_of(error: Exception) -> str:
-    """Return OpenSSL's words without the place in its source, or the system's."""
+    """Return the reason for a TLS or system error, without OpenSSL's source location."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return str(error.verify_message)
     if reason := getattr(error, "reason", ""):
@@ -110,5 +114,5 @@ def reason_of(error: Exception) -> str:
 
 
 def no_password() -> bytes:
-    """Refuse a key that is encrypted: nobody is there to be asked."""
+    """Refuse an encrypted key, as OpenSSL's password callback: there is nobody to ask."""
     raise ssl.SSLError(0, "the key is encrypted")

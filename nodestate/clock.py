@@ -1,4 +1,4 @@
-"""Time and randomness: the only module that reads either, with the help of `portable`.
+"""Provides time and randomness. Only this module reads either, with the help of `portable`.
 
 Everything else is handed a `Clock` and an `IdSource`, so that a test or a simulation
 can decide what time it is and which ids come next.
@@ -17,24 +17,24 @@ from weakref import WeakKeyDictionary
 from nodestate.portable import sleepless_s
 
 TIMER_GRAIN_S: Final = 0.001
-"""A loop may count whole milliseconds, and so run a timer up to this much too early."""
+"""An event loop may count whole milliseconds, and so run a timer up to this much too early."""
 
 
 class Timer(Protocol):
-    """A callback that has been asked for and can be called off."""
+    """A scheduled callback that can be cancelled."""
 
     def cancel(self) -> None:
-        """Call it off; harmless if it has already run."""
+        """Cancel the callback; harmless if it has already run."""
 
 
 class Clock(Protocol):
-    """What time it is, and waking up later."""
+    """A source of the current time and of timers, which tests can replace."""
 
     def now_ns(self) -> int:
         """Unix time in nanoseconds; may jump, in both directions."""
 
     def monotonic_s(self) -> float:
-        """Seconds from some fixed point; never goes back, and goes on in a machine's sleep."""
+        """Seconds since a fixed point; never decreases, and counts while the machine sleeps."""
 
     async def sleep(self, seconds: float) -> None:
         """Return after that many seconds."""
@@ -44,7 +44,7 @@ class Clock(Protocol):
 
 
 class IdSource(Protocol):
-    """New ids, and the jitter that keeps servers and waiters out of step."""
+    """A source of random ids, and of the jitter that keeps servers and waiters out of step."""
 
     def new_id(self) -> str:
         """Return a random UUID in its usual text form."""
@@ -59,7 +59,7 @@ class IdSource(Protocol):
 class SystemClock:
     """The machine's clock, and the running event loop's timers."""
 
-    # The functions themselves, since each request and each entry reads them often.
+    # Bound directly, without a wrapper method: each request and log entry calls these often.
     now_ns = staticmethod(time.time_ns)
     monotonic_s = staticmethod(sleepless_s)
 
@@ -73,7 +73,7 @@ class SystemClock:
 async def wait_or_set(
     event: asyncio.Event, clock: Clock, after_s: float | None
 ) -> None:
-    """Wait for the event, and set it if that takes `after_s`; `None` is no limit."""
+    """Wait for the event, and set it after `after_s` seconds; `None` means no time limit."""
     timer = None if after_s is None else clock.call_later(max(after_s, 0.0), event.set)
     try:
         await event.wait()
@@ -107,7 +107,10 @@ class Wakeup:
 
 
 class Backoff:
-    """Pauses that double from `min_s` up to `max_s`; the latest one ends at `due_s`."""
+    """Exponential back-off: each pause is twice the last, from `min_s` up to `max_s`.
+
+    `due_s` is the time at which the latest pause ends.
+    """
 
     def __init__(self, min_s: float, max_s: float) -> None:
         self._min_s, self._max_s = min_s, max_s
@@ -127,7 +130,7 @@ SEEDS_DRAWN: Final = 256
 
 
 class SystemIdSource:
-    """Ids from the operating system; jitter from a fast generator."""
+    """The real `IdSource`, which takes its randomness from the operating system."""
 
     def __init__(self) -> None:
         self._drawn = b""
@@ -146,28 +149,32 @@ class SystemIdSource:
         return self._drawn[start : self._used_bytes]
 
     def jitter(self) -> float:
-        """Leave `random`'s own generator alone: a client's thread is a guest in a program."""
+        """Return a random number in [0, 1), without using `random`'s global generator.
+
+        The client runs inside other people's programs, and must not disturb their random sequence.
+        """
         return random.SystemRandom().random()
 
 
-# Long work on the loop, in slices, so that others have their turn between two of them.
+# Long work on the event loop is cut into slices, so that other tasks can run between them.
 #
-# However much of it there is at once, the loop goes round after each slice: a hundred lists
-# that are made together hold up a small read for a slice or two, and not for a hundred.
+# However many such tasks there are, the loop makes a turn after each slice. So a hundred lists that
+# are built at the same time delay a small read by a slice or two, and not by a hundred.
 
 T = TypeVar("T")
 
 SLICE_S_MAX: Final = 0.004
 """How long a slice runs; its last step may overrun."""
 SLICE_STEPS_MAX: Final = 64
-"""Steps in a slice, so that work also yields in simulated time."""
+"""The most steps in a slice. This makes work yield in simulated time too, where it takes no
+time."""
 
 _turns: Final[WeakKeyDictionary[Clock, asyncio.Lock]] = WeakKeyDictionary()
 """One lock for each server, keyed by its clock: one slice runs per turn of the event loop."""
 
 
 async def give_way(clock: Clock) -> None:
-    """Let the requests that have arrived be answered first.
+    """Yield to the event loop, so that requests that have already arrived are answered first.
 
     That takes two turns of uvloop: the first only reads them, and queues their
     handlers behind the caller.
@@ -177,13 +184,13 @@ async def give_way(clock: Clock) -> None:
 
 
 async def take_turn(clock: Clock) -> None:
-    """Give way, queueing behind other sliced work."""
+    """Yield to the event loop, and wait behind the other tasks that work in slices."""
     async with _turns.setdefault(clock, asyncio.Lock()):
         await give_way(clock)
 
 
 class Pace:
-    """Yields to the event loop after each slice of work."""
+    """Cuts long work into slices: counts its steps, and yields to the event loop after a slice."""
 
     def __init__(self, clock: Clock, *, steps_max: int = SLICE_STEPS_MAX) -> None:
         self._clock = clock
@@ -204,7 +211,7 @@ class Pace:
 
 
 async def in_slices(work: Generator[None, None, T], clock: Clock) -> T:
-    """Return the result of work that yields after each of its steps."""
+    """Run a generator that yields after each step, pausing between slices; return its result."""
     pace = Pace(clock)
     while True:
         try:

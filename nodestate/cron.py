@@ -1,8 +1,8 @@
-"""Cron specs as Nomad reads them, and their next launch.
+"""Parses cron specs in Nomad's dialect, and computes their next launch time.
 
-cronsim does the calendar, without time zones: it assumes that clocks change by whole hours.
-This module adds the zones, and what Nomad's dialect has beyond Debian's: the year, `?`, `15W`,
-whole names and `@daily`. Times are Unix seconds.
+The library cronsim does the calendar arithmetic. It is used without time zones, because it assumes
+that clocks change by whole hours. This module adds the zones, and what Nomad's dialect has beyond
+Debian's: the year, `?`, `15W`, full names of months and days, and `@daily`. Times are Unix seconds.
 """
 
 import os
@@ -54,7 +54,7 @@ _SOME_TIME: Final = datetime.combine(date(YEARS[0], 1, 1), time())
 class _Cron(NamedTuple):
     """A spec's fields in cronsim's dialect, and its years in ascending order.
 
-    A field of nothing but commas is empty, and names no time.
+    A field that was written as only commas is empty here, and matches no time.
     """
 
     seconds: str
@@ -76,15 +76,18 @@ def spec_fault(spec: str) -> str:
 
 
 def has_range_over_sunday(spec: str) -> bool:
-    """Say whether a valid spec has weekdays such as `6-0` or `7-2`, which 0.2.0 cannot read."""
+    """Say whether a valid spec has a weekday range such as `6-0` or `7-2`.
+
+    Release 0.2.0 cannot read such a range.
+    """
     terms = (_with_numbers(_WEEKDAYS, one) for one in _items(spec)[_WEEKDAYS])
     return any(_around_sunday(term) != term for term in terms)
 
 
 def weekday_difference(spec: str) -> str:
-    """Say on which weekdays a valid spec launches here and in Nomad; `""` if on the same.
+    """Describe how a valid spec's weekdays differ between here and Nomad; `""` if they do not.
 
-    Nomad takes 7 for 0, and ends at Saturday a range that ends on Sunday.
+    Nomad reads 7 as 0, and stops at Saturday if a range ends on Sunday.
     """
     written = _items(spec)[_WEEKDAYS]
     if _parse(spec).weekdays == "*":
@@ -137,10 +140,11 @@ def utc_offset_s(zone: ZoneInfo, at_s: int) -> int:
 def next_launch_s(
     specs: Iterable[str], zone: ZoneInfo, after_s: int
 ) -> Generator[None, None, int | None]:
-    """Return the first time after `after_s` that a valid spec names, `None` for never.
+    """Return the first time after `after_s` that any of the valid `specs` matches, or `None`.
 
-    A time that the clock leaves out is skipped. One that comes twice counts the first time,
-    unless the spec names every hour.
+    This is a generator that yields between steps of the search. A local time that a clock change
+    leaves out is skipped. A local time that occurs twice matches only the first time, unless the
+    spec matches every hour.
     """
     first_s = None
     for spec in specs:
@@ -153,7 +157,10 @@ def next_launch_s(
 def _next_s(
     cron: _Cron, zone: ZoneInfo, from_s: int
 ) -> Generator[None, None, int | None]:
-    """Find the next time on the wall clock, then the second at which the clock shows it."""
+    """Return the first Unix time from `from_s` on that `cron` matches in `zone`, or `None`.
+
+    This finds the next matching local time, and then the Unix time at which the clock shows it.
+    """
     if not (cron.seconds and cron.minutes and cron.hours and cron.months):
         return None
     is_hourly = len(CronSim(f"0 {cron.hours} * * *", _SOME_TIME).hours) == 24
@@ -170,28 +177,28 @@ def _next_s(
         if at is None:
             return None
         first_s, second_s = _seconds_of(at, zone)
-        if second_s < first_s:  # the clock leaves it out
+        if second_s < first_s:  # a clock change skips this local time
             from_s = _change_s(zone, second_s, first_s)
         elif first_s >= from_s:
             return first_s
         elif is_hourly:
             return second_s
-        else:  # on to the end of the times that come twice
+        else:  # skip to the end of the local times that occur twice
             from_s = _change_s(zone, first_s, second_s) + second_s - first_s
 
 
 def _seconds_of(wall: datetime, zone: ZoneInfo) -> tuple[int, int]:
-    """Return the second of a time by the offsets before and after a change of the clock.
+    """Return a local time as Unix time twice: by the UTC offsets before and after a clock change.
 
-    The two are equal for most times, ascending for one that comes twice, and descending for
-    one that is left out.
+    The two results are usually equal. The first is smaller for a local time that occurs twice, and
+    larger for a local time that is skipped.
     """
     before, after = (wall.replace(tzinfo=zone, fold=fold) for fold in (0, 1))
     return int(before.timestamp()), int(after.timestamp())
 
 
 def _change_s(zone: ZoneInfo, before_s: int, after_s: int) -> int:
-    """Return the first second of the offset that holds at `after_s`."""
+    """Return the Unix time of the clock change between `before_s` and `after_s`."""
     offset_s = utc_offset_s(zone, after_s)
     span = range(before_s, after_s)
     return before_s + bisect_left(
@@ -202,7 +209,11 @@ def _change_s(zone: ZoneInfo, before_s: int, after_s: int) -> int:
 def _next_on_wall(
     cron: _Cron, start: datetime
 ) -> Generator[None, None, datetime | None]:
-    """Find a time of day, then a day, until the two agree: a few times a year at most."""
+    """Return the first local time from `start` on that `cron` matches, or `None`.
+
+    This alternates between finding a time of day and a day until both match, which takes at most a
+    few rounds for each year.
+    """
     while True:
         yield
         times = f"{cron.seconds} {cron.minutes} {cron.hours} * * *"
@@ -218,7 +229,10 @@ def _next_on_wall(
 
 
 def _first_days(cron: _Cron, start: date) -> Iterator[date]:
-    """Yield the first day from `start` on for each rule; one day field is enough."""
+    """Yield the first matching day from `start` on, for each of the spec's rules about days.
+
+    A day has to match only one of the two fields, day-of-month or day-of-week.
+    """
     rules: list[Iterable[date]] = []
     if cron.weekdays not in ("*", ""):
         rules.append(_days(f"* {cron.months} {cron.weekdays}", start))
@@ -241,12 +255,12 @@ def _first_days(cron: _Cron, start: date) -> Iterator[date]:
 
 def _days(fields: str, start: date) -> Iterator[date]:
     before = datetime.combine(start, time()) - timedelta(seconds=1)
-    with suppress(CronSimError):  # the 31st of February
+    with suppress(CronSimError):  # an impossible date, such as the 31st of February
         yield from (at.date() for at in CronSim(f"0 0 {fields}", before))
 
 
 def _nearest_weekday(day: date) -> date:
-    """Return the nearest of Monday to Friday in the same month."""
+    """Return the day from Monday to Friday that is nearest to `day`, within the same month."""
     if day.weekday() == SATURDAY:
         return day + timedelta(2 if day.day == 1 else -1)
     if day.weekday() == SUNDAY:
@@ -258,7 +272,8 @@ def _nearest_weekday(day: date) -> date:
 def _items(spec: str) -> dict[str, list[str]]:
     """Return the items of each field, without empty ones.
 
-    Read five fields, six with the year, or seven with the second; ignore any further.
+    A spec has five fields, or six with the year, or seven with the second and the year. Further
+    fields are ignored.
     """
     fields = _ALIASES.get(spec.strip(), spec).split()[: len(_FIELDS)]
     if len(fields) < 5:
@@ -276,7 +291,7 @@ def _parse(spec: str) -> _Cron:
         list(dict.fromkeys(_term(name, one) for one in items))
         for name, items in _items(spec).items()
     ]
-    # A day field with `*` among its items leaves the days to the other one.
+    # If one of the two day fields has `*` among its items, the other field decides the days.
     seconds, minutes, hours, days, months, weekdays, _ = (
         "*" if "*" in one else ",".join(one) for one in terms
     )
@@ -288,7 +303,7 @@ def _term(field: str, written: str) -> str:
     """Return one item of a field's list in cronsim's dialect, or raise `ValueError`."""
     term = _with_numbers(field, written)
     if field == _WEEKDAYS:
-        # cronsim counts on to 7, which is Sunday again.
+        # End an open range at 6: cronsim would count on to 7, which is Sunday again.
         term = re.sub(r"^([0-6])/", r"\1-6/", _around_sunday(term))
     if not _is_valid(field, term):
         raise ValueError(f"syntax error in {field} field: '{written}'")
@@ -322,7 +337,7 @@ def _is_valid(field: str, term: str) -> bool:
     alone[_FIELDS.index(field)] = nearest[1] if nearest else term
     try:
         CronSim(" ".join(alone), _SOME_TIME)
-    except (CronSimError, AssertionError):  # it asserts that `5L/2` is a number
+    except (CronSimError, AssertionError):  # cronsim fails an assertion on `5L/2`
         return False
     return True
 

@@ -1,6 +1,6 @@
 """The exceptions that are shared among nodestate's packages.
 
-A refusal by the state machine is not one: it is a value, `model.outcome.Refused`.
+A refusal by the state machine is not an exception but a value, `model.outcome.Refused`.
 """
 
 import errno
@@ -93,7 +93,7 @@ class TrimmedHistoryError(NodestateError):
 
 
 class HistoryError(NodestateError):
-    """The history file cannot be used; that costs history and nothing else."""
+    """The history file cannot be used; only history is lost, and the state is unaffected."""
 
 
 class DamagedHistoryError(HistoryError):
@@ -105,11 +105,11 @@ class DisplacedHistoryError(HistoryError):
 
 
 class DamagedPostingsError(HistoryError):
-    """The history file's index cannot be trusted; it can be made again from the chunks."""
+    """The history file's lookup index is damaged; it can be rebuilt from the recorded changes."""
 
 
 class DamagedChunkError(HistoryError):
-    """The chunk of the history that begins at `first_index` cannot be read."""
+    """A chunk (a stored batch of changes) of the history, from `first_index` on, is unreadable."""
 
     def __init__(self, first_index: int, reason: str) -> None:
         super().__init__(f"the changes from index {first_index} are damaged: {reason}")
@@ -140,7 +140,7 @@ class RpcError(NodestateError):
     """The other side of an agent's connection answered with an error."""
 
     def __init__(self, text: str, code: object = None) -> None:
-        """Find the HTTP status: by the code that came with it, else by Nomad's texts."""
+        """Set the HTTP `status` from the error's `code`, or else from Nomad's known error texts."""
         super().__init__(text)
         self.status = 500
         if isinstance(code, int) and code in {400, 403, 404}:
@@ -165,10 +165,11 @@ class PeerRefusedError(NodestateError, ConnectionError):
 
 
 class ResponseError(NodestateError):
-    """A server's answer was an error: its status and its text."""
+    """A server answered with an error; `status` and `text` are those of the answer."""
 
     index = 0
-    """The answer's `X-Nomad-Index`, if any: a read may wait for a record that does not exist."""
+    """The answer's `X-Nomad-Index`, if any. With this index, a blocking read can wait for a record
+    that does not exist yet."""
 
     def __init__(
         self, status: int, text: str, *, outcome: str = "", need: str = ""
@@ -186,7 +187,7 @@ class UnreachableError(NodestateError):
 
 
 class OtherClusterError(UnreachableError):
-    """A server has answered, but of another cluster than the request has named."""
+    """The server that answered belongs to a different cluster than the request named."""
 
 
 class ConfigError(NodestateError):

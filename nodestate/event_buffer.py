@@ -1,8 +1,8 @@
-"""The events of the most recent entries, for event streams.
+"""Keeps the events of the most recent log entries in memory, for event streams.
 
-The replica adds a reference for each applied entry; events are encoded only when a consumer
-asks. Everything after `missing_index` is here. Older entries were dropped or covered by a
-snapshot, and a consumer that asks for them is told of the gap.
+The replica adds each applied entry's events by reference; they are encoded only when a consumer
+asks. The buffer has every entry after its `missing_index`. Older entries were dropped or covered by
+a snapshot, and a consumer that asks for them is told of the gap.
 """
 
 from bisect import bisect_left
@@ -104,18 +104,18 @@ UNTOLD: Final = frozenset(
         ScalingPolicyUpserted,
     }
 )
-"""Events that consumers do not hear of, as with Nomad."""
+"""The event types that are never streamed to consumers, as in Nomad."""
 SIFTED_EVENTS_MIN: Final = 32
 """From this many events on, an entry's `UNTOLD` events are dropped before it is kept."""
 
 _FRESH_STARTS: Final = frozenset({StateRestored, JobErased})
-"""After these no earlier event is told: they are of another state, or have what is erased."""
+"""These events empty the buffer: earlier events belong to another state, or hold erased data."""
 _INDEX: Final = attrgetter("index")
 _EVENTS: Final = msgpack_decoder(tuple[Event, ...])
 
 
 class StoredEvents:
-    """The events of an entry as they were read from a disk; few are ever asked for."""
+    """A log entry's events as read from disk, left encoded because few are ever asked for."""
 
     __slots__ = ("_count", "raw")
 
@@ -128,7 +128,7 @@ class StoredEvents:
 
 
 class Attribution(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """When an entry was asked for, by whom, and why."""
+    """When a log entry's command was requested, by whom, and why."""
 
     at_ns: int
     asked_by: str
@@ -137,7 +137,10 @@ class Attribution(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 def attribution_of(state: State, command: Command) -> Attribution:
-    """Return it for a command that was just applied; the token may be gone later."""
+    """Return the `Attribution` of a command that was just applied.
+
+    Call this at once, because the caller's token may be deleted later.
+    """
     reason = command.note
     if "reason" in command.__struct_fields__:
         reason = command.reason or reason  # type: ignore[union-attr]  # see above
@@ -157,7 +160,10 @@ def attribution_of(state: State, command: Command) -> Attribution:
 
 
 class Recorded(msgspec.Struct, frozen=True, gc=False):
-    """An entry that changed something; `byte_count` is what it counts for in a buffer."""
+    """A log entry in the event buffer: its index, its events, and who requested it.
+
+    `byte_count` is how much the entry counts towards the buffer's limit on bytes.
+    """
 
     index: int
     events: Sequence[Event] | StoredEvents
@@ -165,17 +171,17 @@ class Recorded(msgspec.Struct, frozen=True, gc=False):
     attribution: Attribution | None = None
 
     def decoded(self) -> Sequence[Event]:
-        """Return its events; `msgspec.MsgspecError` if another version wrote them."""
+        """Return the events; raises `msgspec.MsgspecError` if this release cannot decode them."""
         if isinstance(self.events, StoredEvents):
             return _EVENTS.decode(self.events.raw)
         return self.events
 
 
 class Gap(NamedTuple):
-    """A consumer asked to resume at one index, and resumes at another.
+    """A notice that a stream resumes at `next_index`, and not at the requested `wanted_index`.
 
-    If that is later, events may be missing. If it is earlier, this log is shorter than the
-    consumer thinks.
+    If `next_index` is later, events may be missing. If it is earlier, this server's log is shorter
+    than the consumer thinks.
     """
 
     wanted_index: int
@@ -183,11 +189,11 @@ class Gap(NamedTuple):
 
 
 class EventBuffer:
-    """The newest entries that changed something, up to so many events and bytes in all.
+    """Holds the newest log entries that had events, within limits on events and on bytes.
 
-    The bytes are those of the entries, in the log or as read from a disk: what they brought
-    takes about three times that in memory. What else events refer to was in the state before
-    them, and is no more than that.
+    An entry's bytes are its size in the log, or on the disk that it was read from. In memory, the
+    records that it added take about three times as much. Any other records that its events refer to
+    were already in the state, so they take no more memory than that state did.
     """
 
     def __init__(self, events_max: int, bytes_max: int) -> None:
@@ -195,7 +201,7 @@ class EventBuffer:
         self.skipped_index = 0
         """Entries up to here were replaced by a snapshot or a restore, or erased."""
         self.added_bytes: Counter[str] = Counter()
-        """Of all entries that were ever added, by the table of their first event."""
+        """The total bytes of all entries ever added, by the table of each entry's first event."""
         self._lost: dict[type, int] = {}
         self._stored_lost_index = 0
         self._events_max = events_max
@@ -214,7 +220,7 @@ class EventBuffer:
         byte_count: int,
         attribution: Attribution | None = None,
     ) -> None:
-        """Remember an entry of so many bytes that was just applied; it has events."""
+        """Add an entry of `byte_count` bytes that was just applied; `events` must not be empty."""
         if type(events[0]) in _FRESH_STARTS:
             self.skip_to(index)
             return
@@ -247,7 +253,7 @@ class EventBuffer:
         return oldest
 
     def missing_index_of(self, kinds: Iterable[type]) -> int:
-        """Return the last entry that is missing and may have had events of these kinds."""
+        """Return the index of the last dropped entry that may have had events of these kinds."""
         known = [self._lost[kind] for kind in kinds if kind in self._lost]
         return max(self.skipped_index, self._stored_lost_index, *known)
 
@@ -266,9 +272,9 @@ class EventBuffer:
     def restore(
         self, entries: Iterable[Recorded], *, missing_index: int, up_to_index: int
     ) -> None:
-        """Begin with what an earlier start of this server remembered, up to an entry.
+        """Fill the buffer with the entries that this server saved before it was restarted.
 
-        The entries after that are applied again, and so remembered again.
+        Entries after `up_to_index` are left out: they will be applied again, and added then.
         """
         self.skip_to(min(missing_index, up_to_index))
         for entry in entries:
@@ -290,10 +296,11 @@ class EventBuffer:
         kinds: Collection[type],
         changed_index: int,
     ) -> tuple[int, Gap | None]:
-        """Return where a consumer that asks for an index begins; 0 asks for all that is kept.
+        """Return the index at which a consumer's stream begins, and a `Gap` to report, if any.
 
-        It gets a gap only if events of its `kinds` may be missing. `changed_index` is the
-        last entry that had one.
+        A `wanted_index` of 0 asks for every entry in the buffer. There is a gap if events of the
+        consumer's `kinds` may be missing, or if `wanted_index` is ahead of this server's log.
+        `changed_index` is the last index that may have had such an event.
         """
         oldest_index = self.missing_index + 1
         if wanted_index == 0:
@@ -313,12 +320,12 @@ class EventBuffer:
             return None
         if len(entries) > 1 and entries[-2].index >= index:
             return entries[bisect_left(entries, index, key=_INDEX)]
-        # As a rule a consumer lacks the last one only.
+        # Usually a consumer lacks only the last entry.
         return entries[-1]
 
 
 class _Written(msgspec.Struct, frozen=True, array_like=True):
-    """An entry as it is written down."""
+    """The form in which a `Recorded` entry is stored on disk."""
 
     index: int
     event_count: int
@@ -330,7 +337,7 @@ _WRITTEN: Final = msgpack_decoder(_Written)
 
 
 def encode_entry(entry: Recorded) -> bytes:
-    """Return an entry for the disk, without the secrets that came with its events."""
+    """Encode an entry for the disk, without the secrets in its events."""
     events = entry.events
     if isinstance(events, StoredEvents):
         raw = events.raw
@@ -342,8 +349,8 @@ def encode_entry(entry: Recorded) -> bytes:
 
 
 def decode_entry(encoded: bytes) -> Recorded:
-    """Return an entry; its events stay as they are until somebody asks for them."""
+    """Decode an entry from the disk; its events stay encoded until a consumer asks for them."""
     written = _WRITTEN.decode(encoded)
-    # Copied, so that it does not keep all of what it came with.
+    # Copy the bytes: a `Raw` would keep the whole input buffer alive.
     stored = StoredEvents(bytes(written.events), written.event_count)
     return Recorded(written.index, stored, len(encoded), written.attribution)

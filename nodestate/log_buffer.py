@@ -1,4 +1,4 @@
-"""The standard error of a server or an agent, for which no event loop waits.
+"""Buffers the standard error of a server or an agent, so that logging never blocks the loop.
 
 A pipe that nobody reads, a terminal after Ctrl-S and a hung disk all block a write. The
 buffer lies under `sys.stderr`, so that log lines, warnings, tracebacks and the command's
@@ -19,24 +19,25 @@ from typing import Any, Final
 from typing_extensions import override
 
 BUFFERED_BYTES_MAX: Final = 4 << 20
-"""About 20,000 lines. As much again may be in the write that hangs."""
+"""The buffer holds about 20,000 lines. A write that hangs may hold as many again."""
 EXIT_WAIT_S_MAX: Final = 3.0
 """How long an exit waits for the reader to take the last lines."""
 
 
 class LogBuffer(io.RawIOBase):
-    """Writes to a file descriptor: directly, but by a thread between `start` and `finish`.
+    """A raw stream that writes to a file descriptor from a background thread.
 
-    Write errors are not raised. When the buffer is full its oldest lines are dropped, since
-    the newest say why a process has ended.
+    The thread runs between `start` and `finish`; before and after, writes are direct. Write errors
+    are not raised. When the buffer is full its oldest lines are dropped, since the newest say why a
+    process has ended.
     """
 
     def __init__(self, descriptor: int) -> None:
         self.name = descriptor
-        """As of a file that was opened by its descriptor; `TextIOWrapper.name` returns it."""
+        """The descriptor, as for any file opened by descriptor; `TextIOWrapper.name` returns it."""
         self._descriptor = descriptor
         self._is_file = os.path.isfile(descriptor)  # noqa: PTH113  it is no path
-        # Its lock is reentrant: a finalizer may write a warning in the middle of a write.
+        # The condition's lock is reentrant: a finalizer may write a warning during a write.
         self._changed = threading.Condition()
         self._waiting: deque[bytes] = deque()
         self._waiting_bytes = 0
@@ -45,7 +46,7 @@ class LogBuffer(io.RawIOBase):
         self._is_writing = False
         self._is_finished = False
         self._is_within_line = False
-        """Whether the last byte that was written ended no line, as on a disk that ran full."""
+        """Whether the output so far ends in the middle of a line, as after the disk ran full."""
 
     @override
     def writable(self) -> bool:
@@ -76,8 +77,8 @@ class LogBuffer(io.RawIOBase):
         return len(lines)
 
     def start(self, describe_gap: Callable[[int], bytes]) -> None:
-        """Start the thread; `describe_gap` makes the line that stands for dropped ones."""
-        # A daemon, or Python would wait at its exit for a write that hangs.
+        """Start the thread; `describe_gap(count)` returns the line that reports dropped lines."""
+        # The thread is a daemon, or else Python would wait at exit for a write that hangs.
         thread = threading.Thread(
             target=self._write_out, args=(describe_gap,), name="log", daemon=True
         )
@@ -85,7 +86,10 @@ class LogBuffer(io.RawIOBase):
         self._is_buffering = True
 
     def finish(self) -> None:
-        """Wait for the last lines; write later ones directly, or nowhere if the log hangs."""
+        """Wait up to `EXIT_WAIT_S_MAX` for the buffered lines to be written, and stop buffering.
+
+        Later lines are written directly, or discarded if the output hangs.
+        """
         with self._changed:
             is_written = self._changed.wait_for(
                 lambda: not self._waiting and not self._is_writing, EXIT_WAIT_S_MAX
@@ -108,8 +112,8 @@ class LogBuffer(io.RawIOBase):
                 self._changed.wait_for(lambda: self._waiting or self._is_finished)
                 if not self._waiting:
                     return
-                # All at once: after each write, a busy event loop keeps this thread
-                # from the interpreter for 5 ms.
+                # Take all lines at once: after each write, a busy event loop keeps the interpreter
+                # lock from this thread for 5 ms.
                 taken, self._waiting = self._waiting, deque()
                 self._waiting_bytes = 0
                 lost_count += self._dropped_line_count
@@ -122,11 +126,11 @@ class LogBuffer(io.RawIOBase):
                     if not unwritten:
                         lost_count = 0
                 lost_count += self._send(b"".join(taken)).count(b"\n")
-            except MemoryError:  # the line that reports it is still to come
+            except MemoryError:  # keep running, so that the error can still be logged
                 lost_count += len(taken)
 
     def _send(self, lines: bytes) -> bytes:
-        """Write for as long as it takes; return what an error has left unwritten."""
+        """Write `lines`, blocking if necessary; return the bytes that an error left unwritten."""
         start = 0
         while start < len(lines):
             try:
@@ -141,10 +145,10 @@ class LogBuffer(io.RawIOBase):
         return lines[start:]
 
     def _end_of_write(self, lines: bytes, start: int) -> int:
-        """Return the end of the whole lines that one write may take.
+        """Return the offset at which the next write should end, so that it has only whole lines.
 
-        Several servers may share a pipe, which keeps only writes of up to `PIPE_BUF` bytes apart.
-        A longer line is written by itself.
+        Several servers may share a pipe, where only writes of up to `PIPE_BUF` bytes are atomic. A
+        longer line is written by itself.
         """
         if self._is_file or len(lines) - start <= select.PIPE_BUF:
             return len(lines)
@@ -159,10 +163,10 @@ def under_stderr() -> Iterator[None]:
     """Put a `LogBuffer` under `sys.stderr` in the block; `configure_logging` starts it.
 
     The last lines are written when the block ends, since a forked caller may run no exit handler.
-    So a crash is printed here too, and becomes exit code 1, as Python would make it.
+    For the same reason an uncaught exception is printed here, and becomes exit code 1 as usual.
     """
     direct = sys.stderr  # dropping the last reference would close the descriptor
-    if not isinstance(direct, io.TextIOWrapper):  # the process was given none
+    if not isinstance(direct, io.TextIOWrapper):  # the process has no standard error
         yield
         return
     buffer = LogBuffer(direct.fileno())

@@ -1,7 +1,7 @@
 """Logging setup, and the feed behind `/v1/agent/monitor`.
 
-A listener may ask for a lower level than the server writes. Lines arrive from any
-thread, and each listener's buffer is bounded.
+A listener is one client of that endpoint, and may ask for a lower level than the server writes.
+Lines arrive from any thread, and each listener's buffer is bounded.
 """
 
 import io
@@ -26,7 +26,7 @@ from nodestate.log_buffer import LogBuffer
 
 LISTENERS_MAX: Final = 16
 WAITING_BYTES_MAX: Final = 1 << 20
-"""Unread bytes after which a listener is cut off."""
+"""A listener with more unread bytes than this is cut off."""
 
 _SECRET_WORDS: Final = (
     "secret", "token", "password", "authorization", "cookie", "private_key",
@@ -47,7 +47,7 @@ Render = Callable[[EventDict], bytes]
 
 
 class Listener:
-    """Buffers the log lines at or above a level."""
+    """Buffers the log lines at or above a level, for one client of `/v1/agent/monitor`."""
 
     def __init__(self, level: str, *, is_json: bool) -> None:
         self.level = _LEVELS[level]
@@ -86,7 +86,7 @@ class LogFeed:
             True: _renderer(_as_json()),
         }
         self.has_debug = False
-        """Whether somebody follows debug lines, such as the one for each request."""
+        """Whether any listener wants debug lines, such as the line for each request."""
 
     @property
     def listener_count(self) -> int:
@@ -99,7 +99,7 @@ class LogFeed:
         self._set(tuple(one for one in self._listeners if one is not listener))
 
     def _set(self, listeners: tuple[Listener, ...]) -> None:
-        # Replaced as a whole: another thread may be going through them.
+        # Replace the whole tuple, because another thread may be iterating over the old one.
         self._listeners = listeners
         self.has_debug = any(one.level <= logging.DEBUG for one in listeners)
 
@@ -153,13 +153,13 @@ def _renderer(processors: list[Processor]) -> Render:
 def configure_logging(
     level: str, log_format: str, stream: TextIO, feed: LogFeed | None = None
 ) -> None:
-    """Write log lines to `stream`: for people on a terminal, as JSON otherwise.
+    """Set up logging to `stream`; the format `auto` is readable text on a terminal, else JSON.
 
-    What cannot be written is dropped. Whoever listens to the feed gets the same lines,
-    less important ones too.
+    Lines that cannot be written are dropped. The listeners of `feed` get the same lines, and also
+    those below `level` if they ask for them.
 
-    What libraries log by the standard library comes out in the same form, from
-    warnings up. If a `LogBuffer` lies under `stream`, no write waits from now on.
+    Warnings and errors that libraries log through the standard `logging` module come out in the
+    same format. If `stream` is backed by a `LogBuffer`, no write blocks from now on.
     """
     is_terminal = stream.isatty()
     forgiving = cast(TextIO, _Forgiving(stream))
@@ -226,7 +226,7 @@ def _for_people(*, is_terminal: bool) -> list[Processor]:
             colors=is_terminal,
             timestamp_key="time",
             sort_keys=False,
-            # The richer ones show local variables, and with them secrets.
+            # The richer formatters show local variables, which may hold secrets.
             exception_formatter=structlog.dev.plain_traceback,
         )
     ]
@@ -241,9 +241,9 @@ def _as_json() -> list[Processor]:
 
 
 def hide_secrets(_: WrappedLogger, __: str, event: EventDict) -> EventDict:
-    """Hide the values of keys that sound secret.
+    """Hide the values of keys whose names suggest a secret; a structlog processor.
 
-    A second line of defence: the first is never to log one.
+    This is only a second line of defence: code must never log a secret in the first place.
     """
     for key in event:
         if key != "event":
@@ -264,7 +264,7 @@ def _without_secrets(key: str, value: object, depth: int) -> object:
 
 
 def _order_keys(_: WrappedLogger, __: str, event: EventDict) -> EventDict:
-    """Put first what every line has, and a traceback last."""
+    """Order an event's keys: time, level and event come first, and a traceback last."""
     first = {key: event[key] for key in ("time", "level", "event") if key in event}
     last = {key: event[key] for key in ("exception",) if key in event}
     middle = {key: event[key] for key in event if key not in first and key not in last}
@@ -272,5 +272,5 @@ def _order_keys(_: WrappedLogger, __: str, event: EventDict) -> EventDict:
 
 
 def _to_json_text(event: object, **_: object) -> str:
-    # What JSON cannot hold is shown as text: a log line must never fail its caller.
+    # Values that JSON cannot hold are shown by `repr`: logging must never raise in the caller.
     return msgspec.json.encode(event, enc_hook=repr).decode(errors="replace")

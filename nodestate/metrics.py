@@ -1,7 +1,7 @@
-"""The metrics registry, with its two ways of being read.
+"""Collects a server's metrics, and renders them as Prometheus text or as Nomad's JSON.
 
-Measuring is cheap: a counter is one addition to a dictionary, a duration one more search
-in a list of thirteen bounds. What is read now and then does the work.
+Measuring is cheap: counting is one addition in a dictionary, and recording a duration adds a search
+in a list of thirteen bounds. The costly work is done only when the metrics are read.
 """
 
 import gc
@@ -20,10 +20,10 @@ BUCKETS_S: Final = (
     0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
 )  # fmt: skip
 INTERVAL_NS: Final = 10_000_000_000
-"""How long an interval of Nomad's JSON form is, at least."""
+"""The shortest interval over which Nomad's JSON form sums up counters and samples."""
 LOOP_TICK_S: Final = 0.1
 LABELS_MAX: Final = 400
-"""Values of one label; more would mean that a label is not from a closed set."""
+"""The most values that one label may have; more would mean that they are not from a closed set."""
 FAILING_SERVICES: Final = "nodestate_leader_failing_services"
 SET_ASIDE_RECORDS: Final = "nodestate_leader_set_aside_records"
 """Gauges that the leader declares, and that `doctor` reads."""
@@ -34,13 +34,13 @@ _METRIC_NAME: Final = re.compile(r"nodestate_[a-z0-9]+(_[a-z0-9]+)+")
 
 
 class _Counter:
-    """A number that only grows, by label."""
+    """A counter metric, with one count for each value of its label."""
 
     __slots__ = ("before", "counts")
 
     def __init__(self, *, is_labelled: bool) -> None:
         self.counts: dict[str, float] = {} if is_labelled else {"": 0.0}
-        self.before: dict[str, float] = {}  # when the interval began
+        self.before: dict[str, float] = {}  # the counts when the interval began
 
     def add(self, amount: float = 1.0, label: str = "") -> None:
         self.counts[label] = self.counts.get(label, 0.0) + amount
@@ -48,7 +48,12 @@ class _Counter:
 
 
 class _Durations:
-    """Durations of one label: in all, and (the last four) since the interval began."""
+    """The statistics of the durations that were observed for one label value.
+
+    `buckets`, `count` and `sum` cover all time. `smallest`, `largest` and `squares` cover the
+    current interval of Nomad's JSON form, and `before` is the count and sum at that interval's
+    start.
+    """
 
     __slots__ = ("before", "buckets", "count", "largest", "smallest", "squares", "sum")
 
@@ -59,7 +64,7 @@ class _Durations:
         self.begin_interval()
 
     def begin_interval(self) -> None:
-        """Forget what only the interval needs."""
+        """Start a new interval, and reset the statistics that cover only one interval."""
         self.before = (self.count, self.sum)
         self.smallest = inf
         self.largest = 0.0
@@ -67,7 +72,7 @@ class _Durations:
 
 
 class _Timing:
-    """How long something takes, by label."""
+    """A histogram of durations, with one series for each value of its label."""
 
     __slots__ = ("series",)
 
@@ -90,7 +95,7 @@ class _Timing:
 
 
 class _Declared(msgspec.Struct, frozen=True):
-    """What a metric is called, and what it is for."""
+    """A metric's name, its description, and the name of its label, if any."""
 
     name: str
     description: str
@@ -142,7 +147,7 @@ class ServerMetrics(msgspec.Struct, frozen=True, rename="pascal", kw_only=True):
 
 
 class MetricsRegistry:
-    """Every metric of one server; `ports.Metrics` says what it promises."""
+    """Holds all metrics of one server, and renders them; implements `ports.Metrics`."""
 
     def __init__(self) -> None:
         self._counters: list[tuple[_Declared, _Counter]] = []
@@ -167,7 +172,7 @@ class MetricsRegistry:
         return timing
 
     def gauge(self, name: str, description: str, read: Callable[[], float]) -> None:
-        """Declare a value that is read when somebody asks."""
+        """Declare a gauge, whose value comes from calling `read` whenever metrics are read."""
         self._gauges.append((self._declared(name, description, ""), read))
 
     def _declared(self, name: str, description: str, label: str) -> _Declared:
@@ -184,7 +189,7 @@ class MetricsRegistry:
             for value, count in sorted(counter.counts.items()):
                 lines.append(_line(declared.name, _labels(declared, value), count))
         for declared, read in self._gauges:
-            # Prometheus keeps this suffix for histograms, but a release had such a gauge.
+            # Prometheus reserves this suffix for histograms, but a released gauge has such a name.
             is_misnamed = declared.name.endswith("_count")
             lines += _heading(declared, "untyped" if is_misnamed else "gauge")
             lines.append(_line(declared.name, {}, read()))
@@ -197,8 +202,8 @@ class MetricsRegistry:
     def summary(self, now_ns: int) -> MetricsSummary:
         """Return everything in the shape of Nomad's JSON.
 
-        Counters and samples are those of the last complete interval. An interval ends
-        with the first call after it has lasted long enough, so nobody has to keep time.
+        Counters and samples are those of the last complete interval. An interval ends with the
+        first call after it has lasted `INTERVAL_NS`, so no timer is needed.
         """
         began_at_ns = self._interval_began_at_ns
         if began_at_ns is None or now_ns >= began_at_ns + INTERVAL_NS:
@@ -212,7 +217,7 @@ class MetricsRegistry:
 
     def _end_interval(self, now_ns: int) -> MetricsSummary:
         began_at_ns = self._interval_began_at_ns
-        # How long the first one was is not known, and neither are its rates.
+        # The length of the first interval is unknown, so its rates are reported as 0.
         seconds = inf if began_at_ns is None else (now_ns - began_at_ns) / 1e9
         counters = [
             _counter_summary(declared, counter, value, seconds)
@@ -282,7 +287,7 @@ def _histogram(declared: _Declared, value: str, series: _Durations) -> Iterator[
 def _counter_summary(
     declared: _Declared, counter: _Counter, value: str, seconds: float
 ) -> SampleSummary:
-    """Sum up a counter as if it had been counted up by ones, which most are."""
+    """Summarise a counter's interval as if each increment had been 1, as most are."""
     grown = counter.counts[value] - counter.before.get(value, 0.0)
     one = 1.0 if grown else 0.0
     return SampleSummary(
@@ -329,7 +334,7 @@ def _go_time(now_ns: int) -> str:
 
 
 def watch_gc(registry: MetricsRegistry) -> Callable[[], None]:
-    """Measure how long garbage collections stop the process; return how to end it."""
+    """Measure the pauses for garbage collection; return a function that stops measuring."""
     timing = registry.timing(
         "nodestate_process_gc_pause_seconds", "Pauses for Python's garbage collector."
     )
@@ -343,8 +348,8 @@ def watch_gc(registry: MetricsRegistry) -> Callable[[], None]:
 
     def on_collection(phase: str, _: dict[str, int]) -> None:
         nonlocal began_s
-        # A measurement of the process itself, in which nothing may be decided: it needs
-        # no clock that a test can move.
+        # This only measures the process, and no decision depends on it. So it may read the real
+        # time, and not a `Clock` that tests can move.
         now_s = time.perf_counter()
         if phase == "start":
             began_s = now_s
@@ -362,7 +367,7 @@ async def watch_loop(
     sleep: Callable[[float], Awaitable[None]],
     monotonic_s: Callable[[], float],
 ) -> None:
-    """Measure for ever how much later than asked for the event loop wakes a task."""
+    """Measure how late the event loop wakes a sleeping task; runs until it is cancelled."""
     timing = registry.timing(
         "nodestate_process_loop_lag_seconds", "How late the event loop runs timers."
     )

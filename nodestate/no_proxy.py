@@ -1,6 +1,6 @@
 """Lets a tool under test reach the test's servers although `HTTP_PROXY` is set.
 
-Not in `testing`, because the pytest plugin loads this module on Windows too.
+This module is outside `testing`, because the pytest plugin loads it on Windows too.
 """
 
 import os
@@ -17,7 +17,8 @@ def bypassing_proxies() -> Iterator[None]:
     before = {name: os.environ.get(name) for name in ("no_proxy", "NO_PROXY")}
     during = {}
     for name, value in before.items():
-        # Twice, to tell our value from the plain host that a user's fixture may set.
+        # The default has the host twice, so that it differs from the plain host that a user's
+        # fixture may set.
         hosts = value or before[name.swapcase()] or f"{_HOST},{_HOST}"
         # A star means every host only while it stands alone.
         is_covered = hosts == "*" or _HOST in hosts.split(",")

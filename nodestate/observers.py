@@ -1,4 +1,4 @@
-"""The one way in which a server's caches follow its state: `note` and `reset`.
+"""Keeps a server's caches in step with its state: each cache is an `Observer` of the changes.
 
 A restore replaces the state's tables, and an installed snapshot replaces the state itself.
 Neither is a series of changes, so the replica then resets every observer.
@@ -23,14 +23,15 @@ class Observer(Protocol):
         """Take note of one written record. This runs while an entry is applied: be quick."""
 
     def reset(self, state: State) -> None:
-        """Forget everything, and follow this state from now on.
+        """Empty the cache, and follow `state` from now on.
 
-        After `note` has raised, this is called in the middle of an entry, and must not raise.
+        If `note` raises, this is called while the entry is still being applied, so it must not
+        raise.
         """
 
 
 class Observers:
-    """A replica's observers, and the state that they follow."""
+    """Passes each change of a replica's state on to the registered observers."""
 
     def __init__(self, state: State, watch: Watch, logger: BoundLogger) -> None:
         self._state = state
@@ -63,8 +64,8 @@ class Observers:
             try:
                 observer.note(change)
             except Exception:
-                # Raised from here, the error would stop the server in the middle of an
-                # entry, and probably every other server at the same entry.
+                # If the error were raised, it would stop the server in the middle of an entry, and
+                # probably every other server at the same entry.
                 cache = type(observer).__name__
                 self._logger.exception("cache reset after an error", cache=cache)
                 observer.reset(self._state)

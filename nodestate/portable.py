@@ -1,6 +1,8 @@
-"""What differs between Linux, macOS and Windows, whole files, and threads that start in time.
+"""Hides the differences between Linux, macOS and Windows in clocks, files, sockets and limits.
 
-Windows runs only the clients, so only what they use works there. Each command loads this module.
+It also has helpers to replace a file atomically, and to start a pool's threads in advance. Windows
+runs only the clients, so only the functions that clients use work there. Every command loads this
+module.
 """
 
 import errno
@@ -42,16 +44,17 @@ else:
 
 NEEDS_WSL: Final = "On Windows, only nodestate's Python client works: run commands and fixtures in WSL."
 CA_FOLDER: Final = "" if IS_WINDOWS else "/etc/ssl/certs"
-"""The system's trusted certificates. On Windows, any user could create that folder."""
+"""The folder of the system's trusted certificates. It is not used on Windows, where any user could
+create that folder."""
 BLOCK_S_MAX: Final = 0.2 if IS_WINDOWS else None
 """How long a thread may block. On Windows, Ctrl-C interrupts neither a lock nor `select`."""
 REFUSAL_S_MAX: Final = 2.5 if IS_WINDOWS else 0.0
 """How late the system reports a refused connection. Windows first tries again for 2 s."""
 LOOP_SOCKETS_MAX: Final = 500 if IS_WINDOWS else None
-"""The connections of one selector loop. On Windows, the 513th socket would end the loop."""
+"""The limit on one selector loop's connections. On Windows, a 513th socket would end the loop."""
 
 _WINSOCK_ERROR_MIN: Final = 10_000
-# Winsock's number, and then that of the proactor loop if it has its own.
+# Each text has Winsock's error number, followed by the proactor loop's number if that differs.
 _WINDOWS_ERRORS: Final = {
     "Permission denied": (10013,),
     "Address already in use": (10048, 52),
@@ -67,10 +70,10 @@ _WINDOWS_ERRORS: Final = {
 }
 
 MACOS_OPEN_FILES_MAX: Final = 10_240
-"""The highest limit macOS accepts, though it reports the hard limit as infinite."""
-# Young objects of a request die young; a collection every 700 of them costs more than
-# it frees when almost nothing that lives long is in a cycle. One of 50,000 would hold
-# the event loop for 20 to 60 ms.
+"""The highest limit on open files that macOS accepts, though it reports no hard limit."""
+# The thresholds of Python's garbage collector. A request's objects are short-lived, and almost
+# nothing long-lived is in a cycle, so the default of a collection every 700 objects costs more than
+# it frees. A collection of 50,000 objects would hold the event loop for 20 to 60 ms.
 #
 # The middle generation must stay small too. An agent's connections are over 200 objects,
 # which outlive the young generation. After a fleet has reconnected, one collection of a
@@ -81,7 +84,7 @@ GC_THRESHOLDS: Final = (10_000, 8, 100)
 
 
 def windows_reason(error: OSError) -> str:
-    """Return the text of an error of Windows that `os.strerror` does not know, else ""."""
+    """Return the text of a Windows error that `os.strerror` does not know, or else ""."""
     code = error.errno or 0
     if code < _WINSOCK_ERROR_MIN:
         winerror: int | None = getattr(error, "winerror", None)
@@ -133,9 +136,10 @@ def sync_directory(path: Path) -> None:
 
 
 def list_directory(descriptor: int) -> list[str]:
-    """Return the present names in an open directory; none if it was removed.
+    """Return the current names in an open directory, or an empty list if it was removed.
 
-    A second listing of one descriptor lacks the newer names on btrfs, and is empty on sshfs.
+    The directory is opened again, because a second listing of one descriptor lacks the newer names
+    on btrfs, and is empty on sshfs.
     """
     flags = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
     try:
@@ -167,10 +171,11 @@ def _flush_disk(descriptor: int) -> bool:
 def writing_whole(
     path: Path, mode: int, *, unfinished: Path | None = None, is_synced: bool = True
 ) -> Iterator[BinaryIO]:
-    """Yield a new file that replaces `path` when the block ends; an error removes the file.
+    """Yield a new file that atomically replaces `path` when the block ends.
 
-    The file is created with `mode` as `unfinished`, which must not exist: by default a hidden
-    name beside `path`. With `unfinished=path` nothing is replaced. No symlink is followed.
+    After an error the new file is removed. It is created with `mode` at the path `unfinished`,
+    which must not exist, and is by default a hidden name beside `path`. With `unfinished=path`, the
+    file is written in place and nothing is replaced. No symlink is followed.
     """
     unfinished = unfinished or path.with_name(f".{path.name}.{os.urandom(4).hex()}")
     descriptor = os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
@@ -280,7 +285,7 @@ def started_pool(thread_count: int, name: str) -> "futures.ThreadPoolExecutor":
 
 
 def acknowledge_now(connection: socket.socket) -> None:
-    """Send the acknowledgement that TCP is delaying. Only Linux can."""
+    """Send TCP's delayed acknowledgement now; this has an effect only on Linux."""
     if option := getattr(socket, "TCP_QUICKACK", None):
         with suppress(OSError):  # the connection has ended
             connection.setsockopt(socket.IPPROTO_TCP, option, 1)

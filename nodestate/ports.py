@@ -1,4 +1,7 @@
-"""The protocols between packages; `server.py` hands each package their implementations."""
+"""The interfaces ("ports") through which a server's packages use each other.
+
+`server.py` gives each package the implementations that it needs.
+"""
 
 from collections.abc import (
     AsyncGenerator,
@@ -22,7 +25,7 @@ T = TypeVar("T")
 
 
 class Role(StrEnum):
-    """What a server is to its cluster at the moment."""
+    """A server's current role in Raft."""
 
     FOLLOWER = "follower"
     CANDIDATE = "candidate"
@@ -38,13 +41,15 @@ class ServerAddress(msgspec.Struct, frozen=True):
 
 
 class LeadershipStatus(msgspec.Struct, frozen=True):
-    """Who leads, as this server sees it, all of one moment.
+    """One server's view of the cluster's leadership, taken at one moment.
 
-    `leader_id` is `None` on a leader, too, while another one may have been elected.
-    `last_contact_s` is how old the state of this server may be: since then it may not have
-    heard of, or not have applied, what the leader committed. It is 0.0 on a leader that
-    reaches a majority, and `None` where there was no contact yet. `is_removed` says that
-    peers refuse this server as no member, which its own log may never have learnt.
+    - `leader_id` is `None` if no leader is known. It is also `None` on a leader, while another
+      leader may have been elected.
+    - `last_contact_s` is how stale this server's state may be: it may lack what the leader
+      committed in that many seconds. It is 0.0 on a leader that reaches a majority, and `None`
+      before any contact.
+    - `is_removed` says that peers refuse this server because it is not a member. Its own log may
+      never have recorded the removal.
     """
 
     server_id: str
@@ -63,19 +68,21 @@ class LeadershipStatus(msgspec.Struct, frozen=True):
 
 
 UNKNOWN_RELEASE: Final = "unknown"
-"""The release of a server that has not been reached since this one started."""
+"""The `release` of a peer that this server has not reached since it started."""
 
 
 class Member(msgspec.Struct, frozen=True, kw_only=True):
-    """One server of the cluster, as the latest configuration in the log has it.
+    """One server of the cluster, according to the latest configuration in the log.
 
-    A member without a vote is a learner: it is sent the log and counts for nothing.
-    `incarnation` is that of its data directory, "" until it was heard of. On the leader
-    `match_index` is how much of the log it has durably, and `contact_s` how long ago it
-    answered; elsewhere, and for the leader itself, both are `None`. `is_reached` says
-    whether the server that was asked has a connection to it now, or is it. `release` is
-    the version of nodestate that it ran when it was last reached. `has_other_directory` is set
-    for a voter that answers with another incarnation, and so cannot use its vote.
+    - A member without `is_voter` is a learner: it is sent the log, but counts towards no majority.
+    - `incarnation` is the random id of the member's data directory, "" until it is known.
+    - `is_reached` says whether this server is connected to the member now, or is the member.
+    - `has_other_directory` is set for a voter that answers with another incarnation, and so cannot
+      use its vote.
+    - `release` is the version of nodestate that the member ran when it was last reached.
+    - `match_index` is how much of the log the member has on disk, and `contact_s` is how long ago
+      it answered. Only the leader knows these: on other servers, and for the leader itself, both
+      are `None`.
     """
 
     server_id: str
@@ -92,7 +99,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Membership(msgspec.Struct, frozen=True, kw_only=True):
-    """The members, sorted by id, and the index of the entry that says so."""
+    """The cluster's members, sorted by id, and the index of the log entry that lists them."""
 
     index: int
     members: tuple[Member, ...]
@@ -100,12 +107,12 @@ class Membership(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MemberHealth(msgspec.Struct, frozen=True, kw_only=True):
-    """How one member does, as the leader sees it.
+    """The health of one member, as the leader sees it.
 
-    `last_index` is how far its log is durable, and `last_term` the term of that entry, 0
-    where the leader's log does not reach back that far. `contact_s` is how long ago it
-    answered, 0.0 for the leader, `None` if it never did. `since_ns` is when it became as
-    healthy, or unhealthy, as it is; no leader knows of what was before its own term.
+    - `last_index` is the last entry that the member has on disk. `last_term` is the term of that
+      entry, or 0 if the leader's log does not reach back that far.
+    - `contact_s` is how long ago the member answered: 0.0 for the leader, `None` if it never did.
+    - `since_ns` is when `is_healthy` last changed. A leader knows nothing from before its own term.
     """
 
     server_id: str
@@ -120,9 +127,10 @@ class MemberHealth(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LogEnds(msgspec.Struct, frozen=True, kw_only=True):
-    """Where this server's log and its newest snapshot end; 0 where there is none.
+    """The bounds of this server's log, and where its newest snapshot ends; 0 if there is none.
 
-    `digest` is that of its state after entry `digest_index`, the last that servers compare.
+    `digest` is the digest of the state after entry `digest_index`, which is the latest entry at
+    which servers compare their states.
     """
 
     first_index: int = 0
@@ -135,7 +143,7 @@ class LogEnds(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SavedSnapshot(msgspec.Struct, frozen=True, kw_only=True):
-    """A snapshot that is durable here: which entry it ends with, and its file."""
+    """A snapshot on this server's disk: its last entry's index and term, its file name and size."""
 
     index: int
     term: int
@@ -144,11 +152,11 @@ class SavedSnapshot(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ClusterAdmin(Protocol):
-    """What operators may ask of the cluster, on any server.
+    """The administrative operations on the cluster, which work on any server.
 
-    What only the leader can do is sent to it. Raises `NoLeaderError` if nothing was done
-    (safe to retry), `RequestError` if it cannot be done as asked, and
-    `OutcomeUnknownError` if it may still happen.
+    Operations that only the leader can do are forwarded to the leader. They raise `NoLeaderError`
+    if nothing was done (safe to retry), `RequestError` if the operation cannot be done as asked,
+    and `OutcomeUnknownError` if it may still happen.
     """
 
     @property
@@ -159,38 +167,41 @@ class ClusterAdmin(Protocol):
         """Return the members as this server knows them."""
 
     def log_ends(self) -> LogEnds:
-        """Return how far the log of this server goes, durable or not yet."""
+        """Return the bounds of this server's log, including entries that are not yet durable."""
 
     async def health(self, *, deadline_s: float) -> tuple[MemberHealth, ...]:
-        """Return how the members do, as the leader sees it now, sorted by id."""
+        """Return each member's health as the leader sees it now, sorted by id."""
 
     async def add_server(self, server: ServerAddress, *, deadline_s: float) -> int:
         """Add a learner, or change a member's addresses; return the entry's index.
 
-        The learner is given a vote by itself once it has caught up.
+        The learner automatically becomes a voter once it has caught up.
         """
 
     async def remove_server(self, server_id: str, *, deadline_s: float) -> int:
-        """Remove a member, the leader too; return the entry's index."""
+        """Remove a member, which may be the leader; return the entry's index."""
 
     async def transfer_leadership(
         self, server_id: str | None, *, deadline_s: float
     ) -> str:
-        """Hand leadership to a voter, the one furthest on for `None`; return who leads."""
+        """Transfer leadership to a voter, and return the id of the server that then leads.
+
+        If `server_id` is `None`, the voter whose log is furthest ahead is chosen.
+        """
 
     async def save_snapshot(self, *, deadline_s: float) -> SavedSnapshot:
-        """Write a snapshot of this server's state now, and return what it is."""
+        """Write a snapshot of this server's state now, and return its description."""
 
     async def read_snapshot(
         self, snapshot: SavedSnapshot, offset: int, length: int
     ) -> bytes:
-        """Return a piece of its file."""
+        """Return up to `length` bytes of the snapshot's file, from `offset` on."""
 
 
 class UploadedSnapshot(msgspec.Struct, frozen=True, kw_only=True):
-    """A snapshot that was sent here: which entry it ended with, where it came from.
+    """A snapshot that a client has uploaded, with its last entry, its cluster, and its state.
 
-    `byte_count` and `sha256` are those of the pieces of its state.
+    `byte_count` and `sha256` cover the encoded state, as `SnapshotUpload.pieces` yields it.
     """
 
     index: int
@@ -202,37 +213,37 @@ class UploadedSnapshot(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SnapshotUpload(Protocol):
-    """A snapshot file on its way here, kept out of sight until all of it was checked.
+    """Receives an uploaded snapshot file, which stays hidden until all of it has been checked.
 
-    Raises `RequestError` if it is none, and `SnapshotError` if it cannot be kept; after
-    either only `close` is left.
+    The methods raise `RequestError` if the data is not a snapshot, and `SnapshotError` if it cannot
+    be stored. After either error, only `close` may be called.
     """
 
     async def add(self, data: bytes) -> None:
-        """Take what comes next of the file, in slices of any size."""
+        """Append the next bytes of the file; `data` may have any size."""
 
     async def finish(self) -> UploadedSnapshot:
-        """Return what it is, now that all of it is here and fits together."""
+        """Check that the file is complete and consistent, and return the snapshot."""
 
     def pieces(self) -> AsyncIterator[bytes]:
-        """Yield the pieces of its state in order, after `finish`."""
+        """Yield the snapshot's encoded state in pieces, in order; call this after `finish`."""
 
     def close(self) -> None:
-        """Let go of it."""
+        """Discard the upload."""
 
 
 OUTAGE_S_MIN: Final = 10.0
-"""A shorter time without a leader is an election, and no outage of the servers."""
+"""The shortest time without a leader that counts as an outage; less is only an election."""
 
 
 class Leadership(Protocol):
-    """Who leads, and being told when that changes."""
+    """Tells which server leads the cluster, and reports changes of leadership."""
 
     def status(self) -> LeadershipStatus:
-        """Return how things stand now."""
+        """Return this server's current view of the leadership."""
 
     def servers(self) -> Sequence[ServerAddress]:
-        """Return the servers of the cluster, this one too, sorted by id."""
+        """Return the servers of the cluster, including this one, sorted by id."""
 
     def is_ready_to_lead(self) -> bool:
         """Say whether this server leads and has applied an entry of its own term."""
@@ -250,11 +261,11 @@ class Leadership(Protocol):
         """
 
     def on_change(self, callback: Callable[[], None]) -> None:
-        """Call back on the loop whenever role, term, leader or readiness changed."""
+        """Have `callback` called on the loop whenever role, term, leader or readiness changes."""
 
 
 class Proposer(Protocol):
-    """From a command to its outcome."""
+    """Puts commands into the replicated log, and returns their outcomes."""
 
     async def propose(
         self,
@@ -263,35 +274,41 @@ class Proposer(Protocol):
         deadline_s: float,
         idempotency: IdempotencyKey | None = None,
     ) -> Outcome:
-        """Return once `command` is applied here, on this server, and once only.
+        """Propose `command`, and return its outcome once it is applied on this server.
 
-        Works on any server: a follower sends it to the leader. Waits up to
-        `deadline_s` seconds in all. Raises `NoLeaderError` if nothing was sent (safe to
-        retry) and `OutcomeUnknownError` after: then the command may still be applied
-        later, and only a read can tell, or the same command under the same `idempotency`
-        key. The outcome of a key that was used before is the first one, `is_replayed`.
+        The command is applied at most once. This works on any server: a follower forwards the
+        command to the leader. It waits up to `deadline_s` seconds in all.
+
+        Raises `NoLeaderError` if nothing was sent (safe to retry), and `OutcomeUnknownError` once
+        the command was sent. The command may then still be applied later. To find out, read, or
+        propose it again with the same `idempotency` key: a key that was used before returns its
+        first outcome, with `is_replayed` set.
         """
 
     async def propose_as_leader(
         self, command: Command, *, term: int, deadline_s: float
     ) -> Outcome:
-        """Do the same, but only if this server leads in `term`; else `NoLeaderError`.
+        """Like `propose`, but raise `NoLeaderError` unless this server leads in `term`.
 
-        For the leader's own services: what a deposed leader still wants to say must not
-        reach its successor.
+        The leader's own services use this, so that the commands of a deposed leader are not
+        forwarded to its successor.
         """
 
 
 class Recovery(Enum):
-    """Whether a server that has started may answer stale reads, or else why not."""
+    """Whether a restarted server may answer stale reads yet, and if not, why.
+
+    A server keeps a mark on disk of the last index that it has served, so that its stale reads
+    never go back in time.
+    """
 
     DONE = auto()
     BEHIND_MARK = auto()
-    """It knows the index that it had served, and has not applied that entry again."""
+    """The server knows the index that it had served, but has not applied that entry again yet."""
     POWER_LOST = auto()
-    """It knows only an earlier index: the machine has booted since it was running."""
+    """The server knows only an earlier index, because the machine has rebooted since it ran."""
     NO_MARK = auto()
-    """It knows none: the data directory is new, emptied, or of an earlier release."""
+    """The server knows no index: its data directory is new, emptied, or of an earlier release."""
 
 
 class StateView(Protocol):
@@ -301,17 +318,17 @@ class StateView(Protocol):
         """Return the state as of the last applied entry; treat it as read-only."""
 
     def observe(self, observer: Observer) -> None:
-        """Have a cache follow the state for as long as the server runs; it is reset first."""
+        """Reset a cache, and then tell it of every change for as long as the server runs."""
 
     def applied_index(self) -> int:
         """Return the index of the last applied entry."""
 
     def is_caught_up(self) -> bool:
-        """Say whether, since it started, this replica has applied all that was committed.
+        """Say whether this replica has caught up with the leader since the server started.
 
-        False from the start until the leader's commit index of first contact is applied;
-        true from then on. A server that still replays its log must not answer as if
-        what it has were all there is.
+        This becomes true once the commit index from the first contact with a leader is applied, and
+        then stays true. A server that is still replaying its log must not answer as if its state
+        were complete.
         """
 
     def recovery(self) -> Recovery:
@@ -323,36 +340,39 @@ class StateView(Protocol):
     async def wait_until_linearizable(self, *, deadline_s: float) -> int:
         """Return once this replica shows every write acknowledged before the call.
 
-        What is returned is the index from which on it does. Works on any server; raises
-        `NoLeaderError` if it cannot be known in time.
+        Returns the index from which the replica shows those writes. Works on any server; raises
+        `NoLeaderError` if that index cannot be learned in time.
         """
 
 
 class LeaderCalls(Protocol):
-    """Questions that only the leader can answer, asked from any server."""
+    """Sends questions from any server to the leader, or to a peer, and returns the answers."""
 
     async def ask_leader(self, question: bytes, *, deadline_s: float) -> bytes:
         """Return the leader's answer; locally if this server leads.
 
-        Raises `NoLeaderError` if there is none or it did not take the question, and
+        Raises `NoLeaderError` if there is no leader or it did not accept the question, and
         `OutcomeUnknownError` if the answer was lost.
         """
 
     async def ask_metrics(self, peer_id: str, *, deadline_s: float) -> bytes:
-        """Return the JSON of a peer's metrics, leader or not; raises as `ask_leader`."""
+        """Return any peer's metrics as JSON; raises the same errors as `ask_leader`."""
 
 
 class AgentStream(Protocol):
     """A streaming call to an agent; `ConnectionError` or `FrameError` if it breaks."""
 
     async def receive_payload(self) -> bytes | None:
-        """Return the next piece, which may be empty; `None` at the end; or `RpcError`."""
+        """Return the next payload, which may be empty, or `None` at the end of the stream.
+
+        Raises `RpcError` if the agent reports an error.
+        """
 
     async def send(self, *messages: object) -> None:
-        """Send, once the agent has room."""
+        """Send the messages, waiting until the agent has room for them."""
 
     def close(self) -> None:
-        """End it, also for whoever waits; harmless if done before."""
+        """End the stream, and wake any task that waits on it; harmless if already closed."""
 
 
 class AgentSocket(Protocol):
@@ -362,24 +382,25 @@ class AgentSocket(Protocol):
         """Send a binary message."""
 
     async def receive(self) -> Any:
-        """Return the next message; its `data` is bytes only if it is a binary one."""
+        """Return the next message; its `data` is `bytes` only if the message is binary."""
 
 
 class AgentCalls(Protocol):
-    """Calls to the agent of a node, whichever server it is connected to.
+    """Makes calls to a node's agent, whichever server the agent is connected to.
 
-    Raises `NoPathError` if none, and `RpcError` for its errors. The caller sets the deadline.
+    The methods raise `NoPathError` if no server has a connection to the agent, and `RpcError` if
+    the agent answers with an error. The caller sets the deadline.
     """
 
     async def call(
         self, key: NodeKey, method: str, body: dict[str, Any]
     ) -> dict[str, Any]:
-        """Return the reply."""
+        """Call `method` on the node's agent, and return the reply."""
 
     def call_for_list(
         self, key: NodeKey, method: str, body: dict[str, Any], list_key: str, /
     ) -> AsyncGenerator[list[Any], None]:
-        """Yield the reply's list under `list_key` in parts, whatever its length."""
+        """Call `method`, and yield the reply's list under `list_key` in parts, however long."""
 
     async def open(
         self, key: NodeKey, method: str, body: dict[str, Any], /
@@ -398,21 +419,21 @@ class AgentRouter(AgentCalls, Protocol):
 
 
 class Counter(Protocol):
-    """A number that only grows."""
+    """A counter metric: a number that only grows."""
 
     def add(self, amount: float = 1.0, label: str = "") -> None:
-        """Count; `label` is a value of the metric's one label, from a closed set."""
+        """Add `amount`; `label` is the value of the metric's only label, from a closed set."""
 
 
 class Timing(Protocol):
-    """How long something takes."""
+    """A metric of how long something takes."""
 
     def observe(self, seconds: float, label: str = "") -> None:
-        """Take one duration into account."""
+        """Record one duration."""
 
 
 class Metrics(Protocol):
-    """Where a package declares what it measures; `metrics.MetricsRegistry` is the real one.
+    """Lets a package declare its metrics; `metrics.MetricsRegistry` implements this.
 
     Names are `nodestate_<package>_<noun>_<unit>`; counters end in `_total`.
     """
@@ -424,18 +445,21 @@ class Metrics(Protocol):
         """Declare a duration in seconds: count, sum and buckets."""
 
     def gauge(self, name: str, description: str, read: Callable[[], float]) -> None:
-        """Declare a value that is read when somebody asks."""
+        """Declare a gauge, whose value comes from calling `read` whenever metrics are read."""
 
 
 class Spawner(Protocol):
-    """Starts tasks that somebody owns, awaits and cancels."""
+    """Starts background tasks that the server owns, and cancels and awaits when it stops."""
 
     def spawn(self, coroutine: Coroutine[Any, Any, None], *, name: str) -> None:
-        """Run it; an exception out of it stops the server."""
+        """Run the coroutine as a task; if it raises, the server stops."""
 
 
 class DirectoryIdentity(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A server's name, its data directory's incarnation, and its cluster's id."""
+    """Says whose a data directory is: the server's name, the directory's id, the cluster's id.
+
+    `incarnation` is the random id of the data directory.
+    """
 
     server_id: str
     incarnation: str
@@ -443,7 +467,7 @@ class DirectoryIdentity(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class FileStamp(NamedTuple):
-    """What tells a preallocated file from a copy of it, and from a part of it."""
+    """A preallocated file's inode and size, which tell it from a copy or a truncated version."""
 
     inode: int
     byte_count: int
@@ -456,10 +480,10 @@ class DiskFile(Protocol):
         """Return how long the file is."""
 
     def stamp(self) -> FileStamp:
-        """Return the stamp of the open file, whatever has its name now."""
+        """Return the stamp of this open file, even if another file now has its name."""
 
     def read(self, offset: int, length: int) -> bytes:
-        """Return that part of the file, shorter where the file ends."""
+        """Return `length` bytes from `offset` on, or fewer at the end of the file."""
 
     async def write_and_sync(
         self,
@@ -469,151 +493,162 @@ class DiskFile(Protocol):
         trailer: bytes = b"",
         note: "tuple[DiskFile, bytes] | None" = None,
     ) -> None:
-        """Write `data`, sync, then write `trailer` behind it without a sync.
+        """Write `data` at `offset` and sync, then write `trailer` after it without a sync.
 
-        `note` is another file, and what to write at its start after all that, without a
-        sync either.
+        `note` is another file, and the bytes to write at that file's start afterwards, also without
+        a sync.
 
-        Raises `JournalError` if any of it fails, and from then on for every call: a
-        failed sync may have dropped pages, so the same file is never tried again.
+        Raises `JournalError` if any step fails, and from then on for every call: a failed sync may
+        have dropped pages, so the same file is never tried again.
         """
 
     def write_and_sync_now(
         self, offset: int, data: bytes, *, trailer: bytes = b""
     ) -> None:
-        """Do the same at once, holding up the loop: for start-up only."""
+        """Like `write_and_sync`, but block the event loop; use this only during start-up."""
 
     def overwrite_start(self, data: bytes) -> None:
-        """Write `data` at the start without a sync: for `note`, where writes are made."""
+        """Write `data` at the file's start, on the calling thread and without a sync.
+
+        `write_and_sync` uses this to write its `note`.
+        """
 
     def close(self) -> None:
         """Close the file once a write in flight has ended."""
 
 
 class MappedFile(Protocol):
-    """A small file that is written without a system call; a power cut may undo any write."""
+    """A small memory-mapped file: a write needs no system call, but a power cut may undo it."""
 
     def write(self, content: bytes) -> None:
-        """Replace the content by as many bytes; the death of the process loses nothing."""
+        """Replace the content with bytes of the same length; they survive a process crash."""
 
     def close(self) -> None:
         """Unmap the file, without a sync."""
 
 
 class StagedFile(Protocol):
-    """A file that grows out of sight and takes its name once it is whole and durable.
+    """A file that is written under a temporary name, and renamed once it is whole and durable.
 
-    One call at a time. After a `JournalError` only `abandon` is left.
+    Make only one call at a time. After a `JournalError`, only `abandon` may be called.
     """
 
     async def append(self, data: bytes) -> None:
-        """Write `data` behind what is there."""
+        """Append `data` to the file."""
 
     async def sync(self) -> None:
-        """Have all of it on disk, so that a read from here on is one of the disk."""
+        """Sync everything appended so far, so that later reads come from the disk."""
 
     async def read(self, offset: int, length: int) -> bytes:
-        """Return that part of what was appended, shorter where it ends."""
+        """Return `length` appended bytes from `offset` on, or fewer at the end of the file."""
 
     async def finish(self) -> None:
         """Sync the file, rename it over any file with its final name, and sync the directory."""
 
     def abandon(self) -> None:
-        """Remove what there is, soon; harmless after `finish`, and if done before."""
+        """Remove the unfinished file soon; harmless after `finish`, or if called again."""
 
 
 class Disk(Protocol):
-    """A server's data directory. Whatever goes wrong is a `JournalError`.
+    """A server's data directory. Every failure is raised as a `JournalError`.
 
-    Names are those in the directory that was locked, wherever it has been moved. Only `is_in_place`,
-    `is_path_foreign`, `reclaim` and `stamp_of` look at the path, as the next start will.
+    File names refer to the directory that was locked, even if it has since been moved. Only
+    `is_in_place`, `is_path_foreign`, `reclaim` and `stamp_of` look at the configured path, as the
+    next start will. A directory is "foreign" if it has an identity other than the one given to
+    `set_owner`.
     """
 
     def lock(self) -> None:
         """Keep every other server out of the directory; harmless if already done."""
 
     def set_owner(self, owner: DirectoryIdentity) -> None:
-        """From now on, add or remove no file beside a foreign identity."""
+        """Set this server's identity, which protects other servers' directories.
+
+        From now on, no file is added or removed while the directory holds a different identity.
+        """
 
     async def is_in_place(self) -> bool:
-        """Say whether the path leads to this directory, with its lock and no foreign identity."""
+        """Say whether the path still leads to this directory, with our lock and no other owner."""
 
     def is_path_foreign(self) -> bool:
-        """Say whether the directory at the path has another's identity; on any thread."""
+        """Say whether the directory at the path has another identity; safe on any thread."""
 
     def reclaim(self) -> None:
-        """Go on in the directory at the path, made and locked if need be, unless it is foreign."""
+        """Switch to the directory that is now at the path, unless it has another identity.
+
+        The directory is created and locked if necessary.
+        """
 
     async def stamp_of(self, name: str) -> FileStamp | None:
         """Return the stamp of the file of this name at the path, or `None` if there is none."""
 
     def names(self) -> list[str]:
-        """Return the names of the files, sorted, without what was left half made."""
+        """Return the sorted names of the files, without unfinished temporary files."""
 
     def read_file(self, name: str) -> bytes | None:
         """Return the whole of a small file, or `None` if there is none."""
 
     def replace_file(self, name: str, content: bytes) -> None:
-        """Put `content` in place of the file, durably: all of it, or as it was.
+        """Replace the file's content atomically and durably.
 
-        The file is as it was after every `JournalError` but `UnsyncedNameError`.
+        After any `JournalError` other than `UnsyncedNameError`, the file is unchanged.
         """
 
     def sync_file(self, name: str) -> None:
-        """Make a file durable as it is, with its name; this needs no room and no right to write."""
+        """Make a file and its name durable; this needs neither free space nor write permission."""
 
     def remove_file(self, name: str) -> None:
         """Remove the file, durably; harmless if there is none."""
 
     async def discard_file(self, name: str) -> None:
-        """Do the same without holding up the loop, nor writes to other files."""
+        """Like `remove_file`, but block neither the event loop nor writes to other files."""
 
     def create_file(self, name: str, bytes_allocated: int) -> DiskFile:
-        """Make a file of zeros, all of it on disk before it has its name.
+        """Create a file of zeros, which gets its name only once all of it is on disk.
 
-        Takes the place of a file of that name.
+        It replaces any file of that name.
         """
 
     async def prepare_file(self, name: str, bytes_allocated: int) -> DiskFile:
-        """Do the same without holding up the loop, nor writes to other files."""
+        """Like `create_file`, but block neither the event loop nor writes to other files."""
 
     def open_file(self, name: str) -> DiskFile:
-        """Open a file that is there."""
+        """Open an existing file."""
 
     def map_file(self, name: str) -> MappedFile:
-        """Map a file that is there."""
+        """Map an existing file into memory."""
 
     def boot_id(self) -> bytes:
         """Return 16 bytes that change whenever unsynced writes may have been lost."""
 
     def stage_file(self, name: str) -> StagedFile:
-        """Begin a file that is written without holding up the loop, nor the journal.
+        """Begin a `StagedFile`, whose writes block neither the event loop nor the journal.
 
-        Several may be under way at a time, even of one name.
+        Several staged files may be open at a time, even for the same name.
         """
 
     async def read_piece(self, name: str, offset: int, length: int) -> bytes:
-        """Return that part of a file, shorter where it ends, off the loop."""
+        """Read `length` bytes from `offset` on, or fewer at the end, without blocking the loop."""
 
     async def compute(self, work: Callable[[], T]) -> T:
-        """Return what `work` returns, off the loop.
+        """Run `work` on another thread, and return its result.
 
-        For what lets go of the interpreter lock while it works on a lot of bytes:
-        compressing them, summing them up. `work` may touch nothing that others change.
+        Use this for work on many bytes that releases the interpreter lock, such as compression or
+        checksums. `work` must not touch anything that other code changes.
         """
 
     def close(self) -> None:
-        """Give up the directory, when the server stops."""
+        """Release the directory when the server stops."""
 
 
 class Connection(Protocol):
-    """One end of an open connection; nothing here waits."""
+    """One end of an open connection between servers; none of its methods blocks."""
 
     def write(self, data: bytes) -> None:
-        """Send; what cannot go out yet is buffered. Ignored once the end is near."""
+        """Send `data`, buffering what cannot go out yet; ignored if the connection is closing."""
 
     def buffered_bytes(self) -> int:
-        """Return how much has been written and has not gone out."""
+        """Return how many written bytes are still waiting to be sent."""
 
     def remote_host(self) -> str:
         """Return the other side's address without its port, for logs and limits."""
@@ -629,35 +664,35 @@ class Connection(Protocol):
 
 
 class ConnectionHandler(Protocol):
-    """What a connection calls, on the loop: `on_made`, then bytes, then `on_lost`."""
+    """Receives a connection's events on the loop: `on_made`, then `on_bytes`, then `on_lost`."""
 
     def on_made(self, connection: Connection) -> None:
         """Start to use the connection."""
 
     def on_bytes(self, data: bytes) -> None:
-        """Take what arrived, in order."""
+        """Handle received bytes, which arrive in order."""
 
     def on_lost(self) -> None:
-        """Let go: called once, however the connection ended."""
+        """Clean up; this is called once, however the connection ended."""
 
 
 class Listener(Protocol):
-    """A place where connections are accepted."""
+    """A listening socket that accepts connections."""
 
     def port(self) -> int:
-        """Return the port, which matters if any free one was asked for."""
+        """Return the bound port, which the system chose if port 0 was requested."""
 
     async def close(self) -> None:
-        """Accept no more."""
+        """Stop accepting connections."""
 
 
 class Network(Protocol):
-    """How servers reach each other."""
+    """The network over which servers connect to each other."""
 
     async def listen(
         self, host: str, port: int, accept: Callable[[], ConnectionHandler]
     ) -> Listener:
-        """Give each new connection a handler; `ConfigError` if it cannot be done."""
+        """Listen, and call `accept` for each connection's handler; `ConfigError` on failure."""
 
     async def connect(
         self, host: str, port: int, handler: ConnectionHandler, *, deadline_s: float

@@ -5,9 +5,9 @@
         my_tool(nodestate_server.url)
         assert nodestate_server.client.nodes.read(node.id).drain
 
-pytest finds this by itself wherever nodestate is installed. Each run of its loads this
-module, so that what a server needs is only loaded by the first test that wants one. That
-run may have any release of pytest, so annotations that name pytest 7's classes are quoted.
+pytest loads this plugin in every run, wherever nodestate is installed. So the code that a server
+needs is imported only by the first test that wants a server. The run may use any release of pytest,
+so annotations that name pytest 7's classes are quoted.
 """
 
 from collections.abc import Callable, Generator, Iterator
@@ -50,8 +50,8 @@ def _nodestate_environment() -> Iterator[None]:
 
     if IS_WINDOWS:
         pytest.fail(NEEDS_WSL, pytrace=False)
-    # Again, because an earlier fixture may have replaced `no_proxy`, and the hook above does not
-    # see a call of `getfixturevalue`.
+    # Bypass proxies again: an earlier fixture may have replaced `no_proxy`, and the hook above does
+    # not see a call of `getfixturevalue`.
     with bypassing_proxies():
         yield
 
@@ -109,10 +109,14 @@ def nodestate_proxy(
         yield lambda address: proxies.enter_context(FaultProxy(address))
 
 
-# The older kind of wrapper: a run of its own may have any pluggy, and needs no server.
+# This uses the older kind of hook wrapper, because the plugin is also loaded by runs that need no
+# server, and those may have any release of pluggy.
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
-    """Show the tool's requests below a test that failed; without any, the servers' logs."""
+    """Add the requests of the tool under test to the report of a failed test.
+
+    The servers' logs are added if there were no requests, or if a server is not running.
+    """
     made = yield
     report = made.get_result()
     if report.failed:
@@ -121,7 +125,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
             cluster: Any = fixtures.get(name)
             if not hasattr(
                 cluster, "exchanges"
-            ):  # the name may be a fixture's of the user
+            ):  # the user may have a fixture of the same name
                 continue
             text = "\n".join(one.text() for one in tuple(cluster.exchanges))
             if text:

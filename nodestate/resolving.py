@@ -1,8 +1,8 @@
 """Looks up host names, each on a thread of its own.
 
-A look-up cannot be cancelled, and takes 5 s or more while a name server is silent. An event
-loop's own threads are too few for that: uvloop runs two look-ups at once, and a connection to
-an IP address waits behind those too. A loop also waits for its threads before it closes.
+A look-up cannot be cancelled, and takes 5 s or more while a name server is silent. An event loop
+has too few threads for such look-ups: uvloop runs only two at once, and even a connection to an IP
+address waits behind them. A loop also waits for its threads before it closes.
 """
 
 import _thread
@@ -19,7 +19,7 @@ from typing_extensions import override
 from nodestate.portable import BLOCK_S_MAX, LOOP_SOCKETS_MAX, loop_time_s
 
 LOOK_UPS_MAX: Final = 64
-"""The look-ups that one resolver runs at once, with those whose callers have left."""
+"""The most look-ups that one resolver runs at once, including those whose callers have left."""
 
 T = TypeVar("T")
 _Host = str | bytes | None
@@ -29,7 +29,10 @@ _Question = tuple[_Host, _Port, int, int, int, int]
 
 
 class NameResolver:
-    """Callers with the same question share a running look-up. No answer is cached."""
+    """Resolves host names without blocking the event loop, with one thread for each look-up.
+
+    Callers with the same arguments share a running look-up. No answer is cached.
+    """
 
     def __init__(self) -> None:
         self._running: dict[_Question, Future[list[Any]]] = {}
@@ -99,13 +102,16 @@ class ResolverMixin:
 
 
 class ResolvingLoop(ResolverMixin, asyncio.SelectorEventLoop):
-    """The event loop of commands, of the agent and of `SyncClient`."""
+    """An event loop that uses a `NameResolver`; commands, the agent and `SyncClient` run on it."""
 
     _sockets: tuple[socket.socket, ...] = ()
 
     @classmethod
     def run(cls, main: Coroutine[Any, Any, T]) -> T:
-        """Like `asyncio.run`, on a loop of this kind. Virtual time replaces both."""
+        """Like `asyncio.run`, but on a `ResolvingLoop`.
+
+        A simulation in virtual time replaces both this method and `asyncio.run`.
+        """
         with asyncio.Runner(loop_factory=cls) as runner:
             if BLOCK_S_MAX is not None:
                 _keep_waking(runner.get_loop(), BLOCK_S_MAX)
@@ -113,12 +119,18 @@ class ResolvingLoop(ResolverMixin, asyncio.SelectorEventLoop):
 
     @override
     def time(self) -> float:
-        """Go on under a test that freezes `time.monotonic`, or no timer would ever be due."""
+        """Return the loop's time, which advances even if a test freezes `time.monotonic`.
+
+        Otherwise no timer would ever be due in such a test.
+        """
         return loop_time_s()
 
     @override
     async def sock_connect(self, sock: socket.socket, address: Any) -> None:
-        """Fail one connection too many, or else the loop would end and all its callers hang."""
+        """Connect, or raise `OSError` if the loop already has `LOOP_SOCKETS_MAX` connections.
+
+        On Windows, too many sockets would end the loop, and all of its callers would hang.
+        """
         if LOOP_SOCKETS_MAX is not None:
             others = [one for one in self._sockets if one.fileno() != -1]
             if len(others) >= LOOP_SOCKETS_MAX:

@@ -1,7 +1,7 @@
-"""Sealing for an operator's key, in the format of age (age-encryption.org/v1).
+"""Encrypts ("seals") data for an operator's public key, in age's format (age-encryption.org/v1).
 
-The library is imported late, as few runs need it. Its errors may quote a key, so none
-is passed on.
+The library pyrage is imported late, as few runs need it. Its errors may quote a key, so none is
+passed on.
 """
 
 import re
@@ -27,7 +27,7 @@ def is_public_key(text: str) -> bool:
 
 
 def new_key_pair() -> tuple[str, bytes]:
-    """Return a public key, and its private key's file as `age-keygen` writes it."""
+    """Return a new public key, and the content of its private key file in `age-keygen`'s format."""
     import pyrage  # noqa: PLC0415  see above
 
     private = pyrage.x25519.Identity.generate()
@@ -36,9 +36,9 @@ def new_key_pair() -> tuple[str, bytes]:
 
 
 def seal(content: bytes, public_keys: Iterable[str]) -> bytes:
-    """Return lines of text that the private key of any of `public_keys` opens.
+    """Encrypt `content` as ASCII text that the private key of any of `public_keys` can decrypt.
 
-    They begin with a line break, so that `sed` finds them in a binary file.
+    The text begins with a line break, so that `sed` can find it in a binary file.
     """
     import pyrage  # noqa: PLC0415  see above
 
@@ -48,7 +48,7 @@ def seal(content: bytes, public_keys: Iterable[str]) -> bytes:
 
 
 def unseal(sealed: bytes, identity: Path) -> bytes:
-    """Open with a private key from a file as `age-keygen` writes it; else `TextError`."""
+    """Decrypt with a private key from the `age-keygen` file `identity`, or raise `TextError`."""
     import pyrage  # noqa: PLC0415  see above
 
     if PRIVATE_PREFIX in str(identity).upper():

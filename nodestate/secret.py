@@ -1,4 +1,4 @@
-"""The `Secret` wrapper, and cluster keys. No error here quotes a secret."""
+"""Defines the `Secret` wrapper, and creates and parses cluster keys. No error quotes a secret."""
 
 import base64
 import binascii
@@ -54,7 +54,7 @@ def new_cluster_key() -> str:
 def parse_cluster_keys(text: str) -> tuple[bytes, ...]:
     """Parse keys separated by whitespace or commas, or raise `ConfigError`.
 
-    The first is the active one.
+    The first key is the active key.
     """
     words = text.replace(",", " ").split()
     if not 1 <= len(words) <= CLUSTER_KEYS_MAX:

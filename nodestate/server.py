@@ -1,7 +1,8 @@
 """Builds a server from its parts, and runs it.
 
-Nothing is decided here. `run` is the whole life of a process: check the settings, take
-the data directory, replay, listen, serve until it is told to stop or a task fails.
+This module only wires the parts together. `run` covers the whole life of a server process: it
+checks the settings, locks the data directory, replays the log, listens, and serves until it is told
+to stop or a task fails.
 """
 
 import asyncio
@@ -76,23 +77,24 @@ PORT_IN_USE: Final = (
     "or set another port (with -dev, -port 0 takes a free one)"
 )
 WORKER_THREADS: Final = 2
-"""For gzip, and for what is built once: parsers, the OpenAPI document, the web page."""
+"""The threads for gzip, and for building the parsers, the OpenAPI document and the web page
+once."""
 
 
 class Parts(NamedTuple):
-    """What a server takes from outside. Tests and the lab replace parts to inject faults."""
+    """A server's replaceable dependencies. Tests and the lab replace them to inject faults."""
 
     clock: Clock = SystemClock()
     ids: IdSource = SystemIdSource()
     make_disk: Callable[[Path, MakeRoom], Disk] = SystemDisk
     make_history_file: Callable[[Path], HistoryFile] = HistoryFile
     make_network: Callable[..., Network] = SystemNetwork
-    """Is called with the arguments of `SystemNetwork`."""
+    """Builds the network; it is called with the arguments of `SystemNetwork`."""
     fault_of: Callable[[str], str] = lambda _: ""
     """Returns the faults that the named server of a local cluster has now, as text."""
     node_order: NodeOrder = shuffled
     is_local: bool = False
-    """Whether `nodestate up` keeps this server."""
+    """Whether this server belongs to a local cluster that `nodestate up` runs."""
     is_thrown_away: Callable[[], bool] = lambda: False
     """Says whether both the data directory and the file of settings are gone."""
 
@@ -117,14 +119,14 @@ class TaskSpawner:
         try:
             task = self._group.create_task(coroutine, name=name)
         except RuntimeError:
-            # Only a group that is ending takes no more tasks; messages still arrive.
+            # The task group is shutting down and takes no more tasks, but messages still arrive.
             coroutine.close()
             return
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
     async def end_all(self) -> None:
-        """Cancel what still runs, and return once it has ended."""
+        """Cancel the tasks that are still running, and wait until they have ended."""
         self._is_ending = True
         tasks = tuple(self._tasks)
         for task in tasks:
@@ -134,7 +136,7 @@ class TaskSpawner:
 
 
 class Server:
-    """One server, built and not yet started."""
+    """One server with all of its parts. The constructor wires them, and `start` starts them."""
 
     def __init__(
         self,
@@ -311,9 +313,9 @@ class Server:
         return Router(replica, replica, tunnels, replica.peers.rpc_addresses, budget)
 
     async def start(self) -> str:
-        """Replay the log, begin to take part, listen; return the HTTP address."""
+        """Replay the log, start Raft and the background tasks, listen; return the HTTP address."""
         if self._config.rpc:
-            # First, since peers are told the port when they connect.
+            # Bind the RPC port first, since peers are told the port when they connect.
             bound = self._rpc.start()
             advertised = self._config.rpc_advertise or bound
             self.replica.peers.rpc_addresses[self._config.name] = advertised
@@ -347,9 +349,9 @@ class Server:
         self._listener.close()
         self._watch.wake_all()
         await self._http.shutdown(timeout=SHUTDOWN_S)
-        # Before the disk is closed: a snapshot may be under way, and has to be given up.
+        # End the tasks before closing the disk: one may be writing a snapshot, and must abandon it.
         await self._spawner.end_all()
-        # Not after a failure, which may have left the state wrong.
+        # Check only after an orderly stop: a failure may have left the state wrong.
         if self._has_retired and self.replica.journal_guard is not None:
             await self.replica.journal_guard.check_at_stop(self._is_thrown_away)
         await self.replica.stop()
@@ -360,7 +362,7 @@ class Server:
     async def reload_when(self, asked: asyncio.Event) -> None:
         """Read keys and certificates again whenever `asked` is set.
 
-        Whatever goes wrong with that, the server goes on with those that it has.
+        If reloading fails for any reason, the server keeps its current keys and certificates.
         """
         while True:
             await asked.wait()
@@ -500,8 +502,8 @@ async def _serve_until_signalled(
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, stop.set)
     reload = asyncio.Event()
-    # Without TLS there is nothing to read again, but it is no reason to end either,
-    # unless the terminal has gone in which somebody tried things.
+    # Without TLS, SIGHUP has nothing to reload, but should not end the server either. The exception
+    # is a server without TLS on a terminal, where SIGHUP means that the terminal has closed.
     has_tls = config.has_peer_tls or config.has_http_tls or bool(config.rpc_tls_cert)
     systemd.on_reload(reload.set, on_terminal_too=has_tls)
     loop.set_default_executor(started_pool(WORKER_THREADS, "worker"))
@@ -536,7 +538,7 @@ def _report(
     logger: structlog.stdlib.BoundLogger,
     rescue: Callable[[Exception], str],
 ) -> None:
-    """Log what ended the server: a line for what we foresaw, a traceback for the rest."""
+    """Log the error that ended the server: one line if it is ours, or else with a traceback."""
     if isinstance(error, BaseExceptionGroup):
         for part in error.exceptions:
             _report(part, logger, rescue)
@@ -561,7 +563,7 @@ def _report(
 def _raise_open_files_limit(
     config: ServerConfig, logger: structlog.stdlib.BoundLogger
 ) -> None:
-    """Allow as many connections as the system lets us have; say so if they are few."""
+    """Raise the limit on open files, and warn if it allows fewer than `connections_max`."""
     limit = allow_open_files()
     most = most_with_clients()
     if most < config.connections_max:
@@ -576,7 +578,7 @@ def _raise_open_files_limit(
 def _warn_if_open_to_all(
     config: ServerConfig, logger: structlog.stdlib.BoundLogger
 ) -> None:
-    """Say so if whoever reaches the HTTP port may change everything."""
+    """Warn if anybody who reaches the HTTP port may change everything, or if agents lack TLS."""
     if advice := advice_if_open(config):
         logger.warning(OPEN_TO_ALL, http=config.http, advice=advice)
     if warning := warning_about_agents(config):

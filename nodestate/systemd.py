@@ -1,4 +1,4 @@
-"""What a server or a node agent tells systemd (sd_notify); without systemd, nothing.
+"""Reports the status of a server or a node agent to systemd (sd_notify), if it runs under systemd.
 
 A status is one of the words below, alone or followed by ": " and a detail.
 `server install` and `node install` read the word.
@@ -25,21 +25,25 @@ NOT_JOINED: Final = "not joined"
 NO_CONTACT: Final = "no contact"
 
 START_S_MAX: Final = 3600.0
-"""Asked for at once: the loop stands still while a snapshot and the journal are read."""
+"""The start-up time requested from systemd. All of it is requested at the beginning, because the
+event loop is blocked while a snapshot and the journal are read."""
 REPORT_EVERY_S: Final = 0.5
 SEND_S_MAX: Final = 5.0
 STATUS_CHARACTERS_MAX: Final = 900
-"""systemd drops a message of over 4,096 bytes."""
+"""A status is cut to this length, because systemd drops a message of over 4,096 bytes."""
 _PRIORITIES: Final = {"critical": 2, "error": 3, "warning": 4, "info": 6, "debug": 7}
 
 _address = ""
 _sender: socket.socket | None = None
-"""Kept open: a process that is out of descriptors still has to feed the watchdog."""
+"""The socket stays open, so that a process without free descriptors can still feed the watchdog."""
 _describe: Callable[[], str] | None = None
 
 
 def starting() -> None:
-    """Take systemd's variables out of the environment, so that no child inherits them."""
+    """Tell systemd that the service is starting, and ask for `START_S_MAX` to do so.
+
+    systemd's variables are removed from the environment, so that no child inherits them.
+    """
     global _address, _sender  # noqa: PLW0603  a process is one service
     if _address := os.environ.pop("NOTIFY_SOCKET", ""):
         _sender = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -50,12 +54,12 @@ def starting() -> None:
 
 
 def extend_timeout(seconds: float) -> None:
-    """Ask for so much time, from now on, to finish starting or stopping."""
+    """Ask systemd for `seconds` from now to finish starting or stopping."""
     _send(f"EXTEND_TIMEOUT_USEC={int(seconds * 1e6)}")
 
 
 def ready(describe: Callable[[], str]) -> None:
-    """From now on, the running loop feeds the watchdog and reports `describe()`."""
+    """Report readiness; from now on the loop feeds the watchdog and reports `describe()`."""
     global _describe  # noqa: PLW0603  see above
     if _sender is None:
         return
@@ -72,7 +76,7 @@ def stopping(word: str = STOPPING) -> None:
 
 
 def failed(reason: str) -> str:
-    """Report why the service ends; return the reason as standard error is to get it."""
+    """Tell systemd why the service fails, and return the reason formatted for standard error."""
     _send(_status(f"{FAILED}: {reason}"))
     is_marked = _sender is not None and is_journal(sys.stderr)
     return with_priority("error", reason) if is_marked else reason
@@ -87,15 +91,16 @@ def is_journal(stream: TextIO) -> bool:
 
 
 def with_priority(level: str, text: str) -> str:
-    """Mark each line for the journal, which takes the mark off."""
+    """Prefix each line with its syslog priority, which systemd's journal reads and removes."""
     mark = f"<{_PRIORITIES.get(level, _PRIORITIES['info'])}>"
     return mark + text.replace("\n", f"\n{mark}")
 
 
 def on_reload(reload: Callable[[], object], *, on_terminal_too: bool = False) -> None:
-    """Handle SIGHUP, which `__main__` has blocked; a terminal's hang-up stays the end.
+    """Call `reload` on SIGHUP, and unblock that signal, which `__main__` has blocked.
 
-    Call this before any thread or child is started: both would inherit the block.
+    If standard input is a terminal, SIGHUP still ends the process, unless `on_terminal_too` is set.
+    Call this before any thread or child process is started: both would inherit the blocked signal.
     """
     if on_terminal_too or not (sys.stdin and sys.stdin.isatty()):
         asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, reload)

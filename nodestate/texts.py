@@ -1,6 +1,7 @@
 """Decode users' files, standard input and request bodies.
 
-A byte-order mark is skipped. Only UTF-8 is accepted, but for keys. Errors give line and column.
+A byte-order mark is skipped. Only UTF-8 is accepted, except in key files. Errors give line and
+column.
 """
 
 import json
@@ -90,16 +91,16 @@ def is_utf16(content: bytes) -> bool:
 
 
 def ascii_of(content: bytes) -> bytes:
-    """Return a text of ASCII letters, whether it was saved so, with a mark, or as UTF-16.
+    """Return ASCII text without byte-order marks, and without the zero bytes of UTF-16.
 
-    For files of keys: a backup that went through an editor must not be refused or misread,
-    nor one that was appended to another.
+    This is for key files. A copy that was saved by an editor, or appended to another file, must not
+    be refused or misread.
     """
     return content.translate(None, b"\0\xef\xbb\xbf\xfe\xff")
 
 
 def key_words(content: bytes) -> list[bytes]:
-    """Return the words of a keyring; a key in base64 ends at `=`, also without a line end."""
+    """Split a keyring file into words; a base64 key ends at `=`, even if no line end follows."""
     return ascii_of(content).replace(b"=", b"= ").split()
 
 
@@ -168,7 +169,7 @@ _STRICT: Final = json.JSONDecoder(parse_constant=_refuse_constant)
 
 
 def setting_in(environment: Mapping[str, str], name: str) -> str:
-    """Return the variable `NODESTATE_name`, or else Nomad's, or else ""."""
+    """Return the environment variable `NODESTATE_<name>`, or else `NOMAD_<name>`, or else ""."""
     return environment.get(f"NODESTATE_{name}") or environment.get(f"NOMAD_{name}", "")
 
 

@@ -1,12 +1,12 @@
-"""Wakes blocking reads when an entry touches their keys.
+"""Wakes blocking reads when a log entry changes the data that they watch.
 
-A key is a short tuple: a whole table, one record of it, the records under an id prefix,
-or the allocations of one node. `replica` calls `wake` with the keys that an entry touched,
-after the entry is applied; a blocking read registers first, then reads, then waits, so
+A watch key is a short tuple that names a whole table, one record, the records under an id prefix,
+or a group such as the allocations of one node. The replica calls `wake` with the keys that an entry
+touched, after the entry is applied; a blocking read registers first, then reads, then waits, so
 that no wake-up falls between.
 
-Waking runs no code of the readers, so a reader adds nothing to the cost of an entry but its
-place in a queue. Of that queue, each turn of the event loop wakes only a part.
+Waking runs none of the readers' code, so a reader costs an applied entry only one place in a queue.
+Each turn of the event loop wakes only a part of that queue.
 """
 
 import asyncio
@@ -20,8 +20,8 @@ from nodestate.clock import Clock
 WatchKey = tuple[str, ...]
 
 WOKEN_PER_TURN_MAX: Final = 64
-"""Readers woken in one turn of the event loop. Each may send its answer at once, and this many
-answers take about one slice of work."""
+"""The most readers woken in one turn of the event loop. Each may send its answer at once, and this
+many answers take about one slice of work."""
 
 
 def table_key(table: str) -> WatchKey:
@@ -35,7 +35,7 @@ def record_key(table: str, key: str) -> WatchKey:
 
 
 class Waiter:
-    """One reader's registration, as a context manager."""
+    """One blocking read's registration with a `Watch`, which lasts for a `with` block."""
 
     __slots__ = ("_future", "_is_woken", "_keys", "_watch")
 
@@ -87,7 +87,7 @@ class Waiter:
 
 
 class Watch:
-    """The registered waiters, by key."""
+    """Tracks which blocking reads wait for which keys, and wakes them when those keys change."""
 
     def __init__(self) -> None:
         self._waiters: dict[WatchKey, dict[Waiter, None]] = {}
