@@ -11,6 +11,7 @@ from typing import NamedTuple
 from nodestate.client import Client
 from nodestate.model.allocation import CLIENT_TERMINAL, SERVER_TERMINAL
 from nodestate.model.node import DrainStrategy, Node, NodeStatus
+from nodestate.model.text import NANOSECONDS
 from nodestate.testing.end_states import Json
 from nodestate.testing.states import CONSISTENT, STREAM_S_MAX
 
@@ -96,6 +97,9 @@ def cuts_drain_short(
     """
     if drain is None or node.last_drain is None or node.last_drain.status == "complete":
         return False
+    if node.last_drain.status == "canceled":
+        # No deadline passes after a cancel, whose time is rounded down to whole seconds.
+        at_ns = min(at_ns, node.last_drain.updated_at.ns + NANOSECONDS)
     is_forced = drain.deadline < 0 or 0 < drain.force_deadline.ns <= at_ns
     return not is_forced and bool(_work_on(node, allocations))
 

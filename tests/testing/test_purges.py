@@ -1,10 +1,14 @@
 """What makes a purge one under running work."""
 
+from contextlib import nullcontext
+from types import SimpleNamespace
+
 import pytest
 
 from nodestate.model.node import DrainStrategy, LastDrain, Node, NodeStatus
-from nodestate.model.text import Timestamp
-from nodestate.testing.purges import cuts_drain_short, is_busy
+from nodestate.model.text import NANOSECONDS, Timestamp
+from nodestate.testing import purges
+from nodestate.testing.purges import BusyPurge, cuts_drain_short, is_busy
 
 
 @pytest.mark.parametrize(
@@ -67,3 +71,94 @@ def test_what_cuts_a_drain_short(drain, status, node, allocation, expected):
     )
 
     assert found is expected
+
+
+@pytest.mark.parametrize(
+    ("status", "updated_s", "expected"),
+    [("canceled", 8, True), ("canceled", 9, False), ("draining", 8, False)],
+)
+def test_a_deadline_does_not_pass_after_a_cancel(status, updated_s, expected):
+    drain = DrainStrategy(deadline=1, force_deadline=Timestamp(10 * NANOSECONDS))
+    last = LastDrain(status=status, updated_at=Timestamp(updated_s * NANOSECONDS))
+    node = Node(id="n1", status=NodeStatus.READY, last_drain=last)
+    running = {"NodeID": "n1", "ClientStatus": "running"}
+
+    assert cuts_drain_short(node, [running], drain, 20 * NANOSECONDS) is expected
+
+
+class Log:
+    """A client whose event stream has these entries from index 1 on; `None` is a gap."""
+
+    def __init__(self, entries):
+        self.entries, self.is_open = entries, False
+        self.nodes = self.events = self
+
+    def list(self, _query, per_page):
+        return self
+
+    async def answer(self):
+        return SimpleNamespace(index=len(self.entries))
+
+    def stream(self, *_topics, index, namespace, details):
+        self.next_index, self.has_details, self.is_open = index, details, True
+        return self
+
+    async def __anext__(self):
+        events = self.entries[self.next_index - 1]
+        self.next_index += 1
+        details = SimpleNamespace(time=Timestamp(NOW_NS)) if self.has_details else None
+        return SimpleNamespace(gap=events is None, events=events, details=details)
+
+    async def close(self):
+        self.is_open = False
+
+
+def node_event(kind, status="", drain=None):
+    node = Node(
+        id="n1",
+        name="web1",
+        status=NodeStatus.READY,
+        drain=drain is not None,
+        drain_strategy=drain,
+        last_drain=LastDrain(status=status) if status else None,
+    )
+    return SimpleNamespace(topic="Node", type=kind, record=lambda _: node)
+
+
+def allocation_event(key, desired):
+    fields = {"NodeID": "n1", "ClientStatus": "running", "DesiredStatus": desired}
+    return SimpleNamespace(
+        topic="Allocation", key=key, record=lambda _: fields | {"ID": key}
+    )
+
+
+RUNS, STOPS = allocation_event("web", "run"), allocation_event("web", "stop")
+DRAIN = node_event("NodeDrain", "draining", PATIENT)
+CANCEL = node_event("NodeDrain", "canceled")
+PURGE = node_event("NodeDeregistration")
+CANCELLED_PURGE = node_event("NodeDeregistration", "canceled")
+
+
+@pytest.mark.parametrize(
+    ("entries", "expected"),
+    [
+        ([[RUNS], [PURGE]], [BusyPurge("n1", "web1", True, False)]),
+        ([[RUNS, DRAIN, PURGE]], [BusyPurge("n1", "web1", True, False)]),
+        (
+            [[DRAIN], [STOPS], [CANCEL], [CANCELLED_PURGE]],
+            [BusyPurge("n1", "web1", False, True)],
+        ),
+        ([[RUNS], [STOPS], [PURGE]], []),
+        ([[allocation_event("logs", "run")], [PURGE]], []),
+        ([[RUNS], None, [PURGE]], None),
+    ],
+)
+async def test_purges_are_judged_by_the_events_before_them(
+    entries, expected, monkeypatch
+):
+    log = Log([[RUNS, PURGE], *entries])  # the first entry is of an earlier run
+    monkeypatch.setattr(purges, "Client", lambda *_, **__: nullcontext(log))
+
+    found = await purges.busy_purges_since(1, [], {"logs"}, [], "")
+
+    assert (found, log.is_open) == (expected, False)
