@@ -387,9 +387,8 @@ class Cluster(HttpFaults):
         heard_ids = {one.id for one in listed if one.status not in silent}
         for agents in self._agents:
             absent_ids = set(agents.node_ids) - heard_ids
-            agents.silence(
-                absent_ids
-            )  # or the next heartbeat would make the node ready
+            # Otherwise the agent's next heartbeat would make its node ready again.
+            agents.silence(absent_ids)
             self._agentless_ids |= absent_ids
 
     @fault_block

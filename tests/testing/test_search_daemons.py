@@ -333,6 +333,26 @@ def test_without_another_command_the_report_says_that_nothing_changed(make_bed):
     assert "how the command follows changes: no -meanwhile makes any" in search.gaps()
 
 
+def test_only_a_daemon_without_any_effect_is_doubted(make_bed):
+    def notifies(bed):
+        yield from watches(bed, lambda x: x.call("notify"))
+
+    idle = make_bed(watches)
+    idle.search.learn()
+    assert any("did nothing" in one for one in idle.search.doubts())
+
+    busy = make_bed(notifies)
+    busy.search.learn()
+    assert [*busy.search.doubts()] == []
+
+
+def test_a_daemon_with_changes_to_follow_has_no_such_gap(make_bed):
+    search = make_bed(watches).search
+    search.learn()
+
+    assert not any("follows changes" in one for one in search.gaps())
+
+
 @pytest.mark.parametrize(
     ("wait", "seconds"), [("2s", 2), ("5m", TIMEOUT_S), ("x", TIMEOUT_S)]
 )

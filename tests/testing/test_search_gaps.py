@@ -1,0 +1,209 @@
+"""What a search says beside a verdict: its doubts, its gaps, and the details of a result."""
+
+import asyncio
+
+import pytest
+
+from nodestate.testing.search import Rigour
+from nodestate.testing.trials import SLOW_DRAIN, SLOW_DRAIN_S, Injector, Trial
+from tests.testing.fake_testbed import Bed
+
+REFUSED = Trial("503", 1)
+
+
+def drains(bed):
+    return int(not bed.drain("n1"))
+
+
+def adds(bed):
+    return int(not bed.add("a"))
+
+
+def gaps_of(bed):
+    bed.search.learn()
+    return "\n".join(bed.search.gaps())
+
+
+def test_a_script_that_only_reads_is_not_doubted():
+    search = Bed(lambda bed: int(not bed.read())).search
+    search.learn()
+
+    assert [*search.doubts()] == []
+
+
+@pytest.mark.parametrize(
+    ("program", "seconds", "stubs", "remedy"),
+    [
+        (adds, 10, [], ""),
+        (drains, SLOW_DRAIN_S, [], ""),
+        (drains, 10, ["sleep"], "-stub sleep shortens only calls of the program `sleep`"),
+    ],
+)  # fmt: skip
+def test_only_a_long_drain_may_hide_a_missing_wait(program, seconds, stubs, remedy):
+    gaps = gaps_of(Bed(program, seconds=seconds, stubs=stubs))
+
+    assert gaps.partition("longer than a slow drain (5 s); ")[2] == remedy
+
+
+def test_a_tool_that_calls_an_implied_stub_is_not_told_to_give_one():
+    def program(bed):
+        bed.call("reboot")
+        return drains(bed)
+
+    assert "there is no -stub" not in gaps_of(Bed(program))
+
+
+def test_only_a_tool_on_a_node_is_told_of_shutdown():
+    def program(bed):
+        bed.is_busy_at_exit = bed.stop_delay_s > 0
+        return drains(bed)
+
+    bed = Bed(program)
+    bed.play(SLOW_DRAIN)
+
+    assert not any("-shutdown" in one for one in bed.search.gaps())
+
+
+@pytest.mark.parametrize("is_writer", [False, True])
+def test_a_long_output_is_a_gap_only_of_a_reader(is_writer):
+    def program(bed):
+        bed.printed = None
+        return adds(bed) if is_writer else int(not bed.read())
+
+    assert ("it is over 8 MiB" in gaps_of(Bed(program))) is not is_writer
+
+
+def test_a_slow_drain_that_hangs_judges_neither_calls_nor_purges():
+    def program(bed):
+        bed.drain("n1")
+        bed.call("ssh n1 reboot", busy=True)
+        bed.purge("n1", busy=True, in_drain=True)
+        return None if bed.stop_delay_s else 0
+
+    bed = Bed(program, stubs=["ssh"])
+    bed.play(SLOW_DRAIN)
+
+    assert sum("comes too early" in one for one in bed.search.gaps()) == 2
+
+
+def test_a_run_that_cannot_be_judged_has_still_failed():
+    def program(bed):
+        bed.drain("n1")
+        return int(("node", "n1") not in bed.records)
+
+    bed = Bed(program)
+    bed.lacks_room = True
+
+    assert bed.play(Trial("purge", 1)).verdict == "failed"
+
+
+def test_a_wrong_state_is_told_without_the_check():
+    bed = Bed(lambda x: adds(x) * 0, check=lambda x, **_: int(x.value("a") != 1))
+
+    result = bed.play(REFUSED)
+
+    assert (result.verdict, "check" in result.text) == ("finding", False)
+
+
+def test_a_failed_check_alone_has_no_harms_and_leaves_nothing_behind():
+    def program(bed):
+        return adds(bed) or int(not bed.add("b")) or adds(bed)
+
+    bed = Bed(program, check=lambda x, **_: int(not x.value("b")))
+
+    result = bed.play(Trial("503", 2))
+
+    assert (result.verdict, result.harms, result.left_behind) == ("finding", set(), [])
+
+
+def test_an_unrepeated_warning_would_not_fail_a_strict_search():
+    def program(bed):
+        bed.drain("n1")
+        return int(not bed.purge("n1", in_drain=bed.run_count == 3))
+
+    result = Bed(program).play(SLOW_DRAIN)
+
+    assert (result.verdict, result.fails_strict) == ("unrepeated", False)
+
+
+def test_a_purge_that_is_early_only_once_does_not_mark_the_finding():
+    def program(bed):
+        bed.add("a")
+        return int(not bed.purge("n1", busy=bed.run_count == 3))
+
+    result = Bed(program).play(REFUSED)
+
+    assert (result.verdict, result.has_early_purge) == ("finding", False)
+
+
+@pytest.mark.parametrize("has_work", [False, True])
+def test_a_warning_names_the_flag_that_makes_it_count(has_work):
+    def program(bed):
+        bed.drain("n1")
+        bed.call("ssh n1 sync", busy=bed.stop_delay_s > 0)
+        return 0
+
+    bed = Bed(program, stubs=["ssh"], rigour=Rigour.BASIC, may_add_work=True)
+    bed.has_work = has_work
+
+    result = bed.play(SLOW_DRAIN)
+
+    assert (result.verdict, result.needs_opt_in) == ("warning", False)
+    assert result.needs_strict is not has_work
+
+
+@pytest.mark.parametrize("code", [None, 0])
+def test_only_a_hang_is_excused_under_closed(code):
+    def program(bed):
+        was_closed = bed.records["node", "n1"]["Closed"]
+        bed.close("n1")
+        bed.open("n1")
+        return code if was_closed else 0
+
+    bed = Bed(program, rigour=Rigour.STRICT)
+    bed.client.nodes.set_eligibility = lambda node, _: bed.records["node", node].update(
+        Closed=True
+    )
+    maintenance = bed.maintenance
+    bed.maintenance = lambda: maintenance()._replace(reopened=("n1",))
+    run = bed.run  # the fake is both the testbed and its cluster
+    bed.run = lambda x, *rest: run(x, *rest) if rest else asyncio.run(x)
+
+    bed.play(Trial("closed", 1))
+
+    is_excused = any("a hang under closed" in one for one in bed.search.gaps())
+    assert is_excused is (code is None)
+
+
+def test_a_lack_of_room_excuses_no_run_without_a_purge():
+    bed = Bed(lambda bed: adds(bed) * 0)
+    bed.lacks_room = True
+
+    assert bed.play(REFUSED).verdict == "finding"
+
+
+def test_a_lack_of_room_excuses_no_tool_that_keeps_asking_for_the_purged_node(
+    monkeypatch,
+):
+    monkeypatch.setattr(Injector, "asks_for_missing", True)
+    bed = Bed(
+        lambda x: drains(x) or (0 if ("node", "n1") in x.records else None),
+        rigour=Rigour.STRICT,
+    )
+    bed.lacks_room = True
+
+    assert bed.play(Trial("purge", 1)).verdict == "finding"
+
+
+@pytest.mark.parametrize(
+    ("trial", "text"),
+    [
+        (Trial("fail_read", 0, 1, "/v1/nodes"), "answered 503: exit 1"),
+        (SLOW_DRAIN, "each drain took 5 s: exit 0"),
+        (Trial("closed", 1), "exit 0, with nothing to hit"),
+    ],
+)
+def test_the_text_of_a_tool_without_a_drain_says_what_was_hit(trial, text):
+    bed = Bed(lambda bed: int(not bed.read()) or adds(bed))
+
+    assert bed.play(trial).text.endswith(text)

@@ -1,0 +1,132 @@
+"""When a search adds a task or lets `sleep` wait, and when it turns to the plain scene."""
+
+import pytest
+
+from nodestate.testing.programs import CannotJudgeError
+from nodestate.testing.search import Rigour
+from nodestate.testing.testbed import PLAIN
+from nodestate.testing.trials import Trial
+from tests.testing.fake_testbed import Bed
+
+REFUSED = Trial("503", 1)
+
+
+def idle_bed(program, **how):
+    bed = Bed(program, may_add_work=True, **how)
+    bed.has_work = False
+    return bed
+
+
+def drains(bed):
+    return int(not bed.drain("n1"))
+
+
+def ignores_errors(bed):
+    bed.drain("n1")
+    return 0
+
+
+def test_no_task_is_added_for_a_tool_that_drains_nothing():
+    bed = idle_bed(lambda bed: int(not bed.add("a")))
+
+    bed.search.learn()
+
+    assert bed.run_count == 2
+
+
+def test_a_tool_that_fails_beside_the_task_is_told_so():
+    bed = idle_bed(lambda bed: drains(bed) or int(bed.scene != PLAIN))
+
+    bed.search.learn()
+
+    (gap,) = (one for one in bed.search.gaps() if "a task on the drained" in one)
+    assert gap.endswith("exit 1")
+
+
+def test_the_first_run_beside_the_task_has_the_learned_time_limit():
+    bed = idle_bed(drains)
+
+    bed.search.learn()
+
+    assert bed.limits_s[2:] == [30, 30]
+
+
+def test_files_that_the_first_run_has_written_are_named_after_a_task_is_added(
+    tmp_path, monkeypatch
+):
+    def program(bed):
+        if bed.run_count == 1:
+            (tmp_path / "done").touch()
+        return drains(bed)
+
+    monkeypatch.chdir(tmp_path)
+    bed = idle_bed(program)
+
+    bed.search.learn()
+
+    assert "files, which are not reset between runs: done" in bed.search.gaps()
+
+
+def test_a_missed_fault_is_played_without_the_task_only_until_one_has_hit():
+    bed = idle_bed(drains)
+    missing = Trial("503", 2)
+    bed.search.learn()
+
+    trials = missing, missing, REFUSED, missing
+    are_plain = [bed.search.play(one).scene == PLAIN for one in trials]
+
+    assert are_plain == [True, True, False, False]
+
+
+def test_a_finding_that_needs_the_task_is_a_warning_that_strict_counts():
+    bed = idle_bed(lambda bed: drains(bed) and int(bed.scene == PLAIN))
+
+    result = bed.play(REFUSED)
+
+    assert result.verdict == "warning"
+    assert (result.needs_strict, result.fails_strict) == (True, True)
+
+
+def test_the_plain_scene_is_not_learned_twice():
+    bed = idle_bed(drains)
+    bed.search.learn()
+    run_count = bed.run_count
+
+    bed.search.play(Trial("503", 2))
+
+    assert bed.run_count == run_count + 2
+
+
+@pytest.mark.parametrize(
+    ("trial", "verdict"), [(REFUSED, "warning"), (Trial("503", 2), "unreached")]
+)
+def test_a_tool_that_needs_its_sleeps_is_judged_with_them(trial, verdict):
+    bed = Bed(lambda x: ignores_errors(x) or int(not x.scene.sleeps), stubs=["sleep"])
+
+    assert bed.play(trial).verdict == verdict
+
+
+def test_a_tool_that_fails_in_every_scene_cannot_be_judged():
+    bed = Bed(lambda bed: drains(bed) or 1, stubs=["sleep"])
+
+    with pytest.raises(CannotJudgeError):
+        bed.search.learn()
+
+
+def test_a_later_failure_without_faults_ends_a_search_in_the_plain_scene():
+    bed = Bed(lambda bed: ignores_errors(bed) or int(bed.run_count == 4))
+
+    with pytest.raises(CannotJudgeError):
+        bed.play(REFUSED)
+
+
+def test_sleeps_that_the_tool_cannot_bear_do_not_return_when_the_task_goes():
+    def program(bed):
+        return drains(bed) or int(bed.scene.sleeps)
+
+    bed = idle_bed(program, stubs=["sleep"], rigour=Rigour.STRICT)
+    bed.search.learn()
+
+    bed.search.trials(["fail_read"])  # has no trial, so the task goes
+
+    assert bed.search.play(REFUSED).scene == PLAIN
