@@ -1,13 +1,19 @@
-"""HCL, in its two versions. The package gives no meaning to keys, and reads no file.
+"""Parses HCL, HashiCorp's configuration language, in versions 1 and 2, and evaluates HCL 2.
 
-HCL 1 is what policies and node pools are written in. `tree` has its types and is cheap to
-import; `parser` makes that tree.
+The package gives no meaning to keys, and reads no file.
 
-HCL 2 is what job files are written in. `scanner` and `grammar` make the tree of `syntax`.
-`evaluator` turns its expressions into `values`, with `functions` and their `encodings`;
-`variables` reads the declarations. Every fault is an `HclError` with a place. The size and
-nesting of a text are bounded by the scanner, and all work after it by one `values.Budget`.
-`task_config` evaluates the templates of a task's `config` on its node.
+Policies and node pools are written in HCL 1. `parser` parses it into a syntax tree. The types of
+that tree are in `tree`, which is cheap to import.
+
+Job files are written in HCL 2. `scanner` and `grammar` parse it into the syntax tree of `syntax`.
+`evaluator` turns the tree's expressions into `values`, with the help of `functions` and
+`encodings`. `variables` reads the declarations of variables and locals. `task_config` evaluates the
+templates in a task's `config`, on the task's node. Every error in HCL 2 is an `HclError` that says
+where it is.
+
+The scanner limits the size and nesting of a text, and one `values.Budget` limits all work after
+that. The budget is counted in *steps*. Code *pays* for work by spending steps, and *weighs* a value
+by spending as many as a walk through the whole value costs.
 
 `parser`, `grammar` and `task_config` load a grammar, so import them where they are first needed.
 """

@@ -1,4 +1,7 @@
-"""Values as JSON, YAML and CSV, and the verbs of `format`: spelled as Nomad spells them."""
+"""Converts HCL values to and from JSON and YAML, reads CSV, and implements `format`.
+
+The output is spelled as Nomad spells it.
+"""
 
 import csv
 import io
@@ -51,7 +54,10 @@ def encode_json(value: Value) -> str:
 
 def decode_json(budget: Budget, text: str) -> Value:
     def number(digits: str) -> Value:
-        """Pay at once: the text may be wrong at its end, and then nothing is weighed."""
+        """Parse a number, and charge it to the budget at once.
+
+        If the JSON turns out to be invalid further on, there is no result to charge for.
+        """
         return budget.hidden.weigh(parse_number(digits))
 
     try:
@@ -67,7 +73,7 @@ def decode_json(budget: Budget, text: str) -> Value:
 
 
 def _cleaned(value: Value, depth: int) -> Value:
-    """Replace halves of surrogate pairs, which escapes can spell and UTF-8 cannot."""
+    """Replace lone surrogates by U+FFFD: an escape can spell one, but UTF-8 cannot encode it."""
     if depth > VALUE_DEPTH_MAX:
         raise UnsuitableError(_TOO_DEEP)
     if isinstance(value, list):
@@ -134,11 +140,11 @@ def encode_yaml(value: Value) -> str:
 
 
 def decode_yaml(budget: Budget, text: str) -> Value:
-    """Read one document; tags make no objects."""
+    """Decode one YAML document. A tag never constructs a Python object."""
     import yaml  # noqa: PLC0415
 
     def value_of(node: Any, depth: int) -> Value:
-        budget.spend(1)  # an alias is read again wherever it stands
+        budget.spend(1)  # an alias is expanded again each time it is used
         if depth > VALUE_DEPTH_MAX:
             raise UnsuitableError(_TOO_DEEP)
         if isinstance(node, yaml.SequenceNode):
@@ -157,7 +163,7 @@ def decode_yaml(budget: Budget, text: str) -> Value:
         return pairs
 
     def fetch_token() -> None:
-        # For each token the scanner looks at every bracket that is open.
+        # For each token, PyYAML's scanner looks at every open bracket, so nesting costs extra.
         budget.hidden.spend(loader.flow_level // 4)
         yaml.BaseLoader.fetch_more_tokens(loader)
 
@@ -189,7 +195,7 @@ def _plain_scalar(text: str) -> Value:
 
 
 def _rfc3339(time: re.Match[str]) -> str:
-    """Spell a date or a time as Nomad does, in whole seconds; `""` if it is none."""
+    """Format a YAML date or time as Nomad does, in whole seconds; return `""` if it is invalid."""
     year, month, day, hour, minute, second = (
         int(time[at] or 0) for at in (1, 2, 3, 5, 6, 7)
     )
@@ -229,7 +235,7 @@ _VERB: Final = re.compile(
 
 
 def format_text(budget: Budget, pattern: str, *arguments: Value) -> str:
-    """Fill in the verbs of Go's `printf`."""
+    """Replace the verbs in `pattern`, such as `%s` and `%d`, as Go's `printf` does."""
     at = used = 0
 
     def filled(found: re.Match[str]) -> str:
@@ -261,7 +267,7 @@ def format_text(budget: Budget, pattern: str, *arguments: Value) -> str:
 def _formatted(
     value: Value, verb: str, flags: str, precision: int | None
 ) -> Sequence[str]:
-    """Return the sign, which stands before any padding with zeros, and the rest."""
+    """Format a value for one verb, and return its sign and the rest: zero padding goes between."""
     if verb == "v":
         if "#" in flags or not isinstance(value, str | Fraction):
             return "", encode_json(value)
@@ -286,7 +292,7 @@ def _formatted(
 
 
 def _shortest(number: Fraction) -> str:
-    """Go's `%g`: with an exponent below 0.0001, and from 1e+06 on."""
+    """Format a number as Go's `%g` does: with an exponent below 0.0001, and from 1e+06 on."""
     exact = decimal_of(number)
     if not number or -4 <= exact.adjusted() < 6:
         return as_string(number)

@@ -1,7 +1,8 @@
-"""The functions of Nomad's job files that need nothing but their arguments.
+"""The pure functions of Nomad's job files: those that need nothing but their arguments.
 
-Arguments are weighed before a call, and the result after it. A function whose result or
-work can be much larger than its arguments pays beforehand, from the `Budget`.
+The evaluator charges the `Budget` for the size of the arguments before a call, and for the size of
+the result after it. A function whose result or work can be much larger than its arguments charges
+the budget itself, before it does the work.
 """
 
 import base64
@@ -45,12 +46,12 @@ from nodestate.hcl.values import (
 )
 
 RANGE_MAX: Final = 1024
-"""Nomad's limit too."""
+"""The most values that `range` may return; Nomad has the same limit."""
 PATTERN_BYTES_MAX: Final = 1 << 20
 """The memory that a compiled regular expression may take."""
 _PATTERN_BYTES_PER_STEP: Final = 32
 _STEPS_OF_CLASS: Final = 100
-"""Reading a class of Unicode, such as all letters, from a pattern."""
+"""The cost of parsing one Unicode class in a pattern, such as the class of all letters."""
 
 OF_FILES: Final = (
     "abspath", "basename", "dirname", "file", "filebase64", "fileexists", "fileset",
@@ -62,13 +63,17 @@ Conversion = Callable[[Value], Any]
 
 
 class Function(NamedTuple):
-    """`run` takes the converted arguments: one for each of `takes`, any more by `rest`."""
+    """A function that a file may call, with the conversions of its arguments.
+
+    `takes` has one conversion for each required argument. `rest` converts any further arguments;
+    without it there may be none. `run` is called with the converted arguments.
+    """
 
     run: Callable[..., Value]
     takes: tuple[Conversion, ...] = ()
     rest: Conversion | None = None
     pays: bool = False
-    """Whether `run` takes the budget first."""
+    """Whether `run` takes the budget as its first argument."""
 
     def call(self, budget: Budget, arguments: list[Value], expands: bool) -> Value:
         if expands:
@@ -89,7 +94,7 @@ class Function(NamedTuple):
 
 
 def refusal(span: Span, name: str, known: Iterable[str]) -> HclError:
-    """Return the error for a call of a function that is not there."""
+    """Return the error for a call of a function that is disabled, unsupported or unknown."""
     if name in OF_FILES:
         detail = f'Call to function "{name}" failed: filesystem function disabled.'
         return HclError(span, "Error in function call", detail)
@@ -140,7 +145,8 @@ def _range(budget: Budget, *numbers: Fraction) -> Value:
     if count > RANGE_MAX:
         raise UnsuitableError(f"it would make more than {RANGE_MAX} values")
     if not start.denominator == step.denominator == 1:
-        # Fractions are slow, and one near the end may be too long: then nothing is weighed.
+        # Fractions are slow, so charge for each at once. A late element may be over the limit on
+        # bits, and then there is no result to charge for.
         return List(
             bounded(budget.hidden.weigh(start + at * step)) for at in range(count)
         )
@@ -151,7 +157,7 @@ def _range(budget: Budget, *numbers: Fraction) -> Value:
 
 
 def _characters(text: str) -> str | list[str]:
-    """Return what a reader counts as characters: a letter together with its marks."""
+    """Split a text into the characters that a reader sees: each letter with its combining marks."""
     if text.isascii():
         return text
     starts = [
@@ -210,9 +216,10 @@ _GROUP: Final = re.compile(r"\$(?:(\$)|\{(\w+)\}|(\w+))")
 
 
 def _compiled(budget: Budget, pattern: str) -> Any:
-    """Compile with little memory first, and pay for running out of it.
+    """Compile a regular expression, first with a low memory limit and then with the full one.
 
-    The program's size does not tell the work: a compilation may fail, or drop what it built.
+    Each attempt that runs out of memory is charged to the budget. The size of the compiled program
+    is no measure of the work: a compilation may fail, or discard what it built.
     """
     budget.spend(len(pattern))
     budget.hidden.spend(_STEPS_OF_CLASS * pattern.lower().count(r"\p"))
@@ -272,7 +279,7 @@ def _formatlist(budget: Budget, pattern: str, *arguments: Value) -> Value:
 
 
 def _like(model: Value, elements: Iterable[Value]) -> Value:
-    """Return a list if the model is a list or a map, else a tuple."""
+    """Return the elements as an HCL list if `model` is a list, set or map, and else as a tuple."""
     return List(elements) if isinstance(model, List | Set | Map) else list(elements)
 
 
@@ -301,7 +308,7 @@ def _element(elements: list[Value], at: int) -> Value:
 
 
 def _index(collection: Value, key: Value) -> Value:
-    """Nomad's `index` is `collection[key]`, unlike Terraform's."""
+    """Return `collection[key]`, as Nomad's `index` does; Terraform's has another meaning."""
     if isinstance(collection, dict):
         if as_string(key) in collection:
             return collection[as_string(key)]
@@ -390,7 +397,7 @@ _UUID_SPACES: Final = {"dns": "0", "url": "1", "oid": "2", "x500": "4"}
 
 
 def _uuidv5(space: str, name: str) -> str:
-    """RFC 9562, section 5.5."""
+    """Return the name-based UUID of `name` in the namespace `space` (RFC 9562, section 5.5)."""
     if space in _UUID_SPACES:
         space = f"6ba7b81{_UUID_SPACES[space]}-9dad-11d1-80b4-00c04fd430c8"
     if not re.fullmatch("[0-9a-fA-F]{32}", space := space.replace("-", "")):

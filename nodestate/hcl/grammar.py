@@ -1,8 +1,8 @@
-"""Parses HCL 2 with python-hcl2's grammar, into the tree of `syntax`.
+"""Parses HCL 2 into the syntax tree of `syntax`, with the grammar of the python-hcl2 library.
 
-The library's own parser takes 4 s to compile, and so is cached as a pickle. Nearly all of
-that goes into the places where a line may end. `scanner` settles those, the grammar
-compiles without them in 0.2 s, and nothing is cached on disk.
+The library's own parser takes 4 s to compile, so the library caches it as a pickle. Nearly all of
+that time goes into the grammar's optional line ends. Here `scanner` decides what each line end
+means, so the grammar compiles without them in 0.2 s, and nothing is cached on disk.
 """
 
 import re
@@ -50,7 +50,7 @@ _CLASH: Final = (
     "The module hcl2 is not that of python-hcl2. Another package, such as Checkov's "
     "bc-python-hcl2, has replaced it. Install nodestate into an environment of its own."
 )
-# The library takes `a = 1 b = 2`, and refuses `!!a`; HCL does the opposite.
+# The library's grammar accepts `a = 1 b = 2` and refuses `!!a`; HCL does the opposite.
 _CORRECTIONS: Final = """
 %declare _NL
 %override body: _NL? ((attribute | block) _NL)* (attribute | block)?
@@ -81,7 +81,7 @@ def parse_expression(source: Source) -> Node:
 
 
 class _NoLexer(Lexer):
-    """Keeps lark from compiling the library's terminals; `Scanner` makes the tokens."""
+    """An empty lexer, so that lark does not compile the terminals; `Scanner` makes the tokens."""
 
     def __init__(self, _: object) -> None:
         pass
@@ -176,14 +176,18 @@ def _syntax_error(scanner: Scanner, token: Token, expected: set[str]) -> HclErro
 
 
 class _Text(NamedTuple):
-    """A piece of a template between its sequences, at most one line."""
+    """Literal text in a template, between its `${…}` and `%{…}` sequences; at most one line."""
 
     span: Span
     text: str
 
 
 class _Sequence(NamedTuple):
-    """`${…}` (without `word`) or `%{word …}`, and on which sides it has a `~`."""
+    """An interpolation `${…}` or a directive `%{word …}` in a template.
+
+    `word` is empty for an interpolation. `strips_before` and `strips_after` say on which sides it
+    has a `~`, which removes white space.
+    """
 
     span: Span
     word: str
@@ -193,7 +197,7 @@ class _Sequence(NamedTuple):
 
 
 class _Builder:
-    """Turns lark's tree into ours. A method has the name of its rule, after `_`."""
+    """Turns lark's parse tree into the tree of `syntax`. The method `_x` builds the rule `x`."""
 
     def __init__(self, scanner: Scanner) -> None:
         self._scanner = scanner
@@ -409,7 +413,7 @@ def _strip(pieces: list[Any]) -> None:
 
 
 def _unindent(pieces: list[Any]) -> None:
-    """Remove the smallest indentation; blank lines neither count nor change."""
+    """Remove the common indentation of a heredoc's lines; blank lines neither count nor change."""
     indents: dict[int, int] = {}
     starts_line = True
     for at, piece in enumerate(pieces):
@@ -426,7 +430,10 @@ def _unindent(pieces: list[Any]) -> None:
 def _template(
     span: Span, pieces: Iterator[Any], opener: _Sequence | None, depth: int
 ) -> tuple[Template, _Sequence | None]:
-    """Read pieces up to the directive that ends `opener`; return that one too."""
+    """Build a template from the pieces up to the directive that closes `opener`; return both.
+
+    Without an `opener`, all pieces are read, and the returned directive is `None`.
+    """
     if depth > NESTING_MAX:
         raise LimitError(span, f"Directives are nested over {NESTING_MAX} deep.")
     ends = {"if": ("else", "endif"), "else": ("endif",), "for": ("endfor",)}

@@ -1,7 +1,7 @@
 """A parser for the subset of HCL 1, and of its JSON form, that policies use.
 
-Heredocs and interpolation are not supported. A lone carriage return ends a comment too,
-so a rule that an editor shows below a comment is never swallowed by it. The parser is
+Heredocs and interpolation are not supported. A lone carriage return ends a comment too, so a rule
+that an editor shows on the line below a comment is never read as part of the comment. The parser is
 not recursive; size, depth and token count are bounded while parsing.
 """
 
@@ -18,7 +18,7 @@ from nodestate.hcl.tree import Array, Body, Item, Other, Value, place
 
 TEXT_BYTES_MAX: Final = 64 << 10
 TEXT_WORDS_MAX: Final = 4096
-"""Most tokens in a text; more would take over 0.1 s to parse."""
+"""The most tokens in a text; more would take over 0.1 s to parse."""
 DEPTH_MAX: Final = 12
 _SHOWN_CHARACTERS_MAX: Final = 20
 
@@ -130,7 +130,7 @@ def _body(items: Sequence[Item]) -> Body:
 
 
 def _unquoted(literal: Token) -> str:
-    """Return the text of a literal, with the escapes that HCL and JSON have in common."""
+    """Return a token's text without its quotes, decoding the escapes that HCL and JSON share."""
     if literal[0] != '"':
         return str(literal)
     try:
@@ -149,7 +149,7 @@ def _item(key: Token, value: Value) -> Item:
 
 @v_args(inline=True)
 class _Tree(Transformer[Token, Body]):
-    """Called by the parser for each rule, innermost first: method names are rules."""
+    """Builds the syntax tree during parsing: lark calls each rule's method, innermost first."""
 
     def start(self, *parts: Item | Body) -> Body:
         if len(parts) == 1 and isinstance(parts[0], Body):
@@ -160,7 +160,7 @@ class _Tree(Transformer[Token, Body]):
         return _item(key, value)
 
     def block(self, *parts: Token | Body) -> Item:
-        """Nest the body once per label, innermost last."""
+        """Turn a block into an item, with one nested body per label; the last is innermost."""
         *keys, body = parts
         assert isinstance(body, Body)
         for label in reversed(keys[1:]):

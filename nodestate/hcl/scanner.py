@@ -1,8 +1,9 @@
-"""Cuts HCL 2 into the tokens of python-hcl2's grammar, in linear time.
+"""Splits HCL 2 into the tokens of python-hcl2's grammar, in linear time.
 
-The library's own lexer takes a heredoc for one token, and hands on every line end. Here a
-heredoc is a string like a quoted one, with a token for each line. A line end is a token
-between the items of a body, a comma between those of an object, and nothing elsewhere.
+The library's own lexer makes one token of a whole heredoc, and passes every line end to the parser.
+Here a heredoc is scanned like a quoted string, with a token for each line. A line end becomes a
+token between the items of a body, becomes a comma between the items of an object, and is dropped
+elsewhere.
 """
 
 import re
@@ -16,7 +17,7 @@ from nodestate.hcl.syntax import HclError, LimitError, Source, Span
 
 TOKENS_MAX: Final = 100_000
 NESTING_MAX: Final = 48
-"""Most brackets, blocks and strings inside each other."""
+"""The deepest nesting of brackets, blocks and strings."""
 
 _SIGNS: Final = {
     "==": "DOUBLE_EQ", "!=": "NEQ", "<=": "LEQ", ">=": "GEQ", "&&": "DOUBLE_AMP",
@@ -54,7 +55,7 @@ _DIRECTIVES: Final = frozenset({"if", "else", "endif", "for", "endfor"})
 
 
 class Mode(Enum):
-    """What the scanner is inside of."""
+    """The kind of construct that the scanner is in, which decides how it reads the text."""
 
     BODY = auto()
     OBJECT = auto()
@@ -65,14 +66,14 @@ class Mode(Enum):
 
 
 class Opening(NamedTuple):
-    """Something that is not closed yet, and the token that opened it."""
+    """A block, bracket or string that is not closed yet, and the token that opened it."""
 
     mode: Mode
     token: Token
 
 
 class Scanner:
-    """The tokens of one source. `open` has what is not closed, the outermost first."""
+    """Splits one source into tokens. `open` lists the unclosed constructs, the outermost first."""
 
     def __init__(self, source: Source, mode: Mode) -> None:
         self._source = source
@@ -84,7 +85,7 @@ class Scanner:
         return Span(self._source, token.start_pos or 0, token.end_pos or 0)
 
     def tokens(self) -> Iterator[Token]:
-        """Yield the tokens, `$END` last; `open` changes after a token is taken."""
+        """Yield the tokens, `$END` last. `open` reflects a token once the next is requested."""
         for _ in range(TOKENS_MAX):
             mode = self.open[-1].mode
             is_text = mode is Mode.QUOTES or mode is Mode.HEREDOC
@@ -126,7 +127,10 @@ class Scanner:
         return token
 
     def _is_keyword(self, word: str, mode: Mode) -> bool:
-        """HCL reserves no word: `if` and `in` are names wherever a name fits."""
+        """Say whether a word is a keyword at this position.
+
+        HCL reserves no word: `if` and `in` are names wherever a name fits.
+        """
         if self._last == "DIRECTIVE_START":
             return word in _DIRECTIVES
         if word == "for":
@@ -159,7 +163,7 @@ class Scanner:
         raise HclError(self.span(opener), "Unterminated template string", detail)
 
     def _follow(self, token: Token, mode: Mode) -> None:
-        """Open or close what the token opens or closes; the parser has accepted it."""
+        """Update `open` for a token that the parser has accepted."""
         kind = token.type
         is_text = mode is Mode.QUOTES or mode is Mode.HEREDOC
         if kind in _CLOSERS or (kind == "DBLQUOTE" and is_text):
@@ -182,5 +186,9 @@ class Scanner:
 
 
 def _ends_heredoc(word: str, opener: str) -> bool:
-    """Do not cut the marker out of the opener: it may be long, and the lines many."""
+    """Say whether `word` is the marker that ends the heredoc begun by `opener`.
+
+    The marker is not sliced out of `opener`: that would copy it for each line, and the marker may
+    be long and the lines many.
+    """
     return opener in (f"<<{word}\n", f"<<-{word}\n") and not word.startswith("-")

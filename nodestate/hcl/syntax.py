@@ -14,7 +14,7 @@ _CANDIDATES_MAX: Final = 200
 
 
 class Source(NamedTuple):
-    """A text, and the name that errors give it."""
+    """A source text, and the name by which error messages refer to it."""
 
     name: str
     text: str
@@ -45,9 +45,10 @@ class Span(NamedTuple):
 
 
 class HclError(TextError):
-    """A fault in a file: where, what kind, and in detail.
+    """An error in an HCL file, with its place, a summary and a detail.
 
-    The text is made when it is asked for: counting lines is slow, and `try` drops errors.
+    The message is built only when it is asked for: counting lines is slow, and HCL's `try` discards
+    errors.
     """
 
     def __init__(self, place: Span | str, summary: str, detail: str) -> None:
@@ -60,14 +61,14 @@ class HclError(TextError):
 
 
 class LimitError(HclError):
-    """A file passes a limit on size, depth or work. `try` and `can` do not catch it."""
+    """A file exceeds a limit on size, depth or work. HCL's `try` and `can` do not catch this."""
 
     def __init__(self, place: Span | str, detail: str) -> None:
         super().__init__(place, "Limit exceeded", detail)
 
 
 def quoted(name: str) -> str:
-    """Return a name as errors show it."""
+    """Return a name in quotes for an error message, cut short if it is long."""
     more = "..." if len(name) > _NAME_CHARACTERS_MAX else ""
     return f'"{name[:_NAME_CHARACTERS_MAX]}{more}"'
 
@@ -96,19 +97,23 @@ class Literal(Node, frozen=True):
 
 
 class Name(Node, frozen=True):
-    """The start of a reference: `var`, `local`, an iterator, or a name for run time."""
+    """The first name of a reference: `var`, `local`, a loop variable, or a run-time name."""
 
     name: str
 
 
 class Parentheses(Node, frozen=True):
-    """Kept, because `(name)` is another key than `name`."""
+    """An expression in parentheses. The tree keeps them: as a key, `(name)` differs from `name`."""
 
     inner: Node
 
 
 class Step(NamedTuple):
-    """`.name` and `.0` (kind `.`), `[key]` (kind `[`), or a splat: `.*` and `[*]`."""
+    """One step of a traversal: an attribute, an index or a splat.
+
+    `kind` is `.` for `.name` and `.0`, `[` for `[key]`, and `.*` or `[*]` for a splat, which has no
+    `key`.
+    """
 
     span: Span
     kind: str
@@ -123,19 +128,19 @@ class Traversal(Node, frozen=True):
 
 
 class TupleOf(Node, frozen=True):
-    """`[a, b]`."""
+    """A tuple expression, such as `[a, b]`."""
 
     elements: list[Node]
 
 
 class ObjectOf(Node, frozen=True):
-    """`{ key = value }`."""
+    """An object expression, such as `{ key = value }`."""
 
     pairs: list[tuple[Node, Node]]
 
 
 class Call(Node, frozen=True):
-    """`name(a, b)`; with `expands`, the last argument is followed by `...`."""
+    """A function call, `name(a, b)`. With `expands`, the last argument is followed by `...`."""
 
     name: Name
     arguments: list[Node]
@@ -150,7 +155,7 @@ class Operation(Node, frozen=True):
 
 
 class Conditional(Node, frozen=True):
-    """`condition ? yes : no`, and the directive `if`."""
+    """A conditional: the expression `condition ? yes : no`, or a template's `if` directive."""
 
     condition: Node
     yes: Node
@@ -158,7 +163,7 @@ class Conditional(Node, frozen=True):
 
 
 class Loop(NamedTuple):
-    """`for key, value in collection`; `key` may be empty."""
+    """The head of a loop, `for key, value in collection`. `key` is empty if it is not written."""
 
     key: str
     value: str
@@ -166,7 +171,10 @@ class Loop(NamedTuple):
 
 
 class For(Node, frozen=True):
-    """A `for` expression: of an object if it has a `key`. `groups` is its `...`."""
+    """A `for` expression, which makes an object if it has a `key`, and else a tuple.
+
+    `groups` is true if `...` follows the value, which collects the values of each key in a tuple.
+    """
 
     loop: Loop
     key: Node | None
@@ -176,20 +184,20 @@ class For(Node, frozen=True):
 
 
 class Template(Node, frozen=True):
-    """A text, joined from its parts."""
+    """A string template, whose value is its parts joined together."""
 
     parts: list[Node]
 
 
 class Repetition(Node, frozen=True):
-    """The directive `for` of a template."""
+    """A template's `for` directive, which repeats `body` for each element."""
 
     loop: Loop
     body: Template
 
 
 class Argument(NamedTuple):
-    """`name = value`; `span` is that of the name."""
+    """An argument, `name = value`. `span` covers only the name."""
 
     span: Span
     name: str
@@ -197,7 +205,7 @@ class Argument(NamedTuple):
 
 
 class Block(NamedTuple):
-    """`name "label" { body }`; `span` is that of the name and the labels."""
+    """A block, `name "label" { body }`. `span` covers only the name and the labels."""
 
     span: Span
     name: str
@@ -206,7 +214,7 @@ class Block(NamedTuple):
 
 
 class Body(NamedTuple):
-    """What a file or a block holds."""
+    """The arguments and blocks inside a file or a block."""
 
     arguments: dict[str, Argument]
     blocks: list[Block]

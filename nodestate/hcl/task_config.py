@@ -21,7 +21,8 @@ from nodestate.hcl.values import (
 )
 
 STEPS_MAX: Final = 50_000
-"""For one config, which holds up the agent's event loop. A parsed character is a step."""
+"""The budget for one config, whose evaluation blocks the agent's event loop. Parsing one character
+costs one step."""
 
 _STEPS_OF_PARSING: Final = 20
 _MARKER: Final = "END_OF_THE_TASKS_TEMPLATE"
@@ -45,7 +46,10 @@ _FUNCTIONS: Final = {
 
 
 class ConfigEvaluator(Evaluator):
-    """Evaluates the texts of one config. Whatever fails, or passes the limit, gives `None`."""
+    """Evaluates the templates and expressions in one task's config.
+
+    Each method returns `None` if the evaluation fails, or exceeds `STEPS_MAX`.
+    """
 
     def __init__(
         self, variables: Mapping[str, str], environment: Mapping[str, str]
@@ -56,7 +60,7 @@ class ConfigEvaluator(Evaluator):
         self._roots = _nested(variables) | {"env": Map(environment)}
 
     def template(self, text: str) -> str | None:
-        # The dot keeps a `~}` at the end from taking the heredoc's last line end.
+        # The added dot keeps a `~}` that ends the text from stripping the heredoc's last line end.
         result = self.text(f"<<{_MARKER}\n{text}.\n{_MARKER}\n")
         return result and result.removesuffix(".\n")
 
@@ -83,7 +87,7 @@ class ConfigEvaluator(Evaluator):
 
 
 def _nested(variables: Mapping[str, str]) -> dict[str, Value]:
-    """Make objects of names with dots. As in Nomad, `a.b` hides a text that is named `a`."""
+    """Turn dotted names into nested objects. As in Nomad, `a.b` hides a variable named `a`."""
     roots: dict[str, Value] = {}
     for name, text in variables.items():
         *path, last = name.split(".", VALUE_DEPTH_MAX)

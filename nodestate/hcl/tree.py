@@ -1,8 +1,7 @@
-"""The syntax tree that `parser` produces.
+"""The syntax tree of HCL 1, which `parser` produces.
 
-Items keep their order and duplicates. A labelled block is a nested body:
-`namespace "a" { … }` equals `namespace = { a = { … } }`, as do both JSON forms, with and
-without arrays around objects.
+Items keep their order and duplicates. A labelled block is a nested body: `namespace "a" { … }`
+equals `namespace = { a = { … } }`, as do both JSON forms, with and without arrays around objects.
 """
 
 import msgspec
@@ -23,7 +22,7 @@ class Array(msgspec.Struct, frozen=True):
 
 
 class Other(msgspec.Struct, frozen=True):
-    """A number, boolean or null, which no rule accepts."""
+    """A number, boolean or null, kept as the text that was written."""
 
     text: str
 

@@ -15,48 +15,55 @@ from typing import Any, Final, NamedTuple
 from nodestate.hcl.syntax import LimitError, Span, quoted
 
 STEPS_MAX: Final = 500_000
-"""The work that one file may take: a step is an expression, an element or a short text."""
+"""The most steps for one file. A step is one expression, one element or one short text."""
 HIDDEN_STEPS_PER_STEP: Final = 2
-"""The work inside functions and conversions has a limit of its own, so many times as high."""
+"""The limit of `Budget.hidden`, which counts the work inside functions and conversions, is this
+many times the main limit."""
 CHARACTERS_PER_STEP: Final = 16
 VALUE_DEPTH_MAX: Final = 64
 CHARACTERS_COMPARED_PER_STEP: Final = 1024
 NUMBER_BITS_MAX: Final = 1024
 NUMBER_BITS_PER_STEP: Final = 128
 MARKS_MAX: Final = 100
-"""Most combining marks in a row that are put in order, which takes quadratic time."""
+"""The most combining marks in a row that are normalized: sorting them takes quadratic time."""
 
 _NUMBER: Final = re.compile(
     r"[-+]?(?:[0-9]{1,300}(?:\.[0-9]{0,300})?|\.[0-9]{1,300})(?:[eE][-+]?[0-9]{1,3})?"
 )
 _DIGITS: Final = Context(prec=154)
-"""As many as Nomad's numbers of 512 bits have."""
+"""A precision of as many decimal digits as Nomad's 512-bit numbers have."""
 _BOOLEANS: Final = {"true": True, "1": True, "false": False, "0": False}
 
 Value = Any
 
 
 class List(list[Value]):
-    """A list. As in Nomad, it never equals a tuple such as `[]`."""
+    """An HCL list. As in Nomad, it never equals a tuple such as `[]`."""
 
 
 class Set(list[Value]):
-    """A set, sorted; made by `set_of`."""
+    """An HCL set, kept in sorted order. `set_of` makes one."""
 
 
 class Map(dict[str, Value]):
-    """A map."""
+    """An HCL map, whose elements have one type, unlike those of an object."""
 
 
 class UnsuitableError(Exception):
-    """A value cannot be used so. The evaluator adds the place; the text quotes no value."""
+    """A value has the wrong type or content for its use.
+
+    The message quotes no value. The evaluator adds the place in the file.
+    """
 
 
 class Budget:
-    """Counts the work on one file. `span` is the expression that is being worked on.
+    """Limits the work of evaluating one file: raises `LimitError` when too many steps are spent.
 
-    `hidden` counts what expressions and the sizes of values do not show. It is apart, so
-    that a newly counted cost takes nothing from a file that fitted `STEPS_MAX`.
+    `span` is the expression that is being evaluated, which the error points to.
+
+    `hidden` is a second budget, for work that the number of expressions and the sizes of values do
+    not show. It is separate so that a newly counted cost takes no steps away from a file that
+    fitted `STEPS_MAX`.
     """
 
     def __init__(
@@ -76,18 +83,22 @@ class Budget:
             raise LimitError(self._outer.span, detail)
 
     def spend_on_text(self, characters: int) -> None:
-        """Pay for a text; call it before making one that may be much longer than its parts."""
+        """Spend the steps for a text of this length.
+
+        Call this before building a text that may be much longer than its parts.
+        """
         self.spend(1 + characters // CHARACTERS_PER_STEP)
 
     def spend_on_keys(self, keys: Iterable[str]) -> None:
-        """Pay for comparing keys with others; short ones are free."""
+        """Spend the steps for comparing these keys with others; short keys cost nothing."""
         self.hidden.spend(sum(map(len, keys)) // CHARACTERS_COMPARED_PER_STEP)
 
     def weigh(self, value: Value, depth: int = 0) -> Value:
-        """Pay for a walk through a value, and return it.
+        """Spend the steps for a walk through a whole value, and return the value.
 
-        `[a, a]` costs one step to make and doubles the walk. So everything that walks
-        a value weighs it first, and is then safe from its size and depth.
+        A value can be cheap to make and costly to walk: `[a, a]` takes one step to make, and
+        doubles the walk. So all code that walks a value weighs it first, and is then safe from its
+        size and depth.
         """
         if isinstance(value, str):
             self.spend_on_text(len(value))
@@ -197,7 +208,7 @@ def as_map(value: Value) -> dict[str, Value]:
 
 
 def as_json(value: Value) -> Any:
-    """Return plain lists and dicts, and numbers as Nomad sends them."""
+    """Convert a value to plain lists and dicts for JSON, with numbers as Nomad sends them."""
     if isinstance(value, Fraction):
         if value.denominator == 1 and -(1 << 63) <= value < 1 << 63:
             return value.numerator
@@ -209,7 +220,7 @@ def as_json(value: Value) -> Any:
         and value
         and all(isinstance(one, dict) for one in value.values())
     ):
-        # Nomad drops the keys, and so a `map(object)` serves as a driver's blocks.
+        # Nomad drops the keys of a `map(object)`, so that it serves as a list of a driver's blocks.
         value = [value[key] for key in sorted(value)]
     if isinstance(value, list):
         return [as_json(one) for one in value]
@@ -222,13 +233,16 @@ def as_json(value: Value) -> Any:
 
 
 def identity(value: Value) -> Any:
-    """Return what is equal for equal values; in Python alone, `true` would equal 1."""
+    """Return a hashable key that is equal for values that are equal in HCL.
+
+    Comparing the values themselves would not do: in Python, `True` equals 1.
+    """
     if isinstance(value, list):
         return type(value), *map(identity, value)
     if isinstance(value, dict):
         return type(value), *((key, identity(value[key])) for key in sorted(value))
     if isinstance(value, Fraction):
-        return Fraction, str(value)  # whose hash, unlike a number's, cannot be chosen
+        return Fraction, str(value)  # a number's hash could be made to collide
     return value
 
 
@@ -237,7 +251,7 @@ def distinct(elements: Iterable[Value]) -> list[Value]:
 
 
 def set_of(elements: Iterable[Value]) -> Set:
-    """Return the set of elements that have one type."""
+    """Return a sorted set of the elements, which must all have the same type."""
     return Set(sorted(distinct(elements), key=_rank))
 
 
@@ -264,7 +278,11 @@ def pairs_of(collection: Value) -> Iterable[tuple[Value, Value]]:
 
 
 class Type(NamedTuple):
-    """`inner` is the elements' type, a list of types for a tuple, a dict for an object."""
+    """An HCL type, such as `string` or `list(number)`.
+
+    `inner` is the element type of a list, set or map, a list of types for a tuple, and a dict of
+    types for an object.
+    """
 
     kind: str
     inner: Any = None
@@ -335,7 +353,7 @@ def unify(types: Sequence[Type]) -> Type:
 def unified(
     budget: Budget, elements: Iterable[Value], wanted: Type = ANY
 ) -> list[Value]:
-    """Convert elements to `wanted`, and where that leaves it open, to one type."""
+    """Convert the elements to `wanted`, and then to one common type where `wanted` has `any`."""
     converted = [convert(budget, one, wanted) for one in elements]
     if wanted.kind in _CONVERSIONS:
         return converted
@@ -346,7 +364,10 @@ def unified(
 def convert(
     budget: Budget, value: Value, wanted: Type, *, is_exact: bool = False
 ) -> Value:
-    """With `is_exact`, `wanted` came from `unify`, and elements need no second look."""
+    """Convert a value to the type `wanted`, or raise `UnsuitableError`.
+
+    `is_exact` says that `wanted` came from `unify`, so the elements need not be unified again.
+    """
     kind, inner = wanted
     if value is None or kind == "any":
         return value
@@ -363,7 +384,7 @@ def convert(
             raise UnsuitableError(f"a tuple of {len(inner)} elements is required")
         return [*map(each, elements, inner)]
     if inner.kind not in PRIMITIVES and (kind == "set" or not is_exact):
-        # To sort or unify is one more walk through all that is below, at each level.
+        # Sorting or unifying walks through all nested values once more, at each level of nesting.
         budget.hidden.weigh(value)
     if is_exact:
         elements = [each(one, inner) for one in elements]

@@ -1,4 +1,4 @@
-"""The blocks `variable`, `variables` and `locals`, and the values given from outside."""
+"""Reads a file's `variable`, `variables` and `locals` blocks, and values given from outside."""
 
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -39,9 +39,10 @@ DECLARATIONS: Final = ("variable", "variables", "locals")
 
 
 class Inputs(NamedTuple):
-    """Values for variables; of these three the later wins.
+    """The values that a file's variables are given from outside the file.
 
-    With `is_strict`, a file or a flag may not set a variable that is not declared.
+    `flags` override `files`, which override `environment`. With `is_strict`, a file or a flag may
+    not set a variable that is not declared.
     """
 
     environment: Mapping[str, str] = MappingProxyType({})
@@ -141,7 +142,7 @@ class _Variables:
         self._values[name] = self._evaluator.read(node, {}, conversion, summary)
 
     def finish(self) -> None:
-        """Hand the values to the evaluator, once each variable has a valid one."""
+        """Check that each variable has a value, give the values to the evaluator, and validate."""
         evaluator = self._evaluator
         for name, variable in self._declared.items():
             if name not in self._values:
