@@ -1,11 +1,15 @@
-"""Ansible's inventory in JSON: what `ansible-inventory --list` prints, and what a script gives it.
+"""Reads and writes Ansible's inventory in JSON.
 
-No variable is read but the address. Ansible may print a vault's contents, and every token with
-`node:read` reads a node's metadata.
+The input is what `ansible-inventory --list` prints. The output is what an inventory script gives to
+Ansible.
 
-Ansible evaluates `{{ }}` in an inventory, and obeys variables such as `ansible_ssh_common_args`.
-So each value is written as unsafe text, and each key gets the prefix `meta_`. Otherwise whoever
-can name or tag a node could run commands on the machine where Ansible runs.
+Of a host's variables, only the address is imported. The others may hold a vault's contents, which
+Ansible may print, and every token with `node:read` can read a node's metadata.
+
+Ansible evaluates `{{ }}` in an inventory, and obeys variables such as `ansible_ssh_common_args`. So
+each exported value is marked as unsafe, which Ansible does not evaluate, and each metadata key gets
+the prefix `meta_`. Otherwise whoever can name or tag a node could run commands on the machine where
+Ansible runs.
 """
 
 import re
@@ -36,7 +40,8 @@ _UNSAFE: Final = "__ansible_unsafe"
 _PORTS: Final = frozenset({"ansible_port", "ansible_ssh_port"})
 _IMPLICIT: Final = frozenset({"all", "ungrouped"})
 _RESERVED: Final = _IMPLICIT | {"_meta", "localhost", "127.0.0.1"}
-"""A host called `localhost` would get the tasks that a playbook means for the controller."""
+"""Names that no exported host or group may have. A host called `localhost` would get the tasks that
+a playbook means for the controller."""
 _HOST: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")
 _IPV4: Final = re.compile(r"\d+(\.\d+){3}")
 
@@ -69,7 +74,7 @@ def read_inventory(document: dict[str, Any], told: MachineList) -> None:
             "exported inventory uses another port; Meta.probe_port sets that of the probe"
         )
     unusable = []
-    # A host without variables is only in its groups.
+    # A host without variables is listed only in its groups, and not in `hostvars`.
     for name in dict.fromkeys([*groups, *variables]):
         own = _map(variables, name)
         fields = {NAME: name, GROUPS: ",".join(sorted(groups[name])) or None}
@@ -91,7 +96,7 @@ def read_inventory(document: dict[str, Any], told: MachineList) -> None:
 
 
 def _groups_by_host(document: dict[str, Any]) -> defaultdict[str, set[str]]:
-    """Return each host's groups, with those that it is in through their children."""
+    """Return each host's groups, including those that contain it through a child group."""
     names = [one for one in document if one != "_meta"]
     hosts = {group: _members(document, group, "hosts") for group in names}
     children = {group: _members(document, group, "children") for group in names}
@@ -142,7 +147,10 @@ def _unwrapped(value: Any) -> Any:
 
 
 class _Label(NamedTuple):
-    """What a group or a variable stands for. `value` is `None` for the nodes without one."""
+    """The node field and value that an exported group or variable is named after.
+
+    `value` is `None` for the group of the nodes that lack the field.
+    """
 
     field: str
     value: str | None
@@ -185,10 +193,11 @@ def inventory_of(nodes: Sequence[Entry], group_by: Sequence[str]) -> dict[str, A
 
 
 def _distinct_names(labels: Collection[_Label]) -> dict[_Label, str]:
-    """Give each label a name that Ansible accepts, and no two labels the same.
+    """Give each label a name that Ansible accepts, and no two labels the same name.
 
-    Of `web_app` and `web-app`, the first needs no change and keeps its name. The other gets a
-    hash of itself behind, which does not depend on the rest of the fleet as a number would.
+    `web_app` and `web-app` would both become `web_app`. The first needs no change, and keeps its
+    name. The other gets a hash of its label as a suffix: unlike a counter, the hash does not depend
+    on the rest of the fleet.
     """
     claims: defaultdict[str, list[_Label]] = defaultdict(list)
     for label in labels:
@@ -220,13 +229,18 @@ def _distinct_names(labels: Collection[_Label]) -> dict[_Label, str]:
 
 
 def _host_names(nodes: Sequence[Entry], groups: Collection[str]) -> Mapping[str, str]:
-    """Return each node's host by its id: the name, unless that means something else too."""
+    """Return the host name for each node id: the node's name, or its id if the name is unusable.
+
+    A name is unusable if it is no plain host name, or if it also means something else, such as a
+    group or another node.
+    """
     taken = {*_RESERVED, *groups, *(node["ID"] for node in nodes)}
     counts = Counter(node[NAME] for node in nodes)
     hosts = {}
     for node in nodes:
         name = node[NAME]
-        # No two external nodes share a name, and an agent must not take theirs away.
+        # No two external nodes share a name. If an agent's node has the same name, the external
+        # node keeps it.
         is_own = node["External"] or counts[name] == 1
         is_other_address = _IPV4.fullmatch(name) and name != node[ADDRESS]
         is_usable = _HOST.fullmatch(name) and name not in taken and not is_other_address

@@ -1,8 +1,8 @@
-"""Values as cells of a CSV file, and back.
+"""Converts values to the cells of a CSV file, and back.
 
-A value gets an apostrophe in front if a spreadsheet would run it as a formula or drop digits of
-it, or if our own reader would trim it or take it for something else. The reader removes only such
-an apostrophe, so `'s-Hertogenbosch` in somebody's sheet stays as it is.
+A value gets an apostrophe in front if a spreadsheet would run it as a formula or drop some of its
+digits, or if our own import would trim it or take it for something else. The import removes an
+apostrophe only in those cases, so `'s-Hertogenbosch` in somebody's sheet stays as it is.
 """
 
 import re
@@ -27,19 +27,20 @@ ERROR_VALUE: Final = re.compile(
 ADDRESS_HEADING: Final = re.compile(
     r"ip(v[46])?|(ip(v[46])?.?)?addr(ess)?", re.IGNORECASE
 )
-"""In place of an address, this shows that another table begins."""
+"""A heading such as `IP`. Found in place of an address, it shows that another table begins."""
 TOTALS: Final = re.compile(
     r"((grand |sub-?)?total[es]?|sum|summe|gesamt|count)([: ].*)?"
     r"|\(?\d+ (row|record|item|machine|server|host|device)s?\)?",
     re.IGNORECASE,
 )
 NOTE: Final = re.compile(r"^[*(]|: |\s\S{1,64}\.$|[:]$|[;|\t]")
-"""The signs of a sentence, or of a whole row with another separator."""
+"""Matches a cell that looks like a sentence, or like a whole row with another separator."""
 
 _INVISIBLE: Final = "\ufeff\u200b\u200e\u200f\x1a"
 _FORMULA_SIGN: Final = r"[=+\-@\uff1d\uff0b\uff0d\uff20]"
 _LOSES_DIGITS: Final = re.compile(r"0\d+|\d{12,}|\d+[.,]\d*0|\d+[eE]\d+")
-# Where a spreadsheet expects semicolons or tabs, it begins a new cell in the middle of ours.
+# A spreadsheet that splits at semicolons or tabs begins a new cell in the middle of ours, and a
+# formula could start there.
 _INNER_START: Final = r"(?<=[;\t\r\n])"
 _BEFORE_FORMULA: Final = rf"""(?='*[ "]*{_FORMULA_SIGN})"""
 _FORMULA: Final = re.compile(_BEFORE_FORMULA)
@@ -48,7 +49,10 @@ _INNER_APOSTROPHE: Final = re.compile(f"{_INNER_START}'{_BEFORE_FORMULA}")
 
 
 def trimmed(cell: str) -> str:
-    """Return a cell without the differences that nobody sees, such as the two encodings of `ü`."""
+    """Return a cell without white space or invisible characters at its ends, in Unicode's NFC.
+
+    That removes the differences that nobody sees, such as the two encodings of `ü`.
+    """
     return unicodedata.normalize("NFC", cell.strip().strip(_INVISIBLE).strip())
 
 
@@ -71,7 +75,7 @@ def from_cell(cell: str, field: str = "") -> str | None:
 
 
 def _needs_apostrophe(cell: str, field: str) -> bool:
-    # Apostrophes in front do not count, so a value that looks marked is marked once more.
+    # Leading apostrophes are ignored, so a value that already looks escaped gets one more.
     text = cell.lstrip("'")
     if not text or text != trimmed(text) or "\r" in text:
         return True

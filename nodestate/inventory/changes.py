@@ -1,7 +1,8 @@
-"""What to register for a machine of a list, and what that changes of its node.
+"""Builds the registration for a machine of a list, and finds what it would change in the node.
 
-A registration replaces a node, but a row changes only the fields that it has. So the row is laid
-over the node as it is now. To that end, and to compare them, nodes are flat maps of their fields.
+A registration replaces a whole node, but a row should change only the fields that it has. So the
+row's fields are merged into the node's current fields. For merging and comparing, a node is
+represented as a flat map from field to text.
 """
 
 from collections import defaultdict
@@ -40,13 +41,14 @@ from nodestate.model.text import quoted
 from nodestate.wire.nodes import APPLIED_KEYS, NodeSent
 
 Fields = Mapping[str, str]
-"""The fields of a node that are set, and do not have their default."""
+"""A node as a flat map from field to text, without the fields that are unset or have their
+default."""
 
 KNOWN_FIELDS: Final = (
     *SHEET_FIELDS, "External", "ModifyIndex", "Meta", "Attributes", "Links", "NodeResources",
     "HTTPAddr", "Drivers", "HostVolumes",
 )  # fmt: skip
-"""What `KnownNode.of` needs of a node."""
+"""The fields of a node that `KnownNode.of` needs."""
 VALUE_SHOWN_MAX: Final = 80
 
 _PORTS: Final = f"Meta.{PORT_KEY}"
@@ -56,20 +58,23 @@ _AMOUNTS: Final = {
     "MemoryMB": ("Memory", "MemoryMB"),
     "DiskMB": ("Disk", "DiskMB"),
 }
-"""The resources that have a flag, with their paths. The field `NodeResources` has the rest."""
+"""The resources that have a command-line flag, with their paths in `NodeResources`. The field
+`NodeResources` holds all other resources, as JSON."""
 
 
 class KnownNode(msgspec.Struct, frozen=True, kw_only=True):
-    """A node as the servers have it."""
+    """A node that is already registered, as the servers have it."""
 
     id: str
     modify_index: int
     is_external: bool
     registered: Fields
     applied: Fields = {}
-    """What `node meta apply` has set. Until `with_meta`, those keys count as registered."""
+    """The metadata that `node meta apply` has set. Until `with_meta` is called, those keys are
+    counted in `registered`."""
     applied_keys: AppliedMeta | None = None
-    """`None` if the list of nodes has not told: its server is old, or a real agent keeps them."""
+    """Which keys `node meta apply` has set. `None` if the list of nodes did not say: the server is
+    of an older release, or the node has a real agent, which keeps those keys itself."""
 
     @classmethod
     def of(cls, entry: Entry) -> Self:
@@ -123,7 +128,10 @@ class MachineChange(msgspec.Struct, frozen=True, kw_only=True):
         return self.known is not None and self.wanted == self.known.registered
 
     def differences(self) -> Iterator[tuple[str, str | None, str | None]]:
-        """Yield each field that a reader will see change, with its old and its new value."""
+        """Yield each field whose visible value will change, with its old and its new value.
+
+        A key that `node meta apply` has set is skipped: the applied value stays in force.
+        """
         before = self.known.registered if self.known else {}
         applied = self.known.applied if self.known else {}
         for field in {**before, **self.wanted}:
@@ -147,13 +155,14 @@ def change_for(
         after = {**before, **given, **applied}
         address = after.get(ADDRESS)
         if TTL in flags and not probe_target(address, after.get(_PORTS)):
-            # With a TTL, a node that nothing probes would go down, and stay down. But if probers
-            # have already skipped the node, another tool keeps its TTL alive.
+            # With a TTL, a node that nothing probes would go down, and stay down, so the flag's TTL
+            # is not applied. But if probers already skipped the node before this change, another
+            # tool renews its TTL, so the old TTL is kept.
             old_ports = applied.get(_PORTS, before.get(_PORTS))
             was_skipped = address and not probe_target(address, old_ports)
             given[TTL] = cells.get(TTL, before.get(TTL) if was_skipped else None)
         if known:
-            given.pop("Status", None)  # it is only for a new node
+            given.pop("Status", None)  # only a new node takes a status
         body = _body_of({**before, **given})
     try:
         sent = (

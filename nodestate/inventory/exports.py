@@ -1,4 +1,4 @@
-"""Nodes as the rows of a table, and as a CSV file that can be registered again."""
+"""Exports nodes as the rows of a table, and as a CSV file that can be registered again."""
 
 import csv
 import io
@@ -21,14 +21,17 @@ _MILLISECOND_NS: Final = 1_000_000
 
 
 def ttl_text(ns: int) -> str:
-    """Return a TTL as a duration that reads back exactly; "" for none."""
+    """Return a TTL as a duration that parses back to exactly `ns`; "" if there is no TTL."""
     if ns % _MILLISECOND_NS:
         return f"{ns}ns"
     return format_duration(ns) if ns else ""
 
 
 def value_of(node: Entry, field: str) -> str | None:
-    """Return a field as text, or `None` if it is unset. Only a map's value can be empty text."""
+    """Return a node's field as text, or `None` if it is unset.
+
+    Only an entry of a map, such as `Meta.rack`, can be `""`: any other empty field counts as unset.
+    """
     name, is_of_map, key = field.partition(".")
     value = node.get(name)
     if value is None:
@@ -44,7 +47,7 @@ def value_of(node: Entry, field: str) -> str | None:
 
 
 def sheet_fields(nodes: Sequence[Entry]) -> list[str]:
-    """Return the columns of a whole sheet; raise `TextError` if it would be over a limit."""
+    """Return the columns of a full export; raise `TextError` if the sheet would be over a limit."""
     keys = {key for node in nodes for key in node["Meta"] or ()}
     fields = [*SHEET_FIELDS, *(f"Meta.{key}" for key in sorted(keys))]
     check_size(0, len(fields), len(fields) * len(nodes))
@@ -52,9 +55,10 @@ def sheet_fields(nodes: Sequence[Entry]) -> list[str]:
 
 
 def csv_of(headings: Sequence[str], rows: Iterable[Sequence[str | None]]) -> str:
-    """Return a CSV file without its last line end, in which no cell is a formula."""
+    """Return the text of a CSV file in which no cell is a formula, without the last line end."""
     buffer = io.StringIO()
-    # The writer quotes a cell only for the characters of its own line end, so it keeps both.
+    # The writer quotes a cell with CR or LF only if its line terminator has that character. So it
+    # is given CRLF, which is then removed from each row.
     writer = csv.writer(buffer, lineterminator="\r\n")
     cells = (map(to_cell, row, headings) for row in rows)
     lines = []

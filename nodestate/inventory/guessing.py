@@ -1,10 +1,11 @@
-"""Finds the columns of a table without known headings by their values.
+"""Guesses the columns of names and addresses from their values, in a table without known headings.
 
-A column *tells the rows apart* if its different values are more than half of the rows. The addresses
-are the first column of IP addresses that does so, and the names are such a column right beside it.
+A column *tells the rows apart* if it has more than half as many distinct values as there are rows.
+The address column is the first column of IP addresses that tells the rows apart. The name column
+must tell them apart too, and be right beside the address column.
 
-Many lists have a user and a password to the right of the address. So a column there is taken only
-if its heading says that it has names. No message quotes a cell of a machine.
+Many lists have a user and a password to the right of the address. So a column on that side is taken
+only if its heading says that it has names. No message quotes a cell of a machine's row.
 """
 
 import re
@@ -28,11 +29,12 @@ from nodestate.inventory.machines import ADDRESS
 from nodestate.inventory.sheets import Row
 
 SAMPLE_ROWS_MAX: Final = 1000
-"""The guess is made from so many rows at the top."""
+"""The guess uses at most this many rows from the top of the table."""
 
 _MAC_ADDRESS: Final = re.compile(r"(?i)[0-9a-f]{2}([:.-]?[0-9a-f]{2}){5}")
 _NOT_OF_NAMES: Final = re.compile("user|nutzer|login|type|platform|vendor")
-"""Headings of columns whose values may differ in each row of a short list."""
+"""Headings of columns that hold no names, although in a short list each row may have a different
+value."""
 _ABOVE_ADDRESSES: Final = re.compile(
     r"(?<![a-z])(([a-z]{3,}|v)?ip(s|v[46])?\d*|[a-z]{,20}(addr|adre)[a-z]*\d*|(ip)?adr"
     r"|host(name)?|server|serveur|servidor|target|destination|endpoint|interface|loopback\d*"
@@ -40,12 +42,14 @@ _ABOVE_ADDRESSES: Final = re.compile(
     r"|cim|endereco|direccion|indirizzo|osoite|alamat|naslov|đia_chi)(?![a-z\d])"
     r"|адрес|хост|διε.+θυνση|כתובת|عنوان|آدرس|पता|ที่อยู่|地址|位址|主机|アドレス|ホスト|주소|아이피"
 )
-"""Whole words in the heading of addresses, as `words_of` gives them: `fileserver` is a host."""
+"""Words that suggest a heading of addresses, in the form that `words_of` returns. Only whole words
+match, since `fileserver` is a host."""
 _LACK_OF_ADDRESS: Final = re.compile(
     r"^((no|without|keine?|ohne|sans|pas|sem|sin|senza|geen|нет|без|needs?|via|vo)_|无)"
     r"|(^|_)(not|only|down|offline|unknown|unreachable|missing|pending|tbd|dynamic|dhcp)(_|$)"
 )
-"""`No IP` and `VoIP` stand for an address, but `IP No` is a heading."""
+"""Words for a missing address. `No IP` and `VoIP` are written in place of an address, but `IP No`
+is a heading."""
 _USUAL_HEADING: Final = re.compile(
     r".*name|nom(e|bre)?|.*naam|namn|navn|nazwa|nazev|nimi|nama|имя|.*(名|名称|名前|名字)|이름"
     r"|название|نام|ชื่อ|asset|label|alias|id|gerat|bezeichnung|устройство|设备|機器"
@@ -55,7 +59,11 @@ _LETTER: Final = re.compile(r"[^\W\d_]")
 
 
 class Guess(NamedTuple):
-    """The likeliest columns, counted from 0. With a `doubt`, they are only advice."""
+    """The likeliest columns of names and addresses, counted from 0.
+
+    `doubt` says why the guess is uncertain. If it is set, the columns are only suggested to the
+    user.
+    """
 
     name: int
     address: int
@@ -116,7 +124,7 @@ def guess_columns(top: Sequence[Row], *, is_cut_at_spaces: bool) -> Guess | None
 
 
 class _Columns:
-    """The different values in each column of the rows that are machines."""
+    """The distinct values in each column of a table's machine rows."""
 
     def __init__(self, rows: Sequence[Row]) -> None:
         self._rows = rows
@@ -129,7 +137,7 @@ class _Columns:
                     self.values[position].add(cell)
 
     def would_merge_machines(self, name: int, address: int) -> bool:
-        """Say whether over a tenth of the machines would be lost under another's name."""
+        """Say whether these columns would lose over a tenth of the machines to duplicate names."""
         pairs = {(_cell(row, name), _cell(row, address)) for row in self._rows}
         names = [one for one, _ in pairs if one]
         return 10 * (len(names) - len({*names})) > len(names)
@@ -146,7 +154,7 @@ class _Columns:
 
 
 def _has_headings(row: Row, address: int, columns: _Columns) -> bool:
-    """Tell headings from a title, and from a first machine that has no IP address."""
+    """Say whether a row has headings, and is not a title or a machine without an IP address."""
     heading = _cell(row, address)
     if len(row.filled) < columns.first_width or not heading.isprintable():
         return False
@@ -159,7 +167,7 @@ def _has_headings(row: Row, address: int, columns: _Columns) -> bool:
     if any(cell in columns.values.get(n, ()) for n, cell in enumerate(cells)):
         return False
     if any(cell == heading or cell[-1:].isdigit() for cell in cells[:address]):
-        return False  # `target,target` and `web1,YOUR_IP`
+        return False  # machines, as in `target,target` and `web1,YOUR_IP`
     # Only their words tell the headings `Switch,Mgmt` from the machine `NAS,Offline`.
     words = words_of(heading)
     if _ABOVE_ADDRESSES.search(words) and not _LACK_OF_ADDRESS.search(words):
@@ -172,10 +180,13 @@ def _has_headings(row: Row, address: int, columns: _Columns) -> bool:
 def _choose_names(
     columns: _Columns, address: int, headings: Row | None, above: Sequence[Row]
 ) -> tuple[int, str]:
-    """Return the column of names, or else that of the addresses, and any doubt."""
+    """Return the column of names, and the reason to doubt that choice or `""`.
+
+    If no column seems to have names, the column of addresses is returned.
+    """
 
     def is_ruled_out(position: int) -> bool:
-        labels = (_cell(row, position) for row in above)  # a comment may have them too
+        labels = (_cell(row, position) for row in above)  # headings may be in a comment
         return any(looks_secret(x) or _NOT_OF_NAMES.search(plain(x)) for x in labels)
 
     def is_called_name(position: int) -> bool:

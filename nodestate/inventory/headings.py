@@ -23,11 +23,11 @@ from nodestate.inventory.sheets import Row
 from nodestate.model.text import quoted
 
 TITLE_ROWS_MAX: Final = 50
-"""The headings are among so many rows at the top, not counting empty ones."""
+"""The headings are looked for in this many rows at the top, not counting empty rows."""
 HEADINGS_SHOWN_MAX: Final = 100
 
 Chosen = Mapping[str, str]
-"""The user's choice of columns: for a field, a heading or a column's number."""
+"""The user's `-column` flags: for each field, a heading or a column's number."""
 
 KNOWN: Final = {
     NAME: (
@@ -43,11 +43,13 @@ KNOWN: Final = {
     ),
     DATACENTER: ("datacenter", "datacentre"),
 }  # fmt: skip
-"""The headings of each field, as `plain` gives them. The first that a table has is taken."""
+"""The known headings of each field, as `plain` returns them, best first: the first one that a table
+has is used."""
 _NAME_IF_FIRST: Final = re.compile(
     r"(host|server|machine|device|computer|node|fqdn)s?|(host)?names"
 )
-"""Further right, such a column is another machine: in a list of VMs, `Host` is the hypervisor."""
+"""Headings that mean the name only in the first column with a heading. Further right they mean
+another machine: in a list of VMs, `Host` is the hypervisor."""
 _AS_EXPORTED: Final = re.compile(rf"({TTL}|NodeClass|NodePool)\Z|(Meta|Attributes)\.")
 _SECRET: Final = re.compile(
     r"pass_?(w|phrase|code)|pwd|pswd|secret(?!ar)|token|credential|community"
@@ -65,7 +67,7 @@ class Column(NamedTuple):
 
 
 def plain(heading: str) -> str:
-    """Return a heading without what people vary: case, spaces and marks."""
+    """Return a heading without what people vary: case, accents, spaces and punctuation."""
     return re.sub(r"[\s_.:#*-]", "", _folded(trimmed(heading)))
 
 
@@ -76,14 +78,14 @@ def _folded(text: str) -> str:
 
 
 def meta_key(heading: str) -> str:
-    """Return the key for a heading, such as `serial_number`; "" if it has no letter or digit."""
+    """Return a heading's metadata key, such as `serial_number`; "" if it has no letter or digit."""
     kept = (one if f"a{one}".isidentifier() else " " for one in _folded(heading))
     key = "_".join("".join(kept).split()).strip("_")
     return key if not key or key.isidentifier() else f"column_{key}"
 
 
 def words_of(heading: str) -> str:
-    """Return `meta_key`, but with `_` also between the words of `apiKey`."""
+    """Return a heading's `meta_key`, but with camel case split too: `apiKey` gives `api_key`."""
     return meta_key(re.sub("(?<=[a-z])(?=[A-Z])", " ", heading))
 
 
@@ -113,12 +115,15 @@ def is_host_ip(value: str) -> bool:
 
 
 def column_number(choice: str) -> int:
-    """Return the number that a choice of a column gives, from 1; 0 if it gives a heading."""
+    """Return the column number in a `-column` value, counted from 1; 0 for a heading."""
     return int(choice) if re.fullmatch("[0-9]{1,5}", choice) else 0
 
 
 def positions(field: str, headings: Sequence[str], chosen: Chosen) -> list[int]:
-    """Return the columns with the field's best heading; more than one is an ambiguity."""
+    """Return the positions of the columns that best fit a field; more than one is an ambiguity.
+
+    The user's choice decides if there is one, and otherwise the known headings do.
+    """
     choice = chosen.get(field)
     if choice == "":
         return []
@@ -138,17 +143,18 @@ def positions(field: str, headings: Sequence[str], chosen: Chosen) -> list[int]:
 
 
 class HeadingRow(NamedTuple):
-    """A row that may have the headings. Of several, the one with the highest `rank` has."""
+    """A candidate for a table's row of headings. The candidate with the highest `rank` wins."""
 
     rank: tuple[bool, int, int]
     row: Row
 
 
 def find_header(top: Sequence[Row], chosen: Chosen) -> HeadingRow | None:
-    """Return the headings among a sheet's first rows.
+    """Return the row of headings among a sheet's first rows, or `None` if there is none.
 
-    A title may have the word `Name` too, and a machine's row the word `VM`. So the first row with
-    headings for both name and address wins, or else the widest row that is below no equal.
+    A title may contain the word `Name` too, and a machine's row the word `VM`. So the first row
+    with headings for both name and address wins. Failing that, the widest row with a heading for
+    the name wins, provided that it is wider than every row above it.
     """
     by_heading = {field: one for field, one in chosen.items() if not column_number(one)}
     found = None
@@ -156,7 +162,8 @@ def find_header(top: Sequence[Row], chosen: Chosen) -> HeadingRow | None:
     is_below_ip = False
     for row, below in zip(top, [*top[1:], Row(0, [])], strict=False):
         is_below_ip = is_below_ip or any(map(is_host_ip, row.without_comment().filled))
-        # `#` alone may head a column of numbers.
+        # Below an IP address, skip comments. `#` alone is no comment: it may be the heading of a
+        # column of numbers.
         if is_below_ip and re.match(r"#.", "".join(row.filled[:1])):
             continue
         width = len(row.filled)
@@ -180,7 +187,10 @@ def listed(headings: Sequence[str]) -> str:
 def columns_of(
     cells: Sequence[str], chosen: Chosen, told: MachineList
 ) -> dict[str, Column]:
-    """Return the column of each field. A column without a heading sets one only by its number."""
+    """Return the column of each field.
+
+    A column without a heading sets a field only if the user chose that column by its number.
+    """
     headings = [from_cell(one) or "" for one in cells]
     columns = {}
     for field in KNOWN:

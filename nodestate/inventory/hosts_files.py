@@ -1,4 +1,4 @@
-"""Hosts files: on each line an IP address, a name, and perhaps further names of the machine."""
+"""Recognises hosts files, in which each line has an IP address, a name, and perhaps aliases."""
 
 import re
 from collections import Counter
@@ -12,18 +12,19 @@ from nodestate.inventory.headings import is_ip
 from nodestate.inventory.machines import MachineList, some_of
 
 _WORDS_MAX: Final = 8
-"""So many words of a line are looked at to recognise the file."""
+"""At most this many words of a line are split off to recognise the file."""
 _COMMENT: Final = re.compile(r"(?<!\S)#.*|#(?!\d).*")
-"""`pc#1` is a name."""
+"""Matches a comment. A `#` inside a word and before a digit begins none: `pc#1` is a name."""
 _STOCK_LINE: Final = re.compile(
     r"(?i)\s*(?:127\.\S+|255\.255\.255\.255|[0:]+1|f[ef]\w\w::\S*)\s+"
     r"(localhost[46]?(?:\.localdomain[46]?)?|broadcasthost|loopback|ipv?6-\w+)(?![\w.-])"
 )
-"""What systems put into the file by themselves. Any other name on loopback is a machine."""
+"""Matches a stock line, which the operating system itself puts into the file, such as
+`127.0.0.1 localhost`. Any other name on a loopback address is a machine."""
 
 
 class HostsFile:
-    """A text, seen as a hosts file. `lines` are without their comments."""
+    """A text that may be a hosts file, with tests of whether it is. `lines` have no comments."""
 
     def __init__(self, lines: Sequence[str]) -> None:
         self.lines = [_COMMENT.sub("", line) for line in lines]
@@ -36,13 +37,19 @@ class HostsFile:
         )
 
     def has_the_form(self) -> bool:
-        """Say whether most lines fit. So do those of a list of addresses and passwords."""
+        """Say whether the text begins with an IP address, and most lines are address and name.
+
+        That is no proof: a list of addresses and passwords has the same form.
+        """
         entries = self._entries
         right = [x for x in entries if len(x) > 1 and is_ip(x[0]) and is_address(x[1])]
         return self._begins_with_ip and 2 * len(right) > len(entries)
 
     def has_common_domain(self) -> bool:
-        """Say whether most first names are in one top-level domain, as passwords are not."""
+        """Say whether most lines have a name in the same top-level domain, as passwords would not.
+
+        Only a line's first name counts, and aliases that begin with that name.
+        """
         counts: Counter[str] = Counter()
         for entry in self._entries:
             names = [word.lower() for word in entry[1:]]
@@ -52,7 +59,11 @@ class HostsFile:
         return most > 1 and 2 * most > len(self._entries)
 
     def may_have_cells(self) -> bool:
-        """Say whether a line lacks its address, or may have one name such as `Front Desk`."""
+        """Say whether the text may be a table instead of a hosts file.
+
+        That is so if a line has no IP address in front, or if its names may be a single name with a
+        space, such as `Front Desk`.
+        """
         return any(
             not is_ip(first) or (len(names) > 1 and "." not in "".join(names))
             for first, *names in self._entries

@@ -1,4 +1,4 @@
-"""What a list of machines is read into, and the limits of a list."""
+"""The records that a list of machines is read into, and the limits on a list's size."""
 
 from collections.abc import Sequence
 from typing import Any, Final
@@ -6,16 +6,16 @@ from typing import Any, Final
 import msgspec
 
 LIST_BYTES_MAX: Final = 64 << 20
-"""Size of a file; enough for 100,000 machines with their metadata."""
+"""The largest file; enough for 100,000 machines with their metadata."""
 UNPACKED_BYTES_MAX: Final = 256 << 20
-"""Size of all parts of a workbook, which is a ZIP archive."""
+"""The largest unpacked size of all parts of a workbook, which is a ZIP archive."""
 ROWS_MAX: Final = 1 << 20
-"""As many as a spreadsheet has."""
+"""As many rows as a spreadsheet can have."""
 COLUMNS_MAX: Final = 1 << 14
-"""Likewise."""
+"""As many columns as a spreadsheet can have."""
 CELLS_MAX: Final = 10_000_000
 LINE_CHARACTERS_MAX: Final = 4 << 20
-"""Of a line of a table; many times what a node can hold."""
+"""The longest line of a table; this is many times what a node can hold."""
 NAMED_MAX: Final = 10
 """How many lines or names one remark lists."""
 
@@ -31,32 +31,34 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
     place: str
     name: str
     fields: dict[str, str | None] = {}
-    """What a row says of its machine. `None` is an empty cell, which clears the field."""
+    """The fields that the machine's row gives. `None` is an empty cell, which clears the field."""
     whole: dict[str, Any] | None = None
     """In place of `fields`: a node in JSON, which replaces all that was registered before."""
     error: str = ""
 
 
 class MachineList(msgspec.Struct, kw_only=True):
-    """The machines of a file, in its order, and what the user must be told of the reading."""
+    """The result of reading a file: its machines in order, and remarks for the user."""
 
     machines: list[Machine] = []
     remarks: list[str] = []
     left_out: set[str] = set()
-    """Names in rows that were taken for no machine. That may be wrong, so none is pruned."""
+    """The names in rows that were judged not to be machines. That may be wrong, so `-prune` spares
+    the nodes with these names."""
     is_single: bool = False
     """The file has one node in JSON, and not a list."""
     confirming_flags: str = ""
     """If the columns were guessed, the flags that choose them."""
     is_one_word: bool = False
-    """The file may be the error of a failed download, such as `Unauthorized`."""
+    """The file has only one word, so it may be the error of a failed download, such as
+    `Unauthorized`."""
 
     def warn(self, text: str) -> None:
         self.remarks.append(f"Warning: {text}")
 
 
 def some_of(texts: Sequence[str], count_max: int = NAMED_MAX) -> str:
-    """List the first texts, and count the others."""
+    """Join the first `count_max` texts with commas, and say how many more there are."""
     listed = ", ".join(texts[:count_max])
     if len(texts) <= count_max:
         return listed

@@ -1,4 +1,4 @@
-"""Reads a list of machines in any of its forms. The content decides, and not the file's name."""
+"""Reads a list of machines in any supported format, detected by content and not by file name."""
 
 import re
 from contextlib import suppress
@@ -47,16 +47,17 @@ from nodestate.texts import parse_json
 _ZIP: Final = b"PK\x03\x04"
 _OLD_OFFICE: Final = b"\xd0\xcf\x11\xe0"
 _JSON: Final = re.compile(r"""\s*(\{|/[/*]|\[\s*([]{["'/#]|$)|(null|true|false)\s*$)""")
-"""How JSON begins, also if it is broken further on. `[web]` begins an INI file."""
+"""Matches the start of JSON, even if the JSON is broken further on. `[web]` does not match: it
+begins an INI file."""
 _HOSTS_COLUMNS: Final = {NAME: "2", ADDRESS: "1"}
 _HOSTS_LINE: Final = re.compile(r"(\d+(\.\d+){3}|::1)(\t+[a-z0-9.-]+)*\t* +[a-z]")
 """A hosts file may mix tabs and spaces between an address and its names."""
 
 
 def read_machines(content: bytes, chosen: Chosen, sheet: str = "") -> MachineList:
-    """Return the machines of a file, and remarks; `sheet` chooses one of a workbook.
+    """Return the machines of a file, and remarks. `sheet` names the sheet to read in a workbook.
 
-    Raises `TextError` if the file is ambiguous, over a limit, or no list of machines.
+    Raises `TextError` if the file is ambiguous, over a limit, or not a list of machines.
     """
     if len(content) > LIST_BYTES_MAX:
         raise TextError(f"is larger than {LIST_BYTES_MAX} bytes (LIST_BYTES_MAX)")
@@ -121,7 +122,8 @@ def _read_hosts_file(
 ) -> None:
     hosts.leave_out_stock_lines(told)
     rows = all_rows_of(hosts.lines, SPACES)
-    # Aliases are no columns to warn of, but what stands under `#ip name rack` may be.
+    # Drop the aliases, so that they cause no warning about columns without headings. Under headings
+    # such as `#ip name rack`, further words may be real columns, and are kept.
     if chosen == _HOSTS_COLUMNS and not _has_headings(commented, SPACES, chosen):
         rows = [row._replace(cells=row.cells[:2]) for row in rows]
     if chosen:
@@ -138,9 +140,10 @@ def _top(lines: list[str], separator: str) -> list[Row]:
 
 
 def _joins_names(lines: list[str], separator: str) -> bool:
-    """Say whether the separator leaves a name in the address's cell, in half of the top rows.
+    """Say whether the separator leaves address and name in one cell, in at least half the top rows.
 
-    A second address or a remark such as `(old)` is no name, and one odd row decides nothing.
+    A second address or a remark such as `(old)` does not count as a name. Half are required so that
+    one odd row decides nothing.
     """
     cells = [row.filled[0].split() for row in _top(lines, separator) if row.filled]
     joined = [x for x in cells if len(x) > 1 and is_address(x[1]) and not is_ip(x[1])]
@@ -148,7 +151,10 @@ def _joins_names(lines: list[str], separator: str) -> bool:
 
 
 def _has_headings(lines: list[str], separator: str, chosen: Chosen) -> bool:
-    """Tell headings such as `#ip name`, which stand above their columns, from a comment."""
+    """Say whether lines split at spaces or tabs have headings, such as `#ip name`.
+
+    Unlike the words of a comment, headings stand above their columns.
+    """
     if separator not in (SPACES, "\t"):
         return False
     header = find_header(_top(lines, separator), chosen)
@@ -160,7 +166,7 @@ def _has_headings(lines: list[str], separator: str, chosen: Chosen) -> bool:
 
 
 def _separator(lines: list[str], chosen: Chosen) -> str:
-    """Return the separator that gives the best headings, or else cuts the most rows."""
+    """Return the separator that gives the best headings, or else the one that splits most rows."""
     ranks = {}
     cut_counts = {}
     for separator in SEPARATORS:
@@ -179,15 +185,20 @@ def _separator(lines: list[str], chosen: Chosen) -> str:
         set(chosen.values()) != {"1"} or (ADDRESS in chosen and _follows_ip(lines))
     )
     is_hosts_file = best == "\t" and any(map(_HOSTS_LINE.match, lines))
-    # Names have spaces too, so spaces separate only if the user has counted several columns.
+    # A name may contain spaces, so spaces separate only if the user's column numbers imply several
+    # columns.
     return SPACES if has_columns and (is_hosts_file or not cut_counts[best]) else best
 
 
 def _is_aligned_by_eye(lines: list[str], chosen: Chosen) -> bool:
-    """Say whether the IP addresses are in one column only if any run of blanks separates."""
+    """Say whether tabs only pad the lines, so that any run of spaces and tabs is one separator.
+
+    That is so if the IP addresses are in one column when the lines are split at such runs, but not
+    when they are split at each tab.
+    """
 
     def layout(separator: str) -> tuple[set[int], set[str]]:
-        """Return the rows' widths, and the numbers of the columns with their first IP address."""
+        """Return the rows' widths, and the column numbers of each row's first IP address."""
         rows = [x for x in map(Row.without_comment, _top(lines, separator)) if x.filled]
         numbers = {
             next((str(n) for n, x in enumerate(row.cells, 1) if is_ip(x.strip())), "")
@@ -206,7 +217,7 @@ def _is_aligned_by_eye(lines: list[str], chosen: Chosen) -> bool:
 
 
 def _follows_ip(lines: list[str]) -> bool:
-    """Say whether most lines have further words behind an IP address."""
+    """Say whether most lines begin with an IP address and have more words after it."""
     top = [
         words for row in _top(lines, SPACES) if (words := row.without_comment().filled)
     ]
@@ -244,7 +255,7 @@ def is_json(text: str) -> bool:
 
 
 def parse_nodes(text: str) -> Any:
-    """Parse JSON, or objects in a row as `jq '.[]'` writes them."""
+    """Parse one JSON document, or a sequence of objects as `jq '.[]'` writes them."""
     _check_node_count(text)
     try:
         return parse_json(text)
@@ -256,7 +267,11 @@ def parse_nodes(text: str) -> Any:
 
 
 def _check_node_count(text: str) -> None:
-    """Count the nodes without keeping their keys, which takes twenty times the text's memory."""
+    """Raise `TextError` if the JSON has too many nodes.
+
+    The nodes are counted without keeping their keys, which would take twenty times the text's
+    memory.
+    """
 
     class Counted(msgspec.Struct):
         def __post_init__(self) -> None:
@@ -267,7 +282,7 @@ def _check_node_count(text: str) -> None:
         lower_nodes: list[Counted] = msgspec.field(name="nodes", default_factory=list)
 
     numbers = count(1)
-    # What else is wrong with the text is told later, and better.
+    # Any other error in the text is reported later, with a better message.
     with suppress(msgspec.DecodeError, UnicodeError, RecursionError):
         msgspec.json.Decoder(list[Counted] | Body).decode_lines(text)
 

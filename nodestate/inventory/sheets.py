@@ -1,4 +1,4 @@
-"""Text as people save it, cut into rows of cells."""
+"""Decodes a text file as people save it, and splits it into rows of cells."""
 
 import codecs
 import csv
@@ -20,13 +20,14 @@ from nodestate.texts import BYTE_ORDER_MARK, is_utf16
 
 SEPARATORS: Final = ",;\t|"
 SPACES: Final = " "
-"""As a separator: any run of spaces and tabs."""
+"""Used as a separator, this stands for any run of spaces and tabs."""
 WINDOWS: Final = "Windows-1252"
 STRAY_QUOTES_MAX: Final = 100
-"""Each may cost a pass over the rest of the file."""
+"""The limit on lines with an unclosed quote: each may cost a pass over the rest of the file."""
 
 _OTHER_ALPHABET: Final = re.compile(rb"[\x80-\xff]{4}|[\x81\x8d\x8f\x90\x9d]")
-"""No Western word has four accented letters in a row, and Windows-1252 lacks those five bytes."""
+"""Matches bytes that are not text in Windows-1252: no Western word has four accented letters in a
+row, and that encoding lacks the five listed bytes."""
 _LINE: Final = re.compile(r"[^\r\n]*+(?:\r\n?|\n)|[^\r\n]+")
 _IPV4: Final = re.compile(r"\d{1,3}(\.\d{1,3}){3}")
 _OPEN_QUOTE: Final = "a quote opens a cell, and none closes it"
@@ -34,17 +35,20 @@ _RULE: Final = re.compile(r"[-=+:| ]*")
 
 
 class Swallowed(NamedTuple):
-    """The lines of one row, which look like several rows.
+    """The lines of a multi-line CSV row that look as if they were meant as separate rows.
 
-    Two stray quotes, such as ditto marks, are valid CSV for one cell of several lines. That reading
-    stays, since an exported note must not become a machine.
+    Two stray quotes, such as ditto marks, are valid CSV for one cell of several lines. The lines
+    are still read as one row, since a line of an exported note must not become a machine.
     """
 
     lines: list[str]
     separator: str
 
     def column(self, position: int) -> Iterator[str]:
-        """Cut one line at a time: `CELLS_MAX` does not count these cells."""
+        """Yield the cell at `position` in each line, as if each line were a row.
+
+        Only one line is split at a time, because `CELLS_MAX` does not count these cells.
+        """
         for line in self.lines:
             cells = line.replace('"', "").split(self.separator, position + 1)
             if position < len(cells):
@@ -164,7 +168,7 @@ def _csv_rows(lines: list[str], separator: str) -> Iterator[Row]:
 def _swallowed(
     spanned: list[str], cells: list[str], separator: str
 ) -> Swallowed | None:
-    """Return a row's lines, if a line after the first is as wide as the row."""
+    """Return a row's lines as `Swallowed` if a line after the first has cells for a whole row."""
     for line in spanned[1:]:
         if line.count(separator) >= max(len(cells) - 1, 1):
             return Swallowed(spanned, separator)
@@ -172,7 +176,11 @@ def _swallowed(
 
 
 def _with_stray_quote(lines: list[str], line: int, separator: str) -> Row:
-    """Read a line alone; refuse the file if the next line may be the rest of the open cell."""
+    """Read a line with an unclosed quote as a row of its own.
+
+    Raises `TextError` if the line is not valid alone, and the next line may be the rest of the open
+    cell.
+    """
     text = lines[line - 1]
     row = _loosely_quoted(line, text, separator)
     if not row.error:
@@ -188,7 +196,11 @@ def _with_stray_quote(lines: list[str], line: int, separator: str) -> Row:
 
 
 def _loosely_quoted(line: int, text: str, separator: str) -> Row:
-    """Read a line again that has spaces behind its closing quotes, or before a stray one."""
+    """Parse a line that was not valid CSV, tolerating misplaced spaces around quotes.
+
+    Spaces may follow a closing quote, or come before a stray quote. If the line still does not
+    parse, the row has an `error`.
+    """
     tight = re.sub(rf'" +(?=[{separator}\r\n]|$)', '"', text)
     reader = csv.reader(
         [tight], delimiter=separator, skipinitialspace=True, strict=True
@@ -205,7 +217,7 @@ def _loosely_quoted(line: int, text: str, separator: str) -> Row:
 
 
 def without_empty(rows: Iterable[Row]) -> Iterator[Row]:
-    """Leave out empty rows and ruled lines, and refuse a sheet that is over a limit."""
+    """Skip empty rows and rules such as `-----`; raise `TextError` if the sheet is over a limit."""
     cell_count = 0
     is_after_gap = False
     for row in rows:

@@ -85,14 +85,17 @@ def read_table(rows: Sequence[Row], chosen: Chosen, told: MachineList) -> None:
 
 
 def _is_among_hosts(headings: Row, rows: Sequence[Row]) -> bool:
-    """Say whether the "heading" may be a host of a plain list."""
+    """Say whether a supposed heading, alone in its row, may be a host in a list of host names."""
     above = (cell for row in rows[: rows.index(headings)] for cell in row.filled)
     first, *others = headings.filled
     return not others and (first in _HEADINGS_OR_HOSTS or any(map(is_address, above)))
 
 
 def _is_machine(headings: Row, rows: Sequence[Row]) -> bool:
-    """Say whether the "headings" are a row like `server,dhcp` or `nas,,vm` among IP addresses."""
+    """Say whether the supposed headings are really a machine, such as `server,dhcp` or `nas,,vm`.
+
+    Such a row has an empty cell, or a word like `dhcp`, where other rows have an IP address.
+    """
     cells = [*map(trimmed, headings.cells)]
     names = {cells[position] for position in positions(NAME, cells, {})}
     if names.isdisjoint(_HEADINGS_OR_HOSTS) or positions(ADDRESS, cells, {}):
@@ -195,7 +198,7 @@ def _read_by_values(rows: Sequence[Row], chosen: Chosen, told: MachineList) -> N
 
 
 def read_guessed(rows: Sequence[Row], guess: Guess, told: MachineList) -> None:
-    """Add the machines with only their names and addresses."""
+    """Add the machines to `told`, with only the guessed columns of names and addresses."""
     told.confirming_flags = guess.flags
     told.warn(
         "the columns are guessed from their values; no other column is taken, and nothing is "
@@ -205,7 +208,7 @@ def read_guessed(rows: Sequence[Row], guess: Guess, told: MachineList) -> None:
     width = max(guess.name, guess.address) + 1
 
     def narrowed(row: Row) -> Row:
-        """Keep the two columns, and the sign of a comment."""
+        """Blank all cells but the name, the address, and a first cell that begins a comment."""
         numbered = enumerate(row.cells[:width])
         kept = (guess.name, guess.address)
         return row._replace(
@@ -230,7 +233,7 @@ def _without_comments(rows: Sequence[Row]) -> list[Row]:
 
 
 class _Table:
-    """Reads the rows below one row of headings."""
+    """Reads the rows below one row of headings into machines."""
 
     def __init__(
         self,
@@ -275,7 +278,7 @@ class _Table:
             self._told.warn(f"{noun} {some_of(lines)}: {warning}")
 
     def _add(self, row: Row, machine: Machine) -> None:
-        """Add a machine; the rows under one merged name are one machine."""
+        """Add a machine. Rows that share a merged name cell are combined into one machine."""
         machines = self._told.machines
         is_merged = self._name.position in row.merged and not machine.error
         if not (is_merged and machines and machines[-1].name == machine.name):
@@ -314,10 +317,11 @@ class _Table:
         if row.error:
             return Machine(place=place, name="", error=row.error)
         cells = row.cells + [""] * (len(self._headings) - len(row.cells))
-        # The rules look at the cell and not at its value, so that an apostrophe escapes them.
+        # The checks below look at the cell as typed, and not at its value, so that a leading
+        # apostrophe exempts a name from them.
         typed = trimmed(cells[self._name.position])
         filled = row.filled
-        if not filled:  # it has cells only in the columns that a guess leaves out
+        if not filled:  # the row had cells only in the columns that a guess leaves out
             self._warn(row, "neither a name nor an address, so the row is left out")
             return None
         if self._is_header(row, cells, filled):
@@ -363,7 +367,10 @@ class _Table:
         return Machine(place=place, name=fields[NAME] or "", fields=fields)
 
     def _fits_guess(self, row: Row) -> bool:
-        """Refuse a row whose cells may have shifted, and put a password into a guessed column."""
+        """Say whether a row fits the guessed columns.
+
+        A row whose cells may have shifted does not fit: a password could be in a guessed column.
+        """
         assert self._address is not None
         if len(row.cells) < len(self._headings):
             return False
@@ -376,7 +383,7 @@ class _Table:
         return is_missing and self._name.position < self._address.position
 
     def _other_kind(self, row: Row, typed: str, filled: list[str]) -> str:
-        """Return what the row is, if it is no machine."""
+        """Return "a comment" or "a row of totals" if the row is one, and else `""`."""
         label = filled[0] if not typed or typed.isdigit() else typed
         for start in (label, trimmed(row.cells[0])):
             if _COMMENT.match(start) and not NO_NAME.fullmatch(start):
@@ -391,7 +398,7 @@ class _Table:
         return ""
 
     def _is_header(self, row: Row, cells: list[str], filled: list[str]) -> bool:
-        """Say whether the row repeats the headings; raise `TextError` if it has other ones."""
+        """Say whether the row repeats the headings; raise `TextError` if it has other headings."""
         name = self._name.heading
         if not name:
             return False
@@ -421,7 +428,8 @@ class _Table:
 
     def _why_bad(self, row: Row, typed: str, filled: list[str]) -> str:
         width = len(self._headings)
-        # If each line ends with a separator, the cell that is too many is under no heading.
+        # If each line ends with a separator, the last heading is empty, and a surplus cell lands
+        # under it.
         end = width - 1 if width - 1 in self._untitled[-1:] else width
         if len(row.cells) > width and any(map(trimmed, row.cells[end:])):
             return "it has more cells than there are headings: put a cell with a separator in quotes"
@@ -432,7 +440,7 @@ class _Table:
         return ""
 
     def _address_in(self, row: Row, cell: str) -> str | None:
-        """Return the address in a cell. What is wrong with an address is found out later."""
+        """Return the address in a cell, or `None`. The address is validated later."""
         text = from_cell(cell, ADDRESS)
         if text is None or ERROR_VALUE.fullmatch(trimmed(cell)):
             return None

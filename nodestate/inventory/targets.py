@@ -1,4 +1,4 @@
-"""Which machines are probed, and at which ports. The prober and the import share these rules."""
+"""The rules for which machines are probed, and at which ports; the prober and import share them."""
 
 import re
 from typing import Final, Literal, NamedTuple
@@ -6,7 +6,7 @@ from typing import Final, Literal, NamedTuple
 from nodestate.model.node import PORT_MAX
 
 PORT_KEY: Final = "probe_port"
-"""The key of `Meta` that has a node's own ports."""
+"""The key in a node's `Meta` that lists the ports to probe on that node."""
 PING: Final = "ping"
 PORTS_MAX: Final = 16
 PORTS_RULE: Final = f"up to {PORTS_MAX} ports from 1 to {PORT_MAX}, such as 22,443"
@@ -22,13 +22,13 @@ class ProbeTarget(NamedTuple):
 
 
 def probe_target(address: str | None, own_ports: str | None) -> ProbeTarget | None:
-    """Return `None` for a machine that every prober skips."""
+    """Return what to probe, or `None` for a machine that every prober skips."""
     own_ports = (own_ports or "").strip().lower()
     return ProbeTarget(address, own_ports) if address and own_ports != "none" else None
 
 
 def parse_ports(text: str) -> list[ProbePort]:
-    """Return the ports of a text such as `22,443,ping`; none if any of it is wrong."""
+    """Return the ports in a text such as `22,443,ping`, or an empty list if any part is invalid."""
     words = re.findall(r"[^\s,;]+", text)
     ports = [
         int(one) if re.fullmatch("[0-9]{1,5}", one) else 0

@@ -1,4 +1,4 @@
-"""The text that a spreadsheet shows for the value of a workbook's cell."""
+"""Formats the value of a workbook's cell as the text that a spreadsheet shows."""
 
 import re
 from datetime import datetime
@@ -6,7 +6,8 @@ from decimal import ROUND_HALF_UP, Decimal, localcontext
 from typing import Final
 
 _ESCAPE: Final = re.compile("_x(00[0-9A-Fa-f]{2})_")
-"""Not for later characters: some libraries do not escape a name such as `ibm_x3650_01`."""
+"""Matches an escaped character, such as `_x000D_`, but only up to U+00FF: some libraries do not
+escape a name such as `ibm_x3650_01`, which must stay as it is."""
 _DIGITS: Final = re.compile(r'(?:"([^\W\d][^"]*)")?(0+)(?:\.(0+))?(%?)')
 """The formats of numbers that are understood, such as `00000`, `0.0%` and `"srv"000`."""
 _LAYOUT: Final = re.compile(r"[_*].|\[\w+\]|\\? ")
@@ -30,7 +31,7 @@ def shown_text(value: object, number_format: str) -> str:
 
 
 def is_understood(value: object, number_format: str) -> bool:
-    """Say whether `shown_text` heeds the format. A date is meant to lose its format."""
+    """Say whether `shown_text` can apply the format. Dates pass: they lose theirs on purpose."""
     if isinstance(value, str):
         for_text = number_format.rpartition(";")[2]
         return "@" not in for_text or _LAYOUT.sub("", for_text) == "@"
@@ -40,7 +41,10 @@ def is_understood(value: object, number_format: str) -> bool:
 
 
 def _shown_number(value: float, number_format: str) -> str:
-    """Keep the zeros that only the format has, as in the asset tag 00042 or the version 22.10."""
+    """Format a number as its cell's format says.
+
+    That keeps the zeros that only the format has, as in the asset tag 00042 or the version 22.10.
+    """
     text = str(value) if isinstance(value, int) else f"{value:.15g}"
     digits = _DIGITS.fullmatch(number_format)
     if digits is None:

@@ -1,4 +1,4 @@
-"""The sheets of an `.xlsx` file, as rows of the texts that a spreadsheet shows.
+"""Reads the sheets of an `.xlsx` file as rows of the texts that a spreadsheet shows.
 
 openpyxl is slow to import, so import this module only for such a file.
 """
@@ -53,7 +53,7 @@ def _reading() -> Iterator[None]:
 
 
 class _SheetParser(WorkSheetParser):  # type: ignore[misc]  # openpyxl has no types
-    """Also tells which values are the results of formulas."""
+    """openpyxl's parser of a sheet, extended to say which values are the results of formulas."""
 
     def parse_cell(self, element: Any) -> tuple[dict[str, Any], bool]:
         fields = super().parse_cell(element)
@@ -68,13 +68,14 @@ class Workbook:
 
     def __init__(self, content: bytes) -> None:
         with _reading():
-            # `zipfile` unpacks no more of a part than this size.
+            # The declared sizes can be trusted: `zipfile` unpacks no more of a part than its
+            # `file_size`.
             parts = zipfile.ZipFile(io.BytesIO(content)).infolist()
             if sum(part.file_size for part in parts) > UNPACKED_BYTES_MAX:
                 raise TextError(
                     f"unpacks to more than {UNPACKED_BYTES_MAX} bytes (UNPACKED_BYTES_MAX)"
                 )
-            # Not `read`, which may parse whole sheets before their sizes are checked.
+            # Avoid `reader.read()`, which may parse whole sheets before their sizes are checked.
             reader = ExcelReader(io.BytesIO(content), keep_links=False)
             reader.read_manifest()
             reader.read_workbook()
@@ -85,7 +86,8 @@ class Workbook:
                 if relation.target in reader.valid_files
                 and "chartsheet" not in relation.Type
             }
-            # openpyxl would say that every workbook has this flag.
+            # Look for `fullCalcOnLoad` in the XML: openpyxl would say that every workbook has this
+            # flag.
             settings = reader.archive.read(reader.parser.workbook_part_name)
             self._was_never_calculated = (
                 _CALCULATES_ON_LOAD.search(settings) is not None
@@ -103,7 +105,7 @@ class Workbook:
             return [*islice(without_empty(rows), count)]
 
     def rows(self, title: str, told: MachineList) -> list[Row]:
-        """Return all rows of a sheet, equally long as in the CSV that a spreadsheet saves."""
+        """Return all rows of a sheet, padded to equal length as in a CSV saved by a spreadsheet."""
         with _reading():
             parser = self._parser(title)
             doubts = _Doubts()
@@ -121,7 +123,7 @@ class Workbook:
 
     @cached_property
     def _strings(self) -> list[str]:
-        """Read the shared strings with their escapes, of which openpyxl would undo a half."""
+        """Read the shared strings with their escapes intact; openpyxl would partly undo them."""
         part = self._reader.package.find(SHARED_STRINGS)
         if part is None:
             return []
@@ -150,7 +152,7 @@ class Workbook:
         )
 
     def _rows(self, parser: Any, doubts: "_Doubts") -> Iterator[Row]:
-        # A cell finds its format through a sheet.
+        # openpyxl's cells look up their format through a sheet, so give them an empty one.
         sheet = self._reader.wb.create_sheet()
         last_line = 0
         for line, parsed in parser.parse():
@@ -173,7 +175,7 @@ class Workbook:
             and value is not False
             and not value
         ):
-            # Libraries write 0 for "no value".
+            # Libraries that do not calculate a formula write 0 as its result.
             doubts.uncalculated.append(cell.coordinate)
             return _UNCALCULATED
         elif is_formula and value is None:
@@ -185,7 +187,7 @@ class Workbook:
 
 
 class _Doubts:
-    """The cells of a sheet, such as `B7`, for which a spreadsheet may show another text."""
+    """Collects the cells, such as `B7`, whose text in a spreadsheet may differ from ours."""
 
     def __init__(self) -> None:
         self.valueless: list[str] = []
@@ -238,7 +240,7 @@ def _checked(source: bytes) -> bytes:
 
 
 def _fill_down(rows: list[Row], merged: str) -> int:
-    """Give a merged cell's value to each of its rows, and return how many those are."""
+    """Copy a merged cell's value into each of its rows, and return how many rows that is."""
     column, top, _, bottom = range_boundaries(merged)
     start = bisect_left(rows, top, key=attrgetter("line"))
     end = bisect_left(rows, bottom + 1, key=attrgetter("line"))
