@@ -1,19 +1,25 @@
-"""A job as a user submits it: read, completed with defaults, validated. Pure.
+"""Reads a job as a user submits it, fills in its defaults, and validates it. The package is pure.
 
-`submission.read_submission` is the entry. It calls `keys`, which reads the keys and warns
-of those without effect, by the table in `field_kinds`, and then `defaults`.
-`Submission.faults` validates with `rules`, and asks `agent_support` what Nomad's agents
-cannot run with these servers. `features` says what a group needs of our own agent, and
-`later_fields` what it needs of any agent beyond Nomad 1.6.3. `blocks` reads services, templates and artifacts into
-records, for all who need them, and `block_rules` warns of their faults. `constraints`
-matches nodes against a job's rules, and `placement_rules` warns of the rules that cannot
-work. `mistakes` warns of port labels, config keys and durations that look like slips.
-`shown` adds what Nomad shows with a job that is read.
+`submission.read_submission` is the entry point. It calls `keys`, which reads the job's keys and
+uses the table in `field_kinds` to warn of those without effect, and then `defaults`.
+`Submission.faults` validates with `rules`, and asks `agent_support` what Nomad's agents cannot run
+with these servers. A *fault* is a sentence that says what is wrong with a job.
 
-`job_file` turns a file in HCL into that JSON, by the table in `file_blocks`, and `canonical`
-fills in the defaults of Nomad's client. A new field of a template or the like needs its
-record in `blocks`, its kind, and a name in `file_blocks` if job files call it otherwise.
+A *feature* is a named ability that nodestate's own agent lists in a node attribute, and a *demand*
+is a task's need for a feature. `features` finds a group's demands. `later_fields` finds those that
+come from *later* fields, which Nomad 1.6.3 does not have.
 
-The result is a `model.job.Job`. The state machine takes it as valid, and does not import
+`blocks` reads services, templates and artifacts into records for all other modules, and
+`block_rules` warns of their faults. `constraints` matches nodes against a job's constraints and
+affinities, and `placement_rules` warns of those that cannot work. `mistakes` warns of port labels,
+config keys and durations that look like slips. `shown` adds what Nomad adds to a job that is read
+through the API.
+
+`job_file` turns a file in HCL into a job's JSON, by the table in `file_blocks`, and `canonical`
+fills in the defaults of Nomad's client. A new field of a template or a similar block needs a field
+in its record in `blocks`, an entry in `field_kinds`, and a name in `file_blocks` if job files call
+it otherwise.
+
+The result is a `model.job.Job`. The state machine assumes that it is valid, and does not import
 this package.
 """

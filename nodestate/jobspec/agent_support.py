@@ -1,9 +1,11 @@
-"""What Nomad's agents and our own cannot run, and why.
+"""Finds the groups and tasks that Nomad's agent or nodestate's own agent cannot run, and says why.
 
-A group may need a call that nodestate does not answer, or would hang or crash Nomad's agent.
-Simulated nodes run such a group all the same, so it is not invalid. The scheduler keeps it
-off Nomad agents, and registration is refused where the job has no other nodes. It also keeps
-off our own agent what that would fail, and Consul services off Nomad agents without Consul.
+A group may need a call that nodestate does not answer, or may hang or crash Nomad's agent. Such a
+group is still valid, because simulated nodes run it. The scheduler keeps it off Nomad's agents, and
+registration is refused if all of the job's nodes have Nomad's agent.
+
+The scheduler also keeps a group off nodestate's agent if that agent would fail it, and keeps Consul
+services off Nomad's agents that have no Consul.
 """
 
 import posixpath
@@ -30,12 +32,13 @@ from nodestate.model.text import NANOSECONDS, format_duration, parse_duration_ns
 
 AGENT_USER: Final = "nodestate.user"
 MAX_KILL_TIMEOUT: Final = "nodestate.max_kill_timeout"
-"""Both are attributes of our own agent's node, which 0.3.0 and older lack."""
+"""This and `AGENT_USER` are node attributes that nodestate's agent sets. Agents of 0.3.0 and older
+do not set them."""
 TASK_USERS: Final = "nodestate.task_users"
 ROOT: Final = "root"
 DEFAULT_KILL_TIMEOUT_S_MAX: Final = 30
 REASON_LENGTH_MAX: Final = 256
-"""Reasons quote the job, and are stored in evaluations."""
+"""Reasons are cut to this length: they quote the job, and are stored in evaluations."""
 CHECK_TIME_MIN_NS: Final = NANOSECONDS
 
 TASK_FOLDERS: Final = ("local", "secrets", "tmp")
@@ -77,7 +80,10 @@ def runs_real_tasks(node: Node) -> bool:
 
 
 def refusals_of(job: Job, nodes: Iterable[Node]) -> list[str]:
-    """Return why a job is refused: all its nodes are Nomad agents, which cannot run it."""
+    """Return the reasons to refuse a job whose nodes all have Nomad's agent, which cannot run it.
+
+    The list is empty if the job is stopped, has no nodes, or has a node of another kind.
+    """
     reasons = unsupported_groups(job)
     if not reasons or job.stop:
         return []
@@ -102,14 +108,14 @@ def why_unsupported(job: Job, group: TaskGroup) -> str:
 
 
 def why_own_agent_fails(task: Task) -> str:
-    """Return why our own agent fails a task whatever its features, `""` if it does not."""
+    """Return why nodestate's agent fails a task, whatever features the agent has; else `""`."""
     if task.name == "alloc" or not re.fullmatch(r"[^./\0][^/\0]*", task.name):
         return f'"{task.name}" cannot be the name of a task\'s directory'
     return ""
 
 
 def why_own_agent_refuses_payload(task: Task) -> str:
-    """Return why our own agent fails a dispatched task for its payload's place, `""` if it does not."""
+    """Return why nodestate's agent refuses the path of a task's dispatch payload; else `""`."""
     name = payload_file(task)
     path = posixpath.normpath(f"local/{name}")
     if name and (path.partition("/")[0] == ".." or path in (".", *TASK_FOLDERS)):
@@ -118,24 +124,30 @@ def why_own_agent_refuses_payload(task: Task) -> str:
 
 
 def users_of(group: TaskGroup) -> list[str]:
-    """Return the users of the node that a group's tasks are to run as."""
+    """Return the node's user accounts that a group's tasks ask to run as.
+
+    Tasks that run from an image are left out: their users are the image's.
+    """
     asking = (one for one in group.tasks if one.user)
     return sorted({one.user for one in asking if not traits_of(one.driver).has_image})
 
 
 def agent_user(node: Node) -> str:
-    """Return the user of a node's agent; an agent that does not say may be root."""
+    """Return the user that a node's agent runs as. Root is assumed if the agent does not say."""
     return (node.attributes or {}).get(AGENT_USER, ROOT)
 
 
 def task_users(attributes: Mapping[str, str] | None) -> list[str]:
-    """Return an agent's `-task-user`, then each `-allow-user`; none if it allows all."""
+    """Return the users that an agent runs tasks as: its `-task-user`, then each `-allow-user`.
+
+    The list is empty if the agent allows all users.
+    """
     names = (attributes or {}).get(TASK_USERS)
     return names.split(",") if names else []
 
 
 def kill_timeout_ns_max(attributes: Mapping[str, str] | None) -> int:
-    """Return the longest `kill_timeout` that our own agent follows."""
+    """Return the longest `kill_timeout` that nodestate's agent with these attributes honours."""
     try:
         return parse_duration_ns((attributes or {})[MAX_KILL_TIMEOUT])
     except (KeyError, ValueError):
@@ -143,7 +155,7 @@ def kill_timeout_ns_max(attributes: Mapping[str, str] | None) -> int:
 
 
 def own_agent_runs_check(service: JobService, check: ServiceCheck) -> bool:
-    """Say whether our own agent runs a check; one that it does not run holds nothing up."""
+    """Say whether nodestate's agent runs a check. A skipped check does not affect health."""
     if check.type.lower() == "script":
         return service.provider == CONSUL and bool(check.command and check.task_name)
     return (

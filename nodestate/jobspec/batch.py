@@ -1,4 +1,4 @@
-"""The rules of periodic, parameterized and sysbatch jobs."""
+"""Validates periodic, parameterized and sysbatch jobs, and warns of what has no effect in them."""
 
 import posixpath
 from collections.abc import Iterator
@@ -19,7 +19,7 @@ from nodestate.model.text import listed, quoted
 
 SPECS_MAX: Final = 64
 SPEC_CHARACTERS_MAX: Final = 2048
-"""Of all of a job's specs together: they are read on the event loop."""
+"""The total length of a job's cron specs, limited because they are parsed on the event loop."""
 
 CRON_IS_DEPRECATED: Final = (
     "cron is deprecated and may be removed in a future release. Use crons instead"
@@ -69,7 +69,10 @@ def _validate_periodic(periodic: Periodic) -> Iterator[str]:
 
 
 def has_newer_timetable(job: Job) -> bool:
-    """Say whether a valid job needs `TIMETABLES_VERSION`: an older leader cannot launch it."""
+    """Say whether a valid job's schedule needs the state version `TIMETABLES_VERSION`.
+
+    A leader of an older release cannot launch such a job.
+    """
     periodic = job.periodic
     if periodic is None or not periodic.enabled:
         return False
@@ -100,18 +103,22 @@ def _payload_fault(task: Task) -> str:
 
 
 def payload_file(task: Task) -> str:
-    """Return where a task wants the payload, relative to its `local`; `""` for nowhere."""
+    """Return the path of a task's payload file, relative to `local/`; `""` if unset or invalid."""
     return "" if _payload_fault(task) else str(_written_file(task))
 
 
 def _written_file(task: Task) -> object:
-    """Return `File` as it was sent: the block is stored unread, in any spelling."""
+    """Return the `File` of a task's `DispatchPayload`, or `None` if that block is not an object.
+
+    The block is stored as it was sent, so its key may be in any letter case, and its value of any
+    type.
+    """
     block = task.dispatch_payload or {}
     return (value_at(block, "File") or "") if isinstance(block, dict) else None
 
 
 def batch_warnings(job: Job) -> Iterator[str]:
-    """Yield Nomad's warning of `Spec`, and what has no effect in a sysbatch job."""
+    """Warn that a periodic job's `Spec` is deprecated, and of what a sysbatch job ignores."""
     if job.periodic is not None and job.periodic.spec:
         yield CRON_IS_DEPRECATED
     if job.type is not JobType.SYSBATCH:

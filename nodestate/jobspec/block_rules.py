@@ -1,7 +1,7 @@
-"""What Nomad refuses in services, checks, templates, artifacts and a few other blocks.
+"""Warns of what Nomad refuses in services, checks, templates, artifacts and a few other blocks.
 
-Released versions accept all of this and it harms no agent, so each fault is a warning, in
-Nomad's words. Faults that would harm an agent are in `agent_support`.
+Released versions of nodestate accept all of this and it harms no agent, so each fault is only a
+warning, in Nomad's words. Faults that would harm an agent are in `agent_support`.
 """
 
 import posixpath
@@ -51,7 +51,7 @@ _OF_CONSUL_CHECKS: Final = (
 
 
 def block_warnings(job: Job) -> Iterator[str]:
-    """Yield each fault with the group or task that has it."""
+    """Yield a warning for each fault in a job's blocks, naming the group or task that has it."""
     view = blocks_of(job)
     if view.are_too_many:
         return

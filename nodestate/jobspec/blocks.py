@@ -1,8 +1,8 @@
-"""Services, templates, artifacts, mounts and Vault blocks, in the form that Nomad's agents read.
+"""Reads services, templates, artifacts, mounts and Vault blocks into the form that agents need.
 
-A job stores these blocks as they were sent. Agents apply no defaults, match keys by case,
-and reject a whole message for one value of the wrong type. So `blocks_of` reads them into
-records, once for each job, and fills in what a Nomad server would.
+A job stores these blocks as they were sent. But Nomad's agents apply no defaults, match keys
+case-sensitively, and reject a whole message for one value of the wrong type. So `blocks_of` reads
+the blocks into records, once for each job, and fills in the defaults that a Nomad server would.
 """
 
 import posixpath
@@ -29,15 +29,15 @@ NOMAD: Final = "nomad"
 CONSUL: Final = "consul"
 CHANGE_SIGNAL: Final = "SIGHUP"
 SELINUX_LABELS: Final = ("z", "Z")
-"""Shared by containers, and private to one."""
+"""`z` labels a mount as shared by containers, and `Z` as private to one container."""
 GRACE_NS: Final = NANOSECONDS
 BLOCKS_MAX: Final = 1_000
-"""Services, checks, templates, artifacts and mounts of a job: each is filled in whenever
-an agent fetches an allocation."""
+"""The most services, checks, templates, artifacts and mounts in one job. Their defaults are filled
+in whenever an agent fetches an allocation."""
 VIEWS_KEPT_MAX: Final = 16
 """Size of the cache of `blocks_of`, which keeps each of its jobs in memory."""
 NAME_PARTS_MAX: Final = 8
-"""How many of `${JOB}` and the like are filled into one service name."""
+"""The most placeholders, such as `${JOB}`, that are replaced in one service name."""
 _NAME_PART: Final = re.compile(r"\$\{(JOB|TASKGROUP|TASK|BASE)\}")
 
 
@@ -47,7 +47,7 @@ LATER: Final = "of a later Nomad"
 
 
 class ChangeScript(Record, frozen=True, kw_only=True):
-    """What runs when a template was rendered again."""
+    """The command that runs after a template has been rendered again."""
 
     command: str = ""
     args: list[str] | None = None
@@ -113,7 +113,7 @@ class VolumeMount(Record, frozen=True, kw_only=True):
 
 
 class Vault(Record, frozen=True, kw_only=True):
-    """The Vault token that a task asks for; no agent is sent it."""
+    """A task's request for a Vault token. No real agent is given a task that asks for a token."""
 
     policies: list[str] | None = None
     role: Annotated[str, LATER] = ""
@@ -188,7 +188,7 @@ class JobService(Record, frozen=True, kw_only=True):
 SERVICE_DEFAULTS: Final = JobService(
     address_mode="auto", on_update="require_healthy", provider=CONSUL
 )
-"""These also replace an empty text, which is what clients send for "not set"."""
+"""The defaults of a service. They also replace `""`, which clients send for "not set"."""
 RECORDS: Final[Mapping[str, type[Record]]] = {
     "Services": JobService,
     "Templates": Template,
@@ -196,7 +196,8 @@ RECORDS: Final[Mapping[str, type[Record]]] = {
     "VolumeMounts": VolumeMount,
     "Vault": Vault,
 }
-"""By the key that holds them. Known keys, job files and defaults follow from these records."""
+"""The record for each kind of block, by its key in a task. The known keys, the arguments in job
+files and the defaults are all derived from these records."""
 LATER_KEYS: Final = frozenset(
     field.encode_name
     for record in RECORDS.values()
@@ -207,9 +208,10 @@ LATER_KEYS: Final = frozenset(
 
 
 class Blocks(NamedTuple):
-    """The completed blocks of a task, or those of a group itself.
+    """The blocks of a task, or those of a group itself, with their defaults filled in.
 
-    A list that has a value of the wrong type is empty, and `faults` says why by its name.
+    If a list has a value of the wrong type, the whole list is empty here, and `faults` has the
+    reason under the list's name.
     """
 
     faults: Mapping[str, str]
@@ -218,17 +220,18 @@ class Blocks(NamedTuple):
     artifacts: Sequence[Artifact] = ()
     volume_mounts: Sequence[VolumeMount] = ()
     vault: Sequence[Vault] = ()
-    """One at most."""
+    """Holds at most one block."""
 
 
 class JobBlocks:
-    """The blocks of one job; those of a group or task are read when first asked for."""
+    """The `Blocks` of one job's groups and tasks, each read on first use and then cached."""
 
     def __init__(self, job: Job) -> None:
         self.job = job
         self._read: dict[tuple[str, str | None], tuple[Task | TaskGroup, Blocks]] = {}
 
-    # As a cache key it stands for its job, by identity: a record with maps has no hash.
+    # As a cache key, this object stands for its job by identity: a job contains dicts, and so
+    # cannot be hashed.
     @override
     def __hash__(self) -> int:
         return id(self.job)
@@ -238,10 +241,11 @@ class JobBlocks:
         return isinstance(other, JobBlocks) and other.job is self.job
 
     def of(self, group: TaskGroup, task: Task | None = None) -> Blocks:
-        """Return the blocks of a task, or without one those of the group itself."""
+        """Return the blocks of `task`, or those of the group itself if `task` is `None`."""
         key = group.name, task.name if task else None
         known = self._read.get(key)
-        # A name may be repeated before validation, and `shown` asks about an earlier version.
+        # The name alone does not identify a group or task: names may repeat before validation, and
+        # `shown` also asks about those of an earlier version of the job.
         if known is None or known[0] is not (task or group):
             known = self._read[key] = task or group, _read_blocks(self.job, group, task)
         return known[1]
@@ -270,7 +274,7 @@ class JobBlocks:
 
 
 def blocks_of(job: Job) -> JobBlocks:
-    """Return the view of a job's blocks, which all who ask about that record share."""
+    """Return the `JobBlocks` of a job. Callers with the same `Job` object share a cached one."""
     return _first_view(JobBlocks(job))
 
 
@@ -305,7 +309,7 @@ def _read_blocks(job: Job, group: TaskGroup, task: Task | None) -> Blocks:
 
 
 def templates_of(task: Task) -> list[Template]:
-    """Return the templates of a task whose blocks have no `faults`, without its job."""
+    """Return a task's templates, without needing its job. Its `Blocks` must have no `faults`."""
     sent = respelled(task.templates or [], keys_of(Template))
     return [_with_signal(one) for one in msgspec.convert(sent, list[Template])]
 
@@ -324,7 +328,7 @@ def _artifact(sent: Artifact) -> Artifact:
 
 
 def default_destination(mode: object, source: str) -> str:
-    """Return where an artifact goes that does not say."""
+    """Return the destination of an artifact that does not name one."""
     return "local/" + (posixpath.basename(source.rstrip("/")) if mode == "file" else "")
 
 

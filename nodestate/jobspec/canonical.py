@@ -1,7 +1,8 @@
-"""`Canonicalize` of `/v1/jobs/parse`: the defaults that Nomad's Go client fills in.
+"""Fills in the defaults of Nomad's Go client, for the `Canonicalize` option of `/v1/jobs/parse`.
 
-The job stays what a client sends. `defaults` makes what a server stores, from the same
-values; Nomad's two sets of defaults differ, for example in the datacenters.
+The result is still a job as a client sends it. The module `defaults` makes the job that a server
+stores, and shares its default values with this module. Nomad's client and server differ in some
+defaults, for example in the datacenters.
 """
 
 from collections.abc import Iterator, Mapping
@@ -34,11 +35,11 @@ _OF_CLIENT: Final[Mapping[type[Record], Json]] = {
     blocks.Template: {"VaultGrace": 0},
     blocks.Vault: {"ChangeSignal": blocks.CHANGE_SIGNAL},
 }
-"""Where the client's defaults for a block are not those of its record."""
+"""The defaults in which Nomad's client differs from the block's record in `blocks`."""
 
 
 def canonicalize(job: Json) -> None:
-    """Fill in the defaults of a job as `job_file` made it."""
+    """Fill the defaults into a job's JSON from `job_file`, in place."""
     _fill(job, _JOB)
     if job["Update"] or job["Type"] == JobType.SERVICE:
         job["Update"] = _merged(job["Update"], DEFAULT_UPDATE)
@@ -74,7 +75,7 @@ def _drop_empty(block: Json, *keys: str) -> None:
 
 
 def _merged(*layers: Mapping[str, Any] | Record | None) -> Json:
-    """Return a block with the first value that is not null for each key."""
+    """Merge the layers into one block; for each key, the first value that is not null wins."""
     block: Json = {}
     for layer in layers:
         if isinstance(layer, Record):
@@ -86,7 +87,7 @@ def _merged(*layers: Mapping[str, Any] | Record | None) -> Json:
 
 
 def _each(block: Json, *path: str) -> Iterator[Json]:
-    """Yield the blocks at a path of keys, which may be single, repeated or missing."""
+    """Yield the blocks at a path of keys. Each key may hold one block, a list, or nothing."""
     found = block.get(path[0]) or []
     for one in [found] if isinstance(found, dict) else found:
         yield from _each(one, *path[1:]) if path[1:] else [one]

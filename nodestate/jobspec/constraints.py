@@ -43,7 +43,7 @@ class ParsedVersion(NamedTuple):
     segments: tuple[int, ...]
     pre_release: tuple[str, ...]
     written_count: int
-    """How many of the numbers were written, and not filled up with zeros."""
+    """How many of the numbers were written; the others are zeros added as padding."""
 
     @property
     def rank(self) -> tuple[tuple[int, ...], int, list[tuple[int, int, str]]]:
@@ -82,7 +82,7 @@ def parse_version(text: str, *, is_strict: bool = False) -> ParsedVersion | None
 
 
 def _may_compare(version: ParsedVersion, wanted: ParsedVersion) -> bool:
-    """Allow a pre-release only against a pre-release of the same version."""
+    """Say whether `version` is a release, or a pre-release of the same version as `wanted` is."""
     if not version.pre_release:
         return True
     return bool(wanted.pre_release) and version.segments == wanted.segments
@@ -169,14 +169,15 @@ def _clauses_of(
 
 
 PATTERN_BYTES_MAX: Final = 1 << 20
-"""The memory of a compiled pattern; a larger one matches nothing."""
+"""The most memory for a compiled pattern; a pattern that needs more matches nothing."""
 PATTERNS_KEPT_MAX: Final = 256
 """The size of the cache of compiled patterns."""
 ANSWERS_KEPT_MAX: Final = 64
 """Cached results per predicate: most attributes have few values."""
 
 WEIGHT_PER_STEP: Final = 512
-"""The work between two yields, about a millisecond."""
+"""The total `weight` of the checks that the planner makes between two yields: about a millisecond
+of work."""
 CHARACTERS_PER_WEIGHT: Final = 16
 
 DISTINCT_HOSTS: Final = "distinct_hosts"
@@ -199,7 +200,7 @@ _NUMBER: Final = re.compile(
 )
 
 Reader = Callable[[Node], str | None]
-"""Reads a target in a node; `None` where the node has no such thing."""
+"""A function that reads a target's value from a node, or returns `None` if the node lacks it."""
 Predicate = Callable[[str | None], bool]
 """A predicate on a node's value, which is `None` if missing."""
 
@@ -226,7 +227,7 @@ def is_interpolated(target: str) -> bool:
 
 
 def is_unknown(target: str) -> bool:
-    """Say whether the target is to be read from the node, but no node can have it."""
+    """Say whether the target is a `${…}` reference that no node can have."""
     is_known = target in _NODE_FIELDS or target.startswith((_ATTRIBUTE, _META))
     return is_interpolated(target) and not is_known
 
@@ -241,7 +242,7 @@ def is_readable(operand: str, right: str) -> bool:
 
 
 def asks_distinct_hosts(constraints: Iterable[Constraint] | None) -> bool:
-    """Say whether the first `distinct_hosts` is on: any value is true that is not false."""
+    """Say whether the first `distinct_hosts` constraint is on: its value is anything but false."""
     values = (
         one.r_target for one in constraints or () if one.operand == DISTINCT_HOSTS
     )
@@ -257,11 +258,11 @@ def holds(operand: str, left: str | None, right: str | None) -> bool:
 
 
 def question(operand: str, right: str | None) -> Predicate:
-    """Return a predicate on the left side; the right side is parsed only once."""
+    """Return a predicate that tests `left operand right` for any `left`, parsing `right` once."""
     if operand in _DISTINCT_OPERANDS:
         return lambda _: True
     if operand in _NOT_EQUAL:
-        # As in Nomad, what is missing does not differ from what is empty.
+        # As in Nomad, a missing value equals an empty one here.
         return lambda left: (left or "") != (right or "")
     if operand == "is_set":
         return lambda left: left is not None
@@ -297,7 +298,7 @@ class Matcher:
         characters = len(l_target) + len(r_target)
         self.weight = 1 + characters // CHARACTERS_PER_WEIGHT
         if operand == REGEXP:
-            # Some take milliseconds to compile, or to search a text the first time.
+            # Some patterns take milliseconds to compile, or to search a text the first time.
             self.weight = WEIGHT_PER_STEP
 
     def __call__(self, node: Node) -> bool:

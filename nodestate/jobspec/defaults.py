@@ -1,7 +1,7 @@
-"""Filling in a job's defaults.
+"""Fills in the defaults of a submitted job, and converts it to a `Job`.
 
-An absent or `null` field gets its default; an explicit zero stays, except as the priority.
-A group's block overrides the job's, field by field.
+An absent or `null` field gets its default. An explicit zero stays, except that a priority of zero
+gets the default. A group's block overrides the job's, field by field.
 """
 
 import json
@@ -90,7 +90,7 @@ _SERVER_FIELDS: Final = (
 
 
 def complete_job(sent: Mapping[str, Any], *, namespace: str = "default") -> Job:
-    """Like `complete_read`, for a job as it was sent."""
+    """Read the keys of a job as it was sent, fill in its defaults, and return the `Job`."""
     return complete_read(read_keys(sent)[0], namespace=namespace)
 
 
@@ -116,14 +116,14 @@ def complete_read(job: Sent, *, namespace: str = "default") -> Job:
 
 
 def _fill_parent(job: Sent) -> None:
-    """Read an empty text in these blocks as the default."""
+    """Drop empty strings from `Periodic` and `ParameterizedJob`, so that the defaults apply."""
     for name in ("Periodic", "ParameterizedJob"):
         if isinstance(job.get(name), dict):
             job[name] = {key: one for key, one in job[name].items() if one != ""}
 
 
 class _UnknownJobType(str):
-    """A job type that fails validation. The rest of such a job is validated, too."""
+    """A stand-in for a `JobType` with an invalid name, so that the rest of the job is validated."""
 
     __slots__ = ()
     runs_on_every_node = runs_to_completion = is_daemon = False
@@ -170,7 +170,7 @@ def _type_error_text(said: str) -> str:
 
 
 def _with_volume_name(text: str, job: Sent) -> str:
-    """Put the name of the wrong volume into an error; msgspec leaves out the keys of maps."""
+    """Add the invalid volume's name to an error message; msgspec leaves out the keys of maps."""
     found = re.match(r"Job\.TaskGroups\[(\d+)\]\.Volumes\[\.\.\.\]", text)
     if found is None:
         return text
@@ -218,7 +218,8 @@ def _fill_groups(job: Sent, kind: JobType) -> None:
     paced = [x for x in groups if kind.is_daemon and _has_explicit_pace(x, update)]
     for group in groups:
         _fill_group(group, for_all, kind)
-    # A block with only default values must not read as no block, which has other rules.
+    # An update block with only default values must not be mistaken for a missing block, to which
+    # other rules apply.
     if any(one.get("Update") == _as_sent(DEFAULT_UPDATE) for one in with_block):
         job["ExplicitUpdate"] = True
     for group in paced:
@@ -234,11 +235,17 @@ _FOR_ALL: Final = ("Update", "Migrate", "Reschedule")
 
 
 def _has_explicit_pace(group: Sent, for_all: Sent | None) -> bool:
-    """Say whether a time is written whose value would read as not written."""
+    """Say whether a block with a `Stagger` sets it, or `MinHealthyTime`, to the default value.
+
+    The pace of a system job's update depends on whether the user wrote `Stagger` and
+    `MinHealthyTime`. Once the defaults are filled in, a value that equals its default looks as if
+    it was not written. So the caller records the difference as `ExplicitPace`.
+    """
     block, usual = _merged(for_all, group.get("Update")), _as_sent(DEFAULT_UPDATE)
     if not isinstance(block, dict) or not block.get("Stagger"):
         return False
-    # A client has filled in a block with all keys: its short stagger must still count.
+    # A block with all keys was filled in by a client, so its default `MinHealthyTime` is not
+    # explicit: a shorter stagger must still count.
     if block.get("MinHealthyTime") == usual["MinHealthyTime"] and usual.keys() - block:
         return True
     return bool(block["Stagger"] == usual["Stagger"])
@@ -268,7 +275,7 @@ def _fill_count(group: Sent) -> None:
         return
     group.setdefault("Count", scaling.get("Min", 1))
     scaling.setdefault("Min", group["Count"])
-    scaling.setdefault("Max", -1)  # there is no default: it fails validation
+    scaling.setdefault("Max", -1)  # `Max` has no default: -1 fails validation
     scaling["Type"] = scaling.get("Type") or "horizontal"
     for name in SCALING_OF_SERVERS:
         scaling.pop(name, None)
@@ -285,7 +292,11 @@ def _fill_policy(
 
 
 def _fill_update(group: Sent, for_all: Sent | None, kind: JobType) -> None:
-    """Fill in the update block; a job-level block of zeros with `MaxParallel` is none."""
+    """Fill in a group's update block from the job's block, `for_all`, and from the defaults.
+
+    A job-level block in which all values are zero, including an explicit `MaxParallel`, means that
+    a group without a block of its own gets none.
+    """
     own = group.get("Update")
     if for_all and (for_all.get("HealthCheck"), for_all.get("HealthyDeadline")) == (
         "",

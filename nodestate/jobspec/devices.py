@@ -61,7 +61,7 @@ _COMPARISONS: Final[dict[str, Callable[[int, int], bool]]] = {
 
 
 def parse_attribute(text: str) -> DeviceAttribute:
-    """Read a number with or without a unit, such as `2 GiB`, a truth value, or else text."""
+    """Parse a device attribute: a number with an optional unit (`2 GiB`), a boolean, or text."""
     found = _QUANTITY.fullmatch(text)
     if found is not None:
         unit = found["unit"] or ""
@@ -74,7 +74,10 @@ def parse_attribute(text: str) -> DeviceAttribute:
 
 
 def has_name(device: DeviceResource, name: str) -> bool:
-    """Say whether `type`, `vendor/type` or `vendor/type/model` fits; an empty part does."""
+    """Say whether a device matches `name`: `type`, `vendor/type` or `vendor/type/model`.
+
+    An empty part of the name matches anything, but an empty name matches nothing.
+    """
     parts = name.split("/", 2)
     own = (device.vendor, device.type, device.name) if parts[1:] else (device.type,)
     return bool(name) and all(
@@ -83,12 +86,12 @@ def has_name(device: DeviceResource, name: str) -> bool:
 
 
 def is_device_target(target: str) -> bool:
-    """Say whether a device can have the target."""
+    """Say whether the target is a `${device.…}` reference that a device can have."""
     return target in _FIELDS or target.startswith(_ATTRIBUTE)
 
 
 class DeviceMatcher:
-    """Matches devices against one constraint or affinity; `weight` is the cost of one."""
+    """Matches devices against one constraint or affinity; `weight` is the cost per device."""
 
     __slots__ = ("_left", "_operand", "_right", "is_about_ids", "weight")
 
@@ -137,7 +140,11 @@ def _value_of(target: str, device: DeviceResource) -> DeviceAttribute | None:
 def _text_of(
     target: str, device: DeviceResource, *, takes_whole_number: bool = False
 ) -> str | None:
-    """Unlike in Nomad, a literal stays text if it looks like a number, as the id `0` does."""
+    """Return a target's value as text, or `None` if the value is missing or of another type.
+
+    With `takes_whole_number`, an integer is returned as text too. Unlike in Nomad, a literal stays
+    text even if it looks like a number, as the id `0` does.
+    """
     if not is_interpolated(target):
         return target
     value = _value_of(target, device)
@@ -149,7 +156,10 @@ def _text_of(
 
 
 def _order(left: DeviceAttribute, right: DeviceAttribute) -> int | None:
-    """Return -1, 0 or 1, `None` if the two cannot be compared."""
+    """Return -1, 0 or 1 as `left` is less, equal or greater; `None` if they are not comparable.
+
+    Two different booleans give 1.
+    """
     if left.string is not None and right.string is not None:
         return (left.string > right.string) - (left.string < right.string)
     if left.bool_ is not None and right.bool_ is not None:
@@ -161,7 +171,7 @@ def _order(left: DeviceAttribute, right: DeviceAttribute) -> int | None:
 
 
 def _amount_of(value: DeviceAttribute) -> tuple[str, Fraction | None]:
-    """Return the base unit and the exact amount of it; an unknown unit counts as none."""
+    """Return a value's base unit, and its exact amount in that unit; an unknown unit is ignored."""
     base, size = UNITS.get(value.unit, ("", 1))
     number = value.float_ if value.int_ is None else value.int_
     if number is None or not math.isfinite(number):

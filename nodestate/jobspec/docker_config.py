@@ -1,7 +1,8 @@
-"""The `config` of a Docker task as nodestate's agent reads it, and the consent it needs.
+"""Reads the `config` of a Docker task for nodestate's agent, and finds the features it needs.
 
-Servers read it as submitted, to place the task. The agent reads it again with `${…}` filled
-in, and that reading decides what the container gets.
+Some options, such as `privileged`, need a feature that the node's operator has to switch on.
+Servers read the config as it was submitted, to place the task. The agent reads it again with `${…}`
+filled in, and that reading decides what the container gets.
 """
 
 import posixpath
@@ -17,7 +18,8 @@ HOST_BINDS: Final = "docker.volumes"
 DEVICE: Final = "docker.device."
 LOG_DRIVER: Final = "docker.log_driver."
 RUNTIME: Final = "docker.runtime."
-"""These three are followed by a name that the node's operator has listed."""
+"""`DEVICE`, `LOG_DRIVER` and `RUNTIME` are prefixes of features. Each is followed by a name that
+the node's operator has listed."""
 OPTION: Final = "docker.option."
 JSON_FILE: Final = "json-file"
 DEPTH_MAX: Final = 8
@@ -26,7 +28,7 @@ DEFAULT_CAPABILITIES: Final = frozenset({
     "audit_write", "chown", "dac_override", "fowner", "fsetid", "kill", "mknod",
     "net_bind_service", "setfcap", "setgid", "setpcap", "setuid", "sys_chroot",
 })  # fmt: skip
-"""Those of Nomad: Docker's own without `net_raw`."""
+"""Nomad's default capabilities: Docker's defaults without `net_raw`."""
 FURTHER_CAPABILITIES: Final = frozenset({
     "audit_control", "audit_read", "block_suspend", "bpf", "checkpoint_restore",
     "dac_read_search", "ipc_lock", "ipc_owner", "lease", "linux_immutable", "mac_admin",
@@ -40,7 +42,8 @@ _SINGLE_BLOCKS: Final = frozenset({
     "auth", "labels", "port_map", "sysctl", "ulimit", "bind_options", "tmpfs_options",
     "volume_options", "driver_config", "options", "logging", "config",
 })  # fmt: skip
-"""HCL gives each as a list of objects, and JSON may give one object."""
+"""The blocks that are read as one object. HCL gives each as a list of objects, and JSON may give
+one object."""
 _NO_NEW_PRIVILEGES: Final = re.compile(r"no-new-privileges([=:]true)?")
 _SECCOMP_FILE: Final = re.compile(r"seccomp[=:](?!unconfined\Z)")
 
@@ -107,12 +110,12 @@ class _Logging(_Block, frozen=True):
 
 
 class DockerConfig(_Block, frozen=True):
-    """The options that nodestate's agent has, with Nomad's names and meanings."""
+    """The Docker options that nodestate's agent supports, with Nomad's names and meanings."""
 
     image: str
     auth: Auth | None = None
     auth_soft_fail: bool = False
-    """Without effect: it is about credential helpers, and none is asked."""
+    """Has no effect: it concerns credential helpers, and the agent uses none."""
     force_pull: bool = False
     image_pull_timeout: str = "5m"
     command: str = ""
@@ -163,7 +166,8 @@ FIRST_OPTIONS: Final = frozenset({
     "privileged", "readonly_rootfs", "runtime", "security_opt", "shm_size", "sysctl",
     "ulimit", "userns_mode", "uts_mode", "volumes", "work_dir",
 })  # fmt: skip
-"""Every release of the agent has these. Never add one: any other option is a feature."""
+"""The options that every release of the agent has. Never add to this set: any other option is a
+feature, which an agent has to list."""
 
 
 def read_config(config: object) -> DockerConfig:
@@ -172,7 +176,7 @@ def read_config(config: object) -> DockerConfig:
 
 
 def _as_texts(value: object, depth: int) -> object:
-    """Make every plain value a text: Nomad takes `8080` and `"8080"` for each other."""
+    """Turn every scalar into a string, because Nomad treats `8080` and `"8080"` alike."""
     if depth > DEPTH_MAX:
         raise msgspec.ValidationError(f"nested deeper than {DEPTH_MAX} levels")
     if isinstance(value, list):
@@ -197,9 +201,10 @@ def _merged(blocks: object) -> object:
 
 
 def needs_of(config: Any, task_name: str) -> Iterator[tuple[str, str]]:
-    """Yield each feature that a submitted config needs, with the cause.
+    """Yield each agent feature that a submitted config needs, with the part that needs it.
 
-    A config that cannot be read needs nothing more: its task fails with the reason.
+    If the config cannot be read, only the features for its newer or unknown options are yielded:
+    the task will fail on its node, with the reason.
     """
     if not isinstance(config, dict):
         return
@@ -213,13 +218,13 @@ def needs_of(config: Any, task_name: str) -> Iterator[tuple[str, str]]:
 
 
 def consents_for(config: DockerConfig, task_name: str) -> Iterator[tuple[str, str]]:
-    """Yield each feature that the node's operator has to switch on, with the cause."""
+    """Yield each feature that the node's operator must switch on for this config, and why."""
     yield from _privileges(config)
     for device in config.devices:
         yield DEVICE + device.host_path, f'the device "{device.host_path}"'
     if config.runtime:
         yield RUNTIME + config.runtime, f'the runtime "{config.runtime}"'
-    # Other drivers have the daemon read files and open sockets that the job names.
+    # Other log drivers make the daemon read files and open sockets that the job names.
     if (name := config.logging.name) != JSON_FILE:
         yield LOG_DRIVER + name, f'the log driver "{name}"'
     for name in map(capability, config.cap_add):
@@ -232,7 +237,8 @@ def consents_for(config: DockerConfig, task_name: str) -> Iterator[tuple[str, st
         elif mount.type == "bind":
             sources.append(mount.source)
     for source in sources:
-        # The allocation's own directory, and its names with a dot, are the agent's.
+        # The allocation's directory itself, and its entries that begin with a dot, belong to the
+        # agent. So they count as outside the allocation.
         path = posixpath.normpath(posixpath.join(task_name, source))
         if path.startswith(("/", ".")) or source.startswith("${"):
             yield HOST_BINDS, f'a bind of "{source}", outside its allocation'

@@ -1,25 +1,31 @@
-"""What servers and agents know of each driver. Commands load this, so it imports little."""
+"""The properties of each task driver that servers and agents need to know.
+
+The command line loads this module, so it imports little.
+"""
 
 from typing import Final, Literal, NamedTuple
 
 from nodestate.model.job import TaskGroup
 
 ADVICE_LENGTH_MAX: Final = 256
-"""The advice quotes the job, and a drain's preview repeats it for each allocation."""
+"""Advice is cut to this length: it quotes the job, and a drain's preview repeats it for each
+allocation."""
 RAW_EXEC: Final = "raw_exec"
 
 
 class Traits(NamedTuple):
-    """What sets a driver apart. The defaults are those of an unknown driver."""
+    """The properties of one task driver. The defaults are those of an unknown driver."""
 
     flag: str = ""
-    """Turns the driver on in our own agent; empty if only Nomad's agent has it."""
+    """The flag that turns the driver on in nodestate's agent; empty if only Nomad's agent has
+    it."""
     isolates: bool = False
     """Commands in the task cannot see the node's files."""
     has_own_paths: bool = False
     """The task sees `/alloc`, `/local` and `/secrets`."""
     has_image: bool = False
-    """Command, users and first environment are an image's, and left to the driver."""
+    """The task runs from an image. Its command, users and initial environment come from the image,
+    and are left to the driver."""
     can: frozenset[Literal["bridge", "dns", "memory_max", "volumes"]] = frozenset()
 
 
@@ -42,7 +48,7 @@ def traits_of(driver: str) -> Traits:
 
 
 def driver_advice(group: TaskGroup) -> tuple[str, str]:
-    """Return two texts for "missing drivers": what the group needs, and how to get it."""
+    """Explain "missing drivers" in two texts: the group's drivers, and how to get them."""
     drivers = sorted({task.driver for task in group.tasks})
     offers = ", and ".join(
         f"{one} only with {flag}"

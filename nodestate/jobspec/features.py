@@ -1,13 +1,13 @@
-"""The features that a group needs of nodestate's agent, and those that a node has.
+"""Finds the features that a group needs of nodestate's agent, and the features that a node has.
 
-The agent lists its features in the node attribute `nodestate.features`. An agent of an
-earlier release has no such attribute, and so no feature. What no agent can do yet is a
-feature too, such as `artifacts.git`: a later agent that lists it gets such work from these
-servers.
+A feature is a named ability of the agent, which lists its features in the node attribute
+`nodestate.features`. An agent of an earlier release has no such attribute, and so no features. What
+no agent can do yet is a feature too, such as `artifacts.git`: if a future agent lists it, today's
+servers will give that agent such work.
 
-To add a feature, yield a `Demand` for it from `_task_demands`, and add its name to the
-agent's list in `agents/host/facts.py`. A new option of Docker or function of templates needs
-neither step: see `later_features`.
+To add a feature, yield a `Demand` for it from `_task_demands`, and add its name to the agent's list
+in `agents/host/facts.py`. A new Docker option or template function needs neither step: see
+`later_features`.
 """
 
 from collections.abc import Iterator, Mapping
@@ -31,14 +31,15 @@ from nodestate.model.job import Job, Task, TaskGroup
 from nodestate.templating import FUNCTIONS
 
 FEATURES: Final = "nodestate.features"
-"""The node attribute: names, sorted, with commas between them."""
+"""The node attribute that lists an agent's features, sorted and separated by commas."""
 FEATURES_MAX: Final = 64
-"""No agent has more. So of a group that needs more, only one more has to be known."""
+"""No agent has more features than this. So collecting a group's demands stops at one more, which is
+enough to rule out every agent."""
 GROUPS_KEPT_MAX: Final = 128
 """Size of the cache of `demands_of`, which keeps each group's job in memory."""
 LISTS_KEPT_MAX: Final = 64
 TEXT_SHOWN_MAX: Final = 128
-"""Demands quote the job, and are stored in evaluations."""
+"""A demand's texts are cut to this length: they quote the job, and are stored in evaluations."""
 
 ARTIFACTS: Final = "artifacts"
 CHECKS: Final = "checks"
@@ -54,9 +55,9 @@ VOLUMES: Final = "volumes"
 
 
 class Demand(NamedTuple):
-    """A feature without which a task cannot run, and the part of the task that needs it.
+    """An agent feature that a task needs in order to run, and the part of the task that needs it.
 
-    `cause` completes "the task has ...", as "a template" does.
+    `cause` is a phrase such as "a template", which completes the sentence "the task has ...".
     """
 
     feature: str
@@ -80,13 +81,13 @@ def _names_in(text: str) -> frozenset[str]:
 
 
 def later_features() -> set[str]:
-    """Return a feature for each option and function that the first agents did not have."""
+    """Return a feature for each Docker option and template function added since the first agent."""
     options = {OPTION + name for name in OPTIONS - FIRST_OPTIONS}
     return options | {f"{TEMPLATES}.{name}" for name in FUNCTIONS - FIRST_FUNCTIONS}
 
 
 def demands_of(job: Job, group: TaskGroup) -> Mapping[Demand, str]:
-    """Return one demand for each feature that a group needs, with the name of its task."""
+    """Return one demand for each feature that a group needs, mapped to the first task with it."""
     return _demands_of(_GroupKey(job, group))
 
 
@@ -107,7 +108,11 @@ def why_task_lacks(
 
 
 class _GroupKey(NamedTuple):
-    """Stands for its group by identity: a job keeps its groups when only its status changes."""
+    """A cache key that compares groups by identity.
+
+    The job is not compared: when only a job's status changes, the new `Job` has the same group
+    objects.
+    """
 
     job: Job
     group: TaskGroup
@@ -159,7 +164,7 @@ def _task_demands(job: Job, group: TaskGroup, task: Task) -> Iterator[Demand]:
         yield Demand("blocks.many", f"a job of more than {BLOCKS_MAX} blocks")
         return
     for name in used:
-        # Such a list is read as empty: the task would start without its files.
+        # A malformed list of blocks is read as empty, so the task would start without its files.
         if name in view.of(group, task).faults:
             yield Demand("blocks.malformed", f"{name} that cannot be read")
     yield from _artifact_demands(job, group, task)
@@ -174,7 +179,8 @@ def _artifact_demands(job: Job, group: TaskGroup, task: Task) -> Iterator[Demand
         try:
             read_source(source, options, artifact.getter_mode)
         except UnsupportedSourceError as error:
-            # Only the node knows whether `${meta.url}` is that of an archive, over HTTP.
+            # Only the node knows whether a source such as `${meta.url}` is the HTTP URL of an
+            # archive.
             is_open = "${" in source + options.get("archive", "")
             if not (is_open and error.kind in ("other", "directory")):
                 yield Demand(f"{ARTIFACTS}.{error.kind}", str(error))

@@ -1,7 +1,8 @@
-"""What becomes of each key of a job: the one table of what works and what does not.
+"""The one table of all keys of a job, which says whether each key works or is ignored.
 
-`keys` warns by this table. `features`, `later_fields` and `agent_support` find the needed
-keys in a group. `tests/jobspec/test_field_kinds.py` holds all of them to the table.
+`keys` uses the table for its warnings. `features`, `later_fields` and `agent_support` look in a
+group for the keys of the kind `needed`. `tests/jobspec/test_field_kinds.py` checks that all these
+modules agree with the table.
 """
 
 from collections.abc import Mapping
@@ -14,16 +15,21 @@ from nodestate.model import batch, job, node
 
 
 class Kinds(NamedTuple):
-    """The keys of one block, by kind. What is inside a key that does not work has its kind."""
+    """The keys of one block, sorted by what nodestate does with them, and separated by spaces.
+
+    Everything nested in a key that does not work is of the same kind as that key.
+    """
 
     works: str
-    """On the servers or on an agent; an agent that lacks the key is avoided or warned of."""
+    """Keys that take effect on the servers or on an agent. If an agent lacks one, the scheduler
+    avoids that agent, or the user is warned."""
     harmless: str = ""
-    """Ignored, with a warning."""
+    """Keys that are ignored, with a warning."""
     needed: str = ""
-    """Stored, but no agent has it: a warning says how the work runs without it."""
+    """Keys that are stored, but that no agent supports. A warning says how the work runs without
+    the key."""
     of_servers: str = ""
-    """No wish of a user: servers set these, and clients send back what they have read."""
+    """Keys that servers set, and users do not. Clients send them back with a job they have read."""
 
 
 _RULE: Final = "LTarget RTarget Operand"

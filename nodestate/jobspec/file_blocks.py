@@ -1,9 +1,9 @@
-"""The blocks and arguments of job files, and the keys that they become.
+"""The schema of job files: their blocks and arguments, and the JSON keys that these become.
 
-A key is the name in CamelCase unless `named` says otherwise. What a file leaves out is
-`null`, or for a `PLAIN_` kind the empty text, zero or false. A word that is `later` than
-Nomad 1.6.3 has no key unless it is written, so a file gives the same job in every release.
-The arguments of the blocks that have a record in `blocks` follow from that record.
+The key is the name in CamelCase, unless `named` gives another. What a file leaves out becomes
+`null`, or for a `PLAIN_` field `""`, zero or false. The fields under `later` are newer than Nomad
+1.6.3, and get no key unless the file writes them, so that a file gives the same job in every
+release. If a block has a record in `blocks`, its arguments are derived from that record.
 """
 
 from collections.abc import Callable, Mapping
@@ -28,16 +28,17 @@ from nodestate.model.text import parse_duration_ns
 
 
 class Form(Enum):
-    """How a field is written."""
+    """How a field is written in a job file: as an argument, or as one of several kinds of block."""
 
     ARGUMENT = auto()
     BLOCK = auto()
     BLOCKS = auto()
     BLOCKS_BY_LABEL = auto()
     PAIRS = auto()
-    """A block of any arguments, each read by `read`; or one argument that is a map."""
+    """A block of arguments with any names, each read by `Field.read`; or one argument that is a
+    map."""
     FREE = auto()
-    """A block of anything, such as a driver's `config`."""
+    """A block without a schema, such as a driver's `config`."""
 
 
 class Field(NamedTuple):
@@ -54,9 +55,10 @@ class Field(NamedTuple):
 
 
 class Schema(NamedTuple):
-    """A kind of block.
+    """The description of one kind of block in a job file.
 
-    `label` is the key of its label, if it has one. `blank` is its JSON while it is empty.
+    `label` is the JSON key that receives the block's label, or `""` if it takes none. `blank` is
+    the JSON of an empty block.
     """
 
     fields: Mapping[str, Field]
@@ -71,7 +73,11 @@ def _schema(
     more: Mapping[str, Any] | None = None,
     later: Mapping[str, Field] | None = None,
 ) -> Schema:
-    """`more` has the keys of the JSON that no argument sets."""
+    """Build a block's schema from its fields.
+
+    `more` has the JSON keys that no argument sets. The fields in `later` get a key only if the file
+    writes them.
+    """
     keyed = {
         name: one.named(one.key or name.title().replace("_", ""))
         for name, one in {**fields, **(later or {})}.items()
@@ -98,7 +104,7 @@ _int64: Final = partial(_integer, -(1 << 63), (1 << 63) - 1)
 
 
 def _duration(value: Value) -> int:
-    """Read Go's text; a number is nanoseconds."""
+    """Return the nanoseconds of a Go duration such as `"5s"`; a number is already nanoseconds."""
     try:
         return parse_duration_ns(value) if isinstance(value, str) else _int64(value)
     except ValueError as error:
@@ -136,10 +142,11 @@ def _schema_of(
     more: Mapping[str, Field] | None = None,
     later: Mapping[str, Field] | None = None,
 ) -> Schema:
-    """Return a block with an argument for each of a record's plain fields, and `more`.
+    """Build a block's schema from a record's plain fields, and from the further fields in `more`.
 
-    `names` has the fields that a file names otherwise, or with `""` not at all. `filled` has
-    those whose default Nomad's parser fills in, if that is not all of them.
+    `names` maps a field to its name in job files, where that differs; `""` leaves the field out.
+    `filled` lists the fields whose default Nomad's parser fills in, separated by spaces; `None`
+    means all of them.
     """
     fields, later = {}, dict(later or {})
     for one in fields_of(kind):
@@ -159,7 +166,8 @@ def _schema_of(
 SHORT_OPERATORS: Final = (
     "version", "semver", "regexp", "set_contains_any", "set_contains_all", "set_contains",
 )  # fmt: skip
-"""`version = "> 1"` is short for that operator and value."""
+"""The operators with a short form: `version = "> 1"` stands for `operator = "version"` and
+`value = "> 1"`."""
 _RULE: Final = {
     "attribute": PLAIN_TEXT.named("LTarget"),
     "value": PLAIN_TEXT.named("RTarget"),
@@ -342,7 +350,8 @@ _ARTIFACT: Final = _schema_of(blocks.Artifact, {
 }, filled="")
 VAULT: Final = _schema_of(blocks.Vault, filled="env disable_file change_mode")
 GROUP_VAULT: Final = VAULT._replace()
-"""In a group alone, Nomad 1.6.3 and our releases read the later arguments, and drop them."""
+"""The schema of a group's `vault` block, which `job_file` tells from `VAULT` by identity. Only in a
+group do Nomad 1.6.3 and our releases accept the `later` arguments and then drop them."""
 _RESTART: Final = _schema({
     "interval": DURATION, "attempts": INT, "delay": DURATION, "mode": TEXT,
     "render_templates": BOOL,

@@ -1,8 +1,8 @@
-"""What `${…}` in a job means once its task has a node.
+"""Fills in the `${…}` references in a job's fields, once the task has a node.
 
-Most fields take only names. Each text of a task's `config` is a template of HCL 2, as in
-Nomad. But what cannot be evaluated stays as it is, so a shell gets its `${X:-d}`.
-A value that was filled in is never read again.
+Most fields take only plain names. Each string in a task's `config` is a template of HCL 2, as in
+Nomad. But what cannot be evaluated stays as it is, so a shell gets its `${X:-d}`. A value that was
+filled in is never searched for references again.
 """
 
 import re
@@ -14,11 +14,12 @@ if TYPE_CHECKING:
     from nodestate.hcl.task_config import ConfigEvaluator
 
 FILLED_CHARACTERS_MAX: Final = 8 << 20
-"""More than a process can be started with. Names that refer to names multiply."""
+"""A `Filler` stops once it has filled in this many characters, which is more than a process can be
+started with. Without a limit, variables that refer to variables would multiply in size."""
 DEPTH_MAX: Final = 16
-"""Of lists and blocks in a config; no driver reads one that is so deep."""
+"""The deepest nesting of lists and blocks that is filled in a config; no driver reads that deep."""
 BRACES_MAX: Final = 6
-"""Most braces inside each other in one `${…}`."""
+"""The deepest nesting of braces in one `${…}`."""
 
 
 def _between_braces(depth: int) -> str:
@@ -31,12 +32,13 @@ _START: Final = re.compile(r"(?P<escape>\$\$\{|%%\{)|\$\{(?:(?P<name>[\w.-]++)\}
 _EXPRESSION: Final = re.compile(
     rf"\$\{{(?![\w.-]*+(?:[:#@}}]|//))({_between_braces(BRACES_MAX)})\}}"
 )
-"""Matches no plain name, nor a shell's `${X#a}` or `${X//a/b}`: HCL reads those as comments."""
+"""Matches a `${…}` that holds an expression. It does not match a plain name, or a shell's `${X#a}`
+or `${X//a/b}`, in which HCL would see a comment."""
 _DIRECTIVE: Final = re.compile(r"%\{\s*+(?:if|for)\b|[$%]\{~|~\}")
 
 
 class Filler:
-    """Fills in names, up to `FILLED_CHARACTERS_MAX` in all its texts."""
+    """Replaces `${name}` by a variable's value, up to `FILLED_CHARACTERS_MAX` over all calls."""
 
     def __init__(self, variables: Mapping[str, str]) -> None:
         self._variables = variables
@@ -58,7 +60,7 @@ class Filler:
 def filled_config(
     config: object, environment: Mapping[str, str], of_node: Mapping[str, str]
 ) -> object:
-    """Return a task's config with its texts evaluated, keys too."""
+    """Return a task's config with the templates in its strings evaluated, including in its keys."""
     return _Config(environment, of_node).filled(config, 0)
 
 

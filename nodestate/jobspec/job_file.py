@@ -1,4 +1,4 @@
-"""From a job file in HCL to the JSON that Nomad's command line makes of it."""
+"""Converts a job file in HCL to the JSON that Nomad's command line makes of it."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
@@ -25,13 +25,15 @@ from nodestate.model.text import excerpt
 
 Json = dict[str, Any]
 Dropped = dict[tuple[Span, str], None]
-"""The place and the text of each warning: in order, and once for a `dynamic` block."""
+"""The warnings about dropped parts of a file, as an ordered set of place and text. A `dynamic`
+block thus warns only once, however many blocks it generates."""
 
 
 class JobFile(NamedTuple):
-    """A job's JSON, with every key, and the names of the variables that it declares.
+    """The result of reading a job file: the job's JSON, and the names of the declared variables.
 
-    `warnings` names the first parts of the file that the JSON lacks, as Nomad's does.
+    The JSON has every key of Nomad 1.6.3, also those that the file leaves out. `warnings` names the
+    first parts of the file that were dropped from the JSON; Nomad drops them too.
     """
 
     job: Json
@@ -58,7 +60,7 @@ def read_job_file(
         raise _duplicate(jobs[1], jobs[0].span)
     dropped: Dropped = {}
     job = _read_block(evaluator, Expanded(jobs[0], {}), file_blocks.JOB, dropped)
-    evaluator.budget.weigh(job)  # one `vault` block may have gone to many tasks
+    evaluator.budget.weigh(job)  # one `vault` block may have been copied to many tasks
     warnings = tuple(f"{span}: {text}" for span, text in list(dropped)[:WARNINGS_MAX])
     return JobFile(job, frozenset(evaluator.variables or ()), warnings)
 
@@ -153,9 +155,9 @@ def _read_single(
 def _read_free(
     evaluator: Evaluator, body: Body, names: Names, dropped: Dropped
 ) -> Json:
-    """Read a block without a schema as HCL 1 did, whose form the drivers expect.
+    """Read a block that has no schema, into the form that HCL 1 gave and the drivers expect.
 
-    Blocks become a list of objects, and so does an object that is written out.
+    Nested blocks become a list of objects, and so does an object literal.
     """
     evaluator.budget.weigh(list(body.arguments))
     read: Json = {}
@@ -175,8 +177,8 @@ def _read_free(
     return read | blocks
 
 
-# What the `_finish_` functions drop. Nomad drops it too, and a file must give the same job in
-# every release, so it is only warned of.
+# The functions below find what the `_finish_` functions drop. It gets only a warning, because Nomad
+# drops it too, and a file must give the same job in every release.
 
 
 def _dropped_from_rule(rule: Json) -> Iterator[str]:
@@ -214,11 +216,15 @@ _FIND_DROPPED: Final[dict[int, Callable[[Json], Iterator[str]]]] = {
 }
 
 
-# Where the JSON is not simply the block's arguments.
+# The functions below finish the blocks whose JSON is not simply their arguments.
 
 
 def _short_forms(rule: Json) -> dict[str, Json]:
-    """Return the keys that each short form in a rule stands for; a later form wins."""
+    """Return the JSON keys that each short form in a constraint or affinity stands for.
+
+    A short form is an argument such as `version = "> 1"`. Later entries of the result override
+    earlier ones.
+    """
     forms = {}
     for name in file_blocks.SHORT_OPERATORS:
         if value := rule[name]:
@@ -237,7 +243,7 @@ def _finish_rule(rule: Json, _: Block) -> None:
     for name in (*file_blocks.SHORT_OPERATORS, "distinct_hosts", "distinct_property"):
         rule.pop(name, None)
     for name in ("is_set", "is_not_set"):
-        rule.pop(name, None)  # Nomad accepts them, and takes no notice
+        rule.pop(name, None)  # Nomad accepts these two, and ignores them
     rule["Operand"] = rule["Operand"] or "="
 
 
@@ -292,7 +298,7 @@ def _finish_task(task: Json, block: Block) -> None:
 
 
 def _hand_down(outer: Json, tasks: Iterable[Json], block: Block) -> None:
-    """Move the `vault` and `secret` blocks of a job or group to its tasks; theirs win."""
+    """Move the `vault` and `secret` blocks of a job or group to its tasks; a task's own win."""
     vault, secrets = outer.pop("Vault"), outer.pop("Secrets", ())
     if len(secrets) > SECRETS_MAX:
         detail = f"A task has at most {SECRETS_MAX} secret blocks."

@@ -1,6 +1,6 @@
-"""Reading a submitted job: keys in any case, and warnings for those without effect.
+"""Reads the keys of a submitted job in any letter case, and warns of those without effect.
 
-Like Nomad, we accept unknown keys. We warn of them, since a job with `Cuont` would
+Like Nomad, we accept unknown keys. We warn of them, since a job with `Cuont` for `Count` would
 otherwise run once without a hint why.
 """
 
@@ -28,7 +28,7 @@ from nodestate.model.job import (
 from nodestate.model.node import NetworkResource, Port
 
 WARNINGS_MAX: Final = 10
-"""Warnings about keys that are spelled out; further ones are only counted."""
+"""The most warnings about keys that are shown in full; further ones are only counted."""
 KEY_SHOWN_MAX: Final = 64
 LIKENESS_MIN: Final = 0.7
 """The similarity from which an unknown key gets a "did you mean"."""
@@ -45,17 +45,20 @@ _STILL_STORED: Final[Mapping[type[msgspec.Struct], tuple[str, ...]]] = {
     NetworkResource: ("Device", "CIDR", "IP", "MBits"),
     Template: ("VaultGrace",),
 }
-"""Harmless keys that releases have read into the job. Each has a warning of its own."""
+"""Keys of the kind `harmless` that earlier releases stored in the job, and that are therefore still
+stored. Each has a warning of its own elsewhere."""
 _IF_MALFORMED: Final[Mapping[str, object]] = {
     "UI": None, "Actions": None, "Secrets": [{}], "MaxRunDuration": None, "PerAlloc": None,
     "Multiregion": None, "Sticky": None, "Schedule": None, "Identities": None,
 }  # fmt: skip
-"""Keys that releases dropped unread, so that no value may be refused, and what stands for a
-value of the wrong type: nothing, or something that keeps the group off real agents."""
+"""Keys that earlier releases dropped unread, so that no value of theirs may be refused now. Each
+maps to what replaces a value of the wrong type: `None` drops the key, and any other replacement
+keeps the group off real agents."""
 _FOR_ALL_GROUPS: Final = {"Migrate": MigrateStrategy, "Reschedule": ReschedulePolicy}
 """Job-level blocks that are defaults for its groups."""
 _PLAIN: Final = (Task, Constraint, Affinity, NetworkResource, Port, VolumeRequest)
-"""In Go `null` does not unset the texts and numbers of these records, but for `_POINTERS`."""
+"""Records whose strings and numbers `null` does not unset in Go. The fields in `_POINTERS` are the
+exception."""
 _POINTERS: Final = ("KillTimeout", "Weight", "MBits")
 _BY_PRESENCE: Final = ("Periodic", "ParameterizedJob")
 """Blocks that mean something even when they are empty."""
@@ -63,7 +66,10 @@ _BY_PRESENCE: Final = ("Periodic", "ParameterizedJob")
 
 @cache
 def _keys_of(kind: type[msgspec.Struct], *, is_kept: bool = False) -> Keys:
-    """`is_kept` is for a block that is stored as sent: nothing in it is refused."""
+    """Return the keys that a submitted block of this kind may have, and how each is read.
+
+    `is_kept` is for a block that is stored as it was sent: nothing in such a block is refused.
+    """
     keys = []
     for key in keys_of(kind).values():
         inner = _keys_of(key.record, is_kept=is_kept) if key.record else None
@@ -105,13 +111,20 @@ def read_keys(sent: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
 
 
 def read_stored_keys(stored: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
-    """Like `read_keys`, for a job that Nomad stored: with the path of each key without effect."""
+    """Read a job that Nomad stored as `read_keys` does, but return paths instead of warnings.
+
+    There is one path for each key without effect.
+    """
     read, unused = _read(stored)
     return read, [f"{place}.{key[:KEY_SHOWN_MAX]}" for place, key, _ in unused]
 
 
 def _read(sent: Mapping[str, Any]) -> tuple[Any, list[tuple[str, str, Keys]]]:
-    """Also return each unused key that asks for something, its path, and the keys known there."""
+    """Return the job with its keys as Nomad spells them, and the keys that have no effect.
+
+    Only keys that ask for something are listed. Each comes as the path of its block, the key, and
+    the keys that are known in that block.
+    """
     unused = []
 
     def note(place: str, written: str, value: Any, known: Keys) -> None:
@@ -119,7 +132,8 @@ def _read(sent: Mapping[str, Any]) -> tuple[Any, list[tuple[str, str, Keys]]]:
         if key and not key.is_ignored:  # another spelling of the key overrides this one
             unused.append((place, written, known))
             return
-        # For the `Enabled` of logs, it is `false` that asks for something.
+        # An ignored key gets no warning if its value is a default such as `false`. The `Enabled` of
+        # logs is the exception: there `false` is what asks for something.
         has_default = key and key.name != "Enabled"
         if not (_is_default(value) if has_default else value in _EMPTY):
             unused.append((place, key.name if key else written, known))
@@ -145,9 +159,11 @@ def _holders(job: _Sent) -> Iterator[tuple[str, type[msgspec.Struct], _Sent]]:
 
 
 def _settle(kind: type[msgspec.Struct], block: _Sent, name: str) -> bool:
-    """Keep a value of `_IF_MALFORMED` only if it can matter; false if a wish is lost.
+    """Keep, replace or remove the value of a key of `_IF_MALFORMED` in `block`.
 
-    Today's clients write these keys into every job, which must stay the job that is stored.
+    Returns false if something that the user asked for was removed. A value is kept only if it can
+    matter: today's clients write these keys into every job, and that must not make a job differ
+    from the one that is stored.
     """
     value = block.pop(name)
     if _is_default(value):

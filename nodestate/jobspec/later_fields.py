@@ -1,8 +1,9 @@
-"""Fields that Nomad's agent 1.6.3 lacks, and without which work runs differently.
+"""Finds a job's fields that Nomad's agent 1.6.3 lacks, and without which work runs differently.
 
-A group with one goes only to simulated nodes and to agents that list its feature, unless it
-runs already. Releases ran what no agent has, so that is ignored with a warning. But a secret
-block is never ignored: the task would start with the secret's name as its password.
+A group with such a field is placed only on simulated nodes and on agents that list the field's
+feature, unless the group runs already. A field that no agent supports is ignored with a warning,
+because earlier releases ran such jobs. But a secret block is never ignored: the task would start
+with the secret's name as its password.
 """
 
 import re
@@ -23,14 +24,16 @@ ONCE: Final = "template_once"
 SECRETS: Final = "secrets"
 WORK_DIR: Final = "work_dir"
 LATER_FEATURES: Final = frozenset({MAX_RUN_DURATION, ONCE, SECRETS, WORK_DIR})
-"""Those that our agent has. Any other demand of this module is met by no agent."""
+"""The features of this module that nodestate's agent has. No agent meets any other demand of this
+module."""
 WAIVED: Final = frozenset({MAX_RUN_DURATION, ONCE})
-"""Those without which any agent ran the jobs of 0.3.0, and still does."""
+"""The features that are not required for a job from release 0.3.0 or older: any agent ran such a
+job without them, and still does."""
 SECRETS_MAX: Final = 64
-"""Secret blocks of a task: the agent reads each before the task starts."""
+"""The most secret blocks in a task: the agent reads each before the task starts."""
 
 _WITH_WORK_DIR: Final = ("raw_exec", "exec", "java")
-"""Drivers that got `work_dir` after 1.6.3."""
+"""The drivers to which Nomad added `work_dir` after 1.6.3."""
 _REFERENCE: Final = re.compile(
     r"(?<!\$)\$\{[^{}]{0,64}?(?<![\w.-])secret\.([\w-]+)[.\[]([\w.-]*)"
 )
@@ -61,7 +64,7 @@ def without_later_fields(job: Job) -> Job:
 
 
 def later_demands(job: Job, group: TaskGroup) -> dict[str, str]:
-    """Return by feature why a group needs the feature, as a sentence."""
+    """Return the features that a group needs beyond Nomad 1.6.3, each with the reason."""
     found: dict[str, str] = {}
     if (group.max_run_duration or 0) > 0 and job.type.runs_to_completion:
         found[MAX_RUN_DURATION] = "the group has a max_run_duration"
@@ -94,7 +97,7 @@ def _of_task(task: Task) -> Iterator[Demand]:
 
 
 def ignored_parts(job: Job, group: TaskGroup) -> Iterator[str]:
-    """Yield what a group runs without, as a sentence; one may come more than once."""
+    """Yield a sentence for each part of a group that is ignored when it runs; some may repeat."""
     if job.multiregion:
         yield "multiregion is ignored: the job runs in this region alone"
     if (group.max_run_duration or 0) < 0:

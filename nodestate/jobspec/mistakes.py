@@ -1,7 +1,8 @@
-"""Warnings of what is valid, but fails on the node or does not do what it seems to.
+"""Warns of parts of a job that are valid, but fail on the node or do not do what they seem to.
 
-These are port labels that no network has, keys of a driver's config, durations without a unit,
-the syntax of templates, and actions. None may be false, so whatever could be right gets no warning.
+It checks for port labels that no network has, wrong keys in a driver's config, durations without a
+unit, syntax errors in templates, and faulty actions. No warning may be a false alarm, so whatever
+could be right gets none.
 """
 
 import difflib
@@ -30,14 +31,15 @@ from nodestate.model.start_first import META_KEY, why_stateful, wish_of
 from nodestate.model.text import NANOSECONDS, parse_bool
 
 DURATION_NS_MIN: Final = 1_000_000
-"""Nobody means less than a millisecond, and as seconds that covers eleven days."""
+"""A shorter duration is taken for a number that lacks its unit. Nobody means less than a
+millisecond, and the threshold catches numbers of seconds up to eleven days."""
 ACTION_CHARACTERS_MAX: Final = 128
 SUGGESTED_MAX: Final = 64
 """The most names, and characters of a word, that are compared for a suggestion."""
 
 
 class _Driver(NamedTuple):
-    """The keys of a driver's config in Nomad 1.6; one of `needed` must be there."""
+    """The keys of a driver's config in Nomad 1.6. A config must have at least one of `needed`."""
 
     needed: tuple[str, ...]
     optional: str
@@ -72,15 +74,18 @@ _OF_PORT: Final = r"NOMAD_(?:(?:HOST_)?(?:PORT|IP|ADDR)|ALLOC_PORT)_"
 _INTERPOLATED: Final = re.compile(
     rf"\$\{{({_OF_PORT})([\w.-]++)\}}|\$({_OF_PORT})(\w++)(?!\$)", re.ASCII
 )
-"""Matches a variable as the agent fills it in, or as a shell does."""
+"""Matches a port's variable, such as `NOMAD_PORT_http`, written for the agent or for a shell to
+fill in."""
 _PRINTED: Final = re.compile(
     rf'\{{\{{-? ?env "({_OF_PORT})([\w.-]++)" ?-?\}}\}}', re.ASCII
 )
-"""Matches a variable that a template prints; in a condition it may be unset on purpose."""
+"""Matches a port's variable that a template prints. A variable in a condition does not match: it
+may be unset on purpose."""
 _NOT_IN_A_NAME: Final = re.compile(r"\W", re.ASCII)
 _STEP: Final = r'[-+*/%][-(" ]*+\w++(?:\.\d++)?[)" ]*+'
 _SHELLS_TOO: Final = re.compile(rf"(?<!\$)\$\{{(\w++)(?=[+%/])(?:{_STEP}|(?!))++}}")
-"""Matches `${N+1}`, `${N%10}` and `${N/2}`. A shell refuses a space after the name."""
+"""Matches what both HCL and a shell would expand: `${N+1}`, `${N%10}` and `${N/2}`. A shell refuses
+a space after the name, so that form does not match."""
 _NUMBER: Final = re.compile(r"[-+]?\d+(\.\d+)?|\$\{[^}]*\}")
 
 _DURATIONS: Final = {
@@ -92,7 +97,8 @@ _DURATIONS: Final = {
     "": "shutdown_delay kill_timeout max_client_disconnect stop_after_client_disconnect "
     "max_run_duration",
 }
-"""By block of a job, group or task. The times of checks have a minimum (`agent_support`)."""
+"""The durations to check, by the block of a job, group or task that has them; `""` is the job,
+group or task itself. The times of checks are left out: `agent_support` has a minimum for them."""
 
 
 def mistake_warnings(job: Job) -> Iterator[str]:
@@ -171,7 +177,7 @@ def _start_first_faults(job: Job, group: TaskGroup) -> Iterator[str]:
 
 
 class _Ports:
-    """The port labels of a group and its tasks."""
+    """Checks references to ports against the port labels that a group and its tasks declare."""
 
     def __init__(self, group: TaskGroup) -> None:
         self.labels = {port.label for one in group.networks or () for port in one.ports}
@@ -192,7 +198,7 @@ class _Ports:
         self._suggest = cache(partial(_suggestion, names=self.labels))
 
     def of_label(self, who: str, label: str) -> Iterator[str]:
-        """Yield the fault of a label; a number is the port itself."""
+        """Yield a fault if no network declares `label`. A number is a port, and needs no label."""
         if label and not (label in self.labels or label.isdigit() or "${" in label):
             yield self._fault(who, label)
 
@@ -208,11 +214,11 @@ class _Ports:
 def _faults(
     group: TaskGroup, task: Task | None, blocks: Blocks, ports: _Ports
 ) -> Iterator[str]:
-    """Yield the faults of a task, or without one those of the group itself, each once."""
+    """Yield each fault of `task` once, or of the group itself if `task` is `None`."""
     if "services" in blocks.faults:
         return  # a malformed block has its own warning
     sources = [_service_faults(blocks.services, ports), _secret_faults(blocks)]
-    if "templates" not in blocks.faults:  # which may set any variable
+    if "templates" not in blocks.faults:  # a malformed template may set any variable
         sources.append(_variable_faults(group, task, blocks.templates, ports))
         sources.append(_duration_faults(_durations(task or group)))
         if task is not None:
@@ -239,7 +245,10 @@ def _service_faults(services: Sequence[JobService], ports: _Ports) -> Iterator[s
 
 
 def _secret_faults(blocks: Blocks) -> Iterator[str]:
-    """Yield each secret that a service names where every reader of services would see it."""
+    """Yield a fault for each secret named in a public part of a service.
+
+    Such a secret is not filled in, because everyone who can read services would see it.
+    """
     public = partial(replace, header=None, command="", args=None)
     services = [
         replace(one, checks=[public(x) if x.task_name else x for x in one.checks or ()])
@@ -323,7 +332,7 @@ def _suggestion(word: str, names: Collection[str]) -> str:
 
 
 def _durations(owner: Job | TaskGroup | Task) -> Iterator[tuple[str, int | None]]:
-    """Yield the short durations that an owner has, by their names in HCL."""
+    """Yield each duration under a millisecond in a job, group or task, with its name in HCL."""
     for block_name, names in _DURATIONS.items():
         block = getattr(owner, block_name, None) if block_name else owner
         for name in names.split() if block else ():

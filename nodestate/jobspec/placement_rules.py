@@ -1,7 +1,8 @@
-"""Constraints that a job implies, and warnings of placement rules that cannot work.
+"""Derives the constraints that a job implies, and warns of placement rules that cannot work.
 
-Nomad refuses most of these rules. Released versions accept them, so they get a warning, in
-Nomad's words where it has any.
+A placement rule is a constraint, an affinity or a spread. Nomad refuses most of the rules that are
+warned of here. Released versions of nodestate accept them, so they get only a warning, in Nomad's
+words where Nomad has a message.
 """
 
 from collections.abc import Iterable, Iterator
@@ -61,13 +62,15 @@ from nodestate.model.text import NANOSECONDS, format_duration
 WEIGHT_MAX: Final = 100
 TEXT_SHOWN_MAX: Final = 64
 PATTERNS_CHECKED_MAX: Final = 16
-"""Regular expressions of a job that are compiled to warn of them: each may take milliseconds."""
+"""The most regular expressions of a job that are compiled to check them: each may take
+milliseconds."""
 NODES_CHECKED_MAX: Final = 1_000
-"""Nodes that are looked at for a warning, so that registering does not grow with the fleet."""
+"""The most nodes that are examined for warnings, so that the cost of registering a job does not
+grow with the fleet."""
 LACKS_MAX: Final = 128
-"""What our own agent may lack for a job: each is checked against each kind of node."""
+"""Collecting a job's `_Lack`s stops at this many: each is checked against each kind of node."""
 USUAL_KILL_TIMEOUT_NS: Final = 5 * NANOSECONDS
-"""The default, for which no node is looked at."""
+"""The default `kill_timeout`. The nodes' limits are checked only for a longer one."""
 
 NO_DISTINCT_HOSTS: Final = "distinct_hosts has no effect in a system job"
 NO_CONSUL: Final = (
@@ -107,9 +110,10 @@ _SERVICE_CHECKS: Final = Constraint(
 
 
 def implied_constraints(job: Job, group: TaskGroup) -> tuple[Constraint, ...]:
-    """Return what a group's signals and services need of a Nomad agent that supports it.
+    """Return the constraints on Nomad's agents that a group's signals and services imply.
 
-    Unlike in Nomad they are shown with the job but not stored in it: see `shown`.
+    They are meant for a group that Nomad's agent supports. Unlike in Nomad they are shown with the
+    job but not stored in it: see `shown`.
     """
     view = blocks_of(job)
     read = [view.of(group, task) for task in (None, *group.tasks)]
@@ -166,7 +170,7 @@ def placement_warnings(job: Job) -> Iterator[str]:
 
 
 def _rules(job: Job) -> Iterator[tuple[str, _Rule, bool]]:
-    """Yield each constraint, affinity and spread, where it is, and if that is a device."""
+    """Yield `(place, rule, is_of_device)` for each constraint, affinity and spread of a job."""
     blocks: list[tuple[str, Job | TaskGroup | Task | DeviceRequest]] = [
         ("the job", job)
     ]
@@ -286,7 +290,7 @@ def _quoted(text: str) -> str:
 
 
 def agent_warnings(job: Job, nodes: Iterable[Node], *, has_acls: bool) -> Iterator[str]:
-    """Yield what the agents among the job's nodes will not do as the job asks."""
+    """Yield a warning for each thing that a job asks for and some of its nodes' agents won't do."""
     uses_consul = any(needs_consul(job, group) for group in job.task_groups)
     migrates = has_acls and any(one.ephemeral_disk.migrate for one in job.task_groups)
     view = blocks_of(job)
@@ -344,7 +348,7 @@ def agent_warnings(job: Job, nodes: Iterable[Node], *, has_acls: bool) -> Iterat
 
 
 def _limits_passed(job: Job, agents: list[Node]) -> Iterator[str]:
-    """Yield what the settings of some of our own agents deny the job."""
+    """Yield what the job is denied by the settings of some of these nodestate agents."""
     groups = job.task_groups
     limit_ns = min(kill_timeout_ns_max(node.attributes) for node in agents)
     if any(task.kill_timeout > limit_ns for group in groups for task in group.tasks):
@@ -370,7 +374,11 @@ def _has_skipped_checks(job: Job) -> bool:
 
 
 class _Lack(NamedTuple):
-    """What our own agent does not do for a group with these drivers, without a feature."""
+    """Something that a group asks for, and that nodestate's agent does not do without `feature`.
+
+    `feature` is `""` if no agent does it. `drivers` are the group's drivers, and `text` is the
+    phrase for the warning.
+    """
 
     text: str
     feature: str
@@ -378,7 +386,7 @@ class _Lack(NamedTuple):
 
 
 def _lacks_of_own_agent(job: Job) -> list[_Lack]:
-    """Return what our own agent may be unable to do, or may ignore."""
+    """Return what the job asks for that nodestate's agent may be unable to do, or may ignore."""
     found: dict[_Lack, None] = {}
     for group in job.task_groups:
         disk, networks = group.ephemeral_disk, group.networks or ()

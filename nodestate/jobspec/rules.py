@@ -1,4 +1,4 @@
-"""Validating a job, with all faults at once in Nomad's words."""
+"""Validates a job, and reports all its faults at once, in Nomad's words."""
 
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice
@@ -38,23 +38,25 @@ from nodestate.model.node import PORT_MAX, NetworkResource
 from nodestate.model.text import format_duration, listed
 
 DATACENTERS_MAX: Final = 250
-"""Each node is matched against all of them, and each allocation's metrics list them."""
+"""Datacenters per job: each node is matched against all of them, and each allocation's metrics list
+them."""
 GROUPS_MAX: Final = 250
-"""The scheduler checks every group against every node."""
+"""Groups per job: the scheduler checks every group against every node."""
 TASKS_MAX: Final = 1_000
 """Tasks per job: the job is sent with each of its allocations."""
 REPEATED_BYTES_MAX: Final = 64 << 10
 """JSON bytes of the names, networks and ports that every allocation of a group repeats."""
 REPEATED_BYTES_OF_JOB_MAX: Final = 256 << 20
-"""The same for all allocations of a job together, since one list shows them all."""
+"""The limit on those repeated bytes over all allocations of a job, since one list shows them
+all."""
 PORTS_MAX: Final = 1_000
 """Ports per group: each is checked or searched for on every candidate node."""
 CONDITIONS_MAX: Final = 250
 """Constraints, affinities and spreads per job: each is checked against every node."""
 CONDITION_CHARACTERS_MAX: Final = 65_536
-"""Their total length."""
+"""The total length of a job's constraints, affinities and spreads."""
 FAULTS_MAX: Final = 100
-"""Faults that are listed for one group or task; validation stops there."""
+"""The most faults that are listed for one group or task; its validation stops there."""
 CPU_MIN: Final = 1
 MEMORY_MIN_MB: Final = 10
 DISK_MIN_MB: Final = 10
@@ -89,7 +91,7 @@ def faults_of(job: Job) -> list[str]:
 
 
 def _nested(head: str, faults: Iterable[str]) -> Iterator[str]:
-    """Yield one fault made of a list of them, if there are any."""
+    """Yield a single fault that lists `faults` under `head`, or nothing if there are none."""
     found = list(islice(faults, FAULTS_MAX + 1))
     if len(found) > FAULTS_MAX:
         found[-1] = MORE_FAULTS
@@ -97,7 +99,7 @@ def _nested(head: str, faults: Iterable[str]) -> Iterator[str]:
         yield f"{head} validation failed: {listed(found)}"
 
 
-# Counts, of a job as it was sent
+# Limits on counts, checked on the JSON of a job as it was sent
 
 
 class OversizedJobError(RequestError):
@@ -119,7 +121,10 @@ def check_counts(body: dict[str, Any]) -> None:
 
 
 def _validate_counts(job: object) -> Iterator[str]:
-    """Count each list before going through it; the caller stops at the first fault."""
+    """Yield a fault for each list or name in a job's JSON that is over its limit.
+
+    Each list is counted before it is traversed, and the caller stops at the first fault.
+    """
     datacenters, groups = list_at(job, "Datacenters"), list_at(job, "TaskGroups")
     yield from _validate_number("datacenters", len(datacenters), DATACENTERS_MAX)
     yield from _validate_number("task groups", len(groups), GROUPS_MAX)
@@ -147,7 +152,10 @@ def _validate_group_counts(group: object) -> Iterator[str]:
 
 
 def _validate_sent_names(what: str, blocks: list[Any]) -> Iterator[str]:
-    """Check names early, since warnings and faults repeat them for each task or port."""
+    """Yield a fault for each name that is too long.
+
+    Names are checked early, since warnings and faults repeat them for each task or port.
+    """
     for number, block in enumerate(dicts_in(blocks), 1):
         if isinstance(name := value_at(block, "Name"), str):
             yield from _validate_length(f"Name of {what} {number}", name)
@@ -197,7 +205,7 @@ def _validate_job(job: Job) -> Iterator[str]:
 
 
 def _validate_allocation_sizes(job: Job) -> Iterator[str]:
-    """Yield which groups make allocations that are too large, one by one or together."""
+    """Yield a fault if a group's allocations are too large, or all of the job's are together."""
     total = 0
     for group in job.task_groups:
         names = [job.id, job.name, group.name, *(task.name for task in group.tasks)]
@@ -316,7 +324,7 @@ def _validate_group(job: Job, group: TaskGroup) -> Iterator[str]:
     if group.count < 0:
         yield "Task group count can't be negative"
     if not group.tasks:
-        # Nomad would add the task of a gateway.
+        # Nomad would add a task to a group that has only a Connect gateway.
         has_connect = any(value_at(one, "Connect") for one in dicts_in(group.services))
         reason = ": Consul Connect is not supported" if has_connect else ""
         yield f"Missing tasks for task group{reason}"

@@ -1,9 +1,9 @@
-"""A job as Nomad shows it, and the way back from there to the job that is stored.
+"""Converts a stored job to the form that Nomad's API shows, and back.
 
-A job is stored much as it was written, as every release has done. What Nomad adds when it
-stores one is added here when the job is read: the defaults of services, templates, artifacts
-and mounts, each task's restart policy, and the implied constraints. So a job of an earlier
-release reads like a new one, and neither changes when it is sent again.
+A job is stored much as it was written, as in every release. Nomad adds to a job when it stores it,
+and this module adds the same when the job is read: the defaults of services, templates, artifacts
+and mounts, each task's restart policy, and the implied constraints. So a job stored by an earlier
+release reads like a new one, and neither changes when a client reads it and sends it back.
 """
 
 from typing import Any, TypeVar
@@ -22,7 +22,7 @@ B = TypeVar("B", Task, TaskGroup)
 
 
 def shown_job(job: Job, *, is_for_agent: bool = False) -> Job:
-    """Return a stored job as it is read. The result is for answers only."""
+    """Return a stored job as the API shows it. Use the result only in responses."""
     groups = job.task_groups
     if not blocks_of(job).are_too_many:
         groups = tuple(_completed_group(job, group) for group in groups)
@@ -58,7 +58,7 @@ def _completed_group(job: Job, group: TaskGroup) -> TaskGroup:
 def _completed_fields(
     job: Job, group: TaskGroup, holder: Task | TaskGroup
 ) -> dict[str, Any]:
-    """Return the fields of a group or task that can be written in more than one way."""
+    """Return a group's or task's fields that have several equivalent forms, each in one form."""
     if isinstance(holder, TaskGroup):
         return {"services": _completed(holder, blocks_of(job).of(holder), "services")}
     blocks = blocks_of(job).of(group, holder)
@@ -77,7 +77,7 @@ def _completed(holder: Task | TaskGroup, blocks: Blocks, name: str) -> Opaque:
 
 
 def _with_unknown_keys(block: Sent, written: Sent) -> Sent:
-    """Return a block in Nomad's form, and the keys that its record lacks as written."""
+    """Return a block in Nomad's form, plus the keys of `written` that the block's record lacks."""
     known = {name.lower() for name in block}
     shown = {
         name: None if value in ([], {}) and name != "Connect" else value
@@ -87,7 +87,7 @@ def _with_unknown_keys(block: Sent, written: Sent) -> Sent:
     if "EmbeddedTmpl" in shown:
         shown["VaultGrace"] = 0
     if "Checks" in shown:
-        del shown["CheckRestart"]  # each check has it
+        del shown["CheckRestart"]  # each check has inherited it
         if shown["Checks"]:
             checks = value_at(written, "Checks")
             shown["Checks"] = [*map(_with_unknown_keys, shown["Checks"], checks)]
@@ -99,7 +99,11 @@ def _with_unknown_keys(block: Sent, written: Sent) -> Sent:
 
 
 def with_named_services(job: Job) -> Job:
-    """Return a job with its services completed, so that its children keep their names."""
+    """Return a job with its services' defaults filled in.
+
+    A default service name contains the job's name. Filling it in here lets the children of a
+    periodic or parameterized job keep their parent's service names.
+    """
     if blocks_of(job).are_too_many:
         return job
 
@@ -115,14 +119,17 @@ def with_named_services(job: Job) -> Job:
     return replace(job, task_groups=tuple(groups))
 
 
-# The way back
+# From the shown form back to the stored form
 
 
 def as_written(sent: Job, known: Job | None) -> Job:
-    """Return a valid job without what `shown_job` added, and spelled as the stored one is.
+    """Remove what `shown_job` added from the valid job `sent`, and return the result.
 
-    Clients read a job and send it back. An implied constraint that came back as a written
-    one would bind all nodes, and stop the job on those that are no Nomad agents.
+    `known` is the stored version of the job, if there is one. A field that means the same in both
+    keeps the stored form.
+
+    Clients read a job and send it back. If an implied constraint were then stored as a written one,
+    it would apply to all nodes, and stop the job on those without Nomad's agent.
     """
     if blocks_of(sent).are_too_many:
         return sent
@@ -154,7 +161,7 @@ def _written_group(sent: Job, group: TaskGroup, known: Job) -> TaskGroup:
 
 
 def _with_stored_values(job: Job, group: TaskGroup, sent: B, stored: B) -> B:
-    """Take the stored value of each field that means the same in this job as the sent one."""
+    """Return `sent` with the value from `stored` in each field where the two mean the same."""
     if sent == stored:
         return sent
     before = _completed_fields(job, group, replace(stored, name=sent.name))

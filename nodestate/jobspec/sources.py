@@ -1,4 +1,4 @@
-"""Read an artifact's source: a URL whose query also says how to check and unpack it.
+"""Parses an artifact's source: a URL whose query also says how to check and unpack the download.
 
 A source may hold a password or a token, so no error here quotes any part of it.
 """
@@ -21,7 +21,7 @@ ARCHIVES: Final = {
     "tzst": "tar.zst",
     **{name: name for name in ("tar", "zip", "gz", "bz2", "xz", "zst")},
 }
-"""The formats by the endings that stand for them; the first ending that fits counts."""
+"""The archive format for each file ending; the first ending that matches counts."""
 SHOWN_MAX: Final = 256
 
 _GETTER: Final = re.compile(r"([A-Za-z][A-Za-z0-9]{0,15})(::|://)")
@@ -34,11 +34,11 @@ _HTTP: Final = ("http", "https")
 
 
 class SourceError(NodestateError):
-    """A source is no URL."""
+    """An artifact's source is not a URL that can be downloaded."""
 
 
 class UnsupportedSourceError(SourceError):
-    """A source needs more than a download over HTTP; `kind` is one word for what."""
+    """A source needs more than a download over HTTP. `kind` names what it needs, such as `git`."""
 
     def __init__(self, kind: str, cause: str) -> None:
         super().__init__(cause)
@@ -46,14 +46,14 @@ class UnsupportedSourceError(SourceError):
 
 
 class Source(NamedTuple):
-    """What to ask for, and what to do with the answer."""
+    """A parsed artifact source: the URL to request, and how to check, unpack and name the file."""
 
     url: SplitResult
     archive: str
     """One of the formats in `ARCHIVES`, or `""`."""
     checksum: str
     filename: str
-    """The name in the destination, or `""` if the destination is used as it is."""
+    """The file's name in the destination directory, or `""` if the destination is used as it is."""
 
 
 def read_source(text: str, options: Mapping[str, str], mode: str) -> Source:
@@ -87,7 +87,10 @@ def read_source(text: str, options: Mapping[str, str], mode: str) -> Source:
 
 
 def _http_url(text: str) -> str:
-    """Return a source without a getter that is forced, as in `http::https://…`."""
+    """Return a source's HTTP URL, without a forced getter such as `http::` in `http::https://…`.
+
+    Raises `UnsupportedSourceError` for any other kind of source.
+    """
     found = _GETTER.match(text)
     if found and found[2] == "::" and found[1] in _HTTP:
         text = text[found.end() :]
@@ -103,10 +106,11 @@ def _http_url(text: str) -> str:
 
 
 def shown_source(text: str) -> str:
-    """Return a source without user, password and query, also if it is no valid URL."""
+    """Return a source without user, password and query, even if it is not a valid URL."""
     scheme = re.match(r"(\w{1,16}::)?(\w{1,16}://)?", text)
     assert scheme is not None
     place, *query = re.split(r"[?#]", text[scheme.end() :], maxsplit=1)
-    # Such an `@` may end a password with a `?` in it, or be part of a query.
+    # An `@` after a `?` or `#` may end a password that contains that character, or be part of the
+    # query. So nothing after the scheme is shown.
     place = "..." if "@" in "".join(query) else place.rpartition("@")[2]
     return (scheme[0] + place)[:SHOWN_MAX]

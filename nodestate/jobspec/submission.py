@@ -1,4 +1,7 @@
-"""The package's entry: from the JSON that a user submits to a job, its faults and warnings."""
+"""Turns the JSON that a user submits into a job, with its faults and warnings.
+
+This is the package's entry point.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice
@@ -34,7 +37,7 @@ NO_MBITS: Final = (
 )
 MORE_WARNINGS: Final = "There are more warnings"
 WARNING_LENGTH_MAX: Final = 2048
-"""Warnings quote the job, whose names are not validated yet."""
+"""Warnings are cut to this length: they quote the job, whose names are not validated yet."""
 
 
 class JobFaults(NamedTuple):
@@ -58,7 +61,7 @@ class Submission(NamedTuple):
         return self._replace(warnings=warnings_text([*warnings, *others]))
 
     def faults(self, nodes: Iterable[Node] = ()) -> JobFaults:
-        """Validate the job, and check that not all its `nodes` are unable to run it."""
+        """Validate the job, and refuse it if its nodes are all Nomad agents that cannot run it."""
         if reason := refuse_submission(self.job):
             return JobFaults((reason,), reason)
         reasons = faults_of(self.job) or refusals_of(self.job, nodes)
@@ -75,11 +78,11 @@ def read_submission(
     oversubscribes: bool = False,
     needs_id: bool = True,
 ) -> Submission:
-    """Read a job's JSON; `RequestError` if it has no id, or a field of the wrong type.
+    """Read a job's JSON; raises `RequestError` if it has no id, or a field of the wrong type.
 
-    `namespace` and `region` are those of a job that names none. `nodes`, `has_acls` and
-    `oversubscribes` describe the cluster, for the warnings that depend on it. Without
-    `needs_id` a missing id is one of the job's faults instead.
+    `namespace` and `region` are used if the job names none. `nodes`, `has_acls` and
+    `oversubscribes` describe the cluster, for the warnings that depend on it. If `needs_id` is
+    false, a missing id is reported later as one of the job's faults.
     """
     if sent is None:
         raise RequestError(NO_JOB)
@@ -176,7 +179,10 @@ def _deprecations(task: Task) -> Iterator[str]:
 
 
 def _cores_warnings(read: Sent) -> Iterator[str]:
-    """Look at the job as it was sent: with its defaults, every task has a `CPU`."""
+    """Yield a warning for each task that asks for both `CPU` and `Cores`.
+
+    This needs the job as it was sent: once the defaults are filled in, every task has a `CPU`.
+    """
     for group in dicts_in(read.get("TaskGroups")):
         for task in dicts_in(group.get("Tasks")):
             asked = task.get("Resources")

@@ -1,6 +1,6 @@
-"""The functions that a job's templates call, as far as the job shows them.
+"""Finds the functions that a job's templates call, as far as the job itself shows them.
 
-A template from a `source` file, or one that cannot be parsed, is judged on the node.
+A template that comes from a `source` file, or that cannot be parsed, is checked only on the node.
 """
 
 import re
@@ -11,7 +11,8 @@ from nodestate.jobspec.blocks import JobBlocks, Template
 from nodestate.templating import TemplateError, parse
 
 PARSED_CHARACTERS_MAX: Final = 64 << 10
-"""Of all templates of one job: parsing holds up the event loop."""
+"""The most characters that are parsed over all templates of one job: parsing blocks the event
+loop."""
 JOBS_KEPT_MAX: Final = 64
 FIRST_FUNCTIONS: Final = frozenset({
     "add", "and", "base64Decode", "base64Encode", "base64URLDecode", "base64URLEncode",
@@ -33,11 +34,13 @@ FIRST_FUNCTIONS: Final = frozenset({
     "toUnescapedJSONPretty", "toUpper", "trim", "trimPrefix", "trimSpace", "trimSuffix",
     "urlquery",
 })  # fmt: skip
-"""Every release of the agent has these. Never add one: any other function is a feature."""
+"""The functions that every release of the agent has. Never add to this set: any other function is a
+feature, which an agent has to list."""
 
 _READS: Final = ("nomadVar", "nomadService")
 _CATALOG_READ: Final = r"[-\s\w$,:=(]{0,64}?(?<![\w$])(services?)\b"
-"""After a left delimiter. The bare word stands in many texts that old agents can render."""
+"""Matches a call of `service` or `services`, when appended to a template's left delimiter. A search
+for the bare word would also match many templates that old agents can render."""
 _Text = tuple[str, str, str]
 
 
@@ -58,9 +61,10 @@ def _text_of(block: Template) -> _Text:
 
 @lru_cache(maxsize=JOBS_KEPT_MAX)
 def _functions_in(view: JobBlocks) -> dict[_Text, frozenset[str] | str]:
-    """Return the functions of each text, or its fault.
+    """Return, for each template of a job, the functions that it calls or its syntax error.
 
-    Parse the shortest texts first; in those beyond the limit, only look for reads.
+    The shortest templates are parsed first. Those beyond `PARSED_CHARACTERS_MAX` are not parsed,
+    and only searched for the functions that read variables and services.
     """
     texts = {
         _text_of(block)
