@@ -4,6 +4,7 @@ import asyncio
 import http.client
 import json
 import os
+import ssl
 import subprocess
 import sys
 import tempfile
@@ -13,6 +14,7 @@ from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any, Final
 
+import msgspec
 import psutil
 
 from cluster.bench import slices
@@ -27,6 +29,7 @@ from nodestate.local.processes import (
     take_free_ports,
     tied_group,
 )
+from nodestate.tls.certificates import Subject, new_authority, validity_of
 
 THIS: Final = "this"
 AGAINST: Final = "against"
@@ -53,6 +56,8 @@ class BenchCluster:
         self.servers = [process.files for process in processes]
         self.leader = processes[0]
         self.token = ""
+        self.tls: ssl.SSLContext | None = None
+        """For clients of the servers, after `use_https`."""
         self.rpc: dict[str, str] = {}
         """Each server's RPC address for agents, by server name. Filled by `open_rpc`."""
         self.turn_paths: dict[str, Path] = {}
@@ -95,6 +100,31 @@ class BenchCluster:
             path.write_text(
                 "".join(x for x in lines if not x.startswith(TTLS)), "utf-8"
             )
+
+    def use_https(self) -> None:
+        """Give the servers a certificate, from their next start on, and let their clients trust it.
+
+        Only `Connections` with `tls`, simulated agents and sessions of aiohttp can then reach them.
+        """
+        validity = validity_of(time.time_ns(), days=1)
+        authority = new_authority(validity)
+        subject = Subject(name="server", ip_addresses=["127.0.0.1"])
+        pair = authority.issue(subject, validity)
+        variables = {}
+        for name, pem in (
+            ("NODESTATE_CACERT", authority.pair.certificate_pem),
+            ("NODESTATE_HTTP_TLS_CERT", pair.certificate_pem),
+            ("NODESTATE_HTTP_TLS_KEY", pair.key_pem),
+        ):
+            path = self.leader.files.directory / f"{name.lower()}.pem"
+            path.touch(0o600)
+            path.write_bytes(pem)
+            variables[name] = str(path)
+        for process in self.processes:
+            process.files = msgspec.structs.replace(process.files, scheme="https")
+            process.environment = {**process.environment, **variables}
+        self.servers = [process.files for process in self.processes]
+        self.tls = ssl.create_default_context(cafile=variables["NODESTATE_CACERT"])
 
     def use_patient_raft(self) -> None:
         """Do nothing here; `NomadCluster` lengthens its Raft timeouts.

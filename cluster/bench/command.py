@@ -104,7 +104,7 @@ parts (their modules in cluster/bench have the method):
   agent       one real agent with 100 tasks
   liveness    how soon frozen machines are known, and whether living ones are spared
   handovers   a restart and three handovers with 100,000 nodes, beside busy loops
-  overload    what succeeds beside a greedy tool, in a burst, at a stop, after a lost majority
+  overload    what succeeds beside a greedy tool, in a burst, at a stop, after an outage
   start       the time to run a command, and to start a server
   queue       the rate at which 20,000 dispatched jobs pass through 100 places
   children    the leader's memory after 20,000 collected dispatches

@@ -10,6 +10,7 @@ import math
 import selectors
 import shutil
 import socket
+import ssl
 import subprocess
 import tempfile
 import time
@@ -211,8 +212,9 @@ async def read_chunks(reader: asyncio.StreamReader) -> AsyncIterator[bytes]:
 class Connections:
     """A pool of HTTP connections to one server, which grows to one for each concurrent request."""
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, address: str, tls: ssl.SSLContext | None = None) -> None:
         self._address = address
+        self._tls = tls
         self._idle: list[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = []
 
     async def send(self, request: Request) -> bytes:
@@ -222,7 +224,9 @@ class Connections:
         reader, writer = (
             self._idle.pop()
             if self._idle
-            else await asyncio.open_connection(*split_address(self._address))
+            else await asyncio.open_connection(
+                *split_address(self._address), ssl=self._tls
+            )
         )
         try:
             writer.write(request.to_bytes(self._address))

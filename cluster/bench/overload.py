@@ -31,6 +31,7 @@ from cluster.bench.lost_majority import measure_lost_majority
 from cluster.bench.patient_writers import BURSTS, measure_burst
 from cluster.bench.report import Report
 from cluster.bench.rounds import Measured, Round, Rounds, measure_in_rounds
+from cluster.bench.tls_return import measure_tls_return
 from nodestate.config.settings import split_address
 
 CALLS_MAX: Final = 7000
@@ -169,4 +170,5 @@ STEPS: Final[dict[str, Callable[[Report, Rounds], None]]] = {
     **{name: partial(measure_burst, name) for name in BURSTS},
     "sigterm": partial(_measure, _play_stop),
     "lost-majority": measure_lost_majority,
+    "tls-return": measure_tls_return,
 }

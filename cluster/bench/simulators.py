@@ -7,6 +7,7 @@ heartbeat after three quarters of their TTL.
 
 import asyncio
 import math
+import ssl
 import subprocess
 import sys
 import time
@@ -168,7 +169,7 @@ class Simulators:
         return process
 
     async def _status_of(self, node_id: str) -> str:
-        with closing(Connections(self._cluster.address())) as server:
+        with closing(Connections(self._cluster.address(), self._cluster.tls)) as server:
             try:
                 body = await server.send(Request("GET", f"/v1/node/{node_id}?stale"))
             except OSError:
@@ -253,7 +254,10 @@ class _Node(msgspec.Struct, rename="pascal"):
 
 
 async def find_verdicts(
-    address: str, node_ids: Collection[str], since: datetime
+    address: str,
+    node_ids: Collection[str],
+    since: datetime,
+    tls: ssl.SSLContext | None = None,
 ) -> Verdicts:
     """Count the nodes that were suspected or marked down at any time from `since` on.
 
@@ -267,7 +271,7 @@ async def find_verdicts(
         events = msgspec.json.decode(body, type=_Node).events
         said.append({one.message for one in events if one.timestamp >= since})
 
-    with closing(Connections(address)) as server:
+    with closing(Connections(address, tls)) as server:
         await in_parallel(map(read, node_ids), CLIENTS)
     return Verdicts(
         suspected=sum(SUSPECTED in one for one in said),

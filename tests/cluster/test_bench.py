@@ -22,6 +22,7 @@ from cluster.bench import (
     consul,
     dispatches,
     finished_children,
+    fleet_probe,
     growth,
     handovers,
     hiding_proxy,
@@ -38,6 +39,7 @@ from cluster.bench import (
     slices,
     slow_disk,
     steps,
+    tls_return,
     watchers,
     work,
     writes,
@@ -446,7 +448,7 @@ async def test_a_long_turn_is_noted_by_its_processor_time(tmp_path, monkeypatch)
     monkeypatch.setattr(slices, "time", clock)
     monkeypatch.setattr(slices, "TICK_S", 0)
     with path.open("w") as file:
-        slices.note_turns(file, 10.0)
+        slices.note_turns(file, 10.0, -100.0)
         await is_last.wait()
         monkeypatch.setattr(slices, "note_turns", lambda *_: None)
         await asyncio.sleep(0.001)
@@ -700,6 +702,19 @@ def test_overload_and_a_stop_are_measured(measure):
     assert found["overload_double_capacity_this"] > 0
     assert 0 <= found["overload_double_second_this"] <= 1
     assert found["overload_stop_this"] == 0
+
+
+@pytest.mark.release
+@pytest.mark.skipif(sys.platform != "linux", reason="the simulated agents need Linux")
+def test_a_return_over_tls_is_measured(measure, monkeypatch):
+    monkeypatch.setattr(fleet_probe, "FRESH_PERIOD_S", 0)
+
+    found = measure("overload", tls_return, "--steps", "tls-return", DOWN_S=0)
+
+    assert found["tls_return_leaders_this"] >= 1
+    assert 0 < found["tls_return_written_this"] <= found["tls_return_writes_this"]
+    assert found["tls_return_turn_server1_this"] > 0
+    assert found["tls_return_restarted_this"] == 0
 
 
 @pytest.mark.release
