@@ -1,4 +1,8 @@
-"""The nodes of a snapshot, read from the servers for simulated agents to adopt."""
+"""Reads a cluster's nodes from the servers, so that simulated agents can adopt them.
+
+To adopt a node is to act as its agent without registering it again. This is how the nodes of a
+snapshot get agents in a local cluster that was started from that snapshot.
+"""
 
 from collections import defaultdict
 from functools import partial
@@ -18,13 +22,14 @@ _CONSISTENT: Final = Query(consistent=True)
 _REGISTERED: Final = {
     field.encode_name for field in msgspec.structs.fields(NodeSent)
 } - {"StatusDescription", "SchedulingEligibility", "Drain", "DrainStrategy"}
-"""What an agent says of its node, should that be purged."""
+"""The keys of a node's record that its agent sends if it has to register again, after a purge."""
 
 
 async def adopted_fleet(addresses: str, secret: str) -> FleetSpec:
-    """Return the nodes that are marked for adoption, as they are now.
+    """Return the spec of a fleet that runs the nodes which now have the attribute `ADOPTED`.
 
-    Their secrets are derived from `secret`, which with ACLs is also a management token.
+    The nodes' secrets are derived from `secret`. With ACLs on, `secret` must also be a management
+    token.
     """
     async with Client(addresses, token=secret) as client:
         stubs = await client.nodes.list(

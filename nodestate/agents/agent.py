@@ -1,7 +1,8 @@
-"""The agent of one node, real or simulated: heartbeats, assignments, work, reports.
+"""The agent of one node, real or simulated: it heartbeats, pulls allocations, and reports on them.
 
-Tasks keep running while the node is silent, as they do during a partition. They stop when
-the leader says that the node is gone, and the node may not join again.
+Tasks keep running while the node is silent (out of contact with the servers), as they do during a
+partition. The agent stops them all if the leader says that the node no longer exists, and the
+servers refuse to register it again.
 """
 
 import asyncio
@@ -33,23 +34,27 @@ from nodestate.model.outcome import (
 from nodestate.wire.nodes import ClusterListed, NodeWritten
 
 WATCH_PAUSE_S: Final = 0.2
-"""Least time between reads of the assignments, since changes come in bursts."""
+"""The shortest time between two reads of the node's allocations, since changes come in bursts."""
 REPORT_EVERY_S: Final = 0.2
 REPORTS_PER_CALL_MAX: Final = 64
-"""Keeps a usual call under 1 MiB; `HttpLink.report` splits one that is too large."""
+"""This limit keeps a usual call under 1 MiB. `HttpLink.report` splits a call that is too large."""
 DROPPED_KEPT_MAX: Final = 64
 END_WAIT_S_MAX: Final = 5.0
-"""Longest wait for the end of lost work, which a node that is ready would be sent again."""
+"""How long the agent waits for allocations that are marked lost to end, before it says `ready`. A
+ready node would be sent the same work again."""
 LATE_S: Final = 2.0
 RETRY_S: Final = 5.0
 ADOPTED_TTL_S: Final = 10.0
-"""Assumed until an adopted node's first heartbeat; the leader allows it far longer."""
+"""The TTL that is assumed until an adopted node's first heartbeat. The leader allows far longer."""
 SLEEP_S_MAX: Final = 60.0
-"""Longest sleep, in case the wall clock was changed."""
+"""The longest sleep until an allocation's next step, in case the wall clock is changed
+meanwhile."""
 TWIN_HEARTBEATS: Final = 10
-"""A second agent counts as gone after so many heartbeats without a sign of that agent."""
+"""A second agent of the node counts as gone after this many heartbeats whose answers do not mention
+it."""
 _GONE: Final = {403: NODE_SECRET_MISMATCH, 404: NODE_NOT_FOUND}
-"""Only the leader answers a heartbeat so; with 403 if the caller may not read nodes."""
+"""The errors, by HTTP status, with which a heartbeat is told that its node no longer exists. Only
+the leader gives them. The status is 403 if the caller may not read nodes."""
 
 T = TypeVar("T")
 
@@ -66,7 +71,7 @@ class Tally:
 
 
 class _Assignments(Mapping[str, Assignment]):
-    """The assignments of machines, by id, without a pass over all of them."""
+    """A read-only view of each `Work`'s assignment, by allocation id, which copies nothing."""
 
     def __init__(self, machines: Mapping[str, Work]) -> None:
         self._machines = machines
@@ -85,7 +90,10 @@ class _Assignments(Mapping[str, Assignment]):
 
 
 class NodeAgent:
-    """The agent of one node. It has to register or adopt the node before it is run."""
+    """Runs one node: sends its heartbeats, pulls its allocations, runs them and reports on them.
+
+    The node must be registered or adopted before `run` is called.
+    """
 
     def __init__(  # noqa: PLR0915  one line for each attribute
         self,
@@ -99,28 +107,31 @@ class NodeAgent:
     ) -> None:
         self.identity = identity
         self.machines: dict[str, Work] = {}
+        """The state machine of each allocation on the node, by allocation id."""
         self.dropped: deque[Assignment] = deque(maxlen=DROPPED_KEPT_MAX)
-        """The latest allocations that were stopped because a server left them out."""
+        """The latest allocations that were stopped because a server no longer listed them."""
         self.is_silent = False
         self.bound_pool = ""
-        """The pool that the node's join token has put it into, if any."""
+        """The node pool that the node's join token has put the node into, or ""."""
         self.has_answer = asyncio.Event()
         """Set once the servers have listed the node's work, or have removed the node."""
         self.on_answer: Callable[[NodeWritten], None] = lambda _: None
         self.on_ttl: Callable[[], None] = lambda: None
-        """Is called when `ttl_end_s` may have moved: at the pace of heartbeats, not of pings."""
+        """Called when `ttl_end_s` may have moved, about once per heartbeat and not for every
+        ping."""
         self.companions: list[Callable[[], Coroutine[object, object, None]]] = []
-        """Run unless the node is silent, and go on when it rejoins."""
+        """Coroutines to run beside the agent. They are cancelled while the node is silent, but keep
+        running while it rejoins."""
         self.on_removed: Callable[[ResponseError], None] = servers.note
-        """Is told each new reason for which the removed node may not join again."""
+        """Called with each new reason for which the servers refuse to register the removed node."""
         self.before_work: Callable[[], Awaitable[None]] | None = None
-        """A node without work becomes ready only after this."""
+        """If the node has no allocation to run, the agent awaits this before it says `ready`."""
         self.is_left_to_twin: Callable[[Assignment], bool] = lambda _: False
-        """Says which allocations to leave to a second agent of the node, for now."""
+        """Says whether a new allocation is left, for now, to a second agent of the same node."""
         self.may_rejoin: Callable[[], bool] = lambda: True
         self.eligibility = LastEligibility()
         self.was_gone = False
-        """Whether the servers have lacked the node since it was last ready."""
+        """Whether the servers have said that the node does not exist, since it was last ready."""
         self._is_removed = False
         self._refusal = ""
         self._receipt = ""
@@ -138,7 +149,8 @@ class NodeAgent:
         self._index = 0
         self._cursor = ""
         self._unsettled: dict[str, Work] = {}
-        """The machines to look after. Finished ones stay for hours, and may be thousands."""
+        """The allocations that may still need a step or a report. They are kept apart because
+        finished allocations stay in `machines` for hours, and may be thousands."""
         self._schedule = HeartbeatSchedule(clock.monotonic_s())
         self._due_changed = asyncio.Event()
         self._companions: list[asyncio.Task[None]] = []
@@ -164,12 +176,12 @@ class NodeAgent:
 
     @property
     def is_removed(self) -> bool:
-        """Say whether the leader has said that the node is gone, and it may not join again."""
+        """Say whether the servers have removed the node, and refuse to register it again."""
         return self._is_removed
 
     @property
     def is_suspected_twin(self) -> bool:
-        """Say whether the leader has lately heard a second agent of the node."""
+        """Say whether the leader has recently heard from a second agent with this node's id."""
         return self._twin_countdown > 0
 
     @property
@@ -182,7 +194,10 @@ class NodeAgent:
         return self._clock.monotonic_s() - self.ttl_end_s
 
     def returned_s(self) -> float:
-        """Return when the node was last back from a silence; during a silence, the time now."""
+        """Return when the node last regained contact after a time in which it may have been down.
+
+        While it is still out of contact, this is the current time. The clock is monotonic.
+        """
         return self._schedule.returned_s(self._clock.monotonic_s())
 
     async def register(self, status: NodeStatus) -> None:
@@ -198,10 +213,13 @@ class NodeAgent:
         self._is_ready = status is NodeStatus.READY
 
     async def update(self) -> bool:
-        """Register a ready node anew, and say whether that was done.
+        """Register the node again to update its record, and say whether that was done.
 
-        A registration says `ready`, and may say that a driver is back. Either brings new work,
-        so it must not overtake the reports of batch work that has ended meanwhile.
+        Nothing is sent if the node is not ready, or its TTL has run out.
+
+        A registration says `ready`, and may say that a driver is back. Either makes the servers
+        place new work, so the registration must not overtake the reports of batch work that has
+        ended meanwhile.
         """
         await self._wait_for_lost(lambda one: one.assignment.is_batch)
         if not self._is_ready or self.overdue_s > 0:
@@ -211,7 +229,11 @@ class NodeAgent:
         return True
 
     async def join(self, *, has_joined_before: bool) -> None:
-        """Register once a server answers. Raise a refusal, unless the node `is_removed`."""
+        """Register the node as `initializing`, retrying until a server answers.
+
+        A refusal is raised, with one exception: if a node that has joined before turns out to have
+        been removed, this returns with `is_removed` set.
+        """
         while True:
             try:
                 await self.register(NodeStatus.INITIALIZING)
@@ -227,21 +249,24 @@ class NodeAgent:
                         continue
                     if _says_gone(answer) and await self._join_again(answer):
                         return
-                else:  # a restore may have brought the node back; a second refusal counts
+                else:  # the node exists, perhaps after a restore: register once more
                     has_joined_before = False
                     continue
                 raise
             return
 
     def adopt(self, status: NodeStatus) -> None:
-        """Take over a registered node without a write; one that is down stays silent."""
+        """Take over a node that is registered already, without a write to the servers.
+
+        If the node is down or disconnected, the agent stays silent.
+        """
         self._schedule.assume_ttl(ADOPTED_TTL_S, self._clock.monotonic_s())
         self._is_ready = status is NodeStatus.READY
         if status in (NodeStatus.DOWN, NodeStatus.DISCONNECTED):
             self.fall_silent()
 
     async def end_ttl(self) -> None:
-        """Have the servers take a silent, simulated node's heartbeat for missed."""
+        """Make the servers treat a silent, simulated node as if it had missed its heartbeat."""
         self._is_ready = False
         status = NodeStatus.DISCONNECTED
         await self._succeeds(
@@ -249,23 +274,27 @@ class NodeAgent:
         )
 
     async def leave(self) -> None:
-        """Report what is left and mark the node down; for after `run` has ended."""
+        """Send the remaining reports, and mark the node down. Call this after `run` has ended."""
         await self._send_unreported()
         await self._ask(lambda link: link.heartbeat(self.identity, NodeStatus.DOWN))
 
     async def step_out(self) -> None:
-        """Report what is left and begin a new TTL, in which the next agent can take over."""
+        """Send a last heartbeat and the remaining reports, but leave the node up.
+
+        The heartbeat begins a new TTL, within which the next agent can take over. It is sent only
+        if the node is ready and its TTL has not run out.
+        """
         if self._is_ready and self.overdue_s < 0:
             node = replace(self.identity, restarts=self._schedule.are_signs_expected)
             await self._ask(lambda link: link.heartbeat(node, NodeStatus.READY))
         await self._send_unreported()
 
     def resume(self, assignments: list[Assignment]) -> None:
-        """Go on with an earlier agent's work, until a server says what is assigned now."""
+        """Resume an earlier agent's allocations, until a server says which are assigned now."""
         self._reconcile(Listing(0, assignments))
 
     def registered(self, written: NodeWritten) -> None:
-        """Record the TTL from a registration or heartbeat."""
+        """Take in the answer to a registration or a heartbeat, which begins a new TTL."""
         ttl_s = written.heartbeat_ttl / 1e9
         self._schedule.note_answer(ttl_s, self._clock.monotonic_s())
         self._is_removed = False
@@ -276,7 +305,10 @@ class NodeAgent:
         self.on_ttl()
 
     def note_counted(self, answered_s: float) -> None:
-        """Begin the TTL at the answer to a ping, which the leader has taken for a heartbeat."""
+        """Restart the TTL from `answered_s`, when the agent answered a ping.
+
+        Call this when the leader has counted that answer as a heartbeat.
+        """
         self._schedule.note_counted_ping(answered_s)
 
     def note_socket(self, *, is_open: bool) -> None:
@@ -296,7 +328,7 @@ class NodeAgent:
                     self._schedule.note_socket_opening(self._clock.monotonic_s())
                     self._companions = [group.create_task(x()) for x in self.companions]
                 self._communicating = group.create_task(self._communicate())
-                # Returns when it is cancelled; an error ends the task group.
+                # `wait` returns if that task is cancelled. An error in it ends the task group.
                 await asyncio.wait([self._communicating])
 
     def fall_silent(self) -> None:
@@ -333,7 +365,8 @@ class NodeAgent:
             if any(one.has_service_news for one in self._unsettled.values()):
                 self._has_service_news.set()
             if any(one.has_urgent_news for one in self._unsettled.values()):
-                self._has_reports.set()  # a batch of reports begins with the services
+                # Urgent service changes go out this way too: a batch of reports sends them first.
+                self._has_reports.set()
                 self._is_batch_due.set()
             await self._until_changed(due_ns)
 
@@ -349,7 +382,8 @@ class NodeAgent:
     async def _communicate(self) -> None:
         if self.overdue_s > 0 or not self._is_ready:
             await self._rejoin()
-        self._work_changed.set()  # what nobody was told meanwhile is told now
+        # Look for changes that could not be reported while there was no contact.
+        self._work_changed.set()
         async with asyncio.TaskGroup() as group:
             group.create_task(self._send_heartbeats(NodeStatus.READY))
             group.create_task(self._watch())
@@ -358,7 +392,8 @@ class NodeAgent:
                     self._has_reports, self._gather_reports, self._send_unreported
                 )
             )
-            # Apart from reports, which may be stuck: a task's stop waits for the registry.
+            # Service changes have a loop of their own, because reports may be stuck, and stopping a
+            # task waits until the registry has been told.
             gather = partial(self._clock.sleep, REPORT_EVERY_S)
             group.create_task(
                 self._report(self._has_service_news, gather, self._send_service_news)
@@ -396,7 +431,8 @@ class NodeAgent:
             for one in self._unsettled.values()
         ):
             await self._clock.sleep(REPORT_EVERY_S)
-            if not self._is_ready and self.overdue_s > -REPORT_EVERY_S:  # a short TTL
+            # With a short TTL, a heartbeat may be due during this wait.
+            if not self._is_ready and self.overdue_s > -REPORT_EVERY_S:
                 await self._heartbeat(NodeStatus.INITIALIZING)
 
     async def _send_heartbeats(self, status: NodeStatus) -> None:
@@ -405,7 +441,8 @@ class NodeAgent:
         planned_s = self._clock.monotonic_s() + schedule.interval_s * self._ids.jitter()
         while True:
             planned_s = await self._until_due(planned_s)
-            # Said every time: an `initializing` that timed out may still have been applied.
+            # The status is sent every time, because an earlier heartbeat that said `initializing`
+            # and timed out may still have been applied.
             if not await self._heartbeat(status):
                 await self._servers.pause(min(RETRY_S, schedule.ttl_s / 2))
                 continue
@@ -415,7 +452,7 @@ class NodeAgent:
             planned_s = now_s + schedule.interval_s
 
     async def _until_due(self, planned_s: float) -> float:
-        """Wait until a heartbeat is due, and return when that was."""
+        """Wait until a heartbeat is due, and return the time at which it became due."""
         schedule = self._schedule
         known_answer_s = schedule.answered_s
         while True:
@@ -430,8 +467,12 @@ class NodeAgent:
             await wait_or_set(self._due_changed, self._clock, due_s - now_s)
 
     async def _heartbeat(self, status: NodeStatus) -> bool:
-        """Send a heartbeat and return whether it succeeded; a node that is gone joins again."""
-        # Each shows the receipt for the heartbeat before.
+        """Send a heartbeat, and return whether it succeeded.
+
+        If the answer says that the node no longer exists, try to register the node again.
+        """
+        # Only one heartbeat is sent at a time, because each carries the receipt from the answer to
+        # the previous one.
         async with self._beating, self._servers.beating:
             try:
                 written = await self._beat(status)
@@ -440,10 +481,11 @@ class NodeAgent:
                 if not (_says_gone(error) and await self._join_again(error)):
                     self._servers.note(error)
                 elif self._communicating and not (was_removed and self._is_removed):
-                    self._communicating.cancel()  # `run` begins anew, with `_rejoin`
+                    # `run` starts over, with `_rejoin`.
+                    self._communicating.cancel()
                 return False
             except NodestateError:
-                return False  # counted by whoever asked
+                return False  # `Servers.ask` has counted the error
         if (
             status is NodeStatus.READY
             and not written.heartbeat_ttl
@@ -463,7 +505,8 @@ class NodeAgent:
         if cluster := written.cluster:
             before, self._cluster = self._cluster, cluster
             is_other = before.id not in ("", cluster.id)
-            if is_other:  # restored from a backup, so its index may be lower
+            if is_other:
+                # The cluster was restored from a backup, so its index may be lower.
                 self._index = 0
                 self._servers.end_backoffs()
             has_lost_server = set(before.addresses) - set(cluster.addresses)
@@ -472,13 +515,14 @@ class NodeAgent:
                 self._communicating.cancel()
         if written.register_again and status is NodeStatus.READY:
             await self._succeeds(self.register(status))
-            # Signs of life may be expected from now on, which only a heartbeat's answer says.
+            # The servers may expect signs of life from now on, but only the answer to a heartbeat
+            # says so.
             self._schedule.expect_signs()
         return True
 
     def _beat(self, status: NodeStatus) -> Awaitable[NodeWritten]:
         def beat(link: Link) -> Awaitable[NodeWritten]:
-            # Anew for each server that is tried: the socket may have gone meanwhile.
+            # Read again for each server that is tried: the socket may have closed meanwhile.
             has_socket = self._schedule.tells_of_socket
             self._schedule.note_heartbeat_sent(self._clock.monotonic_s())
             node = replace(self.identity, receipt=self._receipt, has_socket=has_socket)
@@ -487,12 +531,16 @@ class NodeAgent:
         return self._ask(beat)
 
     async def _join_again(self, gone: NodestateError) -> bool:
-        """Register a node that is gone, or else drop its work; return whether either was done."""
+        """Register the node again, after the error `gone` has said that it no longer exists.
+
+        If the servers refuse, and the node is certainly gone, mark it as removed and stop all its
+        allocations. Return whether the node was either registered or marked as removed.
+        """
         if not self.may_rejoin():
             return False
         is_certain = _status_of(gone) == 404
         if self._refusal == REGISTER_SECRET_MISMATCH and not is_certain:
-            return False  # each attempt would be an entry of the log
+            return False  # each attempt would add an entry to the log
         self.was_gone = True
         try:
             await self.register(NodeStatus.INITIALIZING)
@@ -500,7 +548,8 @@ class NodeAgent:
             if is_temporary(error):
                 return False
             known, self._refusal = self._refusal, error.text
-            # The node may exist with another secret, as in a rehearsal.
+            # The node may exist with another secret, as it does in a rehearsal (a cluster that was
+            # started from a snapshot).
             may_exist = error.status != 403 or error.text == REGISTER_SECRET_MISMATCH
             if may_exist and not is_certain:
                 return False
@@ -514,7 +563,7 @@ class NodeAgent:
         return True
 
     async def _watch(self) -> None:
-        """Follow what is assigned to the node."""
+        """Keep pulling the node's allocations, with blocking queries."""
         if self.identity.adoption is not None and not self.has_read:
             async with self._servers.adopting:
                 while not await self._succeeds(self._pull(0)):
@@ -526,7 +575,10 @@ class NodeAgent:
                 await self._servers.pause(RETRY_S)
 
     async def _pulls(self, index: int) -> bool:
-        """Pull, and return whether that succeeded. After a 403, ask whether the node is gone."""
+        """Pull the node's allocations, and return whether that succeeded.
+
+        After a 403, send a heartbeat to find out whether the node still exists.
+        """
         try:
             await self._pull(index)
         except ResponseError as error:
@@ -535,12 +587,13 @@ class NodeAgent:
                 self._servers.note(error)
             return False
         except NodestateError:
-            return False  # counted by whoever asked
+            return False  # `Servers.ask` has counted the error
         return True
 
     async def _pull(self, index: int) -> None:
         known = _Assignments(self.machines)
-        # An adopted fleet would write once for each of its allocations.
+        # After the first read, each allocation's service instances are replaced, in case an earlier
+        # agent left some. Adopted nodes skip that: it would cost one write per allocation.
         is_start = not self.has_read and self.identity.adoption is None
 
         def pull(link: Link) -> Awaitable[Listing]:
@@ -556,7 +609,9 @@ class NodeAgent:
         self._index, self._cursor = listing.modify_index, listing.cursor
         self._tally.read_count += 1
         for number, one in enumerate(listing.assignments):
-            if one.fault and one.id in known:  # runs on as it was, and can be stopped
+            # A known allocation that cannot be decoded runs on as it was. Only its statuses are
+            # updated, so that it can still be stopped.
+            if one.fault and one.id in known:
                 listing.assignments[number] = replace(
                     known[one.id],
                     desired_status=one.desired_status,
@@ -574,7 +629,8 @@ class NodeAgent:
         listed = {one.id: one for one in listing.assignments if not one.removed}
         if listing.is_partial:
             gone = [one.id for one in listing.assignments if one.removed]
-            # What came while a report was under way has not been compared with it yet.
+            # An assignment that arrived while a report was under way has not been compared with the
+            # reported state yet. A partial listing does not repeat it, so compare it now.
             for id_, unchanged in self._unsettled.items():
                 if id_ not in listed:
                     unchanged.see(unchanged.assignment, now_ns)
@@ -583,9 +639,10 @@ class NodeAgent:
         for id_, assignment in listed.items():
             machine = self.machines.get(id_)
             if machine is None and self.is_left_to_twin(assignment):
-                self._cursor = ""  # so that the next listing has it again
+                self._cursor = ""  # so that the next listing includes it again
                 continue
-            # Work that was lost when first seen has never begun; a restore may bring it back.
+            # An allocation that was already lost when first seen was never started. A restore may
+            # make it live again, and then it starts now.
             if machine is None or (
                 machine.client_status == LOST and assignment.client_status != LOST
             ):
@@ -609,19 +666,23 @@ class NodeAgent:
         gather: Callable[[], Awaitable[None]],
         send: Callable[[], Awaitable[None]],
     ) -> None:
-        """Send changes in batches. A failure is tried again later, or with the next change."""
+        """Call `send` whenever `has_news` is set, after `gather` has waited for more changes.
+
+        A failed call is tried again after a pause, or with the next change.
+        """
         while True:
             await has_news.wait()
             await gather()
             has_news.clear()
             if not await self._succeeds(send()):
                 pause_s = RETRY_S * (0.5 + self._ids.jitter())
-                # Refused news stays urgent, so each change on the node would repeat it at once.
+                # A refused change stays urgent. Without this sleep, each change on the node would
+                # send it again at once.
                 await self._clock.sleep(REPORT_EVERY_S)
                 await wait_or_set(has_news, self._clock, pause_s - REPORT_EVERY_S)
 
     async def _gather_reports(self) -> None:
-        """Wait for more changes to send in the same batch, until one is urgent."""
+        """Wait up to `REPORT_EVERY_S` for more changes to batch, unless a change is urgent."""
         await wait_or_set(self._is_batch_due, self._clock, REPORT_EVERY_S)
         self._is_batch_due.clear()
 
@@ -644,7 +705,8 @@ class NodeAgent:
             except ResponseError as error:
                 if error.status not in BAD_BODY:
                     raise
-                if len(batch) > 1:  # one allocation's report holds up no other
+                # Send each report alone, so that a bad one does not hold up the others.
+                if len(batch) > 1:
                     batches.extend([one] for one in batch)
                 else:
                     refusal = error
@@ -659,7 +721,7 @@ class NodeAgent:
                     await self._send_services(machine)
                 except NodestateError:
                     raise
-                except Exception as error:  # noqa: BLE001  one allocation harms no other
+                except Exception as error:  # noqa: BLE001  must not harm other allocations
                     faults = [f"Services are not registered: {type(error).__name__}"]
                     machine.confirm_services(
                         machine.serving(), faults, self._clock.now_ns()
@@ -671,7 +733,7 @@ class NodeAgent:
         serving, node, known = machine.serving(), self.identity, machine.registration
         instances, faults = machine.offered(serving, node.node)
         wanted = {one.id for one in instances}
-        # The report of its end removes all that is left of an allocation.
+        # When an allocation is reported as ended, the servers remove all its instances.
         ended = [] if machine.is_over else sorted(known.instance_ids - wanted)
         is_unsure = known.is_inherited or (known.has_served and not machine.is_over)
         replaced = [machine.assignment.id] if is_unsure else []
@@ -690,14 +752,15 @@ class NodeAgent:
         except ResponseError as error:
             if is_temporary(error):
                 raise
-            # Servers of earlier releases answer 404; they raise the index once upgraded.
+            # Servers of earlier releases answer 404. Once upgraded, they raise the allocation's
+            # index, which makes the agent register its services again.
             if error.status != HTTPStatus.NOT_FOUND:
                 faults.append(f"Services are not registered: {error}")
         machine.confirm_services(serving, faults, self._clock.now_ns())
 
     async def _send(self, machines: list[Work], link: Link) -> None:
-        # Made anew for each server that is tried: health from a minute ago may be that
-        # of an earlier deployment.
+        # The reports are built again for each server that is tried: the health of a minute ago may
+        # belong to an earlier deployment.
         reports = [machine.report() for machine in machines]
         await link.report(self.identity, [report for report, _ in reports])
         for machine, (_, revision) in zip(machines, reports, strict=True):
@@ -715,7 +778,7 @@ class NodeAgent:
             self._servers.note(error)
             return False
         except NodestateError:
-            return False  # counted by whoever asked
+            return False  # `Servers.ask` has counted the error
         return True
 
 
@@ -724,7 +787,10 @@ def _status_of(error: NodestateError) -> int:
 
 
 def _says_gone(error: NodestateError) -> bool:
-    """Tell the leader's refusal of a heartbeat from a proxy's, by the text."""
+    """Say whether a heartbeat's error is the leader's answer that the node no longer exists.
+
+    The text is checked too, because a proxy may answer with the same status.
+    """
     if not isinstance(error, ResponseError) or error.status not in _GONE:
         return False
     return error.text.endswith(_GONE[error.status])

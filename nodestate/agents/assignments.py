@@ -1,4 +1,8 @@
-"""An allocation as its node reads it, and what the node reports of it."""
+"""The records that an agent and the servers exchange about allocations.
+
+An `Assignment` is an allocation as the agent reads it, and a `Report` is the status that the agent
+sends back.
+"""
 
 from typing import Final, NamedTuple
 
@@ -42,7 +46,7 @@ class AssignedJob(Record, frozen=True, kw_only=True):
 
 
 class Assignment(Record, frozen=True, kw_only=True):
-    """An allocation of the node; only what an agent acts on is decoded."""
+    """An allocation as its node's agent reads it, with only the fields that the agent acts on."""
 
     id: str
     namespace: str = "default"
@@ -64,9 +68,10 @@ class Assignment(Record, frozen=True, kw_only=True):
     alloc_modify_index: int = 0
     modify_time: int = 0
     removed: bool = False
-    """Only in a partial listing, and with nothing else but the id."""
+    """Whether the allocation was removed. Only a partial listing has such entries, and they have no
+    other field but the id."""
     fault: str = ""
-    """Why nothing but the id and the statuses could be decoded."""
+    """The error, if the allocation could not be decoded. Then only its ids and statuses are set."""
 
     @property
     def job_in_logs(self) -> dict[str, str]:
@@ -74,13 +79,13 @@ class Assignment(Record, frozen=True, kw_only=True):
 
     @property
     def is_wanted(self) -> bool:
-        """Say whether it should run: neither stopped nor terminal on the servers."""
+        """Say whether the allocation should run: on the servers it is neither stopped nor over."""
         is_stopped = self.desired_status in SERVER_TERMINAL
         return not is_stopped and self.client_status not in CLIENT_TERMINAL
 
     @property
     def is_batch(self) -> bool:
-        """Say whether its tasks are expected to finish."""
+        """Say whether the allocation's tasks are expected to finish."""
         return self.job is not None and self.job.type in (
             JobType.BATCH,
             JobType.SYSBATCH,
@@ -88,7 +93,7 @@ class Assignment(Record, frozen=True, kw_only=True):
 
     @property
     def group(self) -> TaskGroup | None:
-        """Return the group; `None` where its job is not known any more."""
+        """Return the allocation's task group, or `None` if its job is no longer known."""
         groups = (self.job.task_groups if self.job else None) or ()
         return next((one for one in groups if one.name == self.task_group), None)
 
@@ -99,7 +104,7 @@ class Assignment(Record, frozen=True, kw_only=True):
         return limit_ns if self.is_batch and limit_ns > 0 else None
 
     def as_job(self) -> Job:
-        """Return as much of a job as `jobspec` needs to read the blocks of its group."""
+        """Return a minimal `Job` with only this group, enough for `jobspec` to read its blocks."""
         return Job(
             name=self.job.name if self.job else "",
             namespace=self.namespace,
@@ -108,7 +113,7 @@ class Assignment(Record, frozen=True, kw_only=True):
 
     @property
     def task_names(self) -> tuple[str, ...]:
-        """Return the names of its tasks, at least one."""
+        """Return the names of the allocation's tasks; a placeholder if no name is known."""
         group = self.group
         if group is not None and group.tasks:
             return tuple(task.name for task in group.tasks)
@@ -144,7 +149,7 @@ class Assignment(Record, frozen=True, kw_only=True):
 
     @property
     def heeds_checks(self) -> bool:
-        """Say whether its services' checks have to pass for it to be healthy."""
+        """Say whether the allocation is healthy only if its services' checks pass."""
         if (group := self.group) is None:
             return True
         strategy = group.update if self.deployment_id else group.migrate
@@ -152,7 +157,10 @@ class Assignment(Record, frozen=True, kw_only=True):
 
 
 class Listing(NamedTuple):
-    """A node's allocations at an index: all, or if `is_partial` only the changed ones."""
+    """One answer to an agent's read of its node's allocations, as of `modify_index`.
+
+    It has all the allocations or, if `is_partial`, only those that have changed.
+    """
 
     modify_index: int
     assignments: list[Assignment]
@@ -171,9 +179,11 @@ class Report(Record, frozen=True, kw_only=True):
     deployment_status: DeploymentStatus | None = None
 
     def shortened(self) -> "Report":
-        """Return it with half of each task's events, or without events half of its tasks.
+        """Return a smaller copy of the report, for when a server has refused this one.
 
-        Successful tasks go first, so that a failed allocation cannot look successful.
+        The copy has the newer half of each task's events or, if there are no events, half of the
+        tasks. Successful tasks are dropped first, so that a failed allocation cannot look
+        successful.
         """
         if any(task.events for task in self.task_states.values()):
             states = {

@@ -1,4 +1,7 @@
-"""Devices as an operator describes them, for simulated nodes and for our agent."""
+"""Turns an operator's description of devices, such as GPUs, into a node's registration.
+
+Both simulated nodes and nodestate's real agent use it.
+"""
 
 from collections import Counter
 from collections.abc import Iterable
@@ -11,14 +14,15 @@ from nodestate.jobspec.devices import parse_attribute
 from nodestate.model.node import DeviceInstance, DeviceResource
 
 INSTANCES_MAX: Final = 256
-"""Of one device."""
+"""The most instances that one `DeviceSpec` may have."""
 FORM: Final = "vendor/type/model[,count=N][,id=ID]...[,ATTRIBUTE=VALUE]..."
 
 
 class DeviceSpec(msgspec.Struct, frozen=True):
-    """Like instances of a device: `DeviceSpec("nvidia/gpu/A100", 4, {"memory": "80 GiB"})`.
+    """Describes `count` identical instances of one device, such as four GPUs of one model.
 
-    Without `ids`, a node's instances of one type are numbered from `0`.
+    For example: `DeviceSpec("nvidia/gpu/A100", 4, {"memory": "80 GiB"})`. Without `ids`, a node's
+    instances of one type are numbered from `0`.
     """
 
     name: str
@@ -38,7 +42,7 @@ class DeviceSpec(msgspec.Struct, frozen=True):
 
 
 def parse_device(text: str) -> DeviceSpec:
-    """Read a device in `FORM`; raise `ValueError` if it has another."""
+    """Parse a device that is written as `FORM` shows, or raise `ValueError`."""
     name, *parts = (part.strip() for part in text.split(","))
     ids: list[str] = []
     attributes: dict[str, str] = {}
@@ -57,9 +61,10 @@ def parse_device(text: str) -> DeviceSpec:
 
 
 def registered_devices(specs: Iterable[DeviceSpec]) -> list[dict[str, Any]]:
-    """Return a node's `NodeResources.Devices`, all healthy.
+    """Return a node's `NodeResources.Devices`, with all instances healthy.
 
-    Specs with the same name and attributes are one device, so that a task can have both.
+    Specs with the same name and attributes are merged into one device, so that a task can get
+    instances of both.
 
     Raises `ValueError` if two instances of one type have the same id.
     """
@@ -98,7 +103,10 @@ def registered_devices(specs: Iterable[DeviceSpec]) -> list[dict[str, Any]]:
 def set_health(
     node: dict[str, Any], instance_id: str, *, healthy: bool, description: str
 ) -> None:
-    """Change the instances with this id in a registration; `KeyError` if it has none."""
+    """Set the health of the device instances with this id, in a node's registration body.
+
+    Raises `KeyError` if the node has no such instance.
+    """
     devices = (node.get("NodeResources") or {}).get("Devices") or ()
     instances = [
         one

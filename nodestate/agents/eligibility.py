@@ -11,15 +11,22 @@ from nodestate.wire.nodes import NodeWritten
 
 
 class LastEligibility:
-    """Follows the servers' answers; `calls/forgotten.py` has the servers' rule."""
+    """Remembers whether the node must register as ineligible if the servers forget it.
+
+    The servers decide that, by the rule in `calls/forgotten.py`, and say so in their answers.
+    """
 
     def __init__(self) -> None:
         self.returns_closed: bool | None = None
-        """`None` until a server has told; unless true, `-start-ineligible` decides."""
+        """Whether to register as ineligible; `None` until a server has said. Unless it is true, the
+        flag `-start-ineligible` decides."""
         self.on_change: Callable[[bool], None] = lambda _: None
 
     def put_into(self, node: Identity) -> Identity:
-        """Return the node to register. Servers that know the node ignore its eligibility."""
+        """Return the identity to register, marked ineligible if `returns_closed` is true.
+
+        Servers that still know the node ignore the eligibility in a registration.
+        """
         if not self.returns_closed:
             return node
         return replace(node, node={**node.node, "SchedulingEligibility": INELIGIBLE})
@@ -28,8 +35,9 @@ class LastEligibility:
         if written.returns_closed is not UNSET:
             self._remember(returns_closed=written.returns_closed)
         elif written.cluster and written.scheduling_eligibility == ELIGIBLE:
-            # Older servers do not say why a node is closed, but an open node is open. Only
-            # real agents are told the `cluster`: a simulated node joins as it was described.
+            # Older servers do not say why a node is ineligible, but an eligible node certainly
+            # returns eligible. Only real agents are sent `cluster`, so a simulated node always
+            # joins as its spec describes it.
             self._remember(returns_closed=False)
 
     def _remember(self, *, returns_closed: bool) -> None:

@@ -1,4 +1,4 @@
-"""The variables of a task, for its environment and for `${…}` in its job."""
+"""Computes a task's variables: its environment, and the values for `${…}` in its job."""
 
 import re
 from collections.abc import Mapping
@@ -32,7 +32,7 @@ def environment_of(
     inherited: Mapping[str, str],
     secrets: Mapping[str, str] = {},
 ) -> dict[str, str]:
-    """Return the environment of a task, or without one that of the group."""
+    """Return the environment of a task, or of its group if `task` is `None`."""
     own = _with_cleaned_names(_nomad_variables(assignment, task, node))
     devices = _device_variables(assignment, task) if task else {}
     environment = {**inherited, **own, **devices}
@@ -42,7 +42,8 @@ def environment_of(
     environment |= _with_cleaned_names(meta)
     fill = Filler(environment | of_node).text
     given = (task.env if task else None) or {}
-    # Devices come last: with the job's own `CUDA_VISIBLE_DEVICES` all tasks share one GPU.
+    # The devices' variables override the job's: if a job could set `CUDA_VISIBLE_DEVICES` itself,
+    # all its tasks would share one GPU.
     return environment | {name: fill(text) for name, text in given.items()} | devices
 
 
@@ -51,12 +52,15 @@ def interpolate(text: str, variables: Mapping[str, str]) -> str:
 
 
 def escaped(text: str) -> str:
-    """Return what `interpolate` turns into the text."""
+    """Escape each `${…}` in the text, so that `interpolate` gives the text back unchanged."""
     return VARIABLE.sub(lambda found: f"${found[0]}", text)
 
 
 def _with_cleaned_names(variables: Mapping[str, str]) -> dict[str, str]:
-    """Add each name with `_` for each odd character, and as in Nomad for each odd byte."""
+    """Return the variables, each also under its name with `_` for the characters not allowed.
+
+    There are two such spellings: with one `_` per character and, as in Nomad, with one per byte.
+    """
     return {
         spelling: text
         for name, text in variables.items()
@@ -167,7 +171,7 @@ def addresses_of(assignment: Assignment) -> dict[str, str]:
 
 
 def exclusive_parts(assignment: Assignment) -> set[int | InstanceId]:
-    """Return the ports and the instances of devices that an allocation has."""
+    """Return what an allocation holds exclusively: its port numbers and its device instances."""
     resources = assignment.allocated_resources or AllocatedResources()
     return {
         *(port.value for port in _ports(list(all_networks(resources)))),
@@ -190,7 +194,10 @@ def _ports(networks: list[NetworkResource] | None) -> list[AllocatedPort]:
 
 
 def _meta(assignment: Assignment, task: Task | None) -> dict[str, str]:
-    """Return the variables of all meta; an optional key that a dispatch left out is empty."""
+    """Return the `NOMAD_META_` variables for the meta of the job, the group and the task.
+
+    An optional key that a dispatch left out gets an empty value.
+    """
     block = assignment.job.parameterized_job if assignment.job else None
     meta = dict.fromkeys((block.meta_optional if block else None) or (), "")
     for level in (assignment.job, assignment.group, task):
@@ -205,7 +212,7 @@ def _meta(assignment: Assignment, task: Task | None) -> dict[str, str]:
 def node_variables(
     assignment: Assignment, node: Mapping[str, Any], secrets: Mapping[str, str] = {}
 ) -> dict[str, str]:
-    """Return what `${…}` may name besides the environment."""
+    """Return the variables that `${…}` may name but that are not in the task's environment."""
     assert assignment.job is not None
     return {
         "node.unique.id": node["ID"],

@@ -1,7 +1,7 @@
-"""Seeded start times, run times and failures of simulated tasks.
+"""Draws the start times, run times and failures of simulated tasks from a seed.
 
-Each draw is a hash of seed, node, allocation and purpose. Order and repetition do not
-matter, so a restarted simulator draws the same values.
+Each draw is a hash of the seed, the node, the allocation and the draw's purpose. The order and
+number of draws do not matter, so a restarted simulator draws the same values.
 """
 
 import hashlib
@@ -23,11 +23,12 @@ class Span(msgspec.Struct, frozen=True):
 
 
 class Behaviour(msgspec.Struct, frozen=True, kw_only=True):
-    """Timing and failure rates of simulated tasks.
+    """The timing and failure rates of simulated tasks.
 
-    A `failure_rate` share of allocations fails on every start, a `crash_rate` share on
-    the first only. A failing task runs for `life`. `healthy_after_ns` overrides the
-    job's minimum healthy time. `speed` divides all durations, the job's included.
+    `failure_rate` is the share of allocations that fail on every start, and `crash_rate` the share
+    that fail on the first start only. A failing task runs for `life` before it exits.
+    `healthy_after_ns` overrides the job's minimum healthy time. All durations are divided by
+    `speed`, including those that the job sets.
     """
 
     start: Span = Span(500 * _MS, 2 * _SECOND)
@@ -40,7 +41,8 @@ class Behaviour(msgspec.Struct, frozen=True, kw_only=True):
     exit_codes: tuple[int, ...] = (1,)
     speed: float = 1.0
     delays_drain: Callable[[str, int], bool] | None = None
-    """Says, for a node's id and a time, whether tasks that a drain stops still run."""
+    """Called with a node's id and a time. While it returns true, the tasks that a drain is stopping
+    on that node keep running."""
     rejoins: Callable[[], bool] = lambda: True
 
     def scaled_ns(self, duration_ns: int) -> int:
@@ -57,10 +59,10 @@ class Origin(msgspec.Struct, frozen=True):
 
 
 class Fate(msgspec.Struct, frozen=True):
-    """One run of an allocation: its start delay, duration and exit code.
+    """What happens in one run of a simulated allocation: its start delay, duration and exit code.
 
-    `ends_after_ns` is `None` if it runs until stopped. `task_number`, modulo the number
-    of tasks, picks the task that fails.
+    `ends_after_ns` is `None` if the allocation runs until it is stopped. `task_number`, modulo the
+    number of tasks, picks the task that fails.
     """
 
     start_ns: int
@@ -77,7 +79,7 @@ def draw(*names: str) -> int:
 def draw_fate(
     behaviour: Behaviour, origin: Origin, *, life: int, is_batch: bool
 ) -> Fate:
-    """Draw the run that follows `life` restarts."""
+    """Draw the timing and outcome of an allocation's run; `life` counts its restarts so far."""
     start_ns = _within(behaviour, behaviour.start, origin, f"start {life}")
     if _fails(behaviour, origin, life):
         codes = behaviour.exit_codes

@@ -37,13 +37,15 @@ from nodestate.wire.nodes import NodeRegistered
 
 REGISTRATIONS_PER_CALL_MAX: Final = 500
 CALLS_AT_ONCE_MAX: Final = 16
-"""Concurrency of calls that are made once per node."""
+"""How many calls run at once, when one call is made for each node."""
 CONNECTIONS_SPARE: Final = 64
 """Connections needed besides the nodes' blocking queries."""
 SETTLED_S_MAX: Final = 120.0
-"""How long a node may take to read its work, or nodes to be seen as silent or back."""
+"""How long to wait for a node to read its allocations, or for the servers to list nodes as down or
+ready again."""
 POLL_S: Final = 0.3
-"""Longer than a tick of the leader's heartbeat timers."""
+"""The pause between two polls of the nodes' statuses. It is longer than one tick of the leader's
+heartbeat timers."""
 READ_POLL_S: Final = 0.02
 
 T = TypeVar("T")
@@ -55,7 +57,7 @@ _DEFAULT_BEHAVIOUR: Final = Behaviour()
 
 
 def connections_needed(spec: FleetSpec) -> int:
-    """Return how many connections a client has open at most."""
+    """Return the most connections that one client has open for a fleet with this spec."""
     return spec.node_count * (2 if spec.shows_life else 1) + CONNECTIONS_SPARE
 
 
@@ -87,7 +89,10 @@ class FleetCounts(Record, frozen=True, kw_only=True):
 
 
 class AgentFleet:
-    """Many nodes; use it as an asynchronous context."""
+    """Runs the agents of many simulated nodes in this process.
+
+    Use it with `async with`: entering registers and starts the nodes, and leaving stops them.
+    """
 
     def __init__(
         self,
@@ -139,7 +144,9 @@ class AgentFleet:
         )
         for agent in self.agents:
             agent.may_rejoin = behaviour.rejoins
-        if spec.shows_life:  # after a failure, all at once would each run out of time
+        # Limit the heartbeats under way: if all nodes sent theirs at once after a failure, each
+        # would time out.
+        if spec.shows_life:
             self._servers.beating = asyncio.Semaphore(CONNECTIONS_SPARE)
         for agent in self.agents if spec.shows_life else ():
             node = agent.identity
@@ -162,7 +169,10 @@ class AgentFleet:
         return all(agent.identity.adoption for agent in self.agents)
 
     async def __aenter__(self) -> Self:
-        """Register or adopt all nodes, and start them; `NodestateError` if none is accepted."""
+        """Register or adopt all nodes, and start them.
+
+        Raises `NodestateError` if the servers accept none of the nodes.
+        """
         try:
             for client in self._clients:
                 client.allow_connections(connections_needed(self.spec))
@@ -201,7 +211,8 @@ class AgentFleet:
             return await self._opened.__aexit__(kind, error, traceback)
         except BaseExceptionGroup as group:
             if group.exceptions == (error,):
-                return None  # no node's: it goes on as it was raised
+                # No node raised the error, so let it propagate unwrapped.
+                return None
             raise
 
     def counts(self) -> FleetCounts:
@@ -242,7 +253,7 @@ class AgentFleet:
         return lost
 
     def bring_back(self, agents: Sequence[NodeAgent] | None = None) -> int:
-        """Reconnect these nodes, or all; return how many were silent."""
+        """Reconnect these agents, or all agents; return how many of them were silent."""
         named = self.agents if agents is None else agents
         silent = [agent for agent in named if agent.is_silent]
         for agent in silent:
@@ -250,9 +261,9 @@ class AgentFleet:
         return len(silent)
 
     async def silence(self, node_ids: Collection[str]) -> list[str]:
-        """Silence these nodes, and wait until the servers have missed their heartbeats.
+        """Silence these nodes, and wait until the servers list them as down or disconnected.
 
-        Returns those that are of this fleet, and were not silent before.
+        Returns the ids of the nodes that belong to this fleet and were not silent before.
         """
         agents = [one for one in self._among(node_ids) if not one.is_silent]
         for agent in agents:
@@ -260,14 +271,18 @@ class AgentFleet:
         silent = (NodeStatus.DOWN, NodeStatus.DISCONNECTED)
         async with asyncio.timeout(SETTLED_S_MAX):
             while left := await self._not_yet(agents, silent):
-                # Each time: a new leader, or a heartbeat under way, gives a new TTL. All
-                # at once, or the last would wait behind the replacements for the first.
+                # End the TTLs in every round, because a new leader, or a heartbeat under way,
+                # begins a new TTL. End them all at once, or the last nodes would wait while the
+                # servers replace the first nodes' allocations.
                 await asyncio.gather(*map(NodeAgent.end_ttl, left))
                 await self._clock.sleep(POLL_S)
         return [one.node_id for one in agents]
 
     async def revive(self, node_ids: Collection[str]) -> list[str]:
-        """Bring these nodes back, and wait until they are ready; return the silent ones."""
+        """Reconnect these nodes, and wait until they are ready.
+
+        Returns the ids of the nodes that were silent.
+        """
         agents = [one for one in self._among(node_ids) if one.is_silent]
         self.bring_back(agents)
         async with asyncio.timeout(SETTLED_S_MAX):
@@ -278,10 +293,10 @@ class AgentFleet:
     async def set_device_health(
         self, node_id: str, instance_id: str, *, healthy: bool, description: str = ""
     ) -> None:
-        """Have a node report the health of one instance, as a device plugin does.
+        """Have a node report the health of one device instance, as a device plugin does.
 
-        Raises `KeyError` for an unknown node or instance, and `ValueError` if the node is
-        silent or adopted, since it has to register again.
+        Raises `KeyError` for an unknown node or instance. Raises `ValueError` if the node is silent
+        or adopted, because reporting the health means registering the node again.
         """
         agent = next(iter(self._among([node_id])), None)
         if agent is None:
@@ -306,7 +321,7 @@ class AgentFleet:
     async def _not_yet(
         self, agents: Sequence[NodeAgent], statuses: Collection[NodeStatus]
     ) -> list[NodeAgent]:
-        """Return the agents whose nodes have another status; a purged node has none."""
+        """Return the agents whose nodes are in none of `statuses`, leaving out purged nodes."""
         if not agents:
             return []
         listed = await self._api.ask(
@@ -350,7 +365,10 @@ class AgentFleet:
     async def _for_each(
         self, call: Callable[[NodeAgent], Awaitable[None]]
     ) -> list[NodeAgent]:
-        """Make a call for each node; return the accepted ones."""
+        """Make `call` for each node's agent, and return the agents for which it succeeded.
+
+        Raises the first error if it succeeded for none.
+        """
         waiting = iter(self.agents)
         accepted: list[NodeAgent] = []
         errors: list[NodestateError] = []
@@ -380,7 +398,7 @@ class AgentFleet:
         return list(self.agents)
 
     async def _register(self, status: NodeStatus) -> list[NodeAgent]:
-        """Register all nodes, many in one call; return those that were accepted."""
+        """Register all nodes in batches, and return the agents whose nodes were accepted."""
         accepted: list[NodeAgent] = []
         refusal: ResponseError | None = None
         for first in range(0, len(self.agents), REGISTRATIONS_PER_CALL_MAX):
@@ -394,9 +412,10 @@ class AgentFleet:
                     agent.registered(result)
                     accepted.append(agent)
             if self.spec.shows_life and status is NodeStatus.READY:
-                # They have seconds to open their sockets, which a large fleet cannot at once.
+                # Start each batch before the next is registered. A node has only seconds to open
+                # its socket, and a large fleet cannot open all its sockets at once.
                 self._start(accepted)
-                with suppress(TimeoutError):  # those that are late go on trying
+                with suppress(TimeoutError):  # late nodes keep trying
                     await self.until_read()
         self._refused_count = len(self.agents) - len(accepted)
         if refusal is not None and not accepted:

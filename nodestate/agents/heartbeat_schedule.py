@@ -1,39 +1,46 @@
-"""When an agent's next heartbeat is due. All times are seconds of the monotonic clock."""
+"""Computes when an agent's next heartbeat is due. All times are seconds of the monotonic clock."""
 
 from typing import Final
 
 from nodestate.model.liveness import WITHOUT_SOCKET_S
 
 BEAT_PART: Final = 0.75
-"""Heartbeat after this share of the TTL, which leaves time to try a second server."""
+"""A heartbeat is due after this share of the TTL, which leaves time to try a second server."""
 NEW_SOCKET_S: Final = 2.0
-"""How long a socket may take to open before a heartbeat has to stand in."""
+"""How long the agent's WebSocket may take to open before a heartbeat is sent in place of its
+pings."""
 TTL_S_MIN: Final = 0.1
 UNHEARD_S_MAX: Final = 2 * WITHOUT_SOCKET_S
-"""After so long without a sign of life the node may be down, however long its TTL is."""
+"""After this long without a sign of life, the servers may have marked the node down, however long
+its TTL is."""
 
 
 class HeartbeatSchedule:
-    """A node's TTL, and the rules that move its next heartbeat.
+    """Tracks a node's TTL, and decides when its agent must send the next heartbeat.
 
-    A heartbeat is due after `BEAT_PART` of the TTL. Newer servers also count pings on the
-    agent's socket as signs of life. Each such ping begins the TTL anew, and so puts the heartbeat
-    off, but only until the next check-in. Those servers suspect a node that gives no signs, so
-    while the agent has no socket its heartbeats are due every `WITHOUT_SOCKET_S`.
+    A heartbeat is due after `BEAT_PART` of the TTL. Newer servers also count the agent's answers to
+    pings on its WebSocket as signs of life. Each counted ping restarts the TTL, and so postpones
+    the heartbeat, but only until the check-in: the time by which the servers want a real heartbeat
+    anyway. Those servers suspect a node that gives no signs of life, so while the agent has no
+    socket its heartbeats are due every `WITHOUT_SOCKET_S`.
     """
 
     def __init__(self, now_s: float) -> None:
         self.ttl_s = TTL_S_MIN
         self._heard_s = now_s
-        """When the TTL began: at an answer, or at a ping that was counted."""
+        """When the current TTL began: at a server's answer, or at a ping that the leader
+        counted."""
         self._returned_s = now_s
-        """When the last long silence ended. Before an agent's start there may have been one."""
+        """When the last long silence ended. The agent's start counts as such an end, because the
+        node may have been silent before."""
         self._answered_s = now_s
         """When a registration or a heartbeat was last answered."""
         self._check_in_s: float | None = None
-        """For how long after an answer pings can stand in; `None` if the servers count none."""
+        """For how long after an answer pings can replace heartbeats; `None` if the servers count no
+        pings."""
         self._socketless_due_s: float | None = now_s
-        """When a heartbeat is due for want of a socket; `None` while a socket is open."""
+        """When a heartbeat is due because the agent has no socket; `None` while a socket is
+        open."""
 
     @property
     def ttl_end_s(self) -> float:
@@ -53,22 +60,24 @@ class HeartbeatSchedule:
 
     @property
     def has_counted_ping(self) -> bool:
-        """Say whether a ping has begun the TTL anew since the last answer."""
+        """Say whether a counted ping has restarted the TTL since a server's last answer."""
         return self._heard_s > self._answered_s
 
     @property
     def tells_of_socket(self) -> bool:
-        """Say whether a heartbeat is to say that the agent has a socket.
+        """Say whether the next heartbeat should tell the servers that the agent has a socket.
 
-        Older servers would warn of that key. They neither count signs nor ask for them.
+        Older servers would warn about that unknown key. They are recognised by neither counting
+        signs of life nor asking for them.
         """
         has_socket = self._socketless_due_s is None
         return has_socket and (self.are_signs_expected or self.has_counted_ping)
 
     def returned_s(self, now_s: float) -> float:
-        """Return when the last silence ended in which the node may have been down.
+        """Return the end of the last silence that was long enough for the node to be marked down.
 
-        That is `now_s` during such a silence: a blocking query may be the first to be answered.
+        During such a silence this returns `now_s`, because the answer to a blocking query may
+        arrive before any heartbeat is answered.
         """
         limit_s = self.ttl_s
         if self.are_signs_expected:
@@ -78,12 +87,12 @@ class HeartbeatSchedule:
     # What the servers say
 
     def assume_ttl(self, ttl_s: float, now_s: float) -> None:
-        """Begin a TTL that no answer has told, for a node that is taken over."""
+        """Begin a TTL of an assumed length, for a node that is taken over without registering."""
         self.ttl_s = ttl_s
         self._heard_s = now_s
 
     def note_answer(self, ttl_s: float, now_s: float) -> None:
-        """Begin the TTL that the answer to a registration or a heartbeat has told."""
+        """Begin a new TTL, whose length came in the answer to a registration or a heartbeat."""
         self._returned_s = self.returned_s(now_s)
         self.ttl_s = max(ttl_s, TTL_S_MIN)
         self._heard_s = now_s
@@ -94,7 +103,7 @@ class HeartbeatSchedule:
         self._check_in_s = check_in_ttl_s * BEAT_PART if check_in_ttl_s else None
 
     def expect_signs(self) -> None:
-        """Assume that the servers expect signs of life, until a heartbeat's answer says."""
+        """Assume that the servers expect signs of life, until a heartbeat's answer settles it."""
         if self._check_in_s is None:
             self._check_in_s = TTL_S_MIN
 
@@ -105,14 +114,17 @@ class HeartbeatSchedule:
     # The socket
 
     def note_socket_opening(self, now_s: float) -> None:
-        """Give the first socket its time to open, at a start or after a silence."""
+        """Allow the first socket `NEW_SOCKET_S` to open, at the start or after a silence."""
         self._socketless_due_s = now_s + NEW_SOCKET_S
 
     def note_socket_open(self) -> None:
         self._socketless_due_s = None
 
     def note_socket_closed(self, now_s: float) -> None:
-        """Give the next socket its time to open; attempts that fail put no heartbeat off."""
+        """Allow the next socket `NEW_SOCKET_S` to open.
+
+        A heartbeat that is due sooner stays due, so failed attempts to connect do not postpone it.
+        """
         due_s = now_s + NEW_SOCKET_S
         if self._socketless_due_s is None or due_s < self._socketless_due_s:
             self._socketless_due_s = due_s
@@ -124,15 +136,15 @@ class HeartbeatSchedule:
     # The next heartbeat
 
     def replanned_s(self, planned_s: float, known_answer_s: float) -> float:
-        """Return the time for a heartbeat that was planned for `planned_s`.
+        """Return the new time for a heartbeat that was planned for `planned_s`.
 
-        A later answer can only bring it forward. A counted ping puts it off to the check-in, but
-        not beyond `interval_s` after that ping.
-
-        `known_answer_s` is what `answered_s` was when the heartbeat was planned.
+        `known_answer_s` is what `answered_s` was when the heartbeat was planned. A later answer
+        from a server can only bring the heartbeat forward. A counted ping postpones it until the
+        servers require a real heartbeat (the check-in), but not beyond `interval_s` after that
+        ping.
         """
         if self._answered_s > known_answer_s:
-            # A registration may have told a shorter TTL.
+            # The answer to a registration may have given a shorter TTL.
             planned_s = min(planned_s, self._answered_s + self.interval_s)
         if not self.has_counted_ping:
             return planned_s
@@ -140,7 +152,7 @@ class HeartbeatSchedule:
         return min(self._heard_s + self.interval_s, max(planned_s, check_in_s))
 
     def due_s(self, planned_s: float) -> float:
-        """Return `planned_s`, or an earlier time if a heartbeat has to stand in for the socket."""
+        """Return `planned_s`, or an earlier time if a heartbeat must replace a missing socket."""
         if self._socketless_due_s is None or not self.are_signs_expected:
             return planned_s
         return min(planned_s, self._socketless_due_s)

@@ -1,4 +1,4 @@
-"""Ids, secrets and registrations of simulated nodes, derived from a seed."""
+"""Derives the ids, secrets and registrations of simulated nodes from a seed."""
 
 import hashlib
 import uuid
@@ -18,7 +18,7 @@ NODES_MAX: Final = 50_000
 FIRST_ADDRESS: Final = IPv4Address("198.18.0.1")
 """RFC 2544 reserves 198.18.0.0/15 for tests, so `ssh` to a node finds no real machine."""
 RESERVED_ADDRESS: Final = FIRST_ADDRESS
-"""Another name that programs may import."""
+"""An alias of `FIRST_ADDRESS`, kept because users' programs may import it."""
 _MBITS: Final = 1000
 _CPU_CORES: Final = 4
 NOMAD_VERSION: Final = "1.6.3"
@@ -26,10 +26,11 @@ NOMAD_VERSION: Final = "1.6.3"
 
 
 class FleetSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """How many nodes there are, and what they are like.
+    """Describes a fleet of simulated nodes: how many there are, and what they are like.
 
-    Node n has the n-th of `datacenters` and `classes`, in turn. CPU is in MHz, memory and
-    disk are in MiB. `attributes` and `meta` come on top of what every node has.
+    The nodes take their datacenter from `datacenters` and their class from `classes`, round robin.
+    CPU is in MHz; memory and disk are in MiB. `attributes` and `meta` are added to what every node
+    has.
     """
 
     node_count: int
@@ -48,21 +49,26 @@ class FleetSpec(msgspec.Struct, frozen=True, kw_only=True):
     links: dict[str, str] = msgspec.field(default_factory=dict)
     devices: tuple[DeviceSpec, ...] = ()
     shows_life: bool = False
-    """Whether each node keeps a socket for signs of life, as a real agent does."""
+    """Whether each node keeps a WebSocket open and answers the servers' pings, as a real agent
+    does."""
     nodes: tuple["Identity", ...] = ()
-    """For a fleet of unlike nodes: all `node_count` of them, in place of derived ones."""
+    """All `node_count` nodes, for a fleet whose nodes differ. If it is empty, the nodes are derived
+    from the other fields."""
 
 
 class Adoption(msgspec.Struct, frozen=True, kw_only=True):
-    """What the servers know of a node that another agent has run until now."""
+    """What the servers know of a node that a simulated agent takes over from another agent."""
 
     status: NodeStatus
     instance_ids: dict[str, set[str]]
-    """The registered service instances, by allocation."""
+    """The ids of the node's registered service instances, by allocation id."""
 
 
 class Identity(msgspec.Struct, frozen=True, kw_only=True):
-    """A node's id, secret and registration, without a status."""
+    """What an agent needs to speak for a node: its id, its secret, and the record to register.
+
+    The record, `node`, has no status; `registration` adds it.
+    """
 
     number: int
     node_id: str
@@ -70,9 +76,10 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     node: dict[str, Any]
     adoption: Adoption | None = None
-    """Set for a node that is registered already, and whose record is to stay as it is."""
+    """Set if the node is registered already, and the agent must leave its record as it is."""
     receipt: str = ""
-    """Only in a heartbeat, as the next two: the leader's receipt for the heartbeat before."""
+    """The receipt from the leader's answer to the previous heartbeat. This field and the next two
+    are used only in heartbeats."""
     has_socket: bool = False
     restarts: bool = False
 
@@ -85,7 +92,7 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def identities(spec: FleetSpec) -> list[Identity]:
-    """Return the nodes of a fleet, by number from 0."""
+    """Return the identities of a fleet's nodes, in the order of their numbers, from 0."""
     if spec.nodes:
         assert len(spec.nodes) == spec.node_count
         return list(spec.nodes)

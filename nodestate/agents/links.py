@@ -1,4 +1,4 @@
-"""An agent's calls to one server, and their HTTP implementation."""
+"""The calls that an agent makes to one server (`Link`), and their implementation over HTTP."""
 
 import asyncio
 from collections.abc import (
@@ -39,18 +39,23 @@ PROBE_S_MAX: Final = 2.0
 JOIN_FILE_S_MAX: Final = 2.0
 _JOIN_FILE_READER: Final = Threads("join", 1)
 OPENINGS_AT_ONCE_MAX: Final = 16
-"""Probes and new sockets. A whole fleet's would slow the process until all ran out of time."""
+"""The most probes and socket openings under way at once. If a whole fleet made them together, the
+process would slow down until all of them timed out."""
 BAD_BODY: Final = (HTTPStatus.BAD_REQUEST, HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
 
 _CONSISTENT: Final = Query(consistent=True)
 _NO_CURSOR: Final = "0"
-"""Asks for all allocations, and a cursor. Servers of earlier releases ignore `since`."""
+"""The value of `since` that asks for all allocations, and for a cursor. Servers of earlier releases
+ignore `since`."""
 _UNDECODABLE: Final = (msgspec.DecodeError, ValueError, RecursionError)
 _PLAIN_KEYS: Final = ("ID", "NodeID", "DesiredStatus", "ClientStatus")
 
 
 class Link(Protocol):
-    """One server, by HTTP or by RPC. Failures are those of the HTTP client."""
+    """The calls that an agent makes to one server, over HTTP or over Nomad's RPC.
+
+    Both implementations raise the HTTP client's exceptions.
+    """
 
     async def register(self, node: Identity, status: str, now_ns: int) -> NodeWritten:
         """Register a node, or update its record."""
@@ -61,10 +66,13 @@ class Link(Protocol):
     async def pull(
         self, node: Identity, index: int, cursor: str, known: Mapping[str, Assignment]
     ) -> Listing:
-        """Wait for a change after `index`; `cursor` is that of the listing that gave `known`.
+        """Wait for a change after `index`, and return the node's allocations.
 
-        The node destroys whichever of `known` is removed, or left out of a whole listing.
-        One that has not changed may be returned as it is.
+        `known` has the allocations that the agent has now, and `cursor` comes from the listing that
+        last updated them. An allocation that has not changed may be returned straight from `known`.
+
+        The agent destroys each known allocation that the result marks as removed, or that a full
+        listing leaves out.
         """
 
     async def report(self, node: Identity, reports: Sequence[Report]) -> None:
@@ -77,7 +85,10 @@ class Link(Protocol):
         ended_ids: Sequence[str],
         replaced_ids: Sequence[str],
     ) -> None:
-        """Register service instances; remove those ended, and all others of replaced allocations."""
+        """Register `instances`, and remove the service instances in `ended_ids`.
+
+        Also remove all other instances of the allocations in `replaced_ids`.
+        """
 
 
 class HttpLink:
@@ -90,13 +101,14 @@ class HttpLink:
         *,
         first_secret: str = "",
     ) -> None:
-        """Take the join secret, or a function that is asked at each registration.
+        """Take the join secret, or a function that returns it and is called at each registration.
 
-        While that function hangs in a file, the link sends `first_secret`.
+        If that function hangs while it reads a file, the link sends `first_secret` instead.
         """
         self.address = client.addresses[0]
         self.may_leave: Callable[[], Awaitable[bool]] = _never
-        """Says whether the node may join another cluster here, which does not know the node."""
+        """Says whether the node may leave its cluster for another that answers at this address, and
+        that does not know the node."""
         self._client = client
         self._agents = client.agents
         self._nodes = client.nodes
@@ -105,11 +117,15 @@ class HttpLink:
         self.is_new_address = False
         self._opening = asyncio.Semaphore(OPENINGS_AT_ONCE_MAX)
         self._given = self
-        """The link that `split` made this one from, which says what cluster may be joined."""
+        """The link that `split` made this link from, or else this link itself. Its `may_leave` and
+        `is_new_address` decide whether the node may join another cluster."""
         self._parts = {self.address: self}
 
     async def split(self) -> Sequence["HttpLink"]:
-        """Return a link for each server that the address names now, or did when DNS last worked."""
+        """Return a link for each server that this link's address resolves to.
+
+        If the DNS lookup fails, return the links from the last lookup that worked.
+        """
         if servers := await transport_of(self._client).look_up(self.address):
             known = {**self._parts, self.address: self}
             self._parts = {x: known.get(x) or self._part(x) for x in sorted(servers)}
@@ -131,10 +147,11 @@ class HttpLink:
         transport_of(self._client).connections.close_idle()
 
     def stay_with(self, cluster_id: str, *, is_new_address: bool = False) -> None:
-        """Take any other cluster for unreachable: an empty one would have all work stopped.
+        """Treat every cluster but `cluster_id` as unreachable.
 
-        Another cluster may still accept the node by its secret or by a join token. At an
-        address that the operator has changed, it may accept the node without either.
+        Otherwise an empty cluster at this address would make the agent stop all its work. The node
+        may still join another cluster that accepts its secret or its join token. If the operator
+        has changed the address (`is_new_address`), it may join without either.
         """
         self._client.stay_with(cluster_id)
         self.is_new_address = is_new_address
@@ -155,7 +172,8 @@ class HttpLink:
             return await self._agents.register(body, join_secret=secret)
         except OtherClusterError as other:
             if not (secret or self._given.is_new_address):
-                # Without ACLs any cluster takes a registration, but not a heartbeat.
+                # Without ACLs, any cluster accepts a registration. So first send a heartbeat, which
+                # only a cluster that knows the node accepts.
                 try:
                     with _asking_any_cluster(other):
                         await self._agents.heartbeat(
@@ -204,13 +222,16 @@ class HttpLink:
         if listing.modify_index < index or any(
             id_ in known and known[id_].is_wanted for id_ in gone
         ):
-            # Either this server lags or a snapshot was restored. Tasks would be killed
-            # for it, so the leader has to say which.
+            # Either this server lags or a snapshot was restored. The agent would kill tasks because
+            # of this listing, so ask the leader with a consistent read.
             return await self._read(node, _CONSISTENT, _NO_CURSOR)
         return listing
 
     async def report(self, node: Identity, reports: Sequence[Report]) -> None:
-        """Report; if the body is refused, in halves, and at last in short."""
+        """Send the reports. If the server refuses the body, send each half separately.
+
+        A single report that is refused is shortened and sent again, until it cannot get shorter.
+        """
         try:
             await self._send(node, reports)
         except ResponseError as error:
@@ -251,7 +272,10 @@ class HttpLink:
         return await self._agents.conditions(node.node_id, node.secret_id, _CONSISTENT)
 
     async def probe(self, node: Identity) -> None:
-        """Make a small read that needs contact with a majority, but waits for no election."""
+        """Check that the server works, with a small read that does not wait for an election.
+
+        The read succeeds only if the server is in contact with a majority.
+        """
         async with self._opening, asyncio.timeout(PROBE_S_MAX):
             await self._agents.conditions(node.node_id, node.secret_id, Query())
 
@@ -336,7 +360,11 @@ async def _never() -> bool:
 
 @contextmanager
 def _asking_any_cluster(other: OtherClusterError) -> Iterator[None]:
-    """Let another cluster answer. Its refusal says nothing about the node."""
+    """Let a cluster other than the node's own answer the calls in this block.
+
+    Such a cluster's refusal says nothing about the node, so it is raised as `OtherClusterError`.
+    Temporary errors pass unchanged.
+    """
     token = IS_FOR_ANY_CLUSTER.set(True)
     try:
         yield
@@ -351,7 +379,7 @@ def _asking_any_cluster(other: OtherClusterError) -> Iterator[None]:
 
 
 def _decoded(entry: bytes) -> Assignment:
-    """Return an allocation, or else its id and statuses with a `fault`."""
+    """Decode one allocation. If that fails, return only its ids and statuses, with `fault` set."""
     try:
         return without_empties(decode_answer(entry, Assignment))
     except _UNDECODABLE as error:

@@ -1,7 +1,8 @@
-"""Nomad's RPC for simulated nodes: the calls of Nomad's agent, a connection for each node.
+"""Lets simulated nodes talk to the servers over Nomad's RPC, as Nomad's agent does.
 
-Every list of allocations is believed: it is the server's duty to be sure of it. Unlike
-Nomad's agent a node keeps to the addresses that it was given, so relays can stand between.
+Each node has a connection of its own. It believes every list of allocations that it gets: making
+sure that the list is right is the server's duty. Unlike Nomad's agent, a node uses only the
+addresses that it was given, so that relays can be put between it and the servers.
 """
 
 import asyncio
@@ -35,7 +36,7 @@ from nodestate.wire.waits import WATCH_WAIT_S
 
 CONNECT_S_MAX: Final = 5.0
 CALL_S_MAX: Final = 10.0
-"""How long a reply may take, after the wait of a blocking call."""
+"""How long a reply may take, in addition to the wait of a blocking call."""
 
 _REFUSALS: Final = {
     "node not found": 404,
@@ -45,7 +46,8 @@ _REFUSALS: Final = {
     "for client registration": 400,
     "node pool": 400,
 }
-"""RPC errors are only texts. With any other one, the next server is tried."""
+"""The HTTP status that stands for each refusal, found by its text because RPC errors have no code.
+After any other error, the next server is tried."""
 
 T = TypeVar("T")
 
@@ -60,7 +62,7 @@ class _Pulled(Record, frozen=True, kw_only=True):
 
 
 class RpcLink:
-    """A `Link` to a server's port for agents, at `host:port`."""
+    """A `Link` over Nomad's RPC; `address` is the `host:port` of a server's port for agents."""
 
     def __init__(
         self, address: str, *, tls: ssl.SSLContext | None = None, region: str = "global"
@@ -94,7 +96,7 @@ class RpcLink:
     async def pull(
         self, node: Identity, index: int, cursor: str, known: Mapping[str, Assignment]
     ) -> Listing:
-        del cursor  # Nomad's protocol always lists all
+        del cursor  # Nomad's protocol always lists all allocations
         return Listing(*await self.assignments(node, index, known))
 
     async def assignments(

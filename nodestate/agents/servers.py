@@ -1,7 +1,9 @@
-"""Failover between servers, shared by all nodes of a fleet.
+"""Chooses the server for each call of an agent, and fails over to the others.
 
-Each node prefers one server, which spreads the fleet evenly. After a failure the whole
-fleet backs off from that server, so other nodes need not discover it again.
+All nodes of a simulated fleet share one `Servers`. Each node prefers one server, which spreads the
+fleet evenly. After a failure the whole fleet backs off from that server, so the other nodes need
+not discover the failure again. An agent that keeps a WebSocket also has its own `View` of which
+servers answer.
 """
 
 import asyncio
@@ -24,20 +26,24 @@ from nodestate.errors import NodestateError, ResponseError, is_temporary
 BACKOFF_S_MIN: Final = 0.5
 BACKOFF_S_MAX: Final = 10.0
 URGENT_WAIT_S_MAX: Final = 1.5
-"""How much of a back-off an urgent call waits for."""
+"""The most that an urgent call waits of a server's back-off."""
 REPORTS_AT_ONCE_MAX: Final = 48
-"""Concurrent reports per process; more would only open more connections."""
+"""The most reports that one process sends at once; more would only open more connections."""
 ADOPTIONS_AT_ONCE_MAX: Final = 4
-"""Concurrent first reads of adopted nodes; a whole fleet's would starve the servers."""
+"""The most adopted nodes that read their allocations for the first time at once. A whole fleet's
+first reads would starve the servers."""
 ATTEMPTS_S_MAX: Final = 60.0
 """How long one call is retried across servers."""
 STAGGER_S: Final = 0.5
-"""A search probes one more server after this long, so a hung one costs no time-out."""
+"""A search for a server starts one more probe after each such interval, so that it need not wait
+for a hung server's time-out."""
 SEARCH_PAUSE_S_MAX: Final = 5.0
 RETURN_EVERY_S: Final = 30.0
-"""How often silent servers are probed; with jitter, so their nodes return one by one."""
+"""How often silent servers are probed. Jitter is added, so that a server's nodes return to it one
+by one."""
 ASIDE_S_MAX: Final = 12.0
-"""Longest wait away from home, where no socket shows a silence; above a call's time-out."""
+"""The time limit of a call to a server other than the home, where no socket would reveal that the
+server is silent. It is longer than a call's own time-out."""
 UNSURE_S: Final = 20.0
 """How long a load balancer may still send new connections to a server that has frozen."""
 UNSURE_WAIT_S_MIN: Final = 3.0
@@ -48,16 +54,17 @@ C = TypeVar("C")
 C_co = TypeVar("C_co", covariant=True)
 """The client or link for one server."""
 Split = Callable[[C], Awaitable[Sequence[C]]]
-"""Returns the servers that a given address stands for: a DNS name may have several."""
+"""Returns a client for each server behind one client's address: a DNS name may have several."""
 
 
 class View(Generic[C]):
-    """One agent's view of its servers, shared by all its readers and its socket.
+    """Tracks which servers answer one agent, and which of them the agent uses now: its home.
 
-    Calls go to one server, the home. A silent server gets none until it answers a probe. Calls
-    that wait there move only once another server has answered quickly: if all are slow, or the
-    fault is the agent's own, new connections would make things worse. While no server answers,
-    each new call is tried at all of them.
+    All the agent's calls and its WebSocket share the view, and go to the home. A server that is
+    marked as silent gets no calls until it answers a probe. Calls that are waiting at a silent
+    server move only once another server has answered quickly: if all servers are slow, or the fault
+    is the agent's own, new connections would make things worse. While no server answers, each new
+    call is tried at all of them.
     """
 
     def __init__(
@@ -70,14 +77,15 @@ class View(Generic[C]):
     ) -> None:
         self.home = self._preferred = clients[number % len(clients)]
         self.silent: dict[C, float] = {}
-        """When each server was left."""
+        """The servers that are marked as silent, each with the time at which it was marked."""
         self.leave_count = 0
         self.back_s = -math.inf
         self.is_doubted = asyncio.Event()
-        """Set it to have the home probed, and left unless it answers."""
-        self._clients, self._given = clients, list(clients)  # learnt ones come and go
+        """Set this event to have the home server probed, and marked as silent unless it answers."""
+        # `clients` changes as the agent learns of servers; `_given` has only the configured ones.
+        self._clients, self._given = clients, list(clients)
         self._parts: dict[C, Sequence[C]] = {one: [one] for one in clients}
-        """The servers of each given client."""
+        """For each configured client, the servers that its address resolves to."""
         self._number = number
         self._anew_s = -math.inf
         self._ranks: defaultdict[C, float] = defaultdict(ids.jitter)
@@ -90,16 +98,16 @@ class View(Generic[C]):
 
     @property
     def may_be_balanced(self) -> bool:
-        """Say whether the agent was given only one address, which may hide several servers.
+        """Say whether the agent was given only one address, which may be a load balancer's.
 
-        Only then does a silence call for new connections to the same address. With several
-        addresses, the agent stays only if all are slow, and a fleet's new connections would
-        keep overloaded servers from recovering.
+        Only in that case should the agent open new connections to an address that has fallen
+        silent. An agent with several addresses stays at a silent one only if all servers are slow,
+        and then a fleet's new connections would keep the overloaded servers from recovering.
         """
         return len(self._parts) == 1
 
     def good(self) -> list[C]:
-        """Return the servers to call, the best first; all of them if none is good."""
+        """Return the servers that are not silent, the best first; all servers if all are silent."""
         turns = sorted(self._servers(), key=self._turn)
         return [one for one in turns if one not in self.silent] or turns
 
@@ -107,14 +115,20 @@ class View(Generic[C]):
         return [x for one in self._clients for x in self._parts.get(one, [one])]
 
     async def begin_at_names(self, split: Split[C]) -> None:
-        """Choose the first home among all servers of the given names, unless DNS is slow."""
+        """Resolve the configured addresses, and choose the first home among the servers found.
+
+        If DNS takes longer than `FIRST_LOOK_UP_S_MAX`, choose among the addresses themselves.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(FIRST_LOOK_UP_S_MAX):
                 await self._look_up(split)
         self.home = self._preferred
 
     async def follow_names(self, split: Split[C]) -> None:
-        """Look up the given names until cancelled, and leave a home that is no server any more."""
+        """Resolve the configured addresses again and again, until cancelled.
+
+        If the home is no longer among the servers, mark it as silent, so that the agent moves on.
+        """
         while True:
             await self._clock.sleep(LOOK_UP_EVERY_S)
             await self._look_up(split)
@@ -150,9 +164,10 @@ class View(Generic[C]):
                 limit.reschedule(0)
 
     def begin_anew(self, client: C) -> None:
-        """Make the calls at the home again, if its socket was given up for silence.
+        """Restart the calls under way, after the socket to `client` was closed because of silence.
 
-        Behind a load balancer, the address answers although the calls' server is frozen.
+        This acts only if `client` is the home, and may be a load balancer. A balancer's address
+        keeps answering although the server that has the calls is frozen.
         """
         if client is not self.home or not self.may_be_balanced:
             return
@@ -164,13 +179,18 @@ class View(Generic[C]):
     def _limit_s(self, client: C) -> float | None:
         if client is not self.home:
             return ASIDE_S_MAX
-        # The limit doubles, so a call that is merely slow gets through.
+        # The limit is the time since `begin_anew`, so it doubles with each attempt, and a call that
+        # is merely slow gets through.
         since_s = self._clock.monotonic_s() - self._anew_s
         return max(since_s, UNSURE_WAIT_S_MIN) if since_s < UNSURE_S else None
 
     @asynccontextmanager
     async def calling(self, client: C) -> AsyncIterator[None]:
-        """End the block without an error if its call is to be made again."""
+        """Wrap one call to `client`, so that the view can interrupt it.
+
+        If the call is moved to another server, restarted or out of time, the block ends early and
+        without an error. The caller must then make the call again.
+        """
         limit = asyncio.timeout(self._limit_s(client))
         self._calls[limit] = client
         try:
@@ -183,7 +203,11 @@ class View(Generic[C]):
             del self._calls[limit]
 
     async def run(self) -> None:
-        """Probe until cancelled."""
+        """Probe servers until cancelled.
+
+        The home server is probed when `is_doubted` is set, and replaced if it is silent. Silent
+        servers are probed from time to time, and used again once they answer.
+        """
         backoff = Backoff(STAGGER_S, SEARCH_PAUSE_S_MAX)
         async with asyncio.TaskGroup() as group:
             group.create_task(self._take_back())
@@ -200,7 +224,10 @@ class View(Generic[C]):
                 await self._clock.sleep(pause_s)
 
     async def _search(self, turns: Sequence[C]) -> None:
-        """Settle at the first server that answers, unless the home is good by then."""
+        """Probe the servers in this order, and make the first that answers the home.
+
+        The search ends early if the agent has a working home again by then.
+        """
 
         async def probe(turn: int, client: C) -> None:
             await self._clock.sleep(turn * STAGGER_S)
@@ -233,12 +260,13 @@ class View(Generic[C]):
 
 
 class Servers(Generic[C_co]):
-    """A cluster's servers, as a fleet sees them.
+    """Makes calls to a cluster's servers, with failover and back-off, for one or many nodes.
 
-    `error_count` and `last_error` record failed calls. `latency_s` simulates a slow
-    network. The `reporting` semaphore limits reports only; `beating` may limit heartbeats.
+    `error_count` and `last_error` record failed calls. `latency_s` simulates a slow network.
+    Callers hold `reporting` to limit the reports under way, and `beating`, which by default has no
+    limit, for heartbeats.
 
-    A node whose number is in `views` calls only the servers that are good in its view.
+    A node whose number is in `views` calls only the servers that its `View.good` returns.
     """
 
     def __init__(
@@ -266,7 +294,10 @@ class Servers(Generic[C_co]):
         self.beating: AbstractAsyncContextManager[None] = nullcontext()
 
     def apart(self) -> "Servers[C_co]":
-        """Return them with the same views, for a reader whose refusals are to delay no other."""
+        """Return a `Servers` with the same servers and views, but with back-offs of its own.
+
+        It is for a caller whose failed calls must not delay the agent's other calls.
+        """
         other = Servers(self._clients, clock=self._clock, ids=self._ids)
         other.views = self.views
         return other
@@ -280,8 +311,8 @@ class Servers(Generic[C_co]):
     ) -> T:
         """Make a call for node `number`, failing over until a server answers.
 
-        The call must be idempotent: an unanswered one may have been applied. Raises a
-        permanent `ResponseError` at once, and the last failure after `ATTEMPTS_S_MAX`.
+        The call must be idempotent: an unanswered call may have been applied. A permanent
+        `ResponseError` is raised at once. After `ATTEMPTS_S_MAX`, the last failure is raised.
         """
         deadline_s = self._clock.monotonic_s() + ATTEMPTS_S_MAX
         view = self.views.get(number)
@@ -304,14 +335,16 @@ class Servers(Generic[C_co]):
             try:
                 async with view.calling(client) if view else nullcontext():
                     answer = await question(client)
-                    backoff.pause_s = 0.0  # a pause that others began goes on
+                    # Reset the back-off's length, but let a pause that other calls began run out.
+                    backoff.pause_s = 0.0
                     return answer
             except NodestateError as error:
                 if not is_temporary(error):
                     raise
                 self.note(error)
                 now_s = self._clock.monotonic_s()
-                if backoff.due_s <= now_s:  # else others were just told the same
+                # If a pause is running, another call has just had the same failure.
+                if backoff.due_s <= now_s:
                     backoff.next_pause_s(now_s)
                 if view and isinstance(error, ResponseError):
                     view.is_doubted.set()
@@ -328,7 +361,7 @@ class Servers(Generic[C_co]):
             self._on_error(error)
 
     def end_backoffs(self) -> None:
-        """Forget earlier failures, whose pause could outlast a short TTL."""
+        """Clear all back-offs, because a pause after earlier failures could outlast a short TTL."""
         self._backoffs.clear()
 
     async def pause(self, seconds: float) -> None:
@@ -336,7 +369,10 @@ class Servers(Generic[C_co]):
         await self._clock.sleep(seconds * (0.5 + self._ids.jitter()))
 
     def _turns(self, number: int) -> list[C_co]:
-        """Return the node's preferred server first; the others' order spreads its nodes."""
+        """Return the servers in the order in which a node tries them, its preferred server first.
+
+        The order of the others varies by node, so that a failed server's nodes spread evenly.
+        """
         round_number, own = divmod(number, len(self._clients))
         others = [*self._clients[own + 1 :], *self._clients[:own]]
         first = round_number % max(len(others), 1)

@@ -1,4 +1,4 @@
-"""The service instances of an allocation, which its agent keeps in the registry."""
+"""Computes the service instances that an agent registers for an allocation."""
 
 from collections.abc import Collection, Mapping
 from typing import Any, Final, NamedTuple
@@ -19,16 +19,17 @@ from nodestate.model.job import Job, Task
 from nodestate.model.service import PASSING, ServiceInstance, id_prefix, instance_fault
 
 GROUP: Final = ""
-"""Stands for the group among the names of tasks."""
+"""The name that stands for the task group itself, where a task's name is expected."""
 INNER_ADDRESS: Final = "driver.address"
-"""The variable for a container's own address; empty on the node's network."""
+"""The variable that holds a container's own address. Its value is empty if the container uses the
+node's network."""
 INNER_PORT: Final = "driver.port.{}"
 AUTO_MODE: Final = "driver.address_mode"
 """The variable that says what `address_mode = "auto"` means for a task's services."""
 
 
 class Offered(NamedTuple):
-    """The instances to register, and a sentence for each service that cannot be."""
+    """An allocation's service instances to register, and a message for each service that fails."""
 
     instances: list[ServiceInstance]
     faults: list[str]
@@ -41,9 +42,11 @@ def offered_by(
     variables: Mapping[str, Mapping[str, str]],
     statuses: Mapping[str, str] | None = None,
 ) -> Offered:
-    """Return what an allocation offers while these of its tasks run.
+    """Return the service instances of an allocation while its tasks in `running` run.
 
-    Without `statuses` that is what Nomad's agent registers: no health, nothing of Consul.
+    `statuses` has the status of each instance's checks, by instance id. If it is `None`, the result
+    is what Nomad's agent registers: instances without a check status, and no services whose
+    provider is Consul.
     """
     providers = (NOMAD,) if statuses is None else (NOMAD, CONSUL)
     offered, group = Offered([], []), assignment.group
@@ -75,7 +78,10 @@ def known_to(
     node: Mapping[str, Any],
     variables: Mapping[str, Mapping[str, str]],
 ) -> dict[str, str]:
-    """Return what `${…}` may name in a service and its checks; a secret would be published."""
+    """Return the variables that `${…}` may name in a service and its checks.
+
+    Secrets are left out, because registering the service would publish them.
+    """
     own = variables.get(task.name if task else GROUP, {})
     return {
         **environment_of(assignment, task, node, {}),
@@ -101,9 +107,10 @@ def locate(
     service: JobService,
     known: Mapping[str, str],
 ) -> tuple[str, int] | str | None:
-    """Return a service's address and port, or why it has none; `None` until its task runs.
+    """Return a service's address and port, or a text that says why it has none.
 
-    An empty address stands for the node.
+    Returns `None` while the container's address is needed but not known, which is until its task
+    runs. An empty address stands for the node's address.
     """
     label, address = (
         interpolate(x, known) for x in (service.port_label, service.address)
@@ -135,7 +142,8 @@ def locate(
     }
     if is_inner and inner:
         return inner, inner_ports.get(label, number)
-    # A container's port that is given by its number may be any program's on the node.
+    # If a container's port is given by number, the same number on the node may belong to any
+    # program. So look for the allocated port that it stands for.
     for name, one in () if port else ports.items():
         if number == one.value or (mode != "host" and number == inner_ports[name]):
             return one.host_ip, one.value if inner or not task else number
@@ -154,7 +162,11 @@ def _instance(
     node: Mapping[str, Any],
     variables: Mapping[str, Mapping[str, str]],
 ) -> ServiceInstance | str | None:
-    """Return the instance as Nomad's agent makes it, or what `locate` says instead."""
+    """Return a service's instance, built as Nomad's agent builds it.
+
+    Returns a text instead if the service cannot be registered, and `None` if its address is not
+    known yet.
+    """
     known = known_to(assignment, task, node, variables)
     place = locate(assignment, task, service, known)
     if not isinstance(place, tuple):

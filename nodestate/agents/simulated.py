@@ -1,7 +1,7 @@
-"""A simulated allocation, as a state machine that is handed the time.
+"""Simulates an allocation, as a state machine whose caller passes in the time.
 
-Each step is stamped with the time it was due, not the time `advance` was called. So the
-steps are the same however often it is polled.
+Each step is stamped with the time at which it was due, not the time at which `advance` was called.
+So the steps are the same however often `advance` is called.
 """
 
 from collections.abc import Collection
@@ -43,7 +43,7 @@ from nodestate.model.text import Timestamp
 
 
 class Phase(StrEnum):
-    """Where an allocation is on its node."""
+    """The phase that a simulated allocation is in."""
 
     WAITING = "waiting"
     STARTING = "starting"
@@ -58,9 +58,9 @@ _DELAY_POLL_NS: Final = 50_000_000
 
 
 class TaskMachine(Work):
-    """A simulated allocation.
+    """A simulated allocation, whose tasks start, fail, restart and end as drawn from a seed.
 
-    It starts from the state the servers have, so a restarted simulator resumes it.
+    It starts from the state that the servers have, so a restarted simulator resumes the allocation.
     """
 
     def __init__(
@@ -104,7 +104,7 @@ class TaskMachine(Work):
 
     @override
     def advance(self, now_ns: int) -> None:
-        """Go through every step that is due by now, each at its own time."""
+        """Take every step that is due by `now_ns`, stamping each with its own due time."""
         while True:
             due_ns = self.due_at_ns
             if due_ns is None or due_ns > now_ns:
@@ -266,7 +266,7 @@ class TaskMachine(Work):
         )
 
     def _judge(self, at_ns: int, *, is_healthy: bool) -> None:
-        """Set its health; the first verdict of a deployment stays."""
+        """Record whether the allocation is healthy; within a deployment the first verdict stays."""
         if self._is_health_open():
             self._health = DeploymentStatus(
                 healthy=is_healthy, timestamp=Timestamp(at_ns)
@@ -323,10 +323,11 @@ class TaskMachine(Work):
 
 
 class AdoptedMachine(TaskMachine):
-    """A simulated allocation on an adopted node, which a real agent may have begun.
+    """A simulated allocation on a node that was taken over, perhaps from a real agent.
 
-    What that agent has reported and registered stands. Its times say nothing of simulated
-    ones, so run times and health count from now.
+    The task states that the earlier agent reported and the services that it registered are kept.
+    Its timestamps say nothing about simulated durations, so run times and the time until healthy
+    count from now.
     """
 
     def __init__(
@@ -355,7 +356,10 @@ class AdoptedMachine(TaskMachine):
             super()._resume(now_ns)
 
     def _has_task_to_start(self) -> bool:
-        """Say whether a task is pending; a poststop task is for as long as the others run."""
+        """Say whether a task is waiting to start.
+
+        Poststop tasks do not count: they are pending for as long as the other tasks run.
+        """
         group = self.assignment.group
         last = {
             task.name

@@ -73,7 +73,7 @@ class _Socket(Connection):
     def data_received(self, data: bytes) -> None:
         super().data_received(data)
         if self.is_silent:
-            # The server was marked as silent, and has now spoken again.
+            # The server was marked as silent, but has now sent data again.
             self._view.silent.pop(self._link, None)
             self._view.back_s = self._clock.monotonic_s()
             self._agent.note_socket(is_open=True)

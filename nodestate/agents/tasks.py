@@ -1,4 +1,7 @@
-"""The state of a task, the event that each step adds to it, and its restart policy."""
+"""Pure functions that move a task to its next state, and add the event that records the step.
+
+`Restarts` applies a task's restart policy. Simulated and real tasks both use this module.
+"""
 
 from collections.abc import Iterable, Sequence
 from typing import Final
@@ -44,7 +47,7 @@ def received(at_ns: int) -> TaskState:
 
 
 def set_up(task: TaskState, at_ns: int) -> TaskState:
-    """Note the first preparation of a task."""
+    """Add the event "Task Setup", unless the task has been set up or started before."""
     if task.restarts or {"Task Setup", STARTED} & {
         one.type for one in task.events or ()
     }:
@@ -81,7 +84,7 @@ def started(task: TaskState, at_ns: int) -> TaskState:
 
 
 def not_started(task: TaskState, at_ns: int, reason: str) -> TaskState:
-    """Fail a task that no restart could start."""
+    """Mark a task as failed and dead, because it cannot start and a restart would not help."""
     task = noted(task, at_ns, "Driver Failure", reason, fails=True)
     return replace(task, state=DEAD, finished_at=Timestamp(at_ns))
 
@@ -153,7 +156,11 @@ def restart_signaled(task: TaskState, at_ns: int, reason: str) -> TaskState:
 def unhealthy(
     task: TaskState, at_ns: int, limits_ns: tuple[int, int], checks: Sequence[str]
 ) -> TaskState:
-    """Say why a deployment's allocation is unhealthy; `checks` are those that do not pass."""
+    """Add the event that says why the task makes its allocation unhealthy in a deployment.
+
+    `limits_ns` has the minimum healthy time and the healthy deadline. `checks` names the checks
+    that do not pass.
+    """
     healthy, deadline = map(format_duration, limits_ns)
     if task.failed:
         text = "Unhealthy because of failed task"
@@ -163,7 +170,8 @@ def unhealthy(
         text = f"Task not running by healthy_deadline of {deadline}"
     else:
         text = f"Task not running for min_healthy_time of {healthy} by healthy_deadline of {deadline}"
-        # Nomad ends here, and the results are gone once the allocation is replaced.
+        # Nomad's message ends here. We add the checks, because their results are gone once the
+        # allocation is replaced.
         if checks:
             text += f"; checks not passing: {', '.join(checks)}"
     return noted(task, at_ns, "Alloc Unhealthy", text)
@@ -181,7 +189,7 @@ def given_up(task: TaskState, at_ns: int, attempts: int) -> TaskState:
         restart_reason=reason,
         display_message=reason,
     )
-    if task.state != DEAD:  # it has failed before it was started
+    if task.state != DEAD:  # the task failed before it was started
         task = replace(task, finished_at=Timestamp(at_ns))
     return replace(task, state=DEAD, failed=True, events=_with(task, line))
 
@@ -234,7 +242,7 @@ def noted(
 
 
 def _fitted(text: str) -> str:
-    """Cut a text, and replace what JSON cannot hold, such as a file name's raw bytes."""
+    """Shorten an event's text, and replace what JSON cannot hold, like a file name's raw bytes."""
     return text[:MESSAGE_CHARACTERS_MAX].encode(errors="replace").decode()
 
 

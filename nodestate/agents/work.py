@@ -1,4 +1,8 @@
-"""What simulated and real work share: task states, health, services, what is unreported."""
+"""`Work`, the base class of simulated and real allocations on a node.
+
+It tracks an allocation's task states, health and service instances, and which changes the servers
+have not been told yet.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
@@ -32,30 +36,40 @@ DESCRIPTIONS: Final = {
 
 
 class Serving(NamedTuple):
-    """All that an allocation's service instances depend on."""
+    """The inputs from which an allocation's service instances are computed.
+
+    When they change, the agent registers the instances again.
+    """
 
     alloc_modify_index: int
     owners: tuple[str, ...]
-    """The tasks whose services are listed; if there is any name, so are the group's."""
+    """The tasks whose services are to be registered. The group's services are registered too,
+    unless this is empty."""
     variables: Mapping[str, Mapping[str, str]] = {}
-    """By task, its environment with what templates have rendered."""
+    """Each task's environment, including the variables that its templates have rendered."""
     statuses: Mapping[str, str] | None = None
-    """By id, the status of each instance that has checks; `None` on a simulated node."""
+    """The check status of each instance that has checks, by instance id; `None` on a simulated
+    node."""
 
 
 NOT_SERVING: Final = Serving(0, ())
 
 
 class Registration:
-    """What the registry has of an allocation, or may have: a failed call may be applied."""
+    """Tracks which of an allocation's service instances the servers' registry has, or may have.
+
+    An instance counts from the moment it is sent, because a call that fails may still be applied.
+    """
 
     def __init__(self) -> None:
         self.confirmed = NOT_SERVING
         self.instance_ids: set[str] = set()
         self.owners: set[str] = set()
-        """The tasks, and `GROUP`, to which those instances belong."""
+        """The tasks to which the instances in `instance_ids` belong; `GROUP` stands for the
+        group."""
         self.has_served = False
-        """Whether it has had instances, which a restored snapshot may bring back."""
+        """Whether the allocation has ever had instances. A restored snapshot may bring those
+        back."""
         self.is_inherited = False
         """Whether the registry may also have instances that an earlier agent registered."""
 
@@ -76,7 +90,11 @@ class Registration:
 
 
 class Work(ABC):
-    """An allocation on its node. All times are Unix nanoseconds."""
+    """One allocation on its node, simulated or real, as the node's agent drives it.
+
+    The agent passes in the servers' changes with `see`, calls `advance` when a step is due, and
+    sends the result of `report`. All times are Unix nanoseconds.
+    """
 
     def __init__(self, assignment: Assignment) -> None:
         self.assignment = assignment
@@ -94,13 +112,13 @@ class Work(ABC):
         """Begin to stop the tasks; harmless if they are stopping or over."""
 
     def drop(self, now_ns: int) -> None:
-        """Stop it, because the servers have forgotten the allocation or its node."""
+        """Stop the allocation, because the servers have forgotten it or its node."""
         self.stop(now_ns)
 
     @property
     @abstractmethod
     def is_stopping(self) -> bool:
-        """Say whether its tasks have been told to stop."""
+        """Say whether the allocation's tasks have been told to stop."""
 
     @property
     def due_at_ns(self) -> int | None:
@@ -109,37 +127,40 @@ class Work(ABC):
 
     @property
     def is_over(self) -> bool:
-        """Say whether nothing of it is left on the node."""
+        """Say whether the allocation has ended, so that nothing of it runs on the node."""
         return self.client_status in CLIENT_TERMINAL
 
     @property
     def is_timed_out(self) -> bool:
-        """Say whether `max_run_duration` has stopped it."""
+        """Say whether the allocation was stopped for exceeding `max_run_duration`."""
         return has_timed_out(self._tasks.values())
 
     @property
     def may_have_ended(self) -> bool:
-        """Say whether a report of its end may be only moments away."""
+        """Say whether the allocation may be about to report that it has ended."""
         return False
 
     @property
     def is_unreported(self) -> bool:
-        """Say whether the servers have yet to be told something."""
+        """Say whether the allocation has changes that the servers have not accepted yet."""
         return self._revision != self._reported_revision
 
     @property
     def has_service_news(self) -> bool:
-        """Say whether the registry has yet to be told something."""
+        """Say whether the allocation's service instances have to be registered or removed."""
         return self.registration.differs_from(self.serving())
 
     @property
     def has_urgent_news(self) -> bool:
-        """Say whether a service's outage may last until the servers are told something."""
+        """Say whether a change should be sent at once, because a service may be down until then."""
         return False
 
     @property
     def is_settled(self) -> bool:
-        """Say whether it is over and the servers know: only they can change that."""
+        """Say whether the allocation has ended, and the servers know all about it.
+
+        A settled allocation needs no attention until the servers send a change.
+        """
         return (
             self.is_over
             and not (self.is_unreported or self.has_service_news)
@@ -148,9 +169,10 @@ class Work(ABC):
 
     @abstractmethod
     def serving(self) -> Serving:
-        """Return what to register for, and then to pass to `confirm_services`.
+        """Return the current inputs of the service instances, for `offered` and `confirm_services`.
 
-        It has the index, which servers raise when the registry may lack the instances.
+        They include the allocation's modify index. The servers raise that index when the registry
+        may lack the instances, and so make the agent register them again.
         """
 
     def offered(self, serving: Serving, node: Mapping[str, Any]) -> Offered:
@@ -169,9 +191,9 @@ class Work(ABC):
             self._revision += 1
 
     def see(self, assignment: Assignment, now_ns: int) -> None:
-        """Apply the servers' latest version, and stop if it is no longer wanted."""
+        """Take in the servers' latest version of the allocation, and stop it if they say so."""
         if assignment.deployment_id != self.assignment.deployment_id:
-            # An in-place update: the tasks run on, and are judged anew from now.
+            # This is an in-place update: the tasks run on, and their health is judged again.
             self._health = None
         self.assignment = assignment
         index = assignment.alloc_modify_index
@@ -187,9 +209,10 @@ class Work(ABC):
             self.stop(now_ns)
 
     def _is_misjudged_by(self, assignment: Assignment) -> bool:
-        """Say whether the servers lack a status or a health that was reported.
+        """Say whether the servers' `assignment` lacks the status or the health that was reported.
 
-        They marked it lost while the node was away, or restored a snapshot.
+        That happens if they marked the allocation lost while the node was away, or restored a
+        snapshot.
         """
         if (self.client_status, assignment.client_status) == (COMPLETE, FAILED):
             return False  # a restore has undone the stop that cut the work short
@@ -198,7 +221,8 @@ class Work(ABC):
         own, known = self._health, assignment.deployment_status or DeploymentStatus()
         if own is None or not is_judged(own):
             return False
-        # Older servers keep no `checks`, and what is over has to come to rest.
+        # Older servers do not store `checks`. So a difference there is ignored once the allocation
+        # has ended, or the allocation would be reported for ever.
         return not is_judged(known) or (own.checks != known.checks and not self.is_over)
 
     def advance(self, now_ns: int) -> None:  # noqa: B027  real work has its own timers
@@ -226,7 +250,7 @@ class Work(ABC):
         self._reported_revision = max(self._reported_revision, revision)
 
     def _change_tasks(self, change: Callable[[TaskState], TaskState]) -> None:
-        """Change those that are not dead already."""
+        """Apply `change` to each task that is not dead."""
         self._tasks = {
             name: task if task.state == DEAD else change(task)
             for name, task in self._tasks.items()
@@ -238,4 +262,5 @@ def is_judged(status: DeploymentStatus | None) -> bool:
 
 
 StartWork = Callable[[Assignment, Callable[[], None]], Work]
-"""Begins an allocation. The work calls the function when it changes outside `advance`."""
+"""Creates the `Work` for an assignment. The `Work` calls the second argument whenever it changes
+outside `advance`."""
