@@ -1,7 +1,8 @@
-"""A policy's rules as Nomad's agents get them, in the words of Nomad 1.6.
+"""Rewrites a policy's rules for Nomad's agents, using only the words that Nomad 1.6 knows.
 
-An agent with ACLs parses the rules itself, and refuses a whole policy for one word of a later
-version. It checks only namespace capabilities, `agent` and `node`, so nothing else is sent.
+An agent with ACLs on parses the rules itself, and refuses a whole policy if it has one word of a
+later version. The agent checks only namespace capabilities, `agent` and `node`, so nothing else is
+sent.
 """
 
 from nodestate.acl.policies import CAPABILITIES_OF_1_6, Policy

@@ -1,7 +1,9 @@
-"""Whose tasks a job's tasks count as, and which paths below `nomad/jobs` are theirs.
+"""Decides which paths of variables below `nomad/jobs` belong to a job's tasks.
 
-Ids and the names of groups may have slashes, so two jobs can come to the same path: job
-`web/api`, and group `api` of job `web`. Such a path belongs to the older job.
+The tasks of a periodic or dispatched child job count as those of the job that was submitted.
+
+Job ids and group names may contain slashes, so two jobs can have the same path: job `web/api`, and
+group `api` of job `web`. Such a path belongs to the older job.
 """
 
 from collections.abc import Iterable, Iterator
@@ -17,16 +19,19 @@ JOBS_PATH: Final = "nomad/jobs"
 
 
 def owner_of(state: State, job: Job) -> str:
-    """Return the id of the submitted job that the servers made this one from, or its own.
+    """Return the id of the job whose variables and policies apply to this job's tasks.
 
-    Earlier releases stored any `ParentID` that was submitted, but never `Dispatched`.
+    For a child that the servers launched or dispatched, that is the job that a user submitted. For
+    any other job it is the job's own id. `ParentID` alone proves nothing: earlier releases stored
+    whatever `ParentID` was submitted, but never a submitted `Dispatched`.
     """
     if job.parent_key is None:
         return job.id
     second = job.id.removeprefix(job.parent_id + PERIODIC_INFIX)
     is_launch = second != job.id and second.isdigit() and job.type.runs_to_completion
     if job.dispatched:
-        # The parent of a launch was dispatched itself, and may be collected already.
+        # The parent of this periodic launch was itself dispatched, and may be garbage collected
+        # already. So the submitted job's id is cut out of the parent's id.
         return (
             job.parent_id.rpartition(DISPATCH_INFIX)[0] if is_launch else job.parent_id
         )
@@ -50,7 +55,7 @@ def paths_of_others(state: State, job: Job, paths: Iterable[str]) -> frozenset[s
 
 
 def path_warning(state: State, job: Job) -> str:
-    """Return a warning if a submitted job has a path in common with another, else `""`."""
+    """Return a warning if a submitted job shares a variable's path with another job, else `""`."""
     known = state.job(job.key)
     for path, other in _shared(state, job, _paths_of_job(job)):
         is_older = known and _age_order(state, known) < _age_order(state, other)
@@ -72,7 +77,7 @@ def _paths_of_job(job: Job) -> dict[str, None]:
 
 
 def _shared(state: State, job: Job, paths: Iterable[str]) -> Iterator[tuple[str, Job]]:
-    """Yield each of the paths that another job has too, with that job."""
+    """Yield each of `paths` that also belongs to another job's tasks, together with that job."""
     theirs: dict[str, dict[str, None]] = {}
     for path in paths:
         parts = path.split("/")[2:] if len(path) <= PATH_CHARACTERS_MAX else ()
@@ -87,8 +92,9 @@ def _shared(state: State, job: Job, paths: Iterable[str]) -> Iterator[tuple[str,
 
 
 def _age_order(state: State, job: Job) -> tuple[int, int]:
-    # A job that was restored into a shorter log keeps its higher `create_index`. Its summary
-    # has an index of this log, which is the same for all jobs that the restore has capped.
+    # A job that was restored into a shorter log keeps its `create_index`, which is too high for
+    # this log. Its summary has an index of this log, but the same one for all such jobs, so
+    # `create_index` breaks the tie.
     summary = state.job_summaries.get(job.key)
     in_this_log = job.modify_index if summary is None else summary.create_index
     return min(job.create_index, in_this_log), job.create_index

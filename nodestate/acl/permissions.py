@@ -1,8 +1,8 @@
-"""Resolve a token, and merge its policies into permissions.
+"""Resolves a request's secret to a token, and merges the token's policies into permissions.
 
-Rules with the same label add up and a deny overrides them all, so order never matters.
-Exactly one label applies to a name: the exact match, or else the matching glob with the
-most literal characters. Glob results are cached.
+Rules with the same label add up, and a deny overrides them all, so their order never matters.
+Exactly one label applies to a name: the exact match, or else the matching glob with the most
+literal characters. The results of glob matching are cached.
 """
 
 from collections.abc import Iterable, Mapping
@@ -57,7 +57,10 @@ _PRECEDENCE: Final = (LIST, READ, WRITE, DENY)
 
 
 class Grants:
-    """Capabilities by namespace, host volume, node pool or variable."""
+    """The merged rules of one kind, which say what capabilities apply to a name.
+
+    The names are those of namespaces, host volumes, node pools or variables.
+    """
 
     __slots__ = ("_by_name", "_exact", "_globs")
 
@@ -81,7 +84,7 @@ class Grants:
         self._by_name: dict[str, Capabilities] = {}
 
     def of(self, name: str) -> Capabilities:
-        """Return the capabilities for a name; `deny` is always the only one."""
+        """Return the capabilities for a name. If they include `deny`, they include nothing else."""
         exact = self._exact.get(name)
         if exact is not None:
             return exact
@@ -98,11 +101,11 @@ class Grants:
         matching = [item for item in self._globs if item[0].matches(name)]
         if not matching:
             return NO_CAPABILITIES
-        # The name has the same length for all of them, so the longest glob is closest.
+        # The closest glob is the one with the most literal characters.
         return max(matching, key=lambda item: item[0].letter_count)[1]
 
     def somewhere(self) -> Iterable[Capabilities]:
-        """Yield what each label grants."""
+        """Yield the capabilities of each label, whether it is an exact name or a glob."""
         yield from self._exact.values()
         for _, capabilities in self._globs:
             yield capabilities
@@ -164,7 +167,7 @@ class Permissions:
         )
 
     def allows_services(self, namespace: str) -> bool:
-        """Say whether services may be read; a task reads those of any namespace."""
+        """Say whether the namespace's services may be read; a task may read any namespace's."""
         return self.task is not None or self.allows_namespace(namespace, READ_JOB)
 
     def allows_variable(
@@ -218,14 +221,15 @@ class Permissions:
 
     @property
     def allows_snapshot_save(self) -> bool:
-        """Note that a snapshot contains every secret."""
+        """Say whether the token may save a snapshot, which contains every secret."""
         return self.allows_operator_write or self._may_save
 
 
 def _variable_rules(policies: Iterable[Policy], task: Claims | None) -> list[Rule]:
-    """Return the rules for variables, with one label for namespace and path, as in Nomad.
+    """Return the rules for variables, each labelled with both namespace and path, as in Nomad.
 
-    A task's own paths yield to a rule for the very path, and go before any glob.
+    A task also gets rules to read and list its own paths. A policy's rule for exactly such a path
+    replaces the task's rule, but a glob does not.
     """
     rules = [
         replace(rule, label=_variable_label(namespace.label, rule.label))
@@ -256,7 +260,7 @@ def _expand_submit_job(rule: Rule) -> Rule:
 
 
 def _strongest(levels: Iterable[str | None]) -> str:
-    """Return the level that decides, `""` where there is none."""
+    """Return the level with the highest precedence, or `""` if no level is set."""
     return max((level for level in levels if level), key=_PRECEDENCE.index, default="")
 
 
@@ -317,7 +321,7 @@ class _CachedSecret(msgspec.Struct, frozen=True, gc=False):
 
 
 class Resolver:
-    """Resolves tokens for one server."""
+    """Resolves secrets to tokens and their permissions, and caches the results, for one server."""
 
     def __init__(self) -> None:
         self._shown: dict[int, _CachedSecret] = {}  # by the hash of the secret
@@ -326,7 +330,10 @@ class Resolver:
         self._policies: dict[str, tuple[ACLPolicy, Policy | RequestError]] = {}
 
     def resolve(self, state: State, secret: str, now_ns: int) -> Identity | Unresolved:
-        """Resolve a secret; the empty one is the anonymous token."""
+        """Return the token and permissions for a secret, or why it is refused.
+
+        The empty secret stands for the anonymous token.
+        """
         if not secret:
             return self._resolve_known(state, ANONYMOUS_TOKEN)
         cached = self._shown.get(hash(secret))
@@ -346,7 +353,8 @@ class Resolver:
             return None
         cached = _CachedSecret(
             token.accessor_id,
-            # A token with only a digest is never current, and is hashed for each request.
+            # If only the digest of a token's secret is stored, this entry never passes
+            # `_is_current`, and the secret is hashed for each request.
             state.acl_secrets.get(token.accessor_id, Secret("")),
             token,
             state.indexes[ACL_POLICIES],
@@ -371,7 +379,7 @@ class Resolver:
         return resolved
 
     def _resolve_task(self, state: State, secret: str) -> Identity | Unresolved:
-        """Resolve a task's token to a pseudo token with the policies that fit the task."""
+        """Resolve a task's token to a made-up `ACLToken` that has the task's policies."""
         task, index = claims_of(state, secret), state.indexes[ACL_POLICIES]
         if task is None:
             return NOT_FOUND
@@ -440,8 +448,7 @@ def _is_current(state: State, cached: _CachedSecret, secret: str) -> bool:
 def nodes_with_secret(state: State, secret: str) -> list[NodeKey]:
     """Return the nodes with this SecretID, which identifies their agent.
 
-    Call only if no token has the secret. An agent's rights are set per route, not by
-    policies.
+    Call this only if no token has the secret. An agent's rights are set per route, not by policies.
     """
     return state.nodes_with_secret(secret_digest(secret)) if secret else []
 
@@ -450,12 +457,12 @@ def token_now(state: State, identity: Identity) -> ACLToken | None:
     """Return the caller's token as it is in this state, `None` if it is gone."""
     token = identity.token
     if not token.modify_index:
-        return token  # anonymous or a task's, which are stored nowhere
+        return token  # anonymous and task tokens are not stored
     return state.acl_tokens.get(token.accessor_id)
 
 
 def policy_names(state: State, token: ACLToken) -> list[str]:
-    """Return the sorted names of a token's existing policies, with its roles'."""
+    """Return the sorted names of the existing policies that a token has, directly or by a role."""
     names = set(token.policies or ())
     for link in token.roles or ():
         role = state.acl_roles.get(link.id)

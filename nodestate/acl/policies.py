@@ -60,7 +60,7 @@ SNAPSHOT_SAVE: Final = Capability("snapshot-save")
 
 LABEL_CHARACTERS_MAX: Final = 128
 BLOCKS_MAX: Final = 512
-"""Most blocks in a policy: matching a name against globs is linear in them."""
+"""The most blocks in one policy. The time to match a name against globs grows with their number."""
 _SHOWN_CHARACTERS_MAX: Final = 128
 _LETTERS: Final = frozenset(
     "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-*"
@@ -71,9 +71,10 @@ _BAD_KEYS: Final = "Invalid or duplicate policy keys: "
 
 
 class Rule(msgspec.Struct, frozen=True):
-    """A labelled block. `capabilities` includes the expansion of `policy`.
+    """One labelled block of a policy, such as `namespace "web" { … }`.
 
-    `variables` holds a namespace's rules for variables, each labelled with a path.
+    `capabilities` includes those that the shorthand in `policy` stands for. `variables` holds a
+    namespace's rules for variables, each labelled with a path.
     """
 
     label: str
@@ -83,7 +84,10 @@ class Rule(msgspec.Struct, frozen=True):
 
 
 class Policy(msgspec.Struct, frozen=True, kw_only=True):
-    """A parsed policy; the level of an absent block is `None`."""
+    """A parsed policy: the rules of its labelled blocks, and the levels of its other blocks.
+
+    A level is a word such as `read` or `write`, or `None` if the policy lacks that block.
+    """
 
     namespaces: tuple[Rule, ...] = ()
     host_volumes: tuple[Rule, ...] = ()
@@ -220,8 +224,9 @@ _VARIABLE_CAPABILITIES: Final = frozenset(
 def parse_policy(rules: str, *, is_new: bool = False) -> Policy:
     """Parse a policy's rules, or raise `RequestError`.
 
-    `is_new` also checks blocks that grant nothing here. Earlier releases stored those
-    unchecked, and refusing them now would lock out their tokens.
+    `is_new` is for a policy that is being written, and also checks the blocks that grant nothing in
+    nodestate. Earlier releases stored such blocks unchecked, so refusing them in a stored policy
+    would lock out its tokens.
     """
     if rules == "":
         return NO_RULES
@@ -331,7 +336,7 @@ class _Reader:
 
 
 def _bodies(item: Item) -> Iterator[Body]:
-    """Yield the blocks that an item has: its own, or those of an array."""
+    """Yield an item's blocks: its value, or each element if the value is an array."""
     values: tuple[Value, ...] = (item.value,)
     if isinstance(item.value, Array):
         values = item.value.values
@@ -382,7 +387,7 @@ def _capabilities(
 
 
 def _variables(item: Item) -> Iterator[Rule]:
-    """Yield the paths of a `variables` block."""
+    """Yield a rule for each `path` in a `variables` block."""
     for body in _bodies(item):
         for path in body.items:
             if path.key != "path":

@@ -1,4 +1,4 @@
-"""Policies, tokens and roles: validation, expiry, and their shapes in answers."""
+"""Validates policies, tokens and roles, computes token expiry, and builds their API answers."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from heapq import nsmallest
@@ -51,7 +51,7 @@ LEADING_SLASH: Final = "variable path {} begins with '/', so it matches no varia
 
 
 def check_policy(policy: ACLPolicy, *, may_lack_job: bool = False) -> list[str]:
-    """Raise `RequestError` if the policy is invalid; else return the doubts about it."""
+    """Raise `RequestError` if the policy is invalid; otherwise return warnings about it."""
     problems: list[str] = []
     parsed = Policy()
     if not is_key(policy.name):
@@ -73,7 +73,7 @@ def check_policy(policy: ACLPolicy, *, may_lack_job: bool = False) -> list[str]:
 
 
 def doubts_about(policy: ACLPolicy, parsed: Policy) -> list[str]:
-    """Return what a policy does otherwise than it seems to, each in one line of ASCII."""
+    """Return a warning, in one line of ASCII, for each way in which a policy is misleading."""
     paths = (path.label for rule in parsed.namespaces for path in rule.variables)
     doubts = [
         LEADING_SLASH.format(excerpt(path, KEY_CHARACTERS_MAX))
@@ -164,7 +164,11 @@ def _description_problems(description: str) -> list[str]:
 
 
 def _link_problems(noun: str, names: Sequence[str]) -> list[str]:
-    """Check only count and form: a link may name what does not exist yet."""
+    """Return the problems with a list of linked policies or roles.
+
+    Only their number and the form of their names are checked: a link may name a policy or role that
+    does not exist yet.
+    """
     if len(names) > LINKS_MAX:
         return [f"{len(names)} {noun}, at most {LINKS_MAX} are allowed"]
     if any(len(name) > KEY_CHARACTERS_MAX or not _is_unicode(name) for name in names):
@@ -186,7 +190,7 @@ EXPIRY_NS_MIN: Final = MINUTE_NS
 EXPIRY_NS_MAX: Final = 24 * 60 * MINUTE_NS
 """Nomad's default bounds for a token's lifetime."""
 EXPIRED_PER_ENTRY_MAX: Final = 500
-"""Tokens that one entry removes."""
+"""The most expired tokens that one log entry removes."""
 
 
 class Expiry(NamedTuple):
@@ -241,8 +245,8 @@ def expired_accessors(
     return tuple(nsmallest(limit, expired))
 
 
-# Answers. Lists have no secrets and no rules; only `TokenAnswer` has a secret, and its
-# repr hides it.
+# The API's answers. Lists have no secrets and no rules. Only `TokenAnswer` has a secret, which its
+# repr hides.
 
 
 class TokenStub(Record, frozen=True, kw_only=True):
@@ -336,12 +340,12 @@ class PolicyAnswer(ACLPolicy, frozen=True, kw_only=True):
 
 
 def with_current_roles(token: ACLToken, roles: Mapping[str, ACLRole]) -> ACLToken:
-    """Return a token as it is shown: without deleted roles, and with renamed ones' names."""
+    """Return a token as the API shows it: without deleted roles, and with current role names."""
     return replace(token, roles=role_links(roles, token))
 
 
 def token_stub(token: ACLToken) -> TokenStub:
-    """Return the list entry of a token `with_current_roles`."""
+    """Return a token's entry for a list. Pass the token through `with_current_roles` first."""
     return TokenStub(**_shown_token(token))
 
 
@@ -371,7 +375,7 @@ def policy_stub(policy: ACLPolicy) -> PolicyStub:
 
 
 def policy_answer(policy: ACLPolicy) -> PolicyAnswer:
-    """Return a policy with its rules, as text and as they were understood."""
+    """Return a policy with its rules, both as text and parsed."""
     try:
         shown = _shown_rules(parse_policy(policy.rules), policy.rules)
     except RequestError:

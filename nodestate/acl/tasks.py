@@ -1,15 +1,15 @@
-"""The token of a task, which Nomad calls its workload identity.
+"""Signs and verifies the token of a task, which Nomad calls its workload identity.
 
-A token names an allocation and a task, and is signed with a key in the replicated state. So
-nothing is stored for it, and every server can verify it. Only a node that has joined as an
-agent is sent any (`fsm.admissions`).
+A token names an allocation and a task, and is signed with a key in the replicated state. So nothing
+is stored per token, and every server can verify it. Tokens are sent only to nodes that have joined
+as agents (`fsm.admissions`).
 
-State version 5 signed with the digest of the node's SecretID alone. An allocation of that time
-keeps such tokens, but they count only once its node has proved to be an agent's.
+State version 5 signed with only the digest of the node's SecretID. An allocation from that time
+keeps such tokens, but they are valid only once its node has proved that an agent runs it.
 
 A task that was taken over from Nomad keeps the JWT that Nomad signed: its templates hold that
-token, and Nomad accepts no other if the cluster goes back. The JWT is valid if it is the very
-text that was imported with the allocation, so Nomad's key is not needed.
+token, and Nomad accepts no other if the cluster goes back to Nomad. The JWT is valid if it is
+exactly the text that was imported with the allocation, so Nomad's key is not needed.
 """
 
 import hmac
@@ -29,7 +29,8 @@ from nodestate.model.versions import ADMISSIONS_VERSION
 from nodestate.secret import Secret
 
 _OLD_FORM: Final = "task1"
-"""A token's four parts are its form, the allocation's id, the task and the signature."""
+"""The first part of a token of state version 5. A token has four parts: its form, the allocation's
+id, the task and the signature."""
 _JWT_START: Final = "eyJ"
 """The base64 of `{"`, with which the header of a JWT begins."""
 
@@ -43,9 +44,10 @@ _JWT_PAYLOAD: Final = msgspec.json.Decoder(_JwtPayload)
 
 
 class Claims(NamedTuple):
-    """The task that a token stands for. `job_id` is the submitted job's for a child.
+    """Identifies the task that a verified token stands for.
 
-    `closed_paths` would be the task's own, but belong to another job.
+    For a periodic or dispatched child job, `job_id` is the id of the job that was submitted.
+    `closed_paths` are paths of variables that would be the task's own, but belong to another job.
     """
 
     namespace: str
@@ -56,7 +58,7 @@ class Claims(NamedTuple):
     closed_paths: frozenset[str] = frozenset()
 
     def fits(self, policy: ACLPolicy) -> bool:
-        """Say whether a policy's `JobACL` gives it to the task."""
+        """Say whether a policy's `JobACL` applies the policy to this task."""
         scope = policy.job_acl
         return (
             scope is not None
@@ -67,14 +69,17 @@ class Claims(NamedTuple):
         )
 
     def variable_paths(self) -> tuple[str, ...]:
-        """Return the paths in its namespace that the task may read without a policy."""
+        """Return the variable paths in its namespace that the task may read without a policy."""
         paths = paths_of_task(self.job_id, self.group, self.task)
         return tuple(one for one in paths if one not in self.closed_paths)
 
 
 @dataclass(frozen=True, slots=True)
 class Signer:
-    """Makes the tokens of one allocation's tasks; `imported` are those that Nomad signed."""
+    """Makes the tokens of one allocation's tasks.
+
+    `imported` has the tokens that Nomad signed, by task. Those are returned as they are.
+    """
 
     allocation_id: str
     form: str
@@ -94,22 +99,24 @@ def is_task_token(secret: str) -> bool:
 
 
 def signer_of(state: State, allocation: Allocation) -> Signer | None:
-    """Return what makes an allocation's tokens, `None` if its node may have none."""
+    """Return the `Signer` of an allocation's tokens, or `None` if its node may get no tokens."""
     return (
         _signer(state, allocation) if is_trusted(state, allocation.node_key) else None
     )
 
 
 def claims_of(state: State, secret: str) -> Claims | None:
-    """Verify a token; `None` if it is none, or its allocation has ended or is gone.
+    """Verify a task's token, and return which task it stands for.
 
-    It outlasts the order to stop, or a poststop task would wait for its template for ever.
+    Returns `None` if the token is invalid, or if its allocation has ended or is gone. A token stays
+    valid after its allocation is told to stop: otherwise a poststop task would wait for its
+    template for ever.
     """
     named = _signed_task(state, secret)
     if named is None:
         return None
     allocation, task = named
-    # No node can compute a token of Nomad's.
+    # A JWT needs no trusted node, because no node can compute a token that Nomad signed.
     if not (is_trusted(state, allocation.node_key) or secret.startswith(_JWT_START)):
         return None
     job = state.job_of(allocation)
@@ -122,7 +129,10 @@ def claims_of(state: State, secret: str) -> Claims | None:
 
 
 def awaits_admission(state: State, secret: str) -> bool:
-    """Say whether a token would count if its node of state version 5 proved to be an agent's."""
+    """Say whether this is a token of state version 5 whose node is not yet admitted as an agent.
+
+    Such a token is signed correctly, and is accepted only after that admission.
+    """
     named = _signed_task(state, secret) if secret.startswith(_OLD_FORM) else None
     return named is not None and not is_trusted(state, named[0].node_key)
 
@@ -136,13 +146,17 @@ def _signer(state: State, allocation: Allocation) -> Signer | None:
     is_old = admission_of(state, node_key).has_old_tokens(id_)
     if is_old or state.version < ADMISSIONS_VERSION:
         return Signer(id_, _OLD_FORM, node_digest, imported)
-    # With the digest, so that a purged node's tokens do not return with its id.
+    # The key includes the digest of the node's secret, so that a purged node's tokens do not become
+    # valid again when its id is registered again.
     key = state.task_keys.get(TASK_KEY)
     return Signer(id_, TASK_KEY, key + node_digest, imported) if key else None
 
 
 def _signed_task(state: State, secret: str) -> tuple[Allocation, str] | None:
-    """Return the unended allocation and the task that a token is signed for."""
+    """Return the allocation and the task that a token is signed for.
+
+    Returns `None` if the signature is wrong, or if the allocation has ended or is gone.
+    """
     named = _named_task(secret) if secret.isascii() else None
     allocation = state.allocations.get(named[0]) if named else None
     if named is None or allocation is None or allocation.is_client_terminal:
@@ -159,7 +173,7 @@ def _signed_task(state: State, secret: str) -> tuple[Allocation, str] | None:
 
 
 def _named_task(secret: str) -> tuple[str, str] | None:
-    """Return the allocation's id and the task that a token claims."""
+    """Return the allocation id and the task name in a token, without verifying the token."""
     try:
         if secret.startswith(_JWT_START):
             _, payload, _ = secret.split(".")
