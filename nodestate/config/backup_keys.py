@@ -1,8 +1,9 @@
-"""The file `backup.pub` beside a server's settings, read if `backup_public_keys` is unset.
+"""Reads the public keys for backups from the file `backup.pub` beside a server's settings.
 
-`cluster init` writes this file instead of the setting. Otherwise a script that appends the
-setting would define it twice, which TOML refuses. A damaged file causes a warning but does not
-stop the server: a file of that name may have been put there for another purpose.
+The file is used if `backup_public_keys` is unset. `cluster init` writes this file instead of the
+setting. Otherwise a script that appends the setting would define it twice, which TOML refuses. A
+damaged file causes a warning but does not stop the server: a file of that name may have been put
+there for another purpose.
 """
 
 from pathlib import Path

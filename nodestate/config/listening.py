@@ -1,8 +1,8 @@
-"""Where a server listens if its host name resolves to a loopback address on its own machine.
+"""Decides where a server listens if its host name resolves to loopback on its own machine.
 
-Debian's /etc/hosts has a line such as `127.0.1.1 m21.lan m21`, while other machines know that
-name by its real address. A server that bound to the name would be out of their reach. These
-functions resolve names, and so block.
+Debian's /etc/hosts has a line such as `127.0.1.1 m21.lan m21`, while other machines know that name
+by its real address. A server that bound to the name would be out of their reach. These functions
+resolve names, and so block.
 """
 
 import socket

@@ -1,8 +1,8 @@
-"""Every setting of a server: what it is for, and which values it takes.
+"""Declares every setting of a server: what it is for, and which values it takes.
 
-A setting has one name, used everywhere: `log_level` in the file, `NODESTATE_LOG_LEVEL` in
-the environment, `-log-level` as a flag. `sources` reads them, and says which do not
-go together.
+A setting has one name, used everywhere: `log_level` in the file, `NODESTATE_LOG_LEVEL` in the
+environment, `-log-level` as a flag. The module `sources` reads the settings, and checks that they
+fit together.
 """
 
 import ipaddress
@@ -115,9 +115,9 @@ class ServerEntry(
 class ServerConfig(
     msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 ):
-    """Every setting, in the order in which they are explained.
+    """All settings of one server, in the order in which the manual lists them.
 
-    Building one directly checks nothing; `load_config` and `check_config` do.
+    Building a `ServerConfig` directly checks nothing; `load_config` and `check_config` do.
     """
 
     name: Annotated[str, _name("this server's name, unique in the cluster")] = "server1"
@@ -665,7 +665,7 @@ def peer_dns_name(server_name: str, region: str) -> str:
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """Return host and port of `host:port`, IPv6 in brackets; `ValueError` if it is none."""
+    """Split `host:port` into host and port, or raise `ValueError`; an IPv6 host has brackets."""
     host, colon, port = address.rpartition(":")
     is_bracketed = host.startswith("[") and host.endswith("]")
     is_word = host.isprintable() and " " not in host
@@ -686,7 +686,7 @@ def is_name(text: str) -> bool:
 
 
 def is_loopback(host: str) -> bool:
-    """Say whether only this machine can reach an address of `host`."""
+    """Say whether `host` is `localhost` or a loopback address. No name is resolved."""
     if host == "localhost":
         return True
     try:

@@ -1,7 +1,8 @@
-"""Where settings come from: defaults, TOML file, environment, flags, in that order.
+"""Loads a server's settings, and checks that they fit together.
 
-The file is flat, because a flat name needs no second name for its table; only the servers
-are a list of tables, at the end:
+The sources are the defaults, a TOML file, the environment and the flags; each overrides the ones
+before it. The file is flat, so that a setting needs no second name for a table to stand in. Only
+the servers are a list of tables, at the end:
 
     name = "server1"
     data_dir = "/var/lib/nodestate"
@@ -11,10 +12,10 @@ are a list of tables, at the end:
     peer = "127.0.0.1:4647"
     http = "127.0.0.1:4646"
 
-In the environment `servers` and `http_response_headers` are JSON, and lists of words have
-commas between them. A server that finds itself in `servers` listens at the addresses given
-there unless `http` or `peer` says otherwise. Everything is checked once, by `load_config`;
-no other module reads the environment of a server.
+In the environment, `servers` and `http_response_headers` are JSON, and lists of words are
+comma-separated. A server whose own name is in `servers` listens at the addresses given there,
+unless `http` or `peer` says otherwise. Everything is checked once, by `load_config`; no other
+module reads a server's settings from the environment.
 """
 
 import difflib
@@ -56,7 +57,7 @@ from nodestate.texts import read_text
 
 CLUSTER_SIZES: Final = (1, 3, 5)
 HEARTBEATS_PER_ELECTION_TIMEOUT: Final = 3
-"""A follower must be able to miss a beat or two without calling an election."""
+"""A follower must be able to miss a heartbeat or two without starting an election."""
 OPEN_TO_ALL: Final = "everybody who reaches this server may change everything"
 OWN_HEADERS: Final = frozenset(
     {
@@ -78,7 +79,11 @@ _ROUNDING: Final = 1e-9  # three times 0.1 is a little more than 0.3
 
 
 class _UnfitError(Exception):
-    """An invalid setting; `check_config` adds its source, and its value unless `found`."""
+    """A setting is invalid, or does not fit the other settings.
+
+    `check_config` turns this into a `ConfigError` that also names the setting's source and value.
+    If `found` is given, it is shown in place of the whole value.
+    """
 
     def __init__(self, setting: str, rule: str, *, found: object = None) -> None:
         super().__init__(rule)
@@ -110,7 +115,7 @@ def check_config(
 
 
 def advice_if_open(config: ServerConfig) -> str:
-    """Return advice if HTTP is reachable from outside with no authentication."""
+    """Return advice if HTTP is open to other machines without authentication, else ""."""
     host, port = split_address(config.http)
     if is_loopback(host) or config.acl_enabled or config.http_tls_verify_client:
         return ""
@@ -271,13 +276,14 @@ def _check_tls(config: ServerConfig) -> None:
         raise _UnfitError(
             "http_tls_verify_client", "is of no use without http_tls_client_ca"
         )
-    # To a certificate, "a" in region "b.c" would be "a.b" in region "c".
+    # With dots, a certificate's name would be ambiguous: server "a" in region "b.c" would have the
+    # same name as server "a.b" in region "c".
     if config.has_peer_tls and "." in config.region:
         raise _UnfitError("region", "has no dots where servers have certificates")
 
 
 def _check_peer_address(config: ServerConfig, setting: str, address: str) -> int:
-    """Require loopback unless peers are authenticated; return the port."""
+    """Check a peer address, and return its port; without peer TLS, it must be on loopback."""
     host, port = _check_address(setting, address)
     if not config.has_peer_tls and not is_loopback(host):
         raise _UnfitError(
@@ -349,10 +355,10 @@ _MISSPELT: Final = 0.8
 def load_config(
     path: Path | None, environment: Mapping[str, str], overrides: Mapping[str, object]
 ) -> ServerConfig:
-    """Return the configuration of a server, checked.
+    """Load and check a server's settings, from the file at `path`, the environment and the flags.
 
-    `overrides` are the flags, by the setting's name. Raises `ConfigError` with a text
-    that names where the value came from, the setting, the value and what is allowed.
+    `overrides` has the flags, by setting name. Raises `ConfigError` with a text that names where
+    the value came from, the setting, the value and what is allowed.
     """
     values: dict[str, Any] = {}
     sources: dict[str, str] = {}
@@ -424,7 +430,10 @@ def _settings(
 
 
 def _is_founder(table: object) -> bool:
-    """Say whether a server of the list is waited for when the cluster is formed."""
+    """Say whether a `[[servers]]` table names a server that the forming cluster waits for.
+
+    A table with `join = true` names a server that joins later.
+    """
     return not (isinstance(table, dict) and table.get("join") is True)
 
 
@@ -464,7 +473,10 @@ def _environment_settings(
 
 
 def _expect_settable(source: str, setting: str) -> None:
-    """Refuse an unknown name, and a secret: flags show in `ps`, and files get copied."""
+    """Raise `ConfigError` if a file or a flag names an unknown setting, or a secret setting.
+
+    A secret setting may come only from the environment: flags show in `ps`, and files get copied.
+    """
     if setting not in SETTINGS:
         close = difflib.get_close_matches(setting, SETTINGS, 1)
         suggestion = f"; did you mean {close[0]}?" if close else ""
@@ -477,7 +489,10 @@ def _expect_settable(source: str, setting: str) -> None:
 
 
 def _settings_inside(raw: object) -> list[str]:
-    """Return the settings in tables: a line that is added to a TOML file joins its last table."""
+    """Return the names of top-level settings that stand inside the tables in `raw` by mistake.
+
+    That happens easily: a line that is appended to a TOML file joins the file's last table.
+    """
     tables = raw if isinstance(raw, list) else [raw]
     keys = (key for table in tables if isinstance(table, dict) for key in table)
     return [
@@ -486,7 +501,7 @@ def _settings_inside(raw: object) -> list[str]:
 
 
 def _convert(source: str, setting: str, raw: object) -> Any:
-    """Return the value in the setting's type and within its bounds."""
+    """Convert a raw value to the setting's type and check its bounds, or raise `ConfigError`."""
     kind = SETTINGS[setting].type
     if setting in SECRET_SETTINGS and isinstance(raw, str) and raw:
         return Secret(raw)
