@@ -29,7 +29,11 @@ _SHOWN_CHARACTERS_MAX: Final = 20
 
 
 class _Operand(msgspec.Struct, frozen=True):
-    """Either side of a match: a path, a value, or what can be read as either."""
+    """One side of a comparison, which may be a field's path or a value.
+
+    `text` is the operand read as a value. `path` is the operand read as a path, or empty if it
+    cannot be one.
+    """
 
     text: str
     path: tuple[str, ...] = ()
@@ -211,7 +215,11 @@ def _checked_depth(parts: Sequence[Expression]) -> int:
 
 @v_args(inline=True)
 class _ExpressionBuilder(Transformer[Token, Expression]):
-    """Called by the parser for each rule, innermost first: method names are rules."""
+    """Builds the syntax tree while Lark parses.
+
+    Each method is named after a rule of the grammar, and Lark calls it for that rule, innermost
+    first.
+    """
 
     def start(self, whole: Expression) -> Expression:
         return whole

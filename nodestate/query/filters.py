@@ -4,12 +4,12 @@ An example of Nomad's `filter` parameter: `Status == "ready" and Meta["rack"] ma
 "^r1"`. Unknown fields, mistyped values and unsuitable operators are refused before any
 record is read.
 
-A missing value (an absent map key, a `null` object) is no error: it is empty, and
-equals, matches and contains nothing. Negated tests give the opposite.
+A missing value (an absent map key, a `null` object) is no error: it counts as empty, and
+`==`, `matches` and `contains` are false for it. Negated tests give the opposite.
 
-The body of `any` and `all` is evaluated on a frame: (outer frame or record, key,
-value). A nested one may only iterate within that value, which keeps the cost linear in
-the size of the record.
+The body of an `any` or `all` is evaluated on a frame, which is the tuple (outer frame or
+record, key, value). A nested `any` or `all` may only iterate within that value, which keeps
+the cost linear in the size of the record.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -58,7 +58,10 @@ class ValueKind(StrEnum):
 
 
 class Selector(msgspec.Struct, frozen=True):
-    """A type-checked path. `item` is the element type of a list or map."""
+    """A type-checked path into a record, with the function that reads the value there.
+
+    `item` is the element type if that value is a list or a map.
+    """
 
     text: str
     kind: ValueKind
@@ -81,12 +84,12 @@ _SCALARS: Final = {
 
 
 def find_selector(path: Sequence[str], record: type[msgspec.Struct] = Node) -> Selector:
-    """Resolve a path in a record type; `RequestError` names an invalid part."""
+    """Resolve a path in a record type; raise `RequestError`, naming the part that is invalid."""
     return select_in(_type_of(record), path)
 
 
 def select_in(found: inspect.Type, path: Sequence[str], *, name: str = "") -> Selector:
-    """Resolve a path from a value of type `found`, which errors call `name`."""
+    """Resolve a path that starts at a value of type `found`; errors call that value `name`."""
     path = (name, *path) if name else path
     steps: list[_Step] = []
     found, is_nullable = _without_null(found)
@@ -123,7 +126,7 @@ _AS_LISTED: Final[Mapping[str, _Step]] = {
     "External": lambda node: bool(node.external),
     "TTL": lambda node: node.ttl or 0,
 }
-"""The keys that only an external node stores, but that a list can show of every node."""
+"""How to read the fields that only an external node stores, but that lists show for every node."""
 
 
 def _follow(found: inspect.Type, part: str, where: str) -> tuple[inspect.Type, _Step]:
@@ -227,21 +230,22 @@ def _reader(steps: Sequence[_Step]) -> Read:
 
 
 PATTERNS_MAX: Final = 8
-"""Regular expressions in one filter expression."""
+"""The most regular expressions in one filter."""
 COLLECTIONS_MAX: Final = 8
 """Most uses of `any` and `all` in one expression."""
 PATTERN_BYTES_MAX: Final = 1 << 20
 """Memory limit of one compiled regular expression."""
 FILTERS_KEPT_MAX: Final = 256
 VALUES_KEPT_MAX: Final = 256
-"""Cached results per regular expression."""
+"""How many values' results are cached for each regular expression."""
 SHORT_FILTER_CHARACTERS_MAX: Final = 128
 """Parsing a filter of this length takes about a millisecond."""
 STEP_RECORDS_MAX: Final = 128
 STEP_CHARACTERS_MAX: Final = 16_384
-"""A filter's characters times the records of one step: a few milliseconds at most."""
+"""The limit on a filter's length times the number of records that it is tried on in one step. It
+keeps a step within a few milliseconds."""
 USUAL_COLLECTION_ITEMS: Final = 32
-"""What `any` and `all` are taken to iterate over, such as the attributes of a node."""
+"""How many items an `any` or `all` is assumed to iterate over, such as a node's attributes."""
 
 
 _COMPARED: Final = frozenset(
@@ -255,7 +259,10 @@ _Find = Callable[[Sequence[str]], Selector]
 
 
 class Filter:
-    """A checked expression; `fields` are the fields of the record that it reads."""
+    """A compiled filter expression, which says whether a record matches.
+
+    `fields` names the record's top-level fields that the filter reads.
+    """
 
     __slots__ = ("_predicate", "fields", "text")
 
@@ -271,8 +278,9 @@ class Filter:
 def records_per_step(text: str) -> int:
     """Return how many records a filter may be tried on before other work gets a turn.
 
-    The longest filter inside `any` takes 10 ms for one node, and a short one a microsecond.
-    The text's length bounds the number of tests, and only `any` and `all` have braces.
+    Costs vary widely: for one node, the longest filter inside `any` takes 10 ms, and a short filter
+    a microsecond. The cost is estimated from the text. Its length bounds the number of tests, and a
+    brace indicates `any` or `all`.
     """
     cost = len(text)
     if "{" in text:
@@ -308,7 +316,7 @@ def compile_filter(text: str, record: type[msgspec.Struct] = Node) -> Filter:
 
 
 def _parts(expression: Expression) -> Iterator[Expression]:
-    """Yield an expression and all that it is made of."""
+    """Yield an expression and all its subexpressions."""
     yield expression
     match expression:
         case FieldMatch():
@@ -330,7 +338,10 @@ def _check_count(count: int, what: str, most: int) -> None:
 
 
 def _predicate(expression: Expression, find: _Find, element: str = "") -> _Predicate:
-    """Compile a subexpression; `element` is the enclosing `any` or `all`'s value."""
+    """Compile a subexpression into a predicate.
+
+    Inside an `any` or `all`, `element` names the value that is being tested; otherwise it is "".
+    """
     match expression:
         case FieldMatch():
             return _match(expression, find)
@@ -384,11 +395,11 @@ def _each(wanted: Each, find: _Find, element: str) -> _Predicate:
 
 
 _OUTER, _KEY, _VALUE = range(3)
-"""Positions in a frame."""
+"""The positions in a frame: the tuple on which the body of an `any` or `all` is evaluated."""
 
 
 def _from(selector: Selector, place: int) -> Selector:
-    """Return a selector that reads what stands at this place of a frame."""
+    """Return a copy of `selector` that reads from `frame[place]`, for use inside `any` or `all`."""
     read = selector.read
     return replace(selector, read=lambda frame: read(frame[place]))
 
@@ -451,7 +462,7 @@ def _equal(selector: Selector, text: str) -> _ValueTest:
 
 
 def _wanted(selector: Selector, text: str) -> object:
-    """Return the value to compare with, in the type of what is compared."""
+    """Convert a filter's literal to the type of the selected field, or raise `RequestError`."""
     match selector.kind:
         case ValueKind.TEXT:
             return text
@@ -506,7 +517,7 @@ def _matches(selector: Selector, pattern: str) -> _ValueTest:
             f"regular expression {pattern[:SHOWN_MAX]!r}: {shown}"
         ) from error
 
-    # A search takes 5 µs, and the values of one field are few on most fleets.
+    # A search takes 5 µs, and in most fleets a field has only a few distinct values.
     @lru_cache(maxsize=VALUES_KEPT_MAX)
     def is_found(value: str) -> bool:
         return search(value) is not None

@@ -1,7 +1,7 @@
-"""Page sizes and page tokens.
+"""Parses page sizes and page tokens, and finds where a page of a list starts.
 
-A token is the id of the next page's first record. It is compared as text, so it still
-works after that record is deleted.
+A token is the id of the next page's first record. It is compared as text, so it still works after
+that record is deleted.
 """
 
 from bisect import bisect_left, bisect_right
@@ -34,7 +34,7 @@ def parse_per_page(text: str) -> int:
 
 
 def parse_token(text: str) -> str:
-    """Parse a page token as a node key; "" is the first page."""
+    """Parse a page token as a node key, which is an id without hyphens; "" is the first page."""
     return parse_record_token(text).replace("-", "")
 
 
@@ -55,10 +55,10 @@ def positions_from(
     is_reverse: bool,
     within: range | None = None,
 ) -> range:
-    """Return the positions in sorted `keys` from `token` to the end, in list order.
+    """Return the positions in the sorted `keys`, from `token` on, in the order they are listed.
 
-    `None` starts at the first key, or in reverse at the last. The token need not be
-    among the keys.
+    With `is_reverse` the positions run backwards. A `token` of `None` starts at the first key, or
+    in reverse at the last. The token need not be among the keys.
     """
     within = range(len(keys)) if within is None else within
     first, end = within.start, within.stop

@@ -6,7 +6,7 @@ import msgspec
 
 
 class MatchOperator(StrEnum):
-    """A match operator; each can be negated."""
+    """An operator that tests one field in a filter. Each can be negated."""
 
     EQUAL = "=="
     IN = "in"
@@ -16,7 +16,7 @@ class MatchOperator(StrEnum):
 
 
 class FieldMatch(msgspec.Struct, frozen=True):
-    """One test of one path; `value` is empty for unary operators."""
+    """A test of one field, such as `Status == "ready"`; `value` is empty for unary operators."""
 
     path: tuple[str, ...]
     operator: MatchOperator
@@ -25,31 +25,31 @@ class FieldMatch(msgspec.Struct, frozen=True):
 
 
 class AllOf(msgspec.Struct, frozen=True):
-    """Parts joined by `and`."""
+    """Subexpressions joined by `and`."""
 
     parts: tuple["Expression", ...]
     depth: int
 
 
 class AnyOf(msgspec.Struct, frozen=True):
-    """Parts joined by `or`."""
+    """Subexpressions joined by `or`."""
 
     parts: tuple["Expression", ...]
     depth: int
 
 
 class Negated(msgspec.Struct, frozen=True):
-    """The opposite of a part."""
+    """A subexpression under `not`."""
 
     part: "Expression"
     depth: int
 
 
 class Each(msgspec.Struct, frozen=True):
-    """`any` or `all` over a list or map.
+    """An `any` or `all` expression, which tests `part` on each item of the list or map at `path`.
 
-    Two `names` bind the position or key, and the value; `_` binds nothing. A single
-    name binds a list's element or a map's key.
+    With two `names`, the first is bound to the item's position or key, and the second to its value;
+    `_` binds nothing. A single name is bound to a list's element, or to a map's key.
     """
 
     path: tuple[str, ...]
