@@ -22,11 +22,12 @@ from nodestate.config.settings import peer_dns_name
 from nodestate.errors import ConfigError
 
 DERIVATION: Final = b"nodestate peer authority, version 1"
-"""HKDF's `info`. Changing it changes every cluster's CA."""
+"""The `info` parameter of HKDF, which derives the CA's key. Changing it changes every cluster's
+CA."""
 
-# No expiry: any holder of the cluster key can issue a new certificate, so expiry would
-# only cut off long-running servers and those with a wrong clock. Rotate the key
-# instead.
+# Certificates from the cluster key never expire. Any holder of that key can issue a new
+# certificate, so expiry would only cut off long-running servers and those with a wrong clock.
+# Rotate the key instead.
 _ALWAYS: Final = (
     datetime(2020, 1, 1, tzinfo=UTC),
     datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC),
@@ -39,7 +40,7 @@ _Validity = tuple[datetime, datetime]
 
 
 class Pair(msgspec.Struct, frozen=True):
-    """A certificate and its key, as PEM. The key is not shown."""
+    """A certificate and its private key, as PEM. `repr` hides both."""
 
     certificate_pem: bytes
     key_pem: bytes
@@ -58,7 +59,10 @@ class Subject(msgspec.Struct, frozen=True, kw_only=True):
     is_server: bool = True
 
     def fits(self, host: str) -> bool:
-        """Say whether a client that dials `host` accepts it; the common name does not count."""
+        """Say whether a client that dials `host` would accept a certificate with these names.
+
+        Only the alternative names count, not the common name.
+        """
         try:
             return str(ip_address(host.partition("%")[0])) in self.ip_addresses
         except ValueError:
@@ -68,7 +72,7 @@ class Subject(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Authority:
-    """A CA's certificate and private key."""
+    """A certificate authority (CA): its certificate, and the private key that it signs with."""
 
     def __init__(self, certificate: x509.Certificate, key: _PrivateKey) -> None:
         self._certificate = certificate
@@ -187,9 +191,10 @@ def expires_at_s(certificate_pem: bytes) -> float:
 
 
 def root_of(chain_pem: bytes, others_pem: Sequence[bytes]) -> bytes:
-    """Return the root CA of a chain, from itself or from other files; empty if none has it.
+    """Return the root CA of a chain as PEM, or `b""` if it is not found.
 
-    Raises `ValueError` for a file without certificates.
+    The root is looked for at the end of the chain, and then in the files `others_pem`. Raises
+    `ValueError` for a file without certificates.
     """
     try:
         chain = x509.load_pem_x509_certificates(chain_pem)

@@ -1,7 +1,7 @@
-"""TLS contexts from a server's settings, and what a peer's certificate proves.
+"""Builds a server's TLS contexts from its settings, and reads whom a certificate identifies.
 
-Files are read here and nowhere else. Whatever is wrong with them is a `ConfigError`
-that names the setting and the file, and shows nothing of a key.
+Only this module of the package reads files. Any problem with a file raises a `ConfigError` that
+names the setting and the file, and shows nothing of a key.
 """
 
 import codecs
@@ -43,16 +43,19 @@ class PeerContexts(NamedTuple):
 
 
 class PeerTls:
-    """Mutual TLS between servers. A reload affects new connections only."""
+    """Holds a server's contexts for mutual TLS with its peers, the other servers.
+
+    A reload affects new connections only.
+    """
 
     def __init__(self, config: ServerConfig) -> None:
-        """Read keys and certificates; `ConfigError` if a peer would not take them."""
+        """Read the keys and certificates; raise `ConfigError` if a peer would refuse them."""
         self._config = config
         self.contexts = _peer_contexts(config)
         self._expires_at_s = certificate_expires_at_s(config, "peer_tls_cert")
 
     def reload(self) -> Callable[[], None]:
-        """Reload the files, and return a function that undoes it.
+        """Reload the files, and return a function that undoes the reload.
 
         On an error nothing changes.
         """
@@ -67,7 +70,7 @@ class PeerTls:
         return go_back
 
     def expires_at_s(self) -> float:
-        """Return the certificate's expiry in Unix time; 0 for none."""
+        """Return the expiry of `peer_tls_cert` in Unix time; 0 if that setting is unset."""
         return self._expires_at_s
 
     def peer_name(self, session: ssl.SSLObject) -> str:
@@ -91,10 +94,10 @@ def http_context(settings: ServerConfig) -> ssl.SSLContext | None:
 
 
 def http_authority(settings: ServerConfig) -> str:
-    """Return the root CA of the HTTPS certificate in PEM; "" if no setting's file has it."""
+    """Return the root CA of the HTTPS certificate as PEM, or "" if no configured file has it."""
     if not settings.has_http_tls:
         return ""
-    from nodestate.tls import certificates  # noqa: PLC0415  large, and without TLS unused
+    from nodestate.tls import certificates  # noqa: PLC0415  large, and needed only with TLS
 
     names = ("http_tls_cert", "http_tls_client_ca", "peer_tls_ca", "rpc_tls_ca")
     try:
@@ -119,7 +122,7 @@ def rpc_context(settings: ServerConfig) -> ssl.SSLContext | None:
 
 
 class Holder(Enum):
-    """Whom a client's certificate is for, going by its names."""
+    """The kind of caller that a client certificate was issued to, judged by its names."""
 
     AGENT = "an agent or a server of this region"
     OTHER = "the command line, another region, or no certificate at all"
@@ -127,7 +130,10 @@ class Holder(Enum):
 
 
 def holder_of(certificate: Mapping[str, Any] | None, region: str) -> Holder:
-    """Classify a verified certificate; as in Nomad, its common name counts as a name."""
+    """Say which kind of caller a verified certificate belongs to.
+
+    As in Nomad, the common name counts as well as the alternative DNS names.
+    """
     if not certificate:
         return Holder.OTHER
     subject = [pair for part in certificate.get("subject", ()) for pair in part]
@@ -149,10 +155,10 @@ def holder_of(certificate: Mapping[str, Any] | None, region: str) -> Holder:
 
 
 def certificate_expires_at_s(settings: ServerConfig, setting: str) -> float:
-    """Return the Unix time at which a certificate ends; 0 if there is none."""
+    """Return when the certificate that `setting` names expires, in Unix time; 0 if it is unset."""
     if not getattr(settings, setting):
         return 0.0
-    from nodestate.tls import certificates  # noqa: PLC0415  large, and without TLS unused
+    from nodestate.tls import certificates  # noqa: PLC0415  large, and needed only with TLS
 
     try:
         return certificates.expires_at_s(_read_file(settings, setting))
@@ -161,7 +167,10 @@ def certificate_expires_at_s(settings: ServerConfig, setting: str) -> float:
 
 
 def authorities_expire_at_s(settings: ServerConfig) -> float:
-    """Return when the first root CA of the server's certificates ends; 0 if none is known."""
+    """Return the earliest expiry among the root CAs of the server's certificates, in Unix time.
+
+    Returns 0 if no root CA is known.
+    """
     own = ["http_tls_cert", "peer_tls_cert", "rpc_tls_cert"]
     if not any(getattr(settings, setting) for setting in own):
         return 0.0
@@ -174,14 +183,14 @@ def authorities_expire_at_s(settings: ServerConfig) -> float:
         trusted = read(["http_tls_client_ca", "peer_tls_ca", "rpc_tls_ca"])
         roots = [certificates.root_of(chain, trusted) for chain in read(own)]
         return min(map(certificates.expires_at_s, filter(None, roots)), default=0.0)
-    except ValueError:  # OpenSSL takes files that are refused here
+    except ValueError:  # OpenSSL accepts files that `cryptography` refuses
         return 0.0
 
 
 def warnings_about_names(config: ServerConfig) -> list[str]:
-    """Say which clients and agents would refuse a certificate, because it lacks a name.
+    """Return a warning for each certificate that lacks the name that its callers will expect.
 
-    They are no errors: a client may dial another name, or be told which name to expect.
+    These are not errors: a client may dial another name, or be told which name to expect.
     """
     warnings = []
     if config.http_tls_cert:
@@ -204,7 +213,8 @@ def _lack_of_name(config: ServerConfig, setting: str, host: str, who: str) -> st
         return str(_complaint(config, setting, f"its names cannot be read: {error}"))
     names = [*subject.dns_names, *subject.ip_addresses]
     if host in EVERYWHERE:
-        # Which of the machine's addresses is dialled is unknown, but it is none of these.
+        # Which of the machine's addresses clients dial is unknown, but it is neither a loopback
+        # address nor a name that ends in `.nodestate` or `.nomad`.
         is_fitting = not all(
             is_loopback(name) or name.endswith((".nodestate", ".nomad"))
             for name in names
@@ -247,7 +257,7 @@ def _peer_contexts(config: ServerConfig) -> PeerContexts:
 
 
 def _load_derived(contexts: PeerContexts, config: ServerConfig) -> None:
-    """Issue this server's certificate from the first key; trust all keys."""
+    """Load a certificate that the first cluster key's CA issues, and trust the CAs of all keys."""
     from nodestate.tls import certificates  # noqa: PLC0415  as above
 
     authorities = [certificates.derived_authority(key) for key in _cluster_keys(config)]
@@ -291,10 +301,11 @@ def _rehearse(contexts: PeerContexts, config: ServerConfig) -> None:
 
 
 def _certified_name(session: ssl.SSLObject, region: str) -> str:
-    """Return the one server of the region that the other side's certificate names.
+    """Return the name of the server that the other side's certificate was issued to.
 
-    Names that are not for peers do not count, so that a server may show the same
-    certificate to its clients.
+    Raises `PeerRefusedError` unless the certificate names exactly one server, in this region. Names
+    outside `PEER_DOMAIN` are ignored, so that a server may show the same certificate to its
+    clients.
     """
     try:
         certificate = session.getpeercert() or {}
@@ -329,7 +340,10 @@ def _load_own(
 
 
 def _load_pair(context: ssl.SSLContext, certificate_pem: bytes, key_pem: bytes) -> None:
-    """Load from memory: `ssl` takes only paths, but the key should stay off disk."""
+    """Load a certificate and its key into a context from memory, so that the key stays off disk.
+
+    `ssl` takes only paths, so the bytes go through `readable_file`.
+    """
     with readable_file(certificate_pem + b"\n" + key_pem) as path:
         context.load_cert_chain(path, password=no_password)
 
@@ -345,7 +359,7 @@ def _trust_file(context: ssl.SSLContext, settings: ServerConfig, setting: str) -
         ) from error
     if not context.get_ca_certs():
         raise _complaint(settings, setting, "has no certificate of a CA")
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # it need not be a root
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the CA need not be a root
 
 
 def _read_file(
@@ -378,7 +392,10 @@ def _read_file(
 
 
 def _is_readable_by_others(status: os.stat_result) -> bool:
-    """Apply PostgreSQL's rule: group read is allowed only if root owns the file."""
+    """Say whether the mode of a file with a secret is too open.
+
+    The rule is PostgreSQL's: the group may read the file only if root owns it.
+    """
     harmless = 0o740 if status.st_uid == 0 else 0o700
     return bool(stat.S_IMODE(status.st_mode) & ~harmless)
 
