@@ -1,8 +1,8 @@
-"""The page of a job's blocks, fields and variables, for `scripts.reference`.
+"""Generates the reference page of a job's blocks, fields and variables, for `scripts.reference`.
 
-Names and types come from the parser's table, support from `field_kinds`, and defaults and
-variables from what the servers and the agent make of a sample job. `job_fields.toml` has the
-meanings; one that is missing or left over is an error.
+Names and types come from the job parser's table, and each field's support from `field_kinds`.
+Defaults and variables come from running a sample job through the code of the servers and the agent.
+The descriptions, or "meanings", are in `job_fields.toml`; a missing or unused one is an error.
 """
 
 import json
@@ -79,7 +79,7 @@ _OTHER_RECORDS: Final = {
     "Reschedule": ReschedulePolicy,
     "DispatchPayload": msgspec.defstruct("DispatchPayload", []),
 }
-"""For the keys that the record around them does not hold as records."""
+"""The record types of the blocks whose enclosing record does not declare them as records."""
 _WITHOUT_EFFECT: Final = ("is_set", "is_not_set")
 _TYPES: Final = {
     file_blocks.TEXT.read: "string",
@@ -97,7 +97,10 @@ _FORMS: Final = {
 
 
 class Block(NamedTuple):
-    """A block that works, at one place: the names and the keys that lead to it."""
+    """A supported block of a job file, at one place in the nesting of blocks.
+
+    `names` is the path to the block in HCL, and `keys` is the same path in the job's JSON.
+    """
 
     kind: type[msgspec.Struct]
     schema: Schema
@@ -107,7 +110,10 @@ class Block(NamedTuple):
     """Whether Nomad 1.6.3 lacks the whole block."""
 
     def owner_of(self, key: str) -> type[msgspec.Struct]:
-        """Return the record that has a key: the parser hands some blocks down."""
+        """Return the record type that declares `key`, one of this block's keys.
+
+        That is not always `kind`: the parser passes some blocks down to a job's groups or tasks.
+        """
         if self.kind in (Job, TaskGroup) and key in ("Vault", "Secrets"):
             return Task
         return TaskGroup if key == "Tasks" else self.kind
@@ -139,7 +145,7 @@ class Block(NamedTuple):
             yield from one.walk()
 
     def sample(self) -> str:
-        """Return the block in HCL, with all its blocks and without a needless argument."""
+        """Return the block as sample HCL, with all inner blocks and only required arguments."""
         inner = [one.sample() for one in self.inner().values()]
         if self.schema is file_blocks.GROUP_SCALING:
             inner.append("max = 1")
@@ -148,7 +154,7 @@ class Block(NamedTuple):
 
 
 def job_page() -> str:
-    """Return the page."""
+    """Return the Markdown of the page of job fields."""
     meanings = tomllib.loads(MEANINGS.read_text(encoding="utf-8"))
     root = Block(Job, file_blocks.JOB, ("job",), ())
     places: dict[type, list[Block]] = {}
@@ -181,7 +187,7 @@ def _completed(root: Block, kind: str) -> Any:
 def _section(
     places: list[Block], titles: dict[type, str], jobs: list[Any], texts: dict[str, str]
 ) -> str:
-    # A group has what the job hands down, with all defaults.
+    # Prefer the block inside a group: it has what the job passes down, with all defaults filled in.
     block = next((one for one in places if "group" in one.names), places[0])
     name, inner = block.names[-1], block.inner()
     outer = dict.fromkeys(one.names[-2] for one in places if one.names[1:])
@@ -201,7 +207,8 @@ def _section(
             is_short = word in file_blocks.SHORT_OPERATORS
             meaning = "Short for that `operator` and a `value`." if is_short else ""
             meaning = meaning or texts.pop(word)
-            # The sample's value would mislead where the meaning says what applies.
+            # If the description says that the field is required, or names its default, the sample's
+            # value would mislead.
             is_said = "Required" in meaning or "y default" in meaning
             default = "" if is_said else _defaults(block, field, jobs)
         else:
@@ -215,7 +222,7 @@ def _section(
 
 
 def _defaults(block: Block, field: Field, jobs: list[Any]) -> str:
-    """Return the default in a service, and that in a batch job where it has another."""
+    """Return a field's default in a service job, and also in a batch job if that differs."""
     usual = msgspec.to_builtins(block.kind())
     in_service, in_batch = (_at(job, block.keys) for job in jobs)
     service, batch = (
@@ -228,7 +235,7 @@ def _defaults(block: Block, field: Field, jobs: list[Any]) -> str:
 
 
 def _at(found: Any, keys: tuple[str, ...]) -> Any:
-    """Return the sample's block at a path; empty if the job's type has no such block."""
+    """Return the block at `keys` in the sample job; empty if the job's type has no such block."""
     for key in keys:
         found = found.get(key) or {}
         found = found.get(LABEL, found) if isinstance(found, dict) else found[-1]
@@ -265,14 +272,14 @@ def _type(hint: Any) -> str:
             _type(inner).replace("block", "blocks") if is_block else "list of strings"
         )
     if inner is not None:
-        return _type(inner)  # or None
+        return _type(inner)  # an optional type, `X | None`
     if issubclass(hint, msgspec.Struct):
         return f"block of {', '.join(f'`{one}`' for one in hint.__struct_fields__)}"
     return {bool: "bool", int: "number", str: "string"}[hint]
 
 
 def _variables(texts: dict[str, str]) -> Iterable[str]:
-    """Return the tables for a task that has one of everything."""
+    """Yield the tables of variables, from a sample task that has every kind of variable."""
     port = {"Label": LABEL, "Value": 1}
     device = {"Vendor": "nvidia", "Type": "gpu", "DeviceIDs": ["0"]}
     tasks = {

@@ -1,8 +1,8 @@
-"""The kinds of bug that `scripts/mutants` plants.
+"""The mutation operators: the kinds of bug that `scripts/mutants` plants.
 
-Most of mutmut's own mutants put `None` somewhere, drop an argument or change a text. Any test
-or mypy catches those, so they flatter the share, and are left out. The bugs that real tests miss
-are of two other kinds: a condition lacks an operand, or a statement is not there.
+Most of mutmut's own mutants put `None` somewhere, drop an argument or change a string. Any test, or
+mypy, catches those. They would inflate the share of mutants caught, and are left out. The bugs that
+real tests miss are of two other kinds: a condition lacks an operand, or a statement is missing.
 """
 
 import re
@@ -16,14 +16,16 @@ from mutmut.mutation.mutators import mutation_operators
 from mutmut.mutation.pragma_handling import get_ignored_lines
 
 TOO_EASY: Final = ("assignment", "argument", "lambda", "string")
-"""The beginnings of the names of mutmut's operators that are left out.
+"""The name prefixes of the mutmut operators that are left out.
 
-`assignment` also leaves out `=` in place of `+=`; `drop_statement` covers those lines.
+Leaving out `assignment` also loses the mutant with `=` in place of `+=`; `drop_statement` covers
+those lines.
 """
 _LOGGING: Final = re.compile(
     r"([\w.]+\.)?_?log(ger)?\.(debug|info|warning|error|exception|critical)\("
 )
-"""Only a logger's methods: `self._log.add(…)` appends to Raft's log, and must be dropped too."""
+"""Matches a call of a logger, which is never dropped. The methods are listed because
+`self._log.add(…)` appends to Raft's log, and must be dropped like any other call."""
 
 
 def drop_operand(node: cst.BooleanOperation) -> Iterator[cst.BaseExpression]:
@@ -34,21 +36,22 @@ def drop_operand(node: cst.BooleanOperation) -> Iterator[cst.BaseExpression]:
 
 
 def drop_statement(node: cst.SimpleStatementLine) -> Iterator[cst.BaseStatement]:
-    """Yield `pass` in place of a call, a change of an object, or a jump."""
+    """Yield `pass` in place of a call, a change to an object, or a jump such as `break`."""
     if _has_an_effect(node.body[0]):
         yield node.with_changes(body=[cst.Pass()])
 
 
 def drop_guard(node: cst.If) -> Iterator[cst.If]:
-    """Yield an `if` that is never taken, so that a refusal or an early answer is missing."""
+    """Yield the `if` with its condition set to `False`, so that a check is skipped."""
     if node.orelse is None and not isinstance(node.test, cst.NamedExpr):
         yield node.with_changes(test=cst.Name("False"))
 
 
 def _has_an_effect(statement: cst.BaseSmallStatement) -> bool:
-    """Say whether the function would run on without the statement, but do something else.
+    """Say whether dropping the statement would change what the function does.
 
-    Without the assignment of a variable it would only raise `NameError`.
+    Logging does not count. Nor does an assignment to a plain variable: without it the function
+    would only raise `NameError`.
     """
     match statement:
         case cst.Expr(value=cst.Call() | cst.Await() | cst.Yield()):
@@ -66,7 +69,7 @@ def _has_an_effect(statement: cst.BaseSmallStatement) -> bool:
 
 OPERATORS: Final[list[Any]] = [
     *(one for one in mutation_operators if not one[1].startswith(TOO_EASY)),
-    # mutmut knows only its own names of operators, so ours take the nearest.
+    # mutmut accepts only its own operator names, so each of ours uses the closest one.
     (cst.BooleanOperation, "operator", drop_operand),
     (cst.SimpleStatementLine, "keyword", drop_statement),
     (cst.If, "keyword", drop_guard),
@@ -76,7 +79,7 @@ OPERATORS: Final[list[Any]] = [
 def mutations_in(
     path: str, source: str, lines: set[int] | None
 ) -> tuple[cst.Module, list[Mutation]]:
-    """Return the parsed source, and the mutations of these lines, or of all."""
+    """Return the parsed source, and its mutations in `lines`, or in all lines if that is `None`."""
     wrapper = MetadataWrapper(cst.parse_module(source))
     ignored = get_ignored_lines(path, source, wrapper, None)
     visitor = MutationVisitor(OPERATORS, ignored, lines)

@@ -1,11 +1,11 @@
 """Plant small bugs in the product, one at a time, and show those that no test catches.
 
 mutmut makes the mutants, of the kinds in `mutant_operators.py`. Its runner is not used: it skips
-decorated functions, and starts pytest anew with every test that calls the function, which here
-are often thousands. Instead the tests are collected once, and run once to see which statements
-each test reaches. Then each mutant gets a forked process, which swaps the function's code and runs
-only the tests that reach the statement. No file is changed, so a server in another process has no
-mutant.
+decorated functions, and for each mutant starts pytest again with all tests that call the function,
+which here are often thousands. Instead the tests are collected once, and run once to see which
+statements each test reaches. Then each mutant gets a forked process, which swaps the function's
+code and runs only the tests that reach the statement. No file is changed, so a server that a test
+starts in another process runs without the mutant.
 """
 
 import argparse
@@ -42,16 +42,18 @@ from scripts.mutant_operators import mutations_in
 
 SURVIVORS: Final = Path(".data/mutants.json")
 HANG_S: Final = 10
-"""A test hangs, and so has caught the mutant, after this time and ten times its usual one."""
+"""A test counts as hung, and so as having caught the mutant, after this many seconds plus ten times
+its usual duration."""
 NEAR_SHARE: Final = 10
-"""A test file with the module's name gets this many times the share of a mutant's time."""
+"""A test file that is named after the mutated module gets this many times another file's share of
+the time for a mutant."""
 CATCHERS_MAX: Final = 10
 USUAL_S: Final = 10
-"""What a test is taken to need before its first run."""
+"""The duration that is assumed for a test that has not run yet."""
 
 
 class Mutant(NamedTuple):
-    """A file with one change, in the statement that begins at `line`."""
+    """The source of a file with one planted bug, in the statement that begins at `line`."""
 
     path: str
     line: int
@@ -64,14 +66,15 @@ class Mutant(NamedTuple):
 
 
 class Passed(NamedTuple):
-    """A test without a mutant: its processor time, and the mutants' statements that it runs."""
+    """A test that passed without a mutant: its times, and which mutated statements it reaches."""
 
     number: int
     cost_s: float
     wall_s: float
     places: set[tuple[str, int]]
     ways: dict[str, int]
-    """For each file, a hash of all its statements that the test runs."""
+    """For each file, a hash of the statements that the test runs there: its way through the
+    file."""
 
 
 # Making mutants
@@ -85,7 +88,10 @@ def git(*arguments: str) -> list[str]:
 
 
 def chosen_lines(base: str | None, paths: list[str]) -> dict[str, set[int] | None]:
-    """Return the lines of each file that differ from `base`; `None` stands for all."""
+    """Return the lines to mutate in each Python file: those that differ from the commit `base`.
+
+    `None` stands for all lines of a file, which is the case for untracked files and without `base`.
+    """
     whole = ["--others"] if base else ["--others", "--cached"]
     chosen: dict[str, Any] = dict.fromkeys(
         git("ls-files", "--exclude-standard", *whole, "--", *paths)
@@ -105,7 +111,10 @@ def chosen_lines(base: str | None, paths: list[str]) -> dict[str, set[int] | Non
 
 
 def mutants_of(path: str, lines: set[int] | None) -> Iterator[Callable[[], Mutant]]:
-    """Yield what builds each mutant of these lines: most are not drawn, and never built."""
+    """Yield, for each mutant of these lines, a function that builds it.
+
+    Building is put off because most mutants are never drawn.
+    """
     source = Path(path).read_text()
     rows = source.splitlines(keepends=True)
     statements = [
@@ -131,7 +140,7 @@ def mutants_of(path: str, lines: set[int] | None) -> Iterator[Callable[[], Mutan
         line = mutation.source_span.start_line
         around = [one for one in statements if one.lineno <= line <= one.end_lineno]
         functions = [one for one in around if "FunctionDef" in type(one).__name__]
-        # The default of a parameter is no part of the function's code.
+        # Skip a mutation in a parameter's default, which is not part of the function's code.
         if (
             isinstance(mutation.contained_by_top_level_function, libcst.FunctionDef)
             and around[-1] is not functions[0]
@@ -171,7 +180,7 @@ def recalled() -> list[Mutant]:
 
 
 class Probing(ast.NodeTransformer):
-    """Has each statement note in `__reached__` that it runs."""
+    """Inserts a probe before each indented statement, to record in `__reached__` that it runs."""
 
     def __init__(self, path: str) -> None:
         self.path = path
@@ -196,7 +205,10 @@ def codes_in(source: str | ast.Module, path: str) -> list[CodeType]:
 
 
 class Functions:
-    """The loaded functions of some files, wherever a decorator has put them."""
+    """Finds the loaded functions of some files, so that their code can be swapped.
+
+    It searches all live objects, and so finds a function wherever a decorator has put it.
+    """
 
     def __init__(self, paths: Iterable[str]) -> None:
         self.codes = {path: codes_in(Path(path).read_text(), path) for path in paths}
@@ -227,7 +239,10 @@ class Functions:
 def forked(
     jobs: Iterable[Any], work: Callable[[Any], Any]
 ) -> Iterator[tuple[Any, Any]]:
-    """Do each job in a process of its own; yield it with its result, `None` if that died."""
+    """Run `work` on each job in a forked process, and yield each job with its result.
+
+    The result is `None` if the process died.
+    """
     forks, running, jobs = multiprocessing.get_context("fork"), {}, iter(jobs)
 
     def run(job: Any, connection: Any) -> None:
@@ -281,7 +296,7 @@ class Trial:
 
     @pytest.hookimpl(trylast=True)
     def pytest_configure(self) -> None:
-        """Spare the shrinking of an example that fails."""
+        """Turn off Hypothesis's shrinking of failing examples, to save time."""
         settings.register_profile(
             "mutants", settings(), phases=[Phase.explicit, Phase.generate]
         )
@@ -295,10 +310,10 @@ class Trial:
         if session.testsfailed or not session.items:
             return None
         self.session, self.items = session, session.items
-        # The first call empties the folder, so no forked process may be the one to make it.
+        # The first call empties pytest's temporary folder, so make that call before forking.
         session.config._tmp_path_factory.getbasetemp()  # noqa: SLF001  no public way
         self.functions = Functions({one.path for one in self.mutants})
-        # Compiled here, or the process of each test file would compile them all again.
+        # Compile the probed code once, or each test file's process would compile it again.
         self.probed = {
             path: codes_in(Probing(path).visit(ast.parse(Path(path).read_text())), path)
             for path in self.functions.codes
@@ -322,13 +337,16 @@ class Trial:
         return True
 
     def _run(self, numbers: list[int]) -> Iterator[tuple[int, bool]]:
-        """Run tests, and yield whether each passed. One that hangs ends the process."""
+        """Run these tests, and yield each test's number and whether it passed.
+
+        A test that hangs ends the process, by SIGALRM.
+        """
         config, items = self.session.config, [self.items[one] for one in numbers]
         factory = config._tmp_path_factory  # noqa: SLF001  as in tests/runner/workers.py
         with tempfile.TemporaryDirectory(
             dir=factory.getbasetemp(), ignore_cleanup_errors=True
         ) as folder:
-            factory._basetemp = Path(folder)  # noqa: SLF001  each process its own
+            factory._basetemp = Path(folder)  # noqa: SLF001  a folder per process
             try:
                 for number, (item, following) in zip(
                     numbers, itertools.pairwise([*items, None]), strict=True
@@ -362,11 +380,11 @@ class Trial:
         return passed
 
     def _order(self, mutant: Mutant) -> list[int]:
-        """Return the tests that fit into a mutant's time, the likeliest to catch it first.
+        """Return the tests that fit into the time for a mutant, the likeliest to catch it first.
 
-        Those are the tests that have caught the file's last mutants. Then come the tests
-        in files of the module's name, and one test for each way through the file, before any
-        second one. The test files take turns.
+        First come the tests that caught the latest mutants of the same file. Next come the tests in
+        files named after the module, and one test for each way through the file (each distinct set
+        of statements run), before a second test for any way. The test files take turns.
         """
         stem = Path(mutant.path).stem.removesuffix("s")
         spent_s: dict[Path, float] = defaultdict(float)
@@ -380,7 +398,8 @@ class Trial:
             number: next(ways[self.ways[number][mutant.path]])
             for number in sorted(turns, key=turns.__getitem__)
         }
-        # A test that compares a whole record takes the same way as one that does not.
+        # In the module's own test files, keep all tests early: a test that compares a whole record
+        # runs the same statements as a weaker test.
         ranks |= {n: 0 for n in ranks if stem in self.items[n].path.stem}
         for age, number in enumerate(self.catchers[mutant.path][-CATCHERS_MAX:], 1):
             if number in ranks:
@@ -392,7 +411,7 @@ class Trial:
         return [n for n, s in zip(ordered, before_s, strict=False) if s < self.seconds]
 
     def _try(self, mutant: Mutant) -> tuple[int, int | None]:
-        """Return how many tests were chosen, and the one that caught the mutant."""
+        """Test a mutant; return how many tests were chosen, and the first that failed, if any."""
         numbers = self._order(mutant)
         self.functions.swap(mutant.path, codes_in(mutant.source, mutant.path))
         failed = (number for number, has_passed in self._run(numbers) if not has_passed)
@@ -465,7 +484,8 @@ def main() -> int:
         print("there is nothing to mutate")
         return 0
     trial = Trial(mutants, options.seconds)
-    # Ends the forked processes too, which a terminal's signals do not reach.
+    # Treat these signals like Ctrl-C, so that the forked processes are ended too. A terminal's
+    # signals do not reach them.
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:

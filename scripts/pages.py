@@ -1,4 +1,4 @@
-"""What the generated pages share."""
+"""Markdown helpers for the generated pages of docs/reference."""
 
 from typing import Final
 

@@ -1,7 +1,7 @@
-"""Write what follows from the code: the generated pages of docs/reference.
+"""Writes the pages of docs/reference that are generated from the code.
 
-Run it as `.venv/bin/python -m scripts.reference`. A test compares the pages with what
-this would write.
+Run it as `.venv/bin/python -m scripts.reference`. A test compares the pages with what this would
+write.
 """
 
 import asyncio
@@ -52,7 +52,7 @@ from scripts.pages import NOTE, row, table
 
 DOCS: Final = Path(__file__).parents[1] / "docs"
 READING: Final = ("index", "wait", "stale", "consistent")
-"""What reads of replicated data take."""
+"""The parameters that reads of replicated data take; the page calls them *reading*."""
 WATCHING: Final = (REQUIRE_LEADER_HEADER, INDEX_CLUSTER_HEADER)
 EVERYWHERE: Final = ("id", "pretty", "region", "X-Request-Id", "Idempotency-Key")
 
@@ -142,12 +142,13 @@ _METRIC_TITLES: Final = {
     "keyring": "Keys of variables",
     "process": "The process",
 }
-"""The heading for the second word of a metric's name, in the order of the page."""
+"""The heading under which a metric is listed, by the second word of its name. The headings appear
+in this order."""
 FORMED_S_MAX: Final = 30.0
 
 
 def api_page() -> str:
-    """Return the page of every request."""
+    """Return the API reference, which lists every request."""
     document = describe(ROUTES)
     by_tag: dict[str, list[str]] = {}
     paths = document["paths"]
@@ -166,7 +167,7 @@ def api_page() -> str:
     parts = [_API]
     for tag, rows in sorted(by_tag.items()):
         title = _TITLES.get(tag, tag.capitalize().replace("_", " "))
-        # Not "Job" alone: a link to the shape of that name would land here.
+        # The title is not just "Job", or links to the schema `Job` would land here.
         parts.append("\n".join([f"## {title} requests\n", head, *rows, ""]))
     parts += [_parameters(document), _shapes(document["components"]["schemas"])]
     return "\n".join(parts)
@@ -191,12 +192,12 @@ def _request_row(request: str, operation: Mapping[str, Any]) -> str:
 
 
 def _name_of(written: Mapping[str, Any]) -> str:
-    """Return what a reference leads to, or what is written out calls itself."""
+    """Return the name of an OpenAPI object: the last part of its `$ref`, or else its `name`."""
     return str(written.get("$ref", written.get("name"))).rpartition("/")[2]
 
 
 def _content(described: Mapping[str, Any]) -> str:
-    """Return what a body or an answer is; nothing for one without a body."""
+    """Return the type of a request's or an answer's body, or "" if there is no body."""
     content = described.get("content", {})
     if "application/json" in content:
         return _kind(content["application/json"]["schema"], link=True)
@@ -204,7 +205,7 @@ def _content(described: Mapping[str, Any]) -> str:
 
 
 def _kind(schema: Any, *, link: bool = False) -> str:
-    """Return a schema in a word or two; `null` is not said, as nearly all take it."""
+    """Describe a JSON schema in a word or two, leaving out `null`, which nearly all allow."""
     if not isinstance(schema, Mapping) or not schema:
         return "anything"
     if "$ref" in schema:
@@ -226,7 +227,7 @@ def _kind(schema: Any, *, link: bool = False) -> str:
 
 
 def _parameters(document: Mapping[str, Any]) -> str:
-    """Return a row for each parameter; one with several meanings has a row for each."""
+    """Return the table of parameters; a parameter with several meanings has a row for each."""
     shared = document["components"]["parameters"]
     used = [
         shared[_name_of(parameter)] if "$ref" in parameter else parameter
@@ -244,12 +245,13 @@ def _parameters(document: Mapping[str, Any]) -> str:
 
 
 def _shapes(schemas: Mapping[str, Mapping[str, Any]]) -> str:
-    """Return each shape with its fields, a paragraph each."""
+    """Return the section "Shapes": a paragraph for each schema, with its fields."""
     lines = [
         "## Shapes\n",
         "In a request, any field may be omitted or `null`.\n",
     ]
-    # A record that is sent has the fields with which it is answered.
+    # A schema `XInput` has the same fields as the schema `X` of answers, so both are listed once,
+    # as `X`.
     named = {name.removesuffix("Input"): schema for name, schema in schemas.items()}
     for name, schema in sorted({**named, **schemas}.items()):
         if name.endswith("Input"):
@@ -263,7 +265,7 @@ def _shapes(schemas: Mapping[str, Mapping[str, Any]]) -> str:
 
 
 def commands_page() -> str:
-    """Return the page of the command line: what people wrote, and behind it each command."""
+    """Return the command line's page: its handwritten part, and then each command's help."""
     shared = Flags("", connection_flags())
     common = set(shared.declared)
     by_noun: dict[str, list[str]] = {}
@@ -287,7 +289,7 @@ def commands_page() -> str:
 
 
 def _handwritten(name: str) -> str:
-    """Return the part of a page that stands before the generated one."""
+    """Return the handwritten part of a page, which is all that comes before `NOTE`."""
     return (DOCS / "reference" / name).read_text(encoding="utf-8").partition(NOTE)[0]
 
 
@@ -315,7 +317,7 @@ def _flag_table(flags: Flags, *, leave_out: set[str]) -> str:
 
 
 def python_page() -> str:
-    """Return the page of the client: what people wrote, and behind it each method."""
+    """Return the Python client's page: its handwritten part, and then each method."""
     lines = [_METHODS]
     for name, part in sorted(vars(Client()).items()):
         described = inspect.getdoc(type(part)) or ""
@@ -413,9 +415,9 @@ def metrics_page() -> str:
 
 
 async def _declared_metrics() -> list[Metric]:
-    """Return what a server declares, run in this process until it leads.
+    """Run a server in this process until it leads, and return the metrics that it declares.
 
-    Building one is not enough: the journal and Raft declare theirs when they start.
+    Building a server is not enough: the journal and Raft declare their metrics when they start.
     """
     registry = mock.Mock(wraps=metrics.MetricsRegistry())
     stop = asyncio.Event()
@@ -454,7 +456,10 @@ async def _declared_metrics() -> list[Metric]:
 
 
 def _nomads_gauge_rows() -> Iterator[str]:
-    """Yield the gauges that are not declared, but read from the state at each scrape."""
+    """Yield a row for each gauge with a Nomad name.
+
+    These gauges are not declared like the others, but are read from the state at each scrape.
+    """
     of_job, resources = ("job", "namespace"), ("cpu", "memory")
     for family, members, labels, need in (
         ("autopilot", ("healthy",), (), ""),
@@ -511,7 +516,7 @@ PAGES: Final = {
 
 
 def main() -> None:
-    """Write all of them."""
+    """Write all the generated pages."""
     for name, page in PAGES.items():
         (DOCS / name).write_text(page(), encoding="utf-8")
 

@@ -27,9 +27,10 @@ from nodestate.testing.cluster import Cluster
 ROOT: Final = Path(__file__).parents[1]
 FILE: Final = ROOT / "tests/released.txt"
 CLIENTS: Final = {"client": Client, "sync_client": SyncClient}
-"""`client.nodes` stands for the class of that part of a client."""
+"""The clients, by the prefix of their recorded names. A name such as `client.nodes` stands for the
+class of that attribute of the client."""
 GIVEN: Final = {"test_cluster": Cluster, "test_agents": Agents}
-"""The classes of what tests are given by a fixture, and do not import."""
+"""The classes whose instances tests get from a fixture, and so never import."""
 
 NOT_OFFERED: Final = {
     # `nodestate test` calls these from other modules. Tests have `slow_drain` and `rewind`.
@@ -51,7 +52,8 @@ NOT_OFFERED: Final = {
     "nodestate.errors.drop_tracebacks",
     "nodestate.wire.nodes.APPLIED_KEYS",
 }
-"""Names without an underscore that the manual does not offer, and that are not recorded."""
+"""Names that are not recorded because the manual does not offer them, although they have no leading
+underscore."""
 NODE_PROPERTIES: Final = {
     ".has_own_agent",
     ".has_real_agent",
@@ -90,10 +92,12 @@ WORDS_NOT_OFFERED: Final = {
         *(".asynchronous", ".loop"),
     },
 }
-"""Likewise the arguments and attributes of names that are recorded."""
+"""The arguments and attributes that are not recorded either, by the recorded name that they belong
+to."""
 
 Names = dict[str, set[str]]
-"""The words that belong to each name; the first word of a name is its kind."""
+"""Maps each released name to its words, such as a command's flags or a route's parameters. A name
+begins with its kind, as in `command node drain`."""
 
 
 def released() -> Names:
@@ -131,7 +135,7 @@ def settings() -> Names:
 
 
 def metrics() -> Names:
-    """Read the generated page: only a running server declares its metrics."""
+    """Return the metrics from their generated page, since only a running server declares them."""
     page = (ROOT / "docs/reference/metrics.md").read_text("utf-8")
     rows = re.findall(r"(?m)^\| `(\w+)` \| (\w+) \|([^|]*)\|", page)
     return {
@@ -150,7 +154,7 @@ def public_modules() -> set[str]:
 
 
 def python_words(name: str) -> set[str] | None:
-    """Return the arguments and attributes of a name, wherever it is defined; None if it is gone."""
+    """Return the arguments and attributes of what a dotted name refers to; `None` if it is gone."""
     try:
         found = _resolve(name)
     except (AttributeError, ImportError):
@@ -179,7 +183,7 @@ def _resolve(name: str) -> Any:
 
 
 def _arguments(function: Any) -> set[str]:
-    """Return `name=` for each argument that can be named, and `1=name` for each position."""
+    """Return a function's arguments: `name=` if passed by keyword, and `1=name` if by position."""
     try:
         parameters = inspect.signature(function).parameters.values()
     except ValueError:  # a class with a constructor in C, such as a plain exception
@@ -198,7 +202,10 @@ def _arguments(function: Any) -> set[str]:
 
 
 def _attributes(kind: type) -> set[str]:
-    """Return what our classes declare, and what their `__init__` assigns to `self`."""
+    """Return a class's public attributes: those declared, and those that `__init__` assigns.
+
+    Of the class and its bases, only nodestate's own count.
+    """
     names: set[str] = set()
     for one in kind.__mro__:
         if one.__module__.startswith("nodestate."):
@@ -217,7 +224,7 @@ def _assigned_to_self(function: Any) -> Iterator[str]:
 
 
 def _python_names() -> Iterator[str]:
-    """Yield what the public modules define, the fixtures, and the parts of the clients."""
+    """Yield the names in the public modules, the pytest fixtures, and the clients' attributes."""
     yield "nodestate.cli.main.main"
     for name in public_modules() - {"nodestate.cli.main"}:
         module = import_module(name)

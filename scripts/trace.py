@@ -1,10 +1,10 @@
-"""How far a request goes: the functions and files that run before it is answered.
+"""Shows which of nodestate's functions and files run before a request is answered.
 
     .venv/bin/python -m scripts.trace            a line for each request
-    .venv/bin/python -m scripts.trace -v drain   the functions of one of them, in order
+    .venv/bin/python -m scripts.trace -v drain   the functions of one request, in order
 
-One server runs in this process, and the connection is open already. What runs in an idle
-server as well is left out.
+One server runs in this process, and the connection to it is open already. Functions that also
+run in an idle server are left out.
 """
 
 import asyncio
@@ -45,7 +45,7 @@ JOB: Final = {
 
 @contextmanager
 def called() -> Iterator[list[CodeType]]:
-    """Collect our own functions as they begin or go on, until an answer is sent."""
+    """Collect each nodestate function that is called or resumed, until an answer is sent."""
     codes: list[CodeType] = []
 
     def note(frame: FrameType, event: str, _: object) -> None:
@@ -75,7 +75,10 @@ async def ask(
 
 
 async def trace(session: aiohttp.ClientSession, shown: str) -> None:
-    """Send each request once before it is traced, so that caches are as they usually are."""
+    """Trace each sample request and print its counts; for the request `shown`, its functions too.
+
+    Each request is sent once before it is traced, so that the caches are warm.
+    """
     first, second = identities(FleetSpec(node_count=2))
     now_ns = SystemClock().now_ns()
     node = f"/v1/node/{first.node_id}"
@@ -117,7 +120,7 @@ async def trace(session: aiohttp.ClientSession, shown: str) -> None:
 
 
 async def main() -> None:
-    """Run a server for as long as it takes."""
+    """Start a server in this process, trace the requests, and stop the server."""
     stop = asyncio.Event()
     address: asyncio.Future[str] = asyncio.get_running_loop().create_future()
     with tempfile.TemporaryDirectory() as directory:
