@@ -1,4 +1,4 @@
-"""What becomes of an allocation whose address the machine has lost."""
+"""Finds allocations whose IP address the machine has lost, and fails those that must move."""
 
 from collections.abc import Callable, Iterable, Mapping
 from functools import cache
@@ -15,7 +15,10 @@ STRANDED: Final = "unique.network.stranded-allocations"
 
 
 class Addresses:
-    """Fails a running service once its network has had another address for `MOVED_S_MAX`.
+    """Watches whether the machine still has the addresses of its allocations' ports.
+
+    An allocation that is no batch work fails once its address is gone and its network has had
+    another address for `MOVED_S_MAX`.
 
     A network without any address fails nothing: a link may be down for a while.
     """
@@ -27,9 +30,11 @@ class Addresses:
     def follow(
         self, allocations: Iterable[HostAllocation], node: Mapping[str, Any]
     ) -> dict[str, str]:
-        """Return an attribute that counts such allocations until the servers know their end.
+        """Check the allocations, and return a node attribute that counts those with a lost address.
 
-        Servers replace a failed allocation of a system job only when its node changes.
+        An allocation counts until its end has been reported. The attribute then changes, which
+        matters because servers replace a failed allocation of a system job only when its node
+        changes.
         """
         offered = {
             one["Alias"]: one["Address"]

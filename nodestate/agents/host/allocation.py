@@ -1,4 +1,4 @@
-"""An allocation on this machine: saves its record, and carries out what `lifecycle` decides."""
+"""Runs one allocation on this machine: saves its record, and does what `lifecycle` decides."""
 
 import asyncio
 import math
@@ -43,17 +43,19 @@ from nodestate.model.text import NO_TIME
 from nodestate.wire.agent_proxy import ResourceUsage
 
 PUBLISH_S_MAX: Final = SAVE_S_MAX + 1
-"""Longest wait of a step for its record, which may queue behind another save."""
+"""Longest wait for a record to be saved before it is reported. The save may queue behind
+another."""
 FENCED_SAVE_S_MAX: Final = 0.5
-"""Longest wait for a save once `stop_on_client_after` has run out: the servers allow for none."""
+"""Longest wait for a save once `stop_on_client_after` has run out. The servers allow no extra time
+for a save before they replace the allocation."""
 PROBE_EVERY_S: Final = 10.0
-"""How often a start that takes long finds out whether the disk is the reason."""
+"""While a start is overdue, how often the disk is probed to see whether it is the cause."""
 
 log = structlog.get_logger()
 
 
 class HostAllocation(Work):
-    """An allocation, from its prestart tasks to its poststop tasks."""
+    """An allocation that runs on this machine, from its prestart tasks to its poststop tasks."""
 
     def __init__(
         self,
@@ -85,9 +87,9 @@ class HostAllocation(Work):
         """When this agent finished looking for tasks that an earlier agent left running."""
         self._has_its_turn = False
         self._freed_s = math.inf
-        """When the wait that the servers have asked for ended."""
+        """When the wait for an earlier allocation (`Assignment.waits_for`) ended."""
         self._lookups: dict[tuple[str, ...], asyncio.Task[None]] = {}
-        """For the tasks of each stop in its usual delay, the search for other instances."""
+        """For each stop in `NextSteps.delayed`, the search for other instances of its services."""
         self._unrelieved: set[tuple[str, ...]] = set()
         self._serving: Serving | None = None
         self._saved = self.record
@@ -102,7 +104,8 @@ class HostAllocation(Work):
             if self.record.is_from_earlier_boot:
                 self._serve({})  # `run` has to wait until the drivers are open
         self._has_nothing_to_tell = self.is_over and self.record.is_over
-        """It had ended before this agent heard of it: the servers' version stands."""
+        """Whether the allocation had ended before this agent heard of it. If so, the servers'
+        version of its state stands."""
         self._derive_report()
         if not self.is_over:
             self._revision += 1
@@ -114,7 +117,11 @@ class HostAllocation(Work):
     @property
     @override
     def has_urgent_news(self) -> bool:
-        """A replacement waits for the end of an instance, and callers wait for its checks."""
+        """Say whether an allocation with services has ended or passed a check, and not reported it.
+
+        Both are urgent: a replacement waits for the end of an instance, and the service's callers
+        wait for its checks to pass.
+        """
         if not self.registration.has_served:
             return False
         if self.is_over:
@@ -137,7 +144,7 @@ class HostAllocation(Work):
     # The runner
 
     async def run(self, until_its_turn: Callable[[], Awaitable[None]]) -> None:
-        """Return when no process is left. Any exception fails this allocation alone."""
+        """Run the allocation until no process is left. An exception fails only this allocation."""
         recorder, id_, machine = self.recorder, self.assignment.id, self._site.machine
         async with recorder.saving(), asyncio.TaskGroup() as beside:
             has_finished = asyncio.Event()
@@ -174,7 +181,11 @@ class HostAllocation(Work):
             await recorder.until_known()
 
     async def _end_in_a_stall(self, has_finished: asyncio.Event) -> None:
-        """Do not wait with the end until files are cleared: a drain must free the replacement."""
+        """Report the allocation's end early if its tasks have finished and the disk hangs.
+
+        The report must not wait until the files are cleared: in a drain, the replacement waits for
+        it.
+        """
         await has_finished.wait()
         await self.recorder.until(lambda: self.recorder.is_stalled)
         await self._publish_end()
@@ -192,7 +203,8 @@ class HostAllocation(Work):
         def has_changed() -> bool:
             return self.record.assignment.waits_for != wait
 
-        # A wait that the servers have changed begins anew; one that stays has run out.
+        # If the servers change the wait, it begins anew. If it is unchanged after the pause, its
+        # limit has run out.
         while has_changed() and not self.record.has_begun:
             wait = self.record.assignment.waits_for
             if wait is not None and wait.limit != 0:
@@ -232,7 +244,10 @@ class HostAllocation(Work):
             await recorder.until(news.is_set, wait_s)
 
     def _follow_stalled_start(self) -> float:
-        """Fail work that the disk keeps from starting, if it can move; return when to look again."""
+        """Fail the allocation if a hung disk holds up its start and it can be replaced elsewhere.
+
+        Returns the monotonic time at which to call this again.
+        """
         recorder = self.recorder
         now = recorder.now()
         due_s = stalls.start_due_s(self.record, has_its_turn=self._has_its_turn)
@@ -259,7 +274,11 @@ class HostAllocation(Work):
     def _follow_delays(
         self, delayed: Collection[tuple[str, ...]], group: asyncio.TaskGroup
     ) -> None:
-        """Ask once for each stop whether its delay is of use; no answer outlasts its stop."""
+        """Ask the servers, once for each delayed stop, if other instances can take its requests.
+
+        If none can, the delay is useless. The answer is forgotten when the stop is no longer
+        delayed.
+        """
         for names in sorted(self._lookups.keys() - delayed):
             self._lookups.pop(names).cancel()
             self._unrelieved.discard(names)
@@ -296,7 +315,11 @@ class HostAllocation(Work):
         )
 
     async def _publish(self) -> None:
-        """Have the record reported once it is saved: the next agent must not know less."""
+        """Wait until the record is saved, then have it reported to the servers.
+
+        The save comes first so that the next agent knows all that the servers were told. The wait
+        is bounded, and ends if the disk stalls.
+        """
         record, version = self.record, self.recorder.version
         if record is self._saved and version == self._saved_version:
             return
@@ -305,7 +328,8 @@ class HostAllocation(Work):
         )
         is_healthy = record.health and record.health.healthy and not record.is_over
         if is_healthy and self.has_service_news and record.health != self._health:
-            # The allocation that it replaces would stop too early.
+            # Report "healthy" only once the registry is up to date. Otherwise the allocation that
+            # this one replaces would stop too early.
             record = replace(record, health=self._health)
         self._saved, self._saved_version = record, version
         if self._derive_report():
@@ -321,7 +345,10 @@ class HostAllocation(Work):
         return min(max(left_s, FENCED_SAVE_S_MAX), PUBLISH_S_MAX)
 
     def _derive_report(self) -> bool:
-        """Set what `report` tells, which nothing else does; say whether that has changed."""
+        """Update the fields that `report` sends from the saved record; say whether they changed.
+
+        No other method sets these fields.
+        """
         before = self.client_status, self._tasks, self._health
         if self._has_nothing_to_tell:
             return False
@@ -361,7 +388,8 @@ class HostAllocation(Work):
         self.recorder.put(record)
         is_changed = assignment.alloc_modify_index != self.assignment.alloc_modify_index
         super().see(assignment, now_ns)
-        # At once: the next report would take back what only the servers have known.
+        # Derive the report at once. Otherwise the next report would undo task states that only the
+        # servers have known.
         self._derive_report()
         # A restore raises the index, and may bring back earlier states of the tasks.
         if is_changed and not self.is_over and assignment.task_states != self._tasks:
@@ -386,7 +414,8 @@ class HostAllocation(Work):
 
     @override
     def _change_tasks(self, change: Callable[[TaskState], TaskState]) -> None:
-        # At once: a node that has reconnected reports that before it becomes ready.
+        # Change the report without waiting for a save: a node that has reconnected reports the
+        # reconnection before it becomes ready.
         self._saved = inputs.changed(self._saved, change)
         self._derive_report()
         self.recorder.put(inputs.changed(self.record, change))
@@ -436,7 +465,7 @@ class HostAllocation(Work):
     @property
     @override
     def has_service_news(self) -> bool:
-        # Until the runs have been sought, it is not known what serves.
+        # `_serving` is `None` until the drivers have looked for the runs of an earlier agent.
         return self._serving is not None and super().has_service_news
 
     @override
@@ -457,7 +486,11 @@ class HostAllocation(Work):
         )
 
     def _started_s(self, name: str) -> float | None:
-        """Return when a task was started, or without a name the last of the group."""
+        """Return when a task was started; for `""`, the latest start among the group's tasks.
+
+        Returns `None` if one of those tasks is neither up nor dead, or if all are dead. Tasks that
+        run only once do not count for the group.
+        """
         names = (
             [name] if name else [x.name for x in self.record.specs if not runs_once(x)]
         )
@@ -485,7 +518,11 @@ class HostAllocation(Work):
     def executing(
         self, name: str, words: Sequence[str], *, has_tty: bool
     ) -> tuple[AbstractAsyncContextManager[Command], Callable[[], Awaitable[None]]]:
-        """Return a command in a running task, and a wait for the end of that run."""
+        """Prepare a command in a running task, for `alloc exec`.
+
+        Returns a context that starts the command, and a function that waits until the task's
+        current run ends.
+        """
         self._state_of(name)
         runner = self._runners.get(name)
         if runner is None or (run := runner.run) is None:
@@ -497,7 +534,7 @@ class HostAllocation(Work):
         return command, partial(self.recorder.until, lambda: runner.run is not run)
 
     def signal(self, name: str, signal: str) -> None:
-        """Signal one task, or without a name all that run."""
+        """Send a signal to the named task, or to all running tasks if `name` is empty."""
         if signal not in Signals.__members__:
             raise RpcError(f'unknown signal "{signal}"')
         for one in self._running(name):
@@ -506,7 +543,7 @@ class HostAllocation(Work):
             one.note("Signaling", f"Task being sent signal {signal}")
 
     async def restart(self, name: str) -> None:
-        """Restart one task, or all that run; return when the old processes have ended."""
+        """Restart the named task, or all that run; return when the old processes have ended."""
         self._check_restartable()
         runs = {one: one.run for one in self._running(name)}
         for one in runs:

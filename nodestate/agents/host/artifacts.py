@@ -1,7 +1,7 @@
 """Download a task's artifacts over HTTP(S), check them, and put them in place.
 
-A source, its options and its headers may hold credentials. Errors of the HTTP library quote
-them, so none of its texts is passed on. Proxies and `.netrc` are not used.
+A source, its options and its headers may hold credentials. The HTTP library quotes them in its
+errors, so no error text of that library is passed on. Proxies and `.netrc` are not used.
 """
 
 import asyncio
@@ -48,14 +48,16 @@ from nodestate.model.job import Task
 
 DOWNLOAD_BYTES_MAX: Final = 100 * 10**9
 ARTIFACT_S_MAX: Final = 1800.0
-"""To download and unpack one artifact. Both limits are Nomad's defaults."""
+"""Time to download and unpack one artifact. This limit and the one above are Nomad's defaults."""
 CONNECT_S_MAX: Final = 30.0
 REDIRECTS_MAX: Final = 10
 UNPACKINGS_MAX: Final = 2
-"""At once, on threads of their own: the agent's other threads serve calls."""
+"""How many archives are unpacked at once. Unpacking has its own threads, so that the agent's other
+threads stay free to serve calls."""
 
 _DONE: Final = ".artifacts"
-"""Has an empty file for each artifact that is synced to disk, so that no restart fetches it."""
+"""A directory with an empty marker file for each artifact that is synced to disk. A restart does
+not fetch a marked artifact again."""
 _GZIP_BITS: Final = 16 + zlib.MAX_WBITS
 _DIGESTS: Final = {16: "md5", 20: "sha1", 32: "sha256", 64: "sha512"}
 
@@ -68,7 +70,10 @@ class _Checksum(NamedTuple):
 
 
 class Artifacts:
-    """The artifacts of a task whose directories are there. The constructor blocks."""
+    """Fetches the artifacts that a task still lacks.
+
+    The task's directories must exist. The constructor reads the disk, and so blocks.
+    """
 
     def __init__(
         self,
@@ -90,9 +95,9 @@ class Artifacts:
         self.missing = [one for one in asked if not self._is_marked(one)]
 
     async def fetch(self) -> None:
-        """Fetch the missing ones in order; `ArtifactError` says which failed, and why.
+        """Fetch the missing artifacts in order; `ArtifactError` says which one failed, and why.
 
-        When it has been cancelled, nothing is written any more.
+        Once a cancelled call has ended, nothing more is written.
         """
         for artifact in self.missing:
             limit = asyncio.timeout(ARTIFACT_S_MAX)
@@ -170,7 +175,11 @@ class Artifacts:
         await WRITERS.finish(self._folder.sync, [parts[:-1]], Event())
 
     def _destination(self, text: str) -> Parts:
-        """As in Nomad, an absolute path that lies elsewhere counts from the task's directory."""
+        """Return an artifact's destination as path components below the allocation's directory.
+
+        As in Nomad, an absolute path outside the task's and the shared directory is taken as
+        relative to the task's directory.
+        """
         text = interpolate(text, self._variables)
         for joined in (text, f"{self._own}/{text}"):
             path = Path(os.path.normpath(joined))
@@ -187,7 +196,7 @@ async def _download(source: Source, given: Mapping[str, str], file: IO[bytes]) -
     origin = URL(f"{source.url.scheme}://{host}")
     url = URL(f"{origin}{path}?{source.url.query}", encoded=True)
     headers = CIMultiDict(given)
-    # Go's client decodes the answer only if the wish for gzip was its own.
+    # Like Go's client, decode gzip only if we asked for it, and not if the job's headers did.
     is_decoded = "Accept-Encoding" not in headers
     headers.setdefault("Accept-Encoding", "gzip")
     if credentials:
@@ -205,7 +214,10 @@ async def _download(source: Source, given: Mapping[str, str], file: IO[bytes]) -
     async def with_login(
         request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
     ) -> aiohttp.ClientResponse:
-        """Keep the login on the same host, but not out of TLS; aiohttp goes by the origin."""
+        """Resend credentials after a redirect to the same host, unless it goes from HTTPS to HTTP.
+
+        aiohttp alone drops them whenever the origin (scheme, host or port) changes.
+        """
         if request.url.host == url.host and request.url.scheme in (url.scheme, "https"):
             for name in ("Authorization", "Cookie"):
                 if name in headers:
@@ -247,14 +259,17 @@ async def _download(source: Source, given: Mapping[str, str], file: IO[bytes]) -
 async def _with_quoted_url(
     request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
 ) -> aiohttp.ClientResponse:
-    """Quote the spaces and the like of a redirect, and no more: its URL may be signed."""
+    """Send a request with spaces and other illegal characters in its URL percent-encoded.
+
+    A redirect's URL may have such characters. Nothing else is changed, since the URL may be signed.
+    """
     text = quote(str(request.url), safe=punctuation, errors="surrogateescape")
     request.url = URL(text, encoded=True)
     return await send(request)
 
 
 async def _gunzipped(pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    """Decode gzip; aiohttp would take a stream that is cut off for a whole one."""
+    """Decompress a gzip stream, and raise if it is truncated, which aiohttp would not notice."""
     stream = None
     async for piece in pieces:
         rest = piece
@@ -268,7 +283,7 @@ async def _gunzipped(pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
 
 
 def _read_checksum(text: str) -> _Checksum | None:
-    """Read `TYPE:HEX`, or the digits alone, whose number tells the type."""
+    """Parse a checksum: `TYPE:HEX`, or only the hex digits, whose length then tells the type."""
     if not text:
         return None
     named, _, digits = text.rpartition(":")

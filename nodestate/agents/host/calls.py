@@ -1,8 +1,8 @@
 """Answers the servers' calls: logs, files, stats, restart, signal and exec.
 
-In its WebSocket the agent speaks what Nomad's agents speak on their RPC connection. The server
-has checked the caller's permissions. A file is read one frame at a time, when the stream has
-room, so a slow reader costs one frame.
+The calls arrive on the agent's WebSocket, in the protocol that Nomad's agents speak on their RPC
+connection. The server has already checked the caller's permissions. A file is read one frame at a
+time, when the stream has room, so a slow reader costs only one frame of memory.
 """
 
 import asyncio
@@ -38,7 +38,7 @@ FRAME_BYTES_MAX: Final = 64 << 10
 POLL_S: Final = 0.25
 """How often a followed file is checked for more."""
 STREAMS_MAX: Final = 128
-"""Files, logs and commands that are served at once."""
+"""How many streams of files, logs and commands are served at once."""
 DISK_S_MAX: Final = 8.0
 """Longest wait for the disk, unless a file is followed; shorter than a server's wait."""
 
@@ -52,7 +52,7 @@ log = structlog.get_logger()
 
 
 class _Asked(Record, frozen=True, kw_only=True):
-    """The arguments of all calls."""
+    """The arguments of a call. One class serves all methods, and each reads the fields it needs."""
 
     alloc_id: str = ""
     task: str = ""
@@ -72,7 +72,7 @@ class _Asked(Record, frozen=True, kw_only=True):
 
 
 class Calls:
-    """The answers to the servers' calls."""
+    """Serves the calls that servers make to this agent, one call for each stream."""
 
     def __init__(
         self,
@@ -90,7 +90,7 @@ class Calls:
         self._stream_count = 0
 
     async def serve(self, stream: Stream) -> None:
-        """Answer one call. No failure may leave this task: it would end the agent."""
+        """Answer one call. Failures are logged and not raised, since they would end the agent."""
         task, messages = asyncio.current_task(), MessageStream(stream)
         assert task is not None
 
@@ -226,7 +226,11 @@ class Calls:
     async def _send_frames(
         self, messages: MessageStream, frames: _Frames, *, is_plain: bool
     ) -> None:
-        """Send the frames. An empty one means "nothing yet"; some go out as heartbeats."""
+        """Send the frames of a file or a log to the caller.
+
+        An empty frame means that there is no new data yet. It causes a pause, and is sent as a
+        heartbeat if nothing has been sent for `HEARTBEAT_S`.
+        """
         heartbeat_at_s = 0.0
         async for frame in frames:
             is_empty, now_s = frame == Frame(), self._clock.monotonic_s()
@@ -266,7 +270,7 @@ class Calls:
             yield Frame(file=path, data=data, offset=offset) if data else Frame()
 
     async def _log(self, asked: _Asked) -> _Frames:
-        """Yield a task's log files as one; what rotation removes meanwhile is skipped."""
+        """Yield a task's log files as one stream, skipping what rotation removes meanwhile."""
         self._work(asked).check_started(asked.task)
         files, stem = self._files(asked), f"{asked.task}.{asked.log_type}"
         sizes = await _read(asked, files.log_sizes, stem)

@@ -1,4 +1,4 @@
-"""Keeps the machine in order: stops what no record claims, and removes finished allocations."""
+"""Cleans up the machine: stops runs that no allocation owns, and removes finished allocations."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
@@ -18,31 +18,34 @@ from nodestate.errors import RpcError
 from nodestate.model.allocation import RUN
 
 FINISHED_KEPT_MAX: Final = 50
-"""Finished allocations whose records and directories, and so their logs, are kept."""
+"""How many finished allocations keep their records and directories, and so their logs."""
 ANCESTORS_KEPT_MAX: Final = 50
-"""Records kept for each sticky disk, which lead to the disk from a restored allocation."""
+"""How many records of earlier allocations are kept for each sticky disk. If a snapshot restore
+brings back such an allocation, the records lead from it to the disk."""
 STRAYS_WAIT_S_MAX: Final = 60.0
-"""Longest wait of new work for the strays of other allocations, which may have its ports."""
+"""How long a new allocation waits at most for strays of other allocations to stop. They may hold
+its ports."""
 
 log = structlog.get_logger()
 
 
 class Strays:
-    """Runs that the machine has, and that belong to no allocation under way."""
+    """Finds and stops strays: processes and containers that no running allocation owns."""
 
     def __init__(self, machine: Machine, is_claimed: Callable[[str], bool]) -> None:
         self._is_claimed = is_claimed
         self._found: dict[Driver, set[str] | None] = dict.fromkeys(
             machine.drivers.values()
         )
-        """What is left of each driver's last listing; `None` before its first."""
+        """By driver, the allocation ids of its last listing that have not been cleared since;
+        `None` before its first listing."""
         self._last_listed: dict[Driver, frozenset[str]] = {}
         self._silent = set(machine.drivers.values())
         self._stopping: dict[tuple[Driver, str], asyncio.Task[None]] = {}
 
     @property
     def are_known(self) -> bool:
-        """Say whether every driver has listed its runs once: later runs are this agent's."""
+        """Say whether every driver has listed its runs once; any later run is this agent's own."""
         return None not in self._found.values()
 
     @property
@@ -72,12 +75,13 @@ class Strays:
         else:
             self._silent.discard(driver)
             self._last_listed[driver] = frozenset(ids)
-        # A silent driver only puts a release off, so all that it has listed may still be there.
+        # A driver that does not answer only postpones a release, so all the runs of its last
+        # listing may still be there.
         if driver in self._last_listed:
             self._found[driver] = set(self._last_listed[driver])
 
     def stop(self, group: asyncio.TaskGroup) -> None:
-        """Begin to stop those found; only once the servers have said what they want."""
+        """Begin to stop the strays found so far; call only once the servers have listed work."""
         for driver, ids in self._found.items():
             if driver in self._silent:
                 continue
@@ -123,10 +127,11 @@ class Collector:
         self._removed_id = ""
 
     async def collect(self) -> None:
-        """Remove what the servers have forgotten, and all but the latest of the rest.
+        """Remove the finished allocations that the servers have forgotten, and the oldest others.
 
-        Sticky disks, and allocations of a cluster that the node has left, are kept although
-        they are forgotten. A restore may bring back the need for their data and results.
+        The latest `FINISHED_KEPT_MAX` are kept. Allocations with a sticky disk, and those of a
+        cluster that the node has left, are not removed just for being forgotten: a snapshot restore
+        may bring back the need for their data and results.
         """
         works, machine = self._agent.machines, self._machine
         directories = set(await READERS.run(machine.folders.ids))
@@ -135,13 +140,15 @@ class Collector:
             *await READERS.run(machine.store.names, FOLDER),
             *self._allocations,
         }
-        # A removed node is sent no list, and reports these ends if it joins again.
+        # Nothing counts as forgotten unless the node is ready. A removed node is sent no list of
+        # allocations, and must report their ends if it joins again.
         is_ready = self._agent.is_ready
         left_behind_ids = self._known_servers.left_behind_ids
         forgotten = found.difference(works, left_behind_ids) if is_ready else set()
         lineage = Lineage(self._allocations, works)
         disks = set(filter(lineage.is_sticky, directories))
-        # By age alone: the disks of purged jobs would otherwise take all places for ever.
+        # Forgotten sticky disks are ranked by age alone. Otherwise the disks of purged jobs would
+        # fill all `FINISHED_KEPT_MAX` places for ever.
         finished = self._finished(found, by_age=forgotten)
         known = [id_ for id_ in finished if id_ in disks or id_ not in forgotten]
         removed = set(finished).difference(known[-FINISHED_KEPT_MAX:])
@@ -157,8 +164,8 @@ class Collector:
     async def collect_all(self) -> None:
         """Remove all finished allocations' directories, then the records that nothing needs.
 
-        A record has its job's secrets, but stays while the servers know the allocation.
-        Without the record, finished batch work would run again after a restore.
+        A record holds its job's secrets, but still stays while the servers know the allocation.
+        Without the record, finished batch work would run again after a snapshot restore.
         """
         for id_ in self._finished(set(await READERS.run(self._machine.folders.ids))):
             await self._remove(id_)
@@ -177,7 +184,7 @@ class Collector:
                 await self._remove(id_, is_due)
 
     async def remove(self, id_: str) -> None:
-        """Remove one directory on request; `RpcError` says why not."""
+        """Remove one finished allocation's directory on request; `RpcError` says why not."""
         if not self._is_finished(id_):
             raise RpcError(
                 "No such allocation on client, or allocation not eligible for GC"
@@ -193,21 +200,28 @@ class Collector:
                 pass
 
     def _finished(self, ids: set[str], by_age: Collection[str] = ()) -> list[str]:
-        """Return the oldest first, but last a sticky disk, which a successor may yet want."""
+        """Return the finished allocations among `ids` in the order of removal, the oldest first.
+
+        Allocations whose sticky disk a successor may still want come last, unless they are in
+        `by_age`. Those whose disk is about to be taken over are left out.
+        """
 
         def rank(id_: str) -> tuple[bool, bool, int, str]:
             work, own = self._agent.machines.get(id_), self._allocations.get(id_)
             is_awaited = bool(own and own.record.is_sticky) and id_ not in unawaited
             if work is None:
                 return is_awaited, False, own.record.finished_ns if own else 0, id_
-            # Until the servers have dated an end, the time is that of the start.
+            # Until the servers have recorded the end, `modify_time` is that of the start.
             return is_awaited, not work.is_settled, work.assignment.modify_time, id_
 
         unawaited = self._replaced_ids().union(by_age)
         return sorted(filter(self._has_ended, ids - self._claimed_ids()), key=rank)
 
     def _replaced_ids(self) -> set[str]:
-        """Return the allocations with a successor on this node that no restore has undone."""
+        """Return the ids of allocations that have a successor here which the servers still list.
+
+        A snapshot restore may have made the servers forget a successor.
+        """
         return {
             one.record.assignment.previous_allocation
             for id_, one in self._allocations.items()

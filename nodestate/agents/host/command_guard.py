@@ -1,8 +1,8 @@
 """A program that runs one command beside a task, and kills what the command leaves behind.
 
-It reads a `Command` as one line of JSON. It answers with one line: the return code, or why
-the command did not start. The end of its input tells it to kill the command, and the kernel
-sees to that however the agent ends. It imports nothing of nodestate, so as to start quickly.
+The program reads a `Command` as one line of JSON. It answers with one line: the return code, or why
+the command did not start. When its input closes, it kills the command; the kernel closes that pipe
+however the agent ends. It imports nothing of nodestate, so as to start quickly.
 """
 
 import ctypes
@@ -29,7 +29,7 @@ _PR_SET_CHILD_SUBREAPER: Final = 36
 
 
 class Command(TypedDict):
-    """What to run. `streams` are the descriptors of its input, output and errors."""
+    """The command to run. `streams` are the descriptors for its stdin, stdout and stderr."""
 
     words: list[str]
     environment: dict[str, str]
@@ -46,7 +46,8 @@ def main() -> None:
     line = sys.stdin.buffer.readline()
     if not line.endswith(b"\n"):
         return  # the agent has ended already
-    # Only the agent ends a command. Handlers, since the command would inherit "ignore".
+    # Only the agent may end a command, so ignore these signals. Use handlers that do nothing, since
+    # the command would inherit `SIG_IGN`.
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM):
         signal.signal(number, lambda *_: None)
     if sys.platform == "linux":  # what the command orphans becomes our child
@@ -69,7 +70,7 @@ def main() -> None:
 
 def _start(command: Command) -> subprocess.Popen[bytes]:
     def prepare() -> None:
-        if work_dir := command.get("work_dir"):  # as the user, unlike `cwd`
+        if work_dir := command.get("work_dir"):  # runs as the user, unlike `cwd`
             os.chdir(work_dir)
         if os.isatty(0):
             fcntl.ioctl(0, termios.TIOCSCTTY, 0)
@@ -105,7 +106,7 @@ def _kill_when_told() -> None:
 
 
 def _kill_descendants() -> None:
-    """Kill repeatedly until none is alive, since a process may fork meanwhile."""
+    """Kill all descendants, in rounds, since a process may fork meanwhile."""
     for _ in range(KILL_ROUNDS_MAX):
         has_killed = False
         for process in psutil.Process().children(recursive=True):

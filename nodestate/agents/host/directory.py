@@ -25,9 +25,10 @@ class _Stored(Record, frozen=True, kw_only=True):
 class DataDirectory:
     """An open data directory.
 
-    Supervisors inherit the descriptor `tasks_lock`. So it stays locked until the last
-    task of an agent has ended, even if that agent was killed. Kept supervisors do not:
-    the next agent finds them in `kept`, which has a folder for each allocation.
+    Supervisors, the processes that run tasks, inherit the descriptor `tasks_lock`. So the lock is
+    held until the last task of an agent has ended, even if that agent was killed. Supervisors of
+    kept tasks do not inherit it: the next agent finds them through the directory `kept`, which has
+    a folder for each allocation.
     """
 
     def __init__(
@@ -43,12 +44,12 @@ class DataDirectory:
         self.tasks_lock = tasks_lock
 
     def kept_ids(self) -> list[str]:
-        """Return the allocations of which something is kept for the next agent."""
+        """Return the ids of the allocations that have a folder in `kept`."""
         paths = self.kept.iterdir() if self.kept.is_dir() else ()
         return sorted(one.name for one in paths if one.is_dir())
 
     def lock_tasks(self) -> bool:
-        """Take `tasks_lock`; false while tasks of an earlier agent are stopping."""
+        """Try to take `tasks_lock`; return `False` while an earlier agent's tasks are stopping."""
         return _try_lock(self.tasks_lock)
 
 
@@ -56,7 +57,7 @@ class DataDirectory:
 def open_directory(
     path: Path, ids: IdSource, *, keeps_tasks: bool = False
 ) -> Iterator[DataDirectory]:
-    """Create or open it, for one agent at a time; `ConfigError` says why not."""
+    """Create or open the data directory, and lock it against other agents; raises `ConfigError`."""
     path = Path(os.path.realpath(path))  # `resolve` raises at a loop of links
     with ExitStack() as opened:
         try:
@@ -85,7 +86,7 @@ def open_directory(
 
 @cache
 def boot_id() -> str:
-    """Return a word that is another after each start of the machine."""
+    """Return an id that changes with each boot of the machine."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text("ascii").strip()
     except OSError:
@@ -93,7 +94,7 @@ def boot_id() -> str:
 
 
 def make_passable(path: Path) -> None:
-    """Create a missing directory that other users' tasks can pass, whatever the umask."""
+    """Create a directory if it is missing, traversable by all users whatever the umask."""
     if not path.is_dir():
         path.mkdir(0o711, parents=True)
         path.chmod(0o711)
@@ -101,7 +102,7 @@ def make_passable(path: Path) -> None:
 
 def replace_file(path: Path, content: bytes, *, is_synced: bool = False) -> None:
     """Write a file whole or not at all, readable by its owner only."""
-    # With a fixed name, the files of killed agents do not pile up.
+    # The temporary file has a fixed name, so that those of killed agents do not pile up.
     new = path.with_suffix(".new")
     new.unlink(missing_ok=True)
     with writing_whole(path, 0o600, unfinished=new, is_synced=is_synced) as file:

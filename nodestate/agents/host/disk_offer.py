@@ -1,7 +1,7 @@
-"""How much disk a node offers: what allocations could have if all others left.
+"""Computes the disk space that a node offers: what would be free without its allocations.
 
-Servers subtract each running allocation's booking, so its files must not count as used too.
-Nor do those of finished allocations, which make way.
+Servers subtract the space that each running allocation has booked, so its files must not count as
+used too. Nor do the files of finished allocations, which are removed when space is needed.
 """
 
 from collections.abc import Mapping
@@ -14,12 +14,17 @@ from nodestate.agents.host.tree import bytes_below
 from nodestate.clock import SystemClock
 
 COUNTING_S_MAX: Final = 2.0
-"""A registration waits for the count. Files that it does not reach count as used."""
+"""Time limit for adding up the allocations' files, since a registration waits for the sum. Files
+that are not reached in time count as used."""
 STEP_BYTES: Final = 256 << 20
 
 
 class DiskOffer:
-    """Moves in steps, since each change is a registration and each count walks all files."""
+    """The disk space that this node offers to allocations.
+
+    The figure changes only in large steps, since each change makes the node register again, and
+    each measurement walks all files of the allocations.
+    """
 
     def __init__(self, data_dir: Path) -> None:
         self._data_dir = data_dir
@@ -27,7 +32,7 @@ class DiskOffer:
         self._used: dict[Path, int] = {}
 
     def read(self, booked_mb: Mapping[str, int]) -> int:
-        """Return bytes; `booked_mb` has the unfinished allocations, by id."""
+        """Return the offer in bytes; `booked_mb` has unfinished allocations' bookings, by id."""
         disk = psutil.disk_usage(str(self._data_dir))
         step = max(self._offered // 20, min(disk.total // 50, STEP_BYTES))
         paths = sorted(self._data_dir.glob("alloc/*"))

@@ -53,7 +53,7 @@ log = structlog.get_logger()
 
 ASSUMED_MHZ: Final = 1000
 ASSUMED_MBITS: Final = 1000
-"""For machines that do not tell their speeds, as many virtual ones."""
+"""Both are used for machines that do not report their speeds, such as many virtual machines."""
 CORE_MHZ_MIN: Final = 100
 """A lower speed counts as unknown: psutil gives 4 MHz for an Apple M4."""
 
@@ -73,7 +73,8 @@ _FEATURES: Final = frozenset(
         *later_features(),
     }
 )
-"""What the agent does with any driver. Servers drop `identity` if they send no tokens."""
+"""The features that the agent has with any driver. Servers drop `identity` if they send no
+tokens."""
 _GO_ARCHITECTURES: Final = {
     "x86_64": "amd64",
     "aarch64": "arm64",
@@ -83,7 +84,7 @@ _GO_ARCHITECTURES: Final = {
 
 
 class DockerSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """The operator's settings for Docker; `consents` are features."""
+    """The operator's settings for Docker; `consents` names the features that are allowed."""
 
     host: str
     infra_image: str
@@ -142,9 +143,10 @@ class _Interface(NamedTuple):
 
 
 class Facts:
-    """Reads the machine. Two readings are equal unless the machine has changed.
+    """Reads the machine's properties, and builds the node's record from them.
 
-    So the clock speed, which moves all the time, is read only once.
+    Two readings are equal unless the machine has changed. For that reason the CPU's clock speed,
+    which varies all the time, is read only once.
     """
 
     def __init__(self, spec: HostSpec, data_dir: Path) -> None:
@@ -188,7 +190,7 @@ class Facts:
             "Datacenter": spec.datacenter,
             "NodeClass": spec.node_class,
             "NodePool": spec.node_pool,
-            # Lists show the host of this. The agent listens on no port.
+            # Lists of nodes show this address's host. The agent listens on no port.
             "HTTPAddr": host_and_port(ip, 0),
             "Meta": spec.meta,
             "Drivers": {},
@@ -278,8 +280,8 @@ def _system() -> dict[str, str]:
 
 
 def _core_mhz() -> int:
-    # Where there is no answer psutil lacks the function, returns None, or raises
-    # (SystemError on an Apple M5).
+    # Where the speed is unknown, psutil lacks the function, returns None, or raises (SystemError on
+    # an Apple M5).
     with suppress(AttributeError, OSError, RuntimeError, SystemError):
         if speed := psutil.cpu_freq():
             for mhz in (speed.max, speed.current):
@@ -365,14 +367,20 @@ def _interfaces(
 
 
 def _link_of(label: str, links: Collection[str]) -> str:
-    """Return the link whose name begins an address's label, or else the label itself."""
+    """Return the interface that an address label is on, such as `eth0` for `eth0:1`.
+
+    If no interface's name begins the label, the label itself is returned.
+    """
     return max((one for one in links if label.startswith(one)), key=len, default=label)
 
 
 def _default_interface(
     wanted: str, usable: list[_Interface], last: _Interface | None
 ) -> _Interface:
-    """Return the one that is named, or else that of the default route; loopback last."""
+    """Return the interface named `wanted`, or else that of the default route.
+
+    Loopback is the last resort. `last` is the previous choice, which stays if nothing fits.
+    """
     routed = _default_route()
     # While a link is down, the node must not move to loopback or to Docker's bridge.
     has_route = any(one.name == routed for one in usable)

@@ -1,7 +1,7 @@
-"""Reads an allocation's directory for callers on other machines. Every function blocks.
+"""Reads files in an allocation's directory for remote callers, such as `alloc fs` and `logs`.
 
-Nothing stays open between calls: a stalled reader holds no descriptor, and keeps no deleted
-log on the disk.
+Every function blocks. Nothing stays open between calls: a stalled reader holds no descriptor, and
+keeps no deleted log on the disk.
 """
 
 import os
@@ -18,7 +18,7 @@ from nodestate.model.text import Timestamp
 from nodestate.wire.agent_proxy import FileInfo
 
 ENTRIES_MAX: Final = 20_000
-"""Entries of a directory that is listed."""
+"""A directory with more entries than this is not listed."""
 SNIFFED_BYTES: Final = 512
 SHOWN_MAX: Final = 256
 LOGS: Final = f"{SHARED}/logs"
@@ -27,11 +27,14 @@ _GO_KINDS: Final = {"l": "L", "s": "S", "b": "D", "c": "Dc"}
 
 
 class MissingFileError(RpcError):
-    """A path names nothing."""
+    """The requested file or directory does not exist."""
 
 
 class AllocationFiles:
-    """One allocation's directory. Failures are `RpcError`, and name no path outside it."""
+    """Read-only access to one allocation's directory.
+
+    Failures are `RpcError`, and their texts reveal no path outside that directory.
+    """
 
     def __init__(self, root: Path) -> None:
         self._root = root
@@ -91,7 +94,7 @@ class AllocationFiles:
 
 
 def _parts(path: str) -> tuple[str, ...]:
-    """Return the names of a path that callers may see."""
+    """Split a path into its components; raise `RpcError` if callers may not see the path."""
     parts = PurePosixPath(os.path.normpath(path.lstrip("/"))).parts
     match [one.casefold() for one in parts[:2]]:  # as some file systems do
         case ["..", *_]:
@@ -120,7 +123,7 @@ def _describe(name: str, status: os.stat_result, content_type: str = "") -> File
         is_dir=stat.S_ISDIR(status.st_mode),
         size=status.st_size,
         file_mode=_GO_KINDS.get(kind, kind) + permissions,
-        # A task may set any time, and the wire has no room for every one.
+        # A task may set any modification time, but the wire format has a limited range.
         mod_time=Timestamp(min(max(status.st_mtime_ns, 1), 1 << 62)),
         content_type=content_type,
     )

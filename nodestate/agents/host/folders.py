@@ -1,8 +1,9 @@
-"""The directories of allocations on this machine.
+"""Creates, moves and removes the directories of allocations on this machine.
 
 Every step may be repeated, so the next agent finishes what a crash has cut short. A task's
-`secrets/` is made last, and so says that the task's directory is complete. An allocation
-has its secrets in memory if it got the directory `IN_MEMORY` before its first task.
+`secrets/` is made last, so its presence shows that the task's directory is complete. An allocation
+keeps its secrets in memory (tmpfs) if its directory `IN_MEMORY` was mounted before its first task
+was set up.
 """
 
 import asyncio
@@ -39,9 +40,11 @@ from nodestate.portable import sync_all
 
 SPACE_USED_MAX: Final = 0.8
 INODES_USED_MAX: Final = 0.7
-"""Both are the defaults of Nomad's garbage collection."""
+"""Finished allocations are removed when more than these shares of the disk's space or inodes are
+used. Both are the defaults of Nomad's garbage collection."""
 SMALL_SHARE_MAX: Final = 0.0002
-"""Fifty finished allocations of this size take 1 % of the disk."""
+"""A finished allocation with at most this share of the disk is not worth removing for space. Fifty
+of that size take 1 % of the disk."""
 
 _ALLOCATION_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _PRIVATE: Final = Access(0o700)
@@ -50,7 +53,7 @@ log = structlog.get_logger()
 
 
 class LocalFolders:
-    """The `Folders` of a real machine."""
+    """The allocations' directories on a real disk; implements `machine.Folders`."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -89,7 +92,7 @@ class LocalFolders:
 
     async def make(self, launch: Launch, payload: Payload | None) -> None:
         allocation = Path(launch["directory"]).parent
-        # No sibling may see half of the work.
+        # One task at a time, so that no other task of the allocation sees half-made directories.
         async with self._making.setdefault(allocation, asyncio.Lock()):
             if launch.get("owns_files"):
                 await WRITERS.run(_hand_over_sticky_disk, launch)
@@ -109,7 +112,7 @@ class LocalFolders:
         for parts in ((own.name,), (own.name, "local"), (own.name, "tmp")):
             if is_new or not os.path.lexists(tree.root.joinpath(*parts)):
                 with tree.directory(parts, owner) as directory:
-                    os.fchown(directory, user, group)  # it may be inherited
+                    os.fchown(directory, user, group)  # it may come from a sticky disk
         is_secret = payload is not None and payload.path.parts[0] == SECRETS
         if payload and is_new and not is_secret:
             _write_payload(own, payload, owner)
@@ -152,7 +155,7 @@ class LocalFolders:
 
 
 def unmount_secrets(below: Path) -> None:
-    """Undo the agent's own mounts, but for those that would take a task's mount along."""
+    """Unmount the agent's tmpfs mounts below a path, except those with another mount inside."""
     tree, table = Tree(Path(os.path.realpath(below))), mount_table()
     parents = {one.parent for one in table.values()}
     paths = (x.path for id_, x in table.items() if x.is_own and id_ not in parents)
@@ -160,7 +163,7 @@ def unmount_secrets(below: Path) -> None:
     for path in sorted(paths, key=lambda one: not one.endswith(IN_MEMORY)):
         if path.startswith(f"{tree.root}/"):
             *parts, name = Path(path).relative_to(tree.root).parts
-            # The removal of the allocation names what is left.
+            # A mount that stays is reported when the allocation's directory is removed.
             with suppress(OSError), tree.directory(parts) as outer:
                 unmount(outer, name)
 

@@ -20,7 +20,8 @@ FILE: Final = "servers.json"
 LEARNT_MAX: Final = 16
 
 Connect = Callable[[str, str], Awaitable[HttpLink]]
-"""Takes an address and a cluster's id. For the link, any other cluster is unreachable."""
+"""Makes a link from a server's address and a cluster's id. The link treats a server of any other
+cluster as unreachable."""
 
 log = structlog.get_logger()
 
@@ -37,7 +38,11 @@ class _Kept(msgspec.Struct, frozen=True):
 
 
 class KnownServers:
-    """`links` has the given servers and then the learnt servers, and changes in place."""
+    """The list of servers that the agent may ask, which is saved for the next agent.
+
+    `links` has the servers that the operator gave, followed by those learnt from answers. The list
+    is changed in place.
+    """
 
     def __init__(
         self,
@@ -50,19 +55,19 @@ class KnownServers:
         self.links = list(given)
         self.given = sorted(one.address for one in given)
         self.may_be_copied = False
-        """Whether the list is of another boot, whose shutdown the servers do not know of.
+        """Whether the saved list is from another boot, and the servers know of no shutdown since.
 
         If so, the machine counts as a possible clone in the agent's first minute, as it does
-        whenever its node has the condition `duplicate-agent`. The agent then ignores the SIGUSR2
-        of `node uninstall`, which still stops the tasks, so that the original's node stays up.
-        Without `-keep-tasks` that minute is not protected: SIGTERM alone tells the servers.
+        whenever its node has the condition `duplicate-agent`. The agent then ignores the SIGUSR2 of
+        `node uninstall`, which still stops the tasks, so that the original's node stays up. Without
+        `-keep-tasks` that minute is not protected: SIGTERM alone tells the servers.
         """
         self.left_behind_ids = frozenset[str]()
         """The finished allocations of a cluster that the node has left."""
         self.returns_closed: bool | None = None
         """`LastEligibility.returns_closed`, which is kept for the next agent."""
         self._server_count = 0
-        """How many servers the node's cluster has; also those that the agent may not learn."""
+        """How many servers the node's cluster has, including those that the agent may not learn."""
         self._connect = connect
         self._learns = learns
         self._machine = machine
@@ -73,7 +78,7 @@ class KnownServers:
         self._heard = asyncio.Event()
 
     async def load(self) -> bool:
-        """Take up an earlier agent's list, and return whether the node has ever joined."""
+        """Load an earlier agent's list of servers, and say whether the node has ever joined."""
         try:
             content = await READERS.run(self._machine.store.read, FILE)
             kept = msgspec.json.decode(content or b"", type=_Kept)
@@ -94,7 +99,11 @@ class KnownServers:
         return is_own
 
     def hear(self, written: NodeWritten) -> None:
-        """Note the servers of an answer, unless no given port is theirs, as behind a proxy."""
+        """Note the cluster and the servers that an answer names.
+
+        A new cluster's servers are not learnt if none of them has the port of a given address, as
+        when the agent reaches them through a proxy.
+        """
         if (cluster := written.cluster) and (
             cluster.id == self._cluster.id
             or _ports(self.given) & _ports(cluster.addresses)
@@ -113,9 +122,10 @@ class KnownServers:
         self._heard.set()
 
     async def are_all_replaced(self, node: Identity) -> bool:
-        """Say whether another cluster answers in place of each server of the node's own.
+        """Say whether another cluster answers at the address of each of the node's servers.
 
-        A server that is silent, or whose address is unknown, may still be the node's.
+        A server that does not answer, or whose address is unknown, may still be of the node's
+        cluster.
         """
         # A single server is the given one, whatever address it has announced.
         links = self.links if self._server_count > 1 else self.links[: len(self.given)]
@@ -131,7 +141,10 @@ class KnownServers:
             link.stay_with(self._joined_id, is_new_address=is_new_address)
 
     async def run(self) -> None:
-        """Follow the answers until cancelled; a failure is tried again with the next answer."""
+        """Update `links` and the saved list after each answer, until cancelled.
+
+        A failed update is tried again after the next answer.
+        """
         failed = None
         while True:
             await self._heard.wait()

@@ -1,4 +1,4 @@
-"""From a task of a job to a command: its checks, environment, user and directories."""
+"""Checks a job's task and plans its launch: the command, environment, user and directories."""
 
 import math
 import os
@@ -36,7 +36,7 @@ from nodestate.jobspec.interpolation import filled_config
 from nodestate.model.job import Task
 
 INHERITED: Final = ("PATH", "HOME", "USER", "LANG", "LC_ALL", "TZ")
-"""All that tasks get of the agent's environment, which may hold its token."""
+"""The only variables that tasks inherit from the agent, whose environment may hold its token."""
 
 IN_A_CONTAINER: Final = {
     "NOMAD_ALLOC_DIR": "/alloc",
@@ -115,7 +115,10 @@ def plan_launch(
 
 
 def folder_variables(own: Path) -> dict[str, str]:
-    """Return the machine's paths for a task's directory, even if the task sees others."""
+    """Return the variables that name a task's directories, with their paths on the machine.
+
+    `own` is the task's directory. A task in a container may see other paths.
+    """
     return {
         "NOMAD_ALLOC_DIR": str(own.parent / SHARED),
         "NOMAD_TASK_DIR": str(own / "local"),
@@ -124,7 +127,11 @@ def folder_variables(own: Path) -> dict[str, str]:
 
 
 def _spellings(name: str, *, is_container: bool) -> Iterator[str]:
-    """Yield a name such as `a-b` where Nomad keeps it, and `a_b`, which a shell can read."""
+    """Yield the names under which a task gets an environment variable.
+
+    For `a-b` these may be `a-b` itself, in the cases where Nomad keeps it, and `a_b`, which a shell
+    can read.
+    """
     can_encode = name.isascii() or sys.getfilesystemencoding() == "utf-8"
     is_kept = (is_container or can_encode) and not _ONLY_CLEANED.search(name)
     if is_kept:
@@ -144,7 +151,7 @@ def _config(
 
 
 class Payload(NamedTuple):
-    """What a dispatch brought, and its path in the task's directory."""
+    """The payload of a dispatched job, and the path of its file in the task's directory."""
 
     path: Path
     content: bytes
@@ -184,7 +191,10 @@ def _check(assignment: Assignment, task: Task, node: Mapping[str, Any]) -> None:
 def _user(
     task: Task, allowed: list[str], last_user: int | None
 ) -> pwd.struct_passwd | None:
-    """Return whom to run as. A task that has run before keeps its user."""
+    """Return the user to run a task as, or `None` for the agent's own user.
+
+    On a node with `allowed` users, a task that has run before keeps its user, `last_user`.
+    """
     if not allowed:
         return other_user(task.user)
     if last_user is not None:
@@ -196,7 +206,7 @@ def _user(
 
 
 def other_user(name: str) -> pwd.struct_passwd | None:
-    """Return whom to run as, `None` for the agent's own user."""
+    """Look up a user to run a task as; return `None` for no name, or for the agent's own user."""
     if not name:
         return None
     try:

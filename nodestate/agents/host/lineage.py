@@ -1,4 +1,4 @@
-"""Which allocations on this node replace which, and so where a sticky disk may be.
+"""Traces which allocations on this node replace which, to find where a sticky disk may be.
 
 Only `previous_allocation` relates allocations. A name does not: a job that was purged and
 submitted again has the same names, and must not get the old data.
@@ -12,7 +12,10 @@ from nodestate.agents.work import Work
 
 
 class Lineage:
-    """A view of one moment, from the node's records and the servers' list."""
+    """The chains of allocations that replace each other, as known at one moment.
+
+    The chains are built from the node's own records and from the servers' list of allocations.
+    """
 
     def __init__(
         self, recorded: Mapping[str, HostAllocation], listed: Mapping[str, Work]
@@ -37,7 +40,10 @@ class Lineage:
         return list(line)[1:]
 
     def predecessors(self, id_: str) -> list[str]:
-        """Return the ancestors back to the latest that has begun; none if `id_` has begun."""
+        """Return the ancestors up to and including the latest one that has begun on this node.
+
+        The list is empty if the allocation `id_` itself has begun.
+        """
         ids: list[str] = []
         for one in (id_, *self.ancestors(id_)):
             ids.append(one)
@@ -48,9 +54,9 @@ class Lineage:
     def disk_sources(self, id_: str) -> list[str]:
         """Return the allocations that may have this allocation's sticky disk, the best first.
 
-        Without a restore, those are the predecessors. After a restore the disk is with their
-        latest successor. If a second restore undoes the first, the disk is with a successor
-        of an earlier ancestor, or with an ancestor that has run again.
+        Normally these are its predecessors. After the servers have restored a snapshot, the disk is
+        with the predecessors' latest successor. If a second restore undoes the first, the disk is
+        with a successor of an earlier ancestor, or with an ancestor that has run again.
         """
         sources = self.predecessors(id_)
         started_ns = max(map(self._started_ns, (id_, *sources)))

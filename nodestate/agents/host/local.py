@@ -1,4 +1,4 @@
-"""The real computer as a `Machine`: the one place that puts the real drivers and disk together."""
+"""Builds the `Machine` for the real computer, from the real drivers and the real disk."""
 
 import os
 import subprocess
@@ -55,7 +55,11 @@ def local_machine(spec: HostSpec, directory: DataDirectory, clock: Clock) -> Mac
 
 
 def _prepare_users(spec: HostSpec, directory: DataDirectory) -> None:
-    """Make the data directory root's, and passable; raise `ConfigError` for a bad user."""
+    """Check `-task-user` and `-allow-user`; raise `ConfigError` for a user that cannot be used.
+
+    An agent that runs as root also makes root the owner of the data directory, and lets other users
+    traverse it.
+    """
     if not spec.task_user:
         raise ConfigError("-allow-user needs -task-user")
     try:
@@ -68,7 +72,10 @@ def _prepare_users(spec: HostSpec, directory: DataDirectory) -> None:
 
 
 def _take_over(directory: DataDirectory) -> None:
-    """Take the agent's files from an earlier agent's user, as whom tasks may still run."""
+    """Make root the owner of the agent's files.
+
+    An earlier agent may have owned them as another user, and tasks may still run as that user.
+    """
     tree, passable = Tree(directory.path), Access(0o711, 0, 0)
     for parts in ([], ["alloc"]):
         with tree.directory(parts) as opened:
@@ -90,7 +97,7 @@ def is_going_down() -> bool:
     ask = ["systemctl", "is-system-running"]
     try:
         said = subprocess.check_output(ask, timeout=SYSTEMCTL_S_MAX)  # noqa: S603  fixed words
-    except subprocess.CalledProcessError as error:  # each state but `running`
+    except subprocess.CalledProcessError as error:  # for any state but `running`
         said = error.output
     except (OSError, subprocess.TimeoutExpired):
         return False
@@ -98,12 +105,16 @@ def is_going_down() -> bool:
 
 
 class LocalStore:
-    """The `Store` in a data directory. A write is finished even if cancelled, for the next agent."""
+    """The agent's own files in a real data directory; implements `machine.Store`.
+
+    A write is finished even if its caller is cancelled, so that the next agent finds it.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._synced_folders = {path}
-        """The folders whose names, and whose files from earlier agents, are durable."""
+        """The folders that have been synced, which makes their own names durable, and the names of
+        the files that earlier agents left in them."""
         self._unsynced_names: set[str] = set()
         """The files that `replace` has renamed, and whose folder it then failed to sync."""
 

@@ -1,6 +1,7 @@
-"""All that the agent asks of its machine. The lab has a machine in memory.
+"""The interface through which the agent uses its machine: files, drivers and facts.
 
-The methods of `Store` and `Folders` that are not `async` block: call them through `threads`.
+`local` implements it for the real computer, and the test lab implements it in memory. The methods
+of `Store` and `Folders` that are not `async` block: call them through `threads`.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -20,13 +21,13 @@ class Store(Protocol):
         """Return the names in a folder, sorted; none if the folder is missing."""
 
     def read(self, name: str) -> bytes | None:
-        """Return `None` if the file is missing."""
+        """Return a file's content, or `None` if the file is missing."""
 
     async def replace(self, name: str, content: bytes) -> None:
         """Write and sync a file, whole or not at all."""
 
     async def overwrite(self, name: str, offset: int, content: bytes) -> None:
-        """Change and sync a part of a file, also on a full disk. A crash may tear the part."""
+        """Overwrite and sync part of a file, even on a full disk. A crash may tear the write."""
 
     def remove(self, name: str) -> None:
         """Remove a file if it is there. A power cut may bring the file back."""
@@ -47,20 +48,23 @@ class Folders(Protocol):
         """Say whether a finished allocation takes a share of the disk that matters."""
 
     async def make(self, launch: Launch, payload: Payload | None) -> None:
-        """Create what a task expects; what an earlier run has made is left alone."""
+        """Create a task's directories and payload file; leave alone what an earlier run made."""
 
     async def inherit(self, id_: str, previous_id: str, tasks: Sequence[str]) -> None:
-        """Move a sticky disk over, before any `make`; harmless if repeated or if it is gone."""
+        """Move the sticky disk of the allocation `previous_id` to `id_`; call before any `make`.
+
+        It is harmless to repeat the call, or to make it when the disk is gone.
+        """
 
     async def close(self, id_: str) -> None:
         """Drop the secrets that an allocation has in memory; call when no task runs."""
 
     async def remove(self, id_: str) -> None:
-        """Remove all that is not a foreign mount; harmless if the directory is gone."""
+        """Remove an allocation's directory if it exists, except for others' mounts inside it."""
 
 
 class Machine(NamedTuple):
-    """A machine with a data directory, for the life of one agent."""
+    """All that one agent uses of its machine: settings, identity, files and drivers."""
 
     spec: HostSpec
     node_id: str
@@ -72,9 +76,10 @@ class Machine(NamedTuple):
     folders: Folders
     drivers: Mapping[str, Driver]
     read_facts: Callable[[Mapping[str, Fingerprint], Mapping[str, int]], dict[str, Any]]
-    """Returns the node's record with these drivers, without id, secret and status. Blocks.
+    """Returns the node's record, without id, secret and status. Blocks.
 
-    It also takes the MiB of disk that each unfinished allocation has booked.
+    It takes the drivers' fingerprints, and the MiB of disk that each unfinished allocation has
+    booked.
     """
     has_address: Callable[[str], bool] = lambda _: True
     is_going_down: Callable[[], bool] = lambda: False

@@ -1,4 +1,4 @@
-"""The node's metadata: that of the agent's flags, and what `node meta apply` has changed."""
+"""The node's metadata: the agent's `-meta` flags, and the changes made by `node meta apply`."""
 
 import asyncio
 from collections.abc import Mapping
@@ -18,7 +18,10 @@ _Changes = dict[str, str | None]
 
 
 class Metadata:
-    """`current` is what the node registers with. Changes outlast the agent."""
+    """Holds the node's metadata, and saves changes to it so that they outlast the agent.
+
+    `current` is what the node registers with.
+    """
 
     def __init__(self, static: dict[str, str], store: Store) -> None:
         self._store = store
@@ -40,10 +43,13 @@ class Metadata:
             ) from None
 
     async def apply(self, changes: Mapping[str, str | None]) -> NodeMetadata:
-        """Set keys, or with `None` remove them; on disk when it returns. Raises `RpcError`."""
+        """Set keys, or remove those whose value is `None`; return once the change is on disk.
+
+        Raises `RpcError` if the change is refused or cannot be saved.
+        """
         if why := why_bad_keys(changes):
             raise RpcError(why)
-        # A caller that goes away must not leave the file and `current` apart.
+        # Shielded, so that a cancelled caller cannot leave the file and `current` different.
         return await asyncio.shield(self._apply(changes))
 
     async def wait_for_change(self, wait_s_max: float) -> None:
@@ -67,7 +73,10 @@ class Metadata:
             return new
 
     def _merged(self, changes: _Changes) -> NodeMetadata:
-        """Remember a removal only while it hides a key of the flags."""
+        """Return the flags' metadata with `changes` applied.
+
+        A removal is remembered only while it hides a key that the flags set.
+        """
         return NodeMetadata(
             meta=merged(self._static, changes),
             dynamic={

@@ -1,4 +1,4 @@
-"""Tells mounts apart, and makes the file systems in memory that hold secrets."""
+"""Reads the mount table, and mounts the in-memory file systems (tmpfs) that hold secrets."""
 
 import ctypes
 import os
@@ -26,7 +26,8 @@ class MountPoint(NamedTuple):
     escaped_path: bytes
     is_own: bool
     is_confined: bool
-    """It looks like a sandbox's view: Docker and the next agent would miss mounts in it."""
+    """Whether the mount seems to be a sandbox's private view. Docker and the next agent would not
+    see mounts that are made inside it."""
 
     @property
     def path(self) -> str:
@@ -35,7 +36,10 @@ class MountPoint(NamedTuple):
 
 
 def mount_id(descriptor: int) -> int:
-    """Return the mount of an open file. The device would not tell a bind from its disk."""
+    """Return the id of the mount that an open file is on.
+
+    The device number is only a fallback, since it does not tell a bind mount from its source.
+    """
     if _HAS_TABLE:
         with open(f"/proc/self/fdinfo/{descriptor}", "rb", 0) as file:  # noqa: PTH123  thrice as fast
             if found := re.search(rb"mnt_id:\s*(\d+)", file.read()):
@@ -44,7 +48,7 @@ def mount_id(descriptor: int) -> int:
 
 
 def mount_table(only: int | None = None) -> dict[int, MountPoint]:
-    """Return the mounts by id, or `only` one; none but on Linux."""
+    """Return all mounts by id, or just the one with the id `only`. Empty except on Linux."""
     table = {}
     text = Path("/proc/self/mountinfo").read_bytes() if _HAS_TABLE else b""
     start = rb"\d+" if only is None else b"%d" % only
@@ -61,7 +65,10 @@ def mount_table(only: int | None = None) -> dict[int, MountPoint]:
 
 
 def mount_memory(directory: int) -> None:
-    """Cover a directory with a tmpfs of the same owners. Jobs run scripts there: no `noexec`."""
+    """Mount a tmpfs on an open directory, with that directory's user and group.
+
+    The mount is not `noexec`, because jobs run scripts from it.
+    """
     if not _HAS_TABLE or os.geteuid() != 0:
         raise OSError("the agent is not root on Linux")
     id_ = mount_id(directory)

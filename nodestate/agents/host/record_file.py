@@ -1,8 +1,8 @@
-"""The file of an allocation's record, `records/ID`, and the files that 0.3.0 had for it.
+"""Saves and loads an allocation's record in `records/ID`; also reads the files of release 0.3.0.
 
-A file has two halves of equal size, which are overwritten in turn. So a save needs no room
-on a full disk, and a torn save leaves the one before. A half is a line of JSON behind its
-CRC-32 in eight hex digits and a space; what follows the line means nothing.
+A file has two halves of equal size, which are overwritten in turn. So a save needs no new space on
+a full disk, and a torn save leaves the previous record intact. Each half holds one line: a CRC-32
+in eight hex digits, a space, and the JSON that it covers. Bytes after that line are ignored.
 """
 
 from contextlib import suppress
@@ -54,7 +54,10 @@ class _OldAssignment(Record, frozen=True, kw_only=True):
 
 
 class _OldRuns(Record, frozen=True, kw_only=True):
-    """Runs are numbered by their task's count of restarts; times are wall times."""
+    """What release 0.3.0 saved about a task's runs.
+
+    A run's number is the task's count of restarts. Times are wall-clock times.
+    """
 
     stopped_run: int = -1
     ended_run: int = -1
@@ -76,7 +79,7 @@ def recorded_ids(machine: Machine) -> list[str]:
 
 
 class RecordFile:
-    """The file of one allocation, for one save at a time."""
+    """The file that holds one allocation's record. Calls of `save` must not overlap."""
 
     def __init__(self, machine: Machine, id_: str) -> None:
         self._machine = machine
@@ -90,7 +93,7 @@ class RecordFile:
         self._old_runs: dict[str, _OldRuns] = {}
 
     def load(self, now: Now) -> AllocationRecord | None:
-        """Return what earlier agents knew. Blocks."""
+        """Return the record that an earlier agent has saved, or `None` if there is none. Blocks."""
         content = self._read(self._name)
         middle = len(content) // 2
         halves = [
@@ -119,7 +122,7 @@ class RecordFile:
                 record = inputs.rebooted(
                     record, Now(newest.saved_s, newest.saved_ns), now
                 )
-            # 0.3.0 has run since, or the newer half is lost.
+            # An agent of 0.3.0 has run since the save, or the newer half may be lost.
             if states or len(halves) < 2:
                 record = replace(inputs.merged(record, states or {}), is_trusted=False)
             return record
@@ -137,7 +140,10 @@ class RecordFile:
     def with_old_states(
         self, assignment: Assignment, node_pool: str, now: Now
     ) -> AllocationRecord | None:
-        """Return a record from what `load` found. Without kept tasks, 0.3.0 saved no assignment."""
+        """Build a record from an assignment and the task states of 0.3.0 that `load` found, if any.
+
+        The caller supplies the assignment, because 0.3.0 saved one only if it kept tasks.
+        """
         if not (self._old_states and assignment.group and assignment.id == self._id):
             return None
         known = replace(assignment, task_states=self._old_states)
@@ -216,7 +222,8 @@ def _with_old_runs(
         interval_began_s=now_s + min(runs.interval_began_ns - now.wall_ns, 0) / 1e9,
         failure_count=runs.failure_count - (runs.counted_run == state.restarts),
     )
-    # Any other exit is counted when its run is found: twice would use up the policy.
+    # Apply the exit only if it ends the task. Any other exit is counted when its run is found, and
+    # counting it twice would use up the restart policy's attempts.
     ended = inputs.exited(
         record, name, Exit(runs.code, runs.is_oom_killed, runs.ended_ns), now
     )

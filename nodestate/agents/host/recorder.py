@@ -1,6 +1,7 @@
-"""The current record of an allocation: saves each change, and wakes whoever waits for one.
+"""Holds an allocation's current record, saves each change, and wakes whoever waits for a change.
 
-A task never runs again once a server or the synced record knows of its end. There are two gaps:
+A task never runs again once its end is known to a server or is in the synced record. That guarantee
+has two gaps:
 
 - If the agent ends between recording a restart and sending its signal, the task runs again even
   if it finishes meanwhile.
@@ -29,7 +30,8 @@ from nodestate.errors import system_reason
 
 RETRY_S: Final = 1.0
 SAVE_S_MAX: Final = 5.0
-"""After this long a save counts as stalled. Signals and reports go on then; starts wait."""
+"""After this long a save counts as stalled. Signals and reports then go ahead without the save, but
+starts still wait for it."""
 
 log = structlog.get_logger()
 
@@ -39,7 +41,11 @@ def now_on(clock: Clock) -> Now:
 
 
 class Recorder:
-    """`version` counts the changes of `record`. Those during a save share the next save."""
+    """Holds one allocation's record, and saves it in the background after each change.
+
+    `version` counts the changes of `record`. All changes made during one save are written together
+    by the next save.
+    """
 
     def __init__(
         self, record: AllocationRecord, file: RecordFile, clock: Clock
@@ -47,7 +53,7 @@ class Recorder:
         self.record = record
         self.version = 0
         self.news = asyncio.Event()
-        """Set at the next `wake`, and then replaced."""
+        """An event that the next `wake` sets, and then replaces with a new one."""
         self.fault = ""
         """Why the latest save has failed."""
         self.is_stalled = False
@@ -84,13 +90,13 @@ class Recorder:
         self.wake()
 
     def probe_disk(self) -> None:
-        """Save the record again unless a save is due: only a save finds the disk stalled."""
+        """Find out whether the disk hangs by saving the record again, unless a save is due."""
         if self._tried_version == self.version:
             self.version += 1
             self.wake()
 
     def wake(self) -> None:
-        """Have every `until` look again."""
+        """Make every waiting `until` test its condition again."""
         self.news.set()
         self.news = asyncio.Event()
 
@@ -103,14 +109,21 @@ class Recorder:
                     await self.news.wait()
 
     async def until_saved(self, *, unless: Callable[[], bool]) -> None:
-        """Return when the present record is synced, or `fault` says why it is not."""
+        """Wait until a save of the present record has been tried, or until `unless()` is true.
+
+        If the save has failed, `fault` says why.
+        """
         version = self.version
         await self.until(lambda: self._tried_version >= version or unless())
 
     async def until_saved_or_stalled(
         self, wait_s_max: float, on_wake: Callable[[], None]
     ) -> None:
-        """Wait for a disk that hangs only once, and not again at each step of a stop."""
+        """Wait until a save of the present record has been tried, or the disk is stalled.
+
+        So a disk that hangs delays a stop only once, and not at each of its steps. `on_wake` is
+        called at each wake-up during the wait.
+        """
         version = self.version
 
         def may_go_on() -> bool:
@@ -120,7 +133,11 @@ class Recorder:
         await self.until(may_go_on, wait_s_max)
 
     async def until_known(self) -> None:
-        """Return when the disk or a server has the present record, or no server will."""
+        """Wait until the present record is on disk, or has been reported to a server.
+
+        The wait also ends if saving fails and no report can be expected, because the agent is
+        ending or the servers have forgotten the allocation.
+        """
         version = self.version
 
         def is_known() -> bool:
@@ -150,7 +167,7 @@ class Recorder:
             await self.save()
 
     async def save(self) -> None:
-        """Try once; others call this only outside `saving`."""
+        """Try once to save the record. While `saving` is active, only its task may call this."""
         version = self.version
         self.save_began_s = self._clock.monotonic_s()
         stall = self._clock.call_later(SAVE_S_MAX, self._note_stall)

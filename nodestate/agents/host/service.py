@@ -1,4 +1,4 @@
-"""The agent of this machine: its start, its periodic upkeep and its shutdown."""
+"""`HostAgent`, the top of this package: the agent's start, periodic upkeep and shutdown."""
 
 import asyncio
 import math
@@ -53,25 +53,30 @@ LOST_WORK_S_MAX: Final = 60.0
 LEAVE_S_MAX: Final = 5.0
 AFTER_DRAIN_S: Final = 100.0
 STOP_KILL_TIMEOUTS_MAX: Final = 5
-"""An allocation's stop: two delays, then its leader, its other tasks and its sidecars."""
+"""How many kill timeouts the stop of an allocation may take: two shutdown delays, and one timeout
+each for its leader task, its other tasks and its sidecars."""
 RESUME_S_MAX: Final = 30.0
 HEAD_START_S: Final = 2.0
-"""Longest wait for the servers before kept work goes on: it may have been replaced."""
+"""Longest wait for the servers before an earlier agent's allocations go on. The servers may have
+replaced them meanwhile."""
 DRIVERS_S_MAX: Final = 1.0
 """Longest wait for the drivers before the node joins."""
 SILENT_DRIVER_S_MAX: Final = 20.0
-"""How long an agent that starts or ends waits for a driver; then its tasks stay as they are."""
+"""How long a starting or ending agent waits for a driver that does not answer. After that, the
+driver's tasks are left as they are."""
 TWIN_S_MAX: Final = 60.0
 """How long the leader may take to notice a second agent of the node."""
 _NO_FILE: Final = "no-such-file"
-"""To remove it changes nothing, but waits for a frozen disk as any write does."""
+"""A file name for probing the disk: removing it changes nothing, but blocks on a frozen disk as any
+write does."""
 _OTHER_CLUSTER: Final = (
     "tasks keep running; if that cluster was restored from a backup with this node, the "
     "next heartbeat joins it. If this error goes on, bring the node's cluster back; or, "
     "to join the other one and lose the tasks, stop the agent, remove servers.json from "
     "its data directory, start it"
 )
-"""Only a heartbeat or a registration finds out whether the other cluster knows the node."""
+"""Advice for when a server of another cluster answers. Only a heartbeat or a registration finds out
+whether that cluster knows the node."""
 
 _OTHER_SECRET: Final = "the servers know the id in node.json with another secret"  # noqa: S105  a text
 _RESTORE_IDENTITY: Final = (
@@ -82,7 +87,7 @@ log = structlog.get_logger()
 
 
 class HostAgent:
-    """The local machine as a node."""
+    """The agent that registers this machine as a node, and runs the allocations placed on it."""
 
     def __init__(
         self,
@@ -96,9 +101,11 @@ class HostAgent:
         learns_servers: bool = True,
     ) -> None:
         self.allocations: dict[str, HostAllocation] = {}
-        """Those that have a record, also if the servers have forgotten them."""
+        """The allocations that have a record here, by id, even if the servers have forgotten
+        them."""
         self.is_leaving = asyncio.Event()
-        """Set before the stop: no task is kept, and no hold makes work wait for the node."""
+        """Set before the agent is told to stop, if the node leaves for good. Then no task is kept,
+        and no hold makes work wait for the node's return."""
         self._machine = machine
         self._clock = clock
         self._check_names = ",".join(sorted({DUPLICATE_AGENT, *(checks or ())}))
@@ -155,10 +162,11 @@ class HostAgent:
         )
 
     async def run(self, told_to_stop: asyncio.Event) -> None:
-        """Be the node until told to stop; then stop all tasks and mark the node down.
+        """Run the agent until told to stop; then stop all tasks and mark the node down.
 
-        Kept tasks run on instead, and the node stays as it is, unless the machine goes down.
-        Servers are waited for. If they refuse a node that they have not removed, that is raised.
+        If tasks are kept, they run on instead and the node's status stays as it is, unless the
+        machine is going down. The agent waits for servers that do not answer. If the servers refuse
+        a node that they have not removed, their refusal is raised.
         """
         keeps_tasks = self._machine.keeps_tasks
         has_told_end = False
@@ -169,7 +177,8 @@ class HostAgent:
                 systemd.stopping()
                 log.info("agent stopping", allocations=len(self._running))
                 is_going_down = await asyncio.to_thread(self._machine.is_going_down)
-                # A copy would take the original's services and work with it.
+                # If a copy of a machine left the cluster, the original would lose its services and
+                # its work.
                 is_copy = self._may_have_twin(has_sign=self._known.may_be_copied)
                 is_leaving = self.is_leaving.is_set() and not is_copy
                 if is_going_down or is_leaving:
@@ -190,7 +199,8 @@ class HostAgent:
                     await self._until_disk_answers()
                 self._is_ending = True
                 if is_going_down:
-                    # Not before the drain: a server may yet claim them, and their exit codes.
+                    # Strays are stopped only after the drain: until then a server may still claim
+                    # them, and their exit codes.
                     self._strays.stop(self._group)
                 # Heartbeats go on meanwhile, so that nothing is replaced while it runs.
                 if keeps_tasks:
@@ -215,7 +225,10 @@ class HostAgent:
             self._hold.log_waiting(one.record for one in self.allocations.values())
 
     async def _until_disk_answers(self) -> None:
-        """Stay the node's agent for as long as no other could start, and keep its tasks up."""
+        """Wait until the disk takes a write, before the agent ends.
+
+        While the disk hangs no other agent could start, so this one stays and keeps the tasks up.
+        """
         say = partial(log.warning, "the agent ends when its disk answers")
         saying = self._clock.call_later(SAVE_S_MAX, say)
         with suppress(OSError):
@@ -223,7 +236,7 @@ class HostAgent:
         saying.cancel()
 
     async def _interrupt_all(self) -> None:
-        """Begin to stop all work; last the system jobs, which may serve the rest."""
+        """Begin to stop all allocations; system jobs go last, since they may serve the others."""
         stop_s = STOP_KILL_TIMEOUTS_MAX * self._machine.spec.kill_timeout_s_max
         systemd.extend_timeout(2 * stop_s + AFTER_DRAIN_S)
         first = []
@@ -239,9 +252,10 @@ class HostAgent:
     async def _until_ended(
         self, tasks: Sequence[asyncio.Task[None]], wait_s_max: float = math.inf
     ) -> None:
-        """Wait for the tasks of allocations, and cancel those that need a silent driver.
+        """Wait for the asyncio tasks of allocations; cancel those whose driver does not answer.
 
-        An allocation that only waits for the disk must not keep the node up without its work.
+        An allocation that waits only for a hung disk is not waited for: it would keep the node up
+        although its work has stopped.
         """
         began_s = self._clock.monotonic_s()
         look_s = began_s + SILENT_DRIVER_S_MAX
@@ -286,7 +300,10 @@ class HostAgent:
         await self.catalog.flush()  # a full disk may have room by now
 
     async def stop_tasks(self) -> bool:
-        """Stop kept tasks, in place of `run` and without servers; say whether all are gone."""
+        """Stop the tasks that an earlier agent has kept, and say whether all are gone.
+
+        This is called instead of `run`, and asks no server.
+        """
         drivers = self._machine.drivers
         async with self._group as group:
             for name, driver in drivers.items():
@@ -335,14 +352,15 @@ class HostAgent:
             group.create_task(self._conditions.run())
 
     def _take_stock(self) -> bool:
-        """Take up what earlier agents have left, and say whether there was any work.
+        """Resume the allocations that earlier agents have left, and say whether there were any.
 
-        This blocks: without its records, the agent has no task to look after and must not join.
+        This blocks the event loop on purpose: until its records are read, the agent has no task to
+        look after and must not join.
         """
         self._agent.identity = self._identity()
         self._resume()
         self._has_resumed.set()
-        self._agent.identity = self._identity()  # with the disk that records book
+        self._agent.identity = self._identity()  # now with the records' disk bookings
         with suppress(OSError):  # agents of 0.3.0 kept no list of servers
             return bool(self.allocations or self._machine.folders.ids())
         return False
@@ -409,9 +427,10 @@ class HostAgent:
         log.warning("request failed", server=error.address, error=self._last_error)
 
     async def _may_leave_cluster(self) -> bool:
-        """Say whether the node has no work to lose, and no server of its cluster is left.
+        """Say whether the node may join another cluster.
 
-        If so, prepare for the other cluster: note which allocations' directories must stay.
+        It may if it has no work to lose, and no server of its own cluster is left. In that case,
+        note which allocations' directories must stay.
         """
         if self._running or self._is_ending or not self._strays.are_none:
             return False
@@ -471,7 +490,7 @@ class HostAgent:
     # Allocations
 
     def _resume(self) -> None:
-        """Go on with the records of earlier agents, whether a server answers or not."""
+        """Resume the allocations that earlier agents recorded, without waiting for a server."""
         for id_ in recorded_ids(self._machine):
             file = RecordFile(self._machine, id_)
             if record := file.load(now_on(self._clock)):
@@ -491,7 +510,11 @@ class HostAgent:
         return self._may_have_twin(has_sign=assignment.client_status == RUNNING)
 
     def _may_have_twin(self, *, has_sign: bool) -> bool:
-        """Go by a sign of one's own until the leader has had the time to notice a twin."""
+        """Say whether a second agent may be running with this node's id.
+
+        The leader's suspicion always counts. The caller's own evidence, `has_sign`, counts only in
+        the agent's first `TWIN_S_MAX`, while the leader may not have noticed yet.
+        """
         is_early = self._clock.monotonic_s() < self._started_s + TWIN_S_MAX
         return self._agent.is_suspected_twin or (is_early and has_sign)
 
@@ -558,13 +581,15 @@ class HostAgent:
     async def _until_room(self, work: HostAllocation) -> None:
         """Wait for stopping allocations that are in this allocation's way, then free disk space.
 
-        In the way are its predecessors, allocations with the same port or device, and strays.
+        Those are its predecessors, allocations with the same port or device, and strays (runs that
+        no allocation owns).
         """
         own = work.record.assignment
         replaced = Lineage(self.allocations, self._agent.machines).predecessors(own.id)
         if recorded := [id_ for id_ in replaced if id_ in self.allocations]:
             work.recorder.put(inputs.linked(work.record, recorded[0]))
-        # A wait of the servers that is still there has run out, or was freed.
+        # Do not wait again for the allocation in `waits_for`: by now that wait has run out, or the
+        # servers have ended it.
         awaited = set(replaced) - {own.waits_for.alloc_id if own.waits_for else ""}
         if earlier := [
             task
@@ -582,7 +607,10 @@ class HostAgent:
         await self._collector.until_removed(own.id)
 
     async def _take_sticky_disk(self, work: HostAllocation) -> None:
-        """Move in what the allocation lacks of its disk, once the disk's writer has ended."""
+        """Move the sticky disk into the allocation, once the disk's previous user has ended.
+
+        Parts of the disk that the allocation already has are left as they are.
+        """
         own = work.record.assignment
         while True:
             if work.record.has_run_here or work.record.dropped_s is not None:
@@ -622,7 +650,11 @@ class HostAgent:
         self._may_work.set()
 
     async def _stop_strays(self, driver: Driver, group: asyncio.TaskGroup) -> None:
-        """Silence stops nothing: the servers may want a task whose record is lost."""
+        """Stop a driver's strays (runs that no allocation owns) periodically, until the agent ends.
+
+        Nothing is stopped before a server has answered: the servers may want a task whose record is
+        lost.
+        """
         has_answer = self._agent.has_answer
         # Only a node that is known to have no run may join another cluster.
         while self._strays.is_silent(driver) and not has_answer.is_set():
@@ -659,7 +691,10 @@ class HostAgent:
             await self._save_refused()
 
     async def _save_refused(self) -> None:
-        """Try the disk again: the next agent may reach no server, and start what has ended."""
+        """Retry the failed saves of allocations that no longer run.
+
+        Otherwise a next agent that reaches no server could start a task that has ended.
+        """
         for id_, work in list(self.allocations.items()):
             task = self._running.get(id_)
             if work.recorder.fault and (task is None or task.done()):
@@ -683,7 +718,10 @@ class HostAgent:
 
 
 def _refusal_in(failures: ExceptionGroup[Exception]) -> Exception:
-    """Return the first refusal of the servers; but the whole group if it has a defect."""
+    """Return the group's first error if all are `NodestateError`; otherwise return the whole group.
+
+    The former are refusals by the servers. Any other exception is a defect.
+    """
     _, defects = failures.split(NodestateError)
     first: Exception = failures
     while defects is None and isinstance(first, ExceptionGroup):

@@ -1,8 +1,9 @@
-"""The hold of a shutdown, with or without a drain, which the agent places and releases.
+"""Announces the agent's shutdown to the servers with a hold, and releases the hold on return.
 
-The servers say in each heartbeat's answer whether the hold is there. So the agent keeps no
-note that a power cut could lose, and also releases a hold that a restore brings back.
-The hold prevents neither a purge nor garbage collection. Agents of 0.3.0 do not release it.
+The hold closes the node to new work, and may also drain it. The servers say in each heartbeat's
+answer whether the hold is there. So the agent keeps no note that a power cut could lose, and also
+releases a hold that a snapshot restore brings back. The hold prevents neither a purge nor garbage
+collection. Agents of 0.3.0 do not release it.
 """
 
 import asyncio
@@ -31,7 +32,10 @@ log = structlog.get_logger()
 
 
 class ShutdownHold:
-    """The node's own hold; set `is_seen` to have `keep_released` release the hold."""
+    """The hold that closes this node to new work while its agent is shut down.
+
+    Set `is_seen` when the servers report the hold; `keep_released` then releases it.
+    """
 
     def __init__(
         self, servers: Servers[HttpLink], node: Identity, spec: HostSpec, clock: Clock
@@ -45,7 +49,7 @@ class ShutdownHold:
         self._is_placed = False
 
     async def place(self) -> bool:
-        """Close the node, unless that is done; say whether waiting would move more work."""
+        """Place the hold if it is missing; say whether waiting would move more work away."""
         self._is_wanted = True
         try:
             should_wait = await self._ask(is_back=False)
@@ -56,7 +60,7 @@ class ShutdownHold:
         return should_wait
 
     async def drain(self) -> None:
-        """Return at the deadline, or as soon as waiting would move no more work."""
+        """Drain the node; return at the deadline, or as soon as waiting would move no more work."""
         log.info("draining the node", deadline_s=self._spec.drain_deadline_s)
         try:
             async with asyncio.timeout(self._spec.drain_deadline_s):
@@ -66,7 +70,7 @@ class ShutdownHold:
             log.warning("drain not finished", reason="out of time")
 
     def log_waiting(self, records: Iterable[AllocationRecord]) -> None:
-        """Name the work with state that stays down until the node is back, if there is any."""
+        """Log a warning about any stateful allocations that stay down until the node is back."""
         wait_ns = round(self._spec.reboot_wait_s * 1e9)
         waiting = sorted(filter(None, map(_describe_if_waiting, records)))
         if self._is_placed and wait_ns and waiting:

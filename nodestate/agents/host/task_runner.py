@@ -1,4 +1,4 @@
-"""One task on this machine: prepares and follows each run, and records what became of it."""
+"""Runs one task on this machine: prepares and follows each run, and records how it ends."""
 
 import asyncio
 import math
@@ -59,7 +59,7 @@ log = structlog.get_logger()
 
 
 class Site(NamedTuple):
-    """What an allocation has of its agent."""
+    """The parts of the agent that an allocation and its tasks use."""
 
     machine: Machine
     node: Mapping[str, Any]
@@ -72,7 +72,10 @@ class Site(NamedTuple):
 
 
 def defect(error: BaseException, allocation_id: str) -> str:
-    """Return the reason for an event. An unforeseen error's text may hold a secret."""
+    """Return the text of a task event for an exception, and log the exception if it is unexpected.
+
+    An unexpected exception's message may hold a secret, so only its type and place are given.
+    """
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     if isinstance(error, NodestateError | OSError):
@@ -85,7 +88,7 @@ def defect(error: BaseException, allocation_id: str) -> str:
 
 
 class TaskRunner:
-    """Does to a task what `lifecycle.steps` has decided."""
+    """Starts, signals and kills one task, as `lifecycle.steps` decides, and records the results."""
 
     def __init__(
         self,
@@ -97,9 +100,10 @@ class TaskRunner:
         self.name = name
         self.run: Run | None = None
         self.is_launching = False
-        """Whether the driver has the start, so that a process may exist without a `run`."""
+        """Whether the driver is starting the task, so that a process may exist while `run` is
+        `None`."""
         self.network: Mapping[str, str] = {}
-        """The `network_variables` of its latest run."""
+        """The `network_variables` of the task's latest run."""
         self._recorder = recorder
         self._site = site
         self._is_group_listed = is_group_listed
@@ -110,7 +114,7 @@ class TaskRunner:
             site.machine.folders.root / recorder.record.assignment.id / name
         )
         self._owner: int | None = None
-        """The user who has the task's directory, on a node with `-task-user`."""
+        """The uid that owns the task's directory, on a node with `-task-user`."""
         self.secrets = TaskSecrets(
             site.machine.folders.root / recorder.record.assignment.id, name
         )
@@ -144,13 +148,14 @@ class TaskRunner:
             self._set(tasks.noted(self.task.state, now_ns, kind, text, fails=fails))
 
     def latest_launch(self) -> Launch:
-        """Return its user and environment, with what its templates say by now."""
+        """Return the task's `Launch`, with the variables that its templates have rendered."""
         return self._plan(self._rendered(self._spec()))
 
     def variables(self, spec: Task) -> Mapping[str, str]:
-        """Return the environment for the task's services and checks, and its secrets.
+        """Return the variables for the task's services and checks: its environment and its secrets.
 
-        No secret is filled into that environment: a service's tags would publish the value.
+        The secrets are separate entries, and are not interpolated into the environment: a service's
+        tags would publish the value.
         """
         if self.run and (spec := self._rendered(spec)) != self._variables[0]:
             with suppress(LaunchError):  # after a bad update in place
@@ -158,9 +163,10 @@ class TaskRunner:
         return {**self._variables[1], **self.network, **self.secrets.values}
 
     async def run_script(self, script: Script) -> tuple[int | None, str]:
-        """Return a check's exit code and first output, or `None` and the reason.
+        """Run a script check; return its exit code and the start of its output, or `None` and why.
 
-        A silent driver says nothing about the task, so the check waits for the driver.
+        A driver that does not answer says nothing about the task's health. So the check waits for
+        the driver, and runs again.
         """
         while run := self.run:
             code, output = await self._try_script(run, script)
@@ -241,7 +247,7 @@ class TaskRunner:
             self._record(inputs.failed_once, state)
 
     async def _take_up(self) -> None:
-        """Go on with the run that an earlier agent has left, ended or not."""
+        """Find the run that an earlier agent has left, ended or not, and follow it."""
         recorder, spec = self._recorder, self._spec()
         if spec.secrets:
             await READERS.run(self.secrets.load)
@@ -287,7 +293,8 @@ class TaskRunner:
         if inherited is None or inherited.is_waiting:
             recorder.put(inputs.not_signalled(recorder.record, self.name, end))
         self._record(inputs.exited, end)
-        # The driver then removes the run, which is all that has had the exit code so far.
+        # Once this returns, the driver removes the run, which so far holds the only durable copy of
+        # the exit code.
         await self._recorder.until_known()
 
     def _is_called_off(self) -> bool:
@@ -338,7 +345,7 @@ class TaskRunner:
     async def _wait_for_addresses(self) -> None:
         lifecycle = self._spec().lifecycle
         if lifecycle and lifecycle.hook == POSTSTOP:
-            return  # it has to clear up after this failure too
+            return  # a poststop task has to clean up after a lost address too
         for address in addresses_of(self._recorder.record.assignment).values():
             for _ in range(ADDRESS_WAIT_S_MAX):
                 if self._site.machine.has_address(address) or self._is_called_off():
@@ -373,7 +380,8 @@ class TaskRunner:
         if not needs_rendering(spec) or self._is_called_off():
             return
         if (templates := self._templates) is None:
-            # A list of the group's instances has this one from the first rendering on.
+            # Wait for the registry, so that a template which lists the group's instances includes
+            # this one from its first rendering on.
             await until(self._is_group_listed, REGISTRY_S_MAX)
             templates = await self._begin_templates()
         elif (spec.restart_policy or assignment.restart_policy).render_templates:
@@ -388,7 +396,10 @@ class TaskRunner:
                 self._owner = None
 
     async def _read_secrets(self, spec: Task) -> None:
-        """Read them afresh. One bad write to a variable must not stop what has run before."""
+        """Read the task's secrets from the servers again; on a failure, keep any earlier values.
+
+        One bad write to a variable must not stop a task that has run before.
+        """
         assignment, site, secrets = (
             self._recorder.record.assignment,
             self._site,

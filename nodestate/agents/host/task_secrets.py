@@ -1,7 +1,7 @@
-"""The values of a task's `secret` blocks: read before each start, and kept out of its events.
+"""Reads the values of a task's `secret` blocks before each start, and masks them in its events.
 
-The values are saved beside the task's other secrets, so that the next agent can run commands
-in the task, and can restart the task while no server answers.
+The values are saved beside the task's other secrets, so that the next agent can run commands in the
+task, and can restart the task while no server answers.
 """
 
 import os
@@ -28,7 +28,7 @@ from nodestate.templating import Dependency, Variable
 
 MASK: Final = "[secret]"
 PIECE_LENGTH: Final = 4
-"""A word that shares so many characters in a row with a value is masked."""
+"""A word is masked if it shares this many characters in a row with a secret value."""
 
 _WORD: Final = re.compile(r"[^\W_]+")
 
@@ -42,10 +42,10 @@ class TaskSecrets:
         self._tree = Tree(directory)
         self._file_name = f".secrets-{sha256(task_name.encode()).hexdigest()[:16]}.json"
         self.values: dict[str, str] = {}
-        """By the names that jobs write: `secret.NAME.KEY`."""
+        """The secret values, by the names that jobs use for them: `secret.NAME.KEY`."""
 
     def load(self) -> None:
-        """Take the values that an earlier agent has saved, if there are none yet."""
+        """Load the values that an earlier agent has saved, unless `values` is already filled."""
         with (
             suppress(OSError, msgspec.DecodeError, UnicodeError),
             self._tree.opened(self._tree.beside_secrets(self._file_name)) as descriptor,
@@ -90,7 +90,7 @@ class TaskSecrets:
         self.values = values
 
     def masked(self, text: str) -> str:
-        """Return a text without the values, even where it has cut, split or quoted one."""
+        """Return `text` with the secret values masked, even those it has cut, split or quoted."""
         values = sorted(filter(None, self.values.values()), key=len, reverse=True)
         if not values:
             return text

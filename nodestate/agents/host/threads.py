@@ -1,7 +1,7 @@
 """The threads on which the agent uses files, so that its event loop waits for no disk.
 
-A disk that hangs takes every thread that touches it. So each kind of work has threads of its
-own, and none uses `asyncio.to_thread`, whose threads kill tasks.
+A disk that hangs blocks every thread that touches it. So each kind of work has its own pool. None
+uses `asyncio.to_thread`, because that pool's threads must stay free to kill tasks.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 
 class Threads:
-    """A limited number of threads; further calls wait for their turn."""
+    """A pool with a limited number of threads; further calls wait for their turn."""
 
     def __init__(self, name: str, count_max: int) -> None:
         self._pool = ThreadPoolExecutor(count_max, name)
@@ -25,16 +25,20 @@ class Threads:
     def run(
         self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> asyncio.Future[T]:
-        """Call `work`. If that is cancelled, work that has begun goes on unobserved."""
+        """Run `work` on a thread. If the future is cancelled, work that has begun still goes on."""
         call = partial(work, *args, **kwargs)
-        # Through the loop: the lab's loop has no threads, and makes the call itself.
+        # Submit through the loop, because the test lab's loop has no threads and makes the call
+        # itself.
         loop = asyncio.get_running_loop()
         return loop.run_in_executor(self._pool, copy_context().run, call)
 
     async def finish(
         self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> T:
-        """Call `work`, and wait for its end even if cancelled, so that nothing overtakes it."""
+        """Run `work` on a thread, and wait for its end even if the caller is cancelled.
+
+        So nothing that the caller does next can overtake the work.
+        """
         working = self.run(work, *args, **kwargs)
         try:
             return await asyncio.shield(working)
@@ -44,7 +48,7 @@ class Threads:
 
     @asynccontextmanager
     async def exit_stack(self) -> AsyncIterator[ExitStack]:
-        """Yield a stack that is left on a thread: closing a file waits for the disk too."""
+        """Yield an `ExitStack` that is closed on a thread, since closing a file may block too."""
         opened = ExitStack()
         leave: Callable[..., bool | None] = opened.__exit__
         async with AsyncExitStack() as leaving:

@@ -1,9 +1,11 @@
-"""The one way into a directory that tasks can change. Every function blocks.
+"""Safe access to directories that tasks can change; the agent uses no other way into them.
 
-A task may swap any name between two system calls, and the agent may be root. So a path is
-opened one name at a time, relative to the directory before it. No link is followed, and no
-mount is entered but the agent's own for secrets. Nothing recurses, and a walk of any depth
-holds three descriptors. Failures are `OSError`, or `ValueError` for an impossible name.
+A task may replace any entry between two system calls, and the agent may be root. So a path is
+opened one component at a time, relative to the directory before it. No link is followed, and no
+mount is entered except the agent's own mounts for secrets. Nothing recurses, and a walk of any
+depth holds three descriptors.
+
+Every function blocks. Failures are `OSError`, or `ValueError` for an impossible name.
 """
 
 import errno
@@ -23,9 +25,10 @@ SHARED: Final = "alloc"
 SECRETS: Final = "secrets"
 LOGS: Final = (SHARED, "logs")
 IN_MEMORY: Final = ".memory"
-"""Beside the tasks' directories: the agent's own files that come and go with the secrets."""
+"""A tmpfs beside the tasks' directories, for those files of the agent that must vanish together
+with the secrets."""
 MADE_DEPTH_MAX: Final = 2048
-"""Names in a path that the agent creates; no system call would take a longer path."""
+"""The most components in a path that the agent creates; no system call would take a longer path."""
 SHOWN_MAX: Final = 512
 
 _CAREFULLY: Final = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY
@@ -35,7 +38,7 @@ _MOUNT_POINT: Final = "mount points are not crossed"
 
 
 class UnsafeEntryError(OSError):
-    """A name stands for a link, a special file or a mount point."""
+    """A directory entry is a link, a special file or a mount point, and so is not opened."""
 
     def __init__(self, name: str, reason: str, *, is_symlink: bool = False) -> None:
         super().__init__(reason)
@@ -55,7 +58,10 @@ class Access(NamedTuple):
 
 
 class Tree(NamedTuple):
-    """An allocation's directory; `parts` are the names on the way from there."""
+    """An allocation's directory, in which files are opened without following links.
+
+    The methods take a path as `parts`, its components below `root`.
+    """
 
     root: Path
 
@@ -63,7 +69,11 @@ class Tree(NamedTuple):
     def directory(
         self, parts: Sequence[str], make: Access | None = None
     ) -> Iterator[int]:
-        """Open a directory. With `make`, create those that are missing, and change no other."""
+        """Open a directory, and yield its descriptor.
+
+        With `make`, missing directories on the path are created with that access. Existing
+        directories are not changed.
+        """
         if make and len(parts) > MADE_DEPTH_MAX:
             raise OSError(f"a path has over {MADE_DEPTH_MAX} names (MADE_DEPTH_MAX)")
         descriptor = os.open(self.root, _DIRECTORY | _CAREFULLY)
@@ -85,7 +95,7 @@ class Tree(NamedTuple):
 
     @contextmanager
     def opened(self, parts: Sequence[str], flags: int = os.O_RDONLY) -> Iterator[int]:
-        """Open a directory, or a regular file that has no other name."""
+        """Open a directory, or a regular file without further hard links; yield its descriptor."""
         with self.directory(parts[:-1]) as outer:
             descriptor = _open(outer, parts[-1] if parts else ".", flags)
         try:
@@ -119,12 +129,13 @@ class Tree(NamedTuple):
                     os.unlink(new, dir_fd=outer)
 
     def beside_secrets(self, *parts: str) -> tuple[str, ...]:
-        """Return the place for a file of the agent that must go when the secrets go."""
+        """Return the path for a file of the agent that must vanish when the secrets do."""
         return (IN_MEMORY, *parts) if (self.root / IN_MEMORY).is_mount() else parts
 
 
 def is_among_logs(parts: Sequence[str]) -> bool:
-    return tuple(one.casefold() for one in parts[:2]) == LOGS  # as some disks compare
+    # Some file systems ignore case.
+    return tuple(one.casefold() for one in parts[:2]) == LOGS
 
 
 def _open(outer: int, name: str, flags: int, *, may_be_own: bool = False) -> int:
@@ -159,12 +170,18 @@ def _check_kind(name: str, status: os.stat_result) -> None:
 
 
 def remove_tree(path: Path) -> None:
-    """Remove all that can be removed, also if read-only; the error names the first rest."""
+    """Remove as much of a tree as possible, even read-only parts.
+
+    If anything is left, `OSError` names the first such entry.
+    """
     _walk(path, _remove_entry, lambda outer, name: os.rmdir(name, dir_fd=outer))
 
 
 def hand_over(path: Path, old_user: int, user: int, group: int) -> None:
-    """Give one user's files to another, the top last. Links of both kinds stay as they are."""
+    """Give the files that `old_user` owns in a tree to `user` and `group`, the top directory last.
+
+    Symbolic links, and files with hard links, keep their owner.
+    """
 
     def give(outer: int, name: str) -> None:
         descriptor = _open(outer, name, os.O_RDONLY)
@@ -183,7 +200,10 @@ def hand_over(path: Path, old_user: int, user: int, group: int) -> None:
 
 
 def bytes_below(path: Path, is_late: Callable[[], bool] = bool) -> int:
-    """Return the room that a tree takes on its own mount, as far as it can be read in time."""
+    """Return the disk space that a tree takes, without other mounts inside it.
+
+    Counting ends once `is_late()` is true, and skips what cannot be read.
+    """
     total = 0
 
     def count(outer: int, name: str) -> bool:
@@ -211,7 +231,12 @@ class _Level(NamedTuple):
 def _walk(
     path: Path, visit: Callable[[int, str], bool], leave: Callable[[int, str], None]
 ) -> None:
-    """Enter each entry for which `visit` is true. The first failure is raised at the end."""
+    """Walk a tree depth first, without recursion.
+
+    `visit` gets each entry, as its parent's descriptor and its name, and says whether to enter it.
+    `leave` gets each entered directory afterwards. The walk goes on if an entry fails, and the
+    first failure is raised at the end.
+    """
     try:
         here = os.open(path.parent, _DIRECTORY)
     except FileNotFoundError:
@@ -247,9 +272,9 @@ def _walk(
 
 
 def _remove_entry(outer: int, name: str) -> bool:
-    """Return true for a directory that has to be emptied first.
+    """Remove a file or an empty directory; return `True` for a directory to be emptied first.
 
-    A mount point is refused without a look at it, which would hang on a dead share.
+    A mount point fails in `rmdir`, before any `stat`, which would hang on a dead network share.
     """
     try:
         os.rmdir(name, dir_fd=outer)

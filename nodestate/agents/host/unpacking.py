@@ -26,18 +26,18 @@ from nodestate.portable import sync_all
 
 UNPACKED_BYTES_MAX: Final = 100 * 10**9
 FILES_MAX: Final = 4096
-"""Both are for one archive, and are Nomad's defaults."""
+"""Both limits apply to one archive, and are Nomad's defaults."""
 HEADER_BYTES_MAX: Final = 16 << 20
-"""All that an archive says about its files: Python reads it into memory."""
+"""Limit on all headers of an archive together, since Python reads them into memory."""
 DEPTH_MAX: Final = 64
-"""Names in a path. Each directory on the way is opened and synced."""
+"""The most components in a path. Each directory on the way is opened and synced."""
 WINDOW_BYTES_MAX: Final = 128 << 20
 """The memory that an xz or zstd stream may ask for: twice that of `xz -9`."""
 XZ_STATE_BYTES: Final = 1 << 20
-"""What xz needs besides its window."""
+"""The memory that xz needs besides its window."""
 PIECE_BYTES: Final = 1 << 18
 ZSTD_PIECE_BYTES: Final = 512
-"""What is decompressed at once: it grows to 16 MiB at most."""
+"""How much zstd input is decompressed at once. So much expands to 16 MiB at most."""
 SHOWN_MAX: Final = 128
 FILE_MODE: Final = 0o644
 DIRECTORY_MODE: Final = 0o755
@@ -60,15 +60,18 @@ _DAMAGED: Final = (
 )
 
 Parts = tuple[str, ...]
-"""The names on the way from the allocation's directory."""
+"""A path below the allocation's directory, as its components."""
 
 
 class ArtifactError(NodestateError):
-    """An artifact is not in place; another attempt may succeed."""
+    """An artifact could not be downloaded or unpacked; another attempt may succeed."""
 
 
 class Folder(NamedTuple):
-    """An allocation's directory, and who gets what is made in it; -1 is the agent."""
+    """An allocation's directory, into which artifacts are written.
+
+    `user` and `group` own what is created there; -1 stands for the agent's own.
+    """
 
     root: Path
     user: int = -1
@@ -76,7 +79,7 @@ class Folder(NamedTuple):
 
     @contextmanager
     def directory(self, parts: Parts, mode: int = DIRECTORY_MODE) -> Iterator[int]:
-        """Open a directory, and make it if need be; one that is there keeps its mode."""
+        """Open a directory, creating it if it is missing; an existing one keeps its mode."""
         if len(parts) > DEPTH_MAX:
             raise ArtifactError(f"a path has over {DEPTH_MAX} names (DEPTH_MAX)")
         if is_among_logs(parts):
@@ -115,7 +118,7 @@ class Folder(NamedTuple):
 
 
 def parts_of(name: str) -> Parts:
-    """Return the names of a path below some directory, even if it begins with a slash."""
+    """Split a path into components, ignoring a leading slash; raise `ArtifactError` for `..`."""
     if ".." in name.replace("\\", "/").split("/"):
         raise ArtifactError(f"entry contains '..': {_shown(name)}")
     return tuple(one for one in name.split("/") if one not in ("", "."))
@@ -144,7 +147,8 @@ def unpack(
 ) -> set[Parts]:
     """Unpack into a directory, or to one file; return the directories that were written.
 
-    Raises `ArtifactError` or `OSError`, also soon after `stop` is set; what is unpacked stays.
+    Raises `ArtifactError` or `OSError` on a failure, and `ArtifactError` soon after `stop` is set.
+    Files that are already unpacked then stay.
     """
     if not (is_one_file or archive.startswith(("tar", "zip"))):
         raise ArtifactError(f'a .{archive} file needs mode = "file"')
@@ -242,7 +246,7 @@ def _zip_entries(packed: Any) -> Iterator[_Entry]:
             if name.endswith("/"):
                 yield _Entry(name, mode or DIRECTORY_MODE, None)
                 continue
-            # Python decompresses the other methods without a bound, and Nomad not at all.
+            # Python decompresses other methods without a bound, and Nomad does not support them.
             is_usual = member.compress_type in (
                 zipfile.ZIP_STORED,
                 zipfile.ZIP_DEFLATED,
@@ -254,7 +258,7 @@ def _zip_entries(packed: Any) -> Iterator[_Entry]:
 
 
 class _StrictHeader(tarfile.TarInfo):
-    """Python takes a damaged header for the end of the archive."""
+    """A tar header that raises if it is damaged; `tarfile` would take it for the archive's end."""
 
     @classmethod
     @override
@@ -268,7 +272,7 @@ class _StrictHeader(tarfile.TarInfo):
 
 
 class _Watched:
-    """A file that ends the reading when asked to, or when headers take too much of it."""
+    """Wraps a file so that reads fail once `stop` is set, or headers exceed `HEADER_BYTES_MAX`."""
 
     def __init__(self, file: IO[bytes], stop: Event, is_in_header: bool = True) -> None:
         self._file = file
@@ -294,7 +298,7 @@ class _Watched:
 
 
 class _Zstandard:
-    """The library's own reader takes a frame that is cut off for a whole one."""
+    """A zstd reader that raises for a truncated frame, which the library's own reader accepts."""
 
     def __init__(self, packed: IO[bytes]) -> None:
         self._packed = packed
@@ -318,7 +322,7 @@ class _Zstandard:
 
 
 class _Xz:
-    """Python's own reader takes as much memory as a stream asks for, up to 4 GiB."""
+    """An xz reader with a memory limit; Python's own takes what a stream asks for, up to 4 GiB."""
 
     def __init__(self, packed: IO[bytes]) -> None:
         self._packed = packed

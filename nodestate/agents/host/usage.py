@@ -1,4 +1,4 @@
-"""What this machine and its tasks use, measured on request over a short interval."""
+"""Measures the resources that this machine and its tasks use, on request, over a short interval."""
 
 import asyncio
 import os
@@ -33,7 +33,10 @@ class _Sample(NamedTuple):
 async def measure_task(
     supervisor: int, core_mhz: int, clock: Clock, cgroup: str | None = None
 ) -> ResourceUsage:
-    """Return the use of a task: that of its cgroup, or of all descendants of its supervisor's pid."""
+    """Measure a task's CPU and memory, from its cgroup or else from its supervisor's descendants.
+
+    `supervisor` is the supervisor's pid.
+    """
     before = await asyncio.to_thread(_sample, supervisor, cgroup)
     began_s = clock.monotonic_s()
     await clock.sleep(INTERVAL_S)
