@@ -1,7 +1,8 @@
-"""A cgroup (v2) for each run of a `raw_exec` task: a scope of systemd, or else our own.
+"""Puts each run of a `raw_exec` task into its own cgroup (v2), to limit its CPU and memory.
 
-The scope has the CPU weight, and two children. Only `task` has the memory limit, so the
-process in `supervisor` takes nothing of the limit, and lives to record an OOM kill.
+The cgroup is a systemd scope; without systemd the agent creates it directly. The scope has the CPU
+weight, and two child cgroups, `supervisor` and `task`. Only `task` has the memory limit, so the
+supervisor uses none of that limit, and survives to record an OOM kill.
 """
 
 import asyncio
@@ -27,13 +28,14 @@ MHZ_PER_WEIGHT: Final = 10
 WEIGHT_MAX: Final = 10_000
 SCOPE_S_MAX: Final = 30.0
 AGENT_OOM_SCORE: Final = -900
-"""Supervisors inherit it. Tasks, and commands in tasks, go back to 0."""
+"""The agent's `oom_score_adj`, which supervisors inherit. Tasks, and commands in tasks, go back to
+0."""
 
 log = structlog.get_logger()
 
 
 class Cgroups:
-    """The cgroups of tasks, which are found by the tasks' directories."""
+    """Creates, finds and removes tasks' cgroups, whose names derive from the tasks' directories."""
 
     def __init__(self, root: Path | None = None) -> None:
         self._has_systemd = root is None and os.path.lexists("/run/systemd/system")
@@ -87,7 +89,8 @@ class Cgroups:
                 with suppress(OSError):  # the kernel may not account for swap
                     (scope / "task/memory.swap.max").write_text("0")
         except (OSError, RpcError) as error:
-            # As for a poststop task: systemd starts no scope while the machine shuts down.
+            # This happens to a poststop task, for example: systemd starts no scope while the
+            # machine shuts down.
             start.note(f"The task runs without limits: {str(error) or 'timed out'}")
             return ""
         return str(scope / "task")
@@ -143,7 +146,8 @@ def _controllers(cgroup: Path) -> frozenset[str]:
 
 
 def _pass_down(cgroup: Path) -> None:
-    # All or none: `cpu` alone would make a container's root, which has processes, threaded.
+    # Enable no controller unless `memory` is among them. `cpu` alone would turn a container's root
+    # cgroup, which has processes, into a threaded cgroup.
     names = " ".join(f"+{name}" for name in _controllers(cgroup))
     if "memory" in names:
         with suppress(OSError):

@@ -1,7 +1,8 @@
-"""Starts the agent's own programs, with a pipe for orders and a pipe for answers.
+"""Starts the agent's helper programs, with a pipe for orders and a pipe for answers.
 
-asyncio would start them on the event loop. But a new process first closes its copies of the
-agent's files, and on a share that hangs the parent waits for that.
+They are started on a thread, whereas asyncio would start them on the event loop. A new process
+first closes its copies of the agent's files, and the parent waits for that, which blocks if a
+network share hangs.
 """
 
 import asyncio
@@ -22,14 +23,14 @@ _STARTERS: Final = Threads("start", 4)
 
 
 class Child(NamedTuple):
-    """A program that ends when `orders`, its standard input, is closed."""
+    """A running helper program, which ends when `orders`, its standard input, is closed."""
 
     process: Popen[bytes]
     orders: asyncio.WriteTransport
     answers: asyncio.StreamReader
 
     async def end(self) -> int:
-        """Close the orders, and return the return code."""
+        """Close the program's input, wait for its end, and return its return code."""
         self.orders.close()
         await self.answers.read()
         return await reaped(self.process)
@@ -78,7 +79,7 @@ async def running_child(
 
 
 async def reaped(process: Popen[bytes]) -> int:
-    """Return the return code of a process that is ending."""
+    """Wait for a process that is about to end, and return its return code."""
     backoff = Backoff(REAP_PAUSE_S_MIN, REAP_PAUSE_S_MAX)
     while process.poll() is None:  # noqa: ASYNC110  a wait would take a thread
         await asyncio.sleep(backoff.next_pause_s())

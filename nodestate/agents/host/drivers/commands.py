@@ -1,7 +1,11 @@
-"""`alloc exec` and change scripts for every driver, and commands as processes of the machine.
+"""Runs commands in tasks, for `alloc exec` and for scripts.
 
-Nothing of a command outlives its caller, its task or the agent. Input and output move one
-piece at a time, so whoever does not read holds up only the other side of that one command.
+`relay_command` and `run_to_end` take a command of any driver. `executing` starts a command as a
+process of this machine.
+
+No process of a command outlives its caller, its task or the agent. The exception is in containers,
+where processes that an exited command has left behind are spared. Input and output move one piece
+at a time, so a side that does not read holds up only the other side of that one command.
 """
 
 import asyncio
@@ -39,7 +43,7 @@ STDERR: Final = 2
 
 
 class _Setting(TypedDict):
-    """What a command has of its task's `Launch`."""
+    """The fields of a task's `Launch` that a command needs."""
 
     environment: dict[str, str]
     directory: str
@@ -56,7 +60,10 @@ async def relay_command(
     *,
     has_tty: bool,
 ) -> None:
-    """Pass on a command's input, output and exit code; `RpcError` if it cannot run."""
+    """Run a command, and relay its input, output and exit code over a caller's stream.
+
+    Raises `RpcError` if the command cannot run.
+    """
 
     async def send(output: ExecOutput) -> None:
         await messages.send({"Payload": msgspec.json.encode(output)})
@@ -102,7 +109,10 @@ async def _feed(messages: MessageStream, command: Command, *, has_tty: bool) -> 
 
 
 async def run_to_end(command: Command, bytes_max: int = 0) -> bytes:
-    """Give a command no input; return the beginning of its output, or else of its errors."""
+    """Close a command's input, and read its output to the end.
+
+    Returns the first `bytes_max` of its stdout, or of its stderr if stdout is blank.
+    """
     kept = {STDOUT: b"", STDERR: b""}
     command.close_input()
     async for stream, data in command.output():
@@ -113,7 +123,7 @@ async def run_to_end(command: Command, bytes_max: int = 0) -> bytes:
 async def run_for_output(
     words: Sequence[str], environment: Mapping[str, str], bytes_max: int
 ) -> tuple[int, bytes]:
-    """Run a command of the agent's own; return its return code and its first output."""
+    """Run a command as the agent's user; return its return code and the start of its output."""
     setting = _Setting(
         environment=dict(environment), directory="/", user=None, group=None, groups=None
     )
@@ -130,7 +140,10 @@ class _Streams:
         self.outputs: dict[int, int] = {}
 
     def open(self, user: int | None, theirs: ExitStack, *, has_tty: bool) -> list[int]:
-        """Return the command's ends, which `theirs` closes."""
+        """Open the pipes or the terminal, and return the command's stdin, stdout and stderr.
+
+        The stack `theirs` closes those three descriptors.
+        """
         ends = []
         if has_tty:
             self.input, terminal = os.openpty()
@@ -165,7 +178,7 @@ class _Streams:
 
 
 class ProcessCommand:
-    """A command on the machine itself, under a `command_guard`."""
+    """A command that runs as a process of this machine, watched by a `command_guard` process."""
 
     def __init__(
         self,
@@ -199,14 +212,14 @@ class ProcessCommand:
     async def output(self) -> AsyncIterator[tuple[int, bytes]]:
         loop, outputs = asyncio.get_running_loop(), dict(self._streams.outputs)
         while outputs:
-            # Waiting comes first, so that endless output leaves the loop its turns.
+            # Wait before each read, so that endless output cannot starve the event loop.
             await _until_ready([*outputs.values()], loop.add_reader, loop.remove_reader)
             for stream, descriptor in list(outputs.items()):
                 try:
                     data = os.read(descriptor, PIECE_BYTES_MAX)
                 except BlockingIOError:
                     continue
-                except OSError:  # how a terminal ends
+                except OSError:  # a closed terminal raises in place of EOF
                     data = b""
                 if data:
                     yield stream, data
@@ -238,7 +251,7 @@ async def executing(
     has_tty: bool,
     cgroup: str | None = None,
 ) -> AsyncIterator[ProcessCommand]:
-    """Start a command as a process of the machine; nothing of it outlives the context."""
+    """Start a command as a process of the machine; leaving the context kills all its processes."""
     async with AsyncExitStack() as opened:
         streams = opened.enter_context(closing(_Streams()))
         try:

@@ -1,4 +1,7 @@
-"""What the agent asks of every driver. `jobspec.drivers` has what servers know of each."""
+"""The interface between the agent and its task drivers.
+
+`jobspec.drivers` has what the servers know of each driver.
+"""
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
@@ -17,7 +20,7 @@ class TemporaryLaunchError(NodestateError):
 
 
 class Start(NamedTuple):
-    """One run of a task, whose directories are ready."""
+    """What a driver needs to start or take up one run of a task, whose directories are ready."""
 
     assignment: Assignment
     task: Task
@@ -28,9 +31,9 @@ class Start(NamedTuple):
     until_stopped: Callable[[], Awaitable[None]]
     """Returns once the task is told to stop, so that a long start can be given up."""
     fail_run: Callable[[str], None]
-    """Has the run stopped in order, with this reason, and counted as a failure."""
+    """Asks for an orderly stop of the run, with the given reason. The stop counts as a failure."""
     run_id: str = ""
-    """The run that the record has as running in this boot, if any."""
+    """The id of the run that the allocation's record shows as running in this boot, if any."""
 
 
 class Exit(NamedTuple):
@@ -40,9 +43,10 @@ class Exit(NamedTuple):
     """The exit code, or the negative number of the signal that ended the run."""
     is_oom_killed: bool = False
     at_ns: int = 0
-    """When it ended; 0 for just now."""
+    """When the run ended; 0 for just now."""
     is_before_signal: bool = False
-    """The run was asked to stop, but had ended before a silent driver took the signal."""
+    """Whether the run was asked to stop, but ended by itself before the driver, which did not
+    answer, could take the signal."""
 
 
 class Fingerprint(NamedTuple):
@@ -66,64 +70,70 @@ class Command(Protocol):
     async def resize(self, height: int, width: int) -> None: ...
 
     def output(self) -> AsyncIterator[tuple[int, bytes]]:
-        """Yield each piece with its stream, 1 or 2, until the command has ended."""
+        """Yield the output as (1 for stdout or 2 for stderr, bytes), until the command ends."""
 
     def end(self) -> None:
         """Kill the command, so that `output` ends."""
 
     async def exit_code(self) -> int:
-        """Return the code as a shell gives it; call when the output has ended."""
+        """Return the exit code, or 128 + N after signal N; call when the output has ended."""
 
 
 class Run(Protocol):
-    """A task that has been started."""
+    """One execution of a task that has been started: a process or a container."""
 
     @property
     def id(self) -> str:
-        """Return a word that tells the run from the task's others, under every agent."""
+        """Return an id that differs from those of the task's other runs, and outlasts the agent."""
 
     @property
     def has_ended(self) -> bool:
-        """Say whether a run that was taken up had ended by then."""
+        """Say whether a run that an earlier agent left had already ended when it was found."""
 
     def send_signal(self, number: int) -> None: ...
 
     def ask_to_stop(self, number: int | None) -> None:
-        """Send the task's kill signal, or for `None` the driver's default; never kill."""
+        """Send the task's kill signal, or for `None` the driver's default. No `kill` follows."""
 
     def kill(self) -> None:
         """End the run, so that `wait` returns."""
 
     async def wait(self) -> Exit:
-        """Return only an end that was seen, however long the driver is silent."""
+        """Wait for the run's end, and return how it ended.
+
+        An end is never assumed just because the driver does not answer, however long that lasts.
+        """
 
     async def outwait_silence(self) -> bool:
-        """Return `False` if the driver answers, or else `True` once it does."""
+        """Wait until the driver answers, and say whether it failed to answer at first."""
 
     async def network_variables(self) -> Mapping[str, str]:
-        """Return `INNER_ADDRESS` and the like, if the driver gives tasks networks."""
+        """Return variables about the task's own network, such as `INNER_ADDRESS`, if it has one."""
 
     async def measure(self, core_mhz: int, clock: Clock) -> ResourceUsage: ...
 
     def executing(
         self, words: Sequence[str], launch: Launch, /, *, has_tty: bool
     ) -> AbstractAsyncContextManager[Command]:
-        """Start a command in the task; nothing of the command outlives the context."""
+        """Start a command in the task; leaving the context ends the command."""
 
 
 class Driver(Protocol):
-    """Runs tasks of one kind.
+    """Runs tasks of one kind, such as `raw_exec` or `docker`.
 
-    A run that has ended keeps its exit code for the next agent until its context is left
-    without an error; then nothing of the run is left. If tasks are kept, a run goes on
-    when its context is cancelled.
+    `running` and `taken_up` yield a run as a context. After the run has ended, its exit code stays
+    available to the next agent until that context is left without an error; then all of the run is
+    removed. If tasks are kept, a run goes on when its context is cancelled.
     """
 
     async def open(self) -> None:
         """Take a first look at the machine; only `fingerprint` is called before this returns."""
 
     def fingerprint(self) -> Fingerprint | None:
-        """Return `None` if the driver is not enabled, and only clears away old runs."""
+        """Return what the driver adds to the node's record.
+
+        A driver that is not enabled returns `None`, and only clears away old runs.
+        """
 
     async def watch(self) -> None:
         """Do the driver's upkeep until cancelled; a driver that has none returns."""
@@ -132,13 +142,14 @@ class Driver(Protocol):
         """Start a run; raises `LaunchError`, `TemporaryLaunchError` or `OSError`."""
 
     def taken_up(self, start: Start, /) -> AbstractAsyncContextManager[Run | None]:
-        """Take up the run that an earlier agent has left, ended or not.
+        """Find the task's run that an earlier agent has left, ended or not, and yield it.
 
-        After `None`, no process of the task is on the machine, whatever files were lost.
+        If the context yields `None`, no process of the task is on the machine, even if the agent's
+        files were lost.
         """
 
     async def allocation_ids(self) -> set[str] | None:
-        """Ask the machine which allocations have a run or its remains; `None` if unknown."""
+        """Return the ids of allocations that have a run here, or its remains; `None` if unknown."""
 
     async def release(self, allocation_id: str, /) -> None:
         """Stop what still runs of an allocation, and remove all that is left."""

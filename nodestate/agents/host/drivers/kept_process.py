@@ -1,10 +1,12 @@
-"""One run of a task whose supervisor outlives the agent, and how an agent finds it again.
+"""A kept `raw_exec` run, whose supervisor outlives the agent, and how the next agent finds it.
 
-A run is a folder with the three files that `supervisor` describes. They are opened before the
-supervisor is forked, so from its first instant it is the writer of `bell`. **A run is alive
-exactly while that FIFO has a writer**, and orders go through the other FIFO: no pid is trusted,
-and FIFOs, unlike Unix sockets, work under a path of any length. On Linux the files are
-opened through the supervisor's own descriptors, so a run outlasts the loss of its folder.
+A run has a folder with the three files that `supervisor` describes: the FIFO `orders` carries
+signals to the supervisor, the file `record` says what has happened to the task, and the FIFO `bell`
+announces each new line of the record. The files are opened before the supervisor is forked, so it
+is the writer of `bell` from its first instant. **A run is alive exactly while `bell` has a
+writer.** So no pid is trusted; and FIFOs, unlike Unix sockets, work under a path of any length. On
+Linux the files are opened through the supervisor's own descriptors, so a run outlasts the loss of
+its folder.
 
 The record begins with the line `boot ID`, which the agent writes.
 """
@@ -48,9 +50,10 @@ from nodestate.clock import Clock
 from nodestate.wire.agent_proxy import ResourceUsage
 
 RECORD_BYTES: Final = 2048
-"""Written before the start, so that the exit code finds room on a full disk."""
+"""The size to which the record is padded before the start, so that the exit code finds room on a
+full disk."""
 LOOK_EVERY_S: Final = 5.0
-"""macOS does not wake the reader of a FIFO when the last writer has gone."""
+"""How often `bell` is polled: macOS does not wake a FIFO's reader when the last writer has gone."""
 LOOK_AT_THE_END_S: Final = 0.02
 START_S_MAX: Final = 10.0
 """Longest wait for a supervisor that an earlier agent has only just started."""
@@ -72,7 +75,10 @@ async def running(
 
 
 class KeptProcess(Supervised):
-    """The agent's end of a run's files. `members` are the task's processes on the machine."""
+    """A run whose supervisor outlives the agent, and is reached through the run's three files.
+
+    `members` are the task's processes that were found on the machine.
+    """
 
     def __init__(
         self, directory: DataDirectory, key: TaskKey, members: Sequence[Member] = ()
@@ -90,7 +96,7 @@ class KeptProcess(Supervised):
         supervisors = [one for one in self._members if one.files]
         if supervisors:
             newest = max(supervisors, key=lambda one: one.process.create_time())
-            # It may have ended since the search.
+            # The supervisor may have ended since the search.
             with suppress(FileNotFoundError, PermissionError, ProcessLookupError):
                 opened.push(self._open(*newest.files))
                 self.session = newest.root
@@ -108,13 +114,18 @@ class KeptProcess(Supervised):
 
     @asynccontextmanager
     async def attached(self) -> AsyncIterator[None]:
-        """Afterwards a run that has ended is removed, and one that is alive goes on."""
+        """Keep the run's files open for the context.
+
+        On leaving, a run that has ended is removed, and a run that is alive goes on. After a
+        cancellation nothing is removed.
+        """
         async with WRITERS.exit_stack() as opened:
             await WRITERS.finish(self._open_files, opened)
             try:
                 yield
             except asyncio.CancelledError:
-                # It may have ended too, but only the next agent can still record how.
+                # Remove nothing: even if the run has ended, only the next agent can still record
+                # how.
                 if self._child is not None and self._child.poll() is None:
                     self._child.returncode = 0  # or `Popen` warns that it still runs
                 raise
@@ -125,7 +136,10 @@ class KeptProcess(Supervised):
             await self._remove_if_ended()
 
     async def start(self, launch: supervisor.Launch, confine: Confine) -> None:
-        """Return once the task runs. A supervisor that gets half a launch starts nothing."""
+        """Start the supervisor, send it the launch, and return once the task runs.
+
+        A supervisor that gets only part of a launch starts nothing.
+        """
         try:
             await WRITERS.finish(self._start_supervisor, launch)
             await confine(self.session)
@@ -170,9 +184,9 @@ class KeptProcess(Supervised):
             self._child.stdin.close()
 
     async def can_be_taken_up(self) -> bool:
-        """Say whether the task runs, or has come to an end of its own."""
+        """Say whether the task still runs, or has exited other than by a machine shutdown."""
         if self.session and any(one.root != self.session for one in self._members):
-            # A double, which an agent of an earlier release has lost sight of.
+            # The task runs twice: an agent of an earlier release has lost track of an older run.
             await READERS.run(kill_task, self._directory, self._key, self.session)
         with suppress(TimeoutError):  # a damaged record never says so
             async with asyncio.timeout(START_S_MAX):
@@ -221,7 +235,11 @@ class KeptProcess(Supervised):
         )
 
     def _read_bell(self) -> None:
-        """Call this before `_read_record`: the record of a supervisor that has ended is final."""
+        """Drain the FIFO `bell`, and note whether the supervisor is alive.
+
+        Call this before `_read_record`, so that the record of a supervisor that was found dead is
+        read in its final state.
+        """
         rung = b""
         try:
             while piece := os.read(self._bell, RECORD_BYTES):
@@ -238,14 +256,17 @@ class KeptProcess(Supervised):
         self._has_unread_lines = False
 
     async def _look(self) -> None:
-        """Go to the disk only for news that the bell lacks, so that an exit is always seen."""
+        """Read the bell, and read the record only if it may have lines that the bell did not carry.
+
+        So an exit is seen even while the disk hangs.
+        """
         self._read_bell()
         is_all_known = self._lines.keys() >= {"started", "exited"}
         if self._has_unread_lines and not is_all_known:
             await READERS.finish(self._read_record)
 
     async def _until(self, is_so: Callable[[], bool]) -> None:
-        """Wait for that, or for the end of the supervisor."""
+        """Wait until `is_so()` is true, or the supervisor has ended."""
         loop, rung = asyncio.get_running_loop(), asyncio.Event()
         await self._look()
         while self._is_alive and not is_so():
@@ -296,8 +317,11 @@ class KeptProcess(Supervised):
 
 
 def read_lines(record: bytes) -> dict[str, str]:
-    """Return the words of each kind of line, without the lines whose checksum is wrong."""
-    # A supervisor writes on at its offset, after zeros, if the file was cut.
+    """Parse a supervisor's record into the rest of each line, by the line's first word.
+
+    Lines with a wrong checksum are left out.
+    """
+    # If the file was truncated, the supervisor writes on at its old offset, after zero bytes.
     text = record.decode(errors="replace").replace("\0", "\n")
     lines = text.split("\n")[:-1]
     if summed := _SUMMED.findall(text):  # the first supervisors wrote no checksums
@@ -307,7 +331,10 @@ def read_lines(record: bytes) -> dict[str, str]:
 
 
 def _usable_files(folder: Path) -> tuple[Path, Path, Path]:
-    """Put the null device for what is lost: it reads as an empty record, and as a dead run."""
+    """Return the paths of a run's `orders`, `record` and `bell`, with /dev/null for lost files.
+
+    The null device reads as an empty record, and as the bell of a dead run.
+    """
     orders, record, bell = (folder / name for name in ("orders", "record", "bell"))
     null = Path(os.devnull)
     if not (orders.is_fifo() and bell.is_fifo()):
@@ -328,7 +355,10 @@ def _make_files(folder: Path) -> None:
 
 
 def _write_order(fifo: int, order: bytes) -> None:
-    """Prefer `splice`: a `write` sets the FIFO's time, and may wait for the disk's journal."""
+    """Write an order to a FIFO, with `splice` if possible.
+
+    A `write` updates the FIFO's modification time, and so may wait for the disk's journal.
+    """
     if sys.platform == "linux":
         with suppress(OSError), ExitStack() as opened:
             reading, writing = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)

@@ -1,4 +1,7 @@
-"""The driver `raw_exec`, and its runs that end with the agent."""
+"""The driver `raw_exec`, which runs tasks as processes of the machine.
+
+Runs that end with the agent are here too; those that outlive it are in `kept_process`.
+"""
 
 import asyncio
 import json
@@ -49,7 +52,10 @@ log = structlog.get_logger()
 
 
 class Processes:
-    """The driver `raw_exec`. It takes up kept runs even if it starts no new ones."""
+    """The driver `raw_exec`, which runs each task as a process under a supervisor.
+
+    Even if the driver is not enabled, it takes up the runs that an earlier agent has kept.
+    """
 
     def __init__(
         self,
@@ -63,7 +69,8 @@ class Processes:
         self._directory = directory
         self._is_enabled = is_enabled
         self._found: dict[TaskKey, list[Member]] = {}
-        """The last search of the machine, which is too slow to repeat for each task."""
+        """The result of the last search for tasks' processes, which is too slow to repeat for each
+        task."""
 
     async def open(self) -> None:
         if self._makes_cgroups:
@@ -152,7 +159,7 @@ class Processes:
 
 
 class TiedProcess(Supervised):
-    """A run whose supervisor is at the end of two pipes."""
+    """A run that ends with the agent, to which its supervisor is connected by two pipes."""
 
     has_ended = False
 

@@ -1,9 +1,9 @@
-"""Supervisors' sessions, and the search for the processes of tasks on the machine.
+"""Finds and kills the processes of `raw_exec` tasks, and has the base class of their runs.
 
-Files get lost and pids are used again, so neither decides alone what is killed. A process
-belongs to a task if it descends from the task's supervisor, or from a process whose
-environment names the task's directory. So a process can survive a killed supervisor if it
-has cleared its environment, and has left the session or the task's directory.
+Each task's supervisor leads its own Unix session. Files get lost and pids are reused, so neither
+alone decides what is killed. A process belongs to a task if it descends from the task's supervisor,
+or from a process whose environment names the task's directory. So a process can survive a killed
+supervisor if it has cleared its environment, and has left the session or the task's directory.
 """
 
 import asyncio
@@ -28,25 +28,30 @@ from nodestate.agents.host.launch import folder_variables
 
 SUPERVISOR: Final = (sys.executable, "-P", "-S", supervisor.__file__)
 KEPT_SESSION: Final = b"kept"
-"""Marks a kept supervisor in `sessions`. Releases that keep no tasks kill it all the same,
-and so start no double of its task."""
+"""The content of a kept supervisor's file in the directory `sessions`. Releases that cannot keep
+tasks kill such a supervisor all the same, and so do not run its task twice."""
 KILL_ROUNDS_MAX: Final = 100
 KILL_ROUND_S: Final = 0.05
 
 _MARK: Final = "NOMAD_SECRETS_DIR"
-"""Tasks of all releases have it, and jobs have no reason to set it."""
+"""The environment variable by which a task's processes are recognised. Tasks of all releases have
+it, and jobs have no reason to set it."""
 _TASK: Final = r"([0-9a-f-]{36})/([^./][^/]*)"
 _SECRETS: Final = re.compile(rf"(.*)/alloc/{_TASK}/secrets")
 _RECORD: Final = re.compile(rf"(.*)/kept/{_TASK}/record(?: \(deleted\))?")
 
 Confine = Callable[[int], Awaitable[None]]
-"""Takes the pid of a supervisor that waits for its launch, and adds the launch's cgroup."""
+"""Takes the pid of a supervisor that waits for its launch. If tasks get cgroups, it creates one and
+adds it to the launch."""
 TaskKey = tuple[str, str]
 """The id of an allocation, and the name of a task."""
 
 
 class Supervised(ABC):
-    """A run under a supervisor, whose pid is `session`; 0 unless that is certain."""
+    """The base class of `raw_exec` runs, each of which has a supervisor process.
+
+    `session` is the supervisor's pid, or 0 if that pid is not known for certain.
+    """
 
     session = 0
     cgroup: str | None = None
@@ -79,14 +84,17 @@ class Supervised(ABC):
                 asyncio.get_running_loop().run_in_executor(None, _kill_below, parent)
 
     def thaw(self) -> None:
-        """Have a supervisor that was sent SIGSTOP read its orders."""
+        """Send SIGCONT to the supervisor, so that it reads its orders even after a SIGSTOP."""
         if self.session:
             with suppress(OSError):
                 os.kill(self.session, signal.SIGCONT)
 
 
 class Member(NamedTuple):
-    """A process of a task. `root` is the pid of its first ancestor that is one too."""
+    """A process that belongs to a task.
+
+    `root` is the pid of the topmost process of the same task that it descends from, or its own pid.
+    """
 
     process: psutil.Process
     root: int
@@ -95,12 +103,12 @@ class Member(NamedTuple):
 
 
 def marked_environment(launch: supervisor.Launch) -> dict[str, str]:
-    """Return the environment for a supervisor."""
+    """Return a supervisor's environment: the agent's own, and the variable that names the task."""
     return os.environ | {_MARK: folder_variables(Path(launch["directory"]))[_MARK]}
 
 
 def find_tasks(directory: DataDirectory) -> dict[TaskKey, list[Member]]:
-    """Return the processes of this data directory's tasks, with supervisors. Blocks."""
+    """Return the processes of each task of this data directory, supervisors included. Blocks."""
     children = defaultdict[int, list[psutil.Process]](list)
     pids = set(psutil.pids()) - {0, os.getpid()}  # a task may have started the agent
     for pid in pids:
@@ -123,7 +131,8 @@ def find_tasks(directory: DataDirectory) -> dict[TaskKey, list[Member]]:
             elif key is None:
                 key, root = _marked_task(process, directory), process.pid
                 if key and record and not (directory.allocations / key[0]).exists():
-                    moved_away.add(key[0])  # with the directory that had our path
+                    # The task belongs to a data directory that was moved away from our path.
+                    moved_away.add(key[0])
             if key is not None:
                 own_files = files if root == process.pid else ()
                 found.setdefault(key, []).append(Member(process, root, own_files))
@@ -134,7 +143,10 @@ def find_tasks(directory: DataDirectory) -> dict[TaskKey, list[Member]]:
 def _files_of_supervisor(
     process: psutil.Process,
 ) -> tuple[tuple[Path, ...], re.Match[str] | None]:
-    """Return the open files of a kept supervisor, and where its record is or was."""
+    """Return a kept supervisor's three open files, and the match of its record's path.
+
+    For any other process, return `((), None)`.
+    """
     with suppress(OSError, psutil.Error):
         match process.cmdline() if os.getsid(process.pid) == process.pid else []:
             case [_, "-P", "-S", program, orders, record, bell, *_] if (
@@ -152,7 +164,8 @@ def _marked_task(process: psutil.Process, directory: DataDirectory) -> TaskKey |
         named = _SECRETS.fullmatch(process.environ().get(_MARK, ""))
         if not (named and _is_ours(named[1], process, directory)):
             return None
-        # Not an operator's shell with a task's variables, nor a child of an agent with them.
+        # Leave out an operator's shell that has a task's variables, and the children of an agent
+        # that has them.
         if not _has_terminal(process) and named[0] != os.environ.get(_MARK):
             return named[2], named[3]
     return None
@@ -167,7 +180,10 @@ def _has_terminal(process: psutil.Process) -> bool:
 
 
 def _is_ours(path: str, process: psutil.Process, directory: DataDirectory) -> bool:
-    """Check a data directory as the process sees it: a container may have the same path."""
+    """Say whether `path`, as the process sees it, is this agent's data directory.
+
+    A container may have another directory at the same path.
+    """
     root = f"/proc/{process.pid}/root" if psutil.LINUX else ""
     with suppress(OSError):
         return path == str(directory.path) and directory.path.samefile(root + path)
@@ -194,9 +210,9 @@ def kill_session(
 ) -> None:
     """Kill what is left in a dead supervisor's session, whatever its environment.
 
-    The id may be another session's by now. So a member must work in the given directory,
-    or write to one of the task's pipes, which are named by their inodes. `None` is
-    for a supervisor that has ended just now.
+    The id may be another session's by now. So the session is killed only if one of its processes
+    has its working directory in `working_in`, or writes to one of the task's `pipes`, which are
+    given by their inodes. Pass `None` to skip that test for a supervisor that has only just ended.
     """
 
     def members() -> list[psutil.Process]:
@@ -229,7 +245,7 @@ def _kill_below(parent: psutil.Process) -> None:
 
 
 def _kill(find: Callable[[], list[psutil.Process]]) -> None:
-    """Kill repeatedly until none is left, since a process may fork meanwhile."""
+    """Kill the processes that `find` returns, in rounds, since a process may fork meanwhile."""
     found: set[psutil.Process] = set()
     for _ in range(KILL_ROUNDS_MAX):
         # A process that is ending shows no environment, and still has its ports.
