@@ -1,6 +1,6 @@
-"""A command in a running container: one of `alloc exec`, or a template's script.
+"""Runs a command in a running container, for `alloc exec` or for a script.
 
-Docker cannot kill such a command, so the agent does, by the pid that Docker names.
+Docker cannot kill such a command, so the agent kills it, by the pid that Docker reports.
 """
 
 import asyncio
@@ -68,7 +68,10 @@ class ContainerCommand:
         )
 
     async def kill(self) -> None:
-        """Spare what a command that has exited has left: a script may restart a daemon."""
+        """Kill the command and its processes, unless the command has exited already.
+
+        Processes that an exited command has left behind are spared: a script may restart a daemon.
+        """
         with suppress(EngineError, TimeoutError):
             async with asyncio.timeout(KILL_S_MAX):
                 state = await self.until_started()
@@ -93,7 +96,7 @@ class ContainerCommand:
         except TimeoutError:
             raise EngineError("Docker does not say what became of it") from None
         except EngineError as error:
-            if error.is_missing:  # with its container
+            if error.is_missing:  # it was removed with its container
                 return {"ExitCode": KILLED}
             raise
 
@@ -107,7 +110,11 @@ async def executing(
     *,
     has_tty: bool,
 ) -> AsyncIterator[ContainerCommand]:
-    """Start a command under `starting`: Docker starts none in a paused container."""
+    """Start a command in a container; leaving the context kills the command if it still runs.
+
+    The start holds the lock `starting`. While another task holds that lock the container may be
+    paused, and Docker starts no command in a paused container.
+    """
     body = dict.fromkeys(("AttachStdin", "AttachStdout", "AttachStderr"), True)
     with _as_rpc_error(), closing(Attachment(has_tty=has_tty)) as streams:
         async with AsyncExitStack() as ending:
@@ -134,7 +141,8 @@ def _kill_session(session: int, container: str) -> None:
             with suppress(OSError, psutil.Error):
                 if os.getsid(pid) != session or (one := psutil.Process(pid)) in found:
                     continue
-                # If the daemon is in another namespace, the pid is a stranger's here.
+                # If the daemon is in another pid namespace, the pid means an unrelated process
+                # here.
                 if container.encode() in Path(f"/proc/{pid}/cgroup").read_bytes():
                     found |= {one, *one.children(recursive=True)}
         if found <= killed:

@@ -36,10 +36,14 @@ T = TypeVar("T")
 
 
 class Container:
-    """It counts as running until Docker tells of its end, however long Docker is silent.
+    """One run of a Docker task: a started container. Implements `interface.Run`.
 
-    While another task holds `starting`, this container may be paused and must stay so.
-    Docker resumes a container that is sent a signal.
+    The container counts as running until Docker reports its end, however long Docker does not
+    answer.
+
+    `starting` is the lock under which the allocation's containers start. While another task holds
+    it, this container may be paused and must stay so. Docker resumes a container that is sent a
+    signal, so signals wait for the lock.
     """
 
     def __init__(
@@ -125,11 +129,11 @@ class Container:
     def executing(
         self, words: Sequence[str], _: Launch, /, *, has_tty: bool
     ) -> AbstractAsyncContextManager[ContainerCommand]:
-        """Start a command inside, as its user and in its directory and environment."""
+        """Start a command in the container, with the container's user, directory and variables."""
         return executing(self._engine, self.id, self._starting, words, has_tty=has_tty)
 
     async def close(self) -> None:
-        """End the calls about it; the container stays as it is."""
+        """Cancel all pending calls to Docker for this run; the container stays as it is."""
         for call in self._calls:
             call.cancel()
         await asyncio.gather(*self._calls, return_exceptions=True)
@@ -151,7 +155,7 @@ class Container:
             await self._engine.call("POST", f"{self._path}/kill", signal=name)
 
     async def _ask_to_stop(self, number: int | None) -> float:
-        """Return the time at which Docker has taken or refused the signal."""
+        """Send the stop signal; return the monotonic time when Docker accepted or refused it."""
 
         async def ask() -> None:
             shown = await self._engine.call("GET", f"{self._path}/json")
@@ -172,7 +176,8 @@ class Container:
             # The kill timeout counts from when Docker has taken the signal.
             due_s = await self._asking + self._start.launch["kill_timeout_s"]
             await self._clock.sleep(due_s - self._clock.monotonic_s())
-        # Not under `starting`: a killed container makes no link.
+        # No need to hold `starting`: a killed container cannot create a symbolic link while another
+        # container starts.
         await self._insist(partial(self._engine.call, "POST", f"{self._path}/kill"))
 
     async def _resume(self) -> None:
@@ -182,7 +187,7 @@ class Container:
                 await self._engine.call("POST", f"{self._path}/unpause")
 
     async def _insist(self, call: Callable[[], Awaitable[object]]) -> None:
-        """Repeat a call until Docker has taken it, or the run is closed."""
+        """Repeat a call until it succeeds, or until `close` cancels it."""
         while True:
             with suppress(EngineError):
                 await call()
@@ -190,7 +195,10 @@ class Container:
             await self._clock.sleep(RETRY_S)
 
     async def _end_with_bridge(self) -> None:
-        """Fail the run when its bridge ends: only a new container can join another."""
+        """Fail the run when the container that holds its group's bridge network ends.
+
+        The task needs a restart then, because only a new container can join a new network.
+        """
         network, config = shared_network(self._start), self._start.task.config or {}
         if not network or network.mode != "bridge" or config.get("network_mode"):
             return
@@ -229,10 +237,10 @@ class Container:
             await self._clock.sleep(RETRY_S)
 
     async def _was_cut_short(self, shown: dict[str, Any]) -> bool:
-        """Say whether the daemon's own end may be what has ended the container.
+        """Say whether a shutdown of the Docker daemon may be what ended the container.
 
-        A daemon that is told to stop takes no new connection before it stops containers.
-        So only a later daemon can tell us of such an exit.
+        A daemon that is told to stop refuses new connections before it stops containers. So only a
+        daemon that was started later can report such an exit.
         """
         made_under = shown["Config"]["Labels"].get(DAEMON_LABEL)
         if not made_under or made_under == await self._engine.start_id():
@@ -240,7 +248,10 @@ class Container:
         return not (await self._engine.call("GET", "/info")).get("LiveRestoreEnabled")
 
     async def _copy_output(self, exiting: asyncio.Task[Exit]) -> None:
-        """Follow the output, and read once more at the end: following may miss last lines."""
+        """Copy the container's output to the task's log files until the container exits.
+
+        The output is read once more after the exit, since following it may miss the last lines.
+        """
         if not self._start.launch["logs"]:
             return
         log = await WRITERS.run(ContainerLog, self._start.launch, self.id)
@@ -258,7 +269,7 @@ class Container:
 
 
 async def answered(call: Callable[[], Awaitable[T]], clock: Clock) -> T:
-    """Repeat a call until Docker answers or refuses it. A cancelled task tries once."""
+    """Repeat a call until Docker answers or refuses it; do not repeat it while being cancelled."""
     while True:
         try:
             return await call()
@@ -269,7 +280,7 @@ async def answered(call: Callable[[], Awaitable[T]], clock: Clock) -> T:
 
 
 async def first_of(wanted: asyncio.Task[Any], other: Awaitable[object]) -> bool:
-    """Wait for either, and say whether `wanted` is done; `other` is cancelled."""
+    """Wait until `wanted` or `other` is done; cancel `other`, and say whether `wanted` is done."""
     waiting = asyncio.ensure_future(other)
     try:
         await asyncio.wait([wanted, waiting], return_when=asyncio.FIRST_COMPLETED)
@@ -279,7 +290,7 @@ async def first_of(wanted: asyncio.Task[Any], other: Awaitable[object]) -> bool:
 
 
 def _usage(stats: dict[str, Any], core_mhz: int) -> ResourceUsage:
-    """Read Docker's two samples, of either version of cgroups."""
+    """Compute a container's resource usage from Docker's stats, under cgroups v1 or v2."""
     now, before = (stats.get(key) or {} for key in ("cpu_stats", "precpu_stats"))
     all_cores_ns = now.get("system_cpu_usage", 0) - before.get("system_cpu_usage", 0)
 

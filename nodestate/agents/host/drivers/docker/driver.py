@@ -1,7 +1,8 @@
 """The driver `docker`: starts containers, watches the daemon, and removes what is left.
 
-A container is this agent's only if it is of the node or of its data directory, and a label
-has the container's own name: an image that somebody commits inherits the labels.
+The agent takes a container for its own only if the container belongs to this node or to this data
+directory, and one of its labels has the container's own name. The name is checked because an image
+that somebody commits from a container inherits that container's labels.
 """
 
 import asyncio
@@ -57,7 +58,8 @@ from nodestate.jobspec.features import VOLUMES
 CHECK_EVERY_S: Final = 5.0
 CHECK_S_MAX: Final = 10.0
 START_S_MAX: Final = 300.0
-"""How long a start that has run nothing waits for a silent daemon before it fails."""
+"""How long a start waits for a daemon that does not answer, and then fails. This applies only while
+the container has certainly not been started."""
 NODE_LABEL: Final = "nodestate.node_id"
 NAME_LABEL: Final = "nodestate.container"
 DIRECTORY_LABEL: Final = "nodestate.data_dir"
@@ -70,14 +72,14 @@ log = structlog.get_logger()
 
 
 class Docker:
-    """The containers of one node."""
+    """The driver `docker`, which runs this node's tasks as containers."""
 
     def __init__(
         self, spec: DockerSpec, directory: DataDirectory, clock: Clock
     ) -> None:
         self.name_server: Callable[[], Awaitable[str]] | None = None
         self._version = ""
-        """That of the daemon; empty while it does not answer."""
+        """The daemon's version; empty while the daemon does not answer."""
         self._lack = ""
         self._spec = spec
         self._directory = directory
@@ -154,7 +156,8 @@ class Docker:
             except EngineError as error:
                 failure = TemporaryLaunchError(f"Failed to start container: {error}")
                 if has_waited and "port is already allocated" in str(error):
-                    # A daemon that dies in a start never frees the port. Get another.
+                    # A daemon that dies during a start never frees the port. So fail without a
+                    # restart: a replacement can get another port.
                     raise LaunchError(str(failure)) from None
                 if error.status or self._clock.monotonic_s() >= until_s:
                     raise failure from None
@@ -201,7 +204,11 @@ class Docker:
         return found if found and await self._was_started(found["Id"]) else None
 
     async def _was_started(self, id_: str) -> bool:
-        """Unlike a list, this waits for a start that the daemon is still working on."""
+        """Say whether a container was ever started.
+
+        Unlike listing containers, inspecting one waits for a start that the daemon is still working
+        on.
+        """
         shown = await self._engine.call_if_there("GET", f"/containers/{id_}/json")
         return shown is not None and shown["State"]["Status"] != "created"
 
@@ -286,7 +293,11 @@ class Docker:
         return id_
 
     async def _start_once(self, id_: str) -> None:
-        """Without an answer the task may run, or have finished. Only Docker can tell."""
+        """Start a container, and never start it twice.
+
+        If the call gets no answer, the task may be running or may have finished. So wait until
+        Docker can say whether the container was started.
+        """
         try:
             await self._engine.call("POST", f"/containers/{id_}/start")
         except EngineError as error:
@@ -298,11 +309,13 @@ class Docker:
     async def _unchanging(
         self, start: Start, paths: Sequence[Path]
     ) -> AsyncIterator[None]:
-        """Pause the allocation's containers that could put a link on the way to a path.
+        """Temporarily pause the allocation's containers that could put a symlink into `paths`.
 
-        Docker follows links when it starts a container, which is later than our check.
-        A bind's source says nothing of where it leads now: folders can be renamed. Only
-        this is certain: no usual bind, such as `/local`, is above another container's.
+        Docker follows symbolic links when it starts a container, which is after our check for them.
+        A bind mount's source path does not say which directory the mount has now, since directories
+        can be renamed. The only certainty is that no standard bind mount, such as `/local`, is
+        above a standard one of another container. So every running container with a writable bind
+        mount is paused, unless its writable mounts and `paths` are only the standard ones.
         """
         usual = set(IN_A_CONTAINER.values())
         harmless = usual if len(paths) == len(usual) else set()
@@ -317,7 +330,7 @@ class Docker:
 
     async def _pause(self, start: Start, id_: str) -> None:
         try:
-            # A pause that was given up could take effect after its `_unpause`.
+            # No time limit: a pause that timed out could still take effect after its `_unpause`.
             await self._engine.call("POST", f"/containers/{id_}/pause", wait_s_max=None)
         except EngineError:  # no matter if it has just ended
             found = await self._own(start.assignment.id)
@@ -340,7 +353,7 @@ class Docker:
     # Our containers
 
     async def _reaches_node(self, network: str) -> bool:
-        """Say whether the node's name server would hear and answer a container."""
+        """Say whether a container on this Docker network can use the node's name server."""
         network = "bridge" if network in ("", "default") else network
         if not _PLAIN_NAME.fullmatch(network):  # such as container:NAME
             return False
@@ -400,7 +413,8 @@ class Docker:
             return True
         if DIRECTORY_LABEL in labels:
             return bool(labels[DIRECTORY_LABEL] == str(self._directory.path))
-        # Made by 0.3.0. A bridge's holder has no binds, and is known by its siblings.
+        # Release 0.3.0 set no directory label, so go by the container's bind mounts. A network
+        # holder has none, and is recognised through the other containers of its allocation.
         shared = self._directory.allocations / _allocation_of(container) / SHARED
         sources = {one.get("Source") for one in container["Mounts"] or ()}
         return str(shared) in sources or await READERS.run(
@@ -412,7 +426,7 @@ class Docker:
         return next((one for one in found if f"/{name}" in one["Names"]), None)
 
     async def _remove(self, id_: str) -> None:
-        """Stop a container in its own way, and remove it with its anonymous volumes."""
+        """Stop a container by its own signal and timeout; remove it with its anonymous volumes."""
         path = f"/containers/{id_}"
         try:
             shown = await self._engine.call(
@@ -432,7 +446,7 @@ class Docker:
                 raise
 
     async def _try_to_remove(self, id_: str) -> None:
-        """Remove a container, or leave that to the next check."""
+        """Remove a container; after a failure, leave it for `_remove_leftovers` to try again."""
         try:
             await self._remove(id_)
         except EngineError as error:
@@ -455,7 +469,10 @@ def _name_of(start: Start) -> str:
 
 
 def _open_to_all_users(own: Path) -> None:
-    """Let the image's user write, whoever that is; `own` keeps the node's users out."""
+    """Make the task's directories writable for any user, since the image's user is unknown.
+
+    The task's top directory, `own`, stays closed, and so keeps the node's users out.
+    """
     modes = {(own.name, "local"): 0o777, (own.name, SECRETS): 0o777, (SHARED,): 0o1777}
     modes |= {(SHARED, "data"): 0o777, (SHARED, "tmp"): 0o777}
     for parts, mode in modes.items():

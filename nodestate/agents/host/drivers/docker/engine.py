@@ -1,4 +1,4 @@
-"""The calls of Docker's Engine API that the agent makes. Every failure is an `EngineError`."""
+"""A small client for Docker's Engine API. Every failed call raises `EngineError`."""
 
 import asyncio
 import json
@@ -21,10 +21,11 @@ from nodestate.jobspec.docker_config import Auth
 
 DEFAULT_HOST: Final = "unix:///var/run/docker.sock"
 CALL_S_MAX: Final = 120.0
-"""Creating a container may copy its whole image."""
+"""The default time limit of a call. It is long, since creating a container may copy its whole
+image."""
 ANSWER_BYTES_MAX: Final = 32 << 20
 FRAME_BYTES_MAX: Final = 1 << 20
-"""Docker cuts lines of output at 16 KiB."""
+"""The largest frame of output that is accepted. Docker itself cuts lines of output at 16 KiB."""
 PIECE_BYTES_MAX: Final = 32 << 10
 HEAD_BYTES_MAX: Final = 16 << 10
 
@@ -36,7 +37,7 @@ class _Refusal(msgspec.Struct):
 
 
 class EngineError(NodestateError):
-    """Docker has refused a call; `status` is 0 if it gave no whole answer."""
+    """A call to Docker has failed. `status` is the HTTP status, or 0 without a complete answer."""
 
     def __init__(self, text: str, status: int = 0) -> None:
         super().__init__(text)
@@ -60,9 +61,10 @@ def host_of(environment: Mapping[str, str]) -> str:
 
 
 class Attachment:
-    """The streams of a command, on a connection that is no longer HTTP.
+    """The input and output of a command in a container, on a connection upgraded from HTTP.
 
-    A bare socket: after a failed write, asyncio's streams drop output that is still unread.
+    This uses a bare socket, because after a failed write asyncio's streams drop output that is
+    still unread.
     """
 
     def __init__(self, *, has_tty: bool) -> None:
@@ -84,7 +86,7 @@ class Attachment:
             raise EngineError(f"API error ({status.decode(errors='replace')})")
 
     async def output(self) -> AsyncIterator[tuple[int, bytes]]:
-        """Yield (1 or 2 for the stream, text); a terminal has only the first stream."""
+        """Yield (1 for stdout or 2 for stderr, bytes); a terminal has only stdout."""
         while True:
             if self.has_tty:
                 frames, self._rest = [(1, self._rest)], b""
@@ -105,7 +107,7 @@ class Attachment:
         self._shut(socket.SHUT_WR)
 
     def end(self) -> None:
-        """Have the output end after what has arrived."""
+        """Shut the connection down, so that `output` ends after the bytes that have arrived."""
         self._shut(socket.SHUT_RDWR)
 
     def close(self) -> None:
@@ -119,7 +121,7 @@ class Attachment:
 
     async def _read(self) -> bool:
         assert self._socket is not None
-        await asyncio.sleep(0)  # endless output leaves the loop its turns
+        await asyncio.sleep(0)  # so that endless output cannot starve the loop
         loop = asyncio.get_running_loop()
         try:
             piece = await loop.sock_recv(self._socket, PIECE_BYTES_MAX)
@@ -130,7 +132,7 @@ class Attachment:
 
 
 class Engine:
-    """One daemon. Paths name no version, so each daemon answers in its own."""
+    """A client of one Docker daemon. Paths name no API version, so the daemon uses its own."""
 
     def __init__(self, host: str) -> None:
         scheme, _, place = host.partition("://")
@@ -146,14 +148,14 @@ class Engine:
         wait_s_max: float | None = CALL_S_MAX,
         **query: str,
     ) -> Any:
-        """Return the JSON of the answer, `None` if that is empty."""
+        """Make a call, and return the answer's decoded JSON, or `None` if its body is empty."""
         async with self._answer(
             method, path, wait_s_max, json=body, params=query
         ) as answer:
             return json.loads(await _whole(answer) or b"null")
 
     async def call_if_there(self, method: str, path: str) -> Any:
-        """Return `None` if Docker does not have what the path names."""
+        """Make a call like `call`, but return `None` if Docker answers 404."""
         try:
             return await self.call(method, path)
         except EngineError as error:
@@ -168,7 +170,7 @@ class Engine:
         raise EngineError("what answers at DOCKER_HOST is not Docker")
 
     async def lack(self, wait_s_max: float) -> str:
-        """Say what the daemon does not do for its containers; "" if nothing is known."""
+        """Return a warning about the daemon's known shortcomings, or `""` if none is known."""
         ask = partial(self.call, "GET", wait_s_max=wait_s_max)
         lacks = []
         with suppress(EngineError, AttributeError):  # the answer may be no object
@@ -212,7 +214,7 @@ class Engine:
     async def output(
         self, container: str, since_s: int, *, follow: bool
     ) -> AsyncIterator[list[tuple[int, bytes]]]:
-        """Yield output in batches of (1 or 2 for the stream, time and text)."""
+        """Yield a container's log in batches of (1 for stdout or 2 for stderr, stamped line)."""
         query = {"stdout": 1, "stderr": 1, "timestamps": 1, "follow": int(follow)}
         query["since"] = since_s
         path, rest = f"/containers/{container}/logs", b""
@@ -222,7 +224,11 @@ class Engine:
                 yield frames
 
     async def attach(self, path: str, streams: Attachment) -> None:
-        """Start a command. aiohttp has no way to close only the input of a connection."""
+        """Start a command in a container, and connect `streams` to it.
+
+        The request is written by hand, because aiohttp cannot close only the sending side of a
+        connection.
+        """
         body = json.dumps({"Tty": streams.has_tty})
         head = (
             f"POST {path} HTTP/1.1\r\nHost: docker\r\n"
@@ -251,7 +257,10 @@ class Engine:
     async def _answer(
         self, method: str, path: str, wait_s_max: float | None, **more: Any
     ) -> AsyncIterator[aiohttp.ClientResponse]:
-        """Make a call on a connection of its own, which no restart of Docker has broken."""
+        """Make a call, and yield the response.
+
+        Each call has a new connection, since a restart of Docker would break a pooled one.
+        """
         connector = (
             aiohttp.UnixConnector(self._socket)
             if self._socket

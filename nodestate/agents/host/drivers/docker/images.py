@@ -1,6 +1,7 @@
 """Pulls images, and removes those that this agent has pulled once nothing uses them.
 
-In doubt an image stays: one that `images.json` does not list is somebody else's.
+When in doubt, an image stays: an image that the agent's `images.json` does not list is taken to be
+somebody else's.
 """
 
 import asyncio
@@ -26,13 +27,14 @@ log = structlog.get_logger()
 
 class _Saved(msgspec.Struct):
     pulled: dict[str, set[str]] = {}
-    """By the id of an image that a pull has brought: the tags that came with it."""
+    """The images that this agent has pulled: for each image id, the tags that the pull added."""
     used: dict[str, dict[str, str]] = {}
-    """By allocation and reference: an image's id. A task that restarts has no container."""
+    """The ids of the images in use, by allocation id and image reference. Docker's containers would
+    not show every use, since a task has no container while it restarts."""
 
 
 class Images:
-    """The images of one node."""
+    """Pulls the images for this node's tasks, tracks their use, and removes unused ones."""
 
     def __init__(self, engine: Engine, path: Path, clock: Clock) -> None:
         self._engine = engine
@@ -53,7 +55,10 @@ class Images:
             await self._save()
 
     async def get(self, start: Start, config: DockerConfig) -> str:
-        """Return the reference of an image that Docker has. As in Nomad, `latest` is pulled."""
+        """Pull a task's image if necessary, and return its reference.
+
+        As in Nomad, an image with the tag `latest` is always pulled.
+        """
         name, tag = split_image(config.image)
         reference = f"{name}{'@' if ':' in tag else ':'}{tag}"
         try:
@@ -84,7 +89,10 @@ class Images:
         return reference
 
     async def collect(self, delay_s: float) -> None:
-        """Remove what was idle for `delay_s`; what must stay is tried after as long again."""
+        """Remove the images that this agent has pulled, and that have been unused for `delay_s`.
+
+        An image that cannot be removed yet is tried again after another `delay_s`.
+        """
         for id_ in list(self._saved.pulled):
             async with self._removing:
                 if any(id_ in one.values() for one in self._saved.used.values()):
@@ -99,7 +107,7 @@ class Images:
                     log.warning("image not removed", image=id_, error=str(error))
 
     async def _use(self, start: Start, reference: str) -> Any:
-        """Return the image if Docker has it, and keep it until `release`."""
+        """Return Docker's description of an image or `None`; keep the image until `release`."""
         async with self._removing:
             image = await self._engine.call_if_there("GET", f"/images/{reference}/json")
         if image:
@@ -113,7 +121,8 @@ class Images:
         if image := await self._engine.call_if_there("GET", f"/images/{id_}/json"):
             if _tags(image) - self._saved.pulled[id_]:
                 return
-            # Docker itself would keep only the last tag of an image in use.
+            # Check for containers first: Docker would remove all but the last tag of an image in
+            # use.
             containers = await self._engine.call("GET", "/containers/json", all="1")
             if any(one["ImageID"] == id_ for one in containers):
                 return

@@ -18,13 +18,15 @@ from nodestate.model.text import NANOSECONDS, parse_rfc3339
 from nodestate.portable import list_directory
 
 OVERLAP_S: Final = 2
-"""The two streams are stamped apart, so their lines are not quite in the order of time."""
+"""How far each reading reaches back into the previous one. Docker stamps stdout and stderr
+separately, so their lines are not quite in the order of time."""
 
 _STREAMS: Final = {1: "stdout", 2: "stderr"}
 _WRITING: Final = os.O_RDWR | os.O_APPEND | os.O_CREAT
 
 _Place = tuple[str, int]
-"""The time of a line, and which of the lines with that time it is."""
+"""A position in a stream: a line's timestamp, and its number among the lines with that
+timestamp."""
 
 
 class _Copied(msgspec.Struct):
@@ -33,9 +35,11 @@ class _Copied(msgspec.Struct):
 
 
 class ContainerLog:
-    """Each reading of Docker's output overlaps the last; a line is written once.
+    """Writes one container's output to its task's log files.
 
-    The place reached is saved after the lines, so a killed agent may repeat a few.
+    Each reading of Docker's output overlaps the previous one, and lines that are already written
+    are skipped. The position is saved after the lines are written, so a few lines may be repeated
+    after the agent was killed.
     """
 
     def __init__(self, launch: Launch, container: str) -> None:
@@ -54,13 +58,13 @@ class ContainerLog:
             self._append(name, b"")
 
     def rewind(self) -> int:
-        """Begin a new reading, and return the second from which it has to start."""
+        """Begin a new reading of the output, and return the Unix time in seconds to read from."""
         self._seen: dict[int, _Place] = {}
         latest, _ = max(self._copied.places.values(), default=("", 0))
         return max(_ns(latest) // NANOSECONDS - OVERLAP_S, 0)
 
     def write(self, frames: Sequence[tuple[int, bytes]], now_ns: int) -> None:
-        """Write what is new. Docker also repeats lines by itself, when its file rotates."""
+        """Append the lines that are not written yet. Docker also repeats lines on rotation."""
         places = self._copied.places
         for stream, (time, _) in list(places.items()):
             if _ns(time) > now_ns:  # the clock was set back: new lines would look old

@@ -1,4 +1,7 @@
-"""From a task to what Docker is asked to create. What cannot be had is a `LaunchError`."""
+"""Builds the requests with which Docker creates a task's container and its group's network.
+
+A task that asks for something invalid or forbidden causes a `LaunchError`.
+"""
 
 import math
 import os
@@ -41,14 +44,14 @@ from nodestate.model.job import Job
 from nodestate.model.node import DNSConfig, NetworkResource
 
 ALLOCATION_LABEL: Final = "com.hashicorp.nomad.alloc_id"
-"""Nomad's, by which log shippers and monitors know an allocation's containers."""
+"""The label that Nomad sets, by which log shippers and monitors know an allocation's containers."""
 CPU_PERIOD_US: Final = 100_000
 CPU_QUOTA_US_MIN: Final = 1000
 CPU_SHARES_MIN: Final = 2
 CPU_SHARES_MAX: Final = 1 << 18
 KEPT_OUTPUT: Final = {"max-file": "2", "max-size": "20m"}
-"""What Docker holds of a task's output. A reader that falls a file behind loses lines;
-with Nomad's 2 MB one burst does that."""
+"""How much of a task's output Docker keeps. A reader that falls a whole file behind loses lines;
+with Nomad's 2 MB files, one burst of output is enough for that."""
 
 _IMAGE: Final = re.compile(
     r"(?P<name>(?:\w[\w.-]*(?::\d+)?/)?\w[\w.-]*(?:/\w[\w.-]*)*)"
@@ -63,7 +66,10 @@ Body = dict[str, Any]
 
 
 def config_of(start: Start) -> DockerConfig:
-    """Return a task's config with its variables filled in, if the node consents to it."""
+    """Return a task's config with its variables filled in.
+
+    Raises `LaunchError` if the config is invalid, or needs a feature that the node does not allow.
+    """
     try:
         config = _read(start.task.config, start)
     except msgspec.ValidationError as error:
@@ -90,7 +96,10 @@ def shared_network(start: Start) -> NetworkResource | None:
 
 
 def plan_network(start: Start, network: NetworkResource) -> Body:
-    """Return the container that holds a group's network. Its tasks get its `/etc/hosts`."""
+    """Return the body that creates the container which holds a group's shared network.
+
+    The containers of the group's tasks get that container's `/etc/hosts`.
+    """
     fill, hosts = _filler(start), list[str]()
     ports = ports_of(start.assignment, None) if network.mode == "bridge" else []
     for task in start.assignment.group.tasks if start.assignment.group else ():
@@ -116,7 +125,10 @@ def plan_network(start: Start, network: NetworkResource) -> Body:
 
 
 def plan_container(start: Start, config: DockerConfig, holder: str) -> Body:
-    """Return a task's container; `holder` names that of its group's network, if any."""
+    """Return the body that creates a task's container.
+
+    `holder` is the name of the container that holds the group's shared network, or empty.
+    """
     environment = start.launch["environment"] | {
         NOT_IN_A_NAME.sub("_", f"NOMAD_PORT_{label}"): str(number)
         for label, number in config.port_map.items()
@@ -164,8 +176,8 @@ def plan_container(start: Start, config: DockerConfig, holder: str) -> Body:
         host["DeviceRequests"] = [
             {"Driver": "nvidia", "DeviceIDs": gpus, "Capabilities": [["gpu"]]}
         ]
-        # The container has only these GPUs, numbered from 0: the node's numbers would
-        # hide them. A privileged one has all of the node's.
+        # The container has only these GPUs, numbered from 0, so the node's numbers would hide them.
+        # A privileged container has all of the node's GPUs.
         if not config.privileged:
             environment[CUDA_DEVICES] = ",".join(map(str, range(len(gpus))))
     exposed: Body = {}
@@ -192,7 +204,7 @@ def plan_container(start: Start, config: DockerConfig, holder: str) -> Body:
 
 
 def bound_paths(body: Body) -> list[Path]:
-    """Return the paths of the node that a planned container gets."""
+    """Return the node's paths that are bind-mounted into a planned container."""
     host = body["HostConfig"]
     return [
         *(Path(one.partition(":")[0]) for one in host["Binds"]),
@@ -224,7 +236,7 @@ def _resolver(dns: DNSConfig, fill: Callable[[str], str]) -> Body:
 
 
 def _own_ports(start: Start, config: DockerConfig) -> Iterator[AllocatedPort]:
-    """Yield the group's ports that `ports` names, and all of the task's own network."""
+    """Yield the group's ports that `config.ports` names, and those of the task's own network."""
     of_group = ports_of(start.assignment, None)
     by_label = {one.label: one for one in ports_of(start.assignment, start.task)}
     for label in config.ports:
@@ -326,13 +338,14 @@ def _host_volumes(start: Start) -> Iterator[tuple[Body, str]]:
 
 
 def _labelled(mount: Body, label: str) -> str:
-    """Return a mount as a bind, the only form in which Docker takes a label."""
+    """Return a mount as an entry of `Binds`, the only form that takes an SELinux label."""
     source, target = mount["Source"], mount["Target"]
     if ":" in source + target:
         raise LaunchError(
             "a volume_mount with selinux_label cannot have a colon in a path"
         )
-    # For a bind Docker would create the directory, and the task would start without its data.
+    # For an entry of `Binds`, Docker would create a missing directory, and the task would start
+    # without its data.
     if not Path(source).exists():
         raise TemporaryLaunchError(f"the host volume {source} does not exist")
     access = "ro" if mount["ReadOnly"] else "rw"
