@@ -1,4 +1,4 @@
-"""The checks of an allocation's services: when they run, and what follows from the results.
+"""Runs the checks of an allocation's services, and derives statuses and restarts from the results.
 
 Results live in memory only. After the agent's start every check is `pending` again.
 """
@@ -46,17 +46,19 @@ from nodestate.model.service import CRITICAL, PASSING, PENDING, WARNING
 from nodestate.wire.agent_proxy import CheckResult
 
 CHECKS_MAX: Final = 128
-"""Checks of one allocation that are run; further ones fail."""
+"""How many checks of one allocation are run; any further checks fail."""
 TIMEOUT_S_MAX: Final = 600.0
 FIRST_RUN_S_MAX: Final = 2.0
 STARTING_INTERVAL_S_MAX: Final = 10.0
-"""Until the check of a Consul service first passes: its interval may outlast a deployment."""
+"""The longest pause between runs until a Consul service's check first passes. The check's own
+interval may be longer than a deployment waits."""
 LISTENING_PAUSE_S_MIN: Final = 0.1
 LISTENING_PAUSE_SHARE: Final = 0.1
-"""A task that does not listen yet is asked again after this share of its age."""
+"""A task that does not listen yet is probed again after this share of the time since its start."""
 RECOVERIES_AT_ONCE_MAX: Final = 3
 RECOVERY_EVERY_S: Final = 10.0
-"""How often an instance's status may improve, after `RECOVERIES_AT_ONCE_MAX`."""
+"""An instance's status may improve `RECOVERIES_AT_ONCE_MAX` times in quick succession, and after
+that once in this time."""
 
 _SEVERITY: Final = (PASSING, PENDING, WARNING, CRITICAL).index
 _CONSULS_HEADERS: Final = {
@@ -72,7 +74,10 @@ log = structlog.get_logger()
 
 
 class Check(NamedTuple):
-    """A check with its variables filled in. `probe` is a text if there is nothing to ask."""
+    """A service's check, with its variables filled in.
+
+    If the check cannot be run, `probe` is a text that says why.
+    """
 
     names: CheckResult
     probe: Probe | Script | str
@@ -94,22 +99,22 @@ class _Watched:
     finding: Finding = _WAITING
     status: str = PENDING
     runs: Runs = frozenset()
-    """The status holds only while all of these are up."""
+    """The runs of tasks that the status is about. It holds only while all of them are up."""
     streak: int = 0
-    """Successes in a row, or below zero failures."""
+    """The number of successes in a row; if negative, the number of failures in a row."""
     has_passed: bool = False
     passing_since_s: float | None = None
     hurry_s: float | None = None
-    """A shorter pause before the next run, as a task that may answer has ended or started."""
+    """A shorter pause before the next run, set when a task that may answer has ended or started."""
     runner: asyncio.Task[None] | None = None
 
 
 class Checks:
-    """The checks of one allocation.
+    """Runs the checks of one allocation, and keeps their results.
 
-    `started_s` says when a task, or for `""` the last task of the group, was started, or
-    `None` while it does not run. `restart` takes the same name, and a reason. `masked`
-    takes a task's secrets out of a text.
+    The callbacks take a task's name. `started_s` returns when the task was started, or `None` while
+    it does not run. `restart` restarts the task, with a reason. For these two, `""` means the whole
+    group, whose start is that of its last task. `masked` removes the task's secrets from a text.
     """
 
     def __init__(
@@ -124,9 +129,10 @@ class Checks:
         restart: Callable[[str, str], None],
     ) -> None:
         self.statuses: Mapping[str, str] = {}
-        """What to report of each instance that has checks, as of the last `follow`."""
+        """The status to report for each service instance that has checks, as of the last
+        `follow`."""
         self.due_s = math.inf
-        """When to `follow` again, for a recovery that is held back."""
+        """When to call `follow` again, so that a delayed improvement of a status takes effect."""
         self._node = node
         self._clock = clock
         self._recorder = recorder
@@ -179,7 +185,10 @@ class Checks:
         }
 
     def follow(self, assignment: Assignment, variables: _Variables) -> None:
-        """Take the checks of the allocation's latest version; unchanged ones go on."""
+        """Update the checks to the allocation's latest version, and update `statuses`.
+
+        Checks that have not changed keep running.
+        """
         if not self._is_stopped and (assignment, variables) != self._followed:
             self._followed = assignment, variables
             self._watch(checks_of(assignment, self._node, variables))
@@ -216,7 +225,7 @@ class Checks:
                 one.runner.cancel()
 
     def _follow_runs(self) -> None:
-        """Forget the results of runs that have ended, or were told to."""
+        """Discard the results from those runs of tasks that have ended, or were told to stop."""
         record, before = self._recorder.record, self._up
         self._up = up = runs_up(record)
         has_run = any(one.state.started_at.ns > 0 for one in record.tasks.values())
@@ -226,13 +235,14 @@ class Checks:
             # With `check_restart`, an early run would restart a task that starts slowly.
             may_hurry = one.check.is_consuls or one.check.block.check_restart is None
             if not one.runs <= up and one.runs & behind:
-                # The task that answers may be among those that are left: ask.
+                # Some of the runs are left, and the task that answers the check may be one of them.
+                # So check again at once.
                 one.runs, one.hurry_s = one.runs & behind, 0.0
                 self._recorder.wake()
             elif one.status == CRITICAL and has_new_run and may_hurry:
                 one.hurry_s = min(one.check.interval_s / 2, FIRST_RUN_S_MAX)
                 self._recorder.wake()
-            # For `PENDING` the servers would keep what they have.
+            # Use `CRITICAL`, since for `PENDING` the servers would keep the old status.
             if not one.runs <= up or (has_run and not (one.runs or behind)):
                 one.status, one.runs, one.streak = CRITICAL, frozenset(), 0
                 one.passing_since_s, one.has_passed = None, False
@@ -241,7 +251,7 @@ class Checks:
                 one.status, one.runs = initial, behind
 
     def _follow_statuses(self) -> None:
-        """Give each instance its worst status; only a recovery may have to wait."""
+        """Give each instance the worst status of its checks. Only improvements are rate-limited."""
         worst: dict[str, str] = {}
         for one in self._watched.values():
             if id_ := one.check.instance_id:
@@ -307,7 +317,7 @@ class Checks:
         is_unanswered = (
             isinstance(check.probe, Probe) and not watched.finding.status_code
         )
-        # Results that count towards a threshold keep their distance.
+        # Results that count towards a threshold must not come in quick succession.
         is_failing = watched.status == CRITICAL and watched.streak < 0
         if start_s is None or not (is_unanswered and is_failing):
             return STARTING_INTERVAL_S_MAX
@@ -315,7 +325,11 @@ class Checks:
         return min(max(pause_s, LISTENING_PAUSE_S_MIN), STARTING_INTERVAL_S_MAX)
 
     async def _until_due(self, watched: _Watched, pause_s: float) -> None:
-        """Pause; but the check of a Consul service begins anew with each run."""
+        """Wait until a check's next run is due: after `pause_s`, or sooner if `hurry_s` is set.
+
+        The check of a Consul service starts over with each run of its task: it waits until the task
+        is up, and then for at most `FIRST_RUN_S_MAX`.
+        """
         check, recorder = watched.check, self._recorder
 
         def begins_anew() -> bool:
@@ -332,7 +346,7 @@ class Checks:
         watched.hurry_s = None
 
     async def _run(self, check: Check) -> tuple[str, Finding]:
-        """Return the status in the meaning of the provider, and what users are shown."""
+        """Run a check once; return its status by its provider's rules, and what users are shown."""
         if isinstance(check.probe, str):
             return CRITICAL, Finding(FAILURE, check.probe)
         if isinstance(check.probe, Script):
@@ -444,7 +458,11 @@ def _check(
     known: Mapping[str, str],
     variables: _Variables,
 ) -> Check:
-    """Fill in the variables of the check's task too, but its secrets only into headers."""
+    """Build a `Check` from a job's `check` block, and fill in its variables.
+
+    The variables of the check's task are filled in too, but the task's secrets only into the values
+    of headers.
+    """
     own = variables.get(task.name if task else sent.task_name, {})
     secrets = {x: own[x] for x in own if x.startswith("secret.")}
     public = {x: own[x] for x in own if x not in secrets} | dict(known)
@@ -480,7 +498,8 @@ def _check(
         )
         if scheme not in ("http", "https"):
             probe = f'nomad: unsupported protocol scheme "{scheme}"'
-    # Nomad refuses such a job, and earlier agents have run it.
+    # Skip a Consul check that cannot be run, and do not fail it: Nomad refuses such a job, but
+    # earlier agents have run it.
     is_skipped = is_consuls and isinstance(probe, str)
     is_ignored = is_skipped or check.on_update == "ignore"
     return Check(
@@ -506,7 +525,10 @@ def _check(
 def _task_behind(
     assignment: Assignment, service: JobService, check: ServiceCheck
 ) -> str:
-    """Return the task that a group's check names, or else the one that lists its port."""
+    """Return the task that answers a group's check, or `""` if that is unknown.
+
+    It is the task that the check names, or else a task that lists the check's port.
+    """
     if check.task_name in assignment.task_names:
         return check.task_name
     label = check.port_label or service.port_label
@@ -528,14 +550,18 @@ def _target(
     check: ServiceCheck,
     known: Mapping[str, str],
 ) -> Probe | Script | str | None:
-    """Return what the check asks, or why it cannot; `None` until its container runs."""
+    """Return the probe or script that a check runs, or a text that says why it cannot run.
+
+    Returns `None` if the check needs a container's address, and the container does not run yet.
+    """
     timeout_s = min(max(check.timeout, CHECK_TIME_MIN_NS) / 1e9, TIMEOUT_S_MAX)
     if check.type.lower() == "script":
         return Script((check.command, *(check.args or ())), timeout_s)
     label, mode = check.port_label or service.port_label, check.address_mode
     if service.provider == CONSUL and mode:
         service = replace(service, address="")
-    # The node may have no route to a container; but an unpublished port is only there.
+    # Prefer a published port, since the node may have no route to a container. A port that is not
+    # published can only be reached at the container's address.
     if not mode and task and _lists_port(task, label):
         mode = "host"
     service = replace(

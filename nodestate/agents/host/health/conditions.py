@@ -1,6 +1,7 @@
-"""Runs the checks of the machine, and keeps the node's conditions equal to their verdicts.
+"""Runs the checks of the machine, and reports their verdicts as the node's conditions.
 
-Nothing is kept on disk, which may be what is broken: the servers say what they were told.
+Nothing is kept on disk, since the disk may be what is broken. To learn what has been reported
+before, the agent asks the servers.
 """
 
 import asyncio
@@ -20,19 +21,20 @@ from nodestate.model.node import Condition, ConditionStatus
 
 SOURCE: Final = "nodestate-agent"
 COMPARE_EVERY_S: Final = 60.0
-"""How soon a report is sent again that the servers have refused, or lost in a restore."""
+"""How often the verdicts are compared with the servers' conditions. A report that the servers have
+refused, or lost in a snapshot restore, is then sent again."""
 END_S_MAX: Final = 5.0
 """How long the agent's end waits for a check that hangs in the kernel."""
 FIRST_RESULTS_S_MAX: Final = 60.0
 RULES_S: Final = 2.0
-"""Time for the leader's rules to hold a node, once its fault is reported."""
+"""After a fault is reported, how long the leader's rules get to put a hold on the node."""
 POLL_S: Final = 0.1
 
 log = structlog.get_logger()
 
 
 class Conditions:
-    """The conditions that this agent reports: faults, their recovery, and warnings."""
+    """Runs the node's checks, and reports faults, recoveries and warnings to the servers."""
 
     def __init__(
         self,
@@ -106,7 +108,10 @@ class Conditions:
     async def _in_time(
         self, running: asyncio.Task[Verdict], check: NodeCheck
     ) -> Verdict:
-        """Wait for a run, and stop one that is late. One that cannot be stopped stays late."""
+        """Return the verdict of a running check, or cancel the check if it exceeds its timeout.
+
+        A check that does not end when cancelled counts as late again in each later call.
+        """
         if not running.cancelling():
             limit = asyncio.ensure_future(self._clock.sleep(check.timeout_s))
             try:
@@ -122,7 +127,11 @@ class Conditions:
         return Verdict(False if check.fails_when_late else None, message)
 
     def _decide(self, name: str, verdict: Verdict) -> None:
-        """Keep the message with which a fault began: output differs from run to run."""
+        """Adopt a verdict and have it reported, if it changes the condition's health.
+
+        A fault keeps the message with which it began, since a check's output differs from run to
+        run.
+        """
         known = self._verdicts.get(name, UNDECIDED)
         if known.healthy is verdict.healthy:
             return
@@ -152,7 +161,11 @@ class Conditions:
             await wait_or_set(self._changed, self._clock, COMPARE_EVERY_S)
 
     async def _bring_up_to_date(self, link: HttpLink) -> None:
-        """Write each difference; the refusal of one is raised after the others are written."""
+        """Make the servers' conditions match the verdicts.
+
+        If the servers refuse to set one condition, the others are still written before the refusal
+        is raised.
+        """
         known, refusal = await link.conditions(self._node), None
         for name, condition in known.items():
             is_own = condition.source == SOURCE and not condition.protected
@@ -161,7 +174,7 @@ class Conditions:
         for name in self._checks:
             verdict = self._verdicts.get(name, UNDECIDED)
             stored, warning = known.get(name), self._warnings.get(name)
-            # A warning ends no fault, also not one that an earlier agent has reported.
+            # A warning does not end a fault, not even a fault that an earlier agent has reported.
             is_sound = verdict.healthy is not False and (not stored or stored.healthy)
             if warning and is_sound:
                 verdict = Verdict(True, warning)
@@ -180,7 +193,10 @@ class Conditions:
 
 
 def _is_news(verdict: Verdict, known: Condition | None) -> bool:
-    """Say whether to write; a fault from another source is that source's to end."""
+    """Say whether a verdict must be sent, given the condition that the servers have.
+
+    A fault that another source has reported is left for that source to end.
+    """
     if known is None:
         return not verdict.healthy or bool(verdict.message)
     if known.source == SOURCE:
@@ -197,6 +213,6 @@ async def _attempt(name: str, check: NodeCheck) -> Verdict:
 
 
 def _stop(running: asyncio.Task[Verdict]) -> None:
-    """Cancel only once: a second time would end the wait for its process or thread."""
+    """Cancel a running check once; a second cancel would end its wait for its process or thread."""
     if not running.cancelling():
         running.cancel()

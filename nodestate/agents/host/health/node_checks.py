@@ -26,12 +26,12 @@ PRESSURE_FILE: Final = Path("/proc/pressure/memory")
 OUTPUT_BYTES_MAX: Final = 4096
 SHOWN_CHARACTERS_MAX: Final = 256
 _NO_VERDICT: Final = {1: "warning", 3: "unknown"}
-"""Exit codes of Nagios' plugins."""
+"""The exit codes with which a Nagios plugin says neither "healthy" nor "failed"."""
 _UNWRITABLE: Final = frozenset({errno.EROFS, errno.EIO, errno.EACCES, errno.EPERM})
 
 
 class Verdict(NamedTuple):
-    """The result of one run of a check; with `healthy` as `None` it changes nothing."""
+    """The result of one run of a check. If `healthy` is `None`, the run has decided nothing."""
 
     healthy: bool | None
     message: str = ""
@@ -42,7 +42,10 @@ UNDECIDED: Final = Verdict(healthy=None)
 
 
 class NodeCheck(NamedTuple):
-    """How a condition is found; `flip_count` equal verdicts in a row change it."""
+    """A check of the machine, which decides one of the node's conditions.
+
+    The condition changes after `flip_count` equal verdicts in a row.
+    """
 
     run: Callable[[], Awaitable[Verdict]]
     interval_s: float = 30.0
@@ -50,31 +53,39 @@ class NodeCheck(NamedTuple):
     flip_count: int = 3
     fails_when_late: bool = True
     precedes_work: bool = False
-    """Whether a node without work waits for a result, and then counts a single failure."""
+    """Whether a node without work waits for this check's first result before it takes work. A
+    single failure then counts, whatever `flip_count` is."""
 
 
 class Reserve(NamedTuple):
-    """How much must be free: an amount or a share, and of both the lower."""
+    """How much of a resource must stay free: an amount, a percentage, or the lower of the two."""
 
     amount: int = 0
     percent: float = 0.0
 
     def judge(self, free: int, total: int, noun: str, unit: int = 1) -> Verdict:
-        """Recovery takes a quarter more, so that a value near the limit does not flap."""
+        """Return whether enough of the resource is free.
+
+        Recovery needs a quarter more than the limit, so that a value near the limit does not flap.
+        In between, the verdict is undecided.
+        """
         limits = (self.amount * unit, total * self.percent / 100)
         limit = min((one for one in limits if one), default=0)
         if not total:  # as btrfs says of its inodes
             return HEALTHY
         if free < limit:
             return Verdict(False, f"less than {limit / unit:.0f} {noun}")
-        # A quarter more than the limit may be out of reach. So above two thirds of the total,
-        # halfway between the limit and the total is enough.
+        # A quarter more than the limit may be out of reach. So for a limit above two thirds of the
+        # total, halfway between the limit and the total is enough.
         is_ample = free >= min(limit * 1.25, (limit + total) / 2)
         return HEALTHY if is_ample else UNDECIDED
 
 
 class Thresholds(NamedTuple):
-    """The defaults are so low that a machine which reaches one cannot run tasks any more."""
+    """The limits of the built-in checks.
+
+    The defaults are so low that a machine which reaches one cannot run tasks any more.
+    """
 
     disk: Reserve = Reserve(256, 5)
     inodes: Reserve = Reserve(1000, 5)
@@ -122,7 +133,11 @@ def _writable(data_dir: Path) -> Verdict:
 
 
 def _memory(thresholds: Thresholds) -> Verdict:
-    """Pressure alone is no fault: one container at its own limit raises the machine's."""
+    """Check available memory; a shortage is a fault only if memory pressure confirms it.
+
+    Without a pressure limit or a reading of the pressure, the shortage alone decides. Pressure
+    alone is no fault: one container at its own limit raises the whole machine's pressure.
+    """
     memory, limit = psutil.virtual_memory(), thresholds.pressure_percent
     verdict = thresholds.memory.judge(
         memory.available, memory.total, "MiB of memory available", MIB
@@ -147,10 +162,11 @@ def _pressure_percent() -> float | None:
 
 
 async def _on_own_thread(look: Callable[[], Verdict]) -> Verdict:
-    """Wait for the thread also when cancelled once, so that a hung disk holds only one.
+    """Run a blocking check on a new daemon thread, and return its verdict.
 
-    A hung thread of the loop's pool would be missed for resolving the servers' names, and
-    would keep the agent from ending.
+    After one cancellation this still waits for the thread, so that a hung disk holds only one
+    thread for each check. The event loop's pool is not used: a hung thread there would be missing
+    for resolving the servers' names, and would keep the agent from ending.
     """
     loop, done, verdict = asyncio.get_running_loop(), asyncio.Event(), UNDECIDED
 

@@ -1,8 +1,9 @@
-"""One run of an `http` or `tcp` check. The outputs are in the words of Nomad's agent.
+"""Makes one run of an `http` or `tcp` check, with the same output texts as Nomad's agent.
 
-The other end is a task, and may do anything: time, bytes and redirects are all bounded.
-A probe has nothing of the agent's own connections: no proxy, token, certificate or cookie.
-It speaks HTTP itself, as Go's client does: aiohttp refuses many answers that Consul passes.
+The other end is a task, and may do anything, so time, bytes and redirects are all bounded. A probe
+shares nothing with the agent's own connections: no proxy, token, certificate or cookie. This module
+implements HTTP itself, and behaves like Go's client, because aiohttp refuses many answers that
+Consul accepts.
 """
 
 import asyncio
@@ -33,12 +34,13 @@ FAILURE: Final = "failure"
 OUTPUT_BYTES_MAX: Final = 3 << 10
 HEADER_BYTES_MAX: Final = 1 << 20
 LINES_MAX: Final = 10_000
-"""Both count the lines of one answer, with its interim answers and sizes of chunks."""
+"""Both limits apply to all lines of one answer, including interim (1xx) answers and chunk sizes."""
 VALUE_BYTES_MAX: Final = 16 << 10
 DROPPED_BYTES_MAX: Final = 4 << 20
 """How much of a body is read and dropped, so that the task can finish its answer."""
 IDLE_S_MIN: Final = 0.25
-"""The time without a connection before the next run: a task may serve one at a time."""
+"""How long before a check's next run its last connection is closed: a task may serve only one
+connection at a time."""
 REDIRECTS_MAX: Final = 10
 NEXT_ADDRESS_S: Final = 0.3
 
@@ -47,15 +49,17 @@ _STATUS: Final = re.compile(rb"HTTP/\d\.\d +(\d{3})\s")
 _TOKEN: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
 _CONTROL: Final = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
 _RESOLVER: Final = NameResolver()
-"""Not the event loop's resolver: the names of checks must leave room for those of the servers."""
+"""Checks have their own resolver, so that their look-ups cannot crowd out those of the servers'
+names on the event loop's resolver."""
 _CA_READER: Final = Threads("check-ca", 1)
 """Loads the machine's CAs, once. Other threads may all wait for a slow disk."""
 _DROPPING: Final[set[asyncio.Task[None]]] = set()
-"""The reads that outlast their probes, each until a deadline. The loop holds tasks weakly."""
+"""The tasks that read and discard a body after its probe has returned, each until a deadline. They
+are kept here because the event loop holds tasks only weakly."""
 
 
 class Probe(NamedTuple):
-    """What to ask, and where. Without a `scheme` it is enough to connect."""
+    """An HTTP check's target and request; without a `scheme`, a TCP check that only connects."""
 
     host: str
     port: int
@@ -87,7 +91,7 @@ class Finding(NamedTuple):
 
 
 async def run_probe(probe: Probe) -> Finding:
-    """Return within the probe's timeout; whatever goes wrong is a failure."""
+    """Run a probe within its timeout. Any error is returned as a failed `Finding`."""
     address = host_and_port(probe.host, probe.port)
     origin, path = f"{probe.scheme}://{address}", probe.path.removeprefix("/")
     end_s = asyncio.get_running_loop().time() + probe.timeout_s
@@ -181,7 +185,10 @@ def _origin(url: str) -> tuple[str, str, int]:
 
 
 def _request(probe: Probe, url: str, headers: CIMultiDict[str]) -> bytes:
-    """Write a request. Escapes in the URL stay as they are, and no error quotes a value."""
+    """Return the bytes of a probe's HTTP request.
+
+    Percent-escapes in the URL stay as they are. No error quotes a header's value.
+    """
     parts, body = urlsplit(url), probe.body.encode()
     login, _, host = parts.netloc.rpartition("@")
     host = headers.pop("Host", "") or host.encode("idna").decode()
@@ -210,7 +217,7 @@ def _request(probe: Probe, url: str, headers: CIMultiDict[str]) -> bytes:
 
 
 class _Answer:
-    """An answer that is being read, at most until `end_s` on the loop's clock."""
+    """An HTTP response that is being read, at most until `end_s` on the event loop's clock."""
 
     def __init__(
         self,
@@ -226,7 +233,8 @@ class _Answer:
         self._writer = writer
         self._end_s = end_s
         self._unread_bytes: float = 0
-        """Of the body, or of its current chunk; infinite if the body ends with the connection."""
+        """The bytes left of the body, or of its current chunk; infinite if the body ends with the
+        connection."""
         self._is_chunked = False
         self._has_more_chunks = False
         self._line_count = self._byte_count = 0
@@ -263,7 +271,10 @@ class _Answer:
             self._unread_bytes = math.inf
 
     async def read_output(self) -> str:
-        """Return what comes of the body in time: the status alone decides a check."""
+        """Return as much of the body's start as arrives in time.
+
+        A late or broken body is no error, since the status code alone decides a check.
+        """
         body = b""
         with suppress(OSError, ValueError):
             async with asyncio.timeout_at(self._end_s):
@@ -276,7 +287,8 @@ class _Answer:
     def close_after_body(self) -> None:
         """Drop the rest of the body in the background, so that the verdict need not wait.
 
-        A task that is hung up on while it still writes may log an error for each check.
+        The connection is closed only afterwards: a task whose connection is closed while it still
+        writes may log an error for each check.
         """
         if self._unread_bytes <= 0 and not self._is_chunked:
             self.close()
@@ -287,7 +299,7 @@ class _Answer:
         dropping.add_done_callback(lambda _: self.close())
 
     def close(self) -> None:
-        # Closing TLS in order would read on, and wait for the task.
+        # Abort, because an orderly TLS shutdown would read on, and wait for the task.
         self._writer.transport.abort()
         self._writer.close()
 
