@@ -1,4 +1,8 @@
-"""An allocation's health: its first verdict, which stays, and how its checks stand since."""
+"""Judges an allocation's health, for deployments and drains.
+
+The first verdict, healthy or unhealthy, is final. After it, only the state of the allocation's
+checks is followed: failing, recovering or passing.
+"""
 
 import math
 from collections.abc import Sequence
@@ -26,7 +30,7 @@ Runs = frozenset[tuple[str, float]]
 
 
 class CheckSummary(NamedTuple):
-    """The names of the checks that do not pass, and since when all the others do."""
+    """A summary of an allocation's checks: which do not pass, and since when all the others do."""
 
     not_passing: Sequence[str] = ()
     passing_since_s: float = 0.0
@@ -40,9 +44,9 @@ def runs_up(record: AllocationRecord) -> Runs:
 
 
 def runs_behind(record: AllocationRecord, name: str) -> Runs:
-    """Return the runs that may answer the check of a task, or without a name of the group.
+    """Return the runs that may answer a check of the task `name`, or of the group for `""`.
 
-    Not all tasks need to run: one of them may be waiting for the service of another.
+    Not all tasks of the group need to run: one of them may be waiting for the service of another.
     """
     names = [name] if name else [x.name for x in record.specs if not hook_of(x)]
     named = [record.tasks[one] for one in names]
@@ -56,10 +60,11 @@ def runs_behind(record: AllocationRecord, name: str) -> Runs:
 def judged(
     record: AllocationRecord, checks: CheckSummary, now: Now
 ) -> tuple[AllocationRecord, float]:
-    """Return the record with its verdict if that is due, and when to look again."""
+    """Judge the allocation's health if that is due; return the record, and when to judge again."""
     limits_ns = record.assignment.health_ns
     is_stopped = record.is_unwanted or record.is_interrupted
-    # The wait for the allocation that it replaces does not count towards the deadline.
+    # The time spent waiting for the allocation that this one replaces does not count towards the
+    # deadline.
     has_begun = record.has_begun or record.failed_name
     if limits_ns is None or is_stopped or not has_begun:
         return record, math.inf
@@ -98,7 +103,7 @@ def _standing(
     *,
     is_steady: bool,
 ) -> str | UnsetType:
-    """Return how the checks stand, or nothing while the first verdict is still true."""
+    """Return the checks' `Standing`, or `UNSET` while the first verdict still holds."""
     has_been_up = (
         known.healthy or known.checks or _up_since_s(record, checks) < math.inf
     )
@@ -106,7 +111,8 @@ def _standing(
         return UNSET
     if checks.is_failing:
         return Standing.FAILING
-    # A new agent has no results at first, and then does not know since when they hold.
+    # A restarted agent has no results at first, and then does not know since when the checks have
+    # passed. So keep the known standing.
     was_healthy = known.checks == Standing.PASSING if known.checks else known.healthy
     if checks.not_passing or was_healthy:
         return known.checks
@@ -114,7 +120,10 @@ def _standing(
 
 
 def _up_since_s(record: AllocationRecord, checks: CheckSummary) -> float:
-    """Return since when all checks pass, and each task runs or has done its one run."""
+    """Return since when all checks have passed and all tasks have been up; infinity if not so.
+
+    A task that runs once also counts if it has succeeded. Poststop tasks need not run.
+    """
     if checks.not_passing or record.stop is not None:
         return math.inf
     since_s = checks.passing_since_s

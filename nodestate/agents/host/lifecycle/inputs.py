@@ -1,4 +1,7 @@
-"""How a record changes when the servers, a user or a driver say something."""
+"""Pure functions that return an allocation's record as changed by one event.
+
+The events come from the servers, the agent itself, users, checks, templates and drivers.
+"""
 
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -40,7 +43,7 @@ BY_USER: Final = "User requested task to restart"
 
 
 def received(assignment: Assignment, node_pool: str, now: Now) -> AllocationRecord:
-    """Return the first record, with what the servers know of the tasks."""
+    """Return the first record of an allocation, with the task states that the servers know."""
     known, group = assignment.task_states or {}, assignment.group
     if assignment.fault:
         state = tasks.not_started(
@@ -71,7 +74,11 @@ def received(assignment: Assignment, node_pool: str, now: Now) -> AllocationReco
 def assigned(
     record: AllocationRecord, assignment: Assignment, now: Now
 ) -> AllocationRecord:
-    """Take the servers' latest version. What they know to be over is over."""
+    """Update the record from the servers' latest version of the allocation.
+
+    If the servers know that the allocation is complete or has failed, all its tasks are marked
+    dead.
+    """
     if assignment.deployment_id != record.assignment.deployment_id:
         # An update in place: the tasks run on, and are judged anew.
         record = replace(record, health=None, judged_from_s=None)
@@ -79,7 +86,7 @@ def assigned(
     if previous_id := record.assignment.previous_allocation:  # see `linked`
         own = replace(own, previous_allocation=previous_id)
     if own.group is None or set(own.task_names) != record.tasks.keys():
-        # A finished one comes without its job.
+        # The servers send a finished allocation without its job.
         own = replace(own, job=record.assignment.job)
     record = merged(replace(record, assignment=own), assignment.task_states or {})
     if assignment.client_status in (COMPLETE, FAILED):
@@ -96,7 +103,7 @@ def listed(
     is_first: bool,
     keeps_tasks: bool,
 ) -> AllocationRecord:
-    """Record that a server lists it; `is_first` if none has done so to this agent."""
+    """Record that a server lists the allocation; `is_first` for this agent's first listing."""
     if is_first and is_judged(assignment.deployment_status):
         record = replace(record, health=assignment.deployment_status)
     is_trusted = keeps_tasks and not record.is_interrupted
@@ -104,7 +111,11 @@ def listed(
 
 
 def linked(record: AllocationRecord, previous_id: str) -> AllocationRecord:
-    """Skip predecessors without a record here, of which a restore would leave no trace."""
+    """Make `previous_id` the allocation's predecessor, skipping those that have no record here.
+
+    After a snapshot restore nothing would be known of the skipped allocations, and the chain of
+    predecessors would break.
+    """
     assignment = replace(record.assignment, previous_allocation=previous_id)
     return replace(record, assignment=assignment)
 
@@ -120,7 +131,7 @@ def heard(record: AllocationRecord, ttl_end_s: float) -> AllocationRecord:
 
 
 def stalled(record: AllocationRecord, now: Now) -> AllocationRecord:
-    """Say in the events of tasks that have yet to start what they wait for."""
+    """Add an event to each pending task, which says that the task waits for the disk."""
     text = "Waiting for the disk: the node's data directory does not answer"
 
     def noted(state: TaskState) -> TaskState:
@@ -138,7 +149,7 @@ def unwanted(record: AllocationRecord) -> AllocationRecord:
 
 
 def dropped(record: AllocationRecord, now: Now) -> AllocationRecord:
-    """Record that the servers have forgotten it. Unless they stopped it first, it is lost."""
+    """Record that the servers have forgotten the allocation; it is lost unless they stopped it."""
     return replace(
         record,
         is_unwanted=True,
@@ -150,7 +161,11 @@ def dropped(record: AllocationRecord, now: Now) -> AllocationRecord:
 def merged(
     record: AllocationRecord, known: Mapping[str, TaskState]
 ) -> AllocationRecord:
-    """Take the states that are further on: a record may have lost its latest changes."""
+    """Adopt each task state of `known` that is further on than the record's.
+
+    A state is further on if it has more restarts, or has as many and is dead. The record may be
+    behind because its latest changes were not saved.
+    """
     for name, task in record.tasks.items():
         if (state := known.get(name)) is None:
             continue
@@ -158,14 +173,19 @@ def merged(
             if state.state != DEAD and task.phase is RunPhase.RUNNING:
                 state = replace(state, state=RUNNING)
             if task.state.started_at.ns > state.started_at.ns:
-                # A restore has brought back an earlier end. The last to start has the disk.
+                # A snapshot restore has brought back an earlier end. Keep the later start time: it
+                # tells which allocation started last, and so has the sticky disk.
                 state = replace(state, started_at=task.state.started_at)
             record = replace(record.with_task(name, state=state), has_begun=True)
     return record
 
 
 def _own_part(assignment: Assignment) -> Assignment:
-    """Leave out other groups, and what the agent itself reports, whose echo is no news."""
+    """Return an assignment as the record stores it: without the job's other groups, and statuses.
+
+    The agent itself reports the statuses, so their echo from the servers must not count as a
+    change.
+    """
     job, group = assignment.job, assignment.group
     return replace(
         assignment,
@@ -178,8 +198,12 @@ def _own_part(assignment: Assignment) -> Assignment:
 
 
 def resumed(record: AllocationRecord) -> AllocationRecord:
-    """Have the machine asked for each task: a record does not know what runs now."""
-    # A start may have failed for the disk, and then only the servers were told.
+    """Prepare an earlier agent's record for this agent: mark every task as `SOUGHT`.
+
+    The drivers are then asked for each task's run, since a record cannot know what runs now.
+    """
+    # A start may have failed because of the disk. Then only the servers were told, and the record
+    # does not show the failure.
     phases = {one.phase for one in record.tasks.values()}
     if RunPhase.STARTING in phases or not record.has_begun:
         record = replace(record, is_trusted=False)
@@ -187,7 +211,8 @@ def resumed(record: AllocationRecord) -> AllocationRecord:
     for name, task in record.tasks.items():
         stop = task.stop
         if stop is not None and stop.stage is StopStage.KILLED:
-            stop = replace(stop, stage=StopStage.SIGNALLED)  # SIGKILL may not have left
+            # SIGKILL may not have been sent.
+            stop = replace(stop, stage=StopStage.SIGNALLED)
         sought[name] = replace(task, phase=RunPhase.SOUGHT, stop=stop)
     return replace(
         record, tasks=sought, hook_count=1, is_interrupted=False, judged_from_s=None
@@ -195,7 +220,10 @@ def resumed(record: AllocationRecord) -> AllocationRecord:
 
 
 def rebooted(record: AllocationRecord, saved: Now, now: Now) -> AllocationRecord:
-    """Forget the times of another boot. By now the work may well run elsewhere."""
+    """Adapt a record that was saved before the machine's last boot: reset its monotonic times.
+
+    The record is no longer trusted, since the allocation may have been replaced elsewhere by now.
+    """
     now_s = now.monotonic_s
     if record.began_s is not None:
         # Only the wall clock can tell how long ago the record was saved.
@@ -226,12 +254,18 @@ def rebooted(record: AllocationRecord, saved: Now, now: Now) -> AllocationRecord
 
 
 def interrupted(record: AllocationRecord) -> AllocationRecord:
-    """Stop the processes and leave their tasks `pending`: they have not completed."""
+    """Record that the agent is ending, so that the allocation's processes are stopped.
+
+    Their tasks are left `pending`, since they have not completed.
+    """
     return replace(record, is_interrupted=True, is_trusted=False)
 
 
 def cleared(record: AllocationRecord) -> AllocationRecord:
-    """Record that nothing of it is left on the machine; if interrupted, it is not over."""
+    """Record that the allocation's runs are cleared away; it is over if all tasks are dead.
+
+    An allocation that was interrupted by the agent's end still has pending tasks.
+    """
     return replace(record, is_over=all(one.is_dead for one in record.tasks.values()))
 
 
@@ -252,7 +286,10 @@ def changed(
 
 
 def failing(record: AllocationRecord, reason: str, now: Now) -> AllocationRecord:
-    """Have all tasks stopped as failed: the servers would not replace what is `complete`."""
+    """Mark every task that is not dead as failed, which stops the allocation.
+
+    A plain stop would end as `complete`, and the servers do not replace a complete allocation.
+    """
     return changed(
         record,
         lambda one: tasks.noted(one, now.wall_ns, tasks.KILLING, reason, fails=True),
@@ -280,7 +317,7 @@ def restart_asked(
 def started(
     record: AllocationRecord, name: str, run_id: str, now: Now
 ) -> AllocationRecord:
-    """Record a run that was started, or taken up."""
+    """Record that a task runs: it was just started, or an earlier agent's run was found."""
     task = record.tasks[name]
     if not task.is_dead and (
         task.state.state != RUNNING or task.run_id not in ("", run_id)
@@ -309,7 +346,11 @@ def signalled(record: AllocationRecord, name: str, now: Now) -> AllocationRecord
 
 
 def not_signalled(record: AllocationRecord, name: str, end: Exit) -> AllocationRecord:
-    """Take back a signal that was still being saved, or held up, when its run ended."""
+    """Set a stop back to before its signal, if the run ended before the signal could reach it.
+
+    That happens while the stop is still being saved, or while the driver does not answer. The exit
+    then counts as the task's own.
+    """
     stop = record.tasks[name].stop
     if stop is None or not (stop.stage is StopStage.SIGNALLING or end.is_before_signal):
         return record
@@ -319,7 +360,7 @@ def not_signalled(record: AllocationRecord, name: str, end: Exit) -> AllocationR
 def exited(
     record: AllocationRecord, name: str, end: Exit, now: Now
 ) -> AllocationRecord:
-    """Record how a run has ended, and what its cause or the restart policy makes of that."""
+    """Record a run's exit, and decide from its stop's cause or the restart policy what follows."""
     task, spec, signal = record.tasks[name], record.spec(name), max(-end.code, 0)
     ended = (*task.ended_run_ids, task.run_id)[-ENDED_RUNS_MAX:]
     record = record.with_task(
@@ -353,7 +394,10 @@ def exited(
 def failed_once(
     record: AllocationRecord, name: str, state: TaskState, now: Now
 ) -> AllocationRecord:
-    """Count a failed run or start, which `state` tells of, by the restart policy."""
+    """Count a failed run or start, and restart the task or give it up, as its restart policy says.
+
+    `state` is the task's state with the failure's event already added.
+    """
     task, now_ns = record.tasks[name], round(now.monotonic_s * 1e9)
     policy = record.spec(name).restart_policy or record.assignment.restart_policy
     restarts = Restarts(round(task.interval_began_s * 1e9), task.failure_count)
@@ -375,7 +419,7 @@ def failed_once(
 def failed(
     record: AllocationRecord, name: str, reason: str, now: Now
 ) -> AllocationRecord:
-    """Fail a task that no restart could help. The allocation's end clears its run away."""
+    """Fail a task for good, without a restart. Any run is cleared away when the allocation ends."""
     task = record.tasks[name]
     state = (
         task.state

@@ -1,6 +1,7 @@
-"""The record of an allocation on its node. Agents of later releases read it: only add.
+"""The record of an allocation: all that its node's agent knows of it, and saves on disk.
 
-Times in seconds are those of the monotonic clock, and hold only within one boot.
+Agents of later releases read saved records, so fields may only be added. Times in seconds are those
+of the monotonic clock, and hold only within one boot.
 """
 
 from collections.abc import Mapping
@@ -23,18 +24,18 @@ from nodestate.model.job import POSTSTART, POSTSTOP, PRESTART, Task
 from nodestate.model.node import Record
 
 START_ORDER: Final = (PRESTART, "", POSTSTART)
-"""The hooks of tasks; a main task has none."""
+"""The lifecycle hooks in the order in which their tasks start; `""` stands for the main tasks."""
 
 
 class Now(NamedTuple):
-    """One moment, on both clocks."""
+    """One moment, on the monotonic clock and on the wall clock."""
 
     monotonic_s: float
     wall_ns: int
 
 
 class RunPhase(StrEnum):
-    """What a task has on the machine."""
+    """Whether a task has a run (a process or a container) on the machine."""
 
     IDLE = "idle"
     SOUGHT = "sought"
@@ -44,7 +45,7 @@ class RunPhase(StrEnum):
 
 
 class StopCause(StrEnum):
-    """What becomes of a task whose run was told to end."""
+    """Why a task's run was told to stop, which decides what becomes of the task afterwards."""
 
     ALLOCATION = "allocation"
     RESTART = "restart"
@@ -64,7 +65,11 @@ class StopStage(StrEnum):
 
 
 class Stop(Record, frozen=True, kw_only=True):
-    """A stop under way. That of a whole group ends at `SIGNALLING`: its tasks' stops follow."""
+    """A stop that is under way, of one task or of the whole group.
+
+    `since_s` is when the current stage began, except that `KILLED` keeps the time of the signal. A
+    group's stop goes no further than `SIGNALLING`; from there, each of its tasks has its own stop.
+    """
 
     cause: StopCause = StopCause.ALLOCATION
     stage: StopStage = StopStage.UNLISTING
@@ -77,15 +82,16 @@ class Stop(Record, frozen=True, kw_only=True):
 
 
 class TaskRecord(Record, frozen=True, kw_only=True):
-    """A task: what the servers are told of it, its run, and its count of failures."""
+    """One task's part of the record: its reported state, its run, and its count of failures."""
 
     state: TaskState
     phase: RunPhase = RunPhase.IDLE
     run_id: str = ""
     network: Mapping[str, str] = {}
-    """The run's `network_variables`, which a silent driver cannot tell the next agent."""
+    """The run's `network_variables`, saved because the driver may not answer the next agent."""
     ended_run_ids: tuple[str, ...] = ()
-    """The latest runs whose exits are counted; a power cut may bring their remains back."""
+    """The latest runs whose exits have been counted. A power cut may bring back the remains of such
+    a run, whose exit must not count again."""
     started_s: float = 0.0
     stop: Stop | None = None
     not_before_s: float = 0.0
@@ -108,7 +114,7 @@ class TaskRecord(Record, frozen=True, kw_only=True):
 
 
 class AllocationRecord(Record, frozen=True, kw_only=True):
-    """An allocation, with enough to go on while no server answers."""
+    """All that the agent knows of an allocation: enough to run it while no server answers."""
 
     assignment: Assignment
     node_pool: str = ""
@@ -116,31 +122,36 @@ class AllocationRecord(Record, frozen=True, kw_only=True):
     is_trusted: bool = False
     """Whether the next agent may start tasks before a server has answered."""
     has_begun: bool = False
-    """Whether its turn has come, so that its poststop tasks are due at its end."""
+    """Whether the allocation was allowed to start tasks. If so, its poststop tasks run at its
+    end."""
     began_s: float | None = None
     """From when `max_run_duration` counts; after a reboot it may be negative."""
     is_timed_out: bool = False
     hook_count: int = 1
-    """How many hooks of `START_ORDER` may start."""
+    """How many entries of `START_ORDER`, from the first on, may start their tasks."""
     is_unwanted: bool = False
     is_lost: bool = False
     dropped_s: float | None = None
     """When the servers were found to have forgotten the allocation."""
     ttl_end_s: float | None = None
-    """Only with `stop_on_client_after`, which counts from here under every agent."""
+    """When the node's last heartbeat TTL ends; set only for a group with `stop_on_client_after`.
+    That limit counts from this time, even after the agent has restarted."""
     is_interrupted: bool = False
     """The agent is ending without keeping its tasks, which stay `pending`."""
     is_from_earlier_boot: bool = False
-    """No task has started since the machine has, so none runs, whatever a driver will say."""
+    """Whether no task has been started since the machine booted. If so, none runs, whatever a
+    driver will say."""
     is_restarting: bool = False
     stop: Stop | None = None
     health: DeploymentStatus | None = None
     judged_from_s: float | None = None
     passed_check_ids: tuple[str, ...] | None = ()
-    """If it may have begun under an agent that ran no checks of Consul services, those
-    that have passed since: no other restarts a task."""
+    """The ids of checks that have passed, if the allocation may have begun under an agent that ran
+    no checks of Consul services. Of those checks, only the ones listed here may restart a task.
+    `None` sets no such limit."""
     is_over: bool = False
-    """Whether nothing of it is left: the servers then give its ports to others at once."""
+    """Whether the allocation has ended and none of its runs is left. The servers then give its
+    ports to others at once."""
 
     @property
     def specs(self) -> tuple[Task, ...]:
@@ -150,14 +161,18 @@ class AllocationRecord(Record, frozen=True, kw_only=True):
 
     @property
     def is_sticky(self) -> bool:
-        """Say whether its disk goes to the allocation that replaces it on this node."""
+        """Say whether the allocation's disk passes to its replacement on this node."""
         group = self.assignment.group
         disk = group.ephemeral_disk if group else None
         return disk is not None and (disk.sticky or disk.migrate)
 
     @property
     def has_run_here(self) -> bool:
-        """Say whether the record knows of a run; `has_begun` may come from a snapshot."""
+        """Say whether a task has run on this node, as far as the record knows.
+
+        `has_begun` does not tell that, since it may come from the task states in a restored
+        snapshot.
+        """
         return any(one.run_id or one.ended_run_ids for one in self.tasks.values())
 
     @property

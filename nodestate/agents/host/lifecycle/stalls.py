@@ -1,4 +1,4 @@
-"""Which allocations fail, to be replaced elsewhere, when a disk that hangs holds up their start."""
+"""Decides when an allocation whose start waits for a hung disk fails, to be replaced elsewhere."""
 
 import math
 from typing import Final
@@ -23,7 +23,7 @@ _REASON: Final = "The start has waited a minute for the node's data directory"
 
 
 def start_due_s(record: AllocationRecord, *, has_its_turn: bool) -> float:
-    """Return since when a start is due while no task runs; infinite if that is not so."""
+    """Return since when a start has been due; infinity if none is, or if a task may be running."""
     phases = {one.phase for one in record.tasks.values()}
     may_run = not phases.isdisjoint({RunPhase.RUNNING, RunPhase.SOUGHT})
     if may_run or record.is_interrupted or is_ending(record):
@@ -41,7 +41,7 @@ def start_due_s(record: AllocationRecord, *, has_its_turn: bool) -> float:
 
 
 def is_replaceable(record: AllocationRecord, now_ns: int) -> bool:
-    """Say whether a failure would lose nothing, and the job's policy would replace it."""
+    """Say whether failing the allocation would lose nothing, and its job would reschedule it."""
     assignment = record.assignment
     job = assignment.job
     group = assignment.group

@@ -1,8 +1,8 @@
-"""What follows from an allocation's record: starts, stops, and its end.
+"""Decides an allocation's next steps from its record: which tasks start or stop, and when it ends.
 
-Every run ends by one sequence, whoever has asked: leave the registry, wait for
-`shutdown_delay`, signal, wait for `kill_timeout`, kill. A record has the time at which a
-stage began and no deadline, so an update in place counts even for a stop under way.
+Every stop follows the same sequence, whoever asked for it: leave the service registry, wait for
+`shutdown_delay`, signal, wait for `kill_timeout`, kill. The record stores when a stage began, and
+not a deadline, so an in-place update of these durations applies even to a stop under way.
 """
 
 import math
@@ -41,7 +41,8 @@ KILL_TIMEOUT_S: Final = 5.0
 REGISTRY_S_MAX: Final = 5.0
 """Longest wait for a server to change the registry: a stop must work without servers."""
 USUAL_DELAY_NS: Final = 3_000_000_000
-"""For services without a `shutdown_delay`: proxies take a moment to drop an instance."""
+"""The delay before the stop signal for services without a `shutdown_delay`: proxies take a moment
+to drop an instance."""
 DROPPED_S_MAX: Final = 60.0
 """How long poststop tasks may run once the servers have forgotten their allocation."""
 CONTACT_S_MAX: Final = 3.0
@@ -51,10 +52,11 @@ _BEGUN: Final = frozenset({"Task Setup", tasks.STARTED})
 
 
 class Surroundings(NamedTuple):
-    """What the next steps depend on beside the record and the time."""
+    """What `next_steps` needs to know besides the allocation's record and the time."""
 
     may_start: bool
-    """The record can be believed, and nothing is in the allocation's way."""
+    """Whether tasks may start: the record is trusted or a server has listed the allocation, and no
+    other allocation is in its way."""
     listed: Collection[str]
     """The tasks, and `GROUP`, whose instances the registry may have."""
     checks: CheckSummary
@@ -63,13 +65,14 @@ class Surroundings(NamedTuple):
     answers_names: bool = False
     """Whether the agent has `-dns` or `-consul-api`."""
     unrelieved: Collection[tuple[str, ...]] = ()
-    """Those of `NextSteps.delayed` whose requests no other instance can take."""
+    """The entries of `NextSteps.delayed` whose services have no other instance to take their
+    requests. Their stops skip the delay."""
     taken_up_s: float = -math.inf
     """When this agent finished looking for an earlier agent's tasks, and could deregister them."""
 
 
 class Act(Enum):
-    """What the runner does to a task, once the record is saved."""
+    """An action that `TaskRunner` performs on a task, once the record is saved."""
 
     START = "start"
     SIGNAL = "signal"
@@ -77,7 +80,10 @@ class Act(Enum):
 
 
 class NextSteps(NamedTuple):
-    """A new record, the acts that it tells of, and when to look again without news."""
+    """The result of `next_steps`: the record to save, and the actions to perform on tasks.
+
+    `due_s` is when to call `next_steps` again if nothing happens before.
+    """
 
     record: AllocationRecord
     acts: list[tuple[Act, str]]
@@ -85,7 +91,8 @@ class NextSteps(NamedTuple):
     is_finished: bool
     """No task has a run, and this agent will start none."""
     delayed: Collection[tuple[str, ...]] = ()
-    """The tasks of each stop that has the usual delay, for callers to find other instances."""
+    """The task names of each stop that has the default delay, `USUAL_DELAY_NS`. That delay lets the
+    services' callers move to other instances."""
 
 
 def next_steps(record: AllocationRecord, around: Surroundings, now: Now) -> NextSteps:
@@ -96,7 +103,7 @@ def next_steps(record: AllocationRecord, around: Surroundings, now: Now) -> Next
     turn = _Turn(record, around, now)
     turn.follow_limit()
     turn.follow_disconnect()
-    # Before the stop, whose events would bury the verdict's.
+    # Judge health before stopping tasks, or the events of the stop would bury those of the verdict.
     turn.record, judge_s = judged(turn.record, around.checks, now)
     turn.stop_group()
     for spec in record.specs:
@@ -111,10 +118,10 @@ def next_steps(record: AllocationRecord, around: Surroundings, now: Now) -> Next
 
 
 def to_list(record: AllocationRecord) -> tuple[str, ...]:
-    """Return whose services belong into the registry.
+    """Return the names of the tasks, and `GROUP`, whose services belong in the registry now.
 
-    A group's are listed before its tasks start and over their restarts: instances that
-    read each other from the registry would otherwise restart each other without end.
+    A group's services are listed before its tasks start, and stay listed while they restart.
+    Otherwise instances that read each other from the registry would restart each other without end.
     """
     if record.stop is not None or record.is_over or not record.has_begun:
         return ()
@@ -148,14 +155,14 @@ def kill_timeout_s(spec: Task, timeout_s_max: float) -> float:
 
 
 def stop_on_client_after_s(record: AllocationRecord) -> float:
-    """Return 0 for a group that runs on without servers."""
+    """Return the group's `stop_on_client_after` in seconds, or 0 if it runs on without servers."""
     group = record.assignment.group
     after_ns = group.on_disconnect.stop_on_client_after if group else None
     return (after_ns or 0) / 1e9
 
 
 class _Turn:
-    """One call of `next_steps`."""
+    """The working state of one call of `next_steps`: the record and the actions so far."""
 
     def __init__(
         self, record: AllocationRecord, around: Surroundings, now: Now
@@ -181,7 +188,8 @@ class _Turn:
         ):
             return
         if (began_s := record.began_s) is None:
-            # It begins now, unless its record is lost or an earlier release wrote it.
+            # The allocation begins now, unless its events show an earlier start: its record may
+            # have been lost, or written by an earlier release.
             events = (x for one in states for x in one.events or ())
             ages_ns = (now.wall_ns - x.time for x in events if x.type in _BEGUN)
             began_s = now.monotonic_s - max([0, *ages_ns]) / 1e9
@@ -327,9 +335,10 @@ class _Turn:
         self._set(spec, state, stop)
 
     def _usual_delay_ns(self, stopped: Sequence[Task]) -> int:
-        """Return the wait of a stop to which no `shutdown_delay` of the job applies.
+        """Return the default delay before the stop signal, for tasks without a `shutdown_delay`.
 
-        A task's restart skips the group's delay, which then only limits this wait.
+        It is 0 where no caller of a service would gain from a delay. A task's restart skips the
+        group's `shutdown_delay`, which then only caps the default.
         """
         group = self.record.assignment.group
         transition = self.record.assignment.desired_transition
@@ -352,14 +361,15 @@ class _Turn:
         return 0 if names in self._around.unrelieved else delay_ns
 
     def _waited(self, stop: Stop, delay_ns: int, *, is_listed: bool) -> Stop:
-        """Return a stop after those of the waits before its signal that are over."""
+        """Advance a stop past each wait that is over: first the registry's, then the delay."""
         now_s, transition = (
             self._now.monotonic_s,
             self.record.assignment.desired_transition,
         )
         asked_s = max(stop.since_s, self._around.taken_up_s)
         if self.record.ttl_end_s is not None:
-            # A single writer's replacement starts on time, whether an agent restarted or not.
+            # With `stop_on_client_after` the replacement starts on time, so a restart of the agent
+            # must not prolong this wait.
             fence_s = self.record.ttl_end_s + stop_on_client_after_s(self.record)
             asked_s = min(asked_s, fence_s)
         if stop.stage is StopStage.UNLISTING and (
@@ -376,7 +386,7 @@ class _Turn:
     # Starts
 
     def _rewind(self) -> None:
-        """Go through the lifecycle again, with a new count of failures."""
+        """Reset all tasks, to start again from the prestart hook with no failures counted."""
         for name, task in self.record.tasks.items():
             state = task.state
             if state.state != PENDING:
@@ -404,7 +414,8 @@ class _Turn:
             if hook_of(one) == START_ORDER[count - 1]
         ):
             count += 1
-        # Its deadline begins, and it may have no task to start.
+        # Take another turn at once: the allocation's health deadline begins now, and there may be
+        # no task whose start would cause that turn.
         if not record.has_begun:
             self.due_s = self._now.monotonic_s
         self.record = replace(record, has_begun=True, hook_count=count)
@@ -434,7 +445,7 @@ class _Turn:
             self.record = self.record.with_task(spec.name, state=state, stop=stop)
 
     def _has_come(self, at_s: float) -> bool:
-        """Say whether that time has come; if not, the next turn is due by then."""
+        """Say whether `at_s` has come; if not, have `next_steps` called again by then."""
         if at_s > self._now.monotonic_s:
             self.due_s = min(self.due_s, at_s)
         return at_s <= self._now.monotonic_s
