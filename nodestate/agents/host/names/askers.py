@@ -1,4 +1,4 @@
-"""Who may ask this node for names: loopback, the machine itself, and its containers."""
+"""Decides who may query this node for names: loopback, the machine itself, and its containers."""
 
 import re
 import socket
@@ -12,10 +12,13 @@ from nodestate.clock import Clock
 
 READING_S_MAX: Final = 1.0
 CONTAINER_BRIDGE: Final = re.compile(r"docker.*|br-[0-9a-f]{12}|(cni-)?podman\d+")
-"""Other bridges, such as `br0` or `br-lan`, may lead to other machines."""
+"""The names of container bridges. Other bridges, such as `br0` or `br-lan`, may lead to other
+machines."""
 LINK: Final = "nodestate0"
 LINK_ADDRESS: Final = "198.51.100.253"
-"""RFC 5737. systemd-resolved 249 reaches no loopback; Consul binds a private address."""
+"""The address on the interface `LINK` at which systemd-resolved asks the agent. It is from a range
+for documentation (RFC 5737): systemd-resolved 249 cannot reach a loopback address, and Consul would
+bind a private address."""
 
 
 def read_interfaces() -> list[tuple[str, IPv4Interface | IPv6Interface]]:
@@ -31,7 +34,10 @@ def read_interfaces() -> list[tuple[str, IPv4Interface | IPv6Interface]]:
 
 
 class Askers:
-    """Judges source addresses by the machine's interfaces, which come and go."""
+    """Tells whether a source address is of this machine, of one of its containers, or of neither.
+
+    The machine's interfaces come and go, so they are read again after `READING_S_MAX`.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -42,13 +48,16 @@ class Askers:
         return bool(self.interface_of(host))
 
     def is_container(self, host: str) -> bool:
-        """One on the host's network asks from `docker0`'s own address."""
+        """Say whether an allowed source address is a container's.
+
+        A container on the host's network asks from `docker0`'s own address.
+        """
         if self.interface_of(host) != "lo":
             return True
         return ("docker0", host) in ((name, str(x.ip)) for name, x in self._interfaces)
 
     def interface_of(self, host: str) -> str:
-        """Return "lo" for this machine, the bridge of a container, or "" for a stranger."""
+        """Return "lo" for this machine's address, the bridge's name for a container's, else ""."""
         try:
             ip = ip_address(host.removeprefix("::ffff:") if "." in host else host)
         except ValueError:

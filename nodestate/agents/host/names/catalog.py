@@ -1,6 +1,7 @@
-"""The node's copy of those services that somebody on the node has asked for.
+"""The node's copy of the service registry, limited to the services that were asked for here.
 
-One blocking query watches them all. The copy is saved, and answers while no server does.
+One blocking query watches all those services. The copy is saved on disk, and answers while no
+server does.
 """
 
 import asyncio
@@ -44,15 +45,18 @@ from nodestate.wire.services import (
 from nodestate.wire.waits import WATCH_WAIT_S
 
 SAVED_NAME: Final = "services"
-"""JSON in zlib's frame, for the checksum: an instance without `Health` is healthy."""
+"""The file of the saved copy. It has JSON in zlib's format, for the sake of zlib's checksum: damage
+must be noticed, since an instance without `Health` counts as healthy."""
 ANSWER_S_MAX: Final = 2.0
 """How long a reader waits for the servers. Resolvers ask again after 5 s."""
 WATCH_S: Final = 15.0
-"""Short, since without a socket a hung server is noticed only when an answer is overdue."""
+"""How long the blocking query waits. It is short because, without a WebSocket, a hung server is
+noticed only when an answer is overdue."""
 FLEET_QUERIES_PER_S: Final = 20
 """In a large fleet a query waits longer, up to `WATCH_WAIT_S`, to cost the servers less."""
 WATCH_S_MIN: Final = 0.5
-"""A new name ends no query sooner, or a flood of names would hold back all news."""
+"""How long a blocking query runs before a new name may restart it. Otherwise a flood of new names
+would hold back all changes."""
 PAUSE_S: Final = 0.1
 FETCH_PAUSE_S: Final = 0.01
 REFUSED_S_MAX: Final = 10.0
@@ -73,7 +77,10 @@ log = structlog.get_logger()
 
 
 class Known(NamedTuple, Generic[T]):
-    """A value, and a number of this node's own that rises when the value changes."""
+    """The result of a read, with an index that rises when the result changes.
+
+    The index is this node's own counter, and not an index of the servers.
+    """
 
     index: int  # type: ignore[assignment]  # hides the tuple's method
     value: tuple[T, ...]
@@ -91,7 +98,10 @@ class _Entry:
 
 
 class Catalog:
-    """Reads raise `UnreachableError` if a name is new and no server answers in time."""
+    """The node's cache of service instances, which watches each name that has been read.
+
+    A read raises `UnreachableError` if its name is new and no server answers in time.
+    """
 
     def __init__(
         self,
@@ -111,8 +121,9 @@ class Catalog:
         self._entries: dict[str, _Entry] = {}
         self._own: dict[str, Mapping[str, str]] = {}
         self._failed: dict[str, str] = {}
-        """What the agent before has seen fail here, and may have told no server."""
-        self._index = clock.now_ns() // 1_000_000  # above that of the agent before
+        """By instance id, the bad statuses that the previous agent saved for instances on this
+        node. It may have reported them to no server."""
+        self._index = clock.now_ns() // 1_000_000  # above the previous agent's
         self._fault = ""
         self._watch_s = WATCH_S
         self._sparing = Sparing()
@@ -122,7 +133,7 @@ class Catalog:
         self._to_save = asyncio.Event()
         self._load()
         self.has_heard = not self._entries
-        """Whether no answer is left from the agent before."""
+        """Whether the servers have confirmed the entries that the previous agent saved, if any."""
         self._saved_from_s = clock.monotonic_s() + ANSWER_S_MAX / 2
 
     # Reads
@@ -130,7 +141,7 @@ class Catalog:
     def known_instances(
         self, name: str, namespaces: Sequence[str] = ()
     ) -> Known[FoundInstance] | None:
-        """Return a service's instances, of any health, if that needs no wait."""
+        """Return a service's instances, of any health, or `None` if they are not known yet."""
         if not (name.isprintable() and 0 < len(name.encode()) <= NAME_BYTES_MAX):
             return Known(1, ())
         if not (entries := self._ask_for(name, namespaces)):
@@ -155,10 +166,10 @@ class Catalog:
         return Known(max(one.index for one in entries), tuple(stubs))
 
     async def are_alone(self, namespace: str, own: Sequence[ServiceInstance]) -> bool:
-        """Say whether it is certain that no other instance can take the requests of these.
+        """Say whether it is certain that no other instance can take the requests of those in `own`.
 
-        The servers are asked, since the copy may be old. An instance that is pending or out of
-        reach may serve in a moment, and so counts.
+        The servers are asked, since the copy may be old. An instance that is pending or unreachable
+        may serve in a moment, and so counts as able to take them.
         """
         names = {
             lookup_name(one, instance.service_name): 0
@@ -208,14 +219,18 @@ class Catalog:
                 self._to_fetch.set()
             self._entries[key].asked_s = now_s
             entries.append(self._entries[key])
-        # Saved answers may be days old, so the servers and the drivers have a head start.
+        # Saved entries may be days old. So just after the start, give the servers and the drivers a
+        # moment to correct them.
         is_early = now_s < self._saved_from_s and not (
             self.has_heard and all(x.own_ids <= self._own.keys() for x in entries)
         )
         return None if is_early or any(x.found is None for x in entries) else entries
 
     def _expiry_s(self, key: str) -> float:
-        """Names that nobody offers go first, so that mistyped ones displace no service."""
+        """Return when a name is dropped unless it is read again.
+
+        Names without instances expire sooner, so that mistyped names displace no real service.
+        """
         entry = self._entries[key]
         is_empty = entry.shown == _NOTHING
         return entry.asked_s + (UNASKED_EMPTY_S_MAX if is_empty else UNASKED_S_MAX)
@@ -223,7 +238,7 @@ class Catalog:
     # Changes
 
     def note_own(self, allocation_id: str, statuses: Mapping[str, str]) -> None:
-        """Take the check status of each instance that an allocation here still offers."""
+        """Note the check status of each instance that an allocation on this node still offers."""
         self._own.pop(allocation_id, None)
         self._own[allocation_id] = statuses
         for id_, status in statuses.items():
@@ -316,7 +331,7 @@ class Catalog:
             await self._servers.pause(PAUSE_S)
 
     async def _look_up(self, *, are_new: bool) -> None:
-        """Read the new names, or wait for news of the others; try until a server answers."""
+        """Fetch the new names, or wait for a change of known names; retry until it succeeds."""
         backoff = Backoff(PAUSE_S, REFUSED_S_MAX)
         while True:
             try:
@@ -365,7 +380,8 @@ class Catalog:
             is_long_back=all(
                 x.has_home and now_s - x.back_s >= BACK_S_MAX for x in views
             ),
-            # At the end all known names are read anew, which a query for new names cannot do.
+            # When sparing ends, all known names are read anew, which a query for new names cannot
+            # do.
             may_end=not are_new,
         )
         for key, entry in asked.items():

@@ -1,4 +1,4 @@
-"""The reads of Consul's HTTP API that Traefik and Prometheus make, from the node's catalog."""
+"""Serves, from the node's catalog, the reads of Consul's API that Traefik and Prometheus make."""
 
 import asyncio
 import logging
@@ -27,13 +27,13 @@ from nodestate.query.filters import compile_filter
 from nodestate.wire.services import NAMES_MAX, FoundInstance
 
 CONNECTIONS_MAX: Final = 1_024
-"""Prometheus keeps one open for each service."""
+"""The limit is high, because Prometheus keeps a connection open for each service."""
 IDLE_S_MAX: Final = 120.0
 CLOSE_S_MAX: Final = 0.01
 WAIT_S_DEFAULT: Final = 300.0
 WAIT_S_MAX: Final = 600.0
 READS_MAX: Final = 5
-"""How often all services are read again, because more have come meanwhile."""
+"""How many attempts a read of all services makes, if new services keep appearing meanwhile."""
 
 SELF: Final = "/v1/agent/self"
 SERVICES: Final = "/v1/catalog/services"
@@ -41,7 +41,8 @@ CATALOG: Final = "/v1/catalog/service/"
 HEALTH: Final = "/v1/health/service/"
 CHECKS: Final = "/v1/health/state/any"
 FABIO_KEYS: Final = "/v1/kv/fabio/"
-"""Fabio needs none of them. Of other keys, "no value" would have templates render wrongly."""
+"""The only keys of Consul's KV store that are answered, always with "no value", since Fabio needs
+none of them. For other keys, that answer would make templates render wrongly."""
 NOT_OFFERED: Final = (
     "not offered: of Consul's API, nodestate has only GET of "
     f"{SELF}, {SERVICES}, {CATALOG}NAME, {HEALTH}NAME and {CHECKS}"
@@ -61,7 +62,8 @@ _STATUSES: Final = {PASSING: PASSING, WARNING: WARNING}
 _PRIVATE_HOST: Final = re.compile(
     r"([\d.]+|\[[\da-f:.]+\]|[\w-]*|[\w.-]+\.(localhost|internal|consul)\.?)(:\d+)?"
 )
-"""No stranger can point these at this machine, as DNS rebinding does with a page's name."""
+"""The `Host` headers that are accepted. An attacker cannot point such a name at this machine, as
+DNS rebinding does with a web page's name."""
 
 log = structlog.get_logger()
 # aiohttp would log each malformed request, with any token in it.
@@ -114,7 +116,7 @@ class _ConsulCheck(Record, frozen=True):
     service_name: str
     service_tags: tuple[str, ...]
     modify_index: int
-    """Traefik reads again only if a check differs, so this tells it of a new address."""
+    """Traefik reloads only if a check differs, so this index is what tells it of a new address."""
     name: str
     notes: str = ""
 
@@ -163,7 +165,7 @@ def _record(route: str, one: FoundInstance) -> Record:
 
 
 class _Question:
-    """A checked request. Raises `RequestError` or `ValueError` for a bad parameter."""
+    """The parsed parameters of a request. Raises `RequestError` or `ValueError` for a bad one."""
 
     def __init__(self, route: str, name: str, query: MultiMapping[str]) -> None:
         for key in query:
@@ -211,7 +213,7 @@ class _Question:
 
 
 class ConsulApi(web.Server):
-    """Answers those whom `Askers` allows, while `listening`."""
+    """The HTTP server for Consul's API. It answers only the addresses that `Askers` allows."""
 
     def __init__(self, catalog: Catalog, datacenter: str, clock: Clock) -> None:
         super().__init__(
@@ -230,7 +232,7 @@ class ConsulApi(web.Server):
 
     @asynccontextmanager
     async def listening(self, host: str, port: int) -> AsyncIterator[int]:
-        """Yield the port. Raise `ConfigError` if the address cannot be bound."""
+        """Listen for the context, and yield the port; raise `ConfigError` if it cannot be bound."""
         await READERS.run(expressions.prepare)  # or the first filter would read files
         runner = web.ServerRunner(self, shutdown_timeout=CLOSE_S_MAX)
         await runner.setup()

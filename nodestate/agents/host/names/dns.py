@@ -1,4 +1,4 @@
-"""The node's name server: its sockets, and the way from a packet to its answer."""
+"""The node's DNS server: it answers for `consul.` from the catalog, and forwards other queries."""
 
 import asyncio
 import errno
@@ -38,7 +38,7 @@ log = structlog.get_logger()
 
 
 class NameServer:
-    """Listens at an address, and with Docker also at one that containers can use."""
+    """A DNS server on UDP and TCP. With Docker, it also listens at an address for containers."""
 
     def __init__(
         self, catalog: Catalog, directory: DataDirectory, clock: Clock, ids: IdSource
@@ -61,7 +61,7 @@ class NameServer:
     async def serving(
         self, host: str, port: int, drivers: Mapping[str, object]
     ) -> AsyncIterator[None]:
-        """Raise `ConfigError` if the address cannot be had."""
+        """Answer queries for the context; raise `ConfigError` if the address cannot be bound."""
         docker = next((x for x in drivers.values() if isinstance(x, Docker)), None)
 
         async def follow_interfaces() -> None:
@@ -97,7 +97,8 @@ class NameServer:
                     )
 
     def _listen(self, host: str, port: int) -> None:
-        # One socket for all addresses would answer from another than was asked.
+        # Bind each address separately: a wildcard socket could answer from another address than the
+        # one that was asked.
         if (ip := ip_address(host)).is_unspecified:
             for _, one in read_interfaces():
                 if one.version <= ip.version:
@@ -108,7 +109,8 @@ class NameServer:
             with ExitStack() as new:
                 tcp = new.enter_context(create_server((host, port), family=family))
                 udp = new.enter_context(socket.socket(family, socket.SOCK_DGRAM))
-                # A stand-in may have the port; Linux gives packets to the later socket.
+                # The stand-in process of an earlier agent (see `forwarding`) may still have the
+                # port. Linux gives packets to the socket that was bound later.
                 udp.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, port == PORT)
                 udp.bind((host, port))
                 for made, read in ((tcp, self._accept), (udp, self._receive)):
@@ -120,7 +122,11 @@ class NameServer:
             self._own |= {host} if port == PORT else set()
 
     async def _for_containers(self, host: str, port: int) -> str:
-        """Return a container's name server, or "". Its resolv.conf can name no port."""
+        """Listen on port 53 at an address that containers reach; return it, or `""` on a failure.
+
+        The port must be 53, because a container's resolv.conf cannot name another. A stand-in
+        process is started for the address too, which forwards queries while no agent runs.
+        """
         ip = ip_address(host)
         try:
             if port != PORT or ip.is_loopback or ip.is_unspecified or ip.version == 6:
@@ -155,7 +161,8 @@ class NameServer:
         with suppress(OSError):
             packet, asker = udp.recvfrom(QUERY_BYTES_MAX)
             if self._askers.allows(asker[0]) and _is_query(packet):
-                # Resolvers that hang must leave room for the names of services.
+                # Forwarded queries have their own limit, so that resolvers which hang cannot crowd
+                # out queries for services.
                 kind = "foreign" if zone.read_question(packet[2:]).is_foreign else "own"
                 if len(self._tasks[kind]) < forwarding.WAITING_MAX:
                     self._start(kind, answer())
@@ -203,7 +210,8 @@ class NameServer:
             if ip_address(host).is_unspecified:
                 host = _bridge_address() or "127.0.0.1"
             is_local = self._askers.interface_of(peer) == "lo"
-            if is_local or not ip_address(host).is_loopback:  # a container has its own
+            # A container has its own loopback.
+            if is_local or not ip_address(host).is_loopback:
                 api = FoundInstance(address=host, port=api_port, datacenter=datacenter)
                 instances = (api,)
         code, records = zone.look_up(question, instances)

@@ -1,4 +1,4 @@
-"""Forwards DNS queries to the machine's resolvers. Run as a module, this is the stand-in.
+"""Forwards DNS queries to the machine's resolvers. Run as a program, this is the stand-in below.
 
 A container has the agent as its only name server: musl asks all its servers at once, and
 would accept another server's NXDOMAIN for `.consul`. So that containers still find other
@@ -79,7 +79,8 @@ class Choice(NamedTuple):
 
     hosts: Sequence[str]
     instead_of_stub: Sequence[str] = ()
-    """Asked next if `hosts`, the stub, refuses the query or answers it from its own data."""
+    """The resolvers to ask next if `hosts` is systemd-resolved's stub, and the stub refuses the
+    query or answers it from its own data."""
     refuses_if_unanswered: bool = False
 
 
@@ -116,11 +117,12 @@ def choose_for_resolved(
     of_machine: Sequence[str],
     uplinks: Sequence[str],
 ) -> Choice:
-    """Choose the resolvers for a query from systemd-resolved, whose global server we are.
+    """Choose the resolvers for a query from systemd-resolved, which has the agent as global server.
 
-    resolved asks its uplinks itself, perhaps by TLS, so they get a query from here only
-    for a name in `global_domains`, which resolved sends to its global servers alone.
-    `of_machine` must have neither the uplinks nor the stub, which would send the query back.
+    resolved asks its uplinks (its upstream servers) itself, perhaps by TLS. So they get a query
+    from here only for a name in `global_domains`, which resolved sends to its global servers alone.
+    `of_machine` must have neither the uplinks nor resolved's own stub listener, which would send
+    the query back.
     """
     if any(_encode_name(domain) in query.lower() for domain in global_domains):
         return Choice(uplinks, refuses_if_unanswered=True)
@@ -146,7 +148,7 @@ def _find(pattern: str, *paths: Path) -> list[str]:
 
 
 def read_resolvers(skipped: Collection[str], *paths: Path) -> list[str]:
-    """Return a file's name servers without `skipped`, from the first file that leaves any."""
+    """Return the name servers not in `skipped`, from the first resolv.conf that has any."""
     for path in paths:
         found = _find(r"(?m)^nameserver[ \t]+([\da-fA-F]*[.:][^\s#;]+)", path)
         if others := [host for host in dict.fromkeys(found) if host not in skipped]:
@@ -155,9 +157,11 @@ def read_resolvers(skipped: Collection[str], *paths: Path) -> list[str]:
 
 
 def _read_docker_resolvers(looping: Collection[str]) -> list[str]:
-    """Return the name servers of Docker's settings that precede the first of `looping`.
+    """Return the name servers in Docker's settings, up to the first that is in `looping`.
 
-    Later ones are only fallbacks: with `["172.17.0.1", "8.8.8.8"]`, where the first is the
+    `looping` has the addresses from which a query would come back to the agent.
+
+    Later servers are only fallbacks: with `["172.17.0.1", "8.8.8.8"]`, where the first is the
     agent, private names must not go to the public resolver.
     """
     try:
@@ -199,9 +203,10 @@ def _is_from_resolved(ip: str, port: int, *, is_tcp: bool) -> bool:
 
 
 class Forwarder:
-    """Asks the resolvers in their order: an earlier one may know names that others deny.
+    """Forwards DNS queries to the machine's resolvers.
 
-    `own` has the agent's own addresses, which are never asked.
+    The resolvers are asked in their configured order, since an earlier one may know names that
+    others deny. `own` has the agent's own addresses, which are never asked.
     """
 
     def __init__(self, own: Collection[str], askers: Askers) -> None:
@@ -249,7 +254,9 @@ class Forwarder:
         )
 
     async def _race(self, query: bytes, hosts: Sequence[str], *, is_tcp: bool) -> bytes:
-        """Return the first answer that is no SERVFAIL or REFUSED; else the last, or `b""`.
+        """Ask the resolvers in turn; return the first answer that is neither SERVFAIL nor REFUSED.
+
+        Without such an answer, return the last answer, or `b""` if there was none.
 
         The next resolver is asked when an earlier one fails, or when the turn of the
         previous one ends. An answer that comes after its resolver's turn still counts.

@@ -1,23 +1,27 @@
-"""The time that a node which was cut off gives to other nodes, to return as well."""
+"""A grace period in which a node that was cut off waits for other nodes to return as well."""
 
 from typing import Final
 
 FOLLOW_S: Final = 30.0
-"""How long a node that was cut off ignores the suspicions of that time: others may follow."""
+"""How long a node that is back ignores the suspicions from the time of its cut, since the suspected
+nodes may return too."""
 
 
 class Sparing:
-    """Says which suspicions the catalog ignores, because they date from the node's own cut.
+    """Says which suspicions of other nodes to ignore, as they arose while this node was cut off.
 
-    After a cut of all nodes, the first node that is back finds all others suspected. Without
-    this it would drop their instances, though they serve and are heard a moment later.
+    The servers suspect a node that they have stopped hearing from. After all nodes were cut off,
+    the first node that is back finds all others suspected. It would drop their service instances,
+    though those still serve and their nodes are heard a moment later. So it *spares* the instances
+    for `FOLLOW_S`.
 
-    A cut shows in the `leave_count`: how often the agent has left a server that did not answer.
+    A cut shows as a rise of `leave_count`: how often the agent has left a server that did not
+    answer.
     """
 
     def __init__(self) -> None:
         self._leave_count = 0
-        """The count at the last answer."""
+        """The `leave_count` at the last answer."""
         self._left_index = 0
         """The index of the last answer before the cut."""
         self._back: tuple[int, float] | None = None
@@ -49,11 +53,11 @@ class Sparing:
         is_long_back: bool,
         may_end: bool,
     ) -> bool:
-        """Begin, prolong or end the sparing, and return whether it has ended with this answer.
+        """Note an answer of the servers, and return whether the sparing has ended with it.
 
-        The first answer after a cut begins it: for `FOLLOW_S`, the suspicions are ignored that
-        were written between the last answer before the cut and this one. The first answer after
-        that time ends it, if it has `may_end`.
+        The first answer after a cut begins or prolongs the sparing: for `FOLLOW_S`, suspicions are
+        ignored if they were written between the last answer before the cut and this answer. The
+        first answer after that time which has `may_end` ends the sparing.
 
         `asked_leave_count` is from when the query was sent, and `leave_count` from now.
         `is_long_back` says that the agent has had a server for a good while.

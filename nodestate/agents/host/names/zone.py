@@ -1,6 +1,7 @@
-"""DNS questions and answers for the zone `consul.`.
+"""Parses DNS questions, and writes the answers for the zone `consul.`.
 
-dnspython is slow, so what it has read and written is cached; an answer joins such parts.
+dnspython is slow, so parsed questions and encoded records are cached, and an answer is joined from
+such encoded parts.
 """
 
 import re
@@ -34,7 +35,7 @@ _ASKED_NAME: Final = b"\xc0\x0c"  # a pointer to the question (RFC 1035, 4.1.4)
 
 
 class Record(NamedTuple):
-    """A record of the answer section, and any that goes with it as additional."""
+    """An encoded DNS record for the answer section, and any additional record that goes with it."""
 
     wire: bytes
     additional: bytes = b""
@@ -42,7 +43,7 @@ class Record(NamedTuple):
 
 
 class Question(NamedTuple):
-    """A query without its id; `code` is the answer's unless records are found."""
+    """A parsed DNS query without its id. `code` is the response code if no instance is found."""
 
     code: int
     flags: int = 0
@@ -69,8 +70,9 @@ _SOA: Final = record(SOA, "ns.consul. hostmaster.consul. 1 3600 600 86400 0", ZO
 @lru_cache(CACHED_MAX)
 def read_question(after_id: bytes) -> Question:
     try:
-        # dnspython keeps a class for each kind of record that it reads, without a limit;
-        # after an A of the class ANY it could write no A at all.
+        # Parse only the question. dnspython caches a class for each kind of record that it reads,
+        # without a limit; and after reading an A record of the class ANY, it could write no A
+        # record at all.
         query = message.from_wire(b"\0\0" + after_id, question_only=True)
         (asked,) = query.question
     except (DNSException, ValueError):
@@ -129,7 +131,10 @@ def _record_of(kind: int, address: str, port: int, datacenter: str) -> Record | 
 
 
 def look_up(question: Question, instances: Sequence[FoundInstance]) -> Found:
-    """Return the code and the records; aliases only if there is no address."""
+    """Return the response code and the records that answer a question from a service's instances.
+
+    CNAME records are returned only if there is no other record.
+    """
     kind, tag = question.type, question.tag
 
     def is_wanted(one: FoundInstance) -> bool:
@@ -163,7 +168,8 @@ def write_answer(
     room = (0xFFFF if is_tcp else room) - 12 - len(question.wire + b"".join(extras))
     for one in records:
         if (room := room - len(one.wire)) < 0:
-            # HAProxy's default: it drops addresses that come with TC, and tries no TCP.
+            # A query with HAProxy's default size is not told of truncation: HAProxy drops addresses
+            # that come with the TC flag, and does not retry by TCP.
             is_haproxy = question.edns_bytes == PLAIN_BYTES_MAX and question.type != SRV
             bits |= 0 if is_tcp or is_haproxy else flags.TC.value
             break
