@@ -19,18 +19,18 @@ _RESTARTED: Final = "Template with change_mode restart re-rendered"
 
 
 class TaskControl(NamedTuple):
-    """What templates may ask of their task's allocation."""
+    """The callbacks through which a task's templates observe, restart and fail the task."""
 
     plan: Callable[[Task], Launch]
     run: Callable[[], Run | None]
     """Returns the task's run, unless there is none or it is about to end."""
     note: Callable[[str, str], None]
-    """Adds an event, of a type and with a text."""
+    """Adds a task event; takes the event's type and its text."""
     restart: Callable[[str], None]
     fail: Callable[[str], None]
     until: Callable[[Callable[[], bool]], Awaitable[None]]
     wake: Callable[[], None]
-    """Has `until` look again."""
+    """Makes a waiting `until` test its condition again."""
     has_started: bool
     """Whether the task has run in this allocation before."""
 

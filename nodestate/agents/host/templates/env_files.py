@@ -1,7 +1,7 @@
-"""The lines `NAME=value` that a template with `env = true` renders, read as Nomad does.
+"""Parses the `NAME=value` lines that a template with `env = true` renders, as Nomad does.
 
-A value may mix bare text, 'single quotes', "JSON's quotes" and a comment. Libraries for
-`.env` files differ from that: for them `a#b` has no comment, and JSON has other escapes.
+A value may mix bare text, 'single quotes', "JSON strings" and a comment. Libraries for `.env` files
+do not fit: they see no comment in `a#b`, and their escapes differ from JSON's.
 """
 
 import json
@@ -17,7 +17,7 @@ _NO_CHARACTER: Final = re.compile(r"[\x00\ud800-\udfff]")
 
 
 class EnvFileError(NodestateError):
-    """A line cannot be read. The text quotes nothing of the line, which may be a secret."""
+    """A line cannot be parsed. The message does not quote the line, which may hold a secret."""
 
 
 def parse_env_file(text: str) -> dict[str, str]:

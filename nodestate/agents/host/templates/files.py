@@ -1,4 +1,7 @@
-"""The files of templates and of commands: where they are, and using them, which blocks."""
+"""Locates, reads and writes the files of a task's templates and of its command.
+
+The functions that use a file block.
+"""
 
 import os
 import stat
@@ -15,7 +18,7 @@ _FOLDER: Final = Access(0o755)
 
 
 class TemplateFileError(NodestateError):
-    """A source or a destination cannot be used."""
+    """A template's source or destination cannot be used."""
 
 
 class TaskFile:
@@ -24,7 +27,7 @@ class TaskFile:
     def __init__(
         self, task_directory: Path, path: str, role: str, folders: Access = _FOLDER
     ) -> None:
-        """As in Nomad, a destination such as `/etc/x` is in the task's directory."""
+        """Resolve `path`. As in Nomad, a destination like `/etc/x` is in the task's directory."""
         root = task_directory.parent
         self._tree = Tree(root)
         self._folders = folders
@@ -50,7 +53,7 @@ class TaskFile:
         return content
 
     def write(self, content: bytes, access: Access) -> bool:
-        """Replace the file, whole or not at all; return whether its content was another."""
+        """Replace the file, whole or not at all; return whether its content has changed."""
         # Missing folders are created, but not the directory of another task.
         with self._trying_to("write"), self._tree.directory(self._names[:1]):
             is_same = False
@@ -95,12 +98,12 @@ class TaskFile:
 
 
 def executable(mode: int) -> int:
-    """Let whoever may read a file run it too."""
+    """Return `mode` with an execute bit for each of its read bits."""
     return mode | (mode & 0o444) >> 2
 
 
 def command_files(launch: Launch) -> dict[str, TaskFile]:
-    """Return the allocation's files that a command may mean, by path, in Nomad's order."""
+    """Return the allocation's files that a task's command may name, by path, in Nomad's order."""
     own, files = Path(launch["directory"]), {}
     for command in launch["command"][:1]:  # a container has none
         for path in (str(Path("local", command)), os.path.join(".", command)):  # noqa: PTH118  `Path` drops the dot
@@ -110,7 +113,11 @@ def command_files(launch: Launch) -> dict[str, TaskFile]:
 
 
 def with_own_command(launch: Launch) -> Launch:
-    """Prefer a file of the allocation to `PATH`; downloads and templates come without `x`."""
+    """Return the launch with its command resolved to a file of the allocation, if there is one.
+
+    Such a file takes precedence over `PATH`. It is made executable here, since downloads and
+    templates come without that permission.
+    """
     for path, file in command_files(launch).items():
         with suppress(TemplateFileError):
             file.make_executable()

@@ -1,9 +1,9 @@
-"""Tells a change that only takes instances of services away from one that brings news.
+"""Detects whether a template's inputs have changed only by losing service instances.
 
-A node that returns from a silence finds instances missing that still serve: its own, and those of
-nodes that were cut off with it. They are registered again within seconds. A task that restarted
-without them would have to restart once more, so such a change waits. Any other change does not:
-an instance that has really moved shows as a new one.
+A node that regains contact with the servers finds instances missing that still serve: its own, and
+those of nodes that were cut off with it. They are registered again within seconds. A task that
+restarted without them would have to restart once more, so such a change waits. No other change
+waits: an instance that has really moved shows as a new instance.
 """
 
 from collections.abc import Hashable, Iterator, Mapping
@@ -16,9 +16,10 @@ Inputs: TypeAlias = Mapping[Dependency, object]
 
 
 def is_only_a_loss(before: Inputs | None, after: Inputs) -> bool:
-    """Say whether a rendering reads services, and has read nothing that the one before lacked.
+    """Say whether a template reads services, and its inputs `after` have nothing new over `before`.
 
-    `before` is `None` for a rendering by an earlier agent. Reading services is then enough.
+    `before` is `None` if an earlier agent made the previous rendering. Then it is enough that the
+    template reads services.
     """
     if not any(dependency.reads_services for dependency in after):
         return False
@@ -37,7 +38,10 @@ def is_only_a_loss(before: Inputs | None, after: Inputs) -> bool:
 
 
 def _offers(services: object) -> Iterator[Hashable]:
-    """Yield each instance that was passing when last heard, or else each service's name and tags."""
+    """Yield the items to compare of a list of instances, or of a list of service names.
+
+    These are the instances that were passing when last heard of, or each service's name and tags.
+    """
     assert isinstance(services, tuple)
     for one in services:
         if isinstance(one, ServiceName):

@@ -1,4 +1,4 @@
-"""What templates ask the servers for: a task's token, and with it variables and services."""
+"""Reads what templates need from the servers: a task's token, variables and services."""
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
@@ -48,10 +48,11 @@ from nodestate.wire.variables import (
 from nodestate.wire.waits import WATCH_WAIT_S
 
 BLOCKING_MAX: Final = 256
-"""Blocking queries of one agent, each of which holds a connection; other reads poll."""
+"""The most blocking queries of one agent, each of which holds a connection. Further reads poll."""
 READS_AT_ONCE_MAX: Final = 16
 AGENT_CONNECTIONS_MAX: Final = CONNECTIONS_MAX + BLOCKING_MAX + READS_AT_ONCE_MAX
-"""What the agent's clients must allow, or a heartbeat would wait behind templates."""
+"""How many connections the agent's HTTP clients must allow, so that no heartbeat waits behind the
+reads of templates."""
 POLL_S: Final = 5.0
 PAUSE_S: Final = 0.2
 """Mean time between two reads of one value, since changes come in bursts."""
@@ -62,11 +63,14 @@ _CONSISTENT: Final = Query(consistent=True)
 
 
 class UnreadableError(NodestateError):
-    """A sound server cannot decrypt one variable: no cause to back off from that server."""
+    """A healthy server cannot decrypt one variable; no reason to back off from that server."""
 
 
 class TemplateReads:
-    """The reads of all tasks of an agent. Their failures cause no back-off for heartbeats."""
+    """Reads tokens, variables and services for the templates of all of an agent's tasks.
+
+    These reads have their own back-off, so their failures delay no heartbeat.
+    """
 
     def __init__(self, servers: Servers[HttpLink], node: Identity) -> None:
         self._servers = servers.apart()
@@ -95,7 +99,7 @@ class TemplateReads:
     async def watch(
         self, token: str, namespace: str, dependency: Dependency
     ) -> AsyncGenerator[object, None]:
-        """Yield a value as `render` takes it, or a `NodestateError`, after each read."""
+        """Watch a dependency; after each read, yield its value or a `NodestateError`."""
         assert token, "without one, the read would be made with the agent's own token"
         index, pause_s = 0, PAUSE_S
         value: object
@@ -117,11 +121,16 @@ class TemplateReads:
     async def watch_catalog(
         self, catalog: Catalog, namespace: str, dependency: Dependency
     ) -> AsyncIterator[object]:
-        """Yield values from the catalog; a service of `namespace` hides the operator's."""
+        """Watch a dependency in the node's catalog, and yield its values, or a `NodestateError`.
+
+        A service in the task's `namespace` hides one of the same name in the namespaces that the
+        operator has named for the agent.
+        """
         # A saved answer may be older than the task's files, and would restart the task.
         while not catalog.has_heard:
             await catalog.until_changed()
-        # Not `default` unasked: staging would find production's database while its own is down.
+        # `default` is searched only if it is named. Otherwise staging would find production's
+        # database while its own is down.
         namespaces, index = sorted({namespace, *catalog.named_namespaces}), 0
         while True:
             try:
@@ -145,7 +154,7 @@ class TemplateReads:
     async def _read(
         self, token: str, namespace: str, dependency: Dependency, index: int
     ) -> Reply:
-        """Wait for a change after `index`; without one, read what the leader has."""
+        """Read a dependency once it changes after `index`; for 0, read the leader's value now."""
         path, parameters = _request_for(dependency, namespace)
 
         async def read(link: HttpLink, query: Query) -> Reply:
@@ -158,7 +167,8 @@ class TemplateReads:
 
         async def ask(link: HttpLink) -> Reply:
             nonlocal index
-            # Only the first attempt blocks: it may have failed for the servers' limit.
+            # Only the first attempt is a blocking query: it may have failed because of the servers'
+            # limit on those.
             after, index = index, 0
             if after and not self._blocking.locked():
                 async with self._blocking:
@@ -187,7 +197,8 @@ def _request_for(dependency: Dependency, namespace: str) -> tuple[str, dict[str,
         case "variables":
             return path_of("vars"), parameters | written_out(prefix=dependency.name)
         case "service":
-            # One read serves all templates of the task, whether they keep such instances or not.
+            # Ask for the instances of unheard nodes too: one read serves all templates of the task,
+            # whether they keep such instances or not.
             return path_of("service", dependency.name), parameters | {"unheard": "true"}
         case _:
             return path_of("services"), parameters
@@ -240,7 +251,8 @@ def _service(one: MarkedInstance) -> Service:
         tags=one.tags,
         job_id=one.job_id,
         alloc_id=one.alloc_id,
-        # A task is shown its own withheld instance, which must displace no silent one.
+        # A task is shown its own instance even if that is withheld from others. It must not count
+        # as healthy, or it would displace the instances of silent nodes.
         status=CRITICAL if one.withheld else "",
         silence=silence,
     )
@@ -248,7 +260,8 @@ def _service(one: MarkedInstance) -> Service:
 
 def _with_status(one: FoundInstance) -> Service:
     if one.health == UNREACHABLE:
-        # Servers of 0.5.0 send no mark. To take a doubt for a suspicion restarts nothing.
+        # Servers of 0.5.0 do not say whether the node is suspected or doubted. Assume suspected,
+        # which restarts no task even if it is wrong.
         one = replace(as_heard(one), unheard=one.unheard or SUSPECTED)
     failure = WARNING if one.health == WARNING else CRITICAL
     return replace(

@@ -1,14 +1,17 @@
-"""A task's token and templates: rendered before it starts, and kept current while it lives.
+"""Renders a task's templates and token before the task starts, and keeps the templates current.
 
-A fault before the first start fails the task. Later faults are told in events, and the task
-keeps its last rendering: one bad variable must not stop every instance of a job at once.
-A record says what the task has been told, so that the next agent neither repeats a restart
-nor misses one, and can start the task while no server answers. The record is in memory if the
-task's secrets are, so a task that has lost those waits for a new rendering, unless `once`.
+A fault before the first start fails the task. Later faults are reported in task events, and the
+task keeps its last rendering: one bad variable must not stop every instance of a job at once.
 
-A template that restarts its task keeps an instance whose node is only suspected. Otherwise one
-short silence of one node would restart every task that lists the service, and restart it twice.
-For the same reason, a task whose own node has just returned waits for lost instances (`losses`).
+A saved record says which renderings the task has been told of. So the next agent neither repeats a
+restart nor misses one, and can start the task while no server answers. The record is in memory if
+the task's secrets are. So a task that has lost its secrets waits for a new rendering, except of
+templates with `once`.
+
+A template that restarts its task keeps listing an instance whose node is only suspected to be gone.
+Otherwise one short silence of one node would restart every task that lists the service, and restart
+it twice. For the same reason, a task whose own node has just returned waits for lost instances to
+come back (see `losses`).
 """
 
 import asyncio
@@ -67,7 +70,7 @@ from nodestate.templating import Dependency, Keeping, Rendering, Service, Templa
 from nodestate.templating.limits import OUTPUT_BYTES_MAX, TEMPLATE_BYTES_MAX
 
 WATCHES_MAX: Final = 1000
-"""Variables and services that the templates of one task read."""
+"""How many variables and services the templates of one task may read."""
 MISSING_AFTER_S: Final = 3.0
 MISSING_SHOWN_MAX: Final = 3
 RETRY_S: Final = 5.0
@@ -75,9 +78,9 @@ RETRY_S: Final = 5.0
 FRESH_S_MAX: Final = 5.0
 """How long a task that has an earlier agent's rendering waits for a new one."""
 LOOK_AGAIN_S: Final = 1.0
-"""Pause between two looks at a change that waits for lost instances."""
+"""How often a change is examined again while it waits for lost instances to come back."""
 WAIT_FACTOR: Final = 4
-"""A `wait` without `max` has this many times its `min`."""
+"""If a template's `wait` has no `max`, that is this many times its `min`."""
 
 _EVENT: Final = "Template"
 _TOKEN_NAME: Final = "NOMAD_TOKEN"  # noqa: S105  a name
@@ -88,7 +91,7 @@ log = structlog.get_logger()
 
 
 class Renderer:
-    """What the templates of all tasks of an agent share."""
+    """The parts of the agent that the templates of all its tasks share."""
 
     def __init__(
         self,
@@ -108,13 +111,18 @@ class Renderer:
 
 
 class _Record(msgspec.Struct, kw_only=True):
-    """`told` has, by destination, the digest of the rendering that the task knows of."""
+    """What is saved about a task's templates, for the next agent.
+
+    `told` has, by destination, the digest of the rendering that the task was last started with or
+    notified of.
+    """
 
     told: dict[str, str]
     environment: dict[str, str]
     token: str
     environments: dict[str, dict[str, str]] = {}
-    """By destination. Release 0.3.0 wrote neither these nor a checksum."""
+    """The variables that each `env` template has rendered, by destination. Release 0.3.0 wrote
+    neither these nor a checksum."""
     checksum: str = ""
 
     def summed(self) -> "_Record":
@@ -123,14 +131,14 @@ class _Record(msgspec.Struct, kw_only=True):
 
 
 class Saved(NamedTuple):
-    """Where a task's record is in its allocation's directory, and what was found there."""
+    """The path of a task's template record below the allocation, and the record if it exists."""
 
     path: tuple[str, ...]
     record: _Record | None
 
 
 def read_saved(task_directory: Path) -> Saved:
-    """Return what earlier renderings have left. Blocks."""
+    """Read the saved record of a task's templates; a damaged record counts as none. Blocks."""
     # The task's own name may be too long for a file.
     name = sha256(task_directory.name.encode()).hexdigest()[:16]
     tree = Tree(task_directory.parent)
@@ -163,10 +171,12 @@ class _File:
     due_s: float | None = 0.0
     latest_s: float | None = None
     inherited_digest: str = ""
-    """Of what an earlier agent gave the task, for as long as `rendered` has to allow for that."""
+    """The digest of the rendering that an earlier agent gave the task. It is cleared once
+    `rendered` no longer has to reproduce that rendering."""
     inputs: Inputs | None = None
     told_inputs: Inputs | None = None
-    """Of the last rendering that the task knew, once a later one has been made."""
+    """The inputs of the last rendering that the task was told of; set once a later rendering has
+    been made."""
 
     def parse(self) -> templating.Template:
         block, text = self.block, self.block.embedded_tmpl
@@ -178,7 +188,11 @@ class _File:
     def rendered(
         self, environment: Mapping[str, str], known: Mapping[Dependency, object]
     ) -> Rendering:
-        """Make one pass, with the instances of silent nodes that this template keeps."""
+        """Render the template once, with the values in `known`.
+
+        Whether instances on nodes that the servers do not hear stay listed depends on whether the
+        template restarts its task; see `Keeping`.
+        """
         assert self.parsed is not None
         render = partial(
             templating.render,
@@ -189,8 +203,9 @@ class _File:
         )
         if not self.block.restarts_task:
             return render(keeping=Keeping.IF_EMPTY)
-        # An agent of 0.5.0 kept fewer instances. Its upgrade must not restart the task to put
-        # them back, so its way holds for as long as that gives what the task has.
+        # An agent of 0.5.0 kept fewer instances of silent nodes. An upgrade must not restart the
+        # task just to put them back. So render as 0.5.0 did, for as long as that gives the content
+        # which the task already has.
         if self.inherited_digest:
             with suppress(TemplateError):
                 earlier = render(keeping=Keeping.AS_IN_0_5_0)
@@ -204,13 +219,13 @@ class _File:
         return render(keeping=Keeping.WHILE_SUSPECTED)
 
     def keep_earlier(self) -> None:
-        """Take what an earlier agent has rendered as the rendering, if the file is there."""
+        """Adopt the file that an earlier agent wrote, if it exists, as the current rendering."""
         with suppress(TemplateFileError):
             self.content = self.destination.read(OUTPUT_BYTES_MAX)
             self.digest, self.due_s = sha256(self.content).hexdigest(), None
 
     def note_change(self, now_s: float) -> None:
-        """Make it due once its inputs have rested for `wait.min`, or after `wait.max`."""
+        """Schedule a rendering: after `wait.min` without a change, or `wait.max` at the latest."""
         wait = self.block.wait
         if wait is None or not wait.min or not self.digest or self.missing:
             self.due_s = now_s
@@ -237,7 +252,11 @@ def needs_rendering(task: Task) -> bool:
 
 
 class TaskTemplates:
-    """Begins to work when it is made, for a task whose directories exist, until closed."""
+    """Renders one task's templates and token, and keeps the templates current.
+
+    The constructor starts that work in the background, and `close` ends it. The task's directories
+    must exist.
+    """
 
     def __init__(
         self,
@@ -249,7 +268,7 @@ class TaskTemplates:
         saved: Saved,
     ) -> None:
         self.is_ready = False
-        """The task may start."""
+        """Whether the task may start, as far as its templates are concerned."""
         self._assignment = assignment
         self._task = task
         self._identity = task.identity or IdentityBlock()
@@ -281,7 +300,10 @@ class TaskTemplates:
         self._working.cancel()
 
     async def applied_to(self, task: Task) -> Task:
-        """Return the task with the environment that it starts with; it knows all by then."""
+        """Return the task with the rendered environment, for a start that is about to happen.
+
+        The current renderings are saved as known to the task, so that they cause no restart.
+        """
         self._has_run = True
         written = (one for one in self._files if one.digest)
         self._record.told |= {one.destination.name: one.digest for one in written}
@@ -294,7 +316,7 @@ class TaskTemplates:
         return self._with_environment(task, self._record.environment)
 
     async def write_again(self) -> None:
-        """Put back what the task has changed in its files, for `render_templates`."""
+        """Rewrite the rendered files, which the task may have changed (`render_templates`)."""
         async with self._round:
             for file in self._files:
                 if file.digest:
@@ -372,7 +394,10 @@ class TaskTemplates:
         return self._token
 
     async def _give_token(self) -> None:
-        """Follow `identity`. As on Nomad's agent, a task that gets no token runs without."""
+        """Give the task its token, in a variable or a file, as its `identity` block asks.
+
+        As in Nomad, a task whose token is refused runs without one.
+        """
         if not (self._identity.env or self._identity.file):
             return
         try:
@@ -384,7 +409,8 @@ class TaskTemplates:
             self._record.token = token
         if self._identity.file:
             user = self._control.plan(self._task)["user"]
-            # The agent does not know as whom a container runs; Nomad's has the same mode.
+            # A container's token is readable by all, since the agent does not know the container's
+            # user. Nomad uses the same mode.
             mode = 0o644 if traits_of(self._task.driver).has_image else 0o600
             file = TaskFile(self._directory, f"{SECRETS}/nomad_token", "destination")
             access = Access(mode, -1 if user is None else user)
@@ -404,7 +430,8 @@ class TaskTemplates:
         secrets = launch.get("secrets", {})
         of_node = node_variables(assignment, self._node, secrets)
         self._variables = launch["environment"] | of_node
-        # A change may be written just before a start, after the command was made executable.
+        # A template that renders the task's command is always written executable: a change may be
+        # written just before a start, after the command was made executable.
         commands = {one.name for one in command_files(launch).values()}
         owner = Access(0o755)
         if launch.get("owns_files"):
@@ -429,7 +456,8 @@ class TaskTemplates:
             access = _access(block, owner, is_command=destination.name in commands)
             file = _File(block, source, destination, access)
             file.inherited_digest = self._record.told.get(destination.name, "")
-            # Of two for one destination the last counts; `env` of either reads that file.
+            # If two templates have the same destination, the last one counts. The file is read as
+            # `env` if either template asks for that.
             if (earlier := files.pop(destination.name, None)) and earlier.block.envvars:
                 file.block = replace(block, envvars=True)
             if block.once and destination.name in self._record.told:
@@ -498,7 +526,9 @@ class TaskTemplates:
             record = self._record
             record.environments[file.destination.name] = environment
             names = [one.destination.name for one in self._files if one.block.envvars]
-            # Otherwise only the old sum has the variables of a template that is broken.
+            # Rebuild the merged environment only if the variables of every `env` template are
+            # known. Otherwise only the old merged environment has those of a template that is
+            # broken.
             if record.environments.keys() >= set(names):
                 record.environment = {}
             for name in names:
@@ -522,7 +552,8 @@ class TaskTemplates:
                 file.due_s = self._clock.monotonic_s() + RETRY_S
             return False
         file.content, file.digest, file.fault = content, sha256(content).hexdigest(), ""
-        # Without a record, a task that was taken up is taken to know what its file held.
+        # If an earlier agent left the task running and no record, assume that the task knows what
+        # its file held before this write.
         self._record.told.setdefault(
             file.destination.name, "" if is_new else file.digest
         )
@@ -593,7 +624,7 @@ class TaskTemplates:
             )
 
     def _tell_missing(self) -> None:
-        """Name what has been missing for a while, once."""
+        """Add one task event that names the dependencies which have been missing for a while."""
         names = sorted({self._name(x) for file in self._files for x in file.missing})
         if (more := len(names) - MISSING_SHOWN_MAX) > 0:
             names[MISSING_SHOWN_MAX:] = [f"and {more} more"]
@@ -633,7 +664,10 @@ class TaskTemplates:
         ]
 
     def _awaits_lost_instances(self, file: _File) -> bool:
-        """Say whether a changed file is not to restart the task yet; see `losses`."""
+        """Say whether a changed file's restart has to wait for lost service instances to come back.
+
+        That is so shortly after this node has regained contact with the servers; see `losses`.
+        """
         returned_s = self._renderer.returned_s()
         return (
             file.block.restarts_task
