@@ -1,4 +1,7 @@
-"""What a blocked evaluation waits for, so that one failed search can speak for many jobs."""
+"""Describes what a blocked evaluation waits for: its demand.
+
+If one evaluation finds no node, the other evaluations with an equal demand need not be tried.
+"""
 
 from collections.abc import Hashable, Iterable
 from dataclasses import dataclass, field
@@ -16,19 +19,23 @@ from nodestate.planning.ranking import MISSING_CONSUL, Needs
 from nodestate.planning.steps import Steps
 
 GROUPS_MAX: Final = 8
-"""A job with more groups that wait is compared with no other: that would not be quick."""
+"""A job with more failed groups than this gets no demand, because comparing it would be slow."""
 
 
 @dataclass(frozen=True, slots=True)
 class Demand:
-    """Equal for equal `terms`; `job` and `groups` are those of one evaluation that has them."""
+    """What the failed groups of a blocked evaluation need from a node.
+
+    Two demands are equal if their `terms` are. `job` and `groups` come from one of the evaluations
+    that have this demand.
+    """
 
     terms: Hashable
     job: Job = field(compare=False)
     groups: list[Needs] = field(compare=False)
 
     def may_fit(self, state: State, keys: Iterable[NodeKey]) -> Steps[bool]:
-        """Say whether one of these nodes may take a group; only a no is certain."""
+        """Say whether any of the groups may fit on any of these nodes; only `False` is certain."""
         for key in keys:
             yield
             node = state.node(key)
@@ -37,7 +44,7 @@ class Demand:
             room = Room(node, state.usage_of(key))
             for needs in self.groups:
                 has_cores = any(task.resources.cores for task in needs.group.tasks)
-                cpu = 0 if has_cores else needs.cpu  # their MHz depend on the node
+                cpu = 0 if has_cores else needs.cpu  # a core's MHz vary by node
                 if room.shortfall_of(cpu, needs.memory_mb, needs.disk_mb) is None:
                     check = yield from needs.conditions.check(node)
                     # Consul is required only while some node has it.
@@ -47,11 +54,12 @@ class Demand:
 
 
 def demand_of(state: State, blocked: Evaluation) -> Demand | None:
-    """Return what the groups ask for that found no node; `None` if that is not all that counts.
+    """Return a blocked evaluation's demand, or `None` if its outcome depends on more than that.
 
-    Where one evaluation has placed nothing, another with an equal demand would place nothing.
-    That does not hold for a job with allocations on nodes: they keep its next ones off those
-    nodes, or hand their ports on. And an allocation of an old version may be replaced as it was.
+    Where one evaluation has placed nothing, another with an equal demand would place nothing. That
+    does not hold for a job that has allocations on nodes: those may keep its new allocations off
+    the nodes, or hand their ports on. Nor does it hold if the job has an allocation of an old
+    version, whose replacement may run that old version.
     """
     job, failed = state.job(blocked.job_key), blocked.failed_tg_allocs
     if job is None or not failed or len(failed) > GROUPS_MAX:
@@ -69,7 +77,8 @@ def demand_of(state: State, blocked: Evaluation) -> Demand | None:
             continue
         disk = group.ephemeral_disk
         if (disk.sticky or disk.migrate) and is_kept_waiting(failed[group.name]):
-            return None  # it may have looked at no node but that of its disk
+            # The search may have tried only the node that has the group's disk.
+            return None
         # The state's settings are left out: they are the same for all jobs.
         consul, is_early = needs_consul(job, group), state.is_early(job)
         needs = Needs(job, group, requires_consul=consul, is_early=is_early)

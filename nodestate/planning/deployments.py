@@ -1,4 +1,4 @@
-"""Active deployments: which of them need an entry now, and what each of them waits for."""
+"""Finds the active deployments that must be advanced now, and tells what each is waiting for."""
 
 from collections.abc import Callable
 from enum import StrEnum
@@ -41,15 +41,16 @@ def plan_deployments(
 ) -> Steps[DueDeployments]:
     """Return which deployments an `AdvanceDeployments` entry would change now.
 
-    A node seems up for a while after a system job has killed it. So that job's health is
-    presumed only after the node's next heartbeat; without one, the node goes down.
+    A node seems to be up for a while after a system job has killed it. So a system allocation
+    without a health report is presumed healthy only after the node's next heartbeat. If no
+    heartbeat comes, the node goes down.
     """
     ids: list[str] = []
     deadlines: list[int] = []
     for id_ in sorted(state.active_deployment_ids):
         yield
         if id_ not in state.active_deployment_ids:
-            continue  # it ended while others had their turn
+            continue  # the deployment ended between two steps
         deployment = state.deployments[id_]
         if guard.skips(subject := of_job(deployment.job_key)):
             continue
@@ -85,7 +86,7 @@ class DeploymentWaits(StrEnum):
 
 
 class GroupProgress(NamedTuple):
-    """What a group waits for; `allocation_ids` are in no fixed order."""
+    """What one group of a deployment waits for, and the allocations concerned, in any order."""
 
     task_group: str
     waits: DeploymentWaits
@@ -125,7 +126,7 @@ def view_deployment(state: State, deployment: Deployment) -> tuple[GroupProgress
         else:
             waits, awaited = _awaited(state, deployment, group)
             if job.type.is_daemon and waits is DeploymentWaits.RESCHEDULE:
-                waits = DeploymentWaits.UNHEALTHY  # it has no reschedule policy
+                waits = DeploymentWaits.UNHEALTHY  # a system job is not rescheduled
             if not awaited and (awaited := _replaced_later(state, job, group)):
                 waits = DeploymentWaits.RESCHEDULE
             elif not awaited and name in without_room:
@@ -156,7 +157,7 @@ def _replaced_later(state: State, job: Job, group: TaskGroup) -> list[str]:
 def _awaited(
     state: State, deployment: Deployment, group: TaskGroup
 ) -> tuple[DeploymentWaits, list[str]]:
-    """Return the gravest reason why needed allocations do not serve, and which they are."""
+    """Return the gravest reason why the group's needed allocations do not serve, and their ids."""
     is_canarying = deployment.task_groups[group.name].is_canarying
     is_manual = group.update is not None and group.update.health_check == "manual"
 

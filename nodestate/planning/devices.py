@@ -1,7 +1,7 @@
-"""Choosing the instances of devices, such as GPUs, for the tasks of a group.
+"""Chooses device instances, such as single GPUs, for the tasks of a group.
 
-What a node offers depends on its record alone, and is found once. Which of the offered
-instances are free is looked at for each placement.
+The devices that match a request (the node's "offers") depend only on the node's record, and are
+found once. Which of their instances are free is checked for each placement.
 """
 
 from collections.abc import Generator, Iterable
@@ -20,7 +20,11 @@ NONE_ASKED: Final = "devices: invalid request of zero devices"
 
 
 class Offer(NamedTuple):
-    """A matching device: the weight of the affinities that it meets, its usable instances."""
+    """A device on a node that matches a request.
+
+    `liked` is the total weight of the affinities that the device meets. `kind` is its vendor, type
+    and model, and `ids` are its healthy instances that the request's constraints allow.
+    """
 
     liked: int
     kind: tuple[str, str, str]
@@ -28,11 +32,11 @@ class Offer(NamedTuple):
 
 
 Offers = tuple[list[Offer], ...]
-"""For each request of a group a node's offers, the best liked first."""
+"""A node's offers for each device request of a group, the highest affinity weight first."""
 
 
 class Grant(NamedTuple):
-    """The instances for each request, and the score of the affinities if there are any."""
+    """The device instances chosen for each request, and their affinity score, if there is one."""
 
     devices: list[AllocatedDevice]
     score: float | None
@@ -46,7 +50,10 @@ class _Ask(NamedTuple):
 
 
 class DeviceNeeds:
-    """The `device` blocks of a group's tasks; equal `requests` get equal offers."""
+    """Matches the `device` blocks of a group's tasks against the devices of nodes.
+
+    Two objects with equal `requests` find equal offers on every node.
+    """
 
     __slots__ = ("_asks", "_spent", "_weight_sum", "requests")
 
@@ -68,7 +75,7 @@ class DeviceNeeds:
         self._spent = 0
 
     def offers_of(self, node: Node) -> Generator[None, None, Offers | None]:
-        """Return the node's offers, `None` if they would not do even on the empty node."""
+        """Return the node's offers, or `None` if they are too few even with every instance free."""
         offers: list[list[Offer]] = []
         for ask in self._asks:
             found = []
@@ -113,10 +120,10 @@ class DeviceNeeds:
             yield
 
     def grant(self, offers: Offers, used: Iterable[InstanceId]) -> Grant | str:
-        """Give each request free instances of one device, or say why that fails.
+        """Give each request free instances of one device, or return the reason why that fails.
 
-        The request with the least choice goes first, so that one for any GPU does not take
-        the only instance that another can use.
+        The request with the fewest matching instances goes first. Otherwise a request for any GPU
+        could take the only instance that a stricter request can use.
         """
         taken = set(used)
         given: dict[int, AllocatedDevice] = {}

@@ -1,7 +1,7 @@
-"""Allocations on silent nodes: when they are lost or replaced, and which stay on reconnect.
+"""Decides what becomes of the allocations on disconnected nodes, and which stay on a reconnect.
 
-An original and its replacements share a name, and that is how they are matched. Links would
-not do: a replacement may itself have been updated, moved or rescheduled since.
+An original allocation and its replacements are matched by their shared name. The links between
+allocations would not do: a replacement may itself have been updated, moved or rescheduled since.
 """
 
 from collections import defaultdict
@@ -32,9 +32,10 @@ class Absence(Enum):
 
     LOST = auto()
     REPLACE = auto()
-    """It is not stopped, and is replaced as its group's reschedule policy allows."""
+    """The allocation is not stopped, and is replaced as its group's reschedule policy allows."""
     WAIT = auto()
-    """It counts as if it ran; in a doubt, unless `reconcile` finds it stateless."""
+    """The allocation counts as running. But while the network is in doubt, the reconciler replaces
+    it all the same if it is stateless."""
 
 
 def absence_of(
@@ -44,7 +45,7 @@ def absence_of(
     eval_id: str,
     now_ns: int,
 ) -> Absence:
-    """Judge an unknown allocation; `job` is the version that it runs."""
+    """Return what to do about an unknown allocation; `job` is the version that it runs."""
     if node is None or node.status is NodeStatus.DOWN or allocation.is_migrating:
         return Absence.LOST
     if is_left_to_doubt(allocation, job):
@@ -57,7 +58,7 @@ def absence_of(
     is_timeout = eval_id != "" and eval_id == allocation.followup_eval_id
     if is_timeout or now_ns >= allocation.alloc_states[-1].time.ns + block.lost_after:
         return Absence.LOST
-    # An agent that is back reports in a moment: too late to start a replacement.
+    # An agent that is back will report in a moment, so it is too late to start a replacement.
     is_too_late = not node.is_silent and not allocation.next_allocation
     return Absence.WAIT if is_too_late else Absence.REPLACE
 
@@ -67,7 +68,10 @@ def reconnect_losers(
     counted: Sequence[Allocation],
     is_outdated: Callable[[Allocation], bool],
 ) -> Steps[list[Allocation]]:
-    """Return all but the best of the allocations that share a name with a reconnected one."""
+    """Return the allocations to stop because a reconnect has left their instance with several.
+
+    Among the allocations that share a name with a reconnected allocation, only the best stays.
+    """
     reconnected = yield from filtered(attrgetter("alloc_states"), counted)
     if not reconnected:
         return []
@@ -98,7 +102,10 @@ def reconnect_losers(
 
 
 def _preference(allocation: Allocation, strategy: str) -> tuple[float, ...]:
-    """Return what speaks for an allocation; among equals the original stays."""
+    """Return the allocation's sort key under the group's `reconcile` strategy; higher is better.
+
+    In a tie, the caller keeps the original allocation.
+    """
     if strategy == KEEP_ORIGINAL:
         return ()
     if strategy == KEEP_REPLACEMENT:

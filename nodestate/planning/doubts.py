@@ -19,7 +19,7 @@ class Judgement(Enum):
 
     DOWN = auto()
     DOUBTED = auto()
-    """Its work is waited for."""
+    """The network is suspected rather than the node, so the node's work is waited for."""
     UNDECIDED = auto()
     """Too few other nodes were heard to tell; the node is judged again a moment later."""
 
@@ -28,33 +28,41 @@ class SilentNode(NamedTuple):
     """What the leader knows of one node that missed its heartbeat."""
 
     silent_since_s: float | None
-    """`None` if the node has just given a sign of life, and only its heartbeats are missing."""
+    """When the node fell silent; `None` if it has just given a sign of life, and only its
+    heartbeats are missing."""
     is_covered: bool = True
-    """Whether the settings let a doubt wait for this kind of node."""
+    """Whether the settings allow waiting for this kind of node while the network is in doubt."""
     is_retired: bool = False
     is_unheard_since_outage: bool = False
     is_unheard_since_earlier_cut: bool = False
-    """Whether an earlier leader suspected it together with most nodes."""
+    """Whether an earlier leader suspected this node together with most other nodes."""
 
 
 class FleetSilence(NamedTuple):
-    """What the leader knows of all nodes that are not retired. Each sequence is ascending."""
+    """What the leader knows of the silence of all nodes; each sequence is in ascending order.
+
+    Nodes that are closed and run nothing (`is_retired`) are left out.
+    """
 
     heard_s: Sequence[float]
     """For each node that is up, when it was last heard; minus infinity for never."""
     silent_since_s: Sequence[float]
     """For each node that is up and has fallen silent, when that was noticed."""
     doubted_count: int
-    """The nodes that are in doubt already, and have not returned."""
+    """How many nodes are in doubt already, and have not returned."""
     cuts_s: Sequence[float]
     """The times at which `is_cut` was true."""
     window_s: float
-    """Nodes fall silent together if they do so within this time: the longest TTL."""
+    """Nodes that fall silent within this time, the longest TTL, count as falling silent
+    together."""
     grace_s: float
 
 
 def judge(node: SilentNode, fleet: FleetSilence, now_s: float) -> Judgement:
-    """Judge one node. The cost is a few bisections, however large the fleet is."""
+    """Decide whether a node that missed its heartbeat is down, or the network is in doubt.
+
+    The cost is a few bisections, however large the fleet is.
+    """
     since_s = node.silent_since_s
     if since_s is None or node.is_retired or not node.is_covered:
         return Judgement.DOWN
@@ -100,11 +108,11 @@ def is_closed(node: Node) -> bool:
 
 
 def is_retired(state: State, key: NodeKey) -> bool:
-    """Say whether a node is closed, and nothing runs on it.
+    """Say whether a node is ineligible or draining, and nothing runs on it.
 
-    Operators switch such nodes off, so their silence says nothing about the network. Work
-    that was told to stop may run until its agent reports the end. Without a doubt, the
-    successor of a single writer would start beside it.
+    Operators switch such nodes off, so their silence says nothing about the network. Work that was
+    told to stop counts as running until its agent reports the end. If the leader did not wait for
+    that work, the successor of a single writer could start beside it.
     """
     if not is_closed(state.nodes[key]):
         return False

@@ -1,7 +1,8 @@
-"""Drains: which allocations to migrate now, which drains are complete, why others wait.
+"""Plans node drains: which allocations to migrate now, and which drains are complete.
 
 A pass covers all draining nodes, because a group's `migrate` limit counts across nodes. Its
-commands are safe to apply late or twice: the state machine checks them again.
+commands are safe to apply late or twice: the state machine checks them again. `view_drain` explains
+why a drain is waiting.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -51,11 +52,12 @@ GroupKey = tuple[JobKey, str]
 
 
 class DrainPlan(NamedTuple):
-    """The result of one pass.
+    """The result of one pass over the draining nodes: allocations to mark, and drains to complete.
 
-    `forced_ids` and `system_ids` are marked regardless of `migrate` limits, `paced_ids`
-    within them; an outgoing one of those is stopped. `completions` are applied after the marks. `next_deadline_ns` is the
-    earliest deadline of the remaining drains.
+    `forced_ids` and `system_ids` are marked to migrate regardless of `migrate` limits, and
+    `paced_ids` within those limits. An allocation among them that only runs until its replacement
+    is healthy (`is_outgoing`) is stopped instead. `completions` are applied after the marks.
+    `next_deadline_ns` is the earliest deadline of the remaining drains.
     """
 
     forced_ids: tuple[str, ...] = ()
@@ -77,11 +79,11 @@ def plan_drains(
     waiting: "WaitingDrains | None" = None,
     guard: Guard = UNGUARDED,
 ) -> Steps[DrainPlan]:
-    """Return what to do about drains now; `waiting` saves looking at unchanged nodes.
+    """Return what to do about drains now; with the cache `waiting`, unchanged nodes are skipped.
 
     A drain waits until its service and batch allocations are client-terminal. Then system
-    allocations are marked, and the next pass completes it. At the deadline one plan marks
-    everything and completes the drain; otherwise quick agents would hide that it was
+    allocations are marked, and the next pass completes the drain. At the deadline, one plan both
+    marks everything and completes the drain; otherwise quick agents would hide that the drain was
     forced. A drain is not completed while `guard` skips a job that has work on the node.
     """
     if waiting is None:
@@ -137,7 +139,7 @@ def drain_commands(
 ) -> Iterator[MarkAllocations | CompleteDrains]:
     """Yield the commands that carry the plan out, in the order they are to be applied.
 
-    `size_max`, unless 0, takes the place of the limits on marks and drains per command.
+    `size_max`, unless 0, overrides the limits on marks and drains per command.
     """
     for ids, is_paced in (
         (plan.forced_ids, False),
@@ -178,7 +180,10 @@ class _Survey:
         self.completions: list[CompletedDrain] = []
 
     def take(self, key: NodeKey, node: Node, allocations: list[Allocation]) -> bool:
-        """Add a draining node; say whether it waits, so that its allocations are paced."""
+        """Classify a draining node, and return whether its drain has to wait.
+
+        The caller then queues the node's allocations, to move within their `migrate` limits.
+        """
         strategy = node.drain_strategy
         assert strategy is not None
         system = [
@@ -220,7 +225,10 @@ def _is_paced(allocation: Allocation) -> bool:
 
 
 class _Queue:
-    """A group's allocations that wait for its `migrate` limit: failing ones, then the oldest."""
+    """The allocations of one group that wait to migrate, within the group's `migrate` limit.
+
+    Allocations with failing checks go first, and otherwise the oldest.
+    """
 
     def __init__(self) -> None:
         self._all = SortedKeyList(
@@ -244,7 +252,7 @@ class _Queue:
         self._expendable.discard(allocation)
 
     def movable(self, state: State, job: Job, group: TaskGroup) -> Iterator[Allocation]:
-        """Yield those that may move now."""
+        """Return the queued allocations that may migrate now."""
         limit = move_limit(state, job, group)
         if not limit.frees_expendable:
             return within_limit(state, limit, self._all)
@@ -253,10 +261,11 @@ class _Queue:
 
 
 class WaitingDrains(StateObserver):
-    """The draining nodes that wait for their allocations, kept between the drainer's passes.
+    """Caches, between the drainer's passes, the draining nodes that wait for their allocations.
 
-    `queues` has those allocations by group, and `deadlines` the nodes that have one.
-    `outgoing` has by node those that wait for their copies.
+    `queues` has the allocations that wait to migrate, by group. `deadlines` has the deadline of
+    each such node that has one. `outgoing` has, by node, the allocations that keep running until
+    their replacements are healthy.
     """
 
     @override
@@ -279,7 +288,11 @@ class WaitingDrains(StateObserver):
             self._changed_keys.add(key)
 
     def to_survey(self, state: State, now_ns: int) -> list[NodeKey]:
-        """Return the nodes that have changed, are due or do not wait; `remove` each in turn."""
+        """Return the nodes that this pass must examine; call `remove` before examining each.
+
+        These are the cached nodes that have changed or reached their deadline, and the draining
+        nodes that are not in the cache.
+        """
         self.follow(state)
         keys = self._changed_keys | (state.draining_keys.keys() - self._queued.keys())
         if min(self.deadlines.values(), default=now_ns + 1) <= now_ns:
@@ -287,7 +300,7 @@ class WaitingDrains(StateObserver):
         return list(keys)
 
     def add(self, key: NodeKey, deadline: int | None, found: list[Allocation]) -> None:
-        """Enter a node that waits; after an error nothing of it is entered."""
+        """Cache a waiting node and its allocations; after an exception, none of that is cached."""
         queued = self._queued[key] = []
         try:
             for one in filter(_is_paced, found):
@@ -334,10 +347,11 @@ class Waits(StrEnum):
 class GroupDrain(NamedTuple):
     """The progress of one group on a draining node; ids are listed oldest first.
 
-    `moving_ids` are migrating or stopping, `next_ids` would be marked now, and
-    `waiting_ids` wait for `waits`. `finished_count` have ended on this node.
-    `wanted_count`, `max_parallel` and `settled_count` (running, with known health) cover
-    the whole group. `outgoing` are those of `moving_ids` that wait for their copies.
+    `moving_ids` are migrating or stopping, `next_ids` would be marked to migrate now, and
+    `waiting_ids` wait for the reason in `waits`. `finished_count` allocations have ended on this
+    node. `wanted_count`, `max_parallel` and `settled_count` (running, with known health) cover the
+    whole group. `outgoing` describes the moving allocations that still wait for their replacements
+    to become healthy.
     """
 
     job_key: JobKey
@@ -355,7 +369,10 @@ class GroupDrain(NamedTuple):
 
 
 class DrainView(NamedTuple):
-    """A current or proposed drain; `deadline_ns` is 0 if forced, `None` if there is none."""
+    """The progress of a node's current or proposed drain, by group.
+
+    `deadline_ns` is 0 if the drain is forced, and `None` if it has no deadline.
+    """
 
     is_draining: bool
     deadline_ns: int | None
@@ -373,7 +390,7 @@ class DrainView(NamedTuple):
 
     @property
     def advancing(self) -> list[GroupDrain]:
-        """Return the groups that can leave by the deadline, unless room is found lacking."""
+        """Return the groups that can leave the node by the deadline, if they find room."""
         passing = (Waits.MAX_PARALLEL, Waits.HEALTH, Waits.FINISH)
         lasting = (Lack.ROOM, Lack.UNHEALTHY, Lack.GIVEN_UP)
         return [
@@ -390,7 +407,7 @@ def view_drain(
 ) -> DrainView | None:
     """Return the progress of the node's drain, or a preview of the drain `asked`.
 
-    The deadline of `asked` counts from now. `None` if the node is unknown, or there is no
+    The deadline of `asked` counts from now. Return `None` if the node is unknown, or if there is no
     drain to show.
     """
     node = state.node(key)
@@ -475,7 +492,7 @@ class _DrainContext(NamedTuple):
         job_type: JobType,
         stay: list[str],
     ) -> tuple[tuple[str, ...], Waits]:
-        """Return which would be told to move now, and what the others wait for."""
+        """Return which allocation ids in `stay` would be marked now, and why the others wait."""
         if job_type.is_daemon:
             if self.ignore_system_jobs:
                 return (), Waits.IGNORED

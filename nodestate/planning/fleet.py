@@ -1,8 +1,8 @@
-"""What evaluations remember of the nodes: which are ready, and which suit a group.
+"""Caches facts about the nodes between evaluations: which are ready, and which suit a group.
 
-Nothing has to be invalidated. Records are immutable, so a result is reused while the node's
-record is the same object, or the table has the same index. An answer is the same with an
-empty `Fleet`, and evaluations at different indexes may take turns.
+Nothing has to be invalidated. Records are immutable, so a result is reused while the node's record
+is the same object, or the table has the same index. An empty `Fleet` gives the same answers as a
+filled one, and evaluations at different indexes may use one `Fleet` in turns.
 """
 
 from bisect import bisect_left, insort
@@ -26,12 +26,12 @@ L = TypeVar("L", bound=Hashable)
 T = TypeVar("T")
 
 READY_KEPT_MAX: Final = 16
-"""Lists of ready nodes, one per pool and set of datacenters."""
+"""How many lists of ready nodes are cached; there is one per pool and set of datacenters."""
 TARGETS_KEPT_MAX: Final = 16
 SURVEYS_KEPT_MAX: Final = 64
 FAILURES_KEPT_MAX: Final = 64
 CHECKS_KEPT_MAX: Final = 100_000
-"""Checked nodes in all surveys together, about 300 bytes each, or 700 with scores."""
+"""How many node checks all surveys together cache; each has about 300 bytes, or 700 with scores."""
 
 
 def is_ready(node: Node) -> bool:
@@ -57,10 +57,11 @@ class _Version(NamedTuple, Generic[L, T]):
 
 
 class _Partition(Generic[L, T]):
-    """Sorts the nodes by a label, and after a change labels only the changed nodes again.
+    """Groups the nodes by a computed label, and after a change relabels only the changed nodes.
 
-    Nodes with the label `None` are left out. `summarize` gets the sorted keys of each label,
-    in the order of their first keys. A version is never changed: plans are still reading it.
+    Nodes with the label `None` are left out. `summarize` gets each label with its sorted node keys,
+    in the order of the labels' first keys. A `_Version` is never changed once returned, because
+    plans may still be reading it.
     """
 
     def __init__(
@@ -198,7 +199,7 @@ def _by_value(target: str) -> _Partition[str, None]:
 
 
 class Cohort(NamedTuple):
-    """Feasible nodes that a group's affinities and spreads cannot tell apart."""
+    """A set of feasible nodes with the same affinity score and the same spread values."""
 
     keys: Sequence[NodeKey]
     affinity: float | None = None
@@ -206,7 +207,11 @@ class Cohort(NamedTuple):
 
 
 class Findings(NamedTuple):
-    """All ready nodes: cohorts by their affinity, and why the other nodes are infeasible."""
+    """The result of checking all ready nodes for a group.
+
+    `cohorts` has the feasible nodes by affinity score, and `refusals` counts the other nodes by
+    reason and node class.
+    """
 
     cohorts: dict[float | None, list[Cohort]]
     refusals: Reasons
@@ -219,9 +224,10 @@ class _Standing(NamedTuple):
 
 
 class Survey:
-    """How a job's nodes meet one set of conditions; shared by all groups that have them.
+    """Caches how the nodes of a job's pool and datacenters meet one set of `Conditions`.
 
-    An entry of `checks` holds for the record that it names. Call `check` for any other.
+    All groups with equal conditions share a survey. An entry of `checks` is valid only for the node
+    record that it contains; for any other record, call `check`.
     """
 
     def __init__(self, job: Job, conditions: Conditions) -> None:
@@ -243,10 +249,11 @@ class Survey:
         return (yield from self._partition.at(state, guard)).summary
 
     def failures(self, state: State) -> dict[Hashable, AllocMetric]:
-        """Return the sizes that are known to fit nowhere in this state; the caller adds to it.
+        """Return the cached metrics of failed searches in this state, by allocation size.
 
-        When one slot frees up in a full fleet, all blocked evaluations run, and all but one
-        fail alike.
+        The caller adds its own failures to the result. The cache pays off when room for one
+        allocation frees up in a full fleet: all blocked evaluations run, and all but one fail
+        alike.
         """
         indexes = state.table_index(NODES), state.table_index(ALLOCATIONS)
         if indexes != self._failed_at or len(self._failures) >= FAILURES_KEPT_MAX:
@@ -276,9 +283,9 @@ def _findings_of(found: list[tuple[_Standing, list[NodeKey]]]) -> Steps[Findings
 
 
 class Fleet:
-    """One scheduler's memory of the nodes; what was used least recently is dropped.
+    """One scheduler's cache of facts about the nodes; the least recently used entries are dropped.
 
-    `guard` takes the error of a node that a search for room cannot judge, and so leaves out.
+    If checking a node raises an exception, `guard` gets the error, and searches skip the node.
     """
 
     def __init__(
@@ -304,7 +311,10 @@ class Fleet:
         return (yield from found.at(state, self.guard)).summary
 
     def values(self, state: State, target: str) -> Steps[Mapping[NodeKey, str]]:
-        """Return a target's value on every node that has one, ready or not."""
+        """Return the value of a target such as `${meta.rack}` on every node that has one.
+
+        Nodes that are not ready are included.
+        """
         found = _used(self._values, target, lambda: _by_value(target), TARGETS_KEPT_MAX)
         return (yield from found.at(state, self.guard)).labels
 
@@ -320,7 +330,10 @@ class Fleet:
 def _used(
     kept: dict[Hashable, T], name: Hashable, make: Callable[[], T], size: int
 ) -> T:
-    """Return an entry, made if missing, and move it last; drop the first of too many."""
+    """Return an entry of the LRU cache `kept`, calling `make` if the entry is missing.
+
+    If the cache then has more than `size` entries, the least recently used one is dropped.
+    """
     found = kept[name] = kept.pop(name) if name in kept else make()
     if len(kept) > size:
         del kept[next(iter(kept))]

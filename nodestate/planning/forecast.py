@@ -1,7 +1,7 @@
-"""What registering a job would do, in which steps, and what may hold that up.
+"""Predicts what registering a job would do, in which steps, and what may hold those steps up.
 
-A dry run tells the scheduler's first pass. The later ones follow from the update block,
-supposing that every new allocation becomes healthy.
+A dry run shows the scheduler's first pass. The later passes are derived from the update block,
+assuming that every new allocation becomes healthy.
 """
 
 from collections.abc import Iterator
@@ -35,10 +35,10 @@ def dry_run(
     roster: Roster | None = None,
     node_order: NodeOrder = shuffled,
 ) -> Steps[ComputedPlan]:
-    """Return what registering the job would do now; nothing is changed.
+    """Return the plan that registering the job would give now; nothing is changed.
 
-    The job's version and indexes have to differ from the stored one's if its text does.
-    A `JobView` needs a `roster` that was made when the view was opened.
+    If `job` differs from the stored job, its version and indexes must differ too. If `state` is a
+    `JobView`, pass a `roster` that was made when the view was opened.
     """
     evaluation = Evaluation(
         id="",
@@ -71,12 +71,15 @@ def forecast(
     roster: Roster,
     node_order: NodeOrder = shuffled,
 ) -> Steps[dict[str, GroupRollout]]:
-    """Return the rollout of each group that has one; `first` is the job's dry run."""
+    """Return the predicted rollout steps by group name; `first` is the job's `dry_run`.
+
+    Groups without any step are left out.
+    """
     if job.stop or job is state.job(job.key):
         return {}
     last = first
     if any(changes.deferred for changes in first.changes.values()):
-        # Whether the later passes find room shows when all is replaced in one.
+        # To see whether the later passes find room, do a dry run that replaces everything at once.
         groups = tuple(replace(one, update=None) for one in job.task_groups)
         at_once = replace(job, task_groups=groups, update=UpdateStrategy())
         last = yield from dry_run(
@@ -161,7 +164,7 @@ def _deployment(
     canaries, placed, limit = changes.canaries, changes.placed, update.max_parallel
     replaced, retired = changes.updated + changes.deferred, 0
     if canaries:
-        # Once promoted, each takes the place of an old one, or else of a missing one.
+        # Once promoted, each canary takes the place of an old allocation, or else of a missing one.
         staying = changes.ignored + changes.updated_in_place + changes.migrated
         superseded = min(canaries, replaced)
         surplus = staying + canaries - superseded - group.count
@@ -170,7 +173,7 @@ def _deployment(
     # Beyond the limit, the first pass replaces only allocations that are still pending.
     pending = changes.updated if changes.updated > limit else 0
     replaced -= pending
-    # These and new names are all placed in the first round, and use up its limit.
+    # Pending allocations and new instances are all placed in the first round, and use up its limit.
     rounds = bool(canaries) + _rounds(min(placed + pending, limit) + replaced, limit)
     promotion = "Promote {} once healthy"
     if not all(

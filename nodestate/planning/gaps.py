@@ -1,4 +1,7 @@
-"""Who would notice a drain: what a rehearsal has seen of a group, and what would help."""
+"""Judges what the users of a group would notice of a drain, and advises how to avoid that.
+
+The facts come from a simulated drain or loss of nodes; see `preview`.
+"""
 
 from collections.abc import Iterable, Iterator
 from enum import StrEnum
@@ -18,7 +21,10 @@ from nodestate.model.versions import NO_GAP_VERSION, START_FIRST_VERSION
 
 
 class Gap(StrEnum):
-    """What a group's users notice, the worst first; only batch work is `INTERRUPTED`."""
+    """What a group's users notice of a drain, from the worst to the least.
+
+    Only batch work can be `INTERRUPTED`.
+    """
 
     OUTAGE = "outage"
     UNKNOWN = "unknown"
@@ -28,7 +34,11 @@ class Gap(StrEnum):
 
 
 class Verdict(NamedTuple):
-    """The group of `sample` has `before` instances, and `least` at the worst moment."""
+    """What a drain or loss of nodes would do to one group, and the advice for avoiding it.
+
+    `sample` is any allocation of the group. The group has `before` working instances now, and
+    `least` at the worst moment.
+    """
 
     sample: Allocation
     gap: Gap
@@ -42,7 +52,11 @@ class Verdict(NamedTuple):
 
 
 class GroupWatch:
-    """Follows one group through a rehearsal; `leaving` are its allocations on the nodes."""
+    """Counts one group's working instances during a simulated drain, to give a `Verdict`.
+
+    The caller adds the group's allocations on the drained nodes to `leaving`, and sets `lacks_room`
+    and `is_late`.
+    """
 
     def __init__(self, state: State, sample: Allocation) -> None:
         self._state, self._sample = state, sample
@@ -76,12 +90,12 @@ class GroupWatch:
         )
 
     def note_stop(self) -> None:
-        """Call after each entry that stops one of `leaving`."""
+        """Update the lowest instance count; call after each entry that stops one of `leaving`."""
         self._has_stopped = True
         self._least = min(self._least, self._count(with_unjudged=False))
 
     def verdict(self, drain: DrainStrategy | None) -> Verdict:
-        """Judge a drain, or with `None` the loss of the nodes."""
+        """Return the group's verdict for `drain`, or for the loss of the nodes if it is `None`."""
         sample, before, least = self._sample, self._before, self._least
         kind, stops = sample.job_type, self._has_stopped
         well = [one for one in self.leaving if present_health(one) not in NOT_WORKING]
@@ -91,7 +105,8 @@ class GroupWatch:
         if drain is None:
             least, advice = elsewhere, "Only instances on other nodes outlast a loss."
         elif kind.is_daemon:
-            # Also if it waits for batch work, which never ends in a rehearsal.
+            # A system job counts as stopped even if the drain still waits for batch work, which
+            # never ends in a simulation.
             least, stops = elsewhere, not drain.ignore_system_jobs
             advice = (
                 "To keep it while the node is up: leave system jobs (-ignore-system)."
@@ -99,7 +114,8 @@ class GroupWatch:
         elif kind.runs_to_completion:
             least, advice = elsewhere, "To avoid it: drain without a deadline."
         else:
-            # In a rehearsal, health takes no time.
+            # Simulated allocations are healthy at once. Real ones need `min_healthy_time`, so only
+            # so many rounds fit before the deadline.
             if drain.deadline > 0 and (round_ns := self._migrate.min_healthy_time) > 0:
                 rounds = (drain.deadline - 1) // round_ns
                 least = min(least, elsewhere + rounds * self._migrate.max_parallel)
@@ -114,7 +130,10 @@ class GroupWatch:
         return Verdict(sample, gap, before, least, advice)
 
     def _advice(self, drain: DrainStrategy, *, is_outage: bool) -> str:
-        """Name all that a service needs; two copies of a stateful one are never advised."""
+        """Return advice that names everything a service needs to get through the drain.
+
+        Running two copies of a stateful service at once is never advised.
+        """
         at_once, may = self._migrate.max_parallel, self._starts_first(is_asked=True)
         needs = ["provide a node that can take it"] if self.lacks_room else []
         is_stuck = self._before < self._group.count or (self.is_late and at_once)
@@ -138,7 +157,7 @@ class GroupWatch:
         return f"To avoid it: {', and '.join(needs)}." if needs else ""
 
     def _service_needs(self) -> list[str]:
-        """Name what a handover lacks for no request to reach a task that does not listen."""
+        """Return what must change so that no request goes to a task that is not listening."""
         state, group, services = self._state, self._group, self._services
         needs = []
         if state.version < (NO_GAP_VERSION if services else START_FIRST_VERSION):

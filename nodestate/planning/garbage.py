@@ -1,4 +1,4 @@
-"""Finding records that are old enough to be garbage collected.
+"""Finds the records that are old enough to be garbage collected.
 
 `fsm.allocations` says whether a record is still needed, and checks again on apply.
 """
@@ -39,7 +39,10 @@ STEP_RECORDS: Final = 512
 
 
 class Ages(NamedTuple):
-    """How long a record is kept after it has ended."""
+    """How long each kind of record is kept after it has ended.
+
+    `evaluations_ns` also applies to allocations and deployments.
+    """
 
     evaluations_ns: int = _HOUR_NS
     batch_evaluations_ns: int = 24 * _HOUR_NS
@@ -50,10 +53,11 @@ class Ages(NamedTuple):
 DEFAULT_AGES: Final = Ages()
 _ALWAYS_NS: Final = -(1 << 63)
 ANY_AGE: Final = Ages(_ALWAYS_NS, _ALWAYS_NS, _ALWAYS_NS, _ALWAYS_NS)
-"""Collects regardless of age, even records with a timestamp in the future."""
+"""Ages with which every record is old enough, even one with a timestamp in the future."""
 
 Sweep = dict[str, Iterator[Any]]
-"""The keys that are left of each table that a sweep has reached; empty at its start."""
+"""The progress of a search over several batches: by table, the keys that are still to be visited.
+It is empty at the start, and gains a table when the search reaches that table."""
 
 
 def plan_garbage(
@@ -65,12 +69,12 @@ def plan_garbage(
     guard: Guard = UNGUARDED,
     sweep: Sweep | None = None,
 ) -> Steps[CollectGarbage | None]:
-    """Return a command that removes up to `count_max` records, `None` if none is due.
+    """Return a command that removes up to `count_max` records, or `None` if no record is due.
 
-    The state may change between steps. A job that stays keeps its newest evaluation, which
-    tells when the job ended.
+    The state may change between steps. A job that stays keeps its newest evaluation, which tells
+    when the job ended.
 
-    With the `sweep` of an earlier batch, the search goes on where that batch was full.
+    Pass the `sweep` of an earlier call to go on where that call's batch became full.
     """
     survey = _GarbageBatch(state, now_ns, ages, count_max, guard)
     yield from survey.take_all({} if sweep is None else sweep)
@@ -78,7 +82,7 @@ def plan_garbage(
 
 
 class _GarbageBatch:
-    """A batch of garbage being gathered."""
+    """Gathers the records that one `CollectGarbage` command removes."""
 
     def __init__(
         self, state: State, now_ns: int, ages: Ages, count_max: int, guard: Guard
@@ -120,7 +124,7 @@ class _GarbageBatch:
         yield from visit(ALLOCATIONS, state.allocations, take)
         take = partial(self._take_evaluation, frozenset(self._allocation_ids), {})
         yield from visit(EVALUATIONS, state.evaluations, take)
-        # Each one may have all allocations of its job looked at.
+        # One deployment per step: checking it may read all allocations of its job.
         yield from visit(DEPLOYMENTS, state.deployment_ids, self._take_deployment, 1)
         yield from visit(NODES, state.ordinary_keys, self._take_node)
 
@@ -132,7 +136,7 @@ class _GarbageBatch:
         take: Callable[[Any, Any], None],
         step_records: int = STEP_RECORDS,
     ) -> Steps[None]:
-        """Call `take` with the keys that are still there, until the batch is full."""
+        """Call `take` for each key that is still in the table, until the batch is full."""
         if self._room <= 0:
             return
         if table not in sweep:
@@ -153,7 +157,10 @@ class _GarbageBatch:
                 return
 
     def _age_of(self, evaluation: Evaluation) -> int:
-        """Return the minimum age; the longer one for batch jobs ends with the job."""
+        """Return how long an evaluation is kept after it has ended.
+
+        The longer age for batch jobs applies only as long as the job itself is kept.
+        """
         if evaluation.type.runs_to_completion and self._is_kept(evaluation.job_key):
             return self._ages.batch_evaluations_ns
         return self._ages.evaluations_ns
@@ -170,7 +177,8 @@ class _GarbageBatch:
             self._over_since_ns(job), self._ages.jobs_ns
         ):
             self._jobs[key] = SeenJob(key, job.modify_index)
-            # An entry has a limit in bytes, and names had none in earlier releases.
+            # A long name counts as several records: a log entry has a limit in bytes, and earlier
+            # releases did not limit the length of names.
             self._room -= 1 + len(job.namespace + job.id) // NAME_LENGTH_MAX
 
     def _over_since_ns(self, job: Job) -> int:
@@ -180,7 +188,7 @@ class _GarbageBatch:
     def _newest_evaluation(self, key: JobKey) -> Evaluation | None:
         return max(
             self._state.evaluations_of(key),
-            # A restore may give several the same index.
+            # A restore may give several evaluations the same index.
             key=lambda one: (one.modify_index, one.modify_time, one.id),
             default=None,
         )
@@ -199,7 +207,10 @@ class _GarbageBatch:
             self._room -= 1
 
     def _delays_replacement(self, allocation: Allocation) -> bool:
-        """Say whether it is lost and may still run: only its record tells the scheduler."""
+        """Say whether the allocation is lost but may still run, so that its replacement must wait.
+
+        Only the allocation's record tells the scheduler to wait, so the record must be kept.
+        """
         successor = self._state.allocations.get(allocation.next_allocation)
         if allocation.client_status != LOST or (successor and not successor.waits_for):
             return False
@@ -207,13 +218,19 @@ class _GarbageBatch:
         return stopped_by_agent_at_ns(allocation, job, self._now_ns) > self._now_ns
 
     def _awaits_room(self, allocation: Allocation) -> bool:
-        """Say whether its replacement is queued, which inherits a sticky disk by its record."""
+        """Say whether the allocation's replacement is still queued for lack of room.
+
+        The replacement needs the allocation's record to inherit a sticky disk.
+        """
         summary = self._state.job_summaries.get(allocation.job_key)
         counts = summary.summary.get(allocation.task_group) if summary else None
         return allocation.is_unreplaced and bool(counts and counts.queued)
 
     def _has_left_held_node(self, allocation: Allocation) -> bool:
-        """Say whether only its record tells a roll which work to wait for (`moves`)."""
+        """Say whether the allocation of a wanted job was told to leave a node that has a hold.
+
+        Only this record tells a roll of nodes which moved work to wait for; see `moves`.
+        """
         node = self._state.node(allocation.node_key)
         job = self._state.job(allocation.job_key)
         is_wanted = job is not None and not (job.stop or job.key in self._jobs)

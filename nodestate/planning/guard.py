@@ -1,4 +1,4 @@
-"""How a pass over many records goes on when one of them raises."""
+"""Lets a pass over many records go on when handling one record raises an exception."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -9,8 +9,8 @@ from nodestate.model.job import JobKey
 from nodestate.model.node import NodeKey
 
 Subject = tuple[str, Any]
-"""What an error is blamed on: a table's name, and a key in it. Allocations, evaluations and
-deployments count for their job."""
+"""The record that an error is blamed on, as a table's name and a key in that table. An error of an
+allocation, evaluation or deployment is blamed on its job."""
 
 
 def of_job(key: JobKey) -> Subject:
@@ -22,16 +22,19 @@ def of_node(key: NodeKey) -> Subject:
 
 
 def of_owner(state: State, table: str, id_: str) -> Subject:
-    """Return the job of an allocation, evaluation or deployment; if that is gone, itself."""
+    """Return the subject for an allocation, evaluation or deployment, which is the record's job.
+
+    If the record is gone, the subject is the record's own table and id.
+    """
     record = getattr(state, table).get(id_)
     return (table, id_) if record is None else of_job(record.job_key)
 
 
 class Guard:
-    """Says which records to leave out, and takes their errors.
+    """Receives the errors of a pass, and says which records the pass has to skip.
 
-    This one leaves nothing out and raises every error, as previews and dry runs want. The
-    leader's services have one that sets records aside.
+    This base class skips nothing and raises every error, as previews and dry runs need. The
+    leader's services use a subclass that sets the failing records aside.
     """
 
     def skips(self, subject: Subject) -> bool:
@@ -39,7 +42,7 @@ class Guard:
         return False
 
     def blame(self, subject: Subject | None, error: Exception) -> None:
-        """Take an error; `subject` is `None` if no one record caused it."""
+        """Handle an error; `subject` is `None` if no single record caused it."""
         del subject
         raise error
 

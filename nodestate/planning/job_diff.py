@@ -1,8 +1,8 @@
-"""The diff of two job versions, in Nomad's format.
+"""Computes the diff of two job versions, in Nomad's format.
 
-Groups and tasks are matched by name. Fields are shown as text, `""` if unset. An edited
-block also lists its unchanged fields; a job, group or task does not. The comparison yields
-between steps, since a job may have hundreds of thousands of fields.
+Groups and tasks are matched by name. Fields are shown as text, `""` if unset. An edited block also
+lists its unchanged fields; a job, group or task does not. The comparison yields between steps,
+since a job may have hundreds of thousands of fields.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -84,7 +84,7 @@ _BLOCKS: Final = {
     "UI": "UI",
     "Links": "Link",
 }
-"""Fields that hold blocks, in Nomad's order, and what one of these is called."""
+"""The fields that hold blocks, in Nomad's order, each with the name of such a block in a diff."""
 _BY_NAME: Final = frozenset({"Actions", "Checks", "Secrets", "Services", "Volumes"})
 _TEXT_SETS: Final = frozenset(
     {"CanaryTags", "Datacenters", "MetaOptional", "MetaRequired", "Specs", "Tags"}
@@ -189,7 +189,7 @@ def _tasks(group: _Sent | None) -> dict[str, _Sent]:
 
 
 def _bare(sent: _Sent | None, inner: str = "") -> _Sent | None:
-    """Return a group or task without its name and its `inner` list."""
+    """Return a group or task without its `Name`, and without the field that `inner` names."""
     if sent is None:
         return None
     return {key: value for key, value in sent.items() if key not in {"Name", inner}}
@@ -264,7 +264,7 @@ def _updates(changes: Changes | None) -> dict[str, int] | None:
 
 
 def _compare(name: str, old: _Sent | None, new: _Sent | None) -> Steps[ObjectDiff]:
-    """Return how a block differs; one that does not has no parts to show."""
+    """Return the diff of one block; the diff of an unchanged block has no fields or objects."""
     if is_same(old, new):
         return ObjectDiff(name=name)
     kind = DiffType.EDITED
@@ -299,7 +299,10 @@ def _parts(
 
 
 def _holds_blocks(old: Any, new: Any) -> bool:
-    """Say whether it is no plain value: a disk's `Migrate` is a flag, a group's a block."""
+    """Say whether either value is a block or a list, rather than a plain value.
+
+    The field's name does not tell: a disk's `Migrate` is a flag, but a group's is a block.
+    """
     return any(isinstance(one, dict | list | tuple) for one in (old, new))
 
 
@@ -312,7 +315,7 @@ def _compare_texts(name: str, old: str, new: str) -> FieldDiff:
 
 
 def _flat(sent: _Sent, blocks: Sequence[str]) -> Steps[dict[str, str]]:
-    """Return the fields as texts, those inside maps and lists as `Meta[owner]`, `args[0]`."""
+    """Return the plain fields as texts, with nested ones named like `Meta[owner]` or `args[0]`."""
     flat: dict[str, str] = {}
     for key, value in sent.items():
         if value is None or key in blocks or key in _TEXT_SETS:
@@ -358,7 +361,11 @@ def _compare_sets(
 
 
 def _compare_blocks(key: str, old: Any, new: Any) -> Steps[list[ObjectDiff]]:
-    """Return the blocks that differ: one by one, by name, or as members of a list."""
+    """Return the diffs of the changed blocks in the field `key`.
+
+    A single block is compared with its counterpart. Several blocks are matched by name where
+    possible; otherwise each is shown as added or deleted, unless both lists have it.
+    """
     label = _BLOCKS[key]
     if key in _BY_NAME:
         named = _by_name(old), _by_name(new)
@@ -380,7 +387,7 @@ def _compare_blocks(key: str, old: Any, new: Any) -> Steps[list[ObjectDiff]]:
 
 
 def _by_name(blocks: Any) -> Any:
-    """Return a list of blocks by their names, if each has one of its own."""
+    """Return a list of blocks as a dict by name, or unchanged unless each has a unique name."""
     if not isinstance(blocks, list | tuple):
         return blocks
     named = {
@@ -406,7 +413,7 @@ def _compare_lists(label: str, old: Any, new: Any) -> Steps[list[ObjectDiff]]:
 
 
 def _as_dynamic_ports(ports: Mapping[bytes, _Sent]) -> dict[bytes, _Sent]:
-    """Return ports by their labels, without the numbers that only a node gives them."""
+    """Return the ports sorted by label, and without their numbers, which only a placement sets."""
     return {
         text: {**ports[text], "Value": None}
         for text in sorted(ports, key=lambda text: str(ports[text].get("Label")))
@@ -425,7 +432,7 @@ def _by_content(blocks: Any) -> dict[bytes, _Sent]:
 
 
 def _block(value: Any) -> _Sent | None:
-    """Return the value as a block; an opaque one need not be an object."""
+    """Return the value as a block; a value that is no JSON object is wrapped in one."""
     if value is None or isinstance(value, dict):
         return value
     return {"Value": value}

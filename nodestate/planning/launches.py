@@ -1,4 +1,4 @@
-"""When a periodic job launches next, or why it does not."""
+"""Computes when a periodic job launches next, or why it does not launch."""
 
 from typing import Final, NamedTuple
 
@@ -9,26 +9,26 @@ from nodestate.model.text import NANOSECONDS, NO_TIME, LocalTimestamp, Timestamp
 from nodestate.planning.steps import Steps
 
 LAUNCHER: Final = "launcher"
-"""The name of the leader's service."""
+"""The name of the leader's service that launches periodic jobs."""
 NO_TIME_LEFT: Final = f"no time before {YEARS.stop} matches its cron specs"
 
 
 class NextLaunch(NamedTuple):
-    """A time in the job's zone, or the reason why there is none."""
+    """The time of a job's next launch, in the job's time zone, or the reason why there is none."""
 
     at: Timestamp = NO_TIME
     reason: str = ""
 
 
 def expected_launch(job: Job, now_ns: int) -> Steps[NextLaunch]:
-    """Return the next launch of a stored job: it has none while the launcher leaves it out."""
+    """Return a stored job's next launch; there is none while the launcher has set the job aside."""
     if job.launches and (reason := reasons_in(job.status_description).get(LAUNCHER)):
         return NextLaunch(reason=f"{SET_ASIDE}: {reason}")
     return (yield from next_launch(job, now_ns))
 
 
 def next_launch(job: Job, after_ns: int) -> Steps[NextLaunch]:
-    """Return the first launch after a time."""
+    """Return the job's first launch after `after_ns`, or the reason why there is none."""
     periodic = job.periodic
     if periodic is None:
         return NextLaunch(reason="not periodic")
@@ -39,7 +39,7 @@ def next_launch(job: Job, after_ns: int) -> Steps[NextLaunch]:
     if not job.launches:
         return NextLaunch(reason="not enabled")
     zone = find_zone(periodic.time_zone)
-    if zone is None:  # the server that took the job had other zones than this one
+    if zone is None:  # the server that accepted the job knew other time zones
         return NextLaunch(reason=f"unknown time zone {periodic.time_zone}")
     try:
         at_s = yield from next_launch_s(

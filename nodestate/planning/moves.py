@@ -1,8 +1,8 @@
-"""Whether the work that was told to leave a node serves again, and if not, why.
+"""Tells whether the work that was told to leave a node serves again, and if not, why.
 
-An allocation is followed by its name, since replacements may be replaced in turn, and those
-in between may be garbage collected. The allocation on the node itself is kept for as long as
-the node is held (`garbage`).
+An instance is followed by its name, not by links between allocations: a replacement may be replaced
+in turn, and the allocations in between may be garbage collected. `garbage` keeps the original
+allocation for as long as its node has a hold.
 """
 
 from enum import StrEnum
@@ -38,7 +38,7 @@ from nodestate.planning.steps import Steps, filtered, mapped
 
 
 class Lack(StrEnum):
-    """Why an instance does not serve; `GIVEN_UP` has failed and is not rescheduled."""
+    """Why an instance does not serve; with `GIVEN_UP`, it has failed and is not rescheduled."""
 
     SCHEDULER = "scheduler"
     ROOM = "room"
@@ -50,7 +50,10 @@ class Lack(StrEnum):
 
 
 class Missing(NamedTuple):
-    """An instance that has left the node and does not serve, and its newest allocation."""
+    """An instance that was told to leave a node, and does not serve anywhere else yet.
+
+    `moved` is its allocation on that node, and `newest` its newest allocation, if that shows why.
+    """
 
     moved: Allocation
     lack: Lack
@@ -60,7 +63,7 @@ class Missing(NamedTuple):
 def missing_work(state: State, key: NodeKey, now_ns: int) -> Steps[list[Missing]]:
     """Return the wanted instances that were moved off a node, and do not serve anywhere.
 
-    A system job counts once the node is open again. The state may change between steps.
+    A system job counts only once the node is eligible again. The state may change between steps.
     """
     by_group: dict[tuple[JobKey, str], dict[str, Allocation]] = {}
     for one in in_order(state.allocations_on(key)):
@@ -88,7 +91,10 @@ def awaited_copies(
     found: list[Allocation],
     now_ns: int,
 ) -> tuple[Missing, ...]:
-    """Return what the copy of each outgoing allocation among `found` lacks."""
+    """Return why the replacements of the outgoing allocations in `found` do not serve yet.
+
+    An outgoing allocation keeps running on a draining node until its replacement is healthy.
+    """
     outgoing = [one for one in found if one.is_outgoing and not is_relieved(state, one)]
     if job is None or group is None or not outgoing:
         return ()
@@ -128,7 +134,7 @@ def _instances(
 
 
 class _Judge:
-    """Says what the instances of one group lack."""
+    """Finds out why the moved instances of one group do not serve."""
 
     def __init__(self, state: State, job: Job, group: TaskGroup, now_ns: int) -> None:
         self._state = state
@@ -180,11 +186,13 @@ class _Judge:
             return True
         unchanged_ns = self._now_ns - one.modify_time
         if one.job_type.is_daemon and first_verdict(one) is None:
-            # Only deployments judge a system job, and one about to crash runs at first.
+            # Only deployments judge a system job's health, so there may never be a verdict. Running
+            # is not enough: an allocation that is about to crash also runs at first.
             update = self._group.update or DEFAULT_UPDATE
             is_restarting = bool(failure_text(one.task_states))
             return unchanged_ns >= update.min_healthy_time and not is_restarting
-        # As in a deployment: an agent that was written against the API may never judge health.
+        # A third-party agent may never report health. So, as in a deployment, running for
+        # `min_healthy_time` is enough there.
         migrate = self._group.migrate
         return (
             first_verdict(one) is None

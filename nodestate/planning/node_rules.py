@@ -1,4 +1,9 @@
-"""What a node rule does next: for the leader, for a rule's status, and for a trial on the past."""
+"""Decides what a node rule does next about each of its nodes.
+
+A node rule closes unhealthy nodes by placing a hold on them, may drain them and dispatch a repair
+job, and releases them when they recover. A "case" records what a rule has done to one node. The
+leader acts on the result; the API uses it for a rule's status, and to try a rule on past events.
+"""
 
 from collections import Counter
 from collections.abc import Callable, Collection
@@ -42,46 +47,50 @@ from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped, orde
 
 LOOKING_FOR_ROOM: Final = "looking for room for its work"
 DOWN_S_MAX: Final = 3600
-"""How long a held node may be down, as for a repair, before a person is asked."""
+"""How long a held node may be down, for example during a repair, before it needs a person."""
 GONE_S: Final = 24 * 3600
-"""How long a held node is down until the rule releases it. Not sooner, since the budget is
-all that stops a repair which kills each node."""
+"""How long a held node must be down before the rule releases it. A release frees the rule's budget,
+and the budget is all that stops a repair job that kills every node, so this must not be short."""
 REPAIR_LOOK_NS: Final = NANOSECONDS
-"""How often a dispatch or release that waits for tasks is judged; allocations wake no rule."""
+"""How often a dispatch or release that waits for tasks is judged again. This needs polling, because
+a change of an allocation does not wake the rules."""
 REPAIR_WAIT_NS_MAX: Final = 3600 * NANOSECONDS
-"""How long after its dispatch a repair may put a release off before a person is asked."""
+"""How long after its dispatch a repair may delay a release, before the node needs a person."""
 
 SinceOf = Callable[[NodeKey, Condition], int]
-"""Returns from when `For` and `RecoverAfter` count for a node's condition."""
+"""Returns the time from which a rule's `For` and `RecoverAfter` count, for a node's condition."""
 
 CANNOT_DISPATCH: Final = "cannot dispatch"
-"""Begins a description whose rest may name the job."""
+"""The start of the description of a refused dispatch. The rest of the text may name the job."""
 
 
 class Phase(StrEnum):
     """Where a node stands with a rule."""
 
     PENDING = "pending"
-    """Unhealthy, but not yet for long enough, or down."""
+    """The node is unhealthy, but not yet for long enough, or it is down."""
     WAITING = "waiting"
-    """To be closed, but a budget is used up or the rule is suspended."""
+    """The node is due to be closed, but a budget is used up or the rule is suspended."""
     EXCUSED = "excused"
-    """Unhealthy, and opened by a person."""
+    """The node is unhealthy, but a person has released its hold."""
     HELD = "held"
     NEEDS_ROOM = "needs_room"
-    """Held, and not drained: the leader has found no room for all of its work."""
+    """The node is held, but not drained: the leader has not found room for all its work."""
     DRAINING = "draining"
     RECOVERING = "recovering"
     NEEDS_PERSON = "needs_person"
-    """Held until a person releases the hold or mends what the description names."""
+    """The node is held until a person releases the hold, or mends what the description names."""
 
 
 class Finding(NamedTuple):
-    """One node's phase, and the step that is due now or the time when one may be."""
+    """The result of judging one node under a rule.
+
+    `step` is the action that is due now, if any, and `due_ns` is when to judge the node again.
+    """
 
     key: NodeKey
     phase: Phase | None
-    """`None` for a node that is open and well."""
+    """`None` if the rule neither holds the node nor has any reason to close it."""
     description: str = ""
     step: Step | None = None
     """`DRAIN` is to be taken only if the caller finds room for the node's work."""
@@ -91,7 +100,11 @@ class Finding(NamedTuple):
 
 
 class RulePlan(NamedTuple):
-    """A rule at one moment. While `standing` is not the rule's, no node has a step."""
+    """The result of `judge_rule`: the standing that a rule should have, and a finding per node.
+
+    If `standing` differs from the stored rule's, that change comes first, and no finding has a
+    step.
+    """
 
     rule: NodeRule
     standing: Standing
@@ -99,13 +112,13 @@ class RulePlan(NamedTuple):
     matching_count: int
     findings: list[Finding]
     suspicion: str
-    """Why the check is the suspect, `""` if it is not."""
+    """Why the health check itself is suspected to be broken, or `""` if it is not."""
     due_ns: int | None
-    """When time alone changes the plan."""
+    """The earliest time at which the plan may change without a change of the state."""
 
 
 def has_work(state: State, rule: NodeRule) -> Steps[bool]:
-    """Say whether `judge_rule` can find anything; this reads no filter.
+    """Say whether `judge_rule` may find anything to do, without evaluating the rule's filter.
 
     The state may change between steps.
     """
@@ -121,16 +134,18 @@ def has_work(state: State, rule: NodeRule) -> Steps[bool]:
 
 
 def of_case(rule: NodeRule, key: NodeKey) -> Subject:
-    """Return what is blamed for an error about one node, which other rules may still judge."""
+    """Return the subject to blame when judging a node under a rule raises an exception.
+
+    The subject is the pair of rule and node, so that other rules can still judge the node.
+    """
     return State.rule_cases.name, case_key(rule.name, key)
 
 
 def pinned(state: State) -> State:
-    """Return a state for `judge_rule` whose nodes and cases stay as they are now.
+    """Return a state for `judge_rule` whose nodes and rule cases stay as they are now.
 
-    It has no external nodes, since no rule applies to them.
-
-    The rest stays live: trying a dispatch reads the jobs, which are too many to copy each pass.
+    The result has no external nodes, since no rule applies to them. All other tables stay live:
+    trying a dispatch reads the jobs, which are too many to copy in each pass.
     """
     view = copy(state)
     view.nodes = view.ordinary_nodes = state.ordinary_nodes.copy()
@@ -149,9 +164,10 @@ def judge_rule(
     since_of: SinceOf = lambda _, condition: condition.since.ns,
     guard: Guard = UNGUARDED,
 ) -> Steps[RulePlan]:
-    """Judge a rule's nodes in a `pinned` state; `matching` are those that pass its filter.
+    """Judge a rule's nodes in a `pinned` state; `matching` are the nodes that pass its filter.
 
-    Nodes that are alive are closed first, and of those the one that has waited longest.
+    Nodes that are up are closed before nodes that are down or disconnected. Within each kind, the
+    node that has waited longest is first.
     """
     nodes = state.nodes
     unhealthy = yield from filtered(
@@ -222,11 +238,12 @@ def _suspicion(
     matching: Collection[NodeKey],
     now_ns: int,
 ) -> Steps[str]:
-    """Suspect the check if it fails on most nodes, and on more than the budget allows.
+    """Return why the health check itself seems to be broken, or `""` if it does not.
 
-    Nodes that are down count only if they are held: where machines come and go, they outnumber
-    the others until garbage collection. A budget for each rack counts only once: all racks
-    together may allow every node.
+    The check is suspected if it fails on most nodes, and on more than the rule's budget allows.
+    Nodes that are down count only if they are held, or may be rebooting under a resumed rule: where
+    machines come and go, down nodes outnumber the others until garbage collection. A budget per
+    rack counts only once, because the budgets of all racks together may allow every node.
     """
     nodes, suspects = state.nodes, set(unhealthy)
     rebooting: set[NodeKey] = set()
@@ -269,7 +286,10 @@ def _down_s(node: Node, now_ns: int) -> int:
 def _closings(
     state: State, rule: NodeRule, keys: list[NodeKey], matching: Collection[NodeKey]
 ) -> Steps[list[Finding]]:
-    """Judge the nodes that have been unhealthy for long enough, in this order."""
+    """Return, for each node that is due to be closed, whether it is closed now or has to wait.
+
+    The nodes use up the rule's budget in the order of `keys`.
+    """
     if rule.standing is Standing.SUSPENDED:
         text = "the rule is suspended"
         return (yield from mapped(lambda key: Finding(key, Phase.WAITING, text), keys))
@@ -289,7 +309,8 @@ def _closings(
     def judged(key: NodeKey) -> Finding:
         node = nodes[key]
         is_full = len(placed_holds(node.holds or ())) >= HOLDS_MAX
-        if is_full and hold_of(node, rule.owner) is None:  # it must not use the budget
+        # A node that cannot take another hold must not use up the budget.
+        if is_full and hold_of(node, rule.owner) is None:
             return Finding(key, Phase.WAITING, f"the node has {HOLDS_MAX} holds")
         size = sizes[group_of(node)]
         if reason := spending.spend(key, node, size):
@@ -314,7 +335,8 @@ def _held(
         return _after_repair(state, case, release, now_ns)
     dispatch = _dispatching(state, rule, case, now_ns)
     if dispatch is not None and dispatch.phase is not Phase.NEEDS_PERSON:
-        return dispatch  # before a release: the drain itself may have cured the node
+        # Dispatch before a release: the drain itself may have cured the node.
+        return dispatch
     condition = node.condition(rule.condition)
     if condition is None or condition.status is ConditionStatus.HEALTHY:
         if rule.release_by_hand:
@@ -364,10 +386,11 @@ def _unrecovered(
 def _after_repair(
     state: State, case: RuleCase, release: Finding, now_ns: int
 ) -> Finding:
-    """Put a release off while the repair runs: half a power cycle is worse than none.
+    """Return `release`, or a finding that delays the release while the repair job runs.
 
-    A repair that waits for room, or to be rescheduled, is stopped by the release. In an older
-    state a release stops nothing, so it waits for that repair too.
+    Half a power cycle is worse than none. A repair that only waits for room, or to be rescheduled,
+    delays nothing: the release stops it. Before `REPAIRS_VERSION` a release stops no repair, so the
+    release waits for such a repair too.
     """
     jobs = repair_jobs(state, case)
     if state.version < REPAIRS_VERSION:
@@ -389,7 +412,10 @@ def _after_repair(
 def _dispatching(
     state: State, rule: NodeRule, case: RuleCase, now_ns: int
 ) -> Finding | None:
-    """Return the dispatch that is due, or what stands in its way; `None` if none is due."""
+    """Return a finding that dispatches the repair job, or that says what blocks the dispatch.
+
+    Return `None` if no dispatch is due.
+    """
     key, node = case.node_key, state.nodes[case.node_key]
     is_suspended = rule.standing is Standing.SUSPENDED
     if rule.dispatch is None or case.dispatched_job_id or is_suspended:
@@ -409,7 +435,8 @@ def _dispatching(
         if not node.is_silent and _is_work_stopping(state, key, waited_ns):
             text = "waiting for its tasks to stop"
             return Finding(key, Phase.DRAINING, text, due_ns=now_ns + REPAIR_LOOK_NS)
-    # The leader's seed gives another id, which no job has either.
+    # Try the dispatch with an empty seed. The leader's real seed gives the child job another id,
+    # which is just as unused.
     tried = decide_dispatch_job(state, dispatch_for(state, rule, node, now_ns, b""), 0)
     if isinstance(tried, Refused):
         return Finding(key, Phase.NEEDS_PERSON, f"{CANNOT_DISPATCH}: {tried.reason}")
@@ -433,11 +460,15 @@ def _is_work_stopping(state: State, key: NodeKey, waited_ns: int) -> bool:
 
 
 def _opened(state: State, rule: NodeRule, case: RuleCase, now_ns: int) -> Finding:
-    """Forget a node once its closings no longer count as relapses, and no excuse holds."""
+    """Judge the case of a node that the rule no longer holds: forget the case, or keep it.
+
+    The case is kept while its closings still count as relapses, or while the node is unhealthy but
+    a person has released it.
+    """
     key, last_ns = case.node_key, case.closed_at[-1].ns if case.closed_at else None
     node = state.node(key)
     if node and _is_unhealthy(rule, node) and ailment_of(rule, node, case) is None:
-        return Finding(key, None)  # it may come back into the filter
+        return Finding(key, None)  # the node may match the filter again
     if last_ns is not None and node and rule.relapses.count:
         due_ns = last_ns + rule.relapses.within
         if due_ns > now_ns:
@@ -462,7 +493,7 @@ def standing_command(plan: RulePlan, at_ns: int) -> SetRuleStanding | None:
 def step_command(
     state: State, rule: NodeRule, finding: Finding, at_ns: int, seed: bytes
 ) -> TakeRuleStep:
-    """Return the command of a step; call it before the state that was judged changes."""
+    """Return the command for the finding's step; call this before the judged state changes."""
     assert finding.step is not None
     node = state.node(finding.key)
     case = state.rule_cases.get(case_key(rule.name, finding.key))

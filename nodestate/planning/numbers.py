@@ -1,4 +1,7 @@
-"""Which instances a group of a service or batch job has."""
+"""Decides which instance numbers a group of a service or batch job keeps, as after a scale-down.
+
+An instance's number is the index in its allocations' name, such as 3 in `web.app[3]`.
+"""
 
 from collections.abc import Iterable
 from functools import cached_property
@@ -32,13 +35,14 @@ def is_leaving(view: WorkView, one: Allocation) -> bool:
 
 
 class Places:
-    """Decides which instances a group has.
+    """Decides which of a group's instances are kept, and which are stopped.
 
-    All instances are ranked, whether they run, have failed or are gone; each is a "claim" to one
-    of `count` places. The first `count` are kept (the winners), and the rest are stopped. Places
-    that are left go to the lowest free numbers.
+    Each instance, whether it runs, has failed or is gone, is a "claim" to one of the group's
+    `count` places. The claims are ranked: the first `count` are kept (the winners), and the rest
+    are stopped (the losers). Places that are left go to the lowest free instance numbers.
 
-    "Exactly 0 to count - 1" would be simpler, but stops healthy services and repeats finished work.
+    Always keeping the numbers 0 to `count - 1` would be simpler, but would stop healthy services
+    and repeat finished work.
     """
 
     def __init__(
@@ -57,7 +61,10 @@ class Places:
     def assign(
         self, allocations: list[Allocation], unreplaced: list[Allocation]
     ) -> Steps[list[Allocation]]:
-        """Take the losers out of `sets`, fill in its `gaps`, and return what is to be stopped."""
+        """Rank the instances, remove the losers from `sets`, and return the losers to stop.
+
+        This also fills in `sets.gaps`, the numbers of the winners that need a new allocation.
+        """
         sets = self._sets
         absent = [*unreplaced, *sets.vacated.values(), *sets.lost, *sets.away]
         if not absent and self._has_place_for_all():
@@ -86,10 +93,11 @@ class Places:
             winners = yield from self._winners_of_service(claims)
         won = set((yield from mapped(attrgetter("index"), winners)))
         sets.gaps = won - taken
-        # An unknown original goes with its number. On its return it would otherwise displace
-        # a healthy instance, although its own machine may just have booted.
+        # An unknown allocation that is being replaced is stopped if its number has lost. On its
+        # return it would otherwise displace a healthy instance, although its own machine may just
+        # have booted.
         originals = yield from filtered(lambda one: one.index not in won, sets.away)
-        # The worst first, since a large scale-down takes several plans.
+        # The worst are stopped first, since a large scale-down takes several plans.
         worst_first = claims[::-1] + originals
         by_id = dict((yield from mapped(lambda one: (one.id, one), worst_first)))
         winner_ids = set((yield from mapped(attrgetter("id"), winners)))
@@ -100,7 +108,7 @@ class Places:
         return (yield from filtered(self._needs_stop, losers))
 
     def _has_place_for_all(self) -> bool:
-        """Say whether no claim can lose, without the cost of reading a large job's numbers."""
+        """Say whether all instances are certain to be kept; this is cheaper than ranking them."""
         counted = self._sets.counted()
         return (
             self._job.type is JobType.SERVICE
@@ -126,7 +134,12 @@ class Places:
         return winners
 
     def _is_called_off(self, claim: Allocation, place: int) -> bool:
-        """Say whether a scale-up, or a run after a stop, would revive a number beyond the count."""
+        """Say whether an ended instance, whose number is beyond the count, must not be replaced.
+
+        That is so if a later job version was stopped, or had a count too low to include `place`.
+        Otherwise a scale-up, or a run after a stop, would revive the old number. The comments below
+        give the exceptions for a lost allocation that may still run.
+        """
         one = self._instance(claim)
         if not one.is_terminal or claim.index in self._numbers:
             return False
@@ -147,16 +160,24 @@ class Places:
         return not _has_always_had(place, claim, versions)
 
     def _instance(self, claim: Allocation) -> Allocation:
-        """Return the outgoing allocation in place of its copy that has ended."""
+        """Return the allocation by which a claim is judged, usually the claim itself.
+
+        If the claim is a replacement that a drain started first, and it has ended, the result is
+        the outgoing allocation that it was to replace.
+        """
         return self._outgoing.get(claim.id, claim) if claim.is_terminal else claim
 
     def _rank_in_service(self, claim: Allocation) -> tuple[int, ...]:
-        """Order: staying, unknown, leaving, ended."""
+        """Return the sort key of a service's instance, which puts the instances to keep first.
+
+        The order is: staying, unknown, leaving its node, ended.
+        """
         one = self._instance(claim)
         if one.is_terminal or one.id in self._lost_ids:
-            # An instance that ended before a scale-down must not take the place of one that
-            # has served since, whose disk and fence are what counts. The version alone does not
-            # tell while an update waits.
+            # An instance that ended before a scale-down must not take the place of an instance that
+            # has served since. The later instance has the disk that matters, and its replacement
+            # may have to wait for its `stop_on_client_after`. The job version alone does not tell
+            # them apart while an update waits.
             end_index = self._inputs.ran_until_index(one)
             outlasted = [
                 x for x in self._scale_downs if x.job_modify_index <= end_index
@@ -166,7 +187,8 @@ class Places:
         if not self._group.on_disconnect.replace:
             # A later scale-up would start a second copy of a stopped unknown instance.
             return False, one.is_migrating
-        # If a scale-down spared a leaving instance, the drain would still stop that one.
+        # A leaving instance loses to one that stays: if a scale-down spared the leaving instance,
+        # the drain would still stop it.
         return (
             False,
             is_leaving(self._inputs.view, one),
@@ -176,7 +198,7 @@ class Places:
 
     @cached_property
     def _scale_downs(self) -> list[Job]:
-        """Return the job versions that lowered the count, or whose predecessor is not kept."""
+        """Return the job versions that lowered the count, or whose previous version is gone."""
         versions = self._inputs.view.versions_of(self._job.key)
         own = [one for one in versions if one.create_index == self._job.create_index]
         counts = {x.version: _count_in(x, self._group.name) for x in own}
@@ -185,9 +207,10 @@ class Places:
     def _winners_of_batch(
         self, claims: list[Allocation], taken: set[int], allocations: list[Allocation]
     ) -> Steps[list[Allocation]]:
-        """Let a number beyond the count stay only in place of a lower one that has finished.
+        """Return the instances that a batch group keeps, and set `sets.covered`.
 
-        Each number may have its own share of the work, which the job would otherwise end without.
+        A number beyond the count stays only in place of a lower number that has finished. Each
+        number may have its own share of the work, and the job must not end with a share undone.
         """
         versions = VersionComparer(self._job, self._inputs.view)
         done = yield from filtered(
@@ -219,7 +242,7 @@ class Places:
 
 
 def _rank_in_batch(one: Allocation) -> tuple[int, ...]:
-    """Order by number; of one number, the finished allocation is first, and a failed one last."""
+    """Sort by instance number; within a number, finished work is first and failed work last."""
     return one.index, one.client_status != COMPLETE, one.is_terminal, one.create_index
 
 
@@ -238,7 +261,7 @@ def _first_of_each_name(
 
 
 def _has_always_had(place: int, ended: Allocation, versions: Iterable[Job]) -> bool:
-    """Say whether each version after the allocation's own has had this place, counted from 0."""
+    """Say whether every job version after the allocation's ran with a count above `place`."""
     return all(
         not later.stop and place < _count_in(later, ended.task_group)
         for later in versions

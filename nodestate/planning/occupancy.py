@@ -1,10 +1,12 @@
-"""Node usage as the plan so far would leave it.
+"""Tracks the nodes' usage and a job's allocation counts, as the plan so far would leave them.
 
-An allocation takes capacity until it is client-terminal or this plan stops it. Its ports,
-cores and devices it holds until it is client-terminal, against all but its successor. For
-anti-affinity, spreads and distinct constraints it counts until it is terminal. An outgoing
-allocation and its copy count once for a value that their nodes share, and else for both
-values: either may be the one that stays.
+An allocation takes capacity until it is client-terminal or this plan stops it. It holds its ports,
+cores and devices until it is client-terminal; only its successor may take them sooner. For
+anti-affinity, spreads and distinct constraints, it counts until it is terminal.
+
+An outgoing allocation (one that a drain keeps running until its replacement is healthy) and that
+replacement, its copy, count once for a property value that their nodes share. Otherwise they count
+for both values, because either allocation may be the one that stays.
 """
 
 from collections import Counter
@@ -22,13 +24,14 @@ from nodestate.model.versions import HELD_PORTS_VERSION
 K = TypeVar("K")
 
 GroupCounts = dict[str, dict[NodeKey, int]]
-"""A job's allocations that are not terminal, by group and node, without zeros."""
+"""The number of a job's non-terminal allocations, by group and node. Counts of 0 are left out."""
 
 
 class Tally(dict[str, int]):
-    """Allocation counts by the value of a node property, without zeros.
+    """Counts allocations by the value of a node property, such as a rack; no count is 0.
 
-    `frequencies` says how many values have each count: there may be a value for each node.
+    `frequencies` says how many values have each count. That saves scanning the values, of which
+    there may be one for each node.
     """
 
     __slots__ = ("frequencies", "total")
@@ -55,10 +58,10 @@ def _add(counts: dict[K, int], key: K, change: int) -> None:
 
 
 class Occupancy:
-    """Node usage and the job's allocation counts, during one plan.
+    """The nodes' usage and the job's allocation counts, including the changes of one plan.
 
-    `touched` lists a node for each change that the plan makes to it, and `stop_count` counts
-    the stops: by them a search learns what has changed since the last one.
+    Each change that the plan makes to a node appends the node to `touched`, and each stop raises
+    `stop_count`. From these two, a search learns what has changed since the previous search.
     """
 
     __slots__ = (
@@ -97,11 +100,11 @@ class Occupancy:
         return Room(self._state.nodes[key], self.usage(key))
 
     def counts_of(self, group_name: str) -> dict[NodeKey, int]:
-        """Return how many of the group are to stay on each node; it follows the plan."""
+        """Return the group's allocation count by node; the result changes as the plan grows."""
         return self._counts.setdefault(group_name, {})
 
     def count_on(self, key: NodeKey, group_name: str | None = None) -> int:
-        """Return how many of the job, or of one group, are to stay on the node."""
+        """Return how many allocations of the job, or of one group, the plan leaves on the node."""
         if group_name is not None:
             return self.counts_of(group_name).get(key, 0)
         if self._job_counts is None:
@@ -113,11 +116,14 @@ class Occupancy:
     def start_tally(
         self, target: str, group_name: str | None, values: Mapping[NodeKey, str]
     ) -> Generator[None, None, None]:
-        """Count the job, or one group, by the nodes' `values` of a target from now on."""
+        """Start counting the allocations of the job, or of one group, by a node property.
+
+        `values` has each node's value of the property `target`. The tally then follows the plan.
+        """
         found: Counter[tuple[str | None, int]] = Counter()
         for name, counts in self._counts.items():
             if counts and group_name in {None, name}:
-                # Each plan counts anew, so there must be no Python code for each node.
+                # Each plan counts anew, so this must be quick: no Python code runs per node.
                 found.update(zip(map(values.get, counts), counts.values(), strict=True))
                 yield
         totals: dict[str, int] = {}
@@ -133,15 +139,18 @@ class Occupancy:
 
     @property
     def is_empty(self) -> bool:
-        """Say whether the job has no allocation that is to stay."""
+        """Say whether the plan so far leaves the job without a live allocation."""
         return not any(self._counts.values())
 
     def tally(self, target: str, group_name: str | None) -> Tally:
-        """Return a tally that was started."""
+        """Return the tally that `start_tally` has begun for this target and group."""
         return self._tallies[target, group_name]
 
     def pair(self, outgoing: Allocation, copy_key: NodeKey | None) -> None:
-        """Say on which node an outgoing allocation has its copy, `None` if on none."""
+        """Record the node of an outgoing allocation's replacement; `None` means that it has none.
+
+        In the tallies, the two allocations then count once for each value that their nodes share.
+        """
         if known := self._pairs.pop(outgoing.id, None):
             self._tally(*known, 1)
         if copy_key is not None and outgoing.id not in self._stopped_ids:
@@ -160,7 +169,7 @@ class Occupancy:
             self._change(allocation, -1)
 
     def keep(self, allocation: Allocation) -> None:
-        """Take the stop of an allocation back."""
+        """Undo `stop`."""
         self._stopped_ids.remove(allocation.id)
         self._change(allocation, 1)
 
@@ -187,7 +196,7 @@ class Occupancy:
         self._use(previous.node_key, held, 1)
 
     def _held_by(self, allocation: Allocation) -> Claim | None:
-        """Return what the allocation holds even if the plan stops it."""
+        """Return the ports, cores and devices that the allocation holds even when stopped."""
         if not (self.holds_ports and takes_room(allocation)):
             return None
         return held_part(claim_of(allocation.allocated_resources))
@@ -210,7 +219,7 @@ class Occupancy:
         self._tally(key, group_name, key, change)
 
     def _tally(self, key: NodeKey, group_name: str, like: NodeKey, change: int) -> None:
-        """Change the counts of those values of a node that the node `like` has too."""
+        """Add `change` to each tally in which the nodes `key` and `like` have the same value."""
         node, other = self._state.nodes.get(key), self._state.nodes.get(like)
         for (target, of_group), tally in self._tallies.items():
             if node and other and of_group in {None, group_name}:

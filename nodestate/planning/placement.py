@@ -1,8 +1,8 @@
-"""Choosing nodes for the groups of one job, in one plan.
+"""Chooses the nodes for one job's placements, during one plan.
 
 A `NodeSelector` works on a state that does not change. Call `prepare` first, `stop` for each
-allocation that the plan stops, and `choose` for each placement. The same state, job, seed
-and calls give the same nodes and ports on every machine.
+allocation that the plan stops, and `choose` for each placement. The same state, job, seed and calls
+give the same nodes and ports on every machine.
 """
 
 from collections.abc import Sequence, Set as AbstractSet
@@ -68,16 +68,17 @@ from nodestate.planning.sampling import Sampler
 from nodestate.planning.steps import Steps
 
 SCORE_ALL_NODES_MAX: Final = 100
-"""Up to this many ready nodes all are scored; beyond that, a sample."""
+"""With up to this many ready nodes, a search scores them all; with more, it scores a sample."""
 VISITS_MAX: Final = 100
-"""After so many nodes a search takes what it has found, even if the sample is not full."""
+"""After visiting this many nodes, a search settles for fewer candidates than a full sample."""
 BATCH_LIMIT: Final = 2
 SERVICE_LIMIT_MIN: Final = 2
 CHOOSY_LIMIT: Final = 8
-"""The sample with affinities or spreads, which have narrowed the choice already."""
+"""The least sample size for a group with affinities or spreads. It can be small, because the nodes
+with the best affinity and spread scores are visited first."""
 SET_ASIDE_MAX: Final = 3
 ROOM_WEIGHT: Final = 16
-"""The cost of choosing ports, cores or devices on a node; that of a visit is 1."""
+"""The cost of choosing ports, cores or devices on a node, where visiting a node costs 1."""
 
 
 class Selected(NamedTuple):
@@ -90,16 +91,17 @@ class Selected(NamedTuple):
 
 
 NODE_ERROR: Final = "scheduler error on the node"
-"""Counts as exhausted, not as filtered: what runs on the node stays, and the job waits."""
+"""The reason shown for a node whose check raised an exception. The node counts as exhausted, not as
+filtered, so its allocations stay and the job waits."""
 
 
 class Choice(NamedTuple):
-    """The result of a search: a node or none, and the metrics."""
+    """The result of a search: the chosen node, if there is one, and the search's metrics."""
 
     selected: Selected | None
     metrics: AllocMetric
     awaits_preferred: bool = False
-    """Whether no other node was looked at, because the preferred one is waited for."""
+    """Whether the placement waits for its preferred node, so that no other node was tried."""
 
     @property
     def is_filtered(self) -> bool:
@@ -108,7 +110,7 @@ class Choice(NamedTuple):
 
 
 def is_kept_waiting(metrics: AllocMetric) -> bool:
-    """Say whether a search has passed over a node that may soon take work again."""
+    """Say whether a search skipped a node for a temporary reason, such as being unreachable."""
     reasons = metrics.constraint_filtered or ()
     return any(one in reasons for one in PASSING_REASONS)
 
@@ -125,9 +127,10 @@ class PlacementContext(NamedTuple):
 
 
 def assign_networks(room: Room, needs: Needs, rng: SeededRandom) -> Networks | str:
-    """Return the networks that the group gets, or why it cannot have them.
+    """Return the group's networks with their ports assigned, or the reason why that fails.
 
-    Each is assigned with those before it taken from `room`.
+    This changes `room`: each network but the last is added to it, so that the next network does not
+    get the same ports.
     """
     given: Networks = {}
     for owner, ask in needs.networks.items():
@@ -142,10 +145,11 @@ def assign_networks(room: Room, needs: Needs, rng: SeededRandom) -> Networks | s
 
 
 def assign_cores(room: Room, needs: Needs) -> Cores | None:
-    """Give each task that asks for cores the lowest free ones; `None` if there are too few.
+    """Give each task that asks for cores the lowest free cores; return `None` if there are too few.
 
-    Only Nomad's agents pin tasks to cores. On another node that offers no cores, a task gets
-    just their MHz, or its `cpu` if the node does not say how many cores it has.
+    Only Nomad's agents pin tasks to cores. On any other node that offers no cores, a task gets just
+    the MHz of that many cores. If such a node does not say how many cores it has, the result is
+    empty, and each task gets its `cpu`.
     """
     node, free = room.node, sorted(room.free_cores())
     offered = node.node_resources and node.node_resources.cpu.reservable_cpu_cores
@@ -166,7 +170,7 @@ def assign_cores(room: Room, needs: Needs) -> Cores | None:
 
 
 class NodeSearch:
-    """A search for one more node for a group: `visit` nodes, then `settle`."""
+    """One search for a node for one allocation of a group: `visit` some nodes, then `settle`."""
 
     __slots__ = (
         "_context",
@@ -209,7 +213,7 @@ class NodeSearch:
         self.candidates = candidates
         self.record = SearchRecord()
         self.weight = 0
-        """The cost of ports, cores and devices so far."""
+        """The work done since the search last yielded, to be compared with `WEIGHT_PER_STEP`."""
 
     def visit(self, key: NodeKey, check: NodeCheck) -> None:
         """Count the node as filtered or exhausted, or make it a candidate."""
@@ -219,7 +223,8 @@ class NodeSearch:
             self.record.filter(check.node, JUST_RETURNED)
             return
         usage = self._usages.get(key) or self._usage_of(key)
-        # A search visits about a dozen nodes and changes one, so most visits repeat another.
+        # A search visits about a dozen nodes and changes only one, so most visits can reuse the
+        # result of an earlier visit.
         basis = usage, self._counts.get(key), self._size
         if check.candidate is not None and check.basis == basis:
             self.candidates.add(check.candidate)
@@ -271,7 +276,7 @@ class NodeSearch:
                 check.basis, check.candidate = basis, found
 
     def leave_out(self, key: NodeKey, error: Exception) -> None:
-        """Go on without a node that has raised."""
+        """Report an exception that was raised for a node, and count the node as exhausted."""
         self._context.fleet.guard.blame(of_node(key), error)
         self.record.exhaust(self._context.state.nodes[key], NODE_ERROR)
 
@@ -308,10 +313,10 @@ class NodeSearch:
         return found
 
     def settle(self, nodes_available: dict[str, int]) -> Choice | None:
-        """Take the best candidate, if there is one, and count it as placed.
+        """Choose the best candidate, if there is one, and count the allocation as placed there.
 
-        Only now does it get its ports. If it cannot have them, it is no candidate any more,
-        and the result is `None`: settle again, perhaps after more visits.
+        Ports are assigned only now. If that fails, the candidate is dropped and the result is
+        `None`: call `settle` again, perhaps after more visits.
         """
         ranked = self.candidates.best_first()
         if not ranked:
@@ -370,11 +375,12 @@ def sample_limit(job_type: JobType, ready_count: int) -> int:
 
 
 class GroupSearches:
-    """The searches for one group in one plan.
+    """Runs the node searches for one group, during one plan.
 
-    In a small fleet each visits all nodes. In a large one each takes a sample: of all ready
-    nodes at first, and of the feasible ones, by cohort, once the survey has checked them all.
-    That is worth its cost if the group has affinities or spreads, or few nodes are feasible.
+    In a small fleet, each search visits all ready nodes. In a large fleet, each search takes a
+    sample of them. If the group has affinities or spreads, or few nodes turn out to be feasible, it
+    pays to check all nodes first (`Survey.findings`). Samples are then taken only from the feasible
+    nodes, cohort by cohort.
     """
 
     def __init__(
@@ -384,7 +390,8 @@ class GroupSearches:
         self._context = context
         self._ready = ready
         self._survey = context.fleet.survey(job, needs.conditions)
-        # Its own numbers, so that a remembered failure changes no later group's choice.
+        # The group has its own random generator. With a shared one, a search that is skipped for a
+        # cached failure would change the nodes that later groups get.
         self._rng = SeededRandom(context.rng.below(2**32))
         self._findings: Findings | None = None
         self._sampler: Sampler | None = None
@@ -394,7 +401,7 @@ class GroupSearches:
         self._wants_findings = self._is_sampled and needs.conditions.is_choosy
         self._limit, self._set_aside_max = count, 0
         if self._wants_findings:
-            # As in Nomad, even a small group has 100 nodes scored, all in all.
+            # As in Nomad, even a small group has 100 nodes scored, over all its searches together.
             share = -(-SCORE_ALL_NODES_MAX // max(needs.group.count, 1))
             self._limit = max(CHOOSY_LIMIT, share)
         elif self._is_sampled:
@@ -404,7 +411,7 @@ class GroupSearches:
     def choose(
         self, penalised: AbstractSet[NodeKey], is_withheld: IsWithheld | None = None
     ) -> Steps[Choice]:
-        """Choose a node; a failure that depends only on state and size is remembered."""
+        """Choose a node. A failure is cached if it depends only on the state and the size asked."""
         needs, occupancy = self.needs, self._context.occupancy
         if (
             occupancy.touched
@@ -479,7 +486,11 @@ class GroupSearches:
     def _search(
         self, search: NodeSearch, sampler: Sampler, penalised_count: int
     ) -> Steps[Choice | None]:
-        """Visit nodes until the sample is full; `None` if too many are infeasible."""
+        """Visit nodes until the sample is full, and choose the best.
+
+        Return `None` if too many nodes are infeasible; the caller then searches again, among the
+        feasible nodes only.
+        """
         nodes, checks = self._context.state.nodes, self._survey.checks
         visit_weight = 1 + len(self.needs.tallied) + len(self.needs.static_ports)
         visit_count = refused_count = 0
@@ -574,7 +585,10 @@ class NodeSelector:
         self._context.occupancy.keep(allocation)
 
     def keep_if_room(self, allocation: Allocation, *, is_placed_on: bool) -> bool:
-        """Undo `stop` unless that overcommits the node, which must exist."""
+        """Undo `stop` unless that overcommits the node, and return whether it was undone.
+
+        The node must exist. `is_placed_on` says that the plan places an allocation there.
+        """
         self.keep(allocation)
         occupancy = self._context.occupancy
         room = occupancy.room(allocation.node_key)
@@ -585,7 +599,7 @@ class NodeSelector:
         return False
 
     def handing_over(self, previous: Allocation | None) -> AbstractContextManager[None]:
-        """Let the placement that is chosen meanwhile have what its predecessor holds."""
+        """Let a placement in the `with` block reuse the ports, cores and devices of `previous`."""
         return self._context.occupancy.handing_over(previous)
 
     def choose(
@@ -596,11 +610,12 @@ class NodeSelector:
         preferred: NodeKey | None = None,
         is_withheld: IsWithheld | None = None,
     ) -> Steps[Choice]:
-        """Choose a node for one allocation of the group, and take its resources.
+        """Choose a node for one allocation of the group, and take the resources there.
 
-        `penalised` are nodes where it failed before. `preferred` wins if it is ready and
-        fits, and is waited for during `PASSING_REASONS`: it has the data. The search passes
-        over the other nodes for which `is_withheld` is true.
+        `penalised` are the nodes where the instance has failed before. `preferred` is the node with
+        the instance's data: it wins if it is ready and fits. If that node is skipped for one of the
+        temporary `PASSING_REASONS`, the placement waits for it. Other nodes are skipped if
+        `is_withheld` is true for them.
         """
         if preferred is not None and self.may_stay_on(preferred):
             choice = yield from self.choose_on(group, preferred)
@@ -639,10 +654,10 @@ class NodeSelector:
     def update(
         self, allocation: Allocation, group: TaskGroup
     ) -> Steps[AllocatedResources | None]:
-        """Try an in-place update, keeping networks, cores and devices; return the resources.
+        """Try to update an allocation in place, and return its new resources.
 
-        `None`, with nothing changed, if the node is gone, in another pool or datacenter,
-        infeasible or full.
+        The allocation keeps its networks, cores and devices. Return `None`, with nothing changed,
+        if the node is gone, in another pool or datacenter, infeasible or full.
         """
         key, occupancy = allocation.node_key, self._context.occupancy
         node = self._context.state.node(key)
@@ -673,7 +688,7 @@ class NodeSelector:
         return resources
 
     def _lacks_new_feature(self, node: Node, updated: Allocation) -> bool:
-        """Say whether our agent lacks a feature that only the job's new version needs."""
+        """Say whether the node runs our agent, and lacks a feature that the update newly needs."""
         old, name = self._context.state.job_of(updated), updated.task_group
         if old is None or not is_own_agent(node):
             return False
@@ -681,7 +696,10 @@ class NodeSelector:
         return not added <= features_of(node.attributes)
 
     def _has_room_for(self, updated: Allocation, claim: Claim) -> bool:
-        """Say whether an in-place update fits, as `fsm.plans` would; `stop` it first."""
+        """Say whether an in-place update fits, by the rules that `fsm.plans` checks it with.
+
+        Call `stop` for the allocation first.
+        """
         state, occupancy = self._context.state, self._context.occupancy
         key = updated.node_key
         if not occupancy.holds_ports:

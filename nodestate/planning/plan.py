@@ -1,11 +1,11 @@
-"""Turning an evaluation into a plan.
+"""Computes a plan for an evaluation: the allocations to stop, update and place.
 
-`reconcile` compares the job with its allocations, and `placement` chooses nodes. The same
-state, index and evaluation give the same plan, ids and ports included.
+`reconcile` compares the job with its allocations, and `placement` chooses nodes. The same state,
+index and evaluation give the same plan, ids and ports included.
 
-What does not fit into one plan is a `Backlog`, from which the next plans take their parts. An
-evaluation's last plan always comes from reconciling again, and so makes up for all that was
-skipped or rejected on the way.
+A plan that reaches its size limit is "cut". The remaining work goes into a `Backlog`, from which
+the next plans are filled. An evaluation's last plan always comes from reconciling again, and so
+makes up for everything that the earlier plans skipped or had rejected.
 """
 
 from collections import defaultdict, deque
@@ -57,16 +57,16 @@ from nodestate.planning.system_reconcile import reconcile_system
 from nodestate.planning.system_rollouts import SystemRollout
 
 PLACEMENTS_MAX: Final = 256
-"""Placements per plan, and in-place updates per plan. A replacement counts twice: it also
-writes its predecessor."""
+"""The most placements in one plan, and likewise the most in-place updates. A replacement counts
+twice, because it also writes the allocation that it replaces."""
 STOPS_MAX: Final = 256
-"""Stops without a replacement per plan: applying an entry blocks every server."""
+"""The most stops without a replacement in one plan: applying an entry blocks every server."""
 ANNOTATIONS_MAX: Final = 512
-"""Delayed reschedules per plan, for the same reason."""
+"""The most delayed reschedules in one plan: applying an entry blocks every server."""
 PLAN_BYTES_MAX: Final = 4 << 20
-"""A plan is cut once its placements and updates reach this; an entry may have 8 MiB."""
+"""A plan is cut once its placements and updates have this size; a log entry may have 8 MiB."""
 ALL_AT_ONCE_BYTES_MAX: Final = 7 << 20
-"""The size of an `all_at_once` plan, which cannot be cut."""
+"""The size limit of an `all_at_once` plan, which cannot be split into several plans."""
 STOP_BYTES: Final = 256
 """An upper bound on the size of one stop."""
 
@@ -81,10 +81,11 @@ _VARIANT: Final = 0x8000
 
 @dataclass(kw_only=True, slots=True)
 class Backlog:
-    """What a cut plan has left of the reconciler's result at `snapshot_index`.
+    """The stops, updates and placements that did not fit into a plan, kept for the next plans.
 
-    `stops_of` has by id the stops that go with `requests`. `rollout` ties the plans to the
-    deployment.
+    They come from reconciling the state at `snapshot_index`, and `basis` identifies the job version
+    of that time. `stops_of` has, by allocation id, the stops of the allocations that `requests`
+    replace. `rollout` ties the next plans to the deployment.
     """
 
     snapshot_index: int
@@ -96,9 +97,11 @@ class Backlog:
     stops_of: dict[str, Stop] = field(default_factory=dict)
 
     def goes_on(self, state: State, job: Job | None) -> bool:
-        """Say whether enough is left, and the job and its deployment still want it.
+        """Say whether the next plan can be filled from this backlog, without reconciling again.
 
-        The last stops share a plan with the placements, which may need their room.
+        Enough work must be left, and the job, its deployment and the settings must be unchanged.
+        The last stops are not enough: they share a plan with the placements, which may need the
+        room that the stops free.
         """
         return (
             bool(len(self.stops) > STOPS_MAX or self.updates or self.requests)
@@ -108,7 +111,10 @@ class Backlog:
         )
 
     def is_unchanged(self, state: State, allocation_id: str) -> bool:
-        """Say whether the allocation is as it was, and its node too unless that is gone."""
+        """Say whether neither the allocation nor its node was written after `snapshot_index`.
+
+        A removed allocation counts as changed, but a removed node does not.
+        """
         allocation = state.allocations.get(allocation_id)
         if allocation is None or allocation.modify_index > self.snapshot_index:
             return False
@@ -124,12 +130,12 @@ class Backlog:
 
 
 class SchedulingAttempt(NamedTuple):
-    """The input of one scheduling attempt; `state` does not change meanwhile.
+    """The input for computing one plan; `state` must not change during the computation.
 
-    In a dry run `job` differs from the stored one. A long plan is cut and continued in the
-    next attempt, unless `is_whole`. `fleet` caches nodes between attempts, and `roster` the
-    job's allocations. `backlog` is what the last attempt left. `placements_max`, unless 0,
-    takes the place of `PLACEMENTS_MAX`.
+    In a dry run, `job` differs from the stored job. A plan that grows too large is cut, and
+    continued in the next attempt, unless `is_whole` is set. `backlog` is the work that the previous
+    attempt left. Between attempts, `fleet` caches the nodes, and `roster` the job's allocations.
+    `placements_max`, unless 0, overrides `PLACEMENTS_MAX`.
     """
 
     state: State
@@ -147,12 +153,12 @@ class SchedulingAttempt(NamedTuple):
 
 @dataclass(kw_only=True, slots=True)
 class ComputedPlan:
-    """A plan, and what it leaves undone.
+    """The result of `compute_plan`: a plan, and what the plan leaves undone.
 
-    `queued` counts the wanted placements by group, including the plan's. `failed` says why
-    a group found no node, and `full_keys` where a system job did not fit. `follow_ups` are
-    the evaluations to create. A `backlog`, even an empty one, calls for another plan. With a
-    `failure` the plan must not be proposed.
+    `queued` counts the wanted placements by group, including those in the plan. `failed` says why a
+    group found no node, and `full_keys` are the nodes where a system job did not fit. `follow_ups`
+    are the evaluations to create. If there is a `backlog`, even an empty one, another plan must
+    follow. If `failure` is set, the plan must not be proposed.
     """
 
     plan: Plan
@@ -257,7 +263,7 @@ class _PlanBuilder:
         return self._backlog is not None
 
     def _cut_off(self) -> Backlog:
-        """Call for another plan, and return the backlog for it."""
+        """Mark the plan as cut, so that another plan follows, and return the backlog."""
         if self._backlog is None:
             attempt = self._attempt
             self._backlog = Backlog(
@@ -298,7 +304,11 @@ class _PlanBuilder:
         yield from mapped(lambda one: selector.stop(known[one.id]), self.stops)
 
     def take_stops(self, found: Reconciled) -> Steps[None]:
-        """Add the stops; too many without a replacement get plans of their own first."""
+        """Add the reconciler's stops to the plan.
+
+        If more than `STOPS_MAX` of them have no replacement, the plan gets only that many and is
+        cut, so that such stops come before the placements.
+        """
         self.stops += found.stops
         self._changes = found.changes
         if self._attempt.is_whole or len(found.stops) <= STOPS_MAX:
@@ -310,7 +320,7 @@ class _PlanBuilder:
             self._cut_off().stops += alone[STOPS_MAX:]
 
     def stop_purged(self, job: Job, inputs: ReconcilerInput) -> Steps[Reconciled]:
-        """Stop what a purged job has left, and leave the new job to the next plan.
+        """Stop the allocations of a purged job, and leave the new job with its id to the next plan.
 
         In one plan with the new job's placements, a stop could be dropped or deferred, and the new
         deployment would then keep that allocation. Only a dry run shows both at once.
@@ -377,10 +387,14 @@ class _PlanBuilder:
     def _take_turns(
         self, selector: NodeSelector, job: Job, rollout: SystemRollout
     ) -> Steps[None]:
-        """Replace what a system job's deployment allows; a full node uses up no turn."""
+        """Replace as many of a system job's allocations as its deployment allows now.
+
+        A node without room for the replacement does not count towards `max_parallel`.
+        """
         for group in job.task_groups:
             if self._changes[group.name].deferred and not selector.ready_keys:
-                self._refusals[group.name] = {}  # it fails, as for a constraint
+                # Report the group as failed, as if a constraint had filtered every node.
+                self._refusals[group.name] = {}
             for request in (yield from rollout.turns(group, selector.ready_keys)):
                 if self._is_full(len(self._placements)):
                     self._cut_off()
@@ -407,10 +421,10 @@ class _PlanBuilder:
             self._failed.setdefault(name, record.metric(selector.nodes_available, ()))
 
     def resume(self, backlog: Backlog) -> Steps[None]:
-        """Add the next parts of the backlog, without those that may be stale."""
+        """Fill the plan from the backlog, skipping work whose allocation or node has changed."""
         state, job = self._attempt.state, self._attempt.job
         self._backlog = backlog
-        # Only an evaluation's last plan reports these.
+        # Only an evaluation's last plan reports these counts, so they need not be right here.
         self._queued, self._changes = defaultdict(int), defaultdict(Changes)
         while backlog.stops and len(self.stops) < STOPS_MAX:
             if len(backlog.stops) % STEP_RECORDS == 0:
@@ -445,16 +459,18 @@ class _PlanBuilder:
         replacements: list[PlacementRequest],
         limit: int,
     ) -> Steps[None]:
-        """Replace `limit` of a system job's allocations, and the next ones after its stagger.
+        """Replace up to `limit` of a system job's allocations, and the next ones after its stagger.
 
-        A full node does not count: it would hold up all the nodes behind it.
+        A follow-up evaluation waits for the stagger. A node without room does not count towards
+        `limit`, or it would hold up all the nodes behind it.
         """
         is_any_left = False
         for number, one in enumerate(replacements, 1):
             if number % STEP_RECORDS == 0:
                 yield
             count = len(self._placements)
-            # Replacements count once here: what is left waits for a whole stagger.
+            # A replacement counts once towards the plan's size here, not twice, because whatever
+            # does not fit has to wait for a whole stagger.
             if count < limit and not self._is_full(count - self._replacement_count):
                 yield
                 yield from self._place(selector, one)
@@ -476,7 +492,7 @@ class _PlanBuilder:
     def _selector_of(
         self, selector: NodeSelector, old: Job | None
     ) -> Steps[NodeSelector]:
-        """Return the selector that has an earlier version's constraints and datacenters."""
+        """Return a selector with the constraints and datacenters of job version `old`, if any."""
         if old is None:
             return selector
         if old.version not in self._old_selectors:
@@ -510,16 +526,18 @@ class _PlanBuilder:
         return count >= count_max or self._byte_count >= PLAN_BYTES_MAX
 
     def _count_bytes(self, part: Placement | InPlaceUpdate) -> None:
-        """Count a part's bytes: metrics and ports can make it large."""
+        """Add the encoded size of `part` to the plan's size; metrics and ports can be large."""
         if not self._attempt.is_whole:
             self._byte_count += len(MSGPACK.encode(part))
 
     def _cut(
         self, selector: NodeSelector, rest: list[PlacementRequest]
     ) -> Steps[list[Stop]]:
-        """Defer the remaining placements; return the deferred stops of their predecessors.
+        """Cut the plan before the placements in `rest`, and return the stops that are deferred too.
 
-        An `all_at_once` plan defers everything but the stops of lost allocations.
+        Those are the stops of the allocations that `rest` would replace. An `all_at_once` plan
+        cannot be split, so it drops everything but the stops of lost allocations, and fails if it
+        has no such stop.
         """
         self._cut_off()
         if self._is_all_at_once:
@@ -531,7 +549,7 @@ class _PlanBuilder:
         return (yield from self._defer_stops(selector, (yield from previous_ids(rest))))
 
     def _shorten_stops(self, selector: NodeSelector) -> Steps[None]:
-        """Defer the stops without a replacement beyond `STOPS_MAX`."""
+        """Keep `STOPS_MAX` of the stops that have no replacement, and try to defer the rest."""
         if self._attempt.is_whole:
             return
         replaced = {one.previous_allocation for one in self._placements}
@@ -541,7 +559,10 @@ class _PlanBuilder:
             self._cut_off().stops += yield from self._defer_stops(selector, left)
 
     def _defer_stops(self, selector: NodeSelector, left: set[str]) -> Steps[list[Stop]]:
-        """Take these stops out and return them, but for those whose room the plan has used."""
+        """Remove the stops whose ids are in `left` from the plan, and return them.
+
+        A stop stays in the plan if a placement or update needs the room that it frees.
+        """
         gaining = {one.node_key for one in self._placements}
         used = gaining | {one.node_key for one in self._updates}
         known = self._attempt.state.allocations
@@ -559,7 +580,7 @@ class _PlanBuilder:
         return deferred
 
     def _update_all(self, selector: NodeSelector, found: Reconciled) -> Steps[None]:
-        """Update in place what still fits; the rest has to be replaced."""
+        """Add the in-place updates; an update that is not possible becomes a replacement."""
         for number, update in enumerate(found.updates):
             if self._is_full(len(self._updates)):
                 yield from self._cut(selector, found.replacements + found.placements)
@@ -627,7 +648,11 @@ class _PlanBuilder:
     def _update_on_own_node(
         self, selector: NodeSelector, request: PlacementRequest
     ) -> Steps[bool]:
-        """Place an update in the room of its predecessor, which no other search has counted."""
+        """Try to place a destructive update on the node of the allocation that it replaces.
+
+        The update may fit there although the group's earlier search failed, because that search did
+        not count the old allocation's resources as free. Return whether it was placed.
+        """
         previous = request.previous
         if not request.is_update or previous is None:
             return False
@@ -650,7 +675,8 @@ class _PlanBuilder:
     ) -> Steps[Choice]:
         """Choose a node for the request; with `only_key`, that node or none."""
         if outgoing := self._attempt.state.allocations.get(request.beside):
-            selector.pair(outgoing, outgoing.node_key)  # it is not in its copy's way
+            # The outgoing allocation must not count against its own copy.
+            selector.pair(outgoing, outgoing.node_key)
         with selector.handing_over(request.previous):
             if only_key is None:
                 choice = yield from _search(selector, request, is_withheld)
@@ -663,8 +689,8 @@ class _PlanBuilder:
     def _fails_likewise(
         self, request: PlacementRequest, is_withheld: IsWithheld | None
     ) -> bool:
-        """Say whether a search is in vain, because one for the same group has failed."""
-        # An old version may fit where the canaries do not.
+        """Say whether the request's search can be skipped, because its group has failed before."""
+        # An old job version may fit where the new version's canaries do not.
         if request.node_key is not None or request.old_job is not None:
             return False
         if request.group.name in self._homeless_groups:
@@ -677,7 +703,10 @@ class _PlanBuilder:
         )
 
     def _filter(self, selector: NodeSelector, request: PlacementRequest) -> None:
-        """Skip a node that is infeasible for a system job, and stop its old allocation."""
+        """Skip a node that is infeasible for a system job, and stop the old allocation there.
+
+        The old allocation stays while the deployment spares it; see `spares_unfit`.
+        """
         self._queued[request.group.name] -= 1
         changes = self._changes.setdefault(request.group.name, Changes())
         if not request.is_update or request.previous is None:
@@ -749,7 +778,10 @@ class _PlanBuilder:
             ]
 
     def _is_retried_by(self, at_ns: int) -> bool:
-        """Say whether a follow-up evaluation runs by then; it asks for the next, if needed."""
+        """Say whether another follow-up evaluation of the job is due at or before `at_ns`.
+
+        That evaluation creates the next follow-up itself, if one is still needed.
+        """
         evaluation = self._attempt.evaluation
         return any(
             one.is_waiting_follow_up
@@ -835,7 +867,10 @@ def _search(
 
 
 def _with_shortfall(metric: AllocMetric, group: TaskGroup | None) -> AllocMetric:
-    """Add what each task asks for in the exhausted dimensions, times the failed placements."""
+    """Return the metric with `resources_exhausted`: the CPU and memory that each task lacks.
+
+    In each exhausted dimension, that is the task's request times the number of failed placements.
+    """
     exhausted = metric.dimension_exhausted
     if not exhausted or group is None:
         return metric
@@ -855,7 +890,7 @@ def _with_shortfall(metric: AllocMetric, group: TaskGroup | None) -> AllocMetric
 
 
 def failed_on(allocation: Allocation) -> frozenset[NodeKey]:
-    """Return the nodes on which it or its predecessors have failed."""
+    """Return the nodes on which the allocation or its predecessors have failed."""
     earlier = {key_of_id(event.prev_node_id) for event in events_of(allocation)}
     if allocation.client_status == FAILED:
         earlier.add(allocation.node_key)
@@ -863,14 +898,14 @@ def failed_on(allocation: Allocation) -> frozenset[NodeKey]:
 
 
 def key_of_id(node_id: str) -> NodeKey:
-    """Return the key of the node that a record names by its id."""
+    """Return the key of the node with this id."""
     return NodeKey(node_id.replace("-", "").lower())
 
 
 def child_of(
     evaluation: Evaluation, id_: str, trigger: Trigger, **fields: object
 ) -> Evaluation:
-    """Return a new evaluation of the same job, that follows from this one."""
+    """Return a new evaluation of the same job, with `evaluation` as its `previous_eval`."""
     child = Evaluation(
         id=id_,
         namespace=evaluation.namespace,

@@ -1,6 +1,6 @@
-"""Networks and ports.
+"""Assigns addresses and ports to the networks that a group asks for.
 
-They are chosen here and travel in the plan; the state machine only checks them.
+The scheduler chooses them here and puts them in the plan; the state machine only checks them.
 """
 
 from collections.abc import Callable, Iterator
@@ -35,9 +35,9 @@ NO_DYNAMIC_PORT: Final = "network: dynamic port selection failed"
 def assign_network(
     room: Room, ask: NetworkResource, rng: SeededRandom
 ) -> NetworkResource | str:
-    """Return the network on the first address that fits, else the last failure's reason.
+    """Return the network with its ports assigned, on the first of the node's addresses that fits.
 
-    `room` is not changed.
+    If no address fits, return the reason why the last one failed. `room` is not changed.
     """
     if room.node.node_networks:
         return _assign_on_host_networks(room, ask, rng)
@@ -55,7 +55,7 @@ def assign_network(
 
 
 def host_addresses(node: Node) -> dict[str, str]:
-    """Return the address of each host network: the first that the node lists for it."""
+    """Return the first address that the node lists for each host network, by the network's name."""
     addresses: dict[str, str] = {}
     for interface in node.node_networks:
         for one in interface.addresses or ():
@@ -82,7 +82,8 @@ def _assign_on_host_networks(
 ) -> NetworkResource | str:
     """Assign each port on the address of its host network.
 
-    A dynamic port is one that is free on all of them: many programs listen on 0.0.0.0.
+    A dynamic port must be free on the addresses of all host networks, because many programs listen
+    on 0.0.0.0.
     """
     addresses = host_addresses(room.node)
     if any(port.host_network not in addresses for port in ask.ports):
@@ -169,7 +170,7 @@ def _with_dynamic_ports(
     is_used: Callable[[int], bool],
     rng: SeededRandom,
 ) -> NetworkResource | str:
-    """Give each dynamic port a free number: a few tries at random, then in order."""
+    """Give each dynamic port a free number from `span`: try a few at random, then all in order."""
     taken = {port.value for port in network.reserved_ports or ()}
     in_order = iter(span)
     assigned: list[Port] = []

@@ -1,9 +1,10 @@
-"""What would become of the allocations on nodes that are drained, or lost, now.
+"""Predicts what would become of the allocations on nodes that are drained, or lost, now.
 
-A rehearsal plays the leader and the agents on a private copy of the state: the drainer, the
-scheduler and the deployment watcher plan as they do on the leader, and the state machine
-applies their commands. Its agents obey at once, report every service healthy unless its
-checks fail, and finish no batch work. Its clock stands still until nothing is left but to wait.
+A `Rehearsal` simulates the leader and the agents on a private copy of the state. The drainer, the
+scheduler and the deployment watcher plan as they do on the leader, and the state machine applies
+their commands. The simulated agents obey at once, report every service healthy unless its checks
+fail, and finish no batch work. The simulated clock stands still until there is nothing left to do
+but wait.
 """
 
 from collections.abc import Iterator, Sequence
@@ -62,9 +63,9 @@ from nodestate.planning.scheduling import Scheduling
 from nodestate.planning.steps import Steps, mapped, ordered
 
 ENTRY_RECORDS_MAX: Final = 64
-"""The placements, marks, reports or cancellations that a rehearsal applies in one step."""
+"""The most placements, marks, reports or cancellations that a rehearsal applies in one step."""
 TURN_WORK_MIN: Final = 500
-"""What a turn of nodes counts for at least: it copies the tables."""
+"""The least work that `preview_in_turns` charges for a turn, since each turn copies the tables."""
 
 
 class Fate(StrEnum):
@@ -72,7 +73,7 @@ class Fate(StrEnum):
 
     NO_ROOM = "no_room"
     UNKNOWN = "unknown"
-    """The rehearsal was given up first."""
+    """The rehearsal reached its work limit before the allocation's fate was decided."""
     MOVES = "moves"
     STOPS = "stops"
     STAYS = "stays"
@@ -87,7 +88,11 @@ class Leaves(StrEnum):
 
 
 class Prospect(NamedTuple):
-    """One allocation as it is now; `successor` if it moves, `failure` if it finds no room."""
+    """The prediction for one allocation, whose record here is from before the simulation.
+
+    `successor` is its replacement if it moves. `failure` has the search's metrics if it finds no
+    room.
+    """
 
     allocation: Allocation
     fate: Fate
@@ -97,7 +102,11 @@ class Prospect(NamedTuple):
 
 
 class Preview(NamedTuple):
-    """The prospects of the nodes' allocations, by job and then the oldest first."""
+    """The result of a simulated drain or loss of nodes.
+
+    `prospects` has a prediction for each allocation, by job and then the oldest first. `verdicts`
+    says what each group's users would notice. `is_complete` is false if the work limit was reached.
+    """
 
     prospects: list[Prospect]
     is_complete: bool
@@ -105,10 +114,11 @@ class Preview(NamedTuple):
 
 
 def private_copy(state: State) -> State:
-    """Return a state that commands can be applied to; it shares the records.
+    """Return a copy of the state that commands can be applied to; the records are shared.
 
-    It lacks what only requests need: their outcomes, and the order of the largest tables,
-    which would take the longest to copy. So no allocation or evaluation may be removed.
+    The copy lacks what only requests need: their stored outcomes, and the sorted indexes of the
+    largest tables, which would take the longest to copy. So no allocation or evaluation may be
+    removed from the copy.
     """
     copy = State()
     tables = (table for table in State.tables if table.is_restored)
@@ -141,10 +151,10 @@ def _is_told_to_leave(allocation: Allocation) -> bool:
 
 
 class Rehearsal:
-    """Plays one drain or loss of nodes on a `private_copy`, which it uses up.
+    """Simulates one drain or loss of nodes, to predict what becomes of their allocations.
 
-    `index` is that of the last entry that the state has applied. The same state, index and
-    time give the same preview.
+    `copy` must be a `private_copy`, which the simulation changes. `index` is the index of the last
+    entry that the state has applied. The same state, index and time give the same preview.
     """
 
     def __init__(
@@ -159,7 +169,7 @@ class Rehearsal:
         self._rosters = Rosters()
         self._waiting = WaitingDrains()
         self._deadline_ns: int | None = None
-        # What was asked about, and what has become of it.
+        # The nodes and allocations that the caller asked about, and what has become of them.
         self._keys: Sequence[NodeKey] = ()
         self._asked: dict[str, Allocation] = {}
         self._undecided: dict[_Instance, list[str]] = {}
@@ -174,7 +184,10 @@ class Rehearsal:
         self._has_vacancy = False
 
     def ask_about(self, keys: Sequence[NodeKey]) -> Steps[int]:
-        """Choose the nodes, and return how many allocations they run; call once, first."""
+        """Choose the nodes to preview, and return how many allocations they run.
+
+        Call this once, before `preview`.
+        """
         self._keys = keys
         for key in keys:
             yield
@@ -197,12 +210,14 @@ class Rehearsal:
         only: Sequence[NodeKey] | None = None,
         reopened: Sequence[NodeKey] = (),
     ) -> Steps[Preview]:
-        """Drain the nodes by `strategy`, or lose them if it is `None`.
+        """Simulate draining the chosen nodes by `strategy`, or losing them if it is `None`.
 
-        `work_max` limits the steps of planning and the records written, together. With `only`,
-        the other nodes go on as they are, such as with a drain of their own, and blocked
-        evaluations are tried first: the leader may be about to give them room that has come.
-        The nodes `reopened` are made eligible at the end.
+        `work_max` limits the sum of the planning steps and the records written. The nodes in
+        `reopened` are made eligible again at the end.
+
+        If `only` is given, just those nodes are drained or lost. The other chosen nodes go on as
+        they are, for example with a drain of their own. Blocked evaluations are then tried first,
+        because the leader may be about to give them room that has just been freed.
         """
         is_complete = True
         if only is not None:
@@ -289,7 +304,10 @@ class Rehearsal:
             self._has_vacancy |= is_ready(node)
 
     def _note_placed(self, placed: Allocation) -> None:
-        """Find its predecessor by name: not every new allocation is linked to one."""
+        """Record a new allocation as the successor of an allocation that was asked about, if any.
+
+        The two are matched by name, because not every new allocation is linked to its predecessor.
+        """
         instance = _instance_of(placed)
         ids = self._undecided.get(instance, [])
         gone = (id_ for id_ in ids if id_ in self._left)
@@ -316,7 +334,8 @@ class Rehearsal:
             )
         if strategy is not None and strategy.deadline > 0:
             self._deadline_ns = self._now_ns + strategy.deadline
-        # Until each has a successor or has stopped for good, whatever else goes on.
+        # Go on until each allocation that was asked about has a successor or has stopped for good.
+        # Other work in the cluster need not come to rest.
         while self._undecided or len(self._left) < len(self._asked):
             index = max(self._state.indexes.values())
             yield from self._schedule()
@@ -342,7 +361,7 @@ class Rehearsal:
             yield from self._obey()
 
     def _take_over(self) -> Steps[None]:
-        """Find the work that is under way, and the jobs that wait for room already."""
+        """Load the work under way, as a new leader would: open evaluations and unfinished stops."""
         state = self._state
         concerned = {one.job_key for one in self._asked.values()}
         for keys in in_batches(state.job_keys, ENTRY_RECORDS_MAX):
@@ -360,7 +379,10 @@ class Rehearsal:
                     self._changed_jobs[key] = None
 
     def _next_moment_ns(self) -> Steps[int | None]:
-        """Return the next time that may decide about an allocation that was asked about."""
+        """Return the next time at which the fate of an allocation that was asked about may change.
+
+        That is when a delayed evaluation of its job is due, or the drain's deadline.
+        """
         jobs = {job_key for job_key, _, _ in self._undecided}
         moments = yield from mapped(
             lambda one: _due_ns(one) if one.job_key in jobs else 0,
@@ -392,7 +414,8 @@ class Rehearsal:
                 by_job.setdefault(one.job_key, []).append(one)
         for first, *later in by_job.values():
             yield from self._evaluate(first.id)
-            # As in the broker, the newest of those that waited meanwhile stands for all.
+            # As in the broker, only the newest of the job's other evaluations runs; the rest are
+            # cancelled.
             for batch in in_batches(later[:-1], ENTRY_RECORDS_MAX):
                 yield
                 changes = tuple(
@@ -439,7 +462,7 @@ class Rehearsal:
     # The agents
 
     def _obey(self) -> Steps[None]:
-        """Report for the jobs whose allocations have changed."""
+        """Apply the reports that agents would send for the jobs whose allocations have changed."""
         changed, self._changed_jobs = self._changed_jobs, {}
         for key in changed:
             yield
@@ -490,10 +513,13 @@ def preview_in_turns(
     work_max: int,
     node_order: NodeOrder = shuffled,
 ) -> Steps[Preview]:
-    """Play a roll on a `private_copy`: `parallel` nodes at a time, or fewer for lack of room.
+    """Simulate a roll, which drains and reopens the nodes `parallel` at a time.
 
-    The prospects are those without room, and those of the allocations that exist now. A
-    replacement that moves again in a later turn has no data yet that could be left behind.
+    `state` must be a `private_copy`. A turn takes fewer nodes if its work would find no room.
+
+    The result has the prospects of the allocations that exist now, and of all that find no room. It
+    leaves out a replacement that moves again in a later turn, since that has no data yet that could
+    be left behind.
     """
     verdicts: list[Verdict] = []
     prospects: list[Prospect] = []
@@ -503,7 +529,7 @@ def preview_in_turns(
     while start < len(keys) and work_max > 0:
         turn = keys[start : start + size]
         if all(state.nodes[key].external for key in turn):
-            # They have no work, so their turn is not worth a copy of the tables.
+            # External nodes have no work, so their turn is not worth a copy of the tables.
             start, size = start + size, parallel
             yield
             continue
@@ -529,7 +555,10 @@ def preview_in_turns(
 
 
 def _summed_up(preview: Preview) -> Steps[Preview]:
-    """Keep each group's worst verdict; of a rehearsal that was given up, only outages hold."""
+    """Return the preview with only the worst verdict of each group.
+
+    If the preview is incomplete, only an outage is certain: other verdicts become `UNKNOWN`.
+    """
     worst: dict[GroupKey, Verdict] = {}
     for one in (yield from ordered(preview.verdicts, Verdict.rank)):
         gap = Gap.OUTAGE if one.gap is Gap.OUTAGE else Gap.UNKNOWN

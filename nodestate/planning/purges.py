@@ -1,7 +1,8 @@
-"""Work that a purged job has left behind, when a new job with its id comes before any plan.
+"""Detects work that a purged job has left, when a new job takes its id before a plan stops it.
 
-Taken for an old version of the new job, such work would run on beside a canary until somebody
-promotes that canary. So the new job's first plan does what the purge's own plan would have done.
+If such work were taken for an old version of the new job, it would run on beside a canary until
+somebody promotes that canary. So the new job's first plan stops the work, as the purge's own plan
+would have done.
 """
 
 from nodestate.fsm.state import State
@@ -10,11 +11,11 @@ from nodestate.model.job import Job
 
 
 def awaits_purge(state: State, job: Job) -> bool:
-    """Say whether allocations of a purged job are live, and no plan has followed the purge.
+    """Say whether a purged job with this job's id has live allocations that no plan has handled.
 
-    Nomad and older releases planned the new job as an update of such allocations, which may be
-    all that serves. They then stay until a deployment replaces them. That deployment may have
-    been garbage-collected, so the evaluations have to show that nothing was planned yet.
+    Nomad and older releases planned the new job as an update of such allocations, which may be the
+    only ones that serve. In that case they stay until a deployment replaces them. That deployment
+    may have been garbage collected, so only the evaluations can show that nothing was planned yet.
     """
     if job.type.runs_on_every_node or state.deployments_by_job.count(job.key):
         return False

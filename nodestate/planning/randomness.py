@@ -1,7 +1,7 @@
-"""Seeded randomness.
+"""Seeded random numbers, and the random order in which a plan visits nodes.
 
-The same state and evaluation must give the same plan on every machine and Python version,
-so SplitMix64 is written out here.
+The same state and evaluation must give the same plan on every machine and Python version, so the
+generator, SplitMix64, is written out here.
 """
 
 import hashlib
@@ -27,7 +27,8 @@ class SeededRandom:
     def below(self, bound: int) -> int:
         """Return a number from 0 up to, and not including, `bound` (at most 2**32).
 
-        The high bits count, so that no number is favoured by more than one in 2**32.
+        The result comes from the generator's high bits, and no number is favoured by more than one
+        part in 2**32.
         """
         self._state = (self._state + _STEP) & _MASK
         mixed = self._state
@@ -37,9 +38,9 @@ class SeededRandom:
 
 
 class NodeOrder(Protocol):
-    """The order in which a plan visits nodes, and cohorts of nodes.
+    """A function that gives the order in which a plan visits nodes, and cohorts of nodes.
 
-    It is `shuffled`, except in `nodestate test`, whose runs must all place work alike.
+    Servers use `shuffled`, except in `nodestate test`, whose runs must all place work alike.
     """
 
     def __call__(self, items: Sequence[T], rng: SeededRandom) -> Iterator[T]:

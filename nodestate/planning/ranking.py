@@ -1,7 +1,8 @@
-"""Feasibility and scoring of nodes for a group; the final score is a mean, as in Nomad.
+"""Checks whether a node is feasible for a group, and scores the nodes that are.
 
-Only basic IEEE 754 operations are used, no C math library, so that every machine ranks
-alike. Scores are stored only to be shown.
+As in Nomad, a node's final score is the mean of its partial scores. Only basic IEEE 754 operations
+are used, and no C math library, so that every machine ranks alike. Scores are stored only to be
+shown.
 """
 
 from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Sequence
@@ -98,12 +99,12 @@ CHECK_WEIGHT: Final = 4
 
 _LN_10: Final = 2.302585092994046
 _TERMS: Final = 28
-"""Terms of the series that give full precision up to 10**1."""
+"""How many terms of the exponential series give full precision for results up to 10."""
 
 
 @lru_cache(maxsize=POWERS_KEPT_MAX)
 def _power_of_ten(numerator: int, denominator: int) -> float:
-    """Return 10 to the power of a fraction from 0 to 1: the exponential series."""
+    """Return 10 to the power of a fraction from 0 to 1, computed by the exponential series."""
     exponent = numerator / denominator * _LN_10
     value = 1.0
     for term in range(_TERMS, 0, -1):
@@ -113,9 +114,10 @@ def _power_of_ten(numerator: int, denominator: int) -> float:
 
 @lru_cache(maxsize=PACKINGS_KEPT_MAX)
 def binpack(free_cpu: int, cpu: int, free_memory_mb: int, memory_mb: int) -> float:
-    """Return how full a node is that has so much left of so much, from 0 to 1.
+    """Return the bin-packing score of a node, from 0 (empty) to 1 (full).
 
-    A resource of which the node has none counts as full.
+    `cpu` and `memory_mb` are the node's totals. A resource of which the node has none counts as
+    full.
     """
     total = _power_of_ten(free_cpu, cpu) if cpu > 0 else 1.0
     total += _power_of_ten(free_memory_mb, memory_mb) if memory_mb > 0 else 1.0
@@ -128,7 +130,7 @@ def anti_affinity(neighbour_count: int, group_count: int) -> float:
 
 
 class Candidate(msgspec.Struct, gc=False):
-    """A node that fits, and its scores; `total` is the mean of those that apply."""
+    """A node that fits, with its partial scores; `total` is the mean of the scores that apply."""
 
     key: NodeKey
     total: float
@@ -139,10 +141,10 @@ class Candidate(msgspec.Struct, gc=False):
     spread: float = 0.0
     devices: float | None = None
     listed: NodeScore | None = None
-    """The scores in an allocation's metrics, once the node has been among the best."""
+    """The scores as an allocation's metrics list them; set once the node is among the best."""
 
     def shown(self, *, is_system: bool, has_spreads: bool) -> dict[str, float]:
-        """Return the parts by their names, as a metrics object shows them."""
+        """Return the partial scores by name, as an allocation's metrics show them."""
         shown = {BINPACK: self.binpack}
         if self.devices is not None:
             shown[DEVICES] = self.devices
@@ -210,7 +212,7 @@ class _Spread(NamedTuple):
 
 
 class Extent(NamedTuple):
-    """The lowest and highest count in a tally; 0 if it is empty."""
+    """The lowest and the highest allocation count in a `Tally`; both are 0 if it is empty."""
 
     least: int = 0
     most: int = 0
@@ -221,9 +223,10 @@ SpreadValues = tuple[str | None, ...]
 
 
 class SpreadScores(dict[SpreadValues, float]):
-    """The spread score by a node's values, as things stand; computed when first read.
+    """Maps a node's spread attribute values to its spread score, computed when first read.
 
-    While `scale` is the same, a score changes only with the counts of its own values.
+    The scores hold for the current allocation counts. Between two such objects with the same
+    `scale`, a score differs only if the counts of its own values differ.
     """
 
     __slots__ = ("boosts", "scale")
@@ -275,7 +278,10 @@ class Spreads:
         return tuple((one.target, *one.percents) for one in self._spreads)
 
     def values_of(self, node: Node) -> SpreadValues:
-        """Return the node's value for each spread; those without a share are all one."""
+        """Return the node's attribute value for each spread.
+
+        In a spread with targets, every value that has no target becomes `OTHER_VALUES`.
+        """
         values = []
         for _, read, _, percents in self._spreads:
             value = read(node)
@@ -306,7 +312,7 @@ class Spreads:
     def _by_share(
         self, spread: _Spread, tally: Tally
     ) -> tuple[dict[str, float], float]:
-        """Score each value by what it lacks of its share; also return the lowest score."""
+        """Score each value by how far it is below its share; also return the lowest score."""
         counts = {value: tally.get(value, 0) for value in spread.percents}
         counts[OTHER_VALUES] = 0
         counts[OTHER_VALUES] = tally.total - sum(counts.values())
@@ -327,7 +333,7 @@ def _evenly(tally: Tally, extent: Extent, value: str) -> float:
 
 
 def _percents(spread: Spread) -> dict[str, int]:
-    """Return the targets of a spread; what they leave of 100 is for all other values."""
+    """Return a spread's target percentages by value; the rest of 100 goes to `OTHER_VALUES`."""
     percents = {each.value: each.percent for each in spread.spread_target or ()}
     total = sum(percents.values())
     if percents and total < 100:
@@ -351,10 +357,10 @@ def even_boost(count: int, extent: Extent) -> float:
 
 
 class Candidates:
-    """The nodes that a search has found to fit; `limit` of them are enough.
+    """The nodes that a search has found to fit; `limit` of them make a full sample.
 
-    The first `set_aside_max` with a score of 0 or less count only if there are too few
-    others.
+    The first `set_aside_max` candidates with a score of 0 or less are set aside, and count only if
+    there are too few others.
     """
 
     __slots__ = ("_set_aside_max", "found", "limit", "set_aside")
@@ -376,7 +382,7 @@ class Candidates:
         self.set_aside = [one for one in self.set_aside if one is not candidate]
 
     def best_first(self) -> list[Candidate]:
-        """Return the best few; ties go to the one seen first."""
+        """Return the best few candidates, the best first; in a tie, the earlier candidate wins."""
         counted = self.found + self.set_aside[: self.limit - len(self.found)]
         counted.sort(key=_total_of, reverse=True)
         return counted[:CANDIDATES_KEPT_MAX]
@@ -387,9 +393,9 @@ _total_of: Final = attrgetter("total")
 
 # Feasibility: whether a group may run on a node, capacity aside
 #
-# It is checked once per node record, and not cached by computed class: Nomad's hash
-# of a map loses which value belongs to which key, so different nodes may share a class (for
-# example `driver.docker` and `driver.exec` both on, or both off).
+# Feasibility is checked once per node record, and not cached by computed class: Nomad's hash of a
+# map loses which value belongs to which key, so different nodes may share a class (for example
+# `driver.docker` and `driver.exec` both on, or both off).
 
 MISSING_VOLUMES: Final = "missing compatible host volumes"
 MISSING_DEVICES: Final = "missing devices"
@@ -401,13 +407,14 @@ _DISTINCT: Final = frozenset({DISTINCT_HOSTS, DISTINCT_PROPERTY})
 
 
 REASON_LENGTH_MAX: Final = 1024
-"""Reasons quote constraints, which may be huge, and are stored in evaluations."""
+"""Longer reasons are shortened: they quote constraints of any size, and evaluations store them."""
 
 
 class Requirement(NamedTuple):
-    """A feasibility check, the reason shown if it fails, and its cost per node.
+    """A feasibility check, the reason shown if it fails, and its cost per node (`weight`).
 
-    Two with the same `reason` and `terms` must judge every node alike: jobs share the results.
+    `terms` identifies what is checked. Two requirements with the same `reason` and `terms` must
+    judge every node alike, because jobs share cached results.
     """
 
     reason: str
@@ -434,7 +441,10 @@ def why_passed_over(node: Node) -> str | None:
 
 
 def spares_running(reason: str) -> bool:
-    """Say whether a refusal keeps only new allocations off a node; such checks come last."""
+    """Say whether a refusal keeps only new allocations off a node, and lets running ones stay.
+
+    The checks that give such a reason run last.
+    """
     return reason.startswith(
         (NOT_ON_THIS_AGENT, NOT_ON_OWN_AGENT, MISSING_CONSUL, *PASSING_REASONS)
     )
@@ -528,7 +538,7 @@ def _volume_requirements(group: TaskGroup) -> Iterator[Requirement]:
 
 
 def has_volume(node: Node, request: VolumeRequest) -> bool:
-    """Say whether the node offers the volume, to be written to if that is asked."""
+    """Say whether the node has the host volume, and it is writable if the request needs that."""
     volume = (node.host_volumes or {}).get(request.source)
     if volume is None:
         return False
@@ -538,7 +548,7 @@ def has_volume(node: Node, request: VolumeRequest) -> bool:
 def _device_requirements(
     group: TaskGroup, *, gives_devices: bool
 ) -> Iterator[Requirement]:
-    """Pass the nodes that have any device; `Conditions.check` looks closer."""
+    """Yield a check that the node has any device at all; `Conditions.check` matches the devices."""
     if any(task.resources.devices for task in group.tasks):
         yield Requirement(
             MISSING_DEVICES,
@@ -548,7 +558,10 @@ def _device_requirements(
 
 
 def _network_requirements(group: TaskGroup) -> Iterator[Requirement]:
-    """Yield the mode and the host networks; a node that lists none passes for any."""
+    """Yield the checks for the group's network mode and host networks.
+
+    A node that lists no networks passes all these checks.
+    """
     if not group.networks:
         return
     network = group.networks[0]
@@ -644,10 +657,11 @@ def _knows_signal(name: str, node: Node) -> bool:
 
 
 class NodeCheck(msgspec.Struct, gc=False):
-    """What a node's record says about a group: all that does not depend on usage.
+    """The result of checking one node record for a group, regardless of the node's usage.
 
-    The amounts are the node's allocatable resources. `candidate` is the result of the last
-    visit that found room, and holds while all in `basis` is the same.
+    `refusal` says why the node is infeasible, and is `None` if it is feasible. `cpu`, `memory_mb`
+    and `disk_mb` are the node's allocatable resources. `candidate` caches the scores of the last
+    visit that found room, and is valid for a visit with the same `basis`.
     """
 
     node: Node
@@ -663,7 +677,10 @@ class NodeCheck(msgspec.Struct, gc=False):
 
 
 class Conditions:
-    """A group's requirements, devices, affinities and spreads; equal `terms` check alike."""
+    """What a group asks of a node record: requirements, devices, affinities and spreads.
+
+    Two objects with equal `terms` give the same result for every node, so results can be shared.
+    """
 
     __slots__ = (
         "_requirements",
@@ -710,7 +727,11 @@ class Conditions:
     def check(
         self, node: Node, *, needs_offers: bool = True
     ) -> Generator[None, None, NodeCheck]:
-        """Check a node; an allocation that has its instances of devices needs no offers."""
+        """Check one node for the group.
+
+        Pass `needs_offers=False` for an allocation that already has its device instances: the
+        node's devices are then not matched against the requests.
+        """
         self._spent += self._weight
         if self._spent > WEIGHT_PER_STEP:
             self._spent = 0
@@ -740,7 +761,7 @@ class _DistinctProperty(NamedTuple):
     read: Reader
     count_max: int
     group_name: str | None
-    """Whose allocations count: the group's, or all of the job's."""
+    """The group whose allocations count, or `None` if all the job's allocations count."""
 
 
 class Distinct:
@@ -768,11 +789,11 @@ class Distinct:
 
     @property
     def tallied(self) -> tuple[tuple[str, str | None], ...]:
-        """Return the properties whose values are counted, and for which group."""
+        """Return the target and group name of each `distinct_property`, which needs a tally."""
         return tuple((each.target, each.group_name) for each in self._properties)
 
     def refusal(self, occupancy: Occupancy, key: NodeKey, node: Node) -> str | None:
-        """Return why the node is ruled out as things stand, `None` if it is not."""
+        """Return which distinct constraint rules the node out now, or `None` if none does."""
         if self._is_alone_in_job and occupancy.count_on(key):
             return DISTINCT_HOSTS
         if self._is_alone_in_group and occupancy.count_on(key, self._group_name):
@@ -800,7 +821,7 @@ def _distinct_properties(
 
 
 def _count_max(text: str) -> int:
-    """Return how many may share a value; none may if the text is no number."""
+    """Return how many allocations may share a property value; 0 if the text is not a number."""
     if not text:
         return PROPERTY_COUNT_DEFAULT
     digits = text.lstrip("0")
@@ -817,11 +838,11 @@ Devices = dict[str, list[AllocatedDevice]]
 
 
 class Needs:
-    """A group's conditions and resources, under the state's settings.
+    """Everything that one allocation of a group needs from a node: conditions and resources.
 
-    `cores` has the number of whole cores by task. `cpu` holds where cores are not counted.
-    `size` is all that a node's fit and scores depend on, beside the node's record, usage and
-    allocations of the group; it is `None` if there is more.
+    `cores` has the number of whole cores by task. `cpu` is the total MHz for when no cores are
+    reserved. `size` is a cache key: the node's fit and scores depend only on it, and on the node's
+    record, usage and allocations of the group. `size` is `None` if they depend on more.
     """
 
     __slots__ = (
@@ -899,7 +920,7 @@ class Needs:
         cores: Cores | None = None,
         devices: Devices | None = None,
     ) -> AllocatedResources:
-        """Return what an allocation of the group has with these networks, cores and devices."""
+        """Return the resources of one allocation that gets these networks, cores and devices."""
         tasks = {
             task.name: AllocatedTask(
                 cpu=(cores or {}).get(task.name)
@@ -927,7 +948,7 @@ class Needs:
 
 
 def _asked_networks(group: TaskGroup) -> dict[str | None, NetworkResource]:
-    """Return the first network of the group, then that of each task: others are ignored."""
+    """Return the group's first network and each task's first network; any others are ignored."""
     asked: dict[str | None, NetworkResource] = {}
     if group.networks:
         asked[None] = group.networks[0]
@@ -962,7 +983,7 @@ Reasons = dict[tuple[str, str], int]
 
 
 class SearchRecord:
-    """Gathers the `AllocMetric` of one search."""
+    """Counts the nodes that one search has filtered or exhausted, for its `AllocMetric`."""
 
     __slots__ = ("evaluated_count", "exhausted", "filtered")
 
@@ -977,14 +998,14 @@ class SearchRecord:
         self.filtered[name] = self.filtered.get(name, 0) + 1
 
     def exhaust(self, node: Node, dimension: str) -> None:
-        """Count a node that has too little of something."""
+        """Count a node that has too little of the resource `dimension`."""
         name = dimension, node.node_class
         self.exhausted[name] = self.exhausted.get(name, 0) + 1
 
     def metric(
         self, nodes_available: dict[str, int], scores: Sequence[NodeScore]
     ) -> AllocMetric:
-        """Return the record; `scores` are the best nodes', the best one first."""
+        """Return the counts as an `AllocMetric`; `scores` are the best nodes', the best first."""
         by_constraint, class_filtered = _added_up(self.filtered)
         by_dimension, class_exhausted = _added_up(self.exhausted)
         return AllocMetric(
@@ -1002,7 +1023,7 @@ class SearchRecord:
 
 
 def _added_up(reasons: Reasons) -> tuple[Counts | None, Counts | None]:
-    """Return the numbers by reason and by class, sorted by name; `None` for none."""
+    """Return the node counts by reason and by node class, each sorted, or `None` if it is empty."""
     if not reasons:
         return None, None
     by_reason: Counts = {}

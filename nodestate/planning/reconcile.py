@@ -1,7 +1,7 @@
-"""Reconciling: the steps that compare a service or batch job with its allocations.
+"""The reconciler, which compares a service or batch job with its allocations.
 
-The result lists stops, updates and placements; `placement` then chooses the nodes.
-System and sysbatch jobs are in `system_reconcile`.
+The result lists stops, updates and placements; `placement` then chooses the nodes. System and
+sysbatch jobs are in `system_reconcile`.
 """
 
 import itertools
@@ -59,7 +59,8 @@ def reconcile_generic(inputs: ReconcilerInput) -> Steps[Reconciled]:
         if count % STEP_RECORDS == 0:
             yield
         if allocation.job_type.runs_on_every_node:
-            # Left over from a purged system job, with the same name on every node.
+            # This allocation is left over from a purged system job, whose allocations have the same
+            # name on every node.
             unwanted.append(allocation)
         else:
             groups.get(allocation.task_group, unwanted).append(allocation)
@@ -90,7 +91,11 @@ def reconcile_generic(inputs: ReconcilerInput) -> Steps[Reconciled]:
 def _follow_copies(
     inputs: ReconcilerInput, sets: Classified, found: Reconciled, group: TaskGroup
 ) -> Steps[None]:
-    """Stop outgoing allocations that may wait no longer; move again those that lost a copy."""
+    """Handle the outgoing allocations, which a drain keeps running while their copies start.
+
+    An outgoing allocation is stopped if it may no longer run beside its copy. If it has lost its
+    copy, it is migrated again.
+    """
     outgoing, sets.outgoing = sets.outgoing, []
     for one in outgoing:
         yield
@@ -172,7 +177,7 @@ def _delay_replacements(
     group: TaskGroup,
     allocations: list[Allocation],
 ) -> Steps[None]:
-    """Find the instances that have ended and must not be replaced yet."""
+    """Add to `found.waiting` the lost or ended instances that must not be replaced yet."""
     waiting = found.waiting[group.name] = []
     found.retry_by(min(sets.retries_ns, default=None))
     if not (sets.lost or sets.vacated):
@@ -209,7 +214,7 @@ def _place(
     group: TaskGroup,
     job: Job,
 ) -> Steps[None]:
-    """Replace what failed, fill up what is missing, move what is marked."""
+    """Add the group's placements: reschedules, missing instances, and migrations."""
     changes, steady = found.changes_of(group.name), inputs.steady_in(group)
     found.placements += yield from mapped(
         lambda failed: PlacementRequest(
@@ -259,11 +264,15 @@ def _place(
 def _successors(
     view: WorkView, sets: Classified, group: TaskGroup, taken: set[int]
 ) -> Steps[list[PlacementRequest]]:
-    """Return replacements of lost and ended allocations, and add their numbers to `taken`."""
+    """Return the requests that replace lost, unknown and ended allocations.
+
+    Their instance numbers are added to `taken`.
+    """
     away_ids = {one.id for one in sets.away if not is_in_doubt(view, one)}
     requests: list[PlacementRequest] = []
     gone = [*sets.lost, *sets.away, *sets.vacated.values()]
-    # Copies go first: an outgoing allocation would wait for ever if another took the place.
+    # The copies of outgoing allocations are replaced first. An outgoing allocation would wait for
+    # ever if another allocation took its copy's place.
     copy_ids = {one.next_allocation for one in sets.outgoing}
     gone = yield from ordered(gone, lambda x: (x.id not in copy_ids, by_number(x)))
     for count, lost in enumerate(gone, 1):

@@ -1,4 +1,7 @@
-"""What goes into the reconciler, and what comes out: stops, updates and placements."""
+"""The reconciler's input and result, and the functions that the reconcilers of all jobs share.
+
+The reconciler compares a job with its allocations, and returns stops, updates and placements.
+"""
 
 import itertools
 import math
@@ -37,7 +40,10 @@ WINDOW_NS: Final = 5_000_000_000
 
 
 class Steadiness(IntEnum):
-    """Why the reconciler can skip an instance; `roster` has the conditions."""
+    """Whether an instance is steady, so that the reconciler can skip it, and if so in which state.
+
+    `roster` has the conditions for each state.
+    """
 
     OPEN = 0
     """The reconciler must examine the instance, or no instance has this number."""
@@ -49,7 +55,10 @@ class Steadiness(IntEnum):
 
 
 class Steady(NamedTuple):
-    """A group's instances that the reconciler only counts: a `Steadiness` for each number."""
+    """A group's steady instances, which need no action, so that the reconciler only counts them.
+
+    `numbers` has one byte, a `Steadiness`, for each instance number.
+    """
 
     numbers: bytes = b""
 
@@ -70,12 +79,12 @@ class Steady(NamedTuple):
 
 
 class ReconcilerInput(NamedTuple):
-    """The reconciler's input: an evaluation, its job, and the allocations of all versions.
+    """The reconciler's input: an evaluation, its job, and the job's allocations of all versions.
 
-    `job` is `None` once it is purged. `reschedule_blocked_ids` are failed allocations
-    that their deployment keeps from being rescheduled. `joining_ids` need an update in place
-    even if they are current, to join their instance's deployment. `allocations` come in any
-    order, and lack those of the `steady` instances.
+    `job` is `None` once it is purged. `allocations` come in any order, and leave out the `steady`
+    instances, which need no action. `reschedule_blocked_ids` are failed allocations that their
+    deployment keeps from being rescheduled. `joining_ids` are allocations that need an in-place
+    update even if they run the current version, to join their instance's deployment.
     """
 
     evaluation: Evaluation
@@ -93,15 +102,16 @@ class ReconcilerInput(NamedTuple):
     def is_gone(self, one: Allocation) -> bool:
         """Say whether the allocation's node is down, disconnected or purged.
 
-        The answer is false while the servers suspect the network, and wait for the allocation.
+        The answer is false while the leader suspects the network, and waits for the allocation.
         """
         node = self.view.node(one.node_key)
         return node is None or (node.is_silent and not is_in_doubt(self.view, one))
 
     def is_replaced_in_doubt(self, unknown: Allocation) -> bool:
-        """Say whether the allocation belongs to a stateless service, and its node is silent.
+        """Say whether an unknown allocation is replaced even while the network is in doubt.
 
-        The service must be stateless in the allocation's job version and in the current one.
+        It is if its node is down or disconnected, and it belongs to a service that is stateless
+        both in the allocation's job version and in the current version.
         """
         node = self.view.node(unknown.node_key)
         if node is None or not node.is_silent:
@@ -124,7 +134,10 @@ class ReconcilerInput(NamedTuple):
         return stopped_by_agent_at_ns(lost, self.view.job_of(lost), self.now_ns)
 
     def ran_until_index(self, one: Allocation) -> float:
-        """Return the last log index at which the allocation is known to have been an instance."""
+        """Return the last log index at which the allocation is known to have run its instance.
+
+        The result is infinite for an allocation that is neither terminal nor replaced.
+        """
         if not (one.is_server_terminal or one.next_allocation):
             return one.modify_index if one.is_terminal else math.inf
         began_index = max(one.create_index, one.job_modify_index)
@@ -137,7 +150,10 @@ class ReconcilerInput(NamedTuple):
         return max([began_index, *(x for x in missed if x <= one.alloc_modify_index)])
 
     def _is_rewritten(self, one: Allocation) -> bool:
-        """Say whether its node's return has written a lost allocation again, at a later index."""
+        """Say whether a lost allocation was written again when its node returned.
+
+        The allocation's index then tells when the node returned, not when the allocation was lost.
+        """
         silence = self.view.silences.get(one.node_key)
         return (
             silence is not None
@@ -149,7 +165,8 @@ class ReconcilerInput(NamedTuple):
     def runs_beside_copy(self, marked: Allocation) -> bool:
         """Say whether the allocation is to keep running while its replacement starts.
 
-        The allocation must be outgoing, its node up and draining, and start-first still apply.
+        The allocation must be marked to start its replacement first (`is_outgoing`), its node must
+        be up and draining, and start-first must still apply to its group.
         """
         node = self.view.node(marked.node_key) if marked.is_outgoing else None
         # A node that was purged comes back without its drain.
@@ -161,7 +178,10 @@ class ReconcilerInput(NamedTuple):
         return starts_first(self.job, running, marked.task_group, is_asked=is_asked)
 
     def needs_room_to_move(self, one: Allocation) -> bool:
-        """Say whether the allocation is to move only because of its node's shutdown."""
+        """Say whether the allocation is to move only because its node shuts down.
+
+        Such an allocation is stopped only if its replacement finds room.
+        """
         return is_awaited(self.view.node(one.node_key)) and not stays(self.view, one)
 
     def has_ended_early(self, allocation: Allocation) -> bool:
@@ -172,12 +192,13 @@ class ReconcilerInput(NamedTuple):
 
 
 class PlacementRequest(NamedTuple):
-    """An allocation to place, on `node_key` if that is given.
+    """A request to place one allocation, on the node `node_key` if that is given.
 
-    The new allocation replaces `previous`. With a `stop_reason`, `previous` is stopped only if
-    the placement succeeds. With `is_update`, the new allocation may use the resources of
-    `previous`. `is_rescheduling` marks the replacement of a failed or unknown allocation. With
-    `old_job`, the new allocation runs that earlier version, to which `group` then belongs.
+    The new allocation replaces `previous`. With a `stop_reason`, `previous` is stopped only if the
+    placement succeeds. With `is_update`, the new allocation may use the resources of `previous`.
+    `is_rescheduling` marks the replacement of a failed or unknown allocation. With `old_job`, the
+    new allocation runs that earlier version, to which `group` then belongs. `beside` is the id of
+    an allocation that keeps running until the new one is healthy.
     """
 
     name: str
@@ -191,7 +212,7 @@ class PlacementRequest(NamedTuple):
     old_job: Job | None = None
     beside: str = ""
     lost_canary: Allocation | None = None
-    """The canary whose place a new canary takes, without naming it as `previous`."""
+    """The lost canary that this new canary stands in for; it is not linked as `previous`."""
 
 
 class InPlace(NamedTuple):
@@ -238,12 +259,12 @@ class Changes:
 
 @dataclass(kw_only=True, slots=True)
 class Reconciled:
-    """The reconciler's result; `stops` happen even if placements fail.
+    """The reconciler's result: what to stop, update in place, replace and place.
 
-    `kept` has, by group, the allocations that count as instances, including outdated ones.
-    Steady instances are neither in `kept` nor in `changes`. `waiting` has the allocations that
-    have ended and must not be replaced yet. At `retry_at_ns` the first such wait ends, and the
-    job needs another evaluation.
+    `stops` happen even if placements fail. `kept` has, by group, the allocations that count as
+    instances, including outdated ones. Instances that the reconciler skipped as steady are neither
+    in `kept` nor in `changes`. `waiting` has the allocations that have ended and must not be
+    replaced yet. At `retry_at_ns` the first such wait ends, and the job needs another evaluation.
     """
 
     stops: list[Stop] = field(default_factory=list)
@@ -258,10 +279,10 @@ class Reconciled:
     outgoing_ids: dict[str, str] = field(default_factory=dict)
     """Ids of outgoing allocations, by the id of the allocation whose replacement they await."""
     unreplaced: dict[str, Allocation] = field(default_factory=dict)
-    """By name, the last allocation if it was moved or lost, and no node had room for it."""
+    """By name, an instance's last allocation, if it was moved or lost and has no successor yet."""
 
     def tie_to_outgoing(self) -> Steps[None]:
-        """Name in each request the outgoing allocation that is to wait for it."""
+        """Set each request's `beside` to the allocation that runs until the new one is healthy."""
 
         def tied(one: PlacementRequest) -> PlacementRequest:
             previous_id = one.previous.id if one.previous else ""
@@ -272,9 +293,10 @@ class Reconciled:
             self.placements = yield from mapped(tied, self.placements)
 
     def link_late_replacements(self) -> Steps[None]:
-        """Give each placement without a predecessor the `unreplaced` allocation of its name.
+        """Give each placement without a `previous` the `unreplaced` allocation of its name.
 
-        Call this after pacing, which treats a request without a predecessor as a new instance.
+        Canaries are left alone. Call this after the rollout's `pace`, which treats a request
+        without `previous` as a new instance.
         """
 
         def linked(one: PlacementRequest) -> PlacementRequest:
@@ -286,7 +308,7 @@ class Reconciled:
             self.placements = yield from mapped(linked, self.placements)
 
     def follow_ups(self) -> Steps[list[FollowUp]]:
-        """Return the failed allocations to reschedule later, unless updated now."""
+        """Return the delayed reschedules, grouped by time, except those that an update replaces."""
         if not self.later:
             return []
         replaced = yield from previous_ids(self.replacements)
@@ -304,7 +326,7 @@ class Reconciled:
         return self.changes.setdefault(group_name, Changes())
 
     def queued(self) -> Steps[Counter[str]]:
-        """Return how many allocations of each group are wanted now."""
+        """Return how many placements each group wants now, including replacements."""
         requests = self.replacements + self.placements
         return Counter((yield from mapped(attrgetter("group.name"), requests)))
 
@@ -316,7 +338,7 @@ def previous_ids(requests: Sequence[PlacementRequest]) -> Steps[set[str]]:
 
 
 def lost_stop(allocation: Allocation, reason: str = "") -> Stop:
-    """Return the stop of an allocation whose node will never report it."""
+    """Return a stop that marks the allocation as lost: its node will never report its end."""
     return Stop(
         id=allocation.id,
         node_key=allocation.node_key,
@@ -329,19 +351,21 @@ def stop(allocation: Allocation, reason: StopReason = StopReason.NOT_NEEDED) -> 
     return Stop(id=allocation.id, node_key=allocation.node_key, description=str(reason))
 
 
-# A restore may have given several the same index.
+# A restore may have given several allocations the same index.
 BY_CREATION: Final = attrgetter("create_index", "create_time", "id")
 
 
 def in_order(allocations: Iterable[Allocation]) -> list[Allocation]:
-    """Return a few allocations in the order in which they were made."""
+    """Return the allocations, the oldest first; this does not yield, so pass only a few."""
     return sorted(allocations, key=BY_CREATION)
 
 
 def in_succession(inputs: ReconcilerInput) -> Steps[list[Allocation]]:
-    """Order the allocations by creation, but the copies of a disconnected one by their ends.
+    """Order the allocations so that the last one of each name is the current instance.
 
-    The last of a name is then the instance, also if an original has outlasted its copy.
+    The order is by creation, except for names that have been through a disconnect. There the
+    original may have outlasted its replacement, so the order is by how long each allocation is
+    known to have run the instance (`ran_until_index`).
     """
     allocations = yield from ordered(inputs.allocations, BY_CREATION)
     names = {
@@ -357,10 +381,10 @@ def in_succession(inputs: ReconcilerInput) -> Steps[list[Allocation]]:
 def sweep_lost(
     inputs: ReconcilerInput, allocations: Sequence[Allocation]
 ) -> Steps[list[Stop]]:
-    """Mark allocations as lost that were still stopping when their node went down.
+    """Return stops that mark as lost the allocations that were stopping when their node went down.
 
-    Each keeps its reason. `NODE_DOWN` means that the instance is still wanted: work that was
-    called off would get a replacement, or be taken back when its node returns.
+    Each allocation keeps its stop reason. The reason `NODE_DOWN` would mean that the instance is
+    still wanted, so it would get a replacement, or be taken back when its node returns.
     """
     swept = yield from filtered(
         lambda one: one.is_stopping and inputs.is_gone(one), allocations
@@ -371,7 +395,7 @@ def sweep_lost(
 def stop_all(
     inputs: ReconcilerInput, allocations: Iterable[Allocation], found: Reconciled
 ) -> Steps[None]:
-    """Stop what still runs of a job, or of a group, that is not wanted any more."""
+    """Add a stop to `found` for each of the allocations that is not terminal yet."""
     for count, allocation in enumerate(allocations, 1):
         if count % STEP_RECORDS == 0:
             yield
@@ -381,7 +405,7 @@ def stop_all(
 
 
 class VersionComparer:
-    """Compares allocations' job versions with the current one, cached by version."""
+    """Compares the job version of an allocation with the current version, and caches the result."""
 
     def __init__(self, job: Job, view: WorkView) -> None:
         self._job = job
@@ -391,7 +415,8 @@ class VersionComparer:
     def is_current(self, allocation: Allocation) -> bool:
         """Say whether the allocation runs the current job version."""
         job = self._job
-        # Not by index alone: after a restore, a new version may get an old one's index.
+        # The index alone is not enough: after a restore, a new version may get an old version's
+        # index.
         return (
             allocation.job_version == job.version
             and allocation.job_modify_index == job.job_modify_index

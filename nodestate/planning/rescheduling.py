@@ -1,4 +1,4 @@
-"""When a failed allocation is replaced. Times and durations are nanoseconds."""
+"""Decides whether and when a failed allocation is replaced. Times and durations are nanoseconds."""
 
 from collections.abc import Container
 from typing import Final
@@ -11,24 +11,25 @@ from nodestate.model.allocation import (
 from nodestate.model.job import ReschedulePolicy
 
 REMEMBERED_EVENTS_MAX: Final = 5
-"""Earlier reschedule events kept under an unlimited policy."""
+"""How many earlier reschedule events are kept under an unlimited policy."""
 DELAY_NS_MAX: Final = 2**63 - 1
-"""A longer delay would overflow its timestamp."""
+"""The longest reschedule delay; a longer delay would overflow its timestamp."""
 COMPLETED_AGAIN_NS: Final = 30_000_000_000
 """The least time between two replacements of an instance that keeps completing."""
 
 
 def events_of(allocation: Allocation) -> tuple[RescheduleEvent, ...]:
-    """Return the replacements that led to the allocation, the oldest first."""
+    """Return the reschedule events that led to the allocation, the oldest first."""
     tracker = allocation.reschedule_tracker
     return tracker.events if tracker is not None else ()
 
 
 def failed_at_ns(allocation: Allocation) -> int:
-    """Return when its last task ended, between its `create_time` and `modify_time`.
+    """Return when the allocation failed, which is when its last task ended.
 
-    The agent's clock may be wrong; one that is behind would skip every reschedule delay. An
-    unknown allocation counts as failed since its node disconnected.
+    The time is clamped between `create_time` and `modify_time`, because the agent's clock may be
+    wrong: a clock that is behind would skip every reschedule delay. An unknown allocation counts as
+    failed since its node disconnected.
     """
     if allocation.is_unknown and allocation.alloc_states:
         return allocation.alloc_states[-1].time.ns
@@ -78,8 +79,9 @@ def due_at_ns(allocation: Allocation, policy: ReschedulePolicy) -> int:
 def completed_due_at_ns(allocation: Allocation, completed_ids: Container[str]) -> int:
     """Return when an allocation that is complete but still wanted may be replaced.
 
-    At once, unless its predecessor ended so too. No reschedule policy applies, and a task
-    that exits right away would otherwise fill the log with replacements.
+    The result is 0, meaning at once, unless its predecessor is in `completed_ids` too. No
+    reschedule policy applies here, so without a delay a task that exits right away would fill the
+    log with replacements.
     """
     if allocation.previous_allocation not in completed_ids:
         return 0

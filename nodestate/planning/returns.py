@@ -1,7 +1,7 @@
-"""A node that has just returned replaces no work of the nodes that are still silent.
+"""Keeps the work of silent nodes from being moved to a node that has only just returned.
 
-Nodes that were cut off together come back some seconds apart. If the first one got the work of
-all the others, their tasks would be stopped a moment later, and sticky data would stay behind.
+Nodes that were cut off together come back some seconds apart. If the first node got the work of all
+the others, their tasks would be stopped a moment later, and sticky data would stay behind.
 """
 
 from collections.abc import Callable
@@ -15,40 +15,44 @@ from nodestate.model.text import NANOSECONDS
 from nodestate.planning.fleet import is_open
 
 FOLLOW_NS: Final = 30 * NANOSECONDS
-"""How long the other silent nodes get to follow a node that has returned."""
+"""How long a node that has returned is withheld, so that the other silent nodes can return too."""
 JUST_RETURNED: Final = "node has just returned, and other silent nodes may follow"
-"""A key of `AllocMetric.constraint_filtered`."""
+"""The reason, in `AllocMetric.constraint_filtered`, why a search skipped such a node."""
 
 IsWithheld = Callable[[NodeKey, Node], bool]
 """Says whether a search must pass over a node."""
 
 
 class ReturnedNodes:
-    """Withholds the nodes that have just returned, during one plan."""
+    """Tells the searches of one plan which nodes to skip, because they have only just returned."""
 
     def __init__(self, state: State, now_ns: int) -> None:
         self._state = state
         self._now_ns = now_ns
         self.first_free_ns: int | None = None
-        """When the first of the nodes that were withheld may be used; `None` if none was."""
+        """The earliest time at which a skipped node may be used; `None` if no node was skipped."""
 
     def withheld_from(self, previous: Allocation | None) -> IsWithheld | None:
-        """Return which nodes must not replace `previous`; `None` if every node may."""
+        """Return a test for the nodes that must not get the replacement of `previous`.
+
+        The result is `None` if every node may get it.
+        """
         node = self._state.node(previous.node_key) if previous else None
-        # An `initializing` node is still following: it may yet report that the work is done.
+        # An `initializing` node has not fully returned: it may yet report that the work is done.
         if previous is None or node is None or node.status is NodeStatus.READY:
             return None
         if previous.is_migrating and not is_open(node):
-            return None  # it would leave its node even if that were back
+            return None  # the allocation has to move even if its node returns
         return partial(self._is_withheld, doubted=node if node.doubted_until else None)
 
     def _is_withheld(
         self, key: NodeKey, node: Node, doubted: Node | None = None
     ) -> bool:
-        """Say whether `node` returned less than `FOLLOW_NS` ago, and note when it is free.
+        """Say whether `node` returned less than `FOLLOW_NS` ago, and if so update `first_free_ns`.
 
-        `doubted` is the node of the work to replace, if that node is in doubt. Then it also
-        counts as a return if `node` was suspected, and was heard after `doubted` was suspected.
+        `doubted` is the node of the allocation to replace, if the leader blames the network for
+        that node's silence. In that case `node` also counts as returned if it was only suspected of
+        being down, and was heard again after `doubted` was suspected.
         """
         silence = self._state.silences.get(key)
         returned_ns = silence.returned_ns if silence else 0
@@ -58,11 +62,11 @@ class ReturnedNodes:
             and not node.is_unreachable
             and node.verdict_ns >= doubted.verdict_ns
         ):
-            # A node that was only suspected may have shared the cut, and be back before its
-            # TTL ran out. Outside a doubt that does not count: a node that is suspected again
-            # and again would keep a dead machine's work waiting for ever.
+            # A node that was only suspected may have been cut off too, and be back before its TTL
+            # ran out. This counts only while the network is in doubt. Otherwise a node that is
+            # suspected again and again would keep a dead machine's work waiting for ever.
             returned_ns = max(returned_ns, node.verdict_ns)
-        # The return may lie ahead, by the clock of the server that wrote it.
+        # `returned_ns` may be in the future, if the clock of the server that wrote it was ahead.
         if not returned_ns or abs(self._now_ns - returned_ns) >= FOLLOW_NS:
             return False
         free_ns = returned_ns + FOLLOW_NS

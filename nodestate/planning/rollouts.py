@@ -1,10 +1,11 @@
-"""Rolling updates: how much of what the reconciler wants may happen in this pass.
+"""Paces rolling updates: decides how many of the reconciler's changes may happen in this pass.
 
-The reconciler (`reconcile`) asks for everything at once. A `Rollout` hides canaries from it
-beforehand, and afterwards cuts its result down to what the update blocks allow.
+The reconciler (`reconcile`) asks for everything at once. A `Rollout` hides canaries from the
+reconciler beforehand, and afterwards cuts its result down to what the update blocks allow.
 
-In a group without an update block of its own only what runs is paced: allocations that never
-ran are replaced at once, and a failed deployment does not keep instances from being placed.
+In a group without an update block of its own, only the replacement of running allocations is paced.
+Allocations that never ran are replaced at once, and a failed deployment does not keep instances
+from being placed.
 """
 
 from collections import defaultdict
@@ -94,7 +95,7 @@ def paced_groups(job: Job, state_version: int) -> dict[str, UpdateStrategy]:
 def new_deployment(
     job: Job, updates: dict[str, UpdateStrategy], id_: str, priority: int
 ) -> Deployment:
-    """Return a deployment of these groups, still without their totals."""
+    """Return a new deployment for the groups in `updates`; the caller sets each `desired_total`."""
     groups = {
         name: DeploymentGroup(
             auto_revert=update.auto_revert,
@@ -117,7 +118,11 @@ def new_deployment(
 
 
 def downgraded(state: State, job: Job, request: PlacementRequest) -> PlacementRequest:
-    """Return the request for the job version of the allocation that it replaces."""
+    """Return the request, changed to run the job version of the allocation that it replaces.
+
+    The request is unchanged if that version is current, is gone, lacks the group, or belongs to a
+    purged job.
+    """
     previous = request.previous
     old = None if previous is None else state.job_of(previous)
     if previous is None or old is None or old.create_index != job.create_index:
@@ -129,9 +134,10 @@ def downgraded(state: State, job: Job, request: PlacementRequest) -> PlacementRe
 
 
 class Rollout:
-    """One pass over a job with deployments: call `reconcile`, then `pace`, then `plan`.
+    """Reconciles a job that has deployments, and limits the result to what its update blocks allow.
 
-    In-place updates are tried before `pace`, since one that does not fit is destructive.
+    One object serves one pass: call `reconcile`, then `pace`, then `plan`. Try the in-place updates
+    before `pace`, since an update that does not fit becomes a replacement.
     """
 
     def __init__(self, state: State, job: Job, inputs: ReconcilerInput) -> None:
@@ -155,9 +161,9 @@ class Rollout:
         self._inputs = inputs
 
     def _blocks_reschedule(self, allocation: Allocation) -> bool:
-        """Say whether it failed, and its deployment does not let it be rescheduled.
+        """Say whether the allocation has failed, and its deployment does not let it be rescheduled.
 
-        The watcher decides first whether the failure is that of the whole deployment.
+        The deployment watcher first has to decide whether this fails the whole deployment.
         """
         deployment = self._deployment
         return (
@@ -169,7 +175,10 @@ class Rollout:
         )
 
     def _outlives_deployment(self, group_name: str) -> bool:
-        """Say whether the deployment has failed, and the group is kept complete anyway."""
+        """Say whether the deployment has failed, but the group still gets its missing instances.
+
+        That is so for a group without an update block of its own.
+        """
         return (
             self._deployment is not None
             and self._deployment.status == DEPLOYMENT_FAILED
@@ -177,7 +186,10 @@ class Rollout:
         )
 
     def reconcile(self) -> Steps[Reconciled]:
-        """Return what the job's instances need, and what its canaries need."""
+        """Reconcile the job's instances and its canaries separately, and return the result.
+
+        The placements of canaries are not in the result yet; `pace` adds them.
+        """
         allocations = self._inputs.allocations
         blocked = yield from filtered(self._blocks_reschedule, allocations)
         joining = yield from self._copies_of_members()
@@ -199,10 +211,10 @@ class Rollout:
         return found
 
     def _copies_of_members(self) -> Steps[list[Allocation]]:
-        """Return the allocations outside the active deployment whose instance takes part in it.
+        """Return the allocations outside the active deployment that share a name with a member.
 
-        After a disconnect such a copy may be the one that goes on, and the deployment would
-        otherwise wait for the stopped member until its deadline.
+        After a disconnect, such an allocation may be the one that stays. Unless it joins the
+        deployment, the deployment would wait for the stopped member until its deadline.
         """
         deployment, allocations = self._stored, self._inputs.allocations
         if deployment is None or not deployment.is_active:
@@ -220,11 +232,12 @@ class Rollout:
         )
 
     def _superseded(self) -> Steps[dict[str, Allocation]]:
-        """Return by id what is left over where a promoted canary shares its name.
+        """Return, by id, the allocations to stop where a promoted canary shares its name.
 
-        That is the old allocation, unless the canary has stopped serving meanwhile.
+        The old allocation is stopped. But if the canary no longer serves and the old allocation is
+        still live, the canary is stopped instead.
         """
-        # Of all deployments: a newer version may have come right after the promotion.
+        # Look at all deployments: a newer version may have come right after the promotion.
         promoted_ids = {
             id_
             for deployment in self._state.deployments_of(self._job.key)
@@ -298,7 +311,10 @@ class Rollout:
                 found.changes_of(name).stopped += changes.stopped
 
     def pace(self, found: Reconciled, new_id: str) -> Steps[None]:
-        """Cut `found` down to this pass, and add canaries; `new_id` is for a new deployment."""
+        """Cut `found` down to what may happen in this pass, and add the canaries to place.
+
+        If a deployment has to be created, it gets the id `new_id`.
+        """
         if self._deployment is None and (yield from self._is_new_rollout(found)):
             self._deployment = yield from self._new_deployment(found, new_id)
         if self._deployment is None:
@@ -340,7 +356,8 @@ class Rollout:
             steady = self._inputs.steady_in(group)
             total = group.count
             if self._was_deployed:
-                # An instance that is away may return with this version, and then never joins.
+                # Count only the instances that are present. A disconnected instance may return with
+                # this version, and would then never join the deployment.
                 total = len(found.kept[name]) + steady.total
             total -= len(current) + steady.current_count
             groups[name] = replace(groups[name], desired_total=total)
@@ -375,7 +392,8 @@ class Rollout:
         if is_running and not progress.is_canarying:
             missing_count = len(placements) + len(found.waiting[group.name])
             down_count = missing_count + steady.count(Steadiness.STARTING)
-            # One on a suspected node counts as down, but may well serve: it waits.
+            # An allocation on an unreachable node counts as down, but may well be serving. So it is
+            # not replaced yet.
             reached = yield from filtered(
                 lambda one: not self._state.is_suspected(one.node_key), outdated
             )
@@ -383,7 +401,8 @@ class Rollout:
                 update.max_parallel - down_count, kept, reached
             )
             if group.name in self._default_groups:
-                # These come first in the order of replacement, so they use up the limit.
+                # Allocations that never ran are all replaced at once. They come first in the order
+                # of replacement, so they use up the limit.
                 ids = {one.id for one in chosen}
                 chosen += yield from filtered(
                     lambda one: _never_ran(one) and one.id not in ids, reached
@@ -445,7 +464,7 @@ class Rollout:
         kept: list[Allocation],
         outdated: list[Allocation],
     ) -> Steps[list[PlacementRequest]]:
-        """Return the canaries to place; new ones are named after outdated allocations first."""
+        """Return the canaries to place; new ones take the names of outdated allocations first."""
         theirs = self._of_canaries
         successors = yield from filtered(
             lambda one: one.group.name == group.name and one.previous is not None,
@@ -480,12 +499,12 @@ class Rollout:
     ) -> Steps[list[Allocation]]:
         """Return the old allocations to replace now, at most `limit`.
 
-        Whatever stays and does not serve uses up the limit, and what serves least goes
-        first. So an allocation that serves is only stopped while no more than
+        Each allocation that stays and does not serve uses up the limit, and the allocations that
+        serve least are replaced first. So a serving allocation is stopped only if at most
         `max_parallel` of the group, itself included, are then down for whatever reason.
         """
         is_current = self._versions.is_current
-        # A failed one cannot be updated in place, and would never become healthy.
+        # A failed old allocation cannot be updated in place, and would never become healthy.
         failed = yield from filtered(
             lambda one: (
                 one.is_terminal and not (is_current(one) or stays(self._state, one))
@@ -511,9 +530,11 @@ class Rollout:
             return present_health(one) in NOT_WORKING
 
         not_working = yield from filtered(does_not_work, in_turn[: max(0, limit)])
-        # These are first, and need not wait for the health of those updated in place.
+        # Allocations that do not work are replaced first. They need not wait until the allocations
+        # that were updated in place are healthy.
         count = max(0, min(len(not_working), limit - len(new_down)), limit - len(down))
-        # One that has only just begun to pass is no reason to stop another that may serve.
+        # While an old allocation's checks have only just begun to pass, no other allocation that
+        # may be serving is stopped.
         chosen, left = in_turn[:count], in_turn[count:]
         recovering = yield from filtered(
             lambda one: present_health(one) is Health.RECOVERING, left
@@ -523,9 +544,10 @@ class Rollout:
         return chosen
 
     def _replacement_order(self, allocation: Allocation) -> tuple[int, int, int]:
-        """Order: not working, not running, not yet healthy (youngest first), serving.
+        """Return the sort key that puts the allocations to replace first at the front.
 
-        Ties go by number.
+        The order is: not working, not running, not yet healthy (the youngest first), serving. Ties
+        go by instance number.
         """
         if present_health(allocation) in NOT_WORKING:
             return 0, 0, allocation.index
@@ -538,10 +560,10 @@ class Rollout:
     def _only_repairs(
         self, placements: list[PlacementRequest], *, is_canarying: bool
     ) -> Steps[list[PlacementRequest]]:
-        """Return the placements that replace a lost, failed or migrated allocation.
+        """Return only the placements that replace a lost, failed or migrated allocation.
 
-        That includes one that was stopped in an earlier pass, when no node had room. While
-        canaries wait, a replacement keeps the job version of the allocation it replaces.
+        That includes an allocation that was stopped in an earlier pass, when no node had room.
+        While canaries await promotion, a replacement keeps its predecessor's job version.
         """
         if not placements:
             return []
@@ -571,7 +593,7 @@ class Rollout:
         return repairs
 
     def plan(self, *, is_all_placed: bool) -> DeploymentPlan | None:
-        """Return the plan's part about the deployment, `None` if there is no deployment."""
+        """Return what the plan says about the deployment, or `None` if there is no deployment."""
         deployment = self._deployment
         if deployment is None:
             return None
@@ -586,7 +608,10 @@ class Rollout:
 
 
 def _never_ran(allocation: Allocation) -> bool:
-    """Say whether it is still pending; one whose task restarts is pending again."""
+    """Say whether the allocation is pending, and has never run.
+
+    The status alone does not tell: an allocation is pending again while its task restarts.
+    """
     was_judged = first_verdict(allocation) is not None or allocation.was_healthy is True
     has_restarted = any(one.restarts for one in (allocation.task_states or {}).values())
     return allocation.client_status == PENDING and not (was_judged or has_restarted)
@@ -604,10 +629,10 @@ def _by_group(
 
 
 def stagger_limit(state: State, job: Job, evaluation: Evaluation) -> int | None:
-    """Return how many allocations of a system job may be replaced now, `None` for all.
+    """Return how many allocations of a system job may be replaced now, or `None` for no limit.
 
-    None may while a `rolling-update` evaluation waits for its time: or every node that
-    comes or goes would cut the stagger short.
+    The limit is 0 while a `rolling-update` evaluation waits for the stagger to pass. Otherwise
+    every node that comes or goes would cut the stagger short.
     """
     update = job.update
     if not job.type.is_daemon or state.version < DEPLOYMENTS_VERSION:

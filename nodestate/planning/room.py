@@ -1,4 +1,4 @@
-"""Whether nodes can be drained now, without leaving any work with no place to run."""
+"""Finds out whether nodes can be drained now, without leaving work that has nowhere to run."""
 
 from collections.abc import Sequence
 from typing import Final, NamedTuple
@@ -16,21 +16,25 @@ from nodestate.planning.roster import Roster
 from nodestate.planning.steps import Steps
 
 WORK_MAX: Final = 100_000
-"""The steps of one rehearsal."""
+"""The limit on the work of one simulated drain; see `Rehearsal.preview`."""
 GIVEN_UP: Final = "too much work would move for a preview to find room"
 AWAITED: Final = "its services cannot move until the node returns"
 TAKEN: Final = "the room is needed by drains that are under way"
 
 
 class Room(NamedTuple):
-    """Why a drain has to wait, `""` if it need not; and the nodes that it counts on."""
+    """The result of `find_room`: whether the drains can begin.
+
+    `lack` says why they have to wait, and is `""` if they need not. `targets` are the nodes that
+    would take the moved work.
+    """
 
     lack: str = ""
     targets: frozenset[NodeKey] = frozenset()
 
 
 def has_room(state: State, one: Allocation, roster: Roster) -> Steps[bool]:
-    """Say whether an open node would take an allocation's replacement now."""
+    """Say whether any ready node has room for the allocation's replacement now."""
     job = state.job(one.job_key)
     if job is None or (group := job.group(one.task_group)) is None:
         return False
@@ -42,12 +46,14 @@ def has_room(state: State, one: Allocation, roster: Roster) -> Steps[bool]:
 
 
 def _lost_without_room(state: State, key: NodeKey) -> int:
-    """Count the lost allocations that the node would get back, but for a drain.
+    """Count the lost allocations that the node would take back on its return, unless drained.
 
-    They need no rehearsal: with room, the scheduler would have replaced them.
+    System and sysbatch allocations do not count. The others need no simulation to show that they
+    have no room: with room, the scheduler would have replaced them.
     """
     node = state.node(key)
-    # In an older state a repair needs the drain, and the repair may be what revives the node.
+    # Under older state versions a repair waits for the drain, and the repair may be what revives
+    # the node. So the drain must not wait.
     if node is None or state.version < HARMLESS_RETURNS_VERSION:
         return 0
     lost = work_to_take_back(state, key, node)
@@ -62,10 +68,11 @@ def find_room(
     strategy: DrainStrategy,
     node_order: NodeOrder = shuffled,
 ) -> Steps[Room]:
-    """Rehearse drains beside those under way; the state may change after the first step.
+    """Simulate draining the nodes `keys` beside the drains under way, and say if there is room.
 
-    A new drain may be quicker than an earlier one, and take the room that was found for
-    that. So the earlier drains must fare no worse than they would alone.
+    A new drain may be quicker than an earlier drain, and take the room that was found for the
+    earlier one. So the earlier drains must fare no worse than they would alone. The state may
+    change after the first step.
     """
     if lost_count := sum(_lost_without_room(state, key) for key in keys):
         return Room(f"no room for {lost_count} of its allocations")
@@ -91,7 +98,8 @@ def find_room(
         is_ruled_out = any(one and one.is_ruled_out for one in failures)
         start = "no node fits" if is_ruled_out else "no room for"
         return Room(f"{start} {len(failures)} of its allocations")
-    # Without a deadline, such a service is moved only when its node returns, with or without room.
+    # Without a deadline, an unknown service allocation is moved only when its node returns, with or
+    # without room.
     if any(
         one.fate is Fate.STAYS
         and one.allocation.is_unknown

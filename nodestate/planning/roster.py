@@ -1,10 +1,11 @@
-"""Which of a job's allocations the reconciler has to look at, kept between evaluations.
+"""Caches, between evaluations, which of a job's allocations the reconciler has to look at.
 
-The reconciler decides slot by slot: a slot is an instance's number in its group, or a node
-for a job that runs on every node. A slot in which nothing is to be done is steady, and is
-only counted. So an evaluation that moves a few allocations of a large job costs what it moves.
+The reconciler decides slot by slot. A slot is an instance's number in its group or, for a job that
+runs on every node, a node. A slot that needs no action is "steady", and the reconciler only counts
+it; any other slot is "open". So the cost of an evaluation depends on how many allocations it
+changes, not on the size of the job.
 
-When in doubt a slot is open: that costs time, and never changes a plan.
+A slot that is not clearly steady is left open: that costs time, but never changes a plan.
 """
 
 from collections import Counter, defaultdict
@@ -37,18 +38,20 @@ from nodestate.planning.steps import STEP_RECORDS, Steps, mapped
 from nodestate.planning.system_reconcile import system_names
 
 ROSTER_ALLOCATIONS_MIN: Final = 64
-"""A smaller job is reconciled from scratch."""
+"""A job with fewer allocations is reconciled from scratch, without a cached roster."""
 ROSTERS_ALLOCATIONS_MAX: Final = 200_000
-"""The allocations of all rosters that are kept; the least recently used roster goes first."""
+"""The most allocations in all cached rosters; the least recently used roster is dropped first."""
 
 _Slot = tuple[str, int] | NodeKey
 
 
 class Roster:
-    """A job's allocations by slot, as of the state that `catch_up` was last given.
+    """Sorts a job's allocations into slots, and knows which slots need no action (are steady).
 
-    `counts` has by group and node how many allocations are not terminal. Slots are judged for
-    one version of the job. Without a `job` there are no slots, and nothing is steady.
+    A slot is an instance's number in its group or, for a job that runs on every node, a node. The
+    roster reflects the state that `catch_up` was last given, and holds for one version of the job.
+    Without a `job` there are no slots, and nothing is steady. `counts` has the number of
+    non-terminal allocations by group and node.
     """
 
     def __init__(self, state: State, key: JobKey, job: Job | None = None) -> None:
@@ -56,9 +59,9 @@ class Roster:
         self.counts: dict[str, dict[NodeKey, int]] = {}
         self.outgoing: dict[str, Allocation] = {}
         self.changed_ids: set[str] = set()
-        """The allocations that, or whose nodes, changed since `begin`."""
+        """The ids of the allocations that have changed since `begin`, or whose nodes have."""
         self.outdated: dict[str, dict[NodeKey, Allocation]] = defaultdict(dict)
-        """By group, what only waits on a steady node for its turn in a deployment."""
+        """By group and node, the old allocations on steady nodes that a deployment will replace."""
         self._job = job
         self._is_by_node = job is not None and job.type.runs_on_every_node
         self._names = sorted(system_names(job)) if job and self._is_by_node else []
@@ -78,12 +81,18 @@ class Roster:
         return len(self._known) or len(self._due_ids)
 
     def begin(self) -> None:
-        """Fix what `catch_up` takes in; call at the index of the state that it will get."""
+        """Hand the changes so far to the next `catch_up`; later changes wait for the next `begin`.
+
+        Call this at the index of the state that `catch_up` will get.
+        """
         self._due_ids += self.changed_ids
         self.changed_ids = set()
 
     def catch_up(self, state: State) -> Steps[None]:
-        """Take in what has changed; it is safe to abandon this between steps."""
+        """Read the changed allocations from `state`, and judge their slots again.
+
+        It is safe to abandon this between steps.
+        """
         job = self._job
         versions = None if job is None else VersionComparer(job, state)
         while ids := self._due_ids[-STEP_RECORDS:]:
@@ -96,7 +105,7 @@ class Roster:
                 yield
 
     def _take_in(self, id_: str, after: Allocation | None) -> _Slot | None:
-        """Keep an allocation's new record; return its slot."""
+        """Store an allocation's new record, or forget it if `after` is `None`; return its slot."""
         before = self._known.pop(id_, None)
         either = after or before
         if either is None:
@@ -155,8 +164,9 @@ class Roster:
         standing = [one for one in members if not _is_spent(state, one)]
         numbers = self._steadiness.get(group_name, bytearray())
         if not 0 <= number < len(numbers):
-            # Whether the current version has ever run decides about a new deployment.
-            # And an instance that has outlasted a scale-down may still need its successor.
+            # A slot beyond the group's count stays open if it has an allocation of the current
+            # version: whether that version has ever run decides whether a deployment is created. An
+            # instance that has outlasted a scale-down may also still need its successor.
             return not standing and not any(
                 versions.is_current(one) or one.is_unreplaced for one in members
             )
@@ -167,7 +177,7 @@ class Roster:
                     found = _steadiness_of(state, standing[0])
             elif (
                 group_name in self._paced
-                and versions.is_of_job(standing[0])  # a purged job's may all be stopped
+                and versions.is_of_job(standing[0])  # a purged job's work may all stop
                 and is_available(state, standing[0])
                 and versions.needs_replacement(standing[0])
                 and not any(map(versions.is_current, members))
@@ -183,7 +193,11 @@ class Roster:
     def _is_served(
         self, state: State, members: list[Allocation], versions: VersionComparer
     ) -> bool:
-        """Say whether a node runs what the job wants there, or only waits for its turn."""
+        """Say whether a node's slot is steady, for a job that runs on every node.
+
+        It is steady if the node runs what the job wants there, or if the node's old allocations
+        only wait for the deployment to replace them.
+        """
         job, node = self._job, state.node(members[0].node_key)
         assert job is not None
         if node is None or node.is_silent:
@@ -205,11 +219,12 @@ class Roster:
         return list(filterfalse(self._steady_keys.__contains__, ready_keys))
 
     def to_reconcile(self) -> Steps[tuple[list[Allocation], dict[str, Steady]]]:
-        """Return the allocations to look at, and each group's other instances.
+        """Return the allocations that the reconciler must see, and each group's steady instances.
 
-        Beside the open slots those are the steady ones that the reconciler may pick: the next
-        in a rolling update, and in case the group has too many, the highest numbers among the
-        leaving instances and among the others.
+        The allocations are those of the open slots, and of the steady slots that the reconciler may
+        pick. It may pick the next instances of a rolling update. If the group has too many
+        instances, it may also pick the highest numbers, both among the instances that a drain will
+        move and among the others.
         """
         if self._job is None:
             return list(self._known.values()), {}
@@ -250,14 +265,17 @@ class Roster:
 
 
 def runs_well(state: State, system: Allocation) -> bool:
-    """Say whether a system job's allocation serves; outside a deployment none is judged."""
+    """Say whether a system job's allocation serves.
+
+    Outside a deployment nobody judges its health, so running is enough.
+    """
     if system.deployment_id:
         return is_serving(state, system)
     return system.client_status == RUNNING
 
 
 def basis_of(state: State, job: Job | None) -> tuple[int, ...]:
-    """Return what tells one version of a job, and of the rules, from another."""
+    """Return a key that changes whenever the job's version or the state's version does."""
     if job is None:
         return ()
     return job.create_index, job.version, job.job_modify_index, job.stop, state.version
@@ -266,7 +284,7 @@ def basis_of(state: State, job: Job | None) -> tuple[int, ...]:
 def _take(
     numbers: bytearray, kind: Steadiness, *, is_highest_first: bool = False
 ) -> Iterator[int]:
-    """Yield the numbers of a kind, and make each of them open."""
+    """Yield the instance numbers whose steadiness is `kind`, and set each of them to `OPEN`."""
     number = len(numbers) if is_highest_first else 0
     while True:
         if is_highest_first:
@@ -289,7 +307,7 @@ def _is_gone(state: State, allocation: Allocation) -> bool:
 
 
 def _is_spent(state: State, allocation: Allocation) -> bool:
-    """Say whether it is history, which matters only while its slot has no instance."""
+    """Say whether the allocation is only history, which matters only to a slot with no instance."""
     if not allocation.is_terminal or is_canary(allocation):
         return False
     if allocation.is_stopping:
@@ -325,7 +343,7 @@ def _steadiness_of(state: State, current: Allocation) -> Steadiness:
         or current.is_unknown
         or current.is_migrating
         or is_failed_or_judged_unhealthy(current)
-        or current.is_healthy  # by its first verdict, but not now
+        or current.is_healthy  # judged healthy once, but not available now
         or _is_gone(state, current)
     )
     return Steadiness.OPEN if needs_look else Steadiness.STARTING
@@ -345,14 +363,17 @@ def _facts_of(node: Node | None) -> object:
 
 
 class Rosters(StateObserver):
-    """One scheduler's rosters of large jobs."""
+    """One scheduler's cache of the rosters of large jobs; it tells them of changes to the state."""
 
     @override
     def _forget(self) -> None:
         self._kept: dict[JobKey, Roster] = {}
 
     def take(self, state: State, key: JobKey) -> Roster:
-        """Return the roster for one plan on the state as it is now; one plan at a time."""
+        """Return the job's roster, for one plan on the state as it is now.
+
+        Only one plan may use the rosters at a time.
+        """
         job, count = state.job(key), state.allocations_by_job.count(key)
         if job is None or job.stop or count < ROSTER_ALLOCATIONS_MIN:
             self._kept.pop(key, None)

@@ -1,8 +1,9 @@
-"""The order in which one plan visits the nodes for a group.
+"""Decides in which order one plan's searches visit the nodes for a group.
 
-Cohorts come in the order of their affinity and spread scores, and the nodes of a cohort in
-shuffled order. Each search goes on where the last one stopped. A visited node stays out until
-it is put back, so that a plan meets a full or infeasible node only once.
+A cohort is a set of nodes with the same affinity score and spread values. The cohort with the best
+scores comes first, and its nodes come in shuffled order. Each search goes on where the previous
+search stopped. A visited node is not visited again until it is put back, so that a plan meets a
+full or infeasible node only once.
 """
 
 from bisect import bisect_left, insort
@@ -18,7 +19,7 @@ from nodestate.planning.steps import STEP_RECORDS, Steps
 
 
 class _Walk:
-    """A cohort's nodes: first those not visited yet, then those that were put back."""
+    """A cohort's nodes that are left to visit: first the `fresh` ones, then those put back."""
 
     __slots__ = ("again", "cohort", "fresh", "number", "rank")
 
@@ -31,14 +32,15 @@ class _Walk:
 
 
 _Rank = tuple[float, int, _Walk]
-"""A score, and the walk's unique number to break ties."""
+"""A walk's sort key: its score, its unique number to break ties, and the walk itself."""
 
 
 class Sampler:
-    """Yields the nodes of the best cohort first.
+    """Yields the nodes for a group's searches, from the cohort with the best scores first.
 
-    Of the cohorts with one affinity, a random `width` take part at a time: a spread may have a
-    value for each node. Every affinity takes part, however few nodes have it.
+    For each affinity score, only `width` randomly chosen cohorts are ranked at a time, because a
+    spread may have a value, and so a cohort, for each node. Every affinity score takes part,
+    however few nodes have it. `out` has the nodes that were yielded and not put back.
     """
 
     def __init__(
@@ -62,7 +64,10 @@ class Sampler:
     def rank(
         self, scores: SpreadScores, changed: Sequence[SpreadValues] = ()
     ) -> Steps[None]:
-        """Order the cohorts; `changed` are the values counted differently since last time."""
+        """Order the cohorts by their scores.
+
+        `changed` are the spread values whose allocation counts have changed since the last call.
+        """
         before, self._scores = self._scores, scores
         if before is None:
             for level, waiting in self._waiting.items():
@@ -85,7 +90,7 @@ class Sampler:
                 yield
 
     def __iter__(self) -> Iterator[NodeKey]:
-        """Take nodes out, one by one; call `rank` first."""
+        """Yield the nodes one by one, and add each to `out`; call `rank` first."""
         ranks, out = self._ranks, self.out
         while ranks:
             walk = ranks[-1][2]
@@ -106,7 +111,7 @@ class Sampler:
                     self._admit(following)
 
     def put_back(self, key: NodeKey) -> None:
-        """Have a node visited again, if it is out."""
+        """Let a node that was yielded be yielded again; do nothing for any other node."""
         walk = self.out.pop(key, None)
         if walk is not None:
             walk.again.append(key)

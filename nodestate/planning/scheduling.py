@@ -1,4 +1,7 @@
-"""One evaluation from its first plan to its result, with the blocked evaluations it leaves."""
+"""Takes one evaluation from its first plan to its result.
+
+If allocations could not be placed, the result includes the blocked evaluations that wait for room.
+"""
 
 from collections import Counter
 from typing import Final, NamedTuple
@@ -37,7 +40,8 @@ from nodestate.planning.steps import Steps
 
 ATTEMPTS_MAX: Final = 5
 BATCH_ATTEMPTS_MAX: Final = 2
-"""Plans in a row without progress, after which an evaluation fails."""
+"""An evaluation fails after this many plans in a row without progress. The lower limit is for batch
+and sysbatch jobs."""
 KNOWN_TRIGGERS: Final = frozenset(Trigger)
 
 REMAINING: Final = "created to place remaining allocations"
@@ -45,16 +49,17 @@ CONFLICTS: Final = "created due to placement conflicts"
 NODE_GONE: Final = "there is no node any more that it could wait for"
 
 FAILED_BYTES_MAX: Final = 2 << 20
-"""The size of an evaluation's failure metrics; an entry may have 8 MiB."""
+"""Beyond this size, an evaluation's failure metrics keep only counts; an entry may have 8 MiB."""
 CANCELED_MAX: Final = 256
-"""Blocked evaluations of removed nodes that one entry cancels."""
+"""The most blocked evaluations of removed nodes that one log entry cancels."""
 
 
 class EvaluationResult(NamedTuple):
-    """The result of an evaluation; `changes` are written atomically.
+    """The result of an evaluation: the `changes` to write, all in one log entry.
 
-    `blocked` is set if the evaluation stays blocked, with the index it has seen. There may
-    be no changes then. There are none if its last plan has written it as `completed`.
+    If the evaluation stays blocked, `blocked` is its record, with the index that it has seen;
+    `changes` may then be empty. If the last plan has already written the evaluation as complete,
+    `completed` is its record, and `changes` is empty.
     """
 
     changes: tuple[EvaluationChange, ...]
@@ -120,7 +125,8 @@ class Scheduling:
             state=state,
             snapshot_index=snapshot_index,
             evaluation=evaluation,
-            # A parent never runs. Its id has evaluations only from a job that was purged.
+            # A periodic or parameterized parent never runs. An evaluation for its id can only come
+            # from a purged job that had the same id.
             job=None if job is not None and job.is_parent else job,
             now_ns=now_ns,
             number=self._attempt_count,
@@ -140,13 +146,14 @@ class Scheduling:
         if computed.is_empty:
             self._is_done = not computed.is_cut
             return None
-        # Counted as applied; `take` corrects that.
+        # Count all placements as applied; `take` adds back those that were dropped.
         self._queued.subtract(one.task_group for one in computed.plan.placements)
         for follow_up in computed.follow_ups:
             if follow_up.triggered_by == Trigger.ROLLING_UPDATE:
                 self._next_eval = follow_up.id
         is_last = not (computed.is_cut or computed.failed)
-        # A job may end with its evaluation, and streams tell that as `EvaluationUpdated`.
+        # Only a plan that leaves work running also completes its evaluation. Otherwise the job may
+        # end together with the evaluation, which event streams report as `EvaluationUpdated`.
         keeps_running = computed.plan.placements or computed.plan.updates
         if is_last and keeps_running and state.version >= ENDING_PLANS_VERSION:
             self._completed = _as_complete(self._ended(state, now_ns))
@@ -189,7 +196,7 @@ class Scheduling:
             self._failure = f"maximum attempts reached ({attempts_max})"
 
     def end(self, state: State, now_ns: int) -> EvaluationResult:
-        """Return the changes to this evaluation, and its blocked evaluations."""
+        """Return the changes that end this evaluation, and that create or cancel blocked ones."""
         assert not self.is_open, "an evaluation ends only when no attempt is left"
         if self._completed is not None:
             return EvaluationResult((), completed=self._completed)
@@ -206,7 +213,7 @@ class Scheduling:
         return EvaluationResult((writer.change(_as_complete(ended)),))
 
     def _ended(self, state: State, now_ns: int) -> Evaluation:
-        """Return the evaluation with its results, but for its status."""
+        """Return the evaluation with its results filled in, and its status unchanged."""
         failed = self._computed.failed if self._computed is not None else {}
         return replace(
             self._evaluation,
@@ -240,7 +247,7 @@ def _deployment_id(state: State, evaluation: Evaluation) -> str:
 
 
 def _shortened(failed: dict[str, AllocMetric]) -> dict[str, AllocMetric]:
-    """Return the failure metrics, reduced to counts beyond `FAILED_BYTES_MAX`."""
+    """Return the failure metrics; those past `FAILED_BYTES_MAX` in total keep only their counts."""
     byte_count = 0
     shown: dict[str, AllocMetric] = {}
     for name, metric in failed.items():
@@ -269,7 +276,7 @@ class _EvaluationWriter:
         self._state = state
         self.stored = evaluation
         job = state.job(evaluation.job_key)
-        # A purged job's id may have been taken by one of another type.
+        # A new job of another type may have taken the id of a purged job.
         self.type = evaluation.type if job is None else job.type
         self._snapshot_index = snapshot_index
         self._now_ns = now_ns
@@ -307,10 +314,10 @@ class _EvaluationWriter:
         ]
 
     def without_nodes(self, *, is_any_full: bool) -> list[EvaluationChange]:
-        """Cancel a system job's blocked evaluations whose node is gone; all if none is full.
+        """Return the changes that cancel a system job's blocked evaluations whose node is gone.
 
-        One without a node is left over from a purged job of another type, and is cancelled
-        too.
+        If no node is full, all its other blocked evaluations are cancelled. A blocked evaluation
+        that names no node is left over from a purged job of another type, and is cancelled too.
         """
         gone = [
             one
@@ -329,7 +336,7 @@ class _EvaluationWriter:
     def superseding(
         self, ended: Evaluation, blocked: Evaluation
     ) -> tuple[EvaluationChange, ...]:
-        """End the evaluation, and make `blocked` the job's only blocked one."""
+        """Return the changes that write `ended`, add `blocked`, and cancel other blocked ones."""
         return (
             self.change(ended),
             EvaluationChange(blocked),
@@ -366,7 +373,7 @@ def canceled(duplicate: Evaluation) -> Evaluation:
 
 
 def with_result_of(ended: Evaluation, waiting: Evaluation) -> Evaluation:
-    """Return a waiting evaluation as ended by another, whose plan has covered it."""
+    """Return the evaluation `waiting` with the result of `ended`, whose plan did its work too."""
     return replace(
         waiting,
         status=ended.status,
@@ -379,10 +386,10 @@ def with_result_of(ended: Evaluation, waiting: Evaluation) -> Evaluation:
 
 
 def _news_of(evaluation: Evaluation) -> dict[str, tuple[int, bool]]:
-    """Return the part of the failures for whose change a blocked evaluation is written again.
+    """Return the facts about an evaluation's failures that are worth a write when they change.
 
-    By group, that is how many placements failed, and whether they wait for a node that has just
-    returned. That node is ready and has room, so the earlier reason would be plainly wrong.
+    For each group, these are how many placements failed, and whether they wait for a node that has
+    just returned. Such a node is ready and has room, so the earlier reason would be plainly wrong.
     """
     failed = evaluation.failed_tg_allocs or {}
     return {
@@ -396,7 +403,8 @@ def _news_of(evaluation: Evaluation) -> dict[str, tuple[int, bool]]:
 
 def _end_generic(ended: Evaluation, writer: _EvaluationWriter) -> EvaluationResult:
     if ended.is_blocked:
-        # A plan lowers the summary's counts itself, so those show no partial placement.
+        # Applying a plan already lowers the job summary's queued counts, so comparing those would
+        # not show that some of the allocations were placed.
         if _news_of(ended) != _news_of(writer.stored):
             return EvaluationResult((writer.change(ended),), blocked=ended)
         return _block_again(ended, writer)
@@ -409,7 +417,7 @@ def _end_generic(ended: Evaluation, writer: _EvaluationWriter) -> EvaluationResu
 
 
 def _block_again(ended: Evaluation, writer: _EvaluationWriter) -> EvaluationResult:
-    """Keep it blocked, and write it only if the queued counts changed."""
+    """Keep the evaluation blocked, and write it only if its queued counts have changed."""
     changes = (writer.change(ended),) if writer.has_queued_changed(ended) else ()
     return EvaluationResult(changes, blocked=ended)
 
@@ -417,7 +425,10 @@ def _block_again(ended: Evaluation, writer: _EvaluationWriter) -> EvaluationResu
 def _end_system(
     ended: Evaluation, computed: ComputedPlan, writer: _EvaluationWriter
 ) -> EvaluationResult:
-    """Leave one blocked evaluation per full node, and none for removed nodes."""
+    """End a system job's evaluation that could not place all its allocations.
+
+    Each full node gets one blocked evaluation, and those of removed nodes are cancelled.
+    """
     full_ids = {writer.node_id(key): None for key in computed.full_keys}
     is_waiting_on = ended.is_blocked and ended.node_id in full_ids
     known = {one.node_id for one in writer.waiting()}

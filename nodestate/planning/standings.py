@@ -1,4 +1,4 @@
-"""What has become of each allocation of a service or batch job's group."""
+"""Classifies the allocations of one group of a service or batch job, for the reconciler."""
 
 from collections.abc import Sequence
 from operator import attrgetter
@@ -33,15 +33,18 @@ SOON_NS: Final = 1_000_000_000
 
 
 class Classified:
-    """A group's allocations, classified.
+    """A group's allocations, sorted by what the reconciler has to do about them.
 
-    `kept` count as instances, including failed ones that are not rescheduled `now`. `ended`
-    are stopped batch allocations that do not run again. `away` are unknown ones, which are
-    replaced without being stopped. `vacated` has, by name, the last allocation if it
-    ended early or was left for its agent to stop. `retries_ns` are when the reschedule
-    delays of unknown allocations end. Each of the `outgoing` has had a copy started first,
-    which is the instance. `gaps` are the numbers of the instances that need a successor.
-    `covered` are finished numbers of batch work, whose places higher numbers have.
+    - `kept` count as instances, including failed allocations that are not rescheduled now.
+    - `now` have failed and are rescheduled now; `later` need a follow-up evaluation for that.
+    - `ended` are stopped batch allocations that do not run again.
+    - `away` are unknown allocations that are replaced without being stopped.
+    - `outgoing` keep running until their copies are healthy; the copy counts as the instance.
+    - `vacated` has, by name, an instance's last allocation, if it ended early or was left for its
+      agent to stop.
+    - `retries_ns` are the times when the reschedule delays of unknown allocations end.
+    - `gaps` are the numbers of the instances that need a successor.
+    - `covered` are the numbers of finished batch instances whose places higher numbers have taken.
     """
 
     __slots__ = (
@@ -77,7 +80,10 @@ class Classified:
         return [*self.kept, *self.migrating, *self.now]
 
     def without_copy(self, view: WorkView) -> Steps[list[Allocation]]:
-        """Take out the `outgoing` whose copy neither runs nor has a successor to come."""
+        """Remove and return the `outgoing` allocations that have lost their replacement (copy).
+
+        A copy is lost if it neither runs nor is going to get a successor.
+        """
         if not self.outgoing:
             return []
         copies = yield from filtered(
@@ -93,7 +99,7 @@ class Classified:
         return alone
 
     def keep_ended(self) -> Steps[None]:
-        """Keep the `ended` allocations whose name has not been placed again."""
+        """Add to `kept` one `ended` allocation for each name that has not been placed again."""
         names = set((yield from mapped(attrgetter("name"), self.counted())))
         for count, allocation in enumerate(self.ended, 1):
             if count % STEP_RECORDS == 0:
@@ -112,12 +118,12 @@ class Classified:
         )
 
     def taken(self) -> Steps[set[int]]:
-        """Return the numbers of names that are in use, but for the steady ones."""
+        """Return the instance numbers in use, except those that the roster left out as steady."""
         return set((yield from mapped(attrgetter("index"), self.counted())))
 
 
 def find_unreplaced(job: Job, allocations: list[Allocation]) -> Steps[list[Allocation]]:
-    """Return the last allocation of each name, if it was moved or lost and had no room."""
+    """Return the last allocation of each name, if it was moved or lost and has no successor yet."""
     stopped = yield from filtered(attrgetter("desired_description"), allocations)
     if not (yield from filtered(attrgetter("is_unreplaced"), stopped)):
         return []
@@ -196,14 +202,14 @@ def _classify_terminal(
     allocation: Allocation,
     sets: Classified,
 ) -> None:
-    """Keep terminal allocations that still count: finished batch work, and failures."""
+    """Add a terminal allocation to `sets` if it still counts, as finished work or failures do."""
     is_batch = job.type.runs_to_completion
     if allocation.job_create_index != job.create_index:
         return
     if allocation.next_allocation or allocation.has_given_way:
         is_current = allocation.job_version == job.version
         if is_current and has_done_its_work(inputs.view, allocation):
-            sets.ended.append(allocation)  # it has finished before its stop
+            sets.ended.append(allocation)  # it finished before it was stopped
     elif _is_lost(inputs, allocation) and inputs.stopped_at_ns(allocation):
         sets.vacated[allocation.name] = allocation
     elif is_batch and allocation.job_version < job.version:
@@ -221,18 +227,23 @@ def _classify_terminal(
 
 
 def _is_last_run(group: TaskGroup, stopped: Allocation) -> bool:
-    """Say whether stopped batch work is done, or may not wait for room to run again."""
+    """Say whether a stopped batch allocation must not run again.
+
+    That is so if it has succeeded. It is also so if it was stopped to migrate, and the group's
+    policy allows no rescheduling: such work must not wait for room to run again.
+    """
     if not stopped.was_stopped_for(StopReason.MIGRATING):
         return stopped.is_successful
     policy = group.reschedule_policy
     if policy is not None and not (policy.attempts or policy.unlimited):
         return True
-    # Killed tasks look successful, until the report of the end makes them fail.
+    # Killed tasks look successful until the agent reports the allocation's end, which makes them
+    # fail.
     return stopped.is_successful and stopped.is_client_terminal
 
 
 def _is_lost(inputs: ReconcilerInput, allocation: Allocation) -> bool:
-    """Say whether it is lost, or is marked so in this pass."""
+    """Say whether the allocation is lost, or is being marked as lost in this pass."""
     if allocation.is_client_terminal:
         return allocation.client_status == LOST
     return inputs.is_gone(allocation)
@@ -246,8 +257,8 @@ def _classify_failed(
         sets.now.append(allocation)
         return
     is_blocked = allocation.id in inputs.reschedule_blocked_ids
-    # Work with state waits for its node. Failed batch work does not: the node's return
-    # would not evaluate its job.
+    # Stateful work waits for a node that has shut down. Failed batch work does not wait, because
+    # the node's return would not evaluate its job.
     is_blocked |= not allocation.is_finished and stays(inputs.view, allocation)
     if is_blocked or policy is None or not may_reschedule(allocation, policy):
         sets.kept.append(allocation)

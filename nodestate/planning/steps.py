@@ -1,6 +1,7 @@
-"""Long computations, cut into steps between which the event loop may run.
+"""Cuts long computations into steps, between which the event loop may run.
 
-`filtered`, `mapped` and `ordered` do what the built-ins do, and yield only for long lists.
+`filtered`, `mapped` and `ordered` do what `filter`, `map` and `sorted` do, and return lists. They
+yield only if the input is long.
 """
 
 from collections.abc import Callable, Generator, Sequence
@@ -15,15 +16,18 @@ Steps = Generator[None, None, T]
 """A computation that yields between steps, and returns its result."""
 
 STEP_RECORDS: Final = 128
-"""The records that one step looks at."""
+"""How many records one step looks at."""
 RUN_RECORDS: Final = 1024
-"""The records that one step sorts."""
+"""How many records one step sorts."""
 
 
 def filtered(
     is_kept: Callable[[T], object], items: Sequence[T], step_records: int = 0
 ) -> Steps[list[T]]:
-    """Give `step_records` for a test that is too slow for the usual size of a step."""
+    """Return the items for which `is_kept` is true.
+
+    Pass a smaller `step_records` if `is_kept` is too slow for the usual size of a step.
+    """
     size = step_records or STEP_RECORDS
     found: list[T] = []
     for start in range(0, len(items), size):

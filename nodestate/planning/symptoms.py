@@ -1,6 +1,7 @@
-"""The conditions that the servers report: what the state says about a node's health.
+"""Derives node conditions from the state: flapping, driver and device faults, and failing starts.
 
-Every verdict follows from the state and the time, so a new leader agrees with the last one.
+The servers report these conditions themselves. Every verdict follows from the state and the time,
+so a new leader agrees with the previous leader.
 """
 
 from collections import Counter
@@ -42,19 +43,20 @@ WINDOW_MINUTES: Final = 30
 """How long a missed heartbeat or a failed start counts."""
 FLAPS_MIN: Final = 3
 OUTAGE_MINUTES: Final = 5
-"""Misses this close together may have one cause: the TTLs of a large fleet differ by minutes."""
+"""Heartbeats that are missed within this many minutes of each other may have one cause, since the
+TTLs in a large fleet differ by minutes."""
 OUTAGE_PARTS: Final = 3
-"""A miss is not the node's fault if one in so many nodes missed, too."""
+"""A missed heartbeat is not the node's fault if one in this many nodes missed one at that time."""
 FAILED_JOBS_MIN: Final = 3
 SHOWN_CHARACTERS_MAX: Final = 256
 NO_CGROUPS: Final = (
     "Cgroup mount point unavailable",
     "Failed to discover cgroup mount point",
 )
-"""What Nomad's agent says of `exec` and `java` on a machine where they never work."""
+"""How Nomad's agent describes the `exec` and `java` drivers on a machine where they never work."""
 
-# Neither has a count, which would need a write for each change. Jobs are not named, since
-# whoever may read a node may not read every namespace.
+# Neither message has the current count, which would need a write for each change. Jobs are not
+# named, since a caller who may read a node may not be allowed to read every namespace.
 IS_FLAPPING: Final = (
     f"went down and came back {FLAPS_MIN} times within {WINDOW_MINUTES} minutes"
 )
@@ -64,15 +66,15 @@ FAILS_STARTS: Final = (
 
 
 class Diagnosis(NamedTuple):
-    """What to write about a node."""
+    """The result of examining a node: the condition reports to write."""
 
     reports: tuple[ConditionReport, ...]
     is_open: bool
-    """Whether time, or work on other nodes, may change the verdict."""
+    """Whether to examine the node again, since time or work elsewhere may change the verdict."""
 
 
 class ChangedNodes(StateObserver):
-    """The nodes to examine again: those that were written, or have failed an allocation."""
+    """Collects the nodes to examine again: each that was written or had an allocation fail."""
 
     keys: set[NodeKey]
 
@@ -93,7 +95,7 @@ class ChangedNodes(StateObserver):
 def diagnose(
     state: State, keys: Iterable[NodeKey], now_ns: int, guard: Guard = UNGUARDED
 ) -> Steps[dict[NodeKey, Diagnosis]]:
-    """Examine nodes; one that needs neither a write nor another look is left out."""
+    """Examine the nodes, and return a diagnosis for each that needs a write or another look."""
     examination, found = _Examination(state, now_ns), {}
     for number, key in enumerate(keys, 1):
         node = state.ordinary_nodes.get(key)
@@ -108,7 +110,7 @@ def diagnose(
 
 
 class _Examination:
-    """One pass, which reads what concerns several nodes only once."""
+    """Examines nodes during one pass, and caches the facts that several nodes have in common."""
 
     def __init__(self, state: State, now_ns: int) -> None:
         self._state = state
@@ -122,7 +124,8 @@ class _Examination:
         is_suspect = len(set(map(_family, failures))) >= FAILED_JOBS_MIN
         is_failing = is_suspect and self._is_to_blame(failures)
         if (since_ns := _marked_ns(node, FAILING_STARTS)) is not None:
-            # Failed allocations are soon collected, and a closed node starts no others.
+            # Without a recovery, keep the condition for the whole window: failed allocations are
+            # soon garbage collected, and a closed node starts no others.
             is_failing |= self._is_recent(since_ns) and not has_mended
         faults = {
             FLAPPING: IS_FLAPPING if is_flapping else "",
@@ -135,7 +138,7 @@ class _Examination:
         )
 
     def _is_recent(self, at_ns: int) -> bool:
-        # What a clock that was far ahead has written must not count for ever.
+        # A time that was written by a clock far ahead must not count as recent for ever.
         return abs(self._now_ns - at_ns) < WINDOW_MINUTES * MINUTE_NS
 
     # Flapping
@@ -145,7 +148,8 @@ class _Examination:
         if (since_ns := _marked_ns(node, FLAPPING)) is not None:
             return bool(misses) or self._is_recent(since_ns)
         if node.is_silent or len(misses) < FLAPS_MIN:
-            return False  # only at its return is it known who else was away
+            # Which other nodes were away too is known only when this node returns.
+            return False
         if self._outages is None:
             self._outages = yield from self._find_outages()
         return sum(one not in self._outages for one in misses) >= FLAPS_MIN
@@ -187,9 +191,10 @@ class _Examination:
     # Failing starts
 
     def _failed_starts(self, key: NodeKey, node: Node) -> tuple[list[Allocation], bool]:
-        """Return the recent failed starts of groups that have not started here since.
+        """Return the node's recent failed starts, and whether the node has recovered from one.
 
-        With them comes whether a group has, in an allocation placed after the node was marked.
+        A failed start is left out if the same task has started here since, in a newer allocation.
+        That is a recovery if the newer allocation was placed after the node got the condition.
         """
         ids = self._state.allocations_by_node.group(key)
         here = [self._state.allocations[id_] for id_ in ids]
@@ -216,9 +221,10 @@ class _Examination:
         return len(families) >= FAILED_JOBS_MIN
 
     def _starts_elsewhere(self, failed: Allocation) -> bool:
-        """Say whether, of the other nodes, as many start this version's task as fail to.
+        """Say whether the task starts on at least as many other nodes as it fails to start on.
 
-        A job that needs what few nodes have, or an image that is gone, is itself at fault.
+        Only the same job version counts. If the task fails on most nodes, the job itself is at
+        fault: it may need something that few nodes have, or an image that is gone.
         """
         task = _unstarted(failed)
         version = failed.version_key, failed.task_group, task
@@ -250,9 +256,9 @@ class _Examination:
 
 
 def _unstarted(allocation: Allocation) -> str:
-    """Return a task that has failed the allocation without ever running; "" if none has.
+    """Return the name of a task that failed the allocation without ever running, or `""`.
 
-    Work can also fail because a drain or a partition stops it early. That is no failed start.
+    Work can also fail because a drain or a partition stops it early. That is not a failed start.
     """
     if allocation.client_status != FAILED or was_cut_short(allocation):
         return ""
@@ -276,7 +282,10 @@ def _has_started(allocation: Allocation, task: str) -> bool:
 
 
 def _family(allocation: Allocation) -> tuple[str, str]:
-    """Return what a job has in common with its children, also after it was purged."""
+    """Return the namespace and id of the allocation's job, or of the parent if the job is a child.
+
+    The parent's id is cut from the child's id, so this also works after the parent was purged.
+    """
     root = allocation.job_id.partition(DISPATCH_INFIX)[0].partition(PERIODIC_INFIX)[0]
     return allocation.namespace, root
 
@@ -309,7 +318,7 @@ def _listed(faults: Iterable[tuple[str, str]]) -> str:
 
 
 def _marked_ns(node: Node, name: str) -> int | None:
-    """Return since when the servers call the condition unhealthy, `None` if they do not."""
+    """Return since when the servers have reported the condition as unhealthy, or else `None`."""
     known = node.condition(name)
     if known is None or known.source != SERVERS_SOURCE:
         return None
@@ -317,7 +326,10 @@ def _marked_ns(node: Node, name: str) -> int | None:
 
 
 def _reports(node: Node, faults: dict[str, str]) -> Iterator[ConditionReport]:
-    """Yield new faults and recoveries, for the names that no other source has taken."""
+    """Yield a report for each condition that has changed; `faults` has `""` for a healthy one.
+
+    A condition that another source has reported under the same name is left alone.
+    """
     room = CONDITIONS_MAX - len(node.conditions or ())
     for name, fault in faults.items():
         known = node.condition(name)

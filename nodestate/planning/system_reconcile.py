@@ -1,4 +1,4 @@
-"""Reconciling system and sysbatch jobs: each ready node runs a group's whole count."""
+"""Reconciles system and sysbatch jobs, where each ready node runs each group's whole count."""
 
 from collections.abc import Iterable, Mapping
 from enum import Enum, auto
@@ -33,7 +33,7 @@ _Place = tuple[NodeKey, str]
 
 
 class Stage(Enum):
-    """How far the deployment of a group is."""
+    """How far a system job's deployment has come for one group."""
 
     HALTED = auto()
     """The deployment is paused or has failed."""

@@ -1,8 +1,8 @@
-"""Deployments of system jobs: which nodes get the new version in this pass.
+"""Paces the deployments of system jobs: decides which nodes get the new version in this pass.
 
-Only replacements are paced: a node that runs nothing is served at once, but counts towards
-`max_parallel` until it is healthy. Nodes come and go, so each pass counts again how many
-allocations the deployment needs. A version that fits on no node gets no deployment.
+Only replacements are paced. A node without an allocation gets one at once, but that allocation
+counts towards `max_parallel` until it is healthy. Nodes come and go, so each pass counts again how
+many allocations the deployment needs. A version that fits on no node gets no deployment.
 """
 
 from collections import Counter, defaultdict
@@ -42,10 +42,11 @@ from nodestate.planning.system_reconcile import Stage, renames, system_names
 
 
 class SystemRollout:
-    """One pass: call `pace`, place what is left and then the `turns`, and call `plan`.
+    """Limits one pass over a system job to the replacements that its deployment allows.
 
-    The caller counts by group what it has `placed`, `updated` in place, and `retired`: the
-    old allocations that it has stopped for the update.
+    Call `pace`, place the requests that it leaves, then place the requests from `turns`, and
+    finally call `plan`. Meanwhile the caller counts, by group, the allocations that it has
+    `placed`, `updated` in place, and `retired` (stopped for the update).
     """
 
     def __init__(
@@ -64,7 +65,7 @@ class SystemRollout:
         ]
         latest = state.latest_deployment(job.key)
         status = latest.status if latest and latest.version_key == version else ""
-        # A job that ran before there were such deployments gets none until it changes.
+        # A job that already ran before system jobs had deployments gets none until it changes.
         self._is_due = status == DEPLOYMENT_CANCELLED or not (status or self._current)
         is_over = status in ("", DEPLOYMENT_SUCCESSFUL, DEPLOYMENT_CANCELLED)
         self._stored = None if is_over else latest
@@ -84,7 +85,10 @@ class SystemRollout:
         return Stage.PROVEN if is_proven else Stage.UNPROVEN
 
     def pace(self, found: Reconciled, new_id: str) -> Steps[None]:
-        """Take the paced replacements out of `found`; `new_id` is for a new deployment."""
+        """Take the replacements that the deployment limits out of `found`; `turns` hands them out.
+
+        If a deployment has to be created, it gets the id `new_id`.
+        """
         state, job = self._state, self._job
         self._deployment = self._stored or new_deployment(
             job, self._updates, new_id, self._priority
@@ -105,9 +109,11 @@ class SystemRollout:
             found.placements = [one for one in repairs if one is not None]
 
     def _repair(self, request: PlacementRequest) -> PlacementRequest | None:
-        """Place the stable version after a failure; else keep the version that the node had.
+        """Return the request with the job version to place in a paused or failed deployment.
 
-        Or new nodes and a round of reboots would spread a version that was halted.
+        After a failure, that is the stable version, if there is one; otherwise it is the version
+        that the node had. Without this, new nodes and a round of reboots would spread the halted
+        version. Return `None` if the stable version has nothing to place on the node.
         """
         job, stable = self._job, self._stable
         if request.group.name not in self._updates:
@@ -124,14 +130,18 @@ class SystemRollout:
     def spares_unfit(self, group_name: str) -> bool:
         """Say whether old allocations stay on the nodes that the new version rules out.
 
-        They do until it runs well somewhere: a mistyped constraint must not stop them all.
+        They stay until the new version runs well on some node, so that a mistyped constraint does
+        not stop them all.
         """
         return self.stages.get(group_name) is Stage.UNPROVEN
 
     def turns(
         self, group: TaskGroup, ready_keys: Sequence[NodeKey]
     ) -> Steps[Iterator[PlacementRequest]]:
-        """Return the replacements to try one by one, of what serves least first."""
+        """Return the group's replacements to try, first for the allocations that serve least.
+
+        The iterator is lazy: it ends when the caller's `placed` count has used up `max_parallel`.
+        """
         if self._is_halted or group.name not in self._updates:
             return iter(())
         outdated = self._outdated[group.name]
@@ -158,7 +168,8 @@ class SystemRollout:
         unjudged_count = sum(n for one, n in members if not is_available(state, one))
         for one in outdated:
             if present_health(one) in NOT_WORKING:
-                # It need not wait for the health of those updated in place.
+                # An allocation that does not work need not wait until the allocations that were
+                # updated in place are healthy.
                 used = down_count
             else:
                 used = unjudged_count + self.updated[name]
@@ -175,7 +186,7 @@ class SystemRollout:
             )
 
     def plan(self, *, is_cut: bool) -> DeploymentPlan | None:
-        """Return the plan's part about the deployment, `None` if there is no deployment."""
+        """Return what the plan says about the deployment, or `None` if there is no deployment."""
         deployment, joined = self._deployment, self.placed + self.updated
         if not deployment.is_active:
             return DeploymentPlan(deployment=deployment)
@@ -198,6 +209,10 @@ class SystemRollout:
 
 
 def _replacement_order(one: Allocation) -> tuple[bool, bool, int, str]:
-    """Order: not working, not running, not judged; of each the youngest first."""
+    """Return the sort key for replacing allocations that do not run well.
+
+    The order is: not working, not running, not yet judged healthy. Within each, the youngest is
+    first.
+    """
     may_work = present_health(one) not in NOT_WORKING
     return may_work, one.client_status == RUNNING, -one.create_index, one.id

@@ -1,7 +1,8 @@
-"""Whether a new version of a job can be updated in place, or replaces what runs.
+"""Decides whether a job's new version can update allocations in place, or must replace them.
 
-What the agent cannot change under a running task is compared here; everything else
-(counts, constraints, preferences, policies, services, …) goes over to the new version in place.
+The fields that an agent cannot change under a running task are compared here. Everything else
+(counts, constraints, preferences, policies, services, …) is updated in place. `as_stored` and
+`with_known_pace` keep an unchanged job from counting as a new version.
 """
 
 from collections.abc import Mapping, Sequence
@@ -27,7 +28,7 @@ RELEASED_MBITS: Final = 10
 _BLOCKS: Final = ("artifacts", "templates", "vault", "volume_mounts")
 """The blocks that a task is started with; its services change in place."""
 _ALSO_UNSET: Final[Mapping[str, object]] = {"uid": -1, "gid": -1, "cluster": "default"}
-"""What some clients write for a field of a block that their user did not set."""
+"""By field name, the value that some clients send for a field that their user did not set."""
 
 _Texts = dict[str, str] | None
 _TaskOfJob = tuple[Job, TaskGroup, Task]
@@ -36,7 +37,7 @@ _TaskOfJob = tuple[Job, TaskGroup, Task]
 def is_destructive(old: Job, new: Job, group_name: str) -> bool:
     """Say whether allocations of the group have to be replaced to run the new version.
 
-    So it is as well if either version has no such group.
+    The answer is also true if either version has no such group.
     """
     old_group = old.group(group_name)
     new_group = new.group(group_name)
@@ -59,7 +60,10 @@ def is_destructive(old: Job, new: Job, group_name: str) -> bool:
 
 
 def _blocks_differ(old: _TaskOfJob, new: _TaskOfJob) -> bool:
-    """Compare the blocks' records; blocks that cannot be read are compared as sent."""
+    """Say whether a task's artifacts, templates, Vault block or volume mounts have changed.
+
+    Blocks are compared by their decoded records, or as they were sent if they cannot be decoded.
+    """
     for name in _BLOCKS:
         if getattr(old[-1], name) == getattr(new[-1], name):
             continue
@@ -75,7 +79,7 @@ def _blocks_differ(old: _TaskOfJob, new: _TaskOfJob) -> bool:
 
 
 def _asked(value: object) -> object:
-    """Return a record without the fields that ask for nothing: clients differ in those."""
+    """Return a record as a dict without its unset fields, which clients spell differently."""
     if not isinstance(value, Record):
         return value
     asked = {}
@@ -89,10 +93,11 @@ def _asked(value: object) -> object:
 
 
 class _Meta:
-    """The job's and group's `meta` in two versions.
+    """Compares the `meta` that tasks inherit from their job and group, between two job versions.
 
-    Only changed keys are compared per task: there may be thousands of tasks and keys.
-    `META_KEY` is for the servers, and a restart for it would be the outage that it avoids.
+    Only changed keys are compared per task, since there may be thousands of tasks and keys. A
+    change of the inherited `META_KEY` is ignored. That key tells the servers to start replacements
+    first, and a restart for it would cause the very outage that it is meant to avoid.
     """
 
     def __init__(self, old: Sequence[_Texts], new: Sequence[_Texts]) -> None:
@@ -122,9 +127,9 @@ def _merged(levels: Sequence[_Texts]) -> dict[str, str]:
 
 
 def is_same(one: Opaque, other: Opaque) -> bool:
-    """Say whether two values mean the same to a driver: `true` is not `1`, but `1.0` is.
+    """Say whether two values mean the same to a driver: `1.0` equals `1`, but `true` does not.
 
-    Clients that know one kind of number only write `1` for the `1.0` that they read.
+    A client with only one number type reads `1.0`, and writes it back as `1`.
     """
     if one != other:
         return False
@@ -135,7 +140,7 @@ def is_same(one: Opaque, other: Opaque) -> bool:
 
 
 def _comparable(value: Opaque) -> Opaque:
-    """Return JSON in which `true` does not equal `1`."""
+    """Return the JSON value with its booleans wrapped, so that `true` does not equal `1`."""
     match value:
         case bool():
             return ("boolean", value)
@@ -203,11 +208,11 @@ def _networks(networks: list[NetworkResource] | None) -> list[tuple[Any, ...]]:
 
 
 def as_stored(state: State, sent: Job) -> Job:
-    """Return a submitted job so that it makes no new version if it means the stored one.
+    """Return a submitted job, normalized so that an unchanged job makes no new version.
 
-    Earlier releases stored a default bandwidth, and no `CSIPluginConfig`. A changed job
-    loses the bandwidth, but only once all servers are upgraded: an older leader would
-    restart its tasks.
+    Earlier releases stored a default bandwidth, and no `CSIPluginConfig`, so the submitted job is
+    made to match. A job that has really changed loses the default bandwidth, but only once all
+    servers are upgraded: an older leader would restart its tasks.
     """
     known = state.job(sent.key)
     sent = as_written(sent, known)
@@ -224,7 +229,11 @@ def as_stored(state: State, sent: Job) -> Job:
 
 
 def with_known_pace(state: State, sent: Job) -> Job:
-    """Return a job that was read and sent back: its defaults do not count as written."""
+    """Return a job that a client has read and sent back, with the stored job's `explicit_pace`.
+
+    Such a job has its defaults filled in, and these must not count as written by its author. A
+    group that is new, or whose stagger has changed, keeps the `explicit_pace` that was sent.
+    """
     known = with_released_pace(state, state.job(sent.key) or sent)
     before = {group.name: group.update for group in known.task_groups}
     names = set()

@@ -1,6 +1,7 @@
-"""Vacancies: when capacity may have been freed, for blocked evaluations.
+"""Finds out when and where capacity may have been freed, so that blocked evaluations are retried.
 
-Capacity comes with a ready node or an ended allocation. Both show in the records' indexes.
+Capacity is freed when a node becomes ready or an allocation ends. Both show in the `modify_index`
+of the records.
 """
 
 from typing import Final, NamedTuple
@@ -19,9 +20,9 @@ _ENDED: Final = frozenset({COMPLETE, FAILED})
 
 
 class Vacancies(NamedTuple):
-    """The last index at which capacity may have been freed: anywhere, and by node id.
+    """The last index at which capacity may have been freed, on any node and on each node.
 
-    It may be too high, since any change of such a record counts.
+    An index may be too high, since every write to a ready node or an ended allocation counts.
     """
 
     newest_index: int
@@ -29,7 +30,7 @@ class Vacancies(NamedTuple):
 
 
 class Endings(StateObserver):
-    """For each node the last index at which an ended allocation was written."""
+    """Tracks, by node, the last index at which a complete or failed allocation was written."""
 
     @override
     def _forget(self) -> None:
@@ -55,10 +56,13 @@ class Endings(StateObserver):
 
 
 class OrdinaryWrites(StateObserver):
-    """The index of the table of nodes, without the writes to external nodes."""
+    """Tracks the index of the last write to a node that is not external."""
 
     def last_index(self, state: State) -> int:
-        """Return the index; that of the whole table stands in for the writes before the first call."""
+        """Return the index of the last write to a node that is not external.
+
+        For the writes before the first call, the index of the whole table stands in.
+        """
         if self.follow(state):
             self._index = state.table_index(NODES)
         return self._index
@@ -91,7 +95,8 @@ def find_vacancies(
         if node is None:
             continue
         index = max(node.modify_index, endings.indexes.get(key, 0))
-        # What has waited for a suspected node must learn that it is not coming back.
+        # A placement that has waited for an unreachable node must learn that the node is not coming
+        # back.
         is_given_up = node.is_silent and node.is_unreachable and not node.doubted_until
         if index > after_index and (is_ready(node) or is_given_up):
             by_node_id[node.id] = index

@@ -1,6 +1,7 @@
-"""Views of the state that stay at one index while a plan is computed in slices.
+"""Views of the state that stay at one index while a plan is computed in steps.
 
-A copy of the whole state would cost more than most plans do.
+The live state may change between the steps, and a copy of the whole state would cost more than most
+plans do.
 """
 
 from collections.abc import Iterator
@@ -22,21 +23,22 @@ from nodestate.planning.guard import UNGUARDED, Guard
 
 
 class _Nodes(NamedTuple):
-    """A copy of the ordinary nodes, shared by views until a node changes."""
+    """A copy of the nodes that are not external, shared by views until a node changes."""
 
     modify_index: int
     records: dict[NodeKey, Node]
     keys: list[NodeKey]
     draining_keys: dict[NodeKey, None]
     silences: dict[NodeKey, Silence]
-    """A node is written whenever its silence is."""
+    """The nodes' index covers these too, because a node is written whenever its `Silence` is."""
 
 
 class JobView(State):
-    """What planning one job reads of the state, as it was when the view was opened.
+    """The part of the state that planning one job reads, as it was when the view was opened.
 
-    It has the ordinary nodes, the allocations by id and by node, the settings, and the job's
-    parent, versions, deployments and open evaluations. Anything else raises `AttributeError`.
+    The view has the nodes that are not external, the allocations by id and by node, the settings,
+    and the job's parent, versions, deployments and open evaluations. Reading anything else raises
+    `AttributeError`.
     """
 
     def __init__(self, state: State, key: JobKey, nodes: _Nodes) -> None:
@@ -52,7 +54,8 @@ class JobView(State):
         self.jobs = {one: state.jobs[one] for one in keys if one and one in state.jobs}
         self._copy(State.job_versions, state.versions_of(key))
         self._copy(State.deployments, state.deployments_of(key))
-        # Without indexes: a system job may have an open evaluation for each node.
+        # The evaluations are copied without their indexes, since a system job may have an open
+        # evaluation for each node.
         open_ids = state.open_evaluations_by_job.group(key)
         self.evaluations = {id_: state.evaluations[id_] for id_ in open_ids}
         self._headcounts = {key: state.headcount(key)}
@@ -63,7 +66,8 @@ class JobView(State):
         self._all_evaluations = state.evaluations_of(key) if has_purged_work else []
         is_system = job is not None and job.type is JobType.SYSTEM
         self._completed = state.completed_allocations_of(key) if is_system else []
-        # Not through `state`: a restore gives it other tables, and leaves these as they are.
+        # Keep the indexes themselves, not `state`: a restore gives `state` new tables, and leaves
+        # these as they are.
         self._by_node = state.allocations_by_node
         self._usage = state.usage_by_node
         self._then: Pinned[str, Allocation] = Pinned(state, ALLOCATIONS)
@@ -71,7 +75,7 @@ class JobView(State):
         self._earlier_usage: dict[NodeKey, Usage] = {}
         self._removed: list[Allocation] = []
         self.error: Exception | None = None
-        """Why the view has missed a write, if it has."""
+        """The exception that made the view miss a write, if any."""
 
     def _copy(self, table: Table[Any, Any], records: list[Any]) -> None:
         for part in (table, *table.indexes):
@@ -81,11 +85,14 @@ class JobView(State):
 
     @property
     def is_ended(self) -> bool:
-        """Say whether what was planned is void, mostly since a restore replaced the state."""
+        """Say whether the view is no longer valid, so that a plan made from it must be dropped.
+
+        That happens when a restore replaces the state, or when the view has missed a write.
+        """
         return self.error is not None or self._then.is_ended
 
     def note(self, change: Change) -> None:
-        """Keep what a write to the live state has replaced."""
+        """Remember the allocation and node usage that a write to the live state has replaced."""
         if change.table != ALLOCATIONS or self.is_ended:
             return
         _, id_, before, after = change
@@ -104,7 +111,10 @@ class JobView(State):
 
     @override
     def evaluations_of(self, key: JobKey) -> list[Evaluation]:
-        """Return them if a purged job has left allocations; no other plan asks."""
+        """Return the job's evaluations if a purged job with its id has left allocations.
+
+        Otherwise the list is empty; only the plan for such a job calls this.
+        """
         return self._all_evaluations
 
     @override
@@ -113,7 +123,7 @@ class JobView(State):
 
     @override
     def completed_allocations_of(self, key: JobKey) -> list[Allocation]:
-        """Return them for a system job; no plan of another job asks."""
+        """Return a system job's completed allocations; plans for other jobs do not call this."""
         return self._completed
 
     @override
