@@ -8,7 +8,8 @@ from typing import Final
 from playwright.sync_api import Browser, sync_playwright
 
 PROGRAMS: Final = ("chromium-headless-shell", "chromium", "chromium-browser")
-"""The first draws the same pages without a window around them, for less processor time."""
+"""The browsers to look for, in order. The headless shell renders the same pages without a window
+around them, and so needs less processor time."""
 CHROMIUM: Final = next(filter(None, map(shutil.which, PROGRAMS)), None)
 NO_CHROMIUM: Final = "needs chromium on PATH"
 FLAGS: Final = (
@@ -25,7 +26,7 @@ FLAGS: Final = (
 
 @contextlib.contextmanager
 def running_browser() -> Iterator[Browser]:
-    """Start Chromium with an empty profile; this thread can run no asyncio meanwhile."""
+    """Start Chromium with an empty profile; meanwhile this thread cannot run asyncio."""
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=CHROMIUM, args=FLAGS)
         with contextlib.closing(browser):

@@ -1,8 +1,8 @@
 """The history of one run: the clients' requests and answers, and the faults.
 
-A history is a file of JSON lines, one record per line, ordered by when each thing
-ended. Both engines write it; the checkers and the report page read it. Every record has
-a `type`:
+A history is a file of JSON lines, one record per line, ordered by when each recorded action ended.
+Runs on simulated and on real servers both write a history; the checkers and the report page read
+it. Every record has a `type`:
 
 - `run`, once and first: engine, seed, servers, versions, the command that repeats it;
 - `operation`: a read or write of a client, with its call and its return;
@@ -16,8 +16,8 @@ a `type`:
 - `entry`: an entry of the log, and what it does to nodes (`checkers.logs` reads them);
 - `remark`: a violation that the lab saw directly, such as a server that exited.
 
-Times are integer nanoseconds since the run began, by the lab's one clock. Equal times
-count as simultaneous; an engine that knows the order gives them different times.
+Times are integer nanoseconds since the run began, by the lab's one clock. Equal times count as
+simultaneous; an engine that knows the order of two events gives them different times.
 
 A write is one operation from its first attempt to its last answer. Retries use the same
 `Idempotency-Key`, which is the operation's `op` and identifies its log entry. States
@@ -33,13 +33,13 @@ from typing import Final
 import msgspec
 
 BUFFER_BYTES: Final = 64 << 10
-"""The writer's buffer, and so the most that is lost if the lab is killed."""
+"""The size of the writer's buffer, and so the most that is lost if the lab is killed."""
 NEVER: Final = 1 << 62
 """The return time of a call that never returned."""
 ABSENT: Final = "absent"
 """The state of a node that does not exist."""
 OWNER: Final = "lab"
-"""The owner of the clients' holds."""
+"""The owner of the holds that the lab's clients place on nodes."""
 ALL_NODES: Final = ""
 """The `node` of an operation that reads or watches the whole list."""
 LAB_WORKS: Final = "the lab works"
@@ -53,25 +53,25 @@ Span = tuple[int, int]
 
 
 class HistoryError(Exception):
-    """A history that cannot be read: which file, which line, and why."""
+    """A history cannot be read; the message gives the file, the line and the reason."""
 
 
 class Verb(StrEnum):
     """What an operation or a log entry does to one node.
 
-    `READY` and `DOWN` are heartbeats with that status. `OPEN` and `CLOSE` make a node
-    eligible and ineligible. `UNDRAIN` ends a drain and makes the node eligible,
-    `CANCEL_DRAIN` leaves it ineligible. `HOLD` and `RELEASE` are those of `OWNER`, without
-    a drain or an end. `REPORT` sets or clears conditions. The servers themselves propose the last
-    five: expired conditions, suspicions and their ends, missed heartbeats, completed drains, and
-    everything else.
+    `READY` and `DOWN` are heartbeats with that status. `OPEN` and `CLOSE` make a node eligible and
+    ineligible. `UNDRAIN` ends a drain and makes the node eligible, `CANCEL_DRAIN` leaves it
+    ineligible. `HOLD` and `RELEASE` place and release a hold of `OWNER`, which has no drain and no
+    end time. `REPORT` sets or clears conditions. The servers themselves propose the last five
+    verbs. These stand for expired conditions, nodes that are marked as unreachable or as reached
+    again, missed heartbeats, completed drains, and everything else.
     """
 
     READ = "read"
     REGISTER = "register"
     READY = "ready"
     DOWN = "down"
-    INITIALIZING = "initializing"  # an agent that was away, before it is ready
+    INITIALIZING = "initializing"  # an agent has returned, and is not ready yet
     EVENT = "event"
     OPEN = "open"
     CLOSE = "close"
@@ -81,7 +81,7 @@ class Verb(StrEnum):
     PURGE = "purge"
     HOLD = "hold"
     RELEASE = "release"
-    WRITE = "write"  # this and the next are for a foreign system's registers
+    WRITE = "write"  # `WRITE` and `SWAP` are for a foreign system's registers
     SWAP = "swap"
     REPORT = "report"
     EXPIRE = "expire"
@@ -108,7 +108,7 @@ class Answer(StrEnum):
 
 
 class VariableVerb(StrEnum):
-    """What is done to a variable, or to the root keys; a restore concerns all."""
+    """What a request does to a variable or to the root keys; a restore affects all variables."""
 
     PUT = "put"
     DELETE = "delete"
@@ -121,12 +121,12 @@ class VariableVerb(StrEnum):
 
 
 class Part(StrEnum):
-    """What a storm on real servers may have beside nodes and jobs.
+    """An optional workload that a run on real servers can have, besides nodes and jobs.
 
     With `rotations` an operator rotates the root key, and asks to remove keys that are in use.
     `launches` are periodic jobs. `restore` ends the storm: a snapshot is saved, the variables are
-    deleted, each server is emptied in turn, and the snapshot is restored. `followers` keep copies
-    of lists, and are the only part that the simulation has too.
+    deleted, each server is emptied in turn, and the snapshot is restored. `followers` are clients
+    that keep copies of lists, and are the only part that the simulation has too.
     """
 
     VARIABLES = "variables"
@@ -142,7 +142,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=
 
 
 class Run(Record, frozen=True, kw_only=True, tag="run"):
-    """What was run, and how to run it again.
+    """The first record of a history: what was run, and how to run it again.
 
     `engine` is `real`, `simulation`, `foreign` (another server with Nomad's API) or
     `registers` (any other system); `replay` is a command line. `healed_ns` is when the
@@ -159,22 +159,22 @@ class Run(Record, frozen=True, kw_only=True, tag="run"):
     duration_ns: int = 0
     healed_ns: int = 0
     waited_for_rest: Span | None = None
-    """Set if the lab gave up waiting for the jobs to come to rest."""
+    """The period in which the lab waited for the jobs to settle; set only if the lab gave up."""
     fault_kinds_min: int = 0
-    """With fewer kinds of faults that took effect, the run is inconclusive."""
+    """The run is inconclusive if fewer kinds of fault than this took effect."""
     replacements_min: int = 0
-    """With fewer members replaced, too."""
+    """The run is inconclusive if fewer members than this were replaced."""
     parts: tuple[Part, ...] = ()
-    """The scenario's `parts`: each gets its verdicts, even if nothing of it happened."""
+    """The scenario's optional workloads. Each gets its verdicts, even if it did nothing."""
 
 
 class Operation(Record, frozen=True, kw_only=True, tag="operation"):
     """One read or write of one node, or a read of the list (`ALL_NODES`).
 
-    `index` is the answer's index: for a write its entry's, or 0 if it changed nothing;
-    for a read the `X-Nomad-Index`. `seen` is the state of the node or list that a read
-    showed, "" for a list that was not parsed. `digest` is a hash of the body. A stale
-    read need not show the latest state.
+    `index` is the index in the answer. For a write it is that of the write's log entry, or 0 if the
+    write changed nothing; for a read it is the `X-Nomad-Index`. `seen` is the state of the node or
+    list that a read showed, "" for a list that was not parsed. `digest` is a hash of the body. A
+    stale read need not show the latest state.
     """
 
     op: str
@@ -218,11 +218,13 @@ class Watch(Record, frozen=True, kw_only=True, tag="watch"):
 
 
 class Listing(Record, frozen=True, kw_only=True, tag="listing"):
-    """One answer about the list `name`, asked for with `since` or else with `index`.
+    """One answer to a client that keeps a copy of the list `name`.
 
-    The client's copy was from `last_server`, at `asked_index`; `seen` describes it after the
-    answer. Only the simulation knows `overdue_index`, which the server had applied well before
-    it answered, and `floor_index`, from which on the server has to know the changes.
+    The client asked with the parameter `since` if `has_since`, and otherwise with `index`. Its copy
+    came from `last_server`, at `asked_index`; `seen` describes the copy after the answer.
+
+    Only the simulation knows two further indexes. The server had applied `overdue_index` well
+    before it answered, and has to remember all changes from `floor_index` on.
     """
 
     name: str
@@ -264,13 +266,16 @@ class VariableCall(Record, frozen=True, kw_only=True, tag="variable"):
 
 
 class Replacement(Record, frozen=True, kw_only=True, tag="replacement"):
-    """A member that came back empty and got its vote, unless `failure` says why not."""
+    """The replacement of a member by an empty server, which must then become a voter.
+
+    `failure` says what went wrong, and is "" after a success.
+    """
 
     server: str
     at_ns: int
     failure: str = ""
     waited: Span | None = None
-    """When the lab waited for the step that failed."""
+    """The period in which the lab waited for the step that failed."""
 
 
 class Fault(Record, frozen=True, kw_only=True, tag="fault"):
@@ -291,23 +296,24 @@ class Fault(Record, frozen=True, kw_only=True, tag="fault"):
 
 
 class Coverage(Record, frozen=True, kw_only=True, tag="coverage"):
-    """How many steps and listed operations were played; `skipped` names the others.
+    """How many of a scenario's steps and operations were played; `skipped` names the others.
 
-    `has_clients` speaks for agents and operators too, whose requests are in no record.
+    For `has_clients`, agents and operators count as clients too, although the history does not
+    record their requests.
     """
 
     played_count: int = 0
     skipped: tuple[str, ...] = ()
     has_clients: bool = False
     unmodelled: dict[str, str] = {}
-    """By node, the entry that the model of nodes cannot follow (`checkers.unmodelled`)."""
+    """By node, the first log entry that the node model cannot follow (`checkers.unmodelled`)."""
 
 
 class ServerState(Record, frozen=True, kw_only=True, tag="server"):
     """A server's status at one moment; `role` is `down` if it did not answer.
 
-    `digest` is that of its state at `digest_index`, "" if it has none. `life` counts
-    its data directories: after a wipe a server has forgotten everything.
+    `digest` is a hash of the server's state at `digest_index`, "" if it has none. `life` counts the
+    data directories that the server has had: after a wipe it has forgotten everything.
     """
 
     server: str
@@ -325,7 +331,7 @@ class ServerState(Record, frozen=True, kw_only=True, tag="server"):
 
 
 class Reported(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """What a source says of one condition; without `healthy` the condition is cleared."""
+    """A source's report of one node condition; without `healthy` it clears the condition."""
 
     name: str
     healthy: bool | None = None
@@ -339,9 +345,9 @@ class Change(
 ):
     """What an entry does to one node.
 
-    The end of a drain counts only if the node was last modified at `modify_index`. A missed
-    heartbeat with a `modify_index` counts only if the node was not modified later. The further
-    fields are for conditions; `at_ns` is the entry's own time, not the lab's.
+    The end of a drain takes effect only if the node was last modified at `modify_index`. A missed
+    heartbeat with a `modify_index` takes effect only if the node was not modified later. The
+    remaining fields are for conditions; `at_ns` is the entry's own timestamp, not the lab's time.
     """
 
     verb: Verb
@@ -350,7 +356,7 @@ class Change(
     reports: tuple[Reported, ...] = ()
     at_ns: int = 0
     spares_others: bool = False
-    """Whether a report is dropped if its condition is another source's."""
+    """Whether a report is dropped if its condition belongs to another source."""
 
 
 class Entry(Record, frozen=True, kw_only=True, tag="entry"):
@@ -462,7 +468,7 @@ def node_state(
 
 
 def node_mark(node: str, state: str, modify_index: int) -> int:
-    """Return a node's term in the checksum of the list, 0 if it is absent."""
+    """Return what a node adds to the checksum of the node list; an absent node adds 0."""
     if state == ABSENT:
         return 0
     text = f"{node} {state} {modify_index}".encode()
@@ -473,7 +479,8 @@ def node_mark(node: str, state: str, modify_index: int) -> int:
 def list_state(marks: int) -> str:
     """Return a list's state as a short string, such as `2 nodes 5f…`.
 
-    `marks` is the sum of its nodes' marks, so a change of one node needs no rescan.
+    `marks` is the sum of `node_mark` over the list's nodes, so a change of one node needs no
+    rescan.
     """
     count = marks & ((1 << _COUNT_BITS) - 1)
     hashed = (marks >> _COUNT_BITS) & ((1 << 8 * _MARK_BYTES) - 1)
@@ -516,7 +523,7 @@ def write_history(path: Path, records: Iterable[AnyRecord]) -> None:
 def read_records(path: Path) -> Iterator[AnyRecord]:
     """Yield the records of a file; a last line that was cut short is left out.
 
-    Raises `HistoryError` for a line that is no record.
+    Raises `HistoryError` for a line that is not a valid record.
     """
     with path.open("rb") as lines:
         for number, line in enumerate(lines, 1):

@@ -45,18 +45,18 @@ LATENCY_NS: Final = 2_000_000
 
 
 class Drawn(NamedTuple):
-    """The shape of a history; each node has `clients_per_node` clients of its own."""
+    """The parameters of a synthetic history; each node has `clients_per_node` clients."""
 
     operation_count: int
     node_count: int = 10
     clients_per_node: int = 3
     unknown_share: float = 0.05
     drain_end_share: float = 0.0
-    """How often a drain ends by itself, after a write."""
+    """The probability that a node's drain ends by itself after a write to that node."""
 
 
 def draw_history(seed: int, drawn: Drawn) -> History:
-    """Return a history in which every promise is kept; the same one for the same seed."""
+    """Return a history without any violation; the same seed gives the same history."""
     rng = random.Random(seed)  # noqa: S311  no secret
     run = Run(engine="imagined", seed=seed, servers=("server1",))
     history = History(run=run, entries=[Entry(index=1, term=1)])

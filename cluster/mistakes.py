@@ -1,6 +1,7 @@
-"""Finds the listed operations that cannot be played as written.
+"""Finds the operations of a scenario that cannot be played as they are written.
 
-They are skipped and named. If they were played, the checkers would blame the servers for them.
+The lab skips such operations, and names them in the verdict. If they were played, the checkers
+would blame the servers for the scenario's mistakes.
 """
 
 from collections.abc import Iterator
@@ -18,8 +19,9 @@ WRITE_VERBS: Final = (
 
 
 def mistakes_in(scenario: Scenario) -> Iterator[tuple[ops.Operation, str]]:
-    """Yield each such operation, with what is wrong."""
-    # The judges of machines cannot follow work on an enlisted node, where `run_job` puts some.
+    """Yield each operation that cannot be played, with a description of its mistake."""
+    # The checkers of real agents cannot follow work on a node that `enlist` has added, and
+    # `run_job` puts work on such nodes.
     has_run_job = any(isinstance(one, ops.RunJob) for one in scenario.operations)
     needs_machines = scenario.has_aims or (scenario.has_hosts and has_run_job)
     machines: set[str] = set()

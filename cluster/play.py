@@ -1,9 +1,9 @@
 """Plays the steps of a scenario on a stage, simulated or real.
 
-Faults start at their times, and may overlap. On real servers an `is_lonely` fault waits
-until other faults have ended and the cluster is healthy, and delays all later steps.
-A drawn storm ends on time all the same, unless too few kinds of fault have taken effect.
-Any other scenario ends that much later, and each of its steps is played or named as skipped.
+Faults start at their times, and may overlap. On real servers an `is_lonely` fault waits until other
+faults have ended and the cluster is healthy, and delays all later steps. A drawn storm, which is
+generated from a seed, still ends on time, unless too few kinds of fault have taken effect. Any
+other scenario is extended by the delay, and each of its steps is played or reported as skipped.
 """
 
 import asyncio
@@ -39,8 +39,9 @@ AGAIN_MS: Final = 3000
 UNTIL_S: Final = 30.0
 """How long a fault waits for its condition if it has no `for_ms`."""
 OVERTIME_SHARE: Final = 0.5
-"""How much longer a drawn storm may begin delayed faults, to reach the kinds that it needs.
-Even on an idle machine, one lonely fault can take half of a one-minute storm."""
+"""The share of its duration for which a drawn storm may go on starting delayed faults, if too few
+kinds of fault have taken effect. Even on an idle machine, one `is_lonely` fault can take half of a
+one-minute storm."""
 TARGET_S: Final = 10.0
 TOO_FEW: Final = "there are too few servers for it"
 NOT_WHOLE: Final = "the cluster is not whole"
@@ -76,7 +77,7 @@ class Player:
         self._late_s = 0.0
         self._listed: list[Step | Operation] = [*scenario.steps, *scenario.operations]
         self._end_ms = max([scenario.duration_ms, *(one.at_ms for one in self._listed)])
-        # By identity: a file may have two equal steps, of which only one is played.
+        # Steps are keyed by identity: a file may have two equal steps, of which only one is played.
         self._unplayed = {id(one): NOT_REACHED for one in self._listed}
         self._listed_ids = frozenset(self._unplayed)
         self._machines = {
@@ -135,7 +136,8 @@ class Player:
         if not self._is_drawn:
             end_s += self._late_s
         elif loop.time() > began_s + end_s:
-            # The last fault of the overtime would otherwise end as it begins.
+            # The storm has run over its time. Without this wait, its last fault would end as soon
+            # as it begins.
             await self._timed_faults_ended()
         await is_set(self._over, began_s + end_s - loop.time())
         self._over.set()
@@ -170,14 +172,17 @@ class Player:
             self._note_unplayed(step, NO_JOB)
 
     def _note_unplayed(self, step: Step | Operation, reason: str) -> None:
-        # An aim was not played if its change was not.
+        # If the step is the change that an `Aim` makes, report the aim itself as skipped.
         step = next((aim for aim, change in self._strikes if change is step), step)
-        # Workloads and repeats make up further steps, which nobody has asked for.
+        # Report only what the scenario lists, not the steps that workloads and repeats generate.
         if id(step) in self._listed_ids:
             self._unplayed[id(step)] = reason
 
     def coverage(self) -> Coverage:
-        """Return how much was played. A drawn storm asks for no step in particular."""
+        """Return how much of the scenario was played, and what was skipped.
+
+        A storm that was drawn from a seed needs no particular step, so none is listed as skipped.
+        """
         scenario, unplayed = self._scenario, self._unplayed
         skipped = [
             f"{_name_of(one)} at {one.at_ms} ms: {unplayed[id(one)]}"
@@ -203,10 +208,10 @@ class Player:
         )
 
     def as_played(self) -> Scenario:
-        """Return a drawn storm with only the steps that it reached, to be played again."""
+        """Return the generated scenario with only the steps that were played, for a replay."""
         scenario = self._scenario
         steps = [one for one in scenario.steps if id(one) not in self._unplayed]
-        # When the file is played, the delays are added to its duration.
+        # Subtract the delays, because a replay of the file adds its own delays to the duration.
         ends_ms = [0, scenario.duration_ms - round(self._late_s * 1000)]
         ends_ms += [one.at_ms + one.for_ms for one in steps]
         return replace(scenario, steps=tuple(steps), duration_ms=max(ends_ms))
@@ -236,7 +241,7 @@ class Player:
         await _ended([task for one, task in self._faults if not _is_open(one)])
 
     async def perform_alone(self, step: Step) -> None:
-        """Inject a fault into a whole cluster, once all others have ended."""
+        """Inject a fault once the other timed faults have ended and the cluster is healthy."""
         stage = self._stage
         await self._timed_faults_ended()
         if not await stage.allow(stage.is_whole):
@@ -284,7 +289,8 @@ class Player:
         if act.evidence():
             self._shown_kinds.add(step.fault)
         elif kind.number and not self._is_drawn:
-            # `start` and `heal` have no number. A drawn storm's file keeps each injected fault.
+            # The remedies `start` and `heal` have no number, and need no effect. A drawn storm is
+            # exempt, so that its saved scenario keeps every fault that was injected.
             is_late = step.at_ms >= self._end_ms and not kind.is_brief
             self._note_unplayed(step, NO_TIME if is_late else NO_EFFECT)
 

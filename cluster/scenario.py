@@ -1,4 +1,6 @@
-"""Scenarios: the faults and operations of one run, as TOML, for both engines.
+"""Reads and writes scenarios: TOML files with the faults and operations of one run.
+
+The same format serves for simulated and for real servers:
 
     name = "a leader dies while a snapshot is due"
     seed = 7
@@ -47,7 +49,7 @@ class ScenarioError(Exception):
 
 
 class Step(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One fault, in virtual or real milliseconds from the start.
+    """One fault of a scenario; it begins `at_ms` simulated or real milliseconds after the start.
 
     `target` is a server's name or one of `stage.TARGETS`. A lasting fault ends after
     `for_ms`, or as soon as `until` is true; without either, when the scenario ends.
@@ -69,7 +71,7 @@ class Step(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 class Environment(
     msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 ):
-    """The simulation's network, disks and clocks without faults.
+    """How the simulated network, disks and clocks behave while there is no fault.
 
     Delays and offsets are drawn up to these maxima. In a scenario file this is the
     table `surroundings`.
@@ -81,15 +83,16 @@ class Environment(
     chunk_bytes: Annotated[int, Meta(ge=1, le=1 << 20)] = 256 << 10
     """The size of the chunks in which a snapshot is sent."""
     writes_max: Annotated[int, Meta(ge=1, le=WRITES_MAX)] = WRITES_MAX
-    """How many writes to a table a server remembers."""
+    """How many recent writes to a table a server remembers, to answer what has changed."""
     state_version: Annotated[int, Meta(ge=0, le=LATEST_VERSION)] = LATEST_VERSION
-    """The version that the first leader raises the state to; with jobs, the latest."""
+    """The state version that the first leader upgrades to. A scenario with jobs always gets the
+    latest version."""
     inventory_tools: Annotated[int, Meta(ge=0, le=16)] = 0
     """How many tools keep an inventory of external nodes; only for a scenario with jobs."""
 
 
 class Exhibit(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A scenario's entry in the museum: a publicly known bug, and how it shows here.
+    """A publicly known bug that a scenario re-creates, as `scripts/lab museum` describes it.
 
     `flaw` names the patch that re-creates the bug; `violated` is the promise it breaks.
     """
@@ -104,11 +107,11 @@ class Exhibit(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A cluster, and the faults and operations that are played on it.
 
-    `settings` are those of `nodestate.config.settings`, the same for every server; they
-    may be below the limits that an operator has. With `has_jobs`, nodes have agents and
-    jobs to run. A storm in which fewer than `fault_kinds_min` kinds of fault took
-    effect, or fewer than `replacements_min` members were replaced, is inconclusive.
-    `parts` are what else the servers have to do, drawn from the seed.
+    `settings` are those of `nodestate.config.settings`, the same for every server; they may be
+    lower than an operator is allowed to set them. With `has_jobs`, nodes have agents and jobs to
+    run. A storm in which fewer than `fault_kinds_min` kinds of fault took effect, or fewer than
+    `replacements_min` members were replaced, is inconclusive. `parts` are further workloads, which
+    are drawn from the seed.
     """
 
     name: str
@@ -144,7 +147,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 def read_scenario(path: Path) -> Scenario:
-    """Read a file; raises `ScenarioError` with its name, or `OSError`."""
+    """Read a scenario's file; raises `OSError`, or a `ScenarioError` that names the file."""
     content = path.read_bytes()
     # Editors and shells on Windows begin a file with a byte order mark.
     is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
@@ -168,7 +171,8 @@ def decode_scenario(text: str) -> Scenario:
     try:
         scenario = msgspec.convert(content, Scenario)
     except msgspec.ValidationError as error:
-        # The key comes first; msgspec says "Expected … - at `$.steps[2].at_ms`".
+        # Our message begins with the key, whereas msgspec says "Expected … - at
+        # `$.steps[2].at_ms`".
         what, _, where = str(error).partition(" - at `$")
         key = where.rstrip("`").removeprefix(".")
         raise ScenarioError(f"{key}: {what}" if key else what) from error
@@ -234,7 +238,7 @@ def _unknown(name: str, known: Mapping[str, Any] | Sequence[str]) -> str:
 
 
 def encode_scenario(scenario: Scenario) -> str:
-    """Return a scenario as TOML that reads back as the same; defaults are left out."""
+    """Return a scenario as TOML that decodes to an equal scenario; defaults are left out."""
     content = _plain(scenario)
     exhibit = content.pop("exhibit", None)
     lines = [f"{key} = {_value(value)}" for key, value in content.items()]
@@ -245,7 +249,7 @@ def encode_scenario(scenario: Scenario) -> str:
 
 
 def _plain(value: Any) -> Any:
-    """Return structs as tables without their defaults, a step's parameters among its keys."""
+    """Convert structs to dicts without default values; a step's parameters become its own keys."""
     if isinstance(value, tuple):
         return [_plain(one) for one in value]
     if not isinstance(value, msgspec.Struct):

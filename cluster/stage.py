@@ -22,7 +22,7 @@ from nodestate.testing.simulated.network import Hindrance
 LEADER: Final = "leader"
 FOLLOWER: Final = "follower"
 TARGETS: Final = (LEADER, FOLLOWER, "all", "minority", "majority")
-"""The targets that a step may give in place of a name; `minority` has the leader."""
+"""The targets that a step may give in place of a name; `minority` includes the leader."""
 LOOK_S: Final = 0.02
 WHOLE_S: Final = 40.0
 """How long real servers may take to elect a leader and catch up."""
@@ -34,7 +34,8 @@ Count = Callable[[], int]
 """Returns how often a fault has had an effect so far."""
 Errand = Literal["add", "remove", "transfer", "save_snapshot"]
 Harm = Callable[[Mapping[str, bytes]], tuple[str, bytes | None] | None]
-"""Chooses one of a server's files; returns its name and new content (`None`: removed)."""
+"""Chooses one of a server's files to damage, and returns its name and its new content. A content of
+`None` removes the file."""
 
 
 def names_of(server_count: int) -> list[str]:
@@ -64,10 +65,10 @@ class Members(NamedTuple):
 
 
 class Stage(ABC):
-    """The servers of one run, their clients, and the history.
+    """The interface through which faults act on one run's servers, clients and history.
 
-    A fault holds `destroying` while it destroys keys, or the disks of more than a fixed
-    minority: no product survives two such faults at once.
+    A fault holds the lock `destroying` while it destroys root keys, or the disks of more than a
+    fixed minority: no product survives two such faults at once.
     """
 
     engine: Engine
@@ -77,9 +78,9 @@ class Stage(ABC):
     variables: VariableClients
     destroying: asyncio.Lock
     on_skip: Callable[[Operation, str], None] = staticmethod(lambda *_: None)
-    """Is told of an operation that could not be played, and why."""
+    """Called with an operation that could not be played, and the reason."""
     on_strike: Callable[[Operation, Operation], None] = staticmethod(lambda *_: None)
-    """Is told of an aim, and of the operation that makes its change."""
+    """Called with an `Aim` when it acts, and with the operation that makes the aim's change."""
 
     @abstractmethod
     def now(self) -> int:
@@ -87,13 +88,13 @@ class Stage(ABC):
 
     @abstractmethod
     def note(self, record: AnyRecord) -> None:
-        """Add to the history."""
+        """Add a record to the history."""
 
     def remark(self, promise: str, text: str) -> None:
         self.note(Remark(at_ns=self.now(), promise=promise, text=text))
 
     def begin(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Start a task of the lab; its failure becomes a remark in the history."""
+        """Start a task of the lab; if it fails, the exception is recorded in the history."""
 
         def check(task: asyncio.Task[None]) -> None:
             if not task.cancelled() and task.exception() is not None:
@@ -124,7 +125,7 @@ class Stage(ABC):
 
     @abstractmethod
     async def waiter_count(self, name: str) -> int:
-        """Return how many blocking reads a server has parked."""
+        """Return how many blocking reads are waiting on a server."""
 
     def find(self, target: str) -> list[str]:
         """Return the servers that a name or one of `TARGETS` stands for right now."""
@@ -170,8 +171,8 @@ class Stage(ABC):
     ) -> bool:
         """Wait for a condition on real servers, and return whether it holds.
 
-        A real fault is too costly to waste, so it waits for its moment. In the
-        simulation this checks once and never waits.
+        A fault on real servers takes too much time to waste, so it waits until it can have an
+        effect. In the simulation this checks once and never waits.
         """
         is_real = self.engine is Engine.REAL
         return await self.wait_until(condition, within_s if is_real else 0)
@@ -188,13 +189,16 @@ class Stage(ABC):
 
     @abstractmethod
     async def stop(self, name: str) -> bool:
-        """Stop a server as an operator does; return whether it stopped that way."""
+        """Stop a server as an operator does; return whether it shut down that way."""
 
     @abstractmethod
     def kill(
         self, name: str, *, has_power_loss: bool = False, callbacks: int = 0
     ) -> str:
-        """Kill a server, a simulated one after `callbacks`; describe the effect."""
+        """Kill a server, and return a description of the effect.
+
+        A simulated server is killed only after the event loop has run `callbacks` more callbacks.
+        """
 
     @abstractmethod
     def killing_as_leader(
@@ -227,7 +231,7 @@ class Stage(ABC):
 
     @abstractmethod
     def heal_links(self) -> None:
-        """End every hindrance."""
+        """End every fault of the links between the servers."""
 
     @abstractmethod
     def reset(self, one: str, other: str) -> int:
@@ -235,7 +239,7 @@ class Stage(ABC):
 
     @abstractmethod
     async def linger(self, sender: str, receiver: str, lag_s: float) -> int:
-        """Reset only the sender's ends; bytes in flight still arrive, late."""
+        """Reset connections only at the sender's end; bytes in flight still arrive, but late."""
 
     @abstractmethod
     def cutting_snapshot(self, name: str, pieces: int) -> AbstractContextManager[Count]:
@@ -252,9 +256,10 @@ class Stage(ABC):
 
     @abstractmethod
     async def wipe(self, name: str, *, joins: bool = False) -> bool:
-        """Stop a server and empty its directory, unless it has the only log.
+        """Stop a server and empty its data directory; return whether that was done.
 
-        With `joins` it has the settings of a server that waits to be added, from now on.
+        The simulation spares a server that has the only log. With `joins`, the server is from now
+        on configured to wait until it is added to the cluster.
         """
 
     @abstractmethod
@@ -263,7 +268,7 @@ class Stage(ABC):
 
     @abstractmethod
     def put_keyring(self, name: str, content: bytes | None) -> None:
-        """Replace that file, or remove it, whether the server runs or not."""
+        """Replace a server's file of root keys, or remove it, whether the server runs or not."""
 
     @abstractmethod
     def flip_in_snapshot(self, name: str, bit: int) -> bool:

@@ -1,4 +1,4 @@
-"""`scripts/run`: `scripts/lab up` under its own name."""
+"""The entry point of `scripts/run`, which is `scripts/lab up` under another name."""
 
 import argparse
 

@@ -1,4 +1,4 @@
-"""The released name of `cluster.checkers.log`."""
+"""Keeps the released import path of `check_by_log`, which is in `cluster.checkers.log`."""
 
 from cluster.checkers.log import check_by_log
 
