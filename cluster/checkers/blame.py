@@ -1,7 +1,8 @@
 """Checks that the servers blame a node for failing starts only if a start has failed there.
 
-The leader takes any early end of a task for a failed start, with some exceptions. This check goes
-the other way, so that it finds a missing exception: the agent must have said that a start failed.
+The leader counts any early end of a task as a failed start, with some exceptions. This check works
+the other way round, so that it finds an exception that the leader lacks: a node may get the
+condition `failing-starts` only if its agent has reported a failed start.
 """
 
 from collections.abc import Mapping
@@ -28,11 +29,15 @@ START_FAILURES: Final = frozenset(
 )
 """The types of the task events with which agents report a failed start."""
 TEMPLATE_FAILURE: Final = "Template failed:"
-"""How the message begins if a template fails a start; that event has no type of its own."""
+"""The start of the event's message if a template makes a start fail. That event has no type of its
+own."""
 
 
 def check_blame(bodies: Mapping[int, Body]) -> list[Verdict]:
-    """Judge a whole log; there is no verdict if no agent has reported and nobody is blamed."""
+    """Check that each node with `failing-starts` in a log has reported a failed start before.
+
+    There is no verdict if no agent has reported any allocation and no node has the condition.
+    """
     failed_on: set[NodeKey] = set()
     found = []
     report_count = 0
@@ -54,7 +59,10 @@ def check_blame(bodies: Mapping[int, Body]) -> list[Verdict]:
 
 
 def wrongly_blamed(bodies: Mapping[int, Body]) -> list[Violation]:
-    """Return the first violation in a simulated log, whose history has no commands."""
+    """Return the first violation that `check_blame` finds in a simulation's log.
+
+    A simulation needs this function because its history does not have the log's commands.
+    """
     return [Violation(BLAMELESS, x.first.what) for x in check_blame(bodies) if x.first]
 
 

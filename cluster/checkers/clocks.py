@@ -22,8 +22,8 @@ def untimely(
 ) -> Iterator[str]:
     """Yield the commands that were stamped outside the run's true time, `true_ns`.
 
-    `wrong` are the servers whose clock was wrong at any time. Nothing is promised for several
-    of them, or without two others.
+    `wrong` are the servers whose clock was wrong at any time. The check applies only if exactly one
+    clock was wrong, in a cluster of at least three servers.
     """
     if len(wrong) != 1 or server_count < 3:
         return

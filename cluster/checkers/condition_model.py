@@ -1,7 +1,7 @@
-"""A model of one node's conditions, which says whether an entry about them modifies the node.
+"""A model of one node's conditions, which tells whether a log entry really changes them.
 
-The lab's clients send no alerts, use no ACLs and stay below the limit of conditions, so the
-model has none of these.
+The lab's clients send no alerts, use no ACLs and stay below the limit of conditions, so the model
+leaves out alerts, ACLs and that limit.
 """
 
 from typing import Final, NamedTuple
@@ -26,9 +26,10 @@ class Conditions:
         self._known: dict[str, _Condition] = {}
 
     def take(self, change: Change) -> bool:
-        """Apply a suspicion, reports or an expiry, and say whether any condition changed."""
+        """Apply a `SUSPECT`, `REPORT` or `EXPIRE` change, and say whether any condition changed."""
         if change.verb is Verb.SUSPECT and not change.reports:
-            return True  # a history of release 0.8.0 does not have the verdict
+            # A history of release 0.8.0 does not say whether the node was suspected or heard again.
+            return True
         before = dict(self._known)
         if change.verb is Verb.EXPIRE:
             self._expire(change.at_ns)
@@ -57,7 +58,8 @@ class Conditions:
             is_of_another = known.report.source != report.source
             if known.report == SUSPECTED or (is_of_another and change.spares_others):
                 return
-            # A repeat moves the end only if that is near, or was set by a clock that was ahead.
+            # A repeated report moves the condition's expiry only if the expiry is less than one TTL
+            # away, or was set by a clock that was ahead.
             lasts = change.at_ns + report.ttl <= known.until_ns <= until_ns + report.ttl
             if known.report == report and lasts:
                 return

@@ -1,4 +1,7 @@
-"""Checks which allocations have which devices; it shares no counting with the scheduler."""
+"""Checks that no device is given out twice, and that allocations get the devices they ask for.
+
+The checks share no counting code with the scheduler.
+"""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -21,7 +24,7 @@ DEVICES_ASKED: Final = "work gets as many healthy devices as it asks for"
 def check_devices(
     state: State, events: Sequence[Event], counts: Counter[str]
 ) -> Iterator[tuple[str, str]]:
-    """Yield the promises that are broken on the nodes whose work an entry has changed."""
+    """Yield the violations on the nodes whose allocations a log entry has changed."""
     keys = {
         one.allocation.node_key for one in events if isinstance(one, AllocationChanged)
     }
@@ -53,7 +56,7 @@ def _ids_of(allocation: Allocation) -> list[str]:
 
 
 def _waits(one: Allocation, other: Allocation) -> bool:
-    """Say whether its agent starts `one` only after `other`, which is to stop, has ended."""
+    """Say whether `one` replaces the stopping `other`, and so starts only after `other` ends."""
     return one.previous_allocation == other.id and other.is_server_terminal
 
 

@@ -47,7 +47,8 @@ def check_history(history: History, *, steps_max: int = STEPS_MAX) -> list[Verdi
     answers: list[Operation | Watch] = [*history.operations, *history.watches]
     shown = [one for one in answers if one.digest]
     if shown and history.entries:
-        # Only where we have the log: a foreign server may move its indexes differently.
+        # Compare bodies only if we have the log: a foreign server may advance its indexes
+        # differently.
         verdicts.append(check_bodies(shown))
     verdicts.append(check_by_search(modelled, steps_max=steps_max))
     if history.watches:
@@ -70,8 +71,9 @@ def check_history(history: History, *, steps_max: int = STEPS_MAX) -> list[Verdi
 def _under_load(verdict: Verdict, run: Run, load: Load) -> Verdict:
     """Make a verdict on jobs inconclusive if the work was only late, on a busy machine.
 
-    These verdicts come from the log, which does not have the lab's times. What is left at the
-    end of the log is listed last: so if the first violation is of that kind, all are.
+    Verdicts on jobs come from the log, which lacks the lab's times, so the period of the wait is
+    taken from `run`. Only the first violation needs a look. Violations about work that is left at
+    the end of the log are listed last, so if the first violation is of that kind, all are.
     """
     if verdict.first is None:
         return verdict
@@ -88,7 +90,10 @@ def _under_load(verdict: Verdict, run: Run, load: Load) -> Verdict:
 
 
 def _repeat_remarks(remarks: list[Remark], load: Load) -> list[Verdict]:
-    """Turn the lab's remarks into verdicts; a failure of the lab is inconclusive."""
+    """Return verdicts for the violations that the lab saw directly during the run.
+
+    A failure of the lab itself is inconclusive.
+    """
     found: dict[str, list[Wrong]] = {}
     for remark in remarks:
         wrong = Wrong(what=remark.text, at_ns=remark.at_ns, waited=remark.waited)

@@ -1,8 +1,8 @@
-"""Judges fences: with `stop_on_client_after`, an agent that is cut off stops its tasks in time.
+"""Checks that an agent that is cut off stops its tasks in time, as `stop_on_client_after` asks.
 
-Only a running agent stops tasks, so the judge first has to see an agent run as the time is up.
-Later restarts of that agent must not put the stop off. `instances` judges the servers' part, which
-is to let the replacement wait.
+Such a stop is called a fence. Only a running agent can stop tasks, so the check applies once an
+agent was seen running after the time limit. Later restarts of that agent must not delay the stop.
+`instances` checks the servers' part, which is to make the replacement wait.
 """
 
 from typing import Final
@@ -19,19 +19,20 @@ FENCED: Final = (
 )
 
 CONTACT_S_MAX: Final = 3.0
-"""How long a new agent may try the servers before it begins a fenced stop."""
+"""How long a new agent may try to reach the servers before it stops the overdue tasks."""
 _HINDRANCES: Final = {one.__name__ for one in (ops.BreakDisk, ops.DamageFile, ops.Hang)}
 """The faults that may hold up a stop, or erase its record."""
 
 
 class FenceJudge:
-    """The promise about `stop_on_client_after`."""
+    """Checks that a task with `stop_on_client_after` has ended before its replacement starts."""
 
     def __init__(self, judge: Judge, fleet: Fleet) -> None:
         self._judge = judge
         self._fleet = fleet
         self._begun_s: dict[SimulatedRun, float] = {}
-        """By when an agent must have begun and saved the fenced stop of each run."""
+        """For each overdue task process, the time by which an agent must have begun to stop it, and
+        have saved that fact."""
 
     def add(self, node: Presence) -> None:
         node.host.on_start.append(self._on_start)
@@ -45,7 +46,7 @@ class FenceJudge:
                     self._begun_s.setdefault(run, self._fleet.now_s())
 
     def _is_overdue(self, node: Presence, run: SimulatedRun) -> bool:
-        """Say whether the run's `stop_on_client_after` is over. Poststop tasks may go on."""
+        """Say whether a process is past its `stop_on_client_after`; poststop tasks are exempt."""
         state = self._fleet.state
         allocation = state.allocations.get(run.allocation_id)
         job = state.job_of(allocation) if allocation else None
@@ -71,7 +72,8 @@ class FenceJudge:
         host = node.host
         for run in filter(self._begun_s.__contains__, host.runs(old.id)):
             stopping_s = self._fleet.now_s() - self._begun_s[run]
-            # The registry is waited for once. A new agent may begin the rest of the stop anew.
+            # A stop waits for the service registry only once. But a restarted agent may begin the
+            # rest of the stop anew.
             usable_s = min(
                 stopping_s - REGISTRY_S_MAX, host.serving_for_s() - SAVE_S_MAX
             )

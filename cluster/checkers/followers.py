@@ -1,7 +1,9 @@
-"""Checks the copies of lists that followers and filtered watchers keep.
+"""Checks the copies of node and allocation lists that clients keep up to date.
 
-The replayed log gives each list at each index, without the servers' filters or their
-memory of changes. Only the simulation knows enough to judge when an answer came.
+A follower is a client that asks only for the changes, with `since`. A watcher repeats a blocking
+read with a filter. The expected list at each index comes from replaying the log, without the
+servers' code for filters or their record of changes. Only the simulation knows enough to check
+whether an answer came at the right time.
 """
 
 from bisect import bisect_right
@@ -83,11 +85,14 @@ _ENTRIES: Final[Mapping[str, Callable[[State], list[bytes]]]] = {
         if one.client_status == RUNNING
     ],
 }
-"""What each of `workload.followers.LISTS` has in a state."""
+"""For each list in `workload.followers.LISTS`, a function that returns its entries in a state."""
 
 
 class FollowerJudge:
-    """Is shown each entry of a replay, and then judges the answers."""
+    """Compares the lists that clients were sent with the lists that the replayed log gives.
+
+    Call `observe` for each entry of the log, and then `find`.
+    """
 
     def __init__(self, listings: Sequence[Listing]) -> None:
         self.counts: Counter[str] = Counter()
@@ -103,7 +108,7 @@ class FollowerJudge:
                 versions.append((index, seen))
 
     def _version(self, name: str, index: int) -> tuple[int, str]:
-        """Return a list as it was at an index, and since when."""
+        """Return since which index a list was unchanged at `index`, and the list's description."""
         versions = self._versions[name]
         return versions[bisect_right(versions, index, key=itemgetter(0)) - 1]
 
@@ -136,7 +141,7 @@ class FollowerJudge:
         )
         is_changed = since > one.asked_index
         is_early = one.returned_ns - one.called_ns < one.wait_ms * 1_000_000
-        # Of allocations, a server remembers the changes only from the first question on.
+        # A server records the changes of allocations only once a client has first asked for them.
         is_known = one.asked_index >= one.floor_index and one.name not in OF_ALLOCATIONS
         if is_known and not is_restored:
             if one.has_since and not one.is_partial:
@@ -164,7 +169,11 @@ class FollowerJudge:
 
 
 def verdict_on(promise: str, found: Sequence[Wrong], counts: Counter[str]) -> Verdict:
-    """Judge a promise; whole lists alone would keep any cache right, and prove nothing."""
+    """Return the verdict on one promise about the clients' copies of lists.
+
+    `CACHED` is inconclusive if too few answers were partial, or none removed a node: whole lists
+    would keep any copy right, and so prove nothing.
+    """
     counted, unit = COUNTED[promise]
     if promise == CACHED and not found:
         for part, whole in (PARTIAL, CURSORS), (MOVED_PARTIAL, MOVED):
@@ -177,7 +186,7 @@ def verdict_on(promise: str, found: Sequence[Wrong], counts: Counter[str]) -> Ve
 
 
 def check_followers(history: History) -> list[Verdict]:
-    """Judge what the followers and filtered watchers of real servers were shown."""
+    """Check the lists that real servers sent to clients with `since` or with a filter."""
     if gap := find_gap(history.entries):
         return [inconclusive(promise, gap) for promise in (CACHED, FILTERED)]
     followers = FollowerJudge(history.listings)

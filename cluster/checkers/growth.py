@@ -33,7 +33,7 @@ class Sample(msgspec.Struct, frozen=True):
     memory_mib: float
     disk_mib: float
     is_calm: bool = False
-    """Taken in the final period without faults."""
+    """Whether the sample was taken in the final period, which has no faults."""
 
 
 class Trend(msgspec.Struct, frozen=True):
@@ -73,7 +73,7 @@ def disk_mib(directory: Path) -> float:
 
 
 def find_trends(samples: Sequence[Sample]) -> Iterator[Trend]:
-    """Yield memory and disk trends, for the whole run and for the calm at its end.
+    """Yield memory and disk trends, for the whole run and for its final period.
 
     Servers that are killed repeatedly never live long enough to show a leak, so the
     final period without faults gets trends of its own.

@@ -1,7 +1,9 @@
-"""Checks of drains that start first. They share no rule with the drainer or the scheduler.
+"""Checks start-first drains, which stop an allocation only once its replacement is healthy.
 
-Who has asked is worked out from the job and the drain. The servers' own mark is believed only
-in a restored snapshot.
+Here the old allocation is called the original, and the replacement that runs beside it the copy.
+The checks share no code with the drainer or the scheduler. Whether an allocation has to start first
+is worked out from its job and the drain. The servers' own `start_first` mark is trusted only in a
+restored snapshot.
 """
 
 from collections import Counter
@@ -26,9 +28,10 @@ Findings = Iterator[tuple[str, str]]
 
 
 class HandoverJudge:
-    """Follows the allocations that a drain has to move by starting first.
+    """Checks, entry by entry, the allocations whose replacements a drain has to start first.
 
-    `originals` has, by the id of each copy ever placed, the id of the allocation beside it.
+    `originals` maps the id of each such replacement (a copy) ever placed to the id of the
+    allocation that it replaces.
     """
 
     def __init__(self, counts: Counter[str]) -> None:
@@ -100,7 +103,7 @@ class HandoverJudge:
     def _judge_placement(self, after: State, placed: Allocation) -> Findings:
         for old in _namesakes(after, placed):
             if not old.is_migrating or old.next_allocation != placed.id:
-                continue  # a matter of "work is placed once"
+                continue  # the promise "work is placed once" in `jobs` covers this
             if old.id in self._moving_ids and _is_allowed(after, old, is_asked=True):
                 self.originals[placed.id] = old.id
                 self._counts[COPIED] += 1
@@ -108,10 +111,13 @@ class HandoverJudge:
                 yield NO_COPY, f"{old.name} gets a copy, and runs on {old.node_name}"
 
     def _judge_stop(self, before: State, after: State, one: Allocation) -> Findings:
-        """Leave lost nodes and rolling updates out: those are not the drain's doing."""
+        """Check that a stop leaves a healthy allocation of an instance that is being moved.
+
+        Stops by a lost node or a rolling update are exempt, because the drain does not cause them.
+        """
         if one.client_status == LOST or one.desired_description == StopReason.UPDATING:
             return
-        # After the handover a copy is an instance like any other.
+        # Once its original has been stopped, a copy is an allocation like any other.
         waiting_ids = self._kept_ids & {x.id for x in _namesakes(before, one)}
         if (
             waiting_ids & {one.id, self.originals.get(one.id)}
@@ -136,7 +142,11 @@ def _group(job: Job | None, one: Allocation) -> TaskGroup | None:
 
 
 def _is_allowed(state: State, one: Allocation, *, is_asked: bool) -> bool:
-    """Judge both versions of the job; the lab's state is on sticky disks and in devices."""
+    """Say whether the allocation's job version and the latest version let it start first.
+
+    `is_asked` says that the drain asks for it, which is not enough for a group with state. In the
+    lab, a group has state if it has a sticky disk or devices.
+    """
     new, old = _group(state.job(one.job_key), one), _group(state.job_of(one), one)
     if new is None or old is None or "false" in _wishes(new) + _wishes(old):
         return False
@@ -184,7 +194,10 @@ def _may_wait(state: State, old: Allocation) -> bool:
 
 
 def _was_surplus(command: Command, before: State, one: Allocation) -> bool:
-    """Say whether a plan carries out a stop or scale-down that a later job version has undone."""
+    """Say whether a plan stops `one` as surplus, going by an outdated version of the job.
+
+    That version stopped the job or scaled it down, and a later version has undone that.
+    """
     if not isinstance(command, ApplyPlan):
         return False
     versions = before.versions_of(one.job_key)
@@ -202,7 +215,7 @@ def _has_surplus(state: State, one: Allocation, job: Job | None) -> bool:
 
 
 def _stays_double(state: State, old: Allocation) -> bool:
-    """Say whether a pair has lost its reason, and no evaluation is left to part it."""
+    """Say whether `old` runs beside a copy without a reason, and no evaluation will end that."""
     return (
         not (old.is_terminal or _may_wait(state, old))
         and len(_namesakes(state, old)) > 1

@@ -1,7 +1,8 @@
-"""Judges a real agent by its machine's processes and the servers' state.
+"""Checks nodestate's real agent by its simulated machine's processes and the servers' state.
 
-The agent is never asked. Its files are read only to demand more: what a synced record says
-at the agent's end must hold under the next agent.
+The agent itself is never asked. Its files are read only to make the checks stricter: what a synced
+allocation record says when an agent ends must still hold under the next agent. A run is one process
+of a task.
 """
 
 import math
@@ -45,7 +46,7 @@ LIMITED: Final = "work ends at its max_run_duration, not before, and for good"
 ORDERLY: Final = "a shutdown leaves no task running, and its drain no node closed"
 
 SAVE_S_MAX: Final = 1.0
-"""An agent with a sound disk has synced what it learnt this long ago."""
+"""How long an agent with a working disk may take to sync what it has learnt."""
 RETRY_S_MAX: Final = 1.5
 """How long an agent may take to save what its disk has refused before."""
 BACK_OFF_S_MAX: Final = 11.0
@@ -55,7 +56,7 @@ REGISTRY_S_MAX: Final = 5.0
 NOTICE_S_MAX: Final = 8.0
 """How long an agent that reaches the servers may take to begin a stop."""
 LIMIT_S_MAX: Final = 2.0
-"""How long an agent may take to begin the stop at a limit, with a slow disk too."""
+"""How long an agent may take to begin the stop at `max_run_duration`, even with a slow disk."""
 GRAIN_S: Final = 0.002
 
 Key = tuple[str, str]
@@ -63,16 +64,20 @@ Key = tuple[str, str]
 
 
 class HostJudge:
-    """The promises about one machine. Each exception to a promise is named at its check."""
+    """Checks that the agent on one simulated machine starts, stops and reports tasks correctly.
+
+    Each exception to a promise is named at its check.
+    """
 
     cut_off_s = -math.inf
     """When the servers were last out of reach."""
     shutdown_s = math.inf
-    """When the machine began to go down in order; infinite again under the next agent."""
+    """When the machine began an orderly shutdown; infinite again once the next agent starts."""
     _status: NodeStatus | None = None
     """The node's latest status in the trace."""
     _interrupted: frozenset[SimulatedRun] = frozenset()
-    """The runs that an agent was about to stop at its end; the next may go on with that."""
+    """The task processes that an agent was about to stop when it ended; the next agent may go on to
+    stop them."""
 
     def __init__(self, machine: SimulatedMachine, judge: Judge) -> None:
         self.machine = machine
@@ -86,7 +91,7 @@ class HostJudge:
         self._restore_index = 0
         self._allocations: dict[str, Allocation] = {}
         self._groups: dict[str, list[TaskGroup]] = defaultdict(list)
-        """Each version that an allocation has had."""
+        """By allocation, each version of its task group that it has had."""
         self._unwanted_s: dict[str, float] = {}
         self._ever_unwanted: set[str] = set()
         self._removed: set[str] = set()
@@ -99,34 +104,38 @@ class HostJudge:
         self._up_since_s = math.inf
         self._is_told_to_stop = self.is_going_down = False
         self.has_list = False
-        """Whether a server has listed the allocations to the running agent."""
+        """Whether the running agent has got the list of its allocations from a server."""
         self._reached_for_s = math.inf
         """For how long agents have run since the servers were last out of reach."""
         self._disk_sound_since_s = 0.0
         self._offsets_ns = [(0.0, 0)]
         # The tasks
         self._ended: dict[Key, SimulatedRun] = {}
-        """Each task's last run, if it has ended by itself and the machine must know so."""
+        """Each task's last process, if it has ended by itself and the agent must know of that
+        end."""
         self._saved: set[SimulatedRun] = set()
         self._restarted: set[SimulatedRun] = set()
         self._without_files: set[SimulatedRun] = set()
         self._arrived: set[SimulatedRun] = set()
         self._behind: set[str] = set()
-        """The allocations whose records a disk has refused until their agent's end."""
+        """The allocations whose records an agent could not write to disk before it ended."""
         self._unrecorded: set[SimulatedRun] = set()
-        """The runs whose signal may be in no record, for that reason or for damage."""
+        """The processes whose stop signal may be in no record, because the disk refused the write
+        or the record was damaged."""
         self._final: set[SimulatedRun] = set()
-        """The runs after which a synced record has their task as dead."""
+        """The processes after whose end a synced record shows their task as dead."""
         self._may_repeat: set[SimulatedRun] = set()
-        """The runs whose tasks may start again even after a success, since a user asked."""
+        """The processes whose tasks may start again even after a success, because a user asked for
+        a restart."""
         self._starting: set[Key] = set()
-        """The tasks that may have been starting at a user's restart of all tasks."""
+        """The tasks that may have been starting when a user restarted all tasks of their
+        allocation."""
         self._signalled_s: dict[SimulatedRun, float] = {}
         # Limits
         self._versions_s: dict[str, list[float]] = defaultdict(list)
         """When an allocation got each of its `_groups`."""
         self._uncounted: set[str] = set()
-        """The allocations whose start a record may have lost."""
+        """The allocations whose start time the agent may have lost with their record."""
         self._spent: set[str] = set()
         """The allocations that have timed out before anything replaced them."""
 
@@ -146,7 +155,7 @@ class HostJudge:
     # What the servers know
 
     def see(self, state: State) -> None:
-        """Take the state after an entry, from the first server that has applied it."""
+        """Check the state after a log entry, as the first server to apply that entry has it."""
         self._state, before, now_s = state, self._allocations, self._now_s()
         self._allocations = {one.id: one for one in state.allocations_on(self._key)}
         if (node := self.node()) and node.status is not self._status:
@@ -157,8 +166,10 @@ class HostJudge:
             self._restore_index = restore_index(state)
             self.note("servers: restored")
             self._spent.clear()
-            self.on_cut_off()  # the registry is the snapshot's until the agent has noticed
-            for id_ in self._settled:  # the record may go once a server knows the end
+            # The service registry is the snapshot's until the agent has noticed the restore.
+            self.on_cut_off()
+            # The agent may drop an allocation's record once a server knows that it has ended.
+            for id_ in self._settled:
                 self._forget_ends(id_)
         for id_ in sorted(before.keys() - self._allocations.keys()):
             self.note(f"servers: {id_[:8]} is removed")
@@ -225,20 +236,27 @@ class HostJudge:
         self.shutdown_s = math.inf
 
     def on_told_to_stop(self, *, is_going_down: bool) -> None:
-        """Only the first signal counts: an agent that steps out sees no later shutdown."""
+        """Note that the agent was told to stop, and whether its machine is shutting down.
+
+        Only the first signal counts: an agent that is already stopping notices no later shutdown.
+        """
         if not self._is_told_to_stop:
             self._is_told_to_stop, self.is_going_down = True, is_going_down
             self.shutdown_s = self._now_s() if is_going_down else math.inf
 
     def check_shutdown(self) -> None:
-        """Check what an agent leaves to a machine that goes down, unless a stop has hung."""
+        """Check that an agent leaves no task running at a shutdown, unless a stop has hung."""
         if self.is_going_down and self.unhung_for_s() > self._now_s() - self.shutdown_s:
             self._judge.count("shutdowns judged")
             for run in self.machine.alive():
                 self.blame(ORDERLY, f"{_named(run.key)} runs as the machine goes down")
 
     def on_agent_end(self, *, has_power_loss: bool, is_killed: bool) -> None:
-        """Forget an end that the agent had no time or no disk for, and no supervisor keeps."""
+        """Note that the agent has ended, and forget the task exits that the next agent cannot know.
+
+        Those are the exits that the agent had no time or no working disk to save, and that no
+        task's supervisor process keeps.
+        """
         assert self._given is not None
         since_s = max(self._up_since_s, self._disk_sound_since_s)
         if self._now_s() - since_s < RETRY_S_MAX:
@@ -249,7 +267,8 @@ class HostJudge:
             self._unrecorded.update(x for x in self._signalled_s if x.key[0] in refused)
         elif self.has_list:
             self._behind.clear()
-        # An agent that ends its tasks, or whose node is gone, waits for no failing disk.
+        # An agent does not wait for a failing disk if it is stopping its tasks in order to exit, or
+        # if its node is gone.
         is_leaving = self._is_told_to_stop and not self._given.keeps_tasks
         is_leaving |= self.is_going_down
         self._interrupted |= set(self.machine.alive() if is_leaving else ())
@@ -269,7 +288,7 @@ class HostJudge:
                 is_kept = False
             if not (is_kept or run in self._saved):
                 del self._ended[key]
-        # The next agent cannot know whether the signal of a restart has left.
+        # The next agent cannot know whether the signal for a task's restart was sent.
         self._may_repeat |= self._restarted - self._saved
         self._up_since_s = math.inf
         if is_killed or self._now_s() - self.cut_off_s < BACK_OFF_S_MAX:
@@ -279,11 +298,14 @@ class HostJudge:
         self._reached_for_s, self.cut_off_s = 0.0, self._now_s()
 
     def serving_for_s(self) -> float:
-        """Return for how long one agent has run, and was not told to stop."""
+        """Return how long the current agent has run; minus infinity if it is stopping or gone."""
         return -math.inf if self._is_told_to_stop else self._now_s() - self._up_since_s
 
     def in_contact_for_s(self) -> float:
-        """Return for how much of that time the servers have been in reach."""
+        """Return how long the current agent has run with the servers in reach.
+
+        The time that an agent may back off after a cut is not counted.
+        """
         reached_for_s = self._now_s() - self.cut_off_s - BACK_OFF_S_MAX
         return min(self.serving_for_s(), reached_for_s)
 
@@ -314,7 +336,7 @@ class HostJudge:
             self._ended.pop(run.key, None)
 
     def on_restart_asked(self, id_: str, task: str) -> None:
-        """Note a user's restart of a task, or without a name of all, also the finished."""
+        """Note that a user restarts a task; an empty `task` means all tasks, even finished ones."""
         self._restarted.update(
             x for x in self.runs(id_) if not x.exit and task in ("", x.task)
         )
@@ -331,18 +353,21 @@ class HostJudge:
         )
 
     def must_know_end(self, run: SimulatedRun) -> bool:
-        """Say whether a run has ended by itself, and no fault may have erased that."""
+        """Say whether a process has exited by itself, and no fault can have hidden that exit."""
         return self._ended.get(run.key) is run
 
     def may_lack_record(self, id_: str) -> bool:
-        """Say whether an allocation's record was damaged, or was refused by the disk."""
+        """Say whether the agent's file for an allocation was damaged, or could not be written."""
         return id_ in self._uncounted
 
     def _forget_ends(self, id_: str) -> None:
         self._ended = {key: run for key, run in self._ended.items() if key[0] != id_}
 
     def look(self, elapsed_s: float) -> None:
-        """Check that what the servers have stopped ends in time; poststop tasks may go on."""
+        """Check that tasks end in time after a stop by the servers, or at `max_run_duration`.
+
+        Poststop tasks may go on after a stop.
+        """
         if self._up_since_s == math.inf:
             return
         self._reached_for_s += elapsed_s
@@ -367,7 +392,10 @@ class HostJudge:
                 del self._unwanted_s[id_]
 
     def _check_limit(self, run: SimulatedRun) -> None:
-        """Check that a run is signalled in time, under the limit that the agent must know."""
+        """Check that a process is signalled in time once its `max_run_duration` is over.
+
+        A changed limit applies only once the agent must have heard of the change.
+        """
         id_, now_s = run.allocation_id, self._now_s()
         limits_s = self._limits_s(id_)
         changed_s = max(self._versions_s[id_][-1], now_s - self._reached_for_s)
@@ -391,7 +419,7 @@ class HostJudge:
         return [(x.max_run_duration or math.inf) / 1e9 for x in self._groups[id_]]
 
     def _is_clock_in_doubt(self, id_: str) -> bool:
-        """Say whether an agent may have had to count by a wall clock that has jumped."""
+        """Say whether an agent may have had to time an allocation by a wall clock that jumped."""
         placed_s = self._versions_s[id_][0]
         is_lost = id_ in self._uncounted or self.machine.boot_count > 0
         return is_lost and self._offsets_ns[-1][0] > placed_s
@@ -445,7 +473,8 @@ class HostJudge:
                     tell(run)
                 if not self._has_cause(run):
                     self.blame(CAUSED, f"{_named(run.key)} is stopped by the {cause}")
-                # The driver alone stops a process whose files or whose job are gone.
+                # Only the agent's own stops are checked. The driver, not the agent, stops a process
+                # whose files or whose job are gone.
                 if cause == "agent":
                     self._check_unlisted(run)
             timeout_s = min(one.kill_timeout for one in self._versions(run)) / 1e9
@@ -471,7 +500,8 @@ class HostJudge:
             if last not in self._may_repeat:
                 self.blame(ENDED, f"{name} runs again after its end")
         elif told is not None and told.state == DEAD:
-            # The disk is as if the last agent had died before the task's end, and silence
+            # A stale record looks as if the last agent had died before the task ended. An agent
+            # that has not heard from the servers may then start the task, because their silence
             # must not keep a task down.
             is_blind = key[0] in self._behind and not self.has_list
             if is_blind and not any(map(self.is_done, earlier)):
@@ -483,7 +513,11 @@ class HostJudge:
                 self.blame(ENDED, f"{name} runs, and the servers know it to be dead")
 
     def _check_unlisted(self, run: SimulatedRun) -> None:
-        """Check a signal, unless no server answered. A group stays listed over a restart."""
+        """Check that a task is signalled only after its services have left the registry.
+
+        Their `shutdown_delay` must be over too. The check is skipped if the servers were recently
+        out of reach. A group's service stays registered while a user restarts a task.
+        """
         id_, name = run.allocation_id, _named(run.key)
         if self._reached_for_s < REGISTRY_S_MAX + self.stop_s(id_):
             self._judge.count("signals without servers")
@@ -516,7 +550,7 @@ class HostJudge:
             return True
         if group.on_disconnect.stop_on_client_after and self._reached_for_s < math.inf:
             return True
-        if self._versions(run)[-1].templates:  # `suspects` judges why they have changed
+        if self._versions(run)[-1].templates:  # `suspects` checks template restarts
             return True
         latest = {one.task: one for one in runs}
         for spec in group.tasks:
@@ -529,7 +563,8 @@ class HostJudge:
                 and (spec.leader or not self.is_done(last))
             ):
                 return True
-            # A start may have failed, which it also does without a disk.
+            # The start of a task may have failed, in the driver or because the disk refused a
+            # write.
             if (id_, spec.name) in driver.refused or id_ in self.machine.store.refused:
                 return True
         return _is_sidecar(self._versions(run)[-1]) and all(
@@ -543,13 +578,16 @@ class HostJudge:
         specs, runs = self._groups[id_][-1].tasks, self.runs(id_)
         needed = [x for x in specs if x.leader] or [x for x in specs if not _hook(x)]
         done = {one.task for one in runs if self.is_done(one)}
-        # Nothing tells an exit with 0 after an unrecorded signal from a success.
+        # If a stop signal was not recorded, a later exit with 0 looks exactly like a success.
         unrecorded = self._unrecorded.intersection(runs)
         done |= {one.task for one in unrecorded if one.exit and not one.exit.code}
         return all(one.name in done for one in needed)
 
     def _check_health(self, allocation: Allocation) -> None:
-        """Check the moment of the verdict: a report may arrive much later."""
+        """Check that the tasks had run for `min_healthy_time` when they were declared healthy.
+
+        The check uses the time of the agent's verdict, because its report may arrive much later.
+        """
         status, group = allocation.deployment_status, self._groups[allocation.id][-1]
         assert status is not None
         block = group.migrate or group.update
@@ -577,7 +615,7 @@ class HostJudge:
     # At rest
 
     def unfinished(self) -> Iterator[Violation]:
-        """Yield what must not stay as it is, now that the faults are over."""
+        """Yield the violations that remain on this machine, now that the faults are over."""
         name = self.machine.name
         for text in self._differences():
             yield Violation(ASSIGNED, f"{name}: {text}")
@@ -635,7 +673,7 @@ class HostJudge:
         return [one for group in groups for one in group.tasks if one.name == run.task]
 
     def is_done(self, run: SimulatedRun) -> bool:
-        """Say whether a run has done the work of a task that is meant to end."""
+        """Say whether a process has exited by itself with 0, and its task is meant to end."""
         spec = self._versions(run)[-1]
         may_end = bool(_hook(spec) or run.assignment.is_batch) and not _is_sidecar(spec)
         return (

@@ -1,7 +1,8 @@
-"""Judges instances, such as `web[0]`, through all their allocations and on all machines.
+"""Checks each instance of a job, such as `web[0]`, across all its allocations and machines.
 
-What ran, and what a disk holds, is taken from the machines. The servers' state says what
-users are told, and why an allocation was stopped. Each exception is named at its check.
+Which processes ran, and what a disk holds, is taken from the simulated machines. The servers' state
+says what users are told, and why an allocation was stopped. Each exception to a promise is named at
+its check.
 """
 
 import math
@@ -44,36 +45,39 @@ RESTORED: Final = "a restore deletes no sticky disk, and restored work finds its
 SEEN: Final = "no end is reported that did not happen"
 
 FIRST_BEAT_S_MAX: Final = 3.0
-"""How long an agent that starts may take to be heard, with a slow disk too."""
+"""How long a starting agent may take until a server hears it, even with a slow disk."""
 _MOVED: Final = (StopReason.MIGRATING, StopReason.NODE_DOWN)
 _AWAY: Final = (NodeStatus.DOWN, NodeStatus.DISCONNECTED)
 
 
 @dataclass(eq=False)
 class _Life:
-    """An allocation, remembered also when the servers have forgotten it."""
+    """What the checker knows of one allocation; kept even after the servers have removed it."""
 
     record: Allocation
     group: TaskGroup
     host: HostJudge
     placed_s: float
     is_canary: bool
-    """It was placed as a canary, and may have been promoted since."""
+    """Whether the allocation was placed as a canary; it may have been promoted since."""
     took_over_s: float = math.inf
-    """When it became, as a promoted canary, its instance's only live allocation."""
+    """When this promoted canary became the only live allocation of its instance."""
     away_since_s: float = math.inf
     away_until_s: float = -math.inf
-    """When its node was last down, disconnected or purged; infinite while that lasts."""
+    """When the allocation's node was last down, disconnected or purged; infinite while that
+    lasts."""
     is_undone: bool = False
-    """A restore has removed it, or has brought it back from its end."""
+    """Whether a restore has removed the allocation, or has undone its end."""
     is_collected: bool = False
     is_given_up: bool = False
-    """Its job was stopped or scaled down while it was the instance's latest allocation."""
+    """Whether the job was stopped or scaled down while this was its instance's latest
+    allocation."""
     is_shut_down: bool = False
     is_wait_ended: bool = False
-    """A node rule's drain has ended the wait of its node's present shutdown."""
+    """Whether a node rule's drain has ended the allocation's wait for its node's current reboot."""
     has_lost_to_copy: bool = False
-    """When a node returned, it was stopped in favour of another allocation of its instance."""
+    """Whether the allocation was stopped at a reconnect, in favour of another allocation of the
+    same instance."""
 
     @property
     def is_promoted(self) -> bool:
@@ -86,7 +90,10 @@ class _Life:
 
 
 class InstanceJudge:
-    """The promises about instances. Call `see` after the judges of the machines."""
+    """Checks each instance of a job, such as `web[0]`, across all its allocations and machines.
+
+    Call `see` after `HostJudge.see` of every machine.
+    """
 
     def __init__(self, judge: Judge) -> None:
         self._judge = judge
@@ -97,14 +104,17 @@ class InstanceJudge:
         """The allocations that the servers had after the latest entry."""
         self._lives: dict[str, _Life] = {}
         self._instances: dict[tuple[str, str], list[_Life]] = defaultdict(list)
-        """By name, and for a system job by node too; in the order of their placement."""
+        """The allocations of each instance, in the order of their placement. The key is the
+        instance's name, and for a system job also its node."""
         self._last_run: dict[tuple[str, str], SimulatedRun] = {}
         self._restored: dict[tuple[str, str], list[_Life]] = {}
-        """By instance, the sticky allocation that the last restore wanted, and all later ones."""
+        """By instance, the allocation with a sticky disk that was live after the last restore, and
+        all later allocations."""
         self._forgotten: dict[SimulatedRun, _Life] = {}
-        """The runs whose data was on a sticky disk when a restore removed their allocation."""
+        """The task processes whose data was on a sticky disk when a restore removed their
+        allocation."""
         self._ordered: set[tuple[type, str]] = set()
-        """What operators have asked for, each with its node or job."""
+        """The kinds of request that operators have made, each with the name of its node or job."""
 
     def add(self, host: HostJudge) -> None:
         self._hosts[host.machine.node_id] = host
@@ -157,7 +167,11 @@ class InstanceJudge:
     def _note_reconnect(
         self, life: _Life, old: Allocation, known_ids: set[str]
     ) -> None:
-        """Note whether a loser has a winner. What is placed with the stop has won nothing."""
+        """If a reconnect has stopped the allocation, note whether a copy of it stays instead.
+
+        A copy is another allocation of the same instance. An allocation that is placed by the same
+        log entry as the stop does not count.
+        """
         one, reason = life.record, StopReason.RECONNECTED
         if one.was_stopped_for(reason) and not old.was_stopped_for(reason):
             life.has_lost_to_copy = any(
@@ -209,7 +223,10 @@ class InstanceJudge:
             life.away_until_s = min(life.away_until_s, now_s)
 
     def _follow_shutdown(self, life: _Life) -> None:
-        """Remember a rule's drain until the shutdown is over, even if the drain is cancelled."""
+        """Note a node rule's drain during a shutdown; it counts until the shutdown is over.
+
+        Cancelling the drain does not undo that.
+        """
         node = life.host.node()
         if node is None or hold_of(node, SHUTDOWN) is None:
             life.is_wait_ended = False
@@ -225,7 +242,7 @@ class InstanceJudge:
             return False
         count = job.task_groups[0].count
         if one.was_stopped_for(StopReason.NOT_NEEDED) and count < life.group.count:
-            # A scale-down may keep a higher number in place of this one.
+            # A scale-down may keep an instance with a higher index in place of this instance.
             others = self._state.allocations_of(one.job_key)
             if len({x.name for x in others if not x.is_terminal} - {one.name}) >= count:
                 return False
@@ -268,12 +285,16 @@ class InstanceJudge:
             life.host.blame(SEEN, f"{life} is lost, and its agent could be heard")
 
     def _check_reboot(self, life: _Life, old: Allocation) -> None:
-        """Check that a sticky disk waits for its node. No drawn reboot outlasts that wait."""
+        """Check that an allocation with a sticky disk stays on its node while the node reboots.
+
+        The servers wait only for a limited time, but no generated reboot takes longer.
+        """
         one, host = life.record, life.host
         if host.shutdown_s == math.inf or old.is_terminal or old.is_migrating:
             return
         life.is_shut_down = True
-        # Operators may move it, and a node that was away before could tell nobody.
+        # Operators may move the allocation. And a node that was already away could not announce its
+        # shutdown.
         name = host.machine.name
         moves = (
             (ops.DrainNode, name),
@@ -303,7 +324,8 @@ class InstanceJudge:
         if not one.job_type.runs_to_completion:
             return
         self._judge.count("successes judged")
-        # As in Nomad: its job was stopped, updated or scaled down, or its time was up.
+        # As in Nomad, unfinished work may be `complete` if its job was stopped, updated or scaled
+        # down, or if its time was up.
         is_called_off = one.desired_description in (
             StopReason.NOT_NEEDED,
             StopReason.UPDATING,
@@ -313,7 +335,7 @@ class InstanceJudge:
             return
         if one.was_stopped_for(StopReason.RECONNECTED) and life.has_lost_to_copy:
             return  # the other copy does the work
-        # It has never begun, because its predecessor has finished while it waited.
+        # The allocation never started, because its predecessor finished while it waited.
         is_spared = one.desired_description == StopReason.DONE_MEANWHILE
         if is_spared and not life.host.runs(one.id):
             lives = self._instances[instance_of(one)]
@@ -342,7 +364,7 @@ class InstanceJudge:
         )
 
     def _check_alone(self, life: _Life, other: _Life, now_s: float) -> None:
-        """Judge a start beside a process of another allocation of the same instance."""
+        """Check a task's start while another allocation of the same instance has a process."""
         older, newer = sorted((life, other), key=lambda one: one.placed_s)
         if not (runs_alone(older.group) or runs_alone(newer.group)):
             return
@@ -353,7 +375,8 @@ class InstanceJudge:
         # Servers that were restored do not know what runs.
         if older.is_undone or newer.is_undone:
             return
-        # A node that was down, disconnected or purged frees the replacement.
+        # The replacement may start if the older allocation's node was down, disconnected or purged,
+        # but not before `stop_on_client_after` is over.
         text = f"{life.record.name} starts as {life}, and runs as {other}"
         after_s = (older.group.on_disconnect.stop_on_client_after or 0) / 1e9
         if older.away_until_s < newer.placed_s:
@@ -362,23 +385,24 @@ class InstanceJudge:
             life.host.blame(ALONE, f"{text}, before stop_on_client_after")
 
     def _check_once(self, life: _Life, other: _Life) -> None:
-        """Judge an allocation's first start against another of the same job version."""
+        """Check that a starting allocation does not repeat batch work that `other` has done."""
         one, done = life.record, other.record
         if (
             one.job_type.runs_to_completion
             and one.version_key == done.version_key
             and done.client_status == COMPLETE
             and other.host.has_finished(done.id)
-            # Servers forget by a restore, and replace work on a node that is away.
+            # A restore makes the servers forget, and they replace work on an absent node.
             and not (other.is_undone or life.is_undone)
             and other.away_until_s < life.placed_s
         ):
             life.host.blame(ONCE, f"{life} starts, and {other} has done the work")
 
     def _check_disk(self, life: _Life, last: SimulatedRun) -> None:
-        """Check that a run finds what the instance's run before it has written.
+        """Check that a new process finds the data that its instance's previous process wrote.
 
-        That run is found by name, so that a replacement that names no predecessor is judged too.
+        The previous process, `last`, is found by the instance's name, so that a replacement that
+        names no predecessor is checked too.
         """
         before, folders = self._lives[last.allocation_id], life.host.machine.folders
         lives = self._instances[instance_of(life.record)]
@@ -386,7 +410,8 @@ class InstanceJudge:
         chain = lives[first : end + 1]
         is_placed_beside = life.placed_s < before.took_over_s
         if life is not before and (linked := self._chain_from_canary(life)):
-            # The old version may have started after the canary, but its data is not owed.
+            # The old version may have started after the canary, but the canary's successor need not
+            # get that version's data.
             chain, before = linked, linked[0]
             if not (runs := before.host.runs(before.record.id)):
                 return
@@ -398,10 +423,11 @@ class InstanceJudge:
             return
         if life is not before and any(one.is_canary for one in (life, *chain[1:])):
             return
-        # What follows a job's stop, a scale-down or finished work replaces nothing.
+        # An allocation that follows a job's stop, a scale-down or finished work is not a
+        # replacement, and gets no data.
         if any(one.is_given_up or self._is_over(one) for one in chain[:-1]):
             return
-        # Nor does a new version of batch work that has failed by itself.
+        # Neither is a new version of batch work that has failed by itself.
         old, new = before.record, life.record
         has_failed = old.client_status == FAILED and not old.is_server_terminal
         if (
@@ -424,7 +450,10 @@ class InstanceJudge:
             life.host.blame(STICKY, f"{life} lacks the data of {before}")
 
     def _chain_from_canary(self, life: _Life) -> list[_Life]:
-        """Return a canary and its successors up to `life`; nothing if one between has run."""
+        """Return a canary and its successors up to `life`.
+
+        The list is empty if `life` follows no canary, or if an allocation between the two has run.
+        """
         chain = [life]
         while previous := self._lives.get(chain[0].record.previous_allocation):
             chain.insert(0, previous)
@@ -435,12 +464,12 @@ class InstanceJudge:
         return []
 
     def _check_restored_disk(self, life: _Life) -> None:
-        """Check that a run finds what the allocation in the snapshot had written."""
+        """Check that, after a restore, a process finds the data of the snapshot's allocation."""
         chain = self._restored.get(instance_of(life.record), [])
         if life not in chain:
             return
         chain = chain[: chain.index(life) + 1]
-        # These get no data without a restore either.
+        # The allocations in the next two cases get no data even without a restore.
         if any(one.host is not life.host or one.is_canary for one in chain):
             return
         if any(one.is_given_up or self._is_over(one) for one in chain[:-1]):
@@ -453,7 +482,7 @@ class InstanceJudge:
             life.host.blame(RESTORED, f"{life} lacks the data of {chain[0]}")
 
     def _may_lose(self, life: _Life, run: SimulatedRun) -> bool:
-        """Say whether a collection, a lost record or a full disk may have cost a run's data."""
+        """Say whether garbage collection, a lost agent record or a full disk may have lost data."""
         return run in life.host.machine.folders.evicted or any(
             one.is_collected or one.host.may_lack_record(one.record.id)
             for one in self._instances[instance_of(life.record)]

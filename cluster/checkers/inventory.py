@@ -1,4 +1,4 @@
-"""The promises about external nodes, and about the metadata that tools apply to nodes."""
+"""Checks external nodes, which have no agent, and the metadata that tools set on nodes."""
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -13,11 +13,12 @@ from nodestate.raft.entries import Body, Envelope
 TAGS_KEPT: Final = "no tool's key of metadata is lost"
 APART: Final = "external nodes have unique names, get no work, and are not collected"
 APPLIED: Final = "applied-"
-"""Begins each value that a tool applies. No value is sent twice, and no key is unset."""
+"""The prefix of each metadata value that a tool sets. No value is sent twice, and no key is
+unset."""
 
 
 class Tag(NamedTuple):
-    """A key of metadata that a tool has applied to a node."""
+    """A metadata key, with its value, that a tool has set on a node."""
 
     node_id: str
     key: str
@@ -33,7 +34,10 @@ def _tags_of(node: Node | None) -> set[Tag]:
 
 
 class InventoryJudge:
-    """Is shown the state after each entry of the log, and calls `blame` for a broken promise."""
+    """Checks external nodes and tools' metadata in the state after each entry of the log.
+
+    Call `observe` for each entry. Each violation is passed to `blame`.
+    """
 
     def __init__(
         self, bodies: Mapping[int, Body], blame: Callable[[str, str], None]
@@ -62,7 +66,7 @@ class InventoryJudge:
         self._earlier_tags.add(tags)
 
     def check_acknowledged(self, tags: Iterable[Tag]) -> None:
-        """Call after the last entry."""
+        """Check that each acknowledged tag was in some state; call after the last entry."""
         for tag in tags:
             self.counts["tags acknowledged"] += 1
             if tag not in self._seen:

@@ -86,7 +86,7 @@ class Replayed(NamedTuple):
 
 
 class WorkJudge:
-    """Checks every entry of a log.
+    """Checks placements, drains, updates, launches and node rules at every entry of a log.
 
     `drained` maps each node that is still ineligible after a completed drain to whether
     that drain ignored system jobs.
@@ -134,7 +134,7 @@ class WorkJudge:
                     node.scheduling_eligibility == ELIGIBLE
                     and is_closed_by_rules_alone(before.node(key))
                 ):
-                    self.drained.pop(key, None)  # `self.rules` judges that opening
+                    self.drained.pop(key, None)  # `self.rules` checks this change
                 case _, SetEligibility(key=key):
                     self.drained.pop(key, None)
                 case _:
@@ -215,7 +215,7 @@ def _judge_records(
     for new in (event.allocation for event in changes):
         old = before.get(new.id, new)
         if old.client_status == LOST and _has_returned(replayed, new.node_key):
-            continue  # a node takes back its lost work; `silent_work` judges that
+            continue  # a returning node resumes its lost work; `silent_work` checks that
         if old.is_server_terminal and not new.is_server_terminal:
             yield FINALITY, f"{new.name} was told to stop and is wanted again"
         if old.is_client_terminal and not new.is_client_terminal:
@@ -230,9 +230,11 @@ def _judge_records(
             yield RECORDS, f"{one.name} has the indexes {indexes}"
         former = after.get(one.previous_allocation)
         successor = after.get(one.next_allocation)
-        # An original names only its latest copy, which may follow an earlier copy.
+        # In a start-first drain an allocation may get several replacements in turn, and names only
+        # the latest.
         is_given_up = one.is_terminal and originals.get(id_) == one.previous_allocation
-        # One that was unknown forgets its replacement at the reconnect, since either may stay.
+        # An allocation that was `unknown` forgets its replacement when its node reconnects, since
+        # either of the two may stay.
         may_forget = is_given_up or (former is not None and former.alloc_states)
         if former is not None and former.next_allocation != id_ and not may_forget:
             yield RECORDS, f"{former.name} does not know that {one.name} follows it"
@@ -244,7 +246,7 @@ def _judge_records(
 
 
 def _has_returned(replayed: Replayed, key: NodeKey) -> bool:
-    """Say whether the entry brings back a silent node of our real agent."""
+    """Say whether the entry brings back a down or disconnected node that runs our own agent."""
     before = replayed.before.node(key)
     after = replayed.after.node(key)
     if before is None or after is None:
@@ -277,7 +279,9 @@ def _judge_marks(replayed: Replayed, changes: list[_Changed]) -> Findings:
     for event in changes:
         marked = event.allocation
         if marked.is_terminal and before.allocations[marked.id].is_migrating:
-            continue  # a handover ends a move, and begins none; a purge may precede it
+            # This is the stop that ends a start-first move, and it begins no new move. The node may
+            # have been purged before.
+            continue
         strategy = drain_of(before, marked.node_key)
         if strategy is None:
             yield PACING, f"{marked.name} moves, and {marked.node_name} does not drain"
@@ -289,7 +293,7 @@ def _judge_marks(replayed: Replayed, changes: list[_Changed]) -> Findings:
             ):
                 yield PACING, f"{marked.name} moves before all others"
         elif marked.deployment_status and marked.deployment_status.healthy is False:
-            continue  # what was judged unhealthy is not held back: it takes no health away
+            continue  # an unhealthy allocation may move at once: that costs no healthy instance
         elif not (is_forced(strategy, at_ns) or is_canary(marked)):
             paced[marked.job_key, marked.task_group] = None
     for key, name in paced:
@@ -314,7 +318,7 @@ def _judge_marks(replayed: Replayed, changes: list[_Changed]) -> Findings:
 def _drain_blockers(state: State, key: NodeKey) -> list[Allocation]:
     """Return the allocations that keep a node's drain from completing.
 
-    The drain of a node's own shutdown leaves work with state where it is.
+    When a node drains itself for a shutdown, its stateful allocations stay, and do not count.
     """
     return [
         one
@@ -372,7 +376,7 @@ def unfinished(
 ) -> Iterator[str]:
     """Yield the work that is still pending, assuming there is capacity for all jobs.
 
-    `nodes` may have allocations; `served` are the nodes with a live agent.
+    `nodes` are the nodes that can have allocations; `served` are the nodes with a live agent.
     """
     yield from (f"{key} is not registered" for key in served if key not in state.nodes)
     if state.restore is not None:
@@ -459,7 +463,10 @@ def _missing(
 
 
 def _crowded_out(state: State, nodes: Iterable[NodeKey]) -> set[JobKey]:
-    """Return the system jobs that are up to date on all open nodes but full ones."""
+    """Return the system jobs that are outdated or missing only on nodes without room for them.
+
+    Only nodes that may take new work are considered.
+    """
     lacking: dict[JobKey, list[bool]] = defaultdict(list)
     for key in (one for one in nodes if not _why_not(state.nodes[one])):
         live = [one for one in state.allocations_on(key) if not one.is_client_terminal]
@@ -483,7 +490,7 @@ def _fits(state: State, key: NodeKey, group: TaskGroup) -> bool:
 
 
 class Reference:
-    """The state that a log leads to, and the events of each entry."""
+    """Replays a log on a fresh state, and keeps the final state and the events of each entry."""
 
     def __init__(
         self,
@@ -518,9 +525,11 @@ UNITS: Final = {
 LAUNCHES_MIN: Final = 2
 _SECRET: Final = msgspec.json.encode(REDACTED)
 _ANY_SECRET: Final = b'"AAAA"'
-"""Replaces redacted secrets; valid as text and as base64. The lab sends no wrong ones."""
+"""The stand-in for redacted secrets, valid as text and as base64. Any value will do, because the
+lab never sends a wrong secret."""
 _SECRETS: Final = b'"secrets_sha256":'
-"""A map that is redacted whole. It decides who is sent tokens, which no check looks at."""
+"""The key of a map that is redacted as a whole. The map decides who is sent tokens, which no check
+looks at."""
 _decoder: Final = msgspec.json.Decoder(Command, dec_hook=from_json_value)
 
 
@@ -531,7 +540,7 @@ def bodies_of(history: History) -> dict[int, Envelope]:
         if entry.command != NO_COMMAND:
             body = _envelope(entry)
             if isinstance(body.command, BeginRestore):
-                break  # the last thing that a storm does; its pieces are redacted
+                break  # a restore ends the storm, and its snapshot is redacted in the log
             bodies[entry.index] = body
     return bodies
 

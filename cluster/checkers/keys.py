@@ -1,7 +1,7 @@
 """Checks where the root keys are, by reading the simulated disks.
 
-Several rules guard each key, so a variable is lost only if all fail. These checks see
-each of them fail alone.
+Several rules guard each key, so a variable is lost only if all of them fail. These checks notice
+when a single rule fails.
 
 The keys must be on a majority of the disks when a variable or a rotation is acknowledged and
 when a member is removed, and on a learner's disk before its promotion.
@@ -20,10 +20,11 @@ KEYS_KEPT: Final = "root keys are on the disks that need them"
 
 
 class KeyJudge:
-    """Checks the keyrings of one cluster.
+    """Checks that the root keys are on the disks of enough servers of one simulated cluster.
 
-    A server's answer may be under way when a fault destroys its file. So a file counts if
-    it was destroyed after a `mark`, which the caller takes before the servers are asked.
+    A server's answer may be in flight when a fault destroys its keyring file. So a destroyed file
+    still counts if the fault came after a `mark`, which the caller takes before it asks the
+    servers.
     """
 
     def __init__(self, judge: Judge, disks: Mapping[str, MemoryDisk]) -> None:
@@ -60,7 +61,11 @@ class KeyJudge:
         before: Configuration,
         after: Configuration,
     ) -> None:
-        """Check a promotion or a removal, for the keys that the state names and the leader has."""
+        """Check that a promoted member has the root keys, or a majority has them after a removal.
+
+        Only the keys in `named`, which the state refers to, are checked, and only if the leader has
+        them.
+        """
         mark, self._members_mark = self._members_mark, self.mark()
         holders = set(after.voters()) - set(before.voters())
         what = f"{min(holders, default='')} gets a vote without"

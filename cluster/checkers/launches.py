@@ -1,7 +1,7 @@
-"""Checks the launches of periodic jobs, entry by entry; it shares nothing with the launcher.
+"""Checks the launches of periodic jobs, entry by entry, without any code of the launcher.
 
-The lab's periodic jobs are due at each second that a number divides. Times are the
-entries' own, which jump when a majority of the clocks does.
+The lab's periodic jobs are due at each second that is a multiple of some number. Times are the
+entries' own timestamps, which jump when a majority of the clocks jumps.
 """
 
 import re
@@ -20,15 +20,19 @@ LAUNCHED_ONCE: Final = "each launch happens exactly once"
 GO_ON: Final = "launches go on"
 LAUNCHED: Final = "children launched"
 SILENT_S_MAX: Final = 30
-"""How long the log may grow while a periodic job's timetable stands still."""
+"""How long the log may grow while a periodic job's launch cursor does not advance."""
 STEP_NS_MAX: Final = NANOSECONDS
-"""Of the time between two entries no more counts: there may have been no leader."""
+"""A gap between two entries counts for at most this long towards `SILENT_S_MAX`, because there may
+have been no leader during the gap."""
 JUMP_NS_MIN: Final = 60 * NANOSECONDS
 _EVERY: Final = re.compile(r"\*/(\d+)( \*){6}")
 
 
 class LaunchJudge:
-    """Follows one log, and counts the children in `counts`."""
+    """Checks that periodic jobs keep launching, and that each launch happens exactly once.
+
+    The launched child jobs are counted in `counts`.
+    """
 
     def __init__(self, counts: Counter[str]) -> None:
         self._counts = counts
@@ -61,7 +65,7 @@ class LaunchJudge:
         if passed_ns > 0 or passed_ns < -JUMP_NS_MIN:
             self._latest_ns = at_ns
         step_ns = min(max(passed_ns, 0), STEP_NS_MAX)
-        # A job is waited for until it is stopped, even if its cursor has vanished.
+        # A job's launches are expected until it is stopped, even if its launch cursor has vanished.
         self._silent_ns = {
             key: self._silent_ns.get(key, 0) + step_ns
             for key in (*self._silent_ns, *map(_job_key, state.launch_cursors.values()))
@@ -79,7 +83,7 @@ def _job_key(cursor: LaunchCursor) -> JobKey:
 def _faults_of(
     moved: LaunchCursor, at_ns: int, before: State, children: Sequence[Job]
 ) -> Iterator[str]:
-    """Check the second and the children of one job's launch."""
+    """Check that one launch of a periodic job has the right time, and makes the right child job."""
     parent = before.jobs[_job_key(moved)]
     assert parent.periodic is not None
     every = _EVERY.fullmatch(parent.periodic.spec)
@@ -89,7 +93,8 @@ def _faults_of(
         one.after_s for one in before.launch_cursors.values() if one.job_id == parent.id
     )
     due_s = last_s - last_s % every_s + every_s
-    # Several launches that were missed become one. A wrong clock's cursor is given up.
+    # Several missed launches are merged into one. A launch cursor that a wrong clock has set in the
+    # future is discarded.
     are_several = due_s + every_s <= at_s
     is_clock_back = (last_s - at_s) * NANOSECONDS > JUMP_NS_MIN
     if at_s > now_s:

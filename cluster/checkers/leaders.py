@@ -29,11 +29,12 @@ _ANSWER: Final = msgspec.msgpack.Decoder(Answer)
 
 
 class AnswerJudge:
-    """Passes questions to one server's leader services, and judges the answers.
+    """Wraps one server's leader services, and checks that a lagging leader does not answer.
 
-    A refused heartbeat and a forced collection need every entry that any server had applied
-    when the question came. Timers and accepted heartbeats need the node's registrations that
-    were announced; timers may give up on them after `patience_s`.
+    Before the leader refuses a heartbeat or answers a forced garbage collection, it must have
+    applied every entry that any server had applied when the question came. Before it starts a
+    node's heartbeat timer or accepts a heartbeat, it must have applied the node's registration that
+    `StartTimers` announced. It may start timers without that once it has waited for `patience_s`.
     """
 
     def __init__(

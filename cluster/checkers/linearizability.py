@@ -1,11 +1,11 @@
 """Searches for an order of the operations that explains what clients were answered.
 
-This is Wing and Gong's search with Lowe's memoization, run for each node separately: a
-history is linearizable if it is so for every object. It needs no log, so it is the only
-check for foreign servers. For ours it is a second opinion, which shares only the node
-model with `log.py`.
+This is Wing and Gong's search with Lowe's memoization, run for each node separately: a history is
+linearizable if it is so for every object. The search needs no log, so it is the only check for
+foreign servers. For nodestate's servers it is a second opinion, which shares only the node model
+with `log.py`.
 
-It is fast while few clients use one node at a time: up to six are no trouble.
+The search is fast while few clients use one node at a time: up to six are no trouble.
 """
 
 import functools
@@ -31,7 +31,7 @@ STEPS_MAX: Final = 500_000
 """Search steps for one node, after which the verdict is inconclusive."""
 OPERATIONS_MIN: Final = 100
 SUSPECTS_MAX: Final = 24
-"""How many earlier operations are searched for those that a wrong one contradicts."""
+"""How many operations before a wrong operation are searched for the ones that it contradicts."""
 
 _SPONTANEOUS: Final = (Verb.END_DRAIN, Verb.MISS)
 """What servers do to a node by themselves."""
@@ -110,7 +110,7 @@ def _transitions(
 
 
 class Search:
-    """The operations on one node, in the order of time."""
+    """Searches for a sequential order of one node's operations that explains all their answers."""
 
     def __init__(
         self, operations: Sequence[Operation], spontaneous: tuple[Verb, ...] = ()
@@ -127,8 +127,8 @@ class Search:
     ) -> bool | None:
         """Say whether some order explains the answers; `None` after `steps_max` steps.
 
-        With `until`, only that many operations have returned; others called by then
-        have an unknown outcome. The operations numbered in `without` are left out.
+        With `until`, only the first `until` operations count as returned; the others that were
+        called by then have an unknown outcome. The operations numbered in `without` are left out.
         """
         count = len(self._operations) if until is None else until
         end_ns = NEVER if until is None else self._operations[until - 1].returned_ns
@@ -151,8 +151,8 @@ class Search:
     def explain(self, *, steps_max: int = STEPS_MAX) -> Wrong:
         """Return the first operation that no order explains, and what it contradicts.
 
-        It contradicts the latest operations whose removal makes the history explicable.
-        There may be none.
+        The contradicted operations are the latest ones whose removal lets some order explain the
+        rest. There may be none.
         """
         low, high = 0, len(self._operations)
         while high - low > 1:
@@ -201,9 +201,10 @@ def find_order(  # noqa: PLR0915  one loop; calls would take most of its time
 ) -> bool | None:
     """Say whether the known operations have a valid order, using unknown ones as needed.
 
-    Calls and returns form a linked list in time order. An operation may come next if
-    its call precedes the first remaining return; both then leave the list. If no known
-    operation fits, one with an unknown outcome that was called by then is tried.
+    Calls and returns form a linked list in time order. An operation may come next if its call
+    precedes the first remaining return; both then leave the list. If no known operation fits, the
+    search tries an operation with an unknown outcome that was called by then. Returns `None` after
+    `steps_max` steps.
     """
     # Of the calls and returns at one moment, the calls come first.
     moments = [(one[0], False, number) for number, one in enumerate(known)]
@@ -279,7 +280,7 @@ def find_order(  # noqa: PLR0915  one loop; calls would take most of its time
 def _twins(unknown: Sequence[tuple[int, Transitions]]) -> list[int]:
     """Return for each operation the previous one with the same transitions, or -1.
 
-    While that twin is unused, there is no need to try this operation.
+    As long as that earlier operation, the twin, is unused, the search need not try the later one.
     """
     last: dict[int, int] = {}
     twins = []
@@ -293,7 +294,7 @@ def _twins(unknown: Sequence[tuple[int, Transitions]]) -> list[int]:
 def _marks(count: int) -> Sequence[int]:
     """Return a random number for each operation (Zobrist hashing).
 
-    Their XOR identifies a set of operations, however large.
+    The XOR of these numbers identifies a set of operations, however large.
     """
     draw = random.Random(count)  # noqa: S311  no secrets
     return [draw.getrandbits(96) for _ in range(count)]

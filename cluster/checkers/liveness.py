@@ -1,9 +1,9 @@
-"""The promises about silence, and the judge of when a node is down or waited for.
+"""Lists the promises about nodes that fall silent, and checks when a node is marked down.
 
-Who could be heard is taken from the faults (`presence`), and what was harmed from the machines'
-processes. `silent_work` judges what becomes of a silent node's work, `returns` what a return
-must not cost, and `suspects` what readers of services are told. Each exception to a promise is
-named at its check.
+Which nodes could be heard is taken from the injected faults (`presence`), and which work was harmed
+from the machines' processes. `silent_work` checks what happens to a silent node's work, `returns`
+that a node's return does no harm, and `suspects` what service lookups and templates are told. Each
+exception to a promise is named at its check.
 """
 
 from collections.abc import Iterator
@@ -42,7 +42,7 @@ NAMED: Final = "a tag or a datacenter keeps its name while its instances are sus
 
 
 class LivenessJudge:
-    """The promises about the status of nodes."""
+    """Checks that nodes are marked down, unreachable or in doubt only when they should be."""
 
     def __init__(self, judge: Judge, fleet: Fleet) -> None:
         self._judge = judge
@@ -80,7 +80,7 @@ class LivenessJudge:
     def unfinished(self) -> Iterator[Violation]:
         for one in self._fleet.state.nodes.values():
             if one.id not in self._fleet.nodes:
-                continue  # a client has registered it, and no agent will ever be heard
+                continue  # a client has registered this node, so no agent will ever be heard
             if one.is_unreachable or one.doubted_until:
                 what = "suspected" if one.is_unreachable else "in doubt"
                 yield Violation(CLEARED, f"{one.name} is {what}")

@@ -1,4 +1,4 @@
-"""Tells a server that is late from a machine that is too busy to run the server.
+"""Decides whether a missed time limit is a server's fault, or that of an overloaded machine.
 
 Only a missed time limit can be excused, and only by the waits for a processor that the lab has
 measured meanwhile. A wrong answer is a violation on any machine.
@@ -14,9 +14,11 @@ from cluster.checkers.verdicts import Verdict, Wrong, inconclusive, judge
 from cluster.history import ServerState, Span
 
 STARVED_SHARE: Final = 0.5
-"""A machine is too busy if a server, or the lab, waits for a processor for more of the time."""
+"""A machine is too busy if a server, or the lab, waits for a processor for more than this share of
+the time."""
 ELECTION_NS: Final = 1_000_000_000
-"""Starved servers lose their leader, so the time just before a wait counts too."""
+"""How much time before a period counts too: servers that get no processor lose their leader, and
+then need an election."""
 
 
 class _Waits:
@@ -31,7 +33,7 @@ class _Waits:
         self._sums_ns.append(self._sums_ns[-1] + sample.starved_ns)
 
     def until(self, at_ns: int) -> float:
-        """Return the sum at a time; a sample's wait is spread over the time that it covers."""
+        """Return the total wait up to `at_ns`, interpolated between the two nearest samples."""
         after = bisect_right(self._times_ns, at_ns)
         if after == 0:
             return 0
@@ -53,13 +55,13 @@ class Load:
             self._waits[sample.server].add(sample)
 
     def share(self, span: Span) -> float:
-        """Return the share of a span for which the most starved process waited."""
+        """Return the largest share of a period that any one process waited for a processor."""
         since_ns, until_ns = span[0] - ELECTION_NS, span[1]
         waits = (x.until(until_ns) - x.until(since_ns) for x in self._waits.values())
         return min(max(waits, default=0) / (until_ns - since_ns), 1.0)
 
     def describe(self, span: Span) -> str:
-        """Put `share` in words; "" if no wait was measured."""
+        """Return a sentence with the period's `share` of waiting, "" if no wait was measured."""
         share = self.share(span)
         if not share:
             return ""
@@ -77,7 +79,10 @@ class Load:
         *,
         least: int = 1,
     ) -> Verdict:
-        """Return what `judge` does, but inconclusive if the load excuses all of `found`."""
+        """Return a verdict like `verdicts.judge`, but without the violations that load excuses.
+
+        If the load excuses all violations in `found`, the verdict is inconclusive.
+        """
         standing = [self._noted(one) for one in found if not self.excuses(one.waited)]
         if standing or not found:
             return judge(promise, standing, checked_count, unit, least=least)

@@ -1,12 +1,12 @@
 """Checks locks on variables, from what their contenders were told and when.
 
-All times are the simulation's true time. A lease begins when the lock is granted. It ends
-two TTLs after the last acknowledged acquisition or renewal was sent, or when the release is
-sent: a holder that uses Nomad's Go package works on far into the second TTL.
+All times are the simulation's true time. A lease begins when the lock is granted. It ends two TTLs
+after the last acknowledged acquisition or renewal was sent, or when the release is sent. It lasts
+two TTLs because a holder that uses Nomad's Go package keeps working far into the second TTL.
 
-The promises hold for any wall clocks. Monotonic clocks that stop or run at different speeds are
-not simulated: `LockDelay` is the margin for those. After healing, a dead holder's lock must come
-free within two TTLs and the delay, which an election starts anew.
+The promises hold for any wall clocks. Monotonic clocks that stop or run at different speeds are not
+simulated: `LockDelay` is the margin for those. After healing, a dead holder's lock must come free
+within two TTLs plus the lock delay; an election restarts that time.
 """
 
 from collections import defaultdict
@@ -27,7 +27,7 @@ FREED: Final = "a dead holder's lock comes free"
 
 @dataclass
 class Tenure:
-    """What one contender was told about a lock that it was granted."""
+    """One client's time as the holder of a lock: what the client was told, and when."""
 
     holder: str
     path: str
@@ -35,7 +35,7 @@ class Tenure:
     delay_ns: int
     fence: int = 0
     index: int = 0
-    """Of the entry that granted the lock."""
+    """The index of the log entry that granted the lock."""
     granted_ns: int = 0
     renewed_ns: int = 0
     """When the last acknowledged acquisition or renewal was sent."""
@@ -80,7 +80,10 @@ def _check_alone(one: Tenure) -> Iterator[Violation]:
 
 
 def _check_pair(one: Tenure, other: Tenure) -> Iterator[Violation]:
-    """Check `other` as a successor of `one`."""
+    """Check that, if `other` got the lock after `one`, the two never held it together.
+
+    `other` must also have a higher fencing number, and `one` must not write after `other`'s grant.
+    """
     pair = f"{one.path}: {one.holder} with {one.fence}, and {other.holder} with {other.fence}"
     # An answer may arrive so late that its lease is over, and was never in force.
     if one.granted_ns < other.granted_ns < min(one.free_ns(), other.free_ns()):

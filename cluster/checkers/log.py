@@ -4,8 +4,8 @@ There is no search. The log is replayed on the node model, and each answer is co
 with the model at the answer's index. The log must also respect real time: an operation
 that returned before another was called does not come after it.
 
-This proves more than that some order exists: it proves this one, across all nodes.
-Finding an operation in the log costs as much as checking it, so storing the history in
+This proves more than that some valid order exists: it proves that the log's order is valid, across
+all nodes. Finding an operation in the log costs as much as checking it, so storing the history in
 columns would gain nothing.
 """
 
@@ -56,7 +56,8 @@ _UNKNOWN: Final = Answer.UNKNOWN
 _DECIDED: Final = frozenset({Answer.DONE, Answer.ABSENT, Answer.DRAINING})
 """Answers that a server can give to a write only once it is in the log."""
 _BEATS: Final = frozenset({Verb.READY, Verb.DOWN})
-"""Heartbeats: entries do not name them, and one that changes nothing has no entry."""
+"""The verbs of heartbeats. A heartbeat's log entry does not name its operation, and a heartbeat
+that changes nothing has no entry."""
 
 
 def check_by_log(history: History) -> list[Verdict]:
@@ -83,7 +84,7 @@ class Versions:
 
 
 class Replay:
-    """The log, replayed on the model.
+    """The result of replaying the log on the node model: each node's states, and the answers due.
 
     `nodes` has the versions of each node and, under `ALL_NODES`, of the node list.
     `told` maps each operation to its entry's index, and to the index and answer that
@@ -142,10 +143,11 @@ class Replay:
 
 
 class _OrderCheck:
-    """Checks one operation after another, in the order in which they returned.
+    """Checks operations against the replayed log, in the order in which they returned.
 
-    `_ends` has their return times, and `_newest` the highest index that any of them had
-    shown by each time. An operation called later must not be ordered before that.
+    `_ends` has the return times of the checked operations, and `_newest` the highest index that any
+    operation had shown by each of those times. An operation that is called later must not be
+    ordered before that index.
     """
 
     def __init__(self, replay: Replay) -> None:
@@ -159,9 +161,9 @@ class _OrderCheck:
     def run(self, operations: Sequence[Operation]) -> None:
         """Check all operations, which must be sorted by return time.
 
-        Each shows entry `first`, and must have taken effect while the log ended at
-        `last` or earlier. For a write, `first` is its own entry and `last` the one
-        before.
+        Each operation gets two indexes: it shows the effect of entry `first`, and must have taken
+        effect while the log ended at `last` or earlier. For a write, `first` is its own entry, and
+        `last` is the entry before.
         """
         told, checked = self._replay.told, self._checked
         ends, newest = self._ends, self._newest
@@ -204,7 +206,10 @@ class _OrderCheck:
         return index, indexes[at] - 1 if at < len(indexes) else NEVER
 
     def _place_nameless(self, write: Operation) -> tuple[int, int]:
-        """Place a write that no entry names; heartbeats are never named."""
+        """Check a write that no log entry names, such as a heartbeat, by the answer's index.
+
+        Returns the indexes `first` and `last` that `run` needs, or (0, 0) to skip the write.
+        """
         if write.answer is Answer.REFUSED:
             self._blame(TRUTH, write, "was refused, and nothing in the log says why")
         if not write.index:
@@ -223,7 +228,10 @@ class _OrderCheck:
     def _place_unlike(
         self, write: Operation, told: tuple[int, int, Answer]
     ) -> tuple[int, int]:
-        """Place a write whose answer differs from the one that the log implies."""
+        """Check a write whose answer differs from the answer that the log implies.
+
+        Returns the indexes `first` and `last` that `run` needs, or (0, 0) to skip the write.
+        """
         index, told_index, answer = told
         if write.answer is _UNKNOWN:
             return index, index - 1
@@ -268,7 +276,7 @@ class _OrderCheck:
         self._blame(TRUTH, read, what, f"entry {since}")
 
     def _blame_order(self, operation: Operation, last: int) -> None:
-        """Report an operation that missed an entry which an earlier one had shown."""
+        """Report an operation that missed an entry which an earlier operation had shown."""
         position = bisect_right(self._newest, last)
         earlier = self._checked[position - 1]
         what = (
@@ -279,7 +287,10 @@ class _OrderCheck:
 
 
 def check_bodies(shown: Sequence[Operation | Watch]) -> Verdict:
-    """Check that all servers send one body per index; the model covers only part."""
+    """Check that all answers about one node, or the list, at one index have the same body.
+
+    The node model covers only a part of the body, so the other checks would miss a difference.
+    """
     first: dict[tuple[str, int], Operation | Watch] = {}
     found: list[Wrong] = []
     for one in sorted(shown, key=lambda one: one.returned_ns):

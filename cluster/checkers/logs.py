@@ -38,7 +38,7 @@ _OF_AGENTS: Final = {Verb.READY, Verb.DOWN, Verb.EVENT}
 
 
 class LogError(Exception):
-    """A log that cannot be read, or logs that disagree."""
+    """A server's log cannot be read, or the logs of two servers disagree."""
 
 
 class Found(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -104,10 +104,9 @@ def parse_journal(lines: Iterable[bytes]) -> Iterator[Found]:
 def merge_logs(logs: Iterable[Sequence[Found]]) -> list[Found]:
     """Merge several logs, each of which may lack its start.
 
-    The most up-to-date log wins, as in an election. Another log that shares an entry
-    with it is right up to that entry, and may supply earlier ones (Raft, section 5.3:
-    log matching). Raises `LogError` if two have different entries of one index and
-    term.
+    The most up-to-date log wins, as in an election. Another log that shares an entry with the
+    winner is right up to that entry, and may supply earlier entries (Raft, section 5.3: log
+    matching). Raises `LogError` if two have different entries of one index and term.
     """
     parts = (part for log in logs for part in _split(log))
     ranked = sorted(
@@ -129,7 +128,7 @@ def merge_logs(logs: Iterable[Sequence[Found]]) -> list[Found]:
 
 
 def _split(log: Sequence[Found]) -> Iterator[Sequence[Found]]:
-    """Yield a log's contiguous runs; an installed snapshot leaves a gap."""
+    """Yield the contiguous parts of a log; an installed snapshot leaves a gap."""
     begin = 0
     for at in range(1, len(log) + 1):
         if at == len(log) or log[at].index != log[at - 1].index + 1:
@@ -144,7 +143,7 @@ def _reaches_before(log: Sequence[Found], first: Found) -> bool:
 
 
 def to_entries(log: Sequence[Found]) -> list[Entry]:
-    """Return the entries of a log; a repeated request changes nothing."""
+    """Convert a log to a history's entries; the entry of a repeated request gets no changes."""
     is_whole = bool(log) and log[0].index == 1
     unseen = (
         ABSENT if is_whole else node_state(NodeStatus.READY, ELIGIBLE, drains=False)
@@ -216,7 +215,10 @@ def changes_of(command: Mapping[str, Any]) -> list[Change]:
 
 
 def _registered(registration: Mapping[str, Any]) -> Iterator[Change]:
-    """Yield a registration, which the model takes for `ready`, and then any other status."""
+    """Yield the changes of a registration: `REGISTER`, and then the status if it is not `ready`.
+
+    The node model assumes that a registered node is `ready`.
+    """
     yield _change(Verb.REGISTER, registration["key"])
     match registration:
         case {"key": key, "node": {"Status": "initializing" | "down" as status}}:

@@ -1,7 +1,7 @@
-"""Judges the names that a real agent answers, as a task on its machine sees them.
+"""Checks a real agent's answers to service lookups, as a task on its machine sees them.
 
-What the node has heard is taken from the wire and from its processes. The truth is taken
-from the servers' state after each entry, without the `health` that the servers derive.
+What the node has heard is taken from its requests to the servers, and from its processes. The truth
+is taken from the servers' state after each entry, without the `health` that the servers derive.
 """
 
 import math
@@ -28,12 +28,13 @@ TRUE_AT_REST: Final = (
 )
 
 UNSAVED_S_MAX: Final = 1.0
-"""How much news a killed agent may lose, besides the time that its disk takes."""
+"""How many seconds of recent updates a killed agent may lose, besides the time that its disk
+takes."""
 _STATUS_BY_CODE: Final = (PASSING, WARNING, CRITICAL)
 
 
 class NameJudge:
-    """Asks one machine's agent for `names`, and judges the answers."""
+    """Looks up the services `names` through one machine's agent, and checks the answers."""
 
     def __init__(
         self, machine: SimulatedMachine, host: HostJudge, names: Sequence[str]
@@ -45,13 +46,14 @@ class NameJudge:
         machine.on_finding = self._on_finding
         self._state = State()
         self._left_index: dict[str, float] = {}
-        """By instance, the entry since which it is gone; infinite while it is there."""
+        """By service instance, the index since which it is gone; infinite while it is there."""
         self._failed_index: dict[str, float] = {}
-        """The same, for an instance that is gone or is not reported as passing."""
+        """By service instance, the index since which it is gone or not reported as passing."""
         self._heard: dict[str, list[tuple[float, int]]] = defaultdict(list)
-        """By name, the time and the index of each answer of a server."""
+        """By service name, the time and the index of each answer from a server."""
         self._bad_since_s: dict[tuple[str, str, str], float] = {}
-        """By allocation, service and `check` or `process`; infinite after good news."""
+        """Since when the agent knows that a check fails or a process has ended; infinite after good
+        news. The key is the allocation, the service, and `check` or `process`."""
         self._saved_s = 0.0
         """The next agent must know all news up to this time."""
         self._sync_s = 0.0
@@ -76,8 +78,9 @@ class NameJudge:
             and not (one.withheld or node.is_silent or node.is_unreachable)
         }
         for one, node in live:
-            # A service that has no others keeps the instances that a doubt waits for, and
-            # their own node has no doubt about them. One that was cut off gives them time.
+            # An instance on a silent node that the servers still wait for may stay in an answer in
+            # three cases: its service has no other instance that serves, it runs on this node, or
+            # this node was itself cut off recently, and gives the other nodes time to return.
             is_kept = one.service_name not in served or self._is_own(one)
             is_kept |= self._host.in_contact_for_s() < FOLLOW_S
             if not node.is_silent or (node.doubted_until and is_kept):
@@ -99,7 +102,7 @@ class NameJudge:
             self._host.note(f"the {key[2]} of {key[0][:8]}/{key[1]} is good: {is_good}")
 
     def on_agent_end(self, *, is_killed: bool) -> None:
-        """Forget the news that the agent had no time or no disk for."""
+        """Note that the agent has ended, and forget what it had no time or no disk to save."""
         self._follow_disk()
         if not is_killed and self._saving_from_s < math.inf:
             self._saved_s = self._now_s()
@@ -117,7 +120,8 @@ class NameJudge:
             return
         self._saving_from_s = min(self._saving_from_s, now_s)
         self._sync_s = max(self._sync_s, store.delay_s_max)
-        # News may just miss a write, which waits twice; the next one counts after one wait.
+        # Allow three disk delays. An update may just miss a write, which takes two delays, and the
+        # next write takes effect after one.
         due_s = now_s - UNSAVED_S_MAX - 3 * self._sync_s - GRAIN_S
         if due_s >= self._saving_from_s:
             self._saved_s = max(self._saved_s, due_s)
@@ -155,7 +159,7 @@ class NameJudge:
         return one.node_id == self._machine.node_id
 
     def unfinished(self, catalog: Catalog) -> Iterator[Violation]:
-        """Yield what must not stay as it is, now that the faults are over."""
+        """Yield the answers and health statuses that are still wrong after the faults."""
         machine, instances = self._machine, list(self._state.services.values())
         for name in self._names:
             known = catalog.known_instances(name)

@@ -35,7 +35,7 @@ class _Node(NamedTuple):
 
 _HELD: Final = (OWNER,)
 _HELD_AND_CLOSED: Final = ("eligibility", OWNER)
-"""The owners of a held node that was also closed or drained by Nomad's calls."""
+"""The owners of a held node that was also made ineligible, or drained, through Nomad's API."""
 _NODES: Final = {
     node.state: node
     for node in itertools.starmap(
@@ -66,7 +66,8 @@ def _step(verb: Verb, state: str) -> Step:
     if verb is Verb.SUSPECT:
         return Step(state, Answer.DONE, node.status != NodeStatus.DOWN)
     if verb in {Verb.REPORT, Verb.EXPIRE}:
-        return Step(state, Answer.DONE, True)  # unless `condition_model` finds no news
+        # The node is modified, unless `condition_model` finds that no condition has changed.
+        return Step(state, Answer.DONE, True)
     if verb is Verb.PURGE:
         return Step(ABSENT, Answer.DONE, True)
     after = _with_holds(verb, node)._replace(**_CHANGES.get(verb, {})).state

@@ -1,7 +1,8 @@
-"""Checks node rules and conditions, entry by entry; it calls nothing that decides about them.
+"""Checks node rules and conditions, entry by entry, without the code that decides about them.
 
-A rule has closed a node if the node has the rule's hold, whatever the rule remembers. The
-lab's filters compare `NodeClass`, and its budgets are for all nodes or for each `Meta.rack`.
+A rule closes a node by placing a hold, and opens it by releasing the hold. The checks go by the
+node's holds, not by the rule's own records. The lab's rules filter only by `NodeClass`, and their
+budgets are for all nodes or for each `Meta.rack`.
 """
 
 import re
@@ -40,7 +41,7 @@ Findings = Iterator[tuple[str, str]]
 
 
 class _Held(NamedTuple):
-    """One hold of a rule. A restore may bring it back."""
+    """Identifies one hold that a node rule has placed; a restore may bring an ended hold back."""
 
     rule: str
     key: NodeKey
@@ -49,9 +50,11 @@ class _Held(NamedTuple):
 
 @dataclass
 class _Closing:
-    """Why a hold began, and what followed.
+    """Why a node rule placed a hold, and which repair job it has dispatched for that hold.
 
-    A rule forgets closings, so the checker knows only bounds of what counts as a relapse.
+    After too many relapses a hold stays, even if the node recovers. But a rule may forget earlier
+    holds, so the checker knows only two bounds: whether the hold `may_stay`, and whether it
+    `must_stay`.
     """
 
     condition: str
@@ -63,7 +66,11 @@ class _Closing:
 
 
 class Acknowledged(NamedTuple):
-    """A report that was sent when `indexes` began, and answered before they ended."""
+    """An acknowledged report of a node condition.
+
+    `indexes` runs from the log's last index when the report was sent to the last index when it was
+    answered.
+    """
 
     key: NodeKey
     condition: str
@@ -73,7 +80,10 @@ class Acknowledged(NamedTuple):
 
 
 class RuleJudge:
-    """Follows one log, and counts in `counts` what the rules did."""
+    """Checks, entry by entry, that node rules hold, repair and release nodes when they should.
+
+    What the rules did is counted in `counts`.
+    """
 
     def __init__(self, counts: Counter[str]) -> None:
         self._counts = counts
@@ -200,7 +210,7 @@ class RuleJudge:
             yield DUE, f"{child[1]} is dispatched before the drain is over"
 
     def at_rest(self, state: State) -> Findings:
-        """Yield what is wrong with a state in which every wait of a rule is long over."""
+        """Yield the violations in a final state, in which all delays of rules are long over."""
         held = _holds_in(state)
         for one in held:
             rule, node = state.node_rules.get(one.rule), state.nodes[one.key]
@@ -233,7 +243,7 @@ class RuleJudge:
                     yield DUE, f"{name} leaves {node.name} open"
 
     def lost(self, report: Acknowledged) -> Findings:
-        """Check that the state said what a report says, at some time during its request."""
+        """Check that some state during a report's request had the condition as it was reported."""
         first = max(index for index in self._statuses if index <= report.indexes.start)
         shown = (self._statuses.get(index) for index in (first, *report.indexes))
         if not any(
@@ -263,13 +273,16 @@ def _text(state: State, held: _Held) -> str:
 
 
 def _since_ns(node: Node, name: str, status: str) -> int | None:
-    """Return since when a condition has the status, `None` if it has another."""
+    """Return since when a condition has had `status`; `None` if it is absent or has another."""
     condition = (node.conditions or {}).get(name)
     return condition.since.ns if condition and condition.status == status else None
 
 
 def _is_early(at_ns: int, since_ns: int, wait_ns: int) -> bool:
-    """Say whether a wait is not over; stamps tell nothing across a jump of the time."""
+    """Say whether less than `wait_ns` has passed since `since_ns`.
+
+    The answer is false if the clock has jumped far back, because timestamps then tell nothing.
+    """
     return -WRONG_NS_MIN < at_ns - since_ns < wait_ns
 
 
@@ -290,7 +303,7 @@ def _over_budget(
 ) -> str:
     """Return the budget that one more hold would exceed, "" if there is none.
 
-    A budget that shrinks opens no node, so only a closing can break the promise.
+    A budget that shrinks releases no hold, so only a new hold can break the promise.
     """
     assert rule.budget.per in ("", PER_RACK), "the lab has no other key"
     nodes, held = state.nodes, _holds_in(state)
@@ -315,7 +328,7 @@ def _over_budget(
 
 
 def _is_beyond(budget: Budget, closed_count: int, node_count: int) -> bool:
-    """Say whether a number or a share is exceeded; any share allows one node."""
+    """Say whether a budget's count or percentage is exceeded; any percentage allows one node."""
     if budget.percent and closed_count > max(1, node_count * budget.percent / 100):
         return True
     return 0 < budget.nodes < closed_count

@@ -11,7 +11,10 @@ CLIENTS: Final = "clients ran during the faults"
 
 
 def check_played(history: History) -> list[Verdict]:
-    """Name the steps that were skipped, unjudged answers, and a lack of clients: all inconclusive."""
+    """Return the verdicts on whether the whole scenario was played and checked.
+
+    Skipped steps, answers that could not be checked, and a lack of clients are each inconclusive.
+    """
     coverage = history.coverage
     if coverage is None:
         return []

@@ -1,7 +1,7 @@
-"""Which machines could be heard, and when the servers were in trouble.
+"""Tracks when each simulated machine could reach the servers, and when the servers had faults.
 
-This makes no promise. It keeps the facts that the judges of silence share: absences are taken
-from the faults, and a node's status from what the servers show to users.
+This module checks nothing. It keeps the facts that the checkers of silent nodes share: absences are
+taken from the injected faults, and a node's status from what the servers show to users.
 """
 
 import math
@@ -19,9 +19,10 @@ from nodestate.model.node_id import node_key
 from nodestate.wire.services import FoundInstance
 
 DEFAULT_SILENCE_S_MIN: Final = 20.0
-"""The least default TTL and grace."""
+"""The shortest heartbeat TTL plus the grace period, with the default settings."""
 NOTICE_AMID_FAULTS_S_MAX: Final = 15.0
-"""How long servers may take to notice a death, from the latest change among the servers."""
+"""How long servers may take to notice a dead machine, counted from the latest change among the
+servers."""
 TOGETHER_S_MAX: Final = 1.0
 ROUNDING_S: Final = 1.0
 """The servers keep the time of a node's status in whole seconds."""
@@ -29,20 +30,20 @@ ROUNDING_S: Final = 1.0
 
 @dataclass(eq=False)
 class Absence:
-    """A time in which no server could hear a node."""
+    """A period in which no server could hear a node, because it was cut off or had no agent."""
 
     began_s: float
     up_count: int
-    """How many nodes were up before it, without the retired ones."""
+    """How many nodes were up when the absence began, not counting ineligible nodes without work."""
     was_heard: bool
     was_retired: bool
     ended_s: float = math.inf
     is_drained: bool = False
-    """An operator has drained the node meanwhile, which may have retired it."""
+    """Whether an operator has drained the node meanwhile, which may have left it without work."""
     is_one_of_most: bool = False
-    """The servers have suspected its node together with most others."""
+    """Whether the servers have marked the node as unreachable together with most other nodes."""
     spans_outage: bool = False
-    """It began before the end of an outage of all servers."""
+    """Whether the absence overlapped an outage of all servers."""
 
     @property
     def lasts(self) -> bool:
@@ -55,41 +56,46 @@ class Absence:
 
 @dataclass(eq=False)
 class Presence:
-    """One machine, as far as it can be heard; its `Host` keeps the links up to date."""
+    """What is known of one machine's contact with the servers, and of its node's status.
+
+    The simulation's `Host` keeps the facts about the machine's links up to date.
+    """
 
     host: HostJudge
     in_reach: Callable[[], Collection[str]]
-    """Returns the servers that its agent knows, and to which its link is sound."""
+    """Returns the servers that the machine's agent knows, and to which its link works."""
     answers: Callable[[], Sequence[Sequence[FoundInstance]]]
-    """Returns the instances that its agent has for each name."""
+    """Returns the service instances that the machine's agent knows for each looked-up name."""
     # From the faults
     struck_by: set[str] = field(default_factory=set)
-    """All that has struck it but partitions: how its agent was ended, or the step's name."""
+    """Everything that was done to the machine, except partitions: each is how its agent was ended,
+    or the class name of the scenario's step."""
     hindered_until_s: float = -math.inf
     absence: Absence | None = None
-    """The latest one."""
+    """The machine's latest absence."""
     reached_since_s: dict[str, float] = field(default_factory=dict)
     moved_s: float = -math.inf
-    """When its agent last opened a socket, as it does after leaving a server."""
+    """When the agent last opened a socket, as it does after leaving a server."""
     ttl_began_s: float = -math.inf
     ttl_s: float = 0.0
     # From the servers
     is_silent: bool = True
-    """The node is down, disconnected, or not registered."""
+    """Whether the node is down, disconnected, or not registered."""
     silent_since_s: float = -math.inf
     has_missed_heartbeats: bool = False
-    """Whether that was the cause when it last became silent."""
+    """Whether missed heartbeats were the cause when the node last became silent."""
     returned_s: float = -math.inf
-    """When it last returned after missed heartbeats."""
+    """When the node last returned after missed heartbeats."""
     is_suspected: bool = False
     suspected_s: float = -math.inf
     heard_again_s: float = -math.inf
-    """When a suspicion last ended before the node was silent."""
+    """When the node last stopped being marked as unreachable, without having become silent."""
     waited_until_s: float = -math.inf
-    """When the doubt ends in which it must have been when it was last silent."""
+    """Until when the servers must wait for the node, if they had to suspect a network failure when
+    it last fell silent; otherwise minus infinity."""
 
     def on_ttl(self, began_s: float, ttl_s: float | None = None) -> None:
-        """Note a TTL that the agent has heard of; without `ttl_s`, the last one again."""
+        """Note that a heartbeat TTL began at `began_s`; without `ttl_s` its length is unchanged."""
         if began_s >= self.ttl_began_s:
             self.ttl_began_s = began_s
             self.ttl_s = self.ttl_s if ttl_s is None else ttl_s
@@ -109,17 +115,21 @@ class Presence:
 
 
 class Fleet:
-    """All machines and the servers. Call `see` after the judges of the machines."""
+    """The facts about all machines and the servers that the checkers of silent nodes share.
+
+    Call `see` after `HostJudge.see` of every machine.
+    """
 
     def __init__(self, config: ServerConfig, now_s: Callable[[], float]) -> None:
         self.config = config
         self.now_s = now_s
         self.state = State()
         self.nodes: dict[str, Presence] = {}
-        """By node id."""
+        """The machines, by node id."""
         self.is_restored = False
         self.changed_s = -math.inf
-        """When the servers last changed."""
+        """When the leader, the set of working servers or the number of active faults last
+        changed."""
         self.troubled_s = -math.inf
         """When a server last had a fault, or the servers changed."""
         self.has_sound_leader = False
@@ -127,7 +137,10 @@ class Fleet:
 
     @property
     def has_default_ttls(self) -> bool:
-        """Say whether the TTLs leave the time to give a silent server up, and to move work."""
+        """Say whether heartbeat TTL and grace together are at least as long as by default.
+
+        Only then is there time for an agent to leave a silent server, and for work to move.
+        """
         silence_s = self.config.heartbeat_ttl_s_min + self.config.heartbeat_grace_s
         return silence_s >= DEFAULT_SILENCE_S_MIN
 
@@ -140,7 +153,7 @@ class Fleet:
         )
 
     def is_retired(self, node: Presence) -> bool:
-        """Say whether a node is closed, and its machine and the servers know of no work on it."""
+        """Say whether a node is ineligible, and has no work on its machine or in the state."""
         if node.is_open or node.host.machine.alive():
             return False
         allocations = self.state.allocations_on(node_key(node.host.machine.node_id))
@@ -165,13 +178,11 @@ class Fleet:
                 node.struck_by.add(type(step).__name__)
             if isinstance(step, ops.DrainNode) and node.absence:
                 node.absence.is_drained = True
-                for (
-                    absence
-                ) in self.absences():  # they are counted again, without this one
+                for absence in self.absences():  # count again, without the drained node
                     absence.is_one_of_most = False
 
     def on_reach(self, node: Presence, *, is_absent: bool, is_hindered: bool) -> None:
-        """Take a change of a machine's links, before the machine's own judge does."""
+        """Note a change of a machine's links; call before the machine's `HostJudge` hears of it."""
         now_s = self.now_s()
         if is_absent and not node.is_absent:
             up = [one for one in self.nodes.values() if not one.is_silent]
@@ -191,7 +202,11 @@ class Fleet:
     def look(
         self, sound: Collection[str], leader: str, fault_count: int, *, is_outage: bool
     ) -> None:
-        """Take the servers that work and are of the majority; in an outage none runs."""
+        """Note the servers' current condition; called periodically.
+
+        `sound` are the servers that work and belong to the majority. `is_outage` says that no
+        server runs.
+        """
         now_s = self.now_s()
         servers = (sorted(sound), leader, fault_count)
         if self._servers not in (None, servers):
@@ -214,7 +229,7 @@ class Fleet:
     # What the servers say
 
     def see(self, state: State, *, are_heartbeats_missed: bool) -> list[Presence]:
-        """Take the state after an entry, and return the nodes that it has made silent."""
+        """Note the state after a log entry, and return the nodes that the entry has made silent."""
         self.state = state
         now_s = self.now_s()
         fallen_silent = []
@@ -255,16 +270,17 @@ class Fleet:
             node.waited_until_s = self.now_s() + doubt_s
 
     def _must_be_doubted(self, node: Presence) -> bool:
-        """Say whether the servers have seen most nodes fall silent with this one, or could.
+        """Say whether the servers must suspect the network, rather than this silent node.
 
-        After an outage of all servers, no count is needed.
+        They must if they have seen most nodes fall silent together with this node, or have had the
+        time to see it. After an outage of all servers, the number of silent nodes does not matter.
         """
         own = node.absence
         if own is None or self.now_s() > own.ended_s + BACK_OFF_S_MAX:
             return False
         if own.spans_outage and own.lasts and own.counts_for_a_doubt:
             return True
-        # One that is back may have been too quick for a leader.
+        # Leave out the absences that were too short for a leader to notice them for certain.
         seen = [
             one
             for one in self.absences()
@@ -274,7 +290,7 @@ class Fleet:
 
 
 def _are_most(own: Absence, absences: Collection[Absence]) -> bool:
-    """Say whether those that began together with `own` are of most nodes, and of two."""
+    """Say whether most nodes, and at least two, became absent at the same time as `own` began."""
     count = sum(
         one.counts_for_a_doubt and abs(one.began_s - own.began_s) <= TOGETHER_S_MAX
         for one in absences

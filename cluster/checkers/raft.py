@@ -1,8 +1,8 @@
 """Checks Raft's invariants in a simulation, at every tick, entry and message.
 
-They are the safety properties of the Raft paper (figure 3), and section 5's rule that
-state is durable before a message reveals it. Durability is read from the simulated
-disks, not asked of the servers.
+The invariants are the safety properties of the Raft paper (figure 3), and section 5's rule that
+state is durable before a message reveals it. Durability is read from the simulated disks, not asked
+of the servers.
 """
 
 import asyncio
@@ -126,7 +126,10 @@ class DurableLog:
 
 
 class Judge:
-    """Checks every server of one cluster, across restarts."""
+    """Checks Raft's invariants on every server of one simulated cluster, across restarts.
+
+    It also collects the violations and counts of the simulation's other checkers.
+    """
 
     def __init__(self, server_ids: Sequence[str]) -> None:
         self.violations: list[Violation] = []
@@ -266,7 +269,8 @@ class Judge:
     def on_serving(self, server_id: str, index: int) -> None:
         """Check the index at which a server would answer a stale read now.
 
-        What it served before counts over restarts, and over emptied disks too.
+        The index must not be below any that the server has served before, even before a restart or
+        a wipe of its disk.
         """
         served = self._served.get(server_id, 0)
         if index < served:
@@ -396,7 +400,7 @@ class Judge:
     def on_send(
         self, server_id: str, peer_id: str, message: Message, journal: Journal
     ) -> None:
-        """Check that what a message reveals is durable, and one vote per term."""
+        """Check that what a message reveals is durable, and that a server votes once per term."""
         self._trace(server_id, "to {}: {!r}", peer_id, message)
         self.on_message(server_id, peer_id, message)
         match message:
@@ -443,8 +447,8 @@ class Judge:
     def _check_installed(self, server_id: str, index: int, journal: Journal) -> None:
         """Check that an installed snapshot is on disk, unless the log covers it.
 
-        In that case the entries need not be durable: they are committed without this
-        server.
+        If the log covers the snapshot, its entries need not be durable here: they were committed
+        without this server.
         """
         if _holds(journal, index, self._committed.get(index, 0)):
             return

@@ -1,4 +1,4 @@
-"""Checks a storm against a foreign system, whose keys are modelled as registers.
+"""Checks a run against another system, such as etcd, whose keys are modelled as registers.
 
 An operation's `node` is its key. `seen` is the value that it read or wrote, or `1 to 2`
 for a compare-and-swap. There are few values, so that swaps often succeed.
@@ -79,7 +79,7 @@ def _transitions(verb: Verb, answer: Answer, seen: str) -> Transitions:
     if verb is Verb.READ:
         return {seen: seen}
     if verb is Verb.WRITE:
-        # A write of unknown outcome that changes nothing explains nothing.
+        # A write with an unknown outcome that changes nothing can count as never applied.
         return {one: seen for one in states if answer is Answer.DONE or one != seen}
     old, new = seen.split(SWAPPED_TO)
     if answer is Answer.REFUSED:

@@ -12,7 +12,7 @@ REGISTRY: Final = "the registry lists what runs, and nothing else"
 
 
 def mismatches(state: State) -> Iterator[str]:
-    """Yield each service that a running allocation lacks, and each instance too many."""
+    """Yield each service of a running allocation that is not registered, and each surplus entry."""
     wanted: Counter[tuple[str, str, str]] = Counter()
     for one in state.allocations.values():
         job = state.job_of(one)

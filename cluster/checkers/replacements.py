@@ -1,7 +1,9 @@
-"""Checks that wanted work which has ended is replaced. They share nothing with the scheduler.
+"""Checks that an allocation which ends while its job still wants it is replaced.
 
-The state machine writes the reason for a gap in the entry that opens the gap. So the promise
-holds after every entry, and a later evaluation that fills the gap by chance hides nothing.
+The checks share no code with the scheduler. A gap is an instance whose last allocation has ended
+without a replacement. The state machine writes the reason for a gap, such as an evaluation, in the
+same log entry that opens the gap. So the promise holds after every entry, and a later evaluation
+that happens to fill the gap cannot hide a violation.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -25,7 +27,7 @@ REPLACED: Final = "wanted work that has ended is replaced, or its job says why n
 
 
 def unexplained_gaps(state: State, events: Iterable[Event]) -> Iterator[str]:
-    """Yield the gaps without a reason, in the jobs that an entry's events concern."""
+    """Yield the ended allocations that nothing will replace, in the jobs that `events` concern."""
     if state.version < DEFAULT_DEPLOYMENTS_VERSION:
         return
     keys: dict[JobKey, None] = {}
@@ -40,11 +42,11 @@ def unexplained_gaps(state: State, events: Iterable[Event]) -> Iterator[str]:
         if job is None or job.stop:
             continue
         if not all(one.is_terminal for one in state.evaluations_of(key)):
-            continue  # pending, waiting for its time, or blocked for lack of room
+            continue  # an evaluation is pending, waits for its time, or is blocked for lack of room
         for group in job.task_groups:
             ended, missing_count = _unreplaced(state, job, group)
             gaps = [one for one in ended if not _has_reason(state, job, group, one)]
-            # After scaling down, one with a higher number may fill an empty place.
+            # After a scale-down, an allocation with a higher index may fill an empty slot.
             for one in gaps[: max(0, missing_count - (len(ended) - len(gaps)))]:
                 where = f"{one.name} on {one.node_name}"
                 yield f"{where} is {one.client_status}, and nothing will replace it"
@@ -53,9 +55,10 @@ def unexplained_gaps(state: State, events: Iterable[Event]) -> Iterator[str]:
 def _unreplaced(
     state: State, job: Job, group: TaskGroup
 ) -> tuple[list[Allocation], int]:
-    """Return the last allocation of each empty place, if it ended while it was wanted.
+    """Return a group's ended allocations that lack a replacement, and how many the group lacks.
 
-    Also return how many allocations the group lacks.
+    A slot is an index, or a node for a job that runs on every node. The list has the last
+    allocation of each empty slot, if that allocation ended while it was wanted.
     """
     members = [
         one
@@ -82,8 +85,8 @@ def _unreplaced(
     members.sort(key=attrgetter("create_index", "create_time"))
     newest, filled = {place(one): one for one in members}, set(map(place, filling))
     ended = [one for one in newest.values() if place(one) not in filled and _waits(one)]
-    # After scaling down, a place may have been filled under a higher number. Then that
-    # allocation is the place's last, and is judged.
+    # After a scale-down, an allocation with a higher index may have filled a slot. Then that
+    # allocation is the slot's last, and is the one to check.
     for position, one in enumerate(ended):
         later = next((it for it in beyond if it.create_index >= one.modify_index), None)
         if later is not None:
@@ -105,7 +108,7 @@ def _waits(one: Allocation) -> bool:
 
 
 def _has_reason(state: State, job: Job, group: TaskGroup, ended: Allocation) -> bool:
-    """Say whether the node, the deployment or the reschedule policy explains a gap."""
+    """Say whether the node, the deployment or the reschedule policy prevents a replacement."""
     has_failed = ended.client_status == FAILED
     if job.type.runs_on_every_node:
         node = state.node(ended.node_key)
@@ -117,13 +120,13 @@ def _has_reason(state: State, job: Job, group: TaskGroup, ended: Allocation) -> 
             or not job.is_for(node)
         )
     if stays(state, ended):
-        return True  # its state is on a node that reboots
+        return True  # the allocation's data is on a node that reboots
     deployment = state.latest_deployment(job.key)
     if deployment is not None and deployment.job_version == job.version:
         if deployment.status in (DEPLOYMENT_FAILED, DEPLOYMENT_PAUSED):
             return True
         if deployment.status == DEPLOYMENT_RUNNING and has_failed:
-            return True  # it has yet to fail, or to allow the reschedule
+            return True  # the deployment has yet to fail, or to allow the reschedule
     policy, tracker = group.reschedule_policy, ended.reschedule_tracker
     attempts = len(tracker.events) if tracker else 0
     is_used_up = policy is None or not (policy.unlimited or attempts < policy.attempts)

@@ -1,4 +1,4 @@
-"""Judges that a node's return makes nothing worse; the promises are in `liveness`.
+"""Checks that the return of a silent node does no harm; the promises are in `liveness`.
 
 Data, addresses and processes are taken from the machines. The servers' state only says when a
 node was back, and when work was placed. Each exception to a promise is named at its check.
@@ -18,25 +18,27 @@ from nodestate.model.allocation import FAILED, LOST, Allocation
 from nodestate.model.job import JobType
 
 _ENDS_OF_AGENTS: Final = {"kill", "stop", "power_cut", "new_address"}
-"""What may strike a node without giving its work a reason to leave."""
+"""The faults that may hit a node without giving its work a reason to move elsewhere."""
 
 
 @dataclass(eq=False)
 class _Copy:
-    """An allocation, remembered also when the servers have collected it."""
+    """What the checker knows of one allocation; kept even after its garbage collection."""
 
     record: Allocation
     node: Presence
     is_dropped: bool = False
-    """It was collected, or its job was stopped or scaled down, so that nothing follows it."""
+    """Whether the allocation was garbage collected, or its job was stopped or scaled down, so that
+    nothing replaces it."""
     is_away: bool = False
-    """Its node is silent, and it is lost, or is unknown only because of a doubt."""
+    """Whether its node is silent, and the allocation is `lost`, or is `unknown` only because the
+    servers suspect a network failure."""
     has_dead_ports: bool = False
-    """It was away when its machine got another address."""
+    """Whether its machine got another address while the allocation `is_away`."""
     needed_by_version: int | None = None
-    """The job's version, if it served and was not surplus when lost work came back."""
+    """The job's version, if the service needed this allocation when a lost allocation came back."""
     objection: tuple[str, str] | None = None
-    """The promise that it breaks by starting, and how."""
+    """The promise that the allocation would break by starting, and a description."""
 
     @property
     def runs(self) -> list[SimulatedRun]:
@@ -44,7 +46,10 @@ class _Copy:
 
 
 class ReturnJudge:
-    """The promises about what a return must not cost. Call `see` after `Fleet.see`."""
+    """Checks that a node's return costs no data, stops no needed instance and repeats no work.
+
+    Call `see` after `Fleet.see`.
+    """
 
     def __init__(self, judge: Judge, fleet: Fleet) -> None:
         self._judge = judge
@@ -52,7 +57,7 @@ class ReturnJudge:
         self._restore_index = 0
         self._copies: dict[str, _Copy] = {}
         self._instances: dict[tuple[str, str], list[_Copy]] = defaultdict(list)
-        """In the order of their placement."""
+        """The allocations of each instance, in the order of their placement."""
 
     def add(self, node: Presence) -> None:
         node.host.on_start.append(self._on_start)
@@ -63,10 +68,10 @@ class ReturnJudge:
     def see(self) -> None:
         state = self._fleet.state
         if not self._fleet.has_default_ttls:
-            return  # in the other families, machines are full and records are damaged
+            return  # scenarios with shorter TTLs also fill machines and damage agents' records
         is_restored = restore_index(state) != self._restore_index
         self._restore_index = restore_index(state)
-        if is_restored:  # the promises begin anew, with what the snapshot has
+        if is_restored:  # the checks begin anew, with the snapshot's allocations
             self._copies.clear()
             self._instances.clear()
         away = [one for one in self._copies.values() if one.is_away]
@@ -105,7 +110,7 @@ class ReturnJudge:
         copy.is_dropped |= record.index >= group.count
         if copy.node.is_silent or job.version != copy.needed_by_version:
             copy.needed_by_version = None
-        # Batch work that is stopped is `failed` too, but uses no attempt.
+        # Batch work that the servers stop is `failed` too, but uses up no reschedule attempt.
         has_failed = record.client_status == FAILED and not record.is_server_terminal
         if copy.has_dead_ports and has_failed:
             host.blame(
@@ -141,7 +146,7 @@ class ReturnJudge:
                 self._judge.count("serving instances judged at a take-back")
 
     def _objection(self, new: _Copy, earlier: list[_Copy]) -> tuple[str, str] | None:
-        """Return the promise that forbids to place `new` now, and why."""
+        """Return the promise that placing `new` now would break, with a description, or `None`."""
         old = next((one for one in reversed(earlier) if one.runs), None)
         if old is None or old.node.is_silent or old.node.struck_by - _ENDS_OF_AGENTS:
             return None
@@ -151,7 +156,8 @@ class ReturnJudge:
             return None
         if old.node.host.has_finished(old.record.id):
             return self._objection_to_repeat(new, old)
-        # Of two copies the servers keep either, with its own data.
+        # If the instance also ran on another node, the servers may keep either allocation, each
+        # with its own data.
         if any(one.node is not old.node and _outlives(one, old) for one in earlier):
             return None
         job = self._fleet.state.jobs[new.record.job_key]

@@ -1,4 +1,7 @@
-"""Checks of rolling updates, entry by entry. They share no counting with the scheduler."""
+"""Checks that rolling updates and drains leave enough allocations running, entry by entry.
+
+The checks share no counting code with the scheduler.
+"""
 
 from collections.abc import Container, Iterable, Iterator
 from typing import Final
@@ -18,12 +21,12 @@ ROLLOUTS: Final = "updates and drains leave enough running"
 def check_entry(
     before: State, after: State, command: Command, events: Iterable[Event]
 ) -> Iterator[str]:
-    """Yield where an update or a drain stopped too many, or success came too early.
+    """Yield a violation if an entry stops too many allocations, or a deployment succeeds early.
 
-    Crashes and lost nodes may take any number of allocations down. But an entry that
-    stops a healthy one on purpose must leave at most `max_parallel` down or not yet
-    healthy, whatever the cause. An update uses the `update` block's limit, which is 1
-    for a service without a block. A drain uses the `migrate` block's.
+    Crashes and lost nodes may take any number of allocations down. But an entry that stops a
+    healthy allocation on purpose must leave at most `max_parallel` down or not yet healthy,
+    whatever the cause. An update uses the `update` block's limit, which is 1 for a service without
+    a block. A drain uses the `migrate` block's.
     """
     is_drain = isinstance(command, MarkAllocations) and command.is_paced
     reduced: dict[tuple[JobKey, str], None] = {}
@@ -61,7 +64,7 @@ def check_entry(
 def _check_nodes(
     before: State, after: State, job: Job, group: TaskGroup
 ) -> Iterator[str]:
-    """Yield if a system job's deployment has too many nodes waiting for health."""
+    """Yield a violation if too many nodes wait for health in a system job's deployment."""
     down_count = sum(
         one.task_group == group.name
         and one.deployment_id in after.active_deployment_ids
@@ -76,7 +79,7 @@ def _check_nodes(
 
 
 def _is_paced(state: State, job: Job, group: TaskGroup) -> bool:
-    """Say whether the group has an `update` limit; one without a block has the default."""
+    """Say whether `max_parallel` limits the group's updates; without a block, the default does."""
     if job.type is not JobType.SERVICE or not (
         group.update and group.update.max_parallel
     ):
@@ -92,7 +95,7 @@ def _stays(allocation: Allocation) -> bool:
 
 
 def _is_up(state: State, allocation: Allocation) -> bool:
-    """Say whether an allocation is running and healthy, and no unpromoted canary."""
+    """Say whether an allocation is running and healthy, and is not an unpromoted canary."""
     node, status = state.node(allocation.node_key), allocation.deployment_status
     return (
         _stays(allocation)
@@ -122,8 +125,8 @@ def unfinished_deployments(
 ) -> Iterator[str]:
     """Yield the active deployments, except those that say they wait for an operator.
 
-    A system job that is `crowded_out` lacks only full nodes, and waits for room there until
-    its progress deadline.
+    The system jobs in `crowded_out` are missing only on full nodes. Their deployments are left out
+    too, since they wait for room there until their progress deadline.
     """
     for id_ in sorted(state.active_deployment_ids):
         deployment = state.deployments[id_]

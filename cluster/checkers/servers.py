@@ -48,7 +48,7 @@ def check_replicas(history: History) -> list[Verdict]:
 
 
 def _check_digests(servers: Sequence[ServerState]) -> Verdict:
-    """Compare digests at equal indexes; only those from two servers are counted."""
+    """Compare digests at equal indexes; only comparisons between two servers are counted."""
     first: dict[int, ServerState] = {}
     compared: set[tuple[int, str]] = set()
     found = []
@@ -125,7 +125,7 @@ def check_progress(history: History) -> Verdict:
 
 
 def check_replacements(history: History) -> list[Verdict]:
-    """Check the replacements of members, if there were any or had to be."""
+    """Check the replacements of members; no verdict if the run had none and required none."""
     replacements, least = history.replacements, history.run.replacements_min
     if not (replacements or least):
         return []

@@ -1,7 +1,8 @@
 """Checks that the leader has nothing left to do once the faults are over.
 
-A decision that has gone stale may be dropped, but it must then be made again. Otherwise a job
-lacks an instance, or a drain never ends, until somebody happens to ask for an evaluation.
+A decision of the leader may be dropped if the state has changed before its entry is applied, but
+the leader must then decide again. Otherwise a job lacks an instance, or a drain never ends, until
+somebody happens to ask for an evaluation.
 """
 
 from collections.abc import Iterator

@@ -1,7 +1,7 @@
-"""Judges what becomes of the work of silent nodes; the promises are in `liveness`.
+"""Checks what happens to the allocations of silent nodes; the promises are in `liveness`.
 
-Work is harmed when its process is signalled, or when another copy starts. What operators have
-ordered is taken from their steps and from their commands in the log.
+Work is harmed when its process is signalled, or when another copy starts. What operators have asked
+for is taken from the scenario's steps, and from their commands in the log.
 """
 
 import math
@@ -41,9 +41,10 @@ from nodestate.model.job import Job, JobType, TaskGroup
 FOLLOW_S: Final = 30.0
 """For how long a node that has returned replaces no work of the nodes that are still away."""
 START_S_MAX: Final = 3.0
-"""From the moment in which work may be placed until its process runs, on a node in contact."""
+"""How long it may take from when work can be placed until its process runs, on a node that is in
+contact with the servers."""
 FIRST_START_S_MAX: Final = 15.0
-"""The same on a node that has just returned, whose agent may still back off."""
+"""Like `START_S_MAX`, but on a node that has just returned, whose agent may still back off."""
 
 _Stop = ops.StopJob | ops.StopAllocation
 
@@ -56,30 +57,33 @@ class _Orders:
     first_s: float
     counts: set[int] = field(default_factory=set)
     is_changed: bool = False
-    """They have done more than register and scale the job."""
+    """Whether operators have done more than register and scale the job."""
     has_started: bool = False
 
 
 @dataclass(eq=False)
 class _Work:
-    """An allocation, remembered also when the servers have forgotten it."""
+    """What the checker knows of one allocation; kept even after the servers have removed it."""
 
     record: Allocation
     group: TaskGroup
     node: Presence
     promise: str = ""
-    """The promise that protects it, from the first suspicion of its node on."""
+    """The promise that protects the allocation, once its node was first unreachable or silent."""
     is_excused: bool = False
-    """No promise protects it any more."""
+    """Whether the allocation has lost the protection of all promises."""
     has_rival: bool = False
-    """An earlier copy may come back, and the servers may then keep either."""
+    """Whether an earlier allocation of the same instance may come back; the servers may then keep
+    either."""
     called_off_by: str = ""
-    """What has happened while its node was away, so that its loss must be final."""
+    """What happened to the allocation while its node was away, such as "drained", that makes its
+    loss final; "" if nothing did."""
     was_lost: bool = False
     may_follow: bool = False
-    """It was live when its node fell silent, and operators have at most updated it since."""
+    """Whether the allocation was live when its node fell silent, and operators have at most updated
+    its job since."""
     objection: tuple[str, str] | None = None
-    """The promise that it breaks by starting, and how."""
+    """The promise that the allocation would break by starting, and a description."""
 
     @property
     def runs(self) -> list[SimulatedRun]:
@@ -95,7 +99,10 @@ class _Work:
 
 
 class SilentWorkJudge:
-    """The promises about the work of silent nodes. Call `see` after `Fleet.see`."""
+    """Checks that silent nodes' allocations are kept, stopped or replaced when they should be.
+
+    Call `see` after `Fleet.see`.
+    """
 
     def __init__(self, judge: Judge, fleet: Fleet) -> None:
         self._judge = judge
@@ -103,9 +110,9 @@ class SilentWorkJudge:
         self._orders: dict[str, _Orders] = {}
         self._works: dict[str, _Work] = {}
         self._instances: dict[tuple[str, str], list[_Work]] = defaultdict(list)
-        """In the order of their placement."""
+        """The allocations of each instance, in the order of their placement."""
         self._jobs: dict[str, Job | None] = {}
-        """By allocation, its job as it was after the entry before."""
+        """By allocation, its job as it was after the previous log entry."""
 
     def add(self, node: Presence) -> None:
         node.host.on_start.append(self._on_start)
@@ -124,12 +131,12 @@ class SilentWorkJudge:
     # Which work is protected
 
     def is_left_alone(self, id_: str) -> bool:
-        """Say whether nothing but silence has touched an allocation that has started."""
+        """Say whether an allocation has started, and was disturbed by nothing but lost contact."""
         work = self._works[id_]
         return self._is_as_ordered(work) and not work.node.struck_by
 
     def must_run_on(self, id_: str) -> bool:
-        """Say whether a promise about silent nodes forbids to stop the allocation."""
+        """Say whether a promise about silent nodes forbids stopping the allocation."""
         return self._is_protected(self._works[id_])
 
     def _is_as_ordered(self, work: _Work) -> bool:
@@ -141,7 +148,7 @@ class SilentWorkJudge:
             return False
         if orders.is_changed or work.record.index >= min(orders.counts):
             return False
-        # The agent ends these by itself.
+        # The agent itself ends work that has one of these time limits.
         if work.group.max_run_duration or work.group.on_disconnect.stop_on_client_after:
             return False
         if any(id_ == work.record.id for id_, _ in host.machine.driver.refused):
@@ -149,7 +156,10 @@ class SilentWorkJudge:
         return not any(one.cause == "task" and not host.is_done(one) for one in runs)
 
     def _is_protected(self, work: _Work) -> bool:
-        """Say whether a promise protects work, of which a power cut may have left the disk."""
+        """Say whether a promise about silent nodes still protects an allocation.
+
+        A power cut does not end the protection, because the allocation's disk may have survived.
+        """
         return (
             bool(work.promise)
             and not (work.is_excused or work.called_off_by)
@@ -169,7 +179,7 @@ class SilentWorkJudge:
                 continue
             is_staying = not (work.record.is_terminal or work.record.is_migrating)
             work.may_follow = is_staying and node.has_missed_heartbeats
-            # A group's own block wins.
+            # A group's own `disconnect` block takes precedence over these promises.
             if not is_covered or work.group.has_disconnect:
                 work.is_excused = True
             if self._is_waited_for(work):
@@ -185,7 +195,7 @@ class SilentWorkJudge:
             self._judge.count(name)
 
     def see(self, command: object) -> None:
-        """Take the state after an entry, whose command is given."""
+        """Check the fleet's state after a log entry; `command` is that entry's command."""
         state = self._fleet.state
         for work in self._works.values():
             self._follow(work, command)
@@ -201,7 +211,8 @@ class SilentWorkJudge:
         record = self._fleet.state.allocations.get(work.record.id)
         was_live = not work.record.is_terminal
         work.record = record or work.record
-        # A lower count decides on lost work at the return, and on doubted work at once.
+        # A scale-down decides about a `lost` allocation when its node returns, and about an
+        # `unknown` allocation at once.
         is_doubted = work.record.client_status == UNKNOWN
         is_decided = not node.is_silent if work.was_lost else is_doubted
         if is_decided and work.record.is_terminal and not work.is_excused:
@@ -217,7 +228,8 @@ class SilentWorkJudge:
             work.was_lost |= work.record.client_status == LOST
             return
         if not work.was_lost:
-            # In a doubt, work that is called off may come back, and is then stopped in order.
+            # If the servers were still waiting for the node, an allocation that is no longer wanted
+            # may come back, and is then stopped in the usual way.
             work.is_excused |= bool(work.called_off_by)
             work.called_off_by = ""
         elif work.called_off_by:
@@ -229,7 +241,7 @@ class SilentWorkJudge:
             work.was_lost = False
 
     def _order_against(self, work: _Work, command: object) -> str:
-        """Return how the latest entry calls off work on a silent node, "" if it does not."""
+        """Return why the latest entry makes a silent node's allocation unwanted, or ""."""
         record = work.record
         match command:
             case SetDrain(key=record.node_key) if command.strategy is not None:
@@ -253,7 +265,7 @@ class SilentWorkJudge:
         (group,) = job.task_groups
         if group.tasks[0].env != before.task_groups[0].tasks[0].env:
             return "changed"
-        # A service keeps as many instances as its count, whatever their numbers.
+        # A service keeps as many instances as its count, whatever their indexes.
         count_min = 1 if record.job_type is JobType.SERVICE else record.index + 1
         return "scaled away" if group.count < count_min else ""
 
@@ -287,7 +299,7 @@ class SilentWorkJudge:
         self._works[record.id] = work
 
     def _objection(self, old: _Work, target: Presence) -> tuple[str, str] | None:
-        """Return the promise that forbids to replace `old` on `target` now, and why."""
+        """Return the promise that replacing `old` on `target` now would break, and why."""
         if not self._is_protected(old):
             return self._objection_to_haste(old, target.returned_s)
         # As in Nomad, a new count is a new version, which runs finished batch work again.
@@ -312,7 +324,10 @@ class SilentWorkJudge:
         return self._objection_to_haste(old, back_s)
 
     def _objection_to_haste(self, old: _Work, back_s: float) -> tuple[str, str] | None:
-        """Object to a node that is only just back, also after an update or with `disconnect`."""
+        """Return a violation if `old` is replaced too soon on a node that returned at `back_s`.
+
+        This also applies after an update of the job, and to a group with a `disconnect` block.
+        """
         fleet = self._fleet
         if fleet.is_restored or not fleet.config.network_doubt_s:
             return None
@@ -341,7 +356,7 @@ class SilentWorkJudge:
             self._judge.count(f"lost work judged that was {work.called_off_by}")
         if work.node.struck_by or not self._is_protected(work):
             return
-        # The agent stops the companions of work that is done.
+        # Once the main tasks are done, the agent stops the allocation's other tasks.
         if host.has_finished(work.record.id):
             return
         # A template restarts its task in place, and `suspects` judges that. A real stop shows
@@ -358,7 +373,8 @@ class SilentWorkJudge:
         if fleet.is_restored or not (is_calm and fleet.has_default_ttls):
             return
         for copies in self._instances.values():
-            # Its successor may have been placed on a node that has fallen silent too.
+            # Take the latest allocation that has run: its successor may have been placed on a node
+            # that has fallen silent too.
             latest = next((one for one in reversed(copies) if one.runs), None)
             if latest is None or not self._awaits_replacement(latest):
                 continue
@@ -387,7 +403,10 @@ class SilentWorkJudge:
         )
 
     def _check_mended(self, work: _Work) -> None:
-        """Check the time to mend a death, if neither a server nor another node has had a fault."""
+        """Check that the work of a dead machine runs elsewhere in time.
+
+        The check applies only if neither a server nor another node has had a recent fault.
+        """
         fleet = self._fleet
         death = work.node.absence
         assert death is not None
@@ -411,7 +430,10 @@ class SilentWorkJudge:
                 work.node.host.blame(MENDED, text)
 
     def _check_moved(self, work: _Work) -> None:
-        """Check that a stateless service leaves a silent node, in a doubt too."""
+        """Check that a stateless service moves in time from a silent node to a returned node.
+
+        That must also happen while the servers suspect a network failure.
+        """
         if not (work.node.is_silent and work.is_stateless_service):
             return
         for target in self._nodes_with_room(work.record.job_id):
@@ -442,11 +464,14 @@ class SilentWorkJudge:
                     target.host.blame(USED, f"{orders.first.job} does not start")
 
     def _is_placed(self, orders: _Orders) -> bool:
-        """Say whether a job was placed, be it on a node whose silence was not noticed yet."""
+        """Say whether a job was placed, even if on a node whose absence was not noticed yet."""
         return any(x.record.job_id == orders.first.job for x in self._works.values())
 
     def _nodes_with_room(self, job_id: str) -> list[Presence]:
-        """Return the open nodes of a job's datacenters; in `silence` no machine is ever full."""
+        """Return the eligible nodes of a job's datacenters.
+
+        All of them have room: in the scenarios of the family `silence`, no machine is ever full.
+        """
         datacenters = datacenters_of(self._orders[job_id].first)
         return [
             one
@@ -470,7 +495,7 @@ class SilentWorkJudge:
                     yield Violation(ONE_STAYS, f"{name} runs {count} times")
 
     def _must_run_once(self, copies: list[_Work]) -> bool:
-        """Say whether an instance is of a service that nothing but silence has touched."""
+        """Say whether this is a service's instance that nothing but lost contact has disturbed."""
         first = copies[0]
         orders = self._orders[first.record.job_id]
         return (

@@ -1,6 +1,7 @@
-"""Judges what readers are told of suspected instances; the promises are in `liveness`.
+"""Checks what DNS lookups and templates say about service instances on unreachable nodes.
 
-A name is looked up in a real agent's zone. What a template lists is read from its file.
+Such nodes and their instances are called suspected. The promises are in `liveness`. A name is
+looked up in a real agent's DNS zone. What a template lists is read from its rendered file.
 """
 
 import math
@@ -32,18 +33,22 @@ REJOIN_S_MAX: Final = 10.0
 
 
 class SuspectJudge:
-    """The promises about the services of suspected nodes. Call `see` after `Fleet.see`."""
+    """Checks what lookups and templates say about the service instances of unreachable nodes.
+
+    Call `see` after `Fleet.see`.
+    """
 
     def __init__(self, judge: Judge, fleet: Fleet, work: SilentWorkJudge) -> None:
         self._judge = judge
         self._fleet = fleet
         self._work = work
         self._avoidable: set[tuple[Presence, str]] = set()
-        """The instances that at the last look stood in an answer with one that serves."""
+        """The pairs of asking node and instance whose answer, at the last `look`, had an instance
+        that serves."""
         self._answered: dict[Presence, dict[str, FoundInstance]] = defaultdict(dict)
-        """By node, the instances that it has ever answered."""
+        """By node, the instances that its lookups have ever returned as healthy."""
         self._registered: dict[str, tuple[float, ServiceInstance]] = {}
-        """By id, when the servers first had an instance, and the instance."""
+        """By id, each service instance and the time at which the servers first had it."""
         self._listed: dict[SimulatedRun, set[str]] = {}
         """The instances that a task's template listed when the task started."""
 
@@ -56,7 +61,7 @@ class SuspectJudge:
             self._registered.setdefault(one.id, (self._fleet.now_s(), one))
 
     def _is_suspected_at_most(self, one: ServiceInstance) -> bool:
-        """Say whether an instance serves, and nothing worse than suspicion has happened to it."""
+        """Say whether an instance still serves, and its node was at worst marked as unreachable."""
         node = self._fleet.nodes[one.node_id]
         record = self._fleet.state.allocations.get(one.alloc_id)
         return (
@@ -73,7 +78,10 @@ class SuspectJudge:
             self._listed[run] = listed
 
     def _on_signal(self, reader: Presence, run: SimulatedRun) -> None:
-        """Check that a task is not stopped because a suspected instance has left or returned."""
+        """Check that no template restarts a task just because an instance's node was unreachable.
+
+        A restart is wrong both when the instance leaves the template's list, and when it returns.
+        """
         if run not in self._listed or reader.struck_by:
             return
         self._judge.count("restarts by a template judged")
@@ -96,7 +104,7 @@ class SuspectJudge:
                 reader.host.blame(HARMLESS, f"a task restarts to get {name} back")
 
     def _is_just_back(self, reader: Presence, run: SimulatedRun) -> bool:
-        """Say whether a task has outlasted a silence of its node, and others may still follow."""
+        """Say whether a task has run through its node's silence, and other nodes may yet return."""
         if not reader.has_missed_heartbeats or run.started_s > reader.silent_since_s:
             return False
         # The signal may be the allocation's stop, and not a template's.
@@ -124,7 +132,7 @@ class SuspectJudge:
                     self._judge.count("templates judged beside a suspect")
 
     def _check_names(self, asker: Presence, answer: Sequence[FoundInstance]) -> None:
-        """Check that the tags and the datacenter of each suspected instance have an answer."""
+        """Check that lookups by an unreachable instance's tags and datacenter get an answer."""
         answered = self._answered[asker]
         answered.update((one.id, one) for one in answer if one.is_healthy)
         names = {one.service_name for one in answer}
@@ -145,7 +153,10 @@ class SuspectJudge:
                     asker.host.blame(NAMED, f"{one.service_name} has none for {part}")
 
     def _check_answers(self) -> None:
-        """Check the answers of nodes with sound links; a service keeps its last instances."""
+        """Check that nodes with working links drop a dead machine's instances from their answers.
+
+        An answer without any instance that serves is exempt: a service keeps its last instances.
+        """
         avoidable = self._avoidable
         self._avoidable = set()
         for asker in filter(self._fleet.is_heard, self._fleet.nodes.values()):
@@ -175,14 +186,14 @@ class SuspectJudge:
         gone = node.absence
         if gone is None or not (gone.lasts and gone.was_heard):
             return -math.inf
-        # A node that was cut off at the time gives the other one time to follow.
+        # An asker that was itself cut off at the time gives the absent node time to return too.
         back_s = asker.hindered_until_s + BACK_OFF_S_MAX
         if gone.began_s < back_s and fleet.now_s() < back_s + FOLLOW_S:
             return -math.inf
         if fleet.troubled_s < gone.began_s - NOTICE_AMID_FAULTS_S_MAX:
             return fleet.now_s() - gone.began_s - NOTICE_S_MAX
-        # So does a node whose server had failed when the suspicion was written, as the manual
-        # says: its agent cannot tell that from a cut.
+        # So does an asker whose server had failed when the node was marked as unreachable, as the
+        # manual says: its agent cannot tell that failure from being cut off.
         answered_s = asker.moved_s + NEWS_S_MAX
         was_moving = gone.began_s < node.suspected_s < answered_s
         if was_moving and fleet.now_s() < answered_s + FOLLOW_S:

@@ -1,7 +1,8 @@
-"""Keeps the model of nodes from judging what it does not know.
+"""Finds the nodes that the node model cannot follow, and keeps their answers from being checked.
 
-The model has no node rules, shutdowns, restores, doubts, garbage collection or disconnects. In a
-simulation with jobs, the answers about a node that one of these has changed are inconclusive.
+The model has no node rules, shutdowns, restores, suspected network failures, garbage collection or
+disconnects. In a simulation with jobs, the answers about a node that one of these has changed are
+inconclusive.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -20,7 +21,10 @@ def find_unmodelled(
     body_at: Callable[[int], Body],
     events: Mapping[int, Sequence[Event]],
 ) -> dict[str, str]:
-    """Return the first such entry for each node that a client has asked about, and the list."""
+    """Return, by node, the first log entry that changes it in a way that the model lacks.
+
+    Only nodes that a client has asked about are included; `ALL_NODES` stands for the node list.
+    """
     answers: list[Operation | Watch] = [*history.operations, *history.watches]
     asked = {one.node for one in answers}
     found: dict[str, str] = {}

@@ -1,8 +1,8 @@
 """Checks that every acknowledged variable decrypts, from the clients' answers alone.
 
-A read must show a write that no acknowledged one had replaced before the read began. A
-write with an unknown outcome may take effect at any later time. A restore writes every
-path. During the faults a server may lack a key; at the end every member must answer.
+A read must show a value that no acknowledged write had replaced before the read began. A write with
+an unknown outcome may take effect at any later time. A restore counts as a write of every path.
+During the faults a server may lack a key; at the end every member must answer.
 """
 
 from collections import defaultdict
@@ -20,18 +20,19 @@ from nodestate.fsm.state import State
 DECRYPTS: Final = "every acknowledged variable decrypts"
 UNIT: Final = "variables read back at the end"
 READ_BACK_MIN: Final = 10
-"""For a storm that has variables among its parts."""
+"""The fewest variables that must be read back at the end, in a run with `Part.VARIABLES`."""
 KEY_CHANGES: Final = frozenset(
     {VariableVerb.ROTATE, VariableVerb.ROTATE_FULL, VariableVerb.REMOVE_KEY}
 )
-"""A storm that has rotations among its parts needs each of these acknowledged."""
+"""A run with `Part.ROTATIONS` is inconclusive unless each of these was acknowledged."""
 NOT_SERVED: Final = (
     "TimeoutError(",
     "ClientOSError(",
     "ServerDisconnectedError(",
     "No cluster leader",
 )
-"""The errors of a server that is slow, or still starts. No load excuses a missing key."""
+"""The errors of a server that is slow or still starting, which a busy machine may excuse. It never
+excuses a missing key."""
 
 
 def kept_in(state: State) -> dict[str, int]:
@@ -55,7 +56,8 @@ def check_variables(history: History) -> list[Verdict]:
     def restores_before(read: VariableCall) -> int:
         return sum(one.called_ns < read.called_ns for one in restores)
 
-    # A storm reads all before its restore and after; the later reads excuse no earlier one.
+    # A storm reads all variables both before and after its restore. A later read that succeeds does
+    # not excuse a failed read before the restore.
     last = {
         (one.path, one.server, restores_before(one)): one
         for one in reads

@@ -1,8 +1,8 @@
 """A checker's verdict on one promise: held, violated or inconclusive.
 
-A violation names the first wrong operation and those it contradicts by their `op`, so
-that the report page can show them; log entries are named like `entry 118`. A promise
-that was tested too little is inconclusive, not held.
+A violation names the first wrong operation, and the operations that it contradicts, by their `op`,
+so that the report page can show them; log entries are named like `entry 118`. A promise that was
+tested too little is inconclusive, not held.
 """
 
 from collections.abc import Sequence
@@ -15,11 +15,11 @@ from typing_extensions import override
 from cluster.history import Span
 
 SHOWN_MAX: Final = 5
-"""Further violations of one property that are kept beside the first one."""
+"""How many violations of one promise are kept besides the first."""
 
 
 class Result(StrEnum):
-    """What came of checking one property, the worst last."""
+    """The result of checking one promise; the members are ordered from best to worst."""
 
     HELD = "held"
     INCONCLUSIVE = "inconclusive"
@@ -29,8 +29,9 @@ class Result(StrEnum):
 class Wrong(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One violation: a description, and where to find it.
 
-    `op` is the operation, client or server that is wrong; `contradicts` names those
-    that it is inconsistent with. `at_ns` is when it was seen, in the run's time.
+    `op` is the operation, client or server that is wrong; `contradicts` names the operations, log
+    entries or servers that it is inconsistent with. `at_ns` is when the violation was seen, counted
+    from the start of the run.
     """
 
     what: str
@@ -40,12 +41,13 @@ class Wrong(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def summary(self) -> str:
-        """The first line; if that introduces a log, also the log's last line."""
+        """The first line of `what`; if that ends with a colon, the last line is added."""
         first, *log = self.what.rstrip().split("\n")
         return f"{first} {log[-1]}" if log and first.endswith(":") else first
 
     waited: Span | None = None
-    """Set if only a time limit was missed, which a busy machine may excuse (`checkers.load`)."""
+    """The period of the wait, if only a time limit was missed. A busy machine may excuse that
+    (`checkers.load`)."""
 
 
 class Verdict(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -41,7 +41,7 @@ LATE_NS: Final = 1_000_000_000
 ALONE_NS: Final = 4_000_000_000
 """How long an isolated server may still report a leader: a few election timeouts."""
 WAIT_SHARE: Final = 17 / 16
-"""Servers add up to a sixteenth of jitter to a wait, so that waits end apart."""
+"""Servers add up to a sixteenth of jitter to a wait, so that waits do not all end together."""
 ISOLATING: Final = frozenset({"isolate", "strand"})
 ONE_WAY: Final = "is_one_way=True"
 _UNIT: Final = "answers"
@@ -81,7 +81,8 @@ def check_watches(history: History) -> list[Verdict]:
 def _until_recovered(history: History, server: str) -> list[Fault]:
     """Return the faults, each extended until `server` next served a fresh request.
 
-    Killed servers have to start and elect a leader first, however long that takes.
+    A fresh request is any but a stale read. Killed servers have to start and elect a leader first,
+    however long that takes.
     """
     asked = [one for one in history.operations if one.server == server]
     if not asked:
@@ -99,7 +100,7 @@ def _until_recovered(history: History, server: str) -> list[Fault]:
 
 
 class Calm:
-    """The periods in which no fault was active, or had just ended."""
+    """The periods of a run in which no fault was active, and none had just ended."""
 
     def __init__(self, faults: Sequence[Fault]) -> None:
         done = [one for one in faults if not one.skipped]
@@ -114,7 +115,7 @@ class Calm:
 
 
 def _end_of(watch: Watch) -> int:
-    """Return when a watch was answered, or was overdue if that is earlier."""
+    """Return when a watch was answered, or when it became overdue if that was earlier."""
     return min(watch.returned_ns, _over_ns(watch) + LATE_NS)
 
 
@@ -189,7 +190,7 @@ def _shown_wrongly(watches: Sequence[Watch], replay: Replay) -> Iterator[Wrong]:
 def _woken_late(
     watches: Sequence[Watch], replay: Replay, servers: Sequence[ServerState]
 ) -> Iterator[Wrong]:
-    """Yield watches answered late: after a change was applied, or the wait was over."""
+    """Yield the watches answered too long after a change was applied, or after their wait ended."""
     nothing, time_of = Versions(), attrgetter("at_ns")
     samples = defaultdict(list)
     for state in servers:
