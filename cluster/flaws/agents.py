@@ -1,4 +1,4 @@
-"""Flaws of the real agent, and of the servers' part in moving its work."""
+"""Planted bugs in nodestate's agent, and in how the servers move an agent's work."""
 
 import asyncio
 import json
@@ -48,7 +48,7 @@ SILENCE_S: Final = 60
 @flaw(ONE_PROCESS, AGENTS, 0)
 @instead_of(inputs, "resumed")
 def seeks_only_recorded_runs(real: Any, record: Any) -> Any:
-    """A new agent does not ask the machine for a task whose record names no run."""
+    """A restarted agent does not look for a task's process unless its saved record names one."""
     sought = real(record)
     for name, task in record.tasks.items():
         if not task.run_id:
@@ -64,14 +64,14 @@ def takes_a_refusal_for_silence(patch: Patches) -> None:
 
 @flaw(ENDED, AGENTS, 0)
 def believes_its_record_before_the_servers(patch: Patches) -> None:
-    """A task runs again if its record is behind, though the servers know its end."""
+    """A task runs again if the agent's record is stale, though the servers know it has ended."""
     patch.put(inputs, "merged", lambda record, _: record)
 
 
 @flaw(ENDED, AGENTS, 0)
 @instead_of(Recorder, "until_known")
 async def drops_an_exit_before_it_is_saved(*_: Any) -> None:
-    """The driver removes a run while only the agent's memory has the exit code."""
+    """The driver removes an ended process's files before the agent has saved the exit code."""
 
 
 @flaw(DONE, AGENTS, 0)
@@ -89,7 +89,7 @@ def runs_over_its_limit(patch: Patches) -> None:
 
 @flaw(UNLISTED, AGENTS, 0)
 def signals_a_listed_task(patch: Patches) -> None:
-    """A stop does not wait for the registry."""
+    """The agent signals a task without waiting until it has left the service registry."""
     patch.put(steps, "REGISTRY_S_MAX", 0.0)
 
 
@@ -127,7 +127,7 @@ def takes_kept_tasks_for_strays(
 @flaw(ORDERLY, AGENTS, 0)
 @instead_of(HostAgent, "run")
 def takes_a_shutdown_for_a_restart(real: Any, agent: Any, told_to_stop: Any) -> Any:
-    """Kept tasks run on while their machine goes down."""
+    """With `-keep-tasks`, the agent leaves its tasks running when the machine shuts down."""
     agent._machine = agent._machine._replace(is_going_down=lambda: False)
     return real(agent, told_to_stop)
 
@@ -135,13 +135,13 @@ def takes_a_shutdown_for_a_restart(real: Any, agent: Any, told_to_stop: Any) -> 
 @flaw(ORDERLY, AGENTS, 0)
 @instead_of(ShutdownHold, "keep_released")
 async def stays_closed_after_the_boot(*_: Any) -> None:
-    """No agent releases the hold of a shutdown."""
+    """After a reboot, the agent does not release the hold that the shutdown placed on its node."""
 
 
 @flaw(NO_DEFECT, AGENTS, 0)
 @instead_of(KnownServers, "load")
 def trusts_its_list_of_servers(real: Any, known: Any) -> Any:
-    """A damaged list of servers ends the agent."""
+    """The agent crashes if its saved list of servers is damaged."""
     json.loads(known._machine.store.read(FILE) or b"{}")
     return real(known)
 
@@ -149,19 +149,19 @@ def trusts_its_list_of_servers(real: Any, known: Any) -> Any:
 @flaw(UNANSWERED, AGENTS, 0)
 @instead_of(Catalog, "note_own")
 def waits_for_servers_to_tell_of_its_own_checks(*_: Any) -> None:
-    """A node answers with its own instance until the registry says that it has failed."""
+    """A node's lookups return its own failed service instance until the servers report it."""
 
 
 @flaw(UNANSWERED, AGENTS, 0)
 @instead_of(lookups, "wait_until_linearizable")
 async def looks_names_up_while_it_lags(*_: Any, **__: Any) -> None:
-    """A server answers a node that has heard newer things from another server."""
+    """A lagging server answers a name lookup, though the node has newer data from elsewhere."""
 
 
 @flaw(UNANSWERED, AGENTS, 0)
 @instead_of(Catalog, "flush")
 async def saves_no_names_at_its_end(*_: Any) -> None:
-    """An agent that is told to stop loses its latest news of services."""
+    """An agent that is told to stop does not save the latest results of its service lookups."""
 
 
 # Instances, through all their allocations
@@ -175,14 +175,14 @@ def starts_beside_its_predecessor(*_: Any) -> None:
 
 @flaw(ALONE, AGENTS, 0)
 def trusts_a_silent_node_to_have_stopped(patch: Patches) -> None:
-    """A node that goes down frees a waiting replacement before stop_on_client_after."""
+    """When a node goes down, a waiting replacement starts before stop_on_client_after is over."""
     patch.put(waits, "stopped_by_agent_at_ns", lambda *_: 0)
 
 
 @flaw(FENCED, AGENTS, 0)
 @instead_of(steps._Turn, "_waited")
 def puts_off_a_fence_at_a_restart(real: Any, turn: Any, *args: Any, **more: Any) -> Any:
-    """A new agent waits for the registry again, although stop_on_client_after is over."""
+    """A restarted agent waits for the service registry again, past stop_on_client_after."""
     with Patches() as patch:
         patch.put(turn, "record", replace(turn.record, ttl_end_s=None))
         return real(turn, *args, **more)
@@ -203,7 +203,7 @@ def drops_work_that_had_to_wait_for_room(patch: Patches) -> None:
 @flaw(DONE, AGENTS, 0)
 @instead_of(reconcile, "reconnect_losers")
 def lets_no_copy_win_a_reconnect(_real: Any, _group: Any, counted: Any, *_: Any) -> Any:
-    """Work that returns from a disconnect is stopped with its copies, even if it has none."""
+    """A reconnecting allocation is stopped along with its replacements, even if it has none."""
     yield
     names = {x.name for x in counted if x.alloc_states and not x.is_unknown}
     return [one for one in counted if one.name in names]
@@ -219,7 +219,7 @@ def repeats_work_that_finished_as_it_was_moved(patch: Patches) -> None:
 @flaw(STICKY, AGENTS, 0)
 @instead_of(reconciled.Reconciled, "link_late_replacements")
 def forgets_whom_a_late_replacement_follows(*_: Any) -> Any:
-    """A replacement that had to wait for room has no predecessor."""
+    """A replacement that had to wait for room does not name the allocation that it replaces."""
     yield
 
 
@@ -245,7 +245,7 @@ def moves_state_at_a_shutdown(patch: Patches) -> None:
 @flaw(STICKY, AGENTS, 0)
 @instead_of(holds, "with_holds")
 def awaits_no_reboot_of_a_held_node(real: Any, node: Any, placed: Any) -> Any:
-    """Another owner's hold ends the wait for a reboot, even if the hold has no drain."""
+    """Another owner's hold, even without a drain, stops work from awaiting its node's reboot."""
     if any(one.owner != SHUTDOWN for one in placed):
         placed = [replace(one, wait=UNSET) for one in placed]
     return real(node, placed)

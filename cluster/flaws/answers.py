@@ -1,4 +1,4 @@
-"""Flaws of the answers to writes, blocking reads and event streams."""
+"""Planted bugs in the answers to writes, reads, blocking reads and event streams."""
 
 import asyncio
 from typing import Any
@@ -203,7 +203,7 @@ def remembers_over_snapshots(patch: Patches) -> None:
 def hides_the_gap_of_an_installed_snapshot(
     real: Any, self: Any, state: Any, index: int
 ) -> None:
-    """The history takes the entries that a snapshot skips for ones that changed nothing."""
+    """The history treats the entries that an installed snapshot skips as having changed nothing."""
     is_install = self.began_ns > 0
     real(self, state, self.changed_index if is_install else index)
 

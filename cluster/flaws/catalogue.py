@@ -1,4 +1,4 @@
-"""The list of flaws, and how to play scenarios with one of them."""
+"""The registry of all flaws (planted bugs), and functions that play scenarios with a flaw."""
 
 import functools
 from collections.abc import Callable, Iterator
@@ -43,10 +43,10 @@ Break = Callable[[Patches], None]
 
 
 class Flaw(NamedTuple):
-    """One rule that is switched off; `meaning` says what is done instead.
+    """A planted bug: `break_it` switches off one rule, and `meaning` describes the result.
 
-    Of `seeds` random scenarios with these `kinds` of faults, at least one breaks the promise
-    `violated`. A flaw with no seeds needs a directed scenario or a hand-written schedule.
+    Among `seeds` random scenarios with these `kinds` of faults, at least one breaks the promise
+    `violated`. A flaw with no seeds needs a scenario or a test schedule that was written for it.
     """
 
     name: str
@@ -64,7 +64,7 @@ FLAWS: Final[dict[str, Flaw]] = {}
 def flaw(
     violated: str, kinds: str = "all", seeds: int = 60
 ) -> Callable[[Break], Break]:
-    """Register the flaw that a function makes; its docstring says what it is."""
+    """Return a decorator that adds a patching function to `FLAWS`, described by its docstring."""
 
     def register(break_it: Break) -> Break:
         name, meaning = break_it.__name__, break_it.__doc__ or ""
@@ -75,7 +75,10 @@ def flaw(
 
 
 def instead_of(owner: Any, name: Any) -> Callable[[Callable[..., Any]], Break]:
-    """Make a flaw of one function's replacement, whose first argument is the real one."""
+    """Return a decorator that turns a function into a patch which replaces `name` of `owner`.
+
+    The decorated function gets the original as its first argument, before the call's arguments.
+    """
 
     def decorate(mutant: Callable[..., Any]) -> Break:
         @functools.wraps(mutant)

@@ -1,4 +1,4 @@
-"""Flaws of conditions, of the rules that act on them, and of devices."""
+"""Planted bugs in node conditions, in the node rules that act on them, and in devices."""
 
 from typing import Any
 from unittest import mock
@@ -29,7 +29,7 @@ from nodestate.planning import occupancy, symptoms
 
 @flaw(BUDGET, HEALTH, 0)
 def leaves_the_budget_to_the_leader(patch: Patches) -> None:
-    """Only the leader counts closed nodes; the state machine does not check its steps."""
+    """Only the leader checks a node rule's budget; the state machine does not check it again."""
 
     class Unlimited(cases.Spending):
         @override
@@ -41,14 +41,14 @@ def leaves_the_budget_to_the_leader(patch: Patches) -> None:
 
 @flaw(BUDGET, HEALTH, 0)
 def believes_the_count_of_the_leader(patch: Patches) -> None:
-    """A share is of the nodes that the leader has counted, though some have left since."""
+    """A percentage budget uses the leader's count of nodes, though some nodes have left since."""
     patch.put(node_rules, "census_of", lambda *_: mock.ANY)
 
 
 @flaw(CAUSE, HEALTH, 60)
 @instead_of(rules.DECIDE, DeleteNodeRule)
 def keeps_the_holds_of_a_deleted_rule(real: Any, *asked: Any) -> Any:
-    """A rule is deleted, and the nodes that it holds stay closed."""
+    """A node rule is deleted, and the nodes that it holds stay ineligible."""
     decided = real(*asked)
     if not isinstance(decided, list):
         return decided
@@ -58,7 +58,7 @@ def keeps_the_holds_of_a_deleted_rule(real: Any, *asked: Any) -> Any:
 @flaw(CAUSE, HEALTH, 0)
 @instead_of(State, "replace_tables")
 def restores_holds_without_their_cases(real: Any, self: State, restored: State) -> None:
-    """A restore brings back the holds of rules, but not that the rules have placed them."""
+    """A restore brings back the holds of node rules, but not the rules' records of those holds."""
     for key in list(restored.rule_cases):
         restored.remove(State.rule_cases, key)
     real(self, restored)
@@ -66,20 +66,20 @@ def restores_holds_without_their_cases(real: Any, self: State, restored: State) 
 
 @flaw(CAUSE, HEALTH, 0)
 def waits_for_a_recovery_in_the_future(patch: Patches) -> None:
-    """A rule believes when a condition changed, though the clocks have gone back since."""
+    """A node rule trusts the time of a condition's change, though the clocks went back since."""
     patch.put(keeper._NodeMemory, "since_ns", lambda _, __, one: one.since.ns)
 
 
 @flaw(DUE, HEALTH, 0)
 def opens_at_the_first_healthy_report(patch: Patches) -> None:
-    """A rule takes every change of a condition for long ago, and so never waits."""
+    """A node rule treats every change of a condition as long past, and so never waits."""
     patch.put(keeper._NodeMemory, "since_ns", lambda *_: 0)
 
 
 @flaw(REPAIRED_ONCE, HEALTH, 0)
 @instead_of(State, "replace_tables")
 def repairs_again_after_a_restore(real: Any, self: State, restored: State) -> None:
-    """A restore brings back a repair job, but not that a rule has dispatched it."""
+    """A restore brings back a repair job, but not the record that a node rule dispatched it."""
     for case in list(restored.rule_cases.values()):
         restored.put(State.rule_cases, replace(case, dispatched_job_id=""))
     real(self, restored)
@@ -87,13 +87,13 @@ def repairs_again_after_a_restore(real: Any, self: State, restored: State) -> No
 
 @flaw(REPAIRED_HELD, HEALTH, 0)
 def leaves_a_repair_waiting_after_its_hold(patch: Patches) -> None:
-    """The end of a hold does not stop its repair, which then finds room on the opened node."""
+    """A waiting repair job is not stopped when its hold ends, and then runs on the freed node."""
     patch.put(holds, "decide_stop_repair", lambda *_: [])
 
 
 @flaw(REPORTS_KEPT, HEALTH, 0)
 def finds_repeats_in_a_stale_state(patch: Patches) -> None:
-    """A server that lags takes a report for a repeat, and answers it without an entry."""
+    """A lagging server mistakes a condition report for a repeat, and writes no log entry for it."""
 
     async def mutant(_: Any) -> None:
         pass

@@ -1,4 +1,4 @@
-"""Flaws of external nodes, and of the metadata that servers keep."""
+"""Planted bugs in external nodes, and in the node metadata that the servers keep."""
 
 from typing import Any
 
@@ -12,12 +12,12 @@ from nodestate.fsm.state import State
 @flaw(TAGS_KEPT, INVENTORY)
 @instead_of(external_nodes, "decide_keep_applied")
 def registers_over_applied_keys(_real: Any, _state: Any, _key: str, sent: Any) -> Any:
-    """A registration replaces the keys that tools have applied."""
+    """A node's registration overwrites the metadata keys that tools have set on the node."""
     return sent, []
 
 
 @flaw(APART, INVENTORY)
 def takes_external_nodes_for_ordinary(patch: Patches) -> None:
-    """Heartbeat timers and garbage collection do not leave external nodes out."""
+    """Heartbeat timers and garbage collection treat external nodes like nodes with an agent."""
     for index in State.ordinary_nodes, State.ordinary_keys:
         patch.put(index, "_is_member", lambda _: True)

@@ -1,4 +1,4 @@
-"""Flaws of the root keys that encrypt variables."""
+"""Planted bugs in the handling of the root keys that encrypt variables."""
 
 from collections.abc import Collection, Iterator
 from typing import Any
@@ -49,7 +49,7 @@ async def fetches_only_keys_in_use(real: Any, self: Any, key_ids: Any) -> Any:
 async def confirms_a_key_once(
     real: Any, self: Any, ciphers: Collection[Cipher], deadline_s: float
 ) -> None:
-    """A key that a majority had at an earlier write is taken to be there still."""
+    """A root key that a majority had at an earlier write is assumed to be still on their disks."""
     index = self._members().entry_index
     if any(self._confirmed.get(one.key_id) != index for one in ciphers):
         await real(self, ciphers, deadline_s)
@@ -65,7 +65,7 @@ def takes_one_disk_for_a_majority(_: Any, self: Any, voters: Collection[str]) ->
 @flaw(KEYS_KEPT, VARIABLES, 0)
 @instead_of(Keyring, "answer")
 async def confirms_a_key_in_memory(_: Any, self: Any, offered: bytes) -> Any:
-    """A server confirms a key that its disk has refused."""
+    """A server confirms that it has a root key, although the key was not written to its disk."""
     self._keep(offered)
     return self.content()
 
@@ -81,7 +81,7 @@ async def misses_new_members_amid_a_write(*_: Any) -> None:
 async def counts_keys_of_emptied_servers(
     _: Any, self: Any, peer_id: str, keys: bytes, *, deadline_s: float
 ) -> Any:
-    """A server that came back empty counts for a key's majority."""
+    """A server whose data directory was wiped counts towards the majority that must have a key."""
     ask = self.peer_requests.ask
     return await ask(peer_id, keys, deadline_s=deadline_s, kind=KEYRING)
 
@@ -89,10 +89,10 @@ async def counts_keys_of_emptied_servers(
 @flaw(KEYS_KEPT, VARIABLES, 10)
 @instead_of(Keyring, "mend_file")
 def never_looks_at_its_keyring(*_: Any) -> None:
-    """A keyring that has vanished stays so until the next write."""
+    """A keyring file that has vanished stays missing until the next write."""
 
 
-# Each of these switches off all rules that guard against one way to lose a variable.
+# Each of the following flaws switches off all rules that guard against one way to lose a variable.
 
 
 @flaw(DECRYPTS, VARIABLES, 0)
@@ -111,6 +111,6 @@ def forgets_a_key_that_nothing_uses(patch: Patches) -> None:
 
 @flaw(DECRYPTS, VARIABLES, 0)
 def replaces_a_lone_server_without_its_key(patch: Patches) -> None:
-    """A new server may vote, and the old one be removed, before the key has come."""
+    """A new server may vote, and the old server may be removed, before the new one has the key."""
     promotes_without_keys(patch)
     removes_the_holder_of_a_key(patch)

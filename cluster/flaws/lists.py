@@ -1,4 +1,4 @@
-"""Flaws of `since`, of filtered blocking reads, and of the memory of changes behind both."""
+"""Planted bugs in lists with `since`, in filtered blocking reads, and in the change log of both."""
 
 import dataclasses
 from typing import Any
@@ -17,7 +17,7 @@ from nodestate.calls.changes import ChangeLogs
 @flaw(CACHED, FOLLOWERS)
 @instead_of(ChangeLogs, "note")
 def forgets_purges(real: Any, self: Any, change: Any) -> None:
-    """A purge is not remembered as a change."""
+    """A server does not record a purge as a change, so answers with `since` omit the removal."""
     if change.after is not None:
         real(self, change)
 
@@ -35,7 +35,7 @@ def hides_who_leaves_the_filter(
 @flaw(CACHED, FOLLOWERS, 200)
 @instead_of(ChangeLogs, "note")
 def trusts_a_cursor_that_is_too_old(real: Any, self: Any, change: Any) -> None:
-    """A server drops its oldest changes, and answers as if it had them."""
+    """A server drops its oldest recorded changes, but answers old cursors as if it had them."""
     floors = {log: log.floor for log in self._logs.values()}
     real(self, change)
     for log, floor in floors.items():
@@ -62,7 +62,7 @@ def trusts_a_cursor_across_a_restore(real: Any, self: Any, state: Any) -> None:
 @flaw(CACHED, FOLLOWERS, 200)
 @instead_of(ChangeLogs, "reset")
 def trusts_a_cursor_across_a_snapshot(real: Any, self: Any, state: Any) -> None:
-    """The entries that a loaded snapshot skips count as ones that have changed no node."""
+    """The entries that a loaded snapshot skips are treated as having changed no node."""
     if self._logs and state is not self.state:
         _reset_but_keep_floors(real, self, state)
     else:
@@ -71,7 +71,7 @@ def trusts_a_cursor_across_a_snapshot(real: Any, self: Any, state: Any) -> None:
 
 @flaw(CACHED, FOLLOWERS)
 def answers_a_cursor_that_is_ahead(patch: Patches) -> None:
-    """A server that lags sends a follower its older list."""
+    """A lagging server sends its older list to a client whose cursor is ahead of that server."""
 
     async def mutant(*_: Any, **__: Any) -> None:
         pass
@@ -82,7 +82,7 @@ def answers_a_cursor_that_is_ahead(patch: Patches) -> None:
 @flaw(FILTERED, FOLLOWERS)
 @instead_of(Matches, "step")
 def never_adds_to_a_kept_filter(real: Any, self: Any, *more: Any) -> None:
-    """A kept filter misses the change by which a node begins to pass it."""
+    """The cached result of a filter misses the change by which a node begins to match."""
     passed = set(self.keys) if self.is_complete else None
     real(self, *more)
     self.keys = [key for key in self.keys if passed is None or key in passed]
@@ -91,7 +91,7 @@ def never_adds_to_a_kept_filter(real: Any, self: Any, *more: Any) -> None:
 @flaw(NO_MISS, FOLLOWERS)
 @instead_of(ListChanges, "wait")
 async def wakes_only_for_who_comes_or_goes(real: Any, self: Any, *more: Any) -> None:
-    """A change of a node that stays in the filter ends no wait."""
+    """A blocking read is not woken when a node changes and still matches the filter."""
     blind = replace(self.selection, look=lambda _: None)
     await real(dataclasses.replace(self, selection=blind), *more)
 
@@ -99,6 +99,6 @@ async def wakes_only_for_who_comes_or_goes(real: Any, self: Any, *more: Any) -> 
 @flaw(ONLY_NEWS, FOLLOWERS)
 @instead_of(ListChanges, "wait")
 async def wakes_for_every_node(real: Any, self: Any, *more: Any) -> None:
-    """A change of a node outside the filter ends the wait."""
+    """A blocking read is woken by a change of a node that does not match the filter."""
     unfiltered = replace(self.selection, is_wanted=None)
     await real(dataclasses.replace(self, selection=unfiltered), *more)

@@ -1,4 +1,4 @@
-"""Flaws in what servers and agents make of silence."""
+"""Planted bugs in how servers react to silent nodes, and agents to silent servers."""
 
 from typing import Any
 
@@ -25,7 +25,7 @@ from nodestate.model.command import SERVER, MarkAllocations
 async def moves_the_work_of_suspected_nodes(
     real: Any, suspicion: Any, keys: Any
 ) -> Any:
-    """A suspicion has a node's allocations replaced, as a drain would."""
+    """When a node is marked as unreachable, its allocations are replaced, as in a drain."""
     is_written, term = await real(suspicion, keys), suspicion._term
     state = term.view.state()
     ids = tuple(
@@ -43,19 +43,19 @@ async def moves_the_work_of_suspected_nodes(
 @flaw(CLEARED, SILENCE, 0)
 @instead_of(Suspicion, "_write")
 async def keeps_a_suspicion(real: Any, suspicion: Any, keys: Any) -> Any:
-    """A sign of life does not undo a suspicion."""
+    """A node stays marked as unreachable when it is heard again."""
     return await real(suspicion, [key for key in keys if suspicion._is_suspected(key)])
 
 
 @flaw(NOTICED, SILENCE, 0)
 def suspects_nobody(patch: Patches) -> None:
-    """A dead machine is in the healthy answers until it is down."""
+    """Service lookups return a dead machine's instances as healthy until its node is down."""
     patch.put(Contacts, "_on_suspicion_timer", lambda *_: None)
 
 
 @flaw(REACHED, SILENCE, 0)
 def stays_with_silent_servers(patch: Patches) -> None:
-    """An agent calls its first server, also if that is frozen or its link swallows all bytes."""
+    """An agent keeps calling its first server, even if it is frozen or its link drops all data."""
     patch.put(View, "good", lambda view: [view._preferred])
 
 
@@ -67,7 +67,7 @@ def leaves_out_the_grace(patch: Patches) -> None:
 
 @flaw(WAITED_FOR, SILENCE, 0)
 def never_doubts_the_network(patch: Patches) -> None:
-    """Nodes that fall silent together are down, each by itself."""
+    """Nodes that fall silent together are marked down, though the network may have failed."""
     patch.put(Doubts, "covers", lambda *_: False)
 
 
@@ -81,5 +81,5 @@ def gives_a_straggler_up(real: Any, contacts: Any, *more: Any) -> Any:
 
 @flaw(WAITED_FOR, SILENCE, 0)
 def forgets_a_cut_at_an_election(patch: Patches) -> None:
-    """A new leader takes the last node that is still away for one that has died alone."""
+    """After most nodes were cut off, a new leader treats the last absent node as a lone failure."""
     patch.put(EarlierSuspicions, "are_of_most_nodes", lambda _: False)

@@ -1,4 +1,4 @@
-"""Flaws of locks on variables."""
+"""Planted bugs in locks on variables."""
 
 from typing import Any
 
@@ -68,7 +68,7 @@ async def renews_a_lock_from_a_stale_replica(
 
 @flaw(ONE_HOLDER, LOCKS, 0)
 def replays_the_answer_to_a_renewal(patch: Patches) -> None:
-    """A repeated renewal gets the first one's answer, and the leader does not count anew."""
+    """A repeated renewal gets the first renewal's answer, and does not restart the lock's TTL."""
     patch.put(HttpCall, "drop_key", lambda _: None)
 
 
@@ -131,7 +131,7 @@ def fences_by_the_wall_clock(
 @flaw(FREED, LOCKS, 0)
 @instead_of(LockExpiry, "__init__")
 def forgets_locks_of_earlier_leaders(real: Any, self: LockExpiry, term: Any) -> None:
-    """A leader counts only for the locks that were acquired or renewed in its term."""
+    """A leader expires only the locks that were acquired or renewed in its own term."""
     real(self, term)
     for key, lease in term.view.state().leases.items():
         self._ends_s[key, lease.renew_index] = float("inf")

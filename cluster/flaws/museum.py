@@ -1,7 +1,9 @@
-"""The museum: public bugs of similar systems, each played with and without its flaw.
+"""The commands `scripts/lab museum` and `mutants`, which show that flaws are caught.
 
-A piece is a scenario (`scenarios/museum`) with a story. The flaw that it names re-creates
-the bug on our own build; the same scenario must break a promise with it, and none without.
+The museum has publicly known bugs of similar systems. Each of its pieces is a scenario
+(`scenarios/museum`) with a story, and names a flaw that re-creates the bug in nodestate. The
+scenario must break a promise with that flaw, and no promise without it. `mutants` searches, for
+each flaw, for a scenario or test that catches the flaw.
 """
 
 import argparse
@@ -31,12 +33,13 @@ PIECES: Final = Path(__file__).parent.parent / "scenarios" / "museum"
 DIRECTED: Final = Path(__file__).parent.parent / "scenarios" / "directed"
 WIDTH: Final = 88
 TRIES: Final = 30
-"""How many seeds a scenario may take, since a change of the code shifts what one means."""
+"""How many seeds are tried for a piece, since a change of the code alters the run that a seed
+gives."""
 VIOLATIONS_SHOWN: Final = 3
 
 
 class Piece(NamedTuple):
-    """One exhibit: its number, which never changes, and what is played."""
+    """One bug of the museum: its number, which never changes, and the scenario that shows it."""
 
     number: int
     scenario: Scenario
@@ -48,14 +51,14 @@ class Piece(NamedTuple):
 
 
 class Showing(NamedTuple):
-    """A piece played twice with one seed: with the flaw, and without."""
+    """The results of playing a museum scenario with one seed: with its flaw, and without."""
 
     seed: int
     broken: Played
     whole: Played
 
     def is_as_it_should_be(self, violated: str) -> bool:
-        """Say whether the run with the flaw broke `violated`, and the other run nothing."""
+        """Say whether the run with the flaw broke `violated`, and the run without it passed."""
         return bool(_of(self.broken, violated)) and not self.whole.violations
 
 
@@ -65,15 +68,15 @@ def read_pieces(directory: Path = PIECES) -> Iterator[Piece]:
 
 
 def read_directed(directory: Path = DIRECTED) -> dict[str, Scenario]:
-    """Return scenarios that are directed at one flaw each, by its name.
+    """Return the scenarios that were written to expose one flaw each, by the flaw's name.
 
-    They force an order of events that random scenarios rarely reach.
+    These scenarios force an order of events that random scenarios rarely reach.
     """
     return {path.stem: read_scenario(path) for path in sorted(directory.glob("*.toml"))}
 
 
 def show(piece: Piece) -> Showing:
-    """Play a piece until a seed shows its flaw, and with that seed without it."""
+    """Try seeds until the scenario exposes its flaw, then play the last seed without the flaw."""
     exhibit, scenario = piece.exhibit, piece.scenario
     broken = play_broken(exhibit.flaw, scenario)
     for _ in range(TRIES - 1):
@@ -103,7 +106,10 @@ def add_museum_arguments(museum: argparse.ArgumentParser) -> None:
 
 
 def run_museum(arguments: argparse.Namespace) -> int:
-    """Do what was asked, and return the exit code: 1 if a piece is not as it should be."""
+    """List or play the museum's bugs, and return the exit code.
+
+    The code is 1 if a scenario misses its flaw, or fails without the flaw.
+    """
     be_quiet()
     pieces = {piece.number: piece for piece in read_pieces()}
     if arguments.all:
@@ -120,7 +126,7 @@ def run_museum(arguments: argparse.Namespace) -> int:
 
 
 def _guide(piece: Piece) -> int:
-    """Tell a piece's story, play it twice, and show what was violated."""
+    """Print a bug's story, play it with and without its flaw, and print what was violated."""
     exhibit = piece.exhibit
     print(f"{piece.number}. {exhibit.title}\n{exhibit.thread}\n")
     for paragraph in exhibit.story.strip().split("\n\n"):
@@ -183,7 +189,7 @@ def add_mutants_arguments(mutants: argparse.ArgumentParser) -> None:
 
 
 def run_mutants(arguments: argparse.Namespace) -> int:
-    """Look for every flaw, and return 1 if any is missed."""
+    """Check that each flaw is caught by some scenario or test, and return 1 if any is missed."""
     found = []
     # The slowest searches begin first, so that the workers finish together.
     names = sorted(arguments.only or FLAWS, key=lambda name: -FLAWS[name].seeds)
@@ -203,7 +209,11 @@ def run_mutants(arguments: argparse.Namespace) -> int:
 
 
 def look_for(name: str, first_seed: int) -> Looked:
-    """Try a directed scenario, random ones, the museum, and last a test's schedule."""
+    """Search for something that catches a flaw.
+
+    The search tries the scenario written for the flaw, random scenarios, the museum, and last a
+    test with a hand-written schedule.
+    """
     be_quiet()
     began_s = time.perf_counter()
     caught_by, details = _catch(name, first_seed)
@@ -225,7 +235,7 @@ def _catch(name: str, first_seed: int) -> tuple[str, str]:
 
 
 def _has_schedule(name: str) -> bool:
-    """Run the test that plays a schedule against the flaw; it fails if there is none."""
+    """Say whether a test's hand-written schedule catches the flaw; false if there is none."""
     command = [sys.executable, "-m", "pytest", "-q", f"{BY_HAND}[{name}]"]
     run = subprocess.run(
         command,

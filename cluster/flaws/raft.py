@@ -1,4 +1,4 @@
-"""Flaws of elections, of the log between servers, and of what counts as committed."""
+"""Planted bugs in Raft: in elections, log replication, commitment and linearizable reads."""
 
 from typing import Any
 
@@ -123,7 +123,7 @@ def votes_for_shorter_logs(patch: Patches) -> None:
 
 @flaw(COMMIT, "links")
 def takes_half_for_a_majority(patch: Patches) -> None:
-    """One of three is enough to win an election, and to commit."""
+    """One server of three is enough to win an election, and to commit."""
     patch.put(rules, "quorum_size", lambda count: max(count // 2, 1))
 
 
@@ -152,7 +152,7 @@ def takes_acks_of_any_term(
 
 @flaw(LEADER_COMPLETENESS, seeds=0)
 def commits_old_terms_by_count(patch: Patches) -> None:
-    """An entry of an earlier term is committed by counting (figure 8)."""
+    """An entry of an earlier term is committed by counting replicas (Raft paper, figure 8)."""
 
     def mutant(
         durable_indexes: Any, *, commit_index: int, term: int, term_at: Any

@@ -1,4 +1,4 @@
-"""Flaws in what becomes of the work and the services of silent nodes."""
+"""Planted bugs in what happens to the allocations and services of nodes that fall silent."""
 
 from typing import Any
 
@@ -47,38 +47,38 @@ def takes_nothing_back(patch: Patches) -> None:
 
 @flaw(TAKEN_BACK, SILENCE, 0)
 def restarts_the_readers_on_a_returned_node(patch: Patches) -> None:
-    """A template restarts its task without the instances that are about to be registered again."""
+    """On a returned node, a template restarts its task for lost instances that will come back."""
     patch.put(rendering, "is_only_a_loss", lambda *_: False)
 
 
 @flaw(CALLED_OFF, SILENCE, 0)
 def takes_back_what_was_given_up(patch: Patches) -> None:
-    """`node give-up` ends the doubt, and the nodes still take their work back."""
+    """After `node give-up` has ended the wait for silent nodes, they still resume their work."""
     patch.put(liveness, "decide_give_up_work", lambda *_: [])
 
 
 @flaw(CALLED_OFF, SILENCE, 0)
 def takes_back_the_work_of_a_changed_job(patch: Patches) -> None:
-    """Every new version of a job is taken for a change of its count."""
+    """A returning node resumes an updated job's old tasks, as if only the count had changed."""
     patch.put(returns, "wants_same_tasks", lambda *_: True)
 
 
 @flaw(MENDED, SILENCE, 0)
 def doubts_a_single_death(patch: Patches) -> None:
-    """Work with state waits for every silent node, though all others are heard."""
+    """Stateful work waits for a single silent node, as if the network had failed."""
     patch.put(contacts, "judge", lambda *_: Judgement.DOUBTED)
 
 
 @flaw(RETIRED, SILENCE, 0)
 def waits_for_retired_nodes(patch: Patches) -> None:
-    """Machines that were drained and switched off raise a doubt."""
+    """Machines that were drained and switched off are taken as a sign of a network failure."""
     patch.put(contacts, "is_retired", lambda *_: False)
 
 
 @flaw(WAITED_FOR, SILENCE, 0)
 @instead_of(contacts, "judge")
 def overlooks_an_outage_of_all_servers(real: Any, node: Any, *more: Any) -> Any:
-    """A machine that boots late after a power cut is taken for one that has died alone."""
+    """A machine that boots late after a power cut of all servers is treated as a lone failure."""
     return real(node._replace(is_unheard_since_outage=False), *more)
 
 
@@ -87,7 +87,7 @@ def overlooks_an_outage_of_all_servers(real: Any, node: Any, *more: Any) -> Any:
 def keeps_both_copies_after_a_doubt(
     real: Any, inputs: Any, sets: Any, found: Any, *more: Any
 ) -> Any:
-    """A service that returns from a doubt runs on beside its replacement."""
+    """After a suspected network failure, a service's allocation runs on beside its replacement."""
     # The losers must still leave `sets`, or they would be stopped as beyond the count.
     stop_count = len(found.stops)
     yield from real(inputs, sets, found, *more)
@@ -96,14 +96,14 @@ def keeps_both_copies_after_a_doubt(
 
 @flaw(FOLLOWED, SILENCE, 0)
 def gives_a_returned_node_the_work_of_others(patch: Patches) -> None:
-    """The first node that is back gets the services of those that are a moment behind."""
+    """The first node that returns gets the services of the nodes that return a moment later."""
     patch.put(ReturnedNodes, "withheld_from", lambda *_: None)
 
 
 @flaw(FOLLOWED, SILENCE, 0)
 @instead_of(ReturnedNodes, "withheld_from")
 def hurries_the_work_of_an_updated_job(real: Any, nodes: Any, old: Any) -> Any:
-    """After an update, the first node that is back gets the work of the others."""
+    """After a job's update, the first node that returns gets the work of nodes still silent."""
     is_updated = old and nodes._state.job(old.job_key).version != old.job_version
     return None if is_updated else real(nodes, old)
 
@@ -111,7 +111,7 @@ def hurries_the_work_of_an_updated_job(real: Any, nodes: Any, old: Any) -> Any:
 @flaw(FOLLOWED, SILENCE, 0)
 @instead_of(ReturnedNodes, "withheld_from")
 def hurries_work_with_a_disconnect_block(real: Any, nodes: Any, old: Any) -> Any:
-    """The first node that is back gets the fenced writers of the others."""
+    """The first node that returns gets the other silent nodes' work with a `disconnect` block."""
     has_block = old and nodes._state.job_of(old).group(old.task_group).has_disconnect
     return None if has_block else real(nodes, old)
 
@@ -150,13 +150,13 @@ def takes_back_more_than_a_service_lacks(patch: Patches) -> None:
 
 @flaw(DEAD_PORTS, SILENCE, 0)
 def takes_back_dead_ports(patch: Patches) -> None:
-    """A machine that boots with another address takes back work on the old address."""
+    """A machine that boots with a new address resumes lost work whose ports are on the old one."""
     patch.put(returns, "_has_port_elsewhere", lambda *_: False)
 
 
 @flaw(FINISHED, SILENCE, 0)
 def repeats_finished_work_with_dead_ports(patch: Patches) -> None:
-    """A node is ready before it reports, and no replacement waits for that report."""
+    """A returning node is ready before it reports finished work, and no replacement waits."""
     real = vars(NodeAgent)["_send_unreported"]
 
     async def mutant(agent: Any) -> None:
@@ -169,25 +169,25 @@ def repeats_finished_work_with_dead_ports(patch: Patches) -> None:
 
 @flaw(MOVES, SILENCE, 0)
 def spares_a_returned_node_for_too_long(patch: Patches) -> None:
-    """A node that is back gets no work of the others for as long as a doubt lasts."""
+    """A returned node gets no work of silent nodes for ten minutes, instead of 30 seconds."""
     patch.put(withholding, "FOLLOW_NS", 20 * withholding.FOLLOW_NS)
 
 
 @flaw(USED, SILENCE, 0)
 def places_nothing_on_a_returned_node(patch: Patches) -> None:
-    """A node that is back is passed over for new jobs too."""
+    """A node that has just returned gets no work at all, not even that of new jobs."""
     patch.put(ReturnedNodes, "withheld_from", lambda nodes, _: nodes._is_withheld)
 
 
 @flaw(HARMLESS, SILENCE, 0)
 def restarts_the_readers_of_a_suspect(patch: Patches) -> None:
-    """A template that restarts its task drops a suspected instance at once, as DNS does."""
+    """A template that restarts its task drops an unreachable node's instances at once, like DNS."""
     patch.put(Template, "restarts_task", False)
 
 
 @flaw(NAMED, SILENCE, 0)
 def spares_suspects_only_by_service(patch: Patches) -> None:
-    """A healthy replica leaves the name of a suspected primary without an answer."""
+    """A lookup of an unreachable primary gets no answer if its service has a healthy replica."""
     patch.put(
         zone, "selected", lambda instances, is_wanted: filter(is_wanted, instances)
     )

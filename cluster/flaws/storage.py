@@ -1,4 +1,4 @@
-"""Flaws of journals and snapshots."""
+"""Planted bugs in journals and snapshots."""
 
 from types import SimpleNamespace
 from typing import Any
@@ -61,9 +61,9 @@ def overlooks_lost_sectors(patch: Patches) -> None:
 
 @flaw(DURABLE, "links", 200)
 def trusts_one_more_after_a_truncation(patch: Patches) -> None:
-    """The entry that replaces a truncated one counts as durable, as that one was.
+    """An entry that replaces a truncated durable entry counts as durable before it is synced.
 
-    That lasts for one sync, and the entry is nearly always a new leader's empty one. So only
+    The error lasts for one sync, and the entry is nearly always a new leader's empty entry. So only
     the simulation, which checks each message, finds this flaw.
     """
     truncate, durable_index = Journal.truncate_from, Journal.durable_index
@@ -119,7 +119,7 @@ def serves_before_it_has_recovered(patch: Patches) -> None:
 @flaw(NO_WAY_BACK, "crashes", 60)
 @instead_of(applied, "decode_mark")
 def trusts_its_mark_after_a_power_cut(real: Any, *arguments: Any) -> Any:
-    """A mark that was never synced counts as exact after the machine has booted."""
+    """After a reboot, a server trusts its mark of the last applied entry, though never synced."""
     mark = real(*arguments)
     return mark and mark._replace(is_exact=True)
 
@@ -196,7 +196,8 @@ def repeats_the_last_entry_of_its_snapshot(
 ) -> None:
     """A server that starts from a snapshot applies its last entry once more.
 
-    The state stays right, because it remembers each request; the judge sees the repeat.
+    The state stays right, because the state machine remembers each request. But the checker sees
+    the repeat.
     """
     is_there = self._journal.first_index() <= applied_index
     real(self, known, applied_index=applied_index - is_there)

@@ -1,4 +1,4 @@
-"""Flaws of nodes and of the work on them."""
+"""Planted bugs in node states, heartbeats, drains, scheduling and rolling updates."""
 
 import asyncio
 import dataclasses
@@ -55,7 +55,7 @@ from nodestate.rpc import endpoints
 def opens_nodes_that_drain(
     real: Any, state: State, command: SetEligibility, index: int
 ) -> Any:
-    """A node that drains can be opened for new work."""
+    """A node that drains can be made eligible for new work."""
     node = state.node(command.key)
     if node is None or not node.is_draining:
         return real(state, command, index)
@@ -280,26 +280,26 @@ def forgets_who_drains_in_a_snapshot(real: Any, self: Any) -> Any:
 
 @flaw(NO_GAP, WORK, 20)
 def hands_over_to_any_copy(patch: Patches) -> None:
-    """An outgoing allocation is stopped as soon as it has a copy, healthy or not."""
+    """A start-first drain stops an allocation as soon as it has a replacement, healthy or not."""
     patch.put(handovers, "is_available", lambda *_: True)
 
 
 @flaw(NO_COPY, WORK, 100)
 def copies_groups_with_state(patch: Patches) -> None:
-    """An operator's wish to start first also covers a group with a sticky disk."""
+    """A start-first drain also starts a second copy of a group that has a sticky disk."""
     patch.put(start_first, "why_stateful", lambda _: "")
 
 
 @flaw(FEW_COPIES, WORK, 0)
 def keeps_both_after_a_cancel(patch: Patches) -> None:
-    """Cancelling a drain stops neither the outgoing allocation nor its copy."""
+    """Cancelling a start-first drain stops neither the old allocation nor its replacement."""
     patch.put(fsm_drains, "decide_cancelled_moves", lambda *_: [])
 
 
 @flaw(FEW_COPIES, WORK, 40)
 @instead_of(State, "headcount")
 def overlooks_originals_that_are_stopping(real: Any, state: State, key: Any) -> Any:
-    """The next copy starts while the tasks of the last outgoing allocation still run."""
+    """A start-first drain starts the next replacement while the last old allocation still runs."""
     return [(x, count) for x, count in real(state, key) if not x.is_server_terminal]
 
 
@@ -308,7 +308,7 @@ def overlooks_originals_that_are_stopping(real: Any, state: State, key: Any) -> 
 
 @flaw(ROLLOUTS, WORK, 60)
 def updates_without_counting_what_is_down(patch: Patches) -> None:
-    """An update replaces `max_parallel` per evaluation, though others are still starting."""
+    """Each evaluation replaces `max_parallel` allocations, though others are still starting."""
 
     def mutant(_: Any, limit: int, __: Any, outdated: Any) -> Any:
         yield
