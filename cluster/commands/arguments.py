@@ -7,7 +7,7 @@ from pathlib import Path
 
 
 def input_path(text: str) -> Path:
-    """Return a path in the current directory, or in the checkout if only that has it."""
+    """Return the path as given, or relative to the checkout if it exists only there."""
     in_checkout = Path(__file__).parents[2] / text
     if Path(text).exists() or not in_checkout.exists():
         return Path(text)

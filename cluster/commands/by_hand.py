@@ -1,6 +1,7 @@
-"""A cluster to break by hand: `nodestate.local` with the checkout's configuration files.
+"""The commands that start a local cluster and break it by hand, such as `up`, `kill` and `cut`.
 
-The lab adds relays between the servers, so that links can be cut.
+They use `nodestate.local` with the checkout's configuration files. The lab adds relays between the
+servers, so that links can be cut.
 """
 
 import argparse
@@ -145,7 +146,10 @@ def _read_cuts(cluster: LocalCluster) -> list[tuple[str, str]]:
 
 
 class _KeeperWithRelays(Keeper):
-    """Listens at each server's peer address, and holds the links that are to be cut."""
+    """Runs the local servers behind relays, so that the links between them can be cut.
+
+    A relay listens at each server's peer address, and holds back the traffic of the cut links.
+    """
 
     def __init__(
         self, cluster: LocalCluster, guests: Sequence[Guest], *, outlives_servers: bool

@@ -1,7 +1,8 @@
 """The report of a run: verdicts and faults as text, and one self-contained HTML page.
 
-Text and tables of the page are written here, so that it can be read without scripts. The
-script in `report.html` draws the timeline from embedded data; of a long run, a sample.
+The page's text and tables are written here, so that the page can be read without JavaScript. The
+script in `report.html` draws the timeline from embedded data; for a long run, that data has only a
+sample of the operations.
 """
 
 import argparse
@@ -108,7 +109,7 @@ def _in_order(verdicts: Sequence[Verdict]) -> list[Verdict]:
 
 
 def _seen_ns(wrong: Wrong | None) -> int:
-    """Return when a violation was seen; `NEVER` for one found in the log afterwards."""
+    """Return when a violation was seen, or `NEVER` if it was found in the log afterwards."""
     return wrong.at_ns if wrong and wrong.at_ns else NEVER
 
 
@@ -159,7 +160,8 @@ def to_page(history: History, verdicts: Sequence[Verdict]) -> str:
         "versions": _versions(history),
         "data": _embedded(_timeline(history, ordered)),
     }
-    # In one pass: a server's log may itself contain something like `{{data}}`.
+    # Fill in all placeholders in one pass: a server's log may itself contain something like
+    # `{{data}}`.
     return re.sub(
         r"{{(\w+)}}", lambda name: parts[name[1]], TEMPLATE.read_text("utf-8")
     )
@@ -192,7 +194,7 @@ def _facts(history: History) -> str:
 
 
 def _what_was_done(faults: Iterable[Fault]) -> str:
-    """Return each kind of fault with its number, the most frequent first."""
+    """Return an HTML list item for each kind of fault with its count, the most frequent first."""
     counts = Counter(one.kind for one in faults if not one.skipped)
     if not counts:
         return "<li>nothing</li>"
@@ -307,7 +309,7 @@ def _embedded(data: object) -> str:
 
 
 def _end_ns(history: History) -> int:
-    """Return when the last thing happened."""
+    """Return the time of the run's last event, where the timeline ends."""
     moments = [history.run.duration_ns, history.run.healed_ns]
     moments += [max(op.called_ns, _closed(op.returned_ns)) for op in history.operations]
     moments += [one.at_ns for one in history.servers[-1:]]
@@ -320,7 +322,7 @@ def _closed(moment_ns: int) -> int:
 
 
 def _timeline(history: History, verdicts: Sequence[Verdict]) -> dict[str, Any]:
-    """Return what the script draws; times are in milliseconds."""
+    """Return the data from which the page draws its timeline; times are in milliseconds."""
     end_ns = _end_ns(history)
     firsts = [one.first for one in verdicts if one.first is not None]
     wrong = {one.op for one in firsts}

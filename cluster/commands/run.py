@@ -1,7 +1,7 @@
-"""`scripts/lab run` and `replay`: simulated scenarios, each judged.
+"""The commands `scripts/lab run` and `replay`, which play simulated scenarios and check them.
 
-A scenario that fails is printed with its seed, what it violated and its shortest form,
-which is also written to a file that `replay` plays again.
+A scenario that fails is printed with its seed, the promises that it violated, and its shortest
+failing form. That form is also written to a file, which `replay` can play again.
 """
 
 import argparse
@@ -53,7 +53,8 @@ CHUNK_SEEDS: Final = 20
 FAILURES_MAX: Final = 3
 """A run stops after this many failures: more would mostly show the same defect."""
 WORK_PLAYS_MAX: Final = 150
-"""The budget of replays for shrinking a scenario with jobs, which takes seconds."""
+"""How many replays may be used to shrink a scenario with jobs, since such a scenario takes seconds
+to play."""
 PROGRESS_S: Final = 5.0
 ENDS: Final = "the simulation ends"
 LOG_PROMISES: Final = (
@@ -115,7 +116,7 @@ def add_run_arguments(run: argparse.ArgumentParser) -> None:
 
 
 def run_scenarios(options: argparse.Namespace) -> int:
-    """Play seeds, shorten those that fail, and return 1 if any did."""
+    """Play a scenario for each seed, shrink the scenarios that fail, and return 1 if any did."""
     began_s = said_at_s = time.perf_counter()
     counts: Counter[str] = Counter()
     failed: list[tuple[Scenario, Played]] = []
@@ -229,7 +230,8 @@ def replay(arguments: argparse.Namespace) -> int:
         is_of_lab = arguments.strict and violation.promise in {LAB_WORKS, ENDS}
         result = Result.INCONCLUSIVE if is_of_lab else Result.VIOLATED
         print(f"{result}: {violation.promise}: {violation.text}")
-    # The simulation checks every message, so a replay needs no least number of cases.
+    # The simulation checks every message, so a replay passes without the minimum number of cases
+    # that a storm needs.
     played = [one for history in histories for one in check_played(history)]
     is_kept = not verdict.violations and overall(played) is Result.HELD
     if is_kept:
@@ -253,7 +255,7 @@ def replay(arguments: argparse.Namespace) -> int:
 
 
 def load_scenario(path: Path) -> Scenario:
-    """Read the file that a command was given; raises `ClusterError`."""
+    """Read the scenario file that a command was given; raises `ClusterError`."""
     try:
         return read_scenario(path)
     except (OSError, ScenarioError) as error:
@@ -287,7 +289,8 @@ def play_seeds(
 ) -> list[Played]:
     """Play the scenarios of some seeds, with the garbage collector off.
 
-    It runs once afterwards, on the youngest generation, which has all objects made meanwhile.
+    The collector runs once afterwards, on the youngest generation, which holds all objects that
+    were made meanwhile.
     """
     be_quiet()
     gc.disable()
@@ -304,7 +307,7 @@ def play_seeds(
 def in_workers(
     calls: Iterator[Callable[[], T]], worker_count: int
 ) -> Generator[T, None, None]:
-    """Yield results as they complete, from workers that end with the caller.
+    """Run calls in worker processes that end with the caller; yield results as they complete.
 
     With one worker, the calls run in this process.
     """
@@ -328,7 +331,7 @@ def in_workers(
 
 
 def _chunks(options: argparse.Namespace) -> Iterator[Callable[[], list[Played]]]:
-    """Yield calls that play some seeds each, until seeds or time are used up."""
+    """Yield calls that each play a batch of seeds, until the seeds or the time are used up."""
     end = options.first + (options.seeds or (sys.maxsize if options.minutes else SEEDS))
     began_s = time.perf_counter()
     for first in range(options.first, end, CHUNK_SEEDS):
@@ -339,14 +342,17 @@ def _chunks(options: argparse.Namespace) -> Iterator[Callable[[], list[Played]]]
 
 
 def _shape(seed: int, options: argparse.Namespace) -> tuple[int, str, int]:
-    """Return a seed's number of servers (0 lets it draw one), kinds of faults and length."""
+    """Return the number of servers, the scenario family and the duration in ms for a seed.
+
+    With 0 servers, the number is drawn from the seed.
+    """
     sizes = options.servers or (0,)
     size = sizes[(seed - options.first) // CHUNK_SEEDS % len(sizes)]
     return size, options.scenario, round(options.seconds * 1000)
 
 
 def _explain(scenario: Scenario, verdict: Played) -> None:
-    """Print a failure with its shortest form, and write that to a file."""
+    """Print a scenario's violations, shrink the scenario, and print and save the result."""
     be_quiet()
     promise = verdict.violations[0].promise
     print(f"\nseed {verdict.seed} violated: {promise}")

@@ -1,4 +1,4 @@
-"""`scripts/lab storm --count N`: one storm after another, and a line for each.
+"""The command `scripts/lab storm --count N`: plays N storms in turn, and prints a line for each.
 
 Each storm is a process of its own, because a storm sets up its network only once.
 """
@@ -21,7 +21,10 @@ OUTPUT_NAME: Final = "output.txt"
 
 
 def play_series(seeds: Sequence[int], flags: Sequence[str], directory: Path) -> int:
-    """Play a storm for each seed, keep those that did not hold, and return the exit code."""
+    """Play a storm for each seed, and return the exit code.
+
+    A storm's directory is kept only if the storm was violated or inconclusive.
+    """
     verdicts: list[Verdict] = []
     with interrupted_at_end():
         for seed in seeds:
@@ -45,7 +48,8 @@ def play_series(seeds: Sequence[int], flags: Sequence[str], directory: Path) -> 
 
 def _play(command: Sequence[str], run: Path) -> tuple[Result, str, bool]:
     """Return a storm's result, the reason, and whether the user ended the storm."""
-    # Beside the run's directory at first, which the storm wants empty.
+    # The output is first written beside the run's directory, because the storm needs that directory
+    # to be empty.
     path = run.with_suffix(".txt")
     is_stopped = False
     with (
@@ -66,7 +70,8 @@ def _play(command: Sequence[str], run: Path) -> tuple[Result, str, bool]:
             storm.terminate()
     run.mkdir(exist_ok=True)
     text = path.rename(run / OUTPUT_NAME).read_text("utf-8", "replace")
-    # Not by the exit code alone: a Python that cannot start exits with 1 too.
+    # Read the result from the output. The exit code alone is not enough: 1 stands for a violation,
+    # but a Python that cannot start exits with 1 too.
     worst = re.search(r"^(violated|inconclusive)  +(.*)", text, re.MULTILINE)
     if worst:
         return Result(worst[1]), worst[2], is_stopped

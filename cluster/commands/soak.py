@@ -1,9 +1,9 @@
-"""`scripts/lab soak`: a long storm on the same servers, which must not grow.
+"""The command `scripts/lab soak`: a long storm in which memory and disk use must not grow.
 
-The storm is played, checked and discarded piece by piece, so the lab itself does not
-grow. Each piece ends by purging all nodes, so the next can be checked without the
-earlier log. The last fifth has no faults, since servers that are killed repeatedly
-never live long enough to show a leak.
+The storm is played, checked and discarded piece by piece, always on the same servers, so the lab
+itself does not grow. Each piece ends by purging all nodes, so the next piece can be checked without
+the earlier log. The last fifth has no faults, since servers that are killed repeatedly never live
+long enough to show a leak.
 """
 
 import asyncio
@@ -57,9 +57,10 @@ CLIENT_OPERATIONS_PER_S: Final = 40.0
 SAMPLES_MAX: Final = 2000
 SHOWN_MAX: Final = 10
 KEYS_KEPT: Final = 50_000
-"""How many outcomes servers keep for idempotent retries; memory grows until then."""
+"""How many outcomes servers keep for idempotent retries; memory grows up to that number."""
 BATCH: Final = range(1_000_000, 1_000_500)
-"""Nodes that are registered in one batch; each counts as an outcome."""
+"""The numbers of the nodes that are registered in one batch; each node counts as one of the
+`KEYS_KEPT` outcomes."""
 NO_PACKETS: Final = dict.fromkeys(("lose", "double", "overtake"), "only in `storm`")
 
 
@@ -83,7 +84,7 @@ class SoakReport(SoakOptions, frozen=True, kw_only=True):
     violations: Sequence[str]
     samples: Sequence[Sample]
     doubts: Sequence[str] = ()
-    """Why it is inconclusive, if it is."""
+    """The reasons why the soak is inconclusive; empty if there are none."""
 
 
 def run_soak(options: SoakOptions, *, json_path: Path | None = None) -> int:
@@ -103,7 +104,7 @@ def run_soak(options: SoakOptions, *, json_path: Path | None = None) -> int:
 
 
 def soak(options: SoakOptions, directory: Path) -> SoakReport:
-    """Soak servers whose files are in `directory`, up to the first piece that fails."""
+    """Run a soak test with the servers' files in `directory`; stop at the first violation."""
     return asyncio.run(_Soak(options, directory).run())
 
 
@@ -115,7 +116,7 @@ def draw_pieces(options: SoakOptions, skipped: Mapping[str, str]) -> Iterator[Sc
         "snapshot_tail_entries": min(entries // 3, 100),
         "segment_bytes": 256 << 10,
         "history_bytes_max": 4
-        << 20,  # or its growth up to the bound would look like a leak
+        << 20,  # or the history's growth to its limit would look like a leak
     }
     seed = options.seed
     for share in (1 - CALM_SHARE, CALM_SHARE):
@@ -138,7 +139,7 @@ def draw_pieces(options: SoakOptions, skipped: Mapping[str, str]) -> Iterator[Sc
 
 
 class _Soak:
-    """One soak: its servers, and the samples and counts of all pieces."""
+    """A running soak test: its servers, and the samples and counts from all its storms."""
 
     def __init__(self, options: SoakOptions, directory: Path) -> None:
         self._options = options
@@ -197,7 +198,8 @@ class _Soak:
                     stage.note(
                         replace(entry, leaves_nothing=entry.index == first_index)
                     )
-        # On a thread: the relays between the servers are on this loop.
+        # Check on a thread, so as not to block the relays between the servers, which run on this
+        # event loop.
         return await asyncio.to_thread(self._judge, path)
 
     def _judge(self, path: Path) -> list[Verdict]:
@@ -218,7 +220,7 @@ class _Soak:
         return verdicts
 
     async def _fill_keys(self) -> None:
-        """Fill the servers' store of outcomes, so that any later growth is a leak."""
+        """Fill the servers' store of idempotency keys, so that any later growth is a leak."""
         plain = {
             "Name": "batch",
             "Datacenter": "dc1",
@@ -252,7 +254,10 @@ class _Soak:
         self._empty_index = reply.at_index
 
     def _forget_log(self) -> None:
-        """Remove the lab's journal copies, except the newest: it may hold the last purge."""
+        """Remove the lab's copies of the journals, except each server's newest file.
+
+        That file may hold the last purge, with which the next piece's log begins.
+        """
         shutil.rmtree(self._stage.directory / LOGS_NAME, ignore_errors=True)
         for member in self._stage.members.values():
             for file in sorted(archive_of(member.shadow).glob("*"))[:-1]:

@@ -1,4 +1,4 @@
-"""What a scenario's file may say: faults and operations, with meanings and arguments."""
+"""Describes the faults and operations that a scenario file can use, with their arguments."""
 
 import inspect
 import json
