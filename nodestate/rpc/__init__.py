@@ -1,25 +1,32 @@
 """The protocol of Nomad's client agents: msgpack RPC in yamux streams, over TCP or TLS.
 
-From the socket up: `listener` accepts, `connection` runs `yamux` on the event loop,
-`values` splits a stream into messages, `codec` decodes them, `server` answers each call
-with a function of `endpoints`. The endpoints use `nodestate.calls`, as HTTP does; this
-package never imports `api`. `router` makes calls from any server to an agent. `client` is
-the agent's side, for simulated agents. `websocket` runs a connection in the WebSocket that
-our own agent opens to the HTTP port; only the server makes calls there. `agent_allocation`
-gives an allocation the form that an agent can run.
+From the socket up: `listener` accepts connections, `connection` runs `yamux` on the event loop,
+`values` splits a stream into messages, `codec` decodes them, and `server` answers each call with a
+function of `endpoints`. The endpoints use `nodestate.calls`, as HTTP does; this package never
+imports `api`. `agent_allocation` gives an allocation the form that an agent can run. `client` is
+the agent's side, for simulated agents.
+
+Servers also call agents. `router` makes such calls from any server, through `tunnels` if the agent
+is connected to another server. `websocket` runs a connection in the WebSocket that nodestate's own
+agent opens to the HTTP port; only the server makes calls there.
+
+A *report* is an agent's update of its allocations' status. To *cut* a value is to shorten it to a
+size limit. A connection is *proven* once a node's secret has been accepted on it. A node is
+*admitted* once the state records that an agent runs it; only then do its tasks get tokens. A
+*predecessor* is an earlier allocation that a new allocation replaces, and may have to wait for.
 
 An agent trusts its servers blindly. So this must stay true:
 
 - Every call is answered, also when its handler fails: agents have no time-out.
-- A node's list of allocations comes from a state that the leader has just confirmed. An agent
-  kills every allocation that is not listed; in doubt the answer is `No cluster leader`.
+- A node's list of allocations comes from a state that the leader has just confirmed. An agent kills
+  every allocation that is not listed; in doubt the answer is `No cluster leader`.
 - Every reply to a registration or heartbeat has a TTL, and servers that the agent can reach.
-- No call is refused for its size: agents repeat a refused call for ever. Long lists go in
-  parts, and a single record that is too large is cut.
+- No call is refused for its size: agents repeat a refused call for ever. Long lists go in parts,
+  and a single record that is too large is cut.
 - Bytes that break the protocol or a limit end their connection, and nothing else.
 - No request is logged: each has the node's SecretID in it.
 
-Tasks: one that accepts connections, one per connection, one per stream that an agent opened,
-one that admits the agents of an older state, and one that ends blocking calls when this
-server loses contact with the leader.
+Tasks: one that accepts connections, one per connection, one per stream that an agent opened, one
+that admits the agents of an older state, and one that ends blocking calls when this server loses
+contact with the leader.
 """

@@ -1,7 +1,9 @@
-"""Admits a node as an agent's that was not recorded as one when it registered.
+"""Records that an agent runs a node ("admits" the node), if its registration did not do so.
 
-Those are the nodes of state version 5, and any that an agent has taken over from an ACL token.
-The node's secret proves nothing here: whoever has `node:write` chooses it.
+Only the tasks of an admitted node get tokens. This module admits the nodes that registered at state
+version 5, and those that were registered with an ACL token and later taken over by an agent. The
+node's secret does not prove that the caller is an agent: any caller with `node:write` can choose
+that secret.
 """
 
 from contextlib import suppress
@@ -24,9 +26,11 @@ AGENTS_PER_ENTRY_MAX: Final = 2000
 
 
 def is_of_agent(backend: Backend, connection: Connection, key: NodeKey) -> bool:
-    """Say whether a connection that has shown a node's secret is an agent's.
+    """Say whether a connection that has shown a node's secret comes from an agent.
 
-    Agents of earlier releases may have no TLS, or a certificate that names no role.
+    That is so with an agent's certificate, and always without ACLs. Agents of earlier releases may
+    have no TLS, or a certificate that names no role. They pass if their node already claimed to run
+    Nomad's agent at the end of state version 5 (`had_revision`).
     """
     config = backend.config
     holder = holder_of(connection.transport.get_extra_info("peercert"), config.region)
@@ -39,7 +43,11 @@ def is_of_agent(backend: Backend, connection: Connection, key: NodeKey) -> bool:
 async def admit_caller(
     backend: Backend, connection: Connection, keys: list[NodeKey], secret: str
 ) -> None:
-    """See that an agent's nodes are admitted and tokens can be signed, before it is sent any."""
+    """Admit the nodes `keys` if the caller is an agent, so that their tasks can get tokens.
+
+    Call this before sending the agent any token. For a node that is admitted already, it creates
+    the key that signs the tokens, if the state has none.
+    """
     state = backend.view.state()
     if state.version < ADMISSIONS_VERSION:
         return
@@ -58,9 +66,10 @@ async def admit_caller(
 
 
 async def admit_connected(backend: Backend, router: Router) -> None:
-    """Admit the agents of state version 5 that are connected here, for ever.
+    """Until cancelled, admit the nodes of state version 5 whose agents are connected here.
 
-    Their tasks' tokens are void until then, and an agent's next call may be minutes away.
+    The tokens of a node's tasks are invalid until the node is admitted, and the agent's next call
+    may be minutes away.
     """
     while True:
         await backend.clock.sleep(LOOK_S)
@@ -71,5 +80,5 @@ async def admit_connected(backend: Backend, router: Router) -> None:
             if is_of_agent(backend, connection, key)
         )
         if batch := dict(islice(proven, AGENTS_PER_ENTRY_MAX)):
-            with suppress(NodestateError):  # the next look tries again
+            with suppress(NodestateError):  # the next round tries again
                 await admit(backend, batch)

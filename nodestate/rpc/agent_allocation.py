@@ -1,4 +1,4 @@
-"""An allocation as a Nomad agent gets it from `Alloc.GetAllocs`.
+"""Converts an allocation to the form in which Nomad's agent gets it from `Alloc.GetAllocs`.
 
 An agent trusts its servers. It crashes on an allocation without `Job`, `AllocatedResources`
 or a task's `LogConfig`, and one value that does not fit its Go type makes it reject every
@@ -42,10 +42,10 @@ _NOT_IN_NOMAD: Final = (
 
 
 def for_agent(allocation: Allocation, job: Job) -> dict[str, Any]:
-    """Return the allocation, with the version of the job that it runs, for the codec.
+    """Return the allocation and the job version that it runs, as a map for `codec.encode`.
 
-    The job is sent with the allocation's own task group only, and never without it: an
-    agent crashes when it stops such an allocation, or looks for its predecessor.
+    The job has only the allocation's own task group, and never lacks that group: an agent crashes
+    when it stops an allocation whose group is missing, or looks for that allocation's predecessor.
     """
     resources = allocation.allocated_resources
     sent = _fields(allocation)
@@ -54,8 +54,8 @@ def for_agent(allocation: Allocation, job: Job) -> dict[str, Any]:
     sent["Job"], is_supported = _job(blocks_of(job), allocation.task_group)
     states = (allocation.task_states or {}).values()
     if not is_supported and not any(state.started_at.ns for state in states):
-        # The scheduler places no unsupported group here. If one is here all the same, it
-        # must not start: an agent fails an allocation whose tasks have no resources.
+        # The scheduler places no group that agents cannot run. If such a group was placed all the
+        # same, it must not start: an agent fails an allocation whose tasks have no resources.
         resources = replace(resources, tasks={})
         sent["AllocatedResources"] = resources
     # Reschedule delays are computed, and may exceed 64 bits. All other numbers were
@@ -112,7 +112,7 @@ def _group(job: Job, group: TaskGroup) -> TaskGroup:
 
 
 def _task(job: Job, group: TaskGroup, task: Task, blocks: Blocks) -> Task:
-    # With a zero, the agent starts a new log file a thousand times a second.
+    # If either limit is 0, the agent starts a new log file a thousand times a second.
     logs = replace(
         task.log_config,
         max_files=max(task.log_config.max_files, 1),
@@ -140,12 +140,12 @@ def _services(blocks: Blocks) -> list[JobService] | None:
 
 
 def _plain(value: Any) -> Any:
-    """Return records as dicts, with numbers cut to 64 bits.
+    """Convert records to dicts, recursively, and cap integers at `INT64_MAX`.
 
-    `msgspec.to_builtins` cannot leave a `Timestamp` alone.
+    `msgspec.to_builtins` will not do: it cannot pass a `Timestamp` through unchanged.
     """
     if isinstance(value, str):
-        return str(value)  # also of an enum
+        return str(value)  # also turns a string enum into a plain string
     if type(value) is int:
         return min(value, INT64_MAX)
     if isinstance(value, msgspec.Struct):

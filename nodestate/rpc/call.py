@@ -1,4 +1,4 @@
-"""An agent's RPC as a `Caller`, the form in which `nodestate.calls` takes requests."""
+"""Wraps an agent's RPC in a `Caller`, the form in which `nodestate.calls` takes requests."""
 
 from collections.abc import Callable
 from http import HTTPStatus
@@ -26,7 +26,10 @@ PROOF_S_MAX: Final = 60.0
 
 
 class RpcCall(Caller):
-    """One call; `is_proven` is set once its secret has matched a node's."""
+    """One RPC from an agent: its decoded body, and the checks of who is calling.
+
+    `is_proven` is set once the call's secret has matched a node's secret.
+    """
 
     is_over_http = False
 
@@ -59,7 +62,7 @@ class RpcCall(Caller):
         self.reports = reports
         self.is_proven = False
         self.outlasts_leader = False
-        """A wait goes on when this server is cut off."""
+        """Whether a blocking read keeps waiting when this server is cut off from the leader."""
         self.was_cut = was_cut
         """The body was over `CALL_BYTES_MAX`, and parts of it were dropped."""
         self.status = HTTPStatus.OK
@@ -85,11 +88,12 @@ class RpcCall(Caller):
         return str(name[0]) if name else ""
 
     async def authenticate(self, likely_id: object = None) -> list[NodeKey]:
-        """Return the nodes that have the call's secret: only the one in `NodeID`, if given.
+        """Return the keys of the nodes whose secret the call has, or raise `PermissionDeniedError`.
 
-        The secret is required with and without ACLs: agents always send it. Machines that
-        were cloned from one image may share it, and some calls have no `NodeID`. Then
-        `likely_id`, from inside the call, says which of those nodes is calling.
+        If the call has a `NodeID`, only that node counts. The secret is required with and without
+        ACLs: agents always send it. Machines that were cloned from one image may share a secret,
+        and some calls have no `NodeID`. Then `likely_id`, a node id from elsewhere in the call's
+        body, says which of those nodes is calling.
         """
         keys = self._own_nodes()
         if not keys:
@@ -97,7 +101,8 @@ class RpcCall(Caller):
             await make_fresh(self)
             keys = self._own_nodes()
         if not keys:
-            # Not "node secret ID does not match": on that text agents retry in a tight loop.
+            # The error must not say "node secret ID does not match": on that text, agents retry in
+            # a tight loop.
             raise PermissionDeniedError("the node's secret")
         nodes = self.services.view.state().nodes
         keys = [key for key in keys if nodes[key].id == likely_id] or keys
@@ -108,10 +113,10 @@ class RpcCall(Caller):
         return keys
 
     async def authenticate_reader(self) -> None:
-        """Identify who reads services or variables; the endpoint checks the permissions.
+        """Authenticate a reader of services or variables; the endpoint checks the permissions.
 
-        Without ACLs everything may be read, but only with a task's token: this port is
-        open to other machines where the HTTP port may not be.
+        Without ACLs everything may be read, but only with a task's token: the RPC port is open to
+        other machines even where the HTTP port is not.
         """
         if self.services.config.acl_enabled:
             await authorize(self, ANY_TOKEN)
@@ -123,10 +128,11 @@ class RpcCall(Caller):
                 raise PermissionDeniedError("a task's token")
 
     async def authorize_user(self, need: Need) -> None:
-        """Check the token of a user of the agent's HTTP port, as a server's port does.
+        """Authorize a user's request that the agent forwards from its own HTTP port.
 
-        Without ACLs, the connection must be a node's. An agent that has just changed its
-        server proves that only with its next heartbeat.
+        With ACLs, the user's token must meet `need`, as on a server's HTTP port. Without ACLs, the
+        connection must have shown a node's secret. An agent that has just changed its server shows
+        the secret only with its next heartbeat, so this waits for up to `PROOF_S_MAX`.
         """
         backend, connection = self.services, self.connection
         if backend.config.acl_enabled:
@@ -140,7 +146,7 @@ class RpcCall(Caller):
             self.restart_clock()
 
     async def is_from_user(self) -> bool:
-        """Say whether the call's token is no node's secret."""
+        """Say whether the call is a user's, which means that its token is not a node's secret."""
         if not nodes_with_secret(self.services.view.state(), self.token()):
             await make_fresh(self)
         return not nodes_with_secret(self.services.view.state(), self.token())
@@ -153,7 +159,8 @@ class RpcCall(Caller):
         """Register this connection as the route for calls to the node's agent."""
         self.is_proven = True
         if not self.connection.proven_secret:
-            # A person's certificate with a node's secret must not collect callers' tokens.
+            # Someone who connects with a person's certificate and a node's secret must not be sent
+            # the ACL tokens of the users who call that node.
             self.connection.takes_tokens = (
                 not self.services.config.rpc_tls_cert
                 or self._holder() is not Holder.OTHER
@@ -178,7 +185,10 @@ class RpcCall(Caller):
 
     @override
     def joins_as_agent(self) -> bool:
-        """Also take who may read every variable anyway, as everybody may without ACLs."""
+        """Say whether the caller has an agent's certificate, or management rights.
+
+        A caller with those rights may read every variable anyway, as everybody may without ACLs.
+        """
         return self.has_agent_certificate() or self.identity().permissions.is_management
 
     @override
@@ -187,7 +197,11 @@ class RpcCall(Caller):
 
     @override
     def is_gone(self) -> bool:
-        """Also end a wait when this server is cut off, so that the agent tries another."""
+        """Say whether a blocking call should be abandoned.
+
+        That is so if its stream has ended. Unless `outlasts_leader` is set, it is also so if this
+        server is cut off from the leader, so that the agent tries another server.
+        """
         return self._stream.has_ended or not (
             self.outlasts_leader or is_fresh(self.services)
         )

@@ -14,7 +14,10 @@ BUFFERED_BYTES_MAX: Final = 256 << 20
 
 
 class RpcClient:
-    """One connection to a server. Calls may overlap; the caller sets deadlines."""
+    """A client that makes an agent's calls over one connection to a server.
+
+    Calls may overlap. They have no deadline unless the caller sets one.
+    """
 
     def __init__(self, connection: Connection) -> None:
         self.connection = connection
@@ -55,9 +58,10 @@ class RpcClient:
         return cls(connection)
 
     async def call(self, method: str, body: object, list_key: str = "") -> Message:
-        """Return the reply; with `list_key`, that list of it may have any length.
+        """Call `method`, and return the reply.
 
-        `RpcError` is an error from the server; after `ConnectionError` the outcome is
+        `list_key` names a list in the reply that may have any length, and is read in parts. Raises
+        `RpcError` if the server answers with an error. After `ConnectionError` the outcome is
         unknown.
         """
         opened = None if self._idle else self.connection.open()

@@ -1,8 +1,8 @@
-"""Messages of agents: maps in their dialect of msgpack, one after another on a stream.
+"""Encodes and decodes agents' messages: msgpack maps, one after another on a stream.
 
-In that dialect texts, byte arrays and times are all msgpack strings, so a string need not be
-UTF-8. Decoding gives the values that JSON would give, times as RFC 3339 text, so that
-`model.decoding` serves both protocols.
+In the agents' dialect of msgpack, texts, byte arrays and times are all strings, so a string need
+not be UTF-8. Decoding gives the values that JSON would give, with times as RFC 3339 text, so that
+`model.decoding` serves both RPC and HTTP.
 """
 
 from collections.abc import AsyncIterator, Iterable, Iterator
@@ -25,13 +25,16 @@ YAMUX: Final = b"\x06"
 CALL_BYTES_MAX: Final = 1 << 20
 """An agent's call, or one allocation of its report, is cut to this size while it is read."""
 MESSAGE_BYTES_MAX: Final = 4 << 20
-"""Any other message, such as an agent's reply; a larger one is an error."""
+"""The size limit of any other message, such as an agent's reply; a larger one is an error."""
 MESSAGE_VALUES_MAX: Final = 250_000
 """Bounds the memory of a decoded message. Real ones have 10 bytes or more per value."""
 VALUE_BYTES: Final = 128
 """About how much memory a decoded value takes, though it may be one byte on the wire."""
 FLAT_BYTES_MAX: Final = 512
-"""Headers, heartbeats and reads are small flat maps, which msgspec reads faster."""
+"""Messages up to this size are first tried as flat maps, which msgspec decodes faster.
+
+Headers, heartbeats and reads are such small flat maps.
+"""
 
 _FLAT: Final = msgspec.msgpack.Decoder(dict[str, str | int | bool | None])
 
@@ -82,7 +85,10 @@ def _refuse_extension(*_: object) -> NoReturn:
 
 
 def decode(data: bytes, *, keeps_bytes: bool = False) -> tuple[Any, int]:
-    """Return the decoded value and its number of values; `keeps_bytes` decodes only keys."""
+    """Decode one msgpack value; return it, and how many values it contains.
+
+    With `keeps_bytes`, strings stay `bytes`, except for the keys of maps.
+    """
     if len(data) <= FLAT_BYTES_MAX and not keeps_bytes:
         try:
             flat = _FLAT.decode(data)
@@ -132,7 +138,7 @@ def decode(data: bytes, *, keeps_bytes: bool = False) -> tuple[Any, int]:
 
 
 class MessageStream:
-    """Reads and writes messages: one reader and one writer at a time."""
+    """Reads and writes messages on a byte stream, for one reader and one writer at a time."""
 
     def __init__(self, stream: ByteStream) -> None:
         self.reader = ValueReader(stream)
@@ -150,7 +156,7 @@ class MessageStream:
         return self.decoded(encoded, keeps_bytes=keeps_bytes)
 
     def decoded(self, encoded: bytes, *, keeps_bytes: bool = False) -> Message:
-        """Decode a message or a part, and count its memory until the next read."""
+        """Decode a message or a part of one, and charge it to the budget until the next read."""
         message, value_count = decode(encoded, keeps_bytes=keeps_bytes)
         held = self.reader.kept_bytes + len(self.reader.buffer) + len(encoded)
         self._stream.hold(held + value_count * VALUE_BYTES)
@@ -159,7 +165,7 @@ class MessageStream:
         return message or {}
 
     async def expect_cut(self) -> Message:
-        """Return the next message, cut to `CALL_BYTES_MAX`."""
+        """Return the next message, shortened to `CALL_BYTES_MAX` if it is larger."""
         await self.reader.begin()
         encoded = await self.reader.cut(CALL_BYTES_MAX)
         assert encoded is not None, "with this much room a value is cut, not dropped"
@@ -179,7 +185,10 @@ class MessageStream:
         return message
 
     async def receive_payload(self) -> bytes | None:
-        """Return the next piece of a streaming call, `None` at its end; or `RpcError`."""
+        """Return the next payload of a streaming call, or `None` at the end of the stream.
+
+        Raises `RpcError` if the other side sends an error instead.
+        """
         message = await self.receive(keeps_bytes=True)
         match message:
             case None:

@@ -1,4 +1,4 @@
-"""A yamux session on the event loop: streams to await, keep-alive, and a cap on memory."""
+"""Runs a yamux session on the event loop, with awaitable streams, pings and a memory limit."""
 
 import asyncio
 from collections.abc import Callable, Iterator
@@ -14,7 +14,7 @@ KEEP_ALIVE_S: Final = 40.0
 """A connection is pinged after this much silence, and closed after twice as much.
 Agents ping every 30 s."""
 RESERVED_STREAMS: Final = 128
-"""Kept free for an agent's heartbeats and reports; see `Connection.is_crowded`."""
+"""Streams that are kept free for an agent's heartbeats and reports; see `Connection.is_crowded`."""
 STREAM_BYTES: Final = 4 << 10
 """About how much memory an idle stream and its task take."""
 TOO_MANY_STREAMS: Final = (
@@ -24,7 +24,10 @@ TOO_MANY_STREAMS: Final = (
 
 
 class MemoryBudget:
-    """The memory of all connections; over the limit, the largest holder is closed."""
+    """A shared limit on the memory that all connections hold.
+
+    While the total is over the limit, the connection that holds the most is closed.
+    """
 
     def __init__(self, bytes_max: int) -> None:
         self.byte_count = 0
@@ -43,7 +46,7 @@ class MemoryBudget:
 
 
 class Connection(asyncio.Protocol):
-    """Either end of an agent's connection.
+    """The asyncio protocol of an agent's connection, on the server's side or on the agent's.
 
     `on_stream` receives each stream that the other side opens, and must close it.
     `fault` says why this side closed the connection.
@@ -67,7 +70,10 @@ class Connection(asyncio.Protocol):
         self.proven_secret = ""
         """The node secret that was last accepted on this connection."""
         self.takes_tokens = False
-        """Whether callers' tokens may be sent: only on the `rpc` port, never on a WebSocket."""
+        """Whether users' ACL tokens may be sent to the agent: only on the `rpc` port.
+
+        It is never set for a WebSocket.
+        """
         self._on_stream = on_stream
         self._budget = budget
         self._is_client = is_client
@@ -176,7 +182,10 @@ class Connection(asyncio.Protocol):
 
 
 class Stream:
-    """A `values.ByteStream` in a connection; `on_end` is called when its input ends."""
+    """One yamux stream of a `Connection`; implements `values.ByteStream`.
+
+    `on_end` is called when the stream's input ends.
+    """
 
     def __init__(self, connection: Connection, state: yamux.Stream) -> None:
         self.connection = connection

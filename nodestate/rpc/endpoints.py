@@ -124,7 +124,10 @@ NO_AGENT_CERTIFICATE: Final = (
 
 
 LIMITED_READ_NS_MAX: Final = 60 * NANOSECONDS
-"""The longest read of a predecessor whose wait has a limit; agents give up after 5 minutes."""
+"""The longest that `get_alloc` blocks on a predecessor that is awaited with a time limit.
+
+Agents give up on a read after 5 minutes.
+"""
 
 
 class Arguments(Record, frozen=True, kw_only=True):
@@ -143,7 +146,7 @@ async def ping(_: RpcCall) -> Message:
     return {}
 
 
-# The servers. As over HTTP, anybody may ask, and is told their peer addresses.
+# The servers. As over HTTP, these calls need no token, and answer with peer addresses.
 
 
 async def read_leader(call: RpcCall) -> str:
@@ -195,10 +198,10 @@ async def register(call: RpcCall) -> Message:
 
 
 async def _check_certificate(call: RpcCall) -> None:
-    """With TLS, let a new node join only by an agent's certificate.
+    """With TLS, refuse a new node unless the connection has an agent's certificate.
 
-    A registered node proves itself by its secret, and is only warned of: earlier releases
-    let it join with any certificate of the CA.
+    A registered node is authenticated by its secret, so it only causes a warning in the log:
+    earlier releases let a node join with any certificate of the CA.
     """
     backend = call.services
     if not backend.config.rpc_tls_cert or call.has_agent_certificate():
@@ -216,10 +219,10 @@ async def _check_certificate(call: RpcCall) -> None:
 
 
 def _with_revision(sent: NodeSent, fields: object) -> NodeSent:
-    """Give Nomad's agent the attribute that `is_nomad_agent` looks for, if it lacks it.
+    """Add the attribute `REVISION`, which `is_nomad_agent` looks for, if Nomad's agent lacks it.
 
-    Only official builds report a revision. But every build sends all fields of its node,
-    even `CreateIndex`, which simulated nodes leave out.
+    Only official builds report a revision. But every build sends all fields of its node, even
+    `CreateIndex`, which simulated nodes leave out. So that field identifies Nomad's agent here.
     """
     is_nomad = isinstance(fields, dict) and "CreateIndex" in fields
     if not is_nomad or not sent.attributes or REVISION in sent.attributes:
@@ -228,7 +231,10 @@ def _with_revision(sent: NodeSent, fields: object) -> NodeSent:
 
 
 def _cut_node(sent: NodeSent, known: Node | None) -> NodeSent:
-    """Cut a node to the limits; the keys that it has had so far are the last to go."""
+    """Shorten a node to the size limits.
+
+    The attributes and metadata keys that the stored node `known` has are the last to be dropped.
+    """
 
     def in_order(texts: dict[str, str] | None, had: Container[str]) -> Any:
         pairs = sorted((texts or {}).items(), key=lambda one: (one[0] not in had, one))
@@ -282,7 +288,11 @@ def _node_reply(call: RpcCall, written: NodeWritten) -> Message:
 
 
 async def emit_events(call: RpcCall) -> Message:
-    """Take the events that a node keeps, the newest ones; cut or drop each on its own."""
+    """Add an agent's events to its node; only the newest `NODE_EVENTS_MAX` are taken.
+
+    An event that is too large is shortened, and an unreadable one is dropped. Neither affects the
+    other events.
+    """
     by_node = call.body.get("NodeEvents")
     by_node = by_node if isinstance(by_node, dict) else {}
     await call.authenticate(next(iter(by_node), None))
@@ -388,7 +398,10 @@ async def list_nodes(call: RpcCall) -> Message:
 
 
 async def get_node(call: RpcCall) -> Message:
-    """Read any node: an agent fetches a migrating disk from the address of another."""
+    """Return any node, not only the caller's own.
+
+    An agent needs another node's address to fetch a migrating disk from there.
+    """
     key = call.node_key()
     call.id_text = ""
     is_user = await call.is_from_user()
@@ -414,10 +427,11 @@ async def _read(
     *,
     is_confirmed: bool = True,
 ) -> tuple[State, Message]:
-    """Block as asked; return a state that the leader has confirmed, and the reply's index.
+    """Do a blocking read's wait; return the state to answer from, and the reply's common fields.
 
-    `AllowStale` is ignored, because agents act on what is absent: they kill an allocation
-    that is not listed, and start one whose predecessor is not found.
+    With `is_confirmed`, the leader has confirmed that state, unless its index is the one that the
+    agent sent. `AllowStale` is ignored, because agents act on what is absent: they kill an
+    allocation that is not listed, and start an allocation whose predecessor is not found.
     """
 
     def index(state: State) -> int:
@@ -452,15 +466,18 @@ def _options(call: RpcCall, sent: Arguments) -> ReadOptions:
 async def _read_for_template(
     call: RpcCall, interest: Interest, log_index: Callable[[State], int]
 ) -> tuple[State, Message]:
-    """Block as asked, and answer even without a leader, unless the template knows newer data.
+    """Do the wait of a template's blocking read; return the state and the reply's common fields.
 
-    An agent kills a running task whose template has had errors for some minutes.
+    This answers even without a leader, because an agent kills a running task whose template has had
+    errors for some minutes. The leader is asked only if the template has seen a higher index than
+    this server has.
     """
     sent, call.outlasts_leader = fit(call.body, Arguments), True
     view, offset_of = call.services.view, attrgetter("agent_index_offset")
 
     def index() -> int:
-        # The offset comes last: it would hide the index of the caller's rights.
+        # Add the offset last. `index_of` takes the highest of this index and those of the caller's
+        # ACL records, and with the offset this index would always win.
         state = view.state()
         return call.index_of(log_index(state)) + state.agent_index_offset
 
@@ -474,7 +491,7 @@ async def _read_for_template(
 
 
 async def get_node_allocs(call: RpcCall) -> Message:
-    """Return the allocations on a node that a user may read, without tasks' tokens."""
+    """Return those of a node's allocations that the user may read, without their tasks' tokens."""
     await call.authorize_user(NODE_READ_OR_OWN_AGENT)
     sent, key = fit(call.body, Arguments), call.node_key()
     index = partial(State.node_allocations_index, key=key)
@@ -541,9 +558,10 @@ async def _hold_off_foreign_agent(
 
 
 async def get_allocs(call: RpcCall) -> Message:
-    """Return allocations in full, each encoded only when the stream has room for it.
+    """Return the requested allocations in full; each is encoded only when the stream has room.
 
-    An agent asks for all that it lacks in one call, and applies none until it has them all.
+    An agent asks for all the allocations that it lacks in one call, and applies none until it has
+    them all.
     """
     sent = fit(call.body, Arguments)
     wanted = set(sent.alloc_ids or ())
@@ -567,7 +585,8 @@ async def get_allocs(call: RpcCall) -> Message:
                 node_id=state.nodes[key].id,
             )
     if call.was_cut:
-        # Not all of the ids were read: send every allocation of the node that they are on.
+        # Some of the ids were dropped from the call. So send all allocations of each node on which
+        # one of the remaining ids is.
         asking = {one.node_key for one in found if one.id in wanted}
         wanted = {one.id for one in found if one.node_key in asking}
     # The state changes while the reply is sent, so its records are picked now.
@@ -593,16 +612,18 @@ def _with_tokens(allocation: Allocation, job: Job, signer: Signer | None) -> Mes
 def _as_told(state: State, allocation: Allocation) -> Allocation:
     """Return an allocation as its own agent is to see it."""
     if is_unconfirmed(state, allocation):
-        # This form makes Nomad's agent report; a stop follows that report.
+        # These statuses make Nomad's agent report the true status. If the allocation is to stop,
+        # the agent is told so after that report.
         return replace(allocation, client_status=UNKNOWN, desired_status=RUN)
     return as_told_to_agent(state, allocation)
 
 
 async def get_alloc(call: RpcCall) -> Message:
-    """Read an allocation of any node: an agent waits until a predecessor has ended.
+    """Return an allocation of any node, so that an agent can wait for a predecessor to end.
 
-    It comes without its tasks' tokens, which are for its own node alone. Nomad's agent knows
-    no limit of a wait, so it is told that the predecessor runs until then, and is gone after.
+    The allocation comes without its tasks' tokens, which only its own node gets. Nomad's agent
+    cannot limit such a wait. So if the wait has a time limit, the agent is told that the
+    predecessor is running until the limit, and afterwards that it does not exist.
     """
     id_ = call.text("AllocID")
     await call.authenticate()
@@ -628,7 +649,11 @@ async def get_alloc(call: RpcCall) -> Message:
 
 
 def _as_listed(state: State, allocation: Allocation) -> tuple[Allocation, Job]:
-    """Return an allocation with the index that its agent was told, and its job."""
+    """Return an allocation as agents are sent it, and its job.
+
+    `alloc_modify_index` becomes the index that `get_client_allocs` lists, and `previous_allocation`
+    is changed where the agent is to wait for another allocation, or for none.
+    """
     job = state.job_of(allocation)
     assert job is not None, "an allocation without its job crashes the agent"
     previous = state.allocations.get(allocation.previous_allocation)
@@ -642,7 +667,10 @@ def _as_listed(state: State, allocation: Allocation) -> tuple[Allocation, Job]:
 
 
 async def update_alloc(call: RpcCall) -> Message:
-    """Take a report, or a part of a long one; no allocation in it keeps another out."""
+    """Store an agent's report on its allocations, or one part of a long report.
+
+    An unusable allocation in the report does not keep the others from being stored.
+    """
     given = call.body.get("Alloc")
     records = (
         [one for one in given if isinstance(one, dict)]
@@ -677,9 +705,10 @@ async def update_alloc(call: RpcCall) -> Message:
 
 
 async def upsert_services(call: RpcCall) -> Message:
-    """Register instances; any error makes the agent fail the allocation, running or not.
+    """Register an agent's service instances.
 
-    So an unusable instance is only left out, and named in the node's events.
+    Any error makes the agent fail the allocation, even a running one. So an unusable instance is no
+    error: it is left out, and named in the node's events.
     """
     given = call.body.get("Services")
     records = given if isinstance(given, list) else []
@@ -701,7 +730,11 @@ async def upsert_services(call: RpcCall) -> Message:
 
 
 async def _register_patiently(call: RpcCall, instances: list[ServiceInstance]) -> int:
-    """Try again through an election: the agent gives up after 5 s, but has no time-out."""
+    """Register the instances, and retry for up to `UPSERT_S_MAX` to outlast an election.
+
+    The agent itself retries after errors for only 5 s, but it waits for an answer without a
+    time-out.
+    """
     clock = call.services.clock
     until_s = clock.monotonic_s() + UPSERT_S_MAX
     while True:
@@ -716,7 +749,7 @@ async def _register_patiently(call: RpcCall, instances: list[ServiceInstance]) -
 
 
 async def delete_service(call: RpcCall) -> Message:
-    """Remove an instance; that it is gone already is no error."""
+    """Remove a service instance; it is no error if the instance is gone already."""
     id_, state = call.text("ID"), call.services.view.state()
     known = state.services.get(id_)
     await call.authenticate(None if known is None else known.node_id)
@@ -823,9 +856,9 @@ async def list_variables(call: RpcCall) -> Message:
 
 
 async def _identify(call: RpcCall) -> ACLToken | None:
-    """Return the call's token, `None` if it is unknown, expired or unusable.
+    """Return the call's ACL token, or `None` if the token is unknown, expired or unusable.
 
-    That must not be an error: on any error, an agent goes on with what it has cached.
+    Such a token must not cause an error: after any error, an agent goes on with what it has cached.
     """
     await make_fresh(call)
     if call.services.config.acl_enabled:
@@ -838,9 +871,11 @@ async def _identify(call: RpcCall) -> ACLToken | None:
 
 
 async def who_am_i(call: RpcCall) -> Message:
-    """Return the token, with its roles' policies as its own: the agent caches no role.
+    """Answer `ACL.WhoAmI` with the caller's ACL token, or with the claims of a task's token.
 
-    A task's token that is valid here needs no leader: a template asks before each read.
+    The policies of the token's roles are listed as the token's own, because the agent caches no
+    roles. A task's token that is valid on this server is answered without the leader, because a
+    template makes this call before each read.
     """
     await wait_until_recovered(call)
     token, task = None, claims_of(call.services.view.state(), call.token())
@@ -872,7 +907,7 @@ async def who_am_i(call: RpcCall) -> Message:
 
 
 async def get_policies(call: RpcCall) -> Message:
-    """Return those of the wanted policies that the token has now."""
+    """Return the requested ACL policies, but only those that the caller's token has now."""
     wanted = set(fit(call.body, Arguments).names or ())
     return await _policies(call, wanted.__contains__)
 
@@ -943,4 +978,7 @@ WRITES: Final = frozenset(
 HARMLESS_WRITES: Final = frozenset(
     {"Node.Register", "Node.UpdateAlloc", "ServiceRegistration.Upsert"}
 )
-"""Served even if an enforced audit log fails, like their HTTP routes: see `Audit.HARMLESS`."""
+"""The writes that are served even while an enforced audit log fails; see `Audit.HARMLESS`.
+
+Their HTTP routes are treated the same way.
+"""

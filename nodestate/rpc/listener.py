@@ -1,4 +1,4 @@
-"""The agents' port: who may connect, the first byte, and TLS."""
+"""Accepts connections on the agents' RPC port: checks limits and the first byte, and starts TLS."""
 
 import asyncio
 import math
@@ -21,7 +21,10 @@ from nodestate.rpc.server import RpcServer, refuse_streaming
 from nodestate.tls.contexts import certificate_expires_at_s, rpc_context
 
 BACKLOG_MAX: Final = 4096
-"""Linux's default limit. A fleet may connect at once, and who finds no room waits for seconds."""
+"""The length of the accept queue; this is Linux's default limit.
+
+A whole fleet may connect at once, and an agent that finds the queue full waits for seconds.
+"""
 ACCEPT_RETRY_S: Final = 0.1
 WARNING_INTERVAL_S: Final = 10.0
 """Every dropped connection is counted; at most one per interval is logged."""
@@ -31,11 +34,11 @@ NO_AGENT: Final = "it is no client agent"
 
 
 class _AcceptedConnection(Connection):
-    """A connection whose first byte, inside TLS if that is on, says what follows.
+    """An accepted connection, whose first byte (inside TLS, if that is on) selects the protocol.
 
-    An agent sends its calls over yamux. But for a streaming call of one of its users, such
-    as the event stream, it opens a connection of its own, and shows the user our refusal.
-    `opening` is what was read from the socket already.
+    An agent sends its calls over yamux. But for a user's streaming call, such as the event stream,
+    the agent opens a separate connection. That call is refused, and the agent shows the user the
+    refusal. `opening` has the bytes that were already read from the socket.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Filters and pages of the lists that an agent asks for on behalf of its own HTTP port."""
+"""Filters and paginates the lists that an agent requests for the users of its own HTTP port."""
 
 from collections.abc import Callable, Sequence
 from typing import TypeVar
@@ -14,7 +14,7 @@ R = TypeVar("R", Node, ServiceInstance, VariableStub)
 
 
 class Paging(Record, frozen=True, kw_only=True):
-    """The part of a list that a call asks for."""
+    """A call's filter and paging arguments, which select a part of a list."""
 
     filter: str = ""
     per_page: int = 0
@@ -35,7 +35,7 @@ async def page_of(
 ) -> tuple[list[R], str]:
     """Return the page that a call asks for, and the token of the next one, as over HTTP.
 
-    The records are sorted by namespace and id.
+    `records` must be sorted by namespace and id.
     """
     wanted = compile_filter(sent.filter, kind) if sent.filter else None
     first = tuple(sent.next_token.split(".", 1))

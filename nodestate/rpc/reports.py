@@ -1,7 +1,7 @@
-"""Puts the reports of many agents into one log entry, as Nomad's servers do.
+"""Batches many agents' allocation reports into one log entry, as Nomad's servers do.
 
-When a job starts on a whole fleet, all of its agents report at once. Reports over HTTP keep
-an entry each, since each may have an idempotency key.
+When a job starts on a whole fleet, all agents report at once. Reports over HTTP are not batched,
+since each may have an idempotency key.
 """
 
 import asyncio
@@ -17,7 +17,10 @@ from nodestate.model.outcome import Accepted
 BATCH_S: Final = 0.05
 """How long the first report of a batch waits for others."""
 BATCH_BYTES_MAX: Final = 64 << 10
-"""About 40 usual reports, which are applied in a few ms. A larger report goes alone."""
+"""The size limit of a batch: about 40 usual reports, which are applied in a few ms.
+
+A larger report gets a batch of its own.
+"""
 
 
 class _Batch:
@@ -29,13 +32,19 @@ class _Batch:
 
 
 class ReportBatcher:
-    """The call that opens a batch proposes it; the others wait for its outcome."""
+    """Collects the allocation reports that arrive within `BATCH_S`, and proposes them together.
+
+    The call that opens a batch proposes it; the other calls wait for the outcome.
+    """
 
     def __init__(self) -> None:
         self._open: _Batch | None = None
 
     async def submit(self, call: Caller, report: AgentReport, byte_count: int) -> int:
-        """Return the index of the entry with this report; raise if it is refused."""
+        """Add a report to a batch, and return the log index at which the batch was applied.
+
+        Raises if this report is refused, or if proposing the batch fails.
+        """
         batch = self._open
         if (
             batch is None

@@ -23,9 +23,11 @@ _WILDCARDS: Final = frozenset({"0.0.0.0", "[::]"})  # noqa: S104  compared, neve
 
 
 class Router:
-    """Implements `ports.AgentRouter`; `rpc_addresses` is each server's advertised address.
+    """Tracks the agents that are connected here, and calls any agent; a `ports.AgentRouter`.
 
-    `budget` is shared by the connections of all agents, Nomad's and ours.
+    An agent that is connected to another server is reached through `tunnels`. `rpc_addresses` has
+    each server's advertised address. `budget` limits the memory of all agents' connections, of
+    Nomad's agents and of nodestate's own.
     """
 
     def __init__(
@@ -51,8 +53,8 @@ class Router:
     def addresses(self, local_host: str) -> dict[str, str]:
         """Return each server's RPC address, for an agent that connected to `local_host`.
 
-        A wildcard host is replaced by the host of the server's peer address, or by
-        `local_host` if that is a loopback address.
+        A wildcard host is replaced by the host of that server's peer address. `local_host` is used
+        instead for this server itself, and if the peer address is a loopback address.
         """
         own_id, found = self._leadership.status().server_id, {}
         peers = {one.server_id: one.peer_address for one in self._leadership.servers()}
@@ -126,7 +128,10 @@ class Router:
         return messages
 
     async def _open(self, key: NodeKey, body: Message) -> tuple[ByteStream, Message]:
-        """Return a stream to the agent, and what of the body may be sent on that stream."""
+        """Open a stream to the agent; return it, and the body to send on it.
+
+        The body loses its `AuthToken` if the agent's connection must not get users' tokens.
+        """
         own_id = self._leadership.status().server_id
         peer_ids = [
             one.server_id
@@ -143,7 +148,7 @@ class Router:
     def rpc_connections(
         self, keys: Iterable[NodeKey]
     ) -> Iterator[tuple[NodeKey, Connection]]:
-        """Yield the connections of these nodes to this server's port for agents."""
+        """Yield these nodes' proven connections to this server's RPC port, without WebSockets."""
         for key in filter(self._connections.__contains__, keys):
             yield from (
                 (key, one) for one in self._proven(key) if one not in self._attached

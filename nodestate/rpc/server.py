@@ -52,11 +52,11 @@ _NO_BODY: Final = (encode({}),)
 """The body of an error reply: without a body the agent would wait for ever."""
 
 _Answer = tuple[str, Iterable[bytes]]
-"""The error, empty for none, and the pieces of the encoded reply."""
+"""An answer to a call: its error text (`""` for none), and the pieces of the encoded reply."""
 
 
 class RpcServer:
-    """Serves the streams of all connections."""
+    """Reads the calls on each stream that an agent opens, and answers them from `ENDPOINTS`."""
 
     def __init__(self, backend: Backend, router: Router) -> None:
         self.router = router
@@ -77,7 +77,7 @@ class RpcServer:
     async def watch_freshness(self) -> None:
         """Wake all waiting reads, also over HTTP, when this server loses its majority.
 
-        Those of agents then fail. Otherwise the agents would hear of no new work for minutes,
+        The agents' reads then fail. Otherwise the agents would hear of no new work for minutes,
         although their heartbeats already go to another server.
         """
         is_now_fresh = True
@@ -133,11 +133,12 @@ class RpcServer:
             start = b""
 
     async def _answer_report(self, stream: Stream, messages: MessageStream) -> _Answer:
-        """Take a report of any length, each of its parts as a call of its own.
+        """Answer a `Node.UpdateAlloc` of any length, by treating each part as a call of its own.
 
-        Go sorts the fields of a call, so the secret comes after the allocations. The earlier
-        parts go by the secret that was accepted on this connection before. Without one they
-        are kept, up to a limit: then the agent has to send its report once more.
+        Go sorts the fields of a call, so the secret comes after the allocations, in the last part.
+        The earlier parts use the secret that was accepted on this connection before. If there is
+        none, they are buffered until the last part comes. Beyond `MESSAGE_BYTES_MAX` of those, the
+        agent is told to send its report again.
         """
         reader, secret = messages.reader, stream.connection.proven_secret
         kept: list[tuple[bytes, bool]] = []
@@ -162,7 +163,8 @@ class RpcServer:
                 error, _ = await self._answer(
                     stream, UPDATE_ALLOC, body, was_cut=was_cut
                 )
-        # Also after an error: this part proves the connection for the next attempt.
+        # Handle the last part even after an error: it has the secret, which the connection then
+        # remembers for the agent's next attempt.
         answer = await self._answer(stream, UPDATE_ALLOC, last, was_cut=reader.was_cut)
         return (error, _NO_BODY) if error else answer
 
@@ -223,7 +225,7 @@ class RpcServer:
 
 
 def refuse_streaming(header: object) -> bytes:
-    """Return the answer to the header of a streaming call: this port serves none."""
+    """Return the error reply to a streaming call's header: this port serves no streaming calls."""
     method = _method(header.get("Method") if isinstance(header, dict) else None)
     return encode({"Error": UNKNOWN_METHOD.format(method)})
 

@@ -26,7 +26,10 @@ REPORT_S_MAX: Final = 1.0
 ANSWER_S_MAX: Final = 5.0
 """A slower answer is dropped: it may have waited in a buffer while this process was frozen."""
 PINGS_PER_TURN_MAX: Final = 256
-"""After a stall all pings are due at once, and one turn with all of them would be the next stall."""
+"""Limits the pings in one turn of the event loop.
+
+After a stall all pings are due at once, and sending them in one turn would cause the next stall.
+"""
 
 
 @dataclass(slots=True, eq=False)
@@ -42,7 +45,10 @@ class _Socket:
 
 
 class Signs:
-    """The signs of life that one server receives."""
+    """Pings the agents' WebSockets on this server, and tells the leader which agents answer.
+
+    Such an answer is a sign of life, which the leader may count as a heartbeat.
+    """
 
     def __init__(self) -> None:
         self._new: list[tuple[NodeKey, bytes, Connection]] = []
@@ -73,7 +79,10 @@ class Signs:
                 await backend.clock.sleep(0 if may_have_more else TICK_S)
 
     def _take_due(self, clock: Clock) -> list[_Socket]:
-        """Return the new sockets, and a turn's share of those whose interval has passed."""
+        """Return the sockets to ping now: all new ones, and those whose interval has passed.
+
+        The latter are added only until the list has `PINGS_PER_TURN_MAX` sockets.
+        """
         due = [_Socket(*fields) for fields in self._new]
         self._new = []
         for socket in due:

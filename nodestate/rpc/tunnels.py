@@ -1,4 +1,4 @@
-"""Streams to agents that are connected to another server.
+"""Relays streams to agents that are connected to another server.
 
 A tunnel is a series of requests (open, read, write, close) over the authenticated
 connection between two servers. Data moves only when a read asks for it, so a slow reader
@@ -21,18 +21,21 @@ from nodestate.rpc.connection import Stream
 from nodestate.rpc.values import READ_BYTES_MAX
 
 TUNNELS_MAX: Final = 256
-"""Tunnels that one server keeps open for its peers."""
+"""The most tunnels that one server keeps open for its peers."""
 OPEN_S_MAX: Final = 4.0
 POLL_S: Final = 20.0
 """How long a read waits for bytes, and a write for room."""
 UNUSED_S_MAX: Final = 3 * POLL_S
 """A tunnel without a request for this long is closed: its peer is presumed gone."""
 NO_TOKENS: Final = b"no tokens"
-"""The data of the answer to `open`, if the agent's connection must get no caller's token."""
+"""The data of the answer to `open` if the agent must not be sent users' ACL tokens."""
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True):
-    """`data` is the bytes to write, or for `open` the key of the node."""
+    """One operation on a tunnel, sent to the server that the agent is connected to.
+
+    `data` is the bytes to write, or for `open` the key of the node.
+    """
 
     action: Literal["open", "read", "write", "close"]
     tunnel_id: str
@@ -40,14 +43,18 @@ class Request(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Response(msgspec.Struct, frozen=True, array_like=True):
-    """`quiet` asks to read again; `done` without data is the end of the stream."""
+    """The answer to a `Request`.
+
+    `quiet` means that a read timed out, and should be repeated. For a read, `done` without data is
+    the end of the stream.
+    """
 
     result: Literal["done", "quiet", "broken", "busy"]
     data: bytes = b""
 
 
 class Tunnels:
-    """Both ends: opens tunnels through peers, and serves the tunnels that peers open."""
+    """Opens tunnels through peers, and serves the tunnels that peers open through this server."""
 
     def __init__(
         self,
@@ -57,7 +64,7 @@ class Tunnels:
         ids: IdSource,
         spawner: Spawner,
     ) -> None:
-        """`ask` sends a request to a peer: it takes its id, bytes and a deadline in seconds."""
+        """`ask(peer_id, request, deadline_s)` sends bytes to a peer, and returns the answer."""
         self.spawner = spawner
         self._ask = ask
         self._clock = clock
@@ -70,7 +77,7 @@ class Tunnels:
     # The asking server
 
     async def open(self, key: NodeKey, peer_ids: Sequence[str]) -> "Tunnel | None":
-        """Return a tunnel through the first peer that has the agent.
+        """Return a tunnel through the first peer that reaches the node's agent, or else `None`.
 
         All peers are asked at once, so that a frozen peer delays nothing.
         """
@@ -160,7 +167,7 @@ class Tunnels:
 
 
 class Tunnel:
-    """A `values.ByteStream` through a peer."""
+    """A stream to an agent that a peer relays; implements `values.ByteStream`."""
 
     def __init__(self, tunnels: Tunnels, peer_id: str, tunnel_id: str) -> None:
         self.peer_id = peer_id
@@ -188,7 +195,7 @@ class Tunnel:
             )
 
     def hold(self, byte_count: int) -> None:
-        """Count nothing: `TUNNELS_MAX` and the size of a message bound it."""
+        """Do nothing: `TUNNELS_MAX` and the size limit of a message bound tunnels' memory."""
 
     def close(self) -> None:
         async def tell_peer() -> None:

@@ -1,8 +1,8 @@
 """Splits a stream into encoded msgpack values, in bounded memory whatever their size.
 
 An agent sends a refused call again for ever, so no call may be refused for its size. A value
-that is too large is cut while it is read, and a long list is handed over in parts. Nothing is
-decoded here: five bytes can announce a list of billions.
+that is too large is cut (shortened) while it is read, and a long list is handed over in parts.
+Nothing is decoded here, because five bytes can announce a list of billions of entries.
 """
 
 import asyncio
@@ -19,9 +19,9 @@ PART_BYTES: Final = 128 << 10
 CUT_BYTES_MIN: Final = 2 << 10
 """With less room than this, a value that does not fit is dropped rather than cut."""
 CUT_ENTRIES_MAX: Final = 2000
-"""Entries that are kept of a map or list that has to be cut."""
+"""The most entries that are kept of a map or list that has to be cut."""
 SCANNER_BYTES: Final = 48 << 10
-"""Memory of a `msgpack.Unpacker`; too much to keep one for each idle stream."""
+"""The memory of a `msgpack.Unpacker`, which is too much to keep one for each idle stream."""
 SCAN_BYTES: Final = 16 << 10
 SKIPS_PER_TURN: Final = 2000
 """Values that are skipped before other tasks get a turn: about 2 ms."""
@@ -41,7 +41,10 @@ _SCALAR_BYTES: Final = {
 
 
 class ByteStream(Protocol):
-    """A stream to an agent, direct or through a peer; `ConnectionError` if it breaks."""
+    """A byte stream to an agent, direct or through a peer.
+
+    Reads and writes raise `ConnectionError` if the stream breaks.
+    """
 
     async def read(self, bytes_max: int) -> bytes:
         """Return some bytes, or `b""` at the end of the stream."""
@@ -55,22 +58,26 @@ class ByteStream(Protocol):
 
 
 class Part(NamedTuple):
-    """An encoded map with some entries of a long list; the last has the other fields too."""
+    """One part of a long message: an encoded map with some entries of the message's list.
+
+    The last part also has the message's other fields.
+    """
 
     encoded: bytes
     is_last: bool
 
 
 def header(kind: _Kind, length: int) -> bytes:
-    """Return what comes before the entries of a map or list, or the bytes of a text."""
+    """Return the msgpack header of a map or list of `length` entries, or a text of that size."""
     return _MARKERS[kind] + length.to_bytes(4)
 
 
 class ValueReader:
-    """Reads one value after another; `FrameError` if the bytes are not msgpack.
+    """Reads encoded msgpack values from a byte stream, one after another.
 
-    `was_cut` says whether the message or part that was read last has lost anything.
-    `kept_bytes` is for the caller: what it keeps of earlier parts, for the memory budget.
+    Its methods raise `FrameError` if the bytes are not msgpack. `was_cut` says whether anything was
+    dropped from the message or part that was read last. The caller adds to `kept_bytes` the size of
+    the earlier parts that it keeps, so that they count for the memory budget.
     """
 
     def __init__(self, stream: ByteStream) -> None:
@@ -89,7 +96,7 @@ class ValueReader:
         return bool(self.buffer)
 
     async def whole(self, bytes_max: int) -> bytes | None:
-        """Return the next value; if it is over `bytes_max`, leave it and return `None`."""
+        """Return the next encoded value; if it is over `bytes_max`, return `None` and leave it."""
         scanner, scanned = msgpack.Unpacker(read_size=1024), 0
         while scanned < bytes_max:
             if scanned == len(self.buffer):
@@ -107,10 +114,10 @@ class ValueReader:
         return None
 
     async def cut(self, bytes_max: int) -> bytes | None:
-        """Return the next value, cut to `bytes_max`; `None` if it was dropped altogether.
+        """Return the next encoded value, shortened to `bytes_max`; `None` if it was dropped.
 
-        Each entry of a map or list may take half of the room that is left. So the small
-        fields behind a huge one are kept, such as a node's `SecretID` behind its `Meta`.
+        Each entry of a map or list may take half of the room that is left. So the small fields
+        after a huge field are kept, such as a node's `SecretID` after its `Meta`.
         """
         if (value := await self.whole(bytes_max)) is not None:
             return value
@@ -138,9 +145,9 @@ class ValueReader:
         return header(kind, len(entries)) + b"".join(entries)
 
     async def parts(self, list_key: str, bytes_max: int) -> AsyncIterator[Part]:
-        """Yield a map whose list under `list_key` may have any length.
+        """Yield the next value in parts; it is a map whose list `list_key` may have any length.
 
-        Each entry of that list is cut to `bytes_max`, and so are the other fields together.
+        Each entry of that list is shortened to `bytes_max`, and so are the other fields together.
         """
         if (value := await self.whole(PART_BYTES)) is not None:
             yield Part(value, is_last=True)
@@ -214,7 +221,10 @@ class ValueReader:
         return kind, length
 
     async def _skip(self, value_count: int) -> None:
-        """Drop values as they arrive; `msgpack.Unpacker` would buffer a whole text."""
+        """Discard the next `value_count` values as their bytes arrive.
+
+        `msgpack.Unpacker` will not do, because it would buffer a whole text.
+        """
         skipped = 0
         while skipped < value_count:
             kind, length = await self._header()

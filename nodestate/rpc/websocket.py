@@ -1,4 +1,4 @@
-"""Runs a `Connection` in a WebSocket, for our own agent: it knows only HTTP addresses."""
+"""Runs a `Connection` in a WebSocket, since nodestate's own agent knows only HTTP addresses."""
 
 import asyncio
 import weakref
@@ -12,7 +12,7 @@ from nodestate.rpc.connection import Connection
 from nodestate.wire.agent_proxy import SOCKET_MESSAGE_BYTES_MAX
 
 UNSENT_BYTES_MAX: Final = 64 << 10
-"""Above this the connection's writers are paused."""
+"""The connection's writers are paused while more than this many bytes wait to be sent."""
 
 
 class _Transport(asyncio.Transport):
@@ -77,7 +77,7 @@ class _Transport(asyncio.Transport):
 
 
 async def carry(socket: AgentSocket, connection: Connection) -> None:
-    """Return when the socket or the connection has ended; the caller closes the socket."""
+    """Run the connection over the WebSocket until either ends; the caller closes the socket."""
     transport = _Transport(socket, connection)
     connection.connection_made(transport)
     try:

@@ -1,4 +1,4 @@
-"""yamux, version 0, without I/O: many streams with flow control in one connection.
+"""Implements yamux, version 0, without I/O: many flow-controlled streams in one connection.
 
 Bytes go in by `Session.feed`, and what is to be sent comes out of `Session.take_output`.
 """
@@ -18,11 +18,17 @@ WINDOW_BYTES: Final = 256 << 10
 """Unread bytes that a stream may have in flight, and so also the largest frame."""
 SENT_FRAME_BYTES_MAX: Final = 64 << 10
 STREAMS_MAX: Final = 1024
-"""Streams per connection. An agent needs three, and one per predecessor that it waits for."""
+"""The most streams on one connection.
+
+An agent needs three, and one more for each earlier allocation whose end it is waiting for.
+"""
 
 
 class Stream:
-    """One stream; `on_change` is called when data, a window update or a flag arrives."""
+    """The state of one yamux stream: its unread bytes, its windows and its flags.
+
+    `on_change` is called when data, a window update or a flag arrives.
+    """
 
     def __init__(self, stream_id: int) -> None:
         self.id = stream_id
@@ -42,14 +48,17 @@ class Stream:
 
 
 class Session:
-    """One side of a connection. A stream counts until this side has closed it."""
+    """One side of a yamux connection: it parses and writes frames, and keeps the streams.
+
+    A stream counts towards `STREAMS_MAX` until this side has closed it.
+    """
 
     def __init__(self, *, is_client: bool) -> None:
         self.streams: dict[int, Stream] = {}
         self.on_ping: Callable[[int], None] = lambda _: None
         """Called with the value of a ping, once its answer is in the output."""
         self.on_pong: Callable[[int], None] = lambda _: None
-        """Called with the value of an answer; the other side may send one unasked."""
+        """Called with the value of a ping's answer; the other side may send one without a ping."""
         self._next_id = 1 if is_client else 2
         self._input = bytearray()
         self._output = bytearray()
@@ -64,7 +73,10 @@ class Session:
         return output
 
     def feed(self, data: bytes) -> list[Stream]:
-        """Return the streams that the other side opened; `FrameError` ends the session."""
+        """Process received bytes, and return the streams that the other side has opened with them.
+
+        After a `FrameError` the session must be ended.
+        """
         buffer = self._input
         buffer += data
         opened: list[Stream] = []
@@ -128,7 +140,7 @@ class Session:
         stream.on_change()
 
     def open(self) -> Stream | None:
-        """Return a new stream; `None` if there are `STREAMS_MAX`."""
+        """Open and return a new stream; `None` if `STREAMS_MAX` streams are open already."""
         if len(self.streams) >= STREAMS_MAX:
             return None
         stream = self.streams[self._next_id] = Stream(self._next_id)
