@@ -1,7 +1,7 @@
-"""Nomad's snapshot file: a gzipped tar of `meta.json`, `state.bin` and `SHA256SUMS`.
+"""Reads Nomad's snapshot file, a gzipped tar of `meta.json`, `state.bin` and `SHA256SUMS`.
 
-`state.bin` is a msgpack header, then for each record a type byte and one msgpack value.
-The file is read twice, so that no record is decoded before all checksums hold.
+`state.bin` is a msgpack header, then for each record a type byte and one msgpack value. The file is
+read twice, so that no record is decoded before all checksums are verified.
 """
 
 import gzip
@@ -25,13 +25,19 @@ SUMS: Final = "SHA256SUMS"
 
 READ_BYTES: Final = 1 << 20
 RECORD_BYTES_MAX: Final = 16 << 20
-"""Real records have a few KiB; an allocation with a very large job has a few MiB."""
+"""The size limit of one record.
+
+Real records have a few KiB; an allocation with a very large job has a few MiB.
+"""
 OTHER_BYTES_MAX: Final = 4 << 20
-"""All of the archive besides `state.bin`: headers, other files and padding."""
+"""The size limit of everything besides `state.bin`: headers, other files and padding."""
 EXPANSION_MAX: Final = 400
-"""How many times its size a file may unpack to. Real ones reach 10 to 100, zeros 1,000."""
+"""How many times its size a file may unpack to.
+
+Real snapshots reach 10 to 100 times, and a file of zeros reaches 1,000.
+"""
 DECODING_COST: Final = 15
-"""For the progress: how many times longer the second reading takes than the first."""
+"""How many times longer the second pass over the file takes than the first; scales the progress."""
 
 FOREIGN: Final = "it is neither a snapshot of Nomad nor one of nodestate"
 CUT_OFF: Final = "it ends too early: the file was cut off"
@@ -39,7 +45,7 @@ CUT_OFF: Final = "it ends too early: the file was cut off"
 _GZIP: Final = b"\x1f\x8b"
 
 Progress = Callable[[int, int], None]
-"""Is told how much is done, and of how much."""
+"""A callback that gets the amount of work that is done, and the total."""
 
 
 class _Meta(msgspec.Struct, frozen=True, rename="pascal"):
@@ -49,7 +55,7 @@ class _Meta(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 class _Unpacked:
-    """The bytes of the tar, whether the file is gzipped or not."""
+    """Reads the bytes of the tar from a file, which it unzips if the file is gzipped."""
 
     def __init__(self, file: BinaryIO) -> None:
         file.seek(0)
@@ -90,7 +96,10 @@ def _unzipping() -> Iterator[None]:
 
 
 class Archive:
-    """A file whose checksums hold. Whatever is wrong with it is a `SnapshotError`."""
+    """A snapshot file of Nomad, whose checksums the constructor verifies.
+
+    Whatever is wrong with the file's content raises `SnapshotError`.
+    """
 
     def __init__(self, file: BinaryIO, progress: Progress) -> None:
         self._file = file
@@ -102,7 +111,7 @@ class Archive:
         with _unzipping():
             self._scan()
         self.index = self._verify()
-        """The last entry of Nomad's log that the snapshot covers."""
+        """The index of the last entry of Nomad's log that the snapshot covers."""
 
     def records(self) -> Iterator[tuple[int, bytes]]:
         """Yield the type and the encoded value of each record."""
@@ -194,9 +203,9 @@ def _next_member(unpacked: _Unpacked) -> tarfile.TarInfo | None:
 
 
 def _values(pieces: Iterator[bytes]) -> Iterator[bytes]:
-    """Yield the header, and then each record with its type byte.
+    """Split `state.bin`: yield its header, and then each encoded record with its type byte.
 
-    Values are only skipped over, so a length that a record claims costs no memory.
+    Values are skipped over and not decoded, so a huge length in a record's header costs no memory.
     """
     scanner = msgpack.Unpacker(max_buffer_size=RECORD_BYTES_MAX + 2 * READ_BYTES)
     pending = bytearray()

@@ -1,7 +1,7 @@
-"""Puts a state together from the records of Nomad's snapshot.
+"""Builds a state from the records of Nomad's snapshot.
 
-Each record is written as it comes. What depends on records of other types is settled by
-`finish`, so the order of types does not matter.
+Each record is written as it is read. Whatever depends on records of other types is left to
+`Conversion.finish`, so the order of the types does not matter.
 """
 
 from base64 import b64encode
@@ -97,9 +97,12 @@ LEFT_OUT: Final = {
     27: ("ACL binding rules", "single sign-on is not supported"),
     31: ("dynamic host volumes", "they are not supported"),
 }
-"""The types of record that have no table here: what they are, and why."""
+"""The record types that have no table here, each with its name and the reason for the report."""
 BOOKKEEPING: Final = frozenset({5, 14, 23, 24})
-"""Nomad's time table, cluster id, quota use and key descriptions: nobody misses them."""
+"""The record types that are dropped without a report, because nothing needs them.
+
+They are Nomad's time table, cluster id, quota use and key descriptions.
+"""
 OF_LATER_NOMADS: Final = frozenset({29, 30, 31})
 LATER_NOMAD: Final = (
     "imports are tested with 1.6.3; what is not understood is listed as lost"
@@ -114,14 +117,17 @@ _NOT_NEEDED: Final = frozenset({
     "Allocation.SigningKeyID", "Evaluation.LeaderACL", "Evaluation.RelatedEvals",
     "ACLPolicy.RulesJSON",
 })  # fmt: skip
-"""Fields of Nomad 1.6 that are its own bookkeeping, derived, or reported in another way."""
+"""Fields of Nomad 1.6 that are dropped without being listed as not understood.
+
+They are Nomad's own bookkeeping, or derived, or reported in another way.
+"""
 _DERIVED: Final = ("Resources", "SharedResources", "TaskResources")
-"""Fields of an allocation that are made anew whenever it is sent."""
+"""Fields of an allocation that are not stored, but computed whenever it is sent."""
 _NAMING_KEYS: Final = ("ID", "AccessorID", "Name", "JobID", "Path")
 
 
 class _JobHead(Record, frozen=True, kw_only=True):
-    """What Nomad's servers set in a job, but for its payload."""
+    """The fields of a job that identify it or that Nomad's servers set, except for the payload."""
 
     namespace: str = DEFAULT_NAMESPACE
     id: str = ""
@@ -147,7 +153,7 @@ _ITEMS: Final = msgspec.json.Decoder(dict[str, str])
 
 
 class Conversion:
-    """Takes records by `add`, and makes a state of them by `finish`."""
+    """Converts Nomad's records to a state: call `add` for each record, and then `finish`."""
 
     def __init__(self, nomad_keys: dict[str, bytes] | None, review: Review) -> None:
         """`nomad_keys` is `None` if no keystore was given."""
@@ -194,7 +200,7 @@ class Conversion:
         }
 
     def add(self, kind: int, encoded: bytes) -> None:
-        """Take a record; `SnapshotError` if it cannot be decoded."""
+        """Convert one record of the type `kind`; raises `SnapshotError` if it cannot be decoded."""
         if kind in OF_LATER_NOMADS:
             self._review.notes.add("a later Nomad", LATER_NOMAD, "1.6.6 or above")
         if kind in BOOKKEEPING:
@@ -225,7 +231,7 @@ class Conversion:
         self.state.put_at(table, key, record)
 
     def _plain(self, table: Table[Any, Any]) -> Callable[[bytes], None]:
-        """Return the reader of a table whose records are the same in Nomad."""
+        """Return a function that converts and stores a record that has the same fields in Nomad."""
         kind = table.types[1]
         return lambda encoded: self._put(table, self._convert(unpack(encoded), kind))
 
@@ -239,12 +245,13 @@ class Conversion:
         secret = take(fields, "SecretID", bytes, b"")
         if not secret:
             raise RecordError("has no secret")
-        fields.pop(b"Conditions", None)  # Nomad has none, and a rule would act on them
+        # Nomad's nodes have no conditions, and a node rule would act on any that the file has.
+        fields.pop(b"Conditions", None)
         node = self._convert(fields, Node)
         node = replace(node, node_pool=node.node_pool or DEFAULT_POOL)
         key = _node_key(node.id)
         events, index = [], node.create_index
-        for event in node.events:  # Nomad gives those of a registration no index
+        for event in node.events:  # in Nomad, a registration's events have no index
             index = max(index, event.create_index)
             events.append(replace(event, create_index=index))
         node = replace(node, events=tuple(events))
@@ -264,7 +271,7 @@ class Conversion:
         self._put(table, self._job(_head(encoded), encoded))
 
     def _job(self, head: _JobHead, encoded: bytes | msgspec.Raw) -> Job:
-        """Return a job; each version is converted once, however many records have it."""
+        """Convert a job; each version's specification is converted once, and then reused."""
         version = head.version_key
         job = self._specifications.get(version)
         if job is None:
@@ -274,7 +281,10 @@ class Conversion:
         return replace(job, **asdict(head) | {"status": status})
 
     def _job_in_use(self, encoded: msgspec.Raw) -> Job:
-        """Return the job that an allocation carries, as the first of its version has it."""
+        """Convert the job that is embedded in an allocation.
+
+        All allocations of one job version get the job of the first such allocation.
+        """
         head = _head(encoded)
         version = head.version_key
         if version not in self._versions_in_use:
@@ -297,12 +307,14 @@ class Conversion:
             self._review.dropped_fields[version] = dropped
         job = as_written(job, None)
         if job.periodic is not None and (fault := next(validate_parent(job), "")):
-            # The launcher takes every timetable for valid.
+            # Disable the job, because the launcher of periodic jobs assumes that every schedule is
+            # valid.
             job = replace(job, periodic=replace(job.periodic, enabled=False))
             self._review.losses.add(
                 "periodic jobs", f"disabled: {one_line(fault)}", "/".join(job.key)
             )
-        # Registration drops the ids of scaling policies, which autoscalers know.
+        # Reading the job as a registration has dropped the ids of its scaling policies. Put them
+        # back, because autoscalers know the policies by these ids.
         groups = tuple(
             replace(group, scaling=_with_policy_id(group.scaling, one["Scaling"]))
             if group.scaling is not None
@@ -435,7 +447,11 @@ class Conversion:
         )
 
     def _root_key(self, encoded: bytes) -> None:
-        """From Nomad 1.9 on the snapshot has the keys, by default with what opens them."""
+        """Read a root key, which encrypts variables, from the snapshot itself.
+
+        From Nomad 1.9 on, a snapshot has these keys in wrapped form, by default together with the
+        key that unwraps them.
+        """
         fields = unpack(encoded)
         key_id = take(fields, "KeyID", str, "")
         for one in take(fields, "WrappedKeys", list[_WrappedKey], []):
@@ -445,10 +461,13 @@ class Conversion:
             if key is not None:
                 self._nomad_keys[key_id] = key
 
-    # What depends on several types
+    # The steps that need records of several types
 
     def finish(self, index: int, *, opens_variables: bool = True) -> None:
-        """Complete the state; what has no index of its own in Nomad gets `index`."""
+        """Complete the state after the last record; what has no index in Nomad gets `index`.
+
+        Without `opens_variables`, the variables are not decrypted, and keep Nomad's ciphertext.
+        """
         version = StateVersion(number=LATEST_VERSION, create_index=index)
         self.state.put(State.settings, version)
         self._finish_versions()
@@ -469,7 +488,10 @@ class Conversion:
                 state.put(State.job_versions, job)
 
     def _limit_old_counts(self) -> None:
-        """Nomad has no limit, and nobody can correct a version that is history."""
+        """Reduce the counts of old job versions to `JOB_COUNT_MAX` in all, and report that.
+
+        Nomad has no such limit, and a user cannot correct a version that is no longer current.
+        """
         state = self.state
         current = set(map(version_key, state.jobs.values()))
         for version, job in list(state.job_versions.items()):
@@ -526,7 +548,7 @@ class Conversion:
             state.put(State.acl_bootstrap, bootstrap)
 
     def _finish_variables(self, index: int) -> None:
-        """Encrypt the variables under a new key, which Nomad's keystore does not open."""
+        """Decrypt the variables, and encrypt them under a new key that Nomad's keystore lacks."""
         opened = ((one, self._items(one)) for one in self._variables)
         readable = ((one, items) for one, items in opened if items is not None)
         newest_ns = max((one.modify_time for one in self._variables), default=0)
@@ -565,7 +587,7 @@ def _head(encoded: bytes | msgspec.Raw) -> _JobHead:
 
 
 def _name_of(encoded: bytes) -> str:
-    """Return what people know a record by, `""` if it has nothing of the kind."""
+    """Return a record's id or name for messages, or `""` if it has none."""
     with suppress(RecordError):
         fields = unpack(encoded)
         names = (take(fields, key, str, "") for key in _NAMING_KEYS)
@@ -617,7 +639,10 @@ def _payload(compressed: bytes) -> str | None:
 
 
 def _drop_default_audiences(job: dict[str, Any]) -> None:
-    """Remove what Nomad 1.7 and later fill in for every task; it is nobody's loss."""
+    """Remove the default `Audience` from the identity of each task.
+
+    Nomad 1.7 and later fill it in for every task, so it is not worth reporting as a loss.
+    """
     for group in dicts_in(job.get("TaskGroups")):
         for task in dicts_in(group.get("Tasks")):
             for identity in dicts_in([task.get("Identity")]):

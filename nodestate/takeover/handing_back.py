@@ -1,11 +1,13 @@
-"""The way back: a copy of the imported snapshot that Nomad restores, and its agents obey.
+"""Makes a copy of the imported snapshot, with which a cluster can go back to Nomad.
 
-Nomad's own data will not do once agents have talked to our servers:
+Nomad's own data will not do once agents have talked to nodestate's servers:
 
-- Agents ignore every index that is not above ours. So the copy has a higher one, and so has
-  each allocation: agents fetch them all at once, and kill those that the copy lacks.
-- Agents report only changes. Nomad would show an allocation that has ended as running for
-  ever, so the copy has each one's latest status, and an evaluation for each job that lost one.
+- Agents ignore every index that is not above the indexes that nodestate sent them. So the copy has
+  a higher index, and so has each allocation in it. Agents then fetch all allocations at once, and
+  kill those that the copy lacks.
+- Agents report only changes, so Nomad would for ever show an allocation as running that has ended
+  meanwhile. So the copy has each allocation's latest status, and an evaluation for each job that
+  has lost an allocation.
 """
 
 import tarfile
@@ -30,7 +32,7 @@ from nodestate.takeover.report import NODESTATE
 T = TypeVar("T")
 
 UNKNOWN_INDEX_MARGIN: Final = 1000 * INDEX_MARGIN
-"""How far above the snapshot the copy begins when it is not known how far our log has come."""
+"""How far the copy's index is above the snapshot's, if nodestate's latest index is unknown."""
 OTHER_CLUSTER: Final = (
     "the cluster of the latest snapshot was not imported from this file"
 )
@@ -70,7 +72,11 @@ class _TableIndex(Record, frozen=True, kw_only=True):
 
 
 class HandBack:
-    """Nomad's snapshot, brought up to date by the latest one of the cluster made from it."""
+    """A copy of the imported snapshot of Nomad, updated so that Nomad can take the cluster back.
+
+    `latest` is the newest snapshot of the nodestate cluster that was imported from `file`. Without
+    `latest`, only the indexes are raised, and the allocations keep their old statuses.
+    """
 
     def __init__(
         self, file: BinaryIO, latest: Imported | None, new_id: Callable[[], str]
@@ -81,9 +87,9 @@ class HandBack:
         self._archive = Archive(file, lambda *_: None)
         self.index = self._archive.index + UNKNOWN_INDEX_MARGIN
         self.stopped_count = 0
-        """Allocations that were live at the import, and are not now."""
+        """How many allocations were live at the import, and are not now."""
         self.new_count = 0
-        """Live allocations that were placed since the import."""
+        """How many live allocations were placed since the import."""
         self._statuses: dict[str, dict[str, str]] = {}  # by allocation
         self._evaluations: dict[JobKey, bytes] = {}
         if latest is not None:
@@ -114,7 +120,7 @@ class HandBack:
                 if (before.client_status, now.client_status) == (PENDING, RUNNING):
                     self._statuses[before.id] = {"ClientStatus": RUNNING}
                 continue
-            # Only ended allocations are collected as garbage.
+            # A missing allocation has ended too, since only ended ones are garbage collected.
             self._statuses[before.id] = {
                 "ClientStatus": now.client_status if now else COMPLETE,
                 "DesiredStatus": now.desired_status if now else before.desired_status,
@@ -124,7 +130,7 @@ class HandBack:
             if before.job is not None and key not in self._evaluations:
                 self._evaluations[key] = self._evaluation(new_id(), before, before.job)
         self.new_count = len(new)
-        # By another cluster's state, every allocation would count as ended, and be killed.
+        # With the state of another cluster, every allocation would count as ended, and be killed.
         first_index = state.settings[StateVersion.kind].create_index
         if first_index != highest_index + INDEX_MARGIN:
             raise SnapshotError(OTHER_CLUSTER)
@@ -174,7 +180,7 @@ class HandBack:
         yield zipper.flush()
 
     def _tar(self) -> Iterator[bytes]:
-        # Not `tarfile.open`: Nomad refuses the padding that it adds.
+        # `tarfile.open` will not do: Nomad refuses the padding that it adds.
         meta = msgspec.json.encode(
             {"Version": 1, "Index": self.index, "Term": 1, "Size": self._size}
         )

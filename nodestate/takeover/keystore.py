@@ -1,7 +1,7 @@
-"""Root keys: Nomad's, from its keystore, and ours, from the file `keyring`.
+"""Reads the root keys that encrypt variables, from Nomad's keystore or nodestate's `keyring`.
 
-Nomad keeps each key encrypted under another key that lies beside it. Keys and variables
-are both a nonce followed by AES-256-GCM text.
+Nomad stores each root key encrypted under a key-encryption key (KEK), which is in the same file. An
+encrypted key and an encrypted variable are both a nonce followed by AES-256-GCM ciphertext.
 """
 
 import secrets
@@ -30,7 +30,10 @@ from nodestate.texts import ascii_of
 FILE_BYTES_MAX: Final = 1 << 20
 SUFFIX: Final = ".nks.json"
 _FOLDERS: Final = (".", "keystore", "server/keystore")
-"""Where the keys are: in the keystore, the server's directory, or Nomad's data directory."""
+"""The folders to search, since the user may give the keystore or a directory above it.
+
+That is the server's directory, or Nomad's data directory.
+"""
 
 
 class _KeyMeta(msgspec.Struct, frozen=True):
@@ -42,7 +45,11 @@ class _Blob(msgspec.Struct, frozen=True):
 
 
 class _KeyFile(msgspec.Struct, frozen=True, rename="upper"):
-    """`wrapped` replaces `dek` from Nomad 1.8 on; there is no `kek` with an outside KMS."""
+    """One file of Nomad's keystore: an encrypted root key, and the `kek` that decrypts it.
+
+    The root key is in `dek`, or from Nomad 1.8 on in `wrapped`. There is no `kek` if an external
+    KMS holds it.
+    """
 
     meta: _KeyMeta = msgspec.field(name="Meta")
     kek: bytes = b""
@@ -53,7 +60,7 @@ class _KeyFile(msgspec.Struct, frozen=True, rename="upper"):
 def decrypt(
     key: bytes, content: bytes, associated: bytes | None = None
 ) -> bytes | None:
-    """Return the plain text, `None` if the key does not open it."""
+    """Decrypt a nonce and AES-GCM ciphertext; return `None` if the key does not fit."""
     try:
         nonce, text = content[:NONCE_BYTES], content[NONCE_BYTES:]
         return AESGCM(key).decrypt(nonce, text, associated)
@@ -62,7 +69,7 @@ def decrypt(
 
 
 def read_nomad_keys(path: Path) -> dict[str, bytes]:
-    """Return the keys in one file, a keystore or a data directory, by Nomad's id."""
+    """Return Nomad's root keys by their ids; `path` is a key file, keystore or data directory."""
     files = [path]
     if path.is_dir():
         files = [one for name in _FOLDERS for one in _key_files(path / name)]
@@ -89,7 +96,7 @@ def read_nomad_keys(path: Path) -> dict[str, bytes]:
 
 
 def read_keyring(path: Path) -> dict[str, Cipher]:
-    """Return the keys in the file `keyring` or its data directory, by id."""
+    """Return nodestate's root keys by id; `path` is the file `keyring`, or its data directory."""
     file = path / KEYRING_FILE if path.is_dir() else path
     content = _read(file)
     ciphers = ciphers_in(content)
@@ -107,7 +114,11 @@ def put_encrypted(
     index: int,
     at_ns: int,
 ) -> tuple[Cipher, ...]:
-    """Write variables with these items under a new root key; return it, if there are any."""
+    """Encrypt each variable's items under a new root key, and put both into the state.
+
+    Return a tuple of that key's cipher. If the state has no variables, no key is stored, and the
+    tuple is empty.
+    """
     cipher = Cipher(secrets.token_bytes(KEY_BYTES))
     for variable, items in plain:
         ciphertext = cipher.encrypt(variable.key, items).ciphertext
@@ -123,7 +134,7 @@ def put_encrypted(
 
 
 def _key_files(folder: Path) -> list[Path]:
-    # Not `glob`, which takes a directory that may not be read for an empty one.
+    # `glob` will not do: it treats a directory that it may not read as empty.
     try:
         return sorted(one for one in folder.iterdir() if one.name.endswith(SUFFIX))
     except (FileNotFoundError, NotADirectoryError):

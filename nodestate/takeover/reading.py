@@ -33,12 +33,19 @@ from nodestate.takeover.report import NODESTATE, NOMAD, Report, Review
 from nodestate.texts import PIPE_READ_ONCE
 
 INDEX_MARGIN: Final = 1_000_000
-"""How far above the snapshot the new log begins: the old cluster wrote on after saving it."""
+"""How far above the snapshot's index the new log begins.
+
+The old cluster kept writing after the snapshot was saved, so agents have seen higher indexes.
+"""
 INDEX_MAX: Final = 1 << 62
 
 
 class Imported(msgspec.Struct, frozen=True):
-    """A state as of the entry `index`, and the keys of its variables."""
+    """The result of reading a snapshot: the new cluster's state as of the log entry `index`.
+
+    `root_keys` decrypt the state's variables, and `report` says what was imported and what was
+    lost.
+    """
 
     state: State
     index: int
@@ -55,17 +62,18 @@ def read_snapshot(
     opens_variables: bool = True,
     progress: Progress = lambda *_: None,
 ) -> Imported:
-    """Read and check the whole file; `SnapshotError` says why it cannot be imported.
+    """Read and check a snapshot file; raises `SnapshotError` if it cannot be imported.
 
-    `keystore` is Nomad's keystore or our file `keyring`, or a data directory that has it.
-    `identity` opens the keys that are sealed in a backup; `TextError` if it does not.
-    With `now_ns`, agents obey a cluster from our own snapshot however old that is.
-    Without `opens_variables` they stay as the file has them, and count as no loss.
+    `keystore` is Nomad's keystore or nodestate's file `keyring`, or a data directory that has
+    either. `identity` is the file of a private key that decrypts the root keys in a backup;
+    `TextError` is raised if it does not. For a snapshot of nodestate, `now_ns` raises the indexes
+    that agents are shown, so that they obey the new cluster however old the snapshot is. Without
+    `opens_variables`, variables stay encrypted as in the file, and are not reported as lost.
     """
     if path == Path("-") and not os.path.lexists(path):  # meant as standard input
         raise SnapshotError(PIPE_READ_ONCE)
     try:
-        # Not blocking: opening a named pipe would wait for its writer.
+        # Without O_NONBLOCK, opening a named pipe would wait for its writer.
         descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
         if not stat.S_ISREG(os.fstat(descriptor).st_mode):
             os.close(descriptor)
@@ -162,7 +170,7 @@ def _first_index(snapshot_index: int) -> int:
 
 
 def _begin_at(state: State, index: int, agent_index_offset: int) -> None:
-    """Make it look restored at `index`, so that agents report how their tasks really are."""
+    """Mark the state as restored at `index`, so that agents report their tasks' true status."""
     if misfit := find_misfit(state):
         raise SnapshotError(misfit)
     version = state.settings[StateVersion.kind]

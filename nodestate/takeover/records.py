@@ -1,7 +1,7 @@
-"""Decodes one record of Nomad's snapshot into a record of ours.
+"""Decodes one record of Nomad's snapshot into the matching class of nodestate.
 
-Nomad writes texts, bytes and times all as msgpack strings: only a field's type tells which
-one it is. `nil` is the same as an omitted field. Errors name the field, never its value.
+Nomad writes texts, bytes and times all as msgpack strings, so only the field's type tells them
+apart. `nil` is the same as an omitted field. Errors name the field, never its value.
 """
 
 import math
@@ -21,11 +21,11 @@ from nodestate.model.text import NO_TIME, Timestamp
 T = TypeVar("T")
 
 VALUES_MAX: Final = 500_000
-"""Bounds the memory of one decoded record: a value of one byte may take a hundred."""
+"""Bounds the memory of one decoded record: a value of one byte may decode to a hundred bytes."""
 KEY_SHOWN_MAX: Final = 64
 
 Fields = dict[bytes, Any]
-"""A record as msgpack has it."""
+"""A record as `unpack` returns it: keys and strings are still `bytes`."""
 
 _PARTS: Final = msgspec.msgpack.Decoder(dict[str, msgspec.Raw])
 _NOT_A_RECORD: Final = "is not a record as Nomad writes it"
@@ -34,7 +34,10 @@ _Convert = Callable[[Any, set[str]], Any]
 
 
 class RecordError(Exception):
-    """A record that cannot be used; each enclosing record adds its key to `path`."""
+    """A record of the snapshot cannot be used.
+
+    As the error propagates, each enclosing record appends its field's name to `path`.
+    """
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
@@ -56,7 +59,7 @@ def split(encoded: bytes) -> dict[str, msgspec.Raw]:
 
 
 def unpack(encoded: bytes | msgspec.Raw) -> Fields:
-    """Return a record with bytes for all its strings."""
+    """Decode a record's msgpack, and leave all its strings as `bytes`."""
     value_count = 0
 
     def count(values: list[Any] | Fields) -> object:
@@ -90,13 +93,19 @@ def _refuse_extension(*_: object) -> NoReturn:
 
 
 def convert(fields: Fields, kind: type[T], unknown: set[str]) -> T:
-    """Return a record of ours; the fields that it lacks, if set, are added to `unknown`."""
+    """Convert Nomad's fields to an instance of `kind`.
+
+    The name of each field that is set, but that nodestate's class lacks, is added to `unknown`.
+    """
     record: T = _converter(cast("Any", kind))(fields, unknown)
     return record
 
 
 def take(fields: Fields, key: str, kind: type[T], default: T) -> T:
-    """Remove a field that our record does not have in that form, and return its value."""
+    """Remove the field `key`, and return its value as a `kind`; `default` if it is absent or nil.
+
+    This is for fields that nodestate's record lacks, or has in another form.
+    """
     value = fields.pop(key.encode(), None)
     try:
         return default if value is None else _converter(cast("Any", kind))(value, set())
@@ -106,7 +115,7 @@ def take(fields: Fields, key: str, kind: type[T], default: T) -> T:
 
 
 def as_json(value: Any, depth: int = 0) -> Any:
-    """Return a free-form value, such as a job, as JSON has it."""
+    """Convert a free-form value, such as a job, to what decoding its JSON would give."""
     kind = type(value)
     if kind is bytes:
         return value.decode("utf-8", "replace")
@@ -212,7 +221,8 @@ def _record_converter(info: inspect.StructType) -> _Convert:
         field.encode_name.encode(): (field.name, _converter_for(field.type))
         for field in info.fields
     }
-    # Most values are zero, and leaving them to their default halves the time.
+    # Most values are zero, and skipping them halves the time. That is right only for fields whose
+    # default is zero too, so the other fields get a second look.
     with_other_default = [
         field.encode_name.encode()
         for field in info.fields
@@ -251,7 +261,7 @@ def _map_converter(info: inspect.Type) -> _Convert:
     def convert_map(value: Any, unknown: set[str]) -> dict[str, Any]:
         if type(value) is not dict:
             raise RecordError("is not a map")
-        # Sorted, as a server has it that has read the record from a snapshot.
+        # Sort the keys, as they are on a server that has loaded the record from a snapshot.
         return {
             key.decode("utf-8", "replace"): item(value[key], unknown)
             for key in sorted(value)

@@ -1,7 +1,8 @@
-"""A snapshot as the state of a rehearsal: without its secrets, and for simulated agents.
+"""Prepares a snapshot for a rehearsal: a trial copy of a cluster, run by simulated agents.
 
-What jobs say in the clear stays as it is: environments, templates, driver settings, payloads.
-Nodes keep their ids, status and drains, and get a new secret and the attribute `ADOPTED`.
+The cluster's secrets are removed. But what jobs contain in plain text stays: environments,
+templates, driver settings and payloads. Nodes keep their ids, status and drains, and get a new
+secret and the attribute `ADOPTED`.
 """
 
 import re
@@ -36,9 +37,12 @@ from nodestate.takeover.reading import Imported, read_snapshot
 from nodestate.takeover.seeding import seed_directory
 
 PLACEHOLDER: Final = {"placeholder": "a rehearsal keeps no values"}
-"""The items of every variable."""
+"""The items that replace those of every variable."""
 GRACE_S: Final = 120.0
-"""One machine plays a whole fleet, and no node is to go down because it is busy."""
+"""The heartbeat grace period of a rehearsal.
+
+One machine simulates the whole fleet, and no node should go down because that machine is busy.
+"""
 TOKEN_NAME: Final = "Rehearsal Token"  # noqa: S105  a name
 
 _IPV6: Final = r"(?=[0-9a-f:]*::|(?:[0-9a-f]+:){7})[0-9a-f:]+"
@@ -48,7 +52,7 @@ _ADDRESS: Final = re.compile(
 
 
 class Rehearsal(NamedTuple):
-    """A state to start from, and the settings that its servers need.
+    """The state that a rehearsal cluster starts from, and the settings that its servers need.
 
     The nodes' secrets are derived from `secret`. With ACLs it is also the management token.
     """
@@ -62,7 +66,7 @@ class Rehearsal(NamedTuple):
         return self.secret.reveal() if self.settings["acl_enabled"] else ""
 
     def seed(self, config_path: Path, data_dir: Path) -> None:
-        """Write the first server's data directory; the caller may have an event loop."""
+        """Write the first server's data directory; safe to call while an event loop is running."""
         config = load_config(config_path, {}, {"data_dir": str(data_dir)})
         with ThreadPoolExecutor(1) as thread:
             seeding = seed_directory(config, self.imported)
@@ -72,15 +76,16 @@ class Rehearsal(NamedTuple):
 def read_rehearsal(
     path: Path, *, has_acls: bool | None = None, progress: Progress = lambda *_: None
 ) -> Rehearsal:
-    """Read a snapshot, Nomad's or ours; `SnapshotError` says why that is not possible.
+    """Read a snapshot, Nomad's or ours, and replace its secrets for a rehearsal.
 
-    By default there are ACLs if the snapshot's cluster had them.
+    Raises `SnapshotError` if the file cannot be imported. By default the rehearsal has ACLs if the
+    snapshot's cluster had them.
     """
     read = read_snapshot(path, opens_variables=False, progress=progress)
     if has_acls is None:
         has_acls = bool(read.state.acl_tokens or read.state.acl_bootstrap)
     secret = Secret(SystemIdSource().new_id())
-    # Without the outcomes of earlier requests, which belong to the old log.
+    # Copy only the tables, and not the outcomes of earlier requests, which belong to the old log.
     state = State()
     state.replace_tables(read.state)
     state.indexes = read.state.indexes
@@ -92,7 +97,7 @@ def read_rehearsal(
     root_keys = put_encrypted(state, emptied, read.index, SystemClock().now_ns())
     if has_acls:
         _add_token(state, secret, read.index)
-    if state.scheduler.pause_eval_broker:  # the steps of a migration pause it
+    if state.scheduler.pause_eval_broker:  # users pause it to prepare a migration
         state.put(State.settings, replace(state.scheduler, pause_eval_broker=False))
     settings: dict[str, str | float | bool] = {
         "real_agents_refused": True,
@@ -105,9 +110,10 @@ def read_rehearsal(
 
 
 def reserve_addresses(state: State) -> None:
-    """Replace each IP address of the machines by one of 198.19.0.0/16, which leads nowhere.
+    """Replace the machines' IP addresses by addresses in 198.19.0.0/16, which lead nowhere.
 
-    Every external node gets such an address, or a tool would reach the machine by its host name.
+    Every external node gets such an address, even if it had none. Otherwise a tool would reach the
+    real machine by its host name.
     """
     numbers: dict[str, int] = {}
 
@@ -162,8 +168,8 @@ def _remove_secrets(state: State) -> None:
 def _mark_for_adoption(state: State, secret: Secret) -> None:
     for key, node in list(state.ordinary_nodes.items()):
         attributes = dict(sorted({**(node.attributes or {}), ADOPTED: "true"}.items()))
-        # Nomad's command line and Go package ask a node at `HTTPAddr` before they ask a
-        # server: `nomad alloc exec` would run its command in the real task.
+        # Clear `HTTPAddr`. Nomad's command line and Go package ask a node at that address before
+        # they ask a server, so `nomad alloc exec` would run its command in the real task.
         state.put_at(
             State.nodes, key, replace(node, attributes=attributes, http_addr="")
         )
@@ -172,7 +178,10 @@ def _mark_for_adoption(state: State, secret: Secret) -> None:
 
 
 def _remove_ttls(state: State) -> None:
-    """Let external nodes keep their status: no prober sends heartbeats to a rehearsal."""
+    """Remove the external nodes' TTLs, so that these nodes keep their status.
+
+    No prober sends their heartbeats to a rehearsal.
+    """
     for key, node in list(state.nodes.items()):
         if node.ttl:
             state.put_at(State.nodes, key, replace(node, ttl=UNSET))

@@ -1,4 +1,4 @@
-"""What an import brings along, what it does not, and which allocations it puts at risk."""
+"""Builds an import's report: what is imported, what is lost, and which allocations are at risk."""
 
 import re
 from collections.abc import Iterator
@@ -31,9 +31,9 @@ from nodestate.model.node import Record
 from nodestate.model.text import format_duration
 
 NAMES_MAX: Final = 1000
-"""How many records one finding names."""
+"""The most records that one finding names."""
 FINDINGS_MAX: Final = 1000
-"""How many kinds of finding are told apart."""
+"""The most distinct findings in a list; all further ones are counted under "more"."""
 
 NOMAD: Final = "Nomad"
 NODESTATE: Final = "nodestate"
@@ -66,7 +66,10 @@ _VITAL_FIELDS: Final = (".Identities", ".Identity", ".Consul")
 
 
 class Finding(Record, frozen=True, kw_only=True):
-    """Records that share a fate; `names` has the first of them."""
+    """One line of the report: `what` is affected and `why`, for `count` records.
+
+    `names` names up to `NAMES_MAX` of those records.
+    """
 
     what: str
     why: str
@@ -85,7 +88,10 @@ class Risk(Record, frozen=True, kw_only=True):
 
 
 class Report(Record, frozen=True, kw_only=True):
-    """`losses` and `risks` stand in the way of an import; `notes` do not."""
+    """The report of an import: how many records it has, what is lost, and what is at risk.
+
+    `losses` and `risks` block the import unless the user forces it; `notes` do not.
+    """
 
     source: str
     snapshot_index: int
@@ -100,7 +106,7 @@ class Report(Record, frozen=True, kw_only=True):
 
 
 class Findings:
-    """Gathers findings, and counts those that say the same."""
+    """Collects findings, and merges those with the same `what` and `why` into one with a count."""
 
     def __init__(self) -> None:
         self._found: dict[tuple[str, str], tuple[int, dict[str, None]]] = {}
@@ -124,7 +130,7 @@ class Findings:
 
 
 class Review:
-    """What has been found so far."""
+    """Collects the losses, risks and notes during an import, and makes the `Report` of them."""
 
     def __init__(self) -> None:
         self.losses = Findings()
@@ -133,7 +139,7 @@ class Review:
         self.lost_variables: set[str] = set()
         """The namespaces with a variable that cannot be read after the import."""
         self.dropped_fields: dict[JobVersionKey, list[str]] = {}
-        """The fields that a job version had in Nomad, as `Job.TaskGroups[0].Consul`."""
+        """By job version, the paths of its dropped fields, such as `Job.TaskGroups[0].Consul`."""
         self._refused_policies: list[ACLPolicy] = []
 
     def add_risk(self, allocation: Allocation, why: str) -> None:
@@ -276,7 +282,7 @@ class Review:
 
 
 def one_line(fault: str) -> str:
-    """Return a validation error without the lists that Nomad nests it in."""
+    """Return a validation error as one short line, without Nomad's "N errors occurred" headings."""
     return " ".join(_LIST_HEAD.sub("", fault).split())[:REASON_LENGTH_MAX]
 
 
@@ -290,7 +296,10 @@ def _unsupported(job: Job, group: TaskGroup) -> Iterator[str]:
 
 
 def _calls(job: Job, group: TaskGroup, functions: re.Pattern[str]) -> bool:
-    """Say whether a template may call one; a template in a file cannot be looked at."""
+    """Say whether any template of the group may call a function that `functions` matches.
+
+    A template that comes from a file cannot be inspected, so it counts as calling one.
+    """
     view = blocks_of(job)
     templates = (one for task in group.tasks for one in view.of(group, task).templates)
     return any(
@@ -299,7 +308,7 @@ def _calls(job: Job, group: TaskGroup, functions: re.Pattern[str]) -> bool:
 
 
 def with_settings(report: Report, state: State, config: ServerConfig) -> Report:
-    """Add what would be lost because the server's settings do not fit the cluster."""
+    """Return the report, plus the losses from server settings that do not fit the cluster."""
     losses = Findings()
     if state.acl_tokens and not config.acl_enabled:
         losses.add("access control", "the cluster has tokens, but acl_enabled is off")

@@ -1,8 +1,9 @@
-"""Writes an imported state as the data directory of a new cluster.
+"""Writes an imported state as the data directory of a new cluster's first server.
 
-One server is seeded. It begins as the only voter, and takes the others in as they start empty.
-They form no cluster meanwhile if they have `join`, or list the seeded server, which never says
-that it is empty. Two seeded servers would each lead a cluster, and both answer agents.
+Only one server is seeded like this. It begins as the only voter, and adds the other servers as they
+start with empty directories. Meanwhile those form no cluster of their own if they have the setting
+`join`, or if they list the seeded server, which never says that it is empty. Two seeded servers
+would each lead a cluster, and both would answer agents.
 """
 
 import os
@@ -46,7 +47,7 @@ _NO_DATA: Final = frozenset({LOCK_NAME, RESCUED_FOLDER, "lost+found"})
 
 
 def check_target(config: ServerConfig) -> None:
-    """Raise `ConfigError` unless this server knows the members, and has no data."""
+    """Raise `ConfigError` unless the settings say who the members are, and `data_dir` is unused."""
     if config.join and not config.servers:
         raise ConfigError(
             "join is set, and no [[servers]] say who the members are: import in the"
@@ -91,7 +92,7 @@ def _new_directory(config: ServerConfig) -> Iterator[SystemDisk]:
 
 @contextmanager
 def _aside(directory: Path) -> Iterator[SystemDisk]:
-    """Yield a new directory beside the wanted one, which gets that name once it is whole."""
+    """Yield a temporary directory beside `directory`, and rename it to that after success."""
     made = [one for one in directory.parents if not one.exists()]
     staged = None
     try:
@@ -117,7 +118,10 @@ def _aside(directory: Path) -> Iterator[SystemDisk]:
 
 @contextmanager
 def _in_place(directory: Path, config: ServerConfig) -> Iterator[SystemDisk]:
-    """Yield an empty directory that is there: as a mount point it could not be replaced."""
+    """Lock and yield the existing, empty `directory`; after a failure, remove what was written.
+
+    The directory is written in place because it may be a mount point, which cannot be replaced.
+    """
     disk, owner = SystemDisk(directory), directory.stat()
     before = set(directory.iterdir())
     try:
@@ -142,7 +146,10 @@ def _in_place(directory: Path, config: ServerConfig) -> Iterator[SystemDisk]:
 
 
 async def _write(disk: SystemDisk, config: ServerConfig, imported: Imported) -> None:
-    """Write the snapshot first and the identity last: no server starts on a part of them."""
+    """Write the data directory's files: the snapshot first, and the identity file last.
+
+    With that order, no server starts on a directory that is only partly written.
+    """
     clock, ids = SystemClock(), SystemIdSource()
     own = DirectoryIdentity(config.name, ids.new_id(), cluster_id=ids.new_id())
     servers = servers_of(config)
@@ -164,7 +171,8 @@ async def _write(disk: SystemDisk, config: ServerConfig, imported: Imported) -> 
         configuration_index=imported.index,
         cluster_id=own.cluster_id,
     )
-    # Agents may have to be told the new addresses, so the first leader gives them minutes.
+    # Clear `shows_life`, so that the first leader gives agents minutes to send a heartbeat: they
+    # may have to be told the new servers' addresses first.
     for key, node in list(imported.state.ordinary_nodes.items()):
         imported.state.put_at(State.nodes, key, replace(node, shows_life=UNSET))
     await SnapshotStore(disk, clock).write(meta, imported.state)
@@ -172,7 +180,8 @@ async def _write(disk: SystemDisk, config: ServerConfig, imported: Imported) -> 
         disk.replace_file(
             KEYRING_FILE, b"".join(one.line for one in imported.root_keys)
         )
-    # A server that finds a snapshot beyond its journal's end goes on behind the snapshot.
+    # The journal needs only its first entry: a server whose snapshot is beyond the journal's end
+    # continues after the snapshot.
     journal = Journal.open(
         disk, segment_bytes=config.segment_bytes, clock=clock, metrics=MetricsRegistry()
     )
@@ -189,4 +198,4 @@ async def _write(disk: SystemDisk, config: ServerConfig, imported: Imported) -> 
 
 
 class _DurableError(Exception):
-    """Ends the journal's task, which is made to run for ever."""
+    """Raised to stop `Journal.run`, which otherwise runs for ever, once the journal is on disk."""

@@ -1,7 +1,8 @@
-"""Brings a state of Nomad's to what our state machine would have made of the same history.
+"""Adjusts an imported state to what nodestate would have made of the same history.
 
-Nomad leaves some consequences of a write to a later evaluation or garbage collection, and its
-job summaries drift. Here they follow in the same entry, and the code relies on that.
+Nomad leaves some consequences of a write to a later evaluation or garbage collection, and its job
+summaries drift. In nodestate those consequences are part of the same log entry, and its code relies
+on that.
 """
 
 from collections import Counter
@@ -40,7 +41,10 @@ from nodestate.takeover.report import Findings
 
 
 def settle(state: State, index: int, notes: Findings) -> None:
-    """Change the state as the entry `index`; its version must be set."""
+    """Do the clean-up that Nomad had left for later, and recount the job summaries.
+
+    The changes count as made by the log entry `index`. The state's version must be set already.
+    """
     if DEFAULT_NAMESPACE not in state.namespaces:
         state.put(State.namespaces, all_namespaces(State())[DEFAULT_NAMESPACE])
     for key in sorted({one.job_key for one in state.job_versions}):
@@ -73,7 +77,11 @@ def settle(state: State, index: int, notes: Findings) -> None:
 
 
 def _settle_disconnects(state: State, index: int) -> None:
-    """Make the allocations of disconnected nodes unknown, and nodes without any down."""
+    """Treat each disconnected node as if it had just missed its heartbeat here.
+
+    Its allocations become unknown where `decide_silence` says so. A node that then has no unknown
+    allocation becomes `down`.
+    """
     for key, node in list(state.nodes.items()):
         if node.status is not NodeStatus.DISCONNECTED:
             continue
@@ -115,7 +123,8 @@ def _settle_deployment(
         deployment.version_key == version_key(job)
         and deployment.status != DEPLOYMENT_SUCCESSFUL
     ):
-        # Nomad leaves out a group that it had nothing to do for; the scheduler needs each.
+        # Nomad's deployment omits a group for which it had nothing to do, but our scheduler needs
+        # an entry for each group.
         updates = paced_groups(job, state.version)
         paced = new_deployment(job, updates, deployment.id, job.priority).task_groups
         deployment = replace(deployment, task_groups=paced | deployment.task_groups)
@@ -131,7 +140,10 @@ def _is_offered(state: State, instance: ServiceInstance) -> bool:
 
 
 def _summary(state: State, job: Job) -> JobSummary:
-    """Count a job's allocations again; ended ones stay counted after their removal."""
+    """Return the job's summary with its allocations recounted.
+
+    The counts of ended allocations never fall, since they include allocations that were removed.
+    """
     summary = state.job_summaries.get(job.key) or JobSummary(
         job_id=job.id,
         namespace=job.namespace,
