@@ -1,7 +1,8 @@
-"""Templates of the command line, which see a server's JSON as the structs of Nomad's Go package.
+"""Renders a server's JSON answer with the template of the command line's `-t`.
 
-JSON does not tell a map from a struct, or a duration from a number, so the field's name does.
-A pointer is its value. Such a template has no function that reads anything but the answer.
+The template sees the answer as the structs of Nomad's Go package. JSON does not tell a map from a
+struct, or a duration from a number, so the field's name decides. A pointer is represented by the
+value that it points to. Such a template has no function that reads anything but the answer.
 """
 
 import re
@@ -30,7 +31,7 @@ from nodestate.templating.values import (
 )
 
 STEPS_MAX: Final = 50_000_000
-"""More than a task's template gets: a list may hold every allocation."""
+"""The budget of a rendering. It is larger than a task's, since a list may hold every allocation."""
 _FUNCTIONS: Final = frozenset({
     "and", "or", "not", "eq", "ne", "lt", "le", "gt", "ge", "len", "index", "slice",
     "print", "println", "printf", "html", "js", "urlquery", *SPRIG,
@@ -71,18 +72,25 @@ _OMITTED: Final = frozenset({
     "AllocatedResources", "Attributes", "Conditions", "Holds", "NodeResources",
     "RelatedEvals", "ReservedResources",
 })  # fmt: skip
-"""The fields that servers leave out while they are empty, or of a list."""
+"""The fields that servers omit when they are empty, or omit from the entries of a list."""
 
 
 def parse_for_answers(text: str) -> Template:
-    """Raise `TemplateError` for bad syntax, and for a function that is not offered."""
+    """Parse a template for `render_answer`.
+
+    Raises `TemplateError` for bad syntax, and for a function that such templates may not call.
+    """
     template = parse(text)
     check_calls(template, _FUNCTIONS)
     return template
 
 
 def render_answer(template: Template, body: bytes, shape: str = "") -> str:
-    """Raise `TemplateError`. `shape` is "map", or "newest first" for a list that Go sorts."""
+    """Render the template with the JSON `body` as its dot, or raise `TemplateError`.
+
+    `shape` is "map" if the body is a map rather than a struct, and "newest first" for a list that
+    Nomad's Go package sorts by falling `CreateIndex`.
+    """
     sent = msgspec.json.decode(body)
     if shape == "newest first":
         sent = sorted(sent or (), key=lambda one: -one["CreateIndex"])
@@ -91,7 +99,10 @@ def render_answer(template: Template, body: bytes, shape: str = "") -> str:
 
 
 class _Struct(Record):
-    """Converts its fields at their first use: a template reads little of a long list."""
+    """A JSON object, which a template sees as a Go struct.
+
+    The fields are converted at first use, since a template reads little of a long list.
+    """
 
     def __init__(self, name: str, sent: dict[str, Any]) -> None:
         self.type_name, self.text, self.parent = name or "the record", None, None
@@ -114,7 +125,10 @@ class _Struct(Record):
 
 
 def _typed(name: str, sent: Any) -> object:
-    """Return the value of the field `name`, or of an element if the name is empty."""
+    """Convert the JSON value of the field `name` to the Go type that the name implies.
+
+    `name` is empty for an element of a list or a map.
+    """
     if sent is None:
         return _empty(name)
     if isinstance(sent, list):
@@ -137,7 +151,7 @@ def _typed(name: str, sent: Any) -> object:
 
 
 def _empty(name: str) -> object:
-    """Return what `null` is in this field."""
+    """Return the Go value that JSON's `null` stands for in the field `name`."""
     if name in _UNTYPED or (name in _MAPS and name not in _ALSO_LISTS):
         return Map(name, zero=_MAPS.get(name))
     if _TIME.search(name) and name != "ExpirationTime":
@@ -146,7 +160,7 @@ def _empty(name: str) -> object:
 
 
 def _untyped(sent: Any) -> object:
-    """Return what Go decodes into `any`, where every number is a float."""
+    """Convert a JSON value as Go does when it decodes into `any`: every number is a float."""
     if isinstance(sent, dict):
         return Map(ANY_MAP, ((encoded(key), _untyped(sent[key])) for key in sent))
     if isinstance(sent, list):

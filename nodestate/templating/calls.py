@@ -1,4 +1,4 @@
-"""How a function is declared and called, and what it may use of the rendering."""
+"""Defines how template functions are declared and called, and the context that they get."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -32,23 +32,25 @@ class Context:
     budget: Budget = field(default_factory=Budget)
     keeping: Keeping = Keeping.IF_EMPTY
     used: dict[Dependency, object] = field(default_factory=dict)
-    """With the value that the template sees."""
+    """The dependencies that were read so far, each with the value that the template sees."""
     missing: set[Dependency] = field(default_factory=set)
     scratch: dict[bytes, Any] = field(default_factory=dict)
     patterns: dict[bytes, Any] = field(default_factory=dict)
 
 
 class Function(NamedTuple):
-    """Parameters are names of Go's types, or `ANY`. `body` gets the context first.
+    """A function or method that a template can call.
 
-    `call` pays for one pass over each string that goes in, and over what comes out. A body
-    that can do more, or make a far longer result, pays for that beforehand.
+    `parameters` has the Go type name of each parameter, or `ANY`. `body` gets the `Context` as its
+    first argument. `call` charges the budget for one pass over each string argument, and over a
+    string result. A body that can do more work, or make a far longer result, must charge the budget
+    itself beforehand.
     """
 
     parameters: tuple[str, ...]
     body: Callable[..., object]
     rest: str = ""
-    """The type of further arguments, if it takes any."""
+    """The type of any further arguments; empty unless the function is variadic."""
 
     def call(
         self, context: Context, arguments: Sequence[object], *receiver: object

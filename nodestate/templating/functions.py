@@ -1,6 +1,6 @@
-"""Go's own functions, and consul-template's for text, numbers, JSON and base64.
+"""The template functions of Go, and those of consul-template for text, numbers, JSON and base64.
 
-The value that a pipe hands on is the last argument, so `subtract 2 5` is 3.
+A piped value becomes the last argument, so the main operand comes last: `subtract 2 5` is 3.
 """
 
 import base64
@@ -145,7 +145,10 @@ def _contains(quantifier: Callable[[Iterator[bool]], bool]) -> Function:
 
 
 def _recased(context: Context, string: bytes, *, is_upper: bool) -> bytes:
-    """Map one character to one, as Go does; Python makes "SS" of a sharp s."""
+    """Change a string to upper or lower case, one character for one, as Go does.
+
+    Python's `upper` would turn a sharp s into "SS".
+    """
     if string.isascii():
         return string.upper() if is_upper else string.lower()
     context.budget.spend(len(string) // 2)
@@ -330,7 +333,7 @@ def _json(*, is_pretty: bool, is_for_html: bool) -> Function:
 
 
 LIBRARY: Final[Mapping[str, Function]] = {
-    # Go's own; `and` and `or` are in rendering.py, since they skip arguments.
+    # Go's built-in functions. `and` and `or` are in rendering.py, since they short-circuit.
     "not": Function((ANY,), lambda _, value: not value),
     "eq": Function((ANY, ANY), _is_any_equal, ANY),
     "ne": Function((ANY, ANY), lambda *arguments: not _is_any_equal(*arguments)),

@@ -7,21 +7,27 @@ from nodestate.errors import TextError
 
 TEMPLATE_BYTES_MAX: Final = 4 << 20
 TOKENS_MAX: Final = 100_000
-"""A backslash in quotes takes as long to read, and counts as one."""
+"""The most tokens in a template.
+
+A backslash in quotes takes as long to read as a token, so it counts as one.
+"""
 NESTING_MAX: Final = 48
-"""Blocks and parentheses inside each other, as written."""
+"""How deeply blocks and parentheses may be nested in a template's text."""
 WORD_CHARACTERS_MAX: Final = 256
-"""A name, a number or a delimiter."""
+"""The length limit of a name, a number or a delimiter."""
 STEPS_MAX: Final = 500_000
-"""A step is about a microsecond of work, or `BYTES_PER_STEP` of text."""
+"""The budget of one rendering.
+
+A step is about a microsecond of work, or `BYTES_PER_STEP` bytes of text.
+"""
 BYTES_PER_STEP: Final = 32
 DEPTH_MAX: Final = 128
-"""Blocks, pipelines, called templates and values inside each other, as evaluated.
+"""How deeply blocks, pipelines, called templates and values may be nested during a rendering.
 
 A level takes up to five of Python's 1,000 frames.
 """
 OUTPUT_BYTES_MAX: Final = 4 << 20
-"""The output, and each text on the way to it."""
+"""The size limit of the output, and of each intermediate string."""
 DEPENDENCIES_MAX: Final = 1000
 DEPENDENCY_BYTES_MAX: Final = 1024
 PATTERN_BYTES_MAX: Final = 4096
@@ -38,15 +44,21 @@ class TemplateError(TextError):
 
 
 class EvaluationError(Exception):
-    """The cause of a `TemplateError`, from code that does not know the line."""
+    """An error in evaluating a template, raised by code that does not know the line.
+
+    The renderer turns it into a `TemplateError`.
+    """
 
 
 class LimitError(Exception):
-    """Likewise, for a limit."""
+    """A rendering has exceeded a limit; the renderer turns this into a `TemplateError`."""
 
 
 class Budget:
-    """What is left for one rendering. `with budget:` goes one level deeper."""
+    """Counts the steps and the nesting depth of one rendering, and raises `LimitError` at a limit.
+
+    `with budget:` enters one more level of nesting.
+    """
 
     def __init__(self, steps_max: int = STEPS_MAX) -> None:
         self._steps = self._steps_max = steps_max
@@ -64,7 +76,7 @@ class Budget:
         self.spend(1 + size // BYTES_PER_STEP)
 
     def join(self, parts: Iterable[bytes], separator: bytes = b"") -> bytes:
-        """Pay for each part as it comes, so that no more are made than fit."""
+        """Join the parts, and charge for each as it comes, so that none is made beyond a limit."""
         taken: list[bytes] = []
         size = -len(separator)
         for part in parts:

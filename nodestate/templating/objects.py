@@ -1,4 +1,4 @@
-"""Variables, services and the scratch pad: their functions, fields and methods."""
+"""The template functions, fields and methods for variables, services and the `scratch` store."""
 
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -98,7 +98,11 @@ def _dependency(
 def _read(
     context: Context, dependency: Dependency, convert: Callable[[Any], object]
 ) -> Any:
-    """Return None for what is not known yet, and for a variable that does not exist."""
+    """Return a dependency's value as `convert` makes it for the template, and record the use.
+
+    Return `None` for a variable that does not exist, and for a dependency that has not been fetched
+    yet. The latter is added to `context.missing`.
+    """
     if dependency not in context.used:
         if len(context.used) == DEPENDENCIES_MAX:
             cause = (
@@ -173,9 +177,10 @@ def _selected(
     instances: Sequence[Service],
     select: Callable[[Sequence[Service]], list[Service]],
 ) -> list[Service]:
-    """Return what a query selects, once `context.keeping` has judged the silent instances.
+    """Return the instances that `select` picks, after deciding about those on silent nodes.
 
-    `select` is given all instances. Those that are not kept are critical, and keep their `silence`.
+    `context.keeping` says which instances with a `silence` are kept as healthy; those lose their
+    `silence`. The others keep it, and get the status "critical". `select` is given all instances.
     """
     if not any(one.silence for one in instances):
         return select(instances)
@@ -221,7 +226,8 @@ def _service(context: Context, *arguments: Any) -> object:
     def select(instances: Sequence[Service]) -> list[Service]:
         heard = [one for one in instances if one.silence is None]
         if dependency.choose:
-            # With silent instances among the best, the servers send more than were asked for.
+            # If silent instances rank among the chosen ones, the servers send more instances than
+            # were asked for.
             heard = heard[: arguments[0]]
         return [
             one for one in heard if not dependency.tag or dependency.tag in one.tags
@@ -266,9 +272,10 @@ def _health_record(context: Context, one: Service) -> Record:
 
 
 def _health(context: Context, *queries: bytes) -> Slice:
-    """Consul's `service`. All queries for one name share one dependency.
+    """Implement the template function `service`, which lists instances as Consul does.
 
-    Names and tags ignore case. After the near node, the order is by node name and then id.
+    All queries for one name share one dependency. Names and tags ignore case. The instances on the
+    query's `~NEAR` node come first; otherwise the order is by node name and then id.
     """
     if not queries or not queries[0]:
         return Slice(f"[]{_HEALTH}")

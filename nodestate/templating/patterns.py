@@ -1,4 +1,7 @@
-"""Regular expressions, on RE2, which has Go's syntax and searches in linear time."""
+"""The template functions for regular expressions.
+
+They use RE2, which has Go's syntax and searches in linear time.
+"""
 
 import re
 from collections.abc import Iterator
@@ -21,12 +24,12 @@ _REFERENCE: Final = re.compile(rb"\$(?:(\$)|\{(\w+)\}|(\w+))")
 
 
 def _compiled(context: Context, pattern: bytes) -> tuple[Any, int]:
-    """Return the program, and the most work that it does for a byte."""
+    """Compile a pattern, once per rendering; return it with its highest cost per byte of text."""
     if pattern not in context.patterns:
         if len(pattern) > PATTERN_BYTES_MAX:
             cause = f"a pattern has over {PATTERN_BYTES_MAX} bytes (PATTERN_BYTES_MAX)"
             raise LimitError(cause)
-        # A class of Unicode is costly to build, even if the program then drops it.
+        # A Unicode class (`\p`) is costly to build, even if the compiled pattern then drops it.
         classes = pattern.lower().count(rb"\p")
         context.budget.spend(
             _STEPS_OF_COMPILING + 16 * len(pattern) + _STEPS_OF_CLASS * classes
@@ -66,13 +69,15 @@ def replaced(
         program.groups + 2 * replacement.count(b"$") + weight * len(text) // 128
     )
     numbers = {b"%d" % at: at for at in range(program.groups + 1)} | program.groupindex
-    # Text, and then for each reference its three groups and the text after it.
+    # `pieces` has literal text, and then for each `$` reference the three groups of `_REFERENCE`
+    # and the literal text that follows.
     pieces = _REFERENCE.split(replacement)
 
     def parts() -> Iterator[bytes]:
         start, end = 0, -1
         while start <= len(text):
-            # Each search may read to the end of the text, which makes them quadratic.
+            # Each search may read to the end of the text, so all of them together can take
+            # quadratic time.
             budget.spend(8 + program.groups + weight * (len(text) - start) // 512)
             if not (found := program.search(text, start)):
                 break

@@ -55,7 +55,10 @@ _PLAIN: Final = _Format()
 
 
 def shown(budget: Budget, value: object) -> bytes:
-    """Return what an action writes, which follows a pointer where `print` does not."""
+    """Return the text that an action such as `{{ . }}` writes for a value.
+
+    Unlike `print`, an action dereferences a pointer, so the text has no leading `&`.
+    """
     if isinstance(value, bytes):
         return value
     if isinstance(value, Channel):
@@ -87,7 +90,10 @@ def sprintf(budget: Budget, pattern: bytes, values: Sequence[object]) -> bytes:
 
 
 class _Printf:
-    """Mistakes are not errors: as in Go, they are marked in the text."""
+    """Formats the values of one call of `printf`.
+
+    As in Go, a mistake in the format raises no error, but is marked in the output: `%!d(MISSING)`.
+    """
 
     def __init__(self, budget: Budget, values: Sequence[object]) -> None:
         self._budget = budget
@@ -133,7 +139,7 @@ class _Printf:
         else:
             self._next += 1
             how = _Format(verb, flags, abs(width or 0), precision)
-            if verb == "v":  # for which these two flags mean something else
+            if verb == "v":  # `%+v` adds field names, and `%#v` prints Go syntax
                 how = how._replace(
                     flags=flags.replace("+", "").replace("#", ""),
                     has_names="+" in flags or "#" in flags,
@@ -354,7 +360,10 @@ def _integer(budget: Budget, number: int, how: _Format) -> str | None:
 
 
 def shortest(number: float, plain_exponents: range) -> str:
-    """Return the fewest digits that tell a finite number from all others."""
+    """Format a finite float with the fewest digits that tell it from all other floats.
+
+    The result is in scientific notation unless its decimal exponent is in `plain_exponents`.
+    """
     _, digits, exponent = Decimal(repr(number)).as_tuple()
     figures = "".join(map(str, digits))
     point = len(figures) + int(exponent) if number else 1

@@ -1,4 +1,4 @@
-"""What a template asks for, what the caller answers, and what comes of a rendering."""
+"""The inputs and results of `render`: what a template reads, the data for that, and the output."""
 
 from collections.abc import Mapping
 from enum import Enum, auto
@@ -9,24 +9,27 @@ from typing_extensions import override
 
 
 class Dependency(msgspec.Struct, frozen=True, order=True):
-    """One read from the servers. Its kind tells which value `known` holds for it.
+    """One read from the servers that a template needs.
+
+    The caller of `render` puts the answer into `known`. Its type depends on `kind`:
 
     variable: a `Variable`, or None if there is none at the path `name`.
     variables: a sequence of `VariableMetadata`, for the paths that begin with `name`.
     service: a sequence of `Service`, in the servers' order; `render` filters by `tag`.
     services: a sequence of `ServiceName`.
-    health, catalog: the same two for Consul's functions, in any order and of any status.
+    health, catalog: as `service` and `services`, but for Consul's functions. The instances may
+    be in any order, and have any status.
     """
 
     kind: Literal["variable", "variables", "service", "services", "health", "catalog"]
     name: str = ""
     namespace: str = ""
-    """Empty for the task's own. A list of variables may have "*"."""
+    """Empty for the task's own namespace. A list of variables may have "*", for all namespaces."""
     tag: str = ""
     region: str = ""
-    """Empty for the agent's own."""
+    """Empty for the agent's own region."""
     choose: str = ""
-    """The servers' parameter of that name, "COUNT|KEY", or empty for all instances."""
+    """The servers' query parameter `choose`, as "COUNT|KEY"; empty for all instances."""
 
     @property
     def is_consuls(self) -> bool:
@@ -60,26 +63,26 @@ class Variable(msgspec.Struct, frozen=True):
 
 
 class Silence(Enum):
-    """Why the servers do not hear the node of an instance that would be healthy."""
+    """The state of a node that has fallen silent, for an instance that was healthy until then."""
 
     SUSPECTED = auto()
     """The node is not down or disconnected yet."""
     DOUBTED = auto()
-    """The node is disconnected, and a doubt of the network waits for it."""
+    """The node is disconnected, but the servers suspect the network, and wait for the node."""
 
 
 class Keeping(Enum):
-    """When a rendering takes an instance with a `Silence` for healthy.
+    """The rule for when a rendering still treats an instance on a silent node as healthy.
 
-    Each way does so if the service would be left without any healthy instance.
+    Under every rule it does so if the service would otherwise have no healthy instance.
     """
 
     IF_EMPTY = auto()
-    """Also if a query would find nothing otherwise, as for a tag."""
+    """Also keep the instance if a query, such as one for a tag, would otherwise find nothing."""
     WHILE_SUSPECTED = auto()
-    """The same, and always while the node is only suspected."""
+    """As `IF_EMPTY`, and always keep the instance while its node is `Silence.SUSPECTED`."""
     AS_IN_0_5_0 = auto()
-    """In no other case."""
+    """Keep the instance in no further case, as release 0.5.0 did."""
 
 
 class Service(msgspec.Struct, frozen=True):
@@ -100,7 +103,7 @@ class Service(msgspec.Struct, frozen=True):
     status: str = ""
     """As in Consul: "passing", "warning" or "critical"; empty if the template cannot ask."""
     silence: Silence | None = None
-    """If there is one, `status` is what the instance had when its node was last heard."""
+    """Set if the node is silent; `status` is then from when the node was last heard."""
 
 
 class ServiceName(msgspec.Struct, frozen=True):
@@ -111,10 +114,10 @@ class ServiceName(msgspec.Struct, frozen=True):
 
 
 class Rendering(msgspec.Struct, frozen=True):
-    """The result of one pass. While something is missing, the text is empty."""
+    """The result of one call of `render`; `text` is empty while any dependency is `missing`."""
 
     text: str
-    """Bytes that are not UTF-8 stand in it as surrogates: write `content` to a file."""
+    """The output. Bytes that are not UTF-8 appear as surrogates, so write `content` to files."""
     used: frozenset[Dependency]
     missing: frozenset[Dependency]
 

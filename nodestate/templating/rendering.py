@@ -54,9 +54,10 @@ def render(
     is_missing_key_an_error: bool = False,
     keeping: Keeping = Keeping.IF_EMPTY,
 ) -> Rendering:
-    """Make one pass, or raise `TemplateError`.
+    """Render the template with the data in `known`, or raise `TemplateError`.
 
-    An error that comes after something missing only ends the pass, unless it is a limit:
+    The result lists the dependencies that are still missing. Once one is missing, an error only
+    ends the pass and is not raised, unless a limit was exceeded. The missing data may be its cause:
     the first instance of a service, say, is out of range until the service is known.
     """
     check_calls(template, FUNCTIONS)
@@ -70,7 +71,10 @@ def render(
 
 
 def render_value(template: Template, dot: object, steps_max: int) -> bytes:
-    """Render a value with Go's own options, or raise `TemplateError`."""
+    """Render the template on the value `dot`, with Go's default options.
+
+    Raises `TemplateError` if that fails.
+    """
     return _Renderer(template, {}, {}, "no value", Budget(steps_max)).run(dot)
 
 
@@ -105,7 +109,8 @@ class _Renderer:
             cause = str(error)
         except EvaluationError as error:
             cause = "" if self.context.missing else str(error)
-        # Raised out here, so that it leads to no exception that holds a value.
+        # Raise outside the `except` blocks, so that the error is not chained to an exception that
+        # holds a value, which may be a secret.
         if cause:
             raise TemplateError(self.line, cause)
         return text
@@ -131,7 +136,7 @@ class _Renderer:
         self._output += text
 
     def _walk(self, body: Body, dot: object) -> str:
-        """Return "break" or "continue" if one ended the body."""
+        """Evaluate a body's nodes; return "break" or "continue" if that ended the body, else ""."""
         with self._budget:
             for node in body:
                 jump = ""
@@ -220,7 +225,11 @@ class _Renderer:
         operands: Sequence[Operand] = (),
         piped: Sequence[object] = (),
     ) -> object:
-        """Give the arguments to the operand's last part, which must then be callable."""
+        """Evaluate an operand, with `operands` and then `piped` as its arguments.
+
+        The arguments go to the last name in a chain such as `.A.B`. If there are any, that name
+        must be a function or a method.
+        """
         self._budget.spend(2 + len(operands))
         start, fields = (
             ("", ())

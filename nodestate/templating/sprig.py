@@ -1,6 +1,7 @@
-"""The functions of the library Sprig that templates use most, with its order of arguments.
+"""The most used template functions of Go's library Sprig, with Sprig's order of arguments.
 
-Sprig turns what it cannot use into 0 or nothing, where consul-template's functions fail.
+Sprig turns an argument that it cannot use into 0 or an empty value, whereas consul-template's
+functions fail.
 """
 
 import math
@@ -28,7 +29,10 @@ _INTEGER: Final = re.compile(
 
 
 def _integer(value: Any) -> int:
-    """Read a number as Go reads a literal, so that 010 is 8."""
+    """Convert any value to an integer, or to 0 if that is not possible.
+
+    A string is read as a Go literal, so "010" is 8.
+    """
     number = 0
     if isinstance(value, bytes) and (found := _INTEGER.fullmatch(value)):
         digits = re.sub(rb"\A0(?=[0-9_])", b"0o", found[2])

@@ -33,13 +33,16 @@ _KEYWORDS: Final = frozenset(
 
 
 class Constant(Struct, frozen=True):
-    """A string, a number, a truth value or nil."""
+    """A literal: a string, a number, a boolean or nil."""
 
     value: bytes | int | float | None
 
 
 class Reference(Struct, frozen=True):
-    """The dot, a variable, a function or a pipeline in parentheses, and fields of it."""
+    """An operand that is no literal: a `start`, followed by a chain of `fields`, as in `$x.A.B`.
+
+    The start is the dot, a variable, a function or a pipeline in parentheses.
+    """
 
     start: "str | Pipeline"
     fields: tuple[str, ...]
@@ -49,7 +52,10 @@ Operand: TypeAlias = Constant | Reference
 
 
 class Pipeline(Struct, frozen=True):
-    """Commands, each of which hands its result to the next; as a node, an action."""
+    """A chain of commands joined by `|`, each of which passes its result to the next.
+
+    As a node of a `Body`, a pipeline is a whole action, such as `{{ .Name | toUpper }}`.
+    """
 
     line: int
     commands: tuple[tuple[Operand, ...], ...]
@@ -58,14 +64,14 @@ class Pipeline(Struct, frozen=True):
 
 
 class Text(Struct, frozen=True):
-    """What stands between actions."""
+    """The literal text between actions."""
 
     line: int
     content: bytes
 
 
 class Choice(Struct, frozen=True):
-    """`if` with each `else if`, or `with`."""
+    """A conditional block: an `if` with a branch for each `else if`, or a `with`."""
 
     keyword: str
     branches: tuple[tuple[Pipeline, "Body"], ...]
@@ -73,7 +79,7 @@ class Choice(Struct, frozen=True):
 
 
 class Range(Struct, frozen=True):
-    """A loop."""
+    """A `range` loop; `otherwise` is its `else` part."""
 
     pipeline: Pipeline
     body: "Body"
@@ -87,7 +93,7 @@ class Jump(Struct, frozen=True):
 
 
 class Inclusion(Struct, frozen=True):
-    """`template`, or the place of a `block`."""
+    """A call of a named template: a `template` action, or the call that a `block` implies."""
 
     line: int
     name: bytes
@@ -98,21 +104,24 @@ Body: TypeAlias = tuple[Text | Pipeline | Choice | Range | Jump | Inclusion, ...
 
 
 class Template(Struct, frozen=True):
-    """A parsed text."""
+    """A parsed template, with the named templates that it defines."""
 
     bodies: Mapping[bytes, Body]
-    """What it defines, by name. The text itself has the empty name."""
+    """The body of each defined template, by name. The main template has the empty name."""
     first_calls: Mapping[str, int]
-    """The first line that calls each function."""
+    """For each function that is called, the line of its first call."""
 
     @property
     def functions(self) -> frozenset[str]:
-        """The names that it calls, whether or not we have them."""
+        """The names of the functions that the template calls, whether or not they exist."""
         return frozenset(self.first_calls)
 
 
 class Scope:
-    """The variables of one template; a block's own end with the block."""
+    """The variables of one template, with a stack of values for each name.
+
+    A variable that is declared in a block ends with that block, by a call of `keep`.
+    """
 
     def __init__(self, dot: object) -> None:
         self.values: dict[str, list[object]] = {"$": [dot]}
@@ -128,7 +137,7 @@ class Scope:
 
 
 def parse(text: str, *, left: str = "{{", right: str = "}}") -> Template:
-    """Raise `TemplateError` for bad syntax. An empty delimiter means the usual one."""
+    """Parse a template, or raise `TemplateError`; an empty delimiter means the default one."""
     if len(text) > TEMPLATE_BYTES_MAX or len(encoded(text)) > TEMPLATE_BYTES_MAX:
         cause = f"the template has over {TEMPLATE_BYTES_MAX} bytes (TEMPLATE_BYTES_MAX)"
         raise TemplateError(1, cause)
@@ -188,7 +197,7 @@ class _Parser:
             raise TemplateError(token.line, cause)
 
     def _body(self) -> tuple[Body, Token]:
-        """Read up to `else`, `end` or the end of the text, and return that token too."""
+        """Parse up to `else`, `end` or the end of the text; return the nodes and that token."""
         nodes: list[Text | Pipeline | Choice | Range | Jump | Inclusion] = []
         while (token := self._ahead.pop()).kind != "over":
             if token.kind == "text":

@@ -1,4 +1,4 @@
-"""Cut a template into text and the words of its actions, and read the literals."""
+"""Split a template into tokens, and convert string and number literals to their values."""
 
 import math
 import re
@@ -27,7 +27,12 @@ _ESCAPED: Final = dict(zip("abfnrtv\\", "\a\b\f\n\r\t\v\\", strict=True))
 
 
 class Token(NamedTuple):
-    """Its kind is a group of `_WORD`, a sign itself, "text", "open", "close" or "over"."""
+    """One token of a template.
+
+    `kind` is the name of a group of `_WORD`, or for punctuation the sign itself. It can also be
+    "text" for literal text, "open" or "close" for an action's delimiters, or "over" for the end of
+    the template.
+    """
 
     kind: str
     text: str
@@ -36,7 +41,10 @@ class Token(NamedTuple):
 
 
 def tokens(text: str, left: str, right: str) -> Iterator[Token]:
-    """Yield a text token, perhaps empty, before each action and each comment."""
+    """Yield a template's tokens; `left` and `right` are the delimiters of actions.
+
+    A "text" token, which may be empty, comes before each action and each comment.
+    """
     at, line = 0, 1
     while (start := text.find(left, at)) >= 0:
         inside = start + len(left)
@@ -81,7 +89,7 @@ def _after_space(text: str, at: int) -> int:
 
 
 def _after_action(text: str, at: int, right: str) -> int:
-    """Return where the text goes on if the action ends here, and otherwise 0."""
+    """If the action's closing delimiter is at `at`, return where the text goes on; otherwise 0."""
     if text.startswith(f"-{right}", at + 1) and text[at] in _SPACE:
         return _after_space(text, at + 2 + len(right))
     return at + len(right) if text.startswith(right, at) else 0

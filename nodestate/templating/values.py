@@ -1,4 +1,4 @@
-"""Go's values in Python, and Go's rules of truth, comparison and indexing.
+"""Represents Go's values in Python, with Go's rules of truth, comparison and indexing.
 
 A string is `bytes`, because Go counts, cuts and compares bytes. `None` is nil, or no value.
 """
@@ -17,7 +17,7 @@ ZERO_TIME_NS: Final = -62_135_596_800 * 10**9
 
 
 class Int64(int):
-    """What arithmetic gives. Go does not take it for an `int`, the type of a literal."""
+    """Go's `int64`, which arithmetic returns. Go does not accept it as `int`, a literal's type."""
 
 
 class NanoTime(Int64):
@@ -29,15 +29,15 @@ class Duration(Int64):
 
 
 class Uint64(int):
-    """A number without a sign."""
+    """Go's `uint64`."""
 
 
 class Byte(Uint64):
-    """An element of a string."""
+    """Go's `uint8`, which indexing a string returns."""
 
 
 class Slice(list[Any]):
-    """A list, with the name of its type."""
+    """A Go slice: a list that knows the name of its Go type."""
 
     def __init__(self, type_name: str, elements: Iterable[object] = ()) -> None:
         super().__init__(elements)
@@ -45,11 +45,11 @@ class Slice(list[Any]):
 
 
 NIL: Final = Slice("nil")
-"""A nil pointer. JSON cannot tell it from a nil list, so it passes for an empty one."""
+"""A nil pointer. JSON cannot tell that from a nil slice, so it also acts as an empty slice."""
 
 
 class Map(dict[bytes, Any]):
-    """A map with strings as keys. A key that it lacks gives `zero`."""
+    """A Go map with string keys; `zero` is what a template gets for a missing key."""
 
     def __init__(
         self,
@@ -65,7 +65,7 @@ class Map(dict[bytes, Any]):
 
 
 class Record:
-    """A struct, or a pointer to one. `text` is what its method `String` gives, if it has one."""
+    """A Go struct, or a pointer to one; `text` is the result of its `String` method, if any."""
 
     def __init__(
         self,
@@ -80,12 +80,12 @@ class Record:
         self.parent = parent
 
     def field(self, name: str) -> object:
-        """Return `None` if the struct has no such field."""
+        """Return the value of a field, or `None` if the struct has no such field."""
         return self.fields.get(name)
 
 
 class Channel:
-    """The numbers of `loop`, each of which can be taken once."""
+    """The Go channel that the function `loop` returns; each number can be received only once."""
 
     type_name = "<-chan int64"
 
