@@ -1,4 +1,4 @@
-"""Request bodies and answers, each defined once.
+"""Defines the bodies of the API's requests and answers, each once.
 
 Servers, clients, the command line and the OpenAPI document all use these classes. They
 know nothing of HTTP. Keys are Nomad's, derived from the field names. Records that are sent
@@ -8,10 +8,14 @@ as they are (`Node`, `Job`, `Evaluation`, policies, roles) are in `nodestate.mod
   `MAY_BE_ABSENT` and has the value `ABSENT`.
 - A client ignores unknown keys, and missing keys have defaults: the servers may be older or
   newer than the client.
-- The class of a request body has the suffix `Sent`, and all of its fields are optional. A
-  `model.decoding.Handwritten` body is refused if it has a misspelt key.
+- The class of a request body usually has the suffix `Sent`, and all of its fields are optional.
+  A `model.decoding.Handwritten` body is refused if it has a misspelt key.
 - The first sentence of a class's docstring is published in the OpenAPI document. So are the
   docstrings of the fields in `nodes`; `api.field_texts` says which records share them.
+
+A *closed* node is ineligible for new work, and an *open* node is eligible. A *hold* keeps a node
+closed on behalf of an owner. A silent node is *in doubt* while the servers suspect the network
+rather than the node, and wait for the node to return.
 """
 
 from typing import Any, Final

@@ -44,7 +44,7 @@ class RoleLinkSent(Handwritten, frozen=True, kw_only=True):
 
 
 class TokenSent(Handwritten, frozen=True, kw_only=True):
-    """An ACL token to create, or with `AccessorID` to update."""
+    """An ACL token to create, or to update if `AccessorID` is given."""
 
     accessor_id: str = ""
     secret_id: str = ""
@@ -91,7 +91,7 @@ class PolicyLinkSent(Handwritten, frozen=True, kw_only=True):
 
 
 class RoleSent(Handwritten, frozen=True, kw_only=True):
-    """An ACL role to create, or with `ID` to update."""
+    """An ACL role to create, or to update if `ID` is given."""
 
     id: str = ""
     name: str = ""
@@ -104,7 +104,7 @@ class PermissionsShown(Record, frozen=True, kw_only=True):
 
     `node`, `agent` and `operator` are `write`, `read` or empty. The maps list the
     capabilities in each existing namespace and node pool where the token has any.
-    `variables` lists those that it has for at least one path.
+    `variables` lists the capabilities that the token has for at least one variable path.
     """
 
     acls_enabled: bool = msgspec.field(name="ACLsEnabled", default=False)

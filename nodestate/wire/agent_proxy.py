@@ -10,9 +10,9 @@ from nodestate.model.node import Record
 from nodestate.model.text import NO_TIME, Timestamp
 
 HEARTBEAT_S: Final = 1.0
-"""How often a quiet stream has an empty frame."""
+"""How often an empty frame is sent on a stream that has no data."""
 SOCKET_MESSAGE_BYTES_MAX: Final = 256 << 10
-"""Limit of a message in the WebSocket between our own agent and a server."""
+"""The size limit of a message on the WebSocket between nodestate's own agent and a server."""
 
 
 class RestartSent(Handwritten, frozen=True, kw_only=True):
@@ -40,7 +40,10 @@ class MetadataSent(Handwritten, frozen=True, kw_only=True):
 
 
 class NodeMetadata(Record, frozen=True, kw_only=True):
-    """All of a node's metadata, what was applied (`None` hides a key), and what was registered."""
+    """A node's metadata: in effect (`Meta`), applied by users (`Dynamic`), registered (`Static`).
+
+    A `None` in `dynamic` hides that key of `static`.
+    """
 
     meta: dict[str, str] | None = None
     dynamic: dict[str, str | None] | None = None
@@ -65,7 +68,7 @@ class CheckResult(Record, frozen=True, kw_only=True):
     timestamp: int = 0
 
 
-# `alloc exec`; unlike in other bodies, the keys are in lower case
+# The messages of `alloc exec`. Unlike in other bodies, their keys are in lower case.
 
 
 class TerminalSize(msgspec.Struct, frozen=True):
@@ -82,13 +85,13 @@ class ExecData(msgspec.Struct, frozen=True):
 
 
 class ExecResult(msgspec.Struct, frozen=True):
-    """How a command has ended; a signal counts as 128 and its number."""
+    """A command's exit code; after a signal, it is 128 plus the signal's number."""
 
     exit_code: int = 0
 
 
 class ExecOutput(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A piece of a command's output, or at last its result."""
+    """One message from a running command: a piece of its output, or at the end its result."""
 
     stdout: ExecData | None = None
     stderr: ExecData | None = None
@@ -153,7 +156,7 @@ class CpuStats(Record, frozen=True, kw_only=True):
 
 
 class ResourceUsage(Record, frozen=True, kw_only=True):
-    """What one task uses, or several together."""
+    """The memory and CPU use of one task, or of several tasks together."""
 
     memory_stats: MemoryStats = MemoryStats()
     cpu_stats: CpuStats = CpuStats()
@@ -174,7 +177,7 @@ class ResourceUsage(Record, frozen=True, kw_only=True):
 
 
 class TaskStats(Record, frozen=True, kw_only=True):
-    """What a task used at a time."""
+    """A task's resource use at the time `Timestamp`."""
 
     resource_usage: ResourceUsage = ResourceUsage()
     timestamp: int = 0
@@ -182,7 +185,7 @@ class TaskStats(Record, frozen=True, kw_only=True):
 
 
 class AllocationStats(Record, frozen=True, kw_only=True):
-    """What the running tasks of an allocation use, each and together."""
+    """The resource use of an allocation's running tasks, by task and in total."""
 
     resource_usage: ResourceUsage = ResourceUsage()
     tasks: dict[str, TaskStats] = msgspec.field(default_factory=dict)
@@ -190,7 +193,7 @@ class AllocationStats(Record, frozen=True, kw_only=True):
 
     @classmethod
     def of(cls, tasks: Mapping[str, ResourceUsage], only: str, now_ns: int) -> Self:
-        """Sum up the tasks; `only` is the name of the one that was asked for, or empty."""
+        """Build the statistics from each task's use; if `only` names a task, use only that task."""
         shown = {name: one for name, one in tasks.items() if only in ("", name)}
         return cls(
             resource_usage=ResourceUsage.total(shown.values()),
@@ -235,7 +238,7 @@ class DiskStats(Record, frozen=True, kw_only=True):
 
 
 class HostStats(Record, frozen=True, kw_only=True):
-    """What is used of a whole machine; `uptime` is in seconds."""
+    """The resource use of a whole machine; `uptime` is in seconds."""
 
     memory: HostMemory | None = None
     cpu: list[CoreStats] | None = msgspec.field(name="CPU", default=None)

@@ -1,4 +1,7 @@
-"""Notifications of Prometheus' Alertmanager, whose keys are in lower case."""
+"""The notifications that Prometheus' Alertmanager sends, and the answer to them.
+
+Unlike in other bodies, the keys of a notification begin in lower case.
+"""
 
 import msgspec
 
@@ -14,7 +17,7 @@ class AlertSent(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AlertsSent(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
-    """The body of Alertmanager's webhook in version 4; `status` and the shared labels are not used."""
+    """Alertmanager's webhook body in version 4; `status` and the shared labels are not used."""
 
     version: str = ""
     truncated_alerts: int = 0
@@ -29,7 +32,7 @@ class AlertsSent(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
 
 
 class AlertSkipped(Record, frozen=True, kw_only=True):
-    """An alert that changed no node, and why; `Node` is the value of its label."""
+    """An alert that changed no node, and why; `Node` is the value of the alert's node label."""
 
     condition: str
     node: str
@@ -37,7 +40,10 @@ class AlertSkipped(Record, frozen=True, kw_only=True):
 
 
 class AlertsTaken(Record, frozen=True, kw_only=True):
-    """How many conditions were changed and alerts skipped, and the first of those alerts."""
+    """The result of a notification: how many conditions changed, and which alerts were skipped.
+
+    `Skipped` may list only the first of the `SkippedCount` alerts.
+    """
 
     index: int
     changed_count: int

@@ -1,4 +1,4 @@
-"""Deployments, versions of jobs, and scaling."""
+"""Request bodies and answers for deployments, job versions and scaling."""
 
 from typing import ClassVar
 
@@ -95,7 +95,7 @@ class StabilityWritten(Record, frozen=True, kw_only=True):
 
 
 class ScaleSent(Handwritten, frozen=True, kw_only=True):
-    """A new count for the task group in `Target`, or without `Count` a scaling event."""
+    """A new count for the task group in `Target`; without `Count`, only an event is recorded."""
 
     count: int | None = None
     target: dict[str, str] | None = None

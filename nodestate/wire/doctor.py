@@ -1,4 +1,4 @@
-"""What `nodestate doctor` and the web page are told about the servers."""
+"""The servers' diagnosis for `nodestate doctor` and the web page, and the texts of its advice."""
 
 from typing import Final
 
@@ -10,9 +10,9 @@ WARNING: Final = "warning"
 UNKNOWN: Final = "unknown"
 """Something could not be checked."""
 NOTE: Final = "note"
-"""A choice that may well be meant, or trouble outside the servers; no alarm."""
+"""No alarm: a setting that may well be intended, or trouble outside the servers."""
 SEVERITIES: Final = (CRITICAL, WARNING, UNKNOWN, NOTE)
-"""The worst first."""
+"""All severities, the worst first."""
 CHECKS: Final = frozenset({
     "address", "agents-without-tls", "audit-log", "backup-failing", "backup-old",
     "backups-off", "backups-unsealed", "ca-expiry", "certificate-expiry",
@@ -26,7 +26,7 @@ CHECKS: Final = frozenset({
 """The values of `Finding.check` in this release."""
 HEAL_ADVICE: Final = "The cluster is one of 'nodestate up'. To end all its faults:"
 JOURNAL_LOST: Final = "journal is not in its place"
-"""How a server's log lines about that begin; `nodestate up` prints them."""
+"""The start of a server's log lines about a lost journal; `nodestate up` prints those lines."""
 FOREIGN_PATH: Final = "data_dir now leads to another server's data"
 FOREIGN_ADVICE: Final = (
     "Stop this server, but do not kill it. It leaves that data alone. If its own directory was"
@@ -50,7 +50,10 @@ ACCESS_ADVICE: Final = (
     " and a stopped one starts."
 )
 MAJORITY_LOST: Final = "No leader can be elected"
-"""How that finding's title begins; `nodestate up` prints the finding."""
+"""The start of the title of the finding that a majority has lost its data.
+
+`nodestate up` prints that finding.
+"""
 PUT_BACK_ADVICE: Final = (
     "If a data directory was only moved, or its volume is not mounted: stop that server, put"
     " the directory back (never an older copy), and start the server."
@@ -66,14 +69,14 @@ def is_access_denied(loss: str) -> bool:
 
 
 def advice_for_loss(loss: str) -> str:
-    """Say what to do about a journal that is not in its place, for the cause `loss`."""
+    """Return the advice for a server that has lost its journal; `loss` is the cause, as text."""
     if loss == FOREIGN_PATH:
         return FOREIGN_ADVICE
     return ACCESS_ADVICE if is_access_denied(loss) else RESCUE_ADVICE
 
 
 class Finding(Record, frozen=True, kw_only=True):
-    """One thing that is wrong or soon will be; `Command` mends it, or shows the cause.
+    """A present or coming problem of the cluster; `Command` mends it, or shows the cause.
 
     `Check` names the rule, and never changes. `Severity` is `critical`, `warning`,
     `unknown` or `note`. `Server` is empty if the finding is about the whole cluster.
@@ -90,9 +93,9 @@ class Finding(Record, frozen=True, kw_only=True):
 class ServerShown(Record, frozen=True, kw_only=True):
     """A member of the cluster; `Release` is `unknown` without `agent:read`.
 
-    `Certificates` has the end of each certificate file that the server has loaded, by its port
-    (`http`, `peer` or `rpc`). It is `null` if the server has not said. `Fault` is what
-    `nodestate local` has done to the server, such as `isolated`.
+    `Certificates` has the expiry time of each certificate that the server has loaded, by port
+    (`http`, `peer` or `rpc`). It is `null` if the server has not reported them. `Fault` is the
+    fault that `nodestate local` has injected into the server, such as `isolated`.
     """
 
     name: str
@@ -104,7 +107,7 @@ class ServerShown(Record, frozen=True, kw_only=True):
 
 
 class Diagnosis(Record, frozen=True, kw_only=True):
-    """The findings of the asked `Server`, the worst first; `Leader` is empty without one."""
+    """The problems that `Server` has found, the worst first; `Leader` is empty if there is none."""
 
     server: str = ""
     leader: str = ""

@@ -1,4 +1,4 @@
-"""The history: entries of the log, who asked for them, what they changed, and nodes' outages."""
+"""Bodies of the history API: log entries, who asked for them, what they changed, and outages."""
 
 from typing import Annotated, Any, Final, Literal
 
@@ -12,15 +12,15 @@ Action = Literal["created", "updated", "removed"]
 AT_INDEX_HEADER: Final = "X-Nodestate-At-Index"
 OUTAGE_WINDOW_NS_DEFAULT: Final = 24 * 3600 * NANOSECONDS
 OUTAGE_NODE_IDS_MAX: Final = 100
-"""The nodes that one request for outages may name."""
+"""The most nodes that one request for outages may name."""
 
 
 class FieldChange(Record, frozen=True, kw_only=True):
     """A field before and after; `Name` is a path, such as `Meta.rack` or `Holds[oncall]`.
 
-    The values are for people: without indexes, time stamps and unset fields, and cut with `…`
-    if long. `Events` has the texts of a node's or a task's new events, and `Failure` says why
-    an allocation's task has failed or is restarted.
+    The values are meant for people: they omit indexes, time stamps and unset fields, and long
+    ones are shortened with `…`. Two names are special: `Events` has the texts of a node's or a
+    task's new events, and `Failure` says why an allocation's task has failed or is restarted.
     """
 
     name: str = ""
@@ -29,10 +29,10 @@ class FieldChange(Record, frozen=True, kw_only=True):
 
 
 class RecordChange(Record, frozen=True, kw_only=True):
-    """What an entry did to one record.
+    """What a log entry did to one record.
 
-    `Fields` is empty for a removed record, has little of a new one, such as an allocation's
-    node, and is `null` if the record after the change is lost in a gap.
+    `Fields` is empty for a removed record. For a new record it has only a few fields, such as an
+    allocation's node. It is `null` if the record after the change is lost in a gap of the history.
     """
 
     kind: str = ""
@@ -46,9 +46,9 @@ class RecordChange(Record, frozen=True, kw_only=True):
 class HistoryEntry(Record, frozen=True, kw_only=True):
     """One entry of the log: when, by whom, why, what was asked, and what changed.
 
-    `Actor` is a token's accessor, `anonymous`, `client:` and a node's id, or `server`;
-    `ActorName` is the token's name at that time. `Counts` has the number of changed records
-    by kind, of which `Changes` shows all nodes, but perhaps only the first of the others.
+    `Actor` is a token's accessor, `anonymous`, `client:` and a node's id, or `server`; `ActorName`
+    is the token's name at that time. `Counts` has the number of changed records by kind. `Changes`
+    shows every changed node, but may show only the first records of other kinds.
     """
 
     index: int = 0
@@ -69,18 +69,19 @@ class Moment(Record, frozen=True, kw_only=True):
 
 
 class HistoryGap(Record, frozen=True, kw_only=True):
-    """Entries that this server has no history of, both ends included."""
+    """A range of log entries, both ends included, of which this server has no history."""
 
     first_index: int = 0
     last_index: int = 0
 
 
 class HistoryPage(Record, frozen=True, kw_only=True):
-    """A page of entries, the newest first, and how much this server knows.
+    """A page of history entries, the newest first, and how far back this server's history goes.
 
-    It knows the entries after `Begins`, except `Gaps`. `at` and `at_index` reach back to
-    `TravelBegins`. `Problem` says why the server's file cannot be used, if it cannot.
-    `FilteredByACLs` says that the token may not read everything, not that anything is left out.
+    The server knows the entries after `Begins`, except those in `Gaps`. Reads with the parameter
+    `at` or `at_index` reach back to `TravelBegins`. `Problem` is set if the server's history file
+    cannot be used, and says why. `FilteredByACLs` says that the token may not read everything; it
+    does not say that anything was left out.
     """
 
     entries: tuple[HistoryEntry, ...] = ()
@@ -94,8 +95,8 @@ class HistoryPage(Record, frozen=True, kw_only=True):
 class HistoryDiff(Record, frozen=True, kw_only=True):
     """The records that differ between two indexes.
 
-    `Counts` has their number by kind, of which `Changes` may show only some.
-    `FilteredByACLs` is as in a page of the history.
+    `Counts` has the number of such records by kind; `Changes` may show only some of them.
+    `FilteredByACLs` is as in `HistoryPage`.
     """
 
     from_index: int = 0
@@ -106,17 +107,17 @@ class HistoryDiff(Record, frozen=True, kw_only=True):
 
 
 class ErasureSent(Record, frozen=True, kw_only=True):
-    """The job whose past is to be erased, with that of its children."""
+    """The job whose history is to be erased, together with the history of its child jobs."""
 
     job_id: str = ""
     namespace: str = ""
 
 
 class ErasureProgress(Record, frozen=True, kw_only=True):
-    """How far the servers are with the erasures up to `Index`.
+    """The servers' progress in erasing jobs' history, for the requests up to `Index`.
 
-    `Unfinished` has, by server, why its history may still hold what is to be erased. Journals
-    and snapshots are not part of it.
+    `Unfinished` says, by server, why that server's history may still hold what is to be erased.
+    Journals and snapshots are not covered.
     """
 
     index: int = 0
@@ -124,13 +125,16 @@ class ErasureProgress(Record, frozen=True, kw_only=True):
 
 
 class Outage(Record, frozen=True, kw_only=True):
-    """One time that a node was down or disconnected. `Name` is the node's last one.
+    """One period in which a node was down or disconnected.
 
-    `From` is `null` if the outage began before `TravelBegins`, and `To` if the outage lasts.
-    `Duration`, in ns, then has only the known part. `Purged` says that a purge ended the outage.
-    `Maintenance` says that the node was closed when the outage began, and `Reason` why.
-    `MaintenanceTo` is when the node was first opened, or else `To`; no later time is maintenance.
-    `Cause` says how the outage began: `reported`, `ttl` for a lapsed TTL, or empty if unknown.
+    `Name` is the node's latest name. `From` is `null` if the outage began before the list's
+    `TravelBegins`, and `To` is `null` if the outage still lasts. `Duration`, in ns, then covers
+    only the known part. `Purged` says that a purge ended the outage. `Cause` says how the outage
+    began: `reported`, `ttl` for a lapsed TTL, or empty if unknown.
+
+    `Maintenance` says that the node was closed to new work when the outage began, and `Reason` says
+    why. `MaintenanceTo` is when the node was first opened again, or else `To`; no later time counts
+    as maintenance.
     """
 
     node_id: str = ""
@@ -151,10 +155,11 @@ class Outage(Record, frozen=True, kw_only=True):
 
 
 class OutageList(Record, frozen=True, kw_only=True):
-    """The outages that touch the time from `Since` to `Until`, each whole, the oldest first.
+    """The outages that overlap the time from `Since` to `Until`, each in full, the oldest first.
 
     Nothing is known before `TravelBegins`, and `Complete` is false if `Since` is earlier.
-    With `node_id`, `Joined` has the time of each named node that was registered after `Since`.
+    If the request names nodes with `node_id`, `Joined` has the registration time of each of
+    them that was registered after `Since`.
     """
 
     outages: tuple[Outage, ...] = ()
@@ -165,18 +170,22 @@ class OutageList(Record, frozen=True, kw_only=True):
     joined: dict[str, Timestamp] = msgspec.field(default_factory=dict)
 
     def inside_ns(self, start: Timestamp, end: Timestamp) -> int:
-        """Return how much of a period lies in the window's known part; no time is no bound."""
+        """Return how many ns from `start` to `end` lie within both the window and the history.
+
+        The window is from `since` to `until`. An unset `start` or `end` leaves that side open.
+        """
         start_ns = max(start.ns, self.since.ns, self.travel_begins.time.ns)
         end_ns = min(end.ns or self.until.ns, self.until.ns)
         return max(end_ns - start_ns, 0)
 
 
 class NodeUptime(Record, frozen=True, kw_only=True):
-    """One node's outages, added up. `Status` is today's, or `purged`; durations are in ns.
+    """One node's outages, added up.
 
-    `Known` is the time inside the window for which the history knows the node, and `Down` is part
-    of that. Of `Down`, `DownInMaintenance` was maintenance, and `DownByTTL` began with a lapsed
-    TTL; these two may overlap. `UpPercent` is rounded down, and `null` if no time is known.
+    `Status` is the node's current status, or `purged`. Durations are in ns. `Known` is the time
+    within the requested window for which the history knows the node, and `Down` is part of that. Of
+    `Down`, `DownInMaintenance` was maintenance, and `DownByTTL` began with a lapsed TTL; these two
+    may overlap. `UpPercent` is rounded down, and `null` if no time is known.
     """
 
     node_id: str = ""
@@ -191,10 +200,10 @@ class NodeUptime(Record, frozen=True, kw_only=True):
 
 
 class OutageSummary(Record, frozen=True, kw_only=True):
-    """Each node that exists, or did between `Since` and `Until`, the lowest `UpPercent` first.
+    """The uptime of each node that exists, or did between `Since` and `Until`, the lowest first.
 
     Nothing is known before `TravelBegins`, and `Complete` is false if `Since` is earlier.
-    `WithoutTTL` counts those of the nodes that are external and have no TTL today.
+    `WithoutTTL` counts the listed nodes that are external and currently have no TTL.
     """
 
     nodes: tuple[NodeUptime, ...] = ()

@@ -1,4 +1,4 @@
-"""The request that has a job file parsed."""
+"""The body of the request to parse a job file."""
 
 import msgspec
 
@@ -6,7 +6,7 @@ from nodestate.model.decoding import Handwritten
 
 
 class ParseSent(Handwritten, frozen=True, kw_only=True):
-    """A job file in HCL, the text of a variable file for it, and values as of `-var`."""
+    """A job file in HCL to parse, with the text of a variable file and values as from `-var`."""
 
     job_hcl: str = msgspec.field(name="JobHCL", default="")
     variables: str = ""

@@ -41,14 +41,14 @@ class JoinTokenShown(Record, frozen=True, kw_only=True):
 
 
 class AuthorityShown(Record, frozen=True, kw_only=True):
-    """The root CA of the server's HTTPS certificate in PEM; empty if it knows none."""
+    """The root CA of the server's HTTPS certificate in PEM; empty if the server knows none."""
 
     certificate: str = ""
 
     def fingerprint(self) -> str:
-        """Return its SHA-256 in hex; "" unless the text is exactly one certificate.
+        """Return the certificate's SHA-256 in hex; "" unless the text is exactly one certificate.
 
-        A second certificate behind the right one would be trusted along with it.
+        Otherwise a second certificate after the right one would be trusted along with it.
         """
         found = _PEM.fullmatch(self.certificate)
         if found is None:
@@ -76,7 +76,7 @@ def is_join_text(text: str) -> bool:
 
 
 def parse_join_text(text: str) -> JoinText:
-    """Raise `ConfigError`, which shows nothing of the text."""
+    """Parse a join token, or raise a `ConfigError` that quotes nothing of the secret text."""
     found = _TEXT.fullmatch(text.strip())
     if found is None:
         raise ConfigError(

@@ -1,4 +1,4 @@
-"""What a node rule is doing now, and what it would have done in the past."""
+"""Answers about node rules: what a rule is doing now, and what it would have done in the past."""
 
 from nodestate.model.node import Record
 from nodestate.model.node_rule import NodeRule
@@ -6,10 +6,11 @@ from nodestate.model.text import NO_TIME, Timestamp
 
 
 class RuleNode(Record, frozen=True, kw_only=True):
-    """A node that is unhealthy, or that the rule holds.
+    """A node in a rule's status: it is unhealthy, or the rule keeps it ineligible with a hold.
 
-    `Phase` is `pending`, `waiting`, `excused`, `held`, `needs_room`, `draining`, `recovering`
-    or `needs_person`, and `Description` says why. `Message` and `Since` are the condition's.
+    `Phase` is `pending`, `waiting`, `excused`, `held`, `needs_room`, `draining`, `recovering` or
+    `needs_person`, and `Description` says why. `Message` and `Since` come from the node's
+    condition.
     """
 
     id: str
@@ -24,7 +25,8 @@ class RuleNode(Record, frozen=True, kw_only=True):
 class RuleStatus(Record, frozen=True, kw_only=True):
     """A rule, with how many nodes pass its filter, are unhealthy, and are held by it.
 
-    `IsUnreported` says that no node that passes the filter has or checks the rule's condition.
+    `IsUnreported` says that none of the nodes that pass the filter has the rule's condition, or
+    a check for that condition.
     """
 
     rule: NodeRule
@@ -36,10 +38,11 @@ class RuleStatus(Record, frozen=True, kw_only=True):
 
 
 class TrialSpan(Record, frozen=True, kw_only=True):
-    """A time for which a node would have been closed, or would have waited for that.
+    """A period in which a rule would have kept a node ineligible, or would have waited to do so.
 
-    `Ended` is `null` if it lasts to the trial's end. `Description` says why a node waits, or
-    why it was opened or is still closed; `Message` is the condition's when the time began.
+    `Ended` is `null` if the period lasts to the end of the trial. `Description` says why the node
+    waits, or why it was made eligible again or is still ineligible. `Message` is the message of the
+    node's condition when the period began.
     """
 
     node_id: str
@@ -51,10 +54,11 @@ class TrialSpan(Record, frozen=True, kw_only=True):
 
 
 class RuleTrial(Record, frozen=True, kw_only=True):
-    """What a rule would have done from `Since` to `Until`, the oldest first.
+    """The result of a trial: what a node rule would have done from `Since` to `Until`.
 
-    The counts also have what the lists leave out. `MostClosedCount` is the most nodes that
-    were closed at once. `Caveats` says what the trial cannot know.
+    `Closings` and `Waits` list the oldest first, and may be incomplete; the counts include what
+    they leave out. `MostClosedCount` is the highest number of nodes that the rule kept ineligible
+    at once. `Caveats` says what the trial cannot know.
     """
 
     since: Timestamp

@@ -1,4 +1,4 @@
-"""Nodes, node pools, drains, and the requests of the nodes' agents."""
+"""Request bodies and answers for nodes, node pools, drains, and the nodes' agents."""
 
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Protocol
 
@@ -29,12 +29,19 @@ REASON_CHARACTERS_MAX: Final = 512
 CLUSTER_HEADER: Final = "X-Nodestate-Cluster"
 """Names the only cluster that may answer a request; its servers repeat it in the answer."""
 INDEX_CLUSTER_HEADER: Final = "X-Nodestate-Index-Cluster"
-"""The cluster of a read's `index`, or `*`. Another does not wait; each names itself."""
+"""Names the cluster that a read's `index` came from, or is `*` if that is not known yet.
+
+A server of another cluster ignores the index, and so does not block. Every server answers this
+header with its own cluster's id in `CLUSTER_HEADER`.
+"""
 REQUIRE_LEADER_HEADER: Final = "X-Nodestate-Require-Leader"
 APPLIED_KEYS: Final = "AppliedKeys"
-"""A name for `fields` that is no field of a node; `api.openapi` describes it."""
+"""A name that the parameter `fields` accepts, though it is no field of a node.
+
+`api.openapi` describes it.
+"""
 PROBE_HEADER: Final = "X-Nodestate-Probe"
-"""Marks the health checks that the client sends by itself, beside a read that waits."""
+"""Marks the health checks that the client sends on its own while a blocking read waits."""
 
 
 class Amounts(Record, frozen=True, kw_only=True):
@@ -179,7 +186,7 @@ class NodeWritten(Record, frozen=True, kw_only=True):
     check_in_ttl: int | msgspec.UnsetType = msgspec.UNSET
     """Only after a heartbeat: for how many ns signs of life can stand in for heartbeats."""
     returns_closed: bool | msgspec.UnsetType = msgspec.UNSET
-    """Only for nodestate's own agent: whether to register as ineligible once forgotten."""
+    """Only for nodestate's own agent: whether to register as ineligible if the node is removed."""
     id: str | msgspec.UnsetType = msgspec.UNSET
     """Only after the registration of an external node: its id."""
 
@@ -233,7 +240,10 @@ class DrainSpec(Handwritten, frozen=True, kw_only=True):
 
     @property
     def keeps_start_first(self) -> bool:
-        """Say whether the drain under way, if there is one, decides who starts first."""
+        """Say whether a drain that is under way keeps its own `start_first` setting.
+
+        It does if the request leaves that field out, and does not force the drain.
+        """
         return self.start_first is msgspec.UNSET and self.deadline >= 0
 
     def strategy(self) -> DrainStrategy:
@@ -246,7 +256,7 @@ class DrainSpec(Handwritten, frozen=True, kw_only=True):
     if TYPE_CHECKING:
 
         class _Timedelta(Protocol):
-            """The client converts it; this package may not import `datetime`."""
+            """A `timedelta`, which the client converts; this package may not import `datetime`."""
 
             def total_seconds(self) -> float: ...
 
@@ -277,7 +287,7 @@ class DrainSent(Handwritten, frozen=True, kw_only=True):
 
 
 class HoldSent(Handwritten, frozen=True, kw_only=True):
-    """A hold on a node; without `Until` it has no end, and with `Drain` the work leaves."""
+    """A hold, which keeps a node ineligible; `Until` ends it, and `Drain` also drains the node."""
 
     reason: str = ""
     until: Timestamp = NO_TIME
@@ -286,7 +296,11 @@ class HoldSent(Handwritten, frozen=True, kw_only=True):
 
 
 class ShutdownSent(Record, frozen=True, kw_only=True):
-    """A shutdown's `Deadline` and `Wait` in ns; without either, the machine is back."""
+    """An agent's notice of a shutdown; without `Deadline` and `Wait` (ns), the machine is back.
+
+    `Deadline` is the deadline of the node's drain, and `Wait` is how long the node's work waits for
+    the machine to return.
+    """
 
     secret_id: str = ""
     deadline: int = 0
@@ -295,7 +309,7 @@ class ShutdownSent(Record, frozen=True, kw_only=True):
 
 
 class ShutdownProgress(Record, frozen=True, kw_only=True):
-    """Whether more of the node's work will move or end if its agent waits."""
+    """Whether more of the node's work will move or end if the agent delays the shutdown."""
 
     should_wait: bool = False
 
@@ -317,7 +331,7 @@ class PurgeSent(Record, frozen=True, kw_only=True):
 
 
 class GiveUpSent(Handwritten, frozen=True, kw_only=True):
-    """The nodes to wait for no longer; if the request names none, all that are in doubt."""
+    """The silent nodes to stop waiting for; if the request names none, all that are in doubt."""
 
     decisive_key: ClassVar[str] = "NodeIDs"
 
@@ -325,14 +339,17 @@ class GiveUpSent(Handwritten, frozen=True, kw_only=True):
 
 
 class GivenUp(Record, frozen=True, kw_only=True):
-    """The nodes that were in doubt until this request; `Index` is 0 without any."""
+    """The nodes that the servers have stopped waiting for; `Index` is 0 if there are none."""
 
     node_ids: tuple[str, ...] = ()
     index: int = 0
 
 
 class ExternalHeartbeatsSent(Handwritten, frozen=True, kw_only=True):
-    """Names or ids of external nodes, as strings; any other entry is listed in `Errors`."""
+    """Heartbeats for external nodes: the names or ids of those that are `Ready`, and `Down`.
+
+    An entry that is not a string is listed in the answer's `Errors`.
+    """
 
     decisive_key: ClassVar[str] = "Ready"
 
@@ -341,9 +358,11 @@ class ExternalHeartbeatsSent(Handwritten, frozen=True, kw_only=True):
 
 
 class ExternalHeard(Record, frozen=True, kw_only=True):
-    """The entries that changed a status, named no external node, or were refused, and why.
+    """The result of a batch of heartbeats for external nodes.
 
-    `Index` is 0 if nothing changed.
+    `Changed` has the request's entries that changed a node's status, `Unknown` those that named no
+    external node, and `Errors` those that were refused, with the reason. `Index` is 0 if nothing
+    changed.
     """
 
     index: int = 0
@@ -360,7 +379,8 @@ class EligibilitySent(Handwritten, frozen=True, kw_only=True):
     """A change of a node's scheduling eligibility."""
 
     node_id: str = ""
-    # No enum: in a regenerated client, programs that pass a string would stop compiling.
+    # This is no enum, because programs that pass a string would stop compiling with a regenerated
+    # client.
     eligibility: str = ""
     """Required: `eligible` opens the node for new work, and `ineligible` closes it.
 
@@ -375,7 +395,8 @@ class HeartbeatSent(Handwritten, frozen=True, kw_only=True):
     """An agent's heartbeat, optionally with a new status for its node.
 
     With `UnlessDown`, a node that is down or disconnected stays so, and gets a TTL of 0.
-    `HasSocket` promises signs of life, and `Restarts` announces a silence.
+    `HasSocket` says that the agent will answer pings on its WebSocket. `Restarts` says that the
+    agent is about to restart, and will be silent meanwhile.
     """
 
     node_id: str = ""
@@ -476,12 +497,13 @@ class RegistrationSent(Record, frozen=True, kw_only=True):
 
 
 class MissingShown(Record, frozen=True, kw_only=True):
-    """An instance that was moved off a node, is still wanted, and does not serve anywhere.
+    """A job's instance that was moved off a node and is still wanted, but is not serving anywhere.
 
-    `lacks` is `scheduler` or `room` without a replacement; else `start`, `health`,
-    `unhealthy`, `failed`, or `given_up` for a failure that is not rescheduled. `id` and the
-    node are the replacement's, and `cause` is why its task failed. A caller who may not read
-    the job gets only `lacks` and the node. `from_id` is the allocation that is replaced.
+    `lacks` says what it is waiting for. Without a replacement, that is `scheduler` or `room`. With
+    one, it is `start`, `health`, `unhealthy`, `failed`, or `given_up` for a failure that is not
+    rescheduled. `id`, `node_id` and `node_name` describe the replacement, and `cause` is why its
+    task failed. `from_id` is the allocation that is replaced. A caller who may not read the job
+    gets only `lacks` and the node.
     """
 
     name: str = ""
@@ -497,11 +519,11 @@ class MissingShown(Record, frozen=True, kw_only=True):
 class GroupShown(Record, frozen=True, kw_only=True):
     """The progress of one task group on a draining node, actual or planned.
 
-    `moving` lists the allocations that are migrating or stopping, `next` those that would
-    be told to now, and `waiting` those held back for the reason `waits_for`. `wanted`,
-    `max_parallel` and `settled` cover the group on all nodes. A caller who may not read the
-    job gets no names or ids, only how many allocations move.
-    `outgoing` says what the copies lack for which some of `moving` keep running.
+    `moving` lists the allocations that are migrating or stopping, `next` those that would be told
+    to move now, and `waiting` those that are held back for the reason `waits_for`. Some of `moving`
+    may keep running until their replacements serve; `outgoing` says what those replacements still
+    lack. `wanted`, `max_parallel` and `settled` cover the group on all nodes. A caller who may not
+    read the job gets no names or ids, only how many allocations move.
     """
 
     namespace: str = ""
@@ -521,10 +543,11 @@ class GroupShown(Record, frozen=True, kw_only=True):
 
 
 class PreviewSent(Handwritten, frozen=True, kw_only=True):
-    """The nodes that are named or match `Filter`, and how they would be drained.
+    """A request to preview the drain of the nodes that are in `NodeIDs` or match `Filter`.
 
-    Without `DrainSpec` the deadline is an hour. With `Lost` the nodes fall silent instead.
-    With `Parallel` so many are drained at a time, in order, and opened again.
+    Without `DrainSpec` the deadline is an hour. With `Lost` the nodes fall silent instead of being
+    drained. With `Parallel`, that many nodes are drained at a time, in order, and then made
+    eligible again.
     """
 
     node_ids: tuple[str, ...] | None = msgspec.field(name="NodeIDs", default=None)
@@ -535,7 +558,7 @@ class PreviewSent(Handwritten, frozen=True, kw_only=True):
 
 
 class ProspectShown(Record, frozen=True, kw_only=True):
-    """What would become of one allocation.
+    """What would become of one allocation in a previewed drain.
 
     `fate` is `moves` (to `to_node_id`), `no_room` (for `reason`), `stops`, `stays`, or
     `unknown` in a preview that is not complete. `leaves` is `soon`, `deadline` or `never`.
@@ -561,7 +584,11 @@ class ProspectShown(Record, frozen=True, kw_only=True):
 
 
 class VerdictShown(Record, frozen=True, kw_only=True):
-    """A group's `gap`: `outage`, `fewer`, `interrupted`, `none` or `unknown`."""
+    """How a previewed drain would affect the availability of one task group.
+
+    `gap` is `outage`, `fewer`, `interrupted`, `none` or `unknown`. The group has `before` instances
+    at the start, and `least` at the worst moment.
+    """
 
     namespace: str = ""
     job_id: str = ""
@@ -573,7 +600,7 @@ class VerdictShown(Record, frozen=True, kw_only=True):
 
 
 class PreviewShown(Record, frozen=True, kw_only=True):
-    """What would become of the allocations on nodes, by the state at `index`.
+    """A drain's preview: what would become of the nodes' allocations, given the state at `index`.
 
     `fits` says that the preview is `complete`, and that `no_room` is 0.
     """

@@ -1,4 +1,4 @@
-"""The operator's endpoints (Raft, autopilot, scheduler settings, health), and search."""
+"""Bodies of the operator's endpoints (Raft, autopilot, scheduler settings, health) and search."""
 
 from typing import Annotated, ClassVar
 

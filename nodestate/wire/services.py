@@ -1,4 +1,4 @@
-"""The service registry's lists, and what agents send to it."""
+"""Bodies of the service registry: its lists, and the registrations and lookups of agents."""
 
 from typing import Final
 
@@ -8,7 +8,7 @@ from nodestate.model.node import Record
 from nodestate.model.service import ServiceInstance
 
 NAMES_MAX: Final = 2_000
-"""Names that one node watches."""
+"""The most service names that one node may watch."""
 
 SUSPECTED: Final = "suspected"
 DOUBTED: Final = "doubted"
@@ -29,7 +29,7 @@ class NamespaceServices(Record, frozen=True, kw_only=True):
 
 
 class FailingService(Record, frozen=True, kw_only=True):
-    """How many of a job's instances of a service fail a check, or are on a node that is not heard."""
+    """How many of a job's instances of a service fail a check, or are on a silent node."""
 
     namespace: str = ""
     job_id: str = ""
@@ -38,10 +38,11 @@ class FailingService(Record, frozen=True, kw_only=True):
 
 
 class ServicesSent(Record, frozen=True, kw_only=True):
-    """The instances that an agent registers, and the ids of those that it takes back.
+    """The service instances that an agent registers, and the ids of those that it deregisters.
 
-    `Replace` has ids of allocations that keep no instance but those sent.
-    `ConsulServices` adds to `Services`; servers that know no providers ignore it.
+    `Replace` has the ids of allocations that lose all instances but those in this request.
+    `ConsulServices` has further instances, with the provider Consul; servers of releases without
+    providers ignore that field.
     """
 
     secret_id: str = ""
@@ -62,7 +63,7 @@ def lookup_name(namespace: str, name: str) -> str:
 
 
 class NamesAsked(Record, frozen=True, kw_only=True):
-    """For each `NAMESPACE.SERVICE`, the `Index` of the last answer about it, or 0.
+    """A lookup of services: for each `NAMESPACE.SERVICE`, the `Index` of the last answer, or 0.
 
     `NAMESPACE.` stands for the list of that namespace's services.
     """
@@ -71,10 +72,11 @@ class NamesAsked(Record, frozen=True, kw_only=True):
 
 
 class MarkedInstance(ServiceInstance, frozen=True, kw_only=True):
-    """A service instance that says why it is unreachable, if it is.
+    """A service instance, with a mark (`Unheard`) if its node has fallen silent.
 
-    `Unheard` is `suspected` until the node is down or disconnected, and `doubted` while a doubt
-    of the network then waits for the node. Servers up to 0.5.0 do not send it.
+    `Unheard` is `suspected` until the node is down or disconnected. After that it is `doubted`
+    while the servers suspect the network, and wait for the node. Servers up to 0.5.0 do not send
+    the field.
     """
 
     unheard: str | UnsetType = UNSET
@@ -88,14 +90,14 @@ class FoundInstance(MarkedInstance, frozen=True, kw_only=True):
 
 
 class FoundName(Record, frozen=True, kw_only=True):
-    """The instances of a service, or the services of a namespace."""
+    """The answer for one looked-up name: a service's instances, or a namespace's services."""
 
     instances: tuple[FoundInstance, ...] = ()
     services: tuple[ServiceStub, ...] = ()
 
 
 class NamesFound(Record, frozen=True, kw_only=True):
-    """Those of the names asked for that may have changed."""
+    """The answer to a lookup of services, with only the names whose answer may have changed."""
 
     index: int
     names: dict[str, FoundName]

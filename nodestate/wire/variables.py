@@ -1,4 +1,4 @@
-"""Variables as they are sent and shown, in the clear, and the list of root keys."""
+"""Request bodies and answers for variables, whose items are in plain text, and for root keys."""
 
 from typing import Any, ClassVar, Final
 
@@ -12,11 +12,14 @@ from nodestate.model.variable import Variable, VariableLock
 
 WITHOUT_KEY: Final = "the variable is encrypted with the key"
 UNDECRYPTABLE: Final = "the variable cannot be decrypted"
-"""How the errors begin whose cause is one variable, not the server. Agents match on both."""
+"""These two texts begin the errors that one variable causes, and not the server as a whole.
+
+Agents match on both.
+"""
 
 
 class LockSent(Handwritten, frozen=True, kw_only=True):
-    """`TTL` and `LockDelay`, such as `15s`, to acquire a lock; its `ID` for all else."""
+    """A variable's lock: `TTL` and `LockDelay` (such as `15s`) to acquire it, or else its `ID`."""
 
     id: str = ""
     ttl: str = ""
@@ -43,7 +46,7 @@ class LockShown(Record, frozen=True, kw_only=True):
 
 
 class VariableSent(Handwritten, frozen=True, kw_only=True):
-    """The items of a variable. `Namespace` counts if the query names none."""
+    """The items of a variable. `Namespace` is used only if the query names no namespace."""
 
     decisive_key: ClassVar[str] = "Items"
 
@@ -72,7 +75,7 @@ class VariableStub(Record, frozen=True, kw_only=True):
 
 
 class VariableShown(VariableStub, frozen=True, kw_only=True):
-    """A variable with its items, which a conflict leaves out unless the caller may read."""
+    """A variable with its items; a conflict's answer omits them unless the caller may read them."""
 
     items: dict[str, str] | None = None
 
@@ -82,7 +85,7 @@ class VariableShown(VariableStub, frozen=True, kw_only=True):
 
 
 class RootKeyShown(Record, frozen=True, kw_only=True):
-    """A key of variables; `State` is `active`, `rekeying` or `inactive`."""
+    """A root key, which encrypts variables; `State` is `active`, `rekeying` or `inactive`."""
 
     key_id: str = ""
     algorithm: str = ""
@@ -100,7 +103,10 @@ class RootKeyRotated(Record, frozen=True, kw_only=True):
 
 
 class RootKeyInBackups(Record, frozen=True, kw_only=True):
-    """A removed key. Snapshots from between the two times, in nanoseconds, may need it."""
+    """A root key that was removed, but that backups may still need.
+
+    Those are the snapshots taken between `UsedFromTime` and `UsedUntilTime`, which are in ns.
+    """
 
     key_id: str = ""
     used_from_time: int = 0

@@ -1,4 +1,4 @@
-"""Jobs, allocations and evaluations."""
+"""Request bodies and answers for jobs, allocations, evaluations and namespaces."""
 
 from typing import Annotated, Any, ClassVar, Final
 
@@ -82,7 +82,7 @@ class LaunchShown(Record, frozen=True, kw_only=True):
 
 
 class JobLaunched(Record, frozen=True, kw_only=True):
-    """The evaluation of a periodic job's forced child."""
+    """The result of forcing a periodic job to launch: the evaluation of the new child job."""
 
     eval_create_index: int = 0
     eval_id: str = ""
@@ -90,7 +90,7 @@ class JobLaunched(Record, frozen=True, kw_only=True):
 
 
 class JobDispatched(JobLaunched, frozen=True, kw_only=True):
-    """A parameterized job's child; `EvalID` is empty if it existed, or is periodic."""
+    """The child job of a dispatch; `EvalID` is empty if the child existed, or is periodic."""
 
     dispatched_job_id: str = ""
     job_create_index: int = 0
@@ -163,7 +163,7 @@ class JobPlanned(Record, frozen=True, kw_only=True):
 
 
 class SubmissionSent(Record, frozen=True, kw_only=True):
-    """The file that a job was written as, and the variables that it was given."""
+    """The source file of a job, and the variables that it was parsed with."""
 
     source: str = ""
     format: str = ""
@@ -172,7 +172,7 @@ class SubmissionSent(Record, frozen=True, kw_only=True):
 
 
 class JobSubmission(SubmissionSent, frozen=True, kw_only=True):
-    """The file that a job version was written as."""
+    """The source file of one job version."""
 
     job_id: str = ""
     job_modify_index: int = 0
@@ -200,7 +200,7 @@ class JobSent(Handwritten, frozen=True, kw_only=True):
 
 
 class DispatchSent(Handwritten, frozen=True, kw_only=True):
-    """What a child of a parameterized job gets; `Payload` is base64."""
+    """A request to dispatch a parameterized job, with the child's inputs; `Payload` is base64."""
 
     lenient_keys: ClassVar[tuple[str, ...]] = ("Priority",)
 
@@ -211,7 +211,7 @@ class DispatchSent(Handwritten, frozen=True, kw_only=True):
     namespace: str = ""
     idempotency_token: str = ""
     python_token: str = msgspec.field(name="idempotency_token", default="")
-    """How python-nomad spells the token in every dispatch; Nomad overlooks that key."""
+    """The idempotency token as python-nomad spells it in every dispatch; Nomad ignores this key."""
     priority: int = 0
 
 
@@ -254,7 +254,7 @@ class EvaluationSent(Handwritten, frozen=True, kw_only=True):
 
 
 class EvaluationStub(Record, frozen=True, kw_only=True):
-    """An evaluation that another one is related to."""
+    """A summary of an evaluation, as listed in another evaluation's `RelatedEvals`."""
 
     id: str
     namespace: str
@@ -300,7 +300,7 @@ class EvaluationsCounted(Record, frozen=True, kw_only=True):
 
 
 class TaskStateShown(TaskState, frozen=True, kw_only=True):
-    """The state of one task; no task has the handle of a remote driver."""
+    """The state of one task; `TaskHandle` is always null, since there are no remote drivers."""
 
     task_handle: Opaque = None
 
@@ -444,7 +444,7 @@ class Allocation(Record, frozen=True, kw_only=True):
 
 
 class AllocationStopped(Record, frozen=True, kw_only=True):
-    """The result of a stop or a start; `EvalID` is empty if nothing is to be planned."""
+    """The result of stopping or starting an allocation; `EvalID` is empty without an evaluation."""
 
     eval_id: str
     index: int
@@ -476,7 +476,7 @@ class AllocationsReported(Record, frozen=True, kw_only=True):
 
 
 class CapabilitiesSent(Handwritten, frozen=True, kw_only=True):
-    """The drivers and network modes that a namespace's jobs may use: if any are enabled, only those."""
+    """The drivers and network modes allowed in a namespace; if any are enabled, only those are."""
 
     lenient_keys: ClassVar[tuple[str, ...]] = (
         "EnabledNetworkModes",
