@@ -1,4 +1,4 @@
-"""Allocations as a node reads them."""
+"""Builds allocations as a node's agent receives them from a server."""
 
 import msgspec
 
@@ -11,7 +11,7 @@ ALLOCATION_ID = "11111111-2222-4333-8444-555555555555"
 
 
 def allocation_json(kind="service", tasks=("web",), group=None, **fields):
-    """Return an allocation as a server sends it; `fields` are Nomad's."""
+    """Return an allocation's JSON as a server sends it; `fields` have Nomad's key names."""
     described = {
         "Name": "grp",
         "Tasks": [{"Name": name, "Driver": "exec"} for name in tasks],
@@ -43,12 +43,12 @@ def allocation_json(kind="service", tasks=("web",), group=None, **fields):
 
 
 def assigned(*args, **fields):
-    """Return the same as a node decodes it."""
+    """Return the allocation of `allocation_json`, decoded as an agent decodes it."""
     sent = msgspec.json.encode(allocation_json(*args, **fields))
     return msgspec.json.decode(sent, type=Assignment, dec_hook=from_json_value)
 
 
 def given_devices(*ids, kind="nvidia/gpu/T4", task="web"):
-    """Return `AllocatedResources` with these instances."""
+    """Return an `AllocatedResources` that gives the task the device instances with these ids."""
     device = dict(zip(("Vendor", "Type", "Name"), kind.split("/"), strict=True))
     return {"Tasks": {task: {"Devices": [device | {"DeviceIDs": list(ids)}]}}}

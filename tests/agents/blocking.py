@@ -12,19 +12,20 @@ from blockbuster import BlockBuster, BlockBusterFunction, BlockingError
 from nodestate import agents
 
 EXCEPTIONS = {
-    # At the start, before the node joins or looks after a task.
+    # Runs at the agent's start, before the node joins or looks after a task.
     "host/service.py": {"_take_stock"},
-    # Commands that are no running agent.
+    # These commands do not run inside a live agent.
     "cli/install/stop_tasks.py": {"_stop_tasks"},
     "cli/node/own_node.py": {"use_own_node"},
-    # The machine's resolvers, in /etc and /run. Each lookup keeps them in the kernel's cache.
+    # Reads the machine's resolver settings in /etc and /run, which each lookup keeps in the
+    # kernel's cache.
     "host/names/forwarding.py": {"_choose"},
     # A large parser, loaded from the program's own disk when a task's config first needs it.
     "jobspec/interpolation.py": {"_evaluator"},
     "hcl/grammar.py": {"_parser"},
     # Cgroups are in memory, but tests have theirs in a directory.
     "host/drivers/cgroups.py": {"open", "make", "find", "remove"},
-    # The lab's loop does the work of threads itself.
+    # The simulated event loop runs the work of threads itself.
     "testing/simulated/loop.py": {"call"},
 }
 IN_MEMORY = ("/proc", "/sys")
@@ -42,7 +43,7 @@ ALSO_BLOCKING = (
     "subprocess.Popen.__init__",
     "subprocess.Popen.wait",
 )
-"""What blockbuster does not watch by itself."""
+"""Blocking calls that blockbuster does not watch by default."""
 
 _AGENT = agents.__path__[0]
 _TESTS = str(Path(__file__).parents[1])
@@ -50,7 +51,7 @@ _TESTS = str(Path(__file__).parents[1])
 
 @contextmanager
 def watching():
-    """Yield a list that gets the stack of each blocking call."""
+    """Watch for blocking calls, and yield a list that gets a line with the stack of each."""
 
     def noted(name):
         frames = (x for x in traceback.extract_stack() if x.filename.startswith(_AGENT))
@@ -88,7 +89,10 @@ def _widened(name, is_allowed):
 
 
 def _is_called_by_test():
-    """A test may call a plain function that blocks, and so may its fakes."""
+    """Say whether a test or a fake made the blocking call, through plain functions only.
+
+    Such a call is allowed.
+    """
     for frame, _ in traceback.walk_stack(sys._getframe(2)):
         code = frame.f_code
         if code.co_filename.startswith(_TESTS):

@@ -1,4 +1,4 @@
-"""A cluster that keeps what agents tell it, without a socket."""
+"""A fake cluster and a fake client of its API, for testing agents without a socket."""
 
 import asyncio
 
@@ -17,7 +17,10 @@ TTL_S = 10
 
 
 class FakeCluster:
-    """Nodes, their allocations, and who watches; the TTL is always 10 s."""
+    """A cluster's state in memory: nodes, their allocations, and all that agents have sent.
+
+    The heartbeat TTL is always 10 s.
+    """
 
     def __init__(self, clock):
         self.clock = clock
@@ -48,7 +51,7 @@ class FakeCluster:
         self.put(node_id, assigned(kind, **{"ID": name, "NodeID": node_id, **fields}))
 
     def put(self, node_id, assignment):
-        """Change an allocation, and wake whoever watches."""
+        """Add or replace an allocation, and wake the blocking queries."""
         self.allocations.setdefault(node_id, {})[assignment.id] = assignment
         self.change()
 
@@ -65,7 +68,7 @@ class FakeCluster:
         return self.allocations[node_id][name].client_status
 
     def last_report(self, name):
-        """Return what was last said of an allocation."""
+        """Return the last report about the allocation with the id `name`."""
         said = [one for batch in self.reports for one in batch if one.id == name]
         return said[-1]
 
@@ -87,7 +90,10 @@ class FakeCluster:
 
 
 class FakeClient:
-    """One server of the cluster. `error` is what it raises instead of an answer."""
+    """A fake API client, connected to one server of a `FakeCluster`.
+
+    While `error` is set, calls raise that error instead of answering.
+    """
 
     def __init__(self, cluster, address="http://server1:4646"):
         self.addresses = (address,)

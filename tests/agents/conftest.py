@@ -1,4 +1,4 @@
-"""Every test of this folder fails if the agent uses a file on its event loop."""
+"""Fails every test of this folder in which the agent blocks its event loop, as with a file."""
 
 import pytest
 
@@ -13,7 +13,10 @@ def watched_loop():
 
 @pytest.fixture(autouse=True)
 def blocking_calls(watched_loop):
-    """The agent survives any exception, so the error alone would fail no test."""
+    """Fail the test afterwards if the agent made a blocking call.
+
+    The agent survives any exception, so blockbuster's error alone would fail no test.
+    """
     yield watched_loop
     found = sorted(set(watched_loop))
     watched_loop.clear()

@@ -1,4 +1,4 @@
-"""Archives, and a web server on loopback that hands them out."""
+"""Builds tar and zip archives, and serves downloads from a web server on loopback."""
 
 import io
 import tarfile
@@ -11,7 +11,7 @@ MODIFIED_S = 1_500_000_000
 
 
 def tar_of(*members, compression=""):
-    """Each member is a name and its content, then perhaps fields of its header."""
+    """Return a tar archive; a member is `(name, content)` or `(name, content, header_fields)`."""
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode=f"w:{compression}") as archive:
         for name, content, *fields in members:
@@ -24,7 +24,7 @@ def tar_of(*members, compression=""):
 
 
 def zip_of(*members, method=zipfile.ZIP_DEFLATED):
-    """Each member is a name and its content, then perhaps its mode."""
+    """Return a zip archive; a member is `(name, content)` or `(name, content, mode)`."""
     packed = io.BytesIO()
     with zipfile.ZipFile(packed, "w") as archive:
         for name, content, *mode in members:
@@ -58,7 +58,11 @@ class _Handler(BaseHTTPRequestHandler):
 
 @contextmanager
 def serving(context=None):
-    """Serve `pages`: by path, a body or a function that answers. `requests` has those seen."""
+    """Run a web server on loopback, with TLS if an SSL `context` is given, and yield it.
+
+    The server's `pages` maps a path to a body, or to a function that answers the request. Its
+    `requests` lists the path and headers of each request so far.
+    """
     with ThreadingHTTPServer(("127.0.0.1", 0), _Handler) as server:
         if context is not None:
             server.socket = context.wrap_socket(server.socket, server_side=True)

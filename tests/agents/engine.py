@@ -1,4 +1,4 @@
-"""Docker's Engine API in memory, on a Unix socket. Its containers run until a test ends them."""
+"""A fake of Docker's Engine API, on a Unix socket. Containers run until a test ends them."""
 
 import asyncio
 import json
@@ -64,14 +64,17 @@ class FakeContainer:
 
 
 class FakeCommand:
-    """Repeats its input on stderr until that ends, and exits with its last word."""
+    """A fake `docker exec` command that echoes its input on stderr until the input ends.
+
+    Its exit code is its last argument, or 137 if the container has exited meanwhile.
+    """
 
     def __init__(self, container, body):
         self.container, self.words, self.code = container, body["Cmd"], None
 
     async def run(self, request):
         await request.read()
-        # The server would take the end of the input for a lost client.
+        # Use the socket directly: aiohttp would take the end of the input for a lost client.
         connection = request.transport.get_extra_info("socket").dup()
         request.transport.pause_reading()
         loop = asyncio.get_running_loop()
@@ -91,7 +94,7 @@ class FakeEngine:
         self.images = {"box": {"box:1"}, "pause": {"pause:1"}}
         """The tags of each image, by its id."""
         self.registry = {}
-        """The id that a pull of a tag brings, if that is not the tag's own."""
+        """By tag, the id of the image that a pull fetches, where that is not the local image."""
         self.networks = {"none": {"Driver": "null"}}
         self.containers = {}
         self.calls = []
@@ -104,9 +107,12 @@ class FakeEngine:
         self.start_count, self.has_live_restore = 0, False
         self.component, self.limits_memory = "Engine", True
         self.before = {}
-        """For a verb, what is awaited with the container before the call is answered."""
+        """Hooks by verb, each awaited with the container before the call is carried out.
+
+        A hook that returns a text makes the call fail with that message.
+        """
         self.is_awake = asyncio.Event()
-        """Cleared, the daemon takes connections and answers nothing."""
+        """While this event is clear, the daemon accepts connections but answers nothing."""
         self.is_awake.set()
         self._ids = count()
         self._runner = self._listener = None
@@ -139,7 +145,7 @@ class FakeEngine:
         return next(found, None)
 
     def running(self, start="web"):
-        """Return the running container whose name begins so."""
+        """Return a running container whose name begins with `start`, or `None`."""
         for one in self.containers.values():
             if one.name.startswith(start) and one.state == "running":
                 return one

@@ -1,4 +1,4 @@
-"""Tasks that are shell scripts, and waiting for what real processes do."""
+"""Helpers for tests with real processes: shell scripts as tasks, and a real agent."""
 
 import os
 import signal
@@ -34,7 +34,7 @@ def script(text, name="web", **fields):
 
 
 async def take_pids(path):
-    """Return the processes that a task has written down, and remove the file."""
+    """Wait until a task has written pids to the file; remove it, and return the processes."""
 
     def take():
         if not (path.exists() and (text := path.read_text())):
@@ -46,7 +46,7 @@ async def take_pids(path):
 
 
 def processes_in(path):
-    """Return the tasks and kept supervisors that work in a test's own directory."""
+    """Return the processes whose working directory is under `path`: tasks and supervisors."""
     return [
         one
         for one in psutil.process_iter(["cwd"])
@@ -56,7 +56,7 @@ def processes_in(path):
 
 def kill_all_in(path):
     found = processes_in(path)
-    # All are stopped first, as a power cut would: none sees another one end.
+    # Stop all processes before killing any, so that none sees another end, as in a power cut.
     for number in (signal.SIGSTOP, signal.SIGKILL):
         for process in found:
             with suppress(psutil.Error):

@@ -1,4 +1,4 @@
-"""Mounts in a test's own directory."""
+"""Helpers for tests that mount file systems in their own directory."""
 
 import shutil
 import subprocess
@@ -8,7 +8,10 @@ import pytest
 
 @pytest.fixture
 def mount():
-    """Take the arguments of mount(8), the target last; skip the test where that is refused."""
+    """Yield a function that runs mount(8) with its arguments, of which the target is the last.
+
+    The test is skipped if mounting fails. All targets are unmounted afterwards.
+    """
 
     def make(*words):
         if not shutil.which("mount"):
@@ -24,7 +27,10 @@ def mount():
 
 
 def need_memory(secrets):
-    """Skip the test where the agent has to leave secrets on the disk."""
+    """Assert that the folder `secrets` is a mount, and so is kept off the disk.
+
+    Skips the test on a machine where the agent cannot mount the folder.
+    """
     words = ["findmnt", "-no", "FSROOT,PROPAGATION", "-T", secrets]
     if not (shutil.which("unshare") and shutil.which("findmnt")):
         pytest.skip("needs the programs unshare and findmnt")

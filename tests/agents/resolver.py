@@ -1,4 +1,4 @@
-"""A resolver of the tests' own, to which a node forwards. It knows the zone `test.`."""
+"""A small DNS server to which a node under test forwards queries. It knows the zone `test.`."""
 
 import select
 import socket
@@ -12,7 +12,7 @@ ADDRESS = "192.0.2.7"
 
 @contextmanager
 def resolving(host, port=53, code=rcode.NOERROR):
-    """Yield the list of the names that have been asked for."""
+    """Answer DNS queries over UDP and TCP, and yield the list of the names asked for."""
     names = []
 
     def answer_to(question):

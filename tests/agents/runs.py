@@ -1,4 +1,4 @@
-"""A driver without an agent: its data directory, a start, and a run that is left behind."""
+"""Helpers for testing a task driver without an agent: open it, start a task, leave it running."""
 
 import asyncio
 from contextlib import asynccontextmanager, suppress
@@ -36,7 +36,10 @@ def start_of(path, task):
 
 
 async def leave(context):
-    """Enter a run's context, and leave as an agent does that ends; return the run's id."""
+    """Enter a run's context, and leave it by cancellation as an exiting agent does.
+
+    Returns the run's id.
+    """
     with suppress(asyncio.CancelledError):
         async with context as run:
             raise asyncio.CancelledError

@@ -1,4 +1,4 @@
-"""The real agent in virtual time, on a machine and with a cluster in memory."""
+"""Runs the real agent in virtual time, on a simulated machine and against a fake cluster."""
 
 import asyncio
 import inspect
@@ -14,7 +14,7 @@ from tests.agents.cluster import FakeClient, FakeCluster, unreachable
 from tests.fakes import SequentialIds
 
 TEST_S_MAX = 7200
-"""In virtual time. Heartbeats keep the loop busy, so a wait in vain would never end."""
+"""A test's limit in virtual time. Heartbeats keep the loop busy, so a vain wait would never end."""
 OTHER_ID = ALLOCATION_ID.replace("1", "9")
 ONE_RESTART = {"Attempts": 1, "Interval": 600 * SECOND, "Delay": 1000, "Mode": "fail"}
 

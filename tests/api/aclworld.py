@@ -1,17 +1,17 @@
-"""An API with ACLs on that was bootstrapped, and how to ask it as somebody."""
+"""Helpers for an API with ACLs: bootstrap it, and send requests with a chosen token."""
 
 NODE_READ = 'node { policy = "read" }'
 UNKNOWN_SECRET = "11111111-2222-3333-4444-555555555555"
 
 
 def as_who(secret, **more):
-    """Return the headers of somebody's request."""
+    """Return the headers of a request with this token secret; `more` are further headers."""
     headers = {"X-Nomad-Token": secret} if secret else {}
     return headers | {name.replace("_", "-"): text for name, text in more.items()}
 
 
 class Acls:
-    """An API, and the secret of its management token."""
+    """A bootstrapped API, with the management token that requests carry by default."""
 
     def __init__(self, api, bootstrapped):
         self.api = api
@@ -28,7 +28,7 @@ class Acls:
         return await self.ask("DELETE", path, secret=secret)
 
     async def ask(self, method, path, body=None, secret=None, **more):
-        """Ask as the manager, unless another secret is given; an empty one is none."""
+        """Send a request with `secret`: by default the management token's, and none if `""`."""
         headers = as_who(self.secret if secret is None else secret, **more)
         return await self.api.ask(method, path, body, headers)
 
@@ -39,7 +39,7 @@ class Acls:
         return answer
 
     async def token(self, *policies, **fields):
-        """Make a token of a client, and return it."""
+        """Create a client token with these policies, and return its JSON."""
         body = {"Name": "t", "Type": "client", "Policies": list(policies), **fields}
         answer = await self.put("/v1/acl/token", body)
         assert answer.status == 200, answer.text
@@ -53,7 +53,7 @@ class Acls:
 
 
 async def bootstrapped(api):
-    """Bootstrap, and return how to go on."""
+    """Bootstrap the API's ACLs, and return an `Acls` with the new management token."""
     answer = await api.put("/v1/acl/bootstrap")
     assert answer.status == 200, answer.text
     return Acls(api, answer.json)

@@ -1,4 +1,4 @@
-"""Request bodies that are wrong: valid ones with a part replaced, and junk."""
+"""Hypothesis strategies for bad request bodies: valid ones with a part replaced, and junk."""
 
 import json
 
@@ -43,7 +43,7 @@ values = st.recursive(
 
 @st.composite
 def spoilt(draw, body):
-    """Draw a body with one value in it replaced by another."""
+    """Draw a copy of `body` in which one value is replaced by arbitrary JSON."""
     copy = json.loads(json.dumps(body))
     places = list(places_in(copy))
     if places:
@@ -53,7 +53,7 @@ def spoilt(draw, body):
 
 
 def places_in(value):
-    """Yield every container with every key in it."""
+    """Yield `(container, key)` for every value nested in a JSON list or object."""
     keys = range(len(value)) if isinstance(value, list) else list(value)
     for key in keys:
         yield value, key

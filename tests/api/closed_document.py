@@ -1,4 +1,4 @@
-"""The OpenAPI document as our own tests judge by it: an answer has no field that it lacks."""
+"""The OpenAPI document, made strict for tests: an answer may have no undocumented field."""
 
 from nodestate.api.openapi import describe
 from nodestate.api.routes import ROUTES

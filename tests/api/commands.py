@@ -1,19 +1,19 @@
-"""What Nomad's command line asks of a server, command by command, and what it reads.
+"""The requests that each command of Nomad's CLI sends, and the fields that it reads in answers.
 
-Commands are those of Nomad 0.10.9 (`OLD`) and 2.0.5 (`NEW`), unless they name one.
-Of each answer are named the fields that the command
-reads, with the types that its decoder takes: one of another type fails the whole command,
-and a `null` where it takes none crashes it.
+The commands are those of Nomad 0.10.9 (`OLD`) and 2.0.5 (`NEW`), unless a name gives one version.
+Each field is listed with the type that the command's decoder expects. A value of another type fails
+the whole command, and a `null` where the command expects a value crashes it.
 """
 
 from typing import Any, NamedTuple
 
 
 class Step(NamedTuple):
-    """One request. `{node}`, `{alloc}`, `{eval}` and others stand for what there is.
+    """One request of a command, and the answer that the command needs.
 
-    `reads` has `path:type` for each field, `*` for every element of a list or a map. What
-    the Go decoder makes a zero of may be null, but for `!`.
+    `{node}`, `{alloc}`, `{eval}` and the like are placeholders for records that the test has made.
+    `reads` has `path:type` for each field, where `*` is every element of a list or a map. A field
+    may be null, which Go decodes as a zero value, unless its type ends with `!`.
     """
 
     method: str
@@ -22,7 +22,7 @@ class Step(NamedTuple):
     body: Any = None
     status: int = 200
     text: str | None = None
-    """The whole body, where it is no JSON."""
+    """The whole body of the answer, if that is not JSON."""
 
 
 STUB = (
@@ -83,7 +83,7 @@ EVALUATION = (
 
 
 def each(fields):
-    """Return the fields of every element of a list."""
+    """Prefix each field of a `reads` text with `*.`, so that it applies to a list's elements."""
     return " ".join(f"*.{field}" for field in fields.split())
 
 

@@ -1,4 +1,4 @@
-"""A server's HTTP side on a free port, over the fakes: no log, no disk, no real time."""
+"""Fixtures that run a server's HTTP API on a free port, over fakes: no log, disk or real time."""
 
 import asyncio
 import inspect
@@ -74,7 +74,7 @@ QUESTION = msgpack_decoder(Question)
 
 @dataclass(frozen=True)
 class Answer:
-    """What came back: header names in lower case."""
+    """An HTTP response. Header names are in lower case."""
 
     status: int
     headers: dict[str, str]
@@ -106,7 +106,7 @@ class Answer:
 
 
 def request_bytes(method, path, body=None, headers=None, version="1.1"):
-    """Return a request as it goes over the wire; text as it stands, objects as JSON."""
+    """Return the bytes of an HTTP request. A body that is not text or bytes is sent as JSON."""
     lines = [f"{method} {path} HTTP/{version}", "Host: localhost"]
     lines += [f"{name}: {text}" for name, text in (headers or {}).items()]
     content = b""
@@ -118,7 +118,7 @@ def request_bytes(method, path, body=None, headers=None, version="1.1"):
 
 
 async def read_answer(reader, *, is_head=False):
-    """Read one answer, and no byte more; of one without an end the first piece."""
+    """Read one response and no byte more. Of a chunked response, read only the first chunk."""
     head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1")
     status_line, *lines = head.rstrip("\r\n").split("\r\n")
     headers = dict(line.split(": ", 1) for line in lines)
@@ -133,12 +133,12 @@ async def read_answer(reader, *, is_head=False):
 
 
 def reset_at_close(client):
-    """Let the socket end with a reset; a FIN would only say that all was sent."""
+    """Make closing the socket send a TCP reset; a FIN would only say that all was sent."""
     client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
 
 class CountingClock(FakeClock):
-    """Says how often somebody asked to be woken."""
+    """A fake clock that tells how many timers have been set on it so far."""
 
     def timer_count(self):
         return self._timer_count
@@ -146,7 +146,7 @@ class CountingClock(FakeClock):
 
 @dataclass
 class Api:
-    """The HTTP side and everything that it was handed."""
+    """A running HTTP API, the fakes behind it, and methods that send it requests."""
 
     replica: FakeReplica
     leadership: FakeLeadership
@@ -164,7 +164,7 @@ class Api:
     services: Services
     questions: list[Any] = field(default_factory=list)
     reset_index: int = 0
-    """What is in the leader's reset file."""
+    """The index in the leader's file for resetting the ACL bootstrap."""
 
     async def ask(self, method, path, body=None, headers=None):
         """Send one request on a connection of its own."""
@@ -176,7 +176,10 @@ class Api:
         return await self.ask("GET", path, headers=headers)
 
     async def get_all(self, paths, headers=None):
-        """Return the answers by path; all share a connection, which costs as much as a read."""
+        """GET each path, and return the answers by path.
+
+        The requests share one connection, because opening one costs as much as a read.
+        """
         answers = {}
         async with self.connected() as (reader, writer):
             for path in paths:
@@ -214,17 +217,17 @@ class Api:
         return next(gauge.value for gauge in gauges if gauge.name == name)
 
     async def until(self, is_true):
-        """Let the loop run until something has come true."""
+        """Run the event loop until `is_true()` holds."""
         async with asyncio.timeout(DEADLINE_S):
             while not is_true():
                 await settle()
 
     async def until_waiting(self, count=1):
-        """Let the loop run until so many readers wait."""
+        """Run the event loop until exactly `count` blocking queries are waiting."""
         await self.until(lambda: self.gauge("nodestate_api_waiters") == count)
 
     async def read_during(self, path, write, headers=None):
-        """Return what a blocking read answers while which a write is made."""
+        """Start a blocking query, call `write` while it waits, and return the query's answer."""
         reading = asyncio.create_task(self.get(path, headers))
         await self.until(lambda: reading.done() or self.services.waiting_count == 1)
         assert not reading.done(), f"it does not wait: {reading.result()}"
@@ -233,7 +236,7 @@ class Api:
         return await reading
 
     async def within(self, seconds, request):
-        """Return the answer to a request that needs time to pass."""
+        """Start a request that sets a timer, step the clock by `seconds`, and return the answer."""
         timers_before = self.clock.timer_count()
         asking = asyncio.create_task(request)
         await self.until(lambda: self.clock.timer_count() > timers_before)
@@ -241,7 +244,7 @@ class Api:
         return await asking
 
     async def pass_time(self, task, seconds):
-        """Step through that much time, or until the task is done."""
+        """Step the fake clock by `seconds`, stopping early once the task is done."""
         for _ in range(int(seconds / 0.05) + 1):
             if task.done():
                 return
@@ -339,7 +342,7 @@ async def running_api(**settings):
 
 @pytest.fixture
 async def make_api():
-    """Return how to start an API with settings of one's own."""
+    """Yield an async function that starts an API with the given server settings."""
     async with AsyncExitStack() as stack:
         yield lambda **settings: stack.enter_async_context(running_api(**settings))
 
@@ -375,14 +378,14 @@ async def site():
 
 @pytest.fixture
 def three(api):
-    """The leader of three servers."""
+    """The `api` fixture, as the leader of a cluster of three servers."""
     api.leadership.addresses = THREE
     return api
 
 
 @pytest.fixture
 async def skip(monkeypatch):
-    """Let seconds pass at once, for whatever waits in the test's loop."""
+    """Return an async function that moves the event loop's clock forward by some seconds."""
     loop = asyncio.get_running_loop()
     time, skipped_s = loop.time, 0.0
 
@@ -390,7 +393,7 @@ async def skip(monkeypatch):
         nonlocal skipped_s
         await settle()
         skipped_s += seconds
-        # What is due is done now, and what comes of it.
+        # Run the timers that are now due, and the callbacks that they schedule.
         for _ in range(10):
             await asyncio.sleep(0)
 
@@ -399,7 +402,7 @@ async def skip(monkeypatch):
 
 
 def logger_into(logs):
-    """Return a logger that keeps its lines."""
+    """Return a logger that appends each line to the list `logs`, as a dict."""
 
     def keep(_, __, event):
         logs.append(dict(event))
@@ -414,7 +417,7 @@ def logger_into(logs):
 
 
 async def answer_as_leader(api, asked):
-    """Answer as the heartbeat service does, with one TTL for all."""
+    """Answer an encoded question as the leader's services would, with one TTL for all nodes."""
     question = QUESTION.decode(asked)
     api.questions.append(question)
     match question:

@@ -1,4 +1,4 @@
-"""One request to each route, in a world in which each has something to answer."""
+"""A sample request for every route, and a state in which every route has something to return."""
 
 import re
 from collections.abc import Mapping
@@ -61,13 +61,14 @@ VALUES = {
     "version": "0",
     "wait": "1s",
 }
-"""What the parameters are that are no flags: such as leave something to be answered."""
+"""A value for each query parameter that is not a flag, chosen so that answers are not empty."""
 
 
 class Asked(NamedTuple):
-    """A request: the id in its path, its body, and parameters that it cannot be without.
+    """A sample request: the route's name, the id in its path, its body and its required query.
 
-    `without` are those that exclude others, and are tried on their own.
+    `without` names the parameters that `all_parameters` leaves out. They exclude other parameters,
+    and are tried on their own.
     """
 
     name: str
@@ -133,7 +134,7 @@ TOKEN = {
 
 
 async def fill(api):
-    """Make a node, a job of two versions, and what comes of them."""
+    """Fill the API's state: a node, jobs (one of two versions), and the records that follow."""
     api.admin.snapshot_bytes = b"a snapshot"
     await add_node(api)
     await api.put("/v1/var/app/config", {"Items": {"a": "b"}})
@@ -152,7 +153,7 @@ async def fill(api):
 
 
 def requests(api):
-    """Return one request for each route that is not about ACLs; what is deleted goes last."""
+    """Return requests for all routes but those of ACLs; the requests that delete come last."""
     state = api.replica.state()
     allocation = next(iter(state.allocations))
     ids = {
@@ -189,7 +190,7 @@ def requests(api):
 
 
 def particular_requests(state, allocation):
-    """Return those that change something, and reads that take more than an id."""
+    """Return the requests that write, and the reads that need more than an id."""
     job = {"Job": job_body()}
     reported = {
         "SecretID": SECRET,
@@ -336,7 +337,7 @@ def particular_requests(state, allocation):
 
 
 async def acl_requests(guarded):
-    """Return one request for each route about ACLs; the first makes them, once."""
+    """Bootstrap ACLs, create a policy, a role and a token, and return a request per ACL route."""
     await guarded.put("/v1/acl/bootstrap", BOOTSTRAP)
     headers = {"X-Nomad-Token": MANAGER}
     for path, body in (("policy/p", POLICY), ("role", ROLE), ("token", TOKEN)):
@@ -389,7 +390,7 @@ def assert_each_route_is_asked(asked):
 
 
 class QuietAgents:
-    """Agents that reply to calls with nothing, and open no streams."""
+    """A fake of the connections to agents: calls get empty replies, and no stream opens."""
 
     def detach_all(self):
         pass
@@ -405,7 +406,7 @@ class QuietAgents:
 
 
 async def ask_everything(make_api, parameters=lambda _: {}, **headers):
-    """Yield the answer to each request by each method of its route."""
+    """Send every sample request with each method of its route, and yield a `Told` for each."""
     named = {name.replace("_", "-"): text for name, text in headers.items()}
 
     async def ask(api, asked):

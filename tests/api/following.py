@@ -1,4 +1,4 @@
-"""A cache of nodes as a tool builds it from `since`, and writes to feed it."""
+"""A client's cache of nodes, kept current with `?since=`, and writes that change nodes."""
 
 from urllib.parse import urlencode
 
@@ -39,7 +39,7 @@ async def purge(api, number):
 
 
 def install_snapshot(api, source):
-    """Give a server another one's state, as a snapshot does."""
+    """Install the state of the API `source` in `api`, by way of a snapshot."""
     loader = StateLoader()
     for piece in filter(None, encode_pieces(source.replica.state().shallow_copy())):
         loader.feed(piece)

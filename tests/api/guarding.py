@@ -45,9 +45,9 @@ KINDS = {
     "own agent": SECRET,
     "other agent": OTHER_SECRET,
 }
-"""What is shown by each kind of caller."""
+"""The token secret that each kind of caller sends."""
 FREE_NUMBER = 20
-"""From here on no token has the number."""
+"""No token made by `guard` has this number or a higher one."""
 
 KEY, OTHER_KEY = node_key(NODE_ID), node_key(OTHER_ID)
 DENIED = (403, "Permission denied")
@@ -60,14 +60,14 @@ IN_TEAM = 'namespace "team" { policy = "read" }'
 
 
 class Guarded:
-    """The API, and how to ask it as somebody."""
+    """An API with ACLs on, and methods that send it requests with a chosen token secret."""
 
     def __init__(self, api):
         self.api = api
         self._number = FREE_NUMBER
 
     def apply(self, command):
-        """Do what some other server was asked to do."""
+        """Apply a command directly, as if it had come through another server."""
         outcome = self.api.replica.apply(command)
         assert isinstance(outcome, Accepted), outcome
         return outcome
@@ -93,7 +93,7 @@ class Guarded:
         return await self.ask("PUT", path, secret, body, **more)
 
     async def run_job(self, id_, namespace="default"):
-        """Have a job of a namespace run on the nodes that there are."""
+        """Register a job in a namespace, and place it on the existing nodes."""
         body = {"Job": job_body(id_, Namespace=namespace)}
         path = f"/v1/jobs?namespace={namespace}"
         answer = await self.put(path, KINDS["management"], body)
@@ -102,7 +102,7 @@ class Guarded:
         schedule(self.api)
 
     def busy_node(self):
-        """Return the id and the SecretID of the node that the first job runs on."""
+        """Return the id and the SecretID of the node that runs the job `web`."""
         found = self.api.replica.state().allocations[self.allocation_of("web")]
         is_first = found.node_id == NODE_ID
         return (NODE_ID, SECRET) if is_first else (OTHER_ID, OTHER_SECRET)
@@ -148,7 +148,7 @@ def told(answer):
 
 
 async def put_while(guarded, secret, *changes, path=f"{NODE_PATH}/drain", body=DRAIN):
-    """Change something, and have more happen between the permission and the log."""
+    """Send a PUT, and apply `changes` after its permission check but before its own entry."""
     api = guarded.api
     api.proposer.gate.clear()
     asking = asyncio.create_task(guarded.put(path, secret, body, Idempotency_Key="k"))

@@ -1,4 +1,4 @@
-"""Writes that make history, and reading it through the API."""
+"""Helpers that make history by writing to a node, and read that history through the API."""
 
 import asyncio
 
@@ -20,7 +20,7 @@ async def set_node(api, body, reason="", **headers):
 
 
 async def write_down(api):
-    """Have all history in the file, and none in memory."""
+    """Write all history to its file, so that none is left only in memory."""
     history = api.replica.history
     writing = asyncio.create_task(history.write_behind())
     await history.save(api.replica.applied_index())

@@ -13,7 +13,7 @@ from tests.build import group_body, job_body
 from tests.fakes import settle
 
 ROUND_S = 2.0
-"""Time in which the leader has acted on whatever was reported."""
+"""Seconds within which the leader has acted on a report."""
 ROUNDS_MAX = 50
 BROKEN = "broken"
 """The release of a service that fails as soon as it starts."""
@@ -49,7 +49,7 @@ async def leading_api(**settings):
 
 
 def service(release="1", count=3, scaling=None, **update):
-    """Return the job `web` with an update block; another release replaces its tasks."""
+    """Return the job `web` with an update block; a new `release` makes an update replace tasks."""
     group = group_body(Count=count, Update={"MaxParallel": 1, **update})
     group["Tasks"][0]["Env"] = {"RELEASE": release}
     if scaling is not None:
@@ -72,7 +72,7 @@ class Site:
         return str((await self.deployment())["ID"])
 
     async def deploy(self, job):
-        """Do the same, and let the deployment go as far as it can by itself."""
+        """Do as `begin`, and then let the deployment go as far as it can by itself."""
         id_ = await self.begin(job)
         await self.come_to_rest()
         return id_
@@ -89,7 +89,7 @@ class Site:
         raise AssertionError("the leader never stops writing")
 
     async def round(self):
-        """Report what is new, and let the leader act on it."""
+        """Send the agent's report of the allocations that changed, and let the leader act on it."""
         allocations = self.api.replica.state().allocations.values()
         if news := [*filter(None, map(self._news_of, allocations))]:
             await self.report(*news)
@@ -101,7 +101,7 @@ class Site:
         assert answer.status == 200, answer.text
 
     async def serving(self, user):
-        """Return what a user's program does; time passes whenever it waits for news."""
+        """Await `user` and return its result; play a round whenever a blocking query waits."""
         task = asyncio.ensure_future(user)
         for _ in range(ROUNDS_MAX):
             await self.api.until(

@@ -1,4 +1,4 @@
-"""Snapshots of a state as files, and restoring one through the API."""
+"""Builds snapshot files from a state, and restores them through the API."""
 
 import base64
 import hashlib

@@ -1,4 +1,4 @@
-"""A stream as a client has it: lines out of the chunks of a connection."""
+"""A client of the event stream, which reads JSON lines from a raw HTTP connection."""
 
 import json
 from contextlib import asynccontextmanager
@@ -20,7 +20,7 @@ def in_go(line):
 
 
 class Stream:
-    """The lines of one stream; `status` and `headers` are those of the answer."""
+    """An open event stream, read line by line; `status` and `headers` are the response's."""
 
     def __init__(self, reader, writer):
         self._reader = reader
@@ -38,12 +38,12 @@ class Stream:
         self.is_chunked = self.headers.get("transfer-encoding") == "chunked"
 
     def sleep(self):
-        """Take nothing from the connection until the next line is asked for."""
+        """Stop reading from the socket until the next line is asked for."""
         self._writer.transport.pause_reading()
         self._reader._paused = True
 
     async def raw_line(self):
-        """Return the next line as it is; nothing if the stream was ended in order."""
+        """Return the next line undecoded, or `b""` if the stream has ended cleanly."""
         while b"\n" not in self._buffer:
             if not self.is_chunked:
                 self._buffer += await self._reader.readline()
@@ -67,13 +67,13 @@ class Stream:
         return line["Events"]
 
     async def is_over(self):
-        """Say whether it ended here, and the connection with it."""
+        """Say whether the stream ends here, and the server has closed the connection."""
         return await self.raw_line() == b"" and await self._reader.read() == b""
 
 
 @asynccontextmanager
 async def streaming(api, query="", headers=None, version="1.1", path=PATH):
-    """Open a stream, and close it in the end."""
+    """Open an event stream, yield it, and close it afterwards."""
     async with api.connected() as (reader, writer):
         path = f"{path}?{query}" if query else path
         writer.write(request_bytes("GET", path, headers=headers, version=version))

@@ -26,7 +26,7 @@ DRIVERS = {"raw_exec": {"Detected": True, "Healthy": True}}
 
 
 async def submit(api, id_="web", **fields):
-    """Register a job, which is expected to go well."""
+    """Register a job, and assert that it was accepted."""
     answer = await api.put("/v1/jobs", {"Job": job_body(id_, **fields)})
     assert answer.status == 200, answer.text
     return answer
@@ -45,7 +45,7 @@ def evaluations(api, job_id="web"):
 
 
 def schedule(api):
-    """Look at all evaluations that are due, as the leader does."""
+    """Schedule every pending evaluation that is due, oldest first, as the leader would."""
     while True:
         found = api.replica.state().evaluations.values()
         pending = [
@@ -79,7 +79,7 @@ def _carry_out(api, command):
 
 
 def report(api, status):
-    """Have the agent report all allocations that are not over as being in a state."""
+    """Report this client status for every allocation that has not ended on its node."""
     state = api.replica.state()
     reports = tuple(
         AgentReport(
@@ -99,7 +99,7 @@ def report(api, status):
 
 
 async def still_waits(api):
-    """Let whoever was woken have its turn: the one reader waits all the same."""
+    """Let all woken tasks run, and assert that one blocking query still waits."""
     await settle()
     assert api.gauge("nodestate_api_waiters") == 1
 

@@ -1,4 +1,4 @@
-"""Running commands against a server with scripted answers."""
+"""Fixtures and helpers that run CLI commands in process, mostly against a scripted server."""
 
 import asyncio
 import io
@@ -25,13 +25,16 @@ NO_SERVER = f"http://127.0.0.1:{take_free_ports(1)[0]}"
 
 @pytest.fixture(autouse=True)
 def _no_agent_on_this_machine(monkeypatch):
-    """`-self` would ask the agents of other tests, which may be killed as they answer."""
+    """Hide this machine's agents from `-self`.
+
+    It would ask the agents of other tests, which may be killed while they answer.
+    """
     monkeypatch.setattr("nodestate.cli.node.own_node.PREFIX", "no agent")
     monkeypatch.setattr("nodestate.cli.node.own_node.CONFIG", "/nonexistent/node.toml")
 
 
 class Ran(msgspec.Struct, frozen=True):
-    """What a command wrote and returned; the hint of what to do next is apart."""
+    """A finished command's exit code and output. The `Hint:` text is in `hint`, not in `err`."""
 
     code: int
     out: str
@@ -40,7 +43,7 @@ class Ran(msgspec.Struct, frozen=True):
 
 
 class StoppedClock:
-    """Always the same time."""
+    """A clock that always shows the same time, and fails the test on a sleep or a timer."""
 
     def now_ns(self):
         return NOW_NS
@@ -56,7 +59,7 @@ class StoppedClock:
 
 
 class CountingIds:
-    """Ids that can be told apart and foretold."""
+    """An id source that counts up, so that ids are distinct and predictable."""
 
     def __init__(self):
         self._count = 0
@@ -73,7 +76,7 @@ class CountingIds:
 
 
 def typed_in(text):
-    """Return what a command reads from, with this in it."""
+    """Return a stream that holds `text`, to be a command's standard input."""
     content = text.encode() if isinstance(text, str) else text
     return io.TextIOWrapper(io.BytesIO(content), encoding="utf-8")
 
@@ -93,14 +96,14 @@ def run_command(
 
 
 async def run_at(address, line, *words, environment=None, **options):
-    """Run a command against a server: `line` is split at spaces, `words` not."""
+    """Run a command against a server. `line` is split at spaces; `words` are passed whole."""
     options["environment"] = {"NODESTATE_ADDR": address, **(environment or {})}
     return await asyncio.to_thread(run_command, [*line.split(), *words], **options)
 
 
 @pytest.fixture
 async def scripted():
-    """Serve a script on a free port."""
+    """Run a server with scripted answers on a free port."""
     async with scripted_server() as script:
         yield script
 
@@ -112,7 +115,7 @@ def run(scripted):
 
 
 def cells(text):
-    """Return the lines of a screen with `|` between columns, whatever their widths."""
+    """Return the output's lines with `|` between columns, so that widths do not matter."""
     return [
         re.sub(" +=", " =", line) if " = " in line else re.sub("  +", "|", line)
         for line in text.splitlines()

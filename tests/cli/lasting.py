@@ -1,4 +1,4 @@
-"""Commands that do not end by themselves, beside a cluster in virtual time."""
+"""Runs CLI commands that do not end by themselves, against a cluster in virtual time."""
 
 import asyncio
 import errno
@@ -17,7 +17,7 @@ RESTFUL = {
     "election_timeout_s_min": 2.0,
     "election_timeout_s_max": 3.0,
 }
-"""Settings with which a virtual minute costs little."""
+"""Server settings with slow Raft timers, so that a virtual minute takes little real time."""
 
 
 class Lines(io.StringIO):
@@ -37,7 +37,7 @@ class Lines(io.StringIO):
 
 
 def timeless(lines):
-    """Return the lines of a watch with `since T` and `after D`."""
+    """Return the lines with each time replaced by `since T` and each duration by `after D`."""
     lines = (re.sub(r"since \S+Z", "since T", one) for one in lines)
     return [re.sub(r"after \d\w+", "after D", one) for one in lines]
 
@@ -69,7 +69,7 @@ async def stop(task):
 
 @contextmanager
 def lasting(cluster, line, *words):
-    """Run a command whenever virtual time passes; give its standard output and error."""
+    """Keep a command running while virtual time passes; yield its standard output and error."""
 
     async def begin():
         return start(",".join(cluster.urls), line, *words)

@@ -1,10 +1,13 @@
-"""An output whose reader leaves."""
+"""A fake standard output whose reader exits early, which breaks the pipe."""
 
 import io
 
 
 class Grep(io.StringIO):
-    """As `| grep -m COUNT WORD`; without a word, as `| head -n COUNT`."""
+    """An output that breaks like a pipe to `grep -m COUNT WORD`, or without a word to `head`.
+
+    A write raises `BrokenPipeError` once `count` whole lines contain `word`.
+    """
 
     def __init__(self, count, word=""):
         super().__init__()

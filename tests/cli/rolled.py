@@ -1,4 +1,4 @@
-"""A fleet to roll: the real API and leader on a fake clock, with agents that a test plays.
+"""A fleet for tests of `node roll`: the real API and leader on a fake clock, and fake agents.
 
 A node's machine restarts some rounds after the roll's command has named it in a file.
 """
@@ -32,7 +32,7 @@ ROUND_S = 1.0
 POLL_S = 0.002
 PLAY_S_MAX = 100.0
 REBOOT_ROUNDS = (2, 4)
-"""The rounds after its command has returned in which a machine goes down, and is back."""
+"""How many rounds after its reboot command has returned a machine goes down, and comes back."""
 ALL = ("-filter", "Datacenter == dc1")
 NO_PROGRAM = TaskState(
     state="dead",
@@ -42,7 +42,11 @@ NO_PROGRAM = TaskState(
 
 
 class Fleet:
-    """`faults` has each moment at which a job was below its limit, or a busy node went down."""
+    """The nodes and jobs of a roll's test. It plays their machines and agents, round by round.
+
+    `faults` gets a line whenever a job has too few available allocations, a node is rebooted while
+    it still runs work, or a node is eligible before it is back.
+    """
 
     def __init__(self, api, directory):
         self.api = api
@@ -109,7 +113,7 @@ class Fleet:
             )
 
     async def run_job(self, id_, count, cpu=100, **fields):
-        """Start a job that allows one allocation at a time to move, and watch over it."""
+        """Run a job that lets one allocation move at a time; from then on, check that limit."""
         group = group_body(Count=count, **fields)
         group["Tasks"][0]["Resources"] = {"CPU": cpu, "MemoryMB": 10}
         group["Migrate"] = {"MaxParallel": 1}
@@ -128,7 +132,8 @@ class Fleet:
         return Counter(one.job_id for one in allocations if is_available(state, one))
 
     def _apply_and_judge(self, command, request=None):
-        self._hear_commands()  # before the node can be opened, and get new work
+        # Read the reboot log first: this command may make the node eligible, and give it work.
+        self._hear_commands()
         outcome = self._apply(command, request)
         available = self.available()
         self.faults += [
@@ -181,7 +186,8 @@ class Fleet:
         self._hear_commands()
         for name, rounds in list(self._rebooting.items()):
             if self.steps().get(self.node(name).name) == "command":
-                continue  # a real process, beside which any number of rounds may pass
+                # The command is a real process, so any number of rounds may pass meanwhile.
+                continue
             self._rebooting[name] += 1
             if rounds in REBOOT_ROUNDS:
                 if self.node(name).scheduling_eligibility == "eligible":
@@ -211,7 +217,7 @@ class Fleet:
         return replace(running, deployment_status=health)
 
     async def until(self, is_true):
-        """Play rounds until something has come true."""
+        """Play rounds until `is_true()` holds."""
         async with asyncio.timeout(PLAY_S_MAX):
             while not is_true():
                 await self.round()
@@ -222,7 +228,7 @@ class Fleet:
         return task.result()
 
     def start(self, *flags, program=None, typed="y\n", out=None):
-        """Begin a roll in this loop; cancelling the task is Ctrl-C."""
+        """Start a roll as a task of the running loop; cancelling the task acts as Ctrl-C."""
         program = program or [str(self.script), "{}"]
         return asyncio.create_task(self._execute([*flags, "--", *program], typed, out))
 

@@ -1,4 +1,7 @@
-"""A program that takes away what Windows lacks, and then uses the server at `sys.argv[1]`."""
+"""A program that checks that the Python client works with only what Windows offers.
+
+It removes the modules and names that Windows lacks, and then uses the server at `sys.argv[1]`.
+"""
 
 # ruff: noqa: PLC0415  nodestate must be imported after the change
 

@@ -1,4 +1,4 @@
-"""A scripted server, and a client that asks it once."""
+"""Fixtures for the client's tests: a scripted server, and a client that does not retry."""
 
 import pytest
 
@@ -24,7 +24,10 @@ async def client(scripted):
 
 @pytest.fixture
 async def hanging_up():
-    """Serve nothing: end each connection once a request has come."""
+    """Run a server that closes each connection on its first request, without an answer.
+
+    Yields its URL and the list of the HTTP methods that it received.
+    """
     asked = []
 
     async def hang_up(reader, writer):

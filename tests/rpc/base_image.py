@@ -1,4 +1,4 @@
-"""Docker in the box, with Compose, and with a stand-in for the Dockerfile's base image.
+"""Starts Docker and Compose in the box (`box.py`), with a stand-in for our base image.
 
 No image can be pulled in the box. The stand-in has what the Dockerfile may count on: `sh`, and a
 Python 3.13 whose pip finds the pinned wheels.

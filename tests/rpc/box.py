@@ -1,4 +1,7 @@
-"""Real agents of Nomad 1.6.3, in a box: only loopback, no cgroups, and no process survives it."""
+"""Runs real agents of Nomad 1.6.3 in "the box", a sandbox of Linux namespaces.
+
+The box has only a loopback network and no cgroups, and no process survives it.
+"""
 
 import json
 import os
@@ -143,7 +146,7 @@ def ask(url, path, token="", body=None, method=None):
 
 
 def open_agents_ports(cluster):
-    """Give each server a port that it keeps over restarts; return the addresses."""
+    """Restart each server with a fixed RPC port for agents, and return those addresses."""
     addresses = [f"127.0.0.1:{port}" for port in take_free_ports(len(cluster.urls))]
     for process, address in zip(cluster.processes, addresses, strict=True):
         process.kill()
@@ -154,7 +157,7 @@ def open_agents_ports(cluster):
 
 
 def with_tls(directory):
-    """Return a server's settings and an agent's block for TLS, by which it joins with ACLs on."""
+    """Return a server's settings and an agent's `tls` block, by which it can join with ACLs on."""
     authority = make_authority()
     ca = write_authority(directory, authority)
     server, client = (
@@ -175,7 +178,7 @@ def with_tls(directory):
 
 
 def watch_terminal(own):
-    """Return a function that says whether a terminal has shown a text by now."""
+    """Return a function that says whether the terminal at descriptor `own` has shown some bytes."""
     shown = bytearray()
     os.set_blocking(own, False)
 

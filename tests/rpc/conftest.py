@@ -1,4 +1,4 @@
-"""A server's two ports over the fakes, and a peer of it to which no agent is connected."""
+"""Fixtures that run a server's HTTP and RPC ports over fakes, with a peer that has no agents."""
 
 import asyncio
 import ssl
@@ -121,7 +121,7 @@ async def served(serve):
 
 @pytest.fixture
 def with_tls(serve, tmp_path):
-    """Start a server with TLS; its `context` makes an agent's side."""
+    """Return a function that starts a server with TLS; `served.context()` is an agent's context."""
 
     async def start(**settings):
         authority = make_authority()

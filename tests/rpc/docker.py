@@ -1,7 +1,7 @@
-"""A private dockerd for stories, in a box that has cgroups of its own as well.
+"""Runs a private dockerd for tests, in a box (`box.py`) that also has cgroups of its own.
 
-A test hands its story to the fixture `play_with_docker`, and the story starts `Docker`.
-Docker's bridge exists only in the box and leads nowhere. There is no iptables: published
+A test passes a function, its story, to the fixture `play_with_docker`, and the story starts
+`Docker`. Docker's bridge exists only in the box and leads nowhere. There is no iptables: published
 ports go through Docker's proxy, and Nomad's `bridge` mode does not work.
 """
 
@@ -24,12 +24,12 @@ from tests.waiting import until
 PROGRAMS = ROOT / ".data/docker"
 PATH = f"{PROGRAMS}/usr/sbin:{PROGRAMS}/usr/bin:{os.defpath}"
 IMAGE = "box:1"
-"""Nothing but busybox. Nomad would try to pull the tag `latest`."""
+"""An image with nothing but busybox. With the tag `latest`, Nomad would try to pull it."""
 INFRA_IMAGE = "pause:1"
 CGROUPS = Path("/sys/fs/cgroup")
 IN_BOX = "IS_IN_DOCKER_BOX"
-# Waits for the end of its input, which also comes when pytest is killed. A cgroup is busy
-# until the last process of the box has died.
+# This script removes the box's cgroups when its input ends, which also happens when pytest is
+# killed. It retries, because a cgroup is busy until the last process of the box has died.
 REMOVE_CGROUPS = """
 read -r _
 for group; do
@@ -43,7 +43,7 @@ PROBE = f"""
 ip link add probe type bridge && ip link add probe0 type veth peer name probe1 &&
 export PATH={shlex.quote(PATH)} && dockerd --version && runc --version
 """
-# Without these plugins it writes nothing to /opt and /etc.
+# Without the disabled plugins, containerd writes nothing to /opt and /etc.
 CONTAINERD = """
 version = 2
 root = "{directory}/containerd"
@@ -79,7 +79,7 @@ def play_with_docker(tmp_path_factory):
         )
         if tried.returncode:
             pytest.skip(f"Docker cannot run here: {tried.stderr.strip()}")
-        # A short path: Unix sockets are made below it.
+        # The directory's name is short, because Unix sockets are made below it.
         yield lambda story, **more: play_in_box(
             story, tmp_path_factory.mktemp("d"), box, **more
         )
@@ -121,7 +121,7 @@ def box_with_cgroups():
 
 
 class Docker:
-    """A daemon that has `IMAGE`, and ends with the box."""
+    """A running Docker daemon that has the image `IMAGE`, and ends with the box."""
 
     def __init__(self, directory, *, path=PATH, storage_driver="vfs"):
         assert IN_BOX in os.environ, "only for a story of `play_with_docker`"

@@ -1,4 +1,6 @@
-"""A cluster of Nomad 1.6.3 with ACLs and TLS, and the steps of docs/operate/migrate-from-nomad.md, in the box.
+"""A cluster of Nomad 1.6.3 with ACLs and TLS, and the steps that migrate it to nodestate.
+
+The steps are those of docs/operate/migrate-from-nomad.md. Everything runs in the box (`box.py`).
 
 Our servers take the addresses and certificates of Nomad's, so one URL serves for both.
 """
@@ -83,7 +85,7 @@ SLEEP = ["/bin/sleep", "600"]
 
 
 def tasks():
-    """Return the allocation's name for each process of a task."""
+    """Return, by pid, the allocation name of each running task's process."""
     return {
         one.pid: one.info["environ"]["NOMAD_ALLOC_NAME"]
         for one in psutil.process_iter(["cmdline", "environ"])
@@ -96,7 +98,7 @@ def tasks_of(job_id):
 
 
 class Site:
-    """Nomad's servers, our three, and two agents. All end with the box."""
+    """A site that is migrated: Nomad's servers, our three, and two agents. All end with the box."""
 
     def __init__(self, directory, nomad_count=1):
         os.chdir(directory)
@@ -161,7 +163,7 @@ class Site:
             path.write_text(f'rpc = "127.0.0.1:{port}"\n{path.read_text()}')
         return [ServerProcess(files) for files in laid_out]
 
-    # Asking whoever serves
+    # Requests to the servers that run now, Nomad's or ours
 
     def ask(self, path, body=None, *, token=""):
         data = None if body is None else json.dumps(body).encode()
@@ -204,7 +206,7 @@ class Site:
         until(lambda: not self.ask("/v1/evaluations?status=pending"))
 
     def rendered(self, job_id):
-        """Return the words of what a job's live templates have written."""
+        """Return the words in the files that the templates of a job's running allocations wrote."""
         found = self.allocations(job_id, "running")
         paths = (f"{one['NodeName']}/alloc/{one['ID']}/app/local/seen" for one in found)
         return [
@@ -212,7 +214,7 @@ class Site:
         ]
 
     def restart_agents(self):
-        """Kill and start both, and wait until each has found its tasks and a server."""
+        """Kill and restart both agents, and wait until each has found its tasks and a server."""
         for agent in self.agents:
             agent.kill()
             agent.log.write_text("")
@@ -220,7 +222,7 @@ class Site:
         for agent in self.agents:
             until(lambda log=agent.log: "node registration complete" in log.read_text())
 
-    # The steps
+    # The steps of the migration
 
     def start_nomad(self):
         self._nomads = []
@@ -264,7 +266,7 @@ class Site:
         )
 
     def start_ours(self):
-        """Start the servers, and wait until the agents have reported on all that runs."""
+        """Start our servers, and wait until the agents have reported on every running task."""
         for server in self.servers:
             if not server.is_running:
                 server.start()

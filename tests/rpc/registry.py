@@ -1,4 +1,4 @@
-"""A registry on the box's loopback, with one image, for one user."""
+"""A Docker registry on the loopback of the box (`box.py`), with one image and one login."""
 
 import gzip
 import json

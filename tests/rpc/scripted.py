@@ -10,10 +10,11 @@ from tests.api.conftest import NODE_ID, SECRET
 
 
 class ScriptedAgent:
-    """`replies` are by method: a reply, or an error's text. `asked` is what came.
+    """A fake Nomad agent on an RPC connection, which answers a server's calls from a script.
 
-    A streaming call is sent the messages in `streams[method]`, and ended if the last is
-    `None`; else it stays open, and its `MessageStream` is put into `open_streams`.
+    `replies` has, by method, the reply or an error's text. `asked` lists the calls that came. A
+    streaming call is sent the messages in `streams[method]`, and is ended if the last is `None`.
+    Otherwise it stays open, and its `MessageStream` is put into `open_streams`.
     """
 
     def __init__(self, node_id, secret):
@@ -64,7 +65,7 @@ class ScriptedAgent:
 
 @asynccontextmanager
 async def scripted_agent(address, node_id=NODE_ID, secret=SECRET, *, tls=None):
-    """Connect; the server knows whose connection it is from the first call on."""
+    """Connect a `ScriptedAgent`; the server learns its node only from its first call."""
     agent = ScriptedAgent(node_id, secret)
     agent.client = await RpcClient.connect(address, tls=tls, on_stream=agent.on_stream)
     with closing(agent.client):

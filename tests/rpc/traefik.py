@@ -1,4 +1,4 @@
-"""What a real Traefik needs to follow changes promptly on a busy machine."""
+"""Writes the certificate that a real Traefik needs to follow changes promptly on a busy machine."""
 
 import yaml
 
@@ -6,7 +6,7 @@ from tests.authorities import make_authority, server_pair, write_pair
 
 
 def write_default_certificate(directory, name):
-    """Return the path of a file for Traefik's provider `file`.
+    """Write a default certificate, and return the path of a file for Traefik's provider `file`.
 
     Without a default certificate, Traefik generates one before it applies each change of its
     routes, even if it serves no HTTPS. Under load, that can outlast a job's `shutdown_delay`.

@@ -1,4 +1,4 @@
-"""A real browser. A script error, or anything that the policy blocks, fails the test."""
+"""Fixtures with a real browser; a script error or a Content Security Policy block fails a test."""
 
 import pytest
 from playwright.sync_api import expect
@@ -11,7 +11,8 @@ WAIT_MS_MAX = 30_000
 DESKTOP = {"width": 1280, "height": 720}
 
 
-# Not for the session: asynchronous tests cannot run on this thread while it is open.
+# The browser lasts for one file, not for the session: asynchronous tests cannot run on this thread
+# while it is open.
 @pytest.fixture(scope="module")
 def browser():
     if CHROMIUM is None:
@@ -22,7 +23,7 @@ def browser():
 
 
 def _open_tab(browser):
-    """Return a page in a context of its own, and the list of its faults."""
+    """Return a page in a context of its own, and a list that gets its errors and policy blocks."""
     faults = []
 
     def note(message):
@@ -35,7 +36,7 @@ def _open_tab(browser):
     return page, faults
 
 
-# A new tab costs as much as the rest of a short test.
+# A file's tests share one tab, because a new tab costs as much as the rest of a short test.
 @pytest.fixture(scope="module")
 def shared_tab(browser):
     return _open_tab(browser)
@@ -58,7 +59,7 @@ def page(shared_tab):
 
 @pytest.fixture
 def own_page(browser):
-    """For a test that does to the page what cannot be undone."""
+    """A page in a new tab, for a test that changes the page in a way that cannot be undone."""
     page, faults = _open_tab(browser)
     yield page
     page.close()

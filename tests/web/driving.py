@@ -1,4 +1,4 @@
-"""What the tests of the web page find, do and check in a browser."""
+"""Helpers that find, operate and check the parts of the web page in a browser."""
 
 import time
 
@@ -13,7 +13,8 @@ EMPTY_PAGE = "/ui/assets/icon.svg"  # for a test of one module
 MARKUP = "<img/src=x/onerror=alert(1)>\"'</script>&amp;%2F?#"
 NOTHING_IS_CUT_OFF = """[...document.querySelectorAll(".stage, .table, .choices, nav")]
     .every((box) => box.scrollWidth <= box.clientWidth)"""
-# Lighter rules are not run. Preloading would fetch the style sheet, for none of these.
+# This script lists axe's serious and critical violations; the lighter rules are not run. Preloading
+# is off: it would fetch the style sheet, which none of these rules needs.
 GRAVE_VIOLATIONS = """async () => {
   const light = axe._audit.rules.filter(({ impact }) => /minor|moderate/.test(impact));
   const rules = Object.fromEntries(light.map(({ id }) => [id, { enabled: false }]));
