@@ -1,4 +1,4 @@
-"""The lab's clients on a cluster of a test, judged by the log of its servers in the end."""
+"""Runs the lab's workload on a test's cluster, and checks the answers against the servers' log."""
 
 import asyncio
 import time
@@ -18,10 +18,10 @@ WORKLOAD = Workload(clients=9, operations_per_s=150, nodes=27, watchers=3)
 
 
 class Asking:
-    """What clients have asked so far, and were told."""
+    """The workload's clients, and the history of their requests and answers so far."""
 
     def __init__(self, cluster):
-        # Whatever the test does may hold answers up: it is never calm.
+        # Anything that the test does may delay answers, so all of it counts as one fault.
         self.history = History(faults=[Fault(kind="test", began_ns=0)])
         self.write_count = 0
         began_ns = time.monotonic_ns()
@@ -38,16 +38,16 @@ class Asking:
         self.write_count += is_write and told.answer is Answer.DONE
 
     async def go_on(self):
-        """Return once some more writes are acknowledged: the cluster goes on."""
+        """Wait until `WRITES_BETWEEN` more writes are acknowledged, which shows progress."""
         goal = self.write_count + WRITES_BETWEEN
         await soon(lambda: self.write_count >= goal)
 
 
 @asynccontextmanager
 async def asking(cluster):
-    """Have clients ask meanwhile; then all servers must show the same, and are stopped.
+    """Run the workload during the block; then check that all servers agree, and kill them.
 
-    Every answer must be what their log says.
+    Every answer that a client got must agree with the servers' log.
     """
     asked, done = Asking(cluster), asyncio.Event()
     async with asyncio.TaskGroup() as group:

@@ -1,4 +1,4 @@
-"""Real clusters for tests: on free ports, in a temporary directory, gone afterwards."""
+"""A fixture for real clusters on free ports, in a temporary directory, killed after the test."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from tests.cluster.running import RunningCluster
 
 @pytest.fixture
 def make_cluster(tmp_path):
-    """Give a function that lays out a cluster; nothing runs until it is started."""
+    """Yield a function that lays out a cluster; nothing runs until the cluster is started."""
     made = []
 
     def make(*, count=3, **settings):

@@ -1,4 +1,4 @@
-"""One server process whose data directory is harmed, and a user who follows its advice."""
+"""Helpers for tests that damage a real server's data directory and follow its error's advice."""
 
 import http.client
 import json
@@ -33,7 +33,7 @@ def register(server, name, **meta):
 
 
 def try_to_register(server, name):
-    """Return the names that were acknowledged, by a server that may have died."""
+    """Register a node on a server that may have died; return `{name}` only if acknowledged."""
     with suppress(OSError, http.client.HTTPException):
         register(server, name)
         return {name}

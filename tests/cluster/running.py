@@ -1,7 +1,7 @@
-"""A real cluster as tests see it: its processes, its files, and its answers.
+"""A cluster of real server processes for tests, with methods that start and ask them.
 
-By default it is `STEADY`, and a test may rely on who leads. A test that kills or freezes
-the leader passes `QUICK`, and must then expect an election at any moment.
+By default it has the `STEADY` settings, and a test may rely on the leader staying the same. A test
+that kills or freezes the leader passes `QUICK`, and must then expect an election at any moment.
 """
 
 import json
@@ -24,8 +24,8 @@ QUICK = {
     "segment_bytes": 1 << 20,
     "log_format": "json",
 }
-# A busy machine deposes no leader and fails no request. The first election and the
-# handover of a leader that is stopped wait for no timeout.
+# Timeouts so long that a busy machine deposes no leader and fails no request. Neither the first
+# election nor the handover by a stopping leader waits for a timeout.
 STEADY = {
     "raft_heartbeat_s": 0.1,
     "election_timeout_s_min": 10.0,
@@ -33,12 +33,12 @@ STEADY = {
     "propose_timeout_s": 40.0,
     "read_staleness_max_s": 40.0,
 }
-# No agent sends heartbeats, and no node goes down while a test takes its time.
+# These tests have no agents to send heartbeats, so a long TTL keeps the nodes from going down.
 LONG_TTL = {"heartbeat_ttl_s_min": 3600.0, "failover_heartbeat_ttl_s": 3600.0}
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """What a server said."""
+    """A server's HTTP response; `index` is its `X-Nomad-Index`, or 0."""
 
     status: int
     body: bytes
@@ -50,7 +50,7 @@ class Answer(msgspec.Struct, frozen=True):
 
 
 class RunningCluster:
-    """The servers of one test, and one session to ask them all."""
+    """The server processes of one test, and one HTTP session for requests to all of them."""
 
     def __init__(self, directory, *, count, settings):
         self.servers = lay_out(
@@ -74,7 +74,7 @@ class RunningCluster:
         return self
 
     async def __aexit__(self, *_):
-        """Hang up; the fixture stops the servers."""
+        """Close the HTTP session; the fixture stops the servers."""
         await self.session.close()
 
     @property
@@ -152,7 +152,7 @@ class RunningCluster:
         return await served(lambda: self.get(files, path))
 
     async def agreed_nodes(self):
-        """Return the list of nodes, which all servers show byte for byte at one index."""
+        """Wait until all servers list the nodes at one index; return the list, equal on all."""
 
         async def at_one_index():
             lists = [await self.read(f, "/v1/nodes?consistent") for f in self.running]
@@ -164,14 +164,14 @@ class RunningCluster:
 
 
 def kill_all(processes):
-    """Quicker than a stop, at which a leader waits for a successor that stops too."""
+    """Kill the servers. A clean stop is slower: a leader waits for a successor that stops too."""
     for process in processes:
         if process.is_running:
             process.kill()
 
 
 async def served(ask):
-    """Return an answer that must be 200; ask again if an election came in between."""
+    """Call `ask` until the status is not 503 or 504, as in an election; assert that it is 200."""
     answer = await read_soon(ask, lambda one: one.status not in {503, 504})
     assert answer.status == 200, answer.body
     return answer

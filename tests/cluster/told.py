@@ -1,4 +1,4 @@
-"""Operations for tests, each named after the moment of its call."""
+"""Builds operations for tests of the lab's checkers, each named after the time of its call."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""The log of one node, and what its watcher was shown."""
+"""Sample records for the lab's checkers: one node's log entries, and blocking queries on it."""
 
 from msgspec.structs import replace
 

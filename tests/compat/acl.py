@@ -1,8 +1,8 @@
-"""Plays the story of ACLs: who may do what with which token.
+"""Replays the recording of Nomad's ACL API against our server, and compares the answers.
 
-Accessors, secrets and times are a run's own. What the server made is bound to what was
-recorded when it is first seen, and stands for that from then on, wherever it is: in
-headers and paths that are sent, and in answers that come back.
+Accessors, secrets and times differ from run to run. When the server first returns such a value, it
+is paired with the recorded one. From then on each is translated into the other, in the requests
+that are sent and in the answers that come back.
 """
 
 import json
@@ -15,12 +15,12 @@ from tests.compat.player import agent_request, read_steps, recorded_answer
 
 STORY = "06-acl"
 MADE = ("AccessorID", "SecretID", "CreateTime")
-"""What the server makes of a token that is written."""
+"""The fields that the server generates for a new token."""
 _ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 class AclPlayer:
-    """One server's story."""
+    """Replays the ACL recording against one server."""
 
     def __init__(self, server, deviations):
         self._server = server
@@ -59,7 +59,7 @@ class AclPlayer:
         return self._judge(expected, answer)
 
     def _register(self, step, expected):
-        """V41: a node is new to the cluster with a token that allows it, or not at all."""
+        """Register a node. Unlike in Nomad, a new node needs a token, so first expect a 403."""
         method, path, body = agent_request(step, {})
         refused = self._server.ask(method, path, body)
         if refused.status != 403:
@@ -89,7 +89,7 @@ class AclPlayer:
         return problems + list(compare(expected, recorded, self._indexes))
 
     def _bind(self, wanted, found):
-        """Take what a new token is made of; return what is wrong with it."""
+        """Pair a new token's generated fields with the recorded ones; return a problem, or `""`."""
         if "SecretID" not in wanted or "AccessorID" not in wanted:
             return ""
         for key in MADE:
@@ -121,7 +121,10 @@ class AclPlayer:
 
 
 def _about_the_agent(expected, answer):
-    """V49: what clients read of a server is there, and all of it is of the recorded kind."""
+    """Yield how the answer of `/v1/agent/self` differs from what is expected (deviation V49).
+
+    The parts that clients read must be there, and every value must have the recorded type.
+    """
     yield from compare(expected, answer, IndexMap())
     if answer.status != 200:
         return
@@ -132,7 +135,7 @@ def _about_the_agent(expected, answer):
 
 
 def _of_another_kind(wanted, found, where):
-    """Yield what is of another type than was recorded; there may be more, and less."""
+    """Yield each value whose type differs from the recorded one. Keys may be added or missing."""
     if isinstance(wanted, dict) and isinstance(found, dict):
         for key in wanted.keys() & found.keys():
             yield from _of_another_kind(wanted[key], found[key], f"{where}/{key}")

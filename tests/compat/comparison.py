@@ -1,4 +1,4 @@
-"""Is what we answered what was recorded, but for what differs from run to run?
+"""Compares our server's answer with Nomad's recorded one, apart from what varies between runs.
 
 `Expected` is a recorded answer, perhaps changed by deviations. Everything in it is
 compared exactly: status, text, presence and value of headers, keys, types, nulls. Only
@@ -26,10 +26,10 @@ INDEX_KEYS = {
 TIME_KEYS = {"ForceDeadline", "StartedAt", "Timestamp", "UpdatedAt"}
 ADDRESS_KEYS = {"LeaderRPCAddr", "RPCAdvertiseAddr"}
 PEER_PLACES = {"", "/0"}
-"""Where an answer that is no object has the peer address of a server."""
+"""The paths at which an answer that is not a JSON object has a server's peer address."""
 PORT_KEYS = {"Port", "port"}
 ANYTHING = "*"
-"""Of a header: that it is there is all that is asked of it."""
+"""An expected header value that only requires the header to be present."""
 TTL_NS_MIN = 10_000_000_000
 TTL_NS_MAX = 20_000_000_000
 RECENT_S = 600
@@ -45,7 +45,7 @@ _ADDRESS = re.compile(r"[^:\s]+:\d{1,5}|\[[0-9a-f:]+\]:\d{1,5}")
 
 @dataclass(frozen=True)
 class Expected:
-    """What an answer has to be. `json` counts only if there is no text to compare."""
+    """An expected answer. `json` is compared only if `text` and `text_pattern` are `None`."""
 
     status: int
     headers: Mapping[str, str]
@@ -62,7 +62,7 @@ class Expected:
 
 
 def compare(expected, answer, indexes, wait_s=0.0):
-    """Yield what differs."""
+    """Yield a line for each difference between the expected answer and the actual one."""
     if answer.status != expected.status:
         yield f"status {answer.status}, expected {expected.status}: {answer.body[:300]!r}"
         return
@@ -117,7 +117,7 @@ def _compare_index_header(wanted, found, indexes, *, is_write):
 
 
 def _compare_index(recorded, found, where, indexes, *, is_write):
-    """Zero means that nothing was written, and is exact both ways."""
+    """Compare a recorded index with ours. Zero, for "nothing written", must be zero in both."""
     if recorded == 0 or found == 0:
         if recorded != found:
             yield f"{where}: index {found}, recorded {recorded}"
@@ -140,7 +140,7 @@ def _compare_elapsed(expected, elapsed_s, wait_s):
 
 
 def _compare_form(form, answer):
-    """Compact is without spaces and final newline, pretty has four spaces and one."""
+    """Check the JSON's layout: compact has no spaces; pretty has indents of four and a newline."""
     value = answer.json
     if form == "pretty":
         text = json.dumps(value, indent=4, ensure_ascii=False) + "\n"
@@ -187,7 +187,7 @@ def compare_value(wanted, found, where, indexes):
 
 
 def _mask(wanted, where):
-    """Return what must hold in place of equality, `None` if nothing may differ."""
+    """Return the check that replaces equality for this value, or `None` if it must be equal."""
     if isinstance(wanted, str) and where in PEER_PLACES:
         return _is_like_peer
     return MASKS.get(where.rpartition("/")[2])
@@ -218,7 +218,10 @@ def parse_time_ns(text):
 
 
 def _is_like_time(wanted, found):
-    """Null is null; whole seconds stay whole; a fraction may happen to be zero."""
+    """Say whether a time has the recorded form. Null must stay null, and whole seconds whole.
+
+    A recorded fraction may be missing from our time, since ours may happen to be zero.
+    """
     if wanted is None:
         return found is None
     match = _RFC3339.fullmatch(found)
@@ -239,7 +242,7 @@ def _is_like_peer(wanted, found):
 
 
 def _is_like_port(wanted, found):
-    """A server that is alone has port 0 for its peers: any free one will do."""
+    """Accept any port: a single server's peer port is set to 0, so it takes any free one."""
     return str(found).isdigit() and int(found) < 1 << 16
 
 

@@ -1,9 +1,9 @@
-"""The list of differences that are meant, and how each changes what is expected.
+"""Loads and applies the deviations: the intended differences from Nomad's recorded answers.
 
-An entry of `deviations*.toml` names files, the steps (or a kind of steps), a reason, and
-what is expected instead. A step that differs without an entry fails, and so does an entry
-that makes no difference to a step it names, or to any step of its kind: a list that may
-contain anything proves nothing. No entry can take a key away: programs index answers.
+An entry of `deviations*.toml` names recordings, the steps (or a kind of steps), a reason, and what
+is expected instead. A step that differs without an entry fails. So does an entry that makes no
+difference to a step that it names, or to any step of its kind: a list that may contain anything
+proves nothing. No entry can remove a key from an answer, because programs look keys up.
 """
 
 import json
@@ -26,7 +26,7 @@ _CHANGES = {
 
 @dataclass(frozen=True)
 class Deviation:
-    """One entry, for one file."""
+    """One entry of `deviations*.toml`, for one of the recordings that it names."""
 
     name: str
     file: str
@@ -58,7 +58,7 @@ def _read(entry):
 
 
 class DeviationList:
-    """The entries of one file, and which of them made a difference where."""
+    """The deviations of one recording, with a record of the steps that each has changed."""
 
     def __init__(self, file, entries):
         self._entries = [entry for entry in entries if entry.file == file]
@@ -103,7 +103,7 @@ class DeviationList:
 
 
 def _is_of(kind, expected):
-    """Say whether an answer is of a kind of which every step is meant."""
+    """Say whether the expected answer is of the `kind` that a deviation applies to."""
     if kind == "node":
         nodes = expected.json if isinstance(expected.json, list) else [expected.json]
         return any(isinstance(node, dict) and "NodeClass" in node for node in nodes)
@@ -179,7 +179,10 @@ def _changed(change, expected, recorded):
 
 
 def _with_status(status, expected):
-    """An error that takes the place of a success has an error's headers and no JSON."""
+    """Change the expected status. A success that becomes an error also gets an error's headers.
+
+    It loses its JSON too.
+    """
     if status >= 400 > expected.status:
         return replace(
             expected, status=status, headers=ERROR_HEADERS, json=None, text=""
@@ -197,10 +200,10 @@ def _with_values(values, expected):
 
 
 def _with_objects_changed(value, change):
-    """Change each object, however deep, `having` some keys or with the values of `where`.
+    """Apply `change` to each nested object with the keys of `having` and the values of `where`.
 
-    It gets the keys of `add` that it lacks, and those of `put` in any
-    case; with `is_gone` it leaves its list. Values are written as JSON.
+    Such an object gets those keys of `add` that it lacks, and all keys of `put`. With `is_gone` it
+    is removed from its list. `add` and `put` are JSON texts.
     """
     if isinstance(value, list):
         return [
@@ -235,7 +238,7 @@ def _is_meant(value, change):
 
 
 def _targets(value, path):
-    """Yield container and key of what a path means; `*` is every element of a list.
+    """Yield `(container, key)` for each place that a path names; `*` is every element of a list.
 
     `Key=value` is every element of a list whose `Key` has that value.
     """
@@ -253,7 +256,7 @@ def _targets(value, path):
 
 
 def _with_later_fields(expected, change):
-    """V34: what later versions show of a node, in the record and in the list."""
+    """Add the fields that later Nomad versions show of a node, alone or in a list (V34)."""
     last_drains = change.get("last_drain", {})
 
     def add(node):
@@ -267,7 +270,7 @@ def _with_later_fields(expected, change):
 
 
 def _with_reserved(expected, change):
-    """V53: what a node keeps for itself is there in the old form, too."""
+    """Add a node's reserved resources in their old form too, as `Reserved` (V53)."""
     node = expected.json
     if isinstance(node, list) or node["Reserved"] is not None:
         return expected
@@ -284,7 +287,7 @@ def _with_reserved(expected, change):
 
 
 def _with_memory_max(expected, change):
-    """V34: in an allocation's total, a task without a maximum counts with its memory."""
+    """Set `MemoryMaxMB` in an allocation's total: a task without one counts its memory (V34)."""
     copy = replace(expected, json=json.loads(json.dumps(expected.json)))
     for record in _full_work(copy):
         if total := record.get("Resources"):
@@ -293,7 +296,7 @@ def _with_memory_max(expected, change):
 
 
 def _with_later_job_fields(expected, change):
-    """V34: what later versions show of a job."""
+    """Add the fields that later Nomad versions show of a job (V34)."""
     copy = replace(expected, json=json.loads(json.dumps(expected.json)))
     for job in _jobs(copy.json):
         job["NodePool"] = "default"
@@ -311,7 +314,7 @@ def _with_later_job_fields(expected, change):
 
 
 def _with_reasons_of_blocked(expected, change):
-    """V34: a blocked evaluation has the failures of the one that made it."""
+    """Give a blocked evaluation the placement failures of the evaluation that made it (V34)."""
     failed = {one["BlockedEval"]: one["FailedTGAllocs"] for one in expected.json}
     shown = [
         {**one, "FailedTGAllocs": failed.get(one["ID"], one["FailedTGAllocs"])}
@@ -342,7 +345,10 @@ def _with_whole_diffs(expected, change):
 
 
 def _completed_once(expected, change):
-    """V39: without the second completions the list goes further back, to ten in all."""
+    """Drop the events that complete a drain a second time, and expect ten events in all (V39).
+
+    Without those events our list reaches further back, so only its last events are compared.
+    """
     node = expected.json
     kept = [event for event in node["Events"] if event["Details"] != DEADLINE_REACHED]
     index = node["ModifyIndex"]
@@ -378,7 +384,7 @@ def _completed_by_plans(expected, _):
 
 
 def _every_key(expected, change):
-    """V35: what has no value is there all the same."""
+    """Add each field that Nomad omits from an allocation or evaluation, with its zero (V35)."""
     copy = replace(expected, json=json.loads(json.dumps(expected.json)))
     for record in _full_work(copy):
         zeros = EVALUATION_ZEROS if _is_evaluation(record) else ALLOCATION_ZEROS

@@ -1,19 +1,19 @@
-"""Recorded indexes and the ones that our server gave in their place.
+"""Maps the indexes in a recording to those that our server gave in their place.
 
-Absolute values differ from run to run. What must hold: a recorded index always stands
-for the same index of ours, their order is the same, and two writes never share one.
+Absolute values differ from run to run. But a recorded index must always stand for the same index of
+ours, the order must be the same, and two writes must never share an index.
 """
 
 
 class IndexMap:
-    """Grows with every answer; says what is wrong with a pair instead of taking it."""
+    """The pairs of a recorded index and our index that the answers so far have shown."""
 
     def __init__(self):
         self._ours = {}
         self._writes = set()
 
     def bind(self, recorded, ours, *, is_write=False):
-        """Take a pair into account; return what contradicts it, `None` if nothing."""
+        """Add a pair; return how it contradicts the earlier pairs, or `None`."""
         known = self._ours.setdefault(recorded, ours)
         if known != ours:
             return f"recorded index {recorded} was {known} before and is {ours} now"
@@ -28,9 +28,9 @@ class IndexMap:
         return None
 
     def translate(self, recorded):
-        """Return ours for a recorded index; one that no answer had stays as it is.
+        """Return our index for a recorded one; an index that no answer had is returned as it is.
 
-        An index one below a known one is meant as such: "anything older than that".
+        An index one below a known one means "anything older than that", and becomes one below ours.
         """
         if recorded in self._ours:
             return self._ours[recorded]

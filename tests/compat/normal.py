@@ -1,8 +1,8 @@
-"""Answers about work in a form in which two runs can be compared.
+"""Normalizes answers about jobs, allocations and evaluations, so that two runs can be compared.
 
-Which node an allocation lands on, how many a node therefore has, ids, times, indexes and
-how nodes were judged are a run's own. All else is compared exactly, key by key: which
-kinds of records a list has, and each of these kinds whole.
+These vary between runs, and are masked: which node an allocation lands on, how many allocations a
+node therefore has, ids, times, indexes, and the scheduler's metrics. All else is compared exactly,
+key by key. A list of records is reduced to its distinct records after masking.
 """
 
 import json
@@ -18,7 +18,7 @@ JUDGED = "<as a node was judged>"
 
 
 def normal(value, key=""):
-    """Return a value without what is a run's own."""
+    """Return a JSON value with everything masked that varies between runs."""
     if isinstance(value, dict):
         return _normal_object(value, key)
     if isinstance(value, list):
@@ -37,16 +37,18 @@ def _normal_object(value, key):
     if key in {"Metrics", "FailedTGAllocs"}:
         return {name: _judged(part) for name, part in value.items()}
     if key == "Summary":
-        # How many were stopped, and where, is a matter of where they were.
+        # How many allocations were stopped, and where, depends on where they were placed.
         return {
             group: dict.fromkeys(numbers, "<number>")
             for group, numbers in value.items()
         }
     if "JobType" in value and "NextAllocation" in value:
-        # These recordings have none in lists; those of deployments compare it exactly.
+        # These recordings have no `NextAllocation` in lists; the recordings of deployments compare
+        # it exactly.
         value = {**value, "NextAllocation": "<id, if any>"}
     if "PreviousAllocation" in value and "DeploymentID" in value:
-        # Only a job's first allocations are of its deployment, and a node may have none.
+        # Only a job's first allocations belong to its deployment, and a node may have none of
+        # those.
         value = {**value, "DeploymentID": "<id, if any>"}
     if "NodeClass" in value:
         attributes = value.get("Attributes") or {}
@@ -60,7 +62,7 @@ def _normal_object(value, key):
 
 
 def _judged(value):
-    """Keep the keys of a metric and what is `null`: its numbers are a run's own."""
+    """Mask a placement metric, whose numbers vary between runs; keep its keys and its nulls."""
     if isinstance(value, dict) and "NodesEvaluated" in value:
         return {name: _judged(part) for name, part in value.items()}
     return value if value is None else JUDGED
@@ -70,7 +72,7 @@ def _normal_text(text, key):
     if key == "NodeName" or key in ADDRESSES:
         return text and f"<{key}>"
     if key == "PreviousAllocation" and (not text or _ID.fullmatch(text)):
-        # The first ones of a job and those that took their places are on one node or two.
+        # A job's first allocations and their replacements may be on one node or on two.
         return "<id, if any>"
     for pattern, shown in ((_ID, "<id>"), (_TIME, "<time>")):
         if pattern.fullmatch(text):
@@ -83,7 +85,7 @@ def _is_list_of_records(value):
 
 
 def _kinds(parts):
-    """Return each kind of record once."""
+    """Return the distinct records of a list, sorted."""
     texts = {json.dumps(part, sort_keys=True) for part in parts}
     return [json.loads(text) for text in sorted(texts)]
 
@@ -125,7 +127,7 @@ def _shown(part):
 
 
 def index_problems(answer):
-    """Yield what does not hold between the indexes of one answer."""
+    """Yield each inconsistency between the indexes within one answer."""
     if "x-nomad-index" not in answer.headers:
         return
     value = answer.json if answer.status == 200 else None

@@ -1,8 +1,8 @@
-"""Plays a recording against a server and compares every answer.
+"""Replays a recording of Nomad against our server, and compares every answer.
 
-A step is an exchange, an agent's call (`rpc` in the recording, HTTP here) or a note.
-Recorded indexes in paths are replaced by the ones that the server gave in their place.
-A blocking read is listed behind the write that it waits for, and is started before it.
+A step is an HTTP exchange, an agent's call (`rpc` in the recording, HTTP here) or a note. Recorded
+indexes in paths are replaced by the ones that our server gave in their place. A blocking read is
+listed after the write that it waits for, but is started before that write.
 """
 
 import json
@@ -23,20 +23,20 @@ _WAIT = re.compile(r"[?&]wait=([\d.]+)(ms|s)")
 
 @dataclass(frozen=True)
 class Story:
-    """What a player has to know about one recording."""
+    """A recording's name, and the numbers of the steps that need special treatment."""
 
     name: str
     skipped: frozenset[int] = frozenset()
     settles: frozenset[int] = frozenset()
     """Reads that wait until the node is no longer draining."""
     may_be_early: frozenset[int] = frozenset()
-    """Reads at once after a drain: it may be under way or over."""
+    """Reads right after a drain was set, which may find the drain under way or complete."""
     of_work: frozenset[int] = frozenset()
-    """Reads of allocations, whose ids and times are a run's own."""
+    """Reads of allocations, whose ids and times vary between runs."""
 
 
 class Player:
-    """One server's story: its map of indexes lives as long as the server does."""
+    """Replays recordings against one server. The map of indexes must live as long as the server."""
 
     def __init__(self, server, deviations):
         self._server = server
@@ -139,9 +139,10 @@ def is_write(step):
 
 
 def agent_request(step, secrets):
-    """Return an agent's call as HTTP; `secrets` remembers the last one of each node.
+    """Return an agent's recorded RPC as our HTTP method, path and body.
 
-    The secret of an unknown node is any: the node is what is missing.
+    `secrets` keeps the secret that each node last registered with. A call about an unknown node
+    carries any known secret, so that the node is what is missing.
     """
     request = step["request"]
     if step["rpc"] == "Node.Register":
@@ -163,7 +164,7 @@ def agent_request(step, secrets):
 
 
 def recorded_answer(step):
-    """Return what was recorded, an agent's call as the HTTP answer it is here."""
+    """Return a step's recorded answer; the reply to an RPC becomes the matching HTTP answer."""
     if "rpc" in step:
         return _recorded_call(step)
     headers = {name.lower(): value for name, value in step["headers"].items()}

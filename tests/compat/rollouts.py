@@ -110,7 +110,7 @@ class RolloutPlayer:
         return await self._propose(command, **options)
 
     def _as_recorded(self, placement):
-        """Take a placement for the next recorded allocation of its name."""
+        """Pair a placement with the next recorded allocation of its name; move it to that node."""
         candidates = self._unplaced[placement.name]
         for id_, node_id in candidates.items():
             # A system job's allocations have one name, and differ by their node.
@@ -136,7 +136,10 @@ class RolloutPlayer:
         await self._api.put(f"/v1/node/{BETA}/heartbeat", body)
 
     async def _report(self, number, step):
-        """Send a report; one about what has not happened here yet is held until it has."""
+        """Send a step's reports, and return the problems.
+
+        A report about what has not happened on our server yet is held back until it has.
+        """
         await self._wait_until(step["at_s"])
         self._early += step["request"]["Alloc"]
         await self._send_reports()
@@ -160,7 +163,8 @@ class RolloutPlayer:
 
     async def _ask_on_time(self, step):
         await self._wait_until(step["at_s"] - wait_s(step))
-        self._learn_ids()  # of what the leader has made since the last answer
+        # The leader may have made deployments since the last answer.
+        self._learn_ids()
         asking = asyncio.create_task(self._ask(step))
         if wait_s(step):
             await self._api.until_waiting()
@@ -177,7 +181,7 @@ class RolloutPlayer:
         return Answer(answer.status, answer.headers, answer.body, elapsed_s=0.0)
 
     def _translated(self, value):
-        """Return a recorded value with our ids, and our beginnings of ids."""
+        """Return a recorded value with its ids and id prefixes replaced by ours."""
 
         def ours(found):
             known = (new for old, new in self._ours.items() if old.startswith(found[0]))
@@ -208,7 +212,7 @@ class RolloutPlayer:
             yield from _deadline_differences(recorded, answer.json)
 
     def _learn_ids(self):
-        """Find our deployments and scaling policies in the place of recorded ones."""
+        """Pair the ids of our deployments and scaling policies with the recorded ones."""
         state = self._api.replica.state()
         made = {
             (str(one.job_create_index), one.job_version): one.id
@@ -231,9 +235,10 @@ class RolloutPlayer:
         return _normal(json.loads(text))
 
     async def _judge_stream(self, number, step, stream):
-        """Compare which topics and types each entry has.
+        """Compare which event topics and types each log entry has.
 
-        Not how often: Nomad's plans stop again what was stopped long ago.
+        Their counts are not compared, because Nomad's plans stop allocations again that were
+        stopped long ago.
         """
         recorded = _kinds_by_entry([line["Events"] for line in step["lines"]])
         expected = self._deviations.apply(number, Expected(200, {}, recorded), [])
@@ -247,7 +252,7 @@ class RolloutPlayer:
 
 
 def _allocations_by_name(steps):
-    """Return id and node of the allocations of each name, as they were first reported."""
+    """Return, by allocation name, the node of each id, in the order of their first reports."""
     names = _names_by_id(steps) | RENAMED
     found = defaultdict(dict)
     for step in steps:
@@ -257,7 +262,7 @@ def _allocations_by_name(steps):
 
 
 def _names_by_id(steps):
-    """Work out names: a report has ids, and its `why` has the names in another order."""
+    """Infer each allocation's name: a report has ids, and its `why` has names in another order."""
     possible = {
         one["ID"]: {one["Name"]} for one in _records_in(steps) if "NodeName" in one
     }
@@ -327,7 +332,7 @@ def _normal(value, key=""):
 
 
 def _in_order(records):
-    """Sort records; how many evaluations the watcher makes depends on milliseconds."""
+    """Sort records, and drop repeats of the watcher's evaluations: timing decides their number."""
     kept = []
     for one in records:
         if one.get("TriggeredBy") != "deployment-watcher" or one not in kept:

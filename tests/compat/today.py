@@ -1,8 +1,8 @@
-"""Plays the recordings of nodes, jobs and ACLs of Nomad 1.6.3, in process.
+"""Replays the recordings of Nomad 1.6.3 about nodes, jobs and ACLs, in process.
 
-They were made with a real agent, whose reports are not in them. The player stands in for
-it: a task is `sleep N`, which runs for N seconds, or a command that fails. Ids, times,
-indexes and dynamic ports are a run's own; all else is compared exactly.
+They were made with a real agent, whose reports are not recorded. The player stands in for that
+agent: a task is `sleep N`, which runs for N seconds, or a command that fails. Ids, times, indexes
+and dynamic ports vary between runs; all else is compared exactly.
 """
 
 import asyncio
@@ -22,10 +22,10 @@ from tests.real_server import Answer
 from tests.waiting import DEADLINE_S
 
 TICK_S = 0.25
-"""What passes before each step: the leader acts, and the agent reports."""
+"""The time that passes before each step, in which the leader acts and the agent reports."""
 HEALTHY_S = 10
 ALPHA = read_steps("10-nodes-today")[4]["json"]
-"""The node of the agent that all of them were recorded with."""
+"""The node of the agent that these recordings were made with."""
 
 _ID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _CHILD = re.compile(r"(periodic|dispatch(?:-[a-z]+)?)-\d{5,}(-[0-9a-f]{8})?")
@@ -42,10 +42,10 @@ _DESCRIPTIONS = {
 
 
 class TodayPlayer:
-    """One recording on one server; `story` is its name, or `NAME:part` for a part of it.
+    """Replays one recording on one server; `story` is its name, or `NAME:part` for a part of it.
 
-    A part has the deviations of the whole recording, and those that give `story` as their
-    file. Only the latter have to make a difference.
+    A part has the deviations of the whole recording, and those that give `story` as their file.
+    Only the latter have to make a difference.
     """
 
     def __init__(self, api, story):
@@ -55,7 +55,7 @@ class TodayPlayer:
         self.ours = {}
         """Our ids and secrets, by the recorded ones."""
         self.headers = {}
-        """Those of the player's own requests."""
+        """The headers of the requests that the player adds to the recorded ones."""
         self._story = story
         entries = load_deviations()
         self._inherited = DeviationList(name, entries if part else [])
@@ -85,7 +85,7 @@ class TodayPlayer:
             await self.api.clock.step(TICK_S)
 
     async def play(self, first, last=None):
-        """Play the steps from `first` to `last`, but for the notes."""
+        """Play the steps from `first` to `last`, inclusive, and skip the notes."""
         for number in range(first, (last or first) + 1):
             step = self.steps[number]
             if "method" in step:
@@ -104,7 +104,7 @@ class TodayPlayer:
             )
 
     async def event_kinds(self, number):
-        """Return topic and type of a step's recorded events, and of ours so far."""
+        """Return two sets of `(topic, type)`: of a step's recorded events, and of ours so far."""
         step = self.steps[number]
         recorded = [one for line in step["lines"] for one in line.get("Events", ())]
         last_index = (await self.put("/v1/node/pools", {"Name": "end"})).index
@@ -133,7 +133,7 @@ class TodayPlayer:
                 await self.put(f"/v1/node/{allocation.node_id}/allocations", body)
 
     def _report_on(self, allocation, job):
-        """Return what is new about an allocation, `None` if nothing is."""
+        """Return the agent's next report about an allocation, or `None` if nothing has changed."""
         if allocation.is_client_terminal:
             return None
         now_s = self.api.clock.monotonic_s()
@@ -175,7 +175,7 @@ class TodayPlayer:
             return await asking
 
     def judge(self, number, answer):
-        """Compare an answer with that of a step."""
+        """Compare an answer with the recorded answer of step `number`, and note the differences."""
         step = self.steps[number]
         expected = self._inherited.apply(number, recorded_answer(step), [])
         expected = self._deviations.apply(number, expected, [])
@@ -203,7 +203,7 @@ class TodayPlayer:
             yield from differences(_masked(wanted), _masked(found))
 
     def _learn(self, recorded, found):
-        """Take the ids of an answer for those that were recorded in their places."""
+        """Pair each id in our answer with the id at the same place in the recorded answer."""
         if isinstance(recorded, dict) and isinstance(found, dict):
             for key in recorded.keys() & found.keys():
                 self._learn(recorded[key], found[key])
@@ -217,7 +217,7 @@ class TodayPlayer:
 
 
 def _part_of(found, recorded):
-    """Return as much of an answer as was written down of the recorded one."""
+    """Cut our answer down to the parts that a shortened recording has kept."""
     if isinstance(recorded, str) and recorded.startswith("(left out"):
         return recorded
     if isinstance(found, dict) and isinstance(recorded, dict):

@@ -1,8 +1,8 @@
-"""Plays the story of work: jobs, drains that move them, nodes that go.
+"""Replays the recording `04-work`: jobs, drains that move them, and nodes that go away.
 
-Where allocations land is the server's choice, so the story's nodes are roles: a node
-that runs what the recorded one ran. What agents report is not played step by step; they
-report what there is to report wherever the recorded ones did.
+Our server chooses where allocations land, so each recorded node is a role, played by whichever of
+our nodes runs the same work. Agents' reports are not replayed one by one: wherever the recorded
+agents reported, ours report all that has changed.
 """
 
 from dataclasses import replace
@@ -19,16 +19,16 @@ GAMMA = "0a1b2c3d-5555-6666-7777-888888888888"
 REGISTERED = {ALPHA: 0, BETA: 2, GAMMA: 4}
 """The step at which each node is registered."""
 COUNTS = {8: 3, 9: 1, 10: 1, 11: 3, 18: 3, 37: 4, 44: 3, 45: 1, 99: 2, 111: 0}
-"""How many records lists have, wherever allocations land."""
+"""By step, how many records the list in the answer has, wherever allocations land."""
 AT_ONCE = frozenset({65})
-"""Reads of what passes; all others are of what will be and stay so."""
+"""Reads of a passing state, which are not retried. Any other read is retried until it matches."""
 COMES_TRUE_S = 15.0
 QUIET_S = 1.0
 """How long agents with nothing to report wait for more to do."""
 
 
 class WorkPlayer:
-    """One server's story."""
+    """Replays the recording `04-work` against one server."""
 
     def __init__(self, server, deviations):
         self._server = server
@@ -120,7 +120,7 @@ class WorkPlayer:
     # Roles
 
     def _without_past(self, found, wanted):
-        """Leave out what a node had behind it when it took its role over."""
+        """Leave out the events and allocations that our node had before it took its role."""
         if isinstance(found, dict) and "Events" in found:
             first, *events = found["Events"]
             kept = events[len(events) - len(wanted["Events"]) + 1 :]
@@ -136,7 +136,7 @@ class WorkPlayer:
         return node_id
 
     def _role(self, number):
-        """Return the node that the recorded step is about, and ours in its place."""
+        """Return the id of the recorded node that a step is about, and of ours in its role."""
         for place, (steps, recorded_id, choose) in enumerate(self._roles):
             if number in steps:
                 if place not in self._players:
@@ -152,14 +152,14 @@ class WorkPlayer:
 
 
 class WorkAgents:
-    """The agents of the story's nodes; `secrets` has what each proves itself by."""
+    """Plays the agents of the recording's nodes; `secrets` has each node's SecretID by its id."""
 
     def __init__(self, server, secrets):
         self._server = server
         self._secrets = secrets
 
     def report_all(self):
-        """Report what there is to report until nothing more comes of it."""
+        """Report on all nodes, until there has been nothing new for `QUIET_S`."""
         is_quiet = False
         while not is_quiet:
             is_quiet = True
@@ -169,7 +169,7 @@ class WorkAgents:
                     break
 
     def report_until(self, node_id, count, *, is_healthy):
-        """Report of a node until so many allocations have been reported."""
+        """Keep reporting for a node until `count` allocations have been reported."""
         for _ in attempts(COMES_TRUE_S):
             count -= self.report(node_id, is_healthy=is_healthy)
             if count <= 0:
@@ -177,7 +177,7 @@ class WorkAgents:
         raise AssertionError(f"{count} more allocations were to come on {node_id}")
 
     def report(self, node_id, *, is_healthy=True):
-        """Report what is new on a node, if it is there and up; return how much that is."""
+        """Report a node's changed allocations, unless it is gone or down; return their number."""
         node = self._server.get(f"/v1/node/{node_id}")
         if node.status != 200 or node.json["Status"] == "down":
             return 0
@@ -195,7 +195,7 @@ class WorkAgents:
 
 
 def _without_watcher(shown):
-    """Leave out the deployment watcher's evaluations: when they come is a run's own."""
+    """Leave out the deployment watcher's evaluations, whose timing varies between runs."""
     if not isinstance(shown, list):
         return shown
     return [one for one in shown if one.get("TriggeredBy") != "deployment-watcher"]
@@ -225,14 +225,14 @@ def _report_of(allocation, status, state):
     }
 
 
-# What the story of blocking queries begins with
+# The initial state for the recording of blocking queries
 
 
 def begin_with_work(server):
-    """Do what leaves no choice where allocations land; return the nodes' secrets.
+    """Register nodes and jobs so that placement has no choice; return the nodes' secrets.
 
-    After it alpha runs `sys` and `bat`, and `web`, which is gone and was not reported
-    to have stopped; beta came last and runs `sys`; `big` waits for room.
+    Afterwards alpha runs the jobs `sys` and `bat`. It also runs `web`, which is purged but not yet
+    reported as stopped. Beta came last and runs `sys`. The job `big` waits for room.
     """
     steps = read_steps("04-work")
     secrets = {}

@@ -1,4 +1,4 @@
-"""A node's agent, as short as these tests need it."""
+"""A minimal stand-in for a node's agent, for tests against a real server."""
 
 import threading
 import uuid
@@ -10,7 +10,7 @@ HOUR_NS = 3_600_000_000_000
 
 
 class Agent:
-    """Speaks for one node, with an id and a secret of its own."""
+    """Sends a server the requests about one node, which has its own id and secret."""
 
     def __init__(self, server, node_id=""):
         self.server = server
@@ -19,7 +19,7 @@ class Agent:
         self.path = f"/v1/node/{self.id}"
 
     def body(self, **fields):
-        """Return a registration; fields are Nomad's, and `None` leaves one out."""
+        """Return a registration's body; `fields` have Nomad's names, and `None` omits one."""
         return {"Node": node_body(self.id, **{"SecretID": self.secret, **fields})}
 
     def register(self, **fields):
@@ -53,11 +53,11 @@ class Agent:
         return self.read_until(lambda node: not node["Drain"])
 
     def read_until(self, condition):
-        """Return the node as soon as it is as asked for."""
+        """Read the node until `condition` holds for it, and return it."""
         return read_until(self.read, condition)
 
     def messages(self):
-        """Return the texts of its events, oldest first."""
+        """Return the messages of the node's events, oldest first."""
         return [event["Message"] for event in self.read()["Events"]]
 
 
@@ -70,7 +70,7 @@ def registered(server, node_id="", **fields):
 
 
 def read_during(server, path, write):
-    """Return what a blocking read answers while which a write is made."""
+    """Start a blocking query, call `write` while it waits, and return the query's answer."""
     answers = []
     reader = threading.Thread(target=lambda: answers.append(server.get(path)))
     reader.start()

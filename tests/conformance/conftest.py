@@ -1,8 +1,8 @@
-"""Real servers: one that all tests share, and odd ones for a few.
+"""Fixtures with real servers: one that all tests share, and special ones for a few tests.
 
-What requests mean is tested in process, in `tests/api`. Here is what needs the whole server
-(its log, timers, drainer and scheduler), and a sample of the rest.
-Tests on the shared one use nodes of their own, with fresh ids, and never count nodes.
+What requests mean is tested in process, in `tests/api`. This folder tests what needs the whole
+server (its log, timers, drainer and scheduler), and a sample of the rest. Tests on the shared
+server use nodes of their own, with fresh ids, and never count nodes.
 """
 
 import pytest

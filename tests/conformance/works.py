@@ -1,4 +1,4 @@
-"""A datacenter of a test's own: a node that runs what its jobs ask for, and its agent."""
+"""Lets a test run jobs on a shared server, in a datacenter of its own with one node."""
 
 import uuid
 
@@ -9,7 +9,7 @@ from tests.waiting import read_until
 
 
 class Site:
-    """One node, and jobs that run nowhere else."""
+    """One node in a datacenter of its own, so that the jobs submitted here run nowhere else."""
 
     def __init__(self, server):
         self.server = server
@@ -41,11 +41,11 @@ class Site:
         return job_id
 
     def placed(self, job_id, count=1):
-        """Return the allocations of a job once so many are on the node."""
+        """Wait until the node has `count` allocations of the job, and return them."""
         return self.listed_once(job_id, lambda found: len(found) == count)
 
     def listed_once(self, job_id, is_it):
-        """Return the node's allocations of a job once they are as asked for."""
+        """Read the job's allocations on the node until `is_it` holds for them; return them."""
 
         def read():
             listed = self.server.get(self.list_path).json
@@ -54,7 +54,7 @@ class Site:
         return read_until(read, is_it)
 
     def report(self, *allocations, status="running", **fields):
-        """Say how allocations do, as the agent."""
+        """Report the client status of allocations, as the node's agent would."""
         sent = [
             {"ID": one["ID"], "ClientStatus": status, **fields} for one in allocations
         ]

@@ -1,4 +1,4 @@
-"""A server that is alone and leads: the fakes that other tests trust, and the real one."""
+"""Runs a test on both the fakes and a real single server, to show that they behave alike."""
 
 from types import SimpleNamespace
 
@@ -35,7 +35,7 @@ def real_ports(server):
 
 
 def on_both(story):
-    """Make a test of a story about a server that has one node."""
+    """Turn `story` into a test that runs on the fake and the real server, each with one node."""
 
     @pytest.mark.parametrize("kind", ["fake", "real"])
     @in_virtual_time

@@ -1,4 +1,4 @@
-"""How the tests build their Go programs."""
+"""The flags with which the tests build their Go programs."""
 
 PLAINLY = ("-gcflags=all=-N -l -dwarf=false", "-ldflags=-s -w")
-"""Without optimisations. All builds use the same flags, and so compile Go's library once."""
+"""Builds without optimisations. All builds use these flags, so Go's library is compiled once."""

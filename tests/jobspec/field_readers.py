@@ -1,6 +1,6 @@
-"""Prints each field of a record that the product reads, with the module that reads it.
+"""A program that prints each field that the product reads, with its class and the reading module.
 
-Names alone would not do: `chown` is also a function of `os`. So mypy says whose field it is.
+Searching for names would not do: `chown` is also a function of `os`. So mypy finds the class.
 """
 
 import json
@@ -16,7 +16,7 @@ from mypy.server.subexpr import get_subexpressions
 import nodestate
 
 PACKAGES = ("agents", "fsm", "jobspec", "leader", "model", "planning")
-"""Those in which a job has its effects."""
+"""The packages in which a job's fields take effect."""
 
 
 def reads():

@@ -1,4 +1,4 @@
-"""Reading job files from texts, as a server does: without the functions for files."""
+"""Helpers that parse job files from text as a server does, without HCL's file functions."""
 
 import json
 from pathlib import Path
@@ -8,9 +8,12 @@ from nodestate.hcl.variables import Inputs
 from nodestate.jobspec.job_file import read_job_file
 
 FILES = Path(__file__).with_name("files")
-"""Job files, each beside what Nomad 1.6.3 made of it: `Status` and `Answer` of
-`/v1/jobs/parse` given `Variables`, its answer `Canonicalized`, and `CommandLine` given
-also `Flags` and `Env`."""
+"""The folder of sample job files, each beside a JSON file with what Nomad 1.6.3 made of it.
+
+`Status` and `Answer` are the response of `/v1/jobs/parse` given `Variables`, and `Canonicalized` is
+that job with its defaults filled in. `CommandLine` is what Nomad's command line made of the file,
+given also `Flags` and `Env`.
+"""
 
 
 def case(name):
@@ -28,7 +31,7 @@ def read(text, variables="", **inputs):
 
 
 def task_with(body, before=""):
-    """Return a file whose only task has this body, from line 3 after `before`."""
+    """Return a job file whose only task has `body`, from the third line after `before`."""
     return f'{before}job "j" {{\ntask "t" {{\n{body}\n}}\n}}\n'
 
 

@@ -1,4 +1,4 @@
-"""Snapshots to rehearse on, and a search for their secrets."""
+"""Snapshots of small fleets for tests of rehearsals, and helpers that search files for secrets."""
 
 import base64
 import gzip
@@ -64,7 +64,7 @@ class Saved(NamedTuple):
 
 @cache
 def saved_fleet(*, has_acls=False):
-    """Return a snapshot of ours, with the nodes of `FLEET`."""
+    """Return a snapshot of a nodestate cluster with the nodes of `FLEET`, and its secrets."""
     pieces = []
     with simulated_cluster(1, settings={"acl_enabled": has_acls}) as cluster:
         token = cluster.client.acl.bootstrap().secret_id if has_acls else ""
@@ -84,7 +84,8 @@ def saved_fleet(*, has_acls=False):
         if has_acls:
             client.acl.put_policy("readers", 'node { policy = "read" }')
         time.sleep(14)
-        # As a real agent may have it, and no simulated one would.
+        # Give the service a container's address, as a real agent may and a simulated one never
+        # does.
         (instance,) = client.services.read("patient")
         in_container = replace(instance, address="172.17.0.2")
         client.agents.update_services(
@@ -102,7 +103,7 @@ def save_fleet(path, **options):
 
 
 def secrets_of_nomad():
-    """Return the tokens, nodes' secrets, identities, keys and values of the recording."""
+    """Return the secrets in Nomad's snapshot: tokens, SecretIDs, identities, keys and values."""
     content = gzip.decompress(OF_NOMAD.read_bytes())
     ids = re.findall(rb"SecretID.{1,3}?([0-9a-f]{8}-[0-9a-f-]{27})", content, re.DOTALL)
     signatures = re.findall(rb"eyJ[\w-]+\.[\w-]+\.([\w-]{86})", content)
@@ -122,11 +123,12 @@ def _with_digests(texts):
 
 
 def all_bytes(directory):
-    """Return each file under a directory, and whatever in it can be decompressed."""
+    """Return the bytes of all files under a directory, plus whatever in them decompresses."""
     contents = []
     for path in filter(Path.is_file, directory.rglob("*")):
         contents.append(path.read_bytes().rstrip(b"\0"))
-        if path.suffix == ".sqlite":  # it keeps large values in several places
+        # SQLite splits a large value over several places in its file.
+        if path.suffix == ".sqlite":
             with closing(sqlite3.connect(path)) as database:
                 dump = "".join(database.iterdump())
             contents += map(bytes.fromhex, re.findall("X'([0-9A-F]+)'", dump))

@@ -1,4 +1,4 @@
-"""`nodestate up` in a process of its own."""
+"""Runs `nodestate up` in a process of its own."""
 
 import re
 import subprocess
@@ -21,7 +21,7 @@ def is_alive(process):
 
 
 def ports_in(folder):
-    """Return the ports that the settings of a kept cluster name."""
+    """Return the ports in the server settings that `up -data-dir` has left in `folder`."""
     text = "".join(one.read_text("utf-8") for one in folder.glob("server*.toml"))
     return {int(one) for one in re.findall(r'127\.0\.0\.1:(\d+)"', text)}
 
@@ -67,8 +67,8 @@ def running_up(
             yield up
         finally:
             process.terminate()
-    # The claims have ended with `up`. A kept cluster starts on the same ports again, so no other
-    # test may draw them.
+    # The claims on the ports have ended with `up`. A cluster with a data directory starts on the
+    # same ports again, so claim them here, or another test may take them.
     for flag in flags:
         if flag.startswith("-data-dir="):
             for port in ports_in(directory / flag.removeprefix("-data-dir=")):

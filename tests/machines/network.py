@@ -1,8 +1,8 @@
-"""Machines with a real systemd, ssh and this checkout's nodestate, at addresses in 10.0.0.0/24.
+"""Runs test machines with a real systemd, ssh and this checkout's nodestate, in 10.0.0.0/24.
 
-Each is a container of systemd-nspawn with a disk in memory. A bridge joins them, in namespaces from
-which nothing leads out, and which end with this process. Their cgroups have no controllers, so no
-limit is enforced.
+Each machine is a container of systemd-nspawn with a disk in memory. A bridge joins them, in
+namespaces that have no route out and that end with this process. Their cgroups have no controllers,
+so no limit is enforced.
 """
 
 import shlex
@@ -53,7 +53,7 @@ def missing_for_machines():
 
 @contextmanager
 def private_network():
-    """Give an empty network, or skip the test. A failure prints the machines' journals."""
+    """Yield an empty network, or skip the test. A failure prints the machines' journals."""
     if missing := missing_for_machines():
         pytest.skip(missing)
     subprocess.run([sys.executable, "-E", "-c", _COMPILE], cwd=ROOT, check=True)
@@ -67,7 +67,7 @@ def private_network():
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
-        # It cleans up after this process, so a signal to our group must not reach it.
+        # The script cleans up after this process, so a signal to our group must not reach it.
         start_new_session=True,
     ) as keeper:
         assert keeper.stdout.readline() == "up\n"
@@ -120,7 +120,7 @@ class Machine:
         self.address = address
 
     def command(self, script):
-        """Return the command line that runs a script as root, which ends at its first failure."""
+        """Return the ssh command line that runs a script as root; the script stops at a failure."""
         return [
             *(*self._network.inside, "/run/usr/bin/ssh"),
             *("-F", "/run/image/etc/ssh/ssh_config", "-o", "IdentityAgent=none"),
@@ -146,9 +146,9 @@ class Machine:
         return ran.stdout
 
     def path(self, path):
-        """Return where a file of the disk, which has neither /run nor /tmp, is seen from here.
+        """Return the path at which this process sees a file on the machine's disk.
 
-        An absolute link there leads to this computer's file.
+        The disk holds neither /run nor /tmp. An absolute symlink on it leads to the host's file.
         """
         return self._network.folder / self.address / path.lstrip("/")
 

@@ -1,4 +1,4 @@
-"""What the tests of the simulation share."""
+"""Silences the log during the tests of the simulation."""
 
 import pytest
 import structlog
@@ -8,7 +8,7 @@ from cluster.commands.run import be_quiet
 
 @pytest.fixture(autouse=True)
 def quiet_logs():
-    """Log nothing, and put the configuration back."""
+    """Log nothing during the test, and reset structlog's configuration afterwards."""
     be_quiet()
     yield
     structlog.reset_defaults()

@@ -1,4 +1,4 @@
-"""People who operate a simulated cluster, and wait until all is well again."""
+"""Plays the operators of a simulated cluster, who change it and wait until it has recovered."""
 
 import asyncio
 import random
@@ -20,14 +20,14 @@ PATIENCE_S = 60.0
 
 
 async def raise_version(leader: SimulatedServer) -> None:
-    """Do what the leader's services would, which do not run here."""
+    """Raise the state version, as the leader's services would; they do not run here."""
     if leader.replica.state().version < LATEST_VERSION:
         raising = RaiseVersion(at_ns=leader.clock.now_ns(), version=LATEST_VERSION)
         await leader.proposer.propose(raising, deadline_s=3)
 
 
 class Operators:
-    """Those of one cluster; `done` is what they did to it, in its order."""
+    """A simulated cluster and its operators; `done` lists what they did to it, in order."""
 
     def __init__(self, seed: int, server_count: int) -> None:
         self.rng = random.Random(seed)
@@ -35,7 +35,7 @@ class Operators:
         self.done: list[str] = []
 
     async def write(self, servers: list[SimulatedServer]) -> None:
-        """Return once these servers know what was written now."""
+        """Register a node through the leader, and wait until these servers have applied it."""
         key = NodeKey(f"n{len(self.done)}")
         await self.ask(raise_version)
         await self.ask(
@@ -46,7 +46,7 @@ class Operators:
         )
 
     async def add(self, config: ServerConfig) -> None:
-        """Have the cluster take a server in."""
+        """Ask the leader to add a server to the cluster."""
         server = ServerAddress(config.name, config.peer, config.http)
         await self.ask(
             lambda leader: leader.administration.add_server(server, deadline_s=3)
@@ -58,7 +58,7 @@ class Operators:
         return any(one.server_id == name and one.is_voter for one in members)
 
     async def ask(self, errand: Errand) -> None:
-        """Ask whoever leads, again and again until it is done."""
+        """Run `errand` on the current leader; retry each second until it succeeds."""
         for _ in range(round(PATIENCE_S)):
             leader = self.cluster.leader()
             if leader is not None:

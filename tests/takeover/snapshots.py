@@ -1,4 +1,4 @@
-"""The recorded snapshots, and copies of them with changed records."""
+"""Snapshots recorded from Nomad, and copies with changed records, for tests of the import."""
 
 from pathlib import Path
 
@@ -52,7 +52,7 @@ class Edited:
         self.records = [one for one in self.records if one[1] not in gone]
 
     def write(self, *more):
-        """Write the file, with `more` bytes behind the records."""
+        """Write the snapshot file, with the bytes `more` after the records, and return its path."""
         write_snapshot(self.path, [*map(encoded, self.records), *more])
         return self.path
 
@@ -61,5 +61,5 @@ class Edited:
 
 
 def found(findings):
-    """Return the names in each finding, by what it is about."""
+    """Return the `names` of each finding, keyed by its `what`."""
     return {one.what: one.names for one in findings}

@@ -1,4 +1,4 @@
-"""Read `cases.txt`, for the recorder and for the replay."""
+"""Reads the template cases in `cases.txt`, for `record.py` and the tests that replay them."""
 
 from pathlib import Path
 from typing import NamedTuple

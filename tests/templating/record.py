@@ -123,7 +123,8 @@ def record(directory):
         run("services", "service", [service_group()])
         until(lambda: len(ask("service/web") + ask("service/db")) == len(SERVICES))
 
-        # One failure ends a task with all its templates, so such a task is halved.
+        # One failed template fails its whole task, so the cases of a failed task are split in two
+        # and run again.
         cases = read_cases()
         waiting = [[case for case in cases if not case.should_fail]]
         waiting += [[case] for case in cases if case.should_fail]
@@ -157,7 +158,8 @@ def failure_of(allocation):
         for one in events
         if one["DisplayMessage"].startswith("Template failed")
     )
-    # Nomad hides the values of variables, and so an empty one after every letter.
+    # Nomad redacts the values of variables; an empty value makes it put the mark after every
+    # letter.
     message = message.replace("[redacted]", "")
     found = re.search(r"(parse|execute): template: :(\d+)", message)
     return {"stage": found[1], "line": int(found[2])} if found else {"said": message}
