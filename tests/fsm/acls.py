@@ -1,4 +1,4 @@
-"""Policies, tokens and roles, and a log that goes through every command about them."""
+"""Builds ACL policies, tokens, roles and their commands, and a log with every such command."""
 
 from nodestate.model.acl import (
     CLIENT,

@@ -18,7 +18,10 @@ from tests.fsm.work import ROOM, group, job, placement, register_job
 
 
 def deployment_commands(log):
-    """Yield them one by one; each is to be applied, at state version 4, before the next."""
+    """Yield every kind of command about deployments and scaling.
+
+    The caller must apply each to `log`, at state version 4, before it takes the next.
+    """
     sent = job(
         "rolled", group(update=UpdateStrategy(max_parallel=1), scaling=Scaling(max=9))
     )

@@ -1,4 +1,4 @@
-"""Commands and nodes with everything filled in, and a log that applies them to a state."""
+"""Builds node commands with defaults for every field, and has a `Log` that applies them."""
 
 from msgspec.structs import replace
 
@@ -106,7 +106,7 @@ def purge(*keys):
 
 
 class Log:
-    """A state, and the entries applied to it, one index after the other."""
+    """A state to which a test applies commands as consecutive entries, with invariants checked."""
 
     def __init__(self, *commands, state=None, version=LATEST_VERSION):
         self.state = state or new_state(version=version)
@@ -115,7 +115,7 @@ class Log:
             assert isinstance(self.apply(command).outcome, Accepted)
 
     def apply(self, command):
-        """Apply as the next entry; each has a seed of its own."""
+        """Apply a command as the next entry, with its seed replaced by one made of the index."""
         self.index += 1
         if "seed" in command.__struct_fields__:
             command = replace(command, seed=self.index.to_bytes(16, "big"))

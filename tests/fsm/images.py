@@ -1,6 +1,6 @@
-"""A whole state as one piece of bytes: the form of the oldest golden file.
+"""Encodes a whole state as one byte string, in the format of the oldest golden file.
 
-Tests also compare states by it.
+Tests also compare states by these bytes.
 """
 
 import hashlib
@@ -40,7 +40,7 @@ FORMAT_VERSION: Final = 1
 
 
 class _SessionRow(msgspec.Struct, frozen=True, array_like=True):
-    """A session; its outcomes sorted by sequence."""
+    """A session as it is encoded, with its outcomes sorted by sequence number."""
 
     server_id: str
     boot_id: str
@@ -212,7 +212,7 @@ def digest(state: State) -> str:
 
 
 def table_digests(state):
-    """Return the digests of all tables without yielding."""
+    """Return the digests of all tables, computed in one go rather than in steps."""
     steps = Digester().steps(state)
     while True:
         try:

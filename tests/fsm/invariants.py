@@ -1,4 +1,4 @@
-"""What holds after every entry, whatever the entries are."""
+"""Checks the invariants that must hold after every entry, for tests with generated commands."""
 
 from nodestate.fsm import machine
 from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, JOBS, NODES, State
@@ -26,7 +26,7 @@ COMMANDS = msgpack_decoder(Command)
 
 
 def worked_state(version=LATEST_VERSION):
-    """Return a state with three nodes of those that the strategies use, and their work.
+    """Return a state with jobs, allocations, and three of the nodes that the strategies draw.
 
     A fourth node is external, if the version has such nodes.
     """
@@ -77,12 +77,12 @@ def worked_state(version=LATEST_VERSION):
 
 
 def as_stored(commands):
-    """Return the commands as they come out of the log."""
+    """Return the commands encoded and decoded again, as they would come out of the log."""
     return [COMMANDS.decode(MSGPACK.encode(command)) for command in commands]
 
 
 class Before:
-    """What a state was before an entry."""
+    """A copy of a state from before an entry, for `check` to compare with."""
 
     def __init__(self, state):
         self.content = encode_state(state)
@@ -165,7 +165,7 @@ def _check_tables(state):
 
 
 def _check_node(was, node, index):
-    # The index says which version it is: the same index, the same bytes.
+    # A node whose modify index has not changed must have the same bytes.
     if was is not None and was.modify_index == node.modify_index:
         assert MSGPACK.encode(was) == MSGPACK.encode(node)
     assert node.modify_index == index or node == was

@@ -18,7 +18,7 @@ TEST_RECORDS_MAX = 200_000
 Each entry costs a pass over its state, so a test of a large fleet would take minutes.
 """
 TEST_LOGS_MAX = 100
-"""A search makes a copy of its state for each of thousands of steps."""
+"""The most logs that are noted of one test: a search copies its state for thousands of steps."""
 
 
 class NotedLog(msgspec.Struct, array_like=True):
@@ -51,7 +51,7 @@ class LogWriter(ApplyPlugin):
     def _begin(self, name):
         self._test = NotedTest(name)
         self._record_count = 0
-        # By state: its open log, and its contents after the log's last entry.
+        # For each state: its open log, and the state's contents after that log's last entry.
         self._open = {}
 
     def apply(self, apply, state, index, command, request=None, decided=None):
@@ -90,7 +90,7 @@ class LogWriter(ApplyPlugin):
 
     @contextmanager
     def noting(self, name):
-        """Write down what is applied within the block, as the test with this name."""
+        """Note the commands applied within the block, and write them to a file as test `name`."""
         self._begin(name)
         path = self._folder / sha256(name.encode()).hexdigest()
         path.write_bytes(

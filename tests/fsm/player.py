@@ -18,7 +18,7 @@ from nodestate.model.encoding import MSGPACK
 from nodestate.raft.entries import decode_body
 
 LENGTH_BYTES = 4
-"""Each log on standard input follows its length."""
+"""On standard input, each log is preceded by its length in this many bytes."""
 
 
 class Effect(msgspec.Struct, array_like=True):
@@ -38,14 +38,17 @@ class Replay(msgspec.Struct, array_like=True):
 
 
 class Difference(msgspec.Struct, array_like=True):
-    """The first effect of a replay that is not the expected one, and the one in its place."""
+    """The first effect in a replay that is not the expected one, with its position."""
 
     position: int
     effect: Effect
 
 
 class Player:
-    """A state that reports the effect of each step. After an `error`, the state is unusable."""
+    """Loads a snapshot and applies entries, and returns the `Effect` of each step.
+
+    After an effect with an `error`, the state is unusable.
+    """
 
     def __init__(self):
         self.state = None

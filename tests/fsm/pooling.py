@@ -1,4 +1,7 @@
-"""Node pools, namespaces, settings, and a log that goes through every command about them."""
+"""Builds commands for node pools, namespaces, variables, settings and job launches.
+
+`pool_commands` is a log that goes through them.
+"""
 
 from msgspec.structs import replace
 

@@ -1,4 +1,4 @@
-"""The invariants that `nodestate.fsm` lists, cheap enough to check after every entry.
+"""Checks the invariants that `nodestate.fsm` lists, cheaply enough to do so after every entry.
 
 Only what the entry changed is looked at, since tests also put records in by hand.
 """
@@ -25,7 +25,7 @@ def apply_checked(state, index, command):
     for table, was in indexes.items():
         assert state.indexes[table] in (was, index), table
     for table, key, _, after in changes:
-        # An admission goes with its node, and only the index of the nodes moves.
+        # An admission is deleted with its node, and then only the nodes' table index moves.
         if table != State.admissions.name or after is not None:
             assert state.indexes.get(table, index) == index, table
         assert getattr(after, "modify_index", 0) <= index, (table, key)
@@ -35,7 +35,10 @@ def apply_checked(state, index, command):
 
 
 def _check_previous(events, changes):
-    """The stream and the history tell from an event what the node was before."""
+    """Assert that each `NodeChanged` event has the node's availability from before the change.
+
+    The event stream and the history rely on that.
+    """
     written = (one for one in changes if one.table == State.nodes.name)
     told = (one for one in events if isinstance(one, NodeChanged))
     for change, event in zip(written, told, strict=False):

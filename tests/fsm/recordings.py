@@ -1,4 +1,4 @@
-"""Logs as a release wrote them, with the outcomes, digests and snapshots that it got.
+"""Records and reads the logs that pin a release: entries with outcomes, digests and snapshots.
 
 To pin a release, run this once in its checkout, and add the file to `PINNED` in
 `test_recordings.py`:
@@ -50,12 +50,15 @@ SOURCES = (
 LOG_ENTRIES_MAX = 100
 LOG_BYTES_MAX = 64 << 10
 DIGEST_BYTES = 4
-"""Enough to find the first entry that differs; whole digests stand at a log's end."""
+"""The bytes kept of each digest after an entry: enough to find the first entry that differs.
+
+The whole digests are kept only at a log's end.
+"""
 NO_REQUEST = Request(Origin("server1", "boot", 0), 0, None)
 
 
 class RecordedEntry(msgspec.Struct, array_like=True):
-    """An entry's body, its encoded outcome, and how the digests began after it."""
+    """An entry's body, its encoded outcome, and the first bytes of each digest after it."""
 
     index: int
     body: bytes
@@ -64,7 +67,7 @@ class RecordedEntry(msgspec.Struct, array_like=True):
 
 
 class RecordedLog(msgspec.Struct, array_like=True):
-    """Entries for an empty state, and the digests and the snapshot after the last."""
+    """A log that starts from an empty state, with the digests and the snapshot at its end."""
 
     entries: list[RecordedEntry]
     digests: tuple[tuple[str, bytes], ...]
@@ -72,7 +75,7 @@ class RecordedLog(msgspec.Struct, array_like=True):
 
 
 def read(name):
-    """Return the logs of a file of `golden/`, by where each came from."""
+    """Return the logs in a file of `golden/`, keyed by where each log came from."""
     content = lzma.decompress((FOLDER / f"{name}.msgpack.xz").read_bytes())
     return msgspec.msgpack.decode(content, type=dict[str, RecordedLog])
 
@@ -96,7 +99,7 @@ def pieces_of(state):
 
 
 def record(bodies):
-    """Return what this code makes of entries, given by index."""
+    """Apply entry bodies, keyed by index, to an empty state, and return the `RecordedLog`."""
     state, entries = new_state(version=0), []
     for index, body in bodies.items():
         outcome = MSGPACK.encode(apply_body(state, index, body))
@@ -138,7 +141,7 @@ def body_of(command, request):
 
 
 def run_tests(arguments, plugin):
-    """Run pytest in this process with a `ApplyPlugin` plugin, and return its exit code."""
+    """Run pytest in this process with an `ApplyPlugin`, and return its exit code."""
     options = ["-q", "--all"]
     options += ["-W", "ignore::pytest.PytestAssertRewriteWarning"]  # imported above
     return pytest.main([*options, *arguments], plugins=[plugin])
@@ -148,7 +151,7 @@ def run_tests(arguments, plugin):
 
 
 class Collector(ApplyPlugin):
-    """Keeps the entries that each test applies to each state."""
+    """A plugin of pytest that collects the entries that each test applies to each state."""
 
     def __init__(self):
         self.logs = {}
@@ -169,7 +172,10 @@ class Collector(ApplyPlugin):
 
 
 def as_proposed(log, version):
-    """Return the entries that a server at that version would append, and what they reach."""
+    """Return the entries of `log` that a server at `version` would append, and their coverage.
+
+    The coverage is a set of the branches taken, the fields set and the kinds of outcome.
+    """
     state, bodies, reached = new_state(version=0), {}, set()
     raising = (1, RaiseVersion(at_ns=0, version=version), NO_REQUEST)
     for index, command, request in (raising, *log):
@@ -219,7 +225,7 @@ def _fields_set(value):
 
 
 def collect(version):
-    """Run the tests; return few logs that reach all that theirs do (greedy set cover)."""
+    """Run the tests, and return a few logs that cover what all their logs do (greedy set cover)."""
     collector = Collector()
     options = ["-m", "not hypothesis", "-k", "not recordings"]
     options += ["--timeout=0"]  # tracing makes the tests many times slower

@@ -1,4 +1,4 @@
-"""Apply entries from a file and print the state's digest: a process for test_hash_seeds.
+"""A program for `test_hash_seeds` that applies a file's logs and prints each state's digest.
 
 The file holds a list of logs, each a list of encoded commands.
 """
@@ -18,7 +18,7 @@ COMMANDS = msgpack_decoder(Command)
 
 
 def digests(logs):
-    """Return what each log leads to."""
+    """Return the digest of the state that each log leads to."""
     return [digest_of(log) for log in logs]
 
 

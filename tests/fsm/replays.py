@@ -76,7 +76,7 @@ class LabelledReplay(NamedTuple):
 
 
 def at_version(pieces, version):
-    """Return the snapshot with another state version, without the tables and fields that it lacks."""
+    """Return the snapshot at another state version, without the newer tables and fields."""
     state = load(pieces)
     known = state.settings.get(VERSION, StateVersion())
     state.put(State.settings, replace(known, number=version))
@@ -126,7 +126,10 @@ def play(pieces, entries, version_max, left_out):
 
 
 def replays_of(tests, version_max, left_out):
-    """Yield a `LabelledReplay` for each distinct log and version; count in `left_out` what is in none."""
+    """Yield a `LabelledReplay` for each distinct log and version.
+
+    `left_out` counts, by reason, the commands that are in no replay.
+    """
     seen = set()
     for test in tests:
         left_out[OVER_LIMIT] += test.over_limit
@@ -157,14 +160,17 @@ def replays_of(tests, version_max, left_out):
 
 
 def compare(replays, code):
-    """Have the code in a folder apply the replays; return each with its `Difference`, or `None`."""
+    """Apply the replays with the release in the folder `code`; pair each with its `Difference`.
+
+    The difference is `None` where the release agrees.
+    """
     command = [sys.executable, "-P", player.__file__, code]
     environment = {**os.environ, "PYTHONPATH": str(code)}
     sent = []
     with subprocess.Popen(
         command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE
     ) as process:
-        # One by one, so that the two trees work side by side.
+        # Send the replays one by one, so that the two trees work in parallel.
         for one in replays:
             content = msgspec.msgpack.encode(one.replay)
             process.stdin.write(len(content).to_bytes(LENGTH_BYTES) + content)
@@ -222,7 +228,7 @@ def judge(tests, release, code):
         if difference and sent.test not in failures:
             failures[sent.test] = describe(sent, difference, release)
     if not log_count:
-        # No single value makes every snapshot unreadable: a table or a field lacks its `since`.
+        # No single value makes every snapshot unreadable, so a table or a field lacks its `since`.
         failures = unread
 
     lines = list(failures.values())[:FAILURES_SHOWN_MAX]

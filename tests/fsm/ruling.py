@@ -1,4 +1,7 @@
-"""A log of nodes with conditions, and a leader for its rules that always finds room."""
+"""Helpers for tests of node rules: nodes with conditions, and a stand-in for the leader.
+
+The stand-in takes each step of a rule at once, as if there were always room for the work.
+"""
 
 from nodestate.model.command import (
     CompletedDrain,
@@ -30,7 +33,10 @@ def put_rule(name="disk", **fields):
 
 
 class Ruled(Log):
-    """Nodes 1 to `count`, in the racks `r0` and `r1` by turns."""
+    """A log with the nodes 1 to `count`, on which a test reports conditions and runs rules.
+
+    Even nodes are in the rack `r0`, and odd ones in `r1`.
+    """
 
     def __init__(self, count=10, version=LATEST_VERSION):
         nodes = (
@@ -62,7 +68,7 @@ class Ruled(Log):
         ]
 
     def act(self, after_s=0):
-        """Let time pass, take all steps, and return the numbers of the closed nodes."""
+        """Let time pass, take all steps that are due, and return the numbers of the held nodes."""
         self.now_ns += after_s * SECOND_NS
         for name in sorted(self.state.node_rules):
             while commands := self.due(name):

@@ -1,4 +1,4 @@
-"""A state as pieces, and the commands that restore it."""
+"""Splits a state into snapshot pieces, and builds the commands that restore a snapshot."""
 
 from hashlib import sha256
 
@@ -65,7 +65,7 @@ def restoring(state, restore_id="r"):
 
 
 def set_offset(saved, index):
-    """Make the changes to records that their restore makes."""
+    """Change the state `saved` as a restore at `index` would, so that the two can be compared."""
     for key, lease in saved.leases.items():
         saved.leases[key] = replace(lease, id_sha256=b"", renew_index=index)
     for key, bootstrap in saved.acl_bootstrap.items():

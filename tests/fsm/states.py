@@ -1,4 +1,4 @@
-"""A state with a record in every table, every field of a node among them."""
+"""Builds a state that has a record in every table, and every field of a node set somewhere."""
 
 from nodestate.fsm import machine
 from nodestate.fsm.state import State
@@ -30,7 +30,7 @@ from tests.fsm.work import Working, work
 
 
 def full_state(observer=None):
-    """Return a state made by entries alone, but for jobs, allocations and their tokens."""
+    """Return a state with a record in every table: most from entries, a few put in by hand."""
     log = Working(version=0)
     log.state.on_change += [observer] if observer else []
     log.apply(raise_version())
@@ -64,7 +64,7 @@ def full_state(observer=None):
     log.apply(SetOverallBudget(at_ns=1, budget=Budget(nodes=1)))
     log.state.put(State.rule_cases, RuleCase(rule="disk", node_key=N1))
     log.apply(EraseJob(at_ns=1, key=("default", "gone")))
-    # Entries cannot make it here: this log has had its bootstrap.
+    # No entry can make this record here, because the log's ACLs are bootstrapped already.
     log.state.put_at(State.acl_digests, min(log.state.acl_tokens), b"d" * 32)
     log.apply(acquire())
     one_time = OneTimeToken(accessor_id=min(log.state.acl_tokens), secret_sha256=b"o")

@@ -1,4 +1,4 @@
-"""Both sides of a state version, for tests of its guards."""
+"""Parametrizes a test of a version guard with the state versions on both sides of the guard."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Jobs, plans and reports with everything filled in, and a log that keeps them going."""
+"""Builds commands about jobs, plans and reports, and has logs that also play the scheduler."""
 
 from msgspec.structs import replace
 
@@ -128,7 +128,7 @@ def collect(*ids, evaluations=(), jobs=(), nodes=()):
 
 
 class Working(Log):
-    """A log, and what schedulers would do, in short."""
+    """A `Log` with shortcuts for a scheduler's writes: plans, and the ends of evaluations."""
 
     def job(self, of=WEB):
         return self.state.jobs[of]
@@ -159,13 +159,13 @@ class Working(Log):
         return ApplyPlan(at_ns=START_NS, plan=replace(plan, **fields))
 
     def carry_out(self, *parts, of=WEB, **fields):
-        """Apply such a plan."""
+        """Apply the plan that `plan` returns, and return its result."""
         outcome = self.accept(self.plan(*parts, of=of, **fields))
         assert outcome.plan is not None
         return outcome.plan
 
     def end(self, *, of=WEB, **fields):
-        """Have the job's newest evaluation end."""
+        """End the job's newest open evaluation."""
         return self.accept(self.ending(of=of, **fields))
 
     def ending(self, *, of=WEB, **fields):
@@ -175,20 +175,20 @@ class Working(Log):
         return UpdateEvaluations(at_ns=START_NS, changes=(change,))
 
     def place(self, *placements, of=WEB):
-        """Place, and let the evaluation end."""
+        """Apply a plan with these placements, and end its evaluation."""
         result = self.carry_out(*placements, of=of)
         assert not result.dropped, result
         self.end(of=of)
 
     def followed(self, command):
-        """Apply, and return the tags of what followed."""
+        """Apply a command that must be accepted, and return the tags of its events."""
         applied = self.apply(command)
         assert isinstance(applied.outcome, Accepted), applied.outcome
         return [str(event.__struct_config__.tag) for event in applied.events]
 
 
 class WorkLog(Working):
-    """Such a log with two nodes that have room."""
+    """A `Working` log that starts with two nodes that have room for allocations."""
 
     def __init__(self, *commands, version=LATEST_VERSION):
         super().__init__(

@@ -1,4 +1,4 @@
-"""Histories that are stopped when a test ends."""
+"""Fixtures that start a server's history, and stop it when the test ends."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from tests.history.keeping import Kept
 
 @pytest.fixture
 async def start(tmp_path):
-    """Start a server's history; the same name has the same directory."""
+    """Yield a function that starts a server's history; the same name reuses the same directory."""
     started = []
 
     def start(name="a", *, snapshot=(), **options):

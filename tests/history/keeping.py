@@ -1,4 +1,4 @@
-"""A history with its file and its writing task, behind a replica without a log."""
+"""Runs a real history, with its file and its writing task, behind a fake replica."""
 
 import asyncio
 import random
@@ -19,7 +19,10 @@ SHOWN_TABLES = [table for table, kind in KINDS.items() if kind.word]
 
 
 class Kept:
-    """One server's history. `commands` is its log; `nodes_at` the nodes after each entry."""
+    """One server's history under test, with the fake replica that feeds it.
+
+    `commands` lists the applied commands. `nodes_at` has the nodes after each entry, by index.
+    """
 
     def __init__(self, directory, *, cluster_id="ours", clock=None, **settings):
         directory.mkdir(exist_ok=True)
@@ -42,7 +45,7 @@ class Kept:
         return self.replica.applied_index()
 
     def start(self, snapshot=()):
-        """Begin after the commands that a snapshot covers."""
+        """Apply the commands in `snapshot` without recording them, and then start the history."""
         self.apply(*snapshot)
         self.replica.history = self.history
         self.history.begin(self.replica.state(), self.index)
@@ -53,7 +56,7 @@ class Kept:
         self._tasks.append(asyncio.create_task(coroutine))
 
     async def stop(self):
-        """Stop without writing what waits; raises what a task has raised."""
+        """Stop without writing the buffered history; re-raise the exception of a failed task."""
         tasks, self._tasks = self._tasks, []
         for task in tasks:
             if task.done():
@@ -69,7 +72,7 @@ class Kept:
             self.nodes_at[self.index] = self.replica.state().nodes.copy()
 
     def change(self, count, *, byte_count=4):
-        """Change one of three nodes so many times, with bytes that do not compress."""
+        """Apply `count` changes to three nodes in turn, with random bytes that do not compress."""
         for _ in range(count):
             meta = {"noise": random.Random(self.index).randbytes(byte_count).hex()}
             command = register(registration(key(self.index % 3), meta=meta))
@@ -81,7 +84,7 @@ class Kept:
             await self.history.save(self.index)
 
     async def rest(self, seconds=0.0):
-        """Let time pass, and the work on the file end."""
+        """Step the clock, and wait until no work on the file is under way."""
         await self.clock.step(seconds)
         while self.history._file_lock.locked():
             async with self.history._file_lock:
@@ -97,7 +100,7 @@ class Kept:
         return [entry.index for entry in reversed((await self.page()).entries)]
 
     async def check_from(self, first):
-        """Check that each entry from `first` on is told once, and can be undone."""
+        """Check that each entry from `first` on is listed once, and past states can be rebuilt."""
         assert await self.indexes() == [*range(first, self.index + 1)]
         async with reading(self.history, self.replica) as timeline:
             for index in range(first - 1, self.index, 1 + self.index // 16):

@@ -1,4 +1,4 @@
-"""A program: one large job changes again and again, on a disk of some megabytes.
+"""A program that checks a server on a disk of a few megabytes, by changing a large job often.
 
 Run it in a mount namespace of its own, with a directory and the disk's size in MB.
 """

@@ -1,4 +1,4 @@
-"""A leader's surroundings, and its services running in them."""
+"""Fixtures for the leader's tests: its fake surroundings, its services and its scheduler."""
 
 import asyncio
 
@@ -15,7 +15,7 @@ def world():
 
 @pytest.fixture
 async def services(world):
-    """The services as of a server that leads and is ready to; ended with the test."""
+    """Run the leader's services on a server that is ready to lead, until the test ends."""
     services, task = await started(world)
     yield services
     task.cancel()

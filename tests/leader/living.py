@@ -1,4 +1,4 @@
-"""Nodes of each kind of agent, and the servers that hear them."""
+"""Simulates nodes with each kind of agent, and the servers that report their signs of life."""
 
 import asyncio
 import math
@@ -27,7 +27,11 @@ KINDS = {
 
 
 class Living:
-    """`through` has the server of each node that gives signs; servers report if in `servers`."""
+    """Plays nodes and servers for the leader's services, to test how silent nodes are noticed.
+
+    `through` maps each node that gives signs of life to the server that hears them. Only the
+    servers in `servers` report to the leader. The nodes in `beating` send heartbeats.
+    """
 
     def __init__(self, world, services):
         self.world = world
@@ -59,7 +63,7 @@ class Living:
         return await ask(self.services, SignsOfLife(server, tuple(map(key, numbers))))
 
     async def run(self, seconds):
-        """Let time pass, with a report of each server and a beat of `beating` at each tick."""
+        """Let time pass; at each tick, the servers report and the `beating` nodes heartbeat."""
         for _ in range(round(seconds / TICK_S)):
             await self.world.clock.step(TICK_S)
             for server in self.servers:

@@ -1,4 +1,4 @@
-"""A leader's scheduler with two workers, on a log in memory."""
+"""Runs a leader's scheduler with two workers, on a fake replica."""
 
 import asyncio
 
@@ -12,7 +12,7 @@ ROUNDS = 20
 
 
 class Office(Clients):
-    """A leader's scheduler, and the log in which it reads and writes."""
+    """A leader's real scheduler, with the clients that write to the same fake log."""
 
     def __init__(self, world):
         super().__init__(world)
@@ -21,7 +21,7 @@ class Office(Clients):
         self.scheduler = None
 
     def start(self):
-        """Begin to lead, in the next term; who led before has nothing left."""
+        """Start a new scheduler, which keeps nothing of an earlier one, as in a new term."""
         self.scheduler = Scheduler(self.world.term(), self.metrics)
         works = [self.scheduler.run(), self.scheduler.work(), self.scheduler.work()]
         self.tasks = [asyncio.create_task(work) for work in works]
@@ -34,7 +34,7 @@ class Office(Clients):
             assert task.cancelled(), task
 
     async def run(self, seconds=0):
-        """Let what can happen at once happen, and then some time pass."""
+        """Run all that can run without time passing, and then step the clock by `seconds`."""
         for _ in range(ROUNDS):
             await settle()
         if seconds:
@@ -56,7 +56,7 @@ class Office(Clients):
         self.evaluate_nothing()
 
     def evaluate_nothing(self):
-        """Wake whoever follows evaluations."""
+        """Wake the watchers of the evaluations, without changing any."""
         self.world.replica.watch.wake([("evaluations",)])
 
     def statuses(self):

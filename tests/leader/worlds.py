@@ -1,4 +1,4 @@
-"""A leader's surroundings, with time that tests move."""
+"""The fakes that a leader's services run on in tests, and helpers that ask those services."""
 
 import asyncio
 import hashlib
@@ -146,7 +146,7 @@ class World:
 
 
 class Clients(Rolling):
-    """Operators and agents whose commands go into the world's log."""
+    """Plays operators and agents, whose commands are applied to a `World`'s replica."""
 
     def __init__(self, world):
         super().__init__(world.replica.state(), now_ns=world.clock.now_ns())
@@ -176,7 +176,7 @@ _ANSWER = msgpack_decoder(Answer)
 
 
 async def ask(services, question):
-    """Ask as another server would, in bytes."""
+    """Ask the leader's services as another server would: the question and answer are encoded."""
     encoded = MSGPACK.encode(question)
     quick = services.answer_at_once(encoded)
     return _ANSWER.decode(await services.answer(encoded) if quick is None else quick)

@@ -1,4 +1,7 @@
-"""A state machine with a scheduler that runs when a test says so, and agents that obey."""
+"""A cluster for the planner's tests: the real state machine, with a leader and agents by hand.
+
+The scheduler runs only when a test says so, and the agents do as they are told.
+"""
 
 import hashlib
 from dataclasses import dataclass, field
@@ -43,7 +46,7 @@ SECRET = hashlib.sha256(b"secret").digest()
 
 
 def roomy(number, cpu=1000, **fields):
-    """A node with room for so much."""
+    """Return a ready node with the `exec` driver, `cpu` MHz, and plenty of memory and disk."""
     resources = node_resources((cpu, 10_000, 10_000))
     drivers = {"exec": Driver(detected=True, healthy=True)}
     known = {"node_resources": resources, "drivers": drivers}
@@ -52,7 +55,7 @@ def roomy(number, cpu=1000, **fields):
 
 @dataclass
 class Cluster:
-    """The state, and all that would be a log, a leader and agents in a real one."""
+    """A state, with methods that stand in for a real cluster's log, leader and agents."""
 
     state: State = field(default_factory=new_state)
     index: int = 10
@@ -69,7 +72,8 @@ class Cluster:
         return machine.apply(self.state, self.index, command).outcome
 
     def _seed(self):
-        # None that a leader beside it takes: the ids of evaluations follow from them.
+        # The prefix keeps these seeds apart from those of a leader that runs on the same state,
+        # since evaluation ids are derived from seeds.
         return b"c" + self.index.to_bytes(15, "big")
 
     def accept(self, command):
@@ -81,7 +85,7 @@ class Cluster:
         self.accept(kind(at_ns=self.now_ns, seed=self._seed(), **fields))
         return self
 
-    # What others do
+    # What operators and agents do
 
     def add(self, *nodes):
         sent = tuple(Registration(key_of_id(one.id), one, SECRET) for one in nodes)
@@ -123,7 +127,7 @@ class Cluster:
         return self
 
     def obey(self):
-        """Have every agent do what it is told, and say that all is well."""
+        """Report stopped allocations as complete and pending ones as healthy, on ready nodes."""
         for one in list(self.state.allocations.values()):
             home = self.state.node(one.node_key)
             if home is None or home.status is not NodeStatus.READY:
@@ -149,7 +153,7 @@ class Cluster:
     # What the leader does
 
     def pending(self):
-        """The evaluations that a scheduler may look at now, the oldest first."""
+        """Return the pending evaluations that are due, the oldest first."""
         return sorted(
             (
                 one
@@ -187,7 +191,7 @@ class Cluster:
         scheduling.take(result)
 
     def settle(self, *, rounds_max=100):
-        """Look at all that is to be looked at, until there is nothing left."""
+        """Process the evaluations that are due, until none is left."""
         for _ in range(rounds_max):
             pending = self.pending()
             if not pending:
@@ -205,7 +209,7 @@ class Cluster:
         return bool(commands)
 
     def unblock(self):
-        """Look again at what waits for room, if there may be some; say whether so."""
+        """Retry the blocked evaluations for which room may have appeared; say if any was."""
         is_any = False
         for evaluation in self.evaluations("blocked"):
             seen = self.seen.get(evaluation.id, evaluation.snapshot_index)
@@ -222,7 +226,7 @@ class Cluster:
         return is_any
 
     def lead(self, *, rounds_max=50):
-        """Do all that a leader has to do, until there is nothing left."""
+        """Schedule, drain and retry blocked evaluations, until a leader has nothing left to do."""
         for _ in range(rounds_max):
             self.settle()
             if not (self.move() or self.unblock()):
@@ -238,7 +242,7 @@ class Cluster:
                 return self
         raise AssertionError("leader and agents never come to rest")
 
-    # What there is
+    # Reading the state
 
     def key(self, number):
         return key_of_id(node(number).id)

@@ -1,4 +1,8 @@
-"""A cluster whose network fails, and the kinds of work that silence treats differently."""
+"""A cluster whose nodes become unreachable, and the kinds of jobs that react differently.
+
+A doubt is the leader's suspicion that the network has failed, rather than the nodes. While it
+lasts, the work of the silent nodes is waited for.
+"""
 
 from nodestate.jobspec.defaults import complete_job
 from nodestate.model.command import SERVER, EndDoubt, MissHeartbeats, SuspectNodes
@@ -25,7 +29,7 @@ def job(kind="service", user="", **fields):
 
 
 class Doubting(Flaky):
-    """A cluster whose network fails."""
+    """A test cluster with the commands by which a leader marks nodes unreachable or down."""
 
     def keys(self, numbers):
         return tuple(map(self.key, numbers))
@@ -39,7 +43,7 @@ class Doubting(Flaky):
         return self.do(MissHeartbeats, keys=keys, doubt_ns=HOUR_NS, keeps_work=True)
 
     def lose(self, *numbers):
-        """Mark nodes down that a doubt could cover, but does not."""
+        """Mark nodes unreachable and then down, as `cut` does, but without a doubt."""
         self.suspect(*numbers)
         return self.do(MissHeartbeats, keys=self.keys(numbers), keeps_work=True)
 
@@ -60,12 +64,12 @@ class Doubting(Flaky):
         return [x for x in self.state.allocations.values() if x.is_server_terminal]
 
     def started(self):
-        """Return what an agent that hears the servers would run."""
+        """Return the live allocations that an agent would start: those that wait for no other."""
         return [one for one in self.live() if not one.waits_for]
 
 
 def running(wanted, node_count=3):
-    """The job runs on node 1; the others came later."""
+    """Return a cluster in which the job runs on node 1; the other nodes joined later."""
     cluster = Doubting().add(roomy(1, 9000)).register(wanted).rest()
     return cluster.add(*map(roomy, range(2, node_count + 1))).rest()
 
@@ -75,7 +79,7 @@ def scale(cluster, count):
 
 
 def spread_over(*counts, **fields):
-    """Each node runs so many instances, in the order of their numbers, and is then closed."""
+    """Return a cluster whose nodes 1, 2, … run `counts` instances, and are all ineligible."""
     cluster = running(job(Count=counts[0], **fields), 1)
     cluster.set_eligibility(1, "ineligible")
     for number in range(2, len(counts) + 1):

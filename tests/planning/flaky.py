@@ -40,14 +40,14 @@ class Flaky(Rolling):
 
 
 def running(wanted):
-    """The job runs on node 1; node 2 came later."""
+    """Return a cluster in which the job runs on node 1; node 2 joined later."""
     cluster = Flaky()
     cluster.add(roomy(1)).register(wanted).rest().add(roomy(2)).rest()
     return cluster
 
 
 def disconnected(wanted):
-    """Node 1 has been silent for a service's default reschedule delay."""
+    """Return a cluster whose node 1 has been silent for a service's default reschedule delay."""
     cluster = running(wanted)
     cluster.miss(1).rest().wait(RESCHEDULE_DELAY_S)
     return cluster.rest()

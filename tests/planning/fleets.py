@@ -1,4 +1,4 @@
-"""Small fleets, jobs and allocations, and what drives a search to its end."""
+"""Builds small fleets, jobs and allocations for tests of placement, and a selector on them."""
 
 from functools import partial
 
@@ -57,7 +57,7 @@ def occupancy_with(state, *tallied):
 
 
 def selection_of(state, for_job, seed=SEED, fleet=None):
-    """A selection that has found its nodes."""
+    """Return a `NodeSelector` for the job, already prepared."""
     counts = counts_of(state, for_job.key)
     selector = NodeSelector(state, for_job, counts, seed=seed, fleet=fleet)
     finish(selector.prepare())

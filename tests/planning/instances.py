@@ -9,7 +9,7 @@ from tests.planning.works import SECOND_NS, group, job
 
 
 class Site(Flaky):
-    """One instance runs on node 1; `spare` says whether node 2 is there."""
+    """A cluster that runs a job of one instance, first on node 1. `run` may add a spare node 2."""
 
     def run(self, *, spare=True, kind=JobType.SERVICE, **fields):
         self.wanted = job(group(count=1, **fields), kind=kind)

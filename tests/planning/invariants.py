@@ -1,6 +1,6 @@
-"""What holds of work after every entry, and what holds once all is at rest.
+"""Checks the invariants of jobs and allocations: after every entry, and once all is at rest.
 
-What an entry may do is looked at from outside: whoever plans, whoever leads.
+The checks see only the states before and after an entry, so they hold whoever plans or leads.
 """
 
 from collections import Counter
@@ -12,7 +12,7 @@ from nodestate.model.node import NodeStatus
 
 
 class Before:
-    """What there was before an entry."""
+    """A copy of a state's allocations, nodes and indexes from before an entry."""
 
     def __init__(self, state):
         self.allocations = dict(state.allocations)
@@ -20,7 +20,7 @@ class Before:
         self.indexes = dict(state.indexes)
 
     def check(self, state, command):
-        """Hold the state after the entry to what there was before."""
+        """Assert the invariants of the state after the entry, and of the change from this copy."""
         for table, index in self.indexes.items():
             assert state.indexes[table] >= index, "5"
         for id_, one in state.allocations.items():
@@ -48,9 +48,10 @@ class Before:
         assert home.scheduling_eligibility == "eligible", "1"
 
     def _check_ended_drains(self, state, command):
-        """What was to move is gone, or told to go because the time was over.
+        """Assert that a completed drain leaves no running work on its node, with these exceptions.
 
-        System jobs are told to go last, and may still be at it.
+        Work may still run if it is marked to migrate and the deadline cut the drain short. System
+        jobs are marked last, and may still be stopping; a drain may also ignore them.
         """
         for drain in command.drains:
             old, node = self.nodes.get(drain.key), state.node(drain.key)
@@ -68,7 +69,7 @@ class Before:
 
 
 def check_change(old, one):
-    """Indexes never fall, and what is stopped or over stays so."""
+    """Assert that an allocation's indexes never fall, and a stopped or ended one stays so."""
     assert one.create_index == old.create_index, "5"
     assert one.modify_index >= old.modify_index, "5"
     assert one.is_server_terminal or not old.is_server_terminal, "12"
@@ -76,14 +77,14 @@ def check_change(old, one):
 
 
 def check_room(state):
-    """What may run on a node fits on it, ports too."""
+    """Assert that the live allocations of each node fit on it, ports included."""
     for key, node in state.nodes.items():
         running = [one for one in state.allocations_on(key) if not one.is_terminal]
         assert room_left(node, running).shortfall() is None, "2"
 
 
 def check_counts(state):
-    """Of no group runs more than is wanted, once its job has been looked at."""
+    """Assert that no group runs more than its count, unless its job has a pending evaluation."""
     for key, job in state.jobs.items():
         waits = any(one.status == "pending" for one in state.evaluations_of(key))
         if waits or job.type is JobType.SYSTEM:
@@ -115,7 +116,7 @@ def check_pace(state, command):
 
 
 def check_links(state):
-    """Of each two that follow each other both know, as long as both are there."""
+    """Assert that an allocation has at most one successor, and the two name each other."""
     successors = Counter(
         one.previous_allocation
         for one in state.allocations.values()
@@ -130,11 +131,11 @@ def check_links(state):
 
 
 def check_rest(state):
-    """What holds once every evaluation is over."""
+    """Assert the invariants that hold once the scheduler has nothing left to do."""
     for key, job in state.jobs.items():
         _check_job_at_rest(state, job)
         for status in ("pending", "blocked"):
-            # Of those that wait for their time, each allocation that failed may have one.
+            # Evaluations with a `wait_until` do not count: each failed allocation may have one.
             found = [
                 one
                 for one in state.evaluations_of(key)

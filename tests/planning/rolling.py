@@ -31,7 +31,10 @@ def with_group(wanted, **fields):
 
 
 class Rolling(Cluster):
-    """Its leader also watches deployments, and its agents judge health anew for each."""
+    """A test cluster whose leader also watches deployments, and whose agents report health.
+
+    An agent judges an allocation's health anew for each deployment.
+    """
 
     def upgrade(self):
         self.accept(RaiseVersion(at_ns=self.now_ns, version=LATEST_VERSION))
@@ -111,7 +114,7 @@ class Rolling(Cluster):
 
 
 def home(allocation):
-    """The number of its node."""
+    """Return the number of the allocation's node."""
     return int(allocation.node_name.removeprefix("node-"))
 
 
@@ -140,7 +143,7 @@ STALE_STEPS = st.lists(
 
 
 def plan_then_apply(cluster, stale):
-    """Return plans for what is pending, made before the `stale` plans are applied."""
+    """Plan the pending evaluations, then apply the `stale` plans, and return the new plans."""
     plans = [cluster.plan(Scheduling(one), one) for one in cluster.pending()]
     for command in filter(None, stale):
         cluster.apply(command)
@@ -148,7 +151,7 @@ def plan_then_apply(cluster, stale):
 
 
 def check_holders(cluster, units_of):
-    """Check that only a successor shares a core or device; return all that are held."""
+    """Assert that only an allocation and its successor share a core or device; return all held."""
     holders = {}
     for one in filter(takes_room, cluster.state.allocations.values()):
         for unit in units_of(claim_of(one.allocated_resources)):

@@ -1,4 +1,4 @@
-"""A job and what there is of it, as schedulers find it; and what they want changed."""
+"""Builds the reconciler's input for tests, a job and its allocations, and reads its result."""
 
 from dataclasses import dataclass, field
 
@@ -110,7 +110,7 @@ def changed(wanted, **fields):
 
 
 def with_command(wanted, command="/bin/true"):
-    """The next version of a job, that runs something else."""
+    """The next version of a job, with another command in each task."""
     groups = tuple(
         replace(
             one,
@@ -128,7 +128,7 @@ CHANGES = (changed, with_command)
 
 @dataclass
 class Work:
-    """A job's allocations, and the nodes that they are on: one node each, all ready."""
+    """The reconciler's input: a job, its allocations, and their nodes, one ready node for each."""
 
     job: Job | None
     nodes: dict[NodeKey, Node] = field(default_factory=dict)
@@ -151,7 +151,7 @@ class Work:
         return [self.versions[key] for key in sorted(self.versions, reverse=True)]
 
     def runs(self, numbers, of=None, *, group_name="web", **fields):
-        """Add allocations with these numbers, of the job or of an older version of it."""
+        """Add running allocations with these numbers, of the job or of its older version `of`."""
         version = of or self.job
         assert version is not None
         self.versions[version_key(version)] = version
@@ -205,7 +205,7 @@ class Work:
 
 @dataclass
 class Found:
-    """What is wanted, by the numbers in the names of allocations."""
+    """The reconciler's result, with allocations given by the numbers in their names."""
 
     work: Work
     found: Reconciled
@@ -285,7 +285,7 @@ def complete():
 
 
 def tracker(*events):
-    """Replacements: so many seconds ago, after a delay of so many."""
+    """Return a `RescheduleTracker`; each event is `(seconds ago, delay in seconds)`."""
     return RescheduleTracker(
         events=tuple(
             RescheduleEvent(

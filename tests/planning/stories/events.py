@@ -1,7 +1,7 @@
-"""What can happen next in a world.
+"""The events that the search for stories can play next in a `World`.
 
-Each public function is one kind of event. It yields the events of that kind that are possible
-now, each as its sentence and a function that lets it happen in a copy of the world.
+Each public function is one kind of event. It yields the events of that kind that are possible now,
+each as a sentence that describes it and a function that plays it in a copy of the world.
 """
 
 from functools import partial
@@ -199,7 +199,7 @@ def _nodes(world, wanted=None):
 
 
 def _busy_nodes(world, wanted=None):
-    """Leave out empty nodes: to lose such a node is much the same as to close it."""
+    """Return the nodes that have work: losing an empty node is much like making it ineligible."""
     busy = set(map(home, world.live() + world.running()))
     return [(number, name) for number, name in _nodes(world, wanted) if number in busy]
 
@@ -235,14 +235,14 @@ def alloc_stop(world):
 
 
 def minute(_):
-    """Outlast a reschedule delay, and the time for which a returned node is passed over."""
+    """Pass a minute: longer than a reschedule delay, or than a returned node is passed over."""
     yield "a minute passes", methodcaller("pass_time", 60)
 
 
 def hour(_):
-    """Outlast every deadline, `max_client_disconnect`, and the wait for a reboot."""
+    """Pass an hour: longer than every deadline, `max_client_disconnect`, and a reboot's wait."""
     yield "an hour passes", methodcaller("pass_time", 3600)
 
 
 TAKING_TIME = (long_silence, minute, hour)
-"""These kinds do not fit between a plan and its commit."""
+"""The kinds of events that take time, and so cannot happen between a plan and its commit."""

@@ -1,4 +1,4 @@
-"""The promises of `docs/reference/scheduling.md`, each with the manual's exceptions.
+"""Checks the promises of `docs/reference/scheduling.md`, with their exceptions, in a `World`.
 
 The judge reads the records that the API shows, and what the agents really run. It must call no
 rule of `planning/` or `fsm/`: a wrong rule would then judge itself.
@@ -15,7 +15,7 @@ from tests.planning.stories.world import Task, is_canary, label, revision_of
 from tests.planning.works import SECOND_NS
 
 RETURN_WAIT_S = 30
-"""For so long, a node that has returned gets no work of other silent nodes."""
+"""For this long after its return, a node gets no work from other silent nodes."""
 
 
 class Promise(StrEnum):
@@ -33,7 +33,7 @@ class Promise(StrEnum):
 
 
 class BrokenPromiseError(Exception):
-    """Its arguments are the promise, and what was seen."""
+    """The scheduler broke a promise. The arguments are the `Promise`, and what was seen."""
 
 
 @dataclass
@@ -41,10 +41,10 @@ class Referee:
     """Watches a story as it is played, and judges the promises that depend on its past."""
 
     instances: dict[int, tuple[str, ...]] = field(default_factory=dict)
-    """The group's numbers, each with the allocations that ran it last, and so have its data."""
+    """By instance number, the ids of the allocations that ran it last, and so have its data."""
     scaled_away: frozenset[int] = frozenset()
     canary_ids: tuple[str, ...] = ()
-    """The canaries that served at the last rest."""
+    """The canaries that were running when the world last came to rest."""
 
     def fork(self):
         return Referee(self.instances.copy(), self.scaled_away, self.canary_ids)
@@ -67,7 +67,7 @@ class Referee:
                 self._check_displaced_disks(world, new)
 
     def _disks(self, world, number):
-        """Batch work that has finished needs its data no more."""
+        """Return the allocations with an instance's data; none if its batch work has finished."""
         ids = self.instances.get(number, ())
         if world.scene.is_batch and any(
             world.tasks[id_] is Task.FINISHED for id_ in ids
@@ -76,12 +76,17 @@ class Referee:
         return [world.state.allocations[id_] for id_ in ids]
 
     def _check_disk(self, world, new):
-        """A replacement stays on the node and gets the data, if the node is eligible and has room."""
+        """Check that a replacement stays on the node with its data, and gets that data.
+
+        It must stay only if the node is eligible and has room, or if the work waits for the node to
+        boot.
+        """
         disks = self._disks(world, new.index)
         previous = world.state.allocations.get(new.previous_allocation)
         while previous and previous.id not in world.tasks:
             previous = world.state.allocations.get(previous.previous_allocation)
-        # Of two copies after a disconnect, either may be the one that goes on.
+        # After a disconnect an instance may have two copies, and either may be the one that goes
+        # on.
         for old in [previous] if previous in disks else disks:
             # A new version of a batch job runs work that had ended again, with an empty disk.
             is_rerun = world.scene.is_batch and old.job_version < new.job_version
@@ -102,7 +107,10 @@ class Referee:
                 )
 
     def _check_displaced_disks(self, world, new):
-        """A service's instance keeps its number and its disk, even beyond the count."""
+        """Check that no new number displaces a service's instance that still has its disk.
+
+        Such an instance keeps its number, even one beyond the count.
+        """
         wanted = _numbers(world.live())
         if (
             world.scene.is_batch
@@ -147,7 +155,8 @@ class Referee:
         ]
         for number in _numbers(started):
             self.instances[number] = tuple(x.id for x in started if x.index == number)
-        # The manual leaves some choice of which numbers go. Once others fill the count, it is made.
+        # The manual leaves some choice of which numbers a scale-down removes. The choice counts as
+        # made once the other numbers fill the count.
         count = _wanted_count(world)
         wanted = _numbers(world.live())
         if len(wanted) >= count:
@@ -156,7 +165,8 @@ class Referee:
                 n: ids for n, ids in self.instances.items() if n in wanted
             }
         self.scaled_away -= set(range(count))
-        # A node that returns takes back as many as the service lacks, whatever their numbers.
+        # A node that returns takes back as many instances as the service lacks, whatever their
+        # numbers.
         if not world.scene.is_batch:
             self.scaled_away -= _numbers(x for x in world.live() if x.is_reconnected)
 
@@ -171,7 +181,10 @@ class Referee:
 
 
 def _was_scaled_away_and_back(world, old):
-    """An instance that was stopped for its low rank is a new one after a scale-up."""
+    """Say whether a scale-down stopped the allocation, and the count has risen since.
+
+    After such a scale-up, its instance is a new one.
+    """
     versions = sorted(world.state.job_versions.values(), key=lambda one: one.version)
     return old.desired_description == StopReason.NOT_NEEDED and any(
         after.version > old.job_version
@@ -182,9 +195,10 @@ def _was_scaled_away_and_back(world, old):
 
 
 def _may_overlap(world, old):
-    """Nothing waits for a silent node, and a stateless service waits for no lost allocation.
+    """Say whether a replacement may start while the allocation `old` still runs.
 
-    With `stop_on_client_after`, every replacement waits.
+    Nothing waits for a silent node, and a stateless service waits for no lost allocation. But with
+    `stop_on_client_after`, every replacement waits.
     """
     if world.scene.stops_when_cut_off:
         return False
@@ -196,7 +210,7 @@ def _may_overlap(world, old):
 
 
 def check_rest(world):
-    """Judge a world at rest, and what becomes of a copy if nothing more goes wrong."""
+    """Judge a world at rest, and also the future of a copy in which nothing more goes wrong."""
     _check_purged_work(world)
     _check_surplus(world)
     future = world.fork()
@@ -221,7 +235,11 @@ def check_rest(world):
 
 
 def _comes_by_itself(world, new):
-    """The purge of a silent node need not end its work's wait for a node that has just returned."""
+    """Say whether the allocation that a `job eval` placed would have come later anyway.
+
+    The work of a silent node does not go to a node that has just returned, for `RETURN_WAIT_S`.
+    Purging the silent node need not end that wait.
+    """
     lost = world.state.allocations.get(new.previous_allocation)
     silence = world.state.silences.get(new.node_key)
     is_placed = new.id in world.state.allocations
@@ -254,7 +272,10 @@ def _check_surplus(world):
 
 
 def _check_count(world):
-    """Reschedule delays, and nodes that have just returned, excuse a gap for a while."""
+    """Check that a service reaches its count, at the latest after two more minutes.
+
+    Reschedule delays, and nodes that have just returned, excuse a gap for that long.
+    """
     if _lacks_instances(world) and _lacks_instances(
         later := world.fork().pass_time(120).rest()
     ):
@@ -274,7 +295,10 @@ def _lacks_instances(world):
 
 
 def _awaits_operator(world):
-    """With an `update` block, new instances wait for a promotion, and a failure ends all."""
+    """Say whether a deployment excuses the missing instances.
+
+    New instances wait for the canary's promotion, and after a failed deployment none need come.
+    """
     if not world.scene.has_canary:
         return False
     group = world.deployment.task_groups["g"]
@@ -290,7 +314,7 @@ def _awaits_operator(world):
 
 
 def _excused_numbers(world):
-    """Return the numbers that the manual lets stand still, although a node has room."""
+    """Return the instance numbers that the manual allows not to run, although a node has room."""
     scene = world.scene
     excused = []
     for one in world.allocations():
@@ -312,9 +336,10 @@ def _excused_numbers(world):
 
 
 def _awaits_boot(world, one):
-    """Work with state waits for a node that has shut down, until the hold or a drain ends that.
+    """Say whether the allocation waits for its node, which has shut down, to boot again.
 
-    Batch work that has failed does not wait.
+    Sticky work waits until the node's hold ends or a drain moves it. Failed batch work does not
+    wait.
     """
     if world.scene.is_batch and one.client_status == "failed":
         return False

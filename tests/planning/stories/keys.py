@@ -1,4 +1,4 @@
-"""When two worlds at rest count as equal, so that the search goes on from only one of them.
+"""Computes a key for a world at rest; the search goes on from only one world with each key.
 
 Ids become positions, times become seconds from now, and a log index becomes the job version in
 whose time it lies. A field that is missing here can hide a story, but causes no false alarm.
@@ -46,7 +46,10 @@ def key_of(world):
 
 
 def _seconds(world, time_ns):
-    """No delay that counts from a past time lasts a minute, unless an evaluation waits for it."""
+    """Return a time as seconds from now; all times over a minute ago count as the same.
+
+    No delay that counts from a past time lasts a minute, unless an evaluation waits for it.
+    """
     return max(-60, round((time_ns - world.now_ns) / SECOND_NS))
 
 

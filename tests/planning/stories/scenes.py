@@ -1,4 +1,4 @@
-"""The tiny clusters, each with its job, its choice of events, and how deep it is searched."""
+"""The scenes of the search for stories: tiny clusters, each with a job, events and a depth."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -33,9 +33,9 @@ class Scene:
     name: str
     events: tuple[Callable, ...]
     depth: int
-    """The most events in a story. A release plays one more, which takes five times as long."""
+    """The most events in a story. A release's run plays one more, and takes five times as long."""
     rooms: tuple[int, ...] = (1, 1, 1)
-    """For how many allocations the nodes A, B and C have room."""
+    """How many allocations each of the nodes A, B and C has room for."""
     count: int = 2
     counts: tuple[int, ...] = (1, 2)
     """The counts that the job can be scaled to."""

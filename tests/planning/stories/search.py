@@ -1,7 +1,7 @@
-"""Plays every story of a scene, the shortest first, and merges equal worlds.
+"""Searches a scene for broken promises: plays every story, shortest first, merging equal worlds.
 
-A story is a tuple of sentences, one for each event. All comes to rest after each event, unless
-the next sentence begins with one of the `RACES`. A story ends at its first broken promise.
+A story is a tuple of sentences, one for each event. The world comes to rest after each event,
+unless the next sentence begins with one of the `RACES`. A story ends at its first broken promise.
 """
 
 import re
@@ -35,7 +35,7 @@ class Violation(NamedTuple):
         )
 
     def explains(self, other):
-        """Say whether `other` breaks the same promise with these events, and perhaps more.
+        """Say whether `other` breaks the same promise, with all of this story's events in its own.
 
         The order of the events does not count, nor which node or number they name.
         """
@@ -102,7 +102,10 @@ def replay(scene, story):
 
 
 def _continuations(earlier, latest):
-    """A race is two events, so it continues the stories that are shorter by two."""
+    """Yield each next story, with a copy of its world and the function that plays its new part.
+
+    A race is two events, so it continues the stories that are shorter by two.
+    """
     for stories, steps_of in ((latest, _events), (earlier, _races)):
         for story, world in stories:
             for sentences, act in steps_of(world):
@@ -133,7 +136,10 @@ def _races(world):
 
 
 def _begin(act, world):
-    """A drain has nothing to plan until the drainer has taken its first step."""
+    """Play an event up to its first pending evaluation.
+
+    A drain has nothing to plan until the drainer has taken its first step.
+    """
     act(world)
     if not world.pending():
         world.move()

@@ -1,4 +1,4 @@
-"""A tiny cluster that is cheap to copy, and whose agents know what really runs."""
+"""The cluster in which stories are played: tiny, cheap to copy, and aware of what really runs."""
 
 from copy import copy
 from enum import Enum, auto
@@ -44,7 +44,10 @@ class Machine(Enum):
 
 
 class World(Doubting):
-    """The cluster of a scene. The first node gets the lowest numbers, as far as it has room."""
+    """A scene's cluster, with the true state of its machines and tasks beside the servers' view.
+
+    At the start, the first node gets the lowest instance numbers, as far as it has room.
+    """
 
     def __init__(self, scene, referee):
         super().__init__()
@@ -70,12 +73,12 @@ class World(Doubting):
         return fork
 
     def submit(self, *, count=None, revision=None, priority=None):
-        """Run the job, and keep what is not given. Each revision has another task."""
+        """Register the job, keeping the values not given. A new revision changes the task."""
         count = self.count if count is None else count
         revision = revision_of(self.job) if revision is None else revision
         self.register(_job(self.scene, count, revision, priority or self.job.priority))
 
-    # What there is
+    # Reading the state
 
     @property
     def count(self):
@@ -135,7 +138,7 @@ class World(Doubting):
         raise AssertionError("leader and agents never come to rest")
 
     def pass_time(self, seconds):
-        """Come to rest at each timer on the way. The caller lets the last moment come to rest."""
+        """Advance the time, and come to rest at each timer on the way, but not at the end."""
         end_ns = self.now_ns + seconds * SECOND_NS
         while self.now_ns < end_ns:
             self.rest()
@@ -154,7 +157,10 @@ class World(Doubting):
     # The agents
 
     def obey(self):
-        """Start tasks before others are stopped, so that only a wait keeps two copies apart."""
+        """Start, stop and report tasks, as the agents that reach a server would.
+
+        Tasks start before others stop, so that only an explicit wait keeps two copies apart.
+        """
         self._stop_cut_off_tasks()
         heard = list(filter(self.is_heard, self.allocations()))
         for one in heard:
@@ -168,13 +174,13 @@ class World(Doubting):
         return self
 
     def _stop_cut_off_tasks(self):
-        """A task that `stop_on_client_after` stops takes all of its `kill_timeout`."""
+        """Kill the tasks that `stop_on_client_after` ends, after their whole `kill_timeout`."""
         for one in self.running():
             if self.silence_ns(home(one)) >= STOP_ON_CLIENT_AFTER_NS + KILL_TIMEOUT_NS:
                 self.tasks[one.id] = Task.KILLED
 
     def silence_ns(self, number):
-        """Return for how long an agent has reached no server, if the job makes it count that."""
+        """Return how long a node has been silent; 0 unless the job has `stop_on_client_after`."""
         if self.scene.stops_when_cut_off and self.machines[number] is Machine.SILENT:
             return self.now_ns - self.silent_since_ns[number]
         return 0
@@ -235,7 +241,7 @@ class World(Doubting):
 
 
 def new_scheduling(evaluation):
-    """Among equal nodes the first wins, so that no plan depends on an evaluation's id."""
+    """Return a `Scheduling` that takes the first of equal nodes, whatever the evaluation's id."""
     return Scheduling(evaluation, Fleet(node_order=lambda items, _: iter(items)))
 
 
