@@ -1,4 +1,4 @@
-"""Whole replicas on simulated disks and links, in virtual time."""
+"""Runs clusters of real replicas on simulated disks and links, in virtual time."""
 
 import asyncio
 import functools
@@ -24,9 +24,9 @@ def in_virtual_time(test):
 
 
 def with_cluster(count=3, *, version=LATEST_VERSION, **settings):
-    """Run an async test in virtual time, once all servers know their leader.
+    """Run an async test on a cluster in virtual time, once all servers know their leader.
 
-    Besides fixtures it may ask for `cluster`, `leader` and `follower`.
+    Besides fixtures, the test may take the arguments `cluster`, `leader` and `follower`.
     """
 
     def decorate(test):

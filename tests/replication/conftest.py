@@ -1,4 +1,4 @@
-"""The hand-driven cluster that most schedules begin with."""
+"""Fixtures with the hand-driven cluster of `fakes.py`, on which most Raft schedules start."""
 
 import pytest
 
@@ -12,5 +12,5 @@ def cluster():
 
 @pytest.fixture
 def a(cluster):
-    """Server A, elected."""
+    """Server A, after it has won an election."""
     return cluster.elect("A")

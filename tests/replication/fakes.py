@@ -1,4 +1,4 @@
-"""A hand-driven cluster: nothing is delivered, synced or applied unless a test says so."""
+"""A cluster of Raft engines in which nothing is delivered, synced or applied until a test asks."""
 
 import random
 from collections import defaultdict, deque
@@ -78,13 +78,13 @@ class MemoryJournal:
         self._durable_index = min(self._durable_index, index - 1)
 
     def shorten(self, keep_from):
-        """Let go of the entries before `keep_from`, as after a snapshot."""
+        """Drop the entries before `keep_from`, as after a snapshot."""
         base = LogBase(keep_from - 1, self.term_at(keep_from - 1))
         del self._entries[: keep_from - 1 - self._base.index]
         self._base = base
 
     def reset_to(self, base):
-        """Begin behind a snapshot, with none of the entries."""
+        """Drop all entries, and continue the log after the snapshot `base`."""
         self._entries.clear()
         self._base = base
         self._position += 1
@@ -103,13 +103,13 @@ class MemoryJournal:
         return max(self._durable_index, self._base.index)
 
     def sync(self):
-        """Make all of it durable."""
+        """Make the entries, the term and the vote durable."""
         self._durable_position = self._position
         self._durable_index = self.last_index()
         self._durable = (list(self._entries), self._term, self._voted_for)
 
     def after_crash(self):
-        """Return what a restart finds."""
+        """Return the journal that a restart would find: only what was synced."""
         journal = MemoryJournal()
         entries, term, voted_for = self._durable
         journal._base = self._base
@@ -121,10 +121,10 @@ class MemoryJournal:
 
 
 class HandClock:
-    """Time that stands still until it is moved."""
+    """A clock that stands still until a test calls `advance`."""
 
     def __init__(self):
-        self.now_s = -1000.0  # from some fixed point, whichever
+        self.now_s = -1000.0  # a monotonic clock's origin is arbitrary
         self.timers = {}
 
     def now_ns(self):
@@ -149,7 +149,7 @@ class HandClock:
 
 
 class NamedIds:
-    """Ids in order, and jitter that differs from server to server."""
+    """An id source with ids that count up, and jitter seeded by the server's name."""
 
     def __init__(self, name):
         self._count = 0
@@ -167,7 +167,7 @@ class NamedIds:
 
 
 class HandServer:
-    """One engine with its journal, and what it applied."""
+    """One Raft engine with its journal in memory, and the entries that it has applied."""
 
     def __init__(self, cluster, name, journal):
         self.cluster = cluster
@@ -237,7 +237,7 @@ class HandServer:
         self.engine.tick()
 
     def sync(self):
-        """Let the disk catch up."""
+        """Make the journal durable, and tell the engine so."""
         self.journal.sync()
         self.engine.on_durable()
 
@@ -264,7 +264,7 @@ class HandServer:
 
 
 class RecordingLogger:
-    """Keeps the names of the lines."""
+    """A logger that keeps only each line's event name, in `lines`."""
 
     def __init__(self):
         self.lines = []
@@ -276,7 +276,7 @@ class RecordingLogger:
 
 
 class HandCluster:
-    """Servers and the links between them; each link keeps its order."""
+    """Raft servers and the links between them, driven by hand. Each link keeps its order."""
 
     def __init__(self, names="ABC"):
         self.names = list(names)
@@ -319,7 +319,7 @@ class HandCluster:
                 self.disconnect(name, other)
 
     def exchange(self, name, other):
-        """Deliver what one has sent to the other, and the answers."""
+        """Deliver the messages from `name` to `other`, and then those in the other direction."""
         self.deliver(name, other)
         self.deliver(other, name)
 
@@ -329,7 +329,7 @@ class HandCluster:
         self.killed = self.servers.pop(name)
 
     def add(self, name):
-        """Start a server that the cluster was not formed with: it knows of it, no more."""
+        """Start a server that is not among the founders; its log has only the first entry."""
         journal = MemoryJournal()
         journal.append(first_entry(self.formation))
         journal.sync()
@@ -358,7 +358,7 @@ class HandCluster:
         return delivered
 
     def drop(self, sender, receiver):
-        """Lose what is on a link, the connection with it."""
+        """Discard the messages that wait on a link, and return their number. The link stays up."""
         count = len(self.links[sender, receiver])
         self.links[sender, receiver].clear()
         return count
@@ -376,7 +376,7 @@ class HandCluster:
         return self.servers[name]
 
     def settle(self, rounds=12):
-        """Let everything run until nothing is on its way any more."""
+        """Play `rounds` rounds of heartbeats, ticks and deliveries, for the cluster to settle."""
         for _ in range(rounds):
             for server in self.servers.values():
                 if server.engine.is_leader():

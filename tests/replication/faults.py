@@ -1,8 +1,8 @@
-"""The faults F1 to F23 of the stock package, and the tests that show our answer to each.
+"""Lists the faults F1 to F23 of unmodified ("stock") PySyncObj, and our tests against each.
 
-A test is evidence only if it fails with the fault: so each comes with a function that
-puts the stock package's behaviour back into ours, and `test_faults.py` sees it fail.
-That the package does behave so is shown on the package itself (`STOCK`).
+`README.md` describes the faults. A test is evidence only if it fails with the fault. So each test
+comes with a function that puts the stock behaviour back into our code, and `test_faults.py` checks
+that the test then fails. `STOCK` shows that PySyncObj itself does behave so.
 """
 
 import asyncio
@@ -158,7 +158,10 @@ FAULTS = {
         "test_pysyncobj::test_one_tick_stops_applying_when_its_time_is_over": log.apply_all_at_once,
     },
 }
-"""Tests, each with what makes it fail, and errors that count as a failed assertion."""
+"""By fault, its tests, each with the function that puts the fault back.
+
+Where the function is paired with an exception, that exception counts as a failed assertion.
+"""
 
 STOCK = {
     "F1": {"cut": 3, "acknowledged": 9, "lost": ["v6", "v7", "v8"]},
@@ -210,7 +213,7 @@ STOCK = {
     },
     "F23": {"applied in one tick": 5000},
 }
-"""What the stock package itself does in `stock_schedules.py`: every line of it is wrong."""
+"""By fault, what stock PySyncObj does in `stock_schedules.py`. Each result is wrong behaviour."""
 
 SCHEDULES = {
     "a1": f"{_LOG}::test_pipelined_batches_are_sent_once_and_never_cut",
@@ -262,4 +265,4 @@ SCHEDULES = {
     "r4": "test_transport::test_a_new_connection_silences_the_old_one_of_the_same_peer",
     "s1": f"{_OTHERS}::test_a_deposed_leader_that_needs_a_snapshot_does_not_commit_its_stale_entries",
 }
-"""Where the schedules of the audit are played on ours, by the audit's letters."""
+"""By the label of a schedule in the audit of PySyncObj, the test that plays it on our code."""

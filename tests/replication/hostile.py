@@ -1,9 +1,9 @@
-"""Pickles that tell when somebody runs them, for everywhere that bytes come in."""
+"""Pickles that record being loaded, for testing that no input of a server is ever unpickled."""
 
 import pickle
 
 SPRUNG = []
-"""What was run: nothing, if all is well."""
+"""One item for each of these pickles that was loaded; empty if all is well."""
 
 
 def spring(by):
@@ -13,17 +13,17 @@ def spring(by):
 
 
 class Trap:
-    """Unpickling it calls `spring`."""
+    """An object that calls `spring` when it is unpickled."""
 
     def __reduce__(self):
         return spring, ("a pickle",)
 
 
 def pickles():
-    """Return the trap in every protocol there is."""
+    """Return a pickled `Trap` for each pickle protocol."""
     return [pickle.dumps(Trap(), at) for at in range(pickle.HIGHEST_PROTOCOL + 1)]
 
 
 def unpickle(data):
-    """Run what is a pickle, as the stock package does with all that it reads."""
+    """Unpickle the bytes, as stock PySyncObj does with all that it reads."""
     return pickle.loads(bytes(data))

@@ -1,4 +1,4 @@
-"""A journal on a disk in memory, with its writer, as the tests of this room use it."""
+"""Helpers that open, write and inspect a real journal on a disk in memory."""
 
 import asyncio
 import base64
@@ -59,9 +59,9 @@ def open_journal(disk, segment_bytes=SEGMENT_BYTES, snapshot=None):
 def old_journal():
     """Return a disk with three segments as the first release left them.
 
-    In the first, term 2 with a vote for server1, and entries 1 to 6 of term 2; in the
-    second 7, and an 8 that was replaced, 8 to 13 of term 3, and term 3 with no vote; in
-    the third, 14.
+    The first has term 2 with a vote for server1, and entries 1 to 6 of term 2. The second has entry
+    7, an entry 8 that was replaced, entries 8 to 13 of term 3, and term 3 without a vote. The third
+    has entry 14.
     """
     disk = MemoryDisk()
     for name, packed in OLD_JOURNAL.items():
@@ -74,14 +74,14 @@ def entries(first, count, *, term=1, body=b"b"):
 
 
 def contents(journal):
-    """Return everything that a journal is there to keep."""
+    """Return a journal's term, vote and entries."""
     kept = journal.entries_from(journal.first_index(), 1 << 40)
     return journal.term(), journal.voted_for(), kept
 
 
 @asynccontextmanager
 async def writing(journal):
-    """Run the journal's writer; an error of its own is left in the task."""
+    """Run the journal's writer, and yield its task, which keeps any exception of the writer."""
     task = asyncio.create_task(journal.run(lambda: None))
     try:
         yield task
@@ -94,7 +94,7 @@ TURNS_MAX = 1000
 
 
 async def flush(journal, position=None):
-    """Return when that change, or the last one, is durable."""
+    """Wait until the journal is durable up to `position`, by default up to its last change."""
     wanted = journal.position() if position is None else position
     for _ in range(TURNS_MAX):
         if journal.durable_position() >= wanted:
@@ -104,7 +104,7 @@ async def flush(journal, position=None):
 
 
 async def written(disk, *rounds):
-    """Have a journal with one sync for each round of entries, and stop its server."""
+    """Write a journal to the disk, with one sync per round of entries; then kill the server."""
     journal = open_journal(disk)
     async with writing(journal):
         for entries_of_round in rounds:
@@ -134,7 +134,7 @@ def with_files(files):
 
 
 def refuses(disk, snapshot=None):
-    """Return the text of the refusal, which must not have changed a byte."""
+    """Assert that recovery raises `CorruptRecordError` and changes no file; return the message."""
     before = file_contents(disk)
     with pytest.raises(CorruptRecordError) as error:
         recover(disk, snapshot)
@@ -143,7 +143,7 @@ def refuses(disk, snapshot=None):
 
 
 async def long_journal(count=19, term=1):
-    """Return a disk with so many entries, four to a segment."""
+    """Return a disk with a journal of `count` entries, four to a segment."""
     disk = MemoryDisk()
     await written(
         disk, *([one] for one in entries(1, count, term=term, body=b"s" * 400))

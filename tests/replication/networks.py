@@ -1,4 +1,4 @@
-"""A network in memory, and servers' transports on it, for the tests of this room."""
+"""A network in memory, and fakes of a transport's collaborators, for tests of peer connections."""
 
 import asyncio
 
@@ -9,7 +9,7 @@ HOST = "127.0.0.1"
 
 
 class MemoryConnection:
-    """One end: bytes reach the other end's handler in a later turn of the loop."""
+    """One end of a connection. Written bytes reach the other end in a later turn of the loop."""
 
     def __init__(self, handler):
         self.handler = handler
@@ -72,7 +72,7 @@ class MemoryListener:
 
 
 class MemoryNetwork:
-    """Who listens where; `dials` counts attempts by port, also those that fail."""
+    """A fake network of listeners by port. `dials` counts attempts by port, failed ones too."""
 
     def __init__(self):
         self.accepts = {}
@@ -100,7 +100,7 @@ class MemoryNetwork:
 
 
 class Stranger:
-    """A connection handler that only records: somebody who is no server of ours."""
+    """A connection handler that records what it receives, to play a caller that is not a peer."""
 
     def __init__(self):
         self.connection = None
@@ -121,7 +121,7 @@ class Stranger:
 
 
 class Greeter:
-    """A handshake that takes everyone, unless a test says otherwise."""
+    """A fake handshake that accepts every peer, unless a test sets `refusal` or `dislike`."""
 
     def __init__(self, server_id):
         self.server_id = server_id
@@ -153,14 +153,14 @@ class Greeter:
 
 
 class Inbox:
-    """A receiver that keeps what it is told, in order."""
+    """A fake receiver that records a transport's messages and connection changes, in order."""
 
     def __init__(self):
         self.messages = []
         self.changes = []
         self.error = None
         self.then = lambda: None
-        """Called after each thing that was noted."""
+        """Called after each message or change that was recorded."""
 
     def on_message(self, peer_id, message):
         if self.error is not None:

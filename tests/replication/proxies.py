@@ -1,4 +1,4 @@
-"""A relay between two servers that does to the bytes what a test tells it."""
+"""A proxy between two servers, with which a test records or edits their TLS records."""
 
 import asyncio
 
@@ -7,7 +7,7 @@ HEADER_BYTES = 5
 
 
 def cut_records(data):
-    """Return the whole records of TLS, and what is left."""
+    """Split bytes into whole TLS records, and return them with the remaining bytes."""
     records = []
     while len(data) >= HEADER_BYTES:
         length = HEADER_BYTES + int.from_bytes(data[3:HEADER_BYTES], "big")
@@ -19,10 +19,10 @@ def cut_records(data):
 
 
 class Proxy:
-    """Passes bytes on to a port: those of the dialling end record by record, edited.
+    """A TCP proxy to `port` that passes each TLS record of the dialling end through `edit`.
 
-    `recorded` is all that the dialling end has sent. An edit that returns `b""` among
-    its records ends the connection there.
+    `edit` returns the records to send instead; a `b""` among them ends the connection there.
+    `recorded` has all that the dialling end has sent.
     """
 
     def __init__(self, port):

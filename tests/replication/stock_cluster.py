@@ -1,6 +1,6 @@
-"""A hand-driven cluster of the stock package, as it is installed.
+"""A hand-driven cluster of unmodified ("stock") PySyncObj.
 
-For a process of its own: importing our replication changes what PySyncObj reads. Links
+Use it only in a process of its own: importing our replication changes what PySyncObj reads. Links
 keep their order, time stands still until it is moved, and nothing ticks by itself.
 """
 
@@ -26,7 +26,7 @@ _OUTCOMES = {
 
 
 class HandTime:
-    """The time that the stock package sees."""
+    """A replacement for PySyncObj's monotonic clock, which shows `now_s`."""
 
     now_s = 1000.0
 
@@ -39,7 +39,7 @@ pysyncobj.syncobj.monotonicTime = TIME
 
 
 class Seat(pysyncobj.transport.Transport):  # type: ignore[misc]  # untyped
-    """A server's place at the links."""
+    """A PySyncObj transport that sends one server's messages over the cluster's links."""
 
     def __init__(self, cluster: "StockCluster", name: str) -> None:
         super().__init__(None, None, None)
@@ -52,11 +52,11 @@ class Seat(pysyncobj.transport.Transport):  # type: ignore[misc]  # untyped
 
     @override
     def addNode(self, node: Any) -> None:
-        """Everyone is known anyway."""
+        """Do nothing: the cluster knows all its servers already."""
 
     @override
     def dropNode(self, node: Any) -> None:
-        """Whether they are connected is for the test to say."""
+        """Do nothing: the test decides which servers are connected."""
 
     @override
     def destroy(self) -> None:
@@ -64,7 +64,7 @@ class Seat(pysyncobj.transport.Transport):  # type: ignore[misc]  # untyped
 
 
 class StockServer(pysyncobj.SyncObj):  # type: ignore[misc]  # untyped
-    """One server: a list of values, each with the index that it was applied under."""
+    """A stock server whose state is a list of values, each with the index it was applied at."""
 
     def __init__(self, cluster: "StockCluster", name: str, conf: Any) -> None:
         self.seat = Seat(cluster, name)
@@ -80,13 +80,13 @@ class StockServer(pysyncobj.SyncObj):  # type: ignore[misc]  # untyped
 
     @pysyncobj.replicated  # type: ignore[untyped-decorator]
     def add(self, value: str) -> None:
-        """Apply a value; some of them fail."""
+        """Apply a value; the value `poison` raises."""
         if value == "poison":
             raise ValueError(value)
         self.applied.append((self.raftLastApplied + 1, value))
 
     def propose(self, value: str, size: int = 0) -> None:
-        """Propose a value, and have it noted what the caller is told."""
+        """Propose a value padded to `size`, and note the outcome that its caller gets in `told`."""
 
         def tell(_: object, reason: int) -> None:
             self.told.append((value, _OUTCOMES[reason]))
@@ -101,14 +101,14 @@ class StockServer(pysyncobj.SyncObj):  # type: ignore[misc]  # untyped
         return [value for value, outcome in self.told if outcome == "SUCCESS"]
 
     def get(self, name: str) -> Any:
-        """Return a private attribute."""
+        """Return a private attribute of `SyncObj`."""
         return getattr(self, f"_SyncObj__{name}")
 
     def put(self, name: str, value: Any) -> None:
         setattr(self, f"_SyncObj__{name}", value)
 
     def of_peer(self, name: str, peer: str) -> int:
-        """Return what a leader has noted of a peer."""
+        """Return a peer's value in the leader's private map `name`, such as `raftMatchIndex`."""
         return int({node.id: value for node, value in self.get(name).items()}[peer])
 
     def log(self) -> list[tuple[int, int]]:
@@ -123,12 +123,12 @@ class StockServer(pysyncobj.SyncObj):  # type: ignore[misc]  # untyped
         self.doTick(0)
 
     def beat(self) -> None:
-        """Send what is there to send."""
+        """Make the leader's next heartbeat due, and tick."""
         self.put("newAppendEntriesTime", 0)
         self.tick()
 
     def stand(self) -> None:
-        """Let its patience with the leader end now."""
+        """Make the election timeout expire now, and tick."""
         self.put("raftElectionDeadline", 0)
         self.tick()
 
@@ -140,7 +140,7 @@ class StockServer(pysyncobj.SyncObj):  # type: ignore[misc]  # untyped
 
 
 class StockCluster:
-    """Servers and links; with a folder, they have journals, and dumps if wanted."""
+    """Stock servers and their links. With a folder they have journals, and dumps if asked for."""
 
     def __init__(
         self,

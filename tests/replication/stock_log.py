@@ -1,6 +1,7 @@
-"""What the stock package does with the log and with votes, put back into our engine.
+"""Patches that put stock PySyncObj's faults with the log and votes back into our Raft engine.
 
-Each function puts one fault back, for a test that must fail with it (`faults.py`).
+Each function puts one fault back, for a test that must fail with it. `faults.py` pairs them with
+the tests, and `README.md` describes the faults by their numbers.
 """
 
 import msgspec
@@ -18,7 +19,7 @@ CHUNK_BYTES = 65536
 
 
 def after(kind, name, more):
-    """Return the method of that name with something done after it."""
+    """Return a version of the method `kind.name` that also calls `more` afterwards."""
     ours = getattr(kind, name)
 
     def method(self, *arguments):
@@ -33,7 +34,7 @@ def after(kind, name, more):
 
 
 def cut_what_matches(patch):
-    """Delete whatever is behind the place of a message, the same or not (F1)."""
+    """Truncate the log from an append's first entry on, even where the entries match (F1)."""
 
     def store(self, message):
         first = message.prev_index + 1
@@ -47,7 +48,7 @@ def cut_what_matches(patch):
 
 
 def send_again_what_is_on_its_way(patch):
-    """Go back with every acknowledgement to what follows it (F1)."""
+    """Reset `next_index` at every acknowledgement, and so resend the entries in flight (F1)."""
 
     def turn_back(self, match_index):
         self.next_index = match_index + 1
@@ -56,7 +57,7 @@ def send_again_what_is_on_its_way(patch):
 
 
 def commit_own_tail_on_a_chunk(patch):
-    """Commit up to the end of the own log when a piece of a snapshot comes (F2)."""
+    """Let a follower commit its own unverified entries when a snapshot chunk arrives (F2)."""
 
     def commit(self, _, message):
         _commit(self, message.index)
@@ -67,7 +68,10 @@ def commit_own_tail_on_a_chunk(patch):
 
 
 def commit_own_tail_on_a_sign_of_life(patch):
-    """Do so with what a leader sends while there is no snapshot yet (F2)."""
+    """Let a follower commit its own unverified entries on an append with `prev_index` 0 (F2).
+
+    A leader sends such appends as signs of life while it has no snapshot to send yet.
+    """
 
     def commit(self, _, message):
         if message.prev_index == 0:
@@ -84,7 +88,7 @@ def _commit(engine, leader_commit_index):
 
 
 def count_acknowledgements_of_any_term(patch):
-    """Count what was said to whoever led then (F3)."""
+    """Count an acknowledgement even if it was sent to the leader of another term (F3)."""
 
     def take(self, peer_id, message):
         self._followers.on_reply(peer_id, message, self._clock.monotonic_s())
@@ -93,9 +97,9 @@ def count_acknowledgements_of_any_term(patch):
 
 
 def step_forward_again(patch):
-    """Send on while the place is looked for, and let each answer set it anew (F15).
+    """Keep sending while probing a follower's log, and let each rejection move `next_index` (F15).
 
-    Whoever lacks what later messages follow answers with the end of its own log.
+    A follower that lacks the entries before a later message answers with the end of its own log.
     """
 
     def may_send(self, last_index):
@@ -120,7 +124,7 @@ def step_forward_again(patch):
 
 
 def cut_entries_into_chunks(patch):
-    """Send an entry in pieces, the last one found by the length before encoding (F21)."""
+    """Split an entry into chunks, but find the last chunk by its length before encoding (F21)."""
     deliver = Engine.deliver
 
     def deliver_in_chunks(self, peer_id, message):
@@ -141,7 +145,7 @@ def cut_entries_into_chunks(patch):
 
 
 def acknowledge_at_once(patch):
-    """Promise what is in memory (F5, F6)."""
+    """Send acknowledgements and votes at once, before they are durable (F5, F6)."""
 
     def post(self, peer_id, message, *, position):
         self._send(peer_id, message)
@@ -150,7 +154,7 @@ def acknowledge_at_once(patch):
 
 
 def count_what_is_not_synced(patch):
-    """Let a leader count its own log as it is in memory (F5)."""
+    """Let a leader count its own entries towards a majority before they are durable (F5)."""
 
     def advance(self):
         held = self._of_voters(
@@ -162,7 +166,7 @@ def count_what_is_not_synced(patch):
 
 
 def forget_the_vote(patch):
-    """Start with no vote given in the term, as with an empty file of it (F6)."""
+    """Start without the vote given in this term, as after an empty vote file (F6)."""
 
     def forget(self):
         self._voted_for = None
@@ -171,7 +175,7 @@ def forget_the_vote(patch):
 
 
 def keep_the_commit_index(patch):
-    """Believe at the start what was written of it before, whatever the log has (F19)."""
+    """Trust the commit index from before a restart, whatever the log now holds (F19)."""
     kept = {}
 
     def keep(self, *_):
@@ -198,17 +202,17 @@ def keep_the_commit_index(patch):
 
 
 def believe_any_mark(patch):
-    """Take a stored index for committed, whatever entry the log has there (F19)."""
+    """Take a stored index as committed, whatever entry the log has there (F19)."""
     patch.setattr(journals.Journal, "holds", lambda self, entry: True)
 
 
 def clear_a_log_that_is_longer(patch):
-    """Throw the log away where it does not begin with the snapshot's end (F4)."""
+    """Discard the log, as PySyncObj does unless the log begins at the snapshot's end (F4)."""
     patch.setattr(journals.Journal, "holds", lambda self, entry: False)
 
 
 def apply_twice_behind_the_unknown(patch):
-    """Pass over what is not known, without counting it (F9)."""
+    """Skip an entry of an unknown kind without advancing the applied index (F9)."""
 
     def apply(self):
         for index in range(self.applied_index() + 1, self.commit_index() + 1):
@@ -230,13 +234,13 @@ def apply_all_at_once(patch):
 
 
 def call_every_leader_ready(patch):
-    """Ask for no entry of the own term (F11)."""
+    """Call a leader ready before it has applied an entry of its own term (F11)."""
     patch.setattr(Engine, "is_ready_to_lead", Engine.is_leader)
     patch.setattr(Engine, "is_caught_up", lambda self: True)
 
 
 def lead_for_ever(patch):
-    """Lead on for half a minute without hearing from anyone (F11)."""
+    """Keep leading for 30 s without hearing from a majority (F11)."""
 
     def has_lost(now_s, heard_at_s, *, timeout_s):
         return now_s - rules.majority_heard_at_s(heard_at_s) > 30.0
@@ -245,12 +249,12 @@ def lead_for_ever(patch):
 
 
 def read_without_asking(patch):
-    """Confirm every read without a word of the others (F11)."""
+    """Confirm every read without asking the followers (F11)."""
     patch.setattr(rules, "has_confirmed", lambda sequences, sequence: True)
 
 
 def count_votes_by_number(patch):
-    """Add one for each vote that comes, whoever gave it (F12)."""
+    """Count each vote that arrives, even a repeated one or a stranger's (F12)."""
 
     def take(self, peer_id, message):
         self._votes.add(f"{peer_id}, vote {len(self._votes)}")
@@ -265,7 +269,7 @@ def count_votes_by_number(patch):
 
 
 def believe_every_acknowledgement(patch):
-    """Take any number for what a follower has (F12)."""
+    """Accept any match index that a follower reports, without checking its bounds (F12)."""
 
     def take(self, peer_id, reply, now_s):
         progress = self.get(peer_id)
@@ -281,12 +285,12 @@ def believe_every_acknowledgement(patch):
 
 
 def stand_without_asking(patch):
-    """Begin a term as soon as no leader was heard of for a while (F18)."""
+    """Start a new term at the election timeout, without a pre-vote (F18)."""
     patch.setattr(Engine, "_stand", lambda self: self._campaign(is_transfer=False))
 
 
 def hear_every_candidate(patch):
-    """Follow any higher term, though a leader is well (F18)."""
+    """Take up a candidate's higher term, even while a healthy leader is heard (F18)."""
     patch.setattr(rules, "is_disruptive", lambda request, voter: False)
 
 
@@ -302,7 +306,7 @@ def tell_old_leaders_nothing(patch):
 
 
 def take_who_installs_for_dead(patch):
-    """Hear nothing from a follower while it takes a snapshot (F20)."""
+    """Do not count a follower's snapshot replies as contact with that follower (F20)."""
 
     def take(self, peer_id, message):
         self._installs.on_snapshot_reply(peer_id, message)
@@ -311,7 +315,7 @@ def take_who_installs_for_dead(patch):
 
 
 def send_without_bounds(patch):
-    """Send all there is, whatever is still on its way (F20)."""
+    """Send all entries, however many are still in flight (F20)."""
 
     def may_send(self, last_index):
         return bool(self.next_index <= last_index)
@@ -323,17 +327,17 @@ def send_without_bounds(patch):
 
 
 def count_whoever_is_added(patch):
-    """Have no learners: a member counts from the moment that it is one (F22)."""
+    """Make every member a voter at once, so that there are no learners (F22)."""
     patch.setattr(Configuration, "voters", Configuration.ids)
 
 
 def ignore_changes_in_the_log(patch):
-    """Start with the members that were committed (F22)."""
+    """Ignore the log's membership changes at the start, and use the committed members (F22)."""
     patch.setattr(Engine, "_read_configurations", lambda self: None)
 
 
 def remember_what_was_cut(patch):
-    """Keep members whose entry another leader has cut (F22)."""
+    """Keep a membership change even when a new leader truncates its entry (F22)."""
     store = Engine._store
 
     def keep(self, message):
@@ -346,5 +350,5 @@ def remember_what_was_cut(patch):
 
 
 def never_resign(patch):
-    """Let a leader lead on that is a member no more (F22)."""
+    """Let a leader keep leading after it was removed from the cluster (F22)."""
     patch.setattr(Engine, "_resign", lambda self: None)

@@ -1,7 +1,8 @@
-"""What the stock package does around the log, put back into our parts.
+"""Patches that put stock PySyncObj's faults back into our code around the Raft engine.
 
-Files, snapshots, connections, proposals and applying: each function puts one fault back,
-for a test that must fail with it (`faults.py`).
+They concern files, snapshots, connections, proposals and applying. Each function puts one fault
+back, for a test that must fail with it. `faults.py` pairs them with the tests, and `README.md`
+describes the faults by their numbers.
 """
 
 import asyncio
@@ -36,7 +37,7 @@ from tests.replication import hostile
 
 
 def write_the_log_anew(patch):
-    """Clear the log, then add what is to be kept, one entry after the other (F4)."""
+    """Compact by clearing the log, and then appending the kept entries one by one (F4)."""
 
     async def compact(self, keep_from):
         kept = self.entries_from(keep_from, 1 << 40)
@@ -52,7 +53,7 @@ def write_the_log_anew(patch):
 
 
 def never_sync(patch):
-    """Leave it to the system when to write (F5)."""
+    """Write without a sync, and so leave it to the system when data reaches the disk (F5)."""
 
     async def write(self, offset, data, *, trailer=b"", note=None):
         self._write(offset, data)
@@ -63,18 +64,18 @@ def never_sync(patch):
 
 
 def ask_for_no_checksum(patch):
-    """Take any bytes of the right form for a record (F5)."""
+    """Accept any well-formed record, without checking its checksum (F5)."""
     patch.setattr(records, "zlib", SimpleNamespace(crc32=lambda *_: 0))
 
 
 def take_damage_for_the_end(patch):
-    """Go on with what can be read: no term, no vote, no entries behind it (F6)."""
+    """Take damage in the journal for its end, and lose the term, vote and entries after it (F6)."""
     patch.setattr(journal, "_check_segment", lambda *_: None)
     patch.setattr(journal, "_check_durable", lambda *_: None)
 
 
 def take_a_lost_log_for_none(patch):
-    """Begin anew where the log and the vote are gone (F6)."""
+    """Start as a new server when the log and the vote are gone, but the identity is not (F6)."""
     load = replicas.load_identity
 
     def load_any(*arguments, has_log):
@@ -87,13 +88,13 @@ def take_a_lost_log_for_none(patch):
 
 
 def count_in_32_bits(patch):
-    """Have no room for a position beyond 4 Gi (F16)."""
+    """Encode a record's position in 32 bits, so that none beyond 4 Gi fits (F16)."""
     patch.setattr(records, "_HEADER", struct.Struct("<4sIIBII"))
     patch.setattr(records, "_CHECKED", struct.Struct("<QQIBII"))
 
 
 def make_files_without_room(patch):
-    """Make a file as long as wanted without asking for the room (F16)."""
+    """Create a file at its full length without reserving the disk space (F16)."""
 
     def allocate(path, bytes_allocated):
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT)
@@ -107,7 +108,7 @@ def make_files_without_room(patch):
 
 
 def acknowledge_what_failed(patch):
-    """Say that a snapshot is installed, whatever became of it (F7)."""
+    """Report a snapshot as installed even if the install failed (F7)."""
     answer = SnapshotReceiver._answer
 
     def say_yes(self, leader_id, chunk, count, **facts):
@@ -119,7 +120,7 @@ def acknowledge_what_failed(patch):
 
 
 def take_received_for_installed(patch):
-    """Count a snapshot for a follower that has all of its bytes (F7)."""
+    """Count a snapshot as installed once the follower has received all its bytes (F7)."""
     judge = SnapshotSender._handle_reply
 
     def believe(self, sending, reply):
@@ -151,7 +152,7 @@ def begin_empty(patch):
 
 
 def begin_without_what_is_gone(patch):
-    """Begin with an empty log and state where the log does not begin at its start (F8)."""
+    """Start with an empty log and state when the beginning of the log is missing (F8)."""
 
     def present(names, _):
         return journal.present_segments(names)
@@ -173,12 +174,12 @@ def load_dumps_as_stock_does(patch):
 
 
 def try_again_at_once(patch):
-    """Say nothing of a snapshot that failed, and try again with every entry (F17)."""
+    """Do not report a failed snapshot, and try again with every entry (F17)."""
     patch.setattr(Compactor, "_put_off", lambda self, error: None)
 
 
 def name_before_verifying(patch):
-    """Give a snapshot its name before it was read back (F17)."""
+    """Give a snapshot file its final name without reading it back first (F17)."""
 
     async def scan(self, read, wanted, use=None):
         return wanted
@@ -187,7 +188,7 @@ def name_before_verifying(patch):
 
 
 def shorten_before_it_is_durable(patch):
-    """Let go of the log when a snapshot is begun (F4)."""
+    """Compact the log when a snapshot is begun, before the snapshot is durable (F4)."""
     write = Compactor._write
 
     async def let_go_and_write(self, captured, *arguments):
@@ -198,7 +199,7 @@ def shorten_before_it_is_durable(patch):
 
 
 def keep_no_tail(patch):
-    """Let go of everything that a snapshot covers (F20)."""
+    """Drop every entry that a snapshot covers, and keep no tail for slow followers (F20)."""
 
     async def let_go(self, index):
         await self._journal.compact(index + 1)
@@ -221,14 +222,14 @@ def install_in_silence(patch):
 
 
 def arm_pickle(patch):
-    """Let the stock package read pickles (F10)."""
+    """Let PySyncObj load pickles again (F10)."""
     for module in (pysyncobj.pickle, pysyncobj.journal):
         if hasattr(module, "loads"):
             patch.setattr(module, "loads", pickle.loads)
 
 
 def unpickle_what_comes_in(patch):
-    """Run what a stranger says first, and what is in an entry (F10)."""
+    """Unpickle the frames that a connection receives, and the bodies of entries (F10)."""
 
     def decode(body):
         return hostile.unpickle(body[1:])
@@ -249,7 +250,7 @@ def listen_to_old_connections(patch):
 
 
 def buffer_without_end(patch):
-    """Keep in memory whatever the other side does not take (F20)."""
+    """Buffer without a limit what a peer does not read (F20)."""
     patch.setattr(transport, "WRITE_BUFFER_BYTES_MAX", 1 << 62)
 
 
@@ -257,12 +258,12 @@ def buffer_without_end(patch):
 
 
 def wait_on_a_lost_connection(patch):
-    """Wait on for an answer whose connection is gone (F13)."""
+    """Keep waiting for a proposal's answer after its connection is lost (F13)."""
     patch.setattr(PendingProposals, "on_disconnected", lambda self, peer_id: None)
 
 
 def wait_for_what_was_not_sent(patch):
-    """Wait for an answer to what could not be sent (F13)."""
+    """Wait for the answer to a proposal that could not be sent (F13)."""
     submit = Appender.submit
 
     def pretend(self, attempt, body):
@@ -273,7 +274,7 @@ def wait_for_what_was_not_sent(patch):
 
 
 def believe_replies_alone(patch):
-    """Know an own entry only by the place that the leader named (F13)."""
+    """Recognise a proposal's entry only after the leader's reply has named its index (F13)."""
     resolve = PendingProposals.resolve
 
     def resolve_if_placed(self, origin, resolved):
@@ -286,27 +287,27 @@ def believe_replies_alone(patch):
 
 
 def apply_repeats(patch):
-    """Know no request again (F13)."""
+    """Recognise no repeated request, so that a command in the log twice is applied twice (F13)."""
     patch.setattr(requests, "decide_request", lambda state, request: None)
 
 
 def forget_who_waits_at_a_snapshot(patch):
-    """Resolve nobody whose entry came with a snapshot (F13)."""
+    """Leave a proposal unanswered if its entry arrives within a snapshot (F13)."""
     patch.setattr(PendingProposals, "on_installed", lambda self, index, find: None)
 
 
 def take_members_from_anybody(patch):
-    """Append what a peer proposes, if it is of any kind at all (F22)."""
+    """Append any decodable entry that a peer proposes, even a membership change (F22)."""
     patch.setattr(entries, "check_proposed", entries.decode_body)
 
 
 def fail_with_the_caller(patch):
-    """Let a caller that has gone break the applying of its entry (F9)."""
+    """Let a caller that was cancelled break the applying of its entry (F9)."""
     patch.setattr(Attempt, "end", lambda self, ending: self.ending.set_result(ending))
 
 
 def pass_over_what_fails(patch):
-    """Go on behind an entry that cannot be applied (F9)."""
+    """Skip an entry that cannot be applied, and go on with the next (F9)."""
     apply = Replica._apply
 
     def apply_or_pass(self, index, body):
@@ -319,7 +320,7 @@ def pass_over_what_fails(patch):
 
 
 def try_for_ever(patch):
-    """Log what a tick raises, and tick again (F14)."""
+    """Swallow what a tick raises, and tick again (F14)."""
     tick = Replica._tick
 
     def tick_in_vain(self, engine):
@@ -332,5 +333,5 @@ def try_for_ever(patch):
 
 
 def find_out_in_the_log(patch):
-    """Propose what nobody has tried to decide (F14)."""
+    """Propose a command without first checking that the state machine can decide it (F14)."""
     patch.setattr(LogProposer, "_checked", lambda self, command: command)

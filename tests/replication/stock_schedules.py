@@ -1,7 +1,7 @@
-"""The faults F1 to F23 as the stock package has them, each played on the package itself.
+"""A program that reproduces the faults F1 to F23 on unmodified ("stock") PySyncObj.
 
-Run as a module it prints, for each fault, what came of it; `faults.py` says what that
-has to be.
+It plays a schedule of events for each fault, and prints the results as JSON. `STOCK` in `faults.py`
+has the expected results.
 """
 
 import json
@@ -41,7 +41,7 @@ SCHEDULES = {
 
 
 def main(faults):
-    """Play the schedules of these faults, or all, and print what came of them."""
+    """Play the schedules of these faults, by default of all, and print their results."""
     logging.disable()
     found = {}
     for fault in faults or list(SCHEDULES):

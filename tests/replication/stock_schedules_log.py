@@ -1,6 +1,6 @@
-"""Votes, entries and members, played on the stock package: each the shortest schedule.
+"""Schedules that reproduce stock PySyncObj's faults with votes, entries and members.
 
-For the process of `stock_schedules.py`.
+Each is the shortest that shows its fault. They run only in the process of `stock_schedules.py`.
 """
 
 import pysyncobj.config
@@ -13,7 +13,7 @@ from tests.replication.stock_cluster import LEADER, TIME, StockCluster
 
 
 def cut_acknowledged_entries(folder):
-    """F1: batches are sent again after an early acknowledgement, and cut what follows."""
+    """F1: batches that are resent after an early acknowledgement truncate later entries."""
     cluster = StockCluster(folder=folder)
     a = cluster.elect("A")
     for number in range(9):
@@ -26,7 +26,7 @@ def cut_acknowledged_entries(folder):
     a.beat()
     cluster.deliver("A", "B", 1)  # the second batch, again
     cut_to = cluster["B"].last_index()
-    cluster.deliver("B", "A", 2)  # what was acknowledged before it was cut
+    cluster.deliver("B", "A", 2)  # the acknowledgements sent before the truncation
     a.tick()
     told = a.acknowledged()
     cluster.kill("A")
@@ -36,7 +36,7 @@ def cut_acknowledged_entries(folder):
 
 
 def commit_an_own_tail(folder):
-    """F2: a snapshot message commits whatever the follower has."""
+    """F2: a snapshot message commits whatever entries the follower has."""
     cluster = StockCluster(folder=folder)
     c = cluster.elect("C")
     cluster.isolate("C")
@@ -58,7 +58,7 @@ def commit_an_own_tail(folder):
 
 
 def count_an_old_acknowledgement(folder):
-    """F3: what B said to A in one term counts two terms later."""
+    """F3: leader A counts an acknowledgement that B sent in an earlier term."""
     cluster = StockCluster(folder=folder)
     a, b, c = (cluster[name] for name in "ABC")
     cluster.elect("A")
@@ -77,7 +77,7 @@ def count_an_old_acknowledgement(folder):
     cluster.deliver("A", "B", 1)
     late = cluster.waiting("B", "A")[-1]
     cluster.drop("B", "A")
-    c.stand()  # a term in which nothing comes of it
+    c.stand()  # an election that nobody wins
     cluster.drop("C", "A")
     cluster.drop("C", "B")
     _win(cluster, "C", vote_of="B")
@@ -106,7 +106,7 @@ def count_an_old_acknowledgement(folder):
 
 
 def _win(cluster, name, vote_of):
-    """Let a server win by one vote; what it sends as leader stays on its links."""
+    """Let a server win with the vote of `vote_of`; its messages as leader stay undelivered."""
     server = cluster[name]
     server.stand()
     for other in cluster.names:
@@ -126,7 +126,7 @@ def _win(cluster, name, vote_of):
 
 
 def forget_a_vote(folder):
-    """F6: an empty file of the term and the vote is none at all."""
+    """F6: a server with an empty file of term and vote votes twice in one term."""
     cluster = StockCluster(folder=folder)
     cluster.cut("A", "C")
     a = cluster["A"]
@@ -145,7 +145,7 @@ def forget_a_vote(folder):
 
 
 def be_ready_with_nothing(folder):
-    """F11: a leader that has replayed nothing is ready; one that nobody hears leads on."""
+    """F11: a leader is ready before it has replayed its log, and leads on when it is cut off."""
     cluster = StockCluster(folder=folder)
     a = cluster.elect("A")
     for number in range(50):
@@ -173,7 +173,7 @@ def be_ready_with_nothing(folder):
 
 
 def count_a_vote_twice(folder):
-    """F12: one vote of five elects if it comes twice, and so does that of a stranger."""
+    """F12: one vote of five elects a leader if it arrives twice, and so does a stranger's vote."""
     cluster = StockCluster("ABCDE")
     a = cluster["A"]
     a.stand()
@@ -202,7 +202,7 @@ def count_a_vote_twice(folder):
 
 
 def never_find_the_place(folder):
-    """F15: a follower that differs is probed in circles behind many batches."""
+    """F15: with many batches in flight, a leader never finds where a follower's log diverges."""
     cluster = StockCluster()
     c = cluster.elect("C")
     cluster.isolate("C")
@@ -222,7 +222,7 @@ def never_find_the_place(folder):
 
 
 def depose_a_healthy_leader(folder):
-    """F18: whoever comes back stands at once, and wins nothing but the leader's end."""
+    """F18: a server that reconnects starts an election that it loses, and deposes the leader."""
     cluster = StockCluster()
     a, c = cluster.elect("A"), cluster["C"]
     cluster.isolate("C")
@@ -252,7 +252,7 @@ def depose_a_healthy_leader(folder):
 
 
 def believe_a_commit_index(folder):
-    """F19: what was stored of it commits entries that nobody has counted."""
+    """F19: a commit index stored before a restart commits new entries that no majority has."""
     cluster = StockCluster(folder=folder)
     a, c = cluster.elect("A"), cluster["C"]
     for number in range(8):
@@ -291,7 +291,7 @@ def believe_a_commit_index(folder):
 
 
 def cut_an_entry_wrongly(folder):
-    """F21: an entry of nearly 2 x 64 KiB has two last pieces."""
+    """F21: an entry of nearly 2 x 64 KiB is split into chunks of which two are marked as last."""
     cluster = StockCluster("AB")
     a = cluster.elect("A")
     body = b"\x01" + bytes(2 * 65536 - 20)
@@ -308,7 +308,7 @@ def cut_an_entry_wrongly(folder):
 
 
 def ignore_a_member(folder):
-    """F22: a member counts though it is not there, and after a restart it does not."""
+    """F22: a new member counts for the majority while absent, and is forgotten at a restart."""
     cluster = StockCluster(folder=folder, dynamicMembershipChange=True)
     a = cluster.elect("A")
     cluster.cut("A", "C")

@@ -1,6 +1,6 @@
-"""Files, dumps, commands and callbacks, played on the stock package.
+"""Schedules that reproduce stock PySyncObj's faults with files, dumps, commands and callbacks.
 
-Each is the shortest schedule that shows a fault, for the process of `stock_schedules.py`.
+Each is the shortest that shows its fault. They run only in the process of `stock_schedules.py`.
 """
 
 import contextlib
@@ -20,7 +20,7 @@ from tests.replication.stock_cluster import LEADER, StockCluster
 
 
 def lose_the_tail_in_a_compaction(folder):
-    """F4: a kill between the dump and the shortened log; and one within the latter."""
+    """F4: a kill after a dump, before or while the log is shortened, loses entries."""
     cluster = StockCluster("A", folder, has_dumps=True)
     a = cluster["A"]
     a.stand()
@@ -34,7 +34,7 @@ def lose_the_tail_in_a_compaction(folder):
         a.propose(f"v{number}")
     a.tick()  # the dump is written, and the rest is in the log
     a.put("serializer", _NeverDone())
-    a.tick()  # it is committed and acknowledged; then the server is killed
+    a.tick()  # the rest is acknowledged; then the server is killed
     told = a.acknowledged()
     cluster.kill("A")
     again = cluster.start("A")
@@ -44,7 +44,7 @@ def lose_the_tail_in_a_compaction(folder):
     journal = pysyncobj.journal.createJournal(str(folder / "kept"))
     for index in range(1, 101):
         journal.add(b"x", index, 1)
-    journal.add = _killed  # after the first thing that it does
+    journal.add = _killed  # the kill comes in the middle of the rewrite
     with contextlib.suppress(InterruptedError):
         journal.deleteEntriesTo(50)
     found = pysyncobj.journal.createJournal(str(folder / "kept"))
@@ -56,7 +56,7 @@ def lose_the_tail_in_a_compaction(folder):
 
 
 class _NeverDone:
-    """A serializer in whose way a kill comes."""
+    """A serializer that never finishes, as if the server were killed first."""
 
     def checkSerializing(self):  # noqa: N802  the package's
         return pysyncobj.config.SERIALIZER_STATE.SERIALIZING, None
@@ -127,7 +127,7 @@ def _cannot_read(_):
 
 
 def lead_with_an_empty_state(folder):
-    """F8: a damaged dump is no reason not to lead; neither is none."""
+    """F8: a server whose dump is damaged or missing leads with an empty state."""
     cluster = StockCluster(folder=folder, has_dumps=True)
     a = cluster.elect("A")
     for number in range(20):
@@ -176,7 +176,7 @@ def apply_all_in_one_tick(folder):
 
 
 def apply_twice(folder):
-    """F9: a caller that fails has its entry applied again; an unknown one shifts all."""
+    """F9: a failing callback has its entry applied again; an unknown entry shifts later indexes."""
     cluster = StockCluster()
     a = cluster.elect("A")
     failed = []
@@ -237,7 +237,7 @@ def run_a_pickle(folder):
 
 
 def deny_what_is_committed(folder):
-    """F13: a caller is told that it failed, tries again, and has it twice; or hears nothing."""
+    """F13: a caller hears that a committed write failed, and repeats it; another hears nothing."""
     cluster = StockCluster()
     a, b = cluster.elect("A"), cluster["B"]
     b.propose("q")
@@ -266,7 +266,7 @@ def deny_what_is_committed(folder):
 
 
 def choke_on_an_entry(folder):
-    """F14: what raises once raises in each tick, and after a restart."""
+    """F14: an entry that raises does so again in each tick, and after a restart."""
     cluster = StockCluster("A", folder)
     a = cluster["A"]
     a.stand()
@@ -283,7 +283,7 @@ def choke_on_an_entry(folder):
 
 
 def end_at_4_gib(folder):
-    """F16: where the last record ends has 32 bits, and the file is made without room."""
+    """F16: the last record's offset has only 32 bits, and the file's space is not reserved."""
     journal = pysyncobj.journal.createJournal(str(folder / "large"))
     file = journal._FileJournal__journalFile
     try:
@@ -300,7 +300,7 @@ def end_at_4_gib(folder):
 
 
 def name_a_half_dump(folder):
-    """F17: a dump that is still written takes the place of the last good one."""
+    """F17: a dump that is still being written replaces the last good one."""
     state = pysyncobj.config.SERIALIZER_STATE
     now = [state.NOT_SERIALIZING]
     tries = []
@@ -346,7 +346,7 @@ def name_a_half_dump(folder):
 
 
 def send_all_of_it_unanswered(folder):
-    """F20: who lacks three entries gets a whole dump, and answers nothing meanwhile."""
+    """F20: a follower that lacks three entries gets a whole dump, and answers nothing meanwhile."""
     cluster = StockCluster(folder=folder, has_dumps=True)
     a = cluster.elect("A")
     for number in range(50):

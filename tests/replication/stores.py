@@ -1,4 +1,4 @@
-"""Snapshots without files: what is said of them, and a store that a test can hold up."""
+"""A fake snapshot store in memory, whose steps a test can hold up or fail."""
 
 import asyncio
 import hashlib
@@ -29,14 +29,14 @@ def snapshot(index, *, term=1, byte_count=1000):
 
 
 def content(index, byte_count):
-    """Return a file of that size, with a sum at its end."""
+    """Return the bytes of a fake snapshot file of `byte_count` bytes, ending in a checksum."""
     text = f"{index},".encode()
     body = (text * (byte_count // len(text) + 1))[: byte_count - DIGEST_BYTES]
     return body + hashlib.sha256(body).digest()
 
 
 class Interruptible:
-    """`before` holds up a step of a test's choice, or fails it."""
+    """A mixin for fakes whose steps a test can `hold` or `fail`, through the hooks in `before`."""
 
     def fail(self, step, error):
         async def raise_it():
@@ -51,7 +51,7 @@ class Interruptible:
 
 
 class FakeStore(Interruptible):
-    """Keeps files in memory."""
+    """A fake snapshot store that keeps its files in memory, and lists in `steps` what it did."""
 
     def __init__(self):
         self.files = {}
@@ -89,7 +89,7 @@ class FakeStore(Interruptible):
 
 
 class FakeReceiving:
-    """A file out of sight until it is finished."""
+    """A snapshot that is being received; the store lists it only after `finish`."""
 
     def __init__(self, store, index, term):
         self._store = store

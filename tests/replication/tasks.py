@@ -1,10 +1,10 @@
-"""Tasks that a test runs by hand, or that run by themselves, and what came of them."""
+"""Fake spawners: one whose coroutines a test runs by hand, and one that runs them at once."""
 
 import asyncio
 
 
 class Tasks:
-    """Keeps what was started, to be run by hand."""
+    """A spawner that only queues coroutines; `run` awaits them in order."""
 
     def __init__(self):
         self.waiting = []
@@ -18,7 +18,7 @@ class Tasks:
 
 
 class RunningTasks:
-    """Runs tasks, and keeps the first error out of one."""
+    """A spawner that runs coroutines as tasks; `error` returns the exception of a failed one."""
 
     def __init__(self):
         self.tasks = []

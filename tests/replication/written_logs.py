@@ -42,7 +42,7 @@ def purge(number):
 
 
 def logged(first_index, term, *commands):
-    """Return entries of one term; a command may also be a body."""
+    """Return entries of one term for these commands; bytes are taken as a ready-made body."""
     return [
         Entry(one if isinstance(one, bytes) else body_of(one), index, term)
         for index, one in enumerate(commands, first_index)
@@ -55,7 +55,7 @@ START = logged(1, 2, NOOP, RaiseVersion(at_ns=0, version=LATEST_VERSION), regist
 
 
 def registrations(first_index, last_index, term=2):
-    """Return entries of which each registers the node with the number of its index."""
+    """Return entries that each register the node whose number is the entry's index."""
     numbers = range(first_index, last_index + 1)
     return logged(first_index, term, *map(register, numbers))
 
@@ -82,7 +82,7 @@ class Server:
         self._applied.record(index, term)
 
     async def sync(self):
-        # Round by round, without the writer's task, which each test would have to end.
+        # Call the writer's rounds directly: each test would have to end a writer's task.
         while self.journal.durable_position() < self.journal.position():
             await self.journal._write_round()
 
@@ -113,7 +113,7 @@ class Server:
         self.mark(log[-1].index, log[-1].term)
 
     def copy_to(self, path):
-        """Write the files to a real directory, in place, so that open ones show the change."""
+        """Write the files to a real directory, in place, so that open files show the change."""
         path.mkdir(exist_ok=True)
         for name in self.disk.names():
             (path / name).write_bytes(self.disk.read_file(name))

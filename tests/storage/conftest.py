@@ -1,4 +1,4 @@
-"""An empty disk in memory, and a journal on it."""
+"""Fixtures with an empty disk in memory, and a journal on it."""
 
 import pytest
 
