@@ -1,4 +1,4 @@
-"""Authorities and certificates on disk, for servers and clients under test."""
+"""Makes certificate authorities and certificates for servers and clients under test."""
 
 import contextlib
 import ssl
@@ -13,7 +13,7 @@ from nodestate.tls.certificates import Pair, Subject, new_authority, validity_of
 
 DAY_NS = 86_400_000_000_000
 VERSION_3, VERSION_2 = b"\xa0\x03\x02\x01\x02", b"\xa0\x03\x02\x01\x01"
-"""How a certificate says of which version of X.509 it is."""
+"""The DER bytes of a certificate's X.509 version field."""
 
 
 def make_authority():
@@ -30,7 +30,10 @@ def server_pair(
     dns_names=None,
     is_server=True,
 ):
-    """A certificate of so many days, which may be over; by default as `tls cert create`."""
+    """Issue a certificate and key, valid for `days` from `days_ago`, so possibly expired.
+
+    By default the certificate is like one from `tls cert create`.
+    """
     if dns_names is None:
         dns_names = (peer_dns_name(name, region), "localhost")
     subject = Subject(
@@ -42,9 +45,10 @@ def server_pair(
 
 
 def altered(authority, pair, old, new):
-    """The certificate with other bytes in it, as no library would make it, and signed.
+    """Return the pair with the bytes `old` of its certificate replaced by `new`, signed again.
 
-    The authority must be a derived one: all signatures of Ed25519 have one length.
+    This makes certificates that no library would. The authority must come from `derived_authority`:
+    its Ed25519 signatures all have one length, so the new one fits in place.
     """
     certificate = x509.load_pem_x509_certificate(pair.certificate_pem)
     before = certificate.tbs_certificate_bytes
@@ -65,7 +69,7 @@ def write_secret(path, content, mode=0o600):
 
 
 def write_pair(directory, stem, pair):
-    """Return the paths of certificate and key."""
+    """Write a certificate and its key to files, and return both paths."""
     certificate = directory / f"{stem}.pem"
     certificate.write_bytes(pair.certificate_pem)
     return str(certificate), write_secret(directory / f"{stem}-key.pem", pair.key_pem)
@@ -78,7 +82,7 @@ def write_authority(directory, *authorities, stem="ca"):
 
 
 def peer_settings(directory, pair, *trusted):
-    """Write what a server needs for its peers, and return the settings."""
+    """Write a server's files for TLS with its peers, and return the settings that name them."""
     directory.mkdir(exist_ok=True)
     certificate, key = write_pair(directory, "peer", pair)
     return {
@@ -89,7 +93,10 @@ def peer_settings(directory, pair, *trusted):
 
 
 def shake_hands(accepting, dialling):
-    """Do the whole handshake in memory; `ssl.SSLError` of whichever end refuses."""
+    """Do a TLS handshake in memory between two contexts; return the server's and client's ends.
+
+    Raises the `ssl.SSLError` of whichever end refuses.
+    """
     to_dialling, to_accepting = ssl.MemoryBIO(), ssl.MemoryBIO()
     client = dialling.wrap_bio(to_dialling, to_accepting)
     server = accepting.wrap_bio(to_accepting, to_dialling, server_side=True)

@@ -1,4 +1,4 @@
-"""States, nodes, jobs and allocations for tests: as records, and as the JSON that is sent.
+"""Builds states, nodes, jobs and allocations for tests, as records and as the JSON that is sent.
 
 Any field can be given by name. Tests that need other defaults use `functools.partial`.
 Amounts come as (MHz, MiB of memory, MiB of disk).
@@ -45,7 +45,7 @@ VERSIONS = (
     *[LATEST_VERSION] * 4,
     *range(LATEST_VERSION - 1, PERMITS_VERSION - 1, -1),
 )
-"""The released versions to draw from, with the newest most often."""
+"""The released state versions, for random draws; the newest is listed most often."""
 SECOND_NS = 1_000_000_000
 NODE_ID = "f7476465-4d6e-c0de-26d0-e383c49be941"
 SECRET_ID = "6f8d9c11-0000-4000-8000-000000000001"
@@ -119,7 +119,7 @@ def sized_node(
     ports="",
     **fields,
 ):
-    """A node that can run a `group`. `cidr=""`: no network; `ports` are reserved."""
+    """A node that can run a `group`. `cidr=""` gives it no network; `ports` are reserved."""
     cidr = f"10.0.0.{number}/32" if cidr is None else cidr
     networks = [NetworkResource(device="eth0", cidr=cidr, mbits=mbits)]
     held = ReservedNetworks(reserved_host_ports=ports)
@@ -164,7 +164,7 @@ def allocated(takes=(100, 64, 10), *, task="t", network=None, **task_fields):
 
 
 def allocation(id_="a1", on=1, *, takes=None, task="t", network=None, **fields):
-    """An allocation of `job()` on node `on`, with resources if it `takes` any."""
+    """An allocation of `job()` on node `on`; `takes` gives it resources, as (MHz, MiB, MiB)."""
     made = Allocation(id=id_, node_key=key(on), job_id="web", task_group="g")
     if takes:
         fields["allocated_resources"] = allocated(takes, task=task, network=network)

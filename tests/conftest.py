@@ -1,4 +1,4 @@
-"""What holds for all tests."""
+"""The settings, hooks and fixtures that apply to all tests."""
 
 import asyncio
 import gc
@@ -11,7 +11,8 @@ from hypothesis import HealthCheck, settings
 
 from nodestate.cli.main import loading
 
-# Without rich, as in a server: with it each logged traceback takes a tenth of a second.
+# Import structlog without rich, as a server does: with rich, each logged traceback takes a tenth of
+# a second.
 with loading():
     import structlog
 
@@ -38,10 +39,10 @@ WAITING_FOLDERS = (
     "testing",
     "web",
 )
-"""Their tests wait for real servers."""
+"""The folders whose tests wait for real servers."""
 
-# How fast a machine is, and what else it does, says nothing about the code. Every
-# run draws the same examples.
+# A machine's speed and load say nothing about the code, so hypothesis gets no deadline. Every run
+# draws the same examples.
 settings.register_profile(
     "unhurried",
     deadline=None,
@@ -51,15 +52,17 @@ settings.register_profile(
 )
 settings.load_profile("unhurried")
 
-# Hundreds of servers are started, and each would compile all its modules again.
+# Allow cached bytecode: hundreds of servers are started, and each would compile all its modules
+# again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 # So would each run of pytest, which then takes three times as long to collect tests.
 sys.dont_write_bytecode = False
 
-# A shell on macOS allows 256, and some tests hold more connections.
+# A shell on macOS allows 256 open files, and some tests hold more connections.
 allow_open_files(MACOS_OPEN_FILES_MAX)
 
-# As in a server. By default the collector takes a quarter of the time to collect tests.
+# Collect garbage as rarely as a server does. With the default thresholds, garbage collection takes
+# a quarter of pytest's time to collect the tests.
 gc.set_threshold(50_000, 20, 50)
 
 
@@ -87,14 +90,17 @@ def pytest_collection_finish() -> None:
 
 @pytest.fixture(autouse=True, scope="module")
 def default_logging():
-    """The lab and commands configure logging for the whole process."""
+    """Reset logging after each file: the lab and commands configure it for the whole process."""
     yield
     structlog.reset_defaults()
 
 
 @pytest.fixture(autouse=True, scope="module")
 def forget_finished_tasks():
-    """After `gc.freeze` they are never freed, and the end of each event loop walks over all."""
+    """Drop finished tasks from asyncio's set of all tasks, after each file.
+
+    After `gc.freeze` they are never freed, and the end of each event loop walks over all of them.
+    """
     yield
     known = getattr(asyncio.tasks, "_all_tasks", set())  # only in Python 3.11
     known -= {task for task in known if task.done()}
@@ -102,7 +108,10 @@ def forget_finished_tasks():
 
 @pytest.fixture
 def tmp_path(tmp_path):
-    """An agent that is root and is killed leaves its tasks' secrets mounted."""
+    """Pytest's `tmp_path`, with tasks' secrets unmounted afterwards.
+
+    An agent that runs as root and is killed leaves them mounted.
+    """
     yield tmp_path
     unmount_secrets(tmp_path)
 
@@ -115,7 +124,10 @@ def no_secrets_left(tmp_path_factory):
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item):
-    """Tests of the start itself start their processes as users do."""
+    """Let each test start its processes through the fork server, unless it is marked `unforked`.
+
+    That mark is for tests of the start itself, which must start processes as users do.
+    """
     if item.get_closest_marker("unforked"):
         return (yield)
     with fork_server.forking():
@@ -126,8 +138,8 @@ def pytest_runtest_protocol(item):
 def pytest_runtest_teardown(item, nextitem):
     """Collect a test's garbage now, so that an unclosed socket fails the test that left it.
 
-    Only the young generations, which cost next to nothing. What a file's fixtures left is
-    older, and fails the file's last test.
+    Only the young generations are collected, which costs next to nothing. Garbage from a file's
+    fixtures is older, and fails the file's last test.
     """
     yield
     item.funcargs.clear()

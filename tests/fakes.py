@@ -1,8 +1,8 @@
-"""Test doubles for what `server.py` hands to a package: time, ids, and a log of one.
+"""Test doubles for what `server.py` hands to a package: time, ids, and a single server's log.
 
-They keep the promises of `clock.py` and `ports.py` without a network, a disk or real
-time. `FakeReplica` holds a state and applies through the real state machine;
-`FakeProposer` is its door.
+They keep the promises of `clock.py` and `ports.py` without a network, a disk or real time.
+`FakeReplica` holds a state and applies commands through the real state machine; `FakeProposer`
+passes proposals to it.
 """
 
 import asyncio
@@ -38,17 +38,19 @@ from tests.build import new_state
 
 START_NS = 1_700_000_000_000_000_000
 SETTLE_ROUNDS = 20
-"""Turns of the loop after which whatever could run without time passing has run."""
+"""The turns of the event loop after which all has run that can run without time passing."""
 
 
 async def settle():
     """Let every task run until it waits for something."""
-    # asyncio has no public way to ask for this. A loop without the queue takes all turns.
+    # asyncio has no public way to ask whether the loop is idle. A loop without the private `_ready`
+    # queue gets all `SETTLE_ROUNDS` turns.
     ready = getattr(asyncio.get_running_loop(), "_ready", True)
     was_idle = False
     for _ in range(SETTLE_ROUNDS):
         await asyncio.sleep(0)
-        # Twice in a row: what one turn wrote to a socket is only seen by the next.
+        # The loop must be idle twice in a row: what one turn wrote to a socket is only seen by the
+        # next.
         if was_idle and not ready:
             return
         was_idle = not ready
@@ -66,15 +68,15 @@ class FakeTimer:
 
 
 class FakeClock:
-    """Time that passes when a test says so.
+    """A clock whose time passes only when a test says so.
 
-    `step` lets time pass as it does for a process that runs: each timer at its time.
-    `pause` lets it pass as for one that is stopped: nothing runs meanwhile, and what
-    came due runs late, with the next `step`.
+    `step` passes time as for a running process: each timer fires at its time. `pause` passes time
+    as for a stopped process: nothing runs meanwhile, and the timers that came due fire late, in the
+    next `step`.
     """
 
     def __init__(self, now_ns=START_NS, *, began_s=0.0):
-        """`began_s` is what the monotonic clock shows first: any number, as it may."""
+        """`began_s` is the monotonic clock's first reading, arbitrary as on a real clock."""
         self._began_s = began_s
         self._elapsed_ns = 0
         self._now_ns = now_ns
@@ -106,7 +108,7 @@ class FakeClock:
         return timer
 
     async def step(self, seconds):
-        """Let that much time pass, and everything run that it makes run."""
+        """Advance the clock by `seconds`, and run each timer that comes due and all it wakes."""
         await settle()
         until_ns = self._elapsed_ns + round(seconds * 1e9)
         while self._timers and self._timers[0][0] <= until_ns:
@@ -119,15 +121,15 @@ class FakeClock:
         await settle()
 
     def pause(self, seconds):
-        """Let time pass while nothing runs: SIGSTOP."""
+        """Advance the clock without running anything, as for a process stopped by SIGSTOP."""
         self._pass(round(seconds * 1e9))
 
     def set_back(self, seconds):
-        """Move the wall clock alone, as a correction of the machine's time does."""
+        """Move only the wall clock back, as a correction of the machine's time does."""
         self._now_ns -= round(seconds * 1e9)
 
     def suspend(self, seconds):
-        """Let wall time pass while the monotonic clock stands: a laptop asleep."""
+        """Advance only the wall clock, as happens while a laptop sleeps."""
         self._now_ns += round(seconds * 1e9)
 
     def _pass(self, duration_ns):
@@ -137,7 +139,7 @@ class FakeClock:
 
 
 class SequentialIds:
-    """Ids, seeds and jitter in a fixed order; `jitter_value` is what every jitter is."""
+    """An id source whose ids and seeds count up, and whose jitter is always `jitter_value`."""
 
     def __init__(self, jitter_value=0.5):
         self._count = 0
@@ -156,7 +158,7 @@ class SequentialIds:
 
 
 class FakeLeadership:
-    """Leadership that a test gives and takes."""
+    """A fake of a server's leadership status, which a test changes with `gain` and `lose`."""
 
     def __init__(self, *, is_leader=True, term=1):
         self.server_id = "server1"
@@ -204,11 +206,11 @@ class FakeLeadership:
         self._become(leader_id=self.server_id, term=self.term + 1, is_ready=is_ready)
 
     def make_ready(self):
-        """Have the first entry of the own term applied."""
+        """Become ready to lead, as when the first entry of the leader's own term is applied."""
         self._become(leader_id=self.leader_id, term=self.term, is_ready=True)
 
     def lose(self, leader_id="server2"):
-        """Be followed by another leader, or by none."""
+        """Lose the leadership to `leader_id` in the next term; with `None`, nobody leads."""
         self._become(leader_id=leader_id, term=self.term + 1, is_ready=False)
 
     def _become(self, *, leader_id, term, is_ready):
@@ -221,10 +223,10 @@ class FakeLeadership:
 
 
 class FakeReplica:
-    """A server's replica without a log: a state, the last index, and who waits.
+    """A fake replica without a log: a state, its last applied index, and its watchers.
 
-    `read_errors` are raised by the next linearizable reads, one each. While `read_gate`
-    is clear they wait for it. `linearizable_deadlines_s` has an entry for each of them.
+    Each linearizable read adds its deadline to `linearizable_deadlines_s`, waits while `read_gate`
+    is clear, and then raises the next of `read_errors`, if there is one.
     """
 
     def __init__(self, watch=None, first_index=10, *, version=LATEST_VERSION):
@@ -276,7 +278,7 @@ class FakeReplica:
         return self._index
 
     def apply(self, command, request=None):
-        """Apply as the next entry, and wake whoever waits for what it touched."""
+        """Apply a command as the next entry, wake its watchers, and return the outcome."""
         self._index += 1
         applied = machine.apply(self._state, self._index, command, request)
         if applied.events:
@@ -291,11 +293,11 @@ class FakeReplica:
 
 
 class FakeProposer:
-    """A proposer whose every proposal is applied at once, unless a test says otherwise.
+    """A proposer that applies every command at once, unless a test says otherwise.
 
-    `errors` are raised by the next proposals, one each, nothing applied. While `gate` is
-    clear proposals wait for it. `commands` are those that got into the log, each with its
-    caller's key in `keys`.
+    Proposals wait while `gate` is clear. While `errors` is not empty, each proposal raises the next
+    of them and applies nothing. `commands` lists the applied commands, and `keys` the idempotency
+    key of each.
     """
 
     def __init__(self, replica, leadership=None):
@@ -316,7 +318,7 @@ class FakeProposer:
             raise self.errors.pop(0)
         if self.leadership.leader_id is None:
             raise NoLeaderError("No cluster leader")
-        # What the log cannot hold must not get here: the real one would fail on it.
+        # A command that cannot be encoded must fail here, as it would in the real proposer.
         MSGPACK.encode(command)
         sequence = len(self.commands) + 1
         origin = Origin("server1", "fake", sequence)
@@ -335,7 +337,7 @@ class FakeProposer:
 
 
 class FakeLeaderCalls:
-    """Questions to a leader that is this very process."""
+    """A fake of the calls to the leader, answered in process by the function of `answer_with`."""
 
     def __init__(self):
         self.errors = []
@@ -359,11 +361,12 @@ class FakeLeaderCalls:
 
 
 class FakeAdmin:
-    """A cluster whose members are those of the fake leadership; changes are done at once.
+    """A fake of the cluster's administration, whose members are the fake leadership's servers.
 
-    `learners` are ids without a vote, `unhealthy` of servers that do not do well. `errors` are raised by the next calls, one each,
-    nothing done. A snapshot is `snapshot_bytes`; `read_errors` are raised while it is
-    read. While `gate` is clear, saving one waits for it.
+    Changes take effect at once. `learners` has the ids of the servers without a vote, and
+    `unhealthy` those of the unhealthy ones. While `errors` is not empty, each call raises the next
+    of them and does nothing. A snapshot's content is `snapshot_bytes`, and reading it raises
+    `read_errors` first. Saving a snapshot waits while `gate` is clear.
     """
 
     def __init__(self, replica, leadership):
@@ -485,7 +488,7 @@ class FakeAdmin:
 
 
 class FakeCounter:
-    """Counts by label."""
+    """A fake counter that keeps its totals in `counts`, by label."""
 
     def __init__(self):
         self.counts = {}
@@ -495,7 +498,7 @@ class FakeCounter:
 
 
 class FakeTiming:
-    """Keeps every duration, by label."""
+    """A fake timing metric that keeps every duration in `seconds`, by label."""
 
     def __init__(self):
         self.seconds = {}
@@ -505,7 +508,7 @@ class FakeTiming:
 
 
 class FakeMetrics:
-    """Keeps what is declared, to be looked at by name."""
+    """A fake metrics registry that keeps each declared metric by name, for a test to read."""
 
     def __init__(self):
         self.counters = {}

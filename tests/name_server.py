@@ -1,4 +1,4 @@
-"""Stands in for the system's resolver."""
+"""Replaces the system's resolver in a test, to make name lookups wait or fail."""
 
 import socket
 

@@ -1,4 +1,4 @@
-"""Runs pytest as another project does, which has installed nodestate."""
+"""Runs pytest in a subprocess, as another project would that has installed nodestate."""
 
 from importlib.metadata import entry_points
 from pathlib import Path
@@ -15,7 +15,7 @@ forking.__enter__()
 
 
 def run(pytester, tests, *flags, plugins=()):
-    """Run tests, one module or several by name, in a project without settings."""
+    """Run pytest in a project without settings; `tests` is one module's text, or texts by name."""
     files = tests if isinstance(tests, dict) else {"test_it": tests}
     pytester.makepyfile(**files)
     pytester.makeconftest(FORKING)

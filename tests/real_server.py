@@ -1,7 +1,7 @@
-"""A server as its users have it: a process of its own, asked over a socket.
+"""Runs a real server in a process of its own, and asks it over HTTP, as users do.
 
-Nothing here looks inside a server. It is started with a configuration file, found by
-the line that says where it listens, asked in HTTP, and stopped with a signal.
+Nothing here looks inside a server. It is started with a configuration file, found by the log line
+that says where it listens, and stopped with a signal.
 """
 
 import http.client
@@ -22,7 +22,7 @@ ANSWER_S = 30.0
 
 @dataclass(frozen=True)
 class Answer:
-    """What came back: header names in lower case, the body as it was sent."""
+    """An HTTP response, with header names in lower case and the body as it was sent."""
 
     status: int
     headers: dict[str, str]
@@ -43,7 +43,7 @@ class Answer:
 
 
 class HttpClient:
-    """Sends exactly what it is told to one address, on a fresh connection each time."""
+    """An HTTP client that sends a request as given to one address, each on a new connection."""
 
     def __init__(self, address):
         self.address = address
@@ -51,7 +51,7 @@ class HttpClient:
         self._endpoint = (host, int(port))
 
     def ask(self, method, path, body=None, headers=None):
-        """Send one request; a body that is no text and no bytes goes as JSON."""
+        """Send one request; a body that is not text or bytes is sent as JSON."""
         connection = http.client.HTTPConnection(*self._endpoint, timeout=ANSWER_S)
         with closing(connection):
             started = time.monotonic()
@@ -89,7 +89,7 @@ class HttpClient:
         raise AssertionError(f"no blocking query after {ANSWER_S} s")
 
     def exchange_bytes(self, sent, *, quiet_s=5.0):
-        """Send bytes as they are; return what comes until the end, or until it is quiet."""
+        """Send raw bytes; return the reply until the connection ends or is quiet for `quiet_s`."""
         with socket.create_connection(self._endpoint, timeout=quiet_s) as connection:
             received = bytearray()
             try:
@@ -97,7 +97,7 @@ class HttpClient:
                 while piece := connection.recv(1 << 16):
                     received += piece
             except (ConnectionError, TimeoutError):
-                # The server may close on us in the middle; what it said still counts.
+                # The server may close the connection midway; what it sent until then still counts.
                 pass
             return bytes(received)
 
@@ -116,7 +116,7 @@ class ServerEndedError(AssertionError):
 
 
 class RealServer(HttpClient):
-    """A running process; `settings` are lines of its configuration file."""
+    """A server process, and a client of it. `settings` go into its configuration file."""
 
     def __init__(self, directory, **settings):
         directory.mkdir(parents=True, exist_ok=True)
@@ -161,7 +161,7 @@ class RealServer(HttpClient):
         self._process.kill()
 
     def reload(self):
-        """Have it read its keys and certificates again."""
+        """Send SIGHUP, on which the server reads its keys and certificates again."""
         os.kill(self._process.pid, signal.SIGHUP)
 
     def log(self):
@@ -194,7 +194,7 @@ DEFAULTS = {
     "peer": "127.0.0.1:0",
     "log_format": "json",
     "heartbeat_grace_s": 3600,
-    # A journal that takes no time to make.
+    # Small segments, so that creating the journal takes no time.
     "segment_bytes": 1 << 20,
 }
 
@@ -207,7 +207,7 @@ def running_server(directory, **settings):
 
 
 def write_config(settings):
-    """Return the file's text; JSON's scalars, lists and quoting are TOML's as well."""
+    """Return settings as TOML, using that JSON's scalars, lists and quoting are valid TOML."""
     lines = [
         f"{name} = {_toml(value)}"
         for name, value in settings.items()
@@ -235,7 +235,7 @@ def _toml(value):
 
 
 def attempts(limit_s):
-    """Come round until the time is up, with a short pause between."""
+    """Yield again and again until `limit_s` seconds have passed, with a short pause between."""
     end = time.monotonic() + limit_s
     while time.monotonic() < end:
         yield

@@ -1,4 +1,4 @@
-"""The earlier releases, and their code from git."""
+"""Lists the earlier releases, and unpacks their code from git."""
 
 import compileall
 import subprocess
@@ -17,7 +17,8 @@ class Release(NamedTuple):
 
 ROOT = Path(__file__).parents[1]
 RELEASES = (
-    # Its records have fewer fields, so its digests are compared only among its own servers.
+    # This commit's records have fewer fields, so its digests are compared only among its own
+    # servers.
     Release("ed888dc", "0.1.0", 3, has_same_digests=False),
     Release("1855ed5", "0.1.0", 4),
     Release("e2988a8", "0.2.0", 5),
@@ -47,5 +48,5 @@ def unpack_release(commit, code):
     """Unpack a release for a test that runs its programs, or skip the test."""
     if not unpack(commit, code):
         pytest.skip(f"needs a clone that has commit {commit}")
-    # Or each server would, all at once, in the time that it has to start.
+    # Compile now, or all servers would do so at once, within the time that they have to start.
     compileall.compile_dir(code, quiet=1)

@@ -1,4 +1,4 @@
-"""Tokens, policies and roles as a server sends them."""
+"""Builds the JSON of ACL tokens, policies and roles, for a scripted server's answers."""
 
 ACCESSOR = "3f1c7a52-09be-4c61-a1d3-5b8e2f6d9c04"
 SECRET = "b7e6d2a1-4c3f-4a58-9e07-62d1f0c8a935"

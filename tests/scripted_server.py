@@ -1,4 +1,4 @@
-"""A real HTTP server with scripted answers, in the shape that Nomad gives them."""
+"""A real HTTP server that gives scripted answers in Nomad's form, for testing clients."""
 
 import asyncio
 import contextlib
@@ -14,7 +14,7 @@ OTHER_ID = "f7476465-0000-c0de-26d0-e383c49be942"
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """What to send back: text and bytes as they stand, all else as JSON."""
+    """A scripted response. A body of text or bytes is sent as it is, and any other as JSON."""
 
     body: Any = msgspec.field(default_factory=dict)
     status: int = 200
@@ -23,7 +23,7 @@ class Answer(msgspec.Struct, frozen=True):
 
 
 class Asked(msgspec.Struct, frozen=True):
-    """What was asked."""
+    """A request that the server received."""
 
     method: str
     path: str
@@ -33,7 +33,7 @@ class Asked(msgspec.Struct, frozen=True):
 
 
 def _as_sent(raw):
-    """Return a body as JSON, as bytes if it is none, or `None` if there is none."""
+    """Return a request's body decoded from JSON, as bytes if it is not JSON, or `None` if empty."""
     try:
         return msgspec.json.decode(raw) if raw else None
     except msgspec.DecodeError:
@@ -41,7 +41,10 @@ def _as_sent(raw):
 
 
 def _filtered_by_name(answer, expression):
-    """Apply the one filter by which every command tells a node's name from a prefix of an id."""
+    """Apply a `Name == "…"` filter to a list of nodes; any other filter is ignored.
+
+    Every command uses that filter to tell a node's name from a prefix of an id.
+    """
     if not (expression.startswith('Name == "') and isinstance(answer.body, list)):
         return answer
     name = msgspec.json.decode(expression.removeprefix("Name == "))
@@ -50,7 +53,7 @@ def _filtered_by_name(answer, expression):
 
 
 class ScriptedServer:
-    """Answers each path with what it was told, in order; the last answer stays."""
+    """Answers requests for each path with its scripted answers in order; the last one repeats."""
 
     def __init__(self):
         self.asked = []
@@ -58,11 +61,11 @@ class ScriptedServer:
         self.address = ""
 
     def on(self, path, *answers):
-        """Script a path; `GET /path` is for one method, and wins over the bare path."""
+        """Set a path's answers. `GET /path` is for one method, and wins over the bare path."""
         self._script[path] = list(answers)
 
     def script(self, path):
-        """Return what is still to be answered at a path."""
+        """Return the answers that a path has left."""
         return list(self._script[path])
 
     def add_nodes(self, *nodes):
@@ -111,7 +114,7 @@ class ScriptedServer:
 
 @contextlib.asynccontextmanager
 async def scripted_server(tls=None):
-    """Serve a script on a free port, by HTTPS with `tls`."""
+    """Run a `ScriptedServer` on a free port; with an SSL context in `tls`, over HTTPS."""
     script = ScriptedServer()
     runner = web.ServerRunner(web.Server(script.handle))
     await runner.setup()
@@ -125,7 +128,7 @@ async def scripted_server(tls=None):
 
 
 def node(**fields):
-    """Return a node as a server sends it, and as a stub too."""
+    """Return a node's JSON, with the fields of both a full node and a list's stub."""
     return {
         "ID": NODE_ID,
         "Name": "web1",
@@ -199,9 +202,10 @@ def node(**fields):
 
 @contextlib.asynccontextmanager
 async def raw_server(serve, port=0, **options):
-    """Give the `host:port` at which `serve(reader, writer)` answers, and then hangs up.
+    """Run a TCP server, and yield its `host:port`; `serve(reader, writer)` handles a connection.
 
-    asyncio's own server leaves its connections open when it closes.
+    A connection is closed when `serve` returns, and all are at the end of the block. asyncio's own
+    server would leave them open when it closes.
     """
     tasks = {}
 

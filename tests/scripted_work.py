@@ -1,4 +1,4 @@
-"""Jobs, evaluations and allocations as a server sends them, and where it serves them."""
+"""Builds the JSON of jobs, evaluations, allocations and drains, for a scripted server's answers."""
 
 from tests.scripted_server import NODE_ID, Answer
 
@@ -92,7 +92,7 @@ def evaluation(**fields):
 
 
 def allocation(**fields):
-    """Return an allocation as the lists have it."""
+    """Return an allocation's stub, as lists show it."""
     return {
         "ID": ALLOC_ID,
         "EvalID": EVAL_ID,
@@ -169,7 +169,7 @@ def full_allocation(**fields):
 
 
 def add_evaluation(scripted, *evaluations, **answers):
-    """Serve an evaluation as it is at each look, and its allocations."""
+    """Script the successive states of one evaluation, and the lists of its allocations."""
     id_ = evaluations[0]["ID"]
     scripted.on(
         f"/v1/evaluation/{id_}",
@@ -180,7 +180,7 @@ def add_evaluation(scripted, *evaluations, **answers):
 
 
 def group_drain(**fields):
-    """Return how a group on a draining node does."""
+    """Return the JSON of one task group's progress in a drain."""
     return {
         "Namespace": "default",
         "JobID": "web",
@@ -199,7 +199,7 @@ def group_drain(**fields):
 
 
 def drain_view(*groups, **fields):
-    """Return what a drain does, or would do."""
+    """Return the JSON of a drain's progress or preview, with these groups."""
     return {
         "Draining": True,
         "Done": False,

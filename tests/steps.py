@@ -1,8 +1,8 @@
-"""Work that yields after each of its steps."""
+"""Runs a generator that does its work in steps to its end, in one go."""
 
 
 def finish(work):
-    """Do all steps at once, and return what came of them."""
+    """Run all steps of the generator `work`, and return its result."""
     while True:
         try:
             next(work)

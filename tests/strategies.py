@@ -1,4 +1,4 @@
-"""Nodes and commands for property tests: few keys, so that commands meet each other."""
+"""Hypothesis strategies for nodes and commands. They use few keys, so that commands interact."""
 
 import hashlib
 from functools import cache, partial
@@ -111,13 +111,13 @@ def optional(strategy):
 
 
 def texts(key=None):
-    """Return maps of texts, unset, empty or of a few entries."""
+    """Return a strategy for a map of strings: `None`, empty, or with a few entries."""
     names = key or st.sampled_from(("arch", "kernel.name", "unique.name", "z", ""))
     return optional(st.dictionaries(names, words, max_size=3))
 
 
 def record(kind, **fields):
-    """Return records of which any field may be left at its default."""
+    """Return a strategy for records of `kind`, in which any field may keep its default."""
     return st.fixed_dictionaries({}, optional=fields).map(lambda given: kind(**given))
 
 
@@ -279,7 +279,7 @@ completed_drains = st.builds(
     deadline_reached=st.booleans(),
 )
 
-# A timer counts only if it has the node's `create_index` and TTL.
+# An external node's timer counts only if it has the node's `create_index` and TTL.
 external_timers = st.just((EXTERNAL_INDEX, HOUR_NS)) | st.tuples(
     st.integers(EXTERNAL_INDEX, 20), st.sampled_from((HOUR_NS, 1))
 )
@@ -457,5 +457,5 @@ versions = st.sampled_from(VERSIONS)
 
 
 def sequences(*, min_size=6, max_size=25):
-    """Return what may stand in a log, one after the other."""
+    """Return a strategy for lists of commands, as they may follow each other in a log."""
     return st.lists(commands(), min_size=min_size, max_size=max_size)

@@ -1,4 +1,4 @@
-"""What tests must do differently on Linux and on macOS."""
+"""Helpers for tests that depend on the operating system: syncs, listings, loopback addresses."""
 
 import errno
 import fcntl
@@ -33,7 +33,7 @@ def failing_directory_syncs(only=None):
 
 
 def list_each_descriptor_once(monkeypatch):
-    """Leave each later listing of an open directory empty, as sshfs does."""
+    """Make `os.listdir` on a directory's descriptor empty after its first use, as on sshfs."""
     listdir = os.listdir
 
     def list_once(directory):

@@ -1,7 +1,7 @@
-"""Counts the lines of Python that work runs between two of its pauses.
+"""Counts the lines of Python that a coroutine or generator runs in one turn, between two pauses.
 
-Lines are the same on every machine. Calls would not do: a loop over all nodes may call nothing.
-What one built-in does, such as copying a table, counts as one line.
+Unlike time, lines are the same on every machine. Counting calls would not do: a loop over all nodes
+may call nothing. What one built-in does, such as copying a table, counts as one line.
 """
 
 import gc
@@ -10,7 +10,7 @@ import types
 
 
 class Turns:
-    """The most lines that one turn has run, in `longest`."""
+    """Measures the turns of the work passed to `counted`; `longest` is the most lines in one."""
 
     def __init__(self):
         self.longest = 0
@@ -18,7 +18,7 @@ class Turns:
 
     @types.coroutine
     def counted(self, work):
-        """Stand in for a coroutine or a generator, and count each of its turns."""
+        """Run a coroutine or a generator, passing on its pauses, and count each turn's lines."""
         resume = work.send
         given = None
         while True:

@@ -1,4 +1,4 @@
-"""Waiting until a condition holds, with one deadline that a busy machine does not reach."""
+"""Helpers that poll until a condition holds, with a deadline that a busy machine does not reach."""
 
 import asyncio
 import inspect
@@ -9,7 +9,7 @@ from nodestate.errors import NodestateError
 
 DEADLINE_S = 120
 WORK_DEADLINE_S = 900
-"""For a process that computes for seconds: a busy machine makes minutes of those."""
+"""The deadline for a process that computes for seconds, which a busy machine turns into minutes."""
 PAUSE_S = 0.02
 LONG_WAIT_S = 1.0
 LATE_PAUSE_S = 0.1
@@ -23,9 +23,9 @@ def _processor_s():
 
 
 class _Pace:
-    """The pauses between looks, which take the processor from what they wait for.
+    """Paces a polling loop, since each poll takes the processor from what is waited for.
 
-    A long wait looks less often, and so does a costly look, such as one that starts a process.
+    Polls become rarer in a long wait, and when they are costly, such as by starting a process.
     """
 
     def __init__(self):
@@ -41,7 +41,10 @@ class _Pace:
 
 
 def until(look, deadline_s=DEADLINE_S):
-    """Return the first true result of `look`; servers may be away meanwhile."""
+    """Poll `look`, and return its first true result.
+
+    A `NodestateError` counts as a false result, since servers may be away meanwhile.
+    """
     end_s = time.monotonic() + deadline_s
     pace = _Pace()
     while True:
@@ -65,7 +68,7 @@ async def soon(look, deadline_s=DEADLINE_S):
 
 
 def read_until(read, is_wanted):
-    """Return the first result of `read` that is wanted; a failure shows the last one."""
+    """Poll `read` until `is_wanted` holds for its result, and return that; a failure shows it."""
     end_s = time.monotonic() + DEADLINE_S
     pace = _Pace()
     while not is_wanted(found := read()):

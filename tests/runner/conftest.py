@@ -1,4 +1,4 @@
-"""A small project with the runner's plugins, in which a test plants other tests."""
+"""A fixture that runs pytest with the runner's plugins, on test files that a test writes."""
 
 import os
 import subprocess
@@ -20,7 +20,7 @@ markers =
 
 @pytest.fixture
 def run_planted(pytestconfig, tmp_path):
-    """Give a function that writes test files by name, and runs pytest on them."""
+    """Return a function that writes test files by name, and runs pytest on them."""
     (tmp_path / "pytest.ini").write_text(SETTINGS)
     environment = {
         **os.environ,

@@ -1,9 +1,11 @@
-"""`--costs N`: the processor time of the N costliest files, of each mark, and of each test
-that takes over `QUICK_S_MAX` in a run without `--all`.
+"""A pytest plugin for `--costs N`, which reports the processor time that tests take.
 
-Wall time hides who pays when workers run side by side. A process that a test starts counts
-once it has been waited for: a server that a file's tests share counts for the last of them.
-The last line has the whole machine's time, and so shows idle cores and what no test waited for.
+It lists the N costliest files, each mark, and each test that takes over `QUICK_S_MAX` in a run
+without `--all`. Wall time would hide which test is costly when workers run side by side.
+
+A process that a test starts counts once it has been waited for: a server that a file's tests share
+counts for the last of them. The last line has the whole machine's time, and so shows idle cores and
+the processes that no test waited for.
 """
 
 import os
@@ -17,7 +19,7 @@ from tests.runner import sweeps
 MARKS = ("release", "slow", "sweep")
 """A test counts for the first of these marks that it has."""
 QUICK_S_MAX = 0.1
-"""For all cases of a test together."""
+"""The processor time above which a quick test is listed, for all its cases together."""
 
 
 def pytest_addoption(parser):
@@ -66,7 +68,7 @@ class Costs:
             mark, seconds = report.cost
             self.by_file[report.fspath] += seconds
             self.by_mark[mark] += seconds
-            # With `--all`, the others have more inputs than they have without it.
+            # With `--all`, the quick tests have more inputs than usual, so they are not judged.
             if mark not in {"release", "slow"} and not sweeps.is_whole:
                 self.by_test[report.nodeid.partition("[")[0]] += seconds
 

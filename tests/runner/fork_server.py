@@ -1,4 +1,4 @@
-"""Processes of nodestate without their imports: each is a fork of one that has done them.
+"""Starts nodestate's processes quickly, as forks of a process that has done their imports.
 
 A server needs half a second for its imports, and the tests start hundreds. While `forking`
 lasts, `subprocess.Popen` hands `python -m nodestate …` to a fork server. The fork is the
@@ -27,14 +27,14 @@ ROOT = Path(__file__).parents[2]
 MODULES = ("nodestate",)
 FORK_SERVERS = 3
 SERVER_NUMBER = re.compile(r"server([2-9])\.toml")
-"""It chooses the fork server, so that the servers of a cluster differ in their `hash`."""
+"""A server's number picks its fork server, so that the servers of a cluster differ in `hash`."""
 READ_AT_START = ("PYTHON", "LANG", "LC_", "LD_", "TZ", "TMPDIR", "SSL_", "COVERAGE_")
-"""Beginnings of the variables that come too late for a fork."""
+"""Prefixes of the environment variables that are read at start-up, too early for a fork."""
 REQUEST_BYTES_MAX = 1 << 17
 ANSWER_S_MAX = 120
 
 _PR_SET_CHILD_SUBREAPER = 36
-# As tests/conftest.py leaves it.
+# The environment as tests/conftest.py leaves it.
 _ENVIRONMENT = {k: v for k, v in os.environ.items() if k != "PYTHONDONTWRITEBYTECODE"}
 _execute_child = subprocess.Popen._execute_child
 _one_by_one = threading.Lock()
@@ -119,12 +119,13 @@ def _fork_server(_number):
 
 
 def _fork(connection, request, files):
-    """Return the id of a new process, which this one adopts when its parent exits."""
+    """Have a fork server start a process, and return its pid. This process adopts it."""
     prctl = ctypes.CDLL(None).prctl
     prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     try:
         socket.send_fds(connection, [json.dumps(request).encode()], files)
-        # In any order: its id once it is in its group, and a 0 once its parent is gone.
+        # Two messages come in any order: the pid, once the new process is in its group, and a 0,
+        # once its first parent is gone.
         return int(connection.recv(16)) + int(connection.recv(16))
     finally:
         prctl(_PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
@@ -160,7 +161,8 @@ def serve():
             parent = os.getpid()
             if os.fork() != 0:
                 os._exit(0)
-            # A program that ends with its parent must not take this one for it.
+            # Wait to be adopted: a program that ends with its parent must not watch this
+            # short-lived one.
             while os.getppid() == parent:
                 os.sched_yield()
             _become(connection, files, **request)
@@ -198,7 +200,7 @@ def _become(connection, files, *, words, directory, environment, is_new_session,
     try:
         runpy.run_module(words[0], run_name="__main__", alter_sys=True)
     except SystemExit as ending:
-        # As Python ends, but for freeing all modules: that would copy most of the memory.
+        # End as Python does, but without freeing all modules: that would copy most of the memory.
         threading._shutdown()
         atexit._run_exitfuncs()
         sys.stdout.flush()

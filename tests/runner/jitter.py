@@ -18,10 +18,10 @@ import pytest
 
 PAUSE_S_MAX = 0.005
 EMPTY_TURN_CHANCE = 0.02
-"""Of a pause in a turn without input. Most turns are such, and a test may have thousands."""
+"""The chance of a pause in a loop's turn without input. A test may have thousands of those."""
 HOLD_CHANCE = 0.5
 HOLD_S_MAX = 0.05
-"""How long a thread may hold its result back; above the pause of `tests.waiting.soon`."""
+"""How long a thread may hold its result back; longer than the pause of `tests.waiting.soon`."""
 
 
 def pytest_addoption(parser):
@@ -64,7 +64,10 @@ def jittering(seed):
         return ready
 
     def wait_for_input():
-        """Let a thread's result reach the loop in one turn with a packet: most races are there."""
+        """Hold a thread's result back until the loop gets input, or for `HOLD_S_MAX`.
+
+        Both then reach the loop in one turn, which is where most races are.
+        """
         hold = SimpleQueue()  # unlike an `Event`, it takes no lock on the loop's side
         holds.append(hold)
         with suppress(Empty):

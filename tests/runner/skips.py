@@ -1,4 +1,4 @@
-"""One line for each reason of skipping. With `-rs`, pytest lists each place instead."""
+"""A pytest plugin that prints one line per reason for skipping; `-rs` lists each place instead."""
 
 from collections import Counter
 

@@ -1,8 +1,8 @@
-"""`--all`, and what a run leaves out without it: slow tests, and many drawn or listed inputs.
+"""A pytest plugin for `--all`. Without that flag, a run leaves out slow tests and many inputs.
 
-A sweep tries one rule on many inputs, of which every eleventh is tried without `--all`. The
-mark `sweep` cuts a test's parameters, or else the examples that hypothesis draws. A test that
-loops over its inputs itself passes them through `sliced`, or counts them with `size`.
+A sweep is a test that tries one rule on many inputs; without `--all`, every eleventh is tried. The
+mark `sweep` cuts a test's parameters, or else the examples that hypothesis draws. A test that loops
+over its inputs itself passes them through `sliced`, or counts them with `size`.
 """
 
 import math
@@ -13,13 +13,16 @@ import pytest
 from hypothesis import settings
 
 STEP = 11
-"""A prime: a step of ten would meet only even seeds, or one value of a parameter."""
+"""Without `--all`, a sweep tries one input in so many.
+
+It is a prime: a step of ten would meet only even seeds, or one value of a parameter.
+"""
 EXAMPLES_MAX = 30
-"""What hypothesis draws without `--all` for a test that is no sweep."""
+"""The most examples that hypothesis draws without `--all` for a test that is not a sweep."""
 QUICK = "not slow and not release"
 SLOW_FILE = re.compile(rb"(?m)^pytestmark = \[?\s*pytest\.mark\.(slow|release)\b")
 is_whole = False
-"""Only a whole sweep has to come across every rare event."""
+"""Whether sweeps try all their inputs. Only then must a sweep come across every rare event."""
 
 
 def sliced(inputs):
@@ -47,7 +50,7 @@ def pytest_configure(config):
 
 
 def pytest_ignore_collect(collection_path, config):
-    """Spare a quick run the compiling and the imports of files that have no quick test."""
+    """In a quick run, skip files that are marked slow as a whole, to save their import."""
     if config.option.markexpr != QUICK or not collection_path.match("test_*.py"):
         return None
     # `False` would overrule pytest's own reasons to ignore a file.
@@ -56,7 +59,7 @@ def pytest_ignore_collect(collection_path, config):
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config, items):
-    """Cut after `-k` has chosen, and keep the first case: a choice is never empty."""
+    """Cut the sweeps after `-k` has selected tests; a test's first case always stays."""
     if is_whole:
         return
     counts, left_out = Counter(), set()

@@ -1,4 +1,4 @@
-"""A test that hangs fails by its name, and a process that still hangs is ended.
+"""A pytest plugin that fails a hanging test by its name, and ends a process that still hangs.
 
 pytest-timeout raises an exception in the test after `timeout` (pyproject.toml). That alone is
 not enough: an event loop swallows the exception if it falls into a callback, a `with` block may
@@ -19,7 +19,7 @@ from tests.waiting import DEADLINE_S, WORK_DEADLINE_S
 
 LONG_MARKS = ("slow", "release")
 LONG_TIMEOUT_S = WORK_DEADLINE_S + DEADLINE_S
-"""Above every wait of a test, since a wait that ends by itself says what it last saw."""
+"""The limit of a long test: above all its waits, since a wait that expires says what it saw."""
 
 
 def pytest_addoption(parser):
@@ -40,7 +40,10 @@ def pytest_itemcollected(item):
 
 
 class Watchdog:
-    """Runs on after a test's end, because a thread that is left can hold up the exit too."""
+    """A plugin that prints all stacks and ends the process, some time after a test's time limit.
+
+    Its timer runs on after a test's end, because a leftover thread can hold up the exit too.
+    """
 
     def __init__(self, grace_s):
         self._grace_s = grace_s
@@ -63,7 +66,7 @@ class Watchdog:
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_makereport(self):
-        """Fail a test that went on only because the swallowed exception broke its hang."""
+        """Fail a test that ran past its limit, but went on because the exception was swallowed."""
         report = yield
         if monotonic() >= self._deadline_s and not is_debugging():
             self._deadline_s = math.inf
@@ -76,7 +79,7 @@ class Watchdog:
 
     @pytest.hookimpl(trylast=True)
     def pytest_exception_interact(self):
-        """Start again: pytest stops all timers at a failure, for the sake of debuggers."""
+        """Restart the timer: pytest stops all timers at a failure, for the sake of debuggers."""
         self._start()
 
     def _start(self):

@@ -1,4 +1,4 @@
-"""The command line without its start: one process has imported it, and each call is a fork.
+"""Makes CLI calls quick: one process has imported the CLI, and each call is a fork of it.
 
 A page of the documentation runs a dozen commands, and a third of a second of imports for
 each would be most of what the test costs. `prepared` writes a `nodestate` that hands its
@@ -31,7 +31,7 @@ with socket.socket(socket.AF_UNIX) as caller:
 
 @contextlib.contextmanager
 def prepared(program):
-    """Write the program, and have the process that it calls for as long as this lasts."""
+    """Write the executable `program`, and run the process behind it while the block lasts."""
     path = program.with_suffix(".socket")
     program.write_text(_CALLER.format(python=sys.executable, path=str(path)))
     program.chmod(0o755)
@@ -47,8 +47,8 @@ def prepared(program):
 
 
 def serve(path):
-    """Answer calls until the input ends, and with it all calls that have not."""
-    # What is to be ready before the first call.
+    """Answer each call in a fork. When standard input ends, kill this process and all forks."""
+    # Import and load everything before the first call.
     from nodestate.cli.main import all_commands, main  # noqa: PLC0415
 
     all_commands()

@@ -1,4 +1,4 @@
-"""`--workers N`: collect once, then fork N workers, which take one file at a time.
+"""A pytest plugin for `--workers N`: collect once, then fork N workers that take file by file.
 
 pytest-xdist has each worker import all test files again, which costs as much as thousands of
 tests. A file stays with one worker, so that its servers start once.
@@ -114,7 +114,8 @@ def _work(session, files, directory, connection, foreign_connections):
     try:
         connection.send(("next", None))
         while (number := connection.recv()) is not None:
-            # With the session in place of a next test, only the session's fixtures stay.
+            # With the session in place of a next test, only session fixtures outlive the file's
+            # last test.
             for item, following in itertools.pairwise([*files[number], session]):
                 if not session.shouldfail:
                     config.hook.pytest_runtest_protocol(item=item, nextitem=following)
