@@ -584,10 +584,10 @@ class ProspectShown(Record, frozen=True, kw_only=True):
 
 
 class VerdictShown(Record, frozen=True, kw_only=True):
-    """How a previewed drain would affect the availability of one task group.
+    """The `gap` that a drain leaves in a group: `outage`, `fewer`, `interrupted`, `none`, `unknown`.
 
-    `gap` is `outage`, `fewer`, `interrupted`, `none` or `unknown`. The group has `before` instances
-    at the start, and `least` at the worst moment.
+    The group has `before` instances at the start of the previewed drain, and `least` at the worst
+    moment.
     """
 
     namespace: str = ""
