@@ -1,27 +1,37 @@
-"""Real nodestate servers for tests: quick to start and to reset, with faults.
+"""Runs real nodestate servers for tests, resets them quickly, and injects faults into them.
 
-The fixtures of `nodestate.pytest_plugin` are built on this package, which works with
-any other test runner too:
+The fixtures of `nodestate.pytest_plugin` are built on this package, which works with any other test
+runner too:
 
     with running_cluster() as cluster:
         cluster.add_node(Name="web1")
         assert len(cluster.client.nodes.list()) == 1
 
-`cluster` is the interface for tests, and `agents` runs simulated agents. With real
-servers, everything may be called from tests with or without an event loop. `snapshots` lets
-servers begin with the state of a snapshot file, and `sharing` makes them as new for each test.
-`real_time` and `forks` keep a test's frozen clock and its forked children from changing a fault.
+`cluster` is the interface for tests, and `agents` runs simulated agents. With real servers,
+everything may be called from tests with or without an event loop. `snapshots` starts servers with
+the state of a snapshot file, and `sharing` resets shared servers for each test. `real_time` and
+`forks` keep a test's frozen clock and its forked children from changing a fault.
 
-Request faults are declared in `faults` and injected by a `proxy`; those of connections and watches
-have their classes in `watch_faults`. Server faults are in `servers`, and use signals and
-`switches`. `schedules` draws both kinds, `simulated` runs everything in virtual time, and `relay`
-breaks TCP connections of any protocol.
+The *tool* is the program under test. It reaches each server through a `proxy`, which injects the
+request faults of `faults` and `watch_faults`; a *watch* is a blocking query or an event stream.
+Server faults are in `servers`, and use signals and `switches`. `schedules` draws both kinds at
+random, `simulated` runs everything in virtual time, and `relay` breaks TCP connections of any
+protocol. `control` offers the faults over HTTP.
 
-`nodestate test` needs no test code. A `testbed` starts `programs` again and again from one state,
-with `stubs` on their `PATH`, and perhaps an `own_node` and a `fixed_port`. `runs` and `daemons` play
-one of the `trials`. A `baseline` has the runs without faults, `harms` and `end_states` compare a run
-with those, `waits` excuses what belongs to a wait, and `search` gives the verdict. `control` offers
-the faults over HTTP.
+The *search* (`nodestate test`, in `search`) finds a tool's bugs without any test code. A `testbed`
+runs the tool again and again from one state: `runs` does so for a *script*, which ends by itself,
+and `daemons` for a tool that does not. Words such as `-meanwhile` are flags of that command.
+
+- A *clean run* has no fault. The clean runs are the `baseline`, which is taken as right.
+- A *trial* is one fault at one place, such as a lost answer to the second write (`trials`).
+- A *harm* is something that went wrong in a trial (`harms`, `end_states`, `waits`). It is a
+  *finding* if it makes the search fail, and otherwise a warning.
+- A *stub* replaces a program such as `ssh` on the tool's `PATH`, and records its calls (`stubs`).
+- *Work* is the allocations that have not ended, except those of system and sysbatch jobs. A node
+  with work is *busy*. An ineligible node is *closed*, and an eligible one is *open*.
+- A *scene* is what the search adds to the user's set-up: a task on a node, or a stub of `sleep`
+  that really waits. The *plain* scene adds nothing.
+- The *own node* is the simulated node on which the tool seems to run, with `-self` (`own_node`).
 """
 
 import contextlib
@@ -93,13 +103,13 @@ def running_cluster(
     hides_addresses: bool = False,
     purged_nodes_rejoin: bool = True,
 ) -> "Iterator[Cluster]":
-    """Run `count` servers until the block ends, or this process does.
+    """Run `count` servers, and yield their `Cluster`; they stop when the block or process ends.
 
-    `settings` are those of a server's configuration file. `NODESTATE_*` variables of
-    this process do not reach the servers. With a `snapshot` file, Nomad's or ours, they
-    begin with its state, and simulated agents adopt its nodes; `hides_addresses` gives
-    those nodes reserved IP addresses. Without `purged_nodes_rejoin`, simulated agents do
-    not register a purged node again.
+    `settings` are those of a server's configuration file. `NODESTATE_*` variables of this process
+    do not reach the servers. With a `snapshot` file of Nomad or nodestate, the servers begin with
+    its state, and simulated agents adopt its nodes; `hides_addresses` gives those nodes reserved IP
+    addresses. If `purged_nodes_rejoin` is false, simulated agents do not register a purged node
+    again.
     """
     with tempfile.TemporaryDirectory(prefix="nodestate-") as name:
         directory = Path(name)
@@ -143,8 +153,8 @@ def _processes_of(
     }
     processes: list[ServerProcess] = []
     for files in servers:
-        # No proxy with TLS, which it cannot read, or at an address that the caller
-        # chose.
+        # A server gets no proxy if it uses TLS, which the proxy cannot read, or if the caller chose
+        # its address.
         if files.scheme == "https" or "http" in settings:
             processes.append(ServerProcess(files, environment))
         else:

@@ -11,7 +11,7 @@ from nodestate.clock import Clock, SystemClock, SystemIdSource
 
 
 class Agents:
-    """Simulated agents: their nodes send heartbeats, and run what they are given."""
+    """A group of simulated agents, which send heartbeats and pretend to run their allocations."""
 
     def __init__(
         self,
@@ -48,7 +48,10 @@ class Agents:
         self.secrets = {}
 
     def silence(self, node_ids: Collection[str]) -> list[str]:
-        """Cut agents off until their nodes are down; return those that were not yet."""
+        """Stop the heartbeats of these nodes, and wait until they are down or disconnected.
+
+        Returns the ids of the nodes that belong to this group and were not silent before.
+        """
         return self._client.run(self._fleet.silence(node_ids))
 
     def revive(self, node_ids: Collection[str]) -> None:

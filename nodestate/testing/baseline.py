@@ -1,4 +1,7 @@
-"""A tool's runs without faults in one `Scene`, and what follows from them for runs with faults."""
+"""Runs a tool without faults, and compares its runs with faults to those clean runs.
+
+A `Baseline` is valid for one `Scene`. The trials and their time limits also follow from it.
+"""
 
 import os
 from collections.abc import Callable, Iterable
@@ -34,11 +37,12 @@ from nodestate.testing.waits import Waits, waits_in
 
 HANG_S_MIN: Final = 30.0
 HANG_FACTOR: Final = 5
-"""By default a run hangs if it takes so many times as long as without faults."""
+"""By default, a run counts as hung once it has taken this many times as long as a clean run."""
 DAEMON_WRITES_MAX: Final = 10
-"""Of a daemon's first run, which is long and may be full of writes by the clock."""
+"""The most writes of a daemon that get a fault, unless its second clean run has made more. The
+first run is long, and may be full of periodic writes."""
 CHOICE_RUNS_MAX: Final = 12
-"""So many runs without faults must choose the same nodes before another choice is a finding."""
+"""This many clean runs must choose the same nodes before a different choice is a finding."""
 _EARLY_PURGE: Final = "early purge"
 _ELIGIBILITY: Final = "SchedulingEligibility"
 _NO_REQUEST: Final = (
@@ -56,11 +60,17 @@ NEEDS_SELF: Final = (
 
 
 class NoRequestError(CannotJudgeError):
-    """The tool may have spoken to a real cluster, and must not be run again."""
+    """The tool sent no request to the test cluster.
+
+    It may have spoken to a real cluster, and must not be run again.
+    """
 
 
 class Baseline:
-    """Runs the tool in a scene, and knows what is right there; `learn` comes first."""
+    """Runs the tool in one scene, and judges its runs with faults against those without.
+
+    Call `learn` first: it makes the runs without faults, which are kept in `clean`.
+    """
 
     def __init__(self, testbed: Testbed, tool: Tool, scene: Scene) -> None:
         self._testbed = testbed
@@ -72,7 +82,7 @@ class Baseline:
         self.clean: dict[Order, list[Run]] = {}
         self._expected: dict[Order, Expectation] = {}
         self._confirmed: set[object] = set()
-        """Harms of runs with faults that a clean run after them did not have."""
+        """The keys of the harms that have already been checked against a further clean run."""
         self._waits: Waits | None = None
         self.changed_files: list[str] = []
         self.idle_faults: list[str] = []
@@ -116,7 +126,8 @@ class Baseline:
         files = _files()
         first = self._learn("alone")
         self.changed_files = sorted({name for name, _ in files ^ _files()})
-        if not first.seen.exchanges:  # it may talk to a real cluster: not once more
+        if not first.seen.exchanges:
+            # The tool may be talking to a real cluster, so do not run it again.
             # The output may show another cause, such as a mistyped flag of `nomad`.
             raise NoRequestError(f"{_NO_REQUEST}\n{first.played.ran.output}".rstrip())
         if not first.seen.write_count and not self._lacks_own_node(first):
@@ -139,7 +150,10 @@ class Baseline:
 
     @property
     def needs_own_node(self) -> bool:
-        """Say whether the tool has asked for its own node in vain, and has changed nothing."""
+        """Say whether the tool seems to need `-self`.
+
+        It does if its first run asked which node it runs on, had no such node, and changed nothing.
+        """
         run = self.clean["alone"][0]
         return self._lacks_own_node(run) and not run.seen.has_written
 
@@ -160,7 +174,7 @@ class Baseline:
         )
         by_fault = {fault: FAULTS[fault].trials(fault, clean) for fault in faults}
         if self._tool.shutdown:
-            # First, so that `-runs` cannot cut off the trial that judges the exit.
+            # Put `slow_drain` first, so that `-runs` cannot cut off the trial that judges the exit.
             by_fault.pop(SLOW_DRAIN.fault, None)
             by_fault = {SLOW_DRAIN.fault: [SLOW_DRAIN]} | by_fault
         self.idle_faults = [fault for fault, some in by_fault.items() if not some]
@@ -181,17 +195,20 @@ class Baseline:
         return seconds - run.played.overtime_s + fault.daemon_delay_s(pace)
 
     def _reopened_node_id(self) -> str:
-        """Return the first node that the tool closes and opens again, or `""`."""
+        """Return the id of the first node that the tool makes ineligible and then eligible again.
+
+        Returns `""` if its first clean run has no such node.
+        """
         run = self.clean["alone"][0]
         written = [*run.seen.node_writes.values()]
         for node_id in run.maintenance.reopened:
-            # Beside a daemon, one of the two writes may be that of `-meanwhile`.
+            # In a daemon's run, `-meanwhile` may have made one of the two changes.
             if not run.played.other or written.count(node_id) > 1:
                 return node_id
         return ""
 
     def overruled(self, run: Run) -> list[str]:
-        """Return the nodes that `-meanwhile` closes, and that the tool has opened in this run."""
+        """Return the nodes that `-meanwhile` makes ineligible, but the tool reopened in `run`."""
         if not self._reopened_node_id():
             return []
         alone = _nodes_that_are("eligible", self.clean["alone"][0].state)
@@ -199,11 +216,18 @@ class Baseline:
         return sorted(alone & closed & _nodes_that_are("eligible", run.state))
 
     def is_lost_closing(self, run: Run) -> bool:
-        """Say whether the tool overrules `-meanwhile` in mid-run, but not if that runs first."""
+        """Say whether the tool has lost a race with `-meanwhile` over a node's eligibility.
+
+        It has if in `run` it reopened a node that `-meanwhile` closes, although it leaves that node
+        closed when `-meanwhile` runs before it.
+        """
         return bool({*self.overruled(run)} - {*self.overruled(self.clean["before"][0])})
 
     def left_behind(self, run: Run) -> list[str]:
-        """Return what a tool that failed has left, without the changes of others."""
+        """Describe what a failed tool has left unfinished: running work, and partial changes.
+
+        Changes that `-meanwhile` or the fault has made are left out.
+        """
         return [*self._work_at_exit(run), *self._unfinished_changes(run)]
 
     def _work_at_exit(self, run: Run) -> list[str]:
@@ -216,7 +240,8 @@ class Baseline:
             beside_other = self._expected["after"].left_behind(run.state)
             return [one for one in left if one in beside_other]
         if name := run.seen.purged or run.seen.closed:
-            # Jobs follow the nodes, so they are as before for this purpose too.
+            # The fault has changed this node, and jobs change with their nodes. So take both to be
+            # as they were before the run.
             usual = {
                 record: fields
                 for record, fields in self._before.items()
@@ -231,7 +256,7 @@ class Baseline:
         if own_node := self._testbed.own_node:
             typed += f" {own_node.name}"
         node_id = run.seen.node_writes[run.seen.trial.write]
-        # A tool that is told to work on this very node may refuse at every start.
+        # A tool whose command line names the purged node may rightly fail at every start.
         is_demanded = finder(typed, (purged, node_id[:8])).search(typed)
         if not run.played.owes_state or (run.played.ran.exit_code and is_demanded):
             return {}
@@ -249,9 +274,10 @@ class Baseline:
         return harms._replace(inferred=inferred)
 
     def early_purges(self, run: Run) -> list[str]:
-        """Return the purges under work that a fault has caused, however the run has ended.
+        """Describe each purge of a busy node that the fault has caused, however the run has ended.
 
-        One more clean run is asked first: a tool that does not wait may have been lucky twice.
+        Before the first such purge is reported, one more clean run is made: a tool that does not
+        wait for its drains may have been lucky in the first two.
         """
 
         def found() -> list[str]:
@@ -263,9 +289,10 @@ class Baseline:
         return found()
 
     def _compared(self, run: Run) -> Harms:
-        """Return the harms that the runs without faults do not have.
+        """Return the harms that `run` has, and the runs without faults do not have.
 
-        More clean runs are asked first: two may agree by chance, as on a node that they choose.
+        Before a new harm is reported, more clean runs are made: the first two may agree by chance,
+        as on a node that the tool chooses at random.
         """
         if run.seen.closed:
             is_open = run.seen.closed in _nodes_that_are("eligible", run.state)
@@ -296,7 +323,10 @@ class Baseline:
                 self._learn(order)
 
     def _depends_on_waits(self, run: Run) -> bool:
-        """Say whether a verdict may need the run with slow drains, which takes seconds."""
+        """Say whether judging `run` may require knowing how the tool waits for a drain.
+
+        Learning that takes a run with slow drains, which costs seconds.
+        """
         if not self.has_moved_work:
             return False
         if run.seen.trial.fault == SLOW_DRAIN.fault:

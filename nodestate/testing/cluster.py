@@ -41,7 +41,7 @@ FILES_SPARE: Final = 1024
 
 
 class _Fleet(NamedTuple):
-    """Nodes that were added together, and have addresses in a row."""
+    """A group of nodes that were added together, and have consecutive IP addresses."""
 
     name: str
     node_count: int
@@ -55,13 +55,14 @@ class _Checkpoint(NamedTuple):
 
 
 class Cluster(HttpFaults):
-    """One server or several, and a client for them.
+    """A test's cluster: one or more servers, a client for them, and methods that inject faults.
 
-    `urls` are for the tool under test. `client` is for the test itself: request faults
-    do not hit it, and it switches to another server when a server fault begins.
+    `urls` are for the tool under test. `client` is for the test itself: request faults do not hit
+    it, and it switches to another server when a server fault begins.
 
-    Server faults take `"leader"`, `"follower"`, a name (`"server2"`) or a URL, and
-    yield the server's URL. Their blocks end once the server serves again.
+    The methods for server faults are context managers. They take `"leader"`, `"follower"`, a name
+    (`"server2"`) or a URL, and yield the server's URL. Leaving the `with` block waits until the
+    server serves again.
     """
 
     def __init__(
@@ -74,23 +75,24 @@ class Cluster(HttpFaults):
         purged_nodes_rejoin: bool = True,
         clock: Clock | None = None,
     ) -> None:
-        """Take servers, started or not; `checkpoint` writes into the directory.
+        """Wrap server processes, started or not; `checkpoint` saves its files in `directory`.
 
         With `purged_nodes_rejoin`, a simulated agent registers its node again after a purge.
-        `clock` is that of the simulated agents.
+        `clock` is the clock of the simulated agents.
         """
         self.processes = processes
         self.urls = tuple(process.files.url for process in processes)
         self.token = "" if rehearsal is None else rehearsal.token
-        """With a snapshot that has ACLs, the management token that `client` uses."""
+        """The management token that `client` uses; empty unless there are ACLs and a snapshot."""
         self._rehearsal = rehearsal
         self._clock = clock or SystemClock()
         self._adoption_secret = None if rehearsal is None else rehearsal.secret
-        # The snapshot may have nodes that another test's cluster has added.
+        # The salt goes into the seeds of new nodes' ids. The snapshot may have nodes that another
+        # test's cluster has added, and new nodes must not get the same ids.
         self._salt = "" if rehearsal is None else f" from {rehearsal.imported.index}"
         self.servers = Servers(processes, self._choose, poll_s, self.token)
         self.client: SyncClient = self.servers.client
-        # Not the client's event loop, which a test may close and reopen.
+        # The proxies have their own event loop, because a test may close and reopen the client's.
         self._loop = sync.LoopThread(closing=self.servers.close, new_loop=UnsharedLoop)
         super().__init__(self._loop.run, *self.servers.proxies.values())
         self._first_nodes: list[Node] = []
@@ -101,7 +103,7 @@ class Cluster(HttpFaults):
         self._agents: list[Agents] = []
         self._secrets: dict[str, str] = {}
         self._fleets: list[_Fleet] = []
-        """In the order of their addresses."""
+        """The groups of nodes that have reserved IP addresses, in the order of those addresses."""
         self._purged_nodes_rejoin = purged_nodes_rejoin
         self._agentless_ids: set[str] = set()
         self._stop_delay_s = 0.0
@@ -114,7 +116,7 @@ class Cluster(HttpFaults):
 
     @property
     def is_whole(self) -> bool:
-        """Say whether all servers run, without a fault, and without simulated agents."""
+        """Say whether all servers run, and the cluster has neither faults nor simulated agents."""
         are_running = all(process.is_running for process in self.processes)
         has_faults = self.servers.faults or self.request_faults or self._stop_delay_s
         return are_running and not (has_faults or self._agents)
@@ -209,10 +211,10 @@ class Cluster(HttpFaults):
     # State
 
     def every_state(self, *, token: str = "") -> list[list[Node]]:
-        """Return the nodes after each entry of the log that changed one, oldest first.
+        """Return a list of all nodes for each log entry that changed a node, oldest first.
 
-        The list begins at the last `rewind`; with a fixture, that is the start of the
-        test. With ACLs, pass a `token` that may read nodes.
+        The history begins at the last `rewind`; with a fixture, that is the start of the test. With
+        ACLs, pass a `token` that may read nodes.
         """
         urls = self.servers.healthy_urls()
         return self.client.run(
@@ -231,10 +233,11 @@ class Cluster(HttpFaults):
         self._checkpoints[1:] = [latest]
 
     def rewind(self, *, to_first: bool = False) -> None:
-        """End faults, stop agents, start killed servers, and restore the checkpoint.
+        """End faults, stop agents, start killed servers, and restore the latest checkpoint.
 
-        Indexes go on rising, and an idempotency key that was used stays used.
-        No variable is locked. `to_first` forgets all checkpoints but the first.
+        With `to_first`, the first checkpoint is restored, and later ones are forgotten. Afterwards
+        no variable is locked. Indexes go on rising, and an idempotency key that was used stays
+        used.
         """
         if not self._checkpoints:
             raise RuntimeError("there is nothing to rewind to: call checkpoint() first")
@@ -248,9 +251,9 @@ class Cluster(HttpFaults):
             self.heal()
         self.delay_stops(0)
         self._stop_agents()
-        self.free_locks()  # a restore would keep them, even without their variables
+        self.free_locks()  # a restore would keep the locks, even without their variables
         self._first_index = self.client.operator.restore_snapshot(snapshot, force=True)
-        self.free_locks()  # those of the checkpoint
+        self.free_locks()  # the locks that the checkpoint has brought back
         self._first_nodes = nodes
         self._loop.run(self.servers.catch_up())
         self.servers.turn_client()
@@ -259,11 +262,11 @@ class Cluster(HttpFaults):
         self._adopt()
 
     def start_over(self) -> None:
-        """Start the servers on new data directories, where a restore is not enough.
+        """Restart the servers with new data directories, for when `rewind` is not enough.
 
-        No restore brings back a removed server, or a deleted management token.
+        Restoring a snapshot brings back neither a removed server nor a deleted management token.
         """
-        self.client.close()  # which ends the simulated agents without a request
+        self.client.close()  # this ends the simulated agents without a request
         self.client.open()
         self._stop_agents()
         self._loop.start()
@@ -294,7 +297,7 @@ class Cluster(HttpFaults):
                     try:
                         variables.revoke_lock(one.path, force=True)
                     except ResponseError as error:
-                        if error.text != NOT_LOCKED:  # it has just run out
+                        if error.text != NOT_LOCKED:  # the lock has just expired
                             raise
         finally:
             client.namespace = namespace
@@ -318,7 +321,7 @@ class Cluster(HttpFaults):
         spec = FleetSpec(node_count=1, seed=seed, first_address=address)
         (identity,) = identities(spec)
         node = identity.registration("ready", self._clock.now_ns())
-        # The attribute would promise an agent that reports its allocations' health.
+        # These attributes would promise an agent that reports its allocations' health.
         del node["Attributes"]["nodestate.version"]
         del node["Attributes"]["nodestate.features"]
         node |= fields
@@ -356,10 +359,10 @@ class Cluster(HttpFaults):
         meta: Mapping[str, str] | None = None,
         links: Mapping[str, str] | None = None,
     ) -> Agents:
-        """Add nodes with simulated agents, whose tasks run `speed` times as fast.
+        """Add `count` nodes with simulated agents, whose tasks run `speed` times as fast.
 
-        Only the tasks are simulated. The agents run until they or the servers are
-        stopped. Each node has the `devices`, whose instances have the ids `0`, `1`, …:
+        Only the tasks are simulated. The agents run until they or the servers are stopped. Each
+        node has the `devices`, whose instances have the ids `0`, `1`, …:
 
             cluster.run_agents(2, devices=["nvidia/gpu/A100,count=4,memory=80GiB"])
         """
@@ -381,7 +384,10 @@ class Cluster(HttpFaults):
         return self._start_agents(spec, speed)
 
     def retire_absent_agents(self) -> None:
-        """Keep the nodes that are purged or silent now from getting an agent again."""
+        """Take the agent away, for good, from each node that is now purged, down or disconnected.
+
+        A later `run_agents`, as after a `rewind`, leaves these nodes out.
+        """
         listed = self.client.nodes.list(CONSISTENT)
         silent = (NodeStatus.DOWN, NodeStatus.DISCONNECTED)
         heard_ids = {one.id for one in listed if one.status not in silent}
@@ -393,10 +399,10 @@ class Cluster(HttpFaults):
 
     @fault_block
     def silence(self, filter: str) -> Iterator[list[str]]:  # noqa: A002  as in the client
-        """Cut off the simulated agents of the nodes that match; yields the nodes' ids.
+        """Stop the heartbeats of the simulated nodes that match `filter`, and yield their ids.
 
-        The block begins once the servers have missed their heartbeats, and ends once the
-        nodes are ready again. Tasks run on meanwhile. Nodes that were silent stay so.
+        The block begins once the servers have missed the heartbeats, and ends once the nodes are
+        ready again. Tasks keep running meanwhile. Nodes that were silent before stay silent.
         """
         matching = {one.id for one in self.client.nodes.list(CONSISTENT, filter=filter)}
         silenced = {agents: agents.silence(matching) for agents in self._agents}
@@ -412,7 +418,10 @@ class Cluster(HttpFaults):
 
     @fault_block
     def slow_drain(self, seconds: float = 5.0) -> Iterator[None]:
-        """Let simulated tasks that a drain stops run on, `seconds` from their node's first."""
+        """Make drains slow: simulated tasks keep running after a drain has told them to stop.
+
+        On each node, the delay ends `seconds` after the first task there was told to stop.
+        """
         check_seconds(seconds)
         self.delay_stops(seconds)
         try:
@@ -421,7 +430,10 @@ class Cluster(HttpFaults):
             self.delay_stops(0)
 
     def delay_stops(self, seconds: float) -> None:
-        """Begin `slow_drain`, or end it with 0; never blocks, so any thread or loop may."""
+        """Make drains slow as `slow_drain` does, or end the delay if `seconds` is 0.
+
+        This never blocks, so it may be called from any thread or event loop.
+        """
         if not self._stop_delay_s:
             self._first_stops_ns = {}
         self._stop_delay_s = seconds
@@ -431,11 +443,14 @@ class Cluster(HttpFaults):
         return max(0, now_ns - first_ns) < self._stop_delay_s * 1e9
 
     def reboot(self, node_id: str) -> None:
-        """Restart the simulated agent of a node, by id or name; a silent one stays so."""
+        """Restart the simulated agent of a node, which is given by id or name.
+
+        A node that is down or disconnected stays so.
+        """
         try:
             node = self.client.nodes.read(node_id, CONSISTENT)
             secret = ChainMap(*(one.secrets for one in self._agents))[node.id]
-            # Heartbeats, since a registration would bring back a node that was just purged.
+            # Send heartbeats, since a registration would bring back a node that was just purged.
             for status in () if node.is_silent else ("initializing", "ready"):
                 self.client.agents.heartbeat(node.id, secret, status)
         except (KeyError, ResponseError) as error:
@@ -472,17 +487,21 @@ class Cluster(HttpFaults):
                     raise
 
     def _adopt(self) -> None:
-        """Give the nodes of the snapshot, if there is one, their simulated agents."""
+        """Start simulated agents for the snapshot's nodes, if the cluster began with a snapshot."""
         if self._adoption_secret is not None:
             addresses = ",".join(self.servers.healthy_urls())
             secret = self._adoption_secret.reveal()
             spec = self.client.run(adopted_fleet(addresses, secret))
-            # The snapshot may be of simulated nodes, which have the first addresses.
+            # Skip as many addresses as the snapshot has nodes: they may be simulated nodes, which
+            # have the first addresses.
             self._reserve_addresses(_Fleet("adopted", spec.node_count))
             self._start_agents(spec, SPEED)
 
     def _reserve_addresses(self, fleet: _Fleet) -> IPv4Address:
-        """Return a fleet's first address; the same one if it starts again after a rewind."""
+        """Reserve consecutive IP addresses for a group of nodes, and return the first.
+
+        A group that is started again after a rewind gets the same addresses.
+        """
         if fleet not in self._fleets:
             self._fleets.append(fleet)
         earlier = self._fleets[: self._fleets.index(fleet)]

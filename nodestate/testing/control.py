@@ -1,6 +1,7 @@
-"""The control port of `nodestate test -serve`: the fixtures' methods, for tests in any language.
+"""The control port of `nodestate test -serve`, through which tests in any language inject faults.
 
-`POST /NAME` calls the method of that name, with the keys of the JSON body as its arguments.
+It offers the methods of the pytest fixtures over HTTP. `POST /NAME` calls the method of that name,
+with the keys of the JSON body as its arguments.
 """
 
 import asyncio
@@ -25,9 +26,9 @@ from nodestate.testing.testbed import NODE_MARK, SPEED, Testbed
 
 REQUESTS_KEPT_MAX: Final = 10_000
 FAULTS_MAX: Final = 100
-"""Faults that have begun and not ended."""
+"""The most faults that may be in force at once."""
 NODES_MAX: Final = 5_000
-"""Simulated nodes that are started at once."""
+"""The most simulated nodes that may be started at once."""
 PARENT_POLL_S: Final = 0.2
 
 _OF_CLUSTER: Final = (
@@ -48,7 +49,10 @@ _OF_BROWSERS: Final = ("Origin", "Referer", "Sec-Fetch-Site")
 
 
 class Control:
-    """Its methods block, and run one at a time."""
+    """The operations of the control port; `methods` has them by the name in the request's path.
+
+    The operations block, so `serve` runs them on a thread, one at a time.
+    """
 
     def __init__(self, testbed: Testbed) -> None:
         self._testbed = testbed
@@ -67,7 +71,8 @@ class Control:
         }
 
     def end_all(self) -> None:
-        for fault in tuple(self._cluster.request_faults):  # or `stale` would wait
+        # End the request faults directly first, or leaving the block of `stale` would wait.
+        for fault in tuple(self._cluster.request_faults):
             self._cluster.run(self._cluster.end_request_fault(fault))
         for number in reversed([*self._begun]):
             with suppress(AssertionError, NodestateError):
@@ -103,7 +108,10 @@ class Control:
         }
 
     def end(self, fault: int) -> dict[str, object]:
-        """End a fault; `AssertionError` if it was to hit a request, and has hit none."""
+        """End the fault with this number, and return its hits if it is a fault of the proxies.
+
+        Raises `AssertionError` if the fault was required to hit a request, and has hit none.
+        """
         if fault not in self._begun:
             raise ValueError(f"fault={fault!r}: no such fault has begun and not ended")
         block, value = self._begun.pop(fault)
@@ -130,14 +138,18 @@ class Control:
 
 
 async def serve(testbed: Testbed, parent_pid: int, say: Callable[[str], None]) -> None:
-    """Serve until a signal comes or the parent ends; `say` is given the addresses."""
+    """Serve the control port until a signal comes, or the parent process ends.
+
+    Once the port is open, `say` gets one line of JSON with the addresses and the token.
+    """
     control, cluster = Control(testbed), testbed.cluster
     loop, ended = asyncio.get_running_loop(), asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         loop.add_signal_handler(number, ended.set)
 
     async def answer(request: web.BaseRequest) -> web.Response:
-        # A page may reach the port under a name of its own, which it has pointed here.
+        # Guard against DNS rebinding: a web page may reach the port under its own host name, which
+        # it has pointed at loopback.
         is_local = request.host.partition(":")[0] in ("127.0.0.1", "localhost")
         if not is_local or any(name in request.headers for name in _OF_BROWSERS):
             return _refusal(403, "the control port takes no request of a web page")

@@ -1,7 +1,8 @@
-"""Runs a daemon: a tool that never ends by itself.
+"""Runs a daemon for `nodestate test`: a tool under test that never ends by itself.
 
-The daemon is started again whenever it exits. `-meanwhile` makes changes for it to react to, and
-each write of `-meanwhile` is held back until the daemon is at rest.
+The daemon is started again whenever it exits. The command in `-meanwhile` makes changes for the
+daemon to react to. Each write of that command is held back until the daemon is at rest, which means
+that it only watches or polls.
 """
 
 import asyncio
@@ -26,12 +27,17 @@ POLL_S: Final = 0.05
 WATCHING_S: Final = 0.5
 """A tool with an open watch is at rest once it has done nothing new for this long."""
 POLLING_S: Final = 1.5
-"""The same for a tool without an open watch, if it has sent a request since the last change."""
+"""A tool without an open watch is at rest once it has done nothing new for this long, provided that
+it has sent a request since the last change."""
 RESTART_S: Final = 0.2
 
 
 class DaemonRun:
-    """One run of a daemon. Only `_note`, `_hold` and `_crash` run on the proxies' event loops."""
+    """One run of a daemon under test, with or without a fault.
+
+    `_note`, `_hold` and `_crash` run on the proxies' event loops, and all other methods on the
+    caller's thread.
+    """
 
     def __init__(self, testbed: Testbed, tool: Tool, seen: Injector) -> None:
         self._testbed = testbed
@@ -47,15 +53,15 @@ class DaemonRun:
         self._kinds: set[tuple[str, str]] = set()
         """Methods and paths of the requests since the last write of `-meanwhile`."""
         self._activity: tuple[int, int] | None = None
-        """How many different requests and calls of stand-ins there were at the last count."""
+        """The numbers of distinct requests and of distinct stub calls at the last `_is_at_rest`."""
         self._quiet_since_s = now_s()
 
     def play(self, expected: Expectation | None, limit_s: float) -> Played:
         """Run the daemon and `-meanwhile`, until the state is as expected or `limit_s` is over.
 
-        The first run has no expectation yet, and takes the whole time. `limit_s` applies to each
-        wait, not to the whole run. The result's exit code is always 0; its `ending` says whether
-        the time ran out.
+        In the first run `expected` is `None`, so that run takes the whole time. `limit_s` applies
+        to each wait, not to the whole run. The result's exit code is always 0; its `ending` says
+        whether the time ran out.
         """
         seen = self._seen
         began_s = now_s()
@@ -72,8 +78,9 @@ class DaemonRun:
                 self._end_fault()
             waiting_since_s = now_s()
             is_in_time = self._until_done(expected, limit_s)
-            # A daemon that calls a stand-in periodically matches the first run's count for a
-            # moment. Run on, so that the clean runs differ in that count, and it is ignored.
+            # A daemon that calls a stub periodically matches the first run's number of calls only
+            # for a moment. Keep it running, so that the clean runs differ in that number, and the
+            # search ignores the number.
             if expected and is_in_time and seen.is_clean:
                 overtime_s = now_s() - waiting_since_s
                 self._until(lambda: False, overtime_s)
@@ -82,7 +89,7 @@ class DaemonRun:
                 if seen.hit:
                     is_in_time = self._until_done(expected, limit_s)
         finally:
-            # Before the fault ends: the end of `stall` would wake the daemon up.
+            # Stop the daemon before the fault ends: the end of `stall` would wake it up.
             self._stop()
         output = "\n".join(one.output for one in self._endings[-2:] if one.output)
         is_restarted = len(self._endings) > 1
@@ -152,7 +159,7 @@ class DaemonRun:
         return not self._seen.exchanges or self._until(has_caught_up, limit_s)
 
     def _passes_check(self) -> bool:
-        # Through another proxy, or the check's requests would count as the tool's.
+        # Use another proxy, or the check's requests would count as the tool's.
         with self._testbed.other_proxy("leader") as proxy:
             return run_check(self._testbed, self._tool, 0, proxy.url).exit_code == 0
 
@@ -217,7 +224,7 @@ class DaemonRun:
         self._activity = None
 
     async def _note(self, exchange: Exchange) -> None:
-        # Renewals of a lock are periodic, and would shift the numbers of the writes.
+        # Ignore renewals of a lock: they are periodic, and would shift the numbers of the writes.
         if "lock-renew" not in exchange.query:
             self._recent = [*(one for one in self._recent if one.is_open), exchange]
             self._kinds.add((exchange.method, exchange.path))

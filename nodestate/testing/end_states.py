@@ -1,6 +1,7 @@
-"""What a command has left in a cluster, without ids, indexes and times, and how that differs.
+"""Reads the state that a tool has left in a cluster, and compares it with that of other runs.
 
-Where an allocation runs is left out too: the scheduler chooses at random.
+Ids, indexes and times are left out. So is the node on which an allocation runs, which the scheduler
+chooses at random.
 """
 
 import hashlib
@@ -15,15 +16,16 @@ import msgspec
 from nodestate.testing.programs import now_s
 
 QUIET_S: Final = 0.2
-"""A cluster without unfinished work is at rest once nothing has changed for so long."""
+"""A cluster with nothing in progress is at rest once nothing has changed for this long."""
 STUCK_S: Final = 2.0
-"""The same with unfinished work, such as a drain that finds no room."""
+"""A cluster with something in progress, such as a drain that finds no room, counts as at rest once
+nothing has changed for this long."""
 REST_S_MAX: Final = 60.0
 VALUE_SHOWN_MAX: Final = 60
 
 ANY_NODE: Final = "NODE"
 CALL: Final = "call of "
-"""Begins the kind of a call of a stand-in, whose one field is `times`."""
+"""The prefix of the kind of record that stands for a stub's call. Its only field is `times`."""
 _LAST_DRAIN: Final = "LastDrain."
 _DRAIN_STATUS: Final = "LastDrain.Status"
 _CHILD: Final = "child of "
@@ -50,19 +52,20 @@ Json = dict[str, Any]
 Name = tuple[str, str]
 """A record's kind and name, such as `("node", "web1")`."""
 EndState = dict[Name, Json]
-"""The fields of each record, by their paths."""
+"""A cluster's state in a form that can be compared: each record's fields, by their paths."""
 ReadJson = Callable[[str, Mapping[str, str]], tuple[Any, int]]
 """Returns the answer and the index of a consistent read of a path below `/v1/`."""
 
 
 class StateReader:
-    """Reads a cluster's state, again and again."""
+    """Reads a cluster's state as an `EndState`, and caches unchanged records between reads."""
 
     def __init__(self, read: ReadJson, *, has_acls: bool) -> None:
         self._read = read
         self._has_acls = has_acls
         self._details: dict[bytes, Json] = {}
-        """Whole records by their entries in a list, which change when they do."""
+        """The full records, by a hash of their entry in a list. The entry changes whenever the
+        record does."""
         self._index = 0
 
     def at_rest(self) -> EndState:
@@ -76,12 +79,12 @@ class StateReader:
             is_quiet = now_s() - changed_s >= (STUCK_S if is_busy else QUIET_S)
             if is_quiet or now_s() - began_s > REST_S_MAX:
                 return state
-            # No blocking query tells that nothing changes. One look per quiet period is enough:
-            # the index shows every change since the last one.
+            # Poll, since a blocking query cannot report that nothing changes. One read per quiet
+            # period is enough: the index shows every change since the last read.
             time.sleep(QUIET_S)
 
     def look(self) -> tuple[EndState, bool]:
-        """Return the state as it is, and whether work is unfinished."""
+        """Return the current state, and whether anything is still in progress, such as a drain."""
         state: EndState = {}
         nodes = self._list("nodes", fields=_NODE_FIELDS)
         for node in nodes:
@@ -119,7 +122,7 @@ class StateReader:
         latest = {(one["Namespace"], one["JobID"]): one for one in deployments}
         stubs = self._list("jobs", namespace="*")
         jobs = [self._detail("job", stub["ID"], stub) for stub in stubs]
-        # Not by age: a program may repeat a failed dispatch after its other ones.
+        # Do not sort by age: a tool may repeat a failed dispatch after its other dispatches.
         for job in sorted(jobs, key=lambda one: str((one["Meta"], one["Payload"]))):
             key = job["Namespace"], job["ID"]
             if parent := job["ParentID"]:
@@ -159,25 +162,28 @@ def _qualified(record: Json, name: str) -> str:
 
 
 def blurred(text: str) -> str:
-    """Return a text without ids and times."""
+    """Return the text with `…` in place of each UUID and timestamp."""
     return _VARYING.sub("…", text)
 
 
 def without_numbers(name: Name) -> Name:
-    """Return the same for the calls `logger round 1` and `logger round 2`."""
+    """Return a record's name with `0` in place of each number in it.
+
+    The calls `logger round 1` and `logger round 2` then have the same name.
+    """
     kind, text = name
     return kind, re.sub(r"[0-9]+", "0", text)
 
 
 def finder(text: str, words: Iterable[str]) -> re.Pattern[str]:
-    """Return a pattern for the words in a text; `web1` is not in `web10`."""
+    """Return a pattern that finds `words` in `text`, as whole words: `web1` is not in `web10`."""
     found = sorted((one for one in words if one and one in text), key=len, reverse=True)
     either = "|".join(map(re.escape, found)) or "(?!)"
     return re.compile(rf"(?<![^\W_])(?:{either})(?![^\W_])")
 
 
 def _add(state: EndState, kind: str, name: str, record: Json) -> None:
-    """Add a record; the second one of a name is `NAME (2)`."""
+    """Add a record to `state`. If its name is taken, it is named `NAME (2)`, and so on."""
     unique = name = blurred(name)
     number = 1
     while (kind, unique) in state:
@@ -187,7 +193,7 @@ def _add(state: EndState, kind: str, name: str, record: Json) -> None:
 
 
 def _fields(path: str, value: Any) -> Iterator[tuple[str, object]]:
-    """Yield each plain value that is not null, with its path."""
+    """Flatten a JSON value: yield the path and the value of each scalar in it that is not null."""
     if isinstance(value, dict):
         is_users = path.endswith(("Meta", "Env", "Items", "Config"))
         for key, part in value.items():
@@ -211,13 +217,18 @@ def shown(value: object) -> str:
 
 
 class Difference(NamedTuple):
-    """`where` is a kind, a name and a field; a whole record has no field, a count no name."""
+    """One difference between two end states, with a sentence for the report in `text`.
+
+    `where` is `(kind, name, field)` if a field differs, `(kind, name)` if only one state has the
+    record, and `(kind,)` if the number of records differs. `found` is what the judged state has
+    there: the field's value, whether the record exists, or the number.
+    """
 
     where: tuple[str, ...]
     found: object
     text: str
     is_repeat: bool = False
-    """Whether the only difference is that a stand-in was called more often."""
+    """Whether the only difference is that a stub was called more often."""
 
     @property
     def is_of_call(self) -> bool:
@@ -229,7 +240,7 @@ class Difference(NamedTuple):
 
 
 def differences(state: EndState, other: EndState) -> list[Difference]:
-    """Return all that a state has in place of what the other has."""
+    """Return every difference between `state` and `other`, which is taken as the right one."""
     found = []
     counts, wanted = (Counter(kind for kind, _ in one) for one in (state, other))
     for kind in sorted(counts | wanted):
@@ -251,7 +262,7 @@ def differences(state: EndState, other: EndState) -> list[Difference]:
             text = f"{label} is made {times} times in place of {usual}"
             found.append(Difference((*record, "times"), times, text, times > usual))
             continue
-        # Few differences are told, so those come first that say the most.
+        # The report shows only the first few differences, so put the most telling ones first.
         is_undrained = _DRAIN_STATUS in others and _DRAIN_STATUS not in fields
         first = _DRAIN_STATUS if is_undrained else ""
         for path in sorted(
@@ -282,7 +293,7 @@ def counted(count: int, kind: str) -> str:
 
 
 def _anonymous(state: EndState, before: EndState) -> EndState:
-    """Return a state that says how nodes were changed, but not which."""
+    """Return a form of `state` that says how nodes have changed since `before`, but not which."""
     names = {name for kind, name in state | before if kind == "node"}
 
     def hidden(value: Any) -> Any:
@@ -306,7 +317,10 @@ def _anonymous(state: EndState, before: EndState) -> EndState:
 
 
 class Expectation:
-    """The state that runs without faults leave, but for what differs between them anyway."""
+    """The end state that a run should leave, as learnt from the runs without faults.
+
+    Whatever differs even between those runs is ignored, and is listed in `ignored`.
+    """
 
     def __init__(
         self,
@@ -314,7 +328,10 @@ class Expectation:
         before: EndState | None = None,
         uncounted: Collection[Name] = (),
     ) -> None:
-        """`uncounted` has calls that are left out, as `without_numbers` gives them."""
+        """Begin with the end state of the `first` clean run, and the state `before` any run.
+
+        `uncounted` has the stub calls to leave out, in the form that `without_numbers` returns.
+        """
         self._uncounted = uncounted
         first = self.counted_part(first)
         self.states = [first]
@@ -322,9 +339,10 @@ class Expectation:
         self.before = before or {}
         self._unsteady: set[tuple[str, ...]] = set()
         self._renamed_kinds: set[str] = set()
-        """Those whose records have other names in each run, so that only their count tells."""
+        """The kinds whose records have other names in each run, so only their number counts."""
         self.counts_nodes = False
-        """Whether the runs choose their nodes, so that only the number in each state tells."""
+        """Whether the tool chooses different nodes from run to run. If so, only the number of nodes
+        in each state is compared."""
         self.ignored: list[str] = []
 
     def counted_part(self, state: EndState) -> EndState:
@@ -348,7 +366,10 @@ class Expectation:
                     self._renamed_kinds.add(found.where[0])
 
     def is_other_choice(self, state: EndState) -> bool:
-        """Say whether a state has its changes on other nodes, and they are not counted yet."""
+        """Say whether the tool has changed other nodes in `state` than in the first clean run.
+
+        The number of changed nodes must be the same. Always false once `counts_nodes` is set.
+        """
         state = self.counted_part(state)
         if self.counts_nodes or not (named := differences(state, self._first)):
             return False
@@ -358,7 +379,7 @@ class Expectation:
         return len(unnamed) < len(named) and all(x.where != (_CHOSEN,) for x in unnamed)
 
     def left_behind(self, state: EndState) -> list[str]:
-        """Return what is neither as before nor as after a run without faults."""
+        """Describe the parts of `state` that are neither as before the run nor as expected."""
         found = differences(self._view(state), self._view(self.before))
         changed = {one.where: one for one in found}
         left = []
@@ -366,7 +387,7 @@ class Expectation:
             is_of_new_record = one.where[:2] in changed and one.found is not None
             if one.where in changed or is_of_new_record:
                 left.append(one.text)
-            elif one.is_surplus:  # it should have been removed
+            elif one.is_surplus:  # the tool should have removed this record
                 left += [x.text for x in changed.values() if x.where[:2] == one.where]
         return left
 
@@ -377,7 +398,10 @@ class Expectation:
     def compared(
         self, state: EndState, *, may_repeat: bool = False
     ) -> list[Difference]:
-        """Return the differences that count, each told only once."""
+        """Return how `state` differs from the expected state, without duplicates.
+
+        With `may_repeat`, a stub may have been called more often than expected.
+        """
         found = _without_repeats(self._unexpected(state))
         return [one for one in found if not (may_repeat and one.is_repeat)]
 
@@ -391,7 +415,10 @@ class Expectation:
 
 
 def _without_repeats(found: list[Difference]) -> list[Difference]:
-    """Report child jobs and chosen nodes as one count, and other records by name."""
+    """Drop the duplicates that arise because a missing or extra record also changes a count.
+
+    For child jobs and chosen nodes the count is kept, and for other records the name.
+    """
     by_count = {one.where[0] for one in found if len(one.where) == 1}
     named = {one.where[0] for one in found if len(one.where) == 2}
     return [

@@ -1,4 +1,4 @@
-"""Faults of HTTP requests, as context managers: for a cluster, or any other server."""
+"""Context managers that inject faults into HTTP requests, to a cluster or to any other server."""
 
 import asyncio
 import math
@@ -28,7 +28,7 @@ from nodestate.testing.proxy import (
 from nodestate.testing.watch_faults import Cut, NewIndex, Stale, Stall
 
 EXCHANGES_KEPT_MAX: Final = 40
-"""The latest requests, which are shown below a test that failed."""
+"""How many of the latest requests are kept, to be shown in the report of a failed test."""
 REQUESTS_SHOWN_MAX: Final = 10
 
 P = ParamSpec("P")
@@ -57,11 +57,11 @@ def fault_block(
 
 
 class Which(TypedDict, total=False):
-    """Which requests a fault hits; all of them by default.
+    """The options that select which requests a fault hits; by default it hits all.
 
-    `path` is a pattern such as `/v1/node/*/drain`, without the query. Of the requests that
-    match, the first `skip` pass, and the next `times` are hit. A block in which none was
-    hit fails, unless `required` is false.
+    `path` is a pattern such as `/v1/node/*/drain`, without the query. Of the requests that match,
+    the first `skip` pass, and the next `times` are hit. A `with` block in which no request was hit
+    raises `AssertionError`, unless `required` is false.
     """
 
     method: str
@@ -72,9 +72,11 @@ class Which(TypedDict, total=False):
 
 
 class HttpFaults:
-    """Request faults, shared by a set of proxies; `run` awaits on their event loop.
+    """Injects faults into the requests that pass a set of proxies.
 
-    Where faults overlap, the newest one that matches a request wins.
+    Each fault is a context manager, and lasts for its `with` block. Where faults overlap, the
+    newest one that matches a request wins. `run` runs an awaitable on the proxies' event loop, and
+    returns its result.
     """
 
     def __init__(self, run: Callable[[Awaitable[Any]], Any], *proxies: Proxy) -> None:
@@ -85,7 +87,7 @@ class HttpFaults:
         self.exchanges: deque[Exchange] = deque(maxlen=EXCHANGES_KEPT_MAX)
         self.own_node: OwnNode | None = None
         self.key_salt = ""
-        """A change makes idempotency keys that were used before count as new."""
+        """Is mixed into each idempotency key. After a change of it, used keys count as new."""
         self._seen: deque[str] = deque(maxlen=REQUESTS_SHOWN_MAX)
 
     def lose_answers(
@@ -109,7 +111,10 @@ class HttpFaults:
         applied: bool = False,
         **which: Unpack[Which],
     ) -> AbstractContextManager[RequestFault]:
-        """Answer in the server's place; with `applied`, after it has handled the request."""
+        """Answer requests with `status` and `body`, in the server's place.
+
+        With `applied`, the server handles the request first. Otherwise it never sees the request.
+        """
         check_count("status", status, 200, 599)
         answer = plain_answer(status, body, dict(headers or {}))
         return self._breaking(which, answer=answer, is_forwarded=applied)
@@ -126,22 +131,33 @@ class HttpFaults:
         return self._breaking(which, delay_s=seconds)
 
     def cut(self) -> AbstractContextManager[ProxyFault]:
-        """Close all connections, and new ones at once."""
+        """Close all open connections, and close each new connection at once."""
         return self._breaking_watches(Cut())
 
     def stall(self) -> AbstractContextManager[ProxyFault]:
-        """Silence the open watches, and close them when the block ends; new ones work."""
+        """Silence the open blocking queries and event streams, and close them when the block ends.
+
+        New queries and streams work.
+        """
         return self._breaking_watches(Stall())
 
     def new_index(self) -> AbstractContextManager[ProxyFault]:
-        """Close open watches, and show another cluster whose indexes are a million higher."""
+        """Make the cluster look like another one, whose indexes are a million higher.
+
+        Open blocking queries and event streams are closed when the block begins.
+        """
         return self._breaking_watches(NewIndex())
 
     @fault_block
     def stale(
         self, seconds: float | timedelta = 10, *, required: bool = True
     ) -> Iterator[ProxyFault]:
-        """At the end, wait for a read with `stale`, and give it its first answer again."""
+        """Give one read with the parameter `stale` an outdated answer, when the block ends.
+
+        Inside the block, the first answer to each such read is recorded. Leaving the block waits up
+        to `seconds` for one of those reads to be open or come again, and gives it the recorded
+        answer. If there is none, `AssertionError` is raised, unless `required` is false.
+        """
         seconds = in_seconds(seconds)
         check_seconds(seconds)
         fault = Stale()
@@ -221,7 +237,10 @@ class HttpFaults:
 
 
 class FaultProxy(HttpFaults):
-    """A proxy with faults for any plain HTTP server; enter it, and use its `url`."""
+    """A proxy that injects request faults in front of any plain HTTP server.
+
+    Enter it with `with`, and give its `url` to the tool under test.
+    """
 
     def __init__(self, address: str) -> None:
         parts = urlsplit(address if "://" in address else f"http://{address}")

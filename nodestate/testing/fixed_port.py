@@ -1,4 +1,7 @@
-"""`-port`: a fixed port on loopback, for a tool that has the address of its agent in its code."""
+"""Implements `nodestate test -port`, which also serves the cluster at a fixed port on loopback.
+
+The flag is for a tool that has the address of its agent in its code.
+"""
 
 import errno
 import socket
@@ -15,10 +18,10 @@ _NO_SUCH_ADDRESS: Final = (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)
 
 
 class FixedPort:
-    """Passes the port's connections on to a server's proxy, which injects the faults.
+    """A fixed port on loopback, which forwards to a server's proxy, where the faults are injected.
 
-    The port stays open while that server is dead, or another program could take it.
-    The constructor raises `CannotJudgeError` if anything listens at the port.
+    The port stays open while that server is dead, or another program could take it. The constructor
+    raises `CannotJudgeError` if anything listens at the port.
     """
 
     def __init__(self, port: int) -> None:
@@ -39,7 +42,7 @@ class FixedPort:
             self._proxies.append(Proxy(front, front, _no_fault))
 
     def lead_to(self, url: str) -> None:
-        """Say where new connections go; call this before `listen` too."""
+        """Forward new connections to `url`. The first call must come before `listen`."""
         for proxy in self._proxies:
             proxy.back = split_address(url.removeprefix("http://"))
 

@@ -1,6 +1,6 @@
-"""The event loop of the proxies, whose sockets a forked child closes at once.
+"""An event loop for the proxies, whose sockets are closed at once in any forked child.
 
-A proxy makes most faults by closing a socket. While a child, such as a tool in a
+A proxy injects most faults by closing a socket. While a child, such as a tool in a
 `multiprocessing.Process`, has a copy of that socket, the port goes on listening, or the connection
 stays open: the tool would hang instead of meeting the fault.
 """
@@ -19,10 +19,11 @@ from nodestate.resolving import ResolvingLoop
 
 _unshared: Final[weakref.WeakSet[socket.socket]] = weakref.WeakSet()
 without_fork: Final = threading.RLock()
-"""While this is held, no other thread forks: a new socket is noted before a child can inherit it.
+"""A lock that keeps other threads from forking.
 
-Hold it around the start of a process too. `Popen` waits until a pipe of its own is closed, and a
-child that is forked just then would keep that pipe open for life.
+Hold it until a new socket is in `_unshared`, so that no child inherits the socket before that. Hold
+it around the start of a process too. `Popen` waits until a pipe of its own is closed, and a child
+that is forked just then would keep that pipe open for life.
 """
 
 
@@ -36,7 +37,10 @@ class _Listener(socket.socket):
 
 
 class UnsharedLoop(ResolvingLoop):
-    """Notes each socket that listens, was accepted, or connects."""
+    """An event loop that records its sockets, so that a forked child can close its copies.
+
+    It records each socket that listens, was accepted, or connects.
+    """
 
     @override
     async def create_server(  # type: ignore[override]  # at one address alone
@@ -63,7 +67,10 @@ class UnsharedLoop(ResolvingLoop):
 
 
 def _close_copies() -> None:
-    """Close only the descriptors: a transport would also change the parent's selector."""
+    """In a forked child, close the inherited copies of the proxies' sockets.
+
+    Only the descriptors are closed: closing a transport would also change the parent's selector.
+    """
     without_fork.release()
     for one in _unshared:
         if one.fileno() != -1:

@@ -1,6 +1,7 @@
 """The rules that judge a run with a fault, mostly by comparing it to the runs without faults.
 
-Each rule returns sentences, by keys that are the same whenever the same harm comes again.
+A harm is something that went wrong in the run. Most rules return `Sentences`: a sentence of the
+report for each harm, under a key that is the same whenever that harm comes again.
 """
 
 from collections import Counter
@@ -20,16 +21,19 @@ _PURGED_EARLY: Final = "node {} is purged while work runs on it"
 
 
 class Harms(NamedTuple):
-    """What went wrong in one run."""
+    """What went wrong in one run, as sentences for the report in three groups."""
 
     inferred: Sentences
-    """From a call's words or guessed node, the exit or the output. Only `-strict` and `-self` count these."""
+    """Harms that are only inferred: from the words of a stub's call, from a guess of the node that
+    the call is aimed at, from the tool's exit, or from its output. They are findings only with
+    `-strict` or `-self`."""
     on_the_way: Sentences
-    """Wrong whatever the exit code and the end state."""
+    """Harms during the run, which are wrong whatever the exit code and the end state."""
     at_the_end: Sentences
+    """The ways in which the end state is wrong."""
 
     def gravest_first(self, calls: Iterable[Call]) -> list[str]:
-        """Return the sentences; those of calls lead, and that of the exit is next."""
+        """Return all sentences, the gravest first: stub calls, then the exit, then the rest."""
         ranked = sorted(
             calls, key=lambda x: (x.ends_machine_now, x.effect), reverse=True
         )
@@ -45,7 +49,7 @@ def harms_of(
     named = [one for one in run.calls if one.names_node]
     on_the_way = _early_calls(named, clean, waits) | _too_many_closed(run, clean)
     inferred = _missing_output(run, clean)
-    # A call without a node may be one of `-meanwhile`, which may also have moved the work.
+    # A call that names no node may come from `-meanwhile`, which may also have moved the work.
     if not run.seen.runs_meanwhile:
         inferred |= _early_calls(_calls_without_node(run), clean, waits)
         if waits.waits_before_exit and not (inferred or on_the_way):
@@ -54,7 +58,10 @@ def harms_of(
 
 
 def interrupted_drains(run: Run) -> Sentences:
-    """Return the purges and reboots during a slow drain, whatever the clean runs do."""
+    """Return a harm for each purge or reboot that hit a node before its slow drain had ended.
+
+    These are harms even if the runs without faults do the same.
+    """
     if run.seen.trial.fault != SLOW_DRAIN.fault:
         return {}
     calls = [one for one in reversed(run.calls) if one.interrupted_node]
@@ -63,7 +70,11 @@ def interrupted_drains(run: Run) -> Sentences:
 
 
 def early_shutdown(run: Run, clean: Sequence[Run], node_name: str) -> Sentences:
-    """Judge the exit under `-shutdown`. Clean runs get no verdict, so `slow_drain` tells theirs."""
+    """Return a harm if a tool with `-shutdown` exited with 0 while work ran on its own node.
+
+    Runs without faults get no verdict, so an early exit in one of them is reported with the run of
+    the fault `slow_drain`.
+    """
     text = _ENDS_EARLY.format(node_name)
     if run.killed_work and run.played.ran.exit_code == 0:
         return {_EXIT: text}
@@ -73,7 +84,10 @@ def early_shutdown(run: Run, clean: Sequence[Run], node_name: str) -> Sentences:
 
 
 def early_purges(run: Run, clean: Iterable[Run]) -> list[str]:
-    """Return a sentence for each purge under work, if no clean run can have had one."""
+    """Return a sentence for each node that the tool purged while work ran on it.
+
+    Returns nothing if a run without faults had such a purge too, or if that is unknown.
+    """
     if any(one.busy_purges is None or one.busy_purges for one in clean):
         return []
     names = dict.fromkeys(run.busy_purges or ())
@@ -86,7 +100,11 @@ def _too_early(call: Call, node_names: Iterable[str]) -> str:
 
 
 def _alike(call: Call, clean: Sequence[Run]) -> list[Call]:
-    """Return the clean runs' calls of the same kind; one without any may be a cry for help."""
+    """Return the stub calls of the clean runs that are comparable to `call`.
+
+    These are the calls with the same `shape`, or else those of the same program whose shape is not
+    in every clean run. If there are none, `call` may be the tool's way to report an error.
+    """
     calls = [x for run in clean for x in run.calls if x.program == call.program]
     steady = set.intersection(*({x.shape for x in run.calls} for run in clean))
     same = [one for one in calls if one.shape == call.shape]
@@ -94,7 +112,11 @@ def _alike(call: Call, clean: Sequence[Run]) -> list[Call]:
 
 
 def _calls_without_node(run: Run) -> list[Call]:
-    """Leave out messages, and what a start that fails may call to clean up, as from a `trap`."""
+    """Return the stub calls that name no node, and that can be judged as too early.
+
+    Calls that only send a message are left out. From a start of the tool that failed, only calls
+    that take a machine down are kept: the others may be a clean-up, as by a shell's `trap`.
+    """
     failed_count = run.played.first_start_call_count
     if run.played.ran.exit_code != 0:
         failed_count = len(run.calls)
@@ -117,7 +139,10 @@ def _early_calls(
 
 
 def _early_exit(run: Run, clean: Sequence[Run]) -> Sentences:
-    """Judge the exit like a call: that of a shutdown script lets its machine go down."""
+    """Return a harm if the tool exited while work ran, which cannot happen in its clean runs.
+
+    The exit is judged like a stub's call: when a shutdown script exits, its machine goes down.
+    """
     if run.exit is None or not run.exit.busy_nodes:
         return {}
     if any(one.exit is None or one.exit.may_meet_work for one in clean):
@@ -135,7 +160,7 @@ def _too_many_closed(run: Run, clean: Sequence[Run]) -> Sentences:
 
 
 def steady_lines(clean: Sequence[Run]) -> Counter[str]:
-    """Return the lines that every run has printed, as often as each has."""
+    """Return the output lines that all clean runs share, each with its lowest count in a run."""
     steady = _lines_of(clean[0])
     for run in clean[1:]:
         steady &= _lines_of(run)
@@ -148,7 +173,11 @@ def _lines_of(run: Run) -> Counter[str]:
 
 
 def _missing_output(run: Run, clean: Sequence[Run]) -> Sentences:
-    """Judge a tool that only reads, and has exited with 0 without repeating its failed read."""
+    """Return a harm if the tool's output lacks lines that every run without faults has printed.
+
+    This applies only to a tool that makes no writes, and that has exited with 0 without repeating
+    the read that the fault hit.
+    """
     trial = run.seen.trial
     ran = run.played.ran
     if not trial.read or ran.exit_code != 0 or ran.printed is None:
@@ -170,9 +199,10 @@ def _missing_output(run: Run, clean: Sequence[Run]) -> Sentences:
 def _wrong_state(
     run: Run, clean: Sequence[Run], expected: Sequence[Expectation]
 ) -> Sentences:
-    """Return how the end state differs from the nearest right one."""
+    """Return how the run's end state differs from the closest of the `expected` states."""
     is_restarted = run.played.is_restarted
-    # Such as `systemctl start` before each try, which nobody has asked to count.
+    # Tolerate extra calls of programs that only `-self` has stubbed, such as `systemctl start`
+    # before each try: the user has not asked to count them.
     harmless = [x for x in run.calls if x.is_implied and not x.takes_machine_down]
     excused = run.calls if is_restarted else harmless
     cries = as_records(one for one in excused if not _alike(one, clean))

@@ -1,7 +1,7 @@
-"""How the proxy shows another cluster during the fault `new_index`.
+"""Rewrites requests and answers for the fault `new_index`, which imitates another cluster.
 
-Answers get their Raft indexes raised by `SHIFT`, and `other-` before the cluster's id. Requests
-get both changes undone.
+In answers, the proxy raises the Raft indexes by `SHIFT`, and puts `other-` before the cluster's id.
+In requests, it undoes both changes.
 """
 
 import re
@@ -47,7 +47,7 @@ def shifted_head(head: bytes, request: bytes) -> bytes:
 
 
 def raised(found: re.Match[bytes]) -> bytes:
-    """Return a match of a name and an index, with `SHIFT` added to the index."""
+    """Return the text of a regex match of a name and an index, with `SHIFT` added to the index."""
     return b"%b%d" % (found[1], int(found[2]) + SHIFT)
 
 

@@ -1,7 +1,8 @@
-"""What the servers object to in a run without faults: refusals, and warning headers.
+"""Collects the servers' objections to a tool's requests in a run without faults, for the report.
 
-Reports end up in the logs of CI, so an objection has nothing that may be a secret: no query, no
-answer in JSON (a variable's conflict has its items), and no value that an error quotes.
+An objection is a refusal or a warning header. Reports end up in the logs of CI, so an objection has
+nothing that may be a secret: no query, no answer in JSON (the answer to a variable's conflict has
+its items), and no value that an error quotes.
 """
 
 import re
@@ -23,7 +24,7 @@ _LENGTH: Final = re.compile(r"(?im)^content-length: *(\d+)")
 _PLAIN_TEXT: Final = re.compile(r"(?im)^content-type: *text/plain")
 _GZIPPED: Final = re.compile(r"(?im)^content-encoding: *gzip")
 _QUOTED: Final = re.compile(r"""(?:"|(?<!\w)')(?:.*["'](?!\w)|.*)""")
-"""From the first quote to the last, because not every error escapes the quotes in a value."""
+"""Matches from the first quote to the last, because not every error escapes quotes in a value."""
 _UUID: Final = re.compile(r"(?i)[0-9a-f]{8}-[0-9a-f]{4}[0-9a-f-]*")
 """The form of every secret that the servers make. An error may have cut off its end."""
 _PATH_WITH_PUBLIC_ID: Final = re.compile(
@@ -38,7 +39,10 @@ class _Answer(NamedTuple):
 
 
 class Objections:
-    """Collects the objections of one run; requests that differ only in ids count once."""
+    """Collects the refusals and warnings that the tool's requests get in one run.
+
+    Requests that differ only in ids count once.
+    """
 
     def __init__(self) -> None:
         self._mistakes: dict[str, str] = {}
@@ -61,7 +65,7 @@ class Objections:
 
     def sentences(self) -> list[str]:
         texts = sorted(self._mistakes.values())
-        # Beside a good write, a 404 or 409 may be the tool's plan.
+        # If any write has succeeded, the tool may have expected the refusals, such as a 404 or 409.
         if not self._has_written:
             texts += self._refused_writes.values()
         if len(texts) > OBJECTIONS_MAX:

@@ -1,4 +1,7 @@
-"""`-self`: the proxies answer as the agent of one simulated node would, on which the tool runs."""
+"""Implements `nodestate test -self`, which makes a tool seem to run on a simulated node.
+
+The proxies answer the tool's requests about its own node as the agent of that node would.
+"""
 
 import re
 from typing import Final
@@ -10,7 +13,7 @@ from nodestate.testing.proxy import Exchange, RequestFault, plain_answer
 
 SELF_PATH: Final = "/v1/agent/self"
 _OF_AGENT: Final = ("/v1/client/metadata", "/v1/client/stats", "/v1/client/gc")
-"""Without a node's id, an agent takes these paths to mean its own node."""
+"""The paths that an agent applies to its own node, if the request names no node."""
 _ID_IN_QUERY: Final = re.compile(r"[?&]node_id=[^&]")
 _ID_IN_BODY: Final = re.compile(rb'(?i)"NodeID"\s*:\s*"[^"]')
 
@@ -22,7 +25,11 @@ def asks_for_own_node(exchange: Exchange) -> bool:
 
 
 class OwnNode:
-    """`node` is an entry of the list of nodes, and `server` a server's `/v1/agent/self`."""
+    """The simulated node on which the tool seems to run; imitates the API of that node's agent.
+
+    `node` is the node's entry in the list of nodes, and `server` is a server's answer to
+    `/v1/agent/self`.
+    """
 
     def __init__(self, node: Json, server: Json) -> None:
         self.id: str = node["ID"]
@@ -38,7 +45,11 @@ class OwnNode:
         }
 
     def treatment_of(self, exchange: Exchange) -> RequestFault | None:
-        """Return what a proxy does in place of passing the request on unchanged, if anything."""
+        """Return a `RequestFault` that makes the proxy act as the node's agent, if one is needed.
+
+        The proxy then answers `/v1/agent/self` itself, or adds the node's id to a request that an
+        agent would apply to its own node. `None` means that the request passes unchanged.
+        """
         if (exchange.method, exchange.path) == ("GET", SELF_PATH):
             body = msgspec.json.encode(self._agent).decode()
             if "pretty" in exchange.query:

@@ -1,7 +1,8 @@
-"""Reads from a command line whether it ends a machine now, as `ssh web1 sudo reboot` does.
+"""Recognizes command lines that reboot or halt a machine at once, such as `ssh web1 sudo reboot`.
 
-Such a call is judged without any run to compare with, so a doubtful line ends nothing:
-`shutdown -r +30` and `ssh web1 last reboot` may meet work.
+This module calls that *ending* the machine. Such a call can be a bug even if the runs without
+faults make it too, so a doubtful line is taken to end nothing. For example, `shutdown -r +30` and
+`ssh web1 last reboot` are allowed while work runs on the node.
 """
 
 import re
@@ -14,7 +15,7 @@ from nodestate.testing.stand_in import command_of_sudo
 
 THIS_MACHINE: Final = "localhost"
 NESTING_MAX: Final = 8
-"""Of commands that run commands, such as `ssh` and `sudo`."""
+"""How deeply commands that run other commands, such as `ssh` and `sudo`, are followed."""
 
 _END_MACHINE: Final = ("reboot", "poweroff", "halt")
 _NOW: Final = ("now", "+0", "0")
@@ -34,11 +35,15 @@ _NEVER_WAIT: Final = frozenset({
     "sync", "echo", "logger", "wall", "touch", "rm", "cd", "set", "true", "date", "uptime",
     "apt", "apt-get", "dnf", "yum", "zypper",
 })  # fmt: skip
-"""Any other program before a `reboot` in one line may wait for the drain."""
+"""Programs that cannot be waiting for a drain. Any other program might, so a `reboot` that follows
+it in the same line is not counted."""
 
 
 def machine_ended_by(words: Sequence[str], nesting: int = 0) -> str:
-    """Return the host that a command ends now, as it is typed; `THIS_MACHINE`; or `""`."""
+    """Return the host that a command reboots or halts at once, as the command line spells it.
+
+    Returns `THIS_MACHINE` for the machine on which the command runs, and `""` if there is no host.
+    """
     if not words or nesting > NESTING_MAX:
         return ""
     program = words[0].rpartition("/")[2]

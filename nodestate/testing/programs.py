@@ -15,14 +15,15 @@ from nodestate.errors import NodestateError, system_reason
 from nodestate.testing import sessions
 
 OUTPUT_BYTES_MAX: Final = 2048
-"""A report has only the last so many bytes of a program's output."""
+"""How many bytes from the end of a program's output a report shows."""
 PRINTED_BYTES_MAX: Final = 8 << 20
-"""A longer output is neither kept nor compared."""
+"""The most output that is kept whole. A longer output is not compared with that of other runs."""
 OUTPUT_S_MAX: Final = 1.0
-"""The wait for the output after a program's exit; a child may keep the pipe open for ever."""
+"""How long to wait for output after a program's exit; a child may keep the pipe open for ever."""
 _SESSION_KILLER: Final = shlex.join([sys.executable, "-P", sessions.__file__])
 _KILL_SESSION: Final = f'kill -s KILL -- "-$1"; exec {_SESSION_KILLER} "$1"'
-"""Kills a process group and then its whole session, if the search dies or is interrupted."""
+"""A shell script that kills a process group and then its whole session. It runs if the search dies
+or is interrupted."""
 
 now_s: Final = SystemClock().monotonic_s
 
@@ -32,7 +33,7 @@ class CannotJudgeError(NodestateError):
 
 
 class Ran(NamedTuple):
-    """How a program has ended; `exit_code` is `None` if it was killed at its time limit."""
+    """The result of running a program; `exit_code` is `None` if it was killed at its time limit."""
 
     exit_code: int | None
     output: str

@@ -1,7 +1,8 @@
 """An HTTP proxy that passes bytes on unchanged, except for requests that a fault hits.
 
-It reads just enough of HTTP/1.1 to find where each request ends. Of answers it reads only
-the status (but for `new_index`), so blocking queries and endless streams work as without it.
+The proxy parses just enough of HTTP/1.1 to find where each request ends. In answers it parses only
+the status, so blocking queries and endless streams work as they do without a proxy. The exception
+is the fault `new_index`, which rewrites answers.
 """
 
 import asyncio
@@ -24,7 +25,8 @@ from nodestate.wire.nodes import PROBE_HEADER
 PIECE_BYTES: Final = 64 << 10
 HEAD_BYTES_MAX: Final = 2 << 20
 HELD_BYTES_MAX: Final = 64 << 20
-"""A request that a fault hits is kept in memory; a larger one ends its connection."""
+"""The largest body of a request that a fault hits, since the body is kept in memory. A larger body
+ends its connection."""
 ANSWER_S_MAX: Final = 10.0
 """How long the end of a fault waits for answers to the writes that it held back."""
 PROBE_S: Final = 0.1
@@ -44,20 +46,22 @@ _BROKEN: Final = (OSError, EOFError, ValueError, asyncio.LimitOverrunError)
 
 @dataclass(eq=False, kw_only=True)
 class ProxyFault:
-    """A fault that the proxies inject; `hits` lists the requests it hit, like `POST /v1/jobs`.
+    """The base class of the faults that the proxies inject.
 
-    The methods are called on the proxies' event loop. A subclass overrides those it needs.
+    `hits` lists the requests that the fault has hit, such as `POST /v1/jobs`. The methods are
+    hooks, which are called on the proxies' event loop. A subclass overrides those it needs.
     """
 
     name: ClassVar[str] = ""
-    """The name of the fixtures' method, for messages."""
+    """The name of the `HttpFaults` method that injects this fault, for messages."""
     shifts_indexes: ClassVar[bool] = False
-    """Whether the proxies show another cluster during the fault; see `indexes`."""
+    """Whether the proxies make the cluster look like another one during the fault; see `indexes`.
+    """
     hits: list[str] = field(default_factory=list)
     ended: asyncio.Event = field(default_factory=asyncio.Event, repr=False)
 
     def strike(self, passage: "Passage") -> None:
-        """Act on a connection that is open when the fault begins, or becomes due."""
+        """Act on an open connection; called for each when the fault begins, or becomes due."""
 
     def on_connection(self, passage: "Passage") -> None:
         """Act on a new connection."""
@@ -74,7 +78,7 @@ class ProxyFault:
 
 @dataclass(eq=False, kw_only=True)
 class RequestFault(ProxyFault):
-    """Delays or drops the requests that match, or replaces their answers."""
+    """A fault that delays or drops the requests that match, or replaces their answers."""
 
     method: str | None = None
     path: str = "*"
@@ -83,11 +87,12 @@ class RequestFault(ProxyFault):
     delay_s: float = 0.0
     is_forwarded: bool = True
     answer: bytes | None = None
-    """Sent in place of the server's answer; then the connection is closed."""
+    """If set, this is sent in place of the server's answer, and the connection is then closed."""
     before_answer: Callable[[], Awaitable[None]] | None = None
-    """Is awaited when the server has handled the request."""
+    """A hook that is awaited once the server has handled the request."""
     before_head: Callable[[bytes], Awaitable[None]] | None = None
-    """Is awaited with the head of the server's answer, before the client gets that answer."""
+    """A hook that gets the head of the server's answer, and is awaited before the client gets that
+    answer."""
     writes: list[asyncio.Event] = field(default_factory=list, repr=False)
     """One event for each write that was hit, set once the proxy has finished with it."""
 
@@ -105,7 +110,10 @@ class RequestFault(ProxyFault):
 
     @override
     async def end(self) -> None:
-        """Release held requests, and await the writes: none may reach the next test."""
+        """Release the delayed requests, and wait for the writes among them to finish.
+
+        Otherwise a write could reach the server during the next test.
+        """
         await super().end()
         with suppress(TimeoutError):
             async with asyncio.timeout(ANSWER_S_MAX):
@@ -115,7 +123,11 @@ class RequestFault(ProxyFault):
 
 @dataclass(eq=False)
 class Exchange:
-    """A request to the `server` at `host:port`, and the status that its client got."""
+    """One request that passes a proxy, and the status of the answer that its client got.
+
+    `server` is the `host:port` at which the server's proxy listens. A *watch* is a blocking query
+    or an event stream. Requests that differ only in `index` and `wait` have the same `subject`.
+    """
 
     server: str
     method: str
@@ -123,15 +135,16 @@ class Exchange:
     query: str
     status: str = ""
     key_salt: str = ""
-    """If set, the server gets another `Idempotency-Key`, which is made of both."""
+    """If set, the request's `Idempotency-Key` is replaced by a hash of this salt and the key."""
     is_connected: Callable[[], bool] = field(default=lambda: False, repr=False)
     kept: bytearray = field(default_factory=bytearray, repr=False)
     change_head: Callable[[bytes, bytes], bytes] | None = field(
         default=None, repr=False
     )
-    """Makes the head that the server gets from the head and the body; needs a `RequestFault`."""
+    """A hook that takes the request's head and body, and returns the head to send to the server. It
+    is called only if a `RequestFault` hits the request."""
     on_piece: Callable[[bytes], None] | None = field(default=None, repr=False)
-    """Gets each piece of the answer."""
+    """A hook that is called with each piece of the answer."""
 
     def __post_init__(self) -> None:
         asked = dict(parse_qsl(self.query[1:], keep_blank_values=True))
@@ -197,7 +210,10 @@ async def close_listener(listener: asyncio.AbstractServer) -> None:
 
 
 class Proxy:
-    """Listens at `front` for the server at `back`; both are `host:port`."""
+    """The proxy of one server: it listens at `front`, and forwards requests to `back`.
+
+    Both addresses are `host:port`. `choose` is asked which fault, if any, hits a request.
+    """
 
     def __init__(self, front: str, back: str, choose: ChooseFault) -> None:
         self.faults: list[ProxyFault] = []
@@ -234,7 +250,11 @@ class Proxy:
                 self._own(asyncio.create_task(self._probe()))
 
     async def close(self) -> None:
-        """Close before the loop's tasks are cancelled, or their new sockets leak."""
+        """Stop listening, and end all connections.
+
+        Call this before the event loop's tasks are cancelled, or sockets that they have just opened
+        leak.
+        """
         async with self._opening:
             if self._listener is not None:
                 await close_listener(self._listener)
@@ -261,7 +281,8 @@ class Proxy:
         task = asyncio.create_task(passage.serve())
         self.passages[task] = passage
         task.add_done_callback(self.passages.pop)
-        # `close` waits for the client to read the rest, and a stopping loop cannot.
+        # A cancelled task aborts its connection: `close` would wait for the client to read the
+        # rest, and a loop that is stopping cannot wait.
         task.add_done_callback(
             lambda _: writer.transport.abort() if task.cancelled() else writer.close()
         )
@@ -308,7 +329,7 @@ class Passage:
         return not (is_gone or self.is_stalled)
 
     def send(self, piece: bytes) -> None:
-        """Send a piece of an answer to the client, unless it is stalled or gone."""
+        """Send a piece of an answer to the client, unless the connection is stalled or closing."""
         if not (self.is_stalled or self.client.is_closing()):
             self.exchange.note_answer(piece)
             self.client.write(piece)
@@ -319,7 +340,8 @@ class Passage:
         """Handle one request, and say whether another can follow."""
         head = await self._reader.readuntil(_HEAD_END)
         line = _REQUEST_LINE.match(head)
-        # When a probe is sent depends on time, so it would shift the count of requests.
+        # The client's own health checks bypass the request faults. Their timing varies, so they
+        # would shift the count of requests.
         if line is not None and PROBE_HEADER.encode() not in head:
             method, path, query = (part.decode("latin-1") for part in line.groups())
             self.exchange = Exchange(self._proxy.name, method, path, query)
@@ -356,7 +378,8 @@ class Passage:
         return True
 
     async def _break_request(self, head: bytes, fault: RequestFault) -> bool:
-        # On a new connection, the first bytes that come are the answer to this request.
+        # Use a new connection to the server, so that the first bytes that come from it are the
+        # answer to this request.
         self._hang_up_on_server()
         if _EXPECT.search(head):
             self.client.write(b"HTTP/1.1 100 Continue" + _HEAD_END)
@@ -426,7 +449,8 @@ class Passage:
                 is_shifted = shifts and self._proxy.shifts_indexes
                 self.send(IN_JSON.sub(raised, piece) if is_shifted else piece)
                 await self.client.drain()
-                # A new cluster always breaks a stream, and tools check when they reconnect.
+                # The fault has ended, so the indexes have fallen. Close the stream, as a real
+                # change of cluster would: tools check the cluster when they reconnect.
                 has_fallen = shifts and not is_shifted and IN_JSON.search(piece)
                 if has_fallen and self.exchange.is_stream and piece.endswith(b"\n"):
                     break

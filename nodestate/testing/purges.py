@@ -1,7 +1,8 @@
-"""Finds the nodes that were purged while work ran on them, from the event stream.
+"""Reads the event stream to find the nodes that were purged while work ran on them.
 
-The stream has only what the servers have applied, in their order. So a purge that was refused or
-repeated does not show, and no look at a node races with its purge.
+The stream has only what the servers have applied, in the order in which they did. So a purge that
+was refused or repeated does not show, and there is no read of a node that could race with its
+purge.
 """
 
 import asyncio
@@ -34,10 +35,10 @@ async def busy_purges_since(
     urls: Sequence[str],
     token: str,
 ) -> list[BusyPurge] | None:
-    """Return the purges under work since `index`; `None` if events are missing.
+    """Return the purges after `index` that hit a node with work, or `None` if events are missing.
 
-    `first` has the allocations at `index`. Events do not tell a job's type, so `system_ids` names
-    the allocations of system and sysbatch jobs.
+    `first` has the allocations at `index`. Events do not include a job's type, so `system_ids`
+    names the allocations of system and sysbatch jobs, which are no work.
     """
     allocations = {one["ID"]: one for one in first}
     drains: dict[str, DrainStrategy] = {}
@@ -90,15 +91,16 @@ def is_busy(node: Node, allocations: Iterable[Json]) -> bool:
 def cuts_drain_short(
     node: Node, allocations: Iterable[Json], drain: DrainStrategy | None, at_ns: int
 ) -> bool:
-    """Say whether a purge at this time would hit work that the node's latest `drain` waits for.
+    """Say whether a purge at `at_ns` would hit work that the node's latest `drain` waits for.
 
-    A cancelled drain has not ended either: its node looks idle, while its tasks still stop. A
-    forced drain waits for nothing, and neither does a drain after its deadline.
+    A cancelled drain counts as unfinished: its node looks idle, while its tasks are still stopping.
+    A forced drain waits for nothing, and neither does a drain after its deadline.
     """
     if drain is None or node.last_drain is None or node.last_drain.status == "complete":
         return False
     if node.last_drain.status == "canceled":
-        # No deadline passes after a cancel, whose time is rounded down to whole seconds.
+        # A deadline after the cancellation does not count. The time of the cancellation is rounded
+        # down to whole seconds, so add one.
         at_ns = min(at_ns, node.last_drain.updated_at.ns + NANOSECONDS)
     is_forced = drain.deadline < 0 or 0 < drain.force_deadline.ns <= at_ns
     return not is_forced and bool(_work_on(node, allocations))

@@ -1,4 +1,4 @@
-"""What lets real servers and their simulated agents run while a test has frozen its clock."""
+"""Keeps real servers and their simulated agents working while a test has frozen its clock."""
 
 import os
 import tempfile
@@ -17,10 +17,11 @@ with warnings.catch_warnings():
 
 
 class RealTimeClock(SystemClock):
-    """The simulated agents' clock. Under a frozen one, their tasks would never start or end.
+    """A clock for the simulated agents, which keeps running while a test has frozen the time.
 
-    time-machine replaces each function that reads the wall clock, even inside Python itself.
-    So the time is taken once from a new file, and then goes on with the monotonic clock.
+    With a frozen clock, their tasks would never start or end. The library time-machine replaces
+    each function that reads the wall clock, even inside Python itself. So the time is taken once
+    from a new file's modification time, and then advances with the monotonic clock.
     """
 
     def __init__(self) -> None:

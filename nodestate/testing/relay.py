@@ -38,7 +38,10 @@ _RESET: Final = struct.pack("ii", 1, 0)
 
 
 class Link:
-    """One direction between two parties: its current faults, and their counters."""
+    """The traffic from one party to another, with its current faults and their counters.
+
+    A party is a server, or all clients together.
+    """
 
     def __init__(self, sender: str, receiver: str, draw: random.Random) -> None:
         self.sender = sender
@@ -49,7 +52,7 @@ class Link:
         self.jitter_s = 0.0
         self.bytes_per_s = 0
         self.cut_at_chunk = 0
-        """Break the connection in the middle of the n-th snapshot chunk from now."""
+        """If this is n > 0, the connection breaks in the middle of the n-th next snapshot chunk."""
         self.chunk_count = 0
         """How many snapshot chunks were sent over the link."""
         self.affected_count = 0
@@ -293,7 +296,10 @@ class _Messages:
 
 
 class _End(asyncio.Protocol):
-    """One end of a relayed connection; `incoming` is what it sends."""
+    """The relay's socket to one of the two parties of a connection.
+
+    `incoming` is the stream of bytes from that party, and `outgoing` the stream to it.
+    """
 
     def __init__(
         self, on_data: Callable[[bytes], None], on_lost: "Callable[[_End], None]"
@@ -335,10 +341,11 @@ class _End(asyncio.Protocol):
 
 
 class Relay:
-    """Listens at a server's advertised address, and forwards to the server.
+    """A TCP relay that listens at a server's advertised address, and forwards to the server.
 
-    With `has_messages`, the sender is read from the peer protocol's first message.
-    Without it, `sender_at` derives the sender from the remote address.
+    The relay must know who has connected, to apply the faults of the right `Link`. With
+    `has_messages`, it reads the sender from the peer protocol's first message. Otherwise
+    `sender_at` derives the sender from the remote address.
     """
 
     def __init__(
@@ -351,7 +358,11 @@ class Relay:
         has_messages: bool,
         sender_at: Callable[[tuple[str, int]], str] = lambda _: CLIENTS,
     ) -> None:
-        """`via` returns where to dial for a sender, and the host to dial from."""
+        """Prepare a relay at the address `front`, for the server named `receiver`.
+
+        `via` takes a sender's name, and returns the address to dial and the local host to dial
+        from, or `None` for any.
+        """
         self._sender_at = sender_at
         self._links = links
         self._receiver = receiver
@@ -432,7 +443,10 @@ class Relay:
 
 
 def _sender(first: bytearray) -> str | None:
-    """Return the server id in a hello; `None` if incomplete, "" if it is no hello."""
+    """Return the server id in the hello message with which a peer connection begins.
+
+    Returns `None` if more bytes are needed, and `""` if the bytes are no hello.
+    """
     if first[0] == _TLS_HANDSHAKE:
         return ""
     if len(first) < LENGTH_BYTES:

@@ -1,4 +1,4 @@
-"""One run of the tool under test, with or without a fault, and all that is known afterwards."""
+"""Makes one run of the tool under test, with or without a fault, and collects its results."""
 
 import asyncio
 import threading
@@ -15,19 +15,22 @@ from nodestate.testing.testbed import CLEAN_S_MAX, Maintenance, Scene, Testbed
 from nodestate.testing.trials import Injector, Trial, injector_for
 
 HOLD_S_MAX: Final = 10.0
-"""The longest that a write is held back while the other command works.
+"""The longest time for which a write of the tool or of `-meanwhile` waits for the other command.
 
-There must be a limit, since `-meanwhile` may wait for a lock that the held tool has.
+There must be a limit: `-meanwhile` may itself wait for a lock that the delayed tool holds.
 """
 HINT_AFTER_S: Final = 15.0
 EXIT_CODE_VARIABLE: Final = "NODESTATE_TEST_EXIT_CODE"
 
 Order = Literal["alone", "before", "after"]
-"""In a script's run without faults, `-meanwhile` runs not at all, before the tool, or after it."""
+"""When `-meanwhile` runs in a script's clean run: not at all, before the tool, or after it."""
 
 
 class Tool(NamedTuple):
-    """The command under test, and what the flags of the same names say about it."""
+    """The command under test, and the flags of `nodestate test` that say how to run and judge it.
+
+    Each field after `command` has the value of the flag of that name.
+    """
 
     command: Sequence[str]
     check: Sequence[str] = ()
@@ -39,9 +42,10 @@ class Tool(NamedTuple):
 
 
 class Played(NamedTuple):
-    """How the programs of a run have ended.
+    """How the tool, and the command in `-meanwhile`, have ended in one run.
 
-    `ran` is of the tool's last start, and `other` of `-meanwhile`. `ending` is for the report.
+    `ran` is the result of the tool's last start, and `other` that of `-meanwhile`. `ending`
+    describes the tool's end for the report.
     """
 
     ran: Ran
@@ -50,9 +54,9 @@ class Played(NamedTuple):
     other: Ran | None = None
     other_write_count: int = 0
     overtime_s: float = 0.0
-    """For how long a daemon without faults was kept running after it had reached its state."""
+    """How long a daemon in a clean run was kept running after it had reached the expected state."""
     first_start_call_count: int = 0
-    """If a script was run again, how many calls of stubs its failed start had made."""
+    """The number of stub calls that a script's failed first start made, if it was run again."""
 
     @property
     def is_hung(self) -> bool:
@@ -84,13 +88,14 @@ class Run(NamedTuple):
     checked: Ran | None
     seconds: float
     exit: Call | None
-    """A script's exit with 0, seen as a call that names no node."""
+    """If a script has exited with 0: that exit, recorded like a stub's call that names no node."""
     killed_work: Sequence[str] = ()
     """With `-shutdown`, the allocations that ran on the own node at the tool's exit."""
     busy_purges: Sequence[str] | None = ()
-    """The names of the nodes that the tool has purged under work; `None` if that is unknown.
+    """The names of the nodes that the tool purged while work ran on them; `None` if unknown.
 
-    They are no `calls`: those are counted, and a purge may rightly be repeated.
+    Purges are not among the `calls`, because calls are counted, and a purge may rightly be
+    repeated.
     """
     purged_in_drain: Sequence[str] = ()
     """The names of the nodes that the tool has purged before the end of their drain."""
@@ -123,7 +128,7 @@ def observed_run(
             played = play(seen)
         finally:
             cluster.before_request = None
-        # Before the fault ends, and with it a slow drain.
+        # Look at the work before the fault ends, since that also ends a slow drain.
         killed_work = []
         if tool.shutdown:
             killed_work = testbed.stubs.work_on(testbed.stubs.own_node_id)
@@ -156,7 +161,10 @@ def observed_run(
 
 
 def _busy_purges(testbed: Testbed, seen: Injector) -> list[BusyPurge] | None:
-    """Leave out the purges of `-meanwhile`, and that of the fault `purge`."""
+    """Return the tool's purges of nodes that had work, or `None` if the events do not tell.
+
+    The purges of `-meanwhile` and of the fault `purge` are left out.
+    """
     if not seen.purges:
         return []
     purges = testbed.busy_purges()
@@ -224,7 +232,7 @@ class ScriptPlayer:
         testbed = self._testbed
         tool = self._tool
         others: list[Program] = []
-        # A future, since the tool's first write may arrive before `start` has returned.
+        # This is a future, since the tool's first write may arrive before `start` has returned.
         program = Future[Program]()
 
         async def crash() -> None:

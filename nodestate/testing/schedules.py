@@ -1,7 +1,7 @@
-"""Schedules of faults: played against a tool, drawn and shrunk by Hypothesis.
+"""`given_faults` runs a test under many schedules of faults, which Hypothesis draws and shrinks.
 
-A schedule counts the tool's requests, not seconds, so it hits the same request on a fast
-machine and on a slow one.
+A schedule is a list of faults (`At`), each of which begins at a given request of the tool under
+test. It counts requests, not seconds, so it hits the same request on a fast machine and a slow one.
 """
 
 import ast
@@ -41,11 +41,11 @@ OPTIONS: Final[Mapping[str, tuple[str, ...]]] = {
     "kill": ("server", "seconds"),
     "skew_clock": ("server", "seconds", "skew_s"),
 }
-"""Each kind of fault and the fields of `At` that it reads; shrinking prefers the first."""
+"""The fields of `At` that each kind of fault reads. Shrinking prefers the earlier kinds."""
 REQUESTS_SHOWN_MAX: Final = 40
 SHRINK_RUNS_MAX: Final = 100
 DRAWS_PER_SCHEDULE: Final = 3
-"""Hypothesis draws more than are run, since some draws give the same schedule."""
+"""Hypothesis draws more schedules than are run, since some draws give the same schedule."""
 
 Test = Callable[..., None]
 
@@ -101,10 +101,10 @@ def _check_kind(kind: str) -> None:
 
 
 class Schedule:
-    """Injects its faults while it is entered, and heals the cluster on exit.
+    """A context manager that injects a list of faults, and ends them all on exit.
 
-    `requests` has the tool's requests so far, `begun` the steps that have been
-    triggered.
+    Each of the `steps` begins at the request of the tool that it names. `requests` has the tool's
+    requests so far, and `begun` the steps that have been triggered.
     """
 
     def __init__(self, cluster: Cluster, steps: Sequence[At]) -> None:
@@ -196,10 +196,10 @@ def given_faults(  # noqa: PLR0913  all but the kinds are options
 
     The cluster is empty, or has the state of the file `snapshot`.
 
-    The test takes `cluster` and `faults`, and runs its tool within `with faults:`. It runs
-    without faults first, then with `schedules` drawn ones (20, or 100 in virtual time) of
-    the given `kinds`, by default all. A failing schedule is shrunk and printed as a test
-    with `replay`, which runs that one alone.
+    The test takes the arguments `cluster` and `faults`, and runs its tool within `with faults:`.
+    The test first runs without faults. Then it runs under as many schedules as `schedules` says: by
+    default 20, or 100 in virtual time. Their faults are of the given `kinds`, by default all. A
+    failing schedule is shrunk, and printed as a test with `replay`, which runs only that schedule.
     """
     if kinds and callable(kinds[0]):
         raise TypeError("write @given_faults(), with parentheses")
@@ -230,7 +230,8 @@ def given_faults(  # noqa: PLR0913  all but the kinds are options
                         time_limit_s=time_limit_s,
                     )
                 elif snapshot is None and settings and settings.get("acl_enabled"):
-                    # There is no token to rewind with.
+                    # Start a new cluster for each run: a rewind would need a token, and there is
+                    # none.
                     empty = functools.partial(
                         running_cluster, servers, settings=settings
                     )
@@ -269,7 +270,7 @@ _EmptyCluster = Callable[[], AbstractContextManager[Cluster]]
 
 
 def _signature_for_pytest(test: Test) -> inspect.Signature:
-    """Return a test's signature without the two arguments that are no fixtures."""
+    """Return a test's signature without `cluster` and `faults`, which are not pytest fixtures."""
     if inspect.iscoroutinefunction(test):
         raise TypeError("@given_faults takes a plain def: call asyncio.run(…) in it")
     signature = inspect.signature(test)
@@ -296,8 +297,8 @@ def _play(test: Test, empty: _EmptyCluster, steps: Sequence[At]) -> _Run:
             schedule = Schedule(cluster, steps)
             test(cluster=cluster, faults=schedule)
     except failures as error:
-        # pytest-timeout ends a test with pytest.fail, which says nothing of the schedule.
-        # Its wording differs between versions, so it is known by its frame.
+        # pytest-timeout ends a test with `pytest.fail`, which must not count as a failure of the
+        # schedule. Its message differs between versions, so recognize it by its stack frame.
         is_timeout = any(
             frame.f_globals.get("__name__") == "pytest_timeout"
             for frame, _ in traceback.walk_tb(error.__traceback__)
@@ -328,7 +329,10 @@ def _check_first(run: _Run) -> None:
 
 
 def _lost_writes(plain: Schedule, kinds: Sequence[str]) -> list[list[At]]:
-    """Return one schedule per write, losing its answer: too useful to leave to luck."""
+    """Return, for each write of the run without faults, a schedule that loses the write's answer.
+
+    These schedules are too useful to be left to the random draws.
+    """
     return [
         [At(number, "lose_answers")]
         for number, request in enumerate(plain.requests, 1)
@@ -339,7 +343,7 @@ def _lost_writes(plain: Schedule, kinds: Sequence[str]) -> list[list[At]]:
 def _choices(
     request_count: int, servers: int, *, virtual_time: bool
 ) -> dict[str, Sequence[Any]]:
-    """Return what each field of `At` is drawn from, the simplest first."""
+    """Return the values from which each field of `At` is drawn, the simplest value first."""
     return {
         # Faults make a tool send more requests than it does without them.
         "request": range(1, request_count + 3),
@@ -390,7 +394,8 @@ def _search(
     failures: dict[tuple[At, ...], _Run] = {}
     passed = {tuple(one) for one in tried}
 
-    # Raised after the search: Hypothesis would take a time-out for a failure, and retry it.
+    # These are raised after the search: Hypothesis would take a time-out for a failure, and retry
+    # it.
     interruptions: list[BaseException] = []
 
     def fails(schedule: tuple[At, ...]) -> bool:
@@ -429,7 +434,7 @@ def _search(
 
 
 def _story(schedule: Schedule) -> str:
-    """Return the tool's requests from just before the first fault, with the faults."""
+    """Return a text that lists the tool's requests and the faults, from just before the first."""
     lines = ["", "The tool's requests:"]
     first = max(1, min((step.request for step in schedule.begun), default=1) - 5)
     for number, exchange in enumerate(schedule.exchanges, 1):
@@ -442,9 +447,10 @@ def _story(schedule: Schedule) -> str:
 
 
 def _test_to_paste(test: Test, steps: Sequence[At]) -> str:
-    """Print the test's own source with the schedule in its decorator; return a hint.
+    """Print the test's source with `replay=steps` in its decorator, and return a hint to the user.
 
-    It is printed because pytest puts an `E` before each line of an error.
+    The source is printed, and not put into the error, because pytest puts an `E` before each line
+    of an error.
     """
     replay = f"replay={list(steps)}"
     hint = f"\nTo run this schedule alone, give @given_faults {replay}."

@@ -1,9 +1,13 @@
-"""Finds a tool's bugs: runs it without faults, then once for each trial, and judges.
+"""The search behind `nodestate test`, which finds a tool's bugs by running it with faults.
 
-The search may give a drained node work, and let the stub of `sleep` wait. Release 0.7.0 did neither,
-and a command line that it passed must still pass. So without `-strict` and `-self`, a finding
-counts only if it also shows in the plain scene. The exception is a purge under running work that
-only a fault causes, which is a finding in every scene.
+It runs the tool without faults, then once for each trial (one fault at one place), and judges each
+run. A problem is a *finding* if it makes the search fail, and otherwise a warning.
+
+The search may add a task to a drained node, and let the stub of `sleep` really wait. The *plain
+scene* has neither, as in release 0.7.0, and a command line that passed in that release must still
+pass. So without `-strict` or `-self`, a finding counts only if it also shows in the plain scene.
+The exception is a purge under running work that only a fault causes, which is a finding in every
+scene.
 """
 
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -33,24 +37,30 @@ _ONLY_A_HOLD: Final = (
 )
 
 Verdict = Literal["passed", "failed", "finding", "warning", "unrepeated", "unreached"]
-"""The program "failed" if it said so itself. An "unrepeated" finding did not come again."""
+"""The judgement of one trial. "failed" means that the tool itself exited with an error,
+"unrepeated" that a second run did not confirm the problem, and "unreached" that the fault never
+hit."""
 
 
 class Rigour(IntEnum):
-    """Which harms are findings; the others are warnings. Each member adds to the one before."""
+    """How strictly runs are judged: which problems are findings, while the rest are warnings.
+
+    Each level also counts all that the levels before it count.
+    """
 
     BASIC = auto()
-    """A wrong end under a basic fault, and a purge under work."""
+    """Counts a hang, a wrong end state or a failed check under one of the `BASIC_FAULTS`, and a
+    purge under running work that only a fault causes."""
     ALL_FAULTS = auto()
-    """Harms on the way, and all faults but those that must be named."""
+    """Also counts `Harms.on_the_way`, and all faults except those with `must_be_named`."""
     OWN_NODE = auto()
-    """Inferred harms, and those that the plain scene does not show."""
+    """Also counts `Harms.inferred`, and problems that do not show in the plain scene."""
     STRICT = auto()
-    """The faults that must otherwise be named."""
+    """Also counts the faults with `must_be_named`, even if the user has not named them."""
 
 
 class Result(NamedTuple):
-    """One trial. `text` says what was hit, and what came of it."""
+    """The result of one trial. `text` says what the fault hit, and what followed."""
 
     trial: Trial
     verdict: Verdict
@@ -58,24 +68,31 @@ class Result(NamedTuple):
     ran: Ran
     requests: list[str]
     left_behind: list[str]
-    """Of a program that failed: what is neither as before nor as after a clean run."""
+    """If the tool failed: what it left neither as before the run nor as after a clean run."""
     needs_opt_in: bool = False
-    """Whether a replay of this fault would only warn of the harm, unless told otherwise."""
+    """Whether a `-replay` of this trial needs `-faults all`, or it would only warn of the harm."""
     is_restarted: bool = False
     needs_strict: bool = False
-    """Whether no value of `-faults` is sure to make this warning a finding."""
+    """Whether to advise `-strict`: no value of `-faults` is sure to make this warning a finding."""
     harms: frozenset[str] = frozenset()
-    """Empty for a mere hang or failed check: two of those may have nothing in common."""
+    """The sentences that describe the harms; runs with equal sets went wrong in the same way.
+
+    The set is empty for a mere hang or failed check, since two of those may have nothing in common.
+    """
     scene: Scene = PLAIN
     has_early_purge: bool = False
     fails_strict: bool = False
     """Whether this is a warning that `-strict` would make a finding."""
     is_played_once: bool = False
-    """Whether no second run has confirmed this warning, as `-strict` would ask."""
+    """Whether this warning comes from a single run; `-strict` would want a second to confirm it."""
 
 
 class Search:
-    """The runs of one tool; `learn` comes first. `named` has the faults that the user named."""
+    """Searches one tool for bugs: plans the trials, plays them, and gives each a verdict.
+
+    Call `learn` first, then `play` for each of the `trials`. `named` has the faults that the user
+    has named.
+    """
 
     def __init__(
         self,
@@ -97,18 +114,20 @@ class Search:
         self._first = Baseline(testbed, tool, scene)
         self._baseline = self._first
         self._idle = self._first
-        """The baseline without the added task, but for `-shutdown`, which needs that task."""
+        """The baseline without the task that the search adds. With `-shutdown` it has the task,
+        which that flag needs."""
         self._confirmed: set[tuple[Scene, frozenset[str]]] = set()
-        """The harms of the findings that have come twice."""
+        """The scene and the harms of each finding that a second run has confirmed."""
         self._early_shapes: set[object] = set()
-        """Calls that were too early, whatever the runs without faults do."""
+        """The keys of the harms that `interrupted_drains` has found, such as `Call.shape`s."""
         self._has_purged_in_drain = False
         self._has_hit = False
         self._has_other_failed = False
         self._unjudged: set[str] = set()
-        """What single runs have left open, for `gaps`."""
+        """Descriptions of what could not be judged in particular runs, for `gaps`."""
         self.ended_faults: set[str] = set()
-        """Faults that were not named, and have warned once. Their other trials are left out."""
+        """The faults that can only warn, because the user has not named them, and that have warned
+        once. Their other trials are left out."""
 
     @property
     def expected(self) -> Expectation:
@@ -148,7 +167,10 @@ class Search:
             self._add_work()
 
     def _add_work(self) -> None:
-        """Learn again with a task on the first drained node, unless the tool fails or avoids it."""
+        """Switch to a baseline with a task on the first node that the tool drains.
+
+        The old baseline stays if the tool then fails, or drains no node with work.
+        """
         idle = self._baseline
         if idle.first_drained_id not in self._testbed.simulated_ids:
             return
@@ -168,7 +190,7 @@ class Search:
 
     @cached_property
     def _plain(self) -> Baseline | None:
-        """The baseline of the plain scene; `None` if the tool fails there."""
+        """The baseline of the scene to which the search adds nothing; `None` if the tool fails."""
         if self._first.scene == PLAIN:
             return self._first
         plain = Baseline(self._testbed, self._tool, PLAIN)
@@ -178,7 +200,7 @@ class Search:
         return None
 
     def _turn_to_plain(self) -> bool:
-        """Go on in the plain scene after a run without faults has failed; say if that can be."""
+        """Fall back to the plain scene after a clean run has failed; say if that worked."""
         if self._tool.shutdown or self._baseline.scene == PLAIN or self._plain is None:
             return False
         if self._baseline.scene.sleeps:
@@ -196,7 +218,11 @@ class Search:
         return self._baseline.estimate_s(trial)
 
     def play(self, trial: Trial) -> Result:
-        """Play a trial; a finding counts only if it comes again, or its harms have before."""
+        """Play a trial, and return its result.
+
+        A finding counts only if a second run confirms it, or if an earlier finding with the same
+        harms was confirmed.
+        """
         try:
             result = self._play_twice(trial, self._baseline)
         except CannotJudgeError:
@@ -209,9 +235,13 @@ class Search:
         return result
 
     def _with_released_exit_code(self, result: Result) -> Result:
-        """Play in the plain scene too, if the result could change the search's exit code."""
+        """Repeat the trial in the plain scene, if its result could change the search's exit code.
+
+        What the search adds to a scene must not change that code. So a finding that does not show
+        in the plain scene becomes a warning, unless it has an early purge.
+        """
         if result.verdict == "unreached" and not self._has_hit and self._plain:
-            # `-strict` does not play this run.
+            # With `-strict` this run is not played, so it cannot fail such a search.
             plain = self._play_twice(result.trial, self._plain)
             return plain._replace(fails_strict=False)
         if result.verdict != "finding" or result.has_early_purge:
@@ -228,7 +258,8 @@ class Search:
         if result.verdict not in ("finding", "warning"):
             return result
         if self._is_unasked(trial.fault):
-            # Such a fault often makes a tool hang until the time limit, and it can only warn.
+            # Play this fault no more: it can only warn, and often makes a tool hang until the time
+            # limit.
             self.ended_faults.add(trial.fault)
             return result._replace(is_played_once=True)
         is_finding = result.verdict == "finding"
@@ -274,7 +305,10 @@ class Search:
             )
 
     def gaps(self) -> Iterator[str]:
-        """Yield what the search could not compare, beside what clean runs differ in."""
+        """Yield a description of each thing that the search could not test or compare.
+
+        What differs even between the runs without faults is not here, but in `expected.ignored`.
+        """
         runs, stubs = self._baseline.clean["alone"], self._testbed.stubs.names
         calls = [call for run in runs for call in run.calls]
         done = [run.maintenance for run in runs]
@@ -356,7 +390,8 @@ class Search:
                 and baseline.scene.busy_node_id
                 and not self._tool.shutdown
             ):
-                # The work that found no room may be only the search's own.
+                # The work that found no room may be only the task that the search has added, so
+                # play again without that task.
                 return self._judge(trial, self._idle)
             self._unjudged.add(excuse)
             return result._replace(
@@ -412,7 +447,7 @@ def _told(sentences: Sequence[str]) -> str:
 
 
 def _excuse(run: Run) -> str:
-    """Return why a run with a purged or closed node cannot be judged, if so."""
+    """Return why a run in which the fault purged or closed a node cannot be judged, or `""`."""
     seen = run.seen
     if seen.closed and run.played.is_hung:
         return "a hang under closed: the command may rightly wait for that node to open"

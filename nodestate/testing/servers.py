@@ -1,7 +1,7 @@
-"""The servers of a test's cluster: which one leads, and which faults each has now.
+"""Starts the servers of a test's cluster, finds their leader, and injects server faults.
 
-Faults may overlap, and a server is subject to all of its faults at once. The coroutines
-here run on the event loop of the proxies.
+Faults may overlap, and a server is subject to all of its faults at once. The coroutines here,
+except `Servers.read`, run on the event loop of the proxies.
 """
 
 import asyncio
@@ -30,7 +30,7 @@ SKEW_S_MAX: Final = 10 * 365 * 86_400
 
 @dataclass(eq=False)
 class ServerFault:
-    """`kind` is `kill`, `pause`, `isolate` or `skew_clock`."""
+    """A fault of one server; `kind` is `kill`, `pause`, `isolate` or `skew_clock`."""
 
     kind: str
     skew_s: float = 0.0
@@ -41,7 +41,10 @@ class ServerFault:
 
 
 class Servers:
-    """Server processes, their proxies, and a client that bypasses the proxies."""
+    """A cluster's server processes, their proxies, and a client that bypasses the proxies.
+
+    A server is called healthy if it runs, and has no fault other than a skewed clock.
+    """
 
     def __init__(
         self,
@@ -79,7 +82,10 @@ class Servers:
             await proxy.close()
 
     async def find(self, which: str) -> ServerProcess:
-        """Return a server by role, name or URL; without a majority, the last leader."""
+        """Return the server that `which` names: `"leader"`, `"follower"`, a name or a URL.
+
+        If no majority of the servers is healthy, `"leader"` means the last known leader.
+        """
         if which in {"leader", "follower"}:
             await self._until_serving(self._healthy())
             if which == "leader":
@@ -158,7 +164,10 @@ class Servers:
         return [self._urls[process] for process in self._healthy()]
 
     async def read(self, path: str, parameters: Mapping[str, str]) -> tuple[Any, int]:
-        """Return the JSON and the index of a consistent read; await on the client's loop."""
+        """Make a consistent read of `/v1/<path>`, and return the decoded answer and its index.
+
+        Await this on the client's event loop, not on that of the proxies.
+        """
         reply = await self._calls.send(
             Request(
                 method="GET",
@@ -172,7 +181,7 @@ class Servers:
     def turn_client(self) -> None:
         """Point the client at the first healthy server.
 
-        Most tools use that server, so it is the first to show their writes.
+        Most tools under test use that server, so it is the first to show their writes.
         """
         calls, healthy = self._calls, self._healthy()
         while healthy and calls.address != self._urls[healthy[0]]:
@@ -245,7 +254,7 @@ class Servers:
 
 
 async def _common_leader(clients: Sequence[Client]) -> str:
-    """Return the leader's peer address if all serve and name the same one, else `""`."""
+    """Return the leader's peer address if all servers serve and agree on it, or else `""`."""
     leaders = set()
     try:
         for client in clients:

@@ -1,6 +1,7 @@
-"""Kills a process session. After the search's own death, it runs as `sessions.py SESSION_ID`.
+"""Kills all processes of a process session, such as a tool under test and its children.
 
-`pkill -s` would not do: macOS refuses the option, and a slim container lacks the program.
+If `nodestate test` itself has died, a shell runs this file as `sessions.py SESSION_ID`. `pkill -s`
+would not do: macOS refuses the option, and a slim container lacks the program.
 """
 
 import os
@@ -12,7 +13,7 @@ from typing import Final
 import psutil
 
 PASSES_MAX: Final = 100
-"""A process may start a child during a pass."""
+"""The most passes over all processes. One is not enough: a process may start a child meanwhile."""
 
 
 def kill_session(session_id: int) -> None:

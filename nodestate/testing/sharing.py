@@ -1,4 +1,4 @@
-"""Clusters that the tests of one pytest run share, and that each test finds as new."""
+"""The clusters behind the pytest fixtures: the tests of a run share them, with a reset between."""
 
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -18,7 +18,7 @@ _BROKEN: Final = (NodestateError, OSError, RuntimeError)
 
 
 class SharedCluster:
-    """A running cluster, empty or with a snapshot's state."""
+    """A running cluster that tests use in turn; each finds it empty, or with a snapshot's state."""
 
     def __init__(self, count: int, snapshot: Path | None) -> None:
         self.snapshot = snapshot
@@ -32,20 +32,20 @@ class SharedCluster:
             self.close = stack.pop_all().close
 
     def take(self) -> "Cluster":
-        """Give the cluster to a test. `tidy` must follow before the next one."""
+        """Return the cluster for a test to use. `tidy` must be called before the next test."""
         self._tidy_index = None
         self.cluster.exchanges.clear()
         return self.cluster
 
     def tidy(self) -> None:
-        """Go back to the first state, unless nothing has happened since the last call."""
+        """Reset the cluster to its first state, unless it is untouched since the last reset."""
         cluster = self.cluster
         cluster.client.open()
         cluster.client.asynchronous.namespace = ""
         for process in cluster.processes:
             if process.is_running and process not in cluster.servers.faults.values():
                 process.thaw()
-        # Forgotten first: a test's time limit may end this call at any point.
+        # Mark the cluster as untidy first: a test's time limit may end this call at any point.
         tidy_index, self._tidy_index = self._tidy_index, None
         with suppress(*_BROKEN):
             self._tidy_index = self._rewind_unless_at(tidy_index)
@@ -54,7 +54,10 @@ class SharedCluster:
             self._tidy_index = self._last_index()
 
     def _rewind_unless_at(self, index: int | None) -> int | None:
-        """Return `_last_index` of the tidy cluster."""
+        """Rewind the cluster, unless it is untouched and its log ends at `index`.
+
+        Returns the `_last_index` of the cluster afterwards.
+        """
         # The agents of a snapshot's nodes go on working between two tests.
         may_be_tidy = self.snapshot is None and self.cluster.is_whole
         if index is not None and may_be_tidy and self._last_index() == index:
@@ -72,9 +75,10 @@ class SharedCluster:
 
 
 class SharedClusters:
-    """A plugin of pytest from the first test with a server on; each cluster starts on demand.
+    """Owns the clusters that the fixtures share, and starts each on demand.
 
-    A start that was interrupted, as by a test's time limit, is tried again by the next test.
+    It is registered as a pytest plugin when the first test needs a server. A start that was
+    interrupted, as by a test's time limit, is tried again by the next test.
     """
 
     def __init__(self) -> None:
@@ -90,7 +94,10 @@ class SharedClusters:
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_setup(self, item: pytest.Item) -> None:
-        """Undo what fixtures did after ours had ended, before any fixture writes for this test."""
+        """Reset the clusters that this test uses, before any of its fixtures writes to them.
+
+        The previous test's other fixtures may have written after nodestate's fixture had ended.
+        """
         self._ready = self._empty.keys() & getattr(item, "fixturenames", ())
         for fixture in self._ready:
             self._empty[fixture].tidy()
@@ -103,7 +110,10 @@ class SharedClusters:
         return self._empty[fixture]
 
     def with_snapshot(self, fixture: str, snapshot: Path) -> SharedCluster:
-        """Only the cluster of the snapshot that was last asked for keeps running."""
+        """Return the fixture's cluster with the state of `snapshot`, reset or newly started.
+
+        If the fixture has a cluster with another snapshot, that cluster is stopped.
+        """
         shared = self._with_snapshot.get(fixture)
         if shared is not None and shared.snapshot == snapshot:
             shared.tidy()

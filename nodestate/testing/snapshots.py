@@ -1,4 +1,4 @@
-"""Servers for a test that begin with the state of a snapshot file."""
+"""Prepares the files of a test's servers, so that they begin with the state of a snapshot."""
 
 import os
 from collections.abc import Mapping, Sequence
@@ -23,7 +23,11 @@ def lay_out_from(
     *,
     hides_addresses: bool = False,
 ) -> "tuple[list[ServerFiles], Rehearsal | None]":
-    """Do as `lay_out`; with a snapshot, also write the first server's data directory."""
+    """Write the configuration of `count` servers, and return their files and the loaded snapshot.
+
+    With a snapshot, its state is also written into the first server's data directory. Without one,
+    this is just `lay_out`, and the second result is `None`.
+    """
     if snapshot is None:
         return lay_out(directory, count=count, settings=settings, ports=ports), None
     # Imported late: it brings in the server's code, which other tests do not need.

@@ -1,10 +1,12 @@
-"""The program behind each stub: `stand_in.py PORT FOLDER PLACE NAME ARGUMENTS…`.
+"""The program behind each stub that `nodestate test` puts in the place of a program such as `ssh`.
 
-It tells the search at `PORT` of the call, and exits with 0. If `PLACE` is `ON_NODE`, `sudo` runs
-the stubs in `FOLDER`, `nomad` and `nodestate`, with no further rights. After the search, every
-call fails.
+It runs as `stand_in.py PORT FOLDER PLACE NAME ARGUMENTS…`, reports the call to the search that
+listens at `PORT`, and exits with 0. If `PLACE` is `ON_NODE`, the stub of `sudo` really runs its
+command if that is a stub in `FOLDER`, `nomad` or `nodestate`, but gives it no further rights. Once
+the search has ended, every call fails.
 
-It runs without the package, and imports little: a slow start would hide a call that is too early.
+This file runs without the nodestate package, and imports little: a slow start would hide a call
+that is too early.
 """
 
 import fcntl
@@ -24,7 +26,10 @@ _LONG_OPTIONS = (
 
 
 def command_of_sudo(arguments: list[str]) -> tuple[dict[str, str], list[str]]:
-    """Return the variables and the command that `sudo` is given; no command if in doubt."""
+    """Parse the arguments of `sudo`, and return the environment variables and the command.
+
+    The command is empty if it is not certain that `sudo` would run it.
+    """
     import getopt  # noqa: PLC0415  loads `re`
 
     variables: dict[str, str] = {}
@@ -44,7 +49,10 @@ def command_of_sudo(arguments: list[str]) -> tuple[dict[str, str], list[str]]:
 
 
 def _run_if_harmless(arguments: list[str], folder: str) -> None:
-    """Become the command of `sudo`, or else return."""
+    """Replace this process by the command of `sudo`, if that is a stub or in `RUN_BY_SUDO`.
+
+    For any other command, just return.
+    """
     import signal  # noqa: PLC0415  only `sudo` needs it
 
     variables, words = command_of_sudo(arguments)
@@ -64,7 +72,10 @@ def _run_if_harmless(arguments: list[str], folder: str) -> None:
 
 
 def _is_search_running(folder: str) -> bool:
-    """Go by the search's lock on the folder: the port may be another program's by now."""
+    """Say whether `nodestate test` still runs, which its lock on the stubs' folder shows.
+
+    Its port would be no proof, since another program may have that port by now.
+    """
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)

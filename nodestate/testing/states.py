@@ -1,4 +1,4 @@
-"""Every state that the nodes have been in, rebuilt from the event stream."""
+"""Rebuilds every state that a cluster's nodes have been in, from the event stream."""
 
 import asyncio
 from collections.abc import Sequence
@@ -20,7 +20,10 @@ async def nodes_now(client: Client) -> list[Node]:
 async def states_since(
     index: int, first: Sequence[Node], urls: Sequence[str], token: str
 ) -> list[list[Node]]:
-    """Return the nodes after each change since `index`, starting from `first`."""
+    """Return a list of all nodes for each change after `index`.
+
+    `first` has the nodes as they were at `index`.
+    """
     nodes = {node.id: node for node in first}
     states = []
     async with Client(urls, token=token) as client, asyncio.timeout(STREAM_S_MAX):

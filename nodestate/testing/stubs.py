@@ -1,7 +1,7 @@
-"""Stand-ins for programs such as `ssh`, which do nothing and succeed.
+"""Replaces programs such as `ssh` with stubs that do nothing and succeed, and records their calls.
 
-Each call is recorded, together with whether work still runs on the nodes that it is aimed at.
-Those are the nodes that it names, or else the node that the tool last wrote to.
+Each call is recorded together with whether work still runs on the nodes that it is aimed at. A call
+is aimed at the nodes that its arguments name, or else at the node that the tool last wrote to.
 """
 
 import fcntl
@@ -47,7 +47,7 @@ KILL_PASSES: Final = 3
 """Stray processes are killed in several passes, since one may start a child during a pass."""
 SLEEP: Final = "sleep"
 SLEEP_S_MAX: Final = 1.0
-"""Longer than a drain without faults, and shorter than a slow one."""
+"""The longest that the stub of `sleep` waits: more than a usual drain, and less than a slow one."""
 ON_NODE_STUBS: Final = (
     "reboot",
     "shutdown",
@@ -57,7 +57,8 @@ ON_NODE_STUBS: Final = (
     "service",
     "sudo",
 )
-"""A tool that runs on a node is written to take its machine down, which here is the user's."""
+"""The programs that `-self` always stubs. A tool that runs on a node may well take its machine
+down, and in a test that would be the user's machine."""
 
 _TAKE_DOWN: Final = frozenset({
     "reboot", "shutdown", "poweroff", "halt", "kexec", "restart", "stop", "kill", "off",
@@ -70,15 +71,15 @@ _SEND_MESSAGE: Final = frozenset({
 _ASKS_FOR_STATUS: Final = re.compile(r"status|show|cat|(is|list)-[a-z-]+")
 _REBOOTS: Final = re.compile(r"(?i)reboot|restart|reset|cycle|kexec|shutdown.* -r")
 _WORK: Final = 'JobType not matches "^sys" and ClientStatus != "complete" and ClientStatus != "failed"'
-"""The allocations that make a node busy.
+"""A filter for the allocations that make a node busy.
 
-System jobs do not, since they may stay through a drain. Lost allocations do: their node was
+System jobs do not count, since they may stay through a drain. Lost allocations do: their node was
 purged while they ran.
 """
 
 
 class Effect(IntEnum):
-    """What a call would do to its machine, as far as its words tell; the gravest is last."""
+    """What a stub's call would do to its machine, judged by its words; the gravest is last."""
 
     MESSAGE = auto()
     UNKNOWN = auto()
@@ -86,7 +87,11 @@ class Effect(IntEnum):
 
 
 class Call(NamedTuple):
-    """A call of a stand-in. `text` has a node's name in place of its id or address."""
+    """One call of a stub, and the state of the nodes that it was aimed at.
+
+    `text` has the arguments, with a node's name in place of its id or address. `busy_nodes` names
+    the nodes that the call was aimed at, and on which work ran.
+    """
 
     program: str
     text: str
@@ -101,10 +106,11 @@ class Call(NamedTuple):
     is_implied: bool = False
     """Whether the program is stubbed only by `-self`, and not by the user."""
     request_count: int = 0
-    """How many requests the tool had sent before."""
+    """How many requests the tool had sent before this call."""
     ends_machine_now: bool = False
     interrupted_node: str = ""
-    """The name of the node that the call ends now, if that node is closed, ready and busy."""
+    """The name of the node that the call reboots or halts at once, if that node is ineligible,
+    ready and busy."""
 
     @property
     def takes_machine_down(self) -> bool:
@@ -124,7 +130,10 @@ def effect_of(program: str, arguments: Sequence[str]) -> Effect:
 
 
 def _effect_of_command(words: Iterable[str]) -> Effect:
-    """Go by the first known word: `logger about to reboot` reboots nothing."""
+    """Return the effect of one command, which its first known word decides.
+
+    So `logger about to reboot` only sends a message.
+    """
     for word in words:
         name = word.rpartition("/")[2]
         if name in _TAKE_DOWN:
@@ -149,11 +158,11 @@ def as_records(calls: Iterable[Call]) -> EndState:
 
 
 class Stubs:
-    """Installs the stand-ins, and records their calls in the current run."""
+    """Installs the stubs that replace programs such as `ssh`, and records their calls in a run."""
 
     def __init__(self, cluster: Cluster, read: ReadJson) -> None:
         self.names: Sequence[str] = ()
-        """Those that the user has named."""
+        """The programs that the user has named in `-stub`."""
         self.is_on_node = False
         self.own_node_id = ""
         self.calls: list[Call] = []
@@ -170,7 +179,11 @@ class Stubs:
         self._first_nodes = self._nodes()
 
     def follow(self, seen: Injector, first_aim_id: str) -> None:
-        """Aim calls without a node by a run's writes, and before those at `first_aim_id`."""
+        """Set how to guess which node a call is aimed at, if its arguments name none.
+
+        The guess is the node that the tool last wrote to, as `seen` records it. Before any such
+        write, the guess is `first_aim_id`.
+        """
         self._seen = seen
         self._first_aim_id = first_aim_id
 
@@ -189,9 +202,9 @@ class Stubs:
     def installed(
         self, names: Sequence[str], folder: Path, *, is_on_node: bool = False
     ) -> Iterator[None]:
-        """Create the stand-ins in a new folder, and record their calls during the block.
+        """Create the stubs in a new folder, and record their calls during the block.
 
-        The folder stays, because a process that outlives the search would else find the real
+        The folder is left behind, or a process that outlives the search would find the real
         programs. Raises `CannotJudgeError` if no program can be run from the folder.
         """
         take = self._take
@@ -218,7 +231,7 @@ class Stubs:
                 script = f'#!/bin/sh\nexec {shlex.join([*start, name])} "$@"\n'
                 (folder / name).write_bytes(os.fsencode(script))
                 (folder / name).chmod(0o700)
-            # A shell would skip a stand-in that is not executable, and run the real program.
+            # A shell would skip a stub that is not executable, and run the real program.
             if not all(shutil.which(name, path=str(folder)) for name in names):
                 shutil.rmtree(folder)
                 raise CannotJudgeError(f"no program can run in {folder}: set TMPDIR")
@@ -237,7 +250,7 @@ class Stubs:
         if program == SLEEP:
             time.sleep(shortened_sleep_s(arguments) if self._sleeps else 0)
             return
-        # A tool may ask for a unit's status before each of its tries.
+        # Do not record questions for a unit's status: a tool may ask before each of its tries.
         is_of_units = program in ("systemctl", "service") and program not in self.names
         if is_of_units and any(map(_ASKS_FOR_STATUS.fullmatch, arguments)):
             return
@@ -247,7 +260,8 @@ class Stubs:
         if not (call.names_node or (self.is_on_node and call.takes_machine_down)):
             return
         for node in nodes:
-            # A tool that holds an empty node waits for its restart, whatever the command's name.
+            # Imitate a reboot. A tool that has a hold on an empty node waits for that node to
+            # restart, whatever the command is called.
             if _REBOOTS.search(call.shape) or (
                 node.get("Holds") and not call.busy_nodes
             ):
@@ -255,7 +269,7 @@ class Stubs:
                     self._cluster.reboot(node["ID"])
 
     def _call(self, program: str, arguments: list[str]) -> tuple[Call, list[Json]]:
-        """Return a call that is made now, and the nodes that it is aimed at."""
+        """Return the record of a call that is being made now, and the nodes that it is aimed at."""
         request_count = self._seen.request_count
         aim_ids = self._seen.last_node_id, self._first_aim_id
         typed = shlex.join(arguments)
@@ -331,7 +345,7 @@ class Stubs:
 
 @contextmanager
 def _locked(folder: Path) -> Iterator[None]:
-    """Hold the lock that tells the stand-ins that the search runs; even SIGKILL releases it."""
+    """Hold the lock that tells the stubs that the search runs; even SIGKILL releases it."""
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)

@@ -1,7 +1,7 @@
-"""Judges the nodes that are left after the search has purged one.
+"""Judges how a tool has treated the remaining nodes, after the fault `purge` has removed one.
 
-A correct tool may skip the lost node, or take another in its place. So each survivor must have
-been treated as some node is without faults, and no two survivors as the same node.
+A correct tool may skip the purged node, or take another in its place. So each survivor must have
+been treated like some node in the runs without faults, and no two survivors like the same node.
 """
 
 import re
@@ -11,17 +11,20 @@ from collections.abc import Collection
 from nodestate.testing.end_states import CALL, EndState, Expectation, finder
 
 Treatment = frozenset[str]
-"""What a run has done to a node, in words.
+"""What a run has done to a node, as a set of phrases such as "change of Meta".
 
-It names changed fields without their values, and stand-ins without their arguments: a text such
-as "2 of 3" rightly changes with the fleet.
+The phrases name changed fields without their values, and stubs without their arguments: a text such
+as "2 of 3" rightly changes with the number of nodes.
 """
 
 _NAMESAKE = re.compile(r" \(\d+\)$")
 
 
 def mistreated(state: EndState, expected: Expectation, purged: str) -> dict[str, str]:
-    """Return a sentence for each survivor that ends wrongly, by the node's name."""
+    """Return a sentence for each remaining node that the tool has treated wrongly, by node name.
+
+    `purged` is the name of the node that the fault has purged.
+    """
     before = expected.before
     first = expected.states[0]
     names = {name for kind, name in before | first if kind == "node"}
@@ -50,7 +53,7 @@ def _treatments(
         if now is None:
             done[name].add("purge")
             continue
-        # A node that has joined in the run was open at first.
+        # A node that has joined during the run was eligible at first.
         was = {"SchedulingEligibility": "eligible"} | was
         changed = (path for path in was | now if was.get(path) != now.get(path))
         fields = (re.split(r"[.\[]", path)[0] for path in changed)

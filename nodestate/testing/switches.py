@@ -1,4 +1,4 @@
-"""A server process whose switches a test can set."""
+"""A server process that a test can isolate from its peers, or give a skewed clock."""
 
 from collections.abc import Mapping
 
@@ -7,7 +7,10 @@ from nodestate.local.switches import SWITCHES_VARIABLE, Switches
 
 
 class SwitchedProcess(ServerProcess):
-    """Listens for HTTP at `back`; the address in its files is its proxy's."""
+    """A server process that runs behind a proxy, and obeys the fault `switches` that a test sets.
+
+    The server listens for HTTP at `back`. The HTTP address in its `files` is that of its proxy.
+    """
 
     def __init__(
         self, files: ServerFiles, back: str, environment: Mapping[str, str]

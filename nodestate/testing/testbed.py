@@ -1,4 +1,4 @@
-"""A cluster with simulated nodes that returns to one state, and runs of a program against it."""
+"""The cluster on which `nodestate test` runs a tool, and which it resets before each run."""
 
 import os
 import shutil
@@ -27,14 +27,18 @@ from nodestate.testing.switches import SwitchedProcess
 
 SERVERS: Final = 3
 SPEED: Final = 100.0
-"""How much faster than real ones tasks run; a snapshot's nodes keep the fixtures' speed."""
+"""How much faster than real tasks the simulated ones run. A snapshot's nodes keep the speed that
+they have in the pytest fixtures."""
 SETTINGS: Final = {"election_timeout_s_min": 0.6, "election_timeout_s_max": 1.2}
-"""A busy machine must cause no election of its own: that would be a second fault."""
+"""Long election timeouts, so that a busy machine causes no election, which would be a second fault.
+"""
 CLEAN_S_MAX: Final = 600.0
-"""For the set-up; also for the check and for a run without faults, by default."""
+"""The time limit of `-setup` and `-meanwhile`; by default also of `-check` and a script's clean
+run."""
 FREE_BYTES_MIN: Final = 8 << 20
 NODE_MARK: Final = {"simulated": "true"}
-"""`Meta` and `Links` of the nodes. Nomad's agents leave neither `null`, and tools rely on that."""
+"""The `Meta` and `Links` of the simulated nodes. Nomad's agents leave neither `null`, and tools
+rely on that."""
 ADDED_JOB_ID: Final = "test-work"
 
 _CLOSED: Final = 'SchedulingEligibility != "eligible"'
@@ -44,14 +48,15 @@ _OF_ANOTHER_CLUSTER: Final = frozenset({
     "TOKEN", "REGION", "NAMESPACE", "CACERT", "CAPATH", "CLIENT_CERT", "CLIENT_KEY",
     "TLS_SERVER_NAME", "HTTP_AUTH",
 })  # fmt: skip
-"""Variables of the user, after `NOMAD_` or `NODESTATE_`, that the program does not get."""
+"""The user's environment variables that the tool does not get, each without its prefix `NOMAD_` or
+`NODESTATE_`. They are meant for another cluster."""
 
 
 class Scene(NamedTuple):
-    """What the search adds to the state and the stubs that the user has set up."""
+    """The conditions of a run: what the search adds to the state and stubs that the user set up."""
 
     busy_node_id: str = ""
-    """A node that gets one task."""
+    """The node on which the search places one task, if any."""
     sleeps: bool = False
     """Whether the stub of `sleep` waits at all."""
 
@@ -60,21 +65,25 @@ PLAIN: Final = Scene()
 
 
 class Maintenance(NamedTuple):
-    """What has happened to the nodes on the way to a run's end."""
+    """A summary of how nodes were closed (made ineligible) and drained during one run."""
 
     closed: int | None
     """The most nodes that were closed at once; `None` if the events do not tell."""
     drained: int
     has_moved_work: bool
     reopened: tuple[str, ...] = ()
-    """The ids of the nodes that were closed on the way, but neither at first nor at last."""
+    """The ids of the nodes that were closed during the run, but neither at its start nor its end.
+    """
     lacks_room: bool = False
-    """Whether work waits for a node at the end."""
+    """Whether an evaluation is blocked at the end, so that work waits for a node with room."""
     first_drained_id: str = ""
 
 
 class Testbed:
-    """Three servers and their nodes; `reset` brings back the state after the set-up."""
+    """Three servers with simulated nodes, against which the search runs the user's programs.
+
+    `reset` brings back the state that `set_up` has left.
+    """
 
     def __init__(
         self, cluster: Cluster, node_count: int, environment: Mapping[str, str]
@@ -88,7 +97,8 @@ class Testbed:
         self._node_count = node_count
         self._folder = cluster.processes[0].files.directory / "files"
         self._folder.mkdir()
-        self._folder.with_name(IN_ORDER_NAME).touch()  # a replay needs the same work
+        # Make the scheduler try nodes in order: a replay needs the same work on the same nodes.
+        self._folder.with_name(IN_ORDER_NAME).touch()
         self._environment = {
             name: text
             for name, text in environment.items()
@@ -102,15 +112,16 @@ class Testbed:
         self._first_closed: tuple[int, list[Any]] = 0, []
         """The index after the last reset, and the nodes that were closed then."""
         self._first_allocations: list[Json] = []
-        """Those that had not ended after the last reset."""
+        """The allocations that had not ended at the last reset."""
 
     def stubbing(
         self, names: Sequence[str], *, is_on_node: bool = False
     ) -> AbstractContextManager[None]:
-        """Put stand-ins first on the `PATH` of every program, the set-up too."""
+        """Return a context that puts stubs first on the `PATH` of every program, even `-setup`."""
         if not (names or is_on_node):
             return nullcontext()
-        # Not in the cluster's folder, which is removed at the end.
+        # The stubs must outlive the search, so they are not in the cluster's folder, which is
+        # removed at the end.
         name = f"nodestate-stubs-{os.urandom(8).hex()}"
         folder = Path(tempfile.gettempdir(), name).absolute()
         others = self._environment.get("PATH")
@@ -119,7 +130,7 @@ class Testbed:
 
     @contextmanager
     def listening_at(self, port: FixedPort) -> Iterator[None]:
-        """Let a fixed port lead to the same server as `NOMAD_ADDR`."""
+        """During the block, forward the fixed port to the same server that `NOMAD_ADDR` names."""
         self._fixed_port = port
         port.lead_to(self.cluster.url)
         try:
@@ -142,7 +153,10 @@ class Testbed:
         self.cluster.checkpoint()
 
     def _choose_own_node(self) -> None:
-        """Take the first of the added nodes, or else the snapshot's first by name."""
+        """Choose the node on which the tool seems to run, for `-self`.
+
+        It is the first of the added nodes, or else the snapshot's first ready node by name.
+        """
         nodes, _ = self._read(
             "nodes", {"filter": 'Status == "ready" and External != true'}
         )
@@ -158,7 +172,8 @@ class Testbed:
 
     def reset(self, scene: Scene = PLAIN) -> None:
         is_saved = scene.busy_node_id == self._busy_node_id
-        # No task is added to a snapshot, so the first checkpoint is then that of the set-up.
+        # Going back to the first checkpoint removes an added task. That checkpoint is the set-up's:
+        # only a cluster from a snapshot has an earlier one, and no task is added there.
         self.cluster.rewind(to_first=bool(self._busy_node_id) and not is_saved)
         self._add_nodes()
         if scene.busy_node_id and not is_saved:
@@ -173,7 +188,8 @@ class Testbed:
         self._first_allocations = self._allocations(_NOT_ENDED)
         shutil.rmtree(self._folder, ignore_errors=True)
         self._folder.mkdir(exist_ok=True)
-        # Servers remember idempotency keys over a restore, and scripts have fixed ones.
+        # Change the salt: servers remember idempotency keys over a restore, and a script may send
+        # the same keys in each run.
         self._reset_count += 1
         self.cluster.key_salt = str(self._reset_count)
 
@@ -183,11 +199,15 @@ class Testbed:
     def start(
         self, words: Sequence[str], address: str = "", **variables: str
     ) -> Program:
-        """Start a program; only with another `address` is that safe on the proxies' loop."""
+        """Start a program, with the cluster's addresses, or else `address`, in its environment.
+
+        Without `address`, this waits for the proxies' event loop to find the leader. So it is then
+        not safe to call from that loop.
+        """
         return Program(words, self._environment | self._addresses(address) | variables)
 
     def other_proxy(self, role: str) -> FaultProxy:
-        """Return another way to the leader or a follower, which no fault hits."""
+        """Return a new proxy, which no fault hits, for the `"leader"` or a `"follower"`."""
         process = self.cluster.run(self.cluster.servers.find(role))
         assert isinstance(process, SwitchedProcess)
         proxy = FaultProxy(process.back)
@@ -201,7 +221,8 @@ class Testbed:
         blocked = {"namespace": "*", "status": "blocked"}
         lacks_room = bool(self._read("evaluations", blocked)[0])
         cluster, (index, first) = self.cluster, self._first_closed
-        # Not `every_state`, which has a list of all nodes for each agent's start.
+        # `Cluster.every_state` would begin earlier, and have a list of all nodes for the start of
+        # each agent.
         later = states_since(index, first, cluster.urls, cluster.token)
         try:
             states = [first, *cluster.client.run(later)]
@@ -227,11 +248,14 @@ class Testbed:
         )
 
     def busy_purges(self) -> list[BusyPurge] | None:
-        """Return anybody's purges under work; `None` if the events do not tell."""
+        """Return the purges since the last reset that hit a node with work, whoever made them.
+
+        Returns `None` if events are missing.
+        """
         cluster = self.cluster
         index, _ = self._first_closed
         first = self._first_allocations
-        # A garbage collection may have removed some of the first ones.
+        # Look at the first allocations too: a garbage collection may have removed some of them.
         system_ids = {x["ID"] for x in first if x["JobType"].startswith("sys")}
         system_ids.update(one["ID"] for one in self._allocations(_OF_SYSTEM_JOBS))
         return cluster.client.run(
@@ -243,7 +267,10 @@ class Testbed:
         return [*self._read("allocations", asked)[0]]
 
     def _addresses(self, other: str) -> dict[str, str]:
-        """Name the leader first, so that its death hits a program that knows one server."""
+        """Return the environment variables that lead a program to the cluster, or else to `other`.
+
+        The leader is named first, so that its death hits a program that knows only one server.
+        """
         cluster, first = self.cluster, other or self.cluster.leader()
         if self._fixed_port is not None and not other:
             self._fixed_port.lead_to(first)
@@ -260,7 +287,7 @@ class Testbed:
         return variables | ({"NOMAD_TOKEN": cluster.token} if cluster.token else {})
 
     def _add_nodes(self) -> None:
-        """After a rewind the same agents take up their nodes, and what runs there.
+        """Start the simulated agents; after a rewind they take up their old nodes and allocations.
 
         A node that the set-up has purged or left silent gets no agent.
         """
@@ -275,7 +302,7 @@ class Testbed:
 
 
 def _job_for(node_id: str) -> dict[str, Any]:
-    """Return a service of one task that prefers a node, and can move to any other."""
+    """Return a service job with one task, which prefers the node but can move to any other."""
     near = {
         "LTarget": "${node.unique.id}",
         "Operand": "=",
@@ -294,7 +321,7 @@ def _job_for(node_id: str) -> dict[str, Any]:
 def running_testbed(
     node_count: int, snapshot: Snapshot, environment: Mapping[str, str]
 ) -> Iterator[Testbed]:
-    # A server without room for its log cannot say why it ends.
+    # Check first: on a full disk, a server would exit without being able to log why.
     if shutil.disk_usage(folder := tempfile.gettempdir()).free < FREE_BYTES_MIN:
         raise CannotJudgeError(f"{folder} is full: make room, or set TMPDIR")
     with (
@@ -307,7 +334,8 @@ def running_testbed(
             purged_nodes_rejoin=False,
         ) as cluster,
     ):
-        # Go's `CommandContext` ends `-serve` by SIGKILL. A dying server may still write.
+        # A shell removes the directory even if this process gets SIGKILL, which is how Go's
+        # `CommandContext` ends `-serve`. It tries twice, since a dying server may still write.
         remove = 'rm -rf "$1" || { sleep 1; rm -rf "$1"; }'
         directory = cluster.processes[0].files.directory
         last.enter_context(at_the_end(remove, str(directory)))

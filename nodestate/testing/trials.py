@@ -1,7 +1,8 @@
-"""The faults of the search. Each is a row of `FAULTS`, and a class that puts it into a run.
+"""Defines the faults of `nodestate test`: each has a row in `FAULTS`, and an `Injector` class.
 
-A trial names a fault and the number of the write that it hits. A program that waits makes a
-different number of reads in each run, so a read is named by its path and the write before it.
+A trial is one fault at one place: it names the fault, and the number of the tool's write to hit. A
+tool that waits makes a different number of reads in each run, so a read is named by its path and
+the write before it.
 """
 
 import asyncio
@@ -32,12 +33,13 @@ SLOW_DRAIN_S: Final = 5.0
 HURRY_AFTER_S: Final = 1.0
 """Under `fail_read`, slow drains end this long after the tool has shown that it waits."""
 STALL_S: Final = 90.0
-"""The default limit under `stall`: a daemon notices a silent watch only after the watch's wait."""
+"""The default time limit under the fault `stall`. It is long, because a daemon notices a silent
+watch only once the watch's `wait` has passed."""
 WATCH_S: Final = 30.0
-"""A guess of how long a daemon bears a silent watch that names no `wait`."""
+"""A guess of how long a daemon waits on a silent watch whose request has no `wait`."""
 LATE_S: Final = 3.0
 LATEST_REQUESTS_MAX: Final = 20
-"""So many of a tool's last requests show what a hanging tool repeats."""
+"""How many of a tool's latest requests are kept, to show what a hanging tool repeats."""
 ELECTION_S: Final = 2.0
 RETRY_S: Final = 0.5
 
@@ -62,9 +64,10 @@ ReadPlace = tuple[int, str]
 
 
 class Trial(NamedTuple):
-    """A fault's name, and the number of the write that it hits, counted from 1.
+    """One planned run: a fault's name, and the number of the tool's write to hit, counted from 1.
 
-    A fault of reads hits read number `read` (1 or 2) of `path` after `write` writes.
+    If `read` is 1 or 2, the fault hits a read instead: the first or second read of `path` after
+    `write` writes.
     """
 
     fault: str
@@ -72,7 +75,8 @@ class Trial(NamedTuple):
     read: int = 0
     path: str = ""
     node_id: str = ""
-    """The node of `closed`. The clean runs show it, so it is no part of the name."""
+    """The node that the fault `closed` makes ineligible. It follows from the clean runs, so it is
+    not part of the trial's `name`."""
 
     @property
     def name(self) -> str:
@@ -108,11 +112,12 @@ class End(Enum):
     WITH_RUN = auto()
     WITH_MEANWHILE = auto()
     WHEN_CAUGHT_UP = auto()
-    """Once the daemon has reached the expected state, which it must then reach again."""
+    """The fault ends once the daemon has reached the expected state. The daemon must then reach
+    that state again."""
 
 
 class Injector:
-    """Records the requests of one run. Each subclass also puts one fault into the run."""
+    """Records the tool's requests in one run. Each subclass also injects one fault into the run."""
 
     ends: ClassVar[End] = End.WITH_RUN
     blinds_daemon: ClassVar[bool] = False
@@ -121,13 +126,15 @@ class Injector:
     Later writes of `-meanwhile` then do not wait for the daemon to come to rest.
     """
     kills_daemon: ClassVar[bool] = False
-    """Whether a daemon is dead from the hit to the fault's end."""
+    """Whether a daemon is killed when the fault hits, and stays dead until the fault ends."""
     meanwhile_server: ClassVar[str] = "leader"
-    """Where `-meanwhile` writes in a daemon's run; a follower may lag behind the tool's writes."""
+    """The server to which `-meanwhile` writes in a daemon's run: `"leader"` or `"follower"`. A
+    follower may lag behind the tool's writes."""
     runs_meanwhile: ClassVar[bool] = False
     """Whether the fault runs `-meanwhile` in the middle of a script's run."""
     lag_s: ClassVar[float] = 0.0
-    """How much longer than usual a daemon may seem at rest, while news are on their way."""
+    """How much longer than usual a daemon must be quiet to count as at rest, because the fault
+    delays the answers that tell it of changes."""
 
     def __init__(self, cluster: Cluster, trial: Trial | None, text: str = "") -> None:
         self.is_clean = trial is None
@@ -142,16 +149,18 @@ class Injector:
         """The id of the node that a write went to, by the write's number."""
         self.last_node_id = ""
         self.held_writes: set[int] = set()
-        """Those of `node_writes` whose node the tool held. The servers purge no held node."""
+        """The numbers of the writes to a node on which the tool had a hold. The servers purge no
+        held node."""
         self.hold_writes: set[int] = set()
-        """Those of `node_writes` that placed a hold."""
+        """The numbers of the writes that placed a hold on a node."""
         self._holds: defaultdict[str, set[str]] = defaultdict(set)
         self.purges: list[Exchange] = []
         """The tool's requests to purge a node; refused ones are dropped as more come."""
         self.blocking_count = 0
         self.purged = ""
+        """The name of the node that the fault has purged, if any."""
         self.closed = ""
-        """These two have the name of the node that the fault has purged or closed, if any."""
+        """The name of the node that the fault has made ineligible, if any."""
         self.hit = ""
         """What the fault has hit, for the report; empty until then."""
         self.miss = ""
@@ -159,27 +168,31 @@ class Injector:
         self.undo = ExitStack()
         """Closing this ends the fault; that happens at the run's end, at the latest."""
         self.crash_tool: Action | None = None
+        """Kills the tool. It is set by the code that plays the run, which owns the processes."""
         self.run_meanwhile: Action | None = None
-        """The player of the run sets these two, since it owns the processes."""
+        """Runs `-meanwhile`. It is set by `ScriptPlayer`, which owns the processes."""
         self._cluster = cluster
         self._text = text
         self.request_count = 0
         self._latest: deque[Exchange] = deque(maxlen=LATEST_REQUESTS_MAX)
 
     def last_activity(self) -> str:
-        """Say which request a tool that does not end repeats, or has sent last."""
+        """Return a phrase about a hanging tool: which request it repeats, or has sent last."""
         latest = [*self._latest]
         if not latest:
             return "it has sent no request"
         texts = [f"{x.method} {x.path} ({x.status or 'no answer'})" for x in latest]
-        # The very last request may be on its way, or be a lock's renewal.
+        # Consider the last two requests: the very last may be unanswered, or a lock's renewal.
         repeated = max(reversed(texts[-2:]), key=texts.count)
         if texts.count(repeated) > 2:
             return f"it repeats {repeated}"
         return f"its last request is {texts[-1]}"
 
     def reads_around(self, request_count: int) -> tuple[list[Exchange], list[Exchange]]:
-        """Return the reads before and after a moment, as far as the nearest writes."""
+        """Return the reads before and after the moment when `request_count` requests had been sent.
+
+        Each list begins at that moment, and stops at the nearest write.
+        """
 
         def until_write(exchanges: list[Exchange]) -> list[Exchange]:
             return [*takewhile(lambda one: not is_write(one), exchanges)]
@@ -189,7 +202,10 @@ class Injector:
 
     @property
     def has_written(self) -> bool:
-        """Say whether any write has succeeded; one to `/v1/node/null/drain` has not."""
+        """Say whether any write of the tool has succeeded.
+
+        Merely sending a write, such as one to `/v1/node/null/drain`, is not enough.
+        """
         return any(is_write(x) and x.status.startswith("2") for x in self.exchanges)
 
     def may_have_purged(self, node_id: str, node_name: str) -> bool:
@@ -270,7 +286,7 @@ class Injector:
 
 
 class _AtRequest(Injector):
-    """Hits one request of the tool: by default, the write that the trial names."""
+    """The base of the faults that hit one request: by default, the write that the trial names."""
 
     @property
     @override
@@ -434,7 +450,7 @@ class _Purge(_AtRequest):
     async def _strike(self) -> None:
         if node_id := self.node_writes.get(self.trial.write):
             await asyncio.to_thread(self._purge, node_id)
-            # Or a follower would still list the node, which would be a second fault.
+            # Otherwise a follower would still list the node, which would be a second fault.
             await self._cluster.servers.catch_up()
         if self.purged:
             self.hit = self.hit.replace("{}", self.purged)
@@ -497,7 +513,7 @@ class _Late(Injector):
 
 
 class _AtMeanwhileWrite(Injector):
-    """Hits a daemon just before the write of `-meanwhile` that the trial names."""
+    """The base of the faults that hit a daemon just before the trial's write of `-meanwhile`."""
 
     @override
     def before_meanwhile_write(self, number: int) -> None:
@@ -545,7 +561,7 @@ class _Down(_AtMeanwhileWrite):
 
 
 class _Stale(Injector):
-    """Keeps answers from the run's start, and repeats one after the daemon has caught up."""
+    """Records answers to stale reads, and serves an old one again once the daemon has caught up."""
 
     ends = End.WHEN_CAUGHT_UP
 
@@ -564,7 +580,7 @@ class _Stale(Injector):
 
 
 class CleanRuns(NamedTuple):
-    """What the tool did in the runs without faults."""
+    """What the tool did in the runs without faults, from which each fault's trials are planned."""
 
     write_count: int
     meanwhile_write_count: int
@@ -603,10 +619,11 @@ def _once_if_blocking(fault: str, clean: CleanRuns) -> list[Trial]:
 
 
 def _node_writes_and_waits(fault: str, clean: CleanRuns) -> list[Trial]:
-    """Return a trial for each write to a node, and for the reads that may begin a wait for it.
+    """Return a trial for each write to a node, and for the reads that may begin a wait for a node.
 
-    Those are the next read after the first such write, and after the first drain. A write that
-    places a hold is passed over, because the servers then refuse the purge.
+    Those reads are the first one after the first write to a node, and the first one after the first
+    drain. In choosing them, a write that places a hold is skipped, because the servers would then
+    refuse the purge.
     """
     writes = [one for one in clean.node_writes if one <= clean.write_count]
     trials = [Trial(fault, write) for write in writes]
@@ -620,10 +637,11 @@ def _node_writes_and_waits(fault: str, clean: CleanRuns) -> list[Trial]:
 
 
 def _first_two_reads(fault: str, clean: CleanRuns) -> list[Trial]:
-    """Return trials for the first read at each `ReadPlace`, and at some for the second too.
+    """Return trials that hit the first read of each path after each write, and some second reads.
 
-    The second gets one if `clean.reads` counts several there, or the last write before it went to a
-    drain. Reads that come after more writes than `clean.write_count` get no trial.
+    The second read gets a trial if the clean runs read the path several times there, or if the
+    write before it went to a drain. Reads that come after more writes than `clean.write_count` get
+    no trial.
     """
     trials = []
     for (write, path), count in clean.reads.items():
@@ -640,7 +658,7 @@ def _first_two_reads(fault: str, clean: CleanRuns) -> list[Trial]:
 
 
 class Limit(NamedTuple):
-    """What a fault's time limit is computed from."""
+    """The figures from which the time limit of a run with a fault is computed."""
 
     usual_s: float
     timeout_s: float | None
@@ -654,7 +672,7 @@ def _limit_with_slow_drains(limit: Limit) -> float:
 
 
 class Pace(NamedTuple):
-    """What the time that a fault adds to a daemon's run is guessed from."""
+    """The figures from which to estimate how much time a fault adds to a daemon's run."""
 
     limit_s: float
     watch_s: float
@@ -674,7 +692,7 @@ _DAEMON: Final = Needs("-daemon and -meanwhile", ("daemon", "meanwhile"))
 
 
 class Fault(NamedTuple):
-    """One fault of the search."""
+    """One row of `FAULTS`: how a fault is injected, which trials it has, and how long they take."""
 
     text: str
     """What the report says of a run that was hit; the injector fills in a `{}`."""
@@ -684,15 +702,21 @@ class Fault(NamedTuple):
     delay_s: Callable[[int], float] = lambda _: RETRY_S
     """Guesses, from the number of drained nodes, how much longer the fault makes a run."""
     daemon_delay_s: Callable[[Pace], float] = lambda _: 0
-    """Guesses what comes on top of that for a daemon."""
+    """Guesses how much time the fault adds to a daemon's run, on top of `delay_s`."""
     needs: Needs = Needs()
     hits_writes: bool = True
+    """Whether a trial of this fault may name only a write, as `lose_answers@2` does."""
     hits_reads: bool = False
-    """These two say whether a trial of the fault may name a write alone, and a read."""
+    """Whether a trial of this fault may name a read, as `fail_read@0.1:/v1/nodes` does."""
     must_be_named: bool = False
-    """Whether the fault only warns unless it is named: released pipelines have `-faults all`."""
+    """Whether the fault only warns, unless the user names it or gives `-strict`.
+
+    `-faults all` is not enough: pipelines that were written for earlier releases have that flag,
+    and must still pass.
+    """
     is_basic: bool = False
-    """Whether the first release of the search had the fault. Only these fail a plain search."""
+    """Whether the first release of the search had this fault. Without further flags, a hang, a
+    wrong end state or a failed check is a finding only under these faults."""
 
 
 FAULTS: Final = {
@@ -703,7 +727,7 @@ FAULTS: Final = {
     "kill": Fault(
         "leader killed before its answer",
         _KilledLeader,
-        # On a busy machine, the server is away for long.
+        # On a busy machine, the killed server takes long to come back.
         limit_s=lambda limit: limit.usual_s + READY_S_MAX,
         delay_s=lambda _: ELECTION_S,
         is_basic=True,
@@ -788,7 +812,8 @@ FAULTS: Final = {
         must_be_named=True,
     ),
 }
-"""In the order in which they are tried. Of the basic ones, those that find most come first."""
+"""All faults by name, in the order in which they are tried. Among the basic faults, those that find
+the most bugs come first."""
 BASIC_FAULTS: Final = tuple(name for name, fault in FAULTS.items() if fault.is_basic)
 
 

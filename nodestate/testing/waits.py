@@ -1,7 +1,8 @@
-"""What the run with slow drains shows of how a tool waits, so that waiting is taken for no bug.
+"""Learns how a tool waits for a drain, so that the search does not take the waiting for a bug.
 
-A tool may call a stub in each round of its wait, as for a heartbeat to its cloud. How often it does
-so depends on the length of the drain, under any fault.
+A tool may call a stub in each round of its wait, as for a heartbeat to its cloud. The number of
+those calls depends on the length of the drain, under any fault. They are recognized by comparing a
+run with slow drains to the runs without faults.
 """
 
 from collections import Counter
@@ -13,16 +14,20 @@ from nodestate.testing.runs import Run
 from nodestate.testing.stubs import Call
 
 POLLS_MIN: Final = 3
-"""So many reads of one path are a wait; two commands may each look the same node up."""
+"""This many reads of one path count as polling. Two do not, since two commands may each look up the
+same node."""
 
 
 class Waits(NamedTuple):
-    """The sets hold `Call.key`."""
+    """What a run with slow drains has shown about how the tool waits for a drain.
+
+    The two sets hold the `Call.key` of calls of stubs.
+    """
 
     uncounted: frozenset[Name] = frozenset()
-    """Calls in the rounds of a wait."""
+    """The calls that the tool makes in each round of a wait, whose number is not compared."""
     meant_for_drain: frozenset[Name] = frozenset()
-    """Calls that the tool means to make while work runs."""
+    """The calls that the tool makes on purpose while work still runs, which are never too early."""
     waits_before_exit: bool = False
 
 
@@ -52,7 +57,11 @@ def waits_in(slow: Run, clean: Sequence[Run]) -> Waits:
 
 
 def _place_in_wait(call: Call, run: Run) -> tuple[bool, bool]:
-    """Say whether the next read repeats one from before the call, and whether a wait follows."""
+    """Return whether a stub's call lies between two polls, and whether the tool waits after it.
+
+    The first is true if the next read has the path of a read from before the call. The second is
+    true if polling or a watch follows. Only the reads between the nearest writes count.
+    """
     before, after = run.seen.reads_around(call.request_count)
     if not after:
         return False, False

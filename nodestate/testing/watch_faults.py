@@ -1,4 +1,7 @@
-"""Faults that break a client's view of the cluster: its connections, watches and indexes."""
+"""Faults that break a client's view of the cluster: its connections, watches and indexes.
+
+A watch is a blocking query or an event stream. The proxies inject these faults.
+"""
 
 import asyncio
 from dataclasses import dataclass, field
@@ -12,7 +15,7 @@ _OK: Final = (b"HTTP/1.0 200", b"HTTP/1.1 200")
 
 
 class Cut(ProxyFault):
-    """Closes all connections, and each new one at once."""
+    """A fault that closes all open connections, and each new connection at once."""
 
     name = "cut"
 
@@ -27,7 +30,7 @@ class Cut(ProxyFault):
 
 @dataclass(eq=False, kw_only=True)
 class Stall(ProxyFault):
-    """Silences the watches that are open, and closes their connections at its end."""
+    """A fault that silences the open watches, and closes their connections when it ends."""
 
     name = "stall"
     _clients: list[asyncio.StreamWriter] = field(default_factory=list, repr=False)
@@ -46,7 +49,7 @@ class Stall(ProxyFault):
 
 
 class NewIndex(ProxyFault):
-    """Closes the watches that are open, and has the proxy raise the indexes in answers."""
+    """A fault that closes the open watches, and has the proxy raise the indexes in answers."""
 
     name = "new_index"
     shifts_indexes = True
@@ -59,18 +62,22 @@ class NewIndex(ProxyFault):
 
 @dataclass(eq=False, kw_only=True)
 class Stale(ProxyFault):
-    """Keeps the first answer to each stale read. Once due, it gives one read that answer again."""
+    """A fault that gives one read with the parameter `stale` an outdated answer.
+
+    It records the first answer to each such read. Once `is_due` is set, the first of those reads
+    that is open or comes again gets its recorded answer.
+    """
 
     name = "stale"
     is_due: bool = False
     room_bytes: int = HELD_BYTES_MAX
     """How many more bytes of answers may be kept."""
     _first_reads: dict[str, Exchange] = field(default_factory=dict, repr=False)
-    """By their `subject`."""
+    """The reads whose answers are recorded, by their `Exchange.subject`."""
 
     @override
     def on_answer(self, exchange: Exchange, piece: bytes) -> None:
-        """Keep the first 200 answer for each `subject` of stale reads that are no streams.
+        """Record the first answer with status 200 to each distinct stale read, except streams.
 
         An answer that exceeds `room_bytes` is dropped, and no later one is kept.
         """
