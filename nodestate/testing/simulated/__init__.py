@@ -1,5 +1,6 @@
-"""Servers in one process and in virtual time: an event loop, disks and a network.
+"""Runs servers in one process and in virtual time, with a simulated loop, disks and network.
 
-Nothing here reads the machine's clock or opens a socket, and all randomness comes from a
-seed, so the same seed gives the same run. The lab's simulation uses the same parts.
+Virtual time jumps ahead whenever every task waits. Nothing here reads the machine's clock or opens
+a socket, and all randomness comes from a seed, so the same seed gives the same run. The simulation
+in the repository's test lab (`cluster/`) uses the same parts.
 """

@@ -1,4 +1,4 @@
-"""A `Cluster` in virtual time: the real server code, HTTP included, in this process."""
+"""Runs a test's `Cluster` in virtual time: the real server code, HTTP included, in this process."""
 
 import functools
 import random  # noqa: TID251  always seeded
@@ -66,9 +66,10 @@ def simulated_cluster(
     seed: int = 0,
     time_limit_s: float | timedelta = TIME_LIMIT_S,
 ) -> Iterator[Cluster]:
-    """Run servers, and the block, in virtual time; the same seed gives the same run.
+    """Run `count` servers and the `with` block in virtual time, and yield the `Cluster`.
 
-    The block fails with an `AssertionError` once `time_limit_s` virtual seconds are over.
+    The same seed gives the same run. The block fails with an `AssertionError` once `time_limit_s`
+    virtual seconds are over.
     """
     __tracebackhide__ = True
     check_count("count", count, 1)
@@ -106,7 +107,10 @@ class _GuestServer(server.Server):
 
 
 class SimulatedProcess(SwitchedProcess):
-    """A server on the simulation's loop. A kill is a power cut for its disk."""
+    """A server that runs on the simulation's event loop, in place of a real process.
+
+    Killing it is a power cut for its disk, so unsynced writes may be lost.
+    """
 
     def __init__(
         self, files: ServerFiles, back: str, loop: SocketLoop, rng: random.Random
@@ -190,7 +194,7 @@ class SimulatedProcess(SwitchedProcess):
 
 @contextmanager
 def _logging_to(processes: Sequence[SimulatedProcess]) -> Iterator[None]:
-    """Divert the servers' log lines to `log_tail`; leave those of the tested tool."""
+    """Divert the servers' log lines to their `log_tail`; leave the tested tool's lines alone."""
     by_name = {process.files.name: process for process in processes}
 
     def divert(_: object, level: str, fields: Any) -> Any:

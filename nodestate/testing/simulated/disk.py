@@ -27,12 +27,12 @@ async def _no_delay() -> None:
 
 
 class MemoryDisk:
-    """One server's data directory; it outlives the server that uses it.
+    """One server's data directory, in memory; it outlives the server that uses it.
 
-    `delay` is awaited between a write and its sync, and wherever a real disk works on a
-    thread. `failing` maps an action ("read", "write", "sync", "create", "remove") to
-    the `errno` that it fails with. `bytes_free` limits new files. `on_sync` gets the
-    name and the durable bytes after each sync of a file that is written in place.
+    `delay` is awaited between a write and its sync, and wherever a real disk works on a thread.
+    `failing` maps an action ("read", "write", "sync", "create", "remove") to the `errno` that it
+    fails with. `bytes_free` is the space that is left for new files. `on_sync` gets the name and
+    the durable bytes after each sync of a file that is written in place.
     """
 
     def __init__(
@@ -77,7 +77,10 @@ class MemoryDisk:
         """Do nothing: only files can be removed here, not the directory."""
 
     async def stamp_of(self, name: str) -> FileStamp | None:
-        """Answer without a delay, as from the system's cache of names."""
+        """Return the file's inode and size, or `None` if there is no such file.
+
+        There is no delay, as when the operating system answers from its cache of names.
+        """
         return self.open_file(name).stamp() if name in self._contents else None
 
     def names(self) -> list[str]:
@@ -132,7 +135,7 @@ class MemoryDisk:
         return MemoryFile(self, name, self._contents[name])
 
     def map_file(self, name: str) -> "MappedMemoryFile":
-        """Open a file that is written without a sync."""
+        """Open a file as if it were mapped into memory: its writes are not synced."""
         return MappedMemoryFile(self, self._contents[name])
 
     def boot_id(self) -> bytes:
@@ -187,7 +190,10 @@ class MemoryDisk:
             content.crash(rng, self.page_bytes)
 
     def tear(self, place: int) -> None:
-        """Make only the first bytes of each file's unsynced range durable."""
+        """Imitate a torn write: make only the first bytes of each file's unsynced range durable.
+
+        The number of those bytes is `place`, modulo the length of the range.
+        """
         for content in self._contents.values():
             content.tear(place, self.page_bytes)
 
@@ -229,7 +235,7 @@ class MemoryDisk:
             raise JournalError(f"cannot {action} {name}: {text}")
 
     def check_power(self, power_cycle: int) -> None:
-        """Raise `JournalError` if the calling server has been killed since."""
+        """Raise `JournalError` if there was a kill or a crash since `power_cycle` was read."""
         if power_cycle != self.power_cycle:
             raise JournalError("the server that opened this file is gone")
 
@@ -263,7 +269,11 @@ class MemoryFile:
         trailer: bytes = b"",
         note: tuple[DiskFile, bytes] | None = None,
     ) -> None:
-        """Write, wait for the delay, sync; then write trailer and note unsynced."""
+        """Write `data`, wait for the disk's delay, and sync.
+
+        Then write `trailer` after the data, and the bytes of `note` at the start of its file, both
+        without a sync.
+        """
         self._write(offset, data)
         await self._disk.delay()
         self._sync()
@@ -315,7 +325,7 @@ class MemoryFile:
 
 
 class MappedMemoryFile:
-    """A file of one page; a power cut leaves its synced content or a recent version."""
+    """A memory-mapped file of one page; a power cut leaves its synced content or a recent write."""
 
     def __init__(self, disk: MemoryDisk, content: "_Content") -> None:
         self._disk = disk
@@ -323,7 +333,7 @@ class MappedMemoryFile:
         self._power_cycle = disk.power_cycle
 
     def write(self, content: bytes) -> None:
-        """Write to memory, which works however the disk fails."""
+        """Replace the file's content in memory; this succeeds even while the disk is failing."""
         if self._power_cycle == self._disk.power_cycle:
             self._content.seen[:] = content
             versions = self._content.unsynced.setdefault(0, [])
@@ -362,7 +372,7 @@ class StagedMemoryFile:
         return bytes(self._data[offset : offset + length])
 
     async def finish(self) -> None:
-        """Sync, rename, sync the directory; the power may go before and after each."""
+        """Sync the file, rename it, and sync the directory; a power cut may come at each step."""
         await self.sync()
         await self._work("sync")
         self._disk.rename_over(self._name, bytes(self._data))
@@ -379,7 +389,10 @@ class StagedMemoryFile:
         self._is_over = True
 
     async def _work(self, action: str) -> None:
-        """Wait for the disk; the file counts as failed until the caller resets that."""
+        """Wait for the disk to do `action`; raises `JournalError` if the file is no longer usable.
+
+        This sets `_is_over`, and the caller clears it on success. So a failure ends the file's use.
+        """
         if self._is_over:
             raise JournalError(f"{self._name} is over and not tried again")
         self._is_over = True
@@ -392,7 +405,10 @@ class StagedMemoryFile:
 
 
 class _Content:
-    """A file's bytes: as read (`seen`), on disk (`durable`), and unsynced pages."""
+    """The bytes of one file: as reads see them (`seen`), and as they are on disk (`durable`).
+
+    `unsynced` has the versions of each page that were written since the last sync.
+    """
 
     def __init__(self, durable: bytearray) -> None:
         self.inode = next(_INODES)

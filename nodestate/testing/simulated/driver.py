@@ -1,7 +1,7 @@
-"""Runs ordinary blocking code in virtual time: the simulation runs while it waits.
+"""Runs ordinary blocking code in virtual time: the simulation advances while that code waits.
 
 While a `Driver` is installed, `SyncClient`, `asyncio.run`, `time.sleep`, the clocks and the
-client's ids are the simulation's, on the thread that installed it.
+client's ids are replaced by simulated ones, on the thread that installed the driver.
 """
 
 import asyncio
@@ -34,11 +34,17 @@ _TASKS: Final[ContextVar[list[asyncio.Task[Any]]]] = ContextVar("tasks")
 
 
 class _Aborted(BaseException):
-    """Ends the test. It is no `Exception`, which a retrying tool would keep catching."""
+    """Is raised through the tool's code to end the test.
+
+    It is not an `Exception`, which a retrying tool would keep catching.
+    """
 
 
 class Driver:
-    """Runs a loop on behalf of blocking code; `ports` are the simulated servers'."""
+    """Runs the simulation's event loop whenever a test's blocking code waits for something.
+
+    `ports` are those of the simulated servers. The test fails after `limit_s` virtual seconds.
+    """
 
     def __init__(
         self, loop: SocketLoop, ports: Collection[int], limit_s: float

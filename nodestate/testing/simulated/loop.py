@@ -31,7 +31,7 @@ class SimulationError(Exception):
 
 
 class _Closed(BaseException):
-    """Ends a task that is left when the loop ends."""
+    """Is thrown into a task that has not ended when the loop ends, to close it."""
 
 
 class Handle(msgspec.Struct, eq=False):
@@ -47,10 +47,10 @@ class Handle(msgspec.Struct, eq=False):
 
 
 class Process:
-    """A simulated process: all callbacks that run in its `context` or a copy of it.
+    """A simulated process, which can be paused and killed.
 
-    `gone` is set when it is killed; `held_count` counts the callbacks that its pauses
-    delayed.
+    It consists of all callbacks that run in its `context` or a copy of that. `gone` is set when the
+    process is killed, and `held_count` counts the callbacks that its pauses delayed.
     """
 
     def __init__(self, loop: "VirtualTimeLoop", name: str) -> None:
@@ -103,7 +103,10 @@ class Process:
             self.gone.set_result(None)
 
     def take(self, handle: Handle) -> bool:
-        """Drop a callback if dead, or queue it if paused; say whether it was taken."""
+        """Withhold a callback if the process is not running, and say whether it was withheld.
+
+        A dead process drops the callback, and a paused one queues it.
+        """
         if self.is_dead:
             return True
         if self.is_paused:
@@ -113,10 +116,10 @@ class Process:
 
 
 class VirtualTimeLoop(asyncio.AbstractEventLoop):
-    """Runs callbacks in order, and jumps to the next timer when none is ready.
+    """An event loop in virtual time, which jumps to the next timer when no callback is ready.
 
-    `callback_count` is its finest clock: a kill between any two callbacks is a kill at
-    some `await`.
+    Callbacks run in order, and `callback_count` counts them. That count is a finer clock than the
+    time: killing a process between two callbacks kills it at some `await`.
     """
 
     def __init__(self) -> None:
@@ -215,7 +218,7 @@ class VirtualTimeLoop(asyncio.AbstractEventLoop):
 
     @override
     def is_running(self) -> bool:
-        """Return true: only code on the loop asks."""
+        """Return true always, since only code that runs on the loop calls this."""
         return True
 
     @override

@@ -25,15 +25,18 @@ RESEND_S_MIN: Final = 0.2
 RESENDS_MAX: Final = 5
 
 Direction = tuple[str, str]
-"""Sender and receiver."""
+"""One direction of traffic: the names of the sender and the receiver."""
 
 Piece = tuple[float, bytes | None]
-"""Arrival time and bytes; `None` is the end of the stream."""
+"""Bytes in flight, with their arrival time; `None` in place of bytes ends the stream."""
 
 
 @dataclass(eq=False)
 class Hindrance:
-    """A network fault on some directions; `count` is how often it had an effect."""
+    """A network fault, which cuts, refuses, delays or throttles the traffic in `directions`.
+
+    `count` is how often the fault had an effect.
+    """
 
     directions: Sequence[Direction]
     is_cut: bool = False
@@ -60,7 +63,10 @@ class Hindrance:
 
 
 class SimulatedNetwork:
-    """All connections of a simulation; each server sees it through its `view`."""
+    """The in-memory network of a simulation, with all its connections and faults.
+
+    Each server uses the network through its own `view`.
+    """
 
     def __init__(self, rng: random.Random, *, delay_s_max: float = DELAY_S_MAX) -> None:
         self._seed = rng.getrandbits(64)
@@ -125,10 +131,10 @@ class SimulatedNetwork:
         return len(ends) // 2
 
     def linger(self, server_id: str, other_id: str, lag_s: float) -> int:
-        """Reset `server_id`'s end of the connections it dialled; return their number.
+        """Reset only `server_id`'s end of the connections that it has dialled to `other_id`.
 
-        The other end gets the bytes in flight `lag_s` later, and then the end of the
-        stream.
+        The other end gets the bytes in flight no sooner than `lag_s` from now, and then the end of
+        the stream. Returns the number of those connections.
         """
         pair = (server_id, other_id)
         ends = [e for e in self._ends if e.is_dialler and (e.owner, e.other) == pair]
@@ -249,7 +255,7 @@ def _finish(future: asyncio.Future[None]) -> None:
 
 
 class NetworkView:
-    """The network as a server uses it."""
+    """One server's access to the simulated network; implements `ports.Network`."""
 
     def __init__(
         self, network: SimulatedNetwork, server_id: str, context: Context | None
@@ -261,7 +267,7 @@ class NetworkView:
     async def listen(
         self, host: str, port: int, accept: Callable[[], ConnectionHandler]
     ) -> "_Listener":
-        """Accept at a port; the host does not matter."""
+        """Accept connections at `port`; the host is ignored."""
         del host
         listener = _Listener(self._network, self, port, accept)
         self._network.add_listener(port, listener)
@@ -296,7 +302,10 @@ class _Listener:
 
 
 class _End:
-    """One end of a connection; `far` is the other. Its handler runs in its `context`."""
+    """One end of a simulated connection; `far` is the other end.
+
+    The end's handler runs in `context`, and so in the simulated process that owns the end.
+    """
 
     far: "_End"
 

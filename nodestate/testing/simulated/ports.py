@@ -38,7 +38,7 @@ class SimulatedClock:
 
 
 class SeededIds:
-    """Ids and jitter from a seed."""
+    """An `IdSource` whose ids and jitter come from a seeded generator, so that runs repeat."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
@@ -80,10 +80,11 @@ class SimulatedSpawner:
 
 
 class Delay:
-    """One disk's sync latency; `on_wait` gets each wait's seconds before it begins.
+    """The random latency of one simulated disk; awaiting a call of it waits that long.
 
-    `slow_count` counts the waits that `extra_s` prolonged. `busy_until_s` is the loop
-    time at which all waits that have begun are over.
+    `on_wait` gets the length of each wait, in seconds, before the wait begins. `slow_count` counts
+    the waits that `extra_s` prolonged. `busy_until_s` is the loop time at which all waits that have
+    begun are over.
     """
 
     def __init__(self, rng: random.Random, *, s_max: float = SYNC_S_MAX) -> None:

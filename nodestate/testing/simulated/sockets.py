@@ -1,6 +1,6 @@
-"""asyncio's servers and connections over the simulated network.
+"""Implements asyncio's servers and connections on top of the simulated network.
 
-With them aiohttp runs unchanged in virtual time, as a client and as a server.
+This lets aiohttp run unchanged in virtual time, as a client and as a server.
 """
 
 import asyncio
@@ -80,7 +80,7 @@ class SocketLoop(VirtualTimeLoop):
 
 
 class _Socket:
-    """What aiohttp and the server ask of the socket behind a transport."""
+    """A fake socket, with only what aiohttp and the server use of a transport's socket."""
 
     family = socket.AF_INET
 
