@@ -1,4 +1,7 @@
-"""A testbed without servers and processes, whose programs are Python functions."""
+"""A fake `Testbed` for quick tests of the search: it has no servers and starts no processes.
+
+The programs that it runs are Python functions, which take the `Bed` and return an exit code.
+"""
 
 import asyncio
 from contextlib import nullcontext
@@ -23,7 +26,7 @@ class _KilledError(Exception):
 
 
 class _Program:
-    """Runs when somebody waits for it."""
+    """A fake `Program`, whose function runs at the first call of `has_ended` or `finish`."""
 
     def __init__(self, bed, function, address, variables):
         self._bed, self._function, self._variables = bed, function, variables
@@ -67,7 +70,7 @@ class _Program:
 
 
 class _Nodes:
-    """The client with which a fault changes a node; a node's id is its name."""
+    """A fake of `client.nodes`, through which a fault changes a node; a node's id is its name."""
 
     def __init__(self, bed):
         self._bed = bed
@@ -80,7 +83,11 @@ class _Nodes:
 
 
 class Bed:
-    """The cluster's state is `records`; `named` has the functions of a command line."""
+    """A fake `Testbed`, which also acts as its own cluster, servers, state reader and stubs.
+
+    `search` is a `Search` of `program` on this testbed. `records` is the cluster's state. `named`
+    maps the first word of a command line to the function that runs in its place.
+    """
 
     def __init__(
         self, program, check=None, timeout_s=None, seconds=1.0, *, meanwhile=None, **how
@@ -191,14 +198,14 @@ class Bed:
     # What programs use
 
     def send(self, method, path):
-        """Return the fault that hits the request, if any."""
+        """Send a request as the running program, and return the fault that hits it, if any."""
         return self.running.send(Exchange("s", method, path, ""))
 
     def read(self, path="/v1/nodes"):
         return self.send("GET", path) is None
 
     def write(self, path, change):
-        """Say whether the write was acknowledged."""
+        """Send a write, and say whether it was acknowledged; `change` runs if it is applied."""
         fault = self.send("PUT", path)
         if fault is None or fault.is_forwarded:
             change()
@@ -208,7 +215,7 @@ class Bed:
         return fault is None
 
     def add(self, names, amount=1):
-        """Add to variables with one write."""
+        """Add `amount` to each of the variables in `names`, with one write."""
 
         def change():
             for name in names:
@@ -243,7 +250,7 @@ class Bed:
         return self.write(f"/v1/node/{node}/purge", change)
 
     def call(self, line, *, busy=False, reopened=False):
-        """Call a stand-in, for the node that the line names."""
+        """Record a call of a stub, which is aimed at the node that `line` names."""
         self.calls.append(self._call(line, busy=busy, reopened=reopened))
 
     def _call(self, line, *, busy, reopened):

@@ -1,6 +1,7 @@
-"""A daemon that keeps a namespace for each variable, and announces each new one.
+"""A sample daemon for the tests of `nodestate test -daemon`, with bugs that can be switched on.
 
-Its argument is a file that names the bug to have, if any.
+It keeps a namespace for each variable, and runs the program `announce` for each new namespace. Its
+argument is a file that names the bug to have, if any.
 """
 
 import json
@@ -43,7 +44,8 @@ def mirror(wanted, known, bug):
 def main(bug):
     known, index = set(), 0
     skips = bug == "begins at the present"
-    timeout_s = None if bug else 1.5  # each bug has this one too; only `stall` shows it
+    # With any bug, the daemon also lacks a timeout. Only the fault `stall` shows that.
+    timeout_s = None if bug else 1.5
     while True:
         try:
             path = f"vars?stale&index={index}&wait=500ms"
