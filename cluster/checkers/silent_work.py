@@ -293,6 +293,9 @@ class SilentWorkJudge:
             work.objection = self._objection(copies[-1], work.node)
         for earlier in copies:
             work.has_rival |= not earlier.record.is_terminal
+            # A canary shares its name with an instance, whose replacement is not the canary's.
+            if _is_canary(earlier.record) and not _is_canary(record):
+                continue
             if earlier.node.is_silent and not earlier.called_off_by:
                 earlier.called_off_by = "replaced"
         copies.append(work)
@@ -516,3 +519,7 @@ def _back_s(node: Presence) -> float:
 def _differs_in_count_alone(step: ops.RunTasks, first: ops.RunTasks) -> bool:
     sent_alike = replace(step, at_ms=first.at_ms, op=first.op, server=first.server)
     return replace(sent_alike, count=first.count) == first
+
+
+def _is_canary(one: Allocation) -> bool:
+    return one.deployment_status is not None and one.deployment_status.canary
