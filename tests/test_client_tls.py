@@ -1,4 +1,7 @@
-"""A client's files and OpenSSL's words; `test_tls.py` has clients meet servers."""
+"""Tests how a client loads its TLS files, and how it explains OpenSSL's errors.
+
+`tls/test_contexts.py` tests handshakes between clients and servers.
+"""
 
 import ssl
 

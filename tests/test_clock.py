@@ -1,4 +1,6 @@
-"""The real clock and the real ids."""
+"""Tests the real clock, the real source of ids, and how long work shares the
+event loop in slices.
+"""
 
 import asyncio
 import random

@@ -1,4 +1,4 @@
-"""What one write and one placement cost on three servers, counted in calls of our functions.
+"""Tests what one write and one placement cost on three servers, in calls of our functions.
 
 Calls are the same on every machine. If a change is worth its cost, or lowers it, record the new
 figure here.

@@ -1,4 +1,4 @@
-"""Cron specs beyond the recorded ones; `compat/test_batch.py` has those."""
+"""Tests cron specs beyond those recorded from Nomad, which `compat/test_batch.py` tests."""
 
 import zoneinfo
 from datetime import datetime

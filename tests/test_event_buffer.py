@@ -1,4 +1,4 @@
-"""The history: the newest entries, what is missing from it, and what goes to the disk."""
+"""Tests the buffer of recent events: its bounds, its gaps, and what it saves to disk."""
 
 from typing import get_args
 

@@ -1,4 +1,4 @@
-"""The command line and the lab under a locale that knows only ASCII."""
+"""Tests the command line and the lab under a locale that knows only ASCII."""
 
 import os
 import subprocess

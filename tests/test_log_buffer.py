@@ -1,4 +1,4 @@
-"""A log that nobody reads holds up neither its writer nor the process's exit."""
+"""Tests that a log which nobody reads blocks neither its writer nor the exit of the process."""
 
 import errno
 import json

@@ -1,4 +1,4 @@
-"""Log lines, and those who listen to them."""
+"""Tests how log lines are formatted, how secrets are hidden in them, and what listeners receive."""
 
 import errno
 import io

@@ -1,4 +1,4 @@
-"""Checks and clients trust the CAs that Go's clients trust, and no others."""
+"""Tests that health checks and clients trust the same CAs as Go's clients, and no others."""
 
 import asyncio
 import datetime

@@ -1,4 +1,4 @@
-"""Metrics in both forms."""
+"""Tests counters, gauges and timings, in Prometheus's text format and in Nomad's JSON."""
 
 import asyncio
 import gc

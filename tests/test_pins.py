@@ -1,4 +1,4 @@
-"""constraints.txt, and the ranges of pyproject.toml."""
+"""Tests that the pins of constraints.txt fit the dependencies and ranges in pyproject.toml."""
 
 import re
 import sys

@@ -1,4 +1,6 @@
-"""A server where macOS lacks what Linux has: on Linux, with all of that taken away."""
+"""Tests that a server works on macOS, by running it on Linux without the features
+that macOS lacks.
+"""
 
 import errno
 import fcntl

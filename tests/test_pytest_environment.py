@@ -1,4 +1,4 @@
-"""The fixtures behind a company's proxy, and on Windows."""
+"""Tests our pytest fixtures behind a company's HTTP proxy, and how they fail on Windows."""
 
 import os
 from urllib.request import proxy_bypass_environment

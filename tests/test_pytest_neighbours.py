@@ -1,4 +1,4 @@
-"""The fixtures beside other test tools, and after tests that leave a mess.
+"""Tests our pytest fixtures beside other test tools, and after tests that do not clean up.
 
 `docs/integrate/pytest.md` has a table of what these show.
 """

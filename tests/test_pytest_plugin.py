@@ -1,4 +1,4 @@
-"""The fixtures, as another project's tests have them."""
+"""Tests our pytest plugin and its fixtures as another project's tests would use them."""
 
 import runpy
 

@@ -1,4 +1,7 @@
-"""Nothing that was released has gone: released.txt lists it, and scripts/released.py adds to it."""
+"""Tests that every released name still exists.
+
+released.txt lists the names, and scripts/released.py adds to that list.
+"""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Texts that one release sends or stores, and another release compares.
+"""Tests the exact wording of texts that one release sends or stores and another release compares.
 
 During an upgrade, the other side would not recognise a reworded text. A constant may move or get
 another name, but its text stays. `tests/fsm/test_allocation_states.py` spells out `StopReason`.

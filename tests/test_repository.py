@@ -1,4 +1,4 @@
-"""What holds for the repository as a whole."""
+"""Tests rules for the whole repository, such as that links in the docs work and no code pickles."""
 
 import ast
 import importlib

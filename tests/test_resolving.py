@@ -1,4 +1,4 @@
-"""A look-up that hangs holds up neither other look-ups nor the end of a process."""
+"""Tests that a DNS look-up which hangs blocks neither other look-ups nor the exit of a process."""
 
 import asyncio
 import socket

@@ -1,4 +1,6 @@
-"""Secrets and cluster keys as texts: what is taken, and that nothing shows them."""
+"""Tests how secrets and cluster keys are parsed and compared, and that neither is
+shown by accident.
+"""
 
 import base64
 

@@ -1,8 +1,7 @@
-"""No secret shows where it should not: in no answer, log line, metric or listing.
+"""Tests that no secret leaks into an answer, a log line, a metric or a listing.
 
-A real server is asked for everything that it has, by all kinds of callers, with what is
-good and what is not; then all that has come out of it is searched for every secret that
-was ever made or sent.
+All kinds of callers send a real server valid and invalid requests for everything that it has. Then
+all of the server's output is searched for every secret that was made or sent.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""A whole server in this process: started, asked, stopped, and told what is wrong."""
+"""Tests how a whole server, run in this process, starts, serves, stops and reports its failures."""
 
 import asyncio
 import errno

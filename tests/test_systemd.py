@@ -1,4 +1,4 @@
-"""What the server and the node agent tell a stand-in for systemd."""
+"""Tests what the server and the node agent tell a stand-in for systemd."""
 
 import json
 import os

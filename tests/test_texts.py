@@ -1,4 +1,6 @@
-"""Texts as people save them: by any editor, and with mistakes that can be found."""
+"""Tests how text files are read, whichever editor saved them, and how mistakes in
+them are located.
+"""
 
 import codecs
 

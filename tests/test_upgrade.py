@@ -1,4 +1,4 @@
-"""Three servers of each earlier release are replaced one by one, while they take writes."""
+"""Tests a rolling upgrade of three servers from each earlier release, while they take writes."""
 
 import json
 import shutil

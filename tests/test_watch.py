@@ -1,4 +1,6 @@
-"""Waiting for keys: nobody is forgotten, nobody is woken for nothing."""
+"""Tests that a blocking query's waiter is woken by changes of the keys that it
+watches, and no others.
+"""
 
 import asyncio
 from contextlib import ExitStack

@@ -1,4 +1,4 @@
-"""One server's wrong clock harms nobody: whole servers, over HTTP, in virtual time."""
+"""Tests over HTTP, in virtual time, that one server's wrong clock does no harm and is reported."""
 
 import time
 

@@ -1,4 +1,4 @@
-"""What is sent of policies and tokens."""
+"""Tests how ACL policies and tokens appear in the API's answers, and which answers have secrets."""
 
 import json
 

@@ -1,4 +1,6 @@
-"""What can be written as a policy, a token or a role, and Nomad's texts for the rest."""
+"""Tests which ACL policies, tokens and roles are valid, and that the others get
+Nomad's error texts.
+"""
 
 import re
 

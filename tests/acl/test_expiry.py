@@ -1,4 +1,4 @@
-"""When tokens end."""
+"""Tests the bounds on an ACL token's expiration time, and how expired tokens are found."""
 
 import pytest
 

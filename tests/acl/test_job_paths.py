@@ -1,4 +1,6 @@
-"""Which of two jobs has the path that fits both, after a restore into a younger cluster."""
+"""Tests which of two jobs owns a variable path that fits both, after a restore into a
+younger cluster.
+"""
 
 import pytest
 from msgspec.structs import replace

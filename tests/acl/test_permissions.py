@@ -1,4 +1,4 @@
-"""What policies put together allow: the table of capabilities, merging, the closest glob."""
+"""Tests what several ACL policies allow together: capabilities, merging, and the closest glob."""
 
 from itertools import permutations
 

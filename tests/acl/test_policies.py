@@ -1,4 +1,4 @@
-"""Rules to what they grant: every block, every shorthand, every refusal."""
+"""Tests how the rules of an ACL policy are parsed: each block, each shorthand and each error."""
 
 import pytest
 from hypothesis import given, strategies as st

@@ -1,4 +1,6 @@
-"""From secrets to who asks: in every state of the token, and remembered no longer than true."""
+"""Tests how a token's secret is resolved to permissions, and that no outdated
+result stays cached.
+"""
 
 from hashlib import sha256
 

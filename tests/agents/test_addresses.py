@@ -1,4 +1,7 @@
-"""Allocations whose address the machine loses, and what the facts are told of allocations."""
+"""Tests what happens to allocations when their machine loses its IP address.
+
+It also tests that the node's facts count the disk that allocations have booked.
+"""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A fleet and a real server: work is placed, runs, moves, and survives both."""
+"""Tests a simulated fleet on a real server: work is placed, runs, moves and is taken up again."""
 
 import asyncio
 from collections import Counter

@@ -1,3 +1,7 @@
+"""Tests how a node's agent sends heartbeats, runs allocations and reports them,
+also after failures.
+"""
+
 import asyncio
 import contextlib
 import itertools

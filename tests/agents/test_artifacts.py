@@ -1,4 +1,6 @@
-"""Artifacts from a web server of the test's own: where they go, and what is refused."""
+"""Tests where artifacts are downloaded to, and which are refused, with the
+test's own web server.
+"""
 
 import asyncio
 import bz2

@@ -1,4 +1,4 @@
-"""Who may ask a node for names."""
+"""Tests who may query a node's DNS server: only the machine itself and its containers."""
 
 from ipaddress import ip_interface
 

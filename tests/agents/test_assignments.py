@@ -1,3 +1,7 @@
+"""Tests how an agent reads the allocations that servers assign to it, and the
+form of its reports.
+"""
+
 import msgspec
 import pytest
 

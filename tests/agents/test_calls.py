@@ -1,4 +1,6 @@
-"""Our agent, looked into through a server that it is not connected to."""
+"""Tests reading files and running commands on our agent, through a server it is
+not connected to.
+"""
 
 import asyncio
 import io

@@ -1,4 +1,7 @@
-"""A check that outlives its cancellation keeps its allocation, and the agent, from ending."""
+"""Tests that a health check ends even if it is cancelled just as Docker answers.
+
+A check that outlived its cancellation would keep its allocation, and the agent, from ending.
+"""
 
 import asyncio
 from types import SimpleNamespace

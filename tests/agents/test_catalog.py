@@ -1,4 +1,4 @@
-"""The node's copy of the registry, in virtual time."""
+"""Tests the catalog, which is a node's local copy of the service registry, in virtual time."""
 
 import asyncio
 import zlib

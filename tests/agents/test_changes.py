@@ -1,4 +1,6 @@
-"""An agent is sent only what has changed, and looks only at what is not over."""
+"""Tests that an agent is sent only the allocations that changed, and spends no work
+on finished ones.
+"""
 
 import asyncio
 import json

@@ -1,4 +1,6 @@
-"""Checks, health and `check_restart` of an allocation, in simulated time and without processes."""
+"""Tests an allocation's checks, health and `check_restart`, in virtual time and
+without processes.
+"""
 
 import asyncio
 

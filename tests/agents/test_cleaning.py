@@ -1,4 +1,6 @@
-"""Which directories and records of finished allocations go, and which stay."""
+"""Tests which directories and records of finished allocations the agent removes,
+and which it keeps.
+"""
 
 import asyncio
 

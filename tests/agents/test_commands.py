@@ -1,4 +1,4 @@
-"""The commands of `alloc exec`, as real processes, with a caller in memory."""
+"""Tests the commands that `alloc exec` runs, as real processes whose caller is in memory."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""The agent turns the verdicts of its checks into few reports, whatever the servers lose."""
+"""Tests how the agent reports its machine checks as node conditions: rarely, but again if lost."""
 
 import asyncio
 from contextlib import asynccontextmanager

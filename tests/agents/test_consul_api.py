@@ -1,4 +1,4 @@
-"""Consul's reads, over HTTP, from a real catalog whose server is a fake."""
+"""Tests the Consul API that the agent serves over HTTP, with a real catalog and a fake server."""
 
 import asyncio
 import socket

@@ -1,4 +1,4 @@
-"""The log files of a container's task."""
+"""Tests the rotation of the log files of a task that runs in a container."""
 
 from nodestate.agents.host.drivers.docker.logs import ContainerLog
 from nodestate.agents.host.tree import LOGS

@@ -1,4 +1,6 @@
-"""Devices as operators describe them, on simulated nodes and on our agent's."""
+"""Tests how devices that an operator describes are registered, by simulated nodes
+and by our agent.
+"""
 
 import pytest
 

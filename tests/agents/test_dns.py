@@ -1,4 +1,4 @@
-"""The node's name server on loopback, with a catalog and a resolver of the test's own."""
+"""Tests the node's DNS server on loopback, with the test's own catalog and upstream resolver."""
 
 import asyncio
 import socket

@@ -1,4 +1,6 @@
-"""Which resolvers get a question for another name, and whose answer counts."""
+"""Tests to which resolvers the node's DNS server forwards queries outside its own zone, and
+whose answer it uses.
+"""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""A real HAProxy finds a service's instances by the node's DNS."""
+"""Tests that a real HAProxy finds a service's instances through the node's DNS server."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""The machine's agent with a cluster and a Docker daemon in memory."""
+"""Tests how the real agent runs containers, with a cluster and a Docker daemon in memory."""
 
 import asyncio
 import errno

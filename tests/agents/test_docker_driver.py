@@ -1,4 +1,4 @@
-"""The driver `docker` alone, with a daemon in memory."""
+"""Tests the `docker` driver without the agent, against a Docker daemon in memory."""
 
 import asyncio
 from pathlib import Path

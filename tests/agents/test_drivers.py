@@ -1,4 +1,4 @@
-"""What every driver does alike. A new driver adds a class to `KINDS`."""
+"""Tests the behaviour that all task drivers share. A new driver must add a class to `KINDS`."""
 
 import asyncio
 import signal

@@ -1,4 +1,4 @@
-"""The eligibility with which an agent registers its node."""
+"""Tests that an agent which starts as ineligible also closes a node that was eligible before."""
 
 from nodestate.agents.eligibility import LastEligibility
 from nodestate.agents.identities import Identity

@@ -1,4 +1,4 @@
-"""A task's variables, and the templates in its `config`."""
+"""Tests a task's environment variables, and how expressions in its `config` are filled in."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""The networks and the disk that a node offers, as its machine changes."""
+"""Tests which networks, disk space and drivers a node offers as its machine changes."""
 
 import os
 import shutil

@@ -1,4 +1,6 @@
-"""The agent trusts no file whose name may not be durable."""
+"""Tests that the agent relies on no file whose directory entry may not be durable
+after a failed sync.
+"""
 
 import errno
 

@@ -1,3 +1,5 @@
+"""Tests how the start times, run times and failures of simulated tasks are drawn from a seed."""
+
 import pytest
 from hypothesis import given, strategies as st
 from msgspec.structs import replace

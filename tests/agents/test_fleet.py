@@ -1,3 +1,5 @@
+"""Tests how a fleet of simulated nodes registers, loses nodes, changes servers and shuts down."""
+
 import asyncio
 import contextlib
 

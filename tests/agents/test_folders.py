@@ -1,4 +1,4 @@
-"""The directories of allocations: their modes, secrets in memory, and sticky disks."""
+"""Tests the directories of allocations: their modes, secrets kept in memory, and sticky disks."""
 
 import errno
 import os

@@ -1,4 +1,7 @@
-"""When a heartbeat is due. The TTL is 20 s from second 0, so one is planned for second 15."""
+"""Tests when an agent's next heartbeat is due, and when its TTL ends.
+
+The TTL is 20 s from second 0, so a heartbeat is planned for second 15.
+"""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The machine's agent with real processes, and a cluster in memory."""
+"""Tests how the real agent runs tasks as real processes, with a cluster in memory."""
 
 import asyncio
 import os

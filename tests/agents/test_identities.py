@@ -1,3 +1,5 @@
+"""Tests the ids, attributes and addresses that simulated nodes get from a seed."""
+
 import re
 import uuid
 from ipaddress import ip_address, ip_network

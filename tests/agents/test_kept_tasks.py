@@ -1,4 +1,4 @@
-"""`-keep-tasks` with real tasks and a cluster in memory.
+"""Tests `-keep-tasks`, by which tasks outlive their agent, with real tasks and a cluster in memory.
 
 An agent that is told to stop is cancelled wherever it is, so it leaves what a crash leaves.
 """

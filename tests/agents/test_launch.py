@@ -1,3 +1,5 @@
+"""Tests how a task's launch is prepared: its arguments, environment, log rotation and payload."""
+
 import os
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""The order of starts and stops, restarts, services and health, in virtual time."""
+"""Tests in virtual time how tasks start, stop and restart, and how services and health follow."""
 
 import asyncio
 import signal

@@ -1,4 +1,4 @@
-"""Our own agent's calls to a server over HTTP."""
+"""Tests our own agent's calls to a server over HTTP."""
 
 import pytest
 from aiohttp import web

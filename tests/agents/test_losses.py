@@ -1,4 +1,8 @@
-"""Which changes of a template wait after a node's return, and when a node counts as returned."""
+"""Tests which template changes only lose service instances, and when a node counts as
+back from silence.
+
+A change that only loses instances waits after the node's return, as they may be registered again.
+"""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A group's `max_run_duration` on the real agent, in virtual time."""
+"""Tests how the real agent enforces a group's `max_run_duration`, in virtual time."""
 
 import asyncio
 import json

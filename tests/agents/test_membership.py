@@ -1,4 +1,8 @@
-"""The real agent and its servers: a removed node, learnt servers, a twin, the first checks."""
+"""Tests how the real agent joins and stays in a cluster, and what it does when its node is removed.
+
+It also tests the servers that the agent learns of, a second agent that runs as the same node, and
+the first checks of the machine.
+"""
 
 import asyncio
 from unittest import mock

@@ -1,4 +1,4 @@
-"""What `node meta apply` does to the metadata of our agent."""
+"""Tests how our agent applies and saves the changes of `node meta apply`."""
 
 import pytest
 

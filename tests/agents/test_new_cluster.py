@@ -1,4 +1,6 @@
-"""The real agent in virtual time, when its servers come back as a new, empty cluster."""
+"""Tests in virtual time what the real agent does when its servers return as a
+new, empty cluster.
+"""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""`nodestate node agent` as a process, and a real server with ACLs and TLS."""
+"""Tests `nodestate node agent` as a process, against a real server with ACLs and TLS."""
 
 import asyncio
 import os

@@ -1,4 +1,6 @@
-"""One run of a check of the machine."""
+"""Tests single runs of the agent's checks of its machine, such as disk space,
+memory and commands.
+"""
 
 import asyncio
 import errno

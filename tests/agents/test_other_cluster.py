@@ -1,4 +1,4 @@
-"""A node's calls to its servers' address, when another cluster answers there."""
+"""Tests what a node does when a different cluster answers at the address of its servers."""
 
 import json
 from types import SimpleNamespace

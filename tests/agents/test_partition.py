@@ -1,4 +1,6 @@
-"""The real agent and servers that it cannot reach for a while."""
+"""Tests what the real agent does while it cannot reach its servers, and when it
+reaches them again.
+"""
 
 import pytest
 from structlog.testing import capture_logs

@@ -1,4 +1,4 @@
-"""What the agent reports of an allocation's checks after its first verdict."""
+"""Tests how the agent reports an allocation's checks after its first verdict on health."""
 
 import pytest
 from msgspec import UNSET

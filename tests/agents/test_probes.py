@@ -1,4 +1,4 @@
-"""One run of a check, against servers of this process that behave well and badly."""
+"""Tests single runs of a service check, against good and faulty servers in this process."""
 
 import asyncio
 import gzip

@@ -1,4 +1,6 @@
-"""`raw_exec` finds its processes whatever became of its files, and finds no others."""
+"""Tests that `raw_exec` finds its own processes, and no others, even if its files are
+lost or damaged.
+"""
 
 import asyncio
 import os

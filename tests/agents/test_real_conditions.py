@@ -1,4 +1,6 @@
-"""The conditions of a real agent on a real server with ACLs, and a disk that really fills."""
+"""Tests a real agent's node conditions on a real server with ACLs, with a disk
+that really fills.
+"""
 
 import asyncio
 import errno

@@ -1,4 +1,6 @@
-"""A real server and a real agent, when a restore undoes the updates of a sticky job."""
+"""Tests sticky disks on a real server and a real agent, when a restore undoes
+updates of the job.
+"""
 
 import asyncio
 import shutil

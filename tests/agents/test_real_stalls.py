@@ -1,4 +1,4 @@
-"""Real agents on default timers, while a data directory is frozen and a log is not read."""
+"""Tests real agents with default timers while a data directory is frozen and a log is not read."""
 
 import asyncio
 import os

@@ -1,4 +1,7 @@
-"""What the next agent makes of records, runs and the servers' list, in virtual time."""
+"""Tests how a restarted agent recovers from its records, its running tasks and the servers' list.
+
+The tests run in virtual time.
+"""
 
 import asyncio
 import json

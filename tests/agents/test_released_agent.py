@@ -1,4 +1,6 @@
-"""The agent of 0.2.0, which keeps no tasks, and today's take turns on one data directory."""
+"""Tests an upgrade from the agent of 0.2.0, which keeps no tasks, and back, on
+one data directory.
+"""
 
 import asyncio
 import signal

@@ -1,4 +1,4 @@
-"""Sticky disks when a restore takes the servers back to an earlier allocation, or forward."""
+"""Tests sticky disks when a restore takes the servers back to an earlier allocation, or forward."""
 
 import asyncio
 

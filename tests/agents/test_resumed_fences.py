@@ -1,4 +1,7 @@
-"""A restart of the agent does not put off the stop that a single writer's replacement counts on."""
+"""Tests that an agent's restart does not delay the stop that `stop_on_client_after` demands.
+
+The replacement of a single writer counts on that stop, which is called the fence.
+"""
 
 import pytest
 

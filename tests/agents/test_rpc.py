@@ -1,4 +1,4 @@
-"""Simulated nodes at a real server's port for agents."""
+"""Tests how simulated nodes call a real server on its RPC port for agents."""
 
 import pytest
 

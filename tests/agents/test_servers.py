@@ -1,3 +1,5 @@
+"""Tests how agents choose a server for each call, and fail over to the others."""
+
 import asyncio
 
 import pytest

@@ -1,4 +1,4 @@
-"""What the agent tells the registry of services and their checks, in simulated time."""
+"""Tests what the agent reports to the registry about services and their checks, in virtual time."""
 
 import asyncio
 import math

@@ -1,4 +1,4 @@
-"""The agent's status for systemd, which `node install` waits for and prints."""
+"""Tests the status that the agent gives systemd, which `node install` waits for and prints."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""The service instances that our agents, real and simulated, register."""
+"""Tests the service instances that our agents, real and simulated, register."""
 
 import asyncio
 

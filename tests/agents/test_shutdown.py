@@ -1,4 +1,6 @@
-"""A machine that goes down, the drain before that, and `node stop-tasks`."""
+"""Tests what the agent does when its machine shuts down, the drain before that, and
+`node stop-tasks`.
+"""
 
 import asyncio
 

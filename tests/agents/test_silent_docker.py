@@ -1,4 +1,4 @@
-"""The machine's agent while its Docker daemon, which is in memory, hangs or is stopped."""
+"""Tests the real agent while its Docker daemon, a fake in memory, hangs or is stopped."""
 
 import asyncio
 import signal

@@ -1,4 +1,4 @@
-"""The real agent beside a driver that does not answer, in virtual time."""
+"""Tests the real agent while one of its task drivers does not answer, in virtual time."""
 
 import asyncio
 from contextlib import asynccontextmanager

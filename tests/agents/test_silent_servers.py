@@ -1,4 +1,7 @@
-"""The real agent among servers that hang, and its signs of life, in virtual time."""
+"""Tests how the real agent leaves servers that hang, and how pings stand in for its heartbeats.
+
+The tests run in virtual time.
+"""
 
 import asyncio
 from collections import Counter

@@ -1,3 +1,7 @@
+"""Tests the state machine that simulates an allocation: its starts, restarts,
+health and reports.
+"""
+
 import msgspec
 import pytest
 from hypothesis import given, settings, strategies as st

@@ -1,4 +1,8 @@
-"""Which suspicions a node ignores after its own cut. Its last answer before had index 10."""
+"""Tests which suspicions of other nodes a node ignores after it was itself cut off
+from the servers.
+
+In each test, the node's last answer before the cut had index 10.
+"""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The agent while its disk hangs, in virtual time; and the threads that wait for a disk."""
+"""Tests the agent while its disk hangs, in virtual time, and the threads that wait for the disk."""
 
 import asyncio
 import operator

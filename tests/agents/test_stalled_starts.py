@@ -1,4 +1,6 @@
-"""Which work fails when its start has waited a minute for the disk, and which waits on."""
+"""Tests which allocations fail after their start has waited a minute for the disk,
+and which wait on.
+"""
 
 import pytest
 

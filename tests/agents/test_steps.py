@@ -1,4 +1,6 @@
-"""The agent's pure core under drawn inputs, with a runner that does as it is told."""
+"""Tests `next_steps`, the agent's pure core, with random inputs and a runner that
+obeys each action.
+"""
 
 import math
 

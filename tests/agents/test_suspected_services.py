@@ -1,4 +1,4 @@
-"""What templates do about instances whose node the servers do not hear, in virtual time."""
+"""Tests how templates treat service instances on a node that no server hears, in virtual time."""
 
 import asyncio
 

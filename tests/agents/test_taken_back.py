@@ -1,6 +1,7 @@
-"""An allocation that was lost during a silence is listed as `unknown` and wanted again.
+"""Tests how an agent goes on with an allocation that was lost during a silence and is wanted again.
 
-The servers list it so even before the node's first heartbeat, but ignore reports until then.
+The servers list such an allocation as `unknown` even before the node's first heartbeat, but ignore
+reports until that heartbeat.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""`-task-user`, `-allow-user` and `-task-cgroups`, with real tasks."""
+"""Tests the agent's flags `-task-user`, `-allow-user` and `-task-cgroups`, with real tasks."""
 
 import os
 import pwd

@@ -1,4 +1,6 @@
-"""A task's `secret` blocks, in virtual time and with real files."""
+"""Tests how a task's `secret` blocks are filled in and kept hidden, in virtual time
+with real files.
+"""
 
 import asyncio
 from urllib.parse import quote

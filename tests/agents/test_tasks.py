@@ -1,3 +1,7 @@
+"""Tests the functions that move a task to its next state, record its events and
+count its restarts.
+"""
+
 from nodestate.agents import tasks
 from nodestate.model.allocation import TASK_EVENTS_MAX
 from nodestate.model.job import RestartPolicy

@@ -1,4 +1,6 @@
-"""The files of templates stay inside their allocation, and are whole; lines of environment."""
+"""Tests that templates write whole files inside their allocation, and how `env`
+lines are parsed.
+"""
 
 import errno
 import os

@@ -1,4 +1,4 @@
-"""Templates that read the node's catalog with Consul's functions, in virtual time."""
+"""Tests templates that read the node's catalog with Consul's functions, in virtual time."""
 
 import zlib
 

@@ -1,4 +1,4 @@
-"""Templates and `identity` of tasks in memory, in virtual time and with real files."""
+"""Tests the templates and the `identity` of fake tasks, in virtual time and with real files."""
 
 import asyncio
 import errno

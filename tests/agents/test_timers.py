@@ -1,4 +1,4 @@
-"""The agent's back-offs and waits through two cycles each, in virtual time."""
+"""Tests that the agent's back-offs and waits are right in a second cycle too, in virtual time."""
 
 import asyncio
 from contextlib import asynccontextmanager

@@ -1,4 +1,6 @@
-"""Whatever a task makes of its directory, no user of the walk gets out of it."""
+"""Tests that the agent's file operations never leave a directory, however a task
+changes its contents.
+"""
 
 import asyncio
 import os
