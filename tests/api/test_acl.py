@@ -1,4 +1,6 @@
-"""ACLs over HTTP: what all routes share, bootstrap, roles, one's own permissions."""
+"""Tests ACLs over HTTP: what all ACL routes share, bootstrap, roles, and a token's
+own permissions.
+"""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Policies over HTTP: written, listed, read, deleted, and by whom."""
+"""Tests how ACL policies are written, listed, read and deleted over HTTP, and who may do so."""
 
 import pytest
 

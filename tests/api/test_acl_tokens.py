@@ -1,4 +1,4 @@
-"""Tokens over HTTP: made, listed, read, changed, deleted, and by whom."""
+"""Tests how ACL tokens are made, listed, read, changed and deleted over HTTP, and who may do so."""
 
 import pytest
 

@@ -1,4 +1,6 @@
-"""What agents send: registrations, heartbeats, node events, allocation reports."""
+"""Tests the routes that agents call: registrations, heartbeats, node events and
+allocation reports.
+"""
 
 import asyncio
 import hashlib

@@ -1,4 +1,6 @@
-"""Alertmanager's webhook: which node and condition an alert means, and what is skipped."""
+"""Tests Alertmanager's webhook: which node and condition an alert means, and which
+alerts are skipped.
+"""
 
 import asyncio
 

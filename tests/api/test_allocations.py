@@ -1,4 +1,4 @@
-"""Allocations and evaluations over HTTP."""
+"""Tests the HTTP routes for allocations and evaluations."""
 
 from urllib.parse import quote
 

@@ -1,4 +1,6 @@
-"""The room as a whole: whatever is sent, it answers, and changes only what it says."""
+"""Tests that the HTTP API answers any request without a 5xx, and changes the state
+only with a 200.
+"""
 
 import asyncio
 import json

@@ -1,4 +1,7 @@
-"""New connections wait as bare sockets; test_listener.py has them with TLS and on uvloop."""
+"""Tests how new connections wait as bare sockets until a busy server sets them up.
+
+`test_listener.py` tests this with TLS and on uvloop.
+"""
 
 import asyncio
 import socket

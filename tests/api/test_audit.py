@@ -1,4 +1,4 @@
-"""The audit log when all is well, when the disk is full, and when it hangs."""
+"""Tests the audit log when its disk works, when the disk is full, and when the disk hangs."""
 
 import errno
 import json

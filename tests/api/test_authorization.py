@@ -1,4 +1,4 @@
-"""Who is permitted, also while tokens and policies change."""
+"""Tests which requests are permitted, also while their tokens and policies change."""
 
 import asyncio
 from types import SimpleNamespace

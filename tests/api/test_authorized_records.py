@@ -1,4 +1,4 @@
-"""Which nodes, jobs and allocations a token, or a node's SecretID, is good for."""
+"""Tests to which nodes, jobs and allocations a token or a node's SecretID gives access."""
 
 import asyncio
 import re

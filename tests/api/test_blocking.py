@@ -1,4 +1,7 @@
-"""Reads that wait: the rows B, as changed on purpose. Time is stepped, never waited for."""
+"""Tests blocking queries: what wakes them, when they time out, and how consistent they are.
+
+The tests advance a fake clock, and never wait for real time.
+"""
 
 import asyncio
 

@@ -1,4 +1,6 @@
-"""A `Namespace` in a request's body: where it counts, and whose permission is checked."""
+"""Tests when a `Namespace` in a request's body counts, and in which namespace
+rights are checked.
+"""
 
 import pytest
 

@@ -1,4 +1,7 @@
-"""Dispatch and forced launches over HTTP; `compat/test_batch.py` has Nomad's answers."""
+"""Tests job dispatches and forced periodic launches over HTTP.
+
+`compat/test_batch.py` compares them with Nomad's answers.
+"""
 
 import pytest
 

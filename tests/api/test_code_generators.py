@@ -1,4 +1,4 @@
-"""What code generators need of the OpenAPI document. `tests/go` runs a real one."""
+"""Tests that the OpenAPI document suits code generators. `tests/go` runs a real generator."""
 
 import re
 from collections import Counter

@@ -1,4 +1,6 @@
-"""Nomad's command line finds all that it reads, on a leader and on a follower."""
+"""Tests that a leader's and a follower's answers have every field that Nomad's
+command line reads.
+"""
 
 import asyncio
 import json

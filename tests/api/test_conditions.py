@@ -1,4 +1,6 @@
-"""Conditions over HTTP: who may report, what is refused, and what reaches the log."""
+"""Tests node conditions over HTTP: who may report them, what is refused, and what
+reaches the log.
+"""
 
 import asyncio
 import re

@@ -1,4 +1,6 @@
-"""What goes over the wire: keep-alive, pipelining, limits, and bytes that are no request."""
+"""Tests HTTP connections: keep-alive, pipelining, limits, and bytes that are not
+a valid request.
+"""
 
 import asyncio
 from contextlib import suppress

@@ -1,4 +1,6 @@
-"""A list over its limit is refused before any work is done on its items."""
+"""Tests that a request with too long a list is refused before any work is done on
+the list's items.
+"""
 
 import json
 import sys

@@ -1,4 +1,4 @@
-"""A preview names the state that a drain would leave on the node."""
+"""Tests that a drain's preview names the data that would stay behind on the node."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Deployments and scaling over HTTP, beyond what the recordings show."""
+"""Tests deployments and scaling over HTTP, beyond what the recordings of Nomad cover."""
 
 import asyncio
 import json

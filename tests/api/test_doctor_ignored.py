@@ -1,4 +1,4 @@
-"""`doctor` names the jobs that run without a part that they ask for."""
+"""Tests that `doctor` names the jobs that run although a part of them is ignored."""
 
 from msgspec.structs import replace
 

@@ -1,4 +1,4 @@
-"""What `doctor` says of nodes whose tasks get no memory limit."""
+"""Tests what `doctor` says of nodes whose tasks get no memory limit."""
 
 import pytest
 

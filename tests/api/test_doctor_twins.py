@@ -1,4 +1,4 @@
-"""What `doctor` says of two agents that run as one node."""
+"""Tests what `doctor` says of two agents that run as one node."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What a drain does or would do, over HTTP."""
+"""Tests the HTTP preview of a drain, which says what a drain is doing or would do."""
 
 from types import SimpleNamespace
 

@@ -1,4 +1,6 @@
-"""Four maps are `{}` in every answer, and stay `None` in the state and for RPC."""
+"""Tests that four empty maps are `{}` in HTTP answers, but stay `None` in the
+state and over RPC.
+"""
 
 import pytest
 

@@ -1,4 +1,6 @@
-"""Erasing a job's past: what goes, what stays, and what is said."""
+"""Tests erasing a job's history over HTTP: what is removed, what stays, and what
+the answer says.
+"""
 
 import asyncio
 from contextlib import asynccontextmanager

@@ -1,4 +1,4 @@
-"""Evaluations over HTTP: counted, deleted, and read with the related ones."""
+"""Tests how evaluations are counted, deleted, and read with their related evaluations over HTTP."""
 
 from urllib.parse import quote
 

@@ -1,4 +1,4 @@
-"""The lines of the event stream: topics, selections and encoding."""
+"""Tests the lines of the event stream: topics, selections and encoding."""
 
 import json
 import re

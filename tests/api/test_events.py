@@ -1,4 +1,4 @@
-"""`GET /v1/event/stream`: where it begins, what it sends, why it ends."""
+"""Tests `GET /v1/event/stream`: where a stream begins, what it sends, and why it ends."""
 
 import asyncio
 

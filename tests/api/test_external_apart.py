@@ -1,4 +1,4 @@
-"""External nodes change nothing for the other nodes, and the leader still serves them."""
+"""Tests that external nodes do not affect ordinary ones, but still get drains, holds and alerts."""
 
 import re
 

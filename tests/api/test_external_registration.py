@@ -1,4 +1,4 @@
-"""Registering external nodes, who may write to them, and a registration's warnings."""
+"""Tests how external nodes are registered, who may write to them, and a registration's warnings."""
 
 import asyncio
 import difflib

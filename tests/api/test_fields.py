@@ -1,4 +1,4 @@
-"""Lists with `fields`."""
+"""Tests the parameter `fields`, which selects the keys that the entries of a list have."""
 
 import pytest
 

@@ -1,4 +1,6 @@
-"""A filtered list costs what has changed, and its watchers wake only for its changes."""
+"""Tests that a repeated filter reads only changed records, and wakes watchers only
+for its changes.
+"""
 
 import asyncio
 from urllib.parse import urlencode

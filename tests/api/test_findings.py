@@ -1,4 +1,4 @@
-"""The edges of `doctor`'s rules; `tests/cli/test_doctor.py` causes each finding."""
+"""Tests the boundary cases of `doctor`'s rules. `tests/cli/test_doctor.py` causes each finding."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The management token of which the servers know only the digest."""
+"""Tests the initial management token, of which the servers are given only the digest."""
 
 import asyncio
 

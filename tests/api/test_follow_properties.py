@@ -1,4 +1,6 @@
-"""Caches and filtered watchers stay right whatever is written, on whichever server they ask."""
+"""Tests that clients' caches and filtered watchers stay right, whatever is
+written, on any server.
+"""
 
 import asyncio
 import random

@@ -1,4 +1,6 @@
-"""Requests wait before they begin, and that harms no request which would not have had to."""
+"""Tests the gates, which queue requests on a busy server, and that they delay no
+request needlessly.
+"""
 
 import asyncio
 import gc

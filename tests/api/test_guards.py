@@ -1,4 +1,4 @@
-"""What comes before every route: size and rate limits, origin checks, the audit log."""
+"""Tests the checks that precede every route: size and rate limits, origins, and the audit log."""
 
 import json
 import math

@@ -1,4 +1,7 @@
-"""A caller who has only finished sending is not gone. All of this runs on uvloop, as servers do."""
+"""Tests how a server treats a caller who has closed only the sending half of its connection.
+
+Such a caller is not gone. All these tests run on uvloop, as servers do.
+"""
 
 import asyncio
 import functools

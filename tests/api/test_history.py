@@ -1,4 +1,4 @@
-"""The history's routes: who changed what, when and why."""
+"""Tests the history's HTTP routes, which tell who changed what, when and why."""
 
 import asyncio
 from urllib.parse import quote

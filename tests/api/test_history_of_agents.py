@@ -1,4 +1,4 @@
-"""The history names the agent for what a node does with its own secret."""
+"""Tests that the history credits a node's agent with the writes made with the node's own secret."""
 
 import pytest
 

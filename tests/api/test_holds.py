@@ -1,4 +1,4 @@
-"""Holds and `cas` over HTTP: what is answered, and what tools without holds see."""
+"""Tests holds on nodes and `cas` over HTTP: the answers, and what tools that know no holds see."""
 
 import pytest
 

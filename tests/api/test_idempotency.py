@@ -1,4 +1,6 @@
-"""A write with a key: asked again it is answered again, and does nothing more."""
+"""Tests that a write repeated with its idempotency key gets the first answer and
+does nothing more.
+"""
 
 import re
 

@@ -1,4 +1,4 @@
-"""No part of a request does nothing silently: it works, or is refused, or is warned of."""
+"""Tests that no part of a request is silently ignored: it works, is refused, or gets a warning."""
 
 import asyncio
 from typing import NamedTuple

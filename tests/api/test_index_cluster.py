@@ -1,4 +1,7 @@
-"""`X-Nodestate-Index-Cluster`: another cluster's index is dropped, and nothing else changes."""
+"""Tests that a read keeps its consistency when `X-Nodestate-Index-Cluster` names another cluster.
+
+The server drops the index of such a read, and nothing else changes.
+"""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""`PUT /v1/jobs/parse`."""
+"""Tests `PUT /v1/jobs/parse`, which turns a job file in HCL into JSON."""
 
 import asyncio
 import json

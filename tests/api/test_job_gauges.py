@@ -1,4 +1,6 @@
-"""Nomad's gauges of jobs, which scaling policies query."""
+"""Tests the job gauges that the servers export under Nomad's names, which
+scaling policies query.
+"""
 
 import json
 from itertools import pairwise

@@ -1,4 +1,4 @@
-"""Dry runs of a job, and the rollout that they forecast."""
+"""Tests dry runs of a job over HTTP, and the rollout that they forecast."""
 
 import asyncio
 

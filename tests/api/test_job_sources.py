@@ -1,4 +1,4 @@
-"""A job's submission is kept with the version that it made."""
+"""Tests that the source file submitted with a job is kept with the job version that it made."""
 
 import pytest
 

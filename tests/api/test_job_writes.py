@@ -1,4 +1,4 @@
-"""Changing jobs: registration, stop, purge, evaluation, and what is wrong with a job."""
+"""Tests registering, stopping, purging, evaluating and validating jobs over HTTP."""
 
 from functools import partial
 

@@ -1,4 +1,4 @@
-"""Reading jobs and namespaces."""
+"""Tests reading and listing jobs and namespaces over HTTP."""
 
 from urllib.parse import quote
 

@@ -1,4 +1,4 @@
-"""Join tokens: who makes them, whom they let in, and how their uses are counted."""
+"""Tests join tokens: who may make them, which nodes they admit, and how their uses are counted."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Fields, parameters and paths that versions of Nomad after 1.6.3 have added."""
+"""Tests the fields, parameters and paths that Nomad added after version 1.6.3."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Listening for clients, on uvloop as servers do: TLS, reloads, file descriptors."""
+"""Tests the HTTP listener on uvloop, as servers run it: TLS, reloads and file descriptors."""
 
 import asyncio
 import contextlib

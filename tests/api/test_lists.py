@@ -1,4 +1,4 @@
-"""What all lists share: indexes, pages and caches."""
+"""Tests what all HTTP lists share: indexes, pages and caches."""
 
 import asyncio
 import dataclasses

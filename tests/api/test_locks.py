@@ -1,4 +1,4 @@
-"""Locks over HTTP: who may write, who sees the id, and what a repeated request gets."""
+"""Tests locks over HTTP: who may write, who sees a lock's id, and what a repeated request gets."""
 
 import json
 from types import SimpleNamespace

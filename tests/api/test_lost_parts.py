@@ -1,4 +1,6 @@
-"""A part of a body that is replaced or ignored gets a warning; `?enable` yields to a body."""
+"""Tests the warnings for parts of a body that are replaced or ignored, and when a body
+beats `?enable`.
+"""
 
 import json
 

@@ -1,4 +1,4 @@
-"""A refusal of malformed HTTP names the part that is wrong, with either parser of aiohttp."""
+"""Tests that a refusal of malformed HTTP names the wrong part, with both of aiohttp's parsers."""
 
 import pytest
 from aiohttp import http_parser, web_protocol

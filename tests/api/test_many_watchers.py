@@ -1,4 +1,6 @@
-"""Many readers of lists: equal readers share their work, and the others take turns."""
+"""Tests that many watchers of a list share their work if they ask the same, and
+otherwise take turns.
+"""
 
 import asyncio
 from collections import Counter

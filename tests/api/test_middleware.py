@@ -1,4 +1,4 @@
-"""What holds for every request, whatever its route."""
+"""Tests the behaviour that all routes share, such as headers, HEAD, gzip and limits on bodies."""
 
 import asyncio
 import gzip

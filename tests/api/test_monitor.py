@@ -1,4 +1,4 @@
-"""`GET /v1/agent/monitor`: what a server logs, in both framings, to whoever may read it."""
+"""Tests `GET /v1/agent/monitor`, which streams a server's log as frames or as plain text."""
 
 import asyncio
 import base64

@@ -1,4 +1,4 @@
-"""What is older than its namespace is for management tokens."""
+"""Tests that only management tokens may read records that are older than their namespace."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""Namespaces over HTTP: Nomad's recorded answers, permissions, and jobs that create one."""
+"""Tests namespaces over HTTP: Nomad's recorded answers, permissions, and jobs that create one."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""Metadata that the servers keep, for nodes without a real agent."""
+"""Tests the metadata that the servers keep for nodes without a real agent."""
 
 import asyncio
 

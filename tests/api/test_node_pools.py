@@ -1,4 +1,6 @@
-"""Node pools over HTTP: what is shown of them, written, deleted, and in one."""
+"""Tests how node pools are read, written and deleted over HTTP, and how their
+members are listed.
+"""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Node rules over HTTP: what is refused, who may do what, and a rule's status."""
+"""Tests node rules over HTTP: what is refused, who may do what, and a rule's status."""
 
 import pytest
 

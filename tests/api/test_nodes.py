@@ -1,4 +1,4 @@
-"""Listing, reading and changing nodes: the rows L, R, E, D, P, G, as changed on purpose."""
+"""Tests listing, reading, draining and otherwise changing nodes over HTTP."""
 
 from urllib.parse import quote
 from uuid import UUID

@@ -1,4 +1,6 @@
-"""Every cache begins anew when the state is replaced, or when the cache has failed."""
+"""Tests that every cache is reset when the state is replaced, or when the cache has
+raised an error.
+"""
 
 import asyncio
 from types import SimpleNamespace

@@ -1,4 +1,4 @@
-"""One-time tokens: who makes one, and that it is exchanged exactly once."""
+"""Tests who may make a one-time token, and that such a token is exchanged exactly once."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""The OpenAPI document, and that handlers behave as it says."""
+"""Tests the OpenAPI document, and that the handlers behave as it says."""
 
 import json
 from collections import defaultdict

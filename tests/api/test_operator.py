@@ -1,4 +1,4 @@
-"""`/v1/operator` and `/v1/system`: members, snapshots, settings, garbage collection."""
+"""Tests `/v1/operator` and `/v1/system`: members, snapshots, settings and garbage collection."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,6 @@
-"""`GET /v1/nodes/outages`, and its summary."""
+"""Tests `GET /v1/nodes/outages`, which lists the nodes' outages, and the summary
+of those outages.
+"""
 
 from collections import Counter
 from itertools import pairwise

@@ -1,4 +1,4 @@
-"""What only nodestate's own agent is told, and the WebSocket in which servers call it."""
+"""Tests what servers tell only nodestate's own agent, and the WebSocket over which they call it."""
 
 import asyncio
 

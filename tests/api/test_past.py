@@ -1,4 +1,4 @@
-"""Time travel: `at` and `at_index` answer what a read then answered."""
+"""Tests that a read with `at` or `at_index` gets the answer that it would have got at that time."""
 
 import pytest
 

@@ -1,7 +1,7 @@
-"""The table of who may do what: every route, asked by every kind of caller.
+"""Tests who may do what, by calling every route as every kind of caller.
 
-The expectations are written from what Nomad documents for each endpoint, by method and
-path, and know nothing of the needs in the table of routes.
+The expectations are written from what Nomad documents for each endpoint, by method and path. They
+are independent of the permissions that our table of routes declares.
 """
 
 import pytest

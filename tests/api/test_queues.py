@@ -1,4 +1,6 @@
-"""The rule of a busy server, on a model in virtual time that does one piece of work in each tick."""
+"""Tests the fair queue of a busy server, on a model in virtual time that does one
+piece of work a tick.
+"""
 
 from collections import Counter, deque
 from itertools import count

@@ -1,4 +1,6 @@
-"""Until a server is back at the index that it had served, no read tells of its state."""
+"""Tests that a restarted server answers no read from its state until it is back at the index
+that it had served.
+"""
 
 import asyncio
 

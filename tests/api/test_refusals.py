@@ -1,4 +1,4 @@
-"""Requests that are refused, and endpoints that have nothing to show."""
+"""Tests the statuses and texts of refused requests, and the endpoints that have nothing to show."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Bodies that are shared, and answers that go out in slices."""
+"""Tests how response bodies are shared, compressed and sent in slices, also to slow readers."""
 
 import asyncio
 import gzip

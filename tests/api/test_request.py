@@ -1,4 +1,4 @@
-"""Parsing query parameters and bodies."""
+"""Tests how the query parameters and the body of a request are parsed."""
 
 import json
 from types import UnionType

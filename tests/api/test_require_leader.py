@@ -1,4 +1,6 @@
-"""A server without a majority ends the waits of clients that ask for that."""
+"""Tests that a server without a majority ends blocking reads and streams if their
+clients ask for that.
+"""
 
 import asyncio
 from contextlib import asynccontextmanager

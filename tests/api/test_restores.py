@@ -1,4 +1,4 @@
-"""Restoring a snapshot: all of it, or nothing."""
+"""Tests that a snapshot sent over HTTP is restored completely or not at all."""
 
 import asyncio
 import errno

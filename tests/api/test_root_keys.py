@@ -1,4 +1,6 @@
-"""Rotating and removing the keys of variables, over HTTP and with the leader's services."""
+"""Tests rotating and removing the keys that encrypt variables, over HTTP with the
+leader's services.
+"""
 
 import asyncio
 from contextlib import contextmanager

@@ -1,4 +1,4 @@
-"""The table of routes, and where paths lead."""
+"""Tests the table of routes, and which route each path matches."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The gauges of each node rule."""
+"""Tests the gauges that count the nodes of each node rule."""
 
 from msgspec.structs import replace
 

@@ -1,4 +1,6 @@
-"""A node rule tried on the past: against a live rule, and at its limits."""
+"""Tests the trial of a node rule on past history: that it agrees with a live
+rule, and its limits.
+"""
 
 from collections import defaultdict
 from itertools import count

@@ -1,4 +1,4 @@
-"""A filtered list waits behind scans only if it has to scan too."""
+"""Tests that a filtered list queues behind full scans only if it needs a scan itself."""
 
 import asyncio
 from urllib.parse import quote

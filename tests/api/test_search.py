@@ -1,4 +1,4 @@
-"""Search by prefix, and by a part of a name."""
+"""Tests the HTTP search by prefix, and the fuzzy search by a part of a name."""
 
 import pytest
 from hypothesis import given, strategies as st

@@ -1,4 +1,4 @@
-"""Reads of healthy instances, and a node's lookup of services by name."""
+"""Tests reads of healthy service instances, and a node's lookup of services by name."""
 
 import asyncio
 from unittest.mock import patch

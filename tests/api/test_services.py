@@ -1,4 +1,4 @@
-"""The service registry over HTTP: agents' writes, permissions, and what reads cost."""
+"""Tests the service registry over HTTP: agents' writes, permissions, and what reads cost."""
 
 import asyncio
 

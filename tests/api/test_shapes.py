@@ -1,4 +1,4 @@
-"""The JSON of nodes, allocations, evaluations and jobs."""
+"""Tests the exact JSON of nodes, allocations, evaluations and jobs."""
 
 import json
 

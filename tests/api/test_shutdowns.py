@@ -1,4 +1,6 @@
-"""The hold that a node's secret places for a shutdown, and releases after the boot."""
+"""Tests the hold that an agent places on its own node for a shutdown, and
+releases after the boot.
+"""
 
 import pytest
 

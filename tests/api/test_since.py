@@ -1,4 +1,4 @@
-"""`GET /v1/nodes?since=`: only what has changed, or else the whole list."""
+"""Tests `GET /v1/nodes?since=`, which returns only the changed nodes, or else the whole list."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""The ways to ask over HTTP for a drain that starts first."""
+"""Tests the ways to ask over HTTP for a drain that starts each replacement before the stop."""
 
 import pytest
 

@@ -1,4 +1,6 @@
-"""Servers about themselves: leader, members, health, configuration, metrics."""
+"""Tests what servers report about themselves: leader, members, health,
+configuration and metrics.
+"""
 
 import pytest
 

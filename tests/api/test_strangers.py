@@ -1,4 +1,4 @@
-"""Large bodies of callers who have shown no credential."""
+"""Tests the limits on large bodies from callers who have shown no credential."""
 
 import asyncio
 import json

@@ -1,4 +1,6 @@
-"""The pace of a system job's update goes by what its author wrote, even a default."""
+"""Tests that a system job is updated at the pace that its author wrote, even if
+that is a default.
+"""
 
 import pytest
 

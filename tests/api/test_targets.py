@@ -1,4 +1,4 @@
-"""Nodes as targets of Prometheus."""
+"""Tests the route that lists nodes as scrape targets for Prometheus."""
 
 import pytest
 

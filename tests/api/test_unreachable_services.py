@@ -1,4 +1,6 @@
-"""Unreachable instances leave the healthy answers, unless the answer would be empty."""
+"""Tests that lists of healthy instances omit unreachable ones, unless the list
+would then be empty.
+"""
 
 import asyncio
 from unittest.mock import patch

@@ -1,4 +1,4 @@
-"""Variables over HTTP: permissions, compare-and-set, what stays secret, and what reads cost.
+"""Tests variables over HTTP: permissions, compare-and-set, what stays secret, and what reads cost.
 
 Nomad's recorded answers are played in `test_namespaces.py`.
 """

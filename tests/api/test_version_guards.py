@@ -1,4 +1,4 @@
-"""Requests that depend on a state version, each just before that version and at it."""
+"""Tests requests that depend on a state version, each just before that version and at it."""
 
 from functools import partial
 

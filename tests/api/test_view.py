@@ -1,4 +1,7 @@
-"""A toy table and a toy field of the next state version get everything from their declaration."""
+"""Tests that declaring a table or field is enough for snapshots, digests, lists, search and events.
+
+The tests declare a toy table and a toy field for the next state version.
+"""
 
 import json
 from functools import partial

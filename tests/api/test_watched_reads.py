@@ -1,8 +1,8 @@
-"""What watchers rely on: no index goes back, and every change of an answer ends a wait.
+"""Tests that no read's index goes back, and that every change of an answer ends a blocking query.
 
-Clients go through all reads that can wait while commands of every kind are applied. They
-call the handlers as the server does, without a socket between: so a wait that has not
-ended once everything has run is one that was not woken.
+Clients repeat all reads that can block, while commands of every kind are applied. They call the
+handlers as the server does, but without a socket. So a query that still waits once everything has
+run was not woken.
 """
 
 import asyncio

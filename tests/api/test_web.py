@@ -1,4 +1,4 @@
-"""How the web page is served, and which origins it may fail over from."""
+"""Tests how the web page is served, and from which origins it may fail over to another server."""
 
 import gzip
 import json

@@ -1,4 +1,6 @@
-"""The audit log's files: added to, begun anew when full, never with half a line."""
+"""Tests that the audit log's files are appended to, rotated when full, and left
+with whole lines.
+"""
 
 import errno
 import os

@@ -1,4 +1,4 @@
-"""Whatever answer a client has had, the recent changes never hide that it is outdated."""
+"""Tests that a server's memory of recent changes never hides that a client's answer is outdated."""
 
 from random import Random
 

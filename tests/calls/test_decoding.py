@@ -1,4 +1,4 @@
-"""Parsed JSON becomes a shape, or an error that says where it does not."""
+"""Tests how parsed JSON is decoded into typed records, and how an error names the faulty place."""
 
 from typing import Any
 

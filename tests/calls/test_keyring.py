@@ -1,4 +1,6 @@
-"""How root keys reach a majority, and servers that lack them."""
+"""Tests how the root keys of variables reach a majority of servers, and the
+servers that lack them.
+"""
 
 import asyncio
 from contextlib import closing

@@ -1,4 +1,4 @@
-"""What routes need, asked of what tokens may do."""
+"""Tests which tokens and node secrets meet each kind of permission that a route can require."""
 
 import pytest
 

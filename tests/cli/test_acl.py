@@ -1,4 +1,4 @@
-"""`acl …`."""
+"""Tests the `acl` commands for bootstrap, policies, roles and tokens."""
 
 import json
 

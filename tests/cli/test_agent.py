@@ -1,4 +1,4 @@
-"""`agent`: its configuration, and a real process."""
+"""Tests the command `agent`: how it is configured, and how it runs as a real process."""
 
 import os
 import re

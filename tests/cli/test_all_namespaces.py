@@ -1,4 +1,4 @@
-"""Commands about one record under `-namespace '*'`, against the real handlers."""
+"""Tests how commands find a single record under `-namespace '*'`, against the real handlers."""
 
 import json
 

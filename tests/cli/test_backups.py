@@ -1,4 +1,4 @@
-"""A backup from one cluster's API into another's: its keys, and what a restore says."""
+"""Tests backing up one cluster and restoring into another: the keys, and what the commands say."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""Commands about periodic and parameterized jobs, against the real handlers."""
+"""Tests the commands for periodic and parameterized jobs, against the real handlers."""
 
 import json
 

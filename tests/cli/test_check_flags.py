@@ -1,4 +1,4 @@
-"""The flags for the checks of the machine, up to the checks that the agent gets."""
+"""Tests how the flags of `node agent` become the checks that the agent runs on its machine."""
 
 from types import SimpleNamespace
 

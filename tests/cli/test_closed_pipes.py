@@ -1,4 +1,7 @@
-"""A lost output leaves no change half done. Rolls and restarts have their own tests."""
+"""Tests that a command whose output is closed or lost leaves no change half done.
+
+`node roll` and `job restart` have such tests in their own files.
+"""
 
 import asyncio
 import errno

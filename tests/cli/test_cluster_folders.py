@@ -1,4 +1,6 @@
-"""`cluster`: what is written, what is refused, and that servers run from it."""
+"""Tests the `cluster` commands: the files they write, what they refuse, and that
+servers run from them.
+"""
 
 import errno
 import json

@@ -1,4 +1,6 @@
-"""The cluster's folder stays true as servers come and go, and a recovery relies on it."""
+"""Tests that the cluster's folder stays correct as servers come and go, so a
+recovery can rely on it.
+"""
 
 import re
 import shutil

@@ -1,4 +1,4 @@
-"""Completion: the words, flags and ids that may come next, and the shells that ask."""
+"""Tests shell completion: which words, flags and ids are offered, and the setup for each shell."""
 
 import asyncio
 import os

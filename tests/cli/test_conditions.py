@@ -1,4 +1,4 @@
-"""`node condition`, and conditions in `node status` and `node history`."""
+"""Tests `node condition`, and how `node status` and `node history` show conditions."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""The commands about deployments and versions, against a real leader."""
+"""Tests the commands for deployments and job versions, against a real leader."""
 
 import asyncio
 import json

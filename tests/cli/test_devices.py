@@ -1,4 +1,4 @@
-"""Devices in `node status` and `alloc status`."""
+"""Tests how `node status` and `alloc status` show devices."""
 
 from nodestate.agents.devices import parse_device, registered_devices, set_health
 from tests.agents.assigned import given_devices

@@ -1,4 +1,4 @@
-"""The flags for Docker and host volumes, up to the settings that the agent gets."""
+"""Tests how the flags for Docker and host volumes become the agent's settings."""
 
 from types import SimpleNamespace
 from unittest.mock import Mock

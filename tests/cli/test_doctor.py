@@ -1,6 +1,7 @@
-"""`doctor`: each finding is caused on running servers, and a healthy cluster raises no alarm.
+"""Tests `doctor` by causing each finding on running servers, and that a healthy
+cluster gets no alarm.
 
-`test_set_aside.py` causes those about the leader's services.
+`test_set_aside.py` causes the findings about the leader's services.
 """
 
 import asyncio

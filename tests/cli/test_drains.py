@@ -1,4 +1,4 @@
-"""`node drain`: flags, the monitor and `-plan`."""
+"""Tests `node drain`: its flags, its monitor and `-plan`."""
 
 import pytest
 

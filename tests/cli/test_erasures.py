@@ -1,4 +1,4 @@
-"""`job erase`, against the API over the fakes."""
+"""Tests `job erase` against the real API, with fakes behind the handlers."""
 
 import pytest
 

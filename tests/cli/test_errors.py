@@ -1,4 +1,4 @@
-"""What each command says of wrong arguments, and of a server that refuses."""
+"""Tests what each command says about wrong arguments, and about a server's refusal."""
 
 import pytest
 

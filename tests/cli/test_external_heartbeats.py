@@ -1,4 +1,4 @@
-"""`node heartbeat -external` and its route, against the real API and leader."""
+"""Tests `node heartbeat -external` and its route, against the real API and leader."""
 
 import asyncio
 import json

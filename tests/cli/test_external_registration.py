@@ -1,4 +1,4 @@
-"""`node register -external`, and how `node status` shows such a node."""
+"""Tests `node register -external`, and how `node status` shows an external node."""
 
 import json
 from functools import partial

@@ -1,4 +1,6 @@
-"""`nodestate test`: its flags, its end, and `-serve`; `tests/testing` has its reports."""
+"""Tests `nodestate test`: its flags, how it ends, and `-serve`. `tests/testing`
+tests its reports.
+"""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""The flags of `node agent` in a TOML file."""
+"""Tests how the flags of `node agent` are read from a TOML file."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""`node give-up` and its route, against the real API."""
+"""Tests `node give-up` and its route, against the real API."""
 
 from functools import partial
 

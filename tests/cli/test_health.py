@@ -1,4 +1,4 @@
-"""`job status` says why a job is broken: current failures, stderr, services and checks."""
+"""Tests how `job status` explains a broken job: current failures, stderr, services and checks."""
 
 import pytest
 

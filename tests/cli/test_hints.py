@@ -1,4 +1,4 @@
-"""The hints below errors."""
+"""Tests the hints that the command line prints below errors, and that they show no password."""
 
 import pytest
 

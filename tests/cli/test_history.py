@@ -1,4 +1,4 @@
-"""`history`, `diff`, `-at` and `-m`, against the API over the fakes."""
+"""Tests `history`, `diff`, `-at` and `-m` against the real API, with fakes behind the handlers."""
 
 import json
 from functools import partial

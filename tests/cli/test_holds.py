@@ -1,4 +1,4 @@
-"""`node hold`, and `-cas` on the writes of a node, against the real API."""
+"""Tests `node hold`, and `-cas` on commands that change a node, against the real API."""
 
 from functools import partial
 

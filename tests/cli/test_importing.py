@@ -1,4 +1,4 @@
-"""`operator import`: what it prints, and when it refuses."""
+"""Tests what `operator import` prints, and when it refuses to import."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""What `server install` and `node install` would write, and what they refuse."""
+"""Tests what `server install` and `node install` would write, and what they refuse."""
 
 import re
 import shlex

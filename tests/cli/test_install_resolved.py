@@ -1,4 +1,4 @@
-"""What `node install -dns` would write for systemd-resolved."""
+"""Tests what `node install -dns` would write for systemd-resolved."""
 
 import pytest
 

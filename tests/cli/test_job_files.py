@@ -1,4 +1,4 @@
-"""Job files in HCL on the command line."""
+"""Tests how the command line reads job files in HCL, and their variables."""
 
 import json
 import subprocess

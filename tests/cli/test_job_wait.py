@@ -1,4 +1,4 @@
-"""`job wait`, against a real leader and an agent that the test plays."""
+"""Tests `job wait` against a real leader, with the test acting as the agent."""
 
 import asyncio
 

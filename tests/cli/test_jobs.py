@@ -1,4 +1,4 @@
-"""`job …`."""
+"""Tests the basic `job` commands, such as `job run`, `job plan` and `job status`."""
 
 import json
 import textwrap

@@ -1,4 +1,4 @@
-"""`node join-token`, and how `node agent` comes to trust a server by a token."""
+"""Tests `node join-token`, and how a join token makes `node agent` trust a server."""
 
 import asyncio
 import ssl

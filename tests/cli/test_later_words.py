@@ -1,4 +1,7 @@
-"""Words of later Nomads: from a file to the stored job, and back through `job inspect`."""
+"""Tests that job file keywords from later versions of Nomad are either stored or warned of.
+
+Each keyword goes from a file to the stored job, and back through `job inspect`.
+"""
 
 import json
 

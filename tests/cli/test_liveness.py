@@ -1,4 +1,6 @@
-"""What people see of unreachable nodes, of a doubt, and of work that does not run."""
+"""Tests how the commands show unreachable nodes, a suspected network fault, and work
+that does not run.
+"""
 
 import json
 from types import SimpleNamespace

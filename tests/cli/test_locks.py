@@ -1,4 +1,6 @@
-"""`var lock` runs a command under the lock, and nothing of the command outlasts the lease."""
+"""Tests that `var lock` runs a command under a lock, and that none of its processes
+outlasts the lease.
+"""
 
 import asyncio
 import os

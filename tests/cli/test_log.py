@@ -1,4 +1,6 @@
-"""`local log`, and the flags of `operator journal`, on data directories that no server uses."""
+"""Tests `local log`, and the flags of `operator journal`, on data directories
+that no server uses.
+"""
 
 import io
 import json

@@ -1,4 +1,4 @@
-"""From a prefix or a name to one node or job."""
+"""Tests how the command line resolves a prefix or a name to one node or job."""
 
 import pytest
 

@@ -1,4 +1,7 @@
-"""`node register -external -file` with a list of machines, and `node status -fields` and `-out`."""
+"""Tests importing a list of machines by `node register -external -file`, and exporting one.
+
+The export is `node status` with `-fields` and `-out`.
+"""
 
 import asyncio
 import json

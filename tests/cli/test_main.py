@@ -1,4 +1,4 @@
-"""Finding and loading a command, its help, and the exit codes."""
+"""Tests how a command is found and loaded, its help, and the exit codes."""
 
 import asyncio
 import errno

@@ -1,4 +1,4 @@
-"""Messages that point the right way."""
+"""Tests that the command line's errors and suggestions lead the user to the right next step."""
 
 import pytest
 

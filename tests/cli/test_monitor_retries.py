@@ -1,4 +1,6 @@
-"""The monitors of drains and jobs outlast failed reads, also with one server's address."""
+"""Tests that the monitors of drains and jobs go on after a failed read, even with only
+one server address.
+"""
 
 import asyncio
 import json

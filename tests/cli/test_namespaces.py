@@ -1,4 +1,6 @@
-"""`namespace …`, and the client's methods behind it, against the real handlers."""
+"""Tests the `namespace` commands and the client's methods behind them, against
+the real handlers.
+"""
 
 import json
 

@@ -1,4 +1,4 @@
-"""The flags of `node agent` for its networks, its ports and its longest stop."""
+"""Tests that `node agent` refuses bad values for its networks, its ports and its longest stop."""
 
 import pytest
 

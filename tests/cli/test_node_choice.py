@@ -1,4 +1,4 @@
-"""Several nodes or a filter in one command, and the warning before a drain."""
+"""Tests commands that take several nodes or a filter, and the warning before a drain."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""`node pool …`."""
+"""Tests the `node pool` commands."""
 
 import json
 

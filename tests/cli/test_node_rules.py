@@ -1,4 +1,6 @@
-"""`node rule …`, and what `doctor` says of rules, against the API in this process."""
+"""Tests the `node rule` commands, and what `doctor` says of rules, against the API
+in this process.
+"""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""`node status`: the table, one node, and what is said when there is none."""
+"""Tests `node status`: the table of nodes, one node's details, and the message if none is found."""
 
 import msgspec
 import pytest

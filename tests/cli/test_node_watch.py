@@ -1,4 +1,4 @@
-"""`node watch`; test_probe.py has it under faults, beside a prober."""
+"""Tests `node watch`. `test_probe.py` tests it under faults, together with `node probe`."""
 
 import asyncio
 import json

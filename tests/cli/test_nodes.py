@@ -1,4 +1,4 @@
-"""Commands that change a node, other than `node drain`."""
+"""Tests the commands that change a node, other than `node drain`."""
 
 import asyncio
 import json

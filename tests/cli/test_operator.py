@@ -1,4 +1,4 @@
-"""`operator …`, `server members`, `system …` and `monitor`."""
+"""Tests the commands `operator`, `server members`, `system` and `monitor`."""
 
 import base64
 import json

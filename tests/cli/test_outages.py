@@ -1,4 +1,4 @@
-"""`node outages`."""
+"""Tests `node outages`: its table, its CSV and its summary."""
 
 import json
 from functools import partial

@@ -1,4 +1,4 @@
-"""`-self` on a machine with nodestate's agent."""
+"""Tests the flag `-self` on a machine that runs nodestate's agent."""
 
 import asyncio
 import json

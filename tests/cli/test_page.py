@@ -1,4 +1,4 @@
-"""`ui`: the address that it prints or opens."""
+"""Tests the address of the web page that the command `ui` prints or opens."""
 
 import webbrowser
 

@@ -1,4 +1,6 @@
-"""A pipe in place of a file: it is taken if it is read once, and else named as the cause."""
+"""Tests that a pipe may replace a file that is read once, and is otherwise refused
+with the reason.
+"""
 
 import os
 from contextlib import ExitStack

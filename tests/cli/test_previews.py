@@ -1,4 +1,4 @@
-"""The lines in which a preview of a drain says who would notice it."""
+"""Tests the lines in which a drain's preview says which jobs would have a gap in service."""
 
 from nodestate.cli.node.previews import gaps
 from nodestate.wire.nodes import PreviewShown, VerdictShown

@@ -1,4 +1,4 @@
-"""`node probe`. Real connections go only to this test's own ports on loopback."""
+"""Tests `node probe`. Real connections go only to this test's own ports on loopback."""
 
 import asyncio
 import errno

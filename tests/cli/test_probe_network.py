@@ -1,4 +1,6 @@
-"""Real pings and name servers, in a namespace that has only loopback."""
+"""Tests `node probe` with real pings and name servers, in a network namespace
+with only loopback.
+"""
 
 import asyncio
 import errno

@@ -1,4 +1,4 @@
-"""Errors that name their remedy."""
+"""Tests that error messages tell the user how to fix the problem."""
 
 import asyncio
 import json

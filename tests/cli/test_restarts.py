@@ -1,4 +1,6 @@
-"""`job restart`: in place against agents that a script plays, replacing against a real leader."""
+"""Tests `job restart`: in place against scripted agents, and by replacement
+against a real leader.
+"""
 
 import asyncio
 import re

@@ -1,4 +1,4 @@
-"""`node roll`, with a judge that looks at the jobs after every entry of the log."""
+"""Tests `node roll`, with a checker that examines the jobs after every entry of the log."""
 
 import asyncio
 import io

@@ -1,4 +1,4 @@
-"""`node roll` beside an inventory, and through one."""
+"""Tests how `node roll` treats external nodes, both when it skips them and when it rolls them."""
 
 import pytest
 

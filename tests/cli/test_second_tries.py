@@ -1,4 +1,4 @@
-"""When the prober's second tries begin, in virtual time."""
+"""Tests when `node probe` gives a second try to machines that failed a probe, in virtual time."""
 
 import asyncio
 from itertools import pairwise

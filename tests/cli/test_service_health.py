@@ -1,4 +1,6 @@
-"""Where the health of instances is shown, on a server that otherwise gives only the healthy."""
+"""Tests where the health of service instances is shown, on a server that by default
+hides unhealthy ones.
+"""
 
 import json
 from functools import partial

@@ -1,4 +1,4 @@
-"""`service …`, and the client's methods behind it, against the real handlers."""
+"""Tests the `service` commands and the client's methods behind them, against the real handlers."""
 
 import json
 

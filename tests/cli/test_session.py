@@ -1,4 +1,4 @@
-"""What all commands share: settings, flags and hints."""
+"""Tests what all commands share: settings, flags and hints."""
 
 import argparse
 import io

@@ -1,4 +1,6 @@
-"""Where an operator sees what the leader has set aside, or keeps failing at."""
+"""Tests how an operator learns that the leader has set a record aside, or that one of the
+leader's services keeps failing.
+"""
 
 import pytest
 

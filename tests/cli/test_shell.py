@@ -1,4 +1,4 @@
-"""What `alloc exec` makes of its arguments and of keys; tests/agents runs it for real."""
+"""Tests how `alloc exec` parses its arguments and escape key. `tests/agents` runs real commands."""
 
 import pytest
 

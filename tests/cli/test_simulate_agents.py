@@ -1,3 +1,5 @@
+"""Tests the command `simulate-agents`: its flags, its output and how it ends."""
+
 import asyncio
 import io
 import json

@@ -1,4 +1,4 @@
-"""`operator snapshot …`."""
+"""Tests the `operator snapshot` commands."""
 
 import base64
 import errno

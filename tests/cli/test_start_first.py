@@ -1,4 +1,4 @@
-"""`-start-first` in commands, and servers that do not know it."""
+"""Tests the flag `-start-first` in each command, also against servers that do not know it."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""`job start`, against a real leader."""
+"""Tests `job start`, against a real leader."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Which allocation `-job` picks when a task is named."""
+"""Tests which allocation `-job` picks when a task is named."""
 
 import pytest
 

@@ -1,4 +1,7 @@
-"""`-t`; tests/rpc/test_real_formats.py compares each field with Nomad's command line."""
+"""Tests the flag `-t`, which formats a command's output with a Go template.
+
+`tests/rpc/test_real_formats.py` compares each field with Nomad's command line.
+"""
 
 import json
 import subprocess

@@ -1,4 +1,4 @@
-"""The console, tables and units."""
+"""Tests how the command line prints to a terminal: colours, tables, escaping and units."""
 
 import io
 import os

@@ -1,4 +1,4 @@
-"""Points in time as people type them."""
+"""Tests how the command line parses the points in time that users type."""
 
 import time
 

@@ -1,4 +1,6 @@
-"""`tls`: what is written, what is never overwritten, and that servers can use it."""
+"""Tests the `tls` commands: the files they write or never overwrite, and that
+servers can use them.
+"""
 
 import stat
 import time

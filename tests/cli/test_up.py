@@ -1,4 +1,4 @@
-"""`up` and `local …`."""
+"""Tests `up` and the `local` commands, which run and control a cluster on this machine."""
 
 import socket
 

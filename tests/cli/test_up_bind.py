@@ -1,4 +1,7 @@
-"""`up -bind`: what the servers would be started with. No test here opens a port to a network."""
+"""Tests the settings that `up -bind` would start the servers with.
+
+No test here opens a port to a network.
+"""
 
 import pytest
 

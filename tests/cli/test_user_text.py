@@ -1,4 +1,6 @@
-"""Names, filters and hand-written files mean what their author meant, and stay text."""
+"""Tests that a user's names, filters and files keep their meaning, and cannot
+control the terminal.
+"""
 
 import io
 import json

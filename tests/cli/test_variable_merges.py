@@ -1,4 +1,4 @@
-"""`var put -merge`, and the keys that `var put` drops without it."""
+"""Tests `var put -merge`, and how `var put` without that flag names the keys that it drops."""
 
 import json
 from functools import partial

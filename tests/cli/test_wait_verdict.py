@@ -1,4 +1,4 @@
-"""The verdict of `job wait` on what it has read, case by case."""
+"""Tests the verdict that `job wait` draws from the records that it has read, case by case."""
 
 import pytest
 from msgspec.structs import replace

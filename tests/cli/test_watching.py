@@ -1,4 +1,4 @@
-"""`-watch`: what is new is shown, on a terminal and elsewhere, until it is interrupted."""
+"""Tests that `-watch` shows each change until it is interrupted, on a terminal and elsewhere."""
 
 import asyncio
 import io

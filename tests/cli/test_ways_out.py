@@ -1,4 +1,6 @@
-"""After a mishap with the data directories, each test follows the advice and finds the data."""
+"""Tests that the advice after a mishap with data directories works: each test
+follows it to the data.
+"""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""`alloc …` and `eval …`."""
+"""Tests the `alloc` and `eval` commands."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""The client for ACLs: which path and body each call has."""
+"""Tests which path and body each of the client's ACL calls sends."""
 
 from nodestate.client import Query
 from nodestate.client.acl import Token

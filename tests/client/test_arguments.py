@@ -1,4 +1,6 @@
-"""Python's own durations and times, and names of nodes, against the real handlers."""
+"""Tests that the client takes Python's durations and times, and node names, against
+the real handlers.
+"""
 
 import asyncio
 import time

@@ -1,4 +1,4 @@
-"""A task that uses a client may be cancelled at any turn of the event loop."""
+"""Tests that a task which uses a client leaves no socket open, whenever the task is cancelled."""
 
 import asyncio
 import itertools

@@ -1,4 +1,6 @@
-"""A malformed chunk fails the reader of an answer, whenever that reader comes back for more."""
+"""Tests that a malformed HTTP chunk raises an error in the answer's reader, whenever
+that reads next.
+"""
 
 import asyncio
 import gzip

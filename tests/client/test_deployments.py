@@ -1,4 +1,4 @@
-"""The client against a real leader, in the sequences of Levant and nomad-autoscaler."""
+"""Tests the client against a real leader, with the calls that Levant and nomad-autoscaler make."""
 
 import asyncio
 

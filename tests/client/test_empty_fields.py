@@ -1,4 +1,6 @@
-"""Lists and maps that servers leave out are empty in the client, and nowhere else."""
+"""Tests that lists and maps which servers leave out are read as empty by the
+client, and only by it.
+"""
 
 import json
 

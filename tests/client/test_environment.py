@@ -1,4 +1,4 @@
-"""Which cluster a client reaches when the environment names one."""
+"""Tests which cluster a client connects to when environment variables name one."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""The event stream over servers that break off, end it, and lack what is wanted."""
+"""Tests the client's event stream when servers break it off, end it, or lack the wanted events."""
 
 import asyncio
 import gc

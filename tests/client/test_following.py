@@ -1,4 +1,6 @@
-"""`nodes.follow()`: scripted answers for its rules, and clusters in virtual time for its promises."""
+"""Tests `nodes.follow()`: its rules with scripted answers, and its guarantees on
+simulated clusters.
+"""
 
 import asyncio
 import gc

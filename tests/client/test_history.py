@@ -1,4 +1,6 @@
-"""Reasons, the history and the past, with both clients."""
+"""Tests reasons for writes, the history, and reads of the past, in the async and
+the sync client.
+"""
 
 import asyncio
 from datetime import UTC, datetime

@@ -1,4 +1,6 @@
-"""The holder's side of a lock: its count of the lease, and both contexts on a real API."""
+"""Tests how the client holds a lock: its count of the lease, and both context
+managers on a real API.
+"""
 
 import asyncio
 from types import SimpleNamespace

@@ -1,4 +1,6 @@
-"""A blocking query that names no wait lasts five minutes, in short requests."""
+"""Tests that a blocking query without a given wait lasts five minutes, as a series
+of short requests.
+"""
 
 import asyncio
 from types import SimpleNamespace

@@ -1,4 +1,4 @@
-"""Nodes and agents: what each call sends and returns."""
+"""Tests what each of the client's calls for nodes and agents sends and returns."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Several servers behind one address: a DNS name, or a load balancer."""
+"""Tests the client with several servers behind one address: a DNS name, or a load balancer."""
 
 import asyncio
 import socket

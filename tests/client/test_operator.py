@@ -1,4 +1,4 @@
-"""Members, snapshots and health."""
+"""Tests the client's calls for cluster members, snapshots and health."""
 
 import base64
 import gzip

@@ -1,4 +1,6 @@
-"""Watches and streams that meet another cluster, or an outage, in virtual time."""
+"""Tests the client's watches and streams when they meet another cluster or an outage,
+in virtual time.
+"""
 
 import asyncio
 import time

@@ -1,4 +1,6 @@
-"""The client for what is asked of any server: each call against a server's own HTTP side."""
+"""Tests the client's calls for servers, settings, search, namespaces and pools, on
+the real handlers.
+"""
 
 import pytest
 

@@ -1,4 +1,6 @@
-"""Watches and streams whose server is frozen or isolated, in virtual time."""
+"""Tests the client's watches and streams when their server is frozen or isolated, mostly
+in virtual time.
+"""
 
 import asyncio
 import time

@@ -1,4 +1,4 @@
-"""The synchronous client, and the thread that runs its event loop."""
+"""Tests the synchronous client, and the thread that runs its event loop."""
 
 import asyncio
 import gc

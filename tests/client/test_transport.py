@@ -1,4 +1,4 @@
-"""Addresses, connections, failover and watches."""
+"""Tests the client's addresses, connections, failover and watches."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""The clients on an imitation of Windows, and what the command says there."""
+"""Tests both clients on an imitation of Windows, and what the command line says there."""
 
 import asyncio
 import errno

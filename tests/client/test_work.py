@@ -1,4 +1,4 @@
-"""Jobs and allocations: what each call sends and returns."""
+"""Tests what each of the client's calls for jobs and allocations sends and returns."""
 
 from typing import get_args, get_type_hints
 
