@@ -1,4 +1,6 @@
-"""ACLs on several servers: one bootstrap, the same tokens, and what was taken is taken."""
+"""Tests that real servers agree on ACLs: one bootstrap, the same tokens, and revocations
+that count at once.
+"""
 
 import asyncio
 import json

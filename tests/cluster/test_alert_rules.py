@@ -1,4 +1,4 @@
-"""The manual's alert rules, in a real Prometheus that scrapes a real server."""
+"""Tests the manual's alert rules, in a real Prometheus that scrapes a real server."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""A real Alertmanager: an alert has a node drained, repaired and opened again."""
+"""Tests that an alert from a real Alertmanager gets a node drained, repaired and opened again."""
 
 import os
 import shutil

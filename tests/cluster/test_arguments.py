@@ -1,4 +1,4 @@
-"""What the lab's flags take, and what it says of anything else."""
+"""Tests which values the lab's flags accept, and the errors for all others."""
 
 from argparse import ArgumentTypeError
 

@@ -1,4 +1,4 @@
-"""How the servers do, asked of a real cluster that loses one of them and gets it back."""
+"""Tests the server health that a real cluster reports while it loses a server and gets it back."""
 
 import pytest
 

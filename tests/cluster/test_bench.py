@@ -1,4 +1,4 @@
-"""Load generators, the arithmetic of reports, and tiny runs of the parts."""
+"""Tests the benchmarks: their load generators, the arithmetic of their reports, and tiny runs."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""The part `fleet`: its agents, what it counts as harm, and a tiny run."""
+"""Tests the benchmark `fleet`: its agents, what it counts as harm, and a tiny run."""
 
 import asyncio
 from collections import Counter

@@ -1,4 +1,6 @@
-"""The part `liveness`: who plays what, what counts as a verdict, and a tiny run."""
+"""Tests the benchmark `liveness`: which steps it runs, what it counts as a
+verdict, and a tiny run.
+"""
 
 from datetime import UTC, datetime, timedelta
 

@@ -1,4 +1,6 @@
-"""The steps of the part `watchers` about nodes: how arrivals are judged, and a tiny run."""
+"""Tests the node steps of the benchmark `watchers`: when a change counts as
+arrived, and a tiny run.
+"""
 
 import pytest
 

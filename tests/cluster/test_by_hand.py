@@ -1,4 +1,6 @@
-"""`scripts/lab up` in a process of its own, and what a second terminal does to it."""
+"""Tests `scripts/lab up` in a process of its own, and the commands that control it from a
+second terminal.
+"""
 
 import os
 import shlex

@@ -1,4 +1,6 @@
-"""Public stories of clusters that lost or muddled something, on three real servers."""
+"""Tests three real servers in situations in which other clusters are publicly
+known to have failed.
+"""
 
 import pytest
 

@@ -1,4 +1,6 @@
-"""Every part of a history is judged that is there."""
+"""Tests that the lab checks every part that a history has, and its checks of leaders,
+states and faults.
+"""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,6 @@
-"""What clients write down is never more certain than what they were told."""
+"""Tests how the lab's clients watch nodes, and that they record no outcome as more
+certain than it is.
+"""
 
 import asyncio
 import itertools

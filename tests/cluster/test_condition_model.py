@@ -1,4 +1,4 @@
-"""The replayed log modifies a node exactly when the state machine does."""
+"""Tests that the lab's replay of a log modifies a node exactly when the state machine does."""
 
 from random import Random
 

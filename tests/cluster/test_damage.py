@@ -1,4 +1,6 @@
-"""What a server makes of a data directory that is not as it left it."""
+"""Tests how a real server starts on a data directory that is damaged, or in use by
+another process.
+"""
 
 import pytest
 

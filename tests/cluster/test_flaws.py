@@ -1,4 +1,7 @@
-"""The flaws still fit the product; only a release's run shows that each one is caught."""
+"""Tests that each of the lab's flaws (planted bugs) still finds the code that it replaces.
+
+Only the test run for a release shows that the lab catches each flaw.
+"""
 
 from cluster.flaws import FLAWS, broken
 

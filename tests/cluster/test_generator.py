@@ -1,4 +1,6 @@
-"""Scenarios from seeds: always the same, and never more than was promised."""
+"""Tests that a seed always draws the same lab scenario, and that a scenario stays
+within its limits.
+"""
 
 import pytest
 from hypothesis import given, strategies as st

@@ -1,4 +1,6 @@
-"""What counts as flat, and that servers' memory and disk are measured at all."""
+"""Tests how the lab measures the servers' memory and disk use, and when it counts
+them as not growing.
+"""
 
 import os
 

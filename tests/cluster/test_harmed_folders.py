@@ -1,7 +1,8 @@
-"""Each kind of file of a data directory, harmed in each way, while its server runs or not.
+"""Tests each kind of damage to each kind of file in a data directory, with its
+server running or not.
 
-The next start has every acknowledged write, or says what is wrong and what to do. After an
-orderly stop, doing so finds every write. A foreign folder stays the same, byte for byte.
+The next start has every acknowledged write, or says what is wrong and what to do. After an orderly
+stop, following that advice recovers every write. A foreign folder stays the same, byte for byte.
 """
 
 import random

@@ -1,4 +1,6 @@
-"""Histories come back as they were written, and say where they cannot be read."""
+"""Tests that the lab's histories are read back as they were written, and that a
+bad line is named.
+"""
 
 from pathlib import Path
 

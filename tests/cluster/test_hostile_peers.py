@@ -1,4 +1,4 @@
-"""Whatever a stranger sends to the port for peers changes nothing."""
+"""Tests that arbitrary bytes sent to a server's port for peers change nothing."""
 
 import asyncio
 import random

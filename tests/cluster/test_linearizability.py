@@ -1,4 +1,6 @@
-"""The search finds an order if and only if there is one."""
+"""Tests that the linearizability checker finds a valid order of operations if and
+only if one exists.
+"""
 
 import itertools
 import random

@@ -1,4 +1,6 @@
-"""An inventory with ACLs is imported, probed and watched by real processes, and loses its leader."""
+"""Tests that real processes import, probe and watch an inventory with ACLs, through a
+loss of the leader.
+"""
 
 import os
 import socket

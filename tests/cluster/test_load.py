@@ -1,4 +1,6 @@
-"""A busy machine excuses what is late, where that was measured, and nothing else."""
+"""Tests that the lab excuses only lateness on a busy machine, and only if it measured
+load at that time.
+"""
 
 import pytest
 from msgspec.structs import replace

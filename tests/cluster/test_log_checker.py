@@ -1,4 +1,4 @@
-"""The log explains what a right server answers, and nothing else."""
+"""Tests that the lab's log checker accepts the answers of a correct server, and no others."""
 
 import random
 

@@ -1,4 +1,6 @@
-"""A server's journal becomes the log that checkers judge by."""
+"""Tests how the lab reads the servers' journals, and merges them into the log that
+its checkers use.
+"""
 
 from collections.abc import Sequence
 

@@ -1,4 +1,6 @@
-"""A mistake in a scenario, or a limit of the lab, is named: it neither passes nor raises an alarm."""
+"""Tests that the lab names a mistake in a scenario, or its own limit, and reports neither
+pass nor violation.
+"""
 
 import pytest
 

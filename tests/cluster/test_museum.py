@@ -1,4 +1,6 @@
-"""The museum: each piece breaks its promise with its flaw, and none without it."""
+"""Tests that each scenario of the lab's museum of known bugs fails with its planted bug,
+and only with it.
+"""
 
 import pytest
 

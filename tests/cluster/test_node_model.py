@@ -1,4 +1,4 @@
-"""The lab's model of a node against the state machine, step by step."""
+"""Tests that the lab's model of a node agrees with the state machine, step by step."""
 
 import pytest
 from hypothesis import given, strategies as st

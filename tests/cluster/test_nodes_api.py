@@ -1,4 +1,4 @@
-"""The seven endpoints of the Nodes API on three real servers, whose leader is killed.
+"""Tests the seven endpoints of the Nodes API on three real servers, whose leader is killed.
 
 This test shows what nodestate is for, so it stays in `scripts/test` although it takes seconds.
 """

@@ -1,4 +1,4 @@
-"""Nomad's own command line against three servers: nothing is changed for it.
+"""Tests Nomad's own unmodified command line against three servers.
 
 Servers and commands have a network of their own with nothing but loopback: Nomad looks for
 clouds and other services wherever it runs.

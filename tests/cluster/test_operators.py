@@ -1,4 +1,6 @@
-"""What operators ask of real servers: who is a member, who leads, and a copy of it all."""
+"""Tests operators' requests on real servers: membership changes, leadership
+transfers and snapshots.
+"""
 
 import pytest
 

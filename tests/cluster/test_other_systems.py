@@ -1,4 +1,6 @@
-"""Storms on other systems: the checker of registers, the file, and a whole run."""
+"""Tests the lab's fault storms on other systems: the register checker, the input file
+and a whole run.
+"""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""The page says in words what came of a run, and carries what the timeline is drawn from."""
+"""Tests the HTML report of a lab run: how it words the result, and the data for its timeline."""
 
 import json
 import re

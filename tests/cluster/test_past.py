@@ -1,4 +1,4 @@
-"""The history on real servers: one story, told alike by all, through kills and restarts."""
+"""Tests that all real servers tell the same history, through kills and restarts."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""A leader whose process was stopped for a while takes nobody for dead."""
+"""Tests that a leader whose process was paused for a while marks no node as down."""
 
 import asyncio
 from contextlib import suppress

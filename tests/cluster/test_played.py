@@ -1,4 +1,6 @@
-"""A verdict covers only what was played, and `--strict` says so in the exit code."""
+"""Tests that the lab's verdict covers only the steps that were played, and the exit
+code of `--strict`.
+"""
 
 import asyncio
 import re

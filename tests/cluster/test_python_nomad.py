@@ -1,4 +1,4 @@
-"""python-nomad, the real package, against a real cluster of three: nothing is changed for it.
+"""Tests the real, unmodified python-nomad package against a real cluster of three servers.
 
 Every call is made twice, to the leader and to a server that follows.
 """

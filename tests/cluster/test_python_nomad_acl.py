@@ -1,4 +1,4 @@
-"""python-nomad's ACLs and events, against three servers that want a token for everything."""
+"""Tests python-nomad's calls for ACLs and events, against three servers that require a token."""
 
 import nomad
 import pytest

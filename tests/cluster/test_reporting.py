@@ -1,4 +1,4 @@
-"""A run's directory is enough to judge it again."""
+"""Tests that the lab can judge a run again from the run's directory alone."""
 
 from pathlib import Path
 

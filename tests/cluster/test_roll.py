@@ -1,4 +1,6 @@
-"""A roll over simulated nodes on three real servers, judged by the event stream."""
+"""Tests `node roll` over simulated nodes on three real servers, and judges it by
+the event stream.
+"""
 
 import asyncio
 import sys

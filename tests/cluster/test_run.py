@@ -1,4 +1,6 @@
-"""`scripts/lab run` and `replay`: figures, and failures in their shortest form."""
+"""Tests `scripts/lab run` and `replay`: the figures they print, and how failures are
+shrunk and replayed.
+"""
 
 import re
 

@@ -1,4 +1,4 @@
-"""Scenarios are read strictly, and written so that they read back as the same."""
+"""Tests that the lab's scenario files are parsed strictly, and read back as they were written."""
 
 import pytest
 from hypothesis import given, strategies as st

@@ -1,9 +1,9 @@
-"""Requests drawn from the document, to a real server: each is answered as the document says.
+"""Tests that a real server answers requests drawn from the OpenAPI document as that document says.
 
-Half of what is drawn is valid by the document and half is not. Both are put into a world
-with a node, a job and ACLs, so that they get further than to an id that nobody has: the
-ids in paths are known ones most of the time, and a body is a good one in which some of the
-fields are what was drawn. The seed is fixed; more examples are a matter of `EXAMPLES`.
+Half of the requests are valid by the document and half are not. The server has a node, a job and
+ACLs, so that requests get further than an unknown id: most ids in paths are known ones, and a body
+is a valid one with some fields replaced by drawn values. The seed is fixed; raise `EXAMPLES` to
+try more requests.
 """
 
 import pytest

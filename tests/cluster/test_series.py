@@ -1,4 +1,4 @@
-"""`storm --count`, with a short program in place of each storm."""
+"""Tests the lab's `storm --count`, with a short program in place of each storm."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""The soak in short, on real servers, and the verdict that it gives."""
+"""Tests a short run of the lab's soak test on real servers, and the verdict that it gives."""
 
 import json
 from pathlib import Path

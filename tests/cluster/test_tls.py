@@ -1,4 +1,4 @@
-"""Real servers that prove who they are: strangers, and keys exchanged under load."""
+"""Tests real servers that authenticate by TLS: strangers, and keys that are replaced under load."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,6 @@
-"""Histories of variables and of replaced members: what is wrong in them is found."""
+"""Tests that the lab's checker finds what is wrong in histories of variables and of
+replaced members.
+"""
 
 from functools import partial
 

@@ -1,4 +1,6 @@
-"""The root key on real servers: it outlives the server that made it, and no file has a value."""
+"""Tests on real servers that the root key outlives the server that made it, and no file
+has a plain value.
+"""
 
 import re
 import shutil

@@ -1,4 +1,6 @@
-"""A verdict says what it rests on; what was not tried did not hold."""
+"""Tests that a verdict of the lab states its evidence, and that an untried promise does
+not count as kept.
+"""
 
 import pytest
 

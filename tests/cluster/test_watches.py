@@ -1,4 +1,6 @@
-"""Watchers are shown what was so, in time, and never what was before."""
+"""Tests the lab's checker of watches, which demands answers that are true, timely
+and never go back.
+"""
 
 import pytest
 from msgspec.structs import replace

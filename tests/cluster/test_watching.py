@@ -1,4 +1,6 @@
-"""A watch on one server sees what happens through another, whoever is killed."""
+"""Tests that a watch on one server sees writes made through another, also when the
+leader is killed.
+"""
 
 import asyncio
 

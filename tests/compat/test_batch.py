@@ -1,4 +1,6 @@
-"""What Nomad 1.6.3 answered about sysbatch, periodic and parameterized jobs."""
+"""Tests our answers about sysbatch, periodic and parameterized jobs against
+those of Nomad 1.6.3.
+"""
 
 from base64 import b64encode
 

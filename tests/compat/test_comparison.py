@@ -1,4 +1,6 @@
-"""The judge judged: what it lets pass and what it must not."""
+"""Tests the comparison of our answers with Nomad's: which differences it allows,
+and which it finds.
+"""
 
 import json
 from dataclasses import replace

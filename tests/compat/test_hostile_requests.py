@@ -1,7 +1,8 @@
-"""Arbitrary requests against a real server: never 5xx, nothing changed but by a 200.
+"""Tests that arbitrary requests get no 5xx from a real server, and change its state
+only with a 200.
 
-Requests are drawn from valid ones by taking parts away, putting others in their place,
-and from bytes that are no requests at all. What must not happen is the same for all.
+Some requests are made from valid ones by removing or replacing parts. Others are bytes that are no
+request at all. The same rules hold for all of them.
 """
 
 import json

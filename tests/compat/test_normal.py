@@ -1,4 +1,6 @@
-"""What the form for comparing two runs keeps, and what it leaves out."""
+"""Tests what is kept and what is masked when answers are normalized so that two runs
+can be compared.
+"""
 
 import pytest
 

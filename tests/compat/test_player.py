@@ -1,4 +1,6 @@
-"""The player played against an echo: a server that answers what was recorded."""
+"""Tests the player of Nomad's recordings, against a server that answers exactly
+what was recorded.
+"""
 
 import json
 

@@ -1,4 +1,4 @@
-"""What a real Nomad answered, step for step, against a real server process."""
+"""Tests a real server process against the recorded answers of a real Nomad, step by step."""
 
 from tests.compat.acl import AclPlayer
 from tests.compat.deviations import DeviationList, load_deviations

@@ -1,4 +1,4 @@
-"""What Nomad 1.6.3 answered about deployments and scaling, step for step."""
+"""Tests our answers about deployments and scaling against those of Nomad 1.6.3, step by step."""
 
 from tests.api.leading import leading_api
 from tests.compat.deviations import DeviationList, load_deviations

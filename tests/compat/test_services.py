@@ -1,4 +1,5 @@
-"""The service registry's recording, with the recorded allocations and their agents' calls.
+"""Tests the service registry against a recording of Nomad, with its allocations and
+its agents' calls.
 
 The recorded event stream says what the agent sent, and in which entries. Steps about jobs
 are left out: other recordings have them.

@@ -1,4 +1,4 @@
-"""What Nomad 1.6.3 answered about nodes, jobs and ACLs, step for step."""
+"""Tests our answers about nodes, jobs and ACLs against those of Nomad 1.6.3, step by step."""
 
 import re
 from contextlib import asynccontextmanager

@@ -1,4 +1,6 @@
-"""Where a server listens whose name is a loopback address on its own machine."""
+"""Tests where a server listens if its own machine resolves the server's name to a
+loopback address.
+"""
 
 import socket
 

@@ -1,4 +1,6 @@
-"""What is said of each setting, and the addresses among them."""
+"""Tests how addresses in settings are parsed, and that each setting's default is
+within its bounds.
+"""
 
 import msgspec
 import pytest

@@ -1,4 +1,4 @@
-"""Settings: where they come from, and how a mistake is reported."""
+"""Tests where a server's settings come from, and how a mistake in them is reported."""
 
 import json
 from pathlib import Path

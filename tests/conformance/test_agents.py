@@ -1,4 +1,4 @@
-"""Sections 12.9 and 12.10: registration, heartbeats, status and events."""
+"""Tests node registration, heartbeats, status and events on real servers."""
 
 import pytest
 

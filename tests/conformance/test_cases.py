@@ -1,4 +1,4 @@
-"""What went wrong in systems like this one, each as one small story on a real server."""
+"""Tests a real server for bugs that similar systems have had, with one small scenario for each."""
 
 import uuid
 from concurrent.futures import ThreadPoolExecutor

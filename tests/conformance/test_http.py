@@ -1,4 +1,4 @@
-"""Section 12.1: what holds for every request."""
+"""Tests rules that hold for every request to a real server, above all while there is no leader."""
 
 import json
 from contextlib import suppress

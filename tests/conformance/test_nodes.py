@@ -1,4 +1,4 @@
-"""Nodes on a real server: drained and closed."""
+"""Tests draining nodes and changing their eligibility on a real server."""
 
 from urllib.parse import quote
 

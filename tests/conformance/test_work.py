@@ -1,4 +1,6 @@
-"""Sections 12.4 to 12.6 and 12.9: what runs on a node, and what becomes of it."""
+"""Tests what happens to a node's allocations on a real server as the node drains, goes
+down or returns.
+"""
 
 import time
 

@@ -1,4 +1,6 @@
-"""What operators may ask of a cluster: the fake that other tests trust, and the real one."""
+"""Tests that the fake cluster administration, which other tests rely on, behaves
+like the real one.
+"""
 
 import pytest
 

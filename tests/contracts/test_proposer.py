@@ -1,4 +1,6 @@
-"""What every proposer and view promise: the fake that other tests trust, and the log."""
+"""Tests that the fake proposer and state view, which other tests rely on, behave
+like the real ones.
+"""
 
 import asyncio
 

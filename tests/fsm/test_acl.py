@@ -1,4 +1,6 @@
-"""Policies, tokens and roles in the state: who may have which, and what is written."""
+"""Tests how the state machine stores ACL policies, tokens and roles, and which
+writes it permits.
+"""
 
 import msgspec
 import pytest

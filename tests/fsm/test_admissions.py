@@ -1,4 +1,4 @@
-"""Which nodes count as agents: by their registration, a join token or an upgrade."""
+"""Tests how a node is admitted as an agent: by its registration, a join token or an upgrade."""
 
 import pytest
 from msgspec import UNSET

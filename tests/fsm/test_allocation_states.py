@@ -1,4 +1,4 @@
-"""The rules on an allocation's state decide as those of release 0.5.0, for every input.
+"""Tests that the rules on an allocation's state decide as in release 0.5.0, for every input.
 
 Logs of that release are replayed for ever, so the copies of its rules here must not change.
 """

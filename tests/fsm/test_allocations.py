@@ -1,4 +1,6 @@
-"""What agents report, and marks (AL, DR)."""
+"""Tests how the state machine applies agents' reports on allocations, and the
+marks that move them.
+"""
 
 from functools import partial
 

@@ -1,3 +1,5 @@
+"""Tests how a node's free capacity is computed from its resources and its allocations' claims."""
+
 import time
 from functools import reduce
 

@@ -1,4 +1,4 @@
-"""Periodic and parameterized jobs, and their children."""
+"""Tests how the state machine handles periodic and parameterized jobs, and their child jobs."""
 
 import pytest
 from msgspec.structs import astuple, replace

@@ -1,4 +1,4 @@
-"""Conditions: what a report writes, and what it does not."""
+"""Tests which reports of a node's conditions the state machine writes, and which it does not."""
 
 import pytest
 from msgspec import UNSET

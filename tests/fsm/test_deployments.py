@@ -1,4 +1,6 @@
-"""Deployments' deadlines, failures and reverts; operators' commands; scaling; garbage."""
+"""Tests deployments in the state machine: deadlines, failures, reverts, commands,
+scaling and garbage.
+"""
 
 import msgspec
 import pytest

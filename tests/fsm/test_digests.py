@@ -1,4 +1,6 @@
-"""Digests: equal for equal states, different in the table that differs, and quick again."""
+"""Tests that state digests are equal for equal states, show which table differs, and
+are quick to renew.
+"""
 
 from hashlib import sha256
 

@@ -1,4 +1,4 @@
-"""Drains: started, changed, stopped, complete."""
+"""Tests how the state machine starts, changes, cancels and completes a node's drain."""
 
 import pytest
 from msgspec.structs import replace

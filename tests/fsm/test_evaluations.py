@@ -1,4 +1,4 @@
-"""Which evaluations a node's change makes, and their ids."""
+"""Tests which evaluations a change of a node creates, their ids, and how evaluations end."""
 
 import uuid
 

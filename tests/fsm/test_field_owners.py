@@ -1,4 +1,5 @@
-"""Each field of a record that is sent again whole has an owner: the sender, or the servers.
+"""Tests that each field of a record that is sent again whole has an owner: the
+sender, or the servers.
 
 A second write must replace the fields that are sent, and keep all others. The functions that do so
 name the fields one by one, so a new field is easily lost, or keeps its first value for ever. These

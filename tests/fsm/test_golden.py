@@ -1,4 +1,4 @@
-"""Entries about nodes from before the first release, which must keep their effects.
+"""Tests that log entries about nodes from before the first release keep their effects.
 
 `golden/0.1.0.json` has a snapshot to begin with, encoded commands with their indexes, and
 the digest of the state after each of them. The releases are in `test_recordings.py`.

@@ -1,4 +1,6 @@
-"""Holds: who keeps a node closed, and every path that could open or lose it."""
+"""Tests holds, which keep a node ineligible, and every path that could open the
+node or lose a hold.
+"""
 
 import pytest
 from msgspec import UNSET

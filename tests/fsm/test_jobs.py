@@ -1,4 +1,6 @@
-"""Jobs: versions, indexes, evaluations, and how long versions are kept (JB)."""
+"""Tests jobs in the state machine: versions, indexes, evaluations, and how long
+versions are kept.
+"""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,4 @@
-"""Which keys an event touches."""
+"""Tests which watch keys each event touches, and so which blocking reads it wakes."""
 
 import pytest
 

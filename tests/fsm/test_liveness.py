@@ -1,4 +1,4 @@
-"""Suspicion of nodes, and the marks of a doubt about the network."""
+"""Tests how the state machine records that a node is suspected, or that the network is in doubt."""
 
 import pytest
 from msgspec import UNSET

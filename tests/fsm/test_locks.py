@@ -1,4 +1,6 @@
-"""Locks in the state machine: what a renewal and an expiry change, and what a restore keeps."""
+"""Tests locks in the state machine: what a renewal and an expiry change, and what
+a restore keeps.
+"""
 
 import pytest
 from msgspec.structs import replace

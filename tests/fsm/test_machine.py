@@ -1,4 +1,6 @@
-"""`apply` and `check`: outcomes, events, keys, and batches of registrations."""
+"""Tests the state machine's `apply` and `check`: outcomes, events, keys, and batches
+of registrations.
+"""
 
 from typing import get_args
 

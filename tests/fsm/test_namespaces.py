@@ -1,4 +1,6 @@
-"""Namespaces as records: how they come with the state's version, and what they refuse."""
+"""Tests namespace records: how raising the state version creates them, and which
+writes they refuse.
+"""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,4 @@
-"""The one form in which a node is stored."""
+"""Tests the canonical form in which every node is stored."""
 
 import pytest
 from hypothesis import given

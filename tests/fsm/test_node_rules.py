@@ -1,4 +1,6 @@
-"""Node rules in the state machine: whatever a leader proposes, budgets and causes hold."""
+"""Tests that the state machine enforces the budgets and causes of node rules, whatever a
+leader proposes.
+"""
 
 import pytest
 from msgspec.structs import replace

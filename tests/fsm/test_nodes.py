@@ -1,4 +1,6 @@
-"""Nodes: registration, status, history, eligibility, evaluation."""
+"""Tests nodes in the state machine: registration, status, node events,
+eligibility and evaluation.
+"""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,6 @@
-"""Nodes taken apart and put together again."""
+"""Tests that nodes packed for a snapshot, with shared parts written once, are
+unpacked unchanged.
+"""
 
 import msgspec
 import pytest

@@ -1,4 +1,6 @@
-"""Plans: what of them is carried out, and the records that makes (PL)."""
+"""Tests which parts of a scheduler's plan the state machine applies, and the
+records that result.
+"""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,4 @@
-"""Node pools in the state: what makes them, what keeps them, and which jobs they take."""
+"""Tests how node pools are created, when they can be deleted, and which jobs they take."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What holds for every sequence of commands.
+"""Tests the properties of the state machine that must hold for every sequence of commands.
 
 Drawing a sequence takes far longer than applying it, so each serves several properties.
 """

@@ -1,4 +1,4 @@
-"""Purges: what goes with a node, and which holds keep it."""
+"""Tests what a node's purge removes, and which holds prevent the purge."""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,6 @@
-"""The code and the whole reason of refusals about work, which callers and scripts match on."""
+"""Tests the exact code and reason of refusals about jobs and deployments, which
+callers match on.
+"""
 
 from functools import partial
 

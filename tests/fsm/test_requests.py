@@ -1,4 +1,4 @@
-"""Requests: the same one again is answered as at first, and is never applied twice."""
+"""Tests that a repeated request gets its first answer again, and is never applied twice."""
 
 import pytest
 from hypothesis import given, strategies as st

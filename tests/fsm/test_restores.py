@@ -1,4 +1,6 @@
-"""A saved state restored by entries: all of it in one step, or nothing of it."""
+"""Tests that a snapshot restored through log entries replaces the state in one
+step, or not at all.
+"""
 
 from functools import cache
 

@@ -1,7 +1,7 @@
-"""What holds of node rules, in whatever order the steps of leaders reach the log.
+"""Tests the properties of node rules, in whatever order the leaders' steps reach the log.
 
-Steps are planned from the state, as chance would hardly ever hit their indexes. They are
-applied at once, late, or twice, and the lab's checker judges every entry.
+Steps are planned from the state, since random ones would hardly ever have the right indexes. They
+are applied at once, late, or twice, and the lab's checker judges every entry.
 """
 
 import random

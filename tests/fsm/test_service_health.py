@@ -1,4 +1,4 @@
-"""The health of an instance follows its checks, its allocation and its node."""
+"""Tests that the health of a service instance follows its checks, its allocation and its node."""
 
 import pytest
 from msgspec import UNSET

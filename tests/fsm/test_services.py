@@ -1,4 +1,4 @@
-"""How service instances come and go."""
+"""Tests how the state machine registers and removes service instances."""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,6 @@
-"""Settings are written whole; and the version of the state is raised, once."""
+"""Tests how the state machine writes the cluster's settings, and how it raises
+the state version.
+"""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,6 @@
-"""Equal parts of allocations are one object, and no byte of a record changes by that."""
+"""Tests that equal parts of allocations share one object, and that this changes no
+byte of a record.
+"""
 
 import msgspec
 import pytest

@@ -1,4 +1,4 @@
-"""State to bytes and back."""
+"""Tests how the state is encoded as a snapshot and loaded again."""
 
 import hashlib
 from contextlib import suppress

@@ -1,4 +1,4 @@
-"""The tables and their secondary indexes."""
+"""Tests the state's tables, their secondary indexes, and copies of the state."""
 
 from copy import deepcopy
 

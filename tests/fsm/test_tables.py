@@ -1,4 +1,6 @@
-"""The list of tables: complete, and in an order that depends on their content alone."""
+"""Tests that the declared tables cover the whole state, and how their records are sorted,
+loaded and observed.
+"""
 
 import random
 

@@ -1,4 +1,4 @@
-"""The instances on a node that no server hears have the health `unreachable`."""
+"""Tests that service instances on a node that no server hears have the health `unreachable`."""
 
 import pytest
 from msgspec import UNSET

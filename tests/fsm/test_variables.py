@@ -1,4 +1,6 @@
-"""Variables as the state machine keeps them: bytes under an index."""
+"""Tests how the state machine stores variables, as encrypted bytes with an index, and
+their root keys.
+"""
 
 from hashlib import sha256
 

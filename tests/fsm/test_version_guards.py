@@ -1,6 +1,6 @@
-"""Rules that begin with a state version, each just before that version and at it.
+"""Tests the rules that begin with a state version, each just before that version and at it.
 
-A server that lost such a guard would part from the older servers during an upgrade.
+A server that lost such a guard would diverge from the older servers during an upgrade.
 """
 
 import pytest

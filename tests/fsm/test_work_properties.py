@@ -1,4 +1,4 @@
-"""What holds of jobs and their work, whatever happens to them and in whatever order."""
+"""Tests the invariants of jobs and their allocations, under any commands in any order."""
 
 from collections import Counter
 

@@ -1,4 +1,7 @@
-"""A consumer of events on Nomad's Go package, which crashes on an entry without events."""
+"""Tests that an event consumer built on Nomad's Go package survives a restart and a restore.
+
+That package crashes on an entry without events.
+"""
 
 import os
 import shutil

@@ -1,4 +1,6 @@
-"""The Go client that openapi-generator makes of our document, with its defaults."""
+"""Tests the Go client that openapi-generator, with its defaults, makes from our
+OpenAPI document.
+"""
 
 import json
 import shutil

@@ -1,4 +1,8 @@
-"""Work that is large for its file is counted: a step costs about the same, whatever it does."""
+"""Tests that HCL's limit on evaluation steps also counts work that is large for the
+size of its file.
+
+A step should cost about the same, whatever it does.
+"""
 
 import time
 import unicodedata

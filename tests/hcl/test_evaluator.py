@@ -1,6 +1,6 @@
-"""Expressions that fail, the limits, and generated expressions.
+"""Tests the HCL evaluator with faulty expressions, at its limits, and with generated expressions.
 
-What expressions are worth is checked against Nomad's answers in `tests/jobspec/files`.
+The values of expressions are checked against Nomad's answers in `tests/jobspec/files`.
 """
 
 import json

@@ -1,4 +1,6 @@
-"""Texts to items: every form of HCL 1 and JSON that rules have, and none beyond a bound."""
+"""Tests that the parser reads every form of HCL 1 and JSON that ACL rules have,
+within its limits.
+"""
 
 import json
 import time

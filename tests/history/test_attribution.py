@@ -1,4 +1,4 @@
-"""Who an entry is credited to."""
+"""Tests to whom the history credits a log entry with allocation reports."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Filling gaps from peers, whose answers are foreign bytes."""
+"""Tests how a server fills gaps in its history from peers, whose answers it cannot trust."""
 
 import asyncio
 import tracemalloc

@@ -1,4 +1,4 @@
-"""Damage anywhere in the files gives the true answer, or an error and then a new copy."""
+"""Tests that damaged history files give either the true answer, or an error and then a new copy."""
 
 import random
 import sqlite3

@@ -1,4 +1,4 @@
-"""Which fields are shown of a change, and how."""
+"""Tests which fields the history shows of a change, and how it shows them."""
 
 from msgspec.structs import replace
 

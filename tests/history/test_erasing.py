@@ -1,4 +1,6 @@
-"""An erased job is in no byte of any server's history, however the server learns of it."""
+"""Tests that no byte of an erased job stays in any server's history, however the
+server learns of it.
+"""
 
 import asyncio
 import random

@@ -1,4 +1,4 @@
-"""Faults of the file, and defects: each costs history and nothing else, and is told."""
+"""Tests that a faulty history file, or a bug in writing it, loses only history and is reported."""
 
 import asyncio
 import sqlite3

@@ -1,4 +1,6 @@
-"""Nodes come back from patches as they were, and differ as they did."""
+"""Tests that node versions which the history stores as patches come back unchanged,
+with the same diffs.
+"""
 
 import msgspec
 from hypothesis import given, strategies as st

@@ -1,4 +1,6 @@
-"""What the history keeps: across restarts, within its bounds, and without secrets."""
+"""Tests what the history keeps across restarts, that it stays in its bounds, and that
+it has no secrets.
+"""
 
 import asyncio
 import stat

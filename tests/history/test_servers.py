@@ -1,4 +1,4 @@
-"""The history behind whole replicas: in virtual time, and in a process that is killed."""
+"""Tests the history on whole replicas, both in virtual time and in a process that is killed."""
 
 import asyncio
 import re

@@ -1,4 +1,6 @@
-"""On a short disk the history gives way to the journal and to snapshots."""
+"""Tests that the history gives up its space to the journal and to snapshots when the
+disk is nearly full.
+"""
 
 import shutil
 import subprocess

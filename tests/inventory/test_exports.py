@@ -1,4 +1,6 @@
-"""Nodes on their way out: as a sheet that can be registered again, and for Ansible."""
+"""Tests exporting nodes as a spreadsheet that can be registered again, and as an
+Ansible inventory.
+"""
 
 import csv
 import io

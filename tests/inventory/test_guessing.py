@@ -1,4 +1,6 @@
-"""Lists without known headings, and hosts files. All files are made up."""
+"""Tests how hosts files and machine lists without known headings are read. All
+files are made up.
+"""
 
 import shlex
 

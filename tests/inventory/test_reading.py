@@ -1,4 +1,6 @@
-"""Lists of machines in the shapes that people keep them in. All files are made up."""
+"""Tests how lists of machines are read in the forms that people keep them in. All
+files are made up.
+"""
 
 import json
 import subprocess

@@ -1,4 +1,4 @@
-"""Lists of machines in `.xlsx` files."""
+"""Tests how lists of machines are read from `.xlsx` files."""
 
 import io
 import zipfile

@@ -1,4 +1,4 @@
-"""What Nomad's agents are sent, and the jobs that they cannot run here."""
+"""Tests what Nomad's agents are sent of a job, and which jobs they cannot run with our servers."""
 
 import json
 from base64 import b64encode

@@ -1,4 +1,6 @@
-"""What Nomad refuses in a job and released versions accept is warned of, in Nomad's words."""
+"""Tests that a job which Nomad refuses, but our releases accepted, gets a warning
+in Nomad's words.
+"""
 
 import json
 from pathlib import Path

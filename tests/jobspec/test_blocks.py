@@ -1,4 +1,4 @@
-"""The typed view of a job's blocks."""
+"""Tests how a job's blocks are read into typed records, also if some of them are malformed."""
 
 from msgspec.structs import replace
 

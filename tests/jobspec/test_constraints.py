@@ -1,3 +1,5 @@
+"""Tests the operands and targets of a job's constraints, including patterns and version ranges."""
+
 import pytest
 import re2  # its wheel has no stubs
 from hypothesis import given, strategies as st

@@ -1,4 +1,4 @@
-"""What a job becomes when its author left things out."""
+"""Tests the defaults that a job gets for the fields that its author left out."""
 
 import json
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Parts of a job file that do not reach its JSON, as in Nomad, get a warning."""
+"""Tests the warnings for parts of a job file that, as in Nomad, do not reach the job's JSON."""
 
 import pytest
 

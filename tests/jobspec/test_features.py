@@ -1,4 +1,4 @@
-"""What a group needs of our own agent."""
+"""Tests which features a task group needs from our own agent."""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,6 @@
-"""Each key of a job has one kind, and is treated as its kind says."""
+"""Tests that each key of a job is classified once, and works or gets a warning
+as its class says.
+"""
 
 import json
 import subprocess

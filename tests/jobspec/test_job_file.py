@@ -1,4 +1,4 @@
-"""From a job file in HCL to the job's JSON."""
+"""Tests how a job file in HCL is converted to the job's JSON."""
 
 import json
 from pathlib import Path

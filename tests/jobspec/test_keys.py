@@ -1,4 +1,6 @@
-"""What is said of keys in a job that do nothing, and of wishes that are not followed."""
+"""Tests the warnings for keys of a job that have no effect, and for settings that
+are not followed.
+"""
 
 import msgspec
 import pytest

@@ -1,4 +1,4 @@
-"""Warnings of placement rules that match no node, or that have no effect."""
+"""Tests the warnings for placement rules that match no node, or that have no effect."""
 
 import pytest
 

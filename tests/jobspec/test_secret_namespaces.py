@@ -1,4 +1,4 @@
-"""The warning for a `secret` block that reads `default` from a job of another namespace."""
+"""Tests the warning for a `secret` block that reads `default` from a job of another namespace."""
 
 import json
 

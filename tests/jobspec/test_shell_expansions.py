@@ -1,4 +1,6 @@
-"""A text that the agent evaluates, though a shell would expand it too, gets a warning."""
+"""Tests the warning for a text that the agent evaluates although it also looks like a
+shell expansion.
+"""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A job reads back as from Nomad, and is the same job when it is sent again."""
+"""Tests that a job reads back as it would from Nomad, and is the same job when it is sent again."""
 
 import json
 from pathlib import Path

@@ -1,4 +1,6 @@
-"""How a job file asks for drains that start first, and its warnings."""
+"""Tests how a job file asks for drains that start the replacement first, and the
+warnings about that.
+"""
 
 import pytest
 from msgspec import UNSET

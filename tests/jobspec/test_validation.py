@@ -1,4 +1,4 @@
-"""What is wrong with jobs, in the words that clients know."""
+"""Tests which jobs are invalid, and that the errors have the wording that Nomad's clients know."""
 
 import json
 from pathlib import Path

@@ -1,4 +1,6 @@
-"""A server's disk and clock obey the lab, and a power cut takes what was not synced."""
+"""Tests the disk and clock faults that the lab injects into a server, including
+simulated power cuts.
+"""
 
 import errno
 import fcntl

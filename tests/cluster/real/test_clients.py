@@ -1,4 +1,4 @@
-"""What recording clients make of answers: never more certain than the server was."""
+"""Tests that the lab's clients record no answer of a real server as more certain than it was."""
 
 import msgspec
 import pytest

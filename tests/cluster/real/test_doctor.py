@@ -1,4 +1,4 @@
-"""What a machine allows, and what is skipped where it does not."""
+"""Tests how the lab finds out which faults a machine allows, and skips the others."""
 
 import sys
 

@@ -1,4 +1,6 @@
-"""A fault counts only what it did itself: another one may have ended the same server."""
+"""Tests that a process fault counts only its own effects, even if another fault ended
+the same server.
+"""
 
 import os
 import shutil

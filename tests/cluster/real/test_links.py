@@ -1,4 +1,6 @@
-"""What a relay does to the bytes of a connection, and what it never does."""
+"""Tests how the lab's TCP relay holds, delays and cuts a connection, and that it
+keeps bytes in order.
+"""
 
 import asyncio
 from contextlib import asynccontextmanager, suppress

@@ -1,4 +1,4 @@
-"""Packets that are lost, doubled and overtaken, and TCP, which makes up for all of it."""
+"""Tests that TCP delivers what was sent while the lab loses, duplicates and reorders packets."""
 
 import subprocess
 import sys

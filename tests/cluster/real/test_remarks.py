@@ -1,4 +1,4 @@
-"""What the lab makes of real servers that log a loss, or are slow."""
+"""Tests how the lab judges real servers that log a loss, or are slow."""
 
 import subprocess
 import sys

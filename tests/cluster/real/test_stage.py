@@ -1,4 +1,6 @@
-"""A short storm on real processes: faults take effect, and nobody is left behind."""
+"""Tests a short fault storm on real processes: the faults take effect, and no
+process is left behind.
+"""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,4 +1,6 @@
-"""The ledger of a storm: what showed no effect is not counted, and what is skipped is said."""
+"""Tests that a storm's report counts only faults that showed an effect, and names
+what was skipped.
+"""
 
 from collections.abc import Callable
 
