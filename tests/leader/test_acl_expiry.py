@@ -1,4 +1,4 @@
-"""Tokens whose time is over are removed, and nothing is written for nothing."""
+"""Tests that the leader removes expired ACL tokens, and writes nothing if none has expired."""
 
 import asyncio
 

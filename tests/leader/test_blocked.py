@@ -1,6 +1,6 @@
-"""Evaluations that wait for room.
+"""Tests how the leader tracks blocked evaluations, and wakes them when capacity is freed.
 
-Each one counts as escaped, so no test tells node classes apart.
+Each evaluation counts as escaped, so no test tells node classes apart.
 """
 
 import pytest

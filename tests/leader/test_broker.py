@@ -1,4 +1,4 @@
-"""Which evaluation is next."""
+"""Tests the order in which the evaluation broker hands out evaluations, and how it retries them."""
 
 import pytest
 from msgspec.structs import replace

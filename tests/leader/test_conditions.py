@@ -1,4 +1,6 @@
-"""The leader marks a condition as unknown when its life time is over, and else rests."""
+"""Tests that the leader marks a node's condition as unknown when its TTL ends, and
+is otherwise idle.
+"""
 
 import pytest
 

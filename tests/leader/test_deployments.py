@@ -1,4 +1,4 @@
-"""The deployment watcher and the scheduler together, under leaders that come and go."""
+"""Tests the deployment watcher and the scheduler together, through changes of the leader."""
 
 import pytest
 

@@ -1,4 +1,6 @@
-"""When the leader doubts the network, and when that ends."""
+"""Tests when the leader blames the network for silent nodes (a doubt), and when
+such a doubt ends.
+"""
 
 import asyncio
 

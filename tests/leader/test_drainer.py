@@ -1,4 +1,6 @@
-"""Work moves off nodes that drain; the drain is ended, once, by whoever leads."""
+"""Tests that the drainer moves work off draining nodes, and ends each drain once,
+under any leader.
+"""
 
 import asyncio
 

@@ -1,4 +1,6 @@
-"""What is over goes in its time, or when asked to; and nothing is written for nothing."""
+"""Tests that the leader collects garbage on time or on request, and writes nothing
+if there is none.
+"""
 
 import asyncio
 

@@ -1,4 +1,6 @@
-"""Nodes that are not heard of go down; nothing else marks one down."""
+"""Tests that the leader marks a node down when it misses its heartbeats, and for
+no other reason.
+"""
 
 import asyncio
 

@@ -1,4 +1,6 @@
-"""Stalled restores, the state's version, and the expiry of idempotency keys."""
+"""Tests how the leader aborts stalled restores, raises the state version and expires
+idempotency keys.
+"""
 
 from hashlib import sha256
 

@@ -1,4 +1,6 @@
-"""A follower may apply a write, and acknowledge it, before the leader has applied it."""
+"""Tests the leader's services when a follower acknowledges a write before the
+leader has applied it.
+"""
 
 import asyncio
 

@@ -1,4 +1,6 @@
-"""The launcher: on time, exactly once, and idle when nothing is due."""
+"""Tests that the leader launches periodic jobs on time and exactly once, and is idle
+when none is due.
+"""
 
 import time
 from itertools import pairwise

@@ -1,7 +1,7 @@
-"""Leaders that come and go while jobs change, nodes drain and fail, and entries get lost.
+"""Tests changes of the leader while jobs change, nodes drain and fail, and log entries get lost.
 
-The services run as on a server, and their entries are held to the invariants of work one
-by one; another replica applies the same entries as they come out of the log.
+The services run as on a server, and the invariants of jobs and allocations are checked after each
+entry. A second replica applies the same entries as they come out of the log.
 """
 
 import asyncio

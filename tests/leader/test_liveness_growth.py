@@ -1,4 +1,6 @@
-"""No turn of the event loop does more for the nodes' liveness in a larger fleet."""
+"""Tests that the longest turn of the event loop spent on node liveness does not
+grow with the fleet.
+"""
 
 import asyncio
 import sys

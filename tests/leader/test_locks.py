@@ -1,4 +1,6 @@
-"""The leader frees a lock after two TTLs and its delay, by its own count and no wall clock."""
+"""Tests that the leader frees a lock after two TTLs and the lock's delay, whatever the
+wall clock says.
+"""
 
 import pytest
 

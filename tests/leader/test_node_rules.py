@@ -1,4 +1,6 @@
-"""The leader takes the steps of node rules: on time, in budget, and with room for drains."""
+"""Tests that the leader takes the steps of node rules on time, within budget, and with
+room for drains.
+"""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Jobs that wait for room: what an ending costs, who is next, and that nobody is forgotten."""
+"""Tests the queue of jobs that wait for room: its cost, its order, and that no job is forgotten."""
 
 import random
 

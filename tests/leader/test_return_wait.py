@@ -1,4 +1,4 @@
-"""The time that a fleet gets to return after an outage of the servers."""
+"""Tests the time that a fleet gets to return after an outage of the servers."""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,6 @@
-"""The work of a rule grows with its nodes: calls are counted, in the leader and the replica."""
+"""Tests how the work of a node rule grows with its nodes, by counting calls in the leader
+and the replica.
+"""
 
 import cProfile
 

@@ -1,4 +1,6 @@
-"""Evaluations are looked at, by whoever leads."""
+"""Tests the leader's scheduler service, which turns evaluations into plans and
+retries what fails.
+"""
 
 import asyncio
 

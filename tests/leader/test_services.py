@@ -1,4 +1,4 @@
-"""The services run while this server leads, and not a moment longer."""
+"""Tests that the leader's services run while this server leads, and stop as soon as it does not."""
 
 import asyncio
 from itertools import pairwise

@@ -1,4 +1,6 @@
-"""A record that raises stops no service: it is set aside, says so, and is tried again."""
+"""Tests that a record which raises an error stops no service, but is set aside,
+reported and retried.
+"""
 
 import pytest
 import structlog

@@ -1,4 +1,6 @@
-"""When a node is suspected, and when signs of life stand in for heartbeats."""
+"""Tests when the leader suspects that a node is unreachable, and when pings stand
+in for heartbeats.
+"""
 
 from itertools import pairwise
 

@@ -1,4 +1,6 @@
-"""The leader writes what the state says about a node's health, and nothing at rest."""
+"""Tests that the leader writes the node conditions that follow from the state, and
+nothing when idle.
+"""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,4 @@
-"""The wheel of node timers."""
+"""Tests the timer wheel that holds the nodes' timers."""
 
 import pytest
 from hypothesis import given, strategies

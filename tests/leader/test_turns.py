@@ -1,4 +1,7 @@
-"""No turn of the leader's services grows with the fleet: a long turn costs a leader its term."""
+"""Tests that no event-loop turn of the leader's services grows with the fleet.
+
+A long turn can cost a leader its term.
+"""
 
 import asyncio
 from collections import defaultdict

@@ -1,4 +1,4 @@
-"""Which lines of a server's log `up` prints."""
+"""Tests which lines of a server's log `up` prints."""
 
 from contextlib import closing
 

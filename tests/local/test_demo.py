@@ -1,4 +1,4 @@
-"""The fleet of `up -demo`."""
+"""Tests the simulated nodes, jobs and node rule of `up -demo`."""
 
 import asyncio
 from collections import Counter

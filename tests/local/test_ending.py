@@ -1,4 +1,4 @@
-"""A command that is told to end does what it has to, even if nobody hears of it."""
+"""Tests that a command which is told to end still cleans up if its terminal or pipe is closed."""
 
 import os
 import signal

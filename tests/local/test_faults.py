@@ -1,4 +1,6 @@
-"""What a second terminal does to servers, with sleeping processes in their place."""
+"""Tests the `local` commands that inject and heal faults, with sleeping processes in
+place of servers.
+"""
 
 import subprocess
 import sys

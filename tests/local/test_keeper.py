@@ -1,4 +1,4 @@
-"""What `nodestate up` tells its user to type."""
+"""Tests what `nodestate up` tells its user: the commands to type, and each fault and election."""
 
 import asyncio
 from types import SimpleNamespace

@@ -1,4 +1,4 @@
-"""`local log` and `operator journal`, beside real servers that take writes."""
+"""Tests `local log` and `operator journal` while real servers take writes."""
 
 import json
 import os

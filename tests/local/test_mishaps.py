@@ -1,4 +1,4 @@
-"""What a person may do to `nodestate up`: delete its journals, or stop reading its output."""
+"""Tests `nodestate up` when a user deletes its journals, or stops reading its output."""
 
 import os
 import re

@@ -1,4 +1,6 @@
-"""A cluster in another namespace is left alone, although its address and files are the same."""
+"""Tests that a cluster in another Linux namespace is left alone, even with the same
+address and files.
+"""
 
 import shutil
 import subprocess

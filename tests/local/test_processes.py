@@ -1,4 +1,4 @@
-"""Laying servers out, without starting any."""
+"""Tests the configurations, ports and processes of local servers."""
 
 import os
 import signal

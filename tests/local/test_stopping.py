@@ -1,4 +1,6 @@
-"""A stop waits for a server that saves its state, and not for one that hangs."""
+"""Tests that stopping a local cluster waits for a server that is saving its state, but not
+for one that hangs.
+"""
 
 import asyncio
 import signal

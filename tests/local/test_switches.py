@@ -1,4 +1,6 @@
-"""The parts that a server gets when its environment names a file of switches."""
+"""Tests the file of switches, named by an environment variable, through which tests
+control a server.
+"""
 
 from nodestate.local.switches import (
     FAULTS_NAME,

@@ -1,10 +1,11 @@
-"""The manual's guides to production, played word for word on machines with a real systemd.
+"""Tests the manual's production guides by following them word for word on machines
+with a real systemd.
 
-These are the setup's blocks, and those of the later guides that say `not run: needs machines`. A
-block runs on the machines that its first line names, or else in the reader's one shell, on a
-machine of its own. Between the blocks the story waits for what the text says to wait for, and looks
-at the cluster. The reader puts in only a join token, and the servers' names after a replacement.
-The machines have the program already, and `pip` is the only stand-in.
+The test runs the blocks of the setup guide, and the blocks of later guides that say
+`not run: needs machines`. A block runs on the machines that its first line names, or else in the
+reader's one shell, on a machine of its own. Between blocks the test waits for what the text says to
+wait for, and checks the cluster. It fills in only a join token, and the servers' names after a
+replacement. The machines have the program already, and `pip` is the only stand-in.
 """
 
 import json

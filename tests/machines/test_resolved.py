@@ -1,4 +1,4 @@
-"""`node install -dns` beside a real systemd-resolved, with a VPN and DNSSEC."""
+"""Tests `node install -dns` beside a real systemd-resolved, with a VPN and DNSSEC."""
 
 import shutil
 

@@ -1,4 +1,4 @@
-"""Services that were made by hand are taken over, changed and removed, on a real systemd."""
+"""Tests that hand-made systemd services are taken over, changed and removed, on a real systemd."""
 
 import re
 

@@ -1,4 +1,6 @@
-"""The programs of the guide "Write a controller" come through the faults that it names."""
+"""Tests that the programs in the guide "Write a controller" survive the faults that
+the guide names.
+"""
 
 import json
 import os

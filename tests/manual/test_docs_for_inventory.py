@@ -1,4 +1,4 @@
-"""The guide "Keep an inventory", with ACLs, a real Prometheus and a real Ansible.
+"""Tests the guide "Keep an inventory", with ACLs, a real Prometheus and a real Ansible.
 
 The probe goes to the test's own server. The web servers then get other addresses, which nothing
 reaches: `ssh` is a stand-in, and Prometheus scrapes through a proxy that answers by itself.

@@ -1,4 +1,6 @@
-"""The page of the Nodes API: its requests give its answers, and its table is the API's."""
+"""Tests that the requests, answers and table on the manual's page about the Nodes
+API match the API.
+"""
 
 import json
 import re

@@ -1,4 +1,6 @@
-"""The certificates, files and settings of a production cluster fit, by command and by hand."""
+"""Tests that the production guides give certificates and settings that work, by
+command and by hand.
+"""
 
 import contextlib
 import re

@@ -1,4 +1,5 @@
-"""Every command on every page is run, in the order in which a reader meets it.
+"""Tests the manual by running every command on every page, in the order in which a
+reader meets them.
 
 A page is one session of bash, in a folder and beside a server of its own, and fails with each
 command that fails. Three kinds of comments steer that:

@@ -1,4 +1,6 @@
-"""Real proxies: the manual's blocks for nginx and HAProxy, and a rest behind nginx's defaults."""
+"""Tests real nginx and HAProxy with the manual's settings, and idle clients behind
+nginx's defaults.
+"""
 
 import asyncio
 import json

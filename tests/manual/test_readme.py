@@ -1,4 +1,6 @@
-"""The README, the first guides and a real drain, played with a wheel in an empty environment."""
+"""Tests the README, the first guides and a real drain, with a wheel installed in an
+empty environment.
+"""
 
 import json
 import os

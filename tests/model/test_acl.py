@@ -1,4 +1,6 @@
-"""The records of ACLs: Nomad's JSON, its hashes, and what a UUID is."""
+"""Tests the ACL records: that their JSON and hashes are Nomad's, and which texts
+count as a UUID.
+"""
 
 import json
 

@@ -1,4 +1,4 @@
-"""Attributes say which agent runs a node, unless the node is external."""
+"""Tests that an external node counts as having no agent, whatever its attributes say."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""An allocation's end, resources and reschedule attempts."""
+"""Tests when an allocation counts as finished, its resources, and its reschedule attempts."""
 
 import pytest
 

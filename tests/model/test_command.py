@@ -1,4 +1,4 @@
-"""Commands enter the log by tag: each tag is for ever, old entries stay readable."""
+"""Tests that each command has a permanent tag in the log, and that old entries stay readable."""
 
 from typing import get_args
 

@@ -1,4 +1,4 @@
-"""Records as JSON and as MessagePack."""
+"""Tests how records are encoded and decoded as JSON and as MessagePack."""
 
 import msgspec
 import pytest

@@ -1,4 +1,4 @@
-"""Events are written down by tag: each tag is for ever, and its own."""
+"""Tests that each event has its own permanent tag, and is decoded by that tag."""
 
 from typing import get_args
 

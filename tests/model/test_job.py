@@ -1,4 +1,4 @@
-"""Which jobs a node has to run."""
+"""Tests which nodes a job is meant for, by datacenter and node pool."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A node's computed class, with Nomad's own numbers, and its pool."""
+"""Tests a node's computed class, which must be the number that Nomad computes, and its pool."""
 
 import pytest
 from msgspec.structs import replace

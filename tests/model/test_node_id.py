@@ -1,4 +1,4 @@
-"""Ids and prefixes of ids, as Nomad reads them."""
+"""Tests that ids and prefixes of ids are parsed as Nomad parses them."""
 
 import pytest
 from hypothesis import given, settings, strategies as st

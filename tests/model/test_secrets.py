@@ -1,4 +1,4 @@
-"""Secrets are found by the declared type of their field, and by nothing else."""
+"""Tests that secrets are redacted by the declared type of their field, and by nothing else."""
 
 from nodestate.model.acl import ACLToken
 from nodestate.model.command import AddRestorePiece, Command, TokenWrite, UpsertTokens

@@ -1,4 +1,4 @@
-"""Times, durations, patterns and field names as text."""
+"""Tests how times, durations, patterns and field names are read from text and written as text."""
 
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta

@@ -1,4 +1,6 @@
-"""While a server of an older release may be in the cluster, newer fields stay empty."""
+"""Tests that records leave newer fields empty while a server of an older release may
+be in the cluster.
+"""
 
 import msgspec
 import pytest

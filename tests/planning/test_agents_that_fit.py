@@ -1,4 +1,6 @@
-"""A node whose agent would fail a task, or register its service nowhere, does not fit."""
+"""Tests that no task is placed on a node whose agent would fail it, or could not
+register its service.
+"""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A node's `NodeMaxAllocs`."""
+"""Tests how the scheduler obeys `NodeMaxAllocs`, a node's limit on its number of allocations."""
 
 import pytest
 

@@ -1,4 +1,6 @@
-"""Nodes that get no work for the moment, and the work that waits for them all the same."""
+"""Tests which work waits for its node while that node takes no new work, and
+which work does not.
+"""
 
 import pytest
 from msgspec.structs import replace

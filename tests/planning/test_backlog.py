@@ -1,4 +1,6 @@
-"""What a cut plan leaves is planned without reconciling again, unless it may be stale."""
+"""Tests that the rest of a plan that was cut short is planned without reconciling again,
+unless it is stale.
+"""
 
 import pytest
 

@@ -1,4 +1,6 @@
-"""A bucket's sample speaks for all its members, whatever happens to them and their nodes."""
+"""Tests that one sample allocation always represents its bucket of allocations that the
+rules treat alike.
+"""
 
 import pytest
 

@@ -1,4 +1,6 @@
-"""A cancelled drain leaves a stopped copy, which is newer than the allocation that stays."""
+"""Tests the allocation that stays after a cancelled drain, beside its newer but
+stopped replacement.
+"""
 
 from tests.build import SECOND_NS
 from tests.planning.test_start_first import Moving, web

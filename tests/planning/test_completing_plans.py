@@ -1,4 +1,6 @@
-"""An evaluation that its last plan completes ends as it would in an entry of its own."""
+"""Tests that an evaluation completed in the entry of its last plan ends as it would in
+a separate entry.
+"""
 
 import pytest
 from msgspec.structs import replace

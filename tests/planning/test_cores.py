@@ -1,4 +1,4 @@
-"""Whole cores, and memory beyond what is reserved."""
+"""Tests how the scheduler assigns whole CPU cores, and memory beyond what a task reserves."""
 
 import pytest
 from hypothesis import given, settings

@@ -1,4 +1,6 @@
-"""Batch work that a drain cuts short is no success, and runs again when there is room."""
+"""Tests that batch work which a drain stops early is no success, and runs again
+when there is room.
+"""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,6 @@
-"""A service without an update block gets the default one, and only what runs is paced."""
+"""Tests that a service without an update block gets the default one, which paces only
+running instances.
+"""
 
 import pytest
 

@@ -1,4 +1,6 @@
-"""Devices, such as GPUs: each instance is healthy when it is given, and given once."""
+"""Tests that each instance of a device, such as a GPU, is assigned only when
+healthy, and only once.
+"""
 
 import math
 

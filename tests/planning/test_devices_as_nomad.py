@@ -1,4 +1,4 @@
-"""What a server of Nomad 1.6.3 did with jobs that ask for devices, each on one node.
+"""Tests that jobs which ask for devices are placed as Nomad 1.6.3 placed them, each on one node.
 
 An id is `*` where Nomad takes any. A case with `ours` differs on purpose: Nomad gives a task
 too few instances, or none, if `${device.ids}` rules some out, and takes the id `1` or the

@@ -1,4 +1,4 @@
-"""What a dry run shows of the differences between two versions of a job."""
+"""Tests what a dry run shows of the differences between two versions of a job."""
 
 import json
 from pathlib import Path

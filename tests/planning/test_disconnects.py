@@ -1,4 +1,6 @@
-"""A node misses its heartbeat while it runs a group with `max_client_disconnect`."""
+"""Tests what is planned when a node that runs a group with `max_client_disconnect`
+misses its heartbeat.
+"""
 
 import random
 

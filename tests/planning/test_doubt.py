@@ -1,4 +1,4 @@
-"""Most nodes fall silent together, and their work is waited for."""
+"""Tests what is planned when most nodes fall silent together, so that the network is in doubt."""
 
 import pytest
 from msgspec.structs import replace

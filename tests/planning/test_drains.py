@@ -1,4 +1,4 @@
-"""What drains move, when they are over, and what they wait for; ids are of the cases."""
+"""Tests which allocations a drain moves, what it waits for, and when it is complete."""
 
 from functools import partial
 

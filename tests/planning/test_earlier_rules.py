@@ -1,4 +1,6 @@
-"""Allocations stay that an earlier release has placed where today's rules would not."""
+"""Tests that allocations placed by an earlier release stay, even where today's rules
+would not place them.
+"""
 
 import pytest
 from msgspec.structs import replace

@@ -1,3 +1,7 @@
+"""Tests whether a node is feasible for a group, by its drivers, volumes and constraints,
+and if not, why.
+"""
+
 import pytest
 
 from nodestate.jobspec.constraints import Matcher

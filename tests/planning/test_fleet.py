@@ -1,4 +1,4 @@
-"""What is remembered of the nodes equals what a look at all of them finds."""
+"""Tests that what the scheduler caches about nodes equals what a scan of all nodes finds."""
 
 from collections import Counter
 from itertools import product

@@ -1,4 +1,6 @@
-"""All that `job plan` foretells: the first pass's numbers, and the rollout after it."""
+"""Tests what `job plan` predicts: the numbers of the first scheduling pass, and the
+rollout after it.
+"""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,6 @@
-"""Updates in a cluster without spare room, where each can use only the room of its predecessor."""
+"""Tests updates in a full cluster, where a new allocation can use only the room of the
+one it replaces.
+"""
 
 import pytest
 

@@ -1,4 +1,7 @@
-"""Who would notice a drain, whether the advice helps, and what a copy is waited for."""
+"""Tests which groups a preview says would have a gap in a drain, and whether its advice helps.
+
+It also tests that an allocation which waits for its replacement does not count as missing.
+"""
 
 import random
 

@@ -1,4 +1,6 @@
-"""What is old enough to go, a batch at a time."""
+"""Tests which records are old enough for garbage collection, and how they are
+split into batches.
+"""
 
 import pytest
 

@@ -1,4 +1,6 @@
-"""Which of several allocations that have gone without a replacement is the instance."""
+"""Tests which of several allocations that ended without a replacement still counts as
+a job's instance.
+"""
 
 import pytest
 from msgspec.structs import replace

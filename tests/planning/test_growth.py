@@ -1,4 +1,6 @@
-"""Work is counted in Python calls, for a job and for one several times its size."""
+"""Tests how the cost of planning grows with a job's size, by counting Python
+calls for two sizes.
+"""
 
 import sys
 from contextlib import contextmanager

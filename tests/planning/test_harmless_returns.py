@@ -1,4 +1,6 @@
-"""A node takes nothing back that would displace healthy work, or that could not start."""
+"""Tests that a returning node takes back no allocation that would displace healthy work or
+could not start.
+"""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,6 @@
-"""Placement on nodes as real agents describe them: host networks, port ranges, lifecycles."""
+"""Tests placement on nodes as real agents describe them: host networks, port
+ranges and lifecycles.
+"""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,4 @@
-"""What holds whatever happens to jobs, nodes and drains; numbers as in section 8.4."""
+"""Tests the invariants of planning, whatever happens to jobs, nodes and drains."""
 
 import pytest
 from hypothesis import example, given, settings, strategies as st

@@ -1,4 +1,6 @@
-"""The judgement of a node that missed its heartbeat, as a table."""
+"""Tests whether a node that missed its heartbeat is judged to be down, or the
+network to be in doubt.
+"""
 
 import math
 

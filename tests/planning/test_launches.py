@@ -1,4 +1,4 @@
-"""When a periodic job launches next, or the reason that its status gives instead."""
+"""Tests when a periodic job launches next, or the reason that its status gives instead."""
 
 import pytest
 

@@ -1,4 +1,6 @@
-"""Whether the work that has left a node serves again, which a roll waits for."""
+"""Tests whether the work that has left a node is serving again, which is what
+`node roll` waits for.
+"""
 
 import pytest
 from msgspec.structs import replace

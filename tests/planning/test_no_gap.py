@@ -1,4 +1,7 @@
-"""What the registry lists during a handover and a promotion, and what a preview adds."""
+"""Tests which instances the service registry lists while a replacement or a canary takes over.
+
+It also tests what a drain's preview says about requests that may fail all the same.
+"""
 
 import pytest
 from msgspec import UNSET

@@ -1,4 +1,4 @@
-"""A node's way through a rule: closed, drained, repaired, and opened."""
+"""Tests how a node rule closes, drains, repairs and reopens a node."""
 
 import pytest
 from msgspec.structs import replace

@@ -1,3 +1,7 @@
+"""Tests how a plan's stops and placements change node usage and allocation counts, and
+seeded random numbers.
+"""
+
 from collections import Counter
 
 import pytest

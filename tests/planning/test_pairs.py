@@ -1,4 +1,6 @@
-"""An outgoing allocation and its copy: taking the order back, and counting them as one."""
+"""Tests a draining allocation and its replacement that starts first: that the two count as one
+instance, and what happens if starting first is no longer asked for.
+"""
 
 import pytest
 from msgspec import UNSET

@@ -1,4 +1,4 @@
-"""A job is placed as it asks: targets, distinct hosts, spreads, affinities and disks."""
+"""Tests that a job is placed as it asks: targets, distinct hosts, spreads, affinities and disks."""
 
 from collections import Counter
 

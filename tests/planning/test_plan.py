@@ -1,4 +1,6 @@
-"""One scheduling attempt for one job: what its plan is made of."""
+"""Tests what the plan of one scheduling attempt for one job contains, and how a
+large plan is cut.
+"""
 
 import uuid
 from functools import reduce

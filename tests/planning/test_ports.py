@@ -1,3 +1,5 @@
+"""Tests how the scheduler assigns a node's addresses and its static and dynamic ports."""
+
 import pytest
 from hypothesis import given, strategies as st
 from msgspec.structs import replace

@@ -1,4 +1,6 @@
-"""Drains, previews and updates go by how checks stand now, not by the first verdict."""
+"""Tests that drains, previews and updates use the current results of checks, not the
+first health verdict.
+"""
 
 import pytest
 from msgspec import UNSET

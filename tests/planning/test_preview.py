@@ -1,4 +1,4 @@
-"""A preview is what then happens, where nothing else changes."""
+"""Tests that a drain's preview matches what the drain then does, if nothing else changes."""
 
 import random
 from collections import Counter

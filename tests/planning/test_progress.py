@@ -1,4 +1,4 @@
-"""What each group of an active deployment has reached, and what it waits for."""
+"""Tests what each group of an active deployment has reached, and what it waits for."""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,6 @@
-"""A job is purged and run again before the scheduler has planned the purge."""
+"""Tests what happens when a job is purged and run again before the scheduler has
+planned the purge.
+"""
 
 import pytest
 from msgspec.structs import replace

@@ -1,3 +1,5 @@
+"""Tests how nodes are scored for a placement: bin packing, affinities and spreads."""
+
 import math
 
 import pytest

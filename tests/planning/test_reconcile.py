@@ -1,4 +1,4 @@
-"""What service and batch jobs want."""
+"""Tests which allocations the reconciler places, updates and stops for service and batch jobs."""
 
 from functools import partial
 

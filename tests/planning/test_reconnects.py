@@ -1,4 +1,4 @@
-"""What a reconnect leaves behind must not mislead later plans."""
+"""Tests that the allocations left over from a node's reconnect do not mislead later plans."""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,6 @@
-"""A job that 0.3.0 placed and ran is placed again, with a warning of what is ignored."""
+"""Tests that a job which release 0.3.0 ran is still placed, with a warning about the parts
+that are ignored.
+"""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,6 @@
-"""A repair begins after the drained tasks have stopped, and never once its hold has ended."""
+"""Tests that a node rule's repair job starts after the drained tasks stop, and never
+after its hold ends.
+"""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,4 @@
-"""When work that has ended or gone silent is replaced, and when it must not be yet."""
+"""Tests when work that has ended or gone silent is replaced, and when the replacement must wait."""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,4 @@
-"""When failed allocations are replaced."""
+"""Tests when failed allocations are rescheduled: the delays and the limits of their policy."""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,6 @@
-"""A node returns from `down`: what it takes back, and what it is not given at once."""
+"""Tests which allocations a node takes back on its return from `down`, and which work it
+does not get yet.
+"""
 
 import pytest
 from msgspec.structs import replace

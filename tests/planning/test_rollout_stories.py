@@ -1,4 +1,4 @@
-"""Random stories of rollouts, in which anything may come between a plan and its entry."""
+"""Tests random rollouts, in which any change may come between computing a plan and applying it."""
 
 import random
 

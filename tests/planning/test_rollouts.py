@@ -1,4 +1,4 @@
-"""Rolling updates and canaries, from a registration to the end of its deployment."""
+"""Tests rolling updates and canaries, from a job's registration to the end of its deployment."""
 
 import pytest
 from msgspec import UNSET

@@ -1,4 +1,6 @@
-"""Whether a node rule may begin a drain: all work must find room, beside drains under way."""
+"""Tests that a node rule begins a drain only if all its work finds room, counting drains
+already under way.
+"""
 
 import pytest
 

@@ -1,4 +1,6 @@
-"""With a roster the scheduler plans exactly what it plans from scratch."""
+"""Tests that the scheduler plans the same with a roster, its cache of a job's
+allocations, as without one.
+"""
 
 import copy
 from collections import Counter

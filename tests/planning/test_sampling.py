@@ -1,4 +1,4 @@
-"""Searches in a large fleet: what they find, and how their work grows."""
+"""Tests what the search for a node finds in a large fleet, and how its cost grows."""
 
 from collections import Counter
 

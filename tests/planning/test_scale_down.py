@@ -1,4 +1,4 @@
-"""Which instances a group has after its count has changed."""
+"""Tests which instances a group has after its count has changed."""
 
 import pytest
 

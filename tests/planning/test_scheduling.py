@@ -1,4 +1,4 @@
-"""Evaluations from beginning to end."""
+"""Tests whole evaluations, from the change that causes them to the allocations that result."""
 
 import pytest
 from msgspec.structs import replace

@@ -1,3 +1,7 @@
+"""Tests the search for the best node for a placement, and its record of the nodes
+that it ruled out.
+"""
+
 import pytest
 
 from nodestate.fsm.capacity import Room

@@ -1,3 +1,5 @@
+"""Tests which nodes are considered and selected for placements and in-place updates."""
+
 import tracemalloc
 
 import pytest

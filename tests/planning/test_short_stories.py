@@ -1,6 +1,7 @@
-"""Every short story of a tiny cluster keeps the manual's promises, but for the known failures.
+"""Tests that every short sequence of events in a tiny cluster keeps the manual's promises.
 
-The parts are in `stories/`. To search deeper, print what `distinct(search(scene, depth))` yields.
+The known failures are exempt. The parts are in `stories/`. To search deeper, print what
+`distinct(search(scene, depth))` yields.
 """
 
 import tomllib

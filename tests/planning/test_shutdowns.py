@@ -1,4 +1,6 @@
-"""A node's own shutdown: what moves, what waits for the node, and what ends the wait."""
+"""Tests which work moves when a node shuts itself down, which waits for the node, and
+what ends the wait.
+"""
 
 import pytest
 from msgspec import UNSET

@@ -1,4 +1,6 @@
-"""Drains that start the replacement first, and all that may happen in between."""
+"""Tests drains that start the replacement first, and what may happen before the old
+allocation stops.
+"""
 
 import pytest
 from hypothesis import given, strategies as st

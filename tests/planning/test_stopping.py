@@ -1,4 +1,4 @@
-"""A job that is stopped while an evaluation waits to replace one of its allocations."""
+"""Tests stopping a job while an evaluation is waiting to replace one of its allocations."""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,4 @@
-"""Drains and failures from beginning to end."""
+"""Tests whole scenarios of drains and failures, from beginning to end."""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,6 @@
-"""The judge of the short stories excuses a limit of the manual, but not the fault next to it."""
+"""Tests that the checker of `test_short_stories.py` finds planted faults next to the
+limits it excuses.
+"""
 
 import pytest
 

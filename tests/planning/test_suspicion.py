@@ -1,4 +1,6 @@
-"""New work avoids a suspected node, and nothing is stopped or taken for expendable there."""
+"""Tests that new work avoids a node suspected to be unreachable, and that its work is not
+stopped or given up.
+"""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,4 @@
-"""What the servers read from the state about a node's health."""
+"""Tests which conditions the servers derive from the state about a node's health."""
 
 import pytest
 from msgspec.structs import replace

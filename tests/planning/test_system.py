@@ -1,4 +1,4 @@
-"""What system jobs want."""
+"""Tests which allocations the reconciler places and stops for system jobs."""
 
 import pytest
 from msgspec.structs import replace

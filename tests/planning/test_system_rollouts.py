@@ -1,4 +1,4 @@
-"""Deployments of system jobs that have an update block."""
+"""Tests the deployments of system jobs that have an update block."""
 
 import random
 

@@ -1,4 +1,4 @@
-"""Which changes of a job need its allocations replaced."""
+"""Tests which changes of a job need its allocations replaced."""
 
 from time import process_time
 

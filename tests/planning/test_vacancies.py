@@ -1,4 +1,4 @@
-"""Since when there may be more room."""
+"""Tests which changes count as freed capacity, for which blocked evaluations wait."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Rules of planning that begin with a state version, just before that version and at it."""
+"""Tests the planning rules that begin with a state version, just before that version and at it."""
 
 from msgspec.structs import replace
 

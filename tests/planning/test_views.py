@@ -1,4 +1,4 @@
-"""A view reads like a copy of the state, whatever is written while it is open."""
+"""Tests that a view of the state reads like a copy, whatever is written while the view is open."""
 
 import pytest
 

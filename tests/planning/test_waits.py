@@ -1,4 +1,6 @@
-"""A new allocation waits for the earlier ones of its instance, and knows its predecessor."""
+"""Tests that a new allocation waits for the earlier allocations of its instance, and knows
+its predecessor.
+"""
 
 import pytest
 from msgspec import UNSET

@@ -1,4 +1,4 @@
-"""The grammar of filter expressions: what a text is parsed into, and what is refused."""
+"""Tests the grammar of filter expressions: what a text is parsed into, and what is refused."""
 
 import pytest
 

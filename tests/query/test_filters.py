@@ -1,4 +1,6 @@
-"""Filter expressions over nodes: who matches, and which questions make no sense."""
+"""Tests which nodes a filter expression matches, and which expressions are
+refused as meaningless.
+"""
 
 import pytest
 from hypothesis import given, strategies

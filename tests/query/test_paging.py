@@ -1,4 +1,4 @@
-"""What a page may have, and the tokens between pages."""
+"""Tests which page sizes are accepted, and the tokens that lead from one page to the next."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Paths into the node record: what they find, and which do not exist."""
+"""Tests what a filter's field path selects in a node record, and which paths are refused."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What is inside an entry's body."""
+"""Tests how the body of a log entry is encoded and decoded."""
 
 import pytest
 import zstandard

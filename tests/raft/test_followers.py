@@ -1,4 +1,7 @@
-"""What a leader sends to whom; the schedules play at all of it together."""
+"""Tests what a leader sends to each follower, and how it tracks the follower's progress.
+
+The `test_schedules_*.py` files in `tests/replication` test these rules together.
+"""
 
 from nodestate.raft.followers import (
     GATHERED_ENTRIES_MIN,

@@ -1,4 +1,6 @@
-"""The members by the log: one vote at a time, in effect when appended, undone when cut."""
+"""Tests membership changes in the log: one voter at a time, in effect when appended,
+undone when truncated.
+"""
 
 import pytest
 from hypothesis import given, strategies as st

@@ -1,4 +1,4 @@
-"""Messages between servers, to frames and back."""
+"""Tests how messages between servers are encoded as frames and decoded again."""
 
 import random
 from itertools import pairwise

@@ -1,4 +1,6 @@
-"""PySyncObj does what it does right; it is pinned, and never near pickle."""
+"""Tests our use of PySyncObj: the parts that we keep work, its version is pinned, and it
+never uses pickle.
+"""
 
 import hashlib
 import io

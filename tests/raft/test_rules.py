@@ -1,4 +1,4 @@
-"""Raft's rules, both sides of each."""
+"""Tests each of Raft's rules, with cases that meet the rule and cases that do not."""
 
 import pytest
 

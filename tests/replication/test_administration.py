@@ -1,4 +1,6 @@
-"""What operators ask of the cluster, on any server; and what the leader does by itself."""
+"""Tests operators' requests about the cluster's members on any server, and what the
+leader does unasked.
+"""
 
 import asyncio
 from unittest.mock import Mock

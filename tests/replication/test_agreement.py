@@ -1,4 +1,7 @@
-"""Agreement: the one that differs is found, named and stopped; where none is right, all say so."""
+"""Tests that servers compare state digests, and that a server which differs is named and stopped.
+
+If no digest has a majority, all servers report the dispute and keep running.
+"""
 
 from collections import Counter
 

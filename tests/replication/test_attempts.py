@@ -1,4 +1,4 @@
-"""Proposals and their attempts, and how each of them ends."""
+"""Tests how a proposal and each of its attempts to reach the log can end."""
 
 import asyncio
 

@@ -1,4 +1,6 @@
-"""Scheduled backups, of a whole server in this process; the tests keep the backups' time."""
+"""Tests the scheduled backups of a whole server in this process. The tests control
+the backups' clock.
+"""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""What becomes of timestamps that a server gave out before it knew the cluster's time."""
+"""Tests what happens to timestamps that a server gave out before it knew the cluster's time."""
 
 import pytest
 

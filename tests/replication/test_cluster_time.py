@@ -1,4 +1,4 @@
-"""The cluster's time follows a majority of clocks, and no single one."""
+"""Tests that the cluster's time follows a majority of the servers' clocks, and no single clock."""
 
 import asyncio
 from unittest.mock import Mock

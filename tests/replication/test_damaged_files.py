@@ -1,4 +1,4 @@
-"""Files that are damaged under a running server.
+"""Tests what a running server does when its files are damaged.
 
 The files outside of the simulated disk have such tests in `test_backups.py` and in
 `tests/history/test_damage.py`.

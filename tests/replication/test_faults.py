@@ -1,4 +1,6 @@
-"""Each fault of the stock package has tests that fail with it, and that the manual names."""
+"""Tests that each fault of unmodified PySyncObj has tests that fail with it, and that
+README.md names them.
+"""
 
 import contextlib
 import gc

@@ -1,4 +1,4 @@
-"""Who a data directory is, and how servers become one cluster, once."""
+"""Tests the identity of a data directory, and how servers form one cluster exactly once."""
 
 import msgspec
 import pytest

@@ -1,4 +1,4 @@
-"""Pickles down every path that bytes come in by: k1."""
+"""Tests that a server runs no pickle, by whichever path it arrives (schedule k1 in `faults.py`)."""
 
 import pytest
 

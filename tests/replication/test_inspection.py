@@ -1,3 +1,5 @@
+"""Tests how `operator journal` reads a journal's entries for display, and how it reports damage."""
+
 import json
 
 import pytest

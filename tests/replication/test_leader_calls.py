@@ -1,4 +1,6 @@
-"""Questions to the leader: each is answered, certainly not taken, or unknown; never lost."""
+"""Tests that each request to the leader is answered, certainly not taken, or
+unknown, but never lost.
+"""
 
 import asyncio
 

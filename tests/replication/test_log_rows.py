@@ -1,4 +1,4 @@
-"""Several servers' logs, joined into rows."""
+"""Tests how the logs of several servers are joined into the rows that `local log` shows."""
 
 import shutil
 from contextlib import ExitStack

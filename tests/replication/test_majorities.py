@@ -1,4 +1,4 @@
-"""No change of the members leaves a majority that the leader cannot reach."""
+"""Tests that no membership change leaves the leader unable to reach a majority of the voters."""
 
 import asyncio
 from unittest.mock import AsyncMock

@@ -1,4 +1,4 @@
-"""Connections between servers, on real sockets."""
+"""Tests the connections between servers on real sockets, and their TLS without sockets."""
 
 import asyncio
 import errno

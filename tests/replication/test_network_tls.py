@@ -1,4 +1,5 @@
-"""TLS on real sockets: an attacker in between, strangers, floods, and large frames.
+"""Tests TLS between servers on real sockets: an attacker in between, strangers, floods,
+and large frames.
 
 `test_network.py` has the same without sockets, byte by byte.
 """

@@ -1,4 +1,6 @@
-"""A follower whose disk was put back to an older copy, as by the rollback of a virtual machine."""
+"""Tests a follower whose disk was reset to an older copy, as by the rollback of a
+virtual machine.
+"""
 
 import pytest
 

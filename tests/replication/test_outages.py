@@ -1,4 +1,4 @@
-"""How a leader knows that the cluster has just been without any leader."""
+"""Tests how a leader knows that the cluster has just been without any leader."""
 
 import asyncio
 import math

@@ -1,4 +1,6 @@
-"""Who is let in, where members are by the log and by their own word, and who has to go."""
+"""Tests which peers a server accepts, at which addresses it dials members, and when a
+server must leave.
+"""
 
 from types import SimpleNamespace
 

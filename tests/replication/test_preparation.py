@@ -1,4 +1,6 @@
-"""A large entry takes several turns of the event loop, and no read sees half of it."""
+"""Tests that a large entry is applied over several turns of the event loop, and no read
+sees half of it.
+"""
 
 import asyncio
 from collections import defaultdict

@@ -1,4 +1,8 @@
-"""From a command to exactly one honest ending: the schedules of h1."""
+"""Tests that each proposed command ends in exactly one way: applied, certainly not in the
+log, or unknown.
+
+These are the schedules of h1; see `SCHEDULES` in `faults.py`.
+"""
 
 import asyncio
 from functools import partial

@@ -1,4 +1,6 @@
-"""Replicas on simulated disks and links: forming, applying, asking, and what stops them."""
+"""Tests replicas on simulated disks and links: forming a cluster, applying entries,
+requests, and stopping.
+"""
 
 import asyncio
 import random

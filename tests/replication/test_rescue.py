@@ -1,4 +1,6 @@
-"""A journal whose files are deleted, replaced or cut under a running server."""
+"""Tests how a running server saves its state when its journal's files are deleted,
+replaced or truncated.
+"""
 
 import asyncio
 import errno

@@ -1,4 +1,4 @@
-"""The command that a refused start advises."""
+"""Tests the recovery command that a server advises when it refuses to start."""
 
 import shlex
 import sys

@@ -1,4 +1,6 @@
-"""The root keys of variables outlive every change of members, and what happens to their file."""
+"""Tests that the root keys of variables survive every membership change, and mishaps
+with their file.
+"""
 
 import asyncio
 import errno

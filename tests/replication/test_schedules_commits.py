@@ -1,4 +1,6 @@
-"""When followers learn of a commit: at once, or with the next entry of a streak."""
+"""Tests when followers learn of a commit: at once, or with the next entry if
+writes follow closely.
+"""
 
 import pytest
 

@@ -1,6 +1,7 @@
-"""Schedules of the stock package's faults that no other module of these tests has.
+"""Tests the faults of unmodified PySyncObj that no other file in this folder covers.
 
-Each is named with the letter that the audit of the stock package gave it.
+Each schedule (a fixed order of events) is labelled with the letter that our audit of PySyncObj gave
+it; see `SCHEDULES` in `faults.py`.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Clusters that have grown, or moved, since they were formed."""
+"""Tests clusters that have grown, or moved to other addresses, since they were formed."""
 
 import asyncio
 

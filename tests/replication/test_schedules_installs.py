@@ -1,7 +1,8 @@
-"""Leaders, a follower, real snapshot files, and everything that can go wrong in between.
+"""Tests snapshot installs on a follower, with real snapshot files, changing leaders
+and random faults.
 
-What the follower called installed survives every crash from there on, and is what the
-leader's state was; and once nothing goes wrong any more, it gets there.
+A snapshot that the follower has reported as installed survives every later crash, and equals the
+leader's state. Once the faults stop, the install completes.
 """
 
 import asyncio

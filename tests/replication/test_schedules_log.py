@@ -1,4 +1,7 @@
-"""Schedules in which the stock package lost, cut or never sent entries: a1, a3, b1, i1."""
+"""Tests orders of events in which unmodified PySyncObj lost, truncated or never sent log entries.
+
+These are the schedules a1, a3, b1 and i1; see `SCHEDULES` in `faults.py`.
+"""
 
 from nodestate.raft.messages import AppendReply, VoteReply
 from tests.replication.fakes import HandCluster

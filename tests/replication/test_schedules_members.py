@@ -1,4 +1,6 @@
-"""Members that come, go and come back, and leadership that is handed over (F11, F22)."""
+"""Tests members that join, leave and return, and leadership transfers (F11 and
+F22 in README.md).
+"""
 
 import pytest
 

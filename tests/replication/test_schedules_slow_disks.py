@@ -1,4 +1,6 @@
-"""Schedules in which disks hang for longer than an election takes: nobody is the worse for it."""
+"""Tests that disks which hang for longer than an election takes may delay writes, but
+do no other harm.
+"""
 
 import asyncio
 

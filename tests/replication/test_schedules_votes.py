@@ -1,4 +1,7 @@
-"""Schedules about votes and elections: c1, d1 (memory), f1, r3, r4, k1."""
+"""Tests votes and elections under fixed orders of events.
+
+These are the schedules c1, d1 (in memory), f1, r3, r4 and k1; see `SCHEDULES` in `faults.py`.
+"""
 
 import pytest
 from msgspec.structs import replace

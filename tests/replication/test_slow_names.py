@@ -1,4 +1,4 @@
-"""Servers with host names, on uvloop as in production, while the name server is slow."""
+"""Tests servers with host names while the name server is slow, on uvloop as in production."""
 
 import asyncio
 import socket

@@ -1,4 +1,4 @@
-"""Snapshots on their way: chunk by chunk, no faster than may be, and not for ever."""
+"""Tests how a snapshot is sent to a peer: in chunks, at a limited pace, and with a time limit."""
 
 import asyncio
 

@@ -1,4 +1,6 @@
-"""Compaction: in time, one at a time, and nothing is let go before the snapshot is there."""
+"""Tests that log compaction runs on time, one at a time, and drops no entry before its
+snapshot is durable.
+"""
 
 import asyncio
 from types import SimpleNamespace

@@ -1,4 +1,4 @@
-"""The names that `local log` shows behind a command."""
+"""Tests the names of nodes, jobs and other records that `local log` shows after a command."""
 
 from typing import get_args
 

@@ -1,4 +1,4 @@
-"""Dialling, handshakes and messages between servers, on a network in memory."""
+"""Tests dialling, handshakes and messages between servers, on a network in memory."""
 
 import asyncio
 from functools import partial
