@@ -1,4 +1,6 @@
-"""Which nodes get the tokens of their tasks, also through the upgrade from state version 5."""
+"""Tests which nodes get the tokens of their tasks, also through the upgrade from
+state version 5.
+"""
 
 import asyncio
 import hmac

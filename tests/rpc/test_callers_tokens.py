@@ -1,4 +1,6 @@
-"""Which agent is sent the token of a caller: nothing that a node says of itself earns one."""
+"""Tests which agents are sent a caller's token, and that no claim of a node about
+itself earns one.
+"""
 
 import asyncio
 from contextlib import asynccontextmanager

@@ -1,4 +1,4 @@
-"""The real `Dockerfile` and `compose.yaml`, used by the commands of their guide."""
+"""Tests the real `Dockerfile` and `compose.yaml`, by running the commands of their guide."""
 
 import json
 import re

@@ -1,4 +1,6 @@
-"""A fleet must leave its servers the time to elect a leader, and to keep one."""
+"""Tests that a rush of agents' calls leaves the servers enough time to elect a
+leader and to keep it.
+"""
 
 import asyncio
 from collections import Counter

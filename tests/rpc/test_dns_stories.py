@@ -1,4 +1,6 @@
-"""A real agent's DNS: beside a real Consul, and for real containers."""
+"""Tests a real agent's DNS server: that it answers like a real Consul, and serves
+real containers.
+"""
 
 import subprocess
 

@@ -1,4 +1,4 @@
-"""The same containers on our agent and on Nomad's, with a real dockerd."""
+"""Tests that containers run alike on our agent and on Nomad's, with a real dockerd."""
 
 import json
 import os

@@ -1,4 +1,6 @@
-"""What agents are answered; above all, nothing that would make them kill or spin."""
+"""Tests the RPC answers to Nomad's agents, above all that none makes an agent kill tasks or
+retry in a loop.
+"""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""Whom a server still serves, over RPC and HTTP, while its enforced audit log fails."""
+"""Tests whom a server still serves, over RPC and HTTP, while its enforced audit log fails."""
 
 import errno
 import json

@@ -1,4 +1,4 @@
-"""The port for agents neither makes an external node nor acts as its agent."""
+"""Tests that no call on the RPC port for agents creates an external node or acts as its agent."""
 
 import pytest
 

@@ -1,4 +1,6 @@
-"""The guides that need Docker or Traefik, typed as they stand: a box has every port free."""
+"""Tests the guides that need Docker or Traefik, typed as written, in a sandbox where
+every port is free.
+"""
 
 import re
 import sys

@@ -1,8 +1,9 @@
-"""An agent of 0.3.0 is upgraded, it and its servers are killed, and no task restarts.
+"""Tests that no task restarts when an agent of 0.3.0 is upgraded, and it and its
+servers are killed.
 
 The tasks are processes, containers, and containers on a bridge network, with templates and checks.
-The way back to 0.3.0 leaves no double.
-`STORM_KILLS=100` and `STORM_SEED` play a longer storm, or another.
+A downgrade to 0.3.0 leaves no task running twice. Set `STORM_KILLS=100` for a longer run, or
+`STORM_SEED` for a different one.
 """
 
 import itertools

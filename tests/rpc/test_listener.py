@@ -1,4 +1,6 @@
-"""The port: limits, TLS, and bytes that cost their connection and nothing else."""
+"""Tests the RPC port for agents: its limits, TLS, and that bad bytes end only
+their own connection.
+"""
 
 import asyncio
 import random

@@ -1,4 +1,4 @@
-"""Unmodified agents of Nomad 1.6.3 run real processes for three servers."""
+"""Tests that unmodified agents of Nomad 1.6.3 run real processes for three of our servers."""
 
 import json
 import socket

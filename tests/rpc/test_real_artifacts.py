@@ -1,4 +1,4 @@
-"""The same artifacts and metadata on Nomad's agent and on ours."""
+"""Tests that Nomad's agent and ours fetch the same artifacts and keep the same metadata."""
 
 import gzip
 import hashlib

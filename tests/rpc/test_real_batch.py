@@ -1,4 +1,4 @@
-"""Sysbatch, periodic and parameterized jobs, with Nomad's command line and agent."""
+"""Tests sysbatch, periodic and parameterized jobs, with Nomad's command line and agent."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Options of Nomad's own command line that reach a real agent, or the scheduler."""
+"""Tests the options of Nomad's own command line that affect a real agent or the scheduler."""
 
 import pytest
 

@@ -1,4 +1,6 @@
-"""Three servers and both agents run from the folders that `cluster` writes, and recover."""
+"""Tests that three servers and both agents run from the folders that `cluster`
+writes, and recover.
+"""
 
 import os
 import shutil

@@ -1,4 +1,4 @@
-"""Holds under the unmodified command line and agents of Nomad 1.6.3."""
+"""Tests holds on nodes with the unmodified command line and agents of Nomad 1.6.3."""
 
 import re
 import subprocess

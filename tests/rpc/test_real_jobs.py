@@ -1,4 +1,4 @@
-"""The blocks of a job file, and a disconnect, on unmodified agents of Nomad 1.6.3."""
+"""Tests the blocks of a job file, and a disconnect, on unmodified agents of Nomad 1.6.3."""
 
 import json
 import signal

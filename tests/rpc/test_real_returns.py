@@ -1,4 +1,8 @@
-"""A fleet of one real agent, ours or Nomad's, is silent until it is down, and returns."""
+"""Tests that a real agent, ours or Nomad's, keeps its tasks when its node is marked
+down and returns.
+
+The agent is the only one in its fleet.
+"""
 
 import signal
 import subprocess

@@ -1,4 +1,4 @@
-"""A whole site: three servers, two unmodified agents of Nomad 1.6.3, and a real Traefik."""
+"""Tests a whole site of three servers, two unmodified agents of Nomad 1.6.3, and a real Traefik."""
 
 import subprocess
 import sys

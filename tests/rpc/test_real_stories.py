@@ -1,4 +1,4 @@
-"""Bad days of a fleet, with unmodified agents of Nomad 1.6.3, counting real processes.
+"""Tests failures in a fleet of unmodified agents of Nomad 1.6.3, by counting real processes.
 
 Each task is `sleep` with a number of its own, by which its processes are found.
 """

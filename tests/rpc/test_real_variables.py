@@ -1,4 +1,6 @@
-"""`nomad var`, templates and `identity` with ACLs on, on an unmodified agent of Nomad 1.6.3."""
+"""Tests `nomad var`, templates and `identity` with ACLs on, on an unmodified
+agent of Nomad 1.6.3.
+"""
 
 import json
 

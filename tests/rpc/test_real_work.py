@@ -1,4 +1,6 @@
-"""Work that should run, runs: counted in real processes of agents of Nomad 1.6.3."""
+"""Tests that work which should run does run, by counting real processes on
+agents of Nomad 1.6.3.
+"""
 
 from contextlib import contextmanager, suppress
 from pathlib import Path

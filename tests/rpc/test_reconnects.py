@@ -1,4 +1,6 @@
-"""Agents that know something else than the servers: after a silence, a restore, a move."""
+"""Tests agents whose view differs from the servers' after a silence, a restore or a move to
+another cluster.
+"""
 
 import asyncio
 

@@ -1,7 +1,8 @@
-"""Six stories recorded between real agents and a Nomad 1.6.3 server, played against ours.
+"""Tests our server against six recorded sessions between real agents and a Nomad 1.6.3 server.
 
-Writes are played in the order in which they began, reads where they were answered. Every
-field that was not empty must have its value, but for ids, indexes, times and what is listed.
+Writes are played in the order in which they began, and reads at the point where they were answered.
+Every field that was not empty must have its recorded value, except ids, indexes, times and the
+listed differences.
 """
 
 import asyncio

@@ -1,4 +1,6 @@
-"""From HTTP to an agent: over its own connection, and through the server that has it."""
+"""Tests how an HTTP request reaches an agent: over the agent's connection, on whichever
+server holds it.
+"""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""The service registry as Nomad's agents and their templates call it."""
+"""Tests the service registry as Nomad's agents and their templates call it."""
 
 import asyncio
 

@@ -1,6 +1,6 @@
-"""Real agents and three servers with default settings, where links and servers hang.
+"""Tests real agents and three servers with default settings, while links and servers hang.
 
-A caller asks the nodes' DNS in turn and then the instance, and tries nothing twice.
+A caller asks the nodes' DNS servers in turn, then calls the instance, and never retries.
 """
 
 import itertools

@@ -1,4 +1,6 @@
-"""No size fails a whole call of an agent, which would send it again for ever."""
+"""Tests that no oversized value fails an agent's whole call, which the agent would then
+repeat for ever.
+"""
 
 import asyncio
 import random

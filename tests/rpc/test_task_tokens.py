@@ -1,4 +1,4 @@
-"""The token of a task: who gets it, what it opens, and when it ends."""
+"""Tests a task's token: which agent gets it, what it gives access to, and when it ends."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""The guides, followed with the token that the security guide gives a team."""
+"""Tests that the guides work with the token that the security guide gives to a team."""
 
 import re
 import sys

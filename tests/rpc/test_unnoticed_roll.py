@@ -1,10 +1,12 @@
-"""A service of one container gets requests while all three nodes are drained in turn.
+"""Tests that no request to a service of one container fails while all three nodes are
+drained in turn.
 
-The test plays the roll that starts first. `python -m tests.rpc.test_unnoticed_roll` also
-plays the two controls, and prints the figures of docs/internals/performance.md.
+The test plays the roll that starts each replacement first.
+`python -m tests.rpc.test_unnoticed_roll` also plays the two control runs, and prints the figures of
+docs/internals/performance.md.
 
-Traefik has the manual's settings and a default certificate, and the nodes are asked in turn for
-the SRV record. No agent is restarted, and heartbeat TTLs are a day.
+Traefik has the manual's settings and a default certificate, and the nodes are asked in turn for the
+SRV record. No agent is restarted, and heartbeat TTLs are a day.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""The calls that Nomad's agent passes on for the users of its own HTTP port."""
+"""Tests the calls that Nomad's agent forwards to the servers for the users of its own HTTP port."""
 
 import asyncio
 import json

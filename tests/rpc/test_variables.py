@@ -1,4 +1,4 @@
-"""Variables as the templates of Nomad's agents read them."""
+"""Tests variables as the templates of Nomad's agents read them."""
 
 import asyncio
 

@@ -1,4 +1,6 @@
-"""Calls of Nomad's agents that depend on a state version, just before it and at it."""
+"""Tests the calls of Nomad's agents that depend on a state version, just before that
+version and at it.
+"""
 
 import asyncio
 from contextlib import nullcontext

@@ -1,6 +1,7 @@
-"""The life of a web service in containers, with a real dockerd and a real Traefik.
+"""Tests restarting, reverting and draining a web service in containers, with real
+dockerd and Traefik.
 
-The same stories are played on our agent and on Nomad's: each drains to the other.
+The same scenarios are played on our agent and on Nomad's, and each node drains to the other.
 """
 
 from collections import Counter

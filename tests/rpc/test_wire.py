@@ -1,4 +1,4 @@
-"""yamux and the dialect of msgpack, against bytes recorded from Nomad 1.6.3."""
+"""Tests our yamux and Nomad's dialect of msgpack, against bytes recorded from Nomad 1.6.3."""
 
 import json
 from pathlib import Path

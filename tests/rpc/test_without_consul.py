@@ -1,4 +1,4 @@
-"""Real Traefik and Prometheus ask our agent what they would ask Consul."""
+"""Tests that real Traefik and Prometheus can use our agent in place of Consul."""
 
 import json
 import re

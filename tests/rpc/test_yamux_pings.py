@@ -1,4 +1,6 @@
-"""A ping carries a value, and both sides hear of it."""
+"""Tests that a yamux ping and its answer each reach their receiver's callback with
+the ping's value.
+"""
 
 from nodestate.rpc.yamux import Session
 

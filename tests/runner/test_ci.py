@@ -1,4 +1,6 @@
-"""The order and the verdict of `.ci/run`, with a real pytest and stand-ins for the other steps."""
+"""Tests the order and the verdict of `.ci/run`, with a real pytest and stand-ins for
+the other steps.
+"""
 
 import os
 import re

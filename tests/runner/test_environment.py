@@ -1,4 +1,4 @@
-"""`scripts/environment`, with stand-ins for Python and uv."""
+"""Tests `scripts/environment`, with stand-ins for Python and uv."""
 
 import fcntl
 import os

@@ -1,4 +1,6 @@
-"""A fork is what an ordinary start would have been."""
+"""Tests that a process from the tests' fork server behaves like one that was started in
+the ordinary way.
+"""
 
 import os
 import signal

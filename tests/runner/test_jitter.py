@@ -1,4 +1,4 @@
-"""The jitter changes when things happen, and nothing else."""
+"""Tests that pytest's option `--jitter` changes when things happen, and nothing else."""
 
 import asyncio
 from collections import defaultdict

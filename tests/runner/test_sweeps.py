@@ -1,4 +1,6 @@
-"""What a run without `--all` leaves out, which is never a failure that is run again."""
+"""Tests what a test run without `--all` leaves out, and that a rerun of failures
+leaves out no case.
+"""
 
 import subprocess
 import sys

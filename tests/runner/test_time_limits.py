@@ -1,4 +1,4 @@
-"""Planted hangs end the run, and fail by their names."""
+"""Tests that a test which hangs fails under its own name, and does not keep the run from ending."""
 
 import pytest
 

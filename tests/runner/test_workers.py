@@ -1,4 +1,6 @@
-"""Workers run every file once, and the death of a worker is never a success."""
+"""Tests that the test runner's workers run every file once, and that a worker's
+death is a failure.
+"""
 
 import pytest
 

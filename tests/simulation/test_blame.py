@@ -1,4 +1,4 @@
-"""The lab tells a rightful condition from a wrong one."""
+"""Tests that the lab tells a justified node condition from one that blames a node wrongly."""
 
 import pytest
 from msgspec import Raw

@@ -1,4 +1,6 @@
-"""What consumers of events are held to: everything once, in order, or a gap that is told."""
+"""Tests the lab's check that event consumers get every event once and in order, or
+are told of a gap.
+"""
 
 from collections.abc import Mapping, Sequence
 

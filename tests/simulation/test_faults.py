@@ -1,4 +1,4 @@
-"""Every kind of fault of the simulation is done, is noticed, and does no harm for good."""
+"""Tests that every kind of simulated fault takes effect, is noticed, and does no lasting harm."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A new cluster loses a server before its state version is first raised."""
+"""Tests a new cluster that loses a server before its state version is raised for the first time."""
 
 import pytest
 

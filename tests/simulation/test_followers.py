@@ -1,4 +1,6 @@
-"""Followers and filtered watchers: the judge by itself, and under random faults."""
+"""Tests clients' node caches and filtered watchers under random faults, and the lab's
+checker for them.
+"""
 
 from collections import Counter
 

@@ -1,4 +1,6 @@
-"""Aims, which change a node or job between a decision of the leader and its entry."""
+"""Tests the lab's aims: faults that change a node or job between a leader's decision
+and its log entry.
+"""
 
 from collections import Counter
 from typing import get_args

@@ -1,4 +1,4 @@
-"""Node rules and devices under leaders that die, restores and wrong clocks."""
+"""Tests node rules and devices while leaders die, snapshots are restored and clocks are wrong."""
 
 from collections import Counter
 

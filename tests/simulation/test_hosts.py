@@ -1,4 +1,6 @@
-"""Real agents keep their promises on machines in memory, whatever strikes them."""
+"""Tests that real agents on simulated machines keep their promises, whichever
+faults strike them.
+"""
 
 import re
 from collections import Counter

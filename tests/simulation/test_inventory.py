@@ -1,4 +1,4 @@
-"""External and ordinary nodes together, through failovers, snapshots and restores."""
+"""Tests external and ordinary nodes together, through failovers, snapshots and restores."""
 
 from collections import Counter
 

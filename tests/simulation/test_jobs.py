@@ -1,4 +1,4 @@
-"""Work under leaders that die: no promise about drains and placements is broken."""
+"""Tests that drains and placements keep their promises in the simulation, while leaders die."""
 
 from collections import Counter
 

@@ -1,4 +1,6 @@
-"""Periodic jobs and services of real servers are judged by their log, which may be wrong."""
+"""Tests the checkers that judge periodic jobs and services by real servers' log, also
+with wrong logs.
+"""
 
 import msgspec
 import pytest

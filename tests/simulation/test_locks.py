@@ -1,4 +1,6 @@
-"""Locks under leaders that die, restores and wrong clocks, and the checker of locks."""
+"""Tests locks while leaders die, snapshots are restored and clocks are wrong, and the
+checker of locks.
+"""
 
 from collections import Counter
 

@@ -1,4 +1,6 @@
-"""The loop: time that jumps, processes that stand still, and some that end anywhere."""
+"""Tests the simulation's event loop: virtual time, paused processes, and processes
+killed at any point.
+"""
 
 import asyncio
 import contextlib

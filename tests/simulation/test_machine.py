@@ -1,4 +1,6 @@
-"""The machine in memory keeps the contracts of the real store and driver."""
+"""Tests that the simulated machine keeps the contracts of the agent's real store
+and task driver.
+"""
 
 import asyncio
 import signal

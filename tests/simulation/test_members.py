@@ -1,4 +1,6 @@
-"""Whatever operators do to the members, one step after the other, there is one cluster."""
+"""Tests that there is exactly one cluster after each step in a random series of
+membership changes.
+"""
 
 import asyncio
 import random

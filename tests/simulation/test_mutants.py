@@ -1,8 +1,9 @@
-"""The judge bites: with one rule switched off, some promise is seen to be broken.
+"""Tests that the lab's checkers notice planted flaws: with one rule switched off,
+some promise breaks.
 
-Most flaws are pieces of the museum, which plays the shortest scenario that shows each. Here
-are the others: those that drawn scenarios catch, and those that need events in an order
-that chance hardly ever brings about, which have scenarios or schedules directed at them.
+Most flaws are in the lab's museum, which plays the shortest scenario that shows each. This file has
+the others. Random scenarios catch some of them. The rest need an order of events that chance hardly
+ever produces, and have scenarios or schedules written for them.
 """
 
 import pytest

@@ -1,4 +1,6 @@
-"""The network: held up, slow, broken, and connections that linger."""
+"""Tests the simulated network: cut, slow and broken links, and connections that
+outlast their process.
+"""
 
 import asyncio
 import random

@@ -1,4 +1,6 @@
-"""Machines come back whose names others have taken over, and there is one cluster."""
+"""Tests that there is still one cluster when a replaced server returns, whose name
+another has taken over.
+"""
 
 import asyncio
 

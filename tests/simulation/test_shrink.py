@@ -1,4 +1,4 @@
-"""Shrinking: what is left fails, and nothing of it can be left out."""
+"""Tests that a shrunk scenario still fails, and has no step that could be left out."""
 
 from hypothesis import given, strategies as st
 

@@ -1,4 +1,6 @@
-"""Storms: no promise is broken, whatever is cut, killed, paused, filled and healed."""
+"""Tests that no promise breaks in simulated storms of cuts, kills, pauses, full
+disks and healing.
+"""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""Reads of the past in the simulation; `test_storm` has them under random faults."""
+"""Tests reads of the past in the simulation. `test_storm.py` tests them under random faults."""
 
 from collections import Counter
 

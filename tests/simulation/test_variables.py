@@ -1,4 +1,6 @@
-"""The simulation replaces members amid variables, and sees what goes wrong with that."""
+"""Tests that the simulation replaces members while variables are in use, and notices
+what goes wrong.
+"""
 
 import pytest
 

@@ -1,4 +1,6 @@
-"""What is judged of work: entries that should never have been written are found."""
+"""Tests that the lab's checker of jobs and drains finds entries that should never
+have been written.
+"""
 
 import pytest
 from msgspec.structs import replace

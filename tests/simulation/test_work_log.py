@@ -1,4 +1,4 @@
-"""Jobs and drains of real servers are judged by their log, which may have been doctored."""
+"""Tests the checker that judges jobs and drains by real servers' log, also with doctored logs."""
 
 import msgspec
 import pytest

@@ -1,4 +1,4 @@
-"""The checkers of replacements and of update limits, on states that break their promises."""
+"""Tests the checkers of replacements and of update limits, on states that break their promises."""
 
 import pytest
 from msgspec.structs import replace

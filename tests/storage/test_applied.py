@@ -1,4 +1,6 @@
-"""The mark of what was applied: exact after a kill or a stop, a lower bound after a boot."""
+"""Tests the stored index of the last applied entry: exact after a kill or stop, a lower
+bound after a reboot.
+"""
 
 import errno
 import random

@@ -1,3 +1,5 @@
+"""Tests the real disk and the simulated disk: files, staged writes, directory locks and crashes."""
+
 import asyncio
 import errno
 import itertools

@@ -1,4 +1,4 @@
-"""The journal at work: what is durable when, and what it lets go of."""
+"""Tests the journal of a running server: when writes are durable, and which entries it may drop."""
 
 import asyncio
 import errno

@@ -1,4 +1,6 @@
-"""Whatever stops a server while its journal is shortened, nothing promised is lost."""
+"""Tests that a crash while the journal is being shortened loses no durable entry
+above the snapshot.
+"""
 
 import asyncio
 import random

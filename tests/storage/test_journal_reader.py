@@ -1,4 +1,4 @@
-"""A journal is read while its server writes and compacts it."""
+"""Tests reading a journal while its server writes and compacts it."""
 
 from contextlib import closing
 

@@ -1,4 +1,4 @@
-"""What a start makes of a journal: whole, torn, damaged or shortened."""
+"""Tests how a starting server recovers a journal that is whole, torn, damaged or shortened."""
 
 import errno
 import random

@@ -1,3 +1,5 @@
+"""Tests how the journal's records are encoded and decoded, and that damage to them is found."""
+
 import pytest
 
 from nodestate.storage.records import (

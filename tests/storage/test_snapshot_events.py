@@ -1,4 +1,6 @@
-"""The history on disk: whole over a restart, bounded, and never a reason not to start."""
+"""Tests the file of recent events: it survives a restart, is bounded, and never
+prevents a start.
+"""
 
 import errno
 

@@ -1,4 +1,6 @@
-"""The bytes of a snapshot file: whole, cut, damaged, and written by others."""
+"""Tests the format of a snapshot file, with files that are whole, truncated, damaged or
+written by others.
+"""
 
 import struct
 from zlib import crc32

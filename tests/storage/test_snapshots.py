@@ -1,4 +1,4 @@
-"""Snapshots on a disk: durable and verified, or not there at all."""
+"""Tests that a snapshot on disk is either durable and verified, or not there at all."""
 
 import asyncio
 import errno

@@ -1,4 +1,4 @@
-"""One server's log, read again and again."""
+"""Tests repeated reads of one server's stored log, while it grows, is compacted or is damaged."""
 
 import os
 from contextlib import closing

@@ -1,4 +1,6 @@
-"""An imported cluster answers as Nomad did, but for what `deviations.toml` lists."""
+"""Tests that a cluster imported from Nomad answers as Nomad did, except as
+`deviations.toml` lists.
+"""
 
 import json
 import tomllib

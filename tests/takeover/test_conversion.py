@@ -1,4 +1,4 @@
-"""From Nomad's records to a state that our state machine could have made."""
+"""Tests that Nomad's records are converted to a state that our state machine could have made."""
 
 import base64
 import json

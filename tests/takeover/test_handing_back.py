@@ -1,4 +1,7 @@
-"""`operator hand-back`. The importer reads the copies; tests/rpc gives one to Nomad."""
+"""Tests `operator hand-back`, which writes a snapshot for going back to Nomad.
+
+Here our importer reads those snapshots; `tests/rpc` gives one to a real Nomad.
+"""
 
 import gzip
 from pathlib import Path

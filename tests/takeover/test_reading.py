@@ -1,4 +1,6 @@
-"""Files as people have them, and files that cannot be imported."""
+"""Tests how an import reads snapshots and keystores in the forms that people have, and
+which it refuses.
+"""
 
 import gzip
 import io

@@ -1,4 +1,6 @@
-"""What a rehearsal keeps of a snapshot, and what it does not."""
+"""Tests what a rehearsal, which is a simulated copy of a cluster, keeps of a snapshot
+and what it drops.
+"""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,4 @@
-"""What an import says it would lose, and which allocations it says are at risk."""
+"""Tests what an import says it would lose, and which allocations it says are at risk."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The data directory that an import writes, and the cluster that starts from it."""
+"""Tests the data directory that an import writes, and the cluster that starts from it."""
 
 import asyncio
 import errno

@@ -1,4 +1,4 @@
-"""Consul's functions `service` and `services`."""
+"""Tests Consul's template functions `service` and `services`."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What holds for any template and any value."""
+"""Tests the properties that must hold for any template and any value."""
 
 import json
 from contextlib import suppress

@@ -1,4 +1,4 @@
-"""Each template of `cases.txt` gives what it gave on the agent of Nomad 1.6.3."""
+"""Tests that each template in `cases.txt` renders as it did on the agent of Nomad 1.6.3."""
 
 import json
 

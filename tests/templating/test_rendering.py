@@ -1,4 +1,4 @@
-"""What the caller of the package relies on: the passes, the errors and the limits."""
+"""Tests what callers of the template renderer rely on: its passes, its errors and its limits."""
 
 import re
 import sys

@@ -1,4 +1,4 @@
-"""A cluster that tests run themselves, with settings of their own."""
+"""Tests the cluster that a user's tests start themselves, with settings of their own."""
 
 from contextlib import suppress
 from datetime import timedelta

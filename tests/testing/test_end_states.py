@@ -1,4 +1,4 @@
-"""What counts as another state."""
+"""Tests which differences count when `nodestate test` compares the states that two runs left."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Each fault of the fixtures, on real servers, as python-nomad meets it."""
+"""Tests each fault that our pytest fixtures inject, on real servers and as python-nomad sees it."""
 
 import time
 from datetime import timedelta

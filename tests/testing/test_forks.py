@@ -1,4 +1,4 @@
-"""The proxies' event loop."""
+"""Tests that a forked child process inherits no socket of the fault proxies' event loop."""
 
 import asyncio
 import os

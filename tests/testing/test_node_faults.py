@@ -1,4 +1,4 @@
-"""Slow drains and reboots of simulated nodes, in virtual time."""
+"""Tests slow drains and reboots of simulated nodes, in virtual time."""
 
 import time
 

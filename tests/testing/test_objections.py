@@ -1,4 +1,4 @@
-"""What `nodestate test` tells of refusals and warnings in the run without faults."""
+"""Tests what `nodestate test` reports about refusals and warnings in its run without faults."""
 
 import asyncio
 import gzip

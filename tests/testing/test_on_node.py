@@ -1,4 +1,5 @@
-"""`-self`, `-shutdown` and `-port`, with real servers and shell scripts.
+"""Tests `nodestate test` with `-self`, `-shutdown` and `-port`, with real servers
+and shell scripts.
 
 Harmless programs stand behind the stubs on the `PATH`, in case that a stub is ever missed.
 """

@@ -1,4 +1,6 @@
-"""Which command lines end a machine now. The lines are only read, never run."""
+"""Tests which command lines count as ending a machine at once. The lines are only
+parsed, never run.
+"""
 
 import shlex
 

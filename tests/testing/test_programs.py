@@ -1,4 +1,6 @@
-"""A program's whole session ends with the program, on a machine without `pkill`."""
+"""Tests that all processes of a program's session end with the program, on a machine
+without `pkill`.
+"""
 
 import os
 import sys

@@ -1,4 +1,4 @@
-"""The proxy in front of a server that is not nodestate."""
+"""Tests the fault proxy in front of a server that is not nodestate."""
 
 import asyncio
 import socket

@@ -1,4 +1,4 @@
-"""What makes a purge one under running work."""
+"""Tests when `nodestate test` counts a node's purge as made while work was still running there."""
 
 from contextlib import nullcontext
 from types import SimpleNamespace

@@ -1,4 +1,4 @@
-"""Schedules are drawn, shrunk, printed and played again."""
+"""Tests that schedules of faults are drawn, shrunk, printed and replayed."""
 
 import time
 from contextlib import suppress

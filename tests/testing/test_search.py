@@ -1,4 +1,4 @@
-"""The search for a program's bugs, with real servers and shell scripts."""
+"""Tests how `nodestate test` searches for a program's bugs, with real servers and shell scripts."""
 
 import json
 import os

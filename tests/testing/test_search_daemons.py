@@ -1,4 +1,6 @@
-"""How the search keeps a daemon up, and when it takes it to be at rest; in virtual time."""
+"""Tests how `nodestate test` keeps a daemon running, and when it counts it as idle,
+in virtual time.
+"""
 
 import asyncio
 from contextlib import closing, nullcontext

@@ -1,4 +1,6 @@
-"""What a search says beside a verdict: its doubts, its gaps, and the details of a result."""
+"""Tests what `nodestate test` reports beside its verdict: doubts, untested cases, and a
+result's details.
+"""
 
 import asyncio
 

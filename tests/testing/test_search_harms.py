@@ -1,4 +1,6 @@
-"""Each harm that the search looks for, and what only looks like it; without servers."""
+"""Tests each harm that `nodestate test` looks for, and harmless cases that resemble it,
+without servers.
+"""
 
 from itertools import chain, count, cycle
 

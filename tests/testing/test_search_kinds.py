@@ -1,7 +1,7 @@
-"""Each kind of bug and its mend, and the stand-ins, with real servers.
+"""Tests `nodestate test` on each kind of bug and its fix, and its stub programs, with real servers.
 
-A tool reads from a file which bug it has. No bug shows without a fault, so one search
-learns for all of them.
+The tool under test reads from a file which bug it has. No bug shows without a fault, so one
+search's runs without faults serve for all the bugs.
 """
 
 import os

@@ -1,4 +1,6 @@
-"""How the search judges a purge, and what it doubts in runs without faults; without servers."""
+"""Tests how `nodestate test` judges a purge, and what it doubts in runs without
+faults; no server runs.
+"""
 
 import json
 from contextlib import nullcontext

@@ -1,4 +1,6 @@
-"""A purge under running work, and what a search says of `-strict`; without real servers."""
+"""Tests how `nodestate test` reports a purge under running work, and `-strict`,
+without real servers.
+"""
 
 import json
 from contextlib import nullcontext

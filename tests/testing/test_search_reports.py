@@ -1,4 +1,4 @@
-"""Exit codes, warnings, hints and replay lines of `nodestate test`; without servers."""
+"""Tests the exit codes, warnings, hints and replay lines of `nodestate test`, without servers."""
 
 import json
 import os

@@ -1,4 +1,6 @@
-"""When a search adds a task or lets `sleep` wait, and when it turns to the plain scene."""
+"""Tests when `nodestate test` adds a task to a node or lets `sleep` wait, and when it goes
+back to neither.
+"""
 
 import pytest
 

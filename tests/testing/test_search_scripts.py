@@ -1,4 +1,6 @@
-"""The shapes of real scripts, each with a bug and without; no server or process runs."""
+"""Tests `nodestate test` on models of real scripts, each with and without a bug; no server
+or process runs.
+"""
 
 import json
 import shlex

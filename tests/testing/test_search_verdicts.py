@@ -1,4 +1,6 @@
-"""How the search judges a program, on a testbed that has no servers and starts no process."""
+"""Tests how `nodestate test` judges a program, on a testbed that has no servers and
+starts no process.
+"""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""A cluster that tests share is as new after each of them, at the least cost."""
+"""Tests that a cluster which tests share is reset after each test, with no needless rewind."""
 
 from contextlib import closing
 

@@ -1,4 +1,4 @@
-"""Clusters that begin with a snapshot, whose nodes simulated agents adopt."""
+"""Tests test clusters that begin with a snapshot, whose nodes are adopted by simulated agents."""
 
 import time
 

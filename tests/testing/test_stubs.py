@@ -1,4 +1,6 @@
-"""What a call of a stand-in would end, and what is left after the search."""
+"""Tests the stub programs of `nodestate test`: which work a call would end, and what is
+left afterwards.
+"""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""The simulated nodes of `nodestate test`: their addresses, their purge, and a whole roll."""
+"""Tests the simulated nodes of `nodestate test`: their addresses, their purge, and a whole roll."""
 
 import os
 import re

@@ -1,4 +1,6 @@
-"""A cluster in virtual time, and what is the same for all clusters and quicker here."""
+"""Tests the test cluster in virtual time, and behaviour of all test clusters that is
+quicker to test here.
+"""
 
 import asyncio
 import socket

@@ -1,4 +1,6 @@
-"""Faults of connections and watches, in front of a server that the test plays by hand."""
+"""Tests the proxy's faults for connections and watches, in front of a server that
+the test scripts.
+"""
 
 import asyncio
 import json

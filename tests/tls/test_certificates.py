@@ -1,4 +1,7 @@
-"""Authorities and what they issue; `test_tls.py` has them at work."""
+"""Tests certificate authorities and the certificates that they issue.
+
+`test_contexts.py` uses such certificates in handshakes.
+"""
 
 import ssl
 import time

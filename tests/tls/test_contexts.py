@@ -1,4 +1,6 @@
-"""Contexts from settings: who shakes hands with whom, and what is refused at start."""
+"""Tests the TLS contexts made from settings: which handshakes succeed, and what is
+refused at start.
+"""
 
 import os
 import ssl

@@ -1,4 +1,6 @@
-"""The guide "Break a local cluster" on a real `up`, with the web page open beside it."""
+"""Tests the guide "Break a local cluster" on a real `nodestate up`, with the web
+page open beside it.
+"""
 
 import re
 import shlex

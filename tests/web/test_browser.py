@@ -1,4 +1,4 @@
-"""The web page as its users drive it: a real browser on real servers."""
+"""Tests the web page as its users drive it, with a real browser and real servers."""
 
 import re
 import time

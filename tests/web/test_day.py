@@ -1,4 +1,6 @@
-"""A day with jobs on the page, from a pasted file to a shell, with our real agent."""
+"""Tests everyday work with jobs on the web page, from a pasted file to a shell,
+with our real agent.
+"""
 
 import re
 import sys

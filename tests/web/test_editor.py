@@ -1,4 +1,4 @@
-"""Running, editing, starting and purging a job on the page."""
+"""Tests running, editing, starting and purging a job on the web page."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""Why work is broken, as the page tells it: failing events, stderr, checks and outcomes."""
+"""Tests how the web page explains broken work: failing events, stderr, checks and outcomes."""
 
 import re
 from contextlib import AsyncExitStack

@@ -1,4 +1,4 @@
-"""What the web page says of unreachable nodes, and of work that is waited for."""
+"""Tests what the web page says of unreachable nodes, and of the work on them that is waited for."""
 
 import pytest
 from playwright.sync_api import expect

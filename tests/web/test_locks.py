@@ -1,4 +1,4 @@
-"""A locked variable on the page."""
+"""Tests that the web page shows a locked variable as locked, and offers no change of it."""
 
 import pytest
 from playwright.sync_api import expect

@@ -1,4 +1,6 @@
-"""What the web page says of nodes' use, of holds and rolls, of servers, and in its feed."""
+"""Tests how the web page shows nodes' resource use, holds, rolls, servers and its
+feed of changes.
+"""
 
 import re
 from contextlib import AsyncExitStack

@@ -1,4 +1,4 @@
-"""The web page's strips of outages, and its history of entries with many nodes."""
+"""Tests the web page's timelines of outages, and how its history shows entries with many nodes."""
 
 import re
 from datetime import UTC, datetime, timedelta

@@ -1,4 +1,6 @@
-"""Shells and logs on the page: a real browser, a server with ACLs, and our real agent."""
+"""Tests shells and logs on the web page, with a real browser, a server with ACLs,
+and our real agent.
+"""
 
 import json
 import re

@@ -1,4 +1,6 @@
-"""Signing in by a link, tokens and policies, and the search for services and variables."""
+"""Tests signing in to the web page by a link, its tokens and policies, and what
+its search finds.
+"""
 
 import re
 

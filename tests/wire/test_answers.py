@@ -1,4 +1,6 @@
-"""One class for each answer: exact as a server writes it, lenient as a client reads it."""
+"""Tests that each answer's class is exact when a server writes it, and lenient when a
+client reads it.
+"""
 
 import msgspec
 import pytest
