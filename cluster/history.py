@@ -33,7 +33,7 @@ from typing import Final
 import msgspec
 
 BUFFER_BYTES: Final = 64 << 10
-"""The size of the writer's buffer, and so the most that is lost if the lab is killed."""
+"""The size of the writer's buffer. At most this many bytes are lost if the lab is killed."""
 NEVER: Final = 1 << 62
 """The return time of a call that never returned."""
 ABSENT: Final = "absent"
@@ -161,9 +161,9 @@ class Run(Record, frozen=True, kw_only=True, tag="run"):
     waited_for_rest: Span | None = None
     """The period in which the lab waited for the jobs to settle; set only if the lab gave up."""
     fault_kinds_min: int = 0
-    """The run is inconclusive if fewer kinds of fault than this took effect."""
+    """How many kinds of fault must take effect; with fewer, the run is inconclusive."""
     replacements_min: int = 0
-    """The run is inconclusive if fewer members than this were replaced."""
+    """How many members must be replaced; with fewer, the run is inconclusive."""
     parts: tuple[Part, ...] = ()
     """The scenario's optional workloads. Each gets its verdicts, even if it did nothing."""
 
@@ -372,7 +372,8 @@ class Entry(Record, frozen=True, kw_only=True, tag="entry"):
     changes: tuple[Change, ...] = ()
     command: msgspec.Raw = NO_COMMAND
     leaves_nothing: bool = False
-    """The entry purged the last node, so checks can start here without the earlier log."""
+    """Whether the entry purged the last node, so that checks can start here without the earlier
+    log."""
 
 
 class Remark(Record, frozen=True, kw_only=True, tag="remark"):
@@ -382,7 +383,7 @@ class Remark(Record, frozen=True, kw_only=True, tag="remark"):
     promise: str
     text: str
     waited: Span | None = None
-    """Set if only a time limit was missed: when the lab waited."""
+    """The period in which the lab waited; set if the violation is only a missed time limit."""
 
 
 AnyRecord = (

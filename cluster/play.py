@@ -35,7 +35,7 @@ from cluster.workload.operations import (
 )
 
 AGAIN_MS: Final = 3000
-"""The least duration of a fault that is repeated because it had no effect."""
+"""The minimum duration of a fault that is repeated because it had no effect."""
 UNTIL_S: Final = 30.0
 """How long a fault waits for its condition if it has no `for_ms`."""
 OVERTIME_SHARE: Final = 0.5

@@ -23,8 +23,8 @@ from nodestate.model.text import Timestamp
 from nodestate.rpc.client import RpcClient
 
 CALLS_MAX: Final = 256
-"""The most RPC calls in flight at once. Servers hold a report for 50 ms, to batch it with
-others."""
+"""The maximum number of RPC calls in flight at once. Servers hold a report for 50 ms, to batch it
+with others."""
 REGISTRATIONS_MAX: Final = 64
 TASK: Final = "app"
 

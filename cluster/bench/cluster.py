@@ -57,7 +57,7 @@ class BenchCluster:
         self.leader = processes[0]
         self.token = ""
         self.tls: ssl.SSLContext | None = None
-        """For clients of the servers, after `use_https`."""
+        """The TLS context for clients of the servers; set by `use_https`."""
         self.rpc: dict[str, str] = {}
         """Each server's RPC address for agents, by server name. Filled by `open_rpc`."""
         self.turn_paths: dict[str, Path] = {}
@@ -78,7 +78,7 @@ class BenchCluster:
         return "leader" if process is self.leader else "follower"
 
     def open_rpc(self) -> None:
-        """Let the servers listen for agents, from their next start on."""
+        """Give each server an RPC address for agents, which it listens on from its next start."""
         self.rpc = {
             one.name: f"127.0.0.1:{take_free_ports(1)[0]}" for one in self.servers
         }

@@ -38,8 +38,8 @@ AGAINST_CLIENTS: Final = (1, 64, 256)
 AGAINST_ROUNDS: Final = 2
 AGAINST_LOAD_S: Final = 1.5
 AGAINST_NODES_PER_LOAD: Final = 512
-"""Must be a multiple of each number of clients. Otherwise two clients share a node, and some writes
-change nothing."""
+"""The number of nodes that one load of writes changes. It must be a multiple of each number of
+clients. Otherwise two clients share a node, and some writes change nothing."""
 REGISTRATIONS: Final = 1500
 WATCHERS: Final = 1000
 ACL_NODES: Final = 1000

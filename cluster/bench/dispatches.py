@@ -56,7 +56,8 @@ QUICK: Final = Sizes(200, 2_000, wave=250, warm_up=250, collected=2_000, dead=1_
 QUEUE_NODES: Final = 10
 PLACES_PER_NODE: Final = 10
 TASK_MEMORY_MB: Final = 6000
-"""A node of `workload.fleet` has room for `PLACES_PER_NODE` such tasks."""
+"""The memory of each task, chosen so that `PLACES_PER_NODE` tasks fit on a node of
+`workload.fleet`."""
 PARENT: Final = "queue"
 DISPATCH: Final = put(f"/v1/job/{PARENT}/dispatch", JobID=PARENT)
 METRICS_READS: Final = 9

@@ -44,7 +44,7 @@ class Sizes(NamedTuple):
 FULL: Final = Sizes(few=300, many=3000, sample_count=40, settle_s=20.0)
 QUICK: Final = Sizes(few=1, many=10, sample_count=1, settle_s=0.5)
 AT_ONCE_MAX: Final = 20
-"""The most unfinished child jobs at a time, while the node runs those that are not measured."""
+"""The maximum number of unfinished child jobs between two measurements."""
 QUIET_S: Final = 0.5
 """The pause after each measured child: long enough for the agent to read back its own report."""
 JOB: Final = "child"
@@ -143,7 +143,7 @@ class _Node:
         cluster.send(put("/v1/jobs", Job=job | {"ParameterizedJob": {}}))
 
     def run_until(self, count: int, at_once: int, deadline_s: float) -> None:
-        """Dispatch until `count` children are dead in all; raise `TimeoutError` at the deadline."""
+        """Dispatch jobs until a total of `count` are dead; raise `TimeoutError` at the deadline."""
         index = 0
         while time.monotonic() < deadline_s:
             summary = self._read(f"/v1/job/{JOB}/summary?index={index}&wait=1s")

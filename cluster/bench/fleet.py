@@ -84,8 +84,8 @@ class FleetSizes(NamedTuple):
 
 
 FULL: Final = FleetSizes(nodes=5000, settle_s=5.0, rest_s=320.0)
-"""`rest_s` is long enough for each blocking query to time out once, and for each TTL to pass at
-least once."""
+"""The sizes of a full run. `rest_s` is long enough for each blocking query to time out once, and
+for each TTL to pass at least once."""
 QUICK: Final = FleetSizes(nodes=500, settle_s=2.0, rest_s=15.0)
 
 

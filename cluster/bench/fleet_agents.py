@@ -50,7 +50,8 @@ EMPTY_EVENT: Final = {
     "Details": {},
     "FailsTask": False,
 }
-"""Nomad's agent sends every field of a task's event, and the servers have to read them."""
+"""A task event with all its fields empty. Nomad's agent sends every field, and the servers have to
+read them."""
 
 
 class FleetAgent:

@@ -56,7 +56,8 @@ HEARTBEATS_PER_S: Final = 50
 """The rate of heartbeats that a large fleet sends with default settings."""
 POLL_S: Final = 0.1
 BATCHES_MIN: Final = 10
-"""The lowest `snapshot_entries` that a server accepts."""
+"""The minimum number of batches in which the nodes are registered. It equals the lowest
+`snapshot_entries` that a server accepts."""
 SERVICES_STARTED: Final = "leader services started"
 _NO_ANSWER: Final = (aiohttp.ClientError, TimeoutError)
 

@@ -32,8 +32,8 @@ from nodestate.model.text import NANOSECONDS
 class Sizes(NamedTuple):
     """The size of the job, and the durations of the benchmark.
 
-    `settle_s` is the pause before each of the two measurements: the tasks' start, and `rest_s` at
-    rest.
+    The benchmark measures the start of the tasks, and then `rest_s` seconds at rest. It pauses for
+    `settle_s` before each of these two measurements.
     """
 
     task_count: int

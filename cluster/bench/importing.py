@@ -27,8 +27,8 @@ from nodestate.takeover.archive import META, STATE, SUMS, Archive
 RECORDED: Final = Path(__file__).parents[2] / "tests/takeover/recorded/cluster.snap"
 NODE_COUNTS: Final = (1_000, 10_000)
 ALLOCATIONS_PER_JOB: Final = 20
-"""The snapshot has as many jobs as nodes. Besides these allocations, each job has three versions,
-evaluations and deployments."""
+"""The number of allocations of each job in the snapshot. Each job also has three versions,
+evaluations and deployments. The snapshot has as many jobs as nodes."""
 NODE, JOB, EVALUATION, ALLOCATION, SUMMARY, VERSION, DEPLOYMENT = 0, 1, 3, 4, 7, 9, 10
 RSS_UNIT_BYTES: Final = 1 if sys.platform == "darwin" else 1024
 
@@ -64,7 +64,7 @@ def measure_import(report: Report, *, is_quick: bool) -> None:
 
 
 def fleet(node_count: int) -> Iterator[NomadRecord]:
-    """Yield the records of a fleet: copies of the recorded node, and as many of the job `web`."""
+    """Yield the records for `node_count` copies each of the recorded node and of the job `web`."""
     draw = random.Random(node_count)  # noqa: S311  no secrets
 
     def new_id() -> str:

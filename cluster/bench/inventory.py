@@ -46,7 +46,7 @@ from nodestate.planning.drains import in_batches
 STEP: Final = "fleet"
 HEARTBEATS_PER_TTL: Final = 3
 HEARTBEAT_NODES: Final = 5000
-"""The nodes in one heartbeat request, as many as `node heartbeat -external` sends."""
+"""The number of nodes in one heartbeat request, the same as in `node heartbeat -external`."""
 CONSUL_BATCH_NODES: Final = 64
 LISTS: Final = 5
 POLL_S: Final = 0.1

@@ -64,12 +64,11 @@ STEPS: Final = {
 }
 LIVING: Final = "living"
 VICTIMS: Final = "victims"
-"""The names of the two datacenters: of the nodes that stay alive, and of the nodes that are
-frozen."""
+"""The datacenter of the nodes that are frozen. The nodes that stay alive are in `LIVING`."""
 SERVICE: Final = "web"
 PHASES_S: Final = 2.5
-"""The step `frozen` spreads its freezes over this time, which is longer than the interval between
-two pings."""
+"""The period over which the step `frozen` spreads its freezes. It is longer than the interval
+between two pings."""
 RELEASED_WAIT_S: Final = 310.0
 """How long Nomad may wait for heartbeats after an election. It is added to a step's time limit if
 the agents give no signs of life."""
@@ -87,7 +86,7 @@ class Sizes(NamedTuple):
     victims: int = 6
     settle_s: float = 5.0
     rest_s: float = 125.0
-    """Long enough for each blocking query to end twice."""
+    """The duration of the step `rest`: long enough for each blocking query to end twice."""
     busy_nodes: int = 1000
     busy_loops: int = 4
     busy_s: float = 600.0
@@ -389,10 +388,10 @@ class Trial:
         await self.count_verdicts(step, servers)
 
     def mixing_s(self) -> float:
-        """Return how long the victims must run until they may be anywhere between two heartbeats.
+        """Return how long to wait before freezing nodes, so that their heartbeats are out of step.
 
-        For agents that give no signs of life, that is the mean time between two heartbeats. If they
-        were frozen sooner, all of them would still have most of their TTL left.
+        For agents that keep no socket open for pings, that is the mean time between two heartbeats.
+        If they were frozen sooner, all of them would still have most of their TTL left.
         """
         if self.simulators.shows_life:
             return self.sizes.settle_s

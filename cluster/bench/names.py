@@ -71,7 +71,7 @@ FULL: Final = Sizes(1000, 100, turn_count=100, settle_s=20.0, rest_s=120.0)
 QUICK: Final = Sizes(6, 20, turn_count=2, settle_s=0.2, rest_s=0.2)
 NAMES_PER_NODE: Final = 10
 INSTANCES: Final = 3
-"""The instances of each service: as many as Consul puts into an answer over UDP."""
+"""The number of instances of each service: as many as Consul puts into an answer over UDP."""
 QUESTIONS_PER_TURN: Final = 50
 JOINS_AT_ONCE: Final = 16
 KNOWN: Final = "service-0"
@@ -161,7 +161,7 @@ def _time_questions(kind: str, port: int) -> list[float] | None:
 
 
 class _CountingLink(HttpLink):
-    """An agent's link to a server that counts the service lookups that fail or are woken.
+    """An agent's link to a server, extended to count failed and woken service lookups.
 
     A lookup was woken if it returns changed names, or ends before its wait is over.
     """

@@ -68,7 +68,8 @@ SMALL_FLEET_MAX: Final = 10_000
 """The largest fleet for Nomad, and for followers without a cursor. Whole lists of more nodes would
 fill the memory."""
 LARGE_ROUNDS_PART: Final = 3
-"""A fleet above `SMALL_FLEET_MAX` gets a third of the rounds, since it takes long to register."""
+"""The divisor of the number of rounds for a fleet above `SMALL_FLEET_MAX`, which takes long to
+register."""
 PATIENT_SETTINGS: Final = {
     "NODESTATE_ELECTION_TIMEOUT_S_MIN": "5",
     "NODESTATE_ELECTION_TIMEOUT_S_MAX": "7",
@@ -91,7 +92,7 @@ INDEX: Final = b"x-nomad-index"
 CURSOR: Final = b"x-nodestate-cursor"
 PARTIAL: Final = b"x-nodestate-partial"
 WHOLE_LIST: Final = "/v1/nodes?since=0"
-"""Servers without cursors ignore the parameter."""
+"""The path that reads the whole node list. Servers without cursors ignore `since`."""
 GROWING: Final = ("repeated", "since", "new_name", "followers_p99")
 
 
@@ -104,7 +105,8 @@ class Sizes(NamedTuple):
 
     nodes: Sequence[int] = (10_000, 100_000)
     written_nodes: int = 1024
-    """A multiple of `WRITE_CLIENTS`, so that each write is a change."""
+    """The number of nodes that the step `unwatched` writes to. It is a multiple of `WRITE_CLIENTS`,
+    so that each write is a change."""
     write_share: float = 1.0
     lookups: int = 200
     lookups_s_max: float = 2.0
@@ -503,5 +505,5 @@ STEPS: Final[Mapping[str, Callable[[BenchCluster, Sizes, int], Figures]]] = {
     "filters": _filters,
     "followers": _followers,
 }
-"""The steps run in this order: memory must be measured before any list is cached, and `followers`
-leaves nodes ineligible."""
+"""The steps by name, in the order in which they run. The order matters: memory must be measured
+before any list is cached, and `followers` leaves nodes ineligible."""

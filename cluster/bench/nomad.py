@@ -47,7 +47,8 @@ tasks, and of outgoing connections."""
 IN_BOX: Final = "BENCH_IS_IN_BOX"
 LONG_TTLS: Final = 'min_heartbeat_ttl = "24h"\n  failover_heartbeat_ttl = "24h"'
 PATIENT_RAFT: Final = "raft_multiplier = 5"
-"""Makes Nomad less likely to lose its leader while a fleet joins on the same two cores."""
+"""The setting that lengthens Nomad's Raft timeouts. It makes Nomad less likely to lose its leader
+while a fleet joins on the same two cores."""
 SERVER_CONFIGURATION: Final = """
 name = "{name}"
 data_dir = "{data_dir}"

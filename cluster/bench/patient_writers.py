@@ -38,7 +38,8 @@ from nodestate.errors import NodestateError, OutcomeUnknownError
 WRITERS: Final = 3000
 AGENTS: Final = 100
 AFTERMATH_S: Final = 30.0
-"""A node whose agent lost the servers during the burst is down within this time."""
+"""The pause after the burst. If a node's agent lost the servers during the burst, the node is
+marked down within this time."""
 STARTS_PER_ITERATION: Final = 500
 """How many writers begin in one iteration of the event loop. If all began together, that iteration
 could outlast their connect timeout. Real writers have processors of their own."""

@@ -26,7 +26,8 @@ from nodestate.local.processes import stop_all
 
 NODE_COUNT: Final = 5000
 NODES_PER_LOAD: Final = 512
-"""Each load of writes has nodes of its own, so that every write changes something."""
+"""The number of nodes that one load of writes changes. Each load has nodes of its own, so that
+every write changes something."""
 READ_PATH: Final = node_path(NODE_COUNT - 1)
 """The path of the node that is read. No load writes to this node."""
 WATCHED_NODE: Final = 7

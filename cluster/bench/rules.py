@@ -41,8 +41,8 @@ CLOSINGS: Final = {
     "filter": {"Filter": FILTER},
     "drain": {"Action": "drain"},
 }
-"""The variants of the rule that are measured: the fields that each has besides its condition and
-its budget."""
+"""The variants of the node rule that are measured, by name. Each value holds the rule's fields
+other than its condition and its budget."""
 CLOSING_S_MAX: Final = 150.0
 LOOK_S: Final = 0.2
 

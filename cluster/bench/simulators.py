@@ -44,11 +44,12 @@ SIMULATE_FOR_NOMAD: Final = (
 )
 HOLD_SOCKETS: Final = (sys.executable, "-P", f"{HERE}/idle_sockets.py")
 NODES_PER_PROCESS_MAX: Final = 250
-"""With more nodes in a process, one iteration of its event loop can outlast the agents' probes, and
-all its agents reconnect."""
+"""The maximum number of nodes that one process simulates. With more, one iteration of its event
+loop can outlast the agents' probes, and all its agents reconnect."""
 WEIGHT_MAX: Final = 4
-"""On a fully loaded machine, a fleet gets at most the processor time of this many processes. Real
-agents have machines of their own, and cannot starve the servers into an election."""
+"""The limit on a fleet's share of a fully loaded machine, as a number of ordinary processes. There
+is a limit because real agents have machines of their own, and cannot starve the servers into an
+election."""
 NICE_STEP: Final = 1.25
 """The factor by which one step of `nice` lowers a process's weight on Linux."""
 SUSPECTED: Final = f"Condition {UNREACHABLE} is unhealthy"

@@ -44,7 +44,7 @@ def turns(path: Path, since_s: float) -> list[Turn]:
 
 
 def turns_ms(path: Path, since_s: float) -> list[float]:
-    """Return the processor time of each of the `turns` that has used much of it."""
+    """Return the processor time of each recorded iteration that used at least `NOTED_MS_MIN`."""
     return [one.used_ms for one in turns(path, since_s) if one.used_ms >= NOTED_MS_MIN]
 
 

@@ -31,7 +31,8 @@ QUICK_NODES: Final = 35
 NODES_PER_ALLOCATION: Final = 5
 DOWN_S: Final = 15.0
 WAITING_SHARE_MIN: Final = 0.99
-"""At any moment, a few agents are between two blocking queries."""
+"""The share of agents that must have a blocking query waiting for the fleet to count as back. It is
+below 1 because, at any moment, a few agents are between two queries."""
 
 _Figure = tuple[str, float, str]
 

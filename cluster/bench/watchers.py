@@ -48,8 +48,8 @@ MIX: Final = {
 }
 """How many of 50 templates make each kind of query."""
 INSTANCES: Final = 4
-"""The instances of each service. There are half as many services as nodes, and as many variables as
-services."""
+"""The number of instances of each service. There are half as many services as nodes, and as many
+variables as services."""
 SERVICES_AT_ONCE: Final = 10
 REPLACEMENTS_PER_S: Final = 50
 CHANGED_VARIABLES_PART: Final = 5
@@ -210,7 +210,7 @@ class _Work:
                 await self.run.until(partial(has_mark, server))
 
     def _steps(self) -> Iterator[list[Write]]:
-        """Yield the writes that replace each instance, with any variable write that goes along."""
+        """Yield the update's steps; each replaces one instance, and some also write a variable."""
         for first in range(0, self.count, SERVICES_AT_ONCE):
             services = range(first, min(first + SERVICES_AT_ONCE, self.count))
             for slot, number in itertools.product(range(INSTANCES), services):

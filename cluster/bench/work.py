@@ -44,7 +44,8 @@ INSTANT_AGENTS: Final = (
 AGENT_COUNT: Final = 500
 SYSTEM_JOBS: Final = ("first", "second")
 AGENTS_REST_S: Final = 65.0
-"""Long enough for each blocking query to end once, and each connection to be pinged twice."""
+"""How long the agents are measured at rest: long enough for each blocking query to end once, and
+for each connection to be pinged twice."""
 AGENTS_REST_S_QUICK: Final = 15.0
 AGENTS_SETTLE_S: Final = 1.0
 AGENTS_POLL_S: Final = 0.2

@@ -25,7 +25,8 @@ from cluster.workload.fleet import node_id
 
 CLIENTS: Final = (1, 64, 256)
 NODES_PER_LOAD: Final = 1024
-"""A multiple of `CLIENTS`: each client then has its own nodes, and each write is a change."""
+"""The number of nodes that one load of writes changes. It is a multiple of each number in
+`CLIENTS`, so each client has its own nodes, and each write is a change."""
 LOAD_S: Final = 7.0
 QUICK_LOAD_S: Final = 2.0
 KIND_CLIENTS: Final = 64

@@ -11,7 +11,7 @@ from nodestate.raft.entries import Body, Envelope
 
 TIMELY: Final = "one wrong clock moves no deadline"
 WRONG_NS_MIN: Final = 30 * NANOSECONDS
-"""A clock that is off by this much counts as wrong."""
+"""The error from which a clock counts as wrong."""
 
 
 def untimely(

@@ -20,7 +20,8 @@ FLAT: Final = "memory and disk are flat"
 JUDGED_S: Final = 60.0
 """The shortest trend that is judged: shorter ones mostly show the snapshot cycle."""
 GROWTH_MAX: Final = 1.25
-"""The last third's mean may be this multiple of the first third's, plus the allowance."""
+"""The factor by which mean use may grow from the first third of a period to the last third.
+`ALLOWANCE_MIB` is allowed on top of it."""
 ALLOWANCE_MIB: Final = 8.0
 """Growth that is allowed on top of `GROWTH_MAX`."""
 

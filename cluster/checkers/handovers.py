@@ -39,7 +39,8 @@ class HandoverJudge:
         self._counts = counts
         self._moving_ids: set[str] = set()
         self._kept_ids: set[str] = set()
-        """The moving allocations that nothing but a healthy copy may stop."""
+        """The ids of the moving allocations that may be stopped only once their replacement is
+        healthy."""
 
     def observe(
         self, command: Command, before: State, after: State, events: Sequence[Event]
@@ -111,7 +112,7 @@ class HandoverJudge:
                 yield NO_COPY, f"{old.name} gets a copy, and runs on {old.node_name}"
 
     def _judge_stop(self, before: State, after: State, one: Allocation) -> Findings:
-        """Check that a stop leaves a healthy allocation of an instance that is being moved.
+        """Check that an instance that is being moved still has a healthy allocation after a stop.
 
         Stops by a lost node or a rolling update are exempt, because the drain does not cause them.
         """

@@ -91,7 +91,7 @@ class HostJudge:
         self._restore_index = 0
         self._allocations: dict[str, Allocation] = {}
         self._groups: dict[str, list[TaskGroup]] = defaultdict(list)
-        """By allocation, each version of its task group that it has had."""
+        """All versions of each allocation's task group so far, by allocation id."""
         self._unwanted_s: dict[str, float] = {}
         self._ever_unwanted: set[str] = set()
         self._removed: set[str] = set()
@@ -123,7 +123,7 @@ class HostJudge:
         """The processes whose stop signal may be in no record, because the disk refused the write
         or the record was damaged."""
         self._final: set[SimulatedRun] = set()
-        """The processes after whose end a synced record shows their task as dead."""
+        """The ended processes whose task is shown as dead in a record that the agent has synced."""
         self._may_repeat: set[SimulatedRun] = set()
         """The processes whose tasks may start again even after a success, because a user asked for
         a restart."""
@@ -133,7 +133,7 @@ class HostJudge:
         self._signalled_s: dict[SimulatedRun, float] = {}
         # Limits
         self._versions_s: dict[str, list[float]] = defaultdict(list)
-        """When an allocation got each of its `_groups`."""
+        """The time at which each version in `_groups` first appeared, by allocation id."""
         self._uncounted: set[str] = set()
         """The allocations whose start time the agent may have lost with their record."""
         self._spent: set[str] = set()
@@ -574,7 +574,7 @@ class HostJudge:
         )
 
     def has_finished(self, id_: str) -> bool:
-        """Say whether the tasks of batch work have run to their ends."""
+        """Say whether a batch allocation's leader task, or else all its main tasks, succeeded."""
         specs, runs = self._groups[id_][-1].tasks, self.runs(id_)
         needed = [x for x in specs if x.leader] or [x for x in specs if not _hook(x)]
         done = {one.task for one in runs if self.is_done(one)}

@@ -528,8 +528,8 @@ _ANY_SECRET: Final = b'"AAAA"'
 """The stand-in for redacted secrets, valid as text and as base64. Any value will do, because the
 lab never sends a wrong secret."""
 _SECRETS: Final = b'"secrets_sha256":'
-"""The key of a map that is redacted as a whole. The map decides who is sent tokens, which no check
-looks at."""
+"""The JSON key of a map of secrets' hashes, whose whole value is redacted. The map decides who is
+sent tokens, and no check looks at that."""
 _decoder: Final = msgspec.json.Decoder(Command, dec_hook=from_json_value)
 
 

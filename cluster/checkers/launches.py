@@ -22,8 +22,8 @@ LAUNCHED: Final = "children launched"
 SILENT_S_MAX: Final = 30
 """How long the log may grow while a periodic job's launch cursor does not advance."""
 STEP_NS_MAX: Final = NANOSECONDS
-"""A gap between two entries counts for at most this long towards `SILENT_S_MAX`, because there may
-have been no leader during the gap."""
+"""The maximum time that one gap between two entries adds towards `SILENT_S_MAX`. It is limited
+because there may have been no leader during the gap."""
 JUMP_NS_MIN: Final = 60 * NANOSECONDS
 _EVERY: Final = re.compile(r"\*/(\d+)( \*){6}")
 

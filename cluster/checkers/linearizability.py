@@ -31,12 +31,13 @@ STEPS_MAX: Final = 500_000
 """Search steps for one node, after which the verdict is inconclusive."""
 OPERATIONS_MIN: Final = 100
 SUSPECTS_MAX: Final = 24
-"""How many operations before a wrong operation are searched for the ones that it contradicts."""
+"""How far back, in operations, the search looks for those that a wrong operation contradicts."""
 
 _SPONTANEOUS: Final = (Verb.END_DRAIN, Verb.MISS)
 """What servers do to a node by themselves."""
 _UNSEEN: Final = (*_SPONTANEOUS, Verb.READY)
-"""Changes that may happen with no client in the history; an agent may also come back."""
+"""The changes that can happen to a node without any client's request: those that the servers make
+by themselves, and the return of the node's agent."""
 Transitions = Mapping[str, str]
 """Maps each state in which an answer is possible to the state afterwards."""
 

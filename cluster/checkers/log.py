@@ -42,7 +42,8 @@ NOT_SENT: Final = "what was not sent is not applied"
 ONE_BODY: Final = "the same index shows the same"
 PROMISES: Final = (NO_LOSS, TRUTH, LINEARIZABLE, NOT_SENT)
 OPERATIONS_MIN: Final = 100
-"""A clean run with fewer operations than this is inconclusive."""
+"""The minimum number of operations in a run. With fewer, a run without violations is
+inconclusive."""
 
 # On Python 3.11, looking up an enum member costs more than checking an operation.
 _READ: Final = Verb.READ

@@ -55,7 +55,8 @@ class NameJudge:
         """Since when the agent knows that a check fails or a process has ended; infinite after good
         news. The key is the allocation, the service, and `check` or `process`."""
         self._saved_s = 0.0
-        """The next agent must know all news up to this time."""
+        """The time up to which the agent must have saved what it learnt, so that the next agent
+        knows it."""
         self._sync_s = 0.0
         self._saving_from_s = math.inf
 

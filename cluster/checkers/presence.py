@@ -68,8 +68,8 @@ class Presence:
     """Returns the service instances that the machine's agent knows for each looked-up name."""
     # From the faults
     struck_by: set[str] = field(default_factory=set)
-    """Everything that was done to the machine, except partitions: each is how its agent was ended,
-    or the class name of the scenario's step."""
+    """The names of all that was done to the machine, except partitions. A name is the way in which
+    the agent was ended, `new_address`, or the class name of a scenario's step."""
     hindered_until_s: float = -math.inf
     absence: Absence | None = None
     """The machine's latest absence."""
@@ -91,8 +91,8 @@ class Presence:
     heard_again_s: float = -math.inf
     """When the node last stopped being marked as unreachable, without having become silent."""
     waited_until_s: float = -math.inf
-    """Until when the servers must wait for the node, if they had to suspect a network failure when
-    it last fell silent; otherwise minus infinity."""
+    """The time until which the servers must wait for the node. It is minus infinity unless they had
+    to suspect a network failure when the node last fell silent."""
 
     def on_ttl(self, began_s: float, ttl_s: float | None = None) -> None:
         """Note that a heartbeat TTL began at `began_s`; without `ttl_s` its length is unchanged."""

@@ -39,7 +39,7 @@ from nodestate.model.command import SERVER, EndDoubt, MarkAllocations, SetDrain
 from nodestate.model.job import Job, JobType, TaskGroup
 
 FOLLOW_S: Final = 30.0
-"""For how long a node that has returned replaces no work of the nodes that are still away."""
+"""How long a node that has just returned is given no work from nodes that are still away."""
 START_S_MAX: Final = 3.0
 """How long it may take from when work can be placed until its process runs, on a node that is in
 contact with the servers."""
@@ -69,7 +69,8 @@ class _Work:
     group: TaskGroup
     node: Presence
     promise: str = ""
-    """The promise that protects the allocation, once its node was first unreachable or silent."""
+    """The promise that protects the allocation; set when its node first becomes unreachable or
+    silent."""
     is_excused: bool = False
     """Whether the allocation has lost the protection of all promises."""
     has_rival: bool = False
@@ -388,7 +389,7 @@ class SilentWorkJudge:
             self._check_first_start(orders)
 
     def _awaits_replacement(self, work: _Work) -> bool:
-        """Say whether work ran when its node was last heard, and any other node may run it."""
+        """Say whether an allocation ran when its node became absent, and may move to any node."""
         absence = work.node.absence
         if absence is None or not absence.lasts or absence.is_drained:
             return False

@@ -43,8 +43,8 @@ class SuspectJudge:
         self._fleet = fleet
         self._work = work
         self._avoidable: set[tuple[Presence, str]] = set()
-        """The pairs of asking node and instance whose answer, at the last `look`, had an instance
-        that serves."""
+        """Pairs of an asking node and an instance in its answer at the last `look`. Only answers
+        with at least one serving instance are included."""
         self._answered: dict[Presence, dict[str, FoundInstance]] = defaultdict(dict)
         """By node, the instances that its lookups have ever returned as healthy."""
         self._registered: dict[str, tuple[float, ServiceInstance]] = {}

@@ -20,11 +20,12 @@ from nodestate.fsm.state import State
 DECRYPTS: Final = "every acknowledged variable decrypts"
 UNIT: Final = "variables read back at the end"
 READ_BACK_MIN: Final = 10
-"""The fewest variables that must be read back at the end, in a run with `Part.VARIABLES`."""
+"""The minimum number of variables to read back at the end of a run with `Part.VARIABLES`."""
 KEY_CHANGES: Final = frozenset(
     {VariableVerb.ROTATE, VariableVerb.ROTATE_FULL, VariableVerb.REMOVE_KEY}
 )
-"""A run with `Part.ROTATIONS` is inconclusive unless each of these was acknowledged."""
+"""The requests that change root keys. A run with `Part.ROTATIONS` is inconclusive unless each of
+them was acknowledged."""
 NOT_SERVED: Final = (
     "TimeoutError(",
     "ClientOSError(",

@@ -41,7 +41,8 @@ LATE_NS: Final = 1_000_000_000
 ALONE_NS: Final = 4_000_000_000
 """How long an isolated server may still report a leader: a few election timeouts."""
 WAIT_SHARE: Final = 17 / 16
-"""Servers add up to a sixteenth of jitter to a wait, so that waits do not all end together."""
+"""The factor by which jitter can lengthen a blocking read's wait. Servers add up to a sixteenth, so
+that waits do not all end together."""
 ISOLATING: Final = frozenset({"isolate", "strand"})
 ONE_WAY: Final = "is_one_way=True"
 _UNIT: Final = "answers"

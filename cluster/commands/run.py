@@ -51,7 +51,7 @@ from nodestate.local.processes import tied_group
 SEEDS: Final = 1000
 CHUNK_SEEDS: Final = 20
 FAILURES_MAX: Final = 3
-"""A run stops after this many failures: more would mostly show the same defect."""
+"""The number of failures after which a run stops: more would mostly show the same defect."""
 WORK_PLAYS_MAX: Final = 150
 """How many replays may be used to shrink a scenario with jobs, since such a scenario takes seconds
 to play."""

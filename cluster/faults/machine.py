@@ -152,7 +152,7 @@ async def slow_reader(act: Act, *, count: int = 20) -> AsyncIterator[None]:
 
 
 def count_calls(trace: Path, call: str) -> int:
-    """Return the most times that any single thread made `call`, according to a strace log.
+    """Count each thread's uses of the system call `call` in a strace log; return the highest count.
 
     Threads are counted separately because strace's `when=` counts calls per thread.
     """

@@ -18,7 +18,8 @@ SOUND: Final = "no server hands out a damaged snapshot"
 SHA256_BYTES: Final = 32
 STARVED_S: Final = 2.0
 SNAPSHOTS_MAX: Final = 15
-"""The most times that a real leader is asked for a snapshot, to make it compact its log sooner."""
+"""The maximum number of snapshots that a real leader is asked for, to make it compact its log
+sooner."""
 SENT_S: Final = 10.0
 FLOODED_NODES: Final = tuple(f"n{900_000 + number}" for number in range(10))
 """The nodes that `flood` registers. No other client writes to them."""

@@ -54,13 +54,13 @@ RUNS: Final = Path(".data/lab")
 CLIENT_COUNT: Final = 6
 OPERATIONS_PER_KEY: Final = 100
 UNKNOWN_WEIGHT: Final = 15
-"""A write of unknown outcome counts as this many of a key's `OPERATIONS_PER_KEY`, because each such
-write may double the checker's search for that key."""
+"""How much a write of unknown outcome counts towards a key's `OPERATIONS_PER_KEY`. It counts more
+than others, because each such write may double the checker's search for that key."""
 THINK_S_MAX: Final = 0.04
 ANSWER_S_MAX: Final = 1.0
 RECOVERY_S_MAX: Final = 60.0
 LATE_S_MAX: Final = 3.0
-"""If the lab's own event loop has lagged by more than this in total, a slow recovery may be the
+"""The limit on the total lag of the lab's own event loop. Beyond it, a slow recovery may be the
 lab's fault."""
 LOOK_S: Final = 0.2
 LAST_READS_MAX: Final = 10

@@ -16,7 +16,7 @@ from nodestate.local.ending import ClusterError
 
 VERSION_S_MAX: Final = 60.0
 PORTS: Final = {"client": 7001, "peer": 7002, "peer_listen": 7003}
-"""All servers use these ports, each on its own address in the storm's namespace."""
+"""The ports of every server. Each server has its own address in the run's network namespace."""
 
 
 class System(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

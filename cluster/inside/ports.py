@@ -144,7 +144,8 @@ class LabPath(pathlib.PosixPath):
     """A path whose renames and removals go through `LabCalls`; used for the history's file."""
 
     calls: "LabCalls"
-    """Must be set once in each process, before the first `LabPath` is made."""
+    """The system calls that all instances use. They must be set once in each process, before the
+    first `LabPath` is made."""
 
     @override
     def replace(self, target: "str | os.PathLike[str]") -> "LabPath":

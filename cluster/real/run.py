@@ -48,7 +48,7 @@ from nodestate.local.processes import Setting
 HISTORY_NAME: Final = "history.jsonl"
 LINE_LENGTH_MAX: Final = 160
 CALM_S: Final = 1.0
-"""The least time for which clients go on after the cluster is healed."""
+"""The minimum time for which clients keep sending after the cluster is healed."""
 LET_GO_S: Final = 10.0
 """How long a server may take to notice that the last watcher has hung up."""
 NOBODY_WAITS: Final = "who has gone is waited for no more"

@@ -69,7 +69,8 @@ ENDING_S: Final = 10.0
 LAG_MAX: Final = 50
 """How many entries a server may lag and still count as caught up."""
 BOOT_CLOCK_S: Final = 1_000_000
-"""Added to every shift of a monotonic clock, since that clock cannot be below zero."""
+"""The offset that is added to every shift of a monotonic clock, since that clock cannot be below
+zero."""
 ERRAND_TRIES: Final = {"add": 40, "save_snapshot": 5}
 MEMBER: Final = re.compile(r"Suffrage:(\w+) ID:(\S+)")
 WAITERS: Final = "nodestate_api_waiters"

@@ -57,7 +57,8 @@ from nodestate.local.ending import ClusterError, call_at_end
 from nodestate.local.probe import open_session
 
 NODES_PER_CLIENT: Final = 3
-"""Few clients per node keep the linearizability search fast."""
+"""The number of nodes for each client. With few clients on each node, the linearizability search
+stays fast."""
 WATCHERS: Final = 10
 """The number of watchers: two for the node list, and two for each of four nodes."""
 SCENARIO_NAME: Final = "scenario.toml"

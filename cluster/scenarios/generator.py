@@ -101,19 +101,21 @@ WRONG_CLOCK_LASTS_MS: Final = (0, 0, 1500, 5000)
 """The choices for how long a clock stays wrong; 0 is for good, even over a server's restart."""
 FAR_JUMPS_MS: Final = 12 * HOUR_MS
 HISTORY_EVERY: Final = 4
-"""In one seed of this many, simulated servers keep a history, and a client reads past states."""
+"""One in this many seeds has simulated servers that keep a history, and a client that reads past
+states."""
 HOLDS_EVERY: Final = 7
-"""In one seed of this many, clients also hold nodes and release them."""
+"""One in this many seeds has clients that also hold nodes and release them."""
 VARIABLES_EVERY: Final = 6
-"""In one seed of this many, whatever its faults, clients also use variables, and service jobs
-register services."""
+"""One in this many seeds, whatever its faults, has clients that also use variables, and service
+jobs that register services."""
 FOLLOWERS_EVERY: Final = 10
-"""In one seed of this many, of any family without real agents, clients keep copies of lists."""
+"""One in this many seeds has clients that keep copies of lists. That applies to every scenario
+family without real agents."""
 FIRST_VARIABLE_OP: Final = 10_000
 FIRST_KEY_OP: Final = 20_000
 VARIABLE_STEPS: Final = (ops.PutVariable,) * 3 + (ops.DeleteVariable, ops.ReadVariable)
 OLD_STATE_EVERY: Final = 5
-"""Each fifth seed stays at the state version of an earlier release, as during an upgrade."""
+"""One in this many seeds stays at the state version of an earlier release, as during an upgrade."""
 LASTS_MS: Final = (50, 300, 900, 1500)
 
 Choices = Mapping[str, Sequence[Value]]
@@ -286,12 +288,13 @@ UPDATES: Final = ((1, 0), (1, 0), (2, 0), (1, 1), (2, 2))
 """The choices for `max_parallel` and `canary` in the update block of the job `ROLLED`."""
 DRAIN_DEADLINES_MS: Final = (0, 0, 800, 3000, 60_000, -1)
 START_FIRST_EVERY: Final = 2
-"""In one seed of this many, groups and operators ask drains to start replacements first."""
+"""One in this many seeds has groups and operators that ask drains to start replacements first."""
 TROUBLE_SHARE: Final = 0.35
 """The chance of each complication, such as a broken version of a service, restarts of agents, or
 snapshot restores."""
 CHORES_COUNT: Final = 20
-"""The size of a batch job that leaves more finished allocations than one report may have."""
+"""The number of allocations of the batch job `chores`: more than one status report of an agent may
+contain."""
 RESTART_LASTS_MS: Final = (100, 1000, 5000)
 WORK_STEPS: Final[Mapping[type[ops.WorkStep], tuple[float, Mapping[str, Any]]]] = {
     ops.DrainNode: (4, {"deadline_ms": DRAIN_DEADLINES_MS, "ignore_system_jobs": 0.3}),
@@ -327,7 +330,7 @@ RULE_FIELDS: Final[Mapping[str, Sequence[Any]]] = {
 BUDGETS: Final = ((1, 0), (2, 0), (3, 0), (0, 10), (0, 40), (0, 50), (2, 75))
 """The choices for the budget of node rules, as (number of nodes, percent)."""
 ALL_CLOCKS_EVERY: Final = 3
-"""In one seed of this many of the scenario `health`, all clocks jump, and no job runs."""
+"""In the scenario family `health`, one in this many seeds makes all clocks jump and runs no job."""
 
 CONTENDER_FIELDS: Final[Mapping[str, Sequence[Any]]] = {
     "ttl_ms": (1000, 1000, 1000, 2000),

@@ -98,10 +98,11 @@ class _Pipe(asyncio.Transport):
 
 
 class NomadLink(RpcLink):
-    """An in-memory RPC link from a simulated agent to one server, which behaves as Nomad's agent.
+    """An in-memory RPC link to one server, for a simulated agent that behaves like Nomad's agent.
 
-    The link accepts a list of allocations, or a single allocation, only if its index is higher than
-    the known one. It records in `heard_until_s` when each node's latest heartbeat TTL expires.
+    The link accepts a list of allocations, or a single allocation, only if the answer's index is
+    higher than the index that the agent already knows. The dictionary `heard_until_s` receives the
+    time at which each node's latest heartbeat TTL expires.
     """
 
     def __init__(

@@ -89,8 +89,9 @@ the TTL of any condition."""
 FIRST_MENDING_OP: Final = 30_000
 REPORT_ALLOCATIONS_MAX: Final = 8
 REPORT_PART_BYTES_MAX: Final = 8 << 10
-"""These two values replace the servers' limits on an agent's report. They are low, so that dozens
-of allocations exceed them."""
+"""The size limit for one part of an agent's report, such as an allocation. This limit and
+`REPORT_ALLOCATIONS_MAX` replace the servers' own. They are low, so that dozens of allocations
+exceed them."""
 
 T = TypeVar("T")
 

@@ -51,7 +51,7 @@ from nodestate.testing.simulated.ports import SimulatedClock
 from nodestate.wire.agent_proxy import ResourceUsage
 
 WRITE_BACK_S: Final = 30.0
-"""After this long a change is on the disk without a sync, as on Linux."""
+"""The time after which a change is on the disk even without a sync, as on Linux."""
 ANSWER_S_MAX: Final = 10.0
 """How long opening a hanging driver waits before it gives up, as Docker's driver does."""
 MISSING: Final = "missing"
@@ -187,7 +187,8 @@ class SimulatedMachine:
         self.folders = MemoryFolders(self, root)
         self.driver = MemoryDriver(self)
         self.stops = Hang(self)
-        """While this hang is on, no signal ends a process, as when a network disk is gone."""
+        """A switch that makes stops hang. While it is on, no signal ends a process, as when a
+        network disk is gone."""
         self.runs: list[SimulatedRun] = []
         self.trace: list[Happening] = []
         self.on_happening: Callable[[Happening], None] = lambda _: None

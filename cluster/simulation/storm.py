@@ -78,7 +78,8 @@ search only a second opinion."""
 SETTLE_S_MAX: Final = 20.0
 RAISE_LOOK_S: Final = 0.1
 SEGMENT_BYTES: Final = 64 << 10
-"""Small, because preallocating a journal segment costs more than filling it."""
+"""The size of a journal segment. It is small, because preallocating a segment costs more than
+filling it."""
 LARGE_ENTRY_BYTES: Final = 512
 SLICED_EVENTS_MIN: Final = 2
 """Replaces the state machine's threshold for deciding an entry in slices. It is low, so that small

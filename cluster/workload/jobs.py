@@ -42,7 +42,8 @@ SPARE_GPUS: Final = 32
 LOOK_S: Final = 0.5
 LOOKS_AT_REST: Final = 4
 PROGRESS_DEADLINE_NS: Final = 365 * 86_400_000 * MS
-"""Longer than any clock jump, so that every deployment has to succeed."""
+"""The progress deadline of deployments. It is longer than any clock jump, so that every deployment
+has to succeed."""
 
 
 class Jobs(ABC):
