@@ -17,7 +17,7 @@ from weakref import WeakKeyDictionary
 from nodestate.portable import sleepless_s
 
 TIMER_GRAIN_S: Final = 0.001
-"""An event loop may count whole milliseconds, and so run a timer up to this much too early."""
+"""How much too early a timer may run, because an event loop may count whole milliseconds."""
 
 
 class Timer(Protocol):
@@ -164,10 +164,10 @@ class SystemIdSource:
 T = TypeVar("T")
 
 SLICE_S_MAX: Final = 0.004
-"""How long a slice runs; its last step may overrun."""
+"""How long work may run before it yields to the event loop; the last step may overrun."""
 SLICE_STEPS_MAX: Final = 64
-"""The most steps in a slice. This makes work yield in simulated time too, where it takes no
-time."""
+"""The maximum number of steps that work takes before it yields to the event loop. This limit makes
+work yield in simulated time too, where steps take no time."""
 
 _turns: Final[WeakKeyDictionary[Clock, asyncio.Lock]] = WeakKeyDictionary()
 """One lock for each server, keyed by its clock: one slice runs per turn of the event loop."""

@@ -106,7 +106,8 @@ UNTOLD: Final = frozenset(
 )
 """The event types that are never streamed to consumers, as in Nomad."""
 SIFTED_EVENTS_MIN: Final = 32
-"""From this many events on, an entry's `UNTOLD` events are dropped before it is kept."""
+"""If an entry has at least this many events, those that are never streamed (`UNTOLD`) are dropped
+before the entry is buffered."""
 
 _FRESH_STARTS: Final = frozenset({StateRestored, JobErased})
 """These events empty the buffer: earlier events belong to another state, or hold erased data."""
@@ -199,7 +200,7 @@ class EventBuffer:
     def __init__(self, events_max: int, bytes_max: int) -> None:
         self.missing_index = 0
         self.skipped_index = 0
-        """Entries up to here were replaced by a snapshot or a restore, or erased."""
+        """The index up to which entries were replaced by a snapshot or a restore, or erased."""
         self.added_bytes: Counter[str] = Counter()
         """The total bytes of all entries ever added, by the table of each entry's first event."""
         self._lost: dict[type, int] = {}

@@ -19,7 +19,7 @@ from typing import Any, Final
 from typing_extensions import override
 
 BUFFERED_BYTES_MAX: Final = 4 << 20
-"""The buffer holds about 20,000 lines. A write that hangs may hold as many again."""
+"""The maximum size of the buffer, about 20,000 lines. A write that hangs may hold as many again."""
 EXIT_WAIT_S_MAX: Final = 3.0
 """How long an exit waits for the reader to take the last lines."""
 
@@ -160,10 +160,11 @@ class LogBuffer(io.RawIOBase):
 
 @contextmanager
 def under_stderr() -> Iterator[None]:
-    """Put a `LogBuffer` under `sys.stderr` in the block; `configure_logging` starts it.
+    """Route `sys.stderr` through a `LogBuffer` while the `with` block lasts.
 
-    The last lines are written when the block ends, since a forked caller may run no exit handler.
-    For the same reason an uncaught exception is printed here, and becomes exit code 1 as usual.
+    `configure_logging` starts the buffer. The last lines are written when the block ends, since a
+    forked caller may run no exit handler. For the same reason an uncaught exception is printed
+    here, and becomes exit code 1 as usual.
     """
     direct = sys.stderr  # dropping the last reference would close the descriptor
     if not isinstance(direct, io.TextIOWrapper):  # the process has no standard error

@@ -26,7 +26,7 @@ from nodestate.log_buffer import LogBuffer
 
 LISTENERS_MAX: Final = 16
 WAITING_BYTES_MAX: Final = 1 << 20
-"""A listener with more unread bytes than this is cut off."""
+"""The maximum unread bytes for one client of `/v1/agent/monitor`; beyond that, it is cut off."""
 
 _SECRET_WORDS: Final = (
     "secret", "token", "password", "authorization", "cookie", "private_key",
@@ -58,7 +58,7 @@ class Listener:
         self._lock = threading.Lock()
 
     def offer(self, line: bytes) -> None:
-        """Buffer a line, or cut the listener off if its buffer is full."""
+        """Buffer a line for the client, or cut the client off if its buffer is full."""
         with self._lock:
             self._byte_count += len(line)
             if self._byte_count > WAITING_BYTES_MAX:
@@ -77,7 +77,7 @@ class Listener:
 
 
 class LogFeed:
-    """Distributes log lines to listeners."""
+    """Distributes log lines to the clients of `/v1/agent/monitor`, one `Listener` for each."""
 
     def __init__(self) -> None:
         self._listeners: tuple[Listener, ...] = ()
@@ -86,7 +86,7 @@ class LogFeed:
             True: _renderer(_as_json()),
         }
         self.has_debug = False
-        """Whether any listener wants debug lines, such as the line for each request."""
+        """Whether any client of the feed wants debug lines, such as the line for each request."""
 
     @property
     def listener_count(self) -> int:
@@ -104,7 +104,7 @@ class LogFeed:
         self.has_debug = any(one.level <= logging.DEBUG for one in listeners)
 
     def hand_on(self, _: WrappedLogger, __: str, event: EventDict) -> EventDict:
-        """Copy an event to the listeners; a structlog processor."""
+        """Copy a log event to the clients of `/v1/agent/monitor`; this is a structlog processor."""
         level = _LEVELS.get(event["level"], logging.INFO)
         made: dict[bool, bytes] = {}
         for listener in self._listeners:
@@ -155,8 +155,8 @@ def configure_logging(
 ) -> None:
     """Set up logging to `stream`; the format `auto` is readable text on a terminal, else JSON.
 
-    Lines that cannot be written are dropped. The listeners of `feed` get the same lines, and also
-    those below `level` if they ask for them.
+    Lines that cannot be written are dropped. The clients of `/v1/agent/monitor` get the same lines
+    from `feed`, and also those below `level` if they ask for them.
 
     Warnings and errors that libraries log through the standard `logging` module come out in the
     same format. If `stream` is backed by a `LogBuffer`, no write blocks from now on.
@@ -203,7 +203,10 @@ def _describe_gap(render: Render, line_count: int) -> bytes:
 
 
 def _drop_below(level: int) -> Processor:
-    """Return a processor that drops lines meant only for listeners."""
+    """Return a structlog processor that drops the lines below `level`.
+
+    Such lines are produced only for clients of `/v1/agent/monitor`.
+    """
 
     def drop(_: WrappedLogger, __: str, event: EventDict) -> EventDict:
         if _LEVELS[event["level"]] < level:

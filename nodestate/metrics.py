@@ -23,7 +23,8 @@ INTERVAL_NS: Final = 10_000_000_000
 """The shortest interval over which Nomad's JSON form sums up counters and samples."""
 LOOP_TICK_S: Final = 0.1
 LABELS_MAX: Final = 400
-"""The most values that one label may have; more would mean that they are not from a closed set."""
+"""The maximum number of values that one label may have; more would mean that they are not from a
+closed set."""
 FAILING_SERVICES: Final = "nodestate_leader_failing_services"
 SET_ASIDE_RECORDS: Final = "nodestate_leader_set_aside_records"
 """Gauges that the leader declares, and that `doctor` reads."""

@@ -49,7 +49,7 @@ create that folder."""
 BLOCK_S_MAX: Final = 0.2 if IS_WINDOWS else None
 """How long a thread may block. On Windows, Ctrl-C interrupts neither a lock nor `select`."""
 REFUSAL_S_MAX: Final = 2.5 if IS_WINDOWS else 0.0
-"""How late the system reports a refused connection. Windows first tries again for 2 s."""
+"""How long the system may take to report a refused connection. Windows first retries for 2 s."""
 LOOP_SOCKETS_MAX: Final = 500 if IS_WINDOWS else None
 """The limit on one selector loop's connections. On Windows, a 513th socket would end the loop."""
 

@@ -456,7 +456,7 @@ class Spawner(Protocol):
 
 
 class DirectoryIdentity(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Says whose a data directory is: the server's name, the directory's id, the cluster's id.
+    """Identifies a data directory by its server's name, its own id, and its cluster's id.
 
     `incarnation` is the random id of the data directory.
     """

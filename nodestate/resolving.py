@@ -19,7 +19,8 @@ from typing_extensions import override
 from nodestate.portable import BLOCK_S_MAX, LOOP_SOCKETS_MAX, loop_time_s
 
 LOOK_UPS_MAX: Final = 64
-"""The most look-ups that one resolver runs at once, including those whose callers have left."""
+"""The maximum number of look-ups that one resolver runs at once, including those whose callers have
+left."""
 
 T = TypeVar("T")
 _Host = str | bytes | None

@@ -11,7 +11,8 @@ from nodestate.errors import ConfigError
 
 CLUSTER_KEY_BYTES: Final = 32
 CLUSTER_KEYS_MAX: Final = 2
-"""The active key, and a second one that is accepted during rotation."""
+"""The maximum number of cluster keys: the active key, and a second that is accepted during
+rotation."""
 
 
 class Secret:

@@ -77,8 +77,8 @@ PORT_IN_USE: Final = (
     "or set another port (with -dev, -port 0 takes a free one)"
 )
 WORKER_THREADS: Final = 2
-"""The threads for gzip, and for building the parsers, the OpenAPI document and the web page
-once."""
+"""The number of worker threads. They run gzip, and the one-time builds of the parsers, the OpenAPI
+document and the web page."""
 
 
 class Parts(NamedTuple):

@@ -35,7 +35,8 @@ _PRIORITIES: Final = {"critical": 2, "error": 3, "warning": 4, "info": 6, "debug
 
 _address = ""
 _sender: socket.socket | None = None
-"""The socket stays open, so that a process without free descriptors can still feed the watchdog."""
+"""The socket for messages to systemd. It stays open, so that a process without free descriptors can
+still feed the watchdog."""
 _describe: Callable[[], str] | None = None
 
 

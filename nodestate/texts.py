@@ -15,7 +15,8 @@ import msgspec
 from nodestate.errors import TextError
 
 FILE_BYTES_MAX: Final = 1 << 20
-"""The same as a server's default limit for a request body."""
+"""The default limit on the size of an input file; it equals a server's default for a request
+body."""
 BYTE_ORDER_MARK: Final = "\ufeff"
 SAVED_AS_UTF16: Final = "is in UTF-16: save it as UTF-8"
 PIPE_READ_ONCE: Final = (

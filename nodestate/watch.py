@@ -20,8 +20,8 @@ from nodestate.clock import Clock
 WatchKey = tuple[str, ...]
 
 WOKEN_PER_TURN_MAX: Final = 64
-"""The most readers woken in one turn of the event loop. Each may send its answer at once, and this
-many answers take about one slice of work."""
+"""The maximum number of readers woken in one turn of the event loop. Each may send its answer at
+once, and this many answers take about one slice of work."""
 
 
 def table_key(table: str) -> WatchKey:
