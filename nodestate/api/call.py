@@ -93,7 +93,10 @@ T = TypeVar("T", bound=msgspec.Struct)
 
 
 class Permitted(msgspec.Struct, frozen=True, gc=False):
-    """A connection's last successful permission check, and the ACL indexes it rests on."""
+    """The result of a connection's last successful permission check, kept for reuse.
+
+    It holds only while the tables of policies and roles have the indexes recorded here.
+    """
 
     need: Need
     secret: str
@@ -246,7 +249,7 @@ class HttpCall(Caller):
         return "pretty" in self.query and api_request.read_flag(self.query, "pretty")
 
     def asks_for_all(self) -> bool:
-        """Say whether a list is asked for without filter, paging or extra fields."""
+        """Say whether the request asks for a whole list: no filter, paging or extra fields."""
         return not self.query or self.query.keys() <= _WHEN
 
     def has_long_filter(self) -> bool:
@@ -679,10 +682,10 @@ BAD_FILTER: Final = (
 
 
 async def wait_for_turn_to_parse(call: HttpCall) -> None:
-    """Let one request with a long filter go on in each turn of the event loop.
+    """Wait until this request may parse its long filter; one may do so per event loop turn.
 
-    The longest filter takes 15 ms to parse, and hundreds may arrive together. The lock keeps
-    them out of the queue of `take_turn`, where the scheduler would wait behind all of them.
+    The longest filter takes 15 ms to parse, and hundreds may arrive together. The lock keeps them
+    out of the queue of `take_turn`, where the scheduler would wait behind all of them.
     """
     with call.gate:
         async with call.services.long_filters:

@@ -45,9 +45,9 @@ REFUSAL_S_MAX: Final = 2.0
 WRITE_S_MAX: Final = 30.0
 """How long a client may leave a slice of an answer unread before it is cut off."""
 FAREWELL_S_MAX: Final = 0.1
-"""A stopping server still answers, with `Connection: close`, until no connection has begun or ended
-for this long. A client that sends a request just after the server has closed the connection cannot
-know whether the request was carried out."""
+"""How long a stopping server must see no connection begin or end before it stops answering. Until
+then it answers with `Connection: close`, because a client that sends a request just after the
+server has closed the connection cannot know whether the request was carried out."""
 ITERATIONS_TO_FIRST_REQUEST: Final = 8
 """How many event loop iterations pass between a connection's set-up and its first request, with a
 margin. On a slow server these iterations outlast any fixed time, and the connection would seem

@@ -52,8 +52,8 @@ class Outline(NamedTuple):
 
 
 _JOB_WRITES: Final = (JobRegistered, JobStopped, JobPurged)
-"""An evaluation that one of these events creates is streamed with that event's type, because
-Traefik and UIs filter by the type."""
+"""The events that write a job. An evaluation created by such a write is streamed with the type of
+the job's event, because Traefik and UIs filter by the type."""
 
 
 def outline(event: Event, leading: Event) -> Outline | None:
@@ -234,7 +234,7 @@ topic, and `*`, needs a management token."""
 
 LINES_KEPT_MAX: Final = 20_000
 LINE_BYTES_MAX: Final = 16 << 20
-"""Bounds of the line cache that all streams share; the oldest line is evicted."""
+"""The maximum size of the line cache that all streams share; the oldest line is evicted first."""
 HEARTBEAT: Final = b"{}\n"
 NOTHING: Final = b""
 """The line of an entry with no selected event."""
@@ -246,9 +246,11 @@ _Key = tuple[int, Selection, Permissions | None, int | None]
 # passing the line on as events, and which other clients ignore. Request headers cannot tell the
 # clients apart: programs and proxies set what they like.
 _SKIPPED_IN_GO: Final = b'"index":0'
-"""Go matches JSON keys in any letter case and takes the last, so it sees a heartbeat line."""
+"""A JSON field that makes the Go client skip a line. Go matches JSON keys in any letter case and
+takes the last, so it sees a heartbeat line."""
 _ERROR_IN_GO: Final = b'"Err":"events may be missing"'
-"""The Go client cannot decode a string into its field `Err`, so it reports an error."""
+"""A JSON field that makes the Go client report an error, because that client cannot decode a string
+into its field `Err`."""
 
 
 def gap_line(gap: Gap, *, is_first: bool = False) -> bytes:

@@ -16,7 +16,7 @@ from nodestate.calls.options import Query
 from nodestate.model.text import parse_bool
 
 WARNINGS_MAX: Final = 10
-"""The most warnings that one answer shows; further warnings are only counted."""
+"""The maximum number of warnings that one answer shows; further warnings are only counted."""
 EMPTY_BODY_BYTES_MAX: Final = len(b"null\r\n")
 """An unread body up to this size causes no warning: clients send `{}` or `null` for no body."""
 UNREAD_BODY: Final = "the request body has no effect here"
@@ -44,7 +44,8 @@ _TRUE_IF_BARE: Final = frozenset(
     {"consistent", "details", "force", "global", "ignore_system_jobs", "pretty"}
     | {"reverse", "stale", "start_first"}
 )
-"""The flags that are true without a value (see `read_flag`). As in Nomad, others need a value."""
+"""The flags that are true when sent without a value (see `read_flag`). As in Nomad, all other flags
+need a value."""
 _LINE: Final = f"{WARNING.name}: %b\r\n".encode("ascii")
 
 

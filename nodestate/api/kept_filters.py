@@ -16,12 +16,13 @@ from nodestate.calls.changes import ChangeLogs
 from nodestate.clock import Clock, Pace
 
 FILTER_BYTES_MAX: Final = 16 << 20
-"""Room for two million keys, or 20,000 filters with few keys. The least recently used go first."""
+"""The maximum size of the filter cache: enough for two million keys, or for 20,000 filters with few
+keys. The least recently used filters are evicted first."""
 KEY_BYTES: Final = 8
 EMPTY_BYTES: Final = 700
 """The estimated size of a cached filter without its text and keys."""
 SPARE_STEPS_MAX: Final = 256
-"""Steps that one update may take beyond two passes over the table.
+"""How many steps one update of a cached filter may take beyond two passes over the table.
 
 An update that needs more is given up: writes arrive faster than the filter tests them.
 """

@@ -39,7 +39,7 @@ SLICE_NODES: Final = 128
 SHORT_STEPS_MAX: Final = 8
 """Filtering that takes more steps than this counts as a scan, and waits behind other scans."""
 THREAD_PARTS_MIN: Final = 8192
-"""A list of this many records has several megabytes, and is joined on a thread."""
+"""The number of records from which a list is joined on a thread; it then has several megabytes."""
 ENTRY_BYTES_MAX: Final = 128 << 20
 """The limit on one table's cached list entries; it is enough for about 150,000 nodes."""
 STRAY_ENTRIES_MAX: Final = 1000
@@ -47,7 +47,8 @@ STRAY_ENTRIES_MAX: Final = 1000
 LISTS_MAX: Final = 4
 """How many whole lists of one table are cached; each is of one namespace, or of all."""
 PICKED_ROWS_MAX: Final = 4096
-"""If up to this many rows pass a cached filter, only they are copied; else the whole table is."""
+"""The maximum number of rows that are copied one by one after they pass a cached filter. If more
+rows pass, the whole table is copied."""
 KEPT_BYTES_MAX: Final = 64 << 20
 """The limit on the cached single records of one kind; the oldest are evicted first."""
 JOB_BYTES_MAX: Final = 16 << 20
@@ -63,7 +64,7 @@ def slices(length: int, size: int = SLICE_NODES) -> Iterator[slice]:
 
 
 def short_rows_max(step_rows: int) -> int:
-    """Return the most rows that a filter may test without counting as a scan."""
+    """Return the maximum number of rows that a filter may test without counting as a scan."""
     return SHORT_STEPS_MAX * step_rows
 
 

@@ -49,7 +49,7 @@ from nodestate.errors import NodestateError, NoLeaderError
 from nodestate.wire.nodes import CLUSTER_HEADER, INDEX_CLUSTER_HEADER
 
 PARAMETERS_MAX: Final = 64
-"""Query parameters in one request."""
+"""The maximum number of query parameters in one request."""
 TOO_MANY_PARAMETERS: Final = Problem(
     400, f"more than {PARAMETERS_MAX} query parameters"
 )

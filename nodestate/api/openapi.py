@@ -242,7 +242,8 @@ CLUSTER: Final = Header(
     is_certain=False,
 )
 OF_MISSING: Final = tuple(replace(header, is_certain=False) for header in OF_READ)
-"""The headers of a read are optional on a 404: a missing record has them, an unknown path not."""
+"""The headers of a read's 404. They are optional: the 404 for a missing record has them, but the
+404 for an unknown path does not."""
 RETRY: Final = Header(
     "Retry-After", "Seconds after which to ask again.", integer(minimum=0)
 )

@@ -17,10 +17,11 @@ from nodestate.clock import Clock
 from nodestate.config.settings import ServerConfig
 
 BURST_S: Final = 2.0
-"""A burst may have this many seconds' worth of requests, and at least one."""
+"""The size of a permitted burst, in seconds' worth of requests. One request is always permitted."""
 ROUNDING_S: Final = 1e-6
 CLIENTS_MAX: Final = 65_536
-"""The most clients whose rate is tracked; when there are more, idle clients are dropped first."""
+"""The maximum number of clients whose rate is tracked; when there are more, idle clients are
+dropped first."""
 
 ONE_CLIENT: Final = "requests_per_second_max"
 ONE_CONNECTION: Final = "connection_requests_per_second_max"

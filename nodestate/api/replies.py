@@ -22,7 +22,8 @@ from nodestate.errors import drop_tracebacks
 WRITE_SLICE_BYTES: Final = 256 << 10
 """Large bodies are written in slices of this size, so a slow reader holds no whole copy."""
 COPIED_BYTES_MAX: Final = 16 << 10
-"""Up to this size, copying a chunk into its framing costs less than three writes."""
+"""The largest chunk that is joined with its framing and sent in one write. Up to this size, the
+copy costs less than three writes."""
 STALLED_S_MAX: Final = 20.0
 """How long the reader of an endless stream may leave a slice unread.
 
@@ -31,7 +32,8 @@ stream ends.
 """
 GZIP_LEVEL: Final = 3
 GZIP_INLINE_BYTES_MAX: Final = 8 << 10
-"""Compressing less than this takes less time than handing it to a thread."""
+"""The largest body that is compressed on the event loop. Up to this size, compressing takes less
+time than handing the body to a thread."""
 _GZIP_FRAME: Final = 31  # zlib's wbits for a gzip header and trailer
 
 JSON_TYPE: Final = b"Content-Type: application/json\r\n"
@@ -44,7 +46,8 @@ NO_SNIFFING: Final = b"X-Content-Type-Options: nosniff\r\n"
 """Keeps browsers from taking users' text for a page or a script."""
 _HEAD: Final = b"%b%b%b%bContent-Length: %d\r\n%b%b" + NO_SNIFFING + b"\r\n"
 _NO_BUFFERING: Final = b"X-Accel-Buffering: no\r\n"
-"""Without this header, nginx holds back the headers and newest lines until its buffer is full."""
+"""The header that turns off nginx's buffering. Without it, nginx holds back the headers and the
+newest lines until its buffer is full."""
 _ENDLESS_HEAD: Final = (
     b"%b%b%b%bConnection: close\r\n" + _NO_BUFFERING + NO_SNIFFING + b"\r\n"
 )

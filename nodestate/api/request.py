@@ -43,7 +43,7 @@ ONE_NAMESPACE: Final = "namespace must be one, only lists take *"
 INDEX_MAX: Final = (1 << 64) - 1
 
 DOUBLED_SLASHES: Final = re.compile("//+")
-"""Clients whose base URL ends in a slash send these."""
+"""Matches repeated slashes in a path, which clients send if their base URL ends in a slash."""
 _BROKEN_PERCENT: Final = re.compile("%(?![0-9A-Fa-f]{2})")
 STALE_QUERIES: Final = frozenset({"stale", "stale=", "stale=true"})
 """Query strings that ask for a stale read and nothing else, as clients write them."""
@@ -199,8 +199,8 @@ BODY_S_MAX: Final = 10.0
 """How long a body may take to arrive; for a streamed upload, each piece."""
 BODY_LENGTH: Final = "the length of the body in bytes"
 DIGITS_MAX: Final = 20
-"""The most characters of an integer, with its sign. Longer integers never fit 64 bits, and are slow
-to parse."""
+"""The maximum number of characters of an integer, with its sign. Longer integers never fit 64 bits,
+and are slow to parse."""
 
 PARTS_MAX: Final = 250_000
 """About how many JSON values a body may have, since parsing blocks the event loop. In the largest

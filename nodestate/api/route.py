@@ -48,7 +48,7 @@ LAST_SEGMENTS: Final = {
 READS: Final = ("GET", "HEAD")
 WRITES: Final = ("POST", "PUT")
 PUTS: Final = ("PUT",)
-"""For the few routes where Nomad accepts no POST."""
+"""The methods of the few write routes on which Nomad accepts PUT but not POST."""
 DELETES: Final = ("DELETE",)
 
 

@@ -474,7 +474,7 @@ def encode_job_stub(
 
 
 def listed_part(job: Job) -> Job:
-    """Return a job with only the fields that the job list shows to everyone who may list it."""
+    """Return a copy of the job with only the fields that the job list shows to every reader."""
     return Job(
         create_index=job.create_index,
         datacenters=job.datacenters,

@@ -320,11 +320,12 @@ async def _permitted_id(call: HttpCall) -> str:
 # Evaluations
 
 RELATED_MAX: Final = 1000
-"""The most related evaluations in one answer."""
+"""The maximum number of related evaluations in one answer."""
 DELETED_IDS_MAX: Final = 7281
-"""The most evaluation ids in one request to delete, as in Nomad."""
+"""The maximum number of evaluation ids in one request to delete, as in Nomad."""
 DELETED_BATCH: Final = 1024
-"""The most evaluations that one log entry deletes, when they are chosen by a filter."""
+"""The maximum number of evaluations that one log entry deletes, when they are chosen by a
+filter."""
 IDS_AND_FILTER: Final = "evals cannot be deleted by both ID and filter"
 NO_IDS_OR_FILTER: Final = "evals must be deleted by either ID or filter"
 

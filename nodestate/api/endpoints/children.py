@@ -51,7 +51,8 @@ from nodestate.wire.work import DispatchSent, JobDispatched, JobLaunched, Launch
 PREFIX_CHARACTERS_MAX: Final = 128
 TOKEN_CHARACTERS_MAX: Final = 1024
 DISPATCH_META_BYTES_MAX: Final = 256 << 10
-"""Limited because the meta is part of the child job, which is sent with each of its allocations."""
+"""The maximum size of a dispatch's encoded meta. It is limited because the meta is part of the
+child job, which is sent with each of its allocations."""
 
 _BASE64: Final = re.compile(r"(?:[A-Za-z0-9+/]{4}|(?!))*+")
 

@@ -142,7 +142,8 @@ async def read_progress(call: HttpCall) -> Reply:
 
 
 NAMED_MAX: Final = 3
-"""The most allocations that a `GroupWaiting` names in its text. It still has the ids of all."""
+"""The maximum number of allocations that a `GroupWaiting` names in its text. It still has the ids
+of all."""
 _WAITS: Final = {
     DeploymentWaits.RESUME: "an operator: nodestate deployment resume {id}",
     DeploymentWaits.PROMOTION: "promotion of its canaries: nodestate deployment promote {id}",

@@ -83,11 +83,12 @@ INVALID_DEADLINE: Final = (
 )
 
 UNRELATED_S: Final = 1.0
-"""Longest wait of a blocking read if the tables have changed, but no record in the drain's view.
+"""The maximum wait of a blocking read of a drain, if the tables have changed but the records that
+the answer shows have not.
 
-One of the view's records may have been deleted, which leaves no newer index behind, so the read
-cannot block for its whole wait. Answering at once would rebuild the view, at several ms each,
-on every unrelated write.
+One of those records may have been deleted, which leaves no newer index behind, so the read
+cannot block for its whole wait. Answering at once would rebuild the answer, at several ms each, on
+every unrelated write.
 """
 
 
@@ -203,10 +204,10 @@ def _job_keys(state: State, key: NodeKey) -> dict[JobKey, None]:
 
 
 def _watch_keys(state: State, key: NodeKey) -> Iterator[WatchKey]:
-    """Yield the watch keys of the node's allocations, and its jobs' allocations and evaluations.
+    """Yield the watch keys for the node's allocations and for each job that has one of them.
 
-    A job that is new on the node wakes the reader through the node's allocations, and a new
-    version of a job through the job's evaluations.
+    A job's keys cover its allocations and its evaluations. A job that is new on the node wakes the
+    reader through the node's allocations, and a new version of a job through the job's evaluations.
     """
     yield node_allocations_key(key)
     for job in _job_keys(state, key):
@@ -225,7 +226,7 @@ def _index(state: State) -> int:
 
 
 def _latest_change(state: State, key: NodeKey) -> int:
-    """Return the highest modify index of the node, and its jobs' allocations and evaluations.
+    """Return the highest modify index among the node and its jobs' allocations and evaluations.
 
     For a node that does not exist, the result is `_index(state)`.
     """
@@ -310,17 +311,20 @@ def _missing_shown(call: HttpCall, missing: Missing) -> MissingShown:
 # Where the allocations would go
 
 PREVIEWS_MAX: Final = 4
-"""Most previews that run at once; each costs a copy of the tables."""
+"""The maximum number of previews that run at once; each costs a copy of the tables."""
 PREVIEW_RECORDS_MAX: Final = 300_000
-"""Most allocations and evaluations in the state: a preview copies them without a pause."""
+"""The maximum number of allocations and evaluations that the state may hold for a preview to run: a
+preview copies them all without yielding to the event loop."""
 PREVIEW_ALLOCATIONS_MAX: Final = 10_000
-"""Most allocations on the nodes of one preview: the answer is encoded without a pause."""
+"""The maximum number of allocations on the nodes of one preview: the answer is encoded without
+yielding to the event loop."""
 PREVIEW_WORK_MAX: Final = 100_000
-"""Most work for one preview, counted as planning steps plus records written."""
+"""The limit on the work of one preview, counted as planning steps plus records written."""
 VIEW_WORK_MAX: Final = 10_000
-"""Most work for the preview in `GET /v1/node/:id/drain`, whose readers expect a quick answer."""
+"""The limit on the work of the preview in `GET /v1/node/:id/drain`, whose readers expect a quick
+answer."""
 PREVIEW_NODES_MAX: Final = 10_000
-"""Most node ids in one request for a preview."""
+"""The maximum number of node ids in one request for a preview."""
 DEADLINE_NS_DEFAULT: Final = 3600 * NANOSECONDS
 
 NO_NODES: Final = "NodeIDs or Filter must say which nodes to preview"
@@ -530,7 +534,8 @@ def _left_behind(call: HttpCall, state: State, prospect: Prospect) -> str:
 
 
 REASONS_MAX: Final = 3
-"""Most exhausted resources, and most unmet constraints, that one reason names."""
+"""The maximum number of exhausted resources that are named when an allocation cannot be placed. The
+same limit applies separately to unmet constraints."""
 
 
 def _reason(failure: AllocMetric, group: TaskGroup | None) -> str:

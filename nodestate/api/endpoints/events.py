@@ -44,9 +44,10 @@ from nodestate.wire.waits import WATCH_WAIT_S
 
 HEARTBEAT_S: Final = WATCH_WAIT_S
 PIECE_BYTES: Final = 64 << 10
-"""Lines are batched up to this size."""
+"""The size at which a batch of event lines is complete, and is sent."""
 PIECE_ENTRIES_MAX: Final = 64
-"""The most log entries, selected or not, that are examined before the event loop may run."""
+"""The maximum number of log entries, selected or not, that are examined before the event loop may
+run."""
 
 ENDED: Final = "subscription closed by server, client should resubscribe"
 """Nomad's text for a closed stream; we append the reason."""

@@ -72,8 +72,8 @@ _MAY_READ: Final = {
 """The permission check for each large table. A caller who may stream a table's events in a
 namespace may also see the table's history there."""
 _SEEN_AS_LISTED: Final = (State.namespaces.name, NODE_POOLS, VARIABLES)
-"""The tables whose history shows the same records as their list does, by `View.sees`. The ACL
-tables are left out: their history is only for management tokens."""
+"""The tables whose history is filtered by `View.sees`, so that a caller sees the same records there
+as in the table's list. The ACL tables are left out: their history is only for management tokens."""
 
 
 async def list_history(call: HttpCall) -> Reply:

@@ -52,7 +52,8 @@ from nodestate.wire.nodes import (
 )
 
 HOLD_META_BYTES_MAX: Final = 1024
-"""Holds are in every list of nodes, so their metadata is small."""
+"""The maximum size of a hold's encoded metadata. It is small because holds appear in every list of
+nodes."""
 
 
 async def set_hold(call: HttpCall) -> Reply:

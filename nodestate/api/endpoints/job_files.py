@@ -35,10 +35,10 @@ from nodestate.wire.job_files import ParseSent
 
 WORKERS_MAX: Final = 2
 WAITING_MAX: Final = 16
-"""Most clients that have a file in a worker or next in line for one."""
+"""The maximum number of clients that have a file in a worker or next in line for one."""
 FILES_OF_CLIENT_MAX: Final = 16
-"""Most files of one client that are being parsed or wait; they are parsed one at a time. Terraform
-sends ten at once."""
+"""The maximum number of files of one client that are being parsed or wait; they are parsed one at a
+time. Terraform sends ten at once."""
 EMPTY: Final = "Job spec is empty"
 FAILED: Final = "Failed to parse job"
 

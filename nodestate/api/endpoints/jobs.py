@@ -273,7 +273,7 @@ async def read_job_submission(call: HttpCall) -> Reply:
 
 
 async def list_job_actions(call: HttpCall) -> Reply:
-    """Answer `GET /v1/job/:id/actions`; a job whose id ends in `/actions` is read instead."""
+    """Answer `GET /v1/job/:id/actions`; if a job's id is `:id/actions`, return that job instead."""
     key, options = await _begin(call)
     if take_namesake(call, "/actions"):
         return await read_job(call)
@@ -840,7 +840,8 @@ async def set_stability(call: HttpCall) -> Reply:
 # Dry runs
 
 DRY_RUNS_MAX: Final = 8
-"""Most dry runs at once; each costs a scheduler run and a copy of the node table."""
+"""The maximum number of dry runs at once; each costs a scheduler run and a copy of the node
+table."""
 
 
 async def plan_job(call: HttpCall) -> Reply:

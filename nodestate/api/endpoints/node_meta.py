@@ -36,7 +36,8 @@ from nodestate.model.text import excerpt
 from nodestate.wire.agent_proxy import MetadataSent, NodeMetadata
 
 CHANGES_MAX: Final = 2 * METADATA_KEYS_MAX
-"""The most keys in one request: enough to remove all keys of a node, and to set as many others."""
+"""The maximum number of keys in one request: enough to remove all keys of a node, and to set as
+many others."""
 BY_AGENT: Final = "the node's agent keeps its metadata"
 
 

@@ -116,7 +116,7 @@ async def scale_job(call: HttpCall) -> Reply:
 
 
 async def read_scale_status(call: HttpCall) -> Reply:
-    """Answer `GET /v1/job/:id/scale`; a job whose id ends in `/scale` is read instead."""
+    """Answer `GET /v1/job/:id/scale`; if a job's id is `:id/scale`, return that job instead."""
     options = await begin_read(call)
     key = key_of(call)
     if call.may(READ_JOB, key[0]) and take_namesake(call, "/scale"):

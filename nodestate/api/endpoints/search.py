@@ -43,7 +43,8 @@ from nodestate.wire.operator import (
 # Prefix search
 
 MATCHES_MAX: Final = 20
-"""The most matches of a prefix search in one context; more are reported as a truncation."""
+"""The maximum number of matches that a prefix search returns for one kind of record. If there are
+more, the answer is marked as truncated."""
 ALL_CONTEXTS: Final = "all"
 WITHOUT_TABLE: Final[dict[str, Callable[[Permissions, str], bool] | None]] = {
     "plugins": None,
@@ -180,14 +181,15 @@ async def find_by_prefix(
 # search of all contexts also matches id prefixes.
 
 TEXT_MIN: Final = 2
-"""The fewest characters in a fuzzy search; fewer would find nearly everything."""
+"""The minimum length of a fuzzy search's text; a shorter text would find nearly everything."""
 TEXT_MAX: Final = 256
 FUZZY_MATCHES_MAX: Final = 100
-"""The most matches of a fuzzy search in one context; more are reported as a truncation."""
+"""The maximum number of matches that a fuzzy search returns for one kind of record. If there are
+more, the answer is marked as truncated."""
 _GATHERED_MAX: Final = 1000
 """How many candidates `Best` collects before it drops all but the best."""
 IN_TASKS: Final = {"image": "images", "command": "commands", "class": "classes"}
-"""Searchable keys of a task's config, and their result contexts."""
+"""Maps each searchable key of a task's config to the context under which its matches are listed."""
 
 
 class Best:

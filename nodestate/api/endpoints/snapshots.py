@@ -65,7 +65,8 @@ from nodestate.model.text import LONG_SHOWN_MAX, excerpt
 from nodestate.ports import Recovery, SavedSnapshot, SnapshotUpload, UploadedSnapshot
 
 SNAPSHOTS_MAX: Final = 1
-"""The most snapshots that are taken at once for downloads; the downloads are not limited."""
+"""The maximum number of snapshots that are taken at once for downloads; the downloads are not
+limited."""
 SNAPSHOT_S_MAX: Final = 60.0
 """How long taking a snapshot may last."""
 KEYS_APART: Final = (

@@ -91,7 +91,7 @@ from nodestate.wire.variables import (
 )
 
 ITEMS_BYTES_MAX: Final = 64 << 10
-"""The most bytes in the keys and values of one variable together."""
+"""The maximum total size of one variable's keys and values."""
 
 NOT_FOUND: Final = "variable not found"
 MISSING_PATH: Final = "missing variable path"
@@ -220,7 +220,7 @@ async def _with_cipher(
 
 
 def _stand_for_digest(call: HttpCall, content: bytes, cipher: Cipher) -> None:
-    """Have the idempotency fingerprint use a digest of the body that is keyed with a root key.
+    """Replace the body in the idempotency fingerprint by its digest, keyed with a root key.
 
     With a plain digest, a short secret value could be found by guessing. A repeated request must
     use the root key that was active the first time, so each known key is tried against the stored

@@ -20,7 +20,8 @@ from nodestate.clock import Clock
 
 SET_UP_PER_ITERATION_MAX: Final = 32
 SET_UP_PER_BUSY_ITERATION_MAX: Final = 2
-"""The limit while any queue is too long: more connections would only make that queue longer."""
+"""The maximum number of connections that are set up in one event loop iteration while any queue is
+too long. More connections would only make that queue longer."""
 URGENT_PER_SWEEP_MAX: Final = 128
 """How many connections with a heartbeat may skip the queue in one sweep. A proxy can open more such
 connections than a busy server's event loop has iterations."""
@@ -29,7 +30,8 @@ OVERDUE_S: Final = 2.0
 """After this wait, newer connections go first: a proxy may hide that the caller has left."""
 WAIT_S_MAX: Final = 30.0
 BLIND_WAIT_S_MAX: Final = 3.0
-"""Replaces `WAIT_S_MAX` on systems without `POLLRDHUP`, where an unread request hides a hang-up."""
+"""How long a connection may wait on systems without `POLLRDHUP`, in place of `WAIT_S_MAX`. On those
+systems an unread request hides a hang-up."""
 OVER_LIMIT_MAX: Final = 1024
 """How many connections over a limit may wait to be refused; further connections are closed."""
 PEEKED_BYTES: Final = 4096

@@ -10,7 +10,8 @@ from nodestate.calls.permissions import NODE_SECRET
 from nodestate.query.filters import records_per_step
 
 WRITES_AT_ONCE_MAX: Final = 256
-"""Enough to fill the log's batches, and few enough to be applied within a fraction of a second."""
+"""The maximum number of writes of one kind that run at once: enough to fill the log's batches, and
+few enough to be applied within a fraction of a second."""
 PROPOSAL_SHARES: Final = 4
 """`proposals_max` is divided into this many shares: one for each of the three kinds of writes, and
 one for writes that no gate limits, such as the leader's own."""
@@ -36,14 +37,15 @@ class RequestKind(NamedTuple):
 
 OTHERS: Final = RequestKind("others")
 HEARTBEATS: Final = RequestKind("heartbeats", is_urgent=True)
-"""Heartbeats and lock renewals are urgent, because the leader's timers keep running during a burst.
-If they waited behind the burst, a node would go down, or a lock be lost."""
+"""The kind of request for heartbeats and lock renewals. These are urgent, because the leader's
+timers keep running during a burst. If they waited behind the burst, a node would go down, or a lock
+be lost."""
 HEALTH_CHECKS: Final = RequestKind("health checks")
 WRITES: Final = RequestKind("writes", WRITES_AT_ONCE_MAX, has_deadline=True)
 REPORTS: Final = WRITES._replace(name="agents' reports")
 REGISTRATIONS: Final = WRITES._replace(name="registrations")
-"""Both tools and agents register nodes, so registrations belong to neither `WRITES` nor
-`REPORTS`."""
+"""The kind of request for node registrations. Both tools and agents register nodes, so these
+requests belong to neither `WRITES` nor `REPORTS`."""
 
 _BY_ROUTE: Final = {
     "node.heartbeat": HEARTBEATS,

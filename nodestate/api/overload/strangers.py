@@ -28,11 +28,12 @@ from nodestate.model.command import ANONYMOUS
 SMALL_BODY_BYTES_MAX: Final = 64 << 10
 """A body up to this size never waits here. A real node's registration has 5 to 50 KiB."""
 STRANGERS_BYTES_MAX: Final = 32 << 20
-"""The limit on the bytes received of all strangers' large bodies that are not answered yet."""
+"""The limit on the total bytes received in large bodies from callers without a credential. A body
+counts until its request is answered."""
 TURN_WAIT_S_MAX: Final = 10.0
 REST_S_MAX: Final = 1.0
-"""After each large body, the server pauses for as long as handling it took, but at most this long:
-that time may have been spent waiting for the leader."""
+"""The longest pause after handling a large body. The pause normally lasts as long as the handling
+took, but is capped because that time may have been spent waiting for the leader."""
 
 _SECRET_ID: Final = re.compile(rb'"SecretID"\s*:\s*"([-0-9A-Fa-f]{36})"')
 

@@ -238,7 +238,7 @@ def _check_as_write(call: HttpCall) -> None:
 async def named_node(
     call: HttpCall, in_body: str = "", *, catches_up: bool = False
 ) -> NodeKey:
-    """Return the key of the node that `?node_id`, or else `in_body`, names; 404 if it is unknown.
+    """Return the key of the node named by `?node_id`, or else by `in_body`; 404 if unknown.
 
     With `catches_up`, this server catches up with the leader before it answers 404. That finds a
     node which has just been registered at another server.
@@ -532,7 +532,7 @@ async def _list_files(call: HttpCall, allocation: Allocation, path: str) -> Repl
 async def _joined(
     call: HttpCall, first: list[Any], parts: AsyncGenerator[list[Any], None]
 ) -> AsyncGenerator[bytes, None]:
-    """Yield `b""`, and then the pieces of one JSON list with the items of `first` and `parts`."""
+    """Yield `b""`, and then, piece by piece, one JSON list of the items in `first` and `parts`."""
     try:
         yield b""
         yield msgspec.json.encode(first)[:-1]

@@ -18,8 +18,8 @@ from nodestate.wire.agent_proxy import HEARTBEAT_S
 
 MERGED_LOGS_MAX: Final = 50
 WAITING_LINES_MAX: Final = 8
-"""The most lines that are queued for the client. When the queue is full, each log waits with one
-piece and reads no more, which slows its agent down."""
+"""The maximum number of lines that are queued for the client. When the queue is full, each log
+waits with one piece and reads no more, which slows its agent down."""
 HEARTBEAT: Final = b"{}\n"
 BROKEN: Final = "the stream to the node's agent broke"
 

@@ -35,8 +35,8 @@ from nodestate.wire.doctor import (
 DAY_S: Final = 86_400
 CERTIFICATE_S_MIN: Final = 30 * DAY_S
 AUTHORITY_S_MIN: Final = 90 * DAY_S
-"""A CA's expiry is warned of earlier than a certificate's, since a new CA has to reach every agent
-and client."""
+"""`doctor` warns when a CA expires within this time. The warning comes earlier than for a
+certificate, since a new CA has to reach every agent and client."""
 CLOCK_OFFSET_S_MAX: Final = 2.0
 BACKUP_INTERVALS_MAX: Final = 2
 

@@ -49,7 +49,7 @@ TOKEN_S_MAX: Final = 2.0
 NODES_S_MAX: Final = 3.0
 """How long the check of nodes and node rules may take; `nodestate doctor` waits 8 s in all."""
 SILENCE_S_MIN: Final = 5.0
-"""A follower is not reported for a silence shorter than this. Autopilot's threshold would not do,
+"""The shortest silence of a follower that `doctor` reports. Autopilot's threshold would not do,
 because a machine that is merely busy exceeds it."""
 
 _NO_ANSWER: Final = (NoLeaderError, OutcomeUnknownError, msgspec.DecodeError)
@@ -183,7 +183,7 @@ def _may_anybody_write(services: Services) -> bool:
 
 
 async def _ask_servers(services: Services) -> tuple[ServerFacts, ...]:
-    """Return the facts about every server; all are asked at once, and the leader for their lag."""
+    """Return the facts about every server, asking all at once; the leader reports their lag."""
     name, members = services.config.name, services.admin.membership().members
     peers = [one for one in members if one.server_id != name]
     # Read the gauges before the checkup, so that the checkup has the cause of any failure that the

@@ -27,7 +27,7 @@ from nodestate.planning.steps import STEP_RECORDS, Steps
 from nodestate.wire.doctor import NOTE, UNKNOWN, WARNING, Finding
 
 NAMED_MAX: Final = 3
-"""The most nodes, jobs or conditions that one finding names."""
+"""The maximum number of nodes, jobs or conditions that one finding names."""
 CLOSED_S_MAX: Final = 3600
 """How long a down or disconnected node is still reported if it is also ineligible, as it is after a
 drain or a shutdown."""
@@ -175,7 +175,7 @@ def find_notes(state: State, allowed: Permissions, now_ns: int) -> Steps[list[Fi
 
 
 def _dead_nodes(state: State, now_ns: int) -> Steps[list[Finding]]:
-    """Return one note each for the nodes that are down, disconnected, in doubt or unreachable.
+    """Return one note for each group of nodes: down, disconnected, in doubt, and unreachable.
 
     The state may change whenever this yields.
     """

@@ -247,8 +247,8 @@ NODE_GAUGES: Final = {
 }
 CONDITIONS_GAUGE: Final = "nodestate_node_conditions"
 NAMES_MAX: Final = 64
-"""The most condition names with series of their own. Whoever reports a condition chooses its name,
-and each name makes three series."""
+"""The maximum number of condition names with series of their own. Whoever reports a condition
+chooses its name, and each name makes three series."""
 OTHERS: Final = "(others)"
 CONDITIONS_DESCRIPTION: Final = (
     f"Nodes by condition and status. Beyond {NAMES_MAX} names, "

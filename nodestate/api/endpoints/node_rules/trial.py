@@ -55,9 +55,11 @@ from nodestate.wire.node_rules import RuleTrial, TrialSpan
 TRIAL_S_MAX: Final = 10.0
 """How long a trial may read the history, and how long it may then replay the changes."""
 CHANGES_MAX: Final = 100_000
-"""The most node changes that a trial holds in memory; only those that concern the rule count."""
+"""The maximum number of node changes that a trial holds in memory; only those that concern the rule
+count."""
 SPANS_MAX: Final = 1000
-"""The most closings that a trial's result lists, and also the most waits."""
+"""The maximum length of each list in a trial's result: the periods in which nodes were closed, and
+the periods in which they waited to be closed."""
 
 ASSUMED: Final = (
     "Nodes report what they really reported, although a closing, drain or repair by this"
