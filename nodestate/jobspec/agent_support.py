@@ -45,7 +45,7 @@ TASK_FOLDERS: Final = ("local", "secrets", "tmp")
 
 CONSUL_VERSION: Final = "${attr.consul.version}"
 has_consul: Final = Matcher(CONSUL_VERSION, "semver", ">= 1.7.0")
-"""The constraint that Nomad implies for a Consul service."""
+"""Tests a node against the constraint that Nomad adds for a Consul service."""
 
 _TOO_MANY: Final = (
     f"more than {BLOCKS_MAX} services, checks, templates, artifacts and mounts"

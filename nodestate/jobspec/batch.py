@@ -19,7 +19,7 @@ from nodestate.model.text import listed, quoted
 
 SPECS_MAX: Final = 64
 SPEC_CHARACTERS_MAX: Final = 2048
-"""The total length of a job's cron specs, limited because they are parsed on the event loop."""
+"""The maximum total length of a job's cron specs, which are parsed on the event loop."""
 
 CRON_IS_DEPRECATED: Final = (
     "cron is deprecated and may be removed in a future release. Use crons instead"

@@ -29,15 +29,16 @@ NOMAD: Final = "nomad"
 CONSUL: Final = "consul"
 CHANGE_SIGNAL: Final = "SIGHUP"
 SELINUX_LABELS: Final = ("z", "Z")
-"""`z` labels a mount as shared by containers, and `Z` as private to one container."""
+"""The SELinux labels of a mount: `z` means shared by containers, and `Z` private to one
+container."""
 GRACE_NS: Final = NANOSECONDS
 BLOCKS_MAX: Final = 1_000
-"""The most services, checks, templates, artifacts and mounts in one job. Their defaults are filled
-in whenever an agent fetches an allocation."""
+"""The maximum number of services, checks, templates, artifacts and mounts in one job. Their
+defaults are filled in whenever an agent fetches an allocation."""
 VIEWS_KEPT_MAX: Final = 16
 """Size of the cache of `blocks_of`, which keeps each of its jobs in memory."""
 NAME_PARTS_MAX: Final = 8
-"""The most placeholders, such as `${JOB}`, that are replaced in one service name."""
+"""The maximum number of placeholders, such as `${JOB}`, that are replaced in one service name."""
 _NAME_PART: Final = re.compile(r"\$\{(JOB|TASKGROUP|TASK|BASE)\}")
 
 
@@ -220,7 +221,7 @@ class Blocks(NamedTuple):
     artifacts: Sequence[Artifact] = ()
     volume_mounts: Sequence[VolumeMount] = ()
     vault: Sequence[Vault] = ()
-    """Holds at most one block."""
+    """The `vault` block, as a sequence of at most one."""
 
 
 class JobBlocks:

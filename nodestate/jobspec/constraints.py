@@ -22,7 +22,7 @@ from nodestate.model.node import Node
 
 TEXT_LENGTH_MAX: Final = 256
 DIGITS_MAX: Final = 18
-"""Digits per segment: Nomad's must fit into 64 bits."""
+"""The maximum number of digits in one segment of a version; in Nomad it must fit into 64 bits."""
 SEGMENTS_MIN: Final = 3
 
 _SEGMENTS: Final = r"v?(?P<segments>[0-9]+(?:\.[0-9]+)*)"
@@ -82,7 +82,7 @@ def parse_version(text: str, *, is_strict: bool = False) -> ParsedVersion | None
 
 
 def _may_compare(version: ParsedVersion, wanted: ParsedVersion) -> bool:
-    """Say whether `version` is a release, or a pre-release of the same version as `wanted` is."""
+    """Say whether `version` is a release, or both are pre-releases of the same version."""
     if not version.pre_release:
         return True
     return bool(wanted.pre_release) and version.segments == wanted.segments
@@ -169,11 +169,11 @@ def _clauses_of(
 
 
 PATTERN_BYTES_MAX: Final = 1 << 20
-"""The most memory for a compiled pattern; a pattern that needs more matches nothing."""
+"""The maximum memory for a compiled pattern; a pattern that needs more matches nothing."""
 PATTERNS_KEPT_MAX: Final = 256
 """The size of the cache of compiled patterns."""
 ANSWERS_KEPT_MAX: Final = 64
-"""Cached results per predicate: most attributes have few values."""
+"""How many results each predicate caches. Most attributes have few distinct values."""
 
 WEIGHT_PER_STEP: Final = 512
 """The total `weight` of the checks that the planner makes between two yields: about a millisecond

@@ -42,7 +42,7 @@ UNITS: Final[dict[str, tuple[str, int | Fraction]]] = {
     "MW": ("W", 10**6),
     "GW": ("W", 10**9),
 }
-"""Each unit's base unit, and how many of those it is."""
+"""Maps each unit to its base unit and its size in that base unit: `MHz` is 10**6 `Hz`."""
 
 _QUANTITY: Final = re.compile(
     r"(?:(?P<whole>[+-]?[0-9]{1,18})"

@@ -33,8 +33,8 @@ from nodestate.templating import FUNCTIONS
 FEATURES: Final = "nodestate.features"
 """The node attribute that lists an agent's features, sorted and separated by commas."""
 FEATURES_MAX: Final = 64
-"""No agent has more features than this. So collecting a group's demands stops at one more, which is
-enough to rule out every agent."""
+"""An upper bound on the number of features that an agent has. Collecting the features that a group
+needs stops once there are more than this, which is enough to rule out every agent."""
 GROUPS_KEPT_MAX: Final = 128
 """Size of the cache of `demands_of`, which keeps each group's job in memory."""
 LISTS_KEPT_MAX: Final = 64

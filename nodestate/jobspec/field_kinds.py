@@ -15,9 +15,10 @@ from nodestate.model import batch, job, node
 
 
 class Kinds(NamedTuple):
-    """The keys of one block, sorted by what nodestate does with them, and separated by spaces.
+    """The keys of one block of a job, grouped by what nodestate does with them.
 
-    Everything nested in a key that does not work is of the same kind as that key.
+    Each field is a string of keys separated by spaces. Everything nested in a key that does not
+    work is of the same kind as that key.
     """
 
     works: str

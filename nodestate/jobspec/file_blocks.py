@@ -350,8 +350,9 @@ _ARTIFACT: Final = _schema_of(blocks.Artifact, {
 }, filled="")
 VAULT: Final = _schema_of(blocks.Vault, filled="env disable_file change_mode")
 GROUP_VAULT: Final = VAULT._replace()
-"""The schema of a group's `vault` block, which `job_file` tells from `VAULT` by identity. Only in a
-group do Nomad 1.6.3 and our releases accept the `later` arguments and then drop them."""
+"""The schema of a group's `vault` block: a copy of `VAULT`, which `job_file` recognizes by
+identity. Nomad 1.6.3 and our releases accept the `later` arguments and then drop them, but only in
+a group."""
 _RESTART: Final = _schema({
     "interval": DURATION, "attempts": INT, "delay": DURATION, "mode": TEXT,
     "render_templates": BOOL,

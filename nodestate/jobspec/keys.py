@@ -28,16 +28,17 @@ from nodestate.model.job import (
 from nodestate.model.node import NetworkResource, Port
 
 WARNINGS_MAX: Final = 10
-"""The most warnings about keys that are shown in full; further ones are only counted."""
+"""The maximum number of warnings about keys that are shown in full; further ones are only
+counted."""
 KEY_SHOWN_MAX: Final = 64
 LIKENESS_MIN: Final = 0.7
-"""The similarity from which an unknown key gets a "did you mean"."""
+"""The minimum similarity between an unknown key and a known key for a "did you mean" hint."""
 
 _Sent = dict[str, Any]
 
 _EMPTY: Final[tuple[object, ...]] = (None, "", [], {})
 _DEFAULTS: Final[tuple[object, ...]] = (None, "", 0, "default", [])
-"""What clients write where their user wrote nothing."""
+"""The values that clients send for a field that their user has not set."""
 _STILL_STORED: Final[Mapping[type[msgspec.Struct], tuple[str, ...]]] = {
     Job: ("ConsulToken", "VaultToken"),
     Task: ("Kind", "CSIPluginConfig"),
@@ -57,8 +58,8 @@ keeps the group off real agents."""
 _FOR_ALL_GROUPS: Final = {"Migrate": MigrateStrategy, "Reschedule": ReschedulePolicy}
 """Job-level blocks that are defaults for its groups."""
 _PLAIN: Final = (Task, Constraint, Affinity, NetworkResource, Port, VolumeRequest)
-"""Records whose strings and numbers `null` does not unset in Go. The fields in `_POINTERS` are the
-exception."""
+"""The records in whose string and number fields Go does not read `null` as "unset". The fields in
+`_POINTERS` are the exception."""
 _POINTERS: Final = ("KillTimeout", "Weight", "MBits")
 _BY_PRESENCE: Final = ("Periodic", "ParameterizedJob")
 """Blocks that mean something even when they are empty."""

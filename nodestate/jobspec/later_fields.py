@@ -30,7 +30,7 @@ WAIVED: Final = frozenset({MAX_RUN_DURATION, ONCE})
 """The features that are not required for a job from release 0.3.0 or older: any agent ran such a
 job without them, and still does."""
 SECRETS_MAX: Final = 64
-"""The most secret blocks in a task: the agent reads each before the task starts."""
+"""The maximum number of secret blocks in a task: the agent reads each before the task starts."""
 
 _WITH_WORK_DIR: Final = ("raw_exec", "exec", "java")
 """The drivers to which Nomad added `work_dir` after 1.6.3."""

@@ -31,11 +31,12 @@ from nodestate.model.start_first import META_KEY, why_stateful, wish_of
 from nodestate.model.text import NANOSECONDS, parse_bool
 
 DURATION_NS_MIN: Final = 1_000_000
-"""A shorter duration is taken for a number that lacks its unit. Nobody means less than a
-millisecond, and the threshold catches numbers of seconds up to eleven days."""
+"""The shortest plausible duration; a shorter one is taken for a number that lacks its unit. Nobody
+means less than a millisecond, and the threshold catches numbers of seconds up to eleven days."""
 ACTION_CHARACTERS_MAX: Final = 128
 SUGGESTED_MAX: Final = 64
-"""The most names, and characters of a word, that are compared for a suggestion."""
+"""Limits the work for a "did you mean" suggestion. With more candidate names than this, no
+suggestion is made. Each word is also cut to this many characters before it is compared."""
 
 
 class _Driver(NamedTuple):
@@ -97,8 +98,9 @@ _DURATIONS: Final = {
     "": "shutdown_delay kill_timeout max_client_disconnect stop_after_client_disconnect "
     "max_run_duration",
 }
-"""The durations to check, by the block of a job, group or task that has them; `""` is the job,
-group or task itself. The times of checks are left out: `agent_support` has a minimum for them."""
+"""Maps each block of a job, group or task to the names of its durations that are checked. The key
+`""` stands for the job, group or task itself. The durations of health checks are left out:
+`agent_support` has a minimum for them."""
 
 
 def mistake_warnings(job: Job) -> Iterator[str]:

@@ -62,13 +62,14 @@ from nodestate.model.text import NANOSECONDS, format_duration
 WEIGHT_MAX: Final = 100
 TEXT_SHOWN_MAX: Final = 64
 PATTERNS_CHECKED_MAX: Final = 16
-"""The most regular expressions of a job that are compiled to check them: each may take
+"""The maximum number of regular expressions of a job that are compiled to check them: each may take
 milliseconds."""
 NODES_CHECKED_MAX: Final = 1_000
-"""The most nodes that are examined for warnings, so that the cost of registering a job does not
-grow with the fleet."""
+"""The maximum number of nodes that are examined for warnings, so that the cost of registering a job
+does not grow with the fleet."""
 LACKS_MAX: Final = 128
-"""Collecting a job's `_Lack`s stops at this many: each is checked against each kind of node."""
+"""The number of `_Lack`s (things that an agent may be unable to do) at which collecting them for a
+job stops. Each one is checked against each kind of node."""
 USUAL_KILL_TIMEOUT_NS: Final = 5 * NANOSECONDS
 """The default `kill_timeout`. The nodes' limits are checked only for a longer one."""
 
@@ -290,7 +291,7 @@ def _quoted(text: str) -> str:
 
 
 def agent_warnings(job: Job, nodes: Iterable[Node], *, has_acls: bool) -> Iterator[str]:
-    """Yield a warning for each thing that a job asks for and some of its nodes' agents won't do."""
+    """Yield a warning for each part of a job that some agents on its nodes will not carry out."""
     uses_consul = any(needs_consul(job, group) for group in job.task_groups)
     migrates = has_acls and any(one.ephemeral_disk.migrate for one in job.task_groups)
     view = blocks_of(job)
@@ -348,7 +349,7 @@ def agent_warnings(job: Job, nodes: Iterable[Node], *, has_acls: bool) -> Iterat
 
 
 def _limits_passed(job: Job, agents: list[Node]) -> Iterator[str]:
-    """Yield what the job is denied by the settings of some of these nodestate agents."""
+    """Yield a phrase for each way in which the settings of some of `agents` restrict the job."""
     groups = job.task_groups
     limit_ns = min(kill_timeout_ns_max(node.attributes) for node in agents)
     if any(task.kill_timeout > limit_ns for group in groups for task in group.tasks):

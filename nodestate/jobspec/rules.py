@@ -38,25 +38,29 @@ from nodestate.model.node import PORT_MAX, NetworkResource
 from nodestate.model.text import format_duration, listed
 
 DATACENTERS_MAX: Final = 250
-"""Datacenters per job: each node is matched against all of them, and each allocation's metrics list
-them."""
+"""The maximum number of datacenters in a job: each node is matched against all of them, and each
+allocation's metrics list them."""
 GROUPS_MAX: Final = 250
-"""Groups per job: the scheduler checks every group against every node."""
+"""The maximum number of groups in a job: the scheduler checks every group against every node."""
 TASKS_MAX: Final = 1_000
-"""Tasks per job: the job is sent with each of its allocations."""
+"""The maximum number of tasks in a job: the job is sent with each of its allocations."""
 REPEATED_BYTES_MAX: Final = 64 << 10
-"""JSON bytes of the names, networks and ports that every allocation of a group repeats."""
+"""The maximum JSON size of a group's names, networks and ports, which every allocation of the group
+repeats."""
 REPEATED_BYTES_OF_JOB_MAX: Final = 256 << 20
-"""The limit on those repeated bytes over all allocations of a job, since one list shows them
-all."""
+"""The maximum JSON size of the names, networks and ports in all allocations of a job together. It
+is limited because one list shows all these allocations."""
 PORTS_MAX: Final = 1_000
-"""Ports per group: each is checked or searched for on every candidate node."""
+"""The maximum number of ports in a group: each is checked or searched for on every candidate
+node."""
 CONDITIONS_MAX: Final = 250
-"""Constraints, affinities and spreads per job: each is checked against every node."""
+"""The maximum number of constraints, affinities and spreads in a job: each is checked against every
+node."""
 CONDITION_CHARACTERS_MAX: Final = 65_536
-"""The total length of a job's constraints, affinities and spreads."""
+"""The maximum total length of a job's constraints, affinities and spreads."""
 FAULTS_MAX: Final = 100
-"""The most faults that are listed for one group or task; its validation stops there."""
+"""The maximum number of faults that are listed for one group or task; its validation stops
+there."""
 CPU_MIN: Final = 1
 MEMORY_MIN_MB: Final = 10
 DISK_MIN_MB: Final = 10

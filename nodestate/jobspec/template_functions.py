@@ -11,8 +11,8 @@ from nodestate.jobspec.blocks import JobBlocks, Template
 from nodestate.templating import TemplateError, parse
 
 PARSED_CHARACTERS_MAX: Final = 64 << 10
-"""The most characters that are parsed over all templates of one job: parsing blocks the event
-loop."""
+"""The maximum number of characters that are parsed over all templates of one job: parsing blocks
+the event loop."""
 JOBS_KEPT_MAX: Final = 64
 FIRST_FUNCTIONS: Final = frozenset({
     "add", "and", "base64Decode", "base64Encode", "base64URLDecode", "base64URLEncode",
