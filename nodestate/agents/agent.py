@@ -37,7 +37,8 @@ WATCH_PAUSE_S: Final = 0.2
 """The shortest time between two reads of the node's allocations, since changes come in bursts."""
 REPORT_EVERY_S: Final = 0.2
 REPORTS_PER_CALL_MAX: Final = 64
-"""This limit keeps a usual call under 1 MiB. `HttpLink.report` splits a call that is too large."""
+"""The maximum number of allocation reports in one call. It keeps a usual call under 1 MiB.
+`HttpLink.report` splits a call that is too large."""
 DROPPED_KEPT_MAX: Final = 64
 END_WAIT_S_MAX: Final = 5.0
 """How long the agent waits for allocations that are marked lost to end, before it says `ready`. A
@@ -50,11 +51,11 @@ SLEEP_S_MAX: Final = 60.0
 """The longest sleep until an allocation's next step, in case the wall clock is changed
 meanwhile."""
 TWIN_HEARTBEATS: Final = 10
-"""A second agent of the node counts as gone after this many heartbeats whose answers do not mention
-it."""
+"""How many heartbeat answers in a row must mention no second agent of this node, before that agent
+counts as gone."""
 _GONE: Final = {403: NODE_SECRET_MISMATCH, 404: NODE_NOT_FOUND}
-"""The errors, by HTTP status, with which a heartbeat is told that its node no longer exists. Only
-the leader gives them. The status is 403 if the caller may not read nodes."""
+"""By HTTP status, the error texts that answer a heartbeat if its node no longer exists. Only the
+leader gives them. The status is 403 if the caller may not read nodes."""
 
 T = TypeVar("T")
 
@@ -125,7 +126,8 @@ class NodeAgent:
         self.on_removed: Callable[[ResponseError], None] = servers.note
         """Called with each new reason for which the servers refuse to register the removed node."""
         self.before_work: Callable[[], Awaitable[None]] | None = None
-        """If the node has no allocation to run, the agent awaits this before it says `ready`."""
+        """A callback that the agent awaits before it says `ready`, if the node has no allocation to
+        run."""
         self.is_left_to_twin: Callable[[Assignment], bool] = lambda _: False
         """Says whether a new allocation is left, for now, to a second agent of the same node."""
         self.may_rejoin: Callable[[], bool] = lambda: True

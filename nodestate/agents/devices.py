@@ -14,7 +14,7 @@ from nodestate.jobspec.devices import parse_attribute
 from nodestate.model.node import DeviceInstance, DeviceResource
 
 INSTANCES_MAX: Final = 256
-"""The most instances that one `DeviceSpec` may have."""
+"""The maximum number of instances in one `DeviceSpec`."""
 FORM: Final = "vendor/type/model[,count=N][,id=ID]...[,ATTRIBUTE=VALUE]..."
 
 

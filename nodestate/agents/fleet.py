@@ -57,7 +57,7 @@ _DEFAULT_BEHAVIOUR: Final = Behaviour()
 
 
 def connections_needed(spec: FleetSpec) -> int:
-    """Return the most connections that one client has open for a fleet with this spec."""
+    """Return the maximum number of connections that one client has open for this fleet."""
     return spec.node_count * (2 if spec.shows_life else 1) + CONNECTIONS_SPARE
 
 

@@ -11,8 +11,8 @@ NEW_SOCKET_S: Final = 2.0
 pings."""
 TTL_S_MIN: Final = 0.1
 UNHEARD_S_MAX: Final = 2 * WITHOUT_SOCKET_S
-"""After this long without a sign of life, the servers may have marked the node down, however long
-its TTL is."""
+"""The time without a sign of life after which the servers may have marked the node down, however
+long its TTL is."""
 
 
 class HeartbeatSchedule:
@@ -67,8 +67,8 @@ class HeartbeatSchedule:
     def tells_of_socket(self) -> bool:
         """Say whether the next heartbeat should tell the servers that the agent has a socket.
 
-        Older servers would warn about that unknown key. They are recognised by neither counting
-        signs of life nor asking for them.
+        Older servers would warn about that unknown key. A server counts as older if it neither
+        counts the agent's answers to pings nor asks for them.
         """
         has_socket = self._socketless_due_s is None
         return has_socket and (self.are_signs_expected or self.has_counted_ping)

@@ -39,8 +39,8 @@ PROBE_S_MAX: Final = 2.0
 JOIN_FILE_S_MAX: Final = 2.0
 _JOIN_FILE_READER: Final = Threads("join", 1)
 OPENINGS_AT_ONCE_MAX: Final = 16
-"""The most probes and socket openings under way at once. If a whole fleet made them together, the
-process would slow down until all of them timed out."""
+"""The maximum number of probes and socket openings under way at once. If a whole fleet made them
+together, the process would slow down until all of them timed out."""
 BAD_BODY: Final = (HTTPStatus.BAD_REQUEST, HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
 
 _CONSISTENT: Final = Query(consistent=True)
@@ -107,8 +107,8 @@ class HttpLink:
         """
         self.address = client.addresses[0]
         self.may_leave: Callable[[], Awaitable[bool]] = _never
-        """Says whether the node may leave its cluster for another that answers at this address, and
-        that does not know the node."""
+        """Says whether the node may move to another cluster, if that cluster answers at this
+        address and does not know the node."""
         self._client = client
         self._agents = client.agents
         self._nodes = client.nodes
@@ -117,8 +117,8 @@ class HttpLink:
         self.is_new_address = False
         self._opening = asyncio.Semaphore(OPENINGS_AT_ONCE_MAX)
         self._given = self
-        """The link that `split` made this link from, or else this link itself. Its `may_leave` and
-        `is_new_address` decide whether the node may join another cluster."""
+        """The original link, if `split` made this one; otherwise this link itself. Its `may_leave`
+        and `is_new_address` decide whether the node may join another cluster."""
         self._parts = {self.address: self}
 
     async def split(self) -> Sequence["HttpLink"]:

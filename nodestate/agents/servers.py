@@ -26,12 +26,13 @@ from nodestate.errors import NodestateError, ResponseError, is_temporary
 BACKOFF_S_MIN: Final = 0.5
 BACKOFF_S_MAX: Final = 10.0
 URGENT_WAIT_S_MAX: Final = 1.5
-"""The most that an urgent call waits of a server's back-off."""
+"""The longest time that an urgent call waits for a server's back-off to end."""
 REPORTS_AT_ONCE_MAX: Final = 48
-"""The most reports that one process sends at once; more would only open more connections."""
+"""The maximum number of reports that one process sends at once; more would only open more
+connections."""
 ADOPTIONS_AT_ONCE_MAX: Final = 4
-"""The most adopted nodes that read their allocations for the first time at once. A whole fleet's
-first reads would starve the servers."""
+"""The maximum number of adopted nodes that read their allocations for the first time at once. A
+whole fleet's first reads would starve the servers."""
 ATTEMPTS_S_MAX: Final = 60.0
 """How long one call is retried across servers."""
 STAGGER_S: Final = 0.5
@@ -42,8 +43,8 @@ RETURN_EVERY_S: Final = 30.0
 """How often silent servers are probed. Jitter is added, so that a server's nodes return to it one
 by one."""
 ASIDE_S_MAX: Final = 12.0
-"""The time limit of a call to a server other than the home, where no socket would reveal that the
-server is silent. It is longer than a call's own time-out."""
+"""The time limit of a call to any server but the agent's current one. The agent has no WebSocket
+there to reveal that the server is silent. The limit is longer than a call's own time-out."""
 UNSURE_S: Final = 20.0
 """How long a load balancer may still send new connections to a server that has frozen."""
 UNSURE_WAIT_S_MIN: Final = 3.0
@@ -115,7 +116,7 @@ class View(Generic[C]):
         return [x for one in self._clients for x in self._parts.get(one, [one])]
 
     async def begin_at_names(self, split: Split[C]) -> None:
-        """Resolve the configured addresses, and choose the first home among the servers found.
+        """Resolve the configured addresses, and choose one of the servers found to begin with.
 
         If DNS takes longer than `FIRST_LOOK_UP_S_MAX`, choose among the addresses themselves.
         """
@@ -127,7 +128,8 @@ class View(Generic[C]):
     async def follow_names(self, split: Split[C]) -> None:
         """Resolve the configured addresses again and again, until cancelled.
 
-        If the home is no longer among the servers, mark it as silent, so that the agent moves on.
+        If the agent's current server is no longer among the servers, mark it as silent, so that the
+        agent moves on.
         """
         while True:
             await self._clock.sleep(LOOK_UP_EVERY_S)
@@ -155,7 +157,7 @@ class View(Generic[C]):
         self.is_doubted.set()
 
     def settle(self, home: C) -> None:
-        """Make a server that has just answered the home, and move all calls there."""
+        """Switch to the server `home`, which has just answered, and move all calls there."""
         self.home = home
         self.back_s = self._clock.monotonic_s()
         self.silent.pop(home, None)
@@ -164,10 +166,10 @@ class View(Generic[C]):
                 limit.reschedule(0)
 
     def begin_anew(self, client: C) -> None:
-        """Restart the calls under way, after the socket to `client` was closed because of silence.
+        """Restart the calls under way; call this once silence has closed the socket to `client`.
 
-        This acts only if `client` is the home, and may be a load balancer. A balancer's address
-        keeps answering although the server that has the calls is frozen.
+        This acts only if `client` is the current server and its address may be a load balancer's. A
+        balancer's address keeps answering although the server that has the calls is frozen.
         """
         if client is not self.home or not self.may_be_balanced:
             return
@@ -205,8 +207,8 @@ class View(Generic[C]):
     async def run(self) -> None:
         """Probe servers until cancelled.
 
-        The home server is probed when `is_doubted` is set, and replaced if it is silent. Silent
-        servers are probed from time to time, and used again once they answer.
+        The agent's current server is probed when `is_doubted` is set, and replaced if it is silent.
+        Silent servers are probed from time to time, and used again once they answer.
         """
         backoff = Backoff(STAGGER_S, SEARCH_PAUSE_S_MAX)
         async with asyncio.TaskGroup() as group:
@@ -224,9 +226,9 @@ class View(Generic[C]):
                 await self._clock.sleep(pause_s)
 
     async def _search(self, turns: Sequence[C]) -> None:
-        """Probe the servers in this order, and make the first that answers the home.
+        """Probe the servers in this order, and switch to the first one that answers.
 
-        The search ends early if the agent has a working home again by then.
+        The search ends early if the agent has a working server again by then.
         """
 
         async def probe(turn: int, client: C) -> None:

@@ -17,10 +17,10 @@ STRANDED: Final = "unique.network.stranded-allocations"
 class Addresses:
     """Watches whether the machine still has the addresses of its allocations' ports.
 
-    An allocation that is no batch work fails once its address is gone and its network has had
-    another address for `MOVED_S_MAX`.
+    An allocation fails once its address is gone and its network has had another address for
+    `MOVED_S_MAX`. Batch allocations are exempt.
 
-    A network without any address fails nothing: a link may be down for a while.
+    No allocation fails while its network has no address at all: a link may be down for a while.
     """
 
     def __init__(self, has_address: Callable[[str], bool]) -> None:

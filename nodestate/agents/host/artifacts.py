@@ -48,7 +48,8 @@ from nodestate.model.job import Task
 
 DOWNLOAD_BYTES_MAX: Final = 100 * 10**9
 ARTIFACT_S_MAX: Final = 1800.0
-"""Time to download and unpack one artifact. This limit and the one above are Nomad's defaults."""
+"""The time limit for downloading and unpacking one artifact. This limit and `DOWNLOAD_BYTES_MAX`
+are Nomad's defaults."""
 CONNECT_S_MAX: Final = 30.0
 REDIRECTS_MAX: Final = 10
 UNPACKINGS_MAX: Final = 2

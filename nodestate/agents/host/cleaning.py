@@ -37,8 +37,8 @@ class Strays:
         self._found: dict[Driver, set[str] | None] = dict.fromkeys(
             machine.drivers.values()
         )
-        """By driver, the allocation ids of its last listing that have not been cleared since;
-        `None` before its first listing."""
+        """By driver, the ids of the allocations that it last listed, except those cleared away
+        since. The value is `None` until the driver has listed its runs once."""
         self._last_listed: dict[Driver, frozenset[str]] = {}
         self._silent = set(machine.drivers.values())
         self._stopping: dict[tuple[Driver, str], asyncio.Task[None]] = {}
@@ -127,7 +127,7 @@ class Collector:
         self._removed_id = ""
 
     async def collect(self) -> None:
-        """Remove the finished allocations that the servers have forgotten, and the oldest others.
+        """Remove finished allocations: those that the servers forgot, and the oldest of the rest.
 
         The latest `FINISHED_KEPT_MAX` are kept. Allocations with a sticky disk, and those of a
         cluster that the node has left, are not removed just for being forgotten: a snapshot restore

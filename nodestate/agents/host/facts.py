@@ -53,9 +53,11 @@ log = structlog.get_logger()
 
 ASSUMED_MHZ: Final = 1000
 ASSUMED_MBITS: Final = 1000
-"""Both are used for machines that do not report their speeds, such as many virtual machines."""
+"""The CPU speed and the network speed that are assumed if a machine does not report its own, as is
+the case with many virtual machines."""
 CORE_MHZ_MIN: Final = 100
-"""A lower speed counts as unknown: psutil gives 4 MHz for an Apple M4."""
+"""The lowest believable CPU speed. A lower reading counts as unknown: psutil gives 4 MHz for an
+Apple M4."""
 
 _FEATURES: Final = frozenset(
     {

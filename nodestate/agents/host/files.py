@@ -18,7 +18,7 @@ from nodestate.model.text import Timestamp
 from nodestate.wire.agent_proxy import FileInfo
 
 ENTRIES_MAX: Final = 20_000
-"""A directory with more entries than this is not listed."""
+"""The maximum number of entries in a directory listing. A larger directory is not listed."""
 SNIFFED_BYTES: Final = 512
 SHOWN_MAX: Final = 256
 LOGS: Final = f"{SHARED}/logs"

@@ -40,11 +40,11 @@ from nodestate.portable import sync_all
 
 SPACE_USED_MAX: Final = 0.8
 INODES_USED_MAX: Final = 0.7
-"""Finished allocations are removed when more than these shares of the disk's space or inodes are
-used. Both are the defaults of Nomad's garbage collection."""
+"""The shares of the disk's space and of its inodes that may be in use. Above either share, finished
+allocations are removed. Both are the defaults of Nomad's garbage collection."""
 SMALL_SHARE_MAX: Final = 0.0002
-"""A finished allocation with at most this share of the disk is not worth removing for space. Fifty
-of that size take 1 % of the disk."""
+"""The share of the disk up to which a finished allocation is too small to be worth removing for
+space. Fifty allocations of that size take 1 % of the disk."""
 
 _ALLOCATION_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _PRIVATE: Final = Access(0o700)

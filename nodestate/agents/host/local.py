@@ -22,7 +22,8 @@ from nodestate.errors import ConfigError
 from nodestate.portable import allow_open_files, sync_data, sync_directory
 
 OPEN_FILES: Final = 65_536
-"""The limit that tasks inherit, if the hard limit allows it; as in Nomad's systemd unit."""
+"""The limit on open files that tasks inherit, if the hard limit allows it. Nomad's systemd unit
+sets the same number."""
 SYSTEMCTL_S_MAX: Final = 10.0
 
 # Not `WRITERS`: records must not queue behind downloads and removals.
@@ -113,8 +114,8 @@ class LocalStore:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._synced_folders = {path}
-        """The folders that have been synced, which makes their own names durable, and the names of
-        the files that earlier agents left in them."""
+        """The folders that have been synced. The sync makes a folder's own name durable, and also
+        the names of the files that earlier agents left in it."""
         self._unsynced_names: set[str] = set()
         """The files that `replace` has renamed, and whose folder it then failed to sync."""
 

@@ -57,8 +57,8 @@ STOP_KILL_TIMEOUTS_MAX: Final = 5
 each for its leader task, its other tasks and its sidecars."""
 RESUME_S_MAX: Final = 30.0
 HEAD_START_S: Final = 2.0
-"""Longest wait for the servers before an earlier agent's allocations go on. The servers may have
-replaced them meanwhile."""
+"""How long the agent waits for the servers before it resumes an earlier agent's allocations. The
+servers may have replaced those allocations meanwhile."""
 DRIVERS_S_MAX: Final = 1.0
 """Longest wait for the drivers before the node joins."""
 SILENT_DRIVER_S_MAX: Final = 20.0

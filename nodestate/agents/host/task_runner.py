@@ -51,7 +51,8 @@ from nodestate.model.text import Timestamp
 
 FRAMES_LOGGED_MAX: Final = 8
 ADDRESS_WAIT_S_MAX: Final = 30
-"""After a reboot, DHCP or a VPN may come later than the agent."""
+"""How long a task's start waits for the machine to have each of the allocation's IP addresses.
+After a reboot, DHCP or a VPN may come up later than the agent."""
 ADDRESS_GONE: Final = "the node no longer has the address {} of the allocation's ports"
 _SECRETS_EVENT: Final = "Secret"
 
@@ -108,7 +109,7 @@ class TaskRunner:
         self._site = site
         self._is_group_listed = is_group_listed
         self._one_run = asyncio.Lock()
-        """The next run waits until the driver has removed the one before."""
+        """A lock that makes the next run wait until the driver has removed the previous run."""
         self._templates: TaskTemplates | None = None
         self._directory = (
             site.machine.folders.root / recorder.record.assignment.id / name

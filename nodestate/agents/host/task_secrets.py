@@ -28,7 +28,7 @@ from nodestate.templating import Dependency, Variable
 
 MASK: Final = "[secret]"
 PIECE_LENGTH: Final = 4
-"""A word is masked if it shares this many characters in a row with a secret value."""
+"""How many characters in a row a word must share with a secret value to be masked."""
 
 _WORD: Final = re.compile(r"[^\W_]+")
 
@@ -90,7 +90,7 @@ class TaskSecrets:
         self.values = values
 
     def masked(self, text: str) -> str:
-        """Return `text` with the secret values masked, even those it has cut, split or quoted."""
+        """Return `text` with the secret values masked, even where they are cut, split or quoted."""
         values = sorted(filter(None, self.values.values()), key=len, reverse=True)
         if not values:
             return text

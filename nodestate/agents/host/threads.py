@@ -58,4 +58,4 @@ class Threads:
 
 WRITERS: Final = Threads("write", 8)
 READERS: Final = Threads("read", 8)
-"""For work that changes no file, and so goes on while a file system is frozen."""
+"""The thread pool for work that changes no file, and so goes on while a file system is frozen."""

@@ -28,7 +28,8 @@ IN_MEMORY: Final = ".memory"
 """A tmpfs beside the tasks' directories, for those files of the agent that must vanish together
 with the secrets."""
 MADE_DEPTH_MAX: Final = 2048
-"""The most components in a path that the agent creates; no system call would take a longer path."""
+"""The maximum number of components in a path that the agent creates; no system call would take a
+longer path."""
 SHOWN_MAX: Final = 512
 
 _CAREFULLY: Final = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY

@@ -26,11 +26,12 @@ from nodestate.portable import sync_all
 
 UNPACKED_BYTES_MAX: Final = 100 * 10**9
 FILES_MAX: Final = 4096
-"""Both limits apply to one archive, and are Nomad's defaults."""
+"""The maximum number of files in one archive. `UNPACKED_BYTES_MAX` is per archive too, and both
+limits are Nomad's defaults."""
 HEADER_BYTES_MAX: Final = 16 << 20
 """Limit on all headers of an archive together, since Python reads them into memory."""
 DEPTH_MAX: Final = 64
-"""The most components in a path. Each directory on the way is opened and synced."""
+"""The maximum number of components in a path. Each directory on the way is opened and synced."""
 WINDOW_BYTES_MAX: Final = 128 << 20
 """The memory that an xz or zstd stream may ask for: twice that of `xz -9`."""
 XZ_STATE_BYTES: Final = 1 << 20

@@ -45,8 +45,8 @@ class Exit(NamedTuple):
     at_ns: int = 0
     """When the run ended; 0 for just now."""
     is_before_signal: bool = False
-    """Whether the run was asked to stop, but ended by itself before the driver, which did not
-    answer, could take the signal."""
+    """Whether the run ended by itself after it was asked to stop, but before the stop signal got
+    through. That happens while the driver does not answer."""
 
 
 class Fingerprint(NamedTuple):

@@ -114,7 +114,7 @@ class KeptProcess(Supervised):
 
     @asynccontextmanager
     async def attached(self) -> AsyncIterator[None]:
-        """Keep the run's files open for the context.
+        """Keep the run's files open while the `with` block lasts.
 
         On leaving, a run that has ended is removed, and a run that is alive goes on. After a
         cancellation nothing is removed.

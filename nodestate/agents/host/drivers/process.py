@@ -190,7 +190,7 @@ class TiedProcess(Supervised):
 async def _running_tied(
     directory: DataDirectory, key: TaskKey, launch: supervisor.Launch, confine: Confine
 ) -> AsyncIterator[TiedProcess]:
-    """Start a task; no process of it is left after the context.
+    """Start a task; none of its processes is left once the `with` block ends.
 
     Raises `LaunchError` or `OSError` if it cannot be started.
     """

@@ -54,11 +54,12 @@ STARTING_INTERVAL_S_MAX: Final = 10.0
 interval may be longer than a deployment waits."""
 LISTENING_PAUSE_S_MIN: Final = 0.1
 LISTENING_PAUSE_SHARE: Final = 0.1
-"""A task that does not listen yet is probed again after this share of the time since its start."""
+"""The pause between probes of a task that does not listen yet, as a share of the time since the
+task started."""
 RECOVERIES_AT_ONCE_MAX: Final = 3
 RECOVERY_EVERY_S: Final = 10.0
-"""An instance's status may improve `RECOVERIES_AT_ONCE_MAX` times in quick succession, and after
-that once in this time."""
+"""The interval that limits how often an instance's status may improve: `RECOVERIES_AT_ONCE_MAX`
+times in quick succession, and after that once per interval."""
 
 _SEVERITY: Final = (PASSING, PENDING, WARNING, CRITICAL).index
 _CONSULS_HEADERS: Final = {
@@ -307,7 +308,7 @@ class Checks:
                 pause_s = min(pause_s, self._starting_pause_s(watched))
 
     def _starting_pause_s(self, watched: _Watched) -> float:
-        """Return the longest pause of a check that has not passed yet.
+        """Return the longest pause between two runs of a check that has not passed yet.
 
         An instance gets no requests until its check passes, so a whole interval would lengthen
         the outage of each move. Probes of a closed port cost the task nothing.

@@ -24,7 +24,7 @@ COMPARE_EVERY_S: Final = 60.0
 """How often the verdicts are compared with the servers' conditions. A report that the servers have
 refused, or lost in a snapshot restore, is then sent again."""
 END_S_MAX: Final = 5.0
-"""How long the agent's end waits for a check that hangs in the kernel."""
+"""How long an agent that is shutting down waits for a check that hangs in the kernel."""
 FIRST_RESULTS_S_MAX: Final = 60.0
 RULES_S: Final = 2.0
 """After a fault is reported, how long the leader's rules get to put a hold on the node."""

@@ -34,13 +34,14 @@ FAILURE: Final = "failure"
 OUTPUT_BYTES_MAX: Final = 3 << 10
 HEADER_BYTES_MAX: Final = 1 << 20
 LINES_MAX: Final = 10_000
-"""Both limits apply to all lines of one answer, including interim (1xx) answers and chunk sizes."""
+"""The maximum number of header lines in one HTTP answer. This limit and `HEADER_BYTES_MAX` also
+count the lines of interim (1xx) answers and of chunk sizes."""
 VALUE_BYTES_MAX: Final = 16 << 10
 DROPPED_BYTES_MAX: Final = 4 << 20
 """How much of a body is read and dropped, so that the task can finish its answer."""
 IDLE_S_MIN: Final = 0.25
-"""How long before a check's next run its last connection is closed: a task may serve only one
-connection at a time."""
+"""The minimum gap between closing a check's connection and the check's next run. A task may be able
+to serve only one connection at a time."""
 REDIRECTS_MAX: Final = 10
 NEXT_ADDRESS_S: Final = 0.3
 
@@ -49,8 +50,8 @@ _STATUS: Final = re.compile(rb"HTTP/\d\.\d +(\d{3})\s")
 _TOKEN: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
 _CONTROL: Final = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
 _RESOLVER: Final = NameResolver()
-"""Checks have their own resolver, so that their look-ups cannot crowd out those of the servers'
-names on the event loop's resolver."""
+"""The DNS resolver for checks. It is separate from the event loop's resolver, so that checks cannot
+crowd out the look-ups of the servers' names."""
 _CA_READER: Final = Threads("check-ca", 1)
 """Loads the machine's CAs, once. Other threads may all wait for a slow disk."""
 _DROPPING: Final[set[asyncio.Task[None]]] = set()

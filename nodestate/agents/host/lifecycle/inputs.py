@@ -181,7 +181,7 @@ def merged(
 
 
 def _own_part(assignment: Assignment) -> Assignment:
-    """Return an assignment as the record stores it: without the job's other groups, and statuses.
+    """Return an assignment as the record stores it, without statuses or the job's other groups.
 
     The agent itself reports the statuses, so their echo from the servers must not count as a
     change.

@@ -46,7 +46,8 @@ to drop an instance."""
 DROPPED_S_MAX: Final = 60.0
 """How long poststop tasks may run once the servers have forgotten their allocation."""
 CONTACT_S_MAX: Final = 3.0
-"""How long a new agent may try the servers when `stop_on_client_after` has run out."""
+"""How long a newly started agent may try to reach the servers before it stops an allocation whose
+`stop_on_client_after` has already run out."""
 
 _BEGUN: Final = frozenset({"Task Setup", tasks.STARTED})
 
@@ -58,7 +59,8 @@ class Surroundings(NamedTuple):
     """Whether tasks may start: the record is trusted or a server has listed the allocation, and no
     other allocation is in its way."""
     listed: Collection[str]
-    """The tasks, and `GROUP`, whose instances the registry may have."""
+    """The names of the tasks whose service instances may be in the servers' registry. `GROUP`
+    stands for the group's own services."""
     checks: CheckSummary
     ttl_end_s: float
     kill_timeout_s_max: float

@@ -53,7 +53,8 @@ WATCH_S: Final = 15.0
 """How long the blocking query waits. It is short because, without a WebSocket, a hung server is
 noticed only when an answer is overdue."""
 FLEET_QUERIES_PER_S: Final = 20
-"""In a large fleet a query waits longer, up to `WATCH_WAIT_S`, to cost the servers less."""
+"""The target rate of blocking queries from all nodes together. In a large fleet each query waits
+longer, up to `WATCH_WAIT_S`, to cost the servers less."""
 WATCH_S_MIN: Final = 0.5
 """How long a blocking query runs before a new name may restart it. Otherwise a flood of new names
 would hold back all changes."""

@@ -27,7 +27,8 @@ from nodestate.query.filters import compile_filter
 from nodestate.wire.services import NAMES_MAX, FoundInstance
 
 CONNECTIONS_MAX: Final = 1_024
-"""The limit is high, because Prometheus keeps a connection open for each service."""
+"""The maximum number of open connections. It is high because Prometheus keeps a connection open for
+each service."""
 IDLE_S_MAX: Final = 120.0
 CLOSE_S_MAX: Final = 0.01
 WAIT_S_DEFAULT: Final = 300.0
@@ -116,7 +117,8 @@ class _ConsulCheck(Record, frozen=True):
     service_name: str
     service_tags: tuple[str, ...]
     modify_index: int
-    """Traefik reloads only if a check differs, so this index is what tells it of a new address."""
+    """The index of the instance's last change. Traefik reloads only if a check differs, so it
+    learns of a new address through this index."""
     name: str
     notes: str = ""
 
@@ -232,7 +234,10 @@ class ConsulApi(web.Server):
 
     @asynccontextmanager
     async def listening(self, host: str, port: int) -> AsyncIterator[int]:
-        """Listen for the context, and yield the port; raise `ConfigError` if it cannot be bound."""
+        """Accept connections while the `with` block lasts, and yield the port.
+
+        Raises `ConfigError` if the address cannot be bound.
+        """
         await READERS.run(expressions.prepare)  # or the first filter would read files
         runner = web.ServerRunner(self, shutdown_timeout=CLOSE_S_MAX)
         await runner.setup()

@@ -61,7 +61,10 @@ class NameServer:
     async def serving(
         self, host: str, port: int, drivers: Mapping[str, object]
     ) -> AsyncIterator[None]:
-        """Answer queries for the context; raise `ConfigError` if the address cannot be bound."""
+        """Answer DNS queries while the `with` block lasts.
+
+        Raises `ConfigError` if the address cannot be bound.
+        """
         docker = next((x for x in drivers.values() if isinstance(x, Docker)), None)
 
         async def follow_interfaces() -> None:

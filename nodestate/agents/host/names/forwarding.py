@@ -37,7 +37,8 @@ TURN_S: Final = 3.0
 SILENT_TURN_S: Final = 0.1
 """The same wait, for a resolver that has not answered its latest query."""
 WAITING_MAX: Final = 512
-"""Queries that may wait for resolvers; as many again may wait for the cluster's servers."""
+"""The maximum number of queries that may wait for the machine's resolvers. The same limit applies
+separately to queries that wait for the cluster's servers."""
 PACKET_BYTES_MAX: Final = 65_535
 _STDOUT: Final = 1
 

@@ -3,8 +3,8 @@
 from typing import Final
 
 FOLLOW_S: Final = 30.0
-"""How long a node that is back ignores the suspicions from the time of its cut, since the suspected
-nodes may return too."""
+"""The grace period after this node regains contact with the servers. During it, the node ignores
+that other nodes became suspected while it was cut off, since those nodes may return too."""
 
 
 class Sparing:

@@ -48,7 +48,8 @@ from nodestate.wire.variables import (
 from nodestate.wire.waits import WATCH_WAIT_S
 
 BLOCKING_MAX: Final = 256
-"""The most blocking queries of one agent, each of which holds a connection. Further reads poll."""
+"""The maximum number of blocking queries of one agent, each of which holds a connection. Further
+reads poll."""
 READS_AT_ONCE_MAX: Final = 16
 AGENT_CONNECTIONS_MAX: Final = CONNECTIONS_MAX + BLOCKING_MAX + READS_AT_ONCE_MAX
 """How many connections the agent's HTTP clients must allow, so that no heartbeat waits behind the

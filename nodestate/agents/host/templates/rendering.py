@@ -80,7 +80,7 @@ FRESH_S_MAX: Final = 5.0
 LOOK_AGAIN_S: Final = 1.0
 """How often a change is examined again while it waits for lost instances to come back."""
 WAIT_FACTOR: Final = 4
-"""If a template's `wait` has no `max`, that is this many times its `min`."""
+"""The default for a template's `wait.max`, as a multiple of its `wait.min`."""
 
 _EVENT: Final = "Template"
 _TOKEN_NAME: Final = "NOMAD_TOKEN"  # noqa: S105  a name
@@ -190,8 +190,8 @@ class _File:
     ) -> Rendering:
         """Render the template once, with the values in `known`.
 
-        Whether instances on nodes that the servers do not hear stay listed depends on whether the
-        template restarts its task; see `Keeping`.
+        The servers may have stopped hearing from the node of a service instance. Whether such an
+        instance stays listed depends on whether the template restarts its task; see `Keeping`.
         """
         assert self.parsed is not None
         render = partial(

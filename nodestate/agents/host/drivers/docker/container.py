@@ -25,7 +25,8 @@ LOG_END_S_MAX: Final = 10.0
 """Longest wait for output after the container exits."""
 STATS_S_MAX: Final = 10.0
 ANSWER_S_MAX: Final = 2.0
-"""If Docker takes longer to show a container, a failed script may be Docker's fault."""
+"""How long Docker may take to describe a container before it counts as not answering. A failed
+script may then be Docker's fault."""
 DAEMON_LABEL: Final = "nodestate.daemon_start"
 
 _CUT_SHORT: Final = (

@@ -313,9 +313,10 @@ class Docker:
 
         Docker follows symbolic links when it starts a container, which is after our check for them.
         A bind mount's source path does not say which directory the mount has now, since directories
-        can be renamed. The only certainty is that no standard bind mount, such as `/local`, is
-        above a standard one of another container. So every running container with a writable bind
-        mount is paused, unless its writable mounts and `paths` are only the standard ones.
+        can be renamed. The only certainty is about the standard bind mounts, such as `/local`: none
+        of them lies above another container's standard mount. So every running container with a
+        writable bind mount is paused, unless its writable mounts and `paths` are only the standard
+        ones.
         """
         usual = set(IN_A_CONTAINER.values())
         harmless = usual if len(paths) == len(usual) else set()

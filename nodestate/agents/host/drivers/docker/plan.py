@@ -96,7 +96,7 @@ def shared_network(start: Start) -> NetworkResource | None:
 
 
 def plan_network(start: Start, network: NetworkResource) -> Body:
-    """Return the body that creates the container which holds a group's shared network.
+    """Return the request body for creating the container that holds a group's shared network.
 
     The containers of the group's tasks get that container's `/etc/hosts`.
     """
