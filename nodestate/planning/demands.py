@@ -19,7 +19,8 @@ from nodestate.planning.ranking import MISSING_CONSUL, Needs
 from nodestate.planning.steps import Steps
 
 GROUPS_MAX: Final = 8
-"""A job with more failed groups than this gets no demand, because comparing it would be slow."""
+"""The maximum number of failed groups in a demand. A job with more gets no demand, because
+comparing it would be slow."""
 
 
 @dataclass(frozen=True, slots=True)

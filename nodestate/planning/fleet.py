@@ -251,9 +251,8 @@ class Survey:
     def failures(self, state: State) -> dict[Hashable, AllocMetric]:
         """Return the cached metrics of failed searches in this state, by allocation size.
 
-        The caller adds its own failures to the result. The cache pays off when room for one
-        allocation frees up in a full fleet: all blocked evaluations run, and all but one fail
-        alike.
+        The caller adds its own failures to the result. The cache pays off when a full fleet gains
+        room for one allocation: all blocked evaluations run, and all but one fail alike.
         """
         indexes = state.table_index(NODES), state.table_index(ALLOCATIONS)
         if indexes != self._failed_at or len(self._failures) >= FAILURES_KEPT_MAX:

@@ -444,7 +444,7 @@ def _dispatching(
 
 
 def _is_work_stopping(state: State, key: NodeKey, waited_ns: int) -> bool:
-    """Say whether tasks still stop on a node whose drain was complete `waited_ns` ago.
+    """Say whether tasks are still stopping on a node whose drain completed `waited_ns` ago.
 
     A drain waits neither for system jobs nor beyond its deadline. An overdue stop is ignored:
     a task that hangs on a broken disk may end only through the repair.

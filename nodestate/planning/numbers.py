@@ -261,7 +261,7 @@ def _first_of_each_name(
 
 
 def _has_always_had(place: int, ended: Allocation, versions: Iterable[Job]) -> bool:
-    """Say whether every job version after the allocation's ran with a count above `place`."""
+    """Say whether all job versions newer than that of `ended` ran with a count above `place`."""
     return all(
         not later.stop and place < _count_in(later, ended.task_group)
         for later in versions

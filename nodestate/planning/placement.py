@@ -68,14 +68,15 @@ from nodestate.planning.sampling import Sampler
 from nodestate.planning.steps import Steps
 
 SCORE_ALL_NODES_MAX: Final = 100
-"""With up to this many ready nodes, a search scores them all; with more, it scores a sample."""
+"""The maximum number of ready nodes for which a search scores every node. With more nodes, it
+scores a sample."""
 VISITS_MAX: Final = 100
-"""After visiting this many nodes, a search settles for fewer candidates than a full sample."""
+"""How many nodes a search visits before it settles for fewer candidates than a full sample."""
 BATCH_LIMIT: Final = 2
 SERVICE_LIMIT_MIN: Final = 2
 CHOOSY_LIMIT: Final = 8
-"""The least sample size for a group with affinities or spreads. It can be small, because the nodes
-with the best affinity and spread scores are visited first."""
+"""The minimum sample size for a group with affinities or spreads. It can be small, because the
+nodes with the best affinity and spread scores are visited first."""
 SET_ASIDE_MAX: Final = 3
 ROOM_WEIGHT: Final = 16
 """The cost of choosing ports, cores or devices on a node, where visiting a node costs 1."""

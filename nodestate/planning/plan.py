@@ -57,14 +57,17 @@ from nodestate.planning.system_reconcile import reconcile_system
 from nodestate.planning.system_rollouts import SystemRollout
 
 PLACEMENTS_MAX: Final = 256
-"""The most placements in one plan, and likewise the most in-place updates. A replacement counts
-twice, because it also writes the allocation that it replaces."""
+"""The maximum number of placements in one plan. In-place updates have the same limit. A replacement
+counts twice, because it also writes the allocation that it replaces."""
 STOPS_MAX: Final = 256
-"""The most stops without a replacement in one plan: applying an entry blocks every server."""
+"""The maximum number of stops without a replacement in one plan. It is limited because applying a
+log entry blocks every server."""
 ANNOTATIONS_MAX: Final = 512
-"""The most delayed reschedules in one plan: applying an entry blocks every server."""
+"""The maximum number of delayed reschedules in one plan. It is limited because applying a log entry
+blocks every server."""
 PLAN_BYTES_MAX: Final = 4 << 20
-"""A plan is cut once its placements and updates have this size; a log entry may have 8 MiB."""
+"""The size of a plan's placements and updates at which the rest is left to the next plan. A log
+entry may have 8 MiB."""
 ALL_AT_ONCE_BYTES_MAX: Final = 7 << 20
 """The size limit of an `all_at_once` plan, which cannot be split into several plans."""
 STOP_BYTES: Final = 256
@@ -99,9 +102,9 @@ class Backlog:
     def goes_on(self, state: State, job: Job | None) -> bool:
         """Say whether the next plan can be filled from this backlog, without reconciling again.
 
-        Enough work must be left, and the job, its deployment and the settings must be unchanged.
-        The last stops are not enough: they share a plan with the placements, which may need the
-        room that the stops free.
+        Enough work must be left, and the job, its deployment and the settings must be unchanged. If
+        only one plan's worth of stops is left, that is not enough: those stops share a plan with
+        the placements, which may need the room that the stops free.
         """
         return (
             bool(len(self.stops) > STOPS_MAX or self.updates or self.requests)
@@ -320,10 +323,11 @@ class _PlanBuilder:
             self._cut_off().stops += alone[STOPS_MAX:]
 
     def stop_purged(self, job: Job, inputs: ReconcilerInput) -> Steps[Reconciled]:
-        """Stop the allocations of a purged job, and leave the new job with its id to the next plan.
+        """Stop the allocations of a purged job, and leave `job`, which reuses the id, for later.
 
-        In one plan with the new job's placements, a stop could be dropped or deferred, and the new
-        deployment would then keep that allocation. Only a dry run shows both at once.
+        The next plan handles the new job. If the stops shared a plan with its placements, a stop
+        could be dropped or deferred, and the new deployment would then keep that allocation. Only a
+        dry run shows both at once.
         """
         left = yield from filtered(
             lambda one: one.job_create_index != job.create_index, inputs.allocations

@@ -63,9 +63,11 @@ from nodestate.planning.scheduling import Scheduling
 from nodestate.planning.steps import Steps, mapped, ordered
 
 ENTRY_RECORDS_MAX: Final = 64
-"""The most placements, marks, reports or cancellations that a rehearsal applies in one step."""
+"""The maximum number of placements, marks, reports or cancellations that a simulated drain applies
+in one step."""
 TURN_WORK_MIN: Final = 500
-"""The least work that `preview_in_turns` charges for a turn, since each turn copies the tables."""
+"""The minimum amount of work that `preview_in_turns` charges for a turn, since each turn copies the
+tables."""
 
 
 class Fate(StrEnum):
@@ -304,7 +306,7 @@ class Rehearsal:
             self._has_vacancy |= is_ready(node)
 
     def _note_placed(self, placed: Allocation) -> None:
-        """Record a new allocation as the successor of an allocation that was asked about, if any.
+        """Record a new allocation as the successor of a previewed allocation, if it replaces one.
 
         The two are matched by name, because not every new allocation is linked to its predecessor.
         """

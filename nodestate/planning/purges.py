@@ -1,4 +1,4 @@
-"""Detects work that a purged job has left, when a new job takes its id before a plan stops it.
+"""Detects allocations of a purged job that are not yet stopped when a new job reuses its id.
 
 If such work were taken for an old version of the new job, it would run on beside a canary until
 somebody promotes that canary. So the new job's first plan stops the work, as the purge's own plan

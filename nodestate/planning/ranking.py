@@ -95,7 +95,8 @@ POWERS_KEPT_MAX: Final = 65_536
 PACKINGS_KEPT_MAX: Final = 8_192
 SPREAD_WEIGHT: Final = 4
 CHECK_WEIGHT: Final = 4
-"""The least cost of scoring a spread, and of checking a node; see `WEIGHT_PER_STEP`."""
+"""The base cost of checking one node. `SPREAD_WEIGHT` is the base cost of scoring a spread. For the
+unit, see `WEIGHT_PER_STEP`."""
 
 _LN_10: Final = 2.302585092994046
 _TERMS: Final = 28
@@ -407,7 +408,8 @@ _DISTINCT: Final = frozenset({DISTINCT_HOSTS, DISTINCT_PROPERTY})
 
 
 REASON_LENGTH_MAX: Final = 1024
-"""Longer reasons are shortened: they quote constraints of any size, and evaluations store them."""
+"""The maximum length of the reason why a node is infeasible. Longer reasons are shortened: they
+quote constraints of any size, and evaluations store them."""
 
 
 class Requirement(NamedTuple):

@@ -15,7 +15,7 @@ REMEMBERED_EVENTS_MAX: Final = 5
 DELAY_NS_MAX: Final = 2**63 - 1
 """The longest reschedule delay; a longer delay would overflow its timestamp."""
 COMPLETED_AGAIN_NS: Final = 30_000_000_000
-"""The least time between two replacements of an instance that keeps completing."""
+"""The minimum time between two replacements of an instance that keeps completing."""
 
 
 def events_of(allocation: Allocation) -> tuple[RescheduleEvent, ...]:

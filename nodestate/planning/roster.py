@@ -38,9 +38,11 @@ from nodestate.planning.steps import STEP_RECORDS, Steps, mapped
 from nodestate.planning.system_reconcile import system_names
 
 ROSTER_ALLOCATIONS_MIN: Final = 64
-"""A job with fewer allocations is reconciled from scratch, without a cached roster."""
+"""The minimum number of allocations for which a job's roster is cached. A smaller job is reconciled
+from scratch."""
 ROSTERS_ALLOCATIONS_MAX: Final = 200_000
-"""The most allocations in all cached rosters; the least recently used roster is dropped first."""
+"""The maximum number of allocations in all cached rosters together. The least recently used roster
+is dropped first."""
 
 _Slot = tuple[str, int] | NodeKey
 

@@ -40,8 +40,8 @@ from nodestate.planning.steps import Steps
 
 ATTEMPTS_MAX: Final = 5
 BATCH_ATTEMPTS_MAX: Final = 2
-"""An evaluation fails after this many plans in a row without progress. The lower limit is for batch
-and sysbatch jobs."""
+"""How many plans in a row may make no progress before the evaluation of a batch or sysbatch job
+fails. Other jobs have the higher limit `ATTEMPTS_MAX`."""
 KNOWN_TRIGGERS: Final = frozenset(Trigger)
 
 REMAINING: Final = "created to place remaining allocations"
@@ -49,9 +49,10 @@ CONFLICTS: Final = "created due to placement conflicts"
 NODE_GONE: Final = "there is no node any more that it could wait for"
 
 FAILED_BYTES_MAX: Final = 2 << 20
-"""Beyond this size, an evaluation's failure metrics keep only counts; an entry may have 8 MiB."""
+"""The size limit of an evaluation's failure metrics. Metrics beyond it keep only their counts,
+since a log entry may have at most 8 MiB."""
 CANCELED_MAX: Final = 256
-"""The most blocked evaluations of removed nodes that one log entry cancels."""
+"""The maximum number of blocked evaluations of removed nodes that one log entry cancels."""
 
 
 class EvaluationResult(NamedTuple):

@@ -29,7 +29,7 @@ from nodestate.planning.rescheduling import (
 from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped
 
 SOON_NS: Final = 1_000_000_000
-"""A reschedule that is due this soon happens now."""
+"""How far ahead a reschedule may be due and still be carried out now."""
 
 
 class Classified:

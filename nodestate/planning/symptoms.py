@@ -43,10 +43,11 @@ WINDOW_MINUTES: Final = 30
 """How long a missed heartbeat or a failed start counts."""
 FLAPS_MIN: Final = 3
 OUTAGE_MINUTES: Final = 5
-"""Heartbeats that are missed within this many minutes of each other may have one cause, since the
-TTLs in a large fleet differ by minutes."""
+"""How many minutes apart missed heartbeats can be and still count as one outage. The TTLs in a
+large fleet differ by minutes."""
 OUTAGE_PARTS: Final = 3
-"""A missed heartbeat is not the node's fault if one in this many nodes missed one at that time."""
+"""The share of the fleet that makes an outage, as "one in this many nodes". If that share missed a
+heartbeat at about the same time, no single node is blamed."""
 FAILED_JOBS_MIN: Final = 3
 SHOWN_CHARACTERS_MAX: Final = 256
 NO_CGROUPS: Final = (
@@ -74,7 +75,7 @@ class Diagnosis(NamedTuple):
 
 
 class ChangedNodes(StateObserver):
-    """Collects the nodes to examine again: each that was written or had an allocation fail."""
+    """Collects the nodes to examine again, because their record changed or an allocation failed."""
 
     keys: set[NodeKey]
 

@@ -30,7 +30,8 @@ class _Nodes(NamedTuple):
     keys: list[NodeKey]
     draining_keys: dict[NodeKey, None]
     silences: dict[NodeKey, Silence]
-    """The nodes' index covers these too, because a node is written whenever its `Silence` is."""
+    """The `Silence` records by node. The nodes' index covers them too, because a node is written
+    whenever its `Silence` changes."""
 
 
 class JobView(State):
