@@ -85,7 +85,10 @@ QUICK: Final[Mapping[str, Setting]] = {
     "heartbeat_ttl_s_min": 3600.0,
     "failover_heartbeat_ttl_s": 3600.0,
 }
-"""Settings for fast elections, and small journal segments that are quick to create."""
+"""Server settings for tests: elections are fast, and journal segments are small.
+
+Small segments are quick to create.
+"""
 
 
 def __getattr__(name: str) -> Any:

@@ -39,10 +39,13 @@ HANG_S_MIN: Final = 30.0
 HANG_FACTOR: Final = 5
 """By default, a run counts as hung once it has taken this many times as long as a clean run."""
 DAEMON_WRITES_MAX: Final = 10
-"""The most writes of a daemon that get a fault, unless its second clean run has made more. The
-first run is long, and may be full of periodic writes."""
+"""The maximum number of a daemon's writes that get a fault.
+
+If the daemon makes more writes in its second run without faults, that number is the limit instead.
+The first run is no guide: it is long, and may be full of periodic writes.
+"""
 CHOICE_RUNS_MAX: Final = 12
-"""This many clean runs must choose the same nodes before a different choice is a finding."""
+"""How many runs without faults must choose the same nodes before another choice counts as a bug."""
 _EARLY_PURGE: Final = "early purge"
 _ELIGIBILITY: Final = "SchedulingEligibility"
 _NO_REQUEST: Final = (
@@ -218,8 +221,8 @@ class Baseline:
     def is_lost_closing(self, run: Run) -> bool:
         """Say whether the tool has lost a race with `-meanwhile` over a node's eligibility.
 
-        It has if in `run` it reopened a node that `-meanwhile` closes, although it leaves that node
-        closed when `-meanwhile` runs before it.
+        That is the case if the tool made a node eligible in `run` after `-meanwhile` had made it
+        ineligible, but leaves the same node ineligible when `-meanwhile` runs before the tool.
         """
         return bool({*self.overruled(run)} - {*self.overruled(self.clean["before"][0])})
 
@@ -274,7 +277,9 @@ class Baseline:
         return harms._replace(inferred=inferred)
 
     def early_purges(self, run: Run) -> list[str]:
-        """Describe each purge of a busy node that the fault has caused, however the run has ended.
+        """Describe each purge of a node with running work that only the fault made the tool do.
+
+        It does not matter how the run ended.
 
         Before the first such purge is reported, one more clean run is made: a tool that does not
         wait for its drains may have been lucky in the first two.

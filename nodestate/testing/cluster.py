@@ -384,7 +384,7 @@ class Cluster(HttpFaults):
         return self._start_agents(spec, speed)
 
     def retire_absent_agents(self) -> None:
-        """Take the agent away, for good, from each node that is now purged, down or disconnected.
+        """Permanently silence the agents of the nodes that are now purged, down or disconnected.
 
         A later `run_agents`, as after a `rewind`, leaves these nodes out.
         """

@@ -26,9 +26,9 @@ from nodestate.testing.testbed import NODE_MARK, SPEED, Testbed
 
 REQUESTS_KEPT_MAX: Final = 10_000
 FAULTS_MAX: Final = 100
-"""The most faults that may be in force at once."""
+"""The maximum number of faults that may be in force at once."""
 NODES_MAX: Final = 5_000
-"""The most simulated nodes that may be started at once."""
+"""The maximum number of simulated nodes that one request may start."""
 PARENT_POLL_S: Final = 0.2
 
 _OF_CLUSTER: Final = (
@@ -108,7 +108,7 @@ class Control:
         }
 
     def end(self, fault: int) -> dict[str, object]:
-        """End the fault with this number, and return its hits if it is a fault of the proxies.
+        """End the fault with this number; for a fault in the proxies, return the requests it hit.
 
         Raises `AssertionError` if the fault was required to hit a request, and has hit none.
         """

@@ -25,10 +25,15 @@ from nodestate.testing.trials import End, Injector, is_write
 
 POLL_S: Final = 0.05
 WATCHING_S: Final = 0.5
-"""A tool with an open watch is at rest once it has done nothing new for this long."""
+"""How long a daemon must do nothing new to count as at rest, if it has a watch open.
+
+A watch is a blocking query or an event stream.
+"""
 POLLING_S: Final = 1.5
-"""A tool without an open watch is at rest once it has done nothing new for this long, provided that
-it has sent a request since the last change."""
+"""How long a daemon must do nothing new to count as at rest, if it only polls.
+
+The daemon must also have sent a request since the last change.
+"""
 RESTART_S: Final = 0.2
 
 

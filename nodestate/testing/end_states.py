@@ -16,10 +16,12 @@ import msgspec
 from nodestate.testing.programs import now_s
 
 QUIET_S: Final = 0.2
-"""A cluster with nothing in progress is at rest once nothing has changed for this long."""
+"""How long a cluster with nothing in progress must stay unchanged to count as at rest."""
 STUCK_S: Final = 2.0
-"""A cluster with something in progress, such as a drain that finds no room, counts as at rest once
-nothing has changed for this long."""
+"""How long a cluster with something in progress must stay unchanged to count as at rest.
+
+An example is a drain that finds no room for its allocations.
+"""
 REST_S_MAX: Final = 60.0
 VALUE_SHOWN_MAX: Final = 60
 
@@ -38,7 +40,10 @@ _VARYING: Final = re.compile(
 )
 _ASIDE: Final = re.compile(r"\w*Index|(?:Submit|Create|Modify)Time|Hash|SecretID")
 _OF_PROGRESS: Final = ("Version", "Stable", "Status", "StatusDescription")
-"""Keys of a job that a harmless repeat of a write, or the pace of its tasks, may change."""
+"""The fields of a job that are not compared.
+
+They may change when a write is harmlessly repeated, or with the speed of the job's tasks.
+"""
 _NODE_FIELDS: Final = "Name,Status,SchedulingEligibility,Drain,LastDrain,Meta,Conditions,Holds,CreateIndex"
 _NAMED: Final = {
     "namespace": "namespaces",
@@ -54,7 +59,7 @@ Name = tuple[str, str]
 EndState = dict[Name, Json]
 """A cluster's state in a form that can be compared: each record's fields, by their paths."""
 ReadJson = Callable[[str, Mapping[str, str]], tuple[Any, int]]
-"""Returns the answer and the index of a consistent read of a path below `/v1/`."""
+"""A function that does a consistent read of a path below `/v1/`; returns the answer and index."""
 
 
 class StateReader:
@@ -366,7 +371,7 @@ class Expectation:
                     self._renamed_kinds.add(found.where[0])
 
     def is_other_choice(self, state: EndState) -> bool:
-        """Say whether the tool has changed other nodes in `state` than in the first clean run.
+        """Say whether `state` shows that the tool chose other nodes than in its first clean run.
 
         The number of changed nodes must be the same. Always false once `counts_nodes` is set.
         """

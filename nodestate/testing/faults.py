@@ -87,7 +87,7 @@ class HttpFaults:
         self.exchanges: deque[Exchange] = deque(maxlen=EXCHANGES_KEPT_MAX)
         self.own_node: OwnNode | None = None
         self.key_salt = ""
-        """Is mixed into each idempotency key. After a change of it, used keys count as new."""
+        """A salt for all idempotency keys. When it changes, used keys count as new again."""
         self._seen: deque[str] = deque(maxlen=REQUESTS_SHOWN_MAX)
 
     def lose_answers(

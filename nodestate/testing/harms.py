@@ -72,8 +72,8 @@ def interrupted_drains(run: Run) -> Sentences:
 def early_shutdown(run: Run, clean: Sequence[Run], node_name: str) -> Sentences:
     """Return a harm if a tool with `-shutdown` exited with 0 while work ran on its own node.
 
-    Runs without faults get no verdict, so an early exit in one of them is reported with the run of
-    the fault `slow_drain`.
+    Runs without faults are not judged themselves. If the tool exited early in one of them, the harm
+    is returned for the run with the fault `slow_drain`.
     """
     text = _ENDS_EARLY.format(node_name)
     if run.killed_work and run.played.ran.exit_code == 0:
@@ -114,8 +114,8 @@ def _alike(call: Call, clean: Sequence[Run]) -> list[Call]:
 def _calls_without_node(run: Run) -> list[Call]:
     """Return the stub calls that name no node, and that can be judged as too early.
 
-    Calls that only send a message are left out. From a start of the tool that failed, only calls
-    that take a machine down are kept: the others may be a clean-up, as by a shell's `trap`.
+    Calls that only send a message are left out. If an attempt of the tool failed, only those of its
+    calls are kept that take a machine down: the others may be a clean-up, as by a shell's `trap`.
     """
     failed_count = run.played.first_start_call_count
     if run.played.ran.exit_code != 0:
@@ -139,7 +139,7 @@ def _early_calls(
 
 
 def _early_exit(run: Run, clean: Sequence[Run]) -> Sentences:
-    """Return a harm if the tool exited while work ran, which cannot happen in its clean runs.
+    """Return a harm if the tool exited while work still ran, but cannot do so without faults.
 
     The exit is judged like a stub's call: when a shutdown script exits, its machine goes down.
     """

@@ -26,7 +26,10 @@ _GZIPPED: Final = re.compile(r"(?im)^content-encoding: *gzip")
 _QUOTED: Final = re.compile(r"""(?:"|(?<!\w)')(?:.*["'](?!\w)|.*)""")
 """Matches from the first quote to the last, because not every error escapes quotes in a value."""
 _UUID: Final = re.compile(r"(?i)[0-9a-f]{8}-[0-9a-f]{4}[0-9a-f-]*")
-"""The form of every secret that the servers make. An error may have cut off its end."""
+"""Matches a UUID, even one whose end an error message has cut off.
+
+Every secret that the servers make is a UUID.
+"""
 _PATH_WITH_PUBLIC_ID: Final = re.compile(
     r"/v1/(node|allocation|evaluation|deployment)/[0-9a-f-]{36}"
 )

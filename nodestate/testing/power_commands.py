@@ -35,8 +35,10 @@ _NEVER_WAIT: Final = frozenset({
     "sync", "echo", "logger", "wall", "touch", "rm", "cd", "set", "true", "date", "uptime",
     "apt", "apt-get", "dnf", "yum", "zypper",
 })  # fmt: skip
-"""Programs that cannot be waiting for a drain. Any other program might, so a `reboot` that follows
-it in the same line is not counted."""
+"""The programs that are known not to wait for a drain.
+
+Any other program might wait, so a `reboot` that follows it in the same line is not counted.
+"""
 
 
 def machine_ended_by(words: Sequence[str], nesting: int = 0) -> str:

@@ -17,7 +17,10 @@ from nodestate.testing import sessions
 OUTPUT_BYTES_MAX: Final = 2048
 """How many bytes from the end of a program's output a report shows."""
 PRINTED_BYTES_MAX: Final = 8 << 20
-"""The most output that is kept whole. A longer output is not compared with that of other runs."""
+"""The maximum size of a program's output that is kept whole.
+
+A longer output is not compared with the output of other runs.
+"""
 OUTPUT_S_MAX: Final = 1.0
 """How long to wait for output after a program's exit; a child may keep the pipe open for ever."""
 _SESSION_KILLER: Final = shlex.join([sys.executable, "-P", sessions.__file__])

@@ -25,10 +25,12 @@ from nodestate.wire.nodes import PROBE_HEADER
 PIECE_BYTES: Final = 64 << 10
 HEAD_BYTES_MAX: Final = 2 << 20
 HELD_BYTES_MAX: Final = 64 << 20
-"""The largest body of a request that a fault hits, since the body is kept in memory. A larger body
-ends its connection."""
+"""The maximum size of a request's body if a fault hits the request.
+
+The proxy keeps such a body in memory, and closes the connection if the body is larger.
+"""
 ANSWER_S_MAX: Final = 10.0
-"""How long the end of a fault waits for answers to the writes that it held back."""
+"""How long a fault that is ending waits for the answers to the writes that it delayed."""
 PROBE_S: Final = 0.1
 BACKLOG_MAX: Final = 1024
 

@@ -15,7 +15,9 @@ from nodestate.testing.testbed import CLEAN_S_MAX, Maintenance, Scene, Testbed
 from nodestate.testing.trials import Injector, Trial, injector_for
 
 HOLD_S_MAX: Final = 10.0
-"""The longest time for which a write of the tool or of `-meanwhile` waits for the other command.
+"""The maximum time for which a write is held back while the other command runs.
+
+The two commands are the tool under test and the command in `-meanwhile`.
 
 There must be a limit: `-meanwhile` may itself wait for a lock that the delayed tool holds.
 """
@@ -66,8 +68,8 @@ class Played(NamedTuple):
     def owes_state(self) -> bool:
         """Say whether the end state must be that of a run without faults.
 
-        It must if the tool exited with 0 or was run again, unless `-meanwhile` has an exit code
-        other than 0. A `-meanwhile` that was killed at its time limit has none.
+        It must if the tool exited with 0 or was run again, unless the command in `-meanwhile`
+        failed. Being killed at its time limit does not count as a failure of that command.
         """
         has_other_failed = self.other and self.other.exit_code
         return (self.ran.exit_code == 0 or self.is_restarted) and not has_other_failed
@@ -102,7 +104,7 @@ class Run(NamedTuple):
 
     @property
     def has_drained_work(self) -> bool:
-        """Say whether a drained node had work; a purge may come before any of it is moved."""
+        """Say whether a drained node had work: some was moved, or the node was purged mid-drain."""
         return self.maintenance.has_moved_work or bool(self.purged_in_drain)
 
 
@@ -161,9 +163,10 @@ def observed_run(
 
 
 def _busy_purges(testbed: Testbed, seen: Injector) -> list[BusyPurge] | None:
-    """Return the tool's purges of nodes that had work, or `None` if the events do not tell.
+    """Return the purges in which the tool under test removed a node that still ran allocations.
 
-    The purges of `-meanwhile` and of the fault `purge` are left out.
+    Purges made by the command in `-meanwhile`, or by the injected fault `purge`, are left out.
+    Returns `None` if the purges cannot be determined because events are missing from the stream.
     """
     if not seen.purges:
         return []

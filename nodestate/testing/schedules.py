@@ -45,7 +45,7 @@ OPTIONS: Final[Mapping[str, tuple[str, ...]]] = {
 REQUESTS_SHOWN_MAX: Final = 40
 SHRINK_RUNS_MAX: Final = 100
 DRAWS_PER_SCHEDULE: Final = 3
-"""Hypothesis draws more schedules than are run, since some draws give the same schedule."""
+"""How many schedules Hypothesis may draw for each one that is run, since some are duplicates."""
 
 Test = Callable[..., None]
 
@@ -434,7 +434,7 @@ def _search(
 
 
 def _story(schedule: Schedule) -> str:
-    """Return a text that lists the tool's requests and the faults, from just before the first."""
+    """Return a listing of the tool's requests and faults, starting just before the first fault."""
     lines = ["", "The tool's requests:"]
     first = max(1, min((step.request for step in schedule.begun), default=1) - 5)
     for number, exchange in enumerate(schedule.exchanges, 1):

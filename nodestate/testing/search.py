@@ -126,8 +126,10 @@ class Search:
         self._unjudged: set[str] = set()
         """Descriptions of what could not be judged in particular runs, for `gaps`."""
         self.ended_faults: set[str] = set()
-        """The faults that can only warn, because the user has not named them, and that have warned
-        once. Their other trials are left out."""
+        """The faults whose remaining trials are skipped.
+
+        The user has not named these faults, so they can only warn, and each has warned once.
+        """
 
     @property
     def expected(self) -> Expectation:

@@ -13,7 +13,10 @@ from typing import Final
 import psutil
 
 PASSES_MAX: Final = 100
-"""The most passes over all processes. One is not enough: a process may start a child meanwhile."""
+"""The maximum number of passes over the list of processes.
+
+One pass is not enough, because a process may start a child during the pass.
+"""
 
 
 def kill_session(session_id: int) -> None:

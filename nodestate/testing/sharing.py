@@ -14,7 +14,10 @@ if TYPE_CHECKING:  # `running_cluster` loads it while the servers start
 
 SERVER_COUNTS: Final = {"nodestate_server": 1, "nodestate_cluster": 3}
 _BROKEN: Final = (NodestateError, OSError, RuntimeError)
-"""What a rewind raises if a test has ruined the cluster. A `TimeoutError` is an `OSError`."""
+"""The errors that a rewind raises if a test has ruined the cluster.
+
+They include `TimeoutError`, which is an `OSError`.
+"""
 
 
 class SharedCluster:

@@ -44,10 +44,13 @@ from nodestate.testing.trials import Injector
 CALLS_KEPT_MAX: Final = 10_000
 CALL_BYTES_MAX: Final = 4 << 20
 KILL_PASSES: Final = 3
-"""Stray processes are killed in several passes, since one may start a child during a pass."""
+"""The number of passes that kill stray processes; a process may start a child during a pass."""
 SLEEP: Final = "sleep"
 SLEEP_S_MAX: Final = 1.0
-"""The longest that the stub of `sleep` waits: more than a usual drain, and less than a slow one."""
+"""The maximum time for which the stub of `sleep` waits.
+
+It is longer than a usual drain, and shorter than a slow drain.
+"""
 ON_NODE_STUBS: Final = (
     "reboot",
     "shutdown",

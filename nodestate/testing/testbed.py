@@ -68,7 +68,7 @@ class Maintenance(NamedTuple):
     """A summary of how nodes were closed (made ineligible) and drained during one run."""
 
     closed: int | None
-    """The most nodes that were closed at once; `None` if the events do not tell."""
+    """The highest number of nodes that were ineligible at once; `None` if events are missing."""
     drained: int
     has_moved_work: bool
     reopened: tuple[str, ...] = ()

@@ -31,7 +31,7 @@ from nodestate.testing.states import CONSISTENT
 REQUESTS_KEPT_MAX: Final = 1000
 SLOW_DRAIN_S: Final = 5.0
 HURRY_AFTER_S: Final = 1.0
-"""Under `fail_read`, slow drains end this long after the tool has shown that it waits."""
+"""How long the fault `fail_read` keeps drains slow after the tool has shown that it waits."""
 STALL_S: Final = 90.0
 """The default time limit under the fault `stall`. It is long, because a daemon notices a silent
 watch only once the watch's `wait` has passed."""
@@ -53,7 +53,10 @@ _NODE_ID: Final = re.compile(
 )
 _PURGE: Final = re.compile(r"/v1/node/[^/]+/purge/?")
 _REFUSED: Final = re.compile(r"4..|500|503")
-"""The statuses of a write that was not applied; as in Nomad, an unknown node may get a 500."""
+"""Matches the HTTP statuses that mean that a write was not applied.
+
+500 is among them because, as in Nomad, a write to an unknown node may get that status.
+"""
 _ASKED_WAIT: Final = re.compile(r"[?&]wait=([\w.]+)")
 _ASKED_INDEX: Final = re.compile(r"[?&](?:index|since)=(\d+)")
 _ANSWERED_INDEX: Final = re.compile(r"(?im)^x-nomad-index:[ \t]*(\d+)")
@@ -149,8 +152,10 @@ class Injector:
         """The id of the node that a write went to, by the write's number."""
         self.last_node_id = ""
         self.held_writes: set[int] = set()
-        """The numbers of the writes to a node on which the tool had a hold. The servers purge no
-        held node."""
+        """The numbers of the writes that went to a node while the tool had a hold on that node.
+
+        The servers refuse to purge a node with a hold.
+        """
         self.hold_writes: set[int] = set()
         """The numbers of the writes that placed a hold on a node."""
         self._holds: defaultdict[str, set[str]] = defaultdict(set)
@@ -683,7 +688,7 @@ class Needs(NamedTuple):
     """The flags of `nodestate test` that a fault needs, and those that rule it out."""
 
     text: str = ""
-    """Completes the refusal `The fault "…" needs …`."""
+    """The words that complete the error message `The fault "…" needs …`."""
     flags: tuple[str, ...] = ()
     without: tuple[str, ...] = ()
 
@@ -695,7 +700,7 @@ class Fault(NamedTuple):
     """One row of `FAULTS`: how a fault is injected, which trials it has, and how long they take."""
 
     text: str
-    """What the report says of a run that was hit; the injector fills in a `{}`."""
+    """The report's description of a run that the fault hit; the injector fills in any `{}`."""
     injector: type[Injector]
     trials: Callable[[str, CleanRuns], list[Trial]] = _each_write
     limit_s: Callable[[Limit], float] = lambda limit: limit.usual_s

@@ -14,8 +14,10 @@ from nodestate.testing.runs import Run
 from nodestate.testing.stubs import Call
 
 POLLS_MIN: Final = 3
-"""This many reads of one path count as polling. Two do not, since two commands may each look up the
-same node."""
+"""The minimum number of reads of one path that counts as polling.
+
+Two are too few, since two commands may each look up the same node.
+"""
 
 
 class Waits(NamedTuple):

@@ -50,7 +50,10 @@ SETTINGS: Final[Mapping[str, Setting]] = {
     "heartbeat_ttl_s_min": 3600.0,
     "failover_heartbeat_ttl_s": 3600.0,
 }
-"""Election timeouts keep their production defaults, since waiting is cheap here."""
+"""The default settings of the simulated servers.
+
+Election timeouts keep their production values, since waiting is cheap in virtual time.
+"""
 
 # Nothing listens on these ports. They are reserved so that a program which is given a
 # simulated server's URL by mistake cannot reach a real server.

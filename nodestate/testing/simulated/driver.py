@@ -34,7 +34,7 @@ _TASKS: Final[ContextVar[list[asyncio.Task[Any]]]] = ContextVar("tasks")
 
 
 class _Aborted(BaseException):
-    """Is raised through the tool's code to end the test.
+    """The exception that ends a test by passing up through the code of the tool under test.
 
     It is not an `Exception`, which a retrying tool would keep catching.
     """

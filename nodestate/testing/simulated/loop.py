@@ -19,9 +19,9 @@ T = TypeVar("T")
 
 START_NS: Final = 1_700_000_000_000_000_000
 CALLBACKS_MAX: Final = 2_000_000
-"""More callbacks than this in one simulation are taken for an endless loop."""
+"""The maximum number of callbacks in one simulation; more are taken for an endless loop."""
 CLEANUPS_MAX: Final = 100
-"""How often a task that is being closed may await again."""
+"""The maximum number of attempts to close a task, whose clean-up may await again each time."""
 
 _PROCESS: ContextVar["Process | None"] = ContextVar("process", default=None)
 
@@ -31,7 +31,7 @@ class SimulationError(Exception):
 
 
 class _Closed(BaseException):
-    """Is thrown into a task that has not ended when the loop ends, to close it."""
+    """The exception that is thrown into an unfinished task to close it when the loop ends."""
 
 
 class Handle(msgspec.Struct, eq=False):
