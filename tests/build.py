@@ -68,7 +68,7 @@ def set_version(state, version):
 
 
 def key(number):
-    """The key of a node by its number; a key is returned as it is."""
+    """Return the key of the node with this number; if `number` is a key already, return it."""
     return NodeKey(f"{number:032x}") if isinstance(number, int) else number
 
 

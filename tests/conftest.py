@@ -83,7 +83,7 @@ def pytest_collection_modifyitems(items):
 
 
 def pytest_collection_finish() -> None:
-    """Spare every later garbage collection the walk over all modules and test items."""
+    """Freeze all existing objects, so that garbage collections skip the modules and test items."""
     gc.collect()
     gc.freeze()
 

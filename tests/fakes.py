@@ -38,7 +38,7 @@ from tests.build import new_state
 
 START_NS = 1_700_000_000_000_000_000
 SETTLE_ROUNDS = 20
-"""The turns of the event loop after which all has run that can run without time passing."""
+"""The number of event loop turns that is enough for all tasks to run until they have to wait."""
 
 
 async def settle():

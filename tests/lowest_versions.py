@@ -1,4 +1,4 @@
-"""The tests of `.ci/lowest`, which runs them with the installed wheel and pytest alone."""
+"""The tests that `.ci/lowest` runs, with only the wheel and pytest installed."""
 
 import subprocess
 import sys

@@ -81,7 +81,7 @@ class HttpClient:
         return self.ask("POST", path, body)
 
     def wait_for_reader(self, thread):
-        """Return once the blocking query of a thread waits, or has been answered."""
+        """Wait until the server holds, or has answered, the blocking query that `thread` sent."""
         for _ in attempts(ANSWER_S):
             metrics = self.get("/v1/metrics?format=prometheus").text
             if "\nnodestate_api_waiters 0" not in metrics or not thread.is_alive():
@@ -201,13 +201,13 @@ DEFAULTS = {
 
 @contextmanager
 def running_server(directory, **settings):
-    """Run a server that has a leader for as long as the block lasts."""
+    """Run a server while the `with` block lasts; the block begins once there is a leader."""
     with RealServer(directory, **settings) as server:
         yield server.wait_until_serving()
 
 
 def write_config(settings):
-    """Return settings as TOML, using that JSON's scalars, lists and quoting are valid TOML."""
+    """Return the settings as TOML. Scalars, lists and quoting are JSON's, which is valid TOML."""
     lines = [
         f"{name} = {_toml(value)}"
         for name, value in settings.items()

@@ -1,4 +1,4 @@
-"""Runs a generator that does its work in steps to its end, in one go."""
+"""A helper that runs all steps of a generator in one go."""
 
 
 def finish(work):

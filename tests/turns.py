@@ -10,7 +10,10 @@ import types
 
 
 class Turns:
-    """Measures the turns of the work passed to `counted`; `longest` is the most lines in one."""
+    """Counts the lines of Python that a coroutine or generator runs between two pauses.
+
+    Pass the coroutine or generator to `counted`. `longest` is the highest count so far.
+    """
 
     def __init__(self):
         self.longest = 0

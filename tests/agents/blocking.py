@@ -51,7 +51,7 @@ _TESTS = str(Path(__file__).parents[1])
 
 @contextmanager
 def watching():
-    """Watch for blocking calls, and yield a list that gets a line with the stack of each."""
+    """Watch for blocking calls, and yield a list in which each call is recorded with its stack."""
 
     def noted(name):
         frames = (x for x in traceback.extract_stack() if x.filename.startswith(_AGENT))

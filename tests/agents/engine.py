@@ -94,7 +94,7 @@ class FakeEngine:
         self.images = {"box": {"box:1"}, "pause": {"pause:1"}}
         """The tags of each image, by its id."""
         self.registry = {}
-        """By tag, the id of the image that a pull fetches, where that is not the local image."""
+        """Maps a tag to the id of the image that a pull fetches, if that is not the local one."""
         self.networks = {"none": {"Driver": "null"}}
         self.containers = {}
         self.calls = []

@@ -14,7 +14,10 @@ from tests.agents.cluster import FakeClient, FakeCluster, unreachable
 from tests.fakes import SequentialIds
 
 TEST_S_MAX = 7200
-"""A test's limit in virtual time. Heartbeats keep the loop busy, so a vain wait would never end."""
+"""The time limit of a test, in virtual time.
+
+Heartbeats keep the loop busy, so a wait for something that never happens would not end otherwise.
+"""
 OTHER_ID = ALLOCATION_ID.replace("1", "9")
 ONE_RESTART = {"Attempts": 1, "Interval": 600 * SECOND, "Delay": 1000, "Mode": "fail"}
 
@@ -60,7 +63,10 @@ class Node:
         self.options = {}
 
     def start(self, *, keeps_tasks=True, **parts):
-        """Kill the agent, if there is one, and start another; `parts` replace the machine's."""
+        """Kill the agent, if there is one, and start another.
+
+        `parts` replace the parts of the same names in the machine that the new agent gets.
+        """
         machine = self.machine.for_agent(keeps_tasks=keeps_tasks)._replace(**parts)
         links, clock = [HttpLink(self.client)], self.machine.clock
         self.agent = HostAgent(

@@ -164,7 +164,7 @@ class Api:
     services: Services
     questions: list[Any] = field(default_factory=list)
     reset_index: int = 0
-    """The index in the leader's file for resetting the ACL bootstrap."""
+    """The index that the leader reads from its file for resetting the ACL bootstrap."""
 
     async def ask(self, method, path, body=None, headers=None):
         """Send one request on a connection of its own."""
@@ -361,7 +361,7 @@ async def acl_api(make_api):
 
 @pytest.fixture
 async def guarded(acl_api):
-    """ACLs are on; there are two nodes, two jobs and a token of every kind."""
+    """An API with ACLs on, two nodes, two jobs and a token of every kind."""
     from tests.api.guarding import guard  # noqa: PLC0415  it imports this module
 
     return await guard(acl_api)
@@ -454,7 +454,7 @@ def heartbeat_answer(api, asked):
 
 @pytest.fixture
 async def working(api):
-    """A node that runs two allocations of `web`, as far as the servers know."""
+    """An API whose state has one node, with two allocations of the job `web`."""
     from tests.api.working import run_job  # noqa: PLC0415  as above
 
     await run_job(api, TaskGroups=[group_body(Count=2)])

@@ -134,7 +134,10 @@ TOKEN = {
 
 
 async def fill(api):
-    """Fill the API's state: a node, jobs (one of two versions), and the records that follow."""
+    """Fill the API's state with a node, some jobs, and the records that result from them.
+
+    One of the jobs has two versions.
+    """
     api.admin.snapshot_bytes = b"a snapshot"
     await add_node(api)
     await api.put("/v1/var/app/config", {"Items": {"a": "b"}})

@@ -47,7 +47,7 @@ KINDS = {
 }
 """The token secret that each kind of caller sends."""
 FREE_NUMBER = 20
-"""No token made by `guard` has this number or a higher one."""
+"""The first number that is free for further tokens; `guard` uses only lower numbers."""
 
 KEY, OTHER_KEY = node_key(NODE_ID), node_key(OTHER_ID)
 DENIED = (403, "Permission denied")

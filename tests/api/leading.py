@@ -13,7 +13,7 @@ from tests.build import group_body, job_body
 from tests.fakes import settle
 
 ROUND_S = 2.0
-"""Seconds within which the leader has acted on a report."""
+"""The time that passes in one round: enough for the leader to act on an agent's report."""
 ROUNDS_MAX = 50
 BROKEN = "broken"
 """The release of a service that fails as soon as it starts."""
@@ -72,7 +72,7 @@ class Site:
         return str((await self.deployment())["ID"])
 
     async def deploy(self, job):
-        """Do as `begin`, and then let the deployment go as far as it can by itself."""
+        """Register a job, let its deployment go as far as it can by itself, and return its id."""
         id_ = await self.begin(job)
         await self.come_to_rest()
         return id_

@@ -11,7 +11,8 @@ PATH = "/v1/event/stream"
 def in_go(line):
     """Return what Nomad's Go package makes of a line: `skipped`, `error` or `entry`.
 
-    Go matches keys in any case, and the last one wins. No value but `null` fits `Err`.
+    Go's JSON decoder ignores the case of keys, and the last matching key wins. The field `Err` can
+    be decoded only from `null`.
     """
     fields = {key.lower(): value for key, value in line.items()}
     if fields.get("err") is not None:

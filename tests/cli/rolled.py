@@ -32,7 +32,7 @@ ROUND_S = 1.0
 POLL_S = 0.002
 PLAY_S_MAX = 100.0
 REBOOT_ROUNDS = (2, 4)
-"""How many rounds after its reboot command has returned a machine goes down, and comes back."""
+"""The rounds in which a machine goes down and comes back, counted from its reboot command's end."""
 ALL = ("-filter", "Datacenter == dc1")
 NO_PROGRAM = TaskState(
     state="dead",

@@ -1,4 +1,7 @@
-"""Builds operations for tests of the lab's checkers, each named after the time of its call."""
+"""Builds client operations for testing the lab's checkers.
+
+Each operation is named after the time at which it was called.
+"""
 
 from typing import Any
 
@@ -6,7 +9,7 @@ from cluster.history import Answer, Operation, Verb
 
 
 def told(verb: Verb, called_ns: int, returned_ns: int, **fields: Any) -> Operation:
-    """Return an operation on node `n` that was done, unless `fields` say otherwise."""
+    """Return a successful operation on the node `n`; `fields` override these defaults."""
     return Operation(
         **{
             "op": f"op{called_ns}",

@@ -35,7 +35,7 @@ TTL_NS_MAX = 20_000_000_000
 RECENT_S = 600
 AT_ONCE_S = 0.9
 LATE_S = 10.0
-"""What a busy machine may add to any measured time."""
+"""The delay that a busy machine may add to any measured time."""
 
 _RFC3339 = re.compile(
     r"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d{0,8}[1-9]))?Z", re.ASCII
@@ -56,7 +56,7 @@ class Expected:
     elapsed: str = ""
     is_write: bool = False
     events_last: int = 0
-    """Compare only so many events, the last ones; 0 compares all."""
+    """How many events at the end of the list are compared; 0 means all events."""
     events_total: int = 0
     """How many events there are in all, where not all are compared."""
 
@@ -128,7 +128,10 @@ def _compare_index(recorded, found, where, indexes, *, is_write):
 
 
 def _compare_elapsed(expected, elapsed_s, wait_s):
-    """Tell a wait that ran out from one that did not; `tests/api` has the exact times."""
+    """Yield a difference if a request's duration does not fit `expected`, such as "ran out".
+
+    This only tells whether a wait timed out. The exact times are tested in `tests/api`.
+    """
     low, high = {
         "": (0.0, float("inf")),
         "at once": (0.0, max(wait_s or LATE_S, AT_ONCE_S)),
@@ -235,7 +238,7 @@ def _is_like_address(wanted, found):
 
 
 def _is_like_peer(wanted, found):
-    """Only the port of a server may differ; everything else is compared exactly."""
+    """Say whether two values are equal, ignoring the port if they are a server's address."""
     if isinstance(wanted, str) and _ADDRESS.fullmatch(wanted):
         return bool(wanted.rpartition(":")[0] == found.rpartition(":")[0])
     return bool(wanted == found)

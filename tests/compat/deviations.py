@@ -1,9 +1,13 @@
 """Loads and applies the deviations: the intended differences from Nomad's recorded answers.
 
 An entry of `deviations*.toml` names recordings, the steps (or a kind of steps), a reason, and what
-is expected instead. A step that differs without an entry fails. So does an entry that makes no
-difference to a step that it names, or to any step of its kind: a list that may contain anything
-proves nothing. No entry can remove a key from an answer, because programs look keys up.
+is expected instead. The test fails if a step differs from its recording and has no entry.
+
+The test also fails if an entry is unnecessary, because a list that may contain anything proves
+nothing. An entry must make a difference to each step that it names. An entry for a kind of steps
+must make a difference to at least one step.
+
+No entry can remove a key from an answer, because client programs look keys up.
 """
 
 import json
@@ -76,10 +80,11 @@ class DeviationList:
         return expected
 
     def says(self, word, step):
-        """Say whether an entry for this step has a word that the player acts on.
+        """Say whether a deviation for this step has the flag `word`, which changes the replay.
 
-        `adds_secret`: an agent's call carries the node's SecretID. `as_get`: the answer is
-        the GET's without its body. `is_later`: what is reported has not happened yet.
+        With `adds_secret`, an agent's call carries the node's SecretID. With `as_get`, the expected
+        answer is that of the GET request, without its body. With `is_later`, the step reports
+        something that has not happened yet.
         """
         for number, entry in self._of(step):
             if word in entry.change:
@@ -376,7 +381,7 @@ def _without_events(expected, change):
 
 
 def _completed_by_plans(expected, _):
-    """Leave out the first entry that does nothing but write an evaluation."""
+    """Leave out the first log entry whose only event is the update of an evaluation."""
     alone = [{"Topic": "Evaluation", "Type": "EvaluationUpdated"}]
     kept = [*expected.json]
     kept.remove(alone)

@@ -79,7 +79,10 @@ class Player:
         return is_write(steps[number - 1])
 
     def _exchange(self, story, played, steps, indexes, secrets):
-        """Send a step's request; with a waiting read beside it, start that one first."""
+        """Send the requests of the steps in `played`, and return their answers.
+
+        If there is a second step, it is a blocking query, and is started before the first step.
+        """
         sends = [
             self._prepare(number, steps[number], indexes, secrets) for number in played
         ]
@@ -216,7 +219,7 @@ def wait_s(step):
 
 
 def still_draining(expected):
-    """Return what a read sees between a drain and its completion, one entry earlier."""
+    """Return the expected answer as it was one log entry earlier, before the drain completed."""
     node = expected.json
     *events, completed = node["Events"]
     index = events[-1]["CreateIndex"]

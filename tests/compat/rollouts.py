@@ -31,7 +31,10 @@ DEADLINE_SLACK_NS = 1_000_000_000
 ANSWER_S_MAX = 10
 TICK_S = 0.25
 RENAMED = {"85c3795d-45a4-5e3d-02f6-dcde9e5bc9ad": "can.grp[1]"}
-"""A drained canary's successor keeps its name here (W32)."""
+"""The allocation names that differ on our server, by recorded id.
+
+On our server, the replacement of a drained canary keeps the canary's name (deviation W32).
+"""
 BETA_DOWN = "time: beta's next heartbeat is missed"
 _ID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _INDEX = re.compile(r"(?<=[?&]index=)\d+")
@@ -40,7 +43,7 @@ _TIMES = {*TIMES, "Time", "Timestamp", "RescheduleTime", "WaitUntil"}
 
 
 class RolloutPlayer:
-    """One recording on one server."""
+    """Replays one recording against one server."""
 
     def __init__(self, api, name, deviations):
         self._api = api
@@ -262,7 +265,10 @@ def _allocations_by_name(steps):
 
 
 def _names_by_id(steps):
-    """Infer each allocation's name: a report has ids, and its `why` has names in another order."""
+    """Infer the name of each allocation, and return the names by id.
+
+    A recorded agent's report has only ids. The step's `why` text has the names, in another order.
+    """
     possible = {
         one["ID"]: {one["Name"]} for one in _records_in(steps) if "NodeName" in one
     }
@@ -296,7 +302,7 @@ def _records_in(steps):
 
 
 def _is_woken(step):
-    """Say whether a step is a blocking query that the step before it ended."""
+    """Say whether a step is a blocking query that was woken by the previous step."""
     return 0 < step.get("elapsed_s", 0) < wait_s(step)
 
 

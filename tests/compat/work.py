@@ -19,7 +19,7 @@ GAMMA = "0a1b2c3d-5555-6666-7777-888888888888"
 REGISTERED = {ALPHA: 0, BETA: 2, GAMMA: 4}
 """The step at which each node is registered."""
 COUNTS = {8: 3, 9: 1, 10: 1, 11: 3, 18: 3, 37: 4, 44: 3, 45: 1, 99: 2, 111: 0}
-"""By step, how many records the list in the answer has, wherever allocations land."""
+"""Maps a step to the number of records in its answer, which does not depend on placement."""
 AT_ONCE = frozenset({65})
 """Reads of a passing state, which are not retried. Any other read is retried until it matches."""
 COMES_TRUE_S = 15.0
@@ -136,7 +136,7 @@ class WorkPlayer:
         return node_id
 
     def _role(self, number):
-        """Return the id of the recorded node that a step is about, and of ours in its role."""
+        """Return two ids: the recorded node that a step is about, and our node that plays it."""
         for place, (steps, recorded_id, choose) in enumerate(self._roles):
             if number in steps:
                 if place not in self._players:

@@ -40,7 +40,7 @@ def restless_server(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def leaderless_server(tmp_path_factory):
-    """Run one of three servers, whose two peers never come."""
+    """Run one server of a cluster of three; the other two never start, so there is no leader."""
     addresses = (f"127.0.0.1:{port}" for port in take_free_ports(6))
     servers = [
         {"name": f"server{number}", "peer": next(addresses), "http": next(addresses)}

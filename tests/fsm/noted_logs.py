@@ -13,12 +13,15 @@ import pytest
 from tests.fsm.recordings import ApplyPlugin, body_of, pieces_of
 
 TEST_RECORDS_MAX = 200_000
-"""A test's commands are noted until their states had this many records in all.
+"""The limit for recording one test's commands: the sum of their states' sizes, in records.
 
 Each entry costs a pass over its state, so a test of a large fleet would take minutes.
 """
 TEST_LOGS_MAX = 100
-"""The most logs that are noted of one test: a search copies its state for thousands of steps."""
+"""The maximum number of logs that are recorded for one test.
+
+A test that searches may copy its state for each of thousands of steps.
+"""
 
 
 class NotedLog(msgspec.Struct, array_like=True):

@@ -5,8 +5,8 @@ To pin a release, run this once in its checkout, and add the file to `PINNED` in
 
     .venv/bin/python -m tests.fsm.recordings COMMIT
 
-It runs the tests in `SOURCES`, notes the commands that they apply, and keeps few logs
-that together take every branch and set every field that any of them does.
+The program runs the tests in `SOURCES`, and records the commands that they apply as logs. It keeps
+a small set of logs that takes the same branches and sets the same fields as all logs together.
 """
 
 import lzma

@@ -4,6 +4,9 @@ import pytest
 
 
 def around(first):
-    """Run a test with `version` just before `first` and at it; `is_new` says which."""
+    """Return a mark that runs a test with `version` set to `first - 1`, and then to `first`.
+
+    The test's parameter `is_new` is true in the second case.
+    """
     sides = [(first - 1, False), (first, True)]
     return pytest.mark.parametrize(("version", "is_new"), sides)

@@ -1,4 +1,4 @@
-"""Builds commands about jobs, plans and reports, and has logs that also play the scheduler."""
+"""Builds commands about jobs, plans and agents' reports, and applies them as a scheduler would."""
 
 from msgspec.structs import replace
 
@@ -207,7 +207,10 @@ FAILED_TASK = {"t": TaskState(state="dead", failed=True)}
 
 
 def work(log):
-    """Yield every kind of command about work; each must be applied before the next."""
+    """Yield every kind of command about jobs and allocations.
+
+    The caller must apply each command to `log` before it takes the next.
+    """
     yield register(
         registration(W1, node_resources=ROOM), registration(W2, node_resources=ROOM)
     )

@@ -1,4 +1,7 @@
 """The flags with which the tests build their Go programs."""
 
 PLAINLY = ("-gcflags=all=-N -l -dwarf=false", "-ldflags=-s -w")
-"""Builds without optimisations. All builds use these flags, so Go's library is compiled once."""
+"""The flags of `go build` that turn optimisations off.
+
+All builds use the same flags, so that Go's library is compiled only once.
+"""

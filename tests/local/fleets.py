@@ -39,7 +39,11 @@ FLEET = FleetSpec(
     attributes={"nomad.revision": "ca1fb85"},
     meta={"rack": "r1"},
 )
-"""Node 3 is ineligible, node 4 is down, and node 5 drains for as long as `report` runs."""
+"""The six simulated nodes of the snapshot that `saved_fleet` makes.
+
+In that snapshot, node 3 is ineligible and node 4 is down. Node 5 is draining, and its drain lasts
+as long as its batch job, which is named `report`.
+"""
 NODES = identities(FLEET)
 
 

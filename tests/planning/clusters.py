@@ -1,4 +1,4 @@
-"""A cluster for the planner's tests: the real state machine, with a leader and agents by hand.
+"""A cluster for the planner's tests: the real state machine, with a scripted leader and agents.
 
 The scheduler runs only when a test says so, and the agents do as they are told.
 """

@@ -1,7 +1,7 @@
-"""A cluster whose nodes become unreachable, and the kinds of jobs that react differently.
+"""A test cluster whose nodes become unreachable, and jobs that each react differently to that.
 
-A doubt is the leader's suspicion that the network has failed, rather than the nodes. While it
-lasts, the work of the silent nodes is waited for.
+A *doubt* is the leader's suspicion that the network has failed, rather than the nodes. During a
+doubt, the scheduler waits for the allocations on the silent nodes.
 """
 
 from nodestate.jobspec.defaults import complete_job

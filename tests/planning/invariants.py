@@ -98,7 +98,7 @@ def check_counts(state):
 
 
 def check_pace(state, command):
-    """A drain takes no group below Count - MaxParallel."""
+    """Assert that a drain leaves each task group at least `Count - MaxParallel` allocations."""
     for key, job in state.jobs.items():
         allocations = state.allocations_of(key)
         if not {one.id for one in allocations} & set(command.ids):

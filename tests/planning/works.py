@@ -265,7 +265,7 @@ def number_of(name):
 
 
 def failed(ago_s=0.0):
-    """The fields of an allocation whose only task failed so long ago."""
+    """Return the fields of an allocation whose only task failed `ago_s` seconds ago."""
     finished = Timestamp(NOW_NS - round(ago_s * SECOND_NS))
     return {
         "client_status": "failed",

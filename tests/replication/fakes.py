@@ -364,7 +364,7 @@ class HandCluster:
         return count
 
     def beat(self, leader):
-        """Let a leader's next heartbeat be due."""
+        """Advance the clock to the leader's next heartbeat, and let the leader act."""
         self.clock.advance(TIMEOUTS.heartbeat_s)
         leader.step()
 

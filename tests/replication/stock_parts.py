@@ -250,7 +250,7 @@ def listen_to_old_connections(patch):
 
 
 def buffer_without_end(patch):
-    """Buffer without a limit what a peer does not read (F20)."""
+    """Remove the limit on the bytes that are buffered for a peer that does not read (F20)."""
     patch.setattr(transport, "WRITE_BUFFER_BYTES_MAX", 1 << 62)
 
 

@@ -173,7 +173,10 @@ def be_ready_with_nothing(folder):
 
 
 def count_a_vote_twice(folder):
-    """F12: one vote of five elects a leader if it arrives twice, and so does a stranger's vote."""
+    """F12: a vote that arrives twice is counted twice, and a stranger's vote is counted too.
+
+    Either is enough to elect a leader that has no majority.
+    """
     cluster = StockCluster("ABCDE")
     a = cluster["A"]
     a.stand()

@@ -51,7 +51,7 @@ def logged(first_index, term, *commands):
 
 NOOP = bodies.NOOP_BODY
 START = logged(1, 2, NOOP, RaiseVersion(at_ns=0, version=LATEST_VERSION), register(1))
-"""Three entries, after which there is the node `machine-1`."""
+"""Three log entries to start from: a no-op, a version raise, and registering `machine-1`."""
 
 
 def registrations(first_index, last_index, term=2):

@@ -132,7 +132,7 @@ def nomad(url, *words, typed="", token="", ca="", exits=0):
 
 
 def ask(url, path, token="", body=None, method=None):
-    """Return the status and the body."""
+    """Send an HTTP request, and return the response's status and body."""
     data = None if body is None else json.dumps(body).encode()
     request = urllib.request.Request(
         url + path, data, {"X-Nomad-Token": token}, method=method
@@ -157,7 +157,10 @@ def open_agents_ports(cluster):
 
 
 def with_tls(directory):
-    """Return a server's settings and an agent's `tls` block, by which it can join with ACLs on."""
+    """Write certificates, and return a server's TLS settings and an agent's `tls` block.
+
+    With them, the agent can join a server that has ACLs on.
+    """
     authority = make_authority()
     ca = write_authority(directory, authority)
     server, client = (

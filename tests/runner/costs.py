@@ -17,7 +17,7 @@ import pytest
 from tests.runner import sweeps
 
 MARKS = ("release", "slow", "sweep")
-"""A test counts for the first of these marks that it has."""
+"""The marks by which costs are grouped. A test with several of them counts for the first."""
 QUICK_S_MAX = 0.1
 """The processor time above which a quick test is listed, for all its cases together."""
 

@@ -27,7 +27,10 @@ ROOT = Path(__file__).parents[2]
 MODULES = ("nodestate",)
 FORK_SERVERS = 3
 SERVER_NUMBER = re.compile(r"server([2-9])\.toml")
-"""A server's number picks its fork server, so that the servers of a cluster differ in `hash`."""
+"""Matches a server's number in the name of its configuration file.
+
+The number selects a fork server, so that a cluster's servers get different results from `hash`.
+"""
 READ_AT_START = ("PYTHON", "LANG", "LC_", "LD_", "TZ", "TMPDIR", "SSL_", "COVERAGE_")
 """Prefixes of the environment variables that are read at start-up, too early for a fork."""
 REQUEST_BYTES_MAX = 1 << 17

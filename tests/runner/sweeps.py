@@ -13,12 +13,12 @@ import pytest
 from hypothesis import settings
 
 STEP = 11
-"""Without `--all`, a sweep tries one input in so many.
+"""The step through a sweep's inputs without `--all`: one input in `STEP` is tried.
 
-It is a prime: a step of ten would meet only even seeds, or one value of a parameter.
+It is a prime, because a step of ten would try only even seeds, or one value of a parameter.
 """
 EXAMPLES_MAX = 30
-"""The most examples that hypothesis draws without `--all` for a test that is not a sweep."""
+"""The maximum number of Hypothesis examples without `--all`, for a test that is not a sweep."""
 QUICK = "not slow and not release"
 SLOW_FILE = re.compile(rb"(?m)^pytestmark = \[?\s*pytest\.mark\.(slow|release)\b")
 is_whole = False
@@ -59,7 +59,10 @@ def pytest_ignore_collect(collection_path, config):
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config, items):
-    """Cut the sweeps after `-k` has selected tests; a test's first case always stays."""
+    """Without `--all`, reduce the cases of each test marked `sweep`, and Hypothesis's examples.
+
+    This happens after `-k` has selected tests. A test's first case is always kept.
+    """
     if is_whole:
         return
     counts, left_out = Counter(), set()

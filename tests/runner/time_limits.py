@@ -19,7 +19,10 @@ from tests.waiting import DEADLINE_S, WORK_DEADLINE_S
 
 LONG_MARKS = ("slow", "release")
 LONG_TIMEOUT_S = WORK_DEADLINE_S + DEADLINE_S
-"""The limit of a long test: above all its waits, since a wait that expires says what it saw."""
+"""The time limit of a long test.
+
+It exceeds the deadlines of the test's waits, because a wait that expires reports what it saw.
+"""
 
 
 def pytest_addoption(parser):

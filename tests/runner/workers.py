@@ -50,7 +50,7 @@ def pytest_runtestloop(session):
 
 
 def _hand_out(session, files, workers):
-    """Give each worker that asks a file's number, and pass its reports to pytest."""
+    """Send each worker the number of its next file on request, and pass its reports to pytest."""
     hook = session.config.hook
     terminal = session.config.pluginmanager.get_plugin("terminalreporter")
     numbers = iter(range(len(files)))

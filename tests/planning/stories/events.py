@@ -235,7 +235,10 @@ def alloc_stop(world):
 
 
 def minute(_):
-    """Pass a minute: longer than a reschedule delay, or than a returned node is passed over."""
+    """Yield the event in which a minute passes.
+
+    That outlasts a reschedule delay, and the time for which the scheduler avoids a returned node.
+    """
     yield "a minute passes", methodcaller("pass_time", 60)
 
 

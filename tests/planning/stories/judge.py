@@ -15,7 +15,7 @@ from tests.planning.stories.world import Task, is_canary, label, revision_of
 from tests.planning.works import SECOND_NS
 
 RETURN_WAIT_S = 30
-"""For this long after its return, a node gets no work from other silent nodes."""
+"""How long a node that has just returned is not given the allocations of other silent nodes."""
 
 
 class Promise(StrEnum):
@@ -41,7 +41,10 @@ class Referee:
     """Watches a story as it is played, and judges the promises that depend on its past."""
 
     instances: dict[int, tuple[str, ...]] = field(default_factory=dict)
-    """By instance number, the ids of the allocations that ran it last, and so have its data."""
+    """Maps each instance number to the ids of the allocations that hold its data.
+
+    Those are the allocations that ran the instance last.
+    """
     scaled_away: frozenset[int] = frozenset()
     canary_ids: tuple[str, ...] = ()
     """The canaries that were running when the world last came to rest."""
@@ -360,7 +363,10 @@ def _check_deployment(world):
 
 
 def _check_work_gets_finished(world):
-    """Let all work finish. Each number within the count must then have run the present task."""
+    """Let all tasks finish, and check that each instance has run the job's current task.
+
+    Only the instance numbers below the job's count are checked.
+    """
     for _ in range(10):
         serving = _serving(world)
         world.tasks |= {one.id: Task.FINISHED for one in serving}

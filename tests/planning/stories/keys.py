@@ -1,7 +1,8 @@
-"""Computes a key for a world at rest; the search goes on from only one world with each key.
+"""Computes a key for a `World` at rest, so that the search explores equivalent worlds only once.
 
-Ids become positions, times become seconds from now, and a log index becomes the job version in
-whose time it lies. A field that is missing here can hide a story, but causes no false alarm.
+In the key, ids become positions, and times become seconds from now. A log index becomes the job
+version that was current at that index. If the key omits a field, the search may miss a story, but
+raises no false alarm.
 """
 
 from bisect import bisect
@@ -48,7 +49,8 @@ def key_of(world):
 def _seconds(world, time_ns):
     """Return a time as seconds from now; all times over a minute ago count as the same.
 
-    No delay that counts from a past time lasts a minute, unless an evaluation waits for it.
+    Older times do not matter: each delay that counts from a past time is shorter than a minute,
+    unless an evaluation waits for the delay to end.
     """
     return max(-60, round((time_ns - world.now_ns) / SECOND_NS))
 

@@ -1,4 +1,7 @@
-"""The scenes of the search for stories: tiny clusters, each with a job, events and a depth."""
+"""Defines the scenes from which the search plays its stories, which are sequences of events.
+
+A scene is a tiny cluster with a job, the possible events, and a limit on a story's length.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -33,7 +36,10 @@ class Scene:
     name: str
     events: tuple[Callable, ...]
     depth: int
-    """The most events in a story. A release's run plays one more, and takes five times as long."""
+    """The maximum number of events in a story.
+
+    The test run for a release plays one more event, and takes five times as long.
+    """
     rooms: tuple[int, ...] = (1, 1, 1)
     """How many allocations each of the nodes A, B and C has room for."""
     count: int = 2
