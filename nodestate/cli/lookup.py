@@ -85,9 +85,9 @@ async def enter_variable_namespace(client: Client, path: str) -> None:
 async def own_node_ids(session: Session, client: Client) -> list[str]:
     """Return the ids of this machine's nodes.
 
-    If the address may be asked (`args.may_ask_agent`) and belongs to a Nomad agent in client mode,
-    the result is that agent's node. Otherwise it is the ids that `own_node.use_cards` has stored in
-    `session.args`.
+    If `args.may_ask_agent` is set and the client's address belongs to a Nomad agent in client mode,
+    the result is that agent's node. Otherwise the result is the ids that `own_node.use_cards` has
+    stored in `session.args`.
     """
     ids, about_client = session.args.own_node_ids, None
     if session.args.may_ask_agent:

@@ -74,7 +74,10 @@ def _module_hidden(name: str) -> Iterator[None]:
 
 EXIT_INTERRUPTED: Final = 130
 LINES_BELOW_ERROR_MAX: Final = 20
-"""A longer list of commands would scroll the error off the screen."""
+"""The maximum length, in lines, of the list of commands that is printed below an error.
+
+A longer list would scroll the error off the screen.
+"""
 WORDS_MAX: Final = 4
 """How many words of an unknown command the error message quotes at most."""
 _SYNONYMS: Final = {
@@ -237,8 +240,9 @@ def _unknown_command(words: Sequence[str]) -> str:
 def _may_be_meant(command: Command, words: Sequence[str]) -> bool:
     """Say whether `command` may be suggested for the unknown command `words`.
 
-    A command that only reads always may. For a command that writes, the user must have typed all of
-    its words but the last, and for one that destroys, all of them. Small typos are allowed.
+    A command that only reads may always be suggested. For a command that writes, the user must have
+    typed all of its words but the last. For a command that destroys, the user must have typed all
+    of its words. Small typos are allowed.
     """
     if command.does == "read":
         return True

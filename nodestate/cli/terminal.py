@@ -24,7 +24,7 @@ BAR_WIDTH: Final = 24
 PIPED_ANSWER_S_MAX: Final = 5.0
 """Timeout of a prompt when standard input is not a terminal."""
 COUNTS_APART: Final = 1000
-"""The progress counter is updated once per this many lines."""
+"""The number of lines between two updates of the progress counter."""
 _BOLD: Final = "\x1b[1m"
 _PLAIN: Final = "\x1b[0m"
 _RED: Final = "\x1b[31m"
@@ -232,7 +232,10 @@ class Console:
 
     @property
     def loss(self) -> str:
-        """Return the words after "the output" in an error; use only if `has_lost_reader`."""
+        """Return how the output was lost, as the end of a sentence that begins "the output".
+
+        Use this only if `has_lost_reader` is true.
+        """
         return "cannot be written" if self.write_fault else "was closed"
 
     @property

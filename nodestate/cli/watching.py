@@ -23,7 +23,7 @@ from nodestate.wire.waits import WATCH_WAIT_S
 DRAWS_APART_S: Final = 0.25
 """Minimum interval between redraws."""
 LOOKS_APART_S: Final = 0.5
-"""Interval of redraws without a change, which pick up a resized terminal."""
+"""The interval at which unchanged output is redrawn, in case the terminal was resized."""
 RETRY_S: Final = 1.0
 ATTEMPTS_MAX: Final = 30
 """How many reads in a row may fail before `patiently` gives up; enough to outlast an election."""

@@ -63,7 +63,8 @@ class CommandProcesses:
 
     These are the processes of the command's Unix session, and of each session that one of them
     began. One process group is not enough: `timeout` and a shell's job control make their own
-    groups. A daemon is not found, since its parent has ended before the processes are listed.
+    groups. A daemon is not found, since the daemon's parent has ended before the processes are
+    listed.
     """
 
     def __init__(self, session_id: int) -> None:

@@ -245,7 +245,7 @@ def _words(session: Session, flag: str) -> list[str]:
 
 
 def _faults(session: Session, named: Sequence[str]) -> list[str]:
-    """Return the faults that are named, or all that the flags allow."""
+    """Return the faults in `named`; if it is empty or has "all", every fault the flags allow."""
     from nodestate.testing.trials import FAULTS  # noqa: PLC0415  keeps help quick
 
     given = {flag for flag, value in vars(session.args).items() if value}
@@ -294,8 +294,8 @@ def _replayed(session: Session) -> "Trial | None":
 def _orderly_end() -> Iterator[None]:
     """Make SIGTERM and SIGHUP act as Ctrl-C, so that the command and the servers are stopped.
 
-    A `RuntimeError` or `OSError` becomes a `CommandError`. A crash would exit with code 1, which
-    means that a bug was found.
+    A `RuntimeError` or `OSError` becomes a `CommandError`. Uncaught, such an error would exit with
+    code 1, and that code means that the search has found a bug.
     """
     ending = (signal.SIGTERM, signal.SIGHUP)
     before = [signal.signal(one, signal.default_int_handler) for one in ending]

@@ -44,7 +44,10 @@ from nodestate.wire.history import FieldChange, HistoryEntry, HistoryPage, Recor
 ENTRIES_DEFAULT: Final = 50
 PER_PAGE_MAX: Final = 200
 RECORDS_MAX: Final = 5
-"""The most records that are shown for one entry. `-verbose` lifts this limit and the next two."""
+"""The maximum number of records that are shown for one entry.
+
+`-verbose` lifts this limit and the next two.
+"""
 FIELDS_MAX: Final = 8
 VALUE_LENGTH_MAX: Final = 120
 CONTEXT_LENGTH: Final = 30
@@ -443,7 +446,7 @@ async def _follow(
 
 
 def _notes(page: HistoryPage, *, has_more: bool) -> Iterator[str]:
-    """Yield what the reader must know before concluding that nothing else happened."""
+    """Yield the notes that say how a page of history may be incomplete, as by gaps or ACLs."""
     if page.problem:
         yield f"Warning: {page.problem}"
     yield from _gap_warnings(page)

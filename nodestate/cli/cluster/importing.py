@@ -21,7 +21,10 @@ if TYPE_CHECKING:
 
 ROWS_MAX: Final = 20
 NAMES_MAX: Final = 3
-"""How many rows of a list, and names in a row, are shown without `-json`."""
+"""The maximum number of names that are shown for one finding of the report, without `-json`.
+
+`ROWS_MAX` limits the number of rows in each of the report's lists.
+"""
 
 
 @command(

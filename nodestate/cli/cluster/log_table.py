@@ -21,7 +21,7 @@ from nodestate.storage.read_only import ReadOnlyDirectory
 LINE_WIDTH: Final = 120
 COMMAND_WIDTH: Final = 32
 EVENTS_WIDTH_MIN: Final = 18
-"""The width that is reserved for the events when a long command pushes them to the right."""
+"""The width that is kept for the Events column, however long the Command cell before it is."""
 STEP_S: Final = 0.05
 """The pause between two reads of `-follow`.
 

@@ -115,7 +115,10 @@ def updated_files(before: Servers, after: Sequence[ServerConfig]) -> dict[Path, 
             known |= {f"https://{one.http}", f"{host}:{int(port) + 1}"}
 
     def merged(found: list[str], wanted: list[str]) -> list[str]:
-        """Return `wanted` plus the operator's own addresses, such as a load balancer's."""
+        """Return `wanted`, plus the addresses in `found` that the operator has added.
+
+        An example is the address of a load balancer.
+        """
         kept = [one for one in found if one in wanted or one not in known]
         return list(dict.fromkeys(kept + wanted))
 

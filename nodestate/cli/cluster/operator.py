@@ -695,9 +695,10 @@ async def _restore(session: Session, client: Client, file: str) -> None:
         keys = (keys or b"") + _unsealed(path, identity)
 
     async def restore(*, asks: bool) -> str:
-        """Restore the snapshot, and return "".
+        """Restore the snapshot; return "" on success.
 
-        With `asks`, the server refuses another cluster's snapshot; then return its explanation.
+        With `asks`, the server refuses a snapshot of another cluster, and this function returns the
+        server's explanation.
         """
         try:
             console.progress(

@@ -239,7 +239,7 @@ def _check_rehearsal(session: Session, directory: Path) -> None:
 
 
 def _is_wiped(directory: Path) -> bool:
-    """Say whether every server has stopped after its data was removed while it ran."""
+    """Say whether every server is stopped, and had its data removed while it was still running."""
     # Imported late: help and completion do not need the server's storage.
     from nodestate.replication.wipes import is_wiped_and_unused  # noqa: PLC0415
 

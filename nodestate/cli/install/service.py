@@ -261,7 +261,7 @@ def _put_in_place(folders: Mapping[Path, Path], version: str) -> None:
 
 @contextmanager
 def replacing(session: Session, unit: Path, files: Files) -> Iterator[None]:
-    """Install the files and stop the service, for a `with` block that starts it again.
+    """Install the files and stop the service; the caller's `with` block must start it again.
 
     If the block fails, the earlier files are restored, and the service is restarted if it was
     running. If the block succeeds, the service is enabled.

@@ -99,7 +99,8 @@ class Dialer:
     async def probe_again(self, host: str, ports: Sequence[ProbePort]) -> ProbeResult:
         """Probe a machine for the second time; no machine counts as down after only one try.
 
-        Silence gives no status if the prober's neighbour (ARP) table overflowed meanwhile.
+        If the machine does not answer, but this host's neighbour (ARP) table has overflowed
+        meanwhile, the result has no status.
         """
         overflow_count = _neighbour_overflows()
         verdict = await self.probe(host, ports)

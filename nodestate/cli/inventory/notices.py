@@ -30,8 +30,11 @@ down` or `is draining`."""
 _CAUSES: Final = {REPORTED: "reported down", TTL: "not heard of within its TTL"}
 SILENT: Final = frozenset({NodeStatus.DOWN, NodeStatus.DISCONNECTED})
 _SHORTENINGS: Final = ((256, 4), (64, 2), (16, 1))
-"""The stages in which a line that is too long is shortened. Each says how many characters of each
-text are kept, and how many holds."""
+"""The stages in which a line that is too long is shortened.
+
+Each stage is a pair: the number of characters to keep of each text, and the number of the node's
+holds to keep.
+"""
 
 
 class Notice(Record, frozen=True, kw_only=True):

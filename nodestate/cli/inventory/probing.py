@@ -55,8 +55,11 @@ REPORT_S_MAX: Final = 5.0
 has moved on from a frozen server to another one."""
 PROBES_PER_TTL_MIN: Final = 2
 CUT_OFF_S_MIN: Final = 4.0
-"""The prober counts as cut off from the servers once its list of nodes is this old. The value is
-above the list's usual age, 2 s, and below the 5 s that it takes to probe a silent machine."""
+"""The age of its list of nodes at which `node probe` counts as cut off from the servers.
+
+The value is above the list's usual age, 2 s, and below the 5 s that it takes to probe a silent
+machine.
+"""
 
 _FIELDS: Final = ("Name", "External", "Address", "Status", "TTL", f"Meta.{PORT_KEY}")
 

@@ -51,9 +51,9 @@ from nodestate.planning.launches import expected_launch
 from nodestate.wire.work import Allocation, JobStub
 
 CHILDREN_READ_MAX: Final = 20
-"""The most children with failures whose allocations `job status` reads to find the cause.
+"""The maximum number of child jobs with failures that `job status` examines.
 
-The newest children are chosen.
+It chooses the newest such jobs, and reads their allocations to find the cause.
 """
 
 

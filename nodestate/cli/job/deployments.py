@@ -159,8 +159,9 @@ def check_wait(session: Session) -> None:
 async def follow_change(session: Session, client: Client, written: JobWritten) -> int:
     """Follow the evaluation of a changed job, then the deployment of that version.
 
-    Off a terminal and without `-wait`, a job without an update block is only followed until
-    it is placed: scripts that run one do not expect to wait for health, nor to fail for it.
+    If the output is not a terminal and `-wait` is not given, a job without an update block is
+    followed only until it is placed. Scripts that run such a job do not expect to wait until it is
+    healthy, or to fail if it is not.
     """
     args = session.args
     code, evaluation = await follow_evaluations(session, client, written.eval_id)
@@ -351,9 +352,9 @@ async def _of_job(session: Session, client: Client, job: str) -> None:
 
 @contextmanager
 def _changing(doing: str, deployment: Deployment) -> Iterator[None]:
-    """Turn errors into `CommandError` as `failing` does, but word a refusal (400, 409) better.
+    """Turn errors into `CommandError` as `failing` does, with a plainer text for HTTP 400 and 409.
 
-    The message leaves out the HTTP status code, and says so if the deployment has already ended.
+    That text leaves out the status code. If the deployment has already ended, the text says so.
     """
     with failing(doing):
         try:

@@ -16,7 +16,7 @@ from nodestate.wire.work import Allocation
 
 LOOK_EVERY_S: Final = 1.0
 POLLED_ALLOCATIONS_MAX: Final = 200
-"""The most allocations of a deployment that are polled for failures.
+"""The maximum number of allocations of a deployment that are polled for failures.
 
 For a larger deployment they are listed only when more have become unhealthy, or it has failed.
 """

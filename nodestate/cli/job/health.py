@@ -48,9 +48,12 @@ from nodestate.wire.agent_proxy import CheckResult
 from nodestate.wire.work import Allocation
 
 CAUSES_MAX: Final = 5
-"""The most distinct causes that are shown of current failures, and likewise of past failures."""
+"""The maximum number of distinct failure causes that are shown.
+
+Current failures and past failures are counted separately.
+"""
 CHECKED_MAX: Final = 20
-"""The most allocations whose agents are asked for check results."""
+"""The maximum number of allocations whose agents are asked for check results."""
 LOOK_EVERY_S: Final = 1.0
 EXIT_TIMEOUT: Final = 2
 

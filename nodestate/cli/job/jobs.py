@@ -217,7 +217,8 @@ def _unusable(path: str, reason: str) -> CommandError:
 
 _ENFORCING = "Enforcing job modify index"
 _SENT_BYTES_MAX: Final = FILE_BYTES_MAX - 1024
-"""The most bytes of a job plus its source, to keep the request within a server's default limit."""
+"""The maximum size of a job plus its source; it keeps the request within a server's default
+limit."""
 
 
 @command(
@@ -337,7 +338,7 @@ async def _eval(session: Session, client: Client, job: str) -> int:
 # `job status`
 
 ADDRESSES_MAX: Final = 10
-"""The most allocations whose addresses `job status` shows."""
+"""The maximum number of allocations whose addresses `job status` shows."""
 FAILED_GROUPS_MAX: Final = 5
 """How many groups' failures are shown; the evaluation has the rest."""
 

@@ -47,7 +47,7 @@ T = TypeVar("T")
 
 LOOK_EVERY_S: Final = 0.5
 REQUESTS_MAX: Final = 32
-"""The most requests in flight at once, however large a batch is."""
+"""The maximum number of requests in flight at once, however large a batch is."""
 RETRIES_MAX: Final = 60
 """How many times a failed request is retried: enough to outlast a leader election."""
 

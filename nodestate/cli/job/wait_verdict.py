@@ -31,7 +31,10 @@ class Done:
     """The verdict that the job's version is healthy, or has completed all its work."""
 
     unjudged_starts: frozenset[int] = frozenset()
-    """The start times, in ns, of tasks whose allocation has not been judged healthy since."""
+    """The start times, in ns, of the tasks that began after their allocation was judged healthy.
+
+    If an allocation is not judged healthy, all its started tasks count.
+    """
 
 
 @dataclass(frozen=True)
@@ -40,7 +43,7 @@ class Failed:
 
     reason: str
     is_unplaced: bool = False
-    """Allocations are missing; the caller can read why."""
+    """Whether the cause is that allocations are not placed; the caller can then look up why."""
 
 
 @dataclass(frozen=True)
@@ -52,7 +55,7 @@ class Waiting:
 
     awaited: str
     is_unplaced: bool = False
-    """Allocations are missing; the caller can read why."""
+    """Whether the cause is that allocations are not placed; the caller can then look up why."""
 
 
 Verdict = Done | Failed | Waiting
@@ -221,8 +224,8 @@ def judge_allocation(
 def needs_checks(observed: Observed, allocation: Allocation) -> bool:
     """Say whether to ask the agent of an unfinished allocation for the results of its checks.
 
-    Yes if its tasks run, and it either is unhealthy in the service registry or is its group's
-    sample (`sample_ids`). Never for batch work.
+    The agent is asked if the allocation's tasks run, and the allocation either is unhealthy in the
+    service registry or is its group's sample (`sample_ids`). It is never asked for a batch job.
 
     The registry is not enough: it counts checks that updates ignore, and lags behind a changed
     check.

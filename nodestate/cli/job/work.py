@@ -216,7 +216,7 @@ def score_table(metric: AllocMetric, *, verbose: bool) -> str:
 # The evaluation monitor, in Nomad's format.
 
 EXIT_NOT_PLACED: Final = 2
-"""The evaluation finished with placement failures."""
+"""The exit code for an evaluation that has finished with placement failures."""
 
 FOLLOWED_MAX: Final = 32
 """Longest chain of evaluations to follow."""

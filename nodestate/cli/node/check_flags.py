@@ -20,7 +20,7 @@ from nodestate.model.conditions import NAME_RULE, is_condition_name
 from nodestate.model.text import NANOSECONDS, excerpt, parse_duration_ns
 
 CHECKS_MAX: Final = 20
-"""The most checks of one agent.
+"""The maximum number of checks of one agent.
 
 Each check is one of the node's conditions, and the servers and other tools need room for theirs.
 """

@@ -32,7 +32,7 @@ from nodestate.model.text import parse_duration_ns
 
 INFRA_IMAGE: Final = "registry.k8s.io/pause:3.10"
 LISTED_MAX: Final = 8
-"""The most values that each flag in `_LISTS` takes.
+"""The maximum number of values that each flag in `_LISTS` takes.
 
 Each value becomes a feature of the node, and a node may have at most `FEATURES_MAX` features.
 """

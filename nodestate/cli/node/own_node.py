@@ -91,9 +91,9 @@ def use_own_node(session: Session) -> None:
 def use_cards(session: Session, folder: str | None = None) -> list[_Card]:
     """Read the cards that this machine's agents publish, and return the trusted ones.
 
-    The ids of their nodes are recorded in `session.args`, and so are the first trusted card's CA
-    and, if no address is given, its servers. With `folder`, only the card in that data directory is
-    read.
+    A card has an agent's node id, servers and CA. This function records the node ids of all cards
+    in `session.args`, together with the CA of the first trusted card. If no address is given, it
+    records that card's servers too. With `folder`, only the card in that data directory is read.
     """
     args = session.args
     if node_id := session.environment.get(TEST_NODE_VARIABLE):

@@ -88,7 +88,7 @@ def data_left(
 
 
 def hidden_data(preview: PreviewShown) -> Iterator[str]:
-    """Yield a warning if the token may not read some job, which may then leave data unnoticed."""
+    """Yield a warning that data may be left behind, if the token may not read one of the jobs."""
     if any(not one.job_id for one in preview.groups):
         yield f"Data may be left behind by {HIDDEN_JOB}."
 

@@ -69,7 +69,10 @@ _OR_IGNORE: Final = ". -ignore-health goes on regardless"
 NAMES_SHOWN_MAX: Final = 10
 DRIVERS_MAX: Final = 24
 DRIVER_CHARACTERS_MAX: Final = 16
-"""These two limits make the list of drivers in a hold's `Meta` fit `HOLD_META_BYTES_MAX`."""
+"""The maximum length of a driver's name in a hold's `Meta`.
+
+Together with `DRIVERS_MAX`, this makes the list of drivers fit `HOLD_META_BYTES_MAX`.
+"""
 FRESH: Final = Query(consistent=True)
 _UNUSUAL: Final = 'Status != "ready" or Holds is not empty'
 
@@ -134,7 +137,7 @@ def rolls_at(holds: Iterable[Hold]) -> dict[str, Progress]:
 
 
 def check_not_abandoned(node: NodeStub, own: str) -> None:
-    """Raise `StopError` if another roll began with this node, and its run has ended.
+    """Raise `StopError` if another roll has begun work on this node, and its process has ended.
 
     Waiting for that roll would be in vain. `own` is the owner of this roll's holds.
     """
@@ -294,7 +297,7 @@ class Roll:
     def _is_ending(self) -> bool:
         """Say whether the roll must begin no further node, after a failure or lost output.
 
-        Only a failure also cuts short the nodes that have begun.
+        A failure also interrupts the work on nodes that are in progress; lost output does not.
         """
         return bool(self.failures) or self._session.console.has_lost_reader
 
