@@ -170,9 +170,11 @@ class Recovered:
         self.segments.append(SegmentUse(number, stamp, highest_index))
 
     def settle_base(self, snapshot: LogBase | None) -> str:
-        """Determine the log's base, and return "" or a description of what `snapshot` leaves out.
+        """Determine the log's base; return "" on success, or else describe the gap before the log.
 
-        The base is the entry just before the log's first. No entry after the snapshot is lost.
+        The base is the entry just before the log's first. There is a gap if `snapshot` does not
+        cover all entries that the log lacks, or if the journal does not say where the log begins.
+        No entry after the snapshot is lost.
         """
         covered = snapshot or LogBase(0, 0)
         if self.base.index == _UNKNOWN:
@@ -498,7 +500,7 @@ def _refusal(name: str, offset: int, reason: str) -> str:
 
 
 ROUND_BYTES_MAX: Final = 16 << 20
-"""At most this much goes into one write, unless a single record is larger."""
+"""The maximum size of one write to the journal, unless a single record is larger."""
 COMPARED_BYTES: Final = 4 << 20
 """How much of a segment is read at once, to compare it with what was written."""
 DURABLE_SYNC_S: Final = 1.0
@@ -722,7 +724,10 @@ class Journal:
         self._buffer_change(RecordKind.SNAPSHOT, encode_snapshot_mark(base))
 
     def first_within(self, indexes: range, bytes_max: int) -> int:
-        """Return where the longest tail of `indexes` begins whose entry bodies fit `bytes_max`."""
+        """Return the first index of the longest tail of `indexes` that fits into `bytes_max`.
+
+        Only the entries' bodies count towards the size.
+        """
         first = self.first_index()
         start, stop = max(indexes.start - first, 0), max(indexes.stop - first, 0)
         for entry in reversed(self._entries[start:stop]):

@@ -20,9 +20,12 @@ from msgspec import Meta
 FORMAT_VERSION: Final = 2
 """The version that is written. Version 1 is still read; its segment headers lack the log's end."""
 SEGMENT_BYTES_MIN: Final = 1024
-"""Any segment header fits into this many bytes; a shorter file has lost its end."""
+"""The minimum size of a segment file. Any header fits into it; a shorter file has lost its end."""
 PAYLOAD_BYTES_MAX: Final = 16 << 20
-"""Twice what a network frame may carry, so that any entry from a peer can be stored."""
+"""The maximum size of a record's payload.
+
+It is twice what a network frame may carry, so that any entry from a peer can be stored.
+"""
 VOTE_BYTES_MAX: Final = 255
 
 Natural = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
@@ -163,7 +166,7 @@ def encode_entry_head(
 
 
 def encode_durable(position: int) -> bytes:
-    """Return the content of the file that says up to where the journal is durable."""
+    """Return the content of the file `durable`, which records the journal's durable position."""
     return encode_record(
         RecordKind.SYNCED, b"", position=position, synced=position, number=0, offset=0
     )

@@ -21,7 +21,10 @@ from nodestate.storage.snapshot_format import (
 
 EVENT_FILE_NAME: Final = "events"
 FILE_BYTES_MAX: Final = 32 << 20
-"""The most bytes of events that are written, before compression. The newest are kept."""
+"""The maximum number of bytes of events that are written, before compression.
+
+The newest are kept.
+"""
 
 
 class _Head(msgspec.Struct, frozen=True, kw_only=True):

@@ -44,7 +44,7 @@ _LEVEL: Final = 1
 
 PREAMBLE_BYTES: Final = _PREAMBLE.size
 OPENING_BYTES_MAX: Final = PREAMBLE_BYTES + HEADER_BYTES_MAX
-"""Reading this many bytes always includes the whole header."""
+"""The maximum size of a snapshot file's preamble and header together."""
 
 NEWER: Final = "it was written by a newer version of nodestate"
 

@@ -410,7 +410,10 @@ def collector_off() -> Iterator[None]:
 
 UPLOAD_NAME: Final = "restore.snap"
 VERSION_MAX: Final = 1 << 62
-"""Restored jobs get higher versions later, which must still fit into 63 bits."""
+"""The number that job versions in a restored snapshot must stay below.
+
+Restored jobs get higher versions later, and those must still fit into 63 bits.
+"""
 UPLOAD_NESTING_MAX: Final = 512
 """The deepest nesting that every server can decode. Python's own limit depends on its version and
 on the stack."""

@@ -30,8 +30,11 @@ MARK_READS_MAX: Final = 3
 """How many times the file `applied` is read before giving up. The server writes the file without a
 lock, so a read can see half of an update."""
 READINGS_BETWEEN_CHECKS: Final = 40
-"""How many readings are skipped between two checks of a damaged journal. A server may go on writing
-after the damaged place, and the whole journal is not to be checked each time."""
+"""How many readings are skipped between two checks of a damaged journal.
+
+A server may go on writing after the damaged place, and the whole journal should not be checked
+again at every reading.
+"""
 
 EntryKey = tuple[int, int]
 """Index and term, which name one entry in the whole cluster."""
