@@ -19,17 +19,22 @@ from nodestate.model.encoding import MSGPACK, msgpack_decoder
 
 COPIED_CHUNKS_MAX: Final = 32
 COPIED_BYTES: Final = 1 << 20
-"""An answer ends with the chunk that brings it to this size, since Raft's heartbeats wait behind
-the answer."""
+"""The size at which no further chunk is added to an answer to a peer.
+
+Answers are kept small because Raft's heartbeats wait behind them.
+"""
 COPIED_CHUNK_BYTES_MAX: Final = 6 << 20
-"""A larger chunk might not fit in a network frame, and is not copied."""
+"""The maximum size of a chunk that is copied; a larger one might not fit in a network frame."""
 PAUSE_S: Final = 0.05
 """The pause after each answer, so that copying leaves both servers time for their clients."""
 BACKOFF_S_MIN: Final = 1.0
 BACKOFF_S_MAX: Final = 300.0
 AWAITED_BACKOFF_S_MAX: Final = 4.0
-"""After damage, reads that need the lost entries are refused while peers are asked for them. Once
-the back-off between fruitless rounds exceeds this, the loss counts as an ordinary gap."""
+"""The back-off between attempts to copy lost entries, beyond which they count as an ordinary gap.
+
+Until then, while peers are asked for the entries that damage has destroyed, reads that need those
+entries are refused.
+"""
 
 AskPeer = Callable[[str, bytes], Awaitable[bytes]]
 

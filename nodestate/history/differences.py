@@ -29,9 +29,12 @@ from nodestate.texts import common_length
 from nodestate.wire.history import FieldChange
 
 FIELDS_MAX: Final = 64
-"""The most changed fields that are shown for one record."""
+"""The maximum number of changed fields that are shown for one record."""
 VALUE_LENGTH_MAX: Final = 1024
-"""The most characters that are shown of a text, or bytes of another value's JSON."""
+"""The maximum number of characters that are shown of a text.
+
+Any other value is shown as JSON, and limited to this many bytes.
+"""
 CONTEXT_LENGTH: Final = 40
 """How many characters of two long texts are shown before their first difference."""
 

@@ -60,14 +60,14 @@ FOREIGN: Final = "its path leads to another server's data"
 FILE_MODE: Final = 0o600
 PAGE_BYTES: Final = 4096
 POSTING_BYTES: Final = 24
-"""The most bytes that one posting takes in the file."""
+"""The maximum number of bytes that one posting takes in the file."""
 GENERATION_POSTINGS_MAX: Final = 1 << 14
 TRANSACTION_BYTES_MAX: Final = 16 << 20
 UNSYNCED_BYTES_MAX: Final = 4 << 20
-"""The most bytes written between two checkpoints; one large sync would delay the journal's
-syncs."""
+"""The maximum number of bytes written between two checkpoints; one large sync would delay the
+journal's syncs."""
 KEPT_BYTES_MIN: Final = 2 << 20
-"""The history may grow to this size however full the disk is."""
+"""The size that the history may always grow to, however full the disk is."""
 SHORT_TRANSACTION_BYTES: Final = 256 << 10
 """How many bytes are added or freed at once while the disk is nearly full, unless one chunk is
 larger."""
@@ -120,7 +120,10 @@ class _Seal(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
     sums: tuple[int, ...] = (0,) * (1 << 32 - BUCKET_BITS)
     chunk_sum: int = 0
-    """The sum of a checksum of each indexed chunk's first index and generation."""
+    """The sum of one checksum per indexed chunk.
+
+    Each covers a chunk's first index and generation.
+    """
     erased_index: int = 0
 
 
@@ -202,7 +205,8 @@ class HistoryFile:
         """Says whether the path now leads to another server's data. SQLite finds its files by path,
         so the file is not used while that is so."""
         self.unindexed: frozenset[int] = frozenset()
-        """The first indexes of the chunks that wait for `index`."""
+        """The chunks that the method `index` has yet to index, each named by its first log
+        index."""
         self.byte_count = 0
         """The bytes in use, as of the last write."""
         self.is_new = False
@@ -225,8 +229,8 @@ class HistoryFile:
     def kept_bytes(self) -> int:
         """Return the size that the file is trimmed to.
 
-        On a nearly full disk the file does not grow, and keeps no more bytes than stay free. It may
-        still keep `KEPT_BYTES_MIN`.
+        On a nearly full disk the file does not grow, and is trimmed until it is no larger than the
+        disk's free space. A nearly full disk never lowers the size below `KEPT_BYTES_MIN`, though.
         """
         if not self.is_disk_short:
             return self._bounds.kept_bytes

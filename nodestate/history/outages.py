@@ -99,7 +99,7 @@ class OutageSearch:
     async def between(
         self, since_ns: int, until_ns: int, now_ns: int
     ) -> tuple[OutageList, Iterator[Outage]]:
-        """Search a time window; return an `OutageList` without outages, and the outages apart.
+        """Search a time window; return an empty `OutageList`, and an iterator of the outages.
 
         Raises `RequestError` if the search exceeds a limit. The iterator builds and frees each
         outage as it is taken, since freeing all at once would block the event loop.
@@ -220,7 +220,10 @@ class OutageSearch:
             self._note_joining(key, after, Timestamp(entry.at_ns))
 
     def _note_joining(self, key: NodeKey, node: Node, at: Timestamp) -> None:
-        """Count the node as absent for all time before `at`; an earlier purge corrects that."""
+        """Note that the node joined at `at`, and count it as absent for all time before that.
+
+        If the search later finds an earlier purge of the node, the absent time is corrected.
+        """
         self._absent_ns[key] += self._answer.inside_ns(NO_TIME, at)
         if self._keys is not None:
             self._answer.joined.setdefault(node.id, at)

@@ -23,7 +23,10 @@ from nodestate.model.node import (
 from nodestate.model.text import Timestamp
 
 WHOLE_EVERY: Final = 16
-"""One in this many patches of a node has the whole node, which limits how many must be undone."""
+"""The interval, in patches of one node, at which a patch stores the whole node.
+
+This limits how many patches must be undone.
+"""
 
 
 class _Moving(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -68,7 +71,7 @@ class Patch(msgspec.Struct, frozen=True, gc=False, array_like=True):
     now: _Moving
     dropped: tuple[NodeEvent, ...]
     added: tuple[msgspec.Raw, ...]
-    """The new events stay encoded, because undoing needs only their number."""
+    """The events that the change added. They stay encoded: undoing needs only their number."""
     before: Node | None = None
     after: Node | None = None
     untils: tuple[Timestamp, ...] | None = None

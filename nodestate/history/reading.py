@@ -51,20 +51,26 @@ from nodestate.wire.history import (
 )
 
 SHOWN_CHANGES_MAX: Final = 20
-"""The most changed records that are shown for one entry. Nodes are exempt: a person who looks at a
-failed rack wants each name, and a batch of nodes has a limit already."""
+"""The maximum number of changed records that are shown for one entry.
+
+Nodes are exempt: a person who looks at a failed rack wants each name, and a batch of nodes has a
+limit already.
+"""
 PAGE_CHANGES_MAX: Final = 4000
-"""A page ends with the entry that brings it to this many shown records."""
+"""The number of shown records at which a page takes no further entry."""
 LOOKED_UP_KEYS_MAX: Final = 256
-"""For more nodes than these, reading every chunk is cheaper than looking each node up."""
+"""The maximum number of nodes to look up in the index; for more, reading every chunk is cheaper."""
 DIFFERING_RECORDS_MAX: Final = 500
-"""The most records of one kind that a diff shows."""
+"""The maximum number of records of one kind that a diff shows."""
 SEARCH_S_MAX: Final = 0.5
 """How long one page searches; it then ends early, with a token for the next."""
 UNDO_S_MAX: Final = 20.0
 """How long a read of the past may take to undo the later changes."""
 AHEAD_NS_MAX: Final = 5 * NANOSECONDS
-"""A requested time up to this far in the future means now, since the client's clock may differ."""
+"""How far in the future a requested time may be, since the client's clock may differ.
+
+Such a time is treated as now.
+"""
 ACTOR_PREFIX_LENGTH_MIN: Final = 8
 FETCHED_CHUNKS_MAX: Final = 32
 CACHED_CHUNKS_MAX: Final = 64
@@ -73,7 +79,7 @@ STEP_RECORDS: Final = 256
 STEP_CHANGES: Final = 16
 """How many changes are decoded between two checks of whether to let other tasks run."""
 UNDONE_RECORDS_MAX: Final = 200_000
-"""The most old records of one table that a read of the past may hold in memory."""
+"""The maximum number of old records of one table that a read of the past may hold in memory."""
 COPYING: Final = "the history was damaged here, and is being copied; try again"
 
 _FIRST: Final = attrgetter("first")
@@ -339,7 +345,10 @@ class Timeline:
         return Moment(index=index, time=Timestamp(self._time_after(index)))
 
     async def travel_beginning(self) -> Moment:
-        """Return the earliest index to which changes can be undone: not past a gap or restore."""
+        """Return the earliest index to which changes can be undone.
+
+        Changes cannot be undone across a gap in the history, or across a restore.
+        """
         index = self.gaps[-1][1] if self.gaps else self.beginning().index
         at_ns = self._time_after(index)
         restores = [one for one in await self._spans_with(RESTORE) if one.last > index]

@@ -50,9 +50,9 @@ HISTORY_KEY: Final[WatchKey] = ("history",)
 
 
 BYTES_PER_CHANGE: Final = 1024
-"""In the limits below, this many bytes of log entries count as one more change."""
+"""How many bytes of log entries count as one more change, in the limits on numbers of changes."""
 CHUNK_CHANGES: Final = 256
-"""A chunk is closed by the entry that brings it to this many changes."""
+"""The number of changes at which a chunk is closed, and takes no further entry."""
 WRITTEN_CHANGES_MIN: Final = 2048
 """How many changes must wait before a transaction is worth its cost."""
 QUEUED_CHANGES_MAX: Final = 1 << 16
@@ -63,7 +63,8 @@ REVISITED_CHUNKS_MAX: Final = 32
 """How many stored chunks are read again between two writes, to index them or to apply erasures."""
 TRIMMED_CHUNKS_MAX: Final = 64
 TRIMMED_PART: Final = 64
-"""A file that is too large loses one chunk in this many at a time."""
+"""The divisor for trimming: each step removes about 1/`TRIMMED_PART` of an oversized file's
+chunks."""
 RETRY_S: Final = 5.0
 UPKEEP_S: Final = 10.0
 """How often an idle server checks and trims its file."""
@@ -120,8 +121,8 @@ class History:
         self.gap_found = asyncio.Event()
         self.peer_ids: Callable[[], Sequence[str]] = tuple
         self.awaits_copy = False
-        """True while damage may have left gaps that the peers have not been asked for often
-        enough."""
+        """Whether damage may have left gaps, and the attempts to fill them from peers are not yet
+        over."""
         # The open batch
         self._first = 1
         self._table_indexes: dict[str, int] = {}  # before entry `_first`

@@ -37,7 +37,7 @@ class _Downtime(msgspec.Struct, gc=False):
 async def summarize(
     search: OutageSearch, clock: Clock, since_ns: int, until_ns: int, now_ns: int
 ) -> tuple[OutageSummary, list[NodeUptime]]:
-    """Return an `OutageSummary` without nodes, and apart from it each node's uptime, worst first.
+    """Return an `OutageSummary` that lists no nodes, and a list of node uptimes, worst first.
 
     Raises `RequestError` if the search exceeds a limit.
     """
