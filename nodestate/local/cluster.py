@@ -62,8 +62,11 @@ PAUSED: Final = "paused"
 ISOLATED: Final = "isolated"
 CONFIGS: Final = "server*.toml"
 SECRET_NAME: Final = "rehearsal.token"  # noqa: S105  a file's name
-"""This file marks the directory of a rehearsal: a cluster that was started from a snapshot, with
-simulated agents. It holds `takeover.rehearsal.Rehearsal.secret`."""
+"""The name of the file that holds `takeover.rehearsal.Rehearsal.secret`.
+
+The file marks the directory of a rehearsal: a cluster that was started from a snapshot, with
+simulated agents.
+"""
 PORT_STEP: Final = 1000
 """The distance between the ports of one server and the next: 4646, 5646, 6646."""
 NODE_STOP_S: Final = 40.0

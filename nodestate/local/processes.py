@@ -330,7 +330,7 @@ class ServerProcess:
 
 
 class StartDeadline:
-    """A time limit for starting processes, which counts only the time in which all of them idle.
+    """A time limit on the start-up of processes. Time counts only while all of them are idle.
 
     On a busy machine, or with a long log to replay, a healthy start can take any length of time.
     But a sleeping process is waiting for something else, such as a peer that never comes.

@@ -30,7 +30,10 @@ FAULTS_NAME: Final = "faults.json"
 LOCK_NAME: Final = "cluster.lock"
 """The lock file beside the switches, which `up` holds. The clusters of tests have no such file."""
 IN_ORDER_NAME: Final = "in-order"
-"""While this file exists beside the switches, the scheduler tries nodes by id, not at random."""
+"""The name of a marker file beside the file of fault switches.
+
+While the marker exists, the scheduler tries nodes by id, not at random.
+"""
 _NUMBER_BYTES: Final = 8
 _BYTES: Final = 2 * _NUMBER_BYTES
 _ISOLATED: Final = 0
