@@ -46,7 +46,7 @@ from nodestate.hcl.values import (
 )
 
 RANGE_MAX: Final = 1024
-"""The most values that `range` may return; Nomad has the same limit."""
+"""The maximum number of values that `range` may return; Nomad has the same limit."""
 PATTERN_BYTES_MAX: Final = 1 << 20
 """The memory that a compiled regular expression may take."""
 _PATTERN_BYTES_PER_STEP: Final = 32

@@ -18,7 +18,7 @@ from nodestate.hcl.tree import Array, Body, Item, Other, Value, place
 
 TEXT_BYTES_MAX: Final = 64 << 10
 TEXT_WORDS_MAX: Final = 4096
-"""The most tokens in a text; more would take over 0.1 s to parse."""
+"""The maximum number of tokens in a text; more would take over 0.1 s to parse."""
 DEPTH_MAX: Final = 12
 _SHOWN_CHARACTERS_MAX: Final = 20
 

@@ -15,23 +15,29 @@ from typing import Any, Final, NamedTuple
 from nodestate.hcl.syntax import LimitError, Span, quoted
 
 STEPS_MAX: Final = 500_000
-"""The most steps for one file. A step is one expression, one element or one short text."""
+"""The maximum number of steps for one file.
+
+A step is one expression, one element or one short text.
+"""
 HIDDEN_STEPS_PER_STEP: Final = 2
-"""The limit of `Budget.hidden`, which counts the work inside functions and conversions, is this
-many times the main limit."""
+"""The ratio of the limit of `Budget.hidden` to the main budget's limit.
+
+`Budget.hidden` counts the work inside functions and conversions.
+"""
 CHARACTERS_PER_STEP: Final = 16
 VALUE_DEPTH_MAX: Final = 64
 CHARACTERS_COMPARED_PER_STEP: Final = 1024
 NUMBER_BITS_MAX: Final = 1024
 NUMBER_BITS_PER_STEP: Final = 128
 MARKS_MAX: Final = 100
-"""The most combining marks in a row that are normalized: sorting them takes quadratic time."""
+"""The maximum length of a run of combining marks that is normalized; sorting takes quadratic
+time."""
 
 _NUMBER: Final = re.compile(
     r"[-+]?(?:[0-9]{1,300}(?:\.[0-9]{0,300})?|\.[0-9]{1,300})(?:[eE][-+]?[0-9]{1,3})?"
 )
 _DIGITS: Final = Context(prec=154)
-"""A precision of as many decimal digits as Nomad's 512-bit numbers have."""
+"""The context for decimal arithmetic, with as many digits as Nomad's 512-bit numbers have."""
 _BOOLEANS: Final = {"true": True, "1": True, "false": False, "0": False}
 
 Value = Any
