@@ -12,7 +12,7 @@ from nodestate.inventory.headings import is_ip
 from nodestate.inventory.machines import MachineList, some_of
 
 _WORDS_MAX: Final = 8
-"""At most this many words of a line are split off to recognise the file."""
+"""The maximum number of words that are split off a line, to see whether this is a hosts file."""
 _COMMENT: Final = re.compile(r"(?<!\S)#.*|#(?!\d).*")
 """Matches a comment. A `#` inside a word and before a digit begins none: `pc#1` is a name."""
 _STOCK_LINE: Final = re.compile(
@@ -46,9 +46,10 @@ class HostsFile:
         return self._begins_with_ip and 2 * len(right) > len(entries)
 
     def has_common_domain(self) -> bool:
-        """Say whether most lines have a name in the same top-level domain, as passwords would not.
+        """Say whether most lines have a name in the same top-level domain.
 
-        Only a line's first name counts, and aliases that begin with that name.
+        A list of addresses and passwords would fail this test. Only a line's first name, and the
+        aliases that begin with that name, are considered.
         """
         counts: Counter[str] = Counter()
         for entry in self._entries:

@@ -51,7 +51,7 @@ _JSON: Final = re.compile(r"""\s*(\{|/[/*]|\[\s*([]{["'/#]|$)|(null|true|false)\
 begins an INI file."""
 _HOSTS_COLUMNS: Final = {NAME: "2", ADDRESS: "1"}
 _HOSTS_LINE: Final = re.compile(r"(\d+(\.\d+){3}|::1)(\t+[a-z0-9.-]+)*\t* +[a-z]")
-"""A hosts file may mix tabs and spaces between an address and its names."""
+"""Matches a line of a hosts file, which may mix tabs and spaces between address and names."""
 
 
 def read_machines(content: bytes, chosen: Chosen, sheet: str = "") -> MachineList:
@@ -142,8 +142,8 @@ def _top(lines: list[str], separator: str) -> list[Row]:
 def _joins_names(lines: list[str], separator: str) -> bool:
     """Say whether the separator leaves address and name in one cell, in at least half the top rows.
 
-    A second address or a remark such as `(old)` does not count as a name. Half are required so that
-    one odd row decides nothing.
+    A second address or a remark such as `(old)` does not count as a name. Requiring half of the
+    rows keeps one odd row from deciding.
     """
     cells = [row.filled[0].split() for row in _top(lines, separator) if row.filled]
     joined = [x for x in cells if len(x) > 1 and is_address(x[1]) and not is_ip(x[1])]

@@ -31,7 +31,10 @@ def shown_text(value: object, number_format: str) -> str:
 
 
 def is_understood(value: object, number_format: str) -> bool:
-    """Say whether `shown_text` can apply the format. Dates pass: they lose theirs on purpose."""
+    """Say whether `shown_text` can apply the cell's number format.
+
+    The result is true for a date, whose format is ignored on purpose.
+    """
     if isinstance(value, str):
         for_text = number_format.rpartition(";")[2]
         return "@" not in for_text or _LAYOUT.sub("", for_text) == "@"
