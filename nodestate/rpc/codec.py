@@ -23,15 +23,21 @@ STREAMING: Final = b"\x05"
 YAMUX: Final = b"\x06"
 
 CALL_BYTES_MAX: Final = 1 << 20
-"""An agent's call, or one allocation of its report, is cut to this size while it is read."""
+"""The maximum size of an agent's call, or of one allocation in an agent's status update.
+
+Anything larger is shortened to this size while it is read.
+"""
 MESSAGE_BYTES_MAX: Final = 4 << 20
 """The size limit of any other message, such as an agent's reply; a larger one is an error."""
 MESSAGE_VALUES_MAX: Final = 250_000
-"""Bounds the memory of a decoded message. Real ones have 10 bytes or more per value."""
+"""The maximum number of values in a message, which bounds the memory of the decoded message.
+
+Real messages have 10 bytes or more per value.
+"""
 VALUE_BYTES: Final = 128
 """About how much memory a decoded value takes, though it may be one byte on the wire."""
 FLAT_BYTES_MAX: Final = 512
-"""Messages up to this size are first tried as flat maps, which msgspec decodes faster.
+"""The maximum size of a message that is first tried as a flat map, which msgspec decodes faster.
 
 Headers, heartbeats and reads are such small flat maps.
 """

@@ -427,7 +427,7 @@ async def _read(
     *,
     is_confirmed: bool = True,
 ) -> tuple[State, Message]:
-    """Do a blocking read's wait; return the state to answer from, and the reply's common fields.
+    """Wait as a blocking read asks; return the state to answer from, and common reply fields.
 
     With `is_confirmed`, the leader has confirmed that state, unless its index is the one that the
     agent sent. `AllowStale` is ignored, because agents act on what is absent: they kill an
@@ -466,7 +466,7 @@ def _options(call: RpcCall, sent: Arguments) -> ReadOptions:
 async def _read_for_template(
     call: RpcCall, interest: Interest, log_index: Callable[[State], int]
 ) -> tuple[State, Message]:
-    """Do the wait of a template's blocking read; return the state and the reply's common fields.
+    """Wait as a template's blocking read asks; return the state and the reply's common fields.
 
     This answers even without a leader, because an agent kills a running task whose template has had
     errors for some minutes. The leader is asked only if the template has seen a higher index than

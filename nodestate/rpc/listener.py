@@ -27,9 +27,9 @@ A whole fleet may connect at once, and an agent that finds the queue full waits 
 """
 ACCEPT_RETRY_S: Final = 0.1
 WARNING_INTERVAL_S: Final = 10.0
-"""Every dropped connection is counted; at most one per interval is logged."""
+"""The minimum time between two warnings about dropped connections. Every drop is still counted."""
 HEADER_BYTES_MAX: Final = 512
-"""The header of a streaming call holds only the name of its method."""
+"""The maximum size of a streaming call's header, which holds only the method's name."""
 NO_AGENT: Final = "it is no client agent"
 
 

@@ -24,9 +24,12 @@ from nodestate.rpc.connection import Connection
 TICK_S: Final = 0.25
 REPORT_S_MAX: Final = 1.0
 ANSWER_S_MAX: Final = 5.0
-"""A slower answer is dropped: it may have waited in a buffer while this process was frozen."""
+"""The maximum time that an agent's answer to a ping may take.
+
+A slower answer is dropped: it may have waited in a buffer while this process was frozen.
+"""
 PINGS_PER_TURN_MAX: Final = 256
-"""Limits the pings in one turn of the event loop.
+"""The limit on the number of pings in one turn of the event loop.
 
 After a stall all pings are due at once, and sending them in one turn would cause the next stall.
 """

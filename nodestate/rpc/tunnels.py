@@ -21,7 +21,7 @@ from nodestate.rpc.connection import Stream
 from nodestate.rpc.values import READ_BYTES_MAX
 
 TUNNELS_MAX: Final = 256
-"""The most tunnels that one server keeps open for its peers."""
+"""The maximum number of tunnels that one server keeps open for its peers."""
 OPEN_S_MAX: Final = 4.0
 POLL_S: Final = 20.0
 """How long a read waits for bytes, and a write for room."""

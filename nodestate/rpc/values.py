@@ -17,9 +17,9 @@ READ_BYTES_MAX: Final = 64 << 10
 PART_BYTES: Final = 128 << 10
 """A list is handed over in parts of about this size: some 40 usual allocation reports."""
 CUT_BYTES_MIN: Final = 2 << 10
-"""With less room than this, a value that does not fit is dropped rather than cut."""
+"""The minimum room for shortening an oversized value. With less room, the value is dropped."""
 CUT_ENTRIES_MAX: Final = 2000
-"""The most entries that are kept of a map or list that has to be cut."""
+"""The maximum number of entries that are kept of a map or list that has to be cut."""
 SCANNER_BYTES: Final = 48 << 10
 """The memory of a `msgpack.Unpacker`, which is too much to keep one for each idle stream."""
 SCAN_BYTES: Final = 16 << 10
@@ -33,7 +33,7 @@ _WITH_LENGTH: Final[dict[int, tuple[_Kind, int]]] = {
     0xD9: ("text", 1), 0xDA: ("text", 2), 0xDB: ("text", 4),
     0xDC: ("list", 2), 0xDD: ("list", 4), 0xDE: ("map", 2), 0xDF: ("map", 4),
 }  # fmt: skip
-"""By first byte: the kind of value, and the width of the length that follows."""
+"""Maps a msgpack value's first byte to its kind, and to the width of the length that follows."""
 _SCALAR_BYTES: Final = {
     0xC0: 0, 0xC2: 0, 0xC3: 0, 0xCA: 4, 0xCB: 8,
     0xCC: 1, 0xCD: 2, 0xCE: 4, 0xCF: 8, 0xD0: 1, 0xD1: 2, 0xD2: 4, 0xD3: 8,

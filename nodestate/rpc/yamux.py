@@ -18,7 +18,7 @@ WINDOW_BYTES: Final = 256 << 10
 """Unread bytes that a stream may have in flight, and so also the largest frame."""
 SENT_FRAME_BYTES_MAX: Final = 64 << 10
 STREAMS_MAX: Final = 1024
-"""The most streams on one connection.
+"""The maximum number of streams on one connection.
 
 An agent needs three, and one more for each earlier allocation whose end it is waiting for.
 """
