@@ -41,7 +41,7 @@ _INDEX: Final = 2
 _EVALUATION: Final = 3
 _ALLOCATION: Final = 4
 _SERVICE: Final = 21
-"""Types of record."""
+"""These four constants are the type bytes of records in Nomad's snapshot."""
 _ALLOCATIONS_TABLE: Final = "allocs"
 _HEADER: Final = b"\x80"
 _GZIP_WBITS: Final = 16 + zlib.MAX_WBITS

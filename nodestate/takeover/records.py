@@ -21,7 +21,10 @@ from nodestate.model.text import NO_TIME, Timestamp
 T = TypeVar("T")
 
 VALUES_MAX: Final = 500_000
-"""Bounds the memory of one decoded record: a value of one byte may decode to a hundred bytes."""
+"""The maximum number of values in one record, which bounds the memory of the decoded record.
+
+A value of one byte may decode to a hundred bytes.
+"""
 KEY_SHOWN_MAX: Final = 64
 
 Fields = dict[bytes, Any]

@@ -31,9 +31,9 @@ from nodestate.model.node import Record
 from nodestate.model.text import format_duration
 
 NAMES_MAX: Final = 1000
-"""The most records that one finding names."""
+"""The maximum number of records that one finding names."""
 FINDINGS_MAX: Final = 1000
-"""The most distinct findings in a list; all further ones are counted under "more"."""
+"""The maximum number of distinct findings in a list; all further ones are counted under "more"."""
 
 NOMAD: Final = "Nomad"
 NODESTATE: Final = "nodestate"
@@ -155,7 +155,7 @@ class Review:
             )
 
     def report(self, state: State, source: str, snapshot_index: int) -> Report:
-        """Look the finished state over, and return the whole report."""
+        """Check the finished state for losses and risks, and return the import's whole report."""
         if source == NOMAD:
             self._review_policies(state)
             self._review_jobs(state)
