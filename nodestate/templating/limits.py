@@ -7,7 +7,7 @@ from nodestate.errors import TextError
 
 TEMPLATE_BYTES_MAX: Final = 4 << 20
 TOKENS_MAX: Final = 100_000
-"""The most tokens in a template.
+"""The maximum number of tokens in a template.
 
 A backslash in quotes takes as long to read as a token, so it counts as one.
 """

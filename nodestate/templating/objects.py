@@ -179,8 +179,9 @@ def _selected(
 ) -> list[Service]:
     """Return the instances that `select` picks, after deciding about those on silent nodes.
 
-    `context.keeping` says which instances with a `silence` are kept as healthy; those lose their
-    `silence`. The others keep it, and get the status "critical". `select` is given all instances.
+    `context.keeping` says which instances with a `silence` are kept as healthy; their `silence` is
+    cleared. The other instances with a `silence` get the status "critical". `select` is given all
+    instances.
     """
     if not any(one.silence for one in instances):
         return select(instances)

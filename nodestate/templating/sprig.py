@@ -1,4 +1,4 @@
-"""The most used template functions of Go's library Sprig, with Sprig's order of arguments.
+"""The common template functions of Go's library Sprig, with Sprig's order of arguments.
 
 Sprig turns an argument that it cannot use into 0 or an empty value, whereas consul-template's
 functions fail.
