@@ -60,7 +60,10 @@ SNAPSHOT_SAVE: Final = Capability("snapshot-save")
 
 LABEL_CHARACTERS_MAX: Final = 128
 BLOCKS_MAX: Final = 512
-"""The most blocks in one policy. The time to match a name against globs grows with their number."""
+"""The maximum number of blocks in one policy.
+
+The time to match a name against globs grows with their number.
+"""
 _SHOWN_CHARACTERS_MAX: Final = 128
 _LETTERS: Final = frozenset(
     "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-*"

@@ -34,7 +34,7 @@ DESCRIPTION_CHARACTERS_MAX: Final = 256
 KEY_CHARACTERS_MAX: Final = 128
 """Longest name of a policy or role."""
 LINKS_MAX: Final = 256
-"""Most policies, or roles, linked from one token or role."""
+"""The maximum length of a token's or role's list of policies, and of a token's list of roles."""
 _KEY_LETTERS: Final = frozenset(
     "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-"
 )
@@ -190,7 +190,7 @@ EXPIRY_NS_MIN: Final = MINUTE_NS
 EXPIRY_NS_MAX: Final = 24 * 60 * MINUTE_NS
 """Nomad's default bounds for a token's lifetime."""
 EXPIRED_PER_ENTRY_MAX: Final = 500
-"""The most expired tokens that one log entry removes."""
+"""The maximum number of expired tokens that one log entry removes."""
 
 
 class Expiry(NamedTuple):
