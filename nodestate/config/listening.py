@@ -15,7 +15,10 @@ from nodestate.config.settings import ServerConfig, is_loopback, split_address
 
 DEBIANS_OWN_ADDRESS: Final = "127.0.1.1"
 CONTAINER_VARIABLE: Final = "NODESTATE_IN_CONTAINER"
-"""Set by the image. The process id cannot tell: under `docker run --init` it is not 1."""
+"""The environment variable that the container image sets, to show that this is a container.
+
+The process id cannot show that: under `docker run --init` it is not 1.
+"""
 CLOSED_IN_CONTAINER: Final = (
     "HTTP listens only on loopback, so nothing outside this container's network reaches it, "
     "not even through a published port"

@@ -57,7 +57,10 @@ from nodestate.texts import read_text
 
 CLUSTER_SIZES: Final = (1, 3, 5)
 HEARTBEATS_PER_ELECTION_TIMEOUT: Final = 3
-"""A follower must be able to miss a heartbeat or two without starting an election."""
+"""The minimum number of Raft heartbeats that must fit into the shortest election timeout.
+
+A follower must be able to miss a heartbeat or two without starting an election.
+"""
 OPEN_TO_ALL: Final = "everybody who reaches this server may change everything"
 OWN_HEADERS: Final = frozenset(
     {
