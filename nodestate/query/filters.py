@@ -230,16 +230,19 @@ def _reader(steps: Sequence[_Step]) -> Read:
 
 
 PATTERNS_MAX: Final = 8
-"""The most regular expressions in one filter."""
+"""The maximum number of regular expressions in one filter."""
 COLLECTIONS_MAX: Final = 8
-"""Most uses of `any` and `all` in one expression."""
+"""The maximum number of uses of `any` and `all` in one expression."""
 PATTERN_BYTES_MAX: Final = 1 << 20
 """Memory limit of one compiled regular expression."""
 FILTERS_KEPT_MAX: Final = 256
 VALUES_KEPT_MAX: Final = 256
 """How many values' results are cached for each regular expression."""
 SHORT_FILTER_CHARACTERS_MAX: Final = 128
-"""Parsing a filter of this length takes about a millisecond."""
+"""The maximum length of a filter that is parsed at once, without waiting for a turn.
+
+Parsing a filter of this length takes about a millisecond.
+"""
 STEP_RECORDS_MAX: Final = 128
 STEP_CHARACTERS_MAX: Final = 16_384
 """The limit on a filter's length times the number of records that it is tried on in one step. It

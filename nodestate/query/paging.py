@@ -11,7 +11,7 @@ from typing import Any, Final
 from nodestate.errors import RequestError
 
 PER_PAGE_MAX: Final = (1 << 31) - 1
-"""Nomad's `per_page` is a 32-bit number."""
+"""The largest value of `per_page`, which is a 32-bit number in Nomad."""
 BAD_PER_PAGE: Final = "Expect a number for `per_page` query string parameter"
 TOKEN_CHARACTERS_MAX: Final = 64
 
