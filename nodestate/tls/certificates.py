@@ -33,7 +33,7 @@ _ALWAYS: Final = (
     datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC),
 )
 _CLOCKS_APART: Final = timedelta(hours=1)
-"""New certificates are backdated by this, to allow for clock skew."""
+"""How far new certificates are backdated, to allow for clock skew."""
 
 _PrivateKey = ed25519.Ed25519PrivateKey | ec.EllipticCurvePrivateKey
 _Validity = tuple[datetime, datetime]
