@@ -364,9 +364,9 @@ class FakeAdmin:
     """A fake of the cluster's administration, whose members are the fake leadership's servers.
 
     Changes take effect at once. `learners` has the ids of the servers without a vote, and
-    `unhealthy` those of the unhealthy ones. While `errors` is not empty, each call raises the next
-    of them and does nothing. A snapshot's content is `snapshot_bytes`, and reading it raises
-    `read_errors` first. Saving a snapshot waits while `gate` is clear.
+    `unhealthy` those of the unhealthy ones. While `errors` is not empty, each call that takes
+    `deadline_s` raises the next of them and does nothing. A snapshot's content is `snapshot_bytes`,
+    and reading it raises `read_errors` first. Saving a snapshot waits while `gate` is clear.
     """
 
     def __init__(self, replica, leadership):

@@ -75,8 +75,8 @@ class Task(TaskMachine):
 class NomadTask(Task):
     """A simulated allocation that reports its status as Nomad's agent does.
 
-    It reports only when its status changes, or when the servers list it as `unknown` and still want
-    it to run.
+    It reports only when its status changes, when the servers list it as `unknown` and still want it
+    to run, or after its agent has restarted.
     """
 
     @override

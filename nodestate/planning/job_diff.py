@@ -363,8 +363,9 @@ def _compare_sets(
 def _compare_blocks(key: str, old: Any, new: Any) -> Steps[list[ObjectDiff]]:
     """Return the diffs of the changed blocks in the field `key`.
 
-    A single block is compared with its counterpart. Several blocks are matched by name where
-    possible; otherwise each is shown as added or deleted, unless both lists have it.
+    A single block is compared with its counterpart. In the fields of `_BY_NAME`, blocks are matched
+    by name where possible. In any other list, each block is shown as added or deleted, unless both
+    lists have it.
     """
     label = _BLOCKS[key]
     if key in _BY_NAME:

@@ -192,7 +192,7 @@ class _Judge:
             is_restarting = bool(failure_text(one.task_states))
             return unchanged_ns >= update.min_healthy_time and not is_restarting
         # A third-party agent may never report health. So, as in a deployment, running for
-        # `min_healthy_time` is enough there.
+        # `min_healthy_time` is enough there, unless an allocation on the node has reported health.
         migrate = self._group.migrate
         return (
             first_verdict(one) is None

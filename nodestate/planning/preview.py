@@ -363,7 +363,10 @@ class Rehearsal:
             yield from self._obey()
 
     def _take_over(self) -> Steps[None]:
-        """Load the work under way, as a new leader would: open evaluations and unfinished stops."""
+        """Load the work under way, as a new leader would: open evaluations and unfinished stops.
+
+        For the jobs that wait for room already, this also records why they found none.
+        """
         state = self._state
         concerned = {one.job_key for one in self._asked.values()}
         for keys in in_batches(state.job_keys, ENTRY_RECORDS_MAX):
@@ -517,7 +520,8 @@ def preview_in_turns(
 ) -> Steps[Preview]:
     """Simulate a roll, which drains and reopens the nodes `parallel` at a time.
 
-    `state` must be a `private_copy`. A turn takes fewer nodes if its work would find no room.
+    `state` must be a `private_copy`. A turn takes fewer nodes if its work would find no room. Only
+    the nodes that were ready before their turn are reopened.
 
     The result has the prospects of the allocations that exist now, and of all that find no room. It
     leaves out a replacement that moves again in a later turn, since that has no data yet that could

@@ -95,7 +95,7 @@ def paced_groups(job: Job, state_version: int) -> dict[str, UpdateStrategy]:
 def new_deployment(
     job: Job, updates: dict[str, UpdateStrategy], id_: str, priority: int
 ) -> Deployment:
-    """Return a new deployment for the groups in `updates`; the caller sets each `desired_total`."""
+    """Return a new deployment for the groups in `updates`, with each `desired_total` still 0."""
     groups = {
         name: DeploymentGroup(
             auto_revert=update.auto_revert,
@@ -356,8 +356,8 @@ class Rollout:
             steady = self._inputs.steady_in(group)
             total = group.count
             if self._was_deployed:
-                # Count only the instances that are present. A disconnected instance may return with
-                # this version, and would then never join the deployment.
+                # Count only the instances that are kept. One that is away may return from a
+                # disconnect with this version, and would then never join the deployment.
                 total = len(found.kept[name]) + steady.total
             total -= len(current) + steady.current_count
             groups[name] = replace(groups[name], desired_total=total)
@@ -533,8 +533,8 @@ class Rollout:
         # Allocations that do not work are replaced first. They need not wait until the allocations
         # that were updated in place are healthy.
         count = max(0, min(len(not_working), limit - len(new_down)), limit - len(down))
-        # While an old allocation's checks have only just begun to pass, no other allocation that
-        # may be serving is stopped.
+        # If the checks of an old allocation that stays for now have only just begun to pass, no
+        # other allocation that may be serving is stopped.
         chosen, left = in_turn[:count], in_turn[count:]
         recovering = yield from filtered(
             lambda one: present_health(one) is Health.RECOVERING, left

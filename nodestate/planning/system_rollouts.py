@@ -140,7 +140,8 @@ class SystemRollout:
     ) -> Steps[Iterator[PlacementRequest]]:
         """Return the group's replacements to try, first for the allocations that serve least.
 
-        The iterator is lazy: it ends when the caller's `placed` count has used up `max_parallel`.
+        The iterator is lazy: it ends when `max_parallel` is used up, by what the caller has
+        `placed` and by the deployment's allocations that are not healthy yet.
         """
         if self._is_halted or group.name not in self._updates:
             return iter(())

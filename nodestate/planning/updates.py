@@ -96,8 +96,8 @@ class _Meta:
     """Compares the `meta` that tasks inherit from their job and group, between two job versions.
 
     Only changed keys are compared per task, since there may be thousands of tasks and keys. A
-    change of the inherited `META_KEY` is ignored. That key tells the servers to start replacements
-    first, and a restart for it would cause the very outage that it is meant to avoid.
+    change of the inherited `META_KEY` is ignored. That key tells the servers whether to start
+    replacements first, and a restart for it would cause the very outage that it is meant to avoid.
     """
 
     def __init__(self, old: Sequence[_Texts], new: Sequence[_Texts]) -> None:

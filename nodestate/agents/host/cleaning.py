@@ -129,9 +129,9 @@ class Collector:
     async def collect(self) -> None:
         """Remove finished allocations: those that the servers forgot, and the oldest of the rest.
 
-        The latest `FINISHED_KEPT_MAX` are kept. Allocations with a sticky disk, and those of a
-        cluster that the node has left, are not removed just for being forgotten: a snapshot restore
-        may bring back the need for their data and results.
+        Of those others, the latest `FINISHED_KEPT_MAX` are kept. Allocations with a sticky disk,
+        and those of a cluster that the node has left, are not removed just for being forgotten: a
+        snapshot restore may bring back the need for their data and results.
         """
         works, machine = self._agent.machines, self._machine
         directories = set(await READERS.run(machine.folders.ids))
