@@ -427,7 +427,12 @@ class InstanceJudge:
         # replacement, and gets no data.
         if any(one.is_given_up or self._is_over(one) for one in chain[:-1]):
             return
-        # Neither is a new version of batch work that has failed by itself.
+        # A lost original may have finished the work, so that its copy's successor was spared.
+        reason = StopReason.DONE_MEANWHILE
+        is_spared = any(one.record.was_stopped_for(reason) for one in chain[:-1])
+        if is_spared and any(map(self._is_over, lives[:first])):
+            return
+        # A new version of batch work that has failed by itself is no replacement either.
         old, new = before.record, life.record
         has_failed = old.client_status == FAILED and not old.is_server_terminal
         if (
