@@ -3,10 +3,13 @@ one it replaces.
 """
 
 import pytest
+from msgspec.structs import replace
 
 from nodestate.jobspec.defaults import complete_job
+from nodestate.model.command import MarkAllocations
+from nodestate.planning.scheduling import Scheduling
 from tests.planning.clusters import roomy
-from tests.planning.doubting import Doubting
+from tests.planning.doubting import NEVER_TWO, Doubting
 from tests.planning.rolling import home
 
 BATCH = {"kind": "batch"}
@@ -89,3 +92,33 @@ def test_an_update_that_has_to_wait_leaves_its_room_to_no_other():
 
     assert versions_by_node(cluster) == [0, 0, 0]
     assert not cluster.evaluations("failed")
+
+
+def first_failure(cluster):
+    """Return the group's failure in the first plan, which is all that its evaluation needs."""
+    (evaluation,) = cluster.pending()
+    scheduling = Scheduling(evaluation)
+    cluster.propose(scheduling, cluster.plan(scheduling, evaluation))
+    assert not scheduling.is_open
+    return scheduling._computed.failed["g"]
+
+
+@pytest.mark.parametrize(("closed", "count", "more"), [(0, 3, 0), (1, 3, 1), (0, 4, 1)])
+def test_only_what_is_not_placed_counts_as_a_further_failure(closed, count, more):
+    cluster = filled(100, 100, 100, **BATCH).set_eligibility(closed, "ineligible")
+
+    cluster.register(job("new", Count=count, **BATCH))
+
+    assert first_failure(cluster).coalesced_failures == more
+
+
+def test_a_move_without_room_still_leaves_its_room_to_the_next_group():
+    cluster = Doubting().add(roomy(0, 200)).register(job("old", Count=2, **NEVER_TWO))
+    grown = job("new", 300, Count=2, **NEVER_TWO)
+    other = replace(job("new", 200, Count=1).task_groups[0], name="h")
+    cluster.rest().do(MarkAllocations, ids=tuple(one.id for one in cluster.live()))
+
+    cluster.register(replace(grown, task_groups=(*grown.task_groups, other)))
+    cluster.evaluate(cluster.pending()[0])
+
+    assert [one.task_group for one in cluster.live()] == ["h"]

@@ -5,8 +5,10 @@ a job's instance.
 import pytest
 from msgspec.structs import replace
 
+from nodestate.fsm.state import State
 from nodestate.model.node import NodeStatus
 from nodestate.planning import roster
+from nodestate.planning.reconciled import ReconcilerInput, in_succession
 from tests.planning.clusters import roomy
 from tests.planning.doubting import (
     FENCED,
@@ -18,6 +20,7 @@ from tests.planning.doubting import (
     scale,
     spread_over,
 )
+from tests.steps import finish
 
 CANARY = {"Update": {"Canary": 1, "MaxParallel": 1}}
 
@@ -188,3 +191,54 @@ def test_an_original_that_never_returns_leaves_the_instance_to_its_copy():
     drained(cluster, 2).after(7200).set_eligibility(2, "eligible").rest()
 
     assert predecessors(cluster) == [copy.id]
+
+
+def inputs_of(cluster):
+    allocations = list(cluster.state.allocations.values())
+    return ReconcilerInput(
+        None, cluster.job, allocations, cluster.state, cluster.now_ns
+    )
+
+
+def lost_and_stored(*, has_returned, **fields):
+    cluster = lost(spread_over(1, **STICKY, **fields), 1)
+    if has_returned:
+        returned(cluster.register(job(user="new", **STICKY, **fields)).rest(), 1)
+    (one,) = cluster.state.allocations.values()
+    return cluster, one
+
+
+@pytest.mark.parametrize(
+    ("has_returned", "fields"), [(False, {}), (True, {"Disconnect": {"LostAfter": 0}})]
+)
+def test_a_loss_that_was_not_written_again_is_dated_by_its_plan(has_returned, fields):
+    cluster, one = lost_and_stored(has_returned=has_returned, **fields)
+
+    assert inputs_of(cluster).ran_until_index(one) == one.alloc_modify_index
+
+
+def test_a_rewritten_loss_is_dated_by_its_start_if_the_node_has_no_events():
+    cluster, one = lost_and_stored(has_returned=True)
+    node = cluster.state.nodes[one.node_key]
+
+    cluster.state.put_at(State.nodes, one.node_key, replace(node, events=None))
+
+    assert inputs_of(cluster).ran_until_index(one) == one.create_index
+
+
+def test_an_unknown_original_comes_before_its_copy_even_if_that_has_gone():
+    cluster, original, copy = original_and_copy()
+
+    ordered = finish(in_succession(inputs_of(drained(cluster, 2))))
+
+    assert [one.id for one in ordered] == [original.id, copy.id]
+
+
+def test_a_name_that_has_had_no_disconnect_is_ordered_by_creation():
+    cluster, original, copy = original_and_copy()
+    older = replace(copy, id="older", name="other", create_index=1)
+    newer = replace(older, id="newer", create_index=2, client_status="failed")
+    unknown = cluster.state.allocations[original.id]
+    inputs = inputs_of(cluster)._replace(allocations=[newer, older, unknown])
+
+    assert finish(in_succession(inputs))[:2] == [older, newer]

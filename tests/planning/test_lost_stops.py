@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from nodestate.fsm.state import State
 from nodestate.model.allocation import StopReason
 from nodestate.model.node import NodeStatus
+from nodestate.planning.forecast import dry_run
 from tests.planning.clusters import roomy
 from tests.planning.doubting import (
     BATCH,
@@ -18,6 +19,7 @@ from tests.planning.doubting import (
     scale,
     spread_over,
 )
+from tests.steps import finish
 
 
 def fate(cluster, allocation):
@@ -98,3 +100,31 @@ def test_an_instance_that_is_still_wanted_is_lost_for_its_node():
     cluster.lose(1).rest()
 
     assert fate(cluster, one) == ("lost", StopReason.NODE_DOWN)
+
+
+def test_a_dry_run_adds_a_lost_instance_that_is_still_wanted_to_the_surplus():
+    cluster = spread_over(2, 1).lose(1)
+    cluster.register(job(Count=2))
+
+    found = finish(dry_run(cluster.state, cluster.job, cluster.index, cluster.now_ns))
+
+    assert found.changes["g"].stopped == 2
+
+
+def test_a_scale_down_does_not_stop_a_stopped_instance_again():
+    cluster = spread_over(1, 1, **STICKY)
+    cluster.lose(2).rest().register(job(**STICKY))
+
+    found = finish(dry_run(cluster.state, cluster.job, cluster.index, cluster.now_ns))
+
+    assert found.changes["g"].stopped == 0
+
+
+@pytest.mark.parametrize("fields", [STATELESS, BATCH])
+def test_a_scale_down_does_not_stop_a_complete_instance(fields):
+    cluster = spread_over(1, 1, **fields)
+    (surplus,) = cluster.on(2)
+
+    scale(cluster.report(surplus, client_status="complete"), 1)
+
+    assert fate(cluster, surplus) == ("complete", "")

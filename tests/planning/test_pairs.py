@@ -11,6 +11,7 @@ from nodestate.model.job import Constraint, Spread
 from nodestate.model.node import DrainStrategy
 from tests.build import new_state
 from tests.planning.clusters import roomy
+from tests.planning.doubting import Doubting, job
 from tests.planning.flaky import Flaky
 from tests.planning.rolling import home
 from tests.planning.test_start_first import Moving, web
@@ -156,3 +157,20 @@ def test_a_spread_puts_the_copy_where_its_original_leaves():
     cluster = racked(wanted, "abc", "bcbcbcbca")
 
     assert new_homes(begun(cluster)) == [11]
+
+
+def test_an_outgoing_allocation_keeps_its_value_once_its_copy_is_placed_elsewhere():
+    place = "${node.datacenter}"
+    wanted = job(
+        Count=2,
+        Migrate={"StartFirst": True, "MaxParallel": 2},
+        Constraints=[{"Operand": "distinct_property", "LTarget": place}],
+        Affinities=[{"LTarget": place, "Operand": "=", "RTarget": "c", "Weight": 100}],
+    )
+    cluster = Doubting().add(roomy(0, datacenter="a")).register(wanted).rest()
+    cluster.add(roomy(1, datacenter="b")).rest()
+    cluster.add(roomy(2, datacenter="c"), roomy(3, datacenter="a")).rest()
+
+    cluster.drain(0).drain(1).lead()
+
+    assert sorted(map(home, cluster.live())) == [0, 1, 2]

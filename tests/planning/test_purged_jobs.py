@@ -15,6 +15,7 @@ from nodestate.model.command import (
 )
 from nodestate.planning import plan, roster
 from nodestate.planning.forecast import dry_run
+from nodestate.planning.purges import awaits_purge
 from nodestate.planning.scheduling import Scheduling
 from tests.fsm.saving import restoring
 from tests.planning.clusters import JOB, roomy
@@ -182,3 +183,62 @@ def test_a_deployment_that_began_before_the_purge_was_planned_replaces_its_work(
 
     assert not old_ids & live_ids(cluster.rest())
     assert cluster.state.latest_deployment(JOB).status == "successful"
+
+
+def test_one_evaluation_stops_the_purged_work_and_places_the_new():
+    cluster, _ = raced(2, **BATCH)
+    cancel_the_purges_evaluation(cluster)
+    (evaluation,) = cluster.pending()
+
+    cluster.evaluate(evaluation)
+
+    assert [x.job_create_index for x in cluster.live()] == [
+        cluster.job.create_index
+    ] * 2
+
+
+def test_the_new_jobs_own_work_is_not_taken_for_purged_work():
+    cluster, _ = raced(1, **BATCH)
+    evaluation = cluster.pending()[0]
+    scheduling = Scheduling(evaluation)
+    for _ in ("stop", "place"):
+        cluster.propose(scheduling, cluster.plan(scheduling, evaluation))
+    cluster.state.put(State.evaluations, evaluation)  # as if a third plan were to come
+
+    assert len(cluster.live()) == 1
+    assert not awaits_purge(cluster.state, cluster.job)
+
+
+def test_the_purges_own_evaluation_counts_as_a_plan_that_has_followed_it(monkeypatch):
+    cluster, _ = raced(1, **CANARY)
+    as_nomad_plans_it(cluster, monkeypatch, cluster.pending()[:1])
+
+    cluster.state.remove(State.deployments, cluster.deployment.id)
+
+    assert not awaits_purge(cluster.state, cluster.job)
+
+
+def test_purged_work_does_not_wait_for_its_turn_in_an_update():
+    cluster, old_ids = raced(3, Update={"MaxParallel": 1})
+    evaluation = cluster.pending()[0]
+
+    command = cluster.plan(scheduling := Scheduling(evaluation), evaluation)
+    cluster.propose(scheduling, command)
+
+    assert {one.id for one in cluster.stopped()} == old_ids
+
+
+def test_a_system_job_awaits_no_purge():
+    cluster, _ = raced(1, **SYSTEM)
+
+    assert not awaits_purge(cluster.state, cluster.job)
+
+
+def test_a_deployment_keeps_purged_work_although_no_evaluation_has_ended(monkeypatch):
+    cluster, _ = raced(1, **CANARY)
+    (purge, _) = cluster.pending()
+    as_nomad_plans_it(cluster, monkeypatch, [purge])
+
+    cluster.state.put(State.evaluations, purge)  # as after a plan that was cut
+
+    assert not awaits_purge(cluster.state, cluster.job)

@@ -3,10 +3,20 @@
 import pytest
 from msgspec.structs import replace
 
-from nodestate.model.command import PromoteDeployment
+from nodestate.fsm.state import State
+from nodestate.model.allocation import DeploymentStatus
+from nodestate.model.command import EvaluateJob, PromoteDeployment
 from nodestate.planning import roster
 from tests.planning.clusters import roomy
-from tests.planning.doubting import PATIENT, STICKY, job, running, spread_over
+from tests.planning.doubting import (
+    IN_PLACE,
+    NEVER_TWO,
+    PATIENT,
+    STICKY,
+    job,
+    running,
+    spread_over,
+)
 from tests.planning.rolling import home
 
 CANARY = {"Update": {"Canary": 1, "MaxParallel": 1}}
@@ -81,3 +91,68 @@ def test_an_instance_stays_in_its_deployment_if_its_copy_goes_on(
 
     assert cluster.state.allocations[copy.id].deployment_id == second.id
     assert cluster.state.deployments[second.id].status == "successful"
+
+
+def beside_a_stopped_twin(status="running", **twin_fields):
+    """Instance 0 has a stopped twin in a second deployment, which lacks both live instances."""
+    cluster = running(job(Count=2), 1)
+    one = min(cluster.live(), key=lambda x: x.index)
+    first = cluster.deployment
+    second = replace(
+        first, id="second", status=status, create_index=first.create_index + 1
+    )
+    twin = replace(
+        one,
+        **{"id": "twin", "deployment_id": second.id, **twin_fields},
+        desired_status="stop",
+        client_status="complete",
+    )
+    cluster.state.put(State.deployments, second)
+    cluster.state.put(State.allocations, twin)
+    return cluster
+
+
+@pytest.mark.parametrize("roster_min", [0, 64], ids=["roster", "from scratch"])
+@pytest.mark.parametrize(
+    ("fields", "joining"),
+    [
+        ({}, 1),
+        ({"status": "failed"}, 0),
+        ({"deployment_id": ""}, 0),
+        ({"deployment_status": DeploymentStatus(canary=True)}, 0),
+    ],
+)
+def test_only_the_copy_of_an_active_deployments_instance_joins_it(
+    fields, joining, roster_min, monkeypatch
+):
+    monkeypatch.setattr(roster, "ROSTER_ALLOCATIONS_MIN", roster_min)
+    cluster = beside_a_stopped_twin(**fields)
+    before = cluster.live()
+    cluster.rosters = roster.Rosters()
+
+    cluster.ask(EvaluateJob)
+    cluster.settle()
+
+    assert len([one for one in cluster.live() if one not in before]) == joining
+
+
+def test_an_unknown_instance_gets_no_update():
+    fields = {"Disconnect": PATIENT["Disconnect"] | IN_PLACE["Disconnect"]}
+    cluster = running(job(**fields), 2).lose(1).rest().after(60)
+
+    cluster.register(job(user="new", **fields)).rest()
+
+    assert [(x.job_version, x.is_unknown) for x in cluster.live()] == [(0, True)]
+
+
+def test_a_promoted_canary_that_has_to_move_takes_over_from_a_failed_instance():
+    cluster = running(job(**CANARY, **NEVER_TWO), 1)
+    (old,) = cluster.live()
+    cluster.register(job(user="new", **CANARY, **NEVER_TWO)).rest()
+    (canary,) = cluster.canaries()
+    cluster.ask(PromoteDeployment, is_all=True)
+    cluster.add(roomy(2)).drain(1).mark(canary).fail(old)
+
+    cluster.settle()
+
+    assert [one.previous_allocation for one in cluster.live()] == [canary.id]

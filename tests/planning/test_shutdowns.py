@@ -361,3 +361,11 @@ def test_an_update_leaves_failed_work_with_state_to_its_rebooting_node():
     assert not cluster.on(1)
 
     assert cluster.boot().versions() == [1, 1]
+
+
+def test_work_that_stays_through_a_shutdown_is_not_updated_meanwhile():
+    cluster = Rebooting(work(**STICKY), has_spare=True).shut_down()
+
+    cluster.register(replace(cluster.job, priority=60)).rest()
+
+    assert (cluster.old.job_version, cluster.old.desired_status) == (0, "run")
