@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from nodestate.cli.terminal import _width
+from nodestate.cli.terminal import Console, _width, printable
 from nodestate.model import command as commands
 from nodestate.model.acl import ACLToken
 from nodestate.model.command import TokenWrite, UpsertTokens
@@ -502,3 +502,39 @@ async def test_a_snapshot_of_a_newer_release_is_an_error(tmp_path):
 
     assert (ran.code, ran.out) == (1, "")
     assert "written by a newer version" in ran.err
+
+
+@pytest.mark.parametrize(
+    ("text", "shown"),
+    [("a\tb", "a\tb"), ("a\x1b", "a\\u001b"), ("é\ud800", "é\\ud800")],
+)
+def test_only_what_a_terminal_cannot_show_is_escaped(text, shown):
+    assert printable(text) == shown
+
+
+async def test_a_discarded_entry_has_no_note_unless_events_are_asked_for(tmp_path):
+    server = Server()
+    await server.store(START + LOST)
+    await server.install(START + LOST + logged(5, 3, NOOP))
+
+    lines = lines_of(run_journal(server, tmp_path))
+
+    assert lines
+    assert not any("Note" in line for line in lines)
+
+
+async def test_rows_are_written_in_batches_and_before_a_warning_of_a_gap(
+    run_log, monkeypatch
+):
+    behind, ahead, writes = Server("server1"), Server("server2"), []
+    await behind.apply(START)
+    await ahead.install(LONG)
+    await ahead.apply(logged(61, 2, NOOP))
+    monkeypatch.setattr("nodestate.cli.cluster.log_table.LINES_AT_ONCE", 2)
+    for name in ("output", "error"):
+        monkeypatch.setattr(Console, name, lambda _, text: writes.append(text))
+
+    run_log([behind, ahead], "-from=1")
+
+    starts = [[line.split()[0] for line in one.splitlines()] for one in writes]
+    assert starts == [["Index"], ["1", "2"], ["3"], ["Warning:"], ["61"]]

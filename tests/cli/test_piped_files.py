@@ -138,3 +138,25 @@ def test_a_second_client_does_not_call_a_piped_certificate_damaged(
 
     with pytest.raises(ConfigError, match=CAUSE):
         client_context(**files)
+
+
+def test_up_takes_a_regular_file_for_the_flags_of_its_node(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(Keeper, "run", lambda _: None)
+    Path("node.toml").write_text('name = "a"')
+
+    assert CAUSE not in run_command(["up", "-node", "--", "-config", "node.toml"]).err
+
+
+@pytest.mark.parametrize("is_pipe", [False, True])
+def test_only_a_pipe_that_is_empty_is_said_to_be_used_up(piped, tmp_path, is_pipe):
+    authority = make_authority()
+    pair = authority.issue_to_peer("server1", "global")
+    settings = peer_settings(tmp_path, pair, authority)
+    Path("empty").touch()
+    settings["peer_tls_ca"] = piped(b"no certificate") if is_pipe else "empty"
+
+    with pytest.raises(ConfigError) as raised:
+        PeerTls(ServerConfig(**settings))
+
+    assert CAUSE not in str(raised.value)

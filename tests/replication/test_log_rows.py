@@ -13,8 +13,9 @@ from nodestate.fsm.snapshot import encode_pieces
 from nodestate.model.command import AddRestorePiece, BeginRestore, FinishRestore
 from nodestate.model.outcome import IdempotencyKey
 from nodestate.replication.log_rows import SETTLING_S, UNKNOWN_FATE, SideBySide
-from nodestate.replication.replay import TOO_OLD
+from nodestate.replication.replay import TOO_OLD, Replay
 from nodestate.storage.applied import APPLIED_FILE
+from nodestate.storage.identity import IDENTITY_FILE
 from nodestate.storage.journal import segment_name
 from nodestate.storage.read_only import ReadOnlyDirectory
 from tests.build import new_state
@@ -726,3 +727,56 @@ async def test_a_damaged_copy_is_told_and_a_sound_one_is_read_again(watch, tmp_p
 
     assert watched.settled() == ["4/3 applied", "5/3 applied machine-1 NodePurged"]
     assert watched.damages == [damage]
+
+
+async def test_following_learns_the_names_in_the_logs_once_for_each_replay(
+    watch, tmp_path, monkeypatch
+):
+    (old, *_), replays = await three_servers(), []
+    watched = watch((await three_servers(START + KEPT))[:1])
+    monkeypatch.setattr(Replay, "learn_names_from_entries", lambda x: replays.append(x))  # noqa: PLW0108  a method
+    watched.settled()
+    assert len(replays) == 1
+
+    put_back(tmp_path / "server1", files_of(old))
+    watched.settled()
+
+    assert len(replays) == len(set(replays)) == 2
+
+
+async def test_a_node_that_only_a_restore_has_brought_keeps_its_name_after_a_purge():
+    saved = new_state()
+    machine.apply(saved, 3, register(7))
+    pieces = [piece for piece in encode_pieces(saved) if piece]
+    whole = b"".join(pieces)
+    same = {"at_ns": 0, "restore_id": "r"}
+    steps = [
+        BeginRestore(**same, byte_count=len(whole), sha256=sha256(whole).digest()),
+        *(AddRestorePiece(**same, number=n, piece=x) for n, x in enumerate(pieces)),
+        FinishRestore(**same),
+    ]
+    server = Server()
+    await server.apply(START + logged(4, 2, *steps, purge(7), close_node(7)))
+
+    assert Watched([server], 4).rows[-1].subjects == ["machine-7"]
+
+
+async def test_following_shows_a_truncated_entry_that_is_committed_later():
+    server = Server()
+    await server.apply(START)
+    await server.store(LOST)
+    await server.store(logged(4, 3, NOOP))
+    watched = Watched([server], None, 1)
+
+    await server.apply(LOST + logged(5, 4, NOOP))
+
+    assert "4/2 applied machine-1 NodeEligibilityUpdated" in watched.settled()
+
+
+async def test_a_snapshot_is_read_although_its_server_has_lost_its_identity():
+    server = Server()
+    await server.store(START + logged(4, 2, close_node(7)))
+    server.save_snapshot(START)
+    server.disk.remove_file(IDENTITY_FILE)
+
+    assert Watched([server], 4).first == ["4/2 stored 00000000"]

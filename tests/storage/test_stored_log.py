@@ -7,9 +7,10 @@ import pytest
 
 from nodestate.errors import JournalError
 from nodestate.storage.journal import segment_name
+from nodestate.storage.journal_reader import JournalReader
 from nodestate.storage.read_only import ReadOnlyDirectory
 from nodestate.storage.records import FORMAT_VERSION
-from nodestate.storage.stored_log import Fate, StoredLog
+from nodestate.storage.stored_log import READINGS_BETWEEN_CHECKS, Fate, StoredLog
 from tests.replication.journals import SEGMENT_BYTES, entries
 from tests.replication.written_logs import Server
 
@@ -130,3 +131,71 @@ async def test_no_file_is_left_open(tmp_path):
         assert len(read(log)) == 9
 
     assert len(os.listdir("/dev/fd")) <= len(before)  # noqa: PTH208
+
+
+async def put_copy(path, count, *, is_damaged=False):
+    """Replace the files at `path` by those of a server with `count` entries."""
+    server = Server()
+    for index in range(1, count + 1):
+        await server.store(entries(index, 1, body=b"entry%d" % index))
+    for name in server.disk.names():
+        content = server.disk.read_file(name)
+        (path / name).unlink(missing_ok=True)
+        (path / name).write_bytes(
+            content.replace(b"entry2", b"broken") if is_damaged else content
+        )
+
+
+@pytest.fixture
+def followed(tmp_path):
+    with closing(StoredLog(ReadOnlyDirectory(tmp_path))) as log:
+        yield log
+
+
+async def test_each_copy_is_read_at_once_and_whole(followed, tmp_path):
+    for count in (3, 5, 2, 1):
+        await put_copy(tmp_path, count)
+
+        assert read(followed)[-count:] == list(range(1, count + 1))
+        assert [one.index for one in followed.entries] == list(range(1, count + 1))
+
+
+async def test_an_older_copy_is_called_damaged_only_once_it_has_grown(
+    followed, tmp_path
+):
+    await put_copy(tmp_path, 5)
+    read(followed)
+    await put_copy(tmp_path, 3, is_damaged=True)
+    assert (read(followed), read(followed), followed.damage) == ([], [], "")
+
+    await put_copy(tmp_path, 4, is_damaged=True)
+
+    assert read(followed) == []
+    assert followed.damage.startswith(f"{FIRST}, byte ")
+
+
+async def test_a_sound_copy_is_found_after_a_damaged_journal_has_grown(
+    followed, tmp_path
+):
+    await put_copy(tmp_path, 3, is_damaged=True)
+    assert read(followed) == [1]
+    await put_copy(tmp_path, 4, is_damaged=True)
+    assert read(followed) == []
+
+    await put_copy(tmp_path, 5)
+
+    readings = [read(followed) for _ in range(READINGS_BETWEEN_CHECKS + 1)]
+    assert (readings[-1][-5:], followed.damage) == ([1, 2, 3, 4, 5], "")
+
+
+async def test_nothing_is_read_from_an_older_copy_while_it_is_under_way(
+    followed, tmp_path, monkeypatch
+):
+    await put_copy(tmp_path, 5)
+    read(followed)
+    await put_copy(tmp_path, 3, is_damaged=True)
+    read(followed)
+
+    monkeypatch.setattr(JournalReader, "read", pytest.fail)
+
+    assert read(followed) == []
