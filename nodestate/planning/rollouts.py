@@ -419,8 +419,17 @@ class Rollout:
             changes.placed -= len(placements) - len(repairs)
             placements = repairs
         if is_running and progress.is_canarying:
+            # A canary waits for nothing, so it must not get the number of an instance that is
+            # gone now, and comes back with the same tasks.
+            gone: list[Allocation] = yield from mapped(
+                attrgetter("previous"), placements
+            )
+            returning = yield from filtered(
+                lambda one: not self._versions.needs_replacement(one),
+                gone + found.waiting[group.name],
+            )
             canaries = yield from self._canaries(
-                group, progress.desired_canaries, kept, outdated
+                group, progress.desired_canaries, kept + returning, outdated
             )
             changes.canaries = len(canaries)
             placements = canaries + placements

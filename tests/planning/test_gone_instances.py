@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.fsm.state import State
+from nodestate.model.command import PromoteDeployment
 from nodestate.model.node import NodeStatus
 from nodestate.planning import roster
 from nodestate.planning.reconciled import ReconcilerInput, in_succession
@@ -242,3 +243,16 @@ def test_a_name_that_has_had_no_disconnect_is_ordered_by_creation():
     inputs = inputs_of(cluster)._replace(allocations=[newer, older, unknown])
 
     assert finish(in_succession(inputs))[:2] == [older, newer]
+
+
+def test_a_canary_does_not_take_the_number_of_a_gone_instance_of_its_own_version():
+    new = job(Count=2, user="new", **CANARY)
+    cluster = running(job(Count=2, **CANARY), 1).register(new).rest()
+    cluster.set_eligibility(1, "ineligible").ask(PromoteDeployment, is_all=True)
+    # [0] is promoted, and [1] waits for room. The next version needs a canary again.
+    cluster.rest().register(replace(new, priority=60)).rest()
+
+    drained(cluster, 1).add(roomy(2)).lead()
+
+    assert [one.index for one in cluster.canaries()] == [1]
+    assert sorted(one.index for one in cluster.instances()) == [0, 1]
