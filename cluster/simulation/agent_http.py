@@ -4,11 +4,13 @@ The agent's real HTTP client and the servers' real routes run; only the sockets 
 """
 
 import asyncio
+import math
 import random
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context
+from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
 from types import SimpleNamespace
@@ -35,6 +37,14 @@ from nodestate.errors import OutcomeUnknownError, ResponseError, UnreachableErro
 RETRANSMIT_S: Final = 0.5
 
 
+@dataclass
+class _Connection:
+    """The connection of one request; `fin_s` is when the agent's FIN reaches the server."""
+
+    has_arrived: bool = False
+    fin_s: float = math.inf
+
+
 class HttpPorts:
     """The HTTP ports of the simulated servers, which pass requests through the real middleware.
 
@@ -53,8 +63,10 @@ class HttpPorts:
             for name, one in self.cluster.configs.items()
         }
 
-    async def answer(self, server: SimulatedServer, request: Request) -> Reply:
-        reply = await self._handle(server, request)
+    async def answer(
+        self, server: SimulatedServer, request: Request, is_gone: Callable[[], bool]
+    ) -> Reply:
+        reply = await self._handle(server, request, is_gone)
         body = reply.body.plain
         if isinstance(reply, StreamReply):
             body = b"".join([piece async for piece in reply.pieces])
@@ -65,21 +77,31 @@ class HttpPorts:
         self, server: SimulatedServer, request: Request, end: End
     ) -> None:
         """Serve a WebSocket until it closes; if the route refuses, send the HTTP status instead."""
-        reply = await self._handle(server, request, socket=end)
+        reply = await self._handle(server, request, lambda: False, socket=end)
         if isinstance(reply, UpgradeReply):
             await reply.run()
         else:
             end.leaving.put_nowait(Message(reply.status))
 
     async def _handle(
-        self, server: SimulatedServer, request: Request, **more: End
+        self,
+        server: SimulatedServer,
+        request: Request,
+        is_gone: Callable[[], bool],
+        **more: End,
     ) -> Any:
         middleware = self._middleware.get(server) or self._open(server)
         query, body = urlencode(request.parameters, doseq=True), request.body or b""
         assert isinstance(body, bytes)
         _, place = middleware._find(request.path)  # noqa: SLF001  the lab uses internals
         call: Any = DirectCall(
-            server, place.id_text, query, request.path, request.method, body
+            server,
+            place.id_text,
+            query,
+            request.path,
+            request.method,
+            body,
+            is_gone=is_gone,
         )
         call.request.headers = CIMultiDict(request.headers)
         route = place.resource.by_method[request.method]
@@ -140,9 +162,13 @@ class Uplink:
         """Do nothing: each request here has a connection of its own."""
 
     async def send(self, address: str, request: Request) -> Reply:
-        sent_s = self._ports.cluster.loop.time()
+        cluster = self._ports.cluster
+        sent_s = cluster.loop.time()
+        connection, power_loss_count = _Connection(), self._power_loss_count
         # A request that has left still arrives when its agent has given up or ended.
-        asking = asyncio.create_task(self._ask(address, request), context=Context())
+        asking = asyncio.create_task(
+            self._ask(address, request, connection), context=Context()
+        )
         self._under_way[asking] = bool(request.wait_s) or "wait" in request.parameters
         asking.add_done_callback(self._under_way.pop, context=Context())
         try:
@@ -152,12 +178,29 @@ class Uplink:
             is_open = request.repeat is not Repeat.HARMLESS
             failure = OutcomeUnknownError if is_open else UnreachableError
             raise failure(f"no answer from {address}") from None
+        finally:
+            # An agent that gives up a write closes the connection. The FIN counts only where it is
+            # sure to arrive: after the request, on a sound link, from a machine with power.
+            if (
+                request.method != "GET"
+                and connection.has_arrived
+                and power_loss_count == self._power_loss_count
+                and not self.faults(self._ports.addresses().get(address, ""))
+            ):
+                connection.fin_s = cluster.loop.time() + cluster.network.delay_s_max
         self.on_reply(address, request, reply, sent_s)
         return reply
 
-    async def _ask(self, address: str, request: Request) -> Reply:
+    async def _ask(
+        self, address: str, request: Request, connection: _Connection
+    ) -> Reply:
         server = await self._reach(address)
-        reply = await ask_blocking(server, self._ports.answer(server, request))
+        connection.has_arrived = True
+        loop = self._ports.cluster.loop
+        answering = self._ports.answer(
+            server, request, lambda: loop.time() >= connection.fin_s
+        )
+        reply = await ask_blocking(server, answering)
         await self._travel(server.server_id, "refused", "unanswered")
         return reply
 

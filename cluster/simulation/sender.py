@@ -6,7 +6,7 @@ read is up to date, and that a blocking read is woken promptly.
 """
 
 import re
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from http import HTTPStatus
 from types import SimpleNamespace
@@ -401,7 +401,7 @@ class _ArrivedBody:
 
 
 class DirectCall(HttpCall):
-    """An HTTP call without a socket or a token, whose client never disconnects."""
+    """An HTTP call without a socket or a token, whose client stays unless `is_gone` says so."""
 
     def __init__(
         self,
@@ -413,6 +413,7 @@ class DirectCall(HttpCall):
         body: bytes = b"",
         *,
         key: str = "",
+        is_gone: Callable[[], bool] = lambda: False,
     ) -> None:
         self._connection = SimpleNamespace(
             address="client",
@@ -420,7 +421,7 @@ class DirectCall(HttpCall):
             permitted=None,
             has_fin=False,
             is_long_wait=False,
-            is_gone=lambda: False,
+            is_gone=is_gone,
             begin_long_wait=lambda: None,
         )
         request: Any = _Request(

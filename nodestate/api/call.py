@@ -62,7 +62,7 @@ from nodestate.fsm.acl import permit_of
 from nodestate.fsm.keys import job_key
 from nodestate.fsm.state import ACL_POLICIES, ACL_ROLES, JOBS, NODES, State
 from nodestate.fsm.tables import Change
-from nodestate.model.command import Command, Permit
+from nodestate.model.command import Command, Permit, SetConditions
 from nodestate.model.decoding import fit, unused_keys
 from nodestate.model.job import Job, JobKey
 from nodestate.model.node import NodeKey
@@ -80,6 +80,9 @@ from nodestate.tls.contexts import Holder, holder_of
 from nodestate.watch import WatchKey
 from nodestate.wire.nodes import REQUIRE_LEADER_HEADER
 
+ITERATIONS_TO_READ_FIN: Final = 4
+"""How many turns of the event loop to wait before checking whether the client has gone. The loop
+reads a FIN later than the request that precedes it, and with TLS reports the FIN later still."""
 _READS: Final = frozenset({"GET", "HEAD"})
 _WHEN: Final = frozenset({"index", "wait", "stale", "consistent"})
 """The parameters that affect when a read is answered, but not what the answer contains."""
@@ -389,6 +392,16 @@ class HttpCall(Caller):
             connection.drop_work()
         return connection.is_gone()
 
+    async def has_given_up(self) -> bool:
+        """Say whether the client has gone, even if its FIN waits unread behind the request.
+
+        A server that was frozen finds old reports in its sockets. Their sender has given up, and
+        has sent newer reports to another server, which an old report would undo.
+        """
+        for _ in range(ITERATIONS_TO_READ_FIN):
+            await self.services.clock.sleep(0)
+        return self.is_gone()
+
     @override
     def begin_long_wait(self) -> None:
         self.connection().begin_long_wait()
@@ -501,6 +514,9 @@ class HttpCall(Caller):
     @override
     async def _submit(self, command: Command) -> Accepted:
         with self.gate:
+            is_report = command.is_of_agent or isinstance(command, SetConditions)
+            if is_report and await self.has_given_up():
+                raise ConnectionResetError("the client has gone")
             return await super()._submit(command)
 
     async def propose_without_key(self, command: Command) -> Accepted:

@@ -21,12 +21,14 @@ from nodestate.config.settings import ServerConfig, split_address
 from nodestate.wire.nodes import INDEX_CLUSTER_HEADER
 from tests.api.conftest import (
     NODE_PATH,
+    SECRET,
     request_bytes,
     reset_at_close,
     running_api,
 )
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
 from tests.fakes import settle
+from tests.fsm.acls import uuid
 
 HEALTH = request_bytes("GET", "/v1/agent/health")
 REPORT = request_bytes("PUT", "/v1/nodes/heartbeat", {"Down": ["a"]})
@@ -283,6 +285,38 @@ def test_a_standstill_counts_towards_the_second(is_used, ticks_first, frozen_s, 
         await read_all(finish(client or api.connect(), REPORT))
 
         assert await status_after_release(api) == status
+
+    run(test)
+
+
+AGENT_REPORTS = {
+    "services": {"Deregister": ["a"]},
+    "allocations": {"Alloc": [{"ID": uuid(1), "ClientStatus": "running"}]},
+    "condition/disk": {"Healthy": False},
+}
+
+
+@pytest.mark.parametrize("kind", AGENT_REPORTS)
+@pytest.mark.parametrize("has_left", [False, True])
+def test_an_agents_old_report_is_written_only_if_the_agent_still_waits(kind, has_left):
+    body = {"SecretID": SECRET, **AGENT_REPORTS[kind]}
+    report = request_bytes("PUT", f"{NODE_PATH}/{kind}", body)
+
+    async def test(api):
+        await api.register()
+        client = await used_connection(api)
+        index = api.replica.applied_index()
+        api.clock.pause(5)
+
+        if has_left:
+            await read_all(finish(client, report))
+        else:
+            client.sendall(report)
+            answer = await read_some(client)
+            assert OK in answer, answer
+        await settle()
+
+        assert (api.replica.applied_index() == index) == has_left
 
     run(test)
 

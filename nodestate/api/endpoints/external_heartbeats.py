@@ -38,9 +38,6 @@ NODES_PER_QUESTION_MAX: Final = 2048
 NODES_PER_COMMAND_MAX: Final = 256
 QUESTION_S_MAX: Final = 2.0
 """After this long without an answer, heartbeats are sent again, perhaps to a new leader."""
-ITERATIONS_TO_READ_FIN: Final = 4
-"""How many turns of the event loop to wait before checking whether the client has gone. The loop
-reads a FIN later than the request that precedes it, and with TLS reports the FIN later still."""
 NOT_A_TEXT: Final = "an entry must be a name or an id, as a string"
 IN_BOTH: Final = "the node is in both Ready and Down"
 
@@ -177,12 +174,7 @@ async def _write_changes(
     changed: set[NodeKey] = set()
     for keys, is_down in ((ready, False), (down, True)):
         for batch in in_batches(keys, NODES_PER_COMMAND_MAX):
-            # A server that was frozen finds old requests in its sockets. Their sender has given up,
-            # and has sent newer reports to another server, which an old report would undo. So write
-            # nothing more once the client has gone.
-            for _ in range(ITERATIONS_TO_READ_FIN):
-                await call.services.clock.sleep(0)
-            if call.is_gone():
+            if await call.has_given_up():
                 return index, changed
             at_ns = call.services.clock.now_ns()
             command = ReportExternalNodes(at_ns=at_ns, keys=batch, is_down=is_down)
