@@ -30,6 +30,8 @@ REST_S_MAX: Final = 0.5
 The pause grows with a pass's duration, and a pass may be long only because it shared the event
 loop with the scheduler.
 """
+RESTORE_POLL_S: Final = 0.5
+"""How soon a completion that a restore holds up is tried again; an abandon wakes no waiter."""
 
 
 class DrainMetrics:
@@ -64,12 +66,19 @@ class Drainer(LeaderService):
     async def look(self) -> float | None:
         clock = self._term.clock
         began_s = clock.monotonic_s()
+        generation = self._term.view.state().generation
         plan = await self._plan()
         took_s = clock.monotonic_s() - began_s
         blame_count = self._guard.blame_count
         for command in drain_commands(plan, clock.now_ns(), self._term.ids.new_seed):
+            state = self._term.view.state()
             if isinstance(command, MarkAllocations):
                 is_written = await self._mark(command)
+            elif state.is_restoring or state.generation != generation:
+                # A completion is checked only against its node, which a restore may bring back
+                # unchanged, but with unmarked work: that work would stay on the drained node.
+                # Marks need not wait, since each is checked again when it is applied.
+                return RESTORE_POLL_S
             elif self._guard.blame_count == blame_count:
                 is_written = await self._complete(command)
             else:

@@ -13,7 +13,13 @@ from nodestate.fsm.state import State
 from nodestate.leader.drainer import REST_S_MIN, Drainer, DrainMetrics
 from nodestate.leader.term import IDLE_S_MAX
 from nodestate.model.allocation import Allocation, DeploymentStatus
-from nodestate.model.command import CompleteDrains, MarkAllocations, SetDrain
+from nodestate.model.command import (
+    AbandonRestore,
+    BeginRestore,
+    CompleteDrains,
+    MarkAllocations,
+    SetDrain,
+)
 from nodestate.model.job import Job, MigrateStrategy, TaskGroup
 from nodestate.model.node import DrainStrategy, NodeStatus
 from nodestate.model.outcome import RefusalCode, Refused
@@ -188,6 +194,42 @@ async def test_work_is_told_to_move_with_an_evaluation_in_the_same_entry(
     assert evaluation.triggered_by == "node-drain"
     assert evaluation.create_index == world.replica.applied_index()
     assert world.node(1).drain
+
+
+@pytest.mark.parametrize(("count", "deadline"), [(0, HOUR_NS), (2, -1)])
+async def test_a_restore_holds_up_the_end_of_a_drain_but_no_marks(
+    world, drainer, count, deadline
+):
+    world.register(1)
+    place(world, count)
+    begin = BeginRestore(at_ns=0, restore_id="r", byte_count=1, sha256=bytes(32))
+    Clients(world).accept(begin)
+    drain(world, 1, deadline)
+
+    await world.clock.step(10)
+    assert len(marked(world)) == count
+    assert not world.proposed(CompleteDrains)
+
+    Clients(world).accept(AbandonRestore(at_ns=0, restore_id="r"))
+    await world.clock.step(1)
+    assert not world.node(1).drain
+
+
+async def test_a_drain_does_not_end_by_a_plan_from_before_a_restore(world, drainer):
+    world.register(1)
+    place(world, 2)
+    world.proposer.gate.clear()
+    drain(world, 1, deadline=-1)
+    await world.clock.step(1)
+    world.replica.state().generation += 1  # as a restore does, while the marks wait
+    restored_ns = world.clock.now_ns()
+
+    world.proposer.gate.set()
+    await world.clock.step(1)
+
+    (completion,) = world.proposed(CompleteDrains)
+    assert completion.at_ns >= restored_ns
+    assert not world.node(1).drain
 
 
 async def test_a_drain_ends_when_the_last_work_is_reported_over(world, drainer):
