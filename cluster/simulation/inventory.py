@@ -111,7 +111,7 @@ class InventoryTools:
 
     async def _put(self, server: SimulatedServer, path: str, body: object) -> bool:
         request = Request(method="PUT", path=path, body=msgspec.json.encode(body))
-        asking = self._ports.answer(server, request)
+        asking = self._ports.answer(server, request, is_gone=lambda: False)
         limit_s = WAITS_MAX * server.config.propose_timeout_s
         try:
             reply = await self._stage.sender.ask_once(path, server, asking, limit_s)
