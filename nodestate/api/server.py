@@ -7,6 +7,7 @@ import select
 import socket
 import ssl
 from contextlib import closing
+from functools import partial
 from typing import Any, Final
 
 import uvloop
@@ -16,7 +17,12 @@ from nodestate.api.call import Services
 from nodestate.api.connections import ConnectionServer
 from nodestate.api.middleware import Middleware
 from nodestate.api.overload.absence import Absence
-from nodestate.calls.sockets import has_room_for_client, most_with_clients
+from nodestate.api.overload.hellos import Hellos
+from nodestate.calls.sockets import (
+    has_room_for_client,
+    is_for_client,
+    most_with_clients,
+)
 from nodestate.config.listening import listen_address
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import ConfigError, listening_reason
@@ -95,6 +101,7 @@ class HttpListener:
         self._tls = _tls_arguments(config)
         self._expires_at_s = certificate_expires_at_s(config, "http_tls_cert")
         self._authority = http_authority(config)
+        self._hellos = Hellos(server.absence.clock, TLS_HANDSHAKE_S_MAX)
         self._sockets: list[socket.socket] = []
         self._backlog_since_s: dict[socket.socket, float] = {}
         """For each listening socket with a backlog, the earliest time at which a client in that
@@ -146,6 +153,7 @@ class HttpListener:
             self._accept(listening, 2 * BACKLOG_MAX)
             asyncio.get_running_loop().remove_reader(listening.fileno())
             listening.close()
+        self._hellos.hand_all_over()
         self._server.absence.stop()
 
     def _take_over(self, bound: asyncio.Server) -> None:
@@ -195,13 +203,21 @@ class HttpListener:
                 loop.call_later(ACCEPT_RETRY_S, self._watch, listening)
                 return
             if peer:
-                self._server.take(accepted, peer[0], self._tls, connected_s)
+                self._take(accepted, peer[0], connected_s)
             else:  # macOS gives no address for a connection that was reset in the backlog
                 accepted.close()
         backlog = select.poll()
         backlog.register(listening, select.POLLIN)
         if not backlog.poll(0):
             del self._backlog_since_s[listening]
+
+    def _take(self, accepted: socket.socket, host: str, connected_s: float) -> None:
+        take = partial(self._server.take, accepted, host, self._tls, connected_s)
+        # The server closes a socket at once if its descriptor is needed for other things.
+        if self._tls and is_for_client(accepted.fileno()):
+            self._hellos.wait_for(accepted, take)
+        else:
+            take()
 
 
 def _tls_arguments(config: ServerConfig) -> dict[str, Any]:

@@ -5,8 +5,10 @@ import contextlib
 import errno
 import functools
 import gc
+import itertools
 import os
 import resource
+import select
 import socket
 import ssl
 from pathlib import Path
@@ -18,6 +20,7 @@ import uvloop
 
 from nodestate.api.connections import ConnectionServer
 from nodestate.api.overload.absence import Absence
+from nodestate.api.overload.arrivals import HANDSHAKES_PER_ITERATION_MAX
 from nodestate.api.replies import JSON_TYPE, Body, Reply, send
 from nodestate.api.server import HttpListener
 from nodestate.calls import sockets
@@ -26,6 +29,7 @@ from nodestate.client_tls import client_context
 from nodestate.clock import SystemClock
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import ConfigError
+from nodestate.portable import allow_open_files
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
 
 LARGE = b"0123456789abcdef" * (512 << 10)  # 8 MiB
@@ -168,6 +172,96 @@ async def test_half_a_handshake_is_given_up(tmp_path, monkeypatch):
     async with listening(config(tmp_path, make_authority())) as (_, address):
         reader, writer = await asyncio.open_connection(*endpoint(address))
         writer.write(b"\x16\x03\x01\x02\x00\x01")
+        async with asyncio.timeout(ANSWER_S_MAX):
+            with contextlib.suppress(ConnectionResetError):
+                assert await reader.read() == b""
+        writer.close()
+
+
+def client_hello():
+    sent = ssl.MemoryBIO()
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    session = context.wrap_bio(ssl.MemoryBIO(), sent, server_hostname="localhost")
+    with contextlib.suppress(ssl.SSLWantReadError):
+        session.do_handshake()
+    return sent.read()
+
+
+async def connect_many(stack, address, count, first_bytes):
+    """Connect clients that send these bytes, and let the server do all that it can about them."""
+    clients = []
+    for _ in range(count):
+        clients.append(stack.enter_context(socket.create_connection(endpoint(address))))
+        clients[-1].sendall(first_bytes)
+    for _ in range(count):
+        await asyncio.sleep(0)
+    return clients
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "early_count", [0, 3, 100], ids=["nothing", "3 bytes", "a part"]
+)
+@on_uvloop
+async def test_hellos_that_come_late_and_together_are_answered_a_few_at_a_time(
+    tmp_path, early_count
+):
+    hello = client_hello()
+    server = make_server(connections_max=1000)
+    async with listening(config(tmp_path, make_authority()), server) as (_, address):
+        with contextlib.ExitStack() as stack:
+            clients = await connect_many(stack, address, 200, hello[:early_count])
+            answered = select.poll()
+            for client in clients:
+                client.sendall(hello[early_count:])
+                answered.register(client, select.POLLIN)
+
+            counts = [0]
+            async with asyncio.timeout(ANSWER_S_MAX):
+                while counts[-1] < len(clients):
+                    await asyncio.sleep(0)
+                    counts.append(len(answered.poll(0)))
+
+            assert {client.recv(1) for client in clients} == {b"\x16"}
+
+    per_iteration = [after - before for before, after in itertools.pairwise(counts)]
+    # The test's own turn may come before the server's in one iteration, and after it in the next.
+    assert max(per_iteration) <= 2 * HANDSHAKES_PER_ITERATION_MAX
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "sent_count", [0, 100, None], ids=["nothing", "a part", "a hello"]
+)
+@on_uvloop
+async def test_a_thousand_clients_that_stall_keep_no_other_waiting(
+    tmp_path, monkeypatch, sent_count
+):
+    if allow_open_files() < 4096:
+        pytest.skip("needs 4,096 open files")
+    monkeypatch.setattr("nodestate.api.server.TLS_HANDSHAKE_S_MAX", 3600.0)
+    ca = make_authority()
+    server = make_server(connections_max=2000)
+    async with listening(config(tmp_path, ca), server) as (_, address):
+        with contextlib.ExitStack() as stack:
+            await connect_many(stack, address, 1000, client_hello()[:sent_count])
+
+            assert (
+                await fetch(f"https://{address}/", trusting(tmp_path, ca)) == b"https"
+            )
+
+
+@pytest.mark.parametrize("sent_count", [0, 3, 100])
+@on_uvloop
+async def test_a_client_that_leaves_before_its_whole_hello_is_let_go_at_once(
+    tmp_path, monkeypatch, sent_count
+):
+    monkeypatch.setattr("nodestate.api.server.TLS_HANDSHAKE_S_MAX", 3600.0)
+
+    async with listening(config(tmp_path, make_authority())) as (_, address):
+        reader, writer = await asyncio.open_connection(*endpoint(address))
+        writer.write(client_hello()[:sent_count])
+        writer.write_eof()
         async with asyncio.timeout(ANSWER_S_MAX):
             with contextlib.suppress(ConnectionResetError):
                 assert await reader.read() == b""

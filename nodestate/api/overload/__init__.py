@@ -2,7 +2,8 @@
 
 The aim is that the server works only for callers who are still waiting for their answer.
 
-- A new connection waits in `arrivals` as a bare socket, before TLS and aiohttp.
+- A new connection waits in `arrivals` as a bare socket, before TLS and aiohttp. With TLS it first
+  waits in `hellos`, until its client has begun the handshake.
 - A request waits at a *gate* (`gates`) before its handler runs. A gate is a queue with a number of
   *places*, which limits how many of its requests work at once. Each kind of request has its own
   gate, and `request_kinds` defines the kinds.

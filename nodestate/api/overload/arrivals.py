@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Hashable
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any, Final, Protocol
 
 from nodestate.api.overload.absence import YOUNG_S
@@ -19,6 +20,8 @@ from nodestate.api.overload.queues import FairQueue
 from nodestate.clock import Clock
 
 SET_UP_PER_ITERATION_MAX: Final = 32
+HANDSHAKES_PER_ITERATION_MAX: Final = 4
+"""The limit on set-ups with TLS, each of which answers a ClientHello (see `hellos`)."""
 SET_UP_PER_BUSY_ITERATION_MAX: Final = 2
 """The maximum number of connections that are set up in one event loop iteration while any queue is
 too long. More connections would only make that queue longer."""
@@ -142,7 +145,10 @@ class Arrivals:
         queue = self._queue
         if self._now_s() - self._swept_s >= SWEEPS_APART_S:
             self._sweep()
-        count = SET_UP_PER_ITERATION_MAX
+        has_tls = any(
+            one.tls for one in islice(queue.waiting, 1)
+        )  # all have it, or none
+        count = HANDSHAKES_PER_ITERATION_MAX if has_tls else SET_UP_PER_ITERATION_MAX
         if not self.is_stopping and (queue.is_too_long or self._gates.is_overloaded()):
             count = SET_UP_PER_BUSY_ITERATION_MAX
         for _ in range(min(count, len(queue.waiting))):
