@@ -7,6 +7,7 @@ heartbeat after three quarters of their TTL.
 
 import asyncio
 import math
+import os
 import ssl
 import subprocess
 import sys
@@ -68,14 +69,24 @@ class Simulator(NamedTuple):
 class Simulators:
     """Starts, watches and ends the processes that simulate the agents of one cluster."""
 
-    def __init__(self, cluster: BenchCluster) -> None:
+    def __init__(
+        self, cluster: BenchCluster, *, has_sockets: bool = True, are_own: bool = False
+    ) -> None:
+        """Without `has_sockets`, the agents keep no socket for signs of life.
+
+        With `are_own`, the agents are this checkout's, even if the servers are another's.
+        """
         self._cluster = cluster
         self._is_nomad = isinstance(cluster, NomadCluster)
         # With `--against`, this names the other checkout.
         self._environment = cluster.leader.environment
+        if are_own:
+            own_path = os.environ.get("PYTHONPATH", "")
+            self._environment = {**self._environment, "PYTHONPATH": own_path}
         self._processes: list[ServerProcess] = []
         self._started_count = 0
-        self.shows_life = not self._is_nomad and SHOW_LIFE in subprocess.check_output(
+        self._has_sockets = has_sockets and not self._is_nomad
+        self.shows_life = self._has_sockets and SHOW_LIFE in subprocess.check_output(
             [*SIMULATE, "-help"],
             cwd=cluster.leader.files.directory,
             env=self._environment,
@@ -140,7 +151,7 @@ class Simulators:
                 await _until_connected(process, size * (1 + self.shows_life))
                 while await self._status_of(node_ids[-1]) != "ready":  # noqa: ASYNC110  it may not exist yet
                     await asyncio.sleep(POLL_S)
-                if not (self.shows_life or self._is_nomad):
+                if self._has_sockets and not self.shows_life:
                     seed = process.files.name
                     urls = ",".join(one.url for one in self._cluster.servers)
                     command = [*HOLD_SOCKETS, seed, str(size), urls]

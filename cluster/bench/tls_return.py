@@ -2,7 +2,12 @@
 
 This is a step of the benchmark `overload`. The servers have their default settings, and record the
 long iterations of their event loops. From their start until the fleet is back, a client sends a
-write about once a second, and gives each 2 s. The step needs Linux.
+write about once a second, and gives each 2 s. All else is read once the fleet is back.
+
+All compared servers get this checkout's simulated agents, and these give no signs of life. With
+those, each agent has a second connection and gives a handshake only 2 s. On two cores the
+simulating processes are then too slow for their own time limits, and no agent returns, whatever the
+servers do. The step needs Linux.
 """
 
 import asyncio
@@ -53,7 +58,7 @@ async def _play(cluster: BenchCluster, nodes: int, limit_s: float) -> Round:
     cluster.note_turns()
     cluster.start_processes()
     await cluster.find_leader()
-    simulators = Simulators(cluster)
+    simulators = Simulators(cluster, has_sockets=False, are_own=True)
     async with open_session() as session, simulators.running():
         living = await simulators.join(nodes, LIVING, limit_s)
         async with within(limit_s, "the start of the fleet"):
@@ -82,10 +87,11 @@ async def _play(cluster: BenchCluster, nodes: int, limit_s: float) -> Round:
             "writes": ("writes sent meanwhile", probe.sent_count, ""),
             "written": ("writes that succeeded", probe.written_count, ""),
         }
-        if not bound:
-            await probe.outlast_leaders_wait(limit_s)
         # Before the reads below, which are large.
         figures |= _longest_turns(cluster, started_s)
+        if bound:
+            # The servers are still too busy to answer the reads below.
+            return _titled(nodes, figures, bound)
         elections = await probe.term() - first_term
         leaders = await _leader_count(cluster, started_at)
         verdicts = await find_verdicts(
@@ -98,7 +104,10 @@ async def _play(cluster: BenchCluster, nodes: int, limit_s: float) -> Round:
             "living_down": ("living nodes down or disconnected", verdicts.down, ""),
             "restarted": ("tasks stopped or started anew", len(restarted), ""),
         }
+    return _titled(nodes, figures, bound)
 
+
+def _titled(nodes: int, figures: dict[str, _Figure], bound: str) -> Round:
     title = f"{nodes:,} agents over TLS, all servers down for {DOWN_S:g} s"
     return {
         f"tls_return_{name}": Measured(f"{title}: {what}", value, unit, bound)
