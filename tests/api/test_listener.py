@@ -251,6 +251,29 @@ async def test_a_thousand_clients_that_stall_keep_no_other_waiting(
             )
 
 
+@pytest.mark.slow
+@on_uvloop
+async def test_a_newcomer_passes_hellos_that_have_waited_long(tmp_path, monkeypatch):
+    monkeypatch.setattr("nodestate.api.overload.arrivals.TLS_OVERDUE_S", 0.0)
+    monkeypatch.setattr("nodestate.api.overload.arrivals.SWEEPS_APART_S", 0.0)
+    ca = make_authority()
+    server = make_server(connections_max=1000)
+    async with listening(config(tmp_path, ca), server) as (_, address):
+        with contextlib.ExitStack() as stack:
+            hello = client_hello()
+            for _ in range(300):
+                client = stack.enter_context(
+                    socket.create_connection(endpoint(address))
+                )
+                client.sendall(hello)
+
+            assert (
+                await fetch(f"https://{address}/", trusting(tmp_path, ca)) == b"https"
+            )
+
+            assert server.arrivals.count > 0
+
+
 @pytest.mark.parametrize("sent_count", [0, 3, 100])
 @on_uvloop
 async def test_a_client_that_leaves_before_its_whole_hello_is_let_go_at_once(

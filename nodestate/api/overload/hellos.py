@@ -6,7 +6,7 @@ only if each ClientHello is there already. Busy clients connect first and send t
 and a thousand answers in one iteration would cost the leader its majority.
 
 A connection that waits here holds no place that another client needs, so a slow or silent client
-delays nobody.
+delays nobody. Only the first TLS record is waited for: clients send their ClientHello in one.
 """
 
 import asyncio
@@ -64,6 +64,10 @@ class Hellos:
         # A socket that wakes without new bytes was closed by its client.
         if len(start) >= needed_count or len(start) == known_count:
             self._end_wait(accepted)()
+            return
+        # A peek does not report a reset behind the bytes, and uvloop would then stop watching.
+        if accepted.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+            self._close(accepted)
             return
         if start:  # bytes that were only peeked at would wake the loop again at once
             _wake_at(accepted, needed_count)
