@@ -147,7 +147,12 @@ class _Connector(aiohttp.TCPConnector):
     async def connect(
         self, req: aiohttp.ClientRequest, *args: Any, **options: Any
     ) -> Connection:
-        if self._turns is not None and req.is_ssl():
+        # A request that can reuse a connection must not wait for the handshakes of others.
+        if (
+            self._turns is not None
+            and req.is_ssl()
+            and not any(one.is_connected() for one in self._idle)
+        ):
             async with asyncio.timeout(CONNECTION_WAIT_S), self._turns:
                 connection = await super().connect(req, *args, **options)
         else:
