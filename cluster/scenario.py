@@ -1,5 +1,4 @@
 """Reads and writes scenarios: TOML files with the faults and operations of one run.
-
 The same format serves for simulated and for real servers:
 
     name = "a leader dies while a snapshot is due"
