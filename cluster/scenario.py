@@ -1,5 +1,4 @@
 """Reads and writes scenarios: TOML files with the faults and operations of one run.
-The same format serves for simulated and for real servers:
 
     name = "a leader dies while a snapshot is due"
     seed = 7
@@ -13,7 +12,8 @@ The same format serves for simulated and for real servers:
 
 A step names a fault of the catalogue (`cluster.faults`), its target and its parameters.
 Clients run the operations listed under `operations`, and others drawn from the seed as
-`workload` says. Parsing is strict: an error names the key that is wrong.
+`workload` says. Parsing is strict: an error names the key that is wrong. The same format
+serves for simulated and for real servers.
 """
 
 import codecs
