@@ -180,7 +180,8 @@ class AgentFleet:
         try:
             for client in self._clients:
                 client.allow_connections(connections_needed(self.spec))
-                limit_handshakes(client, HANDSHAKES_AT_ONCE_MAX)
+                if isinstance(client, Client):  # a caller's fake has no connections
+                    limit_handshakes(client, HANDSHAKES_AT_ONCE_MAX)
                 await self._opened.enter_async_context(client)
             for link in self._rpc:
                 self._opened.push_async_callback(link.close)
