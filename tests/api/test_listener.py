@@ -253,8 +253,8 @@ async def test_a_thousand_clients_that_stall_keep_no_other_waiting(
 
 @pytest.mark.slow
 @on_uvloop
-async def test_a_newcomer_passes_hellos_that_have_waited_long(tmp_path, monkeypatch):
-    monkeypatch.setattr("nodestate.api.overload.arrivals.TLS_OVERDUE_S", 0.0)
+async def test_a_newcomer_passes_a_long_queue_of_hellos(tmp_path, monkeypatch):
+    monkeypatch.setattr("nodestate.api.overload.arrivals.HELLOS_IN_ORDER_MAX", 10)
     monkeypatch.setattr("nodestate.api.overload.arrivals.SWEEPS_APART_S", 0.0)
     ca = make_authority()
     server = make_server(connections_max=1000)

@@ -31,9 +31,9 @@ connections than a busy server's event loop has iterations."""
 SWEEPS_APART_S: Final = 0.4
 OVERDUE_S: Final = 2.0
 """After this wait, newer connections go first: a proxy may hide that the caller has left."""
-TLS_OVERDUE_S: Final = 0.5
-"""The same with TLS. Answering a thousand ClientHellos takes seconds, and their clients may never
-go on."""
+HELLOS_IN_ORDER_MAX: Final = 256
+"""With more TLS connections in the queue, newer ones go first at once. Answering a thousand
+ClientHellos takes seconds, and their clients may never go on."""
 WAIT_S_MAX: Final = 30.0
 BLIND_WAIT_S_MAX: Final = 3.0
 """How long a connection may wait on systems without `POLLRDHUP`, in place of `WAIT_S_MAX`. On those
@@ -196,8 +196,8 @@ class Arrivals:
                 kind = self._sort(arrival)
                 if kind is not None and kind.is_urgent:
                     urgent.append(arrival)
-            elif now_s - arrival.accepted_s > (
-                TLS_OVERDUE_S if arrival.tls else OVERDUE_S
+            elif now_s - arrival.accepted_s > OVERDUE_S or (
+                arrival.tls and len(self._queue.waiting) > HELLOS_IN_ORDER_MAX
             ):
                 self._queue.note_overdue(arrival)
         for arrival in urgent[:URGENT_PER_SWEEP_MAX]:
