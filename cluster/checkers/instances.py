@@ -429,8 +429,11 @@ class InstanceJudge:
             return
         # A lost original may have finished the work, so that its copy's successor was spared.
         reason = StopReason.DONE_MEANWHILE
-        is_spared = any(one.record.was_stopped_for(reason) for one in chain[:-1])
-        if is_spared and any(map(self._is_over, lives[:first])):
+        spared = {
+            x.record.version_key for x in chain if x.record.was_stopped_for(reason)
+        }
+        finished = {x.record.version_key for x in lives[:first] if self._is_over(x)}
+        if (spared & finished) - {life.record.version_key}:
             return
         # A new version of batch work that has failed by itself is no replacement either.
         old, new = before.record, life.record

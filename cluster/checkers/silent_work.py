@@ -292,10 +292,12 @@ class SilentWorkJudge:
         # A job that was purged and registered again is new work, and replaces nothing.
         if copies and copies[-1].record.job_create_index == record.job_create_index:
             work.objection = self._objection(copies[-1], work.node)
+        previous = self._works.get(record.previous_allocation)
+        follows_instance = previous is not None and not _is_canary(previous.record)
         for earlier in copies:
             work.has_rival |= not earlier.record.is_terminal
             # A canary shares its name with an instance, whose replacement is not the canary's.
-            if _is_canary(earlier.record) and not _is_canary(record):
+            if _is_canary(earlier.record) and follows_instance:
                 continue
             if earlier.node.is_silent and not earlier.called_off_by:
                 earlier.called_off_by = "replaced"
