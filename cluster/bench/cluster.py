@@ -93,7 +93,7 @@ class BenchCluster:
         """Give the servers their default heartbeat TTLs, from their next start on.
 
         The TTL settings are removed from the files. Writing their default values would not do: a
-        written TTL setting turns `short_heartbeat_ttls` off.
+        written `failover_heartbeat_ttl_s` turns `short_heartbeat_ttls` off.
         """
         for path in (one.config_path for one in self.servers):
             lines = path.read_text("utf-8").splitlines(keepends=True)

@@ -2,7 +2,7 @@
 
 It completes the `simulate-agents` of a checkout that opens no such sockets itself. The script is
 run by its path, with the code of the measured checkout, and so may use only what release 0.4.0 has.
-Its arguments are the seed, the number of nodes, and the servers' URLs, separated by commas.
+Its arguments are the seed, the number of nodes, and a comma-separated list of the servers' URLs.
 """
 
 import asyncio

@@ -304,7 +304,7 @@ class HostJudge:
     def in_contact_for_s(self) -> float:
         """Return how long the current agent has run with the servers in reach.
 
-        The time that an agent may back off after a cut is not counted.
+        The time that an agent may back off after the servers were out of reach is not counted.
         """
         reached_for_s = self._now_s() - self.cut_off_s - BACK_OFF_S_MAX
         return min(self.serving_for_s(), reached_for_s)

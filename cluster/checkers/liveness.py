@@ -42,7 +42,11 @@ NAMED: Final = "a tag or a datacenter keeps its name while its instances are sus
 
 
 class LivenessJudge:
-    """Checks that nodes are marked down, unreachable or in doubt only when they should be."""
+    """Checks that no node is marked down too early, or while it reaches the servers.
+
+    It also checks that the servers do not wait for a retired node, and that no node stays suspected
+    or in doubt once the faults have ended.
+    """
 
     def __init__(self, judge: Judge, fleet: Fleet) -> None:
         self._judge = judge

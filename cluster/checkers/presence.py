@@ -95,7 +95,10 @@ class Presence:
     to suspect a network failure when the node last fell silent."""
 
     def on_ttl(self, began_s: float, ttl_s: float | None = None) -> None:
-        """Note that a heartbeat TTL began at `began_s`; without `ttl_s` its length is unchanged."""
+        """Note a heartbeat TTL that the agent has heard of, and that began at `began_s`.
+
+        Without `ttl_s`, it is as long as the previous TTL.
+        """
         if began_s >= self.ttl_began_s:
             self.ttl_began_s = began_s
             self.ttl_s = self.ttl_s if ttl_s is None else ttl_s
