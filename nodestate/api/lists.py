@@ -377,7 +377,10 @@ class TableLists(Generic[R]):
         return table.index, await in_slices(_steps(table, selection), self._clock)
 
     async def entries(self, rows: Sequence[R]) -> list[bytes]:
-        """Return the JSON of each row, from the cache if possible; yield to the loop at times."""
+        """Return the JSON of each row, yielding to the event loop now and then.
+
+        The cache is read here as well as in `entry`, so that a cached row costs no function call.
+        """
         parts: list[bytes] = []
         pace = Pace(self._clock)
         for piece in slices(len(rows)):

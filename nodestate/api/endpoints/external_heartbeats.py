@@ -44,7 +44,7 @@ IN_BOTH: Final = "the node is in both Ready and Down"
 
 @dataclass
 class _Entries:
-    """The names and ids that a request lists, without duplicates, sorted by what was found.
+    """The names and ids that a request lists, without duplicates, grouped by what was found.
 
     `ready` and `down` map each entry of those lists to its node's key. `unknown` is an ordered set
     of the entries that name no external node, and `errors` says why an entry was refused.

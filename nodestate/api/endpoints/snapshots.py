@@ -147,7 +147,7 @@ async def _pieces_sent(
 
 
 def _is_last_resort(services: Services) -> bool:
-    """Say whether this server lost power, has no leader, and has replayed all that it can.
+    """Say whether, after a reboot, this server has no leader and has replayed all that it can.
 
     If the other servers' disks are lost, no leader will come, and this server's state is the best
     backup left.

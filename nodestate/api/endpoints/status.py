@@ -538,7 +538,8 @@ class Monitor:
     async def pieces(self) -> AsyncGenerator[bytes, None]:
         """Yield the log's output, until the client has gone or the server ends the stream."""
         services, connection = self._call.services, self._call.connection()
-        # The waiter is only there to be woken when the server stops, so any watch key will do.
+        # Any watch key will do: the waiter needs to wake early only when the connection is lost,
+        # or when the server stops, which wakes all waiters.
         with services.watch.waiter(table_key(ACL_TOKENS)) as waiter:
             connection.on_lost = waiter.wake
             try:

@@ -2,7 +2,7 @@
 
 The route needs neither a leader nor a token: without a leader, a server may not know a token just
 when the diagnosis is needed. Anybody may learn what the public metrics show. All other facts need
-`agent:read` or `node:read`.
+`agent:read`, `node:read` or, for jobs, `list-jobs`.
 """
 
 import asyncio

@@ -35,7 +35,8 @@ TEXT_CHARACTERS_MAX: Final = 256
 DURATION_DAYS_MAX: Final = 365
 BUDGET_NODES_MAX: Final = 1_000_000
 RELAPSES_MAX: Final = 100
-"""The highest `Relapses.Count`. The state keeps the times of that many closings for each node."""
+"""The highest `Relapses.Count`. For each rule and node, the state keeps the times of up to `Count`
+closings."""
 BUILT_IN_CONDITIONS: Final = frozenset(
     {"disk", "inodes", "memory", conditions.READ_ONLY, conditions.DUPLICATE_AGENT}
     | {DEVICE, DRIVER, FAILING_STARTS, FLAPPING, conditions.UNREACHABLE}
