@@ -1,7 +1,7 @@
 """Declares and parses flags in Go's syntax: one dash or two, `-flag value` or `-flag=value`.
 
-Arguments are normalised before argparse sees them, because argparse reads `-mesage=x` as `-m
-esage=x` and has no `-switch=false`.
+Arguments are normalised before argparse sees them, because argparse reads `-mesage=x` as
+`-m esage=x` and has no `-switch=false`.
 """
 
 import argparse
@@ -103,15 +103,15 @@ def key_values(name: str, text: str) -> Flag:
 
 
 def under(heading: str, *flags: Flag) -> list[Flag]:
-    """Return copies of the flags that the help lists under `heading`."""
+    """Return copies of the flags, marked so that the help lists them under `heading`."""
     return [msgspec.structs.replace(one, heading=heading) for one in flags]
 
 
 Program = Literal["", "last", "behind --"]
 """Where a command that runs another program takes that program's command line.
 
-With "last", it is at the end of the arguments, so flags end at the first argument. With "behind
---", it follows `--`, and is stored apart from the arguments, in `args.program`.
+With "last", it is at the end of the arguments, so flags end at the first argument. With
+"behind --", it follows `--`, and is stored apart from the arguments, in `args.program`.
 """
 
 

@@ -103,8 +103,8 @@ _ROUTINE: Final = re.compile(
 )
 """Matches routine field changes, written as `name=new value`, which are hidden by default.
 
-These fields repeat another field, change at every start of a task, or are the bookkeeping of `node
-roll`.
+These fields repeat another field, change at every start of a task, or are the bookkeeping of
+`node roll`.
 """
 _KINDS_WITH_UUID: Final = frozenset(
     {"node", "allocation", "evaluation", "deployment", "acl_token", "acl_role"}

@@ -21,7 +21,10 @@ from nodestate.storage.read_only import ReadOnlyDirectory
 LINE_WIDTH: Final = 120
 COMMAND_WIDTH: Final = 32
 EVENTS_WIDTH_MIN: Final = 18
-"""The width that is kept for the Events column, however long the Command cell before it is."""
+"""The width that is kept for the Events column when long names widen the Command cell.
+
+With five servers, the word from `_asked` may take some of this width; see `_command_cell`.
+"""
 STEP_S: Final = 0.05
 """The pause between two reads of `-follow`.
 

@@ -25,8 +25,8 @@ _PHRASES: Final = {
     SERVERS_BACK: "The servers answer again",
     WATCH_ENDED: "The watch has ended, as a server refuses it: see its log, and its token",
 }
-"""The wording of special changes. Any other change is the node's new state, and is worded like `is
-down` or `is draining`."""
+"""The wording of special changes. Any other change is the node's new state, and is worded like
+`is down` or `is draining`."""
 _CAUSES: Final = {REPORTED: "reported down", TTL: "not heard of within its TTL"}
 SILENT: Final = frozenset({NodeStatus.DOWN, NodeStatus.DISCONNECTED})
 _SHORTENINGS: Final = ((256, 4), (64, 2), (16, 1))

@@ -39,8 +39,8 @@ class RegisterPlan(msgspec.Struct, frozen=True, kw_only=True):
 
     changes: list[MachineChange]
     replaced_by: dict[int, int]
-    """If a machine is listed more than once, only its last entry counts. This maps the position in
-    `changes` of each earlier entry to the position of the last."""
+    """If an external node is listed more than once, only its last entry counts. This maps the
+    position in `changes` of each earlier entry to the position of the last."""
     warnings: list[str]
 
     @property

@@ -45,7 +45,10 @@ def ending(allocation: Allocation, *, may_complete: bool) -> str:
 def awaited_task(
     allocation: Allocation, group: TaskGroup, restarted: Starts, *, may_complete: bool
 ) -> str:
-    """Describe the first task that is not ready, as in `task "web" to run`; "" if all are ready.
+    """Describe the first task that is not ready, as in `task "web" to run`.
+
+    If all tasks are ready, the result is "", unless the allocation is neither running nor complete:
+    then its node is waited for.
 
     The text completes "waits for ...". `restarted` has the start times of the restarted tasks from
     before the restart: a task that still has that time has not started again.
@@ -71,7 +74,7 @@ def awaited_check(results: Iterable[CheckResult], starts: Starts) -> str:
     """Describe the first check that has not passed, as in `check "http" to run`; "" if all have.
 
     An agent keeps a check's last result through a restart, so a result counts only if the check
-    began after the last task had started.
+    began after the last task had started. Readiness checks are ignored.
     """
     started_ns = max(starts.values(), default=0)
     for one in sorted(results, key=lambda one: (one.service, one.check, one.id)):

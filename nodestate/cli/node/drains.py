@@ -486,7 +486,7 @@ def _check_flags(session: Session, nodes: Sequence[str]) -> None:
 
 
 def start_first_of(session: Session) -> bool | UnsetType:
-    """Return the value of `-start-first`, or `UNSET` so that a running drain keeps its setting."""
+    """Return `-start-first`, or `UNSET` if it is not given: a running drain keeps its setting."""
     is_asked: bool | None = session.args.start_first
     return UNSET if is_asked is None else is_asked
 
