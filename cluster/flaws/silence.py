@@ -111,7 +111,7 @@ def hurries_the_work_of_an_updated_job(real: Any, nodes: Any, old: Any) -> Any:
 @flaw(FOLLOWED, SILENCE, 0)
 @instead_of(ReturnedNodes, "withheld_from")
 def hurries_work_with_a_disconnect_block(real: Any, nodes: Any, old: Any) -> Any:
-    """Silent nodes' work moves at once to a returned node, if it has a `disconnect` block."""
+    """Work with a `disconnect` block moves at once from silent nodes to a returned node."""
     has_block = old and nodes._state.job_of(old).group(old.task_group).has_disconnect
     return None if has_block else real(nodes, old)
 

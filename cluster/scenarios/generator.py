@@ -293,8 +293,8 @@ TROUBLE_SHARE: Final = 0.35
 """The chance of each complication, such as a broken version of a service, restarts of agents, or
 snapshot restores."""
 CHORES_COUNT: Final = 20
-"""The number of allocations of the batch job `chores`: more than one status report of an agent may
-contain."""
+"""The size of the batch job `chores`. It leaves more finished allocations than fit into a single
+status report of an agent."""
 RESTART_LASTS_MS: Final = (100, 1000, 5000)
 WORK_STEPS: Final[Mapping[type[ops.WorkStep], tuple[float, Mapping[str, Any]]]] = {
     ops.DrainNode: (4, {"deadline_ms": DRAIN_DEADLINES_MS, "ignore_system_jobs": 0.3}),

@@ -334,7 +334,7 @@ class SimulatedJobs(Jobs):
             judge.blame(QUIET, f"behind {written} came {dict(kinds)}")
 
     async def _mend_jobs(self) -> None:
-        """Register a working version of each broken job; otherwise its work would never finish."""
+        """Register a working version of each broken job, or the cluster would never settle."""
         if not self._broken:
             return
         await asyncio.sleep(BROKEN_S)
