@@ -485,7 +485,7 @@ CHECK: Final = "check-service"
 
 
 class SetChecks(_Operation, frozen=True, kw_only=True, tag="set_checks"):
-    """Make the checks of a machine's allocation with the index `place` exit with `code`."""
+    """From now on, make the checks of a machine's allocation at index `place` exit with `code`."""
 
     node: str
     place: int = 0

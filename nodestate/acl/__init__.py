@@ -8,7 +8,8 @@
 - `agent_rules` rewrites a policy for Nomad's agents.
 
 A block of a policy either has a *label* and grants capabilities, as `namespace "web" { … }` does,
-or has none and grants a *level* such as `read` or `write`, as `node { … }` does.
+or has none and grants a *level* such as `read` or `write`, as `node { … }` does. The block
+`operator` has no label, but may grant capabilities too.
 
 The package knows no routes: each route's row names the permission it needs.
 """

@@ -17,7 +17,8 @@ a seed, for many nodes in one process (`simulate-agents`). Real work is processe
 The package uses these words:
 
 - An *assignment* is an allocation as the servers send it to its node. A *listing* is one answer
-  with a node's assignments. A `Work`, also called a *machine*, is the state machine that runs one.
+  with a node's assignments.
+- A `Work`, also called a *machine*, is the state machine that runs one assignment.
 - A *fleet* is the simulated nodes of one process. It *adopts* a node that is registered already.
 - A *link* is an agent's way to call one server. The *home* is the server that it uses now.
 - The *socket* is a WebSocket that an agent keeps open to its home. The agent's answers to pings on

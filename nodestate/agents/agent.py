@@ -217,7 +217,7 @@ class NodeAgent:
     async def update(self) -> bool:
         """Register the node again to update its record, and say whether that was done.
 
-        Nothing is sent if the node is not ready, or its TTL has run out.
+        No registration is sent if the node is not ready, or its TTL has run out.
 
         A registration says `ready`, and may say that a driver is back. Either makes the servers
         place new work, so the registration must not overtake the reports of batch work that has

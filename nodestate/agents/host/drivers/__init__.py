@@ -1,6 +1,7 @@
 """Task drivers, which start tasks and find them again after the agent has restarted.
 
-Nothing outside this package names a driver.
+Outside this package, only two modules import a driver's class: `local`, which creates the drivers,
+and `names.dns`, which serves Docker's containers too.
 
 - `interface`: what the agent asks of every driver;
 - `process`, `kept_process`: `raw_exec`, with a supervisor that ends with the agent or outlives it;

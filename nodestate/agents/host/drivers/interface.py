@@ -93,7 +93,10 @@ class Run(Protocol):
     def send_signal(self, number: int) -> None: ...
 
     def ask_to_stop(self, number: int | None) -> None:
-        """Send the task's kill signal, or for `None` the driver's default. No `kill` follows."""
+        """Send the task's kill signal, or for `None` the driver's default.
+
+        This never escalates: if the run does not end, the caller must call `kill`.
+        """
 
     def kill(self) -> None:
         """End the run, so that `wait` returns."""

@@ -116,8 +116,8 @@ class KeptProcess(Supervised):
     async def attached(self) -> AsyncIterator[None]:
         """Keep the run's files open while the `with` block lasts.
 
-        On leaving, a run that has ended is removed, and a run that is alive goes on. After a
-        cancellation nothing is removed.
+        On leaving, a run that has ended is removed, and a run that is alive goes on. Nothing is
+        removed after a cancellation, or after an error other than a failed start.
         """
         async with WRITERS.exit_stack() as opened:
             await WRITERS.finish(self._open_files, opened)
