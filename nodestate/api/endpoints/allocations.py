@@ -443,7 +443,8 @@ async def _delete_all_but_last_batch(
     services = call.services
     await wait_until_linearizable(services, deadline_s=call.remaining_s())
     if call.has_used_key():
-        return 0, ()  # a retry must not delete evaluations that only match by now
+        # A retry must not delete evaluations that have come to match since the first request.
+        return 0, ()
     selection = Selection(is_wanted=wanted.matches)
     _, page = await services.lists[views.EVALUATIONS].page(
         services.view.state(), selection

@@ -146,9 +146,9 @@ class AllocationRecord(Record, frozen=True, kw_only=True):
     health: DeploymentStatus | None = None
     judged_from_s: float | None = None
     passed_check_ids: tuple[str, ...] | None = ()
-    """The ids of checks that have passed, if the allocation may have begun under an agent that ran
-    no checks of Consul services. Of those checks, only the ones listed here may restart a task.
-    `None` sets no such limit."""
+    """The ids of the checks of Consul services that have passed; no other such check may restart a
+    task. This is for an allocation that may have begun under an agent that ran no such checks.
+    `None` sets no limit."""
     is_over: bool = False
     """Whether the allocation has ended and none of its runs is left. The servers then give its
     ports to others at once."""

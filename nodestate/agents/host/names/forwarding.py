@@ -158,7 +158,7 @@ def read_resolvers(skipped: Collection[str], *paths: Path) -> list[str]:
 
 
 def _read_docker_resolvers(looping: Collection[str]) -> list[str]:
-    """Return the name servers in Docker's settings, up to the first that is in `looping`.
+    """Return the name servers in Docker's settings that precede the first one in `looping`.
 
     `looping` has the addresses from which a query would come back to the agent.
 

@@ -130,8 +130,8 @@ class TemplateReads:
         # A saved answer may be older than the task's files, and would restart the task.
         while not catalog.has_heard:
             await catalog.until_changed()
-        # `default` is searched only if it is named. Otherwise staging would find production's
-        # database while its own is down.
+        # A task of another namespace searches `default` only if the operator has named it.
+        # Otherwise staging would find production's database while its own is down.
         namespaces, index = sorted({namespace, *catalog.named_namespaces}), 0
         while True:
             try:
