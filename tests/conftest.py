@@ -61,8 +61,8 @@ sys.dont_write_bytecode = False
 # A shell on macOS allows 256 open files, and some tests hold more connections.
 allow_open_files(MACOS_OPEN_FILES_MAX)
 
-# Collect garbage as rarely as a server does. With the default thresholds, garbage collection takes
-# a quarter of pytest's time to collect the tests.
+# Collect garbage rarely. With the default thresholds, garbage collection takes a quarter of
+# pytest's time to collect the tests.
 gc.set_threshold(50_000, 20, 50)
 
 

@@ -1,5 +1,5 @@
-"""Tests that a repeated filter reads only changed records, and wakes watchers only
-for its changes.
+"""Tests that a repeated filter reads only changed records, and that its watchers wake only when
+their answer changes.
 """
 
 import asyncio

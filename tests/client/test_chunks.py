@@ -1,5 +1,5 @@
-"""Tests that a malformed HTTP chunk raises an error in the answer's reader, whenever
-that reads next.
+"""Tests that a malformed HTTP chunk raises an error in the answer's reader, no matter when the
+reader asks for more.
 """
 
 import asyncio

@@ -143,7 +143,10 @@ def _compare_elapsed(expected, elapsed_s, wait_s):
 
 
 def _compare_form(form, answer):
-    """Check the JSON's layout: compact has no spaces; pretty has indents of four and a newline."""
+    """Check the JSON's layout.
+
+    Compact has no spaces and no final newline. Pretty has indents of four and a final newline.
+    """
     value = answer.json
     if form == "pretty":
         text = json.dumps(value, indent=4, ensure_ascii=False) + "\n"

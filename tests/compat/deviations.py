@@ -292,7 +292,10 @@ def _with_reserved(expected, change):
 
 
 def _with_memory_max(expected, change):
-    """Set `MemoryMaxMB` in an allocation's total: a task without one counts its memory (V34)."""
+    """Set `MemoryMaxMB` in an allocation's total to its `MemoryMB` (V34).
+
+    In that total, a task without a maximum counts with its memory.
+    """
     copy = replace(expected, json=json.loads(json.dumps(expected.json)))
     for record in _full_work(copy):
         if total := record.get("Resources"):

@@ -51,7 +51,7 @@ def test_a_server_that_never_had_a_leader_does_not_say_that_the_fleet_is_empty(
 @pytest.mark.slow
 @pytest.mark.parametrize("query", ["", "?stale=false", "?consistent"])
 def test_without_a_leader_a_read_is_refused(leaderless_server, query):
-    """V5, V27: 503, and when to come again."""
+    """The status is 503, and `Retry-After` says when to ask again."""
     answer = leaderless_server.get(f"/v1/nodes{query}")
 
     assert (answer.status, answer.text) == (503, "No cluster leader")

@@ -1,12 +1,10 @@
-"""Tests draining nodes and changing their eligibility on a real server."""
+"""Tests drains of nodes that run nothing, and changes of eligibility, on a real server."""
 
 from urllib.parse import quote
 
 import pytest
 
 from tests.conformance.agents import registered
-
-# Sections 12.6 and 12.8: drains of nodes that run nothing, and eligibility.
 
 SET = "Node drain strategy set"
 COMPLETE = "Node drain complete"
@@ -36,7 +34,7 @@ def test_an_empty_node_drains_at_once_and_stays_ineligible(server, deadline):
 
 
 def test_each_eligibility_change_adds_a_node_event_and_returns_the_new_index(server):
-    """V9: the answer has the node's new index."""
+    """The new index in `NodeModifyIndex` is deviation V9 in `tests/compat/deviations.toml`."""
     agent = registered(server)
 
     answers = [agent.set_eligibility(word) for word in ("ineligible", "eligible")]

@@ -1,6 +1,4 @@
-"""Tests what happens to a node's allocations on a real server as the node drains, goes
-down or returns.
-"""
+"""Tests a node's allocations and evaluations on a real server, also in a drain or an outage."""
 
 import time
 
@@ -23,7 +21,7 @@ def site(server):
 
 
 def test_keys_without_a_value_are_there(site):
-    """V35."""
+    """Nomad omits these keys; this is deviation V35 in `tests/compat/deviations.toml`."""
     (one,) = site.placed(site.submit())
 
     assert (

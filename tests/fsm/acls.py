@@ -1,4 +1,4 @@
-"""Builds ACL policies, tokens, roles and their commands, and a log with every such command."""
+"""Builds ACL policies, tokens, roles and their commands, and a log of those commands."""
 
 from nodestate.model.acl import (
     CLIENT,
@@ -111,7 +111,7 @@ def delete_roles(*ids):
 
 
 def acl_commands(log):
-    """Yield every kind of command about ACLs, accepted, refused and without effect."""
+    """Yield the commands of this module: some are accepted, some refused, some without effect."""
     yield bootstrap()
     yield bootstrap(101)
     yield bootstrap(101, reset_index=log.index)
