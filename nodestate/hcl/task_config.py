@@ -48,7 +48,7 @@ _FUNCTIONS: Final = {
 class ConfigEvaluator(Evaluator):
     """Evaluates the templates and expressions in one task's config.
 
-    Each method returns `None` if the evaluation fails, or exceeds `STEPS_MAX`.
+    `template`, `text` and `texts` return `None` if the evaluation fails, or exceeds `STEPS_MAX`.
     """
 
     def __init__(

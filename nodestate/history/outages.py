@@ -205,8 +205,8 @@ class OutageSearch:
             if not was_out:
                 self._note_start(key, after, entry)
             elif after.scheduling_eligibility != INELIGIBLE:
-                # The search goes backwards, so this ends as the earliest time in the outage at
-                # which the node was eligible.
+                # The search goes backwards, so this ends as the time of the first change after the
+                # outage's start that left the node eligible.
                 self._without_start[key].opened_ns = entry.at_ns
         self._explain(key, before)
         if entry.index <= self._since_index:

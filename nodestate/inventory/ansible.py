@@ -149,7 +149,8 @@ def _unwrapped(value: Any) -> Any:
 class _Label(NamedTuple):
     """The node field and value that an exported group or variable is named after.
 
-    `value` is `None` for the group of the nodes that lack the field.
+    `value` is `None` for the group of the nodes that lack the field. For a variable, `field` is
+    `Meta` and `value` is the metadata key.
     """
 
     field: str
