@@ -1,6 +1,7 @@
-"""A program for `test_hash_seeds` that applies a file's logs and prints each state's digest.
+"""A program that applies a file's logs, and prints the digest of the state after each log.
 
-The file holds a list of logs, each a list of encoded commands.
+The file holds a list of logs, each a list of encoded commands. `test_properties.py` runs the
+program with different hash seeds.
 """
 
 import sys

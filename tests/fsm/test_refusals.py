@@ -1,5 +1,6 @@
-"""Tests the exact code and reason of refusals about jobs and deployments, which
-callers match on.
+"""Tests the exact code and reason of refusals about jobs, namespaces and deployments.
+
+Callers and scripts match on them.
 """
 
 from functools import partial

@@ -207,7 +207,7 @@ FAILED_TASK = {"t": TaskState(state="dead", failed=True)}
 
 
 def work(log):
-    """Yield every kind of command about jobs and allocations.
+    """Yield the basic commands about jobs, evaluations, plans and allocations.
 
     The caller must apply each command to `log` before it takes the next.
     """

@@ -104,7 +104,7 @@ BROKEN = []
 
 
 class OneAtATime(Scheduler):
-    """4: of each job, one evaluation at a time is looked at."""
+    """A scheduler that adds a job to `BROKEN` if it processes two of its evaluations at once."""
 
     def __init__(self, *args):
         super().__init__(*args)
@@ -245,7 +245,7 @@ async def end_well(realm):
 
 
 def check_drains(realm):
-    """9: every drain has ended, and the service runs whole again, elsewhere."""
+    """Assert that every drain has ended, and that the service has its full count again."""
     state = realm.state
     assert not state.draining_nodes(), "9"
     service = state.jobs.get(key("web"))

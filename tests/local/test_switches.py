@@ -1,6 +1,4 @@
-"""Tests the file of switches, named by an environment variable, through which tests
-control a server.
-"""
+"""Tests the parts that a server gets if its environment names a file of fault switches."""
 
 from nodestate.local.switches import (
     FAULTS_NAME,

@@ -84,7 +84,10 @@ def check_room(state):
 
 
 def check_counts(state):
-    """Assert that no group runs more than its count, unless its job has a pending evaluation."""
+    """Assert that no group runs more than its count.
+
+    System jobs, and jobs with a pending evaluation, are not checked.
+    """
     for key, job in state.jobs.items():
         waits = any(one.status == "pending" for one in state.evaluations_of(key))
         if waits or job.type is JobType.SYSTEM:
@@ -116,7 +119,10 @@ def check_pace(state, command):
 
 
 def check_links(state):
-    """Assert that an allocation has at most one successor, and the two name each other."""
+    """Assert that an allocation has at most one successor.
+
+    The two must name each other, as long as both exist.
+    """
     successors = Counter(
         one.previous_allocation
         for one in state.allocations.values()

@@ -190,7 +190,7 @@ def test_whatever_happens(version, history, placements_max):
 @settings(max_examples=100, deadline=None)
 @given(versions, st.lists(steps, max_size=20))
 def test_at_rest_nothing_is_written(version, history):
-    """10: whoever leads, a new leader among them."""
+    """This also holds for a new leader, which tries each blocked evaluation again."""
     cluster = fresh(version)
     for step in history:
         step(cluster)
@@ -224,7 +224,6 @@ def look_at_what_waits(cluster):
 def test_with_room_and_agents_every_drain_ends_and_leaves_nothing(
     version, history, drained, deadline_s
 ):
-    """9."""
     cluster = fresh(version)
     for step in history:
         step(cluster)

@@ -39,7 +39,7 @@ def _with_and_without_a_roster(request, monkeypatch):
 
 
 def raced(count=4, **fields):
-    """Return a cluster in which the purge and the run await their plan, and the purged work's ids."""
+    """Purge a job and run it again, without planning; return the cluster and the old work's ids."""
     wanted = job(Count=count, **fields)
     cluster = running(wanted)
     old_ids = live_ids(cluster)

@@ -47,7 +47,7 @@ class Referee:
     """
     scaled_away: frozenset[int] = frozenset()
     canary_ids: tuple[str, ...] = ()
-    """The canaries that were running when the world last came to rest."""
+    """The canaries that ran on a node that the servers heard, when the world last came to rest."""
 
     def fork(self):
         return Referee(self.instances.copy(), self.scaled_away, self.canary_ids)
