@@ -554,8 +554,8 @@ class Disk(Protocol):
 
     File names refer to the directory that was locked, even if it has since been moved. Only
     `is_in_place`, `is_path_foreign`, `reclaim` and `stamp_of` look at the configured path, as the
-    next start will. A directory is "foreign" if it has an identity other than the one given to
-    `set_owner`.
+    next start will. A directory is "foreign" if it has a valid identity whose incarnation or
+    cluster differs from the one given to `set_owner`.
     """
 
     def lock(self) -> None:

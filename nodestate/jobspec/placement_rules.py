@@ -71,7 +71,8 @@ LACKS_MAX: Final = 128
 """The number of `_Lack`s (things that an agent may be unable to do) at which collecting them for a
 job stops. Each one is checked against each kind of node."""
 USUAL_KILL_TIMEOUT_NS: Final = 5 * NANOSECONDS
-"""The default `kill_timeout`. The nodes' limits are checked only for a longer one."""
+"""The default `kill_timeout`. The agents' limits are checked only if a task has a longer one, or
+names a user."""
 
 NO_DISTINCT_HOSTS: Final = "distinct_hosts has no effect in a system job"
 NO_CONSUL: Final = (

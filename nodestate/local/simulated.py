@@ -26,7 +26,7 @@ from nodestate.portable import allow_open_files
 FILES_SPARE: Final = 256
 ANSWER_S_MAX: Final = 3 * SETTLED_S_MAX
 _PATIENT: Final = Retries(rounds=20, deadline_s=SETTLED_S_MAX / 2)
-"""The retry settings of the client that controls the simulated nodes.
+"""The retry settings of the client that `running_fleet` yields; the agents have their own.
 
 There are many retries, since replacing a lost datacenter's allocations keeps both the servers and
 the process of `up` busy.
