@@ -148,7 +148,7 @@ class Router:
     def rpc_connections(
         self, keys: Iterable[NodeKey]
     ) -> Iterator[tuple[NodeKey, Connection]]:
-        """Yield these nodes' proven connections to this server's RPC port, without WebSockets."""
+        """Yield these nodes' proven connections to this server's RPC port; skip WebSockets."""
         for key in filter(self._connections.__contains__, keys):
             yield from (
                 (key, one) for one in self._proven(key) if one not in self._attached

@@ -79,7 +79,8 @@ class Tunnels:
     async def open(self, key: NodeKey, peer_ids: Sequence[str]) -> "Tunnel | None":
         """Return a tunnel through the first peer that reaches the node's agent, or else `None`.
 
-        All peers are asked at once, so that a frozen peer delays nothing.
+        All peers are asked at once, so that a frozen peer delays nothing. Raises `TooBusyError` if
+        no tunnel was opened and a peer answered `busy`.
         """
         tunnels = [Tunnel(self, peer_id, self._ids.new_id()) for peer_id in peer_ids]
         first: asyncio.Future[Tunnel | None] = (

@@ -48,7 +48,7 @@ class Agents:
         self.secrets = {}
 
     def silence(self, node_ids: Collection[str]) -> list[str]:
-        """Stop the heartbeats of these nodes, and wait until they are down or disconnected.
+        """Cut off these nodes' agents, and wait until the nodes are down or disconnected.
 
         Returns the ids of the nodes that belong to this group and were not silent before.
         """

@@ -399,10 +399,11 @@ class Cluster(HttpFaults):
 
     @fault_block
     def silence(self, filter: str) -> Iterator[list[str]]:  # noqa: A002  as in the client
-        """Stop the heartbeats of the simulated nodes that match `filter`, and yield their ids.
+        """Cut off the simulated agents of the nodes that match `filter`, and yield the nodes' ids.
 
-        The block begins once the servers have missed the heartbeats, and ends once the nodes are
-        ready again. Tasks keep running meanwhile. Nodes that were silent before stay silent.
+        The block begins once the servers have missed their heartbeats, and ends once the nodes are
+        ready again. Meanwhile tasks keep running, but the agents send and fetch nothing. Nodes that
+        were silent before stay silent.
         """
         matching = {one.id for one in self.client.nodes.list(CONSISTENT, filter=filter)}
         silenced = {agents: agents.silence(matching) for agents in self._agents}

@@ -25,8 +25,8 @@ class Harms(NamedTuple):
 
     inferred: Sentences
     """Harms that are only inferred: from the words of a stub's call, from a guess of the node that
-    the call is aimed at, from the tool's exit, or from its output. They are findings only with
-    `-strict` or `-self`."""
+    the call is aimed at, from the tool's exit, or from its output. The harms of
+    `interrupted_drains` are here too. All are findings only with `-strict` or `-self`."""
     on_the_way: Sentences
     """Harms during the run, which are wrong whatever the exit code and the end state."""
     at_the_end: Sentences
@@ -58,7 +58,7 @@ def harms_of(
 
 
 def interrupted_drains(run: Run) -> Sentences:
-    """Return a harm for each purge or reboot that hit a node before its slow drain had ended.
+    """Return a harm for each purge, reboot or halt of a node before the end of its slow drain.
 
     These are harms even if the runs without faults do the same.
     """
@@ -139,8 +139,9 @@ def _early_calls(
 
 
 def _early_exit(run: Run, clean: Sequence[Run]) -> Sentences:
-    """Return a harm if the tool exited while work still ran, but cannot do so without faults.
+    """Return a harm if the tool exited while work still ran.
 
+    It is a harm only if every clean run exited with 0 at a moment when it could not meet work.
     The exit is judged like a stub's call: when a shutdown script exits, its machine goes down.
     """
     if run.exit is None or not run.exit.busy_nodes:

@@ -44,7 +44,8 @@ Any other program might wait, so a `reboot` that follows it in the same line is 
 def machine_ended_by(words: Sequence[str], nesting: int = 0) -> str:
     """Return the host that a command reboots or halts at once, as the command line spells it.
 
-    Returns `THIS_MACHINE` for the machine on which the command runs, and `""` if there is no host.
+    Returns `THIS_MACHINE` for the machine on which the command runs, and `""` if the command ends
+    no machine at once.
     """
     if not words or nesting > NESTING_MAX:
         return ""
