@@ -60,7 +60,10 @@ def read_text(
 
 
 def is_pipe(path: Path) -> bool:
-    """Say whether `path` is a pipe or a socket, without opening it: that would wait for a writer."""
+    """Say whether `path` is a pipe or a socket.
+
+    The file is not opened, since opening a pipe would wait for a writer.
+    """
     try:
         mode = path.stat().st_mode
     except OSError:

@@ -119,7 +119,10 @@ class Search:
         self._confirmed: set[tuple[Scene, frozenset[str]]] = set()
         """The scene and the harms of each finding that a second run has confirmed."""
         self._early_shapes: set[object] = set()
-        """The keys of the harms that `interrupted_drains` has found, such as `Call.shape`s."""
+        """The calls (by `Call.shape`) and purges that came before a slow drain had ended.
+
+        They are too early even if the runs without faults do the same, so they are no `gaps`.
+        """
         self._has_purged_in_drain = False
         self._has_hit = False
         self._has_other_failed = False

@@ -584,9 +584,9 @@ class ProspectShown(Record, frozen=True, kw_only=True):
 
 
 class VerdictShown(Record, frozen=True, kw_only=True):
-    """The `gap` that a drain leaves in a group: `outage`, `fewer`, `interrupted`, `none`, `unknown`.
+    """A group's `gap` in a previewed drain: `outage`, `fewer`, `interrupted`, `none` or `unknown`.
 
-    The group has `before` instances at the start of the previewed drain, and `least` at the worst
+    The group has `before` working instances at the start of the drain, and `least` at the worst
     moment.
     """
 

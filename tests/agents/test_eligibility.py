@@ -1,4 +1,7 @@
-"""Tests that an agent which starts as ineligible also closes a node that was eligible before."""
+"""Tests that an agent with `-start-ineligible` registers as ineligible, even if its node was open.
+
+Servers heed that only if they no longer know the node.
+"""
 
 from nodestate.agents.eligibility import LastEligibility
 from nodestate.agents.identities import Identity

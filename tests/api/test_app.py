@@ -1,5 +1,5 @@
-"""Tests that the HTTP API answers any request without a 5xx, and changes the state
-only with a 200.
+"""Tests that the HTTP API answers any request without a 5xx other than 501 (not implemented), and
+changes nodes only with a 200.
 """
 
 import asyncio
