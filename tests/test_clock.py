@@ -1,6 +1,4 @@
-"""Tests the real clock, the real source of ids, and how long work shares the
-event loop in slices.
-"""
+"""Tests the real clock, the real source of ids, and the slicing of long work on the event loop."""
 
 import asyncio
 import random

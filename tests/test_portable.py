@@ -1,6 +1,4 @@
-"""Tests that a server works on macOS, by running it on Linux without the features
-that macOS lacks.
-"""
+"""Tests that a server needs no feature that macOS lacks, by removing those features on Linux."""
 
 import errno
 import fcntl

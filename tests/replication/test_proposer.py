@@ -1,7 +1,8 @@
 """Tests that each proposed command ends in exactly one way: applied, certainly not in the
 log, or unknown.
 
-These are the schedules of h1; see `SCHEDULES` in `faults.py`.
+Among them are the schedules of h1 in our audit of PySyncObj. `SCHEDULES` in `faults.py` shortens
+their labels: h1.2 is h2 there.
 """
 
 import asyncio

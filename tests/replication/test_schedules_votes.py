@@ -1,6 +1,7 @@
 """Tests votes and elections under fixed orders of events.
 
-These are the schedules c1, d1 (in memory), f1, r3, r4 and k1; see `SCHEDULES` in `faults.py`.
+Among them are the schedules c1, d1 (in memory), f1, r3, r4 and k1 of our audit of PySyncObj.
+`SCHEDULES` in `faults.py` shortens their labels: c1.2 is c2 there, and k1.10 is k10.
 """
 
 import pytest

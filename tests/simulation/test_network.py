@@ -1,5 +1,5 @@
-"""Tests the simulated network: cut, slow and broken links, and connections that
-outlast their process.
+"""Tests the simulated network: cut, slow and broken links, and old connections that still deliver
+after one end has closed.
 """
 
 import asyncio

@@ -1,5 +1,5 @@
-"""Tests that a crash while the journal is being shortened loses no durable entry
-above the snapshot.
+"""Tests that a crash while the journal is being shortened loses no durable term or vote, and no
+durable entry above the snapshot.
 """
 
 import asyncio

@@ -158,7 +158,7 @@ def failure_of(allocation):
         for one in events
         if one["DisplayMessage"].startswith("Template failed")
     )
-    # Nomad redacts the values of variables; an empty value makes it put the mark after every
+    # Nomad redacts the values of variables; an empty value makes it put `[redacted]` after every
     # letter.
     message = message.replace("[redacted]", "")
     found = re.search(r"(parse|execute): template: :(\d+)", message)

@@ -1,4 +1,4 @@
-"""Tests test clusters that begin with a snapshot, whose nodes are adopted by simulated agents."""
+"""Tests clusters that begin with a snapshot, whose nodes are adopted by simulated agents."""
 
 import time
 
