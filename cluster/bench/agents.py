@@ -53,12 +53,17 @@ class _Line(msgspec.Struct, gc=False, rename="pascal"):
 _decode_lines: Final = msgspec.json.Decoder(_Line).decode_lines
 
 
+def registration_body(number: int) -> dict[str, Any]:
+    """Return the body of the call `Node.Register` for a node of `workload.fleet`."""
+    node = make_node(number)
+    for driver in node["Drivers"].values():
+        driver["UpdateTime"] = Timestamp(time.time_ns())
+    return {"Node": node, "Region": "global"}
+
+
 async def register_nodes(address: str, numbers: range) -> None:
     async def register(number: int) -> None:
-        node = make_node(number)
-        for driver in node["Drivers"].values():
-            driver["UpdateTime"] = Timestamp(time.time_ns())
-        await client.call("Node.Register", {"Node": node, "Region": "global"})
+        await client.call("Node.Register", registration_body(number))
 
     with closing(await RpcClient.connect(address)) as client:
         await in_parallel(map(register, numbers), REGISTRATIONS_MAX)

@@ -18,6 +18,7 @@ import msgspec
 import psutil
 
 from cluster.bench import slices
+from cluster.bench.bare_load import Prepared, prepare_http
 from cluster.bench.load import Load, LoadPlan, Request
 from cluster.workload.fleet import make_fleet, node_id
 from nodestate.local.probe import open_session, wait_for_leader
@@ -182,6 +183,10 @@ class BenchCluster:
         assert not load.failed, "not every node was registered"
         self.index(role="follower")  # wait for the follower, which may be read next
         return len(numbers) / load.seconds
+
+    def prepare_registrations(self, numbers: range) -> Prepared:
+        """Return requests to the leader that each register one node."""
+        return prepare_http(self.address(), registrations(numbers))
 
     def send(self, request: Request, role: str = "leader") -> bytes:
         with answer_to(request, self.address(role), self.token) as answer:

@@ -26,7 +26,7 @@ from nodestate.local.ending import ClusterError
 from nodestate.local.processes import tied_group
 
 WRK: Final = shutil.which("wrk")
-GENERATOR: Final = "wrk" if WRK else "asyncio sockets"
+GENERATOR: Final = "wrk" if WRK else "sockets"
 ANSWER_S_MAX: Final = 120.0
 LOAD_S_MAX: Final = 2000.0
 BUFFER_BYTES: Final = 1 << 20
@@ -92,6 +92,8 @@ class Load(msgspec.Struct, kw_only=True):
     """The longest latency. It stays 0 if `wrk` sent the load."""
     cpu_s: float = 0.0
     """The processor time of all servers, filled in by `BenchCluster.load`."""
+    generator_cpu_s: float = 0.0
+    """The processor time of the load generator. Only `send_bare` measures it."""
 
     @property
     def per_second(self) -> float:

@@ -20,7 +20,8 @@ from typing import Final
 
 from typing_extensions import override
 
-from cluster.bench.agents import register_nodes
+from cluster.bench.agents import register_nodes, registration_body
+from cluster.bench.bare_load import Prepared, prepare_rpc
 from cluster.bench.cluster import BenchCluster, stopped_at_end
 from nodestate.local.ending import ClusterError
 from nodestate.local.processes import ServerFiles, ServerProcess, take_free_ports
@@ -230,6 +231,11 @@ class NomadCluster(BenchCluster):
         began_s = time.monotonic()
         asyncio.run(register_nodes(self.leader.files.peer, numbers))
         return len(numbers) / (time.monotonic() - began_s)
+
+    @override
+    def prepare_registrations(self, numbers: range) -> Prepared:
+        bodies = map(registration_body, numbers)
+        return prepare_rpc(self.leader.files.peer, "Node.Register", bodies)
 
 
 @contextmanager

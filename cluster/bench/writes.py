@@ -1,10 +1,10 @@
 """The benchmark `writes`: the rate and the latency of writes from one client and from many.
 
 Its timed loads are long enough to include the history's database transactions, which the short
-rounds of the benchmark `loads` may miss. Then 64 clients send each kind of write to the same 3,072
-empty nodes. The number of these writes is fixed, so that all compared systems begin the next kind
-with the same state. Last, the clients evaluate new nodes that have work: only for such nodes does
-Nomad write an evaluation to its log.
+rounds of the benchmark `loads` may miss. Besides, 64 clients send each kind of write to the same
+3,072 nodes, from their registration to their purge. The number of these writes is fixed, so that
+all compared systems begin the next kind with the same state. The nodes are empty at first. Then
+the kinds are measured again on new nodes, which a system job gives one allocation each.
 
 With `--versus no-history`, the ratio of the p99 shows what the history costs.
 """
@@ -13,15 +13,15 @@ import asyncio
 import json
 from contextlib import closing
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
+from cluster.bench.bare_load import Prepared, prepare_http, send_bare
 from cluster.bench.cluster import BenchCluster, eligibility_writes, node_path, put
-from cluster.bench.load import Load, LoadPlan, Request, in_parallel
+from cluster.bench.load import Load, LoadPlan, Request
 from cluster.bench.report import Report, clients_text
 from cluster.bench.rounds import Measured, Round, Rounds, measure_in_rounds
 from cluster.bench.scheduling import memory_at_rest_mib
-from cluster.bench.steps import Run
-from cluster.workload.fleet import node_id
+from cluster.bench.steps import Run, has_placed, job
 
 CLIENTS: Final = (1, 64, 256)
 NODES_PER_LOAD: Final = 1024
@@ -30,11 +30,19 @@ NODES_PER_LOAD: Final = 1024
 LOAD_S: Final = 7.0
 QUICK_LOAD_S: Final = 2.0
 KIND_CLIENTS: Final = 64
-BUSY_NODES: Final = 512
-EVALUATIONS_PER_BUSY_NODE: Final = 12
 PLACING_S_MAX: Final = 300.0
 DRAIN_DEADLINE_NS: Final = 3600 * 10**9
 HISTORY_PATH: Final = "/v1/history?per_page=1"
+NODES_PATH: Final = "/v1/nodes"
+SYSTEM_JOB: Final = "system"
+
+
+class _Kind(NamedTuple):
+    """The writes of one kind, and the path of the list that each of them must change, if any."""
+
+    name: str
+    writes: Prepared
+    list_path: str = NODES_PATH
 
 
 def measure_writes(report: Report, rounds: Rounds) -> None:
@@ -44,98 +52,115 @@ def measure_writes(report: Report, rounds: Rounds) -> None:
 
 def _play(load_s: float, cluster: BenchCluster) -> Round:
     cluster.start()
-    node_count = len(CLIENTS) * NODES_PER_LOAD
-    cluster.register(range(node_count))
-    found: dict[str, Measured] = {}
-    for number, clients in enumerate(CLIENTS):
-        writes = eligibility_writes(number * NODES_PER_LOAD, NODES_PER_LOAD)
-        load = _run(cluster, LoadPlan(writes, clients, load_s), "/v1/nodes")
-        title = f"eligibility writes, {clients_text(clients)}"
-        found |= _figures(f"writes_{clients}", title, load)
-    # The timed loads have left some nodes ineligible.
-    reopening = eligibility_writes(0, node_count)[node_count:]
-    reopened = cluster.load(LoadPlan(reopening, KIND_CLIENTS))
-    assert not reopened.failed, "not every node was made eligible"
-    for kind, (writes, list_path) in writes_by_kind(node_count).items():
-        load = _run(cluster, LoadPlan(writes, KIND_CLIENTS), list_path)
-        title = f"kind {kind}, {clients_text(KIND_CLIENTS)}"
-        found |= _figures(f"writes_{kind}", title, load)
-    load = _evaluate_busy_nodes(cluster, range(node_count, node_count + BUSY_NODES))
-    title = f"kind evaluate, nodes with work, {clients_text(KIND_CLIENTS)}"
-    found |= _figures("writes_evaluate_busy", title, load)
+    count = len(CLIENTS) * NODES_PER_LOAD
+    found = _measure_empty_nodes(cluster, range(count), load_s)
+    found |= _measure_busy_nodes(cluster, range(count, 2 * count))
     check_history(cluster)
     return found
 
 
-def _evaluate_busy_nodes(cluster: BenchCluster, numbers: range) -> Load:
-    """Register new nodes, place work on them, and measure requests to evaluate them.
-
-    Each node gets a job of its own, so that each request creates one evaluation.
-    """
-
-    async def place(run: Run, number: int) -> None:
-        pin = {
-            "LTarget": "${node.unique.id}",
-            "Operand": "=",
-            "RTarget": node_id(number),
-        }
-        await run.place({f"on-{number}": 1}, Constraints=[pin])
-
-    async def place_all() -> None:
-        run = Run(cluster, len(numbers))
-        with closing(run.leader):
-            async with asyncio.timeout(PLACING_S_MAX):
-                await in_parallel((place(run, one) for one in numbers), KIND_CLIENTS)
-
-    cluster.register(numbers)
-    asyncio.run(place_all())
-    writes = [Request("PUT", f"{node_path(one)}/evaluate") for one in numbers]
-    plan = LoadPlan(writes * EVALUATIONS_PER_BUSY_NODE, KIND_CLIENTS)
-    return _run(cluster, plan, "/v1/evaluations")
+def _measure_empty_nodes(
+    cluster: BenchCluster, numbers: range, load_s: float
+) -> dict[str, Measured]:
+    found = _measure(cluster, _Kind("register", cluster.prepare_registrations(numbers)))
+    found |= _measure_timed_loads(cluster, load_s)
+    # The timed loads have left some nodes ineligible.
+    reopening = eligibility_writes(0, len(numbers))[len(numbers) :]
+    reopened = cluster.load(LoadPlan(reopening, KIND_CLIENTS))
+    assert not reopened.failed, "not every node was made eligible"
+    # For an empty node, Nomad answers `evaluate` without writing to its log.
+    for kind in _node_writes(cluster.address(), numbers, evaluations_path=""):
+        found |= _measure(cluster, kind)
+    return found | _measure(cluster, _variable_writes(cluster.address(), numbers))
 
 
-def writes_by_kind(node_count: int) -> dict[str, tuple[list[Request], str]]:
-    """Return the writes of each kind, with the path of the list that they change.
+def _measure_busy_nodes(cluster: BenchCluster, numbers: range) -> dict[str, Measured]:
+    cluster.send(job(SYSTEM_JOB, 0, kind="system"))
+    registering = _Kind("register", cluster.prepare_registrations(numbers))
+    found = _measure(cluster, registering, is_busy=True)
+    asyncio.run(_wait_for_scheduler(cluster, placed=len(numbers)))
+    for kind in _node_writes(cluster.address(), numbers, "/v1/evaluations"):
+        found |= _measure(cluster, kind, is_busy=True)
+    return found
 
-    The kinds are in the order in which they are measured. Evaluating an empty node changes no list,
-    and Nomad answers such a request without writing to its log.
-    """
-    paths = [node_path(number) for number in range(node_count)]
-    variables = [
+
+def _measure_timed_loads(cluster: BenchCluster, load_s: float) -> dict[str, Measured]:
+    found: dict[str, Measured] = {}
+    for number, clients in enumerate(CLIENTS):
+        writes = eligibility_writes(number * NODES_PER_LOAD, NODES_PER_LOAD)
+        kind = _Kind("eligibility", prepare_http(cluster.address(), writes))
+        load = _run(cluster, kind, clients, load_s)
+        title = f"eligibility writes, {clients_text(clients)}"
+        found |= _figures(f"writes_{clients}", title, load)
+    return found
+
+
+def _node_writes(address: str, numbers: range, evaluations_path: str) -> list[_Kind]:
+    """Return the kinds of write to registered nodes, in the order in which they are measured."""
+    paths = [node_path(number) for number in numbers]
+    changes = eligibility_writes(numbers.start, len(numbers))
+    evaluations = [Request("PUT", f"{one}/evaluate") for one in paths] * 2
+    spec = {"Deadline": DRAIN_DEADLINE_NS}
+    drains = [put(f"{one}/drain", DrainSpec=spec) for one in paths]
+    purges = [Request("PUT", f"{one}/purge") for one in paths]
+    return [
+        _Kind("eligibility", prepare_http(address, changes)),
+        _Kind("evaluate", prepare_http(address, evaluations), evaluations_path),
+        _Kind("drain", prepare_http(address, drains)),
+        _Kind("purge", prepare_http(address, purges)),
+    ]
+
+
+def _variable_writes(address: str, numbers: range) -> _Kind:
+    writes = [
         put(f"/v1/var/bench/{number}", Items={"value": value})
         for value in ("first", "second")
-        for number in range(node_count)
+        for number in numbers
     ]
-    spec = {"Deadline": DRAIN_DEADLINE_NS}
-    return {
-        "eligibility": (eligibility_writes(0, node_count), "/v1/nodes"),
-        "evaluate": ([Request("PUT", f"{one}/evaluate") for one in paths] * 2, ""),
-        "variable": (variables, "/v1/vars"),
-        "drain": ([put(f"{one}/drain", DrainSpec=spec) for one in paths], "/v1/nodes"),
-        "purge": ([Request("PUT", f"{one}/purge") for one in paths], "/v1/nodes"),
-    }
+    return _Kind("variable", prepare_http(address, writes), "/v1/vars")
 
 
-def _run(cluster: BenchCluster, plan: LoadPlan, list_path: str) -> Load:
-    """Wait until the servers are idle, and then send the plan's writes and measure them.
+def _measure(
+    cluster: BenchCluster, kind: _Kind, *, is_busy: bool = False
+) -> dict[str, Measured]:
+    load = _run(cluster, kind, KIND_CLIENTS)
+    name = f"writes_{kind.name}"
+    title = f"kind {kind.name}"
+    if is_busy:
+        name += "_busy"
+        title += ", with a system job"
+    return _figures(name, f"{title}, {clients_text(KIND_CLIENTS)}", load)
 
-    If `list_path` is given, each write must raise the index of that list.
-    """
+
+def _run(cluster: BenchCluster, kind: _Kind, clients: int, seconds: float = 0) -> Load:
+    """Wait until the servers are idle, and then send the writes and measure them."""
+    asyncio.run(_wait_for_scheduler(cluster))
     memory_at_rest_mib(cluster)
     before_index = cluster.index()
     before_s = cluster.cpu_s()
     # Not with wrk, whose connections take their requests from one list.
-    load = asyncio.run(plan.run_sockets(cluster.address()))
+    load = send_bare(kind.writes, clients, seconds)
     load.cpu_s = cluster.cpu_s() - before_s
-    assert not load.failed, f"{load.failed} writes failed"
-    if list_path:
+    assert not load.failed, f"{load.failed} writes of the kind {kind.name} failed"
+    if kind.list_path:
         # If a write changes nothing, Nomad answers it without writing to its log.
-        entry_count = cluster.index(list_path) - before_index
+        entry_count = cluster.index(kind.list_path) - before_index
         assert entry_count >= load.answers, "a write changed nothing"
     return load
 
 
+async def _wait_for_scheduler(cluster: BenchCluster, placed: int = 0) -> None:
+    """Wait until no evaluation is pending, and the system job has `placed` allocations."""
+    run = Run(cluster, placed)
+    with closing(run.leader):
+        async with asyncio.timeout(PLACING_S_MAX):
+            await run.until(run.is_idle)
+            if placed:
+                await run.until(partial(has_placed, run.leader, SYSTEM_JOB, placed))
+
+
 def _figures(prefix: str, title: str, load: Load) -> dict[str, Measured]:
+    generator_ms = load.generator_cpu_s * 1e3 / load.answers
     return {
         f"{prefix}_{name}": Measured(f"{title}: {what}", value, unit)
         for name, what, value, unit in (
@@ -143,6 +168,7 @@ def _figures(prefix: str, title: str, load: Load) -> dict[str, Measured]:
             ("p50", "p50", load.p50_ms, "ms"),
             ("p99", "p99", load.p99_ms, "ms"),
             ("cpu", "processor time each, on all servers", load.cpu_ms_each, "ms"),
+            ("generator", "processor time each, in the generator", generator_ms, "ms"),
         )
     }
 

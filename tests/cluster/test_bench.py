@@ -16,6 +16,7 @@ from aiohttp.test_utils import RawTestServer
 
 from cluster.__main__ import main
 from cluster.bench import (
+    bare_load,
     cluster,
     command,
     comparisons,
@@ -48,6 +49,7 @@ from cluster.bench.load import Connections, Load, LoadPlan, Request, Watcher, fa
 from cluster.bench.report import Report
 from cluster.bench.rounds import Measured, Rounds, measure_in_rounds, ratio
 from cluster.workload.fleet import make_fleet, node_id
+from nodestate.rpc.codec import encode
 
 
 def values(report):
@@ -103,6 +105,61 @@ async def test_refused_and_broken_answers_are_no_throughput(server):
     load = await plan.run_sockets(server[0])
 
     assert (load.answers, load.refused, load.broken, load.per_second) == (1, 1, 1, 0)
+
+
+async def send_bare(address, paths, connections=1, seconds=0):
+    prepared = bare_load.prepare_http(address, [Request("PUT", one) for one in paths])
+    return await asyncio.to_thread(bare_load.send_bare, prepared, connections, seconds)
+
+
+@pytest.mark.parametrize("connections", [1, 3, 9])
+async def test_bare_sockets_send_every_request_once(server, connections):
+    address, asked = server
+    paths = ["/1", "/2", "/chunks", "/refuse", "/wake", "/watch"]
+
+    load = await send_bare(address, paths, connections)
+
+    assert (load.answers, load.refused) == (6, 1)
+    assert sorted(path for path, _ in asked) == paths
+    assert 0 < load.p50_ms <= load.longest_ms <= load.seconds * 1e3
+
+
+async def test_bare_sockets_repeat_their_own_requests_until_the_time_is_over(
+    server, monkeypatch
+):
+    address, asked = server
+    clock = SimpleNamespace(monotonic=lambda: len(asked), thread_time=lambda: 0)
+    monkeypatch.setattr(bare_load, "time", clock)
+
+    load = await send_bare(address, ["/1", "/2"], seconds=4.5)
+
+    assert [path for path, _ in asked] == ["/1", "/2", "/1", "/2", "/1"]
+    assert (load.answers, load.seconds) == (5, 5)
+
+
+async def test_bare_sockets_raise_if_a_connection_breaks(server):
+    with pytest.raises(ConnectionError):
+        await send_bare(server[0], ["/break"])
+
+
+async def test_bare_sockets_raise_if_no_answer_arrives(server, monkeypatch):
+    monkeypatch.setattr(bare_load, "ANSWER_S_MAX", 0.01)
+    with pytest.raises(TimeoutError):
+        await send_bare(server[0], ["/watch"])
+    monkeypatch.undo()
+    await send_bare(server[0], ["/wake"])
+
+
+@pytest.mark.parametrize(("error", "is_success"), [("", True), ("no leader", False)])
+def test_a_bare_call_is_judged_only_when_its_header_and_body_are_whole(
+    error, is_success
+):
+    has_succeeded = bare_load.prepare_rpc("", "Node.Register", []).has_succeeded
+    answer = encode({"Error": error, "Seq": 1}) + encode({"Index": 7})
+
+    outcomes = [has_succeeded(answer[: end + 1]) for end in range(len(answer))]
+
+    assert outcomes == [None] * (len(answer) - 1) + [is_success]
 
 
 async def test_connections_read_chunks_and_raise_at_a_refusal(server):
@@ -357,23 +414,15 @@ def test_a_cluster_is_grown_to_seven_voters():
 def test_writes_are_compared_with_and_without_the_history(measure):
     tiny = {"CLIENTS": (2,), "NODES_PER_LOAD": 4, "QUICK_LOAD_S": 0.1}
 
-    found = measure(
-        "writes", writes, "--versus=no-history", KIND_CLIENTS=2, BUSY_NODES=2, **tiny
-    )
+    found = measure("writes", writes, "--versus=no-history", KIND_CLIENTS=2, **tiny)
 
     assert found["writes_2_p99_ratio_no-history"] == pytest.approx(
         found["writes_2_p99_this"] / found["writes_2_p99_no-history"]
     )
-    for load in (
-        "2",
-        "eligibility",
-        "drain",
-        "purge",
-        "evaluate",
-        "evaluate_busy",
-        "variable",
-    ):
+    mutations = ["register", "eligibility", "evaluate", "drain", "purge"]
+    for load in ("2", "variable", *mutations, *(f"{one}_busy" for one in mutations)):
         assert found[f"writes_{load}_rate_this"] > 0
+        assert found[f"writes_{load}_generator_this"] > 0
 
 
 @pytest.mark.release
