@@ -41,8 +41,9 @@ told of a pause, even without the right to read the scheduler's settings."""
 _ALWAYS_SENT: Final = frozenset({"namespace", "wait"})
 """These parameters cause no warning: clients add them to every request, from their settings."""
 _TRUE_IF_BARE: Final = frozenset(
-    {"consistent", "details", "force", "global", "ignore_system_jobs", "pretty"}
-    | {"reverse", "stale", "start_first"}
+    {"consistent", "details", "force", "full", "global", "healthy"}
+    | {"ignore_system_jobs", "keyring", "pretty", "reverse", "room", "same_cluster"}
+    | {"stale", "start_first"}
 )
 """The flags that are true when sent without a value (see `read_flag`). As in Nomad, all other flags
 need a value."""

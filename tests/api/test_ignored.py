@@ -1,6 +1,8 @@
 """Tests that no part of a request is silently ignored: it works, is refused, or gets a warning."""
 
 import asyncio
+import re
+from pathlib import Path
 from typing import NamedTuple
 
 import pytest
@@ -10,8 +12,9 @@ from nodestate.api.ignored import (
     UNREAD_BODY,
     UNREADABLE,
     WARNINGS_MAX,
+    ParameterCheck,
 )
-from nodestate.api.route import NEVER, READS
+from nodestate.api.route import BOOLEAN, NEVER, READS
 from nodestate.client import ONCE, Client
 from tests.api.conftest import NODE_PATH, request_bytes
 from tests.api.everything import (
@@ -430,3 +433,25 @@ async def test_a_400_keeps_its_warnings(api, path, body, name):
 
     assert status == 400
     assert [one.split('"')[1] for one in warnings] == [name]
+
+
+def flags_that_are_true_if_bare():
+    folder = Path(__file__).parents[2] / "nodestate/api"
+    sources = (one.read_text("utf-8") for one in folder.rglob("*.py"))
+    read = re.findall(r'read_flag\([\w.]+, "(\w+)"\)', "".join(sources))
+    return {*read, "healthy"}
+
+
+def test_only_a_flag_that_needs_a_value_is_warned_of_without_one():
+    bare = flags_that_are_true_if_bare()
+    warned, unwarned = set(), set()
+
+    for route in ROUTE.values():
+        check = ParameterCheck(route, "global")
+        for one in route.operation.parameters:
+            if one.schema == BOOLEAN:
+                is_warned = any(check.warnings({one.name: ""}, one.name))
+                (warned if is_warned else unwarned).add(one.name)
+
+    assert warned & bare == set()
+    assert unwarned <= bare
