@@ -2,7 +2,8 @@
 
 This is a step of the benchmark `overload`. The servers have their default settings, and record the
 long iterations of their event loops. From their start until the fleet is back, a client sends a
-write about once a second, and gives each 2 s. All else is read once the fleet is back.
+write about once a second, and gives each 2 s. All else is read once the leader has had time to give
+up on the nodes that have not returned.
 
 All compared servers get this checkout's simulated agents, and these give no signs of life. With
 those, each agent has a second connection and gives a handshake only 2 s. On two cores the
@@ -87,6 +88,8 @@ async def _play(cluster: BenchCluster, nodes: int, limit_s: float) -> Round:
             "writes": ("writes sent meanwhile", probe.sent_count, ""),
             "written": ("writes that succeeded", probe.written_count, ""),
         }
+        if not bound:
+            await probe.outlast_leaders_wait(limit_s)
         # Before the reads below, which are large.
         figures |= _longest_turns(cluster, started_s)
         if bound:

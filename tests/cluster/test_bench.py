@@ -23,6 +23,7 @@ from cluster.bench import (
     consul,
     dispatches,
     finished_children,
+    fleet_probe,
     growth,
     handovers,
     hiding_proxy,
@@ -754,7 +755,9 @@ def test_overload_and_a_stop_are_measured(measure):
 
 @pytest.mark.release
 @pytest.mark.skipif(sys.platform != "linux", reason="the simulated agents need Linux")
-def test_a_return_over_tls_is_measured(measure):
+def test_a_return_over_tls_is_measured(measure, monkeypatch):
+    monkeypatch.setattr(fleet_probe, "FRESH_PERIOD_S", 0)
+
     found = measure("overload", tls_return, "--steps", "tls-return", DOWN_S=0)
 
     assert found["tls_return_leaders_this"] >= 1
