@@ -29,7 +29,6 @@ from nodestate.agents.servers import Servers, View
 from nodestate.agents.simulated import AdoptedMachine, TaskMachine
 from nodestate.agents.sockets import keep_socket
 from nodestate.client import Client, Query
-from nodestate.client.client import limit_handshakes
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import ConfigError, NodestateError, ResponseError, is_temporary
 from nodestate.model.allocation import COMPLETE, FAILED, LOST, PENDING, RUNNING
@@ -39,9 +38,6 @@ from nodestate.wire.nodes import NodeRegistered
 REGISTRATIONS_PER_CALL_MAX: Final = 500
 CALLS_AT_ONCE_MAX: Final = 16
 """How many calls run at once, when one call is made for each node."""
-HANDSHAKES_AT_ONCE_MAX: Final = 8
-"""The limit on TLS handshakes with one server. After an outage all nodes connect together, and one
-busy process would finish none of their handshakes within its time limit."""
 CONNECTIONS_SPARE: Final = 64
 """Connections needed besides the nodes' blocking queries."""
 SETTLED_S_MAX: Final = 120.0
@@ -180,8 +176,6 @@ class AgentFleet:
         try:
             for client in self._clients:
                 client.allow_connections(connections_needed(self.spec))
-                if isinstance(client, Client):  # a caller's fake has no connections
-                    limit_handshakes(client, HANDSHAKES_AT_ONCE_MAX)
                 await self._opened.enter_async_context(client)
             for link in self._rpc:
                 self._opened.push_async_callback(link.close)

@@ -188,11 +188,6 @@ def transport_of(client: Client) -> Transport:
     return client._calls  # noqa: SLF001  not for the client's users
 
 
-def limit_handshakes(client: Client, count: int) -> None:
-    """Let a client that is not open yet make at most `count` TLS handshakes at once."""
-    client._connections.handshakes_max = count  # noqa: SLF001  not for the client's users
-
-
 def split_addresses(addresses: str | Sequence[str]) -> tuple[str, ...]:
     """Return the addresses, of a sequence or comma-separated, as `base_address` normalises them.
 

@@ -136,27 +136,13 @@ class _Connector(aiohttp.TCPConnector):
     connection meanwhile. A client that is closed during that wait would leak the socket.
     """
 
-    def __init__(
-        self, idle: WeakSet[ResponseHandler], handshakes_max: int = 0, **options: Any
-    ) -> None:
+    def __init__(self, idle: WeakSet[ResponseHandler], **options: Any) -> None:
         super().__init__(**options)
         self._idle = idle
-        self._turns = asyncio.Semaphore(handshakes_max) if handshakes_max else None
 
     @override
-    async def connect(
-        self, req: aiohttp.ClientRequest, *args: Any, **options: Any
-    ) -> Connection:
-        # A request that can reuse a connection must not wait for the handshakes of others.
-        if (
-            self._turns is not None
-            and req.is_ssl()
-            and not any(one.is_connected() for one in self._idle)
-        ):
-            async with asyncio.timeout(CONNECTION_WAIT_S), self._turns:
-                connection = await super().connect(req, *args, **options)
-        else:
-            connection = await super().connect(req, *args, **options)
+    async def connect(self, *args: Any, **options: Any) -> Connection:
+        connection = await super().connect(*args, **options)
         if connection.protocol is not None:
             self._idle.discard(connection.protocol)
         return connection
@@ -196,8 +182,6 @@ class Connections:
         on_warning: Callable[[str], None] = log_warning,
     ) -> None:
         self.limit = limit
-        self.handshakes_max = 0
-        """How many TLS connections the pool sets up at once, 0 for any number; set before `open`."""
         self.joined_id = ""
         self.warn_once = lru_cache(WARNINGS_KEPT_MAX)(on_warning)
         self._headers = headers
@@ -212,12 +196,7 @@ class Connections:
 
     def open(self) -> None:
         """Create the pool without connecting."""
-        connector = _Connector(
-            self._idle,
-            self.handshakes_max,
-            limit=self.limit,
-            socket_factory=_new_socket,
-        )
+        connector = _Connector(self._idle, limit=self.limit, socket_factory=_new_socket)
         self._session = self._new_session(connector)
         # `ws_connect` would follow a redirect, and send the token to its target.
         refusing = aiohttp.TraceConfig()
