@@ -62,7 +62,7 @@ from nodestate.fsm.acl import permit_of
 from nodestate.fsm.keys import job_key
 from nodestate.fsm.state import ACL_POLICIES, ACL_ROLES, JOBS, NODES, State
 from nodestate.fsm.tables import Change
-from nodestate.model.command import Command, Permit, SetConditions
+from nodestate.model.command import Command, Permit, RegisterNodes, SetConditions
 from nodestate.model.decoding import fit, unused_keys
 from nodestate.model.job import Job, JobKey
 from nodestate.model.node import NodeKey
@@ -514,8 +514,7 @@ class HttpCall(Caller):
     @override
     async def _submit(self, command: Command) -> Accepted:
         with self.gate:
-            is_report = command.is_of_agent or isinstance(command, SetConditions)
-            if is_report and await self.has_given_up():
+            if _is_report(command) and await self.has_given_up():
                 raise ConnectionResetError("the client has gone")
             return await super()._submit(command)
 
@@ -566,6 +565,13 @@ class HttpCall(Caller):
         if self.query and self.is_pretty():
             body = Body(prettify(body.plain))
         return Reply(status, JSON_TYPE + headers, body)
+
+
+def _is_report(command: Command) -> bool:
+    """Say whether a command tells how a node is now, so that an old one would undo a newer one."""
+    if isinstance(command, RegisterNodes):
+        return not command.has_external  # a tool registers those, not an agent
+    return command.is_of_agent or isinstance(command, SetConditions)
 
 
 def no_effect(noun: str, name: str) -> str:

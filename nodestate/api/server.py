@@ -212,6 +212,8 @@ class HttpListener:
             del self._backlog_since_s[listening]
 
     def _take(self, accepted: socket.socket, host: str, connected_s: float) -> None:
+        # With `socket.setdefaulttimeout`, a peek would wait in spite of `MSG_DONTWAIT`.
+        accepted.setblocking(False)
         take = partial(self._server.take, accepted, host, self._tls, connected_s)
         # The server closes a socket at once if its descriptor is needed for other things.
         if self._tls and is_for_client(accepted.fileno()):

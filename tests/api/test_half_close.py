@@ -54,14 +54,18 @@ def run(test, **settings):
     uvloop.run(serve())
 
 
-def run_with_tls(tmp_path, test):
+def run_with_tls(tmp_path, test, hello_after_s=0):
     authority = make_authority()
     certificate, key = write_pair(tmp_path, "http", server_pair(authority))
     context = client_context(ca_cert=write_authority(tmp_path, authority))
 
     async def connect(api):
+        bare = api.connect()
+        if hello_after_s:
+            await settle()
+            await api.clock.step(hello_after_s)
         with await asyncio.to_thread(
-            context.wrap_socket, api.connect(), server_hostname="127.0.0.1"
+            context.wrap_socket, bare, server_hostname="127.0.0.1"
         ) as client:
             await api.until(lambda: api.server.connection_count)
             await test(api, client)
@@ -321,6 +325,21 @@ def test_an_agents_old_report_is_written_only_if_the_agent_still_waits(kind, has
     run(test)
 
 
+def test_an_old_registration_of_an_external_node_is_no_report():
+    body = {"Node": {"Name": "b", "External": True}}
+
+    async def test(api):
+        client = await used_connection(api)
+        api.clock.pause(5)
+
+        await read_all(finish(client, request_bytes("PUT", "/v1/nodes", body)))
+        await settle()
+
+        assert len(api.replica.state().nodes) == 2
+
+    run(test)
+
+
 @pytest.mark.parametrize("cut", [5, -5], ids=["in the head", "in the body"])
 def test_a_standstill_counts_for_a_report_whose_end_arrives_later(cut):
     async def test(api):
@@ -456,6 +475,15 @@ def test_with_tls_young_work_is_done_too(tmp_path, ending, is_frozen, age_s, sta
         assert await status_after_release(api) == status
 
     run_with_tls(tmp_path, test)
+
+
+def test_with_tls_the_wait_for_the_hello_does_not_make_a_request_old(tmp_path):
+    async def test(api, client):
+        await hold_report(api, lambda: finish(client, REPORT))
+
+        assert await status_after_release(api) == "down"
+
+    run_with_tls(tmp_path, test, hello_after_s=2)
 
 
 def test_with_tls_a_reset_counts_at_once_too(tmp_path):

@@ -178,6 +178,26 @@ async def test_half_a_handshake_is_given_up(tmp_path, monkeypatch):
         writer.close()
 
 
+@on_uvloop
+async def test_a_default_timeout_of_sockets_cannot_block_the_loop(
+    tmp_path, monkeypatch
+):
+    timeouts = []
+
+    def note(_, accepted, on_hello):
+        timeouts.append(accepted.gettimeout())
+        accepted.close()
+
+    monkeypatch.setattr("nodestate.api.overload.hellos.Hellos.wait_for", note)
+
+    async with listening(config(tmp_path, make_authority())) as (_, address):
+        reader, writer = await asyncio.open_connection(*endpoint(address))
+        await reader.read()
+        writer.close()
+
+    assert timeouts == [0]
+
+
 def client_hello():
     sent = ssl.MemoryBIO()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
