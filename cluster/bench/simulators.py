@@ -7,7 +7,6 @@ heartbeat after three quarters of their TTL.
 
 import asyncio
 import math
-import os
 import ssl
 import subprocess
 import sys
@@ -43,6 +42,7 @@ SIMULATE_FOR_NOMAD: Final = (
     f"{HERE}/nomad_agents.py",
     SIMULATE[-1],
 )
+SIMULATE_PACED: Final = (sys.executable, "-P", f"{HERE}/paced_agents.py", SIMULATE[-1])
 HOLD_SOCKETS: Final = (sys.executable, "-P", f"{HERE}/idle_sockets.py")
 NODES_PER_PROCESS_MAX: Final = 250
 """The maximum number of nodes that one process simulates. With more, one iteration of its event
@@ -70,19 +70,17 @@ class Simulators:
     """Starts, watches and ends the processes that simulate the agents of one cluster."""
 
     def __init__(
-        self, cluster: BenchCluster, *, has_sockets: bool = True, are_own: bool = False
+        self, cluster: BenchCluster, *, has_sockets: bool = True, is_paced: bool = False
     ) -> None:
         """Without `has_sockets`, the agents keep no socket for signs of life.
 
-        With `are_own`, the agents are this checkout's, even if the servers are another's.
+        With `is_paced`, each process opens only a few connections at a time; see `paced_agents`.
         """
         self._cluster = cluster
         self._is_nomad = isinstance(cluster, NomadCluster)
         # With `--against`, this names the other checkout.
         self._environment = cluster.leader.environment
-        if are_own:
-            own_path = os.environ.get("PYTHONPATH", "")
-            self._environment = {**self._environment, "PYTHONPATH": own_path}
+        self._command = SIMULATE_PACED if is_paced else SIMULATE
         self._processes: list[ServerProcess] = []
         self._started_count = 0
         self._has_sockets = has_sockets and not self._is_nomad
@@ -134,7 +132,7 @@ class Simulators:
         if self.shows_life:
             flags.append(SHOW_LIFE)
         nodes = identities(FleetSpec(node_count=count, seed=seed))
-        command = SIMULATE_FOR_NOMAD if self._is_nomad else SIMULATE
+        command = SIMULATE_FOR_NOMAD if self._is_nomad else self._command
         process = self._run(seed, [*command, *flags])
         return Simulator(process, [one.node_id for one in nodes])
 

@@ -5,8 +5,8 @@ long iterations of their event loops. From their start until the fleet is back, 
 write about once a second, and gives each 2 s. All else is read once the leader has had time to give
 up on the nodes that have not returned.
 
-All compared servers get this checkout's simulated agents, and these give no signs of life. With
-those, each agent has a second connection and gives a handshake only 2 s. On two cores the
+The simulated agents pace their handshakes (`paced_agents`), and give no signs of life. With signs
+of life, each agent has a second connection and gives a handshake only 2 s. On two cores the
 simulating processes are then too slow for their own time limits, and no agent returns, whatever the
 servers do. The step needs Linux.
 """
@@ -59,7 +59,7 @@ async def _play(cluster: BenchCluster, nodes: int, limit_s: float) -> Round:
     cluster.note_turns()
     cluster.start_processes()
     await cluster.find_leader()
-    simulators = Simulators(cluster, has_sockets=False, are_own=True)
+    simulators = Simulators(cluster, has_sockets=False, is_paced=True)
     async with open_session() as session, simulators.running():
         living = await simulators.join(nodes, LIVING, limit_s)
         async with within(limit_s, "the start of the fleet"):
