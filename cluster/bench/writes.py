@@ -4,7 +4,11 @@ Its timed loads are long enough to include the history's database transactions, 
 rounds of the benchmark `loads` may miss. Besides, 64 clients send each kind of write to the same
 3,072 nodes, from their registration to their purge. The number of these writes is fixed, so that
 all compared systems begin the next kind with the same state. The nodes are empty at first. Then
-the kinds are measured again on new nodes, which a system job gives one allocation each.
+the kinds are measured again on new nodes, which a system job gives one allocation each. As in real
+use, the purge follows the drain.
+
+A kind's figures end with its last answer. They leave out the work that the servers do later, such
+as scheduling, and the next kind waits until that work is done.
 
 With `--versus no-history`, the ratio of the p99 shows what the history costs.
 """
@@ -78,7 +82,7 @@ def _measure_busy_nodes(cluster: BenchCluster, numbers: range) -> dict[str, Meas
     cluster.send(job(SYSTEM_JOB, 0, kind="system"))
     registering = _Kind("register", cluster.prepare_registrations(numbers))
     found = _measure(cluster, registering, is_busy=True)
-    asyncio.run(_wait_for_scheduler(cluster, placed=len(numbers)))
+    asyncio.run(_wait_for_leader(cluster, placed=len(numbers)))
     for kind in _node_writes(cluster.address(), numbers, "/v1/evaluations"):
         found |= _measure(cluster, kind, is_busy=True)
     return found
@@ -134,7 +138,7 @@ def _measure(
 
 def _run(cluster: BenchCluster, kind: _Kind, clients: int, seconds: float = 0) -> Load:
     """Wait until the servers are idle, and then send the writes and measure them."""
-    asyncio.run(_wait_for_scheduler(cluster))
+    asyncio.run(_wait_for_leader(cluster))
     memory_at_rest_mib(cluster)
     before_index = cluster.index()
     before_s = cluster.cpu_s()
@@ -149,11 +153,16 @@ def _run(cluster: BenchCluster, kind: _Kind, clients: int, seconds: float = 0) -
     return load
 
 
-async def _wait_for_scheduler(cluster: BenchCluster, placed: int = 0) -> None:
-    """Wait until no evaluation is pending, and the system job has `placed` allocations."""
+async def _wait_for_leader(cluster: BenchCluster, placed: int = 0) -> None:
+    """Wait until no drain or evaluation is left, and the system job has `placed` allocations."""
+
+    async def is_drained() -> bool:
+        return not any(node["Drain"] for node in await run.get(NODES_PATH))
+
     run = Run(cluster, placed)
     with closing(run.leader):
         async with asyncio.timeout(PLACING_S_MAX):
+            await run.until(is_drained)
             await run.until(run.is_idle)
             if placed:
                 await run.until(partial(has_placed, run.leader, SYSTEM_JOB, placed))
