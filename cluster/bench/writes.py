@@ -34,6 +34,8 @@ NODES_PER_LOAD: Final = 1024
 LOAD_S: Final = 7.0
 QUICK_LOAD_S: Final = 2.0
 KIND_CLIENTS: Final = 64
+EVALUATIONS_PER_NODE: Final = 200
+"""How often each node of the small fleet is evaluated."""
 PLACING_S_MAX: Final = 300.0
 DRAIN_DEADLINE_NS: Final = 3600 * 10**9
 HISTORY_PATH: Final = "/v1/history?per_page=1"
@@ -57,10 +59,28 @@ def measure_writes(report: Report, rounds: Rounds) -> None:
 def _play(load_s: float, cluster: BenchCluster) -> Round:
     cluster.start()
     count = len(CLIENTS) * NODES_PER_LOAD
-    found = _measure_empty_nodes(cluster, range(count), load_s)
+    few = range(2 * count, 2 * count + KIND_CLIENTS)
+    found = _measure_small_fleet(cluster, few)
+    found |= _measure_empty_nodes(cluster, range(count), load_s)
     found |= _measure_busy_nodes(cluster, range(count, 2 * count))
     check_history(cluster)
     return found
+
+
+def _measure_small_fleet(cluster: BenchCluster, numbers: range) -> dict[str, Measured]:
+    """Register a few nodes, measure requests to evaluate them, and purge the nodes again.
+
+    Nomad counts its nodes for each answer, so a large fleet hides how cheap this request is there.
+    """
+    paths = [node_path(number) for number in numbers]
+    cluster.register(numbers)
+    evaluations = [Request("PUT", f"{one}/evaluate") for one in paths]
+    writes = prepare_http(cluster.address(), evaluations * EVALUATIONS_PER_NODE)
+    load = _run(cluster, _Kind("evaluate", writes, ""), KIND_CLIENTS)
+    for path in paths:
+        cluster.send(Request("PUT", f"{path}/purge"))
+    title = f"kind evaluate, only {len(paths)} nodes, {clients_text(KIND_CLIENTS)}"
+    return _figures("writes_evaluate_small", title, load)
 
 
 def _measure_empty_nodes(

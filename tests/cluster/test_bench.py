@@ -421,7 +421,8 @@ def test_writes_are_compared_with_and_without_the_history(measure):
         found["writes_2_p99_this"] / found["writes_2_p99_no-history"]
     )
     mutations = ["register", "eligibility", "evaluate", "drain", "purge"]
-    for load in ("2", "variable", *mutations, *(f"{one}_busy" for one in mutations)):
+    busy = [f"{one}_busy" for one in mutations]
+    for load in ("2", "variable", "evaluate_small", *mutations, *busy):
         assert found[f"writes_{load}_rate_this"] > 0
         assert found[f"writes_{load}_generator_this"] > 0
 
