@@ -20,7 +20,10 @@ import uvloop
 
 from nodestate.api.connections import ConnectionServer
 from nodestate.api.overload.absence import Absence
-from nodestate.api.overload.arrivals import HANDSHAKES_PER_ITERATION_MAX
+from nodestate.api.overload.arrivals import (
+    HANDSHAKES_PER_ITERATION_MAX,
+    HELLOS_IN_ORDER_MAX,
+)
 from nodestate.api.replies import JSON_TYPE, Body, Reply, send
 from nodestate.api.server import HttpListener
 from nodestate.calls import sockets
@@ -31,6 +34,7 @@ from nodestate.config.settings import ServerConfig
 from nodestate.errors import ConfigError
 from nodestate.portable import allow_open_files
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
+from tests.fakes import settle
 
 LARGE = b"0123456789abcdef" * (512 << 10)  # 8 MiB
 PLAIN = ServerConfig(http="127.0.0.1:0")
@@ -292,6 +296,62 @@ async def test_a_newcomer_passes_a_long_queue_of_hellos(tmp_path, monkeypatch):
             )
 
             assert server.arrivals.count > 0
+
+
+@on_uvloop
+async def test_a_client_whose_hello_arrives_in_two_pieces_is_served(tmp_path):
+    ca = make_authority()
+
+    async def relay(reader, writer):
+        while data := await reader.read(1 << 16):
+            writer.write(data)
+        writer.close()
+
+    async with listening(config(tmp_path, ca)) as (_, address):
+
+        async def split_hello(reader, writer):
+            upstream = await asyncio.open_connection(*endpoint(address))
+            upstream[1].write(await reader.readexactly(100))
+            await settle()
+            await asyncio.gather(relay(reader, upstream[1]), relay(upstream[0], writer))
+            ended.set()
+
+        ended = asyncio.Event()
+        async with await asyncio.start_server(split_hello, "127.0.0.1", 0) as proxy:
+            url = f"https://127.0.0.1:{proxy.sockets[0].getsockname()[1]}/"
+            async with asyncio.timeout(ANSWER_S_MAX):
+                assert await fetch(url, trusting(tmp_path, ca)) == b"https"
+                await ended.wait()
+
+
+@pytest.mark.slow
+@on_uvloop
+async def test_a_short_queue_of_hellos_keeps_its_order(tmp_path, monkeypatch):
+    monkeypatch.setattr("nodestate.api.overload.arrivals.SWEEPS_APART_S", 0.0)
+    monkeypatch.setattr("nodestate.api.overload.arrivals.OVERDUE_S", 3600.0)
+    ca = make_authority()
+    server = make_server(connections_max=1000)
+    async with listening(config(tmp_path, ca), server) as (_, address):
+        with contextlib.ExitStack() as stack:
+            hello = client_hello()
+            for _ in range(HELLOS_IN_ORDER_MAX - 1):
+                client = socket.create_connection(endpoint(address))
+                stack.enter_context(client).sendall(hello)
+
+            await fetch(f"https://{address}/", trusting(tmp_path, ca))
+
+            assert server.arrivals.count == 0
+
+
+@on_uvloop
+async def test_a_listener_that_closes_hands_over_a_client_without_a_hello(tmp_path):
+    server = make_server()
+    async with listening(config(tmp_path, make_authority()), server) as opened:
+        listener, address = opened
+        with socket.create_connection(endpoint(address)):
+            listener.close()
+
+            assert server.arrivals.count == 1
 
 
 @pytest.mark.parametrize("sent_count", [0, 3, 100])

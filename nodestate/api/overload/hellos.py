@@ -78,8 +78,10 @@ class Hellos:
         """Stop watching the socket, and return its `on_hello`."""
         on_hello, timeout = self._waiting.pop(accepted)
         timeout.cancel()
-        if asyncio.get_running_loop().remove_reader(accepted.fileno()):
-            _wake_at(accepted, 1)
+        asyncio.get_running_loop().remove_reader(accepted.fileno())
+        _wake_at(
+            accepted, 1
+        )  # or the client's later, shorter messages would wake nobody
         return on_hello
 
     def _close(self, accepted: socket.socket) -> None:

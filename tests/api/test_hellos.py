@@ -1,0 +1,87 @@
+"""Tests the wait of a new TLS connection for its ClientHello, on uvloop as servers run it."""
+
+import asyncio
+import socket
+import struct
+from contextlib import ExitStack
+from types import SimpleNamespace
+
+import pytest
+import uvloop
+
+from nodestate.api.overload.hellos import Hellos
+from tests.fakes import FakeClock, settle
+
+RECORD = b"\x16\x03\x01\x00\x64" + bytes(100)
+WAIT_S = 10
+
+
+def run(test, early=b""):
+    """Give the test a connection that has sent `early`, and a function that begins its wait."""
+
+    async def serve():
+        with ExitStack() as stack:
+            listening = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+            client = socket.create_connection(listening.getsockname())
+            client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            stack.enter_context(client).sendall(early)
+            accepted = stack.enter_context(listening.accept()[0])
+            clock = FakeClock()
+            hellos = Hellos(clock, WAIT_S)
+            handed = asyncio.Event()
+            await test(
+                SimpleNamespace(
+                    client=client,
+                    accepted=accepted,
+                    clock=clock,
+                    hellos=hellos,
+                    handed=handed,
+                    begin=lambda: hellos.wait_for(accepted, handed.set),
+                )
+            )
+
+    uvloop.run(serve())
+
+
+@pytest.mark.parametrize("cut", [0, 1, 4, 5, 104])
+def test_a_socket_is_handed_over_with_its_whole_record_and_as_it_was(cut):
+    async def test(case):
+        case.begin()
+        await settle()
+        assert not case.handed.is_set()
+
+        case.client.sendall(RECORD[cut:])
+        await case.handed.wait()
+        await case.clock.step(WAIT_S + 1)
+
+        assert case.accepted.getsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT) == 1
+        assert case.accepted.recv(1000) == RECORD
+
+    run(test, RECORD[:cut])
+
+
+@pytest.mark.parametrize("cut", [0, 50])
+def test_a_socket_that_is_reset_is_closed(cut):
+    async def test(case):
+        no_linger = struct.pack("ii", 1, 0)
+        case.client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, no_linger)
+        case.client.close()
+
+        case.begin()
+        await settle()
+
+        assert case.accepted.fileno() == -1
+        assert not case.handed.is_set()
+
+    run(test, RECORD[:cut])
+
+
+def test_a_stop_hands_a_waiting_socket_over():
+    async def test(case):
+        case.begin()
+
+        case.hellos.hand_all_over()
+
+        assert case.handed.is_set()
+
+    run(test)
