@@ -1,23 +1,26 @@
 """Tests that HCL's limit on evaluation steps also counts work that is large for the
 size of its file.
 
-A step should cost about the same, whatever it does.
+A step should cost about the same, whatever it does. The tests count work, and do not time it:
+in CPython, one recursion can take three times as long when its caller's stack has another depth.
 """
 
-import time
+import sys
 import unicodedata
+from collections import Counter
 from functools import cache
 
 import pytest
 
 from nodestate.hcl import values
+from nodestate.hcl.evaluator import Evaluator
 from nodestate.hcl.syntax import LimitError, Source
 from nodestate.jobspec import job_file
 from tests.jobspec.reading import evaluated, read, task_with
 
 STEPS = 30_000
 TIMES_PLAIN_MAX = 8
-"""How much longer than plain expressions any work may take to use up the steps."""
+"""How many times the function calls of plain expressions any work may make within `STEPS`."""
 
 
 def looped(expression, **known):
@@ -42,7 +45,7 @@ def matching(pattern):
 
 DEEP = nested("[", "range(9)", "]")
 FRACTION = "(1e150 + 1) / (1e150 + 7)"
-LONG = 'format("%20000s", "😀")'
+LONG = 'format("%40000s", "😀")'
 COSTLY = {
     "pattern that is too large": matching(r"\\pL{999}"),
     "pattern that is wrong at its end": matching(r"(?i)\\PL" * 9 + "("),
@@ -83,30 +86,65 @@ COSTLY = {
     "yamlencode": looped("yamlencode(1)"),
 }  # fmt: skip
 
+TRIES_MAX = {
+    "pattern that is too large": 4, "pattern that is wrong at its end": 130,
+    "classes that are dropped": 130, "program that is dropped": 50,
+    "small program that is dropped": 1100, "ranges that are folded": 160,
+    "range of fractions": 18, "remainders": 1800, "untried arguments": 34,
+    "JSON that fails late": 12, "YAML deep in brackets": 10,
+    "long keys in a loop": 850,
+    "marks": 2, "marks in short runs": 40, "hidden marks": 2, "strlen": 70,
+    "searching": 4, "groups": 6,
+}  # fmt: skip
+"""How often `can` and `try` may try an expression within `STEPS`: up to twice what the steps allow.
 
-def seconds_until_limit(text):
-    job_file.parse_body(Source("input.hcl", text))
-    started_s = time.thread_time()
-    with pytest.raises(LimitError):
-        read(text)
-    return time.thread_time() - started_s
+These cases do much of their work in C, where a count of function calls does not see it.
+"""
+
+
+@cache
+def calls_until_limit(text):
+    """Read a file up to the limit of `STEPS`, and return how often each function was called."""
+    calls = Counter()
+
+    def count(frame, event, _argument):
+        if event == "call":
+            calls[frame.f_code.co_qualname] += 1
+
+    evaluated('yamldecode("")')  # builds the grammar, and imports the library
+    # Parsing is not counted: it takes no steps, and its cost follows from the file's size.
+    body = job_file.parse_body(Source("input.hcl", text))
+    earlier = sys.getprofile()
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(job_file, "parse_body", lambda _: body)
+        patched.setattr(values, "STEPS_MAX", STEPS)
+        sys.setprofile(count)
+        try:
+            with pytest.raises(LimitError):
+                read(text)
+        finally:
+            sys.setprofile(earlier)
+    return calls
 
 
 @pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("name", COSTLY)
-def test_costly_work_reaches_the_limit_about_as_soon_as_plain_work(name, monkeypatch):
-    evaluated('yamldecode("")')  # builds the grammar, and imports the library
-    monkeypatch.setattr(values, "STEPS_MAX", STEPS)
-    # Parsing is not timed: it takes no steps, and its cost follows from the file's size.
-    monkeypatch.setattr(job_file, "parse_body", cache(job_file.parse_body))
+def test_costly_work_reaches_the_limit_about_as_soon_as_plain_work(name):
+    plain = calls_until_limit(looped("a + b"))
 
-    # A second try, since the machine may have been busy.
-    assert any(
-        seconds_until_limit(COSTLY[name])
-        < TIMES_PLAIN_MAX * seconds_until_limit(looped("a + b"))
-        for _ in range(2)
-    )
+    costly = calls_until_limit(COSTLY[name])
+
+    assert costly.total() < TIMES_PLAIN_MAX * plain.total()
+
+
+@pytest.mark.slow
+@pytest.mark.sweep
+@pytest.mark.parametrize("name", TRIES_MAX)
+def test_costly_work_in_c_reaches_the_limit_after_few_tries(name):
+    calls = calls_until_limit(COSTLY[name])
+
+    assert 0 < calls[Evaluator._attempt.__qualname__] <= TRIES_MAX[name]
 
 
 def test_a_written_text_of_very_many_marks_out_of_order_is_over_a_limit():
