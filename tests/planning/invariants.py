@@ -22,18 +22,18 @@ class Before:
     def check(self, state, command):
         """Assert the invariants of the state after the entry, and of the change from this copy."""
         for table, index in self.indexes.items():
-            assert state.indexes[table] >= index, "5"
+            assert state.indexes[table] >= index
         for id_, one in state.allocations.items():
             old = self.allocations.get(id_)
             if old is None:
                 self._check_new(one)
             else:
                 check_change(old, one)
-            assert one.create_index <= one.alloc_modify_index, "5"
-            assert one.alloc_modify_index <= one.modify_index, "5"
+            assert one.create_index <= one.alloc_modify_index
+            assert one.alloc_modify_index <= one.modify_index
         for node in state.nodes.values():
-            assert node.drain == (node.drain_strategy is not None), "6"
-            assert not (node.drain and node.scheduling_eligibility == "eligible"), "6"
+            assert node.drain == (node.drain_strategy is not None)
+            assert not (node.drain and node.scheduling_eligibility == "eligible")
         if isinstance(command, MarkAllocations) and command.is_paced:
             check_pace(state, command)
         if isinstance(command, CompleteDrains):
@@ -44,8 +44,8 @@ class Before:
 
     def _check_new(self, one):
         home = self.nodes[one.node_key]
-        assert home.status is NodeStatus.READY, "1"
-        assert home.scheduling_eligibility == "eligible", "1"
+        assert home.status is NodeStatus.READY
+        assert home.scheduling_eligibility == "eligible"
 
     def _check_ended_drains(self, state, command):
         """Assert that a completed drain leaves no running work on its node, with these exceptions.
@@ -65,22 +65,22 @@ class Before:
                 is_system = one.job_type is JobType.SYSTEM
                 is_told = one.is_migrating and (is_cut_short or is_system)
                 is_ignored = is_system and strategy.ignore_system_jobs
-                assert one.is_terminal or is_told or is_ignored, "9"
+                assert one.is_terminal or is_told or is_ignored
 
 
 def check_change(old, one):
     """Assert that an allocation's indexes never fall, and a stopped or ended one stays so."""
-    assert one.create_index == old.create_index, "5"
-    assert one.modify_index >= old.modify_index, "5"
-    assert one.is_server_terminal or not old.is_server_terminal, "12"
-    assert one.is_client_terminal or not old.is_client_terminal, "12"
+    assert one.create_index == old.create_index
+    assert one.modify_index >= old.modify_index
+    assert one.is_server_terminal or not old.is_server_terminal
+    assert one.is_client_terminal or not old.is_client_terminal
 
 
 def check_room(state):
     """Assert that the live allocations of each node fit on it, ports included."""
     for key, node in state.nodes.items():
         running = [one for one in state.allocations_on(key) if not one.is_terminal]
-        assert room_left(node, running).shortfall() is None, "2"
+        assert room_left(node, running).shortfall() is None
 
 
 def check_counts(state):
@@ -97,7 +97,7 @@ def check_counts(state):
         )
         for group in job.task_groups:
             wanted = 0 if job.stop else group.count
-            assert running[group.name] <= wanted, "3"
+            assert running[group.name] <= wanted
 
 
 def check_pace(state, command):
@@ -115,7 +115,7 @@ def check_pace(state, command):
                 and not one.is_migrating
                 and one.deployment_status
             ]
-            assert len(settled) >= group.count - group.migrate.max_parallel, "8"
+            assert len(settled) >= group.count - group.migrate.max_parallel
 
 
 def check_links(state):
@@ -128,12 +128,12 @@ def check_links(state):
         for one in state.allocations.values()
         if one.previous_allocation
     )
-    assert max(successors.values(), default=0) <= 1, "7"
+    assert max(successors.values(), default=0) <= 1
     for one in state.allocations.values():
         successor = state.allocations.get(one.next_allocation)
-        assert successor is None or successor.previous_allocation == one.id, "7"
+        assert successor is None or successor.previous_allocation == one.id
         former = state.allocations.get(one.previous_allocation)
-        assert former is None or former.next_allocation == one.id, "7"
+        assert former is None or former.next_allocation == one.id
 
 
 def check_rest(state):
@@ -147,7 +147,7 @@ def check_rest(state):
                 for one in state.evaluations_of(key)
                 if one.status == status and not one.wait_until.ns
             ]
-            assert job.type is JobType.SYSTEM or len(found) <= 1, "4"
+            assert job.type is JobType.SYSTEM or len(found) <= 1
     for node_key, node in state.nodes.items():
         if node.status is NodeStatus.DOWN:
             on_it = state.allocations_on(node_key)
