@@ -102,7 +102,7 @@ def _measure_busy_nodes(cluster: BenchCluster, numbers: range) -> dict[str, Meas
     cluster.send(job(SYSTEM_JOB, 0, kind="system"))
     registering = _Kind("register", cluster.prepare_registrations(numbers))
     found = _measure(cluster, registering, is_busy=True)
-    asyncio.run(_wait_for_leader(cluster, placed=len(numbers)))
+    asyncio.run(_wait_until_idle(cluster, placed=len(numbers)))
     for kind in _node_writes(cluster.address(), numbers, "/v1/evaluations"):
         found |= _measure(cluster, kind, is_busy=True)
     return found
@@ -158,7 +158,7 @@ def _measure(
 
 def _run(cluster: BenchCluster, kind: _Kind, clients: int, seconds: float = 0) -> Load:
     """Wait until the servers are idle, and then send the writes and measure them."""
-    asyncio.run(_wait_for_leader(cluster))
+    asyncio.run(_wait_until_idle(cluster))
     memory_at_rest_mib(cluster)
     before_index = cluster.index()
     before_s = cluster.cpu_s()
@@ -173,7 +173,7 @@ def _run(cluster: BenchCluster, kind: _Kind, clients: int, seconds: float = 0) -
     return load
 
 
-async def _wait_for_leader(cluster: BenchCluster, placed: int = 0) -> None:
+async def _wait_until_idle(cluster: BenchCluster, placed: int = 0) -> None:
     """Wait until no drain or evaluation is left, and the system job has `placed` allocations."""
 
     async def is_drained() -> bool:

@@ -148,9 +148,8 @@ class ForeignStage(RealStage):
                     tracer.wait(DETACH_S_MAX)
                 tracer.kill()
         if fails:
-            self.kill(
-                name
-            )  # the server may have given up on its disk: an operator would restart it
+            # The server may have given up on its disk: an operator would restart it.
+            self.kill(name)
 
 
 def _inode(near: tuple[str, int], far: tuple[str, int]) -> int | None:

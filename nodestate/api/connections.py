@@ -551,8 +551,9 @@ class ConnectionServer(web.Server):
         connected_s: float,
     ) -> None:
         """Put an accepted socket, whose client connected at `connected_s`, into the queue."""
-        # With TLS no request can wait before the set-up, because the handshake comes first.
-        serve = self if tls else partial(self._new_connection, connected_s)
+        # With TLS no request can wait before the set-up, because the handshake comes first. So a
+        # request's age counts from the set-up, which is the time that `__call__` takes.
+        serve = self.__call__ if tls else partial(self._new_connection, connected_s)
         address = counted_address(host)
         judge = partial(self.refusal_of, address, accepted.fileno(), is_newcomer=True)
         refusal = judge()

@@ -112,9 +112,8 @@ class _Struct(Record):
     @override
     def fields(self) -> dict[str, object]:  # type: ignore[override]  # it is never set
         named = {_GO_NAMES.get(key, key): one for key, one in self._sent.items()}
-        within = "Wait" * (
-            self.type_name == "Wait"
-        )  # elsewhere, Min and Max are counts
+        # Outside `Wait`, `Min` and `Max` are counts.
+        within = "Wait" if self.type_name == "Wait" else ""
         return {name: _typed(within + name, one) for name, one in named.items()}
 
     @override

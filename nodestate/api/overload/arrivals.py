@@ -148,9 +148,8 @@ class Arrivals:
         queue = self._queue
         if self._now_s() - self._swept_s >= SWEEPS_APART_S:
             self._sweep()
-        has_tls = any(
-            one.tls for one in islice(queue.waiting, 1)
-        )  # all have it, or none
+        # Either all connections have TLS, or none has.
+        has_tls = any(one.tls for one in islice(queue.waiting, 1))
         count = HANDSHAKES_PER_ITERATION_MAX if has_tls else SET_UP_PER_ITERATION_MAX
         if not self.is_stopping and (queue.is_too_long or self._gates.is_overloaded()):
             count = SET_UP_PER_BUSY_ITERATION_MAX

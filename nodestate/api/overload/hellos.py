@@ -79,9 +79,8 @@ class Hellos:
         on_hello, timeout = self._waiting.pop(accepted)
         timeout.cancel()
         asyncio.get_running_loop().remove_reader(accepted.fileno())
-        _wake_at(
-            accepted, 1
-        )  # or the client's later, shorter messages would wake nobody
+        # Otherwise the client's later, shorter messages would not wake the loop.
+        _wake_at(accepted, 1)
         return on_hello
 
     def _close(self, accepted: socket.socket) -> None:
