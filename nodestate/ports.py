@@ -306,7 +306,8 @@ class Recovery(Enum):
     BEHIND_MARK = auto()
     """The server knows the index that it had served, but has not applied that entry again yet."""
     POWER_LOST = auto()
-    """The server knows only an earlier index, because the machine has rebooted since it ran."""
+    """The server knows only an earlier index, because it did not stop cleanly, and the machine has
+    rebooted since."""
     NO_MARK = auto()
     """The server knows no index: its data directory is new, emptied, or of an earlier release."""
 

@@ -294,7 +294,7 @@ TROUBLE_SHARE: Final = 0.35
 snapshot restores."""
 CHORES_COUNT: Final = 20
 """The size of the batch job `chores`. It leaves more finished allocations than fit into a single
-status report of an agent."""
+status report of an agent, under the simulation's low `REPORT_ALLOCATIONS_MAX`."""
 RESTART_LASTS_MS: Final = (100, 1000, 5000)
 WORK_STEPS: Final[Mapping[type[ops.WorkStep], tuple[float, Mapping[str, Any]]]] = {
     ops.DrainNode: (4, {"deadline_ms": DRAIN_DEADLINES_MS, "ignore_system_jobs": 0.3}),

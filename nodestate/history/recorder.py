@@ -137,7 +137,7 @@ class History:
         self._is_open = False
         self._closed_until_s = 0.0
         self._was_short = False
-        self._revisited: list[int] = []  # chunks to revisit, taken from the end
+        self._revisited: list[int] = []  # chunks to index or erase, taken from the end
         self._erasing_index = 0  # the erasure that `_revisited` was filled for
         self._is_losing = False
         self._has_new_gap = False

@@ -141,8 +141,9 @@ def _early_calls(
 def _early_exit(run: Run, clean: Sequence[Run]) -> Sentences:
     """Return a harm if the tool exited while work still ran.
 
-    It is a harm only if every clean run exited with 0 at a moment when it could not meet work.
     The exit is judged like a stub's call: when a shutdown script exits, its machine goes down.
+    It is a harm only if, in every run without faults, the tool exited with 0 while the node had no
+    work and could get none (see `Call.may_meet_work`).
     """
     if run.exit is None or not run.exit.busy_nodes:
         return {}

@@ -119,9 +119,10 @@ class Search:
         self._confirmed: set[tuple[Scene, frozenset[str]]] = set()
         """The scene and the harms of each finding that a second run has confirmed."""
         self._early_shapes: set[object] = set()
-        """The calls (by `Call.shape`) and purges that came before a slow drain had ended.
+        """The reboots and halts (by `Call.shape`) and the purges that interrupted a slow drain.
 
-        They are too early even if the runs without faults do the same, so they are no `gaps`.
+        They are too early even if the runs without faults do the same, so `gaps` does not list them
+        as unjudged.
         """
         self._has_purged_in_drain = False
         self._has_hit = False

@@ -147,10 +147,10 @@ async def _pieces_sent(
 
 
 def _is_last_resort(services: Services) -> bool:
-    """Say whether, after a reboot, this server has no leader and has replayed all that it can.
+    """Say whether, after a machine crash, this server has no leader and has replayed all it can.
 
-    If the other servers' disks are lost, no leader will come, and this server's state is the best
-    backup left.
+    Any reboot without a clean stop of the server counts as a crash. If the other servers' disks are
+    lost, no leader will come, and this server's state is the best backup left.
     """
     status = services.leadership.status()
     return (

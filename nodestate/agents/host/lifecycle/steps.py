@@ -339,10 +339,10 @@ class _Turn:
     def _usual_delay_ns(self, stopped: Sequence[Task]) -> int:
         """Return the default delay before the stop signal, for tasks without a `shutdown_delay`.
 
-        It is 0 if neither the tasks nor their group have services. Except in a `start_first`
-        handover, it is also 0 if the agent has neither `-dns` nor `-consul-api`, or if no other
-        instance can take the requests. A task's restart skips the group's `shutdown_delay`, which
-        then only caps the default.
+        The delay is for the callers of services, so it is 0 if neither the tasks nor their group
+        have services. Except in a `start_first` handover, it is also 0 if the agent has neither
+        `-dns` nor `-consul-api`, or if no other instance can take the requests. A task's restart
+        skips the group's `shutdown_delay`, which then only caps the default.
         """
         group = self.record.assignment.group
         transition = self.record.assignment.desired_transition

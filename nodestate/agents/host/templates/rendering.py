@@ -6,7 +6,7 @@ task keeps its last rendering: one bad variable must not stop every instance of 
 A saved record says which renderings the task has been told of. So the next agent neither repeats a
 restart nor misses one, and can start the task while no server answers. The record is in memory if
 the task's secrets are. So a task that has lost its secrets waits until its templates are rendered
-again, except for those with `once`.
+again. A template with `once` is rendered again only if its file is gone.
 
 A template that restarts its task keeps listing an instance whose node is only suspected to be gone.
 Otherwise one short silence of one node would restart every task that lists the service, and restart

@@ -36,7 +36,7 @@ DURATION_DAYS_MAX: Final = 365
 BUDGET_NODES_MAX: Final = 1_000_000
 RELAPSES_MAX: Final = 100
 """The highest `Relapses.Count`. For each rule and node, the state keeps the times of up to `Count`
-closings."""
+closings, or of the last closing if `Count` is 0."""
 BUILT_IN_CONDITIONS: Final = frozenset(
     {"disk", "inodes", "memory", conditions.READ_ONLY, conditions.DUPLICATE_AGENT}
     | {DEVICE, DRIVER, FAILING_STARTS, FLAPPING, conditions.UNREACHABLE}
