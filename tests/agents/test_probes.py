@@ -177,20 +177,30 @@ ZIPPED = gzip.compress(b"busy", mtime=0)
 @pytest.mark.parametrize(
     ("rest", "output"),
     [
-        (b"Content-Length: 9\r\n\r\nhalf", "half"),
         (CHUNKED + b"2;a\r\nbu\r\n2\r\nsy\r\n0\r\n\r\n", "busy"),
         (CHUNKED + b"2\r\nbu\r\nno size\r\n", "bu"),
         (CHUNKED + b"ffff\r\n" + b"x" * 4000, "x" * OUTPUT_BYTES_MAX),
         (b"Content-Encoding: gzip\r\nContent-Length: 24\r\n\r\n" + ZIPPED, "busy"),
     ],
-    ids=range(5),
+    ids=range(4),
 )
 async def test_the_body_is_shown_but_decides_nothing(rest, output):
     async with serving(b"HTTP/1.1 202 X\r\n" + rest) as (probe, _):
-        found = await run_probe(
-            probe._replace(timeout_s=0.3 if output == "half" else 30)
-        )
-    assert found == ("success", output, 202)
+        assert await run_probe(probe) == ("success", output, 202)
+
+
+async def test_a_late_body_is_shown_as_far_as_it_came(monkeypatch):
+    loop = asyncio.get_running_loop()
+    real_time, read_output = loop.time, probes._Answer.read_output
+
+    def read_when_time_is_up(answer):
+        monkeypatch.setattr(loop, "time", lambda: real_time() + probe.timeout_s)
+        return read_output(answer)
+
+    monkeypatch.setattr(probes._Answer, "read_output", read_when_time_is_up)
+    half = b"HTTP/1.1 202 X\r\nContent-Length: 9\r\n\r\nhalf"
+    async with serving(half) as (probe, _):
+        assert await run_probe(probe) == ("success", "half", 202)
 
 
 async def test_a_length_below_0_does_not_read_on_for_ever():

@@ -11,6 +11,7 @@ from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET
 from tests.api.guarding import READER, WRITER, guard, told
 from tests.api.working import report
+from tests.waiting import DEADLINE_S
 
 OTHER_PATH = f"/v1/node/{OTHER_ID}"
 
@@ -242,7 +243,7 @@ async def test_shutdown_answers_pending_blocking_queries(api):
     reading = asyncio.create_task(api.get(f"/v1/nodes?index={index}"))
     await api.until_waiting()
 
-    await api.server.shutdown(timeout=1)
+    await api.server.shutdown(DEADLINE_S)
 
     answer = await reading
     assert (answer.status, answer.index) == (200, index)

@@ -13,6 +13,7 @@ from nodestate.calls.sockets import address_of
 from tests.api.conftest import NODE_PATH, read_answer, request_bytes, reset_at_close
 from tests.build import node_body
 from tests.fakes import settle
+from tests.waiting import DEADLINE_S
 
 PUT = b"PUT %b HTTP/1.1\r\nHost: localhost\r\n%b\r\n"
 CLOSED = b'{"Eligibility":"ineligible"}'
@@ -72,28 +73,37 @@ async def test_a_body_that_nobody_reads_is_not_the_next_request(api):
     assert answers[1].json == ["global"]
 
 
-async def test_a_server_that_ends_answers_whoever_is_connected(api):
+async def test_a_server_that_ends_answers_whoever_is_connected(api, monkeypatch):
     """Idle or new: a request that meets a closed connection is one of unknown outcome."""
     await api.register()
     async with api.connected() as idle, api.connected() as new:
         idle[1].write(request_bytes("GET", "/v1/regions"))
         assert (await read_answer(idle[0])).headers.get("connection") is None
 
-        ending = asyncio.create_task(api.server.shutdown(timeout=1))
-        await settle()
-        for reader, writer in (idle, new):
-            writer.write(request_bytes("PUT", f"{NODE_PATH}/evaluate"))
-            answer = await read_answer(reader)
-            assert (answer.status, answer.headers["connection"]) == (200, "close")
-            assert await reader.read() == b""
+        loop = asyncio.get_running_loop()
+        now_s = loop.time()
+        with monkeypatch.context() as patch:
+            # The clock stands still, or a busy machine would use up `FAREWELL_S_MAX`.
+            patch.setattr(loop, "time", lambda: now_s)
+            ending = asyncio.create_task(api.server.shutdown(DEADLINE_S))
+            await settle()
+            for reader, writer in (idle, new):
+                writer.write(request_bytes("PUT", f"{NODE_PATH}/evaluate"))
+                answer = await read_answer(reader)
+                assert (answer.status, answer.headers["connection"]) == (200, "close")
+                assert await reader.read() == b""
         await ending
 
 
-async def test_a_client_that_asks_nothing_does_not_keep_a_server_from_ending(api):
-    async with api.connected() as (reader, _), asyncio.timeout(10):
-        await api.until(lambda: api.server.connection_count == 1)
-        await api.server.shutdown(timeout=1)
-        assert await reader.read() == b""
+async def test_clients_that_ask_nothing_do_not_keep_a_server_from_ending(api):
+    async with api.connected() as idle, api.connected() as new, asyncio.timeout(10):
+        idle[1].write(request_bytes("GET", "/v1/regions"))
+        await read_answer(idle[0])
+        await api.until(lambda: api.server.connection_count == 2)
+
+        await api.server.shutdown(timeout=3600)
+
+        assert await idle[0].read() == await new[0].read() == b""
 
 
 @pytest.mark.parametrize(

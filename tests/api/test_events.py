@@ -36,6 +36,7 @@ from tests.fsm.acls import (
     secret_of,
     uuid,
 )
+from tests.waiting import DEADLINE_S
 
 TOPIC = "topic=Node"
 
@@ -348,7 +349,7 @@ async def test_a_reader_that_sleeps_costs_one_piece_and_is_cut_off(api, monkeypa
 async def test_a_server_that_stops_says_so(api):
     await api.register()
     async with streaming(api, TOPIC) as stream:
-        stopping = asyncio.create_task(api.server.shutdown(timeout=1))
+        stopping = asyncio.create_task(api.server.shutdown(DEADLINE_S))
         line = await last_line(stream)
         await stopping
 

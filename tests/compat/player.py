@@ -11,7 +11,7 @@ import threading
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from tests.compat.comparison import Expected, compare
+from tests.compat.comparison import LATE_S, Expected, compare
 from tests.compat.normal import differences, index_problems, normal
 from tests.real_server import attempts
 
@@ -45,7 +45,7 @@ class Player:
 
     def play(self, story, indexes, secrets):
         """Play all steps; return what differs, a line each, with file and step."""
-        steps = read_steps(story.name)
+        steps = [_with_ample_wait(step) for step in read_steps(story.name)]
         self._effective = [None] * len(steps)
         problems = []
         for number, step in enumerate(steps):
@@ -208,6 +208,14 @@ def _recorded_elapsed(step):
     if wait_s(step) and step["elapsed_s"] >= wait_s(step):
         return "ran out"
     return "woken" if step.get("blocking") else "at once"
+
+
+def _with_ample_wait(step):
+    """Lengthen a short wait that must not run out, since a busy machine may take as long."""
+    if _recorded_elapsed(step) == "ran out" or not 0 < wait_s(step) < LATE_S:
+        return step
+    path = _WAIT.sub(lambda found: f"{found[0][0]}wait={LATE_S:g}s", step["path"])
+    return step | {"path": path}
 
 
 def wait_s(step):
