@@ -76,7 +76,7 @@ class WatchedReplica(FakeReplica):
         """No entry broke a rule; and 11: the same entries, the same state."""
         for error in self.broken:
             raise error
-        assert table_digests(self.other) == table_digests(self.state()), "11"
+        assert table_digests(self.other) == table_digests(self.state())
 
 
 class UnsureProposer(FakeProposer):
@@ -231,11 +231,11 @@ async def end_well(realm):
     await realm.change_leader(is_gap=False)
     await realm.rest_under_leaders()
     realm.replica.check_all()
-    assert not BROKEN, "4"
+    assert not BROKEN
     written = realm.replica.applied_index()
 
     await realm.pass_time(600)
-    assert realm.replica.applied_index() == written, "10"
+    assert realm.replica.applied_index() == written
     await realm.change_leader(is_gap=True)
     await realm.pass_time(600)
     assert realm.replica.applied_index() == written, "10: under another one, too"
@@ -247,10 +247,10 @@ async def end_well(realm):
 def check_drains(realm):
     """Assert that every drain has ended, and that the service has its full count again."""
     state = realm.state
-    assert not state.draining_nodes(), "9"
+    assert not state.draining_nodes()
     service = state.jobs.get(key("web"))
     if service is not None and not service.stop:
-        assert len(realm.live(service.key)) == service.task_groups[0].count, "9"
+        assert len(realm.live(service.key)) == service.task_groups[0].count
 
 
 @pytest.mark.slow
