@@ -33,8 +33,12 @@ from nodestate.client.nodes import Agents, Nodes
 from nodestate.client.transport import ONCE, Transport
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import OutcomeUnknownError, ResponseError, UnreachableError
+from nodestate.wire.nodes import INDEX_CLUSTER_HEADER
 
 RETRANSMIT_S: Final = 0.5
+CLIENT_HEADERS: Final = {"Accept": "*/*", INDEX_CLUSTER_HEADER: "*"}
+"""The headers by which servers know `nodestate.client`. Its real connections add them to each
+request."""
 
 
 @dataclass
@@ -103,7 +107,7 @@ class HttpPorts:
             body,
             is_gone=is_gone,
         )
-        call.request.headers = CIMultiDict(request.headers)
+        call.request.headers = CIMultiDict({**CLIENT_HEADERS, **request.headers})
         route = place.resource.by_method[request.method]
         vars(call.request).update(more)
         return await middleware._answer(call, route)  # noqa: SLF001  as above

@@ -514,7 +514,13 @@ class HttpCall(Caller):
     @override
     async def _submit(self, command: Command) -> Accepted:
         with self.gate:
-            if _is_report(command) and await self.has_given_up():
+            # Only `nodestate.client` is known to hang up because it has given up. Another program
+            # may hang up right after a fresh report, and count on that report being written.
+            if (
+                _is_report(command)
+                and api_request.is_from_our_client(self.request.headers)
+                and await self.has_given_up()
+            ):
                 raise ConnectionResetError("the client has gone")
             return await super()._submit(command)
 

@@ -15,9 +15,13 @@ import uvloop
 from nodestate.api.middleware import Middleware
 from nodestate.api.overload import arrivals
 from nodestate.api.replies import Body, Reply
+from nodestate.api.request import is_from_our_client
 from nodestate.api.server import HttpListener
+from nodestate.client import Client
+from nodestate.client.transport import ONCE
 from nodestate.client_tls import client_context
 from nodestate.config.settings import ServerConfig, split_address
+from nodestate.errors import UnreachableError
 from nodestate.wire.nodes import INDEX_CLUSTER_HEADER
 from tests.api.conftest import (
     NODE_PATH,
@@ -33,6 +37,7 @@ from tests.fsm.acls import uuid
 HEALTH = request_bytes("GET", "/v1/agent/health")
 REPORT = request_bytes("PUT", "/v1/nodes/heartbeat", {"Down": ["a"]})
 OK = b"HTTP/1.1 200"
+OUR_HEADERS = {INDEX_CLUSTER_HEADER: "*", "Accept": "*/*"}
 
 
 def run(test, **settings):
@@ -157,8 +162,7 @@ def test_a_report_counts_although_its_sender_does_not_read_the_answer():
 
 
 def test_a_fin_from_our_own_client_drops_even_a_report_that_seems_young():
-    ours = {INDEX_CLUSTER_HEADER: "*", "Accept": "*/*"}
-    report = request_bytes("PUT", "/v1/nodes/heartbeat", {"Down": ["a"]}, ours)
+    report = request_bytes("PUT", "/v1/nodes/heartbeat", {"Down": ["a"]}, OUR_HEADERS)
 
     async def test(api):
         client = await hold_report(api, lambda: finish(api.connect(), report))
@@ -304,7 +308,7 @@ AGENT_REPORTS = {
 @pytest.mark.parametrize("has_left", [False, True])
 def test_an_agents_old_report_is_written_only_if_the_agent_still_waits(kind, has_left):
     body = {"SecretID": SECRET, **AGENT_REPORTS[kind]}
-    report = request_bytes("PUT", f"{NODE_PATH}/{kind}", body)
+    report = request_bytes("PUT", f"{NODE_PATH}/{kind}", body, OUR_HEADERS)
 
     async def test(api):
         await api.register()
@@ -325,14 +329,57 @@ def test_an_agents_old_report_is_written_only_if_the_agent_still_waits(kind, has
     run(test)
 
 
+async def test_a_server_knows_the_reports_of_the_real_client_by_their_headers():
+    heads = asyncio.Queue()
+
+    async def note(reader, writer):
+        heads.put_nowait(await reader.readuntil(b"\r\n\r\n"))
+        writer.close()
+
+    async with await asyncio.start_server(note, "127.0.0.1", 0) as server:
+        address = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        async with Client(address, retries=ONCE) as client:
+            with pytest.raises(UnreachableError):
+                await client.nodes.set_condition(uuid(1), "disk", healthy=False)
+
+    _, *lines = heads.get_nowait().decode().strip().splitlines()
+    assert is_from_our_client(dict(line.split(": ", 1) for line in lines))
+
+
+@pytest.mark.parametrize("kind", AGENT_REPORTS)
+@pytest.mark.parametrize("ending", ["a reset", "a FIN after an earlier standstill"])
+def test_the_report_of_another_program_is_written_although_it_hangs_up(kind, ending):
+    """A program that never reads its answers ends with a reset."""
+    body = {"SecretID": SECRET, **AGENT_REPORTS[kind]}
+
+    async def test(api):
+        await api.register()
+        client = await used_connection(api)
+        index = api.replica.applied_index()
+        if ending == "a reset":
+            reset_at_close(client)
+        else:
+            api.clock.pause(5)
+            await api.clock.step(2)
+
+        client.sendall(request_bytes("PUT", f"{NODE_PATH}/{kind}", body))
+        client.close()
+        await settle()
+
+        assert api.replica.applied_index() > index
+
+    run(test)
+
+
 def test_an_old_registration_of_an_external_node_is_no_report():
     body = {"Node": {"Name": "b", "External": True}}
+    registration = request_bytes("PUT", "/v1/nodes", body, OUR_HEADERS)
 
     async def test(api):
         client = await used_connection(api)
         api.clock.pause(5)
 
-        await read_all(finish(client, request_bytes("PUT", "/v1/nodes", body)))
+        await read_all(finish(client, registration))
         await settle()
 
         assert len(api.replica.state().nodes) == 2
