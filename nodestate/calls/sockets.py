@@ -28,14 +28,17 @@ def is_for_client(descriptor: int) -> bool:
     return descriptor < most_with_clients()
 
 
-def has_room_for_client() -> bool:
-    """Say whether a client that connected now would be within the budget of descriptors."""
+def has_room_for_client(spare: int = 0) -> bool:
+    """Say whether a client that connected now would be within the budget of descriptors.
+
+    With `spare`, the client's descriptor must be that far below the budget's end.
+    """
     try:
         lowest_free = os.open("/", os.O_RDONLY)
     except OSError:
         return False
     os.close(lowest_free)
-    return is_for_client(lowest_free)
+    return is_for_client(lowest_free + spare)
 
 
 NETWORK_GROUPS: Final = 4

@@ -5,7 +5,6 @@ import contextlib
 import errno
 import functools
 import gc
-import itertools
 import os
 import resource
 import select
@@ -20,13 +19,11 @@ import uvloop
 
 from nodestate.api.connections import ConnectionServer
 from nodestate.api.overload.absence import Absence
-from nodestate.api.overload.arrivals import (
-    HANDSHAKES_PER_ITERATION_MAX,
-    HELLOS_IN_ORDER_MAX,
-)
+from nodestate.api.overload.arrivals import HELLOS_IN_ORDER_MAX
 from nodestate.api.replies import JSON_TYPE, Body, Reply, send
 from nodestate.api.server import HttpListener
 from nodestate.calls import sockets
+from nodestate.calls.handshakes import HANDSHAKES_PER_ITERATION_MAX
 from nodestate.calls.sockets import has_room_for_client, most_with_clients
 from nodestate.client_tls import client_context
 from nodestate.clock import SystemClock
@@ -35,6 +32,7 @@ from nodestate.errors import ConfigError
 from nodestate.portable import allow_open_files
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
 from tests.fakes import settle
+from tests.handshakes import answers_per_iteration, client_hello
 
 LARGE = b"0123456789abcdef" * (512 << 10)  # 8 MiB
 PLAIN = ServerConfig(http="127.0.0.1:0")
@@ -202,15 +200,6 @@ async def test_a_default_timeout_of_sockets_cannot_block_the_loop(
     assert timeouts == [0]
 
 
-def client_hello():
-    sent = ssl.MemoryBIO()
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    session = context.wrap_bio(ssl.MemoryBIO(), sent, server_hostname="localhost")
-    with contextlib.suppress(ssl.SSLWantReadError):
-        session.do_handshake()
-    return sent.read()
-
-
 async def connect_many(stack, address, count, first_bytes):
     """Connect clients that send these bytes, and let the server do all that it can about them."""
     clients = []
@@ -235,20 +224,8 @@ async def test_hellos_that_come_late_and_together_are_answered_a_few_at_a_time(
     async with listening(config(tmp_path, make_authority()), server) as (_, address):
         with contextlib.ExitStack() as stack:
             clients = await connect_many(stack, address, 200, hello[:early_count])
-            answered = select.poll()
-            for client in clients:
-                client.sendall(hello[early_count:])
-                answered.register(client, select.POLLIN)
+            per_iteration = await answers_per_iteration(clients, hello[early_count:])
 
-            counts = [0]
-            async with asyncio.timeout(ANSWER_S_MAX):
-                while counts[-1] < len(clients):
-                    await asyncio.sleep(0)
-                    counts.append(len(answered.poll(0)))
-
-            assert {client.recv(1) for client in clients} == {b"\x16"}
-
-    per_iteration = [after - before for before, after in itertools.pairwise(counts)]
     # The test's own turn may come before the server's in one iteration, and after it in the next.
     assert max(per_iteration) <= 2 * HANDSHAKES_PER_ITERATION_MAX
 
@@ -273,6 +250,39 @@ async def test_a_thousand_clients_that_stall_keep_no_other_waiting(
             assert (
                 await fetch(f"https://{address}/", trusting(tmp_path, ca)) == b"https"
             )
+
+
+@pytest.mark.parametrize("sent_count", [0, 100], ids=["nothing", "a part"])
+@on_uvloop
+async def test_clients_that_stall_give_way_when_descriptors_run_low(
+    tmp_path, monkeypatch, sent_count
+):
+    monkeypatch.setattr("nodestate.api.server.TLS_HANDSHAKE_S_MAX", 3600.0)
+    ca = make_authority()
+    async with listening(config(tmp_path, ca)) as (_, address):
+        with contextlib.ExitStack() as stack:
+            clients = [stack.enter_context(socket.socket()) for _ in range(100)]
+            # The server's ends get the lowest free numbers, between those of other tests' files.
+            with contextlib.ExitStack() as probes:
+                free = [probes.enter_context(socket.socket()) for _ in range(50)]
+                most = free[-1].fileno()
+            monkeypatch.setattr(sockets, "most_with_clients", lambda: most)
+            for client in clients:
+                client.connect(endpoint(address))
+                client.sendall(client_hello()[:sent_count])
+            await settle()
+
+            answer = await fetch(f"https://{address}/", trusting(tmp_path, ca))
+
+            assert answer == b"https"
+            assert has_ended(clients[0])
+            assert not has_ended(clients[-1])
+
+
+def has_ended(client):
+    readable = select.poll()
+    readable.register(client, select.POLLIN)
+    return bool(readable.poll(0))
 
 
 @pytest.mark.slow

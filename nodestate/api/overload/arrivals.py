@@ -17,11 +17,10 @@ from typing import Any, Final, Protocol
 
 from nodestate.api.overload.absence import YOUNG_S
 from nodestate.api.overload.queues import FairQueue
+from nodestate.calls.handshakes import HANDSHAKES_PER_ITERATION_MAX
 from nodestate.clock import Clock
 
 SET_UP_PER_ITERATION_MAX: Final = 32
-HANDSHAKES_PER_ITERATION_MAX: Final = 4
-"""The limit on set-ups with TLS, each of which answers a ClientHello (see `hellos`)."""
 SET_UP_PER_BUSY_ITERATION_MAX: Final = 2
 """The maximum number of connections that are set up in one event loop iteration while any queue is
 too long. More connections would only make that queue longer."""

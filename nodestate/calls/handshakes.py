@@ -1,0 +1,88 @@
+"""Shared by the listeners: the limit on TLS handshakes, and the watch for a ClientHello.
+
+Answering a ClientHello takes 1 to 3 ms, which is most of a handshake's cost. So a listener begins
+only a few handshakes in an iteration of the event loop. That limits the answers only if each
+ClientHello is there already. Busy clients connect first and send theirs much later, and a thousand
+answers in one iteration would cost the leader its majority.
+
+A socket therefore stays bare until its first TLS record has arrived, and meanwhile takes no turn
+from another client. Clients send their ClientHello in one record.
+"""
+
+import asyncio
+import socket
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+HANDSHAKES_PER_ITERATION_MAX: Final = 4
+"""How many ClientHellos a listener may answer in one iteration of the event loop."""
+
+_HANDSHAKE: Final = 22
+"""The first byte of a TLS record that carries a handshake message."""
+_HEAD_BYTES: Final = 5
+"""The length of a record's head, whose last two bytes give the length of the rest."""
+_RECORD_BYTES_MAX: Final = _HEAD_BYTES + (1 << 14)
+_PEEK: Final = int(socket.MSG_PEEK | socket.MSG_DONTWAIT)
+
+
+def watch_for_hello(
+    accepted: socket.socket, on_hello: Callable[[], None], on_reset: Callable[[], None]
+) -> None:
+    """Call `on_hello` once a handshake would not wait for the socket's first record, maybe at once.
+
+    That is also so if the client has closed the socket, or does not speak TLS. No byte is consumed.
+    Call `stop_watching` before the socket is used or closed.
+    """
+    _look(accepted, on_hello, on_reset, known_count=-1)
+
+
+def stop_watching(accepted: socket.socket) -> None:
+    asyncio.get_running_loop().remove_reader(accepted.fileno())
+    # Otherwise the client's later, shorter messages would not wake the loop.
+    _wake_at(accepted, 1)
+
+
+def _look(
+    accepted: socket.socket,
+    on_hello: Callable[[], None],
+    on_reset: Callable[[], None],
+    known_count: int,
+) -> None:
+    """Call back, or wait for more bytes than the `known_count` of the last look."""
+    try:
+        start = accepted.recv(_RECORD_BYTES_MAX, _PEEK)
+    except BlockingIOError:
+        start = b""
+    except OSError:
+        on_reset()
+        return
+    needed_count = _record_bytes(start)
+    # A socket that wakes without new bytes was closed by its client.
+    if len(start) >= needed_count or len(start) == known_count:
+        on_hello()
+        return
+    # A peek does not report a reset behind the bytes, and uvloop would then stop watching.
+    if accepted.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+        on_reset()
+        return
+    if start:  # bytes that were only peeked at would wake the loop again at once
+        _wake_at(accepted, needed_count)
+    look_again = partial(_look, accepted, on_hello, on_reset, len(start))
+    asyncio.get_running_loop().add_reader(accepted.fileno(), look_again)
+
+
+def _record_bytes(start: bytes) -> int:
+    """Return the length of the record that begins so, as far as known; 0 if it is no handshake."""
+    if start and start[0] != _HANDSHAKE:
+        return 0
+    if len(start) < _HEAD_BYTES:
+        return _HEAD_BYTES
+    return min(_HEAD_BYTES + int.from_bytes(start[3:_HEAD_BYTES]), _RECORD_BYTES_MAX)
+
+
+def _wake_at(accepted: socket.socket, byte_count: int) -> None:
+    """Let the socket count as readable only once it has so many bytes, or has ended."""
+    with suppress(OSError):  # the connection may have been reset
+        accepted.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, byte_count)
