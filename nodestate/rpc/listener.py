@@ -10,6 +10,11 @@ from typing import Final
 from typing_extensions import override
 
 from nodestate.calls.caller import Backend
+from nodestate.calls.handshakes import (
+    HANDSHAKES_PER_ITERATION_MAX,
+    stop_watching,
+    watch_for_hello,
+)
 from nodestate.calls.sockets import counted_address, is_for_client
 from nodestate.config.listening import listen_address
 from nodestate.errors import ConfigError, FrameError, listening_reason
@@ -81,6 +86,16 @@ class _AcceptedConnection(Connection):
             self.transport.close()
 
 
+async def _wait_for_hello(bare: socket.socket) -> None:
+    """Wait until the ClientHello is there, or the connection has ended and its handshake fails."""
+    is_over = asyncio.Event()
+    watch_for_hello(bare, on_hello=is_over.set, on_reset=is_over.set)
+    try:
+        await is_over.wait()
+    finally:
+        stop_watching(bare)
+
+
 class RpcListener:
     """Accepts agents' connections, and hands their streams to the server."""
 
@@ -95,6 +110,7 @@ class RpcListener:
         self._budget = server.router.budget
         self._connection_count = 0
         self._counts: Counter[str] = Counter()
+        self._handshake_turns = asyncio.Semaphore(HANDSHAKES_PER_ITERATION_MAX)
         self._warned_at_s = -math.inf
         metrics = backend.metrics
         self._dropped = metrics.counter(
@@ -167,8 +183,8 @@ class RpcListener:
         self._connection_count += 1
         self._counts[address] += 1
         try:
-            async with asyncio.timeout(self._config.rpc_handshake_s_max):
-                connection = await self._shake_hands(bare, address)
+            async with asyncio.timeout(self._config.rpc_handshake_s_max) as limit:
+                connection = await self._shake_hands(bare, address, limit)
             try:
                 await connection.closed.wait()
             finally:
@@ -188,7 +204,9 @@ class RpcListener:
             if not self._counts[address]:
                 del self._counts[address]
 
-    async def _shake_hands(self, bare: socket.socket, address: str) -> Connection:
+    async def _shake_hands(
+        self, bare: socket.socket, address: str, limit: asyncio.Timeout
+    ) -> Connection:
         loop, config, tls = asyncio.get_running_loop(), self._config, self._tls
         with bare:
             if not is_for_client(bare.fileno()):
@@ -210,12 +228,29 @@ class RpcListener:
                 raise FrameError(
                     "only one side has TLS (rpc_tls_cert; the agent's tls.rpc)"
                 )
+            if tls is not None:
+                await _wait_for_hello(bare)
+                await self._wait_for_turn(limit)
             accepted = bare.dup()  # the transport closes the duplicate
         opening = first if tls is None else b""
         connection = _AcceptedConnection(self._on_stream, self._budget, opening)
         with connection.being_made():
             await loop.connect_accepted_socket(lambda: connection, accepted, ssl=tls)
         return connection
+
+    async def _wait_for_turn(self, limit: asyncio.Timeout) -> None:
+        """Wait until this iteration of the event loop has room for another TLS handshake.
+
+        `limit` stands still meanwhile. Otherwise each handshake of a long queue would begin just as
+        its time is up, and none would finish. `rpc_connections_max` bounds the queue.
+        """
+        loop, deadline_s = asyncio.get_running_loop(), limit.when()
+        assert deadline_s is not None
+        left_s = deadline_s - loop.time()
+        limit.reschedule(None)
+        async with self._handshake_turns:
+            await asyncio.sleep(0)  # a turn lasts one iteration
+        limit.reschedule(loop.time() + left_s)
 
     def _on_stream(self, stream: Stream) -> None:
         self._spawner.spawn(self._server.serve(stream), name="rpc stream")

@@ -119,27 +119,28 @@ async def served(serve):
     return await serve()
 
 
+async def start_with_tls(stack, directory, **settings):
+    """Start a server with TLS; `served.context()` is an agent's context."""
+    authority = make_authority()
+    ca = write_authority(directory, authority)
+    own = server_pair(authority, dns_names=("server.global.nomad",))
+    cert, key = write_pair(directory, "own", own)
+    served = await start_serving(
+        stack, rpc_tls_cert=cert, rpc_tls_key=key, rpc_tls_ca=ca, **settings
+    )
+
+    def context(issuer=authority, name="agent", **more):
+        made = ssl.create_default_context(cafile=ca)
+        if issuer is not None:
+            pair = server_pair(issuer, name, **more)
+            made.load_cert_chain(*write_pair(directory, "agent", pair))
+        return made
+
+    served.context = context
+    return served
+
+
 @pytest.fixture
-def with_tls(serve, tmp_path):
-    """Return a function that starts a server with TLS; `served.context()` is an agent's context."""
-
-    async def start(**settings):
-        authority = make_authority()
-        ca = write_authority(tmp_path, authority)
-        own = server_pair(authority, dns_names=("server.global.nomad",))
-        cert, key = write_pair(tmp_path, "own", own)
-        served = await serve(
-            rpc_tls_cert=cert, rpc_tls_key=key, rpc_tls_ca=ca, **settings
-        )
-
-        def context(issuer=authority, name="agent", **more):
-            made = ssl.create_default_context(cafile=ca)
-            if issuer is not None:
-                pair = server_pair(issuer, name, **more)
-                made.load_cert_chain(*write_pair(tmp_path, "agent", pair))
-            return made
-
-        served.context = context
-        return served
-
-    return start
+async def with_tls(tmp_path):
+    async with AsyncExitStack() as stack:
+        yield partial(start_with_tls, stack, tmp_path)

@@ -6,12 +6,13 @@ import asyncio
 import random
 import socket
 import ssl
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, ExitStack, suppress
 
 import pytest
 import uvloop
 
-from nodestate.config.settings import ServerConfig
+from nodestate.calls.handshakes import HANDSHAKES_PER_ITERATION_MAX
+from nodestate.config.settings import ServerConfig, split_address
 from nodestate.config.sources import load_config, warning_about_agents
 from nodestate.errors import ConfigError, RpcError
 from nodestate.rpc import connection, yamux
@@ -29,7 +30,9 @@ from nodestate.rpc.endpoints import ENDPOINTS
 from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, node_body
 from tests.api.guarding import OTHER_SECRET
 from tests.authorities import make_authority
-from tests.rpc.conftest import start_serving
+from tests.fakes import settle
+from tests.handshakes import answers_per_iteration, client_hello
+from tests.rpc.conftest import start_serving, start_with_tls
 from tests.scripted_server import raw_server
 
 
@@ -391,3 +394,82 @@ async def test_a_rush_of_agents_finds_room_to_wait(serve, monkeypatch):
     served = await serve()
 
     assert dict(backlogs)[int(served.address.split(":")[1])] >= 4096
+
+
+async def connect_with_tls(stack, served, count, first_bytes):
+    """Connect agents that ask for TLS and send these bytes, and wait until all are accepted."""
+    clients = []
+    for _ in range(count):
+        client = socket.create_connection(split_address(served.address))
+        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        stack.enter_context(client).sendall(TLS + first_bytes)
+        clients.append(client)
+    await served.api.until(
+        lambda: served.api.gauge("nodestate_rpc_connections") == count
+    )
+    await settle()
+    return clients
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("early_count", [0, 100], ids=["nothing", "a part"])
+def test_hellos_that_come_late_and_together_are_answered_a_few_at_a_time(
+    tmp_path, early_count
+):
+    hello = client_hello()
+
+    async def answer():
+        async with AsyncExitStack() as stack:
+            served = await start_with_tls(stack, tmp_path, rpc_handshake_s_max=3600)
+            clients = await connect_with_tls(stack, served, 100, hello[:early_count])
+            return await answers_per_iteration(clients, hello[early_count:])
+
+    assert max(uvloop.run(answer())) <= 2 * HANDSHAKES_PER_ITERATION_MAX
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "sent_count", [0, 100, None], ids=["nothing", "a part", "a hello"]
+)
+async def test_handshakes_that_stall_keep_no_agent_waiting(with_tls, sent_count):
+    served = await with_tls(rpc_handshake_s_max=3600)
+    with ExitStack() as stack:
+        clients = await connect_with_tls(stack, served, 50, client_hello()[:sent_count])
+
+        async with served.raw() as (_, writer):
+            writer.write(TLS)
+            name = "server.global.nomad"
+            await writer.start_tls(served.context(), server_hostname=name)
+
+            assert served.api.gauge("nodestate_rpc_connections") == len(clients) + 1
+
+
+async def test_the_wait_for_a_turn_does_not_count_towards_the_handshakes_limit(
+    with_tls, monkeypatch
+):
+    """Otherwise each handshake of a long queue would begin just as its time is up."""
+    served = await with_tls(rpc_handshake_s_max=3600)
+    loop, hello = asyncio.get_running_loop(), client_hello()
+    with ExitStack() as stack:
+        clients = await connect_with_tls(stack, served, 40, b"")
+        for client in clients:
+            client.setblocking(False)
+            client.sendall(hello)
+        await loop.sock_recv(clients[0], 1)
+
+        real_time = loop.time
+        with monkeypatch.context() as patched:
+            patched.setattr(loop, "time", lambda: real_time() + 3601)
+            assert await loop.sock_recv(clients[-1], 1) == b"\x16"
+        assert served.dropped_for()[0].endswith("(rpc_handshake_s_max)")
+
+
+@pytest.mark.parametrize("sent_count", [0, 100, None])
+async def test_a_tls_handshake_that_stalls_is_given_up(with_tls, sent_count):
+    served = await with_tls(rpc_handshake_s_max=0.05)
+    async with served.raw() as (reader, writer):
+        writer.write(TLS + client_hello()[:sent_count])
+        await until_closed(reader)
+
+    await served.api.until(served.dropped_for)
+    assert "rpc_handshake_s_max" in served.dropped_for()[0]
