@@ -108,3 +108,13 @@ async def test_a_socket_that_is_reset_is_closed_and_not_handed_over(
 
     await soon(lambda: newcomer.is_closed() or newcomer.handed_count)
     assert newcomer.handed_count == 0
+
+
+async def test_the_only_socket_that_waits_stays_although_descriptors_are_low(
+    newcomer, monkeypatch
+):
+    monkeypatch.setattr("nodestate.calls.sockets.most_with_clients", lambda: 0)
+
+    newcomer.begin_wait(b"")
+
+    assert not newcomer.is_closed()
