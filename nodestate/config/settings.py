@@ -583,7 +583,10 @@ class ServerConfig(
         int, _number("most connections of agents from one address", ge=1, le=1_000_000)
     ] = 1024
     rpc_handshake_s_max: Annotated[
-        float, _number("how long the first byte and TLS may take", ge=0.01, le=3600)
+        float,
+        _number(
+            "how long an agent may take for the first byte and TLS", ge=0.01, le=3600
+        ),
     ] = 5.0
     rpc_buffered_bytes_max: Annotated[
         int,

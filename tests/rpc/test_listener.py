@@ -27,7 +27,7 @@ from nodestate.rpc.codec import (
     encode,
 )
 from nodestate.rpc.endpoints import ENDPOINTS
-from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, node_body
+from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, node_body, reset_at_close
 from tests.api.guarding import OTHER_SECRET
 from tests.authorities import make_authority
 from tests.fakes import settle
@@ -473,3 +473,20 @@ async def test_a_tls_handshake_that_stalls_is_given_up(with_tls, sent_count):
 
     await served.api.until(served.dropped_for)
     assert "rpc_handshake_s_max" in served.dropped_for()[0]
+
+
+@pytest.mark.parametrize("sent_count", [0, 100])
+def test_a_reset_before_the_whole_hello_ends_the_connection(tmp_path, sent_count):
+    async def reset():
+        async with AsyncExitStack() as stack:
+            served = await start_with_tls(stack, tmp_path, rpc_handshake_s_max=3600)
+            start = client_hello()[:sent_count]
+            (client,) = await connect_with_tls(stack, served, 1, start)
+
+            reset_at_close(client)
+            client.close()
+
+            api = served.api
+            await api.until(lambda: not api.gauge("nodestate_rpc_connections"))
+
+    uvloop.run(reset())

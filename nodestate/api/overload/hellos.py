@@ -1,7 +1,7 @@
 """A new TLS connection waits here, as a bare socket, until its ClientHello has arrived.
 
 `calls.handshakes` says why. A connection that waits here holds only a file descriptor, and gives
-that up when newer clients need it. So a slow or silent client delays nobody.
+that up when descriptors run low. So slow or silent clients keep no other client out.
 """
 
 import socket
@@ -33,9 +33,11 @@ class Hellos:
     def wait_for(self, accepted: socket.socket, on_hello: Callable[[], None]) -> None:
         """Call `on_hello`, which takes the socket over, once there is nothing left to wait for.
 
-        If file descriptors run low, the socket that has waited longest is closed.
+        If many sockets wait and file descriptors run low, the oldest waiting socket is closed.
         """
-        if self._waiting and not has_room_for_client(spare=SPARE_DESCRIPTORS):
+        # A few waiting sockets are not what fills the budget, and have probably just connected.
+        are_many = len(self._waiting) > SPARE_DESCRIPTORS
+        if are_many and not has_room_for_client(spare=SPARE_DESCRIPTORS):
             self._close(next(iter(self._waiting)))
         close = partial(self._close, accepted)
         timeout = self._clock.call_later(self._wait_s_max, close)
