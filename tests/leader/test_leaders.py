@@ -73,7 +73,7 @@ class WatchedReplica(FakeReplica):
         self.other = decode_state(encode_state(self.other))
 
     def check_all(self):
-        """No entry broke a rule; and 11: the same entries, the same state."""
+        """Assert that no entry broke a rule, and that the same entries gave the same state."""
         for error in self.broken:
             raise error
         assert table_digests(self.other) == table_digests(self.state())
@@ -238,7 +238,7 @@ async def end_well(realm):
     assert realm.replica.applied_index() == written
     await realm.change_leader(is_gap=True)
     await realm.pass_time(600)
-    assert realm.replica.applied_index() == written, "10: under another one, too"
+    assert realm.replica.applied_index() == written, "also under another leader"
 
     check_rest(realm.state)
     check_drains(realm)
