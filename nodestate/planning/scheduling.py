@@ -152,7 +152,7 @@ class Scheduling:
         for follow_up in computed.follow_ups:
             if follow_up.triggered_by == Trigger.ROLLING_UPDATE:
                 self._next_eval = follow_up.id
-        is_last = not (computed.is_cut or computed.failed)
+        is_last = not (computed.is_cut or computed.failed or self._batch_update_count())
         # Only a plan that leaves work running also completes its evaluation. Otherwise the job may
         # end together with the evaluation, which event streams report as `EvaluationUpdated`.
         keeps_running = computed.plan.placements or computed.plan.updates
@@ -175,7 +175,8 @@ class Scheduling:
         dropped = set(result.dropped)
         for placement in self._computed.plan.placements:
             self._queued[placement.task_group] += placement.id in dropped
-        if not (result.refresh_index or self._computed.is_cut):
+        has_missed_update = result.updated_count < self._batch_update_count()
+        if not (result.refresh_index or self._computed.is_cut or has_missed_update):
             self._is_done = True
             return
         self._completed = None
@@ -212,6 +213,17 @@ class Scheduling:
                 return _end_system(ended, computed, writer)
             return _end_generic(ended, writer)
         return EvaluationResult((writer.change(_as_complete(ended)),))
+
+    def _batch_update_count(self) -> int:
+        """Return how many allocations of batch work the latest plan updates in place.
+
+        The state machine skips such an update if the allocation has failed or was stopped since the
+        plan. The new job version then has to run that work again, and nothing else may evaluate the
+        job. So the evaluation stays open until the plan's result is known.
+        """
+        assert self._computed is not None
+        is_batch = self._evaluation.type.runs_to_completion
+        return len(self._computed.plan.updates) if is_batch else 0
 
     def _ended(self, state: State, now_ns: int) -> Evaluation:
         """Return the evaluation with its results filled in, and its status unchanged."""

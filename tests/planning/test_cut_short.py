@@ -14,6 +14,7 @@ from nodestate.model.allocation import (
 )
 from nodestate.model.job import JobType, ReschedulePolicy
 from nodestate.model.versions import CUT_SHORT_VERSION, DONE_WORK_VERSION
+from nodestate.planning.scheduling import Scheduling
 from tests.build import new_state
 from tests.fsm.versions import around
 from tests.planning.clusters import JOB, roomy
@@ -220,6 +221,31 @@ def test_work_that_finishes_before_its_in_place_update_is_applied_is_done(
 
     assert site.old.job_version == (1 if is_new else 0)
     assert bool(site.register(updated).lead().live()) is not is_new
+
+
+@pytest.mark.parametrize("end", ["it fails", "its predecessor finishes"])
+def test_work_that_ends_without_its_in_place_update_is_planned_again(end):
+    """Otherwise the new version would run the work at the job's next evaluation, whenever that is."""
+    if end == "it fails":
+        site = Site().run(kind=JobType.BATCH, reschedule_policy=NEVER)
+    else:
+        site = drained(spare=True)
+    (evaluation,) = site.register(replace(site.wanted, priority=60)).pending()
+    scheduling = Scheduling(evaluation)
+    command = site.plan(scheduling, evaluation)
+    assert command.plan.updates
+    if end == "it fails":
+        site.fail(site.old)
+    else:
+        site.report(site.old, **ending(FINISHED))
+
+    site.propose(scheduling, command)
+
+    assert scheduling.is_open
+    assert evaluation in site.pending()
+    site.propose(scheduling, site.plan(scheduling, evaluation))
+    assert [one.job_version for one in site.live()] == [1]
+    assert not scheduling.is_open
 
 
 def test_finished_work_does_not_run_again_for_a_replacement_that_was_lost():
