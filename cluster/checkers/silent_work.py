@@ -81,8 +81,8 @@ class _Work:
     loss final; "" if nothing did."""
     was_lost: bool = False
     may_follow: bool = False
-    """Whether the allocation was live when its node fell silent, no drain has marked it, and
-    operators have at most updated its job since."""
+    """Whether the allocation was live when its node fell silent, and operators have at most updated
+    its job since."""
     objection: tuple[str, str] | None = None
     """The promise that the allocation would break by starting, and a description."""
 
@@ -225,9 +225,7 @@ class SilentWorkJudge:
             is_collected = record is None or node.host.node() is None
             reason = "collected" if is_collected else self._order_against(work, command)
             work.called_off_by = work.called_off_by or reason
-            # A drain that began before the silence may mark the allocation only now.
-            must_move = work.record.is_migrating and not node.is_open
-            work.may_follow &= reason in ("", "changed") and not must_move
+            work.may_follow &= reason in ("", "changed")
             work.was_lost |= work.record.client_status == LOST
             return
         if not work.was_lost:
@@ -340,6 +338,9 @@ class SilentWorkJudge:
         if fleet.is_restored or not fleet.config.network_doubt_s:
             return None
         if not (old.node.is_silent and old.may_follow):
+            return None
+        # A drain that began before the silence may have marked the allocation since.
+        if old.record.is_migrating and not old.node.is_open:
             return None
         name = old.record.name
         if back_s > -math.inf:
