@@ -36,6 +36,7 @@ NOT_OFFERED: Final = {
     # `nodestate test` calls these from other modules. Tests have `slow_drain` and `rewind`.
     "test_cluster.delay_stops",
     "test_cluster.free_locks",
+    "test_cluster.retire_absent_agents",
     # The fixtures call this between two tests.
     "test_cluster.start_over",
     # The agent calls this. Programs have `Client(cluster_id=…)`.
@@ -76,7 +77,7 @@ WORDS_NOT_OFFERED: Final = {
     # `nodestate test` and the fixtures pass these; they may change with its faults.
     "nodestate.testing.running_cluster": {"hides_addresses=", "purged_nodes_rejoin="},
     "nodestate.testing.FaultProxy": {".own_node"},
-    "test_cluster": {".is_whole", ".own_node", ".retire_absent_agents"},
+    "test_cluster": {".is_whole", ".own_node"},
     "nodestate.agents.fates.Behaviour": {
         *(".delays_drain", "delays_drain="),
         *(".rejoins", "rejoins="),

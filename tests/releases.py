@@ -31,6 +31,7 @@ RELEASES = (
     Release("ee97fea", "0.9.0", 11),
     Release("3d2ea53", "0.9.1", 11),
     Release("cdb8d75", "0.10.0", 11),
+    Release("9c527ba", "0.11.0", 11),
 )
 
 
