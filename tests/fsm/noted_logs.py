@@ -2,6 +2,8 @@
 
 Each log begins with a snapshot, because a test may load its state, copy it, or put records into it
 by hand. A write by hand between two commands ends one log, and the next command begins another.
+So does a patch of a limit. No snapshot has a restore that is under way, so a log that begins during
+a restore first repeats the restore's steps.
 """
 
 from contextlib import contextmanager
@@ -10,6 +12,9 @@ from hashlib import sha256
 import msgspec
 import pytest
 
+from nodestate.model.command import Restoring
+from nodestate.model.outcome import Accepted
+from tests.fsm.player import Limit, patched_limits
 from tests.fsm.recordings import ApplyPlugin, body_of, pieces_of
 
 TEST_RECORDS_MAX = 200_000
@@ -29,6 +34,7 @@ class NotedLog(msgspec.Struct, array_like=True):
 
     pieces: list[bytes]
     entries: list[tuple[int, bytes]]
+    limits: list[Limit]
 
 
 class NotedTest(msgspec.Struct, array_like=True):
@@ -56,12 +62,19 @@ class LogWriter(ApplyPlugin):
         self._record_count = 0
         # For each state: its open log, and the state's contents after that log's last entry.
         self._open = {}
+        # For each state: the indexes and commands that have staged its restore so far.
+        self._staged = {}
 
     def apply(self, apply, state, index, command, request=None, decided=None):
         log = self._note(state, index, command, request)
         applied = apply(state, index, command, request, decided)
         if log is not None:
             self._open[state] = (log, [part.copy() for part in _contents(state)])
+        is_accepted = isinstance(applied.outcome, Accepted) and not applied.is_repeat
+        if not state.is_restoring:
+            self._staged.pop(state, None)
+        elif is_accepted and isinstance(command, Restoring):
+            self._staged.setdefault(state, []).append((index, command))
         return applied
 
     def _note(self, state, index, command, request):
@@ -71,7 +84,8 @@ class LogWriter(ApplyPlugin):
         if any(type(part) is not dict for part in contents):
             self._test.unwritable += 1  # the test watches who reads this table
             return None
-        is_new = contents != contents_before
+        limits = patched_limits()
+        is_new = contents != contents_before or limits != log.limits
         self._record_count += sum(map(len, contents))
         has_no_room = is_new and len(self._test.logs) == TEST_LOGS_MAX
         if has_no_room or self._record_count > TEST_RECORDS_MAX:
@@ -80,7 +94,7 @@ class LogWriter(ApplyPlugin):
         try:
             body = body_of(command, request)
             if is_new:
-                log = NotedLog(pieces_of(state), [])
+                log = NotedLog(pieces_of(state), self._staged_entries(state), limits)
         except Exception:  # noqa: BLE001  tests make broken states and commands on purpose
             body = None
         if body is None:
@@ -90,6 +104,12 @@ class LogWriter(ApplyPlugin):
             self._test.logs.append(log)
         log.entries.append((index, body))
         return log
+
+    def _staged_entries(self, state):
+        # Without their requests: the snapshot's sessions would answer those as repeats.
+        steps = self._staged.get(state, ())
+        entries = [(index, body_of(command, None)) for index, command in steps]
+        return [(index, body) for index, body in entries if body is not None]
 
     @contextmanager
     def noting(self, name):

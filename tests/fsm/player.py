@@ -6,6 +6,7 @@ expected effects from standard input, and writes the differences to standard out
 """
 
 import sys
+from contextlib import contextmanager
 from pathlib import Path
 
 import msgspec
@@ -19,6 +20,18 @@ from nodestate.raft.entries import decode_body
 
 LENGTH_BYTES = 4
 """On standard input, each log is preceded by its length in this many bytes."""
+
+
+class Limit(msgspec.Struct, array_like=True, frozen=True):
+    """An integer constant that a test has patched.
+
+    The name and the real value identify the limit, and the module does not: other modules import
+    the limit by name, and the two trees may define it in different modules.
+    """
+
+    name: str
+    real: int
+    patched: int
 
 
 class Effect(msgspec.Struct, array_like=True):
@@ -35,6 +48,7 @@ class Replay(msgspec.Struct, array_like=True):
     pieces: list[bytes]
     entries: list[tuple[int, bytes]]
     effects: list[Effect]
+    limits: list[Limit]
 
 
 class Difference(msgspec.Struct, array_like=True):
@@ -42,6 +56,42 @@ class Difference(msgspec.Struct, array_like=True):
 
     position: int
     effect: Effect
+
+
+REAL_LIMITS = [
+    (vars(module), name, value)
+    for module_name, module in sorted(sys.modules.items())
+    if module_name.startswith(("nodestate.fsm.", "nodestate.model."))
+    for name, value in vars(module).items()
+    if type(value) is int and name.isupper() and not name.endswith("_VERSION")
+]
+"""The state machine's integer constants, each as its module's globals, its name and its value."""
+
+
+def patched_limits():
+    """Return a `Limit` for each constant that is now patched to another integer of 64 bits."""
+    limits = []
+    for constants, name, real in REAL_LIMITS:
+        now = constants.get(name)
+        if now != real and type(now) is int and now.bit_length() < 64:
+            limits.append(Limit(name, real, now))
+    return limits
+
+
+@contextmanager
+def patching(limits):
+    """Within the block, set each limit in every module that defines or imports it."""
+    values = {(limit.name, limit.real): limit.patched for limit in limits}
+    before = []
+    for constants, name, real in REAL_LIMITS:
+        if (name, real) in values:
+            before.append((constants, name, constants[name]))
+            constants[name] = values[name, real]
+    try:
+        yield
+    finally:
+        for constants, name, value in before:
+            constants[name] = value
 
 
 class Player:
@@ -103,7 +153,8 @@ def main(code):
     results = []
     while length := int.from_bytes(sys.stdin.buffer.read(LENGTH_BYTES)):
         replay = msgspec.msgpack.decode(sys.stdin.buffer.read(length), type=Replay)
-        results.append(first_difference(replay))
+        with patching(replay.limits):
+            results.append(first_difference(replay))
     sys.stdout.buffer.write(msgspec.msgpack.encode(results))
 
 

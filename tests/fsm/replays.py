@@ -7,6 +7,10 @@ each log at the last release's state version, and also at the test's own version
 The outcome and the digests after each entry must be equal. A test that fails is reported, but does
 not fail the comparison: `scripts/test` judges the tests.
 
+A whole snapshot that a test restores is rewritten to the release's state version too. An integer
+constant of `nodestate.fsm` or `nodestate.model` that a test patches is set in both trees, in every
+module of these packages that has a constant of that name and real value.
+
 TESTS are arguments for pytest. By default they are `SOURCES` of `recordings.py`, each `sweep` test
 with all its inputs, but without the tests that use hypothesis or are marked `slow` or `release`.
 
@@ -16,9 +20,12 @@ What it cannot see:
   that calls a `decide_*` function itself, or talks to a real server, gives no log.
 - A change to events alone, to watch keys, to `machine.check`, or to what only readers use.
 - A command that it leaves out, and counts: in a very large or long test, on a state that no server
-  can have, or newer than the release. Once this tree has a newer state version than the release,
-  that includes the restore of a snapshot, unless the test saves it at the older version.
-- A branch that is reached only while the test has patched a constant or a function.
+  can have, or newer than the release.
+- The pieces of a newer snapshot that is damaged or incomplete, and later restores in that log
+  until the test abandons the first. Such a test must save its snapshot at the release's version.
+- A restore that the test begins on one state, and finishes on a copy of that state.
+- A branch that is reached only while the test has patched something else than such an integer: a
+  function, a text, a `*_VERSION`, or a constant of another package. Nor a limit in `LIMITS_NOT_SET`.
 """
 
 import os
@@ -27,6 +34,7 @@ import subprocess
 import sys
 import tempfile
 from collections import Counter
+from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple
 
@@ -36,14 +44,15 @@ from msgspec.structs import replace
 
 from nodestate.errors import SnapshotError
 from nodestate.fsm import machine
+from nodestate.fsm.snapshot import version_of_head
 from nodestate.fsm.state import State
-from nodestate.model.command import RaiseVersion
+from nodestate.model.command import AddRestorePiece, BeginRestore, RaiseVersion
 from nodestate.model.settings import VERSION, StateVersion
 from nodestate.model.versions import LATEST_VERSION, without_newer_fields
 from nodestate.raft.entries import decode_body
 from tests.fsm import player
 from tests.fsm.noted_logs import LogWriter, read_tests
-from tests.fsm.player import LENGTH_BYTES, Difference, Player, Replay
+from tests.fsm.player import LENGTH_BYTES, Difference, Player, Replay, patching
 from tests.fsm.recordings import SOURCES, body_of, pieces_of, run_tests
 from tests.fsm.saving import load
 from tests.releases import RELEASES, unpack
@@ -55,6 +64,14 @@ DEFAULT_TESTS = (
 )
 FAILURES_SHOWN_MAX = 20
 OUTCOME_CHARACTERS_MAX = 300
+UNREADABLE_PIECE = b"a piece cannot be read"
+
+LIMITS_NOT_SET: dict[str, set[str]] = {}
+"""By the name of a release: the patched limits that keep their real value in both trees.
+
+List a limit that the release has with the same value, but under another name or as a bare number.
+Only this tree would follow the patch, and the trees would differ although no servers do.
+"""
 
 # Why a command is left out.
 OVER_LIMIT = "beyond the limits for one test"
@@ -70,6 +87,8 @@ class LabelledReplay(NamedTuple):
     version: int
     was_newer: bool
     """Whether the test's own state had a version that the release lacks."""
+    rewritten_indexes: set[int]
+    """The entries whose piece is of a snapshot that was rewritten to the release's version."""
 
 
 # This tree's half
@@ -91,6 +110,63 @@ def at_version(pieces, version):
     return pieces_of(state)
 
 
+def announced_pieces(begin, later):
+    """Return, by position, the first pieces in `later` that come in the order that `begin` needs.
+
+    `later` has the positions and commands after `begin`.
+    """
+    found = {}
+    for position, command in later:
+        if getattr(command, "restore_id", None) != begin.restore_id:
+            continue
+        if isinstance(command, BeginRestore) and command.sha256 != begin.sha256:
+            break  # the id now stands for another snapshot
+        if isinstance(command, AddRestorePiece) and command.number == len(found):
+            found[position] = command.piece
+    return found
+
+
+def with_older_restores(entries, version):
+    """Rewrite each whole snapshot in a restore that is newer than `version` to that version.
+
+    Return the entries, and the indexes of the rewritten pieces. A wrong checksum stays wrong.
+    """
+    decoded = [decode_body(body) for _, body in entries]
+    commands = list(enumerate(entry.command for entry in decoded))
+    changed = {}
+    for start, begin in commands:
+        if not isinstance(begin, BeginRestore):
+            continue
+        found = announced_pieces(begin, commands[start + 1 :])
+        content = b"".join(found.values())
+        try:
+            is_newer = load(found.values()).version > version
+        except SnapshotError:
+            continue
+        if not is_newer or len(content) != begin.byte_count:
+            continue
+        pieces = at_version(found.values(), version)
+        older_content = b"".join(pieces)
+        checksum = begin.sha256
+        if checksum == sha256(content).digest():
+            checksum = sha256(older_content).digest()
+        changed[start] = replace(begin, byte_count=len(older_content), sha256=checksum)
+        # Without the newer tables there may be fewer pieces: the entries that are over go.
+        changed |= dict.fromkeys(found)
+        for position, piece in zip(found, pieces, strict=False):
+            changed[position] = replace(decoded[position].command, piece=piece)
+
+    older, rewritten_indexes = [], set()
+    for position, (index, body) in enumerate(entries):
+        if position not in changed:
+            older.append((index, body))
+        elif command := changed[position]:
+            older.append((index, body_of(command, decoded[position].request())))
+            if isinstance(command, AddRestorePiece):
+                rewritten_indexes.add(index)
+    return older, rewritten_indexes
+
+
 def body_to_append(state, body, version_max):
     """Return the body that this tree's proposer would append, `None` if it refuses the command."""
     entry = decode_body(body)
@@ -98,6 +174,10 @@ def body_to_append(state, body, version_max):
     if isinstance(command, RaiseVersion):
         # A leader raises the version only as far as every server knows it.
         command = replace(command, version=min(command.version, version_max))
+    is_head = isinstance(command, AddRestorePiece) and command.number == 0
+    if is_head and version_max < min(version_of_head(command.piece), LATEST_VERSION):
+        # `check` lets this pass below `PERMITS_VERSION`, where no cluster of a release stays.
+        return None
     if machine.check(state, command) is not None:
         return None
     if state.version < LATEST_VERSION:
@@ -105,10 +185,10 @@ def body_to_append(state, body, version_max):
     return body if command == entry.command else body_of(command, entry.request())
 
 
-def play(pieces, entries, version_max, left_out):
+def play(pieces, entries, limits, version_max, left_out):
     """Apply the entries that may enter the log, and return them with this tree's effects."""
     ours = Player()
-    replay = Replay(pieces, [], [ours.load(pieces)])
+    replay = Replay(pieces, [], [ours.load(pieces)], limits)
     for index, noted in entries:
         if replay.effects[-1].error or ours.state.version > version_max:
             left_out[IMPOSSIBLE] += 1
@@ -125,12 +205,32 @@ def play(pieces, entries, version_max, left_out):
     return replay
 
 
-def replays_of(tests, version_max, left_out):
+def replays_of_log(name, log, version_max, left_out):
+    """Yield a `LabelledReplay` of the log for each version; the log's limits must be set."""
+    try:
+        own = load(log.pieces).version
+    except SnapshotError:
+        left_out[IMPOSSIBLE] += len(log.entries)
+        return
+    entries, rewritten_indexes = with_older_restores(log.entries, version_max)
+    for version in sorted({min(own, version_max) or version_max, version_max}):
+        has_that_version = version == own == LATEST_VERSION
+        pieces = log.pieces if has_that_version else at_version(log.pieces, version)
+        # Each command counts once: at the release's version.
+        counts = left_out if version == version_max else Counter()
+        replay = play(pieces, entries, log.limits, version_max, counts)
+        if replay.entries:
+            was_newer = own > version_max
+            yield LabelledReplay(name, replay, version, was_newer, rewritten_indexes)
+
+
+def replays_of(tests, release, left_out):
     """Yield a `LabelledReplay` for each distinct log and version.
 
     `left_out` counts, by reason, the commands that are in no replay.
     """
     seen = set()
+    not_set = LIMITS_NOT_SET.get(release.name, ())
     for test in tests:
         left_out[OVER_LIMIT] += test.over_limit
         left_out[IMPOSSIBLE] += test.unwritable
@@ -139,21 +239,12 @@ def replays_of(tests, version_max, left_out):
             if content in seen:
                 continue
             seen.add(content)
-            try:
-                own = load(log.pieces).version
-            except SnapshotError:
-                left_out[IMPOSSIBLE] += len(log.entries)
-                continue
-            for version in sorted({min(own, version_max) or version_max, version_max}):
-                has_that_version = version == own == LATEST_VERSION
-                pieces = (
-                    log.pieces if has_that_version else at_version(log.pieces, version)
-                )
-                # Each command counts once: at the release's version.
-                counts = left_out if version == version_max else Counter()
-                replay = play(pieces, log.entries, version_max, counts)
-                if replay.entries:
-                    yield LabelledReplay(test.name, replay, version, own > version_max)
+            log.limits = [one for one in log.limits if one.name not in not_set]
+            with patching(log.limits):
+                found = [
+                    *replays_of_log(test.name, log, release.state_version, left_out)
+                ]
+            yield from found
 
 
 # The release's half
@@ -206,7 +297,21 @@ def describe(sent, difference, release):
             else:
                 told = "loads the snapshot"
             lines.append(f"  {tree} {told[:OUTCOME_CHARACTERS_MAX]}")
+    for limit in dict.fromkeys(sent.replay.limits):
+        lines.append(
+            f"  the test patches {limit.name} from {limit.real} to {limit.patched};"
+            " if only the name is new, see `LIMITS_NOT_SET` in tests/fsm/replays.py"
+        )
     return "\n".join(lines)
+
+
+def is_newer_snapshot_unread(sent, difference):
+    """Say whether the release could not read a snapshot that a newer state version has filled."""
+    if difference.position == 0:
+        return sent.was_newer and bool(difference.effect.error)
+    index, _ = sent.replay.entries[difference.position - 1]
+    is_rewritten = index in sent.rewritten_indexes
+    return is_rewritten and UNREADABLE_PIECE in difference.effect.outcome
 
 
 def judge(tests, release, code):
@@ -215,10 +320,9 @@ def judge(tests, release, code):
     failures = {}
     unread = {}
     log_count = entry_count = 0
-    replays = replays_of(tests, release.state_version, left_out)
+    replays = replays_of(tests, release, left_out)
     for sent, difference in compare(replays, code):
-        is_unread = difference and difference.position == 0 and difference.effect.error
-        if is_unread and sent.was_newer:
+        if difference and is_newer_snapshot_unread(sent, difference):
             # The newer rules may have stored a value that the release does not know.
             left_out[TOO_NEW] += len(sent.replay.entries)
             unread[sent.test] = describe(sent, difference, release)
