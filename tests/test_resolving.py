@@ -13,6 +13,7 @@ from nodestate.cli.node.simulate_agents import FleetLoop
 from nodestate.resolving import NameResolver, ResolvingLoop
 from tests.fakes import settle
 from tests.name_server import LOOPBACK, WAIT_S_MAX, answer_after
+from tests.waiting import soon
 
 INTERRUPTED_IN_A_LOOK_UP = """
 import os, signal, socket, threading
@@ -42,13 +43,14 @@ def answering():
 def test_a_loop_connects_and_ends_beside_hanging_look_ups(
     monkeypatch, answering, new_loop
 ):
-    answer_after(monkeypatch, answering.wait)
+    asked = answer_after(monkeypatch, answering.wait)
 
     async def connect():
         loop = asyncio.get_running_loop()
         names = [f"srv{number}.test" for number in range(40)]
         hanging = [loop.create_task(loop.getaddrinfo(name, 1)) for name in names]
-        await settle()
+        # A thread that began only after this test would ask a later test's name server.
+        await soon(lambda: len(asked) == len(names))
         with socket.create_server((LOOPBACK, 0)) as server, socket.socket() as client:
             client.setblocking(False)
             await loop.sock_connect(client, server.getsockname())
@@ -76,11 +78,11 @@ async def test_a_look_up_is_shared_only_while_it_runs(monkeypatch, answering):
 
 
 async def test_abandoned_look_ups_count_towards_the_limit(monkeypatch, answering):
-    answer_after(monkeypatch, answering.wait)
+    asked = answer_after(monkeypatch, answering.wait)
     monkeypatch.setattr("nodestate.resolving.LOOK_UPS_MAX", 1)
     resolver = NameResolver()
     abandoned = asyncio.create_task(resolver.look_up("srv1.test", 1))
-    await settle()
+    await soon(lambda: asked)
     abandoned.cancel()
     await settle()
 
