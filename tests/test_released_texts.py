@@ -49,7 +49,7 @@ STORED = {
     "model.deployment:ROLLING_BACK": " - rolling back to job version {}",
     "model.set_aside:SET_ASIDE": "set aside by the leader",
     "planning.node_rules:CANNOT_DISPATCH": "cannot dispatch",
-    "planning.returns:JUST_RETURNED": "node has just returned, and other silent nodes may follow",
+    "fsm.withholding:JUST_RETURNED": "node has just returned, and other silent nodes may follow",
     "model.conditions:NODE_UNREACHABLE": "node is unreachable",
     "fsm.nodes:REGISTERED": "Node registered",
     "fsm.nodes:REREGISTERED": "Node re-registered",

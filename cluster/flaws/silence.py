@@ -29,14 +29,14 @@ from nodestate.agents.host import cleaning
 from nodestate.agents.host.lineage import Lineage
 from nodestate.agents.host.names import zone
 from nodestate.agents.host.templates import rendering
-from nodestate.fsm import liveness, returns, waits
+from nodestate.fsm import liveness, nodes, returns, waits, withholding
+from nodestate.fsm.withholding import ReturnedNodes
 from nodestate.jobspec.blocks import Template
 from nodestate.leader import contacts
 from nodestate.model.node import NodeStatus
-from nodestate.planning import reconcile, returns as withholding
+from nodestate.planning import reconcile
 from nodestate.planning.doubts import Judgement
 from nodestate.planning.placement import NodeSelector
-from nodestate.planning.returns import ReturnedNodes
 
 
 @flaw(TAKEN_BACK, SILENCE, 0)
@@ -73,6 +73,7 @@ def doubts_a_single_death(patch: Patches) -> None:
 def waits_for_retired_nodes(patch: Patches) -> None:
     """Machines that were drained and switched off are taken as a sign of a network failure."""
     patch.put(contacts, "is_retired", lambda *_: False)
+    patch.put(nodes, "is_retired", lambda *_: False)
 
 
 @flaw(WAITED_FOR, SILENCE, 0)
@@ -151,7 +152,7 @@ def takes_back_more_than_a_service_lacks(patch: Patches) -> None:
 @flaw(DEAD_PORTS, SILENCE, 0)
 def takes_back_dead_ports(patch: Patches) -> None:
     """A machine that boots with a new address resumes lost work whose ports are on the old one."""
-    patch.put(returns, "_has_port_elsewhere", lambda *_: False)
+    patch.put(returns, "has_port_elsewhere", lambda *_: False)
 
 
 @flaw(FINISHED, SILENCE, 0)

@@ -156,7 +156,7 @@ def ends_drains_before_agents_report(patch: Patches) -> None:
     def mutant(allocation: Any) -> bool:
         return not allocation.job_type.is_daemon and not allocation.is_terminal
 
-    patch.put(drains, "is_unfinished", mutant)
+    patch.put(fsm_drains, "is_unfinished", mutant)
 
 
 @flaw(REST, WORK, 40)

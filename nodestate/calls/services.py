@@ -393,6 +393,8 @@ async def update(
     instances: Sequence[ServiceInstance],
     removed_ids: Sequence[str],
     replaced_ids: Sequence[str] = (),
+    *,
+    seen_index: int,
 ) -> int:
     """Register instances on the caller's node and remove `removed_ids`; return the log index.
 
@@ -400,6 +402,9 @@ async def update(
     every instance that is not in `instances`. Before `SERVICE_HEALTH_VERSION`, instances of
     provider `consul` are dropped without an error. A wrong `secret` raises `ProblemError`; other
     errors are those of `Caller.propose`.
+
+    `seen_index` is this server's applied index, read before the request's first wait. During a
+    wait, the agent may give up, and send a newer report through another server.
 
     If the state version has no service registry yet, this writes nothing and returns 0. An
     error would make the agent fail the allocation. The agent registers its instances again once
@@ -424,6 +429,7 @@ async def update(
         replaced_ids=tuple(
             one for one in replaced_ids if len(one) <= TEXT_CHARACTERS_MAX
         ),
+        seen_index=seen_index,
         at_ns=backend.clock.now_ns(),
     )
     try:

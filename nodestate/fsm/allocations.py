@@ -692,6 +692,7 @@ def evolve_allocation_removed(state: State, event: AllocationRemoved) -> None:
     version = event.allocation.version_key
     state.remove(State.allocations, event.allocation.id)
     state.remove(State.nomad_task_tokens, event.allocation.id)
+    state.remove(State.service_reports, event.allocation.id)
     if not state.allocations_by_job.has_version(version):
         prune_versions(state, event.allocation.job_key)
     if state.version >= DEPLOYMENTS_VERSION:

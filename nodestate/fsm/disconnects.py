@@ -38,7 +38,7 @@ from nodestate.model.event import (
     NodeStatusUpdated,
 )
 from nodestate.model.job import Disconnect, Job, Task, TaskGroup
-from nodestate.model.node import Availability, NodeKey, NodeStatus
+from nodestate.model.node import INELIGIBLE, Availability, Node, NodeKey, NodeStatus
 from nodestate.model.outcome import RefusalCode, Refused
 from nodestate.model.settings import StateVersion
 from nodestate.model.text import NANOSECONDS, Timestamp
@@ -164,6 +164,23 @@ def is_in_doubt(view: WorkView, allocation: Allocation) -> bool:
     if not (node.doubted_until or awaits_report):
         return False
     return is_left_to_doubt(allocation, view.job_of(allocation))
+
+
+def is_closed(node: Node) -> bool:
+    return node.scheduling_eligibility == INELIGIBLE or node.is_draining
+
+
+def is_retired(state: State, key: NodeKey) -> bool:
+    """Say whether a node is ineligible or draining, and nothing runs on it.
+
+    Operators switch such nodes off, so their silence says nothing about the network. Work that was
+    told to stop counts as running until its agent reports the end. If the leader did not wait for
+    that work, the successor of a single writer could start beside it.
+    """
+    if not is_closed(state.nodes[key]):
+        return False
+    ids = state.allocations_by_node.group(key)
+    return all(state.allocations[id_].is_client_terminal for id_ in ids)
 
 
 def decide_silence(

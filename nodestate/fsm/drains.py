@@ -1,9 +1,10 @@
 """Drains of nodes: start, change, stop and complete them."""
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from nodestate.fsm.allocations import is_forced, is_unfinished
 from nodestate.fsm.evaluations import Cause, decide_node_evaluations
 from nodestate.fsm.handovers import decide_cancelled_moves, decide_changed_moves
 from nodestate.fsm.nodes import (
@@ -14,9 +15,15 @@ from nodestate.fsm.nodes import (
     refuse_changed,
 )
 from nodestate.fsm.rules import decides
-from nodestate.fsm.shutdowns import is_awaited
+from nodestate.fsm.shutdowns import is_awaited, stays
 from nodestate.fsm.state import State
-from nodestate.model.command import AGENT_PREFIX, CompleteDrains, SetDrain, SetHold
+from nodestate.model.allocation import Allocation
+from nodestate.model.command import (
+    AGENT_PREFIX,
+    CompleteDrains,
+    SetDrain,
+    SetHold,
+)
 from nodestate.model.event import Event, NodeDrainUpdated
 from nodestate.model.holds import (
     AGENT,
@@ -34,9 +41,11 @@ from nodestate.model.node import (
     LastDrain,
     Node,
     NodeEvent,
+    NodeKey,
 )
 from nodestate.model.outcome import NODE_NOT_FOUND, RefusalCode, Refused
 from nodestate.model.text import NANOSECONDS, NO_TIME, Timestamp
+from nodestate.model.versions import LATE_DECISIONS_VERSION
 
 SUBSYSTEM: Final = "Drain"
 STARTED: Final = "Node drain strategy set"
@@ -259,24 +268,75 @@ def stopped(
     )
 
 
+# The end of a drain
+#
+# The drainer plans by `drain_end`, and the state machine asks it again.
+
+
+class DrainEnd(NamedTuple):
+    """A drain that waits no longer. It is over once nothing is left `to_mark`."""
+
+    to_mark: list[Allocation]
+    is_forced: bool
+    """Whether the deadline has ended the wait for unfinished work."""
+
+
+def work_to_drain(state: State, key: NodeKey) -> list[Allocation]:
+    """Return the node's allocations, except those that stay on it through a shutdown."""
+    if not state.allocations_by_node.count(key):
+        return []  # a shortcut for empty nodes, whose drains come in thousands
+    return [one for one in state.allocations_on(key) if not stays(state, one)]
+
+
+def is_unmarked(allocation: Allocation) -> bool:
+    return not (allocation.is_terminal or allocation.is_migrating)
+
+
+def drain_end(
+    strategy: DrainStrategy, work: list[Allocation], at_ns: int
+) -> DrainEnd | None:
+    """Return what the end of a drain needs, or `None` while the drain waits for its `work`.
+
+    A drain waits until its service and batch allocations are client-terminal, and then marks the
+    system allocations. At the deadline it marks everything, and waits for no agent. An outgoing
+    allocation is then marked again, so that it no longer runs until its copy is healthy.
+    """
+    unfinished = [one for one in work if is_unfinished(one)]
+    if unfinished and not is_forced(strategy, at_ns):
+        return None
+    to_mark = [one for one in unfinished if is_unmarked(one) or one.is_outgoing]
+    if not strategy.ignore_system_jobs:
+        to_mark += [one for one in work if one.job_type.is_daemon and is_unmarked(one)]
+    return DrainEnd(to_mark, is_forced=bool(unfinished))
+
+
 @decides(CompleteDrains)
 def decide_complete_drains(
     state: State, command: CompleteDrains, index: int
 ) -> list[Event]:
-    """Mark drains as complete, but skip a node that has changed since the leader read it."""
+    """Mark the named drains as complete, but skip each that is not over by now."""
+    is_decided_here = state.version >= LATE_DECISIONS_VERSION
     decided: list[Event] = []
     drains_by_node = {drain.key: drain for drain in command.drains}
-    for drain in drains_by_node.values():
-        node = state.node(drain.key)
-        if node is None or not node.is_draining:
+    for key, named in drains_by_node.items():
+        node = state.node(key)
+        if node is None or (strategy := node.drain_strategy) is None:
             continue
-        if node.modify_index == drain.modify_index:
-            details = {"deadline_reached": "true"} if drain.deadline_reached else None
-            event = drain_event(COMPLETE, command.at_ns, index, details)
-            updated = _completed(node, event, command, index)
-            decided.append(
-                NodeDrainUpdated(drain.key, updated, previous=availability(node))
-            )
+        was_forced = named.deadline_reached
+        if is_decided_here:
+            end = drain_end(strategy, work_to_drain(state, key), command.at_ns)
+            if end is None or end.to_mark:
+                continue
+            # Quick agents may have ended the work since its marks, which must not hide that the
+            # drain was forced. But the drain may also have got a later deadline.
+            was_forced = was_forced and is_forced(strategy, command.at_ns)
+            was_forced = was_forced or end.is_forced
+        elif node.modify_index != named.modify_index:
+            continue  # this serves only state versions up to 11, which take the leader's word
+        details = {"deadline_reached": "true"} if was_forced else None
+        event = drain_event(COMPLETE, command.at_ns, index, details)
+        updated = _completed(node, event, command, index)
+        decided.append(NodeDrainUpdated(key, updated, previous=availability(node)))
     return decided
 
 

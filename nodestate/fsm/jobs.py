@@ -25,7 +25,7 @@ from nodestate.model.allocation import (
     FAILED,
     Allocation,
 )
-from nodestate.model.batch import LaunchCursor
+from nodestate.model.batch import PERIODIC_INFIX, LaunchCursor
 from nodestate.model.command import (
     DeregisterJob,
     EvaluateJob,
@@ -80,6 +80,7 @@ from nodestate.model.versions import (
     DEFAULT_DEPLOYMENTS_VERSION,
     EARLY_JOBS_VERSION,
     INHERITED_SOURCES_VERSION,
+    KEPT_PARENTS_VERSION,
     NAMESPACES_VERSION,
 )
 
@@ -132,6 +133,8 @@ def decide_register_job(
     sent = place_in_pool(state, command.job)
     if isinstance(sent, Refused):
         return sent
+    if known is not None and state.version >= KEPT_PARENTS_VERSION:
+        sent = _with_parent_of(known, sent)
     if command.keeps_counts and known is not None:
         sent = _with_counts_of(known, sent)
         total = sum(one.count for one in sent.task_groups)
@@ -291,6 +294,16 @@ def _cancel_deployment(state: State, job: Job, cause: Cause) -> list[Event]:
         status_description=JOB_STOPPED if job.stop else NEWER_JOB,
     )
     return [DeploymentStatusUpdated(cancelled)]
+
+
+def _with_parent_of(known: Job, sent: Job) -> Job:
+    """Return `sent` with the parent that launched `known`, since no request may name a parent.
+
+    The id has to show the launch: early releases stored whatever `ParentID` was submitted. A
+    dispatched job needs no such rule, as it cannot be registered again.
+    """
+    is_launched = known.id.startswith(known.parent_id + PERIODIC_INFIX)
+    return replace(sent, parent_id=known.parent_id) if is_launched else sent
 
 
 def _with_counts_of(known: Job, sent: Job) -> Job:

@@ -21,7 +21,7 @@ from nodestate.model.command import (
     RevokeLock,
 )
 from nodestate.model.event import Event, LeaseEnded, LeaseGranted
-from nodestate.model.outcome import NOT_LOCKED, RefusalCode, Refused
+from nodestate.model.outcome import NOT_LOCKED, Accepted, RefusalCode, Refused
 from nodestate.model.variable import Lease, VariableKey, VariableLock
 
 
@@ -74,7 +74,8 @@ def decide_renew_lock(
     lease = held_lease(state, command.key, command.lock_sha256)
     if lease is None:
         return NOT_HELD
-    return Decision([LeaseGranted(replace(lease, renew_index=index))], is_silent=True)
+    renewed = LeaseGranted(replace(lease, renew_index=index))
+    return Decision([renewed], Accepted(index=index), is_silent=True)
 
 
 @decides(ReleaseLock)

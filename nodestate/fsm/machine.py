@@ -38,6 +38,7 @@ from nodestate.fsm import (  # noqa: F401  importing fills `DECIDE` and `EVOLVE`
     settings,
     variables,
 )
+from nodestate.fsm.disconnects import restore_index
 from nodestate.fsm.evaluations import Cause
 from nodestate.fsm.external_nodes import decide_register_external, registered_key
 from nodestate.fsm.keys import WatchKey, evaluation_allocations_key, keys_of
@@ -63,9 +64,11 @@ from nodestate.model.event import (
 )
 from nodestate.model.node import NodeStatus
 from nodestate.model.outcome import (
+    RESTORED_SINCE,
     Accepted,
     IdempotencyKey,
     Outcome,
+    RefusalCode,
     Refused,
     RegistrationResult,
     Request,
@@ -77,6 +80,8 @@ EVERYTHING: Final[WatchKey] = ()
 SLICED_EVENTS_MIN: Final = 64
 """From this many events on, `decide_ahead` lets its caller pause. An entry with fewer is
 applied in a few milliseconds."""
+DECIDED_BEFORE_RESTORE: Final = Refused(RefusalCode.CONFLICT, RESTORED_SINCE)
+"""The refusal of a command whose `decided_index` is older than the last restore."""
 
 Decided = Decision | Event | Refused
 """What `_decide` returns. A bare `Event` is the change of one node and nothing else."""
@@ -152,14 +157,18 @@ def decide_ahead(
 def check(state: State, command: Command) -> Refused | None:
     """Return a refusal if the command must not enter the log, as some server may not know it yet.
 
-    The first piece of a snapshot that is too new is refused as well (`refuse_newer`). The
-    command is also decided as a dry run, whose result is ignored: a command that its rule
-    refuses gives `None` here. If the rule raises, it does so here, and not in `apply`, where the
-    exception would stop every server.
+    The first piece of a snapshot that is too new is refused as well (`refuse_newer`), and so is a
+    decision from before a restore. The command is also decided as a dry run, whose result is
+    ignored: a command that its rule refuses gives `None` here. If the rule raises, it does so
+    here, and not in `apply`, where the exception would stop every server.
     """
     refused = settings.refuse_unknown(state, command)
     if refused is not None:
         return refused
+    # The restore may have lowered the state's version. The command would then enter the log
+    # without its `decided_index`, and `apply` could not refuse it.
+    if 0 < command.decided_index < restore_index(state):
+        return DECIDED_BEFORE_RESTORE
     index = max(state.indexes.values()) + 1
     if type(command) in DECIDE:
         _decide(state, index, command)
@@ -266,6 +275,10 @@ def _apply_command(
             return _apply_registrations(state, index, command)
         assert isinstance(command, Restoring), type(command)
         return _apply_restoring(state, index, command)
+    # This check has no guard by the state's version, which a restore can lower. The field is set
+    # only in entries that were proposed when all servers knew it.
+    if 0 < command.decided_index < restore_index(state):
+        return Applied(DECIDED_BEFORE_RESTORE, (), ())
     if decided is None:
         decided = _decide(state, index, command)
         if isinstance(decided, Decision):
@@ -281,9 +294,8 @@ def _apply_command(
     if decided.is_silent:
         for event in decided.events:
             EVOLVE[type(event)](state, event)
-        return Applied(
-            Accepted(index=index, node_count=len(state.ordinary_nodes)), (), ()
-        )
+        outcome = replace(decided.told, node_count=len(state.ordinary_nodes))
+        return Applied(outcome, (), ())
     return _accepted(state, index, decided, _evolve(state, index, decided.events))
 
 

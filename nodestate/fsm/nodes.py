@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from nodestate.fsm.admissions import decide_admit
 from nodestate.fsm.applied_meta import decide_keep_applied
-from nodestate.fsm.disconnects import decide_register_again, decide_silence
+from nodestate.fsm.disconnects import decide_register_again, decide_silence, is_retired
 from nodestate.fsm.evaluations import Cause, decide_node_evaluations
 from nodestate.fsm.join_tokens import decide_join, refuse_join, refuse_other_pool
 from nodestate.fsm.node_form import canonical
@@ -78,6 +78,7 @@ from nodestate.model.outcome import (
 from nodestate.model.text import NANOSECONDS, Timestamp
 from nodestate.model.versions import (
     DEPLOYMENTS_VERSION,
+    LATE_DECISIONS_VERSION,
     LIVENESS_VERSION,
     RETURNS_VERSION,
     SERVICES_VERSION,
@@ -479,15 +480,14 @@ def decide_miss_heartbeats(
     """Mark nodes down or disconnected; skip those that are purged or silent already.
 
     `doubt_ns` is set if the leader suspects the network, and not the nodes.
-    The nodes then get `doubted_until`, and their work is waited for until that time. With
-    `keeps_work`, the nodes may take their work back even after it is lost (`fsm.returns`).
+    The nodes then get `doubted_until`, and their work is waited for until that time. A node that
+    `is_retired` by now is not waited for. With `keeps_work`, the nodes may take their work back
+    even after it is lost (`fsm.returns`).
     """
     cause = Cause(index, command.at_ns, command.seed)
     is_doubted = command.doubt_ns > 0 and state.version >= LIVENESS_VERSION
-    until_ns = min(command.at_ns + command.doubt_ns, TIME_NS_MAX)
-    until = Timestamp(until_ns) if is_doubted else UNSET
-    why = {"reason": IN_DOUBT} if is_doubted else None
-    missed = cluster_event(HEARTBEAT_MISSED, command.at_ns, index, why)
+    until = Timestamp(min(command.at_ns + command.doubt_ns, TIME_NS_MAX))
+    skips_retired = is_doubted and state.version >= LATE_DECISIONS_VERSION
     decided: list[Event] = []
     for key in dict.fromkeys(command.keys):
         node = state.node(key)
@@ -495,11 +495,8 @@ def decide_miss_heartbeats(
             continue
         if 0 < command.seen_index < node.modify_index:
             continue  # its agent may have registered it again, and been promised a TTL
-        status, on_node = decide_silence(state, key, cause, is_doubted=is_doubted)
-        decided += _decide_status(
-            state, key, status, cause, missed, doubted_until=until
-        )
-        decided += on_node
+        is_waited_for = is_doubted and not (skips_retired and is_retired(state, key))
+        decided += _decide_missed(state, key, cause, until if is_waited_for else UNSET)
         if command.keeps_work and state.version >= RETURNS_VERSION:
             decided += decide_remember_work(state, key)
     if state.version >= RETURNS_VERSION:
@@ -513,6 +510,20 @@ def decide_miss_heartbeats(
         previous = availability(node)
         decided.append(NodeConditionsUpdated(returned_key, marked, previous=previous))
     return decided
+
+
+def _decide_missed(
+    state: State, key: NodeKey, cause: Cause, doubted_until: Timestamp | UnsetType
+) -> list[Event]:
+    """Mark one node down or disconnected; with `doubted_until`, its work is waited for."""
+    is_doubted = doubted_until is not UNSET
+    why = {"reason": IN_DOUBT} if is_doubted else None
+    missed = cluster_event(HEARTBEAT_MISSED, cause.at_ns, cause.entry_index, why)
+    status, on_node = decide_silence(state, key, cause, is_doubted=is_doubted)
+    of_node = _decide_status(
+        state, key, status, cause, missed, doubted_until=doubted_until
+    )
+    return of_node + on_node
 
 
 def _last_returned(state: State, cut: set[NodeKey]) -> NodeKey | None:

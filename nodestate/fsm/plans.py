@@ -3,6 +3,9 @@
 A plan may have been made from an old state, so it is checked again here. The plan's parts are
 stops, placements, in-place updates and annotations. If a node cannot take all the parts that
 concern it, all of those parts are dropped, and the scheduler plans them again.
+
+No part is dropped merely because its node was written, or a busy node would get no work. The
+outcome is one that the node's change could have had just before the plan, or just after it.
 """
 
 from collections import defaultdict
@@ -31,9 +34,14 @@ from nodestate.fsm.deployments import (
 )
 from nodestate.fsm.disconnects import decide_no_longer_unknown, restore_index
 from nodestate.fsm.evaluations import created_evaluation, decide_evaluation_changed
-from nodestate.fsm.returns import is_kept_for_node, is_on_returned_node
+from nodestate.fsm.returns import (
+    has_port_elsewhere,
+    is_kept_for_node,
+    is_on_returned_node,
+)
 from nodestate.fsm.rules import Decision, decides
 from nodestate.fsm.state import ALLOCATIONS, NODES, State
+from nodestate.fsm.withholding import JUST_RETURNED, ReturnedNodes
 from nodestate.model.allocation import (
     COMPLETE,
     LOST,
@@ -70,6 +78,7 @@ from nodestate.model.versions import (
     DEVICES_VERSION,
     DONE_WORK_VERSION,
     HELD_PORTS_VERSION,
+    LATE_DECISIONS_VERSION,
     RAISED_PLANS_VERSION,
     SUCCESSORS_VERSION,
 )
@@ -78,6 +87,8 @@ NO_NODE: Final = "node does not exist"
 NOT_READY: Final = "node is not ready for placements"
 DRAINING: Final = "node is draining"
 NOT_ELIGIBLE: Final = "node is not eligible"
+NOT_TARGETED: Final = "node has left the job's datacenters or pool"
+ADDRESS_GONE: Final = "node no longer has the address of a port"
 DEVICE_UNHEALTHY: Final = "device is unhealthy or gone"
 
 Part = Stop | Placement | InPlaceUpdate | Annotation
@@ -103,7 +114,7 @@ def decide_apply_plan(
         or evaluation.modify_index != plan.eval_modify_index
     ):
         return Refused(RefusalCode.CONFLICT, PLAN_IS_OLD)
-    check = _Check(state, plan)
+    check = _Check(state, plan, command.at_ns)
     if _is_outdated(state, command, index):
         check.drop_everything()
         result = PlanResult(dropped=tuple(sorted(check.dropped)), refresh_index=index)
@@ -125,13 +136,14 @@ def decide_apply_plan(
 def _is_outdated(state: State, command: ApplyPlan, index: int) -> bool:
     """Say whether the whole plan must be made again, because of a change since its snapshot.
 
-    A restore counts only if the command would complete the evaluation. A change of the job's
-    version, or of its deployment's status or promotion, counts only for a plan with a `rollout`
-    (`is_stale`). A raised state version counts only for a plan that has stops and no `rollout`.
+    A change of the job's version, or of its deployment's status or promotion, counts only for a
+    plan with a `rollout` (`is_stale`). A raised state version counts only for a plan that has
+    stops and no `rollout`.
     """
     plan = command.plan
     if command.completed is not None and plan.snapshot_index < restore_index(state):
         # The plan would complete its evaluation, though the restored job may need more work.
+        # This serves only state versions up to 11, whose commands have no `decided_index`.
         return True
     if plan.rollout is not None:
         return is_stale(state, plan.rollout)
@@ -181,11 +193,15 @@ class _Check:
 
     `dropped` has the ids that the scheduler must plan again. Parts that are no longer
     needed, such as the stop of a stopped allocation, are simply left out of `stops`,
-    `updates` and `annotations`.
+    `updates` and `annotations`. `missed_count` counts the updates that are left out because their
+    allocation has ended: the new job version may have to replace that allocation.
     """
 
-    def __init__(self, state: State, plan: Plan) -> None:
+    def __init__(self, state: State, plan: Plan, at_ns: int) -> None:
         self._state = state
+        self._snapshot_index = plan.snapshot_index
+        self._returned = ReturnedNodes(state, at_ns)
+        self._checks_changes = state.version >= LATE_DECISIONS_VERSION
         self._holds_ports = state.version >= HELD_PORTS_VERSION
         self._has_devices = state.version >= DEVICES_VERSION
         self.job = (
@@ -197,6 +213,9 @@ class _Check:
         updates = {part.id: part for part in plan.updates if self._is_to_update(part)}
         self.stops = list(stops.values())
         self.updates = [part for id_, part in updates.items() if id_ not in stops]
+        self.missed_count = 0
+        if self._checks_changes:
+            self.missed_count = len({part.id for part in plan.updates} - updates.keys())
         self.annotations = [part for part in plan.annotations if self._runs(part)]
         self.placements = list(plan.placements)
         is_wanted = self._is_wanted(plan)
@@ -390,6 +409,11 @@ class _Check:
             reason = _refuse_placements(node)
             if reason or self._state.is_suspected(key):
                 return reason or NODE_UNREACHABLE
+            is_changed = (
+                self._checks_changes and node.modify_index > self._snapshot_index
+            )
+            if is_changed and (reason := self._misfit(key, node, parts)):
+                return reason
         shortfall = self._shortfall(node, key, parts)
         if not shortfall or not self._holds_ports:
             return shortfall
@@ -402,6 +426,28 @@ class _Check:
         ):
             return shortfall
         return self._shortcoming(key, others)
+
+    def _misfit(self, key: NodeKey, node: Node, parts: list[Part]) -> str:
+        """Return why a node that was written since the plan must not get its placements, or `""`.
+
+        These are the changes that would have kept a placement away before the plan, and would
+        have moved it, or could not have come, after the plan. Other changes, such as one of a
+        constraint's attribute, leave an allocation where it is, so they need no check.
+        """
+        assert self.job is not None, "without its job a placement is dropped"
+        if self.job.type.runs_on_every_node and not self.job.is_for(node):
+            return NOT_TARGETED
+        for part in parts:
+            if not isinstance(part, Placement):
+                continue
+            if has_port_elsewhere(part.resources, node):
+                return ADDRESS_GONE
+            replaced_id = part.previous_allocation or part.lost_canary
+            replaced = self._state.allocations.get(replaced_id)
+            is_withheld = self._returned.withheld_from(replaced)
+            if is_withheld and is_withheld(key, node):
+                return JUST_RETURNED
+        return ""
 
     def _takes_the_same(self, part: Part) -> bool:
         """Say whether the part is an in-place update that leaves the resources as they are."""
@@ -517,6 +563,7 @@ class _PlanEvents:
             placed_count=len(self._placed),
             stopped_count=len(stops),
             updated_count=len(updates),
+            missed_count=check.missed_count,
         )
         return self._events(evaluation), result
 
@@ -530,17 +577,18 @@ class _PlanEvents:
     def _events(self, evaluation: Evaluation) -> list[Event]:
         """Return the events of the allocations, the deployment and the evaluations.
 
-        Only a plan of which nothing was dropped can complete its deployment or its evaluation.
-        An evaluation that is not completed gets a new `modify_index`, unless nothing else is
-        written.
+        Only a plan of which nothing was dropped or missed can complete its deployment or its
+        evaluation. An evaluation that is not completed gets a new `modify_index`, unless nothing
+        else is written.
         """
         events: list[Event] = [
             AllocationUpdated(item) for item in self._changed.values()
         ]
         events += [AllocationPlaced(item) for item in self._placed]
         rollout = self._plan.rollout
-        is_whole = not self._check.dropped
-        if rollout is not None and (is_whole or not self._plan.is_all_at_once):
+        is_whole = not (self._check.dropped or self._check.missed_count)
+        is_void = self._plan.is_all_at_once and bool(self._check.dropped)
+        if rollout is not None and not is_void:
             rollout = replace(rollout, is_complete=rollout.is_complete and is_whole)
             stopped_ids = {stop.id for stop in self._check.stops}
             events += decide_rollout(

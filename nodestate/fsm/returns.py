@@ -23,7 +23,14 @@ from nodestate.fsm.disconnects import is_left_to_doubt, with_state
 from nodestate.fsm.evaluations import Cause
 from nodestate.fsm.rules import evolves
 from nodestate.fsm.state import State
-from nodestate.model.allocation import LOST, RUN, UNKNOWN, Allocation, StopReason
+from nodestate.model.allocation import (
+    LOST,
+    RUN,
+    UNKNOWN,
+    AllocatedResources,
+    Allocation,
+    StopReason,
+)
 from nodestate.model.event import (
     AllocationMarked,
     AllocationUpdated,
@@ -115,7 +122,7 @@ def work_to_take_back(state: State, key: NodeKey, node: Node) -> list[Allocation
     taken = []
     taken_counts: Counter[tuple[JobKey, str]] = Counter()
     for one in sorted(kept, key=lambda one: (one.index, one.id)):
-        if _has_port_elsewhere(one, node):
+        if has_port_elsewhere(one.allocated_resources, node):
             continue
         if _is_interchangeable(state, one):
             group_key = (one.job_key, one.task_group)
@@ -165,14 +172,14 @@ def _count_in(job: Job, one: Allocation) -> int:
     return group.count if group else 0
 
 
-def _has_port_elsewhere(one: Allocation, node: Node) -> bool:
-    """Say whether the node lists its addresses, and a port of the allocation is on none of them."""
+def has_port_elsewhere(resources: AllocatedResources, node: Node) -> bool:
+    """Say whether the node lists its addresses, and one of the ports is on none of them."""
     offered = {
         address.address
         for interface in node.node_networks
         for address in interface.addresses or ()
     }
-    networks = claim_of(one.allocated_resources).networks
+    networks = claim_of(resources).networks
     return bool(offered) and any(x.ports and x.ip not in offered for x in networks)
 
 
@@ -190,7 +197,7 @@ def _decide_leave_old_addresses(
         return []
     events: list[Event] = []
     for one in _remembered_work(state, key):
-        if not one.is_terminal and _has_port_elsewhere(one, node):
+        if not one.is_terminal and has_port_elsewhere(one.allocated_resources, node):
             transition = replace(one.desired_transition, migrate=True)
             marked = replace(one, desired_transition=transition, modify_index=index)
             events.append(AllocationMarked(marked))

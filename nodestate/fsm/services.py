@@ -19,7 +19,8 @@ from msgspec.structs import replace
 
 from nodestate.fsm.nodes import refuse_agent
 from nodestate.fsm.promotions import promoted
-from nodestate.fsm.rules import decides, evolves
+from nodestate.fsm.rules import Decision, decides, evolves
+from nodestate.fsm.service_reports import with_report_noted
 from nodestate.fsm.state import State
 from nodestate.model.allocation import Allocation
 from nodestate.model.command import DeleteService, UpdateServices
@@ -48,6 +49,7 @@ from nodestate.model.service import (
     ServiceInstance,
 )
 from nodestate.model.versions import (
+    LATE_DECISIONS_VERSION,
     LIVENESS_VERSION,
     NO_GAP_VERSION,
     SERVICE_HEALTH_VERSION,
@@ -63,7 +65,7 @@ OTHER_NODE: Final = Refused(
 @decides(UpdateServices)
 def decide_update_services(
     state: State, command: UpdateServices, index: int
-) -> list[Event] | Refused:
+) -> list[Event] | Decision | Refused:
     """Register and deregister a node's instances; refuse only what no honest agent sends.
 
     Nomad's agent fails an allocation whose registration is refused. So an instance is skipped,
@@ -127,7 +129,9 @@ def decide_update_services(
             health = _health(state, instance, allocation, node)
             instance = replace(instance, health=health)
         events += _decide_write(known, instance, index)
-    return events
+    if state.version < LATE_DECISIONS_VERSION:
+        return events
+    return with_report_noted(state, command, events, index)
 
 
 def _is_withheld(state: State, one: ServiceInstance) -> bool:

@@ -65,7 +65,7 @@ from nodestate.model.node import BUILT_IN_POOLS, Node, NodeKey, NodePool
 from nodestate.model.node_meta import AppliedMeta
 from nodestate.model.node_rule import OVERALL, NodeRule, OverallBudget, RuleCase
 from nodestate.model.secrets import SecretBytes
-from nodestate.model.service import ServiceInstance
+from nodestate.model.service import ServiceInstance, ServiceReport
 from nodestate.model.settings import (
     VERSION,
     AutopilotSettings,
@@ -124,6 +124,11 @@ def _check_secret(state: "State", accessor_id: str, _: object) -> None:
 def _check_task_tokens(state: "State", allocation_id: str, _: object) -> None:
     if allocation_id not in state.allocations:
         raise SnapshotError(f"there is no allocation {allocation_id}, but its tokens")
+
+
+def _check_service_report(state: "State", allocation_id: str, _: object) -> None:
+    if allocation_id not in state.allocations:
+        raise SnapshotError(f"there is no allocation {allocation_id}, but its report")
 
 
 def _check_admission(state: "State", key: NodeKey, _: Admission) -> None:
@@ -387,6 +392,11 @@ class State(Tables):
     silences = Table[NodeKey, Silence](since=9, has_index=False, check=_check_silence)
 
     applied_meta = Table[NodeKey, AppliedMeta](since=9, check=_check_applied_meta)
+
+    # By allocation id.
+    service_reports = Table[str, ServiceReport](
+        since=12, has_index=False, check=_check_service_report
+    )
 
     def __init__(self) -> None:
         super().__init__()

@@ -26,5 +26,6 @@ finds the nodes that make the scheduler's search raise.
 
 A service keeps nothing that the next leader needs, and may be cancelled at any point. Its
 commands are safe to propose twice, and are proposed for one term only, so a deposed leader
-never forwards them to its successor.
+never forwards them to its successor. Except for heartbeats and verdicts on silence, they carry a
+`decided_index`, so that none outlasts a restore.
 """

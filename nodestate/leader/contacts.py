@@ -25,6 +25,7 @@ import msgspec
 from sortedcontainers import SortedList
 from typing_extensions import override
 
+from nodestate.fsm.disconnects import is_closed, is_retired
 from nodestate.fsm.state import ALLOCATIONS, State
 from nodestate.fsm.tables import Change
 from nodestate.jobspec.agent_support import runs_real_tasks
@@ -39,10 +40,8 @@ from nodestate.planning.doubts import (
     FleetSilence,
     Judgement,
     SilentNode,
-    is_closed,
     is_cut,
     is_most,
-    is_retired,
     judge,
 )
 from nodestate.planning.guard import of_node

@@ -12,6 +12,7 @@ from nodestate.fsm.state import ALLOCATIONS, JOBS, NODES
 from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.model.command import CompleteDrains, MarkAllocations
 from nodestate.model.outcome import Refused
+from nodestate.model.versions import LATE_DECISIONS_VERSION
 from nodestate.planning.drains import (
     DrainPlan,
     WaitingDrains,
@@ -71,13 +72,9 @@ class Drainer(LeaderService):
         took_s = clock.monotonic_s() - began_s
         blame_count = self._guard.blame_count
         for command in drain_commands(plan, clock.now_ns(), self._term.ids.new_seed):
-            state = self._term.view.state()
             if isinstance(command, MarkAllocations):
                 is_written = await self._mark(command)
-            elif state.is_restoring or state.generation != generation:
-                # A completion is checked only against its node, which a restore may bring back
-                # unchanged, but with unmarked work: that work would stay on the drained node.
-                # Marks need not wait, since each is checked again when it is applied.
+            elif self._must_wait_for_restore(generation):
                 return RESTORE_POLL_S
             elif self._guard.blame_count == blame_count:
                 is_written = await self._complete(command)
@@ -97,6 +94,17 @@ class Drainer(LeaderService):
             return IDLE_S_MAX
         left_ns = max(0, plan.next_deadline_ns - clock.now_ns())
         return min(IDLE_S_MAX, left_ns / 1e9)
+
+    def _must_wait_for_restore(self, generation: int) -> bool:
+        """Say whether a restore holds up completions; that serves only state versions up to 11.
+
+        Those versions check a completion only against its node. A restore may bring the node back
+        unchanged, but with unmarked work, which would stay on the drained node.
+        """
+        state = self._term.view.state()
+        if state.version >= LATE_DECISIONS_VERSION:
+            return False
+        return state.is_restoring or state.generation != generation
 
     async def _plan(self) -> DrainPlan:
         state = self._term.view.state()

@@ -16,6 +16,7 @@ from typing_extensions import override
 from nodestate.acl.rules import EXPIRED_PER_ENTRY_MAX, NO_JOB, expired_accessors
 from nodestate.clock import Backoff, in_slices, wait_or_set
 from nodestate.errors import JournalError, NoLeaderError, OutcomeUnknownError
+from nodestate.fsm.machine import DECIDED_BEFORE_RESTORE
 from nodestate.fsm.requests import KEY_AGE_NS, expired_keys_index, latest_key
 from nodestate.fsm.restores import StagedRestore
 from nodestate.fsm.state import (
@@ -210,6 +211,7 @@ class GarbageCollector(LeaderService):
         while True:
             began_s = clock.monotonic_s()
             state = self._term.view.state()
+            read_index = self._term.view.applied_index()
             now_ns = self.trusted_now_ns()
             work = plan_garbage(state, now_ns, ages, guard=self._guard, sweep=sweep)
             command = await in_slices(work, clock)
@@ -221,7 +223,7 @@ class GarbageCollector(LeaderService):
                 for table, name in _FIELDS.items()
                 for one in getattr(command, name)
             ]
-            remove = partial(self._remove, command, counts)
+            remove = partial(self._remove, command, read_index, counts)
             subject_of = partial(_subject_of, state)
             has_removed = await self._guard.each(found, subject_of, remove)
             await clock.sleep(max(REST_S_MIN, clock.monotonic_s() - began_s))
@@ -229,7 +231,11 @@ class GarbageCollector(LeaderService):
                 return False  # leave it to the next pass
 
     async def _remove(
-        self, batch: CollectGarbage, counts: dict[str, int], part: Sequence[_Garbage]
+        self,
+        batch: CollectGarbage,
+        read_index: int,
+        counts: dict[str, int],
+        part: Sequence[_Garbage],
     ) -> bool:
         """Propose `batch` with only the records in `part`; say whether the state changed.
 
@@ -240,7 +246,9 @@ class GarbageCollector(LeaderService):
             for table, name in _FIELDS.items()
         }
         command = replace(batch, **fields)
-        outcome = await self._term.propose(command)
+        outcome = await self._term.propose_decision(command, read_index)
+        if outcome == DECIDED_BEFORE_RESTORE:
+            return False
         if isinstance(outcome, Refused):
             self._logger.error("garbage collection refused", reason=outcome.reason)
             return False

@@ -5,6 +5,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import Final
 
+from msgspec.structs import replace
 from typing_extensions import override
 
 from nodestate.calls.rule_filters import RuleFilter
@@ -271,7 +272,8 @@ class RuleKeeper(LeaderService):
         for one in plan.findings:
             await pace.pause_if_due()
             if one.step is Step.DRAIN:
-                done.drains.append(step_command(view, rule, one, now_ns, b""))
+                drain = step_command(view, rule, one, now_ns, b"")
+                done.drains.append(replace(drain, decided_index=self._pass_index))
             elif one.step and len(steps) < steps_max:
                 steps.append(step_command(view, rule, one, now_ns, term.ids.new_seed()))
         if steps and len(plan.findings) > STEPS_AT_ONCE_MAX:

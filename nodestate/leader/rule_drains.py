@@ -78,6 +78,7 @@ class RuleDrains(LeaderService):
                 one = _Wanted(command, Backoff(RETRY_S_MIN, RETRY_S_MAX))
                 one.backoff.due_s = self._term.clock.monotonic_s()
                 self.wake()
+            one.command = command  # with its newer `decided_index`
             self._wanted[key] = one
 
     @override

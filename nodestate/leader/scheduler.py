@@ -120,7 +120,7 @@ class SchedulerMetrics:
 
 
 class _StaleError(Exception):
-    """The evaluation changed while a worker was processing it."""
+    """The evaluation changed, or a snapshot was restored, while a worker was processing it."""
 
 
 def _is_open(evaluation: Evaluation) -> bool:
@@ -423,7 +423,7 @@ class Scheduler(LeaderService):
         self._metrics.evaluations.add(label=EVAL_FAILED)
         self._logger.error("evaluation failed too often", eval_id=stored.id)
         try:
-            await self._write(changes)
+            await self._write(changes, self._pass_index)
         except (NoLeaderError, OutcomeUnknownError, _StaleError) as error:
             self._logger.warning("failed evaluation not written", error=str(error))
             return False
@@ -462,31 +462,52 @@ class Scheduler(LeaderService):
             self._is_ready.clear()
             await self._is_ready.wait()
             return
+        generation = state.generation
         try:
             # If this evaluation came from a queue of blocked ones, enqueue the queue's next now.
             # The broker then has the first of every awake queue, and can choose among them all.
             self._enqueue(self._blocked.wake_next(delivery.evaluation.id))
-            await self._process(delivery)
+            await self._process(delivery, self._term.view.applied_index())
         except (
             NoLeaderError,
             OutcomeUnknownError,
             DeliveryError,
             _StaleError,
         ) as error:
-            self._logger.warning(
-                "evaluation not ended",
-                eval_id=delivery.evaluation.id,
-                error=str(error),
-            )
-            self._nack(delivery)
-            await self._term.pause(1)
+            if self._term.view.state().generation == generation:
+                self._logger.warning(
+                    "evaluation not ended",
+                    eval_id=delivery.evaluation.id,
+                    error=str(error),
+                )
+                self._nack(delivery)
+                await self._term.pause(1)
         except Exception as error:  # noqa: BLE001  the other jobs must go on
             subject = of_job(delivery.evaluation.job_key)
             eval_id = delivery.evaluation.id
             self._guard.blame(subject, error, EVALUATION_FAILED, eval_id=eval_id)
             self._nack(delivery)
+        if self._term.view.state().generation != generation:
+            self._start_over(delivery)
         # Yield to the event loop: an evaluation may finish without ever waiting.
         await self._term.clock.sleep(0)
+
+    def _start_over(self, delivery: Delivery) -> None:
+        """Enqueue the job's open evaluations anew, since a restore has come during a delivery.
+
+        The restore may have brought back evaluations that this worker has ended, and `_take_all`
+        skips those that the broker still had. The delivery is not nacked: that would delay the
+        job, and a few restores in a row would fail its evaluation.
+        """
+        with suppress(
+            DeliveryError
+        ):  # the worker may have settled the delivery already
+            self._broker.ack(delivery.evaluation.id, delivery.token)
+        state = self._term.view.state()
+        for evaluation in state.open_evaluations_of(delivery.evaluation.job_key):
+            self._take_guarded(evaluation, is_first=True)
+        self._is_ready.set()
+        self.wake()
 
     async def _let_system_jobs_pass(self, evaluation: Evaluation) -> None:
         """Wait until the system jobs of this evaluation's priority or a higher one are planned.
@@ -521,17 +542,18 @@ class Scheduler(LeaderService):
             for one in chain(self._broker.in_line(JobType.SYSTEM), new)
         )
 
-    async def _process(self, delivery: Delivery) -> None:
+    async def _process(self, delivery: Delivery, read_index: int) -> None:
+        """Plan and end an evaluation; no write counts if a restore has followed `read_index`."""
         stored = self._stored(delivery.evaluation)
         if stored is None:
             self._ack(delivery)
             return
         if self._is_duplicate(stored):
             change = EvaluationChange(canceled(stored), stored.modify_index)
-            await self._write((change,))
+            await self._write((change,), read_index)
             self._ack(delivery)
             return
-        result = await self._schedule(stored, delivery)
+        result = await self._schedule(stored, delivery, read_index)
         self._guard.release(of_job(stored.job_key))
         ended = result.evaluation
         self._metrics.evaluations.add(label=ended.status)
@@ -540,17 +562,17 @@ class Scheduler(LeaderService):
         # End the evaluations that this plan has answered before the ack, which lets the job's
         # next evaluation run. Written after that one's result, they would undo it.
         answered = self._broker.take_answered(ended)
-        await self._end_unplanned(answered, partial(with_result_of, ended))
+        await self._end_unplanned(answered, partial(with_result_of, ended), read_index)
         superseded = self._broker.take_superseded(stored.job_key)
         self._ack(delivery)
         if result.blocked is not None:
             self._block(result.blocked)
             self.wake()
         cancel = partial(replace, status=EVAL_CANCELED, status_description=SUPERSEDED)
-        await self._end_unplanned(superseded, cancel)
+        await self._end_unplanned(superseded, cancel, read_index)
 
     async def _schedule(
-        self, stored: Evaluation, delivery: Delivery
+        self, stored: Evaluation, delivery: Delivery, read_index: int
     ) -> EvaluationResult:
         """Propose plans until none is needed, then write the evaluation's result.
 
@@ -567,14 +589,14 @@ class Scheduler(LeaderService):
             await self._let_system_jobs_pass(stored)
             command = await self._plan(scheduling, stored.job_key)
             if command is not None:
-                await self._propose(scheduling, command, delivery)
+                await self._propose(scheduling, command, delivery, read_index)
             # A restore may have undone the plan, and brought the same evaluation back.
             if self._term.view.state().generation != generation:
                 raise _StaleError(RESTORED)
         result = scheduling.end(self._term.view.state(), self._term.clock.now_ns())
         if result.changes:
             self._broker.pause(stored.id, delivery.token)
-            await self._write(result.changes)
+            await self._write(result.changes, read_index)
         return result
 
     async def _take_turn(self) -> None:
@@ -628,7 +650,11 @@ class Scheduler(LeaderService):
         )
 
     async def _propose(
-        self, scheduling: Scheduling, command: ApplyPlan, delivery: Delivery
+        self,
+        scheduling: Scheduling,
+        command: ApplyPlan,
+        delivery: Delivery,
+        read_index: int,
     ) -> None:
         eval_id = delivery.evaluation.id
         self._broker.pause(eval_id, delivery.token)
@@ -636,7 +662,7 @@ class Scheduler(LeaderService):
         part_count = len(plan.placements) + len(plan.updates) + len(plan.stops)
         if part_count >= SLICED_EVENTS_MIN:
             await self._take_turn()  # checking and encoding take a whole slice
-        outcome = await self._term.propose(command)
+        outcome = await self._term.propose_decision(command, read_index)
         if isinstance(outcome, Refused):
             raise _StaleError(outcome.reason)
         assert outcome.plan is not None, "a plan that was accepted has a result"
@@ -646,7 +672,10 @@ class Scheduler(LeaderService):
         scheduling.take(outcome.plan)
 
     async def _end_unplanned(
-        self, evaluations: list[Evaluation], end: Callable[[Evaluation], Evaluation]
+        self,
+        evaluations: list[Evaluation],
+        end: Callable[[Evaluation], Evaluation],
+        read_index: int,
     ) -> None:
         """End evaluations that need no plan of their own: write `end(evaluation)`, in batches.
 
@@ -665,7 +694,7 @@ class Scheduler(LeaderService):
         )
         for batch in in_batches(changes, min(fit_count, CHANGES_PER_COMMAND_MAX)):
             try:
-                await self._write(batch, is_atomic=False)
+                await self._write(batch, read_index, is_atomic=False)
             except (NoLeaderError, OutcomeUnknownError) as error:
                 # Enqueue them again; workers skip them if the entry is applied after all.
                 self._logger.warning("evaluations not ended", error=str(error))
@@ -682,16 +711,19 @@ class Scheduler(LeaderService):
         return None if stored is None or stored.is_terminal else stored
 
     async def _write(
-        self, changes: tuple[EvaluationChange, ...], *, is_atomic: bool = True
+        self,
+        changes: tuple[EvaluationChange, ...],
+        read_index: int,
+        *,
+        is_atomic: bool = True,
     ) -> Accepted:
-        outcome = await self._term.propose(
-            UpdateEvaluations(
-                at_ns=self._term.clock.now_ns(),
-                asked_by=SERVER,
-                changes=changes,
-                is_atomic=is_atomic,
-            )
+        command = UpdateEvaluations(
+            at_ns=self._term.clock.now_ns(),
+            asked_by=SERVER,
+            changes=changes,
+            is_atomic=is_atomic,
         )
+        outcome = await self._term.propose_decision(command, read_index)
         if isinstance(outcome, Refused):
             raise _StaleError(outcome.reason)
         return outcome

@@ -10,6 +10,7 @@ from typing import Final
 from typing_extensions import override
 
 from nodestate.clock import give_way
+from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.liveness import takes_verdict
 from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.leader.timers import TICK_S, take_first
@@ -86,5 +87,8 @@ class Suspicion(LeaderService):
             heard=heard,
             seed=self._term.ids.new_seed(),
         )
-        outcome = await self.try_to_propose(command, "suspicions not written")
-        return isinstance(outcome, Accepted)
+        try:
+            return isinstance(await self._term.propose(command), Accepted)
+        except (NoLeaderError, OutcomeUnknownError) as error:
+            self._logger.warning("suspicions not written", error=str(error))
+            return False

@@ -5,11 +5,14 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import ClassVar, Final
 
+from msgspec.structs import replace
 from structlog.typing import FilteringBoundLogger
 
 from nodestate.clock import Clock, IdSource
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
+from nodestate.fsm.disconnects import restore_index
+from nodestate.fsm.machine import DECIDED_BEFORE_RESTORE
 from nodestate.leader.guard import ServiceGuard
 from nodestate.model.command import Command
 from nodestate.model.outcome import NotAnswered, Outcome
@@ -70,6 +73,9 @@ class LeaderTerm:
     async def propose(self, command: Command) -> Outcome:
         """Propose a command in this term only; it is never forwarded to a later leader.
 
+        This is for heartbeats and verdicts on silence, which follow from timers. What follows from
+        the state goes through `propose_decision`.
+
         A refusal is returned. Raises `NoLeaderError` if the proposal failed and certainly has no
         effect, as when the term is over or the leader is too busy, and `OutcomeUnknownError` if
         it may have one. An exception from the command's dry run (`machine.check`) is raised as it
@@ -78,6 +84,14 @@ class LeaderTerm:
         return await self.proposer.propose_as_leader(
             command, term=self.number, deadline_s=self.config.propose_timeout_s
         )
+
+    async def propose_decision(self, command: Command, read_index: int) -> Outcome:
+        """Propose what the leader has decided on the state from `read_index` on; see `propose`.
+
+        The outcome is `DECIDED_BEFORE_RESTORE` if a snapshot was restored after that index. That
+        is no error: the caller decides again.
+        """
+        return await self.propose(replace(command, decided_index=read_index))
 
     async def catch_up(self) -> NotAnswered | None:
         """Wait until this server has applied every write that any server has acknowledged.
@@ -123,6 +137,8 @@ class LeaderService:
         self._retried: list[Subject] = []
         self._failure_count = 0
         self._waiter: Waiter | None = None
+        self._pass_index = 0
+        """The last entry that was applied when the current pass began."""
         self.trust_clock()
 
     def trust_clock(self) -> None:
@@ -179,9 +195,7 @@ class LeaderService:
                         rest_s = first_rest_s
                         first_rest_s = 0.0
                     else:
-                        rest_s = await self.look()
-                        if rest_s:
-                            self._guard.end_retries()
+                        rest_s = await self._run_pass()
                     self._guard.note_pass(is_stalled=rest_s is None)
                     if rest_s is None:
                         self._failure_count += 1
@@ -192,6 +206,16 @@ class LeaderService:
                         await self.rest(rest_s)
         finally:
             self.clean_up()
+
+    async def _run_pass(self) -> float | None:
+        view = self._term.view
+        self._pass_index = view.applied_index()
+        rest_s = await self.look()
+        if rest_s:
+            self._guard.end_retries()
+        if rest_s is None and restore_index(view.state()) > self._pass_index:
+            return 0.0  # a restore has voided the pass, which is no failure
+        return rest_s
 
     async def rest(self, rest_s: float) -> None:
         """Wait until `wake` is called or a watched table changes, for at most `rest_s`."""
@@ -206,14 +230,18 @@ class LeaderService:
     async def try_to_propose(
         self, command: Command, failure: str, **details: object
     ) -> Outcome | None:
-        """Propose a command and return its outcome, which may be a refusal.
+        """Propose a decision of this pass, and return its outcome, which may be a refusal.
 
         If the proposal failed, as when the term is over or the leader is too busy, or if
         its outcome is unknown, log the message `failure` and return `None`. A later pass can then
-        try again.
+        try again. The result is also `None`, with nothing logged, if a restore came first.
+
+        A command that another service has decided brings its own `decided_index`.
         """
+        read_index = command.decided_index or self._pass_index
         try:
-            return await self._term.propose(command)
+            outcome = await self._term.propose_decision(command, read_index)
         except (NoLeaderError, OutcomeUnknownError) as error:
             self._logger.warning(failure, error=str(error), **details)
             return None
+        return None if outcome == DECIDED_BEFORE_RESTORE else outcome

@@ -93,6 +93,9 @@ class _Command(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_default
     permit: Permit | None = None
     note: Annotated[str, Since(5, is_optional=True)] = ""
     """Why it was asked for; only for the history, and for event streams."""
+    decided_index: Annotated[int, Since(12, is_optional=True)] = 0
+    """Set on a decision of the leader: the last entry that was applied when the leader began to
+    read the state. The command is refused if a snapshot was restored after that entry."""
 
     @property
     def version_needed(self) -> int:
@@ -206,7 +209,7 @@ class MissHeartbeats(_Command, frozen=True, kw_only=True, tag="node.miss_heartbe
     keys: tuple[NodeKey, ...]
     seed: bytes
     doubt_ns: Annotated[int, Since(8, is_optional=True)] = 0
-    """If the network is in doubt: for how long their work is waited for."""
+    """If the network is in doubt: for how long the nodes are waited for, unless retired."""
     keeps_work: Annotated[bool, Since(9, is_optional=True)] = False
     """Whether the nodes, when they return, take back the work that was not replaced."""
     seen_index: Annotated[int, Since(11, is_optional=True)] = 0
@@ -301,10 +304,10 @@ class SetDrain(_Command, frozen=True, kw_only=True, tag="node.drain"):
 
 
 class CompletedDrain(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """A drain that has ended.
+    """A node whose drain the leader has found to be over.
 
-    `modify_index` is the node's as the drainer saw it: a node that changed since is
-    passed over, so that a late completion cannot end another drain.
+    `modify_index` is the node's as the drainer saw it. It serves only state versions up to 11,
+    in which a node that has changed since is skipped.
     """
 
     key: NodeKey
@@ -313,7 +316,7 @@ class CompletedDrain(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
 
 
 class CompleteDrains(_Command, frozen=True, kw_only=True, tag="node.drain_complete"):
-    """End the drains of nodes that have nothing left to move."""
+    """End the drains of those nodes that have nothing left to move when this is applied."""
 
     drains: tuple[CompletedDrain, ...]
 
@@ -788,6 +791,8 @@ class UpdateServices(_Command, frozen=True, kw_only=True, tag="service.update"):
     removed_ids: tuple[str, ...] = ()
     replaced_ids: Annotated[tuple[str, ...], Since(6, is_optional=True)] = ()
     """Allocations that keep no instance but those in `instances`."""
+    seen_index: Annotated[int, Since(12, is_optional=True)] = 0
+    """The last entry that the receiving server had applied when the report arrived there."""
 
 
 class DeleteService(_Command, frozen=True, kw_only=True, tag="service.delete"):
@@ -829,7 +834,7 @@ class StartAllocation(_Command, frozen=True, kw_only=True, tag="allocation.start
 class ApplyPlan(_Command, frozen=True, kw_only=True, tag="plan.apply"):
     """Apply the parts of a plan that still fit, and create its follow-up evaluations.
 
-    `completed` replaces the plan's evaluation, unless a part of the plan is dropped.
+    `completed` replaces the plan's evaluation, unless a part of the plan is dropped or missed.
     """
 
     plan: Plan

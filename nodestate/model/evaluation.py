@@ -140,6 +140,8 @@ class Placement(_Part, frozen=True, kw_only=True):
     """The outgoing allocation that runs until this one is healthy."""
     job_version: Annotated[int | None, Since(8)] = None
     """The earlier version that it runs, outside of any deployment."""
+    lost_canary: Annotated[str, Since(12, is_optional=True)] = ""
+    """The lost canary in whose place it runs; a canary has no `previous_allocation` for that."""
 
 
 class InPlaceUpdate(_Part, frozen=True, kw_only=True):
@@ -228,6 +230,9 @@ class PlanResult(
     `dropped` has the ids of the parts that were not applied. If there are any, the
     scheduler plans again on a state at least as new as `refresh_index`; otherwise that is
     0.
+
+    `missed_count` counts the in-place updates whose allocation has ended since the plan. The
+    scheduler plans again for those too, but they are no conflict: no other part is dropped for them.
     """
 
     rejected: tuple[RejectedNode, ...] = ()
@@ -236,3 +241,4 @@ class PlanResult(
     placed_count: int = 0
     stopped_count: int = 0
     updated_count: int = 0
+    missed_count: Annotated[int, Since(12)] = 0

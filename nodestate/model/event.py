@@ -36,7 +36,7 @@ from nodestate.model.node import (
 from nodestate.model.node_meta import AppliedMeta
 from nodestate.model.node_rule import NodeRule, OverallBudget, RuleCase
 from nodestate.model.secrets import SecretBytes
-from nodestate.model.service import ServiceInstance
+from nodestate.model.service import ServiceInstance, ServiceReport
 from nodestate.model.settings import Setting
 from nodestate.model.silence import Silence
 from nodestate.model.variable import Lease, RootKey, Variable, variable_text
@@ -511,6 +511,15 @@ class ServiceDeregistered(ServiceChanged, frozen=True, tag="service.deregistered
     """An instance was removed; this is what it was."""
 
 
+class ServiceReportNoted(_Event, frozen=True, tag="service.report_noted"):
+    """An agent has reported on the instances of an allocation."""
+
+    table: ClassVar[str] = "services"
+
+    allocation_id: str
+    report: ServiceReport
+
+
 class NamespaceChanged(_Event, frozen=True):
     """Base of the events about a namespace."""
 
@@ -737,6 +746,7 @@ Event = (
     | ServiceRegistered
     | ServiceHealthChanged
     | ServiceDeregistered
+    | ServiceReportNoted
     | NamespaceUpserted
     | NamespaceDeleted
     | VariableUpserted

@@ -47,6 +47,7 @@ EVALUATION_NOT_FOUND: Final = "eval not found"
 DEPLOYMENT_NOT_FOUND: Final = "deployment not found"
 PLAN_IS_OLD: Final = "the evaluation has changed since the plan was made"
 EVALUATION_IS_OLD: Final = "the evaluation has changed since"
+RESTORED_SINCE: Final = "a snapshot was restored since the leader decided this"
 ACL_POLICY_NOT_FOUND: Final = "ACL policy not found"
 ACL_TOKEN_NOT_FOUND: Final = "ACL token not found"  # noqa: S105  a text
 ACL_ROLE_NOT_FOUND: Final = "ACL role not found"

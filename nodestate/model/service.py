@@ -23,6 +23,8 @@ STOPPING: Final = "stopping"
 DISCONNECTED: Final = "disconnected"
 FAILING: Final = (WARNING, CRITICAL, DISCONNECTED, UNREACHABLE)
 
+_ID_PREFIX: Final = "_nomad-task-"
+_UUID_CHARACTERS: Final = 36
 _ANY_ADDRESS: Final = frozenset({"0.0.0.0", "::", "[::]"})  # noqa: S104  nothing is bound
 
 
@@ -65,6 +67,16 @@ class ServiceInstance(Record, frozen=True, kw_only=True):
         return JobKey((self.namespace, self.job_id))
 
 
+class ServiceReport(Record, frozen=True, kw_only=True):
+    """The last log entry in which an agent reported on the instances of one allocation.
+
+    An instance's own index cannot tell that: the report may have removed the instance, or have
+    found it unchanged. This record is in no answer of the API.
+    """
+
+    modify_index: int = 0
+
+
 _Instance = TypeVar("_Instance", bound=ServiceInstance)
 
 
@@ -89,7 +101,12 @@ def selected(
 
 def id_prefix(allocation_id: str) -> str:
     """Return how the ids of an allocation's instances begin, so no other can take one."""
-    return f"_nomad-task-{allocation_id}-"
+    return f"{_ID_PREFIX}{allocation_id}-"
+
+
+def allocation_id_in(instance_id: str) -> str:
+    """Return the part of an instance's id that is its allocation's id, a UUID."""
+    return instance_id.removeprefix(_ID_PREFIX)[:_UUID_CHARACTERS]
 
 
 def instance_fault(instance: ServiceInstance) -> str:

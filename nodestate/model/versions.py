@@ -10,9 +10,9 @@ Until the state has that version, the field has its default in the log and in th
 is left out of snapshots and digests. The default must mean what older entries meant.
 
 Releases and their versions: 0.1.0 has 3 (commit ed888dc) or 4 (commit 1855ed5), 0.2.0 has 5,
-0.3.0 has 6, 0.4.0 has 7, 0.5.0 has 8, 0.6.0 has 9, 0.7.0 and 0.8.0 have 10, and 0.9.0 to 0.11.0
-have 11. `/v1/agent/self` shows the cluster's version as `state_version`, and the newest that the
-server knows as `state_version_max`.
+0.3.0 has 6, 0.4.0 has 7, 0.5.0 has 8, 0.6.0 has 9, 0.7.0 and 0.8.0 have 10, 0.9.0 to 0.11.0
+have 11, and 0.12.0 has 12. `/v1/agent/self` shows the cluster's version as `state_version`, and the
+newest that the server knows as `state_version_max`.
 """
 
 from collections.abc import Iterable
@@ -170,7 +170,14 @@ SUCCESSORS_VERSION: Final = 11
 DONE_WORK_VERSION: Final = 11
 """Batch work does not start if any of its predecessors has finished, not only the last one.
 Batch work that finishes between a plan and its entry still gets the plan's in-place update."""
-LATEST_VERSION: Final = 11
+LATE_DECISIONS_VERSION: Final = 12
+"""A decision counts only if it still holds when it is applied. The state machine decides whether
+a drain is over, and whether a silent node is retired. A plan is checked against its changed nodes,
+and made again after a missed update. A late service report is repeated by its agent. No decision
+of the leader outlasts a restore."""
+KEPT_PARENTS_VERSION: Final = 12
+"""A child job that is registered again keeps its parent."""
+LATEST_VERSION: Final = 12
 """The newest version of the state that this code knows."""
 
 LAYOUT_VERSION_MIN: Final = DEPLOYMENTS_VERSION

@@ -14,7 +14,7 @@ and `doubts` their silence.
 This package uses no clock, log or network, and never writes to a replica. So a new leader plans as
 the old one did. Long computations are generators (`Steps`) that yield wherever the caller may give
 way to the event loop. The resulting commands are bounded in size, and safe to apply late or twice:
-the state machine skips whatever has changed since they were planned.
+the state machine skips whatever no longer holds.
 
 The cost of a pass depends on how much it changes, not on the size of the job. Each cache for this
 (`Rosters`, `WaitingDrains`, `Endings`) is a `StateObserver` that one service owns for one term. A

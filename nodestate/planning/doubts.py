@@ -10,9 +10,6 @@ from collections.abc import Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
-from nodestate.fsm.state import State
-from nodestate.model.node import INELIGIBLE, Node, NodeKey
-
 
 class Judgement(Enum):
     """What becomes of a node that missed its heartbeat."""
@@ -101,20 +98,3 @@ def is_cut(fleet: FleetSilence, now_s: float) -> bool:
 def is_most(count: int, other_count: int) -> bool:
     """Say whether `count` nodes outnumber the others. One node alone never does."""
     return count >= 2 and count > other_count
-
-
-def is_closed(node: Node) -> bool:
-    return node.scheduling_eligibility == INELIGIBLE or node.is_draining
-
-
-def is_retired(state: State, key: NodeKey) -> bool:
-    """Say whether a node is ineligible or draining, and nothing runs on it.
-
-    Operators switch such nodes off, so their silence says nothing about the network. Work that was
-    told to stop counts as running until its agent reports the end. If the leader did not wait for
-    that work, the successor of a single writer could start beside it.
-    """
-    if not is_closed(state.nodes[key]):
-        return False
-    ids = state.allocations_by_node.group(key)
-    return all(state.allocations[id_].is_client_terminal for id_ in ids)

@@ -23,6 +23,7 @@ from nodestate.fsm.allocations import (
     within_limit,
 )
 from nodestate.fsm.availability import is_available
+from nodestate.fsm.drains import drain_end, is_unmarked, work_to_drain
 from nodestate.fsm.handovers import is_relieved
 from nodestate.fsm.shutdowns import stays
 from nodestate.fsm.state import ALLOCATIONS, NODES, State
@@ -81,10 +82,10 @@ def plan_drains(
 ) -> Steps[DrainPlan]:
     """Return what to do about drains now; with the cache `waiting`, unchanged nodes are skipped.
 
-    A drain waits until its service and batch allocations are client-terminal. Then system
-    allocations are marked, and the next pass completes the drain. At the deadline, one plan both
-    marks everything and completes the drain; otherwise quick agents would hide that the drain was
-    forced. A drain is not completed while `guard` skips a job that has work on the node.
+    `drain_end` says when a drain waits no longer. Its system allocations are then marked, and the
+    next pass completes the drain. At the deadline, one plan both marks everything and completes
+    the drain; otherwise quick agents would hide that the drain was forced. A drain is not
+    completed while `guard` skips a job that has work on the node.
     """
     if waiting is None:
         waiting = WaitingDrains()
@@ -99,7 +100,7 @@ def plan_drains(
         if node is None or node.drain_strategy is None or guard.skips(of_node(key)):
             continue
         with guard.around(of_node(key)):
-            allocations = [x for x in state.allocations_on(key) if not stays(state, x)]
+            allocations = work_to_drain(state, key)
             if survey.take(key, node, allocations):
                 waiting.add(key, deadline_ns(node.drain_strategy), allocations)
     outgoing = list(chain.from_iterable(waiting.outgoing.values()))
@@ -165,10 +166,6 @@ def in_batches(items: Iterable[T], size_max: int) -> Iterator[tuple[T, ...]]:
         yield batch
 
 
-def _is_unmarked(allocation: Allocation) -> bool:
-    return not (allocation.is_terminal or allocation.is_migrating)
-
-
 class _Survey:
     """Sorts the draining nodes into complete, forced and waiting ones."""
 
@@ -186,42 +183,26 @@ class _Survey:
         """
         strategy = node.drain_strategy
         assert strategy is not None
-        system = [
-            allocation
-            for allocation in allocations
-            if allocation.job_type.is_daemon
-            and _is_unmarked(allocation)
-            and not strategy.ignore_system_jobs
-        ]
-        unfinished = [one for one in allocations if is_unfinished(one)]
-        deadline = deadline_ns(strategy)
-        if not unfinished:
-            self.system_ids += self._markable_ids(system)
-            if not system:
-                self._end(key, node, is_forced=False)
-        elif deadline is not None and self._now_ns >= deadline:
-            unmarked = [x for x in unfinished if _is_unmarked(x) or x.is_outgoing]
-            unmarked += system
-            ids = self._markable_ids(unmarked)
-            self.forced_ids += ids
-            if len(ids) == len(unmarked):
-                self._end(key, node, is_forced=True)
-        else:
+        end = drain_end(strategy, allocations, self._now_ns)
+        if end is None:
             return True
-        return False
-
-    def _markable_ids(self, allocations: list[Allocation]) -> list[str]:
         skips = self._guard.skips
-        return [one.id for one in allocations if not skips(of_job(one.job_key))]
-
-    def _end(self, key: NodeKey, node: Node, *, is_forced: bool) -> None:
-        self.completions.append(
-            CompletedDrain(key, node.modify_index, deadline_reached=is_forced)
-        )
+        ids = [one.id for one in end.to_mark if not skips(of_job(one.job_key))]
+        if end.is_forced:
+            self.forced_ids += ids
+            is_over = len(ids) == len(end.to_mark)
+        else:
+            self.system_ids += ids
+            is_over = not end.to_mark
+        if is_over:
+            self.completions.append(
+                CompletedDrain(key, node.modify_index, deadline_reached=end.is_forced)
+            )
+        return False
 
 
 def _is_paced(allocation: Allocation) -> bool:
-    return not allocation.job_type.is_daemon and _is_unmarked(allocation)
+    return not allocation.job_type.is_daemon and is_unmarked(allocation)
 
 
 class _Queue:
@@ -457,7 +438,7 @@ class _DrainContext(NamedTuple):
         """Return a group's progress; `allocations` are those on the node."""
         job = self.state.job(job_key)
         group = None if job is None else job.group(group_name)
-        stay = [one.id for one in allocations if _is_unmarked(one)]
+        stay = [one.id for one in allocations if is_unmarked(one)]
         next_ids, waits = self._next(job, group, allocations[0].job_type, stay)
         if stays(self.state, allocations[-1]):
             next_ids, waits = (), Waits.IGNORED
@@ -469,7 +450,7 @@ class _DrainContext(NamedTuple):
             moving_ids=tuple(
                 one.id
                 for one in allocations
-                if not one.is_client_terminal and not _is_unmarked(one)
+                if not one.is_client_terminal and not is_unmarked(one)
             ),
             next_ids=next_ids,
             waiting_ids=waiting,
@@ -541,6 +522,6 @@ class _DrainContext(NamedTuple):
             else is_settled(one)
             and present_health(one) not in (Health.FAILING, Health.RECOVERING)
             for one, _ in self.state.headcount(job.key)
-            if one.task_group == group.name and _is_unmarked(one)
+            if one.task_group == group.name and is_unmarked(one)
         )
         return Waits.MAX_PARALLEL if is_judged else Waits.HEALTH

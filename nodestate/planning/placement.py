@@ -25,6 +25,7 @@ from nodestate.fsm.capacity import (
     shares_per_core,
 )
 from nodestate.fsm.state import State
+from nodestate.fsm.withholding import JUST_RETURNED, IsWithheld
 from nodestate.jobspec.agent_support import is_nomad_agent, is_own_agent, needs_consul
 from nodestate.jobspec.constraints import WEIGHT_PER_STEP
 from nodestate.jobspec.features import features_needed, features_of
@@ -63,7 +64,6 @@ from nodestate.planning.ranking import (
     networks_of,
     spares_running,
 )
-from nodestate.planning.returns import JUST_RETURNED, IsWithheld
 from nodestate.planning.sampling import Sampler
 from nodestate.planning.steps import Steps
 

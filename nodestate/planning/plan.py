@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from nodestate.fsm.capacity import CPU, MEMORY
 from nodestate.fsm.deployments import is_stale
 from nodestate.fsm.state import SETTINGS, State
+from nodestate.fsm.withholding import JUST_RETURNED, IsWithheld, ReturnedNodes
 from nodestate.model.allocation import FAILED, Allocation, AllocMetric, StopReason
 from nodestate.model.deployment import has_deployments
 from nodestate.model.encoding import MSGPACK, TIME_NS_MAX
@@ -49,7 +50,6 @@ from nodestate.planning.reconciled import (
     stop,
 )
 from nodestate.planning.rescheduling import events_of, tracker_after
-from nodestate.planning.returns import JUST_RETURNED, IsWithheld, ReturnedNodes
 from nodestate.planning.rollouts import Rollout, needs_rollout, stagger_limit
 from nodestate.planning.roster import Roster, basis_of
 from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped
@@ -747,6 +747,7 @@ class _PlanBuilder:
             keeps_version=is_kept,
             job_version=None if old is None or is_kept else old.version,
             beside=request.beside,
+            lost_canary=request.lost_canary.id if request.lost_canary else "",
         )
         self._placements.append(placement)
         self._replacement_count += previous is not None

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from nodestate.fsm.state import State
+from nodestate.fsm.withholding import JUST_RETURNED
 from nodestate.model.allocation import AllocMetric
 from nodestate.model.command import SERVER, ApplyPlan, EvaluationChange
 from nodestate.model.deployment import has_deployments
@@ -23,7 +24,7 @@ from nodestate.model.evaluation import (
     Trigger,
 )
 from nodestate.model.node import NodeKey
-from nodestate.model.versions import ENDING_PLANS_VERSION
+from nodestate.model.versions import ENDING_PLANS_VERSION, LATE_DECISIONS_VERSION
 from nodestate.planning.fleet import Fleet
 from nodestate.planning.plan import (
     Backlog,
@@ -34,7 +35,6 @@ from nodestate.planning.plan import (
     compute_plan,
     key_of_id,
 )
-from nodestate.planning.returns import JUST_RETURNED
 from nodestate.planning.roster import Roster
 from nodestate.planning.steps import Steps
 
@@ -100,6 +100,7 @@ class Scheduling:
         self._queued: Counter[str] = Counter()
         self._next_eval = evaluation.next_eval
         self._completed: Evaluation | None = None
+        self._awaited_update_count = 0
         if evaluation.triggered_by not in KNOWN_TRIGGERS:
             self._failure = (
                 f"scheduler cannot handle '{evaluation.triggered_by}' evaluation reason"
@@ -152,7 +153,9 @@ class Scheduling:
         for follow_up in computed.follow_ups:
             if follow_up.triggered_by == Trigger.ROLLING_UPDATE:
                 self._next_eval = follow_up.id
-        is_last = not (computed.is_cut or computed.failed or self._batch_update_count())
+        self._awaited_update_count = _awaited_update_count(state, evaluation, computed)
+        awaits_result = self._awaited_update_count > 0
+        is_last = not (computed.is_cut or computed.failed or awaits_result)
         # Only a plan that leaves work running also completes its evaluation. Otherwise the job may
         # end together with the evaluation, which event streams report as `EvaluationUpdated`.
         keeps_running = computed.plan.placements or computed.plan.updates
@@ -175,7 +178,9 @@ class Scheduling:
         dropped = set(result.dropped)
         for placement in self._computed.plan.placements:
             self._queued[placement.task_group] += placement.id in dropped
-        has_missed_update = result.updated_count < self._batch_update_count()
+        has_missed_update = (
+            result.missed_count > 0 or result.updated_count < self._awaited_update_count
+        )
         if not (result.refresh_index or self._computed.is_cut or has_missed_update):
             self._is_done = True
             return
@@ -214,17 +219,6 @@ class Scheduling:
             return _end_generic(ended, writer)
         return EvaluationResult((writer.change(_as_complete(ended)),))
 
-    def _batch_update_count(self) -> int:
-        """Return how many allocations of batch work the latest plan updates in place.
-
-        The state machine skips such an update if the allocation has failed or was stopped since the
-        plan. The new job version then has to run that work again, and nothing else may evaluate the
-        job. So the evaluation stays open until the plan's result is known.
-        """
-        assert self._computed is not None
-        is_batch = self._evaluation.type.runs_to_completion
-        return len(self._computed.plan.updates) if is_batch else 0
-
     def _ended(self, state: State, now_ns: int) -> Evaluation:
         """Return the evaluation with its results filled in, and its status unchanged."""
         failed = self._computed.failed if self._computed is not None else {}
@@ -245,6 +239,20 @@ class Scheduling:
         blocked = writer.blocked(Trigger.MAX_PLAN_ATTEMPTS, CONFLICTS)
         failed = replace(failed, blocked_eval=blocked.id)
         return EvaluationResult(writer.superseding(failed, blocked))
+
+
+def _awaited_update_count(
+    state: State, evaluation: Evaluation, computed: ComputedPlan
+) -> int:
+    """Return how many of the plan's in-place updates the evaluation stays open for.
+
+    This serves only state versions up to 11, which have no `missed_count`. They skip an update
+    silently if the allocation has failed or was stopped since the plan. The new version of a batch
+    job then has to run that work again, and nothing else may evaluate the job.
+    """
+    is_old = state.version < LATE_DECISIONS_VERSION
+    is_batch = evaluation.type.runs_to_completion
+    return len(computed.plan.updates) if is_old and is_batch else 0
 
 
 def _as_complete(ended: Evaluation) -> Evaluation:

@@ -9,7 +9,7 @@ from nodestate.model.command import EvaluateJob, RevertJob, ScaleJob
 from nodestate.model.job import JobKey, JobStatus, JobType, job_text
 from nodestate.model.node import NodeStatus
 from nodestate.model.outcome import NOT_YET
-from nodestate.model.versions import LATEST_VERSION
+from nodestate.model.versions import KEPT_PARENTS_VERSION, LATEST_VERSION
 from nodestate.planning.garbage import plan_garbage
 from tests.build import new_state
 from tests.fsm.pooling import dispatch, force_launch, launch, raise_version
@@ -253,6 +253,42 @@ def test_a_parent_counts_its_children_and_keeps_the_removed_ones():
     family.accept(finish(plan_garbage(family.state, NOW_NS + 24 * HOUR_NS)))
 
     assert (family.state.job_keys, family.counts()) == ([JOB], (0, 0, 2))
+
+
+@pytest.mark.parametrize(
+    ("version", "parent_id"),
+    [(KEPT_PARENTS_VERSION, "job"), (KEPT_PARENTS_VERSION - 1, "")],
+)
+@pytest.mark.parametrize("changes", [{}, {"priority": 70}], ids=["same", "changed"])
+def test_a_child_that_is_registered_again_keeps_its_parent(changes, version, parent_id):
+    family = Family(new_state(version=version)).begin(ALONE).launch(60).settle()
+    key = JobKey(("default", "job/periodic-60"))
+
+    family.register(replace(family.state.jobs[key], parent_id="", **changes))
+
+    assert family.state.jobs[key].parent_id == parent_id
+    assert family.state.jobs[key].version == int(bool(changes) or not parent_id)
+    family.settle().obey().settle()
+    assert len(family.launch(120).children()) == (1 if parent_id else 2)
+
+
+def test_a_dispatched_child_cannot_be_registered_again_and_so_keeps_its_parent():
+    family = Family().begin(PRINT)
+    (id_,) = family.accept(dispatch(PRINT)).written_ids
+    child = family.state.jobs["default", id_]
+
+    sent = replace(child, parent_id="", dispatched=False)
+
+    assert "'Dispatched' is read-only" in family.apply(register_job(sent)).reason
+    assert family.state.jobs["default", id_] == child
+
+
+def test_a_job_that_only_names_a_parent_loses_it_when_it_is_registered_again():
+    family = Family().begin(ALONE).register(replace(PLAIN, id="x", parent_id="job"))
+
+    family.register(replace(PLAIN, id="x"))
+
+    assert family.state.jobs["default", "x"].parent_id == ""
 
 
 def test_a_job_that_only_names_a_parent_is_not_its_child():

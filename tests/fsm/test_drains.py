@@ -17,6 +17,7 @@ from nodestate.model.node import (
     NodeStatus,
 )
 from nodestate.model.text import NO_TIME, Timestamp
+from nodestate.model.versions import LATE_DECISIONS_VERSION
 from nodestate.planning.drains import drain_commands, plan_drains
 from tests.build import SECOND_NS
 from tests.fsm.entries import (
@@ -378,7 +379,7 @@ def test_a_complete_drain_leaves_the_node_closed():
 
 
 def test_the_node_event_says_that_a_drain_reached_its_deadline():
-    log = Log(register(), drain())
+    log = Log(register(), drain(deadline=-1))
 
     log.accept(complete(ended(log, deadline_reached=True)))
 
@@ -399,8 +400,8 @@ def test_a_node_that_registered_draining_can_complete_its_drain():
     [drain(), stop_drain(), emit("x"), register()],
     ids=["changed", "stopped", "lines", "registered"],
 )
-def test_a_late_completion_cannot_end_another_drain(change):
-    log = Log(register(), drain())
+def test_older_servers_skip_the_completion_of_a_node_that_was_written(change):
+    log = Log(register(), drain(), version=LATE_DECISIONS_VERSION - 1)
     seen = ended(log)
     log.accept(change)
     before = encode_state(log.state)

@@ -315,7 +315,7 @@ JOB_EXCEPTIONS = {
     "stop": ONLY_IN_JSON,
     "parent_id": (
         REPLACED,
-        "a periodic child loses it, as no request may name a parent",
+        "no request may name a parent: only a job that a parent has launched keeps it",
     ),
     "payload": ONLY_IN_JSON,
     "dispatch_idempotency_token": (REPLACED, "only a dispatched job has it"),

@@ -23,7 +23,9 @@ from nodestate.model.command import (
 from nodestate.model.job import Job, MigrateStrategy, TaskGroup
 from nodestate.model.node import DrainStrategy, NodeStatus
 from nodestate.model.outcome import RefusalCode, Refused
+from nodestate.model.versions import LATE_DECISIONS_VERSION
 from nodestate.planning.drains import plan_drains
+from tests.build import set_version
 from tests.fakes import FakeMetrics, settle
 from tests.leader.worlds import Clients, key_of
 
@@ -70,7 +72,10 @@ async def test_many_drains_end_in_one_entry(world, services):
     assert sizes == [1, 2]
 
 
-async def test_a_drain_changed_meanwhile_is_planned_again(world, services):
+async def test_with_older_servers_a_drain_changed_meanwhile_is_planned_again(
+    world, services
+):
+    set_version(world.replica.state(), LATE_DECISIONS_VERSION - 1)
     world.register(1)
     await world.clock.step(1)
     world.proposer.gate.clear()
@@ -197,9 +202,10 @@ async def test_work_is_told_to_move_with_an_evaluation_in_the_same_entry(
 
 
 @pytest.mark.parametrize(("count", "deadline"), [(0, HOUR_NS), (2, -1)])
-async def test_a_restore_holds_up_the_end_of_a_drain_but_no_marks(
+async def test_with_older_servers_a_restore_holds_up_a_drains_end_but_no_marks(
     world, drainer, count, deadline
 ):
+    set_version(world.replica.state(), LATE_DECISIONS_VERSION - 1)
     world.register(1)
     place(world, count)
     begin = BeginRestore(at_ns=0, restore_id="r", byte_count=1, sha256=bytes(32))
@@ -215,7 +221,21 @@ async def test_a_restore_holds_up_the_end_of_a_drain_but_no_marks(
     assert not world.node(1).drain
 
 
-async def test_a_drain_does_not_end_by_a_plan_from_before_a_restore(world, drainer):
+async def test_a_restore_that_stalls_holds_up_no_drain(world, drainer):
+    world.register(1)
+    begin = BeginRestore(at_ns=0, restore_id="r", byte_count=1, sha256=bytes(32))
+    Clients(world).accept(begin)
+    drain(world, 1)
+
+    await world.clock.step(REST_S_MIN)
+
+    assert not world.node(1).drain
+
+
+async def test_with_older_servers_no_drain_ends_by_a_plan_from_before_a_restore(
+    world, drainer
+):
+    set_version(world.replica.state(), LATE_DECISIONS_VERSION - 1)
     world.register(1)
     place(world, 2)
     world.proposer.gate.clear()

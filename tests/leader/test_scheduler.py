@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from nodestate import clock
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
+from nodestate.fsm.disconnects import restore_index
 from nodestate.fsm.state import State
 from nodestate.leader.broker import FIRST_DELAY_S, LATER_DELAY_S, NACK_TIMEOUT_S
 from nodestate.leader.scheduler import (
@@ -387,10 +388,9 @@ async def test_a_plan_that_a_restore_overtakes_is_not_proposed(office, monkeypat
     monkeypatch.setattr("nodestate.planning.scheduling.compute_plan", compute)
     office.add(roomy(1)).register(job(group(count=2)))
     await office.run()
-    assert not office.world.proposed(ApplyPlan)
 
-    await office.run(FIRST_DELAY_S)
-
+    (plan,) = office.world.proposed(ApplyPlan)
+    assert plan.plan.snapshot_index >= restore_index(office.state) > 0
     assert len(office.live()) == 2
     assert office.statuses() == ["complete"]
 

@@ -26,7 +26,7 @@ from nodestate.model.namespace import Namespace
 from nodestate.model.node import Node, NodeKey, NodePool
 from nodestate.model.node_meta import AppliedMeta
 from nodestate.model.node_rule import Budget, NodeRule, OverallBudget, RuleCase
-from nodestate.model.service import ServiceInstance
+from nodestate.model.service import ServiceInstance, ServiceReport
 from nodestate.model.settings import StateVersion
 from nodestate.model.silence import Silence
 from nodestate.model.variable import Lease, RootKey, Variable
@@ -103,6 +103,7 @@ EVENTS = {
     "admission.updated": e.AdmissionUpdated(KEY, Admission(is_agent=True)),
     "node.meta_updated": e.NodeMetaUpdated(KEY, NODE),
     "applied_meta.updated": e.AppliedMetaUpdated(KEY, AppliedMeta(hidden={"a": None})),
+    "service.report_noted": e.ServiceReportNoted("a", ServiceReport(modify_index=5)),
     "silence.updated": e.SilenceUpdated(KEY, Silence(job_versions={"a": 0})),
     "acl.one_time_created": e.OneTimeTokenCreated(OneTimeToken(secret_sha256=b"s")),
     "acl.one_time_removed": e.OneTimeTokenRemoved("a"),

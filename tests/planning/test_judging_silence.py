@@ -6,6 +6,7 @@ import math
 
 import pytest
 
+from nodestate.fsm.disconnects import is_retired
 from nodestate.fsm.state import State
 from nodestate.model.node import INELIGIBLE, DrainStrategy
 from nodestate.planning.doubts import (
@@ -13,7 +14,6 @@ from nodestate.planning.doubts import (
     Judgement,
     SilentNode,
     is_cut,
-    is_retired,
     judge,
 )
 from tests.build import allocation, key, new_state, node

@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.fsm.returns import as_told_to_agent
+from nodestate.fsm.withholding import JUST_RETURNED
 from nodestate.model.allocation import DesiredTransition
 from nodestate.model.batch import Periodic
 from nodestate.model.command import MarkAllocations, PromoteDeployment
@@ -13,7 +14,6 @@ from nodestate.model.node import DrainStrategy, NodeStatus
 from nodestate.model.versions import RETURNS_VERSION
 from nodestate.planning.forecast import dry_run
 from nodestate.planning.preview import Rehearsal, private_copy
-from nodestate.planning.returns import JUST_RETURNED
 from nodestate.planning.scheduling import Scheduling
 from tests.build import set_version
 from tests.fsm.images import encode_state

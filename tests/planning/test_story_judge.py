@@ -4,8 +4,9 @@ limits it excuses.
 
 import pytest
 
+from nodestate.fsm import withholding
 from nodestate.fsm.shutdowns import stays
-from nodestate.planning import plan, returns, standings
+from nodestate.planning import plan, standings
 from nodestate.planning.reconciled import Reconciled
 from nodestate.planning.rollouts import Rollout
 from tests.planning.stories.judge import Promise
@@ -27,7 +28,7 @@ def nothing(*_, **__):
         pytest.param(
             "service",
             ["A falls silent", "B falls silent", "A returns", "B is purged"],
-            (returns, "FOLLOW_NS", 2 * returns.FOLLOW_NS),
+            (withholding, "FOLLOW_NS", 2 * withholding.FOLLOW_NS),
             Promise.AT_REST,
             id="the work of a purged node does not come within 30 s",
         ),

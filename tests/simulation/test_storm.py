@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from cluster.checkers.everything import check_history
-from cluster.checkers.liveness import FOLLOWED, RETIRED
 from cluster.checkers.log import ONE_BODY, PROMISES, TRUTH
 from cluster.checkers.raft import Trace
 from cluster.checkers.verdicts import Result
@@ -158,10 +157,7 @@ def test_what_once_failed_does_not_fail_again(path):
     assert storm.play(read_scenario(path)).violations == ()
 
 
-KNOWN_FAULTS = {
-    "a-node-falls-silent-and-returns-behind-a-plan": FOLLOWED,
-    "a-drained-node-becomes-empty-behind-its-verdict": RETIRED,
-}
+KNOWN_FAULTS = {}
 """By the name of a scenario in `scenarios/known`, the promise that it still breaks.
 
 After a mend, move the file up one folder.

@@ -80,7 +80,13 @@ def end_of(cluster: Cluster, number: int, **fields) -> CompleteDrains:
     return CompleteDrains(at_ns=NOW_NS, drains=(drain,))
 
 
-def test_a_drain_that_ends_while_work_is_left_is_found(cluster):
+@pytest.fixture
+def trusting(monkeypatch):
+    """Plant a flaw: the state machine ends each drain that the leader names."""
+    monkeypatch.setattr("nodestate.fsm.drains.LATE_DECISIONS_VERSION", 1 << 30)
+
+
+def test_a_drain_that_ends_while_work_is_left_is_found(cluster, trusting):
     cluster.drain(1)
 
     judge = judged(cluster, end_of(cluster, 1))
@@ -89,7 +95,7 @@ def test_a_drain_that_ends_while_work_is_left_is_found(cluster):
     assert judge.drained == {cluster.key(1): False}
 
 
-def test_a_drain_that_is_forced_marks_what_it_leaves(cluster):
+def test_a_drain_that_is_forced_marks_what_it_leaves(cluster, trusting):
     cluster.drain(1, -1)
 
     assert promises(judged(cluster, end_of(cluster, 1, deadline_reached=True))) == {DRAINS}  # fmt: skip

@@ -46,7 +46,9 @@ def test_a_drain_that_ends_well_is_held(cluster):
     assert results(*cluster.entries) == dict.fromkeys((*UNITS, REST), Result.HELD)
 
 
-def test_a_drain_that_is_said_to_end_at_once_is_found(cluster):
+def test_a_drain_that_is_said_to_end_at_once_is_found(cluster, monkeypatch):
+    # The flaw: the state machine ends each drain that the leader names.
+    monkeypatch.setattr("nodestate.fsm.drains.LATE_DECISIONS_VERSION", 1 << 30)
     at = next(
         at
         for at, one in enumerate(cluster.entries, 1)

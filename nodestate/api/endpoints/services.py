@@ -261,13 +261,19 @@ def _check_instance_count(body: object) -> None:
 
 async def update_node_services(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/services`."""
+    seen_index = call.services.view.applied_index()
     sent = await call.decoded(ServicesSent, _check_instance_count)
     await call.prepare_write()
     instances = (sent.services or []) + (sent.consul_services or [])
     for instance in instances:
         registry.check_instance(instance)
     index = await registry.update(
-        call, sent.secret_id, instances, sent.deregister or (), sent.replace or ()
+        call,
+        sent.secret_id,
+        instances,
+        sent.deregister or (),
+        sent.replace or (),
+        seen_index=seen_index,
     )
     if call.services.view.state().version < SERVICES_VERSION:
         call.warn(NOT_YET)

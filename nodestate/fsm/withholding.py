@@ -2,17 +2,19 @@
 
 Nodes that were cut off together come back some seconds apart. If the first node got the work of all
 the others, their tasks would be stopped a moment later, and sticky data would stay behind.
+
+The scheduler's searches go by this rule, and `plans` checks it again for a node that has changed.
 """
 
 from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from nodestate.fsm.disconnects import is_closed
 from nodestate.fsm.state import State
 from nodestate.model.allocation import Allocation
 from nodestate.model.node import Node, NodeKey, NodeStatus
 from nodestate.model.text import NANOSECONDS
-from nodestate.planning.fleet import is_open
 
 FOLLOW_NS: Final = 30 * NANOSECONDS
 """How long a node that has returned is withheld, so that the other silent nodes can return too."""
@@ -41,7 +43,7 @@ class ReturnedNodes:
         # An `initializing` node has not fully returned: it may yet report that the work is done.
         if previous is None or node is None or node.status is NodeStatus.READY:
             return None
-        if previous.is_migrating and not is_open(node):
+        if previous.is_migrating and is_closed(node):
             return None  # the allocation has to move even if its node returns
         return partial(self._is_withheld, doubted=node if node.doubted_until else None)
 

@@ -1,0 +1,55 @@
+"""Mends the service registry after an agent's report has overtaken an earlier one.
+
+An agent that gets no answer from a server sends its next report through another server. The first
+report may enter the log after that, and would stay for good, since agents report only changes.
+
+Reports have no numbers, so a late report cannot be told from a new one that came through a lagging
+server. Both are therefore applied, and the agent is made to say again what is true.
+"""
+
+from nodestate.fsm.disconnects import decide_register_again
+from nodestate.fsm.rules import Decision, evolves
+from nodestate.fsm.state import State
+from nodestate.model.allocation import Allocation
+from nodestate.model.command import UpdateServices
+from nodestate.model.event import Event, ServiceChanged, ServiceReportNoted
+from nodestate.model.service import ServiceReport, allocation_id_in
+
+
+def with_report_noted(
+    state: State, command: UpdateServices, changes: list[Event], index: int
+) -> Decision:
+    """Return a report's `changes` of instances, and the events that guard against late reports.
+
+    The agent repeats itself only if the report has changed an instance. A repetition that changes
+    nothing therefore ends the exchange, however much the agent's reports overlap.
+    """
+    changed_ids = {
+        x.instance.alloc_id for x in changes if isinstance(x, ServiceChanged)
+    }
+    named = map(state.allocations.get, sorted(changed_ids | _named_ids(command)))
+    live = [x for x in named if x and x.node_key == command.key and not x.is_terminal]
+    report = ServiceReport(modify_index=index)
+    noted = [ServiceReportNoted(one.id, report) for one in live]
+    if not changes:
+        return Decision(noted, is_silent=True)
+    late = [x for x in live if x.id in changed_ids and _may_be_late(state, command, x)]
+    return Decision([*changes, *noted, *decide_register_again(state, late, index)])
+
+
+def _named_ids(command: UpdateServices) -> set[str]:
+    """Return the ids of the allocations that the report speaks of."""
+    ids = {one.alloc_id for one in command.instances}
+    # An instance to remove may not be stored yet, so only its id names its allocation.
+    return ids.union(command.replaced_ids, map(allocation_id_in, command.removed_ids))
+
+
+def _may_be_late(state: State, command: UpdateServices, one: Allocation) -> bool:
+    """Say whether another report on the allocation was applied since this one reached a server."""
+    last = state.service_reports.get(one.id)
+    return last is not None and 0 < command.seen_index < last.modify_index
+
+
+@evolves(ServiceReportNoted)
+def evolve_report_noted(state: State, event: ServiceReportNoted) -> None:
+    state.put_at(State.service_reports, event.allocation_id, event.report)

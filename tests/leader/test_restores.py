@@ -1,0 +1,165 @@
+"""Tests that no decision of the leader outlasts a restore, and that the leader decides again."""
+
+import pytest
+import structlog
+
+from nodestate.fsm.disconnects import restore_index
+from nodestate.fsm.machine import DECIDED_BEFORE_RESTORE
+from nodestate.leader import rule_drains
+from nodestate.leader.broker import DELIVERIES_MAX
+from nodestate.leader.guard import STALLS_MAX
+from nodestate.model import command as commands
+from nodestate.model.job import JobType
+from nodestate.model.node_rule import Action
+from nodestate.model.outcome import Accepted
+from nodestate.planning.room import find_room
+from tests.fsm.ruling import put_rule
+from tests.fsm.saving import restoring
+from tests.leader import duties
+from tests.leader.living import living
+from tests.leader.worlds import World
+from tests.planning.clusters import roomy
+from tests.planning.works import group, job
+
+DECISIONS = {
+    commands.ApplyPlan: duties.placements,
+    commands.CompleteDrains: duties.empty_drains,
+    commands.MarkAllocations: duties.migrations,
+    commands.LaunchJobs: duties.launches,
+    commands.AdvanceDeployments: duties.deadlines,
+    commands.EndHolds: duties.holds,
+    commands.ExpireConditions: duties.life_times,
+    commands.CollectGarbage: duties.dead_nodes,
+}
+
+
+@pytest.fixture
+def world():
+    return World(duties.QUICK)
+
+
+@pytest.fixture
+def site(world, services):
+    site = duties.Site(world)
+    site.services = services
+    return site.add(*map(roomy, (1, 2, 3)))
+
+
+def restore_behind(world, kind, backup=None, count=1):
+    """Restore a snapshot just before each of the next `count` entries of that kind.
+
+    The snapshot is `backup`, or else that of the moment. Return the list that gets those entries'
+    outcomes.
+    """
+    apply = world.replica.apply
+    outcomes = []
+
+    def apply_late(command, request=None):
+        if not isinstance(command, kind) or len(outcomes) == count:
+            return apply(command, request)
+        for step in backup or restoring(world.replica.state()):
+            apply(step)
+        outcomes.append(apply(command, request))
+        return outcomes[-1]
+
+    world.replica.apply = apply_late
+    return outcomes
+
+
+def complaints(logs):
+    return [one for one in logs if one["log_level"] == "error" or "error" in one]
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("count", [1, max(DELIVERIES_MAX, STALLS_MAX) + 1])
+@pytest.mark.parametrize("kind", DECISIONS, ids=lambda kind: kind.__name__)
+async def test_a_decision_that_restores_overtake_is_made_again_without_an_error(
+    world, site, kind, count
+):
+    outcomes = restore_behind(world, kind, count=count)
+
+    with structlog.testing.capture_logs() as logs:
+        done = await DECISIONS[kind](site)
+        await site.step(9 + count * duties.QUICK.gc_interval_s)
+
+    assert outcomes == [DECIDED_BEFORE_RESTORE] * count
+    assert done() == [True, True, True]
+    assert not complaints(logs)
+    assert not site.evaluations("failed")
+
+
+@pytest.mark.parametrize("kind", [commands.MissHeartbeats, commands.SuspectNodes])
+async def test_a_verdict_on_silence_outlasts_a_restore(kind):
+    async with living() as fleet:
+        await fleet.join(1, 2, 3)
+        outcomes = restore_behind(fleet.world, kind)
+        fleet.freeze(1)
+
+        await fleet.run(30)
+
+    assert [type(one) for one in outcomes] == [Accepted]
+
+
+@pytest.mark.parametrize("is_during_preview", [False, True])
+async def test_a_rules_drain_that_a_restore_overtakes_is_decided_again(
+    world, site, monkeypatch, is_during_preview
+):
+    def restore_and_find_room(*arguments):
+        monkeypatch.undo()
+        for step in restoring(site.state):
+            site.accept(step)
+        return find_room(*arguments)
+
+    if is_during_preview:
+        monkeypatch.setattr(rule_drains, "find_room", restore_and_find_room)
+    else:
+        restore_behind(world, commands.TakeRuleStep, count=3)
+    site.accept(put_rule("disk", action=Action.DRAIN))
+    reports = (commands.ConditionReport("disk", healthy=False),)
+    site.accept(
+        commands.SetConditions(at_ns=site.now_ns, key=site.key(1), reports=reports)
+    )
+
+    await site.step(5)
+
+    assert site.state.nodes[site.key(1)].last_drain
+    *_, drain = world.proposed(commands.TakeRuleStep)
+    assert drain.decided_index >= restore_index(site.state) > 0
+
+
+async def test_an_evaluation_that_found_nothing_to_do_is_planned_again(world, office):
+    office.add(roomy(1)).register(job(group(count=1), kind=JobType.SYSTEM))
+    backup = restoring(office.state)
+    office.set_eligibility(1, "ineligible")
+    outcomes = restore_behind(world, commands.UpdateEvaluations, backup)
+
+    await office.run()
+
+    assert len(office.live()) == 1
+    assert outcomes == [DECIDED_BEFORE_RESTORE]
+    assert office.statuses() == ["complete"]
+
+
+@pytest.mark.parametrize("is_registered", [True, False], ids=["answered", "superseded"])
+async def test_evaluations_that_were_to_end_unplanned_are_not_forgotten(
+    world, office, is_registered
+):
+    wanted = job(group(count=1))
+    office.add(roomy(1)).register(wanted)
+    for _ in range(3):
+        if is_registered:
+            office.register(wanted)
+        else:
+            office.put(f"e{office.index}-{len(office.statuses())}")
+    outcomes = restore_behind(
+        world, commands.UpdateEvaluations, restoring(office.state)
+    )
+
+    with structlog.testing.capture_logs() as logs:
+        await office.run()
+
+    assert outcomes == [DECIDED_BEFORE_RESTORE]
+    assert not office.evaluations("pending")
+    (placed,) = office.live()
+    assert placed.create_index > restore_index(office.state)
+    assert not complaints(logs)
