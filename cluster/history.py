@@ -345,9 +345,10 @@ class Change(
 ):
     """What an entry does to one node.
 
-    The end of a drain takes effect only if the node was last modified at `modify_index`. A missed
-    heartbeat with a `modify_index` takes effect only if the node was not modified later. The
-    remaining fields are for conditions; `at_ns` is the entry's own timestamp, not the lab's time.
+    The end of a drain takes effect only if the node was last modified at `modify_index`, unless
+    it `goes_by_work`. A missed heartbeat with a `modify_index` takes effect only if the node was
+    not modified later. `reports` and `at_ns` are for conditions; `at_ns` is the entry's own
+    timestamp, not the lab's time.
     """
 
     verb: Verb
@@ -357,6 +358,10 @@ class Change(
     at_ns: int = 0
     spares_others: bool = False
     """Whether a report is dropped if its condition belongs to another source."""
+    is_forced: bool = False
+    """For a drain, whether it is forced at once; for its end, whether it reached its deadline."""
+    goes_by_work: bool = False
+    """Whether the end of a drain goes by the node's work, as it does from state version 12 on."""
 
 
 class Entry(Record, frozen=True, kw_only=True, tag="entry"):

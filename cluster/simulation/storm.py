@@ -23,7 +23,7 @@ from cluster.checkers.inventory import InventoryJudge
 from cluster.checkers.jobs import DRAINS, Reference, WorkJudge, left_behind
 from cluster.checkers.keys import KEYS_KEPT
 from cluster.checkers.locks import check_locks
-from cluster.checkers.logs import Found, changes_of, to_entries
+from cluster.checkers.logs import Found, changes_of, to_entries, version_raised_by
 from cluster.checkers.node_rules import RuleJudge
 from cluster.checkers.raft import (
     NO_SURPRISE,
@@ -426,6 +426,7 @@ def _log_of(judge: Judge) -> Iterator[Found]:
         if not isinstance(body, Envelope):
             yield Found(index=index, term=entry.term)
             continue
+        command = msgspec.json.decode(encode_json(body.command))
         yield Found(
             index=index,
             term=entry.term,
@@ -433,7 +434,8 @@ def _log_of(judge: Judge) -> Iterator[Found]:
             sequence=body.origin.sequence,
             floor=body.floor,
             op=judge.op_at(index),
-            changes=tuple(changes_of(msgspec.json.decode(encode_json(body.command)))),
+            changes=tuple(changes_of(command)),
+            state_version=version_raised_by(command),
         )
 
 

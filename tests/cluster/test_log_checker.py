@@ -215,7 +215,36 @@ def test_a_heartbeat_is_found_by_its_index_as_no_entry_names_it():
     assert judged(*HISTORY, beat, entries=(*ENTRIES, other)) == {NO_LOSS: "op5"}
 
 
-def test_the_end_of_a_drain_counts_only_if_the_node_is_as_it_was():
+@pytest.mark.parametrize(
+    ("end", "is_drain_forced", "has_ended"),
+    [
+        ({"modify_index": 4}, False, True),
+        ({"modify_index": 3}, False, True),
+        ({"modify_index": 4, "is_forced": True}, False, True),
+        ({"modify_index": 3, "is_forced": True}, True, True),
+        ({"modify_index": 3, "is_forced": True}, False, False),
+    ],
+)
+def test_the_end_of_a_drain_counts_unless_work_has_got_a_new_deadline(
+    end, is_drain_forced, has_ended
+):
+    set_drain = Change(Verb.DRAIN, "n", is_forced=is_drain_forced)
+    entries = (
+        *ENTRIES,
+        Entry(index=4, op="op5", changes=(set_drain,)),
+        Entry(
+            index=5, changes=(Change(Verb.END_DRAIN, "n", goes_by_work=True, **end),)
+        ),
+    )
+    drain = told(Verb.DRAIN, 5, 6, index=4)
+    ended = told(Verb.READ, 7, 8, index=5, seen="ready ineligible")
+
+    wrong = judged(*HISTORY, drain, ended, entries=entries)
+
+    assert wrong == ({} if has_ended else {TRUTH: "op7"})
+
+
+def test_in_an_older_log_a_drain_ends_only_if_the_node_is_as_it_was():
     drain = told(Verb.DRAIN, 5, 6, index=4)
     entries = [*ENTRIES, Entry(index=4, op="op5", changes=(Change(Verb.DRAIN, "n"),))]
     ended = told(Verb.READ, 7, 8, index=5, seen="ready ineligible")

@@ -19,10 +19,14 @@ from nodestate.model.command import (
     CompleteDrains,
     ExpireTokens,
     MissHeartbeats,
+    RaiseVersion,
+    SetDrain,
 )
 from nodestate.model.encoding import encode_json
+from nodestate.model.node import DrainStrategy
 from nodestate.model.node_id import node_key
 from nodestate.model.outcome import IdempotencyKey, Origin
+from nodestate.model.versions import LATE_DECISIONS_VERSION
 from nodestate.raft.entries import NOOP_BODY, encode_command
 from nodestate.replication.inspection import read_entries
 from nodestate.storage import records
@@ -56,8 +60,9 @@ async def test_every_write_is_read_back_as_what_was_asked():
     entries = to_entries(await journal_of(*bodies))
 
     assert [replace(entry, command=NO_COMMAND) for entry in entries] == [
-        Entry(index=at, term=1, op=f"op{at}", changes=(Change(verb, node_id(1)),))
+        Entry(index=at, term=1, op=f"op{at}", changes=(change,))
         for at, verb in enumerate(WEIGHTS, 1)
+        for change in [Change(verb, node_id(1), is_forced=verb is Verb.DRAIN)]
     ]
     kinds = [msgspec.json.decode(entry.command)["type"] for entry in entries]
     assert kinds == [command.__struct_config__.tag for command in commands]
@@ -78,6 +83,29 @@ async def test_what_servers_ask_themselves_is_there_too():
         (Change(Verb.MISS, node_id(1)),),
         (Change(Verb.END_DRAIN, node_id(1), 7),),
         (),
+    ]
+
+
+async def test_a_drains_end_goes_by_work_once_the_log_has_raised_the_version():
+    end = CompleteDrains(
+        at_ns=1, drains=(CompletedDrain(KEY, 7, deadline_reached=True),)
+    )
+    commands = (
+        RaiseVersion(at_ns=1, version=LATE_DECISIONS_VERSION - 1),
+        end,
+        RaiseVersion(at_ns=1, version=LATE_DECISIONS_VERSION),
+        SetDrain(at_ns=1, key=KEY, strategy=DrainStrategy(deadline=-1), seed=b""),
+        end,
+    )
+    bodies = [body_of(command, at) for at, command in enumerate(commands, 1)]
+
+    entries = to_entries(await journal_of(*bodies))
+
+    forced = Change(Verb.END_DRAIN, node_id(1), 7, is_forced=True)
+    assert [change for entry in entries for change in entry.changes] == [
+        forced,
+        Change(Verb.DRAIN, node_id(1), is_forced=True),
+        replace(forced, goes_by_work=True),
     ]
 
 
