@@ -34,6 +34,8 @@ class Delivery(NamedTuple):
 
     evaluation: Evaluation
     token: str
+    read_index: int = 0
+    """Set by the worker as it begins: none of its writes counts after a later restore."""
 
 
 @dataclass(slots=True)

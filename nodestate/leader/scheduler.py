@@ -467,7 +467,8 @@ class Scheduler(LeaderService):
             # If this evaluation came from a queue of blocked ones, enqueue the queue's next now.
             # The broker then has the first of every awake queue, and can choose among them all.
             self._enqueue(self._blocked.wake_next(delivery.evaluation.id))
-            await self._process(delivery, self._term.view.applied_index())
+            read_index = self._term.view.applied_index()
+            await self._process(delivery._replace(read_index=read_index))
         except (
             NoLeaderError,
             OutcomeUnknownError,
@@ -542,8 +543,8 @@ class Scheduler(LeaderService):
             for one in chain(self._broker.in_line(JobType.SYSTEM), new)
         )
 
-    async def _process(self, delivery: Delivery, read_index: int) -> None:
-        """Plan and end an evaluation; no write counts if a restore has followed `read_index`."""
+    async def _process(self, delivery: Delivery) -> None:
+        read_index = delivery.read_index
         stored = self._stored(delivery.evaluation)
         if stored is None:
             self._ack(delivery)
@@ -553,7 +554,7 @@ class Scheduler(LeaderService):
             await self._write((change,), read_index)
             self._ack(delivery)
             return
-        result = await self._schedule(stored, delivery, read_index)
+        result = await self._schedule(stored, delivery)
         self._guard.release(of_job(stored.job_key))
         ended = result.evaluation
         self._metrics.evaluations.add(label=ended.status)
@@ -572,7 +573,7 @@ class Scheduler(LeaderService):
         await self._end_unplanned(superseded, cancel, read_index)
 
     async def _schedule(
-        self, stored: Evaluation, delivery: Delivery, read_index: int
+        self, stored: Evaluation, delivery: Delivery
     ) -> EvaluationResult:
         """Propose plans until none is needed, then write the evaluation's result.
 
@@ -589,14 +590,14 @@ class Scheduler(LeaderService):
             await self._let_system_jobs_pass(stored)
             command = await self._plan(scheduling, stored.job_key)
             if command is not None:
-                await self._propose(scheduling, command, delivery, read_index)
+                await self._propose(scheduling, command, delivery)
             # A restore may have undone the plan, and brought the same evaluation back.
             if self._term.view.state().generation != generation:
                 raise _StaleError(RESTORED)
         result = scheduling.end(self._term.view.state(), self._term.clock.now_ns())
         if result.changes:
             self._broker.pause(stored.id, delivery.token)
-            await self._write(result.changes, read_index)
+            await self._write(result.changes, delivery.read_index)
         return result
 
     async def _take_turn(self) -> None:
@@ -650,11 +651,7 @@ class Scheduler(LeaderService):
         )
 
     async def _propose(
-        self,
-        scheduling: Scheduling,
-        command: ApplyPlan,
-        delivery: Delivery,
-        read_index: int,
+        self, scheduling: Scheduling, command: ApplyPlan, delivery: Delivery
     ) -> None:
         eval_id = delivery.evaluation.id
         self._broker.pause(eval_id, delivery.token)
@@ -662,7 +659,7 @@ class Scheduler(LeaderService):
         part_count = len(plan.placements) + len(plan.updates) + len(plan.stops)
         if part_count >= SLICED_EVENTS_MIN:
             await self._take_turn()  # checking and encoding take a whole slice
-        outcome = await self._term.propose_decision(command, read_index)
+        outcome = await self._term.propose_decision(command, delivery.read_index)
         if isinstance(outcome, Refused):
             raise _StaleError(outcome.reason)
         assert outcome.plan is not None, "a plan that was accepted has a result"
