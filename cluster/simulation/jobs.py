@@ -419,8 +419,12 @@ class _DirectLink(HttpLink):
         ended_ids: Sequence[str],
         replaced_ids: Sequence[str],
     ) -> None:
-        sent = node.secret_id, instances, ended_ids, replaced_ids
-        await self._write(node, services.update, *sent)
+        async def update(call: DirectCall) -> int:
+            sent = node.secret_id, instances, ended_ids, replaced_ids
+            seen_index = call.services.view.applied_index()
+            return await services.update(call, *sent, seen_index=seen_index)
+
+        await self._write(node, update)
 
     async def _write(
         self,
