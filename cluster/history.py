@@ -307,6 +307,8 @@ class Coverage(Record, frozen=True, kw_only=True, tag="coverage"):
     has_clients: bool = False
     unmodelled: dict[str, str] = {}
     """By node, the first log entry that the node model cannot follow (`checkers.unmodelled`)."""
+    unjudged: dict[str, str] = {}
+    """By promise, why its check was off for all or a part of a simulated run."""
 
 
 class ServerState(Record, frozen=True, kw_only=True, tag="server"):

@@ -8,7 +8,7 @@ from cluster.checkers.jobs import REST, bodies_of, check_work
 from cluster.checkers.launches import GO_ON
 from cluster.checkers.linearizability import STEPS_MAX, check_by_search
 from cluster.checkers.load import Load
-from cluster.checkers.log import check_bodies, check_by_log
+from cluster.checkers.log import ONE_BODY, check_bodies, check_by_log
 from cluster.checkers.played import check_played
 from cluster.checkers.registers import ENGINE as REGISTERS, check_registers
 from cluster.checkers.registry import REGISTRY
@@ -20,7 +20,7 @@ from cluster.checkers.servers import (
 )
 from cluster.checkers.unmodelled import modelled_part
 from cluster.checkers.variables import check_variables
-from cluster.checkers.verdicts import Verdict, Wrong, inconclusive
+from cluster.checkers.verdicts import Verdict, Wrong, inconclusive, not_judged
 from cluster.checkers.watches import check_watches
 from cluster.history import (
     LAB_WORKS,
@@ -37,19 +37,22 @@ from cluster.history import (
 def check_history(history: History, *, steps_max: int = STEPS_MAX) -> list[Verdict]:
     """Check operations, watchers, jobs, servers, and that the faults took effect.
 
-    Without a log, only the linearizability search checks the operations.
+    Without a log, only the linearizability search checks the operations, and the promises that need
+    the log are inconclusive.
     """
     load = Load(history.servers)
     if history.run.engine == REGISTERS:
         return check_registers(history) + _repeat_remarks(history.remarks, load)
     modelled = modelled_part(history)
-    verdicts = check_by_log(modelled) if history.entries else []
+    verdicts = check_by_log(modelled)
     answers: list[Operation | Watch] = [*history.operations, *history.watches]
     shown = [one for one in answers if one.digest]
     if shown and history.entries:
         # Compare bodies only if we have the log: a foreign server may advance its indexes
         # differently.
         verdicts.append(check_bodies(shown))
+    elif shown:
+        verdicts.append(not_judged(ONE_BODY, "there is no log to judge by"))
     verdicts.append(check_by_search(modelled, steps_max=steps_max))
     if history.watches:
         verdicts += check_watches(modelled)

@@ -13,7 +13,7 @@ from operator import itemgetter
 from typing import Final
 
 from cluster.checkers.jobs import Reference, bodies_of
-from cluster.checkers.verdicts import Verdict, Wrong, inconclusive, judge
+from cluster.checkers.verdicts import Verdict, Wrong, inconclusive, judge, not_judged
 from cluster.history import History, Listing, find_gap
 from cluster.workload.followers import OF_ALLOCATIONS, describe
 from nodestate.api.shapes import encode, encode_node, encode_stub
@@ -192,4 +192,8 @@ def check_followers(history: History) -> list[Verdict]:
     followers = FollowerJudge(history.listings)
     Reference(bodies_of(history), on_entry=followers.observe)
     found = followers.find()
-    return [verdict_on(one, found[one], followers.counts) for one in (CACHED, FILTERED)]
+    reason = "only the simulation knows when an answer is due"
+    return [
+        *(verdict_on(one, found[one], followers.counts) for one in (CACHED, FILTERED)),
+        *(not_judged(one, reason) for one in (NO_MISS, ONLY_NEWS)),
+    ]

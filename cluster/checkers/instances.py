@@ -102,6 +102,8 @@ class InstanceJudge:
         self._restore_index = 0
         self._known_ids: set[str] = set()
         """The allocations that the servers had after the latest entry."""
+        self._live_ids: set[str] = set()
+        """The allocations that were live after the latest entry."""
         self._lives: dict[str, _Life] = {}
         self._instances: dict[tuple[str, str], list[_Life]] = defaultdict(list)
         """The allocations of each instance, in the order of their placement. The key is the
@@ -132,6 +134,8 @@ class InstanceJudge:
         self._state = state
         known_ids = self._known_ids
         self._known_ids = set(state.allocations)
+        live_ids = self._live_ids
+        self._live_ids = {x.id for x in state.allocations.values() if not x.is_terminal}
         is_restored = restore_index(state) != self._restore_index
         self._restore_index = restore_index(state)
         for id_, one in state.allocations.items():
@@ -148,7 +152,7 @@ class InstanceJudge:
             elif new is None:
                 life.is_collected |= id_ in known_ids
             elif new is not old:
-                self._note_reconnect(life, old, known_ids)
+                self._note_reconnect(life, old, live_ids)
                 self._check_ends(life)
                 self._check_loss(life, old)
                 self._check_reboot(life, old)
@@ -164,22 +168,22 @@ class InstanceJudge:
         for *_, latest in self._restored.values():
             latest.is_given_up |= not self._is_wanted(latest)
 
-    def _note_reconnect(
-        self, life: _Life, old: Allocation, known_ids: set[str]
-    ) -> None:
-        """If a reconnect has stopped the allocation, note whether a copy of it stays instead.
+    def _note_reconnect(self, life: _Life, old: Allocation, live_ids: set[str]) -> None:
+        """If a reconnect has stopped the allocation, note whether a copy of it has won.
 
-        A copy is another allocation of the same instance. An allocation that is placed by the same
-        log entry as the stop does not count.
+        A copy is another allocation of the same instance. The winner was live before the log entry
+        and has not lost too, or has finished the same version of the work.
         """
         one, reason = life.record, StopReason.RECONNECTED
-        if one.was_stopped_for(reason) and not old.was_stopped_for(reason):
-            life.has_lost_to_copy = any(
-                instance_of(other) == instance_of(one)
-                and other.id in known_ids
-                and not other.was_stopped_for(reason)
-                for other in self._state.allocations_of(one.job_key)
-            )
+        if old.was_stopped_for(reason) or not one.was_stopped_for(reason):
+            return
+        for copy in self._instances[instance_of(one)]:
+            other = self._state.allocations.get(copy.record.id)
+            if other is None or other.was_stopped_for(reason):
+                continue
+            has_finished = other.version_key == one.version_key and self._is_over(copy)
+            if other.id in live_ids or has_finished:
+                life.has_lost_to_copy = True
 
     def _note_takeovers(self) -> None:
         for lives in self._instances.values():

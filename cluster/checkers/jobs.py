@@ -22,7 +22,7 @@ from cluster.checkers.handovers import (
     is_forced,
 )
 from cluster.checkers.launches import GO_ON, LAUNCHED, LAUNCHED_ONCE, LaunchJudge
-from cluster.checkers.node_rules import RuleJudge, is_closed_by_rules_alone
+from cluster.checkers.node_rules import RuleJudge, is_released_by_rules
 from cluster.checkers.raft import Violation
 from cluster.checkers.registry import REGISTRY, mismatches
 from cluster.checkers.replacements import REPLACED, unexplained_gaps
@@ -56,6 +56,7 @@ from nodestate.model.event import (
     NodePurged,
     StateRestored,
 )
+from nodestate.model.holds import SHUTDOWN
 from nodestate.model.job import Job, JobKey, JobType, TaskGroup
 from nodestate.model.node import ELIGIBLE, Node, NodeKey, NodeStatus
 from nodestate.model.outcome import Origin
@@ -89,7 +90,8 @@ class WorkJudge:
     """Checks placements, drains, updates, launches and node rules at every entry of a log.
 
     `drained` maps each node that is still ineligible after a completed drain to whether
-    that drain ignored system jobs.
+    that drain ignored system jobs. A shutdown's own drain does not count: stateful work stays
+    through that drain, and the node opens again after its reboot.
     """
 
     def __init__(self) -> None:
@@ -124,15 +126,15 @@ class WorkJudge:
             match event, command:
                 case NodeDrainUpdated(key=key), CompleteDrains():
                     if strategy := drain_of(before, key):
-                        self.drained[key] = strategy.ignore_system_jobs
                         self.counts["drains completed"] += 1
+                        if not _drains_only_for_shutdown(before.nodes[key]):
+                            self.drained[key] = strategy.ignore_system_jobs
                 case (NodeDrainUpdated(key=key), SetDrain()) | (NodePurged(key=key), _):
                     self.drained.pop(key, None)
                 case StateRestored(), _:
                     self.drained.clear()
-                case NodeChanged(key=key, node=node), _ if (
-                    node.scheduling_eligibility == ELIGIBLE
-                    and is_closed_by_rules_alone(before.node(key))
+                case NodeChanged(key=key, node=node), _ if is_released_by_rules(
+                    before.node(key), node
                 ):
                     self.drained.pop(key, None)  # `self.rules` checks this change
                 case _, SetEligibility(key=key):
@@ -271,6 +273,10 @@ def _judge_nodes(replayed: Replayed) -> Findings:
                 RECORDS,
                 f"{node.name} drains: {node.drain}, and {node.drain_strategy}",
             )
+
+
+def _drains_only_for_shutdown(node: Node) -> bool:
+    return [one.owner for one in node.holds or () if one.drain] == [SHUTDOWN]
 
 
 def _judge_marks(replayed: Replayed, changes: list[_Changed]) -> Findings:

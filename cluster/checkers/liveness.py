@@ -40,6 +40,28 @@ HARMLESS: Final = "suspicion stops no task"
 NOTICED: Final = "a dead machine leaves the healthy answers in time"
 NAMED: Final = "a tag or a datacenter keeps its name while its instances are suspected"
 
+_NEED_DEFAULT_TTLS: Final = (
+    *(REACHED, MENDED, ONE_STAYS, MOVES, USED),
+    *(WITH_ITS_DATA, SERVES_ON, DEAD_PORTS, FINISHED),
+)
+_NEED_DOUBTS: Final = (TAKEN_BACK, WAITED_FOR, FOLLOWED)
+_END_AT_A_RESTORE: Final = (
+    *(TAKEN_BACK, CALLED_OFF, MENDED, WAITED_FOR, ONE_STAYS, FOLLOWED, MOVES, USED),
+    *(FINISHED, HARMLESS, NOTICED, NAMED),
+)
+
+
+def find_unjudged(fleet: Fleet) -> dict[str, str]:
+    """Return the promises above whose checks were wholly or partly off, each with the reason."""
+    found: dict[str, str] = {}
+    if fleet.is_restored:
+        found |= dict.fromkeys(_END_AT_A_RESTORE, "the check ends at a restore")
+    if not fleet.config.network_doubt_s:
+        found |= dict.fromkeys(_NEED_DOUBTS, "network_doubt_s is 0")
+    if not fleet.has_default_ttls:
+        found |= dict.fromkeys(_NEED_DEFAULT_TTLS, "the heartbeat TTL is too short")
+    return found
+
 
 class LivenessJudge:
     """Checks that no node is marked down too early, or while it reaches the servers.

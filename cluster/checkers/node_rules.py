@@ -21,8 +21,9 @@ from nodestate.model.event import (
     RuleCaseRemoved,
     StateRestored,
 )
+from nodestate.model.holds import SHUTDOWN
 from nodestate.model.job import JobKey
-from nodestate.model.node import Node, NodeKey
+from nodestate.model.node import ELIGIBLE, Node, NodeKey
 from nodestate.model.node_rule import Budget, NodeRule
 from nodestate.model.text import NANOSECONDS
 
@@ -254,9 +255,17 @@ class RuleJudge:
             yield REPORTS_KEPT, f"no state of {report.indexes} says that {said}"
 
 
-def is_closed_by_rules_alone(node: Node | None) -> bool:
-    holds = node.holds if node else None
-    return all(one.owner.startswith(_OWNER) for one in holds) if holds else False
+def is_released_by_rules(before: Node | None, after: Node) -> bool:
+    """Say whether only node rules held a node, and all of those holds have ended.
+
+    A shutdown's hold does not count, since that hold ends with the reboot.
+    """
+    holds = before.holds if before else None
+    owners = {one.owner for one in holds or ()} - {SHUTDOWN}
+    if not owners or not all(one.startswith(_OWNER) for one in owners):
+        return False
+    owners_left = [one.owner for one in after.holds or ()]
+    return after.scheduling_eligibility == ELIGIBLE or owners_left == [SHUTDOWN]
 
 
 def _holds_in(state: State) -> list[_Held]:

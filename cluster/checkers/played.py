@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from cluster.checkers.verdicts import Verdict, held, inconclusive
+from cluster.checkers.verdicts import Verdict, held, inconclusive, not_judged
 from cluster.history import NEVER, History
 
 PLAYED: Final = "every step was played"
@@ -14,6 +14,7 @@ def check_played(history: History) -> list[Verdict]:
     """Return the verdicts on whether the whole scenario was played and checked.
 
     Skipped steps, answers that could not be checked, and a lack of clients are each inconclusive.
+    Each promise whose check was off is named as not judged.
     """
     coverage = history.coverage
     if coverage is None:
@@ -32,7 +33,7 @@ def check_played(history: History) -> list[Verdict]:
     if not (coverage.has_clients or _has_requests(history)):
         reason = "no client ran: give the scenario a `workload` or `operations`"
         verdicts.append(inconclusive(CLIENTS, reason))
-    return verdicts
+    return verdicts + [not_judged(*one) for one in coverage.unjudged.items()]
 
 
 def _has_requests(history: History) -> bool:

@@ -141,6 +141,8 @@ class Judge:
         self.effects: dict[str, int] = {}
         self.leaders: dict[int, str] = {}
         self.counts: Counter[str] = Counter()
+        self.unjudged: dict[str, str] = {}
+        """By promise, why its check was off. Code that switches a check off has to say so here."""
         self.trace: Trace | None = None
         self.on_role: Callable[[str, bool, int], None] = lambda *_: None
         self.on_message: Callable[[str, str, Message], None] = lambda *_: None

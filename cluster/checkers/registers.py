@@ -47,6 +47,8 @@ def check_registers(history: History) -> list[Verdict]:
         }
         due = len({one.node for one in operations}) * len(history.run.servers)
         verdicts.append(judge(PROGRESS, [], len(read), "last reads", least=due))
+    else:
+        verdicts.append(inconclusive(PROGRESS, "it was never healed"))
     return verdicts
 
 

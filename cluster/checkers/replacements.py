@@ -19,8 +19,8 @@ from nodestate.model.deployment import (
     DEPLOYMENT_RUNNING,
 )
 from nodestate.model.event import Event, StateRestored
-from nodestate.model.job import Job, JobKey, TaskGroup
-from nodestate.model.node import ELIGIBLE, NodeStatus
+from nodestate.model.job import Job, JobKey, JobType, TaskGroup
+from nodestate.model.node import ELIGIBLE, Node, NodeStatus
 from nodestate.model.versions import DEFAULT_DEPLOYMENTS_VERSION
 
 REPLACED: Final = "wanted work that has ended is replaced, or its job says why not"
@@ -118,6 +118,7 @@ def _has_reason(state: State, job: Job, group: TaskGroup, ended: Allocation) -> 
             or node.status is not NodeStatus.READY
             or node.scheduling_eligibility != ELIGIBLE
             or not job.is_for(node)
+            or _has_unhealthy_driver(node, group)
         )
     if stays(state, ended):
         return True  # the allocation's data is on a node that reboots
@@ -130,7 +131,27 @@ def _has_reason(state: State, job: Job, group: TaskGroup, ended: Allocation) -> 
     policy, tracker = group.reschedule_policy, ended.reschedule_tracker
     attempts = len(tracker.events) if tracker else 0
     is_used_up = policy is None or not (policy.unlimited or attempts < policy.attempts)
-    return has_failed and is_used_up
+    return (has_failed and is_used_up) or _may_not_wait_for_room(state, group, ended)
+
+
+def _has_unhealthy_driver(node: Node, group: TaskGroup) -> bool:
+    drivers = ((node.drivers or {}).get(task.driver) for task in group.tasks)
+    return any(one is not None and not one.healthy for one in drivers)
+
+
+def _may_not_wait_for_room(state: State, group: TaskGroup, ended: Allocation) -> bool:
+    """Say whether this is batch work that was moved, found no room, and has no attempts at all.
+
+    As the manual says, such work is not run again.
+    """
+    policy = group.reschedule_policy
+    if policy is None or policy.unlimited or policy.attempts:
+        return False
+    return (
+        ended.job_type is JobType.BATCH
+        and ended.was_stopped_for(StopReason.MIGRATING)
+        and any(one.failed_tg_allocs for one in state.evaluations_of(ended.job_key))
+    )
 
 
 def shown_as_live(state: State, ended_ids: Collection[str]) -> Iterator[str]:

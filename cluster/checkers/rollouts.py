@@ -3,11 +3,12 @@
 The checks share no counting code with the scheduler.
 """
 
+from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator
 from typing import Final
 
 from nodestate.fsm.state import State
-from nodestate.model.allocation import RUNNING, Allocation, StopReason
+from nodestate.model.allocation import RUNNING, Allocation, Standing, StopReason
 from nodestate.model.command import Command, MarkAllocations
 from nodestate.model.deployment import DEPLOYMENT_SUCCESSFUL, has_any_own_update
 from nodestate.model.event import AllocationChanged, DeploymentPlanned, Event
@@ -26,10 +27,11 @@ def check_entry(
     Crashes and lost nodes may take any number of allocations down. But an entry that stops a
     healthy allocation on purpose must leave at most `max_parallel` down or not yet healthy,
     whatever the cause. An update uses the `update` block's limit, which is 1 for a service without
-    a block. A drain uses the `migrate` block's.
+    a block. A drain uses the `migrate` block's. An update that stops only allocations whose checks
+    fail need not wait for other outdated allocations, but must wait for its own replacements.
     """
     is_drain = isinstance(command, MarkAllocations) and command.is_paced
-    reduced: dict[tuple[JobKey, str], None] = {}
+    reduced: dict[tuple[JobKey, str], list[Allocation]] = defaultdict(list)
     for event in events:
         if isinstance(event, AllocationChanged):
             one = event.allocation
@@ -37,10 +39,10 @@ def check_entry(
                 before, before.allocations[one.id]
             )
             if was_up and (is_drain or one.desired_description == StopReason.UPDATING):
-                reduced[one.job_key, one.task_group] = None
+                reduced[one.job_key, one.task_group].append(one)
         elif isinstance(event, DeploymentPlanned):
             yield from _check_success(after, event)
-    for key, name in reduced:
+    for (key, name), stopped in reduced.items():
         job = before.job(key)
         group = None if job is None else job.group(name)
         if job and group and job.type is JobType.SYSTEM:
@@ -49,11 +51,12 @@ def check_entry(
             continue
         block = group.migrate if is_drain else group.update
         allowed = 0 if block is None else block.max_parallel
+        is_repair = not is_drain and all(map(_has_failing_checks, stopped))
         # Use health from before the entry: an in-place update resets it, but the tasks
         # run on.
         up_count = sum(
             one.task_group == name
-            and _is_up(before, one)
+            and (_is_up(before, one) or (is_repair and one.job_version < job.version))
             and _stays(after.allocations[one.id])
             for one in before.allocations_of(key)
         )
@@ -92,6 +95,11 @@ def _is_paced(state: State, job: Job, group: TaskGroup) -> bool:
 
 def _stays(allocation: Allocation) -> bool:
     return not (allocation.is_terminal or allocation.is_migrating)
+
+
+def _has_failing_checks(allocation: Allocation) -> bool:
+    status = allocation.deployment_status
+    return status is not None and status.checks == Standing.FAILING
 
 
 def _is_up(state: State, allocation: Allocation) -> bool:

@@ -16,6 +16,7 @@ from cluster.checkers.verdicts import (
     held,
     inconclusive,
     judge,
+    not_judged,
 )
 from cluster.history import Answer, Fault, History, ServerState, Verb
 
@@ -37,10 +38,14 @@ def check_replicas(history: History) -> list[Verdict]:
     servers = history.servers
     if not servers:
         return []
-    # The simulation compares whole states instead of digests.
     digests = [one for one in servers if one.digest]
-    is_compared = digests and len(history.run.servers) != 1
-    verdicts = [_check_digests(digests)] if is_compared else []
+    has_peers = len(history.run.servers) != 1
+    verdicts = []
+    if has_peers and digests:
+        verdicts.append(_check_digests(digests))
+    elif has_peers and history.run.engine == "real":
+        # The simulation compares whole states instead of digests.
+        verdicts.append(not_judged(ALIKE, "no server has reported a digest"))
     for promise, find in ((ELECTION, _rivals), (MEMORY, _forgotten_terms)):
         found = list(find(servers))
         verdicts.append(judge(promise, found, len(servers), "looks", least=SAMPLES_MIN))
@@ -158,4 +163,6 @@ def check_faults(faults: Sequence[Fault], kinds_min: int = 0) -> Verdict:
         return inconclusive(EFFECT, reason, len(seen), "faults")
     if done and not seen:
         return inconclusive(EFFECT, reason, 0, "faults")
+    if not done:
+        return not_judged(EFFECT, "no fault was injected")
     return replace(held(EFFECT, len(seen), "faults"), reason=reason)

@@ -1,8 +1,9 @@
-"""A checker's verdict on one promise: held, violated or inconclusive.
+"""A checker's verdict on one promise: held, violated, inconclusive or not judged.
 
 A violation names the first wrong operation, and the operations that it contradicts, by their `op`,
 so that the report page can show them; log entries are named like `entry 118`. A promise that was
-tested too little is inconclusive, not held.
+tested too little is inconclusive, not held. A promise whose check is off in this kind of run is not
+judged: a longer run would not change that, so the verdict is printed but decides no exit code.
 """
 
 from collections.abc import Sequence
@@ -19,8 +20,9 @@ SHOWN_MAX: Final = 5
 
 
 class Result(StrEnum):
-    """The result of checking one promise; the members are ordered from best to worst."""
+    """The result of checking one promise; a later member outweighs an earlier member."""
 
+    NOT_JUDGED = "not judged"
     HELD = "held"
     INCONCLUSIVE = "inconclusive"
     VIOLATED = "violated"
@@ -51,10 +53,10 @@ class Wrong(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Verdict(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One promise's verdict; made by `judge`, `held`, `violated` or `inconclusive`.
+    """One promise's verdict; made by `judge`, `held`, `violated`, `inconclusive` or `not_judged`.
 
     `checked_count` is the number of cases checked, `unit` what they are. `first` is set
-    if and only if the promise is violated; `reason` says why it is inconclusive.
+    if and only if the promise is violated; `reason` says why it is inconclusive or not judged.
     `wrong_count` counts all violations; `others` has the next few after `first`.
     """
 
@@ -69,6 +71,8 @@ class Verdict(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @override
     def __str__(self) -> str:
+        if self.result is Result.NOT_JUDGED:
+            return f"{self.result:12}  {self.promise}: {self.reason}"
         facts = f"{self.checked_count:,} {self.unit}"
         if self.first is None:
             reason = f": {self.reason}" if self.reason else ""
@@ -109,6 +113,10 @@ def inconclusive(
     return Verdict(promise, Result.INCONCLUSIVE, checked_count, unit, reason)
 
 
+def not_judged(promise: str, reason: str) -> Verdict:
+    return Verdict(promise, Result.NOT_JUDGED, reason=reason)
+
+
 def judge(
     promise: str,
     found: Sequence[Wrong],
@@ -130,9 +138,10 @@ def judge(
 
 
 def overall(verdicts: Sequence[Verdict]) -> Result:
-    """Return the worst result; without any verdict it is inconclusive."""
+    """Return the worst result; if no promise was judged, it is inconclusive."""
     order = list(Result)
     results = [verdict.result for verdict in verdicts]
+    results = [one for one in results if one is not Result.NOT_JUDGED]
     return max(results, key=order.index, default=Result.INCONCLUSIVE)
 
 
@@ -141,4 +150,13 @@ def to_text(verdicts: Sequence[Verdict]) -> str:
     order = list(Result)
     worst_first = sorted(verdicts, key=lambda one: -order.index(one.result))
     lines = [str(verdict) for verdict in worst_first]
-    return "\n".join([*lines, f"in all: {overall(verdicts)}"])
+    return "\n".join([*lines, last_line(verdicts)])
+
+
+def last_line(verdicts: Sequence[Verdict]) -> str:
+    """Return the overall result as text; `held` stands alone only if every promise was judged."""
+    result = overall(verdicts)
+    count = sum(one.result is Result.NOT_JUDGED for one in verdicts)
+    if result is Result.HELD and count:
+        return f"in all: {result}, except for {count} not judged"
+    return f"in all: {result}"

@@ -40,18 +40,23 @@ TEMPLATE: Final = Path(__file__).with_name("report.html")
 OPERATIONS_SHOWN_MAX: Final = 100_000
 TEXT_WIDTH: Final = 90
 HEADLINES: Final = {
-    Result.HELD: "Every promise held",
+    Result.HELD: "Every judged promise held",
     Result.VIOLATED: "Violated",
     Result.INCONCLUSIVE: "Inconclusive",
 }
-MARKS: Final = {Result.HELD: "✓", Result.VIOLATED: "✗", Result.INCONCLUSIVE: "?"}
+MARKS: Final = {
+    Result.HELD: "✓",
+    Result.VIOLATED: "✗",
+    Result.INCONCLUSIVE: "?",
+    Result.NOT_JUDGED: "-",
+}
 EXIT_INCONCLUSIVE: Final = 2
 STRICT_EXIT_CODES: Final = {
     Result.HELD: EXIT_OK,
-    Result.VIOLATED: EXIT_FAILED,
     Result.INCONCLUSIVE: EXIT_INCONCLUSIVE,
+    Result.VIOLATED: EXIT_FAILED,
 }
-_WORST_FIRST: Final = (Result.VIOLATED, Result.INCONCLUSIVE, Result.HELD)
+_WORST_FIRST: Final = tuple(reversed(Result))
 
 
 def add_report_arguments(command: argparse.ArgumentParser) -> None:
@@ -263,7 +268,7 @@ def _verdict_row(verdict: Verdict) -> str:
         items = "".join(f"<li>{_words(one)}</li>" for one in wrong)
         details = f"{verdict.wrong_count:,} times<ol>{items}</ol>"
     return (
-        f'<tr class="{verdict.result}"><th scope="row">{html.escape(verdict.promise)}'
+        f'<tr class="{verdict.result.name.lower()}"><th scope="row">{html.escape(verdict.promise)}'
         f"</th><td><span>{MARKS[verdict.result]} {verdict.result}</span></td>"
         f"<td>{verdict.checked_count:,} {html.escape(verdict.unit)}</td>"
         f"<td>{details}</td></tr>"

@@ -14,7 +14,7 @@ import os
 import shlex
 import sys
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, ProcessPoolExecutor, wait
 from functools import partial
@@ -27,7 +27,7 @@ from msgspec.structs import fields, replace
 from cluster.checkers import followers, raft
 from cluster.checkers.played import check_played
 from cluster.checkers.raft import Trace, Violation
-from cluster.checkers.verdicts import Result, overall, to_text
+from cluster.checkers.verdicts import Result, Verdict, not_judged, overall, to_text
 from cluster.commands.arguments import above_zero, count, input_path, server_counts
 from cluster.commands.report import (
     EXIT_INCONCLUSIVE,
@@ -121,6 +121,7 @@ def run_scenarios(options: argparse.Namespace) -> int:
     counts: Counter[str] = Counter()
     failed: list[tuple[Scenario, Played]] = []
     fingerprints: list[str] = []
+    unjudged_counts: Counter[tuple[str, str]] = Counter()
 
     def progress() -> str:
         per_minute = len(fingerprints) / (time.perf_counter() - began_s) * 60
@@ -136,6 +137,7 @@ def run_scenarios(options: argparse.Namespace) -> int:
         for played in itertools.chain.from_iterable(chunks):
             counts.update(played.counts, entries=played.entry_count)
             fingerprints.append(f"{played.seed:9} {played.fingerprint}\n")
+            unjudged_counts.update(played.unjudged.items())
             if played.violations:
                 scenario = draw_scenario(played.seed, *_shape(played.seed, options))
                 failed.append((scenario, played))
@@ -152,17 +154,19 @@ def run_scenarios(options: argparse.Namespace) -> int:
         options.fingerprints.write_text("".join(sorted(fingerprints)))
     if options.verbose:
         _print_counts(counts)
+    unjudged = _unjudged_in(unjudged_counts, len(fingerprints))
     if fingerprints:
-        _print_promises([played for _, played in failed])
+        _print_promises([played for _, played in failed], unjudged)
     for scenario, played in failed:
         _explain(scenario, played)
     if failed:
         print(f"in all: violated, in {len(failed)} of {len(fingerprints)}")
     elif fingerprints and options.scenario == FOLLOWERS:
         verdicts = [followers.verdict_on(one, (), counts) for one in followers.COUNTED]
-        print(to_text(verdicts))
+        print(to_text([*verdicts, *unjudged]))
     elif fingerprints:
-        print(f"in all: every promise held, in {len(fingerprints)} scenarios")
+        which = "every judged promise" if unjudged else "every promise"
+        print(f"in all: {which} held, in {len(fingerprints)} scenarios")
     else:
         print("in all: nothing was played")
     return EXIT_FAILED if failed else 0
@@ -178,18 +182,26 @@ def _print_counts(counts: Counter[str]) -> None:
         print(f"  {number:9d}  {name}")
 
 
-def _print_promises(failed: Sequence[Played]) -> None:
-    broken = Counter(
-        promise
-        for played in failed
-        for promise in {one.promise for one in played.violations}
-    )
-    for promise in (*LOG_PROMISES, *sorted(broken.keys() - set(LOG_PROMISES))):
-        print(f"  {'violated' if broken[promise] else 'held':9} {promise}")
-    if broken.keys() <= set(LOG_PROMISES):
-        print(
-            f"  {'held':9} all others that were checked, of nodes, their work and variables"
-        )
+def _unjudged_in(counts: Counter[tuple[str, str]], total: int) -> list[Verdict]:
+    """Return one verdict for each promise, from the counts of scenarios by promise and reason."""
+    reasons: dict[str, list[str]] = defaultdict(list)
+    for (promise, reason), number in sorted(counts.items()):
+        reasons[promise].append(f"{reason} (in {number} of {total})")
+    return [not_judged(promise, "; ".join(texts)) for promise, texts in reasons.items()]
+
+
+def _print_promises(failed: Sequence[Played], unjudged: Sequence[Verdict]) -> None:
+    broken = {one.promise for played in failed for one in played.violations}
+    unjudged_promises = {one.promise for one in unjudged}
+    for promise in (*LOG_PROMISES, *sorted(broken - set(LOG_PROMISES))):
+        if promise in broken:
+            print(f"  {Result.VIOLATED:10} {promise}")
+        elif promise not in unjudged_promises:
+            print(f"  {Result.HELD:10} {promise}")
+    if broken <= set(LOG_PROMISES):
+        print(f"  {Result.HELD:10} all others that were judged")
+    for one in unjudged:
+        print(f"  {one.result:10} {one.promise}: {one.reason}")
 
 
 def add_replay_arguments(again: argparse.ArgumentParser) -> None:
@@ -233,11 +245,10 @@ def replay(arguments: argparse.Namespace) -> int:
     # The simulation checks every message, so a replay passes without the minimum number of cases
     # that a storm needs.
     played = [one for history in histories for one in check_played(history)]
-    is_kept = not verdict.violations and overall(played) is Result.HELD
-    if is_kept:
-        print("all promises were kept")
-    elif not verdict.violations:
-        print(to_text(played))
+    named = {one.promise for one in played}
+    played += [not_judged(*x) for x in verdict.unjudged.items() if x[0] not in named]
+    if not verdict.violations:
+        print(_text_without_violations(played))
     if arguments.report is not None and histories:
         (history,) = histories
         command = shlex.join(["scripts/lab", "replay", str(path.absolute())])
@@ -252,6 +263,15 @@ def replay(arguments: argparse.Namespace) -> int:
     if arguments.strict and broken <= {LAB_WORKS, ENDS}:
         return EXIT_INCONCLUSIVE
     return EXIT_FAILED
+
+
+def _text_without_violations(played: Sequence[Verdict]) -> str:
+    if overall(played) is not Result.HELD:
+        return to_text(played)
+    lines = [str(one) for one in played if one.result is Result.NOT_JUDGED]
+    if not lines:
+        return "all promises were kept"
+    return "\n".join([*lines, "all promises that were judged were kept"])
 
 
 def load_scenario(path: Path) -> Scenario:
@@ -278,7 +298,8 @@ def play_one(
         return storm.play(scenario, trace, keep)
     except Exception as error:  # noqa: BLE001  what stops a simulation is a finding
         violation = Violation(ENDS, repr(error))
-        return Played(scenario.seed, (violation,), {}, 0, 0)
+        unjudged = dict.fromkeys(LOG_PROMISES, "the simulation broke off")
+        return Played(scenario.seed, (violation,), {}, 0, 0, unjudged=unjudged)
 
 
 def play_seeds(

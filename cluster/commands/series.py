@@ -11,13 +11,14 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from cluster.checkers.verdicts import Result, Verdict, overall
+from cluster.checkers.verdicts import Result, Verdict, last_line, not_judged, overall
 from cluster.commands.report import STRICT_EXIT_CODES
 from nodestate.local.ending import interrupted_at_end
 from nodestate.local.processes import tied_group
 
 STORM: Final = (sys.executable, "-m", "cluster", "storm", "--strict")
 OUTPUT_NAME: Final = "output.txt"
+_NOT_JUDGED: Final = re.compile(rf"^{Result.NOT_JUDGED}  +(.*?): (.*)", re.MULTILINE)
 
 
 def play_series(seeds: Sequence[int], flags: Sequence[str], directory: Path) -> int:
@@ -26,12 +27,15 @@ def play_series(seeds: Sequence[int], flags: Sequence[str], directory: Path) -> 
     A storm's directory is kept only if the storm was violated or inconclusive.
     """
     verdicts: list[Verdict] = []
+    reasons: dict[str, str] = {}
     with interrupted_at_end():
         for seed in seeds:
             run = directory / f"storm-{seed}"
             command = [*STORM, *flags, f"--seed={seed}", f"--out={run}"]
             result, reason, is_stopped = _play(command, run)
             verdicts.append(Verdict(run.name, result))
+            output = (run / OUTPUT_NAME).read_text("utf-8", "replace")
+            reasons.update(_NOT_JUDGED.findall(output))
             if result is Result.HELD:
                 shutil.rmtree(run)
                 print(f"{result:12}  storm {seed}", flush=True)
@@ -40,9 +44,10 @@ def play_series(seeds: Sequence[int], flags: Sequence[str], directory: Path) -> 
             if is_stopped:
                 break
     results = [one.result for one in verdicts]
-    counts = ", ".join(f"{results.count(one)} {one}" for one in Result)
+    counts = ", ".join(f"{results.count(one)} {one}" for one in STRICT_EXIT_CODES)
     print(f"{len(results)} of {len(seeds)} storms: {counts}")
-    print(f"in all: {overall(verdicts)}")
+    unjudged = [not_judged(*one) for one in reasons.items()]
+    print(*unjudged, last_line([*verdicts, *unjudged]), sep="\n")
     return STRICT_EXIT_CODES[overall(verdicts)]
 
 
@@ -78,10 +83,10 @@ def _play(command: Sequence[str], run: Path) -> tuple[Result, str, bool]:
     if is_stopped:
         return Result.INCONCLUSIVE, "ended early", True
     if storm.returncode:
-        last_line = text.rstrip().rpartition("\n")[2]
+        last = text.rstrip().rpartition("\n")[2]
         return (
             Result.INCONCLUSIVE,
-            f"the lab ended with {storm.returncode}: {last_line}",
+            f"the lab ended with {storm.returncode}: {last}",
             False,
         )
     return Result.HELD, "", False

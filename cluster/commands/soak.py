@@ -56,6 +56,7 @@ PIECE_S_MAX: Final = 300.0
 CLIENT_OPERATIONS_PER_S: Final = 40.0
 SAMPLES_MAX: Final = 2000
 SHOWN_MAX: Final = 10
+DOUBTFUL: Final = (Result.INCONCLUSIVE, Result.NOT_JUDGED)
 KEYS_KEPT: Final = 50_000
 """How many outcomes servers keep for idempotent retries; memory grows up to that number."""
 BATCH: Final = range(1_000_000, 1_000_500)
@@ -178,7 +179,7 @@ class _Soak:
             violations=[
                 f"{one.promise}: {one.first.what}" for one in verdicts if one.first
             ],
-            doubts=[str(one) for one in verdicts if one.result is Result.INCONCLUSIVE],
+            doubts=[str(one) for one in verdicts if one.result in DOUBTFUL],
             samples=self._samples,
         )
 

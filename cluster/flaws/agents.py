@@ -21,6 +21,7 @@ from cluster.checkers.hosts import (
     UNLISTED,
 )
 from cluster.checkers.instances import ALONE, DONE, ONCE, SEEN, STICKY
+from cluster.checkers.jobs import DRAINS
 from cluster.checkers.names import UNANSWERED
 from cluster.flaws.catalogue import Patches, flaw, instead_of
 from cluster.scenarios.generator import AGENTS
@@ -39,6 +40,7 @@ from nodestate.agents.host.shutdown import ShutdownHold
 from nodestate.agents.host.task_runner import TaskRunner
 from nodestate.calls import lookups
 from nodestate.fsm import allocations, holds, shutdowns, waits
+from nodestate.model.command import ReleaseHold
 from nodestate.model.holds import SHUTDOWN
 from nodestate.planning import numbers, plan, reconcile, reconciled, standings
 
@@ -138,6 +140,17 @@ async def stays_closed_after_the_boot(*_: Any) -> None:
     """After a reboot, the agent does not release the hold that the shutdown placed on its node."""
 
 
+@flaw(DRAINS, AGENTS, 0)
+@instead_of(holds, "_decide_holds")
+def opens_a_drained_node_after_a_reboot(
+    real: Any, command: Any, key: Any, node: Any, kept: Any, *more: Any
+) -> Any:
+    """The release of a shutdown's hold also opens a node that an operator has drained."""
+    if isinstance(command, ReleaseHold) and command.owner == SHUTDOWN:
+        kept = []
+    return real(command, key, node, kept, *more)
+
+
 @flaw(NO_DEFECT, AGENTS, 0)
 @instead_of(KnownServers, "load")
 def trusts_its_list_of_servers(real: Any, known: Any) -> Any:
@@ -207,6 +220,20 @@ def lets_no_copy_win_a_reconnect(_real: Any, _group: Any, counted: Any, *_: Any)
     yield
     names = {x.name for x in counted if x.alloc_states and not x.is_unknown}
     return [one for one in counted if one.name in names]
+
+
+@flaw(DONE, AGENTS, 0)
+@instead_of(reconcile, "reconnect_losers")
+def lets_a_dead_copy_win_a_reconnect(
+    _real: Any, _group: Any, counted: Any, *_: Any
+) -> Any:
+    """A reconnecting allocation loses to its predecessor, which was stopped long before."""
+    yield
+    return [
+        one
+        for one in counted
+        if one.alloc_states and one.previous_allocation and not one.is_unknown
+    ]
 
 
 @flaw(ONCE, AGENTS, 0)

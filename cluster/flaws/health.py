@@ -17,7 +17,7 @@ from cluster.checkers.node_rules import (
     REPORTS_KEPT,
 )
 from cluster.flaws.catalogue import Patches, flaw, instead_of
-from cluster.scenarios.generator import HEALTH
+from cluster.scenarios.generator import AGENTS, HEALTH
 from nodestate.api.endpoints import conditions
 from nodestate.fsm import capacity, cases, holds, node_rules, plans, rules
 from nodestate.fsm.state import State
@@ -68,6 +68,18 @@ def restores_holds_without_their_cases(real: Any, self: State, restored: State) 
 def waits_for_a_recovery_in_the_future(patch: Patches) -> None:
     """A node rule trusts the time of a condition's change, though the clocks went back since."""
     patch.put(keeper._NodeMemory, "since_ns", lambda _, __, one: one.since.ns)
+
+
+@flaw(CAUSE, AGENTS, 0)
+def keeps_a_recovered_node_closed(patch: Patches) -> None:
+    """A node rule never finds that a node has been healthy for long enough."""
+    real = keeper._NodeMemory.since_ns
+
+    def mutant(self: Any, key: Any, condition: Any) -> int:
+        since_ns = real(self, key, condition)
+        return since_ns + (1 << 50) if condition.status == "healthy" else since_ns
+
+    patch.put(keeper._NodeMemory, "since_ns", mutant)
 
 
 @flaw(DUE, HEALTH, 0)

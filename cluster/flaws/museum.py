@@ -142,7 +142,7 @@ def _guide(piece: Piece) -> int:
     for violation in _of(showing.broken, exhibit.violated)[:VIOLATIONS_SHOWN]:
         print(textwrap.indent(textwrap.fill(violation.text, WIDTH - 2), "  "))
     if showing.is_as_it_should_be(exhibit.violated):
-        print("Without it, the same happens, and all promises are kept.")
+        print("Without it, the same happens, and no check fails.")
         return 0
     print(
         "That was expected, but this piece is not red with its flaw and green without."

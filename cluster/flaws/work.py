@@ -15,8 +15,9 @@ from cluster.checkers.linearizability import SOME_ORDER
 from cluster.checkers.raft import STATE_MACHINE_SAFETY
 from cluster.checkers.replacements import REPLACED
 from cluster.checkers.rollouts import ROLLOUTS
+from cluster.checkers.settled import SETTLED
 from cluster.flaws.catalogue import Patches, WallClock, flaw, instead_of
-from cluster.scenarios.generator import GAPS, WORK
+from cluster.scenarios.generator import AGENTS, GAPS, WORK
 from cluster.simulation.jobs import BEATS, QUIET
 from nodestate.calls import agents
 from nodestate.clock import in_slices
@@ -41,6 +42,7 @@ from nodestate.leader.heartbeats import Heartbeats
 from nodestate.leader.periods import Periods
 from nodestate.leader.term import LeaderTerm
 from nodestate.model import deployment as deployment_records, start_first
+from nodestate.model.allocation import Health, present_health
 from nodestate.model.command import ApplyPlan, MissHeartbeats, SetDrain, SetEligibility
 from nodestate.model.node import ELIGIBLE, INELIGIBLE
 from nodestate.model.versions import LATEST_VERSION
@@ -143,6 +145,20 @@ def drains_without_pacing(patch: Patches) -> None:
         patch.put(module, "move_limit", lambda *_: fsm_allocations.MoveLimit(1 << 32))
 
 
+@flaw(PACING, AGENTS, 0)
+def drains_batch_work_before_the_deadline(patch: Patches) -> None:
+    """A drain stops batch work at once, instead of letting the work run until the deadline."""
+    real = fsm_allocations.move_limit
+
+    def mutant(state: State, job: Any, group: Any) -> Any:
+        if job.type.runs_to_completion:
+            return fsm_allocations.MoveLimit(1 << 32)
+        return real(state, job, group)
+
+    for module in (fsm_allocations, drains):
+        patch.put(module, "move_limit", mutant)
+
+
 @flaw(PACING, WORK, 0)
 def forces_by_a_deadline_that_was_put_off(patch: Patches) -> None:
     """A drain is forced at its old deadline, although the deadline was extended."""
@@ -211,6 +227,12 @@ def looks_at_one_job_twice_at_a_time(patch: Patches) -> None:
 def never_looks_for_room_again(patch: Patches) -> None:
     """Blocked evaluations are never unblocked."""
     patch.put(BlockedEvaluations, "unblock", lambda *_: [])
+
+
+@flaw(SETTLED, AGENTS, 0)
+def overlooks_a_driver_that_recovers(patch: Patches) -> None:
+    """No evaluation follows when a node registers again with a driver that has recovered."""
+    patch.put(nodes, "_matches_differently", lambda *_: False)
 
 
 @flaw(REST, WORK, 50)
@@ -313,6 +335,19 @@ def updates_without_counting_what_is_down(patch: Patches) -> None:
     def mutant(_: Any, limit: int, __: Any, outdated: Any) -> Any:
         yield
         return outdated[: max(1, limit)]
+
+    patch.put(Rollout, "_to_replace", mutant)
+    patch.put(plans, "over_budget", lambda *_: [])
+
+
+@flaw(ROLLOUTS, AGENTS, 0)
+def updates_all_that_fails_at_once(patch: Patches) -> None:
+    """An update replaces every allocation whose checks fail, without waiting for replacements."""
+    real = Rollout._to_replace
+
+    def mutant(self: Any, limit: int, kept: Any, outdated: Any) -> Any:
+        failing = [one for one in outdated if present_health(one) is Health.FAILING]
+        return failing or (yield from real(self, limit, kept, outdated))
 
     patch.put(Rollout, "_to_replace", mutant)
     patch.put(plans, "over_budget", lambda *_: [])

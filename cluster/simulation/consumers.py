@@ -140,6 +140,8 @@ class Consumers:
             Consumer(cluster, topics, rng) for topics in TOPICS if not is_idle
         ]
         self._judge, self._last_index = cluster.judge, 0
+        if is_idle:
+            self._judge.unjudged[EVENTS] = "no client reads events beside real agents"
         self._tasks = [asyncio.create_task(one.follow()) for one in self._consumers]
 
     async def finish(self) -> None:

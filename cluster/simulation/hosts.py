@@ -19,8 +19,10 @@ from typing_extensions import override
 from cluster.checkers.fences import FenceJudge
 from cluster.checkers.hosts import ASSIGNED, NO_DEFECT, SAVE_S_MAX, HostJudge
 from cluster.checkers.instances import InstanceJudge
-from cluster.checkers.liveness import LivenessJudge
+from cluster.checkers.jobs import REST
+from cluster.checkers.liveness import LivenessJudge, find_unjudged
 from cluster.checkers.names import NameJudge
+from cluster.checkers.node_rules import CAUSE, DUE
 from cluster.checkers.presence import Fleet, Presence
 from cluster.checkers.raft import Violation
 from cluster.checkers.returns import ReturnJudge
@@ -48,6 +50,8 @@ from nodestate.fsm.state import State
 from nodestate.model.acl import secret_digest
 from nodestate.model.command import CreateJoinToken, MissHeartbeats
 from nodestate.model.join_token import JoinToken, join_token_id
+from nodestate.model.node import NodeKey
+from nodestate.model.node_id import node_key
 from nodestate.model.outcome import Accepted
 from nodestate.model.text import Timestamp
 from nodestate.testing.simulated.loop import START_NS
@@ -188,12 +192,25 @@ class SimulatedHosts(SimulatedJobs):
 
     @override
     async def demand_rest(self, quiet_s: float) -> None:
-        """End the machines' faults, and check that each node runs what it is assigned."""
+        """End the machines' faults, and check that the agents and the leader come to rest."""
         await self._cluster.aims.end()
         await asyncio.gather(*self._orders)
-        hosts, judge = self._hosts.values(), self._cluster.judge
-        for host in hosts:
+        judge = self._cluster.judge
+        for host in self._hosts.values():
             host.heal()
+        await self._demand_settled()
+        wait_s = _longest_wait_of_rules_s(self._scenario)
+        if wait_s > REST_S_MAX:
+            reason = f"not at rest, since a rule may wait for {wait_s:g} s"
+            judge.unjudged |= dict.fromkeys((CAUSE, DUE), reason)
+            return
+        if wait_s:
+            await asyncio.sleep(wait_s)
+            await self._demand_settled()
+        self.is_at_rest = not judge.violations
+
+    async def _demand_settled(self) -> None:
+        hosts, judge = self._hosts.values(), self._cluster.judge
         give_up_at_s, rested = self._cluster.loop.time() + REST_S_MAX, 0
         while rested < LOOKS_AT_REST and not judge.violations:
             await asyncio.sleep(LOOK_S)
@@ -203,7 +220,7 @@ class SimulatedHosts(SimulatedJobs):
             left += self._instances.unfinished()
             left += self._liveness.unfinished()
             left += self._silent_work.unfinished()
-            if self._scenario.has_aims and not left:
+            if not left:
                 left += unsettled(
                     self._fleet.state, self._state_index, self._clock.now_ns()
                 )
@@ -212,12 +229,30 @@ class SimulatedHosts(SimulatedJobs):
                 judge.violations += left
 
     @override
+    def served_keys(self) -> list[NodeKey]:
+        return [*super().served_keys(), *map(node_key, self._fleet.nodes)]
+
+    @override
     async def finish(self) -> None:
+        unjudged = self._cluster.judge.unjudged
+        unjudged |= find_unjudged(self._fleet)
+        unjudged[REST] = "the jobs of real agents may lack room, or fail for good"
         self._looking.cancel()
         for host in self._hosts.values():
             host.close()
             self.counts += host.machine.struck
         await super().finish()
+
+
+def _longest_wait_of_rules_s(scenario: Scenario) -> float:
+    """Return how long a node rule may take to act after the last report of a condition."""
+    steps = scenario.operations
+    rules = [one for one in steps if isinstance(one, ops.PutRule)]
+    if not rules:
+        return 0.0
+    wait_ms = max(max(one.for_ms, one.recover_ms) for one in rules)
+    ttls_ms = [one.ttl_ms for one in steps if isinstance(one, ops.ReportCondition)]
+    return (wait_ms + max(ttls_ms, default=0)) / 1000
 
 
 class Host:

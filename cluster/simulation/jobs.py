@@ -59,7 +59,7 @@ from nodestate.model.event import (
     NodeStatusUpdated,
     StateRestored,
 )
-from nodestate.model.node import ELIGIBLE, INELIGIBLE, DrainStrategy
+from nodestate.model.node import ELIGIBLE, INELIGIBLE, DrainStrategy, NodeKey
 from nodestate.model.node_id import node_key
 from nodestate.model.node_rule import (
     Action,
@@ -279,6 +279,10 @@ class SimulatedJobs(Jobs):
         state = leader.replica.state()
         return list(unfinished(state, self.agents, state.nodes))
 
+    def served_keys(self) -> list[NodeKey]:
+        """Return the nodes that have a live agent."""
+        return list(self.agents)
+
     def _on_change(self, index: int, events: Sequence[Event]) -> None:
         """Check an entry's events and track the allocations, when the first server applies it."""
         if index <= self._seen_index:
@@ -327,7 +331,9 @@ class SimulatedJobs(Jobs):
         written, term = max(judge.entries), self._term()
         await asyncio.sleep(quiet_s)
         later = [judge.body_at(index) for index in judge.entries if index > written]
-        if later and self._term() == term:
+        if later and self._term() != term:
+            judge.unjudged[QUIET] = "there was an election meanwhile"
+        elif later:
             kinds = Counter(
                 type(getattr(one, "command", one)).__name__ for one in later
             )

@@ -25,6 +25,7 @@ from cluster.checkers.keys import KEYS_KEPT
 from cluster.checkers.locks import check_locks
 from cluster.checkers.logs import Found, changes_of, to_entries, version_raised_by
 from cluster.checkers.node_rules import RuleJudge
+from cluster.checkers.played import JUDGED
 from cluster.checkers.raft import (
     NO_SURPRISE,
     STATE_MACHINE_SAFETY,
@@ -46,6 +47,7 @@ from cluster.simulation.followers import get_list
 from cluster.simulation.hosts import SimulatedHosts, watched_logs
 from cluster.simulation.inventory import InventoryTools
 from cluster.simulation.jobs import (
+    QUIET,
     REPORT_ALLOCATIONS_MAX,
     REPORT_PART_BYTES_MAX,
     SimulatedJobs,
@@ -92,10 +94,11 @@ SETTINGS: Final = {
 
 
 class Played(msgspec.Struct, frozen=True):
-    """The result of one scenario; `violations` is empty if all promises were kept.
+    """The result of one scenario; `violations` is empty if no judged promise was broken.
 
     `counts` says how often each thing happened. `fingerprint` is the same in every
-    replay, and almost surely differs if one message or its timing differs.
+    replay, and almost surely differs if one message or its timing differs. `unjudged` has the
+    promises that were not judged, or only in part, each with the reason.
     """
 
     seed: int
@@ -104,6 +107,7 @@ class Played(msgspec.Struct, frozen=True):
     entry_count: int
     callback_count: int
     fingerprint: str = ""
+    unjudged: dict[str, str] = {}
 
 
 def play(
@@ -140,10 +144,9 @@ async def _play(
     cluster = _cluster_of(scenario)
     stage, judge = SimulatedStage(cluster), cluster.judge
     judge.trace = trace
-    has_hosts = scenario.has_hosts
     jobs = (
         SimulatedHosts(stage, scenario)
-        if has_hosts
+        if scenario.has_hosts
         else SimulatedJobs(stage, scenario.seed)
     )
     player = Player(stage, scenario, scenario.impossible(Engine.SIM))
@@ -155,8 +158,8 @@ async def _play(
     if moves_time_far(scenario):
         await asyncio.wait([raising], timeout=SETTLE_S_MAX)
     # Scenarios with real agents spend their time on the agents. The family `work` checks the event
-    # stream and the scheduler.
-    consumers = Consumers(cluster, scenario.seed, is_idle=has_hosts)
+    # stream.
+    consumers = Consumers(cluster, scenario.seed, is_idle=scenario.has_hosts)
     traveller = Traveller(cluster, scenario.seed)
     contenders = Contenders(stage)
     tools = InventoryTools(stage, scenario)
@@ -169,7 +172,9 @@ async def _play(
     await contenders.demand_freedom()
     if scenario.has_jobs and not judge.violations:
         await jobs.demand_rest(scenario.quiet_ms / 1000)
-    served = list(jobs.agents)
+    if scenario.quiet_ms and (scenario.has_hosts or not scenario.has_jobs):
+        judge.unjudged[QUIET] = "quiet_ms needs has_jobs, and no real agents"
+    served = jobs.served_keys()
     await jobs.finish()
     await player.end_clients()
     if stage.variables.paths:
@@ -179,14 +184,13 @@ async def _play(
 
     bodies = {index: judge.body_at(index) for index in judge.entries}
     work, followers = WorkJudge(), FollowerJudge(stage.history.listings)
-    is_work_judged = scenario.has_aims or (scenario.has_jobs and not has_hosts)
-    observer = work if is_work_judged else None
+    observer = work if scenario.has_jobs or scenario.has_hosts else None
     reference = Reference(bodies, observer, followers.observe)
     _judge_followers(judge, followers)
     _judge_inventory(judge, bodies, tools)
     _judge_servers(cluster, reference)
     judge.violations += [*consumers.violations(reference.events), *work.violations]
-    if is_work_judged:
+    if observer is not None:
         judge.violations += _judge_rules(work.rules, jobs, reference.state)
     judge.violations += wrongly_blamed(bodies)
     judge.violations += check_locks(contenders.tenures)
@@ -217,7 +221,7 @@ def _finish_history(
         stage.on_skip(aim, f"its entry, {aim.entry}, never came")
     history = stage.history
     history.entries = to_entries(list(_log_of(judge)))
-    coverage = player.coverage()
+    coverage = replace(player.coverage(), unjudged=judge.unjudged)
     if scenario.has_jobs:
         unmodelled = find_unmodelled(history, judge.body_at, reference.events)
         coverage = replace(coverage, unmodelled=unmodelled)
@@ -238,9 +242,11 @@ def _result(
 ) -> Played:
     judge = cluster.judge
     verdicts = check_history(history, steps_max=SEARCH_STEPS_MAX)
-    judge.counts["searches undecided"] = sum(
-        "undecided" in one.reason for one in verdicts
-    )
+    undecided = [one.promise for one in verdicts if "undecided" in one.reason]
+    judge.counts["searches undecided"] = len(undecided)
+    unjudged = judge.unjudged | dict.fromkeys(undecided, "the search gave up")
+    if history.coverage and history.coverage.unmodelled:
+        unjudged[JUDGED] = "the lab's model cannot follow a node"
     # Violations that were seen from inside (remarks) come first, since they are nearest to the
     # cause. Failures of the lab count as violations here, since the seed reproduces them too.
     violations = [Violation(one.promise, one.text) for one in history.remarks]
@@ -257,6 +263,7 @@ def _result(
         entry_count=len(judge.entries),
         callback_count=cluster.loop.callback_count,
         fingerprint=_fingerprint(cluster),
+        unjudged=unjudged,
     )
 
 

@@ -8,11 +8,13 @@ from msgspec.structs import replace
 from cluster.checkers.everything import check_history
 from cluster.checkers.linearizability import SOME_ORDER
 from cluster.checkers.log import PROMISES
+from cluster.checkers.registers import check_registers
 from cluster.checkers.servers import (
     ALIKE,
     EFFECT,
     ELECTION,
     MEMORY,
+    PROGRESS,
     SETTLE_NS,
     check_faults,
     check_progress,
@@ -40,7 +42,7 @@ from tests.cluster.told import told
 DRAWN = Drawn(200)
 
 
-def test_with_a_log_there_are_two_judges_without_one():
+def test_promises_that_need_the_log_are_inconclusive_without_a_log():
     history = draw_history(1, DRAWN)
 
     verdicts = check_history(history)
@@ -48,7 +50,10 @@ def test_with_a_log_there_are_two_judges_without_one():
     assert {one.promise for one in verdicts} == {*PROMISES, SOME_ORDER}
     assert overall(verdicts) is Result.HELD
     history.entries.clear()
-    assert [one.promise for one in check_history(history)] == [SOME_ORDER]
+    assert {one.promise: one.result for one in check_history(history)} == {
+        **dict.fromkeys(PROMISES, Result.INCONCLUSIVE),
+        SOME_ORDER: Result.HELD,
+    }
 
 
 def test_what_the_driver_saw_itself_is_a_violation():
@@ -182,6 +187,14 @@ def test_states_that_nobody_compared_say_nothing():
     ]
 
 
+def test_states_of_real_servers_without_digests_are_not_judged():
+    history = History(run=Run(engine="real"), servers=[replace(LEADER, digest="")])
+
+    results = {one.promise: one.result for one in check_replicas(history)}
+
+    assert results[ALIKE] is Result.NOT_JUDGED
+
+
 def test_a_leader_that_forgets_its_term_is_found_unless_the_disk_is_another():
     back = replace(FOLLOWER, server="a", term=1)
 
@@ -224,3 +237,10 @@ def test_a_fault_that_nothing_showed_is_none():
     assert check_faults([unseen]).result is Result.INCONCLUSIVE
     skipped = replace(unseen, skipped="no strace")
     assert check_faults([seen, skipped]).reason == ""
+    assert check_faults([skipped]).result is Result.NOT_JUDGED
+
+
+def test_another_system_that_was_never_healed_has_no_progress_that_held():
+    results = {one.promise: one.result for one in check_registers(History())}
+
+    assert results[PROGRESS] is Result.INCONCLUSIVE

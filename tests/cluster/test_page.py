@@ -32,7 +32,7 @@ def test_nothing_is_left_to_fill_in_and_nothing_is_fetched():
 @pytest.mark.parametrize(
     ("verdicts", "headline"),
     [
-        ([held("a", 1), held("b", 1)], "✓ Every promise held"),
+        ([held("a", 1), held("b", 1)], "✓ Every judged promise held"),
         ([held("a", 1), inconclusive("b", "why")], "? Inconclusive: b"),
         ([inconclusive("b", ""), violated("c", [Wrong(what="w")], 1)], "✗ Violated: c"),
         ([], "? Inconclusive: nothing was checked"),

@@ -13,9 +13,15 @@ import structlog
 
 from cluster import scenario as scenarios
 from cluster.__main__ import _parser, main
+from cluster.checkers.jobs import REST
+from cluster.checkers.linearizability import SOME_ORDER
+from cluster.checkers.liveness import FOLLOWED, MENDED, TAKEN_BACK
+from cluster.checkers.node_rules import DUE
 from cluster.history import History
 from cluster.play import Player
 from cluster.simulation import storm
+from cluster.simulation.consumers import EVENTS
+from cluster.simulation.jobs import QUIET
 from cluster.simulation.servers import SimulatedCluster
 from cluster.simulation.stage import SimulatedStage
 from cluster.stage import Engine
@@ -98,6 +104,48 @@ def test_what_was_not_played_is_named_and_inconclusive(text, named, capsys):
     out = capsys.readouterr().out
     assert named in out
     assert "all promises were kept" not in out
+
+
+RULE = f'do = "put_rule", {ORDER}, rule = "r", condition = "c", nodes = 1'
+
+
+@pytest.mark.parametrize(
+    ("text", "promise"),
+    [
+        (CLIENTS + "quiet_ms = 100", QUIET),
+        (JOBS + "quiet_ms = 100\n" + listed(MACHINE), QUIET),
+        (JOBS + listed(MACHINE), EVENTS),
+        (JOBS + listed(MACHINE), REST),
+        (JOBS + listed(MACHINE, RULE + ", for_ms = 3600000"), DUE),
+        (JOBS + "settings = { heartbeat_grace_s = 2.0 }\n" + listed(MACHINE), MENDED),
+        (JOBS + "settings = { network_doubt_s = 0.0 }\n" + listed(MACHINE), FOLLOWED),
+        (
+            JOBS
+            + listed(
+                MACHINE,
+                f'do = "save_state", {ORDER}',
+                'do = "restore_state", op = 2, server = "leader"',
+            ),
+            TAKEN_BACK,
+        ),
+    ],
+)
+def test_a_promise_whose_check_is_off_is_named_and_is_not_kept(text, promise, capsys):
+    assert replay(ALONE + text, "--strict", "--report", "run") == 0
+
+    out = capsys.readouterr().out
+    assert f"not judged    {promise}: " in out
+    assert "all promises were kept" not in out
+
+    assert main(["report", "run"]) == 0
+    assert f"not judged    {promise}: " in capsys.readouterr().out
+
+
+def test_a_search_that_gave_up_is_not_kept(monkeypatch, capsys):
+    monkeypatch.setattr(storm, "SEARCH_STEPS_MAX", 0)
+
+    assert replay(ALONE + CLIENTS, "--strict") == 0
+    assert f"not judged    {SOME_ORDER}: " in capsys.readouterr().out
 
 
 def test_only_strict_changes_the_exit_code_and_the_history_keeps_the_skip(capsys):

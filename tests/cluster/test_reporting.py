@@ -21,7 +21,7 @@ def test_a_run_that_held(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
 
     assert main(["report", str(tmp_path)]) == 0
     assert "in all: held" in capsys.readouterr().out
-    assert "Every promise held" in (tmp_path / "report.html").read_text("utf-8")
+    assert "Every judged promise held" in (tmp_path / "report.html").read_text("utf-8")
 
 
 def test_a_run_that_lost_writes(tmp_path: Path, capsys: pytest.CaptureFixture[str]):

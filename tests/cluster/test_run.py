@@ -12,6 +12,7 @@ from cluster.checkers.raft import Violation
 from cluster.commands import run
 from cluster.scenario import Scenario, Step, encode_scenario, read_scenario
 from cluster.simulation import storm
+from cluster.simulation.consumers import EVENTS
 from cluster.simulation.storm import Played
 from cluster.workload.operations import Workload
 
@@ -34,6 +35,26 @@ def test_a_clean_run_prints_its_figures(capsys):
     assert re.search(r"^ +\d+  writes done$", out, re.MULTILINE)
     assert re.search(r"^  held +election safety$", out, re.MULTILINE)
     assert out.endswith("in all: every promise held, in 3 scenarios\n")
+
+
+def test_a_run_counts_the_scenarios_in_which_a_promise_was_not_judged(capsys):
+    assert main(["run", "--seeds", "2", "--workers", "1", "--scenario", "gaps"]) == 0
+
+    out = capsys.readouterr().out
+    assert re.search(rf"^  not judged {EVENTS}: .* \(in 2 of 2\)$", out, re.MULTILINE)
+    assert out.endswith("in all: every judged promise held, in 2 scenarios\n")
+
+
+def test_no_promise_of_the_log_holds_in_a_simulation_that_broke_off(
+    capsys, monkeypatch
+):
+    monkeypatch.setattr(storm, "play", lambda *_: 1 / 0)
+
+    assert main(["run", "--seeds", "1", "--workers", "1"]) == 1
+
+    out = capsys.readouterr().out
+    assert "not judged election safety" in out
+    assert not re.search(r"^  held", out, re.MULTILINE)
 
 
 def test_a_failure_is_named_shrunk_and_can_be_played_again(

@@ -5,11 +5,18 @@ import sys
 import pytest
 
 from cluster.__main__ import main
-from cluster.checkers.verdicts import Wrong, held, inconclusive, to_text, violated
+from cluster.checkers.verdicts import (
+    Wrong,
+    held,
+    inconclusive,
+    not_judged,
+    to_text,
+    violated,
+)
 from cluster.commands import series
 
 ENDINGS = {
-    "1": (0, to_text([held("a", 1)])),
+    "1": (0, to_text([held("a", 1), not_judged("d", "off")])),
     "2": (2, to_text([held("a", 1), inconclusive("b", "too few")])),
     "3": (1, "ImportError: no lab"),
     "4": (1, to_text([inconclusive("b", ""), violated("c", [Wrong(what="w")], 1)])),
@@ -41,7 +48,9 @@ def test_each_storm_gets_a_line_and_is_kept_unless_it_held(
 
     assert main(["storm", *flags]) == code
 
-    assert capsys.readouterr().out.splitlines()[count] == summary
+    *lines, last = capsys.readouterr().out.splitlines()
+    assert lines[count:] == [summary, "not judged    d: off"]
+    assert last != "in all: held"
     kept = [
         (one / "output.txt").read_text("utf-8") for one in sorted(tmp_path.iterdir())
     ]

@@ -11,6 +11,7 @@ from cluster.checkers.verdicts import (
     held,
     inconclusive,
     judge,
+    not_judged,
     overall,
     to_text,
     violated,
@@ -44,6 +45,7 @@ def test_the_first_violations_are_kept_and_all_are_counted():
     ("verdicts", "result"),
     [
         ([], Result.INCONCLUSIVE),
+        ([not_judged("a", "why")], Result.INCONCLUSIVE),
         ([held("a", 1)], Result.HELD),
         ([held("a", 1), inconclusive("b", "why")], Result.INCONCLUSIVE),
         ([violated("a", [WRONG], 1), inconclusive("b", "why")], Result.VIOLATED),
@@ -62,4 +64,12 @@ def test_the_text_begins_with_what_is_violated_and_says_what_it_contradicts():
         "  contradicts: c2-8",
         "held          a (1 operations)",
         "in all: violated",
+    ]
+
+
+def test_the_last_line_counts_the_promises_that_were_not_judged():
+    assert to_text([not_judged("a", "why"), held("b", 1)]).splitlines() == [
+        "held          b (1 operations)",
+        "not judged    a: why",
+        "in all: held, except for 1 not judged",
     ]

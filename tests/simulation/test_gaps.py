@@ -14,6 +14,7 @@ from cluster.commands.run import play_one, play_seeds
 from cluster.scenario import Scenario, decode_scenario, encode_scenario
 from cluster.scenarios.generator import GAPS, draw_scenario
 from cluster.workload import operations as ops
+from nodestate.leader.blocked import BlockedEvaluations
 from nodestate.planning import scheduling
 from nodestate.planning.scheduling import Scheduling
 
@@ -72,6 +73,16 @@ def test_a_dropped_plan_that_is_not_made_again_is_a_violation(monkeypatch):
     )
 
     violations = play_one(with_aims(CLOSING)).violations
+
+    assert {one.promise for one in violations} == {SETTLED}
+
+
+@pytest.mark.slow
+def test_a_forgotten_placement_is_a_violation_without_an_aim_too(monkeypatch):
+    monkeypatch.setattr(BlockedEvaluations, "unblock", lambda *_: [])
+    late = ops.AddMachine(at_ms=2000, node="m1")
+
+    violations = play_one(replace(with_aims(), operations=(JOB, late))).violations
 
     assert {one.promise for one in violations} == {SETTLED}
 

@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from cluster.checkers.replacements import REPLACED
 from cluster.commands.run import play_one, play_seeds
-from cluster.flaws import is_shown
+from cluster.flaws import is_shown, play_broken
 from cluster.flaws.museum import read_directed
 from cluster.scenario import decode_scenario, encode_scenario, read_scenario
 from cluster.scenarios.generator import AGENTS, SILENCE, draw_scenario
@@ -18,6 +19,7 @@ from cluster.workload.operations import (
     BreakDisk,
     EndAgent,
     EndProcess,
+    OpenNode,
     Partition,
     RestartTask,
     SetChecks,
@@ -235,3 +237,71 @@ def test_killed_batch_work_is_no_success_if_its_other_copy_has_lost_too():
     scenario = read_scenario(SCENARIO_FILES / f"{name}.toml")
 
     assert is_shown("lets_no_copy_win_a_reconnect", scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "name",
+    [
+        "drains_batch_work_before_the_deadline",
+        "keeps_a_recovered_node_closed",
+        "lets_a_dead_copy_win_a_reconnect",
+        "opens_a_drained_node_after_a_reboot",
+        "overlooks_a_driver_that_recovers",
+        "updates_all_that_fails_at_once",
+    ],
+)
+def test_the_work_of_real_agents_is_judged_without_an_aim(name):
+    scenario = read_directed()[name]
+
+    assert not play_one(scenario).violations
+    assert is_shown(name, scenario)
+
+
+@pytest.mark.slow
+def test_a_rule_gets_its_time_before_it_is_judged_at_rest():
+    scenario = read_directed()["keeps_a_recovered_node_closed"]
+    machine, rule, *reports = scenario.operations
+    operations = (machine, replace(rule, recover_ms=30_000), *reports)
+
+    played = play_one(replace(scenario, operations=operations))
+
+    assert not played.violations
+    assert played.counts["nodes opened by rules"] == 1
+
+
+@pytest.mark.slow
+def test_a_system_job_may_stay_on_a_closed_node_through_the_drain_of_a_shutdown():
+    scenario = read_directed()["opens_a_drained_node_after_a_reboot"]
+    machine, job, _, shutdown = scenario.operations
+    close = OpenNode(at_ms=3000, op=2, server="leader", node="m1", is_open=False)
+
+    played = play_one(replace(scenario, operations=(machine, job, close, shutdown)))
+
+    assert not played.violations
+    assert played.counts["drains completed"] == 1
+
+
+@pytest.mark.slow
+def test_drained_batch_work_with_attempts_must_be_replaced_although_it_is_lost():
+    name = "drained-batch-work-without-attempts-is-lost"
+    scenario = read_scenario(SCENARIO_FILES / f"{name}.toml")
+    machine, job, *others = scenario.operations
+    operations = (machine, replace(job, may_reschedule=True), *others)
+    scenario = replace(scenario, operations=operations)
+
+    played = play_broken("drops_work_that_had_to_wait_for_room", scenario)
+
+    assert REPLACED in {one.promise for one in played.violations}
+    assert not play_one(scenario).violations
+
+
+@pytest.mark.slow
+def test_an_instance_whose_checks_pass_is_not_updated_beside_one_that_starts():
+    name = "a-failing-instance-is-updated-beside-one-that-starts"
+    scenario = read_scenario(SCENARIO_FILES / f"{name}.toml")
+    operations = tuple(x for x in scenario.operations if not isinstance(x, SetChecks))
+    scenario = replace(scenario, operations=operations)
+
+    assert is_shown("updates_without_counting_what_is_down", scenario)
+    assert not play_one(scenario).violations
