@@ -76,6 +76,8 @@ class NodeContact(msgspec.Struct, gc=False):
     """The server that reported its last sign of life."""
     ttl_began_s: float = NEVER
     """When its present TTL or fresh period began."""
+    promised_until_s: float = NEVER
+    """The latest end of any long TTL that its agent was told, with the grace."""
     renewed_at_ns: int | None = None
     """The wall time of its last heartbeat, or of a sign of life that counted as one."""
     restart_announced_s: float = NEVER
@@ -177,7 +179,16 @@ class Contacts:
         if contact.is_suspicion_delayed:
             self._suspicion_timers.stop(key)  # it no longer runs for the agent's TTL
         self._note_heard(key, contact, node)
-        self._start_down_timer(key, contact, self._periods.down_after_s(ttl_s))
+        down_after_s = self._periods.down_after_s(ttl_s)
+        has_agent = node.shows_life or node.has_real_agent
+        if has_agent and not self._periods.has_short_ttl(node):
+            # Long TTLs are drawn at random. If this answer is lost, or its heartbeat was given up,
+            # the agent goes by an earlier TTL, which may end later.
+            down_after_s = max(
+                down_after_s, contact.promised_until_s - self._clock.now_s
+            )
+            contact.promised_until_s = self._clock.now_s + down_after_s
+        self._start_down_timer(key, contact, down_after_s)
         if beat is not None and beat.restarts:
             contact.restart_announced_s = self._clock.now_s
             self._suspicion_timers.stop(key)

@@ -402,3 +402,17 @@ async def test_nobody_is_suspected_until_all_servers_are_upgraded():
 
         assert (fleet.down, fleet.doubted) == ({1, 2}, set())
         assert world.proposed(SuspectNodes) == []
+
+
+@pytest.mark.parametrize(
+    ("kind", "down_s"), [("own", 29), ("nomad", 29), ("script", 20)]
+)
+async def test_an_agent_keeps_its_ttl_if_the_answer_with_a_shorter_one_is_lost(
+    fleet, kind, down_s
+):
+    await fleet.join(4, kind=kind)
+    for jitter in 0.9, 0.0:
+        fleet.world.ids.jitter_value = jitter
+        await fleet.beat(4)
+
+    assert await after(fleet, down_s, "down") == {4}
