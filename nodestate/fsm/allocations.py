@@ -89,7 +89,7 @@ from nodestate.model.event import (
     NodePurged,
 )
 from nodestate.model.holds import is_pinned
-from nodestate.model.job import Job, JobKey, JobStatus, TaskGroup, version_key
+from nodestate.model.job import Job, JobKey, JobStatus, JobType, TaskGroup, version_key
 from nodestate.model.node import DrainStrategy, NodeStatus
 from nodestate.model.outcome import (
     ALLOCATION_NOT_FOUND,
@@ -102,6 +102,7 @@ from nodestate.model.versions import (
     CUT_SHORT_VERSION,
     DEFAULT_DEPLOYMENTS_VERSION,
     DEPLOYMENTS_VERSION,
+    LATE_DECISIONS_VERSION,
     PRESENT_HEALTH_VERSION,
     REBOOTS_VERSION,
     SYSTEM_FAILURES_VERSION,
@@ -501,7 +502,7 @@ def _leaves_gap(state: State, ended: Allocation) -> bool:
 
     These are the cases that the reschedule policy does not cover. The allocation completed
     while its job still wants it. Or it was lost, and its replacement had to wait for the agent
-    to stop it. Or it is batch work that was killed before it was done.
+    to stop it. Or it is batch work that was killed before it was done, or has missed an update.
 
     The answer is false if it has a replacement, was `unknown` until this report, or had the same
     status before, and always before `DEFAULT_DEPLOYMENTS_VERSION`.
@@ -515,7 +516,23 @@ def _leaves_gap(state: State, ended: Allocation) -> bool:
         return True
     if stored.client_status == LOST:
         return bool(disconnect_of(ended, state.job_of(ended)).stop_on_client_after)
-    return not ended.is_server_terminal and has_ended_early(ended, state.job_of(ended))
+    if ended.is_server_terminal:
+        return False
+    return has_ended_early(ended, state.job_of(ended)) or _has_missed_update(
+        state, ended
+    )
+
+
+def _has_missed_update(state: State, ended: Allocation) -> bool:
+    """Say whether batch work has ended in an earlier version of its job.
+
+    The scheduler puts off the update of work that waits for its node's reboot. But the node's
+    return evaluates no job whose work has ended, so the new version would never run.
+    """
+    if ended.job_type is not JobType.BATCH or state.version < LATE_DECISIONS_VERSION:
+        return False
+    job = state.job(ended.job_key)
+    return job is not None and ended.job_version < job.version
 
 
 # Marks

@@ -173,8 +173,8 @@ Batch work that finishes between a plan and its entry still gets the plan's in-p
 LATE_DECISIONS_VERSION: Final = 12
 """A decision counts only if it still holds when it is applied. The state machine decides whether
 a drain is over, and whether a silent node is retired. A plan is checked against its changed nodes,
-and made again after a missed update. A late service report is repeated by its agent. No decision
-of the leader outlasts a restore."""
+and work that has missed an update is planned again. A late service report is repeated by its
+agent. No decision of the leader outlasts a restore."""
 KEPT_PARENTS_VERSION: Final = 12
 """A child job that is registered again keeps its parent."""
 LATEST_VERSION: Final = 12

@@ -14,13 +14,20 @@ from nodestate.model.command import (
     SetHold,
 )
 from nodestate.model.holds import SHUTDOWN, hold_of
-from nodestate.model.job import Constraint, Disconnect, EphemeralDisk, JobType
+from nodestate.model.job import (
+    Constraint,
+    Disconnect,
+    EphemeralDisk,
+    JobType,
+    ReschedulePolicy,
+)
 from nodestate.model.node import DrainStrategy, NodeStatus
-from nodestate.model.versions import LATEST_VERSION
+from nodestate.model.versions import LATE_DECISIONS_VERSION, LATEST_VERSION
 from nodestate.planning.deployments import view_deployment
 from tests.build import SECOND_NS, group, job, new_state
 from tests.planning.clusters import roomy
 from tests.planning.rolling import Rolling, service, with_group
+from tests.planning.works import with_command
 
 DEADLINE_NS, WAIT_NS = 60 * SECOND_NS, 600 * SECOND_NS
 DRAIN = DrainStrategy(deadline=DEADLINE_NS)
@@ -369,3 +376,30 @@ def test_work_that_stays_through_a_shutdown_is_not_updated_meanwhile():
     cluster.register(replace(cluster.job, priority=60)).rest()
 
     assert (cluster.old.job_version, cluster.old.desired_status) == (0, "run")
+
+
+@pytest.mark.parametrize("status", ["complete", "failed"])
+@pytest.mark.parametrize(
+    ("version", "count"), [(LATE_DECISIONS_VERSION - 1, 0), (LATEST_VERSION, 1)]
+)
+def test_batch_work_that_ends_during_a_shutdown_gets_the_update_that_it_has_missed(
+    status, version, count
+):
+    wanted = work(BATCH, reschedule_policy=ReschedulePolicy(), **STICKY)
+    cluster = Rebooting(wanted, has_spare=False, version=version).shut_down()
+    cluster.register(with_command(wanted)).rest()
+
+    cluster.report(cluster.old, client_status=status).rest().go_down().boot()
+
+    assert [one.job_version for one in cluster.live()] == [1] * count
+
+
+@pytest.mark.parametrize("kind", [BATCH, JobType.SYSBATCH])
+def test_work_that_finishes_during_a_shutdown_needs_no_evaluation(kind):
+    cluster = Rebooting(work(kind, **STICKY), has_spare=False).shut_down()
+    if (
+        kind is JobType.SYSBATCH
+    ):  # an evaluation would run it on nodes that have joined since
+        cluster.register(with_command(work(kind, **STICKY))).rest()
+
+    assert not cluster.report(cluster.old, client_status="complete").pending()
