@@ -735,9 +735,19 @@ class MemoryDriver:
         runs = (*self.kept.values(), *self._machine.alive())
         return {one.allocation_id for one in runs}
 
-    async def release(self, allocation_id: str, /) -> None:
+    async def is_idle(self) -> bool:
+        return not (self.hang.is_on or self._machine.alive())
+
+    async def release(
+        self, allocation_id: str, /, *, keeps_exits: bool = False
+    ) -> None:
         await self.hang.wait()
-        await self._clear(lambda one: one.allocation_id == allocation_id)
+        await self._clear(
+            lambda one: (
+                one.allocation_id == allocation_id
+                and not (keeps_exits and one.exit is not None)
+            )
+        )
 
     def settle(self, *, has_power_loss: bool) -> None:
         machine = self._machine

@@ -3,7 +3,7 @@
 import asyncio
 import signal
 import sys
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from types import SimpleNamespace
 
 import pytest
@@ -231,6 +231,36 @@ async def test_a_stray_is_listed_until_it_is_released(kind):
         assert await driver.allocation_ids() == set()
 
     await soon(lambda: not kind.remains())
+
+
+@keeping
+async def test_a_release_that_keeps_exits_removes_a_run_that_it_has_stopped(kind):
+    await kind.leave_running()
+
+    async with kind.driver() as driver:
+        assert not await driver.is_idle()
+        await driver.release(ALLOCATION_ID, keeps_exits=True)
+        assert await driver.is_idle()
+    async with kind.driver() as driver, driver.taken_up(kind.start) as run:
+        assert run is None
+
+
+@keeping
+async def test_a_release_that_keeps_exits_leaves_a_run_that_had_ended(kind):
+    await kind.leave_running()
+    async with kind.driver() as driver:
+        with suppress(asyncio.CancelledError):
+            async with driver.taken_up(kind.start) as run:
+                run.ask_to_stop(signal.SIGTERM)
+                await run.wait()
+                raise asyncio.CancelledError
+    await soon(lambda: not processes_in(kind.path))
+
+    async with kind.driver() as driver:
+        await driver.release(ALLOCATION_ID, keeps_exits=True)
+        assert await driver.is_idle()
+    async with kind.driver() as driver, driver.taken_up(kind.start) as run:
+        assert (run.has_ended, (await run.wait()).code) == (True, 143)
 
 
 @virtual

@@ -451,7 +451,7 @@ async def test_a_stray_that_cannot_be_stopped_does_not_hold_up_new_work_for_ever
     node.add("service", task())
     await node.at(5)
     node.machine.store.files.clear()
-    node.machine.driver.release = lambda _: asyncio.Event().wait()
+    node.machine.driver.release = lambda _, **__: asyncio.Event().wait()
     node.start()
     node.forget()
     node.add("service", task(), id_=OTHER_ID)
@@ -593,16 +593,22 @@ async def test_an_assignment_is_read_back_whole(node):
     assert node.work.record.assignment == saved
 
 
+@pytest.mark.parametrize("is_driver_silent", [False, True])
 @virtual
-async def test_the_exit_of_a_lost_allocation_arrives_without_its_record(node):
+async def test_the_exit_of_a_lost_allocation_arrives_without_its_record(
+    node, is_driver_silent
+):
     node.add("batch", task("run_s=5"))
     await node.at(2)
     node.machine.kill_agent()
     node.machine.store.damage(RECORD, "noise")
     await node.at(10)
     node.update(client_status="lost", desired_status="stop")
+    node.machine.driver.hang.set(is_on=is_driver_silent)
     node.start()
-    await node.at(20)
+    await node.at(25)
+    node.machine.driver.hang.set(is_on=False)
+    await node.at(35)
 
     assert (node.status(), node.events()) == ("complete", ["Started", "Terminated"])
 

@@ -267,6 +267,45 @@ async def test_stop_tasks_interrupts_all_jobs_at_once_and_starts_nothing(
     assert not node.times("start", "sweeper")
 
 
+@pytest.mark.parametrize("how", ["shutdown", "stop-tasks"])
+@virtual
+async def test_without_record_and_server_only_unfinished_tasks_run_again(
+    node, monkeypatch, how
+):
+    node.add("batch", task("run_s=5"), task("stop_code=0", "unfinished"))
+    await node.at(2)
+    node.machine.kill_agent()
+    node.machine.store.damage(f"records/{ALLOCATION_ID}", "noise")
+    node.cut_off()
+    await node.at(10)
+    with monkeypatch.context() as patch:
+        if how == "stop-tasks":
+            patch.setattr(HostAgent, "run", lambda agent, _: agent.stop_tasks())
+        node.start(is_going_down=lambda: True)
+        await node.at(15)
+        node.told_to_stop.set()
+        assert await node.running is not False
+    assert not node.machine.alive()
+    node.machine.reboot()
+    node.reconnect()
+    node.start()
+    await node.at(60)
+
+    assert (node.times("start"), node.events()) == ([0], ["Started", "Terminated"])
+    assert [one.task for one in node.machine.alive()] == ["unfinished"]
+
+
+@virtual
+async def test_stop_tasks_says_if_a_task_may_still_run(node, monkeypatch):
+    await working(node, goes_down=False)
+    await node.running
+    node.machine.driver.hang.set(is_on=True)
+    monkeypatch.setattr(HostAgent, "run", lambda agent, _: agent.stop_tasks())
+    node.start()
+
+    assert await node.running is False
+
+
 STICKY = {"EphemeralDisk": {"Sticky": True}}
 
 

@@ -211,7 +211,7 @@ async def test_a_stray_that_a_silent_docker_could_not_remove_stays_known():
         async def allocation_ids(self):
             return listings.pop(0)
 
-        async def release(self, _):
+        async def release(self, _, **__):
             """A silent Docker puts this off."""
 
     listings = [{"stray"}, None, set(), None]
@@ -219,7 +219,7 @@ async def test_a_stray_that_a_silent_docker_could_not_remove_stays_known():
     strays = Strays(SimpleNamespace(drivers={"docker": driver}), lambda _: False)
     await strays.look(driver)
     async with asyncio.TaskGroup() as group:
-        strays.stop(group)
+        strays.stop(group, keeps_exits=False)
 
     seen = []
     while listings:

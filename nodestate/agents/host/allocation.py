@@ -166,7 +166,7 @@ class HostAllocation(Work):
                 for runner in self._runners.values():
                     runner.close_templates()
             used = {one.driver for one in self.record.specs} or machine.drivers
-            releases = [
+            releases: list[Callable[[str], Awaitable[None]]] = [
                 x.release for name, x in machine.drivers.items() if name in used
             ]
             for clear in (*releases, machine.folders.close):

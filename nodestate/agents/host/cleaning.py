@@ -80,15 +80,19 @@ class Strays:
         if driver in self._last_listed:
             self._found[driver] = set(self._last_listed[driver])
 
-    def stop(self, group: asyncio.TaskGroup) -> None:
-        """Begin to stop the strays found so far; call only once the servers have listed work."""
+    def stop(self, group: asyncio.TaskGroup, *, keeps_exits: bool) -> None:
+        """Begin to stop the strays found so far.
+
+        Set `keeps_exits` unless the servers have listed the node's work. If an allocation's record
+        is damaged, an ended run is the only proof that its task must not run again.
+        """
         for driver, ids in self._found.items():
             if driver in self._silent:
                 continue
             for id_ in sorted(ids or ()):
                 if not self._is_claimed(id_) and (driver, id_) not in self._stopping:
                     self._stopping[driver, id_] = group.create_task(
-                        self._release(driver, id_)
+                        self._release(driver, id_, keeps_exits=keeps_exits)
                     )
 
     async def until_stopped(self, id_: str = "") -> None:
@@ -96,13 +100,14 @@ class Strays:
         if stops := [x for (_, own), x in self._stopping.items() if id_ in ("", own)]:
             await asyncio.wait(stops, timeout=None if id_ else STRAYS_WAIT_S_MAX)
 
-    async def _release(self, driver: Driver, id_: str) -> None:
+    async def _release(self, driver: Driver, id_: str, *, keeps_exits: bool) -> None:
         log.info("stopping what no allocation claims", allocation=id_)
         try:
-            await driver.release(id_)
+            await driver.release(id_, keeps_exits=keeps_exits)
         except Exception as error:  # noqa: BLE001  the next look finds it again
             log.warning("allocation not cleared", allocation=id_, error=repr(error))
-        self.forget(id_)
+        if not keeps_exits:
+            self.forget(id_)
         del self._stopping[driver, id_]
 
 

@@ -199,9 +199,8 @@ class HostAgent:
                     await self._until_disk_answers()
                 self._is_ending = True
                 if is_going_down:
-                    # Strays are stopped only after the drain: until then a server may still claim
-                    # them, and their exit codes.
-                    self._strays.stop(self._group)
+                    # Only after the drain: until then a server may still claim a stray.
+                    self._strays.stop(self._group, keeps_exits=True)
                 # Heartbeats go on meanwhile, so that nothing is replaced while it runs.
                 if keeps_tasks:
                     for task in self._running.values():
@@ -318,12 +317,11 @@ class HostAgent:
             watching = [group.create_task(one.watch()) for one in drivers.values()]
             await self._until_ended([*self._running.values()])
             await asyncio.gather(*map(self._strays.look, drivers.values()))
-            self._strays.stop(group)
+            self._strays.stop(group, keeps_exits=True)
             for task in watching:
                 task.cancel()
         used = {one.driver for work in works for one in work.record.specs}
-        left = [await x.allocation_ids() for name, x in drivers.items() if name in used]
-        return all(ids == set() for ids in left)
+        return all([await x.is_idle() for name, x in drivers.items() if name in used])
 
     async def _serve(self) -> None:
         has_joined = await self._known.load()
@@ -547,17 +545,20 @@ class HostAgent:
 
     def _new_recorder(self, assignment: Assignment, node_pool: str) -> Recorder:
         file = self._without_record.pop(assignment.id, None)
+        # A silent driver may hide the runs of an allocation that has been here.
+        may_have_runs = file is not None and not self._strays.are_known
+        may_have_runs |= self._strays.include(assignment.id)
         file = file or RecordFile(self._machine, assignment.id)
         now = now_on(self._clock)
         record = inputs.received(assignment, node_pool, now)
-        status, has_runs = assignment.client_status, self._strays.include(assignment.id)
+        status = assignment.client_status
         # The runs of a lost allocation may have ended, which only this machine knows.
-        is_untold = status == LOST and has_runs and bool(record.tasks)
+        is_untold = status == LOST and may_have_runs and bool(record.tasks)
         if (status in CLIENT_TERMINAL and not is_untold) or assignment.fault:
             record = replace(record, is_over=True)
         elif old := file.with_old_states(assignment, node_pool, now):
             record = inputs.resumed(old)
-        elif assignment.task_states or has_runs or not self._strays.are_known:
+        elif assignment.task_states or may_have_runs or not self._strays.are_known:
             record = inputs.resumed(record)
         return Recorder(record, file, self._clock)
 
@@ -664,7 +665,7 @@ class HostAgent:
             await self._strays.look(driver)
         await has_answer.wait()
         while not self._is_ending:
-            self._strays.stop(group)
+            self._strays.stop(group, keeps_exits=False)
             await self._clock.sleep(
                 CLEAN_EVERY_S if self._strays.is_silent(driver) else STRAYS_EVERY_S
             )

@@ -154,5 +154,14 @@ class Driver(Protocol):
     async def allocation_ids(self) -> set[str] | None:
         """Return the ids of allocations that have a run here, or its remains; `None` if unknown."""
 
-    async def release(self, allocation_id: str, /) -> None:
-        """Stop what still runs of an allocation, and remove all that is left."""
+    async def is_idle(self) -> bool:
+        """Say whether it is certain that no run is alive."""
+
+    async def release(
+        self, allocation_id: str, /, *, keeps_exits: bool = False
+    ) -> None:
+        """Stop what still runs of an allocation, and remove all that is left.
+
+        With `keeps_exits`, the runs that had already ended stay for `taken_up`. A run that this
+        call stops never stays: its exit code would pass for the task's own.
+        """

@@ -83,6 +83,8 @@ class KeptProcess(Supervised):
     def __init__(
         self, directory: DataDirectory, key: TaskKey, members: Sequence[Member] = ()
     ) -> None:
+        self.keeps_files = False
+        """Whether the files of the ended run stay, for the next agent to read the exit code."""
         self._directory = directory
         self._key = key
         self._folder = directory.kept.joinpath(*key)
@@ -205,6 +207,10 @@ class KeptProcess(Supervised):
     def has_ended(self) -> bool:
         return not self._is_alive or "exited" in self._lines
 
+    @property
+    def has_exit(self) -> bool:
+        return "exited" in self._lines
+
     @override
     def send_signal(self, number: int) -> None:
         with suppress(BlockingIOError):  # the supervisor has thousands of unread orders
@@ -305,7 +311,7 @@ class KeptProcess(Supervised):
     def _remove_files(self) -> None:
         with suppress(OSError):
             (self._directory.sessions / str(self.session)).unlink()
-        if os.path.lexists(self._folder):
+        if os.path.lexists(self._folder) and not self.keeps_files:
             remove_tree(self._folder)
 
     def _number(self, kind: str) -> int:

@@ -138,7 +138,15 @@ class Processes:
         except OSError:
             return None
 
-    async def release(self, allocation_id: str, /) -> None:
+    async def is_idle(self) -> bool:
+        try:
+            return not await READERS.run(find_tasks, self._directory)
+        except OSError:
+            return False
+
+    async def release(
+        self, allocation_id: str, /, *, keeps_exits: bool = False
+    ) -> None:
         path = self._directory.kept / allocation_id
         try:
             names = {name for id_, name in self._found if id_ == allocation_id}
@@ -146,10 +154,12 @@ class Processes:
             for name in sorted(names):
                 process = self._kept((allocation_id, name))
                 async with process.attached():
+                    process.keeps_files = keeps_exits and process.has_exit
                     await process.stop_within(STOP_S_MAX)
                 own = self._directory.allocations / allocation_id / name
                 await self._cgroups.remove(own)
-            await WRITERS.finish(remove_tree, path)
+            if not keeps_exits:
+                await WRITERS.finish(remove_tree, path)
         except OSError as error:
             log.warning("directory not removed", path=str(path), error=str(error))
 

@@ -221,13 +221,26 @@ class Docker:
             return None
         return {*map(_allocation_of, found), *self._images.allocation_ids()}
 
-    async def release(self, allocation_id: str, /) -> None:
+    async def is_idle(self) -> bool:
+        if self._is_silent:
+            return False
+        try:
+            return all(one["State"] == "exited" for one in await self._own())
+        except EngineError:
+            return False
+
+    async def release(
+        self, allocation_id: str, /, *, keeps_exits: bool = False
+    ) -> None:
         try:
             found = await self._own(allocation_id)
         except EngineError:
-            self._unreleased.add(allocation_id)
+            if not keeps_exits:  # the next try would remove the exits too
+                self._unreleased.add(allocation_id)
         else:
             self._unreleased.discard(allocation_id)
+            if keeps_exits:
+                found = [one for one in found if one["State"] != "exited"]
             await asyncio.gather(*(self._try_to_remove(one["Id"]) for one in found))
         await self._images.release(allocation_id)  # last, since it needs the disk
 
