@@ -24,6 +24,7 @@ from nodestate.model.batch import Parameterized
 from nodestate.model.deployment import system_update
 from nodestate.model.job import Job, JobType, RestartPolicy, TaskGroup
 from nodestate.model.node import Record
+from nodestate.model.start_first import is_exclusive
 
 _UNNAMED_TASK: Final = "task"
 _SECOND_NS: Final = 1_000_000_000
@@ -90,6 +91,13 @@ class Assignment(Record, frozen=True, kw_only=True):
             JobType.BATCH,
             JobType.SYSBATCH,
         )
+
+    @property
+    def is_exclusive(self) -> bool:
+        """Say whether two copies of the instance must not run even if a stop hangs."""
+        if self.job is None or (group := self.group) is None:
+            return False
+        return is_exclusive(Job(meta=self.job.meta), group)
 
     @property
     def group(self) -> TaskGroup | None:

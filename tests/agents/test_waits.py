@@ -83,6 +83,100 @@ async def test_a_predecessor_on_the_same_node_holds_up_nothing_once_overdue(node
     assert (node.times("end", "last"), node.times("start", "new")) == ([], [35])
 
 
+STICKY = {"EphemeralDisk": {"Sticky": True}}
+RECORD = f"records/{ALLOCATION_ID}"
+
+
+def add_successor(node, group, *, is_named=True, limit_s=30):
+    fields = {} if limit_s is None else waits(limit_s, ALLOCATION_ID)
+    fields["PreviousAllocation"] = ALLOCATION_ID if is_named else ""
+    node.add("service", task("", "new"), id_=OTHER_ID, fields=fields, **group)
+
+
+def writers(node):
+    return [one.task for one in node.machine.folders.written[OTHER_ID]]
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize(
+    ("old", "new", "is_named"),
+    [
+        (STICKY, STICKY, True),
+        (STICKY, STICKY, False),
+        (STICKY, {}, True),
+        ({}, STICKY, True),
+        ({"Migrate": {"StartFirst": False}}, {}, True),
+    ],
+)
+@virtual
+async def test_no_limit_lets_exclusive_work_overlap_on_one_node(
+    node, old, new, is_named
+):
+    node.add("service", task(), task("run_s=100", "last", "poststop"), **old)
+    await node.at(5)
+    node.update(desired_status="stop", client_status="lost")
+    add_successor(node, new, is_named=is_named)
+    await node.at(200)
+
+    assert node.times("start", "new") == [105]
+    assert ("web" in writers(node)) == (is_named and new == STICKY)
+
+
+@pytest.mark.parametrize("limit_s", [30, 300])
+@virtual
+async def test_alloc_start_frees_exclusive_work_before_and_after_the_limit(
+    node, limit_s
+):
+    node.add("service", task(), task("", "last", "poststop"), **STICKY)
+    await node.at(5)
+    node.update(desired_status="stop", client_status="lost")
+    add_successor(node, STICKY, limit_s=limit_s)
+    await node.at(50)
+    node.update(OTHER_ID, waits_for=Wait(alloc_id=ALLOCATION_ID, limit=0))
+    await node.at(60)
+
+    assert node.times("start", "new") in ([50], [51])
+
+
+@pytest.mark.parametrize("record", ["stale", "damaged"])
+@virtual
+async def test_a_successor_learns_from_a_server_that_its_predecessor_stops(
+    node, record
+):
+    node.add("service", task("stop_s=inf", KillTimeout=20 * SECOND), **STICKY)
+    await node.at(5)
+    before_the_stop = node.machine.store.files[RECORD]
+    node.update(desired_status="stop", client_status="lost")
+    add_successor(node, STICKY, limit_s=None)
+    await node.at(6)
+    node.machine.store.files[RECORD] = before_the_stop if record == "stale" else b""
+    node.cut_off()
+    node.start()
+    await node.at(15)
+    node.reconnect()
+    await node.at(60)
+
+    assert node.times("start", "new") == node.times("end")
+    assert writers(node) == ["web", "new"]
+
+
+@virtual
+async def test_a_successor_waits_for_a_lost_run_that_a_silent_driver_hides(node):
+    node.add("service", task("stop_s=3"), **STICKY)
+    await node.at(5)
+    node.machine.store.damage(RECORD, "noise")
+    node.machine.driver.hang.set(is_on=True)
+    node.start()
+    node.update(desired_status="stop", client_status="lost")
+    add_successor(node, STICKY, limit_s=None)
+    await node.at(32)
+    node.machine.driver.hang.set(is_on=False)
+    await node.at(60)
+
+    assert node.times("start", "new") == node.times("end")
+    assert writers(node) == ["web", "new"]
+
+
 @pytest.mark.parametrize(("limit_s", "start_s"), [(None, 1001), (400, 401)])
 def test_a_simulated_allocation_waits_too(limit_s, start_s):
     work = TaskMachine(assigned(**waits(limit_s)), STEADY, "seed", 0)

@@ -575,6 +575,10 @@ class HostAgent:
     async def _until_its_turn(self, work: HostAllocation) -> None:
         await self._may_work.wait()
         if not work.record.has_begun:
+            # A first start needs a server's answer anyway. Before that answer, the record of an
+            # allocation that is in the way may be missing, or may lack the stop.
+            await self._agent.has_answer.wait()
+        if not work.record.has_begun:
             await self._until_room(work)
         if work.record.is_sticky:
             await self._take_sticky_disk(work)
@@ -582,26 +586,26 @@ class HostAgent:
     async def _until_room(self, work: HostAllocation) -> None:
         """Wait for stopping allocations that are in this allocation's way, then free disk space.
 
-        Those are its predecessors, allocations with the same port or device, and strays (runs that
-        no allocation owns).
+        Strays (runs that no allocation owns) are waited for too.
         """
         own = work.record.assignment
         replaced = Lineage(self.allocations, self._agent.machines).predecessors(own.id)
         if recorded := [id_ for id_ in replaced if id_ in self.allocations]:
             work.recorder.put(inputs.linked(work.record, recorded[0]))
-        # Do not wait again for the allocation in `waits_for`: by now that wait has run out, or the
-        # servers have ended it.
-        awaited = set(replaced) - {own.waits_for.alloc_id if own.waits_for else ""}
-        if earlier := [
-            task
+        stopping = [
+            (other, task)
             for id_, task in self._running.items()
             if (other := self.allocations[id_]).is_stopping
-            and (
-                id_ in awaited
-                or exclusive_parts(other.record.assignment) & exclusive_parts(own)
+        ]
+        while earlier := [
+            task
+            for other, task in stopping
+            if not task.done()
+            and _is_in_the_way(
+                other.record.assignment, work.record.assignment, replaced
             )
         ]:
-            await asyncio.wait(earlier)
+            await asyncio.wait(earlier, timeout=RETRY_S)  # `alloc start` may come
         await self._strays.until_stopped()
         disk = own.group.ephemeral_disk if own.group else None
         await self._collector.make_room(disk.size_mb if disk else 0)
@@ -716,6 +720,22 @@ class HostAgent:
                     self._note_registered()
             except (NodestateError, OSError) as error:
                 log.warning("node not updated", error=str(error) or "out of time")
+
+
+def _is_in_the_way(old: Assignment, new: Assignment, replaced: Sequence[str]) -> bool:
+    """Say whether `new` must wait for the end of `old`, which is stopping on the same node.
+
+    `replaced` has the ids of the predecessors of `new`. Call this once the wait in `new.waits_for`
+    is over.
+    """
+    if exclusive_parts(old) & exclusive_parts(new):
+        return True
+    wait = new.waits_for
+    if wait is None or wait.alloc_id != old.id:
+        return old.id in replaced
+    # The servers limit the wait of exclusive work only because a lost allocation may never report
+    # its end. This agent will see that end, so only `alloc start` (a limit of 0) frees the work.
+    return wait.limit != 0 and (old.is_exclusive or new.is_exclusive)
 
 
 def _refusal_in(failures: ExceptionGroup[Exception]) -> Exception:
