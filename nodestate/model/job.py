@@ -515,6 +515,21 @@ class Job(Record, frozen=True, kw_only=True):
         """Say whether one of its datacenters has a wildcard."""
         return any("*" in name for name in self.datacenters)
 
+    @property
+    def submit_index(self) -> int:
+        """Return `job_modify_index` in the form that compares with other records' indexes.
+
+        A restore from a longer log caps those, but not `job_modify_index`. So the result may equal
+        that of a record which is really older or newer: see `was_submitted_by`.
+        """
+        return min(self.job_modify_index, self.modify_index)
+
+    def was_submitted_by(self, index: int, at_ns: int) -> bool:
+        """Say whether this stored version is no newer than a write of that index and time."""
+        if self.job_modify_index > self.modify_index:
+            return self.submit_time <= at_ns  # its index is that of a longer log
+        return self.job_modify_index <= index
+
     def is_for(self, node: Node) -> bool:
         """Say whether the node is in the job's pool, and in one of its datacenters."""
         return self.is_in_pool_of(node) and (

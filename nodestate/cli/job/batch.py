@@ -295,7 +295,7 @@ async def show_parent(
         "Dispatched Jobs" if job.is_parameterized else "Previously Launched Jobs"
     )
     console.output(columns(table) if children else "None")
-    latest = max(children, key=lambda one: one.create_index, default=None)
+    latest = max(children, key=_creation_of, default=None)
     if latest is None or job.stop:
         return
     own = allocations.get(latest.id, ())
@@ -342,3 +342,12 @@ def _outcome(
     if failed and not allocations:
         return f"{failed} failed, {complete} complete" if complete else "failed"
     return "complete" if complete else "nothing ran"
+
+
+def _creation_of(child: JobStub) -> tuple[int, int]:
+    """Return a child's sort key, the oldest first.
+
+    A restored job keeps its index, which may be ahead of this log. Its summary's index is capped.
+    """
+    own = child.job_summary or child
+    return own.create_index, child.create_index

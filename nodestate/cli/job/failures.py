@@ -12,6 +12,7 @@ from nodestate.client import Client
 from nodestate.errors import NodestateError
 from nodestate.model.allocation import RUNNING, TaskEvent
 from nodestate.model.deployment import DEPLOYMENT_FAILED, Deployment
+from nodestate.model.order import CREATED
 from nodestate.wire.work import Allocation
 
 LOOK_EVERY_S: Final = 1.0
@@ -54,7 +55,7 @@ class TaskFailures:
                 if key in self._reported or len(self._reported) == TASKS_MAX:
                     continue
                 # A task that was updated in place may have failed long ago.
-                is_old = allocation.create_index < deployment.create_index
+                is_old = CREATED(allocation) < CREATED(deployment)
                 if (event := state.failure) and not (is_old and state.state == RUNNING):
                     self._reported.add(key)
                     await self._write(allocation, name, event)

@@ -42,6 +42,7 @@ from nodestate.model.allocation import (
     has_timed_out,
 )
 from nodestate.model.job import DEFAULT_UPDATE, Job, TaskGroup
+from nodestate.model.order import CREATED
 from nodestate.model.service import CRITICAL, PASSING, WARNING
 from nodestate.model.text import NANOSECONDS
 from nodestate.wire.agent_proxy import CheckResult
@@ -111,12 +112,12 @@ def _failures(
     """
     current: dict[tuple[str, str], _Failure] = {}
     past: dict[tuple[str, str], _Failure] = {}
-    newest_index: dict[tuple[str, str], int] = {}
+    newest: dict[tuple[str, str], tuple[int, int]] = {}
     for one in newest_first(allocations):
         # A replacement has the name of the allocation it replaces. A system job's allocations share
         # their names, and differ only by node.
         slot = one.name, one.node_id if job.type.runs_on_every_node else ""
-        is_replaced = newest_index.setdefault(slot, one.create_index) > one.create_index
+        is_replaced = newest.setdefault(slot, CREATED(one)) > CREATED(one)
         if failure := _failure_of(one):
             is_superseded = is_replaced and one.client_status in {FAILED, COMPLETE}
             is_over = job.stop or one.desired_status != RUN or is_superseded

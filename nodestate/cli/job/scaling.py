@@ -41,7 +41,9 @@ async def _events(session: Session, client: Client, job: str) -> None:
             event.eval_id or "",
             point_in_time(event.time),
         ]
-        for name, event in sorted(events, key=lambda one: -one[1].create_index)
+        for name, event in sorted(
+            events, key=lambda one: (-one[1].time, -one[1].create_index)
+        )
     ]
     without = [] if session.args.verbose else ["Error", "Message", "Eval ID"]
     table = columns(rows, without=without)

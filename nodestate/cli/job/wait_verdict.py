@@ -22,6 +22,7 @@ from nodestate.model.allocation import (
 from nodestate.model.deployment import DEPLOYMENT_FAILED, ROLLING_BACK, Deployment
 from nodestate.model.evaluation import Evaluation, Trigger
 from nodestate.model.job import Job, JobType, version_key
+from nodestate.model.order import CREATED
 from nodestate.wire.agent_proxy import CheckResult
 from nodestate.wire.work import Allocation
 
@@ -89,16 +90,25 @@ class Observed:
 
     @cached_property
     def recent_evaluations(self) -> list[Evaluation]:
-        """Return the evaluations that were created or updated at or after `job_modify_index`."""
-        changed_index = self.job.job_modify_index
-        return [one for one in self.evaluations if one.modify_index >= changed_index]
+        """Return the evaluations that were created or updated since the job's last change.
+
+        After a restore from a longer log, the job's index is ahead of its evaluations' indexes.
+        An evaluation also counts if it names the job's version, as that of a submission does.
+        """
+        job = self.job
+        return [
+            one
+            for one in self.evaluations
+            if one.job_modify_index == job.job_modify_index
+            or job.was_submitted_by(one.modify_index, one.modify_time)
+        ]
 
     @cached_property
     def deployment(self) -> Deployment | None:
         """Return the latest deployment of the awaited version."""
         version = self.awaited_job.version
         own = (one for one in self.deployments if one.job_version == version)
-        return max(own, key=lambda one: one.create_index, default=None)
+        return max(own, key=CREATED, default=None)
 
     @cached_property
     def active_deployment(self) -> Deployment | None:

@@ -54,6 +54,7 @@ from nodestate.model.allocation import (
 from nodestate.model.encoding import encode_json
 from nodestate.model.evaluation import EVAL_COMPLETE, EVAL_FAILED, Evaluation, Trigger
 from nodestate.model.job import Job, TaskGroup
+from nodestate.model.order import CREATED
 from nodestate.model.text import format_duration, host_and_port
 from nodestate.wire.agent_proxy import CheckResult
 from nodestate.wire.work import Allocation, AllocationResources
@@ -341,7 +342,7 @@ def _allocation_change(
 ) -> str:
     if before is None:
         verb = "created"
-        if after.create_index < evaluation.create_index:
+        if CREATED(after) < CREATED(evaluation):
             verb = "modified"
         node_id = _short_id(session, after.node_id)
         return f'{verb}: node "{node_id}", group "{after.task_group}"'

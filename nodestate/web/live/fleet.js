@@ -399,7 +399,9 @@ export function keepDeployment(raw) {
   const known = fleet.deployments.get(jobKey(raw));
   if (
     !known ||
-    (known.CreateIndex - raw.CreateIndex || known.JobVersion - raw.JobVersion) <= 0
+    (known.CreateIndex - raw.CreateIndex ||
+      known.JobVersion - raw.JobVersion ||
+      known.CreateTime - raw.CreateTime) <= 0
   ) {
     fleet.deployments.set(jobKey(raw), raw);
   }
@@ -521,7 +523,9 @@ export function workOf(job) {
   return workByJob.get(job.key);
 }
 
-const isNewer = (one, other) => one?.createIndex > other?.createIndex;
+// A restore from a longer log gives many allocations the same index.
+const isNewer = (one, other) =>
+  (one?.createIndex - other?.createIndex || one?.createdAt - other?.createdAt) > 0;
 
 function countWork(job) {
   const work = { running: 0, starting: 0, failed: 0, complete: 0 };

@@ -218,7 +218,9 @@ async function load(signal) {
   allocations.sort((a, b) => a.index - b.index).forEach(store.keepAllocation);
   jobs.forEach(store.keepJob);
   deployments.forEach(store.keepDeployment);
-  failures.sort((a, b) => a.ModifyIndex - b.ModifyIndex).forEach(store.keepFailures);
+  failures
+    .sort((a, b) => a.ModifyIndex - b.ModifyIndex || a.ModifyTime - b.ModifyTime)
+    .forEach(store.keepFailures);
   index = Number(head.headers.get("X-Nomad-Index"));
   session.phase = "live";
   redrawSoon();
