@@ -30,7 +30,7 @@ from nodestate.model.command import (
     FinishRestore,
     Restoring,
 )
-from nodestate.model.job import job_text
+from nodestate.model.job import JobKey, job_text
 from nodestate.model.outcome import RefusalCode, Refused, invalid
 from nodestate.model.settings import EarlyJob, StateVersion
 from nodestate.model.versions import (
@@ -41,6 +41,7 @@ from nodestate.model.versions import (
     PERMITS_VERSION,
     RECONNECTS_VERSION,
     RESTORED_EARLY_JOBS_VERSION,
+    RESTORED_ORDER_VERSION,
     TRUE_COUNTS_VERSION,
 )
 
@@ -219,6 +220,8 @@ def _finish(state: State, command: FinishRestore, index: int) -> None:
         )
     if state.version >= RESTORED_EARLY_JOBS_VERSION:
         _note_early_jobs(restored, restore.loader.saved_version)
+    if state.version >= RESTORED_ORDER_VERSION:
+        _keep_cases_newer(restored, restore.loader.saved_indexes, index)
     if restored.version >= TRUE_COUNTS_VERSION:
         # Count children again: the cap on indexes may have made the children of a purged job as
         # old as the new job with the same id.
@@ -273,6 +276,25 @@ def _note_early_jobs(restored: State, saved: StateVersion) -> None:
         restored.settings[StateVersion.kind],
         early_jobs=dict(sorted(kept.items())) or UNSET,
     )
+
+
+def _keep_cases_newer(
+    restored: State, saved_indexes: dict[tuple[str, str], int], index: int
+) -> None:
+    """Give `index` to each capped case that is newer than its node rule and the rule's repair job.
+
+    Only such a case gets its repair after the node has recovered. The cap may have given all three
+    the same index, and neither a rule nor a case has a time that could tell their order.
+    """
+    for key, case in list(restored.rule_cases.items()):
+        rule = restored.node_rules[case.rule]
+        saved_index = saved_indexes[State.rule_cases.name, key]
+        if rule.dispatch is None or saved_index == case.modify_index:
+            continue
+        job = restored.job(JobKey((rule.dispatch.namespace, rule.dispatch.job_id)))
+        rule_index = saved_indexes[State.node_rules.name, rule.name]
+        if saved_index > max(rule_index, job.job_modify_index if job else 0):
+            restored.put(State.rule_cases, replace(case, modify_index=index))
 
 
 def _keep_bootstrap(state: State, restored: State, index: int) -> None:

@@ -186,6 +186,8 @@ class StateLoader:
         self.byte_count = 0
         self.saved_version = StateVersion()
         """The snapshot's record of its state version, with its indexes not capped."""
+        self.saved_indexes: dict[tuple[str, str], int] = {}
+        """By table and key, the `modify_index` of each node rule and case, not capped."""
 
     @property
     def saved_index(self) -> int:
@@ -267,6 +269,10 @@ class StateLoader:
             self._check_order(table, items)
         if table is State.settings:
             self.saved_version = dict(items).get(VERSION, self.saved_version)
+        if table is State.node_rules or table is State.rule_cases:
+            self.saved_indexes |= {
+                (table.name, key): x.modify_index for key, x in items
+            }
         if index_max is not None:
             items = [(key, _capped(record, index_max)) for key, record in items]
         table.load(self._state, items)

@@ -64,6 +64,7 @@ from nodestate.model.namespace import Namespace
 from nodestate.model.node import BUILT_IN_POOLS, Node, NodeKey, NodePool
 from nodestate.model.node_meta import AppliedMeta
 from nodestate.model.node_rule import OVERALL, NodeRule, OverallBudget, RuleCase
+from nodestate.model.order import CREATED
 from nodestate.model.secrets import SecretBytes
 from nodestate.model.service import ServiceInstance, ServiceReport
 from nodestate.model.settings import (
@@ -76,7 +77,11 @@ from nodestate.model.settings import (
 )
 from nodestate.model.silence import Silence
 from nodestate.model.variable import Lease, RootKey, Variable, VariableKey
-from nodestate.model.versions import LATER_FIELDS_VERSION, LIVENESS_VERSION
+from nodestate.model.versions import (
+    LATER_FIELDS_VERSION,
+    LIVENESS_VERSION,
+    RESTORED_ORDER_VERSION,
+)
 from nodestate.secret import Secret
 
 REMOVED_ALLOCATIONS: Final = "removed_allocations"
@@ -520,9 +525,12 @@ class State(Tables):
 
         Among several of that version, an active one comes first, and then the newest.
         """
+        found = self.deployments_of(key)
+        if len(found) > 1 and self.version >= RESTORED_ORDER_VERSION:
+            found.sort(key=CREATED, reverse=True)  # `max` takes the first of equals
         # By version first: a restore may give several the same index.
         return max(
-            self.deployments_of(key),
+            found,
             key=lambda one: (one.job_version, one.is_active, one.create_index),
             default=None,
         )

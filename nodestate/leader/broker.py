@@ -47,8 +47,9 @@ class _Outstanding:
     due_s: float | None
 
 
-Rank = tuple[int, int, str]
-"""A queue's sort key: the negated priority, a log index (oldest first), the evaluation's id."""
+Rank = tuple[int, int, bool, int, str]
+"""A queue's sort key: the negated priority, a log index (oldest first), two values that order
+equal indexes, and the evaluation's id."""
 
 
 def rank_of(evaluation: Evaluation) -> Rank:
@@ -58,8 +59,12 @@ def rank_of(evaluation: Evaluation) -> Rank:
     Otherwise one that was created after a plan conflict would go to the back of the queue, and
     delay all the blocked evaluations that wait behind it (see `blocked`).
     """
+    priority, index = -evaluation.priority, evaluation.create_index
     job_index = evaluation.job_modify_index if evaluation.is_blocked else 0
-    return -evaluation.priority, job_index or evaluation.create_index, evaluation.id
+    # A restore from a longer log caps the evaluations' indexes, but not those of their jobs.
+    if job_index:
+        return priority, min(job_index, index), False, job_index, evaluation.id
+    return priority, index, True, evaluation.create_time, evaluation.id
 
 
 class EvaluationBroker:

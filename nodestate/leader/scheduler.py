@@ -127,8 +127,8 @@ def _is_open(evaluation: Evaluation) -> bool:
     return not evaluation.is_terminal
 
 
-def _creation_of(evaluation: Evaluation) -> tuple[int, str]:
-    return evaluation.create_index, evaluation.id
+def _creation_of(evaluation: Evaluation) -> tuple[int, int, str]:
+    return evaluation.create_index, evaluation.create_time, evaluation.id
 
 
 class Scheduler(LeaderService):
@@ -646,7 +646,7 @@ class Scheduler(LeaderService):
             one.id != stored.id
             and one.is_blocked
             and one.node_id == stored.node_id
-            and (one.create_index, one.id) > (stored.create_index, stored.id)
+            and _creation_of(one) > _creation_of(stored)
             for one in self._term.view.state().open_evaluations_of(stored.job_key)
         )
 

@@ -177,6 +177,9 @@ and work that has missed an update is planned again. A late service report is re
 agent. No decision of the leader outlasts a restore."""
 KEPT_PARENTS_VERSION: Final = 12
 """A child job that is registered again keeps its parent."""
+RESTORED_ORDER_VERSION: Final = 12
+"""After a restore from a longer log, a job's latest deployment is still the newest one, and a node
+rule's case is still newer than its rule and repair job."""
 LATEST_VERSION: Final = 12
 """The newest version of the state that this code knows."""
 

@@ -65,7 +65,7 @@ def demand_of(state: State, blocked: Evaluation) -> Demand | None:
     job, failed = state.job(blocked.job_key), blocked.failed_tg_allocs
     if job is None or not failed or len(failed) > GROUPS_MAX:
         return None
-    if job.type.runs_on_every_node or job.job_modify_index > blocked.snapshot_index:
+    if job.type.runs_on_every_node or job.submit_index > blocked.snapshot_index:
         return None
     if not all(
         one.is_client_terminal and one.job_version == job.version

@@ -421,7 +421,7 @@ def _dispatching(
     if rule.dispatch is None or case.dispatched_job_id or is_suspended:
         return None
     job = state.job(JobKey((rule.dispatch.namespace, rule.dispatch.job_id)))
-    changed_index = max(rule.modify_index, job.job_modify_index if job else 0)
+    changed_index = max(rule.modify_index, job.submit_index if job else 0)
     if changed_index >= case.modify_index and not _is_unhealthy(rule, node):
         return None  # the repair may have been added long after the recovery
     if awaits_drain(state, rule, node, case):

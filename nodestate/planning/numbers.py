@@ -178,10 +178,8 @@ class Places:
             # has served since. The later instance has the disk that matters, and its replacement
             # may have to wait for its `stop_on_client_after`. The job version alone does not tell
             # them apart while an update waits.
-            end_index = self._inputs.ran_until_index(one)
-            outlasted = [
-                x for x in self._scale_downs if x.job_modify_index <= end_index
-            ]
+            end = self._inputs.ran_until(one)
+            outlasted = [x for x in self._scale_downs if x.was_submitted_by(*end)]
             has_failed = one.client_status == FAILED and not one.is_server_terminal
             return True, -len(outlasted), -one.job_version, has_failed
         if not self._group.on_disconnect.replace:
@@ -243,7 +241,8 @@ class Places:
 
 def _rank_in_batch(one: Allocation) -> tuple[int, ...]:
     """Sort by instance number; within a number, finished work is first and failed work last."""
-    return one.index, one.client_status != COMPLETE, one.is_terminal, one.create_index
+    is_unfinished = one.client_status != COMPLETE
+    return one.index, is_unfinished, one.is_terminal, one.create_index, one.create_time
 
 
 def _first_of_each_name(

@@ -8,6 +8,7 @@ would have done.
 from nodestate.fsm.state import State
 from nodestate.model.evaluation import EVAL_COMPLETE, Trigger
 from nodestate.model.job import Job
+from nodestate.model.order import CREATED
 
 
 def awaits_purge(state: State, job: Job) -> bool:
@@ -26,16 +27,11 @@ def awaits_purge(state: State, job: Job) -> bool:
     if not has_left_work:
         return False
     evaluations = state.evaluations_of(job.key)
-    purged_at = max(
-        (
-            x.create_index
-            for x in evaluations
-            if x.triggered_by == Trigger.JOB_DEREGISTER
-        ),
-        default=None,
-    )
+    purges = [x for x in evaluations if x.triggered_by == Trigger.JOB_DEREGISTER]
+    if not purges:
+        return False
+    purged = max(map(CREATED, purges))
     # The purge's own evaluation may be cancelled: the broker keeps only a job's newest.
-    return purged_at is not None and not any(
-        one.status == EVAL_COMPLETE and one.create_index >= purged_at
-        for one in evaluations
+    return not any(
+        one.status == EVAL_COMPLETE and CREATED(one) >= purged for one in evaluations
     )

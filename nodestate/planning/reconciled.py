@@ -4,7 +4,7 @@ The reconciler compares a job with its allocations, and returns stops, updates a
 """
 
 import itertools
-import math
+import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -27,9 +27,11 @@ from nodestate.model.allocation import (
     StopReason,
     has_timed_out,
 )
+from nodestate.model.encoding import TIME_NS_MAX
 from nodestate.model.evaluation import Evaluation, Stop
 from nodestate.model.job import Job, JobType, JobVersionKey, TaskGroup
 from nodestate.model.node import NodeKey
+from nodestate.model.order import CREATED
 from nodestate.model.start_first import is_exclusive, starts_first
 from nodestate.planning.disconnects import Absence, absence_of
 from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped, ordered
@@ -76,6 +78,16 @@ class Steady(NamedTuple):
         while (number := self.numbers.find(Steadiness.OPEN, number + 1)) >= 0:
             yield number
         yield from itertools.count(len(self.numbers))
+
+
+class Moment(NamedTuple):
+    """When a record was written. A restore may give many records one index, so the time counts too."""
+
+    entry_index: int
+    at_ns: int
+
+
+STILL_RUNS: Final = Moment(sys.maxsize, TIME_NS_MAX)
 
 
 class ReconcilerInput(NamedTuple):
@@ -133,21 +145,28 @@ class ReconcilerInput(NamedTuple):
         """Return when the agent must have stopped a lost allocation; 0 if it never will."""
         return stopped_by_agent_at_ns(lost, self.view.job_of(lost), self.now_ns)
 
-    def ran_until_index(self, one: Allocation) -> float:
-        """Return the last log index at which the allocation is known to have run its instance.
+    def ran_until(self, one: Allocation) -> Moment:
+        """Return the last moment at which the allocation is known to have run its instance.
 
-        The result is infinite for an allocation that is neither terminal nor replaced.
+        The result is `STILL_RUNS` for an allocation that is neither terminal nor replaced.
         """
         if not (one.is_server_terminal or one.next_allocation):
-            return one.modify_index if one.is_terminal else math.inf
-        began_index = max(one.create_index, one.job_modify_index)
+            ended = Moment(one.modify_index, one.modify_time)
+            return ended if one.is_terminal else STILL_RUNS
+        began = Moment(one.create_index, one.create_time)
+        if job := self.view.job_of(one):
+            began = max(began, Moment(job.submit_index, job.submit_time))
         if not one.is_unreplaced:
-            return began_index
+            return began
         if not self._is_rewritten(one):
-            return one.alloc_modify_index
-        events = self.view.nodes[one.node_key].events or ()
-        missed = [x.create_index for x in events if x.message == HEARTBEAT_MISSED]
-        return max([began_index, *(x for x in missed if x <= one.alloc_modify_index)])
+            return Moment(one.alloc_modify_index, one.modify_time)
+        missed = [
+            Moment(x.create_index, x.timestamp.ns)
+            for x in self.view.nodes[one.node_key].events or ()
+            if x.message == HEARTBEAT_MISSED
+        ]
+        written = Moment(one.alloc_modify_index, one.modify_time)
+        return max([began, *(x for x in missed if x <= written)])
 
     def _is_rewritten(self, one: Allocation) -> bool:
         """Say whether a lost allocation was written again when its node returned.
@@ -365,15 +384,15 @@ def in_succession(inputs: ReconcilerInput) -> Steps[list[Allocation]]:
 
     The order is by creation, except for names that have been through a disconnect. There the
     original may have outlasted its replacement, so the order is by how long each allocation is
-    known to have run the instance (`ran_until_index`).
+    known to have run the instance (`ran_until`).
     """
     allocations = yield from ordered(inputs.allocations, BY_CREATION)
     names = {
         x.name for x in (yield from filtered(attrgetter("alloc_states"), allocations))
     }
 
-    def turn(one: Allocation) -> float:
-        return inputs.ran_until_index(one) if one.name in names else one.create_index
+    def turn(one: Allocation) -> Moment:
+        return inputs.ran_until(one) if one.name in names else Moment(*CREATED(one))
 
     return (yield from ordered(allocations, turn)) if names else allocations
 

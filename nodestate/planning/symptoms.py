@@ -28,6 +28,7 @@ from nodestate.model.command import ConditionReport
 from nodestate.model.conditions import SERVERS_SOURCE
 from nodestate.model.job import JobVersionKey
 from nodestate.model.node import CONDITIONS_MAX, ConditionStatus, Node, NodeKey
+from nodestate.model.order import CREATED
 from nodestate.model.text import NANOSECONDS, NO_TIME
 from nodestate.planning.guard import UNGUARDED, Guard, of_node
 from nodestate.planning.observers import StateObserver, is_of_ordinary_node
@@ -204,14 +205,14 @@ class _Examination:
             return [], False
         started = {
             (_family(one), one.task_group, name): one
-            for one in sorted(here, key=lambda one: one.create_index)
+            for one in sorted(here, key=CREATED)
             for name, task in (one.task_states or {}).items()
             if task.started_at != NO_TIME
         }
         since_ns, standing, has_mended = _marked_ns(node, FAILING_STARTS), [], False
         for one in failed:
             later = started.get((_family(one), one.task_group, _unstarted(one)))
-            if later is None or later.create_index <= one.create_index:
+            if later is None or CREATED(later) <= CREATED(one):
                 standing.append(one)
             elif since_ns is not None and later.create_time >= since_ns:
                 has_mended = True

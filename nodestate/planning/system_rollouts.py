@@ -209,11 +209,12 @@ class SystemRollout:
         )
 
 
-def _replacement_order(one: Allocation) -> tuple[bool, bool, int, str]:
+def _replacement_order(one: Allocation) -> tuple[bool, bool, int, int, str]:
     """Return the sort key for replacing allocations that do not run well.
 
     The order is: not working, not running, not yet judged healthy. Within each, the youngest is
     first.
     """
     may_work = present_health(one) not in NOT_WORKING
-    return may_work, one.client_status == RUNNING, -one.create_index, one.id
+    is_running = one.client_status == RUNNING
+    return may_work, is_running, -one.create_index, -one.create_time, one.id

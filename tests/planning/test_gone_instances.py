@@ -215,7 +215,7 @@ def lost_and_stored(*, has_returned, **fields):
 def test_a_loss_that_was_not_written_again_is_dated_by_its_plan(has_returned, fields):
     cluster, one = lost_and_stored(has_returned=has_returned, **fields)
 
-    assert inputs_of(cluster).ran_until_index(one) == one.alloc_modify_index
+    assert inputs_of(cluster).ran_until(one).entry_index == one.alloc_modify_index
 
 
 def test_a_rewritten_loss_is_dated_by_its_start_if_the_node_has_no_events():
@@ -224,7 +224,7 @@ def test_a_rewritten_loss_is_dated_by_its_start_if_the_node_has_no_events():
 
     cluster.state.put_at(State.nodes, one.node_key, replace(node, events=None))
 
-    assert inputs_of(cluster).ran_until_index(one) == one.create_index
+    assert inputs_of(cluster).ran_until(one).entry_index == one.create_index
 
 
 def test_an_unknown_original_comes_before_its_copy_even_if_that_has_gone():
