@@ -1,12 +1,18 @@
 """Shared by the listeners: the limit on TLS handshakes, and the watch for a ClientHello.
 
-Answering a ClientHello takes 1 to 3 ms, which is most of a handshake's cost. So a listener begins
-only a few handshakes in an iteration of the event loop. That limits the answers only if each
-ClientHello is there already. Busy clients connect first and send theirs much later, and a thousand
-answers in one iteration would cost the leader its majority.
+Answering a ClientHello takes up to 3 ms, so a listener begins only a few handshakes in an iteration
+of the event loop. That limits the answers only if each ClientHello is there already. Busy clients
+connect first and send theirs much later, and a thousand answers in one iteration would cost the
+leader its majority.
 
 A socket therefore stays bare until its first TLS record has arrived, and meanwhile takes no turn
-from another client. Clients send their ClientHello in one record.
+from another client. Common clients send their ClientHello in one record.
+
+The later steps of a handshake take no turns, although the check of a client's certificate costs as
+much as the answer to the ClientHello, or more. Pacing those steps would need the event loop's
+`SSLProtocol`, which is no public name of asyncio or uvloop. The steps of ordinary clients arrive
+spread out, because their ClientHellos were answered in turn. docs/reference/limits.md has the cases
+that remain.
 """
 
 import asyncio
