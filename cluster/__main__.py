@@ -112,7 +112,9 @@ def _parser() -> argparse.ArgumentParser:
     )
     add_run_arguments(add("run", run_scenarios, "simulated scenarios, each judged"))
     add_replay_arguments(add("replay", replay, "play a scenario's file, simulated"))
-    add_museum_arguments(add("museum", run_museum, "see public bugs, broken and whole"))
+    add_museum_arguments(
+        add("museum", run_museum, "re-create known bugs of other systems")
+    )
     add_mutants_arguments(
         add("mutants", run_mutants, "see whether each flaw is caught")
     )

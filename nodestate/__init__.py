@@ -23,7 +23,8 @@ Read these first. They follow one request to drain a node; paths are inside this
 1. `Node` in `model/node.py` is the record of a machine.
 2. `drain_node` in `api/endpoints/nodes.py` builds the command, `SetDrain` in `model/command.py`.
 3. `LogProposer.propose` in `replication/proposer.py` sends the command to the leader.
-4. `Engine` in `raft/core.py` replicates and commits the entry.
+4. `Engine` in `raft/core.py` replicates the entry, and commits it once
+   `Journal.run` in `storage/journal.py` has synced it to disk on a majority of the servers.
 5. PySyncObj's apply loop hands the entry to the replica, through `raft/pysyncobj.py`.
 6. `apply` in `fsm/machine.py` calls the command's rule, and writes the events to the tables.
 7. `decide_set_drain` in `fsm/drains.py` is the rule: it starts, updates or cancels the drain.

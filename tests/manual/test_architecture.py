@@ -33,7 +33,7 @@ def is_defined_in(path, name):
 def test_each_step_of_a_drain_names_a_function_of_its_file():
     steps = rows_under("One drain request, through the files")
 
-    assert len(steps) == 11
+    assert len(steps) == 13
     for _, [path], [name], _ in steps:
         assert is_defined_in(path, name)
 
