@@ -2,7 +2,11 @@
 
 Each agent runs alone and gets the same job. It joins a new server of its own checkout; Nomad's
 agent joins a server of this checkout. An agent's costs include all its descendant processes, except
-the tasks.
+the tasks. Those helper processes are nodestate's supervisors, or Nomad's executors and log
+collectors. The server is not counted.
+
+Each `raw_exec` task has a template, and answers an `http` check every 10 s. nodestate's agent has
+`-keep-tasks`. Nomad's agent has no cgroups in the box, which costs it processor time.
 """
 
 import json

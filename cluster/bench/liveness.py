@@ -8,8 +8,9 @@ have their default settings. The steps:
   `idle_sockets` holds one for each node.
 - `frozen`: the victims, each a single node in its own process, get SIGSTOP one after the other.
   Their sockets stay open. A measured time ends when the last living server shows the change.
-- `frozen_leader`: the same, but all victims are frozen together with the leader. Nomad runs this
-  step only with the smallest fleet: the five minutes that it needs do not depend on the size.
+- `frozen_leader`: the same, but all victims are frozen together with the leader, which holds the
+  WebSockets of a third of them. Nomad runs this step only with the smallest fleet: the five minutes
+  that it needs do not depend on the size.
 - `busy`: busy loops run, and for a third of each minute the leader is frozen or killed, in turn. A
   service counts as having no instance when any server gives an empty answer for it.
 

@@ -2,6 +2,8 @@
 
 It also reports how the times grow with the scale. A step that exceeds its time limit leaves its
 cluster busy. So the next step gets a new cluster, on which the steps that it needs are run again.
+
+A server's memory is the median of the three idle servers, without mapped files.
 """
 
 import asyncio

@@ -2,6 +2,13 @@
 
 The default steps use only what nodestate and Nomad have in common. Only the stages `agents` and
 `start_first` have agents; elsewhere allocations stay pending, and jobs have no deployments.
+
+Each stage begins on an empty fleet. A node has 16 cores and 64 GB. An allocation of a service asks
+for 120 MHz, 128 MB and no ports. Jobs and drains are sent by `CLIENTS` clients.
+
+- `restart` lasts until each of the three servers has all the work of the steps before it.
+- A drain lasts until the nodes' work is placed elsewhere. In `paced_drain`, a node counts as
+  drained once its tasks have ended, because Nomad may leave such a node draining.
 """
 
 import asyncio

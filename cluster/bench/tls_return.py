@@ -5,10 +5,11 @@ long iterations of their event loops. From their start until the fleet is back, 
 write about once a second, and gives each 2 s. All else is read once the leader has had time to give
 up on the nodes that have not returned.
 
-The simulated agents pace their handshakes (`paced_agents`), and give no signs of life. With signs
-of life, each agent has a second connection and gives a handshake only 2 s. On two cores the
-simulating processes are then too slow for their own time limits, and no agent returns, whatever the
-servers do. The step needs Linux.
+The simulated agents are easier on the servers than real ones, in two ways. Each simulating process
+runs up to 250 agents, and makes only eight handshakes at a time (`paced_agents`). And the agents
+answer no pings, so they give no signs of life. With signs of life, each agent has a second
+connection and gives a handshake only 2 s. On two cores the simulating processes are then too slow
+for their own time limits, and no agent returns, whatever the servers do. The step needs Linux.
 """
 
 import asyncio

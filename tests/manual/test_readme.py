@@ -344,6 +344,13 @@ def running_projection(reader):
             process.terminate()
 
 
+FIGURES_WORDS_MAX = 2500
+
+
+def test_the_page_of_figures_is_short():
+    assert len(text_of("docs/internals/performance.md").split()) <= FIGURES_WORDS_MAX
+
+
 def test_the_guide_to_the_log_is_short():
     assert len(text_of(LOG_GUIDE).split()) <= LOG_GUIDE_WORDS_MAX
 

@@ -7,6 +7,18 @@ docs/internals/performance.md.
 
 Traefik has the manual's settings and a default certificate, and the nodes are asked in turn for the
 SRV record. No agent is restarted, and heartbeat TTLs are a day.
+
+- All runs have the same job file, on three servers and three agents, which share one Docker daemon.
+  The leader is killed in the second move, once the replacement is placed.
+- The container listens 2 s after its start. Its check's `interval` and its `min_healthy_time` are
+  1 s. The job sets no `shutdown_delay`, so Nomad's agent does not wait before it stops a task. With
+  `-start-first`, nodestate's agent waits 3 s. A plain roll skips that wait for an only instance.
+- Ten requests a second go through Traefik, and ten more use the first target of the SRV record. No
+  request is retried, and at most two of each kind are under way.
+- Nomad has no roll, so each node is drained, and made eligible when the replacement is healthy.
+  Each node has an agent of Consul 1.7.3, whose server is not killed.
+
+The command needs root, cgroups of version 1, and the programs that `.ci/programs` installs.
 """
 
 import asyncio
