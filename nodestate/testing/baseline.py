@@ -90,6 +90,7 @@ class Baseline:
         self.changed_files: list[str] = []
         self.idle_faults: list[str] = []
         self.write_count = 0
+        self.own_node_loss = ""
 
     @property
     def expected(self) -> Expectation:
@@ -122,6 +123,7 @@ class Baseline:
         """Run the command twice without faults, or raise `CannotJudgeError`."""
         self._testbed.reset(self.scene)
         self._before = self._testbed.states.at_rest()
+        self.own_node_loss = self._testbed.own_node_loss()
         stubs = self._testbed.stubs
         if self._tool.shutdown and not stubs.work_on(stubs.own_node_id):
             raise CannotJudgeError(_NO_WORK.format(self._own_name))

@@ -165,8 +165,10 @@ class Search:
             self._first.learn(on_long_run, on_no_write)
         except NoRequestError:
             raise
-        except CannotJudgeError:
+        except CannotJudgeError as error:
             if not self._turn_to_plain():
+                if loss := self._first.own_node_loss:
+                    raise CannotJudgeError(f"{error}\nAlso, {loss}") from None
                 raise
         has_work = self.has_added_work or self._baseline.has_moved_work
         if self._may_add_work and not has_work:
@@ -289,6 +291,8 @@ class Search:
         """Yield what looks wrong in the runs without faults, which the search takes as right."""
         if self.needs_own_node:
             yield f"{NEEDS_SELF}."
+        if loss := self._baseline.own_node_loss:
+            yield f"{loss}."
         if self._tool.daemon and self._sees_no_effect():
             yield (
                 "the command did nothing that the search can compare, so a pass says little. "

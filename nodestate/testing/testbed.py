@@ -170,6 +170,23 @@ class Testbed:
         self.stubs.own_node_id = self.own_node.id
         self._environment[TEST_NODE_VARIABLE] = self.own_node.id
 
+    def own_node_loss(self) -> str:
+        """Return a sentence if the set-up has removed the own node or left it silent, or else "".
+
+        Call this right after `reset`, before a tool can change the node. Such a set-up is no error,
+        because it can show what a tool does on a machine that the cluster has given up.
+        """
+        if self.own_node is None:
+            return ""
+        nodes, _ = self._read("nodes", {"filter": f'ID == "{self.own_node.id}"'})
+        if not nodes:
+            deed = f"removed node {self.own_node.name}"
+        elif (status := nodes[0]["Status"]) in {"down", "disconnected"}:
+            deed = f"left node {self.own_node.name} {status}"
+        else:
+            return ""
+        return f"the set-up has {deed}, which is the command's own node under -self"
+
     def reset(self, scene: Scene = PLAIN) -> None:
         is_saved = scene.busy_node_id == self._busy_node_id
         # Going back to the first checkpoint removes an added task. That checkpoint is the set-up's:

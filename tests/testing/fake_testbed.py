@@ -96,6 +96,7 @@ class Bed:
         self.client = SimpleNamespace(nodes=_Nodes(self))
         self.lacks_room = False
         self.own_node = None
+        self.own_node_loss = lambda: ""
         self.simulated_ids = NODES
         self.before_request = self.running = None
         self.request_faults, self.faults_met, self.limits_s = [], [], []

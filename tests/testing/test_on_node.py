@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from nodestate.agents.identities import FleetSpec, identities
 from nodestate.cli.node import own_node
 from nodestate.local.processes import take_free_ports
 from nodestate.testing import programs
@@ -235,6 +236,44 @@ def test_each_reset_has_the_task_of_its_own_scene(testbed):
         testbed.reset(Scene(busy_node_id=node_id))
 
         assert "".join(filter(testbed.stubs.work_on, (own, other))) == node_id
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("fate", "expected"),
+    [
+        ("purged", "the set-up has removed node simulated-00000,"),
+        ("down", "the set-up has left node simulated-00000 down,"),
+        ("ready", ""),
+    ],
+)
+def test_a_failing_command_is_told_if_the_set_up_took_its_own_node(
+    fate, expected, monkeypatch
+):
+    def set_up(*_):
+        own, other = identities(FleetSpec(node_count=2, seed="agents 0"))
+        client = bed.cluster.client
+        client.nodes.purge(other.node_id)
+        if fate == "purged":
+            client.nodes.purge(own.node_id)
+        else:
+            client.agents.heartbeat(own.node_id, own.secret_id, fate)
+        return programs.Ran(0, "", 0)
+
+    # The command purges the node itself, for which the set-up must not be blamed.
+    purge = "curl -sS -X PUT $NOMAD_ADDR/v1/node/$NODESTATE_TEST_NODE_ID/purge; exit 3"
+    if not shutil.which("curl"):
+        pytest.skip("needs curl")
+    with running_testbed(2, None, os.environ) as bed, bed.stubbing([], is_on_node=True):
+        with monkeypatch.context() as patch:
+            patch.setattr(bed, "run", set_up)
+            bed.set_up(["set-up"])
+
+        with pytest.raises(programs.CannotJudgeError, match="exit 3") as raised:
+            Search(bed, Tool(["sh", "-c", purge])).learn()
+
+    assert expected in str(raised.value)
+    assert ("the set-up" in str(raised.value)) == bool(expected)
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.0.0.2", "::1"])

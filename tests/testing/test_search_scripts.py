@@ -609,6 +609,26 @@ def test_a_shutdown_of_an_empty_node_tests_nothing(bed, search):
     assert (ran.code, "n1 has no work" in ran.err, bed.run_count) == (2, True, 0)
 
 
+@pytest.mark.parametrize(
+    ("flags", "code"),
+    [
+        ("-self", 0),
+        ("-self -check false", 2),
+        ("-self -meanwhile false", 2),
+        ("-shutdown", 2),
+    ],
+)
+def test_the_search_says_that_the_set_up_took_the_own_node(bed, search, flags, code):
+    bed.named["false"] = lambda *_, **__: 1
+    bed.own_node_loss = lambda: "the set-up has removed node n1"
+    bed.has_work = False
+
+    ran = search(f"{flags} -setup true -runs 1 -faults lose_answers", empties)
+
+    assert ran.code == code
+    assert (ran.out + ran.err).count("the set-up has removed node n1") == 1
+
+
 def test_a_shutdown_that_fails_beside_the_task_is_not_tried_without(search):
     ran = search("-shutdown", lambda x: empties(x) or len(x.scene.busy_node_id))
 
