@@ -16,7 +16,7 @@ from nodestate.fsm.namespaces import (
     has_namespace,
     namespace_fault,
 )
-from nodestate.fsm.node_pools import place_in_pool
+from nodestate.fsm.node_pools import place_in_pool, refuse_start_without_pool
 from nodestate.fsm.rules import Decision, decides, evolves
 from nodestate.fsm.scaling import decide_policies, with_policy_ids, without_policy_ids
 from nodestate.fsm.state import State
@@ -599,7 +599,8 @@ def decide_scale_job(state: State, command: ScaleJob, index: int) -> Decision | 
     evaluation, unless the job is periodic or parameterized. An unknown job or group is refused.
     A count is refused if it is out of bounds, if the job's namespace is gone, if
     `enforced_index` does not match, or while a job with an update block of its own has an active
-    deployment. A refusal records no scaling event.
+    deployment. So is a count that would start the job in a deleted node pool. A refusal records no
+    scaling event.
     """
     job = state.job(command.key)
     if job is None:
@@ -637,8 +638,12 @@ def decide_scale_job(state: State, command: ScaleJob, index: int) -> Decision | 
         replace(one, count=command.count) if one is group else one
         for one in job.task_groups
     )
+    scaled = replace(job, task_groups=groups)
+    refused = refuse_start_without_pool(state, scaled)
+    if refused is not None:
+        return refused
     cause = Cause(index, command.at_ns, command.seed)
-    events = decide_version(state, replace(job, task_groups=groups), cause)
+    events = decide_version(state, scaled, cause)
     events += decide_same_source(state, job, events)
     if not job.is_parent:
         made = decide_job_evaluation(
@@ -683,7 +688,8 @@ def decide_evaluate_job(
     """Create an evaluation; with `force_reschedule`, mark failed allocations for replacement.
 
     Only those are marked that are neither replaced nor told to stop, and whose group is still in
-    the job. Refused if the job is unknown, periodic or parameterized.
+    the job. Refused if the job is unknown, periodic or parameterized, or if the marks would start
+    it in a deleted node pool.
     """
     job = state.job(command.key)
     if job is None:
@@ -698,6 +704,9 @@ def decide_evaluate_job(
             for allocation in state.allocations_of(job.key)
             if _may_be_forced(job, allocation)
         ]
+    refused = refuse_start_without_pool(state, job) if events else None
+    if refused is not None:
+        return refused
     cause = Cause(index, command.at_ns, command.seed)
     evaluation = decide_job_evaluation(
         job, Trigger.JOB_REGISTER, cause, job_modify_index=job.modify_index

@@ -22,7 +22,7 @@ from nodestate.model.outcome import (
     Refused,
     invalid,
 )
-from nodestate.model.versions import NODE_POOLS_VERSION
+from nodestate.model.versions import DELETED_POOLS_VERSION, NODE_POOLS_VERSION
 
 
 def has_pools(state: State) -> bool:
@@ -96,6 +96,19 @@ def place_in_pool(state: State, job: Job) -> Job | Refused:
     if state.node_pool(job.node_pool) is None:
         return invalid(NODE_POOL_OF_JOB_NOT_FOUND.format(job.id, job.node_pool))
     return job
+
+
+def refuse_start_without_pool(state: State, job: Job) -> Refused | None:
+    """Refuse a write that would let `job` wait for nodes of a pool that has been deleted.
+
+    A stored job can lack its pool, because dead jobs stay when the pool is deleted. A job that is
+    stopped, or whose counts are all 0, waits for nothing.
+    """
+    wants_nodes = not job.stop and any(group.count for group in job.task_groups)
+    if state.version < DELETED_POOLS_VERSION or not wants_nodes:
+        return None
+    placed = place_in_pool(state, job)
+    return placed if isinstance(placed, Refused) else None
 
 
 @evolves(NodePoolUpserted)

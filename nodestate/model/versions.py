@@ -180,6 +180,8 @@ KEPT_PARENTS_VERSION: Final = 12
 RESTORED_ORDER_VERSION: Final = 12
 """After a restore from a longer log, a job's latest deployment is still the newest one, and a node
 rule's case is still newer than its rule and repair job."""
+DELETED_POOLS_VERSION: Final = 12
+"""Neither a scaling nor a forced evaluation starts a job whose node pool has been deleted."""
 LATEST_VERSION: Final = 12
 """The newest version of the state that this code knows."""
 

@@ -3,14 +3,27 @@
 import pytest
 
 from nodestate.fsm.state import NODE_POOLS, NODES
+from nodestate.model.command import ScaleJob
 from nodestate.model.event import NodePoolDeleted, NodePoolUpserted, NodeRegistered
-from nodestate.model.job import JobType
+from nodestate.model.job import JobStatus, JobType
 from nodestate.model.node import ALL_POOLS, BUILT_IN_POOLS, NodePool
-from nodestate.model.outcome import NOT_YET, RefusalCode
-from tests.build import job
-from tests.fsm.entries import N1, N2, Log, purge, register, registration
+from nodestate.model.outcome import NOT_YET, RefusalCode, Refused
+from nodestate.model.versions import DELETED_POOLS_VERSION
+from tests.build import group, job
+from tests.fsm.entries import N1, N2, SEED, START_NS, Log, purge, register, registration
 from tests.fsm.pooling import delete_pools, put_pools
-from tests.fsm.work import WEB, register_job, stop_job
+from tests.fsm.versions import around
+from tests.fsm.work import (
+    ROOM,
+    WEB,
+    WorkLog,
+    evaluate_job,
+    placement,
+    register_job,
+    report,
+    reported,
+    stop_job,
+)
 
 
 @pytest.fixture
@@ -135,3 +148,75 @@ def test_in_state_version_0_no_pool_is_created_and_jobs_use_the_all_pool():
     assert refused.reason == NOT_YET
     assert pool_names(log) == ["all", "default"]
     assert log.state.jobs[WEB].node_pool == ALL_POOLS
+
+
+# A dead job outlives its pool.
+
+NO_POOL = 'job "web" is in nonexistent node pool "gpu"'
+
+
+def scale(count):
+    return ScaleJob(at_ns=START_NS, key=WEB, group="g", count=count, seed=SEED)
+
+
+def without_pool(version=DELETED_POOLS_VERSION, *, count=0, stop=False):
+    """Return a log with a dead job whose pool has been deleted."""
+    sent = job("web", group(count=count), node_pool="gpu", stop=stop)
+    log = WorkLog(put_pools("gpu"), register_job(sent), version=version)
+    log.end()
+    log.accept(delete_pools("gpu"))
+    return log
+
+
+@around(DELETED_POOLS_VERSION)
+def test_a_job_is_not_scaled_up_in_a_deleted_pool(version, is_new):
+    log = without_pool(version)
+
+    outcome = log.apply(scale(2)).outcome
+
+    assert (outcome == Refused(RefusalCode.INVALID, NO_POOL)) is is_new
+    assert log.job().status is (JobStatus.DEAD if is_new else JobStatus.PENDING)
+
+
+def test_a_job_is_scaled_up_once_its_pool_is_back():
+    log = without_pool()
+
+    log.accept(put_pools("gpu"))
+
+    log.accept(scale(2))
+
+
+@pytest.mark.parametrize(("count", "stop"), [(0, False), (None, False), (2, True)])
+def test_a_scaling_that_starts_nothing_needs_no_pool(count, stop):
+    without_pool(stop=stop).accept(scale(count))
+
+
+def test_a_stopped_job_is_not_started_in_a_deleted_pool():
+    log = without_pool(count=2, stop=True)
+
+    assert log.refuse(in_pool("gpu")).reason == NO_POOL
+
+
+@around(DELETED_POOLS_VERSION)
+def test_failed_work_is_not_forced_to_run_again_in_a_deleted_pool(version, is_new):
+    log = WorkLog(
+        put_pools("gpu"),
+        register(registration(N1, node_pool="gpu", node_resources=ROOM)),
+        in_pool("gpu", type=JobType.BATCH),
+        version=version,
+    )
+    log.place(placement("a-1"))
+    log.accept(report(reported("a-1", "failed")))
+    log.accept(purge(N1))
+    while log.job().status is not JobStatus.DEAD:
+        log.end()
+    log.accept(delete_pools("gpu"))
+
+    outcome = log.apply(evaluate_job(is_forced=True)).outcome
+
+    assert (outcome == Refused(RefusalCode.INVALID, NO_POOL)) is is_new
+    log.accept(evaluate_job())
+
+
+def test_a_forced_evaluation_without_failed_work_needs_no_pool():
+    without_pool(count=2).accept(evaluate_job(is_forced=True))
