@@ -23,6 +23,9 @@ from nodestate.errors import SnapshotError
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 
 FORMAT: Final = 1
+FORMAT_MAX: Final = 0xFFFF
+"""No release will have a higher format, so a higher number is damage. `curl -d` does such damage:
+it drops a file's zero bytes."""
 FRAME_BYTES_MAX: Final = 256 << 20
 """The largest size of one frame, both compressed and uncompressed."""
 OWN_FRAME_BYTES_MAX: Final = 2 << 30
@@ -239,10 +242,12 @@ def _check_preamble(content: bytes | bytearray) -> int:
     magic, version, length, _ = _PREAMBLE.unpack_from(content)
     if magic != MAGIC:
         raise SnapshotError("it does not begin as a snapshot does")
-    if version > FORMAT:
+    if FORMAT < version <= FORMAT_MAX:
         raise SnapshotError(f"{NEWER}: it has format {version}, known is {FORMAT}")
-    if version < 1 or length > HEADER_BYTES_MAX:
-        raise SnapshotError(f"format {version} with a header of {length} bytes")
+    if not 1 <= version <= FORMAT or length > HEADER_BYTES_MAX:
+        raise SnapshotError(
+            f"it is damaged: format {version} with a header of {length} bytes"
+        )
     return int(length)
 
 

@@ -180,3 +180,11 @@ def test_names_sort_as_indexes_do():
 @pytest.mark.parametrize("name", ["snapshot-12-3.snap", "journal-00000001.log", snapshot_name(1, 1) + ".1.tmp"])  # fmt: skip
 def test_other_names_are_no_snapshots(name):
     assert parse_name(name) is None
+
+
+@pytest.mark.parametrize("read", [scan, decode_opening])
+def test_a_file_that_was_sent_as_text_is_damaged_and_not_newer(read):
+    as_curl_sends_it = written().translate(None, b"\0\r\n")
+
+    with pytest.raises(SnapshotError, match=r"^it is damaged: "):
+        read(as_curl_sends_it)
