@@ -26,6 +26,7 @@ from tests.api.conftest import (
 )
 from tests.api.guarding import told
 from tests.api.restoring import SNAPSHOT, digest_of, file_of, restore, snapshot_of
+from tests.fsm.entries import Log, register, registration
 from tests.fsm.pooling import dispatch
 from tests.fsm.test_children import PRINT, Family
 from tests.waiting import soon
@@ -342,3 +343,18 @@ async def test_a_restore_whose_client_has_left_ends_with_the_server(api, saved):
     await api.server.shutdown(timeout=0.01)
 
     assert (tasks[0].done(), api.disk.staged_bytes) == (True, 0)
+
+
+@pytest.mark.parametrize(("ahead", "is_lowered"), [(1, False), (2, True)])
+async def test_a_restore_that_lowers_indexes_warns(api, ahead, is_lowered):
+    """The restore begins at the next index, which is the cap."""
+    other = Log()
+    other.index = api.replica.applied_index() + ahead - 1
+    saved_index = other.accept(register(registration())).index
+
+    answer = await restore(api, snapshot_of(other.state))
+
+    (node,) = api.replica.state().nodes.values()
+    assert (node.modify_index < saved_index) is is_lowered
+    warning = answer.headers.get("x-nodestate-warning", "")
+    assert ("'operator import'" in warning) is is_lowered

@@ -207,6 +207,10 @@ ROTATION_UNDONE: Final = (
     "the snapshot is from before a rotation, so an older root key may encrypt variables "
     "again: if that key must not be used, run 'operator root keyring rotate -full'"
 )
+INDEXES_LOWERED: Final = (
+    "the snapshot is of a longer log, so the restore has lowered its records' indexes: a tool "
+    "that remembers an index may miss changes; 'operator import' keeps the indexes"
+)
 FOREIGN: Final = (
     "the snapshot is of another cluster ({}) and has {}. This cluster has {}: what it has is "
     "lost, and agents stop the tasks that the snapshot does not have"
@@ -249,7 +253,9 @@ async def restore_snapshot(call: HttpCall) -> Reply:
                 raise ProblemError(Problem(412, ". ".join(warnings)))
             if is_forced:
                 await _abandon_other(call)
-            index = await _restore(call, upload, uploaded, ciphers)
+            begun_index, index = await _restore(call, upload, uploaded, ciphers)
+            if max(uploaded.state.indexes.values()) > begun_index:
+                warnings.append(INDEXES_LOWERED)
         except SnapshotError as error:
             raise ProblemError(Problem(500, f"not restored: {error}")) from error
         finally:
@@ -373,12 +379,15 @@ async def _restore(
     upload: SnapshotUpload,
     uploaded: UploadedSnapshot,
     ciphers: dict[str, Cipher],
-) -> int:
-    """Stage and finish a restore; return the index of the final entry."""
+) -> tuple[int, int]:
+    """Stage and finish a restore; return the indexes of its first and its final entry.
+
+    The first one is the cap on the indexes of the restored records.
+    """
     services = call.services
     restore_id, at_ns = services.ids.new_id(), services.clock.now_ns()
     try:
-        await _propose(
+        begun_index = await _propose(
             call,
             BeginRestore(
                 restore_id=restore_id,
@@ -418,11 +427,11 @@ async def _restore(
     if call.is_replayed:
         # An earlier request with this key did the restore; do not undo later writes.
         await _abandon(call, restore_id)
-    return accepted.index
+    return begun_index, accepted.index
 
 
-async def _propose(call: HttpCall, command: Restoring) -> None:
-    """Propose one step that stages or abandons a restore.
+async def _propose(call: HttpCall, command: Restoring) -> int:
+    """Propose one step that stages or abandons a restore, and return its entry's index.
 
     Such a step changes nothing visible, so an unknown outcome is reported as "not restored".
     """
@@ -436,6 +445,7 @@ async def _propose(call: HttpCall, command: Restoring) -> None:
         raise ProblemError(Problem(503, NOT_RESTORED)) from None
     if isinstance(outcome, Refused):
         raise refused(outcome)
+    return outcome.index
 
 
 async def _abandon_other(call: HttpCall) -> None:
