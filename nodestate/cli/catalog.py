@@ -24,10 +24,10 @@ _LISTED_FIRST: Final = (
     "job/starts", "job/scaling", "job/deployments", "job/work", "job/tasks", "job/shell",
     "job/evaluations", "cluster/any_status", "cluster/history", "job/services",
     "access/namespaces", "access/variables", "access/locks", "access/acl",
-    "cluster/operator", "cluster/journal", "cluster/doctor", "cluster/root_keys",
-    "cluster/importing", "cluster/requests", "cluster/figures", "cluster/folders",
-    "cluster/tls", "node/simulate_agents", "cluster/fault_search", "cluster/page",
-    "completion",
+    "cluster/operator", "cluster/snapshots", "cluster/journal", "cluster/doctor",
+    "cluster/root_keys", "cluster/importing", "cluster/requests", "cluster/figures",
+    "cluster/folders", "cluster/tls", "node/simulate_agents", "cluster/fault_search",
+    "cluster/page", "completion",
 )  # fmt: skip
 """The files with commands, in the order in which the command reference lists them. A file needs no
 entry here: the other files follow, sorted by name."""

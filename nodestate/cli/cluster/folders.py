@@ -21,7 +21,7 @@ import msgspec
 
 from nodestate.cli.cluster import members
 from nodestate.cli.cluster.members import ADMIN_FILE, SETTINGS_FILE, dialled_rpc
-from nodestate.cli.cluster.operator import check_public_keys
+from nodestate.cli.cluster.snapshots import check_public_keys
 from nodestate.cli.cluster.tls import (
     CA_CERTIFICATE,
     CA_DAYS,

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from nodestate.cli.cluster import members, operator
+from nodestate.cli.cluster import members, snapshots
 from nodestate.cli.flags import Flag, switch
 from nodestate.cli.session import CommandError, Session, as_json, command, failing
 from nodestate.cli.terminal import Console, bar, columns, counted, short_id
@@ -35,8 +35,8 @@ NAMES_MAX: Final = 3
     flags=[
         Flag("config", "<file>", "the settings of any one server of the new cluster"),
         Flag("keystore", "<path>", "Nomad's keystore, which opens its variables"),
-        operator.KEYRING_FLAG,
-        operator.IDENTITY_FLAG,
+        snapshots.KEYRING_FLAG,
+        snapshots.IDENTITY_FLAG,
         switch("check", "only say what would come along, and what would not"),
         switch("force", "import although something is lost or at risk"),
         switch("json", "write the whole report as JSON"),
@@ -51,7 +51,7 @@ def _import(session: Session, file: str) -> None:
     from nodestate.takeover import reading, report as reports, seeding  # noqa: PLC0415
 
     args, console = session.args, session.console
-    path, keyring = Path(file), operator.keyring_file(session, file)
+    path, keyring = Path(file), snapshots.keyring_file(session, file)
     if keyring and args.keystore:
         raise session.refuse("-keyring and -keystore are mutually exclusive")
     if not (args.config or args.check):
@@ -73,7 +73,7 @@ def _import(session: Session, file: str) -> None:
         imported = reading.read_snapshot(
             path,
             Path(args.keystore) if args.keystore else keyring,
-            identity=operator.identity_file(session),
+            identity=snapshots.identity_file(session),
             now_ns=session.clock.now_ns(),
             progress=lambda done, total: console.progress(
                 f"Reading {bar(done, total)}"

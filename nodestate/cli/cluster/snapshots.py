@@ -1,0 +1,393 @@
+"""`operator snapshot`: save the cluster's whole state to a file, check the file, and restore it."""
+
+import contextlib
+import os
+import tempfile
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from nodestate.cli.flags import Flag, repeated, switch
+from nodestate.cli.session import (
+    STANDARD_INPUT,
+    CommandError,
+    Session,
+    as_json,
+    command,
+    failing,
+)
+from nodestate.cli.terminal import columns, counted, pairs, size
+from nodestate.client import Client, files
+from nodestate.errors import ResponseError
+from nodestate.model.encoding import encode_json
+from nodestate.sealing import is_public_key, seal, unseal
+from nodestate.texts import PIPE_READ_ONCE, is_pipe
+
+if TYPE_CHECKING:
+    from nodestate.cli.cluster.snapshot_files import SnapshotFile, Unreadable
+
+
+ANOTHER_CLUSTER: Final = 412
+UNREADABLE_SHOWN_MAX: Final = 20
+NOT_UNSEALED: Final = "Error opening the sealed keys"
+NO_SNAPSHOT: Final = "does not begin as a snapshot does"
+
+
+@command(
+    "operator snapshot save",
+    "-public-key age1… backup.snap",
+    does="read",
+    asks="server",
+    flags=[
+        switch("stale", "save the asked server's state, even without a leader"),
+        Flag(
+            "keyring",
+            "<file>",
+            "save the keys of variables there; takes a management token",
+        ),
+        repeated(
+            "public-key",
+            "seal those keys into the file for this age key; may be repeated",
+        ),
+    ],
+)
+async def _save(session: Session, client: Client, file: str) -> None:
+    """Back up the cluster's state to a file.
+
+    The file alone is not enough to decrypt its variables.
+    """
+    path, keyring = Path(file), keyring_file(session, file)
+    check_public_keys("-public-key", session.args.public_key)
+    with writing(path) as write, failing("Failed to get snapshot file"):
+        if session.args.public_key:
+            await _save_sealed(session, client, write, keyring)
+        else:
+            await client.operator.save_snapshot(
+                _counted(session, write), stale=session.args.stale, keyring=keyring
+            )
+    # With /dev/stdout as the target, this line would corrupt the snapshot.
+    if path.is_file() and (keyring is None or keyring.is_file()):  # noqa: ASYNC240  nothing else runs
+        session.console.output(f"State file written to {path}")
+        if keyring is not None:
+            session.console.output(f"Keyring written to {keyring}: keep the two apart")
+
+
+def check_public_keys(flag: str, keys: list[str]) -> None:
+    # The error does not quote the value, which may be a private key given by mistake.
+    if not all(map(is_public_key, keys)):
+        raise CommandError(
+            f"{flag}: is no public key of age: 'age-keygen -y FILE' prints one"
+        )
+
+
+async def _save_sealed(
+    session: Session,
+    client: Client,
+    write: Callable[[bytes], int],
+    keyring: Path | None,
+) -> None:
+    """Save a snapshot with the variables' keys sealed into it, as in a scheduled backup.
+
+    The keys belong in the file's header, but arrive after the snapshot. So the snapshot is first
+    written to a temporary file.
+    """
+    # Imported late, as in `_read`.
+    from nodestate.storage.backups import with_sealed_keys  # noqa: PLC0415  slow to import
+
+    keys = bytearray()
+    with tempfile.TemporaryFile() as plain:
+        await client.operator.save_snapshot(
+            _counted(session, plain.write),
+            stale=session.args.stale,
+            keyring=keys.extend,
+        )
+        if keyring is not None:
+            files.add_to_keyring(keyring, bytes(keys))
+        lines = b"".join(dict.fromkeys(bytes(keys).splitlines(keepends=True)))
+        plain.seek(0)
+        for piece in with_sealed_keys(plain, seal(lines, session.args.public_key)):
+            write(piece)
+
+
+def keyring_file(session: Session, snapshot: str) -> Path | None:
+    if session.args.keyring == "":
+        raise session.refuse("-keyring needs the name of a file")
+    if session.args.keyring is None:
+        return None
+    if os.path.realpath(session.args.keyring) == os.path.realpath(snapshot):
+        raise session.refuse("-keyring must name another file than the snapshot")
+    return Path(session.args.keyring)
+
+
+def _counted(
+    session: Session, write: Callable[[bytes], int]
+) -> Callable[[bytes], None]:
+    """Wrap `write` to show the bytes received so far."""
+    byte_count = 0
+
+    def count(piece: bytes) -> None:
+        nonlocal byte_count
+        write(piece)
+        byte_count += len(piece)
+        session.console.progress(f"{size(byte_count)} received …")
+
+    return count
+
+
+IDENTITY_FLAG: Final = Flag(
+    "identity", "<file>", "the private age key that opens a backup's sealed keys"
+)
+KEYRING_FLAG: Final = Flag(
+    "keyring", "<path>", "the keys from 'save -keyring', or a data directory"
+)
+
+
+def identity_file(session: Session) -> Path | None:
+    if session.args.identity == "":
+        raise session.refuse("-identity needs the name of a file")
+    return None if session.args.identity is None else Path(session.args.identity)
+
+
+def _unsealed(path: Path, identity: Path) -> bytes:
+    from nodestate.cli.cluster.snapshot_files import read_sealed_keys  # noqa: PLC0415  slow to import
+
+    with _reading(path):
+        sealed = read_sealed_keys(path)
+    with failing(NOT_UNSEALED):
+        return unseal(sealed, identity)
+
+
+@command(
+    "operator snapshot restore",
+    "-identity backup.key backup.snap",
+    does="destroy",
+    flags=[
+        IDENTITY_FLAG,
+        switch("force", "abandon another unfinished restore first"),
+        Flag(
+            "keyring",
+            "<file>",
+            "the keys from 'save -keyring'; without them a new cluster opens no variable",
+        ),
+        switch("yes", "do not ask before restoring another cluster's snapshot"),
+    ],
+    failing="Failed to restore snapshot",
+)
+async def _restore(session: Session, client: Client, file: str) -> None:
+    """Replace the cluster's state with a snapshot."""
+    path, keyring, console = Path(file), keyring_file(session, file), session.console
+    refuse_pipe(file)
+    with failing("Error reading the keyring"):
+        keys = None if keyring is None else files.read_keyring(keyring)
+    if identity := identity_file(session):
+        keys = (keys or b"") + _unsealed(path, identity)
+
+    async def restore(*, asks: bool) -> str:
+        """Restore the snapshot; return "" on success.
+
+        With `asks`, the server refuses a snapshot of another cluster, and this function returns the
+        server's explanation.
+        """
+        try:
+            console.progress(
+                f"Sending {size(path.stat().st_size)}, until every server has it …"  # noqa: ASYNC240  nothing else runs
+            )
+            await client.operator.restore_snapshot(
+                path, force=session.args.force, keyring=keys, same_cluster=asks
+            )
+        except OSError as error:
+            raise CommandError(f"Error reading {path}: {error.strerror}") from error
+        except ResponseError as error:
+            if keys and NO_SNAPSHOT in error.text:
+                console.error(
+                    "A server of 0.2.0 says this of any restore with -keyring:"
+                )
+            if not (asks and error.status == ANOTHER_CLUSTER):
+                raise
+            return error.text
+        return ""
+
+    if foreign := await restore(asks=console.is_interactive and not session.args.yes):
+        console.progress("")
+        console.output(f"Warning: {foreign}.")
+        if session.ask("Restore it all the same? [y/N]").lower() not in {"y", "yes"}:
+            raise CommandError("Not restored, and nothing was changed")
+        await restore(asks=False)
+    console.output("Snapshot Restored")
+
+
+@command(
+    "operator snapshot inspect",
+    "backup.snap",
+    does="read",
+    asks="nobody",
+    flags=[switch("json", "write what is found as JSON")],
+)
+def _inspect(session: Session, file: str) -> None:
+    """Check a snapshot file, and summarize its contents.
+
+    Also shows whether the snapshot needs a keyring.
+    """
+    path, console = Path(file), session.console
+    found = _read(path)
+    if session.args.json:
+        console.output(as_json(encode_json(_description(found))))
+        return
+    voters = ", ".join(m.server_id for m in found.members() if m.is_voter)
+    learners = ", ".join(m.server_id for m in found.members() if not m.is_voter)
+    rows = [
+        ("ID", found.name),
+        ("Size", size(found.byte_count)),
+        ("Index", str(found.meta.index)),
+        ("Term", str(found.meta.term)),
+        ("Cluster", found.meta.cluster_id),
+        ("Voters", voters),
+        *([("Learners", learners)] if learners else []),
+    ]
+    if found.meta.sealed_keys:
+        rows.append(("Keyring", "sealed in the file: -identity opens it"))
+    elif found.state.variables:
+        variables = counted(len(found.state.variables), "variable")
+        needs = ", ".join(found.key_ids())
+        rows.append(
+            (
+                "Keyring",
+                f"needed: the file alone cannot open its {variables} (key {needs})",
+            )
+        )
+    console.output(pairs(rows))
+    console.output("")
+    table_rows = [["Table", "Count", "Size"]]
+    table_rows += [[t.name, str(t.count), size(t.bytes)] for t in found.tables]
+    total_bytes = sum(table.bytes for table in found.tables)
+    total_count = sum(table.count for table in found.tables)
+    table_rows.append(["Total", str(total_count), size(total_bytes)])
+    console.output(columns(table_rows))
+
+
+def _description(found: "SnapshotFile") -> dict[str, object]:
+    return {
+        "ID": found.name,
+        "Size": found.byte_count,
+        "Index": found.meta.index,
+        "Term": found.meta.term,
+        "ClusterID": found.meta.cluster_id,
+        "Members": [
+            {"ID": m.server_id, "Address": m.peer_address, "Voter": m.is_voter}
+            for m in found.members()
+        ],
+        "Tables": found.tables,
+        "NeededKeyIDs": found.key_ids(),
+        "HasSealedKeys": bool(found.meta.sealed_keys),
+    }
+
+
+@command(
+    "operator snapshot verify",
+    "-identity backup.key backup.snap",
+    does="read",
+    asks="nobody",
+    flags=[
+        IDENTITY_FLAG,
+        KEYRING_FLAG,
+        switch("json", "write what is found as JSON"),
+    ],
+)
+def _verify(session: Session, file: str) -> None:
+    """Test whether a snapshot can be restored.
+
+    Shows what would be restored, and fails unless every variable can be
+    decrypted.
+    """
+    from nodestate.calls.keyring import ciphers_in  # noqa: PLC0415  slow to import
+    from nodestate.storage.snapshots import find_misfit  # noqa: PLC0415  slow to import
+    from nodestate.takeover.keystore import read_keyring  # noqa: PLC0415  slow to import
+
+    path, keyring, console = Path(file), keyring_file(session, file), session.console
+    with failing("Error reading the keyring"):
+        ciphers = {} if keyring is None else read_keyring(keyring)
+    found = _read(path)
+    sealed = found.meta.sealed_keys or b""
+    if identity := identity_file(session):
+        with failing(NOT_UNSEALED):
+            ciphers |= ciphers_in(unseal(sealed, identity))
+    if misfit := find_misfit(found.state):
+        raise CommandError(f"{path} cannot be restored: {misfit}")
+    unreadable, contents = found.unreadable(ciphers), found.contents()
+    origin = {"ClusterID": found.meta.cluster_id, "Index": found.meta.index}
+    if session.args.json:
+        report = {**origin, "Contents": contents, "Unreadable": unreadable}
+        console.output(as_json(encode_json(report)))
+    else:
+        rows = {"Cluster": found.meta.cluster_id, "Index": found.meta.index, **contents}
+        console.output(pairs([(name, str(value)) for name, value in rows.items()]))
+        console.output("")
+        console.output(_verdict(unreadable))
+    if not any(contents[kind] for kind in ("Jobs", "Nodes", "Variables")):
+        console.error(
+            "Warning: the snapshot is of an empty cluster; restoring it stops every task."
+        )
+    if unreadable:
+        lacks_key = any(one.is_key_missing for one in unreadable)
+        flag = "-identity" if sealed and not identity else "-keyring"
+        raise CommandError(
+            f"Not verified: {len(unreadable)} of "
+            f"{counted(contents['Variables'], 'variable')} cannot be read",
+            hint=f"give the key with {flag}" if lacks_key else "",
+        )
+
+
+def _verdict(unreadable: "list[Unreadable]") -> str:
+    if not unreadable:
+        return "The snapshot can be restored, and every variable opens."
+    rows = [["Namespace", "Path", "Why it does not open"]]
+    for one in unreadable[:UNREADABLE_SHOWN_MAX]:
+        why = f"needs the key {one.key_id}" if one.is_key_missing else "damaged"
+        rows.append([one.namespace, one.path, why])
+    rest = len(unreadable) - UNREADABLE_SHOWN_MAX
+    more = f"\n… and {rest} more: -json lists them all" if rest > 0 else ""
+    return columns(rows) + more
+
+
+@command("operator snapshot state", "backup.snap", does="read", asks="nobody")
+def _state(session: Session, file: str) -> None:
+    """Print a snapshot's records as JSON Lines."""
+    records = _read(Path(file)).records()
+    for count, (table, key, record) in enumerate(records, start=1):
+        line = encode_json({"Table": table, "Key": key, "Record": record})
+        session.console.output(line.decode())
+        session.console.count(count, "records")
+
+
+def refuse_pipe(file: str) -> None:
+    """Raise `CommandError` if `file` is a pipe or standard input.
+
+    The caller reads the snapshot twice. The second time, a pipe would seem damaged, or hang.
+    """
+    if is_pipe(Path(file)) or (file == STANDARD_INPUT and not os.path.lexists(file)):
+        raise CommandError(f"Error reading {file}: {PIPE_READ_ONCE}")
+
+
+def _read(path: Path) -> "SnapshotFile":
+    from nodestate.cli.cluster.snapshot_files import read_snapshot_file  # noqa: PLC0415  other commands need no storage code
+
+    with _reading(path):
+        return read_snapshot_file(path)
+
+
+@contextlib.contextmanager
+def _reading(path: Path) -> Iterator[None]:
+    try:
+        with failing(f"Error reading {path}"):
+            yield
+    except OSError as error:
+        raise CommandError(f"Error reading {path}: {error.strerror}") from error
+
+
+@contextlib.contextmanager
+def writing(path: Path) -> Iterator[Callable[[bytes], int]]:
+    try:
+        with files.writing(path) as write:
+            yield write
+    except OSError as error:
+        raise CommandError(f"Error writing {path}: {error.strerror}") from error
