@@ -159,6 +159,29 @@ class Console:
     def input_descriptor(self) -> int:
         return self._source.fileno()
 
+    @property
+    def output_descriptor(self) -> int:
+        return self._out.fileno()
+
+    def is_output(self, path: Path) -> bool:
+        """Say whether `path` is the same file as standard output, as `/dev/stdout` is."""
+        try:
+            return os.path.samestat(path.stat(), os.fstat(self._out.fileno()))
+        except OSError:
+            return False
+
+    @contextlib.contextmanager
+    def sparing_output(self) -> Iterator[None]:
+        """In the block, drop the lines for stderr if they would mix with stdout, as after `2>&1`."""
+        errors = self._err
+        with contextlib.suppress(OSError):
+            if os.path.sameopenfile(self._out.fileno(), errors.fileno()):
+                self._err = io.StringIO()
+        try:
+            yield
+        finally:
+            self._err = errors
+
     def output(self, text: str) -> None:
         text = printable(text)
         if self._has_colour:

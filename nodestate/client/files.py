@@ -46,17 +46,23 @@ def add_to_keyring(path: Path, keys: bytes) -> None:
     `OSError` is raised as `TextError` too.
     """
     try:
-        before = _beginning(path) if path.is_file() else b""
-        if len(before) == KEYRING_BYTES_MAX:
-            raise TextError(f"{path}: is not replaced: it is too long for a keyring")
-        for number, line in enumerate(ascii_of(before).splitlines(), 1):
-            has_only_keys = all(map(_KEY.fullmatch, key_words(line)))
-            if not has_only_keys and not says_no_keys(line):
-                raise TextError(f"{path}: is not replaced: line {number} is no key")
+        content = keyring_with(path, keys)
         with writing(path) as write:
-            write(_keys_in(before + b"\n" + keys) or NO_KEYS)
+            write(content)
     except OSError as error:
         raise TextError(f"{path}: cannot be written: {error.strerror}") from error
+
+
+def keyring_with(path: Path, keys: bytes) -> bytes:
+    """Return what `add_to_keyring` writes to the file; raises `TextError` or `OSError`."""
+    before = _beginning(path) if path.is_file() else b""
+    if len(before) == KEYRING_BYTES_MAX:
+        raise TextError(f"{path}: is not replaced: it is too long for a keyring")
+    for number, line in enumerate(ascii_of(before).splitlines(), 1):
+        has_only_keys = all(map(_KEY.fullmatch, key_words(line)))
+        if not has_only_keys and not says_no_keys(line):
+            raise TextError(f"{path}: is not replaced: line {number} is no key")
+    return _keys_in(before + b"\n" + keys) or NO_KEYS
 
 
 def says_no_keys(content: bytes) -> bool:
@@ -79,7 +85,7 @@ def _keys_in(content: bytes) -> bytes:
 def writing(path: Path) -> Iterator[Callable[[bytes], int]]:
     """Yield a write function for `path`; a regular file is replaced atomically, with mode 600.
 
-    Symlinks are followed. Pipes and devices are written in place.
+    Symlinks are followed. Pipes, devices and open files without a name are written in place.
     """
     if _can_be_replaced(path):
         with writing_whole(Path(os.path.realpath(path)), 0o600) as file:
@@ -90,8 +96,10 @@ def writing(path: Path) -> Iterator[Callable[[bytes], int]]:
 
 
 def _can_be_replaced(path: Path) -> bool:
-    """Say whether `path` is a regular file or missing; `OSError` on a symlink loop."""
+    """Say whether `path` is a regular file with a name, or missing; `OSError` on a symlink loop."""
     try:
-        return stat.S_ISREG(path.stat().st_mode)
+        found = path.stat()
     except FileNotFoundError:
         return True
+    # `/dev/fd/3` may lead to a temporary file whose name has been removed.
+    return stat.S_ISREG(found.st_mode) and found.st_nlink > 0

@@ -1,6 +1,7 @@
-"""Lets commands that run servers end cleanly: on an error, Ctrl-C, `kill` or a closed terminal.
+"""Lets commands end cleanly: on an error, Ctrl-C, `kill` or a closed terminal.
 
-Each signal leads to the command's own cleanup, so that it stops its servers in order.
+Each signal leads to the command's own cleanup, so that it stops its servers in order, and leaves no
+half-written file.
 """
 
 import asyncio
@@ -8,6 +9,7 @@ import io
 import os
 import signal
 import sys
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -39,12 +41,13 @@ def call_at_end(call: Callable[[], object]) -> None:
 
 
 @contextmanager
-def interrupted_at_end() -> Iterator[None]:
-    """Raise `KeyboardInterrupt` in the block at the first SIGTERM or SIGHUP."""
+def interrupted_at_end(note: Callable[[int], None] = lambda _: None) -> Iterator[None]:
+    """Raise `KeyboardInterrupt` in the block at the first SIGTERM or SIGHUP, which `note` gets."""
+    may_handle = threading.current_thread() is threading.main_thread()
     numbers = [
         number
         for number in (signal.SIGTERM, signal.SIGHUP)
-        if signal.getsignal(number) is signal.SIG_DFL
+        if may_handle and signal.getsignal(number) is signal.SIG_DFL
     ]
 
     def interrupt(terminals: Sequence[str], number: int, _: FrameType | None) -> None:
@@ -53,6 +56,7 @@ def interrupted_at_end() -> Iterator[None]:
             signal.signal(one, signal.SIG_IGN)
         if number == signal.SIGHUP:
             _silence(terminals)
+        note(number)
         raise KeyboardInterrupt
 
     for number in numbers:
@@ -62,6 +66,21 @@ def interrupted_at_end() -> Iterator[None]:
     finally:
         for number in numbers:
             signal.signal(number, signal.SIG_DFL)
+
+
+@contextmanager
+def cleaning_up_at_end() -> Iterator[None]:
+    """At SIGTERM or SIGHUP, let the block clean up as after Ctrl-C, and then die of that signal.
+
+    So a half-written file is removed, and the parent still sees which signal ended the process.
+    """
+    received: list[int] = []
+    try:
+        with interrupted_at_end(received.append):
+            yield
+    finally:
+        if received:
+            signal.raise_signal(received[0])
 
 
 def outliving_reader(say: Callable[[str], None]) -> Callable[[str], None]:

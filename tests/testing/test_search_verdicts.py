@@ -3,6 +3,7 @@ starts no process.
 """
 
 import json
+import os
 import re
 from contextlib import nullcontext
 from xml.etree import ElementTree
@@ -231,8 +232,8 @@ def report(monkeypatch):
     bed = Bed(None)
     bed.named["careless"] = careless
     monkeypatch.setattr(testbed, "running_testbed", lambda *_: nullcontext(bed))
-    return lambda *flags: run_command(
-        ["test", *flags, "-nodes=1", "--", "careless", "a b"]
+    return lambda *flags, **options: run_command(
+        ["test", *flags, "-nodes=1", "--", "careless", "a b"], **options
     )
 
 
@@ -273,6 +274,44 @@ def test_a_replay_shows_the_requests_and_fails_if_it_hits_nothing(report):
         "  request 2: PUT /v1/var/a to s: no answer",
     ]
     assert "No fault hit a write, so nothing was tested" in beyond.err
+
+
+@pytest.mark.parametrize(
+    ("flag", "told"),
+    [
+        ("-faults=503", "1 finding in 2 runs"),
+        ("-json", '"Findings"'),
+        ("-replay=503@3", "nothing was tested"),
+    ],
+)
+def test_a_junit_file_that_is_standard_output_gets_only_the_xml(
+    report, tmp_path, flag, told
+):
+    path = tmp_path / "out"
+    with path.open("w+") as out:
+        out.getvalue = path.read_text
+        ran = report(flag, "-runs=2", f"-junit={path}", out=out)
+
+    assert ElementTree.fromstring(ran.out).get("errors") == "0"
+    assert told in ran.err
+
+
+@pytest.mark.parametrize("has_verdict", [True, False])
+def test_a_junit_file_that_is_a_pipe_gets_one_document(
+    report, monkeypatch, has_verdict
+):
+    def no_cluster(*_):
+        raise RuntimeError("no cluster")
+
+    if not has_verdict:
+        monkeypatch.setattr(testbed, "running_testbed", no_cluster)
+    reading, writing = os.pipe()
+    with open(reading) as received:  # noqa: PTH123  a descriptor has no path
+        report("-faults=503", f"-junit=/dev/fd/{writing}")
+        os.close(writing)
+        suite = ElementTree.fromstring(received.read())
+
+    assert suite.get("errors") == ("0" if has_verdict else "1")
 
 
 def test_the_report_as_json_and_as_junit_has_every_run(report, tmp_path):

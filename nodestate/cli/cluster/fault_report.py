@@ -7,6 +7,7 @@ import re
 import shlex
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 from xml.etree.ElementTree import Element, SubElement, tostring
@@ -21,6 +22,7 @@ from nodestate.cli.session import (
 from nodestate.cli.terminal import counted
 from nodestate.errors import system_reason
 from nodestate.model.encoding import encode_json
+from nodestate.texts import is_pipe
 
 if TYPE_CHECKING:
     from nodestate.testing.search import Result, Search
@@ -50,7 +52,9 @@ def write_report(
     is_explained = search.needs_own_node or session.args.shutdown
     notes = [] if search.write_count or is_explained else [NO_WRITE]
     notes += [f"Warning: {one}" for one in search.doubts()]
-    write_junit(session, results, notes)
+    _write_junit(session, results, notes)
+    console = session.console
+    say = console.error if _is_junit_output(session) else console.output
     if session.args.json:
         report = {
             "Findings": verdicts["finding"],
@@ -63,7 +67,7 @@ def write_report(
         }
         if notes:
             report["Notes"] = notes
-        session.console.output(as_json(encode_json(report)))
+        say(as_json(encode_json(report)))
     else:
         warnings = verdicts["warning"]
         summary = (
@@ -74,10 +78,10 @@ def write_report(
             f"{f'; -runs left {untried} untried' if untried else ''}"
         )
         lines = [*_lines(session, search, results), *(f"\n{one}" for one in notes)]
-        session.console.output("\n".join([*lines, summary]))
+        say("\n".join([*lines, summary]))
     if verdicts["warning"]:
         # This goes to stderr, because scripts take the last line of stdout for the summary.
-        session.console.error(_with_strict(results))
+        console.error(_with_strict(results))
     if verdicts["unreached"] == len(results):
         raise CommandError("No fault hit a write, so nothing was tested")
     return EXIT_FAILED if verdicts["finding"] else EXIT_OK
@@ -188,13 +192,42 @@ def _as_json(session: Session, result: "Result") -> dict[str, object]:
     }
 
 
-def write_junit(
+def begin_junit(session: Session) -> None:
+    """Report an error in the file of `-junit`, which remains if the search ends without a verdict.
+
+    A bad path thus fails before the search. A stream cannot take back what it was sent, so
+    `ending_junit_stream` reports that error there.
+    """
+    if not _is_junit_stream(session):
+        _write_junit(session, [])
+
+
+@contextmanager
+def ending_junit_stream(session: Session) -> Iterator[None]:
+    try:
+        yield
+    except BaseException:
+        if _is_junit_stream(session):
+            _write_junit(session, [])
+        raise
+
+
+def _is_junit_output(session: Session) -> bool:
+    name = session.args.junit
+    return name is not None and session.console.is_output(Path(name))
+
+
+def _is_junit_stream(session: Session) -> bool:
+    name = session.args.junit
+    return _is_junit_output(session) or (name is not None and is_pipe(Path(name)))
+
+
+def _write_junit(
     session: Session, results: Sequence["Result"], notes: Sequence[str] = ()
 ) -> None:
     """Write the results to the file of `-junit`, if that flag is given.
 
-    Without results, the file reports an error. `test` writes that form before the search, so the
-    error remains if the search ends without a verdict.
+    Without results, the file reports an error.
     """
     if session.args.junit is None:
         return
@@ -217,7 +250,11 @@ def write_junit(
         suite.set(count, str(len(cases)))
     text = _NOT_IN_XML.sub("?", tostring(suite, encoding="unicode"))
     try:
-        Path(session.args.junit).write_text(f"{text}\n", encoding="utf-8")
+        if _is_junit_output(session):
+            with session.console.copying() as write:
+                write(f"{text}\n".encode())
+        else:
+            Path(session.args.junit).write_text(f"{text}\n", encoding="utf-8")
     except OSError as error:
         reason = system_reason(error)
         raise CommandError(f"-junit {session.args.junit}: {reason}") from None

@@ -12,11 +12,13 @@ from typing import TYPE_CHECKING, Final
 
 from nodestate.cli.cluster.fault_report import (
     NO_WRITE,
+    begin_junit,
+    ending_junit_stream,
     stub_names,
-    write_junit,
     write_report,
 )
 from nodestate.cli.flags import Flag, duration, repeated, switch
+from nodestate.cli.named_files import warn_of_read_dash, warn_of_written_dash
 from nodestate.cli.session import (
     EXIT_OK,
     EXIT_USAGE,
@@ -116,7 +118,9 @@ def _test(session: Session) -> int:
     named = args.faults.split(",") if args.faults else []
     faults = _faults(session, [only.fault] if only else named)
     asked = [*named, only.fault] if only else named
-    write_junit(session, [])  # report a bad -junit path before the search, not after it
+    warn_of_read_dash(session, args.snapshot)
+    warn_of_written_dash(session, args.junit, takes_output=True)
+    begin_junit(session)
     port = None if args.port is None else fixed_port.FixedPort(args.port)
     if args.self:
         _tell_of_stubs(session)
@@ -127,6 +131,7 @@ def _test(session: Session) -> int:
     logging.getLogger("nodestate.client").addHandler(logging.NullHandler())
     console.progress("Starting three servers")
     with (
+        ending_junit_stream(session),
         _orderly_end(),
         testbed.running_testbed(node_count, args.snapshot, session.environment) as bed,
         bed.stubbing(stubs, is_on_node=args.self),

@@ -52,6 +52,7 @@ from nodestate.config.settings import (
 )
 from nodestate.config.sources import CLUSTER_SIZES
 from nodestate.errors import ConfigError
+from nodestate.local.ending import cleaning_up_at_end
 from nodestate.model.acl import secret_digest
 from nodestate.model.text import NANOSECONDS, host_and_port
 from nodestate.sealing import new_key_pair
@@ -647,7 +648,7 @@ def _write_all(folder: Path, files: _Files) -> None:
     for path in tops:
         if os.path.lexists(path):
             raise CommandError(f"{path} is there already, and is not overwritten")
-    with ExitStack() as undoing:
+    with cleaning_up_at_end(), ExitStack() as undoing:
         try:
             if not folder.is_dir():
                 folder.mkdir(FOLDER_MODE, parents=True)

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from nodestate.cli.cluster import members, snapshots
 from nodestate.cli.flags import Flag, switch
+from nodestate.cli.named_files import warn_of_read_dash
 from nodestate.cli.session import CommandError, Session, as_json, command, failing
 from nodestate.cli.terminal import Console, bar, columns, counted, short_id
 from nodestate.config.settings import ServerConfig
@@ -56,6 +57,7 @@ def _import(session: Session, file: str) -> None:
         raise session.refuse("-keyring and -keystore are mutually exclusive")
     if not (args.config or args.check):
         raise session.refuse("-config names the server whose data directory is written")
+    warn_of_read_dash(session, file, args.keyring, args.keystore, args.identity)
     config, updated = None, {}
     if args.config:
         with failing("Error in configuration"):

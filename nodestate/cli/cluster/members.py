@@ -30,6 +30,7 @@ from nodestate.config.settings import (
     split_address,
 )
 from nodestate.config.sources import load_config
+from nodestate.local.ending import cleaning_up_at_end
 from nodestate.portable import sync_directory
 from nodestate.texts import read_text
 
@@ -198,7 +199,7 @@ def replacing(files: Mapping[Path, bytes]) -> Iterator[None]:
     """
     real = {path.resolve(): content for path, content in files.items()}
     staged = {path: path.with_name(f".{path.name}.{os.getpid()}") for path in real}
-    with ExitStack() as cleaning:
+    with cleaning_up_at_end(), ExitStack() as cleaning:
         for path, content in real.items():
             write_new(str(staged[path]), content, path.stat().st_mode)
             cleaning.callback(staged[path].unlink, missing_ok=True)

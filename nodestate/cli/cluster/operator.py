@@ -10,6 +10,11 @@ from msgspec.structs import asdict, replace
 
 from nodestate.cli.cluster import snapshots
 from nodestate.cli.flags import Flag, boolean, duration, switch
+from nodestate.cli.named_files import (
+    warn_of_read_dash,
+    warn_of_written_dash,
+    writing_secrets,
+)
 from nodestate.cli.session import (
     EXIT_FAILED,
     EXIT_OK,
@@ -322,12 +327,14 @@ def _hand_back(session: Session, imported: str, copy: str) -> None:
     if os.path.lexists(copy):
         raise CommandError(f"{copy} exists: the copy must be a new file")
     snapshots.refuse_pipe(imported)
+    warn_of_read_dash(session, imported, args.latest)
+    warn_of_written_dash(session, copy)
     with failing(f"Error reading {args.latest}"):
         latest = reading.read_snapshot(Path(args.latest)) if args.latest else None
     try:
         with failing(f"Error copying {imported}"), Path(imported).open("rb") as file:
             back = handing_back.HandBack(file, latest, session.ids.new_id)
-            with snapshots.writing(Path(copy)) as write:
+            with writing_secrets(session, Path(copy)) as write:
                 for piece in back.pieces():
                     write(piece)
     except OSError as error:

@@ -4,10 +4,17 @@ import contextlib
 import os
 import tempfile
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from nodestate.cli.flags import Flag, repeated, switch
+from nodestate.cli.named_files import (
+    Write,
+    warn_of_read_dash,
+    warn_of_written_dash,
+    writing_secrets,
+)
 from nodestate.cli.session import (
     STANDARD_INPUT,
     CommandError,
@@ -54,22 +61,37 @@ NO_SNAPSHOT: Final = "does not begin as a snapshot does"
 async def _save(session: Session, client: Client, file: str) -> None:
     """Back up the cluster's state to a file.
 
-    The file alone is not enough to decrypt its variables.
+    The file alone is not enough to decrypt its variables. To write to a
+    pipe, name /dev/stdout.
     """
-    path, keyring = Path(file), keyring_file(session, file)
+    path, keyring, console = Path(file), keyring_file(session, file), session.console
     check_public_keys("-public-key", session.args.public_key)
-    with writing(path) as write, failing("Failed to get snapshot file"):
+    warn_of_written_dash(session, file, session.args.keyring, takes_output=True)
+    save_keys = None if keyring is None else partial(_save_keys, session, keyring)
+    with (
+        writing_secrets(session, path) as write,
+        failing("Failed to get snapshot file"),
+    ):
         if session.args.public_key:
-            await _save_sealed(session, client, write, keyring)
+            await _save_sealed(session, client, write, save_keys)
         else:
             await client.operator.save_snapshot(
-                _counted(session, write), stale=session.args.stale, keyring=keyring
+                _counted(session, write), stale=session.args.stale, keyring=save_keys
             )
-    # With /dev/stdout as the target, this line would corrupt the snapshot.
-    if path.is_file() and (keyring is None or keyring.is_file()):  # noqa: ASYNC240  nothing else runs
-        session.console.output(f"State file written to {path}")
+    targets = [path] if keyring is None else [path, keyring]
+    # These lines would corrupt a target that is standard output, or a pipe that leads there.
+    if all(one.is_file() and not console.is_output(one) for one in targets):
+        console.output(f"State file written to {path}")
         if keyring is not None:
-            session.console.output(f"Keyring written to {keyring}: keep the two apart")
+            console.output(f"Keyring written to {keyring}: keep the two apart")
+
+
+def _save_keys(session: Session, keyring: Path, keys: bytes) -> None:
+    if session.console.is_output(keyring):
+        with writing_secrets(session, keyring) as write:
+            write(files.keyring_with(keyring, keys))
+    else:
+        files.add_to_keyring(keyring, keys)
 
 
 def check_public_keys(flag: str, keys: list[str]) -> None:
@@ -83,8 +105,8 @@ def check_public_keys(flag: str, keys: list[str]) -> None:
 async def _save_sealed(
     session: Session,
     client: Client,
-    write: Callable[[bytes], int],
-    keyring: Path | None,
+    write: Write,
+    save_keys: Write | None,
 ) -> None:
     """Save a snapshot with the variables' keys sealed into it, as in a scheduled backup.
 
@@ -101,8 +123,8 @@ async def _save_sealed(
             stale=session.args.stale,
             keyring=keys.extend,
         )
-        if keyring is not None:
-            files.add_to_keyring(keyring, bytes(keys))
+        if save_keys is not None:
+            save_keys(bytes(keys))
         lines = b"".join(dict.fromkeys(bytes(keys).splitlines(keepends=True)))
         plain.seek(0)
         for piece in with_sealed_keys(plain, seal(lines, session.args.public_key)):
@@ -119,9 +141,7 @@ def keyring_file(session: Session, snapshot: str) -> Path | None:
     return Path(session.args.keyring)
 
 
-def _counted(
-    session: Session, write: Callable[[bytes], int]
-) -> Callable[[bytes], None]:
+def _counted(session: Session, write: Write) -> Callable[[bytes], None]:
     """Wrap `write` to show the bytes received so far."""
     byte_count = 0
 
@@ -177,6 +197,7 @@ async def _restore(session: Session, client: Client, file: str) -> None:
     """Replace the cluster's state with a snapshot."""
     path, keyring, console = Path(file), keyring_file(session, file), session.console
     refuse_pipe(file)
+    warn_of_read_dash(session, file, session.args.keyring, session.args.identity)
     with failing("Error reading the keyring"):
         keys = None if keyring is None else files.read_keyring(keyring)
     if identity := identity_file(session):
@@ -229,6 +250,7 @@ def _inspect(session: Session, file: str) -> None:
     Also shows whether the snapshot needs a keyring.
     """
     path, console = Path(file), session.console
+    warn_of_read_dash(session, file)
     found = _read(path)
     if session.args.json:
         console.output(as_json(encode_json(_description(found))))
@@ -304,6 +326,7 @@ def _verify(session: Session, file: str) -> None:
     from nodestate.takeover.keystore import read_keyring  # noqa: PLC0415  slow to import
 
     path, keyring, console = Path(file), keyring_file(session, file), session.console
+    warn_of_read_dash(session, file, session.args.keyring, session.args.identity)
     with failing("Error reading the keyring"):
         ciphers = {} if keyring is None else read_keyring(keyring)
     found = _read(path)
@@ -352,6 +375,7 @@ def _verdict(unreadable: "list[Unreadable]") -> str:
 @command("operator snapshot state", "backup.snap", does="read", asks="nobody")
 def _state(session: Session, file: str) -> None:
     """Print a snapshot's records as JSON Lines."""
+    warn_of_read_dash(session, file)
     records = _read(Path(file)).records()
     for count, (table, key, record) in enumerate(records, start=1):
         line = encode_json({"Table": table, "Key": key, "Record": record})
@@ -382,12 +406,3 @@ def _reading(path: Path) -> Iterator[None]:
             yield
     except OSError as error:
         raise CommandError(f"Error reading {path}: {error.strerror}") from error
-
-
-@contextlib.contextmanager
-def writing(path: Path) -> Iterator[Callable[[bytes], int]]:
-    try:
-        with files.writing(path) as write:
-            yield write
-    except OSError as error:
-        raise CommandError(f"Error writing {path}: {error.strerror}") from error

@@ -13,6 +13,7 @@ from nodestate.cli.flags import Flag, repeated, switch
 from nodestate.cli.session import CommandError, Session, command
 from nodestate.config.settings import PEER_DOMAIN, is_name, peer_dns_name
 from nodestate.errors import ConfigError
+from nodestate.local.ending import cleaning_up_at_end
 from nodestate.portable import writing_whole
 from nodestate.secret import new_cluster_key
 
@@ -171,7 +172,10 @@ def _write_pair(session: Session, pair: "Pair", certificate: str, key: str) -> N
 def write_new(name: str, content: bytes, mode: int) -> None:
     """Write a new file, which must not exist yet. After an error, no partial file is left."""
     try:
-        with writing_whole(Path(name), mode, unfinished=Path(name)) as file:
+        with (
+            cleaning_up_at_end(),
+            writing_whole(Path(name), mode, unfinished=Path(name)) as file,
+        ):
             file.write(content)
     except OSError as error:
         raise CommandError(f"{name}: cannot be written: {error.strerror}") from error

@@ -114,6 +114,10 @@ def _init(session: Session, file: str | None = None) -> None:
 
     The file is HCL if its name ends in .hcl or .nomad, and otherwise JSON.
     """
+    # Imported late: the other commands on jobs write no file.
+    from nodestate.cli.named_files import warn_of_written_dash  # noqa: PLC0415
+    from nodestate.local.ending import cleaning_up_at_end  # noqa: PLC0415
+
     args = session.args
     if args.type not in tuple(JobType):
         raise session.refuse(f'No job type "{args.type}": it is one of {_TYPES}')
@@ -126,8 +130,12 @@ def _init(session: Session, file: str | None = None) -> None:
     text = files("nodestate").joinpath("examples", name).read_text("utf-8")
     if args.short:
         text = text.replace(f'"{JobType.SERVICE}"', f'"{args.type}"')
+    warn_of_written_dash(session, path)
     try:
-        with writing_whole(Path(path), 0o666, unfinished=Path(path)) as created:
+        with (
+            cleaning_up_at_end(),
+            writing_whole(Path(path), 0o666, unfinished=Path(path)) as created,
+        ):
             created.write(text.encode())
     except FileExistsError as error:
         raise CommandError(f"{path} is there already, and stays as it is") from error

@@ -1,0 +1,262 @@
+"""Tests files that a command is given by name: standard output, `-`, and signals while writing."""
+
+import asyncio
+import os
+import signal
+import socket
+import stat
+import subprocess
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from nodestate.client.files import NO_KEYS
+from tests.api.restoring import SNAPSHOT, digest_of, file_of
+from tests.build import new_state
+from tests.cli.conftest import run_command
+from tests.fsm.saving import pieces_of
+from tests.scripted_server import Answer
+from tests.waiting import DEADLINE_S, until
+
+CONTENT = file_of(pieces_of(new_state()))
+KEY, OLD_KEY = b"k" * 43 + b"=\n", b"o" * 43 + b"=\n"
+COMMAND = [sys.executable, "-m", "nodestate"]
+SAVE = ["operator", "snapshot", "save"]
+WARNING = "save the keys too"
+
+
+@pytest.fixture(autouse=True)
+def _in_own_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def serving(scripted):
+    headers = {"Digest": digest_of(CONTENT), "X-Nodestate-Warning": WARNING}
+    scripted.on(SNAPSHOT, Answer(CONTENT, headers=headers))
+    scripted.on(f"{SNAPSHOT}/keyring", Answer(KEY))
+    return scripted
+
+
+@pytest.fixture
+def save(serving):
+    """Return a function that runs `snapshot save` as a process, with this standard output."""
+
+    async def run(line, stdout, stderr=subprocess.PIPE):
+        words = [*COMMAND, *SAVE, f"-address={serving.address}", *line.split()]
+        return await asyncio.to_thread(
+            subprocess.run, words, stdout=stdout, stderr=stderr, timeout=DEADLINE_S
+        )
+
+    return run
+
+
+@contextmanager
+def opened(name, mode="r+b", content=b""):
+    Path(name).write_bytes(content)
+    Path(name).chmod(0o644)
+    with Path(name).open(mode) as file:
+        yield file
+
+
+def read_back(file):
+    return os.pread(file.fileno(), 1 << 20, 0)
+
+
+def names():
+    return sorted(one.name for one in Path().iterdir())
+
+
+# A target that is standard output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("target", ["/dev/stdout", "/dev/fd/1", "out"])
+async def test_a_file_that_is_standard_output_gets_only_the_snapshot(save, target):
+    with opened("out", content=b"longer" * len(CONTENT)) as out:
+        ran = await save(target, out)
+
+        assert (ran.returncode, ran.stderr) == (0, f"Warning: {WARNING}\n".encode())
+        assert read_back(out) == CONTENT
+        assert stat.S_IMODE(os.fstat(out.fileno()).st_mode) == 0o600
+    assert names() == ["out"]
+
+
+@pytest.mark.slow
+async def test_a_warning_does_not_get_into_the_snapshot(save):
+    ran = await save("/dev/stdout", subprocess.PIPE, subprocess.STDOUT)
+
+    assert (ran.returncode, ran.stdout) == (0, CONTENT)
+
+
+@pytest.mark.slow
+async def test_a_snapshot_behind_other_content_gets_a_warning(save):
+    with opened("out", "a+b", b"earlier") as out:
+        ran = await save("/dev/stdout", out)
+
+        assert (ran.returncode, read_back(out)) == (0, b"earlier" + CONTENT)
+    assert b"already had 7 bytes" in ran.stderr
+
+
+@pytest.mark.slow
+async def test_standard_output_may_be_a_socket(save):
+    near, far = socket.socketpair()
+    with near, far, near.makefile("rb") as received:
+        ran = await save("/dev/stdout", far)
+        far.close()
+
+        assert (ran.returncode, received.read()) == (0, CONTENT)
+
+
+@pytest.mark.slow
+async def test_a_failed_transfer_to_standard_output_exits_with_1(save, serving):
+    reading, writing = os.pipe()
+    os.close(reading)
+    unread = await save("/dev/stdout", writing)
+    os.close(writing)
+    serving.on(SNAPSHOT, Answer(CONTENT[:-1], headers={"Digest": digest_of(CONTENT)}))
+    with opened("out") as out:
+        cut = await save("/dev/stdout", out)
+
+    assert (unread.returncode, cut.returncode) == (1, 1)
+    assert b"Broken pipe" in unread.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("before", [b"", OLD_KEY])
+async def test_a_keyring_that_is_standard_output_gets_only_keys(save, before):
+    with opened("out", content=before) as out:
+        ran = await save("-keyring /dev/stdout backup.snap", out)
+
+        assert (ran.returncode, read_back(out)) == (0, before + KEY)
+    assert names() == ["backup.snap", "out"]
+
+
+async def test_an_open_file_without_a_name_is_written_in_place(serving, run):
+    with opened("gone") as gone:
+        Path("gone").unlink()  # noqa: ASYNC240  nothing else runs
+
+        ran = await run("operator snapshot save", f"/dev/fd/{gone.fileno()}")
+
+        assert (ran.code, read_back(gone), names()) == (0, CONTENT, [])
+
+
+# `-` is a file's name
+
+
+@pytest.mark.parametrize("line", ["-", "-keyring - backup.snap"])
+async def test_a_save_to_a_dash_writes_that_file_and_warns(serving, run, line):
+    ran = await run(f"operator snapshot save {line}")
+
+    assert (ran.code, "-" in names()) == (0, True)
+    assert ran.out.startswith("State file written to ")
+    assert "nothing goes to standard output" in ran.err
+    assert "/dev/stdout" in ran.err
+
+
+async def test_a_dash_in_a_path_needs_no_warning(serving, run):
+    ran = await run("operator snapshot save ./-")
+
+    assert (ran.err, names()) == (f"Warning: {WARNING}\n", ["-"])
+
+
+@pytest.mark.parametrize(
+    "line", ["job init -", "test -junit - -snapshot none.snap -- true"]
+)
+def test_other_commands_warn_that_they_write_a_dash(line):
+    ran = run_command(line.split())
+
+    assert ("nothing goes to standard output" in ran.err, names()) == (True, ["-"])
+
+
+@pytest.mark.parametrize(
+    ("line", "content"),
+    [
+        ("operator snapshot restore -", CONTENT),
+        ("operator snapshot inspect -", CONTENT),
+        ("operator snapshot verify -", CONTENT),
+        ("operator snapshot state -", CONTENT),
+        ("operator import -check -", CONTENT),
+        ("operator snapshot restore -keyring - backup.snap", NO_KEYS),
+        ("operator snapshot verify -keyring - backup.snap", NO_KEYS),
+        ("operator import -check -keyring - backup.snap", KEY),
+    ],
+    ids=lambda one: one if isinstance(one, str) else "",
+)
+async def test_a_command_warns_that_it_reads_a_dash(serving, run, line, content):
+    with opened("-", content=content), opened("backup.snap", content=CONTENT):
+        ran = await run(line, typed="piped")
+
+    assert ran.code == 0, ran.err
+    assert ran.err.count('reading the file named "-", and not standard input') == 1
+
+
+# Signals
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
+def test_a_signal_during_a_save_leaves_only_the_older_file(number):
+    Path("backup.snap").write_bytes(b"older")
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        silent.settimeout(DEADLINE_S)
+        address = f"-address=http://127.0.0.1:{silent.getsockname()[1]}"
+        with (
+            subprocess.Popen(
+                [*COMMAND, *SAVE, address, "backup.snap"],
+                stderr=subprocess.PIPE,
+                # The tests may run under `nohup`.
+                preexec_fn=lambda: signal.signal(number, signal.SIG_DFL),  # noqa: PLW1509
+            ) as process,
+            silent.accept()[0],
+        ):
+            until(lambda: len(names()) == 2)
+            process.send_signal(number)
+            _, complaint = process.communicate(timeout=DEADLINE_S)
+
+    assert (process.returncode, complaint) == (-number, b"")
+    assert (names(), Path("backup.snap").read_bytes()) == (["backup.snap"], b"older")
+
+
+SIGNALLED_AT_SYNC = """
+import signal, sys
+from nodestate import portable
+from nodestate.__main__ import main
+
+syncs_left = int(sys.argv.pop(1))
+
+def sync_all(_):
+    global syncs_left
+    syncs_left -= 1
+    if not syncs_left:
+        signal.raise_signal(signal.SIGTERM)
+
+portable.sync_all = sync_all
+main()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("sync_count", "line"),
+    [
+        (1, "job init"),
+        (1, "tls ca create"),
+        (3, "cluster init -out new -server a=10.0.0.1"),
+        (2, "cluster add-server -dir prod -server b=10.0.0.2"),
+    ],
+)
+def test_a_signal_leaves_no_part_of_what_other_commands_write(sync_count, line):
+    made = run_command(["cluster", "init", "-out=prod", "-server=a=10.0.0.1"])
+    before = sorted(Path().rglob("*"))
+
+    ran = subprocess.run(
+        [sys.executable, "-c", SIGNALLED_AT_SYNC, str(sync_count), *line.split()],
+        check=False,
+        timeout=DEADLINE_S,
+    )
+
+    assert (made.code, ran.returncode) == (0, -signal.SIGTERM)
+    assert sorted(Path().rglob("*")) == before
