@@ -190,7 +190,7 @@ async def nodes_called(
 async def nodes_with_prefix(client: Client, text: str) -> list[NodeStub]:
     if len(text) < PREFIX_LENGTH_MIN or not typed_digits(text):
         return []
-    return _with_prefix(await client.nodes.list(prefix=searchable(text)), text)
+    return with_prefix(await client.nodes.list(prefix=searchable(text)), text)
 
 
 def searchable(text: str) -> str:
@@ -199,7 +199,7 @@ def searchable(text: str) -> str:
     return text[:-1] if digits % 2 else text
 
 
-def _with_prefix(listed: Sequence[T], text: str) -> list[T]:
+def with_prefix(listed: Sequence[T], text: str) -> list[T]:
     """Return the records whose id has the whole prefix, even the digit that `searchable` dropped.
 
     Letter case is ignored, since a node's id keeps the case in which it was registered.
@@ -368,7 +368,7 @@ async def find_by_id(
     digits, matching = typed_digits(text), []
     if digits is not None:
         with failing(f"Error querying {noun}"):
-            matching = _with_prefix(await ask(searchable(text)), text)
+            matching = with_prefix(await ask(searchable(text)), text)
     if not matching:
         hint = f"'nodestate {listed_by}' lists them"
         if client.namespace != "*":

@@ -574,6 +574,48 @@ class Timeline:
                 indexes[name] = then.get(name, 0)
         return indexes
 
+    # Restores, and the records that they may have changed
+
+    async def restores(self, wanted: Wanted, count_max: int) -> list[Entry]:
+        """Return the entries of the newest restores within `wanted`'s times, the newest first."""
+        spans = [
+            span
+            for span in await self._spans_with(RESTORE)
+            if wanted.has_time(span.earliest_ns, span.latest_ns)
+        ]
+        found: list[Entry] = []
+        async for span, chunk in self._walk(reversed(spans)):
+            indexes = chunk.part(RESTORE).columns().indexes
+            for position in reversed(_positions(indexes, 0, span)):
+                entry = chunk.entry(indexes[position])
+                if wanted.has_time(entry.at_ns, entry.at_ns):
+                    found.append(entry)
+            if len(found) >= count_max:
+                break
+        return found[:count_max]
+
+    async def created_index(self, wanted: Wanted) -> int | None:
+        """Return the index of the oldest change that `wanted` selects, if it created its record.
+
+        Return 0 if the record is older than that change, or if the search takes too long. Return
+        `None` if there is no such change.
+        """
+        keys = None if wanted.key is None else [wanted.key]
+        each = [await self._spans_with(one, keys) for one in wanted.tables]
+        give_up_s = self._age_s() + SEARCH_S_MAX
+        spans = sorted(set[Span]().union(*each), key=_FIRST)
+        async for span, chunk in self._walk(spans, 1, is_cached=False):
+            if self._age_s() > give_up_s:
+                return 0
+            for entry in _entries_of(span, chunk, wanted):
+                for step, one in enumerate(_changed_by(entry, chunk, wanted)):
+                    if one and not self._is_too_old(one.subject, entry.index):
+                        columns = chunk.part(one.subject.table).columns()
+                        return entry.index if columns.is_created[one.first] else 0
+                    if step % STEP_RECORDS == 0:
+                        await self._pace.pause_if_due()
+        return None
+
     # Two moments
 
     async def diff(
@@ -594,7 +636,7 @@ class Timeline:
                     before and after and before.modify_index == after.modify_index
                 ):
                     continue
-                subject = _subject_of(table, key, after or before)
+                subject = subject_of(table, key, after or before)
                 if sees is not None and not sees(subject):
                     continue
                 fields = () if after is None else differences(before, after)
@@ -829,7 +871,7 @@ def _indexes_moved(
     return (JOBS if table == State.job_summaries.name else table,)
 
 
-def _subject_of(table: str, key: Any, record: Any) -> Subject:
+def subject_of(table: str, key: Any, record: Any) -> Subject:
     kind = KINDS[table]
     return Subject(
         table,

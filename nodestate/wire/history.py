@@ -75,13 +75,27 @@ class HistoryGap(Record, frozen=True, kw_only=True):
     last_index: int = 0
 
 
+class HistoryRestore(Record, frozen=True, kw_only=True):
+    """A restore of a snapshot, which may have changed a record without an entry that says so.
+
+    `Actor`, `ActorName` and `Reason` are as in `HistoryEntry`, but empty without `operator:read`.
+    """
+
+    index: int = 0
+    time: Timestamp = NO_TIME
+    actor: str = ""
+    actor_name: str = ""
+    reason: str = ""
+
+
 class HistoryPage(Record, frozen=True, kw_only=True):
     """A page of history entries, the newest first, and how far back this server's history goes.
 
     The server knows the entries after `Begins`, except those in `Gaps`. Reads with the parameter
     `at` or `at_index` reach back to `TravelBegins`. `Problem` is set if the server's history file
     cannot be used, and says why. `FilteredByACLs` says that the token may not read everything; it
-    does not say that anything was left out.
+    does not say that anything was left out. If the request names a record by its id or name,
+    `Restores` has the restores that may have changed that record, the newest first.
     """
 
     entries: tuple[HistoryEntry, ...] = ()
@@ -90,6 +104,8 @@ class HistoryPage(Record, frozen=True, kw_only=True):
     gaps: tuple[HistoryGap, ...] = ()
     problem: str = ""
     filtered_by_acls: bool = msgspec.field(default=False, name="FilteredByACLs")
+    # A server of 0.11.0 lacks this field, so a generated client must not require it.
+    restores: Annotated[tuple[HistoryRestore, ...], MAY_BE_ABSENT] = ()
 
 
 class HistoryDiff(Record, frozen=True, kw_only=True):

@@ -9,10 +9,12 @@ from nodestate.cli.cluster import history
 from nodestate.history import reading
 from tests.api.conftest import NODE_PATH, OTHER_ID
 from tests.api.histories import CLOSE, OPEN, set_node
+from tests.api.restoring import restore, snapshot_of
 from tests.api.working import add_node, report, run_job, submit
 from tests.build import NODE_ID, node_body
 from tests.cli.conftest import cells, run_at, run_command
 from tests.fsm.acls import uuid
+from tests.fsm.work import WorkLog, placement, register_job
 from tests.scripted_server import Answer
 
 
@@ -313,3 +315,68 @@ async def test_a_purged_node_is_found_by_its_id_in_any_letter_case(api, typed, t
 
     assert ran.code == 0, ran.err
     assert "purge" in ran.out
+
+
+# Restores
+
+RESTORED = "may have changed this record"
+
+
+async def test_a_records_history_warns_of_a_restore(api, typed):
+    await add_node(api)
+    saved = snapshot_of(api.replica.state())
+    await set_node(api, CLOSE)
+    before = await typed("node history alpha")
+    restored = await restore(api, saved, X_Nodestate_Reason="undo")
+
+    ran = await typed("node history alpha")
+
+    assert ran.out == before.out
+    assert ran.err.splitlines()[0] == (
+        "Warning: the restore of a snapshot at 2023-11-14T22:13:20Z"
+        f' (#{restored.index} by anonymous "undo") {RESTORED}'
+    )
+    (listed,) = json.loads((await typed("node history -json alpha")).out)["Restores"]
+    assert listed["Index"] == restored.index
+    assert RESTORED not in (await typed("history")).err
+
+
+async def test_a_node_that_a_restore_has_removed_is_found_by_its_name(api, typed):
+    empty = snapshot_of(api.replica.state())
+    await add_node(api)
+    for _ in range(history.RESTORES_MAX + 2):
+        await restore(api, empty)
+
+    ran = await typed("node history alpha")
+
+    assert ("node alpha" in ran.out, ran.err.count(RESTORED)) == (True, 5)
+    assert "So may 2 earlier restores" in ran.err
+    assert (await typed("node history -verbose alpha")).err.count(RESTORED) == 7
+
+
+@pytest.mark.parametrize("line", ["history job web", "alloc history 0af99"])
+async def test_a_record_that_a_restore_has_brought_has_a_history(api, typed, line):
+    other = WorkLog(register_job())
+    other.place(placement("0af996ed-0000-4000-8000-000000000001"))
+    await restore(api, snapshot_of(other.state))
+
+    ran = await typed(line)
+
+    assert (ran.code, ran.out) == (0, "No changes found\n")
+    assert RESTORED in ran.err
+    assert "namespace" not in ran.err
+
+
+async def test_following_a_record_warns_of_each_restore_once(
+    scripted, run, monkeypatch
+):
+    monkeypatch.setattr(history, "LOOKS_APART_S", 0)
+    old, new = {"Index": 7}, {"Index": 50}
+    pages = [
+        Answer({"Restores": one}) for one in ([old], [old], [new, old], [new, old])
+    ]
+    scripted.on("/v1/history", *pages, Answer("Permission denied", 403))
+
+    ran = await run("history -follow namespace team")
+
+    assert [ran.err.count(f"(#{one})") for one in (7, 50)] == [1, 1]

@@ -234,6 +234,25 @@ def test_after_a_restored_snapshot_the_fleet_is_read_again(server, page):
 # History
 
 
+def test_a_records_history_tells_of_a_restore(server, page, tmp_path):
+    # An id that no other test uses: the server's history outlasts the rewinds between tests.
+    node, saved = server.add_node(ID=node_id(987_654)), tmp_path / "saved.snap"
+    with saved.open("wb") as file:
+        server.client.operator.save_snapshot(file.write)
+    server.client.nodes.set_eligibility(node.id, "ineligible", reason="kernel")
+    page.goto(f"{server.url}/ui/clients/{node.id}")
+    expect(page.locator("body")).to_contain_text("kernel")
+    notice = page.get_by_text("which may have changed this record")
+    expect(notice).to_have_count(0)
+
+    server.client.operator.restore_snapshot(saved)
+
+    expect(notice).to_be_visible()
+    page.get_by_role("link", name="All changes").click()
+    expect(main(page)).to_contain_text("Who changed what")
+    expect(notice).to_be_visible()
+
+
 def test_history_is_searched_paged_and_followed(server, page):
     nodes = server.client.nodes
     since = now_ms()

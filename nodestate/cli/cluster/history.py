@@ -4,7 +4,14 @@ import asyncio
 import json
 import re
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
+from collections.abc import (
+    AsyncGenerator,
+    Awaitable,
+    Callable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from contextlib import aclosing, suppress
 from functools import partial
 from typing import Annotated, Any, Final
@@ -18,6 +25,8 @@ from nodestate.cli.lookup import (
     enter_variable_namespace,
     nodes_called,
     nodes_with_prefix,
+    searchable,
+    with_prefix,
 )
 from nodestate.cli.session import (
     MORE_OF_ID,
@@ -39,15 +48,22 @@ from nodestate.model.job import DEFAULT_NAMESPACE
 from nodestate.model.node_id import typed_digits
 from nodestate.model.text import Timestamp, format_duration
 from nodestate.texts import common_length
-from nodestate.wire.history import FieldChange, HistoryEntry, HistoryPage, RecordChange
+from nodestate.wire.history import (
+    FieldChange,
+    HistoryEntry,
+    HistoryPage,
+    HistoryRestore,
+    RecordChange,
+)
 
 ENTRIES_DEFAULT: Final = 50
 PER_PAGE_MAX: Final = 200
 RECORDS_MAX: Final = 5
 """The maximum number of records that are shown for one entry.
 
-`-verbose` lifts this limit and the next two.
+`-verbose` lifts this limit and the next three.
 """
+RESTORES_MAX: Final = 5
 FIELDS_MAX: Final = 8
 VALUE_LENGTH_MAX: Final = 120
 CONTEXT_LENGTH: Final = 30
@@ -238,7 +254,8 @@ async def _show_record(session: Session, client: Client, kind: str, named: str) 
     ask: Ask = partial(client.history.of, kind, id_)
     if kind == "service" and not named.startswith("_"):  # instance ids begin with "_"
         ask = partial(client.history.list, kind, name=named)
-    if not await _show(session, ask) and kind in {"job", "variable"}:
+    page = await _show(session, ask)
+    if not (page.entries or page.restores) and kind in {"job", "variable"}:
         namespace = client.namespace or DEFAULT_NAMESPACE
         session.console.error(
             f'Only the namespace "{namespace}" was searched: -namespace names another'
@@ -249,7 +266,7 @@ async def _find_id(client: Client, kind: str, named: str) -> str:
     """Return the id of the record that the user named by an id, an id prefix or a name.
 
     A node is looked up among the existing nodes first, and then in the history. Other records with
-    UUIDs are looked up only in the history. For the remaining kinds, `named` is the id.
+    UUIDs are looked up in the history first. For the remaining kinds, `named` is the id.
     """
     if kind == "job":
         await enter_job_namespace(client, named)
@@ -270,6 +287,8 @@ async def _find_id(client: Client, kind: str, named: str) -> str:
         ids = [*dict.fromkeys(one.id for one in found)]
     if not ids:
         ids = await _last_named(client, kind, named)
+    if not ids and is_prefix:
+        ids = await _existing_ids(client, kind, named)
     if not ids:
         raise CommandError(
             f'No {kind} with prefix or name "{named}" found, nor in the history',
@@ -312,6 +331,23 @@ async def _node_ids(client: Client, named: str) -> list[str]:
     return [one.id for one in await nodes_with_prefix(client, named)]
 
 
+async def _existing_ids(client: Client, kind: str, prefix: str) -> list[str]:
+    """Return the ids with this prefix among the allocations, evaluations or deployments.
+
+    A record that a restore has brought exists, but has no entry in the history.
+    """
+    lists: dict[str, Callable[..., Awaitable[Sequence[Any]]]] = {
+        "allocation": client.allocations.list,
+        "evaluation": client.evaluations.list,
+        "deployment": client.deployments.list,
+    }
+    if kind in lists:
+        with suppress(ResponseError):  # the token may lack the right to list them
+            listed = await lists[kind](prefix=searchable(prefix))
+            return [one.id for one in with_prefix(listed, prefix)]
+    return []
+
+
 async def _last_named(client: Client, kind: str, name: str) -> list[str]:
     """Return the id of the last record that had this name, if any."""
     found = await _newest(partial(client.history.list, kind, name=name))
@@ -341,8 +377,8 @@ async def _pages(
         yield page
 
 
-async def _show(session: Session, ask: Ask) -> bool:
-    """Print the entries that the flags select, and return whether there were any."""
+async def _show(session: Session, ask: Ask) -> HistoryPage:
+    """Print the entries that the flags select, and return them as one page."""
     args = session.args
     if args.n < 0:
         raise session.refuse("-n must not be negative")
@@ -370,18 +406,20 @@ async def _show(session: Session, ask: Ask) -> bool:
                     break
     has_more = bool(page.next_token) or 0 < args.n < len(entries)
     entries = entries[: args.n or None]
+    whole = replace(page.value, entries=tuple(entries))
     if args.follow:
-        await _follow(session, ask, entries, index)
-    elif not session.wrote_json(replace(page.value, entries=tuple(entries))):
+        await _follow(session, ask, whole, index)
+    elif not session.wrote_json(whole):
         for entry in entries:
             _write(session, entry)
         if not entries:
             session.console.output("No changes found")
         if not entries and args.text:
             session.console.error("-text does not look into fields, as -value does")
-        for note in _notes(page.value, has_more=has_more):
+        _warn_of_restores(session, whole.restores)
+        for note in _notes(whole, has_more=has_more):
             session.console.error(note)
-    return bool(entries)
+    return whole
 
 
 def _telling(session: Session, page: HistoryPage) -> list[HistoryEntry]:
@@ -413,15 +451,17 @@ def _without_routine(change: RecordChange) -> RecordChange | None:
     return replace(change, fields=fields) if fields else None
 
 
-async def _follow(
-    session: Session, ask: Ask, entries: list[HistoryEntry], index: int
-) -> None:
-    """Print `entries`, then each new entry after `index`; only an error ends this."""
-    is_failing = False
+async def _follow(session: Session, ask: Ask, first: HistoryPage, index: int) -> None:
+    """Print the page `first`, then each new entry after `index`; only an error ends this."""
+    entries, restores = [*first.entries], first.restores
+    is_failing, told_index = False, 0
     while True:
         for entry in reversed(entries):
             _write(session, entry)
             index = max(index, entry.index)
+        if untold := [one for one in restores if one.index > told_index]:
+            _warn_of_restores(session, untold)
+            told_index = untold[0].index
         session.console.check_reader()
         later = partial(ask, after_index=index, per_page=PER_PAGE_MAX)
         try:
@@ -438,11 +478,28 @@ async def _follow(
         for warning in _gap_warnings(pages[0].value, index):
             session.console.error(warning)
         entries = [entry for page in pages for entry in _telling(session, page.value)]
+        restores = pages[-1].value.restores
         newest = (entry.index for page in pages for entry in page.value.entries)
         index, is_failing = max(index, pages[0].index, *newest), False
         # In a busy cluster, unrelated changes end the wait all the time.
         if not entries:
             await asyncio.sleep(LOOKS_APART_S)
+
+
+def _warn_of_restores(session: Session, restores: Sequence[HistoryRestore]) -> None:
+    verbose = session.args.verbose
+    shown = restores[: None if verbose else RESTORES_MAX]
+    for one in shown:
+        who = f" by {_actor(one, verbose=verbose)}" if one.actor else ""
+        why = f" {json.dumps(one.reason, ensure_ascii=False)}" if one.reason else ""
+        session.console.error(
+            f"Warning: the restore of a snapshot at {point_in_time(one.time.ns)}"
+            f" (#{one.index}{who}{why}) may have changed this record"
+        )
+    if more := len(restores) - len(shown):
+        session.console.error(
+            f"So may {counted(more, 'earlier restore')}: -verbose lists them"
+        )
 
 
 def _notes(page: HistoryPage, *, has_more: bool) -> Iterator[str]:
@@ -472,10 +529,14 @@ def _write(session: Session, entry: HistoryEntry) -> None:
         session.console.output(encode_json(entry).decode())
         return
     head = [point_in_time(entry.time.ns), f"#{entry.index}", entry.operation]
-    head.append(f"by {_actor(entry, verbose=session.args.verbose)}")
+    verbose = session.args.verbose
+    is_of_agent = entry.operation in _OF_AGENTS and not (entry.actor_name or verbose)
+    head.append(
+        "by the agent" if is_of_agent else f"by {_actor(entry, verbose=verbose)}"
+    )
     head += [json.dumps(entry.reason, ensure_ascii=False)] if entry.reason else []
     lines = ["  ".join(filter(None, head))]
-    shown = entry.changes[: None if session.args.verbose else RECORDS_MAX]
+    shown = entry.changes[: None if verbose else RECORDS_MAX]
     for change in shown:
         lines += _record_lines(session, change)
     counts = entry.counts or {}
@@ -489,9 +550,7 @@ def _counts_text(counts: Mapping[str, int]) -> str:
     return ", ".join(texts).replace("policys", "policies")
 
 
-def _actor(entry: HistoryEntry, *, verbose: bool) -> str:
-    if entry.operation in _OF_AGENTS and not (entry.actor_name or verbose):
-        return "the agent"
+def _actor(entry: HistoryEntry | HistoryRestore, *, verbose: bool) -> str:
     prefix = AGENT_PREFIX if entry.actor.startswith(AGENT_PREFIX) else ""
     actor = entry.actor.removeprefix(prefix)
     if _UUID.fullmatch(actor):

@@ -110,6 +110,7 @@ export function HistoryView() {
       </header>
       ${known?.Problem && html`<p class="notice grave">${capitalize(known.Problem)}.</p>`}
       ${known?.Gaps.length > 0 && html`<p class="notice">${gaps(known.Gaps)}</p>`}
+      <${Restores} ...${read} />
       ${read.error?.status !== 501 && html`<${Filters} lines=${lines} />`}
       <div class="rows changes" key=${before}>
         ${[...days].flatMap(ofDay)}
@@ -133,6 +134,16 @@ const reach = (known, isPaused) =>
 
 const gaps = (all) =>
   `This server lacks the entries ${some(all.map((gap) => `${gap.FirstIndex} to ${gap.LastIndex}`))}. Another server may have them.`;
+
+/** No line of a single record shows a restore. Without `lines`, `known` is another record's. */
+function Restores({ lines, known }) {
+  const [last, ...earlier] = (lines && known?.Restores) || [];
+  if (!last) return null;
+  const who = last.ActorName ? ` by ${last.ActorName}` : "";
+  const more = earlier.length ? ` So may ${plural(earlier.length, "earlier restore")}.` : "";
+  const text = `A snapshot was restored${who} (${moment(Date.parse(last.Time))}), which may have changed this record.${more}`;
+  return html`<p class="notice">${text}</p>`;
+}
 
 function Filters({ lines }) {
   const { by, kind = "", id, name } = route.params;
@@ -263,6 +274,7 @@ export function RecordHistory({ history, events = [], Title = "h2" }) {
   return html`
     <section>
       <${Title}>History${lines.length > 0 && html`<a href=${history.href}>All changes</a>`}<//>
+      <${Restores} ...${history} />
       <${Events} events=${(hasEvents ? events : lines).map(told)} />
       ${!hasEvents && html`<${NoLines} ...${history} />`}
     </section>
