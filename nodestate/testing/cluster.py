@@ -386,16 +386,28 @@ class Cluster(HttpFaults):
     def retire_absent_agents(self) -> None:
         """Permanently silence the agents of the nodes that are now purged, down or disconnected.
 
-        A later `run_agents`, as after a `rewind`, leaves these nodes out.
+        A later `run_agents`, as after a `rewind`, leaves these nodes out. A node that is missing
+        only because of a restore keeps its agent, and is registered again then.
         """
         listed = self.client.nodes.list(CONSISTENT)
         silent = (NodeStatus.DOWN, NodeStatus.DISCONNECTED)
         heard_ids = {one.id for one in listed if one.status not in silent}
+        listed_ids = {one.id for one in listed}
         for agents in self._agents:
-            absent_ids = set(agents.node_ids) - heard_ids
+            absent_ids = {
+                one
+                for one in set(agents.node_ids) - heard_ids - self._agentless_ids
+                if one in listed_ids or not self._is_lost_to_restore(one)
+            }
             # Otherwise the agent's next heartbeat would make its node ready again.
             agents.silence(absent_ids)
             self._agentless_ids |= absent_ids
+
+    def _is_lost_to_restore(self, node_id: str) -> bool:
+        """Say whether a missing node was removed by a restore, and not by a purge."""
+        page = self.client.history.of("node", node_id, CONSISTENT, per_page=1)
+        last = [change.action for entry in page.entries for change in entry.changes]
+        return bool(page.restores) and "removed" not in last
 
     @fault_block
     def silence(self, filter: str) -> Iterator[list[str]]:  # noqa: A002  as in the client

@@ -23,7 +23,8 @@ from nodestate.testing.programs import Ran
 from nodestate.testing.states import CONSISTENT, states_since
 from nodestate.testing.testbed import running_testbed
 from nodestate.wire.nodes import DrainSpec
-from tests.build import group_body, job_body
+from tests.api.restoring import snapshot_of
+from tests.build import group_body, job_body, new_state
 from tests.local.fleets import OF_NOMAD, save_fleet
 from tests.waiting import until
 
@@ -183,6 +184,43 @@ def test_each_run_begins_with_the_nodes_that_the_set_up_left(fates, left, monkey
             testbed.reset()
             listed = sorted(client.nodes.list(CONSISTENT), key=lambda one: one.name)
             assert [one.status for one in listed] == left
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("steps", "left"),
+    [
+        ("restore", ["simulated-00000", "simulated-00001"]),
+        ("purge restore", ["simulated-00001"]),
+        ("save restore purge", ["simulated-00001"]),
+        ("save purge restore", ["simulated-00000", "simulated-00001"]),
+    ],
+)
+def test_a_set_up_that_restores_a_snapshot_keeps_the_nodes_that_it_has_not_purged(
+    steps, left, monkeypatch, tmp_path
+):
+    def set_up(*_):
+        for step in steps.split():
+            if step == "save":
+                with seed.open("wb") as file:
+                    client.operator.save_snapshot(file.write)
+            elif step == "purge":
+                client.nodes.purge(testbed.simulated_ids[0])
+            else:
+                client.operator.restore_snapshot(seed)
+        return Ran(0, "", 0)
+
+    seed = tmp_path / "seed.snap"
+    seed.write_bytes(snapshot_of(new_state()))
+    with running_testbed(2, None, os.environ) as testbed:
+        client = testbed.cluster.client
+        monkeypatch.setattr(testbed, "run", set_up)
+        testbed.set_up(["set-up"])
+
+        for _ in range(2):
+            testbed.reset()
+            listed = {one.name: one.status for one in client.nodes.list(CONSISTENT)}
+            assert listed == dict.fromkeys(left, "ready")
 
 
 def test_each_node_of_a_fixture_has_its_own_reserved_address():
