@@ -44,7 +44,7 @@ from nodestate.model.acl import (
 from nodestate.model.admission import Admission
 from nodestate.model.allocation import COMPLETE, LOST, Allocation, InstanceName
 from nodestate.model.batch import PERIODIC_INFIX, LaunchCursor
-from nodestate.model.deployment import Deployment, ScalingHistory
+from nodestate.model.deployment import Deployment, ScalingHistory, latest_of
 from nodestate.model.erasure import Erasure
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import (
@@ -64,7 +64,6 @@ from nodestate.model.namespace import Namespace
 from nodestate.model.node import BUILT_IN_POOLS, Node, NodeKey, NodePool
 from nodestate.model.node_meta import AppliedMeta
 from nodestate.model.node_rule import OVERALL, NodeRule, OverallBudget, RuleCase
-from nodestate.model.order import CREATED
 from nodestate.model.secrets import SecretBytes
 from nodestate.model.service import ServiceInstance, ServiceReport
 from nodestate.model.settings import (
@@ -521,19 +520,14 @@ class State(Tables):
         return [self.deployments[id_] for id_ in ids]
 
     def latest_deployment(self, key: JobKey) -> Deployment | None:
-        """Return the deployment of a job's highest version that has one, else `None`.
-
-        Among several of that version, an active one comes first, and then the newest.
-        """
+        """Return the deployment of a job's highest version that has one; see `latest_of`."""
         found = self.deployments_of(key)
-        if len(found) > 1 and self.version >= RESTORED_ORDER_VERSION:
-            found.sort(key=CREATED, reverse=True)  # `max` takes the first of equals
-        # By version first: a restore may give several the same index.
-        return max(
-            found,
-            key=lambda one: (one.job_version, one.is_active, one.create_index),
-            default=None,
-        )
+        if len(found) > 1 and self.version < RESTORED_ORDER_VERSION:
+            # This serves only state versions up to 11, in which no time breaks a tie.
+            return max(
+                found, key=lambda x: (x.job_version, x.is_active, x.create_index)
+            )
+        return latest_of(found)
 
     def allocations_in(self, deployment: Deployment) -> list[Allocation]:
         """Return a deployment's allocations, sorted by id."""

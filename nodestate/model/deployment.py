@@ -1,6 +1,6 @@
 """Deployments, which roll out one version of a job, and a job's scaling events."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from enum import StrEnum
 from typing import Any, Final
 
@@ -20,6 +20,7 @@ from nodestate.model.job import (
     UpdateStrategy,
 )
 from nodestate.model.node import Record
+from nodestate.model.order import CREATED
 from nodestate.model.text import NO_TIME, Timestamp
 from nodestate.model.versions import (
     DEFAULT_DEPLOYMENTS_VERSION,
@@ -203,6 +204,18 @@ class Deployment(Record, frozen=True, kw_only=True):
             return NEEDS_AUTO_PROMOTION
         is_canarying = any(one.is_canarying for one in self.task_groups.values())
         return NEEDS_PROMOTION if is_canarying else IS_RUNNING
+
+
+def latest_of(deployments: Iterable[Deployment]) -> Deployment | None:
+    """Return the deployment of the highest job version, `None` if there is none.
+
+    Among several of that version, an active one comes first, and then the newest.
+    """
+    return max(
+        deployments,
+        key=lambda one: (one.job_version, one.is_active, CREATED(one)),
+        default=None,
+    )
 
 
 def changed_deployment(

@@ -115,7 +115,7 @@ from nodestate.model.command import (
     SetJobStability,
 )
 from nodestate.model.decoding import value_at
-from nodestate.model.deployment import Deployment
+from nodestate.model.deployment import Deployment, latest_of
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.event import JobRegistered
 from nodestate.model.job import PRIORITY_MAX, Job, JobKey, JobSummary
@@ -395,7 +395,7 @@ async def list_job_deployments(call: HttpCall) -> Reply:
 async def read_job_deployment(call: HttpCall) -> Reply:
     """Answer `GET /v1/job/:id/deployment`: the latest one, or `null`."""
     state, key, headers = await _read_deployments(call)
-    return call.json(state.latest_deployment(key), headers=headers)
+    return call.json(latest_of(state.deployments_of(key)), headers=headers)
 
 
 async def _read_deployments(call: HttpCall) -> tuple[State, JobKey, bytes]:
