@@ -153,6 +153,17 @@ def test_a_late_completion_does_not_end_a_drain_that_now_moves_system_jobs(is_bu
     assert cluster.accept(completion).index == 0
 
 
+@pytest.mark.parametrize("version", [LATEST_VERSION, OLDER])
+def test_a_drain_that_is_not_over_holds_up_no_other_of_its_entry(version):
+    cluster = working(version=version).add(roomy(2)).drain(1, -1).drain(2)
+    completion = decide_end(cluster)
+    drains = tuple(sorted(completion.drains, key=lambda one: one.key))
+
+    cluster.drain(1).accept(replace(completion, drains=drains))
+
+    assert list(cluster.state.draining_keys) == [cluster.key(1)]
+
+
 # A verdict on a silent node
 
 

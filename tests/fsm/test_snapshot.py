@@ -23,6 +23,7 @@ from nodestate.model.encoding import MSGPACK
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.node import NodePool, NodeStatus
 from nodestate.model.node_rule import RuleCase
+from nodestate.model.service import ServiceReport
 from nodestate.model.settings import StateVersion
 from nodestate.model.versions import LATEST_VERSION
 from tests.build import key, new_state, node
@@ -283,6 +284,7 @@ def test_keys_out_of_order_are_refused():
     ("table", "record", "text"),
     [
         (State.nomad_task_tokens, {}, "no allocation gone, but its tokens"),
+        (State.service_reports, ServiceReport(), "no allocation gone, but its report"),
         (State.admissions, Admission(), "no node gone, but its admission"),
         (State.deployments, Deployment(id="gone"), "job of deployment gone is missing"),
         (

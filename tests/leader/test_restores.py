@@ -1,5 +1,7 @@
 """Tests that no decision of the leader outlasts a restore, and that the leader decides again."""
 
+import asyncio
+
 import pytest
 import structlog
 
@@ -8,11 +10,13 @@ from nodestate.fsm.machine import DECIDED_BEFORE_RESTORE
 from nodestate.leader import rule_drains
 from nodestate.leader.broker import DELIVERIES_MAX
 from nodestate.leader.guard import STALLS_MAX
+from nodestate.leader.term import IDLE_S_MAX, LeaderService
 from nodestate.model import command as commands
 from nodestate.model.job import JobType
 from nodestate.model.node_rule import Action
 from nodestate.model.outcome import Accepted
 from nodestate.planning.room import find_room
+from tests.fakes import settle
 from tests.fsm.ruling import put_rule
 from tests.fsm.saving import restoring
 from tests.leader import duties
@@ -125,6 +129,32 @@ async def test_a_rules_drain_that_a_restore_overtakes_is_decided_again(
     assert site.state.nodes[site.key(1)].last_drain
     *_, drain = world.proposed(commands.TakeRuleStep)
     assert drain.decided_index >= restore_index(site.state) > 0
+
+
+async def test_a_command_of_another_service_keeps_its_older_decided_index(world, site):
+    command = commands.EndHolds(
+        at_ns=site.now_ns,
+        keys=(),
+        seed=b"",
+        decided_index=world.replica.applied_index(),
+    )
+    for step in restoring(site.state):
+        site.accept(step)
+    outcomes = []
+
+    class Passing(LeaderService):
+        name = "passing"
+
+        async def look(self):
+            outcomes.append(await self.try_to_propose(command, "not written"))
+            return IDLE_S_MAX
+
+    task = asyncio.create_task(Passing(world.term()).run())
+    await settle()
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)
+
+    assert outcomes == [None]
 
 
 async def test_an_evaluation_that_found_nothing_to_do_is_planned_again(world, office):

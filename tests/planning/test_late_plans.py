@@ -163,6 +163,37 @@ def test_no_port_is_placed_on_an_address_that_is_gone(new_cluster, version, addr
     assert work_of(cluster.rest()) == [(1, 0, [address])]
 
 
+def test_the_address_of_a_port_is_checked_beside_a_stop_on_the_same_node():
+    cluster = Racing()
+    replacement(cluster, "service")
+    cluster.behind = [returns_with_another_address]
+
+    assert work_of(cluster.rest()) == [(1, 1, ["10.0.0.2"])]
+
+
+def test_a_service_stays_on_a_node_that_has_left_its_datacenter():
+    cluster = Racing()
+    first_run(cluster, "service")
+    cluster.behind = [leaves_datacenter]
+
+    assert list(map(home, cluster.rest().live())) == [1]
+
+
+@pytest.mark.parametrize(("is_all_at_once", "count"), [(False, 1), (True, 0)])
+def test_a_plan_with_a_dropped_part_begins_its_deployment_unless_all_at_once(
+    is_all_at_once, count
+):
+    wanted = replace(job(Count=2), all_at_once=is_all_at_once)
+    cluster = Racing().add(roomy(1), roomy(2)).register(wanted)
+    cluster.behind = [CHANGES["closed"]]
+    (evaluation,) = cluster.pending()
+    scheduling = Scheduling(evaluation)
+
+    cluster.propose(scheduling, cluster.plan(scheduling, evaluation))
+
+    assert len(cluster.state.deployments) == len(cluster.live()) == count
+
+
 @pytest.mark.parametrize("kind", KINDS)
 def test_writes_that_do_not_matter_cost_no_plan_and_no_evaluation(kind):
     cluster = Racing()
@@ -234,15 +265,24 @@ def losing_a_canary(cluster):
     cluster.register(job(user="other", **paced)).rest().add(roomy(2)).rest().lose(1)
 
 
+def having_lost_a_canary(cluster):
+    """The canary is marked lost before there is room, so its successor has no predecessor."""
+    paced = {"Update": {"Canary": 1}}
+    cluster.add(roomy(3)).register(job(**paced)).rest()
+    cluster.set_eligibility(3, "ineligible").add(roomy(1))
+    cluster.register(job(user="other", **paced)).rest().lose(1).rest().add(roomy(2))
+
+
 @pytest.mark.parametrize(
     ("begin", "change"),
     [
         (losing_work, falls_silent_and_returns),
         (losing_a_canary, falls_silent_and_returns),
+        (having_lost_a_canary, falls_silent_and_returns),
         (partial(losing_work, lose=methodcaller("cut", 1)), falls_silent_and_returns),
         (partial(losing_work, lose=methodcaller("cut", 1)), is_suspected_and_heard),
     ],
-    ids=["lost", "canary", "in doubt", "only suspected"],
+    ids=["lost", "canary", "lost canary", "in doubt", "only suspected"],
 )
 @pytest.mark.parametrize(("version", "count"), [(LATEST_VERSION, 0), (OLDER, 1)])
 def test_a_node_that_returns_behind_a_plan_waits_for_the_other_silent_nodes(
@@ -270,6 +310,14 @@ def test_a_node_that_returns_behind_a_plan_gets_new_work_at_once(new_cluster):
         )
         == 1
     )
+
+
+def test_a_node_that_has_returned_gets_the_work_that_a_drain_has_marked():
+    cluster = Racing()
+    losing_work(cluster, falls_silent_and_returns)
+    cluster.drain(1, -1).mark(*cluster.on(1)).lose(1)
+
+    assert len(cluster.rest().on(2)) == 1
 
 
 # An allocation that ends
@@ -330,6 +378,27 @@ def test_a_missed_update_and_one_real_conflict_do_not_fail_batch_work(
 
     assert list(map(home, cluster.rest().live())) == [2]
     assert_at_rest(cluster)
+
+
+@pytest.mark.parametrize("version", [LATEST_VERSION, OLDER])
+def test_batch_work_that_fails_behind_its_update_runs_again(version):
+    wanted = job("batch", **NO_ATTEMPTS)
+    cluster = Racing(new_state(version=version)).add(roomy(1)).register(wanted).rest()
+    cluster.register(replace(wanted, priority=70))
+    cluster.behind = [ends((0, 1))]
+    (evaluation,) = cluster.pending()
+
+    cluster.evaluate(evaluation)
+
+    assert cluster.versions() == [1]
+
+
+def test_the_plan_that_updates_batch_work_completes_its_evaluation():
+    cluster = Racing()
+    update_in_place(cluster, "batch")
+    (evaluation,) = cluster.pending()
+
+    assert cluster.evaluate(evaluation).completed
 
 
 def test_a_missed_update_holds_up_no_other_part_of_an_all_at_once_plan():

@@ -52,6 +52,14 @@ async def test_a_template_follows_what_an_agent_registers(served, running):
     assert not served.api.replica.state().services
 
 
+async def test_an_upsert_without_instances_writes_no_entry(served, running):
+    agent, _ = running
+    index = served.api.replica.applied_index()
+
+    assert (await agent.call(UPSERT, Services=[]))["Index"] == 0
+    assert served.api.replica.applied_index() == index
+
+
 async def test_instances_are_filtered_and_paged_as_over_http(served, running):
     agent, id_ = running
     sent = [
