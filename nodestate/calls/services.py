@@ -394,7 +394,7 @@ async def update(
     removed_ids: Sequence[str],
     replaced_ids: Sequence[str] = (),
     *,
-    seen_index: int,
+    seen_index: int = 0,
 ) -> int:
     """Register instances on the caller's node and remove `removed_ids`; return the log index.
 
@@ -404,7 +404,8 @@ async def update(
     errors are those of `Caller.propose`.
 
     `seen_index` is this server's applied index, read before the request's first wait. During a
-    wait, the agent may give up, and send a newer report through another server.
+    wait, the agent may give up, and send a newer report through another server. Pass no index for
+    Nomad's agent, which must not be asked to repeat a report (`fsm.service_reports`).
 
     If the state version has no service registry yet, this writes nothing and returns 0. An
     error would make the agent fail the allocation. The agent registers its instances again once
@@ -430,6 +431,7 @@ async def update(
             one for one in replaced_ids if len(one) <= TEXT_CHARACTERS_MAX
         ),
         seen_index=seen_index,
+        server_id=backend.config.name if seen_index else "",
         at_ns=backend.clock.now_ns(),
     )
     try:

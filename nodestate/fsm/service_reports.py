@@ -3,8 +3,11 @@
 An agent that gets no answer from a server sends its next report through another server. The first
 report may enter the log after that, and would stay for good, since agents report only changes.
 
-Reports have no numbers, so a late report cannot be told from a new one that came through a lagging
-server. Both are therefore applied, and the agent is made to say again what is true.
+Reports have no numbers, so a late report cannot be told from a new one that came through another
+server, or a lagging one. All are therefore applied, and the agent is made to say again what is true.
+
+Nomad's agent is left out. It registers its tasks' services side by side, so that its reports
+overlap, and it may never judge an allocation's health if it has to fetch the allocation again.
 """
 
 from nodestate.fsm.disconnects import decide_register_again
@@ -29,7 +32,7 @@ def with_report_noted(
     }
     named = map(state.allocations.get, sorted(changed_ids | _named_ids(command)))
     live = [x for x in named if x and x.node_key == command.key and not x.is_terminal]
-    report = ServiceReport(modify_index=index)
+    report = ServiceReport(modify_index=index, server_id=command.server_id)
     noted = [ServiceReportNoted(one.id, report) for one in live]
     if not changes:
         return Decision(noted, is_silent=True)
@@ -45,9 +48,12 @@ def _named_ids(command: UpdateServices) -> set[str]:
 
 
 def _may_be_late(state: State, command: UpdateServices, one: Allocation) -> bool:
-    """Say whether another report on the allocation was applied since this one reached a server."""
+    """Say whether the last report on the allocation may be newer than this one."""
     last = state.service_reports.get(one.id)
-    return last is not None and 0 < command.seen_index < last.modify_index
+    if last is None:
+        return False
+    # A report that was delayed on its way to the server has a fresh `seen_index`.
+    return command.seen_index < last.modify_index or command.server_id != last.server_id
 
 
 @evolves(ServiceReportNoted)

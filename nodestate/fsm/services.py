@@ -129,7 +129,7 @@ def decide_update_services(
             health = _health(state, instance, allocation, node)
             instance = replace(instance, health=health)
         events += _decide_write(known, instance, index)
-    if state.version < LATE_DECISIONS_VERSION:
+    if state.version < LATE_DECISIONS_VERSION or not command.seen_index:
         return events
     return with_report_noted(state, command, events, index)
 

@@ -792,7 +792,10 @@ class UpdateServices(_Command, frozen=True, kw_only=True, tag="service.update"):
     replaced_ids: Annotated[tuple[str, ...], Since(6, is_optional=True)] = ()
     """Allocations that keep no instance but those in `instances`."""
     seen_index: Annotated[int, Since(12, is_optional=True)] = 0
-    """The last entry that the receiving server had applied when the report arrived there."""
+    """The last entry that the receiving server had applied when the report arrived there; 0 if
+    the agent must not be asked to repeat itself (`fsm.service_reports`)."""
+    server_id: Annotated[str, Since(12, is_optional=True)] = ""
+    """With `seen_index`, the receiving server."""
 
 
 class DeleteService(_Command, frozen=True, kw_only=True, tag="service.delete"):

@@ -75,6 +75,8 @@ class ServiceReport(Record, frozen=True, kw_only=True):
     """
 
     modify_index: int = 0
+    server_id: str = ""
+    """The server that received the report."""
 
 
 _Instance = TypeVar("_Instance", bound=ServiceInstance)

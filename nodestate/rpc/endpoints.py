@@ -737,13 +737,10 @@ async def _register_patiently(call: RpcCall, instances: list[ServiceInstance]) -
     """
     clock = call.services.clock
     until_s = clock.monotonic_s() + UPSERT_S_MAX
-    seen_index = call.services.view.applied_index()
     while True:
         try:
             await call.authenticate(instances[0].node_id if instances else None)
-            if not instances:
-                return 0
-            return await services.update(call, "", instances, (), seen_index=seen_index)
+            return await services.update(call, "", instances, ()) if instances else 0
         except (NoLeaderError, OutcomeUnknownError):
             if call.services.is_stopping or clock.monotonic_s() >= until_s:
                 raise NoLeaderError(NO_LEADER) from None
@@ -754,10 +751,9 @@ async def _register_patiently(call: RpcCall, instances: list[ServiceInstance]) -
 async def delete_service(call: RpcCall) -> Message:
     """Remove a service instance; it is no error if the instance is gone already."""
     id_, state = call.text("ID"), call.services.view.state()
-    seen_index = call.services.view.applied_index()
     known = state.services.get(id_)
     await call.authenticate(None if known is None else known.node_id)
-    return {"Index": await services.update(call, "", (), (id_,), seen_index=seen_index)}
+    return {"Index": await services.update(call, "", (), (id_,))}
 
 
 async def _read_services(

@@ -13,7 +13,7 @@ from tests.api.conftest import NODE_ID, OTHER_ID, SECRET
 from tests.api.guarding import IN_TEAM, OTHER_SECRET
 from tests.api.restoring import restore, snapshot_of
 from tests.api.working import register_services, run_job
-from tests.build import instance_body
+from tests.build import group_body, instance_body
 from tests.fakes import settle
 from tests.fsm.work import instance
 
@@ -70,6 +70,29 @@ async def test_a_node_cannot_register_with_or_for_another_node(api, placed):
             api, instance_body(placed), node_id=node_id, secret=OTHER_SECRET
         )
         assert answer.status == 403
+
+
+async def test_a_report_that_waited_while_another_was_applied_is_asked_for_again(api):
+    offering = group_body(Services=[{"Name": "http", "Provider": "nomad"}])
+    await run_job(api, TaskGroups=[offering])
+    (placed,) = api.replica.state().allocations
+
+    def fetch_index():
+        return api.replica.state().allocations[placed].alloc_modify_index
+
+    await register_services(api, instance_body(placed, Port=1))
+    placed_index = fetch_index()
+    await register_services(api, instance_body(placed, Port=2))
+    assert fetch_index() == placed_index
+
+    api.proposer.gate.clear()
+    reports = [register_services(api, instance_body(placed, Port=n)) for n in (3, 4)]
+    waiting = asyncio.gather(*reports)
+    await api.until(lambda: len(api.proposer.gate._waiters) == 2)
+    api.proposer.gate.set()
+    await waiting
+
+    assert fetch_index() > placed_index
 
 
 async def test_during_an_upgrade_an_agent_gets_a_warning_and_no_error(api, placed):

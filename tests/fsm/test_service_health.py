@@ -24,15 +24,14 @@ def health(log):
 
 def test_only_a_change_of_health_is_written():
     log = placed()
-    noted = "service.report_noted"
 
-    assert log.followed(checked("pending")) == ["service.registered", noted]
+    assert log.followed(checked("pending")) == ["service.registered"]
     assert health(log) == ("pending", False)
     for reported in "passing", "warning", "passing", "critical":
-        assert log.followed(checked(reported)) == ["service.health_changed", noted]
+        assert log.followed(checked(reported)) == ["service.health_changed"]
         assert health(log) == (reported, reported == "passing")
         assert log.followed(checked(reported)) == []
-    assert log.followed(checked("passing", port=1)) == ["service.registered", noted]
+    assert log.followed(checked("passing", port=1)) == ["service.registered"]
 
 
 @pytest.mark.parametrize("before", ["passing", "critical", UNSET])

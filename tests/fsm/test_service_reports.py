@@ -29,13 +29,13 @@ def serving(version=LATEST_VERSION):
     offering = job("web", group(services=[{"Name": "http", "Provider": "nomad"}]))
     log = WorkLog(register_job(offering), version=version)
     log.place(placement(FIRST, N1), placement(SECOND, N1), placement(ELSEWHERE, N2))
-    log.accept(update_services(PASSING))
+    log.accept(arrived(log, update_services(PASSING)))
     return log
 
 
-def arrived(log, command):
+def arrived(log, command, server_id="a"):
     """Return the report as a server proposes it that has applied the whole log."""
-    return replace(command, seen_index=log.index)
+    return replace(command, seen_index=log.index, server_id=server_id)
 
 
 def asked_to_repeat(log):
@@ -89,7 +89,9 @@ def test_a_report_that_replaces_nothing_with_nothing_still_overtakes():
 
 def test_a_report_through_a_lagging_server_is_applied_and_its_repetition_ends_it():
     log = serving()
-    lagging = replace(update_services(CRITICAL), seen_index=log.index - 1)
+    lagging = replace(
+        update_services(CRITICAL), seen_index=log.index - 1, server_id="a"
+    )
 
     log.accept(lagging)
     assert log.state.services[CRITICAL.id].health == "critical"
@@ -131,7 +133,29 @@ def test_a_report_that_changes_nothing_wakes_nobody():
     assert log.state.table_index(SERVICES) == index
 
 
-def test_a_report_from_a_server_of_an_older_release_is_never_late():
+@pytest.mark.parametrize(("late", "newer"), OVERTAKEN.values(), ids=OVERTAKEN)
+def test_a_report_that_was_delayed_on_its_way_to_another_server_is_repeated(
+    late, newer
+):
+    log = serving()
+    log.accept(arrived(log, newer, "b"))
+
+    log.accept(arrived(log, late, "a"))
+
+    assert asked_to_repeat(log) == [FIRST]
+
+
+def test_an_agent_that_has_moved_to_another_server_repeats_itself_once():
+    log = serving()
+
+    log.accept(arrived(log, update_services(CRITICAL), "b"))
+    assert asked_to_repeat(log) == [FIRST]
+
+    log.accept(arrived(log, update_services(PASSING), "b"))
+    assert not asked_to_repeat(log)
+
+
+def test_a_report_without_an_index_is_never_late():
     log = serving()
 
     log.accept(update_services(CRITICAL))
@@ -148,7 +172,7 @@ def test_reports_are_noted_only_for_live_allocations_of_the_reporting_node():
     log.accept(report(reported(SECOND, "complete")))
 
     ids = (SECOND, ELSEWHERE, id_of(104))
-    log.accept(replace(update_services(), replaced_ids=ids))
+    log.accept(arrived(log, replace(update_services(), replaced_ids=ids)))
 
     assert list(log.state.service_reports) == [FIRST]
 
@@ -165,7 +189,7 @@ def test_the_note_of_a_report_goes_with_its_allocation():
 def test_no_report_counts_as_late_after_a_restore_from_a_longer_log():
     source = serving()
     source.index += 5000
-    source.accept(update_services(PASSING))
+    source.accept(arrived(source, update_services(PASSING)))
     log = WorkLog(*restoring(source.state))
 
     log.accept(arrived(log, update_services(CRITICAL)))

@@ -14,6 +14,7 @@ from tests.api.guarding import OTHER_SECRET, guard
 from tests.build import group_body, instance_body
 from tests.fsm.work import instance
 from tests.rpc.test_task_tokens import token_of
+from tests.waiting import soon
 
 UPSERT, DELETE = "ServiceRegistration.Upsert", "ServiceRegistration.DeleteByID"
 GET, LIST = "ServiceRegistration.GetService", "ServiceRegistration.List"
@@ -50,6 +51,27 @@ async def test_a_template_follows_what_an_agent_registers(served, running):
     for _ in range(2):
         await agent.call(DELETE, ID=sent["ID"])
     assert not served.api.replica.state().services
+
+
+async def test_upserts_that_overlap_make_nomads_agent_fetch_nothing_again(served):
+    agent = await served.join()
+    offering = group_body(Services=[{"Name": "http", "Provider": "nomad"}])
+    id_ = await served.place(TaskGroups=[offering])
+    index = served.api.replica.state().allocations[id_].alloc_modify_index
+    gate = served.api.proposer.gate
+    gate.clear()
+    upserts = [
+        asyncio.create_task(
+            agent.call(UPSERT, Services=[instance_body(id_, Port=port)])
+        )
+        for port in (1, 2)
+    ]
+    await soon(lambda: len(gate._waiters) >= 2)
+
+    gate.set()
+    await asyncio.gather(*upserts)
+
+    assert served.api.replica.state().allocations[id_].alloc_modify_index == index
 
 
 async def test_an_upsert_without_instances_writes_no_entry(served, running):
