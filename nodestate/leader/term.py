@@ -236,9 +236,10 @@ class LeaderService:
         its outcome is unknown, log the message `failure` and return `None`. A later pass can then
         try again. The result is also `None`, with nothing logged, if a restore came first.
 
-        A command that another service has decided brings its own `decided_index`.
+        A command that another service has decided brings its own `decided_index`. The earlier of
+        the two reads counts.
         """
-        read_index = command.decided_index or self._pass_index
+        read_index = min(command.decided_index or self._pass_index, self._pass_index)
         try:
             outcome = await self._term.propose_decision(command, read_index)
         except (NoLeaderError, OutcomeUnknownError) as error:

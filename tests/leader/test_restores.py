@@ -17,7 +17,7 @@ from nodestate.model.node_rule import Action
 from nodestate.model.outcome import Accepted
 from nodestate.planning.room import find_room
 from tests.fakes import settle
-from tests.fsm.ruling import put_rule
+from tests.fsm.ruling import put_rule, report
 from tests.fsm.saving import restoring
 from tests.leader import duties
 from tests.leader.living import living
@@ -155,6 +155,31 @@ async def test_a_command_of_another_service_keeps_its_older_decided_index(world,
     await asyncio.gather(task, return_exceptions=True)
 
     assert outcomes == [None]
+
+
+async def test_a_preview_from_before_a_restore_starts_no_drain(
+    world, site, monkeypatch
+):
+    preview = rule_drains.RuleDrains._preview
+    preview_indexes = []
+
+    async def restore_behind_preview(self, steps):
+        preview_indexes.append(world.replica.applied_index())
+        room = await preview(self, steps)
+        if len(preview_indexes) == 1:
+            for step in restoring(site.state):
+                site.accept(step)
+            await world.clock.sleep(1)  # meanwhile the rule asks for the drain anew
+        return room
+
+    monkeypatch.setattr(rule_drains.RuleDrains, "_preview", restore_behind_preview)
+    site.accept(put_rule("disk", action=Action.DRAIN))
+    site.accept(report(site.key(1), at_ns=site.now_ns))
+
+    await site.step(5)
+
+    assert site.state.nodes[site.key(1)].last_drain
+    assert preview_indexes[-1] >= restore_index(site.state)
 
 
 async def test_an_evaluation_that_found_nothing_to_do_is_planned_again(world, office):
