@@ -65,6 +65,7 @@ from nodestate.model.outcome import RefusalCode, Refused
 from nodestate.model.text import NANOSECONDS, Timestamp
 from nodestate.model.versions import (
     HARMLESS_RETURNS_VERSION,
+    LATE_DECISIONS_VERSION,
     LIVE_BUDGETS_VERSION,
     REPAIRS_VERSION,
 )
@@ -173,9 +174,9 @@ def decide_take_rule_step(
 ) -> list[Event] | Refused:
     """Take a rule's step on a node, or refuse it if what the leader based it on has changed.
 
-    The leader based it on the rule, the node's computed class, and the status and `since` of the
-    node's condition. Other changes of the node are ignored: a steady stream of them would keep
-    the step from ever being taken.
+    The leader based it on the rule, the status and `since` of the node's condition, and for a rule
+    with a filter on the node's computed class. Other changes of the node are ignored: a steady
+    stream of them would keep the step from ever being taken.
 
     `CLOSE` is refused if the rule holds the node already, and the later steps if it does not. A
     suspended rule may only release and forget. `FORGET` removes the case of a node that the
@@ -193,7 +194,8 @@ def decide_take_rule_step(
     needs_hold = command.step is not Step.CLOSE
     if node is None or is_barred or is_closed != needs_hold:
         return OUTDATED
-    if command.computed_class != node.computed_class:
+    goes_by_class = bool(rule.filter) or state.version < LATE_DECISIONS_VERSION
+    if goes_by_class and command.computed_class != node.computed_class:
         return OUTDATED  # the rule's filter may no longer match the node
     # A dispatch is due whatever the condition says: the drain may have cured the node.
     if command.step is not Step.DISPATCH and command.cause != cause_of(rule, node):

@@ -10,11 +10,17 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.fsm import machine
-from nodestate.model.command import CompleteDrains, MissHeartbeats, SetEligibility
+from nodestate.model.command import (
+    ApplyNodeMeta,
+    CompleteDrains,
+    MissHeartbeats,
+    SetEligibility,
+)
 from nodestate.model.node import NodeStatus
 from nodestate.model.versions import LATE_DECISIONS_VERSION, LATEST_VERSION
 from nodestate.planning.drains import drain_commands, plan_drains
 from tests.build import new_state
+from tests.fsm.ruling import Ruled, put_rule
 from tests.fsm.saving import restoring
 from tests.planning.clusters import roomy
 from tests.planning.doubting import job
@@ -205,6 +211,31 @@ def test_a_closed_node_with_work_is_waited_for_beside_a_retired_one():
 
 def test_an_empty_node_that_is_open_is_waited_for():
     assert judge(Racing().add(roomy(1))).doubted_until
+
+
+# A node rule's step
+
+
+@pytest.mark.parametrize(
+    ("version", "filter_", "is_taken"),
+    [
+        (LATEST_VERSION, "", True),
+        (LATEST_VERSION, 'Name != ""', False),
+        (OLDER, "", False),
+    ],
+)
+def test_only_a_rule_with_a_filter_minds_a_change_of_metadata(
+    version, filter_, is_taken
+):
+    log = Ruled(1, version)
+    log.accept(put_rule(filter=filter_))
+    log.tell(1)
+    (step,) = log.due()
+
+    log.accept(ApplyNodeMeta(at_ns=1, key=step.key, meta={"load": "9"}, seed=b""))
+    log.apply(step)
+
+    assert log.closed() == ([1] if is_taken else [])
 
 
 # A restore
