@@ -177,7 +177,7 @@ def spares_a_returned_node_for_too_long(patch: Patches) -> None:
 @flaw(USED, SILENCE, 0)
 def places_nothing_on_a_returned_node(patch: Patches) -> None:
     """A node that has just returned gets no work at all, not even that of new jobs."""
-    patch.put(ReturnedNodes, "withheld_from", lambda nodes, _: nodes._is_withheld)
+    patch.put(ReturnedNodes, "withheld_from", lambda nodes, _: nodes.has_just_returned)
 
 
 @flaw(HARMLESS, SILENCE, 0)

@@ -437,10 +437,12 @@ class _Check:
         assert self.job is not None, "without its job a placement is dropped"
         if self.job.type.runs_on_every_node and not self.job.is_for(node):
             return NOT_TARGETED
+        # Only a return moves work off an address that is gone; a mere registration does not.
+        has_returned = self._returned.has_just_returned(key, node)
         for part in parts:
             if not isinstance(part, Placement):
                 continue
-            if has_port_elsewhere(part.resources, node):
+            if has_returned and has_port_elsewhere(part.resources, node):
                 return ADDRESS_GONE
             replaced_id = part.previous_allocation or part.lost_canary
             replaced = self._state.allocations.get(replaced_id)

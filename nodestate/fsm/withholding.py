@@ -45,9 +45,11 @@ class ReturnedNodes:
             return None
         if previous.is_migrating and is_closed(node):
             return None  # the allocation has to move even if its node returns
-        return partial(self._is_withheld, doubted=node if node.doubted_until else None)
+        return partial(
+            self.has_just_returned, doubted=node if node.doubted_until else None
+        )
 
-    def _is_withheld(
+    def has_just_returned(
         self, key: NodeKey, node: Node, doubted: Node | None = None
     ) -> bool:
         """Say whether `node` returned less than `FOLLOW_NS` ago, and if so update `first_free_ns`.

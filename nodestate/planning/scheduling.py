@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from nodestate.fsm.plans import NOT_TARGETED
 from nodestate.fsm.state import State
 from nodestate.fsm.withholding import JUST_RETURNED
 from nodestate.model.allocation import AllocMetric
@@ -196,7 +197,11 @@ class Scheduling:
             one.id in dropped and not one.only_with for one in stops
         ):
             self._backlog = None
-        self._failed_attempts = 0 if is_progress else self._failed_attempts + 1
+        if is_progress:
+            self._failed_attempts = 0
+        elif {one.reason for one in result.rejected} != {NOT_TARGETED}:
+            # A node that has left the job is no conflict: there is nothing to try again.
+            self._failed_attempts += 1
         is_batch = self._evaluation.type.runs_to_completion
         attempts_max = BATCH_ATTEMPTS_MAX if is_batch else ATTEMPTS_MAX
         if self._failed_attempts >= attempts_max:

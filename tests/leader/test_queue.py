@@ -10,7 +10,7 @@ from nodestate.leader.blocked import BlockedEvaluations
 from nodestate.leader.scheduler import FOLLOW_REST_S, UNBLOCK_FAILED_S
 from nodestate.model.allocation import AllocMetric
 from nodestate.model.command import ApplyPlan
-from nodestate.model.evaluation import PlanResult
+from nodestate.model.evaluation import PlanResult, RejectedNode
 from nodestate.model.job import Constraint, EphemeralDisk, JobKey, JobType, Lifecycle
 from nodestate.model.node import NetworkResource, Port
 from nodestate.model.outcome import Accepted
@@ -322,7 +322,8 @@ def reject_plans(office, monkeypatch, rounds):
         if not (isinstance(command, ApplyPlan) and left):
             return await real(command, **fields)
         left -= 1
-        return Accepted(index=1, plan=PlanResult(refresh_index=1, rejected=(None,)))
+        full = RejectedNode(roomy(1).id, "cpu")
+        return Accepted(index=1, plan=PlanResult(refresh_index=1, rejected=(full,)))
 
     monkeypatch.setattr(office.world.proposer, "propose_as_leader", reject)
 

@@ -25,7 +25,7 @@ from nodestate.model.command import (
     UpdateSetting,
 )
 from nodestate.model.encoding import MSGPACK
-from nodestate.model.evaluation import Evaluation, PlanResult
+from nodestate.model.evaluation import Evaluation, PlanResult, RejectedNode
 from nodestate.model.job import Constraint, JobKey, JobType
 from nodestate.model.outcome import Accepted, RefusalCode, Refused
 from nodestate.model.settings import SchedulerSettings
@@ -571,7 +571,8 @@ async def test_who_lost_to_others_is_tried_every_minute(office):
 
 async def test_conflicts_are_counted(office, monkeypatch):
     office.add(roomy(1))
-    rejected = PlanResult(refresh_index=1, rejected=(None,))
+    full = RejectedNode(roomy(1).id, "cpu")
+    rejected = PlanResult(refresh_index=1, rejected=(full,))
     real = office.world.proposer.propose_as_leader
 
     async def reject(command, **fields):

@@ -13,7 +13,7 @@ from nodestate.model.command import ApplyPlan, EvaluateJob
 from nodestate.model.job import Constraint
 from nodestate.model.node import NodeAddress, NodeNetwork, NodeStatus
 from nodestate.model.versions import LATE_DECISIONS_VERSION, LATEST_VERSION
-from nodestate.planning.scheduling import Scheduling
+from nodestate.planning.scheduling import ATTEMPTS_MAX, Scheduling
 from tests.build import new_state
 from tests.planning.clusters import roomy
 from tests.planning.doubting import job
@@ -231,6 +231,32 @@ def test_a_node_whose_metadata_changes_behind_every_plan_gets_its_work(kind):
     assert len(cluster.state.allocations) == 1
     assert len(cluster.behind) >= 18
     assert_at_rest(cluster)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_node_whose_address_changes_behind_every_plan_gets_its_work(kind):
+    cluster = Racing()
+    first_run(cluster, kind)
+    cluster.behind = [lambda x: x.add(machine(1, f"10.0.0.{x.index}"))] * 20
+
+    assert len(cluster.rest().live()) == 1
+    assert_at_rest(cluster)
+
+
+@pytest.mark.parametrize("kind", ["system", "sysbatch"])
+def test_a_node_that_leaves_its_datacenter_behind_many_plans_fails_no_evaluation(kind):
+    cluster = Racing()
+    first_run(cluster, kind)
+    (evaluation,) = cluster.pending()
+    scheduling = Scheduling(evaluation)
+
+    for _ in range(ATTEMPTS_MAX):
+        cluster.behind = [leaves_datacenter]
+        cluster.propose(scheduling, cluster.plan(scheduling, evaluation))
+        cluster.add(machine(1))
+
+    assert scheduling.is_open
+    assert not cluster.live()
 
 
 def test_a_write_and_one_real_conflict_do_not_fail_batch_work(new_cluster):
