@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from cluster.checkers.everything import check_history
+from cluster.checkers.liveness import MENDED, NOTICED
 from cluster.checkers.log import ONE_BODY, PROMISES, TRUTH
 from cluster.checkers.raft import Trace
 from cluster.checkers.verdicts import Result
@@ -157,21 +158,21 @@ def test_what_once_failed_does_not_fail_again(path):
     assert storm.play(read_scenario(path)).violations == ()
 
 
-KNOWN_FAULTS = {}
-"""By the name of a scenario in `scenarios/known`, the promise that it still breaks.
+KNOWN_FAULTS = {"a-stopped-agents-last-heartbeat-arrives-late": {MENDED, NOTICED}}
+"""By the name of a scenario in `scenarios/known`, the promises that it still breaks.
 
 After a mend, move the file up one folder.
 """
 
 
 @pytest.mark.slow
-def test_each_known_fault_breaks_only_its_promise():
+def test_each_known_fault_breaks_only_its_promises():
     broken = {
         path.stem: {one.promise for one in storm.play(read_scenario(path)).violations}
         for path in SCENARIO_FILES.glob("known/*.toml")
     }
 
-    assert broken == {name: {promise} for name, promise in KNOWN_FAULTS.items()}
+    assert broken == KNOWN_FAULTS
 
 
 # A simulated run is a history like any other
