@@ -96,8 +96,8 @@ def count_in_32_bits(patch):
 def make_files_without_room(patch):
     """Create a file at its full length without reserving the disk space (F16)."""
 
-    def allocate(path, bytes_allocated):
-        descriptor = os.open(path, os.O_RDWR | os.O_CREAT)
+    def allocate(directory, name, bytes_allocated):
+        descriptor = directory.open(name, os.O_RDWR | os.O_CREAT)
         os.truncate(descriptor, bytes_allocated)
         return descriptor
 

@@ -11,7 +11,6 @@ import re
 import subprocess
 import sys
 from functools import cache
-from importlib.metadata import version
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -42,13 +41,6 @@ OPTIONS = [
     *("-p", "no:unraisableexception"),
     *("-p", "no:warnings"),
 ]
-
-AUDITED_VERSION = "0.3.17"
-"""The release of PySyncObj with which all tests of this file have passed."""
-if_the_pin_changed = pytest.mark.skipif(
-    version("pysyncobj") == AUDITED_VERSION and not os.environ.get("AUDIT_PYSYNCOBJ"),
-    reason="PySyncObj is the audited release; AUDIT_PYSYNCOBJ=1 runs this anyway",
-)
 
 _SKIPPED = pytest.skip.Exception
 _FAILED = pytest.fail.Exception
@@ -135,7 +127,6 @@ def test_each_fault_has_its_tests():
     assert STOCK.keys() == FAULTS.keys()
 
 
-@if_the_pin_changed
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_they_fail_with_the_stock_behaviour(fault):
@@ -144,7 +135,7 @@ def test_they_fail_with_the_stock_behaviour(fault):
     assert trial.names - trial.failed == set()
 
 
-@if_the_pin_changed
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["F1", "F7", "F12"])
 def test_nothing_but_that_behaviour_makes_them_fail(fault):
     """As all of them show that pass by themselves; this shows that a trial lets them."""
@@ -166,7 +157,6 @@ def stock_facts():
     return json.loads(played.stdout)
 
 
-@if_the_pin_changed
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_the_stock_package_has_the_fault(fault):
