@@ -82,6 +82,13 @@ tests/web/test_broken_cluster.py the one after that.
 tests/manual/test_docs_for_nodes.py and tests/manual/test_docs_for_inventory.py the last two.
 """
 
+NOTHING_TO_RUN = (
+    "docs/CONTRIBUTING.md",
+    "docs/internals/lab.md",
+    "docs/operate/small-clusters.md",
+)
+"""The pages on which every command is marked `not run`, or is in `NOT_RUN`."""
+
 _BLOCK = re.compile(
     r"^(?:(<!-- not run: .+? -->\n)|<!-- (exits with \d+): (.+?) -->\n)?"
     r"```(sh|console)\n((?s:.*?))^```",
@@ -226,12 +233,11 @@ def surroundings_of(page, directory):
     [
         page
         for page in PAGES
-        if page not in PLAYED_ELSEWHERE and _BLOCK.search(text_of(page))
+        if page not in PLAYED_ELSEWHERE + NOTHING_TO_RUN and _BLOCK.search(text_of(page))
     ],
 )
 def test_every_command_of_a_page_works(programs, tmp_path, page):
-    if not any(is_run for _, is_run in commands_of(page)):
-        pytest.skip("none of its commands can be run here")
+    assert any(is_run for _, is_run in commands_of(page)), "add it to NOTHING_TO_RUN"
     if "\njq " in text_of(page) and not shutil.which("jq"):
         pytest.skip("needs jq: .ci/programs installs it")
     environment = {
@@ -261,6 +267,12 @@ def test_every_command_of_a_page_works(programs, tmp_path, page):
         )
 
     assert ran.returncode == 0, written.read_text(errors="replace")[-4000:]
+
+
+@pytest.mark.slow
+def test_no_page_is_left_out_that_has_a_command_to_run():
+    for page in NOTHING_TO_RUN:
+        assert {is_run for _, is_run in commands_of(page)} == {False}, page
 
 
 @pytest.mark.slow
