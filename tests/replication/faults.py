@@ -1,6 +1,6 @@
 """Lists the faults F1 to F23 of unmodified ("stock") PySyncObj, and our tests against each.
 
-`README.md` describes the faults. A test is evidence only if it fails with the fault. So each test
+`docs/internals/raft.md` describes the faults. A test is evidence only if it fails with the fault. So each test
 comes with a function that puts the stock behaviour back into our code, and `test_faults.py` checks
 that the test then fails. `STOCK` shows that PySyncObj itself does behave so.
 """
@@ -164,54 +164,52 @@ Where the function is paired with an exception, that exception counts as a faile
 """
 
 STOCK = {
-    "F1": {"cut": 3, "acknowledged": 9, "lost": ["v6", "v7", "v8"]},
-    "F2": {"told": [["lost", "SUCCESS"]], "on the leader": False},
-    "F3": {"counted": True, "lost": ["new0", "new1", "new2", "new3", "new4"]},
-    "F4": {"acknowledged": 20, "lost": 10, "kept by the journal": 0},
-    "F5": {"acknowledged": 50, "synced": 0, "last value": "v94"},
-    "F6": {"leaders": 2, "terms": [1, 1]},
-    "F7": {"the leader believes": 32, "values": 0},
-    "F8": {"damaged": [True, 0, 20], "without a dump": [True, 0]},
-    "F9": {
-        "A": ["once", "once"],
-        "B": ["once"],
-        "in the log": [4, 5],
-        "applied": [[3, "x"], [4, "y"], [5, "y"]],
+    "F1": {"cut": 3, "acknowledged": 9, "lost": 3},
+    "F2": {"acknowledged": 1, "lost": 1},
+    "F3": {"acknowledged": 5, "lost": 5},
+    "F4": {"acknowledged": 20, "lost": 10, "kept": 0, "needed": 50},
+    "F5": {"acknowledged": 50, "syncs": 0, "written": "v49", "read": "v94"},
+    "F6": {"leaders": 2, "term": 1, "other_term": 1},
+    "F7": {"match_index": 32, "applied": 0, "acknowledged": 40},
+    "F8": {
+        "role": "leader",
+        "applied": 0,
+        "acknowledged": 20,
+        "dumpless_role": "leader",
+        "dumpless_applied": 0,
     },
-    "F10": {"command": True, "membership": True, "version": True},
-    "F11": {"leads, is ready, values": [True, True, 0], "leads on": True},
+    "F9": {"on_leader": 2, "on_follower": 1, "last_applied": 2},
+    "F10": {"sent": 3, "ran": 3},
+    "F11": {
+        "role": "leader",
+        "is_ready": True,
+        "applied": 0,
+        "acknowledged": 50,
+        "led_s": 30,
+    },
     "F12": {
-        "one vote of five": True,
-        "a stranger's vote": True,
-        "a forged acknowledgement": 999_999_999,
+        "servers": 5,
+        "role": "leader",
+        "lone_role": "leader",
+        "match_index": 999999999,
+        "last_index": 2,
     },
-    "F13": {
-        "told": [["q", "LEADER_CHANGED"]],
-        "state": ["q", "q"],
-        "told of a lost one": [],
+    "F13": {"outcome": "LEADER_CHANGED", "applied": 2, "answers": 0},
+    "F14": {"failed": 5, "ticks": 5, "failed_after": 3, "ticks_after": 3, "applied": 0},
+    "F15": {"heartbeats": 100, "applied": 0, "acknowledged": 20},
+    "F16": {
+        "offset_gib": 4,
+        "outcome": "raises struct.error",
+        "file_mib": 64,
+        "space": "not reserved",
     },
-    "F14": {"ticks": [False] * 5, "after a restart": [False] * 3, "state": []},
-    "F15": {"lacks": 19, "values": 0},
-    "F16": {"4 GiB": False, "has its room": False},
-    "F17": {"still written": True, "the dump": "half", "tries in 20 ticks": True},
-    "F18": {
-        "votes": [],
-        "still leads": False,
-        "an old leader believes that it leads": True,
-    },
-    "F19": {
-        "applied though not committed": ["new0", "new1", "new2"],
-        "ahead of the leader": 3,
-    },
-    "F20": {"entries left": 2, "pieces": True, "answers": 0},
-    "F21": {"last pieces": 2, "errors": 1},
-    "F22": {
-        "told": [],
-        "others": ["B", "C", "D"],
-        "in the log": True,
-        "others after a restart": ["B", "C"],
-    },
-    "F23": {"applied in one tick": 5000},
+    "F17": {"dump": "half", "tries": 10, "ticks": 20},
+    "F18": {"votes": 0, "role": "follower", "old_role": "leader"},
+    "F19": {"applied_index": 8, "commit_index": 5},
+    "F20": {"lacking": 3, "messages": 11, "answers": 0},
+    "F21": {"entry_bytes": 131053, "last_pieces": 2, "errors": 1},
+    "F22": {"acknowledged": 0, "members": 4, "members_after": 3},
+    "F23": {"applied": 5000},
 }
 """By fault, what stock PySyncObj does in `stock_schedules.py`. Each result is wrong behaviour."""
 

@@ -100,6 +100,9 @@ class StockServer(pysyncobj.SyncObj):  # type: ignore[misc]  # untyped
     def acknowledged(self) -> list[str]:
         return [value for value, outcome in self.told if outcome == "SUCCESS"]
 
+    def role(self) -> str:
+        return ("follower", "candidate", "leader")[int(self.get("raftState"))]
+
     def get(self, name: str) -> Any:
         """Return a private attribute of `SyncObj`."""
         return getattr(self, f"_SyncObj__{name}")

@@ -1,17 +1,18 @@
 """A program that reproduces the faults F1 to F23 on unmodified ("stock") PySyncObj.
 
-It plays a schedule of events for each fault, and prints the results as JSON. `STOCK` in `faults.py`
-has the expected results.
+`python -m tests.replication.stock_schedules [FAULT…]` plays a schedule of events for each fault,
+and prints a line with what was done and what came of it. `stock_report.py` has the wording, and
+`STOCK` in `faults.py` the expected results.
 """
 
-import json
 import logging
-import shutil
 import sys
 import tempfile
+from importlib.metadata import version
 from pathlib import Path
 
 from tests.replication import stock_schedules_log as log, stock_schedules_parts as parts
+from tests.replication.stock_report import line_of
 
 SCHEDULES = {
     "F1": log.cut_acknowledged_entries,
@@ -40,17 +41,23 @@ SCHEDULES = {
 }
 
 
+def report(faults):
+    """Play the schedules of these faults, and yield the lines of the report."""
+    yield f"PySyncObj {version('pysyncobj')}, unmodified: what was done -> what came of it"
+    for fault in faults:
+        with tempfile.TemporaryDirectory() as folder:
+            yield line_of(fault, SCHEDULES[fault](Path(folder)))
+
+
 def main(faults):
-    """Play the schedules of these faults, by default of all, and print their results."""
+    for fault in faults:
+        if fault not in SCHEDULES:
+            sys.exit(
+                f"there is no fault {fault!r}; the faults are F1 to F{len(SCHEDULES)}"
+            )
     logging.disable()
-    found = {}
-    for fault in faults or list(SCHEDULES):
-        folder = Path(tempfile.mkdtemp())
-        try:
-            found[fault] = SCHEDULES[fault](folder)
-        finally:
-            shutil.rmtree(folder)
-    print(json.dumps(found))  # noqa: T201  that is what it is for
+    for line in report(faults or SCHEDULES):
+        print(line)  # noqa: T201  that is what it is for
 
 
 if __name__ == "__main__":

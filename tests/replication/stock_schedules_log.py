@@ -32,7 +32,7 @@ def cut_acknowledged_entries(folder):
     cluster.kill("A")
     b = cluster.elect("B")
     lost = [value for value in told if value not in b.values()]
-    return {"cut": stored - cut_to, "acknowledged": len(told), "lost": lost}
+    return {"cut": stored - cut_to, "acknowledged": len(told), "lost": len(lost)}
 
 
 def commit_an_own_tail(folder):
@@ -54,7 +54,9 @@ def commit_an_own_tail(folder):
             cluster.deliver("A", "C", 1)
             c.tick()
         cluster.deliver("C", "A")
-    return {"told": c.told, "on the leader": "lost" in a.values()}
+    told = c.acknowledged()
+    lost = [value for value in told if value not in a.values()]
+    return {"acknowledged": len(told), "lost": len(lost)}
 
 
 def count_an_old_acknowledgement(folder):
@@ -91,7 +93,8 @@ def count_an_old_acknowledgement(folder):
     a.tick()
     cluster.drop("A", "B")
     cluster.drop("A", "C")
-    before = a.of_peer("raftMatchIndex", "B")
+    a.tick()
+    assert not a.acknowledged()
     cluster.hand_over("B", "A", late)
     a.tick()
     told = a.acknowledged()
@@ -99,10 +102,8 @@ def count_an_old_acknowledgement(folder):
     for _ in range(2):
         c.stand()
         cluster.settle(8)
-    return {
-        "counted": a.of_peer("raftMatchIndex", "B") - before > 0,
-        "lost": [value for value in told if value not in b.values() + c.values()],
-    }
+    lost = [value for value in told if value not in b.values() + c.values()]
+    return {"acknowledged": len(told), "lost": len(lost)}
 
 
 def _win(cluster, name, vote_of):
@@ -141,7 +142,11 @@ def forget_a_vote(folder):
     cluster.deliver("C", "B")
     cluster.deliver("B", "C")
     leaders = [one for one in (a, c) if one.get("raftState") == LEADER]
-    return {"leaders": len(leaders), "terms": [a.raftCurrentTerm, c.raftCurrentTerm]}
+    return {
+        "leaders": len(leaders),
+        "term": a.raftCurrentTerm,
+        "other_term": c.raftCurrentTerm,
+    }
 
 
 def be_ready_with_nothing(folder):
@@ -151,6 +156,7 @@ def be_ready_with_nothing(folder):
     for number in range(50):
         a.propose(f"v{number}")
     cluster.settle(4)
+    told = a.acknowledged()
     for name in "ABC":
         cluster.kill(name)
     for name in "ABC":
@@ -160,7 +166,12 @@ def be_ready_with_nothing(folder):
     cluster.deliver("A", "B")
     cluster.deliver("B", "A")
     a.tick()
-    fresh = [a._isLeader(), a.isReady(), len(a.values())]
+    fresh = {
+        "role": a.role(),
+        "is_ready": a.isReady(),
+        "applied": len(a.values()),
+        "acknowledged": len(told),
+    }
 
     patient = StockCluster(leaderFallbackTimeout=30.0)  # the default
     a = patient.elect("A")
@@ -169,7 +180,7 @@ def be_ready_with_nothing(folder):
     while a._isLeader() and TIME.now_s - started_s < 100:
         TIME.now_s += 0.5
         a.tick()
-    return {"leads, is ready, values": fresh, "leads on": TIME.now_s - started_s > 29}
+    return {**fresh, "led_s": round(TIME.now_s - started_s)}
 
 
 def count_a_vote_twice(folder):
@@ -198,9 +209,11 @@ def count_a_vote_twice(folder):
     reply = {"type": "next_node_idx", "reset": False, "success": True}
     forged.hand_over("B", "A", {**reply, "next_node_idx": 10**9})
     return {
-        "one vote of five": a._isLeader(),
-        "a stranger's vote": lone["A"]._isLeader(),
-        "a forged acknowledgement": leader.of_peer("raftMatchIndex", "B"),
+        "servers": len(cluster.names),
+        "role": a.role(),
+        "lone_role": lone["A"].role(),
+        "match_index": leader.of_peer("raftMatchIndex", "B"),
+        "last_index": leader.last_index(),
     }
 
 
@@ -216,12 +229,17 @@ def never_find_the_place(folder):
     for number in range(20):
         a.propose(f"v{number}", 10_000)
     cluster.settle()
-    b = cluster.elect("B")
+    cluster.elect("B")
     cluster.settle(4)
     cluster.join("A", "C")
     cluster.join("B", "C")
-    cluster.settle(100)
-    return {"lacks": b.last_index() - c.last_index(), "values": len(c.values())}
+    heartbeats = 100
+    cluster.settle(heartbeats)
+    return {
+        "heartbeats": heartbeats,
+        "applied": len(c.values()),
+        "acknowledged": len(a.acknowledged()),
+    }
 
 
 def depose_a_healthy_leader(folder):
@@ -248,9 +266,9 @@ def depose_a_healthy_leader(folder):
         stale.deliver("A", "B")
         stale.deliver("B", "A")
     return {
-        "votes": [one for one in votes if one["type"] == "response_vote"],
-        "still leads": a._isLeader(),
-        "an old leader believes that it leads": leader._isLeader(),
+        "votes": sum(one["type"] == "response_vote" for one in votes),
+        "role": a.role(),
+        "old_role": leader.role(),
     }
 
 
@@ -285,12 +303,7 @@ def believe_a_commit_index(folder):
     a.beat()
     cluster.deliver("A", "C")
     c.tick()
-    return {
-        "applied though not committed": [
-            value for value in c.values() if value.startswith("new")
-        ],
-        "ahead of the leader": c.raftLastApplied - a.raftCommitIndex,
-    }
+    return {"applied_index": c.raftLastApplied, "commit_index": a.raftCommitIndex}
 
 
 def cut_an_entry_wrongly(folder):
@@ -307,7 +320,11 @@ def cut_an_entry_wrongly(folder):
             cluster.deliver("A", "B", 1)
         except Exception as error:  # noqa: BLE001  which one depends on the cut
             errors.append(type(error).__name__)
-    return {"last pieces": kinds.count("finish"), "errors": len(errors)}
+    return {
+        "entry_bytes": len(body),
+        "last_pieces": kinds.count("finish"),
+        "errors": len(errors),
+    }
 
 
 def ignore_a_member(folder):
@@ -319,15 +336,15 @@ def ignore_a_member(folder):
     a.tick()
     a.propose("v")
     cluster.settle()
-    told = list(a.told)
-    members = sorted(node.id for node in a.otherNodes)
+    told = a.acknowledged()
+    member_count = len(a.otherNodes) + 1
     last_index = a.last_index()
     cluster.kill("A")
     again = cluster.start("A")
     again.tick()
+    assert again.last_index() == last_index, "the change is still in the log"
     return {
-        "told": told,
-        "others": members,
-        "in the log": again.last_index() == last_index,
-        "others after a restart": sorted(node.id for node in again.otherNodes),
+        "acknowledged": len(told),
+        "members": member_count,
+        "members_after": len(again.otherNodes) + 1,
     }

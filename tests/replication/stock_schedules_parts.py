@@ -44,6 +44,7 @@ def lose_the_tail_in_a_compaction(folder):
     journal = pysyncobj.journal.createJournal(str(folder / "kept"))
     for index in range(1, 101):
         journal.add(b"x", index, 1)
+    needed_count = len(journal[50:])
     journal.add = _killed  # the kill comes in the middle of the rewrite
     with contextlib.suppress(InterruptedError):
         journal.deleteEntriesTo(50)
@@ -51,7 +52,8 @@ def lose_the_tail_in_a_compaction(folder):
     return {
         "acknowledged": len(told),
         "lost": len([value for value in told if value not in again.values()]),
-        "kept by the journal": len(found),
+        "kept": len(found),
+        "needed": needed_count,
     }
 
 
@@ -92,8 +94,9 @@ def sync_nothing(folder):
     again.tick()
     return {
         "acknowledged": len(told),
-        "synced": len(synced),
-        "last value": again.values()[-1],
+        "syncs": len(synced),
+        "written": told[-1],
+        "read": again.values()[-1],
     }
 
 
@@ -117,8 +120,9 @@ def acknowledge_a_failed_install(folder):
         cluster.deliver("C", "A")
     kind.deserialize = deserialize
     return {
-        "the leader believes": a.of_peer("raftMatchIndex", "C"),
-        "values": len(c.values()),
+        "match_index": a.of_peer("raftMatchIndex", "C"),
+        "applied": len(c.values()),
+        "acknowledged": len(a.acknowledged()),
     }
 
 
@@ -135,6 +139,7 @@ def lead_with_an_empty_state(folder):
     cluster.settle(4)
     for server in cluster.servers.values():
         server.compact()
+    told = a.acknowledged()
     cluster.kill("A")
     dump = cluster.file("A", "dump")
     dump.write_bytes(dump.read_bytes()[: dump.stat().st_size // 2])
@@ -157,8 +162,11 @@ def lead_with_an_empty_state(folder):
     s.stand()
     s.tick()
     return {
-        "damaged": [a._isLeader(), len(a.values()), len(cluster["B"].values())],
-        "without a dump": [s._isLeader(), len(s.values())],
+        "role": a.role(),
+        "applied": len(a.values()),
+        "acknowledged": len(told),
+        "dumpless_role": s.role(),
+        "dumpless_applied": len(s.values()),
     }
 
 
@@ -172,7 +180,7 @@ def apply_all_in_one_tick(folder):
     for _ in range(4):
         server.tick()
         counts.append(len(server.applied))
-    return {"applied in one tick": max(b - a for a, b in itertools.pairwise(counts))}
+    return {"applied": max(b - a for a, b in itertools.pairwise(counts))}
 
 
 def apply_twice(folder):
@@ -204,10 +212,9 @@ def apply_twice(folder):
     for _ in range(4):
         s.tick()
     return {
-        "A": a.values(),
-        "B": cluster["B"].values(),
-        "in the log": [index for index, _ in s.log()][3:],
-        "applied": s.applied,
+        "on_leader": a.values().count("once"),
+        "on_follower": cluster["B"].values().count("once"),
+        "last_applied": s.values().count("y"),
     }
 
 
@@ -222,8 +229,9 @@ def _try_tick(server):
 
 def run_a_pickle(folder):
     """F10: a command from a peer is unpickled, over whatever transport it came."""
-    ran = {}
-    for kind, name in ((0, "command"), (2, "membership"), (3, "version")):
+    kinds = (0, 2, 3)  # a command, a membership change, a code version
+    ran_count = 0
+    for kind in kinds:
         cluster = StockCluster()
         a = cluster.elect("A")
         hostile.SPRUNG.clear()
@@ -231,9 +239,10 @@ def run_a_pickle(folder):
         cluster.hand_over("B", "A", {"type": "apply_command", "command": command})
         with contextlib.suppress(KeyError, TypeError, ValueError):
             cluster.settle(3)
-        ran[name] = bool(hostile.SPRUNG)
+        if hostile.SPRUNG:
+            ran_count += 1
         assert a.get("raftState") == LEADER
-    return ran
+    return {"sent": len(kinds), "ran": ran_count}
 
 
 def deny_what_is_committed(folder):
@@ -251,7 +260,7 @@ def deny_what_is_committed(folder):
     cluster.cut("A", "B")
     cluster["C"].stand()
     cluster.settle()
-    told = list(b.told)
+    ((_, outcome),) = b.told
     b.propose("q")
     cluster.settle()
 
@@ -262,7 +271,11 @@ def deny_what_is_committed(folder):
     silent.cut("A", "B")
     silent.join("A", "B")
     silent.settle(20)
-    return {"told": told, "state": b.values(), "told of a lost one": silent["B"].told}
+    return {
+        "outcome": outcome,
+        "applied": b.values().count("q"),
+        "answers": len(silent["B"].told),
+    }
 
 
 def choke_on_an_entry(folder):
@@ -279,23 +292,33 @@ def choke_on_an_entry(folder):
     a = cluster.start("A")
     a.put("raftCommitIndex", a.last_index())
     again = [_try_tick(a) for _ in range(3)]
-    return {"ticks": ticks, "after a restart": again, "state": a.values()}
+    return {
+        "failed": ticks.count(False),
+        "ticks": len(ticks),
+        "failed_after": again.count(False),
+        "ticks_after": len(again),
+        "applied": len(a.values()),
+    }
 
 
 def end_at_4_gib(folder):
     """F16: the last record's offset has only 32 bits, and the file's space is not reserved."""
     journal = pysyncobj.journal.createJournal(str(folder / "large"))
     file = journal._FileJournal__journalFile
+    offset = 1 << 32
     try:
-        journal._FileJournal__setLastRecordOffset(1 << 32)
-        is_possible = True
+        journal._FileJournal__setLastRecordOffset(offset)
+        outcome = "is stored"
     except struct.error:
-        is_possible = False
+        outcome = "raises struct.error"
     file.write(1 << 26, b"x")  # far behind its end
     status = (folder / "large").stat()
+    is_reserved = status.st_blocks * 512 >= status.st_size
     return {
-        "4 GiB": is_possible,
-        "has its room": status.st_blocks * 512 >= status.st_size,
+        "offset_gib": offset >> 30,
+        "outcome": outcome,
+        "file_mib": status.st_size >> 20,
+        "space": "reserved" if is_reserved else "not reserved",
     }
 
 
@@ -336,12 +359,14 @@ def name_a_half_dump(folder):
     f.tick()
     for number in range(5):
         f.propose(f"v{number}")
-    for _ in range(20):
+    tick_count = 20
+    for _ in range(tick_count):
         f.tick()
+    assert now[0] == state.SERIALIZING
     return {
-        "still written": now[0] == state.SERIALIZING,
-        "the dump": cluster.file("A", "dump").read_bytes().decode(),
-        "tries in 20 ticks": len(tries) > 5,
+        "dump": cluster.file("A", "dump").read_bytes().decode(),
+        "tries": len(tries),
+        "ticks": tick_count,
     }
 
 
@@ -357,6 +382,7 @@ def send_all_of_it_unanswered(folder):
         a.propose(f"t{number}")
     cluster.settle(4)
     a.compact()
+    lacking_count = a.last_index() - cluster["C"].last_index()
     cluster.join("A", "C")
     pieces = []
     for _ in range(6):
@@ -367,13 +393,12 @@ def send_all_of_it_unanswered(folder):
         cluster.deliver("A", "C")
         cluster.deliver("C", "A")
     cluster.drop("C", "A")
-    for piece in pieces[:-1]:
-        cluster.hand_over("A", "C", piece)
     sign_of_life = {**pieces[0], "serialized": None}
-    for _ in range(10):
-        cluster.hand_over("A", "C", sign_of_life)
+    messages = pieces[:-1] + [sign_of_life] * 10
+    for message in messages:
+        cluster.hand_over("A", "C", message)
     return {
-        "entries left": len(a.log()),
-        "pieces": len(pieces) > 1,
+        "lacking": lacking_count,
+        "messages": len(messages),
         "answers": len(cluster.waiting("C", "A")),
     }

@@ -5,9 +5,9 @@ README.md names them.
 import contextlib
 import gc
 import io
-import json
 import os
 import re
+import string
 import subprocess
 import sys
 from functools import cache
@@ -17,6 +17,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.replication.faults import FAULTS, SCHEDULES, STOCK
+from tests.replication.stock_report import LINES, line_of
 from tests.waiting import WORK_DEADLINE_S
 
 ROOT = Path(__file__).parents[2]
@@ -41,6 +42,19 @@ OPTIONS = [
     *("-p", "no:unraisableexception"),
     *("-p", "no:warnings"),
 ]
+
+REPORT_WITH_SYNCS = """
+import os
+from pysyncobj.journal import FileJournal
+from tests.replication.stock_schedules import main
+
+def add_and_sync(journal, *entry, add=FileJournal.add):
+    add(journal, *entry)
+    os.fsync(journal._FileJournal__journalFile._ResizableFile__f.fileno())
+
+FileJournal.add = add_and_sync
+main(["F5"])
+"""
 
 _SKIPPED = pytest.skip.Exception
 _FAILED = pytest.fail.Exception
@@ -124,7 +138,7 @@ def tried(trial, fault):
 def test_each_fault_has_its_tests():
     assert list(FAULTS) == [f"F{number}" for number in range(1, 24)]
     assert all(FAULTS.values())
-    assert STOCK.keys() == FAULTS.keys()
+    assert STOCK.keys() == LINES.keys() == FAULTS.keys()
 
 
 @pytest.mark.slow
@@ -144,23 +158,56 @@ def test_nothing_but_that_behaviour_makes_them_fail(fault):
     assert trial.failed == set()
 
 
-@cache
-def stock_facts():
-    """Play all schedules on the stock package, where nobody has disarmed it."""
-    played = subprocess.run(
-        [sys.executable, "-m", "tests.replication.stock_schedules"],
+def run_python(*arguments):
+    """Run Python in a process of its own, where our code has not disarmed the stock package."""
+    return subprocess.run(
+        [sys.executable, *arguments],
         cwd=ROOT,
         capture_output=True,
-        check=True,
+        text=True,
+        check=False,
         timeout=WORK_DEADLINE_S,
     )
-    return json.loads(played.stdout)
+
+
+@cache
+def stock_report():
+    """Play all schedules on the stock package, and return the printed line of each fault."""
+    played = run_python("-m", "tests.replication.stock_schedules")
+    assert played.returncode == 0, played.stderr
+    _heading, *lines = played.stdout.splitlines()
+    return dict(zip(FAULTS, lines, strict=True))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_the_stock_package_has_the_fault(fault):
-    assert stock_facts()[fault] == STOCK[fault]
+    assert stock_report()[fault] == line_of(fault, STOCK[fault])
+
+
+def test_the_report_shows_each_fact_and_has_no_number_of_its_own():
+    for fault, cases in LINES.items():
+        texts, fields, *_ = zip(*string.Formatter().parse(" ".join(cases)), strict=True)
+
+        assert set(fields) - {None} == STOCK[fault].keys(), fault
+        assert re.findall(r"\d+", " ".join(texts)) == [], fault
+
+
+@pytest.mark.slow
+def test_the_report_changes_when_the_package_is_mended():
+    played = run_python("-c", REPORT_WITH_SYNCS)
+
+    assert "50 writes acknowledged after 0 syncs" in stock_report()["F5"]
+    # The log's first entry and the entries of two elections are synced too.
+    assert "50 writes acknowledged after 53 syncs" in played.stdout
+
+
+@pytest.mark.slow
+def test_the_report_refuses_an_unknown_fault():
+    played = run_python("-m", "tests.replication.stock_schedules", "F1", "F24")
+
+    assert (played.returncode, played.stdout) == (1, "")
+    assert played.stderr == "there is no fault 'F24'; the faults are F1 to F23\n"
 
 
 def test_the_table_names_them():
