@@ -233,7 +233,8 @@ def surroundings_of(page, directory):
     [
         page
         for page in PAGES
-        if page not in PLAYED_ELSEWHERE + NOTHING_TO_RUN and _BLOCK.search(text_of(page))
+        if page not in PLAYED_ELSEWHERE + NOTHING_TO_RUN
+        and _BLOCK.search(text_of(page))
     ],
 )
 def test_every_command_of_a_page_works(programs, tmp_path, page):
