@@ -35,8 +35,8 @@ SCRIPTS = (
     ".ci/programs",
 )
 SCRIPT_LINES_MAX = 70
-IMPORTERS_OF_TESTS_MAX = 131
-"""Files that import from a `test_*.py`. Lower this number when you can; never raise it."""
+IMPORTS_FROM_TESTS_MAX = 190
+"""Statements that import from a `test_*.py`. Lower this number when you can; never raise it."""
 # Built from parts, so that this file is not the one that is found.
 FORBIDDEN_MARKS = ("TO" + "DO", "FIX" + "ME", "X" + "XX")
 
@@ -163,17 +163,33 @@ def test_every_state_of_a_test_comes_from_the_builder():
     assert found == [ROOT / "tests" / "build.py"]
 
 
-def test_no_further_file_imports_from_a_file_of_tests():
+IMPORT_FROM_TESTS = re.compile(
+    r"(?m)^ *(?:from|import) tests[\w.]*(?:\.| import (?:\([^)]*|.*)\b)test_"
+)
+
+
+def test_no_further_import_is_from_a_file_of_tests():
     """Move what two files need into a module without tests, as `tests/build.py` is one."""
-    importing = re.compile(
-        r"(?m)^\s*from tests[\w.]*(\.test_\w+ import| import .*\btest_)"
+    count = sum(
+        len(IMPORT_FROM_TESTS.findall(path.read_text())) for path in sources("tests")
     )
 
-    importers = [
-        path for path in sources("tests") if importing.search(path.read_text())
-    ]
+    assert count <= IMPORTS_FROM_TESTS_MAX
 
-    assert len(importers) <= IMPORTERS_OF_TESTS_MAX
+
+@pytest.mark.parametrize(
+    ("text", "count"),
+    [
+        ("from tests.api.test_a import b, c\nfrom tests.test_d import e", 2),
+        ("    import tests.api.test_a", 1),
+        ("from tests.api import b, test_a as a", 1),
+        ("from tests.api import (\n    b,\n    test_a,\n)", 1),
+        ("from tests.build import latest_job\ndef test_a(): ...", 0),
+        ("from aiohttp.test_utils import RawTestServer", 0),
+    ],
+)
+def test_each_form_of_an_import_from_a_file_of_tests_is_counted(text, count):
+    assert len(IMPORT_FROM_TESTS.findall(text)) == count
 
 
 def test_each_possessive_group_of_a_pattern_ends_with_a_failing_branch():
