@@ -115,6 +115,7 @@ nav:
           - reference/older-releases.md
   - Internals:
       - internals/architecture.md
+      - internals/raft.md
       - internals/lab.md
       - internals/performance.md
   - Contributing: CONTRIBUTING.md

@@ -3,7 +3,7 @@
 `Engine` gathers the facts, asks `rules` for each decision and carries the decision out. It runs
 on one event loop and does no I/O itself: incoming messages are queued until the next `tick`, and
 the journal, connections and snapshots are handed to it. Section numbers are those of the Raft
-paper. F1 to F23 are faults of the stock PySyncObj, which `tests/replication/README.md` lists.
+paper. F1 to F23 are faults of the stock PySyncObj, which `docs/internals/raft.md` lists.
 """
 
 import math

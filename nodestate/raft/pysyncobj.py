@@ -3,7 +3,7 @@
 The base keeps the role, term, vote, leader, commit index and applied index. Its methods change
 the role and term, truncate the log, and apply committed entries; this module gives them plain
 names. A method is overridden only if the stock method, which is PySyncObj's own, has one of the
-faults F1 to F23 that `tests/replication/README.md` lists.
+faults F1 to F23 that `docs/internals/raft.md` lists.
 """
 
 # ruff: noqa: SLF001  reaching into PySyncObj is this module's job

@@ -437,7 +437,7 @@ class Peers:
     def has_member_incarnation(self, peer_id: str) -> bool:
         """Say whether the peer last dialled with the incarnation that the log has for it.
 
-        Only such a peer's votes and acknowledgements count (F12 in tests/replication/README.md).
+        Only such a peer's votes and acknowledgements count (F12 in docs/internals/raft.md).
         For a peer that the log does not list, returns `True` only while this server, as leader,
         still has it as a follower.
         """

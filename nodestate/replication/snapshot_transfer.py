@@ -3,7 +3,7 @@
 The file is sent in chunks. The follower answers each chunk with the number of bytes that it
 has, and the next chunk begins there, so either side may restart in the middle. The follower
 answers "installed" only once the file is verified, durable and in use as its state (F7 in
-tests/replication/README.md).
+docs/internals/raft.md).
 """
 
 import asyncio

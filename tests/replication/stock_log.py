@@ -1,7 +1,7 @@
 """Patches that put stock PySyncObj's faults with the log and votes back into our Raft engine.
 
 Each function puts one fault back, for a test that must fail with it. `faults.py` pairs them with
-the tests, and `README.md` describes the faults by their numbers.
+the tests, and `docs/internals/raft.md` describes the faults by their numbers.
 """
 
 import msgspec

@@ -1,8 +1,8 @@
 """Patches that put stock PySyncObj's faults back into our code around the Raft engine.
 
 They concern files, snapshots, connections, proposals and applying. Each function puts one fault
-back, for a test that must fail with it. `faults.py` pairs them with the tests, and `README.md`
-describes the faults by their numbers.
+back, for a test that must fail with it. `faults.py` pairs them with the tests, and
+`docs/internals/raft.md` describes the faults by their numbers.
 """
 
 import asyncio

@@ -1,5 +1,5 @@
 """Tests that each fault of unmodified PySyncObj has tests that fail with it, and that
-README.md names them.
+README.md names them. Also tests the report of the faults, and the manual's page on them.
 """
 
 import contextlib
@@ -23,6 +23,7 @@ from tests.waiting import WORK_DEADLINE_S
 ROOT = Path(__file__).parents[2]
 FOLDER = Path(__file__).parent
 TABLE = FOLDER / "README.md"
+PAGE = ROOT / "docs/internals/raft.md"
 OPTIONS = [
     "--rootdir",
     str(ROOT),
@@ -211,13 +212,25 @@ def test_the_report_refuses_an_unknown_fault():
 
 
 def test_the_table_names_them():
-    rows = re.findall(
-        r"^\| (F\d+) \|(.*)\|(.*)\|(.*)\|$", TABLE.read_text(), re.MULTILINE
-    )
+    rows = re.findall(r"(?m)^\| (F\d+) \|(.*)\|(.*)\|$", TABLE.read_text())
 
-    named = {fault: re.findall(r"`(\w+::\w+)`", tests) for fault, *_, tests in rows}
-    assert all(stock.strip() and ours.strip() for _, stock, ours, _ in rows)
+    named = {fault: re.findall(r"`(\w+::\w+)`", tests) for fault, _, tests in rows}
+    assert all(remedy.strip() for _, remedy, _ in rows)
     assert len(rows) == len(named)
     assert list(named.items()) == [
         (fault, list(evidence)) for fault, evidence in FAULTS.items()
     ]
+
+
+def test_the_page_says_what_each_fault_does_and_needs():
+    rows = re.findall(r"(?m)^\| (F\d+) \| \w.* \| \w.* \|$", PAGE.read_text())
+
+    assert sorted(rows) == sorted(FAULTS)
+
+
+def test_the_page_quotes_the_report():
+    quoted = re.findall(r"(?m)^(F\d+)( .* -> .*)", PAGE.read_text())
+
+    assert quoted
+    for fault, rest in quoted:
+        assert fault + rest == line_of(fault, STOCK[fault])

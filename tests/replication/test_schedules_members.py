@@ -1,5 +1,5 @@
 """Tests members that join, leave and return, and leadership transfers (F11 and
-F22 in README.md).
+F22 in docs/internals/raft.md).
 """
 
 import pytest
