@@ -34,6 +34,12 @@ SCRIPTS = (
     ".ci/newest",
     ".ci/programs",
 )
+LINKING_PAGES = (
+    ROOT / "README.md",
+    ROOT / "tests/README.md",
+    ROOT / "tests/replication/README.md",
+    *(ROOT / "docs").rglob("*.md"),
+)
 SCRIPT_LINES_MAX = 70
 IMPORTS_FROM_TESTS_MAX = 190
 """Statements that import from a `test_*.py`. Lower this number when you can; never raise it."""
@@ -72,6 +78,30 @@ def test_every_script_that_the_readme_names_exists():
     assert [name for name in sorted(named) if not (ROOT / name).exists()] == []
 
 
+@pytest.mark.parametrize("name", ["tests/README.md", "docs/internals/raft.md"])
+def test_every_file_and_test_that_a_page_of_evidence_names_exists(name):
+    code = " ".join(re.findall(r"`([^`\n]+)`", (ROOT / name).read_text("utf-8")))
+
+    named = re.findall(r"((?:tests|nodestate|scripts|\.ci)/[\w/.]+)(?:::(\w+))?", code)
+
+    assert len(named) > 10
+    for path, test in named:
+        assert (ROOT / path).exists(), path
+        assert not test or f"def {test}(" in (ROOT / path).read_text("utf-8"), test
+
+
+@pytest.mark.parametrize(
+    "name", ["tests/README.md", "tests/replication/README.md", "docs/internals/raft.md"]
+)
+def test_the_commands_of_a_page_of_evidence_leave_out_no_test(name):
+    """Without `--all`, pytest leaves out the slow tests, and still ends with "passed"."""
+    text = (ROOT / name).read_text("utf-8")
+
+    first_arguments = re.findall(r"(?:`|bin/)pytest (\S+)", text)
+
+    assert set(first_arguments) == {"--all"}
+
+
 def test_the_readme_quotes_promises_that_a_storm_judges():
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
 
@@ -79,14 +109,14 @@ def test_the_readme_quotes_promises_that_a_storm_judges():
 
 
 def test_every_page_and_file_that_the_documentation_links_to_exists():
-    for page in [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]:
+    for page in LINKING_PAGES:
         for target in re.findall(r"\]\(([^)#:]+)\)", page.read_text(encoding="utf-8")):
             assert (page.parent / target).exists(), f"{page.name} links to {target}"
 
 
 @pytest.mark.slow
 def test_every_heading_that_the_documentation_links_to_exists():
-    for page in [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]:
+    for page in LINKING_PAGES:
         text = page.read_text(encoding="utf-8")
         for name, anchor in re.findall(r"\]\(([\w/.-]+\.md)?#([^)]+)\)", text):
             target = (page.parent / name).read_text(encoding="utf-8") if name else text
