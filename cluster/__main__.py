@@ -6,12 +6,11 @@ import secrets
 import sys
 import traceback
 from collections.abc import Callable, Sequence
-from pathlib import Path
 from typing import Final
 
 from cluster.bench.command import add_bench_arguments, run_bench
 from cluster.commands import by_hand
-from cluster.commands.arguments import above_zero, count
+from cluster.commands.arguments import above_zero, caller_path, count
 from cluster.commands.report import EXIT_INCONCLUSIVE, add_report_arguments, run_report
 from cluster.commands.run import (
     add_replay_arguments,
@@ -148,7 +147,9 @@ def _add_soak(soak: argparse.ArgumentParser) -> None:
         metavar="N",
         help="entries from one snapshot to the next; default: 3000",
     )
-    soak.add_argument("--json", type=Path, metavar="FILE", help="write all of it there")
+    soak.add_argument(
+        "--json", type=caller_path, metavar="FILE", help="write all of it there"
+    )
 
 
 if __name__ == "__main__":

@@ -4,7 +4,6 @@ import argparse
 import textwrap
 from collections.abc import Callable, Sequence
 from functools import partial
-from pathlib import Path
 from typing import Final
 
 from cluster.bench import (
@@ -39,7 +38,7 @@ from cluster.bench.cluster import AGAINST, THIS, Sides, laid_out_cluster
 from cluster.bench.report import Report
 from cluster.bench.rounds import Rounds
 from cluster.bench.steps import STEPS
-from cluster.commands.arguments import above_zero, count
+from cluster.commands.arguments import above_zero, caller_path, count, input_path
 from nodestate.local.ending import (
     EXIT_FAILED,
     EXIT_OK,
@@ -124,7 +123,7 @@ def add_bench_arguments(command: argparse.ArgumentParser) -> None:
     command.epilog = WHAT_PARTS_MEASURE
     command.formatter_class = argparse.RawDescriptionHelpFormatter
     add = command.add_argument
-    add("--json", type=Path, metavar="FILE", help="write figures there")
+    add("--json", type=caller_path, metavar="FILE", help="write figures there")
     add("--quick", action="store_true", help="short and coarse")
     add(
         "--only",
@@ -137,7 +136,7 @@ def add_bench_arguments(command: argparse.ArgumentParser) -> None:
 
     meaning = f"of the parts {', '.join(COMPARABLE)}, turn about; by default of loads"
     add = command.add_argument_group("comparisons", textwrap.fill(meaning)).add_argument
-    add("--against", type=Path, metavar="PATH", help="with another checkout")
+    add("--against", type=input_path, metavar="PATH", help="with another checkout")
     meaning = "with Nomad, or with this checkout without its history"
     add("--versus", choices=[comparisons.NOMAD, NO_HISTORY], help=meaning)
     meaning = f"rounds of loads (default: {STARTS}), scheduling, liveness, handovers and overload (1), others ({ROUNDS})"

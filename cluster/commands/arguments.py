@@ -1,16 +1,28 @@
 """Parsers for the values of the lab's command-line flags."""
 
+import os
 import sys
 from argparse import ArgumentTypeError
 from math import isfinite
 from pathlib import Path
+from typing import Final
+
+CALLED_IN_VARIABLE: Final = "LAB_CALLED_IN"
+"""The folder in which the user has called a script. The scripts run the lab in the checkout, so
+that defaults such as `.data` stay there, and no module of the user's is imported by mistake."""
+
+
+def caller_path(text: str) -> Path:
+    """Return the path that `text` means in the caller's folder."""
+    called_in = Path(os.environ.get(CALLED_IN_VARIABLE, "."))
+    return Path(text) if called_in.resolve() == Path.cwd() else called_in / text
 
 
 def input_path(text: str) -> Path:
-    """Return the path as given, or relative to the checkout if it exists only there."""
-    in_checkout = Path(__file__).parents[2] / text
-    if Path(text).exists() or not in_checkout.exists():
-        return Path(text)
+    """Return the caller's path, or that in the checkout if it exists only there."""
+    path, in_checkout = caller_path(text), Path(__file__).parents[2] / text
+    if path.exists() or not in_checkout.exists():
+        return path
     print(f"there is no {text} here: taking {in_checkout}", file=sys.stderr)
     return in_checkout
 

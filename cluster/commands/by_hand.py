@@ -16,6 +16,7 @@ from typing import Final
 import msgspec
 from typing_extensions import override
 
+from cluster.commands.arguments import caller_path, input_path
 from cluster.inside.orders import LISTEN_VARIABLE, ORDERS_VARIABLE
 from cluster.real.servers import CHECKOUT
 from nodestate.cli.cluster.local import show_status
@@ -88,7 +89,7 @@ def _add_command(
     flag(
         "--config",
         action="append",
-        type=Path,
+        type=input_path,
         metavar="FILE",
         help="settings of one server, once for each; default: cluster/local",
     )
@@ -118,11 +119,13 @@ def _up(
     links: bool,
 ) -> None:
     try:
-        guests = chosen_guests(flags, node=node, nodes=nodes, demo=demo)
+        guests = chosen_guests(
+            flags, caller_path("."), node=node, nodes=nodes, demo=demo
+        )
     except UsageError as error:
         raise ClusterError(str(error)) from error
     kind = _KeeperWithRelays if links else Keeper
-    kind(cluster, guests, outlives_servers=False).run(fresh=fresh)
+    kind(cluster, guests).run(fresh=fresh)
 
 
 def _cut(cluster: LocalCluster, server: str, other: str) -> None:
@@ -151,10 +154,8 @@ class _KeeperWithRelays(Keeper):
     A relay listens at each server's peer address, and holds back the traffic of the cut links.
     """
 
-    def __init__(
-        self, cluster: LocalCluster, guests: Sequence[Guest], *, outlives_servers: bool
-    ) -> None:
-        super().__init__(cluster, guests, outlives_servers=outlives_servers)
+    def __init__(self, cluster: LocalCluster, guests: Sequence[Guest]) -> None:
+        super().__init__(cluster, guests)
         self._links = Links()
         self._behind_relay = {
             files: f"127.0.0.1:{take_free_ports(1)[0]}" for files in cluster.servers

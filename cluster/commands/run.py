@@ -28,7 +28,13 @@ from cluster.checkers import followers, raft
 from cluster.checkers.played import check_played
 from cluster.checkers.raft import Trace, Violation
 from cluster.checkers.verdicts import Result, Verdict, not_judged, overall, to_text
-from cluster.commands.arguments import above_zero, count, input_path, server_counts
+from cluster.commands.arguments import (
+    above_zero,
+    caller_path,
+    count,
+    input_path,
+    server_counts,
+)
 from cluster.commands.report import (
     EXIT_INCONCLUSIVE,
     add_strict_argument,
@@ -103,7 +109,7 @@ def add_run_arguments(run: argparse.ArgumentParser) -> None:
     )
     run.add_argument(
         "--fingerprints",
-        type=Path,
+        type=caller_path,
         metavar="FILE",
         help="write a line for each seed: two runs of the same seeds are the same",
     )
@@ -211,7 +217,10 @@ def add_replay_arguments(again: argparse.ArgumentParser) -> None:
         "--trace", action="store_true", help="every message and entry on standard error"
     )
     again.add_argument(
-        "--report", type=Path, metavar="DIR", help="write history and report there"
+        "--report",
+        type=caller_path,
+        metavar="DIR",
+        help="write history and report there",
     )
 
 
@@ -406,6 +415,6 @@ def _size(scenario: Scenario) -> int:
 
 
 def _save(scenario: Scenario) -> Path:
-    path = Path.cwd() / f"scenario-{scenario.seed}.toml"
+    path = caller_path(f"scenario-{scenario.seed}.toml").absolute()
     path.write_text(encode_scenario(scenario), "utf-8")
     return path

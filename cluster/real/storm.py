@@ -18,7 +18,7 @@ from typing import Any, Final
 import aiohttp
 import msgspec
 
-from cluster.commands.arguments import above_zero, count, input_path
+from cluster.commands.arguments import above_zero, caller_path, count, input_path
 from cluster.commands.report import add_strict_argument, exit_code, fault_table, report
 from cluster.commands.run import load_scenario
 from cluster.commands.series import play_series
@@ -97,7 +97,10 @@ def add_storm_arguments(storm: argparse.ArgumentParser) -> None:
         help="break the servers themselves, to see whether that is noticed",
     )
     storm.add_argument(
-        "--out", type=Path, metavar="DIR", help="write history, logs and report there"
+        "--out",
+        type=caller_path,
+        metavar="DIR",
+        help="write history, logs and report there",
     )
     storm.add_argument(
         "--count",

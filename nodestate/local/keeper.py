@@ -73,7 +73,8 @@ _WITH_ANY_CLUSTER: Final = ("local kill leader", "local log", "local heal")
 class Keeper:
     """Runs a local cluster's servers, and the guests beside them, until Ctrl-C.
 
-    Once everything has started it prints `ready`, which scripts wait for.
+    Once everything has started it prints `ready`, which scripts wait for. From then on the keeper
+    stays even if no server is left, so that `heal` can start the servers again.
     """
 
     def __init__(
@@ -81,15 +82,13 @@ class Keeper:
         cluster: LocalCluster,
         guests: Sequence[Guest],
         *,
-        outlives_servers: bool,
         http_host: str | None = None,
     ) -> None:
-        """With `outlives_servers`, keep running when no server is left, and wait for `heal`.
+        """Prepare the servers, without starting them.
 
         If `http_host` is given, the servers listen for HTTP on that host, but are still known by
         the addresses in their configuration files.
         """
-        self._outlives_servers = outlives_servers
         self.cluster = cluster
         self._guests = guests
         self._say = cluster.say
@@ -209,7 +208,7 @@ class Keeper:
     ) -> None:
         """Start servers when other terminals ask for it, and report what happens to the servers."""
         running = set(self._processes)
-        while running or self._outlives_servers:
+        while True:
             self._tell_alarms()
             for process in self._processes:
                 files = process.files
@@ -228,7 +227,6 @@ class Keeper:
                     gap = "\n" if "\n" in how else "; "
                     self._say(f"{how}{gap}to start it again: {heal}")
             await reporter.look(session, {one.files.name: one.pid for one in running})
-        raise ClusterError("no server is left")
 
 
 def _environment(files: ServerFiles, http_host: str | None) -> dict[str, str]:

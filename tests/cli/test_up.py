@@ -129,7 +129,8 @@ def test_without_a_cluster_nothing_is_killed():
 @pytest.mark.slow
 @pytest.mark.unforked
 def test_a_lone_server_is_healed_and_no_process_outlives_a_killed_up(tmp_path):
-    of_agent = "--", "-name", "mine", "-meta=rack=r1"
+    (tmp_path / "agent.toml").write_text('name = "mine"')
+    of_agent = "--", "-config", "agent.toml", "-meta=rack=r1"
     with running_up(tmp_path, "-servers=1", "-node", "-data-dir=kept", *of_agent) as up:
         address = f"-address={up.addresses}"
         with SyncClient(up.addresses) as client:

@@ -1,10 +1,19 @@
 """Tests which values the lab's flags accept, and the errors for all others."""
 
+import subprocess
 from argparse import ArgumentTypeError
+from pathlib import Path
 
 import pytest
 
-from cluster.commands.arguments import above_zero, count, server_counts
+from cluster.__main__ import _parser
+from cluster.commands.arguments import (
+    CALLED_IN_VARIABLE,
+    above_zero,
+    count,
+    server_counts,
+)
+from cluster.real.servers import CHECKOUT
 
 
 def test_what_can_be_used_is_returned():
@@ -29,3 +38,68 @@ def test_what_can_be_used_is_returned():
 def test_what_cannot_is_refused_with_what_can(kind, text, expected):
     with pytest.raises(ArgumentTypeError, match=expected):
         kind(text)
+
+
+@pytest.fixture
+def called_in(tmp_path, monkeypatch):
+    """The caller's folder, with the file `mine`, as a script leaves things."""
+    monkeypatch.setenv(CALLED_IN_VARIABLE, str(tmp_path))
+    monkeypatch.chdir(CHECKOUT)
+    (tmp_path / "mine").touch()
+    return tmp_path
+
+
+def paths_in(command):
+    values = vars(_parser().parse_args(command.split())).values()
+    flat = [x for one in values for x in (one if isinstance(one, list) else [one])]
+    return [one for one in flat if isinstance(one, Path)]
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "up --config mine",
+        "kill leader --config mine",
+        "storm --scenario mine --out mine",
+        "foreign mine --out mine",
+        "run --fingerprints mine",
+        "replay mine --report mine",
+        "report mine",
+        "soak --json mine",
+        "bench --against mine --json mine",
+    ],
+)
+def test_a_relative_path_starts_in_the_callers_folder(called_in, command):
+    assert paths_in(command) == [called_in / "mine"] * command.count("mine")
+
+
+def test_examples_and_defaults_stay_in_the_checkout(called_in):
+    example = "cluster/foreign/etcd.toml"
+
+    paths = [one.absolute() for one in paths_in(f"foreign {example}")]
+
+    assert paths == [CHECKOUT / example, CHECKOUT / ".data/lab"]
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(
+    ("command", "said"),
+    [
+        ("lab foreign mine.toml", "missing required field"),
+        ("run --config mine.toml", "{}/mine.toml: is empty"),
+        ("bench --against mine.toml", "{}/mine.toml is no checkout"),
+    ],
+)
+def test_each_script_reads_the_callers_file(tmp_path, command, said):
+    (tmp_path / "mine.toml").touch()
+    script, *words = command.split()
+
+    run = subprocess.run(
+        [CHECKOUT / "scripts" / script, *words],
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+    assert said.format(tmp_path) in run.stderr

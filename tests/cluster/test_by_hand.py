@@ -122,6 +122,21 @@ def test_a_cluster_is_cut_killed_and_healed_and_ctrl_c_stops_all(terminal):
         assert "server stopped" in files.log_path.read_text().splitlines()[-1]
 
 
+@pytest.mark.slow
+@pytest.mark.unforked
+def test_up_outlives_its_last_server_and_heal_starts_that_server(terminal):
+    up = terminal.up()
+
+    terminal.do("kill", "server1")
+    until(lambda: "to start it again: " in terminal.output())
+    assert "started server1" in terminal.do("heal")
+
+    terminal.do("kill", "server1")
+    until(lambda: terminal.output().count("to start it again: ") == 2)
+    up.send_signal(signal.SIGINT)
+    assert up.wait(DONE_S) == 0
+
+
 @pytest.mark.release
 @pytest.mark.unforked
 def test_data_outlives_a_killed_keeper_unless_it_is_to_be_fresh(terminal):

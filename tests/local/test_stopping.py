@@ -79,7 +79,7 @@ def test_a_saving_server_is_awaited_though_paused_and_without_its_log(
     said = []
     configs = write_configs(tmp_path, 1, 0, has_rpc=False)
     cluster = LocalCluster(configs, tmp_path, said.append)
-    keeper = Keeper(cluster, [], outlives_servers=True)
+    keeper = Keeper(cluster, [])
     (server,) = keeper._processes
     program = [sys.executable, "-c", SAVES_UNTIL_SIGUSR1, "agent", str(configs[0])]
     monkeypatch.setattr(keeper, "start", lambda one: one.start(command=program))

@@ -123,7 +123,9 @@ def _up(session: Session, *flags: Annotated[str, "[-- <flags of node agent>]"]) 
     _check_bind(session)
     with cluster_errors(), ExitStack() as stack:
         flags = ("-docker", *flags) if args.docker else flags
-        guests = chosen_guests(flags, node=args.node, nodes=args.nodes, demo=args.demo)
+        guests = chosen_guests(
+            flags, Path(), node=args.node, nodes=args.nodes, demo=args.demo
+        )
         name = args.data_dir or stack.enter_context(
             tempfile.TemporaryDirectory(prefix="nodestate-up-")
         )
@@ -141,15 +143,16 @@ def _up(session: Session, *flags: Annotated[str, "[-- <flags of node agent>]"]) 
             guests = [adopted_nodes]
         for warning in _warnings_about_listening(session, cluster):
             outliving_reader(session.console.error)(f"Warning: {warning}")
-        Keeper(cluster, guests, outlives_servers=True, http_host=args.bind).run()
+        Keeper(cluster, guests, http_host=args.bind).run()
 
 
 def chosen_guests(
-    flags: Sequence[str], *, node: bool, nodes: int, demo: bool
+    flags: Sequence[str], called_in: Path, *, node: bool, nodes: int, demo: bool
 ) -> list[Guest]:
     """Return what is to run beside the servers: this machine's node, simulated nodes or the demo.
 
-    `flags` are passed to the agent of this machine's node.
+    `flags` are passed to the agent of this machine's node. That agent runs in the cluster's
+    directory, so its `-config` is first looked for in the user's folder, `called_in`.
     """
     if flags and not node:
         raise ClusterError(f'"{flags[0]}": only -node takes arguments, behind --')
@@ -162,8 +165,10 @@ def chosen_guests(
         given = all_commands("node")["node agent"].parser().parse(flags)
         if given.arguments:
             raise ClusterError(f'"{given.arguments[0]}" is no flag of `node agent`')
-        if given.config and is_pipe(Path(given.config)):  # the agent reads it again
-            raise ClusterError(f"{given.config}: {PIPE_READ_ONCE}")
+        if given.config and (config := called_in / given.config).exists():
+            if is_pipe(config):  # the agent reads it again
+                raise ClusterError(f"{given.config}: {PIPE_READ_ONCE}")
+            flags = (*flags, f"-config={config.absolute()}")
         guests.append(partial(local_node, flags=flags, name=given.name or NAME))
     if nodes:
         guests.append(partial(simulated_nodes, count=nodes))
