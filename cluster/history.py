@@ -496,13 +496,14 @@ def list_state(marks: int) -> str:
 
 
 def find_gap(entries: Sequence[Entry]) -> str:
-    """Describe what is missing from a log, "" if it is complete."""
+    """Say what is missing from a log, and what the user can do; "" if the log is complete."""
     if not entries:
-        return "there is no log to judge by"
+        return "there is no log to judge by; let the lab start the servers"
+    advice = "the lab missed that part, so run again"
     if entries[0].index != 1 and not entries[0].leaves_nothing:
-        return f"the log begins at {entries[0].index}, what was before it is gone"
+        return f"the log begins at {entries[0].index}, what was before it is gone; {advice}"
     if entries[-1].index - entries[0].index + 1 != len(entries):
-        return f"the log has {len(entries)} of {entries[-1].index} entries"
+        return f"the log has {len(entries)} of {entries[-1].index} entries; {advice}"
     return ""
 
 

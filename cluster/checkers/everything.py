@@ -1,5 +1,7 @@
 """Runs every checker on a history, from simulated or real servers."""
 
+from typing import Final
+
 from msgspec.structs import replace
 
 from cluster.checkers.blame import check_blame
@@ -8,7 +10,7 @@ from cluster.checkers.jobs import REST, bodies_of, check_work
 from cluster.checkers.launches import GO_ON
 from cluster.checkers.linearizability import STEPS_MAX, check_by_search
 from cluster.checkers.load import Load
-from cluster.checkers.log import ONE_BODY, check_bodies, check_by_log
+from cluster.checkers.log import LINEARIZABLE, ONE_BODY, check_bodies, check_by_log
 from cluster.checkers.played import check_played
 from cluster.checkers.registers import ENGINE as REGISTERS, check_registers
 from cluster.checkers.registry import REGISTRY
@@ -20,7 +22,7 @@ from cluster.checkers.servers import (
 )
 from cluster.checkers.unmodelled import modelled_part
 from cluster.checkers.variables import check_variables
-from cluster.checkers.verdicts import Verdict, Wrong, inconclusive, not_judged
+from cluster.checkers.verdicts import Result, Verdict, Wrong, inconclusive, not_judged
 from cluster.checkers.watches import check_watches
 from cluster.history import (
     LAB_WORKS,
@@ -32,6 +34,8 @@ from cluster.history import (
     Watch,
     find_gap,
 )
+
+_LAB_FAILED: Final = "run again, and report the seed if the lab fails again"
 
 
 def check_history(history: History, *, steps_max: int = STEPS_MAX) -> list[Verdict]:
@@ -53,7 +57,7 @@ def check_history(history: History, *, steps_max: int = STEPS_MAX) -> list[Verdi
         verdicts.append(check_bodies(shown))
     elif shown:
         verdicts.append(not_judged(ONE_BODY, "there is no log to judge by"))
-    verdicts.append(check_by_search(modelled, steps_max=steps_max))
+    verdicts = _with_search(verdicts, check_by_search(modelled, steps_max=steps_max))
     if history.watches:
         verdicts += check_watches(modelled)
     if Part.FOLLOWERS in history.run.parts:
@@ -69,6 +73,19 @@ def check_history(history: History, *, steps_max: int = STEPS_MAX) -> list[Verdi
     if history.faults or kinds_min:
         verdicts += [check_progress(history), check_faults(history.faults, kinds_min)]
     return verdicts + _repeat_remarks(history.remarks, load)
+
+
+def _with_search(verdicts: list[Verdict], search: Verdict) -> list[Verdict]:
+    """Add the search's verdict. Linearizability holds only if both checks of it came to an end."""
+    if search.result is Result.INCONCLUSIVE:
+        reason = f"the log shows an order, but see `{search.promise}`"
+        verdicts = [
+            inconclusive(one.promise, reason, one.checked_count)
+            if one.promise == LINEARIZABLE and one.result is Result.HELD
+            else one
+            for one in verdicts
+        ]
+    return [*verdicts, search]
 
 
 def _under_load(verdict: Verdict, run: Run, load: Load) -> Verdict:
@@ -102,7 +119,7 @@ def _repeat_remarks(remarks: list[Remark], load: Load) -> list[Verdict]:
         wrong = Wrong(what=remark.text, at_ns=remark.at_ns, waited=remark.waited)
         found.setdefault(remark.promise, []).append(wrong)
     return [
-        inconclusive(promise, wrong[0].what, len(wrong), "failures")
+        inconclusive(promise, f"{wrong[0].what}; {_LAB_FAILED}", len(wrong), "failures")
         if promise == LAB_WORKS
         else load.judge(promise, wrong, len(wrong), "remarks")
         for promise, wrong in found.items()

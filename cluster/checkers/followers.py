@@ -13,7 +13,14 @@ from operator import itemgetter
 from typing import Final
 
 from cluster.checkers.jobs import Reference, bodies_of
-from cluster.checkers.verdicts import Verdict, Wrong, inconclusive, judge, not_judged
+from cluster.checkers.verdicts import (
+    RUN_LONGER,
+    Verdict,
+    Wrong,
+    inconclusive,
+    judge,
+    not_judged,
+)
 from cluster.history import History, Listing, find_gap
 from cluster.workload.followers import OF_ALLOCATIONS, describe
 from nodestate.api.shapes import encode, encode_node, encode_stub
@@ -178,10 +185,11 @@ def verdict_on(promise: str, found: Sequence[Wrong], counts: Counter[str]) -> Ve
     if promise == CACHED and not found:
         for part, whole in (PARTIAL, CURSORS), (MOVED_PARTIAL, MOVED):
             if counts[part] < PARTIAL_SHARE_MIN * counts[whole]:
-                reason = f"only {counts[part]} of {counts[whole]} {part}"
+                reason = f"only {counts[part]} of {counts[whole]} {part}; {RUN_LONGER}"
                 return inconclusive(promise, reason, counts[counted], unit)
         if not counts[REMOVALS]:
-            return inconclusive(promise, "no node was removed", counts[counted], unit)
+            reason = f"no node was removed; {RUN_LONGER}"
+            return inconclusive(promise, reason, counts[counted], unit)
     return judge(promise, found, counts[counted], unit, least=ANSWERS_MIN)
 
 

@@ -27,7 +27,14 @@ from cluster.checkers.raft import Violation
 from cluster.checkers.registry import REGISTRY, mismatches
 from cluster.checkers.replacements import REPLACED, unexplained_gaps
 from cluster.checkers.rollouts import ROLLOUTS, check_entry, unfinished_deployments
-from cluster.checkers.verdicts import Verdict, Wrong, inconclusive, judge
+from cluster.checkers.verdicts import (
+    NEVER_HEALED,
+    RUN_LONGER,
+    Verdict,
+    Wrong,
+    inconclusive,
+    judge,
+)
 from cluster.history import NO_COMMAND, Entry, History, Part, find_gap
 from nodestate.fsm import machine
 from nodestate.fsm.availability import is_canary
@@ -555,7 +562,7 @@ def check_work(history: History) -> list[Verdict]:
     """Check jobs and drains; a run without jobs gets no verdicts."""
     parts, bodies = history.run.parts, bodies_of(history)
     if not any(isinstance(body.command, RegisterJob) for body in bodies.values()):
-        reason = "the log has no job"
+        reason = f"the log has no job; {RUN_LONGER}"
         return [inconclusive(one, reason) for one in _promises_of(parts)]
     gap = find_gap(history.entries)
     if gap:
@@ -600,7 +607,7 @@ def _promises_of(parts: Collection[Part]) -> Iterator[str]:
 
 def _check_registry(history: History, state: State) -> Verdict:
     if not history.run.healed_ns:
-        return inconclusive(REGISTRY, "it was never healed")
+        return inconclusive(REGISTRY, NEVER_HEALED)
     found = [Wrong(what=text) for text in mismatches(state)]
     return judge(REGISTRY, found, len(state.services), "instances")
 
@@ -615,7 +622,7 @@ def _envelope(entry: Entry) -> Envelope:
 def _check_rest(history: History, state: State) -> Verdict:
     """Check that no work is pending at the end, in the jobs' datacenters."""
     if not history.run.healed_ns:
-        return inconclusive(REST, "it was never healed")
+        return inconclusive(REST, NEVER_HEALED)
     datacenters = {name for job in state.jobs.values() for name in job.datacenters}
     nodes: list[NodeKey] = [
         key for key, node in state.nodes.items() if node.datacenter in datacenters

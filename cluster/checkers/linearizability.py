@@ -29,6 +29,7 @@ from cluster.history import (
 SOME_ORDER: Final = "some order explains each node"
 STEPS_MAX: Final = 500_000
 """Search steps for one node, after which the verdict is inconclusive."""
+UNDECIDED: Final = "undecided: the search gave up, since too many writes overlapped or had an unknown outcome"
 OPERATIONS_MIN: Final = 100
 SUSPECTS_MAX: Final = 24
 """How far back, in operations, the search looks for those that a wrong operation contradicts."""
@@ -62,7 +63,8 @@ def check_by_search(history: History, *, steps_max: int = STEPS_MAX) -> Verdict:
         if not is_explained:
             found.append(search.explain(steps_max=steps_max))
     if undecided_count and not found:
-        reason = f"{undecided_count} of {len(nodes)} nodes are undecided"
+        advice = "give the workload more `nodes`, or fewer `operations_per_s`"
+        reason = f"{undecided_count} of {len(nodes)} nodes are {UNDECIDED}; {advice}"
         return inconclusive(SOME_ORDER, reason, checked_count)
     found.sort(key=lambda one: one.at_ns)
     return judge(SOME_ORDER, found, checked_count, least=OPERATIONS_MIN)

@@ -87,7 +87,7 @@ class Load:
         if standing or not found:
             return judge(promise, standing, checked_count, unit, least=least)
         first = self._noted(found[0]).what.partition("\n")[0]
-        reason = f"this machine was too busy: {first}"
+        reason = f"this machine was too busy: {first}; run again on an idle machine"
         return inconclusive(promise, reason, checked_count, unit)
 
     def _noted(self, wrong: Wrong) -> Wrong:

@@ -20,7 +20,8 @@ def check_played(history: History) -> list[Verdict]:
     if coverage is None:
         return []
     if coverage.skipped:
-        reason = "skipped " + "; ".join(coverage.skipped)
+        advice = "change or remove those steps, or give them more time"
+        reason = "skipped " + "; ".join([*coverage.skipped, advice])
         verdicts = [inconclusive(PLAYED, reason, coverage.played_count, "steps")]
     else:
         verdicts = [held(PLAYED, coverage.played_count, "steps")]
@@ -29,6 +30,7 @@ def check_played(history: History) -> list[Verdict]:
             f"{node or 'the list of nodes'} through {entry}"
             for node, entry in coverage.unmodelled.items()
         )
+        reason += "; let clients use other nodes than the agents, and watch no list"
         verdicts.append(inconclusive(JUDGED, reason))
     if not (coverage.has_clients or _has_requests(history)):
         reason = "no client ran: give the scenario a `workload` or `operations`"

@@ -12,12 +12,13 @@ from typing_extensions import override
 
 from cluster.checkers.linearizability import (
     OPERATIONS_MIN,
+    UNDECIDED,
     Search,
     Transitions,
     by_node,
 )
 from cluster.checkers.servers import EFFECT, PROGRESS
-from cluster.checkers.verdicts import Verdict, inconclusive, judge
+from cluster.checkers.verdicts import NEVER_HEALED, Verdict, inconclusive, judge
 from cluster.history import ABSENT, Answer, History, Operation, Verb
 
 ENGINE: Final = "registers"
@@ -48,7 +49,7 @@ def check_registers(history: History) -> list[Verdict]:
         due = len({one.node for one in operations}) * len(history.run.servers)
         verdicts.append(judge(PROGRESS, [], len(read), "last reads", least=due))
     else:
-        verdicts.append(inconclusive(PROGRESS, "it was never healed"))
+        verdicts.append(inconclusive(PROGRESS, NEVER_HEALED))
     return verdicts
 
 
@@ -64,7 +65,9 @@ def check_linearizable(operations: Sequence[Operation]) -> Verdict:
         if not is_explained:
             wrong.append(search.explain())
     if undecided and not wrong:
-        return inconclusive(LINEARIZABLE, f"undecided: {', '.join(undecided)}", count)
+        advice = "run with a shorter --fault-seconds, or another --seed"
+        reason = f"the keys {', '.join(undecided)} are {UNDECIDED}; {advice}"
+        return inconclusive(LINEARIZABLE, reason, count)
     wrong.sort(key=lambda one: one.at_ns)
     return judge(LINEARIZABLE, wrong, count, least=OPERATIONS_MIN)
 

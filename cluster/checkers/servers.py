@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from cluster.checkers.load import Load
 from cluster.checkers.verdicts import (
+    NEVER_HEALED,
     Verdict,
     Wrong,
     held,
@@ -105,7 +106,7 @@ def check_progress(history: History) -> Verdict:
     """Check that clients are served from `SETTLE_NS` after the last fault on."""
     healed_ns = history.run.healed_ns
     if not healed_ns:
-        return inconclusive(PROGRESS, "it was never healed")
+        return inconclusive(PROGRESS, NEVER_HEALED)
     since_ns = healed_ns + SETTLE_NS
     after = [one for one in history.operations if one.called_ns > since_ns]
     failed = [one for one in after if one.answer in {Answer.FAILED, Answer.UNKNOWN}]
@@ -162,6 +163,7 @@ def check_faults(faults: Sequence[Fault], kinds_min: int = 0) -> Verdict:
         reason = f"only {kind_count} kinds did, and {kinds_min} are needed: run longer"
         return inconclusive(EFFECT, reason, len(seen), "faults")
     if done and not seen:
+        reason += "; let each fault last longer, while clients write"
         return inconclusive(EFFECT, reason, 0, "faults")
     if not done:
         return not_judged(EFFECT, "no fault was injected")

@@ -12,7 +12,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from cluster.checkers.load import Load
-from cluster.checkers.verdicts import Verdict, Wrong, inconclusive
+from cluster.checkers.verdicts import RUN_LONGER, Verdict, Wrong, inconclusive
 from cluster.history import NEVER, Answer, History, Part, VariableCall, VariableVerb
 from cluster.workload.clients import UNANSWERED
 from nodestate.fsm.state import State
@@ -71,10 +71,11 @@ def check_variables(history: History) -> list[Verdict]:
     count = len({one.path for one in last if one.answer is Answer.DONE})
     is_restored = any(one.kept and one.answer is Answer.DONE for one in restores)
     if Part.RESTORE in parts and not (found or is_restored):
-        return [inconclusive(DECRYPTS, "no variable was restored", count, UNIT)]
+        reason = f"no variable was restored; {RUN_LONGER}"
+        return [inconclusive(DECRYPTS, reason, count, UNIT)]
     untried = KEY_CHANGES - {one.verb for one in calls if one.answer is Answer.DONE}
     if Part.ROTATIONS in parts and untried and not found:
-        reason = f"never acknowledged: {', '.join(sorted(untried))}"
+        reason = f"never acknowledged: {', '.join(sorted(untried))}; {RUN_LONGER}"
         return [inconclusive(DECRYPTS, reason, count, UNIT)]
     least = READ_BACK_MIN if Part.VARIABLES in parts else 1
     return [Load(history.servers).judge(DECRYPTS, found, count, UNIT, least=least)]

@@ -17,6 +17,8 @@ from cluster.history import Span
 
 SHOWN_MAX: Final = 5
 """How many violations of one promise are kept besides the first."""
+RUN_LONGER: Final = "run longer, or with more clients"
+NEVER_HEALED: Final = "the faults were never healed; let the run go on to its end"
 
 
 class Result(StrEnum):
@@ -110,6 +112,7 @@ def violated(
 def inconclusive(
     promise: str, reason: str, checked_count: int = 0, unit: str = "operations"
 ) -> Verdict:
+    """Return an inconclusive verdict; `reason` says what is missing, and what the user can do."""
     return Verdict(promise, Result.INCONCLUSIVE, checked_count, unit, reason)
 
 
@@ -132,7 +135,9 @@ def judge(
     if found:
         return violated(promise, found, checked_count, unit)
     if checked_count < least:
-        reason = f"not put to the test: at least {least:,} {unit} are needed"
+        reason = (
+            f"not put to the test: at least {least:,} {unit} are needed; {RUN_LONGER}"
+        )
         return inconclusive(promise, reason, checked_count, unit)
     return held(promise, checked_count, unit)
 

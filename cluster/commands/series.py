@@ -81,7 +81,7 @@ def _play(command: Sequence[str], run: Path) -> tuple[Result, str, bool]:
     if worst:
         return Result(worst[1]), worst[2], is_stopped
     if is_stopped:
-        return Result.INCONCLUSIVE, "ended early", True
+        return Result.INCONCLUSIVE, "ended early; play its seed to the end", True
     if storm.returncode:
         last = text.rstrip().rpartition("\n")[2]
         return (

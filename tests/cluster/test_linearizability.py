@@ -9,7 +9,14 @@ import pytest
 from hypothesis import given, settings, strategies as st
 from msgspec.structs import replace
 
-from cluster.checkers.linearizability import Search, check_by_search
+from cluster.checkers.everything import check_history
+from cluster.checkers.linearizability import (
+    SOME_ORDER,
+    STEPS_MAX,
+    Search,
+    check_by_search,
+)
+from cluster.checkers.log import LINEARIZABLE
 from cluster.checkers.node_model import STATES, STEPS
 from cluster.checkers.verdicts import Result
 from cluster.history import (
@@ -170,7 +177,18 @@ def test_it_gives_up_after_so_many_steps():
     verdict = check_by_search(history, steps_max=1000)
 
     assert verdict.result is Result.INCONCLUSIVE
-    assert "1 of 1 nodes" in verdict.reason
+    assert "1 of 1 nodes are undecided: the search gave up" in verdict.reason
+    assert "more `nodes`" in verdict.reason
+
+
+@pytest.mark.parametrize(
+    ("steps_max", "result"), [(10, Result.INCONCLUSIVE), (STEPS_MAX, Result.HELD)]
+)
+def test_linearizable_is_not_held_beside_a_search_that_gave_up(steps_max, result):
+    verdicts = check_history(draw_history(1, Drawn(400)), steps_max=steps_max)
+
+    results = {one.promise: one.result for one in verdicts}
+    assert (results[LINEARIZABLE], results[SOME_ORDER]) == (result, result)
 
 
 @pytest.mark.parametrize("answer", [Answer.FAILED, Answer.UNKNOWN])
