@@ -53,23 +53,18 @@ from nodestate.model.allocation import (
     total_cpu,
     total_memory_mb,
 )
+from nodestate.model.avoidance import why_passed_over
 from nodestate.model.conditions import (
-    NODE_INITIALIZING,
-    NODE_READ_ONLY,
-    NODE_UNREACHABLE,
     PASSING_REASONS,
-    READ_ONLY,
 )
 from nodestate.model.job import Constraint, Job, Spread, TaskGroup, VolumeRequest
 from nodestate.model.node import (
     DEFAULT_NETWORK,
-    ConditionStatus,
     CpuResources,
     MemoryResources,
     NetworkResource,
     Node,
     NodeKey,
-    NodeStatus,
     Port,
 )
 from nodestate.model.text import parse_bool
@@ -428,18 +423,6 @@ class Requirement(NamedTuple):
 NOT_ON_OWN_AGENT: Final = "unsupported on nodestate's agent: "
 NOT_ON_THIS_AGENT: Final = "unsupported on the node's agent: "
 MISSING_CONSUL: Final = "missing Consul, which other nodes of the job have"
-
-
-def why_passed_over(node: Node) -> str | None:
-    """Return which of `PASSING_REASONS` keeps new work off the node, if any."""
-    if node.is_unreachable:
-        return NODE_UNREACHABLE
-    if node.status is NodeStatus.INITIALIZING:
-        return NODE_INITIALIZING
-    disk = node.condition(READ_ONLY)
-    if disk is not None and disk.status is ConditionStatus.UNHEALTHY:
-        return NODE_READ_ONLY
-    return None
 
 
 def spares_running(reason: str) -> bool:

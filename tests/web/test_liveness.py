@@ -32,11 +32,11 @@ def test_a_suspicion_a_doubt_and_its_end_are_shown_and_told(page):
         page.goto(f"{server.url}/ui/clients/{node_id(0)}")
         join_with_work(server.client, 2)
 
-        expect(condition(page)).to_contain_text("Ready, but no server hears its agent")
+        expect(condition(page)).to_contain_text("Avoided. No server hears its agent")
         expect(main(page)).to_contain_text("unhealthy: unreachable")
 
         expect(details(page)).to_contain_text("its work is waited for until")
-        expect(details(page)).to_contain_text("nodestate node give-up")
+        expect(details(page)).to_contain_text(f"nodestate node give-up {node_id(0)}")
         expect(page.locator(".card").first).to_contain_text("waited for until")
         assert_accessible(page)
         page.reload()

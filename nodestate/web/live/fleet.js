@@ -87,12 +87,36 @@ export function agentOf({ Attributes: attributes, External: isExternal }) {
   return has("nomad.revision") ? `Nomad ${version}` : "";
 }
 
-/** Status, drain and eligibility in one word. */
+/** The condition for which new work avoids a node, by the rules of model/avoidance.py. */
+function avoidedFor({ Conditions: conditions, External: isExternal }) {
+  if (isExternal) return "";
+  const { unreachable, "read-only": disk } = conditions ?? {};
+  if (unreachable?.Status === "unhealthy" && unreachable.Source === "nodestate-servers") {
+    return "unreachable";
+  }
+  return disk?.Status === "unhealthy" ? "read-only" : "";
+}
+
+/** Whether any task could run on a node, by the rule of `has_driver` in planning/ranking.py. */
+export function hasDriver({ Drivers: drivers, Attributes: attributes }) {
+  const isUsable = (driver) => driver.Detected && driver.Healthy;
+  const isOnlyAttribute = ([key, value]) =>
+    /^driver\.[^.]+$/.test(key) &&
+    !Object.hasOwn(drivers ?? {}, key.slice("driver.".length)) &&
+    /^(1|t|true)$/i.test(value);
+  return (
+    Object.values(drivers ?? {}).some(isUsable) ||
+    Object.entries(attributes ?? {}).some(isOnlyAttribute)
+  );
+}
+
+/** Status, drain and eligibility in one word. Only a node that is "ready" gets new work. */
 export function stateOf(raw) {
   if (raw.Status === "down" || raw.Status === "disconnected") return "down";
   if (raw.Drain) return "draining";
   if (raw.SchedulingEligibility === "ineligible") return "closed";
-  return raw.Status === "ready" ? "ready" : "starting";
+  if (raw.Status !== "ready") return "starting";
+  return avoidedFor(raw) ? "avoided" : "ready";
 }
 
 /** Down while it is closed: that is maintenance, and no failure. */
@@ -122,6 +146,7 @@ export const conditionOf = (raw) => ({
   isExternal: Boolean(raw.External),
   state: stateOf(raw),
   status: raw.Status,
+  avoidedFor: avoidedFor(raw),
   isOpen: raw.SchedulingEligibility === "eligible",
   isDraining: Boolean(raw.Drain),
   holds: raw.Holds ?? [],

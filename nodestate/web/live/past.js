@@ -96,7 +96,9 @@ export async function loadTurns(lastIndex, signal) {
   }
   const turns = [];
   for (const { index, at, sign, verb, unshown, fields } of changes.toReversed()) {
-    const isTurn = !/^(changed|reported|registered)/.test(verb) || unshown || !fields;
+    // Of the reported conditions, only "read-only" changes a node's state.
+    const isMinor = /^(changed|registered|reported(?!.* read-only ))/.test(verb);
+    const isTurn = !isMinor || unshown || !fields;
     if (isTurn && index > past.begins.index)
       addTurn(turns, { index, at, sign, count: 1 + unshown });
   }
@@ -133,13 +135,20 @@ export function fleetAt(at) {
   return shown;
 }
 
+/** During an upgrade, the server that is asked may not know the newer fields yet. */
+const readNodes = (query) =>
+  read("/v1/nodes", { fields: `${FIELDS},Conditions,External`, ...query }).catch((error) => {
+    if (error.status !== 400) throw error;
+    return read("/v1/nodes", { fields: FIELDS, ...query });
+  });
+
 async function readMoment(key, query, at) {
   isReading = true;
   const kept = moments;
   const startedAt = performance.now();
   const moment = { nodes: new Map() };
   try {
-    for (const raw of await read("/v1/nodes", { fields: FIELDS, ...query })) {
+    for (const raw of await readNodes(query)) {
       const meta = raw.Meta ?? {};
       const { state, isOpen } = conditionOf(raw);
       moment.nodes.set(raw.ID, { id: raw.ID, ...placeOf(raw), meta, state, isOpen });

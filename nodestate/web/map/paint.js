@@ -8,6 +8,7 @@ export const SIGNS = {
   closed: "M1.5 6h9",
   ready: "M6 6h.01",
   starting: "M2 6h.01M6 6h.01M10 6h.01",
+  avoided: "M6 1.5a4.5 4.5 0 1 0 .01 0M3 9l6-6",
   unhealthy: "M6 1.5v5M6 10.5h.01",
   waited: "M2.5 1.5h7l-7 9h7z",
   job: "M2 2h8v8H2z",
@@ -18,6 +19,7 @@ export const SIGNS = {
 const STYLES = {
   ready: { ground: "tile", fill: "use" },
   starting: { ground: "tile", fill: "use", sign: "dim" },
+  avoided: { ground: "tile", fill: "use", edge: "down", sign: "ink" },
   closed: {
     ground: "closed-soft",
     fill: "closed-fill",

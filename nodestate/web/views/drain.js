@@ -145,7 +145,7 @@ export function DrainForm({ node, onClose }) {
 export function StopDrainForm({ node, onClose }) {
   const change = useNodeChange([node]);
   const opens = !node.holds.length;
-  const effect = opens ? "takes work again" : "stays ineligible because of its holds";
+  const effect = opens ? "is eligible again" : "stays ineligible because of its holds";
   return html`
     <${ActionForm}
       submit="Stop draining ${node.name}"

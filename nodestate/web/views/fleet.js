@@ -46,6 +46,9 @@ import { Timeline } from "./timeline.js";
 const HoldList = lazy(() => import("./held.js"), "HoldList");
 const FleetOutages = lazy(() => import("./outages.js"), "FleetOutages");
 const UNUSUAL_STATES = ["down", "draining", "closed"];
+/** These get a chip only while some node is in them. */
+const RARE_STATES = ["avoided", "starting"];
+const UNREADY_STATES = [...UNUSUAL_STATES, ...RARE_STATES];
 /** Parameters of the address and their values; the first is the default. */
 const OPTIONS = {
   by: GROUPINGS,
@@ -203,7 +206,8 @@ function Stage({ pinnedAt }) {
 }
 
 function countStates(nodes, stateOf) {
-  const counts = { down: 0, draining: 0, closed: 0, starting: 0, ready: 0, absent: 0 };
+  const states = [...UNREADY_STATES, "ready", "absent"];
+  const counts = Object.fromEntries(states.map((state) => [state, 0]));
   for (const node of nodes) counts[stateOf(node)]++;
   return counts;
 }
@@ -214,7 +218,7 @@ const inWords = (counts, states) =>
 function pastHeadline(counts, { at, error, isUnread }) {
   if (isUnread) return `Reading ${moment(at)}…`;
   if (error) return `${moment(at)} cannot be shown`;
-  return `At ${moment(at)}: ${inWords(counts, [...UNUSUAL_STATES, "starting", "ready"]) || "no nodes"}`;
+  return `At ${moment(at)}: ${inWords(counts, [...UNREADY_STATES, "ready"]) || "no nodes"}`;
 }
 
 const presentHeadline = (counts) =>
@@ -243,7 +247,8 @@ function Tools({ counts, unused }) {
   const { params } = route;
   const chosen = chosenState();
   const ifAny = (state) => (counts[state] || chosen === state ? [state] : []);
-  const states = [...ifAny("unhealthy"), ...UNUSUAL_STATES, ...ifAny("starting"), "ready"];
+  const rare = RARE_STATES.flatMap(ifAny);
+  const states = [...ifAny("unhealthy"), ...UNUSUAL_STATES, ...rare, "ready"];
   const stateChip = (state) => html`
     <button
       key=${state}
@@ -318,6 +323,6 @@ function GroupHead({ group, by, stateOf }) {
   return html`
     <a class="cut" href=${only} title=${only && `Show only ${group.name}`}>${group.name}</a>
     <span class="size">${number(group.nodes.length - counts.absent)}</span>
-    ${UNUSUAL_STATES.map(count)}
+    ${[...UNUSUAL_STATES, "avoided"].map(count)}
   `;
 }

@@ -17,6 +17,7 @@ import {
   allocationsOn,
   conditionOf,
   fleet,
+  hasDriver,
   isInMaintenance,
   isLive,
   outageInEvents,
@@ -45,6 +46,7 @@ const HOLD = { label: "Hold", key: "h", Form: HoldForm };
 const ACTIONS = {
   ready: [CLOSE, DRAIN, HOLD],
   starting: [CLOSE, DRAIN, HOLD],
+  avoided: [CLOSE, DRAIN, HOLD],
   closed: [OPEN, DRAIN, HOLD],
   draining: [STOP_DRAIN, HOLD],
   down: [PURGE, HOLD],
@@ -80,6 +82,11 @@ const CAUSE_WORDS = {
   ttl: " It was not heard of within its TTL.",
 };
 
+const AVOIDED_WORDS = {
+  unreachable: "No server hears its agent",
+  "read-only": "Its disk is read-only",
+};
+
 /** With `at` it shows the node as it was then, and offers no action. */
 export function NodePanel({ id, at }) {
   const now = fleet.nodes.get(id);
@@ -110,8 +117,8 @@ export function NodePanel({ id, at }) {
     <${Panel} title=${now?.name ?? record?.Name ?? told[0]?.name ?? "No such node"} back=${link("clients")}>
       <section>
         ${at > 0 && html`<strong>As it was at ${moment(at)}</strong>`}
-        ${node ? html`<${Condition} node=${node} cause=${cause} outage=${outage} isPast=${at > 0} />` : missing}
-        ${node?.waitedUntil > 0 && html`<p>Most nodes fell silent together, or the servers had an outage, so its work is waited for until ${when(node.waitedUntil)}. If the machines are dead, run <code>nodestate node give-up</code>.</p>`}
+        ${node ? html`<${Condition} node=${node} record=${record} cause=${cause} outage=${outage} isPast=${at > 0} />` : missing}
+        ${node?.waitedUntil > 0 && html`<p>Most nodes fell silent together, or the servers had an outage, so its work is waited for until ${when(node.waitedUntil)}. If this machine is dead, run <code>nodestate node give-up ${id}</code>.</p>`}
         ${!at && node?.state === "draining" && html`<${DrainProgress} node=${node} />`}
         ${node && mayChange && html`<${Actions} actions=${actionsOf(node)} node=${node} />`}
       </section>
@@ -128,7 +135,7 @@ export function NodePanel({ id, at }) {
 }
 
 /** Its state, by whom, until when, and why. */
-function Condition({ node, cause, outage, isPast }) {
+function Condition({ node, record, cause, outage, isPast }) {
   const { state, holds } = node;
   // A token with limited rights does not see every allocation, and must not be told that
   // the machine is idle.
@@ -140,10 +147,15 @@ function Condition({ node, cause, outage, isPast }) {
   const closed = held ? ` ${heldBy(holds)}` : `${by} until somebody opens it${why}`;
   const maintenance = isInMaintenance(node) ? held || ` Closed${closed}.` : "";
   const since = outage?.from > 0 ? ` since ${when(outage.from)}` : "";
+  // The list of nodes has no drivers, so only the node's own record can tell.
+  let takes = ".";
+  if (record)
+    takes = hasDriver(record)
+      ? ". Takes new work."
+      : ", but it has no healthy driver, so no task can run here.";
   const rest = {
-    ready: node.ailments.includes("unreachable")
-      ? ", but no server hears its agent. New work avoids it."
-      : ". Takes new work.",
+    ready: takes,
+    avoided: `. ${AVOIDED_WORDS[node.avoidedFor]}, so new work avoids it. What runs here stays.`,
     starting: ". Its agent has registered and is not ready yet.",
     down: `${since}. Its agent sends no heartbeats.${maintenance}`,
     draining: `${held ? "" : by + why}. What runs here is moved.${held}`,
@@ -289,10 +301,10 @@ function OpenForm({ node, onClose }) {
       submit="Open ${node.name}"
       reasonHint="disk replaced"
       run=${(reason) => change(node, "eligibility", { Eligibility: "eligible", Reason: reason })}
-      done="${node.name} ${node.isExternal || node.state === "down" ? "is eligible" : "takes work again"}."
+      done="${node.name} is eligible."
       onClose=${onClose}
     >
-      <p>Marks it eligible${!node.isExternal && ": work can be placed here again"}.</p>
+      <p>Marks it eligible${!node.isExternal && ": it is no longer closed to new work"}.</p>
       ${node.holds.length > 0 && html`<p>Its holds have to be released first.</p>`}
     <//>
   `;

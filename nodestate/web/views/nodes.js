@@ -17,20 +17,21 @@ import { Ailments, Sign, timeIn, useRecord, useTicks } from "./parts.js";
 import { nameColumn, Table } from "./table.js";
 
 const WRITES_AT_ONCE = 3;
-const STATES = ["down", "draining", "closed", "starting", "ready"];
+const OPEN_STATES = ["avoided", "starting", "ready"];
+const STATES = ["down", "draining", "closed", ...OPEN_STATES];
 const isIn =
   (...states) =>
   (node) =>
     states.includes(node.state);
 const ACTIONS = [
-  { label: "Close", key: "c", fits: isIn("ready", "starting"), Form: CloseForm },
+  { label: "Close", key: "c", fits: isIn(...OPEN_STATES), Form: CloseForm },
   {
     label: "Open",
     key: "o",
     fits: (node) => !node.isOpen && !node.holds.length,
     Form: OpenForm,
   },
-  { label: "Drain", key: "d", fits: isIn("ready", "starting", "closed"), Form: DrainForm },
+  { label: "Drain", key: "d", fits: isIn(...OPEN_STATES, "closed"), Form: DrainForm },
 ];
 
 export function NodeList({ groups, by, lookOf, selectedId, isPast }) {

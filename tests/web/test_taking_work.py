@@ -1,0 +1,110 @@
+"""Tests that the web page says of a node that it takes work only if the scheduler agrees.
+
+`test_liveness.py` has the unreachable node, which needs a real silence.
+"""
+
+import pytest
+from playwright.sync_api import expect
+
+from cluster.workload.fleet import make_fleet, make_node, node_id
+from tests.waiting import until
+from tests.web.driving import (
+    assert_accessible,
+    click,
+    condition,
+    enter,
+    job,
+    main,
+    now_ms,
+    rows,
+    visit,
+)
+
+pytestmark = [pytest.mark.release, pytest.mark.usefixtures("browser")]
+
+TAKES = "Takes new work"
+BROKEN_DRIVER = {"exec": {"Detected": True, "Healthy": False}}
+ODD = node_id(1)
+
+
+def unhealthy(name):
+    return lambda nodes: nodes.set_condition(ODD, name, healthy=False)
+
+
+def leave(nodes):
+    """Change nothing after the registration."""
+
+
+CASES = {
+    "well": ({}, leave, TAKES),
+    "another condition": ({}, unhealthy("disk-space"), TAKES),
+    "read-only": ({}, unhealthy("read-only"), "Avoided. Its disk is read-only"),
+    "initializing": ({"Status": "initializing"}, leave, "is not ready yet"),
+    "down": ({"Status": "down"}, leave, "sends no heartbeats"),
+    "closed": ({}, lambda nodes: nodes.set_eligibility(ODD, "ineligible"), "Closed"),
+    "no driver": (
+        {"Drivers": {}, "Attributes": {"kernel.name": "linux"}},
+        leave,
+        "no healthy driver",
+    ),
+    "broken driver": (
+        {"Drivers": BROKEN_DRIVER, "Attributes": {"driver.exec": "1"}},
+        leave,
+        "no healthy driver",
+    ),
+    "driver by attribute": (
+        {"Drivers": {}, "Attributes": {"driver.exec": "1"}},
+        leave,
+        TAKES,
+    ),
+}
+
+
+@pytest.mark.parametrize(("fields", "change", "said"), CASES.values(), ids=CASES)
+def test_the_panel_agrees_with_the_scheduler(server, page, fields, change, said):
+    client = server.client
+    client.agents.register_batch([make_node(0), make_node(1) | fields])
+    change(client.nodes)
+    client.jobs.register(job() | {"Type": "system"})
+    until(lambda: client.nodes.allocations(node_id(0)))
+
+    page.goto(f"{server.url}/ui/clients/{ODD}")
+
+    expect(condition(page)).to_contain_text(said)
+    assert bool(client.nodes.allocations(ODD)) == (said == TAKES)
+
+
+def test_an_avoided_node_is_not_counted_as_ready_now_or_in_the_past(server, page):
+    nodes = server.client.nodes
+    server.client.agents.register_batch(make_fleet(range(3)))
+    page.goto(f"{server.url}/ui/clients")
+    expect(main(page)).to_contain_text("All 3 nodes are ready")
+
+    unhealthy("read-only")(nodes)
+    during = now_ms()
+
+    expect(page.locator(".card.avoided")).to_contain_text("unhealthy: read-only")
+    expect(page.get_by_role("button", name="2 ready")).to_be_visible()
+    assert_accessible(page)
+    click(page, "button", "1 avoided")
+    expect(page.locator(".card:not([inert])")).to_have_count(1)
+
+    nodes.clear_condition(ODD, "read-only")
+    expect(main(page)).to_contain_text("All 3 nodes are ready")
+    visit(page, f"/ui/clients?as=list&state=avoided&at={during}")
+    expect(main(page)).to_contain_text("1 avoided, 2 ready")
+    expect(rows(page)).to_have_count(1)
+
+
+def test_opening_an_avoided_node_promises_no_work(server, page):
+    server.client.agents.register(make_node(1))
+    unhealthy("read-only")(server.client.nodes)
+    server.client.nodes.set_eligibility(ODD, "ineligible")
+    page.goto(f"{server.url}/ui/clients/{ODD}")
+
+    click(page, "button", "Open…")
+    enter(page, "done")
+
+    expect(condition(page)).to_contain_text("new work avoids it")
+    expect(page.locator("body")).to_contain_text("is eligible.")
+    expect(page.locator("body")).not_to_contain_text("takes work")
