@@ -64,7 +64,7 @@ OTHER_SECRET: Final = (
 )
 WRONG_NODE_SECRET: Final = (
     "the node was registered with another secret: 'node register' and 'node heartbeat' take that "  # noqa: S105  a text
-    "secret by -secret-id or -secret-id-file; if it is lost, 'nodestate node purge' frees the id"
+    "secret by -secret-id or -secret-id-file; if it is lost, 'nodestate node purge ID' frees the id"
 )
 OLD_SERVER: Final = (
     "the server may be of an older release than this command: upgrade it"

@@ -222,7 +222,7 @@ class Keeper:
                 elif process in running:
                     running.remove(process)
                     program = program_to_type()
-                    heal = f"{program} local heal -address={files.url}"
+                    heal = f"{program} local heal -address={files.url} {files.name}"
                     how = describe_exit(process)
                     gap = "\n" if "\n" in how else "; "
                     self._say(f"{how}{gap}to start it again: {heal}")

@@ -66,6 +66,7 @@ async def test_a_release_keeps_its_reason_and_says_what_is_left(api, run):
     ran = await run("node hold release web1 web2 -m", "câble mended")
 
     assert "is closed without a hold" in ran.out
+    assert f"-enable {NODE_ID}' opens it" in ran.out
     assert f'"{OTHER_ID}" is open' in ran.out
     assert (await api.read())["Events"][-1]["Details"]["reason"] == "câble mended"
 

@@ -88,6 +88,7 @@ async def test_node_status_shows_an_unreachable_node_as_ready_and_says_why(api):
 
     assert listed.out.splitlines()[1].split()[-2:] == ["ready", "unreachable"]
     assert "no server hears" in one.out
+    assert "Avoided By New Work = node is unreachable" in one.out
     assert GIVE_UP not in listed.out + listed.err + one.out
 
 
@@ -104,10 +105,10 @@ async def test_node_status_says_until_when_work_is_waited_for_and_how_to_end_tha
     assert header.endswith("Unhealthy    Waited For Until")
     assert doubted.split()[-3:] == ["disconnected", "unreachable", until]
     assert until not in well
-    assert GIVE_UP in listed.err
+    assert f"'{GIVE_UP} {NODE_ID}'" in listed.err
     (line,) = (x for x in one.out.splitlines() if x.startswith("Waited For Until"))
     assert until in line
-    assert GIVE_UP in line
+    assert f"'{GIVE_UP} {NODE_ID}'" in line
 
 
 async def test_nothing_is_waited_for_on_a_node_that_is_back_or_has_no_work(api):

@@ -108,6 +108,7 @@ def test_a_cluster_is_cut_killed_and_healed_and_ctrl_c_stops_all(terminal):
     assert "server2: does not answer" in do("status", code=1)
     advice = terminal.output().partition("to start it again: ")[2].splitlines()[0]
     assert shlex.split(advice)[1:3] == ["local", "heal"]
+    assert advice.endswith(" server2")
     assert "started server2" in subprocess.check_output(shlex.split(advice), text=True)
     until(lambda: "server2 serves again" in terminal.output().partition(advice)[2])
 

@@ -213,7 +213,8 @@ def _standing(node: Node) -> str:
     if node.scheduling_eligibility == ELIGIBLE:
         return f'Node "{node.id}" is open'
     opens = "drain -disable" if node.is_draining else f"{ELIGIBILITY} -enable"
-    return f"Node \"{node.id}\" is closed without a hold: 'nodestate node {opens}' opens it"
+    advice = f"'nodestate node {opens} {node.id}' opens it"
+    return f'Node "{node.id}" is closed without a hold: {advice}'
 
 
 @command(

@@ -29,6 +29,7 @@ from nodestate.cli.terminal import (
 from nodestate.cli.watching import next_index, watch
 from nodestate.client import Client, Read
 from nodestate.model.allocation import CLIENT_TERMINAL
+from nodestate.model.avoidance import why_passed_over
 from nodestate.model.conditions import SUBSYSTEM
 from nodestate.model.encoding import encode_json
 from nodestate.model.node import (
@@ -50,7 +51,6 @@ from nodestate.wire.work import Allocation
 RUNNING = "running"
 _LISTING = "Error querying node status"
 _ALLOCATIONS = "Error querying node allocations"
-_GIVE_UP = "if the machines are dead, run 'nodestate node give-up'"
 _MIB = 1 << 20
 
 
@@ -151,9 +151,10 @@ async def _list_nodes(session: Session, client: Client) -> int:
         )
     else:
         console.output(columns(await _rows(session, client, stubs)))
-        if any(map(_waited_until, stubs)):
+        if doubted_ids := [one.id for one in stubs if _waited_until(one)]:
             console.error(
-                f"Most nodes fell silent together, or the servers had an outage; {_GIVE_UP}"
+                "Most nodes fell silent together, or the servers had an outage; "
+                + _give_up_advice(doubted_ids)
             )
     if listed.next_token:
         # With -quiet, a script takes each word of standard output for an id.
@@ -201,6 +202,13 @@ async def _rows(
 def _waited_until(node: Node | NodeStub) -> str:
     until = node.status == NodeStatus.DISCONNECTED and node.doubted_until
     return point_in_time(until.ns) if until else ""
+
+
+def _give_up_advice(node_ids: list[str]) -> str:
+    # Without a name, the command also gives up the silent nodes that a filter or a page hides.
+    if len(node_ids) == 1:
+        return f"if the machine is dead, run 'nodestate node give-up {node_ids[0]}'"
+    return "name the dead machines to 'nodestate node give-up', or no name for all silent ones"
 
 
 def _next_page(session: Session, listed: Read[list[NodeStub]]) -> str:
@@ -280,8 +288,14 @@ def _basics(session: Session, node: Node) -> list[tuple[str, str]]:
     ]
     if node.status_description:
         rows.append(("Status Description", node.status_description))
+    if (
+        node.status == NodeStatus.READY
+        and not node.external
+        and (why := why_passed_over(node))
+    ):
+        rows.append(("Avoided By New Work", why))
     if until := _waited_until(node):
-        rows.append(("Waited For Until", f"{until}; {_GIVE_UP}"))
+        rows.append(("Waited For Until", f"{until}; {_give_up_advice([node.id])}"))
     if node.external:
         rows.append(("External", "true"))
         rows.append(("Address", node.address or ""))

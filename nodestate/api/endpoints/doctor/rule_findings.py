@@ -195,7 +195,8 @@ def _dead_nodes(state: State, now_ns: int) -> Steps[list[Finding]]:
             severity=NOTE,
             title=f"Nodes that are {how}: {dead[how].text}",
             advice="To see more:",
-            command="nodestate node status",
+            command="nodestate node status"
+            + (f" {dead[how].first_id}" if dead[how].count == 1 else ""),
         )
         for how in sorted(dead)
     ]
@@ -245,7 +246,7 @@ def _of_rule(state: State, plan: RulePlan) -> Iterator[Finding]:
             check="rule-budget",
             severity=WARNING,
             title=f"The node rule {name} leaves {_nodes(state, keys)} open: {why}",
-            advice="Unhealthy nodes still take work. Mend the closed nodes, or raise the"
+            advice="Unhealthy nodes that are open may still get work. Mend the closed nodes, or raise the"
             " budget. To see them all:",
             command=status,
         )
