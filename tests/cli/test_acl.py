@@ -94,7 +94,7 @@ Modify Index = 10
 """
 
 
-async def test_a_role_is_made_as_the_flags_say(scripted, run):
+async def test_role_create_sends_its_flags_and_each_policy_once(scripted, run):
     scripted.on("/v1/acl/role", Answer(role()))
 
     ran = await run(
@@ -141,7 +141,7 @@ async def test_roles_are_listed(scripted, run):
     assert none.out == "No ACL roles found\n"
 
 
-async def test_an_update_adds_policies_unless_it_is_told_not_to(scripted, run):
+async def test_role_update_adds_policies_unless_no_merge_is_given(scripted, run):
     scripted.on(ROLE, Answer(role()))
 
     await run("acl role update -policy=new", ROLE_ID)
@@ -219,7 +219,9 @@ async def test_bootstrap_shows_the_token(scripted, run):
     assert scripted.bodies("/v1/acl/bootstrap") == [{}]
 
 
-async def test_the_secret_may_come_from_a_file_or_be_piped_in(scripted, run, tmp_path):
+async def test_the_bootstrap_secret_may_come_from_a_file_or_stdin(
+    scripted, run, tmp_path
+):
     scripted.on("/v1/acl/bootstrap", Answer(manager()))
     path = tmp_path / "secret"
     path.write_text(f"{SECRET}\n")
@@ -233,7 +235,7 @@ async def test_the_secret_may_come_from_a_file_or_be_piped_in(scripted, run, tmp
     assert missing.err.startswith("Error reading bootstrap token: ")
 
 
-async def test_a_token_is_made_as_the_flags_say(scripted, run):
+async def test_token_create_sends_its_flags_in_the_request(scripted, run):
     scripted.on("/v1/acl/token", Answer(token()))
 
     ran = await run(
@@ -259,7 +261,9 @@ async def test_a_token_is_made_as_the_flags_say(scripted, run):
 @pytest.mark.parametrize(
     ("words", "path"), [(["info", ACCESSOR], TOKEN), (["self"], "/v1/acl/token/self")]
 )
-async def test_a_token_is_shown_with_roles_and_end(scripted, run, words, path):
+async def test_a_token_is_shown_with_its_roles_and_expiry_time(
+    scripted, run, words, path
+):
     later = token(
         Policies=["reader", "writer"],
         Roles=[{"ID": ROLE_ID, "Name": "r"}],
@@ -289,7 +293,7 @@ async def test_tokens_are_listed_without_secrets(scripted, run):
     assert len(json.loads(shown.out)) == 2
 
 
-async def test_an_update_keeps_what_is_not_given(scripted, run):
+async def test_token_update_keeps_the_fields_that_no_flag_sets(scripted, run):
     known = token(Roles=[{"ID": ROLE_ID, "Name": "r"}], Global=True)
     scripted.on(TOKEN, Answer(known))
 
@@ -305,7 +309,9 @@ async def test_an_update_keeps_what_is_not_given(scripted, run):
     }
 
 
-async def test_an_update_replaces_what_is_given(scripted, run):
+async def test_token_update_replaces_the_policies_and_roles_that_flags_give(
+    scripted, run
+):
     scripted.on(TOKEN, Answer(token()))
 
     await run("acl token update -policy=a -role-name=b", ACCESSOR)
@@ -334,15 +340,15 @@ async def test_a_token_is_deleted(scripted, run):
         (1_700_000_000_120_000_000, "2023-11-14 22:13:20.12 +0000 UTC"),
     ],
 )
-def test_times_are_as_go_prints_them(ns, text):
+def test_times_are_printed_in_gos_format(ns, text):
     assert go_time(ns) == text
 
 
-def test_rules_cannot_write_to_a_terminal():
+def test_control_characters_in_policy_rules_are_replaced():
     assert printable('a {\n\tb\x1b[2J\r"é"}') == 'a {\n\tb\ufffd[2J\ufffd"é"}'
 
 
-async def test_a_tokens_policy_that_does_not_exist_is_warned_of(run):
+async def test_giving_a_token_an_unknown_policy_prints_a_warning(run):
     async with running_api(acl_enabled=True) as api:
         secret = (await api.put("/v1/acl/bootstrap")).json["SecretID"]
         flags = f"-address=http://127.0.0.1:{api.port} -token={secret}"

@@ -47,14 +47,16 @@ def agent_run(*words, **environment):
     return run_command(["agent", *words], environment=environment)
 
 
-def test_without_flags_the_defaults_hold_and_the_servers_code_is_returned(server):
+def test_agent_without_flags_uses_the_defaults_and_returns_the_servers_exit_code(
+    server,
+):
     ran = agent_run()
 
     assert (ran.code, ran.out, ran.err) == (7, "", "")
     assert server.config == ServerConfig()
 
 
-def test_dev_says_that_it_ignores_the_address_in_the_environment(server):
+def test_dev_mode_warns_that_it_ignores_the_http_address_in_the_environment(server):
     ran = agent_run("-dev", NODESTATE_HTTP="0.0.0.0:80")
 
     assert server.config.http == "127.0.0.1:4646"
@@ -74,7 +76,7 @@ def test_dev_says_that_it_ignores_the_address_in_the_environment(server):
         ("127.0.0.1", "", False),
     ],
 )
-def test_a_check_says_that_a_container_hides_the_server(
+def test_the_config_check_warns_of_a_loopback_address_in_a_container(
     tmp_path, source, host, variable, is_warned
 ):
     http, path = f"{host}:80", tmp_path / "s.toml"
@@ -90,7 +92,7 @@ def test_a_check_says_that_a_container_hides_the_server(
 
 
 @pytest.mark.slow
-def test_a_server_logs_that_its_container_hides_it():
+def test_a_server_on_loopback_in_a_container_logs_that_it_is_unreachable():
     with subprocess.Popen(
         [sys.executable, "-m", "nodestate", "agent", "-dev", "-port", "0"],
         env=os.environ | {"NODESTATE_IN_CONTAINER": "1"},
@@ -106,7 +108,9 @@ def test_a_server_logs_that_its_container_hides_it():
     assert re.search("nothing outside this container.* -http 0.0.0.0:", log)
 
 
-def test_file_environment_and_flags_in_that_order(server, tmp_path):
+def test_flags_override_the_environment_which_overrides_the_config_file(
+    server, tmp_path
+):
     path = tmp_path / "s.toml"
     path.write_text('region = "file"\ndatacenter = "file"\nlog_level = "error"\n')
 
@@ -130,7 +134,7 @@ def test_file_environment_and_flags_in_that_order(server, tmp_path):
         (["-http", "127.0.0.1:5000"], "127.0.0.1:5000"),
     ],
 )
-def test_a_server_for_trying_things(server, words, http):
+def test_dev_mode_runs_a_lone_server_in_a_temporary_directory(server, words, http):
     ran = agent_run("-dev", *words, "-log-level", "warning")
 
     if http is None:
@@ -146,14 +150,14 @@ def test_a_server_for_trying_things(server, words, http):
     assert not Path(server.config.data_dir).exists()
 
 
-def test_a_kept_directory_is_kept(server, tmp_path):
+def test_dev_mode_keeps_a_given_data_directory(server, tmp_path):
     agent_run("-dev", "-data-dir", str(tmp_path))
 
     assert server.config.data_dir == str(tmp_path)
     assert tmp_path.exists()
 
 
-def test_the_environment_counts_for_it_too_but_not_who_the_others_are(server):
+def test_dev_mode_reads_the_environment_except_for_name_and_servers(server):
     agent_run(
         "-dev", NODESTATE_REGION="eu", NODESTATE_SERVERS="[]", NODESTATE_NAME="s1"
     )
@@ -188,7 +192,7 @@ def test_the_environment_counts_for_it_too_but_not_who_the_others_are(server):
         ),
     ],
 )
-def test_what_cannot_be_run_is_refused(server, words, code, text):
+def test_invalid_agent_arguments_are_refused_with_the_reason(server, words, code, text):
     ran = agent_run(*words)
 
     assert (ran.code, ran.out) == (code, "")
@@ -202,7 +206,7 @@ def test_every_setting_is_a_flag():
         assert f"  -{setting.replace('_', '-')} <" in text
 
 
-def test_a_setting_that_is_on_or_off_needs_no_value(server):
+def test_a_boolean_setting_needs_no_value_on_the_command_line(server):
     agent_run("-dev", "-acl-enabled", "-port", "0")
     assert server.config.acl_enabled
 
@@ -210,14 +214,14 @@ def test_a_setting_that_is_on_or_off_needs_no_value(server):
     assert not server.config.acl_enabled
 
 
-def test_a_secret_is_no_flag():
+def test_cluster_keys_cannot_be_given_as_a_flag():
     ran = agent_run("-cluster-keys", "x")
 
     assert ran.code == 2
     assert "flag provided but not defined: -cluster-keys" in ran.err
 
 
-def test_a_configuration_is_checked_and_nothing_is_started(server, tmp_path):
+def test_the_config_check_validates_the_file_and_starts_no_server(server, tmp_path):
     path = tmp_path / "s.toml"
     path.write_text('name = "s1"\ndata_dir = "/none"\n')
     right = agent_run("-check", "-config", str(path))
@@ -236,7 +240,7 @@ def test_a_configuration_is_checked_and_nothing_is_started(server, tmp_path):
 @pytest.mark.parametrize(
     ("backups", "is_right"), [("new", True), ("a/new", True), ("volume/new", False)]
 )
-def test_a_check_warns_of_a_backup_dir_that_the_server_would_not_make(
+def test_the_config_check_warns_of_a_backup_dir_that_would_not_be_created(
     tmp_path, backups, is_right
 ):
     data, backups = str(tmp_path / "a/data"), str(tmp_path / backups)
@@ -254,21 +258,21 @@ def test_a_check_warns_of_a_backup_dir_that_the_server_would_not_make(
         ["-http-tls-cert", "/none", "-http-tls-key", "/none"],
     ],
 )
-def test_keys_and_certificates_are_checked_too(words):
+def test_the_config_check_fails_on_a_missing_key_or_certificate_file(words):
     ran = agent_run("-check", *words)
 
     assert ran.code == 1
     assert "/none" in ran.err
 
 
-def test_settings_are_grouped_with_defaults_and_words():
+def test_help_groups_the_settings_and_shows_choices_and_defaults():
     text = agent_run("-h").out
 
     assert "\n\nlogs:\n  -log-level <debug|info|warning|error>\n" in text
     assert "(default info)" in text
 
 
-def test_a_check_warns_of_a_server_that_is_open_to_all():
+def test_the_config_check_warns_of_a_public_address_without_acls():
     ran = agent_run("-check", "-http", "0.0.0.0:4646")
 
     assert ran.code == 0
@@ -326,7 +330,7 @@ def command(dev_server, capsys):
 
 @pytest.mark.slow
 @pytest.mark.unforked
-def test_on_a_terminal_it_says_where_the_page_is_and_little_else():
+def test_dev_mode_on_a_terminal_prints_the_ui_url_and_no_info_logs():
     reading, writing = os.openpty()
     with (
         subprocess.Popen(
@@ -366,7 +370,9 @@ def test_a_port_in_use_gets_advice():
 
 @pytest.mark.slow
 @pytest.mark.unforked
-def test_the_life_of_a_node(dev_server, command, tmp_path):
+def test_a_node_is_registered_drained_and_purged_on_a_real_dev_server(
+    dev_server, command, tmp_path
+):
     process, _ = dev_server
     secret = ("-secret-id", SECRET)
 

@@ -55,7 +55,7 @@ def everywhere(site, run):
         "history job solo",
     ],
 )
-async def test_the_only_job_with_an_id_is_used_in_its_namespace(site, everywhere, line):
+async def test_a_job_id_that_only_one_namespace_has_is_resolved(site, everywhere, line):
     await site.come_to_rest()
 
     ran = await everywhere(line)
@@ -76,7 +76,7 @@ async def test_jobs_with_one_id_are_listed_with_their_namespaces(everywhere, lin
     assert (ran.code, "-namespace" in ran.hint) == (1, True)
 
 
-async def test_neither_of_two_jobs_with_one_id_is_scaled(everywhere):
+async def test_scaling_a_job_id_that_two_namespaces_have_is_refused(everywhere):
     ran = await everywhere("job scale same 0")
 
     assert (ran.code, "blue, default" in ran.err) == (1, True)
@@ -86,7 +86,7 @@ async def test_neither_of_two_jobs_with_one_id_is_scaled(everywhere):
 @pytest.mark.parametrize(
     "line", ["job status", "alloc status", "deployment list", "node pool jobs default"]
 )
-async def test_a_list_names_each_namespace(everywhere, line):
+async def test_lists_of_all_namespaces_have_a_namespace_column(everywhere, line):
     titles, *rows = (row.split("|") for row in cells((await everywhere(line)).out))
 
     assert {row[titles.index("Namespace")] for row in rows} == {"blue", "default"}
@@ -127,7 +127,9 @@ async def test_a_service_is_found_in_its_namespace(site, everywhere):
 
 
 @pytest.mark.slow
-async def test_a_variable_is_read_in_its_namespace_but_not_written(site, everywhere):
+async def test_the_wildcard_namespace_works_for_var_get_but_not_for_put_or_purge(
+    site, everywhere
+):
     for path in ("a?namespace=blue", "ab", "b", "b?namespace=blue"):
         await site.api.put(f"/v1/var/{path}", {"Items": {"k": "v"}})
 

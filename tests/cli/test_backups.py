@@ -117,7 +117,7 @@ async def test_a_key_that_is_removed_during_a_save_is_in_the_keyring(
     assert needed not in keys_of(old)
 
 
-async def test_each_command_says_what_the_file_alone_cannot_open(old, new):
+async def test_snapshot_commands_warn_of_variables_that_need_the_keyring(old, new):
     saved = await snapshot(old, "save")
     inspected = run_command(["operator", "snapshot", "inspect", "backup.snap"])
     at_home = await snapshot(old, "restore")
@@ -144,7 +144,7 @@ async def test_a_wrong_keyring_changes_nothing(old, new, tmp_path, content):
     assert (new.proposer.commands, keys_of(new)) == ([], None)
 
 
-async def test_the_keyring_of_a_cluster_without_variables_fits_no_other(
+async def test_an_empty_keyring_cannot_restore_a_snapshot_with_variables(
     old, new, tmp_path
 ):
     await snapshot(new, "save -keyring keys")
@@ -212,7 +212,9 @@ async def test_a_keyring_is_the_same_however_an_editor_saved_it(
     ],
     ids=["text", "comment", "settings", "typing error", "too long", "no text"],
 )
-async def test_saving_replaces_no_file_that_has_more_than_keys(old, tmp_path, content):
+async def test_save_does_not_overwrite_a_keyring_file_with_other_content(
+    old, tmp_path, content
+):
     path = tmp_path / "keys"
     path.write_bytes(content)
 
@@ -229,7 +231,7 @@ async def test_the_keyring_and_the_snapshot_are_two_files(old, tmp_path):
     assert (ran.code, list(tmp_path.iterdir())) == (1, [])
 
 
-async def test_keys_that_are_lost_are_named_and_hold_up_no_backup(old, new):
+async def test_lost_root_keys_are_warned_of_and_fail_no_save_or_restore(old, new):
     old.replica.apply(put_variable("lost"))
 
     saved = await snapshot(old, "save -keyring keys")
@@ -240,7 +242,7 @@ async def test_keys_that_are_lost_are_named_and_hold_up_no_backup(old, new):
     assert 'has: "default/lost". Restore' in restored.err
 
 
-async def test_a_token_that_is_deleted_while_keys_are_fetched_gets_none():
+async def test_a_token_deleted_while_the_keyring_is_fetched_gets_403():
     async with running_api(acl_enabled=True) as api:
         guarded = await guard(api)
 
@@ -253,7 +255,7 @@ async def test_a_token_that_is_deleted_while_keys_are_fetched_gets_none():
     assert answer.status == 403
 
 
-async def test_a_token_that_the_snapshot_has_too_is_not_said_to_stop_working():
+async def test_restore_does_not_warn_of_losing_a_token_that_the_snapshot_has():
     async with running_api(acl_enabled=True) as api:
         await guard(api)
         await snapshot(api, "save", KINDS["management"])
@@ -273,7 +275,7 @@ async def test_a_restore_that_is_repeated_warns_of_no_loss(old, new):
     assert ["cannot be read" in repr(one.headers) for one in answers] == [True, False]
 
 
-async def test_a_long_keyring_may_come_in_pieces(old, new):
+async def test_restore_accepts_a_keyring_of_600_kb(old, new):
     prepare_snapshot(old)
     keys = b"\n" * 600_000 + keys_of(old)
     path = f"/v1/operator/snapshot?keyring_bytes={len(keys)}"
@@ -283,7 +285,7 @@ async def test_a_long_keyring_may_come_in_pieces(old, new):
     assert (answer.status, keys_of(new)) == (200, keys_of(old))
 
 
-async def test_a_token_that_may_save_snapshots_gets_no_key(tmp_path):
+async def test_operator_write_may_save_a_snapshot_but_not_the_keyring(tmp_path):
     async with running_api(acl_enabled=True) as api:
         guarded = await guard(api)
         await guarded.put(VARIABLE, KINDS["management"], BODY)
@@ -308,7 +310,7 @@ async def test_a_token_that_may_save_snapshots_gets_no_key(tmp_path):
         (False, "", "n\n", True),
     ],
 )
-async def test_another_clusters_snapshot_asks_on_a_terminal_and_warns_elsewhere(
+async def test_restoring_a_foreign_snapshot_prompts_on_a_terminal_and_otherwise_warns(
     old, monkeypatch, is_terminal, flags, typed, is_restored
 ):
     monkeypatch.setattr(Console, "is_interactive", is_terminal, raising=False)
@@ -328,7 +330,7 @@ async def test_another_clusters_snapshot_asks_on_a_terminal_and_warns_elsewhere(
         assert words in ran.out + ran.err
 
 
-async def test_a_clusters_own_snapshot_asks_nothing(old, monkeypatch):
+async def test_restoring_the_clusters_own_snapshot_does_not_prompt(old, monkeypatch):
     monkeypatch.setattr(Console, "is_interactive", True, raising=False)
     await snapshot(old, "save")
 
@@ -424,7 +426,9 @@ async def test_verify_refuses_a_file_that_is_cut_or_missing(old, tmp_path, name)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_variable", [True, False])
-async def test_a_save_for_a_public_key_is_a_whole_backup(new, tmp_path, has_variable):
+async def test_a_snapshot_sealed_for_a_public_key_restores_variables_without_a_keyring(
+    new, tmp_path, has_variable
+):
     identity = pyrage.x25519.Identity.generate()
     (tmp_path / "backup.key").write_text(str(identity))
     async with running_api() as old:
@@ -442,7 +446,7 @@ async def test_a_save_for_a_public_key_is_a_whole_backup(new, tmp_path, has_vari
         assert (await new.get(VARIABLE)).json["Items"] == BODY["Items"]
 
 
-async def test_a_save_may_seal_the_keys_and_write_them_too(old, tmp_path):
+async def test_save_can_both_seal_the_root_keys_and_write_a_keyring_file(old, tmp_path):
     public = pyrage.x25519.Identity.generate().to_public()
 
     await snapshot(old, f"save -public-key {public} -keyring keys")

@@ -87,7 +87,7 @@ async def test_a_job_that_never_launches_says_why(job):
     assert "= none (no time before 2100 matches its cron specs)" in shown.out
 
 
-async def test_a_launch_in_the_servers_own_zone_is_asked_of_the_server(
+async def test_status_asks_the_server_for_the_next_launch_in_time_zone_local(
     job, monkeypatch
 ):
     async def in_kathmandu(*_):
@@ -100,7 +100,9 @@ async def test_a_launch_in_the_servers_own_zone_is_asked_of_the_server(
     assert "+05:45" in (await job("status", "-short clock")).out
 
 
-async def test_a_dispatch_takes_any_bytes_and_its_child_names_its_parent(job, api):
+async def test_dispatch_takes_a_binary_payload_and_the_child_shows_its_parent_id(
+    job, api
+):
     ran = await job("run", "-", PRINT)
     flags = "-detach -meta page=7 -idempotency-token k -id-prefix-template night"
 
@@ -143,7 +145,7 @@ async def test_a_dispatch_that_fails_says_why(job, rest, typed, text):
 
 
 @pytest.mark.parametrize("verb", ["scale", "revert"])
-async def test_a_change_of_a_parent_has_nothing_to_follow(job, verb):
+async def test_scaling_or_reverting_a_periodic_job_monitors_no_evaluation(job, verb):
     await job("run", "-", CLOCK)
     await job("run", "-", CLOCK | {"Priority": 60})
 
@@ -152,7 +154,7 @@ async def test_a_change_of_a_parent_has_nothing_to_follow(job, verb):
     assert (ran.code, ran.out) == (0, "The job's next children will run this version\n")
 
 
-async def test_what_inspect_writes_is_the_same_job_to_run(job, api):
+async def test_running_the_output_of_job_inspect_makes_no_new_version(job, api):
     source = {"Source": 'job "clock" {}', "Format": "hcl2"}
     await api.put("/v1/jobs", {"Job": CLOCK, "Submission": source})
     await job("run", "-", CLOCK | {"Priority": 60})
@@ -178,7 +180,7 @@ async def test_the_allocations_of_a_job_are_listed(job, api):
 
 
 @pytest.mark.slow
-async def test_a_prefix_names_a_parent_also_once_it_has_children(job, api):
+async def test_a_prefix_resolves_to_the_parent_job_even_when_it_has_children(job, api):
     await job("run", "-", PRINT)
     await job("run", "-", CLOCK)
     await job("run", "-detach -", job_body("printer"))
@@ -194,14 +196,16 @@ async def test_a_prefix_names_a_parent_also_once_it_has_children(job, api):
     assert "Specified job" in (await job("dispatch", "printer")).err
 
 
-async def test_a_prefix_forces_the_dispatched_child_of_a_job_that_is_both(job):
+async def test_periodic_force_by_prefix_finds_the_child_of_a_parameterized_periodic_job(
+    job,
+):
     await job("run", "-", {**CLOCK, "ParameterizedJob": {}})
     await job("dispatch", "-detach clock")
 
     assert (await job("periodic force", "-detach clo")).code == 0
 
 
-async def test_a_dispatch_that_has_failed_is_not_tried_on_another_job(scripted, run):
+async def test_a_dispatch_refused_with_403_looks_up_no_job_by_prefix(scripted, run):
     scripted.on("/v1/job/pri/dispatch", Answer("Permission denied", status=403))
 
     await run("job dispatch pri")
@@ -209,7 +213,7 @@ async def test_a_dispatch_that_has_failed_is_not_tried_on_another_job(scripted, 
     assert scripted.queries("/v1/jobs") == []
 
 
-async def test_a_token_that_may_not_list_jobs_hears_that_the_job_is_missing(
+async def test_dispatch_reports_job_not_found_to_a_token_that_may_not_list_jobs(
     scripted, run
 ):
     scripted.on("/v1/job/pri/dispatch", Answer("job not found", status=404))
@@ -219,7 +223,7 @@ async def test_a_token_that_may_not_list_jobs_hears_that_the_job_is_missing(
 
 
 @pytest.mark.parametrize("flags", ["-detach", "-detach -namespace *"])
-async def test_a_prefix_scales_no_job(job, api, flags):
+async def test_job_scale_does_not_accept_a_prefix(job, api, flags):
     await job("run", "-detach -", job_body("web-prod"))
 
     ran = await job("scale", f"{flags} web 0")

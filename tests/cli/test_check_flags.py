@@ -43,7 +43,7 @@ async def test_a_bad_flag_is_refused_and_leaves_no_directory(tmp_path, flags, sa
 
 
 @pytest.mark.slow
-async def test_a_command_knows_where_the_machines_cas_are(tmp_path):
+async def test_a_check_command_inherits_the_ssl_cert_variables(tmp_path):
     flag = '-check=cas=test "$SSL_CERT_FILE $SSL_CERT_DIR" = "a b"'
     checks = checks_of(tmp_path, flag, SSL_CERT_FILE="a", SSL_CERT_DIR="b")
 
@@ -68,7 +68,7 @@ def test_checks_come_from_the_file_and_from_flags(tmp_path):
 @pytest.mark.parametrize(
     ("text", "healthy"), [("0", True), ("100%", False), ("999999999999", False)]
 )
-async def test_a_threshold_is_an_amount_or_a_share(tmp_path, text, healthy):
+async def test_disk_free_min_takes_bytes_or_a_percentage(tmp_path, text, healthy):
     (tmp_path / "some").write_text("bytes")
     checks = checks_of(tmp_path, "-disk-free-min", text)
 
@@ -76,7 +76,7 @@ async def test_a_threshold_is_an_amount_or_a_share(tmp_path, text, healthy):
 
 
 @pytest.mark.slow
-async def test_a_command_does_not_get_the_token_of_the_agent(tmp_path):
+async def test_a_check_command_does_not_inherit_the_agents_token(tmp_path):
     flag = "-check=env=echo $TZ $NODESTATE_TOKEN; exit 2"
     checks = checks_of(tmp_path, flag, TZ="UTC", NODESTATE_TOKEN="secret")
 

@@ -53,13 +53,15 @@ def of_nodes(api, field):
         "node drain -enable",  # and its monitor still ends
     ],
 )
-async def test_all_chosen_nodes_are_closed(api, run, line):
+async def test_all_chosen_nodes_become_ineligible_although_stdout_is_closed(
+    api, run, line
+):
     await unread(run, f"{line} -yes {ALL}", 1)
 
     assert of_nodes(api, "scheduling_eligibility") == ["ineligible"] * 3
 
 
-async def test_a_question_that_nobody_sees_changes_nothing(api, run):
+async def test_a_prompt_written_to_a_closed_pipe_purges_no_node(api, run):
     await unread(run, f"node purge {ALL}", 1, typed="y\n")
 
     assert of_nodes(api, "name") == ["a", "b", "c"]
@@ -77,13 +79,15 @@ async def test_an_import_is_made_whole_or_not_at_all(api, run, name, count, left
     assert of_nodes(api, "name") == left
 
 
-async def test_a_lost_secret_is_an_error(api, run):
+async def test_register_fails_if_the_new_secret_cannot_be_printed(api, run):
     await unread(run, "node register -name new", 1, ids=SystemIdSource())
 
     assert "new" in of_nodes(api, "name")
 
 
-async def test_a_probe_reports_every_machine(api, run, monkeypatch):
+async def test_node_probe_reports_every_machine_although_stdout_is_closed(
+    api, run, monkeypatch
+):
     async def refused(*_):
         return errno.ECONNREFUSED
 
@@ -135,7 +139,7 @@ async def test_changes_are_finished_on_a_full_disk_or_a_lost_terminal(api, run, 
     assert of_nodes(api, "scheduling_eligibility") == ["ineligible"] * 3
 
 
-def test_a_progress_line_on_a_lost_terminal_ends_no_change():
+def test_a_write_error_in_a_progress_line_is_deferred_during_changes():
     terminal = Unwritable(errno.EIO)
     terminal.isatty = lambda: True
     console = Console(Grep(0), terminal, io.StringIO())
@@ -150,7 +154,9 @@ def test_a_progress_line_on_a_lost_terminal_ends_no_change():
             tell()
 
 
-async def test_a_full_disk_is_named_beside_another_error(api, run, monkeypatch):
+async def test_a_full_disk_under_stdout_is_reported_beside_an_unknown_outcome(
+    api, run, monkeypatch
+):
     set_eligibility = Nodes.set_eligibility
 
     async def failing_second(*arguments, **options):
@@ -199,7 +205,7 @@ INSTALLED = Path(sys.executable).with_name("nodestate")
     ids=["installed", "module"],
 )
 @pytest.mark.parametrize("is_unbuffered", ["", "1"])
-def test_pipes_that_do_not_block_carry_everything(is_unbuffered, start):
+def test_non_blocking_stdin_and_stdout_lose_no_bytes(is_unbuffered, start):
     """The program sets its streams up as each command does, and then copies its input."""
     content = b"x" * 900_000
     program = (

@@ -80,7 +80,7 @@ def test_a_folder_works_wherever_it_is_copied(tmp_path):
     assert config_of("elsewhere/b", data_dir="here").data_dir == "here"
 
 
-def test_every_server_saves_backups_and_a_later_one_seals_for_the_same_key(tmp_path):
+def test_initial_and_added_servers_get_a_backup_dir_and_the_same_public_key(tmp_path):
     key = str(pyrage.x25519.Identity.generate().to_public())
 
     sealed = good(f"cluster init -out prod -server a=h -backup-public-key {key}")
@@ -116,7 +116,7 @@ def test_the_key_for_backups_is_made_once_and_stays_with_the_operator():
 
 
 @pytest.mark.parametrize("name", ["backup.key", "backup.pub"])
-def test_a_key_for_backups_that_is_there_is_left_alone_with_a_warning(name):
+def test_init_keeps_an_existing_backup_key_file_and_warns(name):
     Path(name).write_text("mine")
 
     ran = run("cluster init -out . -server a=h")
@@ -126,7 +126,7 @@ def test_a_key_for_backups_that_is_there_is_left_alone_with_a_warning(name):
     assert config_of("a").backup_public_keys == ()
 
 
-def test_a_folder_without_a_key_for_backups_gets_none_later():
+def test_add_server_makes_no_backup_key_if_the_folder_has_none():
     good("cluster init -out prod -server a=h")
     for path in Path("prod").rglob("backup.*"):
         path.unlink()
@@ -153,7 +153,7 @@ def set_backup_keys(*keys):
 
 
 @pytest.mark.parametrize("count", [0, 1])
-def test_the_setting_for_backup_keys_can_be_added_and_replaces_the_file(count):
+def test_the_backup_public_keys_setting_overrides_the_key_file(count):
     good(f"cluster init -out prod -server a={LOCAL}")
     keys = tuple(new_public_key() for _ in range(count))
 
@@ -174,7 +174,7 @@ def test_backups_can_be_turned_off_and_a_later_server_still_gets_the_key():
     assert config_of("prod/b").backup_public_keys == (public,)
 
 
-def test_the_setting_for_backup_keys_without_backups_is_only_warned_of():
+def test_backup_public_keys_without_a_backup_dir_is_only_a_warning():
     good(f"cluster init -out prod -server a={LOCAL}")
     set_backup_keys(new_public_key())
     edit_settings('backup_dir = "backups"\n', "")
@@ -186,7 +186,7 @@ def test_the_setting_for_backup_keys_without_backups_is_only_warned_of():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_the_file_of_backup_keys_may_have_been_through_an_editor(encoding):
+def test_the_backup_key_file_may_have_crlf_comments_a_bom_or_utf_16(encoding):
     good(f"cluster init -out prod -server a={LOCAL}")
     keys = (new_public_key(), new_public_key())
     text = f"{keys[0]} \r\n\r\n# Zoë's key\r\n{keys[1]}"
@@ -214,7 +214,7 @@ def test_a_damaged_or_missing_file_of_backup_keys_is_warned_of(text):
     assert "KEY-1" not in ran.err
 
 
-def test_a_damaged_line_costs_no_other_backup_key_and_is_warned_of():
+def test_a_damaged_line_in_the_backup_key_file_is_skipped_with_a_warning():
     good(f"cluster init -out prod -server a={LOCAL}")
     key = new_public_key()
     Path("prod/a/backup.pub").write_text(f"age1cut\n{key}\n")
@@ -225,14 +225,14 @@ def test_a_damaged_line_costs_no_other_backup_key_and_is_warned_of():
     assert config_of("prod/b").backup_public_keys == (key,)
 
 
-def test_relative_paths_of_other_files_start_at_the_current_directory():
+def test_relative_paths_in_a_handwritten_config_stay_relative_to_the_working_dir():
     Path("etc").mkdir()
     Path("etc/server.toml").write_text('data_dir = "data"')
 
     assert config_of("etc").data_dir == "data"
 
 
-def test_secrets_are_private_and_in_no_servers_folder():
+def test_the_admin_token_and_ca_key_are_private_and_not_in_any_server_folder():
     said = good(f'cluster init -out prod -data-dir /srv/"ä\\ {THREE}')
 
     good("cluster nomad-agent -dir prod -name n")
@@ -337,7 +337,7 @@ def test_a_full_disk_changes_nothing(words, monkeypatch):
     assert tree() == before
 
 
-def test_nomads_agent_gets_all_servers_and_an_agents_certificate():
+def test_a_nomad_agents_config_lists_all_servers_and_has_an_agent_certificate():
     good("cluster init -out prod -region east -server a=10.0.0.1")
     good("cluster add-server -dir prod -server b=10.0.0.2:5000")
     assert config_of("prod/b").region == "east"
@@ -356,7 +356,7 @@ def test_nomads_agent_gets_all_servers_and_an_agents_certificate():
     assert holder_of(shown, "east") is Holder.AGENT
 
 
-def test_a_certificate_has_all_names_and_a_ca_that_outlives_it():
+def test_init_puts_extra_dns_names_in_the_certificate_and_makes_the_ca_last_as_long():
     names = "-additional-dnsname one -additional-dnsname two"
     good(f"cluster init -out prod -server a=h -days 3000 {names}")
 
@@ -384,7 +384,7 @@ def test_a_renewal_changes_only_the_dates():
     good("agent -check -config prod/a/server.toml")
 
 
-def test_a_certificate_of_another_ca_is_not_signed():
+def test_renew_refuses_a_certificate_of_another_ca():
     good("cluster init -out prod -server a=h")
     good("cluster init -out other -server z=h")
     shutil.copytree("other/z", "prod/z")
@@ -394,7 +394,7 @@ def test_a_certificate_of_another_ca_is_not_signed():
     assert tree() == before
 
 
-def test_the_unit_for_nodes_keeps_tasks():
+def test_the_systemd_unit_for_nodes_keeps_tasks_running_when_the_agent_stops():
     said = good("cluster init -out prod -server a=h")
 
     unit = Path("prod/nodestate-node.service").read_text()
@@ -457,7 +457,7 @@ def test_a_server_warns_of_backups_without_a_key_in_its_log():
 
 
 @pytest.mark.slow
-def test_a_cluster_starts_grows_and_keeps_its_first_token_deleted():
+def test_a_deleted_first_token_stays_deleted_after_adding_a_server_and_a_restart():
     def start(name):
         words = ["-m", "nodestate", "agent", "-config", f"prod/{name}/server.toml"]
         process = stack.enter_context(subprocess.Popen([sys.executable, *words]))

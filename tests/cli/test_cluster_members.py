@@ -84,7 +84,7 @@ def test_every_file_names_the_servers_after_each_change():
 
 
 @pytest.mark.slow
-def test_added_servers_change_nothing_about_forming_the_cluster_until_an_import():
+def test_add_server_keeps_the_founders_bootstrap_settings_until_an_import():
     good(INIT)
     first = config_of("prod/a")
 
@@ -99,7 +99,7 @@ def test_added_servers_change_nothing_about_forming_the_cluster_until_an_import(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_on", [True, False])
-def test_an_added_server_lists_the_same_services_as_the_others(is_on):
+def test_an_added_server_inherits_services_healthy_only(is_on):
     good(INIT)
     if not is_on:
         for name in "abc":
@@ -120,7 +120,7 @@ def test_a_server_that_is_added_and_removed_again_is_in_no_list():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("newline", ["\n", "\r\n"])
-def test_the_operators_settings_comments_and_data_stay(newline):
+def test_adding_and_removing_servers_keeps_edited_settings_comments_and_data(newline):
     good(INIT)
     file = "prod/b/server.toml"
     edit(file, r"\A", 'http = "0.0.0.0:4646"\njoin = false # why\n')
@@ -153,7 +153,9 @@ def test_the_operators_settings_comments_and_data_stay(newline):
         (r"(?s)\[\[.*", 'join = true\npeer = "0.0.0.0:1"', "no address to dial"),
     ],
 )
-def test_settings_that_cannot_be_kept_true_change_nothing(old, new, complaint):
+def test_remove_server_changes_no_file_if_a_config_cannot_be_updated(
+    old, new, complaint
+):
     good(INIT)
     edit("prod/c/server.toml", old, new)
     before = tree()
@@ -189,7 +191,7 @@ def test_an_import_takes_the_members_from_an_old_folder(seeded, others):
 
 
 @pytest.mark.slow
-def test_an_import_away_from_the_folder_takes_the_members_from_the_settings():
+def test_an_import_outside_the_cluster_folder_takes_the_members_from_its_config():
     good(INIT)
     good(f"{ADD} d=hd")
     shutil.copytree("prod/d", "home/d")
@@ -200,7 +202,7 @@ def test_an_import_away_from_the_folder_takes_the_members_from_the_settings():
 
 
 @pytest.mark.slow
-def test_a_cluster_recovers_on_an_added_server_and_outlives_its_founder():
+def test_a_cluster_restored_on_an_added_server_survives_removing_the_founder():
     def start(name):
         words = ["-m", "nodestate", "agent", "-config", f"prod/{name}/server.toml"]
         running[name] = stack.enter_context(subprocess.Popen([sys.executable, *words]))

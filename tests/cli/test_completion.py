@@ -41,11 +41,13 @@ def offered(*words):
         (["node", "status", "-frobnicate", ""], []),
     ],
 )
-def test_what_may_come_next(words, expected):
+def test_completion_offers_the_commands_flags_or_files_that_fit_the_line(
+    words, expected
+):
     assert offered(*words) == expected
 
 
-def test_each_first_word_is_offered_once_and_the_hidden_one_is_not():
+def test_top_level_commands_are_offered_once_and_the_hidden_command_is_not():
     words = offered("")
 
     assert {"node", "job", "agent"} <= set(words)
@@ -53,7 +55,7 @@ def test_each_first_word_is_offered_once_and_the_hidden_one_is_not():
     assert "__complete" not in words
 
 
-def test_what_it_means_stands_behind_a_tab():
+def test_a_completion_has_its_description_after_a_tab():
     out = run_command(["__complete", "node", "purge", "-y"]).out
 
     assert out == "-yes\tdo not ask whether the right nodes were found\n"
@@ -68,7 +70,7 @@ def test_what_it_means_stands_behind_a_tab():
         (["eval", "status", "f74"], "evals"),
     ],
 )
-async def test_ids_are_asked_for_with_the_flags_that_are_there(
+async def test_id_completion_searches_with_the_token_on_the_command_line(
     scripted, run, words, context
 ):
     scripted.on("/v1/search", Answer({"Matches": {context: [NODE_ID]}}))
@@ -87,7 +89,7 @@ async def test_a_name_that_a_shell_would_run_is_not_offered(scripted, run):
     assert (await run("__complete job status", "")).out == "web\nweb/2\n"
 
 
-async def test_a_server_that_refuses_is_passed_over_in_silence(scripted, run):
+async def test_completion_prints_nothing_if_the_server_answers_403(scripted, run):
     scripted.on("/v1/search", Answer("Permission denied", status=403))
 
     ran = await run("__complete node status", "")
@@ -95,7 +97,7 @@ async def test_a_server_that_refuses_is_passed_over_in_silence(scripted, run):
     assert (ran.code, ran.out, ran.err) == (0, "", "")
 
 
-def test_a_server_that_is_not_there_is_passed_over_in_silence():
+def test_completion_offers_no_ids_if_the_server_is_unreachable():
     assert offered("node", "status", "") == []
 
 
@@ -110,12 +112,12 @@ def test_a_server_that_is_not_there_is_passed_over_in_silence():
         (["-m", "=", "x"], ["-m=x"]),
     ],
 )
-def test_what_bash_takes_apart_is_put_together(words, whole):
+def test_words_that_bash_splits_at_colons_and_equals_signs_are_rejoined(words, whole):
     assert joined(words) == whole
 
 
 @pytest.mark.parametrize("shell", SCRIPTS)
-def test_each_shell_has_its_lines(shell):
+def test_each_supported_shell_has_a_completion_script(shell):
     ran = run_command(["completion", shell])
 
     assert ran.code == 0
@@ -123,7 +125,7 @@ def test_each_shell_has_its_lines(shell):
 
 
 @pytest.mark.parametrize("arguments", [[], ["tcsh"], ["bash", "zsh"]])
-def test_other_shells_are_refused(arguments):
+def test_completion_refuses_shells_other_than_bash_zsh_and_fish(arguments):
     ran = run_command(["completion", *arguments])
 
     assert ran.code == 1
@@ -139,7 +141,7 @@ press nodestate job run sp; echo "${COMPREPLY[@]}"
 
 
 @pytest.mark.slow
-async def test_bash_itself(tmp_path):
+async def test_real_bash_completes_a_command_and_a_file_name(tmp_path):
     (tmp_path / "spec.json").touch()
     program = tmp_path / "nodestate"
     program.write_text(f'#!/bin/sh\nexec {sys.executable} -m nodestate "$@"\n')

@@ -16,7 +16,7 @@ from tests.cli.test_joining import typed
 SINCE = "2023-11-14T22:13:20Z"
 
 
-async def test_status_shows_conditions_only_where_there_are_any(run):
+async def test_node_status_shows_conditions_only_for_nodes_that_have_any(run):
     await run("node condition set -healthy web1 disk")
     assert "Unhealthy" not in (await run("node status")).out
 
@@ -33,7 +33,7 @@ async def test_status_shows_conditions_only_where_there_are_any(run):
 
 
 @pytest.mark.slow
-async def test_the_list_is_narrowed_in_several_ways(api, run):
+async def test_condition_list_filters_by_node_health_name_and_expression(api, run):
     await run("node condition set -healthy web1 disk")
     await run("node condition set -healthy -ttl 1s web1 fan")
     await run("node condition set -unhealthy -source df web2 disk")
@@ -55,7 +55,7 @@ async def test_the_list_is_narrowed_in_several_ways(api, run):
     assert "fan (unknown)" in (await run("node status")).out
 
 
-async def test_the_history_tells_the_story_of_a_condition(run):
+async def test_node_history_shows_a_condition_being_set_changed_and_cleared(run):
     await run("node condition set -unhealthy -ttl 1m -m full web1 disk")
     await run("node condition set -healthy -ttl 1m -m full web1 disk")
     assert (await run("node condition clear -m mended web1 disk")).code == 0
@@ -72,7 +72,7 @@ async def test_the_history_tells_the_story_of_a_condition(run):
     ]
 
 
-async def test_a_script_on_the_node_needs_only_its_id_and_secret():
+async def test_a_nodes_own_secret_may_set_and_clear_its_conditions():
     async with running_api(acl_enabled=True) as api:
         await guard(api)
         own = {"NODESTATE_ADDR": f"127.0.0.1:{api.port}", "NODESTATE_TOKEN": SECRET}
@@ -84,7 +84,7 @@ async def test_a_script_on_the_node_needs_only_its_id_and_secret():
             assert api.replica.state().nodes[KEY].is_unhealthy is is_unhealthy
 
 
-async def test_a_name_may_look_like_an_id(api, run):
+async def test_condition_set_finds_a_node_whose_name_looks_like_an_id(api, run):
     await api.register(Name=UNKNOWN_ID)
 
     assert NODE_ID in (await run(f"node condition set -healthy {UNKNOWN_ID} fan")).out
@@ -105,7 +105,9 @@ async def test_a_name_may_look_like_an_id(api, run):
         ("list web1 web2", "one or no arguments"),
     ],
 )
-async def test_a_mistake_is_named_and_changes_nothing(api, run, line, told):
+async def test_an_invalid_condition_command_says_why_and_writes_nothing(
+    api, run, line, told
+):
     index = api.replica.applied_index()
 
     ran = await run(f"node condition {line}")

@@ -39,7 +39,7 @@ async def test_run_follows_the_deployment_to_its_end(site):
 
 
 @pytest.mark.slow
-async def test_run_follows_the_rollback_and_fails_all_the_same(site):
+async def test_job_run_monitors_an_auto_revert_and_still_exits_with_1(site):
     job = service(BROKEN, AutoRevert=True, ProgressDeadline=0)
 
     ran = await typing(site, "job run -", job)
@@ -50,7 +50,7 @@ async def test_run_follows_the_rollback_and_fails_all_the_same(site):
 
 
 @pytest.mark.slow
-async def test_the_failure_of_an_earlier_version_does_not_fail_this_one(site):
+async def test_a_failed_deployment_of_an_earlier_version_does_not_fail_job_run(site):
     await site.deploy(service(BROKEN, ProgressDeadline=0))
 
     ran = await typing(site, "job run -", service("2", MaxParallel=0))
@@ -69,7 +69,7 @@ async def test_run_does_not_wait_for_the_health_of_a_job_without_an_update_block
 
 
 @pytest.mark.slow
-async def test_plan_lists_the_steps(site):
+async def test_job_plan_lists_the_steps_of_the_rollout(site):
     ran = await typing(site, "job plan -", service("2", Canary=1))
 
     assert 'Rollout of task group "grp":\n1. Start 1 allocation as canary' in ran.out
@@ -80,7 +80,7 @@ async def test_plan_lists_the_steps(site):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("line", ["deployment status {}", "job status web"])
-async def test_status_says_what_to_do_next(site, line):
+async def test_status_suggests_the_promote_command_for_healthy_canaries(site, line):
     id_ = (await site.deploy(service("2", Canary=1)))[:8]
 
     ran = await typing(site, line.format(id_))
@@ -94,7 +94,7 @@ async def test_status_says_what_to_do_next(site, line):
 @pytest.mark.parametrize(
     "line", ["deployment promote {}", "job promote -group grp web"]
 )
-async def test_promote_follows_the_rest(site, line):
+async def test_promote_monitors_the_deployment_until_it_succeeds(site, line):
     id_ = await site.deploy(service("2", Canary=1))
 
     ran = await typing(site, line.format(id_[:8]))
@@ -115,7 +115,7 @@ async def test_a_deployment_is_paused_listed_and_resumed(site):
 
 
 @pytest.mark.slow
-async def test_fail_follows_the_rollback(site):
+async def test_deployment_fail_monitors_the_auto_revert(site):
     id_ = await site.begin(service("2", AutoRevert=True))
 
     ran = await typing(site, f"deployment fail {id_}")
@@ -126,7 +126,7 @@ async def test_fail_follows_the_rollback(site):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("verb", ["promote", "fail", "pause", "resume"])
-async def test_a_refusal_comes_without_its_status_code(site, verb):
+async def test_a_refused_deployment_command_prints_no_http_status_code(site, verb):
     id_ = (await site.deployment())["ID"]
 
     ran = await typing(site, f"deployment {verb} {id_}")
@@ -173,7 +173,7 @@ async def test_history_shows_what_scaling_and_reverting_did(site):
 
 
 @pytest.mark.slow
-async def test_history_compares_with_version_0(site):
+async def test_job_history_can_diff_against_version_0(site):
     for count in 5, 7:
         job = service(count=count)
         job["TaskGroups"][0]["Tasks"][0]["Resources"] = {"CPU": 21}
@@ -225,7 +225,9 @@ async def test_run_can_preserve_counts(site):
         ("deployment fail ffffff", "No deployment(s) with prefix"),
     ],
 )
-async def test_a_mistake_is_named(site, line, complaint):
+async def test_invalid_scale_revert_history_or_promote_arguments_are_explained(
+    site, line, complaint
+):
     ran = await typing(site, line)
 
     assert (ran.code, ran.out) == (1, "")
@@ -233,7 +235,7 @@ async def test_a_mistake_is_named(site, line, complaint):
 
 
 @pytest.mark.parametrize("line", ["deployment fail", "job promote", "alloc stop"])
-async def test_an_empty_variable_in_a_script_matches_nothing(run, line):
+async def test_an_empty_id_argument_is_refused(run, line):
     ran = await run(*line.split(), "")
 
     assert ran.err in {
@@ -260,7 +262,9 @@ async def test_the_monitor_waits_for_a_leader_but_not_for_ever(
     assert (await run("deployment status -monitor abcd")).code == code
 
 
-async def test_a_deployment_of_nomads_is_shown_without_what_it_waits_for(scripted, run):
+async def test_deployment_status_works_against_nomad_which_has_no_progress_route(
+    scripted, run
+):
     done = {"ID": "abcd", "Status": "successful", "TaskGroups": None}
     refusal = "deployment lookup failed: index error: UUID must be 36 characters"
     scripted.on("/v1/deployments", Answer([done]))
@@ -272,7 +276,7 @@ async def test_a_deployment_of_nomads_is_shown_without_what_it_waits_for(scripte
     assert (ran.code, "successful" in ran.out) == (0, True)
 
 
-async def test_an_odd_last_digit_of_an_id_counts(scripted, run):
+async def test_the_last_digit_of_an_odd_length_id_prefix_must_match(scripted, run):
     scripted.on("/v1/deployments", Answer([{"ID": "abcd"}]))
 
     ran = await run("deployment fail abd")

@@ -13,7 +13,9 @@ def holder(*ids, **fields):
     )
 
 
-async def test_a_node_shows_each_instance_with_its_health_and_holder(scripted, run):
+async def test_node_status_shows_each_device_with_its_health_and_allocation(
+    scripted, run
+):
     devices = registered_devices(
         [parse_device("nvidia/gpu/T4,count=2,memory=16GiB,ecc=true")]
     )
@@ -36,7 +38,7 @@ async def test_a_node_shows_each_instance_with_its_health_and_holder(scripted, r
     ]
 
 
-async def test_a_task_shows_its_instances(scripted, run):
+async def test_alloc_status_shows_the_devices_of_a_task(scripted, run):
     scripted.on("/v1/allocations", Answer([allocation()]))
     scripted.on(f"/v1/allocation/{ALLOC_ID}", Answer(holder("0", "2")))
 
@@ -48,7 +50,7 @@ async def test_a_task_shows_its_instances(scripted, run):
     ]
 
 
-async def test_a_renamed_instance_shows_its_holder(scripted, run):
+async def test_a_renamed_device_still_shows_the_allocation_that_uses_it(scripted, run):
     devices = registered_devices([parse_device("nvidia/gpu/T4-16GB")])
     scripted.add_nodes(node(NodeResources={"Devices": devices}))
     scripted.on(f"/v1/node/{NODE_ID}/allocations", Answer([holder("0")]))

@@ -36,7 +36,7 @@ async def test_a_bad_flag_is_refused_and_leaves_no_directory(tmp_path, flags, sa
     assert not (tmp_path / "node").exists()
 
 
-def test_flags_become_consents_and_volumes(tmp_path):
+def test_docker_and_host_volume_flags_become_the_agents_settings(tmp_path):
     flags = SimpleNamespace(
         docker=True,
         docker_image_delay="3m",
@@ -73,7 +73,7 @@ def test_flags_become_consents_and_volumes(tmp_path):
     assert (spec.image_delay_s, read_docker(session).image_delay_s) == (180, None)
 
 
-async def test_up_takes_docker_only_with_a_node(tmp_path):
+async def test_up_refuses_the_docker_flag_without_the_node_flag(tmp_path):
     ran = await typed("up -docker", DOCKER_HOST=f"unix://{tmp_path}/none")
 
     assert (ran.code, "-docker needs -node" in ran.err) == (1, True)

@@ -103,7 +103,7 @@ def mend(finding, cluster):
 @pytest.mark.parametrize(
     ("count", "notes"), [(1, ["no-spare", "backups-off"]), (3, ["backups-off"])]
 )
-def test_a_new_cluster_has_only_notes(count, notes):
+def test_doctor_gives_a_new_cluster_notes_but_no_warnings(count, notes):
     with simulated_cluster(count) as cluster:
         for url in cluster.urls:
             said = doctor(url)
@@ -115,7 +115,9 @@ def test_a_new_cluster_has_only_notes(count, notes):
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["kill", "pause", "isolate"])
 @pytest.mark.parametrize("role", ["leader", "follower"])
-def test_a_server_that_is_away_leaves_no_spare(fault, role):
+def test_an_unreachable_server_of_three_gets_server_away_and_no_spare_warnings(
+    fault, role
+):
     with simulated_cluster() as cluster:
         with getattr(cluster, fault)(role) as url:
             time.sleep(10)
@@ -132,7 +134,7 @@ def test_a_server_that_is_away_leaves_no_spare(fault, role):
 
 
 @pytest.mark.slow
-def test_a_leader_that_has_just_frozen_is_no_leader():
+def test_a_leader_that_has_just_frozen_is_reported_away_and_not_as_leader():
     with simulated_cluster(settings={"read_staleness_max_s": 60.0}) as cluster:
         url = cluster.leader()
         (frozen,) = (one for one in cluster.processes if one.files.url == url)
@@ -145,7 +147,7 @@ def test_a_leader_that_has_just_frozen_is_no_leader():
 
 
 @pytest.mark.slow
-def test_without_a_majority_it_says_how_many_servers_are_needed():
+def test_without_quorum_doctor_says_how_many_more_servers_are_needed():
     with simulated_cluster() as cluster, cluster.kill() as one, cluster.pause() as two:
         (left,) = set(cluster.urls) - {one, two}
         time.sleep(10)
@@ -165,7 +167,9 @@ def test_without_a_majority_it_says_how_many_servers_are_needed():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_acls", [False, True])
-def test_without_a_majority_a_save_is_advised_only_if_it_works(has_acls, tmp_path):
+def test_without_quorum_a_stale_snapshot_is_advised_only_if_it_would_work(
+    has_acls, tmp_path
+):
     with simulated_cluster(settings={"acl_enabled": has_acls}) as cluster:
         token = cluster.client.acl.bootstrap().secret_id if has_acls else ""
         time.sleep(1)
@@ -180,7 +184,7 @@ def test_without_a_majority_a_save_is_advised_only_if_it_works(has_acls, tmp_pat
 
 
 @pytest.mark.slow
-def test_a_majority_that_cannot_elect_has_no_leader():
+def test_a_missing_leader_is_critical_even_if_a_majority_answers():
     with simulated_cluster() as cluster:
         url = cluster.leader()
         for process in cluster.processes:
@@ -215,7 +219,7 @@ def test_a_follower_whose_disk_hangs_falls_behind():
 
 
 @pytest.mark.slow
-def test_a_removed_server_says_so_and_has_no_vote_when_it_is_added_again():
+def test_a_removed_server_is_reported_as_no_member_then_as_non_voter_once_re_added():
     with simulated_cluster() as cluster:
         leader = cluster.leader()
         url = others(cluster, leader)[0]
@@ -241,7 +245,7 @@ def test_a_removed_server_says_so_and_has_no_vote_when_it_is_added_again():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("skew_s", "side"), [(90, "ahead"), (-90, "behind")])
-def test_a_wrong_clock(skew_s, side):
+def test_doctor_warns_of_a_server_whose_clock_is_skewed(skew_s, side):
     with (
         simulated_cluster() as cluster,
         cluster.skew_clock("follower", seconds=skew_s) as url,
@@ -256,7 +260,7 @@ def test_a_wrong_clock(skew_s, side):
 
 
 @pytest.mark.slow
-def test_digests_that_differ(monkeypatch):
+def test_differing_state_digests_are_critical(monkeypatch):
     def own_steps(digester, state):
         form, (table, _), *rest = yield from steps(digester, state)
         return form, (table, MACHINE.get().encode().ljust(32)), *rest
@@ -273,7 +277,9 @@ def test_digests_that_differ(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("unknown_kinds", [{CHECKUP}, {CHECKUP, METRICS}])
-def test_a_peer_of_an_earlier_release_is_not_taken_for_away(monkeypatch, unknown_kinds):
+def test_a_peer_of_an_earlier_release_is_not_reported_as_away(
+    monkeypatch, unknown_kinds
+):
     def welcome(self, hello):
         answer = judge_hello(self, hello)
         is_old = MACHINE.get() == "server2" and hasattr(answer, "release")
@@ -298,7 +304,7 @@ def test_a_peer_of_an_earlier_release_is_not_taken_for_away(monkeypatch, unknown
 
 
 @pytest.mark.slow
-def test_a_token_works_without_a_leader():
+def test_doctor_checks_the_token_even_without_a_leader():
     with simulated_cluster(settings={"acl_enabled": True}) as cluster:
         token = cluster.client.acl.bootstrap().secret_id
         time.sleep(1)
@@ -313,7 +319,7 @@ def test_a_token_works_without_a_leader():
 
 
 @pytest.mark.slow
-def test_root_keys_that_are_lost():
+def test_lost_root_keys_are_critical_until_one_server_has_them_again():
     with simulated_cluster() as cluster:
         cluster.client.variables.put("db", {"password": "hunter2"})
         time.sleep(1)
@@ -332,7 +338,7 @@ def test_root_keys_that_are_lost():
         assert doctor(cluster.urls).verdict == (OK, [])
 
 
-def test_a_paused_scheduler_is_ended_by_the_command_or_ignored():
+def test_the_paused_scheduler_warning_can_be_ignored_or_ended_by_the_advised_command():
     with simulated_cluster(1) as cluster:
         operator = cluster.client.operator
         operator.set_scheduler_configuration(
@@ -371,7 +377,9 @@ def lone(tmp_path, **settings):
 
 
 @pytest.mark.slow
-async def test_a_short_disk_and_a_full_one(tmp_path, monkeypatch):
+async def test_low_disk_space_is_a_warning_and_a_full_disk_is_critical(
+    tmp_path, monkeypatch
+):
     async with serving(lone(tmp_path, history_free_bytes_min=1 << 50)) as running:
         short = await doctor_until(
             lambda said: has_leader(said) and said.code, running.at
@@ -404,7 +412,7 @@ async def test_backups_that_fail_say_why_until_they_work(tmp_path):
 
 
 @pytest.mark.slow
-async def test_a_failure_that_begins_during_a_checkup_is_not_shown_without_its_cause(
+async def test_a_backup_failure_that_begins_during_a_check_is_shown_only_with_its_cause(
     tmp_path, monkeypatch
 ):
     def error(backups):
@@ -426,7 +434,9 @@ class HurriedClock(SystemClock):
         return time.monotonic() + self.ahead_s
 
 
-async def test_no_recent_backup_because_the_cluster_never_formed(tmp_path):
+async def test_an_unformed_cluster_is_reported_with_no_leader_and_no_recent_backup(
+    tmp_path,
+):
     settings = {"backup_dir": str(tmp_path), "backup_interval_s": 1.0, "join": True}
     port = free_ports()
     addresses = {"http": f"127.0.0.1:{port}", "peer": f"127.0.0.1:{port + 1}"}
@@ -440,7 +450,9 @@ async def test_no_recent_backup_because_the_cluster_never_formed(tmp_path):
     assert said["no-leader"]["Title"].endswith("is in no cluster yet")
 
 
-async def test_a_server_that_waits_to_be_added_shows_beside_a_sound_cluster(tmp_path):
+async def test_a_server_waiting_to_join_is_reported_even_beside_a_healthy_cluster(
+    tmp_path,
+):
     port = free_ports()
     addresses = {"http": f"127.0.0.1:{port}", "peer": f"127.0.0.1:{port + 1}"}
     config = replace(lone(tmp_path), name="new", join=True, **addresses)
@@ -455,7 +467,9 @@ async def test_a_server_that_waits_to_be_added_shows_beside_a_sound_cluster(tmp_
 @pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("is_sealed", [False, True])
-async def test_backups_without_the_keys_of_variables(tmp_path, is_sealed):
+async def test_doctor_notes_backups_that_lack_the_keys_of_existing_variables(
+    tmp_path, is_sealed
+):
     keys = [str(pyrage.x25519.Identity.generate().to_public())] * is_sealed
     config = replace(
         lone(tmp_path, backup_dir=str(tmp_path / "b")), backup_public_keys=tuple(keys)
@@ -471,7 +485,7 @@ async def test_backups_without_the_keys_of_variables(tmp_path, is_sealed):
 
 
 @pytest.mark.slow
-async def test_a_history_file_that_cannot_be_used(tmp_path):
+async def test_doctor_reports_an_unusable_history_file(tmp_path):
     (tmp_path / "data" / "history.sqlite").mkdir(parents=True)
     async with serving(lone(tmp_path)) as running:
         said = await doctor_until(lambda said: "history" in said.checks, running.at)
@@ -500,7 +514,9 @@ def authority_for(days):
 
 
 @pytest.mark.slow
-def test_a_certificate_near_its_end_counts_until_the_new_one_is_loaded(tmp_path):
+def test_an_expiring_certificate_is_warned_of_until_its_replacement_is_reloaded(
+    tmp_path,
+):
     authority = authority_for(1000)
     settings = https_settings(tmp_path, authority, days=10)
     trust = "-ca-cert", settings["http_tls_client_ca"]
@@ -515,7 +531,7 @@ def test_a_certificate_near_its_end_counts_until_the_new_one_is_loaded(tmp_path)
 
 
 @pytest.mark.slow
-def test_a_certificate_that_has_expired_is_told_from_one_that_is_not_trusted(
+def test_doctor_distinguishes_an_expired_certificate_from_an_untrusted_one(
     tmp_path,
 ):
     settings = https_settings(tmp_path, authority_for(1000), days_ago=13, days=10)
@@ -538,7 +554,7 @@ def test_a_certificate_that_has_expired_is_told_from_one_that_is_not_trusted(
 
 
 @pytest.mark.slow
-def test_a_ca_near_its_end_and_a_certificate_that_lacks_a_name(tmp_path):
+def test_doctor_warns_of_an_expiring_ca_and_a_certificate_that_lacks_a_name(tmp_path):
     authority = authority_for(60)
     settings = https_settings(tmp_path, authority, days=50)
     rpc = {
@@ -565,9 +581,7 @@ def test_a_ca_near_its_end_and_a_certificate_that_lacks_a_name(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_cluster_of_cluster_init_is_well_as_the_first_command(
-    tmp_path, monkeypatch
-):
+def test_a_fresh_cluster_from_cluster_init_has_no_findings(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     flags = (["-server", f"{name}=127.0.0.1:{free_ports()}"] for name in "abc")
     words = ["cluster", "init", "-out", "prod", *itertools.chain(*flags)]
@@ -605,7 +619,7 @@ def of(api, *flags):
     return asyncio.to_thread(doctor, f"http://127.0.0.1:{api.port}", *flags)
 
 
-async def test_no_acls_and_no_tls_for_agents_on_a_public_address():
+async def test_doctor_warns_of_a_public_address_without_acls_or_agent_tls():
     async with running_api(**PUBLIC, rpc="192.0.2.1:4648") as api:
         said = await of(api)
 
@@ -613,7 +627,7 @@ async def test_no_acls_and_no_tls_for_agents_on_a_public_address():
     assert "acl_enabled = true" in said["open-access"]["Advice"]
 
 
-async def test_acls_that_are_on_and_keep_nobody_out():
+async def test_doctor_warns_of_unbootstrapped_acls_and_of_anonymous_write_access():
     async with running_api(**PUBLIC, acl_enabled=True, rpc="127.0.0.1:4648") as api:
         assert (await of(api))["open-access"]["Command"] == "nodestate acl bootstrap"
 
@@ -627,13 +641,13 @@ async def test_acls_that_are_on_and_keep_nobody_out():
             assert "delete anonymous" in said["open-access"]["Command"]
 
 
-async def test_a_first_token_in_the_settings_leaves_no_bootstrap_open():
+async def test_a_configured_bootstrap_token_avoids_the_open_access_warning():
     settings = {"acl_enabled": True, "acl_bootstrap_sha256": "ab" * 32}
     async with running_api(**PUBLIC, **settings) as api:
         assert (await of(api)).verdict == (UNKNOWN, ["token"])
 
 
-async def test_a_dead_address_is_not_hidden_by_what_could_not_be_checked():
+async def test_a_dead_address_is_still_a_warning_when_a_token_is_missing():
     async with running_api(acl_enabled=True) as api:
         urls = [f"http://127.0.0.1:{api.port}", NO_SERVER]
         said = await asyncio.to_thread(doctor, urls)
@@ -642,7 +656,7 @@ async def test_a_dead_address_is_not_hidden_by_what_could_not_be_checked():
 
 
 @pytest.mark.slow
-async def test_only_a_token_with_agent_read_learns_more_than_the_open_metrics():
+async def test_doctor_needs_agent_read_to_see_more_than_the_public_metrics():
     async with running_api(acl_enabled=True, rpc="192.0.2.1:4648") as api:
         guarded = await guard(api)
         secrets = {
@@ -660,7 +674,9 @@ async def test_only_a_token_with_agent_read_learns_more_than_the_open_metrics():
         assert (server["Release"] == "unknown") != is_permitted, kind
 
 
-async def test_an_audit_log_that_cannot_be_written(tmp_path, monkeypatch):
+async def test_doctor_warns_of_an_audit_log_that_cannot_be_written(
+    tmp_path, monkeypatch
+):
     def append(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -684,7 +700,7 @@ def test_a_check_that_does_not_exist_cannot_be_ignored():
     assert 'did you mean "backups-off"' in ran.err
 
 
-def test_the_checks_are_those_of_the_rules_and_of_the_reference():
+def test_doctors_check_names_match_the_source_and_the_reference_page():
     listed = REFERENCE.read_text(encoding="utf-8").partition("## Checks")[2]
     rules = Path(findings.__file__).read_text(encoding="utf-8")
 
@@ -692,14 +708,14 @@ def test_the_checks_are_those_of_the_rules_and_of_the_reference():
     assert set(re.findall(r'check="(.*?)"', rules)) <= CHECKS
 
 
-def test_nothing_answers_and_that_cannot_be_ignored():
+def test_an_unreachable_cluster_is_critical_even_with_ignore_address():
     said = doctor(NO_SERVER, "-ignore", "address")
 
     assert said.verdict == (CRITICAL, ["address"])
     assert said["address"]["Title"] == f"Nothing answers at {NO_SERVER}"
 
 
-def test_a_lone_server_that_is_frozen_is_not_waited_for():
+def test_doctor_times_out_on_a_frozen_single_server():
     with simulated_cluster(1) as cluster, cluster.pause() as url:
         began_s = time.monotonic()
 
@@ -707,7 +723,7 @@ def test_a_lone_server_that_is_frozen_is_not_waited_for():
         assert time.monotonic() - began_s < doctor_command.ANSWER_S_MAX + 1
 
 
-def test_a_server_that_does_not_know_the_route():
+def test_a_404_from_the_doctor_route_is_unknown_and_blamed_on_an_earlier_release():
     with simulated_cluster(1) as cluster, cluster.answer_with(404, path=DOCTOR):
         said = doctor(cluster.url)
 
@@ -716,14 +732,14 @@ def test_a_server_that_does_not_know_the_route():
 
 
 @pytest.mark.parametrize("words", [["-address", "ftp://x"], ["server1"], ["-jsno"]])
-def test_a_command_that_cannot_begin_is_unknown_and_no_warning(words):
+def test_a_usage_error_of_doctor_exits_with_the_code_for_unknown(words):
     ran = run_command(["doctor", *words])
 
     assert (ran.code, ran.out) == (UNKNOWN, "")
 
 
 @pytest.mark.slow
-async def test_a_deleted_journal_is_critical_and_the_stop_saves_the_state(
+async def test_a_deleted_journal_is_critical_and_shutdown_saves_a_snapshot(
     tmp_path, monkeypatch
 ):
     monkeypatch.setattr("nodestate.replication.rescue.CHECK_S", 0.05)

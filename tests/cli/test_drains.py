@@ -34,7 +34,7 @@ def served(scripted):
         ),
     ],
 )
-async def test_flags_become_the_strategy(served, run, words, spec):
+async def test_drain_flags_become_the_drain_spec(served, run, words, spec):
     ran = await run("node drain -enable -detach", *words, NODE_ID)
 
     assert ran.out == f'Node "{NODE_ID}" drain strategy set\n'
@@ -54,7 +54,7 @@ async def test_a_drain_is_stopped(served, run, words, mark):
     ]
 
 
-async def test_a_message_and_more_are_kept_with_the_drain(served, run):
+async def test_the_message_and_meta_flags_are_sent_as_drain_meta(served, run):
     words = ["-m", "new disks", "-meta", "ticket=7", "-meta=who"]
     await run("node drain -enable -detach", *words, NODE_ID)
 
@@ -65,7 +65,7 @@ async def test_a_message_and_more_are_kept_with_the_drain(served, run):
     }
 
 
-async def test_the_end_of_a_drain_keeps_what_its_start_said(served, run):
+async def test_cancelling_a_drain_keeps_its_original_message(served, run):
     last = {"Status": "draining", "Meta": {"message": "new disks"}}
     served.on(NODE, Answer(node(LastDrain=last)))
 
@@ -77,7 +77,7 @@ async def test_the_end_of_a_drain_keeps_what_its_start_said(served, run):
     }
 
 
-async def test_json_is_the_servers_answer(served, run):
+async def test_drain_with_json_prints_the_servers_response(served, run):
     ran = await run("node drain -enable -json", NODE_ID)
 
     assert '\n    "NodeModifyIndex": 50,\n' in ran.out
@@ -99,7 +99,9 @@ async def test_json_is_the_servers_answer(served, run):
         ("what\n", 1, f"No confirmation detected. {EXACT_Y}", 0),
     ],
 )
-async def test_a_prefix_is_asked_about(served, run, typed, code, text, writes):
+async def test_draining_by_prefix_asks_for_confirmation(
+    served, run, typed, code, text, writes
+):
     ran = await run("node drain -enable -detach f7476465", typed=typed)
 
     assert ran.out == (
@@ -108,13 +110,13 @@ async def test_a_prefix_is_asked_about(served, run, typed, code, text, writes):
     assert (ran.code, len(served.bodies(DRAIN))) == (code, writes)
 
 
-async def test_yes_is_not_asked(served, run):
+async def test_the_yes_flag_skips_the_confirmation(served, run):
     ran = await run("node drain -disable -yes f7476465")
 
     assert ran.out == f'Node "{NODE_ID}" drain strategy unset\n'
 
 
-async def test_many_matches_are_listed_with_full_ids(served, run):
+async def test_an_ambiguous_prefix_lists_the_matching_nodes_with_full_ids(served, run):
     served.add_nodes(node(), node(ID=OTHER_ID, CreateIndex=8))
 
     ran = await run("node drain -enable f7")
@@ -183,7 +185,9 @@ async def test_a_drain_is_watched_to_its_end(served, run):
     ]
 
 
-async def test_allocations_are_reported_as_they_go(served, run):
+async def test_the_drain_monitor_prints_each_step_of_an_allocations_migration(
+    served, run
+):
     migrating = {"DesiredTransition": {"Migrate": True}}
     served.on(
         ALLOCATIONS,
@@ -237,7 +241,7 @@ async def test_an_error_ends_the_monitor(served, run):
     )
 
 
-async def test_monitoring_changes_nothing(served, run):
+async def test_drain_monitor_sends_only_reads(served, run):
     served.on(NODE, Answer(DRAINING, index=50), Answer(node(), index=51))
 
     ran = await run("node drain -monitor", NODE_ID)
@@ -269,13 +273,15 @@ async def test_only_a_cancelled_drain_fails_the_monitor(served, run, how, status
     assert ("Drain complete" in ran.out) is not bool(code)
 
 
-async def test_there_may_be_nothing_to_monitor(served, run):
+async def test_drain_monitor_says_when_the_node_is_not_draining(served, run):
     ran = await run("node drain -monitor", NODE_ID)
 
     assert (ran.code, ran.out, ran.err) == (0, "", "No drain strategy set\n")
 
 
-async def test_what_is_waited_for_is_said_whenever_it_changes(served, run):
+async def test_the_drain_monitor_prints_each_change_of_a_groups_wait_reason(
+    served, run
+):
     system = group_drain(JobID="logs", TaskGroup="log", JobType="system")
     last = {**system, "Waiting": ["a4"], "WaitsFor": "last"}
     first = group_drain(Moving=["a1"], Waiting=["a2", "a3"])
@@ -337,7 +343,7 @@ async def test_work_that_the_token_may_not_read_is_awaited_too(
     assert len(served.queries(DRAIN)) == 4
 
 
-async def test_a_server_that_has_no_view_of_drains_is_asked_once(served, run):
+async def test_the_monitor_stops_polling_drain_progress_after_a_405(served, run):
     served.on(DRAIN, Answer({"Index": 50}), Answer("Invalid method", 405))
 
     assert (await run("node drain -enable", NODE_ID)).code == 0
@@ -365,11 +371,11 @@ def planned(scripted):
     return scripted
 
 
-async def test_room_that_is_not_known_fails_a_plan_on_request(planned, run):
+async def test_drain_plan_with_exit_code_fails_if_capacity_is_unknown(planned, run):
     assert (await run("node drain -plan -exit-code", NODE_ID)).code == 1
 
 
-async def test_a_drain_is_shown_before_anything_is_done(planned, run):
+async def test_drain_plan_shows_each_groups_moves_and_writes_nothing(planned, run):
     ran = await run("node drain -plan", NODE_ID)
 
     assert (ran.code, ran.err) == (0, f"Warning: {NO_PREVIEW}\n")
@@ -413,20 +419,22 @@ async def test_a_drain_is_shown_before_anything_is_done(planned, run):
         ),
     ],
 )
-async def test_it_is_the_drain_that_is_asked_for(planned, run, words, query, text):
+async def test_drain_plan_previews_the_deadline_and_options_of_its_flags(
+    planned, run, words, query, text
+):
     ran = await run("node drain -plan", *words, NODE_ID)
 
     assert ran.out.startswith(f'Drain of node "{NODE_ID}": {text}\n')
     assert planned.queries(DRAIN) == [query | {"room": "true"}]
 
 
-async def test_a_prefix_is_not_asked_about(planned, run):
+async def test_drain_plan_by_prefix_asks_for_no_confirmation(planned, run):
     ran = await run("node drain -plan f7476465")
 
     assert (ran.code, "Are you sure" in ran.out) == (0, False)
 
 
-async def test_there_may_be_nothing_on_the_node(planned, run):
+async def test_drain_plan_says_that_an_empty_node_would_drain_at_once(planned, run):
     planned.on(DRAIN, Answer(drain_view(Groups=None)))
     planned.on(f"/v1/node/{NODE_ID}", Answer(node(DrainStrategy={"Deadline": 1})))
 
@@ -438,7 +446,7 @@ async def test_there_may_be_nothing_on_the_node(planned, run):
     ]
 
 
-async def test_json_of_a_plan_is_the_servers_answer(planned, run):
+async def test_drain_plan_with_json_prints_the_servers_response(planned, run):
     ran = await run("node drain -plan -json", NODE_ID)
 
     assert ran.out.startswith("{\n    ")
@@ -446,14 +454,14 @@ async def test_json_of_a_plan_is_the_servers_answer(planned, run):
 
 
 @pytest.mark.parametrize(("count", "verb"), [(1, "moves"), (2, "move"), (0, "move")])
-def test_how_many_at_once_is_a_sentence(count, verb):
+def test_the_max_parallel_reason_uses_singular_or_plural_correctly(count, verb):
     group = GroupShown(waits_for="max_parallel", max_parallel=count)
 
     assert f"at most {count} {verb} at once" in reason(group)
 
 
 @pytest.mark.parametrize("waits", [each for each in Waits if each])
-def test_every_reason_has_words(waits):
+def test_every_wait_reason_of_a_drain_has_a_description(waits):
     words = reason(GroupShown(waits_for=waits))
 
     assert " " in words

@@ -18,9 +18,7 @@ async def purged(api, monkeypatch):
     await purge_all(api, "web")
 
 
-async def test_success_is_said_when_all_servers_have_erased_with_what_remains(
-    api, typed
-):
+async def test_job_erase_reports_success_and_warns_that_the_journal_remains(api, typed):
     async with writing_behind(api):
         ran = await typed("job erase -yes -m leaked web")
 
@@ -30,9 +28,7 @@ async def test_success_is_said_when_all_servers_have_erased_with_what_remains(
     assert (await typed("job erase -status")).code == 0
 
 
-async def test_a_server_that_does_not_answer_is_named_and_nothing_is_called_erased(
-    api, typed
-):
+async def test_job_erase_names_an_unreachable_server_and_claims_no_success(api, typed):
     servers = [*api.leadership.servers(), ServerAddress("server2", "", "")]
     api.leadership.servers = lambda: servers
     for line in ("job erase -yes -timeout 0 web", "job erase -status"):
@@ -45,13 +41,15 @@ async def test_a_server_that_does_not_answer_is_named_and_nothing_is_called_eras
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("line", ["-yes wob", "-yes -namespace other web", "web"])
-async def test_a_typing_error_or_no_agreement_erases_nothing(api, typed, line):
+async def test_an_unknown_job_or_a_missing_confirmation_erases_nothing(
+    api, typed, line
+):
     ran = await typed(f"job erase {line}")
 
     assert (ran.code, api.replica.state().erasures) == (1, {})
 
 
-async def test_a_job_that_is_registered_is_said_to_stay(api, typed):
+async def test_job_erase_warns_that_a_registered_jobs_current_version_stays(api, typed):
     await submit(api)
 
     assert "present version stays" in (await typed("job erase -yes -timeout 0 web")).err

@@ -223,7 +223,9 @@ async def test_an_empty_list_is_no_error(scripted, run, line, path, text):
         ("node status", "node", "prefix"),
     ],
 )
-async def test_a_prefix_must_match_exactly_one(scripted, run, line, kind, by):
+async def test_a_prefix_with_no_match_or_several_matches_is_an_error(
+    scripted, run, line, kind, by
+):
     scripted.on(f"/v1/{kind}s", Answer([{"ID": NODE_ID}, {"ID": OTHER_ID}]))
 
     many = await run(line, "f74")

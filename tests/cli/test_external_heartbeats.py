@@ -53,7 +53,7 @@ async def held_at_read(api, request):
     return task
 
 
-async def test_only_changes_reach_the_log(api):
+async def test_a_heartbeat_that_changes_no_status_writes_no_log_entry(api):
     body = {"Ready": ["web1"], "Down": ["web2"]}
     index = api.replica.applied_index() + 1
 
@@ -79,7 +79,7 @@ async def test_a_node_stays_down_until_it_is_reported_ready(api):
     assert messages == ["Node reported down", "Node reported ready"]
 
 
-async def test_a_bad_entry_harms_no_other(api):
+async def test_a_bad_entry_in_a_heartbeat_batch_does_not_fail_the_other_entries(api):
     await api.register(OTHER_ID, Name="agent")
     body = {"Ready": [NODE_ID, None], "Down": ["web1", "", OTHER_ID, "agent", "web2"]}
 
@@ -116,7 +116,7 @@ async def test_a_bad_body_changes_nothing(api, monkeypatch, body, status, named)
     assert (await api.put(PATH, {"Ready": ["a", "b"]})).status == 200
 
 
-async def test_a_heartbeat_wins_over_the_entry_that_marks_its_node_down(api):
+async def test_a_heartbeat_during_a_pending_ttl_expiry_leaves_the_node_ready(api):
     api.proposer.gate.clear()
     await api.clock.step(11)
     asking = asyncio.create_task(api.put(PATH, {"Ready": ["web1"]}))
@@ -177,7 +177,7 @@ async def test_a_failure_after_the_first_write_is_an_unknown_outcome(api, monkey
     assert (answer.outcome, down(api)) == ("unknown", ["web1"])
 
 
-async def test_the_history_credits_the_token_and_a_revoked_one_is_refused():
+async def test_a_heartbeat_is_attributed_to_its_token_and_a_revoked_token_gets_403():
     async with leading_api(acl_enabled=True) as api:
         world = await bootstrapped(api)
         await world.put("/v1/nodes", external("web1"))
@@ -212,7 +212,9 @@ async def test_the_command_prints_changes_and_fails_for_unknown_nodes(api, run):
     assert api.proposer.commands[-1].note == "lost"
 
 
-async def test_the_command_reads_any_number_of_names(api, run, monkeypatch):
+async def test_the_heartbeat_command_reads_any_number_of_names_from_stdin(
+    api, run, monkeypatch
+):
     monkeypatch.setattr(command_line, "NODES_PER_REQUEST_MAX", 1)
     await api.put(PATH, {"Down": ["web1", "web2"]})
 
@@ -233,7 +235,7 @@ async def test_the_command_refuses_wrong_flags(run, words):
     assert "-help" in result.err
 
 
-async def test_a_line_break_in_a_name_begins_no_line_of_the_output(api, run):
+async def test_a_line_break_in_a_node_name_cannot_forge_an_output_line(api, run):
     body = registration()
     body["Node"]["Name"] = "a\nDone"
     await api.put("/v1/nodes", body)

@@ -15,7 +15,7 @@ def run(api):
     return partial(run_at, f"http://127.0.0.1:{api.port}")
 
 
-async def test_a_name_given_twice_is_one_node(run):
+async def test_registering_an_external_node_twice_leaves_one_unchanged_node(run):
     line = f"{REGISTER} -name db1 -node-address 192.0.2.1 -ttl 5m -meta rack=r1"
     first = await run(line, "-cas=0")
     again = await run(line, environment={"NODESTATE_SECRET_ID": "of another node"})
@@ -49,7 +49,7 @@ async def test_a_second_node_of_one_name_gets_a_warning(run):
         '{"Name": "a"}\n\n{\n  "Name": "b", "TTL": "2s"\n}\n',
     ],
 )
-async def test_flags_fill_in_the_nodes_of_a_file(api, run, text, monkeypatch):
+async def test_flags_are_defaults_for_the_nodes_of_a_file(api, run, text, monkeypatch):
     monkeypatch.setattr("nodestate.cli.inventory.register_requests._BATCH_NODES", 1)
 
     ran = await run(f"{REGISTER} -ttl 1s -json -file -", typed=text)
@@ -93,7 +93,9 @@ async def test_wrong_input_registers_nothing(api, run, flags, typed, why):
 @pytest.mark.parametrize(
     ("flag", "key"), [("meta", "Meta"), ("attribute", "Attributes")]
 )
-async def test_flags_fill_in_the_maps_of_a_file(api, run, flag, key, spelt):
+async def test_meta_and_attribute_flags_are_defaults_for_keys_that_a_file_lacks(
+    api, run, flag, key, spelt
+):
     nodes = [{"Name": "a", spelt(key): {"rack": "r1"}}, {"Name": "b", spelt(key): None}]
     line = f"{REGISTER} -{flag} rack=r2 -{flag} os=bsd -json -file -"
 

@@ -111,7 +111,7 @@ def test_sigkill_leaves_no_process_and_no_folder(tmp_path):
     assert list(folders.iterdir()) == []
 
 
-def test_a_search_that_cannot_judge_exits_with_2(tmp_path):
+def test_a_fault_search_with_a_missing_snapshot_exits_with_2(tmp_path):
     junit, none = tmp_path / "out.xml", tmp_path / "none.snap"
 
     ran = run_command(["test", f"-junit={junit}", f"-snapshot={none}", "--", "true"])

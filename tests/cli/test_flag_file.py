@@ -32,7 +32,7 @@ def parse(tmp_path):
 @pytest.mark.parametrize(
     "flag", [name for name in parser().declared if name != "config"]
 )
-def test_a_key_means_what_its_flag_means(parse, flag):
+def test_each_key_of_the_config_file_parses_like_its_flag(parse, flag):
     value, text = {
         bool: ("true", "true"),
         int: ("7", "7"),
@@ -60,7 +60,7 @@ def test_the_manuals_file_is_read_with_a_byte_order_mark_and_crlf(parse):
     assert (args.raw_exec, args.memory, args.meta) == (True, 4096, [("rack", "r1")])
 
 
-def test_the_command_line_counts_last(parse):
+def test_command_line_flags_override_the_config_file(parse):
     text = 'raw-exec = true\nname = "a"\nmeta = { x = "1", y = "1" }'
 
     args = parse(text, "-raw-exec=false", "-name", "b", "-meta", "y=2")
@@ -69,7 +69,7 @@ def test_the_command_line_counts_last(parse):
     assert dict(args.meta) == {"x": "1", "y": "2"}
 
 
-def test_a_flag_that_is_declared_later_needs_no_more_code(parse):
+def test_a_newly_declared_flag_works_in_the_config_file_too(parse):
     flags = Flags("try", [FLAG_FILE, repeated("tag", ""), one_of("level", ["low"], "")])
 
     assert parse('tag = ["a", "-b"]', flags=flags).tag == ["a", "-b"]
@@ -94,7 +94,7 @@ def test_a_flag_that_is_declared_later_needs_no_more_code(parse):
         ('config = "hush"', "one file cannot name another"),
     ],
 )
-def test_a_fault_is_named_without_its_value(parse, text, reason):
+def test_a_config_file_error_does_not_quote_the_value(parse, text, reason):
     with pytest.raises(UsageError, match=r"node\.toml: ") as raised:
         parse(text)
 

@@ -38,7 +38,7 @@ def in_doubt(api):
     return sorted(state.nodes[key].name for key in state.doubted_keys)
 
 
-async def test_without_a_node_all_are_given_up_and_a_repeat_says_so(api, run):
+async def test_give_up_without_arguments_gives_up_all_nodes_in_doubt(api, run):
     first, again = await run("node give-up"), await run("node give-up")
 
     assert set(first.out.splitlines()) == {
@@ -77,7 +77,7 @@ async def test_a_node_that_has_returned_is_not_given_up(api):
         ({"NodeIDs": [NODE_ID, "0" * 8 + NODE_ID[8:]]}, 404),
     ],
 )
-async def test_an_empty_or_mistaken_list_is_not_taken_for_all(api, body, status):
+async def test_an_empty_or_invalid_node_list_gives_up_no_node(api, body, status):
     assert (await api.put(PATH, body)).status == status
     assert in_doubt(api) == ["web1", "web2"]
 
@@ -94,7 +94,7 @@ async def test_a_failure_after_a_batch_has_an_unknown_outcome(
     assert (answer.status, len(in_doubt(api))) == (status, 2 - batches)
 
 
-async def test_many_nodes_take_several_entries(api, monkeypatch):
+async def test_giving_up_many_nodes_is_split_into_several_log_entries(api, monkeypatch):
     monkeypatch.setattr(give_up, "GIVEN_UP_PER_COMMAND_MAX", 1)
 
     answer = await api.put(PATH)
@@ -116,7 +116,9 @@ async def test_many_nodes_take_several_entries(api, monkeypatch):
         (f"node_id={NODE_ID},%20{OTHER_ID}", None, []),
     ],
 )
-async def test_the_query_may_name_the_nodes(api, query, body, left):
+async def test_the_node_id_parameter_selects_the_nodes_to_give_up(
+    api, query, body, left
+):
     answer = await api.put(f"{PATH}?{query}", body)
 
     assert (answer.status, in_doubt(api)) == (200, left)
@@ -132,7 +134,9 @@ async def test_the_query_may_name_the_nodes(api, query, body, left):
         (f"node_id={OTHER_ID}", {"NodeIDs": [NODE_ID]}),
     ],
 )
-async def test_a_node_that_is_passed_over_gets_a_warning(api, query, body):
+async def test_a_named_node_that_is_not_given_up_gets_a_warning_header(
+    api, query, body
+):
     answer = await api.put(f"{PATH}?{query}", body)
 
     assert (answer.status, in_doubt(api)) == (200, ["web2"])
@@ -161,7 +165,7 @@ async def test_a_node_that_is_passed_over_gets_a_warning(api, query, body):
         ("", {"NodeIDs": [NODE_ID], "nodeids": None}),
     ],
 )
-async def test_a_failed_attempt_to_name_nodes_gives_up_none(api, query, body):
+async def test_a_malformed_node_parameter_gives_up_no_node_and_warns(api, query, body):
     answer = await api.put(f"{PATH}?{query}", body)
 
     assert (answer.status, answer.json["NodeIDs"]) == (200, [])
@@ -179,14 +183,14 @@ async def test_a_request_that_names_no_node_gives_up_all(api, query, body):
     assert in_doubt(api) == []
 
 
-async def test_a_null_list_means_all_as_released_clients_send_it_and_is_warned_of(api):
+async def test_a_null_node_list_gives_up_all_nodes_with_a_warning(api):
     answer = await api.put(PATH, {"NodeIDs": None})
 
     assert in_doubt(api) == []
     assert "null" in answer.headers[WARNING]
 
 
-async def test_the_client_gives_up_all_only_without_a_list(api):
+async def test_the_python_client_gives_up_all_nodes_only_if_no_list_is_passed(api):
     warnings = []
     async with Client(f"127.0.0.1:{api.port}", on_warning=warnings.append) as client:
         assert (await client.nodes.give_up([])).node_ids == ()

@@ -51,7 +51,9 @@ def status(scripted, run, monkeypatch):
     return after_allocations
 
 
-async def test_a_failure_is_shown_with_the_end_of_its_stderr_whole(scripted, status):
+async def test_job_status_shows_a_failure_with_its_last_stderr_lines_uncut(
+    scripted, status
+):
     scripted.on(logs_of(2), Answer(f"starting\n{LONG_LINE}\n"))
 
     shown = await status(placed(1, "failed", EXITED), placed(2, "failed", EXITED))
@@ -65,7 +67,9 @@ async def test_a_failure_is_shown_with_the_end_of_its_stderr_whole(scripted, sta
 
 
 @pytest.mark.parametrize("code", [403, 404])
-async def test_a_log_that_cannot_be_read_fails_nothing(scripted, status, code):
+async def test_job_status_shows_a_failure_even_if_its_stderr_cannot_be_read(
+    scripted, status, code
+):
     scripted.on(logs_of(1), Answer("refused", code))
 
     shown = await status(placed(1, "pending", EXITED, state="pending"))
@@ -84,13 +88,17 @@ async def test_a_log_that_cannot_be_read_fails_nothing(scripted, status, code):
     ],
     ids=["replaced", "not wanted", "stopped job"],
 )
-async def test_a_failure_that_is_over_is_past(status, allocations, fields):
+async def test_a_replaced_or_stopped_failure_is_listed_under_past_failures(
+    status, allocations, fields
+):
     shown = await status(*allocations, **fields)
 
     assert shown == ["Past Failures", HEAD, f"00000001|{EXIT_3}"]
 
 
-async def test_another_slot_or_node_is_no_replacement(status):
+async def test_an_allocation_in_another_slot_or_on_another_node_replaces_no_failure(
+    status,
+):
     failed = placed(1, "failed", {"Type": "Driver Failure", "Message": "no file"})
 
     in_other_slot = await status(failed, placed(2, "running", slot=1))
@@ -114,7 +122,7 @@ async def test_the_five_newest_causes_are_shown(status, is_stopped):
     assert [line[:8] for line in shown[2:]] == [f"{n:08}" for n in (7, 6, 5, 4, 3)]
 
 
-async def test_a_task_that_runs_again_has_no_failure(status):
+async def test_job_status_shows_no_failure_for_a_task_that_is_running_again(status):
     assert await status(placed(1, "running", EXITED, state="running")) == []
 
 
@@ -177,7 +185,9 @@ async def test_services_count_their_healthy_instances_by_their_checks(scripted, 
     ("checks", "asked", "said"),
     [([{}], CHECKED_MAX, "30 unknown"), (None, 0, "30 without checks")],
 )
-async def test_few_agents_are_asked_for_checks(scripted, status, checks, asked, said):
+async def test_job_status_reads_the_checks_of_only_the_newest_allocations(
+    scripted, status, checks, asked, said
+):
     allocations = serve(scripted, 30)
 
     shown = await status(*allocations, **served(checks))
@@ -189,7 +199,9 @@ async def test_few_agents_are_asked_for_checks(scripted, status, checks, asked, 
 
 
 @pytest.mark.slow
-async def test_an_unhealthy_allocation_is_among_those_that_are_asked(scripted, status):
+async def test_job_status_reads_the_checks_of_an_unhealthy_allocation_even_if_old(
+    scripted, status
+):
     oldest, *others = serve(scripted, 30)
     oldest["DeploymentStatus"] = {"Healthy": False}
     answer_check(scripted, 1, "failure")
@@ -210,7 +222,9 @@ async def test_an_instance_is_healthy_only_once_all_checks_pass(scripted, status
     assert shown[2] == "shop|1|1 pending"
 
 
-async def test_no_agent_is_asked_about_the_past(scripted, status):
+async def test_job_status_at_a_past_index_shows_no_logs_or_checks_from_agents(
+    scripted, status
+):
     allocations = [*serve(scripted, 1), placed(2, "failed", EXITED)]
 
     shown = await status(*allocations, at_index=7, **served([{}]))
@@ -218,7 +232,9 @@ async def test_no_agent_is_asked_about_the_past(scripted, status):
     assert shown == ["Failures", HEAD, f"00000002|{EXIT_3}"]
 
 
-async def test_the_checks_of_an_older_version_are_read(scripted, status):
+async def test_job_status_reads_the_checks_of_allocations_of_an_older_job_version(
+    scripted, status
+):
     answer_check(scripted, 1, "failure")
 
     shown = await status(*serve(scripted, 1), **served(None) | {"Version": 1})
@@ -226,13 +242,15 @@ async def test_the_checks_of_an_older_version_are_read(scripted, status):
     assert shown[2] == "shop|1|1 failing"
 
 
-async def test_a_task_that_keeps_crashing_beside_its_canary_is_not_past(status):
+async def test_a_task_crashing_beside_its_canary_is_still_a_current_failure(status):
     crashing = placed(1, "pending", EXITED, state="pending")
 
     assert (await status(crashing, placed(2, "running")))[0] == "Failures"
 
 
-async def test_the_registrys_health_counts_before_the_agents_checks(scripted, status):
+async def test_service_health_from_the_registry_overrides_the_agents_checks(
+    scripted, status
+):
     allocations = serve(scripted, 1)
     answer_check(scripted, 1, "success")
     instances = [

@@ -11,7 +11,7 @@ from tests.scripted_server import Answer
 
 
 @pytest.mark.parametrize(("word", "bound"), [("more", "max"), ("less", "min")])
-def test_a_refused_ttl_names_its_setting(word, bound):
+def test_a_refused_token_ttl_hints_at_the_setting_that_limits_it(word, bound):
     text = f"token 0 invalid: expiration time cannot be {word} than 1h in the future"
 
     hint = advice(ResponseError(400, text), "acl token create")
@@ -30,7 +30,9 @@ def test_a_refused_ttl_names_its_setting(word, bound):
         ("http://localhost.example:4646", False),
     ],
 )
-def test_only_a_local_address_is_told_to_start_servers_here(address, is_local):
+def test_the_hint_to_start_local_servers_is_only_for_a_local_http_address(
+    address, is_local
+):
     error = UnreachableError(f"no connection to {address}: Connection refused")
 
     hint = advice(error, "node status")
@@ -74,7 +76,7 @@ async def test_an_invalid_address_is_refused_without_its_password(address):
 @pytest.mark.sweep
 @pytest.mark.parametrize("password", ["made-up", "made-up,too", "made-up/too"])
 @pytest.mark.parametrize("words", ["local status", "simulate-agents -nodes=1 -for=0s"])
-async def test_a_command_that_reads_the_address_itself_shows_no_password(
+async def test_local_status_and_simulate_agents_hide_the_password_in_an_address(
     scripted, words, password
 ):
     scripted.on("/v1/nodes", Answer({"Results": [{"ID": build.id_of(1)}]}))

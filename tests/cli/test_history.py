@@ -29,7 +29,7 @@ def heads(ran):
     return [line.split("|", 2)[2] for line in cells(ran.out) if line.startswith("20")]
 
 
-async def test_an_entry_says_when_who_why_and_what(api, typed):
+async def test_a_history_entry_shows_its_time_author_reason_and_changes(api, typed):
     await add_node(api)
     await typed("node drain -enable -yes -detach -deadline 30m alpha -m", "new disks")
     ran = await typed("node history alpha")
@@ -44,7 +44,9 @@ async def test_an_entry_says_when_who_why_and_what(api, typed):
 
 
 @pytest.mark.slow
-async def test_entries_are_picked_and_counted(api, typed, monkeypatch):
+async def test_history_filters_by_time_text_author_and_kind_and_limits_the_count(
+    api, typed, monkeypatch
+):
     monkeypatch.setattr(history, "PER_PAGE_MAX", 2)
     await add_node(api)
     for body, reason in ((CLOSE, "fan"), (OPEN, "mended"), (CLOSE, "again")):
@@ -98,7 +100,7 @@ async def test_a_name_wins_over_a_prefix_of_an_id_even_after_a_purge(api, typed)
     assert "mail" in (await typed("node history -json db1e")).out
 
 
-async def test_a_node_has_a_history_by_a_name_that_has_the_form_of_an_id(api, typed):
+async def test_node_history_finds_a_node_whose_name_looks_like_an_id(api, typed):
     await api.register(Name=OTHER_ID)
 
     assert len(heads(await typed("node history", OTHER_ID))) == 1
@@ -123,7 +125,9 @@ async def test_a_job_and_an_allocation_have_a_history(api, typed):
         ("tokens,policies,pool,bus", "acl_token,acl_policy,node_pool,bus"),
     ],
 )
-async def test_kinds_may_be_short_or_plural(scripted, run, typed_kinds, sent):
+async def test_the_kind_flag_accepts_short_and_plural_forms(
+    scripted, run, typed_kinds, sent
+):
     scripted.on("/v1/history", Answer({}))
     await run(f"history -kind={typed_kinds}")
     assert scripted.asked[0].query["kind"] == sent
@@ -142,7 +146,7 @@ def reported(index, *fields):
     }
 
 
-async def test_routine_is_left_out_and_a_failure_is_told_whole(scripted, run):
+async def test_history_hides_routine_reports_and_shows_a_failure_uncut(scripted, run):
     events, message = "TaskStates.app.Events", f"Driver Failure: {'x' * 200}: denied"
     entries = [
         reported(9, ("FollowupEvalID", "", uuid(2))),
@@ -172,7 +176,7 @@ async def test_routine_is_left_out_and_a_failure_is_told_whole(scripted, run):
         assert "FollowupEvalID" in (await run(f"history {words}")).out
 
 
-async def test_a_request_to_change_the_members_is_a_sentence(scripted, run):
+async def test_history_describes_a_membership_change_in_words(scripted, run):
     asked = {"Name": "Asked", "After": "remove"}
     change = {"Kind": "member", "ID": "server2", "Fields": [asked]}
     scripted.on("/v1/history", Answer({"Entries": [{"Changes": [change]}]}))
@@ -185,7 +189,7 @@ async def test_long_values_are_shown_where_they_differ(api, typed):
     assert f'{"x" * 30}old" -> "…{"x" * 30}new"' in (await typed("history")).out
 
 
-async def test_an_empty_answer_says_where_else_to_look(scripted, run):
+async def test_an_empty_history_or_diff_prints_a_hint(scripted, run):
     scripted.on("/v1/history", Answer({"FilteredByACLs": True}))
     scripted.on("/v1/history/diff", Answer({"FilteredByACLs": True}))
     for line, advice in (
@@ -197,7 +201,7 @@ async def test_an_empty_answer_says_where_else_to_look(scripted, run):
         assert advice in (await run(line)).err, line
 
 
-async def test_a_users_text_stays_text_on_its_line(api, typed):
+async def test_history_escapes_control_characters_in_user_text(api, typed):
     text = "a\x1b[2J\x9b\u202e\r\n2023-11-14T22:13:20Z  #1"
     await api.register(Meta={"rack": "r1"})
     first = api.replica.applied_index()
@@ -211,7 +215,7 @@ async def test_a_users_text_stays_text_on_its_line(api, typed):
         assert r"a\u001b[2J\u009b\u202e\r\n" in ran.out
 
 
-async def test_follow_tells_each_entry_once_and_outlasts_a_failure(
+async def test_history_follow_prints_each_entry_once_and_retries_after_a_503(
     scripted, run, monkeypatch
 ):
     monkeypatch.setattr(history, "RETRY_S", 0)
@@ -241,7 +245,7 @@ async def test_follow_tells_each_entry_once_and_outlasts_a_failure(
 
 
 @pytest.mark.slow
-async def test_status_shows_what_it_showed_then(api, typed):
+async def test_status_commands_with_at_reproduce_their_earlier_output(api, typed):
     await run_job(api)
     await api.register(OTHER_ID, Name="beta")
     (allocation,) = api.replica.state().allocations
@@ -274,7 +278,9 @@ async def test_status_shows_what_it_showed_then(api, typed):
     assert "nothing changed" in (await typed("diff -from 90m -to 1h")).out
 
 
-async def test_a_server_that_ignores_at_is_not_believed(scripted, run):
+async def test_a_read_at_a_past_index_fails_if_the_server_ignores_the_parameter(
+    scripted, run
+):
     scripted.on("/v1/nodes", Answer([]))
     ran = await run("node status -at-index 0")
     assert (ran.code, ran.out, "cannot read the past" in ran.err) == (1, "", True)
@@ -294,7 +300,7 @@ async def test_a_server_that_ignores_at_is_not_believed(scripted, run):
         ("diff", "-from"),
     ],
 )
-def test_what_makes_no_sense_is_refused_before_a_server_is_asked(line, text):
+def test_invalid_history_and_time_flags_are_refused_before_any_request(line, text):
     ran = run_command(line.split())
     assert (ran.code, text in ran.err) == (1, True), ran.err
 
@@ -355,7 +361,9 @@ async def test_a_node_that_a_restore_has_removed_is_found_by_its_name(api, typed
 
 
 @pytest.mark.parametrize("line", ["history job web", "alloc history 0af99"])
-async def test_a_record_that_a_restore_has_brought_has_a_history(api, typed, line):
+async def test_history_of_a_restored_record_is_empty_and_mentions_the_restore(
+    api, typed, line
+):
     other = WorkLog(register_job())
     other.place(placement("0af996ed-0000-4000-8000-000000000001"))
     await restore(api, snapshot_of(other.state))

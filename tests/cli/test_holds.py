@@ -40,7 +40,7 @@ async def test_status_says_who_holds_a_node_why_and_until_when(run):
     assert "held by ann until" in (await run("node eligibility -enable web1")).err
 
 
-async def test_a_hold_without_an_end_says_so_and_its_reason_stays_on_its_line(run):
+async def test_a_hold_without_expiry_shows_no_end_and_its_reason_on_one_line(run):
     ran = await run("node hold add -owner ann web1 -m", "two\nlines")
     assert ran.out.endswith("held by ann (two lines)\n")
     assert "|no end|" in cells((await run("node hold list")).out)[1]
@@ -59,7 +59,9 @@ async def test_a_hold_that_is_prolonged_keeps_its_reason_drain_and_meta(api, run
 
 
 @pytest.mark.slow
-async def test_a_release_keeps_its_reason_and_says_what_is_left(api, run):
+async def test_hold_release_records_its_reason_and_says_whether_each_node_is_open(
+    api, run
+):
     await run("node eligibility -disable web1")
     await run("node hold add web1 web2")
 
@@ -72,7 +74,7 @@ async def test_a_release_keeps_its_reason_and_says_what_is_left(api, run):
 
 
 @pytest.mark.slow
-async def test_a_release_needs_a_hold_on_each_node_that_is_named(api, run):
+async def test_hold_release_changes_nothing_if_a_named_node_has_no_hold(api, run):
     await run("node hold add web1")
 
     assert "ann has no hold" in (await run("node hold release web1 web2")).err
@@ -82,7 +84,7 @@ async def test_a_release_needs_a_hold_on_each_node_that_is_named(api, run):
     assert await owners(api) == [[], []]
 
 
-async def test_all_nodes_are_closed_before_a_hold_drains_one(api, run):
+async def test_hold_add_makes_all_nodes_ineligible_before_it_drains_any(api, run):
     await run("node hold add -drain -yes -filter", "Name != x")
 
     drains = [one.drain is not None for one in api.proposer.commands[-4:]]

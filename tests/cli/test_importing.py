@@ -35,7 +35,7 @@ def run(tmp_path, data):
     )
 
 
-def test_import_shows_what_a_check_shows_and_writes_once(run, data):
+def test_import_prints_the_same_report_as_check_and_refuses_a_second_run(run, data):
     checked = run("-check", KEYSTORE, SNAPSHOT)
     assert (checked.code, data.exists()) == (0, False)
     assert "allocations|11" in cells(checked.out)
@@ -57,7 +57,7 @@ def test_import_shows_what_a_check_shows_and_writes_once(run, data):
         ((f"-keyring={__file__}",), "is no file of Nomad's keystore"),
     ],
 )
-def test_a_keyring_that_cannot_be_meant_is_refused(run, data, words, said):
+def test_an_invalid_keyring_flag_is_refused(run, data, words, said):
     ran = run("-force", *words, SNAPSHOT)
 
     assert (ran.code, said in ran.err, data.exists()) == (1, True, False)
@@ -65,7 +65,7 @@ def test_a_keyring_that_cannot_be_meant_is_refused(run, data, words, said):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("words", [(), ("-check",), ("-json",)])
-def test_risk_is_refused(run, data, words):
+def test_an_import_that_puts_live_allocations_at_risk_needs_force(run, data, words):
     ran = run(*words, SNAPSHOT)
 
     assert (ran.code, data.exists()) == (1, False)
@@ -75,7 +75,7 @@ def test_risk_is_refused(run, data, words):
 
 
 @pytest.mark.slow
-def test_force_accepts_a_loss(run, data):
+def test_force_imports_a_snapshot_despite_losses(run, data):
     ran = run("-force", "-json", f"-keystore={BUSY}", BUSY / "cluster.snap")
 
     assert (ran.code, data.exists()) == (0, True)
@@ -84,7 +84,7 @@ def test_force_accepts_a_loss(run, data):
 
 
 @pytest.mark.slow
-def test_screen_shows_the_first_risks_and_json_all(run, tmp_path):
+def test_the_import_report_truncates_risks_and_json_lists_them_all(run, tmp_path):
     edited = Edited(tmp_path)
     first = edited.first(ALLOCATION, JobID="usesvar")
     edited.records += [
@@ -109,7 +109,7 @@ def test_bad_file_leaves_no_directory(run, data, tmp_path):
     assert ran.err == f"Error reading {path}: it ends too early: the file was cut off\n"
 
 
-def test_only_a_check_needs_no_configuration():
+def test_import_needs_the_config_flag_except_with_check():
     words = ["operator", "import", KEYSTORE, str(SNAPSHOT)]
 
     assert "-config names the server" in run_command(words).err

@@ -60,7 +60,7 @@ def test_a_rerun_keeps_flags_unless_they_are_given_or_unset():
     assert expected["meta"] == {"a": "1"}
 
 
-def test_relative_paths_and_variables_are_carried_over():
+def test_install_makes_paths_absolute_and_keeps_environment_settings():
     found = flags("-data-dir d", NODESTATE_CACERT="ca.pem", NODESTATE_ADDR="http://b")
 
     assert found["data_dir"] == str(Path("d").absolute())
@@ -68,7 +68,7 @@ def test_relative_paths_and_variables_are_carried_over():
     assert found["address"] == "http://b"
 
 
-def test_the_default_drain_can_start_first():
+def test_node_install_accepts_start_first_without_a_drain_flag():
     assert flags("-start-first")["start_first"] is True
 
 
@@ -87,7 +87,7 @@ def test_a_node_without_a_driver_is_warned_of():
         ("-drain-on-shutdown 25m", False),
     ],
 )
-def test_a_stop_that_outlasts_a_reboot_is_warned_of(line, is_warned):
+def test_install_warns_of_a_shutdown_that_may_take_over_30_minutes(line, is_warned):
     ran = dry_run(f"node install -raw-exec {line}")
     assert (ran.code, "30 minutes" in ran.err) == (0, is_warned)
 
@@ -103,7 +103,7 @@ def test_a_server_that_stays_on_loopback_is_warned_of(monkeypatch):
     assert (ran.code, "is 127.0.1.1 here" in ran.err) == (0, True)
 
 
-def test_text_stays_text():
+def test_special_characters_are_escaped_in_toml_and_unit_files():
     table = {"meta": {'a.b"': '"\nraw_exec = true\\ \x7f\x1b %h $A \N{ROCKET}'}}
     assert tomllib.loads(service.toml(table)) == table
     assert '="/a b/%%h"\n' in written(node.UNIT, "node install -data-dir '/a b/%h'")
@@ -137,7 +137,7 @@ def test_a_bad_flag_is_refused(line, reason):
     assert reason in dry_run(f"node install {line}").err
 
 
-def test_a_unit_made_by_hand_gives_its_flags_and_its_user():
+def test_install_takes_over_the_flags_and_user_of_a_handwritten_unit():
     unit = Path("prod/nodestate-node.service").read_text()
     unit = unit.replace("User=nodestate-node", "User=nobody")
     node.UNIT.write_text(unit.replace("-raw-exec", "-raw-exec \\\n -class 'a b'"))
@@ -150,7 +150,7 @@ def test_a_unit_made_by_hand_gives_its_flags_and_its_user():
     assert "its Environment cannot be taken over" in dry_run("node install").err
 
 
-def test_a_servers_keys_and_data_get_places_of_their_own():
+def test_server_install_points_the_config_at_the_installed_keys_and_data():
     text = written(server.CONFIG, "server install prod/a", NODESTATE_LOG_LEVEL="debug")
     found = tomllib.loads(text)
 
@@ -180,7 +180,7 @@ def test_imported_data_never_replaces_other_data():
     assert "neither is overwritten" in dry_run("server install prod/a").err
 
 
-def test_data_on_a_disk_of_its_own_is_not_moved(monkeypatch):
+def test_a_data_directory_that_is_a_mount_point_is_not_moved(monkeypatch):
     fill("prod/a/data")
     monkeypatch.setattr(Path, "is_mount", lambda path: path.match("a/data"))
 
@@ -196,7 +196,7 @@ def test_the_data_of_another_server_is_not_used():
 
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd")
-def test_the_servers_unit_scores_under_three():
+def test_systemd_analyze_rates_the_server_units_exposure_under_3():
     server.UNIT.write_text(written(server.UNIT, "server install prod/a"))
     words = ["systemd-analyze", "security", "--offline=true", "--threshold=29"]
     subprocess.run([*words, server.UNIT], check=True, capture_output=True)
@@ -211,7 +211,7 @@ def test_a_join_token_replaces_the_operators_token_and_ca():
     assert not found.keys() & {"join", "token", "ca_cert"}
 
 
-def test_uninstalling_the_server_leaves_the_drop_ins_of_others(monkeypatch):
+def test_server_uninstall_keeps_the_node_agents_systemd_drop_ins(monkeypatch):
     monkeypatch.setattr(service, "require_systemd", lambda: None)
     monkeypatch.setattr(service, "call", lambda *_: "")
     own = [server.UNIT, *service.tunnel_order(server.UNIT)]

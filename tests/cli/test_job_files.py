@@ -28,7 +28,9 @@ async def output(run, *words, **options):
 
 
 @pytest.mark.parametrize("name", ["19-precedence", "23-file"])
-async def test_flags_environment_and_files_count_as_in_nomad(run, tmp_path, name):
+async def test_hcl_variables_from_flags_environment_and_files_have_nomads_precedence(
+    run, tmp_path, name
+):
     text, nomad = case(name)
     (tmp_path / "23-file.txt").write_bytes((FILES / "23-file.txt").read_bytes())
     (tmp_path / "vars").write_text(nomad.get("Variables", ""))
@@ -87,7 +89,9 @@ async def test_a_source_that_would_make_the_request_too_large_is_left_out(
         ("uuidv4() == uuidv4()", False),
     ],
 )
-async def test_functions_read_files(run, tmp_path, expression, value):
+async def test_hcl_file_and_path_functions_are_evaluated(
+    run, tmp_path, expression, value
+):
     (tmp_path / "d/e").mkdir(parents=True)
     (tmp_path / "d/a.txt").write_bytes(b"${a}\r\n")
     (tmp_path / "d/e/b.bin").write_bytes(b"\xff")
@@ -111,7 +115,9 @@ async def test_functions_read_files(run, tmp_path, expression, value):
         (b'{"ID": "a"}', "-var m=1", "-var and -var-file are for HCL, and this is JSON"),
     ],
 )  # fmt: skip
-async def test_a_fault_names_its_cause(run, tmp_path, content, flags, said):
+async def test_an_invalid_hcl_job_file_is_refused_with_the_cause(
+    run, tmp_path, content, flags, said
+):
     (tmp_path / "x.hcl").write_bytes(content)
 
     ran = await run(f"job validate {flags} x.hcl")
@@ -124,7 +130,7 @@ async def test_a_fault_names_its_cause(run, tmp_path, content, flags, said):
 @pytest.mark.parametrize(
     "flags", ["", "-type batch", "-type system", "-type sysbatch", "-short -type batch"]
 )
-async def test_an_example_is_the_same_job_in_both_forms(run, tmp_path, flags):
+async def test_job_init_writes_the_same_job_in_hcl_and_json(run, tmp_path, flags):
     for name in ("x.nomad.hcl", "x.json"):
         await run(f"job init {flags} {name}")
 
@@ -155,7 +161,7 @@ def test_commands_and_servers_load_no_hcl_2_until_they_read_it():
     assert not {"hcl2", "yaml", "nodestate.hcl.grammar"} & set(loaded)
 
 
-async def test_a_part_that_the_parser_drops_is_warned_of(run):
+async def test_an_hcl_block_without_effect_gets_a_warning(run):
     network = 'network {\nreserved_ports "a" { static = 80 }\nport "b" {}\n}'
 
     ran = await run(

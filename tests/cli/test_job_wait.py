@@ -110,7 +110,7 @@ async def test_batch_work_is_followed_through_a_reschedule(waiter):
 
 
 @pytest.mark.parametrize("type_", ["batch", pytest.param("sysbatch", marks=slow)])
-async def test_work_that_has_failed_for_good_is_told_with_its_cause(waiter, type_):
+async def test_a_final_batch_failure_exits_with_1_and_names_the_cause(waiter, type_):
     await waiter.submit(type_, **(NO_RETRY if type_ == "batch" else {}))
 
     ran = await waiter.wait(FAILS)
@@ -121,7 +121,7 @@ async def test_work_that_has_failed_for_good_is_told_with_its_cause(waiter, type
 
 @slow
 @pytest.mark.parametrize("type_", ["batch", "sysbatch"])
-async def test_work_that_ran_out_of_time_is_not_complete(waiter, type_):
+async def test_a_batch_allocation_that_timed_out_fails_the_wait(waiter, type_):
     await waiter.submit(type_)
 
     ran = await waiter.wait(DONE | {"ClientDescription": TIMED_OUT})
@@ -131,7 +131,9 @@ async def test_work_that_ran_out_of_time_is_not_complete(waiter, type_):
 
 @slow
 @pytest.mark.parametrize("type_", ["batch", "sysbatch"])
-async def test_only_the_current_versions_work_counts(waiter, type_):
+async def test_only_allocations_of_the_current_job_version_decide_the_wait(
+    waiter, type_
+):
     policy = NO_RETRY if type_ == "batch" else {}
     for number, (end, code) in enumerate([(DONE, 0), (FAILS, 1), (DONE, 0)]):
         tasks = [group_body()["Tasks"][0] | {"Env": {"N": str(number)}}]
@@ -141,7 +143,7 @@ async def test_only_the_current_versions_work_counts(waiter, type_):
 
 
 @slow
-async def test_a_failure_beyond_the_new_count_is_forgotten(waiter):
+async def test_a_failed_allocation_beyond_a_lowered_count_is_ignored(waiter):
     await waiter.submit("batch", Count=2, **NO_RETRY)
     await waiter.take(FAILS)
     await waiter.submit("batch", Count=1, **NO_RETRY)
@@ -150,7 +152,7 @@ async def test_a_failure_beyond_the_new_count_is_forgotten(waiter):
 
 
 @slow
-async def test_sysbatch_work_that_need_not_run_again_is_not_of_this_version(waiter):
+async def test_wait_fails_for_a_sysbatch_version_that_reruns_nothing(waiter):
     await waiter.submit("sysbatch")
     await waiter.take(DONE)
     await submit(waiter.api, Type="sysbatch", Priority=60)
@@ -174,7 +176,7 @@ async def test_a_sysbatch_job_that_ran_nowhere_has_failed(waiter):
         pytest.param({"Periodic": {"Spec": "@daily"}}, marks=slow),
     ],
 )
-async def test_a_parent_is_not_waited_for(waiter, block):
+async def test_waiting_for_a_periodic_or_parameterized_job_is_refused(waiter, block):
     await submit(waiter.api, Type="batch", **block)
 
     ran = await waiter.wait()
@@ -196,7 +198,9 @@ async def test_a_service_is_waited_for_until_its_deployment_succeeds(waiter):
 
 @slow
 @pytest.mark.parametrize("type_", ["service", "system"])
-async def test_without_a_verdict_tasks_must_run_for_min_healthy_time(waiter, type_):
+async def test_without_deployment_health_tasks_must_run_for_min_healthy_time(
+    waiter, type_
+):
     await waiter.submit(type_, **(NO_DEPLOYMENT if type_ == "service" else {}))
 
     ran = await waiter.wait(RUNS)
@@ -206,7 +210,7 @@ async def test_without_a_verdict_tasks_must_run_for_min_healthy_time(waiter, typ
 
 @slow
 @pytest.mark.parametrize("type_", ["service", "system"])
-async def test_a_crash_loop_is_not_healthy_though_each_look_finds_it_running(
+async def test_a_crash_loop_is_not_healthy_though_every_poll_finds_it_running(
     waiter, type_
 ):
     await waiter.submit(type_)
@@ -231,7 +235,9 @@ async def test_a_timeout_names_the_task_that_restarts(waiter):
 @pytest.mark.parametrize(
     ("type_", "group"), [("system", {}), ("service", NO_DEPLOYMENT | NO_RETRY)]
 )
-async def test_a_failure_that_nothing_replaces_ends_the_wait(waiter, type_, group):
+async def test_a_failed_allocation_that_is_not_rescheduled_fails_the_wait(
+    waiter, type_, group
+):
     await waiter.submit(type_, **group)
 
     ran = await waiter.wait(FAILS)
@@ -247,7 +253,9 @@ async def test_a_services_replacement_is_waited_for(waiter):
 
 
 @slow
-async def test_an_unhealthy_verdict_counts_without_a_deployment(waiter):
+async def test_an_allocation_reported_unhealthy_blocks_the_wait_without_a_deployment(
+    waiter,
+):
     await waiter.submit("service", **NO_DEPLOYMENT)
 
     assert (
@@ -256,7 +264,9 @@ async def test_an_unhealthy_verdict_counts_without_a_deployment(waiter):
 
 
 @slow
-async def test_a_check_that_fails_after_the_deployment_is_waited_for(waiter):
+async def test_a_check_that_fails_after_the_deployment_blocks_the_wait_until_it_passes(
+    waiter,
+):
     await waiter.submit("service")
     await waiter.take(HEALTHY)
 
@@ -280,7 +290,7 @@ async def test_a_check_that_fails_after_the_deployment_is_waited_for(waiter):
         ("critical", "readiness", "failure", ""),
     ],
 )
-async def test_the_agent_tells_of_checks_that_are_new_or_ignored(
+async def test_pending_or_failing_agent_checks_block_the_wait_but_readiness_checks_do_not(
     waiter, monkeypatch, listed, mode, status, said
 ):
     async def ask(_client, allocation_id):
@@ -303,7 +313,7 @@ async def test_the_agent_tells_of_checks_that_are_new_or_ignored(
     ("group", "task", "asked", "code"),
     [({}, "app", 0, 0), (NO_DEPLOYMENT, "init", 1, 0), (NO_DEPLOYMENT, "app", 1, 2)],
 )
-async def test_without_a_deployment_one_agent_is_asked_of_tasks_that_run(
+async def test_without_a_deployment_one_agent_is_asked_for_the_checks_of_running_tasks(
     waiter, monkeypatch, group, task, asked, code
 ):
     async def ask(_client, allocation_id):
@@ -320,7 +330,7 @@ async def test_without_a_deployment_one_agent_is_asked_of_tasks_that_run(
 
 
 @slow
-async def test_a_rollback_is_a_failure_of_the_version_waited_for(waiter):
+async def test_an_auto_revert_fails_the_wait(waiter):
     await waiter.site.deploy(service(count=1, AutoRevert=True))
     await waiter.site.begin(service("2", count=1, AutoRevert=True, ProgressDeadline=0))
 
@@ -331,7 +341,7 @@ async def test_a_rollback_is_a_failure_of_the_version_waited_for(waiter):
 
 @slow
 @pytest.mark.parametrize("then", ["run", "scale"])
-async def test_a_rollback_before_the_wait_is_a_failure_until_the_job_is_sent_again(
+async def test_an_earlier_auto_revert_fails_the_wait_until_the_job_is_run_or_scaled(
     waiter, then
 ):
     good = service(count=1, AutoRevert=True)
@@ -368,7 +378,7 @@ async def test_a_failed_deployment_of_another_version_does_not_count(waiter, the
 
 
 @slow
-async def test_a_failed_deployment_counts_until_the_next_version(waiter):
+async def test_a_failed_deployment_fails_the_wait_until_the_next_job_version(waiter):
     id_ = await waiter.site.begin(service(count=1))
     await waiter.api.put(f"/v1/deployment/fail/{id_}", {"DeploymentID": id_})
 
@@ -405,7 +415,9 @@ async def test_a_canary_without_room_keeps_the_version_from_being_healthy(waiter
 
 
 @slow
-async def test_a_failure_is_not_final_while_its_deployment_goes_on(waiter):
+async def test_a_failed_allocation_does_not_end_the_wait_while_its_deployment_is_active(
+    waiter,
+):
     id_ = await waiter.site.begin(service(count=1))
     body = {"DeploymentID": id_, "Pause": True}
     await waiter.api.put(f"/v1/deployment/pause/{id_}", body)
@@ -414,7 +426,7 @@ async def test_a_failure_is_not_final_while_its_deployment_goes_on(waiter):
 
 
 @slow
-async def test_an_old_version_on_a_closed_node_is_not_the_current_one(waiter):
+async def test_an_old_version_on_an_ineligible_node_does_not_satisfy_the_wait(waiter):
     await waiter.submit("system")
     await waiter.take(HEALTHY)
     await waiter.api.put(f"{NODE_PATH}/eligibility", {"Eligibility": "ineligible"})
@@ -427,7 +439,7 @@ async def test_an_old_version_on_a_closed_node_is_not_the_current_one(waiter):
 
 @slow
 @pytest.mark.parametrize("type_", ["service", "system"])
-async def test_allocations_that_stay_through_a_change_count(waiter, type_):
+async def test_allocations_kept_through_a_job_update_satisfy_the_wait(waiter, type_):
     await waiter.submit(type_)
     await waiter.take(HEALTHY)
     await submit(waiter.api, Type=type_, Priority=60)
@@ -441,7 +453,7 @@ async def test_allocations_that_stay_through_a_change_count(waiter, type_):
 @slow
 @pytest.mark.parametrize("type_", ["service", "system", "batch"])
 @pytest.mark.parametrize("cause", ["drain", "down", "stop"])
-async def test_work_that_was_interrupted_counts_by_its_replacement(
+async def test_a_drained_lost_or_stopped_allocation_is_judged_by_its_replacement(
     waiter, type_, cause
 ):
     api = waiter.api
@@ -468,7 +480,7 @@ async def test_work_that_was_interrupted_counts_by_its_replacement(
 
 @slow
 @pytest.mark.parametrize("type_", ["service", "batch"])
-async def test_a_count_of_0_says_that_nothing_runs(waiter, type_):
+async def test_waiting_for_a_job_with_count_0_succeeds_with_a_note(waiter, type_):
     await waiter.submit(type_, Count=0)
 
     ran = await waiter.wait()
@@ -478,7 +490,9 @@ async def test_a_count_of_0_says_that_nothing_runs(waiter, type_):
 
 @slow
 @pytest.mark.parametrize("type_", TYPES)
-async def test_work_without_room_is_waited_for_and_told_why(waiter, type_):
+async def test_a_wait_for_unplaced_allocations_times_out_naming_the_exhausted_resource(
+    waiter, type_
+):
     small = ROOM | {"Memory": {"MemoryMB": 100}}
     await waiter.api.register(OTHER_ID, NodeResources=small, Drivers=DRIVERS)
     tasks = [group_body()["Tasks"][0] | {"Resources": {"MemoryMB": 3000}}]
@@ -504,7 +518,9 @@ async def test_a_system_job_without_nodes_is_not_healthy(waiter):
 @slow
 @pytest.mark.parametrize("type_", ["service", "batch"])
 @pytest.mark.parametrize("change", ["stopped", "purged", "changed", "purged and run"])
-async def test_a_job_that_is_taken_away_meanwhile_ends_the_wait(waiter, type_, change):
+async def test_stopping_purging_or_changing_the_job_fails_the_wait(
+    waiter, type_, change
+):
     async def step():
         if change != "changed":
             purge = str(change != "stopped").lower()

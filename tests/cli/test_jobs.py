@@ -72,7 +72,7 @@ def path(tmp_path):
     return str(path)
 
 
-async def test_a_job_is_registered_and_followed(served, run, path):
+async def test_job_run_registers_the_job_and_monitors_its_evaluation(served, run, path):
     ran = await run("job run", path)
 
     assert (ran.code, ran.err) == (0, "")
@@ -88,7 +88,7 @@ async def test_a_job_may_be_piped_in(served, run):
 
 
 @pytest.mark.parametrize("index", [0, 7])
-async def test_an_index_is_enforced(served, run, path, index):
+async def test_check_index_is_sent_as_enforce_index(served, run, path, index):
     await run("job run -detach -check-index", str(index), path)
 
     assert served.bodies("/v1/jobs") == [
@@ -96,7 +96,9 @@ async def test_an_index_is_enforced(served, run, path, index):
     ]
 
 
-async def test_an_index_that_has_moved_is_said_plainly(served, run, path):
+async def test_a_check_index_conflict_prints_the_reason_and_job_not_updated(
+    served, run, path
+):
     text = (
         "Enforcing job modify index 7: job exists with conflicting job modify index: 9"
     )
@@ -108,7 +110,9 @@ async def test_an_index_that_has_moved_is_said_plainly(served, run, path):
     assert ran.err == f"{text}\nJob not updated\n"
 
 
-async def test_warnings_come_first(served, run, path):
+async def test_job_warnings_are_printed_before_the_evaluation_monitor(
+    served, run, path
+):
     served.on("/v1/jobs", Answer({**REGISTERED, "Warnings": "beware"}))
 
     ran = await run("job run", path)
@@ -116,13 +120,13 @@ async def test_warnings_come_first(served, run, path):
     assert ran.out.splitlines() == ["", "Job Warnings:", "beware", "", *FOLLOWED]
 
 
-async def test_json_is_the_servers_answer(served, run, path):
+async def test_job_run_with_json_prints_the_servers_response(served, run, path):
     ran = await run("job run -json", path)
 
     assert msgspec.json.decode(ran.out)["EvalID"] == EVAL_ID
 
 
-async def test_there_may_be_nothing_to_follow(served, run, path):
+async def test_job_run_without_an_evaluation_only_reports_success(served, run, path):
     served.on("/v1/jobs", Answer({**REGISTERED, "EvalID": ""}))
 
     ran = await run("job run", path)
@@ -130,7 +134,9 @@ async def test_there_may_be_nothing_to_follow(served, run, path):
     assert (ran.code, ran.out) == (0, "Job registration successful\n")
 
 
-async def test_the_faults_of_a_job_are_shown_without_the_status(served, run, path):
+async def test_job_run_prints_validation_errors_without_the_http_status(
+    served, run, path
+):
     served.on("/v1/jobs", Answer("1 error occurred:\n\t* Missing tasks\n\n", 400))
 
     ran = await run("job run", path)
@@ -151,7 +157,7 @@ async def test_a_job_is_evaluated(served, run, words, forced):
     ]
 
 
-async def test_an_evaluation_need_not_be_followed(served, run):
+async def test_job_eval_with_detach_or_json_does_not_monitor(served, run):
     served.on("/v1/jobs", Answer([job_stub()]))
 
     detached = await run("job eval -detach web")
@@ -179,7 +185,7 @@ def plan(index=7, **fields):
     )
 
 
-async def test_nothing_to_do_is_0(scripted, run, path):
+async def test_job_plan_exits_with_0_without_changes(scripted, run, path):
     scripted.on("/v1/job/web/plan", plan())
 
     ran = await run("job plan", path)
@@ -202,13 +208,15 @@ async def test_nothing_to_do_is_0(scripted, run, path):
 @pytest.mark.parametrize(
     "kind", ["Place", "Stop", "Migrate", "DestructiveUpdate", "Canary"]
 )
-async def test_changes_are_1(scripted, run, path, kind):
+async def test_job_plan_exits_with_1_if_allocations_would_be_created_or_stopped(
+    scripted, run, path, kind
+):
     scripted.on("/v1/job/web/plan", plan(updates={kind: 1}))
 
     assert (await run("job plan", path)).code == 1
 
 
-async def test_a_change_in_place_is_0(scripted, run, path):
+async def test_job_plan_exits_with_0_for_an_in_place_update(scripted, run, path):
     scripted.on("/v1/job/web/plan", plan(updates={"InPlaceUpdate": 1}))
 
     ran = await run("job plan", path)
@@ -217,7 +225,9 @@ async def test_a_change_in_place_is_0(scripted, run, path):
     assert 'Task Group: "cache" (1 in-place update)' in ran.out
 
 
-async def test_a_new_job_and_what_has_no_place(scripted, run, path):
+async def test_job_plan_shows_a_new_jobs_placement_failures_and_warnings(
+    scripted, run, path
+):
     failed = {"cache": METRIC}
     scripted.on(
         "/v1/job/web/plan",
@@ -252,7 +262,7 @@ async def test_a_new_job_and_what_has_no_place(scripted, run, path):
     ]
 
 
-async def test_json_of_a_plan_is_the_servers_answer(scripted, run, path):
+async def test_job_plan_with_json_prints_the_servers_response(scripted, run, path):
     scripted.on("/v1/job/web/plan", plan())
 
     ran = await run("job plan -json", path)
@@ -261,7 +271,7 @@ async def test_json_of_a_plan_is_the_servers_answer(scripted, run, path):
 
 
 @pytest.mark.parametrize("words", [["none.json"], ["a", "b"], []])
-async def test_errors_are_255(scripted, run, words):
+async def test_job_plan_exits_with_255_on_errors(scripted, run, words):
     assert (await run("job plan", *words)).code == 255
 
 
@@ -293,7 +303,7 @@ async def test_a_misspelt_key_is_named_without_a_server(run):
         ({"Type": 7}, "Job validation errors:\nJob.Type: expected a string\n"),
     ],
 )
-async def test_all_that_is_wrong_is_said(run, fields, text):
+async def test_job_validate_prints_the_validation_errors(run, fields, text):
     ran = await run(
         "job validate -", typed=msgspec.json.encode({**JOB, **fields}).decode()
     )
@@ -341,7 +351,7 @@ DIFF = JobDiff(
 )
 
 
-def test_what_differs_is_shown_in_its_place():
+def test_a_job_diff_nests_changes_under_their_group_and_task():
     assert list(diff_lines(DIFF, verbose=False)) == [
         '+/- Job: "web"',
         '+/- Priority: "50" => "60"',
@@ -357,14 +367,14 @@ def test_what_differs_is_shown_in_its_place():
     ]
 
 
-def test_verbose_shows_what_stays():
+def test_a_verbose_job_diff_shows_unchanged_fields():
     lines = list(diff_lines(DIFF, verbose=True))
 
     assert '    Driver: "exec"' in lines
     assert "      Same {" in lines
 
 
-def test_a_new_job_is_not_written_out_unless_verbose():
+def test_the_diff_of_a_new_job_lists_its_fields_only_if_verbose():
     fields = (FieldDiff(type=DiffType.ADDED, name="Type", new="batch"),)
     diff = JobDiff(type=DiffType.ADDED, id="web", fields=fields)
 
@@ -372,7 +382,7 @@ def test_a_new_job_is_not_written_out_unless_verbose():
     assert list(diff_lines(diff, verbose=True))[1:] == ['+ Type: "batch"']
 
 
-def test_nothing_to_do_has_no_text():
+def test_the_update_summary_is_empty_without_updates():
     assert updates_text({}) == ""
     assert updates_text({"ignore": 0}) == ""
 
@@ -384,7 +394,9 @@ def test_nothing_to_do_has_no_text():
     "text",
     ['{"ID": "web"}', '{"Job": {"ID": "web"}}', '{"Job": null, "job": {"ID": "web"}}'],
 )
-async def test_the_job_may_stand_alone_or_under_its_key(scripted, run, tmp_path, text):
+async def test_a_json_job_file_may_be_bare_or_wrapped_in_a_job_key(
+    scripted, run, tmp_path, text
+):
     path = tmp_path / "job.json"
     path.write_text(text)
 
@@ -411,7 +423,9 @@ async def test_the_job_may_stand_alone_or_under_its_key(scripted, run, tmp_path,
     ],
 )
 @pytest.mark.parametrize("is_piped", [True, False])
-async def test_what_is_no_job_is_said(run, tmp_path, text, reason, is_piped):
+async def test_a_json_file_that_is_not_a_job_is_refused_with_the_reason(
+    run, tmp_path, text, reason, is_piped
+):
     path = tmp_path / "job.json"
     path.write_text(text)
     named = "-" if is_piped else str(path)
@@ -439,7 +453,9 @@ async def test_a_file_that_is_not_there_is_named(run, tmp_path):
         ('{"ID": "web", "Namespace": "", "Region": 7}', {"namespace": "flag"}),
     ],
 )
-async def test_the_jobs_own_namespace_wins(scripted, run, text, query):
+async def test_the_namespace_in_the_job_file_overrides_the_flag(
+    scripted, run, text, query
+):
     scripted.on("/v1/jobs", Answer({"EvalID": ""}))
 
     await run("job run -namespace flag -", typed=text)
@@ -453,7 +469,7 @@ async def test_the_jobs_own_namespace_wins(scripted, run, text, query):
 @pytest.mark.sweep
 @pytest.mark.parametrize("kind", ["service", "batch", "system"])
 @pytest.mark.parametrize("short", [(), ("-short",)])
-async def test_the_examples_are_sound(run, tmp_path, kind, short):
+async def test_the_example_jobs_of_job_init_pass_validation(run, tmp_path, kind, short):
     path = tmp_path / "job.json"
 
     ran = await run("job init -type", kind, *short, str(path))
@@ -484,7 +500,9 @@ async def test_without_a_name_the_file_is_called_example(run, tmp_path, monkeypa
         (["a", "b"], "This command takes one argument at most: <file>\n"),
     ],
 )
-async def test_nothing_is_written_over(run, tmp_path, words, text):
+async def test_job_init_refuses_bad_arguments_and_overwrites_no_file(
+    run, tmp_path, words, text
+):
     path = tmp_path / "job.json"
     path.write_text("mine")
 
@@ -521,7 +539,9 @@ def deletions(stoppable):
         (["-no-shutdown-delay"], {"no_shutdown_delay": "true"}),
     ],
 )
-async def test_a_job_is_stopped_and_that_followed(stoppable, run, words, query):
+async def test_job_stop_deregisters_the_job_and_monitors_the_evaluation(
+    stoppable, run, words, query
+):
     ran = await run("job stop", *words, "web")
 
     assert (ran.code, ran.err) == (0, "")
@@ -533,7 +553,9 @@ async def test_a_job_is_stopped_and_that_followed(stoppable, run, words, query):
     assert deletions(stoppable) == [query]
 
 
-async def test_it_need_not_be_followed(stoppable, run):
+async def test_job_stop_does_not_monitor_with_detach_json_or_no_evaluation(
+    stoppable, run
+):
     detached = await run("job stop -detach web")
     as_json = await run("job stop -json web")
     stoppable.on("/v1/job/web", Answer({"EvalID": "", "JobModifyIndex": 0}))
@@ -554,14 +576,16 @@ async def test_it_need_not_be_followed(stoppable, run):
         ("yes\n", "For confirmation, an exact 'y' is required.\n", 0),
     ],
 )
-async def test_a_prefix_is_asked_about(stoppable, run, typed, text, count):
+async def test_job_stop_by_prefix_asks_for_confirmation(
+    stoppable, run, typed, text, count
+):
     ran = await run("job stop -detach we", typed=typed)
 
     assert ran.out == f'Are you sure you want to stop job "web"? [y/N] {text}'
     assert (ran.code, len(deletions(stoppable))) == (0, count)
 
 
-async def test_yes_is_not_asked(stoppable, run):
+async def test_the_yes_flag_skips_the_confirmation_of_job_stop(stoppable, run):
     assert (await run("job stop -yes -detach w")).out == f"{EVAL_ID}\n"
 
 
@@ -633,7 +657,9 @@ async def test_one_job_is_shown(running, run):
 @pytest.mark.parametrize(
     ("word", "id_"), [("-evals", EVAL_ID[:8]), ("-verbose", EVAL_ID)]
 )
-async def test_its_evaluations_are_shown_if_asked(running, run, word, id_):
+async def test_job_status_lists_evaluations_with_evals_or_verbose(
+    running, run, word, id_
+):
     newer = evaluation(ID=BLOCKED_ID, CreateIndex=50, Status="blocked")
     running.on("/v1/job/web/evaluations", Answer([evaluation(), newer]))
 
@@ -645,7 +671,9 @@ async def test_its_evaluations_are_shown_if_asked(running, run, word, id_):
     assert lines[2].split() == [id_, "50", "job-register", "complete", "false"]
 
 
-async def test_what_waits_for_room_is_shown_with_reasons(running, run):
+async def test_job_status_shows_the_placement_failures_of_a_blocked_evaluation(
+    running, run
+):
     groups = {f"g{n}": METRIC for n in range(6)}
     running.on(
         "/v1/job/web/evaluations",
@@ -678,26 +706,30 @@ async def test_what_waits_for_room_is_shown_with_reasons(running, run):
     [[evaluation(FailedTGAllocs={"cache": METRIC})], [evaluation(Status="blocked")]],
     ids=["over", "reasons not known"],
 )
-async def test_a_failure_that_is_over_is_not_shown(running, run, evaluations):
+async def test_job_status_hides_a_placement_failure_that_is_over_or_has_no_reasons(
+    running, run, evaluations
+):
     running.on("/v1/job/web/evaluations", Answer(evaluations))
 
     assert "Placement Failure\n" not in (await run("job status web")).out
 
 
-async def test_allocations_of_purged_jobs_are_asked_for(running, run):
+async def test_the_all_allocs_flag_sends_the_all_parameter(running, run):
     await run("job status -all-allocs web")
     await run("job status web")
 
     assert running.queries("/v1/job/web/allocations") == [{"all": "true"}, {}]
 
 
-async def test_short_asks_for_no_more_than_the_job(running, run):
+async def test_job_status_short_reads_only_the_job(running, run):
     assert (await run("job status -short web")).out.endswith("Parameterized = false\n")
     assert len(running.asked) == 2
 
 
 @pytest.mark.parametrize(("words", "text"), [([], "[\n    {"), (["web"], "{\n    ")])
-async def test_json_of_status_is_the_servers_answer(running, run, words, text):
+async def test_job_status_with_json_prints_the_servers_response(
+    running, run, words, text
+):
     ran = await run("job status -json", *words)
 
     assert ran.out.startswith(text)

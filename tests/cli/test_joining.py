@@ -69,7 +69,7 @@ async def test_tokens_are_created_listed_and_deleted():
         assert " -join nsjoin1." in (await typed("node join-token create", **admin)).out
 
 
-def test_a_server_shows_the_ca_of_its_certificate_and_no_other(tmp_path):
+def test_a_server_publishes_only_the_ca_that_signed_its_certificate(tmp_path):
     cert, key = write_pair(tmp_path, "server", server_pair(OURS))
 
     def shown(*authorities):
@@ -82,7 +82,7 @@ def test_a_server_shows_the_ca_of_its_certificate_and_no_other(tmp_path):
     assert shown(OTHER) == shown() == ""
 
 
-def test_an_intermediate_ca_is_no_root():
+def test_an_intermediate_ca_is_not_taken_for_the_root():
     own, root = (
         x509.load_pem_x509_certificate(one.pair.certificate_pem)
         for one in (OTHER, OURS)
@@ -99,7 +99,7 @@ def test_an_intermediate_ca_is_no_root():
     assert root_of(leaf + between, [between + root_pem]) == root_pem
 
 
-async def test_the_token_s_ca_counts_first_then_the_flag_s_then_the_kept_one(
+async def test_the_join_tokens_ca_overrides_the_configured_ca_which_overrides_the_saved_ca(
     tmp_path, monkeypatch
 ):
     async def fetch(*_):
@@ -141,7 +141,9 @@ async def test_bad_input_leaves_no_directory_and_shows_no_secret(tmp_path, flags
 
 
 @pytest.mark.parametrize("flag", ["config", "join_file"])
-def test_a_new_token_is_read_from_its_file_but_sent_only_as_it_allows(tmp_path, flag):
+def test_a_rotated_join_token_is_reread_but_unused_if_malformed_or_needing_https(
+    tmp_path, flag
+):
     file, new = tmp_path / "file", "f" * 32
     args = Namespace(**{"config": None, "join_file": None, flag: str(file)})
     session = Session(console=None, environment={}, clock=None, ids=None, args=args)
@@ -157,7 +159,7 @@ def test_a_new_token_is_read_from_its_file_but_sent_only_as_it_allows(tmp_path, 
         assert secret() == sent
 
 
-def test_a_link_gets_the_first_secret_in_case_the_join_file_hangs(
+def test_the_agent_reads_the_join_secret_at_startup_in_case_the_file_hangs_later(
     tmp_path, monkeypatch
 ):
     def link(client, join_secret, *, first_secret=""):

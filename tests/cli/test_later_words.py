@@ -86,7 +86,7 @@ job "web" {{
     ROWS,
     ids=[f"{one[0]}-{one[2][-1]}" for one in ROWS],
 )
-async def test_a_later_word_is_stored_or_warned_of(
+async def test_a_job_keyword_from_a_later_nomad_is_stored_or_warned_of(
     api, place, words, path, value, warning
 ):
     address = f"http://127.0.0.1:{api.port}"

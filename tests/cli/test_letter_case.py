@@ -19,7 +19,7 @@ def run(api):
 
 
 @pytest.mark.parametrize(("stored", "typed"), CASES)
-async def test_a_node_is_found(api, run, stored, typed):
+async def test_a_node_is_found_by_its_id_in_any_letter_case(api, run, stored, typed):
     await api.put("/v1/nodes", {"Node": external_body("db1", ID=stored(NODE_ID))})
     whole, start = typed(NODE_ID), typed(NODE_ID[:10])
 
@@ -34,7 +34,7 @@ async def test_a_node_is_found(api, run, stored, typed):
     assert node.scheduling_eligibility == "ineligible"
 
 
-async def test_an_evaluation_is_found_but_a_jobs_name_keeps_its_case(api, run):
+async def test_evaluation_ids_ignore_letter_case_but_job_ids_do_not(api, run):
     await api.put("/v1/jobs", {"Job": job_body("web")})
     (eval_id,) = api.replica.state().evaluations
 
@@ -43,7 +43,7 @@ async def test_an_evaluation_is_found_but_a_jobs_name_keeps_its_case(api, run):
     assert (await run("status WEB")).code == 1
 
 
-async def test_a_name_wins_over_an_id_in_another_case(api, run):
+async def test_an_exact_name_wins_over_an_id_prefix_in_another_letter_case(api, run):
     await api.put("/v1/jobs", {"Job": job_body("A747-job")})
     await api.put("/v1/nodes", {"Node": external_body("db1", ID=NODE_ID)})
     eval_id = next(iter(api.replica.state().evaluations))

@@ -92,7 +92,7 @@ async def test_node_status_shows_an_unreachable_node_as_ready_and_says_why(api):
     assert GIVE_UP not in listed.out + listed.err + one.out
 
 
-async def test_node_status_says_until_when_work_is_waited_for_and_how_to_end_that(api):
+async def test_node_status_shows_a_doubted_nodes_deadline_and_the_give_up_command(api):
     until = await doubt_a_node_with_work(api)
     await add_nodes(api, 1, first=2)
 
@@ -111,7 +111,9 @@ async def test_node_status_says_until_when_work_is_waited_for_and_how_to_end_tha
     assert f"'{GIVE_UP} {NODE_ID}'" in line
 
 
-async def test_nothing_is_waited_for_on_a_node_that_is_back_or_has_no_work(api):
+async def test_node_status_shows_no_deadline_for_a_node_that_returned_or_has_no_work(
+    api,
+):
     await doubt_a_node_with_work(api)
     await come_back(api)
     await add_nodes(api, 1, first=2)
@@ -123,7 +125,7 @@ async def test_nothing_is_waited_for_on_a_node_that_is_back_or_has_no_work(api):
     assert await notes(api) == ["Nodes that are in doubt: n2", SHORT]
 
 
-async def test_the_list_of_nodes_has_the_end_of_a_doubt_only_where_there_is_one(api):
+async def test_the_node_list_has_doubted_until_only_for_nodes_in_doubt(api):
     await doubt_a_node_with_work(api)
     await add_nodes(api, 1, first=2)
 
@@ -141,7 +143,7 @@ async def test_the_list_of_nodes_has_the_end_of_a_doubt_only_where_there_is_one(
 # Events
 
 
-async def test_a_nodes_events_tell_a_doubt_and_its_end(api):
+async def test_node_events_record_when_a_node_enters_and_leaves_doubt(api):
     await doubt_a_node_with_work(api)
     apply(api, EndDoubt, KEY, note="the time is over")
 
@@ -158,7 +160,7 @@ async def test_a_nodes_events_tell_a_doubt_and_its_end(api):
 # `doctor`
 
 
-async def test_doctor_notes_nothing_while_all_runs(api):
+async def test_doctor_has_no_notes_while_all_allocations_run(api):
     await run_job(api)
     report(api, "running")
 
@@ -181,7 +183,7 @@ async def test_doctor_notes_each_dead_node_once_even_where_rules_are_used(api):
     ]
 
 
-async def test_another_sources_condition_named_unreachable_is_an_ordinary_one(api):
+async def test_a_user_condition_named_unreachable_is_an_ordinary_condition(api):
     await add_nodes(api, 1)
     tell(api, 1, name="unreachable")
 
@@ -216,7 +218,7 @@ async def test_doctor_stops_noting_a_closed_node_an_hour_after_it_went_down(api)
         ({"ParameterizedJob": {}, "Type": "batch"}, False),
     ],
 )
-async def test_doctor_notes_a_job_without_nodes_if_it_wants_to_run(
+async def test_doctor_notes_an_unplaced_job_only_if_it_should_be_running(
     api, fields, is_noted
 ):
     await submit(api, **fields)
@@ -226,7 +228,9 @@ async def test_doctor_notes_a_job_without_nodes_if_it_wants_to_run(
 
 
 @pytest.mark.parametrize(("kind", "is_noted"), [("service", True), ("batch", False)])
-async def test_work_that_has_ended_is_missed_only_in_a_service(api, kind, is_noted):
+async def test_doctor_notes_a_completed_allocation_as_missing_only_for_a_service(
+    api, kind, is_noted
+):
     await run_job(api, Type=kind)
     report(api, "complete")
 
@@ -260,7 +264,9 @@ async def test_notes_and_gauges_name_only_what_the_token_may_read(guarded_api):
 # Gauges
 
 
-async def test_each_status_has_a_series_and_unusual_nodes_can_be_told(api):
+async def test_node_gauges_count_unreachable_doubted_and_ineligible_nodes_by_status(
+    api,
+):
     await doubt_a_node_with_work(api)
     await add_nodes(api, 4, first=2)
     await api.put(f"/v1/node/{uuid(3)}/eligibility", {"Eligibility": "ineligible"})
@@ -281,7 +287,7 @@ async def test_each_status_has_a_series_and_unusual_nodes_can_be_told(api):
     assert await counts("nodestate_nodes_ineligible") == [0, 0, 1, 0]
 
 
-async def test_a_job_has_a_gauge_of_what_does_not_run(api):
+async def test_a_gauge_counts_a_jobs_missing_allocations(api):
     await run_job(api)
     name, labels = "nodestate_job_allocations_missing", '{job="web",namespace="default"'
     assert await series(api, name) == [labels + ',task_group="grp"} 1']
@@ -291,7 +297,9 @@ async def test_a_job_has_a_gauge_of_what_does_not_run(api):
     assert await series(api, name) == []
 
 
-async def test_a_job_that_the_token_may_not_list_hides_no_other(api):
+async def test_the_missing_allocations_gauge_skips_only_jobs_that_the_token_may_not_list(
+    api,
+):
     await run_job(api, ID="first", Namespace="other")
     await run_job(api)
     allowed = SimpleNamespace(allows_namespace=lambda name, _: name == "default")
@@ -315,7 +323,7 @@ async def test_a_service_whose_group_runs_nowhere_has_no_healthy_instance(api):
     assert await series(api, name) == []
 
 
-async def test_a_group_that_runs_may_have_its_services_in_consul(api):
+async def test_a_running_group_without_registered_services_has_no_healthy_gauge(api):
     await run_job(api, **serving("api"))
     report(api, "running")
     await submit(api, TaskGroups=[serving("api")["TaskGroups"][0] | {"Count": 3}])
@@ -323,7 +331,7 @@ async def test_a_group_that_runs_may_have_its_services_in_consul(api):
     assert await series(api, "nodestate_service_instances_healthy") == []
 
 
-async def test_a_service_without_instances_is_not_summed_with_the_others(
+async def test_a_service_without_instances_keeps_its_own_series_beyond_the_limit(
     api, monkeypatch
 ):
     monkeypatch.setattr(gauges, "SERVICES_MAX", 1)

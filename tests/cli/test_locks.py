@@ -38,7 +38,9 @@ def var(run, api):
     return var
 
 
-async def test_the_command_gets_the_number_and_gives_the_exit_code(var, api, tmp_path):
+async def test_var_lock_passes_the_lock_index_to_its_command_and_returns_its_exit_code(
+    var, api, tmp_path
+):
     await api.put("/v1/namespace", {"Name": "n"})
     text = 'namespace = "n"\nitems { k = "v" }\nlock { ttl = "2h" }'
     (tmp_path / "a.hcl").write_text(text)
@@ -59,11 +61,15 @@ async def test_the_command_gets_the_number_and_gives_the_exit_code(var, api, tmp
 @pytest.mark.parametrize(
     ("words", "code"), [(["sh", "-c", "kill -PIPE $$"], 141), (["exit 3"], 127)]
 )
-async def test_without_a_shell_the_words_are_arguments(var, words, code):
+async def test_var_lock_with_shell_false_runs_the_command_without_a_shell(
+    var, words, code
+):
     assert (await var("lock", f"{LONG} -shell=false a", *words)).code == code
 
 
-async def test_a_lock_of_another_is_shown_and_respected(var, api, tmp_path):
+async def test_a_lock_held_by_another_client_is_shown_and_blocks_lock_and_put(
+    var, api, tmp_path
+):
     index = (await api.put("/v1/var/a?lock-acquire", {})).index
 
     ran = await var("lock", f"-early-return a touch {tmp_path}/ran")
@@ -92,7 +98,7 @@ async def test_bad_arguments_take_no_lock(var, api, rest, words):
 
 
 @pytest.mark.parametrize(("status", "count"), [(503, 3), (403, 1)])
-async def test_only_what_may_pass_is_tried_again(run, scripted, status, count):
+async def test_var_lock_retries_a_503_but_not_a_403(run, scripted, status, count):
     scripted.on("/v1/var/a", Answer("no", status))
 
     ran = await run("var lock -max-retry 2 -backoff 0 a true", clock=SystemClock())
@@ -115,7 +121,9 @@ async def test_only_failures_in_a_row_use_up_the_retries():
 
 
 @pytest.mark.parametrize("line", ["lock -max-retry 0 a true", "unlock a", "put a k=v"])
-async def test_an_unknown_outcome_points_to_the_variable(run, scripted, line):
+async def test_an_unknown_outcome_of_a_var_write_exits_with_3_and_hints_at_a_var_command(
+    run, scripted, line
+):
     unknown = {"X-Nodestate-Outcome": "unknown"}
     scripted.on("/v1/var/a", Answer("timed out", 504, headers=unknown))
 
@@ -241,7 +249,9 @@ async def test_a_lost_lock_kills_workers_in_any_group(
     ("place", "name"),
     [*((one, "SIGTERM") for one in PLACES), ("setpgrp", "SIGHUP"), ("", "SIGUSR1")],
 )
-async def test_a_worker_ends_in_order_after_a_signal(script, place, name):
+async def test_a_signal_reaches_a_child_process_and_var_lock_waits_for_its_exit(
+    script, place, name
+):
     await script.start(place)
 
     script.signals.append(signal.Signals[name])
@@ -253,7 +263,7 @@ async def test_a_worker_ends_in_order_after_a_signal(script, place, name):
 
 
 @pytest.mark.slow
-async def test_without_a_list_of_processes_the_first_group_is_killed(
+async def test_a_lost_lock_kills_the_commands_process_group_if_processes_cannot_be_listed(
     script, monkeypatch
 ):
     await script.start()
@@ -268,7 +278,7 @@ async def test_without_a_list_of_processes_the_first_group_is_killed(
 
 
 @pytest.mark.slow
-async def test_a_worker_has_the_rest_of_the_lease_to_end_in_order(script):
+async def test_a_child_process_is_killed_only_when_the_lease_is_nearly_over(script):
     await script.start("setpgrp")
 
     script.lock.remaining_s = 19
@@ -283,7 +293,9 @@ async def test_a_worker_has_the_rest_of_the_lease_to_end_in_order(script):
 @pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("by", ["limit", "second Ctrl-C"])
-async def test_the_wait_for_a_worker_ends(script, by):
+async def test_the_wait_for_a_child_process_ends_at_a_timeout_or_a_second_ctrl_c(
+    script, by
+):
     await script.start()
     script.signals.append(signal.SIGINT)
     await script.expect_worker_to_outlast_shell()
@@ -302,7 +314,9 @@ async def test_the_wait_for_a_worker_ends(script, by):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("place", "is_killed"), [("setpgrp", True), ("setsid", False)])
-async def test_only_a_daemon_outlasts_a_command_that_ends(script, place, is_killed):
+async def test_only_a_child_in_its_own_session_survives_the_locked_command(
+    script, place, is_killed
+):
     await script.start(place)
 
     script.shell.kill()
@@ -379,7 +393,7 @@ async def test_signals_are_passed_on_and_no_process_is_left(
 
 
 @pytest.mark.slow
-async def test_the_guard_hears_of_renewals(tmp_path):
+async def test_a_lease_renewal_moves_the_guards_kill_deadline(tmp_path):
     """The first deadline is near; the next is there before the command starts."""
 
     class Renewed:

@@ -147,7 +147,7 @@ def places_of(ran):
 @pytest.mark.parametrize("is_healed", [False, True])
 @pytest.mark.parametrize("count", [3, 5])
 @pytest.mark.parametrize("last_lost", [200, 70, 3000])
-async def test_a_lost_tail_does_not_hide_the_newest_applied_entry(
+async def test_a_long_uncommitted_tail_does_not_hide_the_newest_applied_entry(
     run_log, count, last_lost, is_healed
 ):
     servers = await with_a_lost_tail(count, last_lost, 40)
@@ -164,7 +164,9 @@ async def test_a_lost_tail_does_not_hide_the_newest_applied_entry(
     assert (table.code, table.err, table.out.splitlines()[26]) == (0, "", left_out)
 
 
-async def test_a_stored_write_is_shown_though_the_others_are_far_ahead(run_log):
+async def test_a_lagging_servers_uncommitted_entries_are_shown_though_its_peers_are_far_ahead(
+    run_log,
+):
     ran = run_log(await with_a_lost_tail(3, 5, 60), "-json")
 
     assert places_of(ran)[:4] == [(4, 2), (4, 3), (5, 2), (14, 3)]
@@ -213,7 +215,7 @@ ASKED = {
 }  # fmt: skip
 
 
-async def test_only_the_column_command_says_what_was_asked(run_log):
+async def test_a_commands_arguments_appear_only_in_the_command_column(run_log):
     server = Server()
     await server.apply(START)
     await server.store(logged(4, 2, *ASKED.values()))
@@ -231,7 +233,9 @@ async def test_only_the_column_command_says_what_was_asked(run_log):
 
 @pytest.mark.parametrize("count", [1, 3, 5])
 @pytest.mark.parametrize("name", ["simulated-00012", "n" * 200])
-async def test_what_was_asked_is_never_cut_nor_cuts_a_usual_name(run_log, count, name):
+async def test_a_long_row_truncates_the_node_name_and_not_the_commands_argument(
+    run_log, count, name
+):
     servers = [Server(f"server{number}") for number in range(1, count + 1)]
     for server in servers:
         await server.apply(START + logged(4, 2, register(2, name=name), close_node(2)))
@@ -243,7 +247,7 @@ async def test_what_was_asked_is_never_cut_nor_cuts_a_usual_name(run_log, count,
     assert len(line) <= 120
 
 
-async def test_a_batch_is_one_row_and_a_note_stands_in_brackets(run_log):
+async def test_a_batch_is_one_row_and_a_refusal_is_shown_in_brackets(run_log):
     server = Server()
     await server.apply(START + logged(4, 2, register(2, 3, 4), close_node(9)))
 
@@ -254,7 +258,9 @@ async def test_a_batch_is_one_row_and_a_note_stands_in_brackets(run_log):
 
 
 @pytest.mark.parametrize("name", ["n" * 200, "機" * 80, "a\x1b[2J\nb\tc\x9b"])
-async def test_any_name_stays_text_in_120_columns_of_five_servers(run_log, name):
+async def test_any_node_name_is_printable_and_fits_120_columns_with_five_servers(
+    run_log, name
+):
     log = START + logged(4, 2, register(2, name=name))
     servers = [Server(f"server{number}") for number in range(1, 6)]
     for server in servers:
@@ -279,7 +285,7 @@ async def test_secrets_are_redacted_in_commands_and_events(run_log, tmp_path):
         assert SECRET not in ran.out
 
 
-async def test_a_compacted_beginning_is_told(run_log):
+async def test_local_log_warns_that_the_first_entries_were_compacted(run_log):
     server = Server()
     await server.apply(LONG)
     await server.compact(LONG[:50])
@@ -293,7 +299,7 @@ async def test_a_compacted_beginning_is_told(run_log):
     )
 
 
-async def test_a_directory_that_is_gone_is_no_damage(run_log):
+async def test_a_missing_data_directory_is_not_reported_as_damage(run_log):
     servers = await three_servers()
     servers[0].copy_to = lambda path: path
 
@@ -303,14 +309,14 @@ async def test_a_directory_that_is_gone_is_no_damage(run_log):
     assert cells(ran.out)[1].startswith("3|2|-|applied|applied|")
 
 
-async def test_a_long_name_is_cut_but_not_the_count_behind_it(run_log):
+async def test_a_truncated_node_name_keeps_the_batch_count_after_it(run_log):
     server = Server()
     await server.apply(START + logged(4, 2, register(2, 3, name="n" * 200)))
 
     assert "n… +1  (1 of the batch" in run_log([server], "-from=4").out
 
 
-async def test_damage_is_told_and_fails_the_command(run_log):
+async def test_a_damaged_journal_is_reported_and_fails_the_command(run_log):
     servers = await three_servers()
     servers[1].disk.flip_bit(segment_name(1), 800)
 
@@ -363,7 +369,7 @@ def test_without_a_local_cluster_the_error_names_operator_journal():
 
 @pytest.mark.parametrize("command", ["local log", "operator journal data"])
 @pytest.mark.parametrize("typed", ["-1", "1.5", "", "last", "²"])
-def test_from_takes_only_an_index(command, typed):
+def test_the_from_flag_refuses_anything_but_a_log_index(command, typed):
     ran = run_command([*command.split(), f"-from={typed}"])
 
     assert ran.code == 2
@@ -421,7 +427,7 @@ async def test_entries_that_a_snapshot_has_discarded_have_no_events(tmp_path):
     assert "beginning at index 6" in run_journal(server, tmp_path, "-from=5").err
 
 
-async def test_a_journal_that_does_not_lead_to_the_mark_has_no_events(tmp_path):
+async def test_a_journal_that_conflicts_with_the_applied_mark_shows_no_events(tmp_path):
     server = Server()
     await server.store(START + LOST)
     server.mark(4, 3)
@@ -434,7 +440,9 @@ async def test_a_journal_that_does_not_lead_to_the_mark_has_no_events(tmp_path):
     assert "a copy of the directory without the file 'applied'" in ran.err
 
 
-async def test_an_imported_clusters_formation_is_not_perhaps_lost(run_log, tmp_path):
+async def test_an_imported_clusters_formation_entry_is_shown_as_compacted_not_lost(
+    run_log, tmp_path
+):
     server = Server()
     formation = Formation("c", (("server1", "first"),))
     await server.store(logged(1, 1, encode_formation(formation)))
@@ -448,7 +456,9 @@ async def test_an_imported_clusters_formation_is_not_perhaps_lost(run_log, tmp_p
 
 
 @pytest.mark.parametrize("name", [APPLIED_FILE, IDENTITY_FILE])
-async def test_without_a_valid_mark_every_kept_entry_is_replayed(tmp_path, name):
+async def test_without_a_valid_applied_mark_all_stored_entries_are_replayed(
+    tmp_path, name
+):
     server, *_ = await healed()
     server.mark(3, 2)
     server.disk.remove_file(name)
@@ -459,7 +469,9 @@ async def test_without_a_valid_mark_every_kept_entry_is_replayed(tmp_path, name)
     assert "the last ones may not be committed" in ran.err
 
 
-async def test_a_compacted_index_gives_way_to_the_oldest_that_can_be_shown(tmp_path):
+async def test_reading_from_a_compacted_index_starts_at_the_oldest_entry_with_a_warning(
+    tmp_path,
+):
     server = Server()
     await server.apply(LONG)
     await server.compact(LONG[:59])
@@ -523,9 +535,7 @@ async def test_a_discarded_entry_has_no_note_unless_events_are_asked_for(tmp_pat
     assert not any("Note" in line for line in lines)
 
 
-async def test_rows_are_written_in_batches_and_before_a_warning_of_a_gap(
-    run_log, monkeypatch
-):
+async def test_buffered_rows_are_flushed_before_a_gap_warning(run_log, monkeypatch):
     behind, ahead, writes = Server("server1"), Server("server2"), []
     await behind.apply(START)
     await ahead.install(LONG)

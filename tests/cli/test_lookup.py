@@ -29,7 +29,7 @@ async def test_a_node_is_found_by_its_name(scripted, run, words):
     assert scripted.queries("/v1/nodes") == [{"filter": r'Name == "web \"1\""'}]
 
 
-async def test_a_name_that_several_nodes_have_finds_none(scripted, run):
+async def test_a_name_shared_by_several_nodes_is_an_error(scripted, run):
     scripted.add_nodes(node(), node(ID=OTHER_ID))
 
     ran = await run("node status web1")
@@ -38,7 +38,7 @@ async def test_a_name_that_several_nodes_have_finds_none(scripted, run):
     assert ran.err.startswith("Name matched multiple nodes\n\nID ")
 
 
-async def test_one_character_is_no_prefix(scripted, run):
+async def test_a_prefix_of_one_character_is_refused(scripted, run):
     scripted.add_nodes(node())
 
     ran = await run("node status f")
@@ -64,13 +64,13 @@ async def test_an_exact_id_wins_over_longer_ones(served, run):
     assert served.queries("/v1/jobs") == [{"prefix": "web"}]
 
 
-async def test_a_prefix_is_enough(served, run):
+async def test_a_job_is_found_by_a_unique_prefix(served, run):
     served.on("/v1/jobs", Answer([job_stub(ID="web2")]))
 
     assert (await run("job status -short we")).out.startswith("ID            = web2\n")
 
 
-async def test_many_matches_are_listed(served, run):
+async def test_an_ambiguous_job_prefix_lists_the_matches(served, run):
     ran = await run("job status we")
 
     assert (ran.code, ran.out) == (1, "")
@@ -91,7 +91,7 @@ async def test_an_id_may_have_slashes(served, run):
     assert ran.out.startswith("ID            = a/b c\n")
 
 
-async def test_a_name_means_the_node_that_is_not_down_except_in_a_purge(scripted, run):
+async def test_a_shared_name_resolves_to_the_live_node_except_for_purge(scripted, run):
     scripted.add_nodes(node(ID=OTHER_ID, Status="down"), node())
     scripted.on(f"/v1/node/{NODE_ID}/drain", Answer({"Index": 50}))
 

@@ -39,7 +39,7 @@ def outcomes(ran):
     return [line.split('" ')[-1] for line in ran.out.splitlines()]
 
 
-async def test_a_sheet_is_registered_and_a_second_time_writes_nothing(api, run):
+async def test_importing_the_same_sheet_again_writes_nothing(api, run):
     first = await run(f"{IMPORT} -ttl 5m -status down", typed=SHEET)
     index = api.replica.applied_index()
     again = await run(f"{IMPORT} -ttl 5m -status down", typed=SHEET)
@@ -59,7 +59,7 @@ async def test_a_sheet_is_registered_and_a_second_time_writes_nothing(api, run):
 
 
 @pytest.mark.slow
-async def test_a_row_that_is_never_probed_gets_no_ttl_from_the_flag(api, run):
+async def test_the_ttl_flag_skips_rows_whose_probe_port_is_none(api, run):
     async def ttls_s(sheet):
         await run(f"{IMPORT} -ttl 5m", typed=sheet)
         return [(one.ttl or 0) / 1e9 for one in nodes(api).values()]
@@ -84,7 +84,7 @@ async def test_a_row_that_is_never_probed_gets_no_ttl_from_the_flag(api, run):
         ("22", "Name,Probe Port\na,none", 0),
     ],
 )
-async def test_a_node_that_was_already_skipped_keeps_its_ttl(
+async def test_reimporting_an_already_unprobed_node_keeps_its_ttl(
     api, run, old_port, sheet, ttl_s
 ):
     await run(IMPORT, typed=f"Name,IP,Probe Port,TTL\na,::1,{old_port},1m")
@@ -104,7 +104,9 @@ async def test_a_node_that_was_already_skipped_keeps_its_ttl(
         ([], SHEET, 1),
     ],
 )
-def test_only_whole_nodes_are_registered_without_a_read(flags, typed, code):
+def test_if_reads_fail_only_a_json_list_without_plan_or_prune_is_registered(
+    flags, typed, code
+):
     with simulated_cluster(1, settings=RESTFUL) as cluster:
         words = [*IMPORT.split(), f"-address={cluster.url}", *flags]
         with cluster.answer_with(500, method="GET"):
@@ -139,7 +141,7 @@ def test_a_node_with_a_secret_is_never_taken_for_external():
     assert not is_external({"External": True, "SecretID": "s"})
 
 
-async def test_a_node_keeps_what_the_list_has_no_column_or_flag_for(api, run):
+async def test_an_import_keeps_node_fields_that_no_column_or_flag_sets(api, run):
     hardware = {"Cpu": {"CpuShares": 1, "TotalCpuCores": 2}, "Memory": {"MemoryMB": 3}}
     maps = {key: {"a.b": "c", "rack": "r0"} for key in ("Meta", "Attributes", "Links")}
     texts = dict.fromkeys(("Address", "Datacenter", "NodeClass", "NodePool"), "x")
@@ -160,7 +162,7 @@ async def test_a_node_keeps_what_the_list_has_no_column_or_flag_for(api, run):
     assert ran.err.endswith('Warning: removed from "a": Meta.rack "r0"\n')
 
 
-async def test_flags_name_what_they_remove_from_a_node(run):
+async def test_registering_an_external_node_again_warns_of_removed_fields(run):
     line = "node register -external -name a"
     await run(
         f"{line} -node-address a -ttl 5m -datacenter fra -meta os=bsd -meta password=x"
@@ -175,7 +177,7 @@ async def test_flags_name_what_they_remove_from_a_node(run):
     )
 
 
-async def test_an_ordinary_node_is_told_what_it_loses_too(run):
+async def test_registering_an_ordinary_node_again_warns_of_removed_fields(run):
     an_id = "f7476465-4d6e-c0de-26d0-e383c49be941"
     line = f"node register -name a -id {an_id} -secret-id {an_id}"
     await run(f"{line} -meta os=bsd -memory 5")
@@ -185,7 +187,7 @@ async def test_an_ordinary_node_is_told_what_it_loses_too(run):
     assert ran.err == 'Warning: removed from "a": MemoryMB "5", Meta.os "bsd"\n'
 
 
-async def test_a_cell_that_applied_metadata_overrides_is_told(api, run):
+async def test_an_import_warns_of_a_cell_that_applied_metadata_overrides(api, run):
     await run(IMPORT, typed=SHEET)
     await run("node meta apply -node-id b rack=r9 owner=ada")
     index = api.replica.applied_index()
@@ -200,7 +202,7 @@ async def test_a_cell_that_applied_metadata_overrides_is_told(api, run):
     )
 
 
-async def test_a_bad_row_stops_no_other_and_nothing_is_purged(api, run):
+async def test_a_bad_row_lets_the_other_rows_register_but_cancels_prune(api, run):
     await run(IMPORT, typed=SHEET)
     text = "Name,IP\n\na,192.0.2.256\nd,192.0.2.4\n"
 
@@ -237,7 +239,7 @@ async def test_of_two_rows_with_one_name_only_the_last_is_written(
     assert len(outcomes(ran)) == (3 if text[0] == "[" else 2)
 
 
-async def test_names_that_differ_only_in_case_are_told(run):
+async def test_an_import_warns_of_names_that_differ_only_in_case(run):
     await run(IMPORT, typed="db1")
 
     ran = await run(IMPORT, typed="DB1\nsw1\nSW1")
@@ -253,7 +255,7 @@ async def test_targets_of_prometheus_and_nodes_of_consul_are_refused(api, run):
         assert (ran.code, "Node.Name" in ran.err, nodes(api)) == (1, True, {})
 
 
-async def test_a_batch_that_is_too_large_goes_in_halves():
+async def test_a_batch_over_the_body_limit_is_split_and_retried():
     text = "Name,Note\n" + "".join(f"{name},{'x' * 400}\n" for name in "abcde")
     async with running_api(batch_body_bytes_max=1024) as api:
         ran = await run_at(
@@ -290,7 +292,7 @@ async def test_the_plan_is_shown_and_nothing_is_written_before_a_yes(
     assert nodes(api).keys() == {"a", "c", "d", "agent"}
 
 
-async def test_what_is_held_or_changes_during_the_question_is_kept(
+async def test_prune_skips_nodes_that_are_held_or_change_during_the_prompt(
     api, run, monkeypatch
 ):
     await run(IMPORT, "-meta=rack=r1", typed="kept\nheld\nchanged\ngone\nlate\nold")
@@ -325,7 +327,7 @@ async def test_what_is_held_or_changes_during_the_question_is_kept(
     )
 
 
-async def test_a_renamed_node_and_one_that_looks_like_totals_are_not_pruned(api, run):
+async def test_prune_spares_a_renamed_node_and_a_node_named_total(api, run):
     await run(IMPORT, "-meta=rack=r1", typed='[{"Name": "a"}, {"Name": "total"}]')
     renamed = [{"ID": nodes(api)["a"].id, "Name": "b"}, {"Name": "total"}]
 
@@ -359,7 +361,9 @@ async def test_wrong_input_changes_nothing(api, run, line, typed, why):
     assert (ran.code, why in ran.err + ran.hint, nodes(api)) == (1, True, {}), ran
 
 
-async def test_fields_of_all_kinds_of_node_are_listed_by_name(api, run, monkeypatch):
+async def test_the_fields_flag_lists_external_and_ordinary_nodes_sorted_by_name(
+    api, run, monkeypatch
+):
     monkeypatch.setattr("nodestate.cli.node.node_lists.PAGE_NODES", 2)
     await run(IMPORT, typed=SHEET)
     await api.register(Name="agent", HTTPAddr="192.0.2.5:4646", Meta=None)
@@ -432,7 +436,9 @@ async def test_the_status_flag_leaves_known_nodes_alone(api, run):
         ("kiln,192.0.2.7\nloom,192.0.2.8", "-column name=1", 0, "c kiln loom"),
     ],
 )
-async def test_neither_one_word_nor_a_guess_purges(api, run, text, flags, code, names):
+async def test_prune_purges_nothing_for_a_one_word_list_or_guessed_columns(
+    api, run, text, flags, code, names
+):
     await run(IMPORT, typed=SHEET)
 
     ran = await run(f"{IMPORT} -yes {flags}", PRUNE, typed=text)
@@ -440,7 +446,7 @@ async def test_neither_one_word_nor_a_guess_purges(api, run, text, flags, code, 
     assert (ran.code, sorted(nodes(api))) == (code, names.split())
 
 
-async def test_one_word_that_would_purge_nothing_is_registered(api, run):
+async def test_a_one_word_list_is_registered_if_prune_would_purge_nothing(api, run):
     ran = await run(f"{IMPORT} -yes", PRUNE, typed="kiln")
 
     assert (ran.code, [*nodes(api)]) == (0, ["kiln"])
@@ -457,7 +463,7 @@ def as_json(seen):
 @pytest.mark.sweep
 @pytest.mark.parametrize("form", [as_sheet, as_json])
 @pytest.mark.parametrize("is_old", [False, True])
-async def test_only_an_old_server_is_asked_for_each_machine(
+async def test_applied_metadata_is_read_per_node_only_from_an_old_server(
     api, run, monkeypatch, form, is_old
 ):
     await run(IMPORT, typed=form("1"))
@@ -477,7 +483,7 @@ async def test_only_an_old_server_is_asked_for_each_machine(
 
 
 @pytest.mark.parametrize("query", ["index=1", "since=1"])
-async def test_applied_keys_cannot_be_watched(api, query):
+async def test_the_applied_keys_field_is_refused_in_a_blocking_query(api, query):
     assert (await api.get(f"/v1/nodes?fields=AppliedKeys&{query}")).status == 400
 
 
@@ -507,7 +513,9 @@ async def test_an_import_waits_after_a_429_but_not_for_ever(
 @pytest.mark.parametrize(
     ("name", "is_twin"), [("BÜRO (1)", True), ("büro (1)", False), ("büro 1", False)]
 )
-async def test_a_single_name_in_another_case_gets_the_warning_too(run, name, is_twin):
+async def test_registering_one_node_warns_of_a_name_that_differs_only_in_case(
+    run, name, is_twin
+):
     await run("node register -external -name", "büro (1)")
 
     ran = await run("node register -external -name", name)

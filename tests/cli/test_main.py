@@ -29,14 +29,14 @@ COMMANDS = all_commands()
 
 
 @pytest.mark.parametrize("words", [["-version"], ["--version"], ["-v"]])
-def test_the_version_by_a_flag(words):
+def test_the_version_flag_prints_the_version(words):
     ran = run_command(words)
 
     assert (ran.code, ran.out) == (0, f"nodestate v{__version__}\n")
 
 
 @pytest.mark.parametrize("words", [["-h"], ["--help"], ["help"]])
-def test_help_gives_each_noun_one_line_and_begins_with_the_three_uses(words):
+def test_top_level_help_has_one_line_per_command_group_ordered_by_use(words):
     ran = run_command(words)
 
     assert (ran.code, ran.err) == (0, "")
@@ -54,7 +54,7 @@ def test_help_gives_each_noun_one_line_and_begins_with_the_three_uses(words):
 @pytest.mark.parametrize(
     "noun", sorted({name.split()[0] for name in COMMANDS if " " in name})
 )
-def test_a_nouns_help_gives_each_command_one_line_of_80_columns(noun):
+def test_a_command_groups_help_has_one_line_per_command_within_80_columns(noun):
     lines = run_command([noun, "-help"]).out.splitlines()
 
     listed = [line.split("  ")[1] for line in lines if line.startswith("  ")]
@@ -85,7 +85,7 @@ def test_only_a_commands_own_help_has_the_details():
         (["operator", "raft", "-h"], "operator raft list-peers", "operator snapshot"),
     ],
 )
-def test_a_group_within_a_noun_lists_its_own(words, shown, hidden):
+def test_help_for_a_command_group_lists_only_its_commands(words, shown, hidden):
     ran = run_command(words)
 
     assert ran.code == 0
@@ -100,7 +100,7 @@ def test_a_group_within_a_noun_lists_its_own(words, shown, hidden):
         (["operator", "raft", "x"], "No command is called 'operator raft x'"),
     ],
 )
-def test_without_all_words_of_a_command_the_group_is_listed(words, first):
+def test_an_incomplete_command_lists_the_commands_of_its_group(words, first):
     ran = run_command(words)
 
     assert (ran.code, ran.out) == (2, "")
@@ -144,7 +144,7 @@ def test_without_a_command_the_commands_are_listed(words, first):
         ("node heartbeat -status down web1", "an external node needs -external"),
     ],
 )  # fmt: skip
-def test_a_slip_gets_its_remedy_in_two_lines_and_no_value_of_a_flag(line, first):
+def test_a_mistyped_command_gets_a_two_line_hint_that_quotes_no_flag_value(line, first):
     ran = run_command(line.split())
 
     error, _ = ran.err.splitlines()
@@ -153,7 +153,7 @@ def test_a_slip_gets_its_remedy_in_two_lines_and_no_value_of_a_flag(line, first)
 
 
 @pytest.mark.slow
-def test_a_long_list_of_commands_is_offered_in_place_of_being_shown():
+def test_an_unknown_command_in_a_large_group_points_to_help_instead_of_a_list():
     ran = run_command(["node", "zzz"])
 
     assert ran.err.splitlines()[1:] == [
@@ -162,7 +162,7 @@ def test_a_long_list_of_commands_is_offered_in_place_of_being_shown():
 
 
 @pytest.mark.slow
-def test_a_word_that_begins_no_command_is_not_lost_above_a_list_of_all():
+def test_an_unknown_first_word_gets_a_suggestion_and_no_list_of_all_commands():
     ran = run_command(["nod", "status"])
 
     assert ran.code == 2
@@ -180,14 +180,14 @@ def test_a_word_that_begins_no_command_is_not_lost_above_a_list_of_all():
         (["node", "drain", "-enabel"], "-enabel; did you mean -enable?"),
     ],
 )
-def test_what_is_nearly_right_is_named(words, meant):
+def test_a_misspelt_command_or_flag_gets_a_suggestion(words, meant):
     ran = run_command(words)
 
     assert ran.code == 2
     assert ran.err.splitlines()[0].endswith(meant)
 
 
-def test_help_may_come_first():
+def test_help_before_a_command_equals_its_help_flag():
     assert run_command(["help", "node", "status"]) == run_command(
         ["node", "status", "-help"]
     )
@@ -221,7 +221,7 @@ def test_every_command_has_help_with_an_example_of_itself(name):
         ([], {"NOMAD_ADDR": "ADDRESS", "NODESTATE_ADDR": ""}),
     ],
 )
-async def test_flags_win_over_our_variables_and_those_over_nomads(
+async def test_flags_override_nodestate_variables_which_override_nomad_variables(
     scripted, run, flags, environment
 ):
     scripted.on("/v1/nodes", Answer([]))
@@ -273,7 +273,7 @@ async def test_region_and_namespace_are_sent_when_set(
     assert scripted.asked[0].query == query
 
 
-def test_an_address_that_is_none_is_named():
+def test_an_invalid_address_is_quoted_in_the_error():
     ran = run_command(["node", "status", "-address", "ftp://x"])
 
     assert ran.code == 1
@@ -294,7 +294,7 @@ def test_a_server_that_is_not_there_is_named():
     assert "'nodestate up' starts servers" in ran.hint
 
 
-def test_main_writes_to_this_process(capsys):
+def test_main_writes_to_sys_stdout(capsys):
     assert main(["version"]) == 0
     assert capsys.readouterr().out == (
         f"nodestate v{__version__}\nNewest state version {LATEST_VERSION}\n"
@@ -331,7 +331,7 @@ async def test_a_question_with_standard_input_closed_fails(
     assert "-yes" in capsys.readouterr().err
 
 
-def test_closed_streams_take_what_is_written(monkeypatch):
+def test_commands_run_with_stdout_and_stderr_closed(monkeypatch):
     monkeypatch.setattr("sys.stdout", None)
     monkeypatch.setattr("sys.stderr", None)
 
@@ -342,7 +342,7 @@ def test_closed_streams_take_what_is_written(monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["stdout", "stderr"])  # JSON logs go to stderr
-def test_an_output_in_ascii_has_other_letters_escaped(monkeypatch, name):
+def test_an_ascii_stream_gets_other_characters_as_json_escapes(monkeypatch, name):
     written = io.BytesIO()
     stream = io.TextIOWrapper(written, encoding="ascii", errors="backslashreplace")
     monkeypatch.setattr(sys, name, stream)
@@ -390,7 +390,9 @@ def _paint(session, wall_colour, coats="1"):
 """
 
 
-def test_a_new_command_needs_only_its_function(tmp_path, monkeypatch, request):
+def test_a_new_command_module_gets_dispatch_help_and_completion_automatically(
+    tmp_path, monkeypatch, request
+):
     (tmp_path / "paints.py").write_text(NEW_COMMAND)
     monkeypatch.setattr(cli, "__path__", [*cli.__path__, str(tmp_path)])
     request.addfinalizer(catalog._files.cache_clear)
@@ -405,7 +407,7 @@ def test_a_new_command_needs_only_its_function(tmp_path, monkeypatch, request):
 @pytest.mark.parametrize(
     "words", [[], [""], ["node"], ["node", "pool"], ["node", "-x", "status"], ["nod"]]
 )
-def test_what_names_no_command(words):
+def test_find_returns_no_command_for_incomplete_or_unknown_words(words):
     assert find(words) == (None, words)
 
 
@@ -427,7 +429,7 @@ def loaded_by(code):
 
 @pytest.mark.slow
 @pytest.mark.unforked
-def test_a_command_that_asks_nobody_loads_no_client():
+def test_the_version_command_does_not_import_the_http_client():
     loaded = loaded_by("from nodestate.cli.main import main\nmain(['version'])")
 
     assert "nodestate.cli.cluster.agent" in loaded
@@ -462,7 +464,7 @@ def test_a_server_loads_only_what_it_needs_to_serve():
     assert loaded.isdisjoint({"cryptography.x509", "lark", "nodestate.client", "rich"})
 
 
-def test_afterwards_all_is_as_it_was(monkeypatch):
+def test_gc_and_blocked_imports_are_restored_after_loading_a_command(monkeypatch):
     monkeypatch.delitem(sys.modules, "rich", raising=False)
 
     with loading():
@@ -477,7 +479,7 @@ def test_afterwards_all_is_as_it_was(monkeypatch):
 @pytest.mark.parametrize(
     "line", ["var put a word=?", "job dispatch -meta word=? web", "job status ?"]
 )
-def test_an_argument_that_is_not_utf_8_is_named_by_its_place(line):
+def test_a_non_utf_8_argument_is_reported_by_its_position(line):
     words = line.replace("?", os.fsdecode(b"hunter\xff")).split()
 
     ran = run_command(words)

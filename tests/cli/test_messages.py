@@ -9,7 +9,9 @@ from tests.cli.conftest import NO_SERVER
 from tests.scripted_server import Answer
 
 
-async def test_of_several_addresses_the_most_telling_error_comes_first(scripted, run):
+async def test_with_several_addresses_no_leader_is_reported_before_a_connection_error(
+    scripted, run
+):
     scripted.on("/v1/nodes", Answer("No cluster leader", status=503))
 
     ran = await run("node status -address", f"{scripted.address},{NO_SERVER}")
@@ -23,7 +25,9 @@ async def test_of_several_addresses_the_most_telling_error_comes_first(scripted,
     assert "-stale reads" in ran.hint
 
 
-async def test_a_read_may_be_stale_and_a_write_may_not(scripted, run):
+async def test_the_stale_flag_is_accepted_for_reads_and_refused_for_writes(
+    scripted, run
+):
     scripted.add_nodes()
 
     assert (await run("node list -stale")).code == 0
@@ -33,13 +37,13 @@ async def test_a_read_may_be_stale_and_a_write_may_not(scripted, run):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("line", ["alloc logz", "job show", "var dump", "node print"])
-async def test_nothing_that_destroys_is_offered_for_another_verb(run, line):
+async def test_a_mistyped_verb_gets_no_destructive_command_as_a_suggestion(run, line):
     first = (await run(line)).err.splitlines()[0]
 
     assert not any(f" {verb}'?" in first for verb in ("stop", "purge", "drain"))
 
 
-async def test_the_address_of_the_page_is_told_from_that_of_the_server(scripted, run):
+async def test_using_the_ui_url_as_the_address_gets_a_hint(scripted, run):
     page = f"{scripted.address}/ui/"
 
     assert (await run("ui")).out == f"URL for web UI: {page}\n"
@@ -90,7 +94,7 @@ def test_ctrl_c_while_the_command_is_imported_ends_it_quietly(monkeypatch):
         ("allocs logs", "alloc logs"),
     ],
 )
-async def test_no_write_on_another_noun_is_offered(run, line, meant):
+async def test_a_suggestion_is_never_a_write_command_of_another_group(run, line, meant):
     offered = (await run(line)).err.splitlines()[0].partition("did you mean '")[2][:-2]
 
     noun = line.rpartition(" ")[0].removesuffix(" purge")
@@ -103,7 +107,7 @@ async def test_no_write_on_another_noun_is_offered(run, line, meant):
 
 
 @pytest.mark.parametrize("line", ["node drain -plan", "node status", "eval list"])
-async def test_what_is_wrong_with_a_filter_is_all_that_is_said(run, line):
+async def test_an_invalid_filter_is_reported_without_the_paginator_prefix(run, line):
     async with running_api() as api:
         address = f"-address=http://127.0.0.1:{api.port}"
         ran = await run(line, address, "-filter", 'Status = "r3"')
@@ -143,7 +147,7 @@ async def test_a_job_in_place_of_an_id_gets_a_hint(run, line, hint, job):
         ("server.toml", "name = \n", False),
     ],
 )
-async def test_nomads_settings_lead_to_the_page_on_moving(
+async def test_a_nomad_config_file_gets_a_pointer_to_the_migration_guide(
     run, tmp_path, name, text, is_nomads
 ):
     (tmp_path / name).write_text(text)

@@ -54,7 +54,7 @@ async def test_a_drain_is_awaited_after_a_failed_read(draining, run, path, after
 
 
 @pytest.mark.parametrize(("status", "code"), [(503, 1), (405, 0)])
-async def test_only_a_server_without_the_view_of_a_drain_is_excused(
+async def test_failing_drain_progress_reads_fail_the_monitor_unless_they_are_405(
     draining, run, status, code
 ):
     draining.on(f"{NODE}/drain", Answer({"Index": 50}), Answer("no", status))

@@ -74,7 +74,7 @@ def names():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("target", ["/dev/stdout", "/dev/fd/1", "out"])
-async def test_a_file_that_is_standard_output_gets_only_the_snapshot(save, target):
+async def test_a_snapshot_saved_to_stdout_has_no_other_output_mixed_in(save, target):
     with opened("out", content=b"longer" * len(CONTENT)) as out:
         ran = await save(target, out)
 
@@ -92,7 +92,7 @@ async def test_a_warning_does_not_get_into_the_snapshot(save):
 
 
 @pytest.mark.slow
-async def test_a_snapshot_behind_other_content_gets_a_warning(save):
+async def test_appending_a_snapshot_to_a_non_empty_stdout_file_warns(save):
     with opened("out", "a+b", b"earlier") as out:
         ran = await save("/dev/stdout", out)
 
@@ -126,7 +126,7 @@ async def test_a_failed_transfer_to_standard_output_exits_with_1(save, serving):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("before", [b"", OLD_KEY])
-async def test_a_keyring_that_is_standard_output_gets_only_keys(save, before):
+async def test_a_keyring_saved_to_stdout_has_no_other_output_mixed_in(save, before):
     with opened("out", content=before) as out:
         ran = await save("-keyring /dev/stdout backup.snap", out)
 
@@ -165,7 +165,7 @@ async def test_a_dash_in_a_path_needs_no_warning(serving, run):
 @pytest.mark.parametrize(
     "line", ["job init -", "test -junit - -snapshot none.snap -- true"]
 )
-def test_other_commands_warn_that_they_write_a_dash(line):
+def test_job_init_and_junit_warn_when_writing_a_file_named_dash(line):
     ran = run_command(line.split())
 
     assert ("nothing goes to standard output" in ran.err, names()) == (True, ["-"])
@@ -185,7 +185,9 @@ def test_other_commands_warn_that_they_write_a_dash(line):
     ],
     ids=lambda one: one if isinstance(one, str) else "",
 )
-async def test_a_command_warns_that_it_reads_a_dash(serving, run, line, content):
+async def test_snapshot_commands_warn_when_reading_a_file_named_dash(
+    serving, run, line, content
+):
     with opened("-", content=content), opened("backup.snap", content=CONTENT):
         ran = await run(line, typed="piped")
 
@@ -248,7 +250,9 @@ main()
         (2, "cluster add-server -dir prod -server b=10.0.0.2"),
     ],
 )
-def test_a_signal_leaves_no_part_of_what_other_commands_write(sync_count, line):
+def test_a_signal_leaves_no_partial_files_of_init_tls_or_cluster_commands(
+    sync_count, line
+):
     made = run_command(["cluster", "init", "-out=prod", "-server=a=10.0.0.1"])
     before = sorted(Path().rglob("*"))
 

@@ -70,7 +70,7 @@ async def test_applying_by_name_changes_only_the_description(namespace):
     )
 
 
-async def test_what_is_shown_as_json_can_be_applied(namespace):
+async def test_the_json_of_namespace_status_can_be_applied_again(namespace):
     await namespace("apply", "-", typed=HCL)
     shown = json.loads((await namespace("status", "-json ops")).out)
 
@@ -101,7 +101,9 @@ async def test_bad_input_names_its_cause_and_makes_no_namespace(
     assert len((await namespace("list")).out.splitlines()) == 2
 
 
-async def test_null_in_the_meta_of_a_file_is_the_empty_text(scripted, run):
+async def test_a_null_meta_value_in_a_namespace_file_becomes_an_empty_string(
+    scripted, run
+):
     scripted.on("/v1/namespace", Answer(""))
 
     ran = await run("namespace apply -", typed='{"Name": "a", "Meta": {"b": null}}')

@@ -42,7 +42,9 @@ def writes(served):
 
 
 @pytest.mark.parametrize("verb", COMMANDS)
-async def test_the_matches_of_a_filter_are_listed_and_asked_about(two, run, verb):
+async def test_nodes_matching_a_filter_are_listed_and_confirmed_before_any_write(
+    two, run, verb
+):
     refused = await run(COMMANDS[verb], "-filter", "Name != x", typed="n\n")
 
     assert "web2" in refused.out
@@ -55,7 +57,7 @@ async def test_the_matches_of_a_filter_are_listed_and_asked_about(two, run, verb
     assert writes(two)[-2:] == [(NODE_ID, verb), (OTHER_ID, verb)]
 
 
-async def test_all_nodes_are_closed_before_one_is_drained(two, run):
+async def test_all_chosen_nodes_become_ineligible_before_any_is_drained(two, run):
     ran = await run("node drain -enable -json", NODE_ID, OTHER_ID, NODE_ID)
 
     assert [verb for _, verb in writes(two)] == ["eligibility"] * 2 + ["drain"] * 2
@@ -67,7 +69,7 @@ async def test_all_nodes_are_closed_before_one_is_drained(two, run):
 @pytest.mark.parametrize(
     "words", [["-filter", ""], ["-filter", "a == b", NODE_ID], [NODE_ID, "x"]]
 )
-async def test_a_wrong_choice_changes_nothing(two, run, verb, words):
+async def test_an_invalid_node_selection_writes_nothing(two, run, verb, words):
     assert (await run(COMMANDS[verb], "-yes", *words)).code == 1
     assert writes(two) == []
 
@@ -81,13 +83,13 @@ async def test_a_failure_says_how_far_the_command_got(two, run):
     assert f'(node "{OTHER_ID}", 1 of 2 done)' in ran.err
 
 
-async def test_a_lack_of_room_is_told_before_the_question(two, run):
+async def test_a_capacity_warning_is_printed_before_the_drain_prompt(two, run):
     ran = await run("node drain -enable", NODE_ID[:13], typed="n\n")
 
     assert (ran.err, writes(two)) == (f"Warning: {WARNING}\n", [])
 
 
-async def test_a_lack_of_room_adds_no_question(two, run):
+async def test_a_drain_without_spare_capacity_warns_but_does_not_prompt(two, run):
     ran = await run("node drain -enable -detach", NODE_ID)
 
     assert (ran.code, ran.err) == (0, f"Warning: {WARNING}\n")
@@ -103,7 +105,7 @@ async def test_a_drain_goes_on_without_a_preview(two, run):
     assert (ran.code, writes(two)) == (0, [(NODE_ID, "drain")])
 
 
-async def test_a_plan_shows_first_what_finds_no_room(two, run):
+async def test_a_drain_plan_lists_unplaceable_allocations_first(two, run):
     ran = await run("node drain -plan -lost", NODE_ID, OTHER_ID)
 
     assert cells(ran.out) == [
@@ -122,7 +124,9 @@ async def test_a_plan_shows_first_what_finds_no_room(two, run):
 @pytest.mark.sweep
 @pytest.mark.parametrize("more", [[], ["-json"], [OTHER_ID], ["-lost"]])
 @pytest.mark.parametrize("fate", [FULL, MOVES])
-async def test_a_plan_fails_for_lack_of_room_only_on_request(two, run, more, fate):
+async def test_a_drain_plan_fails_for_lack_of_capacity_only_with_exit_code(
+    two, run, more, fate
+):
     preview = {"Complete": True, "Allocations": [WEB | fate | {"ID": "a", "Name": "a"}]}
     two.on(PREVIEW, Answer(preview))
     two.on(f"/v1/node/{NODE_ID}/drain", Answer({"NodeID": NODE_ID, "Preview": preview}))

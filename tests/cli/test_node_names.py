@@ -83,7 +83,7 @@ def meant_id(fleet, text, *, is_changing):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(30))
-async def test_names_that_look_like_ids_mean_the_same_node_in_every_command(
+async def test_every_command_resolves_an_id_like_name_to_the_same_node(
     api, run, monkeypatch, seed
 ):
     rng = Random(seed)
@@ -140,7 +140,7 @@ async def test_a_name_wins_over_the_id_of_an_ordinary_node(api, run, words):
 
 
 @pytest.mark.parametrize(("text", "is_told"), [("db1e000", True), ("db1e0000", False)])
-async def test_a_change_by_a_prefix_that_could_be_a_name_tells_the_node(
+async def test_a_write_by_a_short_id_prefix_prints_the_nodes_name(
     api, run, text, is_told
 ):
     await add(api, MAIL, "mail", is_external=False)
@@ -153,7 +153,7 @@ async def test_a_change_by_a_prefix_that_could_be_a_name_tells_the_node(
 
 
 @pytest.mark.parametrize("is_external", [False, True])
-async def test_a_living_node_wins_only_over_an_ordinary_namesake_that_is_down(
+async def test_a_shared_name_resolves_to_the_live_node_unless_the_down_node_is_external(
     api, run, is_external
 ):
     await add(api, DB1, "web", is_external=False)
@@ -183,7 +183,9 @@ async def test_a_quiet_list_writes_only_ids_to_standard_output(api, run):
 
 
 @pytest.mark.parametrize("words", ["node give-up", "node purge -yes"])
-async def test_a_command_for_dead_nodes_prefers_no_living_namesake(api, run, words):
+async def test_give_up_and_purge_refuse_a_name_shared_by_a_live_and_a_down_node(
+    api, run, words
+):
     await add(api, DB1, "web", is_external=False)
     await add(api, MAIL, "web", is_external=False, status="down")
 

@@ -32,7 +32,7 @@ async def test_pools_are_listed(scripted, run):
     assert len(json.loads(shown.out)) == 2
 
 
-async def test_a_pool_is_shown_with_what_its_operators_say_of_it(scripted, run):
+async def test_pool_info_shows_description_and_metadata(scripted, run):
     scripted.on(GPU, Answer(pool(Meta={"owner": "sre", "env": "prod"})))
 
     ran = await run("node pool info gpu")
@@ -57,7 +57,7 @@ async def test_a_pool_is_written_and_deleted(scripted, run):
     assert scripted.bodies(GPU)[0] == sent
 
 
-async def test_what_is_in_a_pool_is_listed(scripted, run):
+async def test_the_nodes_and_jobs_of_a_pool_are_listed(scripted, run):
     scripted.on(f"{GPU}/nodes", Answer([]))
     scripted.on(f"{GPU}/jobs", Answer([{"ID": "web", "Type": "service"}]))
 
@@ -94,7 +94,7 @@ WHOLE = NodePool(
         ('{"Name": "gpu", "Meta": {"a": "1"}}', NodePool(name="gpu", meta={"a": "1"})),
     ],
 )
-def test_a_pool_is_read(text, expected):
+def test_a_pool_is_parsed_from_hcl_or_json(text, expected):
     assert read_pool(make_session(text), "-") == expected
 
 
@@ -113,12 +113,12 @@ def test_a_pool_is_read(text, expected):
         ('{"Name": "a"\n "Meta": {}}', "line 2, column 2: found"),
     ],
 )
-def test_what_describes_none_is_said(text, reason):
+def test_an_invalid_pool_file_is_refused_with_the_reason(text, reason):
     with pytest.raises(CommandError, match=reason):
         read_pool(make_session(text), "-")
 
 
-def test_a_file_is_read(tmp_path):
+def test_a_pool_is_read_from_a_path_and_a_missing_file_is_an_error(tmp_path):
     path = tmp_path / "gpu.hcl"
     path.write_text(HCL)
 

@@ -84,7 +84,9 @@ async def test_a_rule_in_hcl_is_applied_shown_and_deleted(api):
     assert (await run(api, "node rule list")).out == "No node rules\n"
 
 
-async def test_the_name_is_the_flags_the_rules_or_the_files(api, tmp_path):
+async def test_a_rules_name_comes_from_the_flag_then_the_body_then_the_file_name(
+    api, tmp_path
+):
     (path := tmp_path / "file.rule.json").write_text(json.dumps(EXAMPLE), "utf-8")
     named = json.dumps({**EXAMPLE, "name": "inner"})
 
@@ -130,7 +132,7 @@ async def test_the_overall_budget_is_shown_set_and_lifted(api):
     assert "no limit" in (await run(api, "node rule budget")).out
 
 
-async def test_a_trial_is_shown_with_its_lengths_and_caveats(api):
+async def test_rule_test_shows_durations_and_warns_of_a_short_history(api):
     await add_nodes(api, 5)
     tell(api, 1, 2)
     api.clock.pause(90)
@@ -154,7 +156,7 @@ async def test_a_trial_is_shown_with_its_lengths_and_caveats(api):
 
 
 @pytest.mark.slow
-async def test_doctor_finds_who_waits_and_a_suspension_that_its_command_ends(api):
+async def test_doctor_reports_nodes_beyond_a_rules_budget_and_a_suspended_rule(api):
     await add_nodes(api, 9)
     await put_rule(api)
     tell(api, 1)
@@ -184,7 +186,7 @@ async def test_doctor_finds_a_suspended_rule_whose_nodes_are_well_again(api):
     assert [*await findings(api)] == ["rule-suspended"]
 
 
-async def test_doctor_says_how_to_release_a_node_that_needs_a_person(api):
+async def test_doctor_gives_the_command_for_a_node_that_must_be_released_by_hand(api):
     await add_nodes(api, 3)
     await put_rule(api, ReleaseByHand=True)
     tell(api, 1)
@@ -214,7 +216,7 @@ async def test_doctor_finds_a_node_whose_work_has_no_room():
         assert not any(one.is_draining for one in api.replica.state().nodes.values())
 
 
-async def test_an_unhealthy_node_without_a_rule_alarms_only_where_rules_are_used(api):
+async def test_an_unhealthy_node_without_a_rule_is_a_warning_only_once_rules_exist(api):
     await add_nodes(api, 3, NodeClass="gpu")
     await add_nodes(api, 1, first=4)
     tell(api, 1, 4)
@@ -228,7 +230,7 @@ async def test_an_unhealthy_node_without_a_rule_alarms_only_where_rules_are_used
     assert found["Title"] == "No rule covers the unhealthy disk of n4"
 
 
-async def test_doctor_names_nodes_only_to_who_may_read_them():
+async def test_doctor_names_unhealthy_nodes_only_to_a_token_that_may_read_nodes():
     async with running_api(acl_enabled=True) as api:
         guarded = await guard(api)
         nodes = {"X-Nomad-Token": guarded.may(nodes='node { policy = "write" }')}
@@ -270,7 +272,7 @@ async def test_a_rule_for_a_condition_that_no_node_reports_says_so(
     assert (text not in status.out) == is_reported
 
 
-async def test_a_check_that_has_never_failed_is_known_by_its_name(api):
+async def test_a_rule_for_a_declared_check_that_never_failed_gets_no_warning(api):
     await add_nodes(api, 1, Attributes={"nodestate.checks": "gpu,raid"})
 
     right = await run(api, "node rule apply -name r -", typed='{"Condition": "raid"}')
@@ -282,7 +284,7 @@ async def test_a_check_that_has_never_failed_is_known_by_its_name(api):
     assert 'did you mean "raid"' in wrong.err
 
 
-async def test_a_report_outside_the_filter_does_not_count_for_the_status(api):
+async def test_a_rule_is_unreported_if_only_nodes_outside_its_filter_report(api):
     await add_nodes(api, 2)
     tell(api, 1)
     await put_rule(api, Filter='Name != "n1"')

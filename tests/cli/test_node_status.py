@@ -60,7 +60,7 @@ def only_row(ran):
     return dict(zip(header, row, strict=True))
 
 
-async def test_allocations_and_systems_can_be_listed(scripted, run):
+async def test_the_allocs_and_os_flags_add_columns_to_the_node_list(scripted, run):
     scripted.add_nodes(node(Attributes={"os.name": "debian"}))
     scripted.on(
         f"/v1/node/{NODE_ID}/allocations",
@@ -79,7 +79,7 @@ async def test_quiet_lists_ids(scripted, run):
     assert (await run("node status -quiet")).out == f"{OTHER_ID}\n{NODE_ID}\n"
 
 
-async def test_json_is_what_the_server_sent(scripted, run):
+async def test_node_status_with_json_prints_the_servers_response(scripted, run):
     scripted.add_nodes(node())
 
     listed = await run("node status -json")
@@ -90,7 +90,9 @@ async def test_json_is_what_the_server_sent(scripted, run):
     assert single.out.startswith(f'{{\n    "ID": "{NODE_ID}",\n')
 
 
-async def test_a_page_says_how_to_get_the_next(scripted, run):
+async def test_a_paginated_node_list_prints_the_command_for_the_next_page(
+    scripted, run
+):
     token = {"X-Nomad-NextToken": OTHER_ID}
     scripted.on("/v1/nodes", Answer([node()], headers=token))
 
@@ -214,7 +216,7 @@ async def test_the_short_form_leaves_out_events_and_resources(scripted, run):
         ),
     ],
 )
-async def test_a_drain_is_put_in_words(scripted, run, changes, text):
+async def test_node_status_describes_the_drain_strategy(scripted, run, changes, text):
     strategy = {**DRAINING["DrainStrategy"], **changes}
     scripted.add_nodes(node(Drain=True, DrainStrategy=strategy))
 
@@ -223,7 +225,7 @@ async def test_a_drain_is_put_in_words(scripted, run, changes, text):
     assert f"Drain = {text}" in cells(ran.out)
 
 
-async def test_a_node_that_has_nothing_is_shown_all_the_same(scripted, run):
+async def test_a_node_with_only_an_id_and_a_status_is_shown(scripted, run):
     bare = {"ID": NODE_ID, "Status": "initializing"}
     scripted.add_nodes(bare)
 
@@ -247,7 +249,9 @@ async def test_a_node_that_has_nothing_is_shown_all_the_same(scripted, run):
         (NODE_ID, NODE_ID),
     ],
 )
-async def test_an_id_is_looked_up_by_whole_bytes(scripted, run, typed, asked):
+async def test_an_odd_length_id_prefix_is_sent_with_an_even_number_of_digits(
+    scripted, run, typed, asked
+):
     scripted.add_nodes(node())
 
     assert (await run("node status", typed)).code == 0
@@ -268,7 +272,7 @@ async def test_many_nodes_under_a_prefix_are_listed(scripted, run):
     )
 
 
-async def test_the_node_of_the_agent_that_is_asked(scripted, run):
+async def test_node_status_self_shows_the_agents_own_node(scripted, run):
     scripted.add_nodes(node())
     scripted.on("/v1/agent/self", Answer({"stats": {"client": {"node_id": NODE_ID}}}))
 

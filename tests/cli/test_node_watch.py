@@ -70,7 +70,7 @@ def program(monkeypatch):
     return known
 
 
-def test_each_kind_of_change_gets_a_line_and_no_other_does():
+def test_node_watch_prints_a_line_for_each_relevant_change_of_a_matching_node():
     with simulated_cluster(1, settings=RESTFUL) as cluster:
         nodes = cluster.client.nodes
         cluster.add_node(External=True, Name="a", Status="down")
@@ -98,7 +98,7 @@ def test_each_kind_of_change_gets_a_line_and_no_other_does():
     ]
 
 
-def test_the_start_and_the_end_of_a_drain_are_changes():
+def test_the_start_and_end_of_a_drain_are_reported_as_changes():
     draining = Node(drain=True, scheduling_eligibility="ineligible")
 
     assert changes_between(Node(), draining) == ["ineligible", "draining"]
@@ -106,7 +106,7 @@ def test_the_start_and_the_end_of_a_drain_are_changes():
 
 
 @pytest.mark.slow
-def test_changes_are_gathered_and_merged_until_the_command_succeeds(program):
+def test_alerts_are_batched_and_merged_until_the_alert_command_succeeds(program):
     program.codes = [1]
     program.seconds = 2
     with simulated_cluster(1, settings=RESTFUL) as cluster:
@@ -150,7 +150,7 @@ def test_a_full_disk_under_the_output_holds_up_no_alert(program):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("gather_s", [0.01, 600])
-async def test_a_revoked_token_is_told_to_the_command_but_not_at_each_restart(
+async def test_a_revoked_token_sends_one_alert_and_none_after_a_restart(
     program, monkeypatch, gather_s
 ):
     monkeypatch.setattr(alerts, "GATHER_S", gather_s)
@@ -180,7 +180,7 @@ async def test_a_revoked_token_is_told_to_the_command_but_not_at_each_restart(
 
 
 @pytest.mark.slow
-def test_a_minute_without_a_server_is_told_once_also_at_the_start(program):
+def test_a_minute_without_a_server_sends_one_alert_even_at_startup(program):
     with simulated_cluster(1, settings=RESTFUL) as cluster:
         cluster.kill_leader()
         with lasting(cluster, "node watch -- true") as (out, err):
@@ -205,7 +205,7 @@ def test_a_minute_without_a_server_is_told_once_also_at_the_start(program):
 
 
 @pytest.mark.slow
-async def test_a_command_that_hangs_is_ended_and_gets_its_json_again(
+async def test_a_hanging_alert_command_is_killed_and_rerun_with_the_same_input(
     api, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(alerts, "GATHER_S", 0.01)
@@ -233,13 +233,13 @@ async def test_a_command_that_hangs_is_ended_and_gets_its_json_again(
         ("mail", "behind --"),
     ],
 )
-def test_a_watch_that_could_never_tell_is_refused_at_its_start(words, why):
+def test_an_invalid_filter_or_alert_command_is_refused_at_startup(words, why):
     ran = run_command(["node", "watch", *words.split()])
 
     assert (ran.code, why in ran.err + ran.hint) == (1, True)
 
 
-def test_a_flag_of_the_users_command_is_answered_with_where_it_goes():
+def test_flags_of_the_alert_command_get_a_hint_to_use_a_double_dash():
     assert "behind --" in run_command(["node", "watch", "mail", "-s", "x"]).err
 
 
@@ -255,7 +255,7 @@ def told(out):
 
 
 @pytest.mark.slow
-def test_a_node_that_enters_the_filter_is_told_with_a_status_that_is_news(cluster):
+def test_a_node_entering_the_filter_is_reported_only_if_its_status_is_new(cluster):
     nodes = cluster.client.nodes
     cluster.add_node(External=True, Name="a")
     with lasting(cluster, "node watch -filter", f"{OPEN} and NodeClass!=lab") as (
@@ -284,7 +284,7 @@ def test_a_node_that_enters_the_filter_is_told_with_a_status_that_is_news(cluste
 
 
 @pytest.mark.slow
-def test_a_watch_remembers_what_the_events_have_lost_and_a_new_one_guesses_nothing(
+def test_only_a_running_watch_keeps_details_that_node_events_have_dropped(
     cluster,
 ):
     nodes = cluster.client.nodes
@@ -308,7 +308,7 @@ def test_a_watch_remembers_what_the_events_have_lost_and_a_new_one_guesses_nothi
 
 
 @pytest.mark.slow
-def test_a_lapsed_ttl_is_named_and_a_return_never_says_down(cluster):
+def test_a_ttl_expiry_is_named_as_the_cause_and_a_recovery_never_says_down(cluster):
     nodes = cluster.client.nodes
     cluster.add_node(External=True, Name="a", TTL="10s")
     nodes.drain("a", DrainSpec(), meta={"message": "shut down"})
@@ -340,7 +340,7 @@ def test_a_lapsed_ttl_is_named_and_a_return_never_says_down(cluster):
         (True, "", "closed"),
     ],
 )
-def test_a_drain_without_a_message_keeps_the_reason_of_a_closed_node(
+def test_a_drain_without_a_message_keeps_the_nodes_ineligibility_reason(
     cluster, is_opened, message, closed
 ):
     nodes = cluster.client.nodes
@@ -393,7 +393,7 @@ LAPSED = " since 1970-01-01T00:{}Z (not heard of within its TTL)"
         pytest.param("ready", MISSED | {5: "re-registered"}, "", id="clocks differ"),
     ],
 )
-def test_a_line_has_only_the_times_that_the_events_prove(status, events, details):
+def test_an_alert_has_only_the_times_that_node_events_confirm(status, events, details):
     old, new = agent_node("down", MISSED), agent_node(status, events)
 
     known = circumstances_of(new, old, circumstances_of(old))
@@ -402,7 +402,7 @@ def test_a_line_has_only_the_times_that_the_events_prove(status, events, details
     assert notice.line(is_json=False) == f'T "a" is {status}{details}'
 
 
-def test_the_message_of_an_older_drain_is_not_why_a_node_is_closed():
+def test_an_older_drains_message_is_not_given_as_the_reason_for_ineligibility():
     messages = (
         "drain strategy set",
         "marked as ineligible for scheduling",
@@ -417,7 +417,7 @@ def test_the_message_of_an_older_drain_is_not_why_a_node_is_closed():
     assert circumstances_of(node).reason == ""
 
 
-def test_a_watch_that_missed_an_opening_does_not_lend_the_old_reason_to_a_drain():
+def test_a_drain_does_not_inherit_the_reason_of_an_earlier_ineligibility():
     messages = ("registered", "marked as eligible for scheduling", "drain strategy set")
     node = replace(
         agent_node("ready", dict(enumerate(messages))),
@@ -434,7 +434,7 @@ def notice_of(name, status="down", **fields):
     return Notice(id=name[:36], name=name, status=status, **fields)
 
 
-def test_a_merged_line_keeps_the_length_of_an_outage_until_the_next_one():
+def test_a_merged_alert_keeps_the_outage_duration_until_the_next_outage():
     back = notice_of("a", "ready", after_seconds=5)
     later = (
         notice_of("a", "ready", changes=("eligible",)),
@@ -445,7 +445,7 @@ def test_a_merged_line_keeps_the_length_of_an_outage_until_the_next_one():
     assert [one.after(back).after_seconds for one in later] == [5, None, 0]
 
 
-def test_a_line_that_is_merged_twice_keeps_the_first_time():
+def test_an_alert_that_is_merged_twice_keeps_the_earliest_time():
     first, second, third = (notice_of("a", time=one) for one in "123")
 
     assert third.after(second.after(first)).earlier_time == "1"
@@ -477,7 +477,7 @@ def sending(program):
 
 
 @pytest.mark.slow
-def test_batches_shrink_for_a_chat_and_are_whole_again_when_nothing_waits(
+def test_refused_alert_batches_shrink_and_return_to_full_size_on_an_empty_queue(
     program, sending
 ):
     async def story(queue):
@@ -501,7 +501,7 @@ def test_batches_shrink_for_a_chat_and_are_whole_again_when_nothing_waits(
 
 
 @pytest.mark.slow
-def test_a_line_that_is_always_refused_stops_no_later_one(program, sending):
+def test_an_alert_that_is_always_refused_blocks_no_later_alert(program, sending):
     async def story(queue):
         program.refuses = lambda content: b"odd" in content
         for name in ("odd", "b", "c"):
@@ -515,7 +515,7 @@ def test_a_line_that_is_always_refused_stops_no_later_one(program, sending):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("odd_names", [["a-odd"], ["a-odd", "m001-odd", "z-odd"]])
-def test_lines_in_one_batch_with_a_refused_line_arrive_in_the_end(
+def test_alerts_batched_with_a_refused_alert_are_eventually_delivered(
     program, sending, odd_names
 ):
     async def story(queue):
@@ -531,7 +531,7 @@ def test_lines_in_one_batch_with_a_refused_line_arrive_in_the_end(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("failure_count", "run_count"), [(4, 1), (7, 2), (8, 1)])
-def test_a_command_that_works_again_gets_no_run_for_each_line(
+def test_a_recovered_alert_command_gets_the_backlog_in_batches(
     program, sending, failure_count, run_count
 ):
     async def story(queue):
@@ -546,7 +546,7 @@ def test_a_command_that_works_again_gets_no_run_for_each_line(
     assert len(program.inputs) == failure_count + run_count
 
 
-def test_a_flapping_node_does_not_keep_a_failed_line_waiting(program, sending):
+def test_a_flapping_node_does_not_delay_the_retry_of_a_failed_alert(program, sending):
     async def story(queue):
         program.codes = [1]
         queue.add(notice_of("a"))
@@ -576,7 +576,9 @@ def test_a_line_that_is_too_long_alone_is_shortened(program, sending, flags):
     assert json.loads(line)["Status"] == "down" if flags else '..." is down' in line
 
 
-def test_a_full_queue_still_takes_news_of_its_nodes(program, sending, monkeypatch):
+def test_a_full_alert_queue_still_updates_nodes_that_are_already_queued(
+    program, sending, monkeypatch
+):
     monkeypatch.setattr(alerts, "WAITING_NODES_MAX", 2)
 
     async def story(queue):
@@ -597,7 +599,7 @@ def test_a_full_queue_still_takes_news_of_its_nodes(program, sending, monkeypatc
     ("bytes_max", "seconds", "run_count", "line_count"),
     [(2000, 0, 7, 201), (0, 0, 5, 0), (2000, 0.4, 4, 51)],
 )
-def test_a_watch_that_ends_sends_what_it_can_in_a_limited_time(
+def test_an_ending_watch_flushes_alerts_for_a_limited_time(
     program, sending, bytes_max, seconds, run_count, line_count
 ):
     async def story(queue):
@@ -666,7 +668,9 @@ def times_down_in_the_past(nodes, node, since_ns, until_ns):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
-def test_once_all_is_quiet_the_alerts_and_the_summary_are_true(cluster, program, seed):
+def test_alerts_and_the_outage_summary_match_the_nodes_after_random_faults(
+    cluster, program, seed
+):
     draw = random.Random(seed)
     nodes = cluster.client.nodes
     wanted = (OPEN, "NodeClass!=lab", "Status==down", "External==true")[seed % 4]

@@ -35,7 +35,7 @@ async def test_eligibility_is_set(served, run, flag, word):
     assert served.bodies(ELIGIBILITY) == [{"Eligibility": word}]
 
 
-async def test_a_reason_is_sent(served, run):
+async def test_eligibility_and_purge_send_the_m_flag_as_the_reason(served, run):
     await run("node eligibility -disable -m fan", NODE_ID)
     await run("node purge -m sold", NODE_ID)
 
@@ -43,14 +43,16 @@ async def test_a_reason_is_sent(served, run):
     assert served.bodies(PURGE) == [{"Reason": "sold"}]
 
 
-async def test_eligibility_of_the_agents_own_node(served, run):
+async def test_eligibility_with_self_changes_the_agents_own_node(served, run):
     served.on("/v1/agent/self", Answer({"stats": {"client": {"node_id": NODE_ID}}}))
 
     assert (await run("node eligibility -disable -self")).code == 0
     assert served.bodies(ELIGIBILITY) == [{"Eligibility": "ineligible"}]
 
 
-async def test_evaluation_without_and_with_evaluations(served, run):
+async def test_node_evaluate_lists_the_new_evaluations_or_says_there_are_none(
+    served, run
+):
     nothing = await run("node evaluate", NODE_ID)
     served.on(EVALUATE, Answer({"Index": 9, "EvalIDs": ["e1", "e2"]}))
     some = await run("node evaluate", NODE_ID)
@@ -74,7 +76,7 @@ async def test_a_purge_asks_first(served, run):
 
 
 @pytest.mark.parametrize("words", [["-yes", "f7476465"], [NODE_ID]])
-async def test_a_purge(served, run, words):
+async def test_purge_does_not_prompt_with_yes_or_a_full_id(served, run, words):
     ran = await run("node purge", *words)
 
     assert (ran.code, ran.out) == (0, f'Node "{NODE_ID}" purged\n')
@@ -82,7 +84,7 @@ async def test_a_purge(served, run, words):
 
 
 @pytest.mark.parametrize("words", [["eligibility", "-enable"], ["evaluate"], ["purge"]])
-async def test_json_is_the_servers_answer(served, run, words):
+async def test_node_writes_with_json_print_the_servers_response(served, run, words):
     ran = await run("node", *words, "-json", NODE_ID)
 
     written = json.loads(ran.out)
@@ -114,7 +116,7 @@ def sent(registering):
     return registrations(registering)[0]["Node"]
 
 
-async def test_flags_describe_the_node(registering, run):
+async def test_register_builds_the_node_from_its_flags(registering, run):
     ran = await run(
         *("node", "register", "-id", NODE_ID, "-name", "web1", "-datacenter=eu1"),
         *("-class", "large", "-node-pool", "gpu", "-http-addr", "10.0.0.1:4646"),
@@ -164,7 +166,9 @@ async def test_a_lost_answer_to_a_registration_is_an_unknown_outcome(
     assert (asked["SecretID"] in ran.out) == (SECRET not in flags)
 
 
-async def test_a_file_in_doubt_says_how_to_repeat_each_node(scripted, run):
+async def test_an_unknown_outcome_for_a_file_of_nodes_prints_the_secrets_for_a_retry(
+    scripted, run
+):
     lost = Answer("ask again", 504, headers={"X-Nodestate-Outcome": "unknown"})
     scripted.on("/v1/nodes", lost)
     nodes = [
@@ -203,7 +207,7 @@ async def test_an_interrupted_registration_shows_its_secret(run, monkeypatch):
     ]
 
 
-async def test_only_the_batch_whose_answer_was_lost_is_in_doubt(
+async def test_only_the_batch_whose_response_was_lost_has_an_unknown_outcome(
     scripted, run, monkeypatch
 ):
     monkeypatch.setattr("nodestate.cli.inventory.register_requests._BATCH_NODES", 1)
@@ -232,7 +236,9 @@ async def test_only_the_batch_whose_answer_was_lost_is_in_doubt(
         "-external -name db1",
     ],
 )
-async def test_a_registration_that_can_be_repeated_has_no_key(registering, run, flags):
+async def test_a_naturally_idempotent_registration_sends_no_idempotency_key(
+    registering, run, flags
+):
     await run(f"node register {flags}", typed=f'{{"ID": "{NODE_ID}"}}')
 
     assert "Idempotency-Key" not in registering.asked[0].headers
@@ -271,7 +277,9 @@ async def test_a_given_secret_is_not_shown(
 
 
 @pytest.mark.parametrize("wrapped", [False, True])
-async def test_a_file_has_a_node(registering, run, tmp_path, wrapped):
+async def test_register_sends_the_node_of_a_json_file_unchanged(
+    registering, run, tmp_path, wrapped
+):
     node = {"ID": NODE_ID, "Name": "web1", "SecretID": SECRET, "Unheard": [1]}
     path = tmp_path / "node.json"
     path.write_bytes(msgspec.json.encode({"Node": node} if wrapped else node))
@@ -282,7 +290,7 @@ async def test_a_file_has_a_node(registering, run, tmp_path, wrapped):
     assert sent(registering) == node
 
 
-async def test_another_secret_of_a_node_is_not_blamed_on_the_token(registering, run):
+async def test_a_node_secret_mismatch_hints_at_secret_id_and_purge(registering, run):
     text = "node secret ID does not match"
     registering.on("/v1/nodes", Answer(f"{text}. Not registering node.", status=403))
     registering.on(f"/v1/node/{FIRST_ID}/heartbeat", Answer(text, status=403))
@@ -295,7 +303,9 @@ async def test_another_secret_of_a_node_is_not_blamed_on_the_token(registering, 
 
 
 @pytest.mark.parametrize("wrapped", [False, True])
-async def test_a_file_may_have_many_nodes(registering, run, wrapped):
+async def test_register_sends_a_files_nodes_as_a_batch_and_reports_each_result(
+    registering, run, wrapped
+):
     nodes = [{"ID": "a", "SecretID": SECRET}, {"ID": "b"}]
     results = [
         {"ID": "a", "Error": "", "HeartbeatTTL": 10_000_000_000},
@@ -314,7 +324,9 @@ async def test_a_file_may_have_many_nodes(registering, run, wrapped):
     ]
 
 
-async def test_json_has_the_answer_and_a_new_secret(registering, run):
+async def test_register_with_json_prints_the_response_and_the_generated_secret(
+    registering, run
+):
     ran = await run("node register -id", NODE_ID, "-json")
 
     answer = msgspec.json.decode(ran.out)
@@ -349,14 +361,16 @@ async def test_a_bad_file_is_named(registering, run, tmp_path, content, text):
     ("words", "environment"),
     [(["-secret-id", SECRET], {}), ([], {"NODESTATE_SECRET_ID": SECRET})],
 )
-async def test_a_heartbeat(registering, run, words, environment):
+async def test_node_heartbeat_sends_the_secret_and_prints_the_ttl(
+    registering, run, words, environment
+):
     ran = await run("node heartbeat", *words, NODE_ID, environment=environment)
 
     assert ran.out == (f'Node "{NODE_ID}" heartbeat accepted\nHeartbeat TTL = 14.25s\n')
     assert registering.bodies(HEARTBEAT) == [{"SecretID": SECRET, "Status": "ready"}]
 
 
-async def test_a_heartbeat_in_json_and_with_a_status(registering, run):
+async def test_node_heartbeat_takes_the_status_and_json_flags(registering, run):
     words = ["-json", "-status", "down", "-secret-id", SECRET, NODE_ID]
     ran = await run("node heartbeat", *words)
 

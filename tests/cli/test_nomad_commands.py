@@ -96,12 +96,12 @@ def story(_directory):
 
 
 @pytest.mark.release
-def test_the_list_is_that_of_the_binary(tmp_path):
+def test_the_list_of_nomads_commands_matches_the_real_binary(tmp_path):
     play_in_box(story, tmp_path)
 
 
 @pytest.mark.slow
-def test_each_command_is_here_or_says_why_not():
+def test_each_nomad_command_exists_or_says_why_it_is_missing():
     nouns = {name.split()[0] for name in all_commands()}
     for name in NOMADS:
         words = name.split()
@@ -141,7 +141,7 @@ def test_the_manual_names_exactly_the_flags_that_are_missing():
     assert named == {}
 
 
-def test_reasons_and_aliases_name_only_commands_that_exist():
+def test_aliases_and_hints_for_missing_commands_name_only_real_commands():
     for name, reason in ABSENT.items():
         assert any(f"{one} ".startswith(f"{name} ") for one in NOMADS), name
         for advised in re.findall("'nodestate (.*?)'", reason):
@@ -165,7 +165,9 @@ async def typing(site, line, *words, typed=""):
 
 
 @pytest.mark.slow
-async def test_status_shows_what_the_nouns_own_command_shows(site):
+async def test_top_level_status_prints_the_same_as_each_record_types_status_command(
+    site,
+):
     state = site.api.replica.state()
     ids = {
         "job": "web",
@@ -250,7 +252,9 @@ async def test_evaluations_are_deleted_by_a_filter_only_after_a_yes(scripted, ru
     ]
 
 
-async def test_a_server_shows_its_figures(site):
+async def test_agent_info_operator_metrics_and_namespace_inspect_print_server_data(
+    site,
+):
     assert "\nraft\n  " in (await typing(site, "agent-info")).out
     assert "Gauges" in json.loads((await typing(site, "operator metrics -pretty")).out)
     assert "# TYPE" in (await typing(site, "operator metrics -format prometheus")).out
@@ -258,7 +262,7 @@ async def test_a_server_shows_its_figures(site):
     assert json.loads(inspected.out)["Name"] == "default"
 
 
-def test_short_forms_are_completed():
+def test_top_level_aliases_have_shell_completion():
     assert run_command(["__complete", "ru"]).out.startswith("run\tSubmit or update")
     assert run_command(["__complete", "logs", "-stde"]).out.startswith("-stderr\t")
 
@@ -288,7 +292,7 @@ def with_bytes(line, *words, typed="", **environment):
         ("-X DELETE", "", "DELETE", None),
     ],
 )
-async def test_operator_api_sends_what_it_is_given(
+async def test_operator_api_passes_on_method_query_headers_and_body(
     scripted, flags, typed, method, body
 ):
     scripted.on("/v1/job/a b", Answer(b"\xff answer"))
@@ -317,7 +321,7 @@ async def test_operator_api_sends_what_it_is_given(
         ("-H x /v1/x", 1, 0),
     ],
 )
-async def test_operator_api_fails_unless_the_server_says_yes(
+async def test_operator_api_exits_non_zero_on_http_errors_and_invalid_arguments(
     scripted, run, line, code, count
 ):
     scripted.on("/v1/slow", Answer("", 504, headers={"X-Nodestate-Outcome": "unknown"}))
@@ -352,7 +356,9 @@ async def test_operator_api_sends_a_write_once_if_the_connection_breaks(run, met
     assert (ran.code, len(heads)) == (3, 1)
 
 
-async def test_operator_api_sends_no_part_of_a_large_body(scripted, run, monkeypatch):
+async def test_operator_api_refuses_an_oversized_body_without_sending_it(
+    scripted, run, monkeypatch
+):
     monkeypatch.setattr(requests, "BODY_BYTES_MAX", 3)
 
     ran = await run("operator api /v1/var/x", typed="12345")

@@ -53,7 +53,7 @@ async def test_the_peers_are_listed_as_nomad_lists_them(served, run):
     assert served.queries(CONFIGURATION) == [{}]
 
 
-async def test_the_peers_can_be_had_stale_and_as_json(served, run):
+async def test_list_peers_takes_the_stale_and_json_flags(served, run):
     ran = await run("operator raft list-peers -stale -json")
 
     assert msgspec.json.decode(ran.out)["Servers"][0] == server(1, leader=True)
@@ -118,7 +118,7 @@ async def test_leadership_is_transferred(served, run, word, flags, sent):
     assert (asked.method, asked.query) == ("POST", sent)
 
 
-async def test_who_leads_already_need_not_be_given_leadership(served, run):
+async def test_transferring_leadership_to_the_leader_is_a_no_op(served, run):
     leader = {"ID": "server1", "Address": "10.0.0.1:4647"}
     served.on(TRANSFER, Answer({"From": leader, "To": leader, "Noop": True}))
 
@@ -175,7 +175,7 @@ async def test_autopilot_settings_are_shown(scripted, run):
     )
 
 
-async def test_what_a_flag_names_is_changed_and_the_rest_is_written_back(scripted, run):
+async def test_autopilot_set_config_changes_only_the_flagged_fields(scripted, run):
     scripted.on(AUTOPILOT, Answer(AUTOPILOT_SETTINGS), Answer(True))
 
     ran = await run(
@@ -190,7 +190,7 @@ async def test_what_a_flag_names_is_changed_and_the_rest_is_written_back(scripte
     assert asked.body == AUTOPILOT_SETTINGS | changed
 
 
-async def test_settings_that_have_changed_meanwhile_are_left_alone(scripted, run):
+async def test_autopilot_set_config_fails_on_a_cas_conflict(scripted, run):
     scripted.on(AUTOPILOT, Answer(AUTOPILOT_SETTINGS), Answer(False))
 
     ran = await run("operator autopilot set-config -cleanup-dead-servers")
@@ -202,7 +202,9 @@ async def test_settings_that_have_changed_meanwhile_are_left_alone(scripted, run
 @pytest.mark.parametrize(
     ("healthy", "status", "code"), [(True, 200, 0), (False, 429, 1)]
 )
-async def test_how_the_servers_do(scripted, run, healthy, status, code):
+async def test_autopilot_health_lists_the_servers_and_fails_if_unhealthy(
+    scripted, run, healthy, status, code
+):
     shown = {
         "Healthy": healthy,
         "FailureTolerance": 0,
@@ -258,7 +260,9 @@ async def test_scheduler_settings_are_shown(scripted, run):
 @pytest.mark.parametrize(
     ("flags", "cas"), [([], "7"), (["-check-index", "5"], "5")], ids=["", "check-index"]
 )
-async def test_what_a_flag_names_is_changed(scripted, run, flags, cas):
+async def test_scheduler_set_config_changes_only_the_flagged_fields(
+    scripted, run, flags, cas
+):
     scripted.on(SCHEDULER, SHOWN, Answer({"Updated": True, "Index": 8}))
 
     ran = await run(
@@ -274,9 +278,7 @@ async def test_what_a_flag_names_is_changed(scripted, run, flags, cas):
     assert asked.body == SCHEDULER_SETTINGS | changed
 
 
-async def test_scheduler_settings_that_have_changed_meanwhile_are_left_alone(
-    scripted, run
-):
+async def test_scheduler_set_config_fails_on_a_cas_conflict(scripted, run):
     scripted.on(SCHEDULER, SHOWN, Answer({"Updated": False, "Index": 8}))
 
     ran = await run("operator scheduler set-config -pause-eval-broker")
@@ -315,7 +317,7 @@ def unchanged(directory):
     assert contents() == before
 
 
-async def test_entries_are_lines_of_json(directory):
+async def test_operator_journal_prints_one_json_line_per_entry(directory):
     with unchanged(directory):
         ran = run_journal(str(directory))
 
@@ -331,7 +333,7 @@ async def test_entries_are_lines_of_json(directory):
     }
 
 
-async def test_damage_is_the_last_line_and_an_error(directory):
+async def test_operator_journal_prints_damage_last_and_exits_with_1(directory):
     path = directory / FIRST
     data = bytearray(path.read_bytes())
     data[70] ^= 1
@@ -346,7 +348,7 @@ async def test_damage_is_the_last_line_and_an_error(directory):
     assert ran.err.startswith(f"{FIRST}, byte {last['Offset']}: {last['Reason']}; ")
 
 
-async def test_a_torn_tail_is_the_last_line_and_no_error(directory):
+async def test_operator_journal_prints_a_torn_tail_last_and_exits_with_0(directory):
     path = directory / FIRST
     data = path.read_bytes()
     mark = data.rindex(b"\xf1nsR")
@@ -388,7 +390,7 @@ async def test_a_directory_that_is_not_there_is_an_error(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
-async def test_the_lock_is_let_go(directory):
+async def test_operator_journal_releases_the_data_directorys_lock(directory):
     run_journal(str(directory))
 
     with closing(SystemDisk(directory)) as disk:
@@ -440,7 +442,7 @@ async def test_members_are_listed_by_name(with_members, run):
 
 
 @pytest.mark.parametrize("flag", ["-verbose", "-detailed"])
-async def test_all_tags_can_be_shown(with_members, run, flag):
+async def test_verbose_server_members_shows_all_tags(with_members, run, flag):
     ran = await run("server members", flag)
 
     header, first, *_ = ran.out.splitlines()
@@ -450,7 +452,7 @@ async def test_all_tags_can_be_shown(with_members, run, flag):
     assert first.endswith("build=0.1.0,dc=dc1,port=1647,raft_vsn=3,region=global")
 
 
-async def test_json_says_who_leads(with_members, run):
+async def test_server_members_json_marks_the_leader(with_members, run):
     ran = await run("server members -json")
 
     shown = msgspec.json.decode(ran.out)
@@ -466,7 +468,7 @@ async def test_a_leader_with_an_ipv6_address_is_found(with_members, run):
     assert "  true  " in ran.out
 
 
-async def test_without_a_leader_the_table_comes_first_and_then_the_warning(
+async def test_server_members_without_a_leader_prints_the_table_and_an_error(
     with_members, run
 ):
     with_members.on("/v1/status/leader", Answer("No cluster leader", 503))
@@ -481,7 +483,9 @@ async def test_without_a_leader_the_table_comes_first_and_then_the_warning(
     )
 
 
-async def test_a_server_that_left_has_no_say(with_members, run):
+async def test_server_members_asks_for_no_leader_in_the_region_of_a_server_that_left(
+    with_members, run
+):
     gone = member(3, Status="left", Tags={"region": "elsewhere", "port": "1"})
     with_members.on("/v1/agent/members", Answer({"Members": [member(2), gone]}))
 
@@ -490,7 +494,7 @@ async def test_a_server_that_left_has_no_say(with_members, run):
     assert with_members.queries("/v1/status/leader") == [{"region": "global"}]
 
 
-async def test_an_agent_may_know_no_members(with_members, run):
+async def test_server_members_says_when_the_agent_knows_no_members(with_members, run):
     with_members.on("/v1/agent/members", Answer({"Members": None}))
 
     ran = await run("server members")
@@ -519,7 +523,7 @@ def frame(data):
     return json.dumps(shown).encode() + b"\n"
 
 
-async def test_lines_are_shown_whole_however_they_arrive(scripted, run):
+async def test_monitor_reassembles_log_lines_split_across_frames(scripted, run):
     text = "first ä\nsecond\n".encode()
     scripted.on(MONITOR, Answer(b"{}\n" + frame(text[:7]) + b"{}\n" + frame(text[7:])))
 

@@ -129,7 +129,7 @@ async def test_a_filter_that_matches_no_node_is_pointed_out(run, flags):
 
 
 @pytest.mark.parametrize(("flag", "below"), [("", ""), ("-summary", "/summary")])
-async def test_an_old_server_is_named_as_the_cause(scripted, flag, below):
+async def test_a_404_for_outages_is_blamed_on_an_older_release(scripted, flag, below):
     path = f"/v1/nodes/outages{below}"
     scripted.on(path, Answer(f"no such path: {path}", 404))
 

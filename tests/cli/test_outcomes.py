@@ -77,7 +77,7 @@ async def end(site, job_id, status, *events):
 # A paused scheduler
 
 
-def test_the_routes_that_tell_of_a_pause_exist():
+def test_every_route_listed_for_the_paused_scheduler_warning_exists():
     assert {one.name for one in ROUTES} >= SCHEDULED_ROUTES
 
 
@@ -131,7 +131,7 @@ async def test_a_command_says_that_the_scheduler_is_paused_before_it_waits(site,
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fields", [{}, {"Type": "batch", "ParameterizedJob": {}}])
-async def test_a_watch_draws_the_pause(site, fields):
+async def test_job_status_watch_shows_that_the_scheduler_is_paused(site, fields):
     await submit(site.api, **fields)
     await pause(site)
     out = io.StringIO()
@@ -155,7 +155,9 @@ async def test_a_scheduler_that_runs_is_not_mentioned(site):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("flags", "stream"), [("-wait", io.StringIO), ("", Terminal)])
-async def test_a_service_that_cannot_start_fails_who_waits(site, flags, stream):
+async def test_a_waiting_job_run_exits_with_1_if_the_service_cannot_start(
+    site, flags, stream
+):
     job = plain(BROKEN)
     job["TaskGroups"][0]["ReschedulePolicy"] = {"Attempts": 0, "Unlimited": False}
     task = start(site, f"job run {flags} -", job, out=stream())
@@ -167,7 +169,7 @@ async def test_a_service_that_cannot_start_fails_who_waits(site, flags, stream):
     assert (ran.code, "failed: no /bin/nosuch" in ran.out) == (1, True)
 
 
-async def test_a_terminal_is_told_when_a_stuck_deployment_will_fail(site):
+async def test_job_run_on_a_terminal_shows_a_stuck_deployments_progress_deadline(site):
     err = Terminal()
     task = start(site, "job run -", plain(BROKEN), out=Terminal(), err=err)
     await site.api.until(lambda: site.api.replica.state().jobs)
@@ -190,20 +192,20 @@ async def test_revert_and_scale_can_wait_too(site, line):
     assert (ran.code, ran.out.endswith("completed successfully\n")) == (0, True)
 
 
-async def test_a_terminal_need_not_wait(site):
+async def test_job_run_on_a_terminal_returns_at_once_with_wait_false(site):
     ran = await typing(site, "job run -wait=false -", plain(BROKEN), out=Terminal())
 
     assert (ran.code, "Follow the rollout with" in ran.out) == (0, True)
 
 
-async def test_who_waits_is_told_that_there_is_no_deployment(site):
+async def test_job_run_wait_says_that_a_batch_job_has_no_deployment(site):
     ran = await typing(site, "job run -wait -", job_body(Type="batch"))
 
     assert (ran.code, "no deployment" in ran.out) == (0, True)
 
 
 @pytest.mark.parametrize("line", ["run -wait -detach -", "scale -wait -json web 2"])
-async def test_wait_is_refused_beside_a_flag_that_does_not_wait(site, line):
+async def test_the_wait_flag_is_refused_with_detach_or_json(site, line):
     ran = await typing(site, f"job {line}", plain())
 
     assert (ran.code, "-wait cannot be used" in ran.err) == (1, True)
@@ -251,7 +253,9 @@ async def test_status_shows_how_each_child_has_ended(site):
     ]
 
 
-async def test_of_many_failed_children_the_newest_show_their_cause(site, monkeypatch):
+async def test_job_status_shows_the_failure_cause_of_only_the_newest_children(
+    site, monkeypatch
+):
     monkeypatch.setattr("nodestate.cli.job.batch.CHILDREN_READ_MAX", 1)
     group = PRINT["TaskGroups"][0] | {"ReschedulePolicy": {"Attempts": 0}}
     await site.api.put("/v1/jobs", {"Job": PRINT | {"TaskGroups": [group]}})
@@ -280,7 +284,7 @@ async def test_status_of_a_parent_ends_with_why_its_latest_child_fails(site):
 
 
 @pytest.mark.parametrize("statuses", [("failed", "complete"), ("complete", "failed")])
-def test_a_child_for_every_node_has_failed_if_it_has_on_one(statuses):
+def test_a_sysbatch_child_has_failed_if_it_failed_on_any_node(statuses):
     ended = [
         Allocation(id="a", name="print.grp[0]", node_id=node_id, client_status=status)
         for node_id, status in zip((NODE_ID, OTHER_ID), statuses, strict=True)
@@ -306,7 +310,9 @@ async def test_the_logs_of_a_parent_are_those_of_its_newest_child(site):
 # No nodes
 
 
-async def test_a_placement_failure_is_that_after_a_partial_placement(site):
+async def test_job_status_shows_the_latest_placement_failure_after_a_partial_placement(
+    site,
+):
     job = service(count=3) | {"Datacenters": ["fra"]}
     cpu = int(0.6 * ROOM["Cpu"]["CpuShares"])
     job["TaskGroups"][0]["Tasks"][0]["Resources"] = {"CPU": cpu}
@@ -375,7 +381,9 @@ def with_driver(driver, **fields):
 @pytest.mark.parametrize(
     ("driver", "advice"), [("docker", "docker only with -docker"), ("exec", "no exec")]
 )
-async def test_a_missing_driver_is_named_with_its_flag(site, kind, driver, advice):
+async def test_a_placement_failure_names_the_missing_driver_and_how_to_enable_it(
+    site, kind, driver, advice
+):
     for line in ("job plan -", "job run -", "job status web"):
         ran = await typing(site, line, with_driver(driver, Type=kind))
 
@@ -396,7 +404,7 @@ async def test_a_system_job_that_is_placed_or_stopped_shows_no_failure(site, lin
 
 
 @pytest.mark.slow
-async def test_an_old_evaluation_does_not_name_the_driver_of_a_later_version(site):
+async def test_an_old_evaluation_does_not_blame_the_driver_of_a_later_job_version(site):
     await typing(site, "job run -", with_driver("exec", Type="system"))
     [old_id] = site.api.replica.state().evaluations
     await site.api.clock.step(1)
@@ -407,7 +415,7 @@ async def test_an_old_evaluation_does_not_name_the_driver_of_a_later_version(sit
     assert ("missing drivers" in ran.out, "raw_exec" in ran.out) == (True, False)
 
 
-async def test_a_drain_that_lacks_a_driver_elsewhere_does_not_speak_of_room(site):
+async def test_a_drain_plan_blames_a_missing_driver_and_not_capacity(site):
     await site.deploy(plain())
     await site.api.register(OTHER_ID, NodeResources=ROOM, Status="ready")
 

@@ -55,7 +55,7 @@ def typed(line, address=""):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("names_server", [False, True])
-async def test_the_callers_token_decides(start, names_server):
+async def test_the_self_flag_is_subject_to_the_callers_acl_token(start, names_server):
     async with running_api(acl_enabled=True) as api:
         token = (await guard(api)).may(nodes=NODE_WRITER)
         address = url_of(api) if names_server else ""
@@ -82,7 +82,7 @@ async def guarded(start, tmp_path, monkeypatch):
         yield guarded
 
 
-async def test_without_a_token_the_nodes_secret_drains_and_shows_it(guarded):
+async def test_without_a_token_self_status_and_drain_use_the_nodes_secret(guarded):
     assert "grp" in (await typed("node status -self")).out
 
     for address in ("", url_of(guarded.api)):
@@ -93,7 +93,9 @@ async def test_without_a_token_the_nodes_secret_drains_and_shows_it(guarded):
         assert drain.accessor_id == f"client:{guarded.node_id}"
 
 
-async def test_the_nodes_secret_follows_a_drain_and_says_what_it_cannot_see(guarded):
+async def test_a_drain_monitor_with_the_nodes_secret_says_that_it_cannot_see_progress(
+    guarded,
+):
     api, nodes = guarded.api, guarded.api.replica.state().nodes
     following = asyncio.create_task(typed("node drain -self -enable"))
     await api.until_waiting(2)
@@ -107,7 +109,7 @@ async def test_the_nodes_secret_follows_a_drain_and_says_what_it_cannot_see(guar
     assert "have stopped" not in ran.out
 
 
-async def test_what_the_nodes_secret_may_not_do_is_asked_without_it(guarded):
+async def test_a_command_beyond_the_node_secrets_rights_gets_a_hint(guarded):
     for line in (
         "node eligibility -self -enable",
         "node drain -self -disable",
@@ -150,7 +152,7 @@ async def test_a_secret_that_cannot_be_used_is_named_in_the_hint(guarded, tmp_pa
     assert "as root" in (await typed(DRAIN)).hint
 
 
-async def test_the_card_of_an_older_agent_means_the_usual_directory(
+async def test_an_older_agents_card_without_data_dir_still_finds_the_node_secret(
     guarded, agents, tmp_path
 ):
     await agents.aclose()
@@ -166,7 +168,9 @@ async def test_the_card_of_an_older_agent_means_the_usual_directory(
     assert (await typed(f"{DRAIN} -data-dir {moved}")).code == 0
 
 
-async def test_of_two_agents_the_data_directory_chooses(start, api, tmp_path):
+async def test_with_two_agents_on_a_machine_self_needs_the_data_dir_flag(
+    start, api, tmp_path
+):
     await api.register()
     await start(api, OTHER_ID)
     await start(api)
@@ -176,7 +180,9 @@ async def test_of_two_agents_the_data_directory_chooses(start, api, tmp_path):
     assert "No such file" in (await typed(f"{CLOSE} -data-dir {tmp_path}/x")).err
 
 
-async def test_a_stopped_agent_counts_only_if_installed(start, agents, api, tmp_path):
+async def test_self_finds_a_stopped_agent_only_if_it_is_installed(
+    start, agents, api, tmp_path
+):
     await api.register()
     await start(api)
     await agents.aclose()
@@ -187,7 +193,9 @@ async def test_a_stopped_agent_counts_only_if_installed(start, agents, api, tmp_
     assert NODE_ID in (await typed(CLOSE)).out
 
 
-async def test_an_agent_of_nomad_that_is_named_comes_first(start, api, scripted, run):
+async def test_self_prefers_the_nomad_agent_at_the_given_address(
+    start, api, scripted, run
+):
     await start(api)
     scripted.on("/v1/agent/self", Answer({"stats": {"client": {"node_id": OTHER_ID}}}))
     scripted.on("/v1/nodes", Answer([]))
@@ -197,7 +205,9 @@ async def test_an_agent_of_nomad_that_is_named_comes_first(start, api, scripted,
 
 @pytest.mark.slow
 @pytest.mark.parametrize("line", ["node meta read", "node meta apply rack=r2"])
-async def test_node_meta_means_this_node_with_the_callers_token(guarded, line):
+async def test_node_meta_defaults_to_the_local_node_and_needs_the_callers_token(
+    guarded, line
+):
     token = guarded.may(nodes=NODE_WRITER)
     refused = await typed(line)
     assert "Permission denied" in refused.err
@@ -219,7 +229,7 @@ async def test_node_meta_needs_a_node_id_unless_one_agent_runs_here(start, api):
     assert '"web9"' in (await typed("node meta read -node-id web9", url_of(api))).err
 
 
-async def test_node_meta_names_its_flag_to_a_token_without_agent_read(start):
+async def test_node_meta_asks_for_node_id_if_the_token_lacks_agent_read(start):
     async with running_api(acl_enabled=True) as api:
         token = (await guard(api)).may(nodes=NODE_WRITER)
 
@@ -235,13 +245,15 @@ async def test_node_meta_names_its_flag_to_a_token_without_agent_read(start):
         (Answer({}, status=400), "Error querying agent info"),
     ],
 )
-async def test_node_meta_blames_no_token_for_other_errors(scripted, run, answer, words):
+async def test_node_meta_reports_other_agent_lookup_errors_as_they_are(
+    scripted, run, answer, words
+):
     scripted.on("/v1/agent/self", answer)
 
     assert words in (await run("node meta read")).err
 
 
-async def test_node_meta_means_the_node_of_nomads_agent(start, scripted, run):
+async def test_node_meta_defaults_to_the_node_of_a_nomad_agent(start, scripted, run):
     scripted.on("/v1/agent/self", Answer({"stats": {"client": {"node_id": OTHER_ID}}}))
     scripted.on("/v1/client/metadata", Answer({"Meta": {"rack": "r2"}}))
 
@@ -258,7 +270,7 @@ async def test_another_users_agent_is_ignored(start, api, monkeypatch):
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")
 @pytest.mark.parametrize("owned", [".", own_node.FILE])
-async def test_a_card_that_tasks_can_write_names_no_server(
+async def test_an_agent_card_that_tasks_can_write_supplies_no_address_ca_or_token(
     start, agents, api, tmp_path, owned
 ):
     await start(api)

@@ -26,7 +26,9 @@ def ui(run, address):
     return lambda line: run(f"ui -address={address} -token={READER} {line}")
 
 
-async def test_an_identifier_leads_to_its_view(guarded, address, ui):
+async def test_ui_with_an_id_prints_the_url_of_that_job_node_or_allocation(
+    guarded, address, ui
+):
     await guarded.run_job("web-2")
     allocation = guarded.allocation_of("web")
 
@@ -53,7 +55,7 @@ async def test_a_wrong_identifier_makes_no_one_time_token(guarded, ui):
 @pytest.mark.parametrize(
     ("flag", "has_browser"), [("", True), ("", False), ("-show-url", True)]
 )
-async def test_the_secret_is_printed_only_if_no_browser_has_got_it(
+async def test_the_one_time_token_is_printed_only_if_no_browser_was_opened(
     address, ui, monkeypatch, flag, has_browser
 ):
     opened = []
@@ -70,7 +72,7 @@ async def test_the_secret_is_printed_only_if_no_browser_has_got_it(
         assert (await client.acl.exchange_one_time_token(secret)).secret_id == READER
 
 
-async def test_without_acls_there_is_nothing_to_sign_in_with(run):
+async def test_ui_authenticate_without_acls_prints_the_plain_url(run):
     async with running_api() as api:
         address = f"http://127.0.0.1:{api.port}"
         ran = await run(f"ui -authenticate -address={address}")

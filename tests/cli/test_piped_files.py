@@ -55,7 +55,7 @@ def snapshot():
         "hand-back {} copy.snap",
     ],
 )
-def test_a_snapshot_that_is_read_twice_is_refused_as_a_pipe(
+def test_restore_and_hand_back_refuse_a_pipe_as_the_snapshot(
     piped, snapshot, line, kind
 ):
     os.mkfifo("fifo")  # without a writer: to open it would hang
@@ -84,7 +84,7 @@ def test_an_import_says_why_it_takes_no_pipe(piped, snapshot, line):
     assert (by_dash.code, CAUSE in by_dash.err) == (1, True)
 
 
-async def test_a_file_may_be_called_as_standard_input_is(piped, snapshot, run):
+async def test_snapshot_restore_reads_a_regular_file_named_dash(piped, snapshot, run):
     Path("-").write_bytes(snapshot)  # noqa: ASYNC240  nothing else runs
 
     assert "Error reading" not in (await run("operator snapshot restore -")).err
@@ -101,7 +101,7 @@ def test_a_snapshot_that_is_read_once_may_be_a_pipe(piped, snapshot, verb):
     assert run_command(["operator", "snapshot", verb, piped(snapshot)]).code == 0
 
 
-def test_up_does_not_use_up_the_flags_of_its_node(piped, monkeypatch):
+def test_up_refuses_a_pipe_as_its_nodes_config_file(piped, monkeypatch):
     monkeypatch.setattr(Keeper, "run", lambda _: None)
 
     ran = run_command(["up", "-node", "--", "-config", piped(b'name = "a"')])
@@ -140,7 +140,7 @@ def test_a_second_client_does_not_call_a_piped_certificate_damaged(
         client_context(**files)
 
 
-def test_up_takes_a_regular_file_for_the_flags_of_its_node(tmp_path, monkeypatch):
+def test_up_accepts_a_regular_file_as_its_nodes_config_file(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(Keeper, "run", lambda _: None)
     Path("node.toml").write_text('name = "a"')
@@ -149,7 +149,9 @@ def test_up_takes_a_regular_file_for_the_flags_of_its_node(tmp_path, monkeypatch
 
 
 @pytest.mark.parametrize("is_pipe", [False, True])
-def test_only_a_pipe_that_is_empty_is_said_to_be_used_up(piped, tmp_path, is_pipe):
+def test_an_empty_file_or_a_pipe_with_garbage_is_not_called_a_consumed_pipe(
+    piped, tmp_path, is_pipe
+):
     authority = make_authority()
     pair = authority.issue_to_peer("server1", "global")
     settings = peer_settings(tmp_path, pair, authority)

@@ -4,7 +4,7 @@ from nodestate.cli.node.previews import gaps
 from nodestate.wire.nodes import PreviewShown, VerdictShown
 
 
-def test_each_kind_of_gap_has_its_words():
+def test_the_drain_preview_has_a_line_for_each_kind_of_service_gap():
     web = {"job_id": "web", "task_group": "g", "before": 3, "least": 2}
     groups = (
         VerdictShown(gap="outage", namespace="team", advice="Do this.", **web),

@@ -67,7 +67,7 @@ async def test_a_machine_is_up_if_one_of_its_ports_accepts(dialer):
     )
 
 
-async def test_a_time_limit_that_ran_out_here_is_told_from_a_silent_machine(
+async def test_an_expired_connect_timeout_is_reported_only_if_the_target_did_not_accept(
     monkeypatch,
 ):
     monkeypatch.setattr(dialing, "CONNECT_S_MAX", -1)
@@ -91,7 +91,7 @@ async def test_a_time_limit_that_ran_out_here_is_told_from_a_silent_machine(
         (errno.ENOBUFS, REFUSED, None),
     ],
 )
-async def test_only_failures_of_the_machine_itself_mean_down(
+async def test_errors_local_to_the_prober_do_not_mark_a_machine_down(
     dialer, errors, first, second, status
 ):
     errors.update({1: first, 2: second})
@@ -112,7 +112,7 @@ async def test_only_failures_of_the_machine_itself_mean_down(
         (["127.0.0.3", "127.0.0.1"], None),
     ],
 )
-async def test_a_host_name_is_judged_by_the_addresses_that_can_be_tried(
+async def test_a_host_names_status_comes_from_the_addresses_that_can_be_probed(
     dialer, errors, monkeypatch, found, status
 ):
     def look_up(*_, **__):
@@ -129,13 +129,15 @@ async def test_a_host_name_is_judged_by_the_addresses_that_can_be_tried(
     assert (await dialer.probe("a.test", [22])).status == status
 
 
-async def test_an_invalid_argument_is_told_with_its_usual_causes(dialer, errors):
+async def test_einval_from_a_probe_is_explained_with_its_usual_causes(dialer, errors):
     errors[22] = errno.EINVAL
 
     assert "blackhole route" in (await dialer.probe("127.0.0.1", [22])).cause
 
 
-async def test_a_forbidden_ping_is_no_verdict_on_a_host_with_only_ipv6(dialer, errors):
+async def test_a_forbidden_ping_leaves_an_ipv6_only_hosts_status_undecided(
+    dialer, errors
+):
     errors.update({"ping": errno.EPERM, 22: REFUSED})
 
     assert (await dialer.probe("::1", ["ping", 22])).status is None
@@ -146,7 +148,7 @@ async def test_a_forbidden_ping_is_no_verdict_on_a_host_with_only_ipv6(dialer, e
     ("error", "growth", "status"),
     [(errno.ETIMEDOUT, 1, None), (errno.ETIMEDOUT, 0, "down"), (REFUSED, 1, "down")],
 )
-async def test_silence_is_no_verdict_while_the_neighbour_table_overflows(
+async def test_a_timeout_marks_no_machine_down_while_the_neighbour_table_overflows(
     dialer, monkeypatch, tmp_path, port, error, growth, status
 ):
     path = tmp_path / "arp_cache"
@@ -164,7 +166,9 @@ async def test_silence_is_no_verdict_while_the_neighbour_table_overflows(
     assert (await dialer.probe_again("127.0.0.1", [port])).status == status
 
 
-async def test_a_routers_network_unreachable_is_silence(dialer, errors, monkeypatch):
+async def test_network_unreachable_from_a_router_counts_as_a_timeout(
+    dialer, errors, monkeypatch
+):
     monkeypatch.setattr(dialing, "RESEND_S", 0)
     monkeypatch.setattr(dialing, "CONNECT_S_MAX", 0)
     errors.update({"route": True, 22: errno.ENETUNREACH})
@@ -189,7 +193,7 @@ def down(cluster):
 
 
 @pytest.mark.slow
-def test_one_pass_reports_and_prints_only_changes(errors):
+def test_a_single_probe_pass_writes_and_prints_only_status_changes(errors):
     errors.update({22: REFUSED, 23: errno.EMFILE})
     with simulated_cluster(1) as cluster:
 
@@ -251,7 +255,7 @@ def test_a_pass_without_a_server_or_with_a_wrong_flag_exits_with_1(flags, why):
 
 
 @pytest.mark.slow
-def test_a_ttl_expires_in_the_probers_own_trouble_which_is_told_once(errors):
+def test_a_local_probe_error_is_warned_of_once_and_lets_the_ttl_expire(errors):
     errors.update({23: errno.ENETUNREACH, 24: errno.ETIMEDOUT})
     with simulated_cluster(1, settings=RESTFUL) as cluster:
         add(cluster, "a", TTL="3s")
@@ -272,7 +276,7 @@ def test_a_ttl_expires_in_the_probers_own_trouble_which_is_told_once(errors):
     )
 
 
-def test_the_second_try_decides(errors):
+def test_a_machine_is_marked_down_only_if_the_retry_fails_too(errors):
     errors.update({1: [REFUSED, 0], 2: [REFUSED, errno.ENOBUFS], 3: [REFUSED] * 2})
     with simulated_cluster(1, settings=RESTFUL) as cluster:
         for port in "123":
@@ -283,7 +287,7 @@ def test_the_second_try_decides(errors):
         assert down(cluster) == ["3"]
 
 
-def test_nodes_that_wait_for_a_second_try_hold_up_no_first_try(errors):
+def test_pending_retries_do_not_delay_the_first_probe_of_other_nodes(errors):
     errors[22] = [REFUSED] * 24
     with simulated_cluster(1, settings=RESTFUL) as cluster:
         for number in range(12):
@@ -313,7 +317,7 @@ def test_a_second_try_takes_10_ms_for_each_port_or_ping(errors, monkeypatch):
 
 
 @pytest.mark.parametrize("has_route", [True, False])
-def test_network_unreachable_counts_like_silence_if_the_prober_has_a_route(
+def test_network_unreachable_marks_a_machine_down_only_if_the_prober_has_a_route(
     errors, has_route
 ):
     lost = errno.ENETUNREACH
@@ -330,7 +334,7 @@ def test_network_unreachable_counts_like_silence_if_the_prober_has_a_route(
     assert bool(err.take()) != has_route
 
 
-def test_a_verdict_on_an_old_address_is_not_reported(errors):
+def test_a_probe_result_for_a_nodes_former_address_is_dropped(errors):
     errors["127.0.0.1"] = errno.ETIMEDOUT
     with simulated_cluster(1, settings=RESTFUL) as cluster:
         add(cluster, "a")
@@ -345,7 +349,7 @@ def test_a_verdict_on_an_old_address_is_not_reported(errors):
 @pytest.mark.slow
 @pytest.mark.parametrize("cut_s", [7, 20])
 @pytest.mark.parametrize("error", [errno.ETIMEDOUT, errno.ENETUNREACH])
-def test_a_prober_that_was_cut_off_reports_only_what_is_still_down(
+def test_a_prober_that_was_cut_off_reports_only_machines_that_are_still_down(
     errors, error, cut_s
 ):
     errors["route"] = True
@@ -382,7 +386,7 @@ def test_a_network_that_returns_during_a_probe_makes_no_outage(errors, before_s)
         assert (out.take(), down(cluster)) == ([], [])
 
 
-def test_a_lasting_prober_keeps_to_its_filter(errors):
+def test_a_repeating_prober_probes_only_nodes_that_match_its_filter(errors):
     errors[22] = REFUSED
     with simulated_cluster(1, settings=RESTFUL) as cluster:
         add(cluster, "a")
@@ -443,7 +447,9 @@ def test_a_machine_is_down_after_three_failures_in_a_row(errors, passes, statuse
     assert seen == statuses
 
 
-def test_a_forgiven_failure_is_no_heartbeat_so_the_ttl_must_outlast_it(errors):
+def test_a_tolerated_failure_sends_no_heartbeat_and_too_short_a_ttl_is_warned_of(
+    errors,
+):
     errors[22] = REFUSED
     with simulated_cluster(1, settings=RESTFUL) as cluster:
         add(cluster, "dead", Status="down")
@@ -461,7 +467,7 @@ def test_a_forgiven_failure_is_no_heartbeat_so_the_ttl_must_outlast_it(errors):
 
 
 @pytest.mark.parametrize("flag", ["-ping", "-port=ping", "-port=22"])
-def test_forbidden_pings_end_only_a_prober_whose_flags_ask_for_pings(monkeypatch, flag):
+def test_forbidden_pings_are_an_error_only_if_a_flag_asks_for_pings(monkeypatch, flag):
     monkeypatch.setattr(probing, "reason_against_pings", lambda: "forbidden")
 
     assert ("forbidden" in run_command(["node", "probe", flag]).err) == ("ping" in flag)
@@ -479,7 +485,7 @@ def test_a_node_that_is_purged_during_its_probe_gets_no_line(errors):
     assert (out.take(), err.take()) == ([], [])
 
 
-def test_a_node_that_was_skipped_for_a_pass_begins_anew(errors):
+def test_skipping_a_node_for_a_pass_resets_its_failure_count_and_warning(errors):
     errors[22] = REFUSED
     with simulated_cluster(1, settings=RESTFUL) as cluster:
         add(cluster, "a")
@@ -499,7 +505,7 @@ def test_a_node_that_was_skipped_for_a_pass_begins_anew(errors):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("errors")
-def test_each_run_of_failed_reports_is_told_once_and_so_is_its_end():
+def test_the_prober_warns_once_when_reports_fail_and_once_when_they_recover():
     with simulated_cluster(1, settings=RESTFUL) as cluster:
         add(cluster, "a")
         with lasting(cluster, "node probe -port 22 -every 1s") as (_, err):
@@ -513,7 +519,7 @@ def test_each_run_of_failed_reports_is_told_once_and_so_is_its_end():
                 assert end == "The servers answer again"
 
 
-def test_one_pass_also_reports_a_verdict_that_comes_during_a_report(
+def test_a_single_pass_also_sends_a_result_that_arrives_during_a_report(
     errors, monkeypatch
 ):
     errors[22] = REFUSED
@@ -535,7 +541,7 @@ def test_one_pass_also_reports_a_verdict_that_comes_during_a_report(
         assert down(cluster) == ["a"]
 
 
-def test_a_refused_prober_is_told_all_that_its_token_needs():
+def test_a_403_for_node_probe_hints_at_node_write():
     hint = advice(ResponseError(403, "Permission denied"), "node probe")
 
     assert hint.startswith("this takes node:write")
@@ -567,7 +573,7 @@ FAULTS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
-def test_probe_and_watch_tell_each_change_once_through_a_fault(errors, fault):
+def test_probe_and_watch_print_each_change_once_despite_a_cluster_fault(errors, fault):
     with simulated_cluster(settings=RESTFUL) as cluster:
         add(cluster, "a")
         add(cluster, "b", "80", TTL="40s")

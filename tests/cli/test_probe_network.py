@@ -29,7 +29,7 @@ def test_an_echo_request_has_its_checksum():
 
 
 @pytest.mark.slow
-def test_pings_and_look_ups_tell_a_dead_machine_from_the_probers_trouble(tmp_path):
+def test_real_pings_and_dns_distinguish_a_dead_machine_from_a_local_error(tmp_path):
     if missing := missing_for_box(needs_nomad=False):
         pytest.skip(missing)
     program = f"from {__name__} import story; story({str(tmp_path)!r})"

@@ -31,7 +31,7 @@ from tests.waiting import DEADLINE_S, until
         ("-external", False),
     ],
 )
-def test_a_registration_that_finds_no_server_at_address_names_node_address(
+def test_an_unreachable_address_in_external_register_hints_at_node_address(
     flags, is_hinted
 ):
     ran = run_command(f"node register -name a {flags}".split())
@@ -41,7 +41,7 @@ def test_a_registration_that_finds_no_server_at_address_names_node_address(
 
 
 @pytest.mark.parametrize("text", ["start: /other/", None])
-def test_another_packages_hcl2_is_named_as_the_cause(monkeypatch, tmp_path, text):
+def test_a_conflicting_hcl2_package_is_named_in_the_error(monkeypatch, tmp_path, text):
     if text:
         (tmp_path / "hcl2.lark").write_text(text)
     (tmp_path / "j.hcl").write_text('job "j" {}')
@@ -72,7 +72,7 @@ def test_an_agent_says_which_host_volume_it_waits_for(monkeypatch):
 
 
 @pytest.mark.slow
-async def test_an_agent_with_another_secret_names_its_file_and_no_join_token(
+async def test_an_agent_with_a_mismatched_secret_blames_node_json_not_the_join_token(
     api, tmp_path
 ):
     with open_directory(tmp_path / "node", SystemIdSource(), keeps_tasks=False) as kept:
@@ -88,7 +88,7 @@ async def test_an_agent_with_another_secret_names_its_file_and_no_join_token(
     assert "join token" not in ran.stderr
 
 
-async def test_a_node_in_a_file_may_have_a_further_key_named_node(api):
+async def test_a_node_body_with_an_extra_key_named_node_is_registered(api):
     typed = json.dumps(node_body(node="rack 3"))
 
     ran = await run_at(f"127.0.0.1:{api.port}", "node register -file -", typed=typed)
@@ -105,7 +105,7 @@ async def test_doctor_names_an_external_node_that_is_down(api):
 
 
 @pytest.mark.slow
-def test_with_acls_an_agent_with_another_secret_names_its_file_too(tmp_path):
+def test_with_acls_an_agent_with_a_mismatched_secret_still_blames_node_json(tmp_path):
     log = tmp_path / "log"
     with running_cluster(settings={"acl_enabled": True}) as cluster:
         secret = cluster.client.acl.bootstrap().secret_id
@@ -133,13 +133,13 @@ def test_with_acls_an_agent_with_another_secret_names_its_file_too(tmp_path):
     assert "join token" not in log.read_text()
 
 
-def test_the_first_suggested_node_and_the_helps_example_need_no_agent():
+def test_the_suggested_first_node_and_the_register_example_are_external_nodes():
     assert "-external" in keeper._WITHOUT_GUESTS[0]
     assert "-node-address 192.0.2.7" in run_command(["node", "register", "-help"]).out
 
 
 @pytest.mark.parametrize(("status", "is_hinted"), [(404, True), (403, False)])
-async def test_only_a_refusal_of_another_kind_of_server_names_node_address(
+async def test_external_register_hints_at_node_address_after_a_404_but_not_a_403(
     scripted, run, status, is_hinted
 ):
     if status == 403:  # the 404 of a path without a script names no outcome

@@ -141,7 +141,7 @@ def terminal(monkeypatch):
     monkeypatch.setattr(Console, "is_interactive", True)
 
 
-async def test_a_batch_waits_for_a_new_check_and_then_for_the_healthy_time(agents):
+async def test_each_restart_batch_waits_for_a_fresh_check_and_min_healthy_time(agents):
     ran = await agents.restart()
 
     assert agents.restarted_s == {0: 0, 1: 8, 2: 16}
@@ -169,7 +169,7 @@ async def test_a_batch_waits_for_a_new_check_and_then_for_the_healthy_time(agent
         ("-batch-wait ask -yes", [0, 8, 16]),
     ],
 )
-async def test_batches_have_their_size_and_their_pause(agents, flags, times):
+async def test_restarts_follow_batch_size_and_batch_wait(agents, flags, times):
     ran = await agents.restart(flags)
 
     assert (ran.code, [*agents.restarted_s.values()]) == (0, times)
@@ -178,7 +178,7 @@ async def test_batches_have_their_size_and_their_pause(agents, flags, times):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("flags", ["", "-yes", "-on-error ask", "-on-error fail"])
-async def test_a_check_that_passed_only_before_the_restart_ends_it(agents, flags):
+async def test_a_check_that_fails_after_the_restart_stops_job_restart(agents, flags):
     agents.fates[1] = hangs
 
     ran = await agents.restart(flags, typed="y\n")
@@ -192,7 +192,7 @@ async def test_a_check_that_passed_only_before_the_restart_ends_it(agents, flags
 
 
 @pytest.mark.slow
-async def test_a_check_from_the_second_of_the_start_may_be_from_before_it(agents):
+async def test_a_check_result_from_the_second_of_the_task_start_does_not_count(agents):
     def fate(since_s, at_s):
         return {**recovers(since_s, at_s), "check": check("success", at_s + 1.9)}
 
@@ -214,7 +214,9 @@ async def test_a_failed_allocation_ends_the_restart_at_once_with_its_cause(agent
 @pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("fault", ["check", "crash", "silence", "no path"])
-async def test_a_fault_begins_the_healthy_time_again(agents, fault):
+async def test_a_failed_check_crash_or_silent_agent_resets_min_healthy_time(
+    agents, fault
+):
     def fate(since_s, at_s):
         now = recovers(since_s, at_s)
         if fault == "crash" and since_s >= 7.5:
@@ -233,7 +235,9 @@ async def test_a_fault_begins_the_healthy_time_again(agents, fault):
 
 
 @pytest.mark.slow
-async def test_an_allocation_that_sickens_while_its_batch_waits_counts(agents):
+async def test_an_allocation_that_turns_unhealthy_while_its_batch_waits_fails_the_restart(
+    agents,
+):
     agents.fates[0] = lambda since_s, at_s: (hangs if since_s > 10 else recovers)(
         since_s, at_s
     )
@@ -271,7 +275,7 @@ async def test_an_allocation_that_fails_after_its_batch_ends_the_restart(
         (task(started_s=1), "unknown", "its node"),
     ],
 )
-async def test_the_sidecar_and_the_node_must_be_well_too(
+async def test_a_restart_also_waits_for_sidecars_and_a_connected_node(
     agents, sidecar, status, awaited
 ):
     agents.count = 1
@@ -299,7 +303,7 @@ async def test_an_allocation_of_a_version_without_the_task_is_passed_over(agents
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("case", ["readiness", "task_states", "none", "consul"])
-async def test_checks_that_do_not_count_are_not_waited_for(agents, case):
+async def test_a_restart_waits_only_for_checks_that_count_towards_health(agents, case):
     result = check("failure", 0, Mode="readiness" if case == "readiness" else "")
     result = Answer({}) if case == "consul" else result
     agents.count, agents.fates[0] = 1, lambda *at: {**recovers(*at), "check": result}
@@ -360,7 +364,9 @@ async def test_only_the_tasks_that_were_restarted_must_start_again(
 
 
 @pytest.mark.parametrize(("kind", "code"), [("batch", 0), ("service", 1)])
-async def test_only_a_batch_job_may_end_after_its_restart(agents, kind, code):
+async def test_completing_after_a_restart_is_a_success_only_for_a_batch_job(
+    agents, kind, code
+):
     ended = {"ClientStatus": "complete", "tasks": {"app": task("dead", 1)}}
     agents.count, agents.job["Type"] = 1, kind
     agents.fates[0] = lambda *_: dict(ended)
@@ -379,7 +385,9 @@ async def test_batch_work_that_times_out_after_its_restart_is_no_success(agents)
 
 
 @pytest.mark.slow
-async def test_an_allocation_that_is_down_comes_first_and_spares_the_others(agents):
+async def test_an_allocation_that_is_already_down_stops_the_restart_before_any_other(
+    agents,
+):
     down = {"ClientStatus": "pending", "tasks": {"app": task("pending")}}
     agents.untouched = lambda number: dict(down) if number == 2 else {}
 
@@ -403,7 +411,7 @@ async def test_an_allocation_that_is_down_comes_first_and_spares_the_others(agen
         ),
     ],
 )  # fmt: skip
-async def test_what_happens_to_an_allocation_before_its_turn(
+async def test_a_stopped_allocation_is_skipped_and_a_lost_or_refused_one_fails_the_restart(
     agents, change, code, said
 ):
     agents.untouched = lambda number: (
@@ -481,14 +489,14 @@ async def test_each_named_task_is_restarted(agents):
 
 
 @pytest.mark.slow
-async def test_a_task_that_may_end_must_have_succeeded(agents):
+async def test_a_pending_batch_task_is_awaited_and_not_counted_as_finished(agents):
     agents.count, agents.job["Type"] = 1, "batch"
     agents.fates[0] = lambda *_: {"tasks": {"app": task("pending", 1)}}
 
     assert 'waits for task "app" to run' in (await agents.restart()).err
 
 
-async def test_a_sysbatch_job_is_not_stopped_for_replacements_that_never_come(agents):
+async def test_reschedule_is_refused_for_a_sysbatch_job(agents):
     agents.job["Type"] = "sysbatch"
 
     ran = await agents.restart("-reschedule")
@@ -522,7 +530,7 @@ async def test_no_batch_begins_once_a_colleague_changes_the_job(agents, said):
     ("flags", "typed", "count"),
     [("", "y\n", 3), ("", "\n", 1), ("-yes", "y\n", 1), ("-on-error fail", "y\n", 1)],
 )
-async def test_going_on_after_a_failure_takes_a_yes_and_is_no_success(
+async def test_continuing_after_a_failure_needs_a_typed_yes_and_still_exits_with_1(
     agents, flags, typed, count
 ):
     agents.fates[0] = crashes
@@ -561,7 +569,7 @@ async def test_the_user_can_be_asked_between_batches(agents, typed, times):
         ("-task ap", 'No task "ap" to restart: choose from app'),
     ],
 )
-async def test_a_mistake_restarts_nothing(agents, flags, said):
+async def test_invalid_flags_restart_no_allocation(agents, flags, said):
     ran = await agents.restart(flags)
 
     assert (ran.code, said in ran.err, agents.restarted_s) == (1, True, {})
@@ -671,7 +679,7 @@ async def test_a_stopped_job_is_not_said_to_be_restarted(site):
 @pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(("copy_id", "restarted"), [(uuid(1), {1, 2}), ("", {0, 1, 2})])
-async def test_an_allocation_that_serves_until_its_copy_is_healthy_is_skipped(
+async def test_an_allocation_with_a_start_first_replacement_is_not_restarted(
     agents, copy_id, restarted
 ):
     outgoing = {"DesiredTransition": {"StartFirst": True}, "NextAllocation": copy_id}
@@ -683,7 +691,9 @@ async def test_an_allocation_that_serves_until_its_copy_is_healthy_is_skipped(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pause", ["0s", "1h"])
-async def test_a_closed_pipe_lets_the_batch_finish_and_no_other_begin(agents, pause):
+async def test_a_closed_pipe_finishes_the_current_batch_and_starts_no_more(
+    agents, pause
+):
     flags = f"-batch-size 2 -batch-wait {pause}"
 
     ran = await agents.restart(flags, out=Grep(1, "restarts"))

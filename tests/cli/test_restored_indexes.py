@@ -158,7 +158,9 @@ async def verdict_of(api, cluster):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [x for x in SCENES if not SCENES[x].has_races])
-async def test_a_story_goes_on_alike_in_a_short_and_a_long_log(api, name):
+async def test_random_scenarios_end_the_same_after_a_restore_into_a_short_or_long_log(
+    api, name
+):
     for seed in range(8):
         world = Ruling(SCENES[name])
         story = play(world, random.Random(seed), EVENTS_BEFORE)
@@ -179,7 +181,7 @@ async def test_a_story_goes_on_alike_in_a_short_and_a_long_log(api, name):
     [x for x in SETTLED if not SCENES[x["scene"]].has_races],
     ids=lambda x: x["name"],
 )
-def test_a_long_story_ends_alike_wherever_a_restore_interrupts_it(settled):
+def test_log_length_changes_no_outcome_at_whichever_step_a_restore_happens(settled):
     def end_of(position, log_length):
         world = Ruling(SCENES[settled["scene"]])
         for number, sentence in enumerate(settled["story"]):

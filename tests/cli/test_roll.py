@@ -63,7 +63,9 @@ async def interrupted(fleet, name, step, *flags):
     return await fleet.play(task)
 
 
-async def test_fifty_nodes_with_a_kill_half_way_leave_no_job_below_its_limit(empty):
+async def test_a_roll_of_50_nodes_killed_half_way_resumes_and_keeps_jobs_available(
+    empty,
+):
     fleet, names = empty, [f"web{number:02d}" for number in range(50)]
     await fleet.add(*names)
     apart = [{"Operand": "distinct_hosts"}]
@@ -104,7 +106,7 @@ async def test_fifty_nodes_with_a_kill_half_way_leave_no_job_below_its_limit(emp
     assert {one for one in names if fleet.rebooted.count(one) > 1} <= in_doubt
 
 
-async def test_named_nodes_are_rolled_in_the_order_typed_and_told_of(fleet):
+async def test_named_nodes_are_rolled_in_the_order_given_with_prefixed_output(fleet):
     fleet.script_does("echo out; echo err >/dev/stderr", "printf 'half\\r\\033[2Jline'")
 
     ran = await fleet.roll("web3", "web1", "web3")
@@ -140,7 +142,7 @@ async def test_nothing_is_changed_without_a_yes(fleet):
     assert (fleet.state.indexes["nodes"], fleet.rebooted) == (index, [])
 
 
-async def test_what_was_closed_or_held_by_others_stays_so(fleet):
+async def test_a_roll_leaves_ineligibility_and_holds_set_by_others_in_place(fleet):
     await fleet.add("web4", "web5")
     await put(fleet, "web4", "eligibility", {"Eligibility": "ineligible"})
     await put(fleet, "web5", "hold/oncall", {"Reason": "disks"})
@@ -156,7 +158,7 @@ async def test_what_was_closed_or_held_by_others_stays_so(fleet):
 
 
 @pytest.mark.parametrize("flags", [(), ("-deadline", "1s")])
-async def test_work_that_was_only_told_to_stop_keeps_the_command_from_running(
+async def test_the_roll_command_does_not_run_until_allocations_have_really_stopped(
     fleet, flags
 ):
     fleet.limits["web"] = 0
@@ -171,7 +173,9 @@ async def test_work_that_was_only_told_to_stop_keeps_the_command_from_running(
 
 
 @pytest.mark.parametrize(("flags", "code"), [((), 1), (("-ignore-system",), 0)])
-async def test_a_system_job_has_to_stop_too_unless_it_is_ignored(empty, flags, code):
+async def test_a_roll_waits_for_system_jobs_to_stop_unless_ignore_system_is_given(
+    empty, flags, code
+):
     await empty.add("web1")
     await submit(empty.api, "logs", Type="system")
     await empty.until(lambda: empty.available()["logs"])
@@ -202,7 +206,9 @@ async def lose(fleet):
         (lose, "it is down, so its work may still run"),
     ],
 )
-async def test_a_drain_that_ends_otherwise_stops_the_roll(empty, meddle, said):
+async def test_a_cancelled_drain_released_hold_or_lost_node_stops_the_roll(
+    empty, meddle, said
+):
     await empty.add("web1")
     await submit(empty.api, "report", Type="batch")
     await empty.until(lambda: empty.state.allocations)
@@ -241,7 +247,7 @@ QUICK = ("-health-timeout", "20s")
         ("unhealthy", "is unhealthy"),
     ],
 )
-async def test_a_roll_stops_when_what_it_moved_is_not_healthy(shop, fate, said):
+async def test_a_roll_stops_when_a_migrated_allocation_is_not_healthy(shop, fate, said):
     shop.fate = lambda _: fate
 
     ran = await shop.roll("web1", *QUICK)
@@ -283,7 +289,7 @@ async def test_a_roll_stops_at_once_at_a_failure_that_is_not_rescheduled(empty):
     assert (ran.code, "will not be rescheduled" in ran.err) == (1, True)
 
 
-async def test_a_roll_stops_when_the_room_is_gone_by_the_time_of_the_move(shop):
+async def test_a_roll_stops_when_capacity_disappears_before_the_migration(shop):
     await shop.pause_scheduler(True)
     task = shop.start("web1", *QUICK)
     await shop.until(lambda: shop.node("web1").is_draining)
@@ -296,7 +302,7 @@ async def test_a_roll_stops_when_the_room_is_gone_by_the_time_of_the_move(shop):
     assert (ran.code, shop.rebooted, "finds no node" in ran.err) == (1, [], True)
 
 
-async def test_a_resumed_roll_knows_what_it_moved_after_garbage_collection(shop):
+async def test_a_resumed_roll_still_waits_for_migrated_allocations_after_gc(shop):
     shop.fate = lambda _: "pending"
     await shop.roll("web1", *QUICK)
     collecting = asyncio.create_task(shop.api.put("/v1/system/gc", None))
@@ -337,7 +343,9 @@ async def test_a_broken_instance_that_was_not_moved_is_not_waited_for(fleet):
     assert ran.code == 0
 
 
-async def test_an_agent_that_never_judges_health_is_believed_after_a_while(empty):
+async def test_a_running_allocation_without_a_health_report_eventually_counts_as_healthy(
+    empty,
+):
     await empty.add("web1")
     await empty.run_job("shop", 1)
     await empty.add("web2")
@@ -348,7 +356,9 @@ async def test_an_agent_that_never_judges_health_is_believed_after_a_while(empty
 
 @pytest.mark.parametrize("kind", ["service", "system"])
 @pytest.mark.parametrize(("fate", "code"), [("healthy", 0), ("pending", 1)])
-async def test_the_work_of_the_only_node_has_to_come_back(empty, kind, fate, code):
+async def test_a_roll_of_the_only_node_succeeds_only_if_its_allocations_return(
+    empty, kind, fate, code
+):
     await empty.add("web1")
     await submit(empty.api, "shop", Type=kind)
     await empty.until(lambda: empty.available()["shop"])
@@ -360,7 +370,7 @@ async def test_the_work_of_the_only_node_has_to_come_back(empty, kind, fate, cod
     assert ("Rolled 1 node" in ran.out) == (code == 0)
 
 
-async def test_a_resumed_roll_waits_for_the_work_of_the_nodes_that_are_done(empty):
+async def test_a_resumed_roll_waits_for_allocations_moved_from_finished_nodes(empty):
     await empty.add("web1")
     await empty.run_job("shop", 1)
     await empty.add("far", Drivers={})
@@ -424,7 +434,7 @@ async def moved(empty):
     return empty
 
 
-async def test_an_instance_that_was_scaled_away_is_not_missing(moved):
+async def test_a_roll_does_not_wait_for_an_allocation_that_was_scaled_away(moved):
     target = {"Group": group_body()["Name"]}
     await moved.api.put("/v1/job/shop/scale", {"Count": 1, "Target": target})
     await moved.round()
@@ -432,7 +442,7 @@ async def test_an_instance_that_was_scaled_away_is_not_missing(moved):
     assert await missing(moved) == ["shop.grp[0]"]
 
 
-async def test_nothing_of_a_stopped_or_purged_job_is_missing(moved):
+async def test_a_roll_does_not_wait_for_allocations_of_a_stopped_or_purged_job(moved):
     await moved.pause_scheduler(True)
 
     await moved.api.ask("DELETE", "/v1/job/shop")
@@ -453,7 +463,9 @@ CANARY = DeploymentStatus(healthy=True, canary=True)
         {"client_status": "running", "deployment_id": "d", "deployment_status": CANARY},
     ],
 )
-async def test_a_canary_or_a_service_that_ended_is_no_replacement(moved, fields):
+async def test_a_canary_or_a_completed_allocation_does_not_count_as_a_replacement(
+    moved, fields
+):
     await moved.pause_scheduler(True)
     for one in moved.state.allocations_on(uuid(2).replace("-", "")):
         moved.state.put(State.allocations, replace(one, **fields))
@@ -464,7 +476,7 @@ async def test_a_canary_or_a_service_that_ended_is_no_replacement(moved, fields)
 # When a node is back
 
 
-async def test_a_command_that_restarts_nothing_needs_its_flag(fleet):
+async def test_a_roll_command_that_restarts_nothing_needs_the_no_restart_flag(fleet):
     fleet.restarts = False
 
     waited = await fleet.roll(*ALL, "-ready-timeout", "5s")
@@ -475,7 +487,7 @@ async def test_a_command_that_restarts_nothing_needs_its_flag(fleet):
     assert (fleet.rebooted, fleet.closed()) == (THREE, [])
 
 
-async def test_a_restart_before_the_command_is_not_taken_for_its_own(fleet):
+async def test_a_node_restart_before_the_roll_command_does_not_count(fleet):
     fleet.restarts, fleet.stubborn = False, {"web1"}
     task = fleet.start("web1", "-ready-timeout", "5s")
     await fleet.until(fleet.steps)
@@ -487,7 +499,7 @@ async def test_a_restart_before_the_command_is_not_taken_for_its_own(fleet):
     assert "has not restarted" in (await fleet.play(task)).err
 
 
-async def test_a_node_is_back_only_with_the_drivers_that_it_had(fleet):
+async def test_a_roll_waits_for_a_restarted_node_to_have_its_drivers_again(fleet):
     fleet.restarts = False
     await interrupted(fleet, "web1", "return")
     broken = {name: {"Detected": True} for name in DRIVERS}
@@ -625,7 +637,7 @@ async def test_a_roll_of_named_nodes_is_resumed_without_those_that_were_purged(f
 # Room
 
 
-async def test_fewer_nodes_go_at_a_time_where_the_room_is_for_one(fleet):
+async def test_a_roll_lowers_its_parallelism_when_capacity_is_short(fleet):
     plan = await fleet.roll(*ALL, "-parallel", "3", "-plan")
     assert (plan.code, fleet.closed()) == (0, [])
     assert "to move, with fewer nodes at a time" in plan.out
@@ -636,7 +648,7 @@ async def test_fewer_nodes_go_at_a_time_where_the_room_is_for_one(fleet):
     assert "waits for a node under way. No room for" in ran.out
 
 
-async def test_the_room_that_a_node_under_way_will_need_is_not_taken(empty):
+async def test_a_parallel_roll_reserves_capacity_for_a_drain_in_progress(empty):
     """The second allocation of web1 waits for the first, and would be too late for web3."""
     await empty.add("web1")
     await empty.run_job("slow", 2, cpu=1500)
@@ -655,7 +667,9 @@ async def test_the_room_that_a_node_under_way_will_need_is_not_taken(empty):
     await empty.play(task)
 
 
-async def test_a_cluster_too_large_for_a_preview_needs_the_flag(fleet, monkeypatch):
+async def test_a_cluster_too_large_for_a_drain_preview_needs_ignore_room(
+    fleet, monkeypatch
+):
     monkeypatch.setattr("nodestate.api.endpoints.drains.PREVIEW_RECORDS_MAX", 1)
 
     assert "-ignore-room" in (await fleet.roll("web1")).err
@@ -663,7 +677,7 @@ async def test_a_cluster_too_large_for_a_preview_needs_the_flag(fleet, monkeypat
 
 
 @pytest.mark.parametrize("returns", [True, False])
-async def test_the_roll_waits_a_while_for_the_room_on_a_suspected_node(
+async def test_a_roll_waits_a_limited_time_for_capacity_on_a_suspected_node(
     empty, returns, monkeypatch
 ):
     monkeypatch.setattr("nodestate.cli.roll.rolling.SUSPICION_S_MAX", 20.0)
@@ -719,7 +733,9 @@ def rolled_by_count(nodes):
     return (max(counts)[0] - len(metas), max(counts)[1]) if metas else None
 
 
-async def test_a_roll_that_goes_on_counts_the_nodes_before_and_not_those_skipped(fleet):
+async def test_a_resumed_rolls_progress_counts_finished_nodes_and_omits_skipped_nodes(
+    fleet,
+):
     await fleet.add("web4")
     await interrupted(fleet, "web2", "drain")
     assert rolled_by_count(fleet.state.nodes.values()) == (1, 4)
@@ -737,7 +753,7 @@ def stopped_marks(fleet):
     return [hold.meta.get("stopped") for one in nodes for hold in one.holds or ()]
 
 
-async def test_the_holds_say_that_a_roll_has_stopped_until_it_goes_on(fleet):
+async def test_an_interrupted_rolls_holds_are_marked_stopped_until_it_resumes(fleet):
     await interrupted(fleet, "web1", "drain")
     assert stopped_marks(fleet) == ["True"]
 
@@ -777,7 +793,9 @@ async def test_after_every_write_the_holds_say_which_nodes_are_done(empty):
 
 
 @pytest.mark.parametrize("old", [("-filter", "Name matches web"), ALL])
-async def test_a_node_under_way_may_get_another_name_and_leave_the_filter(fleet, old):
+async def test_a_roll_resumes_although_its_current_node_was_renamed_out_of_the_filter(
+    fleet, old
+):
     task = fleet.start(*old, program=[str(fleet.script), "{id}"])
     await fleet.until(lambda: fleet.steps() == {"web1": "return"})
     task.cancel()
@@ -796,7 +814,7 @@ async def test_a_node_under_way_may_get_another_name_and_leave_the_filter(fleet,
 
 
 @pytest.mark.parametrize("is_applied", [True, False])
-async def test_every_other_write_may_have_an_unknown_outcome(fleet, is_applied):
+async def test_a_roll_retries_hold_writes_with_an_unknown_outcome(fleet, is_applied):
     proposer, writes = fleet.api.proposer, []
     propose = proposer.propose
 
@@ -818,7 +836,7 @@ async def test_every_other_write_may_have_an_unknown_outcome(fleet, is_applied):
     assert "asking again" in ran.err
 
 
-async def test_a_roll_does_not_wait_for_what_the_servers_lack(fleet, monkeypatch):
+async def test_a_roll_fails_without_retrying_on_a_501(fleet, monkeypatch):
     async def lacking(*_, **__):
         raise ResponseError(501, "no holds here")
 
@@ -842,7 +860,7 @@ async def test_the_roll_outlasts_an_election(fleet):
     assert ((await fleet.play(task)).code, fleet.rebooted) == (0, THREE)
 
 
-async def test_two_rolls_take_turns_at_a_node_and_at_the_room(fleet):
+async def test_two_concurrent_rolls_take_turns_at_shared_nodes(fleet):
     other = ["sh", str(fleet.script), "{}"]
     tasks = [fleet.start(*ALL), fleet.start("web1", "web3", program=other)]
 
@@ -870,7 +888,7 @@ async def test_of_two_rolls_that_write_at_the_same_moment_one_gets_the_node(empt
     assert [(await empty.play(task)).code for task in tasks] == [0, 0]
 
 
-async def test_a_run_that_is_taken_over_stops(fleet):
+async def test_a_roll_stops_when_another_run_takes_it_over(fleet):
     fleet.stubborn.add("web1")
     first = fleet.start(*ALL)
     await fleet.until(fleet.steps)
@@ -886,7 +904,7 @@ async def rewrite(fleet, **meta):
     await put(fleet, "web1", f"hold/{hold.owner}", {"Meta": hold.meta | meta})
 
 
-async def test_a_roll_that_may_be_at_work_elsewhere_is_not_joined(fleet):
+async def test_resuming_a_roll_that_may_still_be_running_needs_take_over(fleet):
     await interrupted(fleet, "web1", "drain")
 
     await rewrite(fleet, process=process_mark(os.getppid()))
@@ -896,7 +914,7 @@ async def test_a_roll_that_may_be_at_work_elsewhere_is_not_joined(fleet):
     assert (await fleet.roll(*ALL, "-take-over")).code == 0
 
 
-async def test_another_rolls_next_node_is_waited_for_a_short_while(fleet):
+async def test_a_roll_waits_briefly_for_another_roll_that_is_between_nodes(fleet):
     await interrupted(fleet, "web1", "return")
     await rewrite(fleet, step="next")
     began_s = fleet.api.clock.monotonic_s()
@@ -907,7 +925,7 @@ async def test_another_rolls_next_node_is_waited_for_a_short_while(fleet):
     assert TELL_S <= fleet.api.clock.monotonic_s() - began_s < 10 * TELL_S
 
 
-async def test_a_roll_that_has_stopped_is_not_waited_for(fleet):
+async def test_a_roll_fails_instead_of_waiting_for_a_stopped_roll(fleet):
     owner = owner_of(await interrupted(fleet, "web1", "return"))
     await rewrite(fleet, process="1@0")
 
@@ -931,7 +949,7 @@ async def test_the_command_of_a_killed_run_is_waited_for_and_run_again(fleet):
     assert ((await fleet.play(task)).code, fleet.rebooted) == (0, ["web1"])
 
 
-async def test_an_owner_of_other_holds_is_refused(fleet):
+async def test_an_owner_name_already_used_for_other_holds_is_refused(fleet):
     await put(fleet, "web3", "hold/oncall")
     ran = await interrupted(fleet, "web1", "drain")
 
@@ -944,7 +962,7 @@ async def test_an_owner_of_other_holds_is_refused(fleet):
 # Names
 
 
-async def test_a_name_that_a_shell_takes_for_one_word_is_passed_on(empty):
+async def test_a_node_name_that_is_one_shell_word_is_passed_on_with_a_warning(empty):
     names = ["ü", "büro-1", "web+1", "a@b,c"]
     await empty.add(*names)
     program = ["sh", "-c", f'exec {empty.script} "$1"', "--", "{}"]
@@ -959,7 +977,7 @@ async def test_a_name_that_a_shell_takes_for_one_word_is_passed_on(empty):
     "name",
     ["x; echo SECOND", "-V", "a b", "{id}", "$(id)", "'", "*", "=ls", "a\u202eb"],
 )
-async def test_a_name_that_a_shell_takes_for_more_is_refused_even_with_yes(empty, name):
+async def test_a_node_name_with_shell_syntax_is_refused_even_with_yes(empty, name):
     await empty.add("web1", name)
 
     ran = await empty.roll(*ALL, program=["echo", "--", "host", "{}"])
@@ -979,7 +997,7 @@ async def test_a_name_that_a_shell_takes_for_more_is_refused_even_with_yes(empty
         ("web2", ["{address}"], "{address} is"),
     ],
 )
-async def test_a_name_that_could_be_mistaken_is_refused_at_the_start(
+async def test_an_unsafe_or_ambiguous_placeholder_value_is_refused_before_any_drain(
     empty, name, words, said
 ):
     await empty.add("web1", name)
@@ -1004,7 +1022,7 @@ async def test_a_name_that_could_be_mistaken_is_refused_at_the_start(
         ("web1 -settle soon -- true {}", "-settle"),
     ],
 )
-async def test_wrong_words_are_refused_before_a_server_is_asked(
+async def test_invalid_roll_arguments_are_refused_before_any_request(
     scripted, run, line, said
 ):
     ran = await run(f"node roll {line}")
@@ -1012,7 +1030,7 @@ async def test_wrong_words_are_refused_before_a_server_is_asked(
     assert (ran.code, said in ran.err, scripted.asked) == (1, True, [])
 
 
-def test_of_much_missing_work_the_failures_are_named_first():
+def test_a_truncated_list_of_missing_allocations_names_failures_first():
     missing = [MissingShown(name=name, lacks="start") for name in "abcd"]
     missing.append(MissingShown(name="e", lacks="failed", cause="no file"))
 
@@ -1022,7 +1040,7 @@ def test_of_much_missing_work_the_failures_are_named_first():
 
 
 @pytest.mark.parametrize("flag", ["-plan", "-yes"])
-async def test_a_roll_says_first_who_would_notice(fleet, flag):
+async def test_a_roll_lists_expected_outages_before_the_first_drain(fleet, flag):
     await fleet.run_job("blog", 1)
 
     ran = await fleet.roll(*ALL, flag, "-parallel", "3")
@@ -1034,7 +1052,9 @@ async def test_a_roll_says_first_who_would_notice(fleet, flag):
 
 
 @pytest.mark.parametrize("flags", [["-plan"], []])
-async def test_the_plan_and_the_question_name_data_once_where_it_is_now(fleet, flags):
+async def test_the_plan_and_the_prompt_name_a_sticky_disk_once_on_its_current_node(
+    fleet, flags
+):
     await fleet.run_job("db", 1, EphemeralDisk={"Sticky": True})
     (db,) = (one for one in fleet.state.allocations.values() if one.job_id == "db")
 
@@ -1046,7 +1066,7 @@ async def test_the_plan_and_the_question_name_data_once_where_it_is_now(fleet, f
 
 
 @pytest.mark.parametrize("flags", [["-plan"], []])
-async def test_a_token_that_reads_no_job_is_told_that_data_may_stay(
+async def test_a_token_without_read_job_is_warned_that_data_may_be_left_behind(
     fleet, flags, monkeypatch
 ):
     await fleet.run_job("db", 1, EphemeralDisk={"Sticky": True})
@@ -1067,7 +1087,9 @@ async def test_a_token_that_reads_no_job_is_told_that_data_may_stay(
         ("failed", "cannot move"),
     ],
 )
-async def test_a_roll_that_starts_first_stops_at_a_broken_copy(empty, fate, words):
+async def test_a_start_first_roll_stops_at_an_unhealthy_or_failed_replacement(
+    empty, fate, words
+):
     await empty.add(*THREE)
     await empty.run_job("web", 1, ReschedulePolicy={"Attempts": 0, "Unlimited": False})
     empty.limits, empty.fate = {}, lambda _: fate
@@ -1082,7 +1104,7 @@ async def test_a_roll_that_starts_first_stops_at_a_broken_copy(empty, fate, word
 
 
 @pytest.mark.parametrize("count", [1, 2])
-async def test_a_line_break_in_a_name_begins_no_line_of_a_refusal(empty, count):
+async def test_a_line_break_in_a_node_name_is_escaped_in_the_refusal(empty, count):
     await empty.add(*["a\nDone"] * count)
 
     ran = await empty.roll(*ALL, program=["echo", "{}"])
@@ -1094,7 +1116,7 @@ async def test_a_line_break_in_a_name_begins_no_line_of_a_refusal(empty, count):
 
 
 @pytest.mark.parametrize("word", ["running", "draining"])
-async def test_a_closed_pipe_lets_begun_nodes_finish_and_no_other_begin(empty, word):
+async def test_a_closed_pipe_finishes_the_current_nodes_and_starts_no_more(empty, word):
     await empty.add(*THREE)
     empty.script_does("echo begun")
 
@@ -1110,7 +1132,7 @@ async def test_a_closed_pipe_lets_begun_nodes_finish_and_no_other_begin(empty, w
     assert (again.code, sorted(empty.rebooted), empty.closed()) == (0, THREE, [])
 
 
-async def test_a_pipe_that_closes_after_the_headline_begins_no_node(fleet):
+async def test_a_pipe_closed_before_the_first_node_starts_no_drain(fleet):
     reading, writing = os.pipe()
     os.close(reading)
     with os.fdopen(writing, "wb") as pipe:

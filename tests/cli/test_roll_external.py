@@ -46,7 +46,7 @@ async def report(fleet, **body):
         ('Name == "web1" or not (External != true)', "4 nodes"),
     ],
 )
-async def test_a_filter_takes_external_nodes_only_by_the_field(
+async def test_a_roll_filter_includes_external_nodes_only_if_it_uses_the_external_field(
     fleet, expression, count
 ):
     ran = await fleet.roll("-plan", "-filter", expression)
@@ -56,7 +56,9 @@ async def test_a_filter_takes_external_nodes_only_by_the_field(
     assert ("must wait until its machine" in ran.out) == (count != "1 node")
 
 
-async def test_a_mixed_roll_awaits_only_the_agents_restart(fleet):
+async def test_a_roll_waits_for_a_restart_of_agent_nodes_but_not_of_external_nodes(
+    fleet,
+):
     ran = await fleet.roll("sw2", "web1")
 
     assert (ran.code, fleet.rebooted, fleet.closed()) == (0, ["sw2", "web1"], [])
@@ -64,7 +66,7 @@ async def test_a_mixed_roll_awaits_only_the_agents_restart(fleet):
     assert "sw2: waits" not in ran.out
 
 
-async def test_a_name_is_not_taken_for_the_start_of_an_external_nodes_id(fleet):
+async def test_a_node_name_is_not_taken_for_an_external_nodes_id_prefix(fleet):
     await add(fleet, "other", ID="db100000-0000-4000-8000-000000000000")
     await add(fleet, "db1")
 
@@ -74,7 +76,9 @@ async def test_a_name_is_not_taken_for_the_start_of_an_external_nodes_id(fleet):
     assert fleet.rebooted == ["db1", "other"]
 
 
-async def test_other_external_nodes_neither_count_nor_are_sent(fleet, monkeypatch):
+async def test_unselected_external_nodes_are_neither_fetched_nor_counted_as_down(
+    fleet, monkeypatch
+):
     await add(fleet, "web1")
     await report(fleet, Down=["sw3"])
     sent, list_narrowed = set(), roll_scope._list_narrowed
@@ -92,7 +96,9 @@ async def test_other_external_nodes_neither_count_nor_are_sent(fleet, monkeypatc
     assert ((await fleet.roll("sw1")).code, sent) == (0, {"sw1"})
 
 
-async def test_a_server_without_the_field_still_serves_a_roll(fleet, monkeypatch):
+async def test_a_roll_works_against_a_server_without_the_external_filter_field(
+    fleet, monkeypatch
+):
     filter_of = node_endpoints.filter_of
     monkeypatch.setattr(
         node_endpoints,
@@ -145,7 +151,9 @@ async def test_a_node_that_goes_down_stops_the_roll(fleet, tmp_path, name, compl
 
 
 @pytest.mark.parametrize("name", ["-V", "a; true", "$(true)", "a b", "root@sw1"])
-async def test_a_name_that_is_no_plain_word_reaches_no_command(fleet, name):
+async def test_an_external_node_name_with_shell_syntax_is_never_passed_to_the_command(
+    fleet, name
+):
     await add(fleet, name, Address="::1")
 
     ran = await fleet.roll(*EXTERNAL, program=[str(fleet.script), "--", "{}"])
@@ -156,7 +164,7 @@ async def test_a_name_that_is_no_plain_word_reaches_no_command(fleet, name):
     assert "| x@::1" in by_address.out
 
 
-async def test_an_address_must_exist_and_not_be_that_of_a_node_with_work(fleet):
+async def test_the_address_placeholder_refuses_a_missing_or_shared_address(fleet):
     await fleet.add("web2", HTTPAddr="192.0.2.2:4646")
     await add(fleet, "twin", Address="192.0.2.2")
     program = ["echo", "{address}"]

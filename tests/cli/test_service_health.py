@@ -52,7 +52,9 @@ async def test_service_info_shows_all_instances_with_health_last(typed):
     assert "Health = critical" in cells((await typed("service info -verbose http")).out)
 
 
-async def test_service_info_draws_no_warning_from_an_old_server(scripted, run):
+async def test_service_info_hides_an_old_servers_warning_about_the_healthy_parameter(
+    scripted, run
+):
     warning = {WARNING_HEADER: no_effect("parameter", "healthy")}
     scripted.on("/v1/service/http", Answer([], headers=warning))
 
@@ -61,11 +63,11 @@ async def test_service_info_draws_no_warning_from_an_old_server(scripted, run):
     assert (ran.code, ran.err) == (0, "")
 
 
-async def test_adoption_finds_unhealthy_instances_too(api):
+async def test_adoption_lists_unhealthy_service_instances_too(api):
     assert len(await adoption._instances(f"http://127.0.0.1:{api.port}", "")) == 5
 
 
-async def test_the_history_of_a_service_tells_a_change_of_health_once(api, typed):
+async def test_service_history_shows_a_health_change_once(api, typed):
     await report(api, "http", "critical")
     await report(api, "other", "passing")
     first_id = min(api.replica.state().services)

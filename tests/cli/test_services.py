@@ -42,7 +42,7 @@ async def test_services_are_listed_and_shown(site):
     assert (await service("info", "nope")).out == "No service registrations found\n"
 
 
-async def test_the_next_page_is_shown_and_its_instance_deleted_once(site):
+async def test_service_info_pages_and_a_second_delete_of_an_instance_fails(site):
     service, client, id_ = site
     token = (await service("info", "-per-page 1 http")).out.split()[-1].strip("'")
     shown = await service("info", f"-verbose -page-token {token} http")

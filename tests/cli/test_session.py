@@ -63,7 +63,9 @@ def make_session(typed="", **environment):
         ("", {"NODESTATE_ADDR": "", "NOMAD_ADDR": "http://n:1"}, "http://n:1"),
     ],
 )
-def test_a_flag_beats_our_variable_and_that_beats_nomads(flag, environment, expected):
+def test_a_flag_overrides_nodestate_addr_which_overrides_nomad_addr(
+    flag, environment, expected
+):
     session = make_session(**environment)
     session.args.address = flag
 
@@ -73,7 +75,7 @@ def test_a_flag_beats_our_variable_and_that_beats_nomads(flag, environment, expe
 @pytest.mark.parametrize(
     "address", ["https://n:1", "HTTPS://n:1", "http://n:1,https://n:2"]
 )
-async def test_wherever_there_is_tls_the_given_authorities_hold(address):
+async def test_the_configured_ca_is_loaded_if_any_address_uses_https(address):
     session = make_session(NOMAD_ADDR=address, NOMAD_CACERT="/nowhere.pem")
 
     with pytest.raises(CommandError, match=r"CA /nowhere\.pem: No such file"):
@@ -88,7 +90,7 @@ async def test_wherever_there_is_tls_the_given_authorities_hold(address):
         (ResponseError(503, "none", outcome="none"), EXIT_FAILED),
     ],
 )
-def test_only_an_unknown_outcome_has_the_exit_code_for_it(error, code):
+def test_only_an_unknown_outcome_exits_with_the_unknown_outcome_code(error, code):
     with (
         pytest.raises(CommandError, match="Error draining: ") as caught,
         failing("Error draining"),
@@ -98,19 +100,19 @@ def test_only_an_unknown_outcome_has_the_exit_code_for_it(error, code):
     assert caught.value.exit_code == code
 
 
-def test_what_is_no_failure_of_a_server_is_left_alone():
+def test_an_unexpected_exception_is_not_wrapped_as_a_command_error():
     with pytest.raises(KeyError), failing("Error draining"):
         raise KeyError("a defect")
 
 
-def test_a_question_is_answered_by_one_line():
+def test_a_prompt_reads_only_one_line_of_stdin():
     session = make_session(typed="  y  \nrest")
 
     assert session.ask("Sure?") == "y"
     assert session.read_text("-") == "rest"
 
 
-def test_a_question_that_nobody_answers_fails_and_names_the_flag():
+def test_an_unanswered_prompt_fails_and_suggests_the_yes_flag():
     with pytest.raises(CommandError, match="-yes"):
         make_session().ask("Sure?")
 
@@ -134,7 +136,9 @@ def flags():
 @pytest.mark.parametrize("dashes", ["-", "--"])
 @pytest.mark.parametrize("style", ["{}deadline=5m", "{}deadline 5m"])
 @pytest.mark.parametrize("position", ["before", "after"])
-def test_one_dash_or_two_joined_or_apart_before_or_after(dashes, style, position):
+def test_flags_parse_with_one_or_two_dashes_with_or_without_equals_in_any_position(
+    dashes, style, position
+):
     given = style.format(dashes).split()
     words = [*given, "abc"] if position == "before" else ["abc", *given]
 
@@ -157,7 +161,7 @@ def test_one_dash_or_two_joined_or_apart_before_or_after(dashes, style, position
         (["-enable=false", "-enable"], True),
     ],
 )
-def test_a_switch_may_say_which_way(words, expected):
+def test_a_switch_flag_accepts_an_explicit_true_or_false(words, expected):
     assert flags().parse(words).enable is expected
 
 
@@ -168,7 +172,7 @@ def test_a_duration_may_begin_with_days(typed, read):
     assert flags().parse(["-deadline", typed]).deadline == read
 
 
-def test_a_switch_does_not_take_the_next_word():
+def test_a_switch_flag_does_not_consume_the_next_argument():
     args = flags().parse(["-enable", "false"])
 
     assert args.enable
@@ -179,11 +183,11 @@ def test_a_switch_does_not_take_the_next_word():
     ("words", "expected"),
     [([], None), (["-keep"], True), (["-keep=1"], True), (["--keep=false"], False)],
 )
-def test_a_boolean_may_be_left_open(words, expected):
+def test_an_omitted_boolean_flag_is_none(words, expected):
     assert flags().parse([*words, "x"]).keep is expected
 
 
-def test_a_boolean_takes_the_next_word_where_that_can_be_nothing_else():
+def test_a_boolean_flag_consumes_the_next_word_only_if_there_are_no_positionals():
     lone = Flags("agent", [boolean("keep", "keep it"), switch("enable", "enable")])
 
     assert lone.parse(["-keep", "false", "-enable"]).keep is False
@@ -192,7 +196,7 @@ def test_a_boolean_takes_the_next_word_where_that_can_be_nothing_else():
 
 
 @pytest.mark.parametrize("value", ["", "-x", "--m", "a b", "a=b", "-", "\N{SNOWMAN}"])
-def test_a_value_may_be_anything(value):
+def test_a_flag_value_may_be_empty_or_look_like_a_flag(value):
     assert flags().parse(["-m", value]).m == value
     assert flags().parse([f"--m={value}"]).m == value
 
@@ -201,14 +205,14 @@ def test_a_flag_that_is_given_twice_has_its_last_value():
     assert flags().parse(["-m", "a", "-m=b"]).m == "b"
 
 
-def test_pairs_add_up_and_may_lack_a_value():
+def test_key_value_flags_accumulate_and_may_lack_a_value():
     args = flags().parse(["-meta", "a=1", "-meta=b=2=3", "--meta", "c"])
 
     assert args.meta == [("a", "1"), ("b", "2=3"), ("c", "")]
     assert flags().parse([]).meta == []
 
 
-def test_behind_two_dashes_nothing_is_a_flag():
+def test_words_after_a_double_dash_are_not_flags():
     assert flags().parse(["x", "--", "-enable", "--"]).arguments == [
         "x",
         "-enable",
@@ -236,7 +240,7 @@ def test_a_single_dash_is_an_argument():
         (["-per-page", "x"], "argument -per-page: invalid int value: 'x'"),
     ],
 )
-def test_what_cannot_be_used_is_named(words, complaint):
+def test_an_unknown_flag_or_a_bad_flag_value_is_named_in_the_error(words, complaint):
     with pytest.raises(UsageError) as caught:
         flags().parse(words)
 
@@ -244,7 +248,7 @@ def test_what_cannot_be_used_is_named(words, complaint):
 
 
 @pytest.mark.parametrize("word", ["-h", "--h", "-help", "--help"])
-def test_help_is_asked_for_in_each_way(word):
+def test_h_and_help_work_with_one_or_two_dashes(word):
     with pytest.raises(HelpWantedError):
         flags().parse(["abc", word])
 
@@ -297,7 +301,7 @@ def test_help_has_defaults_and_shared_flags_below_a_commands_own():
         (None, ""),
     ],
 )
-def test_each_failure_has_its_advice(error, expected):
+def test_each_kind_of_request_error_gets_its_own_hint(error, expected):
     assert advice(error, "node drain") == expected
 
 
@@ -308,11 +312,13 @@ def test_each_failure_has_its_advice(error, expected):
     ("command", "looking"),
     [("node drain", "node status"), ("job run", "job status"), ("x", "node status")],
 )
-def test_what_may_have_happened_is_to_be_looked_at(error, command, looking):
+def test_an_unknown_outcome_hints_at_the_matching_status_command(
+    error, command, looking
+):
     assert f"'nodestate {looking}'" in advice(error, command)
 
 
-async def test_the_right_that_is_missing_is_named(scripted, run):
+async def test_a_403_hint_names_the_missing_permission(scripted, run):
     headers = {"X-Nodestate-Need": "node:read"}
     scripted.on("/v1/nodes", Answer("Permission denied", 403, headers=headers))
 
@@ -321,17 +327,17 @@ async def test_the_right_that_is_missing_is_named(scripted, run):
     assert ran.hint.startswith("this takes node:read; -token or NODESTATE_TOKEN")
 
 
-def test_an_agent_that_is_not_let_in_is_told_of_join_tokens():
+def test_a_403_for_node_agent_hints_at_join_tokens():
     assert "-join" in advice(ResponseError(403, "Permission denied"), "node agent")
 
 
-def test_who_gives_a_name_is_told_where_the_ids_are():
+def test_a_name_given_in_place_of_a_uuid_hints_at_the_command_that_lists_ids():
     error = ResponseError(400, "alloc lookup failed: UUID must be 36 characters")
 
     assert "'nodestate alloc status' lists them" in advice(error, "alloc stop")
 
 
-def test_a_server_that_does_not_say_what_is_missing():
+def test_a_403_without_the_needed_permission_gets_a_generic_hint():
     assert "does not allow this" in advice(ResponseError(403, "Permission denied"), "")
 
 

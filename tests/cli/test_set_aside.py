@@ -44,7 +44,7 @@ async def doctor_says(ask):
     return ran.code, ran.out.splitlines()[0]
 
 
-async def test_what_is_set_aside_says_why_and_leaves_the_cluster_healthy(
+async def test_a_job_or_node_set_aside_shows_the_error_and_leaves_the_cluster_healthy(
     api, ask, monkeypatch
 ):
     monkeypatch.setattr(launcher, "next_launch", fail)
@@ -74,7 +74,7 @@ async def test_what_is_set_aside_says_why_and_leaves_the_cluster_healthy(
     )
 
 
-async def test_a_service_that_keeps_failing_makes_the_cluster_unhealthy(
+async def test_a_leader_service_that_keeps_failing_makes_the_cluster_unhealthy(
     api, ask, monkeypatch
 ):
     with monkeypatch.context() as patch:
@@ -101,7 +101,7 @@ async def test_a_service_that_keeps_failing_makes_the_cluster_unhealthy(
     assert (await doctor_says(ask))[0] == 0
 
 
-async def test_a_leader_that_does_not_know_the_question_is_healthy(api):
+async def test_an_older_leader_that_cannot_report_its_services_counts_as_healthy(api):
     async def as_older_release(_):
         return MSGPACK.encode(NotAnswered("no such question", may_apply=False))
 

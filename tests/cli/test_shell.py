@@ -16,7 +16,7 @@ from nodestate.cli.main import all_commands
         (b"~/x\r~\r", b"~/x\r~\r"),
     ],
 )
-def test_only_the_escape_at_the_start_of_a_line_leaves(typed, sent):
+def test_the_escape_sequence_ends_exec_only_at_the_start_of_a_line(typed, sent):
     escapes = Escapes(b"~")
     one_by_one = [escapes.passed(bytes([key])) for key in typed]
 

@@ -130,7 +130,9 @@ async def test_the_command_that_is_printed_at_the_end_purges_the_nodes(cluster):
     ("pool", "said"),
     [("", 'pool "default" has real nodes (one and 1 more)'), ("simulated", None)],
 )
-async def test_joining_real_nodes_gets_a_warning(cluster, pool, said):
+async def test_simulating_in_a_pool_with_real_nodes_prints_a_warning(
+    cluster, pool, said
+):
     (simulated,) = identities(FleetSpec(node_count=1))
     cluster.others = [
         {"ID": "0", "Name": "a switch", "Status": "ready", "External": True},
@@ -163,7 +165,9 @@ async def test_a_summary_is_json_and_nothing_else(cluster):
     assert "1 nodes have fallen silent" in ran.err
 
 
-async def test_lines_come_as_often_as_asked_and_nodes_come_back(cluster, monkeypatch):
+async def test_progress_lines_follow_the_every_flag_and_show_lost_nodes_returning(
+    cluster, monkeypatch
+):
     clock = FakeClock()
     monkeypatch.setattr(
         simulate_agents, "_until_told_to_stop", lambda ns: clock.step(ns / SECOND)
@@ -194,7 +198,7 @@ async def test_nodes_are_removed_at_the_end_if_asked(cluster):
     )
 
 
-async def test_a_refused_fleet_is_an_error_in_words(cluster):
+async def test_a_refused_registration_fails_simulate_agents_with_a_message(cluster):
     cluster.refuses = True
 
     ran = await run(cluster, "-nodes=2", "-for=50ms")
@@ -204,7 +208,9 @@ async def test_a_refused_fleet_is_an_error_in_words(cluster):
 
 
 @pytest.mark.slow
-async def test_what_keeps_nodes_from_being_registered_is_said(cluster, monkeypatch):
+async def test_the_reason_for_delayed_registration_is_printed_once(
+    cluster, monkeypatch
+):
     monkeypatch.setattr(simulate_agents, "PATIENCE_S", 0.02)
     cluster.is_without_leader = True
 
@@ -216,7 +222,7 @@ async def test_what_keeps_nodes_from_being_registered_is_said(cluster, monkeypat
 
 
 @pytest.mark.slow
-async def test_a_fleet_that_is_told_to_stop_ends_well(cluster):
+async def test_simulate_agents_exits_with_0_and_a_summary_on_sigterm(cluster):
     """By the signal that a supervisor sends, to a process of its own."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "nodestate", "simulate-agents", "-nodes=2", "-json"),
@@ -243,12 +249,12 @@ def parsed(*words):
     )
 
 
-def test_without_flags_work_goes_as_the_fleet_has_it():
+def test_without_flags_the_fleet_and_task_behaviour_are_the_defaults():
     assert simulate_agents._behaviour(parsed()) == Behaviour()
     assert simulate_agents._spec(parsed()) == FleetSpec(node_count=10)
 
 
-def test_flags_say_what_nodes_are_and_how_work_goes():
+def test_flags_set_the_simulated_nodes_and_task_behaviour():
     session = parsed(
         *("-nodes=7", "-datacenter=dc1,dc2", "-class=a,b", "-cpu=1", "-memory=2"),
         *("-disk=3", "-driver=exec", "-attribute=x=y", "-meta=k=v", "-node-pool=p"),
@@ -308,7 +314,7 @@ def test_an_address_may_be_a_list_of_servers():
         (["-datacenter="], "-datacenter must"),
     ],
 )
-def test_what_cannot_be_is_refused_before_anything_is_sent(words, text):
+def test_invalid_flag_values_are_refused_before_any_request(words, text):
     session = parsed(*words)
 
     with pytest.raises(CommandError, match=text):
@@ -324,7 +330,7 @@ def test_what_cannot_be_is_refused_before_anything_is_sent(words, text):
         ("-run-time=..2s", "invalid duration"),
     ],
 )
-def test_a_time_that_is_none_is_named(word, text):
+def test_an_invalid_duration_is_a_usage_error(word, text):
     ran = run_here(word)
 
     assert ran.code == 2

@@ -58,7 +58,7 @@ def path(tmp_path):
     return path
 
 
-def test_what_is_in_a_file_is_counted_and_can_be_had(path):
+def test_reading_a_snapshot_file_gives_its_state_and_table_counts(path):
     found = read_snapshot_file(path)
 
     assert found.meta == META
@@ -72,7 +72,7 @@ def test_what_is_in_a_file_is_counted_and_can_be_had(path):
         assert table.bytes > 0
 
 
-def test_an_empty_state_is_one_too(tmp_path):
+def test_a_snapshot_of_an_empty_state_is_read(tmp_path):
     path = tmp_path / "empty.snap"
     path.write_bytes(
         snapshot_bytes(new_state(version=0), replace(META, configuration=b""))
@@ -103,7 +103,7 @@ def test_a_file_that_lacks_its_end_is_refused(path):
         read_snapshot_file(path)
 
 
-def test_records_that_no_server_would_take_are_refused(tmp_path):
+def test_a_snapshot_with_valid_checksums_but_missing_records_is_refused(tmp_path):
     """Right checksums are not enough: what is in it has to be a state."""
     path = tmp_path / "part.snap"
     path.write_bytes(file_of(list(encode_pieces(full_state()))[:3], META))
@@ -147,7 +147,7 @@ async def test_a_snapshot_is_saved(scripted, run, tmp_path):
     assert scripted.queries(SNAPSHOT) == [{}]
 
 
-async def test_a_stale_snapshot_takes_the_place_of_an_older_file(
+async def test_save_with_stale_sends_the_parameter_and_replaces_the_old_file(
     scripted, run, tmp_path
 ):
     scripted.on(SNAPSHOT, answer())
@@ -161,7 +161,7 @@ async def test_a_stale_snapshot_takes_the_place_of_an_older_file(
 
 
 @pytest.mark.parametrize("is_there", [True, False])
-async def test_a_link_stays_and_what_it_leads_to_is_written(
+async def test_save_keeps_a_symlink_and_writes_its_target(
     scripted, run, tmp_path, is_there
 ):
     scripted.on(SNAPSHOT, answer())
@@ -179,7 +179,7 @@ async def test_a_link_stays_and_what_it_leads_to_is_written(
     assert list(target.parent.iterdir()) == [target]
 
 
-async def test_a_link_that_leads_nowhere_stays(scripted, run, tmp_path):
+async def test_save_to_a_symlink_loop_fails_and_keeps_the_link(scripted, run, tmp_path):
     scripted.on(SNAPSHOT, answer())
     link = tmp_path / "backup.snap"
     link.symlink_to(link)
@@ -213,7 +213,7 @@ async def test_a_pipe_is_written_to_and_stays(scripted, run, tmp_path):
         (Answer("No cluster leader", 503), "503 (No cluster leader)"),
     ],
 )
-async def test_what_is_not_right_leaves_the_older_file_as_it_was(
+async def test_a_failed_or_corrupt_download_keeps_the_old_snapshot_file(
     scripted, run, tmp_path, bad, words
 ):
     scripted.on(SNAPSHOT, bad)
@@ -229,7 +229,7 @@ async def test_what_is_not_right_leaves_the_older_file_as_it_was(
     assert list(tmp_path.iterdir()) == [path]
 
 
-async def test_a_file_that_is_not_on_disk_takes_no_ones_place(
+async def test_a_failed_fsync_keeps_the_old_snapshot_file(
     scripted, run, tmp_path, monkeypatch
 ):
     def fail(descriptor):
@@ -273,7 +273,7 @@ async def test_a_snapshot_is_restored(scripted, run, tmp_path, flags, query):
     assert asked.headers["Digest"] == digest_of(CONTENT)
 
 
-async def test_what_is_not_restored_says_why(scripted, run, tmp_path):
+async def test_a_failed_restore_prints_the_reason(scripted, run, tmp_path):
     path = tmp_path / "backup.snap"
     missing = await run("operator snapshot restore", str(path))
     path.write_bytes(CONTENT)
@@ -320,7 +320,7 @@ def test_a_file_is_inspected(path):
     assert total == sum(counts.values())
 
 
-def test_what_is_found_can_be_had_as_json(path):
+def test_snapshot_inspect_with_json_prints_index_members_and_tables(path):
     ran = run_command(["operator", "snapshot", "inspect", "-json", str(path)])
 
     found = json.loads(ran.out)

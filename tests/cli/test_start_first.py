@@ -18,7 +18,7 @@ HOLD = "node hold add -owner me -drain -start-first"
 
 
 @pytest.mark.parametrize("lines", [[DRAIN], [HOLD, "node hold add -owner me -for 1h"]])
-async def test_node_status_shows_the_order(lines):
+async def test_node_status_shows_that_a_drain_starts_replacements_first(lines):
     async with running_api() as api:
         await api.register()
         for line in *lines, "node status":
@@ -34,7 +34,9 @@ async def test_node_status_shows_the_order(lines):
 @pytest.mark.parametrize(
     ("flags", "is_kept"), [("-deadline 2h", True), ("-start-first=false", False)]
 )
-async def test_a_changed_drain_keeps_its_order_unless_told(command, flags, is_kept):
+async def test_an_updated_drain_keeps_start_first_unless_it_is_turned_off(
+    command, flags, is_kept
+):
     async with running_api() as api:
         await api.register()
         await run_at(api, f"{command} -start-first {API_NODE_ID}")
@@ -50,7 +52,7 @@ async def test_a_changed_drain_keeps_its_order_unless_told(command, flags, is_ke
     ("flags", "is_kept"),
     [("-deadline 2h", True), ("-start-first=false", False), ("-force", False)],
 )
-async def test_the_plan_of_a_changed_drain_has_the_order_that_it_would_have(
+async def test_the_plan_of_a_drain_update_shows_whether_start_first_stays_on(
     flags, is_kept
 ):
     async with running_api() as api:
@@ -62,7 +64,7 @@ async def test_the_plan_of_a_changed_drain_has_the_order_that_it_would_have(
     assert ("replacements start first" in planned.out) is is_kept
 
 
-def test_the_copy_of_a_hidden_job_is_named_by_its_node():
+def test_the_replacement_of_an_unreadable_job_is_identified_by_its_node():
     copy = MissingShown(lacks="start", node_id=NODE_ID, node_name="web2")
     view = DrainShown(groups=(GroupShown(moving=("",), outgoing=(copy,)),))
 
@@ -71,7 +73,7 @@ def test_the_copy_of_a_hidden_job_is_named_by_its_node():
     assert text == "1 kept running; the copy on web2 has not started"
 
 
-async def test_a_rule_file_asks(tmp_path):
+async def test_a_node_rule_file_can_set_start_first(tmp_path):
     path = tmp_path / "disk.hcl"
     text = HCL.replace("ignore_system_jobs = false", "start_first = true")
     path.write_text(text.replace('dispatch { job_id = "mend" }', ""))
@@ -89,7 +91,9 @@ async def test_a_rule_file_asks(tmp_path):
         ("node hold add -owner me -start-first n", "needs -drain"),
     ],
 )
-async def test_the_flag_is_refused_where_it_would_do_nothing(run, line, text):
+async def test_start_first_is_refused_with_force_disable_or_a_hold_without_drain(
+    run, line, text
+):
     ran = await run(line)
 
     assert (ran.code, text in ran.err) == (1, True)
@@ -103,7 +107,9 @@ async def test_the_flag_is_refused_where_it_would_do_nothing(run, line, text):
 @pytest.mark.parametrize(
     "answer", [Answer(drain_view()), Answer("", status=405), Answer("", status=409)]
 )
-async def test_servers_that_would_stop_first_get_no_write(scripted, run, line, answer):
+async def test_start_first_sends_no_write_to_servers_that_lack_it(
+    scripted, run, line, answer
+):
     scripted.add_nodes(node(), node(ID=OTHER_ID))
     for id_ in NODE_ID, OTHER_ID:
         scripted.on(f"/v1/node/{id_}/drain", answer)
@@ -125,7 +131,7 @@ async def test_servers_that_would_stop_first_get_no_write(scripted, run, line, a
         (Answer("Permission denied", status=403), False),
     ],
 )
-async def test_job_run_warns_of_servers_that_ignore_the_wish(
+async def test_job_run_warns_if_the_servers_ignore_start_first(
     scripted, run, tmp_path, answer, warns
 ):
     path = tmp_path / "web.json"

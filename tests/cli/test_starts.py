@@ -49,7 +49,7 @@ def stored(site):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("stop_keeps_source", [True, False])
-async def test_a_job_starts_as_it_was_and_keeps_its_file(
+async def test_job_start_restores_the_same_spec_and_keeps_the_job_source(
     site, monkeypatch, stop_keeps_source
 ):
     before = stored(site)
@@ -78,7 +78,7 @@ async def test_a_job_keeps_its_files_of_variables(site, tmp_path):
 
 
 @pytest.mark.slow
-async def test_a_change_of_the_stopped_job_is_started_without_the_older_file(site):
+async def test_a_job_changed_while_stopped_starts_without_the_outdated_source(site):
     await site.api.put("/v1/jobs", {"Job": {**service("2", count=1), "Stop": True}})
 
     ran = await typing(site, "job start web")
@@ -88,7 +88,7 @@ async def test_a_change_of_the_stopped_job_is_started_without_the_older_file(sit
     assert (await site.api.get("/v1/job/web/submission?version=2")).status == 404
 
 
-async def test_a_change_of_one_field_is_enough_to_drop_the_older_file(site):
+async def test_changing_one_field_of_a_stopped_job_drops_its_source(site):
     job = (await site.api.get("/v1/job/web")).json
     await site.api.put("/v1/jobs", {"Job": {**job, "Priority": 70, "Stop": True}})
 
@@ -99,7 +99,9 @@ async def test_a_change_of_one_field_is_enough_to_drop_the_older_file(site):
 
 
 @pytest.mark.slow
-async def test_a_colleagues_change_between_read_and_write_stays(site, monkeypatch):
+async def test_job_start_fails_instead_of_overwriting_a_concurrent_change(
+    site, monkeypatch
+):
     source_of = starts._source_of
 
     async def after_a_change(client, job):
@@ -123,7 +125,7 @@ async def test_a_job_that_is_not_stopped_is_left_alone(site):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("verb", ["start", "restart"])
-async def test_a_prefix_is_asked_about(site, verb):
+async def test_job_start_and_restart_by_prefix_ask_for_confirmation(site, verb):
     await typing(site, "stop -detach web")
 
     ran = await typing(site, f"job {verb} we", "n\n")

@@ -38,7 +38,7 @@ async def run(api):
         "signal -job web b",
     ],
 )
-async def test_a_job_stands_for_an_allocation_that_has_the_task(api, run, line):
+async def test_the_job_flag_picks_an_allocation_that_has_the_named_task(api, run, line):
     found = api.replica.state().allocations.values()
     (wanted,) = (one.id for one in found if one.task_group == "b")
 

@@ -66,7 +66,7 @@ def test_a_field_that_is_not_there_is_an_error(template):
         rendered(template)
 
 
-def test_the_steps_have_a_limit_of_their_own(monkeypatch):
+def test_an_output_template_fails_beyond_its_step_limit(monkeypatch):
     monkeypatch.setattr("nodestate.templating.answers.STEPS_MAX", 100)
 
     with pytest.raises(TemplateError, match="over 100 steps"):
@@ -89,7 +89,9 @@ async def test_a_bad_template_is_refused_before_any_request(scripted, run, words
     assert (ran.code, ran.out, said in ran.err, scripted.asked) == (1, "", True, [])
 
 
-async def test_a_wrong_field_does_not_lose_the_first_token(scripted, run):
+async def test_a_bad_template_field_in_acl_bootstrap_still_prints_the_token(
+    scripted, run
+):
     scripted.on("/v1/acl/bootstrap", Answer({"AccessorID": "a", "SecretID": "s3cret"}))
 
     good = await run("acl bootstrap -t {{.SecretID}}")

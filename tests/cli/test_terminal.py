@@ -32,7 +32,9 @@ def narrow(monkeypatch):
         ({}, ["node", "status", "--no-color"], False),
     ],
 )
-def test_colour_can_be_refused(environment, arguments, expected):
+def test_colour_is_turned_off_by_flag_environment_or_a_dumb_terminal(
+    environment, arguments, expected
+):
     assert wants_colour(environment, arguments) is expected
 
 
@@ -55,7 +57,7 @@ def test_a_status_in_a_cell_of_its_own_is_coloured(text, shown):
     assert out.getvalue() == f"{shown}\n{text}\n"
 
 
-def test_progress_stays_below_what_is_written(narrow):
+def test_the_progress_line_is_redrawn_below_new_output(narrow):
     out = err = Terminal()
     console = Console(out, err, io.StringIO())
 
@@ -67,7 +69,7 @@ def test_progress_stays_below_what_is_written(narrow):
     assert err.getvalue() == f"{below}\r\x1b[Kline\n{below}\r\x1b[K"
 
 
-def test_progress_is_for_terminals():
+def test_no_progress_is_printed_without_a_terminal():
     err = io.StringIO()
     console = Console(io.StringIO(), err, io.StringIO())
 
@@ -77,7 +79,7 @@ def test_progress_is_for_terminals():
     assert err.getvalue() == ""
 
 
-def test_lines_that_go_elsewhere_are_counted():
+def test_redirected_output_gets_a_line_count_on_the_terminal():
     err = Terminal()
     console = Console(io.StringIO(), err, io.StringIO())
 
@@ -87,7 +89,7 @@ def test_lines_that_go_elsewhere_are_counted():
     assert err.getvalue() == "\r\x1b[K1,000 lines …"
 
 
-def test_a_screen_shows_what_fits_and_gives_the_terminal_back(narrow):
+def test_a_full_screen_view_truncates_to_fit_and_restores_the_terminal(narrow):
     out = Terminal()
     console = Console(out, io.StringIO(), io.StringIO())
 
@@ -105,14 +107,14 @@ def test_a_screen_shows_what_fits_and_gives_the_terminal_back(narrow):
     assert text.endswith("\x1b[?25h\x1b[?1049l")
 
 
-def test_colours_take_no_room():
+def test_colour_codes_do_not_count_towards_a_lines_width():
     assert cut("\x1b[1mabc\x1b[0mdef", 4) == "\x1b[1mabc\x1b[0md"
 
 
 @pytest.mark.parametrize(
     ("done", "total", "percent"), [(0, 3, 0), (1, 3, 33), (3, 3, 100), (0, 0, 100)]
 )
-def test_a_bar_is_as_full_as_the_work(done, total, percent):
+def test_a_progress_bar_is_filled_in_proportion_to_the_work_done(done, total, percent):
     text = bar(done, total)
 
     assert text.endswith(f"{percent:3d} %")
@@ -121,7 +123,7 @@ def test_a_bar_is_as_full_as_the_work(done, total, percent):
     )
 
 
-def test_a_reader_that_has_gone_is_noticed_before_there_is_more_to_write():
+def test_a_closed_output_pipe_is_detected_without_a_write():
     reader, writer = os.pipe()
     with os.fdopen(writer, "w") as out:
         console = Console(out, io.StringIO(), io.StringIO())
@@ -132,7 +134,7 @@ def test_a_reader_that_has_gone_is_noticed_before_there_is_more_to_write():
             console.check_reader()
 
 
-def test_nobodys_words_control_the_terminal_and_json_stays_what_it_is():
+def test_control_characters_are_escaped_and_json_output_stays_equivalent():
     out, err = io.StringIO(), io.StringIO()
     words = "a\x1b[2J\x7f\x9b31m\u202eé\U000e0001"
     console = Console(out, err, io.StringIO(), has_colour=True)
@@ -146,7 +148,7 @@ def test_nobodys_words_control_the_terminal_and_json_stays_what_it_is():
     assert "\x1b" not in err.getvalue()
 
 
-def test_a_pipe_that_stays_silent_is_nobody_to_answer(monkeypatch):
+def test_a_prompt_on_a_silent_pipe_times_out_without_an_answer(monkeypatch):
     monkeypatch.setattr(console_module, "PIPED_ANSWER_S_MAX", 0.01)
     reader, writer = os.pipe()
     with os.fdopen(reader) as source, os.fdopen(writer, "w") as typed:
@@ -168,7 +170,7 @@ def test_columns_are_aligned_and_the_last_is_not_padded():
     assert text == "ID        Name    Status\nf7476465  <none>  up"
 
 
-def test_letters_that_are_wide_or_have_no_width_of_their_own_are_aligned():
+def test_columns_align_wide_and_combining_characters():
     rows = [["東京", "x"], ["e\N{COMBINING ACUTE ACCENT}te", "x"], ["web1", "x"]]
 
     assert (
@@ -176,16 +178,16 @@ def test_letters_that_are_wide_or_have_no_width_of_their_own_are_aligned():
     )
 
 
-def test_pairs_have_their_signs_below_each_other():
+def test_key_value_pairs_align_their_equals_signs():
     assert terminal.pairs([("ID", "x"), ("Class", " ")]) == "ID    = x\nClass = <none>"
 
 
-def test_nothing_makes_no_text():
+def test_empty_tables_print_nothing():
     assert terminal.columns([]) == ""
     assert terminal.pairs([]) == ""
 
 
-def test_a_name_cannot_write_to_the_terminal():
+def test_control_characters_in_a_table_cell_are_replaced():
     text = terminal.columns([["\x1b[2Jweb\n1", "x"]])
 
     assert text == "\N{REPLACEMENT CHARACTER}[2Jweb\N{REPLACEMENT CHARACTER}1  x"
@@ -235,11 +237,11 @@ def test_a_point_in_time_is_in_whole_seconds(ns, text):
         (-5, "5s from now"),
     ],
 )
-def test_an_age_has_its_two_greatest_units(seconds, text):
+def test_an_age_is_shown_in_its_two_largest_units(seconds, text):
     now_ns = 1_700_000_000 * 10**9
 
     assert terminal.age(now_ns - seconds * 10**9, now_ns) == text
 
 
-def test_what_never_was_has_no_age():
+def test_a_zero_timestamp_has_no_age():
     assert terminal.age(0, 5) == ""

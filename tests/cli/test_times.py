@@ -55,7 +55,7 @@ def test_a_time_is_read_in_the_local_zone(text, back, ahead):
         *("1 month ago", "1 2h"),
     ],
 )
-def test_what_is_no_time_is_refused(text):
+def test_an_invalid_time_is_refused(text):
     with pytest.raises(ValueError):  # noqa: PT011  the flag has the message
         parse_time(text, NOW_NS)
 
@@ -65,7 +65,9 @@ def test_what_is_no_time_is_refused(text):
 @pytest.mark.parametrize(
     ("typed", "count"), [("06:03", 1), ("2023-11-14", 1), ("06:03Z", 0), ("2h", 0)]
 )
-async def test_a_time_that_is_read_as_local_is_pointed_out(run, line, typed, count):
+async def test_a_time_without_a_zone_gets_a_note_that_it_is_local(
+    run, line, typed, count
+):
     ran = await run(line, typed)
 
     assert ran.err.count("is local time (CET)") == count

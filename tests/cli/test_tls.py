@@ -49,7 +49,7 @@ def mode_of(path):
     return stat.S_IMODE(Path(path).stat().st_mode)
 
 
-def test_servers_meet_with_what_was_made(tmp_path):
+def test_two_servers_complete_a_handshake_with_generated_certificates(tmp_path):
     assert good("ca create") == [
         "==> Certificate saved to nodestate-ca.pem",
         "==> Key saved to nodestate-ca-key.pem",
@@ -81,14 +81,14 @@ def test_servers_meet_with_what_was_made(tmp_path):
     assert two.peer_name(client) == "server1"
 
 
-def test_the_command_line_gets_a_name_that_is_no_agents():
+def test_a_cli_certificate_has_only_the_cli_dns_name():
     good("ca create")
     good("cert create -cli -region eu")
 
     assert names_in("eu-cli.pem") == (["cli.eu.nodestate"], [])
 
 
-def test_a_client_meets_a_server_and_cannot_pass_for_one():
+def test_a_client_certificate_passes_mutual_tls_and_has_no_server_name():
     good("ca create")
     good("cert create -server server1 -region eu")
     good("cert create -client -region eu -additional-ipaddress 10.0.0.9")
@@ -113,7 +113,7 @@ def test_a_client_meets_a_server_and_cannot_pass_for_one():
     assert server.getpeercert()
 
 
-def test_more_names_and_addresses_are_added():
+def test_cert_create_adds_the_additional_dns_names_and_ip_addresses():
     good("ca create")
     good(
         "cert create -server s -additional-dnsname a.example "
@@ -126,7 +126,7 @@ def test_more_names_and_addresses_are_added():
     )
 
 
-def test_an_authority_can_be_kept_to_some_domains():
+def test_ca_create_with_domains_adds_name_constraints():
     good("ca create -domain a.example -domain b.example")
     certificate = x509.load_pem_x509_certificate(Path("nodestate-ca.pem").read_bytes())
     found = certificate.extensions.get_extension_for_class(x509.NameConstraints)
@@ -141,7 +141,7 @@ def test_an_authority_can_be_kept_to_some_domains():
     ]
 
 
-def test_a_certificate_is_good_for_as_long_as_was_said():
+def test_the_days_flag_sets_a_certificates_lifetime():
     good("ca create")
     good("cert create -client -days 3")
     certificate = x509.load_pem_x509_certificate(Path("global-client.pem").read_bytes())
@@ -161,7 +161,7 @@ def test_only_its_owner_can_read_a_key():
 
 
 @pytest.mark.parametrize("name", ["nodestate-ca.pem", "nodestate-ca-key.pem"])
-def test_nothing_is_overwritten(name):
+def test_ca_create_overwrites_no_existing_file(name):
     Path(name).write_bytes(b"precious")
 
     ran = run("ca create")
@@ -216,7 +216,7 @@ def test_a_second_certificate_of_a_name_is_refused():
         ("key create x", "This command takes no arguments"),
     ],
 )
-def test_what_cannot_be_made_is_refused_and_nothing_is_written(words, reason):
+def test_invalid_tls_arguments_are_refused_and_no_file_is_written(words, reason):
     if words.startswith("cert"):
         good("ca create")
     before = sorted(Path().iterdir())
@@ -242,7 +242,7 @@ def test_a_directory_that_cannot_be_written_to_is_named(monkeypatch, tmp_path):
     )
 
 
-def test_a_key_is_printed_and_another_one_each_time():
+def test_key_create_prints_a_new_cluster_key_each_time():
     (one,), (two,) = good("key create"), good("key create")
 
     assert parse_cluster_keys(f"{one}\n{two}\n") != parse_cluster_keys(f"{two} {one}")
@@ -280,7 +280,7 @@ def test_a_check_compares_the_https_certificate_with_the_address(names, http, ad
     assert ("is right" in ran.out) != bool(advice)
 
 
-def test_a_check_goes_by_the_listed_address_of_a_server_that_listens_everywhere():
+def test_the_certificate_check_uses_the_listed_address_of_a_wildcard_listener():
     good("ca create")
     good("cert create -server server1 -additional-ipaddress 10.0.0.2")
     servers = '[{"name":"server1","peer":"127.0.0.1:1","http":"10.0.0.1:4646"}]'
@@ -291,7 +291,9 @@ def test_a_check_goes_by_the_listed_address_of_a_server_that_listens_everywhere(
 
 
 @pytest.mark.parametrize("region", ["global", "east"])
-def test_a_check_looks_for_the_name_that_nomads_agents_insist_on(region):
+def test_the_config_check_warns_of_an_rpc_certificate_without_nomads_server_name(
+    region,
+):
     good("ca create")
     good("cert create -server server1 -additional-dnsname server.global.nomad")
 

@@ -32,7 +32,7 @@ SLEEPER = {
 }
 
 
-def test_servers_have_the_ports_of_the_checkout(tmp_path):
+def test_the_servers_of_up_listen_on_ports_1000_apart_from_4646(tmp_path):
     configs = write_configs(tmp_path, 5, 4646, has_rpc=True)
 
     servers = LocalCluster(configs, tmp_path, print).servers
@@ -52,7 +52,9 @@ def test_servers_have_the_ports_of_the_checkout(tmp_path):
         ("address", "nodestate operator autopilot health", "autopilot health"),
     ],
 )  # fmt: skip
-def test_doctor_advises_no_systemd(tmp_path, check, told, advised):
+def test_doctor_advises_no_systemd_commands_for_a_local_cluster(
+    tmp_path, check, told, advised
+):
     cluster = LocalCluster(
         write_configs(tmp_path, 3, 4646, has_rpc=True), tmp_path, print
     )
@@ -97,7 +99,7 @@ def test_flags_may_not_contradict_the_data_directory(tmp_path, flag):
     assert f"has a cluster with -servers 1 -port {port}" in ran.err
 
 
-def test_a_port_in_use_is_named_and_does_not_bind_the_directory(tmp_path):
+def test_up_names_a_port_in_use_and_leaves_no_config_in_the_data_directory(tmp_path):
     (port,) = take_free_ports(1)
     with socket.create_server(("127.0.0.1", port)):
         ran = run_command(
@@ -110,7 +112,7 @@ def test_a_port_in_use_is_named_and_does_not_bind_the_directory(tmp_path):
     assert list(tmp_path.glob("*.toml")) == []
 
 
-def test_silence_without_a_name_or_filter_silences_no_node():
+def test_local_silence_requires_a_node_name_or_a_filter():
     ran = run_command(["local", "silence", "-filter= "])
 
     assert (ran.code, "Give a node's name, or -filter" in ran.err) == (1, True)
@@ -186,7 +188,7 @@ def test_a_lone_server_is_healed_and_no_process_outlives_a_killed_up(tmp_path):
         ([f"-from={__file__}"], "neither a snapshot of Nomad nor one of nodestate"),
     ],
 )
-def test_a_refused_rehearsal_leaves_nothing_behind(tmp_path, flags, said):
+def test_up_from_a_snapshot_with_invalid_flags_leaves_no_files(tmp_path, flags, said):
     ran = run_command(["up", "-port=0", *flags, f"-data-dir={tmp_path / 'new'}"])
 
     assert ran.code == 1
@@ -194,7 +196,7 @@ def test_a_refused_rehearsal_leaves_nothing_behind(tmp_path, flags, said):
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_rehearsal_on_a_port_in_use_does_not_bind_the_directory(tmp_path):
+def test_up_from_a_snapshot_on_a_port_in_use_leaves_the_data_directory_empty(tmp_path):
     (port,) = take_free_ports(1)
     flags = "-servers=1", f"-port={port}", f"-data-dir={tmp_path}"
     with socket.create_server(("127.0.0.1", port)):
@@ -221,7 +223,7 @@ def test_a_rehearsal_takes_the_folder_of_a_wiped_cluster(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.unforked
-def test_a_rehearsal_loses_a_datacenter_is_kept_and_has_no_secret(tmp_path):
+def test_up_from_a_nomad_snapshot_keeps_no_secrets_and_survives_a_restart(tmp_path):
     kept, dc1 = tmp_path / "kept", '-filter=Datacenter == "dc1"'
     flags = "-servers=1", f"-data-dir={kept}"
     with running_up(tmp_path, *flags, f"-from={OF_NOMAD}") as up:

@@ -38,7 +38,7 @@ def up(started, monkeypatch, tmp_path):
 
 
 @pytest.mark.parametrize("flags", ["", "-demo", "-nodes=2"])
-def test_only_http_is_opened_and_no_real_agent_may_join(up, started, flags):
+def test_a_public_bind_exposes_only_http_and_refuses_real_agents(up, started, flags):
     ran = up(f"-bind 0.0.0.0 {flags}")
 
     assert ran.code == 0
@@ -49,7 +49,7 @@ def test_only_http_is_opened_and_no_real_agent_may_join(up, started, flags):
 
 
 @pytest.mark.parametrize("flags", ["", "-bind 127.0.0.1"])
-def test_loopback_is_the_default_and_forbids_nothing(up, started, flags):
+def test_up_binds_to_loopback_by_default_and_allows_real_agents(up, started, flags):
     ran = up(f"-servers=1 -node -data-dir=kept {flags}")
 
     assert (ran.code, ran.err) == (0, "")
@@ -59,7 +59,7 @@ def test_loopback_is_the_default_and_forbids_nothing(up, started, flags):
 
 
 @pytest.mark.parametrize("host", ["", "::", "localhost", "192.0.2.1", "0.0.0.0:4646"])
-def test_other_addresses_are_refused(up, started, host):
+def test_bind_accepts_only_the_loopback_or_the_wildcard_address(up, started, host):
     ran = up(f"-bind={host}")
 
     assert (ran.code, started) == (1, [])
@@ -67,7 +67,7 @@ def test_other_addresses_are_refused(up, started, host):
 
 
 @pytest.mark.parametrize("flags", ["-node", "-from a.snap", "-data-dir kept"])
-def test_an_open_cluster_has_no_real_node_and_no_kept_data(
+def test_a_public_bind_is_refused_with_node_from_or_data_dir(
     up, started, tmp_path, flags
 ):
     ran = up(f"-bind 0.0.0.0 {flags}")
@@ -80,7 +80,9 @@ def test_an_open_cluster_has_no_real_node_and_no_kept_data(
     "name",
     ["DATA_DIR", "BACKUP_DIR", "REAL_AGENTS_REFUSED", "PEER", "RPC", "SERVERS", "JOIN"],
 )
-def test_the_environment_cannot_undo_the_guards(up, started, name):
+def test_a_public_bind_is_refused_with_variables_that_undo_its_restrictions(
+    up, started, name
+):
     ran = up("-bind 0.0.0.0", **{f"NODESTATE_{name}": "0"})
 
     assert (ran.code, started) == (1, [])
@@ -95,7 +97,7 @@ def test_the_flag_overrides_the_variable(up, started, http):
     assert "-bind overrides NODESTATE_HTTP" in ran.err
 
 
-def test_without_the_flag_the_variable_holds_with_a_warning(up, started):
+def test_without_bind_a_public_nodestate_http_is_used_with_a_warning(up, started):
     ran = up("-servers=1 -node", NODESTATE_HTTP="0.0.0.0:4646")
 
     assert [one.http for one in started] == ["0.0.0.0:4646"]
@@ -115,7 +117,9 @@ CLOSED = "nothing outside this container"
         ("-servers=1 -bind 127.0.0.1", {"NODESTATE_HTTP": "0.0.0.0:80"}),
     ],
 )
-def test_servers_that_are_closed_in_a_container_say_so(up, flags, environment):
+def test_up_on_loopback_in_a_container_warns_that_it_is_unreachable(
+    up, flags, environment
+):
     ran = up(flags, NODESTATE_IN_CONTAINER="1", **environment)
 
     assert (ran.code, ran.err.count(CLOSED)) == (0, 1)
@@ -123,7 +127,9 @@ def test_servers_that_are_closed_in_a_container_say_so(up, flags, environment):
 
 
 @pytest.mark.parametrize("flag", ["-node", "-data-dir=kept"])
-def test_the_advice_names_the_flag_that_keeps_the_ports_closed(up, flag):
+def test_the_container_warning_names_the_flag_that_conflicts_with_a_public_bind(
+    up, flag
+):
     ran = up(flag, NODESTATE_IN_CONTAINER="1")
 
     assert f"-bind 0.0.0.0 in place of {flag.partition('=')[0]}\n" in ran.err
@@ -138,13 +144,15 @@ def test_the_advice_names_the_flag_that_keeps_the_ports_closed(up, flag):
         ("", {"NODESTATE_IN_CONTAINER": ""}),
     ],
 )
-def test_no_warning_if_reachable_or_in_no_container(up, flags, environment):
+def test_no_container_warning_with_a_public_address_or_outside_a_container(
+    up, flags, environment
+):
     ran = up(flags, **{"NODESTATE_IN_CONTAINER": "1", **environment})
 
     assert (ran.code, CLOSED in ran.err) == (0, False)
 
 
-def test_no_warning_if_a_file_opens_a_server(up, tmp_path):
+def test_no_container_warning_if_a_config_file_binds_a_server_publicly(up, tmp_path):
     *_, path = write_configs(tmp_path, 3, 4646, has_rpc=False)
     path.write_text(f'http = "0.0.0.0:6646"\n{path.read_text()}')
 
@@ -153,7 +161,7 @@ def test_no_warning_if_a_file_opens_a_server(up, tmp_path):
     assert (ran.code, ran.err) == (0, "")
 
 
-def test_the_servers_of_up_do_not_advise_their_own_flag(up, monkeypatch):
+def test_up_hides_the_container_variable_from_its_servers(up, monkeypatch):
     processes = []
     monkeypatch.setattr(Keeper, "run", lambda one: processes.extend(one._processes))
 

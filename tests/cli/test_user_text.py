@@ -14,9 +14,7 @@ from tests.scripted_server import NODE_ID, Answer, node
 NAMED_ID = "00000000-0000-4000-8000-000000000001"
 
 
-async def test_a_name_is_not_shortened_into_the_id_prefix_of_another_node(
-    scripted, run
-):
+async def test_a_node_name_is_not_taken_for_another_nodes_id_prefix(scripted, run):
     named = node(ID=NAMED_ID, Name="f71")
     scripted.on("/v1/nodes", Answer([node(), named]))
     for one in (node(), named):

@@ -59,13 +59,13 @@ async def test_a_merge_loses_nothing_that_another_writes_meanwhile(
 
 
 @pytest.mark.parametrize("flag", ["-force", "-check-index 0"])
-async def test_a_merge_takes_no_other_condition(run, flag):
+async def test_merge_cannot_be_combined_with_force_or_check_index(run, flag):
     ran = await run(f"var put -merge {flag} a k=1")
 
     assert (ran.code, "can't be combined" in ran.err) == (1, True)
 
 
-async def test_keys_that_are_or_would_be_dropped_are_named_without_values(run):
+async def test_var_put_names_the_keys_that_it_would_drop_but_not_their_values(run):
     await run("var put a user=hidden port=hidden password=hidden")
 
     refused = await run("var put a password=new")

@@ -36,7 +36,7 @@ async def test_a_variable_is_put_shown_listed_and_purged(var, tmp_path):
     assert (await var("list")).out == "No variables found\n"
 
 
-async def test_a_variable_is_replaced_only_on_purpose(var):
+async def test_overwriting_a_variable_needs_force_or_check_index(var):
     index = json.loads((await var("put", "-json a k=hidden")).out)["ModifyIndex"]
 
     refused = await var("put", "a k=2")
@@ -48,7 +48,7 @@ async def test_a_variable_is_replaced_only_on_purpose(var):
     assert (await var("put", "-force a k=3")).code == 0
 
 
-async def test_a_word_that_is_no_item_is_not_quoted(var):
+async def test_a_malformed_item_argument_is_not_echoed_in_the_error(var):
     refused = await var("put", "a k=1 hidden")
 
     assert (refused.code, "hidden" in refused.err) == (1, False)
@@ -98,7 +98,7 @@ async def test_a_value_is_stored_byte_for_byte(var, tmp_path, value):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("form", ["json", "hcl"])
-async def test_what_get_writes_is_put_elsewhere_unchanged(var, tmp_path, form):
+async def test_the_output_of_var_get_round_trips_through_var_put(var, tmp_path, form):
     await var("put", "a -", typed=json.dumps({"items": AWKWARD}))
     text = (await var("get", f"-out {form} a")).out
     (tmp_path / f"v.{form}").write_text(text)
@@ -141,7 +141,9 @@ async def test_a_file_in_hcl_is_read_as_nomad_reads_it(var, tmp_path, line_end):
     }
 
 
-async def test_a_files_namespace_yields_only_to_the_flag(var, run):
+async def test_a_variable_files_namespace_overrides_the_environment_but_not_the_flag(
+    var, run
+):
     for name in ("blue", "red"):
         await run(f"namespace apply {var.address} {name}")
     text = 'namespace = "blue"\npath = "a"\nitems = { k = "v" }'
@@ -191,7 +193,9 @@ async def test_bad_input_writes_nothing_and_quotes_no_value(var, rest, typed, sa
     assert (await var("list")).out == "No variables found\n"
 
 
-async def test_a_dash_before_items_is_a_path_unless_a_format_is_named(var):
+async def test_var_put_takes_a_dash_before_items_as_the_path_and_hints_at_the_in_flag(
+    var,
+):
     put = await var("put", "- k=v")
 
     assert (put.code, "-in" in put.err) == (0, True)
@@ -245,7 +249,7 @@ async def test_a_root_key_is_removed_by_the_beginning_of_its_id(var, run):
     assert old[:8] not in (await keyring("list")).out
 
 
-async def test_a_beginning_that_fits_two_root_keys_removes_none(run):
+async def test_an_ambiguous_root_key_prefix_removes_no_key(run):
     async with running_api() as api:
         for key_id in "ab1", "ab2", "c":
             api.replica.apply(RotateRootKey(at_ns=1, key_id=key_id))

@@ -117,7 +117,7 @@ CASES = {
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("case", CASES)
-def test_the_verdict_follows_from_what_was_read(case):
+def test_job_wait_reaches_the_expected_verdict_for_each_observed_state(case):
     observed, verdict = CASES[case]
 
     assert judge(observed) == verdict
@@ -133,7 +133,9 @@ def test_the_verdict_follows_from_what_was_read(case):
         (seen(BATCH), False),
     ],
 )
-def test_an_agent_is_asked_only_if_its_checks_can_decide(observed, is_asked):
+def test_an_agents_checks_are_read_only_if_they_can_change_the_verdict(
+    observed, is_asked
+):
     assert needs_checks(observed, observed.allocations[0]) is is_asked
 
 
@@ -171,7 +173,7 @@ PLACES = {
 
 
 @pytest.mark.parametrize("case", PLACES)
-def test_only_batch_work_that_holds_a_place_is_judged(case):
+def test_a_batch_verdict_ignores_cancelled_copies_and_losses_beyond_the_count(case):
     count, allocations, verdict = PLACES[case]
     observed = seen(job("web", group(count=count), version=1, type=JobType.BATCH))
     observed.allocations = allocations
@@ -179,7 +181,7 @@ def test_only_batch_work_that_holds_a_place_is_judged(case):
     assert judge(observed) == verdict
 
 
-def test_sysbatch_work_of_one_name_is_judged_on_each_node():
+def test_sysbatch_allocations_with_the_same_name_are_judged_per_node():
     observed = seen(replace(SERVICE, type=JobType.SYSBATCH))
     observed.allocations = [FIRST_DONE, numbered(0, "lost", StopReason.NODE_DOWN)]
 

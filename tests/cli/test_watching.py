@@ -89,7 +89,7 @@ async def watched_until(watched, steps, *, is_terminal=False, json=False):
     return out.getvalue()
 
 
-async def test_elsewhere_than_on_a_terminal_new_lines_are_written():
+async def test_watch_without_a_terminal_prints_each_change_as_a_timestamped_line():
     watched = Watched("ID  Status\na1  ready\nb2  ready")
 
     written = await watched_until(
@@ -107,7 +107,7 @@ async def test_elsewhere_than_on_a_terminal_new_lines_are_written():
     )
 
 
-async def test_a_terminal_is_drawn_anew_and_given_back(monkeypatch):
+async def test_watch_on_a_terminal_redraws_and_restores_the_screen(monkeypatch):
     monkeypatch.setenv("TERM", "xterm")
     watched = Watched("a1  ready")
 
@@ -152,7 +152,7 @@ async def test_a_server_that_is_away_for_a_while_is_asked_again():
     ("words", "path"),
     [(["node", "status"], "/v1/nodes"), (["job", "status"], "/v1/jobs")],
 )
-async def test_what_will_not_pass_ends_it(scripted, run, words, path):
+async def test_a_403_ends_the_watch(scripted, run, words, path):
     # The index, what is shown, and what comes after that.
     answers = [Answer([]), Answer([]), Answer("Permission denied", 403)]
     scripted.on(path, *answers)
@@ -165,7 +165,9 @@ async def test_what_will_not_pass_ends_it(scripted, run, words, path):
     assert scripted.asked[2].query["index"] == "42"
 
 
-async def test_a_new_cluster_is_shown_although_its_index_is_the_same(scripted):
+async def test_a_changed_cluster_id_refreshes_the_watch_although_the_index_is_equal(
+    scripted,
+):
     old, new = (Answer([], headers={"X-Nodestate-Cluster": id_}) for id_ in "ab")
     scripted.on("/v1/nodes", old, old, new)
     async with Client(scripted.address) as client:
@@ -207,5 +209,5 @@ async def test_a_watch_that_cannot_begin_says_why():
         await watch(make_session(), watched.show, [watched.wait])
 
 
-def test_an_age_or_a_wider_column_is_no_news():
+def test_a_changed_age_or_column_width_is_not_a_change():
     assert news("a  5s ago\nb  x", "a    7s ago\nb    x\n") == []

@@ -85,7 +85,9 @@ def rebuild(servers, advice):
     start(servers)
 
 
-def test_two_empty_directories_are_rebuilt_from_the_third_or_put_back(new_servers):
+def test_doctors_advice_recovers_a_cluster_with_two_of_three_directories_emptied(
+    new_servers,
+):
     servers = new_servers(3)
     start(servers)
     ask(servers[2], "var put", "-force", "oven", "heat=high")
@@ -116,7 +118,7 @@ def test_two_empty_directories_are_rebuilt_from_the_third_or_put_back(new_server
 
 
 @pytest.mark.release
-def test_the_last_copy_is_saved_in_spite_of_acls(new_servers):
+def test_doctors_advice_recovers_the_last_copy_of_the_data_with_acls_on(new_servers):
     servers = new_servers(3, acl_enabled=True)
     start(servers)
     token = json.loads(ask(servers[2], "acl bootstrap", "-json"))["SecretID"]
@@ -153,7 +155,7 @@ def test_a_downgrade_asks_for_the_newer_release(new_servers):
     assert "high" in ask(server, "var get", "oven")
 
 
-def test_files_that_were_taken_from_a_server_are_given_back(new_servers):
+def test_doctor_advises_chown_for_a_data_directory_that_became_unreadable(new_servers):
     (server,) = new_servers(1)
     often = "import nodestate.replication.rescue as r; r.CHECK_S = 0.05"
     command = patched(server, often)

@@ -93,7 +93,7 @@ async def test_an_allocation_is_shown(placed, run):
     )
 
 
-async def test_verbose_says_how_its_node_was_chosen(placed, run):
+async def test_verbose_alloc_status_shows_placement_metrics(placed, run):
     ran = await run("alloc status -verbose", ALLOC_ID)
 
     lines = ran.out.splitlines()
@@ -122,7 +122,9 @@ async def test_short_shows_the_last_event_of_each_task(placed, run):
         (False, "passing", "healthy"),
     ],
 )
-async def test_its_present_health_is_shown(placed, run, first, checks, shown):
+async def test_alloc_status_shows_health_from_the_current_checks(
+    placed, run, first, checks, shown
+):
     one = full_allocation(DeploymentStatus={"Healthy": first, "Checks": checks})
     placed.on(f"/v1/allocation/{ALLOC_ID}", Answer(one))
 
@@ -131,7 +133,7 @@ async def test_its_present_health_is_shown(placed, run, first, checks, shown):
     assert f"Health              = {shown}" in ran.out.splitlines()
 
 
-async def test_its_way_is_shown(placed, run):
+async def test_alloc_status_shows_migration_and_reschedule_links(placed, run):
     moved = full_allocation(
         DeploymentStatus={"Healthy": False},
         DesiredTransition={"Migrate": True},
@@ -179,11 +181,13 @@ async def test_allocations_are_listed(placed, run):
 
 
 @pytest.mark.parametrize(("words", "text"), [([], "[\n"), ([ALLOC_ID], "{\n")])
-async def test_json_of_an_allocation_is_the_servers_answer(placed, run, words, text):
+async def test_alloc_status_with_json_prints_an_array_or_an_object(
+    placed, run, words, text
+):
     assert (await run("alloc status -json", *words)).out.startswith(text)
 
 
-async def test_an_allocation_is_stopped_and_that_followed(placed, run):
+async def test_alloc_stop_stops_the_allocation_and_monitors_the_evaluation(placed, run):
     ran = await run("alloc stop a1b2c3d4")
 
     assert (ran.code, placed.bodies(STOP)) == (0, [{}])
@@ -212,7 +216,7 @@ async def test_a_stop_can_skip_the_shutdown_delay(placed, run):
     assert placed.asked[-1].query == {"no_shutdown_delay": "true"}
 
 
-async def test_it_need_not_be_followed(placed, run):
+async def test_alloc_stop_with_detach_or_json_does_not_monitor(placed, run):
     detached = await run("alloc stop -detach", ALLOC_ID)
     as_json = await run("alloc stop -json", ALLOC_ID)
 
@@ -231,11 +235,11 @@ async def test_it_need_not_be_followed(placed, run):
         (AllocMetric(nodes_evaluated=1, quota_exhausted=["cpu"]), 'Quota limit hit "cpu"'),
     ],
 )  # fmt: skip
-def test_each_reason_has_its_line(metric, text):
+def test_each_placement_failure_reason_has_its_own_line(metric, text):
     assert list(failure_lines({"web": metric}))[1:] == [f"  * {text}"]
 
 
-def test_groups_come_in_order_with_their_numbers():
+def test_placement_failures_are_sorted_by_group_with_allocation_counts():
     one, two = AllocMetric(), AllocMetric(coalesced_failures=1)
 
     assert list(failure_lines({"b": two, "a": one}))[::2] == [
@@ -245,7 +249,7 @@ def test_groups_come_in_order_with_their_numbers():
     assert list(failure_lines(None)) == []
 
 
-def test_scores_that_one_node_lacks_are_zero():
+def test_a_missing_score_is_shown_as_zero_in_the_score_table():
     scores = NodeScore(node_id="a1b2c3d4-00", scores={"x": 0.5}, norm_score=0.5)
     other = NodeScore(node_id="b1b2c3d4-00", scores={"y": 0.25}, norm_score=0.25)
 
@@ -298,7 +302,9 @@ async def test_an_evaluation_is_shown(evaluated, run):
     )
 
 
-async def test_failures_are_shown_and_links_if_verbose(evaluated, run):
+async def test_verbose_eval_status_shows_placement_failures_and_the_blocked_evaluation(
+    evaluated, run
+):
     evaluated.on(
         f"/v1/evaluation/{EVAL_ID}",
         Answer(
@@ -333,7 +339,7 @@ async def test_an_evaluation_that_is_not_over_has_no_failures_yet(
     assert "Placement Failures = N/A - In Progress\n" in ran.out
 
 
-async def test_json_of_an_evaluation_is_the_servers_answer(evaluated, run):
+async def test_eval_status_with_json_prints_the_evaluation(evaluated, run):
     ran = await run("eval status -json", EVAL_ID)
 
     assert ran.out.startswith(f'{{\n    "ID": "{EVAL_ID}"')
@@ -351,7 +357,9 @@ async def test_evaluations_are_listed_newest_first(evaluated, run):
     ]
 
 
-async def test_the_server_finds_some_and_pages(evaluated, run):
+async def test_eval_list_sends_its_filters_and_prints_the_next_page_command(
+    evaluated, run
+):
     token = {"X-Nomad-NextToken": BLOCKED_ID}
     evaluated.on("/v1/evaluations", Answer([evaluation()], headers=token))
     words = ["-job", "web", "-status", "complete", "-filter", "Priority > 1"]
@@ -369,7 +377,7 @@ async def test_the_server_finds_some_and_pages(evaluated, run):
     )
 
 
-async def test_the_list_has_json(evaluated, run):
+async def test_eval_list_with_json_prints_an_array(evaluated, run):
     assert (await run("eval list -json")).out.startswith("[\n    {")
 
 
@@ -390,7 +398,7 @@ def follow(scripted, run):
     return follow_it
 
 
-async def test_it_is_followed_to_its_end(scripted, follow):
+async def test_the_monitor_follows_an_evaluation_until_it_completes(scripted, follow):
     running = allocation(ClientStatus="running", ClientDescription="Tasks are running")
     add_evaluation(
         scripted,
@@ -436,7 +444,7 @@ async def test_verbose_shows_full_ids(scripted, follow):
     ]
 
 
-async def test_what_has_no_place_is_said_with_reasons(scripted, follow):
+async def test_the_monitor_prints_placement_failures_and_exits_with_2(scripted, follow):
     add_evaluation(
         scripted, evaluation(FailedTGAllocs={"cache": METRIC}, BlockedEval=BLOCKED_ID)
     )
@@ -453,7 +461,7 @@ async def test_what_has_no_place_is_said_with_reasons(scripted, follow):
     ]
 
 
-async def test_the_next_evaluation_is_followed_too(scripted, follow):
+async def test_the_monitor_continues_with_the_next_evaluation(scripted, follow):
     add_evaluation(scripted, evaluation(NextEval=BLOCKED_ID, Wait=30_000_000_000))
     add_evaluation(
         scripted, evaluation(ID=BLOCKED_ID, Status="failed", StatusDescription="why")
@@ -470,7 +478,7 @@ async def test_the_next_evaluation_is_followed_too(scripted, follow):
     ]
 
 
-async def test_a_circle_of_evaluations_is_left(scripted, follow):
+async def test_the_monitor_gives_up_on_a_cycle_of_evaluations(scripted, follow):
     add_evaluation(scripted, evaluation(NextEval=EVAL_ID))
 
     ran = await follow()
@@ -479,7 +487,7 @@ async def test_a_circle_of_evaluations_is_left(scripted, follow):
     assert ran.err == f"More than {FOLLOWED_MAX} evaluations, one after the other\n"
 
 
-async def test_errors_that_last_end_it(scripted, follow, monkeypatch):
+async def test_persistent_read_errors_end_the_monitor(scripted, follow, monkeypatch):
     monkeypatch.setattr(StoppedClock, "sleep", lambda *_: asyncio.sleep(0))
     add_evaluation(scripted, evaluation())
     scripted.on(f"/v1/evaluation/{EVAL_ID}/allocations", Answer("no", 500))
@@ -538,7 +546,7 @@ async def test_checks_are_shown_with_their_output(checked, run):
     assert json.loads(as_json.out) == {"9810e9": {**ALIVE, "Task": ""}}
 
 
-async def test_the_status_has_the_checks_if_the_agent_answers(checked, run):
+async def test_alloc_status_shows_checks_only_if_the_agent_answers(checked, run):
     shown = await run("alloc status", ALLOC_ID)
     checked.on(CHECKS, Answer("No path to node", status=404))
     without = await run("alloc status", ALLOC_ID)
@@ -548,7 +556,7 @@ async def test_the_status_has_the_checks_if_the_agent_answers(checked, run):
     assert (await run("alloc checks", ALLOC_ID)).code == 1
 
 
-def test_a_tasks_port_that_is_listed_as_shared_too_is_shown_once_and_for_that_task():
+def test_a_task_port_also_listed_as_shared_is_shown_only_for_that_task():
     own = [NetworkResource(ip="10.0.0.1", dynamic_ports=[Port(label="db", value=7)])]
     shared = tuple(
         AllocatedPort(label=label, value=value, host_ip="10.0.0.1")
