@@ -11,7 +11,9 @@ from tests.build import id_of, key, new_state, node
     ("version", "report_count", "actor"),
     [(8, 1, f"client:{id_of(1)}"), (8, 2, "client:*"), (7, 1, "anonymous")],
 )
-def test_reports_are_credited_to_agents_from_state_8_on(version, report_count, actor):
+def test_allocation_reports_are_attributed_to_agents_from_state_version_8(
+    version, report_count, actor
+):
     state = new_state(version=version)
     state.nodes[key(1)] = node(1)
     reports = (AgentReport(key(1), b"", ()),) * report_count

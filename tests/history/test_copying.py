@@ -53,7 +53,7 @@ def refuse():
 
 
 @pytest.mark.slow
-async def test_a_new_server_gets_what_a_peer_has_also_in_memory(start):
+async def test_a_new_server_copies_a_peers_history_including_unwritten_entries(start):
     peer = start("peer")
     await peer.write(copying.COPIED_CHUNKS_MAX + 2, count=2)
     peer.change(3)
@@ -73,13 +73,13 @@ async def chunks_given(peer, first=1):
     return [span[0] for span, *_ in msgspec.msgpack.decode(given)]
 
 
-async def test_a_chunk_that_ends_where_the_gap_begins_is_given(kept):
+async def test_a_peer_sends_the_chunk_that_ends_where_the_gap_begins(kept):
     await kept.write(2)
 
     assert await chunks_given(kept, kept.index) == [kept.history.spans[-1].first]
 
 
-async def test_an_answer_has_the_newest_chunks_within_its_limits(kept, monkeypatch):
+async def test_a_peer_sends_its_newest_chunks_within_the_size_limits(kept, monkeypatch):
     await kept.write(2)
     await kept.write(byte_count=5000)
     assert await chunks_given(kept) == [11, 6, 1]
@@ -98,7 +98,9 @@ async def test_a_peers_request_finds_that_the_file_was_deleted(kept):
     assert kept.events()[0] == "history file discarded"
 
 
-async def test_a_snapshot_that_ends_with_entries_without_changes_leaves_no_gap(start):
+async def test_a_snapshot_whose_last_entries_change_nothing_leaves_no_history_gap(
+    start,
+):
     peer = start("peer")
     await peer.write()
     peer.apply(eligibility("eligible", key(0)))
@@ -110,7 +112,7 @@ async def test_a_snapshot_that_ends_with_entries_without_changes_leaves_no_gap(s
     assert (await kept.page()).travel_begins.index == 0
 
 
-async def test_the_gap_of_an_installed_snapshot_is_cut_out_of_a_peers_chunks(start):
+async def test_the_gap_after_a_snapshot_install_is_filled_from_a_peers_chunks(start):
     peer = start("peer")
     await peer.write(3)
     kept = start()
@@ -148,7 +150,7 @@ async def test_a_gap_among_the_entries_that_a_restart_replays_is_filled(start):
     await kept.check_from(1)
 
 
-async def test_peers_without_a_history_are_asked_rarely_and_in_silence(start):
+async def test_peers_without_history_are_retried_with_backoff_and_no_log_lines(start):
     peer = start("peer")
     await peer.write()
     kept = start(snapshot=peer.commands)
@@ -167,7 +169,7 @@ async def test_peers_without_a_history_are_asked_rarely_and_in_silence(start):
 
 
 @pytest.mark.slow
-async def test_copying_ends_where_the_file_is_full(start):
+async def test_copying_history_stops_at_the_files_size_limit(start):
     peer = start("peer")
     await peer.write(30, byte_count=30_000)
     kept = start(snapshot=peer.commands, history_bytes_max=4 * MIB)
@@ -214,7 +216,9 @@ async def test_a_bad_answer_does_no_harm_and_the_next_peer_is_asked(start, spoil
 
 
 @pytest.mark.parametrize(("first", "last"), [(1, 1), (3, 3)])
-async def test_a_chunk_with_changes_of_other_entries_is_damaged(kept, first, last):
+async def test_a_chunk_with_changes_outside_its_index_range_counts_as_damaged(
+    kept, first, last
+):
     kept.change(1)
     await kept.history.save(kept.index)
     kept.change(1)
@@ -228,7 +232,9 @@ async def test_a_chunk_with_changes_of_other_entries_is_damaged(kept, first, las
 
 @pytest.mark.slow
 @pytest.mark.parametrize("says_size", [True, False])
-async def test_a_chunk_that_would_unpack_to_too_much_is_not_unpacked(kept, says_size):
+async def test_a_chunk_over_the_decompressed_size_limit_is_refused_without_unpacking(
+    kept, says_size
+):
     await kept.write()
     (packed,) = await kept.history.file.read(kept.history.spans)
     compressor = zstandard.ZstdCompressor(level=1, write_content_size=says_size)

@@ -119,7 +119,7 @@ def copy_to(directory, files):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("place", ["stopped", "running", "-wal"])
-async def test_flipped_bits_give_the_truth_or_an_error_and_a_new_copy(
+async def test_flipped_bits_never_give_a_wrong_answer_and_the_history_is_repaired(
     start, sound, tmp_path, place
 ):
     truth = {}
@@ -160,7 +160,7 @@ HARMS = [
 @pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("statement", HARMS)
-async def test_a_changed_or_lost_row_gives_the_truth_or_an_error_and_a_new_copy(
+async def test_a_changed_or_lost_row_never_gives_a_wrong_answer_and_is_repaired(
     start, sound, tmp_path, statement
 ):
     truth = {}
@@ -170,7 +170,9 @@ async def test_a_changed_or_lost_row_gives_the_truth_or_an_error_and_a_new_copy(
     await check_true_and_mended(start(snapshot=sound.commands), sound, truth)
 
 
-async def test_a_row_that_has_disappeared_is_told(start, sound, tmp_path):
+async def test_a_missing_span_row_is_logged_and_counted_as_damage(
+    start, sound, tmp_path
+):
     _, stopped = await files_of(sound, {})
     run_sql(copy_to(tmp_path / "a", stopped), "DELETE FROM spans WHERE first = 1")
 
@@ -184,7 +186,7 @@ async def test_a_row_that_has_disappeared_is_told(start, sound, tmp_path):
 @pytest.mark.sweep
 @pytest.mark.parametrize("first", [1, 7])
 @pytest.mark.parametrize("table", ["spans", "chunks"])
-async def test_what_damage_took_is_unavailable_until_peers_were_asked_in_vain(
+async def test_damaged_history_is_unavailable_until_copying_from_peers_has_failed(
     start, sound, tmp_path, table, first
 ):
     truth = {}
@@ -222,7 +224,7 @@ async def test_a_header_that_forbids_writing_is_damage(start):
 
 
 @pytest.mark.slow
-async def test_a_header_that_is_damaged_under_the_server_ends_in_a_new_copy(
+async def test_a_file_header_damaged_while_the_server_runs_is_repaired_from_peers(
     start, sound, tmp_path
 ):
     truth = {}
@@ -239,7 +241,7 @@ async def test_a_header_that_is_damaged_under_the_server_ends_in_a_new_copy(
 
 
 @pytest.mark.slow
-async def test_a_damaged_index_is_made_again_without_peers(start, sound, tmp_path):
+async def test_a_damaged_history_index_is_rebuilt_without_peers(start, sound, tmp_path):
     truth = {}
     _, stopped = await files_of(sound, truth)
     run_sql(copy_to(tmp_path / "a", stopped), HARMS[0])

@@ -20,7 +20,7 @@ def shown(before, **changed):
     return {one.name: (one.before, one.after) for one in found}
 
 
-def test_indexes_and_stamps_are_left_out_but_not_a_users_keys_of_that_name():
+def test_a_diff_omits_indexes_and_timestamps_but_not_meta_keys_named_like_them():
     node = Node(drivers={"exec": Driver()})
     assert shown(
         node,
@@ -33,7 +33,7 @@ def test_indexes_and_stamps_are_left_out_but_not_a_users_keys_of_that_name():
     ) == {"Meta.ModifyIndex": (None, "9")}
 
 
-def test_holds_and_tasks_go_by_name():
+def test_a_diff_identifies_holds_and_tasks_by_name():
     oncall = Hold(owner="oncall", reason="fan", since=Timestamp(9), actor="a")
     assert shown(Node(), holds=(oncall,)) == {
         "Holds[oncall]": (None, {"Owner": "oncall", "Reason": "fan"})
@@ -94,7 +94,7 @@ def test_a_nodes_events_are_shown_only_if_nothing_else_changed():
     assert shown(Node(), events=events, drain=True) == {"Drain": (False, True)}
 
 
-def test_long_values_are_cut_around_their_difference():
+def test_long_values_are_truncated_around_the_first_difference():
     rules = "x" * 5 * VALUE_LENGTH_MAX
     ((old, new),) = shown(
         ACLPolicy(rules=f"{rules}read{rules}"), rules=f"{rules}deny{rules}"
@@ -108,7 +108,7 @@ def test_long_values_are_cut_around_their_difference():
     )
 
 
-def test_the_order_of_an_agents_signals_is_no_change():
+def test_reordering_the_os_signals_attribute_is_not_a_change():
     before, same, fewer = (
         Node(attributes={"os.signals": one})
         for one in ("SIGHUP,SIGINT", "SIGINT,SIGHUP", "SIGINT")

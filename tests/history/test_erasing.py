@@ -90,7 +90,7 @@ async def check_erased(kept, nodes_from=0):
             assert await timeline.records_at("nodes", index) == kept.nodes_at[index]
 
 
-async def test_no_page_of_the_file_or_its_log_keeps_any_of_the_job(kept):
+async def test_an_erased_job_leaves_no_bytes_in_the_history_file_or_its_wal(kept):
     await leak(kept)
     pieces = await pieces_of_leaks(kept)
     await kept.history._with_file(lambda: kept.history._drop_oldest(2))
@@ -107,7 +107,7 @@ async def test_no_page_of_the_file_or_its_log_keeps_any_of_the_job(kept):
     assert kept.events() == ["history erased"]
 
 
-async def test_a_page_hides_the_job_before_the_file_is_erased(kept):
+async def test_history_reads_hide_an_erased_job_before_the_file_is_rewritten(kept):
     await leak(kept)
 
     async with kept.history._file_lock:
@@ -173,7 +173,9 @@ async def test_a_replay_of_the_log_does_not_bring_the_job_back(start, is_file_lo
 
 
 @pytest.mark.slow
-async def test_what_a_replay_copies_from_a_lagging_peer_is_erased_again(start):
+async def test_an_erased_job_copied_back_from_a_lagging_peer_is_erased_again_on_replay(
+    start,
+):
     lagging, before = start("lagging"), start()
     await leak(lagging)
     await leak(before)
@@ -205,7 +207,7 @@ async def test_a_lagging_peers_chunks_are_erased_before_they_are_stored(start):
     assert kept.events().count("history erased") <= 1
 
 
-async def test_a_chunk_that_has_lost_its_span_is_erased_too(start):
+async def test_erasure_covers_a_chunk_whose_span_row_is_missing(start):
     before = start()
     await leak(before)
     await before.stop()
@@ -218,7 +220,7 @@ async def test_a_chunk_that_has_lost_its_span_is_erased_too(start):
 
 
 @pytest.mark.slow
-async def test_a_disk_without_room_for_the_copy_costs_the_oldest_history(
+async def test_erasure_on_a_nearly_full_disk_drops_the_oldest_history_to_make_room(
     kept, monkeypatch
 ):
     await leak(kept)
@@ -234,7 +236,7 @@ async def test_a_disk_without_room_for_the_copy_costs_the_oldest_history(
     assert len(kept.history.spans) > 2
 
 
-async def test_a_copy_that_fails_is_not_left_on_the_disk(kept):
+async def test_a_failed_erasure_leaves_no_temporary_copy_on_disk(kept):
     await leak(kept)
     kept.history.file._empty_log = lambda: 1 / 0
 
@@ -245,7 +247,7 @@ async def test_a_copy_that_fails_is_not_left_on_the_disk(kept):
     assert not kept.path.with_name(file.COPY_NAME).exists()
 
 
-async def test_a_second_erasure_covers_what_the_first_has_passed_by_then(
+async def test_a_second_erasure_also_covers_chunks_that_the_first_has_already_scanned(
     kept, monkeypatch
 ):
     monkeypatch.setattr(recorder, "REVISITED_CHUNKS_MAX", 1)
@@ -263,7 +265,7 @@ async def test_a_second_erasure_covers_what_the_first_has_passed_by_then(
     await check_erased(kept)
 
 
-async def test_damage_that_the_copy_shows_is_mended_before_the_erasure_is_done(kept):
+async def test_damage_found_during_an_erasure_is_repaired_before_it_completes(kept):
     await kept.write()
     await leak(kept)
     stored = kept.history.file
@@ -274,7 +276,7 @@ async def test_damage_that_the_copy_shows_is_mended_before_the_erasure_is_done(k
     await check_erased(kept, nodes_from=5)
 
 
-async def test_the_reason_of_an_erased_entry_goes_too(kept):
+async def test_erasure_also_removes_the_reason_of_the_jobs_entries(kept):
     kept.apply(replace(register_job(job()), note=PASSWORD), stop_job(is_purge=True))
     await kept.write()
     assert has_password(on_disk(kept.path.parent))
@@ -307,7 +309,9 @@ def test_every_recorded_table_with_a_jobs_records_is_erased():
 @pytest.mark.slow
 @pytest.mark.parametrize("absence", ["brief", "snapshot", "wiped"])
 @with_cluster(**ON)
-async def test_a_server_that_was_away_erases_too(cluster, follower, absence):
+async def test_a_server_that_was_down_during_an_erasure_erases_the_job_on_return(
+    cluster, follower, absence
+):
     async def propose(*commands):
         for command in commands:
             leader = await leader_of(cluster)
@@ -337,7 +341,7 @@ async def test_a_server_that_was_away_erases_too(cluster, follower, absence):
 
 
 @pytest.mark.slow
-def test_a_real_server_says_what_is_true_also_with_its_history_off(tmp_path):
+def test_a_server_with_history_off_reports_an_erasure_as_unfinished(tmp_path):
     def unfinished(server):
         return server.get("/v1/history/erasures").json["Unfinished"]
 

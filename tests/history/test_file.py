@@ -58,7 +58,7 @@ async def test_a_file_that_cannot_be_trusted_is_replaced(start, harm):
     assert (kept.count("damages"), kept.gauge("failing")) == (1, False)
 
 
-async def test_a_damaged_page_is_found_by_readers_and_mended_once(start):
+async def test_a_damaged_page_found_by_two_readers_is_repaired_once(start):
     def harm(path):
         middle = path.stat().st_size // PAGE_BYTES // 2 * PAGE_BYTES
         overwrite(path, middle, b"\xff" * 2 * PAGE_BYTES)
@@ -93,7 +93,9 @@ async def test_a_damaged_page_is_found_by_readers_and_mended_once(start):
         "chunks SET first = 7",
     ],
 )
-async def test_a_chunk_that_does_not_decode_costs_only_itself(start, change):
+async def test_an_undecodable_chunk_is_discarded_and_the_other_chunks_stay(
+    start, change
+):
     statement = f"UPDATE {change} WHERE first = 6"
     kept = await restarted_after(start, lambda path: run_sql(path, statement))
 
@@ -105,7 +107,7 @@ async def test_a_chunk_that_does_not_decode_costs_only_itself(start, change):
     assert (kept.events(), kept.count("damages")) == (["history chunk discarded"], 1)
 
 
-async def test_a_file_that_was_deleted_without_its_log_begins_anew(start):
+async def test_history_starts_anew_if_its_file_is_deleted_but_its_wal_is_left(start):
     before = start()
     await before.write(3)
     left = before.path.with_name(f"{before.path.name}-wal")
@@ -156,7 +158,7 @@ async def test_a_file_that_was_replaced_under_the_server_is_not_written_to(kept)
     assert "replaced" in kept.logs[0]["error"]
 
 
-async def test_damage_in_a_chunk_that_is_gone_is_not_counted(kept):
+async def test_damage_reported_for_a_chunk_that_no_longer_exists_is_not_counted(kept):
     await kept.write()
 
     await kept.history.report(DamagedChunkError(99, "lost"))
@@ -175,7 +177,7 @@ async def test_damage_in_a_chunk_that_is_gone_is_not_counted(kept):
     ids=["page", "table", "record"],
 )
 @pytest.mark.parametrize("is_mended", [False, True])
-async def test_a_read_that_loses_a_chunk_under_way_is_refused(kept, read, is_mended):
+async def test_a_read_fails_if_a_chunk_is_dropped_while_it_runs(kept, read, is_mended):
     await kept.write(3)
     async with reading(kept.history, kept.replica) as timeline:
         if is_mended:
@@ -192,7 +194,9 @@ def count_of(path, table):
         return connection.execute(f"SELECT count(*) FROM {table}").fetchone()[0]
 
 
-async def test_what_is_saved_for_a_snapshot_is_in_the_file_without_its_log(kept):
+async def test_history_saved_for_a_snapshot_is_in_the_main_file_and_not_only_the_wal(
+    kept,
+):
     await kept.write(2)
 
     copy = kept.path.with_name("copy")
@@ -201,7 +205,7 @@ async def test_what_is_saved_for_a_snapshot_is_in_the_file_without_its_log(kept)
     assert count_of(copy, "chunks") == 2
 
 
-async def test_a_discarded_index_leaves_no_postings(kept):
+async def test_discarding_the_history_index_empties_the_postings_table(kept):
     await kept.write()
 
     await kept.history.file.discard_index()
@@ -241,7 +245,7 @@ async def test_a_directory_in_the_files_place_is_left_alone(start, tmp_path):
 @pytest.mark.parametrize(
     ("pragma", "reason"), [("query_only", "readonly"), ("max_page_count", "full")]
 )
-async def test_a_disk_that_takes_no_writes_loses_nothing_for_a_while(
+async def test_history_loses_nothing_while_the_disk_is_briefly_full_or_read_only(
     kept, pragma, reason
 ):
     await kept.write()
@@ -272,7 +276,7 @@ async def test_a_file_that_another_program_holds_is_waited_for(start):
     await check_recovered(kept)
 
 
-async def test_a_defect_in_writing_is_a_problem_like_any_other(kept):
+async def test_an_unexpected_exception_in_a_history_write_is_reported_and_retried(kept):
     kept.history.file.add = lambda _: 1 / 0
 
     await check_failing(kept, "ZeroDivisionError")

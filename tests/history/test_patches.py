@@ -58,7 +58,7 @@ def undone(patches, later):
 
 
 @given(st.lists(STEPS, min_size=1, max_size=2 * WHOLE_EVERY))
-def test_every_version_comes_back_and_differs_as_it_did(steps):
+def test_patches_reproduce_every_node_version_and_its_diff(steps):
     versions = [node()]
     for index, (fields, count) in enumerate(steps, 1):
         new = [NodeEvent(message=f"{index}.{one}") for one in range(count or 0)]
@@ -84,7 +84,7 @@ def test_every_version_comes_back_and_differs_as_it_did(steps):
         )
 
 
-def test_a_renewal_is_stored_without_the_node():
+def test_a_condition_renewal_is_stored_as_a_patch_without_the_whole_node():
     versions = [
         replace(node(), conditions={"a": Condition(until=Timestamp(ns))})
         for ns in (1, 2, 3)
@@ -103,7 +103,7 @@ def test_two_changes_in_one_entry_are_compared_as_one():
     assert differences(*compared(stored(versions))) == differences(node(), versions[-1])
 
 
-async def test_the_file_undoes_many_small_changes_and_tells_them_as_memory_did(kept):
+async def test_many_small_node_changes_read_the_same_from_the_file_as_from_memory(kept):
     kept.apply(register())
     for _ in range(3):
         for word in ("ineligible", "eligible") * 9:

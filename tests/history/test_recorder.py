@@ -35,7 +35,9 @@ DAY_S = 86_400
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("covered", [0, 7, 10])
-async def test_a_replay_after_a_crash_doubles_and_misses_nothing(start, covered):
+async def test_a_replay_after_a_crash_neither_duplicates_nor_loses_history(
+    start, covered
+):
     before = start()
     await before.write(2)
     before.change(3)
@@ -52,7 +54,7 @@ async def test_a_replay_after_a_crash_doubles_and_misses_nothing(start, covered)
     assert kept.logs == []
 
 
-async def test_data_without_a_history_gets_one_that_begins_then(start):
+async def test_history_on_existing_data_begins_at_the_current_index(start):
     kept = start(snapshot=[register(), eligibility("ineligible")])
     began_ns = kept.clock.now_ns()
     await kept.rest(1.0)
@@ -80,7 +82,9 @@ async def test_what_happened_while_the_history_was_off_is_a_gap(start):
 
 
 @pytest.mark.parametrize("covered", [2, 4])
-async def test_the_entry_that_formed_the_cluster_is_no_beginning(start, covered):
+async def test_the_formation_entry_before_a_snapshot_does_not_start_the_history(
+    start, covered
+):
     """A server that joins an imported cluster has that entry, and then a snapshot."""
     before = start()
     await before.history.save(1)
@@ -95,7 +99,7 @@ async def test_the_entry_that_formed_the_cluster_is_no_beginning(start, covered)
     await kept.check_from(covered + 1)
 
 
-async def test_a_nodes_change_before_a_restore_is_told_from_memory_as_from_disk(kept):
+async def test_a_node_change_before_a_restore_reads_the_same_from_memory_and_disk(kept):
     kept.apply(register(), drain(), *restoring(new_state()))
 
     in_memory = (await kept.page()).entries
@@ -104,7 +108,7 @@ async def test_a_nodes_change_before_a_restore_is_told_from_memory_as_from_disk(
     assert in_memory == (await kept.page()).entries
 
 
-async def test_a_restore_is_told_and_ends_time_travel(kept):
+async def test_a_restore_is_recorded_and_earlier_indexes_can_no_longer_be_read(kept):
     await kept.write()
     kept.apply(*restoring(new_state()))
     restored = kept.index
@@ -120,7 +124,7 @@ async def test_a_restore_is_told_and_ends_time_travel(kept):
 
 
 @pytest.mark.parametrize("is_cut", [False, True])
-async def test_a_restore_hides_only_what_no_later_change_has_found(kept, is_cut):
+async def test_a_restore_hides_the_diff_of_only_a_records_last_change(kept, is_cut):
     """Servers cut their chunks at different entries, and have to tell the same."""
     kept.apply(put_variable("db"))
     for key_id in "ab":
@@ -145,7 +149,9 @@ async def test_a_restore_hides_only_what_no_later_change_has_found(kept, is_cut)
 # Memory
 
 
-async def test_a_full_queue_loses_the_oldest_and_says_so_once(kept, monkeypatch):
+async def test_a_full_write_queue_drops_the_oldest_entries_and_logs_one_gap(
+    kept, monkeypatch
+):
     monkeypatch.setattr(recorder, "CHUNK_CHANGES", 10)
     monkeypatch.setattr(recorder, "QUEUED_CHANGES_MAX", 30)
     await kept.write()
@@ -160,7 +166,7 @@ async def test_a_full_queue_loses_the_oldest_and_says_so_once(kept, monkeypatch)
     assert kept.events() == ["history has a gap"]
 
 
-async def test_one_entry_may_outweigh_the_queue(kept, monkeypatch):
+async def test_a_single_entry_larger_than_the_queue_limit_is_kept(kept, monkeypatch):
     monkeypatch.setattr(recorder, "CHUNK_CHANGES", 10)
     monkeypatch.setattr(recorder, "QUEUED_CHANGES_MAX", 30)
 
@@ -171,7 +177,7 @@ async def test_one_entry_may_outweigh_the_queue(kept, monkeypatch):
     await kept.check_from(1)
 
 
-async def test_few_large_entries_do_not_wait_in_memory(kept):
+async def test_a_large_entry_is_written_without_waiting_for_a_full_batch(kept):
     await kept.rest()
 
     kept.history.record(1, register(), Attribution(1, "", "", ""), byte_count=8 * MIB)
@@ -180,7 +186,7 @@ async def test_few_large_entries_do_not_wait_in_memory(kept):
     assert kept.history.unwritten(1) == []
 
 
-async def test_a_reader_holds_only_so_many_chunks(kept, monkeypatch):
+async def test_a_history_reader_caches_a_bounded_number_of_chunks(kept, monkeypatch):
     monkeypatch.setattr("nodestate.history.reading.CACHED_CHUNKS_MAX", 2)
     await kept.write(4)
 
@@ -190,7 +196,7 @@ async def test_a_reader_holds_only_so_many_chunks(kept, monkeypatch):
     assert (len(page.entries), len(timeline._cached)) == (20, 2)
 
 
-async def test_a_page_of_a_node_lets_go_of_each_chunk(kept, monkeypatch):
+async def test_reading_a_nodes_history_frees_each_chunk_after_use(kept, monkeypatch):
     await kept.write(8, count=3)
     alive, counts = weakref.WeakSet(), []
 
@@ -208,7 +214,7 @@ async def test_a_page_of_a_node_lets_go_of_each_chunk(kept, monkeypatch):
 
 
 @pytest.mark.parametrize("count", [1, 3, 100])
-async def test_the_pages_of_a_node_are_its_part_of_all_history(kept, count):
+async def test_a_nodes_history_pages_match_its_changes_in_the_full_history(kept, count):
     """Its changes are first, last, next to each other and twice in an entry of a chunk."""
     own = [registration(key(1), meta={"n": str(number)}) for number in range(9)]
     other = [registration(key(2), meta={"n": str(number)}) for number in range(9)]
@@ -264,7 +270,7 @@ async def test_a_batch_is_packed_when_it_closes_and_not_again(kept, packed):
     await kept.check_from(1)
 
 
-async def test_only_the_newest_batch_waits_for_a_turn_before_it_is_packed(
+async def test_only_the_newest_batch_yields_to_the_event_loop_before_packing(
     kept, packed, monkeypatch
 ):
     packed_counts = []
@@ -281,9 +287,7 @@ async def test_only_the_newest_batch_waits_for_a_turn_before_it_is_packed(
     assert (packed, packed_counts) == ([1, 5, 9], [2])
 
 
-async def test_batches_that_close_all_the_time_do_not_put_off_their_writing(
-    kept, packed
-):
+async def test_a_steady_stream_of_batches_does_not_postpone_the_write(kept, packed):
     await kept.rest()
     for _ in range(3):
         kept.change(4)
@@ -293,7 +297,7 @@ async def test_batches_that_close_all_the_time_do_not_put_off_their_writing(
 
 
 @pytest.mark.slow
-async def test_servers_seldom_begin_a_transaction_at_the_same_index(tmp_path):
+async def test_servers_stagger_their_history_writes_across_indexes(tmp_path):
     """Each entry closes a batch."""
     byte_count = recorder.CHUNK_CHANGES * recorder.BYTES_PER_CHANGE
     fewest, written = recorder.WRITTEN_CHANGES_MIN // recorder.CHUNK_CHANGES, []
@@ -314,7 +318,9 @@ async def test_servers_seldom_begin_a_transaction_at_the_same_index(tmp_path):
 
 
 @pytest.mark.parametrize("is_open", [False, True])
-async def test_a_replay_packs_nothing_that_the_file_has(start, packed, is_open):
+async def test_a_replay_does_not_repack_entries_already_in_the_file(
+    start, packed, is_open
+):
     before = start()
     await before.write(2, count=4)
     await before.stop()
@@ -330,7 +336,9 @@ async def test_a_replay_packs_nothing_that_the_file_has(start, packed, is_open):
     assert packed == [9]
 
 
-async def test_a_node_is_stored_whole_in_time_across_chunks(kept, monkeypatch):
+async def test_a_full_copy_of_a_node_is_stored_periodically_across_chunks(
+    kept, monkeypatch
+):
     monkeypatch.setattr(recorder, "CHUNK_CHANGES", 1)
     kept.apply(register(registration(key(1))))
     for word in ("ineligible", "eligible") * WHOLE_EVERY:
@@ -342,7 +350,9 @@ async def test_a_node_is_stored_whole_in_time_across_chunks(kept, monkeypatch):
     assert sum(one.part("nodes").before(0).before is not None for one in stored) == 2
 
 
-async def test_nothing_is_packed_ahead_for_a_file_that_fails(start, packed):
+async def test_no_batch_is_packed_ahead_while_the_history_file_is_failing(
+    start, packed
+):
     kept = start()
     kept.history.file.check = lambda: 1 / 0
     await kept.rest()
@@ -353,7 +363,9 @@ async def test_nothing_is_packed_ahead_for_a_file_that_fails(start, packed):
     assert (packed, kept.gauge("failing")) == ([], True)
 
 
-async def test_a_defect_in_packing_ahead_ends_no_task(kept, packed, monkeypatch):
+async def test_an_exception_in_packing_ahead_does_not_stop_the_recorder(
+    kept, packed, monkeypatch
+):
     await kept.rest()
     with monkeypatch.context() as patch:
         patch.setattr(chunks.Batch, "pack", lambda *_: 1 / 0)
@@ -446,7 +458,7 @@ async def test_a_lower_bound_shrinks_the_file(start):
 
 
 @pytest.mark.slow
-async def test_an_entry_that_is_too_large_does_not_push_out_the_rest(start):
+async def test_an_oversized_entry_does_not_evict_the_existing_history(start):
     kept = start(history_bytes_max=4 * MIB)
     await kept.write()
 
@@ -471,7 +483,7 @@ async def test_the_history_stops_growing_on_a_disk_that_is_nearly_full(start):
     await kept.check_from((await kept.page()).begins.index + 1)
 
 
-async def test_old_changes_go_also_on_a_quiet_server(start):
+async def test_old_history_expires_even_without_new_writes(start):
     kept = start(history_age_s_max=2 * DAY_S)
     for _ in range(2):
         await kept.write(2)
@@ -533,7 +545,7 @@ def test_tables_of_bare_secrets_are_not_recorded():
         assert holds_secrets(table.types[1])
 
 
-def test_every_table_comes_back_from_a_chunk_but_for_its_secrets():
+def test_every_table_round_trips_through_a_chunk_except_for_its_secrets():
     state, changes = full_state(), []
     state.on_change.append(changes.append)
     for table in State.tables:
@@ -568,7 +580,7 @@ def test_every_table_comes_back_from_a_chunk_but_for_its_secrets():
         assert found == expected
 
 
-def test_the_names_of_the_released_module_are_still_there():
+def test_the_released_history_module_still_exports_its_names():
     assert {*released.__all__} == {
         *("UNTOLD", "SIFTED_EVENTS_MIN", "StoredEvents", "Attribution", "Recorded"),
         *("attribution_of", "Gap", "EventHistory", "encode_entry", "decode_entry"),

@@ -93,7 +93,7 @@ async def test_a_server_that_needs_a_snapshot_gets_the_history_too(
 
 @pytest.mark.slow
 @in_virtual_time
-async def test_a_server_that_is_added_gets_what_the_others_have():
+async def test_an_added_server_gets_the_same_history_as_its_peers():
     async with running(2, founders=1, **ON) as cluster:
         await write(cluster, range(25))
         config = replace(cluster.configs["server2"], servers=(), join=True)
@@ -125,7 +125,9 @@ async def test_a_request_to_change_a_member_is_recorded_once(leader):
 
 @pytest.mark.slow
 @with_cluster(**ON)
-async def test_a_history_that_was_off_for_a_while_is_filled(cluster, follower):
+async def test_the_gap_from_a_time_with_history_disabled_is_filled_from_peers(
+    cluster, follower
+):
     name = follower.server_id
     for first, is_enabled in (0, False), (15, True):
         await write(cluster, range(first, first + 15))
@@ -138,7 +140,7 @@ async def test_a_history_that_was_off_for_a_while_is_filled(cluster, follower):
 
 
 @with_cluster(1, version=0, **ON)
-async def test_a_reason_is_dropped_and_fails_no_write_while_old_servers_may_run(leader):
+async def test_a_writes_reason_is_dropped_until_the_state_version_is_raised(leader):
     for command in (
         replace(registration(key(1)), note="dropped"),
         RaiseVersion(at_ns=1, version=LATEST_VERSION),
@@ -178,7 +180,7 @@ def unpacked(path):
 
 
 @pytest.mark.slow
-def test_a_killed_server_tells_the_same_again_and_its_file_has_no_secret(tmp_path):
+def test_history_survives_a_kill_unchanged_and_its_file_has_no_secrets(tmp_path):
     with running_server(tmp_path, acl_enabled=True) as server:
         secret = server.put("/v1/acl/bootstrap").json["SecretID"]
 

@@ -18,9 +18,7 @@ OWN_MOUNTS = ["unshare", "--user", "--map-root-user", "--mount"]
 
 @pytest.mark.release
 @pytest.mark.parametrize("megabytes", [16, 24])
-def test_a_disk_that_is_enough_without_a_history_is_enough_with_one(
-    tmp_path, megabytes
-):
+def test_history_does_not_raise_the_disk_space_that_a_server_needs(tmp_path, megabytes):
     if not shutil.which("unshare") or subprocess.call([*OWN_MOUNTS, "true"]):
         pytest.skip("needs a mount namespace")
     program = [sys.executable, "-m", "tests.history.short_disk"]
@@ -50,7 +48,7 @@ def disk(monkeypatch, tmp_path):
 
 
 @pytest.mark.slow
-async def test_a_history_that_has_stopped_growing_needs_little_working_room(start):
+async def test_history_on_a_short_disk_stays_near_its_minimum_size_during_writes(start):
     kept = start(history_free_bytes_min=1 << 50)
     add, sizes = kept.history.file.add, []
 
@@ -87,7 +85,7 @@ async def test_a_quiet_history_shrinks_when_its_disk_fills_up(start, disk):
     assert kept.history.gaps() == [(1, begins)]
 
 
-async def test_a_history_does_not_take_the_last_of_a_disk(kept, disk):
+async def test_history_stops_writing_before_the_disk_is_completely_full(kept, disk):
     await kept.write()
     disk.size = kept.disk_bytes() + 100_000
 
@@ -97,7 +95,7 @@ async def test_a_history_does_not_take_the_last_of_a_disk(kept, disk):
     assert "disk is full" in (await kept.page()).problem
 
 
-async def test_a_file_that_gave_way_is_gone_at_once_and_begins_anew_later(kept):
+async def test_a_history_file_deleted_to_free_space_is_started_again_later(kept):
     await kept.write(2)
 
     kept.history.file.give_way()

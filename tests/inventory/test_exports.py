@@ -76,7 +76,7 @@ def test_export_and_import_change_nothing_and_no_cell_is_a_formula(nodes, separa
         assert not any(cell.lstrip(" ").startswith(tuple("=+-@")) for cell in row)
 
 
-def test_only_what_a_spreadsheet_would_change_gets_an_apostrophe():
+def test_csv_export_escapes_only_values_that_a_spreadsheet_would_change():
     values = ["web 1", "'s-Hertogenbosch", "10", None, "=1+1", "007", "22.10"]
 
     sheet = csv_of("abcdefg", [values])
@@ -100,7 +100,7 @@ def groups_of(nodes, *group_by):
     return {name: one["hosts"] for name, one in inventory.items() if name != "_meta"}
 
 
-def test_an_inventory_has_roles_imported_groups_and_the_chosen_ones():
+def test_an_ansible_inventory_groups_by_role_imported_groups_and_chosen_fields():
     nodes = [node("a", role="web-app", rack="r1", groups="prod, db-1"), node("b")]
 
     assert groups_of(nodes, "Meta.rack", "Datacenter") == {
@@ -110,7 +110,7 @@ def test_an_inventory_has_roles_imported_groups_and_the_chosen_ones():
     }
 
 
-def test_every_variable_is_text_and_no_key_is_a_setting():
+def test_ansible_variables_are_marked_unsafe_and_meta_keys_are_prefixed():
     inventory = inventory_of([node("a", ansible_user="{{ 6 * 7 }}")], [])
 
     assert inventory["_meta"]["hostvars"] == {
@@ -157,7 +157,7 @@ def test_distinct_values_stay_distinct_groups_and_variables():
     assert (len(variables), variables["meta_x_y"]) == (5, {"__ansible_unsafe": "2"})
 
 
-def test_a_name_that_means_something_else_gives_way_to_the_id():
+def test_an_ambiguous_node_name_is_replaced_by_its_id_in_an_ansible_inventory():
     odd = [*map(node, [*MEAN_MORE, node("a")["ID"]]), node("a", is_external=False)]
     plain = [node("a"), node("192.0.2.1"), node("b", is_external=False)]
 

@@ -68,7 +68,7 @@ def addresses(listed):
         ("ip", "{ip}", BY_ADDRESS),
     ],
 )
-def test_a_guess_takes_two_columns_and_its_flags_confirm_it(
+def test_name_and_address_columns_are_guessed_with_flags_to_confirm_them(
     top, row, wanted, separator
 ):
     text = table(top, row, separator)
@@ -83,7 +83,7 @@ def test_a_guess_takes_two_columns_and_its_flags_confirm_it(
     assert (addresses(confirmed), confirmed.confirming_flags) == (wanted, "")
 
 
-def test_the_other_columns_come_with_the_confirmation():
+def test_confirming_the_guessed_columns_also_imports_the_other_columns():
     text = table("Nome,Endereço de rede,Sala", "{name},{ip},r1")
 
     assert (
@@ -115,7 +115,7 @@ def test_the_other_columns_come_with_the_confirmation():
         ("vat,gateway,root", "{name},{ip},root", {"vat": "gateway", **BOTH}),
     ],
 )
-def test_a_doubt_is_refused_with_flags_that_work_and_without_a_cell(
+def test_an_ambiguous_table_is_refused_with_working_column_flags_and_no_cell_quoted(
     top, row, wanted, separator
 ):
     text = table(top, row, separator)
@@ -140,7 +140,7 @@ def test_a_doubt_is_refused_with_flags_that_work_and_without_a_cell(
         "{name},root,{password}",
     ],
 )
-def test_what_may_be_a_password_is_neither_taken_nor_shown(row):
+def test_a_column_that_may_hold_passwords_is_neither_imported_nor_quoted(row):
     with pytest.raises(TextError) as refused:
         read(table("", row))
 
@@ -167,7 +167,7 @@ def test_a_row_that_does_not_fit_the_guess_is_refused(row):
         "##\n255.255.255.255\tbroadcasthost\nfe80::1%lo0\tlocalhost\n192.0.2.1\tkiln\n192.0.2.2\tloom",
     ],
 )  # fmt: skip
-def test_a_hosts_file_is_read_as_it_stands(text, flags):
+def test_an_etc_hosts_file_is_read_without_editing(text, flags):
     listed = read(text, flags)
 
     assert addresses(listed) == BOTH
@@ -176,13 +176,13 @@ def test_a_hosts_file_is_read_as_it_stands(text, flags):
     assert "has no heading," not in str(listed.remarks)  # aliases are no lost columns
 
 
-def test_a_hosts_file_warns_of_a_column_that_a_comment_names():
+def test_a_hosts_file_column_named_only_in_a_comment_is_skipped_with_a_warning():
     listed = read("#ip name rack\n127.0.0.1 localhost r0\n192.0.2.1 kiln r1", BY_NUMBER)
 
     assert "column 3 has no heading, and is left out" in str(listed.remarks)
 
 
-def test_other_names_on_loopback_are_machines():
+def test_loopback_names_other_than_localhost_are_imported_as_machines():
     listed = read("127.0.0.1 localhost\n127.0.1.1 Kiln\n127.0.0.1 localhost-db")
 
     assert addresses(listed) == {"Kiln": "127.0.1.1", "localhost-db": "127.0.0.1"}
@@ -195,7 +195,7 @@ def test_a_table_under_commented_headings_keeps_its_other_columns(separator, fla
     assert read(text, flags).machines[0].fields["Meta.rack"] == "r1"
 
 
-def test_a_comment_below_a_machine_is_no_heading_of_a_table_either():
+def test_a_comment_below_the_first_machine_is_not_a_heading_row():
     text = "kiln,192.0.2.1\n# spare,IPv6,later\nloom,192.0.2.2"
 
     assert addresses(read(text, "-column name=1 -column address=2")) == BOTH
@@ -214,7 +214,7 @@ def test_a_hosts_file_may_have_mostly_wrong_addresses():
 
 
 @pytest.mark.parametrize("comment", ["# Name, IP", "#IPv4 hosts, old", "# ip hostname"])
-def test_a_comment_is_no_heading_in_a_part_of_a_hosts_file(comment):
+def test_a_comment_above_a_hosts_file_fragment_is_not_a_heading_row(comment):
     text = table(comment, "{ip} {name}")
 
     with pytest.raises(TextError, match=BY_NUMBER):
@@ -246,7 +246,7 @@ def test_an_empty_cell_between_tabs_stays_a_cell(end):
     assert addresses(read(text, "-column name=1 -column address=2"))["loom"] is None
 
 
-def test_a_number_in_a_name_is_no_comment():
+def test_a_hash_sign_inside_a_name_does_not_start_a_comment():
     text = table("", "PC #{number},{ip}")
 
     assert [*addresses(read(text, "-column name=1"))] == ["PC #1", "PC #2"]
@@ -254,7 +254,7 @@ def test_a_number_in_a_name_is_no_comment():
     assert [*addresses(read("kiln #1\nloom #2, old"))] == [*BOTH]
 
 
-def test_an_error_value_is_no_comment():
+def test_a_spreadsheet_error_value_is_not_a_comment():
     text = "#NOTE!\nkiln,#N/A\n#REF!,192.0.2.2"
 
     kiln, nameless = read(text, "-column name=1 -column address=2").machines
@@ -262,12 +262,12 @@ def test_an_error_value_is_no_comment():
     assert (kiln.fields, nameless.error) == ({"Name": "kiln"}, "it has no name")
 
 
-def test_without_ip_addresses_the_advice_takes_no_second_column():
+def test_without_ip_addresses_the_hint_suggests_only_a_name_column():
     with pytest.raises(TextError, match=r"as in -column name=1$"):
         read(table("", "{name},{password}"))
 
 
-def test_a_hash_may_head_the_numbers_of_a_table_with_spaces():
+def test_a_hash_may_be_the_heading_of_a_number_column_in_a_space_separated_table():
     text = table("# Name IP Rack", "{number} {name} {ip} r1")
 
     listed = read(text, "-column name=2 -column address=3")
@@ -284,14 +284,14 @@ def test_a_hash_may_head_the_numbers_of_a_table_with_spaces():
         ("", "{name},{ip} # was,192.0.2.9"),
     ],
 )
-def test_comments_and_prefixes_hide_no_machine_and_add_none(top, row):
+def test_comments_and_cidr_suffixes_neither_hide_nor_add_machines(top, row):
     text = table(top, row)
 
     assert addresses(read(text)) == BOTH
     assert addresses(read(text, read(text).confirming_flags)) == BOTH
 
 
-def test_a_comment_with_a_headings_word_names_no_column():
+def test_a_comment_containing_a_heading_word_names_no_column():
     text = table("# our IPv6 hosts", "{name} {ip} x")
 
     kiln, _ = read(text, "-column name=1 -column address=2").machines
@@ -299,7 +299,7 @@ def test_a_comment_with_a_headings_word_names_no_column():
     assert [*kiln.fields] == ["Name", "Address"]
 
 
-def test_one_name_in_ten_may_come_again():
+def test_a_name_column_is_guessed_although_one_name_in_ten_repeats():
     text = "".join(f"web{n % 9},192.0.2.{n + 1}\n" for n in range(10))
 
     assert len(addresses(read(text))) == 9
@@ -334,7 +334,7 @@ def test_the_advice_has_no_control_character():
         "web1,YOUR_IP",
     ],
 )
-def test_a_first_machine_with_a_word_for_its_address_is_no_row_of_headings(first):
+def test_a_first_row_with_a_word_as_its_address_is_not_taken_for_headings(first):
     text = table(first, "{name},{ip}")
 
     with pytest.raises(TextError, match="line 1 is above") as refused:
@@ -362,7 +362,7 @@ def test_a_first_machine_with_a_word_for_its_address_is_no_row_of_headings(first
         "L3 switch,MgmtHost",
     ],
 )
-def test_one_word_of_headings_shows_a_row_of_headings(top):
+def test_one_known_heading_word_marks_a_heading_row(top):
     assert addresses(read(table(top, "{name},{ip}"))) == BOTH
 
 
@@ -377,7 +377,9 @@ def test_the_advice_says_how_to_skip_unknown_headings():
 @pytest.mark.parametrize(
     ("address", "name"), [("", "vat.example"), ("192.0.2.3", "Front Desk")]
 )
-def test_a_common_domain_does_not_cut_the_cells_between_tabs(address, name):
+def test_tab_separated_cells_with_a_common_domain_are_not_split_at_spaces(
+    address, name
+):
     text = table("", "{ip}\t{name}.example") + f"\n{address}\t{name}"
 
     with pytest.raises(TextError, match=BY_NUMBER):
@@ -392,13 +394,13 @@ def test_a_hosts_file_may_have_names_outside_its_domain(separator, names):
     assert addresses(read(text))["vat"] == "192.0.2.3"
 
 
-def test_commented_headings_may_be_below_a_subnet():
+def test_commented_headings_are_found_below_a_subnet_line():
     text = table("Subnet,192.0.2.0/24\n#name,ip,site", "{name},{ip},r1")
 
     assert addresses(read(text)) == BOTH
 
 
-def test_a_wider_row_of_a_virtual_machine_is_no_row_of_headings():
+def test_a_machine_row_with_an_extra_vm_cell_is_not_taken_for_headings():
     text = "kiln,192.0.2.1\nvat,dhcp,vm\nloom,192.0.2.2"
 
     assert addresses(read(text)) == {"vat": None, **BOTH}
@@ -414,7 +416,7 @@ def test_a_wider_row_of_a_virtual_machine_is_no_row_of_headings():
         ("server,dhcp", "-column address=2"),
     ],
 )
-def test_headings_that_are_nearly_a_machine_stay_headings(top, flags):
+def test_a_heading_row_that_resembles_a_machine_is_not_imported(top, flags):
     assert [*addresses(read(table(top, "{name},{ip}"), flags))] == [*BOTH]
 
 
@@ -429,7 +431,7 @@ def test_headings_that_are_nearly_a_machine_stay_headings(top, flags):
         "192.0.2.1\tkiln\n192.0.2.2\tloom",
     ],
 )
-def test_the_advice_for_a_hosts_file_keeps_its_names(text):
+def test_the_column_flags_suggested_for_a_hosts_file_keep_its_names(text):
     with pytest.raises(TextError, match=f"may have the names.*{BY_NUMBER}"):
         read(text)
     assert [one.name.lower() for one in read(text, BY_NUMBER).machines] == [*BOTH]
@@ -439,7 +441,7 @@ def test_the_advice_for_a_hosts_file_keeps_its_names(text):
     "rests",
     [["", " 198.51.100.2"], [" 2001:db8::1", " (old)"], ["", "", " VPN"]],
 )
-def test_more_words_in_the_cell_of_an_address_leave_a_list_cut_at_its_tabs(rests):
+def test_extra_words_in_an_address_cell_do_not_change_the_tab_separator(rests):
     names = ["Front Desk", "Back Office", "Shop"][: len(rests)]
     lines = [f"192.0.2.{n + 1}{rest}\t{names[n]}" for n, rest in enumerate(rests)]
 

@@ -143,7 +143,7 @@ def test_host_names_are_addresses_only_if_the_user_says_so():
     assert addresses("a\nvm", Name="1") == {"a": None, "vm": None}
 
 
-def test_the_user_says_whether_a_doubtful_first_line_is_a_heading():
+def test_the_column_flag_decides_whether_an_ambiguous_first_line_is_a_heading():
     assert [*addresses("server\na", Name="1")] == ["server", "a"]
     assert [*addresses("server\na", Name="server")] == ["a"]
     assert [*addresses("ip\n192.0.2.1", Name="ip")] == ["192.0.2.1"]
@@ -153,14 +153,14 @@ def test_a_name_between_tabs_keeps_its_spaces():
     assert [*addresses("192.0.2.1\tMain Router", Name="2")] == ["Main Router"]
 
 
-def test_a_doubtful_machine_or_address_is_told():
+def test_a_row_with_only_a_name_or_an_invalid_address_gets_a_warning():
     told = remarks("Name,IP,Rack\nProduction,,\na,192.0.2.x,r1\nb,2001:db8::a,")
 
     assert "line 2: only a name" in told
     assert "line 3: the address is no IP address" in told
 
 
-def test_the_remarks_say_what_was_taken_and_left_out():
+def test_remarks_list_the_columns_used_and_the_rows_and_columns_skipped():
     text = "Ours\nVM,Data Center,IP,CPU,CPU %,,Root Password\na,fra1,NA,2,9,x,hunter2\nSum,,,2"
 
     listed = read(text)
@@ -232,7 +232,7 @@ def test_a_heading_becomes_a_key_that_filters_and_node_meta_can_name(heading, ke
         pytest.param("b,," + "x" * 200_000, "field limit", id="long cell"),
     ],
 )
-def test_a_bad_row_has_its_line_and_stops_no_other(row, why):
+def test_a_bad_row_is_reported_with_its_line_and_the_other_rows_are_read(row, why):
     first, bad, last = read(f'Name,IP,Note\na,,"two\r\nlines"\n{row}\nc,,\n').machines
 
     assert (first.fields["Meta.note"], last.name) == ("two\nlines", "c")
@@ -365,7 +365,7 @@ def test_json_takes_no_column():
         read('[{"Name": "a"}]', Name="1")
 
 
-def test_totals_are_known_by_a_label_outside_the_column_of_names():
+def test_a_totals_row_is_recognised_by_a_label_outside_the_name_column():
     assert addresses("Rack,Name,IP,Cores\nr1,a,192.0.2.1,4\nTotal,,,4\n") == A
     assert "totals" in remarks("Rack,Name,IP,Cores\nr1,a,192.0.2.1,4\nTotal,,,4\n")
 
@@ -384,7 +384,7 @@ def test_a_stray_quote_behind_a_space_is_text(rest):
 
 @pytest.mark.parametrize("separator", ",;\t")
 @pytest.mark.parametrize(("opening", "closing"), [('"old, slow', '19"'), ('"', '"')])
-def test_rows_between_two_stray_quotes_are_told_and_not_pruned(
+def test_rows_swallowed_by_two_stray_quotes_are_warned_of_and_not_pruned(
     opening, closing, separator
 ):
     text = f"Name,IP,Note\na,,{opening}\nb,192.0.2.2\nc,,{closing}\nd,,x"
@@ -396,14 +396,14 @@ def test_rows_between_two_stray_quotes_are_told_and_not_pruned(
     assert listed.left_out == {"a", "b", "c"}
 
 
-def test_a_ditto_mark_left_of_the_name_gets_no_machine_pruned():
+def test_rows_swallowed_by_a_ditto_mark_are_not_pruned():
     listed = read('Site,Name\nfra,a\n",b\n\n",c')
 
     assert listed.left_out == {"b", "c"}
 
 
 @pytest.mark.slow
-def test_the_lines_inside_quotes_are_not_kept_as_cells():
+def test_a_long_quoted_cell_is_read_with_bounded_memory():
     text = 'Name,Note\na,"' + 100 * ("\n" + 300 * "ab,") + '"'
 
     tracemalloc.start()
@@ -428,7 +428,7 @@ def test_many_stray_quotes_are_refused():
 
 
 @pytest.mark.parametrize("value", ["#REF!", "#N/A", "#DIV/0!", "#NAME?"])
-def test_an_error_value_sets_and_clears_nothing(value):
+def test_a_spreadsheet_error_value_leaves_the_field_unchanged(value):
     listed = read(f"Name,IP,Rack,Tag\na,{value},{value},#1")
 
     assert listed.machines[0].fields == {"Name": "a", "Meta.tag": "#1"}
@@ -438,14 +438,16 @@ def test_an_error_value_sets_and_clears_nothing(value):
 @pytest.mark.parametrize(
     "text", ["[{},\n{},{},", '{"Nodes": [{},{},{},', "{}\n{}\n{}\n{"]
 )
-def test_nodes_in_json_are_counted_before_the_rest_is_read(text, monkeypatch):
+def test_a_json_list_over_the_row_limit_is_refused_before_it_is_fully_parsed(
+    text, monkeypatch
+):
     monkeypatch.setattr("nodestate.inventory.sheets.ROWS_MAX", 2)
 
     with pytest.raises(TextError, match="ROWS_MAX"):
         read(text)
 
 
-def test_a_port_that_is_left_out_is_told():
+def test_a_dropped_ansible_port_gets_a_warning():
     hostvars = {"a": {"ansible_port": 2222}, "b": {"ansible_ssh_port": 2200}, "c": {}}
     web = {"hosts": ["c"], "vars": {"ansible_port": 2022}}
 

@@ -82,7 +82,7 @@ def test_a_formula_without_a_value_clears_no_cell():
         read_machines(saved(workbook(ours=[*TABLE, ["b", "=B2"]])), {})
 
 
-def test_a_cut_workbook_is_refused():
+def test_a_truncated_workbook_is_refused():
     with pytest.raises(TextError, match="is damaged"):
         read_machines(saved(workbook(ours=TABLE))[:-100], {})
 
@@ -133,7 +133,7 @@ def edited(book, *changes):
         (16, '0" GB"', "16", True),
     ],
 )
-def test_a_cell_is_what_is_shown_or_gets_a_warning(
+def test_a_formatted_cell_is_read_as_displayed_or_gets_a_warning(
     value, number_format, text, is_doubted
 ):
     book = workbook(ours=[["Name", "Tag"], ["a", value]])
@@ -148,7 +148,9 @@ def test_a_cell_is_what_is_shown_or_gets_a_warning(
 @pytest.mark.parametrize(
     ("flag", "names"), [('fullCalcOnLoad="1"', ["a", ""]), ("", ["a", "0"])]
 )
-def test_a_formulas_zero_counts_only_if_it_was_calculated(flag, names):
+def test_a_formula_result_of_zero_is_used_only_if_the_workbook_was_calculated(
+    flag, names
+):
     book = workbook(ours=[*TABLE, [12345, "192.0.2.2"]])
     formula = "<v>12345</v>", "<f>A2</f><v>0</v>"
 
@@ -194,7 +196,7 @@ def test_a_sheet_over_a_limit_is_not_parsed(monkeypatch, limit):
         read_machines(unparsable, {})
 
 
-def test_a_formulas_false_is_a_value():
+def test_a_formula_result_of_false_is_imported_as_a_value():
     book = workbook(ours=[["Name", "Spare"], ["a", False]])
 
     listed = read_machines(edited(book, ('t="b">', 't="b"><f>1=2</f>')), {})
@@ -202,7 +204,9 @@ def test_a_formulas_false_is_a_value():
     assert listed.machines[0].fields["Meta.spare"] == "FALSE"
 
 
-def test_empty_rows_without_numbers_do_not_count_at_the_end(monkeypatch):
+def test_trailing_empty_rows_without_row_numbers_do_not_count_towards_the_limit(
+    monkeypatch,
+):
     empty = "</sheetData>", 3 * '<row><c s="0"/></row>' + "</sheetData>"
     content = edited(workbook(ours=TABLE), empty)
     monkeypatch.setattr("nodestate.inventory.sheets.ROWS_MAX", 2)
@@ -224,7 +228,7 @@ def test_shared_strings_are_read_as_spreadsheets_write_them():
     assert [one.name for one in machines] == ["web", "a_x0041_"]
 
 
-def test_merged_cells_count_once(monkeypatch):
+def test_merged_cells_count_once_towards_the_cell_limit(monkeypatch):
     book = workbook(ours=[["Name", "Rack"], *([name, "r1"] for name in "abcdef")])
     for merged in "B2:B3", "B4:B5", "B6:B7":
         book["ours"].merge_cells(merged)

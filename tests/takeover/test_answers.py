@@ -73,7 +73,9 @@ def serve(api, imported):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("folder", "count"), [(RECORDED, 68), (BUSY, 48)])
-async def test_every_answer_is_nomads(listed, folder, count):
+async def test_an_imported_cluster_answers_as_nomad_did_except_for_listed_deviations(
+    listed, folder, count
+):
     answers = json.loads((folder / "answers.json").read_text())
     meant, wrong = deviations.DeviationList(folder.name, listed), []
     async with running_api(acl_enabled=True) as api:

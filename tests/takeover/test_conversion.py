@@ -66,7 +66,9 @@ def check(state):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("folder", [RECORDED, BUSY])
-def test_state_keeps_the_invariants_and_needs_no_change(folder):
+def test_an_imported_state_keeps_the_invariants_and_the_scheduler_changes_nothing(
+    folder,
+):
     imported = recorded(folder)
     state = imported.state
 
@@ -111,7 +113,7 @@ def test_unchanged_job_files_make_no_new_version():
 
 
 @pytest.mark.slow
-def test_what_nomad_adds_to_a_record_when_it_is_read_is_no_loss(edited):
+def test_fields_that_nomad_computes_on_read_are_not_reported_as_losses(edited):
     losses = edited.imported().report.losses
     edited.first(POLICY)["RulesJSON"] = {"Raw": "node {}"}
     edited.first(EVALUATION)["RelatedEvals"] = [{"ID": "a"}]
@@ -145,14 +147,14 @@ def test_node_stays_in_its_pool_or_gets_the_default(edited, pool, kept):
     assert node.node_pool == kept
 
 
-def test_job_without_a_version_has_the_first(edited):
+def test_a_job_without_a_version_is_imported_as_version_0(edited):
     for job in edited.copies_of("sys"):
         del job["Version"]
 
     assert edited.imported().state.jobs["default", "sys"].version == 0
 
 
-def test_allocation_has_the_fields_of_the_job_that_it_runs(edited):
+def test_an_imported_allocation_has_the_version_and_priority_of_its_job(edited):
     for job in edited.copies_of("web"):
         job |= {"Priority": 70, "ModifyIndex": 380}
 
@@ -174,7 +176,7 @@ def test_live_tasks_keep_the_tokens_that_nomad_signed():
 
 
 @pytest.mark.slow
-def test_version_that_only_an_allocation_has_is_kept(edited):
+def test_a_job_version_found_only_in_an_allocation_is_imported(edited):
     edited.drop(VERSION, ID="web")
 
     state = edited.imported().state
@@ -183,7 +185,7 @@ def test_version_that_only_an_allocation_has_is_kept(edited):
     assert [one.version for one in state.versions_of(WEB)] == [2, 0]
 
 
-def test_version_is_kept_as_its_first_allocation_has_it(edited):
+def test_a_job_version_recovered_from_allocations_uses_the_first_copy(edited):
     edited.drop(VERSION, ID="web")
     carried = [one["Job"] for one in edited.all(ALLOCATION, JobID="web")]
     first, *later = (job for job in carried if job["Version"] == 2)
@@ -335,7 +337,7 @@ def test_token_keeps_its_link_to_a_role_that_is_gone(edited):
     assert (link.id, link.name) == ("gone", "old")
 
 
-def test_numbers_in_a_drivers_config_are_as_json_has_them(edited):
+def test_floats_in_a_driver_config_become_valid_json_numbers(edited):
     for task in edited.tasks_of("sys"):
         task["Config"] = {"whole": 2.0, "part": 0.5, "endless": float("inf")}
 
@@ -373,7 +375,7 @@ def test_scaling_history_without_an_index_has_index_0(edited):
     assert edited.imported().state.scaling_events[WEB].modify_index == 0
 
 
-def test_nil_in_a_map_or_list_of_records_is_left_out(edited):
+def test_nil_entries_in_a_map_or_list_of_records_are_dropped(edited):
     edited.first(NODE)["Drivers"]["gone"] = None
     edited.first(NODE)["Events"] = [None, {"Message": "kept"}]
 
@@ -398,7 +400,7 @@ def test_allocation_from_before_nomad_0_9_keeps_its_resources_and_ports(edited):
         assert found.tasks == expected.allocated_resources.tasks
 
 
-def test_unknown_allocation_says_since_when(edited):
+def test_an_imported_unknown_allocation_records_when_it_became_unknown(edited):
     sent = edited.first(ALLOCATION, JobID="plain")
     sent["ClientStatus"] = "unknown"
 
@@ -416,7 +418,7 @@ def test_tokens_that_an_old_nomad_left_in_a_job_are_dropped(edited):
     assert "hunter2" not in repr(edited.imported().state.versions_of(WEB))
 
 
-def test_count_that_was_corrected_since_does_not_stop_the_import(edited):
+def test_an_excessive_count_in_an_old_job_version_is_capped_and_reported(edited):
     edited.first(VERSION, ID="web", Version=1)["TaskGroups"][0]["Count"] = 300_000
 
     imported = edited.imported()
@@ -436,7 +438,7 @@ def test_compressed_payload_is_unpacked(edited):
     assert base64.b64decode(job.payload) == payload
 
 
-def test_text_that_is_no_utf8_is_kept_with_a_replacement(edited):
+def test_invalid_utf_8_is_imported_with_a_replacement_character(edited):
     edited.first(NODE)["Meta"]["rack"] = b"r\xff"
 
     (node,) = load(pieces_of(edited.imported().state)).nodes.values()
@@ -450,13 +452,13 @@ def test_empty_cluster_has_the_default_namespace(edited):
     assert list(edited.imported().state.namespaces) == ["default"]
 
 
-def test_nomads_own_garbage_collection_is_no_evaluation(edited):
+def test_nomads_core_gc_evaluations_are_not_imported(edited):
     edited.records.append((EVALUATION, {"ID": "gc", "Type": "_core"}))
 
     assert "gc" not in edited.imported().state.evaluations
 
 
-def test_later_nomad_brings_its_job_files_and_keys(edited):
+def test_job_sources_and_wrapped_keys_of_a_later_nomad_are_imported(edited):
     ((key_id, key),) = read_nomad_keys(RECORDED).items()
     wrapping, nonce = bytes(range(32)), bytes(12)
     wrapped = {

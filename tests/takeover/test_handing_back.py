@@ -50,7 +50,7 @@ def live(state, job_id):
     return found
 
 
-def test_only_the_indexes_that_agents_see_change(state):
+def test_hand_back_changes_only_the_modify_indexes_of_allocations(state):
     ran = hand_back(BACKUP, "copy")
 
     copy = read_snapshot(Path("copy"))
@@ -67,7 +67,7 @@ def test_only_the_indexes_that_agents_see_change(state):
 
 
 @pytest.mark.slow
-def test_the_tar_ends_without_padding_and_has_the_index_of_the_table(state):
+def test_the_hand_back_tar_has_no_padding_and_the_new_allocs_table_index(state):
     hand_back(BACKUP, "copy", latest=state)
 
     tar = gzip.decompress(Path("copy").read_bytes())
@@ -77,7 +77,7 @@ def test_the_tar_ends_without_padding_and_has_the_index_of_the_table(state):
 
 
 @pytest.mark.slow
-def test_what_has_ended_since_is_ended_and_gets_an_evaluation(state):
+def test_allocations_ended_since_the_backup_are_ended_and_get_an_evaluation(state):
     plain, web, system = (live(state, name) for name in ("plain", "web", "sys"))
     state.put(State.allocations, replace(plain, client_status="failed"))
     state.put(State.allocations, replace(web, desired_status="stop"))
@@ -121,7 +121,7 @@ def test_a_job_gets_one_evaluation_however_many_allocations_have_ended(state):
 
 
 @pytest.mark.slow
-def test_what_has_started_since_is_running(edited):
+def test_an_allocation_started_since_the_backup_is_handed_back_as_running(edited):
     state = edited.imported().state
     id_ = live(state, "plain").id
     edited.first(ALLOCATION, ID=id_)["ClientStatus"] = "pending"
@@ -131,7 +131,7 @@ def test_what_has_started_since_is_running(edited):
     assert read_snapshot(Path("copy")).state.allocations[id_].client_status == "running"
 
 
-def test_the_index_is_above_what_agents_have_seen_after_a_restore(state):
+def test_the_hand_back_index_exceeds_the_indexes_agents_saw_after_a_restore(state):
     version = state.settings[StateVersion.kind]
     state.put(State.settings, replace(version, agent_index_offset=10**15))
 

@@ -98,7 +98,7 @@ def test_unzipped_or_repacked_archive_is_read(tmp_path, is_packed_again):
 
 
 @pytest.mark.slow
-def test_records_may_span_the_pieces_that_are_read(monkeypatch):
+def test_a_record_split_across_read_buffers_is_read_whole(monkeypatch):
     whole = recorded().report
     monkeypatch.setattr(archive, "READ_BYTES", 37)
 
@@ -114,7 +114,7 @@ def test_progress_only_rises_and_reaches_its_end():
     assert told[0] < told[-1] == 1
 
 
-def test_file_that_changes_between_its_two_readings_is_refused():
+def test_a_snapshot_file_that_changes_during_the_import_is_refused():
     file = io.BytesIO(TAR)
     opened = archive.Archive(file, lambda *_: None)
     file.getbuffer()[TAR.index(b"raw_exec")] ^= 1
@@ -177,7 +177,7 @@ def test_bad_record_is_refused(edited, name):
 
 
 @pytest.mark.slow
-def test_long_record_is_refused_before_it_is_whole(edited, monkeypatch):
+def test_an_oversized_record_is_refused_before_it_is_fully_read(edited, monkeypatch):
     monkeypatch.setattr(archive, "RECORD_BYTES_MAX", 1 << 20)
 
     path = edited.write(b"\0\xdb\xff\xff\xff\xff", bytes(3 << 20))
@@ -201,7 +201,7 @@ def test_long_record_of_few_values_is_read(edited, monkeypatch):
     assert edited.imported().state.nodes
 
 
-def test_what_is_no_file_is_refused(tmp_path):
+def test_a_missing_path_a_directory_or_a_pipe_is_refused_as_a_snapshot(tmp_path):
     os.mkfifo(tmp_path / "pipe")
 
     assert refusal(tmp_path / "none") == "No such file or directory"
@@ -210,7 +210,9 @@ def test_what_is_no_file_is_refused(tmp_path):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("given", [".", "server", "server/keystore", "file"])
-def test_keystore_is_a_data_directory_or_any_part_of_it(tmp_path, given):
+def test_the_keystore_path_may_be_the_data_directory_a_subfolder_or_a_key_file(
+    tmp_path, given
+):
     (folder := tmp_path / "server/keystore").mkdir(parents=True)
     shutil.copy(KEY_FILE, folder)
     shutil.copy(KEY_FILE, tmp_path / "file")
@@ -265,7 +267,7 @@ def own_file(pieces, index):
     return opening + encoder.frame(pieces) + encoder.footer()
 
 
-def test_an_imported_lock_is_held_by_nobody_until_it_runs_out(tmp_path):
+def test_an_imported_lock_keeps_its_lease_but_loses_its_holders_id(tmp_path):
     old = Cluster()
     old.takes(acquire())
     file = written(tmp_path, own_file(pieces_of(old.state), old.index))
@@ -278,7 +280,7 @@ def test_an_imported_lock_is_held_by_nobody_until_it_runs_out(tmp_path):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("name", ["ed888dc-v3", "1855ed5-v3", "1855ed5-v4"])
-def test_snapshot_of_a_release_keeps_its_indexes(tmp_path, name):
+def test_a_snapshot_of_an_earlier_release_is_imported_with_its_indexes(tmp_path, name):
     logs = recordings.read(name).values()
     pieces = max((one.pieces for one in logs), key=len)
     saved = load(pieces)
@@ -293,7 +295,9 @@ def test_snapshot_of_a_release_keeps_its_indexes(tmp_path, name):
     assert "default" in state.namespaces
 
 
-def test_our_variables_need_the_keyring(tmp_path):
+def test_importing_a_nodestate_snapshot_without_its_keyring_reports_lost_variables(
+    tmp_path,
+):
     first = recorded()
     path = written(tmp_path, own_file(pieces_of(first.state), first.index))
     (tmp_path / KEYRING_FILE).write_bytes(first.root_keys[0].line)
@@ -318,7 +322,7 @@ def test_snapshot_with_an_impossible_index_is_refused(tmp_path, index):
     assert refusal(written(tmp_path, content)) == f"it has the index {index}"
 
 
-def test_progress_in_our_snapshot_reaches_its_end(tmp_path):
+def test_progress_reaches_its_end_for_a_nodestate_snapshot(tmp_path):
     content, told = own_file(pieces_of(recorded().state), 9000), []
 
     read_snapshot(written(tmp_path, content), progress=lambda *both: told.append(both))
@@ -326,7 +330,7 @@ def test_progress_in_our_snapshot_reaches_its_end(tmp_path):
     assert told[-1] == (len(content), len(content))
 
 
-def test_our_damaged_snapshot_is_refused(tmp_path):
+def test_a_truncated_or_corrupt_nodestate_snapshot_is_refused(tmp_path):
     content = own_file(pieces_of(recorded().state), 9000)
 
     assert "ends too early" in refusal(written(tmp_path, content[:-50]))

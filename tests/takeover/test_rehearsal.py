@@ -33,14 +33,14 @@ def encoded(state):
     return b"".join(encode_pieces(state))
 
 
-def test_only_these_tables_are_emptied_for_their_secrets():
+def test_the_list_of_tables_emptied_for_their_secrets_is_complete():
     """A secret field in a job or a node must be taken out by itself."""
     tables = (one for one in State.tables if holds_secrets(one.types[1]))
 
     assert {one.name for one in tables if one.is_restored} == WITH_SECRETS
 
 
-def test_all_else_stays_as_the_import_has_it():
+def test_a_rehearsal_keeps_tables_without_secrets_as_imported():
     imported = read_snapshot(OF_NOMAD).state
 
     state = read_rehearsal(OF_NOMAD).imported.state
@@ -51,7 +51,7 @@ def test_all_else_stays_as_the_import_has_it():
     assert state.acl_roles
 
 
-def test_a_node_is_marked_and_has_no_address_to_dial():
+def test_a_rehearsal_marks_a_node_as_adopted_and_clears_its_http_address():
     (before,) = read_snapshot(OF_NOMAD).state.nodes.values()
 
     (node,) = read_rehearsal(OF_NOMAD).imported.state.nodes.values()
@@ -150,7 +150,7 @@ def test_an_external_node_gets_no_agent_and_needs_no_heartbeat(monkeypatch):
     )
 
 
-def test_the_host_name_of_an_external_node_leads_nowhere():
+def test_a_rehearsal_replaces_external_node_addresses_with_reserved_ones():
     state = build.new_state()
     hosts = ["db.example", "10.0.0.9", "db.example", "10.0.0.9.example", ""]
     for number, host in enumerate(hosts):

@@ -25,7 +25,7 @@ def at_risk(report):
     return [(one.name, one.why) for one in report.risks]
 
 
-def test_nothing_of_the_plain_cluster_is_lost():
+def test_importing_a_plain_nomad_cluster_reports_no_loss():
     report = recorded().report
 
     assert report.is_safe
@@ -33,7 +33,7 @@ def test_nothing_of_the_plain_cluster_is_lost():
     assert (report.counts["allocations"], report.counts["variables"]) == (11, 1)
 
 
-def test_what_has_no_table_here_is_named():
+def test_unsupported_record_types_and_fields_are_listed_as_losses():
     report = recorded(BUSY).report
 
     volumes, lost = "field Job.TaskGroups.Volumes", found(report.losses)
@@ -49,7 +49,7 @@ def test_what_has_no_table_here_is_named():
 
 
 @pytest.mark.slow
-def test_deadlines_that_run_on_are_noted(edited):
+def test_the_report_notes_running_drains_deployments_and_disconnect_timers(edited):
     edited.first(SCHEDULER)["PauseEvalBroker"] = True
     for job in edited.copies_of("web"):
         job["TaskGroups"][0]["StopAfterClientDisconnect"] = 90 * 10**9
@@ -131,14 +131,16 @@ def test_ended_allocation_without_its_job_is_not_at_risk(edited):
     assert (list(found(report.losses)), report.risks) == (["allocations"], ())
 
 
-def test_node_that_is_down_needs_no_rpc(edited):
+def test_disabled_rpc_is_no_loss_if_all_nodes_are_down(edited):
     edited.first(NODE)["Status"] = "down"
     imported, config = edited.imported(), ServerConfig(acl_enabled=True, rpc="")
 
     assert not with_settings(imported.report, imported.state, config).losses
 
 
-def test_every_dropped_field_is_named_and_weighed(edited):
+def test_every_dropped_field_is_a_loss_and_relevant_ones_put_allocations_at_risk(
+    edited,
+):
     unknown = {f"New{number}": 1 for number in range(WARNINGS_MAX)}
     volume = {"Type": "host", "Source": "data", "PerAlloc": True}
     for job in edited.copies_of("sys"):
@@ -172,7 +174,7 @@ def test_job_that_would_be_invalid_here_is_named(edited):
     assert "priority must be between" in loss.why
 
 
-def test_timetable_that_cannot_be_read_is_disabled_in_every_version(edited):
+def test_an_invalid_cron_spec_is_disabled_in_every_job_version(edited):
     for job in edited.copies_of("cron"):
         job["Periodic"]["Specs"] = ["0 3"]
 
@@ -198,7 +200,9 @@ def test_timetable_that_cannot_be_read_is_disabled_in_every_version(edited):
         ({"Specs": ["0,30, 9 15 * *,6-7", "0 9 * * 0-7", "0 9 * * 1-5,7,5L"]}, None),
     ],
 )
-def test_timetable_that_may_launch_at_other_times_is_named(edited, periodic, note):
+def test_a_cron_spec_that_may_launch_at_other_times_than_in_nomad_is_noted(
+    edited, periodic, note
+):
     for job in edited.copies_of("cron"):
         job["Periodic"].update(periodic)
 
@@ -210,7 +214,7 @@ def test_timetable_that_may_launch_at_other_times_is_named(edited, periodic, not
     assert not imported.report.losses
 
 
-def test_timetable_of_a_stopped_job_is_not_named(edited):
+def test_the_cron_spec_of_a_stopped_job_is_not_noted(edited):
     for job in edited.copies_of("cron"):
         job["Periodic"]["TimeZone"], job["Stop"] = "Local", True
 
@@ -294,7 +298,7 @@ def test_settings_that_do_not_fit_the_cluster_are_losses(settings, lost):
     assert list(found(report.losses)) == lost
 
 
-def test_a_finding_counts_all_records_and_names_the_first():
+def test_a_finding_counts_all_records_but_lists_a_limited_number_of_names():
     findings = Findings()
     for name in ("0", *map(str, range(NAMES_MAX + 5))):
         findings.add("jobs", "why", name)

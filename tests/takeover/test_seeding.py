@@ -42,7 +42,9 @@ def tree(directory):
 
 
 @pytest.mark.parametrize("is_there", [False, True])
-async def test_only_the_owner_may_read_it(tmp_path, imported, is_there):
+async def test_the_imported_data_directory_is_readable_only_by_its_owner(
+    tmp_path, imported, is_there
+):
     directory = tmp_path / "var" / "data"
     if is_there:
         directory.mkdir(0o755, parents=True)
@@ -147,7 +149,9 @@ async def test_failure_at_any_write_leaves_nothing(
     assert (tmp_path / name / "identity").exists()
 
 
-async def test_any_server_that_knows_the_members_is_seeded(tmp_path, imported):
+async def test_any_listed_server_can_be_seeded_but_not_a_joining_server(
+    tmp_path, imported
+):
     second = lay_out(tmp_path)[1]
     config = load_config(second.config_path, {}, {"data_dir": str(second.data_dir)})
 
@@ -186,7 +190,9 @@ def answer_of(files, path, is_wanted=lambda answer: answer.status == 200):
 
 
 @pytest.mark.slow
-def test_empty_servers_that_start_first_wait_and_are_taken_in(tmp_path, imported):
+def test_empty_servers_started_before_the_seeded_server_wait_and_then_join(
+    tmp_path, imported
+):
     settings = {"acl_enabled": True, "segment_bytes": SEGMENT_BYTES}
     first, *others = laid_out = lay_out(tmp_path, settings=settings)
     config = load_config(first.config_path, {}, {"data_dir": str(first.data_dir)})
