@@ -9,7 +9,9 @@ LINE = b'{"event":"journal is not in its place","error":"gone","advice":"Act."}\
 TOLD = "Error: server1: journal is not in its place: gone. Act."
 
 
-def test_new_alarms_are_told_once_even_from_a_deleted_or_emptied_log(tmp_path):
+def test_each_log_alarm_is_printed_once_even_if_the_log_is_deleted_or_truncated(
+    tmp_path,
+):
     (files,) = lay_out(tmp_path, count=1)
     files.log_path.parent.mkdir()
     files.log_path.write_bytes(LINE)

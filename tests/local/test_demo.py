@@ -29,7 +29,7 @@ def test_nodes_are_distinct_and_spread_over_datacenters_and_racks():
 
 
 @pytest.mark.slow
-def test_the_rule_opens_the_overheating_node_however_often_it_relapses():
+def test_the_demo_rule_releases_the_overheating_node_after_every_relapse():
     with simulated_cluster(1) as cluster:
         client = cluster.client
         node = cluster.add_node(NodeClass="gpu", NodePool=POOL)
@@ -42,7 +42,7 @@ def test_the_rule_opens_the_overheating_node_however_often_it_relapses():
         assert [one for one, _ in groupby(closed)] == [False, True] * 4 + [False]
 
 
-def test_the_rule_is_for_no_real_node():
+def test_the_demo_rule_matches_no_real_node():
     with simulated_cluster(1) as cluster:
         cluster.add_node(NodeClass="gpu")
         cluster.client.node_rules.put(RULE.name, RULE)
@@ -50,7 +50,7 @@ def test_the_rule_is_for_no_real_node():
         assert cluster.client.node_rules.status(RULE.name).matching_count == 0
 
 
-def test_the_broken_job_cannot_land_in_the_dead_rack_where_no_log_is_read():
+def test_the_demos_failing_job_cannot_be_placed_in_the_dead_rack():
     (broken,) = (job for job in JOBS if SIMULATED_FAILURE in job_file(job))
     nodes = [one.node for one in demo_nodes()]
     dead = {one["NodeClass"] for one in nodes if one["Meta"]["rack"] == DEAD_RACK}
@@ -79,7 +79,7 @@ def test_each_job_is_accepted_and_keeps_its_file():
 
 
 @pytest.mark.slow
-def test_a_job_says_why_it_fails_and_another_has_checks_that_pass():
+def test_the_demo_has_a_failing_job_with_stderr_and_a_job_with_passing_checks():
     with simulated_cluster(1) as cluster:
         client = cluster.client
         cluster.run_agents(1)
@@ -105,7 +105,7 @@ def test_a_job_says_why_it_fails_and_another_has_checks_that_pass():
 
 
 @pytest.mark.release
-def test_the_demo_lives_and_takes_no_real_work(tmp_path):
+def test_the_demo_runs_its_jobs_and_faults_and_places_no_real_job(tmp_path):
     with (
         running_up(tmp_path, "-servers=1", "-demo") as up,
         SyncClient(up.addresses) as client,

@@ -77,7 +77,7 @@ def pretend(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
-def test_a_role_resumes_the_server_that_was_paused_in_it(pretend, role):
+def test_resume_by_role_finds_the_server_that_had_the_role_when_paused(pretend, role):
     cluster = pretend(5)
     cluster.send_signal("leader", "pause")
     cluster.send_signal("follower", "pause")
@@ -88,7 +88,7 @@ def test_a_role_resumes_the_server_that_was_paused_in_it(pretend, role):
     assert [*cluster.faults()] == ["server5" if role == "leader" else "server1"]
 
 
-def test_resume_passes_over_a_former_leader_with_another_fault(pretend):
+def test_resume_leader_skips_a_former_leader_that_is_isolated_but_not_paused(pretend):
     cluster = pretend(5)
     cluster.isolate("leader")
     cluster.send_signal("leader", "pause")
@@ -98,7 +98,7 @@ def test_resume_passes_over_a_former_leader_with_another_fault(pretend):
     assert cluster.faults() == {"server1": ["isolated"]}
 
 
-def test_a_role_heals_all_faults_of_its_server_and_no_other(pretend):
+def test_heal_by_role_clears_all_faults_of_that_server_only(pretend):
     cluster = pretend(5)
     cluster.isolate("leader")
     cluster.send_signal("server1", "kill")
@@ -123,7 +123,7 @@ def test_healing_one_server_of_a_minority_waits_for_no_leader(pretend):
     assert "no majority" in cluster.said[-1]
 
 
-def test_a_role_that_was_not_broken_means_the_server_that_has_it_now(pretend):
+def test_a_role_without_a_recorded_fault_resolves_to_its_current_holder(pretend):
     cluster = pretend()
     cluster.send_signal("leader", "kill")
     assert cluster.find_broken("leader").name == "server1"
@@ -144,7 +144,7 @@ def test_a_role_that_was_not_broken_means_the_server_that_has_it_now(pretend):
         (lambda one: one.heal("server3"), "server3 has no fault"),
     ],
 )
-def test_asking_for_what_holds_already_only_warns(pretend, act, said):
+def test_a_redundant_fault_or_heal_command_only_warns(pretend, act, said):
     cluster = pretend()
     cluster.send_signal("server1", "pause")
     cluster.isolate("server2")
@@ -155,7 +155,7 @@ def test_asking_for_what_holds_already_only_warns(pretend, act, said):
     assert cluster.faults() == {"server1": ["paused"], "server2": ["isolated"]}
 
 
-def test_resuming_a_role_only_warns_while_no_server_is_paused(pretend):
+def test_resume_by_role_only_warns_if_no_server_is_paused(pretend):
     cluster = pretend()
     cluster.isolate("server3")
 
@@ -172,7 +172,7 @@ def test_resuming_a_role_only_warns_while_no_server_is_paused(pretend):
         (lambda one: one.isolate("follower"), "no follower"),
     ],
 )  # fmt: skip
-def test_a_role_that_misses_the_broken_server_fails(pretend, act, said):
+def test_a_role_that_resolves_to_no_matching_server_is_an_error(pretend, act, said):
     cluster = pretend()
     cluster.send_signal("server1", "pause")
     cluster.isolate("server2")
@@ -181,7 +181,7 @@ def test_a_role_that_misses_the_broken_server_fails(pretend, act, said):
         act(cluster)
 
 
-def test_a_killed_server_is_down_before_its_keeper_has_waited_for_it(pretend):
+def test_a_killed_server_counts_as_down_before_it_is_reaped(pretend):
     cluster = pretend(1)
     pids = cluster.pids()
 
@@ -200,7 +200,7 @@ def test_a_server_that_was_started_by_hand_cannot_be_isolated(pretend):
         pretend(is_kept=False).isolate("server1")
 
 
-def test_isolation_does_not_outlive_its_keeper(pretend, monkeypatch):
+def test_injected_isolation_is_cleared_when_up_starts_or_stops(pretend, monkeypatch):
     cluster = pretend()
     monkeypatch.setattr(cluster, "check_ports", lambda: None)
     cluster.isolate("server1")
@@ -212,7 +212,7 @@ def test_isolation_does_not_outlive_its_keeper(pretend, monkeypatch):
     assert [one.name for one in cluster.faults_path.parent.iterdir()] == [LOCK_NAME]
 
 
-def test_looking_at_a_stopped_cluster_and_stopping_it_leave_no_file(tmp_path):
+def test_status_and_down_on_a_stopped_cluster_create_no_file(tmp_path):
     """`up` removes its directory while `local down` is still at work."""
     configs = write_configs(tmp_path, 3, 4646, has_rpc=False)
     cluster = LocalCluster(configs, tmp_path, print)
@@ -232,7 +232,7 @@ def test_a_server_is_paused_although_the_disk_is_full(pretend, monkeypatch):
     assert cluster.faults() == {"server1": ["paused"]}
 
 
-def test_switches_shorten_no_file(tmp_path):
+def test_opening_the_fault_switches_does_not_truncate_an_existing_file(tmp_path):
     path = tmp_path / "other"
     path.write_text(text := "a file that the variable names by mistake")
 

@@ -12,7 +12,7 @@ from nodestate.local.probe import ServerAnswer
 from nodestate.local.processes import program_off_path
 
 
-def test_a_link_on_the_path_counts_as_the_program(tmp_path, monkeypatch):
+def test_a_symlink_on_path_counts_as_nodestate_being_on_path(tmp_path, monkeypatch):
     program, link = tmp_path / "venv/nodestate", tmp_path / "bin/nodestate"
     for path in (program, link):
         path.parent.mkdir()
@@ -63,7 +63,7 @@ def watched(tmp_path, monkeypatch):
         ([({}, 0), ({1: ["down"]}, 3)], ["server3 leads, after 1.0 s without a leader"]),
     ],
 )  # fmt: skip
-async def test_each_fault_and_each_election_is_told_once(
+async def test_up_prints_each_fault_and_each_election_once(
     watched, monkeypatch, looks, told
 ):
     for faults, leader in looks:
@@ -77,7 +77,7 @@ async def test_each_fault_and_each_election_is_told_once(
 
 
 @pytest.mark.parametrize("hangs", [True, False])
-async def test_a_fault_during_a_question_is_told_before_its_election(
+async def test_a_fault_during_a_leader_query_is_printed_before_the_election(
     watched, monkeypatch, hangs
 ):
     async def ask_leader(*_):
@@ -101,7 +101,9 @@ async def test_a_fault_during_a_question_is_told_before_its_election(
     ]
 
 
-async def test_faults_are_told_although_they_cannot_be_written(tmp_path, monkeypatch):
+async def test_up_prints_faults_even_if_the_faults_file_cannot_be_written(
+    tmp_path, monkeypatch
+):
     said = []
     configs = write_configs(tmp_path, 1, 4646, has_rpc=False)
     cluster = LocalCluster(configs, tmp_path, said.append)  # without a data directory

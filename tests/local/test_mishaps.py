@@ -41,7 +41,9 @@ def delete_data(directory):
         pytest.param(1, True, marks=pytest.mark.release),
     ],
 )
-def test_the_refused_start_says_how_to_get_every_write_back(tmp_path, count, waits):
+def test_after_journals_are_deleted_the_advice_of_up_recovers_every_write(
+    tmp_path, count, waits
+):
     with running_up(tmp_path, f"-data-dir={FOLDER}", f"-servers={count}") as up:
         delete_logs(tmp_path / FOLDER)
         if waits:
@@ -74,7 +76,7 @@ def test_the_refused_start_says_how_to_get_every_write_back(tmp_path, count, wai
 
 
 @pytest.mark.release
-def test_up_leads_out_of_two_empty_directories(tmp_path):
+def test_the_advice_of_up_recovers_from_two_deleted_data_directories(tmp_path):
     with running_up(tmp_path, "-data-dir=u") as up:
         addresses = up.addresses
         ask(addresses.split(",")[2], "var put", "oven", "heat=high")
@@ -99,7 +101,7 @@ def test_up_leads_out_of_two_empty_directories(tmp_path):
 
 
 @pytest.mark.release
-def test_a_wiped_cluster_starts_empty_and_keeps_every_write_aside(tmp_path):
+def test_a_wiped_cluster_starts_empty_and_its_rescue_snapshot_has_every_write(tmp_path):
     with running_up(tmp_path, "-data-dir=u") as up:
         delete_data(tmp_path / "u")
         until(lambda: up.output().count(".snap") >= 3, WORK_DEADLINE_S)
@@ -123,7 +125,7 @@ def test_a_wiped_cluster_starts_empty_and_keeps_every_write_aside(tmp_path):
 
 
 @pytest.mark.release
-def test_a_cluster_that_is_thrown_away_as_it_stops_does_not_come_back(tmp_path):
+def test_a_data_directory_deleted_during_shutdown_is_not_recreated(tmp_path):
     with running_up(tmp_path, "-data-dir=u", "-servers=1") as up:
         # Frozen until `up` stops it, the server cannot notice the removal earlier.
         paused = ask(up.addresses, "local pause", "server1")
@@ -148,7 +150,9 @@ def test_a_cluster_that_is_thrown_away_as_it_stops_does_not_come_back(tmp_path):
         ("server members", 1),
     ],
 )
-def test_only_a_command_that_just_prints_ends_at_a_closed_pipe(tmp_path, words, code):
+def test_a_closed_pipe_fails_only_commands_that_do_nothing_but_print(
+    tmp_path, words, code
+):
     reading, writing = os.pipe()
     os.close(reading)
     with os.fdopen(writing, "wb") as pipe, running_up(tmp_path, "-servers=1") as up:

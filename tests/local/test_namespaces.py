@@ -50,7 +50,7 @@ def kept(cluster, *box):
         yield process
 
 
-def test_a_cluster_in_another_network_is_found_neither_by_address_nor_by_files(cluster):
+def test_a_cluster_in_another_network_namespace_is_not_found(cluster):
     (files,) = cluster.servers
     with kept(cluster, *UNSHARE, "--net"):
         assert find_running([files.http], print) is None

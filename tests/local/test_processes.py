@@ -28,7 +28,7 @@ from tests.fakes import FakeClock
 ROOT = Path(__file__).parents[2]
 
 
-def test_every_server_gets_a_configuration_that_a_server_takes(tmp_path):
+def test_each_generated_server_config_loads(tmp_path):
     servers = lay_out(tmp_path, settings={"log_level": "debug"})
 
     configs = [load_config(files.config_path, {}, {}) for files in servers]
@@ -48,7 +48,7 @@ def test_no_two_servers_share_a_port_or_a_directory(tmp_path):
     assert len({files.data_dir for files in servers}) == 5
 
 
-def test_a_laid_out_server_is_read_back_as_it_was(tmp_path):
+def test_a_servers_paths_and_addresses_are_read_back_from_its_config(tmp_path):
     (files,) = lay_out(tmp_path, count=1)
 
     assert read_server_files(files.config_path, directory=tmp_path) == files
@@ -83,7 +83,7 @@ def test_settings_are_written_as_toml_reads_them(tmp_path, value):
     assert read["anything"] == value
 
 
-def test_the_end_of_a_log_can_be_had_when_the_log_is_gone(tmp_path):
+def test_log_tail_returns_the_last_lines_or_says_that_there_is_no_log(tmp_path):
     (files,) = lay_out(tmp_path, count=1)
     process = ServerProcess(files)
     files.log_path.parent.mkdir()
@@ -159,7 +159,7 @@ def test_a_port_that_somebody_listens_at_is_not_free():
 
 
 @pytest.mark.slow
-def test_a_port_is_taken_once_even_if_nobody_listens_yet():
+def test_a_claimed_port_cannot_be_claimed_by_another_process():
     command = (
         "from nodestate.local.processes import _claim_port; print(_claim_port({}))"
     )
@@ -188,7 +188,7 @@ def test_no_task_is_given_the_port_of_a_server():
     assert FREE_PORTS.stop <= DYNAMIC_PORT_MIN
 
 
-def test_free_ports_are_free_different_and_none_of_the_clients():
+def test_free_ports_are_distinct_unused_and_below_the_ephemeral_range():
     ports = take_free_ports(6)
 
     assert len(set(ports)) == 6
@@ -199,7 +199,7 @@ def test_free_ports_are_free_different_and_none_of_the_clients():
 @pytest.mark.skipif(
     psutil.MACOS, reason="needs a process status that tells running from sleeping"
 )
-def test_a_start_runs_out_only_while_no_process_is_at_work():
+def test_the_start_deadline_is_extended_while_a_process_is_busy():
     clock = FakeClock()
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as idle:
         idle.send_signal(signal.SIGSTOP)
@@ -215,7 +215,7 @@ def test_a_start_runs_out_only_while_no_process_is_at_work():
     assert seen == [(False, False), (False, True), (True, True)]
 
 
-def test_on_macos_a_process_that_is_called_running_may_hang(monkeypatch):
+def test_on_macos_a_running_process_does_not_extend_the_start_deadline(monkeypatch):
     monkeypatch.setattr("psutil.MACOS", True)
     clock = FakeClock()
     deadline = StartDeadline(30, lambda: [os.getpid()], clock)

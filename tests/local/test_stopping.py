@@ -38,7 +38,9 @@ signal.sigwait([signal.SIGUSR1])
         ([SAVING_AT_STOP, "server started"], False),
     ],
 )
-def test_a_log_shows_a_save_until_its_end_or_the_next_start(tmp_path, lines, is_saving):
+def test_a_server_counts_as_saving_until_its_log_shows_an_end_or_a_restart(
+    tmp_path, lines, is_saving
+):
     path = tmp_path / "log"
     path.write_text("\n".join(lines))
     with path.open("rb") as log:
@@ -71,7 +73,7 @@ def test_a_hung_server_gets_more_time_only_while_it_saves(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["up", "down"])
-def test_a_saving_server_is_awaited_though_paused_and_without_its_log(
+def test_shutdown_waits_for_a_saving_server_even_if_paused_and_its_log_is_deleted(
     tmp_path, monkeypatch, command
 ):
     if command == "down" and sys.platform != "linux":

@@ -14,12 +14,12 @@ def switched(folder):
     return with_switches(SYSTEM_PARTS, {SWITCHES_VARIABLE: str(folder / "a.switches")})
 
 
-def test_without_the_variable_the_parts_stay_as_they_are():
+def test_without_the_switches_variable_a_server_gets_no_fault_injection():
     assert with_switches(SYSTEM_PARTS, {}) is SYSTEM_PARTS
     assert with_switches(SYSTEM_PARTS, {SWITCHES_VARIABLE: ""}) is SYSTEM_PARTS
 
 
-def test_nodes_are_tried_in_order_once_the_file_exists(tmp_path):
+def test_the_scheduler_tries_nodes_in_order_once_the_switch_file_exists(tmp_path):
     order = switched(tmp_path).node_order
     nodes = [*range(20)]
     at_random = [*shuffled(nodes, SeededRandom(1))]
@@ -29,7 +29,7 @@ def test_nodes_are_tried_in_order_once_the_file_exists(tmp_path):
     assert [*order(nodes, SeededRandom(1))] == nodes
 
 
-def test_a_server_names_the_faults_that_are_listed_beside_its_switches(tmp_path):
+def test_a_server_reads_injected_faults_from_the_faults_file(tmp_path):
     fault_of = switched(tmp_path).fault_of
 
     assert fault_of("a") == ""

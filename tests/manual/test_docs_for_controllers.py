@@ -38,7 +38,7 @@ def running(command, **options):
             process.kill()
 
 
-def test_two_copies_of_the_controller_outlast_a_server_and_their_leader(
+def test_the_guides_controller_survives_losing_a_server_and_its_leading_copy(
     cluster, tmp_path
 ):
     (program,) = examples(PAGE)
@@ -85,7 +85,9 @@ def test_two_copies_of_the_controller_outlast_a_server_and_their_leader(
 
 
 @pytest.mark.skipif(not shutil.which("jq"), reason="needs jq: .ci/programs installs it")
-def test_the_script_follows_changes_failures_and_a_restore(cluster, tmp_path):
+def test_the_guides_shell_script_tracks_nodes_through_failures_and_a_restore(
+    cluster, tmp_path
+):
     (block,) = examples(PAGE, "sh")
     script = block.partition("<<'END'\n")[2].partition("END\n")[0]
     cache = tmp_path / "nodes.json"

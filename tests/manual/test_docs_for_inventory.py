@@ -166,7 +166,7 @@ def variables_in_ansible(shell, directory):
     return {one["node_name"]: one for one in found}
 
 
-def test_the_guide_registers_probes_hands_over_and_patches(tmp_path):
+def test_the_inventory_guide_works_with_real_ansible_and_prometheus(tmp_path):
     programs = tmp_path / "bin"
     programs.mkdir()
     for name, text in STAND_INS.items():

@@ -23,7 +23,7 @@ PAGE = "docs/integrate/nodes-api.md"
 
 
 @pytest.mark.slow
-def test_the_table_has_each_requests_permission_and_whether_it_blocks():
+def test_the_nodes_api_table_matches_each_routes_permission_and_blocking():
     rows = re.findall(r"(?m)^\| \[`(\w+) (\S+)`\S+ \| (.+) \| (\w+) \|", text_of(PAGE))
     paths = describe(ROUTES)["paths"]
 
@@ -56,7 +56,7 @@ def assert_shows(shown, answer):
 
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("curl"), reason="needs curl on PATH")
-def test_each_request_gets_the_answer_that_is_shown(tmp_path):
+def test_the_nodes_api_page_shows_the_real_response_to_each_request(tmp_path):
     shown = re.findall(r"(?m)^([\[{].*)\n```", text_of(PAGE))
     script = "\necho\n".join(["set -e", *(one for one, _ in commands_of(PAGE))])
 

@@ -88,7 +88,7 @@ def test_the_servers_of_the_guides_are_trusted_on_each_port(tmp_path, monkeypatc
         assert_trusted(load_config(path, {}, {}), number)
 
 
-def test_the_guide_sets_a_cluster_up_within_two_screens():
+def test_the_production_guides_setup_steps_fit_on_two_screens():
     steps, end, _ = text_of("operate/production.md").partition("The cluster is set up.")
 
     assert end

@@ -271,13 +271,13 @@ def test_every_command_of_a_page_works(programs, tmp_path, page):
 
 
 @pytest.mark.slow
-def test_no_page_is_left_out_that_has_a_command_to_run():
+def test_pages_listed_as_having_nothing_to_run_have_no_runnable_command():
     for page in NOTHING_TO_RUN:
         assert {is_run for _, is_run in commands_of(page)} == {False}, page
 
 
 @pytest.mark.slow
-def test_what_is_not_run_is_on_some_page():
+def test_every_entry_in_the_lists_of_skipped_commands_is_on_some_page():
     commands = [command for page in PAGES for command, _ in commands_of(page)]
 
     for words in (*NOT_RUN, *LEFT_RUNNING):
@@ -285,7 +285,7 @@ def test_what_is_not_run_is_on_some_page():
 
 
 @pytest.mark.slow
-def test_what_is_not_run_is_spelt_right():
+def test_documented_commands_that_are_not_run_still_parse():
     """A command of ours that is not run parses at least: its words, flags and values."""
     for page in PAGES:
         for command, is_run in commands_of(page):
@@ -297,7 +297,7 @@ def test_what_is_not_run_is_spelt_right():
 
 
 @pytest.mark.slow
-def test_commands_that_stand_in_sentences_have_these_flags():
+def test_commands_quoted_in_prose_exist_and_use_only_real_flags():
     for page in PAGES:
         prose = re.sub(r"(?s)```.*?```|<!-- Written by scripts/.*", "", text_of(page))
         for code in re.findall(r"`([^`]+)`", prose):

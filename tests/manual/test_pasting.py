@@ -79,7 +79,7 @@ def test_the_shell_blocks_can_be_pasted_on_a_mac(pages):
     ] == []
 
 
-def test_each_kind_of_trap_is_found():
+def test_the_checker_finds_each_kind_of_shell_code_that_breaks_on_a_mac():
     for script in (
         "ls  # it's a comment, isn't it",
         "# a comment",
@@ -101,7 +101,7 @@ def test_each_kind_of_trap_is_found():
         assert traps_in(script), script
 
 
-def test_quotes_and_here_documents_hide_traps():
+def test_the_checker_ignores_quoted_text_and_here_documents():
     for script in (
         "cat <<'END'\n#!/bin/sh\nls * # it's a comment\nEND",
         "curl 'a?b=*!c # d' \"$api?e[0]\" $host:4646/#top",

@@ -126,7 +126,9 @@ def url(request, server, tmp_path):
         yield url
 
 
-async def test_events_blocking_reads_and_websockets_pass(url):
+async def test_event_streams_blocking_queries_and_websockets_pass_through_the_proxy(
+    url,
+):
     node = build.node_body(build.id_of(int(url.rpartition(":")[2])))
     timeout = aiohttp.ClientTimeout(total=DEADLINE_S)
     async with (
@@ -152,7 +154,7 @@ async def test_events_blocking_reads_and_websockets_pass(url):
 
 
 @pytest.mark.release
-async def test_agents_and_readers_rest_behind_nginx_with_its_defaults(tmp_path):
+async def test_idle_agents_and_readers_get_no_errors_behind_a_default_nginx(tmp_path):
     grace_s = ServerConfig().heartbeat_grace_s
     with ExitStack() as stack:
         running = running_server(tmp_path / "server", heartbeat_grace_s=grace_s)
@@ -245,7 +247,9 @@ async def rest_behind(url, name, folder):
 
 
 @pytest.mark.parametrize("program", ["nginx", "haproxy"])
-async def test_doctor_and_stale_reads_pass_without_a_majority(program, tmp_path):
+async def test_doctor_and_stale_reads_work_through_the_proxy_without_quorum(
+    program, tmp_path
+):
     cluster = RunningCluster(tmp_path, count=3, settings=QUICK)
     survivor, *others = cluster.servers
     with ExitStack() as stack:
@@ -400,7 +404,9 @@ async def test_nginx_repeats_no_websocket_since_it_may_run_a_command(tmp_path):
 
 @pytest.mark.parametrize("method", ["PUT", "POST", "DELETE"])
 @pytest.mark.parametrize("size", [2, 500_000], ids=["in memory", "in a file"])
-async def test_nginx_takes_an_unsent_write_past_dead_servers(method, size, tmp_path):
+async def test_nginx_retries_an_unsent_write_on_the_next_live_server(
+    method, size, tmp_path
+):
     line = f"{method} /v1/job/a%2Fb?namespace=c"
     body = b"x" * size
     async with nginx_before_failures(tmp_path, dead_count=2) as (url, arrived):

@@ -115,7 +115,7 @@ def has_rows(printed, shown, server1="server1"):
     return all(row in remaining for row in rows_of(shown, "server1"))
 
 
-def test_the_commands_of_the_readme(programs, tmp_path):
+def test_the_commands_of_the_readme_work(programs, tmp_path):
     """`nodestate up` stands for `scripts/run`, whose ports are fixed."""
     reader = Reader("README.md", programs, tmp_path)
     found = reader.run("python -c 'import nodestate; print(nodestate.__file__)'")
@@ -233,7 +233,7 @@ def test_pytest_finds_the_fixtures_of_an_installed_wheel(programs, tmp_path):
     assert ran.returncode == 0, ran.stdout
 
 
-def test_the_quick_start(programs, tmp_path):
+def test_the_commands_of_the_quick_start_work(programs, tmp_path):
     reader = Reader("docs/start/quick-start.md", programs, tmp_path)
 
     with ExitStack() as stack:
@@ -362,7 +362,7 @@ def search_for_the_node(reader):
         assert [row["Subjects"] for row in rows] == [["web1"]] * 5
 
 
-def test_the_guide_to_the_log(programs, tmp_path):
+def test_the_commands_of_the_log_guide_print_what_it_shows(programs, tmp_path):
     reader = Reader(LOG_GUIDE, programs, tmp_path)
     reader.environment |= SLOW_ELECTIONS
     *tables, projected = blocks_of("text")

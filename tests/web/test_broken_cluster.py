@@ -139,7 +139,9 @@ def test_the_guide_shows_a_partition_a_refused_write_and_the_healing(up, page):
     assert_no_fault(page)
 
 
-def test_a_paused_leader_is_resumed_as_leader_after_an_election(up, page):
+def test_local_resume_leader_resumes_the_paused_former_leader_after_an_election(
+    up, page
+):
     page.goto(f"{up.addresses.split(',')[0]}/ui/servers")
     assert_no_fault(page)
     before = len(up.output())

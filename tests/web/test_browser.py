@@ -114,7 +114,7 @@ def test_a_node_is_found_closed_and_opened_with_the_keyboard_alone(server, page)
     expect(page.get_by_role("application")).to_be_focused()
 
 
-def test_the_map_fits_and_its_filters_are_in_the_address(server, page):
+def test_the_node_map_fits_the_viewport_and_keeps_its_filters_in_the_url(server, page):
     for first in (0, 400, 800):  # more than one page of the list
         server.client.agents.register_batch(make_fleet(range(first, first + 400)))
     server.client.nodes.set_eligibility(node_id(47), "ineligible")
@@ -177,7 +177,9 @@ def test_several_nodes_are_sorted_selected_and_drained_together(server, page):
     expect(headline(page)).to_have_text("All 4 nodes are ready")
 
 
-def test_a_drain_promises_no_gap_only_to_a_service_with_a_check(server, page):
+def test_the_drain_form_warns_of_a_possible_gap_for_a_service_without_checks(
+    server, page
+):
     agents = server.run_agents(1, speed=100)
     wanted = job()
     wanted["TaskGroups"][0]["Services"] = [{"Name": "http", "Provider": "nomad"}]
@@ -192,7 +194,9 @@ def test_a_drain_promises_no_gap_only_to_a_service_with_a_check(server, page):
     expect(details(page)).to_contain_text("gap possibleTo avoid failed requests: give")
 
 
-def test_a_drain_says_who_would_notice_and_shows_both_copies(server, page):
+def test_a_start_first_drain_previews_outages_and_shows_old_and_new_allocations(
+    server, page
+):
     agents = server.run_agents(1, speed=100)
     server.client.jobs.register(job())
     (old,) = until(
@@ -300,7 +304,7 @@ def test_history_is_searched_paged_and_followed(server, page):
     expect(main(page)).to_contain_text("Disk full.This server lacks the entries 5 to 8")
 
 
-def test_only_what_belongs_together_is_one_line(server, page):
+def test_the_change_feed_merges_only_related_changes_into_one_line(server, page):
     def entry(second, kind, name, field, before, after, reason=""):
         fields = [{"Name": field, "Before": before, "After": after}]
         change = {"Kind": kind, "ID": name, "Name": name, "Fields": fields}
@@ -355,7 +359,7 @@ def test_only_what_belongs_together_is_one_line(server, page):
     ]
 
 
-def test_one_can_look_back_to_before_the_page_was_opened(server, page):
+def test_the_page_shows_past_states_from_before_it_was_opened(server, page):
     def expect_then(counts):
         expect(headline(page)).to_have_text(re.compile(rf"At [^,]*\d: {counts}$"))
 
@@ -406,7 +410,7 @@ def test_one_can_look_back_to_before_the_page_was_opened(server, page):
 # Holds
 
 
-def test_a_node_is_held_by_two_and_opens_when_both_release_it(server, page):
+def test_a_node_with_two_holds_becomes_eligible_when_both_are_released(server, page):
     nodes, node = server.client.nodes, server.add_node(Name="web1")
     page.goto(f"{server.url}/ui/clients/{node.id}")
     click(page, "button", "Hold…")
@@ -521,7 +525,7 @@ def suspend_a_rule(client, numbers, **more):
     until(lambda: client.node_rules.read("full").standing == "suspended")
 
 
-def test_a_suspended_rule_is_resumed_and_then_shows_whom_it_holds(server, page):
+def test_a_suspended_rule_is_resumed_and_then_lists_its_held_nodes(server, page):
     server.client.agents.register_batch(make_fleet(range(3)))
     server.client.node_rules.set_budget(percent=50)
     suspend_a_rule(server.client, (0, 1))
@@ -602,7 +606,7 @@ def test_a_drain_is_previewed_and_followed_while_the_leader_dies(page):
         expect(lines(page)).to_contain_text(told)
 
 
-def test_a_finding_of_doctor_needs_care_and_a_note_does_not(tmp_path, page):
+def test_the_overview_shows_doctors_warnings_but_not_its_notes(tmp_path, page):
     unmounted = {"backup_dir": str(tmp_path / "unmounted" / "backups")}
     with running_cluster(1, settings=unmounted) as cluster:
         cluster.add_node()
@@ -633,7 +637,7 @@ def test_a_job_that_is_set_aside_is_named(server, page):
     expect(page.get_by_role("link", name=f"web: {reason}")).to_be_visible()
 
 
-def test_a_server_that_has_not_recovered_gives_its_reason_and_no_empty_fleet(page):
+def test_a_server_that_has_not_caught_up_shows_why_instead_of_an_empty_node_list(page):
     with running_cluster(3) as cluster:
         cluster.add_node()
         first, *others = cluster.processes
@@ -653,7 +657,7 @@ def test_a_server_that_has_not_recovered_gives_its_reason_and_no_empty_fleet(pag
         expect(headline(page)).to_have_text("The one node is ready", timeout=20_000)
 
 
-def test_a_view_that_cannot_be_loaded_says_so_and_leads_to_a_new_page(server, page):
+def test_a_view_that_fails_to_load_offers_a_reload(server, page):
     page.route("**/views/variables.js", lambda route: route.abort(), times=1)
     page.goto(f"{server.url}/ui/variables")
     expect(main(page)).to_contain_text("could not be loaded")
@@ -663,7 +667,7 @@ def test_a_view_that_cannot_be_loaded_says_so_and_leads_to_a_new_page(server, pa
     expect(headline(page)).to_have_text("Variables")
 
 
-def test_everyday_views_are_fetched_before_their_server_may_die(server, page):
+def test_the_job_view_is_prefetched_at_the_first_key_press(server, page):
     page.goto(server.url)
     expect(headline(page)).to_contain_text("No machine has joined yet")
 
@@ -721,7 +725,9 @@ def test_a_list_is_paged_past_ids_with_percent_signs(server, page):
     assert listed == names
 
 
-def test_purged_nodes_and_jobs_leave_nothing_behind(server, page):
+def test_the_pages_store_keeps_no_usage_or_queued_counts_of_purged_records(
+    server, page
+):
     page.goto(server.url + EMPTY_PAGE)
 
     left = page.evaluate("""async () => {
@@ -742,7 +748,7 @@ def test_purged_nodes_and_jobs_leave_nothing_behind(server, page):
     assert left == [0, 0]
 
 
-def test_the_page_forgets_the_oldest_ended_allocations_and_turns(server, page):
+def test_the_page_evicts_the_oldest_ended_allocations_and_node_changes(server, page):
     page.goto(server.url)
 
     kept = page.evaluate("""async () => {
@@ -768,7 +774,7 @@ def test_the_page_forgets_the_oldest_ended_allocations_and_turns(server, page):
 
 
 @pytest.mark.parametrize("kind", ["service", "system"])
-def test_a_missing_driver_is_named_with_its_flag_until_a_node_has_it(
+def test_the_page_names_a_missing_driver_and_its_flag_until_a_node_has_it(
     server, page, kind
 ):
     advice = "the group needs docker; nodestate's agent has docker only with -docker"
@@ -838,7 +844,9 @@ def test_a_job_in_an_empty_pool_is_told_where_the_nodes_are(server, page):
     expect(main(page)).to_contain_text('node_pool "demo" has 1 ready node, in fra1')
 
 
-def test_a_bad_version_is_read_failed_reverted_and_scaled(server, page):
+def test_a_bad_job_version_is_inspected_failed_and_reverted_and_the_job_scaled(
+    server, page
+):
     source = f'job "a/web" {{\n  # {MARKUP}\n}}'
     server.client.jobs.register(job("a/web"))
     submission = {"Source": source, "Format": "hcl2"}
@@ -875,7 +883,7 @@ def test_a_bad_version_is_read_failed_reverted_and_scaled(server, page):
     assert group.tasks[0].config == {"command": "serve"}
 
 
-def test_of_50000_allocations_one_page_is_drawn_in_order(server, page):
+def test_a_job_with_50000_allocations_draws_only_one_sorted_page(server, page):
     server.client.jobs.register(job(count=0))
     page.goto(f"{server.url}/ui/jobs/web")
     expect(main(page)).to_contain_text("It has no allocations")
@@ -932,7 +940,7 @@ def test_children_are_made_and_listed_on_their_parents_page(server, page):
     expect(page.locator(".rows > a")).to_have_count(2)
 
 
-def test_a_failed_allocation_needs_care_until_it_is_replaced(server, page):
+def test_a_failed_allocation_is_flagged_until_it_is_replaced(server, page):
     server.client.agents.register_batch(make_fleet([0]))
     server.client.jobs.register(job(ReschedulePolicy={"Delay": 3600 * 10**9}))
     page.goto(f"{server.url}/ui/jobs")
@@ -949,7 +957,7 @@ def test_a_failed_allocation_needs_care_until_it_is_replaced(server, page):
     expect(details(page).get_by_role("listitem")).to_contain_text(["Failed", "Placed"])
 
 
-def test_a_paused_scheduler_needs_care_and_says_what_ends_the_pause(server, page):
+def test_a_paused_scheduler_is_flagged_with_the_command_that_resumes_it(server, page):
     settings = server.client.operator.scheduler_configuration()
     paused = replace(settings, pause_eval_broker=True)
     server.client.operator.set_scheduler_configuration(paused)
@@ -968,7 +976,9 @@ def frame(text):
     return msgspec.json.encode({"File": "alloc/logs/{app}.stdout.0", "Data": text})
 
 
-def test_an_allocation_is_looked_into_through_its_agent(server, rpc_address, page):
+def test_the_allocation_view_shows_logs_and_files_and_sends_signals_via_the_agent(
+    server, rpc_address, page
+):
     run, stack = server.client.run, AsyncExitStack()
     server.client.agents.register_batch(make_fleet([0]))
     server.client.jobs.register(job())
@@ -1031,7 +1041,9 @@ def test_an_allocation_is_looked_into_through_its_agent(server, rpc_address, pag
 # Services and variables
 
 
-def test_a_service_leads_to_its_instances_and_goes_with_its_job(server, page):
+def test_a_service_links_to_its_instances_and_disappears_when_its_job_stops(
+    server, page
+):
     server.run_agents(1, speed=100)
     server.client.jobs.register(job(**SERVED))
     (instance,) = until(
@@ -1154,7 +1166,7 @@ def assert_a_failure_is_told_without_its_log(page, client):
     expect(why).to_contain_text(re.compile(r"code 3.*may not read logs"))
 
 
-def test_a_token_is_asked_for_and_offered_only_what_it_may_do(page):
+def test_the_page_asks_for_a_token_and_offers_only_permitted_actions(page):
     def change_token(old, new):
         page.get_by_role("link", name=old, exact=True).click()
         click(page, "button", "Sign out")

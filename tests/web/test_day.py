@@ -123,7 +123,9 @@ def press(page, name):
 @pytest.mark.parametrize(
     ("name", "size", "scheme"), [("desk", DESKTOP, "light"), ("phone", PHONE, "dark")]
 )
-def test_a_job_is_pasted_fails_is_mended_and_entered(site, page, name, size, scheme):
+def test_a_pasted_job_fails_is_fixed_in_the_editor_and_opens_a_shell(
+    site, page, name, size, scheme
+):
     page.set_viewport_size(size)
     page.emulate_media(color_scheme=scheme)
     page.goto(f"{site.url}/ui/jobs")
@@ -208,7 +210,9 @@ def test_a_token_that_only_reads_is_offered_no_change(site, page):
         expect(controls).to_have_count(0)
 
 
-def test_no_view_of_the_demo_is_empty_and_a_first_job_is_told_why_not(page, tmp_path):
+def test_every_demo_view_has_content_and_an_example_jobs_plan_names_the_demo_pool(
+    page, tmp_path
+):
     with running_up(tmp_path, "-servers=1", "-demo") as up:
         page.goto(f"{up.addresses}/ui/jobs")
         expect(main(page)).to_contain_text("cannot reach smtp.example")

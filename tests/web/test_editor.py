@@ -79,7 +79,9 @@ def command_and_count(client, name="shop"):
     return group.tasks[0].config["command"], group.count
 
 
-def test_a_file_is_mended_at_its_faults_planned_and_run(server, page):
+def test_the_editor_points_at_errors_and_then_plans_and_runs_the_fixed_job(
+    server, page
+):
     page.goto(f"{server.url}/ui/jobs")
     click(page, "link", "Run a job")
     field(page).fill(SHOP.replace("count", "cuont"))
@@ -157,7 +159,9 @@ def test_a_colleagues_change_is_never_overwritten_unseen(server, page):
     assert client.jobs.submission("shop", 3).variable_flags == {"command": "mine"}
 
 
-def test_what_happens_meanwhile_is_neither_lost_nor_undone(server, page):
+def test_the_editor_notices_concurrent_job_changes_and_keeps_text_typed_meanwhile(
+    server, page
+):
     def scale_first(route):
         client.jobs.scale("shop", "main", 4)
         route.continue_()
@@ -186,7 +190,9 @@ def test_what_happens_meanwhile_is_neither_lost_nor_undone(server, page):
     expect(field(page)).to_have_value("typed on")
 
 
-def test_a_new_job_replaces_none_without_consent_and_may_be_named_run(server, page):
+def test_a_new_job_named_run_replaces_an_existing_job_only_after_confirmation(
+    server, page
+):
     client = server.client
     client.namespaces.put("team")
     page.goto(f"{server.url}/ui/jobs/run")
@@ -223,7 +229,7 @@ def test_a_new_job_replaces_none_without_consent_and_may_be_named_run(server, pa
     expect(button(page, "Edit")).to_be_visible()
 
 
-def test_a_scaled_count_is_shown_and_outlives_an_edit_a_stop_and_a_start(server, page):
+def test_a_scaled_count_survives_editing_stopping_and_starting_the_job(server, page):
     client = server.client
     register_shop(client)
     client.jobs.scale("shop", "main", 3)
@@ -290,7 +296,9 @@ def test_a_plan_shows_only_what_the_user_has_changed(server, page):
     plan(page, "shop would stay as it is")
 
 
-def test_a_stopped_job_is_started_or_purged_only_as_it_was_seen(server, page):
+def test_start_and_purge_are_refused_if_the_job_changed_since_it_was_shown(
+    server, page
+):
     client = server.client
     client.jobs.register(job())
     client.jobs.stop("web")
@@ -315,7 +323,7 @@ def test_a_stopped_job_is_started_or_purged_only_as_it_was_seen(server, page):
     expect(headline(page)).to_have_text("No job has been registered")
 
 
-def test_a_job_is_edited_in_its_namespace_by_whoever_may_run_it_there(page):
+def test_editing_a_job_needs_write_access_to_its_namespace(page):
     rules = (
         'namespace "default" { policy = "read" }\nnamespace "team" { policy = "write" }'
     )

@@ -119,7 +119,9 @@ def writes_to_stderr(agent, text):
     agent.streams["FileSystem.Logs"] = [{"Payload": text.encode()}, None]
 
 
-def test_a_job_and_its_row_say_why_it_fails_until_that_is_over(server, agent, page):
+def test_the_job_list_and_job_view_show_a_failures_cause_until_it_is_over(
+    server, agent, page
+):
     server.client.jobs.register(job(count=3, **NO_RETRY))
     *restarting, other = placed(server, 3)
     report(server, restarting, "pending", WAITING)
@@ -162,7 +164,7 @@ def test_a_job_and_its_row_say_why_it_fails_until_that_is_over(server, agent, pa
     assert page.url.endswith(f"/{other.id}?type=stderr")
 
 
-def test_of_many_failing_jobs_only_those_in_sight_are_read(server, page):
+def test_failure_details_are_fetched_only_for_jobs_in_the_viewport(server, page):
     server.client.agents.register_batch(make_fleet([0]))
     for number in range(40):
         server.client.jobs.register(job(f"job{number}", cpu=1, **NO_RETRY))
@@ -192,7 +194,7 @@ def test_of_many_failing_jobs_only_those_in_sight_are_read(server, page):
     expect(why(page)).to_have_count(0)
 
 
-def test_what_is_lost_with_its_node_or_stopped_has_not_failed(server, page):
+def test_a_lost_or_stopped_allocation_is_not_shown_as_failed(server, page):
     server.client.agents.register_batch(make_fleet([0]))
     server.client.jobs.register(job(count=3, **NO_RETRY))
     stopped, restarting, _ = placed(server, 3)
@@ -210,7 +212,9 @@ def test_what_is_lost_with_its_node_or_stopped_has_not_failed(server, page):
     expect(main(page)).not_to_contain_text(EXIT_3)
 
 
-def test_a_periodic_job_tells_each_outcome_and_its_next_launch(server, agent, page):
+def test_a_periodic_job_shows_each_childs_outcome_and_its_next_launch(
+    server, agent, page
+):
     periodic = {"Type": "batch", "Periodic": {"Specs": ["0 0 1 7 * 2099"]}}
     once = {"ReschedulePolicy": {"Attempts": 0, "Unlimited": False}}
     server.client.jobs.register(job("clock", **once) | periodic)
@@ -317,7 +321,9 @@ def test_checks_tell_which_instances_of_a_service_are_healthy(server, agent, pag
     expect(details(page)).to_contain_text(f"alive of shop failsHTTP 503: {MARKUP}")
 
 
-def test_an_allocation_shows_its_present_health_and_that_it_leaves(server, agent, page):
+def test_an_allocation_shows_its_current_health_and_leaving_during_a_drain(
+    server, agent, page
+):
     server.client.jobs.register(job())
     allocations = placed(server, 1)
     late = tasks.unhealthy(UP, AT_NS, (1, 2), ["alive"])

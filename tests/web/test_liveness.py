@@ -27,7 +27,7 @@ def join_with_work(client, count):
         client.agents.report(node_id(number), secret_id(number), [running])
 
 
-def test_a_suspicion_a_doubt_and_its_end_are_shown_and_told(page):
+def test_the_page_shows_a_node_becoming_unreachable_doubted_and_given_up(page):
     with running_cluster(1, settings=SETTINGS) as server:
         page.goto(f"{server.url}/ui/clients/{node_id(0)}")
         join_with_work(server.client, 2)

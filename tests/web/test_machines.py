@@ -59,7 +59,7 @@ def on_a_dark_phone(page):
     page.emulate_media(color_scheme="dark")
 
 
-def test_use_stands_beside_what_is_reserved_until_the_agent_is_gone(
+def test_resource_usage_is_shown_beside_reservations_while_the_agent_is_connected(
     server, rpc_address, own_page
 ):
     page = own_page
@@ -105,7 +105,9 @@ def test_use_stands_beside_what_is_reserved_until_the_agent_is_gone(
     until(lambda: page.evaluate(watched, node_id(0)) == {})
 
 
-def test_agents_are_named_and_one_that_hangs_is_given_up(server, own_page):
+def test_the_page_shows_each_nodes_agent_and_times_out_on_a_hanging_agent(
+    server, own_page
+):
     page = own_page
     own = server.add_node(Name="a-own", HTTPAddr="[::1]:0", Attributes=OWN_AGENT)
     server.add_node(Name="b-nomad", Attributes=NOMAD)
@@ -134,7 +136,7 @@ def test_agents_are_named_and_one_that_hangs_is_given_up(server, own_page):
     expect(rows(page).first).to_contain_text("ineligible::1")
 
 
-def test_all_holds_are_in_one_list_below_the_progress_of_rolls(server, page):
+def test_the_holds_view_lists_all_holds_and_the_progress_of_rolls(server, page):
     def roll(number, step, reached_count, **more):
         meta = {"step": step, "choice": "c", "host": MARKUP, "total": "7", **more}
         meta["reached_count"] = str(reached_count)
@@ -216,7 +218,7 @@ def test_each_server_has_its_address_release_and_certificates(server, page):
     assert_shown_well(page)
 
 
-def test_the_feed_leaves_out_routine_and_tells_a_failure_whole(server, page):
+def test_the_feed_hides_routine_changes_and_shows_a_failure_uncut(server, page):
     server.client.agents.register_batch(make_fleet([0]))
     server.client.jobs.register(
         job("shop", ReschedulePolicy={"Attempts": 0, "Unlimited": False})
@@ -262,7 +264,9 @@ def test_the_feed_leaves_out_routine_and_tells_a_failure_whole(server, page):
     expect(lines(page).filter(has_text="placed")).to_have_count(0)
 
 
-def test_only_what_servers_and_agents_do_without_a_reason_is_routine(server, page):
+def test_only_ordinary_server_and_agent_changes_without_a_reason_count_as_routine(
+    server, page
+):
     changes = [
         {"who": "servers", "verb": "launched"},
         {"who": "agent", "verb": "started"},
@@ -278,7 +282,7 @@ def test_only_what_servers_and_agents_do_without_a_reason_is_routine(server, pag
     assert page.evaluate(judge, changes) == [True, True, False, False, False, False]
 
 
-def test_a_nodes_change_says_what_changed(server, page):
+def test_the_feed_names_the_changed_fields_of_a_node(server, page):
     def entry(*fields, operation="node.register", kind="node"):
         named = [
             dict(zip(("Name", "Before", "After"), one, strict=True)) for one in fields
@@ -338,7 +342,7 @@ def test_the_page_and_the_servers_agree_on_which_agent_runs_a_node(server, page)
         assert (said in {"Nomad 1.6.3", "nodestate 1"}) == runs_real_tasks(record)
 
 
-def test_an_inventory_is_grouped_by_any_key_and_has_no_capacity(server, page):
+def test_external_nodes_are_grouped_by_any_meta_key_and_show_no_capacity(server, page):
     odd_key = f"a,b {MARKUP}"
     meta = {odd_key: "odd", "__proto__": MARKUP}
     db1 = {"Name": "db1", "Address": "192.0.2.7", "TTL": "5m", "Meta": meta}
@@ -369,7 +373,9 @@ def test_an_inventory_is_grouped_by_any_key_and_has_no_capacity(server, page):
 
 
 @pytest.mark.release
-def test_imported_machines_are_found_named_and_their_changes_told(server, page):
+def test_external_nodes_are_searchable_labelled_on_the_map_and_shown_in_the_feed(
+    server, page
+):
     nodes = server.client.nodes
     machines = [
         {
@@ -427,7 +433,7 @@ def test_imported_machines_are_found_named_and_their_changes_told(server, page):
     expect(erasure.locator(".who")).to_have_text("anonymous")
 
 
-def test_maintenance_is_told_from_failure_now_and_in_the_past(server, page):
+def test_a_down_node_in_maintenance_is_distinguished_from_a_failed_node(server, page):
     nodes = server.client.nodes
     nodes.register_external_batch([{"Name": name} for name in "abcdez"])
     for name in "abcde":

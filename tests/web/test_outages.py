@@ -57,7 +57,9 @@ def month_with_outages(node_id, count):
     }
 
 
-def test_a_failed_rack_is_seen_in_the_fleet_its_nodes_and_the_history(server, own_page):
+def test_a_rack_outage_shows_in_the_timeline_the_node_view_and_the_history(
+    server, own_page
+):
     page, nodes = own_page, server.client.nodes
     nodes.register_external_batch(machines())
     nodes.register_external_batch(machines(serial="SN-"))
@@ -110,7 +112,9 @@ def test_a_failed_rack_is_seen_in_the_fleet_its_nodes_and_the_history(server, ow
     check_an_entry_of_4000_nodes(page)
 
 
-def test_down_since_is_the_outages_start_or_is_left_out(server, own_page):
+def test_down_since_shows_the_outage_start_or_nothing_if_it_is_unknown(
+    server, own_page
+):
     page, nodes = own_page, server.client.nodes
     nodes.register_external_batch(machines()[:1])
     nodes.heartbeat_external(down=["db0"])
@@ -141,7 +145,9 @@ def test_down_since_is_the_outages_start_or_is_left_out(server, own_page):
     page.unroute_all(behavior="wait")
 
 
-def test_a_lapsed_ttl_and_the_time_after_maintenance_are_drawn_apart(server, own_page):
+def test_the_outage_timeline_distinguishes_ttl_expiry_maintenance_and_downtime(
+    server, own_page
+):
     page, nodes = own_page, server.client.nodes
     nodes.register_external_batch(machines())
     ids = {one.name: one.id for one in nodes.list()}

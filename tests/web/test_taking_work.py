@@ -61,7 +61,9 @@ CASES = {
 
 
 @pytest.mark.parametrize(("fields", "change", "said"), CASES.values(), ids=CASES)
-def test_the_panel_agrees_with_the_scheduler(server, page, fields, change, said):
+def test_the_node_panel_says_takes_work_only_if_the_scheduler_places_work_there(
+    server, page, fields, change, said
+):
     client = server.client
     client.agents.register_batch([make_node(0), make_node(1) | fields])
     change(client.nodes)
@@ -96,7 +98,9 @@ def test_an_avoided_node_is_not_counted_as_ready_now_or_in_the_past(server, page
     expect(rows(page)).to_have_count(1)
 
 
-def test_opening_an_avoided_node_promises_no_work(server, page):
+def test_making_an_unhealthy_node_eligible_does_not_claim_that_it_takes_work(
+    server, page
+):
     server.client.agents.register(make_node(1))
     unhealthy("read-only")(server.client.nodes)
     server.client.nodes.set_eligibility(ODD, "ineligible")

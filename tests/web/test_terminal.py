@@ -174,7 +174,9 @@ def test_a_job_shows_its_description_and_links_and_runs_an_action(site, own_page
     expect(main(page)).to_contain_text("No command runs")
 
 
-def test_an_address_starts_no_command_and_a_lost_one_is_unknown(site, own_page):
+def test_a_shell_url_runs_nothing_by_itself_and_a_lost_socket_is_an_unknown_outcome(
+    site, own_page
+):
     page, sockets = own_page, []
     page.route_web_socket("**/exec?*", lambda socket: sockets.append(socket))  # noqa: PLW0108  Playwright sets attributes on it
     page.goto(f"{site.url}/ui/allocations/{site.ids[0]}/shell")
@@ -284,7 +286,7 @@ def test_an_allocations_log_is_cut_to_its_bounds_and_says_so(site, page):
     expect(main(page)).to_contain_text("Nothing was downloaded.Not read, of main[1]")
 
 
-def test_of_many_allocations_fifty_are_followed_and_all_are_read(server, page):
+def test_job_logs_follow_fifty_allocations_at_a_time_but_search_all(server, page):
     server.run_agents(1, speed=100)
     group = {"Name": "main", "Count": 52, "EphemeralDisk": {"SizeMB": 110}}
     task = job()["TaskGroups"][0]["Tasks"][0] | {"Resources": SMALL}

@@ -59,7 +59,7 @@ def signed_in_as(page):
     return page.locator("header .access")
 
 
-def test_a_link_signs_in_once_and_replaces_no_token_unasked(url, root, page):
+def test_a_sign_in_link_works_once_and_asks_before_replacing_a_token(url, root, page):
     tokens = client_tokens(root, ann=READS_NODES, eve=READS_NODES)
     own, foreign = link_of(url, tokens["ann"]), link_of(url, tokens["eve"])
 
@@ -158,7 +158,7 @@ def test_policies_and_tokens_are_made_and_deleted(url, root, page):
         root.acl.token(admin.accessor_id)
 
 
-def test_a_client_token_finds_and_is_offered_only_what_it_may(url, root, page):
+def test_a_client_token_sees_only_permitted_search_results_and_actions(url, root, page):
     token = client_tokens(root, vera=LISTS_SHOP)["vera"]
     root.namespaces.put("team")
     secret = root.acl.own_token().secret_id
