@@ -12,7 +12,7 @@ from nodestate.errors import ConfigError
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
 
 
-def test_a_server_is_checked_unless_that_is_called_off(tmp_path):
+def test_the_client_verifies_the_server_certificate_unless_skip_verify_is_set(tmp_path):
     checking = client_context(ca_cert=write_authority(tmp_path, make_authority()))
     trusting = client_context(skip_verify=True)
 
@@ -59,5 +59,5 @@ def test_a_clients_files_are_named_if_they_cannot_be_used(settings, reason):
         (ValueError("nonsense"), "nonsense"),
     ],
 )
-def test_an_error_is_put_in_words(error, reason):
+def test_a_tls_or_file_error_is_turned_into_a_readable_reason(error, reason):
     assert reason_of(error).startswith(reason)

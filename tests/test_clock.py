@@ -40,7 +40,7 @@ def test_monotonic_time_goes_on_while_the_machine_sleeps():
     assert before <= reading <= time.clock_gettime(sleepless)
 
 
-async def test_a_timer_runs_unless_it_is_called_off():
+async def test_a_timer_fires_unless_it_is_cancelled():
     clock = SystemClock()
     called = asyncio.Event()
     off = []
@@ -64,7 +64,7 @@ def test_ids_are_uuids_and_do_not_repeat():
     assert 0.0 <= ids.jitter() < 1.0
 
 
-def test_jitter_leaves_the_generator_of_the_program_alone():
+def test_jitter_does_not_use_the_global_random_generator():
     """Hypothesis fails a test during whose draws any thread has used that one."""
     before = random.getstate()
 
@@ -102,11 +102,11 @@ async def turns(clock, count, took_s=0):
 @pytest.mark.parametrize(
     ("count", "had"), [(0, 0), (1, 0), (SLICE_STEPS_MAX - 1, 0), (SLICE_STEPS_MAX, 2)]
 )
-async def test_a_slice_has_so_many_steps(count, had):
+async def test_sliced_work_yields_after_the_step_limit(count, had):
     assert await turns(FakeClock(), count) == had
 
 
-async def test_a_slice_takes_so_long():
+async def test_sliced_work_yields_after_the_time_limit():
     assert await turns(FakeClock(), 4, SLICE_S_MAX / 2) == 4
 
 
@@ -133,7 +133,7 @@ def test_a_request_that_comes_during_a_slice_is_answered_before_the_next():
     assert order[:3] == ["slice", "answer", "slice"]
 
 
-async def test_a_hundred_long_works_hold_up_others_for_a_slice_or_two():
+async def test_a_hundred_sliced_tasks_block_the_loop_for_at_most_two_slices():
     clock, done, most = FakeClock(), 0, 0
 
     def work():
@@ -157,7 +157,7 @@ async def test_a_hundred_long_works_hold_up_others_for_a_slice_or_two():
     assert most <= 2
 
 
-async def test_who_is_cancelled_while_it_waits_holds_up_nobody():
+async def test_cancelling_a_waiting_sliced_task_does_not_block_the_next():
     clock = FakeClock()
     first, second = (
         asyncio.create_task(in_slices(steps(clock, 4, SLICE_S_MAX), clock))
@@ -180,7 +180,7 @@ def test_a_backoff_doubles_up_to_its_limit_and_starts_anew_after_a_reset():
 
 
 @pytest.mark.parametrize(("step_s", "steps_max"), [(0, 2), (0.6 * SLICE_S_MAX, 64)])
-async def test_each_slice_is_as_long_as_the_first(step_s, steps_max):
+async def test_the_step_and_time_limits_reset_for_each_slice(step_s, steps_max):
     clock, have_yielded = FakeClock(began_s=1), []
     pace = Pace(clock, steps_max=steps_max)
 

@@ -82,5 +82,7 @@ def costs():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CALLS)
-def test_the_cost_is_within_a_tenth_of_the_recorded_one(costs, name):
+def test_call_counts_of_a_write_and_a_placement_are_within_a_tenth_of_the_baseline(
+    costs, name
+):
     assert costs[name] == pytest.approx(CALLS[name], rel=GROWTH_MAX)

@@ -59,7 +59,7 @@ def launches(spec, count, after=NOW, zone="UTC"):
         ("@daily", ["2026-12-25", "2026-12-26"]),
     ],
 )
-def test_days_are_those_of_nomad(spec, days):
+def test_day_expressions_select_the_same_dates_as_in_nomad(spec, days):
     assert [one[:10] for one in launches(spec, 2)] == days
 
 
@@ -73,7 +73,7 @@ def test_days_are_those_of_nomad(spec, days):
         ("30 * * * *", "2027-03-28T01:00+01:00", ["28T01:30:00+01", "28T03:30:00+02"]),
     ],
 )
-def test_a_change_of_the_clock_doubles_no_fixed_time_and_pauses_no_hourly_job(
+def test_a_dst_change_repeats_no_fixed_time_and_pauses_no_hourly_job(
     spec, after, times
 ):
     assert [one[8:22] for one in launches(spec, 2, after, "Europe/Berlin")] == times
@@ -109,7 +109,7 @@ def test_a_range_of_weekdays_may_end_on_sunday(weekdays, days):
     ],
 )
 @pytest.mark.parametrize("minutes", [(0,), (45,), (0, 15, 30, 45)])
-def test_launches_around_a_change_of_the_clock_are_the_times_that_it_shows(
+def test_launches_around_a_dst_change_follow_the_local_wall_clock(
     zone, change, minutes
 ):
     tz, day_s = find_zone(zone), 86_400
@@ -145,13 +145,13 @@ def test_local_is_the_zone_of_the_server(monkeypatch, tz, offset):
     assert launches("0 0 1 1 *", 1, zone="Local") == [f"2027-01-01T00:00:00{offset}"]
 
 
-def test_a_day_without_midnight_has_its_other_launches():
+def test_a_day_whose_midnight_is_skipped_by_dst_keeps_its_other_launches():
     found = launches("0 0,1 5 9 *", 1, zone="America/Santiago")
 
     assert found == ["2027-09-05T01:00:00-03:00"]
 
 
-def test_a_time_that_the_clock_always_leaves_out_takes_a_few_steps_a_year():
+def test_the_search_for_a_time_that_dst_always_skips_takes_few_steps_per_year():
     steps = next_launch_s(["* * 2 * 3 0L *"], find_zone("Europe/Berlin"), seconds(NOW))
 
     assert len(list(steps)) < 3 * (2100 - 2026)
@@ -199,7 +199,7 @@ def lists_for(position):
 @given(st.tuples(*map(lists_for, range(7))).map(" ".join), st.sampled_from(ZONES))
 @example("0 0 L/2,30W 2 1#5", "America/Havana")
 @example("0,30, * * * *", "UTC")
-def test_whatever_is_accepted_has_a_later_launch_or_says_why_not(spec, zone):
+def test_every_valid_spec_has_a_future_launch_or_reports_that_none_is_left(spec, zone):
     periodic = Periodic(specs=(spec,), time_zone=zone)
     parent = job(kind=JobType.BATCH, periodic=periodic)
     assume(not list(validate_parent(parent)))
@@ -225,11 +225,11 @@ def test_whatever_is_accepted_has_a_later_launch_or_says_why_not(spec, zone):
     ],
     ids=range(9),
 )
-def test_what_is_no_zone_is_not_found(name):
+def test_an_invalid_time_zone_name_is_not_found(name):
     assert find_zone(name) is None
 
 
-def test_zones_are_known_on_a_machine_without_any():
+def test_time_zones_work_without_a_system_zone_database():
     zoneinfo.reset_tzpath(())
     zoneinfo.ZoneInfo.clear_cache()
     try:

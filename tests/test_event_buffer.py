@@ -48,7 +48,7 @@ def indexes_from(history, index):
     return found
 
 
-def test_entries_come_in_order_from_any_index_on():
+def test_entries_are_read_in_order_from_any_index():
     history = history_of(3, 4, 7, 9)
 
     assert indexes_from(history, 0) == [3, 4, 7, 9]
@@ -59,7 +59,7 @@ def test_entries_come_in_order_from_any_index_on():
     assert indexes_from(EventBuffer(1, bytes_max=1 << 20), 0) == []
 
 
-def test_the_oldest_are_let_go_of_and_that_is_known():
+def test_the_oldest_entries_are_evicted_and_the_missing_index_is_recorded():
     history = history_of(1, 2, 5, 6, events_max=3)
     assert (history.missing_index, len(history)) == (1, 3)
 
@@ -69,7 +69,7 @@ def test_the_oldest_are_let_go_of_and_that_is_known():
     assert (history.missing_index, history._event_count) == (5, 3)
 
 
-def test_it_is_bounded_in_bytes_too():
+def test_the_event_buffer_is_bounded_in_bytes():
     history = history_of(*range(1, 9), bytes_max=500)
 
     assert indexes_from(history, 0) == [4, 5, 6, 7, 8]
@@ -83,7 +83,7 @@ def test_it_is_bounded_in_bytes_too():
     assert len(history) == 5
 
 
-def test_after_a_skip_the_buffer_has_room_for_all_its_events():
+def test_a_skip_frees_the_buffers_whole_capacity():
     history = EventBuffer(2, bytes_max=1 << 20)
 
     for first in (10, 20):
@@ -94,7 +94,7 @@ def test_after_a_skip_the_buffer_has_room_for_all_its_events():
         assert indexes_from(history, 0) == [first + 1, first + 2]
 
 
-def test_what_was_on_disk_counts_as_it_was_there():
+def test_entries_loaded_from_disk_count_with_their_stored_size():
     stored = [decode_entry(encode_entry(one)) for one in history_of(1, 2, 3).up_to(3)]
     byte_count = stored[0].byte_count
     history = EventBuffer(100, bytes_max=2 * byte_count)
@@ -113,7 +113,7 @@ def test_the_newest_entry_stays_however_many_events_it_has():
     assert indexes_from(history, 0) == [2]
 
 
-def test_what_nobody_hears_of_pushes_nothing_out():
+def test_unpublished_events_evict_no_entries():
     history = history_of(1, events_max=SIFTED_EVENTS_MIN)
 
     history.add(2, (AllocationRemoved(Allocation()),) * SIFTED_EVENTS_MIN, 100)
@@ -122,7 +122,7 @@ def test_what_nobody_hears_of_pushes_nothing_out():
     assert set(get_args(Event)) >= UNTOLD
 
 
-def test_a_state_from_elsewhere_leaves_nothing_of_what_was_before():
+def test_a_snapshot_restore_clears_all_earlier_entries():
     history = history_of(1, 2)
 
     history.add(3, (StateRestored("r"),), 100)
@@ -145,9 +145,7 @@ def test_a_state_from_elsewhere_leaves_nothing_of_what_was_before():
         (5, 4, (6, None)),
     ],
 )
-def test_a_consumer_begins_where_it_wants_or_is_told_of_the_gap(
-    wanted, changed, expected
-):
+def test_a_consumer_starts_at_its_index_or_gets_a_gap(wanted, changed, expected):
     history = EventBuffer(100, bytes_max=1 << 20)
     history.skip_to(5)
     history.add(7, (PURGED,), 100)
@@ -159,7 +157,7 @@ def test_a_consumer_begins_where_it_wants_or_is_told_of_the_gap(
     assert begun == expected
 
 
-def test_what_nobody_wanted_is_no_loss():
+def test_evicted_events_of_unsubscribed_kinds_are_not_a_gap():
     history = EventBuffer(2, bytes_max=1 << 20)
     history.add(3, (PURGED,), 100)
     for index in (4, 5, 6, 7):
@@ -177,7 +175,7 @@ def test_what_nobody_wanted_is_no_loss():
     assert begin(1, JobStopped) == (6, None)
 
 
-def test_of_what_was_read_from_the_disk_nobody_knows_what_it_was():
+def test_an_evicted_entry_loaded_from_disk_counts_as_missing_for_every_kind():
     stored = [decode_entry(encode_entry(one)) for one in history_of(3).up_to(9)]
     history = EventBuffer(1, bytes_max=1 << 20)
     history.restore(stored, missing_index=2, up_to_index=5)
@@ -187,7 +185,7 @@ def test_of_what_was_read_from_the_disk_nobody_knows_what_it_was():
     assert history.missing_index_of([JobStopped]) == 3
 
 
-def test_what_cannot_be_read_is_forgotten_and_what_follows_is_not():
+def test_forgetting_up_to_an_index_keeps_the_later_entries():
     history = history_of(3, 5, 8)
 
     history.forget_up_to(5)
@@ -197,7 +195,7 @@ def test_what_cannot_be_read_is_forgotten_and_what_follows_is_not():
     assert history._event_count == 1
 
 
-def test_an_entry_comes_back_from_the_disk_as_it_was_but_without_secrets():
+def test_an_entry_round_trips_through_disk_without_its_secrets():
     history = EventBuffer(100, bytes_max=1 << 20)
     token = ACLToken(accessor_id="x", name="for tests")
     secret = "6f8d9c11-0000-4000-8000-000000000001"
@@ -220,7 +218,7 @@ def test_an_entry_comes_back_from_the_disk_as_it_was_but_without_secrets():
     assert encode_entry(back) == encoded
 
 
-def test_what_was_written_down_is_taken_up_to_where_the_log_goes_on():
+def test_stored_entries_are_loaded_only_up_to_where_log_replay_begins():
     stored = [decode_entry(encode_entry(one)) for one in history_of(3, 5, 8).up_to(9)]
     history = EventBuffer(100, bytes_max=1 << 20)
 

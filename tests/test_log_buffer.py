@@ -137,7 +137,7 @@ def test_a_line_that_is_larger_than_the_buffer_is_kept(pipe, monkeypatch):
     assert pipe.lines_after(buffer.finish) == LINES[:1]
 
 
-def test_after_an_exit_has_given_up_no_write_waits(pipe, monkeypatch):
+def test_log_writes_do_not_block_after_the_exit_flush_has_timed_out(pipe, monkeypatch):
     monkeypatch.setattr(log_buffer, "EXIT_WAIT_S_MAX", 0)
     others = set(threading.enumerate())
     buffer = started(pipe.writer)
@@ -177,7 +177,7 @@ except SystemExit as end:
 
 
 @pytest.mark.slow
-def test_all_kinds_of_last_words_arrive_in_order_after_a_crash(pipe):
+def test_the_last_output_before_a_crash_arrives_in_order(pipe):
     with subprocess.Popen(
         [sys.executable, "-c", CRASH], stdout=subprocess.PIPE, stderr=pipe.writer
     ) as process:
@@ -194,7 +194,7 @@ def test_all_kinds_of_last_words_arrive_in_order_after_a_crash(pipe):
 
 
 @pytest.mark.slow
-def test_a_server_whose_log_nobody_reads_answers_and_ends(pipe):
+def test_a_server_with_a_blocked_stderr_still_serves_and_shuts_down(pipe):
     (port,) = take_free_ports(1)
     words = [sys.executable, "-m", "nodestate", "agent", "-dev", f"-port={port}"]
 
@@ -215,9 +215,7 @@ def test_a_server_whose_log_nobody_reads_answers_and_ends(pipe):
             process.kill()
 
 
-def test_each_write_to_a_pipe_has_whole_lines_that_the_pipe_keeps_together(
-    pipe, monkeypatch
-):
+def test_pipe_writes_are_batched_into_whole_lines_within_pipe_buf(pipe, monkeypatch):
     buffer = LogBuffer(pipe.writer)
     short = b"x" * (select.PIPE_BUF // 2 - 1) + b"\n"
     long = b"y" * select.PIPE_BUF + b"\n"

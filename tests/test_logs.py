@@ -56,7 +56,7 @@ def test_a_json_line_has_time_level_and_event_first():
     )
 
 
-def test_a_line_that_cannot_be_written_is_dropped_and_fails_nobody(capsys):
+def test_a_log_line_that_cannot_be_written_is_dropped_without_an_error(capsys):
     stream = Disk()
     configure_logging("info", "json", stream)
 
@@ -70,7 +70,7 @@ def test_a_line_that_cannot_be_written_is_dropped_and_fails_nobody(capsys):
     assert capsys.readouterr().err == ""
 
 
-def test_a_terminal_gets_lines_for_people():
+def test_a_terminal_gets_human_readable_log_lines():
     stream = Terminal()
     configure_logging("info", "auto", stream)
 
@@ -80,7 +80,7 @@ def test_a_terminal_gets_lines_for_people():
     assert not stream.getvalue().startswith("{")
 
 
-def test_the_form_can_be_asked_for():
+def test_an_explicit_log_format_overrides_terminal_detection():
     terminal, pipe = Terminal(), io.StringIO()
 
     configure_logging("info", "json", terminal)
@@ -101,7 +101,7 @@ def test_the_form_can_be_asked_for():
         ("error", ["error"]),
     ],
 )
-def test_less_important_lines_are_left_out(level, shown):
+def test_lines_below_the_log_level_are_dropped(level, shown):
     stream = io.StringIO()
     configure_logging(level, "json", stream)
 
@@ -129,7 +129,7 @@ def test_secrets_are_hidden_wherever_they_are(form):
 
 
 @pytest.mark.parametrize("form", ["json", "human"])
-def test_a_traceback_is_in_the_line_and_no_local_variable(form):
+def test_a_logged_traceback_shows_no_local_variables(form):
     stream = io.StringIO()
     configure_logging("info", form, stream)
     own_secret = "hush" * 2
@@ -144,7 +144,7 @@ def test_a_traceback_is_in_the_line_and_no_local_variable(form):
     assert own_secret not in stream.getvalue()
 
 
-def test_what_json_cannot_hold_is_shown_as_text():
+def test_a_value_that_json_cannot_encode_is_logged_as_text():
     stream = io.StringIO()
     configure_logging("info", "json", stream)
 
@@ -153,7 +153,7 @@ def test_what_json_cannot_hold_is_shown_as_text():
     assert "object" in str(lines(stream)[0]["thing"])
 
 
-def test_what_libraries_log_comes_out_in_the_same_form():
+def test_library_log_records_get_the_same_format():
     stream = io.StringIO()
     configure_logging("info", "json", stream)
 
@@ -193,7 +193,9 @@ def heard(listener):
         ("error", ["d"]),
     ],
 )
-def test_a_listener_hears_what_it_wants_whatever_is_written_down(level, expected):
+def test_a_listener_gets_lines_at_its_own_level_regardless_of_the_log_level(
+    level, expected
+):
     _, listener = listening(level)
 
     log = structlog.get_logger()
@@ -206,7 +208,7 @@ def test_a_listener_hears_what_it_wants_whatever_is_written_down(level, expected
     assert heard(listener) == []
 
 
-def test_listeners_change_nothing_about_what_is_written_down():
+def test_a_debug_listener_adds_no_lines_to_the_log_output():
     stream, feed = io.StringIO(), LogFeed()
     configure_logging("info", "json", stream, feed)
     feed.add(Listener("debug", is_json=False))
@@ -218,7 +220,7 @@ def test_listeners_change_nothing_about_what_is_written_down():
     assert (line["event"], line["n"]) == ("told", 1)
 
 
-def test_who_listens_no_more_hears_nothing():
+def test_a_removed_listener_gets_no_more_lines():
     feed, listener = listening("debug")
     other = Listener("error", is_json=True)
     feed.add(other)
@@ -231,7 +233,7 @@ def test_who_listens_no_more_hears_nothing():
     assert (feed.listener_count, feed.has_debug) == (1, False)
 
 
-def test_people_get_plain_text_without_secrets_and_without_colours():
+def test_a_plain_text_listener_gets_no_secrets_and_no_colours():
     _, listener = listening("info", is_json=False)
 
     structlog.get_logger().info("token made", secret_id="5e", name="ops")
@@ -243,7 +245,7 @@ def test_people_get_plain_text_without_secrets_and_without_colours():
     assert "\x1b" not in text
 
 
-def test_libraries_are_heard_too():
+def test_listeners_get_library_log_records():
     _, listener = listening("info")
 
     logging.getLogger("asyncio").warning("slow %s", "callback")
@@ -251,7 +253,7 @@ def test_libraries_are_heard_too():
     assert heard(listener) == ["slow callback"]
 
 
-def test_a_slow_listener_is_cut_off_and_costs_nothing_more():
+def test_a_slow_listener_is_cut_off_and_its_buffer_is_dropped():
     _, listener = listening("info")
     log = structlog.get_logger()
     half = "x" * (WAITING_BYTES_MAX // 2 - 200)

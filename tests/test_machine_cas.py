@@ -105,7 +105,9 @@ async def refusal_of_client(probe, tls=None):
         (ROOT, Issued("leaf", ROOT, address="127.0.0.1", days=-1), "expired"),
     ],
 )
-async def test_the_machines_cas_decide(cas, tmp_path, place, trusted, shown, refusal):
+async def test_checks_and_clients_trust_exactly_the_machines_cas(
+    cas, tmp_path, place, trusted, shown, refusal
+):
     (tmp_path / place).write_bytes(trusted.pem)
     (cas / "README").write_text("no certificate")
     os.mkfifo(cas / "never-read")
@@ -129,7 +131,7 @@ async def test_a_check_takes_a_name_that_ends_in_a_dot(tmp_path):
 
 
 @pytest.mark.usefixtures("cas")
-async def test_a_check_does_not_wait_for_the_threads_of_a_slow_disk(tmp_path):
+async def test_an_https_check_does_not_wait_for_a_busy_default_executor(tmp_path):
     loop, disk = asyncio.get_running_loop(), threading.Event()
     loop.set_default_executor(ThreadPoolExecutor(1))
 
@@ -144,7 +146,9 @@ async def test_a_check_does_not_wait_for_the_threads_of_a_slow_disk(tmp_path):
     assert found.status == "success"
 
 
-async def test_a_given_folder_needs_no_hashes_and_replaces_the_machines(cas, tmp_path):
+async def test_a_ca_path_needs_no_hashed_names_and_a_given_ca_replaces_the_machines_cas(
+    cas, tmp_path
+):
     (cas / "root.pem").write_bytes(ROOT.pem)
     (tmp_path / "ca.pem").write_bytes(ROOT.pem)
     (tmp_path / "other.pem").write_bytes(ALONE.pem)
@@ -156,7 +160,7 @@ async def test_a_given_folder_needs_no_hashes_and_replaces_the_machines(cas, tmp
 
 
 @pytest.mark.usefixtures("cas")
-async def test_a_check_takes_an_old_cipher_but_a_client_with_its_token_does_not(
+async def test_a_check_accepts_an_old_cipher_but_the_api_client_keeps_pythons_defaults(
     tmp_path,
 ):
     (tmp_path / "ca.pem").write_bytes(ROOT.pem)
@@ -187,7 +191,7 @@ def test_a_servers_ca_may_be_an_intermediate_one(tmp_path):
 @pytest.mark.slow
 @pytest.mark.unforked
 @pytest.mark.usefixtures("cas")
-def test_loading_a_command_hides_no_ca_from_what_it_imports(tmp_path):
+def test_aiohttp_imported_while_a_command_loads_still_gets_the_machines_cas(tmp_path):
     (tmp_path / "ca.pem").write_bytes(ROOT.pem)
     code = (
         "from nodestate.cli.main import loading\n"

@@ -38,7 +38,7 @@ def registry():
     return MetricsRegistry()
 
 
-def test_a_counter_without_label_is_there_from_the_start(registry):
+def test_an_unlabelled_counter_is_exported_as_zero_before_its_first_use(registry):
     counter = registry.counter("nodestate_api_requests_total", "Requests.")
 
     assert "nodestate_api_requests_total 0\n" in registry.to_prometheus()
@@ -81,7 +81,7 @@ def test_a_gauge_is_read_when_asked(registry, value, shown):
     assert registry.to_prometheus().endswith(f"nodestate_watch_waiters {shown}\n")
 
 
-def test_a_duration_counts_in_every_bucket_it_fits(registry):
+def test_histogram_buckets_are_cumulative(registry):
     timing = registry.timing("nodestate_api_request_seconds", "Requests.", "route")
 
     timing.observe(0.001, "list")
@@ -109,7 +109,9 @@ def test_a_duration_counts_in_every_bucket_it_fits(registry):
         ("timing", "nodestate_api_request"),
     ],
 )
-def test_a_name_that_breaks_the_rules_is_a_defect(registry, kind, name):
+def test_a_metric_name_against_the_naming_rules_fails_an_assertion(
+    registry, kind, name
+):
     with pytest.raises(AssertionError):
         getattr(registry, kind)(name, "")
 
@@ -121,7 +123,7 @@ def test_a_name_is_declared_once(registry):
         registry.gauge("nodestate_api_requests_total", "", lambda: 0.0)
 
 
-def test_a_label_that_is_no_closed_set_is_a_defect(registry):
+def test_too_many_label_values_fail_an_assertion(registry):
     counter = registry.counter("nodestate_api_requests_total", "", "kind")
     timing = registry.timing("nodestate_api_request_seconds", "", "kind")
     for number in range(LABELS_MAX):
@@ -174,7 +176,7 @@ def test_the_json_has_nomads_shape(registry):
     }
 
 
-def test_an_interval_holds_what_happened_in_it(registry):
+def test_the_json_summary_covers_only_the_last_completed_interval(registry):
     counter = registry.counter("nodestate_api_requests_total", "")
     timing = registry.timing("nodestate_api_request_seconds", "")
     counter.add(100)
@@ -198,7 +200,7 @@ def test_an_interval_holds_what_happened_in_it(registry):
     assert (later.samples[0].min, later.samples[0].max) == (0.0, 0.0)
 
 
-def test_gauges_are_never_of_the_past(registry):
+def test_the_json_summary_reads_gauges_afresh_each_time(registry):
     values = iter([1.0, 2.0])
     registry.gauge("nodestate_watch_waiters", "", lambda: next(values))
 

@@ -49,7 +49,7 @@ for module, names in {LINUX_ONLY!r}.items():
 
 
 @pytest.mark.slow
-def test_a_server_keeps_what_was_written(tmp_path, monkeypatch):
+def test_a_write_survives_a_kill_without_linux_only_features(tmp_path, monkeypatch):
     (tmp_path / "sitecustomize.py").write_text(TAKE_AWAY)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     settings = {"audit_file": str(tmp_path / "audit"), "audit_enforced": True}
@@ -66,7 +66,9 @@ def test_a_server_keeps_what_was_written(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("sync", [portable.sync_data, portable.sync_all])
 @pytest.mark.parametrize("reason", [0, errno.ENOTSUP, errno.EIO])
-def test_a_sync_goes_through_the_cache_of_the_disk(monkeypatch, sync, reason):
+def test_a_sync_uses_f_fullfsync_and_falls_back_to_fsync_if_unsupported(
+    monkeypatch, sync, reason
+):
     asked, synced = [], []
 
     def flush(descriptor, command):
@@ -89,7 +91,9 @@ def test_a_sync_goes_through_the_cache_of_the_disk(monkeypatch, sync, reason):
     assert synced == [7] * (reason == errno.ENOTSUP)
 
 
-def test_a_key_is_readable_by_us_alone_and_soon_gone(monkeypatch):
+def test_without_memfd_a_temporary_key_file_is_private_and_removed_after_use(
+    monkeypatch,
+):
     monkeypatch.delattr(os, "memfd_create", raising=False)
 
     with portable.readable_file(b"key") as name:
@@ -100,7 +104,7 @@ def test_a_key_is_readable_by_us_alone_and_soon_gone(monkeypatch):
     assert not path.exists()
 
 
-def test_a_silent_peer_is_probed_under_the_name_that_the_system_has(monkeypatch):
+def test_keepalive_uses_the_macos_socket_option_if_tcp_keepidle_is_missing(monkeypatch):
     option = getattr(socket, "TCP_KEEPIDLE", None) or socket.TCP_KEEPALIVE
     for name in LINUX_ONLY["socket"].split():
         monkeypatch.delattr(socket, name, raising=False)
@@ -114,7 +118,7 @@ def test_a_silent_peer_is_probed_under_the_name_that_the_system_has(monkeypatch)
         assert connection.getsockopt(socket.IPPROTO_TCP, option) == 5
 
 
-def test_open_files_without_a_bound_have_the_one_of_macos(monkeypatch):
+def test_an_unlimited_open_file_limit_is_capped_at_the_macos_maximum(monkeypatch):
     limits = [(256, resource.RLIM_INFINITY)]
     monkeypatch.setattr(resource, "getrlimit", lambda _: limits[-1])
     monkeypatch.setattr(resource, "setrlimit", lambda _, pair: limits.append(pair))
@@ -138,7 +142,7 @@ def test_a_limit_is_raised_as_far_as_allowed_and_never_lowered(monkeypatch):
     assert limits[-1] == (1000, 1000)
 
 
-def test_a_started_pool_needs_no_new_thread(monkeypatch):
+def test_a_prestarted_thread_pool_starts_no_more_threads(monkeypatch):
     with started_pool(3, "test") as pool:
         monkeypatch.delattr(threading.Thread, "start")
         barrier = threading.Barrier(3)
@@ -182,7 +186,7 @@ sys.exit(server.run(sources.dev_config(0, sys.argv[1])))
 
 
 @pytest.mark.slow
-def test_a_server_starts_no_thread_to_stop(tmp_path):
+def test_a_server_shuts_down_without_starting_a_new_thread(tmp_path):
     command = [sys.executable, "-c", WITHOUT_NEW_THREADS, tmp_path]
 
     subprocess.run(command, check=True, timeout=WORK_DEADLINE_S)
@@ -195,7 +199,7 @@ def contents(folder):
     return {path.name: path.read_bytes() for path in folder.iterdir()}
 
 
-def test_a_file_has_its_mode_from_the_start_and_its_name_at_the_end(tmp_path):
+def test_an_atomic_write_sets_the_mode_first_and_renames_last(tmp_path):
     path = tmp_path / "key"
     path.write_bytes(b"old")
 
@@ -250,7 +254,9 @@ def test_a_failed_write_leaves_the_folder_as_it_was(
 
 
 @pytest.mark.parametrize("name", ["file", "link", "dangling"])
-def test_a_file_that_must_be_new_overwrites_and_removes_nothing(tmp_path, name):
+def test_an_exclusive_write_neither_overwrites_nor_removes_an_existing_path(
+    tmp_path, name
+):
     (tmp_path / "file").write_bytes(b"old")
     (tmp_path / "link").symlink_to("file")
     (tmp_path / "dangling").symlink_to("missing")
@@ -263,7 +269,7 @@ def test_a_file_that_must_be_new_overwrites_and_removes_nothing(tmp_path, name):
     assert (tmp_path / "file").read_bytes() == b"old"
 
 
-def test_the_unfinished_file_of_a_killed_agent_passes_on_no_mode(tmp_path):
+def test_a_leftover_temporary_file_does_not_pass_its_mode_to_the_new_file(tmp_path):
     (tmp_path / "node.new").write_bytes(b"left by a kill")
     (tmp_path / "node.new").chmod(0o644)
 

@@ -41,7 +41,9 @@ def run(pytester, tests):
         (("127.0.0.1,a", "127.0.0.10"), ("127.0.0.1,a", "127.0.0.10,127.0.0.1")),
     ],
 )
-def test_each_spelling_keeps_its_hosts(monkeypatch, before, during):
+def test_both_spellings_of_no_proxy_keep_their_hosts_and_gain_loopback(
+    monkeypatch, before, during
+):
     for name, value in zip(NAMES, before, strict=True):
         if value is not None:
             monkeypatch.setenv(name, value)
@@ -52,14 +54,14 @@ def test_each_spelling_keeps_its_hosts(monkeypatch, before, during):
     assert tuple(map(os.getenv, NAMES)) == before
 
 
-def test_only_the_spelling_that_a_user_has_set_stays():
+def test_a_no_proxy_value_set_during_a_test_is_kept_afterwards():
     with bypassing_proxies():
         os.environ["no_proxy"] = "a"
 
     assert tuple(map(os.getenv, NAMES)) == ("a", None)
 
 
-def test_schedules_bypass_proxies(monkeypatch):
+def test_fault_schedules_bypass_http_proxies(monkeypatch):
     def start(*_, **__):
         raise LookupError(proxy_bypass_environment("127.0.0.1"))
 
@@ -69,12 +71,14 @@ def test_schedules_bypass_proxies(monkeypatch):
         given_faults()(lambda cluster, faults: (cluster, faults))()
 
 
-def test_virtual_time_bypasses_proxies():
+def test_a_simulated_cluster_bypasses_http_proxies():
     with simulated_cluster(1):
         assert proxy_bypass_environment("127.0.0.1")
 
 
-def test_wider_fixtures_bypass_proxies_and_other_tests_do_not(pytester):
+def test_session_fixtures_bypass_proxies_but_tests_without_our_fixtures_do_not(
+    pytester,
+):
     tests = """
         import os, pytest
 

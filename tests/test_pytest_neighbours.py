@@ -325,7 +325,9 @@ def test_the_fixtures_work_beside_frozen_clocks_tools_and_untidy_tests(pytester)
 
 
 @pytest.mark.release
-def test_a_cluster_that_no_restore_mends_starts_over_at_the_same_urls(pytester):
+def test_a_fixture_cluster_that_cannot_be_restored_is_rebuilt_at_the_same_urls(
+    pytester,
+):
     (pytester.path / "a.snap").symlink_to(OF_NOMAD)
 
     run(pytester, RUINED, LIMIT).assert_outcomes(passed=5)
@@ -353,7 +355,7 @@ def test_the_plugin_loads_without_the_classes_of_pytest_7(monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_failure_beside_another_fixture_of_the_same_name_is_reported(pytester):
+def test_a_test_that_overrides_our_fixture_still_has_its_failure_reported(pytester):
     tests = """
         import pytest
 
@@ -369,7 +371,7 @@ def test_a_failure_beside_another_fixture_of_the_same_name_is_reported(pytester)
 
 
 @pytest.mark.slow
-def test_a_rewind_that_was_interrupted_is_made_again(monkeypatch):
+def test_an_interrupted_rewind_of_the_shared_cluster_is_repeated(monkeypatch):
     def interrupt(**_):
         raise KeyboardInterrupt
 

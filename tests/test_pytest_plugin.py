@@ -15,7 +15,7 @@ def test_the_installed_package_has_the_plugin():
     assert f'nodestate = "{PLUGIN}"' in (ROOT / "pyproject.toml").read_text()
 
 
-def test_every_pytest_can_load_it_with_the_lowest_pluggy(monkeypatch):
+def test_the_plugin_loads_with_the_oldest_supported_pluggy(monkeypatch):
     def hookimpl(*, hookwrapper=False, tryfirst=False, trylast=False):
         return lambda function: function
 
@@ -24,7 +24,7 @@ def test_every_pytest_can_load_it_with_the_lowest_pluggy(monkeypatch):
     assert "nodestate_server" in runpy.run_path(PLUGIN_PATH)
 
 
-def test_each_test_gets_servers_with_nothing_on_them(pytester):
+def test_each_test_gets_servers_with_a_fresh_state(pytester):
     """One run for all: what takes time is to start the servers."""
     (pytester.path / "a.snap").symlink_to(OF_NOMAD)
     ran = run(
@@ -97,7 +97,7 @@ def test_each_test_gets_servers_with_nothing_on_them(pytester):
     ran.stdout.fnmatch_lines(["*test_that_fails*", "*Log of nodestate_server*"])
 
 
-def test_who_wants_no_server_loads_none(pytester):
+def test_a_test_without_our_fixtures_imports_no_server_code(pytester):
     ran = run(
         pytester,
         """

@@ -41,7 +41,7 @@ def test_every_released_python_name_still_takes_its_arguments():
     assert gone("python", lambda name: released.python_words(name.split()[1])) == []
 
 
-def test_the_next_release_would_be_listed_with_methods_and_arguments():
+def test_the_released_api_listing_includes_methods_and_arguments():
     found = released.python()
 
     assert {"1=node_id", "node_id="} <= found["python client.nodes.drain"]
@@ -50,7 +50,7 @@ def test_the_next_release_would_be_listed_with_methods_and_arguments():
     assert "python sync_client.nodes.read" in found
 
 
-def test_inner_workings_would_not_be_listed():
+def test_the_released_api_listing_omits_internal_names():
     found = released.python()
 
     assert "python test_cluster.slow_drain" in found
@@ -67,7 +67,7 @@ def test_an_attribute_that_a_constructor_sets_on_another_object_is_not_listed():
     assert words.isdisjoint({".beating", ".companions", ".may_rejoin"})
 
 
-def test_what_is_left_out_exists_and_was_never_listed():
+def test_every_name_excluded_from_the_api_exists_and_was_never_released():
     listed = released.released()
 
     for name in released.NOT_OFFERED:

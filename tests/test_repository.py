@@ -53,7 +53,7 @@ def sources(*folders):
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_a_script_can_be_run_as_it_stands(name):
+def test_each_script_is_executable_has_a_bash_shebang_and_is_short(name):
     path = ROOT / name
 
     assert os.access(path, os.X_OK)
@@ -93,7 +93,7 @@ def test_every_file_and_test_that_a_page_of_evidence_names_exists(name):
 @pytest.mark.parametrize(
     "name", ["tests/README.md", "tests/replication/README.md", "docs/internals/raft.md"]
 )
-def test_the_commands_of_a_page_of_evidence_leave_out_no_test(name):
+def test_pytest_commands_on_evidence_pages_include_the_slow_tests(name):
     """Without `--all`, pytest leaves out the slow tests, and still ends with "passed"."""
     text = (ROOT / name).read_text("utf-8")
 
@@ -102,7 +102,7 @@ def test_the_commands_of_a_page_of_evidence_leave_out_no_test(name):
     assert set(first_arguments) == {"--all"}
 
 
-def test_the_readme_quotes_promises_that_a_storm_judges():
+def test_the_readme_quotes_the_guarantees_that_the_storm_test_checks():
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
 
     assert re.findall(r"(?m)^held +(.*) \(", readme) == [NO_LOSS, LINEARIZABLE, ALIKE]
@@ -128,7 +128,7 @@ def test_every_heading_that_the_documentation_links_to_exists():
 
 
 @pytest.mark.parametrize("name", ["README.md", "docs/README.md", "pyproject.toml"])
-def test_the_description_is_the_same_as_in_the_help(name):
+def test_the_project_description_in_docs_and_metadata_matches_the_help(name):
     text = (ROOT / name).read_text(encoding="utf-8")
 
     assert " ".join(DESCRIPTION.split()) in " ".join(text.split())
@@ -185,7 +185,7 @@ def test_no_module_patches_another_one_of_ours():
 
 
 @pytest.mark.slow
-def test_every_state_of_a_test_comes_from_the_builder():
+def test_tests_create_states_only_through_the_builder():
     """The product's empty state has version 0, whose rules no cluster runs."""
     bare = re.compile(r"\bState\(\)|factory\W+State\b")
     found = [path for path in sources("tests") if bare.search(path.read_text())]
@@ -198,7 +198,7 @@ IMPORT_FROM_TESTS = re.compile(
 )
 
 
-def test_no_further_import_is_from_a_file_of_tests():
+def test_the_number_of_imports_from_test_files_does_not_grow():
     """Move what two files need into a module without tests, as `tests/build.py` is one."""
     count = sum(
         len(IMPORT_FROM_TESTS.findall(path.read_text())) for path in sources("tests")
@@ -237,7 +237,7 @@ def test_each_possessive_group_of_a_pattern_ends_with_a_failing_branch():
     assert found == []
 
 
-def test_nothing_is_left_to_do_in_a_comment():
+def test_the_source_has_no_todo_markers():
     found = [
         f"{path}: {mark}"
         for path in sources("nodestate", "cluster", "tests")
@@ -260,7 +260,7 @@ def test_every_module_says_what_it_is_for():
 
 
 @pytest.mark.parametrize("name", PAGES)
-def test_a_page_says_what_the_code_says(name):
+def test_each_generated_reference_page_is_up_to_date(name):
     # Not compared by pytest: the difference of two long pages takes it a minute.
     is_right = Path(DOCS, name).read_text(encoding="utf-8") == PAGES[name]()
 
@@ -362,7 +362,7 @@ def places_that_scan_all_nodes(text):
                     yield name if one is top else f"{top.name}.{name}"
 
 
-def test_only_the_listed_places_count_or_scan_both_kinds_of_node():
+def test_only_allow_listed_functions_scan_ordinary_and_external_nodes_together():
     """Scheduling, liveness and node rules need `state.ordinary_nodes` or `ordinary_keys`."""
     found = {
         f"{path.relative_to(ROOT / 'nodestate').as_posix()} {name}"

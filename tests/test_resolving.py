@@ -40,7 +40,7 @@ def answering():
 
 
 @pytest.mark.parametrize("new_loop", [ResolvingLoop, FleetLoop])
-def test_a_loop_connects_and_ends_beside_hanging_look_ups(
+def test_hanging_dns_look_ups_block_neither_connections_nor_loop_shutdown(
     monkeypatch, answering, new_loop
 ):
     asked = answer_after(monkeypatch, answering.wait)
@@ -103,7 +103,7 @@ def test_an_interrupted_command_ends_though_its_look_up_hangs():
     assert b"asked" in ran.stdout
 
 
-async def test_a_look_up_without_a_thread_fails_and_can_be_repeated(monkeypatch):
+async def test_a_look_up_fails_if_no_thread_can_start_and_works_on_retry(monkeypatch):
     answer_after(monkeypatch, lambda: None)
     resolver = NameResolver()
 

@@ -16,7 +16,7 @@ KEY_TEXT = base64.b64encode(KEY).decode()
 OTHER_TEXT = base64.b64encode(OTHER).decode()
 
 
-def test_a_new_key_is_one_and_no_two_are_alike():
+def test_new_cluster_keys_are_distinct_and_32_bytes_long():
     keys = {parse_cluster_keys(new_cluster_key()) for _ in range(8)}
 
     assert len(keys) == 8
@@ -32,7 +32,7 @@ def test_a_new_key_is_one_and_no_two_are_alike():
         (f"{KEY_TEXT},{OTHER_TEXT}", (KEY, OTHER)),
     ],
 )
-def test_the_first_key_is_the_one_to_use(text, keys):
+def test_cluster_keys_are_parsed_in_the_order_given(text, keys):
     assert parse_cluster_keys(text) == keys
 
 
@@ -51,14 +51,14 @@ def test_the_first_key_is_the_one_to_use(text, keys):
         (base64.b64encode(b"password" * 4).decode(), "key 1 was not made at random"),
     ],
 )
-def test_what_is_no_key_is_refused_without_being_shown(text, reason):
+def test_an_invalid_cluster_key_is_refused_without_being_quoted(text, reason):
     with pytest.raises(ConfigError, match=reason) as caught:
         parse_cluster_keys(text)
 
     assert all(word not in str(caught.value) for word in text.split())
 
 
-def test_a_secret_is_shown_to_nobody_who_does_not_ask():
+def test_a_secret_is_hidden_from_str_repr_and_json():
     secret = Secret(KEY_TEXT)
 
     assert secret.reveal() == KEY_TEXT
@@ -68,7 +68,7 @@ def test_a_secret_is_shown_to_nobody_who_does_not_ask():
         msgspec.json.encode({"key": secret})
 
 
-def test_secrets_compare_by_what_they_are_and_only_with_each_other():
+def test_secrets_compare_by_value_and_never_equal_a_string():
     assert Secret("a") == Secret("a")
     assert hash(Secret("a")) == hash(Secret("a"))
     assert Secret("a") != Secret("b")

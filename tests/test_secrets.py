@@ -95,7 +95,7 @@ def node(node_id, secret):
     return {"Node": node_body(node_id, SecretID=secret)}
 
 
-def test_secrets_are_shown_to_who_may_have_them_and_to_nobody_else(tmp_path):
+def test_no_secret_leaks_into_responses_logs_metrics_or_inspection_output(tmp_path):
     key = new_cluster_key()
     key_file = tmp_path / "key"
     key_file.write_text(key)
@@ -152,7 +152,7 @@ def test_secrets_are_shown_to_who_may_have_them_and_to_nobody_else(tmp_path):
     assert sum(bool(one.may_show(world.managers)) for one in world.heard) >= 10
 
 
-def test_what_is_only_compared_is_not_kept(tmp_path):
+def test_node_secrets_and_wrong_tokens_are_never_written_to_disk(tmp_path):
     """A node's SecretID is on no disk, nor is a secret that was only guessed."""
     with RealServer(tmp_path, acl_enabled=True) as server:
         world = World(server.wait_until_serving())
@@ -324,7 +324,7 @@ def command(*words):
     return ran.stdout + ran.stderr
 
 
-def test_the_search_finds_what_is_there():
+def test_the_leak_search_detects_a_planted_leak():
     """The search itself, tried on an answer that shows a secret to whom it should not."""
     world = World(server=None, managers={"manager"})
     body = json.dumps({"SecretID": BROUGHT}).encode()

@@ -83,7 +83,7 @@ def quick_config(tmp_path, **overrides):
     return dev_config(0, str(tmp_path / "data"), environment={}, overrides=settings)
 
 
-async def test_a_server_serves_what_it_was_told_and_again_after_a_restart(tmp_path):
+async def test_a_registered_node_reads_the_same_after_a_server_restart(tmp_path):
     config = quick_config(tmp_path)
     running = RunningServer(config)
     async with Client(await running.url()) as client:
@@ -128,7 +128,9 @@ async def test_a_server_that_was_wiped_while_it_ran_starts_empty(tmp_path):
 
 
 @pytest.mark.slow
-async def test_a_state_that_a_failed_entry_left_is_not_rescued(tmp_path, monkeypatch):
+async def test_no_rescue_snapshot_is_saved_of_a_half_applied_entry(
+    tmp_path, monkeypatch
+):
     data = tmp_path / "data"
 
     def lose_the_journal_and_fail(*_):
@@ -149,7 +151,7 @@ async def test_a_state_that_a_failed_entry_left_is_not_rescued(tmp_path, monkeyp
 
 
 @pytest.mark.slow
-async def test_a_leader_whose_disk_fails_ends(tmp_path, monkeypatch):
+async def test_a_leader_whose_disk_fails_shuts_down(tmp_path, monkeypatch):
     """It has followers, but nothing runs any more that could hand over to them."""
     files = lay_out(tmp_path, settings={**QUICK, **STEADY, "propose_timeout_s": 1.0})
     configs = [
@@ -239,7 +241,7 @@ async def test_a_reload_that_fails_is_logged_and_the_server_goes_on(
     assert [line["error"] for line in failed] == ["MemoryError()"] * 2
 
 
-async def test_what_an_operator_would_miss_is_measured(tmp_path):
+async def test_a_running_server_exports_the_essential_metrics(tmp_path):
     running = RunningServer(quick_config(tmp_path))
     async with Client(await running.url()) as client:
         await client.nodes.list().answer()
@@ -274,7 +276,7 @@ async def test_a_data_directory_has_one_server(tmp_path):
     assert raised.group_contains(JournalError)
 
 
-async def test_what_ends_a_server_is_told_in_lines_and_the_unforeseen_with_its_trace():
+async def test_fatal_errors_are_logged_and_only_unexpected_ones_get_a_traceback():
     with structlog.testing.capture_logs() as lines:
         server._report(
             ExceptionGroup(
@@ -297,7 +299,9 @@ async def test_what_ends_a_server_is_told_in_lines_and_the_unforeseen_with_its_t
         (LostIdentityError("gone"), "FormationError", "import"),
     ],
 )
-def test_a_refused_start_has_a_public_kind_and_advice(error, kind, advice):
+def test_a_startup_failure_is_logged_with_a_public_error_kind_and_advice(
+    error, kind, advice
+):
     with structlog.testing.capture_logs() as lines:
         server._report(error, structlog.get_logger(), rescue=lambda _: "import")
 
@@ -306,7 +310,7 @@ def test_a_refused_start_has_a_public_kind_and_advice(error, kind, advice):
 
 
 @pytest.mark.parametrize(("connections_max", "is_told"), [(2816, False), (2817, True)])
-def test_a_limit_of_open_files_that_is_too_low_is_told(
+def test_a_server_logs_an_open_file_limit_too_low_for_connections_max(
     monkeypatch, connections_max, is_told
 ):
     limits = [(1024, 4096)]
@@ -331,7 +335,7 @@ def test_a_limit_of_open_files_that_is_too_low_is_told(
         ({"http": "0.0.0.0:4646", "acl_enabled": True}, False),
     ],
 )
-def test_a_server_that_everybody_may_write_to_says_so(settings, is_open):
+def test_a_server_on_a_public_address_without_acls_logs_a_warning(settings, is_open):
     with structlog.testing.capture_logs() as said:
         server._warn_if_open_to_all(ServerConfig(**settings), structlog.get_logger())
 
@@ -339,7 +343,7 @@ def test_a_server_that_everybody_may_write_to_says_so(settings, is_open):
     assert all("acl_enabled = true" in line["advice"] for line in said)
 
 
-async def test_a_spawner_whose_server_ends_begins_nothing():
+async def test_the_spawner_starts_no_task_while_the_server_is_failing():
     begun = []
 
     async def begin():
@@ -363,7 +367,7 @@ async def test_a_spawner_whose_server_ends_begins_nothing():
     assert begun == []
 
 
-async def test_the_spawner_ends_what_it_started_and_begins_nothing_more():
+async def test_end_all_cancels_the_spawners_tasks_and_prevents_new_ones():
     ended = []
 
     async def wait_for_ever(name):

@@ -73,7 +73,7 @@ def start() -> Iterator[Start]:
         yield lambda *words: Service(stack, words)
 
 
-def test_a_server_and_its_node_outlive_a_reload_and_tell_how_they_are(
+def test_server_and_agent_survive_a_reload_and_notify_systemd_of_their_status(
     start: Start, tmp_path: Path
 ) -> None:
     server = start("agent", "-dev", "-port", "0")
@@ -139,5 +139,5 @@ def test_a_failure_is_told_on_one_line(start: Start, tmp_path: Path) -> None:
     assert "\n" not in server.tells("STATUS=failed: Error in configuration")
 
 
-def test_a_hang_up_ends_other_commands(start: Start) -> None:
+def test_sighup_still_ends_commands_that_are_not_services(start: Start) -> None:
     assert start("version").process.wait(WAIT_S) == -signal.SIGHUP

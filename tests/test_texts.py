@@ -33,7 +33,9 @@ def test_a_byte_order_mark_is_no_part_of_a_text(tmp_path, encoding):
         (b"x" * 101, "is larger than 100 bytes"),
     ],
 )
-def test_what_is_no_text_is_named(content, complaint):
+def test_an_empty_oversized_or_non_utf_8_file_is_refused_with_the_reason(
+    content, complaint
+):
     with pytest.raises(TextError) as caught:
         decode_text(content, "web.json", bytes_max=100)
 
@@ -51,7 +53,7 @@ def test_what_is_no_text_is_named(content, complaint):
         ('{"a"\n', "line 2, column 1", "the end, expected a colon"),
     ],
 )
-def test_a_mistake_in_json_is_found(text, where, found):
+def test_a_json_syntax_error_is_reported_with_line_and_column(text, where, found):
     with pytest.raises(TextError) as caught:
         decode_json(text, "web.json")
 
@@ -65,11 +67,11 @@ def test_a_mistake_in_json_is_found(text, where, found):
         pytest.param("[" * 1_000_000, "(maximum recursion|Stack overflow)", id="deep"),
     ],
 )
-def test_what_only_one_parser_refuses_is_refused(text, reason):
+def test_nan_and_excessive_nesting_in_json_are_refused(text, reason):
     with pytest.raises(TextError, match=rf"web\.json: {reason}"):
         decode_json(text, "web.json")
 
 
 @pytest.mark.parametrize(("other", "length"), [("", 0), ("axc", 1), ("abcd", 3)])
-def test_the_common_length_ends_at_a_difference_or_an_end(other, length):
+def test_common_length_returns_the_length_of_the_shared_prefix(other, length):
     assert common_length("abc", other) == length

@@ -31,7 +31,7 @@ WAITS = {
 }
 
 
-async def test_a_wake_up_between_registering_and_waiting_is_kept():
+async def test_a_wake_up_between_registering_and_waiting_is_not_lost():
     watch = Watch()
 
     with watch.waiter(table_key("nodes")) as waiter:
@@ -62,13 +62,13 @@ async def test_a_waiter_of_a_prefix_is_woken_by_records_under_it_alone():
             assert await wait_briefly(waiter)
 
 
-def test_only_the_key_of_a_prefix_is_taken_for_one():
+def test_table_and_record_keys_are_not_prefix_keys():
     keys = table_key("t"), record_key("t", "a"), prefix_key("t", "a")
 
     assert [is_prefix_key(key) for key in keys] == [False, False, True]
 
 
-async def test_the_empty_prefix_is_every_record():
+async def test_the_empty_prefix_matches_every_record():
     watch = Watch()
 
     with watch.waiter(prefix_key("nodes", "")) as waiter:
@@ -77,7 +77,7 @@ async def test_the_empty_prefix_is_every_record():
         assert await wait_briefly(waiter)
 
 
-async def test_rearming_forgets_what_was_seen():
+async def test_rearming_a_waiter_clears_an_earlier_wake_up():
     watch = Watch()
 
     with watch.waiter(table_key("nodes")) as waiter:
@@ -134,7 +134,7 @@ async def test_waking_all_reaches_every_kind_of_key():
             assert await wait_briefly(waiter)
 
 
-async def test_leaving_leaves_nothing_behind():
+async def test_exited_waiters_leave_no_state_in_the_watch():
     watch = Watch()
     keys = (table_key("t"), record_key("t", "a"), prefix_key("t", "b"))
 
@@ -156,7 +156,7 @@ async def test_of_two_waiters_of_a_key_only_the_one_that_stays_is_woken(key):
         assert [await wait_briefly(one) for one in (staying, gone)] == [True, False]
 
 
-async def test_a_cancelled_wait_leaves_the_books_in_order():
+async def test_a_cancelled_wait_unregisters_its_waiter():
     watch = Watch()
 
     async def read():
@@ -172,7 +172,7 @@ async def test_a_cancelled_wait_leaves_the_books_in_order():
     assert watch.waiter_count() == 0
 
 
-async def test_the_key_of_everything_wakes_everyone():
+async def test_the_empty_key_wakes_every_waiter():
     watch = Watch()
     keys = (table_key("nodes"), record_key("jobs", "a"), prefix_key("nodes", "ab"))
 
@@ -183,7 +183,7 @@ async def test_the_key_of_everything_wakes_everyone():
 
 
 @pytest.mark.parametrize("touched", [table_key("t"), record_key("t", "a"), ()])
-async def test_a_turn_wakes_only_a_part_of_a_crowd(touched):
+async def test_each_loop_iteration_wakes_a_bounded_number_of_waiters(touched):
     watch = Watch()
     with ExitStack() as stack:
         crowd = [
@@ -205,7 +205,7 @@ async def test_a_turn_wakes_only_a_part_of_a_crowd(touched):
         assert crowd[0]._is_woken
 
 
-async def test_the_last_of_a_crowd_is_woken_though_writes_never_end():
+async def test_repeated_writes_do_not_starve_the_last_of_many_waiters():
     watch, key = Watch(), table_key("t")
     with ExitStack() as stack:
         crowd = [

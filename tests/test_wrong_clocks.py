@@ -28,7 +28,7 @@ either_way = pytest.mark.parametrize("skew_s", [DAY_S, -DAY_S])
 @pytest.mark.sweep
 @either_role
 @either_way
-def test_a_drain_gets_the_time_that_was_asked_for(role, skew_s):
+def test_a_drain_deadline_is_correct_despite_one_servers_skewed_clock(role, skew_s):
     with simulated_cluster() as cluster:
         node, client = cluster.add_node(), cluster.client
         client.jobs.register(JOB)
