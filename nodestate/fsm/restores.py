@@ -221,7 +221,7 @@ def _finish(state: State, command: FinishRestore, index: int) -> None:
     if state.version >= RESTORED_EARLY_JOBS_VERSION:
         _note_early_jobs(restored, restore.loader.saved_version)
     if state.version >= RESTORED_ORDER_VERSION:
-        _keep_cases_newer(restored, restore.loader.saved_indexes, index)
+        _keep_cases_newer(restored, restore.loader, index)
     if restored.version >= TRUE_COUNTS_VERSION:
         # Count children again: the cap on indexes may have made the children of a purged job as
         # old as the new job with the same id.
@@ -278,9 +278,7 @@ def _note_early_jobs(restored: State, saved: StateVersion) -> None:
     )
 
 
-def _keep_cases_newer(
-    restored: State, saved_indexes: dict[tuple[str, str], int], index: int
-) -> None:
+def _keep_cases_newer(restored: State, loader: StateLoader, index: int) -> None:
     """Give `index` to each capped case that is newer than its node rule and the rule's repair job.
 
     Only such a case gets its repair after the node has recovered. The cap may have given all three
@@ -288,12 +286,14 @@ def _keep_cases_newer(
     """
     for key, case in list(restored.rule_cases.items()):
         rule = restored.node_rules[case.rule]
-        saved_index = saved_indexes[State.rule_cases.name, key]
+        saved_index = loader.saved_indexes[State.rule_cases.name, key]
         if rule.dispatch is None or saved_index == case.modify_index:
             continue
-        job = restored.job(JobKey((rule.dispatch.namespace, rule.dispatch.job_id)))
-        rule_index = saved_indexes[State.node_rules.name, rule.name]
-        if saved_index > max(rule_index, job.job_modify_index if job else 0):
+        job_key = JobKey((rule.dispatch.namespace, rule.dispatch.job_id))
+        # Not the job's `job_modify_index`: after an earlier restore, that is of a third log.
+        job_index = loader.saved_submit_indexes.get(job_key, 0)
+        rule_index = loader.saved_indexes[State.node_rules.name, rule.name]
+        if saved_index > max(rule_index, job_index):
             restored.put(State.rule_cases, replace(case, modify_index=index))
 
 

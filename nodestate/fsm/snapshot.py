@@ -19,7 +19,7 @@ from nodestate.fsm.packing import NodePacker, NodeUnpacker
 from nodestate.fsm.state import NODES, State
 from nodestate.fsm.tables import Item, Table
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
-from nodestate.model.job import Job
+from nodestate.model.job import Job, JobKey
 from nodestate.model.node import Node
 from nodestate.model.settings import VERSION, StateVersion
 from nodestate.model.versions import (
@@ -188,6 +188,8 @@ class StateLoader:
         """The snapshot's record of its state version, with its indexes not capped."""
         self.saved_indexes: dict[tuple[str, str], int] = {}
         """By table and key, the `modify_index` of each node rule and case, not capped."""
+        self.saved_submit_indexes: dict[JobKey, int] = {}
+        """The `submit_index` of each parameterized job, not capped."""
 
     @property
     def saved_index(self) -> int:
@@ -272,6 +274,10 @@ class StateLoader:
         if table is State.node_rules or table is State.rule_cases:
             self.saved_indexes |= {
                 (table.name, key): x.modify_index for key, x in items
+            }
+        if table is State.jobs:
+            self.saved_submit_indexes |= {
+                key: x.submit_index for key, x in items if x.is_parameterized
             }
         if index_max is not None:
             items = [(key, _capped(record, index_max)) for key, record in items]

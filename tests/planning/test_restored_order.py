@@ -9,13 +9,15 @@ from msgspec.structs import replace
 from nodestate.fsm.state import State
 from nodestate.leader.broker import rank_of
 from nodestate.model.batch import Parameterized
+from nodestate.model.command import DeregisterJob
 from nodestate.model.job import JobType
 from nodestate.model.node_rule import Repair, Step
 from nodestate.model.versions import RESTORED_ORDER_VERSION
 from nodestate.planning.demands import demand_of
 from nodestate.planning.node_rules import step_command
+from nodestate.planning.numbers import _rank_in_batch
 from nodestate.planning.purges import awaits_purge
-from tests.build import set_version
+from tests.build import allocation, set_version
 from tests.fsm.ruling import plan_rule, put_rule, report
 from tests.fsm.versions import around
 from tests.planning.clusters import JOB
@@ -90,6 +92,28 @@ def test_a_repair_that_was_changed_after_the_recovery_is_not_due(log_length, cha
     assert not is_repair_due(restored(cluster, log_length))
 
 
+def test_a_repair_is_still_due_after_a_second_restore(log_length):
+    cluster = closed_and_recovered(restored(ruled(), SHORT))
+
+    assert is_repair_due(restored(cluster, log_length))
+
+
+def test_a_repair_is_still_due_beside_the_case_of_a_rule_without_one(log_length):
+    cluster = closed_and_recovered(ruled())
+    cluster.accept(put_rule("a"))
+    (case,) = cluster.state.rule_cases.values()
+    cluster.state.put(State.rule_cases, replace(case, rule="a"))
+
+    assert is_repair_due(restored(cluster, log_length))
+
+
+def test_a_case_is_restored_although_its_repair_job_was_purged(log_length):
+    cluster = closed_and_recovered(ruled())
+    cluster.do(DeregisterJob, key=REPAIR.key, is_purge=True)
+
+    assert len(restored(cluster, log_length).state.rule_cases) == 1
+
+
 def test_a_case_keeps_an_index_that_is_not_capped():
     cluster = closed_and_recovered(ruled())
 
@@ -134,6 +158,20 @@ def test_the_work_of_a_purged_job_is_still_to_be_stopped(log_length):
     cluster = restored(cluster, log_length)
 
     assert awaits_purge(cluster.state, cluster.job)
+
+
+# Allocations
+
+
+def test_copies_of_batch_work_rank_by_their_result_and_then_by_their_time():
+    ranked = [
+        allocation("c", client_status="complete", create_time=3),
+        allocation("b", client_status="running", create_time=1),
+        allocation("a", client_status="running", create_time=2),
+        allocation("d", client_status="failed", create_time=0),
+    ]
+
+    assert sorted(ranked[2:] + ranked[:2], key=_rank_in_batch) == ranked
 
 
 # Deployments
