@@ -552,7 +552,7 @@ class Rollout:
             return (yield from filtered(does_not_work, chosen))
         return chosen
 
-    def _replacement_order(self, allocation: Allocation) -> tuple[int, int, int]:
+    def _replacement_order(self, allocation: Allocation) -> tuple[int, ...]:
         """Return the sort key that puts the allocations to replace first at the front.
 
         The order is: not working, not running, not yet healthy (the youngest first), serving. Ties
@@ -563,7 +563,12 @@ class Rollout:
         if allocation.client_status != RUNNING:
             return 1, 0, allocation.index
         if not is_serving(self._state, allocation):
-            return 2, -allocation.create_index, allocation.index
+            return (
+                2,
+                -allocation.create_index,
+                -allocation.create_time,
+                allocation.index,
+            )
         return 3, is_available(self._state, allocation), allocation.index
 
     def _only_repairs(

@@ -100,15 +100,16 @@ PENDING = UNJUDGED | {"client_status": "pending"}
 
 
 @pytest.mark.parametrize("kind", [JobType.SERVICE, JobType.SYSTEM])
-def test_what_serves_least_is_replaced_first(kind):
+@pytest.mark.parametrize("younger_index", [2, 1], ids=["own", "capped"])
+def test_what_serves_least_is_replaced_first(kind, younger_index):
     def wanted(command):
         count = 1 if kind is JobType.SYSTEM else 5
         return replace(service(command, count, max_parallel=5), type=kind)
 
     cluster = running(wanted("old"), 5)
     serving, older, younger, pending, broken = cluster.instances()
-    put(cluster, older, create_index=1, **UNJUDGED)
-    put(cluster, younger, create_index=2, **UNJUDGED)
+    put(cluster, older, create_index=1, create_time=1, **UNJUDGED)
+    put(cluster, younger, create_index=younger_index, create_time=2, **UNJUDGED)
     put(cluster, pending, create_index=0, **PENDING)
     put(
         cluster,
