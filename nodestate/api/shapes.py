@@ -494,13 +494,16 @@ def listed_part(job: Job) -> Job:
     )
 
 
-def describe_job_write(accepted: Accepted, *, warnings: str = ABSENT) -> JobWritten:
+def describe_job_write(
+    accepted: Accepted, applied_index: int, *, warnings: str = ABSENT
+) -> JobWritten:
     """Return the answer to a write of a job."""
     return JobWritten(
         eval_create_index=accepted.eval_create_index,
         eval_id=accepted.eval_ids[0] if accepted.eval_ids else "",
         # A periodic or parameterized job that is registered again unchanged is not written.
-        index=accepted.index or accepted.job_modify_index,
+        # After a restore, its own index may be ahead of this log.
+        index=accepted.index or min(accepted.job_modify_index, applied_index),
         job_modify_index=accepted.job_modify_index,
         warnings=warnings,
     )

@@ -315,6 +315,26 @@ async def test_no_answer_has_an_index_of_the_cluster_that_a_job_was_restored_fro
     assert all(0 < one.index <= api.replica.applied_index() for one in answers)
 
 
+async def test_a_write_that_leaves_a_restored_job_as_it_is_has_an_index_of_this_log(
+    api,
+):
+    await restore(api, snapshot_of(Family().begin(PRINT).state))
+    sent = {"Job": (await api.get("/v1/job/job")).json}
+    await api.put("/v1/jobs", sent)
+    stored = api.replica.state().jobs[PRINT.key]
+    family = Family(index=5000).begin(replace(stored, priority=1)).register(stored)
+    family.register(replace(stored, priority=1)).register(stored)
+    await restore(api, snapshot_of(family.state))
+
+    answers = [
+        await api.put("/v1/jobs", sent),
+        await api.put("/v1/job/job/revert", {"JobID": "job", "JobVersion": 1}),
+    ]
+
+    assert all(one.json["JobModifyIndex"] > 5000 for one in answers)
+    assert all(0 < one.index <= api.replica.applied_index() for one in answers)
+
+
 @pytest.mark.sweep
 @pytest.mark.parametrize(
     "count", ["", "-1", "x", "1" * 30, str(2 << 20), "7", "900000"]

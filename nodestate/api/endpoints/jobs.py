@@ -535,7 +535,9 @@ async def register_job(call: HttpCall) -> Reply:
     if accepted.written_ids:
         warning = creation_warning(call, job.namespace, is_created=True)
         submission = submission.with_warning(warning)
-    written = describe_job_write(accepted, warnings=submission.warnings)
+    written = describe_job_write(
+        accepted, call.services.view.applied_index(), warnings=submission.warnings
+    )
     return call.json(written, headers=index_line(written.index))
 
 
@@ -750,7 +752,10 @@ async def deregister_job(call: HttpCall) -> Reply:
     )
     accepted = await call.propose(command)
     # Nomad returns this index even for a periodic or parameterized job, which gets no evaluation.
-    written = replace(describe_job_write(accepted), eval_create_index=accepted.index)
+    written = replace(
+        describe_job_write(accepted, call.services.view.applied_index()),
+        eval_create_index=accepted.index,
+    )
     return call.json(
         JobDeregistered(**asdict(written)), headers=index_line(written.index)
     )
@@ -776,7 +781,11 @@ async def evaluate_job(call: HttpCall) -> Reply:
         seed=services.ids.new_seed(),
     )
     accepted = await call.propose(command)
-    written = describe_job_write(accepted, warnings=warnings_text(call.warnings))
+    written = describe_job_write(
+        accepted,
+        call.services.view.applied_index(),
+        warnings=warnings_text(call.warnings),
+    )
     return call.json(written, headers=index_line(accepted.index))
 
 
@@ -817,7 +826,11 @@ async def revert_job(call: HttpCall) -> Reply:
         seed=services.ids.new_seed(),
     )
     accepted = await call.propose(command)
-    written = describe_job_write(accepted, warnings=warnings_text(call.warnings))
+    written = describe_job_write(
+        accepted,
+        call.services.view.applied_index(),
+        warnings=warnings_text(call.warnings),
+    )
     return call.json(written, headers=index_line(written.index))
 
 

@@ -111,7 +111,11 @@ async def scale_job(call: HttpCall) -> Reply:
         seed=call.services.ids.new_seed(),
     )
     accepted = await call.propose(command)
-    written = describe_job_write(accepted, warnings=warnings_text(call.warnings))
+    written = describe_job_write(
+        accepted,
+        call.services.view.applied_index(),
+        warnings=warnings_text(call.warnings),
+    )
     return call.json(written, headers=index_line(accepted.index))
 
 
