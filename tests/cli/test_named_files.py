@@ -169,6 +169,14 @@ def test_job_init_and_junit_warn_when_writing_a_file_named_dash(line):
     ran = run_command(line.split())
 
     assert ("nothing goes to standard output" in ran.err, names()) == (True, ["-"])
+    assert ("/dev/stdout" in ran.err) is line.startswith("test")
+
+
+def test_a_dash_that_the_command_does_not_name_needs_no_warning():
+    with opened("-"), opened("backup.snap", content=CONTENT):
+        ran = run_command(["operator", "snapshot", "inspect", "backup.snap"])
+
+    assert (ran.code, ran.err) == (0, "")
 
 
 @pytest.mark.parametrize(

@@ -35,3 +35,20 @@ def test_a_job_is_for_the_nodes_of_its_pool(pool, is_for_it):
     node = Node(datacenter="dc1", node_pool="gpu")
 
     assert job.is_for(node) is job.is_wanted_on(node) is is_for_it
+
+
+@pytest.mark.parametrize(
+    ("modify_index", "index", "at_ns", "was_submitted"),
+    [
+        (50, 50, 0, True),
+        (50, 49, 99, False),
+        (4, 4, 7, True),  # a restore has capped the index, so the time decides
+        (4, 99, 6, False),
+    ],
+)
+def test_a_version_was_submitted_by_its_own_entry_or_a_later_one(
+    modify_index, index, at_ns, was_submitted
+):
+    job = Job(job_modify_index=50, modify_index=modify_index, submit_time=7)
+
+    assert job.was_submitted_by(index, at_ns) is was_submitted

@@ -337,6 +337,14 @@ def test_a_node_recovers_when_a_failed_job_starts_on_it_and_not_by_another(fleet
     assert fleet.examine(1) == set()
 
 
+def test_a_start_from_before_the_failure_does_not_excuse_the_node(fleet):
+    fleet.place(1, JOBS, "complete")
+    fleet.place(1, JOBS, "failed")
+    fleet.place(2, JOBS, "running")
+
+    assert fleet.examine() == {(1, "failing-starts")}
+
+
 def test_a_start_from_before_the_mark_is_no_recovery(fleet):
     fleet.place(1, ["d", *JOBS], "failed")
     fleet.place(1, ["d"], "running")

@@ -223,6 +223,28 @@ def test_a_set_up_that_restores_a_snapshot_keeps_the_nodes_that_it_has_not_purge
             assert listed == dict.fromkeys(left, "ready")
 
 
+@pytest.mark.slow
+def test_a_node_that_the_set_up_leaves_down_after_a_restore_stays_down(
+    monkeypatch, tmp_path
+):
+    def set_up(*_):
+        with seed.open("wb") as file:
+            client.operator.save_snapshot(file.write)
+        client.operator.restore_snapshot(seed)
+        (node,) = identities(FleetSpec(node_count=1, seed="agents 0"))
+        client.agents.heartbeat(node.node_id, node.secret_id, "down")
+        return Ran(0, "", 0)
+
+    seed = tmp_path / "seed.snap"
+    with running_testbed(1, None, os.environ) as testbed:
+        client = testbed.cluster.client
+        monkeypatch.setattr(testbed, "run", set_up)
+        testbed.set_up(["set-up"])
+        testbed.reset()
+
+        assert [one.status for one in client.nodes.list(CONSISTENT)] == ["down"]
+
+
 def test_each_node_of_a_fixture_has_its_own_reserved_address():
     with simulated_cluster(1) as cluster:
         for _ in range(2):
