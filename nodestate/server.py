@@ -21,7 +21,7 @@ import uvloop
 
 from nodestate import __version__, errors, metrics as nodestate_metrics, systemd
 from nodestate.api import server as api_server
-from nodestate.api.call import Services
+from nodestate.api.call import HttpBackend
 from nodestate.api.server import HttpListener
 from nodestate.calls.checkups import Checkups
 from nodestate.calls.sockets import most_with_clients
@@ -40,12 +40,12 @@ from nodestate.fsm.erasures import last_erasure_index
 from nodestate.history.erasing import ERASED_DESCRIPTION, ERASED_GAUGE
 from nodestate.history.file import HistoryFile
 from nodestate.history.recorder import History
+from nodestate.interfaces import Disk, Network
 from nodestate.leader.services import LeaderServices
 from nodestate.logs import LogFeed, configure_logging
 from nodestate.model.encoding import encode_json
 from nodestate.planning.randomness import NodeOrder, shuffled
 from nodestate.portable import GC_THRESHOLDS, allow_open_files, started_pool
-from nodestate.ports import Disk, Network
 from nodestate.replication.administration import Administration
 from nodestate.replication.backups import Backups
 from nodestate.replication.cluster_time import ClusterClock, Timekeeper
@@ -234,7 +234,7 @@ class Server:
         )
         self._checkups = self._offer_checkups()
         router = self._route_to_agents(ids)
-        services = Services(
+        backend = HttpBackend(
             config=config,
             proposer=proposer,
             view=self.replica,
@@ -259,13 +259,13 @@ class Server:
             checkups=self._checkups,
             logger=self._logger,
         )
-        spawner.spawn(router.signs.run(services), name="signs of life")
-        self._http = api_server.build_server(services)
-        rpc = RpcServer(services, router)
+        spawner.spawn(router.signs.run(backend), name="signs of life")
+        self._http = api_server.build_server(backend)
+        rpc = RpcServer(backend, router)
         spawner.spawn(rpc.watch_freshness(), name="freshness")
-        self._rpc = RpcListener(rpc, services, spawner)
+        self._rpc = RpcListener(rpc, backend, spawner)
         self._listener = HttpListener(self._http, config)
-        services.http_authority = self._listener.authority
+        backend.http_authority = self._listener.authority
         metrics.gauge(
             "nodestate_api_certificate_expires_at_seconds",
             "Unix time at which the HTTP port's certificate expires; 0 without one.",

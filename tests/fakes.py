@@ -1,6 +1,6 @@
 """Test doubles for what `server.py` hands to a package: time, ids, and a single server's log.
 
-They keep the promises of `clock.py` and `ports.py` without a network, a disk or real time.
+They keep the promises of `clock.py` and `interfaces.py` without a network, a disk or real time.
 `FakeReplica` holds a state and applies commands through the real state machine; `FakeProposer`
 passes proposals to it.
 """
@@ -17,12 +17,7 @@ from nodestate.errors import NoLeaderError, RequestError
 from nodestate.event_buffer import EventBuffer, attribution_of
 from nodestate.fsm import machine
 from nodestate.history.recorder import HISTORY_KEY
-from nodestate.model.command import FinishRestore
-from nodestate.model.encoding import MSGPACK
-from nodestate.model.outcome import Origin, Request
-from nodestate.model.versions import LATEST_VERSION
-from nodestate.observers import Observers
-from nodestate.ports import (
+from nodestate.interfaces import (
     LeadershipStatus,
     LogEnds,
     Member,
@@ -33,6 +28,11 @@ from nodestate.ports import (
     SavedSnapshot,
     ServerAddress,
 )
+from nodestate.model.command import FinishRestore
+from nodestate.model.encoding import MSGPACK
+from nodestate.model.outcome import Origin, Request
+from nodestate.model.versions import LATEST_VERSION
+from nodestate.observers import Observers
 from nodestate.watch import Watch
 from tests.build import new_state
 

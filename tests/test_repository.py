@@ -286,8 +286,8 @@ SCANS_OF_ALL_NODES = {
     "cli/cluster/up.py _read_rehearsal": SHOWN,
     "fsm/admissions.py decide_first_admissions": BEFORE_EXTERNAL,
     "fsm/admissions.py decide_http_admissions": BEFORE_EXTERNAL,
-    "fsm/cases.py census_of": BEFORE_EXTERNAL,
-    "fsm/cases.py fleet_size": BEFORE_EXTERNAL,
+    "fsm/rule_cases.py census_of": BEFORE_EXTERNAL,
+    "fsm/rule_cases.py fleet_size": BEFORE_EXTERNAL,
     "fsm/node_pools.py decide_delete_node_pools": "both kinds are in pools",
     "fsm/nodes.py _last_returned": BEFORE_EXTERNAL,
     "fsm/settings.py _pools_in_use": BEFORE_EXTERNAL,
@@ -309,8 +309,8 @@ SCANS_OF_ALL_NODES = {
 }
 """The functions that count or scan both ordinary and external nodes, each with its reason."""
 NO_STATES = (
-    "args asynchronous budget _cache calls choice client command endpoints fsm node_pool "
-    "node_pools NodePools outline piece search self services spec State status summary wire"
+    "args asynchronous backend budget _cache calls choice client command endpoints fsm "
+    "node_pool node_pools NodePools outline piece search self spec State status summary wire"
 )
 """Names of other things that have `.nodes`. Any further name is taken for that of a state."""
 NODES = r"\.nodes\b" + "".join(rf"(?<!\b{one}\.nodes)" for one in NO_STATES.split())

@@ -14,8 +14,8 @@ import aiohttp
 from cluster.bench.cluster import BenchCluster
 from cluster.bench.simulators import within
 from nodestate.config.settings import ServerConfig
+from nodestate.interfaces import OUTAGE_S_MIN
 from nodestate.local.probe import ask_standing
-from nodestate.ports import OUTAGE_S_MIN
 
 WAITING_SHARE_MIN: Final = 0.9
 TIMEOUT: Final = aiohttp.ClientTimeout(total=2.0)

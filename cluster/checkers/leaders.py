@@ -7,6 +7,7 @@ from typing import Final
 import msgspec
 
 from cluster.checkers.raft import Judge
+from nodestate.interfaces import StateView
 from nodestate.leader.services import LeaderServices
 from nodestate.model.node import NodeKey
 from nodestate.model.outcome import (
@@ -19,7 +20,6 @@ from nodestate.model.outcome import (
     StartTimers,
     TimersAnswer,
 )
-from nodestate.ports import StateView
 
 CAUGHT_UP: Final = "a leader catches up before it answers"
 ROUNDING_S: Final = 0.001

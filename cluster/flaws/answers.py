@@ -14,7 +14,7 @@ from cluster.simulation.travellers import OUTAGES, PAST
 from nodestate.calls import waiting
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.event_buffer import EventBuffer
-from nodestate.fsm import machine, rules
+from nodestate.fsm import machine, registry
 from nodestate.fsm.state import NODES
 from nodestate.history.outages import OutageSearch
 from nodestate.history.recorder import History
@@ -123,12 +123,12 @@ def watches_before_registering(patch: Patches) -> None:
     """A blocking read looks at the state first, and registers a moment later."""
 
     async def mutant(call: Any, options: Any, key: Any, current_index: Any) -> None:
-        services = call.services
-        if current_index(services.view.state()) > options.index:
+        backend = call.backend
+        if current_index(backend.view.state()) > options.index:
             return
         await asyncio.sleep(0.01)
-        with services.watch.waiter(key) as waiter:
-            await waiter.wait(services.clock, options.wait_s)
+        with backend.watch.waiter(key) as waiter:
+            await waiter.wait(backend.clock, options.wait_s)
 
     patch.put(waiting, "wait_until_past", mutant)
 
@@ -159,7 +159,7 @@ def wakes_one_of_many(patch: Patches) -> None:
 
 
 @flaw(WATCHERS, "all", 100)
-@instead_of(rules.EVOLVE, NodePurged)
+@instead_of(registry.EVOLVE, NodePurged)
 def lets_the_index_go_back(real: Any, state: Any, event: Any) -> None:
     """Purging the newest node sets the list's index back to the newest remaining node's."""
     real(state, event)

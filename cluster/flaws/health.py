@@ -19,7 +19,7 @@ from cluster.checkers.node_rules import (
 from cluster.flaws.catalogue import Patches, flaw, instead_of
 from cluster.scenarios.generator import AGENTS, HEALTH
 from nodestate.api.endpoints import conditions
-from nodestate.fsm import capacity, cases, holds, node_rules, plans, rules
+from nodestate.fsm import capacity, holds, node_rules, plans, registry, rule_cases
 from nodestate.fsm.state import State
 from nodestate.leader import node_rules as keeper
 from nodestate.model.command import DeleteNodeRule
@@ -31,7 +31,7 @@ from nodestate.planning import occupancy, symptoms
 def leaves_the_budget_to_the_leader(patch: Patches) -> None:
     """Only the leader checks a node rule's budget; the state machine does not check it again."""
 
-    class Unlimited(cases.Spending):
+    class Unlimited(rule_cases.Spending):
         @override
         def spend(self, *_: Any, **__: Any) -> str:
             return ""
@@ -46,7 +46,7 @@ def believes_the_count_of_the_leader(patch: Patches) -> None:
 
 
 @flaw(CAUSE, HEALTH, 60)
-@instead_of(rules.DECIDE, DeleteNodeRule)
+@instead_of(registry.DECIDE, DeleteNodeRule)
 def keeps_the_holds_of_a_deleted_rule(real: Any, *asked: Any) -> Any:
     """A node rule is deleted, and the nodes that it holds stay ineligible."""
     decided = real(*asked)

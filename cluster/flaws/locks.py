@@ -9,7 +9,7 @@ from cluster.flaws.catalogue import Patches, flaw, instead_of
 from cluster.scenarios.generator import LOCKS
 from nodestate.api.call import HttpCall
 from nodestate.api.endpoints import variables as endpoints
-from nodestate.fsm import restores, rules, variables
+from nodestate.fsm import registry, restores, variables
 from nodestate.fsm.state import State
 from nodestate.leader import locks
 from nodestate.leader.locks import LockExpiry
@@ -45,7 +45,7 @@ def counts_from_the_last_write_after_an_election(
 
 
 @flaw(LOCK_KEPT, LOCKS, 0)
-@instead_of(rules.DECIDE, ExpireLocks)
+@instead_of(registry.DECIDE, ExpireLocks)
 def expires_a_lock_that_was_renewed_since(
     real: Any, state: State, command: ExpireLocks, index: int
 ) -> Any:
@@ -61,8 +61,8 @@ async def renews_a_lock_from_a_stale_replica(
     real: Any, call: HttpCall, *asked: Any
 ) -> None:
     """A server that hears no leader answers a renewal from its own state."""
-    contact_s = call.services.leadership.status().last_contact_s
-    if not contact_s or contact_s < 2 * call.services.config.raft_heartbeat_s:
+    contact_s = call.backend.leadership.status().last_contact_s
+    if not contact_s or contact_s < 2 * call.backend.config.raft_heartbeat_s:
         await real(call, *asked)
 
 
@@ -115,7 +115,7 @@ def takes_a_lost_lock_for_no_lock(
 
 
 @flaw(FENCING, LOCKS, 0)
-@instead_of(rules.DECIDE, AcquireLock)
+@instead_of(registry.DECIDE, AcquireLock)
 def fences_by_the_wall_clock(
     real: Any, state: State, command: AcquireLock, index: int
 ) -> Any:

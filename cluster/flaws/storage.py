@@ -17,7 +17,7 @@ from cluster.flaws.catalogue import Patches, flaw, instead_of
 from nodestate.errors import JournalError, SnapshotError
 from nodestate.fsm.snapshot import StateLoader
 from nodestate.fsm.state import State
-from nodestate.ports import Recovery
+from nodestate.interfaces import Recovery
 from nodestate.raft.core import Engine
 from nodestate.replication.recovery import RecoveryTracker
 from nodestate.replication.replica import Replica

@@ -30,7 +30,7 @@ from nodestate.fsm import (
     machine,
     nodes,
     plans,
-    rules,
+    registry,
 )
 from nodestate.fsm.snapshot import StateLoader
 from nodestate.fsm.state import State
@@ -53,7 +53,7 @@ from nodestate.rpc import endpoints
 
 
 @flaw(SOME_ORDER, "all", 100)
-@instead_of(rules.DECIDE, SetEligibility)
+@instead_of(registry.DECIDE, SetEligibility)
 def opens_nodes_that_drain(
     real: Any, state: State, command: SetEligibility, index: int
 ) -> Any:
@@ -75,7 +75,7 @@ def opens_nodes_that_register_again(real: Any, known: Any, sent: Any, when: Any)
 
 
 @flaw(SOME_ORDER, "all", 100)
-@instead_of(rules.DECIDE, SetDrain)
+@instead_of(registry.DECIDE, SetDrain)
 def leaves_nodes_closed_behind_a_drain(
     real: Any, state: State, command: SetDrain, index: int
 ) -> Any:
@@ -84,7 +84,7 @@ def leaves_nodes_closed_behind_a_drain(
 
 
 @flaw(SOME_ORDER, "all", 100)
-@instead_of(rules.DECIDE, SetDrain)
+@instead_of(registry.DECIDE, SetDrain)
 def drains_open_nodes(real: Any, state: State, command: SetDrain, index: int) -> Any:
     """A node that drains still takes new work."""
     decided = real(state, command, index)
@@ -98,11 +98,11 @@ def drains_open_nodes(real: Any, state: State, command: SetDrain, index: int) ->
 @flaw(SOME_ORDER, "all", 100)
 def misses_nobody(patch: Patches) -> None:
     """A node whose heartbeat was missed stays as it was."""
-    patch.put(rules.DECIDE, MissHeartbeats, lambda *_: [])
+    patch.put(registry.DECIDE, MissHeartbeats, lambda *_: [])
 
 
 @flaw(SOME_ORDER, "all", 100)
-@instead_of(rules.DECIDE, MissHeartbeats)
+@instead_of(registry.DECIDE, MissHeartbeats)
 def closes_nodes_that_are_missed(
     real: Any, state: State, command: MissHeartbeats, index: int
 ) -> Any:
@@ -197,7 +197,7 @@ def forgets_drains_of_earlier_leaders(patch: Patches) -> None:
 
 
 @flaw(ONCE, WORK, 0)
-@instead_of(rules.DECIDE, ApplyPlan)
+@instead_of(registry.DECIDE, ApplyPlan)
 def carries_out_old_plans(real: Any, state: Any, command: Any, index: int) -> Any:
     """A plan is applied although its evaluation has changed since."""
     evaluation = state.evaluations.get(command.plan.eval_id)

@@ -8,8 +8,8 @@ from unittest.mock import patch
 
 from cluster.inside.applying import ApplyDelay
 from cluster.inside.orders import APPLY_ORDER, FLAW_VARIABLE, ORDERS_VARIABLE, OrderFile
-from cluster.inside.ports import LabCalls, LabClock, LabNetwork, LabPath
 from cluster.inside.power_loss import Shadow
+from cluster.inside.stand_ins import LabCalls, LabClock, LabNetwork, LabPath
 from nodestate import portable, server
 from nodestate.config.sources import load_config
 from nodestate.history.file import HistoryFile

@@ -1,6 +1,6 @@
 """Simulates a cluster in one process, with virtual time and with seeded disks and network.
 
-A `SimulatedCluster` runs the real replica, Raft engine, journal and proposer on the ports of
+A `SimulatedCluster` runs the real replica, Raft engine, journal and proposer on the stand-ins of
 `nodestate.testing.simulated`. `storm.play` plays a scenario on that cluster, heals the cluster, and
 checks the history and the internal invariants (`cluster.checkers.raft`).
 

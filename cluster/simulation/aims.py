@@ -14,12 +14,12 @@ from typing import Final, NamedTuple
 
 from cluster.workload.operations import Aim, Decision
 from nodestate.fsm.state import State
+from nodestate.interfaces import Proposer, StateView
 from nodestate.model import command as commands
 from nodestate.model.command import Command
 from nodestate.model.job import JobKey
 from nodestate.model.node import NodeKey
 from nodestate.model.outcome import Outcome
-from nodestate.ports import Proposer, StateView
 
 DECISIONS: Final[Mapping[type, Decision]] = {
     commands.ApplyPlan: "plan",

@@ -55,7 +55,7 @@ from nodestate.model.node_id import node_key
 from nodestate.model.outcome import Accepted
 from nodestate.model.text import Timestamp
 from nodestate.testing.simulated.loop import START_NS
-from nodestate.testing.simulated.ports import SeededIds
+from nodestate.testing.simulated.stand_ins import SeededIds
 from nodestate.wire.services import FoundInstance
 
 REST_S_MAX: Final = 120.0

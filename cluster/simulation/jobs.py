@@ -71,7 +71,7 @@ from nodestate.model.node_rule import (
 )
 from nodestate.model.outcome import CollectNow, IdempotencyKey, Refused
 from nodestate.model.service import ServiceInstance
-from nodestate.testing.simulated.ports import SimulatedClock
+from nodestate.testing.simulated.stand_ins import SimulatedClock
 from nodestate.wire.nodes import HeartbeatSent, NodeSent, NodeWritten
 from nodestate.wire.waits import WATCH_WAIT_S
 from nodestate.wire.work import AllocationSent, ReportSent
@@ -427,7 +427,7 @@ class _DirectLink(HttpLink):
     ) -> None:
         async def update(call: DirectCall) -> int:
             sent = node.secret_id, instances, ended_ids, replaced_ids
-            seen_index = call.services.view.applied_index()
+            seen_index = call.backend.view.applied_index()
             return await services.update(call, *sent, seen_index=seen_index)
 
         await self._write(node, update)

@@ -33,7 +33,7 @@ from nodestate.agents.host.drivers.interface import (
     Exit,
     Fingerprint,
     Run,
-    Start,
+    StartRequest,
     TemporaryLaunchError,
 )
 from nodestate.agents.host.facts import HostSpec
@@ -47,7 +47,7 @@ from nodestate.model.deployment import SYSTEM_HEALTH
 from nodestate.model.liveness import SIGNS_OF_LIFE
 from nodestate.model.node import OWN_BUILD
 from nodestate.testing.simulated.loop import Process, VirtualTimeLoop
-from nodestate.testing.simulated.ports import SimulatedClock
+from nodestate.testing.simulated.stand_ins import SimulatedClock
 from nodestate.wire.agent_proxy import ResourceUsage
 
 WRITE_BACK_S: Final = 30.0
@@ -488,7 +488,7 @@ class SimulatedRun:
     """One simulated process of a task; `cause` says who ended it, or first told it to stop."""
 
     def __init__(
-        self, machine: SimulatedMachine, start: Start, behaviour: Behaviour
+        self, machine: SimulatedMachine, start: StartRequest, behaviour: Behaviour
     ) -> None:
         self.id = f"run-{len(machine.runs)}"
         self.assignment, self.launch = start.assignment, start.launch
@@ -680,7 +680,7 @@ class MemoryDriver:
         pass
 
     @asynccontextmanager
-    async def running(self, start: Start) -> AsyncIterator[Run]:
+    async def running(self, start: StartRequest) -> AsyncIterator[Run]:
         machine, key = self._machine, (start.assignment.id, start.task.name)
         words = start.launch["command"]
         behaviour = Behaviour.of(words, self._attempts[key])
@@ -708,7 +708,7 @@ class MemoryDriver:
         await self._remove_if_ended(run)
 
     @asynccontextmanager
-    async def taken_up(self, start: Start, /) -> AsyncIterator[Run | None]:
+    async def taken_up(self, start: StartRequest, /) -> AsyncIterator[Run | None]:
         key = (start.assignment.id, start.task.name)
         await self._machine.store.wait()
         run = self.kept.get(key)

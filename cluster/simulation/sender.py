@@ -259,7 +259,7 @@ class DirectSender:
                     f"{request.op} on {server.server_id}, watching {key or 'all nodes'}"
                     f" behind {index}, slept {late_s:.3f} s",
                 )
-        headers = contact_lines(call.services, options)
+        headers = contact_lines(call.backend, options)
         reply = _show(server.replica.state(), request.node)
         return reply._replace(knows_leader=_KNOWS_LEADER in headers)
 

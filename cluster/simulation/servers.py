@@ -23,17 +23,17 @@ from cluster.inside.applying import ApplyDelay
 from cluster.simulation.aims import Aims, HeldProposer
 from cluster.simulation.quiet import QuietLogger, UnreadMetrics
 from cluster.stage import names_of
-from nodestate.api.call import Services
+from nodestate.api.call import HttpBackend
 from nodestate.config.settings import ServerConfig, ServerEntry
 from nodestate.errors import SnapshotError
 from nodestate.fsm.state import NODES, State
 from nodestate.history.file import HistoryFile
 from nodestate.history.recorder import History
+from nodestate.interfaces import Recovery
 from nodestate.leader.services import LeaderServices
 from nodestate.logs import LogFeed
 from nodestate.model.event import Event, NodeChanged
 from nodestate.model.node import NodeKey
-from nodestate.ports import Recovery
 from nodestate.raft.core import Engine
 from nodestate.raft.members import Configuration, ConfigurationLog
 from nodestate.raft.messages import Message
@@ -48,7 +48,7 @@ from nodestate.storage.snapshots import DiskUpload, SnapshotInfo, SnapshotStore
 from nodestate.testing.simulated.disk import MemoryDisk
 from nodestate.testing.simulated.loop import Process, VirtualTimeLoop
 from nodestate.testing.simulated.network import SimulatedNetwork
-from nodestate.testing.simulated.ports import (
+from nodestate.testing.simulated.stand_ins import (
     Delay,
     SeededIds,
     SimulatedClock,
@@ -269,7 +269,7 @@ class SimulatedServer:
         self.administration = Administration(
             self.replica, config=config, clock=self.clock, logger=logger
         )
-        self.services = Services(
+        self.services = HttpBackend(
             config=config,
             proposer=self.proposer,
             view=self.replica,

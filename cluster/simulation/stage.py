@@ -39,7 +39,7 @@ from nodestate.errors import (
     NodestateError,
     SnapshotError,
 )
-from nodestate.ports import Connection, ServerAddress
+from nodestate.interfaces import Connection, ServerAddress
 from nodestate.raft.messages import Message, SnapshotChunk
 from nodestate.raft.rules import quorum_size
 from nodestate.testing.simulated.network import Hindrance

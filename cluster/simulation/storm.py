@@ -72,7 +72,7 @@ from nodestate.raft.entries import Body, Envelope
 from nodestate.replication import snapshot_transfer
 from nodestate.rpc import server as rpc_server
 from nodestate.testing.simulated import loop
-from nodestate.testing.simulated.ports import SimulatedClock
+from nodestate.testing.simulated.stand_ins import SimulatedClock
 
 SEARCH_STEPS_MAX: Final = 20_000
 """The limit of the linearizability search. It is low, since the simulation's other checks make the

@@ -26,7 +26,7 @@ from nodestate.errors import NodestateError
 from nodestate.jobspec.blocks import NOMAD
 from nodestate.model.node import NodeKey, NodeStatus
 from nodestate.model.node_id import node_key
-from nodestate.testing.simulated.ports import SeededIds
+from nodestate.testing.simulated.stand_ins import SeededIds
 
 NO_TASK_DROPPED: Final = "no running task is dropped wrongly"
 DATACENTER: Final = "work"

@@ -24,7 +24,13 @@ from nodestate.model.acl import (
 )
 from nodestate.model.decoding import list_at
 from nodestate.model.node import Record
-from nodestate.model.text import NO_TIME, Timestamp, excerpt, format_duration, listed
+from nodestate.model.text import (
+    NO_TIME,
+    Timestamp,
+    excerpt,
+    fault_list,
+    format_duration,
+)
 from nodestate.secret import Secret
 
 # Validation, before a write is proposed
@@ -154,7 +160,7 @@ def invalid_name(name: str) -> str:
 
 def _raise(noun: str, problems: Sequence[str]) -> None:
     if problems:
-        raise RequestError(f"{noun} 0 invalid: {listed(problems)}")
+        raise RequestError(f"{noun} 0 invalid: {fault_list(problems)}")
 
 
 def _description_problems(description: str) -> list[str]:

@@ -26,11 +26,11 @@ from nodestate.client.decoding import decode_answer
 from nodestate.client.messages import Reply
 from nodestate.client.nodes import Agents, Nodes
 from nodestate.errors import OtherClusterError, ResponseError, is_temporary
+from nodestate.interfaces import AgentSocket
 from nodestate.model.fields import without_empties
 from nodestate.model.node import Condition, NodeStatus
 from nodestate.model.outcome import NODE_NOT_FOUND
 from nodestate.model.service import ServiceInstance
-from nodestate.ports import AgentSocket
 from nodestate.wire.nodes import NodeWritten
 from nodestate.wire.services import NamesFound
 from nodestate.wire.waits import WATCH_WAIT_S

@@ -3,7 +3,7 @@
 A handler for a write decodes the request, checks the caller's permission, fixes the time and any
 new ids, builds a command and proposes it. A handler for a read renders what it finds in the
 replica. Only the state machine decides what a change does. This package reaches the rest of the
-server through `nodestate.ports`.
+server through `nodestate.interfaces`.
 
 Every request takes the same path. `server` listens, and builds aiohttp's server. `middleware` finds
 the route, checks the permission, runs the handler, turns errors into a status and a text with the

@@ -63,7 +63,7 @@ from nodestate.fsm.keys import job_key
 from nodestate.fsm.state import ACL_POLICIES, ACL_ROLES, JOBS, NODES, State
 from nodestate.fsm.tables import Change
 from nodestate.model.command import Command, Permit, RegisterNodes, SetConditions
-from nodestate.model.decoding import fit, unused_keys
+from nodestate.model.decoding import to_struct, unused_keys
 from nodestate.model.job import Job, JobKey
 from nodestate.model.node import NodeKey
 from nodestate.model.outcome import Accepted, IdempotencyKey
@@ -109,7 +109,7 @@ class Permitted(msgspec.Struct, frozen=True, gc=False):
     roles_index: int
 
 
-class Services(Backend):
+class HttpBackend(Backend):
     """Everything that a server's HTTP requests share: the `Backend`, caches and request counts.
 
     It is an `Observer` of the replica, so that its caches of encoded records and lists follow the
@@ -203,11 +203,11 @@ class HttpCall(Caller):
         "socket_token",
         "warnings",
     )
-    services: Services  # type: ignore[mutable-override]  # set once, to this kind
+    backend: HttpBackend  # type: ignore[mutable-override]  # set once, to this kind
 
     def __init__(
         self,
-        services: Services,
+        backend: HttpBackend,
         request: web.BaseRequest,
         id_text: str,
         query_text: str,
@@ -216,7 +216,7 @@ class HttpCall(Caller):
     ) -> None:
         if query is None:
             query = api_request.parse_query(query_text)
-        Caller.__init__(self, services, id_text, query, started_at_s)
+        Caller.__init__(self, backend, id_text, query, started_at_s)
         self.request = request
         self._is_plain = not query_text or query_text in STALE_QUERIES
         self.content = b""
@@ -238,10 +238,10 @@ class HttpCall(Caller):
     def read_options(self) -> ReadOptions:
         """Parse the parameters that every read has, in Nomad's order."""
         if not self.query:
-            return self.services.bare_read
+            return self.backend.bare_read
         if self._is_plain:
             return STALE_READ
-        config = self.services.config
+        config = self.backend.config
         options = api_request.parse_read_options(self.query, config)
         self.is_pretty()
         api_request.check_region(self.query, config)
@@ -274,7 +274,7 @@ class HttpCall(Caller):
 
     async def body(self) -> bytes:
         """Return the body, of at most `body_bytes_max` bytes."""
-        limit = self.services.config.body_bytes_max
+        limit = self.backend.config.body_bytes_max
         return await self.body_within("body_bytes_max", limit)
 
     async def body_within(self, setting: str, limit: int) -> bytes:
@@ -297,7 +297,7 @@ class HttpCall(Caller):
         value = api_request.parse_body(body, self.warn)
         if check is not None and isinstance(value, dict):
             check(value)
-        sent = fit(value, kind)
+        sent = to_struct(value, kind)
         for path in unused_keys(value, kind):
             self.warn(no_effect("field", path))
         return sent
@@ -377,7 +377,7 @@ class HttpCall(Caller):
         certificate = (
             None if transport is None else transport.get_extra_info("peercert")
         )
-        return holder_of(certificate, self.services.config.region)
+        return holder_of(certificate, self.backend.config.region)
 
     @override
     def address(self) -> str:
@@ -399,7 +399,7 @@ class HttpCall(Caller):
         has sent newer reports to another server, which an old report would undo.
         """
         for _ in range(ITERATIONS_TO_READ_FIN):
-            await self.services.clock.sleep(0)
+            await self.backend.clock.sleep(0)
         return self.is_gone()
 
     @override
@@ -459,7 +459,7 @@ class HttpCall(Caller):
         if last is None or last.need is not need or not self._is_plain:
             return False
         secret = request.headers.get(X_NOMAD_TOKEN)
-        state, token = self.services.view.state(), last.identity.token
+        state, token = self.backend.view.state(), last.identity.token
         indexes = state.indexes
         if (
             secret is None
@@ -483,7 +483,7 @@ class HttpCall(Caller):
         token = self._identity.token
         if not self._is_plain or token.expiration_time != NO_TIME:
             return
-        state = self.services.view.state()
+        state = self.backend.view.state()
         self.connection().permitted = Permitted(
             self._need,
             secret,
@@ -506,9 +506,9 @@ class HttpCall(Caller):
         if api_request.REASON in headers:
             self.reason = api_request.read_reason(headers)
         if self.query:
-            api_request.check_region(self.query, self.services.config)
+            api_request.check_region(self.query, self.backend.config)
             self.is_pretty()
-        if self.services.leadership.status().leader_id is None:
+        if self.backend.leadership.status().leader_id is None:
             await self.wait_for_leader()
 
     @override
@@ -615,7 +615,7 @@ async def begin_read(call: HttpCall) -> ReadOptions:
     """Parse the read's options, wait until the replica is fresh enough, and return them."""
     options = call.read_options()
     is_ready = is_recovered if options.is_stale else is_fresh
-    if options.is_consistent or not is_ready(call.services):
+    if options.is_consistent or not is_ready(call.backend):
         await wait_until_fresh(call, options)
     return options
 
@@ -635,7 +635,7 @@ async def read(
     """
     if options.index:
         await wait_until_past(call, options, watched, index, *more_watched)
-    state = call.services.view.state()
+    state = call.backend.view.state()
     return state, read_headers(call, options, index(state))
 
 
@@ -651,7 +651,7 @@ async def read_news(
     """
     if options.index:
         await wait_for_news(call, options, interest, index)
-    state = call.services.view.state()
+    state = call.backend.view.state()
     return state, read_headers(call, options, index(state))
 
 
@@ -667,17 +667,17 @@ async def read_job_record(
 
 def read_headers(call: HttpCall, options: ReadOptions, index: int) -> bytes:
     """Return a read's index and leader-contact headers."""
-    return _INDEX_LINE % call.index_of(index) + contact_lines(call.services, options)
+    return _INDEX_LINE % call.index_of(index) + contact_lines(call.backend, options)
 
 
-def contact_lines(services: Services, options: ReadOptions) -> bytes:
+def contact_lines(backend: HttpBackend, options: ReadOptions) -> bytes:
     """Return the headers that say whether a leader is known, and when it was last heard from.
 
     A consistent read is as fresh as a read on the leader, so it gets the leader's values.
     """
     if options.is_consistent:
         return _LEADER_KNOWN_NOW
-    status = services.leadership.status()
+    status = backend.leadership.status()
     contact_s = status.last_contact_s
     if contact_s == 0.0 and status.leader_id is not None:
         return _LEADER_KNOWN_NOW
@@ -716,8 +716,8 @@ async def wait_for_turn_to_parse(call: HttpCall) -> None:
     out of the queue of `take_turn`, where the scheduler would wait behind all of them.
     """
     with call.gate:
-        async with call.services.long_filters:
-            await take_turn(call.services.clock)
+        async with call.backend.long_filters:
+            await take_turn(call.backend.clock)
     call.restart_clock()
 
 
@@ -784,13 +784,13 @@ async def read_list(
 
     `sees` and `encode` replace the view's own. `more_headers` is given the list's own index.
     """
-    services, state = call.services, call.services.view.state
+    backend, state = call.backend, call.backend.view.state
     sees = sees or view.sees
     if options.index:
-        keys = services.lists[view].watched(state(), selection)
+        keys = backend.lists[view].watched(state(), selection)
         if (selection.filter or selection.look) and options.index >= FIRST_INDEX:
             seen = replace(selection, sees=sees(call, selection.namespace))
-            queues = services.reader_queues
+            queues = backend.reader_queues
             changes = ListChanges(call, call.path(), view, queues, seen, options.index)
             await changes.wait(options, keys)
         else:
@@ -800,16 +800,16 @@ async def read_list(
         selection = replace(selection, filter="")
     if (is_seen := sees(call, selection.namespace)) is not None:
         selection = replace(selection, sees=is_seen)
-    if call.scan_gate and not services.filters.is_nearly_current(view, selection):
+    if call.scan_gate and not backend.filters.is_nearly_current(view, selection):
         with call.gate:
-            needs_scan = await services.lists[view].needs_scan(state(), selection)
+            needs_scan = await backend.lists[view].needs_scan(state(), selection)
         if needs_scan:
             await call.wait_to_scan()
         else:
             selection = replace(selection, filter="")  # caching it would take a scan
     # Get the cache only after the waits. A restore or a snapshot install replaces the caches, and a
     # reader that held the old caches would keep them in memory, and fill them a second time.
-    lists = services.lists[view]
+    lists = backend.lists[view]
     if encode is None and selection.is_whole() and not call.is_pretty():
         listed = await lists.whole(state(), selection.namespace)
         headers = read_headers(call, options, listed.index) + more_headers(listed.index)
@@ -817,25 +817,25 @@ async def read_list(
     if encode is not None or not selection.is_one_step() or call.is_pretty():
         # Yield first: a hundred requests at once would otherwise each run a slice in one turn.
         with call.gate, _while_wanted(call, call):
-            await take_turn(services.clock)
-            await services.filters.update(view, selection)
+            await take_turn(backend.clock)
+            await backend.filters.update(view, selection)
         call.permit_again()
         selection = replace(selection, sees=sees(call, selection.namespace))
 
     async def make() -> tuple[bytes, Body]:
-        passed = services.filters.passed(view, selection)
+        passed = backend.filters.passed(view, selection)
         index, page = await lists.page(state(), selection, passed)
         token = lists.token_of(page.following, selection)
         headers = call.index_line(index) + next_page_line(token) + more_headers(index)
         if encode is None:
             parts = await lists.entries(page.records)
         else:
-            parts = await encode_parts(services.clock, page.records, encode)
+            parts = await encode_parts(backend.clock, page.records, encode)
         return headers, await list_body(call, parts)
 
     # Take the leader-contact headers first: taken later, they could claim more freshness
     # than the list has.
-    contact = contact_lines(services, options)
+    contact = contact_lines(backend, options)
     asked = call.asked(), view.is_personal and call.identity().token.accessor_id
     shared = await shared_list(
         call, lambda: call.index_of(view.index(state())), asked, make
@@ -859,7 +859,7 @@ async def shared_list(
             return await make()
 
     with _while_wanted(call, (asked, index())):
-        return await call.services.lists.shared.at(index, asked, make_in_place)
+        return await call.backend.lists.shared.at(index, asked, make_in_place)
 
 
 def _while_wanted(call: HttpCall, work: Hashable) -> AbstractContextManager[None]:
@@ -869,7 +869,7 @@ def _while_wanted(call: HttpCall, work: Hashable) -> AbstractContextManager[None
     """
     if "filter" not in call.query or call.gate is _NO_GATE:
         return nullcontext()
-    return call.services.readers.setdefault(work, Readers()).including(call)
+    return call.backend.readers.setdefault(work, Readers()).including(call)
 
 
 def next_page_line(token: str) -> bytes:
@@ -882,7 +882,7 @@ async def list_body(call: HttpCall, parts: Sequence[bytes]) -> Body:
     """Join encoded entries into a JSON list, indented for `?pretty`."""
     if not call.is_pretty():
         return await joined(parts)
-    pretty = await encode_parts(call.services.clock, parts, prettify_part)
+    pretty = await encode_parts(call.backend.clock, parts, prettify_part)
     return Body(join_pretty_list(pretty))
 
 
@@ -897,7 +897,7 @@ ACL_DISABLED: Final = "ACL support disabled"
 
 def check_enabled(call: HttpCall) -> None:
     """Refuse an ACL request if ACLs are off."""
-    if not call.services.config.acl_enabled:
+    if not call.backend.config.acl_enabled:
         raise RequestError(ACL_DISABLED)
 
 

@@ -65,7 +65,7 @@ async def read_since(
 
     Use this only for a list of which a caller may see either all rows or none.
     """
-    services = call.services
+    backend = call.backend
     query = call.query
     if (
         selection.per_page
@@ -76,17 +76,17 @@ async def read_since(
         raise RequestError(
             "`since` takes no `per_page`, `next_token`, `at` or `at_index`"
         )
-    asked = [services.admin.cluster_id, *map(query.get, _SHAPING)]
+    asked = [backend.admin.cluster_id, *map(query.get, _SHAPING)]
     digest = blake2b(ascii(asked).encode(), digest_size=8).hexdigest()
     index = await _index_of_cursor(call, view, digest)
-    queues = services.reader_queues
+    queues = backend.reader_queues
     changes = ListChanges(call, call.path(), view, queues, selection, index)
     # Beside `index`, `wait=0s` means the default wait, as in Nomad. Alone, it means no wait.
     if options.index or parse_duration_ns(query.get("wait") or "0") > 0:
         blocking = replace(options, index=call.index_of(index))
-        watched = services.lists[view].watched(services.view.state(), selection)
+        watched = backend.lists[view].watched(backend.view.state(), selection)
         await changes.wait(blocking, watched)
-    entry = encode or services.lists[view].entry
+    entry = encode or backend.lists[view].entry
 
     def cursor_at(index: int) -> bytes:
         return cursor_line(f"{index}.{digest}")
@@ -97,19 +97,19 @@ async def read_since(
         if shown is None:
             return b"", Body(b"")  # no headers means that the changes are unknown
         listed = [new for _, new in shown if new is not None]
-        parts = await encode_parts(services.clock, listed, entry)
+        parts = await encode_parts(backend.clock, listed, entry)
         # Removals are found by id, not by key. A node that registered again with its id in
         # another spelling keeps its key, but the reader must drop the old id.
         gone = {view.id_of(old): None for old, _ in shown if old is not None}
         for row in listed:
             gone.pop(view.id_of(row), None)
-        parts += await encode_parts(services.clock, [*gone], encode_removal)
+        parts += await encode_parts(backend.clock, [*gone], encode_removal)
         headers = call.index_line(sifted.index) + cursor_at(sifted.index) + PARTIAL_LINE
         return headers, await list_body(call, parts)
 
-    contact = contact_lines(services, options)
-    shared = await services.lists.shared.at(
-        lambda: call.index_of(view.index(services.view.state())),
+    contact = contact_lines(backend, options)
+    shared = await backend.lists.shared.at(
+        lambda: call.index_of(view.index(backend.view.state())),
         call.asked(),
         encode_changes,
     )
@@ -134,7 +134,7 @@ async def _index_of_cursor(call: HttpCall, view: View[Any], digest: str) -> int:
     `NoLeaderError`.
     """
     text = call.query["since"] or FIRST
-    current_state = call.services.view.state
+    current_state = call.backend.view.state
     found = _CURSOR.fullmatch(text)
     if found is None and text != FIRST:
         raise RequestError(
@@ -144,5 +144,5 @@ async def _index_of_cursor(call: HttpCall, view: View[Any], digest: str) -> int:
         return -1
     index = int(found["index"])
     if index > view.index(current_state()):
-        await wait_until_linearizable(call.services, deadline_s=call.remaining_s())
+        await wait_until_linearizable(call.backend, deadline_s=call.remaining_s())
     return index if index <= view.index(current_state()) else -1

@@ -9,8 +9,8 @@ from aiohttp import web
 from multidict import istr
 
 from nodestate.api.call import (
+    HttpBackend,
     HttpCall,
-    Services,
 )
 from nodestate.api.connections import Connection
 from nodestate.api.rates import RequestRates
@@ -36,10 +36,10 @@ _INDEX: Final = re.compile(rb"X-Nomad-Index: ([0-9]+)\r\n")
 class Guards:
     """One server's rate limits and audit log."""
 
-    def __init__(self, services: Services) -> None:
-        config = services.config
-        self._rates = RequestRates(config, services.clock)
-        self.audit = services.audit
+    def __init__(self, backend: HttpBackend) -> None:
+        config = backend.config
+        self._rates = RequestRates(config, backend.clock)
+        self.audit = backend.audit
         is_enforced = self.audit is not None and self.audit.is_enforced
         self.has_limits = self._rates.are_limited or is_enforced
         """Whether `admit` has anything to check."""
@@ -111,7 +111,7 @@ def _shown_id(call: HttpCall, route: str, reply: Reply) -> str:
     """Return the id in the path, unless somebody put a secret there by mistake."""
     text = call.id_text
     key = text.lower()
-    state = call.services.view.state()
+    state = call.backend.view.state()
     digest = sha256(key.encode("utf-8", "replace")).digest()
     if state.acl_token_of(key) is not None or state.nodes_with_secret(digest):
         return HIDDEN

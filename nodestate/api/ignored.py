@@ -100,7 +100,7 @@ class ParameterCheck:
 
 def warn_of_pause(call: HttpCall) -> None:
     """Warn of a paused scheduler, unless the call reads the past or only looks an id up."""
-    is_paused = call.services.view.state().scheduler.pause_eval_broker
+    is_paused = call.backend.view.state().scheduler.pause_eval_broker
     if is_paused and call.query.keys().isdisjoint(("at", "at_index", "prefix")):
         call.warn(SCHEDULER_PAUSED)
 

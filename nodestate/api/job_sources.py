@@ -22,7 +22,7 @@ BAD_VERSION: Final = "Unable to parse job submission version parameter"
 
 async def read_registration(call: HttpCall) -> JobSent:
     """Decode a job registration; only one with a job source may exceed `body_bytes_max`."""
-    config = call.services.config
+    config = call.backend.config
     body = await call.body_within("batch_body_bytes_max", config.batch_body_bytes_max)
     sent = call.parsed(body, JobSent, check_counts)
     if len(body) > config.body_bytes_max and (

@@ -65,7 +65,7 @@ class ListChanges:
 
     def _rows(self, count_max: int | None = None) -> Changed | None:
         """Return the rows written after `index`; `None` if they are unknown, or too many."""
-        logs = self.call.services.change_logs
+        logs = self.call.backend.change_logs
         if self.view.changed_rows is not None:
             return self.view.changed_rows(logs, self.index, count_max)
         return logs.since(self.view.table.name, self.index, count_max)
@@ -95,14 +95,14 @@ class ListChanges:
         are not remembered. With `stops_at_first`, at most one row is returned. Raises
         `ConnectionResetError` if the client has disconnected before its turn.
         """
-        clock = self.call.services.clock
+        clock = self.call.backend.clock
         is_long = self._rows(SLICE_NODES) is None
         step_rows = self.selection.step_rows
         async with self.queues.queue_for(is_long=is_long, step_rows=step_rows):
             await take_turn(clock)
             if self.call.is_gone():
                 raise ConnectionResetError("the client has gone")
-            index = self.view.index(self.call.services.view.state())
+            index = self.view.index(self.call.backend.view.state())
             rows = self._rows()
             if rows is None:
                 return Sifted(index, None)
@@ -123,7 +123,7 @@ class ListChanges:
         It also returns if the changes since `index` are not remembered. Raises the errors of
         `wait_until`, for example if the reader has lost the permission to read.
         """
-        logs = self.call.services.change_logs
+        logs = self.call.backend.change_logs
         more_tables = self.view.also_reads(logs.state)
         logs.remember(self.view.table.name, *more_tables)
 
@@ -138,7 +138,7 @@ class ListChanges:
 
         If neither is the case, `index` is raised past the changes so far.
         """
-        list_index = self.view.index(self.call.services.view.state())
+        list_index = self.view.index(self.call.backend.view.state())
         # A result shared by another reader may be older than the list, so check repeatedly.
         while self.index < list_index:
             verdict = await self.queues.verdicts.result(

@@ -71,7 +71,7 @@ def new_id(call: HttpCall) -> str:
     """
     used = call.idempotency()
     if used is None:
-        return call.services.ids.new_id()
+        return call.backend.ids.new_id()
     asked = sha256(f"{call.asked_by()}\0{used.key}".encode()).digest()
     made = sha256(call.content + used.fingerprint + asked).digest()
     return str(UUID(bytes=made[:16]))

@@ -13,8 +13,8 @@ from aiohttp.http_exceptions import BadHttpMethod
 from multidict import istr
 
 from nodestate.api.call import (
+    HttpBackend,
     HttpCall,
-    Services,
     permits_at_once,
     problem_reply,
     wait_for_turn_to_parse,
@@ -98,27 +98,27 @@ def _routing(region: str) -> tuple[RouteTable, Mapping[str, ParameterCheck]]:
 class Middleware:
     """Takes each request from aiohttp, routes and checks it, runs its handler, and answers."""
 
-    def __init__(self, services: Services) -> None:
-        self._services = services
-        self._routes, self._parameter_checks = _routing(services.config.region)
+    def __init__(self, backend: HttpBackend) -> None:
+        self._backend = backend
+        self._routes, self._parameter_checks = _routing(backend.config.region)
         self._gates: dict[RequestKind, Gate] = {}
-        self._guards = Guards(services)
-        self._page = WebPage(services)
-        self._origins = OriginCheck(services.config, self._page)
-        extra_headers = header_lines(services.config.http_response_headers)
+        self._guards = Guards(backend)
+        self._page = WebPage(backend)
+        self._origins = OriginCheck(backend.config, self._page)
+        extra_headers = header_lines(backend.config.http_response_headers)
         self._extra_headers = extra_headers.encode("ascii")
         self._targets: dict[str, Target] = {}
-        self._has_acls = services.config.acl_enabled
-        self._is_debugging = services.config.log_level == "debug"
-        self._latency = services.metrics.timing(
+        self._has_acls = backend.config.acl_enabled
+        self._is_debugging = backend.config.log_level == "debug"
+        self._latency = backend.metrics.timing(
             "nodestate_api_request_seconds",
             "Time from a request to its answer; for blocking queries and streams the route ends in .waiting.",
             "route",
         )
-        self._answers = services.metrics.counter(
+        self._answers = backend.metrics.counter(
             "nodestate_api_answers_total", "Answers sent, by status.", "status"
         )
-        services.metrics.gauge(
+        backend.metrics.gauge(
             "nodestate_api_queued_requests",
             "Requests that have not begun yet, because the server is overloaded.",
             lambda: sum(len(one.queue.waiting) for one in self._gates.values()),
@@ -126,7 +126,7 @@ class Middleware:
 
     async def handle(self, request: web.BaseRequest) -> Sent:
         """Answer one request; errors become answers, too."""
-        arrived_at_s = self._services.clock.monotonic_s()
+        arrived_at_s = self._backend.clock.monotonic_s()
         target = self._targets.get(request.raw_path) or self._resolve(request)
         resource = target.place.resource
         route = None if resource is None else resource.by_method.get(request.method)
@@ -157,7 +157,7 @@ class Middleware:
     ) -> tuple[HttpCall, Problem | None]:
         """Wait for the request's turn; return its `HttpCall`, and the problem if it is refused."""
         call = HttpCall(
-            self._services,
+            self._backend,
             request,
             target.place.id_text,
             target.query_text,
@@ -173,13 +173,13 @@ class Middleware:
         if target.query is None:
             return call, TOO_MANY_PARAMETERS
         cluster_id = request.headers.get(X_CLUSTER)
-        if cluster_id and cluster_id != self._services.admin.cluster_id:
+        if cluster_id and cluster_id != self._backend.admin.cluster_id:
             return call, OTHER_CLUSTER
         return call, self._origins.problem_with(request)
 
     async def _serve(self, call: HttpCall, route: Route, target: Target) -> Reply:
         """Check the query, run the route, and add the cluster's id if the caller asks for it."""
-        admin = self._services.admin
+        admin = self._backend.admin
         headers = call.request.headers
         index_of = headers.get(INDEX_CLUSTER_HEADER)
         if call.query and index_of and index_of not in {"*", admin.cluster_id}:
@@ -205,7 +205,7 @@ class Middleware:
             call.begin_long_wait()
         else:
             call.connection().is_answering = True
-        now_s = self._services.clock.now_ns() // NANOSECONDS
+        now_s = self._backend.clock.now_ns() // NANOSECONDS
         return await send(call.request, reply, now_s=now_s)
 
     def _count(
@@ -216,14 +216,14 @@ class Middleware:
         target: Target,
         arrived_at_s: float,
     ) -> None:
-        services = self._services
+        backend = self._backend
         label = NO_ROUTE if route is None else route.name
         if target.may_wait or type(reply) in _ENDLESS:
             label += WAITING
-        took_s = services.clock.monotonic_s() - arrived_at_s
+        took_s = backend.clock.monotonic_s() - arrived_at_s
         self._latency.observe(took_s, label)
         self._answers.add(1.0, _STATUS_LABELS[reply.status])
-        if self._is_debugging or services.logs.has_debug:
+        if self._is_debugging or backend.logs.has_debug:
             self._log_answer(request, reply, label, took_s)
 
     async def close(self) -> None:
@@ -232,7 +232,7 @@ class Middleware:
 
     def stop(self) -> None:
         """End blocking reads, and refuse queued requests, whose wait could outlast the shutdown."""
-        self._services.stop()
+        self._backend.stop()
         for gate in self._gates.values():
             gate.admit_soon()
 
@@ -251,8 +251,8 @@ class Middleware:
         return kind_of(resource.by_method.get(method), parse_query(query_text))
 
     def _new_gate(self, kind: RequestKind) -> Gate:
-        places = places_of(kind, self._services.config.proposals_max)
-        self._gates[kind] = Gate(self._services, places, has_deadline=kind.has_deadline)
+        places = places_of(kind, self._backend.config.proposals_max)
+        self._gates[kind] = Gate(self._backend, places, has_deadline=kind.has_deadline)
         return self._gates[kind]
 
     async def _wait(self, kind: RequestKind, call: HttpCall) -> Problem | None:
@@ -268,7 +268,7 @@ class Middleware:
     def _finish_headers(self, request: web.BaseRequest, reply: Reply) -> None:
         if ORIGIN in request.headers:
             self._page.share(request, reply)
-        if self._services.is_stopping:
+        if self._backend.is_stopping:
             reply.closes = True
         request_id = request.headers.get(X_REQUEST_ID)
         if request_id is not None:
@@ -318,7 +318,7 @@ class Middleware:
             reply.closes = True
         else:
             reply = self._problem(malformed(error), is_write=False)
-        return reply, self._services.clock.now_ns() // NANOSECONDS
+        return reply, self._backend.clock.now_ns() // NANOSECONDS
 
     def _without_route(self, place: Match, path: str) -> Reply:
         if place.missing:
@@ -380,7 +380,7 @@ class Middleware:
         self, request: web.BaseRequest, route: Route, error: Exception
     ) -> None:
         # Log neither path nor body: they may hold secrets.
-        self._services.logger.error(
+        self._backend.logger.error(
             "request failed",
             route=route.name,
             method=request.method,
@@ -391,7 +391,7 @@ class Middleware:
     def _log_answer(
         self, request: web.BaseRequest, reply: Reply, label: str, took_s: float
     ) -> None:
-        self._services.logger.debug(
+        self._backend.logger.debug(
             "request answered",
             route=label,
             method=request.method,
@@ -403,7 +403,7 @@ class Middleware:
     def _request_id(self, request: web.BaseRequest) -> str:
         """Return the caller's id for the request, or a new one."""
         sent = request.headers.get(X_REQUEST_ID, "")[:REQUEST_ID_CHARACTERS_MAX]
-        return sent if sent.isprintable() and sent else self._services.ids.new_id()
+        return sent if sent.isprintable() and sent else self._backend.ids.new_id()
 
 
 def _split_target(request: web.BaseRequest) -> tuple[str, str]:

@@ -24,8 +24,8 @@ from nodestate.fsm.state import State
 from nodestate.fsm.tables import Table, in_order
 from nodestate.history.reading import Timeline, When, reading
 from nodestate.history.recorder import History
+from nodestate.interfaces import StateView
 from nodestate.model.text import parse_rfc3339
-from nodestate.ports import StateView
 from nodestate.wire.history import AT_INDEX_HEADER
 
 HISTORY_READS_MAX: Final = 32
@@ -51,20 +51,20 @@ READ_AT: Final = Header(
 
 
 def history_of(call: HttpCall) -> History:
-    if call.services.history is None:
+    if call.backend.history is None:
         raise ProblemError(Problem(501, HISTORY_OFF))
-    return call.services.history
+    return call.backend.history
 
 
 @asynccontextmanager
 async def timeline_of(call: HttpCall) -> AsyncIterator[Timeline]:
-    services = call.services
-    with services.limit("reads of the history", "HISTORY_READS_MAX", HISTORY_READS_MAX):
+    backend = call.backend
+    with backend.limit("reads of the history", "HISTORY_READS_MAX", HISTORY_READS_MAX):
         try:
-            async with reading(history_of(call), services.view) as timeline:
+            async with reading(history_of(call), backend.view) as timeline:
                 call.permit_again()
                 timeline.ages = ages_for(
-                    services.view.state(), call.identity().permissions
+                    backend.view.state(), call.identity().permissions
                 )
                 yield timeline
         except HistoryError as error:
@@ -76,20 +76,22 @@ async def timeline_of(call: HttpCall) -> AsyncIterator[Timeline]:
 
 
 @asynccontextmanager
-async def travelling(call: HttpCall, *moments: When | None) -> AsyncIterator[Timeline]:
+async def open_history(
+    call: HttpCall, *moments: When | None
+) -> AsyncIterator[Timeline]:
     """Yield the history for a read of the past.
 
     If one of `moments` names an index that is not applied here yet, wait briefly for it first.
     """
-    services = call.services
+    backend = call.backend
     if (await begin_read(call)).index:
         raise RequestError("the past does not change: `index` cannot wait for it")
     await call.wait_to_scan()
-    with services.limit("reads of the past", "PAST_READS_MAX", PAST_READS_MAX):
+    with backend.limit("reads of the past", "PAST_READS_MAX", PAST_READS_MAX):
         wanted = max((one.index or 0 for one in moments if one), default=0)
-        if wanted > services.view.applied_index():
+        if wanted > backend.view.applied_index():
             # The index may come from another server that is slightly ahead of this one.
-            await services.view.wait_until_applied(wanted, deadline_s=CATCH_UP_S_MAX)
+            await backend.view.wait_until_applied(wanted, deadline_s=CATCH_UP_S_MAX)
         async with timeline_of(call) as timeline:
             yield timeline
 
@@ -130,8 +132,8 @@ class PastState:
     """
 
     def __init__(self, call: HttpCall, timeline: Timeline, index: int) -> None:
-        self._view = call.services.view
-        self._pace = Pace(call.services.clock)
+        self._view = call.backend.view
+        self._pace = Pace(call.backend.clock)
         self._timeline = timeline
         self._index = index
         self._state = State()
@@ -202,21 +204,21 @@ def with_past(route: Route) -> Route:
 
 
 async def _read_past(call: HttpCall, route: Route) -> Reply:
-    services, when = call.services, parse_when(call.query, "at")
+    backend, when = call.backend, parse_when(call.query, "at")
     assert when is not None
     assert route.load is not None
-    async with travelling(call, when) as timeline:
+    async with open_history(call, when) as timeline:
         index = await timeline.index_at(when)
         past = PastState(call, timeline, index)
         past.state().indexes = await timeline.indexes_at(index)
         await route.load(call, past)
-        if services.config.acl_enabled:
+        if backend.config.acl_enabled:
             await past.load(State.acl_tokens, {call.asked_by()})
         call.settle_permissions(past.state())
-        call.services = services.in_the_past(cast("StateView", past))
+        call.backend = backend.in_the_past(cast("StateView", past))
         try:
             reply = await route.handler(call)
         finally:
-            call.services = services
+            call.backend = backend
     reply.headers += f"{READ_AT.name}: {index}\r\n".encode("ascii")
     return reply

@@ -40,12 +40,12 @@ async def permit_change(
     not_found: str,
 ) -> None:
     """Refuse a write unless the caller has the capability in the record's namespace."""
-    services = call.services
+    backend = call.backend
 
     def check(asking: HttpCall) -> None:
         if asking.identity().permissions.is_management:
             return
-        record = find(services.view.state())
+        record = find(backend.view.state())
         if record is not None and asking.may(capability, record.namespace):
             return
         if record is not None and asking.may(READ_JOB, record.namespace):
@@ -54,8 +54,8 @@ async def permit_change(
 
     # A record that this replica lacks may already be in the log, so catch up first.
     is_manager = call.identity().permissions.is_management
-    if not is_manager and find(services.view.state()) is None:
-        await wait_until_linearizable(services, deadline_s=call.remaining_s())
+    if not is_manager and find(backend.view.state()) is None:
+        await wait_until_linearizable(backend, deadline_s=call.remaining_s())
     await authorize_if(call, check)
 
 
@@ -97,7 +97,7 @@ async def read_record(
         own = state.record_index(table.name, visible(call, stored(state)))
         return max([own, *map(state.table_index, others)])
 
-    known = stored(call.services.view.state())
+    known = stored(call.backend.view.state())
     is_hidden = known is not None and visible(call, known) is None
     keys = [record_key(table.name, "" if is_hidden else id_)]  # nothing touches ""
     if others and known is not None and not is_hidden:

@@ -321,7 +321,7 @@ def write_of(
     )
 
 
-def ask(summary: str, answer: Any, *parameters: Parameter) -> Operation:
+def indexless_read(summary: str, answer: Any, *parameters: Parameter) -> Operation:
     """Describe a read whose answer has no index."""
     return Operation(
         summary=summary, parameters=parameters, answer=answer, errors=(503,)

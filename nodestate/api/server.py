@@ -13,7 +13,7 @@ from typing import Any, Final
 import uvloop
 from typing_extensions import override
 
-from nodestate.api.call import Services
+from nodestate.api.call import HttpBackend
 from nodestate.api.connections import ConnectionServer
 from nodestate.api.middleware import Middleware
 from nodestate.api.overload.absence import Absence
@@ -33,7 +33,7 @@ from nodestate.tls.contexts import (
 )
 
 
-def build_server(services: Services) -> ConnectionServer:
+def build_server(backend: HttpBackend) -> ConnectionServer:
     """Return the HTTP server to pass to `HttpListener`; call this on the running loop.
 
     This is not a `web.Application`, whose router, signals and middlewares take more time than
@@ -41,25 +41,25 @@ def build_server(services: Services) -> ConnectionServer:
     """
 
     def is_cut_off() -> bool:
-        contact_s = services.leadership.status().last_contact_s
-        return contact_s is None or contact_s > services.config.election_timeout_s_min
+        contact_s = backend.leadership.status().last_contact_s
+        return contact_s is None or contact_s > backend.config.election_timeout_s_min
 
-    middleware = Middleware(services)
+    middleware = Middleware(backend)
     server = ConnectionServer(
         middleware.handle,
-        services.config,
-        absence=Absence(services.clock, is_cut_off),
+        backend.config,
+        absence=Absence(backend.clock, is_cut_off),
         gates=middleware,
         judge=middleware.judge_malformed,
         on_stop=middleware.stop,
         on_stopped=middleware.close,
     )
-    services.metrics.gauge(
+    backend.metrics.gauge(
         "nodestate_api_connections",
         "Open connections of clients.",
         lambda: server.connection_count + server.arrivals.count,
     )
-    services.metrics.gauge(
+    backend.metrics.gauge(
         "nodestate_api_unsent_bytes",
         "Bytes of answers that readers have not taken yet.",
         lambda: server.unsent.byte_count,

@@ -352,7 +352,7 @@ SCALING_POLICIES: Final = View[ScalingPolicyStub](
 def _own_policies(call: Caller, _: str) -> IsSeen | None:
     if call.identity().token.is_management:
         return None
-    state = call.services.view.state()
+    state = call.backend.view.state()
     token = token_now(state, call.identity())
     names = set() if token is None else set(policy_names(state, token))
     return lambda policy: policy.name in names
@@ -361,7 +361,7 @@ def _own_policies(call: Caller, _: str) -> IsSeen | None:
 def _own_roles(call: Caller, _: str) -> IsSeen | None:
     if call.identity().token.is_management:
         return None
-    token = token_now(call.services.view.state(), call.identity())
+    token = token_now(call.backend.view.state(), call.identity())
     ids = set() if token is None else {link.id for link in token.roles or ()}
     return lambda role: role.id in ids
 

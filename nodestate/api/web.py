@@ -17,7 +17,7 @@ from aiohttp import web
 from aiohttp.hdrs import ACCEPT, CONTENT_TYPE, ORIGIN, REFERER, UPGRADE
 from multidict import istr
 
-from nodestate.api.call import Services, problem_reply
+from nodestate.api.call import HttpBackend, problem_reply
 from nodestate.api.problems import wrong_method
 from nodestate.api.replies import TEXT_TYPE, Body, Reply
 from nodestate.calls.problems import Problem
@@ -97,9 +97,9 @@ def lacks_page_header(request: web.BaseRequest) -> bool:
 class WebPage:
     """Serves the web page's files, and the CORS headers that let the page use other servers."""
 
-    def __init__(self, services: Services) -> None:
-        self._config = services.config
-        self._leadership = services.leadership
+    def __init__(self, backend: HttpBackend) -> None:
+        self._config = backend.config
+        self._leadership = backend.leadership
         self._allowed = {origin.lower() for origin in self._config.http_origins_allowed}
 
     async def answer(

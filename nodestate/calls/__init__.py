@@ -8,6 +8,6 @@ evaluation or purge of a node. `changes` also tracks which allocations have chan
 agent's last read, and `keyring` has the keys that encrypt variables. The listeners of both
 protocols share `sockets` and `handshakes`.
 
-The package depends on `nodestate.ports` and on no protocol. Errors carry HTTP status codes,
+The package depends on `nodestate.interfaces` and on no protocol. Errors carry HTTP status codes,
 since Nomad's RPC has no codes of its own.
 """

@@ -67,7 +67,7 @@ async def with_true_identity(caller: Caller, sent: Registration) -> Registration
     the leader, or raises `NoLeaderError`.
     """
     node = sent.node
-    view = caller.services.view
+    view = caller.backend.view
     features = features_of(node.attributes)
     if IDENTITY not in features or sent.is_agent:
         return sent
@@ -126,22 +126,22 @@ async def task_tokens(
     another secret, the allocation is not on the node, or the node is still not admitted. Catching
     up with the leader may raise `NoLeaderError`, and `admit` also `OutcomeUnknownError`.
     """
-    services = caller.services
+    backend = caller.backend
     key = caller.node_key()
     # An older state cannot tell an agent from any other caller with `node:write`.
     await caller.require_version(ADMISSIONS_VERSION)
     await make_fresh(caller)
-    state = services.view.state()
+    state = backend.view.state()
     if refusal := refuse_agent(state, key, secret_sha256):
         raise refused(refusal)
     if is_trusted(state, key):
         needs_admit = TASK_KEY not in state.task_keys
     else:  # the node may have registered before the state recorded admissions
-        needs_admit = caller.joins_as_agent() or not services.config.acl_enabled
+        needs_admit = caller.joins_as_agent() or not backend.config.acl_enabled
     if needs_admit:
-        await admit(services, {key: secret_sha256}, is_over_http=True)
+        await admit(backend, {key: secret_sha256}, is_over_http=True)
         # Meanwhile the node may have been purged, and another node registered with its id.
-        state = services.view.state()
+        state = backend.view.state()
         if refusal := refuse_agent(state, key, secret_sha256):
             raise refused(refusal)
     allocation = state.allocations.get(allocation_id)

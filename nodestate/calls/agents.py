@@ -182,7 +182,7 @@ async def register(
         registration = replace(registration, is_restart=True)
     if join_secret:
         registration = replace(registration, join_sha256=secret_digest(join_secret))
-        if caller.services.view.state().node(registration.key) is None:
+        if caller.backend.view.state().node(registration.key) is None:
             # The join token may be too new for this server, and may name the node's pool.
             await make_fresh(caller)
     return await _register_one(caller, registration)
@@ -193,7 +193,7 @@ async def register_external(
 ) -> NodeWritten:
     """Register an external node; like `register`, but only for a caller with `node:write`."""
     await _authorize_external(caller)
-    registration = external_registration(sent, caller.services.ids)
+    registration = external_registration(sent, caller.backend.ids)
     return await _register_one(caller, replace(registration, cas_index=cas_index))
 
 
@@ -202,7 +202,7 @@ async def _authorize_external(caller: Caller) -> None:
 
     The command then carries a permit, so a token that was revoked on the leader writes nothing.
     """
-    if caller.services.config.acl_enabled:
+    if caller.backend.config.acl_enabled:
         await authorize(caller, NODE_WRITE)
 
 
@@ -211,32 +211,32 @@ async def _register_one(caller: Caller, registration: Registration) -> NodeWritt
     (result,) = accepted.registrations
     if result.refused is not None:
         raise refused(result.refused)
-    state = caller.services.view.state()
+    state = caller.backend.view.state()
     return NodeWritten(
         eval_create_index=accepted.eval_create_index,
         eval_ids=result.eval_ids or None,
         heartbeat_ttl=ttl_ns,
         index=accepted.index,
-        leader_rpc_addr=caller.services.leader_address(),
+        leader_rpc_addr=caller.backend.leader_address(),
         node_modify_index=result.node_modify_index,
         num_nodes=accepted.node_count,
         scheduling_eligibility=eligibility_of(state, node_key(result.node_id)),
-        servers=caller.services.servers_listed(),
+        servers=caller.backend.servers_listed(),
         node_pool=bound_pool(state, registration) or UNSET,
-        cluster=_cluster(caller.services) if is_own_agent(registration.node) else UNSET,
+        cluster=_cluster(caller.backend) if is_own_agent(registration.node) else UNSET,
         returns_closed=_returns_closed(state, registration.key),
         id=result.node_id if registration.node.external else UNSET,
     )
 
 
-def _cluster(services: Backend) -> ClusterListed:
+def _cluster(backend: Backend) -> ClusterListed:
     """Return the cluster's id and the servers' HTTP URLs.
 
     A server that listens on all interfaces is listed with the host of its peer address. A
     server without a usable host or port is left out.
     """
-    scheme = "https" if services.config.has_http_tls else "http"
-    membership = services.admin.membership()
+    scheme = "https" if backend.config.has_http_tls else "http"
+    membership = backend.admin.membership()
     addresses = []
     for member in membership.members:
         host, _, port = member.http_address.rpartition(":")
@@ -263,7 +263,7 @@ async def register_many(
             await _authorize_external(caller)
             may_write = True
     judged: list[Registration | NodeRegistered] = []
-    pace = Pace(caller.services.clock)
+    pace = Pace(caller.backend.clock)
     for one in sent:
         await pace.pause_if_due()
         if isinstance(one, NodeSent):
@@ -276,8 +276,8 @@ async def register_many(
     if good:
         accepted, ttls_ns = await _propose_registrations(caller, good)
     results = iter(zip(accepted.registrations, ttls_ns, strict=True))
-    servers = caller.services.servers_listed()
-    leader_address = caller.services.leader_address()
+    servers = caller.backend.servers_listed()
+    leader_address = caller.backend.leader_address()
     answers = [
         _batch_result(*next(results), accepted, (leader_address, servers))
         if isinstance(one, Registration)
@@ -290,7 +290,7 @@ async def register_many(
 def _checked_registration(caller: Caller, sent: NodeSent) -> Registration:
     """Validate a node and return its registration; `RequestError` if this cluster refuses it."""
     registration = registration_of(sent)
-    refuses_real_agents = caller.services.config.real_agents_refused
+    refuses_real_agents = caller.backend.config.real_agents_refused
     if refuses_real_agents and runs_real_tasks(registration.node):
         raise RequestError(NO_REAL_AGENTS)
     return registration
@@ -304,7 +304,7 @@ def _judged(
         return NodeRegistered(id=sent.id, error=NOT_PERMITTED.reason)
     try:
         if sent.external:
-            return external_registration(sent, caller.services.ids)
+            return external_registration(sent, caller.backend.ids)
         return _checked_registration(caller, sent)
     except RequestError as error:
         return NodeRegistered(id=sent.id, error=str(error))
@@ -344,7 +344,7 @@ async def _propose_registrations(
     """
     # A known node may register while the audit log fails. A refusal would hold up its agent's
     # heartbeats, and the node would go down.
-    state = caller.services.view.state()
+    state = caller.backend.view.state()
     if any(refuse_agent(state, one.key, one.secret_sha256) for one in registrations):
         caller.check_audit_log()
     may_add = await may_add_nodes(caller, (one.key for one in registrations))
@@ -357,8 +357,8 @@ async def _propose_registrations(
             for one in registrations
         ]
     )
-    view = caller.services.view
-    now_ns = caller.services.clock.now_ns()
+    view = caller.backend.view
+    now_ns = caller.backend.clock.now_ns()
     if await is_refused_early(
         caller, lambda state: all(_refusals(state, registrations, now_ns))
     ):
@@ -371,8 +371,8 @@ async def _propose_registrations(
         return await _hide_existing_nodes(caller, accepted), (0,) * len(results)
     command = RegisterNodes(
         registrations=registrations,
-        at_ns=caller.services.clock.now_ns(),
-        seed=caller.services.ids.new_seed(),
+        at_ns=caller.backend.clock.now_ns(),
+        seed=caller.backend.ids.new_seed(),
     )
     accepted = await _hide_existing_nodes(caller, await caller.propose(command))
     is_timed = [
@@ -381,7 +381,7 @@ async def _propose_registrations(
     ]
     alive = tuple(one.key for one in compress(registrations, is_timed))
     question = StartTimers(alive, accepted.index)
-    started = iter(await _start_timers(caller.services, question) if alive else ())
+    started = iter(await _start_timers(caller.backend, question) if alive else ())
     ttls_ns = tuple(
         next(started) if has_timer else one.node.ttl or 0
         for one, has_timer in zip(registrations, is_timed, strict=True)
@@ -400,8 +400,8 @@ async def _as_permitted(
             registration, is_agent=True, is_over_http=caller.is_over_http
         )
     registration = await with_true_identity(caller, registration)
-    registration = _in_bound_pool(caller.services.view.state(), registration)
-    return _as_it_was(caller.services, registration)
+    registration = _in_bound_pool(caller.backend.view.state(), registration)
+    return _as_it_was(caller.backend, registration)
 
 
 def _in_bound_pool(state: State, registration: Registration) -> Registration:
@@ -417,7 +417,7 @@ def _in_bound_pool(state: State, registration: Registration) -> Registration:
     return replace(registration, node=replace(node, computed_class=compute_class(node)))
 
 
-def _as_it_was(services: Backend, registration: Registration) -> Registration:
+def _as_it_was(backend: Backend, registration: Registration) -> Registration:
     """Close a node of nodestate's own agent if this server last knew it as closed.
 
     That counts only if the node is new when the entry is applied. This server may still have the
@@ -426,10 +426,10 @@ def _as_it_was(services: Backend, registration: Registration) -> Registration:
     node = registration.node
     if not is_own_agent(node) or node.is_draining:
         return registration
-    if known := services.view.state().node(registration.key):
+    if known := backend.view.state().node(registration.key):
         was_closed: bool | None = returns_closed(known)
     else:
-        was_closed = services.forgotten.was_closed(registration.key)
+        was_closed = backend.forgotten.was_closed(registration.key)
     if not was_closed:
         return registration
     node = replace(node, scheduling_eligibility=INELIGIBLE)
@@ -462,15 +462,15 @@ async def _hide_existing_nodes(caller: Caller, accepted: Accepted) -> Accepted:
     return replace(accepted, registrations=told)
 
 
-async def _start_timers(services: Backend, question: StartTimers) -> tuple[int, ...]:
+async def _start_timers(backend: Backend, question: StartTimers) -> tuple[int, ...]:
     """Start the heartbeat timers on the leader, and return their TTLs.
 
     The nodes are registered already, so if the leader does not answer they get the shortest
     TTL: an early heartbeat does no harm.
     """
-    shortest_ns = int(services.config.heartbeat_ttl_s_min * NANOSECONDS)
+    shortest_ns = int(backend.config.heartbeat_ttl_s_min * NANOSECONDS)
     try:
-        answer = await ask_leader(services, question, deadline_s=TIMERS_S_MAX)
+        answer = await ask_leader(backend, question, deadline_s=TIMERS_S_MAX)
     except (NoLeaderError, OutcomeUnknownError):
         answer = None
     if not isinstance(answer, TimersAnswer):
@@ -587,22 +587,22 @@ async def heartbeat(caller: Caller, sent: HeartbeatSent) -> NodeWritten:
     answer.
     """
     caller.check_id_given()
-    services = caller.services
+    backend = caller.backend
     if sent.status == NodeStatus.DISCONNECTED and _is_simulated(caller):
         # A simulated agent sends this status to make its TTL expire now.
         status: NodeStatus | None = NodeStatus.DISCONNECTED
     else:
         status = _status(sent.status) if sent.status else None
-    node = services.view.state().node(caller.node_key())
+    node = backend.view.state().node(caller.node_key())
     is_own = node is not None and is_own_agent(node)
     gives_signs = node is not None and _gives_signs(node.attributes)
     question = Heartbeat(
         key=caller.node_key(),
         status=status,
-        secret_sha256=proof(caller, sent.secret_id),
-        at_ns=services.clock.now_ns(),
+        secret_sha256=claimed_secret_digest(caller, sent.secret_id),
+        at_ns=backend.clock.now_ns(),
         asked_by=ANONYMOUS,
-        seed=services.ids.new_seed(),
+        seed=backend.ids.new_seed(),
         receipt=sent.receipt[:RECEIPT_CHARACTERS_MAX] if is_own else None,
         unless_down=(is_own or gives_signs) and sent.unless_down,
         has_socket=sent.has_socket,
@@ -610,14 +610,14 @@ async def heartbeat(caller: Caller, sent: HeartbeatSent) -> NodeWritten:
     )
     answer = await _ask_until_answered(caller, question)
     if isinstance(answer.outcome, Refused):
-        raise await hiding_nodes(caller, refused(answer.outcome))
+        raise await masked_error(caller, refused(answer.outcome))
     accepted = answer.outcome
     if accepted.index:
         # Read-your-writes: wait until this server has applied the leader's entry.
-        await services.view.wait_until_applied(
+        await backend.view.wait_until_applied(
             accepted.index, deadline_s=caller.remaining_s()
         )
-    state = services.view.state()
+    state = backend.view.state()
     # A node that registered before state version 8 lacks `shows_life`. Its agent was given a
     # long TTL and may rely on that, so the agent is asked to register again.
     lacks_shows_life = (
@@ -631,13 +631,13 @@ async def heartbeat(caller: Caller, sent: HeartbeatSent) -> NodeWritten:
         eval_ids=accepted.eval_ids or None,
         heartbeat_ttl=answer.ttl_ns,
         index=accepted.index if accepted.node_modify_index else 0,
-        leader_rpc_addr=services.leader_address(),
+        leader_rpc_addr=backend.leader_address(),
         node_modify_index=accepted.node_modify_index,
         num_nodes=len(state.ordinary_nodes),
         scheduling_eligibility=eligibility_of(state, question.key),
-        servers=services.servers_listed(),
+        servers=backend.servers_listed(),
         register_again=register_again or UNSET,
-        cluster=_cluster(services) if is_own else UNSET,
+        cluster=_cluster(backend) if is_own else UNSET,
         receipt=answer.receipt or UNSET,
         has_shutdown_hold=bool(node and hold_of(node, SHUTDOWN)) or UNSET,
         has_twin=answer.has_twin or UNSET,
@@ -651,7 +651,7 @@ def _gives_signs(attributes: dict[str, str] | None) -> bool:
 
 
 def _is_simulated(caller: Caller) -> bool:
-    node = caller.services.view.state().node(caller.node_key())
+    node = caller.backend.view.state().node(caller.node_key())
     return node is not None and is_simulated(node)
 
 
@@ -662,11 +662,11 @@ async def _ask_until_answered(caller: Caller, question: Heartbeat) -> HeartbeatA
     `NoLeaderError` at the deadline. Raises `OutcomeUnknownError` if the heartbeat may have been
     applied.
     """
-    services = caller.services
+    backend = caller.backend
     while True:
         try:
             answer = await ask_leader(
-                services, question, deadline_s=caller.remaining_s()
+                backend, question, deadline_s=caller.remaining_s()
             )
         except NoLeaderError:
             answer = NotAnswered(reason="", may_apply=False)
@@ -694,15 +694,15 @@ async def emit_events(caller: Caller, sent: EventsSent) -> EventsEmitted:
     key = caller.node_key()
     command = EmitNodeEvents(
         key=key,
-        secret_sha256=proof(caller, sent.secret_id),
+        secret_sha256=claimed_secret_digest(caller, sent.secret_id),
         events=_events(caller, sent.node_events),
-        at_ns=caller.services.clock.now_ns(),
+        at_ns=caller.backend.clock.now_ns(),
     )
     try:
         await refuse_wrong_secret(caller, key, command.secret_sha256)
         accepted = await caller.propose(command)
     except ProblemError as error:
-        raise await hiding_nodes(caller, error) from None
+        raise await masked_error(caller, error) from None
     return EventsEmitted(index=accepted.index)
 
 
@@ -719,7 +719,7 @@ def _events(caller: Caller, sent: Sequence[NodeEvent] | None) -> tuple[NodeEvent
 # Authentication by the node's secret
 
 
-async def hiding_nodes(caller: Caller, error: ProblemError) -> ProblemError:
+async def masked_error(caller: Caller, error: ProblemError) -> ProblemError:
     """Return `error`, but "wrong secret" for a 403 or 404 unless the caller `may_know_nodes`.
 
     A caller that may not read nodes must not learn whether a node exists. As a result, the
@@ -744,12 +744,12 @@ async def refuse_wrong_secret(
         return refuse_agent(state, key, secret_sha256)
 
     if await is_refused_early(caller, lambda state: refusal(state) is not None):
-        found = refusal(caller.services.view.state())
+        found = refusal(caller.backend.view.state())
         assert found is not None
         raise refused(found)
 
 
-def proof(caller: Caller, sent: str) -> bytes:
+def claimed_secret_digest(caller: Caller, sent: str) -> bytes:
     """Return the digest of the node's secret: of `sent`, or else of the request's token.
 
     Raises `RequestError` if there is no secret, or it is malformed. Whether it is the right
@@ -785,14 +785,14 @@ async def report(caller: Caller, sent: ReportSent) -> AllocationsReported:
     reported, cut = report_of(caller, sent)
     command = ReportAllocations(
         reports=(reported,),
-        at_ns=caller.services.clock.now_ns(),
-        seed=caller.services.ids.new_seed(),
+        at_ns=caller.backend.clock.now_ns(),
+        seed=caller.backend.ids.new_seed(),
     )
     try:
         await refuse_wrong_secret(caller, reported.key, reported.secret_sha256)
         accepted = await caller.propose(command)
     except ProblemError as error:
-        raise await hiding_nodes(caller, error) from None
+        raise await masked_error(caller, error) from None
     if cut:
         await note_cut(caller, reported.secret_sha256, REPORT_CUT, cut)
     return AllocationsReported(index=accepted.index)
@@ -813,7 +813,7 @@ def report_of(caller: Caller, sent: ReportSent) -> tuple[AgentReport, dict[str, 
     details for `note_cut`. Too many allocations raise `ProblemError`.
     """
     key = caller.node_key()
-    secret_sha256 = proof(caller, sent.secret_id)
+    secret_sha256 = claimed_secret_digest(caller, sent.secret_id)
     if sent.evals:
         raise RequestError(EVALUATIONS_SET)
     if not sent.alloc:
@@ -900,7 +900,7 @@ async def allocations_of(
     valid cursor, the result has only the changes after it.
     """
     key = caller.node_key()
-    feeds = caller.services.feeds
+    feeds = caller.backend.feeds
     digest = secret_digest(caller.token())
 
     def has_feed(state: State) -> bool:
@@ -913,7 +913,7 @@ async def allocations_of(
 
     if options.index:
         await wait_until_past(caller, options, node_allocations_key(key), index)
-    state = caller.services.view.state()
+    state = caller.backend.view.state()
     cursor = ""
     changed_ids = None
     if has_feed(state):
@@ -954,7 +954,7 @@ def refuse_former_agent(caller: Caller, state: State) -> None:
     key = caller.node_key()
     secret = caller.token()
     node = state.node(key)
-    if caller.services.config.acl_enabled or not secret or node is None:
+    if caller.backend.config.acl_enabled or not secret or node is None:
         return
     if is_own_agent(node) and refuse_agent(state, key, secret_digest(secret)):
         raise RequestError(f"{NO_REAL_AGENTS}; a tool must send no token")

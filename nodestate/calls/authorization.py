@@ -63,7 +63,7 @@ async def authorize(call: Caller, need: Need) -> None:
             raise
         # After its start, a server may lack every token until it has recovered its state.
         # Wait for the recovery instead of answering 403.
-        was_recovered = is_recovered(call.services)
+        was_recovered = is_recovered(call.backend)
         await wait_until_recovered(call)
         if _shows_first_token(call):
             await _bootstrap_by_digest(call)
@@ -99,11 +99,11 @@ async def wait_for_admission(call: Caller) -> None:
     A task's token from state version 5 is valid only once the node's agent has contacted a
     server after the upgrade. For any other token this returns at once.
     """
-    services = call.services
+    backend = call.backend
     for _ in range(int(ADMISSION_S_MAX / LEADER_POLL_S)):
-        if call.is_gone() or not awaits_admission(services.view.state(), call.token()):
+        if call.is_gone() or not awaits_admission(backend.view.state(), call.token()):
             return
-        await services.clock.sleep(LEADER_POLL_S)
+        await backend.clock.sleep(LEADER_POLL_S)
         call.restart_clock()
 
 
@@ -112,8 +112,8 @@ def _shows_first_token(call: Caller) -> bool:
 
     After a bootstrap the setting has no effect, so a server that joins later does not need it.
     """
-    wanted = call.services.config.acl_bootstrap_sha256
-    if not wanted or call.services.view.state().acl_bootstrap:
+    wanted = call.backend.config.acl_bootstrap_sha256
+    if not wanted or call.backend.view.state().acl_bootstrap:
         return False
     secret = canonical_uuid(call.token())
     return secret is not None and compare_digest(secret_digest(secret).hex(), wanted)
@@ -125,23 +125,21 @@ async def _bootstrap_by_digest(call: Caller) -> None:
     Even the first request with that token therefore succeeds. If this server lags and the ACLs
     are bootstrapped already, the entry changes nothing, and a deleted token stays deleted.
     """
-    services = call.services
+    backend = call.backend
     await call.wait_for_leader()
     try:
         await call.require_version(BootstrapByDigest.since)
     except ProblemError:
         raise ProblemError(NOT_FORMED) from None
     command = BootstrapByDigest(
-        at_ns=services.clock.now_ns(),
+        at_ns=backend.clock.now_ns(),
         asked_by=SERVER,
-        accessor_id=services.ids.new_id(),
-        secret_sha256=bytes.fromhex(services.config.acl_bootstrap_sha256),
+        accessor_id=backend.ids.new_id(),
+        secret_sha256=bytes.fromhex(backend.config.acl_bootstrap_sha256),
     )
     try:
         # Not `call.propose`, which would use up the request's idempotency key.
-        outcome = await services.proposer.propose(
-            command, deadline_s=call.remaining_s()
-        )
+        outcome = await backend.proposer.propose(command, deadline_s=call.remaining_s())
     except OutcomeUnknownError:
         # The request itself was not begun, so its outcome is not in doubt.
         raise NoLeaderError(NO_LEADER) from None
@@ -168,12 +166,12 @@ async def _try_to_catch_up(call: Caller) -> bool:
 
     Returns `False` at once for a `?stale` read, and if no leader is known.
     """
-    services = call.services
-    if _is_stale_read(call) or services.leadership.status().leader_id is None:
+    backend = call.backend
+    if _is_stale_read(call) or backend.leadership.status().leader_id is None:
         return False
     try:
         await wait_until_linearizable(
-            services, deadline_s=min(FRESH_S_MAX, call.remaining_s())
+            backend, deadline_s=min(FRESH_S_MAX, call.remaining_s())
         )
     except NoLeaderError:
         return False
@@ -189,7 +187,7 @@ async def make_fresh(call: Caller) -> None:
     while True:
         await call.wait_for_leader()
         try:
-            await wait_until_linearizable(call.services, deadline_s=call.remaining_s())
+            await wait_until_linearizable(call.backend, deadline_s=call.remaining_s())
         except NoLeaderError:
             if call.is_out_of_time():
                 raise
@@ -219,12 +217,12 @@ async def is_refused_early(call: Caller, is_refused: Callable[[State], bool]) ->
     used before is never refused here: it must get the outcome of its first attempt from the state
     machine.
     """
-    services = call.services
-    if not services.config.acl_enabled or not is_refused(services.view.state()):
+    backend = call.backend
+    if not backend.config.acl_enabled or not is_refused(backend.view.state()):
         return False
     if call.has_used_key() or not await _try_to_catch_up(call):
         return False
-    return is_refused(services.view.state())
+    return is_refused(backend.view.state())
 
 
 async def may_add_nodes(call: Caller, keys: Iterable[NodeKey]) -> bool:
@@ -233,9 +231,9 @@ async def may_add_nodes(call: Caller, keys: Iterable[NodeKey]) -> bool:
     Without ACLs, anyone may. Join tokens are not considered here. If all nodes in `keys` exist
     already, the answer does not matter, so a refusal is not checked again with the leader.
     """
-    if not call.services.config.acl_enabled or call.has_agent_certificate():
+    if not call.backend.config.acl_enabled or call.has_agent_certificate():
         return True
-    state = call.services.view.state()
+    state = call.backend.view.state()
     try:
         if all(state.node(key) is not None for key in keys):
             call.permit(NODE_WRITE)
@@ -252,7 +250,7 @@ async def may_know_nodes(call: Caller) -> bool:
     That holds if ACLs are off, or the caller has an agent's certificate, `node:read`, or the
     SecretID of any node.
     """
-    if not call.services.config.acl_enabled or call.has_agent_certificate():
+    if not call.backend.config.acl_enabled or call.has_agent_certificate():
         return True
     try:
         await authorize(call, NODE_READ_OR_AGENT)

@@ -64,6 +64,15 @@ from nodestate.fsm.state import (
     State,
 )
 from nodestate.history.recorder import History
+from nodestate.interfaces import (
+    AgentRouter,
+    ClusterAdmin,
+    LeaderCalls,
+    Leadership,
+    Proposer,
+    SnapshotUpload,
+    StateView,
+)
 from nodestate.logs import LogFeed
 from nodestate.metrics import MetricsRegistry
 from nodestate.model.acl import (
@@ -95,15 +104,6 @@ from nodestate.model.outcome import (
 from nodestate.model.versions import LATEST_VERSION, without_newer_fields
 from nodestate.observers import Observer
 from nodestate.planning.randomness import NodeOrder, shuffled
-from nodestate.ports import (
-    AgentRouter,
-    ClusterAdmin,
-    LeaderCalls,
-    Leadership,
-    Proposer,
-    SnapshotUpload,
-    StateView,
-)
 from nodestate.watch import Watch, WatchKey, record_key, table_key
 from nodestate.wire.nodes import ServerListed
 
@@ -274,25 +274,25 @@ class Caller(ABC):
         "_need",
         "_permit",
         "_rights",
+        "backend",
         "id_text",
         "is_replayed",
         "query",
         "reason",
-        "services",
         "started_at_s",
     )
 
     def __init__(
-        self, services: Backend, id_text: str, query: Query, started_at_s: float
+        self, backend: Backend, id_text: str, query: Query, started_at_s: float
     ) -> None:
-        self.services = services
+        self.backend = backend
         self.id_text = id_text
         self.query = query
         self.started_at_s = started_at_s
         self.is_replayed = False
         self.reason = ""
         self._checks: tuple[Callable[[Any], None], ...] = ()
-        self._identity = services.unasked
+        self._identity = backend.unasked
         self._need: Need | None = None
         self._permit: Permit | None = None
         self._rights = NO_RIGHTS
@@ -366,7 +366,7 @@ class Caller(ABC):
 
         The need is kept for `permit_again`.
         """
-        state = self.services.view.state()
+        state = self.backend.view.state()
         identity = self._identify(state, need)
         accessor_id = identity.token.accessor_id
         self._need = need
@@ -420,7 +420,7 @@ class Caller(ABC):
         if self._need is None:
             return
         accessor_id = self._identity.token.accessor_id
-        if permit_of(self.services.view.state(), accessor_id) != self._rights:
+        if permit_of(self.backend.view.state(), accessor_id) != self._rights:
             self.permit_again()
 
     def rights_keys(self) -> tuple[WatchKey, ...]:
@@ -452,9 +452,9 @@ class Caller(ABC):
         return max(index, self._rights.token_index, self._rights.rules_index, 1)
 
     def _identify(self, state: State, need: Need) -> Identity:
-        services = self.services
+        backend = self.backend
         secret = self.token()
-        found = services.resolver.resolve(state, secret, services.clock.now_ns())
+        found = backend.resolver.resolve(state, secret, backend.clock.now_ns())
         if isinstance(found, Unresolved):
             agent = self._agent(state, secret, need) if found is NOT_FOUND else None
             if agent is None:
@@ -505,18 +505,18 @@ class Caller(ABC):
 
     def check_audit_log(self) -> None:
         """Raise `ProblemError` while an enforced audit log cannot be written."""
-        audit = self.services.audit
+        audit = self.backend.audit
         if audit is not None and (problem := audit.problem()):
             raise ProblemError(problem)
 
     def remaining_s(self) -> float:
         """Return the time until the request's deadline, always above zero."""
-        elapsed_s = self.services.clock.monotonic_s() - self.started_at_s
-        return max(self.services.config.propose_timeout_s - elapsed_s, DEADLINE_S_MIN)
+        elapsed_s = self.backend.clock.monotonic_s() - self.started_at_s
+        return max(self.backend.config.propose_timeout_s - elapsed_s, DEADLINE_S_MIN)
 
     def restart_clock(self) -> None:
         """Start the deadline anew, after a blocking wait."""
-        self.started_at_s = self.services.clock.monotonic_s()
+        self.started_at_s = self.backend.clock.monotonic_s()
 
     def is_out_of_time(self) -> bool:
         """Say whether the request's deadline is at most `DEADLINE_S_MIN` away, or has passed."""
@@ -524,8 +524,8 @@ class Caller(ABC):
 
     async def wait_for_leader(self) -> None:
         """Return once a leader is known; `NoLeaderError` if that takes too long."""
-        services = self.services
-        while services.leadership.status().leader_id is None:
+        backend = self.backend
+        while backend.leadership.status().leader_id is None:
             if self.is_out_of_time():
                 raise NoLeaderError(NO_LEADER)
             await self.pause()
@@ -535,13 +535,13 @@ class Caller(ABC):
 
         The more requests are sleeping here, the longer each one sleeps.
         """
-        services = self.services
-        services.polling_count += 1
-        pause_s = max(LEADER_POLL_S, services.polling_count / POLLS_PER_SECOND_MAX)
+        backend = self.backend
+        backend.polling_count += 1
+        pause_s = max(LEADER_POLL_S, backend.polling_count / POLLS_PER_SECOND_MAX)
         try:
-            await services.clock.sleep(min(pause_s, self.remaining_s()))
+            await backend.clock.sleep(min(pause_s, self.remaining_s()))
         finally:
-            services.polling_count -= 1
+            backend.polling_count -= 1
 
     # Writing
 
@@ -557,25 +557,25 @@ class Caller(ABC):
         """
         if self.reason:
             command = msgspec.structs.replace(command, note=self.reason)
-        services = self.services
-        if not services.knows_version() and _would_lose_field(services.view, command):
+        backend = self.backend
+        if not backend.knows_version() and _would_lose_field(backend.view, command):
             await self.learn_version()
         return await self._submit(command)
 
     async def _submit(self, command: Command) -> Accepted:
         """Do the part of `propose` that counts as a write under way, and may hold up others."""
-        services = self.services
-        limit = services.config.proposals_max
-        if services.writing_count >= limit:
+        backend = self.backend
+        limit = backend.config.proposals_max
+        if backend.writing_count >= limit:
             raise too_many("writes under way", "proposals_max", limit)
-        services.writing_count += 1
+        backend.writing_count += 1
         try:
-            if refuse_unknown(services.view.state(), command) is not None:
+            if refuse_unknown(backend.view.state(), command) is not None:
                 await self.wait_for_version(command.version_needed)
             if self._identity is WITHOUT_ACLS and not command.is_of_agent:
                 # Even without ACLs, a change that comes with the node's own SecretID is
                 # recorded as the agent's.
-                state = services.view.state()
+                state = backend.view.state()
                 key = getattr(command, "key", None)
                 if key in nodes_with_secret(state, self.token()):
                     agent = AGENT_PREFIX + state.nodes[key].id
@@ -589,12 +589,12 @@ class Caller(ABC):
                     command = msgspec.structs.replace(
                         command, asked_by=self.asked_by(), permit=self._permit
                     )
-                outcome = await services.proposer.propose(
+                outcome = await backend.proposer.propose(
                     command,
                     deadline_s=self.remaining_s(),
                     idempotency=self.idempotency(),
                 )
-                services.last_outcome_s = services.clock.monotonic_s()
+                backend.last_outcome_s = backend.clock.monotonic_s()
                 self.is_replayed = outcome.is_replayed
                 if not isinstance(outcome, Refused):
                     return outcome
@@ -603,19 +603,19 @@ class Caller(ABC):
                     raise refused(outcome)
                 self.permit_again()
         finally:
-            services.writing_count -= 1
+            backend.writing_count -= 1
 
     async def learn_version(self) -> None:
         """Wait until the replica knows the cluster's state version, or raise a 503.
 
         After a wait the permission is checked again.
         """
-        services = self.services
-        if services.knows_version():
+        backend = self.backend
+        if backend.knows_version():
             return
-        while not services.knows_version():
-            if self.is_out_of_time() or services.is_stopping:
-                is_new = services.view.is_caught_up()
+        while not backend.knows_version():
+            if self.is_out_of_time() or backend.is_stopping:
+                is_new = backend.view.is_caught_up()
                 problem = VERSION_NOT_AGREED if is_new else VERSION_NOT_LEARNED
                 if not self.is_over_http:
                     # Nomad's agents repeat a call that fails with this text.
@@ -629,7 +629,7 @@ class Caller(ABC):
 
         If the replica's version is lower, this waits and raises as `learn_version` does.
         """
-        view = self.services.view
+        view = self.backend.view
         if view.state().version < version:
             await self.learn_version()
         return view.state().version >= version
@@ -637,7 +637,7 @@ class Caller(ABC):
     async def require_version(self, version: int) -> None:
         """Wait briefly for the state to reach `version`; refuse the request if it does not."""
         await self.wait_for_version(version)
-        if self.services.view.state().version < version:
+        if self.backend.view.state().version < version:
             raise refused(Refused(RefusalCode.CONFLICT, NOT_YET))
 
     async def wait_for_version(self, version: int) -> None:
@@ -645,18 +645,18 @@ class Caller(ABC):
 
         A new cluster raises the version a moment after its servers have connected.
         """
-        services = self.services
-        until_s = services.clock.monotonic_s() + min(VERSION_S_MAX, self.remaining_s())
+        backend = self.backend
+        until_s = backend.clock.monotonic_s() + min(VERSION_S_MAX, self.remaining_s())
         while (
-            services.view.state().version < version
-            and services.clock.monotonic_s() < until_s
+            backend.view.state().version < version
+            and backend.clock.monotonic_s() < until_s
         ):
-            await services.clock.sleep(LEADER_POLL_S)
+            await backend.clock.sleep(LEADER_POLL_S)
 
     def has_used_key(self) -> bool:
         """Say whether the request has an idempotency key that this caller has used before."""
         used = self.idempotency()
-        known = self.services.view.state().idempotency_keys
+        known = self.backend.view.state().idempotency_keys
         return used is not None and (self.asked_by(), used.key) in known
 
 
@@ -688,12 +688,12 @@ def caller_of(call: Caller) -> str:
     A caller without a token is `anonymous`, and one with an invalid token `unknown`. Without ACLs
     tokens are ignored, and every caller is anonymous.
     """
-    services = call.services
-    secret = call.token() if services.config.acl_enabled else ""
+    backend = call.backend
+    secret = call.token() if backend.config.acl_enabled else ""
     if not secret:
         return ANONYMOUS
-    state = services.view.state()
-    found = services.resolver.resolve(state, secret, services.clock.now_ns())
+    state = backend.view.state()
+    found = backend.resolver.resolve(state, secret, backend.clock.now_ns())
     if isinstance(found, Identity):
         return found.token.accessor_id
     keys = nodes_with_secret(state, secret)
@@ -714,14 +714,14 @@ _ANSWER: Final[msgspec.msgpack.Decoder[Answer]] = msgpack_decoder(Answer)  # typ
 
 
 async def ask_leader(
-    services: Backend, question: Question, *, deadline_s: float
+    backend: Backend, question: Question, *, deadline_s: float
 ) -> Answer:
     """Send a question to the current leader, and return its answer.
 
     Raises `NoLeaderError` if no leader took the question, and `OutcomeUnknownError` if the answer
     was lost.
     """
-    encoded = await services.leader_calls.ask_leader(
+    encoded = await backend.leader_calls.ask_leader(
         MSGPACK.encode(question), deadline_s=deadline_s
     )
     return _ANSWER.decode(encoded)

@@ -9,7 +9,7 @@ import msgspec
 
 from nodestate.config.settings import ServerConfig, is_loopback, split_address
 from nodestate.config.sources import advice_if_open, warning_about_agents
-from nodestate.ports import Disk
+from nodestate.interfaces import Disk
 from nodestate.tls.contexts import authorities_expire_at_s, warnings_about_names
 
 DISK_S_MAX: Final = 1.0

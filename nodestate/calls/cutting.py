@@ -107,10 +107,10 @@ async def note_cut(
     A failure is ignored: the agent's call has succeeded, and must not be repeated for this
     event.
     """
-    services = caller.services
+    backend = caller.backend
     key = caller.node_key()
-    node = services.view.state().node(key)
-    now_ns = services.clock.now_ns()
+    node = backend.view.state().node(key)
+    now_ns = backend.clock.now_ns()
     if node is None:
         return
     has_recent_event = any(
@@ -125,4 +125,4 @@ async def note_cut(
     )
     # Avoid `caller.propose`: the request's idempotency key belongs to its first command.
     with suppress(NodestateError):
-        await services.proposer.propose(command, deadline_s=caller.remaining_s())
+        await backend.proposer.propose(command, deadline_s=caller.remaining_s())

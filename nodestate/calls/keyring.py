@@ -49,8 +49,8 @@ from nodestate.errors import (
 )
 from nodestate.fsm.state import State
 from nodestate.fsm.variables import newest_root_key
+from nodestate.interfaces import Disk, StateView
 from nodestate.model.variable import Variable, VariableKey, variable_text
-from nodestate.ports import Disk, StateView
 from nodestate.texts import key_words
 from nodestate.watch import Watch, table_key
 from nodestate.wire.variables import UNDECRYPTABLE, WITHOUT_KEY

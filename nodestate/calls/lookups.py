@@ -47,7 +47,7 @@ async def changed_names(
     change, and without names there is no wait. With ACLs enabled, raises a 403 if the node has
     not joined as an agent. Other errors are those of `wait_until_fresh` and `wait_until`.
     """
-    backend = caller.services
+    backend = caller.backend
     key = caller.node_key()
     view = backend.view
     recent = backend.recent_changes

@@ -10,21 +10,21 @@ from nodestate.wire.nodes import NodeWritten
 
 
 async def evaluate(call: Caller) -> NodeWritten:
-    services = call.services
+    backend = call.backend
     command = EvaluateNode(
         key=call.node_key(),
-        at_ns=services.clock.now_ns(),
-        seed=services.ids.new_seed(),
+        at_ns=backend.clock.now_ns(),
+        seed=backend.ids.new_seed(),
     )
     accepted = await call.propose(command)
     return NodeWritten(
         eval_create_index=accepted.eval_create_index,
         eval_ids=accepted.eval_ids or None,
         index=accepted.index,
-        leader_rpc_addr=services.leader_address(),
+        leader_rpc_addr=backend.leader_address(),
         num_nodes=accepted.node_count,
-        scheduling_eligibility=eligibility_of(services.view.state(), command.key),
-        servers=services.servers_listed(),
+        scheduling_eligibility=eligibility_of(backend.view.state(), command.key),
+        servers=backend.servers_listed(),
     )
 
 
@@ -35,8 +35,8 @@ async def purge(
         keys=(call.node_key(),),
         reason=reason,
         cas_index=cas_index,
-        at_ns=call.services.clock.now_ns(),
-        seed=call.services.ids.new_seed(),
+        at_ns=call.backend.clock.now_ns(),
+        seed=call.backend.ids.new_seed(),
     )
     accepted = await call.propose(command)
     return NodeWritten(

@@ -18,8 +18,8 @@ from nodestate.errors import (
     RequestError,
     TooBusyError,
 )
+from nodestate.interfaces import Recovery
 from nodestate.model.outcome import PERMISSION_DENIED, RefusalCode, Refused
-from nodestate.ports import Recovery
 
 NO_LEADER: Final = "No cluster leader"
 SHORTEST_BODIES: Final = (

@@ -11,8 +11,8 @@ from typing import Any, Final
 from nodestate.model.decoding import (
     KEY_CHARACTERS_MAX,
     UNKNOWN_KEYS_MAX,
-    fit,
     keys_of,
+    to_struct,
 )
 from nodestate.wire.nodes import FullNode, NodeSent, NodeStub
 
@@ -48,7 +48,7 @@ def _is_external(value: Any) -> bool:
 def read_node(value: Any, where: str = "Node") -> NodeSent:
     """Convert a node of either kind, or raise `RequestError`."""
     if _is_external(value):
-        return fit(value, NodeSent, where)
+        return to_struct(value, NodeSent, where)
     return read_ordinary_node(value, where)
 
 
@@ -60,7 +60,7 @@ def read_ordinary_node(value: Any, where: str = "Node") -> NodeSent:
             for key, part in value.items()
             if key.lower() not in _ONLY_EXTERNAL
         }
-    return fit(value, NodeSent, where)
+    return to_struct(value, NodeSent, where)
 
 
 def unused_node_keys(values: Iterable[Any]) -> Iterator[str]:

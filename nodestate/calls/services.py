@@ -411,7 +411,7 @@ async def update(
     error would make the agent fail the allocation. The agent registers its instances again once
     the version has been raised.
     """
-    backend = caller.services
+    backend = caller.backend
     if backend.view.state().version < SERVICE_HEALTH_VERSION and any(
         one.is_consuls for one in instances
     ):
@@ -422,7 +422,7 @@ async def update(
             instances = [one for one in instances if not one.is_consuls]
     command = UpdateServices(
         key=caller.node_key(),
-        secret_sha256=agents.proof(caller, secret),
+        secret_sha256=agents.claimed_secret_digest(caller, secret),
         instances=tuple(instances),
         removed_ids=tuple(
             one for one in removed_ids if len(one) <= TEXT_CHARACTERS_MAX
@@ -442,4 +442,4 @@ async def update(
                 return 0
         return (await caller.propose(command)).index
     except ProblemError as error:
-        raise await agents.hiding_nodes(caller, error) from None
+        raise await agents.masked_error(caller, error) from None

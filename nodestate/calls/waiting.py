@@ -17,7 +17,7 @@ from nodestate.errors import (
     OutcomeUnknownError,
 )
 from nodestate.fsm.state import State
-from nodestate.ports import Recovery
+from nodestate.interfaces import Recovery
 from nodestate.watch import WatchKey
 
 JITTER_PART: Final = 16
@@ -32,27 +32,27 @@ async def wait_until_fresh(call: Caller, options: ReadOptions) -> None:
     at most `read_staleness_max_s` old, so that a server that is cut off or far behind stops
     answering. After a wait the permission is checked again.
     """
-    services = call.services
+    backend = call.backend
     if options.is_stale:
-        if is_recovered(services):
+        if is_recovered(backend):
             return
         await wait_until_recovered(call)
     elif options.is_consistent:
-        await wait_until_linearizable(services, deadline_s=call.remaining_s())
-    elif is_fresh(services):
+        await wait_until_linearizable(backend, deadline_s=call.remaining_s())
+    elif is_fresh(backend):
         return
     else:
         await _wait_until_recent(call)
     call.permit_again()
 
 
-def is_recovered(services: Backend) -> bool:
+def is_recovered(backend: Backend) -> bool:
     """Say whether the replica is at least as new as anything that this server has served.
 
     That is in question only after a start. Without an exact record of what it served, as in a new
     directory or after a power cut, the server must first catch up with a leader.
     """
-    return services.view.recovery() is Recovery.DONE
+    return backend.view.recovery() is Recovery.DONE
 
 
 async def wait_until_recovered(call: Caller) -> None:
@@ -61,43 +61,43 @@ async def wait_until_recovered(call: Caller) -> None:
     Raises a 503 at the request's deadline, or when the server stops. Raises it at once if the
     server has neither entries left to replay nor a leader to get more from.
     """
-    services = call.services
-    while not is_recovered(services):
-        status = services.leadership.status()
+    backend = call.backend
+    while not is_recovered(backend):
+        status = backend.leadership.status()
         is_replaying = status.applied_index < status.commit_index
         is_stuck = status.leader_id is None and not is_replaying
-        if is_stuck or call.is_out_of_time() or services.is_stopping:
-            raise ProblemError(NOT_RECOVERED[services.view.recovery()])
+        if is_stuck or call.is_out_of_time() or backend.is_stopping:
+            raise ProblemError(NOT_RECOVERED[backend.view.recovery()])
         await call.pause()
 
 
 async def _wait_until_recent(call: Caller) -> None:
-    services = call.services
-    while not is_fresh(services):
-        if call.is_out_of_time() or services.is_stopping:
+    backend = call.backend
+    while not is_fresh(backend):
+        if call.is_out_of_time() or backend.is_stopping:
             raise NoLeaderError(NO_LEADER)
         await call.pause()
 
 
-async def wait_until_linearizable(services: Backend, *, deadline_s: float) -> None:
+async def wait_until_linearizable(backend: Backend, *, deadline_s: float) -> None:
     """Return when the replica shows every write acknowledged so far, else `NoLeaderError`."""
     try:
-        await services.view.wait_until_linearizable(deadline_s=deadline_s)
+        await backend.view.wait_until_linearizable(deadline_s=deadline_s)
     except OutcomeUnknownError:
         # A read has no outcome that could be unknown: it simply failed.
         raise NoLeaderError(NO_LEADER) from None
 
 
-def is_fresh(services: Backend) -> bool:
+def is_fresh(backend: Backend) -> bool:
     """Say whether the replica is recent enough to answer for the cluster.
 
     Its `last_contact_s` must be at most `read_staleness_max_s`, and it must have caught up once
     since its start.
     """
-    contact_s = services.leadership.status().last_contact_s
-    if contact_s is None or contact_s > services.config.read_staleness_max_s:
+    contact_s = backend.leadership.status().last_contact_s
+    if contact_s is None or contact_s > backend.config.read_staleness_max_s:
         return False
-    return services.view.is_caught_up()
+    return backend.view.is_caught_up()
 
 
 async def wait_for_news(
@@ -114,8 +114,8 @@ async def wait_for_news(
     match. The index that the client sees, and sends back, is `log_index(state) +
     offset_of(state)`.
     """
-    view = call.services.view
-    recent = call.services.recent_changes
+    view = call.backend.view
+    recent = call.backend.recent_changes
     concern = None
     checked_index = 0  # no change up to this index was of interest
     # A server that is behind the client's index does not know what the client was shown, and
@@ -153,7 +153,7 @@ async def wait_until_past(
     """
 
     async def is_past() -> bool:
-        index = current_index(call.services.view.state())
+        index = current_index(call.backend.view.state())
         return call.index_of(index) > options.index
 
     await wait_until(call, options, (key, *more_keys), is_past)
@@ -178,12 +178,12 @@ async def wait_until(
     if await has_news():
         return
     await _wait_for_change(call, options, keys, has_news)
-    services = call.services
+    backend = call.backend
     if options.is_consistent:
         # The blocking wait does not count against the request's deadline.
-        deadline_s = services.config.propose_timeout_s
-        await wait_until_linearizable(services, deadline_s=deadline_s)
-    elif not (options.is_stale or is_fresh(services)):
+        deadline_s = backend.config.propose_timeout_s
+        await wait_until_linearizable(backend, deadline_s=deadline_s)
+    elif not (options.is_stale or is_fresh(backend)):
         # This server was cut off or frozen during the wait, so its replica may be old.
         call.restart_clock()
         await _wait_until_recent(call)
@@ -196,40 +196,40 @@ async def _wait_for_change(
     keys: Sequence[WatchKey],
     has_news: Callable[[], Awaitable[bool]],
 ) -> None:
-    services = call.services
-    limit = services.config.watchers_max
-    if services.waiting_count >= limit:
+    backend = call.backend
+    limit = backend.config.watchers_max
+    if backend.waiting_count >= limit:
         raise too_many("blocking queries", "watchers_max", limit)
     client = client_of(call)
-    wait_s = options.wait_s * (1 + services.ids.jitter() / JITTER_PART)
+    wait_s = options.wait_s * (1 + backend.ids.jitter() / JITTER_PART)
     is_over = False
     watched = dict.fromkeys((*keys, *call.rights_keys()))
-    with services.watch.waiter(*watched) as waiter:
+    with backend.watch.waiter(*watched) as waiter:
 
         def end_wait() -> None:
             nonlocal is_over
             is_over = True
             waiter.wake()
 
-        services.waiters.begin(client)
-        services.waiting_count += 1
+        backend.waiters.begin(client)
+        backend.waiting_count += 1
         # Only this one timer ends the wait; wake-ups do not restart it.
-        timer = services.clock.call_later(wait_s + TIMER_GRAIN_S, end_wait)
+        timer = backend.clock.call_later(wait_s + TIMER_GRAIN_S, end_wait)
         try:
             call.begin_long_wait()
             call.call_when_gone(waiter.wake)
             while True:
                 waiter.rearm()
                 call.permit_if_changed()
-                if is_over or services.is_stopping or await has_news():
+                if is_over or backend.is_stopping or await has_news():
                     return
                 if call.is_gone():
                     raise ConnectionResetError("the client has gone")
-                if call.requires_leader() and not is_fresh(services):
+                if call.requires_leader() and not is_fresh(backend):
                     raise NoLeaderError(NO_LEADER)
                 await waiter.wait_until_woken()
         finally:
-            services.waiting_count -= 1
-            services.waiters.end(client)
+            backend.waiting_count -= 1
+            backend.waiters.end(client)
             call.call_when_gone(None)
             timer.cancel()

@@ -19,7 +19,7 @@ from nodestate.cli.session import (
     CommandError,
     DeclinedError,
     Session,
-    failing,
+    error_prefix,
 )
 from nodestate.cli.terminal import (
     SHORT_ID,
@@ -92,7 +92,7 @@ async def own_node_ids(session: Session, client: Client) -> list[str]:
     ids, about_client = session.args.own_node_ids, None
     if session.args.may_ask_agent:
         excused = [ResponseError] if ids else []  # the token may lack agent:read
-        with failing("Error querying agent info"), suppress(*excused):
+        with error_prefix("Error querying agent info"), suppress(*excused):
             about_client = (await client.status.agent()).get("stats", {}).get("client")
     if about_client is None:
         return list(ids)
@@ -367,7 +367,7 @@ async def find_by_id(
         raise CommandError(_TOO_SHORT)
     digits, matching = typed_digits(text), []
     if digits is not None:
-        with failing(f"Error querying {noun}"):
+        with error_prefix(f"Error querying {noun}"):
             matching = with_prefix(await ask(searchable(text)), text)
     if not matching:
         hint = f"'nodestate {listed_by}' lists them"

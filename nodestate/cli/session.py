@@ -151,7 +151,7 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
         """
         from nodestate import client  # noqa: PLC0415  large, and not every command asks
 
-        with failing("Error initializing client"):
+        with error_prefix("Error initializing client"):
             is_https = "https://" in self.setting("address", "ADDR").lower()
             return client.Client.from_environment(
                 self._variables(),
@@ -228,7 +228,7 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
 
         if self.args.json:
             raise CommandError("Both json and template formatting are not allowed")
-        with failing(_FORMATTING):
+        with error_prefix(_FORMATTING):
             self.args.template = answers.parse_for_answers(self.args.template)
         self.args.json = True
 
@@ -236,7 +236,7 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
         from nodestate.templating import answers  # noqa: PLC0415  as above
 
         doing = _FORMATTING if self.only_reads else f"{_FORMATTING} after the write"
-        with failing(doing):
+        with error_prefix(doing):
             text = answers.render_answer(self.args.template, body, shape)
         self.console.exactly(text, end="\n")
 
@@ -362,7 +362,7 @@ class Command:
     """Who answers the command: the replicated "state", a "server" (by itself, or by passing the
     request on to an agent), or "nobody". Only with "state" does a read get the flag `-stale`, and a
     write the flag `-m`."""
-    failing: str = "Error"
+    error_prefix: str = "Error"
     """The prefix of the error message if the command raises a `NodestateError`."""
     json: bool = False
     """Whether the command takes `-json`, which `Session.wrote_json` handles."""
@@ -437,13 +437,13 @@ class Command:
             session.check_template()
         if inspect.iscoroutinefunction(self._function):
             return self._run_async(session, given)
-        with failing(self.failing):
+        with error_prefix(self.error_prefix):
             code: int | None = self._function(session, *given)
         return code
 
     async def _run_async(self, session: Session, given: Sequence[str]) -> Any:
         try:
-            with failing(self.failing):
+            with error_prefix(self.error_prefix):
                 if not self._wants_client:
                     return await self._function(session, *given)
                 self.before_client(session)
@@ -509,7 +509,7 @@ def connection_flags() -> list[Flag]:
 
 
 @contextlib.contextmanager
-def failing(doing: str) -> Iterator[None]:
+def error_prefix(doing: str) -> Iterator[None]:
     """Turn a `NodestateError` into a `CommandError` prefixed with `doing`."""
     try:
         yield

@@ -7,7 +7,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from nodestate.cli.session import CommandError, Session, failing
+from nodestate.cli.session import CommandError, Session, error_prefix
 from nodestate.cli.times import days_as_hours
 from nodestate.errors import RequestError, TextError
 from nodestate.hcl.tree import Array, Body, Item, Other
@@ -36,7 +36,7 @@ def read_specification(
     """Read a record from a file in JSON or HCL; the path `-` is standard input."""
     from nodestate.hcl.parser import TEXT_BYTES_MAX, parse_rules_text  # noqa: PLC0415  slow to import
 
-    with failing("Failed to read file"):
+    with error_prefix("Failed to read file"):
         text = session.read_text(path, bytes_max=TEXT_BYTES_MAX)
     try:
         if text.lstrip().startswith("{"):

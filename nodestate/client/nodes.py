@@ -12,7 +12,14 @@ import msgspec
 from nodestate.client.following import FollowedNodes
 from nodestate.client.long_waits import ask_until_changed
 from nodestate.client.messages import Repeat, Reply, Request, path_of
-from nodestate.client.reads import NOW, ListOptions, Query, Reading, Watch, written_out
+from nodestate.client.reads import (
+    NOW,
+    ListOptions,
+    Query,
+    Reading,
+    Watch,
+    query_parameters,
+)
 from nodestate.client.times import Time, in_nanoseconds, time_text, with_plain_times
 from nodestate.client.transport import Part, Transport
 from nodestate.errors import RequestError, ResponseError
@@ -137,13 +144,15 @@ class Nodes(Part):
         self, query: Query = NOW, **options: Unpack[NodeListOptions]
     ) -> Reading[Stubs]:
         """List nodes."""
-        return self._calls.read(path_of("nodes"), Stubs, query, written_out(**options))
+        return self._calls.read(
+            path_of("nodes"), Stubs, query, query_parameters(**options)
+        )
 
     def list_fields(
         self, *fields: str, query: Query = NOW, **options: Unpack[ListOptions]
     ) -> Reading[Entries]:
         """List nodes with only the given fields, such as `Name`, `Meta.rack` or `Allocated`."""
-        parameters = written_out(fields=",".join(fields) or "ID", **options)
+        parameters = query_parameters(fields=",".join(fields) or "ID", **options)
         return self._calls.read(path_of("nodes"), Entries, query, parameters)
 
     def prometheus_targets(
@@ -154,7 +163,7 @@ class Nodes(Part):
         query: Query = NOW,
     ) -> Reading[TargetGroups]:
         """List nodes as Prometheus discovers them: each node's address with `port`, and labels."""
-        parameters = written_out(filter=filter)
+        parameters = query_parameters(filter=filter)
         if port is not None:
             parameters["port"] = str(port)
         path = path_of("nodes", "prometheus")
@@ -173,7 +182,7 @@ class Nodes(Part):
         A node that was purged is found by its id, or by a `filter` on its last record.
         """
         path = path_of("nodes", "outages")
-        choice = written_out(
+        choice = query_parameters(
             since=time_text(since), until=time_text(until), filter=filter
         )
         return self._read_outages(path, OutageList, node_ids, choice, query)
@@ -188,7 +197,7 @@ class Nodes(Part):
     ) -> Reading[OutageSummary]:
         """Add up what `outages` lists: each node's time down, and the per cent that it was up."""
         path = path_of("nodes", "outages", "summary")
-        choice = written_out(
+        choice = query_parameters(
             since=time_text(since), until=time_text(until), filter=filter
         )
         return self._read_outages(path, OutageSummary, node_ids, choice, query)
@@ -206,7 +215,7 @@ class Nodes(Part):
 
         async def prepare() -> Reading[_Answer]:
             ids = [await find_node_id(self._calls, one, query) for one in node_ids]
-            parameters = written_out(node_id=",".join(ids)) | choice
+            parameters = query_parameters(node_id=",".join(ids)) | choice
             return self._calls.read(
                 path, kind, query, parameters, slack_s=_OUTAGES_SLACK_S
             )
@@ -256,7 +265,7 @@ class Nodes(Part):
             "DrainSpec": self._sent(spec),
             "MarkEligible": mark_eligible,
             "Meta": meta,
-            **written_out(Reason=reason),
+            **query_parameters(Reason=reason),
         }
         path = await self._path(node_id, "drain")
         return await self._change("POST", path, body, cas, idempotency_key)
@@ -274,7 +283,7 @@ class Nodes(Part):
 
         `missing` adds the work that has left the node and does not serve again yet.
         """
-        options = written_out(room=room, missing=missing)
+        options = query_parameters(room=room, missing=missing)
         spec = self._sent(spec)
         if spec is not None:
             options["deadline"] = f"{spec.deadline}ns"
@@ -353,7 +362,7 @@ class Nodes(Part):
         idempotency_key: str = "",
     ) -> NodeWritten:
         """Make a node `eligible` or `ineligible`."""
-        body = {"Eligibility": eligibility, **written_out(Reason=reason)}
+        body = {"Eligibility": eligibility, **query_parameters(Reason=reason)}
         path = await self._path(node_id, "eligibility")
         return await self._change("POST", path, body, cas, idempotency_key)
 
@@ -465,7 +474,7 @@ class Nodes(Part):
         idempotency_key: str = "",
     ) -> NodeWritten:
         """Remove a node."""
-        body = written_out(Reason=reason)
+        body = query_parameters(Reason=reason)
         path = await self._path(node_id, "purge")
         return await self._change("POST", path, body, cas, idempotency_key)
 
@@ -631,7 +640,7 @@ class Agents(Part):
         the agent answers pings on its socket, and `restarts` that it is about to be silent for a
         restart.
         """
-        body = written_out(SecretID=secret_id, Status=status, Receipt=receipt)
+        body = query_parameters(SecretID=secret_id, Status=status, Receipt=receipt)
         all_flags = {
             "UnlessDown": unless_down,
             "HasSocket": has_socket,
@@ -672,7 +681,9 @@ class Agents(Part):
         """
         path = path_of("node", node_id, "allocations")
         headers = _blocking_headers(secret_id) | {"Accept-Encoding": "identity"}
-        parameters = written_out(omit_finished_jobs=omit_finished_jobs, since=since)
+        parameters = query_parameters(
+            omit_finished_jobs=omit_finished_jobs, since=since
+        )
         return self._calls.read(path, list[kind], query, parameters, headers=headers)  # type: ignore[valid-type]
 
     def conditions(

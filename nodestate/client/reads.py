@@ -21,7 +21,7 @@ _JITTER_PART: Final = 16  # a server adds up to a sixteenth to a wait
 T = TypeVar("T")
 
 
-def written_out(**values: object) -> dict[str, str]:
+def query_parameters(**values: object) -> dict[str, str]:
     """Return query parameters as strings, omitting empty, zero and false ones."""
     return {
         name: "true" if value is True else str(value)
@@ -66,7 +66,7 @@ class Query(msgspec.Struct, frozen=True, kw_only=True):
     def parameters(self) -> dict[str, str]:
         """Return the URL's query parameters."""
         wait_s = in_seconds(self.wait_s)
-        return written_out(
+        return query_parameters(
             index=max(self.index, 0),
             wait=f"{ceil(wait_s * 1000)}ms" if wait_s > 0 else "",
             stale=self.stale,

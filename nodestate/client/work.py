@@ -5,7 +5,14 @@ from collections.abc import Mapping, Sequence
 from typing import Any, TypedDict, Unpack, cast
 
 from nodestate.client.messages import path_of
-from nodestate.client.reads import NOW, ListOptions, Query, Reading, Watch, written_out
+from nodestate.client.reads import (
+    NOW,
+    ListOptions,
+    Query,
+    Reading,
+    Watch,
+    query_parameters,
+)
 from nodestate.client.times import with_plain_times
 from nodestate.client.transport import Part
 from nodestate.model.deployment import Deployment
@@ -71,7 +78,9 @@ class Jobs(Part):
         self, query: Query = NOW, **options: Unpack[JobListOptions]
     ) -> Reading[Stubs]:
         """List jobs."""
-        return self._calls.read(path_of("jobs"), Stubs, query, written_out(**options))
+        return self._calls.read(
+            path_of("jobs"), Stubs, query, query_parameters(**options)
+        )
 
     def watch(self, **options: Unpack[JobListOptions]) -> Watch[Stubs]:
         """Yield the list now, and again whenever a job has changed."""
@@ -90,7 +99,7 @@ class Jobs(Part):
     ) -> Reading[AllocationList]:
         """List a job's allocations; `all_incarnations` adds those from before a purge."""
         path = path_of("job", job_id, "allocations")
-        options = written_out(all=all_incarnations)
+        options = query_parameters(all=all_incarnations)
         return self._calls.read(path, AllocationList, query, options)
 
     def evaluations(self, job_id: str, query: Query = NOW) -> Reading[EvaluationList]:
@@ -110,7 +119,7 @@ class Jobs(Part):
 
         With `diff_version`, each diff compares with that version instead of the previous one.
         """
-        options = written_out(diffs=diffs)
+        options = query_parameters(diffs=diffs)
         if diff_version is not None:
             options["diff_version"] = str(diff_version)
         path = path_of("job", job_id, "versions")
@@ -216,7 +225,7 @@ class Jobs(Part):
             priority=priority,
         )
         path = path_of("job", job_id, "dispatch")
-        options = written_out(idempotency_token=idempotency_token)
+        options = query_parameters(idempotency_token=idempotency_token)
         reply = await self._calls.change(path, body, parameters=options)
         return reply.decoded(JobDispatched)
 
@@ -310,7 +319,9 @@ class Jobs(Part):
         reply = await self._calls.change(
             path_of("job", job_id),
             method="DELETE",
-            parameters=written_out(purge=purge, no_shutdown_delay=no_shutdown_delay),
+            parameters=query_parameters(
+                purge=purge, no_shutdown_delay=no_shutdown_delay
+            ),
             key=idempotency_key,
         )
         return reply.decoded(JobWritten)
@@ -324,7 +335,9 @@ class Allocations(Part):
     ) -> Reading[AllocationList]:
         """List allocations; a `prefix` of an id must have an even number of digits."""
         path = path_of("allocations")
-        return self._calls.read(path, AllocationList, query, written_out(**options))
+        return self._calls.read(
+            path, AllocationList, query, query_parameters(**options)
+        )
 
     def watch(self, **options: Unpack[NamespacedListOptions]) -> Watch[AllocationList]:
         """Yield the list now, and again whenever an allocation has changed."""
@@ -348,7 +361,7 @@ class Allocations(Part):
         reply = await self._calls.change(
             path_of("allocation", allocation_id, "stop"),
             {},
-            parameters=written_out(no_shutdown_delay=no_shutdown_delay),
+            parameters=query_parameters(no_shutdown_delay=no_shutdown_delay),
             key=idempotency_key,
         )
         return reply.decoded(JobWritten)
@@ -386,7 +399,9 @@ class Evaluations(Part):
     ) -> Reading[EvaluationList]:
         """List evaluations."""
         path = path_of("evaluations")
-        return self._calls.read(path, EvaluationList, query, written_out(**options))
+        return self._calls.read(
+            path, EvaluationList, query, query_parameters(**options)
+        )
 
     def watch(self, **options: Unpack[EvaluationListOptions]) -> Watch[EvaluationList]:
         """Yield the list now, and again whenever an evaluation has changed."""
@@ -401,14 +416,18 @@ class Evaluations(Part):
     ) -> Reading[FullEvaluation]:
         """Read an evaluation with all that its previous, next and blocked links lead to."""
         path = path_of("evaluation", evaluation_id)
-        return self._calls.read(path, FullEvaluation, query, written_out(related=True))
+        return self._calls.read(
+            path, FullEvaluation, query, query_parameters(related=True)
+        )
 
     def count(
         self, query: Query = NOW, **options: Unpack[EvaluationCountOptions]
     ) -> Reading[EvaluationsCounted]:
         """Count evaluations."""
         path = path_of("evaluations", "count")
-        return self._calls.read(path, EvaluationsCounted, query, written_out(**options))
+        return self._calls.read(
+            path, EvaluationsCounted, query, query_parameters(**options)
+        )
 
     async def delete(
         self,
@@ -451,7 +470,9 @@ class Deployments(Part):
     ) -> Reading[DeploymentList]:
         """List deployments, the oldest first."""
         path = path_of("deployments")
-        return self._calls.read(path, DeploymentList, query, written_out(**options))
+        return self._calls.read(
+            path, DeploymentList, query, query_parameters(**options)
+        )
 
     def watch(self, **options: Unpack[DeploymentListOptions]) -> Watch[DeploymentList]:
         """Yield the list now, and again whenever a deployment has changed."""
@@ -545,7 +566,7 @@ class ScalingPolicies(Part):
     ) -> Reading[PolicyList]:
         """List scaling policies."""
         path = path_of("scaling", "policies")
-        return self._calls.read(path, PolicyList, query, written_out(**options))
+        return self._calls.read(path, PolicyList, query, query_parameters(**options))
 
     def read(self, policy_id: str, query: Query = NOW) -> Reading[Scaling]:
         """Read one scaling policy, by its full id."""

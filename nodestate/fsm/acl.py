@@ -11,7 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from nodestate.errors import RequestError
-from nodestate.fsm.rules import Decision, decides, evolves
+from nodestate.fsm.registry import Decision, decides, evolves
 from nodestate.fsm.state import ACL_POLICIES, ACL_ROLES, BOOTSTRAP_KEY, State
 from nodestate.model.acl import (
     BOOTSTRAP_NAME,

@@ -5,7 +5,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from nodestate.fsm.rules import decides, evolves
+from nodestate.fsm.registry import decides, evolves
 from nodestate.fsm.state import State
 from nodestate.model.admission import Admission
 from nodestate.model.command import AdmitAgents

@@ -12,7 +12,7 @@ from nodestate.fsm.availability import (
     is_canary,
     unavailable_count,
 )
-from nodestate.fsm.buckets import Headcount, Host, host_of
+from nodestate.fsm.buckets import Headcount, NodeKind, node_kind
 from nodestate.fsm.deployments import with_counters
 from nodestate.fsm.disconnects import (
     after_report,
@@ -24,7 +24,7 @@ from nodestate.fsm.disconnects import (
     refuse_report,
 )
 from nodestate.fsm.ends import failed_if_cut_short
-from nodestate.fsm.evaluations import Cause, make_evaluation
+from nodestate.fsm.evaluations import AppliedEntry, make_evaluation
 from nodestate.fsm.handovers import (
     copy_ids_of,
     decide_handovers,
@@ -36,9 +36,9 @@ from nodestate.fsm.jobs import (
     prune_versions,
 )
 from nodestate.fsm.nodes import refuse_agent
+from nodestate.fsm.registry import Decision, decides, evolves
 from nodestate.fsm.requests import decide_expire_keys
 from nodestate.fsm.returns import is_kept_for_node
-from nodestate.fsm.rules import Decision, decides, evolves
 from nodestate.fsm.sharing import share_task_states
 from nodestate.fsm.shutdowns import stays
 from nodestate.fsm.state import ALLOCATIONS, REMOVED_ALLOCATIONS, State
@@ -186,12 +186,12 @@ def _awaits_node(state: State, one: Allocation) -> bool:
     Such an allocation waits to start again there, and keeps its old health verdict though it does
     not run. Before `REBOOTS_VERSION` the answer is always false.
     """
-    is_away = host_of(state.node(one.node_key)) is Host.GONE
+    is_away = node_kind(state.node(one.node_key)) is NodeKind.GONE
     return state.version >= REBOOTS_VERSION and is_away and one.client_status == PENDING
 
 
 def _is_judged_and_up(view: NodeView, one: Allocation) -> bool:
-    return is_settled(one) and host_of(view.node(one.node_key)) is not Host.GONE
+    return is_settled(one) and node_kind(view.node(one.node_key)) is not NodeKind.GONE
 
 
 def move_limit(state: State, job: Job, group: TaskGroup) -> MoveLimit:
@@ -340,11 +340,11 @@ def decide_report_allocations(
             updated = after_report(state, stored, updated, index)
             if updated is not None:
                 reported[sent.id] = updated
-    cause = Cause(index, command.at_ns, command.seed)
+    entry = AppliedEntry(index, command.at_ns, command.seed)
     events: list[Event] = [AllocationReported(item) for item in reported.values()]
     events = with_counters(state, events, index, command.at_ns)
     events += decide_no_longer_unknown(state, reported, index, command.at_ns)
-    events += _report_evaluations(state, reported, cause)
+    events += _report_evaluations(state, reported, entry)
     return Decision(events, Accepted(refused_reports=tuple(refused)))
 
 
@@ -458,17 +458,17 @@ def _health(
 
 
 def _report_evaluations(
-    state: State, reported: dict[str, Allocation], cause: Cause
+    state: State, reported: dict[str, Allocation], entry: AppliedEntry
 ) -> list[Event]:
     """Return one new evaluation for each job whose reported allocations need one, sorted by job."""
     wanted: dict[JobKey, EvaluationCreated] = {}
     for allocation in reported.values():
-        trigger = _trigger_of(state, allocation, cause.at_ns)
+        trigger = _trigger_of(state, allocation, entry.at_ns)
         if trigger is not None:
             kind = (allocation.job_type, allocation.job_priority)
             wanted.setdefault(
                 allocation.job_key,
-                make_evaluation(allocation.job_key, kind, trigger, cause),
+                make_evaluation(allocation.job_key, kind, trigger, entry),
             )
     return [wanted[key] for key in sorted(wanted)]
 
@@ -558,8 +558,8 @@ def decide_mark_allocations(
     ]
     if not found and command.ids and not command.is_drain:
         return Refused(RefusalCode.NOT_FOUND, ALLOCATION_NOT_FOUND)
-    cause = Cause(index, command.at_ns, command.seed)
-    marked = decide_handovers(state, found, cause) if command.is_paced else []
+    entry = AppliedEntry(index, command.at_ns, command.seed)
+    marked = decide_handovers(state, found, entry) if command.is_paced else []
     first_ids: set[str] = set()
     if command.is_drain:
         found, first_ids = _drainable(state, found, command)
@@ -586,7 +586,7 @@ def decide_mark_allocations(
         kind = (allocation.job_type, allocation.job_priority)
         wanted.setdefault(
             allocation.job_key,
-            make_evaluation(allocation.job_key, kind, trigger, cause),
+            make_evaluation(allocation.job_key, kind, trigger, entry),
         )
     return [*marked, *(wanted[key] for key in sorted(wanted))]
 

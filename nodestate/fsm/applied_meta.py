@@ -5,7 +5,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from nodestate.fsm.node_form import shared_texts
-from nodestate.fsm.rules import evolves
+from nodestate.fsm.registry import evolves
 from nodestate.fsm.state import State
 from nodestate.model.event import AppliedMetaUpdated, Event
 from nodestate.model.node import Node, NodeKey, compute_class

@@ -3,7 +3,7 @@
 A rule judges one allocation, the sample, for its whole bucket. So counting what is available
 costs the same for a job of 50,000 allocations as for a job of five.
 
-Alike means equal in all that `_likeness` reads, and on nodes of the same `Host` that are all
+Alike means equal in all that `_likeness` reads, and on nodes of the same `NodeKind` that are all
 suspected or all not. A rule that is applied to a sample must read nothing else.
 """
 
@@ -30,7 +30,7 @@ Headcount = list[tuple[Allocation, int]]
 _Likeness = tuple[object, ...]
 
 
-class Host(IntEnum):
+class NodeKind(IntEnum):
     """Whether an allocation's node is gone, or else whether its agent is known to report health."""
 
     GONE = 0
@@ -39,15 +39,17 @@ class Host(IntEnum):
     THIRD_PARTY_AGENT = 2
 
 
-def host_of(node: Node | None) -> Host:
+def node_kind(node: Node | None) -> NodeKind:
     if node is None or node.is_silent:
-        return Host.GONE
+        return NodeKind.GONE
     if node.attributes and not node.attributes.keys().isdisjoint(_KNOWN_AGENTS):
-        return Host.KNOWN_AGENT
-    return Host.THIRD_PARTY_AGENT
+        return NodeKind.KNOWN_AGENT
+    return NodeKind.THIRD_PARTY_AGENT
 
 
-def _likeness(one: Allocation, hosts: dict[NodeKey, tuple[Host, bool]]) -> _Likeness:
+def _likeness(
+    one: Allocation, hosts: dict[NodeKey, tuple[NodeKind, bool]]
+) -> _Likeness:
     """Return the key of the allocation's bucket. `has_version` reads the first two items."""
     status = one.deployment_status
     return (
@@ -90,8 +92,8 @@ class JobBuckets:
         self._by_job: dict[JobKey, dict[_Likeness, dict[str, int]]] = {}
         self._owned: set[JobKey] = set()
         """The jobs whose buckets no copy shares, so that they may be changed in place."""
-        self._hosts: dict[NodeKey, tuple[Host, bool]] = {}
-        """Each node's `Host`, and whether it is unreachable. Nodes that are gone are left out."""
+        self._hosts: dict[NodeKey, tuple[NodeKind, bool]] = {}
+        """Each node's `NodeKind`, and whether it is unreachable. Gone nodes are left out."""
 
     def attach(
         self, allocations: Mapping[str, Allocation], by_node: GroupIndex[NodeKey, str]
@@ -155,9 +157,11 @@ class JobBuckets:
             self._owned.remove(key)
 
     def set_host(self, key: NodeKey, node: Node | None) -> None:
-        """Move the node's allocations to other buckets if its `Host` or reachability changed."""
-        kind = host_of(node)
-        host = (kind, node.is_unreachable) if node and kind is not Host.GONE else None
+        """Move the node's allocations to other buckets if its kind or reachability changed."""
+        kind = node_kind(node)
+        host = (
+            (kind, node.is_unreachable) if node and kind is not NodeKind.GONE else None
+        )
         if host == self._hosts.get(key):
             return
         moved = [self._allocations[id_] for id_ in self._by_node.group(key)]

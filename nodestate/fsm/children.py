@@ -11,9 +11,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from nodestate.fsm.allocations import is_off_its_node
-from nodestate.fsm.evaluations import Cause, decide_job_evaluation
+from nodestate.fsm.evaluations import AppliedEntry, decide_job_evaluation
 from nodestate.fsm.jobs import decide_version
-from nodestate.fsm.rules import Decision, decides, evolves
+from nodestate.fsm.registry import Decision, decides, evolves
 from nodestate.fsm.state import State
 from nodestate.model.batch import (
     PAYLOAD_BYTES_MAX,
@@ -40,7 +40,7 @@ def decide_launch_jobs(state: State, command: LaunchJobs, index: int) -> list[Ev
     `prohibit_overlap` forbids one, or if a forced launch has already created the child for that
     second.
     """
-    cause = Cause(index, command.at_ns, command.seed)
+    entry = AppliedEntry(index, command.at_ns, command.seed)
     events: list[Event] = []
     launches = {
         JobKey((one.seen.namespace, one.seen.job_id)): one for one in command.launches
@@ -55,7 +55,7 @@ def decide_launch_jobs(state: State, command: LaunchJobs, index: int) -> list[Ev
         if parent.periodic.prohibit_overlap and _has_running_child(state, key):
             continue
         if _launch_key(parent, launch.at_s) not in state.jobs:
-            events += _launch(state, parent, launch.at_s, cause)
+            events += _launch(state, parent, launch.at_s, entry)
     return events
 
 
@@ -100,33 +100,37 @@ def decide_force_launch(
     at_s = command.at_ns // NANOSECONDS
     while _launch_key(parent, at_s) in state.jobs:
         at_s += 1
-    return _launch(state, parent, at_s, Cause(index, command.at_ns, command.seed))
+    return _launch(
+        state, parent, at_s, AppliedEntry(index, command.at_ns, command.seed)
+    )
 
 
 def _launch_key(parent: Job, at_s: int) -> JobKey:
     return JobKey((parent.namespace, f"{parent.id}{PERIODIC_INFIX}{at_s}"))
 
 
-def _launch(state: State, parent: Job, at_s: int, cause: Cause) -> list[Event]:
+def _launch(state: State, parent: Job, at_s: int, entry: AppliedEntry) -> list[Event]:
     _, child_id = _launch_key(parent, at_s)
     child = _child_of(parent, child_id, periodic=None)
-    return _register(state, child, Trigger.PERIODIC_JOB, cause)
+    return _register(state, child, Trigger.PERIODIC_JOB, entry)
 
 
 def _child_of(parent: Job, id_: str, **changes: Any) -> Job:
     return replace(parent, id=id_, name=id_, parent_id=parent.id, **changes)
 
 
-def _register(state: State, child: Job, trigger: Trigger, cause: Cause) -> list[Event]:
+def _register(
+    state: State, child: Job, trigger: Trigger, entry: AppliedEntry
+) -> list[Event]:
     """Create the child job and, unless it only launches children itself, its evaluation."""
-    events = decide_version(state, child, cause)
+    events = decide_version(state, child, entry)
     if child.is_parent:
         # The dispatched child of a job that is both parameterized and periodic is periodic.
         return events
-    index = cause.entry_index
+    index = entry.entry_index
     return [
         *events,
-        decide_job_evaluation(child, trigger, cause, job_modify_index=index),
+        decide_job_evaluation(child, trigger, entry, job_modify_index=index),
     ]
 
 
@@ -167,8 +171,8 @@ def decide_dispatch_job(
         meta=dict(sorted({**(parent.meta or {}), **command.meta}.items())) or None,
         dispatch_idempotency_token=command.idempotency_token,
     )
-    cause = Cause(index, command.at_ns, command.seed)
-    events = _register(state, child, Trigger.JOB_REGISTER, cause)
+    entry = AppliedEntry(index, command.at_ns, command.seed)
+    events = _register(state, child, Trigger.JOB_REGISTER, entry)
     return Decision(events, Accepted(job_modify_index=index, written_ids=(child.id,)))
 
 

@@ -11,7 +11,7 @@ from nodestate.fsm.nodes import (
     availability,
     refuse_agent,
 )
-from nodestate.fsm.rules import decides
+from nodestate.fsm.registry import decides
 from nodestate.fsm.state import State
 from nodestate.model.command import ConditionReport, ExpireConditions, SetConditions
 from nodestate.model.conditions import (

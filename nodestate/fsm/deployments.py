@@ -22,9 +22,9 @@ from nodestate.fsm.availability import (
     is_serving,
     unavailable_count,
 )
-from nodestate.fsm.buckets import Headcount, Host, host_of
+from nodestate.fsm.buckets import Headcount, NodeKind, node_kind
 from nodestate.fsm.disconnects import is_left_to_doubt
-from nodestate.fsm.evaluations import Cause, make_evaluation
+from nodestate.fsm.evaluations import AppliedEntry, make_evaluation
 from nodestate.fsm.jobs import (
     decide_same_source,
     decide_stability,
@@ -32,7 +32,7 @@ from nodestate.fsm.jobs import (
     is_same_spec,
     reverted_to,
 )
-from nodestate.fsm.rules import Decision, decides, evolves
+from nodestate.fsm.registry import Decision, decides, evolves
 from nodestate.fsm.state import ALLOCATIONS, State
 from nodestate.fsm.system_failures import is_departure
 from nodestate.model.allocation import (
@@ -104,7 +104,7 @@ from nodestate.model.event import (
 from nodestate.model.job import Job, JobKey, version_key
 from nodestate.model.node import ELIGIBLE, NodeKey
 from nodestate.model.outcome import DEPLOYMENT_NOT_FOUND, Accepted, RefusalCode, Refused
-from nodestate.model.text import Timestamp, listed
+from nodestate.model.text import Timestamp, fault_list
 from nodestate.model.versions import (
     CLOSED_GAPS_VERSION,
     DEFAULT_DEPLOYMENTS_VERSION,
@@ -129,10 +129,10 @@ def find_active(state: State, id_: str, verb: str) -> Deployment | Refused:
 
 
 def _evaluation(
-    state: State, deployment: Deployment, cause: Cause
+    state: State, deployment: Deployment, entry: AppliedEntry
 ) -> EvaluationCreated:
     kind = (state.jobs[deployment.job_key].type, deployment.eval_priority)
-    made = make_evaluation(deployment.job_key, kind, Trigger.DEPLOYMENT_WATCHER, cause)
+    made = make_evaluation(deployment.job_key, kind, Trigger.DEPLOYMENT_WATCHER, entry)
     return EvaluationCreated(replace(made.evaluation, deployment_id=deployment.id))
 
 
@@ -328,7 +328,7 @@ def _rest_in_doubt(state: State, key: JobKey) -> bool:
     return any(
         state.allocations[id_].node_key in state.doubted_keys
         for bucket in state.buckets_of(key)
-        if host_of(state.node(bucket.sample.node_key)) is Host.GONE
+        if node_kind(state.node(bucket.sample.node_key)) is NodeKind.GONE
         if not bucket.sample.is_client_terminal
         for id_ in bucket.members
     )
@@ -380,7 +380,7 @@ def system_members(
         leaving_ids -= {x.id for x in ended if is_failed_or_judged_unhealthy(x)}
     members: dict[str, Headcount] = defaultdict(list)
     for one, count in _staying(state, deployment.job_key, leaving_ids):
-        is_gone = host_of(state.node(one.node_key)) is Host.GONE
+        is_gone = node_kind(state.node(one.node_key)) is NodeKind.GONE
         # An allocation that a doubt covers still counts, so that the rollout does not go on to
         # the next node: the new version may be what has killed this one.
         if one.is_unknown and is_left_to_doubt(one, state.job_of(one)):
@@ -473,7 +473,9 @@ def decide_pause(
     )
     events: list[Event] = [DeploymentStatusUpdated(deployment)]
     if not command.is_paused:
-        events.append(_evaluation(state, found, Cause(index, at_ns, command.seed)))
+        events.append(
+            _evaluation(state, found, AppliedEntry(index, at_ns, command.seed))
+        )
     return _deployment_decision(found, events)
 
 
@@ -497,19 +499,19 @@ def decide_promote(
     names = sorted(chosen if command.is_all else chosen & set(command.groups))
     if names and all(found.task_groups[name].promoted for name in names):
         return _deployment_decision(found, [])
-    cause = Cause(index, command.at_ns, command.seed)
-    promoted = _promote(state, ProgressCounts(state, found), names, cause)
+    entry = AppliedEntry(index, command.at_ns, command.seed)
+    promoted = _promote(state, ProgressCounts(state, found), names, entry)
     if isinstance(promoted, Refused):
         return promoted
     return _deployment_decision(found, promoted)
 
 
 def _promote(
-    state: State, progress: ProgressCounts, names: list[str], cause: Cause
+    state: State, progress: ProgressCounts, names: list[str], entry: AppliedEntry
 ) -> list[Event] | Refused:
     """Return the events that promote the named groups; refuse if one lacks healthy canaries."""
-    index = cause.entry_index
-    at_ns = cause.at_ns
+    index = entry.entry_index
+    at_ns = entry.at_ns
     deployment = progress.deployment
     counts = progress.available
     groups = dict(deployment.task_groups)
@@ -520,13 +522,13 @@ def _promote(
         if groups[name].is_canarying and counts[name] < groups[name].desired_canaries
     ]
     if faults:
-        return Refused(RefusalCode.CONFLICT, listed(faults))
+        return Refused(RefusalCode.CONFLICT, fault_list(faults))
     for name in names:
         groups[name] = replace(_extended(groups[name], at_ns), promoted=True)
     promoted = changed_deployment(deployment, index, at_ns, task_groups=groups)
     canaries = [
         AllocationPromoted(
-            replace(_with_status(one, cause, canary=False), alloc_modify_index=index)
+            replace(_with_status(one, entry, canary=False), alloc_modify_index=index)
         )
         for one in state.allocations_like(deployment.job_key, is_canary)
         if one.deployment_id == deployment.id
@@ -536,18 +538,20 @@ def _promote(
     return [
         DeploymentPromoted(promoted),
         *canaries,
-        _evaluation(state, deployment, cause),
+        _evaluation(state, deployment, entry),
     ]
 
 
-def _with_status(allocation: Allocation, cause: Cause, **fields: object) -> Allocation:
+def _with_status(
+    allocation: Allocation, entry: AppliedEntry, **fields: object
+) -> Allocation:
     """Return the allocation with these fields of its deployment status changed."""
     status = allocation.deployment_status or DeploymentStatus()
     return replace(
         allocation,
-        deployment_status=replace(status, modify_index=cause.entry_index, **fields),
-        modify_index=cause.entry_index,
-        modify_time=cause.at_ns,
+        deployment_status=replace(status, modify_index=entry.entry_index, **fields),
+        modify_index=entry.entry_index,
+        modify_time=entry.at_ns,
     )
 
 
@@ -566,8 +570,8 @@ def decide_fail(
     found = find_active(state, command.id, "fail")
     if isinstance(found, Refused):
         return found
-    cause = Cause(index, command.at_ns, command.seed)
-    events = _fail(state, found, FAILED_BY_OPERATOR, found.task_groups, cause)
+    entry = AppliedEntry(index, command.at_ns, command.seed)
+    events = _fail(state, found, FAILED_BY_OPERATOR, found.task_groups, entry)
     return _deployment_decision(found, events)
 
 
@@ -576,7 +580,7 @@ def _fail(
     deployment: Deployment,
     description: str,
     group_names: Iterable[str],
-    cause: Cause,
+    entry: AppliedEntry,
 ) -> list[Event]:
     """Fail the deployment, and revert its job if one of the named groups has `auto_revert`.
 
@@ -597,19 +601,19 @@ def _fail(
         else:
             description += ROLLING_BACK.format(target.version)
             reverted_version = target.version
-            reverted = decide_version(state, target, cause, is_rollback=True)
+            reverted = decide_version(state, target, entry, is_rollback=True)
             reverted += decide_same_source(state, target, reverted)
     failed = changed_deployment(
         deployment,
-        cause.entry_index,
-        cause.at_ns,
+        entry.entry_index,
+        entry.at_ns,
         status=DEPLOYMENT_FAILED,
         status_description=description,
     )
     return [
         DeploymentStatusUpdated(failed, reverted_version),
         *reverted,
-        _evaluation(state, deployment, cause),
+        _evaluation(state, deployment, entry),
     ]
 
 
@@ -634,7 +638,7 @@ def with_departures(
             unjudged[one.deployment_id].append(one)
     if not unjudged:
         return events
-    cause = Cause(index, at_ns, b"%d %d" % (index, at_ns))
+    entry = AppliedEntry(index, at_ns, b"%d %d" % (index, at_ns))
     kept = list(events)
     added: list[Event] = []
     counted = {x.deployment.id: x for x in events if isinstance(x, DeploymentCounted)}
@@ -650,11 +654,11 @@ def with_departures(
                 event = AllocationHealthSet(one)
             else:
                 kept.remove(event)
-            judged = _with_status(event.allocation, cause, healthy=False)
+            judged = _with_status(event.allocation, entry, healthy=False)
             added.append(replace(event, allocation=judged))
         text = FAILED_UNHEALTHY + NODE_WENT_AWAY.format(members[0].node_name)
         names = [one.task_group for one in members]
-        added += _fail(state, state.deployments[id_], text, names, cause)
+        added += _fail(state, state.deployments[id_], text, names, entry)
     return kept + with_counters(state, added, index, at_ns)
 
 
@@ -699,7 +703,7 @@ def decide_set_health(
     found = find_active(state, command.id, "set health of allocations for a")
     if isinstance(found, Refused):
         return found
-    cause = Cause(index, command.at_ns, command.seed)
+    entry = AppliedEntry(index, command.at_ns, command.seed)
     events: list[Event] = []
     for id_, is_healthy in verdicts.items():
         allocation = state.allocations.get(id_)
@@ -710,15 +714,15 @@ def decide_set_health(
             return Refused(RefusalCode.INVALID, reason)
         if first_verdict(allocation) is not is_healthy:
             now = Timestamp(command.at_ns)
-            judged = _with_status(allocation, cause, healthy=is_healthy, timestamp=now)
+            judged = _with_status(allocation, entry, healthy=is_healthy, timestamp=now)
             events.append(AllocationHealthSet(judged))
     if command.unhealthy_ids:
         names = {state.allocations[id_].task_group for id_ in command.unhealthy_ids}
         events += _fail(
-            state, found, FAILED_UNHEALTHY, names & found.task_groups.keys(), cause
+            state, found, FAILED_UNHEALTHY, names & found.task_groups.keys(), entry
         )
     elif events:
-        events.append(_evaluation(state, found, cause))
+        events.append(_evaluation(state, found, entry))
     events = with_counters(state, events, index, command.at_ns)
     return _deployment_decision(found, events)
 
@@ -734,16 +738,18 @@ def decide_advance(
     state: State, command: AdvanceDeployments, index: int
 ) -> list[Event]:
     """Take the `next_step` of each of the command's deployments that is still active."""
-    cause = Cause(index, command.at_ns, command.seed)
+    entry = AppliedEntry(index, command.at_ns, command.seed)
     events: list[Event] = []
     for id_ in dict.fromkeys(command.ids):
         if id_ in state.active_deployment_ids:
             progress = ProgressCounts(state, state.deployments[id_])
-            events += next_step(state, progress, cause)
+            events += next_step(state, progress, entry)
     return events
 
 
-def next_step(state: State, progress: ProgressCounts, cause: Cause) -> list[Event]:
+def next_step(
+    state: State, progress: ProgressCounts, entry: AppliedEntry
+) -> list[Event]:
     """Return the events of the step that is due for an active deployment; none if no step is due.
 
     The first of these that applies is taken: mark allocations healthy that get no verdict from
@@ -752,25 +758,25 @@ def next_step(state: State, progress: ProgressCounts, cause: Cause) -> list[Even
     allocations are marked for rescheduling.
     """
     deployment = progress.deployment
-    now = Timestamp(cause.at_ns)
+    now = Timestamp(entry.at_ns)
     presumed: list[Event] = [
-        AllocationHealthSet(_with_status(one, cause, healthy=True, timestamp=now))
+        AllocationHealthSet(_with_status(one, entry, healthy=True, timestamp=now))
         for due_ns, one in presumed_healthy(state, progress)
-        if due_ns <= cause.at_ns
+        if due_ns <= entry.at_ns
     ]
     if presumed:
-        presumed.append(_evaluation(state, deployment, cause))
-        return with_counters(state, presumed, cause.entry_index, cause.at_ns)
+        presumed.append(_evaluation(state, deployment, entry))
+        return with_counters(state, presumed, entry.entry_index, entry.at_ns)
     unhealthy = progress.awaited(is_failed_or_judged_unhealthy)
     fatal = [one.task_group for one in unhealthy if _is_fatal(state, deployment, one)]
     if fatal:
-        return _fail(state, deployment, FAILED_UNHEALTHY, fatal, cause)
+        return _fail(state, deployment, FAILED_UNHEALTHY, fatal, entry)
     deadlines = progress.deadlines()
-    if any(due_ns <= cause.at_ns for due_ns in deadlines.values()):
-        return _fail(state, deployment, FAILED_DEADLINE, deadlines, cause)
+    if any(due_ns <= entry.at_ns for due_ns in deadlines.values()):
+        return _fail(state, deployment, FAILED_DEADLINE, deadlines, entry)
     is_due = deployment.status == DEPLOYMENT_RUNNING and deployment.is_auto_promoted
     if is_due and not progress.awaited(partial(_blocks_auto_promotion, state)):
-        promoted = _promote(state, progress, sorted(deployment.task_groups), cause)
+        promoted = _promote(state, progress, sorted(deployment.task_groups), entry)
         if not isinstance(promoted, Refused):
             return promoted
     marks = [
@@ -778,14 +784,14 @@ def next_step(state: State, progress: ProgressCounts, cause: Cause) -> list[Even
             replace(
                 one,
                 desired_transition=replace(one.desired_transition, reschedule=True),
-                modify_index=cause.entry_index,
+                modify_index=entry.entry_index,
             )
         )
         for one in unhealthy
         if not one.desired_transition.reschedule
     ]
     if marks or _has_unseen_health(state, progress):
-        return [*marks, _evaluation(state, deployment, cause)]
+        return [*marks, _evaluation(state, deployment, entry)]
     return []
 
 
@@ -826,7 +832,7 @@ def presumed_healthy(
             one.task_group in waits_ns
             and one.client_status == RUNNING
             and first_verdict(one) is None
-            and host_of(state.node(one.node_key)) is Host.THIRD_PARTY_AGENT
+            and node_kind(state.node(one.node_key)) is NodeKind.THIRD_PARTY_AGENT
             and not state.is_suspected(one.node_key)
         )
     )

@@ -16,7 +16,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from nodestate.fsm.evaluations import Cause, derived_id, make_evaluation
+from nodestate.fsm.evaluations import AppliedEntry, derived_id, make_evaluation
 from nodestate.fsm.shutdowns import WorkView
 from nodestate.fsm.state import State
 from nodestate.model.allocation import (
@@ -184,7 +184,7 @@ def is_retired(state: State, key: NodeKey) -> bool:
 
 
 def decide_silence(
-    state: State, key: NodeKey, cause: Cause, *, is_doubted: bool = False
+    state: State, key: NodeKey, entry: AppliedEntry, *, is_doubted: bool = False
 ) -> tuple[NodeStatus, list[Event]]:
     """Return the new status of a node that missed its heartbeat, and the events that follow.
 
@@ -210,7 +210,7 @@ def decide_silence(
         if block.replace and not is_covered:
             if not block.lost_after or allocation.client_status != RUNNING:
                 continue
-            timeout = _timeout(allocation, block.lost_after, cause)
+            timeout = _timeout(allocation, block.lost_after, entry)
             timeout_id = timeout.evaluation.id
             timeouts[timeout_id] = timeout
         status = NodeStatus.DISCONNECTED
@@ -219,29 +219,31 @@ def decide_silence(
             client_status=UNKNOWN,
             client_description=IN_DOUBT if is_covered else NODE_DISCONNECTED,
             followup_eval_id=timeout_id,
-            modify_index=cause.entry_index,
+            modify_index=entry.entry_index,
             # This makes the agent fetch the allocation again, see `unknown`, and report on it.
-            alloc_modify_index=cause.entry_index,
-            modify_time=cause.at_ns,
+            alloc_modify_index=entry.entry_index,
+            modify_time=entry.at_ns,
         )
-        events.append(AllocationUpdated(with_state(unknown, cause.at_ns)))
+        events.append(AllocationUpdated(with_state(unknown, entry.at_ns)))
     return status, [*events, *timeouts.values()]
 
 
-def _timeout(allocation: Allocation, after_ns: int, cause: Cause) -> EvaluationCreated:
+def _timeout(
+    allocation: Allocation, after_ns: int, entry: AppliedEntry
+) -> EvaluationCreated:
     """Create the delayed evaluation that runs when an unknown allocation's time is up.
 
     Allocations of one job on one node with the same `after_ns` get the same evaluation id.
     """
     key = allocation.job_key
     kind = (allocation.job_type, allocation.job_priority)
-    made = make_evaluation(key, kind, Trigger.MAX_DISCONNECT_TIMEOUT, cause)
+    made = make_evaluation(key, kind, Trigger.MAX_DISCONNECT_TIMEOUT, entry)
     return EvaluationCreated(
         replace(
             made.evaluation,
-            id=derived_id(cause.seed + b"%d" % after_ns, allocation.node_key, key),
+            id=derived_id(entry.seed + b"%d" % after_ns, allocation.node_key, key),
             status_description=TIMEOUT,
-            wait_until=Timestamp(min(cause.at_ns + after_ns, TIME_NS_MAX)),
+            wait_until=Timestamp(min(entry.at_ns + after_ns, TIME_NS_MAX)),
         )
     )
 

@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from nodestate.fsm.allocations import is_forced, is_unfinished
-from nodestate.fsm.evaluations import Cause, decide_node_evaluations
+from nodestate.fsm.evaluations import AppliedEntry, decide_node_evaluations
 from nodestate.fsm.handovers import decide_cancelled_moves, decide_changed_moves
 from nodestate.fsm.nodes import (
     add_node_events,
@@ -14,8 +14,8 @@ from nodestate.fsm.nodes import (
     reason_details,
     refuse_changed,
 )
-from nodestate.fsm.rules import decides
-from nodestate.fsm.shutdowns import is_awaited, stays
+from nodestate.fsm.registry import decides
+from nodestate.fsm.shutdowns import keeps_work_through_shutdown, stays
 from nodestate.fsm.state import State
 from nodestate.model.allocation import Allocation
 from nodestate.model.command import (
@@ -97,11 +97,14 @@ def decide_set_drain(
         node = with_hold(node, replace(new_hold(state, command, owner), drain=strategy))
         strategy = joint_drain(node.holds or ()) or strategy
     updated = started(node, strategy, command, index, details)
-    cause = Cause(index, command.at_ns, command.seed)
-    moves = decide_changed_moves(state, command.key, strategy, cause)
-    if moves or (is_awaited(state.nodes[command.key]) and not is_awaited(updated)):
+    entry = AppliedEntry(index, command.at_ns, command.seed)
+    moves = decide_changed_moves(state, command.key, strategy, entry)
+    if moves or (
+        keeps_work_through_shutdown(state.nodes[command.key])
+        and not keeps_work_through_shutdown(updated)
+    ):
         moves += decide_node_evaluations(
-            state, command.key, updated, cause, node_modify_index=index
+            state, command.key, updated, entry, node_modify_index=index
         )
     return [NodeDrainUpdated(command.key, updated, previous=availability(node)), *moves]
 
@@ -230,12 +233,12 @@ def _decide_stop(
     decided: list[Event] = [
         NodeDrainUpdated(command.key, updated, previous=availability(node))
     ]
-    cause = Cause(index, command.at_ns, command.seed)
-    moves = decide_cancelled_moves(state, command.key, cause)
+    entry = AppliedEntry(index, command.at_ns, command.seed)
+    moves = decide_cancelled_moves(state, command.key, entry)
     if is_opened or moves:
         decided += moves
         decided += decide_node_evaluations(
-            state, command.key, updated, cause, node_modify_index=index
+            state, command.key, updated, entry, node_modify_index=index
         )
     return decided
 

@@ -5,7 +5,7 @@ The state only records the request. Each server then erases from its own history
 
 from collections.abc import Iterator
 
-from nodestate.fsm.rules import decides, evolves
+from nodestate.fsm.registry import decides, evolves
 from nodestate.fsm.state import State
 from nodestate.model.command import EraseJob
 from nodestate.model.erasure import Erasure, lineage

@@ -6,7 +6,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from nodestate.fsm.rules import decides, evolves
+from nodestate.fsm.registry import decides, evolves
 from nodestate.fsm.state import State
 from nodestate.model.allocation import FAILED, RUNNING, UNKNOWN
 from nodestate.model.command import (
@@ -40,7 +40,7 @@ JOB_IS_STOPPED: Final = "canceled because the job is stopped"
 _NO_NODE: Final = NodeKey("")
 
 
-class Cause(msgspec.Struct, frozen=True, gc=False):
+class AppliedEntry(msgspec.Struct, frozen=True, gc=False):
     """The log entry being applied: its index, its time, and the seed for new evaluations' ids."""
 
     entry_index: int
@@ -49,7 +49,12 @@ class Cause(msgspec.Struct, frozen=True, gc=False):
 
 
 def decide_node_evaluations(
-    state: State, key: NodeKey, node: Node, cause: Cause, *, node_modify_index: int
+    state: State,
+    key: NodeKey,
+    node: Node,
+    entry: AppliedEntry,
+    *,
+    node_modify_index: int,
 ) -> list[EvaluationCreated]:
     """Return a new evaluation for each job that a change of the node affects, sorted by job.
 
@@ -69,7 +74,7 @@ def decide_node_evaluations(
     for job in state.system_jobs():
         if job.is_wanted_on(node):
             wanted.setdefault(job.key, (job.type, job.priority))
-    ids = {job_key: derived_id(cause.seed, key, job_key) for job_key in wanted}
+    ids = {job_key: derived_id(entry.seed, key, job_key) for job_key in wanted}
     return [
         EvaluationCreated(
             Evaluation(
@@ -80,24 +85,24 @@ def decide_node_evaluations(
                 priority=priority,
                 node_id=node.id,
                 node_modify_index=node_modify_index,
-                create_time=cause.at_ns,
-                modify_time=cause.at_ns,
-                create_index=cause.entry_index,
-                modify_index=cause.entry_index,
+                create_time=entry.at_ns,
+                modify_time=entry.at_ns,
+                create_index=entry.entry_index,
+                modify_index=entry.entry_index,
             )
         )
         for job_key, (kind, priority) in sorted(wanted.items())
-        if not _is_made(state, ids[job_key], cause)
+        if not _is_made(state, ids[job_key], entry)
     ]
 
 
-def _is_made(state: State, id_: str, cause: Cause) -> bool:
+def _is_made(state: State, id_: str, entry: AppliedEntry) -> bool:
     """Say whether the current entry has already created this evaluation.
 
     That happens when a batch of commands names the same node twice.
     """
     made = state.evaluations.get(id_)
-    return made is not None and made.create_index == cause.entry_index
+    return made is not None and made.create_index == entry.entry_index
 
 
 def derived_id(seed: bytes, key: NodeKey, job_key: JobKey) -> str:
@@ -114,7 +119,7 @@ def derived_id(seed: bytes, key: NodeKey, job_key: JobKey) -> str:
 def decide_job_evaluation(
     job: Job,
     trigger: Trigger,
-    cause: Cause,
+    entry: AppliedEntry,
     *,
     job_modify_index: int = 0,
     priority: int = 0,
@@ -124,12 +129,14 @@ def decide_job_evaluation(
         job.key,
         (job.type, priority or job.priority),
         trigger,
-        cause,
+        entry,
         job_modify_index=job_modify_index,
     )
 
 
-def decide_cancel_follow_ups(state: State, key: JobKey, cause: Cause) -> list[Event]:
+def decide_cancel_follow_ups(
+    state: State, key: JobKey, entry: AppliedEntry
+) -> list[Event]:
     """Cancel a stopped job's delayed evaluations that would replace its failed allocations.
 
     Those allocations lose their `followup_eval_id`, so that they get new follow-up evaluations
@@ -137,14 +144,14 @@ def decide_cancel_follow_ups(state: State, key: JobKey, cause: Cause) -> list[Ev
     """
     if state.version < TRUE_COUNTS_VERSION:
         return []
-    index = cause.entry_index
+    index = entry.entry_index
     canceled = {
         one.id: replace(
             one,
             status=EVAL_CANCELED,
             status_description=JOB_IS_STOPPED,
             modify_index=index,
-            modify_time=cause.at_ns,
+            modify_time=entry.at_ns,
         )
         for one in state.open_evaluations_of(key)
         if one.is_waiting_follow_up
@@ -163,30 +170,30 @@ def make_evaluation(
     job_key: JobKey,
     kind: tuple[JobType, int],
     trigger: Trigger,
-    cause: Cause,
+    entry: AppliedEntry,
     *,
     job_modify_index: int = 0,
 ) -> EvaluationCreated:
     """Create an evaluation without needing the job's record, which may have been purged.
 
-    `kind` is the job's type and priority. The id depends only on the cause's seed and the job,
+    `kind` is the job's type and priority. The id depends only on the entry's seed and the job,
     not on the trigger.
     """
     namespace, job_id = job_key
     job_type, priority = kind
     return EvaluationCreated(
         Evaluation(
-            id=derived_id(cause.seed, _NO_NODE, job_key),
+            id=derived_id(entry.seed, _NO_NODE, job_key),
             namespace=namespace,
             job_id=job_id,
             type=job_type,
             priority=priority,
             triggered_by=trigger,
             job_modify_index=job_modify_index,
-            create_time=cause.at_ns,
-            modify_time=cause.at_ns,
-            create_index=cause.entry_index,
-            modify_index=cause.entry_index,
+            create_time=entry.at_ns,
+            modify_time=entry.at_ns,
+            create_index=entry.entry_index,
+            modify_index=entry.entry_index,
         )
     )
 

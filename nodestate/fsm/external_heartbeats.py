@@ -13,7 +13,7 @@ from nodestate.fsm.nodes import (
     availability,
     cluster_event,
 )
-from nodestate.fsm.rules import Decision, decides
+from nodestate.fsm.registry import Decision, decides
 from nodestate.fsm.state import State
 from nodestate.model.command import MissExternalHeartbeats, ReportExternalNodes
 from nodestate.model.event import NodeStatusUpdated

@@ -9,7 +9,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from nodestate.fsm.applied_meta import decide_keep_applied
-from nodestate.fsm.evaluations import Cause
+from nodestate.fsm.evaluations import AppliedEntry
 from nodestate.fsm.node_form import canonical
 from nodestate.fsm.node_pools import decide_pool_of_node
 from nodestate.fsm.nodes import OTHER_KIND, availability, first_registered
@@ -32,7 +32,7 @@ def registered_key(state: State, registration: Registration) -> NodeKey:
 
 
 def decide_register_external(
-    state: State, registration: Registration, cause: Cause
+    state: State, registration: Registration, entry: AppliedEntry
 ) -> list[Event] | Refused:
     """Add or update an external node; there is no event if nothing changes."""
     key = registered_key(state, registration)
@@ -49,14 +49,14 @@ def decide_register_external(
     if isinstance(kept, Refused):
         return kept
     sent, meta_events = kept
-    node = first_registered(sent, cause) if known is None else _updated(known, sent)
+    node = first_registered(sent, entry) if known is None else _updated(known, sent)
     if node == known:
         return meta_events
-    node = replace(node, modify_index=cause.entry_index)
+    node = replace(node, modify_index=entry.entry_index)
     previous = None if known is None else availability(known)
     return [
         NodeRegistered(key, node, b"", previous=previous),
-        *decide_pool_of_node(state, node, cause.entry_index),
+        *decide_pool_of_node(state, node, entry.entry_index),
         *meta_events,
     ]
 

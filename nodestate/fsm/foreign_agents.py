@@ -12,14 +12,14 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.fsm.deployments import with_counters
-from nodestate.fsm.evaluations import Cause, decide_node_evaluations
+from nodestate.fsm.evaluations import AppliedEntry, decide_node_evaluations
 from nodestate.fsm.nodes import (
     add_node_events,
     availability,
     cluster_event,
     refuse_agent,
 )
-from nodestate.fsm.rules import decides
+from nodestate.fsm.registry import decides
 from nodestate.fsm.settings import refuse_unknown
 from nodestate.fsm.state import State
 from nodestate.model.allocation import LOST, PENDING, STOP, StopReason
@@ -90,8 +90,8 @@ def decide_set_foreign_index(
     ]
     if events:
         events = with_counters(state, events, index, at_ns)
-        cause = Cause(index, at_ns, command.seed)
+        entry = AppliedEntry(index, at_ns, command.seed)
         events += decide_node_evaluations(
-            state, key, closed, cause, node_modify_index=index
+            state, key, closed, entry, node_modify_index=index
         )
     return [NodeEligibilityUpdated(key, closed, previous=availability(node)), *events]

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from nodestate.fsm.availability import is_available, is_canary
 from nodestate.fsm.disconnects import is_in_doubt
-from nodestate.fsm.evaluations import Cause
-from nodestate.fsm.shutdowns import is_awaited
+from nodestate.fsm.evaluations import AppliedEntry
+from nodestate.fsm.shutdowns import keeps_work_through_shutdown
 from nodestate.fsm.state import State
 from nodestate.model.allocation import (
     RUNNING,
@@ -71,17 +71,19 @@ def is_relieved(state: State, one: Allocation) -> bool:
 
 
 def decide_handovers(
-    state: State, allocations: Iterable[Allocation], cause: Cause
+    state: State, allocations: Iterable[Allocation], entry: AppliedEntry
 ) -> list[Event]:
     """Stop those of the allocations that are outgoing and whose copy is available."""
     return [
-        _stopped(x, StopReason.MIGRATING, cause)
+        _stopped(x, StopReason.MIGRATING, entry)
         for x in allocations
         if is_relieved(state, x)
     ]
 
 
-def decide_cancelled_moves(state: State, key: NodeKey, cause: Cause) -> list[Event]:
+def decide_cancelled_moves(
+    state: State, key: NodeKey, entry: AppliedEntry
+) -> list[Event]:
     """When a node's drain is cancelled, keep either each outgoing allocation or its copy.
 
     If the copy is available already, the old allocation is stopped. Otherwise the old one stays,
@@ -92,10 +94,10 @@ def decide_cancelled_moves(state: State, key: NodeKey, cause: Cause) -> list[Eve
     """
     events: list[Event] = []
     # In a shutdown, an allocation that is marked to migrate runs on until there is room for it.
-    is_shutdown = is_awaited(state.nodes[key])
+    is_shutdown = keeps_work_through_shutdown(state.nodes[key])
     for one in state.allocations_on(key):
         if is_relieved(state, one):
-            events.append(_stopped(one, StopReason.MIGRATING, cause))
+            events.append(_stopped(one, StopReason.MIGRATING, entry))
         elif one.is_outgoing or (
             is_shutdown and one.is_migrating and not one.is_terminal
         ):
@@ -104,21 +106,21 @@ def decide_cancelled_moves(state: State, key: NodeKey, cause: Cause) -> list[Eve
             if not state.nodes[key].is_silent or is_in_doubt(state, one):
                 copy = state.allocations.get(next_id)
                 if copy is not None and not copy.is_server_terminal:
-                    events.append(_stopped(copy, StopReason.DRAIN_CANCELLED, cause))
+                    events.append(_stopped(copy, StopReason.DRAIN_CANCELLED, entry))
                 transition = replace(transition, migrate=None)
                 next_id = ""
             unmarked = replace(
                 one,
                 desired_transition=transition,
                 next_allocation=next_id,
-                modify_index=cause.entry_index,
+                modify_index=entry.entry_index,
             )
             events.append(AllocationMarked(unmarked))
     return events
 
 
 def decide_changed_moves(
-    state: State, key: NodeKey, strategy: DrainStrategy, cause: Cause
+    state: State, key: NodeKey, strategy: DrainStrategy, entry: AppliedEntry
 ) -> list[Event]:
     """Clear `start_first` where neither the node's changed drain nor the job asks for it now.
 
@@ -132,7 +134,7 @@ def decide_changed_moves(
             replace(
                 one,
                 desired_transition=replace(one.desired_transition, start_first=UNSET),
-                modify_index=cause.entry_index,
+                modify_index=entry.entry_index,
             )
         )
         for one in state.allocations_on(key)
@@ -141,13 +143,13 @@ def decide_changed_moves(
     ]
 
 
-def _stopped(one: Allocation, reason: StopReason, cause: Cause) -> Event:
+def _stopped(one: Allocation, reason: StopReason, entry: AppliedEntry) -> Event:
     stopped = replace(
         one,
         desired_status=STOP,
         desired_description=str(reason),
-        modify_index=cause.entry_index,
-        alloc_modify_index=cause.entry_index,
-        modify_time=cause.at_ns,
+        modify_index=entry.entry_index,
+        alloc_modify_index=entry.entry_index,
+        modify_time=entry.at_ns,
     )
     return AllocationUpdated(stopped)

@@ -11,8 +11,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.fsm import drains
-from nodestate.fsm.cases import case_of_hold, decide_released_by_hand
-from nodestate.fsm.evaluations import Cause, decide_node_evaluations
+from nodestate.fsm.evaluations import AppliedEntry, decide_node_evaluations
 from nodestate.fsm.foreign_agents import HELD_OFF
 from nodestate.fsm.handovers import decide_cancelled_moves, decide_changed_moves
 from nodestate.fsm.nodes import (
@@ -25,10 +24,11 @@ from nodestate.fsm.nodes import (
     new_hold,
     refuse_changed,
 )
+from nodestate.fsm.registry import decides
 from nodestate.fsm.repairs import decide_stop_repair
-from nodestate.fsm.rules import decides
+from nodestate.fsm.rule_cases import case_of_hold, decide_released_by_hand
 from nodestate.fsm.settings import refuse_unknown
-from nodestate.fsm.shutdowns import is_awaited
+from nodestate.fsm.shutdowns import keeps_work_through_shutdown
 from nodestate.fsm.state import State
 from nodestate.model.command import ANONYMOUS, EndHolds, ReleaseHold, SetDrain, SetHold
 from nodestate.model.event import Event, NodeDrainUpdated, NodeEligibilityUpdated
@@ -104,7 +104,9 @@ def decide_set_hold(
     details = _details(state, command, hold) | _until(hold)
     event = cluster_event(message, command.at_ns, index, dict(sorted(details.items())))
     decided = _decide_holds(command, command.key, node, [*others, hold], [event])
-    return _with_evaluations(state, decided, Cause(index, command.at_ns, command.seed))
+    return _with_evaluations(
+        state, decided, AppliedEntry(index, command.at_ns, command.seed)
+    )
 
 
 def _refuse_hold(node: Node, command: SetHold) -> Refused | None:
@@ -202,15 +204,15 @@ def decide_without_hold(state: State, command: ReleaseHold, index: int) -> list[
     event = cluster_event(RELEASED, command.at_ns, index, details)
     others = [one for one in node.holds or () if one is not hold]
     decided = _decide_holds(command, command.key, node, others, [event])
-    cause = Cause(index, command.at_ns, command.seed)
-    stops = decide_stop_repairs(state, command.key, [hold], cause)
-    return _with_evaluations(state, decided, cause) + stops
+    entry = AppliedEntry(index, command.at_ns, command.seed)
+    stops = decide_stop_repairs(state, command.key, [hold], entry)
+    return _with_evaluations(state, decided, entry) + stops
 
 
 @decides(EndHolds)
 def decide_end_holds(state: State, command: EndHolds, index: int) -> list[Event]:
     """Remove the nodes' holds whose `until` has passed; a hold that was renewed meanwhile stays."""
-    cause = Cause(index, command.at_ns, command.seed)
+    entry = AppliedEntry(index, command.at_ns, command.seed)
     decided: list[Event] = []
     stops: list[Event] = []
     for key in dict.fromkeys(command.keys):
@@ -227,16 +229,16 @@ def decide_end_holds(state: State, command: EndHolds, index: int) -> list[Event]
         if ended:
             kept = [one for one in node.holds if one not in ended]
             decided += _decide_holds(command, key, node, kept, events)
-            stops += decide_stop_repairs(state, key, ended, cause)
-    return _with_evaluations(state, decided, cause) + stops
+            stops += decide_stop_repairs(state, key, ended, entry)
+    return _with_evaluations(state, decided, entry) + stops
 
 
 def decide_stop_repairs(
-    state: State, key: NodeKey, ended: Sequence[Hold], cause: Cause
+    state: State, key: NodeKey, ended: Sequence[Hold], entry: AppliedEntry
 ) -> list[Event]:
     """Stop the repair jobs that node rules have dispatched under these ending holds."""
     cases = (case_of_hold(state, key, one.owner) for one in ended)
-    return [event for one in cases for event in decide_stop_repair(state, one, cause)]
+    return [event for one in cases for event in decide_stop_repair(state, one, entry)]
 
 
 def _decide_holds(
@@ -279,7 +281,9 @@ def _decide_holds(
     return [NodeDrainUpdated(key, updated, previous=availability(node))]
 
 
-def _with_evaluations(state: State, decided: list[Event], cause: Cause) -> list[Event]:
+def _with_evaluations(
+    state: State, decided: list[Event], entry: AppliedEntry
+) -> list[Event]:
     """Return the events of nodes, followed by the changed moves and evaluations that they cause.
 
     A node gets evaluations if it is eligible now, if its new drain cancels or changes moves of
@@ -290,14 +294,16 @@ def _with_evaluations(state: State, decided: list[Event], cause: Cause) -> list[
         assert isinstance(event, NodeEligibilityUpdated | NodeDrainUpdated)
         key, node = event.key, event.node
         if node.drain_strategy is None:
-            moves = decide_cancelled_moves(state, key, cause)
+            moves = decide_cancelled_moves(state, key, entry)
         else:
-            moves = decide_changed_moves(state, key, node.drain_strategy, cause)
-        has_wait_ended = is_awaited(state.nodes[key]) and not is_awaited(node)
+            moves = decide_changed_moves(state, key, node.drain_strategy, entry)
+        has_wait_ended = keeps_work_through_shutdown(
+            state.nodes[key]
+        ) and not keeps_work_through_shutdown(node)
         if node.scheduling_eligibility == ELIGIBLE or moves or has_wait_ended:
             following += moves
             following += decide_node_evaluations(
-                state, key, node, cause, node_modify_index=cause.entry_index
+                state, key, node, entry, node_modify_index=entry.entry_index
             )
     return decided + following
 

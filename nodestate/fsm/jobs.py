@@ -7,7 +7,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.fsm.evaluations import (
-    Cause,
+    AppliedEntry,
     decide_cancel_follow_ups,
     decide_job_evaluation,
 )
@@ -17,7 +17,7 @@ from nodestate.fsm.namespaces import (
     namespace_fault,
 )
 from nodestate.fsm.node_pools import place_in_pool, refuse_start_without_pool
-from nodestate.fsm.rules import Decision, decides, evolves
+from nodestate.fsm.registry import Decision, decides, evolves
 from nodestate.fsm.scaling import decide_policies, with_policy_ids, without_policy_ids
 from nodestate.fsm.state import State
 from nodestate.fsm.system_failures import may_try_again
@@ -75,7 +75,7 @@ from nodestate.model.job import (
     version_key,
 )
 from nodestate.model.outcome import JOB_NOT_FOUND, Accepted, RefusalCode, Refused
-from nodestate.model.text import NANOSECONDS, listed
+from nodestate.model.text import NANOSECONDS, fault_list
 from nodestate.model.versions import (
     DEFAULT_DEPLOYMENTS_VERSION,
     EARLY_JOBS_VERSION,
@@ -151,8 +151,8 @@ def decide_register_job(
     )
     if isinstance(namespace_events, Refused):
         return namespace_events
-    cause = Cause(index, command.at_ns, command.seed)
-    events = _register(state, sent, cause, command.eval_priority)
+    entry = AppliedEntry(index, command.at_ns, command.seed)
+    events = _register(state, sent, entry, command.eval_priority)
     registered = events[0] if events else None
     if (
         command.source
@@ -177,7 +177,9 @@ def _job_decision(known: Job | None, events: list[Event], index: int) -> Decisio
     return Decision(events, Accepted(job_modify_index=index, written_ids=created))
 
 
-def _register(state: State, sent: Job, cause: Cause, priority: int = 0) -> list[Event]:
+def _register(
+    state: State, sent: Job, entry: AppliedEntry, priority: int = 0
+) -> list[Event]:
     """Return the events of a registration: a new version, if needed, and an evaluation.
 
     An unchanged job gets a new version only to retry a system job's failed deployment. A
@@ -186,20 +188,20 @@ def _register(state: State, sent: Job, cause: Cause, priority: int = 0) -> list[
     known = state.job(sent.key)
     events: list[Event] = []
     if known is None or not is_same_spec(known, sent) or may_try_again(state, known):
-        events = decide_version(state, sent, cause)
-        job_index = cause.entry_index
+        events = decide_version(state, sent, entry)
+        job_index = entry.entry_index
     else:
         job_index = known.job_modify_index
     if sent.is_parent:
         return events
     evaluation = decide_job_evaluation(
-        sent, Trigger.JOB_REGISTER, cause, job_modify_index=job_index, priority=priority
+        sent, Trigger.JOB_REGISTER, entry, job_modify_index=job_index, priority=priority
     )
     return [*events, evaluation]
 
 
 def decide_version(
-    state: State, sent: Job, cause: Cause, *, is_rollback: bool = False
+    state: State, sent: Job, entry: AppliedEntry, *, is_rollback: bool = False
 ) -> list[Event]:
     """Create the job's next version, and cancel the active deployment of the previous version.
 
@@ -209,7 +211,7 @@ def decide_version(
     """
     known = state.job(sent.key)
     job = _registered(
-        known, with_released_pace(state, sent), cause.entry_index, cause.at_ns
+        known, with_released_pace(state, sent), entry.entry_index, entry.at_ns
     )
     if known is None and state.version >= DEFAULT_DEPLOYMENTS_VERSION:
         # A purged job's versions are kept while its allocations remain. After a restore they
@@ -221,7 +223,7 @@ def decide_version(
         )
         job = replace(job, version=1 + max((one.version for one in kept), default=-1))
     job = with_policy_ids(state, replace(job, stable=is_rollback))
-    cancelled = [] if is_rollback else _cancel_deployment(state, job, cause)
+    cancelled = [] if is_rollback else _cancel_deployment(state, job, entry)
     events = [
         JobRegistered(job),
         *cancelled,
@@ -229,7 +231,7 @@ def decide_version(
         *_decide_cursor(known, job),
     ]
     if job.stop:
-        events += decide_cancel_follow_ups(state, job.key, cause)
+        events += decide_cancel_follow_ups(state, job.key, entry)
     return events
 
 
@@ -282,14 +284,14 @@ def _decide_cursor(known: Job | None, job: Job | None) -> list[Event]:
     return [LaunchCursorMoved(cursor)]
 
 
-def _cancel_deployment(state: State, job: Job, cause: Cause) -> list[Event]:
+def _cancel_deployment(state: State, job: Job, entry: AppliedEntry) -> list[Event]:
     deployment = state.latest_deployment(job.key)
     if deployment is None or not deployment.is_active:
         return []
     cancelled = changed_deployment(
         deployment,
-        cause.entry_index,
-        cause.at_ns,
+        entry.entry_index,
+        entry.at_ns,
         status=DEPLOYMENT_CANCELLED,
         status_description=JOB_STOPPED if job.stop else NEWER_JOB,
     )
@@ -404,7 +406,7 @@ def decide_deregister_job(state: State, command: DeregisterJob, index: int) -> D
     if known is None:
         return Decision([])
     events: list[Event] = []
-    cause = Cause(index, command.at_ns, command.seed)
+    entry = AppliedEntry(index, command.at_ns, command.seed)
     if command.no_shutdown_delay:
         events += decide_skip_shutdown_delay(state.allocations_of(known.key), index)
     if command.is_purge:
@@ -424,16 +426,16 @@ def decide_deregister_job(state: State, command: DeregisterJob, index: int) -> D
         stopped = with_policy_ids(state, stopped)
         events.append(JobStopped(stopped))
         events += decide_same_source(state, known, events[-1:])
-        events += _cancel_deployment(state, stopped, cause)
+        events += _cancel_deployment(state, stopped, entry)
         events += decide_policies(state, known, stopped)
         events += _decide_cursor(known, stopped)
     if known.is_parent:
         return _job_decision(known, events, index)
-    events += decide_cancel_follow_ups(state, known.key, cause)
+    events += decide_cancel_follow_ups(state, known.key, entry)
     evaluation = decide_job_evaluation(
         known,
         Trigger.JOB_DEREGISTER,
-        cause,
+        entry,
         job_modify_index=index,
         priority=command.eval_priority,
     )
@@ -513,8 +515,8 @@ def decide_revert_job(
     if isinstance(sent, Refused):
         return sent
     if fault := namespace_fault(state, sent, may_create=False):
-        return Refused(RefusalCode.INVALID, listed([fault]))
-    events = _register(state, sent, Cause(index, command.at_ns, command.seed))
+        return Refused(RefusalCode.INVALID, fault_list([fault]))
+    events = _register(state, sent, AppliedEntry(index, command.at_ns, command.seed))
     events += decide_same_source(state, earlier, events)
     return _job_decision(job, events, index)
 
@@ -642,12 +644,12 @@ def decide_scale_job(state: State, command: ScaleJob, index: int) -> Decision | 
     refused = refuse_start_without_pool(state, scaled)
     if refused is not None:
         return refused
-    cause = Cause(index, command.at_ns, command.seed)
-    events = decide_version(state, scaled, cause)
+    entry = AppliedEntry(index, command.at_ns, command.seed)
+    events = decide_version(state, scaled, entry)
     events += decide_same_source(state, job, events)
     if not job.is_parent:
         made = decide_job_evaluation(
-            job, Trigger.JOB_SCALING, cause, job_modify_index=index
+            job, Trigger.JOB_SCALING, entry, job_modify_index=index
         )
         events.append(made)
         event = replace(event, eval_id=made.evaluation.id)
@@ -707,9 +709,9 @@ def decide_evaluate_job(
     refused = refuse_start_without_pool(state, job) if events else None
     if refused is not None:
         return refused
-    cause = Cause(index, command.at_ns, command.seed)
+    entry = AppliedEntry(index, command.at_ns, command.seed)
     evaluation = decide_job_evaluation(
-        job, Trigger.JOB_REGISTER, cause, job_modify_index=job.modify_index
+        job, Trigger.JOB_REGISTER, entry, job_modify_index=job.modify_index
     )
     return _job_decision(job, [*events, evaluation], index)
 

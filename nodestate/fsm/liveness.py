@@ -13,15 +13,15 @@ from msgspec.structs import replace
 
 from nodestate.fsm.conditions import decide_written
 from nodestate.fsm.deployments import decide_rested
-from nodestate.fsm.evaluations import Cause, decide_node_evaluations
+from nodestate.fsm.evaluations import AppliedEntry, decide_node_evaluations
 from nodestate.fsm.nodes import (
     add_node_events,
     availability,
     cluster_event,
     without_suspicions,
 )
+from nodestate.fsm.registry import decides
 from nodestate.fsm.returns import decide_give_up_work
-from nodestate.fsm.rules import decides
 from nodestate.fsm.state import State
 from nodestate.model.command import SERVER, EndDoubt, SuspectNodes
 from nodestate.model.conditions import SERVERS_SOURCE, UNREACHABLE
@@ -51,7 +51,7 @@ def decide_suspect(state: State, command: SuspectNodes, index: int) -> list[Even
     if `takes_verdict` is false. A node in both lists counts as heard. One that is heard again
     gets evaluations for its jobs.
     """
-    cause = Cause(index, command.at_ns, command.seed)
+    entry = AppliedEntry(index, command.at_ns, command.seed)
     wanted = dict.fromkeys(command.keys, True) | dict.fromkeys(command.heard, False)
     last_cut_off = _last_cut_off(state) if state.version < RETURNS_VERSION else None
     decided: list[Event] = []
@@ -73,7 +73,7 @@ def decide_suspect(state: State, command: SuspectNodes, index: int) -> list[Even
             node = replace(node, doubted_until=last_cut_off.doubted_until)
         decided += decide_written(key, node, conditions, command.at_ns, index)
         if not is_unreachable:
-            decided += _evaluations(state, key, cause)
+            decided += _evaluations(state, key, entry)
     return decided
 
 
@@ -96,7 +96,7 @@ def decide_end_doubt(state: State, command: EndDoubt, index: int) -> list[Event]
     If this clears the last marks of returned nodes, the jobs of every silent node in doubt are
     evaluated, named in the command or not.
     """
-    cause = Cause(index, command.at_ns, command.seed)
+    entry = AppliedEntry(index, command.at_ns, command.seed)
     keys = [key for key in dict.fromkeys(command.keys) if key in state.doubted_keys]
     why = {"reason": command.note or "given up by an operator"}
     ended = cluster_event("Node is no longer waited for", command.at_ns, index, why)
@@ -116,12 +116,14 @@ def decide_end_doubt(state: State, command: EndDoubt, index: int) -> list[Event]
     evaluations: dict[JobKey, EvaluationCreated] = {}
     for key in sorted(keys):
         if state.nodes[key].is_silent:
-            for one in _evaluations(state, key, cause):
+            for one in _evaluations(state, key, entry):
                 evaluations.setdefault(one.evaluation.job_key, one)
     return [*decided, *evaluations.values()]
 
 
-def _evaluations(state: State, key: NodeKey, cause: Cause) -> list[EvaluationCreated]:
+def _evaluations(
+    state: State, key: NodeKey, entry: AppliedEntry
+) -> list[EvaluationCreated]:
     return decide_node_evaluations(
-        state, key, state.nodes[key], cause, node_modify_index=cause.entry_index
+        state, key, state.nodes[key], entry, node_modify_index=entry.entry_index
     )

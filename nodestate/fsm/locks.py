@@ -5,7 +5,7 @@ No time is compared here: the leader proposes `ExpireLocks` when a lock has expi
 
 from msgspec.structs import replace
 
-from nodestate.fsm.rules import Decision, decides, evolves
+from nodestate.fsm.registry import Decision, decides, evolves
 from nodestate.fsm.state import State
 from nodestate.fsm.variables import (
     NOT_HELD,

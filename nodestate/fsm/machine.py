@@ -1,6 +1,6 @@
 """`apply`, the only way in which the state changes, and `check`, its dry run.
 
-Both go through `_decide`, which finds a command's rule in `rules.DECIDE`. A batch of
+Both go through `_decide`, which finds a command's rule in `registry.DECIDE`. A batch of
 registrations and the steps of a restore are the exceptions: they write between decisions, so
 they have functions of their own.
 """
@@ -39,10 +39,10 @@ from nodestate.fsm import (  # noqa: F401  importing fills `DECIDE` and `EVOLVE`
     variables,
 )
 from nodestate.fsm.disconnects import restore_index
-from nodestate.fsm.evaluations import Cause
+from nodestate.fsm.evaluations import AppliedEntry
 from nodestate.fsm.external_nodes import decide_register_external, registered_key
 from nodestate.fsm.keys import WatchKey, evaluation_allocations_key, keys_of
-from nodestate.fsm.rules import DECIDE, EVOLVE, Decision
+from nodestate.fsm.registry import DECIDE, EVOLVE, Decision
 from nodestate.fsm.sharing import share_placed
 from nodestate.fsm.state import NODES, State
 from nodestate.fsm.summaries import decide_job_summaries
@@ -220,12 +220,12 @@ def _decide_registrations(
     Each is decided only when the caller asks for it, so that it sees the registrations that the
     caller has written before.
     """
-    cause = Cause(index, command.at_ns, command.seed)
+    entry = AppliedEntry(index, command.at_ns, command.seed)
     for registration in command.registrations:
         if registration.node.external:
-            yield registration, decide_register_external(state, registration, cause)
+            yield registration, decide_register_external(state, registration, entry)
             continue
-        decided = nodes.decide_register(state, registration, cause)
+        decided = nodes.decide_register(state, registration, entry)
         if not isinstance(decided, Refused):
             decided = _with_consequences(state, index, command.at_ns, decided)
         yield registration, decided

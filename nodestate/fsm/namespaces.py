@@ -8,7 +8,7 @@ from bisect import bisect_left
 from collections.abc import Iterator
 from typing import Final
 
-from nodestate.fsm.rules import decides, evolves
+from nodestate.fsm.registry import decides, evolves
 from nodestate.fsm.state import State
 from nodestate.fsm.variables import keys_under
 from nodestate.model.command import DeleteNamespace, UpsertNamespace
@@ -17,7 +17,7 @@ from nodestate.model.job import DEFAULT_NAMESPACE, Job, JobKey, JobStatus
 from nodestate.model.namespace import NO_LIMITS, Namespace, as_stored
 from nodestate.model.outcome import NOT_YET, RefusalCode, Refused
 from nodestate.model.settings import FIRST_INDEX
-from nodestate.model.text import listed, quoted
+from nodestate.model.text import fault_list, quoted
 from nodestate.model.versions import NAMESPACES_VERSION
 
 _DEFAULT: Final = as_stored(
@@ -77,10 +77,10 @@ def decide_delete_namespace(
         text = (
             f'namespace "{known.name}" has non-terminal jobs in regions: [{job.region}]'
         )
-        return Refused(RefusalCode.CONFLICT, listed([text]))
+        return Refused(RefusalCode.CONFLICT, fault_list([text]))
     if keys_under(state, known.name, ""):
         text = f'namespace "{known.name}" has variables associated with it in regions: '
-        return Refused(RefusalCode.CONFLICT, listed([f"{text}[{command.region}]"]))
+        return Refused(RefusalCode.CONFLICT, fault_list([f"{text}[{command.region}]"]))
     return [NamespaceDeleted(known)]
 
 
@@ -151,7 +151,7 @@ def decide_namespace_of_job(
     If the namespace is missing, create it if `may_create`, and otherwise refuse the job.
     """
     if fault := namespace_fault(state, job, may_create=may_create):
-        return Refused(RefusalCode.INVALID, listed([fault]))
+        return Refused(RefusalCode.INVALID, fault_list([fault]))
     if has_namespace(state, job):
         return []
     return [NamespaceUpserted(as_stored(Namespace(name=job.namespace), index, index))]

@@ -5,9 +5,9 @@ from typing import Final
 from msgspec.structs import replace
 
 from nodestate.fsm.applied_meta import META_TOO_LARGE, decide_applied, with_meta
-from nodestate.fsm.evaluations import Cause, decide_node_evaluations
+from nodestate.fsm.evaluations import AppliedEntry, decide_node_evaluations
 from nodestate.fsm.nodes import UNKNOWN_NODE, availability, refuse_changed
-from nodestate.fsm.rules import decides
+from nodestate.fsm.registry import decides
 from nodestate.fsm.state import State
 from nodestate.model.command import ApplyNodeMeta
 from nodestate.model.event import Event, NodeMetaUpdated
@@ -48,9 +48,9 @@ def decide_apply_meta(
     if meta == (node.meta or {}):
         return events
     updated = replace(with_meta(node, meta), modify_index=index)
-    cause = Cause(index, command.at_ns, command.seed)
+    entry = AppliedEntry(index, command.at_ns, command.seed)
     return [
         NodeMetaUpdated(key, updated, previous=availability(node)),
         *events,
-        *decide_node_evaluations(state, key, updated, cause, node_modify_index=index),
+        *decide_node_evaluations(state, key, updated, entry, node_modify_index=index),
     ]

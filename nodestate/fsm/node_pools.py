@@ -6,7 +6,7 @@ pool has no effect, and every job may run on every node.
 
 from msgspec.structs import replace
 
-from nodestate.fsm.rules import decides, evolves
+from nodestate.fsm.registry import decides, evolves
 from nodestate.fsm.settings import refuse_unknown
 from nodestate.fsm.state import State
 from nodestate.model.command import DeleteNodePools, UpsertNodePools

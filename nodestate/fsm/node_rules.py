@@ -11,7 +11,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from nodestate.fsm.cases import (
+from nodestate.fsm.children import decide_dispatch_job
+from nodestate.fsm.holds import decide_set_hold, decide_without_hold
+from nodestate.fsm.registry import decides, evolves
+from nodestate.fsm.repairs import is_repair_placed
+from nodestate.fsm.rule_cases import (
     Spending,
     ailment_of,
     cases_of,
@@ -22,10 +26,6 @@ from nodestate.fsm.cases import (
     is_left_for_dead,
     needs_census,
 )
-from nodestate.fsm.children import decide_dispatch_job
-from nodestate.fsm.holds import decide_set_hold, decide_without_hold
-from nodestate.fsm.repairs import is_repair_placed
-from nodestate.fsm.rules import decides, evolves
 from nodestate.fsm.state import State
 from nodestate.model.batch import DISPATCH_INFIX
 from nodestate.model.command import (

@@ -13,12 +13,12 @@ from msgspec.structs import replace
 from nodestate.fsm.admissions import decide_admit
 from nodestate.fsm.applied_meta import decide_keep_applied
 from nodestate.fsm.disconnects import decide_register_again, decide_silence, is_retired
-from nodestate.fsm.evaluations import Cause, decide_node_evaluations
+from nodestate.fsm.evaluations import AppliedEntry, decide_node_evaluations
 from nodestate.fsm.join_tokens import decide_join, refuse_join, refuse_other_pool
 from nodestate.fsm.node_form import canonical
 from nodestate.fsm.node_pools import decide_pool_of_node
+from nodestate.fsm.registry import decides, evolves
 from nodestate.fsm.returns import decide_remember_work, decide_take_back
-from nodestate.fsm.rules import decides, evolves
 from nodestate.fsm.shutdowns import decide_wait
 from nodestate.fsm.state import State
 from nodestate.model.command import (
@@ -191,10 +191,10 @@ def cluster_event(
 
 
 def decide_register(
-    state: State, registration: Registration, cause: Cause
+    state: State, registration: Registration, entry: AppliedEntry
 ) -> list[Event] | Refused:
     """Register a node. A node that exists keeps the fields that servers own, such as its drain."""
-    refused = refuse_registration(state, registration, cause.at_ns)
+    refused = refuse_registration(state, registration, entry.at_ns)
     if refused is not None:
         return refused
     key = registration.key
@@ -204,42 +204,42 @@ def decide_register(
         return kept
     sent, meta_events = kept
     if known is None:
-        node = first_registered(sent, cause)
+        node = first_registered(sent, entry)
         if state.version >= RETURNS_VERSION:
-            node = _with_why_closed(node, cause)
+            node = _with_why_closed(node, entry)
         needs_evaluations = calls_for_evaluations(NodeStatus.INITIALIZING, node.status)
     else:
-        node = _registered_again(known, sent, cause)
-        node = _after_silence(state, known, node, cause)
+        node = _registered_again(known, sent, entry)
+        node = _after_silence(state, known, node, entry)
         is_back = registration.is_restart or known.status is not NodeStatus.READY
         if is_back and node.holds and node.status is NodeStatus.READY:
-            node = marked_ready(node, cause.entry_index)
+            node = marked_ready(node, entry.entry_index)
         needs_evaluations = calls_for_evaluations(known.status, node.status)
         needs_evaluations = needs_evaluations or _matches_differently(known, node)
     previous = None if known is None else availability(known)
     events: list[Event] = [
         NodeRegistered(key, node, registration.secret_sha256, previous=previous),
-        *decide_pool_of_node(state, node, cause.entry_index),
+        *decide_pool_of_node(state, node, entry.entry_index),
         *meta_events,
     ]
     if known is None and registration.join_sha256:
-        events += decide_join(state, registration, cause.entry_index)
+        events += decide_join(state, registration, entry.entry_index)
     elif registration.is_agent:
         events += decide_admit(state, key, is_over_http=registration.is_over_http)
     if needs_evaluations:
         events += decide_node_evaluations(
-            state, key, node, cause, node_modify_index=cause.entry_index
+            state, key, node, entry, node_modify_index=entry.entry_index
         )
     is_maybe_purged = known is None and state.version >= TRUE_COUNTS_VERSION
     if is_maybe_purged or (known is not None and known.status is NodeStatus.DOWN):
-        events += _decide_services_again(state, key, node.status, cause)
+        events += _decide_services_again(state, key, node.status, entry)
     if known is not None and known.is_silent and not node.is_silent:
-        events += decide_take_back(state, key, node, cause)
+        events += decide_take_back(state, key, node, entry)
     return events
 
 
 def _decide_services_again(
-    state: State, key: NodeKey, status: NodeStatus, cause: Cause
+    state: State, key: NodeKey, status: NodeStatus, entry: AppliedEntry
 ) -> list[Event]:
     """Make the agent of a node that was down or purged register its services again.
 
@@ -249,7 +249,7 @@ def _decide_services_again(
     """
     if status is NodeStatus.DOWN or state.version < SERVICES_VERSION:
         return []
-    return decide_register_again(state, state.allocations_on(key), cause.entry_index)
+    return decide_register_again(state, state.allocations_on(key), entry.entry_index)
 
 
 def refuse_registration(
@@ -282,34 +282,34 @@ def refuse_registration(
     return refuse_other_pool(state, registration)
 
 
-def first_registered(sent: Node, cause: Cause) -> Node:
+def first_registered(sent: Node, entry: AppliedEntry) -> Node:
     """Return the record of a new node."""
-    at_s = cause.at_ns // NANOSECONDS
+    at_s = entry.at_ns // NANOSECONDS
     return replace(
         sent,
         status_updated_at=at_s,
         last_drain=None,
-        events=(cluster_event(REGISTERED, at_s * NANOSECONDS, cause.entry_index),),
-        create_index=cause.entry_index,
-        modify_index=cause.entry_index,
+        events=(cluster_event(REGISTERED, at_s * NANOSECONDS, entry.entry_index),),
+        create_index=entry.entry_index,
+        modify_index=entry.entry_index,
     )
 
 
-def _with_why_closed(node: Node, cause: Cause) -> Node:
+def _with_why_closed(node: Node, entry: AppliedEntry) -> Node:
     """Say in a node event why a new node of nodestate's own agent is ineligible, if it is."""
     if node.scheduling_eligibility != INELIGIBLE or not node.has_own_agent:
         return node
     why = {"reason": JOINED_CLOSED}
-    event = cluster_event(MARKED_INELIGIBLE, cause.at_ns, cause.entry_index, why)
+    event = cluster_event(MARKED_INELIGIBLE, entry.at_ns, entry.entry_index, why)
     return replace(node, events=add_node_events(node, event))
 
 
-def _registered_again(known: Node, sent: Node, cause: Cause) -> Node:
+def _registered_again(known: Node, sent: Node, entry: AppliedEntry) -> Node:
     """Return the node that the agent sent, with the fields that servers own taken from `known`."""
-    at_s = cause.at_ns // NANOSECONDS
+    at_s = entry.at_ns // NANOSECONDS
     events = known.events
     if known.is_silent and not sent.is_silent:
-        event = cluster_event(REREGISTERED, at_s * NANOSECONDS, cause.entry_index)
+        event = cluster_event(REREGISTERED, at_s * NANOSECONDS, entry.entry_index)
         events = add_node_events(known, event)
     return replace(
         sent,
@@ -324,11 +324,11 @@ def _registered_again(known: Node, sent: Node, cause: Cause) -> Node:
         doubted_until=known.doubted_until,
         events=events,
         create_index=known.create_index,
-        modify_index=cause.entry_index,
+        modify_index=entry.entry_index,
     )
 
 
-def _after_silence(state: State, known: Node, node: Node, cause: Cause) -> Node:
+def _after_silence(state: State, known: Node, node: Node, entry: AppliedEntry) -> Node:
     """Return `node`, the new record, without the marks of silence that its new status outdates.
 
     If the new status is down or disconnected, an earlier `doubted_until` is cleared, so that
@@ -341,7 +341,7 @@ def _after_silence(state: State, known: Node, node: Node, cause: Cause) -> Node:
     if known.is_silent and state.version >= RETURNS_VERSION:
         node = replace(node, doubted_until=UNSET)
     if known.is_silent and node.is_unreachable and state.version >= LIVENESS_VERSION:
-        return replace(node, conditions=node.conditions_with(False, cause.at_ns))
+        return replace(node, conditions=node.conditions_with(False, entry.at_ns))
     return node
 
 
@@ -411,7 +411,10 @@ def decide_update_status(
     if refused is not None:
         return refused
     return _decide_status(
-        state, command.key, command.status, Cause(index, command.at_ns, command.seed)
+        state,
+        command.key,
+        command.status,
+        AppliedEntry(index, command.at_ns, command.seed),
     )
 
 
@@ -419,7 +422,7 @@ def _decide_status(
     state: State,
     key: NodeKey,
     status: NodeStatus,
-    cause: Cause,
+    entry: AppliedEntry,
     *events: NodeEvent,
     doubted_until: Timestamp | UnsetType = UNSET,
 ) -> list[Event]:
@@ -435,41 +438,41 @@ def _decide_status(
     if node.status is status:
         if status is not NodeStatus.DOWN:
             return []
-        return [*decide_node_evaluations(state, key, node, cause, node_modify_index=0)]
+        return [*decide_node_evaluations(state, key, node, entry, node_modify_index=0)]
     # The event of the missed heartbeat replaces that of the suspicion, because programs expect
     # it at the place in the list that it has in Nomad.
     if events and state.is_suspected(key):
         node = without_suspicions(node)
     if node.is_silent and status is not NodeStatus.DOWN:
-        back = cluster_event(BACK_BY_HEARTBEAT, cause.at_ns, cause.entry_index)
+        back = cluster_event(BACK_BY_HEARTBEAT, entry.at_ns, entry.entry_index)
         events = events or (back,)
     updated = replace(
         node,
         status=status,
-        status_updated_at=cause.at_ns // NANOSECONDS,
+        status_updated_at=entry.at_ns // NANOSECONDS,
         events=add_node_events(node, *events),
-        modify_index=cause.entry_index,
+        modify_index=entry.entry_index,
     )
-    updated = _after_silence(state, node, updated, cause)
+    updated = _after_silence(state, node, updated, entry)
     if doubted_until is not UNSET:
         updated = replace(updated, doubted_until=doubted_until)
     if node.holds and status is NodeStatus.READY:
-        updated = marked_ready(updated, cause.entry_index)
+        updated = marked_ready(updated, entry.entry_index)
     waiting: list[Event] = []
     if updated.is_silent and not node.is_silent:
-        updated, waiting = decide_wait(state, key, updated, cause)
+        updated, waiting = decide_wait(state, key, updated, entry)
     decided: list[Event] = [
         NodeStatusUpdated(key, updated, previous=availability(node)),
         *waiting,
     ]
     if calls_for_evaluations(node.status, status):
         decided += decide_node_evaluations(
-            state, key, updated, cause, node_modify_index=cause.entry_index
+            state, key, updated, entry, node_modify_index=entry.entry_index
         )
     if node.status is NodeStatus.DOWN:
-        decided += _decide_services_again(state, key, status, cause)
+        decided += _decide_services_again(state, key, status, entry)
     if node.is_silent and not updated.is_silent:
-        decided += decide_take_back(state, key, updated, cause)
+        decided += decide_take_back(state, key, updated, entry)
     return decided
 
 
@@ -484,7 +487,7 @@ def decide_miss_heartbeats(
     `is_retired` by now is not waited for. With `keeps_work`, the nodes may take their work back
     even after it is lost (`fsm.returns`).
     """
-    cause = Cause(index, command.at_ns, command.seed)
+    entry = AppliedEntry(index, command.at_ns, command.seed)
     is_doubted = command.doubt_ns > 0 and state.version >= LIVENESS_VERSION
     until = Timestamp(min(command.at_ns + command.doubt_ns, TIME_NS_MAX))
     skips_retired = is_doubted and state.version >= LATE_DECISIONS_VERSION
@@ -496,7 +499,7 @@ def decide_miss_heartbeats(
         if 0 < command.seen_index < node.modify_index:
             continue  # its agent may have registered it again, and been promised a TTL
         is_waited_for = is_doubted and not (skips_retired and is_retired(state, key))
-        decided += _decide_missed(state, key, cause, until if is_waited_for else UNSET)
+        decided += _decide_missed(state, key, entry, until if is_waited_for else UNSET)
         if command.keeps_work and state.version >= RETURNS_VERSION:
             decided += decide_remember_work(state, key)
     if state.version >= RETURNS_VERSION:
@@ -513,15 +516,18 @@ def decide_miss_heartbeats(
 
 
 def _decide_missed(
-    state: State, key: NodeKey, cause: Cause, doubted_until: Timestamp | UnsetType
+    state: State,
+    key: NodeKey,
+    entry: AppliedEntry,
+    doubted_until: Timestamp | UnsetType,
 ) -> list[Event]:
     """Mark one node down or disconnected; with `doubted_until`, its work is waited for."""
     is_doubted = doubted_until is not UNSET
     why = {"reason": IN_DOUBT} if is_doubted else None
-    missed = cluster_event(HEARTBEAT_MISSED, cause.at_ns, cause.entry_index, why)
-    status, on_node = decide_silence(state, key, cause, is_doubted=is_doubted)
+    missed = cluster_event(HEARTBEAT_MISSED, entry.at_ns, entry.entry_index, why)
+    status, on_node = decide_silence(state, key, entry, is_doubted=is_doubted)
     of_node = _decide_status(
-        state, key, status, cause, missed, doubted_until=doubted_until
+        state, key, status, entry, missed, doubted_until=doubted_until
     )
     return of_node + on_node
 
@@ -631,7 +637,7 @@ def decide_set_eligibility(
             state,
             command.key,
             updated,
-            Cause(index, command.at_ns, command.seed),
+            AppliedEntry(index, command.at_ns, command.seed),
             node_modify_index=index,
         )
     return decided
@@ -656,7 +662,7 @@ def decide_evaluate(
         state,
         command.key,
         node,
-        Cause(index, command.at_ns, command.seed),
+        AppliedEntry(index, command.at_ns, command.seed),
         node_modify_index=node.modify_index,
     )
 

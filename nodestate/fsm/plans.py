@@ -34,12 +34,12 @@ from nodestate.fsm.deployments import (
 )
 from nodestate.fsm.disconnects import decide_no_longer_unknown, restore_index
 from nodestate.fsm.evaluations import created_evaluation, decide_evaluation_changed
+from nodestate.fsm.registry import Decision, decides
 from nodestate.fsm.returns import (
     has_port_elsewhere,
     is_kept_for_node,
     is_on_returned_node,
 )
-from nodestate.fsm.rules import Decision, decides
 from nodestate.fsm.state import ALLOCATIONS, NODES, State
 from nodestate.fsm.withholding import JUST_RETURNED, ReturnedNodes
 from nodestate.model.allocation import (

@@ -1,10 +1,10 @@
 """Purging nodes: when holds prevent a purge, and what is removed together with a node."""
 
-from nodestate.fsm.cases import case_of_hold
-from nodestate.fsm.evaluations import Cause, decide_node_evaluations
+from nodestate.fsm.evaluations import AppliedEntry, decide_node_evaluations
 from nodestate.fsm.holds import decide_stop_repairs
 from nodestate.fsm.nodes import UNKNOWN_NODE, refuse_changed
-from nodestate.fsm.rules import decides, evolves
+from nodestate.fsm.registry import decides, evolves
+from nodestate.fsm.rule_cases import case_of_hold
 from nodestate.fsm.state import State
 from nodestate.model.command import PurgeNodes
 from nodestate.model.event import Event, NodePurged
@@ -25,7 +25,7 @@ def decide_purge(
     `ELIGIBILITY` and `SHUTDOWN` (`is_pinned`). A node that is down can be purged if only node
     rules hold it.
     """
-    cause = Cause(index, command.at_ns, command.seed)
+    entry = AppliedEntry(index, command.at_ns, command.seed)
     decided: list[Event] = []
     for key in dict.fromkeys(command.keys):
         node = state.node(key)
@@ -44,9 +44,9 @@ def decide_purge(
             return refuse_held(node)
         decided.append(NodePurged(key, node))
         decided += decide_node_evaluations(
-            state, key, node, cause, node_modify_index=index
+            state, key, node, entry, node_modify_index=index
         )
-        decided += decide_stop_repairs(state, key, holds, cause)
+        decided += decide_stop_repairs(state, key, holds, entry)
     return decided
 
 

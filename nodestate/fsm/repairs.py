@@ -6,7 +6,7 @@ A repair ends no later than the rule's hold on the node.
 from msgspec.structs import replace
 
 from nodestate.fsm.allocations import is_off_its_node
-from nodestate.fsm.evaluations import Cause
+from nodestate.fsm.evaluations import AppliedEntry
 from nodestate.fsm.jobs import decide_deregister_job
 from nodestate.fsm.state import State
 from nodestate.model.allocation import STOP, Allocation, StopReason
@@ -48,7 +48,7 @@ def is_repair_placed(state: State, case: RuleCase) -> bool:
 
 
 def decide_stop_repair(
-    state: State, case: RuleCase | None, cause: Cause
+    state: State, case: RuleCase | None, entry: AppliedEntry
 ) -> list[Event]:
     """Stop the repair job of a case whose hold ends; a job that is dead already is left as it is.
 
@@ -60,14 +60,14 @@ def decide_stop_repair(
     events: list[Event] = []
     for job in repair_jobs(state, case):
         if job.status is not JobStatus.DEAD:
-            stop = DeregisterJob(at_ns=cause.at_ns, key=job.key, seed=cause.seed)
-            events += decide_deregister_job(state, stop, cause.entry_index).events
+            stop = DeregisterJob(at_ns=entry.at_ns, key=job.key, seed=entry.seed)
+            events += decide_deregister_job(state, stop, entry.entry_index).events
             live = (one for one in state.allocations_of(job.key) if not one.is_terminal)
-            events += (AllocationUpdated(_stopped(one, cause)) for one in live)
+            events += (AllocationUpdated(_stopped(one, entry)) for one in live)
     return events
 
 
-def _stopped(allocation: Allocation, cause: Cause) -> Allocation:
+def _stopped(allocation: Allocation, entry: AppliedEntry) -> Allocation:
     return replace(
         allocation,
         desired_status=STOP,
@@ -75,7 +75,7 @@ def _stopped(allocation: Allocation, cause: Cause) -> Allocation:
         desired_transition=replace(
             allocation.desired_transition, no_shutdown_delay=True
         ),
-        modify_index=cause.entry_index,
-        alloc_modify_index=cause.entry_index,
-        modify_time=cause.at_ns,
+        modify_index=entry.entry_index,
+        alloc_modify_index=entry.entry_index,
+        modify_time=entry.at_ns,
     )

@@ -16,12 +16,12 @@ from typing import Final
 from msgspec.structs import replace
 
 from nodestate.fsm.availability import is_canary
-from nodestate.fsm.buckets import Host, host_of
+from nodestate.fsm.buckets import NodeKind, node_kind
 from nodestate.fsm.capacity import claim_of
 from nodestate.fsm.deployments import decide_rested, with_counters
 from nodestate.fsm.disconnects import is_left_to_doubt, with_state
-from nodestate.fsm.evaluations import Cause
-from nodestate.fsm.rules import evolves
+from nodestate.fsm.evaluations import AppliedEntry
+from nodestate.fsm.registry import evolves
 from nodestate.fsm.state import State
 from nodestate.model.allocation import (
     LOST,
@@ -71,7 +71,7 @@ def decide_give_up_work(state: State, key: NodeKey) -> list[Event]:
 
 
 def decide_take_back(
-    state: State, key: NodeKey, node: Node, cause: Cause
+    state: State, key: NodeKey, node: Node, entry: AppliedEntry
 ) -> list[Event]:
     """Return what follows when a node stops being down or disconnected.
 
@@ -80,10 +80,10 @@ def decide_take_back(
     """
     if state.version < RETURNS_VERSION:
         return []
-    index = cause.entry_index
+    index = entry.entry_index
     events: list[Event] = []
     if state.nodes[key].doubted_until:
-        events += decide_rested(state, [key], index, cause.at_ns)
+        events += decide_rested(state, [key], index, entry.at_ns)
     silence = state.silences.get(key)
     if silence is None or silence.returned_ns:
         return events  # this silence did not begin with a missed heartbeat
@@ -95,12 +95,12 @@ def decide_take_back(
         # have read it while it was still kept for the node.
         written = replace(one, modify_index=index, alloc_modify_index=index)
         if one.id in taken_ids:
-            written = replace(_wanted_again(written), modify_time=cause.at_ns)
-            written = with_state(written, cause.at_ns)
+            written = replace(_wanted_again(written), modify_time=entry.at_ns)
+            written = with_state(written, entry.at_ns)
         events.append(AllocationUpdated(written))
     events += _decide_leave_old_addresses(state, key, node, index)
-    events = with_counters(state, events, index, cause.at_ns)
-    return [*events, SilenceUpdated(key, Silence(returned_ns=cause.at_ns))]
+    events = with_counters(state, events, index, entry.at_ns)
+    return [*events, SilenceUpdated(key, Silence(returned_ns=entry.at_ns))]
 
 
 def _remembered_work(state: State, key: NodeKey) -> list[Allocation]:
@@ -162,7 +162,7 @@ def _is_surplus(state: State, kept: Allocation, taken_count: int) -> bool:
         for one, size in state.headcount(job.key)
         if one.task_group == kept.task_group
         and not (one.is_terminal or one.next_allocation or is_canary(one))
-        and host_of(state.node(one.node_key)) is not Host.GONE
+        and node_kind(state.node(one.node_key)) is not NodeKind.GONE
     )
     return is_scaled_down and serving_count + taken_count >= count
 

@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from nodestate.fsm.evaluations import derived_id
-from nodestate.fsm.rules import evolves
+from nodestate.fsm.registry import evolves
 from nodestate.fsm.state import State
 from nodestate.model.deployment import SCALING_EVENTS_MAX, ScalingHistory
 from nodestate.model.encoding import MSGPACK

@@ -11,7 +11,7 @@ overlap, and it may never judge an allocation's health if it has to fetch the al
 """
 
 from nodestate.fsm.disconnects import decide_register_again
-from nodestate.fsm.rules import Decision, evolves
+from nodestate.fsm.registry import Decision, evolves
 from nodestate.fsm.state import State
 from nodestate.model.allocation import Allocation
 from nodestate.model.command import UpdateServices

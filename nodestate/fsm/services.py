@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from nodestate.fsm.nodes import refuse_agent
 from nodestate.fsm.promotions import promoted
-from nodestate.fsm.rules import Decision, decides, evolves
+from nodestate.fsm.registry import Decision, decides, evolves
 from nodestate.fsm.service_reports import with_report_noted
 from nodestate.fsm.state import State
 from nodestate.model.allocation import Allocation

@@ -6,7 +6,7 @@ A service of the leader sets a record aside when working on it raises an excepti
 from msgspec.structs import replace
 
 from nodestate.fsm.nodes import availability
-from nodestate.fsm.rules import decides
+from nodestate.fsm.registry import decides
 from nodestate.fsm.state import State
 from nodestate.model.command import ExplainStatus
 from nodestate.model.event import Event, JobStatusExplained, NodeStatusUpdated

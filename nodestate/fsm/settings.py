@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from nodestate.fsm.admissions import decide_first_admissions, decide_http_admissions
 from nodestate.fsm.disconnects import decide_register_again, restore_index
 from nodestate.fsm.namespaces import all_namespaces
-from nodestate.fsm.rules import decides, evolves
+from nodestate.fsm.registry import decides, evolves
 from nodestate.fsm.state import State
 from nodestate.fsm.summaries import decide_children_recounted
 from nodestate.model.command import AskOfMember, Command, RaiseVersion, UpdateSetting

@@ -10,7 +10,7 @@ from typing import Protocol
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from nodestate.fsm.evaluations import Cause
+from nodestate.fsm.evaluations import AppliedEntry
 from nodestate.fsm.state import State
 from nodestate.model.allocation import AWAITS_NODE, PENDING, Allocation
 from nodestate.model.encoding import TIME_NS_MAX
@@ -35,7 +35,7 @@ class WorkView(Protocol):
         """Return the versions of a job that are kept, the newest first."""
 
 
-def is_awaited(node: Node | None) -> bool:
+def keeps_work_through_shutdown(node: Node | None) -> bool:
     """Say whether the node is shutting down or has shut down, and keeps its work.
 
     That needs a `SHUTDOWN` hold with a wait. The answer is `False` if the hold was placed when
@@ -53,11 +53,11 @@ def is_awaited(node: Node | None) -> bool:
 def stays(view: WorkView, one: Allocation) -> bool:
     """Say whether the allocation stays on its node through a shutdown, even with room elsewhere.
 
-    Two things must hold. The node keeps its work (`is_awaited`). And the job is a system or
-    sysbatch job, or the group has a sticky or migrating disk, a device, or a writable volume or
-    mount (`why_stateful`).
+    Two things must hold. The node keeps its work (`keeps_work_through_shutdown`). And the job is a
+    system or sysbatch job, or the group has a sticky or migrating disk, a device, or a writable
+    volume or mount (`why_stateful`).
     """
-    if not is_awaited(view.node(one.node_key)):
+    if not keeps_work_through_shutdown(view.node(one.node_key)):
         return False
     job = view.job_of(one)
     group = job.group(one.task_group) if job else None
@@ -65,7 +65,7 @@ def stays(view: WorkView, one: Allocation) -> bool:
 
 
 def decide_wait(
-    state: State, key: NodeKey, silent: Node, cause: Cause
+    state: State, key: NodeKey, silent: Node, entry: AppliedEntry
 ) -> tuple[Node, list[Event]]:
     """Begin the wait for a node that has just fallen silent, if it was shutting down.
 
@@ -76,7 +76,7 @@ def decide_wait(
     hold = hold_of(silent, SHUTDOWN)
     if hold is None or hold.wait is UNSET:
         return silent, []
-    until_ns = min(cause.at_ns + hold.wait, TIME_NS_MAX)
+    until_ns = min(entry.at_ns + hold.wait, TIME_NS_MAX)
     text = f"{AWAITS_NODE} {format_rfc3339(until_ns // NANOSECONDS * NANOSECONDS)}"
     waiting: list[Event] = [
         AllocationUpdated(
@@ -84,8 +84,8 @@ def decide_wait(
                 one,
                 client_status=PENDING,
                 client_description=text,
-                modify_index=cause.entry_index,
-                modify_time=cause.at_ns,
+                modify_index=entry.entry_index,
+                modify_time=entry.at_ns,
             )
         )
         for one in state.allocations_on(key)

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from nodestate.fsm.availability import is_canary
 from nodestate.fsm.disconnects import is_in_doubt, stopped_by_agent_at_ns
 from nodestate.fsm.ends import has_done_its_work
-from nodestate.fsm.rules import decides
+from nodestate.fsm.registry import decides
 from nodestate.fsm.state import State
 from nodestate.model.allocation import (
     LOST,

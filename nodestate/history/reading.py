@@ -33,12 +33,12 @@ from nodestate.history.erasing import Erasures
 from nodestate.history.kinds import KINDS, RESTORE
 from nodestate.history.patches import Patch, Undoing, compared, renewed_untils
 from nodestate.history.recorder import History
+from nodestate.interfaces import StateView
 from nodestate.model.command import SetConditions
 from nodestate.model.encoding import JSON
 from nodestate.model.node import Node, NodeKey
 from nodestate.model.settings import FIRST_INDEX
 from nodestate.model.text import NANOSECONDS, Timestamp, format_rfc3339
-from nodestate.ports import StateView
 from nodestate.wire.history import (
     Action,
     FieldChange,

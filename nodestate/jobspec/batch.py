@@ -15,7 +15,7 @@ from nodestate.model.batch import (
 )
 from nodestate.model.decoding import value_at
 from nodestate.model.job import Job, JobType, Task
-from nodestate.model.text import listed, quoted
+from nodestate.model.text import fault_list, quoted
 
 SPECS_MAX: Final = 64
 SPEC_CHARACTERS_MAX: Final = 2048
@@ -33,12 +33,12 @@ def validate_parent(job: Job) -> Iterator[str]:
         if not job.type.runs_to_completion:
             yield f"Periodic {_ONLY_BATCH}"
         if job.periodic.enabled and (faults := list(_validate_periodic(job.periodic))):
-            yield listed(faults)
+            yield fault_list(faults)
     if job.parameterized_job is not None:
         if not job.type.runs_to_completion:
             yield f"Parameterized job {_ONLY_BATCH}"
         if faults := list(_validate_parameterized(job.parameterized_job)):
-            yield listed(faults)
+            yield fault_list(faults)
         for group in job.task_groups:
             for task in group.tasks:
                 if fault := _payload_fault(task):

@@ -35,7 +35,7 @@ from nodestate.model.job import (
     UpdateStrategy,
 )
 from nodestate.model.node import PORT_MAX, NetworkResource
-from nodestate.model.text import format_duration, listed
+from nodestate.model.text import fault_list, format_duration
 
 DATACENTERS_MAX: Final = 250
 """The maximum number of datacenters in a job: each node is matched against all of them, and each
@@ -100,7 +100,7 @@ def _nested(head: str, faults: Iterable[str]) -> Iterator[str]:
     if len(found) > FAULTS_MAX:
         found[-1] = MORE_FAULTS
     if found:
-        yield f"{head} validation failed: {listed(found)}"
+        yield f"{head} validation failed: {fault_list(found)}"
 
 
 # Limits on counts, checked on the JSON of a job as it was sent
@@ -110,7 +110,7 @@ class OversizedJobError(RequestError):
     """A job is over a limit, and was read no further."""
 
     def __init__(self, fault: str) -> None:
-        super().__init__(listed([fault]))
+        super().__init__(fault_list([fault]))
         self.fault = fault
 
 
@@ -451,7 +451,7 @@ def _validate_update_and_migrate(job: Job, group: TaskGroup) -> Iterator[str]:
             *_validate_update_times(group.update),
         ]
         if faults:
-            yield listed(faults)
+            yield fault_list(faults)
     if job.type is JobType.SERVICE:
         if group.migrate is not None:
             yield from _validate_migration(group.migrate)
@@ -606,7 +606,7 @@ def _validate_task(job: Job, task: Task, disk: EphemeralDisk) -> Iterator[str]:
     if not task.driver:
         yield "Missing task driver"
     if faults := list(_validate_resources(task.resources)):
-        yield listed(faults)
+        yield fault_list(faults)
     logs_mb = task.log_config.max_files * task.log_config.max_file_size_mb
     if disk.size_mb <= logs_mb:
         yield (
@@ -634,7 +634,7 @@ def _validate_minimums(resources: Resources) -> Iterator[str]:
 
 def _validate_resources(resources: Resources) -> Iterator[str]:
     if faults := list(_validate_minimums(resources)):
-        yield listed(faults)
+        yield fault_list(faults)
     if 0 < resources.memory_max_mb < resources.memory_mb:
         yield (
             f"MemoryMaxMB value ({resources.memory_max_mb}) should be larger than "

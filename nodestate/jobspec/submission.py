@@ -21,7 +21,7 @@ from nodestate.jobspec.shown import with_named_services
 from nodestate.model.decoding import dicts_in, value_at
 from nodestate.model.job import DEFAULT_NAMESPACE, Job, Task, TaskGroup
 from nodestate.model.node import Node
-from nodestate.model.text import listed
+from nodestate.model.text import fault_list
 
 NO_JOB: Final = "Job must be specified"
 NO_JOB_ID: Final = "Job ID hasn't been provided"
@@ -65,7 +65,7 @@ class Submission(NamedTuple):
         if reason := refuse_submission(self.job):
             return JobFaults((reason,), reason)
         reasons = faults_of(self.job) or refusals_of(self.job, nodes)
-        return JobFaults(tuple(reasons), listed(reasons))
+        return JobFaults(tuple(reasons), fault_list(reasons))
 
 
 def read_submission(
@@ -136,7 +136,7 @@ def _group_warnings(job: Job) -> Iterator[str]:
     """Yield the warnings that Nomad has for groups, in its nested lists."""
     for group in job.task_groups:
         if found := list(_warnings_of_group(group)):
-            yield f'Group "{group.name}" has warnings: {listed(found).rstrip()}'
+            yield f'Group "{group.name}" has warnings: {fault_list(found).rstrip()}'
         if job.type.is_daemon and group.update and group.update.canary:
             yield f'Group "{group.name}": canary is ignored in a system job'
         if group.max_run_duration and not job.type.runs_to_completion:
@@ -157,7 +157,7 @@ def _warnings_of_group(group: TaskGroup) -> Iterator[str]:
         yield NO_MBITS
     for task in group.tasks:
         if found := [f'Task "{task.name}": {one}' for one in _deprecations(task)]:
-            yield listed(found)
+            yield fault_list(found)
 
 
 def _deprecations(task: Task) -> Iterator[str]:

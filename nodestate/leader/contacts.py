@@ -28,6 +28,7 @@ from typing_extensions import override
 from nodestate.fsm.disconnects import is_closed, is_retired
 from nodestate.fsm.state import ALLOCATIONS, State
 from nodestate.fsm.tables import Change
+from nodestate.interfaces import OUTAGE_S_MIN
 from nodestate.jobspec.agent_support import runs_real_tasks
 from nodestate.leader.periods import LATE_S, MOVE_S, Periods
 from nodestate.leader.term import LeaderTerm
@@ -46,7 +47,6 @@ from nodestate.planning.doubts import (
 )
 from nodestate.planning.guard import of_node
 from nodestate.planning.observers import StateObserver, is_of_ordinary_node
-from nodestate.ports import OUTAGE_S_MIN
 
 TIMERS: Final = "timers"
 """The name, among the leader's services, of the loop that calls `advance`."""

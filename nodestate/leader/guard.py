@@ -16,12 +16,12 @@ from typing_extensions import override
 from nodestate.clock import Clock
 from nodestate.errors import NodestateError, NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.state import JOBS, NODES
+from nodestate.interfaces import Counter, StateView
 from nodestate.model.job import Job
 from nodestate.model.node import Node
 from nodestate.model.node_id import hyphenated
 from nodestate.model.outcome import Trouble
 from nodestate.planning.guard import Guard, Subject
-from nodestate.ports import Counter, StateView
 
 T = TypeVar("T")
 

@@ -14,9 +14,10 @@ from typing_extensions import override
 
 from nodestate.clock import give_way
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
-from nodestate.fsm.buckets import Host, host_of
+from nodestate.fsm.buckets import NodeKind, node_kind
 from nodestate.fsm.nodes import HEARTBEAT_MISSED, IN_DOUBT
 from nodestate.fsm.state import State
+from nodestate.interfaces import Metrics
 from nodestate.leader.contacts import TIMERS, Contacts
 from nodestate.leader.doubts import Doubts
 from nodestate.leader.periods import Periods
@@ -43,7 +44,6 @@ from nodestate.model.outcome import (
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.doubts import Judgement
 from nodestate.planning.guard import of_node
-from nodestate.ports import Metrics
 
 AWAITED_S_MAX: Final = 60.0
 """If the settings let a node be silent for longer, no deployment waits for its heartbeat."""
@@ -111,7 +111,7 @@ class Heartbeats(LeaderService):
         renewed_at_ns = self._contacts.renewed_at_ns(key)
         if renewed_at_ns is not None:
             return renewed_at_ns < since_ns
-        return host_of(self._term.view.state().node(key)) is Host.KNOWN_AGENT
+        return node_kind(self._term.view.state().node(key)) is NodeKind.KNOWN_AGENT
 
     async def watch_timers(self) -> None:
         """Advance the timers on every tick, and without a rest while more wait."""

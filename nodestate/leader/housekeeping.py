@@ -29,6 +29,7 @@ from nodestate.fsm.state import (
     SETTINGS,
     State,
 )
+from nodestate.interfaces import Metrics
 from nodestate.leader.term import TERM_OVER, LeaderService, LeaderTerm
 from nodestate.model.command import (
     SERVER,
@@ -49,7 +50,6 @@ from nodestate.model.text import NANOSECONDS
 from nodestate.model.versions import DEPLOYMENTS_VERSION, LATEST_VERSION
 from nodestate.planning.garbage import ANY_AGE, Ages, Sweep, plan_garbage
 from nodestate.planning.guard import Subject, of_owner
-from nodestate.ports import Metrics
 
 REST_S_MIN: Final = 0.02
 """The minimum pause between two batches; a slow batch is followed by an equal pause."""

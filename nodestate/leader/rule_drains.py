@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from nodestate.clock import Backoff, in_slices
-from nodestate.fsm.cases import is_held
 from nodestate.fsm.node_rules import strategy_of
+from nodestate.fsm.rule_cases import is_held
 from nodestate.fsm.state import ALLOCATIONS, JOBS, NODES, SETTINGS, State
 from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.model.avoidance import why_passed_over

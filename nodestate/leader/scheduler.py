@@ -20,6 +20,7 @@ from nodestate.clock import Pace, give_way, in_slices
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.machine import SLICED_EVENTS_MIN
 from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, NODES, SETTINGS, State
+from nodestate.interfaces import Metrics
 from nodestate.leader.blocked import BlockedEvaluations, EndedWaits
 from nodestate.leader.broker import (
     DELIVERIES_MAX,
@@ -50,7 +51,7 @@ from nodestate.model.outcome import Accepted, Refused
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.demands import demand_of
 from nodestate.planning.drains import in_batches
-from nodestate.planning.fleet import Fleet
+from nodestate.planning.fleet import FleetCache
 from nodestate.planning.guard import of_job
 from nodestate.planning.plan import child_of
 from nodestate.planning.ranking import MISSING_CONSUL, MISSING_DEVICES
@@ -65,7 +66,6 @@ from nodestate.planning.scheduling import (
 from nodestate.planning.steps import filtered, ordered
 from nodestate.planning.vacancies import Endings, OrdinaryWrites, find_vacancies
 from nodestate.planning.views import JobViews
-from nodestate.ports import Metrics
 
 WORKER: Final = "worker"
 """The name of `work` among the leader's services."""
@@ -159,7 +159,7 @@ class Scheduler(LeaderService):
         self._endings = Endings(self._guard)
         self._ended_waits = EndedWaits(self._guard)
         self._suspects = SearchGuard(self._guard)
-        self._fleet = Fleet(self._suspects, term.node_order)
+        self._fleet = FleetCache(self._suspects, term.node_order)
 
     def evaluation_count(self) -> int:
         """Return the number of evaluations in the broker."""
@@ -634,9 +634,9 @@ class Scheduler(LeaderService):
         job = view.job(key)
         error = None if job is None else self._suspects.judge(view, job)
         if error:
-            # Every node raised, so the job is to blame. The old `Fleet` would remember those
+            # Every node raised, so the job is to blame. The old `FleetCache` would remember those
             # nodes as left out.
-            self._fleet = Fleet(self._suspects, self._term.node_order)
+            self._fleet = FleetCache(self._suspects, self._term.node_order)
             raise error
         return command
 

@@ -10,6 +10,7 @@ from structlog.typing import FilteringBoundLogger
 from nodestate.calls.keyring import Keyring
 from nodestate.clock import Clock, IdSource
 from nodestate.config.settings import ServerConfig
+from nodestate.interfaces import Leadership, Metrics, Proposer, StateView
 from nodestate.leader.conditions import ConditionExpiry
 from nodestate.leader.contacts import TIMERS
 from nodestate.leader.deployments import DeploymentWatcher
@@ -55,7 +56,6 @@ from nodestate.model.outcome import (
     TroublesAnswer,
 )
 from nodestate.planning.randomness import NodeOrder, shuffled
-from nodestate.ports import Leadership, Metrics, Proposer, StateView
 from nodestate.watch import Watch
 
 NOT_LEADER: Final = "failed to reset heartbeat since server is not leader"

@@ -25,7 +25,7 @@ _ERRORS: Final = ContextVar[dict[NodeKey, Exception]]("errors")
 
 
 class SearchGuard(Guard):
-    """The guard of the scheduler's `Fleet`; it hands the guilty to the scheduler's own."""
+    """The guard of the scheduler's `FleetCache`; it hands the guilty to the scheduler's own."""
 
     def __init__(self, guard: ServiceGuard) -> None:
         self._guard = guard

@@ -4,10 +4,10 @@ from itertools import islice
 from math import ceil, floor, inf
 from typing import Final
 
+from nodestate.interfaces import OUTAGE_S_MIN, Counter
 from nodestate.leader.term import LeaderTerm
 from nodestate.model.node import NodeKey
 from nodestate.model.text import NANOSECONDS
-from nodestate.ports import OUTAGE_S_MIN, Counter
 
 TICK_S: Final = 0.25
 """A timer fires up to this much late, and never early."""

@@ -26,7 +26,7 @@ import psutil
 from nodestate.clock import SystemClock
 from nodestate.errors import TextError
 from nodestate.local import switches
-from nodestate.local.ending import ClusterError, outliving_reader
+from nodestate.local.ending import ClusterError, ignoring_closed_output
 from nodestate.local.probe import (
     DOWN,
     LEADERLESS,
@@ -154,7 +154,7 @@ class LocalCluster:
             raise ClusterError(
                 f"cannot read the servers' settings: {error!r}"
             ) from error
-        self.say = outliving_reader(say)
+        self.say = ignoring_closed_output(say)
         """Prints a progress message. If the output is closed, the message is dropped and the work
         goes on."""
         self.show = say

@@ -83,7 +83,7 @@ def cleaning_up_at_end() -> Iterator[None]:
             signal.raise_signal(received[0])
 
 
-def outliving_reader(say: Callable[[str], None]) -> Callable[[str], None]:
+def ignoring_closed_output(say: Callable[[str], None]) -> Callable[[str], None]:
     """Wrap `say` so that it drops a line that cannot be written, instead of raising.
 
     This is for commands that do more than print: their work must go on if the reader goes away.

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 
 from nodestate.clock import Clock
-from nodestate.ports import Connection, ConnectionHandler, Listener, Network
+from nodestate.interfaces import Connection, ConnectionHandler, Listener, Network
 
 if TYPE_CHECKING:
     from nodestate.planning.randomness import SeededRandom

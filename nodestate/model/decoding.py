@@ -4,7 +4,7 @@ Keys match exactly, or else in any case; the last match wins, and unknown keys a
 (`unused_keys` names them). `null` is the same as an omitted field. Any other mismatch is an
 error that gives the path, the type that was found and the expected one, but never the value.
 
-`fit` converts a body in one pass, which heartbeats and registrations need for their speed.
+`to_struct` converts a body in one pass, which heartbeats and registrations need for their speed.
 `respelled` reads only the keys: a job gets its defaults before it is converted.
 """
 
@@ -49,7 +49,7 @@ T = TypeVar("T", bound=msgspec.Struct)
 _Fit = Callable[[Any], Any]
 
 
-class Handwritten(Record, frozen=True, kw_only=True):
+class StrictBody(Record, frozen=True, kw_only=True):
     """A body that people also write by hand, so a misspelt key is refused.
 
     If `decisive_key` is missing from the body, every unknown key is refused. Releases ignored
@@ -60,7 +60,7 @@ class Handwritten(Record, frozen=True, kw_only=True):
     lenient_keys: ClassVar[tuple[str, ...]] = ()
 
 
-def fit(value: Any, kind: type[T], where: str = "") -> T:
+def to_struct(value: Any, kind: type[T], where: str = "") -> T:
     """Convert parsed JSON into a struct, or raise `RequestError`; `null` counts as `{}`.
 
     `where` is the path of a value that is only a part of the body.
@@ -77,7 +77,7 @@ def fit(value: Any, kind: type[T], where: str = "") -> T:
 
 
 def unused_keys(value: Any, kind: type[msgspec.Struct]) -> list[str]:
-    """Return the paths of keys that `fit` has skipped, unless their value is zero or empty.
+    """Return the paths of keys that `to_struct` has skipped, unless their value is zero or empty.
 
     Of nested objects only handwritten ones are searched: agents send whole records.
     """
@@ -89,9 +89,9 @@ def unused_keys(value: Any, kind: type[msgspec.Struct]) -> list[str]:
             if part and written.lower() not in SERVER_KEYS:
                 paths.append(written)
         elif key.name in getattr(kind, "lenient_keys", ()):
-            if part and fit({written: part}, kind) == kind():
+            if part and to_struct({written: part}, kind) == kind():
                 paths.append(written)
-        elif key.record and issubclass(key.record, Handwritten):
+        elif key.record and issubclass(key.record, StrictBody):
             for each in part if isinstance(part, list) else (part,):
                 paths += (f"{written}.{path}" for path in unused_keys(each, key.record))
         if len(paths) >= UNKNOWN_KEYS_MAX:
@@ -294,14 +294,14 @@ def _plan_struct(info: inspect.StructType) -> _Fit:
                 if step not in lenient_keys:
                     misfit.path.append(step)
                     raise
-        if has_unknown and issubclass(cls, Handwritten):
+        if has_unknown and issubclass(cls, StrictBody):
             _refuse_misspelt(value, cls)
         return cls(**found)
 
     return fit_object
 
 
-def _refuse_misspelt(sent: Mapping[str, Any], kind: type[Handwritten]) -> None:
+def _refuse_misspelt(sent: Mapping[str, Any], kind: type[StrictBody]) -> None:
     """Refuse an unknown key that resembles a missing one.
 
     Other unknown keys come from other tools and versions, and are ignored. But if the

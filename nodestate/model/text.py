@@ -289,7 +289,7 @@ def excerpt(text: str, characters_max: int = SHOWN_MAX) -> str:
     return json.dumps(text[:characters_max])
 
 
-def listed(faults: Sequence[str]) -> str:
+def fault_list(faults: Sequence[str]) -> str:
     """Return faults as Nomad lists them; a list inside keeps its own two newlines."""
     if not faults:
         return ""

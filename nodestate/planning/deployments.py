@@ -11,9 +11,9 @@ from nodestate.fsm.availability import (
     is_canary,
     is_failed_or_judged_unhealthy,
 )
-from nodestate.fsm.buckets import Host, host_of
+from nodestate.fsm.buckets import NodeKind, node_kind
 from nodestate.fsm.deployments import ProgressCounts, next_step, presumed_healthy
-from nodestate.fsm.evaluations import Cause
+from nodestate.fsm.evaluations import AppliedEntry
 from nodestate.fsm.state import State
 from nodestate.model.allocation import COMPLETE, FAILED, LOST, Allocation
 from nodestate.model.deployment import DEPLOYMENT_PAUSED, Deployment
@@ -63,7 +63,7 @@ def plan_deployments(
                 if one.job_type.is_daemon and one.was_healthy is not True
             ):
                 deadlines.append(now_ns + NANOSECONDS)
-            elif next_step(state, progress, Cause(0, now_ns, b"")):
+            elif next_step(state, progress, AppliedEntry(0, now_ns, b"")):
                 ids.append(id_)
             else:
                 deadlines += progress.deadlines().values()
@@ -168,7 +168,7 @@ def _awaited(
 
     def is_down(one: Allocation) -> bool:
         is_open = one.client_status == FAILED or not one.is_client_terminal
-        is_away = one.is_unknown or host_of(state.node(one.node_key)) is Host.GONE
+        is_away = one.is_unknown or node_kind(state.node(one.node_key)) is NodeKind.GONE
         is_away |= state.is_suspected(one.node_key)
         return (
             one.task_group == group.name

@@ -1,8 +1,8 @@
 """Caches facts about the nodes between evaluations: which are ready, and which suit a group.
 
 Nothing has to be invalidated. Records are immutable, so a result is reused while the node's record
-is the same object, or the table has the same index. An empty `Fleet` gives the same answers as a
-filled one, and evaluations at different indexes may use one `Fleet` in turns.
+is the same object, or the table has the same index. An empty `FleetCache` gives the same answers
+as a filled one, and evaluations at different indexes may use one `FleetCache` in turns.
 """
 
 from bisect import bisect_left, insort
@@ -281,7 +281,7 @@ def _findings_of(found: list[tuple[_Standing, list[NodeKey]]]) -> Steps[Findings
     return findings
 
 
-class Fleet:
+class FleetCache:
     """One scheduler's cache of facts about the nodes; the least recently used entries are dropped.
 
     If checking a node raises an exception, `guard` gets the error, and searches skip the node.

@@ -19,7 +19,7 @@ from nodestate.model.evaluation import Evaluation, Trigger
 from nodestate.model.job import Job, TaskGroup, UpdateStrategy
 from nodestate.model.text import format_duration
 from nodestate.model.versions import DEPLOYMENTS_VERSION
-from nodestate.planning.fleet import Fleet
+from nodestate.planning.fleet import FleetCache
 from nodestate.planning.plan import ComputedPlan, SchedulingAttempt, compute_plan
 from nodestate.planning.randomness import NodeOrder, shuffled
 from nodestate.planning.reconciled import Changes
@@ -56,7 +56,7 @@ def dry_run(
         job,
         now_ns,
         is_whole=True,
-        fleet=Fleet(node_order=node_order),
+        fleet=FleetCache(node_order=node_order),
         roster=roster,
     )
     return (yield from compute_plan(attempt))

@@ -8,7 +8,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from nodestate.fsm.availability import first_verdict, is_canary
-from nodestate.fsm.buckets import Host, host_of
+from nodestate.fsm.buckets import NodeKind, node_kind
 from nodestate.fsm.state import State
 from nodestate.jobspec import agent_support as agents
 from nodestate.jobspec.blocks import CONSUL, blocks_of
@@ -80,7 +80,7 @@ class GroupWatch:
             if one.task_group == self._sample.task_group
             and not (one.is_terminal or is_canary(one))
             and present_health(one) not in NOT_WORKING
-            and host_of(self._state.node(one.node_key)) is not Host.GONE
+            and node_kind(self._state.node(one.node_key)) is not NodeKind.GONE
             and (with_suspected or not self._state.is_suspected(one.node_key))
             and (
                 with_unjudged

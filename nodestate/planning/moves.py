@@ -14,7 +14,7 @@ from nodestate.fsm.availability import (
     is_serving,
     unavailable_count,
 )
-from nodestate.fsm.buckets import Host, host_of
+from nodestate.fsm.buckets import NodeKind, node_kind
 from nodestate.fsm.handovers import is_relieved
 from nodestate.fsm.state import State
 from nodestate.model.allocation import (
@@ -196,7 +196,7 @@ class _Judge:
         migrate = self._group.migrate
         return (
             first_verdict(one) is None
-            and host_of(state.node(one.node_key)) is Host.THIRD_PARTY_AGENT
+            and node_kind(state.node(one.node_key)) is NodeKind.THIRD_PARTY_AGENT
             and unchanged_ns >= (migrate.min_healthy_time if migrate else 0)
             and not any(
                 each.has_reported_health for each in state.allocations_on(one.node_key)

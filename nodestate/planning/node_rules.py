@@ -12,7 +12,10 @@ from enum import StrEnum
 from operator import itemgetter
 from typing import Final, NamedTuple
 
-from nodestate.fsm.cases import (
+from nodestate.fsm.children import decide_dispatch_job
+from nodestate.fsm.node_rules import GONE, awaits_drain, dispatch_for
+from nodestate.fsm.repairs import is_repair_placed, repair_jobs
+from nodestate.fsm.rule_cases import (
     Spending,
     ailment_of,
     cases_of,
@@ -22,9 +25,6 @@ from nodestate.fsm.cases import (
     is_left_for_dead,
     needs_census,
 )
-from nodestate.fsm.children import decide_dispatch_job
-from nodestate.fsm.node_rules import GONE, awaits_drain, dispatch_for
-from nodestate.fsm.repairs import is_repair_placed, repair_jobs
 from nodestate.fsm.state import State
 from nodestate.fsm.waits import overdue_after_ns
 from nodestate.model.command import SERVER, Census, SetRuleStanding, TakeRuleStep

@@ -44,7 +44,7 @@ from nodestate.model.node import CpuResources, Node, NodeKey
 from nodestate.model.settings import SPREAD
 from nodestate.model.versions import DEVICES_VERSION, RESERVED_CORES_VERSION
 from nodestate.planning.devices import Grant
-from nodestate.planning.fleet import Cohort, Findings, Fleet, Ready, is_open
+from nodestate.planning.fleet import Cohort, Findings, FleetCache, Ready, is_open
 from nodestate.planning.guard import of_node
 from nodestate.planning.occupancy import GroupCounts, Occupancy
 from nodestate.planning.ports import allocated_ports, assign_network
@@ -122,7 +122,7 @@ class PlacementContext(NamedTuple):
     state: State
     occupancy: Occupancy
     rng: SeededRandom
-    fleet: Fleet
+    fleet: FleetCache
     is_spread: bool
     """Whether emptier nodes score higher."""
 
@@ -537,7 +537,7 @@ class NodeSelector:
         counts: GroupCounts,
         *,
         seed: Sequence[str | int],
-        fleet: Fleet | None = None,
+        fleet: FleetCache | None = None,
     ) -> None:
         self._job = job
         self._ready = Ready((), {})
@@ -547,7 +547,7 @@ class NodeSelector:
             state=state,
             occupancy=Occupancy(state, counts),
             rng=SeededRandom(*seed),
-            fleet=fleet or Fleet(),
+            fleet=fleet or FleetCache(),
             is_spread=state.scheduler.scheduler_algorithm == SPREAD,
         )
 

@@ -34,7 +34,7 @@ from nodestate.model.evaluation import (
 from nodestate.model.job import Job, TaskGroup, version_key
 from nodestate.model.node import LegacyResources, NodeKey
 from nodestate.model.text import Timestamp
-from nodestate.planning.fleet import Fleet
+from nodestate.planning.fleet import FleetCache
 from nodestate.planning.placement import Choice, NodeSelector, Selected, is_kept_waiting
 from nodestate.planning.purges import awaits_purge
 from nodestate.planning.randomness import SeededRandom
@@ -148,7 +148,7 @@ class SchedulingAttempt(NamedTuple):
     now_ns: int
     number: int = 0
     is_whole: bool = False
-    fleet: Fleet | None = None
+    fleet: FleetCache | None = None
     roster: Roster | None = None
     backlog: Backlog | None = None
     placements_max: int = 0

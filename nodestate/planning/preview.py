@@ -1,10 +1,10 @@
 """Predicts what would become of the allocations on nodes that are drained, or lost, now.
 
-A `Rehearsal` simulates the leader and the agents on a private copy of the state. The drainer, the
-scheduler and the deployment watcher plan as they do on the leader, and the state machine applies
-their commands. The simulated agents obey at once, report every service healthy unless its checks
-fail, and finish no batch work. The simulated clock stands still until there is nothing left to do
-but wait.
+A `DrainSimulation` simulates the leader and the agents on a private copy of the state. The drainer,
+the scheduler and the deployment watcher plan as they do on the leader, and the state machine
+applies their commands. The simulated agents obey at once, report every service healthy unless its
+checks fail, and finish no batch work. The simulated clock stands still until there is nothing left
+to do but wait.
 """
 
 from collections.abc import Iterator, Sequence
@@ -54,7 +54,7 @@ from nodestate.planning.drains import (
     in_batches,
     plan_drains,
 )
-from nodestate.planning.fleet import Fleet, is_ready
+from nodestate.planning.fleet import FleetCache, is_ready
 from nodestate.planning.gaps import Gap, GroupWatch, Verdict
 from nodestate.planning.randomness import NodeOrder, shuffled
 from nodestate.planning.reconciled import BY_CREATION
@@ -152,7 +152,7 @@ def _is_told_to_leave(allocation: Allocation) -> bool:
     return allocation.is_terminal or allocation.is_unknown
 
 
-class Rehearsal:
+class DrainSimulation:
     """Simulates one drain or loss of nodes, to predict what becomes of their allocations.
 
     `copy` must be a `private_copy`, which the simulation changes. `index` is the index of the last
@@ -167,7 +167,7 @@ class Rehearsal:
         self._now_ns = now_ns
         self._seed_count = 0
         self.work = 0
-        self._fleet = Fleet(node_order=node_order)
+        self._fleet = FleetCache(node_order=node_order)
         self._rosters = Rosters()
         self._waiting = WaitingDrains()
         self._deadline_ns: int | None = None
@@ -540,7 +540,7 @@ def preview_in_turns(
             yield
             continue
         copy = private_copy(state)
-        rehearsal = Rehearsal(copy, index, now_ns, node_order)
+        rehearsal = DrainSimulation(copy, index, now_ns, node_order)
         yield from rehearsal.ask_about(turn)
         reopened = [key for key in turn if is_ready(state.nodes[key])]
         found = yield from rehearsal.preview(strategy, work_max, reopened=reopened)

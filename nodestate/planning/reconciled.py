@@ -20,7 +20,7 @@ from nodestate.fsm.disconnects import (
     stopped_by_agent_at_ns,
 )
 from nodestate.fsm.nodes import HEARTBEAT_MISSED
-from nodestate.fsm.shutdowns import WorkView, is_awaited, stays
+from nodestate.fsm.shutdowns import WorkView, keeps_work_through_shutdown, stays
 from nodestate.fsm.state import State
 from nodestate.model.allocation import (
     Allocation,
@@ -201,7 +201,9 @@ class ReconcilerInput(NamedTuple):
 
         Such an allocation is stopped only if its replacement finds room.
         """
-        return is_awaited(self.view.node(one.node_key)) and not stays(self.view, one)
+        return keeps_work_through_shutdown(self.view.node(one.node_key)) and not stays(
+            self.view, one
+        )
 
     def has_ended_early(self, allocation: Allocation) -> bool:
         """Say whether the allocation is `complete` although its work is not done."""

@@ -10,13 +10,13 @@ from nodestate.model.job import JobType
 from nodestate.model.node import DrainStrategy, NodeKey
 from nodestate.model.versions import HARMLESS_RETURNS_VERSION
 from nodestate.planning.placement import NodeSelector
-from nodestate.planning.preview import Fate, Rehearsal, private_copy
+from nodestate.planning.preview import DrainSimulation, Fate, private_copy
 from nodestate.planning.randomness import NodeOrder, shuffled
 from nodestate.planning.roster import Roster
 from nodestate.planning.steps import Steps
 
 WORK_MAX: Final = 100_000
-"""The limit on the work of one simulated drain; see `Rehearsal.preview`."""
+"""The limit on the work of one simulated drain; see `DrainSimulation.preview`."""
 GIVEN_UP: Final = "too much work would move for a preview to find room"
 AWAITED: Final = "its services cannot move until the node returns"
 TAKEN: Final = "the room is needed by drains that are under way"
@@ -85,7 +85,7 @@ def find_room(
     copy, asked = private_copy(state), set(keys)
     others = sorted(one for one in copy.draining_keys if one not in asked)
     yield
-    rehearsal = Rehearsal(
+    rehearsal = DrainSimulation(
         private_copy(copy) if others else copy, index, now_ns, node_order
     )
     yield from rehearsal.ask_about([*others, *keys])
@@ -109,7 +109,7 @@ def find_room(
     ):
         return Room(AWAITED)
     if homeless:
-        rehearsal = Rehearsal(copy, index, now_ns, node_order)
+        rehearsal = DrainSimulation(copy, index, now_ns, node_order)
         yield from rehearsal.ask_about(others)
         alone = yield from rehearsal.preview(strategy, WORK_MAX, [])
         if sum(one.fate is Fate.NO_ROOM for one in alone.prospects) < len(homeless):

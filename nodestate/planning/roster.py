@@ -23,7 +23,7 @@ from nodestate.fsm.availability import (
     is_serving,
 )
 from nodestate.fsm.disconnects import has_ended_early
-from nodestate.fsm.shutdowns import is_awaited
+from nodestate.fsm.shutdowns import keeps_work_through_shutdown
 from nodestate.fsm.state import ALLOCATIONS, JOBS, NODES, State
 from nodestate.fsm.tables import Change
 from nodestate.model.allocation import COMPLETE, RUNNING, Allocation
@@ -357,7 +357,7 @@ def _facts_of(node: Node | None) -> object:
         node.status,
         is_ready(node),
         node.is_draining,
-        is_awaited(node),
+        keeps_work_through_shutdown(node),
         node.is_unreachable,
         node.datacenter,
         node.node_pool,

@@ -26,7 +26,7 @@ from nodestate.model.evaluation import (
 )
 from nodestate.model.node import NodeKey
 from nodestate.model.versions import ENDING_PLANS_VERSION, LATE_DECISIONS_VERSION
-from nodestate.planning.fleet import Fleet
+from nodestate.planning.fleet import FleetCache
 from nodestate.planning.plan import (
     Backlog,
     ComputedPlan,
@@ -84,13 +84,13 @@ class Scheduling:
     def __init__(
         self,
         evaluation: Evaluation,
-        fleet: Fleet | None = None,
+        fleet: FleetCache | None = None,
         *,
         placements_max: int = 0,
     ) -> None:
         self._evaluation = evaluation
         self._placements_max = placements_max
-        self._fleet = fleet or Fleet()
+        self._fleet = fleet or FleetCache()
         self._failure = ""
         self._is_done = False
         self._attempt_count = 0

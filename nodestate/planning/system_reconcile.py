@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from nodestate.fsm.shutdowns import is_awaited
+from nodestate.fsm.shutdowns import keeps_work_through_shutdown
 from nodestate.model.allocation import Allocation, Health, StopReason, present_health
 from nodestate.model.job import Job, TaskGroup
 from nodestate.model.node import NodeKey
@@ -216,7 +216,7 @@ def _reconcile_on_node(
     if allocation.is_unknown and inputs.absence(allocation) is not Absence.LOST:
         changes.ignored += 1
         return True
-    is_gone = inputs.is_gone(allocation) and not is_awaited(node)
+    is_gone = inputs.is_gone(allocation) and not keeps_work_through_shutdown(node)
     if node is None or is_gone or allocation.is_unknown:
         found.stops.append(lost_stop(allocation))
         changes.stopped += 1
@@ -224,7 +224,8 @@ def _reconcile_on_node(
     # An allocation that was never healthy does not wait for its node's return: its version may
     # be what shut the node down, and would do so again at each boot.
     if allocation.is_migrating or (
-        is_awaited(node) and present_health(allocation) is Health.NEVER_HEALTHY
+        keeps_work_through_shutdown(node)
+        and present_health(allocation) is Health.NEVER_HEALTHY
     ):
         found.stops.append(stop(allocation, StopReason.NODE_TAINTED))
         changes.migrated += 1

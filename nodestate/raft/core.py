@@ -15,7 +15,7 @@ import structlog
 
 from nodestate.clock import Clock, IdSource, Timer
 from nodestate.errors import JournalError, NoLeaderError, RequestError, TooBusyError
-from nodestate.ports import OUTAGE_S_MIN, Role
+from nodestate.interfaces import OUTAGE_S_MIN, Role
 from nodestate.raft import entries, rules
 from nodestate.raft.followers import Contact, Followers, LeaderState, Progress
 from nodestate.raft.members import Configuration, ConfigurationLog, check_change

@@ -23,9 +23,7 @@ from nodestate.errors import (
     OutcomeUnknownError,
     RequestError,
 )
-from nodestate.model.encoding import MSGPACK
-from nodestate.model.text import NANOSECONDS
-from nodestate.ports import (
+from nodestate.interfaces import (
     LogEnds,
     Member,
     MemberHealth,
@@ -33,6 +31,8 @@ from nodestate.ports import (
     SavedSnapshot,
     ServerAddress,
 )
+from nodestate.model.encoding import MSGPACK
+from nodestate.model.text import NANOSECONDS
 from nodestate.raft.core import NO_LEADER, Engine
 from nodestate.raft.members import VOTERS_MAX, Configuration, MemberEntry, check_change
 from nodestate.raft.rules import quorum_size
@@ -231,7 +231,7 @@ _answer_decoder: Final[Decoder[Done | Declined | Healths]] = Decoder(
 
 
 class Administration:
-    """Implements `ports.ClusterAdmin`, and runs autopilot on the leader."""
+    """Implements `interfaces.ClusterAdmin`, and runs autopilot on the leader."""
 
     def __init__(
         self,

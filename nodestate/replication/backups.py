@@ -18,8 +18,8 @@ from nodestate.clock import Clock
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NodestateError, SnapshotError
 from nodestate.fsm.state import State
+from nodestate.interfaces import Metrics
 from nodestate.model.text import NANOSECONDS
-from nodestate.ports import Metrics
 from nodestate.replication.replica import Replica
 from nodestate.sealing import seal
 from nodestate.storage.backups import BackupDirectory, BackupFile

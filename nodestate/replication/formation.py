@@ -11,7 +11,7 @@ from collections.abc import Collection
 from typing import Final, NamedTuple
 
 from nodestate.errors import CorruptRecordError, FormationError, JournalError
-from nodestate.ports import DirectoryIdentity, ServerAddress
+from nodestate.interfaces import DirectoryIdentity, ServerAddress
 from nodestate.raft import entries
 from nodestate.raft.messages import Formation
 from nodestate.storage.identity import check_cluster

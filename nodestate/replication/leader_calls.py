@@ -22,7 +22,7 @@ from nodestate.errors import (
     OutcomeUnknownError,
     TooBusyError,
 )
-from nodestate.ports import Spawner
+from nodestate.interfaces import Spawner
 from nodestate.raft.core import NO_LEADER, Engine
 from nodestate.raft.messages import (
     TOO_MANY_PEER_REQUESTS,
@@ -70,7 +70,7 @@ class _OpenRequest:
 
 
 class PeerRequests:
-    """Sends requests to peers, and answers their requests; implements `ports.LeaderCalls`."""
+    """Sends requests to peers, and answers their requests; implements `interfaces.LeaderCalls`."""
 
     def __init__(
         self,

@@ -22,8 +22,8 @@ from nodestate.errors import (
     PeerRefusedError,
     listening_reason,
 )
+from nodestate.interfaces import Connection, ConnectionHandler
 from nodestate.portable import end_when_silent
-from nodestate.ports import Connection, ConnectionHandler
 from nodestate.resolving import NameResolver
 from nodestate.tls.contexts import PeerTls
 

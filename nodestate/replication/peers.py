@@ -23,8 +23,7 @@ from nodestate.clock import Clock, IdSource
 from nodestate.config.listening import listen_address
 from nodestate.config.settings import ServerConfig, is_loopback, split_address
 from nodestate.errors import ConfigError
-from nodestate.model.versions import LATEST_VERSION
-from nodestate.ports import (
+from nodestate.interfaces import (
     UNKNOWN_RELEASE,
     Disk,
     Metrics,
@@ -32,6 +31,7 @@ from nodestate.ports import (
     ServerAddress,
     Spawner,
 )
+from nodestate.model.versions import LATEST_VERSION
 from nodestate.raft.core import Engine
 from nodestate.raft.members import MemberEntry
 from nodestate.raft.messages import (

@@ -13,6 +13,7 @@ from nodestate.clock import TIMER_GRAIN_S, IdSource, Timer
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, OutcomeUnknownError, TooBusyError
 from nodestate.fsm import machine
+from nodestate.interfaces import Metrics
 from nodestate.model.command import ApplyPlan, Command, ReportAllocations
 from nodestate.model.outcome import Accepted, IdempotencyKey, Outcome, Refused
 from nodestate.model.versions import (
@@ -20,7 +21,6 @@ from nodestate.model.versions import (
     LATEST_VERSION,
     without_newer_fields,
 )
-from nodestate.ports import Metrics
 from nodestate.raft import entries
 from nodestate.raft.core import NO_LEADER
 from nodestate.raft.messages import TOO_MANY_PROPOSALS, not_taken
@@ -49,7 +49,7 @@ _COMPRESSED_COMMANDS: Final = frozenset({ApplyPlan, ReportAllocations})
 
 
 class LogProposer:
-    """Appends commands to the log, here or through the leader; implements `ports.Proposer`."""
+    """Appends commands to the log, here or through the leader; implements `interfaces.Proposer`."""
 
     def __init__(
         self,

@@ -8,7 +8,7 @@ shown. It then waits until it has applied everything that was committed when it 
 
 import structlog
 
-from nodestate.ports import Recovery
+from nodestate.interfaces import Recovery
 from nodestate.raft.core import Engine
 from nodestate.storage.applied import AppliedFile
 from nodestate.storage.journal import Journal

@@ -26,11 +26,7 @@ from nodestate.fsm.digests import Digester
 from nodestate.fsm.state import State
 from nodestate.history import copying
 from nodestate.history.recorder import HISTORY_KEY, History
-from nodestate.model.command import AskOfMember, CollectGarbage, FinishRestore
-from nodestate.model.event import Event
-from nodestate.model.outcome import Origin
-from nodestate.observers import Observer, Observers
-from nodestate.ports import (
+from nodestate.interfaces import (
     Disk,
     LeadershipStatus,
     Metrics,
@@ -40,6 +36,10 @@ from nodestate.ports import (
     ServerAddress,
     Spawner,
 )
+from nodestate.model.command import AskOfMember, CollectGarbage, FinishRestore
+from nodestate.model.event import Event
+from nodestate.model.outcome import Origin
+from nodestate.observers import Observer, Observers
 from nodestate.raft import entries
 from nodestate.raft.core import Engine, EngineConfig, EnginePorts, Timeouts
 from nodestate.raft.entries import Envelope, Noop
@@ -698,7 +698,7 @@ class Replica:
             raise NoLeaderError(NOT_MEMBER)
         return theirs
 
-    # `ports.StateView`
+    # `interfaces.StateView`
 
     def state(self) -> State:
         """Return the state as of the last applied entry; treat it as read-only."""
@@ -732,7 +732,7 @@ class Replica:
         """
         return await self._reads.wait_until_fresh(deadline_s=deadline_s)
 
-    # `ports.Leadership`
+    # `interfaces.Leadership`
 
     def servers(self) -> Sequence[ServerAddress]:
         """Return the servers of the cluster, sorted by id, as far as they are known."""

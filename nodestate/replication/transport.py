@@ -16,7 +16,7 @@ import structlog
 from nodestate.clock import Backoff, Clock, IdSource, Timer, wait_or_set
 from nodestate.config.settings import split_address
 from nodestate.errors import FrameError, PeerRefusedError
-from nodestate.ports import (
+from nodestate.interfaces import (
     Connection,
     Listener,
     Metrics,

@@ -15,7 +15,7 @@ import structlog
 from nodestate.calls.keyring import KEYRING_FILE
 from nodestate.errors import JournalError
 from nodestate.history import file as history
-from nodestate.ports import Disk
+from nodestate.interfaces import Disk
 from nodestate.storage.applied import APPLIED_FILE
 from nodestate.storage.disk import SystemDisk
 from nodestate.storage.identity import IDENTITY_FILE

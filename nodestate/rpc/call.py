@@ -104,7 +104,7 @@ class RpcCall(Caller):
             # The error must not say "node secret ID does not match": on that text, agents retry in
             # a tight loop.
             raise PermissionDeniedError("the node's secret")
-        nodes = self.services.view.state().nodes
+        nodes = self.backend.view.state().nodes
         keys = [key for key in keys if nodes[key].id == likely_id] or keys
         self.id_text = nodes[keys[0]].id
         self.is_proven = True
@@ -118,13 +118,13 @@ class RpcCall(Caller):
         Without ACLs everything may be read, but only with a task's token: the RPC port is open to
         other machines even where the HTTP port is not.
         """
-        if self.services.config.acl_enabled:
+        if self.backend.config.acl_enabled:
             await authorize(self, ANY_TOKEN)
-        elif claims_of(self.services.view.state(), self.token()) is None:
+        elif claims_of(self.backend.view.state(), self.token()) is None:
             # The allocation may have been placed a moment ago.
             await make_fresh(self)
             await wait_for_admission(self)
-            if claims_of(self.services.view.state(), self.token()) is None:
+            if claims_of(self.backend.view.state(), self.token()) is None:
                 raise PermissionDeniedError("a task's token")
 
     async def authorize_user(self, need: Need) -> None:
@@ -134,7 +134,7 @@ class RpcCall(Caller):
         connection must have shown a node's secret. An agent that has just changed its server shows
         the secret only with its next heartbeat, so this waits for up to `PROOF_S_MAX`.
         """
-        backend, connection = self.services, self.connection
+        backend, connection = self.backend, self.connection
         if backend.config.acl_enabled:
             await authorize(self, need)
             return
@@ -147,12 +147,12 @@ class RpcCall(Caller):
 
     async def is_from_user(self) -> bool:
         """Say whether the call is a user's, which means that its token is not a node's secret."""
-        if not nodes_with_secret(self.services.view.state(), self.token()):
+        if not nodes_with_secret(self.backend.view.state(), self.token()):
             await make_fresh(self)
-        return not nodes_with_secret(self.services.view.state(), self.token())
+        return not nodes_with_secret(self.backend.view.state(), self.token())
 
     def _own_nodes(self) -> list[NodeKey]:
-        keys = nodes_with_secret(self.services.view.state(), self.token())
+        keys = nodes_with_secret(self.backend.view.state(), self.token())
         return [key for key in keys if not self.id_text or self._path_names(key)]
 
     def note_proven(self, secret: str) -> None:
@@ -162,7 +162,7 @@ class RpcCall(Caller):
             # Someone who connects with a person's certificate and a node's secret must not be sent
             # the ACL tokens of the users who call that node.
             self.connection.takes_tokens = (
-                not self.services.config.rpc_tls_cert
+                not self.backend.config.rpc_tls_cert
                 or self._holder() is not Holder.OTHER
             )
         self.router.remember(self.connection, self.node_key(), secret)
@@ -181,7 +181,7 @@ class RpcCall(Caller):
 
     def _holder(self) -> Holder:
         certificate = self.connection.transport.get_extra_info("peercert")
-        return holder_of(certificate, self.services.config.region)
+        return holder_of(certificate, self.backend.config.region)
 
     @override
     def joins_as_agent(self) -> bool:
@@ -203,7 +203,7 @@ class RpcCall(Caller):
         server is cut off from the leader, so that the agent tries another server.
         """
         return self._stream.has_ended or not (
-            self.outlasts_leader or is_fresh(self.services)
+            self.outlasts_leader or is_fresh(self.backend)
         )
 
     @override

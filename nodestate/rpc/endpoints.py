@@ -75,7 +75,7 @@ from nodestate.model.command import (
     SetEligibility,
     SetForeignIndex,
 )
-from nodestate.model.decoding import fit, value_at
+from nodestate.model.decoding import to_struct, value_at
 from nodestate.model.job import DEFAULT_NAMESPACE, Job
 from nodestate.model.node import (
     NODE_EVENTS_MAX,
@@ -152,11 +152,11 @@ async def ping(_: RpcCall) -> Message:
 async def read_leader(call: RpcCall) -> str:
     if not call.body.get("AllowStale"):
         await call.wait_for_leader()
-    return call.services.leader_address()
+    return call.backend.leader_address()
 
 
 async def list_peers(call: RpcCall) -> list[str]:
-    return [server.peer_address for server in call.services.leadership.servers()]
+    return [server.peer_address for server in call.backend.leadership.servers()]
 
 
 # The node
@@ -170,7 +170,7 @@ async def register(call: RpcCall) -> Message:
     if sent is not None and sent.id:
         call.id_text = sent.id
         await _check_certificate(call)
-        known = call.services.view.state().node(call.node_key())
+        known = call.backend.view.state().node(call.node_key())
         if known is not None and known.status is NodeStatus.READY:
             # A restarted agent says `initializing`, but its tasks have run all the time.
             sent = replace(sent, status=known.status.value)
@@ -193,7 +193,12 @@ async def register(call: RpcCall) -> Message:
     assert sent is not None
     call.note_proven(sent.secret_id)
     if cut:
-        await note_cut(call, agents.proof(call, sent.secret_id), REGISTRATION_CUT, cut)
+        await note_cut(
+            call,
+            agents.claimed_secret_digest(call, sent.secret_id),
+            REGISTRATION_CUT,
+            cut,
+        )
     return _node_reply(call, written)
 
 
@@ -203,7 +208,7 @@ async def _check_certificate(call: RpcCall) -> None:
     A registered node is authenticated by its secret, so it only causes a warning in the log:
     earlier releases let a node join with any certificate of the CA.
     """
-    backend = call.services
+    backend = call.backend
     if not backend.config.rpc_tls_cert or call.has_agent_certificate():
         return
     await make_fresh(call)
@@ -267,7 +272,7 @@ async def update_status(call: RpcCall) -> Message:
 
 
 def _node_reply(call: RpcCall, written: NodeWritten) -> Message:
-    backend, config = call.services, call.services.config
+    backend, config = call.backend, call.backend.config
     addresses = call.router.addresses(call.host("sockname"))
     # With a TTL of 0 an agent sends heartbeats without a pause.
     ttl_ns = written.heartbeat_ttl or int(config.heartbeat_ttl_s_min * NANOSECONDS)
@@ -302,7 +307,7 @@ async def emit_events(call: RpcCall) -> Message:
     events, reason, index = [], CUT_WHILE_READ if call.was_cut else "", 0
     for fields in own[-NODE_EVENTS_MAX:]:
         try:
-            event = fit(fields, NodeEvent)
+            event = to_struct(fields, NodeEvent)
         except RequestError:
             reason = UNREADABLE
             continue
@@ -314,13 +319,15 @@ async def emit_events(call: RpcCall) -> Message:
     if events:
         index = (await agents.emit_events(call, EventsSent(node_events=events))).index
     if reason:
-        await note_cut(call, agents.proof(call, ""), EVENT_CUT, {"reason": reason})
+        await note_cut(
+            call, agents.claimed_secret_digest(call, ""), EVENT_CUT, {"reason": reason}
+        )
     return {"Index": index}
 
 
 async def update_drain(call: RpcCall) -> Message:
     """Change a drain for a user, or start the agent's own `drain_on_shutdown`."""
-    sent = fit(call.body, Arguments)
+    sent = to_struct(call.body, Arguments)
     check_sizes(sent, "Drain")
     wanted = sent.drain_strategy
     if is_user := await call.is_from_user():
@@ -347,8 +354,8 @@ async def update_drain(call: RpcCall) -> Message:
         accessor_id=accessor_id,
         asked_by=call.asked_by() if is_user else accessor_id,
         meta=sent.meta,
-        at_ns=call.services.clock.now_ns(),
-        seed=call.services.ids.new_seed(),
+        at_ns=call.backend.clock.now_ns(),
+        seed=call.backend.ids.new_seed(),
     )
     accepted = await call.propose(command)
     return {"Index": accepted.index, "NodeModifyIndex": accepted.node_modify_index}
@@ -360,8 +367,8 @@ async def update_eligibility(call: RpcCall) -> Message:
     command = SetEligibility(
         key=call.node_key(),
         eligibility=call.text("Eligibility")[:SHOWN_MAX],
-        at_ns=call.services.clock.now_ns(),
-        seed=call.services.ids.new_seed(),
+        at_ns=call.backend.clock.now_ns(),
+        seed=call.backend.ids.new_seed(),
     )
     accepted = await call.propose(command)
     return {"Index": accepted.index, "NodeModifyIndex": accepted.node_modify_index}
@@ -381,12 +388,12 @@ async def purge_node(call: RpcCall) -> Message:
 
 async def list_nodes(call: RpcCall) -> Message:
     await call.authorize_user(NODE_READ)
-    sent, prefix = fit(call.body, Arguments), node_key_prefix(call.text("Prefix"))
+    sent, prefix = to_struct(call.body, Arguments), node_key_prefix(call.text("Prefix"))
     state, reply = await _read(
         call, sent, table_key(NODES), lambda state: state.table_index(NODES)
     )
     found = [state.nodes[key] for key in sorted(state.nodes) if key.startswith(prefix)]
-    paging = fit(call.body, Paging)
+    paging = to_struct(call.body, Paging)
     page, token = await page_of(call, paging, found, Node, lambda one: one.id.lower())
     shown = fields if isinstance(fields := call.body.get("Fields"), dict) else {}
     stub = partial(
@@ -408,7 +415,7 @@ async def get_node(call: RpcCall) -> Message:
     await (call.authorize_user(NODE_READ) if is_user else call.authenticate())
     state, reply = await _read(
         call,
-        fit(call.body, Arguments),
+        to_struct(call.body, Arguments),
         record_key(NODES, key),
         lambda state: state.record_index(NODES, state.node(key)),
     )
@@ -437,7 +444,7 @@ async def _read(
     def index(state: State) -> int:
         return log_index(state) + state.agent_index_offset
 
-    known_index = call.index_of(index(call.services.view.state()))
+    known_index = call.index_of(index(call.backend.view.state()))
     if known_index <= sent.min_query_index:
         # Agents repeat a refused blocking call at once and for ever, so it is refused only
         # at its deadline. Otherwise a fleet would leave the servers no time for an election.
@@ -448,16 +455,16 @@ async def _read(
         await wait_until_past(call, _options(call, sent), watched, index)
         call.restart_clock()
     # An unchanged index tells the agent nothing new, so it needs no confirmation.
-    is_news = index(call.services.view.state()) != sent.min_query_index
+    is_news = index(call.backend.view.state()) != sent.min_query_index
     if is_news and is_confirmed:
         await make_fresh(call)
     call.permit_again()
-    state = call.services.view.state()
+    state = call.backend.view.state()
     return state, {"Index": call.index_of(index(state)), "KnownLeader": True}
 
 
 def _options(call: RpcCall, sent: Arguments) -> ReadOptions:
-    config = call.services.config
+    config = call.backend.config
     wait_s = max(sent.max_query_time, 0) / NANOSECONDS or config.blocking_wait_s_default
     wait_s = min(wait_s, config.blocking_wait_s_max)
     return ReadOptions(sent.min_query_index, wait_s, is_stale=True)
@@ -472,8 +479,8 @@ async def _read_for_template(
     errors for some minutes. The leader is asked only if the template has seen a higher index than
     this server has.
     """
-    sent, call.outlasts_leader = fit(call.body, Arguments), True
-    view, offset_of = call.services.view, attrgetter("agent_index_offset")
+    sent, call.outlasts_leader = to_struct(call.body, Arguments), True
+    view, offset_of = call.backend.view, attrgetter("agent_index_offset")
 
     def index() -> int:
         # Add the offset last. `index_of` takes the highest of this index and those of the caller's
@@ -493,7 +500,7 @@ async def _read_for_template(
 async def get_node_allocs(call: RpcCall) -> Message:
     """Return those of a node's allocations that the user may read, without their tasks' tokens."""
     await call.authorize_user(NODE_READ_OR_OWN_AGENT)
-    sent, key = fit(call.body, Arguments), call.node_key()
+    sent, key = to_struct(call.body, Arguments), call.node_key()
     index = partial(State.node_allocations_index, key=key)
     state, reply = await _read(call, sent, node_allocations_key(key), index)
     found = (await agents.allocations_of(call, PLAIN_READ)).allocations
@@ -502,7 +509,7 @@ async def get_node_allocs(call: RpcCall) -> Message:
 
 
 async def get_client_allocs(call: RpcCall) -> Message:
-    sent = fit(call.body, Arguments)
+    sent = to_struct(call.body, Arguments)
     key, *_ = await call.authenticate()
     await _hold_off_foreign_agent(call, key, sent.min_query_index)
     state, reply = await _read(
@@ -527,7 +534,7 @@ async def _hold_off_foreign_agent(
     A refused agent keeps its tasks running. Simulated nodes are not refused, because they accept
     a list with a lower index.
     """
-    view = call.services.view
+    view = call.backend.view
 
     def indexes() -> tuple[int, int]:
         """Return the node's stored foreign index, and the index to store; 0 means none."""
@@ -547,10 +554,10 @@ async def _hold_off_foreign_agent(
         await call.propose(
             SetForeignIndex(
                 key=key,
-                secret_sha256=agents.proof(call, ""),
+                secret_sha256=agents.claimed_secret_digest(call, ""),
                 foreign_index=foreign,
-                at_ns=call.services.clock.now_ns(),
-                seed=call.services.ids.new_seed(),
+                at_ns=call.backend.clock.now_ns(),
+                seed=call.backend.ids.new_seed(),
             )
         )
     if foreign:
@@ -563,7 +570,7 @@ async def get_allocs(call: RpcCall) -> Message:
     An agent asks for all the allocations that it lacks in one call, and applies none until it has
     them all.
     """
-    sent = fit(call.body, Arguments)
+    sent = to_struct(call.body, Arguments)
     wanted = set(sent.alloc_ids or ())
     keys = await call.authenticate()
     _, reply = await _read(
@@ -573,14 +580,14 @@ async def get_allocs(call: RpcCall) -> Message:
         lambda state: state.table_index(ALLOCATIONS),
         is_confirmed=False,
     )
-    await admit_caller(call.services, call.connection, keys, call.token())
+    await admit_caller(call.backend, call.connection, keys, call.token())
     # During a wait the node may have been purged, and its id taken by another.
-    state = call.services.view.state()
+    state = call.backend.view.state()
     keys = [key for key in nodes_with_secret(state, call.token()) if key in keys]
     found = [one for key in keys for one in state.allocations_on(key)]
     for key in keys:
         if not is_trusted(state, key) and is_nomad_agent(state.nodes[key]):
-            call.services.logger.warning(
+            call.backend.logger.warning(
                 "node has not joined as an agent, so its tasks get no tokens",
                 node_id=state.nodes[key].id,
             )
@@ -630,8 +637,8 @@ async def get_alloc(call: RpcCall) -> Message:
     if call.connection.is_crowded and call.body.get("MinQueryIndex"):
         # Each wait takes a stream. The agent asks again in half a minute.
         raise TooBusyError(TOO_MANY_STREAMS)
-    sent, now_ns = fit(call.body, Arguments), call.services.clock.now_ns
-    if (end_ns := wait_end_ns(call.services.view.state(), id_)) is not None:
+    sent, now_ns = to_struct(call.body, Arguments), call.backend.clock.now_ns
+    if (end_ns := wait_end_ns(call.backend.view.state(), id_)) is not None:
         left_ns = max(end_ns - now_ns(), 1)
         sent = replace(sent, max_query_time=min(left_ns, LIMITED_READ_NS_MAX))
     state, reply = await _read(
@@ -685,7 +692,7 @@ async def update_alloc(call: RpcCall) -> Message:
         if not id_ or not isinstance(id_, str) or status not in agents.REPORTABLE:
             continue
         try:
-            usable.append(fit(fields, AllocationSent))
+            usable.append(to_struct(fields, AllocationSent))
         except RequestError:
             usable.append(AllocationSent(id=id_, client_status=status))
             cut = {"allocation_id": id_[:SHOWN_MAX], "reason": UNREADABLE}
@@ -697,7 +704,7 @@ async def update_alloc(call: RpcCall) -> Message:
         index = await call.reports.submit(call, report, byte_count)
         cut = oversize or cut
     if cut:
-        await note_cut(call, agents.proof(call, ""), REPORT_CUT, cut)
+        await note_cut(call, agents.claimed_secret_digest(call, ""), REPORT_CUT, cut)
     return {"Index": index}
 
 
@@ -715,7 +722,7 @@ async def upsert_services(call: RpcCall) -> Message:
     instances, reason = [], CUT_WHILE_READ if call.was_cut else ""
     for fields in records[: services.INSTANCES_PER_CALL_MAX]:
         try:
-            instance = fit(fields, ServiceInstance)
+            instance = to_struct(fields, ServiceInstance)
             services.check_instance(instance)
         except RequestError as error:
             reason = str(error)
@@ -724,7 +731,10 @@ async def upsert_services(call: RpcCall) -> Message:
     index = await _register_patiently(call, instances)
     if reason:
         await note_cut(
-            call, agents.proof(call, ""), SERVICE_DROPPED, {"reason": reason}
+            call,
+            agents.claimed_secret_digest(call, ""),
+            SERVICE_DROPPED,
+            {"reason": reason},
         )
     return {"Index": index}
 
@@ -735,14 +745,14 @@ async def _register_patiently(call: RpcCall, instances: list[ServiceInstance]) -
     The agent itself retries after errors for only 5 s, but it waits for an answer without a
     time-out.
     """
-    clock = call.services.clock
+    clock = call.backend.clock
     until_s = clock.monotonic_s() + UPSERT_S_MAX
     while True:
         try:
             await call.authenticate(instances[0].node_id if instances else None)
             return await services.update(call, "", instances, ()) if instances else 0
         except (NoLeaderError, OutcomeUnknownError):
-            if call.services.is_stopping or clock.monotonic_s() >= until_s:
+            if call.backend.is_stopping or clock.monotonic_s() >= until_s:
                 raise NoLeaderError(NO_LEADER) from None
         await clock.sleep(LEADER_POLL_S)
         call.restart_clock()
@@ -750,7 +760,7 @@ async def _register_patiently(call: RpcCall, instances: list[ServiceInstance]) -
 
 async def delete_service(call: RpcCall) -> Message:
     """Remove a service instance; it is no error if the instance is gone already."""
-    id_, state = call.text("ID"), call.services.view.state()
+    id_, state = call.text("ID"), call.backend.view.state()
     known = state.services.get(id_)
     await call.authenticate(None if known is None else known.node_id)
     return {"Index": await services.update(call, "", (), (id_,))}
@@ -774,13 +784,16 @@ async def get_service(call: RpcCall) -> Message:
         call.text("Namespace") or DEFAULT_NAMESPACE,
         call.text("ServiceName"),
     )
-    choice, paging = services.parse_choice(call.text("Choose")), fit(call.body, Paging)
-    claims = claims_of(call.services.view.state(), call.token())
-    healthy = call.services.config.services_healthy_only
+    choice, paging = (
+        services.parse_choice(call.text("Choose")),
+        to_struct(call.body, Paging),
+    )
+    claims = claims_of(call.backend.view.state(), call.token())
+    healthy = call.backend.config.services_healthy_only
     own_id = claims.allocation_id if claims else ""
     shown = services.Shown(healthy, claims is not None, own_id=own_id)
     if healthy:
-        unheard = services.unheard_for(call.services.view.state(), claims)
+        unheard = services.unheard_for(call.backend.view.state(), claims)
         shown = shown._replace(unheard=unheard)
     interest = services.interest_in(
         namespace, name, choice if paging.is_whole else None, shown
@@ -788,7 +801,7 @@ async def get_service(call: RpcCall) -> Message:
     state, reply = await _read_services(call, namespace, interest, shown.index_in)
     if paging.filter:
         found = await services.instances_matching(
-            state, namespace, name, paging.filter, shown, call.services.clock
+            state, namespace, name, paging.filter, shown, call.backend.clock
         )
     else:
         found = services.instances_of(state, namespace, name, shown=shown)
@@ -803,7 +816,7 @@ async def list_services(call: RpcCall) -> Message:
     namespace = call.text("Namespace") or DEFAULT_NAMESPACE
     # A template watches each service that it reads. Other callers come through the HTTP API
     # of Nomad's agent, and may wait on this list for a change of any instance.
-    is_task = claims_of(call.services.view.state(), call.token()) is not None
+    is_task = claims_of(call.backend.view.state(), call.token()) is not None
     key_of = service_names_key if is_task else namespace_services_key
     interest = Interest(SERVICES, key_of(namespace))
     state, reply = await _read_services(call, namespace, interest, services.table_index)
@@ -826,7 +839,7 @@ async def read_variable(call: RpcCall) -> Message:
     variable = state.variables.get(key)
     if variable is None:
         return {**reply, "Data": None}
-    items = await call.services.keyring.decrypt(variable)
+    items = await call.backend.keyring.decrypt(variable)
     return {**reply, "Data": variable_shown(variable, items)}
 
 
@@ -842,12 +855,12 @@ async def list_variables(call: RpcCall) -> Message:
         for name in (state.namespace_names if is_of_all else (namespace,))
         for key in keys_under(state, name, prefix)
     ]
-    may, pace, stubs = call.identity().permissions, Pace(call.services.clock), []
+    may, pace, stubs = call.identity().permissions, Pace(call.backend.clock), []
     for one in found:
         if may.allows_variable(*one.key, VARIABLE_LIST):
             stubs.append(variable_stub(one))
         await pace.pause_if_due()
-    paging = fit(call.body, Paging)
+    paging = to_struct(call.body, Paging)
     page, token = await page_of(call, paging, stubs, VariableStub, lambda one: one.path)
     return {**reply, "Data": page, "NextToken": token}
 
@@ -861,7 +874,7 @@ async def _identify(call: RpcCall) -> ACLToken | None:
     Such a token must not cause an error: after any error, an agent goes on with what it has cached.
     """
     await make_fresh(call)
-    if call.services.config.acl_enabled:
+    if call.backend.config.acl_enabled:
         try:
             call.permit(ANY_TOKEN)
         except ProblemError:
@@ -878,10 +891,10 @@ async def who_am_i(call: RpcCall) -> Message:
     template makes this call before each read.
     """
     await wait_until_recovered(call)
-    token, task = None, claims_of(call.services.view.state(), call.token())
+    token, task = None, claims_of(call.backend.view.state(), call.token())
     if task is None:
         token = await _identify(call)
-        task = claims_of(call.services.view.state(), call.token())
+        task = claims_of(call.backend.view.state(), call.token())
     if task is not None:
         claims = {
             "AllocationID": task.allocation_id,
@@ -898,7 +911,7 @@ async def who_am_i(call: RpcCall) -> Message:
         "AccessorID": token.accessor_id,
         "ExpirationTime": token.expiration_time if token.expiration_time.ns else None,
         "Name": token.name,
-        "Policies": policy_names(call.services.view.state(), token),
+        "Policies": policy_names(call.backend.view.state(), token),
         # The agent sent this secret itself, and uses it to fetch the policies.
         "SecretID": call.token(),
         "Type": token.type,
@@ -908,7 +921,7 @@ async def who_am_i(call: RpcCall) -> Message:
 
 async def get_policies(call: RpcCall) -> Message:
     """Return the requested ACL policies, but only those that the caller's token has now."""
-    wanted = set(fit(call.body, Arguments).names or ())
+    wanted = set(to_struct(call.body, Arguments).names or ())
     return await _policies(call, wanted.__contains__)
 
 
@@ -919,10 +932,10 @@ async def get_claim_policies(call: RpcCall) -> Message:
 
 async def _policies(call: RpcCall, is_wanted: Callable[[str], bool]) -> Message:
     token = await _identify(call)
-    state, found = call.services.view.state(), {}
+    state, found = call.backend.view.state(), {}
     for name in filter(is_wanted, policy_names(state, token) if token else ()):
         record = state.acl_policies[name]
-        policy = call.services.resolver.parsed(record)
+        policy = call.backend.resolver.parsed(record)
         assert isinstance(policy, Policy), "a token with an unusable policy is refused"
         found[name] = {
             # Agents cache compiled rules by name and index, which a restore may reuse.

@@ -18,7 +18,7 @@ from nodestate.calls.handshakes import (
 from nodestate.calls.sockets import counted_address, is_for_client
 from nodestate.config.listening import listen_address
 from nodestate.errors import ConfigError, FrameError, listening_reason
-from nodestate.ports import Spawner
+from nodestate.interfaces import Spawner
 from nodestate.rpc.admissions import admit_connected
 from nodestate.rpc.codec import STREAMING, TLS, YAMUX, decode
 from nodestate.rpc.connection import Connection, MemoryBudget, Stream

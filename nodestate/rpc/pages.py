@@ -40,7 +40,7 @@ async def page_of(
     wanted = compile_filter(sent.filter, kind) if sent.filter else None
     first = tuple(sent.next_token.split(".", 1))
     page: list[R] = []
-    pace = Pace(call.services.clock)
+    pace = Pace(call.backend.clock)
     for one in reversed(records) if sent.reverse else records:
         await pace.pause_if_due()
         key: tuple[str, ...] = (id_of(one),)

@@ -66,7 +66,7 @@ class ReportBatcher:
         return batch.outcome.index
 
     async def _propose(self, call: Caller, batch: _Batch) -> None:
-        services = call.services
+        backend = call.backend
         try:
             try:
                 if batch.byte_count < BATCH_BYTES_MAX:
@@ -77,8 +77,8 @@ class ReportBatcher:
             batch.outcome = await call.propose(
                 ReportAllocations(
                     reports=tuple(batch.reports.values()),
-                    at_ns=services.clock.now_ns(),
-                    seed=services.ids.new_seed(),
+                    at_ns=backend.clock.now_ns(),
+                    seed=backend.ids.new_seed(),
                 )
             )
         except NodestateError as error:

@@ -7,9 +7,9 @@ from typing import Any, Final
 
 from nodestate.config.settings import is_loopback
 from nodestate.errors import NoPathError, RpcError
+from nodestate.interfaces import AgentSocket, Leadership, StateView
 from nodestate.model.acl import secret_digest
 from nodestate.model.node import NodeKey
-from nodestate.ports import AgentSocket, Leadership, StateView
 from nodestate.rpc.codec import CALLS, STREAMING, Message, MessageStream
 from nodestate.rpc.connection import Connection, MemoryBudget, Stream
 from nodestate.rpc.signs import Signs
@@ -23,7 +23,7 @@ _WILDCARDS: Final = frozenset({"0.0.0.0", "[::]"})  # noqa: S104  compared, neve
 
 
 class Router:
-    """Tracks the agents that are connected here, and calls any agent; a `ports.AgentRouter`.
+    """Tracks the agents that are connected here, and calls any agent; an `interfaces.AgentRouter`.
 
     An agent that is connected to another server is reached through `tunnels`. `rpc_addresses` has
     each server's advertised address. `budget` limits the memory of all agents' connections, of

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from typing_extensions import override
 
-from nodestate.ports import AgentSocket
+from nodestate.interfaces import AgentSocket
 from nodestate.rpc.connection import Connection
 from nodestate.wire.agent_proxy import SOCKET_MESSAGE_BYTES_MAX
 

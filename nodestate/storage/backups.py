@@ -21,8 +21,8 @@ from msgspec.structs import replace
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import SnapshotError
 from nodestate.fsm.snapshot import filled_tables
+from nodestate.interfaces import SavedSnapshot
 from nodestate.portable import forget_cached, sync_all, sync_data, sync_directory
-from nodestate.ports import SavedSnapshot
 from nodestate.storage.directory import DIRECTORY_MODE, FILE_MODE
 from nodestate.storage.disk import STAGED_BYTES_UNSYNCED_MAX, UNFINISHED_SUFFIX
 from nodestate.storage.snapshot_format import (

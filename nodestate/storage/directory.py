@@ -9,8 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from nodestate.interfaces import DirectoryIdentity
 from nodestate.portable import list_directory, sync_all
-from nodestate.ports import DirectoryIdentity
 from nodestate.storage.identity import IDENTITY_FILE, is_foreign
 
 FILE_MODE: Final = 0o600

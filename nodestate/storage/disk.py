@@ -1,4 +1,4 @@
-"""Implements `ports.Disk` with the real files in one server's data directory.
+"""Implements `interfaces.Disk` with the real files in one server's data directory.
 
 Apart from the history, only this module writes to that directory. Every `OSError` becomes a
 `JournalError` that names the file and the operation.
@@ -20,6 +20,7 @@ from typing import Final, TypeVar
 import structlog
 
 from nodestate.errors import JournalError, UnsyncedNameError, system_reason
+from nodestate.interfaces import DirectoryIdentity, DiskFile, FileStamp
 from nodestate.portable import (
     boot_id,
     forget_cached,
@@ -28,7 +29,6 @@ from nodestate.portable import (
     sync_data,
     sync_directory,
 )
-from nodestate.ports import DirectoryIdentity, DiskFile, FileStamp
 from nodestate.storage.directory import DIRECTORY_MODE, Directory
 from nodestate.storage.writer import WriterThread
 

@@ -32,7 +32,7 @@ class OpenFile(Protocol):
 
 
 class ReadableDirectory(Protocol):
-    """The part of `ports.Disk` that reads. Each method raises `JournalError`."""
+    """The part of `interfaces.Disk` that reads. Each method raises `JournalError`."""
 
     def names(self) -> list[str]: ...
 

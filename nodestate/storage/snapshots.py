@@ -20,8 +20,8 @@ from nodestate.clock import Clock, Pace
 from nodestate.errors import JournalError, RequestError, SnapshotError
 from nodestate.fsm.snapshot import StateLoader, encode_pieces
 from nodestate.fsm.state import State
+from nodestate.interfaces import Disk, SavedSnapshot, StagedFile, UploadedSnapshot
 from nodestate.model.job import JOB_COUNT_MAX
-from nodestate.ports import Disk, SavedSnapshot, StagedFile, UploadedSnapshot
 from nodestate.storage.snapshot_format import (
     FRAME_BYTES,
     OPENING_BYTES_MAX,
@@ -420,7 +420,7 @@ on the stack."""
 
 
 class DiskUpload:
-    """A snapshot that an operator uploads to restore it; implements `ports.SnapshotUpload`.
+    """A snapshot that an operator uploads to restore it; implements `interfaces.SnapshotUpload`.
 
     The file is never mistaken for one of this server's own snapshots. `close` removes it, or else
     the server's next start does.

@@ -10,10 +10,10 @@ from collections import Counter
 from msgspec.structs import replace
 
 from nodestate.fsm.disconnects import decide_silence
-from nodestate.fsm.evaluations import Cause
+from nodestate.fsm.evaluations import AppliedEntry
 from nodestate.fsm.jobs import prune_versions
 from nodestate.fsm.namespaces import all_namespaces
-from nodestate.fsm.rules import EVOLVE
+from nodestate.fsm.registry import EVOLVE
 from nodestate.fsm.state import State
 from nodestate.fsm.summaries import job_status
 from nodestate.model.allocation import COMPLETE, FAILED, LOST, PENDING, RUNNING, UNKNOWN
@@ -85,8 +85,10 @@ def _settle_disconnects(state: State, index: int) -> None:
     for key, node in list(state.nodes.items()):
         if node.status is not NodeStatus.DISCONNECTED:
             continue
-        cause = Cause(index, node.status_updated_at * NANOSECONDS, bytes.fromhex(key))
-        status, events = decide_silence(state, key, cause)
+        entry = AppliedEntry(
+            index, node.status_updated_at * NANOSECONDS, bytes.fromhex(key)
+        )
+        status, events = decide_silence(state, key, entry)
         for event in events:
             EVOLVE[type(event)](state, event)
         if status is not node.status:

@@ -23,11 +23,11 @@ Invariants:
 from nodestate.templating.limits import TemplateError
 from nodestate.templating.records import (
     Dependency,
-    Keeping,
     Rendering,
     Service,
     ServiceName,
     Silence,
+    SilenceRule,
     Variable,
     VariableMetadata,
 )
@@ -37,11 +37,11 @@ from nodestate.templating.syntax import Template, parse
 __all__ = [
     "FUNCTIONS",
     "Dependency",
-    "Keeping",
     "Rendering",
     "Service",
     "ServiceName",
     "Silence",
+    "SilenceRule",
     "Template",
     "TemplateError",
     "Variable",

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from nodestate.templating.limits import Budget, EvaluationError
-from nodestate.templating.records import Dependency, Keeping
+from nodestate.templating.records import Dependency, SilenceRule
 from nodestate.templating.values import (
     ANY_LIST,
     ANY_MAP,
@@ -30,7 +30,7 @@ class Context:
     known: Mapping[Dependency, Any]
     execute: Callable[[bytes, object], bytes]
     budget: Budget = field(default_factory=Budget)
-    keeping: Keeping = Keeping.IF_EMPTY
+    keeping: SilenceRule = SilenceRule.IF_EMPTY
     used: dict[Dependency, object] = field(default_factory=dict)
     """The dependencies that were read so far, each with the value that the template sees."""
     missing: set[Dependency] = field(default_factory=set)

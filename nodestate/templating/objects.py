@@ -17,10 +17,10 @@ from nodestate.templating.limits import (
 from nodestate.templating.printing import date_of
 from nodestate.templating.records import (
     Dependency,
-    Keeping,
     Service,
     ServiceName,
     Silence,
+    SilenceRule,
     Variable,
     VariableMetadata,
 )
@@ -198,13 +198,13 @@ def _selected(
                 judged.append(replace(one, status="critical"))
         return judged
 
-    if context.keeping is Keeping.WHILE_SUSPECTED:
+    if context.keeping is SilenceRule.WHILE_SUSPECTED:
         judged = keeping(Silence.SUSPECTED)
     else:
         judged = keeping()
     if any(one.status in ("", "passing") for one in judged):
         found = select(judged)
-        if found or context.keeping is Keeping.AS_IN_0_5_0:
+        if found or context.keeping is SilenceRule.AS_IN_0_5_0:
             return found
     return select(keeping(*Silence))
 

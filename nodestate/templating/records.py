@@ -71,7 +71,7 @@ class Silence(Enum):
     """The node is disconnected, but the servers suspect the network, and wait for the node."""
 
 
-class Keeping(Enum):
+class SilenceRule(Enum):
     """The rule for when a rendering still treats an instance on a silent node as healthy.
 
     Under every rule it does so if the service would otherwise have no healthy instance.

@@ -14,7 +14,7 @@ from nodestate.templating.limits import (
 )
 from nodestate.templating.objects import METHODS, OBJECT_FUNCTIONS, sorted_pairs
 from nodestate.templating.printing import shown
-from nodestate.templating.records import Dependency, Keeping, Rendering
+from nodestate.templating.records import Dependency, Rendering, SilenceRule
 from nodestate.templating.sprig import SPRIG
 from nodestate.templating.syntax import (
     Body,
@@ -52,7 +52,7 @@ def render(
     environment: Mapping[str, str],
     known: Mapping[Dependency, object],
     is_missing_key_an_error: bool = False,
-    keeping: Keeping = Keeping.IF_EMPTY,
+    keeping: SilenceRule = SilenceRule.IF_EMPTY,
 ) -> Rendering:
     """Render the template with the data in `known`, or raise `TemplateError`.
 

@@ -5,7 +5,7 @@ from typing import Any, ClassVar, Final, Self
 
 import msgspec
 
-from nodestate.model.decoding import Handwritten
+from nodestate.model.decoding import StrictBody
 from nodestate.model.node import Record
 from nodestate.model.text import NO_TIME, Timestamp
 
@@ -15,21 +15,21 @@ SOCKET_MESSAGE_BYTES_MAX: Final = 256 << 10
 """The size limit of a message on the WebSocket between nodestate's own agent and a server."""
 
 
-class RestartSent(Handwritten, frozen=True, kw_only=True):
+class RestartSent(StrictBody, frozen=True, kw_only=True):
     """The task to restart; by default all running tasks, with `AllTasks` every task."""
 
     task_name: str = ""
     all_tasks: bool = False
 
 
-class SignalSent(Handwritten, frozen=True, kw_only=True):
+class SignalSent(StrictBody, frozen=True, kw_only=True):
     """The signal to send (by default SIGKILL), and the task (by default all tasks)."""
 
     task: str = ""
     signal: str = ""
 
 
-class MetadataSent(Handwritten, frozen=True, kw_only=True):
+class MetadataSent(StrictBody, frozen=True, kw_only=True):
     """Node metadata to set, as an object of strings; null removes a key."""
 
     lenient_keys: ClassVar[tuple[str, ...]] = ("Reason",)

@@ -4,7 +4,7 @@ from typing import ClassVar
 
 import msgspec
 
-from nodestate.model.decoding import Handwritten
+from nodestate.model.decoding import StrictBody
 from nodestate.model.deployment import Deployment, ScalingEvent
 from nodestate.model.job import Opaque
 from nodestate.model.node import Record
@@ -36,7 +36,7 @@ class DeploymentProgress(Record, frozen=True, kw_only=True):
     waits_for: tuple[GroupWaiting, ...] = ()
 
 
-class DeploymentSent(Handwritten, frozen=True, kw_only=True):
+class DeploymentSent(StrictBody, frozen=True, kw_only=True):
     """A change of a deployment; `DeploymentID` repeats the id in the path."""
 
     deployment_id: str = ""
@@ -66,7 +66,7 @@ class HealthSent(DeploymentSent, frozen=True, kw_only=True):
     )
 
 
-class RevertSent(Handwritten, frozen=True, kw_only=True):
+class RevertSent(StrictBody, frozen=True, kw_only=True):
     """The job version to revert to, and optionally the expected current version."""
 
     decisive_key: ClassVar[str] = "JobVersion"
@@ -77,7 +77,7 @@ class RevertSent(Handwritten, frozen=True, kw_only=True):
     namespace: str = ""
 
 
-class StabilitySent(Handwritten, frozen=True, kw_only=True):
+class StabilitySent(StrictBody, frozen=True, kw_only=True):
     """A job version to mark as stable or unstable."""
 
     decisive_key: ClassVar[str] = "JobVersion"
@@ -94,7 +94,7 @@ class StabilityWritten(Record, frozen=True, kw_only=True):
     index: int = 0
 
 
-class ScaleSent(Handwritten, frozen=True, kw_only=True):
+class ScaleSent(StrictBody, frozen=True, kw_only=True):
     """A new count for the task group in `Target`; without `Count`, only an event is recorded."""
 
     count: int | None = None

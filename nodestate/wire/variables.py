@@ -5,7 +5,7 @@ from typing import Any, ClassVar, Final
 from msgspec import UNSET, UnsetType
 from typing_extensions import override
 
-from nodestate.model.decoding import Handwritten
+from nodestate.model.decoding import StrictBody
 from nodestate.model.node import Record
 from nodestate.model.text import format_duration
 from nodestate.model.variable import Variable, VariableLock
@@ -18,7 +18,7 @@ Agents match on both.
 """
 
 
-class LockSent(Handwritten, frozen=True, kw_only=True):
+class LockSent(StrictBody, frozen=True, kw_only=True):
     """A variable's lock: `TTL` and `LockDelay` (such as `15s`) to acquire it, or else its `ID`."""
 
     id: str = ""
@@ -45,7 +45,7 @@ class LockShown(Record, frozen=True, kw_only=True):
         return f"LockShown(ttl={self.ttl!r}, index={self.index})"
 
 
-class VariableSent(Handwritten, frozen=True, kw_only=True):
+class VariableSent(StrictBody, frozen=True, kw_only=True):
     """The items of a variable. `Namespace` is used only if the query names no namespace."""
 
     decisive_key: ClassVar[str] = "Items"

@@ -15,7 +15,7 @@ from nodestate.model.allocation import (
     TaskState,
     Wait,
 )
-from nodestate.model.decoding import Handwritten
+from nodestate.model.decoding import StrictBody
 from nodestate.model.deployment import GroupRollout
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job, JobAction, JobSummary, Opaque
@@ -180,7 +180,7 @@ class JobSubmission(SubmissionSent, frozen=True, kw_only=True):
     version: int = 0
 
 
-class JobSent(Handwritten, frozen=True, kw_only=True):
+class JobSent(StrictBody, frozen=True, kw_only=True):
     """A job to register.
 
     `EvalPriority` is for this request's evaluation only. `Submission` is kept with the job
@@ -199,7 +199,7 @@ class JobSent(Handwritten, frozen=True, kw_only=True):
     namespace: str = ""
 
 
-class DispatchSent(Handwritten, frozen=True, kw_only=True):
+class DispatchSent(StrictBody, frozen=True, kw_only=True):
     """A request to dispatch a parameterized job, with the child's inputs; `Payload` is base64."""
 
     lenient_keys: ClassVar[tuple[str, ...]] = ("Priority",)
@@ -222,13 +222,13 @@ class ActionListed(JobAction, frozen=True, kw_only=True):
     task_name: str = ""
 
 
-class ValidationSent(Handwritten, frozen=True, kw_only=True):
+class ValidationSent(StrictBody, frozen=True, kw_only=True):
     """A job to validate."""
 
     job: Opaque = None
 
 
-class PlanSent(Handwritten, frozen=True, kw_only=True):
+class PlanSent(StrictBody, frozen=True, kw_only=True):
     """A job to plan in a dry run."""
 
     job: Opaque = None
@@ -236,7 +236,7 @@ class PlanSent(Handwritten, frozen=True, kw_only=True):
     namespace: str = ""
 
 
-class EvalOptionsSent(Handwritten, frozen=True, kw_only=True):
+class EvalOptionsSent(StrictBody, frozen=True, kw_only=True):
     """Options for evaluating a job.
 
     `ForceReschedule` replaces the job's failed allocations at once.
@@ -245,7 +245,7 @@ class EvalOptionsSent(Handwritten, frozen=True, kw_only=True):
     force_reschedule: bool = False
 
 
-class EvaluationSent(Handwritten, frozen=True, kw_only=True):
+class EvaluationSent(StrictBody, frozen=True, kw_only=True):
     """A request to evaluate a job; the body is optional."""
 
     job_id: str = ""
@@ -282,7 +282,7 @@ class FullEvaluation(Evaluation, frozen=True, kw_only=True):
     related_evals: Annotated[tuple[EvaluationStub, ...], MAY_BE_ABSENT] = ()
 
 
-class EvaluationsSent(Handwritten, frozen=True, kw_only=True):
+class EvaluationsSent(StrictBody, frozen=True, kw_only=True):
     """The evaluations to delete: by their ids, or by a filter over all namespaces."""
 
     eval_ids: tuple[str, ...] = msgspec.field(name="EvalIDs", default=())
@@ -475,7 +475,7 @@ class AllocationsReported(Record, frozen=True, kw_only=True):
     index: int = 0
 
 
-class CapabilitiesSent(Handwritten, frozen=True, kw_only=True):
+class CapabilitiesSent(StrictBody, frozen=True, kw_only=True):
     """The drivers and network modes allowed in a namespace; if any are enabled, only those are."""
 
     lenient_keys: ClassVar[tuple[str, ...]] = (
@@ -489,7 +489,7 @@ class CapabilitiesSent(Handwritten, frozen=True, kw_only=True):
     disabled_network_modes: tuple[str, ...] | None = None
 
 
-class NamespaceSent(Handwritten, frozen=True, kw_only=True):
+class NamespaceSent(StrictBody, frozen=True, kw_only=True):
     """A namespace to create or replace."""
 
     name: str = ""

@@ -4,7 +4,7 @@ import asyncio
 from contextlib import asynccontextmanager, suppress
 
 from nodestate.agents.host.directory import open_directory
-from nodestate.agents.host.drivers.interface import Start
+from nodestate.agents.host.drivers.interface import StartRequest
 from nodestate.agents.host.drivers.process import Processes
 from nodestate.agents.host.folders import LocalFolders
 from nodestate.agents.host.launch import plan_launch
@@ -30,7 +30,7 @@ def start_of(path, task):
     (spec,), node = one.group.tasks, NODE | {"Drivers": {task["Driver"]: {}}}
     launch = plan_launch(one, spec, node, path / "alloc" / one.id)
     LocalFolders(path / "alloc").make_at_once(launch, None)
-    return Start(
+    return StartRequest(
         one, spec, node, launch, lambda _: None, asyncio.Event().wait, lambda _: None
     )
 

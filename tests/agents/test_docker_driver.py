@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 from nodestate.agents.host.directory import open_directory
 from nodestate.agents.host.drivers.docker import driver as docker
 from nodestate.agents.host.drivers.docker.container import RETRY_S
-from nodestate.agents.host.drivers.interface import Start, TemporaryLaunchError
+from nodestate.agents.host.drivers.interface import StartRequest, TemporaryLaunchError
 from nodestate.agents.host.facts import DockerSpec, Facts, HostSpec
 from nodestate.clock import SystemIdSource
 from nodestate.jobspec.features import FEATURES
@@ -54,7 +54,7 @@ class Node:
         launch = {"environment": {}, "logs": "", "kill_timeout_s": 600}
         launch["directory"] = str(Path(self.path, "alloc", id_, "web"))
         (task,), never = assignment.group.tasks, asyncio.Event().wait
-        return Start(
+        return StartRequest(
             assignment, task, node, launch, self.notes.append, never, self.notes.append
         )
 

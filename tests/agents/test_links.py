@@ -10,9 +10,9 @@ from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink
 from nodestate.client import ONCE, Client
 from nodestate.errors import UnreachableError
+from nodestate.interfaces import ServerAddress
 from nodestate.model.allocation import TaskEvent, TaskState
 from nodestate.model.node import OWN_BUILD
-from nodestate.ports import ServerAddress
 from tests.api.conftest import NODE_ID, SECRET, running_api
 from tests.api.leading import leading_api
 from tests.api.working import run_job

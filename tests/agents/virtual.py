@@ -8,7 +8,7 @@ from cluster.simulation.machine import SimulatedMachine
 from nodestate.agents.host.service import HostAgent
 from nodestate.agents.links import HttpLink
 from nodestate.testing.simulated.loop import run
-from nodestate.testing.simulated.ports import SimulatedClock
+from nodestate.testing.simulated.stand_ins import SimulatedClock
 from tests.agents.assigned import ALLOCATION_ID, SECOND, assigned
 from tests.agents.cluster import FakeClient, FakeCluster, unreachable
 from tests.fakes import SequentialIds

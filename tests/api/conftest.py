@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import structlog
 
-from nodestate.api.call import Services
+from nodestate.api.call import HttpBackend
 from nodestate.api.connections import ConnectionServer
 from nodestate.api.server import build_server
 from nodestate.calls.checkups import Checkups
@@ -22,6 +22,7 @@ from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError
 from nodestate.history.file import HistoryFile
 from nodestate.history.recorder import History
+from nodestate.interfaces import ServerAddress
 from nodestate.logs import LogFeed
 from nodestate.metrics import MetricsRegistry
 from nodestate.model.command import UpdateNodeStatus
@@ -41,7 +42,6 @@ from nodestate.model.outcome import (
     TimersAnswer,
     TroublesAnswer,
 )
-from nodestate.ports import ServerAddress
 from nodestate.storage.snapshots import DiskUpload
 from nodestate.testing.simulated.disk import MemoryDisk
 from tests.build import NODE_ID, SECRET_ID, group_body, node_body
@@ -161,7 +161,7 @@ class Api:
     feed: LogFeed
     server: ConnectionServer
     port: int
-    services: Services
+    services: HttpBackend
     questions: list[Any] = field(default_factory=list)
     reset_index: int = 0
     """The index that the leader reads from its file for resetting the ACL bootstrap."""
@@ -290,7 +290,7 @@ async def running_api(**settings):
             logger=logger_into(logs),
         )
         replica.history.begin(replica.state(), replica.applied_index())
-    services = Services(
+    services = HttpBackend(
         config=config,
         history=replica.history,
         proposer=proposer,

@@ -14,7 +14,7 @@ from nodestate.calls.problems import SHORTEST_BODIES
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.model.allocation import TASK_EVENTS_MAX
 from nodestate.model.command import RegisterNodes
-from nodestate.model.decoding import fit
+from nodestate.model.decoding import to_struct
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.node_id import node_key
 from nodestate.model.outcome import (
@@ -510,7 +510,9 @@ def entries(count):
 def padded(byte_count):
     """Return fields of a node that has so many bytes of JSON."""
     texts = {f"{number:02}": "a" * 16_000 for number in range(32)}
-    measured = msgspec.json.encode(fit(node_body(Meta={**texts, "last": ""}), NodeSent))
+    measured = msgspec.json.encode(
+        to_struct(node_body(Meta={**texts, "last": ""}), NodeSent)
+    )
     return {"Meta": {**texts, "last": "a" * (byte_count - len(measured))}}
 
 

@@ -706,14 +706,14 @@ def sent_with(secret, *, acl_enabled=True):
     key = node_key(NODE_ID)
     state.put_at(State.nodes, key, Node(id=NODE_ID))
     state.put_at(State.node_secrets, key, secret_digest(SECRET))
-    services = SimpleNamespace(
+    backend = SimpleNamespace(
         config=SimpleNamespace(acl_enabled=acl_enabled),
         view=SimpleNamespace(state=lambda: state),
         resolver=Resolver(),
         clock=FakeClock(),
     )
     return SimpleNamespace(
-        services=services, token=lambda: secret, address=lambda: ADDRESS
+        backend=backend, token=lambda: secret, address=lambda: ADDRESS
     )
 
 

@@ -9,8 +9,8 @@ from hashlib import sha256
 import pytest
 from msgspec.structs import replace
 
+from nodestate.interfaces import ServerAddress
 from nodestate.model.command import ReportAllocations
-from nodestate.ports import ServerAddress
 from tests.api.commands import READ_NEW, READ_OLD, TOOLS, drain
 from tests.api.conftest import NODE_ID, OTHER_ID, SECRET
 from tests.api.working import add_node, schedule, submit

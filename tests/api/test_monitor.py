@@ -11,8 +11,8 @@ import pytest
 import structlog
 
 from nodestate.api.endpoints.status import FRAME_BYTES_MAX, NOT_PERMITTED, TOO_SLOW
+from nodestate.interfaces import ServerAddress
 from nodestate.logs import LISTENERS_MAX, WAITING_BYTES_MAX, configure_logging
-from nodestate.ports import ServerAddress
 from tests.api.conftest import NODE_ID, UNKNOWN_ID
 from tests.api.guarding import FREE_NUMBER
 from tests.api.streaming import streaming

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from nodestate.api import views
-from nodestate.api.call import Services
+from nodestate.api.call import HttpBackend
 from nodestate.api.lists import Selection
 from nodestate.calls.changes import ChangeLogs, Feeds, Interest, RecentChanges
 from nodestate.calls.forgotten import ForgottenNodes
@@ -52,7 +52,7 @@ async def fill_caches(api):
         ),
         Feeds: lambda: services.feeds.of(key(1)).cursor == cursor,
         ForgottenNodes: lambda: services.forgotten.was_closed(key(9)) is not None,
-        Services: lambda: services.lists is lists,
+        HttpBackend: lambda: services.lists is lists,
     }
 
 
@@ -89,7 +89,7 @@ async def test_a_replaced_state_is_no_longer_observed(api):
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize("kind", [ChangeLogs, RecentChanges, Feeds, Services])
+@pytest.mark.parametrize("kind", [ChangeLogs, RecentChanges, Feeds, HttpBackend])
 async def test_a_cache_that_raises_is_reset_and_harms_no_other(api, monkeypatch, kind):
     caches = await fill_caches(api)
 

@@ -9,11 +9,11 @@ from nodestate.calls.forgotten import returns_closed
 from nodestate.config.settings import ServerConfig
 from nodestate.fsm.nodes import JOINED_CLOSED
 from nodestate.fsm.state import State
+from nodestate.interfaces import ServerAddress
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.node import Hold, Node
 from nodestate.model.outcome import Accepted, HeartbeatAnswer
 from nodestate.model.versions import LIVENESS_VERSION, without_newer_fields
-from nodestate.ports import ServerAddress
 from nodestate.wire.agent_proxy import SOCKET_MESSAGE_BYTES_MAX
 from tests.api.conftest import NODE_PATH, QUESTION, SECRET, TTL_NS, UNKNOWN_ID
 from tests.api.guarding import KEY, OTHER_SECRET, READER, told

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from nodestate.api.route import READS
 from nodestate.calls.problems import NOT_RECOVERED
-from nodestate.ports import Recovery
+from nodestate.interfaces import Recovery
 from tests.api.conftest import OTHER_ID
 from tests.api.everything import (
     MANAGER,

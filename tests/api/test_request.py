@@ -21,7 +21,7 @@ from nodestate.api.request import (
 from nodestate.calls.problems import ProblemError
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import RequestError
-from nodestate.model.decoding import UNKNOWN_KEYS_MAX, fit
+from nodestate.model.decoding import UNKNOWN_KEYS_MAX, to_struct
 from nodestate.model.encoding import encode_json
 from nodestate.model.node import (
     DeviceResource,
@@ -199,7 +199,7 @@ class Sent(Record, frozen=True, kw_only=True):
 
 
 def decode_body(body, kind):
-    return fit(parse_body(body), kind)
+    return to_struct(parse_body(body), kind)
 
 
 def refusal(body, kind=Sent):

@@ -5,9 +5,9 @@ configuration and metrics.
 import pytest
 
 from nodestate import __version__
+from nodestate.interfaces import ServerAddress
 from nodestate.model.settings import StateVersion
 from nodestate.model.versions import LATEST_VERSION
-from nodestate.ports import ServerAddress
 from tests.api.conftest import THREE
 from tests.api.guarding import told
 

@@ -15,7 +15,7 @@ from nodestate.api.call import list_by_name
 from nodestate.api.route import READS, Route, list_of
 from nodestate.api.view import Search, Topic, View
 from nodestate.calls.permissions import ANY_TOKEN
-from nodestate.fsm import digests, machine, restores, rules, snapshot
+from nodestate.fsm import digests, machine, registry, restores, snapshot
 from nodestate.fsm.snapshot import StateLoader
 from nodestate.fsm.state import State
 from nodestate.fsm.tables import Table
@@ -72,8 +72,8 @@ def next_release(monkeypatch):
     """Put the declarations where the next release would have them."""
     for module in digests, machine.settings, restores, snapshot, versions:
         monkeypatch.setattr(module, "LATEST_VERSION", NEXT)
-    monkeypatch.setitem(rules.DECIDE, AddToy, DECIDE[AddToy])
-    monkeypatch.setitem(rules.EVOLVE, ToyAdded, EVOLVE[ToyAdded])
+    monkeypatch.setitem(registry.DECIDE, AddToy, DECIDE[AddToy])
+    monkeypatch.setitem(registry.EVOLVE, ToyAdded, EVOLVE[ToyAdded])
     monkeypatch.setitem(views.VIEWS, "toys", TOYS)
     served = ((*routes.ROUTES, ROUTE),)
     monkeypatch.setattr(routes.RouteTable.__init__, "__defaults__", served)

@@ -9,8 +9,8 @@ from posixpath import dirname, join, normpath
 import pytest
 
 from nodestate.api.web import DIRECTORY, EXAMPLES
+from nodestate.interfaces import ServerAddress
 from nodestate.jobspec.drivers import TRAITS
-from nodestate.ports import ServerAddress
 from tests.api.conftest import NODE_PATH
 
 OTHER = "http://127.0.0.1:5646"

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, strategies as st
 
 from nodestate.errors import RequestError
-from nodestate.model.decoding import WHERE_CHARACTERS_MAX, fit, value_at
+from nodestate.model.decoding import WHERE_CHARACTERS_MAX, to_struct, value_at
 from nodestate.model.encoding import encode_json
 from nodestate.model.node import Record
 
@@ -26,12 +26,12 @@ class Whole(Record, frozen=True, kw_only=True):
 
 def refusal(value):
     with pytest.raises(RequestError) as refused:
-        fit(value, Whole)
+        to_struct(value, Whole)
     return str(refused.value)
 
 
 def test_null_is_an_object_that_says_nothing():
-    assert fit(None, Whole) == Whole()
+    assert to_struct(None, Whole) == Whole()
 
 
 @pytest.mark.parametrize(
@@ -54,13 +54,13 @@ def test_a_long_place_is_cut():
 
 
 def test_an_empty_map_is_none():
-    assert fit({"Part": {"Meta": {}}}, Whole) == Whole(part=Part())
+    assert to_struct({"Part": {"Meta": {}}}, Whole) == Whole(part=Part())
 
 
 def test_a_map_of_texts_may_have_nulls():
     sent = {"Part": {"Meta": {"a": None, "b": "x"}}}
 
-    assert fit(sent, Whole) == Whole(part=Part(meta={"a": "", "b": "x"}))
+    assert to_struct(sent, Whole) == Whole(part=Part(meta={"a": "", "b": "x"}))
 
 
 PARTS = st.builds(
@@ -80,7 +80,7 @@ PARTS = st.builds(
     )
 )
 def test_what_is_sent_as_we_write_it_is_what_it_was(whole):
-    assert fit(msgspec.json.decode(encode_json(whole)), Whole) == whole
+    assert to_struct(msgspec.json.decode(encode_json(whole)), Whole) == whole
 
 
 def test_the_last_spelling_of_a_key_that_has_a_value_counts():

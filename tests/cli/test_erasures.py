@@ -3,7 +3,7 @@
 import pytest
 
 from nodestate.cli.job import erasures
-from nodestate.ports import ServerAddress
+from nodestate.interfaces import ServerAddress
 from tests.api.test_erasures import purge_all, writing_behind
 from tests.api.working import submit
 from tests.cli.test_history import typed  # noqa: F401  a fixture

@@ -23,7 +23,7 @@ from nodestate.cli.session import (
     EXIT_UNKNOWN,
     CommandError,
     Session,
-    failing,
+    error_prefix,
 )
 from nodestate.cli.terminal import Console
 from nodestate.client import DEFAULT_ADDRESS
@@ -93,7 +93,7 @@ async def test_the_configured_ca_is_loaded_if_any_address_uses_https(address):
 def test_only_an_unknown_outcome_exits_with_the_unknown_outcome_code(error, code):
     with (
         pytest.raises(CommandError, match="Error draining: ") as caught,
-        failing("Error draining"),
+        error_prefix("Error draining"),
     ):
         raise error
 
@@ -101,7 +101,7 @@ def test_only_an_unknown_outcome_exits_with_the_unknown_outcome_code(error, code
 
 
 def test_an_unexpected_exception_is_not_wrapped_as_a_command_error():
-    with pytest.raises(KeyError), failing("Error draining"):
+    with pytest.raises(KeyError), error_prefix("Error draining"):
         raise KeyError("a defect")
 
 

@@ -12,7 +12,7 @@ from nodestate.client import ONCE, Query, Retries, SyncClient
 from nodestate.errors import OtherClusterError, ResponseError, UnreachableError
 from nodestate.testing import simulated_cluster
 from nodestate.testing.simulated.disk import MemoryDisk
-from nodestate.testing.simulated.ports import Delay
+from nodestate.testing.simulated.stand_ins import Delay
 from tests.client.test_silent_servers import KINDS, blind_s, looping
 
 FOREVER = Retries(watch_forever=True)

@@ -5,7 +5,7 @@ like the real one.
 import pytest
 
 from nodestate.errors import RequestError
-from nodestate.ports import ServerAddress
+from nodestate.interfaces import ServerAddress
 from tests.contracts.servers import DEADLINE_S, on_both
 
 NEWCOMER = ServerAddress("server9", "127.0.0.9:4647", "127.0.0.9:4646")

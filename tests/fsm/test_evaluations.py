@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.fsm.evaluations import (
-    Cause,
+    AppliedEntry,
     decide_node_evaluations,
     derived_id,
 )
@@ -55,7 +55,7 @@ from tests.fsm.work import (
     stop_job,
 )
 
-CAUSE = Cause(entry_index=77, at_ns=START_NS, seed=SEED)
+CAUSE = AppliedEntry(entry_index=77, at_ns=START_NS, seed=SEED)
 WEB = JobKey(("default", "web"))
 
 
@@ -323,9 +323,9 @@ def test_one_for_its_work_and_one_for_each_system_job():
     log = Log(register())
     log.put_allocation(job_id="A", job_type=JobType.BATCH, job_priority=33)
     log.put_system_job("S")
-    cause = Cause(entry_index=77, at_ns=START_NS, seed=SEED)
+    entry = AppliedEntry(entry_index=77, at_ns=START_NS, seed=SEED)
 
-    decided = decide_node_evaluations(log.state, N1, node(), cause, node_modify_index=1)
+    decided = decide_node_evaluations(log.state, N1, node(), entry, node_modify_index=1)
 
     made = [event.evaluation for event in decided]
     assert [(one.job_id, one.type, one.priority) for one in made] == [

@@ -5,8 +5,8 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.fsm import machine
-from nodestate.fsm.cases import is_left_for_dead
 from nodestate.fsm.disconnects import IN_DOUBT
+from nodestate.fsm.rule_cases import is_left_for_dead
 from nodestate.fsm.state import State
 from nodestate.model.command import (
     ConditionReport,

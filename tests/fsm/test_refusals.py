@@ -14,7 +14,7 @@ from nodestate.model.job import JobKey, JobType, Scaling
 from nodestate.model.namespace import Namespace, NamespaceCapabilities
 from nodestate.model.node import NetworkResource
 from nodestate.model.outcome import Accepted, Refused
-from nodestate.model.text import listed
+from nodestate.model.text import fault_list
 from tests.build import group, job
 from tests.fsm.entries import SEED, START_NS
 from tests.fsm.pooling import put_variable
@@ -117,7 +117,7 @@ INVALID = {
     "group count was less than scaling policy minimum: 1 < 2": [scale("web", 1)],
     "group count was greater than scaling policy maximum: 5 > 4": [scale("web", 5)],
     NO_NAMESPACE: [scale("clock", 1, namespace="gone")],
-    listed([NO_NAMESPACE]): [
+    fault_list([NO_NAMESPACE]): [
         about(commands.RevertJob, "clock", "gone", version=0),
         register_job(
             BATCH("clock", periodic=CLOCK, namespace="gone"), needs_namespace=True
@@ -144,11 +144,11 @@ INVALID = {
         dispatch("form", payload=b"x", meta={"c": ""})
     ],
     "can not delete default namespace": [delete_namespace("default")],
-    listed([f'used task driver "java" is {NOT_STRICT}']): [driven("exec", "java")],
-    listed([f'used task drivers ["java" "qemu"] are {NOT_STRICT}']): [
+    fault_list([f'used task driver "java" is {NOT_STRICT}']): [driven("exec", "java")],
+    fault_list([f'used task drivers ["java" "qemu"] are {NOT_STRICT}']): [
         driven("java", "qemu")
     ],
-    listed([f'used group network mode "host" is {NOT_STRICT}']): [
+    fault_list([f'used group network mode "host" is {NOT_STRICT}']): [
         networked(group(network=mode(""))),
         networked(
             group(networks=[mode("bridge")]), group("h", networks=[mode("host")])
@@ -182,12 +182,12 @@ CONFLICT = {
     ],
     'Specified job "shut" is stopped': [dispatch("shut")],
     'job "web" already exists': [dispatch("bare", "web")],
-    listed(['namespace "busy" has non-terminal jobs in regions: [us]']): [
+    fault_list(['namespace "busy" has non-terminal jobs in regions: [us]']): [
         delete_namespace("busy")
     ],
-    listed(['namespace "kept" has variables associated with it in regions: [eu]']): [
-        delete_namespace("kept")
-    ],
+    fault_list(
+        ['namespace "kept" has variables associated with it in regions: [eu]']
+    ): [delete_namespace("kept")],
     'the state still has version 0 of job "web": purge the job, let its allocations and '
     "children end, and collect the garbage (system gc)": [
         about(commands.EraseJob, "web")
@@ -233,7 +233,7 @@ def test_a_command_about_a_deployment_is_told_why_it_is_refused():
         Refused("invalid", f'alloc "{old}" is not part of deployment "{id_}"'),
     ]
     assert cluster.ask(commands.PromoteDeployment, groups=("web", "x")) == Refused(
-        "conflict", listed(['Task group "web" has 1/2 healthy allocations'])
+        "conflict", fault_list(['Task group "web" has 1/2 healthy allocations'])
     )
     assert cluster.ask(commands.ScaleJob, group="web", count=5) == Refused(
         "invalid", "job scaling blocked due to active deployment"

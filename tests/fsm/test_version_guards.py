@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from nodestate.fsm import acl, machine
 from nodestate.fsm.allocations import move_limit
-from nodestate.fsm.cases import Spending
 from nodestate.fsm.disconnects import restore_index
+from nodestate.fsm.rule_cases import Spending
 from nodestate.fsm.state import State
 from nodestate.model.admission import Admission
 from nodestate.model.command import (

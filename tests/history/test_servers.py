@@ -15,11 +15,11 @@ from nodestate.calls.keyring import KEYRING_FILE
 from nodestate.history import recorder
 from nodestate.history.file import FILE_NAME
 from nodestate.history.reading import Wanted, reading
+from nodestate.interfaces import ServerAddress
 from nodestate.model.acl import secret_digest
 from nodestate.model.command import AskOfMember, RaiseVersion
 from nodestate.model.outcome import Accepted, IdempotencyKey
 from nodestate.model.versions import LATEST_VERSION
-from nodestate.ports import ServerAddress
 from tests.build import NODE_ID, SECRET_ID, job_body, key, node_body
 from tests.fsm.entries import eligibility
 from tests.history.keeping import SHOWN_TABLES

@@ -9,7 +9,7 @@ from nodestate.jobspec import rules
 from nodestate.jobspec.defaults import complete_job
 from nodestate.jobspec.rules import CORE, PAYLOAD, refuse_submission
 from nodestate.jobspec.submission import read_submission
-from nodestate.model.text import listed
+from nodestate.model.text import fault_list
 
 S = 1_000_000_000
 TASK = {"Name": "t", "Driver": "exec"}
@@ -22,7 +22,7 @@ STATIC = {"Label": "a", "Value": 80}
 
 
 def faults_of(sent):
-    return listed(rules.faults_of(complete_job(sent)))
+    return fault_list(rules.faults_of(complete_job(sent)))
 
 
 def of_job(**fields):
@@ -38,15 +38,15 @@ def of_task(**fields):
 
 
 def in_group(*faults):
-    return listed([f"Task group g validation failed: {listed(faults)}"])
+    return fault_list([f"Task group g validation failed: {fault_list(faults)}"])
 
 
 def in_network(*faults):
-    return in_group(f"Task group network validation failed: {listed(faults)}")
+    return in_group(f"Task group network validation failed: {fault_list(faults)}")
 
 
 def in_task(*faults, name="t"):
-    return in_group(f"Task {name} validation failed: {listed(faults)}")
+    return in_group(f"Task {name} validation failed: {fault_list(faults)}")
 
 
 @pytest.mark.parametrize("kind", ["service", "batch", "system"])
@@ -55,8 +55,8 @@ def test_a_small_job_is_valid(kind):
 
 
 def test_faults_are_listed_as_nomad_lists_them():
-    assert listed(["a"]) == "1 error occurred:\n\t* a\n\n"
-    assert listed(["a", "b"]) == "2 errors occurred:\n\t* a\n\t* b\n\n"
+    assert fault_list(["a"]) == "1 error occurred:\n\t* a\n\n"
+    assert fault_list(["a", "b"]) == "2 errors occurred:\n\t* a\n\t* b\n\n"
     assert in_group("x").endswith("\t* x\n\n\n\n")
 
 
@@ -102,13 +102,13 @@ def test_a_job_without_a_name_has_no_id_either():
     ],
 )
 def test_names_of_groups(groups, fault):
-    assert of_job(TaskGroups=groups) == listed([fault])
+    assert of_job(TaskGroups=groups) == fault_list([fault])
 
 
 def test_a_system_job_is_once_on_each_node():
     text = of_group(job={"Type": "system"}, Count=2)
 
-    assert text == listed(
+    assert text == fault_list(
         ["Job task group g has count 2. Count cannot exceed 1 with system scheduler"]
     )
 
@@ -118,7 +118,7 @@ def test_all_groups_together_are_limited():
     more = [most[0], {**most[1], "Count": 2}]
 
     assert of_job(TaskGroups=most) == ""
-    assert of_job(TaskGroups=more) == listed(
+    assert of_job(TaskGroups=more) == fault_list(
         ["total count was greater than job_max_count: 50001 > 50000"]
     )
 
@@ -134,7 +134,7 @@ AFFINITY = {"LTarget": "a", "RTarget": "b", "Operand": "="}
     ],
 )
 def test_a_system_job_prefers_nothing(fields, fault):
-    assert of_job(Type="system", **fields) == listed([fault])
+    assert of_job(Type="system", **fields) == fault_list([fault])
     assert of_group(job={"Type": "system"}, **fields) == in_group(fault)
 
 
@@ -281,9 +281,9 @@ def test_any_number_of_attempts_is_counted_at_once(function):
     [
         ({"Name": "a/b"}, "Task name cannot include slashes"),
         ({"Driver": ""}, "Missing task driver"),
-        ({"Resources": {"CPU": 0}}, listed([listed(["minimum CPU value is 1; got 0"])])),
-        ({"Resources": {"MemoryMB": 9}}, listed([listed(["minimum MemoryMB value is 10; got 9"])])),
-        ({"Resources": {"Networks": [{"MBits": -1}]}}, listed(["minimum MBits value is 0; got -1"])),
+        ({"Resources": {"CPU": 0}}, fault_list([fault_list(["minimum CPU value is 1; got 0"])])),
+        ({"Resources": {"MemoryMB": 9}}, fault_list([fault_list(["minimum MemoryMB value is 10; got 9"])])),
+        ({"Resources": {"Networks": [{"MBits": -1}]}}, fault_list(["minimum MBits value is 0; got -1"])),
         ({"LogConfig": {"MaxFiles": 30}},
          "log storage (300 MB) must be less than requested disk capacity (300 MB)"),
         ({"Constraints": [{"Operand": "distinct_hosts"}]},
@@ -305,7 +305,7 @@ def test_a_delay_that_never_grows_is_refused_without_counting_attempts(function,
 def test_a_task_without_a_name():
     assert of_task(Name="") == in_group(
         "Task 1 missing name",
-        f"Task  validation failed: {listed(['Missing task name'])}",
+        f"Task  validation failed: {fault_list(['Missing task name'])}",
     )
 
 
@@ -320,9 +320,9 @@ def test_a_task_without_a_name():
     ],
 )  # fmt: skip
 def test_a_constraint(constraint, why):
-    fault = f"Constraint 1 validation failed: {listed([why])}"
+    fault = f"Constraint 1 validation failed: {fault_list([why])}"
 
-    assert of_job(Constraints=[constraint]) == listed([fault])
+    assert of_job(Constraints=[constraint]) == fault_list([fault])
     assert of_group(Constraints=[constraint]) == in_group(fault)
     assert of_task(Constraints=[constraint]) == in_task(fault)
 
@@ -349,9 +349,9 @@ def test_a_constraint(constraint, why):
 )
 def test_how_many_may_share_a_property(text, why):
     constraint = {"LTarget": "a", "Operand": "distinct_property", "RTarget": text}
-    fault = f"Constraint 1 validation failed: {listed([why])}"
+    fault = f"Constraint 1 validation failed: {fault_list([why])}"
 
-    assert of_job(Constraints=[constraint]) == listed([fault])
+    assert of_job(Constraints=[constraint]) == fault_list([fault])
     assert of_group(Constraints=[constraint]) == in_group(fault)
 
 
@@ -394,7 +394,7 @@ def test_a_job_has_so_many_tasks(count, is_valid):
     text = of_job(TaskGroups=groups)
 
     assert text == (
-        "" if is_valid else listed([f"Job has 1002 tasks, {AT_MOST_TASKS}"])
+        "" if is_valid else fault_list([f"Job has 1002 tasks, {AT_MOST_TASKS}"])
     )
 
 
@@ -451,7 +451,7 @@ def test_a_job_has_so_many_conditions(more):
         "There are 251 constraints, affinities and spreads of the job, its groups and its "
         "tasks, at most 250 are allowed"
     )
-    assert text == (listed([fault]) if more else "")
+    assert text == (fault_list([fault]) if more else "")
 
 
 @pytest.mark.parametrize("more", [0, 1])
@@ -465,7 +465,7 @@ def test_its_conditions_have_so_many_characters(more):
         "Constraints, affinities and spreads of the job, its groups and its tasks have "
         "65537 characters, at most 65536 are allowed"
     )
-    assert text == (listed([fault]) if more else "")
+    assert text == (fault_list([fault]) if more else "")
 
 
 @pytest.mark.parametrize(
@@ -488,7 +488,7 @@ RECORDED = json.loads((Path(__file__).parent / "recorded_validations.json").read
 def test_update_scaling_and_disconnect_are_judged_as_by_nomad_1_6(recorded):
     job, warnings = read_submission(recorded["job"])
 
-    assert (listed(rules.faults_of(job)), warnings) == (
+    assert (fault_list(rules.faults_of(job)), warnings) == (
         recorded["error"],
         recorded["warnings"],
     )
@@ -497,6 +497,6 @@ def test_update_scaling_and_disconnect_are_judged_as_by_nomad_1_6(recorded):
 def test_canaries_count_towards_the_size_of_a_job():
     job, _ = read_submission({"ID": "a", "TaskGroups": [{"Update": {"Canary": 10**9}}]})
 
-    assert "greater than job_max_count: 1000000001 > 50000" in listed(
+    assert "greater than job_max_count: 1000000001 > 50000" in fault_list(
         rules.faults_of(job)
     )

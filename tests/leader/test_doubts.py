@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.config.settings import ServerConfig
-from nodestate.fsm import rules
+from nodestate.fsm import registry
 from nodestate.fsm.state import State
 from nodestate.leader.doubts import SETTLE_S
 from nodestate.model.command import EndDoubt, MissHeartbeats
@@ -511,7 +511,7 @@ async def test_the_nodes_of_a_restored_doubt_get_time_to_return():
 
 
 async def test_a_node_that_raises_holds_up_the_end_of_no_other_doubt(monkeypatch):
-    real, tries = rules.DECIDE[EndDoubt], []
+    real, tries = registry.DECIDE[EndDoubt], []
 
     def decide(state, command, index):
         if key(1) in command.keys:
@@ -519,7 +519,7 @@ async def test_a_node_that_raises_holds_up_the_end_of_no_other_doubt(monkeypatch
             raise ZeroDivisionError
         return real(state, command, index)
 
-    monkeypatch.setitem(rules.DECIDE, EndDoubt, decide)
+    monkeypatch.setitem(registry.DECIDE, EndDoubt, decide)
     world = World(config=ServerConfig(network_doubt_s=10.0))
     services, task = await started(world)
     fleet = Living(world, services)

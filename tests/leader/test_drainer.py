@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
-from nodestate.fsm import rules
+from nodestate.fsm import registry
 from nodestate.fsm.state import State
 from nodestate.leader.drainer import REST_S_MIN, Drainer, DrainMetrics
 from nodestate.leader.term import IDLE_S_MAX
@@ -297,7 +297,7 @@ async def test_a_forced_drain_does_not_end_before_its_marks_are_written(
     if isinstance(failure, Exception):
         world.proposer.errors = [failure]
     else:
-        monkeypatch.setitem(rules.DECIDE, MarkAllocations, lambda *_: failure)
+        monkeypatch.setitem(registry.DECIDE, MarkAllocations, lambda *_: failure)
 
     drain(world, 1, -1)
     await settle()

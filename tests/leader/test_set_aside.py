@@ -7,7 +7,7 @@ import structlog
 from msgspec.structs import replace
 
 from nodestate.errors import NoLeaderError, TextError
-from nodestate.fsm import rules
+from nodestate.fsm import registry
 from nodestate.leader import contacts, housekeeping, launcher, statuses
 from nodestate.leader.guard import (
     ERRORS_MAX,
@@ -89,8 +89,8 @@ class Defect:
 
     def in_check(self, kind, is_met):
         """Raise where a command is decided, as the proposer does before it appends."""
-        broken = self._around(rules.DECIDE[kind], lambda *given: is_met(*given[:2]))
-        self.monkeypatch.setitem(rules.DECIDE, kind, broken)
+        broken = self._around(registry.DECIDE[kind], lambda *given: is_met(*given[:2]))
+        self.monkeypatch.setitem(registry.DECIDE, kind, broken)
 
 
 @pytest.fixture
@@ -133,7 +133,7 @@ CASES = {
     "scheduler proposes": (
         placements,
         (
-            rules.DECIDE,
+            registry.DECIDE,
             commands.ApplyPlan,
             lambda state, sent, _: state.evaluations[sent.plan.eval_id].job_id == "bad",
         ),
@@ -464,7 +464,7 @@ async def test_a_status_is_not_written_again_nor_for_what_is_gone(site):
 
     def events_of(fields, reasons):
         command = commands.ExplainStatus(at_ns=1, reasons=reasons, **fields)
-        return rules.DECIDE[commands.ExplainStatus](site.state, command, 99)
+        return registry.DECIDE[commands.ExplainStatus](site.state, command, 99)
 
     assert [events_of(one, {}) for one in of_both] == [[], []]
     assert [events_of(one, {"launcher": "x"}) for one in gone] == [[], []]
@@ -573,7 +573,7 @@ async def test_a_service_that_keeps_failing_is_shown_until_it_works(
 async def test_a_service_whose_commands_never_have_an_effect_is_shown(
     site, monkeypatch
 ):
-    monkeypatch.setitem(rules.DECIDE, commands.EndHolds, lambda *_: [])
+    monkeypatch.setitem(registry.DECIDE, commands.EndHolds, lambda *_: [])
     await holds(site)
 
     await site.step(30)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from nodestate.local.ending import outliving_reader
+from nodestate.local.ending import ignoring_closed_output
 
 ROOT = Path(__file__).parent.parent.parent
 END_S = 30.0
@@ -82,7 +82,7 @@ def test_a_line_for_a_closed_pipe_does_not_fail_the_last_flush(monkeypatch):
     with os.fdopen(writing, "w", buffering=1) as pipe, monkeypatch.context() as patch:
         patch.setattr(sys, "stdout", pipe)
 
-        outliving_reader(pipe.write)("unread\n")
+        ignoring_closed_output(pipe.write)("unread\n")
 
         pipe.flush()
         assert os.path.samestat(os.fstat(writing), Path(os.devnull).stat())

@@ -4,7 +4,7 @@ from functools import partial
 
 from nodestate.fsm.state import State
 from nodestate.model.job import Constraint, JobKey
-from nodestate.planning.fleet import Fleet
+from nodestate.planning.fleet import FleetCache
 from nodestate.planning.occupancy import Occupancy
 from nodestate.planning.placement import NodeSelector
 from nodestate.planning.roster import Roster
@@ -51,7 +51,7 @@ def occupancy_with(state, *tallied):
     """The job's occupancy, with a tally for each pair of target and group name."""
     occupancy = Occupancy(state, counts_of(state))
     for target, group_name in tallied:
-        values = finish(Fleet().values(state, target))
+        values = finish(FleetCache().values(state, target))
         finish(occupancy.start_tally(target, group_name, values))
     return occupancy
 

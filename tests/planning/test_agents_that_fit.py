@@ -6,7 +6,7 @@ import pytest
 
 from nodestate.jobspec.features import why_task_lacks
 from nodestate.model.node import DrainStrategy
-from nodestate.planning.fleet import Fleet
+from nodestate.planning.fleet import FleetCache
 from nodestate.planning.preview import Fate
 from nodestate.planning.ranking import REASON_LENGTH_MAX, Conditions
 from nodestate.planning.room import find_room
@@ -224,7 +224,7 @@ def test_the_jobs_own_constraint_on_consul_takes_the_place_of_the_rule():
 
 
 def test_consul_is_looked_for_in_the_datacenters_of_each_job():
-    state, fleet = run(job(), roomy(1, attributes=CONSUL)).state, Fleet()
+    state, fleet = run(job(), roomy(1, attributes=CONSUL)).state, FleetCache()
     jobs = [job({"Datacenters": [name]}) for name in ("dc1", "dc2")]
 
     assert [finish(fleet.has_consul(state, one)) for one in jobs] == [True, False]

@@ -12,7 +12,7 @@ from nodestate.fsm.availability import (
     is_failed_or_judged_unhealthy,
     is_serving,
 )
-from nodestate.fsm.buckets import host_of
+from nodestate.fsm.buckets import node_kind
 from nodestate.fsm.deployments import is_done
 from nodestate.model.allocation import present_health
 from tests.fsm.images import decode_state, encode_state
@@ -37,7 +37,7 @@ def verdicts(state, one):
             )
         ],
         (present_health(one), is_available(state, one), is_serving(state, one)),
-        host_of(state.node(one.node_key)),
+        node_kind(state.node(one.node_key)),
     )
 
 

@@ -17,7 +17,7 @@ from nodestate.model.job import JobKey
 from nodestate.model.node import DeviceAttribute, DeviceInstance, DeviceResource
 from nodestate.model.versions import DEVICES_VERSION, LATEST_VERSION
 from nodestate.planning.devices import DeviceNeeds
-from nodestate.planning.fleet import Fleet
+from nodestate.planning.fleet import FleetCache
 from nodestate.planning.preview import Fate
 from nodestate.planning.scheduling import Scheduling
 from tests.build import allocated, new_state
@@ -315,7 +315,7 @@ def test_our_agent_needs_the_feature():
 
 
 def test_groups_with_other_devices_share_no_remembered_failure():
-    state, fleet = running().state, Fleet()
+    state, fleet = running().state, FleetCache()
 
     def is_placed(wanted):
         selector = selection_of(state, wanted, fleet=fleet)

@@ -26,7 +26,7 @@ from nodestate.model.node import (
 )
 from nodestate.model.settings import SPREAD, SchedulerSettings
 from nodestate.planning import fleet as module
-from nodestate.planning.fleet import Fleet, is_ready
+from nodestate.planning.fleet import FleetCache, is_ready
 from nodestate.planning.ranking import Conditions
 from tests.build import new_state
 from tests.planning import test_cores as cores, test_devices as devices
@@ -66,7 +66,7 @@ def looked_at(monkeypatch):
 
 
 def test_only_changed_nodes_are_looked_at_again(looked_at):
-    state, fleet = state_of([node(1), node(2)]), Fleet()
+    state, fleet = state_of([node(1), node(2)]), FleetCache()
 
     assert ready_keys(fleet, state) == ready_keys(fleet, state) == [key(1), key(2)]
     write(state, 3, node(3))
@@ -77,7 +77,7 @@ def test_only_changed_nodes_are_looked_at_again(looked_at):
 
 
 def test_nodes_are_remembered_by_pool():
-    state, fleet = state_of([node(1), node(2, node_pool="gpu")]), Fleet()
+    state, fleet = state_of([node(1), node(2, node_pool="gpu")]), FleetCache()
 
     pools = ("all", "default", "gpu", "empty")
     found = [ready_keys(fleet, state, node_pool=pool) for pool in pools]
@@ -88,7 +88,7 @@ def test_nodes_are_remembered_by_pool():
 def test_the_list_that_was_used_least_recently_is_dropped(monkeypatch, looked_at):
     monkeypatch.setattr(module, "READY_KEPT_MAX", 2)
     nodes = [node(number, datacenter=f"dc{number}") for number in (1, 2, 3)]
-    state, fleet = state_of(nodes), Fleet()
+    state, fleet = state_of(nodes), FleetCache()
 
     for name in ("dc1", "dc2", "dc1", "dc3", "dc1", "dc2"):
         ready_keys(fleet, state, name)
@@ -99,7 +99,7 @@ def test_the_list_that_was_used_least_recently_is_dropped(monkeypatch, looked_at
 @pytest.mark.parametrize(("bound", "size"), [("SURVEYS", 2), ("CHECKS", 5)])
 def test_surveys_are_bounded(monkeypatch, bound, size):
     monkeypatch.setattr(module, f"{bound}_KEPT_MAX", size)
-    state, fleet = state_of([node(1), node(2)]), Fleet()
+    state, fleet = state_of([node(1), node(2)]), FleetCache()
 
     def survey(name):
         of = job(group(constraints=(constraint(RACK, "!=", name),)))
@@ -183,7 +183,7 @@ def assert_is_true_of(state, of, ready, findings):
         for each in cohort.keys
     ) == [(k, one.affinity, one.values) for k, one in checks.items() if not one.refusal]
     # The order matters too: it decides where a seed places an allocation.
-    anew = finish(remembered(Fleet(), state, of))
+    anew = finish(remembered(FleetCache(), state, of))
     assert repr((ready, findings)) == repr(anew)
 
 
@@ -195,7 +195,7 @@ def assert_is_true_of(state, of, ready, findings):
     st.randoms(use_true_random=True),
 )
 def test_evaluations_at_different_indexes_may_take_turns(writes, rng):
-    state, fleet, waiting = new_state(), Fleet(), []
+    state, fleet, waiting = new_state(), FleetCache(), []
     for number, record in writes:
         write(state, number, record)
         then = state.shallow_copy()
@@ -223,7 +223,7 @@ def test_evaluations_at_different_indexes_may_take_turns(writes, rng):
 @pytest.mark.parametrize("limit", ["SURVEYS_KEPT_MAX", "CHECKS_KEPT_MAX"])
 def test_the_least_recently_used_survey_goes_first(monkeypatch, limit):
     monkeypatch.setattr(module, limit, 2)
-    fleet = Fleet()
+    fleet = FleetCache()
 
     def survey(datacenter):
         of = replace(job(), datacenters=(datacenter,))
@@ -262,11 +262,11 @@ def test_what_one_search_remembers_changes_no_other_search():
         return [finish(selector.choose(only, penalised=penalised)) for _ in range(2)]
 
     for first, second in product(searches, repeat=2):
-        fleet = Fleet()
+        fleet = FleetCache()
         wanted, penalised = first
         selector = selection_of(state, wanted, fleet=fleet)
         finish(selector.choose(wanted.task_groups[0], penalised=penalised))
-        assert choices(fleet, *second) == choices(Fleet(), *second)
+        assert choices(fleet, *second) == choices(FleetCache(), *second)
 
 
 def chosen(state, wanted, fleet):
@@ -275,12 +275,12 @@ def chosen(state, wanted, fleet):
 
 
 def test_no_score_is_remembered_across_a_change_of_the_algorithm():
-    state, wanted, fleet = state_of([node(1)]), job(group()), Fleet()
+    state, wanted, fleet = state_of([node(1)]), job(group()), FleetCache()
     packed = chosen(state, wanted, fleet)
 
     state.put(State.settings, SchedulerSettings(scheduler_algorithm=SPREAD))
 
-    assert chosen(state, wanted, fleet) == chosen(state, wanted, Fleet()) != packed
+    assert chosen(state, wanted, fleet) == chosen(state, wanted, FleetCache()) != packed
 
 
 @pytest.mark.parametrize(
@@ -292,12 +292,12 @@ def test_no_score_is_remembered_across_a_change_of_the_algorithm():
     ids=["cores", "devices"],
 )
 def test_cores_and_devices_are_looked_at_in_each_search(machine, jobs):
-    state, fleet = devices.running(nodes=[machine]).state, Fleet()
+    state, fleet = devices.running(nodes=[machine]).state, FleetCache()
 
     for wanted in jobs:
         choice = chosen(state, wanted, fleet)
         assert choice.selected
-        assert choice == chosen(state, wanted, Fleet())
+        assert choice == chosen(state, wanted, FleetCache())
 
 
 def test_a_node_that_has_not_changed_is_not_scored_again():

@@ -15,7 +15,7 @@ from nodestate.planning.deployments import (
     view_deployment,
 )
 from nodestate.planning.drains import drain_commands, plan_drains
-from nodestate.planning.fleet import Fleet
+from nodestate.planning.fleet import FleetCache
 from nodestate.planning.reconciled import in_order
 from nodestate.planning.scheduling import Scheduling
 from nodestate.planning.vacancies import Endings, find_vacancies
@@ -35,7 +35,7 @@ class Counted(Rolling):
 
     def __init__(self):
         super().__init__()
-        self.fleet, self.views = Fleet(), JobViews()
+        self.fleet, self.views = FleetCache(), JobViews()
         self.costs, self.longest = {}, {}
         self.call_count = self.step_max = 0
         self.is_counting = False

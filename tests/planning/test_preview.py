@@ -10,7 +10,7 @@ from nodestate.model.command import MissHeartbeats
 from nodestate.model.job import Constraint, JobType, MigrateStrategy, Resources
 from nodestate.model.node import DrainStrategy
 from nodestate.planning.placement import SCORE_ALL_NODES_MAX
-from nodestate.planning.preview import Fate, Leaves, Rehearsal, private_copy
+from nodestate.planning.preview import DrainSimulation, Fate, Leaves, private_copy
 from nodestate.planning.reconciled import in_order
 from tests.planning.clusters import Cluster, roomy
 from tests.planning.flaky import disconnected
@@ -45,7 +45,9 @@ def sized(id_, count, cpu=100, kind=JobType.SERVICE, priority=50, **fields):
 
 
 def preview(cluster, numbers, strategy, work_max=100_000):
-    rehearsal = Rehearsal(private_copy(cluster.state), cluster.index, cluster.now_ns)
+    rehearsal = DrainSimulation(
+        private_copy(cluster.state), cluster.index, cluster.now_ns
+    )
     finish(rehearsal.ask_about(sorted(map(cluster.key, numbers))))
     return finish(rehearsal.preview(strategy, work_max))
 

@@ -13,7 +13,7 @@ from nodestate.model.command import MarkAllocations, PromoteDeployment
 from nodestate.model.node import DrainStrategy, NodeStatus
 from nodestate.model.versions import RETURNS_VERSION
 from nodestate.planning.forecast import dry_run
-from nodestate.planning.preview import Rehearsal, private_copy
+from nodestate.planning.preview import DrainSimulation, private_copy
 from nodestate.planning.scheduling import Scheduling
 from tests.build import set_version
 from tests.fsm.images import encode_state
@@ -395,7 +395,9 @@ def test_an_overtaken_plan_starts_no_second_writer_beside_one_that_is_to_move():
 
 def test_a_rehearsal_expects_the_report_of_work_that_was_taken_back():
     cluster = alone(job()).set_status(1, NodeStatus.READY).add(roomy(2))
-    rehearsal = Rehearsal(private_copy(cluster.state), cluster.index, cluster.now_ns)
+    rehearsal = DrainSimulation(
+        private_copy(cluster.state), cluster.index, cluster.now_ns
+    )
     finish(rehearsal.ask_about([cluster.key(1)]))
 
     preview = finish(rehearsal.preview(DrainStrategy(deadline=HOUR_NS), 10_000))

@@ -9,7 +9,7 @@ from nodestate.fsm.state import ALLOCATIONS, State
 from nodestate.model.job import Affinity, Spread, SpreadTarget
 from nodestate.model.node import NetworkResource, Port
 from nodestate.planning import placement
-from nodestate.planning.fleet import Fleet
+from nodestate.planning.fleet import FleetCache
 from nodestate.planning.placement import VISITS_MAX, NodeSearch
 from nodestate.planning.randomness import SeededRandom, shuffled
 from nodestate.planning.ranking import Conditions, SpreadScores
@@ -113,7 +113,7 @@ def test_cohorts_beyond_the_first_hundred_are_reached():
 
 
 def test_small_jobs_do_not_all_begin_in_one_rack():
-    state, fleet, wanted = fleet_of(150), Fleet(), group(spreads=spread(RACK))
+    state, fleet, wanted = fleet_of(150), FleetCache(), group(spreads=spread(RACK))
 
     racks = {place(state, wanted, fleet, seed)[0] % RACKS for seed in range(15)}
 
@@ -295,7 +295,7 @@ def test_a_plan_meets_a_full_node_once(work, size):
     ],
 )
 def test_a_further_small_job_costs_the_same_in_any_fleet(work, size, fields):
-    state, fleet, wanted = fleet_of(size), Fleet(), group(count=4, **fields)
+    state, fleet, wanted = fleet_of(size), FleetCache(), group(count=4, **fields)
     for seed in (1, 2):
         place(state, wanted, fleet, seed)
     work.clear()
@@ -315,7 +315,7 @@ def test_a_small_job_checks_only_the_nodes_that_it_visits(work):
 
 @pytest.mark.parametrize("size", SIZES)
 def test_jobs_of_one_size_search_a_full_fleet_once(work, size):
-    state, fleet = fleet_of(size, filling(range(1, size + 1))), Fleet()
+    state, fleet = fleet_of(size, filling(range(1, size + 1))), FleetCache()
 
     for seed in range(5):
         choice = finish(selector_of(state, group(), fleet, seed).choose(group()))
@@ -330,7 +330,7 @@ def test_jobs_of_one_size_search_a_full_fleet_once(work, size):
 @given(st.randoms(use_true_random=True))
 def test_what_a_fleet_remembers_changes_no_choice(rng):
     size = rng.choice((5, 105))
-    state, fleet = fleet_of(size, filling(range(3, size + 1))), Fleet()
+    state, fleet = fleet_of(size, filling(range(3, size + 1))), FleetCache()
     asked = [
         {},
         {"spreads": spread(RACK)},

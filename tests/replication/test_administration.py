@@ -10,11 +10,11 @@ from msgspec.structs import replace
 
 from cluster.simulation.storm import SETTINGS
 from nodestate.errors import NoLeaderError, OutcomeUnknownError, RequestError
+from nodestate.interfaces import Member, ServerAddress
 from nodestate.model.command import UpdateSetting
 from nodestate.model.outcome import Accepted
 from nodestate.model.settings import AutopilotSettings
 from nodestate.model.text import NANOSECONDS
-from nodestate.ports import Member, ServerAddress
 from nodestate.raft.members import VOTERS_MAX
 from nodestate.replication import administration
 from nodestate.replication.administration import (

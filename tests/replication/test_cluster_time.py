@@ -20,7 +20,7 @@ from nodestate.replication.cluster_time import (
     majority_span,
 )
 from nodestate.replication.leader_calls import CLOCK
-from nodestate.testing.simulated.ports import SimulatedClock
+from nodestate.testing.simulated.stand_ins import SimulatedClock
 from tests.replication.clusters import (
     KEY,
     in_virtual_time,

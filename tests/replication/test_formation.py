@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from nodestate.errors import FormationError, JournalError
-from nodestate.ports import DirectoryIdentity, ServerAddress
+from nodestate.interfaces import DirectoryIdentity, ServerAddress
 from nodestate.raft import entries
 from nodestate.raft.messages import Formation
 from nodestate.replication.formation import (

@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from nodestate.errors import OutcomeUnknownError, RequestError
-from nodestate.ports import ServerAddress
+from nodestate.interfaces import ServerAddress
 from tests.replication.clusters import isolate, register, with_cluster
 
 NOWHERE = "127.0.0.1:4999"

@@ -5,7 +5,7 @@ import math
 
 import pytest
 
-from nodestate.ports import OUTAGE_S_MIN
+from nodestate.interfaces import OUTAGE_S_MIN
 from nodestate.replication.outages import LastOutage
 from tests.replication.clusters import (
     all_know_the_leader,

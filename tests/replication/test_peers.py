@@ -12,8 +12,8 @@ from structlog.testing import capture_logs
 from nodestate import __version__
 from nodestate.config.settings import ServerConfig, ServerEntry
 from nodestate.errors import ConfigError
+from nodestate.interfaces import DirectoryIdentity, ServerAddress
 from nodestate.model.versions import LATEST_VERSION
-from nodestate.ports import DirectoryIdentity, ServerAddress
 from nodestate.raft.members import Configuration, MemberEntry
 from nodestate.raft.messages import (
     PROTOCOL_VERSION,

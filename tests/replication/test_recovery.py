@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from nodestate.ports import Recovery
+from nodestate.interfaces import Recovery
 from nodestate.storage.applied import APPLIED_FILE, AppliedFile
 from tests.replication.clusters import KEY, isolate, register, until, with_cluster
 

@@ -21,9 +21,9 @@ from nodestate.errors import (
     OutcomeUnknownError,
     StateDisagreementError,
 )
+from nodestate.interfaces import Role
 from nodestate.model.command import CollectGarbage, SeenNode
 from nodestate.model.node import NodeKey, NodeStatus
-from nodestate.ports import Role
 from nodestate.raft.members import ClusterImage, decode_image, encode_image
 from nodestate.raft.messages import (
     AppendReply,

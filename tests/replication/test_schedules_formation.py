@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.config.settings import ServerConfig, ServerEntry
-from nodestate.ports import ServerAddress
+from nodestate.interfaces import ServerAddress
 from tests.replication.clusters import (
     KEY,
     leader_of,

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.errors import JournalError, NoLeaderError, RequestError
-from nodestate.ports import Role
+from nodestate.interfaces import Role
 from nodestate.raft import entries
 from nodestate.raft.messages import AppendEntries, AppendReply, RequestVote, VoteReply
 from nodestate.storage.records import Entry

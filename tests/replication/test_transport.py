@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import FrameError, PeerRefusedError
+from nodestate.interfaces import ServerAddress
 from nodestate.local.processes import take_free_ports
-from nodestate.ports import ServerAddress
 from nodestate.raft.messages import (
     FRAME_BYTES_MAX,
     PROTOCOL_VERSION,

@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 
-from nodestate.ports import ServerAddress
+from nodestate.interfaces import ServerAddress
 from nodestate.rpc.connection import MemoryBudget
 from nodestate.rpc.listener import RpcListener
 from nodestate.rpc.router import Router

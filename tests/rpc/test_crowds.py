@@ -9,7 +9,7 @@ import pytest
 
 from nodestate.calls.caller import LEADER_POLL_S, POLLS_PER_SECOND_MAX
 from nodestate.errors import RpcError
-from nodestate.ports import Recovery
+from nodestate.interfaces import Recovery
 from nodestate.rpc.endpoints import ENDPOINTS
 from nodestate.rpc.server import CALLS_PER_TURN_MAX
 from tests.api.conftest import NODE_ID, SECRET, node_body

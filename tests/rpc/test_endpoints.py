@@ -8,6 +8,7 @@ import json
 import pytest
 
 from nodestate.errors import RpcError
+from nodestate.interfaces import Recovery, ServerAddress
 from nodestate.jobspec.agent_support import is_nomad_agent
 from nodestate.local.processes import take_free_ports
 from nodestate.model.command import MarkAllocations
@@ -15,7 +16,6 @@ from nodestate.model.settings import VERSION, StateVersion
 from nodestate.model.start_first import META_KEY
 from nodestate.model.text import Timestamp
 from nodestate.model.versions import LATEST_VERSION
-from nodestate.ports import Recovery, ServerAddress
 from nodestate.rpc.endpoints import ENDPOINTS
 from nodestate.testing import running_cluster
 from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, TTL_NS, UNKNOWN_ID, node_body

@@ -27,9 +27,9 @@ def submit(keys, *, byte_count=1, error=None):
         return Accepted(index=len(entries), refused_reports=refused)
 
     async def main():
-        services = SimpleNamespace(clock=SystemClock(), ids=SystemIdSource())
+        backend = SimpleNamespace(clock=SystemClock(), ids=SystemIdSource())
         call, batcher = (
-            SimpleNamespace(services=services, propose=propose),
+            SimpleNamespace(backend=backend, propose=propose),
             ReportBatcher(),
         )
         reports = [

@@ -9,10 +9,10 @@ from cluster.simulation.servers import SimulatedCluster, SimulatedServer
 from cluster.simulation.storm import SETTINGS
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NodestateError
+from nodestate.interfaces import ServerAddress
 from nodestate.model.command import RaiseVersion
 from nodestate.model.node import NodeKey
 from nodestate.model.versions import LATEST_VERSION
-from nodestate.ports import ServerAddress
 
 Errand = Callable[[SimulatedServer], Awaitable[object]]
 

@@ -14,10 +14,10 @@ from msgspec.structs import replace
 from nodestate.errors import JournalError, RequestError, SnapshotError
 from nodestate.fsm.snapshot import encode_pieces
 from nodestate.fsm.state import State
+from nodestate.interfaces import UploadedSnapshot
 from nodestate.model.decoding import NESTING_MAX
 from nodestate.model.job import Task, TaskGroup
 from nodestate.model.node import NodeKey
-from nodestate.ports import UploadedSnapshot
 from nodestate.storage import snapshots
 from nodestate.storage.disk import SystemDisk
 from nodestate.storage.snapshot_format import (

@@ -21,7 +21,11 @@ from nodestate.agents.environment import (
 )
 from nodestate.agents.host.artifacts import Artifacts
 from nodestate.agents.host.drivers.commands import run_to_end
-from nodestate.agents.host.drivers.interface import Run, Start, TemporaryLaunchError
+from nodestate.agents.host.drivers.interface import (
+    Run,
+    StartRequest,
+    TemporaryLaunchError,
+)
 from nodestate.agents.host.health.probes import OUTPUT_BYTES_MAX, Script
 from nodestate.agents.host.launch import LaunchError, plan_launch, plan_payload
 from nodestate.agents.host.lifecycle import inputs
@@ -331,8 +335,8 @@ class TaskRunner:
         secrets = {} if is_public else self.secrets.values
         return plan(assignment, spec, node, path, timeout_s_max, secrets=secrets)
 
-    def _start_of(self, spec: Task) -> Start:
-        return Start(
+    def _start_of(self, spec: Task) -> StartRequest:
+        return StartRequest(
             self._recorder.record.assignment,
             spec,
             self._site.node,

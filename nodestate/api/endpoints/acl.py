@@ -53,8 +53,8 @@ from nodestate.api.route import (
     READS,
     WRITES,
     Route,
-    ask,
     flag,
+    indexless_read,
     list_of,
     read_of,
     write_of,
@@ -201,7 +201,7 @@ async def read_token(call: HttpCall) -> Reply:
     options = await _begin_read(call)
     await authorize_if(call, _check_may_read)
     accessor_id = record_id(call.id_text, READ)
-    services = call.services
+    backend = call.backend
 
     def current_index(state: State) -> int:
         token = state.acl_tokens.get(accessor_id)
@@ -218,7 +218,7 @@ async def read_token(call: HttpCall) -> Reply:
     if call.identity().token.accessor_id != accessor_id:
         call.restart_clock()
         await make_current(call)
-    state = services.view.state()
+    state = backend.view.state()
     token = state.acl_tokens.get(accessor_id)
     headers = read_headers(call, options, current_index(state))
     if token is None:
@@ -238,9 +238,9 @@ async def read_own_token(call: HttpCall) -> Reply:
     """Answer `GET /v1/acl/token/self`, also without a token, and without ACLs."""
     options = call.read_options()
     await wait_until_fresh(call, options)
-    services = call.services
+    backend = call.backend
     token = call.identity().token
-    state = services.view.state()
+    state = backend.view.state()
     index = token.modify_index or views.ACL_TOKENS.index(state)
     headers = read_headers(call, options, index)
     return call.json(token_answer(state, token), headers=headers)
@@ -249,12 +249,12 @@ async def read_own_token(call: HttpCall) -> Reply:
 async def read_permissions(call: HttpCall) -> Reply:
     """Answer `GET /v1/acl/permissions`, also without a token, and without ACLs."""
     await api_call.begin_read(call)
-    state = call.services.view.state()
+    state = call.backend.view.state()
     token, may = call.identity()
     pools = [pool.name for pool in state.all_node_pools()]
     of_variables = (VARIABLE_LIST, VARIABLE_READ, VARIABLE_WRITE, VARIABLE_DESTROY)
     shown = PermissionsShown(
-        acls_enabled=call.services.config.acl_enabled,
+        acls_enabled=call.backend.config.acl_enabled,
         accessor_id=token.accessor_id,
         name=token.name,
         management=may.is_management,
@@ -305,10 +305,10 @@ async def write_token(call: HttpCall) -> Reply:
     await call.prepare_write()
     if call.id_text and _canonical(sent.accessor_id) != _canonical(call.id_text):
         raise RequestError(OTHER_TOKEN)
-    now_ns = call.services.clock.now_ns()
+    now_ns = call.backend.clock.now_ns()
     command = UpsertTokens(at_ns=now_ns, tokens=(_token_write(call, sent, now_ns),))
     accepted = await call.propose(command)
-    known = call.services.view.state().acl_policies
+    known = call.backend.view.state().acl_policies
     missing = sorted(one for one in {*(sent.policies or ())} if one not in known)
     for name in missing[: rules.DOUBTS_SHOWN_MAX]:
         shown = excerpt(name, api_call.NAME_CHARACTERS_MAX)
@@ -322,7 +322,7 @@ def shown_token(call: HttpCall, accepted: Accepted) -> Reply:
     The write's outcome has only the accessor id. So a request that repeats an idempotency key also
     gets the token as it is now, or a 404 if the token has been deleted.
     """
-    state = call.services.view.state()
+    state = call.backend.view.state()
     (accessor_id,) = accepted.written_ids
     token = state.acl_tokens.get(accessor_id)
     if token is None:
@@ -346,12 +346,12 @@ def _token_write(call: HttpCall, sent: TokenSent, now_ns: int) -> TokenWrite:
     if not sent.accessor_id:
         if sent.secret_id:
             call.warn(f"{no_effect('field', 'SecretID')} without AccessorID")
-        secret = Secret(call.services.ids.new_id())
-        accessor_id = call.services.ids.new_id()
+        secret = Secret(call.backend.ids.new_id())
+        accessor_id = call.backend.ids.new_id()
         return TokenWrite(_new_token(call, token, accessor_id, sent, ttl_ns), secret)
     accessor_id = record_id(sent.accessor_id, WRITE)
     chosen = canonical_uuid(sent.secret_id) or ""
-    is_known = accessor_id in call.services.view.state().acl_tokens
+    is_known = accessor_id in call.backend.view.state().acl_tokens
     is_imported = bool(chosen) and sent.type == CLIENT and not call.id_text
     if is_imported and not is_known:
         # Import a token with its secret. The update route does not import, because an update could
@@ -372,7 +372,7 @@ def _token_write(call: HttpCall, sent: TokenSent, now_ns: int) -> TokenWrite:
 def _new_token(
     call: HttpCall, token: ACLToken, accessor_id: str, sent: TokenSent, ttl_ns: int
 ) -> ACLToken:
-    config = call.services.config
+    config = call.backend.config
     expiry: Expiry = plan_expiry(
         ttl_ns,
         sent.expiration_time,
@@ -415,7 +415,7 @@ async def delete_token(call: HttpCall) -> Reply:
     check_enabled(call)
     await call.prepare_write()
     command = DeleteTokens(
-        at_ns=call.services.clock.now_ns(),
+        at_ns=call.backend.clock.now_ns(),
         accessor_ids=(record_id(call.id_text, WRITE),),
     )
     return written((await call.propose(command)).index)
@@ -436,9 +436,9 @@ async def bootstrap(call: HttpCall) -> Reply:
     chosen = await _chosen_secret(call)
     await call.prepare_write()
     reset_index = await _reset_index(call, chosen)
-    ids = call.services.ids
+    ids = call.backend.ids
     command = BootstrapACL(
-        at_ns=call.services.clock.now_ns(),
+        at_ns=call.backend.clock.now_ns(),
         accessor_id=ids.new_id(),
         secret=Secret(chosen or ids.new_id()),
         reset_index=reset_index,
@@ -447,7 +447,7 @@ async def bootstrap(call: HttpCall) -> Reply:
     if call.is_replayed and not chosen:
         # An idempotency key is not a secret, and this route needs no token: guessing
         # the first request's key must not reveal the management token.
-        raise _already_bootstrapped(call.services.view.state())
+        raise _already_bootstrapped(call.backend.view.state())
     return shown_token(call, accepted)
 
 
@@ -475,10 +475,10 @@ async def _reset_index(call: HttpCall, chosen: str) -> int:
     refused here, so that anonymous callers cannot fill the log. A caller that sends the bootstrap
     token's secret as `chosen` is not refused: it may be retrying after a lost answer.
     """
-    state = call.services.view.state()
+    state = call.backend.view.state()
     known = state.acl_bootstrap.get(BOOTSTRAP_KEY)
     if known is None:
-        if call.services.config.acl_bootstrap_sha256:
+        if call.backend.config.acl_bootstrap_sha256:
             raise RequestError(BOOTSTRAPPED_BY_SETTING)
         return 0
     reset_index = await _read_reset_file(call)
@@ -496,7 +496,7 @@ async def _reset_index(call: HttpCall, chosen: str) -> int:
 async def _read_reset_file(call: HttpCall) -> int:
     try:
         answer = await ask_leader(
-            call.services, ReadResetFile(), deadline_s=call.remaining_s()
+            call.backend, ReadResetFile(), deadline_s=call.remaining_s()
         )
     except OutcomeUnknownError:
         # Only a read failed, so the write's outcome is not in doubt.
@@ -527,15 +527,15 @@ async def list_policies(call: HttpCall) -> Reply:
     check_enabled(call)
     reply = await list_by_name(views.ACL_POLICIES, call)
     if call.identity().permissions.is_management:
-        pace = Pace(call.services.clock)
-        for policy in list(call.services.view.state().acl_policies.values()):
+        pace = Pace(call.backend.clock)
+        for policy in list(call.backend.view.state().acl_policies.values()):
             _warn_of(call, policy, _doubts(call, policy))
             await pace.pause_if_due()
     return reply
 
 
 def _doubts(call: HttpCall, stored: ACLPolicy) -> list[str]:
-    parsed = call.services.resolver.parsed(stored)
+    parsed = call.backend.resolver.parsed(stored)
     return rules.doubts_about(stored, parsed) if isinstance(parsed, Policy) else []
 
 
@@ -547,18 +547,18 @@ def _warn_of(call: HttpCall, policy: ACLPolicy, doubts: list[str]) -> None:
 async def read_policy(call: HttpCall) -> Reply:
     """Answer `GET /v1/acl/policy/:name`; `self` lists the caller's policies."""
     options = await _begin_read(call)
-    name, services = call.id_text, call.services
+    name, backend = call.id_text, call.backend
     if name == SELF:
         if options.index:
             call.warn(no_effect("parameter", "index"))
-        state = services.view.state()
+        state = backend.view.state()
         identity = call.identity()
         token = None if identity.token.is_management else token_now(state, identity)
         names = [] if token is None else policy_names(state, token)
         stubs = [policy_stub(state.acl_policies[name]) for name in names]
         headers = read_headers(call, options, state.table_index(ACL_POLICIES))
         return call.json(stubs, headers=headers)
-    _check_visible(services.view.state(), call.identity(), name)
+    _check_visible(backend.view.state(), call.identity(), name)
     state, headers = await api_call.read(
         call,
         options,
@@ -607,11 +607,11 @@ async def write_policy(call: HttpCall) -> Reply:
         policy = msgspec.structs.replace(policy, is_for_all_jobs=True)
     # An earlier release accepted a `JobACL` that names no job. Such a policy may be written again,
     # as long as its `JobACL` stays the same.
-    known = call.services.view.state().acl_policies.get(policy.name)
+    known = call.backend.view.state().acl_policies.get(policy.name)
     has_same_tasks = known is not None and known.job_acl == policy.job_acl
     _warn_of(call, policy, rules.check_policy(policy, may_lack_job=has_same_tasks))
     command = UpsertPolicies(
-        at_ns=call.services.clock.now_ns(),
+        at_ns=call.backend.clock.now_ns(),
         policies=(policy,),
     )
     return written((await call.propose(command)).index)
@@ -625,7 +625,7 @@ async def delete_policy(call: HttpCall) -> Reply:
     if not rules.is_key(name):
         raise RequestError(rules.invalid_name(name))
     command = DeletePolicies(
-        at_ns=call.services.clock.now_ns(),
+        at_ns=call.backend.clock.now_ns(),
         names=(name,),
     )
     return written((await call.propose(command)).index)
@@ -667,7 +667,7 @@ async def _read_role(
     call: HttpCall, find: Callable[[State], ACLRole | None], watched: WatchKey
 ) -> Reply:
     options = await _begin_read(call)
-    _check_role_visible(call.services.view.state(), call.identity(), find)
+    _check_role_visible(call.backend.view.state(), call.identity(), find)
     state, headers = await api_call.read(
         call, options, lambda state: state.record_index(ACL_ROLES, find(state)), watched
     )
@@ -703,21 +703,21 @@ async def write_role(call: HttpCall) -> Reply:
     await call.prepare_write()
     if call.id_text and sent.id.lower() != call.id_text.lower():
         raise RequestError(OTHER_ROLE)
-    services = call.services
+    backend = call.backend
     role = ACLRole(
-        id=_id_of(sent.id) or services.ids.new_id(),
+        id=_id_of(sent.id) or backend.ids.new_id(),
         name=sent.name,
         description=sent.description,
         policies=tuple(PolicyLink(name=link.name) for link in sent.policies or ()),
     )
     rules.check_role(role)
     command = UpsertRoles(
-        at_ns=services.clock.now_ns(),
+        at_ns=backend.clock.now_ns(),
         roles=(RoleWrite(role, is_new=not sent.id),),
     )
     accepted = await call.propose(command)
     (id_,) = accepted.written_ids
-    known = services.view.state().acl_roles.get(id_)
+    known = backend.view.state().acl_roles.get(id_)
     if known is None:
         # A replayed request whose role has since been deleted.
         raise ProblemError(Problem(404, ACL_ROLE_NOT_FOUND))
@@ -729,7 +729,7 @@ async def delete_role(call: HttpCall) -> Reply:
     check_enabled(call)
     await call.prepare_write()
     command = DeleteRoles(
-        at_ns=call.services.clock.now_ns(),
+        at_ns=call.backend.clock.now_ns(),
         ids=(_id_of(call.id_text),),
     )
     return written((await call.propose(command)).index)
@@ -765,7 +765,7 @@ ROUTES: Final = (
         "acl.permissions",
         read_permissions,
         ANY_TOKEN,
-        ask("Read the caller's permissions", PermissionsShown, *READING),
+        indexless_read("Read the caller's permissions", PermissionsShown, *READING),
     ),
     Route(
         READS,

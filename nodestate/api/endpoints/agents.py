@@ -79,39 +79,41 @@ async def report_allocations(call: HttpCall) -> Reply:
 async def read_task_tokens(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/task-tokens`; needs the node's secret even if ACLs are off."""
     sent = await call.decoded(TaskTokensAsked)
-    check_region(call.query, call.services.config)
-    digest = agent_calls.proof(call, sent.secret_id)
+    check_region(call.query, call.backend.config)
+    digest = agent_calls.claimed_secret_digest(call, sent.secret_id)
     try:
         tokens = await task_tokens(call, digest, sent.alloc_id)
     except ProblemError as error:
-        if refuse_agent(call.services.view.state(), call.node_key(), digest):
-            raise await agent_calls.hiding_nodes(call, error) from None
+        if refuse_agent(call.backend.view.state(), call.node_key(), digest):
+            raise await agent_calls.masked_error(call, error) from None
         raise
     return call.json(TaskTokens(tokens=tokens), headers=NO_STORE)
 
 
 async def connect_agent(call: HttpCall) -> Reply:
     """Answer `GET /v1/node/:id/connect`: open a WebSocket over which servers call the agent."""
-    services, key = call.services, call.node_key()
+    backend, key = call.backend, call.node_key()
     await begin_read(call)
-    digest = agent_calls.proof(call, "")  # required even if ACLs are off
-    if refusal := refuse_agent(services.view.state(), key, digest):
+    digest = agent_calls.claimed_secret_digest(
+        call, ""
+    )  # required even if ACLs are off
+    if refusal := refuse_agent(backend.view.state(), key, digest):
         raise refused(refusal)
     socket = web.WebSocketResponse(
         max_msg_size=SOCKET_MESSAGE_BYTES_MAX, timeout=CLOSE_S_MAX, compress=False
     )
-    router = services.agents
+    router = backend.agents
     if router is None or not socket.can_prepare(call.request):
         raise RequestError("connect needs a WebSocket: the request asks for none")
 
     async def stay_connected() -> None:
         await socket.prepare(call.request)
-        if services.is_stopping:
+        if backend.is_stopping:
             return
         try:
             await router.attach(key, call.token(), socket)
         except Exception as error:  # must not affect the other agents' connections
-            services.logger.exception("agent connection failed", exc_info=error)
+            backend.logger.exception("agent connection failed", exc_info=error)
         with suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_S_MAX):
                 await socket.close()

@@ -136,7 +136,7 @@ class _Notification:
         group = sent.external_url, sent.receiver, sent.group_key
         self._group = _hash(group) if sent.group_key else ""
         self._unresolved: set[str] = set()
-        self._label = call.services.config.alertmanager_node_label
+        self._label = call.backend.config.alertmanager_node_label
         self._nodes = nodes
         self.alerts: dict[tuple[NodeKey, str], Alerts] = defaultdict(dict)
         self.skipped: list[AlertSkipped] = []
@@ -174,7 +174,7 @@ class _Notification:
 
         Call this only if the notification is complete, and not truncated.
         """
-        node = self._call.services.view.state().node(key)
+        node = self._call.backend.view.state().node(key)
         if node is None:
             return
         for name, condition in (node.conditions or {}).items():
@@ -189,8 +189,8 @@ class _Notification:
 
     async def write(self, key: NodeKey, name: str) -> int:
         """Write one condition if that changes it; return the log entry's index, or 0 if none."""
-        services = self._call.services
-        state = services.view.state()
+        backend = self._call.backend
+        state = backend.view.state()
         node = state.node(key)
         if node is not None and is_overruled(state, node, name):
             self._skip(name, self._named_as[key], OVERRULED)
@@ -203,7 +203,7 @@ class _Notification:
         command = SetConditions(
             key=key,
             reports=(report,),
-            at_ns=services.clock.now_ns(),
+            at_ns=backend.clock.now_ns(),
         )
         decided = decide_set_conditions(state, command, 0)
         if not isinstance(decided, Refused):
@@ -238,7 +238,7 @@ def _bounded(alerts: Alerts, known: Iterable[str]) -> Alerts:
 
 async def take_alerts(call: HttpCall) -> Reply:
     """Answer `POST /v1/nodes/alertmanager`."""
-    services, config = call.services, call.services.config
+    backend, config = call.backend, call.backend.config
     body = await call.body_within("batch_body_bytes_max", config.batch_body_bytes_max)
     sent = call.parsed(body, AlertsSent)
     if sent.version != VERSION:
@@ -254,16 +254,16 @@ async def take_alerts(call: HttpCall) -> Reply:
     await call.require_version(SetConditions.since)
     label = config.alertmanager_node_label
     texts = {(one.labels or {}).get(label, "") for one in sent.alerts or ()}
-    nodes = _Nodes(services.view.state())
-    await in_slices(nodes.search(texts), services.clock)
-    notification, pace = _Notification(call, sent, nodes), Pace(services.clock)
+    nodes = _Nodes(backend.view.state())
+    await in_slices(nodes.search(texts), backend.clock)
+    notification, pace = _Notification(call, sent, nodes), Pace(backend.clock)
     for alert in sent.alerts or ():
         notification.add(alert)
         await pace.pause_if_due()
     if sent.alerts and sent.group_key and not sent.truncated_alerts:
         # Alertmanager never sends the resolution of an alert that `max_alerts` cut off, or that is
         # silenced. So an alert that is missing from a complete notification counts as resolved.
-        state = services.view.state()
+        state = backend.view.state()
         for key in sorted([*state.unhealthy_keys, *state.unhealthy_external_keys]):
             notification.end_missing(key)
             await pace.pause_if_due()
@@ -272,8 +272,8 @@ async def take_alerts(call: HttpCall) -> Reply:
     indexes = await _write_all(call, notification)
     skipped = notification.skipped
     if skipped or sent.truncated_alerts > 0:
-        services.alerts_skipped.add(len(skipped) + max(sent.truncated_alerts, 0))
-        services.logger.warning(
+        backend.alerts_skipped.add(len(skipped) + max(sent.truncated_alerts, 0))
+        backend.logger.warning(
             "alerts skipped",
             count=len(skipped),
             cut_by_max_alerts=sent.truncated_alerts,

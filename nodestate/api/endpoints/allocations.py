@@ -116,7 +116,7 @@ async def read_allocation(call: HttpCall) -> Reply:
     )
     if allocation is None:
         return text_reply(404, ALLOCATION_NOT_FOUND, headers)
-    body = call.services.allocations.body(state, allocation)
+    body = call.backend.allocations.body(state, allocation)
     return call.encoded(body, headers=headers)
 
 
@@ -203,7 +203,7 @@ def _with_filter(call: HttpCall, selection: Selection, expression: str) -> Selec
     try:
         stored = compile_filter(expression, Allocation)
     except RequestError:
-        state = call.services.view.state
+        state = call.backend.view.state
         return replace(
             selection, is_wanted=lambda one: in_full.matches(_InFull(state(), one))
         )
@@ -214,7 +214,7 @@ async def list_evaluation_allocations(call: HttpCall) -> Reply:
     """Answer `GET /v1/evaluation/:id/allocations` with the allocations that the caller may read."""
     options = await begin_read(call)
     id_ = record_id(call.id_text, EVALUATION)
-    evaluation = call.services.view.state().evaluations.get(id_)
+    evaluation = call.backend.view.state().evaluations.get(id_)
     is_hidden = evaluation is not None and visible(call, evaluation) is None
     state, headers = await read(
         call,
@@ -225,8 +225,8 @@ async def list_evaluation_allocations(call: HttpCall) -> Reply:
     seen = [
         one for one in state.allocations_from(id_) if call.may(READ_JOB, one.namespace)
     ]
-    entry = call.services.lists[views.ALLOCATIONS].entry
-    parts = await encode_parts(call.services.clock, seen, entry)
+    entry = call.backend.lists[views.ALLOCATIONS].entry
+    parts = await encode_parts(call.backend.clock, seen, entry)
     return Reply(200, JSON_TYPE + headers, await list_body(call, parts))
 
 
@@ -241,7 +241,7 @@ async def list_node_allocations(call: HttpCall) -> Reply:
     options = await begin_read(call)
     listed = await allocations_of(call, options, call.query.get("since", ""))
     state, allocations = listed.state, listed.allocations
-    if call.services.config.real_agents_refused:
+    if call.backend.config.real_agents_refused:
         refuse_former_agent(call, state)
     headers = JSON_TYPE + read_headers(call, options, listed.modify_index)
     if listed.cursor:
@@ -254,7 +254,7 @@ async def list_node_allocations(call: HttpCall) -> Reply:
         None if one.client_status in omitted else state.job_of(one)
         for one in allocations
     ]
-    bodies = map(call.services.allocations.with_job, allocations, jobs)
+    bodies = map(call.backend.allocations.with_job, allocations, jobs)
     entries = chain(
         (body.plain for body in bodies),
         map(encode_removal, listed.removed_ids or ()),
@@ -287,8 +287,8 @@ async def stop_allocation(call: HttpCall) -> Reply:
         transition=DesiredTransition(
             migrate=True, no_shutdown_delay=await skips_shutdown_delay(call) or None
         ),
-        at_ns=call.services.clock.now_ns(),
-        seed=call.services.ids.new_seed(),
+        at_ns=call.backend.clock.now_ns(),
+        seed=call.backend.ids.new_seed(),
     )
     accepted = await call.propose(command)
     eval_id = accepted.eval_ids[0] if accepted.eval_ids else ""
@@ -299,7 +299,7 @@ async def stop_allocation(call: HttpCall) -> Reply:
 async def start_allocation(call: HttpCall) -> Reply:
     """Answer `PUT /v1/allocation/:id/start`; the body is ignored."""
     id_ = await _permitted_id(call)
-    command = StartAllocation(id=id_, at_ns=call.services.clock.now_ns())
+    command = StartAllocation(id=id_, at_ns=call.backend.clock.now_ns())
     index = (await call.propose(command)).index
     answer = AllocationStopped(eval_id="", index=index)
     return call.json(answer, headers=index_line(index))
@@ -339,7 +339,7 @@ async def read_evaluation(call: HttpCall) -> Reply:
     _, evaluation, headers = await read_record(call, options, State.evaluations, id_)
     if evaluation is None:
         return text_reply(404, EVALUATION_NOT_FOUND, headers)
-    entry = call.services.lists[views.EVALUATIONS].entry(evaluation)
+    entry = call.backend.lists[views.EVALUATIONS].entry(evaluation)
     return call.encoded(entry, headers=headers)
 
 
@@ -394,10 +394,10 @@ async def count_evaluations(call: HttpCall) -> Reply:
     )
     view = views.EVALUATIONS
     state, _ = await read(call, options, view.index, table_key(EVALUATIONS))
-    contact = contact_lines(call.services, options)
+    contact = contact_lines(call.backend, options)
     selection = replace(selection, sees=view.sees(call, namespace))
-    index, page = await call.services.lists[view].page(state, selection)
-    status = call.services.leadership.status()
+    index, page = await call.backend.lists[view].page(state, selection)
+    status = call.backend.leadership.status()
     answer = EvaluationsCounted(
         count=len(page.records),
         index=call.index_of(index),
@@ -425,7 +425,7 @@ async def delete_evaluations(call: HttpCall) -> Reply:
     count = 0
     if wanted is not None:
         count, ids = await _delete_all_but_last_batch(call, wanted)
-    command = DeleteEvaluations(ids=ids, at_ns=call.services.clock.now_ns())
+    command = DeleteEvaluations(ids=ids, at_ns=call.backend.clock.now_ns())
     with writing_batch(is_partly_written=count > 0):
         index = (await call.propose(command)).index
     answer = EvaluationsCounted(count=count + len(ids), index=index)
@@ -440,26 +440,26 @@ async def _delete_all_but_last_batch(
     Returns how many were deleted, and the ids of the last batch. The caller deletes that batch,
     under the request's idempotency key.
     """
-    services = call.services
-    await wait_until_linearizable(services, deadline_s=call.remaining_s())
+    backend = call.backend
+    await wait_until_linearizable(backend, deadline_s=call.remaining_s())
     if call.has_used_key():
         # A retry must not delete evaluations that have come to match since the first request.
         return 0, ()
     selection = Selection(is_wanted=wanted.matches)
-    _, page = await services.lists[views.EVALUATIONS].page(
-        services.view.state(), selection
+    _, page = await backend.lists[views.EVALUATIONS].page(
+        backend.view.state(), selection
     )
     call.restart_clock()
     count, ids = 0, tuple[str, ...]()
     for start in range(0, len(page.records), DELETED_BATCH):
         if ids:
-            command = DeleteEvaluations(ids=ids, at_ns=services.clock.now_ns())
+            command = DeleteEvaluations(ids=ids, at_ns=backend.clock.now_ns())
             with writing_batch(is_partly_written=count > 0):
                 await call.propose_without_key(command)
             count += len(ids)
         else:
-            await take_turn(services.clock)
-        state = services.view.state()
+            await take_turn(backend.clock)
+        state = backend.view.state()
         ids = tuple(
             one.id
             for one in page.records[start : start + DELETED_BATCH]
@@ -505,7 +505,7 @@ async def _load_node_allocations(call: HttpCall, past: PastState) -> None:
         call.warn(f"{no_effect('parameter', 'since')} on a read of the past")
         call.query = {**call.query, "since": ""}
     key = call.node_key()
-    if call.services.config.real_agents_refused:
+    if call.backend.config.real_agents_refused:
         # `refuse_former_agent` looks the node up. Agents do not read the past, so an empty table
         # will do.
         await past.load(State.nodes, ())

@@ -90,7 +90,7 @@ async def dispatch_job(call: HttpCall) -> Reply:
     elif priority:
         await call.warn_before_version(REQUEST_OPTIONS_VERSION, "Priority")
     await authorize_if(call, check_open)
-    now_ns, ids = call.services.clock.now_ns(), call.services.ids
+    now_ns, ids = call.backend.clock.now_ns(), call.backend.ids
     parts = (prefix, str(now_ns // NANOSECONDS), ids.new_id()[:8])
     command = DispatchJob(
         key=key,
@@ -109,7 +109,7 @@ async def dispatch_job(call: HttpCall) -> Reply:
         eval_id=accepted.eval_ids[0] if accepted.eval_ids else "",
         # The idempotency token may name a child job from a restored snapshot, whose index may be
         # ahead of this log.
-        index=min(accepted.job_modify_index, call.services.view.applied_index()),
+        index=min(accepted.job_modify_index, call.backend.view.applied_index()),
         job_create_index=accepted.job_modify_index,
     )
     return call.json(answer, headers=index_line(answer.index))
@@ -129,9 +129,9 @@ def _decoded(payload: str) -> bytes:
 async def force_launch(call: HttpCall) -> Reply:
     """Answer `PUT /v1/job/:id/periodic/force`."""
     await call.prepare_write()
-    services = call.services
+    backend = call.backend
     command = ForceLaunch(
-        key=key_of(call), at_ns=services.clock.now_ns(), seed=services.ids.new_seed()
+        key=key_of(call), at_ns=backend.clock.now_ns(), seed=backend.ids.new_seed()
     )
     accepted = await call.propose(command)
     answer = JobLaunched(
@@ -147,7 +147,7 @@ async def read_next_launch(call: HttpCall) -> Reply:
 
     The path is not below `/v1/job`, where it would hide a job whose id ends like the path.
     """
-    key, clock = key_of(call), call.services.clock
+    key, clock = key_of(call), call.backend.clock
     _, job, headers = await read_job_record(call, await begin_read(call), key)
     if job is None:
         return text_reply(404, JOB_NOT_FOUND, headers)

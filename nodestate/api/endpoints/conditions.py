@@ -9,7 +9,7 @@ from nodestate.api.endpoints.nodes import last_segment, load_node
 from nodestate.api.replies import Reply
 from nodestate.api.route import DELETES, READS, WRITES, Route, read_of, write_of
 from nodestate.api.shapes import describe_update
-from nodestate.calls.agents import proof
+from nodestate.calls.agents import claimed_secret_digest
 from nodestate.calls.authorization import make_fresh
 from nodestate.calls.permissions import NODE_READ_OR_OWN_AGENT, NODE_WRITE_OR_OWN_AGENT
 from nodestate.calls.problems import refused
@@ -110,19 +110,21 @@ async def _write(call: HttpCall, report: ConditionReport) -> Reply:
     The reply's index is then 0.
     """
     await call.prepare_write()
-    services = call.services
-    if services.config.acl_enabled and not call.is_agents_change():
+    backend = call.backend
+    if backend.config.acl_enabled and not call.is_agents_change():
         report = replace(report, is_by_token=True)
     command = SetConditions(
         key=call.node_key(),
         reports=(report,),
-        secret_sha256=proof(call, "") if call.is_agents_change() else None,
-        at_ns=services.clock.now_ns(),
+        secret_sha256=claimed_secret_digest(call, "")
+        if call.is_agents_change()
+        else None,
+        at_ns=backend.clock.now_ns(),
     )
     # Only the log can remember an idempotency key.
     needs_entry = call.idempotency() is not None or await _is_change(call, command)
     accepted = await call.propose(command) if needs_entry else Accepted()
-    state = services.view.state()
+    state = backend.view.state()
     node = state.node(command.key)
     if node is not None and is_overruled(state, node, report.name):
         call.warn(OVERRULED)
@@ -136,7 +138,7 @@ async def _is_change(call: HttpCall, command: SetConditions) -> bool:
     refusal or `False`, this server catches up with the leader and checks the caller's permission
     again; either step may raise.
     """
-    view = call.services.view
+    view = call.backend.view
     decided = decide_set_conditions(view.state(), command, 0)
     if isinstance(decided, Refused) or not decided:
         # This replica may lag. A report that repeats what is stored here may still change the

@@ -113,7 +113,7 @@ async def read_deployment(call: HttpCall) -> Reply:
     _, deployment, headers = await _read_one(call)
     if deployment is None:
         return text_reply(404, DEPLOYMENT_NOT_FOUND, headers)
-    entry = call.services.lists[views.DEPLOYMENTS].entry(deployment)
+    entry = call.backend.lists[views.DEPLOYMENTS].entry(deployment)
     return call.encoded(entry, headers=headers)
 
 
@@ -121,8 +121,8 @@ async def list_deployment_allocations(call: HttpCall) -> Reply:
     """Answer `GET /v1/deployment/allocations/:id`; the list is empty for an unknown deployment."""
     state, deployment, headers = await _read_one(call, ALLOCATIONS)
     listed = [] if deployment is None else state.allocations_in(deployment)
-    entry = call.services.lists[views.ALLOCATIONS].entry
-    parts = await encode_parts(call.services.clock, listed, entry)
+    entry = call.backend.lists[views.ALLOCATIONS].entry
+    parts = await encode_parts(call.backend.clock, listed, entry)
     return Reply(200, JSON_TYPE + headers, await list_body(call, parts))
 
 
@@ -135,7 +135,7 @@ async def read_progress(call: HttpCall) -> Reply:
     for group in view_deployment(state, deployment):
         if group.waits:
             work = awaited_in_order(state, group)
-            awaited = await in_slices(work, call.services.clock)
+            awaited = await in_slices(work, call.backend.clock)
             waits.append(_waiting(deployment, group, awaited))
     progress = DeploymentProgress(deployment=deployment, waits_for=tuple(waits))
     return call.json(progress, headers=headers)
@@ -201,9 +201,9 @@ async def _permitted_id(
 
 
 async def _propose(call: HttpCall, make: Callable[..., Command]) -> Reply:
-    services = call.services
+    backend = call.backend
     accepted = await call.propose(
-        make(at_ns=services.clock.now_ns(), seed=services.ids.new_seed())
+        make(at_ns=backend.clock.now_ns(), seed=backend.ids.new_seed())
     )
     written = DeploymentWritten(
         deployment_modify_index=accepted.deployment_modify_index,
@@ -256,8 +256,8 @@ async def unblock_deployment(call: HttpCall) -> Reply:
     """
     sent = await call.decoded(DeploymentSent)
     id_ = await _permitted_id(call, UNBLOCK_DEPLOYMENT, sent)
-    await wait_until_linearizable(call.services, deadline_s=call.remaining_s())
-    found = find_active(call.services.view.state(), id_, "unblock")
+    await wait_until_linearizable(call.backend, deadline_s=call.remaining_s())
+    found = find_active(call.backend.view.state(), id_, "unblock")
     if isinstance(found, Refused):
         raise refused(found)
     return call.json(DeploymentWritten(), headers=index_line(0))

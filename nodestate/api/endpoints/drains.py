@@ -57,10 +57,10 @@ from nodestate.planning.drains import GroupDrain, view_drain
 from nodestate.planning.gaps import Gap, Verdict
 from nodestate.planning.moves import Missing, missing_work
 from nodestate.planning.preview import (
+    DrainSimulation,
     Fate,
     Leaves,
     Prospect,
-    Rehearsal,
     preview_in_turns,
     private_copy,
 )
@@ -108,9 +108,9 @@ async def read_drain(call: HttpCall) -> Reply:
         await call.require_version(START_FIRST_VERSION)
     wants_room = request.read_flag(call.query, "room")
     wants_missing = call.lenient_flag("missing")
-    services = call.services
+    backend = call.backend
     if options.index:
-        state = services.view.state()
+        state = backend.view.state()
         current_index = _index
         if _index(state) > options.index:
             # Usually because of unrelated writes; see `UNRELATED_S`.
@@ -123,7 +123,7 @@ async def read_drain(call: HttpCall) -> Reply:
             current_index,
             *_watch_keys(state, key),
         )
-    state = services.view.state()
+    state = backend.view.state()
     headers = api_call.read_headers(call, options, _index(state))
     node = state.node(key)
     if node is None:
@@ -136,7 +136,7 @@ async def read_drain(call: HttpCall) -> Reply:
         strategy = replace(strategy, ignore_system_jobs=ignores_system_jobs)
     if "start_first" in call.query:
         strategy = replace(strategy, start_first=starts_first or UNSET)
-    now_ns = services.clock.now_ns()
+    now_ns = backend.clock.now_ns()
     imagined = None if strategy is ongoing else strategy
     view = view_drain(state, key, now_ns, imagined)
     assert view is not None, "there is a node, and a drain to look at"
@@ -160,7 +160,7 @@ async def read_drain(call: HttpCall) -> Reply:
             )
     missing: tuple[MissingShown, ...] | UnsetType = UNSET
     if wants_missing:
-        found = await in_slices(missing_work(state, key, now_ns), services.clock)
+        found = await in_slices(missing_work(state, key, now_ns), backend.clock)
         missing = tuple(_missing_shown(call, one) for one in found)
     shown = DrainShown(
         node_id=node.id,
@@ -389,18 +389,18 @@ async def _preview(
     If `strategy` is `None`, the nodes are lost instead of drained. Raises `ProblemError` if too
     many previews run, or if the state or the nodes have too many records.
     """
-    services = call.services
-    state = services.view.state()
-    index = services.view.applied_index()
-    with services.limit("previews", "PREVIEWS_MAX", PREVIEWS_MAX):
+    backend = call.backend
+    state = backend.view.state()
+    index = backend.view.applied_index()
+    with backend.limit("previews", "PREVIEWS_MAX", PREVIEWS_MAX):
         if len(state.allocations) + len(state.evaluations) > PREVIEW_RECORDS_MAX:
             what = "the number of allocations and evaluations"
             raise too_large(what, "PREVIEW_RECORDS_MAX", PREVIEW_RECORDS_MAX)
         copy = private_copy(state)
-        await take_turn(services.clock)
-        keys = await in_slices(choose(copy), services.clock)
+        await take_turn(backend.clock)
+        keys = await in_slices(choose(copy), backend.clock)
         work = _rehearsed(call, copy, index, keys, strategy, work_max, parallel)
-        return await in_slices(work, services.clock)
+        return await in_slices(work, backend.clock)
 
 
 def _rehearsed(
@@ -418,11 +418,11 @@ def _rehearsed(
     allocations that find no room or leave data behind are then listed. Otherwise all nodes go at
     once.
     """
-    now_ns = call.services.clock.now_ns()
+    now_ns = call.backend.clock.now_ns()
     if not parallel:
         keys = sorted(keys)
-    order = call.services.node_order
-    rehearsal = Rehearsal(copy, index, now_ns, order)
+    order = call.backend.node_order
+    rehearsal = DrainSimulation(copy, index, now_ns, order)
     allocation_count = yield from rehearsal.ask_about(keys)
     if allocation_count > PREVIEW_ALLOCATIONS_MAX:
         what = "the number of allocations on the nodes"
@@ -456,7 +456,7 @@ def _verdict_shown(call: HttpCall, verdict: Verdict) -> VerdictShown:
     """
     sample, gap, before, least, advice, hands_services_over = verdict
     may_list_unhealthy = (
-        hands_services_over and not call.services.config.services_healthy_only
+        hands_services_over and not call.backend.config.services_healthy_only
     )
     if may_list_unhealthy and gap is Gap.NONE:
         advice = f"{advice} Turn on the servers' services_healthy_only.".lstrip()
@@ -526,7 +526,7 @@ def _left_behind(call: HttpCall, state: State, prospect: Prospect) -> str:
     is_copied = (
         is_nomad_agent(state.nodes[allocation.node_key])
         and is_nomad_agent(state.nodes[successor.node_key])
-        and not call.services.config.acl_enabled
+        and not call.backend.config.acl_enabled
     )
     if group.ephemeral_disk.migrate and is_copied:
         group = replace(group, ephemeral_disk=EphemeralDisk())

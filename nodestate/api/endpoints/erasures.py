@@ -14,7 +14,7 @@ from nodestate.api.route import (
     REGION,
     WRITES,
     Route,
-    ask,
+    indexless_read,
     write_of,
 )
 from nodestate.calls.permissions import MANAGEMENT
@@ -41,24 +41,24 @@ async def erase_job(call: HttpCall) -> Reply:
         raise RequestError(f"JobID must have 1 to {JOB_ID_BYTES_MAX} bytes")
     call.take_namespace(sent.namespace)
     key = JobKey((request.read_namespace(call.query), sent.job_id))
-    command = EraseJob(at_ns=call.services.clock.now_ns(), key=key)
+    command = EraseJob(at_ns=call.backend.clock.now_ns(), key=key)
     index = (await call.propose(command)).index
     return call.json(await _progress(call, index), headers=index_line(index))
 
 
 async def read_progress(call: HttpCall) -> Reply:
     """Answer `GET /v1/history/erasures`."""
-    services = call.services
-    request.check_region(call.query, services.config)
+    backend = call.backend
+    request.check_region(call.query, backend.config)
     # A server that lags would report on an earlier erasure, and might say that all is done.
-    await wait_until_linearizable(services, deadline_s=call.remaining_s())
+    await wait_until_linearizable(backend, deadline_s=call.remaining_s())
     call.permit_again()
-    return call.json(await _progress(call, last_erasure_index(services.view.state())))
+    return call.json(await _progress(call, last_erasure_index(backend.view.state())))
 
 
 async def _progress(call: HttpCall, index: int) -> ErasureProgress:
-    ids = [one.server_id for one in call.services.leadership.servers()] if index else []
-    summaries = await asyncio.gather(*(metrics_of(call.services, one) for one in ids))
+    ids = [one.server_id for one in call.backend.leadership.servers()] if index else []
+    summaries = await asyncio.gather(*(metrics_of(call.backend, one) for one in ids))
     unfinished = {}
     for server_id, summary in zip(ids, summaries, strict=True):
         gauges = {one.name: one.value for one in summary.gauges} if summary else {}
@@ -93,7 +93,7 @@ ROUTES: Final = (
         "history.erasures",
         read_progress,
         MANAGEMENT,
-        ask(
+        indexless_read(
             "Say which servers have not finished all erasures",
             ErasureProgress,
             REGION,

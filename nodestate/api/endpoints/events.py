@@ -74,21 +74,21 @@ class Consumer:
         self, call: HttpCall, selection: Selection, wanted_index: int, *, is_stale: bool
     ) -> None:
         self._call = call
-        self._services = services = call.services
-        self._buffer = services.event_buffer
+        self._backend = backend = call.backend
+        self._buffer = backend.event_buffer
         self._selection = selection
         self._is_stale = is_stale
         self._kinds = selection.kinds()
-        state = services.view.state()
+        state = backend.view.state()
         self._next_index, gap = self._buffer.begin(
             wanted_index,
-            applied_index=services.view.applied_index(),
+            applied_index=backend.view.applied_index(),
             kinds=self._kinds,
             changed_index=selection.changed_index(state),
         )
         self._first_line = HEARTBEAT if gap is None else gap_line(gap, is_first=True)
-        self._beat_at_s = services.clock.monotonic_s() + HEARTBEAT_S
-        self._has_acls = services.config.acl_enabled
+        self._beat_at_s = backend.clock.monotonic_s() + HEARTBEAT_S
+        self._has_acls = backend.config.acl_enabled
         self._acl_indexes = self._current_acl_indexes()
 
     async def pieces(self) -> AsyncGenerator[bytes, None]:
@@ -97,9 +97,9 @@ class Consumer:
         keys = [*map(table_key, self._selection.tables())]
         if self._has_acls:
             keys += (*map(table_key, _ACL_TABLES), *self._call.rights_keys())
-        pace = Pace(self._services.clock)
+        pace = Pace(self._backend.clock)
         yield self._first_line
-        with self._services.watch.waiter(*dict.fromkeys(keys)) as waiter:
+        with self._backend.watch.waiter(*dict.fromkeys(keys)) as waiter:
             connection.on_lost = waiter.wake
             try:
                 while self._call.request.transport is not None:
@@ -122,22 +122,22 @@ class Consumer:
         return self._end(TOO_SLOW)
 
     def _end(self, reason: str) -> bytes:
-        self._services.streams_ended.add(1.0, _LABELS[reason])
+        self._backend.streams_ended.add(1.0, _LABELS[reason])
         return error_line(self._next_index, f"{ENDED}: {reason}")
 
     # When to end
 
     def _reason_to_end(self) -> str:
         """Return why the server ends the stream, `""` if it goes on."""
-        if self._services.is_stopping:
+        if self._backend.is_stopping:
             return STOPPING
         if self._has_acls and not self._is_permitted():
             return NOT_PERMITTED
         if self._is_left_behind():
             return TOO_SLOW
-        is_due = self._services.clock.monotonic_s() >= self._beat_at_s
+        is_due = self._backend.clock.monotonic_s() >= self._beat_at_s
         needs_leader = (is_due and not self._is_stale) or self._call.requires_leader()
-        if needs_leader and not is_fresh(self._services):
+        if needs_leader and not is_fresh(self._backend):
             return CUT_OFF
         return ""
 
@@ -157,7 +157,7 @@ class Consumer:
         """
         indexes = self._current_acl_indexes()
         token = self._call.identity().token
-        is_expired = token.is_expired(self._services.clock.now_ns())
+        is_expired = token.is_expired(self._backend.clock.now_ns())
         if indexes == self._acl_indexes and not is_expired:
             return True
         self._acl_indexes = indexes
@@ -168,7 +168,7 @@ class Consumer:
         return True
 
     def _current_acl_indexes(self) -> tuple[int, ...]:
-        state, identity = self._services.view.state(), self._call.identity()
+        state, identity = self._backend.view.state(), self._call.identity()
         indexes = tuple(state.indexes[table] for table in _ACL_TABLES)
         if identity.permissions.task is None:
             return indexes
@@ -180,7 +180,7 @@ class Consumer:
         """Return the next batch of lines, possibly empty."""
         lines = self._due_lines()
         permissions = self._namespace_filter()
-        ages = ages_for(self._services.view.state(), self._call.identity().permissions)
+        ages = ages_for(self._backend.view.state(), self._call.identity().permissions)
         byte_count = 0
         for _ in range(PIECE_ENTRIES_MAX):
             entry = self._buffer.next_entry(self._next_index)
@@ -195,14 +195,14 @@ class Consumer:
     def _due_lines(self) -> list[bytes]:
         """Return any heartbeat or gap notice that is due."""
         lines: list[bytes] = []
-        now_s = self._services.clock.monotonic_s()
+        now_s = self._backend.clock.monotonic_s()
         if now_s >= self._beat_at_s:
             self._beat_at_s = now_s + HEARTBEAT_S
             lines.append(HEARTBEAT)
         skipped_index = self._buffer.skipped_index
         if self._next_index <= skipped_index:
             # A snapshot replaced these entries: report a gap, but keep the stream.
-            state = self._services.view.state()
+            state = self._backend.view.state()
             if self._selection.changed_index(state) >= self._next_index:
                 lines.append(gap_line(Gap(self._next_index, skipped_index + 1)))
             self._next_index = skipped_index + 1
@@ -215,12 +215,12 @@ class Consumer:
         ages: NamespaceAges | None,
     ) -> bytes:
         try:
-            return self._services.event_lines.line(
+            return self._backend.event_lines.line(
                 entry, self._selection, permissions, ages
             )
         except msgspec.MsgspecError as error:
             # The entry was stored by a newer release, and cannot be decoded. Report it as a gap.
-            self._services.logger.warning(
+            self._backend.logger.warning(
                 "event history cannot be read", index=entry.index, error=str(error)
             )
             self._buffer.forget_up_to(entry.index)
@@ -236,7 +236,7 @@ class Consumer:
 
     async def _wait(self, waiter: Waiter) -> None:
         """Return when something may have changed, or it is time for a heartbeat."""
-        clock = self._services.clock
+        clock = self._backend.clock
         wait_s = self._beat_at_s - clock.monotonic_s()
         expires_at_ns = self._call.identity().token.expiration_time.ns
         if expires_at_ns:
@@ -251,7 +251,7 @@ NO_CACHE = b"Cache-Control: no-cache\r\n"
 
 async def stream_events(call: HttpCall) -> Reply:
     """Answer `GET /v1/event/stream`, checking permission before the first line."""
-    query, services = call.query, call.services
+    query, backend = call.query, call.backend
     topics = request.values_of(call.request.raw_path.partition("?")[2], "topic")
     selection = select(
         topics,
@@ -260,16 +260,16 @@ async def stream_events(call: HttpCall) -> Reply:
     )
     wanted_index = _parse_index(query.get("index", ""))
     options = ReadOptions(is_stale=request.read_flag(query, "stale"))
-    request.check_region(query, services.config)
-    if services.config.acl_enabled:
+    request.check_region(query, backend.config)
+    if backend.config.acl_enabled:
         await authorize(call, selection.need())
     await wait_until_fresh(call, options)
-    if wanted_index > services.view.applied_index() + 1 and not options.is_stale:
+    if wanted_index > backend.view.applied_index() + 1 and not options.is_stale:
         # The client may have this index from a server that is ahead of this one.
         deadline_s = call.remaining_s()
-        await wait_until_linearizable(services, deadline_s=deadline_s)
+        await wait_until_linearizable(backend, deadline_s=deadline_s)
         call.permit_again()
-    headers = JSON_TYPE + NO_CACHE + index_line(services.view.applied_index())
+    headers = JSON_TYPE + NO_CACHE + index_line(backend.view.applied_index())
     consumer = Consumer(call, selection, wanted_index, is_stale=options.is_stale)
     return EndlessReply(
         headers,
@@ -290,17 +290,17 @@ def _parse_index(text: str) -> int:
 
 def _admit(call: HttpCall) -> Callable[[], None]:
     """Take a slot under the stream limit; return the function that frees it."""
-    services = call.services
-    limit = services.config.event_consumers_max
-    if services.stream_count >= limit:
+    backend = call.backend
+    limit = backend.config.event_consumers_max
+    if backend.stream_count >= limit:
         raise too_many("event streams", "event_consumers_max", limit)
     client = client_of(call)
-    services.waiters.begin(client)
-    services.stream_count += 1
+    backend.waiters.begin(client)
+    backend.stream_count += 1
 
     def release() -> None:
-        services.stream_count -= 1
-        services.waiters.end(client)
+        backend.stream_count -= 1
+        backend.waiters.end(client)
 
     return release
 

@@ -61,8 +61,8 @@ async def heartbeat_external_nodes(call: HttpCall) -> Reply:
 
     The idempotency key is ignored: a repeated request is a new heartbeat.
     """
-    services = call.services
-    limit = services.config.batch_body_bytes_max
+    backend = call.backend
+    limit = backend.config.batch_body_bytes_max
     body = await call.body_within("batch_body_bytes_max", limit)
     sent = call.parsed(body, ExternalHeartbeatsSent, _check_count)
     await call.prepare_write()
@@ -70,25 +70,25 @@ async def heartbeat_external_nodes(call: HttpCall) -> Reply:
     await make_fresh(call)
     call.permit_again()
     await call.require_version(EXTERNAL_NODES_VERSION)
-    state = services.view.state()
-    entries = await in_slices(_find_nodes(state, sent), services.clock)
+    state = backend.view.state()
+    entries = await in_slices(_find_nodes(state, sent), backend.clock)
 
     # The leader gets all heartbeats before any change is written, so that no timer runs out while
     # the writes are under way.
     returned: list[NodeKey] = []
     for batch in in_batches(entries.ready.values(), NODES_PER_QUESTION_MAX):
         returned += await _tell_leader(call, batch)
-        await give_way(services.clock)
+        await give_way(backend.clock)
     finding = filtered(
         lambda key: key in state.nodes and not state.nodes[key].is_silent,
         list(entries.down.values()),
     )
-    fallen = await in_slices(finding, services.clock)
+    fallen = await in_slices(finding, backend.clock)
     index, changed = await _write_changes(call, returned, fallen)
 
     answer = ExternalHeard(
         index=index,
-        changed=await in_slices(_entries_of(changed, entries), services.clock),
+        changed=await in_slices(_entries_of(changed, entries), backend.clock),
         unknown=tuple(entries.unknown),
         errors=entries.errors,
     )
@@ -155,7 +155,7 @@ async def _tell_leader(
         deadline_s = min(call.remaining_s(), QUESTION_S_MAX)
         try:
             answer = await ask_leader(
-                call.services, HearExternal(keys), deadline_s=deadline_s
+                call.backend, HearExternal(keys), deadline_s=deadline_s
             )
         except (NoLeaderError, OutcomeUnknownError):  # a retry is safe: no write
             answer = None
@@ -176,7 +176,7 @@ async def _write_changes(
         for batch in in_batches(keys, NODES_PER_COMMAND_MAX):
             if await call.has_given_up():
                 return index, changed
-            at_ns = call.services.clock.now_ns()
+            at_ns = call.backend.clock.now_ns()
             command = ReportExternalNodes(at_ns=at_ns, keys=batch, is_down=is_down)
             with writing_batch(is_partly_written=bool(changed)):
                 accepted = await call.propose_without_key(command)

@@ -50,12 +50,12 @@ async def give_up_nodes(call: HttpCall) -> Reply:
     Of the chosen nodes, only those that are in doubt and silent are given up. A repeated request
     finds nothing left to do, so its idempotency key is not stored.
     """
-    services = call.services
+    backend = call.backend
     body = await call.body()
     listed = call.parsed(body, GiveUpSent).node_ids if body else None
     await call.prepare_write()
     await make_fresh(call)
-    state = services.view.state()
+    state = backend.view.state()
     keys: Collection[NodeKey]
     if listed:
         keys = set(map(node_key, listed))
@@ -78,7 +78,7 @@ async def give_up_nodes(call: HttpCall) -> Reply:
     index = 0
     for batch in in_batches(ids, GIVEN_UP_PER_COMMAND_MAX):
         command = EndDoubt(
-            keys=batch, at_ns=services.clock.now_ns(), seed=services.ids.new_seed()
+            keys=batch, at_ns=backend.clock.now_ns(), seed=backend.ids.new_seed()
         )
         with writing_batch(is_partly_written=index > 0):
             accepted = await call.propose_without_key(command)

@@ -12,11 +12,11 @@ from nodestate.api.endpoints import jobs
 from nodestate.api.past import (
     TIME,
     history_of,
+    open_history,
     parse_number,
     parse_time,
     parse_when,
     timeline_of,
-    travelling,
 )
 from nodestate.api.replies import Reply
 from nodestate.api.route import (
@@ -96,7 +96,7 @@ async def read_diff(call: HttpCall) -> Reply:
     first, last = parse_when(call.query, "from"), parse_when(call.query, "to")
     if first is None:
         raise RequestError("`from` or `from_index` must say what to compare with")
-    async with travelling(call, first, last) as timeline:
+    async with open_history(call, first, last) as timeline:
         from_index = await timeline.index_at(first)
         to_index = timeline.index if last is None else await timeline.index_at(last)
         if from_index > to_index:
@@ -242,7 +242,7 @@ async def _answer(
     options = await begin_read(call)
     await read(call, options, index, HISTORY_KEY)
     async with timeline_of(call) as timeline:
-        headers = read_headers(call, options, index(call.services.view.state()))
+        headers = read_headers(call, options, index(call.backend.view.state()))
         wanted = replace(wanted, sees=_sees(call, namespace))
         page, next_index = await timeline.page(wanted)
         tells_who = call.identity().permissions.allows_operator_read

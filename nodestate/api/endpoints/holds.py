@@ -17,14 +17,14 @@ from nodestate.api.replies import Reply
 from nodestate.api.request import read_cas
 from nodestate.api.route import DELETES, WRITES, Route, write_of
 from nodestate.api.shapes import encode
-from nodestate.calls.agents import hiding_nodes, proof
+from nodestate.calls.agents import claimed_secret_digest, masked_error
 from nodestate.calls.authorization import make_fresh
 from nodestate.calls.permissions import NODE_SECRET, NODE_WRITE
 from nodestate.calls.problems import refused
 from nodestate.clock import in_slices
 from nodestate.errors import RequestError
 from nodestate.fsm.nodes import refuse_agent
-from nodestate.fsm.shutdowns import is_awaited
+from nodestate.fsm.shutdowns import keeps_work_through_shutdown
 from nodestate.model.command import AGENT_PREFIX, ReleaseHold, SetHold
 from nodestate.model.decoding import misfit_text
 from nodestate.model.holds import (
@@ -74,7 +74,7 @@ async def set_hold(call: HttpCall) -> Reply:
         raise RequestError(f'the owner "{owner}" is built in: choose another name')
     rule_name = owner.removeprefix(OWNER_PREFIX)
     has_rule_prefix = rule_name != owner
-    if has_rule_prefix and rule_name in call.services.view.state().node_rules:
+    if has_rule_prefix and rule_name in call.backend.view.state().node_rules:
         text = f'the owner "{owner}" is a node rule: choose another name'
         raise refused(Refused(RefusalCode.CONFLICT, text))
     command = SetHold(
@@ -86,8 +86,8 @@ async def set_hold(call: HttpCall) -> Reply:
         keeps_start_first=spec is not None and spec.keeps_start_first,
         meta=sent.meta,
         cas_index=read_cas(call.query),
-        at_ns=call.services.clock.now_ns(),
-        seed=call.services.ids.new_seed(),
+        at_ns=call.backend.clock.now_ns(),
+        seed=call.backend.ids.new_seed(),
     )
     return await write_node(call, command)
 
@@ -100,8 +100,8 @@ async def release_hold(call: HttpCall) -> Reply:
         owner=_owner(call),
         reason=call.reason,
         cas_index=read_cas(call.query),
-        at_ns=call.services.clock.now_ns(),
-        seed=call.services.ids.new_seed(),
+        at_ns=call.backend.clock.now_ns(),
+        seed=call.backend.ids.new_seed(),
     )
     return await write_node(call, command)
 
@@ -120,12 +120,12 @@ async def follow_shutdown(call: HttpCall) -> Reply:
         raise RequestError("Wait cannot be negative")
     await call.prepare_write()
     await make_fresh(call)
-    services = call.services
+    backend = call.backend
     key = call.node_key()
-    now_ns = services.clock.now_ns()
-    state = services.view.state()
-    if refusal := refuse_agent(state, key, proof(call, sent.secret_id)):
-        raise await hiding_nodes(call, refused(refusal))
+    now_ns = backend.clock.now_ns()
+    state = backend.view.state()
+    if refusal := refuse_agent(state, key, claimed_secret_digest(call, sent.secret_id)):
+        raise await masked_error(call, refused(refusal))
     node = state.nodes[key]
     hold = hold_of(node, SHUTDOWN)
     # The hold gets its end when the node goes down. If the node is up again, the hold is left
@@ -133,7 +133,7 @@ async def follow_shutdown(call: HttpCall) -> Reply:
     is_left_over = hold and hold.until.ns and not node.is_silent
     spec = DrainSpec(deadline=sent.deadline, start_first=sent.start_first)
     drain = spec.strategy() if sent.deadline else None
-    seed = services.ids.new_seed()
+    seed = backend.ids.new_seed()
     agent = AGENT_PREFIX + node.id
     is_back = drain is None and sent.wait is None
     if is_back and hold:
@@ -155,21 +155,21 @@ async def follow_shutdown(call: HttpCall) -> Reply:
         await call.propose_without_key(new_hold)
     should_wait = drain is not None and await _gains_by_waiting(call, now_ns, drain)
     progress = ShutdownProgress(should_wait=should_wait)
-    return call.json(progress, headers=index_line(services.view.applied_index()))
+    return call.json(progress, headers=index_line(backend.view.applied_index()))
 
 
 async def _gains_by_waiting(call: HttpCall, now_ns: int, drain: DrainStrategy) -> bool:
     """Say whether more work would move or end if the agent delayed its shutdown.
 
     That needs a group in the drain's `advancing`. If the node keeps its work until it returns
-    (`is_awaited`), an allocation of such a group must also be leaving already, or have room on
-    another node.
+    (`keeps_work_through_shutdown`), an allocation of such a group must also be leaving already,
+    or have room on another node.
     """
-    state = call.services.view.state()
+    state = call.backend.view.state()
     key = call.node_key()
     view = view_drain(state, key, now_ns, drain)
     groups = view.advancing if view else []
-    if not is_awaited(state.node(key)):
+    if not keeps_work_through_shutdown(state.node(key)):
         return bool(groups)
     remaining = [
         state.allocations[id_]
@@ -183,7 +183,7 @@ async def _gains_by_waiting(call: HttpCall, now_ns: int, drain: DrainStrategy) -
     for sample in sample_by_group.values():
         roster = Roster(state, sample.job_key)
         with views.open(state, sample.job_key) as job_view:
-            if await in_slices(has_room(job_view, sample, roster), call.services.clock):
+            if await in_slices(has_room(job_view, sample, roster), call.backend.clock):
                 return True
     return False
 

@@ -179,14 +179,14 @@ async def parse_job(call: HttpCall) -> Reply:
     parsing = asyncio.create_task(PARSER.parse(sent, client_of(call)))
     # No write touches this watch key. The waiter is used because a server that stops wakes every
     # waiter.
-    with call.services.watch.waiter(("parser",)) as waiter:
+    with call.backend.watch.waiter(("parser",)) as waiter:
         parsing.add_done_callback(lambda _: waiter.wake())
         call.call_when_gone(waiter.wake)
         try:
             while not parsing.done():
                 if call.is_gone():
                     raise ConnectionResetError("the client has gone")
-                if call.services.is_stopping:
+                if call.backend.is_stopping:
                     raise TooBusyError("the server is stopping; ask another")
                 waiter.rearm()
                 await waiter.wait_until_woken()

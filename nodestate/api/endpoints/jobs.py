@@ -121,7 +121,7 @@ from nodestate.model.event import JobRegistered
 from nodestate.model.job import PRIORITY_MAX, Job, JobKey, JobSummary
 from nodestate.model.job_diff import JobDiff
 from nodestate.model.outcome import JOB_NOT_FOUND, NODE_POOL_OF_JOB_NOT_FOUND, Refused
-from nodestate.model.text import NANOSECONDS, listed
+from nodestate.model.text import NANOSECONDS, fault_list
 from nodestate.model.versions import (
     DEVICES_VERSION,
     LATER_FIELDS_VERSION,
@@ -180,7 +180,7 @@ def key_of(call: HttpCall) -> JobKey:
     except UnicodeEncodeError:
         raise RequestError(NOT_UNICODE) from None
     key = JobKey((namespace, call.id_text))
-    jobs = call.services.view.state().jobs
+    jobs = call.backend.view.state().jobs
     if key not in jobs and call.request.path.endswith(f"{call.id_text}/"):
         # Routing ignores a trailing slash, but a job's id may end in a slash, and some clients do
         # not escape it.
@@ -197,7 +197,7 @@ def take_namesake(call: HttpCall, ending: str) -> bool:
     job `web/scale` as well as the endpoint `/scale` of the job `web`.
     """
     namespace, id_ = key_of(call)
-    is_there = (namespace, id_ + ending) in call.services.view.state().jobs
+    is_there = (namespace, id_ + ending) in call.backend.view.state().jobs
     if is_there:
         call.id_text = id_ + ending
     return is_there
@@ -220,7 +220,7 @@ def _owner(call: HttpCall, key: JobKey) -> Job | None:
     Otherwise return `None`. An unknown endpoint of an existing job must not be answered with "job
     not found". An escaped slash belongs to the id, as does the slash in the id of a child job.
     """
-    state = call.services.view.state()
+    state = call.backend.view.state()
     namespace, job_id = key
     owner_id, _, part = job_id.rpartition("/")
     is_job = (
@@ -243,7 +243,7 @@ async def read_job(call: HttpCall) -> Reply:
         owner = _owner(call, key)
         text = JOB_NOT_FOUND if owner is None else no_such_path(call.request.path).text
         return text_reply(404, text, headers)
-    body = call.services.jobs.body(key, lambda: encode_job(job), job)
+    body = call.backend.jobs.body(key, lambda: encode_job(job), job)
     return call.encoded(body, headers=headers)
 
 
@@ -304,11 +304,11 @@ async def list_job_versions(call: HttpCall) -> Reply:
             f"{no_effect('parameter', 'diff_version')}: the job has no such version"
         )
     diffs = (
-        await _diffs(versions, base, call.services.clock)
+        await _diffs(versions, base, call.backend.clock)
         if shows_diffs or base
         else None
     )
-    status = call.services.leadership.status()
+    status = call.backend.leadership.status()
     answer = JobVersions(
         diffs=diffs,
         index=index,
@@ -358,7 +358,7 @@ async def list_job_allocations(call: HttpCall) -> Reply:
     if job is not None and not shows_all:
         listed = [one for one in listed if one.job_create_index == job.create_index]
     parts = await encode_parts(
-        call.services.clock, listed, call.services.lists[views.ALLOCATIONS].entry
+        call.backend.clock, listed, call.backend.lists[views.ALLOCATIONS].entry
     )
     return Reply(200, JSON_TYPE + headers, await list_body(call, parts))
 
@@ -376,7 +376,7 @@ async def list_job_evaluations(call: HttpCall) -> Reply:
         state.evaluations_of(key), key=lambda one: (one.status, one.id)
     )
     parts = await encode_parts(
-        call.services.clock, listed, call.services.lists[views.EVALUATIONS].entry
+        call.backend.clock, listed, call.backend.lists[views.EVALUATIONS].entry
     )
     return Reply(200, JSON_TYPE + headers, await list_body(call, parts))
 
@@ -387,8 +387,8 @@ async def list_job_deployments(call: HttpCall) -> Reply:
     `?all` has no effect, because purging a job removes its deployments.
     """
     state, key, headers = await _read_deployments(call)
-    entry = call.services.lists[views.DEPLOYMENTS].entry
-    parts = await encode_parts(call.services.clock, state.deployments_of(key), entry)
+    entry = call.backend.lists[views.DEPLOYMENTS].entry
+    parts = await encode_parts(call.backend.clock, state.deployments_of(key), entry)
     return Reply(200, JSON_TYPE + headers, await list_body(call, parts))
 
 
@@ -441,7 +441,7 @@ async def list_jobs(call: HttpCall, node_pool: str = "") -> Reply:
 
     def encode_with_meta(row: JobRow) -> bytes:
         if not call.may(READ_JOB, row.namespace):
-            return call.services.lists[views.JOBS].entry(row)
+            return call.backend.lists[views.JOBS].entry(row)
         return encode_job_stub(*row, shows_meta=True)
 
     await wait_until_fresh(call, options)
@@ -510,8 +510,8 @@ async def register_job(call: HttpCall) -> Reply:
     await authorize_if(call, lambda asking: _check_volumes(asking, job))
     if has_newer_timetable(job):
         await call.require_version(TIMETABLES_VERSION)
-    services, source = call.services, None
-    if services.config.namespaces_required:
+    backend, source = call.backend, None
+    if backend.config.namespaces_required:
         # Before this state version, the state machine accepts a job in any namespace.
         await call.wait_for_version(NAMESPACES_VERSION)
     if sent.submission is not None:
@@ -526,17 +526,17 @@ async def register_job(call: HttpCall) -> Reply:
         enforced_index=sent.job_modify_index,
         keeps_counts=sent.preserve_counts,
         keeps_resources=sent.preserve_resources,
-        needs_namespace=services.config.namespaces_required,
+        needs_namespace=backend.config.namespaces_required,
         eval_priority=_checked_priority(sent.eval_priority),
-        at_ns=services.clock.now_ns(),
-        seed=services.ids.new_seed(),
+        at_ns=backend.clock.now_ns(),
+        seed=backend.ids.new_seed(),
     )
     accepted = await call.propose(command)
     if accepted.written_ids:
         warning = creation_warning(call, job.namespace, is_created=True)
         submission = submission.with_warning(warning)
     written = describe_job_write(
-        accepted, call.services.view.applied_index(), warnings=submission.warnings
+        accepted, call.backend.view.applied_index(), warnings=submission.warnings
     )
     return call.json(written, headers=index_line(written.index))
 
@@ -571,10 +571,10 @@ async def submitted_job(
     job = submission.job
     if call.id_text and job.id != call.id_text:
         raise RequestError(other_job)
-    if job.region != call.services.config.region:
+    if job.region != call.backend.config.region:
         raise RequestError(NO_SUCH_REGION)
     if reason := submission.faults(
-        call.services.view.state().ordinary_nodes.values()
+        call.backend.view.state().ordinary_nodes.values()
     ).text:
         raise RequestError(reason)
     submission = await _with_launch_warning(call, submission)
@@ -584,13 +584,13 @@ async def submitted_job(
             job, submission = earlier, submission.with_warning(NO_LATER_FIELDS_YET)
     job = replace(job, consul_token="", vault_token="")
     if isinstance(sent, dict) and value_at(sent, "CreateIndex"):
-        job = with_known_pace(call.services.view.state(), job)
-    return submission._replace(job=as_stored(call.services.view.state(), job))
+        job = with_known_pace(call.backend.view.state(), job)
+    return submission._replace(job=as_stored(call.backend.view.state(), job))
 
 
 async def _with_launch_warning(call: HttpCall, submission: Submission) -> Submission:
     """Return the submission of a valid job, with a warning if its timetable has no launch left."""
-    job, clock = submission.job, call.services.clock
+    job, clock = submission.job, call.backend.clock
     if job.periodic is None:
         return submission
     # The children of a parameterized job take over its timetable.
@@ -609,13 +609,13 @@ async def _job_in_namespace(
     permission can be checked only after the job is decoded.
     """
     namespace = request.read_namespace(call.query)
-    state = call.services.view.state()
+    state = call.backend.view.state()
     submission = read_submission(
         sent,
         namespace=namespace,
-        region=call.services.config.region,
+        region=call.backend.config.region,
         nodes=state.ordinary_nodes.values(),
-        has_acls=call.services.config.acl_enabled,
+        has_acls=call.backend.config.acl_enabled,
         oversubscribes=state.scheduler.memory_oversubscription_enabled,
         needs_id=needs_id,
     )
@@ -632,7 +632,7 @@ async def _job_in_namespace(
     await _permit_in(call, job.namespace, capability)
     if any(task.resources.devices for one in job.task_groups for task in one.tasks):
         await call.wait_for_version(DEVICES_VERSION)
-        state = call.services.view.state()
+        state = call.backend.view.state()
         if state.version < DEVICES_VERSION:
             submission = submission.with_warning(NO_DEVICES_YET)
     of_paths = filter(None, [path_warning(state, job)])
@@ -659,9 +659,9 @@ async def _permit_in(call: HttpCall, namespace: str, capability: Capability) -> 
 
 def check_open(call: HttpCall) -> None:
     """Refuse with 403 while `RejectJobRegistration` is set; management tokens are exempt."""
-    if not call.services.view.state().scheduler.reject_job_registration:
+    if not call.backend.view.state().scheduler.reject_job_registration:
         return
-    has_acls = call.services.config.acl_enabled
+    has_acls = call.backend.config.acl_enabled
     if not (has_acls and call.identity().permissions.is_management):
         raise ProblemError(Problem(403, REGISTRATION_DISABLED))
 
@@ -698,18 +698,18 @@ async def validate_job(call: HttpCall) -> Reply:
         return call.json(
             JobValidated(error=str(error), validation_errors=faults, warnings="")
         )
-    request.check_region(call.query, call.services.config)
+    request.check_region(call.query, call.backend.config)
     submission = await _job_in_namespace(call, sent.job, READ_JOB, needs_id=False)
-    state = call.services.view.state()
+    state = call.backend.view.state()
     reasons, text = submission.faults(state.ordinary_nodes.values())
-    may_create = not call.services.config.namespaces_required
+    may_create = not call.backend.config.namespaces_required
     fault = namespace_fault(state, submission.job, may_create=may_create)
     if isinstance(place_in_pool(state, submission.job), Refused):
         fault = NODE_POOL_OF_JOB_NOT_FOUND.format(
             submission.job.id, submission.job.node_pool
         )
     if fault and not reasons:
-        reasons, text = (fault,), listed([fault])
+        reasons, text = (fault,), fault_list([fault])
     if not reasons:
         submission = await _with_launch_warning(call, submission)
     answer = JobValidated(
@@ -721,8 +721,8 @@ async def validate_job(call: HttpCall) -> Reply:
 
 
 def _warnings_before_registration(call: HttpCall, submission: Submission) -> str:
-    services, job = call.services, submission.job
-    if services.config.namespaces_required or has_namespace(services.view.state(), job):
+    backend, job = call.backend, submission.job
+    if backend.config.namespaces_required or has_namespace(backend.view.state(), job):
         return submission.warnings
     warning = creation_warning(call, job.namespace, is_created=False)
     return submission.with_warning(warning).warnings
@@ -736,24 +736,24 @@ async def deregister_job(call: HttpCall) -> Reply:
         raise RequestError(WRONG_PRIORITY)
     eval_priority = _checked_priority(int(priority_text))
     await call.prepare_write()
-    services = call.services
+    backend = call.backend
     if (unsupported := _unsupported_endpoint(call)) and not call.has_used_key():
         # This server may not have the job with that id yet.
-        await wait_until_linearizable(services, deadline_s=call.remaining_s())
-        if key_of(call) not in services.view.state().jobs:
+        await wait_until_linearizable(backend, deadline_s=call.remaining_s())
+        if key_of(call) not in backend.view.state().jobs:
             raise unsupported
     command = DeregisterJob(
         key=key_of(call),
         is_purge=is_purge,
         no_shutdown_delay=await skips_shutdown_delay(call),
         eval_priority=eval_priority,
-        at_ns=services.clock.now_ns(),
-        seed=services.ids.new_seed(),
+        at_ns=backend.clock.now_ns(),
+        seed=backend.ids.new_seed(),
     )
     accepted = await call.propose(command)
     # Nomad returns this index even for a periodic or parameterized job, which gets no evaluation.
     written = replace(
-        describe_job_write(accepted, call.services.view.applied_index()),
+        describe_job_write(accepted, call.backend.view.applied_index()),
         eval_create_index=accepted.index,
     )
     return call.json(
@@ -773,17 +773,17 @@ async def evaluate_job(call: HttpCall) -> Reply:
             raise RequestError(OTHER_EVALUATION)
     key = await key_of_write(call, sent.namespace, EVALUATE_JOB)
     await call.prepare_write()
-    services = call.services
+    backend = call.backend
     command = EvaluateJob(
         key=key,
         force_reschedule=sent.eval_options.force_reschedule,
-        at_ns=services.clock.now_ns(),
-        seed=services.ids.new_seed(),
+        at_ns=backend.clock.now_ns(),
+        seed=backend.ids.new_seed(),
     )
     accepted = await call.propose(command)
     written = describe_job_write(
         accepted,
-        call.services.view.applied_index(),
+        call.backend.view.applied_index(),
         warnings=warnings_text(call.warnings),
     )
     return call.json(written, headers=index_line(accepted.index))
@@ -803,32 +803,32 @@ async def revert_job(call: HttpCall) -> Reply:
     The checks of a registration apply too: `RejectJobRegistration`, and the permissions for the old
     version's host volumes.
     """
-    sent, services = await call.decoded(RevertSent), call.services
+    sent, backend = await call.decoded(RevertSent), call.backend
     _check_repeated(call, sent.job_id)
     key = await key_of_write(call, sent.namespace, REVERT_JOB)
 
     def check_volumes(asking: HttpCall) -> None:
-        for version in services.view.state().versions_of(key):
+        for version in backend.view.state().versions_of(key):
             if version.version == sent.job_version:
                 _check_volumes(asking, version)
 
     await call.prepare_write()
     if not call.identity().permissions.is_management:
         # A version that this server does not have yet would pass unchecked.
-        await wait_until_linearizable(services, deadline_s=call.remaining_s())
+        await wait_until_linearizable(backend, deadline_s=call.remaining_s())
     await authorize_if(call, check_open)
     await authorize_if(call, check_volumes)
     command = RevertJob(
         key=key,
         version=sent.job_version,
         prior_version=sent.enforce_prior_version,
-        at_ns=services.clock.now_ns(),
-        seed=services.ids.new_seed(),
+        at_ns=backend.clock.now_ns(),
+        seed=backend.ids.new_seed(),
     )
     accepted = await call.propose(command)
     written = describe_job_write(
         accepted,
-        call.services.view.applied_index(),
+        call.backend.view.applied_index(),
         warnings=warnings_text(call.warnings),
     )
     return call.json(written, headers=index_line(written.index))
@@ -844,7 +844,7 @@ async def set_stability(call: HttpCall) -> Reply:
         key=key,
         version=sent.job_version,
         is_stable=sent.stable,
-        at_ns=call.services.clock.now_ns(),
+        at_ns=call.backend.clock.now_ns(),
     )
     index = (await call.propose(command)).index
     return call.json(StabilityWritten(index=index), headers=index_line(index))
@@ -865,34 +865,34 @@ async def plan_job(call: HttpCall) -> Reply:
     submission = await submitted_job(call, sent.job, PLAN_JOB, OTHER_ID_IN_BODY)
     await wait_until_fresh(call, options)
     job, warnings = submission.job, _warnings_before_registration(call, submission)
-    with call.services.limit("dry runs", "DRY_RUNS_MAX", DRY_RUNS_MAX):
+    with call.backend.limit("dry runs", "DRY_RUNS_MAX", DRY_RUNS_MAX):
         return await _plan(call, job, warnings, shows_diff=sent.diff)
 
 
 async def _plan(call: HttpCall, job: Job, warnings: str, *, shows_diff: bool) -> Reply:
-    services = call.services
-    index = services.view.applied_index()
-    state = services.view.state()
-    now_ns = services.clock.now_ns()
+    backend = call.backend
+    index = backend.view.applied_index()
+    state = backend.view.state()
+    now_ns = backend.clock.now_ns()
     known = state.job(job.key)
-    needs_namespace = services.config.namespaces_required
+    needs_namespace = backend.config.namespaces_required
     command = RegisterJob(
         job=job, at_ns=now_ns, seed=b"", needs_namespace=needs_namespace
     )
     proposed = _proposed(state, command, index + 1)
     roster = Roster(state, job.key)
     with JobViews().open(state, job.key) as view:
-        work = dry_run(view, proposed, index, now_ns, roster, services.node_order)
-        found = await in_slices(work, services.clock)
+        work = dry_run(view, proposed, index, now_ns, roster, backend.node_order)
+        found = await in_slices(work, backend.clock)
         later = forecast(
-            view, proposed, found, index, now_ns, roster, services.node_order
+            view, proposed, found, index, now_ns, roster, backend.node_order
         )
-        rollout = await in_slices(later, services.clock)
+        rollout = await in_slices(later, backend.clock)
     diff = None
     if shows_diff:
         compared = compare_jobs(known, proposed, found.changes)
-        diff = await in_slices(compared, services.clock)
-    launch = await in_slices(next_launch(job, now_ns), services.clock)
+        diff = await in_slices(compared, backend.clock)
+    launch = await in_slices(next_launch(job, now_ns), backend.clock)
     known_index = 0 if known is None else known.job_modify_index
     planned = JobPlanned(
         annotations=PlanAnnotations(

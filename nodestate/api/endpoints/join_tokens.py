@@ -67,10 +67,10 @@ async def create_join_token(call: HttpCall) -> Reply:
     check_enabled(call)
     sent = await call.decoded(JoinTokenSent)
     await call.prepare_write()
-    now_ns = call.services.clock.now_ns()
+    now_ns = call.backend.clock.now_ns()
     token = _checked(sent, now_ns)
     accepted = await call.propose(CreateJoinToken(at_ns=now_ns, token=token))
-    stored = call.services.view.state().join_tokens.get(token.id)
+    stored = call.backend.view.state().join_tokens.get(token.id)
     if stored is None:  # the request is a retry, and its token is gone by now
         raise refused(NOT_FOUND)
     return call.json(_shown(stored), headers=index_line(accepted.index))
@@ -113,13 +113,13 @@ async def delete_join_token(call: HttpCall) -> Reply:
     await call.prepare_write()
     if len(call.id_text) != 2 * ID_BYTES:  # a whole token must not enter the log
         raise refused(NOT_FOUND)
-    command = DeleteJoinToken(at_ns=call.services.clock.now_ns(), id=call.id_text)
+    command = DeleteJoinToken(at_ns=call.backend.clock.now_ns(), id=call.id_text)
     return written((await call.propose(command)).index)
 
 
 async def read_authority(call: HttpCall) -> Reply:
     """Answer `GET /v1/status/ca`, also without a leader."""
-    return call.json(AuthorityShown(certificate=call.services.http_authority()))
+    return call.json(AuthorityShown(certificate=call.backend.http_authority()))
 
 
 ROUTES: Final = (

@@ -40,7 +40,7 @@ from nodestate.model.namespace import (
     Namespace,
     NamespaceCapabilities,
 )
-from nodestate.model.text import LONG_SHOWN_MAX, excerpt, listed
+from nodestate.model.text import LONG_SHOWN_MAX, excerpt, fault_list
 from nodestate.model.versions import NAMESPACES_VERSION, REQUEST_OPTIONS_VERSION
 from nodestate.watch import record_key, table_key
 from nodestate.wire.work import CapabilitiesSent, NamespaceSent
@@ -68,7 +68,7 @@ async def read_namespace(call: HttpCall) -> Reply:
         return max(state.record_index(table, state.namespaces.get(name)), raised_index)
 
     options = await begin_read(call)
-    also = map(table_key, views.NAMESPACES.also_reads(call.services.view.state()))
+    also = map(table_key, views.NAMESPACES.also_reads(call.backend.view.state()))
     state, headers = await read(call, options, index, record_key(table, name), *also)
     if not call.identity().permissions.allows_any_in_namespace(name):
         raise PermissionDeniedError(ANYTHING)
@@ -91,7 +91,7 @@ async def write_namespace(call: HttpCall) -> Reply:
         capabilities=await _capabilities(call, sent.capabilities),
         meta=sent.meta,
     )
-    command = UpsertNamespace(at_ns=call.services.clock.now_ns(), namespace=namespace)
+    command = UpsertNamespace(at_ns=call.backend.clock.now_ns(), namespace=namespace)
     return written((await call.propose(command)).index)
 
 
@@ -132,7 +132,7 @@ def _validate(sent: NamespaceSent) -> None:
         if len(encode(value)) > META_BYTES_MAX:
             faults.append(f"{key} of more than {META_BYTES_MAX} bytes")
     if faults:
-        raise RequestError(f"Invalid namespace {name}: {listed(faults)}")
+        raise RequestError(f"Invalid namespace {name}: {fault_list(faults)}")
     if sent.quota:
         quota = excerpt(sent.quota, LONG_SHOWN_MAX)
         raise RequestError(f"namespace {name} using non-existent quota {quota}")
@@ -145,16 +145,16 @@ async def delete_namespace(call: HttpCall) -> Reply:
     # is proposed in its place.
     name = call.id_text if NAMESPACE_PATTERN.fullmatch(call.id_text) else ""
     command = DeleteNamespace(
-        at_ns=call.services.clock.now_ns(),
+        at_ns=call.backend.clock.now_ns(),
         name=name,
-        region=call.services.config.region,
+        region=call.backend.config.region,
     )
     return written((await call.propose(command)).index)
 
 
 def creation_warning(call: HttpCall, name: str, *, is_created: bool) -> str:
     """Return the warning for a job that names a new namespace, which may be a typing error."""
-    names = call.services.view.state().namespace_names
+    names = call.backend.view.state().namespace_names
     position = bisect_left(names, name)
     neighbours = names[max(position - NEIGHBOURS_MAX, 0) : position + NEIGHBOURS_MAX]
     may_see = call.identity().permissions.allows_any_in_namespace

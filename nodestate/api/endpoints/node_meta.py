@@ -44,7 +44,7 @@ BY_AGENT: Final = "the node's agent keeps its metadata"
 async def read_metadata(call: HttpCall) -> Reply:
     """Answer `GET /v1/client/metadata`."""
     key = await named_node(call)
-    state = call.services.view.state()
+    state = call.backend.view.state()
     if state.nodes[key].has_real_agent:
         return call.json(await ask_agent(call, key, "NodeMeta.Read"))
     headers = index_line(state.nodes[key].modify_index)
@@ -62,7 +62,7 @@ async def apply_metadata(call: HttpCall) -> Reply:
                 f"{excerpt(name)}: a value of Meta is a string, or null to remove its key"
             )
     key = await named_node(call, sent.node_id, catches_up=True)
-    if call.services.view.state().nodes[key].has_real_agent:
+    if call.backend.view.state().nodes[key].has_real_agent:
         return await _apply_on_agent(call, key, sent)
     return await _apply_on_servers(call, key, sent)
 
@@ -78,7 +78,7 @@ async def _apply_on_agent(call: HttpCall, key: NodeKey, sent: MetadataSent) -> R
         # behind earlier changes.
         before = (await ask_agent(call, key, "NodeMeta.Read")).get("Meta")
         meta = merged(before if isinstance(before, dict) else None, sent.meta)
-        node = call.services.view.state().node(key) or Node()
+        node = call.backend.view.state().node(key) or Node()
         check_sizes(replace(node, meta=meta, events=(), last_drain=None), "Node")
     return call.json(await ask_agent(call, key, "NodeMeta.Apply", Meta=sent.meta))
 
@@ -98,14 +98,14 @@ async def _apply_on_servers(call: HttpCall, key: NodeKey, sent: MetadataSent) ->
         meta=sent.meta,
         reason=reason_for(call, sent.reason),
         cas_index=read_cas(call.query),
-        at_ns=call.services.clock.now_ns(),
-        seed=call.services.ids.new_seed(),
+        at_ns=call.backend.clock.now_ns(),
+        seed=call.backend.ids.new_seed(),
     )
     try:
         accepted = await call.propose(command)
     except ProblemError as error:
         return conflict(call, error, key)
-    stored = _stored(call.services.view.state(), key)
+    stored = _stored(call.backend.view.state(), key)
     return call.json(stored, headers=index_line(accepted.node_modify_index))
 
 

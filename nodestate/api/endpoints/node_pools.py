@@ -117,7 +117,7 @@ async def _require_readable_pool(call: HttpCall) -> None:
     """Refuse unless the pool exists and the caller may read it."""
     await _permit(call, call.id_text, POOL_READ)
     await begin_read(call)
-    if call.services.view.state().node_pool(call.id_text) is None:
+    if call.backend.view.state().node_pool(call.id_text) is None:
         raise ProblemError(Problem(404, NODE_POOL_NOT_FOUND))
 
 
@@ -132,7 +132,7 @@ async def write_pool(call: HttpCall) -> Reply:
         raise RequestError(OTHER_POOL)
     await _permit(call, sent.name, POOL_WRITE)
     command = UpsertNodePools(
-        at_ns=call.services.clock.now_ns(), pools=(_checked(sent),)
+        at_ns=call.backend.clock.now_ns(), pools=(_checked(sent),)
     )
     return written((await call.propose(command)).index)
 
@@ -161,7 +161,7 @@ async def delete_pool(call: HttpCall) -> Reply:
     await _permit(call, name, POOL_DELETE)
     if not is_pool_name(name):
         raise ProblemError(Problem(404, NODE_POOL_NOT_FOUND))
-    command = DeleteNodePools(at_ns=call.services.clock.now_ns(), names=(name,))
+    command = DeleteNodePools(at_ns=call.backend.clock.now_ns(), names=(name,))
     return written((await call.propose(command)).index)
 
 

@@ -104,12 +104,12 @@ async def read_node(call: HttpCall) -> Reply:
             lambda state: state.record_index(NODES, state.node(key)),
             record_key(NODES, key),
         )
-    state = call.services.view.state()
+    state = call.backend.view.state()
     node = state.nodes.get(key)
     headers = read_headers(call, options, state.record_index(NODES, node))
     if node is None:
         return text_reply(404, NODE_NOT_FOUND, headers)
-    body = call.services.nodes.body(key, lambda: encode_node(node), node)
+    body = call.backend.nodes.body(key, lambda: encode_node(node), node)
     return call.encoded(body, headers=headers)
 
 
@@ -136,7 +136,7 @@ async def list_nodes(call: HttpCall) -> Reply:
     view: View[Any] = views.NODES
     encode: Callable[[Any], bytes] | None = None
     if query.get("fields", "") == ALL_FIELDS:
-        encode = partial(_encode_in_full, call.services.nodes)
+        encode = partial(_encode_in_full, call.backend.nodes)
     elif query.get("fields", ""):
         fields = NodeFields(query["fields"])
         is_of_now = not (options.index or query.keys() & {"since", "at", "at_index"})
@@ -253,8 +253,8 @@ async def drain_node(call: HttpCall) -> Reply:
         meta=sent.meta,
         reason=reason_for(call, sent.reason),
         cas_index=request.read_cas(call.query),
-        at_ns=call.services.clock.now_ns(),
-        seed=call.services.ids.new_seed(),
+        at_ns=call.backend.clock.now_ns(),
+        seed=call.backend.ids.new_seed(),
     )
     return await write_node(call, command)
 
@@ -346,8 +346,8 @@ async def set_eligibility(call: HttpCall) -> Reply:
         eligibility=sent.eligibility,
         reason=reason_for(call, sent.reason),
         cas_index=request.read_cas(call.query),
-        at_ns=call.services.clock.now_ns(),
-        seed=call.services.ids.new_seed(),
+        at_ns=call.backend.clock.now_ns(),
+        seed=call.backend.ids.new_seed(),
     )
     return await write_node(call, command)
 
@@ -384,7 +384,7 @@ async def write_node(
 
 def _warn_of_inherited_start_first(call: HttpCall, command: SetDrain | SetHold) -> None:
     """Warn if the new drain has `StartFirst` only because the drain that it replaced had it."""
-    node = call.services.view.state().node(command.key)
+    node = call.backend.view.state().node(command.key)
     if node is not None and inherits_start_first(node, command):
         call.warn(START_FIRST_KEPT)
 
@@ -394,7 +394,7 @@ def conflict(call: HttpCall, error: ProblemError, key: NodeKey) -> Reply:
 
     Any other error is raised again. So is the `cas` error if the node no longer exists.
     """
-    node = call.services.view.state().node(key)
+    node = call.backend.view.state().node(key)
     if error.problem.text != NODE_CHANGED or node is None:
         raise error
     return changed_node_reply(call, node)

@@ -47,12 +47,12 @@ def _masked(content: bytes, one_time_secret: str) -> bytes:
 async def create_one_time_token(call: HttpCall) -> Reply:
     """Answer `PUT /v1/acl/token/onetime`; the caller's earlier one-time token becomes void."""
     check_enabled(call)
-    services = call.services
+    backend = call.backend
     accessor_id = call.identity().token.accessor_id
-    if accessor_id not in services.view.state().acl_tokens:  # anonymous, or a task
+    if accessor_id not in backend.view.state().acl_tokens:  # anonymous, or a task
         raise PermissionDeniedError("an ACL token")
     await call.prepare_write()
-    secret, now_ns = services.ids.new_id(), services.clock.now_ns()
+    secret, now_ns = backend.ids.new_id(), backend.clock.now_ns()
     token = OneTimeToken(
         accessor_id=accessor_id,
         secret_sha256=secret_digest(secret),
@@ -83,16 +83,16 @@ async def exchange_one_time_token(call: HttpCall) -> Reply:
         raise RequestError("missing OneTimeSecretID")
     await call.prepare_write()
     await make_fresh(call)  # another server may have created the token a moment ago
-    services = call.services
-    digest, now_ns = secret_digest(secret), services.clock.now_ns()
-    found = services.view.state().one_time_token_of(digest, now_ns)
+    backend = call.backend
+    digest, now_ns = secret_digest(secret), backend.clock.now_ns()
+    found = backend.view.state().one_time_token_of(digest, now_ns)
     if found is None:
         raise PermissionDeniedError(NEEDED)
     command = UseOneTimeToken(
         at_ns=now_ns, asked_by=found.accessor_id, secret_sha256=digest
     )
     index = (await call.propose_without_key(command)).index
-    state = services.view.state()
+    state = backend.view.state()
     own_secret = _masked(found.sealed_secret, secret).decode()
     token = state.acl_token_of(own_secret)
     if token is None:  # a later log entry has deleted the ACL token

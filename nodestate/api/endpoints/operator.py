@@ -11,7 +11,7 @@ from typing import Final, Literal, TypeVar
 import msgspec
 from msgspec.structs import asdict, replace
 
-from nodestate.api.call import HttpCall, Services, index_line, no_effect
+from nodestate.api.call import HttpBackend, HttpCall, index_line, no_effect
 from nodestate.api.endpoints.status import (
     ALIVE,
     FAILED,
@@ -36,7 +36,7 @@ from nodestate.api.route import (
     Operation,
     Parameter,
     Route,
-    ask,
+    indexless_read,
     integer,
 )
 from nodestate.calls.caller import ask_leader
@@ -57,6 +57,7 @@ from nodestate.errors import (
     OutcomeUnknownError,
     RequestError,
 )
+from nodestate.interfaces import UNKNOWN_RELEASE, Member, MemberHealth, ServerAddress
 from nodestate.model.command import ANONYMOUS, AskOfMember, UpdateSetting
 from nodestate.model.outcome import CollectedAnswer, CollectNow, NotAnswered
 from nodestate.model.settings import (
@@ -76,7 +77,6 @@ from nodestate.model.text import (
     parse_duration_ns,
 )
 from nodestate.model.versions import PREEMPTION_SWITCHES_VERSION
-from nodestate.ports import UNKNOWN_RELEASE, Member, MemberHealth, ServerAddress
 from nodestate.wire import ABSENT
 from nodestate.wire.operator import (
     AutopilotConfiguration,
@@ -115,11 +115,11 @@ T = TypeVar("T")
 
 async def read_configuration(call: HttpCall) -> Reply:
     """Answer `GET /v1/operator/raft/configuration`; this needs a leader unless `?stale` is set."""
-    services = call.services
+    backend = call.backend
     if not call.read_options().is_stale:
-        await wait_until_linearizable(services, deadline_s=call.remaining_s())
-    membership = services.admin.membership()
-    region = services.config.region
+        await wait_until_linearizable(backend, deadline_s=call.remaining_s())
+    membership = backend.admin.membership()
+    region = backend.config.region
     return call.json(
         RaftConfiguration(
             index=membership.index,
@@ -145,7 +145,7 @@ async def remove_peer(call: HttpCall) -> Reply:
         raise RequestError(NO_PEER_NAMED)
     await call.prepare_write()
     member = await _find_member(call, *named)
-    admin, server_id = call.services.admin, member.server_id
+    admin, server_id = call.backend.admin, member.server_id
     await _tell_history(call, server_id, "remove")
     await _administer(
         call, lambda seconds: admin.remove_server(server_id, deadline_s=seconds)
@@ -157,7 +157,7 @@ async def add_peer(call: HttpCall) -> Reply:
     """Answer `PUT /v1/operator/raft/peer`: add a learner, or change a member's addresses."""
     server = _server_sent(call.query)
     await call.prepare_write()
-    admin = call.services.admin
+    admin = call.backend.admin
     await _tell_history(call, server.server_id, "add")
     index = await _administer(
         call, lambda seconds: admin.add_server(server, deadline_s=seconds)
@@ -170,9 +170,9 @@ async def transfer_leadership(call: HttpCall) -> Reply:
     named = _named_peer(call.query)
     await call.prepare_write()
     member = None if named is None else await _find_member(call, *named)
-    services = call.services
-    admin = services.admin
-    before = _peer(services, services.leadership.status().leader_id or "")
+    backend = call.backend
+    admin = backend.admin
+    before = _peer(backend, backend.leadership.status().leader_id or "")
     wanted = None if member is None else member.server_id
     if member is not None and member.is_leader:
         server_id = member.server_id
@@ -185,7 +185,7 @@ async def transfer_leadership(call: HttpCall) -> Reply:
         LeadershipTransferred(
             noop=before.id == server_id,
             from_=before,
-            to=_peer(services, server_id),
+            to=_peer(backend, server_id),
         )
     )
 
@@ -200,9 +200,9 @@ def _named_peer(query: Query) -> tuple[str, str] | None:
 
 async def _find_member(call: HttpCall, parameter: str, text: str) -> Member:
     """Find a member, after catching up with the leader."""
-    services = call.services
-    await wait_until_linearizable(services, deadline_s=call.remaining_s())
-    for member in services.admin.membership().members:
+    backend = call.backend
+    await wait_until_linearizable(backend, deadline_s=call.remaining_s())
+    for member in backend.admin.membership().members:
         if text == (member.server_id if parameter == "id" else member.peer_address):
             return member
     shown = text[:WORD_SHOWN_MAX]
@@ -211,8 +211,8 @@ async def _find_member(call: HttpCall, parameter: str, text: str) -> Member:
     )
 
 
-def _peer(services: Services, server_id: str) -> Peer:
-    for member in services.admin.membership().members:
+def _peer(backend: HttpBackend, server_id: str) -> Peer:
+    for member in backend.admin.membership().members:
         if member.server_id == server_id:
             return Peer(address=member.peer_address, id=server_id)
     return Peer(address="", id=server_id)
@@ -252,24 +252,24 @@ async def _tell_history(
 
     A failure to write that entry is ignored, so the change goes on.
     """
-    services = call.services
+    backend = call.backend
     if not call.reason and call.asked_by() == ANONYMOUS:
         return
-    if not services.knows_version():
+    if not backend.knows_version():
         # `learn_version` would refuse the request if the version stays unknown, but a new cluster
         # may get its version only through this very change.
         await call.wait_for_version(AskOfMember.since)
         call.restart_clock()
-    if services.view.state().version >= AskOfMember.since:
+    if backend.view.state().version >= AskOfMember.since:
         command = AskOfMember(
-            at_ns=services.clock.now_ns(),
+            at_ns=backend.clock.now_ns(),
             asked_by=call.asked_by(),
             note=call.reason,
             server_id=server_id,
             asked=asked,
         )
         with contextlib.suppress(NodestateError):
-            await services.proposer.propose(command, deadline_s=call.remaining_s() / 4)
+            await backend.proposer.propose(command, deadline_s=call.remaining_s() / 4)
     call.permit_again()
 
 
@@ -303,7 +303,7 @@ async def update_setting(
     """Write a setting and return the index, or `None` if `cas` did not match."""
     accepted = await call.propose(
         UpdateSetting(
-            at_ns=call.services.clock.now_ns(),
+            at_ns=call.backend.clock.now_ns(),
             setting=setting,
             is_index_enforced=cas is not None,
             enforced_index=cas or 0,
@@ -335,9 +335,9 @@ MILLISECOND_NS: Final = 1_000_000
 async def read_autopilot(call: HttpCall) -> Reply:
     """Answer `GET /v1/operator/autopilot/configuration`."""
     await wait_until_fresh(call, call.read_options())
-    settings = call.services.view.state().autopilot
+    settings = call.backend.view.state().autopilot
     threshold_ns = settings.last_contact_threshold or round(
-        call.services.config.election_timeout_s_min * NANOSECONDS
+        call.backend.config.election_timeout_s_min * NANOSECONDS
     )
     shown = AutopilotConfiguration(
         cleanup_dead_servers=settings.cleanup_dead_servers,
@@ -369,7 +369,7 @@ async def write_autopilot(call: HttpCall) -> Reply:
     )
     check_unchanged("the autopilot configuration", sent, fixed)
     index = await update_setting(call, settings, cas)
-    current_index = call.services.view.state().autopilot.modify_index
+    current_index = call.backend.view.state().autopilot.modify_index
     return call.json(index is not None, headers=index_line(index or current_index))
 
 
@@ -403,18 +403,18 @@ async def read_health(call: HttpCall) -> Reply:
     call.read_options()
     await call.wait_for_leader()
     report = await _ask_health(call)
-    known = call.services.admin.membership().members
+    known = call.backend.admin.membership().members
     releases = {member.server_id: member.release for member in known}
-    health = summarize(report, releases, call.services.config)
+    health = summarize(report, releases, call.backend.config)
     return call.json(health, status=200 if health.healthy else UNHEALTHY)
 
 
 async def _ask_health(call: HttpCall) -> LeaderReport:
     """Ask the leader for the members' health, retrying through an election."""
-    services = call.services
+    backend = call.backend
     while True:
         try:
-            return await ask_health(services, call.remaining_s())
+            return await ask_health(backend, call.remaining_s())
         except (NoLeaderError, OutcomeUnknownError):
             # This is a read, so it has no unknown outcome.
             if call.is_out_of_time():
@@ -478,8 +478,8 @@ ALGORITHMS: Final = (BINPACK, SPREAD)
 async def read_scheduler(call: HttpCall) -> Reply:
     """Answer `GET /v1/operator/scheduler/configuration`."""
     await wait_until_fresh(call, call.read_options())
-    settings = call.services.view.state().scheduler
-    status = call.services.leadership.status()
+    settings = call.backend.view.state().scheduler
+    status = call.backend.leadership.status()
     shown = SchedulerConfigurationShown(
         scheduler_config=SchedulerConfiguration(
             scheduler_algorithm=settings.scheduler_algorithm,
@@ -520,7 +520,7 @@ async def write_scheduler(call: HttpCall) -> Reply:
         pause_eval_broker=sent.pause_eval_broker,
     )
     index = await update_setting(call, settings, cas)
-    current_index = call.services.view.state().scheduler.modify_index
+    current_index = call.backend.view.state().scheduler.modify_index
     answer = SchedulerConfigurationSet(
         updated=index is not None, index=index or current_index
     )
@@ -547,9 +547,7 @@ async def _try_collect(call: HttpCall) -> NoLeaderError | OutcomeUnknownError | 
     """Ask the leader to collect; return the error, or `None` on success."""
     question = CollectNow(asked_by=call.asked_by(), reason=call.reason)
     try:
-        answer = await ask_leader(
-            call.services, question, deadline_s=call.remaining_s()
-        )
+        answer = await ask_leader(call.backend, question, deadline_s=call.remaining_s())
     except (NoLeaderError, OutcomeUnknownError) as error:
         return error
     match answer:
@@ -583,7 +581,9 @@ ROUTES: Final = (
         "operator.autopilot",
         read_autopilot,
         OPERATOR_READ,
-        ask("Read the settings of autopilot", AutopilotConfiguration, *READING),
+        indexless_read(
+            "Read the settings of autopilot", AutopilotConfiguration, *READING
+        ),
     ),
     Route(
         PUTS,
@@ -620,7 +620,7 @@ ROUTES: Final = (
         "operator.scheduler",
         read_scheduler,
         OPERATOR_READ,
-        ask(
+        indexless_read(
             "Read the settings of the scheduler", SchedulerConfigurationShown, *READING
         ),
     ),
@@ -645,7 +645,7 @@ ROUTES: Final = (
         "operator.raft_configuration",
         read_configuration,
         MANAGEMENT,
-        ask("List the members of the cluster", RaftConfiguration, *READING),
+        indexless_read("List the members of the cluster", RaftConfiguration, *READING),
     ),
     Route(
         DELETES,

@@ -8,7 +8,7 @@ from typing import Final
 
 from nodestate.api.call import HttpCall, filter_of
 from nodestate.api.lists import THREAD_PARTS_MIN
-from nodestate.api.past import TIME, parse_time, travelling
+from nodestate.api.past import TIME, open_history, parse_time
 from nodestate.api.replies import Reply
 from nodestate.api.route import BLOCKING, READING, READS, Operation, Parameter, Route
 from nodestate.api.shapes import encode
@@ -31,10 +31,10 @@ from nodestate.wire.history import (
 
 async def list_outages(call: HttpCall, *, is_summary: bool = False) -> Reply:
     """Answer `GET /v1/nodes/outages`, or `GET /v1/nodes/outages/summary`."""
-    clock = call.services.clock
+    clock = call.backend.clock
     keys = _named_keys(call.query.get("node_id", ""))
     wanted = filter_of(call.query.get("filter", ""), Node)
-    async with travelling(call) as timeline:
+    async with open_history(call) as timeline:
         now_ns = clock.now_ns()
         since_ns, until_ns = _window(call, now_ns)
         search = OutageSearch(

@@ -22,7 +22,7 @@ from nodestate.calls.problems import (
 from nodestate.calls.sent_nodes import hint_for, read_node, unused_node_keys
 from nodestate.clock import Pace
 from nodestate.errors import RequestError
-from nodestate.model.decoding import fit, list_at, unused_keys, value_at
+from nodestate.model.decoding import list_at, to_struct, unused_keys, value_at
 from nodestate.model.node_id import node_key
 from nodestate.model.outcome import NODE_CHANGED
 from nodestate.tls.contexts import Holder
@@ -56,7 +56,7 @@ async def register_nodes(call: HttpCall) -> Reply:
 
 
 async def _register(call: HttpCall) -> Reply:
-    config = call.services.config
+    config = call.backend.config
     body = await call.body_within("batch_body_bytes_max", config.batch_body_bytes_max)
     value = parse_body(body, call.warn)
     batch = list_at(value, "Nodes")
@@ -64,7 +64,7 @@ async def _register(call: HttpCall) -> Reply:
         raise too_large(
             "the number of Nodes", "batch_nodes_max", config.batch_nodes_max
         )
-    outline = fit(_with_nodes_emptied(value), RegistrationSent)
+    outline = to_struct(_with_nodes_emptied(value), RegistrationSent)
     for path in unused_keys(value, RegistrationSent):
         call.warn(no_effect("field", path))
     if outline.nodes is None and len(body) > config.body_bytes_max:
@@ -75,7 +75,7 @@ async def _register(call: HttpCall) -> Reply:
     sent = None if outline.node is None else read_node(single)
     await call.prepare_write()
     if config.acl_enabled and call.certificate_holder() is Holder.UNNAMED:
-        call.services.logger.warning(
+        call.backend.logger.warning(
             "a certificate without an agent's name may register nodes",
             source=call.address(),
             expected=f"client.{config.region}.nodestate",
@@ -135,7 +135,7 @@ async def _register_external(call: HttpCall, sent: NodeSent) -> Reply:
     except ProblemError as error:
         if error.problem.text != NODE_CHANGED:
             raise
-        state = call.services.view.state()
+        state = call.backend.view.state()
         key = (
             node_key(sent.id) if sent.id else state.external_keys_by_name.get(sent.name)
         )
@@ -149,7 +149,7 @@ async def _register_external(call: HttpCall, sent: NodeSent) -> Reply:
 async def _register_batch(call: HttpCall, batch: list[Any]) -> Reply:
     _warn_of_cas(call)
     entries = []
-    pace = Pace(call.services.clock)
+    pace = Pace(call.backend.clock)
     for number, value in enumerate(batch):
         entries.append(_read_entry(call, value, number))
         await pace.pause_if_due()
@@ -205,7 +205,7 @@ def _warn_of_repeated_names(call: HttpCall, accepted: list[NodeSent]) -> None:
 
     That happens, for example, after a row was copied in a file.
     """
-    state = call.services.view.state()
+    state = call.backend.view.state()
     counts = Counter(sent.name for sent in accepted)
     for name, count in counts.most_common(WARNINGS_MAX):
         if count > 1 and (key := state.external_keys_by_name.get(name)):
@@ -215,7 +215,7 @@ def _warn_of_repeated_names(call: HttpCall, accepted: list[NodeSent]) -> None:
 
 def _warn_of_kept_fields(call: HttpCall, where: str, accepted: list[NodeSent]) -> None:
     """Warn if an external node has kept another status or eligibility than was sent."""
-    state = call.services.view.state()
+    state = call.backend.view.state()
     kept = set()
     for sent in accepted:
         if key := state.external_keys_by_name.get(sent.name):

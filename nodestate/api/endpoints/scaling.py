@@ -107,13 +107,13 @@ async def scale_job(call: HttpCall) -> Reply:
         is_error=sent.error,
         meta=sent.meta,
         enforced_index=sent.job_modify_index,
-        at_ns=call.services.clock.now_ns(),
-        seed=call.services.ids.new_seed(),
+        at_ns=call.backend.clock.now_ns(),
+        seed=call.backend.ids.new_seed(),
     )
     accepted = await call.propose(command)
     written = describe_job_write(
         accepted,
-        call.services.view.applied_index(),
+        call.backend.view.applied_index(),
         warnings=warnings_text(call.warnings),
     )
     return call.json(written, headers=index_line(accepted.index))
@@ -124,7 +124,7 @@ async def read_scale_status(call: HttpCall) -> Reply:
     options = await begin_read(call)
     key = key_of(call)
     if call.may(READ_JOB, key[0]) and take_namesake(call, "/scale"):
-        if call.services.config.acl_enabled:
+        if call.backend.config.acl_enabled:
             call.permit(NAMESPACE_READ_JOB)
         return await read_job(call)
 

@@ -90,7 +90,7 @@ async def search(call: HttpCall) -> Reply:
             ids = await find_by_prefix(asked, *searched()[name])
         if ids is not None:
             found[name] = ids
-    status = call.services.leadership.status()
+    status = call.backend.leadership.status()
     answer = SearchAnswer(
         matches={name: tuple(one[:MATCHES_MAX]) or None for name, one in found.items()},
         truncations={name: len(one) > MATCHES_MAX for name, one in found.items()},
@@ -98,7 +98,7 @@ async def search(call: HttpCall) -> Reply:
         last_contact=round((status.last_contact_s or 0.0) * NANOSECONDS),
         known_leader=status.leader_id is not None,
     )
-    headers = index_line(index) + api_call.contact_lines(call.services, options)
+    headers = index_line(index) + api_call.contact_lines(call.backend, options)
     return call.json(answer, headers=headers)
 
 
@@ -125,7 +125,7 @@ async def begin(call: HttpCall, text: str) -> tuple[ReadOptions, SearchRequest]:
     options = call.read_options()
     namespace = request.read_namespace(call.query, may_be_all=True)
     await wait_until_fresh(call, options)
-    return options, SearchRequest(call, call.services.view.state(), text, namespace)
+    return options, SearchRequest(call, call.backend.view.state(), text, namespace)
 
 
 def allowed(asked: SearchRequest, wanted: list[str]) -> list[str]:
@@ -173,7 +173,7 @@ async def find_by_prefix(
     if prefix is None:
         return None
     selection = _selection(asked, view, prefix=prefix, per_page=MATCHES_MAX + 1)
-    _, page = await asked.call.services.lists[view].page(asked.state, selection)
+    _, page = await asked.call.backend.lists[view].page(asked.state, selection)
     return list(map(view.id_of, page.records))
 
 
@@ -253,7 +253,7 @@ async def fuzzy_search(call: HttpCall) -> Reply:
                 [Match(id=id_) for id_ in ids or ()],
                 MATCHES_MAX,
             )
-    status = call.services.leadership.status()
+    status = call.backend.leadership.status()
     # As in Nomad, a context that is searched by id is in the answer even if it has no match.
     found = {name: one for name, one in gathered.items() if one or name in most}
     if "volumes" in seen:
@@ -267,7 +267,7 @@ async def fuzzy_search(call: HttpCall) -> Reply:
         last_contact=round((status.last_contact_s or 0.0) * NANOSECONDS),
         known_leader=status.leader_id is not None,
     )
-    headers = index_line(index) + api_call.contact_lines(call.services, options)
+    headers = index_line(index) + api_call.contact_lines(call.backend, options)
     return call.json(answer, headers=headers)
 
 
@@ -282,10 +282,10 @@ async def _gather(
     In jobs, the names of groups and tasks are searched too, and each task's image, command or
     class.
     """
-    services = asked.call.services
+    backend = asked.call.backend
     best: dict[str, Best] = defaultdict(lambda: Best(asked.prefix))
-    _, page = await services.lists[view].page(asked.state, _selection(asked, view))
-    pace = Pace(services.clock)
+    _, page = await backend.lists[view].page(asked.state, _selection(asked, view))
+    pace = Pace(backend.clock)
     for piece in slices(len(page.records)):
         for row in page.records[piece]:
             best[context].consider(*name_of(row))

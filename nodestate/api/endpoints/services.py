@@ -143,7 +143,7 @@ async def read_service(call: HttpCall) -> Reply:
         raise RequestError(INVALID_URI)
     if more:
         raise ProblemError(wrong_method(b"DELETE"))
-    query, backend, namespace = call.query, call.services, _one_namespace(call)
+    query, backend, namespace = call.query, call.backend, _one_namespace(call)
     choice = registry.parse_choice(query.get("choose", ""))
     wanted = filter_of(query.get("filter", ""), ServiceInstance)
     per_page = parse_per_page(query.get("per_page", ""))
@@ -219,7 +219,7 @@ async def list_job_services(call: HttpCall) -> Reply:
 async def list_allocation_services(call: HttpCall) -> Reply:
     """Answer `GET /v1/allocation/:id/services`; `[]` if the caller may not read the allocation."""
     options, id_ = await begin_read(call), call.id_text.lower()
-    known = call.services.view.state().allocations.get(id_)
+    known = call.backend.view.state().allocations.get(id_)
     is_hidden = known is not None and visible(call, known) is None
     interest = Interest(SERVICES, allocation_services_key("" if is_hidden else id_))
     state, headers = await read_news(call, options, registry.table_index, interest)
@@ -232,7 +232,7 @@ async def _reply(
     call: HttpCall, state: State, ids: Iterable[str], headers: bytes
 ) -> Reply:
     instances = [state.services[id_] for id_ in sorted(ids)]
-    parts = await encode_parts(call.services.clock, instances, encode)
+    parts = await encode_parts(call.backend.clock, instances, encode)
     return Reply(200, JSON_TYPE + headers, await list_body(call, parts))
 
 
@@ -243,7 +243,7 @@ async def delete_service(call: HttpCall) -> Reply:
         raise ProblemError(wrong_method(b"GET, HEAD"))
     await call.prepare_write()
     command = DeleteService(
-        at_ns=call.services.clock.now_ns(),
+        at_ns=call.backend.clock.now_ns(),
         namespace=request.read_namespace(call.query),
         # The log cannot encode an id that is not valid Unicode, and no instance has such an id.
         id=id_.encode(errors="replace").decode(),
@@ -261,7 +261,7 @@ def _check_instance_count(body: object) -> None:
 
 async def update_node_services(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/services`."""
-    seen_index = call.services.view.applied_index()
+    seen_index = call.backend.view.applied_index()
     sent = await call.decoded(ServicesSent, _check_instance_count)
     await call.prepare_write()
     instances = (sent.services or []) + (sent.consul_services or [])
@@ -275,7 +275,7 @@ async def update_node_services(call: HttpCall) -> Reply:
         sent.replace or (),
         seen_index=seen_index,
     )
-    if call.services.view.state().version < SERVICES_VERSION:
+    if call.backend.view.state().version < SERVICES_VERSION:
         call.warn(NOT_YET)
     return call.json(ServicesUpdated(index=index), headers=index_line(index))
 
@@ -288,18 +288,18 @@ async def look_up_services(call: HttpCall) -> Reply:
     names = (await call.decoded(NamesAsked)).names or {}
     if len(names) > NAMES_MAX:
         raise too_large("the number of names", "NAMES_MAX", NAMES_MAX)
-    config = call.services.config
+    config = call.backend.config
     request.check_region(call.query, config)
     options = request.parse_read_options({"wait": call.query.get("wait", "")}, config)
     index, changed = await lookups.changed_names(call, options, names)
 
     async def make() -> tuple[bytes, Body]:
-        found = await lookups.encoded_names(call.services, changed)
-        count = len(call.services.view.state().ordinary_nodes)
+        found = await lookups.encoded_names(call.backend, changed)
+        count = len(call.backend.view.state().ordinary_nodes)
         return b"", Body(encode({"Index": index, "Names": found, "NodeCount": count}))
 
     asked = (NamesFound, *changed)  # a change wakes many nodes with the same answer
-    shared = await call.services.lists.shared.at(lambda: index, asked, make)
+    shared = await call.backend.lists.shared.at(lambda: index, asked, make)
     return Reply(200, JSON_TYPE, shared)
 
 

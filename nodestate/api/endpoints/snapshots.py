@@ -10,7 +10,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from nodestate.api import call as api_call, request
-from nodestate.api.call import HttpCall, Services, index_line
+from nodestate.api.call import HttpBackend, HttpCall, index_line
 from nodestate.api.replies import (
     BYTES_TYPE,
     NO_STORE,
@@ -34,8 +34,8 @@ from nodestate.api.route import (
     Operation,
     Parameter,
     Route,
-    ask,
     flag,
+    indexless_read,
     integer,
 )
 from nodestate.calls.audit import Audit
@@ -53,6 +53,12 @@ from nodestate.errors import (
 from nodestate.fsm.restores import StagedRestore
 from nodestate.fsm.state import State
 from nodestate.fsm.variables import is_retired, newest_root_key
+from nodestate.interfaces import (
+    Recovery,
+    SavedSnapshot,
+    SnapshotUpload,
+    UploadedSnapshot,
+)
 from nodestate.model.command import (
     AbandonRestore,
     AddRestorePiece,
@@ -62,7 +68,6 @@ from nodestate.model.command import (
 )
 from nodestate.model.outcome import Refused
 from nodestate.model.text import LONG_SHOWN_MAX, excerpt
-from nodestate.ports import Recovery, SavedSnapshot, SnapshotUpload, UploadedSnapshot
 
 SNAPSHOTS_MAX: Final = 1
 """The maximum number of snapshots that are taken at once for downloads; the downloads are not
@@ -86,32 +91,32 @@ async def save_snapshot(call: HttpCall) -> Reply:
     has every token's secret. The file is streamed twice, first for its digest, and
     never held in memory.
     """
-    services, has_keyring = call.services, request.read_flag(call.query, "keyring")
+    backend, has_keyring = call.backend, request.read_flag(call.query, "keyring")
     is_current = await _catch_up(call)
-    with services.limit("snapshots being made", "SNAPSHOTS_MAX", SNAPSHOTS_MAX):
+    with backend.limit("snapshots being made", "SNAPSHOTS_MAX", SNAPSHOTS_MAX):
         try:
-            saved = await services.admin.save_snapshot(deadline_s=SNAPSHOT_S_MAX)
-            digest = await _digest(services, saved)
+            saved = await backend.admin.save_snapshot(deadline_s=SNAPSHOT_S_MAX)
+            digest = await _digest(backend, saved)
         except SnapshotError as error:
             raise ProblemError(Problem(500, f"snapshot failed: {error}")) from error
-    if not has_keyring and (variables := services.view.state().variables):
+    if not has_keyring and (variables := backend.view.state().variables):
         call.warn(KEYS_APART.format(_count(variables, "variable")))
     options = replace(call.read_options(), is_consistent=is_current)
     headers = (
         BYTES_TYPE
         + b"Digest: sha-256=%b\r\n" % digest
         + index_line(saved.index)
-        + api_call.contact_lines(services, options)
+        + api_call.contact_lines(backend, options)
     )
-    return StreamReply(200, headers, saved.byte_count, _pieces_sent(services, saved))
+    return StreamReply(200, headers, saved.byte_count, _pieces_sent(backend, saved))
 
 
 async def save_keyring(call: HttpCall) -> Reply:
     """Answer `GET /v1/operator/snapshot/keyring` with every root key, one on each line."""
-    keyring = call.services.keyring
+    keyring = call.backend.keyring
     await _catch_up(call)
     keyring.mend_file()
-    await keyring.fetch(call.services.view.state().root_keys)
+    await keyring.fetch(call.backend.view.state().root_keys)
     call.permit_again()
     if missing := keyring.missing_key_ids():
         call.warn(KEYS_MISSING.format(_some(missing)))
@@ -120,60 +125,60 @@ async def save_keyring(call: HttpCall) -> Reply:
 
 async def _catch_up(call: HttpCall) -> bool:
     """Wait until this server may hand out a backup; say whether the backup will be current."""
-    services, is_stale = call.services, call.read_options().is_stale
-    is_current = not is_stale or services.config.acl_enabled
+    backend, is_stale = call.backend, call.read_options().is_stale
+    is_current = not is_stale or backend.config.acl_enabled
     if is_stale and is_current:
         await make_current(call)
     elif is_current:
-        await wait_until_linearizable(services, deadline_s=call.remaining_s())
-    elif not _is_last_resort(services):
+        await wait_until_linearizable(backend, deadline_s=call.remaining_s())
+    elif not _is_last_resort(backend):
         await wait_until_recovered(call)
     return is_current
 
 
 async def _pieces_sent(
-    services: Services, saved: SavedSnapshot
+    backend: HttpBackend, saved: SavedSnapshot
 ) -> AsyncIterator[bytes]:
     """Yield the snapshot file for the reply.
 
     The headers have been sent by then, so an error can only abort the connection.
     """
     try:
-        async for piece in _pieces(services, saved):
+        async for piece in _pieces(backend, saved):
             yield piece
     except SnapshotError as error:
-        services.logger.warning("snapshot not sent", name=saved.name, error=str(error))
+        backend.logger.warning("snapshot not sent", name=saved.name, error=str(error))
         raise ConnectionAbortedError(str(error)) from error
 
 
-def _is_last_resort(services: Services) -> bool:
+def _is_last_resort(backend: HttpBackend) -> bool:
     """Say whether, after a machine crash, this server has no leader and has replayed all it can.
 
     Any reboot without a clean stop of the server counts as a crash. If the other servers' disks are
     lost, no leader will come, and this server's state is the best backup left.
     """
-    status = services.leadership.status()
+    status = backend.leadership.status()
     return (
-        services.view.recovery() is Recovery.POWER_LOST
+        backend.view.recovery() is Recovery.POWER_LOST
         and status.leader_id is None
         and status.applied_index == status.commit_index
     )
 
 
-async def _digest(services: Services, saved: SavedSnapshot) -> bytes:
+async def _digest(backend: HttpBackend, saved: SavedSnapshot) -> bytes:
     """Return the file's SHA-256 in base64, as the header has it."""
     sha256 = hashlib.sha256()
-    async for piece in _pieces(services, saved):
+    async for piece in _pieces(backend, saved):
         sha256.update(piece)
     return base64.b64encode(sha256.digest())
 
 
-async def _pieces(services: Services, saved: SavedSnapshot) -> AsyncIterator[bytes]:
+async def _pieces(backend: HttpBackend, saved: SavedSnapshot) -> AsyncIterator[bytes]:
     """Yield the file; `SnapshotError` if it ends early."""
     offset = 0
     while offset < saved.byte_count:
         length = min(WRITE_SLICE_BYTES, saved.byte_count - offset)
-        piece = await services.admin.read_snapshot(saved, offset, length)
+        piece = await backend.admin.read_snapshot(saved, offset, length)
         if not piece:
             raise SnapshotError(f"{saved.name} ends at byte {offset}")
         yield piece
@@ -235,9 +240,9 @@ async def restore_snapshot(call: HttpCall) -> Reply:
     await call.prepare_write()
     is_forced = request.read_flag(call.query, "force")
     is_own_only = request.read_flag(call.query, "same_cluster")
-    keyring_bytes, services = _keyring_bytes(call), call.services
-    with services.limit("restores under way", "RESTORES_MAX", RESTORES_MAX):
-        upload = services.receive_snapshot()
+    keyring_bytes, backend = _keyring_bytes(call), call.backend
+    with backend.limit("restores under way", "RESTORES_MAX", RESTORES_MAX):
+        upload = backend.receive_snapshot()
         try:
             keyring = await _receive(call, upload, keyring_bytes or 0)
             uploaded = await upload.finish()
@@ -245,9 +250,9 @@ async def restore_snapshot(call: HttpCall) -> Reply:
                 {} if keyring_bytes is None else _its_keys(uploaded.state, keyring)
             )
             foreign = _describe_if_foreign(call, uploaded)
-            unreadable = await _describe_unreadable(services, uploaded.state, ciphers)
+            unreadable = await _describe_unreadable(backend, uploaded.state, ciphers)
             warnings = [text for text in (foreign, unreadable) if text]
-            if _undoes_rotation(services.view.state(), uploaded.state):
+            if _undoes_rotation(backend.view.state(), uploaded.state):
                 warnings.append(ROTATION_UNDONE)
             if foreign and is_own_only:
                 raise ProblemError(Problem(412, ". ".join(warnings)))
@@ -287,14 +292,14 @@ def _its_keys(state: State, keyring: bytes) -> dict[str, Cipher]:
 
 
 async def _describe_unreadable(
-    services: Services, state: State, given: Collection[str]
+    backend: HttpBackend, state: State, given: Collection[str]
 ) -> str:
     """Return a warning about the variables in `state` that cannot be decrypted, or "" if none.
 
     A variable can be decrypted if its key's id is in `given`, or a reachable server has the key.
     """
     variables = state.variables.values()
-    missing = await services.keyring.fetch({one.key_id for one in variables} - {*given})
+    missing = await backend.keyring.fetch({one.key_id for one in variables} - {*given})
     paths = sorted("/".join(one.key) for one in variables if one.key_id in missing)
     return UNREADABLE.format(_count(paths, "variable"), _some(paths)) if paths else ""
 
@@ -313,13 +318,13 @@ def _describe_if_foreign(call: HttpCall, uploaded: UploadedSnapshot) -> str:
     The warning says what the snapshot has, what this cluster would lose, and whether the caller's
     token would stop working.
     """
-    services, state = call.services, uploaded.state
-    if uploaded.cluster_id in {"", services.admin.cluster_id}:
+    backend, state = call.backend, uploaded.state
+    if uploaded.cluster_id in {"", backend.admin.cluster_id}:
         return ""
     text = FOREIGN.format(
-        _some([uploaded.cluster_id]), _contents(state), _contents(services.view.state())
+        _some([uploaded.cluster_id]), _contents(state), _contents(backend.view.state())
     )
-    if not services.config.acl_enabled or state.acl_token_of(call.token()) is not None:
+    if not backend.config.acl_enabled or state.acl_token_of(call.token()) is not None:
         return text
     has_manager = any(one.is_management for one in state.acl_tokens.values())
     return text + LOCKED_OUT.format(USE_ITS_TOKENS if has_manager else NO_MANAGER)
@@ -384,8 +389,8 @@ async def _restore(
 
     The first one is the cap on the indexes of the restored records.
     """
-    services = call.services
-    restore_id, at_ns = services.ids.new_id(), services.clock.now_ns()
+    backend = call.backend
+    restore_id, at_ns = backend.ids.new_id(), backend.clock.now_ns()
     try:
         begun_index = await _propose(
             call,
@@ -409,7 +414,7 @@ async def _restore(
             # Store the keys only after `BeginRestore`: until a restore has begun, servers erase any
             # key that their state marks as removed.
             call.restart_clock()
-            await services.keyring.store_on_majority(
+            await backend.keyring.store_on_majority(
                 ciphers.values(), call.remaining_s()
             )
     except NodestateError:
@@ -438,7 +443,7 @@ async def _propose(call: HttpCall, command: Restoring) -> int:
     call.restart_clock()
     command = replace(command, asked_by=call.asked_by())
     try:
-        outcome = await call.services.proposer.propose(
+        outcome = await call.backend.proposer.propose(
             command, deadline_s=call.remaining_s()
         )
     except OutcomeUnknownError:
@@ -451,16 +456,16 @@ async def _propose(call: HttpCall, command: Restoring) -> int:
 async def _abandon_other(call: HttpCall) -> None:
     """Abandon the restore that is under way, if there is one."""
     call.restart_clock()
-    services = call.services
-    await wait_until_linearizable(services, deadline_s=call.remaining_s())
-    other = services.view.state().restore
+    backend = call.backend
+    await wait_until_linearizable(backend, deadline_s=call.remaining_s())
+    other = backend.view.state().restore
     if isinstance(other, StagedRestore):
         await _abandon(call, other.restore_id)
 
 
 async def _abandon(call: HttpCall, restore_id: str) -> None:
     """Discard a staged restore; if this fails, the leader does so later."""
-    command = AbandonRestore(restore_id=restore_id, at_ns=call.services.clock.now_ns())
+    command = AbandonRestore(restore_id=restore_id, at_ns=call.backend.clock.now_ns())
     with contextlib.suppress(NodestateError):
         await _propose(call, command)
 
@@ -495,7 +500,9 @@ ROUTES: Final = (
         "operator.save_keyring",
         save_keyring,
         MANAGEMENT,
-        ask("Save the keys that open the variables of snapshots", FILE, *READING),
+        indexless_read(
+            "Save the keys that open the variables of snapshots", FILE, *READING
+        ),
         audit=Audit.SECRETS,
     ),
     Route(

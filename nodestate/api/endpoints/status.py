@@ -12,7 +12,7 @@ import msgspec
 
 from nodestate import __version__
 from nodestate.api import request
-from nodestate.api.call import HttpCall, Services
+from nodestate.api.call import HttpBackend, HttpCall
 from nodestate.api.endpoints.agent_proxy.handlers import SHOWN_MAX, stream_agent_log
 from nodestate.api.problems import INVALID_METHOD
 from nodestate.api.replies import JSON_TYPE, TEXT_TYPE, Body, EndlessReply, Reply
@@ -29,8 +29,8 @@ from nodestate.api.route import (
     Operation,
     Parameter,
     Route,
-    ask,
     flag,
+    indexless_read,
     unsupported,
 )
 from nodestate.api.shapes import encode
@@ -41,18 +41,18 @@ from nodestate.calls.waiting import is_fresh
 from nodestate.config.settings import LOG_LEVELS, ServerConfig, split_address
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.state import ACL_TOKENS
-from nodestate.logs import LISTENERS_MAX, Listener
-from nodestate.model.node import Record
-from nodestate.model.outcome import ReadTroubles, Trouble, TroublesAnswer
-from nodestate.model.text import NANOSECONDS, format_duration
-from nodestate.model.versions import LATEST_VERSION
-from nodestate.ports import (
+from nodestate.interfaces import (
     UNKNOWN_RELEASE,
     LeadershipStatus,
     MemberHealth,
     Role,
     ServerAddress,
 )
+from nodestate.logs import LISTENERS_MAX, Listener
+from nodestate.model.node import Record
+from nodestate.model.outcome import ReadTroubles, Trouble, TroublesAnswer
+from nodestate.model.text import NANOSECONDS, format_duration
+from nodestate.model.versions import LATEST_VERSION
 from nodestate.watch import table_key
 from nodestate.wire.operator import LogFrame, Member, Members, PartHealth
 
@@ -76,13 +76,13 @@ async def read_leader(call: HttpCall) -> Reply:
     options = call.read_options()
     if not options.is_stale:
         await call.wait_for_leader()
-    return call.json(call.services.leader_address())
+    return call.json(call.backend.leader_address())
 
 
 async def list_peers(call: HttpCall) -> Reply:
     """Answer `GET /v1/status/peers`."""
     call.read_options()
-    servers = call.services.leadership.servers()
+    servers = call.backend.leadership.servers()
     return call.json([server.peer_address for server in servers])
 
 
@@ -95,34 +95,34 @@ async def read_health(call: HttpCall) -> Reply:
     if wanted == "client":
         health["client"] = PartHealth(ok=False, message=NO_CLIENT)
     else:
-        health["server"] = _server_health(call.services)
+        health["server"] = _server_health(call.backend)
     is_well = all(part.ok for part in health.values())
     return call.json(health, status=200 if is_well else 500)
 
 
-def _server_health(services: Services) -> PartHealth:
+def _server_health(backend: HttpBackend) -> PartHealth:
     """Return this server's health, with its first problem; causes come before consequences."""
-    status = services.leadership.status()
-    members = services.admin.membership().members
+    status = backend.leadership.status()
+    members = backend.admin.membership().members
     if not members:
         return PartHealth(ok=False, message=NO_CLUSTER)
     if status.is_removed or all(
         member.server_id != status.server_id for member in members
     ):
         return PartHealth(ok=False, message=NOT_A_MEMBER)
-    if services.is_in_dispute():
+    if backend.is_in_dispute():
         return PartHealth(ok=False, message=IN_DISPUTE)
-    if status.leader_id is None or not is_fresh(services):
+    if status.leader_id is None or not is_fresh(backend):
         return PartHealth(ok=False, message=NO_LEADER_KNOWN)
     # The other servers' clocks outvote a wrong clock, so this server stays healthy, with a warning.
-    return PartHealth(ok=True, message=services.clock_warning() or OK)
+    return PartHealth(ok=True, message=backend.clock_warning() or OK)
 
 
 async def list_members(call: HttpCall) -> Reply:
     """Answer `GET /v1/agent/members`."""
-    config = call.services.config
-    servers = call.services.leadership.servers()
-    known = call.services.admin.membership().members
+    config = call.backend.config
+    servers = call.backend.leadership.servers()
+    known = call.backend.admin.membership().members
     failed = {member.server_id for member in known if not member.is_reached}
     releases = {member.server_id: member.release for member in known}
     releases[config.name] = __version__
@@ -132,7 +132,7 @@ async def list_members(call: HttpCall) -> Reply:
         server_dc=config.datacenter,
         members=tuple(
             describe_member(
-                call.services,
+                call.backend,
                 server,
                 len(servers),
                 status=FAILED if server.server_id in failed else ALIVE,
@@ -145,7 +145,7 @@ async def list_members(call: HttpCall) -> Reply:
 
 
 def describe_member(
-    services: Services,
+    backend: HttpBackend,
     server: ServerAddress,
     server_count: int,
     *,
@@ -153,7 +153,7 @@ def describe_member(
     release: str = __version__,
 ) -> Member:
     """Return a server in the shape of Nomad's gossip members."""
-    config = services.config
+    config = backend.config
     host, _, port = server.peer_address.rpartition(":")
     size = {"bootstrap": "1"} if server_count == 1 else {"expect": str(server_count)}
     # Clients find the leader by comparing its address with `Addr` and the tag `port`.
@@ -186,7 +186,7 @@ def member_name(server_id: str, region: str) -> str:
 
 async def list_regions(call: HttpCall) -> Reply:
     """Answer `GET /v1/regions`: a cluster has one region."""
-    return call.json([call.services.config.region])
+    return call.json([call.backend.config.region])
 
 
 # `/v1/agent/self` and Nomad's gossip commands. A server runs no node, so its stats have
@@ -283,8 +283,8 @@ class AgentSelf(msgspec.Struct, frozen=True):
 async def read_self(call: HttpCall) -> Reply:
     """Answer `GET /v1/agent/self`."""
     call.read_options()
-    services = call.services
-    config, servers = services.config, services.leadership.servers()
+    backend = call.backend
+    config, servers = backend.config, backend.leadership.servers()
     # A server that is not a member shows its configured addresses.
     own = next(
         (server for server in servers if server.server_id == config.name),
@@ -292,8 +292,8 @@ async def read_self(call: HttpCall) -> Reply:
     )
     answer = AgentSelf(
         config=_describe_config(config, own),
-        member=describe_member(services, own, len(servers)),
-        stats=_stats(services),
+        member=describe_member(backend, own, len(servers)),
+        stats=_stats(backend),
     )
     return call.json(answer)
 
@@ -329,19 +329,19 @@ def _describe_config(config: ServerConfig, own: ServerAddress) -> AgentConfig:
 # Statistics
 
 
-def _stats(services: Services) -> Stats:
-    status = services.leadership.status()
-    servers = services.leadership.servers()
+def _stats(backend: HttpBackend) -> Stats:
+    status = backend.leadership.status()
+    servers = backend.leadership.servers()
     return {
         "nomad": {
             "server": "true",
             "leader": _word(is_true=status.is_leader),
-            "leader_addr": services.leader_address(),
+            "leader_addr": backend.leader_address(),
             "bootstrap": _word(is_true=len(servers) == 1),
             "known_regions": "1",
-            "clock": services.clock_warning() or OK,
+            "clock": backend.clock_warning() or OK,
         },
-        "raft": _raft_stats(services, status),
+        "raft": _raft_stats(backend, status),
         "runtime": {
             "arch": machine(),
             "kernel.name": sys.platform,
@@ -351,9 +351,9 @@ def _stats(services: Services) -> Stats:
     }
 
 
-def _raft_stats(services: Services, status: LeadershipStatus) -> dict[str, str]:
-    membership = services.admin.membership()
-    ends = services.admin.log_ends()
+def _raft_stats(backend: HttpBackend, status: LeadershipStatus) -> dict[str, str]:
+    membership = backend.admin.membership()
+    ends = backend.admin.log_ends()
     voters = [member for member in membership.members if member.is_voter]
     others = [one for one in voters if one.server_id != status.server_id]
     return {
@@ -368,12 +368,12 @@ def _raft_stats(services: Services, status: LeadershipStatus) -> dict[str, str]:
         "last_log_term": str(ends.last_term),
         "last_snapshot_index": str(ends.snapshot_index),
         "last_snapshot_term": str(ends.snapshot_term),
-        "latest_configuration": _describe_members(services),
+        "latest_configuration": _describe_members(backend),
         "latest_configuration_index": str(membership.index),
         "num_peers": str(len(others)),
         "protocol_version": RAFT_PROTOCOL,
         "state": status.role.value.capitalize(),
-        "state_version": str(services.view.state().version),
+        "state_version": str(backend.view.state().version),
         "state_version_max": str(LATEST_VERSION),
         "term": str(status.term),
     }
@@ -388,12 +388,12 @@ def _contact(status: LeadershipStatus) -> str:
     return format_duration(round(status.last_contact_s * NANOSECONDS))
 
 
-def _describe_members(services: Services) -> str:
+def _describe_members(backend: HttpBackend) -> str:
     """Format the members as hashicorp/raft prints them."""
     described = [
         f"{{Suffrage:{'Voter' if member.is_voter else 'Nonvoter'} "
         f"ID:{member.server_id} Address:{member.peer_address}}}"
-        for member in services.admin.membership().members
+        for member in backend.admin.membership().members
     ]
     return f"[{' '.join(described)}]"
 
@@ -409,13 +409,13 @@ async def list_servers(call: HttpCall) -> Reply:
     """Answer `GET /v1/agent/servers`: the servers' peer addresses, sorted."""
     call.read_options()
     return call.json(
-        sorted(server.peer_address for server in call.services.leadership.servers())
+        sorted(server.peer_address for server in call.backend.leadership.servers())
     )
 
 
 async def set_servers(call: HttpCall) -> Reply:
     """Answer `PUT /v1/agent/servers`, which applies to client agents only."""
-    check_region(call.query, call.services.config)
+    check_region(call.query, call.backend.config)
     raise ProblemError(Problem(501, INVALID_METHOD))
 
 
@@ -431,14 +431,14 @@ async def join(call: HttpCall) -> Reply:
 
     It changes nothing: operators add servers with `add-peer`.
     """
-    check_region(call.query, call.services.config)
+    check_region(call.query, call.backend.config)
     if not call.query.get("address", ""):
         raise RequestError(MISSING_ADDRESS)
     # `call.query` keeps only one value of a repeated parameter.
     addresses = call.request.rel_url.query.getall("address")
     if len(addresses) > ADDRESSES_MAX:
         raise RequestError(f"at most {ADDRESSES_MAX} addresses at once")
-    known = {server.peer_address for server in call.services.leadership.servers()}
+    known = {server.peer_address for server in call.backend.leadership.servers()}
     others = [address for address in addresses if address not in known]
     shown = ", ".join(address[:SHOWN_MAX] for address in others)
     error = (
@@ -452,12 +452,12 @@ async def join(call: HttpCall) -> Reply:
 
 async def force_leave(call: HttpCall) -> Reply:
     """Answer `PUT /v1/agent/force-leave`; succeeds only for a non-member."""
-    check_region(call.query, call.services.config)
+    check_region(call.query, call.backend.config)
     named = call.query.get("node", "")
     if not named:
         raise RequestError(MISSING_NODE)
-    region = call.services.config.region
-    for member in call.services.admin.membership().members:
+    region = call.backend.config.region
+    for member in call.backend.admin.membership().members:
         if named in {member.server_id, member_name(member.server_id, region)}:
             text = (
                 f"{member.server_id} is a member of the cluster: remove it with "
@@ -482,14 +482,14 @@ NOT_PERMITTED: Final = b"the monitor ends: its token does not permit it any more
 
 async def stream_log(call: HttpCall) -> Reply:
     """Answer `GET /v1/agent/monitor`: frames of JSON, or with `plain` the text alone."""
-    query, logs = call.query, call.services.logs
+    query, logs = call.query, call.backend.logs
     named = query.get("log_level", "") or "info"
     level = LOG_LEVELS.get(named.lower())
     if level is None:
         raise RequestError(f"Unknown log level: {named[:MONITOR_NAME_MAX]}")
     is_json = read_word_flag(query, "log_json", "Unknown option for log json: {text}")
     is_plain = read_word_flag(query, "plain", "Unknown option for plain: {text}")
-    request.check_region(query, call.services.config)
+    request.check_region(query, call.backend.config)
     if query.get("node_id", ""):
         if query.get("server_id", ""):
             raise RequestError(ONE_TARGET)
@@ -509,12 +509,12 @@ async def stream_log(call: HttpCall) -> Reply:
 
 def _check_target(call: HttpCall) -> None:
     """Refuse a request for another server's log, which is not forwarded."""
-    config, server_id = call.services.config, call.query.get("server_id", "")
-    leader_id = call.services.leadership.status().leader_id
+    config, server_id = call.backend.config, call.query.get("server_id", "")
+    leader_id = call.backend.leadership.status().leader_id
     wanted = leader_id if server_id == "leader" else server_id
     if wanted in {"", config.name, member_name(config.name, config.region)}:
         return
-    for server in call.services.leadership.servers():
+    for server in call.backend.leadership.servers():
         names = server.server_id, member_name(server.server_id, config.region)
         if wanted in names:
             text = f"this is {config.name}: ask {names[0]} at {server.http_address}"
@@ -533,23 +533,23 @@ class Monitor:
         self._is_plain = is_plain
         self._is_over = False
         self._offset = 0
-        self._beat_at_s = call.services.clock.monotonic_s()
+        self._beat_at_s = call.backend.clock.monotonic_s()
 
     async def pieces(self) -> AsyncGenerator[bytes, None]:
         """Yield the log's output, until the client has gone or the server ends the stream."""
-        services, connection = self._call.services, self._call.connection()
+        backend, connection = self._call.backend, self._call.connection()
         # Any watch key will do: the waiter needs to wake early only when the connection is lost,
         # or when the server stops, which wakes all waiters.
-        with services.watch.waiter(table_key(ACL_TOKENS)) as waiter:
+        with backend.watch.waiter(table_key(ACL_TOKENS)) as waiter:
             connection.on_lost = waiter.wake
             try:
                 while self._call.request.transport is not None:
                     waiter.rearm()
                     if piece := self._next_piece():
                         yield piece
-                    if self._is_over or services.is_stopping:
+                    if self._is_over or backend.is_stopping:
                         return
-                    await waiter.wait(self._call.services.clock, FLUSH_S)
+                    await waiter.wait(self._call.backend.clock, FLUSH_S)
             finally:
                 connection.on_lost = None
 
@@ -558,7 +558,7 @@ class Monitor:
         text = self.listener.take()
         if self.listener.is_cut_off:
             return self._end(text + TOO_SLOW)
-        now_s = self._call.services.clock.monotonic_s()
+        now_s = self._call.backend.clock.monotonic_s()
         if now_s < self._beat_at_s:
             return self.framed(text)
         self._beat_at_s = now_s + HEARTBEAT_S
@@ -613,9 +613,9 @@ class LeaderReport(NamedTuple):
         return not is_failing and all(one.is_healthy for one in self.members)
 
 
-async def ask_health(services: Services, deadline_s: float) -> LeaderReport:
-    members = await services.admin.health(deadline_s=deadline_s)
-    answer = await ask_leader(services, ReadTroubles(), deadline_s=deadline_s)
+async def ask_health(backend: HttpBackend, deadline_s: float) -> LeaderReport:
+    members = await backend.admin.health(deadline_s=deadline_s)
+    answer = await ask_leader(backend, ReadTroubles(), deadline_s=deadline_s)
     # A leader of release 0.2.0 does not know the question, and a newly elected leader has no
     # services yet.
     troubles = answer.services if isinstance(answer, TroublesAnswer) else ()
@@ -629,7 +629,7 @@ ROUTES: Final = (
         "agent.self",
         read_self,
         AGENT_READ,
-        ask("Describe this server", AgentSelf, *READING),
+        indexless_read("Describe this server", AgentSelf, *READING),
     ),
     Route(
         READS,
@@ -637,7 +637,7 @@ ROUTES: Final = (
         "agent.servers",
         list_servers,
         AGENT_READ,
-        ask("List the servers' peer addresses", list[str], *READING),
+        indexless_read("List the servers' peer addresses", list[str], *READING),
     ),
     Route(
         WRITES,
@@ -713,7 +713,7 @@ ROUTES: Final = (
         "status.leader",
         read_leader,
         OPEN,
-        ask("Name the leader", str, *READING),
+        indexless_read("Name the leader", str, *READING),
     ),
     Route(
         READS,
@@ -721,7 +721,7 @@ ROUTES: Final = (
         "status.peers",
         list_peers,
         OPEN,
-        ask("List the servers", list[str], *READING),
+        indexless_read("List the servers", list[str], *READING),
     ),
     Route(
         READS,
@@ -729,7 +729,7 @@ ROUTES: Final = (
         "regions",
         list_regions,
         OPEN,
-        ask("List the regions", list[str], PRETTY),
+        indexless_read("List the regions", list[str], PRETTY),
     ),
     Route(
         READS,
@@ -755,6 +755,6 @@ ROUTES: Final = (
         "agent.members",
         list_members,
         NODE_READ,
-        ask("List the servers in full", Members, PRETTY),
+        indexless_read("List the servers in full", Members, PRETTY),
     ),
 )

@@ -154,7 +154,7 @@ async def read_variable(call: HttpCall) -> Reply:
     variable = state.variables.get(key)
     if variable is None:
         return text_reply(404, NOT_FOUND, headers)
-    items = await call.services.keyring.decrypt(variable)
+    items = await call.backend.keyring.decrypt(variable)
     return call.json(variable_shown(variable, items), headers=headers + NO_STORE)
 
 
@@ -198,18 +198,18 @@ async def _with_cipher(
     await call.prepare_write()
     # Servers of an older release would not answer when they are offered the key.
     await call.require_version(version)
-    services, content = call.services, call.content
+    backend, content = call.backend, call.content
     while True:
-        active = newest_root_key(services.view.state())
+        active = newest_root_key(backend.view.state())
         with call.gate:
-            cipher = await services.keyring.cipher_for_writing(call.remaining_s())
+            cipher = await backend.keyring.cipher_for_writing(call.remaining_s())
         _stand_for_digest(call, content, cipher)
         try:
             return await write(cipher)
         except ProblemError as error:
             # After a rotation that this server had not seen, both the ciphertext and the
             # digest of a repeated request were made with the wrong key.
-            is_rotated = newest_root_key(services.view.state()) != active
+            is_rotated = newest_root_key(backend.view.state()) != active
             is_wrong_key = error.problem.text == KEY_NOT_ACTIVE or (
                 is_rotated and error.problem.status == HTTPStatus.UNPROCESSABLE_ENTITY
             )
@@ -226,11 +226,11 @@ def _stand_for_digest(call: HttpCall, content: bytes, cipher: Cipher) -> None:
     use the root key that was active the first time, so each known key is tried against the stored
     fingerprint. If none matches, `cipher` is used.
     """
-    services, sent = call.services, call.idempotency()
+    backend, sent = call.backend, call.idempotency()
     if sent is None:
         return
-    used = services.view.state().idempotency_keys.get((call.asked_by(), sent.key))
-    for one in services.keyring.ciphers() if used else ():
+    used = backend.view.state().idempotency_keys.get((call.asked_by(), sent.key))
+    for one in backend.keyring.ciphers() if used else ():
         call.stand_for(one.digest(content))
         if (
             used
@@ -249,29 +249,29 @@ async def _put(
     lock_id: str,
     cipher: Cipher,
 ) -> Reply:
-    services = call.services
+    backend = call.backend
     command = PutVariable(
-        at_ns=services.clock.now_ns(),
+        at_ns=backend.clock.now_ns(),
         variable=cipher.encrypt(key, items),
         cas_index=cas_index,
         lock_sha256=locks.digest_of(lock_id),
     )
 
     async def written(index: int) -> Reply:
-        variable = services.view.state().variables.get(key)
+        variable = backend.view.state().variables.get(key)
         if variable is None or variable.create_index > index:  # deleted meanwhile
             variable = replace(
                 command.variable, create_index=index, create_time=command.at_ns
             )
         if variable.modify_index != index:
             variable = replace(variable, modify_index=index, modify_time=command.at_ns)
-        lease = held_lease(services.view.state(), key, command.lock_sha256)
+        lease = held_lease(backend.view.state(), key, command.lock_sha256)
         variable = replace(variable, lock=lease.lock if lease else None)
         shown = variable_shown(variable, items, lock_id)
         return call.json(shown, headers=index_line(index))
 
     reply = await _change(call, command, key, written)
-    await services.keyring.confirm(cipher, call.remaining_s())
+    await backend.keyring.confirm(cipher, call.remaining_s())
     return reply
 
 
@@ -283,9 +283,9 @@ async def _acquire(
     durations_ns: tuple[int, int],
     cipher: Cipher,
 ) -> Reply:
-    services, lock_id = call.services, locks.new_id(call)
+    backend, lock_id = call.backend, locks.new_id(call)
     command = AcquireLock(
-        at_ns=services.clock.now_ns(),
+        at_ns=backend.clock.now_ns(),
         variable=cipher.encrypt(key, items),
         lock_sha256=locks.digest_of(lock_id),
         ttl_ns=durations_ns[0],
@@ -311,7 +311,7 @@ async def _acquire(
         return call.json(shown, headers=index_line(index) + NO_STORE)
 
     reply = await _change(call, command, key, acquired)
-    await services.keyring.confirm(cipher, call.remaining_s())
+    await backend.keyring.confirm(cipher, call.remaining_s())
     return reply
 
 
@@ -335,7 +335,7 @@ async def _renew_or_release(
         return call.json(shown, headers=index_line(variable.modify_index) + NO_STORE)
     if sent.items:
         call.warn(no_effect("field", "Items"))
-    digest, at_ns = locks.digest_of(lock.id), call.services.clock.now_ns()
+    digest, at_ns = locks.digest_of(lock.id), call.backend.clock.now_ns()
     call.stand_for(digest)
     outcome = await call.propose(ReleaseLock(at_ns=at_ns, key=key, lock_sha256=digest))
     shown = variable_shown(replace(_stored(call, key), lock=None), None)
@@ -358,13 +358,13 @@ async def _revoke(call: HttpCall, key: VariableKey, lock: LockSent) -> Reply:
     # The idempotency fingerprint must not be made from the body, which may have secret items.
     call.stand_for(str(lock.index).encode())
     command = RevokeLock(
-        at_ns=call.services.clock.now_ns(),
+        at_ns=call.backend.clock.now_ns(),
         key=key,
         lock_index=lock.index,
         is_forced=is_forced,
     )
     index = (await call.propose(command)).index
-    lease = call.services.view.state().leases.get(key)
+    lease = call.backend.view.state().leases.get(key)
     left = lease.lock if lease and not lease.id_sha256 else None
     shown = variable_shown(replace(_stored(call, key), lock=left), None)
     return call.json(shown, headers=index_line(index))
@@ -374,18 +374,18 @@ async def _renew(call: HttpCall, key: VariableKey, lock_id: str) -> None:
     # Ignore the idempotency key. A replayed outcome would promise the caller a new TTL, although
     # the leader has not restarted it.
     call.drop_key()
-    digest, at_ns = locks.digest_of(lock_id), call.services.clock.now_ns()
+    digest, at_ns = locks.digest_of(lock_id), call.backend.clock.now_ns()
     await call.propose(RenewLock(at_ns=at_ns, key=key, lock_sha256=digest))
 
 
 def _check_durations(call: HttpCall, key: VariableKey, lock: LockSent) -> None:
-    if lease := held_lease(call.services.view.state(), key, locks.digest_of(lock.id)):
+    if lease := held_lease(call.backend.view.state(), key, locks.digest_of(lock.id)):
         locks.check_unchanged(lock, lease.lock)
 
 
 def _held_variable(call: HttpCall, key: VariableKey, lock_id: str) -> Variable:
     """Return the variable with the caller's lock; raise a 409 if the lock has ended already."""
-    lease = held_lease(call.services.view.state(), key, locks.digest_of(lock_id))
+    lease = held_lease(call.backend.view.state(), key, locks.digest_of(lock_id))
     if lease is None:
         raise ProblemError(Problem(409, LOCK_NOT_HELD))
     return replace(_stored(call, key), lock=lease.lock)
@@ -393,7 +393,7 @@ def _held_variable(call: HttpCall, key: VariableKey, lock_id: str) -> Variable:
 
 def _stored(call: HttpCall, key: VariableKey) -> Variable:
     """Return the stored variable, or a blank variable with this key if none is stored."""
-    known = call.services.view.state().variables.get(key)
+    known = call.backend.view.state().variables.get(key)
     return known or Variable(namespace=key[0], path=key[1])
 
 
@@ -403,7 +403,7 @@ async def _items(call: HttpCall, variable: Variable) -> dict[str, str] | None:
     if variable.ciphertext and may_read:
         # A variable whose root key is missing can still be locked, replaced or deleted.
         with suppress(ProblemError):
-            return await call.services.keyring.decrypt(variable)
+            return await call.backend.keyring.decrypt(variable)
     return None
 
 
@@ -418,7 +418,7 @@ async def delete_variable(call: HttpCall) -> Reply:
     digest = locks.digest_of(await _lock_id_of_delete(call))
     await call.prepare_write()
     command = DeleteVariable(
-        at_ns=call.services.clock.now_ns(),
+        at_ns=call.backend.clock.now_ns(),
         key=key,
         cas_index=cas_index,
         lock_sha256=digest,
@@ -435,11 +435,7 @@ async def _lock_id_of_delete(call: HttpCall) -> str:
 
     An invalid or oversized body is no error, because earlier releases ignored the body.
     """
-    if (
-        not 0
-        < (call.request.content_length or 0)
-        <= call.services.config.body_bytes_max
-    ):
+    if not 0 < (call.request.content_length or 0) <= call.backend.config.body_bytes_max:
         return ""
     lock = None
     with suppress(RequestError):
@@ -530,18 +526,18 @@ async def list_root_keys(call: HttpCall) -> Reply:
 
 async def rotate_root_key(call: HttpCall) -> Reply:
     """Answer `PUT /v1/operator/keyring/rotate`."""
-    services, is_full = call.services, request.read_flag(call.query, "full")
+    backend, is_full = call.backend, request.read_flag(call.query, "full")
     if call.query.get("algo", "") not in {"", ALGORITHM}:
         raise RequestError(f"algo must be {ALGORITHM}")
     await call.prepare_write()
     await call.require_version(RotateRootKey.since)
-    cipher = await services.keyring.cipher_for_rotation(call.remaining_s())
-    at_ns = services.clock.now_ns()
+    cipher = await backend.keyring.cipher_for_rotation(call.remaining_s())
+    at_ns = backend.clock.now_ns()
     command = RotateRootKey(at_ns=at_ns, key_id=cipher.key_id, is_full=is_full)
     index = (await call.propose(command)).index
-    await services.keyring.confirm(cipher, call.remaining_s())
+    await backend.keyring.confirm(cipher, call.remaining_s())
     # A repeated request is answered with the key that it made the first time.
-    state = services.view.state()
+    state = backend.view.state()
     made = (one for one in state.root_keys.values() if one.create_index == index)
     key = state.root_keys.get(cipher.key_id) or next(made, None)
     if key is None:
@@ -555,11 +551,9 @@ async def remove_root_key(call: HttpCall) -> Reply:
     if _KEY_ID.fullmatch(call.id_text) is None:
         raise ProblemError(Problem(404, KEY_NOT_FOUND))
     await call.prepare_write()
-    services = call.services
-    await call.propose(
-        RemoveRootKey(at_ns=services.clock.now_ns(), key_id=call.id_text)
-    )
-    key = services.view.state().removed_root_keys.get(call.id_text)
+    backend = call.backend
+    await call.propose(RemoveRootKey(at_ns=backend.clock.now_ns(), key_id=call.id_text))
+    key = backend.view.state().removed_root_keys.get(call.id_text)
     if key is None:
         raise ProblemError(Problem(409, KEY_BACK))
     answer = RootKeyInBackups(

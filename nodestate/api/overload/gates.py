@@ -49,14 +49,14 @@ class Gate:
     """
 
     def __init__(
-        self, services: Backend, places: int | None, *, has_deadline: bool
+        self, backend: Backend, places: int | None, *, has_deadline: bool
     ) -> None:
-        self._services = services
+        self._backend = backend
         self._loop = asyncio.get_running_loop()
         self._free_places = places or sys.maxsize
         self._has_deadline = has_deadline
         self.queue: FairQueue[asyncio.Future[bool]] = FairQueue(
-            services.clock.monotonic_s
+            backend.clock.monotonic_s
         )
         self._timers: dict[asyncio.Future[bool], Timer] = {}
         self._iteration_ends_s: float | None = None
@@ -85,22 +85,22 @@ class Gate:
 
     async def wait(self, call: Caller, is_patient: IsPatient) -> None:
         """Wait until the request may begin. If this raises, nothing of the request was done."""
-        services = self._services
+        backend = self._backend
         is_admitted = not call.is_gone() and await self._wait_in_queue(call, is_patient)
         if call.is_gone():
             raise ConnectionResetError("the client has gone")
-        if services.is_stopping:
+        if backend.is_stopping:
             raise NoLeaderError(NO_LEADER)  # which sends the client to another server
         if self._has_deadline:
             # Time spent waiting for a stalled disk counts towards the deadline, so that the error
             # comes in time. Time spent behind writes that succeed does not count, or this write
             # would run out of time and its outcome would be unknown.
-            call.started_at_s = max(call.started_at_s, services.last_outcome_s)
+            call.started_at_s = max(call.started_at_s, backend.last_outcome_s)
         else:
             call.restart_clock()
-        needed_s = services.config.propose_timeout_s * DEADLINE_PART_MIN
+        needed_s = backend.config.propose_timeout_s * DEADLINE_PART_MIN
         if not is_admitted or call.remaining_s() < needed_s:
-            if services.leadership.status().leader_id is None:
+            if backend.leadership.status().leader_id is None:
                 raise NoLeaderError(NO_LEADER)
             raise TooBusyError(WAITED_TOO_LONG)
 
@@ -111,7 +111,7 @@ class Gate:
     async def _wait_in_queue(self, call: Caller, is_patient: IsPatient) -> bool:
         admitted: asyncio.Future[bool] = self._loop.create_future()
         self.queue.add(admitted, _client_of(call))
-        self._timers[admitted] = self._services.clock.call_later(
+        self._timers[admitted] = self._backend.clock.call_later(
             call.remaining_s() if self._has_deadline else WAIT_S_MAX,
             partial(self._check_overdue, admitted, call, is_patient),
         )
@@ -136,17 +136,17 @@ class Gate:
             self._give_up(admitted)
             return
         self.queue.note_overdue(admitted)
-        self._timers[admitted] = self._services.clock.call_later(
+        self._timers[admitted] = self._backend.clock.call_later(
             min(extra_s, OVERDUE_CHECK_S),
             partial(self._check_overdue, admitted, call, is_patient),
         )
 
     def _extra_wait_s(self, call: Caller) -> float:
         """Return how much longer an overdue write may wait, if no other write succeeds."""
-        services = self._services
-        stalled_at_s = services.last_outcome_s + services.config.propose_timeout_s
+        backend = self._backend
+        stalled_at_s = backend.last_outcome_s + backend.config.propose_timeout_s
         until_s = min(stalled_at_s, call.started_at_s + WRITE_WAIT_S_MAX)
-        return until_s - services.clock.monotonic_s()
+        return until_s - backend.clock.monotonic_s()
 
     def admit_soon(self) -> None:
         if not self._is_admitting:
@@ -156,7 +156,7 @@ class Gate:
     def _admit(self) -> None:
         self._is_admitting = False
         count = len(self.queue.waiting)
-        if not self._services.is_stopping:
+        if not self._backend.is_stopping:
             count = min(count, self._free_places, ADMITTED_PER_ITERATION_MAX)
         for _ in range(count):
             admitted = self.queue.take()

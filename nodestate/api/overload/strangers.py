@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary
 from msgspec.structs import replace
 
 from nodestate.acl.permissions import nodes_with_secret
-from nodestate.api.call import HttpCall, Services
+from nodestate.api.call import HttpBackend, HttpCall
 from nodestate.api.replies import Reply
 from nodestate.api.request import read_ahead
 from nodestate.api.route import Route
@@ -68,7 +68,7 @@ class _LargeBodies:
                 error = too_many(what, "STRANGERS_BYTES_MAX", STRANGERS_BYTES_MAX)
                 raise ProblemError(replace(error.problem, closes=True))
 
-        config = call.services.config
+        config = call.backend.config
         if route.name == "nodes.register":
             setting, limit = "batch_body_bytes_max", config.batch_body_bytes_max
         else:
@@ -87,7 +87,7 @@ class _LargeBodies:
         The lock is held until the handler returns, because a parsed body takes ten times its size
         in memory, or more.
         """
-        clock = call.services.clock
+        clock = call.backend.clock
         await call.wait_for_leader()
         try:
             async with asyncio.timeout(TURN_WAIT_S_MAX):
@@ -100,7 +100,7 @@ class _LargeBodies:
             await take_turn(clock)
             if call.is_gone():
                 raise ConnectionResetError("the client has gone")
-            if call.services.is_stopping:
+            if call.backend.is_stopping:
                 raise NoLeaderError(NO_LEADER)
             await call.wait_for_leader()
             call.restart_clock()
@@ -114,7 +114,7 @@ class _LargeBodies:
             self._turn.release()
 
 
-_by_server: Final[WeakKeyDictionary[Services, _LargeBodies]] = WeakKeyDictionary()
+_by_server: Final[WeakKeyDictionary[HttpBackend, _LargeBodies]] = WeakKeyDictionary()
 
 
 def with_stranger_limits(route: Route) -> Route:
@@ -123,9 +123,9 @@ def with_stranger_limits(route: Route) -> Route:
         return route
 
     def handler(call: HttpCall) -> Awaitable[Reply]:
-        if not call.services.config.acl_enabled or _is_exempt(call):
+        if not call.backend.config.acl_enabled or _is_exempt(call):
             return route.handler(call)
-        return _by_server.setdefault(call.services, _LargeBodies()).answer(call, route)
+        return _by_server.setdefault(call.backend, _LargeBodies()).answer(call, route)
 
     return replace(route, handler=handler)
 
@@ -145,5 +145,5 @@ def _begins_with_node_secret(call: HttpCall, body: bytearray) -> bool:
     id is looked up, so a caller cannot tell from a wait whether a node exists.
     """
     found = _SECRET_ID.search(body, 0, SMALL_BODY_BYTES_MAX)
-    state = call.services.view.state()
+    state = call.backend.view.state()
     return bool(found and nodes_with_secret(state, found[1].decode()))

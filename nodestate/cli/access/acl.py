@@ -6,7 +6,7 @@ from typing import Annotated, Final
 from msgspec.structs import astuple
 
 from nodestate.cli.flags import Flag, duration, repeated, switch
-from nodestate.cli.session import CommandError, Session, command, failing
+from nodestate.cli.session import CommandError, Session, command, error_prefix
 from nodestate.cli.terminal import NONE, columns, go_time, pairs, yes_no
 from nodestate.client import Client
 from nodestate.client.acl import RoleSpec, Token, TokenSpec
@@ -90,7 +90,7 @@ def _token_flags(*, default_type: str) -> list[Flag]:
     "acl bootstrap",
     does="write",
     template=True,
-    failing="Error bootstrapping",
+    error_prefix="Error bootstrapping",
     takes="at most one argument: <path>",
 )
 async def _bootstrap(session: Session, client: Client, path: str | None = None) -> None:
@@ -98,7 +98,7 @@ async def _bootstrap(session: Session, client: Client, path: str | None = None) 
 
     The secret is generated, or read from a file (- for standard input).
     """
-    with failing("Error reading bootstrap token"):
+    with error_prefix("Error reading bootstrap token"):
         secret = "" if path is None else session.read_text(path).strip()
     token = await client.acl.bootstrap(secret)
     try:
@@ -119,7 +119,7 @@ async def _bootstrap(session: Session, client: Client, path: str | None = None) 
         switch("global", "mark it as global"),
         duration("ttl", "its lifetime, such as 8h", default=""),
     ],
-    failing="Error creating token",
+    error_prefix="Error creating token",
 )
 async def _create_token(session: Session, client: Client) -> None:
     """Create a token."""
@@ -148,7 +148,7 @@ def _roles(args: argparse.Namespace) -> list[RoleLink]:
     "3f1c7a52-09be-4c61-a1d3-5b8e2f6d9c04",
     does="read",
     json=True,
-    failing="Error fetching token",
+    error_prefix="Error fetching token",
 )
 async def _show_token(
     session: Session, client: Client, accessor_id: _AccessorId
@@ -162,7 +162,7 @@ async def _show_token(
     does="read",
     asks="server",
     json=True,
-    failing="Error fetching self token",
+    error_prefix="Error fetching self token",
 )
 async def _self(session: Session, client: Client) -> None:
     """Show the token that you use."""
@@ -173,7 +173,7 @@ async def _self(session: Session, client: Client) -> None:
     "acl token list",
     does="read",
     template=True,
-    failing="Error listing tokens",
+    error_prefix="Error listing tokens",
     lists="acl",
 )
 async def _list_tokens(session: Session, client: Client) -> None:
@@ -202,14 +202,14 @@ async def _list_tokens(session: Session, client: Client) -> None:
     does="write",
     json=True,
     flags=_token_flags(default_type=""),
-    failing="Error updating token",
+    error_prefix="Error updating token",
 )
 async def _update_token(
     session: Session, client: Client, accessor_id: _AccessorId
 ) -> None:
     """Update the given fields of a token."""
     args = session.args
-    with failing("Error fetching token"):
+    with error_prefix("Error fetching token"):
         known = await client.acl.token(accessor_id)
     spec = TokenSpec(
         accessor_id=known.accessor_id,
@@ -226,7 +226,7 @@ async def _update_token(
     "acl token delete",
     "3f1c7a52-09be-4c61-a1d3-5b8e2f6d9c04",
     does="destroy",
-    failing="Error deleting token",
+    error_prefix="Error deleting token",
 )
 async def _delete_token(
     session: Session, client: Client, accessor_id: _AccessorId
@@ -254,7 +254,7 @@ async def _delete_token(
         Flag("group", "<name>", "only to this group of the job", default=""),
         Flag("task", "<name>", "only to this task of the group", default=""),
     ],
-    failing="Error writing ACL policy",
+    error_prefix="Error writing ACL policy",
     takes="two arguments: <name> and <path>",
 )
 async def _apply(session: Session, client: Client, name: str, path: str) -> None:
@@ -262,7 +262,7 @@ async def _apply(session: Session, client: Client, name: str, path: str) -> None
 
     The file is HCL or JSON; - reads standard input.
     """
-    with failing("Failed to read file"):
+    with error_prefix("Failed to read file"):
         rules = session.read_text(path)
     args, job_acl = session.args, None
     if args.job or args.group or args.task:
@@ -279,7 +279,10 @@ async def _apply(session: Session, client: Client, name: str, path: str) -> None
 
 
 @command(
-    "acl policy list", does="read", template=True, failing="Error listing ACL policies"
+    "acl policy list",
+    does="read",
+    template=True,
+    error_prefix="Error listing ACL policies",
 )
 async def _list_policies(session: Session, client: Client) -> None:
     """List the policies that your token may see."""
@@ -296,7 +299,7 @@ async def _list_policies(session: Session, client: Client) -> None:
     "reader",
     does="read",
     json=True,
-    failing="Error fetching info on ACL policy",
+    error_prefix="Error fetching info on ACL policy",
 )
 async def _show_policy(session: Session, client: Client, name: str) -> None:
     """Show a policy and its rules."""
@@ -320,7 +323,10 @@ async def _show_policy(session: Session, client: Client, name: str) -> None:
 
 
 @command(
-    "acl policy delete", "reader", does="destroy", failing="Error deleting ACL policy"
+    "acl policy delete",
+    "reader",
+    does="destroy",
+    error_prefix="Error deleting ACL policy",
 )
 async def _delete_policy(session: Session, client: Client, name: str) -> None:
     """Delete a policy; tokens lose its rights at once."""
@@ -350,7 +356,7 @@ _ROLE_FLAGS: Final = [
     does="write",
     template=True,
     flags=_ROLE_FLAGS,
-    failing="Error creating ACL role",
+    error_prefix="Error creating ACL role",
 )
 async def _create_role(session: Session, client: Client) -> None:
     """Create a role: a named set of policies that tokens link to."""
@@ -370,7 +376,9 @@ def _links(names: list[str]) -> list[PolicyLink]:
     return [PolicyLink(name=name) for name in dict.fromkeys(names)]
 
 
-@command("acl role list", does="read", template=True, failing="Error listing ACL roles")
+@command(
+    "acl role list", does="read", template=True, error_prefix="Error listing ACL roles"
+)
 async def _list_roles(session: Session, client: Client) -> None:
     """List the roles that your token may see."""
     read = await client.acl.roles().answer()
@@ -389,7 +397,7 @@ async def _list_roles(session: Session, client: Client) -> None:
     does="read",
     template=True,
     flags=[switch("by-name", "look the role up by name")],
-    failing="Error reading ACL role",
+    error_prefix="Error reading ACL role",
 )
 async def _show_role(session: Session, client: Client, role_id: _RoleId) -> None:
     """Show a role."""
@@ -409,7 +417,7 @@ async def _show_role(session: Session, client: Client, role_id: _RoleId) -> None
         *_ROLE_FLAGS,
         switch("no-merge", "replace the role instead of adding policies to it"),
     ],
-    failing="Error updating ACL role",
+    error_prefix="Error updating ACL role",
 )
 async def _update_role(session: Session, client: Client, role_id: _RoleId) -> None:
     """Update a role; the given policies are added to the role."""
@@ -427,7 +435,7 @@ async def _update_role(session: Session, client: Client, role_id: _RoleId) -> No
         policies=_links(args.policy),
     )
     if not args.no_merge:
-        with failing("Error reading ACL role"):
+        with error_prefix("Error reading ACL role"):
             known = await client.acl.role(role_id)
         spec = RoleSpec(
             id=known.id,
@@ -442,7 +450,7 @@ async def _update_role(session: Session, client: Client, role_id: _RoleId) -> No
     "acl role delete",
     "3f1c7a52-09be-4c61-a1d3-5b8e2f6d9c04",
     does="destroy",
-    failing="Error deleting ACL role",
+    error_prefix="Error deleting ACL role",
 )
 async def _delete_role(session: Session, client: Client, role_id: _RoleId) -> None:
     """Delete a role; tokens lose its rights at once."""

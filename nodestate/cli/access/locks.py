@@ -17,7 +17,7 @@ from nodestate.cli.session import EXIT_OK, CommandError, Session, command
 from nodestate.client import Client
 from nodestate.client.locks import DEFAULT_S, POLL_S, Lock, LockBusyError
 from nodestate.errors import NodestateError, is_temporary
-from nodestate.local.ending import outliving_reader
+from nodestate.local.ending import ignoring_closed_output
 from nodestate.model.text import NANOSECONDS, parse_duration_ns
 from nodestate.wire.variables import LockShown, VariableShown
 
@@ -91,7 +91,7 @@ def _arguments(
         switch("verbose", "say when the lock is acquired and released"),
     ],
     program="last",
-    failing="Error acquiring the lock",
+    error_prefix="Error acquiring the lock",
 )
 async def _lock(
     session: Session,
@@ -123,13 +123,13 @@ async def _lock(
         return EXIT_OK
     try:
         if args.verbose:
-            outliving_reader(session.console.error)(
+            ignoring_closed_output(session.console.error)(
                 f"Acquired the lock with the index {lock.index}"
             )
         return await _run(session, lock, words)
     finally:
         if args.verbose and lock.is_held:
-            outliving_reader(session.console.error)("Releasing the lock")
+            ignoring_closed_output(session.console.error)("Releasing the lock")
         await lock.release()
 
 
@@ -248,7 +248,7 @@ class _GuardedCommand:
         if self._first_ended_s is None:
             self._first_ended_s = now_s
             if signal.SIGINT in self._sent:
-                outliving_reader(self._session.console.error)(
+                ignoring_closed_output(self._session.console.error)(
                     "Waiting for the command's other processes; Ctrl-C again kills them"
                 )
         return now_s - self._first_ended_s < ORDERLY_END_S_MAX
@@ -256,7 +256,7 @@ class _GuardedCommand:
     async def kill(self) -> int:
         """Kill the command's remaining processes, and return the first process's exit code."""
         if not await asyncio.to_thread(self._processes.kill):
-            outliving_reader(self._session.console.error)(
+            ignoring_closed_output(self._session.console.error)(
                 "Warning: some of the command's processes could not be killed"
             )
         self.tell_guard(self.deadline_s)
@@ -292,7 +292,7 @@ def _noting_signals() -> Iterator[list[int]]:
         ),
         Flag("index", "<index>", "only the lock with this fencing number", kind=int),
     ],
-    failing="Error revoking the lock",
+    error_prefix="Error revoking the lock",
 )
 async def _unlock(session: Session, client: Client, path: str) -> None:
     """Revoke a variable's lock.

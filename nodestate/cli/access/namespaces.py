@@ -7,7 +7,7 @@ from typing import Any, Final
 import msgspec
 
 from nodestate.cli.flags import Flag
-from nodestate.cli.session import CommandError, Session, command, failing
+from nodestate.cli.session import CommandError, Session, command, error_prefix
 from nodestate.cli.specifications import known_keys, read_block, read_specification
 from nodestate.cli.terminal import columns, pairs
 from nodestate.client import Client
@@ -42,7 +42,7 @@ def _table(namespaces: list[Namespace]) -> str:
     return columns([["Name", "Description"], *rows])
 
 
-@command("namespace list", does="read", template=True, failing=_READING)
+@command("namespace list", does="read", template=True, error_prefix=_READING)
 async def _list(session: Session, client: Client) -> None:
     """List the namespaces that your token has access to."""
     read = await client.namespaces.list().answer()
@@ -52,14 +52,14 @@ async def _list(session: Session, client: Client) -> None:
         )
 
 
-@command("namespace inspect", "ops", does="read", template=True, failing=_READING)
+@command("namespace inspect", "ops", does="read", template=True, error_prefix=_READING)
 async def _inspect(session: Session, client: Client, namespace: str) -> None:
     """Print a namespace as JSON."""
     session.args.json = True
     await _status(session, client, namespace)
 
 
-@command("namespace status", "ops", does="read", template=True, failing=_READING)
+@command("namespace status", "ops", does="read", template=True, error_prefix=_READING)
 async def _status(session: Session, client: Client, namespace: str) -> None:
     """Show a namespace."""
     listed = await client.namespaces.list(prefix=namespace)
@@ -89,7 +89,7 @@ async def _status(session: Session, client: Client, namespace: str) -> None:
     '-description "For the night shift" ops',
     does="write",
     flags=[Flag("description", "<text>", "what the namespace is for")],
-    failing="Error applying namespace",
+    error_prefix="Error applying namespace",
 )
 async def _apply(session: Session, client: Client, name_or_path: str) -> None:
     """Create or update a namespace, by name or from a file.
@@ -103,7 +103,7 @@ async def _apply(session: Session, client: Client, name_or_path: str) -> None:
             session, named, partial(_from_json, session), _from_hcl
         )
     else:
-        with failing(_READING):
+        with error_prefix(_READING):
             listed = await client.namespaces.list(prefix=named)
         known = (one for one in listed if one.name == named)
         namespace = next(known, Namespace(name=named))
@@ -120,7 +120,9 @@ async def _apply(session: Session, client: Client, name_or_path: str) -> None:
     session.console.output(f'Successfully applied namespace "{namespace.name}"!')
 
 
-@command("namespace delete", "ops", does="destroy", failing="Error deleting namespace")
+@command(
+    "namespace delete", "ops", does="destroy", error_prefix="Error deleting namespace"
+)
 async def _delete(session: Session, client: Client, namespace: str) -> None:
     """Delete a namespace in which there are no live jobs."""
     await client.namespaces.delete(namespace)

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
-from nodestate.cli.session import STANDARD_INPUT, CommandError, Session, failing
+from nodestate.cli.session import STANDARD_INPUT, CommandError, Session, error_prefix
 from nodestate.cli.specifications import known_keys
 from nodestate.errors import RequestError, TextError
 from nodestate.model.text import nomad_name
@@ -43,7 +43,7 @@ def read_value(session: Session, path: str, hint_if_empty: str) -> str:
 
 def read_variable(session: Session, path: str, form: str | None) -> VariableShown:
     """Read a whole variable; without `form`, the file's name or content tells the format."""
-    with failing("Error reading the variable"):
+    with error_prefix("Error reading the variable"):
         text = session.read_text(path)
     name = "standard input" if path == STANDARD_INPUT else path
     form = form or Path(path).suffix.removeprefix(".")

@@ -20,7 +20,7 @@ from nodestate.cli.session import (
     Session,
     as_json,
     command,
-    failing,
+    error_prefix,
 )
 from nodestate.cli.terminal import columns, go_time, pairs
 from nodestate.client import Client, Query
@@ -201,7 +201,7 @@ async def _put(
             stored = (await client.variables.read(sent.path)).items or {}
             dropped = ", ".join(f'"{key}"' for key in sorted(stored.keys() - items))
     try:
-        with failing("Error writing variable"):
+        with error_prefix("Error writing variable"):
             if args.merge:
                 variable = await _merge(client, sent, lock_id)
             else:
@@ -242,7 +242,7 @@ async def _put(
         Flag("item", "<key>", "write only this item's value"),
         one_of("out", _OUTPUTS, "a table by default; `var put` reads hcl and json"),
     ],
-    failing="Error retrieving variable",
+    error_prefix="Error retrieving variable",
     lists="var",
 )
 async def _get(session: Session, client: Client, path: str) -> None:
@@ -271,7 +271,7 @@ async def _get(session: Session, client: Client, path: str) -> None:
             "a table by default; terse is a path per line",
         )
     ],
-    failing="Error retrieving variables",
+    error_prefix="Error retrieving variables",
     takes="at most one argument: <prefix>",
 )
 async def _list(session: Session, client: Client, prefix: str = "") -> None:
@@ -298,7 +298,7 @@ async def _purge(session: Session, client: Client, path: str) -> None:
     """Delete a variable permanently."""
     cas, lock_id = session.args.check_index, _lock_id(session)
     try:
-        with failing("Error purging variable"):
+        with error_prefix("Error purging variable"):
             await client.variables.delete(path, cas=cas, lock_id=lock_id)
     except CommandError as error:
         if _refusal(error) == LOCKED:

@@ -30,7 +30,7 @@ _NOUNS: Final = {
     does="read",
     json=True,
     flags=[switch("verbose", "full ids, and more detail")],
-    failing="Error querying search with id",
+    error_prefix="Error querying search with id",
 )
 async def _status(
     session: Session, client: Client, id_: str | None = None

@@ -6,7 +6,9 @@ from nodestate.cli.terminal import pairs
 from nodestate.client import Client
 
 
-@command("server info", does="read", template=True, failing="Error querying agent info")
+@command(
+    "server info", does="read", template=True, error_prefix="Error querying agent info"
+)
 async def _info(session: Session, client: Client) -> None:
     """Show a server's statistics, as Nomad's agent-info does."""
     read = await client.status.agent().answer()
@@ -31,7 +33,7 @@ async def _info(session: Session, client: Client) -> None:
         switch("pretty", "indent the JSON"),
         switch("json", "the same"),
     ],
-    failing="Error getting metrics",
+    error_prefix="Error getting metrics",
 )
 async def _metrics(session: Session, client: Client) -> None:
     """Print a server's metrics."""

@@ -33,7 +33,7 @@ from nodestate.cli.session import (
     CommandError,
     Session,
     command,
-    failing,
+    error_prefix,
     moment_flag,
     rfc3339_flag,
     time_flag,
@@ -208,7 +208,7 @@ async def _allocation_history(
         _KIND_FLAG,
         switch("verbose", "full ids and values, routine changes, and evaluations"),
     ],
-    failing="Error comparing",
+    error_prefix="Error comparing",
 )
 async def _diff(session: Session, client: Client) -> None:
     """Compare the cluster's state at two times."""
@@ -249,7 +249,7 @@ def _kinds(session: Session) -> list[str]:
 async def _show_record(session: Session, client: Client, kind: str, named: str) -> None:
     if not named:
         raise session.refuse(f"The {kind}'s id is empty")
-    with failing(_READING):
+    with error_prefix(_READING):
         id_ = await _find_id(client, kind, named)
     ask: Ask = partial(client.history.of, kind, id_)
     if kind == "service" and not named.startswith("_"):  # instance ids begin with "_"
@@ -397,7 +397,7 @@ async def _show(session: Session, ask: Ask) -> HistoryPage:
     )
     entries: list[HistoryEntry] = []
     index, per_page = 0, min(args.n or PER_PAGE_MAX, PER_PAGE_MAX)
-    with failing(_READING):
+    with error_prefix(_READING):
         async with aclosing(_pages(partial(ask, per_page=per_page))) as pages:
             async for page in pages:
                 index = index or page.index

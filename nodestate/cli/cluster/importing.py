@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from nodestate.cli.cluster import members, snapshots
 from nodestate.cli.flags import Flag, switch
 from nodestate.cli.named_files import warn_of_read_dash
-from nodestate.cli.session import CommandError, Session, as_json, command, failing
+from nodestate.cli.session import CommandError, Session, as_json, command, error_prefix
 from nodestate.cli.terminal import Console, bar, columns, counted, short_id
 from nodestate.config.settings import ServerConfig
 from nodestate.config.sources import load_config
@@ -60,7 +60,7 @@ def _import(session: Session, file: str) -> None:
     warn_of_read_dash(session, file, args.keyring, args.keystore, args.identity)
     config, updated = None, {}
     if args.config:
-        with failing("Error in configuration"):
+        with error_prefix("Error in configuration"):
             config = load_config(Path(args.config), session.environment, {})
         if servers := members.servers_around(Path(args.config)):
             entries = tuple(map(members.entry_of, servers.values()))
@@ -68,10 +68,10 @@ def _import(session: Session, file: str) -> None:
             updated = members.updated_files(servers, list(servers.values()))
         # Check the other servers' data directories too: two servers with data would lead two
         # separate clusters.
-        with failing("Nothing was imported"):
+        with error_prefix("Nothing was imported"):
             for one in (config, *servers.values()):
                 seeding.check_target(replace(config, data_dir=one.data_dir))
-    with failing(f"Error reading {path}"):
+    with error_prefix(f"Error reading {path}"):
         imported = reading.read_snapshot(
             path,
             Path(args.keystore) if args.keystore else keyring,
@@ -101,7 +101,7 @@ def _import(session: Session, file: str) -> None:
         return
     console.progress("Writing …")
     with (
-        failing("Nothing was imported"),
+        error_prefix("Nothing was imported"),
         interrupted_at_end(),
         members.replacing(updated),
     ):

@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Annotated
 
 from nodestate.cli.flags import Flag, UsageError, switch
-from nodestate.cli.session import CommandError, Session, command, failing
+from nodestate.cli.session import CommandError, Session, command, error_prefix
 from nodestate.model.encoding import encode_json
 
 
@@ -49,7 +49,7 @@ def _journal(session: Session, directory: Annotated[str, "<data directory>"]) ->
         warn=lambda text: console.error(f"Warning: {text}"),
         on_damage=damages.append,
     )
-    with failing(f"Error reading {path}"):
+    with error_prefix(f"Error reading {path}"):
         for count, found in enumerate(lines, start=1):
             console.output(encode_json(found).decode())
             console.count(count, "entries")

@@ -18,7 +18,7 @@ from nodestate.cli.session import (
     CommandError,
     Session,
     command,
-    failing,
+    error_prefix,
 )
 from nodestate.cli.terminal import columns
 from nodestate.client import DEFAULT_ADDRESS
@@ -68,7 +68,7 @@ def _running(session: Session, advice: str = "") -> Iterator[LocalCluster]:
     """
     address = session.setting("address", "ADDR", DEFAULT_ADDRESS)
     if "@" in address:  # the error below must not quote a password
-        with failing("Error"):
+        with error_prefix("Error"):
             address = ",".join(split_addresses(address))
     hosts = hosts_in(address)
     cluster = find_running(hosts, session.console.output)

@@ -22,7 +22,7 @@ from typing import Final
 from msgspec.structs import asdict
 
 from nodestate.cli.cluster.tls import CA_CERTIFICATE, CA_KEY, read_file, write_new
-from nodestate.cli.session import CommandError, failing
+from nodestate.cli.session import CommandError, error_prefix
 from nodestate.config.settings import (
     EVERYWHERE,
     ServerConfig,
@@ -52,7 +52,7 @@ def read_servers(folder: Path) -> Servers:
             f"{folder} has no server's folder",
             hint="copy one back: its settings say where the cluster is",
         )
-    with failing("Error in configuration"):
+    with error_prefix("Error in configuration"):
         servers = {path: load_config(path, {}, {}) for path in paths}
     files: dict[str, Path] = {}
     for path, server in servers.items():

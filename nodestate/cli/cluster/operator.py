@@ -21,7 +21,7 @@ from nodestate.cli.session import (
     CommandError,
     Session,
     command,
-    failing,
+    error_prefix,
 )
 from nodestate.cli.terminal import columns, pairs, point_in_time, yes_no
 from nodestate.client import Client
@@ -43,7 +43,7 @@ _LEFT = "left"
         switch("verbose", "show protocol versions and all tags"),
         switch("detailed", "an older name of -verbose"),
     ],
-    failing="Error querying servers",
+    error_prefix="Error querying servers",
 )
 async def _members(session: Session, client: Client) -> int:
     """List the servers of the cluster."""
@@ -127,7 +127,7 @@ def _rows(members: list[Member], leaders: dict[str, str]) -> list[list[str]]:
         ),
         switch("json", "show each line as JSON"),
     ],
-    failing="Error starting monitor",
+    error_prefix="Error starting monitor",
 )
 async def _monitor(session: Session, client: Client) -> None:
     """Follow a server's log until interrupted."""
@@ -144,7 +144,9 @@ async def _monitor(session: Session, client: Client) -> None:
 # `system`
 
 
-@command("system gc", does="destroy", failing="Error running system garbage-collection")
+@command(
+    "system gc", does="destroy", error_prefix="Error running system garbage-collection"
+)
 async def _collect_garbage(_session: Session, client: Client) -> None:
     """Run garbage collection now.
 
@@ -158,7 +160,7 @@ async def _collect_garbage(_session: Session, client: Client) -> None:
     "system reconcile summaries",
     does="write",
     asks="server",
-    failing="Error running system summary reconciliation",
+    error_prefix="Error running system summary reconciliation",
 )
 async def _reconcile_summaries(_session: Session, client: Client) -> None:
     """Do nothing; exists for Nomad compatibility.
@@ -181,7 +183,7 @@ CHANGED_MEANWHILE: Final = (
     "operator autopilot get-config",
     does="read",
     json=True,
-    failing="Error querying Autopilot configuration",
+    error_prefix="Error querying Autopilot configuration",
 )
 async def _get_autopilot(session: Session, client: Client) -> None:
     """Show the autopilot settings."""
@@ -220,7 +222,7 @@ async def _get_autopilot(session: Session, client: Client) -> None:
             "how long a new server has to be healthy before it votes",
         ),
     ],
-    failing="Error setting Autopilot configuration",
+    error_prefix="Error setting Autopilot configuration",
 )
 async def _set_autopilot(session: Session, client: Client) -> int:
     """Change the given autopilot settings."""
@@ -236,7 +238,7 @@ async def _set_autopilot(session: Session, client: Client) -> int:
     does="read",
     asks="server",
     json=True,
-    failing="Error querying Autopilot health",
+    error_prefix="Error querying Autopilot health",
 )
 async def _health(session: Session, client: Client) -> int:
     """Show the health of the servers.
@@ -329,10 +331,13 @@ def _hand_back(session: Session, imported: str, copy: str) -> None:
     snapshots.refuse_pipe(imported)
     warn_of_read_dash(session, imported, args.latest)
     warn_of_written_dash(session, copy)
-    with failing(f"Error reading {args.latest}"):
+    with error_prefix(f"Error reading {args.latest}"):
         latest = reading.read_snapshot(Path(args.latest)) if args.latest else None
     try:
-        with failing(f"Error copying {imported}"), Path(imported).open("rb") as file:
+        with (
+            error_prefix(f"Error copying {imported}"),
+            Path(imported).open("rb") as file,
+        ):
             back = handing_back.HandBack(file, latest, session.ids.new_id)
             with writing_secrets(session, Path(copy)) as write:
                 for piece in back.pieces():
@@ -370,7 +375,7 @@ def _hand_back(session: Session, imported: str, copy: str) -> None:
         switch("stale", "answer even without a leader"),
         switch("json", "write the server's answer"),
     ],
-    failing="Failed to retrieve raft configuration",
+    error_prefix="Failed to retrieve raft configuration",
     lists="operator",
 )
 async def _list_peers(session: Session, client: Client) -> None:
@@ -396,7 +401,7 @@ async def _list_peers(session: Session, client: Client) -> None:
         Flag("peer-address", "<host:port>", "where the other servers reach it"),
         Flag("peer-http", "<host:port>", "where clients reach it"),
     ],
-    failing="Error adding peer",
+    error_prefix="Error adding peer",
 )
 async def _add_peer(session: Session, client: Client) -> None:
     """Add a server, or change its addresses."""
@@ -422,7 +427,7 @@ _PEER_FLAGS: Final = [
     "-peer-id server3",
     does="destroy",
     flags=_PEER_FLAGS,
-    failing="Error removing peer",
+    error_prefix="Error removing peer",
 )
 async def _remove_peer(session: Session, client: Client) -> None:
     """Remove a server from the cluster."""
@@ -440,14 +445,14 @@ async def _remove_peer(session: Session, client: Client) -> None:
     "-peer-id server2",
     does="write",
     flags=_PEER_FLAGS,
-    failing="Error transferring leadership",
+    error_prefix="Error transferring leadership",
 )
 @command(
     "operator raft transfer",
     "-peer-id server2",
     does="write",
     flags=_PEER_FLAGS,
-    failing="Error transferring leadership",
+    error_prefix="Error transferring leadership",
 )
 async def _transfer(session: Session, client: Client) -> None:
     """Make another server the leader.
@@ -479,7 +484,7 @@ def _named_peer(session: Session) -> tuple[str, str]:
     "operator scheduler get-config",
     does="read",
     template=True,
-    failing="Error querying scheduler configuration",
+    error_prefix="Error querying scheduler configuration",
 )
 async def _get_scheduler(session: Session, client: Client) -> None:
     """Show the scheduler's settings."""
@@ -520,7 +525,7 @@ async def _get_scheduler(session: Session, client: Client) -> None:
             "check-index", "<index>", "only if the Modify Index is still this", kind=int
         ),
     ],
-    failing="Error setting scheduler configuration",
+    error_prefix="Error setting scheduler configuration",
 )
 async def _set_scheduler(session: Session, client: Client) -> int:
     """Change the given scheduler settings."""

@@ -6,7 +6,13 @@ from urllib.parse import quote, urlencode
 
 from nodestate.cli.flags import switch
 from nodestate.cli.lookup import enter_job_namespace
-from nodestate.cli.session import MORE_OF_ID, CommandError, Session, command, failing
+from nodestate.cli.session import (
+    MORE_OF_ID,
+    CommandError,
+    Session,
+    command,
+    error_prefix,
+)
 from nodestate.client import Client
 
 _SECTIONS: Final = {"jobs": "jobs", "nodes": "clients", "allocs": "allocations"}
@@ -45,7 +51,7 @@ async def _open_page(
 
 
 async def _sign_in_query(client: Client) -> str:
-    with failing("Could not get one-time token"):
+    with error_prefix("Could not get one-time token"):
         if not (await client.acl.permissions()).acls_enabled:
             return ""
         token = await client.acl.create_one_time_token()
@@ -54,7 +60,7 @@ async def _sign_in_query(client: Client) -> str:
 
 async def _path_of(client: Client, identifier: str) -> str:
     """Return the page's path for the only job, node or allocation with this id or id prefix."""
-    with failing("Error querying search"):
+    with error_prefix("Error querying search"):
         matches = (await client.search.by_prefix(identifier)).matches
         found = [(kind, id_) for kind in _SECTIONS for id_ in matches.get(kind) or ()]
         found = [one for one in found if one[1] == identifier][:1] or found

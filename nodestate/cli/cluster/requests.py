@@ -14,7 +14,7 @@ from nodestate.cli.session import (
     CommandError,
     Session,
     command,
-    failing,
+    error_prefix,
 )
 from nodestate.client import Client
 
@@ -65,7 +65,7 @@ async def _api(session: Session, client: Client, request: str) -> None:
         headers=headers,
         body=body,
     )
-    with failing("Error performing request"), session.console.copying() as write:
+    with error_prefix("Error performing request"), session.console.copying() as write:
         async with aclosing(answer):
             async for piece in answer:
                 write(piece)

@@ -20,7 +20,7 @@ _OUTPUT_FLAGS: Final = [
     "operator root keyring list",
     does="read",
     flags=_OUTPUT_FLAGS,
-    failing="Error listing root keys",
+    error_prefix="Error listing root keys",
 )
 async def _list(session: Session, client: Client) -> None:
     """List the keys that encrypt variables."""
@@ -37,7 +37,7 @@ async def _list(session: Session, client: Client) -> None:
         switch("full", "also encrypt the existing variables again, in the background"),
         *_OUTPUT_FLAGS,
     ],
-    failing="Error rotating the root key",
+    error_prefix="Error rotating the root key",
 )
 async def _rotate(session: Session, client: Client) -> None:
     """Encrypt variables with a new key from now on."""
@@ -56,7 +56,7 @@ async def _rotate(session: Session, client: Client) -> None:
     "8d87a371",
     does="destroy",
     flags=_OUTPUT_FLAGS,
-    failing="Error removing the root key",
+    error_prefix="Error removing the root key",
 )
 async def _remove(session: Session, client: Client, key: str) -> None:
     """Erase an unused key from every server.

@@ -21,7 +21,7 @@ from nodestate.cli.session import (
     Session,
     as_json,
     command,
-    failing,
+    error_prefix,
 )
 from nodestate.cli.terminal import columns, counted, pairs, size
 from nodestate.client import Client, files
@@ -70,7 +70,7 @@ async def _save(session: Session, client: Client, file: str) -> None:
     save_keys = None if keyring is None else partial(_save_keys, session, keyring)
     with (
         writing_secrets(session, path) as write,
-        failing("Failed to get snapshot file"),
+        error_prefix("Failed to get snapshot file"),
     ):
         if session.args.public_key:
             await _save_sealed(session, client, write, save_keys)
@@ -173,7 +173,7 @@ def _unsealed(path: Path, identity: Path) -> bytes:
 
     with _reading(path):
         sealed = read_sealed_keys(path)
-    with failing(NOT_UNSEALED):
+    with error_prefix(NOT_UNSEALED):
         return unseal(sealed, identity)
 
 
@@ -191,14 +191,14 @@ def _unsealed(path: Path, identity: Path) -> bytes:
         ),
         switch("yes", "do not ask before restoring another cluster's snapshot"),
     ],
-    failing="Failed to restore snapshot",
+    error_prefix="Failed to restore snapshot",
 )
 async def _restore(session: Session, client: Client, file: str) -> None:
     """Replace the cluster's state with a snapshot."""
     path, keyring, console = Path(file), keyring_file(session, file), session.console
     refuse_pipe(file)
     warn_of_read_dash(session, file, session.args.keyring, session.args.identity)
-    with failing("Error reading the keyring"):
+    with error_prefix("Error reading the keyring"):
         keys = None if keyring is None else files.read_keyring(keyring)
     if identity := identity_file(session):
         keys = (keys or b"") + _unsealed(path, identity)
@@ -327,12 +327,12 @@ def _verify(session: Session, file: str) -> None:
 
     path, keyring, console = Path(file), keyring_file(session, file), session.console
     warn_of_read_dash(session, file, session.args.keyring, session.args.identity)
-    with failing("Error reading the keyring"):
+    with error_prefix("Error reading the keyring"):
         ciphers = {} if keyring is None else read_keyring(keyring)
     found = _read(path)
     sealed = found.meta.sealed_keys or b""
     if identity := identity_file(session):
-        with failing(NOT_UNSEALED):
+        with error_prefix(NOT_UNSEALED):
             ciphers |= ciphers_in(unseal(sealed, identity))
     if misfit := find_misfit(found.state):
         raise CommandError(f"{path} cannot be restored: {misfit}")
@@ -402,7 +402,7 @@ def _read(path: Path) -> "SnapshotFile":
 @contextlib.contextmanager
 def _reading(path: Path) -> Iterator[None]:
     try:
-        with failing(f"Error reading {path}"):
+        with error_prefix(f"Error reading {path}"):
             yield
     except OSError as error:
         raise CommandError(f"Error reading {path}: {error.strerror}") from error

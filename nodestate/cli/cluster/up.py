@@ -17,7 +17,7 @@ from nodestate.cli.session import (
     CommandError,
     Session,
     command,
-    failing,
+    error_prefix,
 )
 from nodestate.cli.terminal import bar, counted, shell_quoted
 from nodestate.config.listening import (
@@ -33,7 +33,7 @@ from nodestate.local.cluster import (
     write_configs,
 )
 from nodestate.local.demo import demo_fleet
-from nodestate.local.ending import ClusterError, outliving_reader
+from nodestate.local.ending import ClusterError, ignoring_closed_output
 from nodestate.local.keeper import HTTP_VARIABLE, Guest, Keeper
 from nodestate.local.node import NAME, local_node
 from nodestate.local.rehearsal import adopted_nodes, is_rehearsal, write_secret
@@ -142,7 +142,7 @@ def _up(session: Session, *flags: Annotated[str, "[-- <flags of node agent>]"]) 
         if is_rehearsal(directory):
             guests = [adopted_nodes]
         for warning in _warnings_about_listening(session, cluster):
-            outliving_reader(session.console.error)(f"Warning: {warning}")
+            ignoring_closed_output(session.console.error)(f"Warning: {warning}")
         Keeper(cluster, guests, http_host=args.bind).run()
 
 
@@ -298,7 +298,7 @@ def _found_cluster(session: Session, directory: Path) -> list[Path]:
     )
     cluster = LocalCluster(configs, directory, session.console.output)
     cluster.check_ports()  # the data has the servers' addresses in it
-    with failing("Error writing the rehearsal's data"):
+    with error_prefix("Error writing the rehearsal's data"):
         rehearsal.seed(configs[0], cluster.servers[0].data_dir)
     return configs
 
@@ -309,7 +309,7 @@ def _read_rehearsal(session: Session, snapshot: str) -> "Rehearsal":
 
     console = session.console
     warn_of_read_dash(session, snapshot)
-    with failing(f"Error reading {snapshot}"):
+    with error_prefix(f"Error reading {snapshot}"):
         rehearsal = read_rehearsal(
             Path(snapshot),
             progress=lambda done, total: console.progress(
@@ -318,13 +318,13 @@ def _read_rehearsal(session: Session, snapshot: str) -> "Rehearsal":
         )
     console.progress("")
     state, report = rehearsal.imported.state, rehearsal.imported.report
-    outliving_reader(console.output)(
+    ignoring_closed_output(console.output)(
         f"read a snapshot of {report.source}: {counted(len(state.nodes), 'node')}, "
         f"{counted(len(state.jobs), 'job')}, "
         f"{counted(len(state.allocations), 'allocation')}"
     )
     if not report.is_safe:
-        outliving_reader(console.error)(
+        ignoring_closed_output(console.error)(
             "Warning: not all of it would work with nodestate; 'nodestate operator "
             f"import -check {shell_quoted(snapshot)}' says what would not"
         )

@@ -23,7 +23,7 @@ from nodestate.model.text import parse_duration_ns
     "node stop-tasks",
     does="destroy",
     asks="nobody",
-    failing="Error stopping tasks",
+    error_prefix="Error stopping tasks",
     flags=[Flag("data-dir", "<dir>", "the agent's; else that of the installed node")],
 )
 async def _stop_tasks(session: Session) -> None:

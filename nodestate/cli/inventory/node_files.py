@@ -6,7 +6,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from nodestate.calls.external_nodes import DEFAULT_DATACENTER
-from nodestate.cli.session import STANDARD_INPUT, CommandError, Session, failing
+from nodestate.cli.session import STANDARD_INPUT, CommandError, Session, error_prefix
 from nodestate.errors import TextError
 from nodestate.inventory.changes import Fields, change_for, keys_as_fields
 from nodestate.inventory.headings import KNOWN, Chosen
@@ -70,9 +70,9 @@ def _read_json(session: Session) -> MachineList:
     given = MachineList()
     text = ""
     try:
-        with failing(_READING):
+        with error_prefix(_READING):
             text = decode_text(content, source, bytes_max=LIST_BYTES_MAX)
-        with failing(f"{_READING}: {session.args.file}"):
+        with error_prefix(f"{_READING}: {session.args.file}"):
             read_nodes(parse_nodes(text), given)
     except CommandError as error:
         if not is_json(text):

@@ -53,7 +53,7 @@ CHECKS_APART_S: Final = 1.0
         switch("json", "write each line as a JSON object"),
     ],
     takes="no arguments; a command to run goes behind --",
-    failing="Error watching nodes",
+    error_prefix="Error watching nodes",
 )
 async def _watch(session: Session, client: Client) -> None:
     """Print each change of a node; can also run an alert command.

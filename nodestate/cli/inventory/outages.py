@@ -55,7 +55,7 @@ _CSV_HEADINGS: Final = (
         ),
         one_of("out", ("table", "csv"), "the list's format"),
     ],
-    failing="Error reading outages",
+    error_prefix="Error reading outages",
 )
 async def _outages(
     session: Session, client: Client, *nodes: Annotated[str, "[<node>...]"]

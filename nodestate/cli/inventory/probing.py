@@ -42,7 +42,7 @@ from nodestate.inventory.targets import (
     parse_ports,
     probe_target,
 )
-from nodestate.local.ending import outliving_reader
+from nodestate.local.ending import ignoring_closed_output
 from nodestate.model.node import Node, NodeStatus
 from nodestate.model.text import NANOSECONDS, quoted
 from nodestate.wire.nodes import ExternalHeard
@@ -85,7 +85,7 @@ _FIELDS: Final = ("Name", "External", "Address", "Status", "TTL", f"Meta.{PORT_K
         Flag("filter", "<expression>", "only the external nodes that match"),
         switch("plan", "only print what would be reported"),
     ],
-    failing="Error probing",
+    error_prefix="Error probing",
 )
 async def _probe(session: Session, client: Client) -> int:
     """Check machines without an agent; mark each ready or down.
@@ -387,6 +387,6 @@ class _Prober:
     def _print(self, write: Callable[[str], None], text: str) -> None:
         line = f"{self._session.now()} {text}"
         if self._every_s:
-            outliving_reader(write)(line)
+            ignoring_closed_output(write)(line)
         else:
             write(line)

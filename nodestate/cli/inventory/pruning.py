@@ -7,7 +7,7 @@ from typing import Final
 
 from nodestate.cli.inventory.register_plan import CONSISTENT, RegisterPlan
 from nodestate.cli.node.node_lists import node_entries
-from nodestate.cli.session import Session, failing
+from nodestate.cli.session import Session, error_prefix
 from nodestate.cli.terminal import bar
 from nodestate.client import Client
 from nodestate.client.nodes import NodeChangedError
@@ -31,7 +31,7 @@ async def find_unlisted(
     names = {one.name for one in given.machines} | given.left_out
     ids = {one.known.id for one in plan.changes if one.known}  # JSON may rename a node
     fields = (NAME, "External", "Holds", "ModifyIndex")
-    with failing("Error finding the nodes of -prune"):
+    with error_prefix("Error finding the nodes of -prune"):
         unlisted = [
             node
             async for node in node_entries(
@@ -58,7 +58,7 @@ async def purge_unlisted(
     for done, node in enumerate(nodes):
         console.progress(f"Purging {bar(done, len(nodes))}")
         console.begin_changes()
-        with failing(
+        with error_prefix(
             f"Error purging node {quoted(node[NAME])} ({done} of {len(nodes)} done)"
         ):
             try:

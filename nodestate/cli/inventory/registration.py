@@ -20,7 +20,7 @@ from nodestate.cli.session import (
     CommandError,
     Session,
     command,
-    failing,
+    error_prefix,
 )
 from nodestate.cli.terminal import counted
 from nodestate.client import Client
@@ -106,7 +106,7 @@ def _allow_for_rate_limits(session: Session) -> None:
         ),
     ],
     takes="no arguments; for a list of machines, give -external -file <path>",
-    failing=_REGISTERING,
+    error_prefix=_REGISTERING,
     before_client=_allow_for_rate_limits,
 )
 async def _register(session: Session, client: Client) -> int:
@@ -200,7 +200,7 @@ def _given_secret_id(session: Session) -> str:
     if args.secret_id and args.secret_id_file:
         raise session.refuse("-secret-id can't be combined with -secret-id-file")
     if args.secret_id_file:
-        with failing("Error reading the node's secret"):
+        with error_prefix("Error reading the node's secret"):
             return session.read_text(args.secret_id_file).strip()
     return args.secret_id or session.environment.get(SECRET_ID_VARIABLE, "")
 
@@ -226,7 +226,7 @@ def _given_secret_id(session: Session) -> str:
         ),
         switch("json", "write the server's answer"),
     ],
-    failing="Error sending heartbeat",
+    error_prefix="Error sending heartbeat",
 )
 async def _heartbeat(session: Session, client: Client, *nodes: NodeName) -> None:
     """Send a heartbeat for a node, or for many external nodes.

@@ -27,7 +27,7 @@ from nodestate.cli.session import (
     Session,
     as_json,
     command,
-    failing,
+    error_prefix,
 )
 from nodestate.cli.terminal import (
     age,
@@ -75,7 +75,7 @@ It chooses the newest such jobs, and reads their allocations to find the cause.
             kind=int,
         ),
     ],
-    failing="Failed to dispatch job",
+    error_prefix="Failed to dispatch job",
 )
 async def _dispatch(
     session: Session,
@@ -125,7 +125,7 @@ def _read_payload(session: Session, path: str) -> bytes:
     does="write",
     json=True,
     flags=MONITOR_FLAGS,
-    failing="Error forcing periodic job",
+    error_prefix="Error forcing periodic job",
 )
 async def _force(session: Session, client: Client, job: str) -> int:
     """Run an instance of a periodic job now."""
@@ -152,7 +152,7 @@ async def _force(session: Session, client: Client, job: str) -> int:
         switch("all", "allocations of purged jobs of the same id as well"),
         switch("verbose", "full ids"),
     ],
-    failing="Error querying job allocations",
+    error_prefix="Error querying job allocations",
 )
 async def _allocs(session: Session, client: Client, job: str) -> None:
     """List the allocations of a job."""
@@ -174,7 +174,7 @@ async def _allocs(session: Session, client: Client, job: str) -> None:
         switch("hcl", "the file that the job was written as, if it was sent along"),
         switch("json", "the job alone, without the key Job around it"),
     ],
-    failing="Error inspecting job",
+    error_prefix="Error inspecting job",
 )
 async def _inspect(session: Session, client: Client, job: str | None = None) -> None:
     """Print a job with its defaults, as JSON that `job run` accepts."""
@@ -265,12 +265,12 @@ async def show_parent(
             ("Optional Metadata", ",".join(block.meta_optional or ())),
         ]
         console.output(pairs(rows))
-    with failing("Error querying job summary"):
+    with error_prefix("Error querying job summary"):
         counts = (await client.jobs.summary(job.id)).children
     console.heading("Children Job Summary")
     numbers = [str(counts.pending), str(counts.running), str(counts.dead)]
     console.output(columns([["Pending", "Running", "Dead"], numbers]))
-    with failing("Error querying job"):
+    with error_prefix("Error querying job"):
         children = await children_of(client, job.id)
         # Job summaries count allocations that timed out as complete, so look for them separately.
         late = await client.allocations.list(
@@ -300,7 +300,7 @@ async def show_parent(
         return
     own = allocations.get(latest.id, ())
     if not own and latest.status == JobStatus.RUNNING:  # a task may be restarting
-        with failing("Error querying job allocations"):
+        with error_prefix("Error querying job allocations"):
             own = await client.jobs.allocations(latest.id)
     child = replace(job, stop=latest.stop)
     await show_failures(session, client, child, own, asks_agents=asks_agents)

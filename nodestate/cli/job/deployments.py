@@ -19,7 +19,7 @@ from nodestate.cli.session import (
     CommandError,
     Session,
     command,
-    failing,
+    error_prefix,
 )
 from nodestate.cli.terminal import bar, columns, pairs, point_in_time, short_id, yes_no
 from nodestate.cli.watching import patiently
@@ -167,7 +167,7 @@ async def follow_change(session: Session, client: Client, written: JobWritten) -
     code, evaluation = await follow_evaluations(session, client, written.eval_id)
     if code != EXIT_OK:
         return code
-    with failing(_READING):
+    with error_prefix(_READING):
         read = partial(_deployment_of, client, evaluation.deployment_id, written)
         found = await patiently(session, read)
     if found is None:
@@ -216,7 +216,7 @@ def _exit_code(deployment: Deployment) -> int:
 async def _follow_rollback(session: Session, client: Client, failed: Deployment) -> int:
     index = 0
     for _ in range(ROLLBACK_POLLS_MAX):
-        with failing(_READING):
+        with error_prefix(_READING):
             query = Query(index=index, wait_s=POLL_WAIT_S)
             latest = await client.jobs.deployment(failed.job_id, query).answer()
         if latest.value is not None and latest.value.id != failed.id:
@@ -235,7 +235,7 @@ async def _follow_deployment(session: Session, client: Client, id_: str) -> Depl
     said: list[str] = []
     index, failures = 0, TaskFailures(session, client)
     while True:
-        with failing(_READING):
+        with error_prefix(_READING):
             read = partial(_next_progress, client, id_, index)
             index, progress = await patiently(session, read)
         deployment = progress.deployment
@@ -307,7 +307,7 @@ def _group_lines(progress: DeploymentProgress) -> Iterator[str]:
         Flag("filter", "<expression>", "only those that match"),
         switch("verbose", "full ids"),
     ],
-    failing="Error retrieving deployments",
+    error_prefix="Error retrieving deployments",
     lists="deployment",
 )
 async def _list(session: Session, client: Client) -> None:
@@ -329,7 +329,7 @@ async def _list(session: Session, client: Client) -> None:
         switch("all", "as in Nomad; a purge removes deployments, so it adds none"),
         switch("verbose", "full ids"),
     ],
-    failing="Error retrieving deployments",
+    error_prefix="Error retrieving deployments",
 )
 async def _of_job(session: Session, client: Client, job: str) -> None:
     """List the deployments of a job, the newest first."""
@@ -352,11 +352,11 @@ async def _of_job(session: Session, client: Client, job: str) -> None:
 
 @contextmanager
 def _changing(doing: str, deployment: Deployment) -> Iterator[None]:
-    """Turn errors into `CommandError` as `failing` does, with a plainer text for HTTP 400 and 409.
+    """Prefix errors as `error_prefix` does, with a plainer text for HTTP 400 and 409.
 
     That text leaves out the status code. If the deployment has already ended, the text says so.
     """
-    with failing(doing):
+    with error_prefix(doing):
         try:
             yield
         except ResponseError as error:
@@ -389,7 +389,7 @@ async def _find(session: Session, client: Client, named: str) -> Deployment:
         switch("monitor", "follow it to its end; exit code 1 unless it succeeds"),
         switch("verbose", "full ids"),
     ],
-    failing=_READING,
+    error_prefix=_READING,
 )
 async def _status(session: Session, client: Client, deployment: str) -> int:
     """Show a deployment's progress, and what it waits for."""

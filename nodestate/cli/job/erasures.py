@@ -5,7 +5,7 @@ from typing import Annotated, Final
 
 from nodestate.cli.flags import Flag, switch
 from nodestate.cli.lookup import confirm
-from nodestate.cli.session import CommandError, Session, command, failing
+from nodestate.cli.session import CommandError, Session, command, error_prefix
 from nodestate.client import Client
 from nodestate.errors import ResponseError
 from nodestate.model.job import DEFAULT_NAMESPACE
@@ -38,7 +38,7 @@ gone on by snapshot_tail_entries and one segment. Saved snapshots and backups ho
             kind=int,
         ),
     ],
-    failing="Error erasing job",
+    error_prefix="Error erasing job",
 )
 async def _erase(
     session: Session, client: Client, *jobs: Annotated[str, "<job>"]
@@ -68,7 +68,7 @@ async def _erase(
     if not session.args.yes:
         confirm(session, f"erase the past of {named} for good", "Nothing was erased")
     progress = await client.history.erase(job_id)
-    with failing("The erasure is in the log, but its progress cannot be read"):
+    with error_prefix("The erasure is in the log, but its progress cannot be read"):
         if any(one.id == job_id for one in await client.jobs.list(prefix=job_id)):
             session.console.error("The job is registered: its present version stays")
         end_s = session.clock.monotonic_s() + session.args.timeout

@@ -17,7 +17,7 @@ from nodestate.client import Client
         Flag("filter", "<expression>", "all that match, in any namespace", default=""),
         switch("yes", "do not ask for confirmation"),
     ],
-    failing="Error deleting evaluations",
+    error_prefix="Error deleting evaluations",
 )
 async def _delete(
     session: Session, client: Client, *ids: Annotated[str, "[<evaluation>]"]

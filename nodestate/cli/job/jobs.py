@@ -53,7 +53,7 @@ from nodestate.cli.session import (
     Session,
     as_json,
     command,
-    failing,
+    error_prefix,
 )
 from nodestate.cli.terminal import columns, pairs, point_in_time, short_id, yes_no
 from nodestate.cli.watching import next_index, watch
@@ -173,7 +173,7 @@ def read_job(
 
     The submission is the source and variables of a file in HCL. For JSON it is `None`.
     """
-    with failing(_READING):
+    with error_prefix(_READING):
         text = session.read_text(path)
         if _is_hcl(path, text):
             from nodestate.cli.job.job_files import read_hcl_job  # noqa: PLC0415  slow to load
@@ -262,7 +262,7 @@ async def _run(session: Session, path: _JobFile) -> int:
         console.error("Warning: the file is too large to be kept beside the job")
         submission = None
     async with client_for(session, job) as client:
-        with failing("Error submitting job"):
+        with error_prefix("Error submitting job"):
             written = await _register(client, job, submission, args)
         if await _would_stop_first(client, job):
             console.error(f"Warning: {OLD_SERVERS}")
@@ -328,7 +328,7 @@ async def _register(
         switch("force-reschedule", "replace failed allocations now, ignoring limits"),
         switch("json", "write the server's answer, and do not wait"),
     ],
-    failing="Error evaluating job",
+    error_prefix="Error evaluating job",
 )
 async def _eval(session: Session, client: Client, job: str) -> int:
     """Create a new evaluation for a job."""
@@ -367,7 +367,7 @@ _JOB: Final = "Error querying job"
         switch("json", "write the server's answer"),
         switch("watch", "update the output on every change"),
     ],
-    failing=_JOB,
+    error_prefix=_JOB,
     lists="job",
 )
 async def _status(session: Session, client: Client, job: str | None = None) -> int:
@@ -392,7 +392,7 @@ async def _status(session: Session, client: Client, job: str | None = None) -> i
 
 
 async def _list_jobs(session: Session, client: Client) -> None:
-    with failing(_JOBS):
+    with error_prefix(_JOBS):
         listed = await client.jobs.list().answer()
     if not session.wrote_json(listed):
         table = job_table(listed.value, with_namespace=session.is_in_all_namespaces)
@@ -408,7 +408,7 @@ def _repeat_warnings(session: Session, read: Read[Any]) -> None:
 
 async def _show_job(session: Session, client: Client, named: str) -> None:
     args, console = session.args, session.console
-    with failing(_JOB):
+    with error_prefix(_JOB):
         job_id = await find_job_id(client, named)
         found = await client.jobs.read(job_id).answer()
     if session.wrote_json(found):
@@ -424,11 +424,11 @@ async def _show_job(session: Session, client: Client, named: str) -> None:
     if job.is_parent:
         await show_parent(session, client, job, asks_agents=found.at_index is None)
         return
-    with failing("Error querying job summary"):
+    with error_prefix("Error querying job summary"):
         summary = await client.jobs.summary(job_id)
-    with failing("Error querying job evaluations"):
+    with error_prefix("Error querying job evaluations"):
         evaluations = await client.jobs.evaluations(job_id)
-    with failing("Error querying job allocations"):
+    with error_prefix("Error querying job allocations"):
         allocations = await client.jobs.allocations(
             job_id, all_incarnations=args.all_allocs
         ).answer()
@@ -439,7 +439,7 @@ async def _show_job(session: Session, client: Client, named: str) -> None:
         without = "Job ID", "Namespace", "Node ID"
         console.output(evaluation_table(session, evaluations, without=without))
     await _show_failure(session, client, evaluations, job)
-    with failing("Error querying latest job deployment"):
+    with error_prefix("Error querying latest job deployment"):
         latest = await client.jobs.deployment(job_id)
         if latest is not None:
             session.console.heading("Latest Deployment")
@@ -475,7 +475,7 @@ async def _show_addresses(
     ]
     rows = []
     for stub in running[:ADDRESSES_MAX]:
-        with failing("Error querying allocation"):
+        with error_prefix("Error querying allocation"):
             one = await client.allocations.read(stub.id)
         shown = short_id(one.id, verbose=session.args.verbose)
         ports = addresses_of(one, (one.task_resources or {}).values())
@@ -579,7 +579,7 @@ async def _show_failure(
         switch("yes", "do not ask for confirmation"),
         switch("json", "write the server's answer, and do not wait"),
     ],
-    failing="Error deregistering job",
+    error_prefix="Error deregistering job",
 )
 async def _stop(session: Session, client: Client, job: str) -> int:
     """Stop a job and its allocations."""
@@ -719,7 +719,7 @@ async def _plan(session: Session, *paths: _JobFile) -> int:
         job, _ = read_job(session, path)
         stored = as_stored(job)
         async with client_for(session, job) as client:
-            with failing("Error during plan"):
+            with error_prefix("Error during plan"):
                 plan = await client.jobs.plan(str(job["ID"]), job)
             failures = await failure_report(
                 client, plan.failed_tg_allocs, stored, indent="  "
@@ -833,7 +833,7 @@ def _validate(session: Session, path: _JobFile) -> int:
             kind=int,
         ),
     ],
-    failing="Error retrieving job versions",
+    error_prefix="Error retrieving job versions",
 )
 async def _history(session: Session, client: Client, job: str) -> None:
     """List the versions of a job, and which of them are stable."""
@@ -874,7 +874,7 @@ def _version_text(job: Job, diff: JobDiff | None) -> str:
     does="destroy",
     json=True,
     flags=CHANGE_FLAGS,
-    failing="Error reverting job",
+    error_prefix="Error reverting job",
 )
 async def _revert(session: Session, client: Client, job: str, version: str) -> int:
     """Roll a job back to an earlier version.
@@ -921,7 +921,7 @@ async def _follow_unless_detached(
             default="scaled by an operator",
         ),
     ],
-    failing="Error scaling job",
+    error_prefix="Error scaling job",
 )
 async def _scale(
     session: Session, client: Client, *words: Annotated[str, "<job> [<group>] <count>"]
@@ -955,7 +955,7 @@ async def _scale(
     does="write",
     json=True,
     flags=PROMOTION_FLAGS,
-    failing="Error promoting job",
+    error_prefix="Error promoting job",
 )
 async def _promote(session: Session, client: Client, job: str) -> int:
     """Promote the canaries of a job's latest deployment.

@@ -25,7 +25,7 @@ from nodestate.cli.session import (
     CommandError,
     Session,
     command,
-    failing,
+    error_prefix,
 )
 from nodestate.cli.terminal import bar, counted, shell_quoted, short_id
 from nodestate.cli.times import days_as_hours
@@ -87,7 +87,7 @@ _DOING: Final = "Error restarting job"
             stored_as="history_reason",
         ),
     ],
-    failing=_DOING,
+    error_prefix=_DOING,
 )
 async def _restart(session: Session, client: Client, job: str) -> int:
     """Restart a job's allocations in batches.
@@ -315,7 +315,7 @@ class _Restart:
     async def _check_job(self, total: int) -> None:
         """Raise `CommandError` if the job is stopped, or if a deployment is changing it."""
         jobs, id_ = self._client.jobs, self._job.id
-        with failing(f"{_DOING} ({self._summary(total)})"):
+        with error_prefix(f"{_DOING} ({self._summary(total)})"):
             job = await self._patiently(lambda: jobs.read(id_, _LATEST))
             deployment = await self._patiently(lambda: jobs.deployment(id_, _LATEST))
         if job.stop:
@@ -549,7 +549,7 @@ class _Restart:
     async def _has_relapse(self, total: int) -> bool:
         """Mark restarted allocations that have failed after being healthy; say if any have."""
         jobs, id_ = self._client.jobs, self._job.id
-        with failing(f"{_DOING} ({self._summary(total)})"):
+        with error_prefix(f"{_DOING} ({self._summary(total)})"):
             # Check the summary's counts first, to avoid listing all allocations after each batch.
             summary = await self._patiently(lambda: jobs.summary(id_, _LATEST))
             count = sum(one.failed + one.lost for one in summary.summary.values())

@@ -17,7 +17,7 @@ from nodestate.wire.deployments import ScalingPolicyStub
     does="read",
     json=True,
     flags=[switch("verbose", "messages and evaluations too")],
-    failing="Error listing scaling events",
+    error_prefix="Error listing scaling events",
 )
 async def _events(session: Session, client: Client, job: str) -> None:
     """List the changes to a job's counts, the newest first."""
@@ -60,7 +60,7 @@ async def _events(session: Session, client: Client, job: str) -> None:
         Flag("type", "<type>", "only those of this type", default=""),
         switch("verbose", "full ids"),
     ],
-    failing="Error listing scaling policies",
+    error_prefix="Error listing scaling policies",
 )
 async def _list(session: Session, client: Client) -> None:
     """List the scaling policies of all jobs."""
@@ -77,7 +77,7 @@ async def _list(session: Session, client: Client) -> None:
     does="read",
     template=True,
     flags=[switch("verbose", "full ids")],
-    failing="Error retrieving scaling policy",
+    error_prefix="Error retrieving scaling policy",
 )
 async def _info(session: Session, client: Client, policy: str) -> None:
     """Show a scaling policy, by its id or an id prefix."""

@@ -21,7 +21,7 @@ def _tags(tags: tuple[str, ...]) -> str:
     "service list",
     does="read",
     template=True,
-    failing="Error listing service registrations",
+    error_prefix="Error listing service registrations",
 )
 async def _list(session: Session, client: Client) -> None:
     """List the registered services and their tags."""
@@ -59,7 +59,7 @@ async def _enter_namespace(client: Client, name: str) -> None:
         Flag("per-page", "<n>", "list at most so many instances", kind=int),
         Flag("page-token", "<token>", "continue after an earlier page"),
     ],
-    failing="Error listing service registrations",
+    error_prefix="Error listing service registrations",
 )
 async def _info(session: Session, client: Client, service: str) -> None:
     """Show the instances of a service, with their health."""
@@ -121,7 +121,7 @@ def _in_full(one: ServiceInstance) -> str:
     "service delete",
     "web _nomad-task-017adef7-aa72-4dad-6e31-1e87355a8856-app-web-http",
     does="destroy",
-    failing="Error deleting service registration",
+    error_prefix="Error deleting service registration",
 )
 async def _delete(session: Session, client: Client, service: str, id_: str) -> None:
     """Delete one instance of a service.

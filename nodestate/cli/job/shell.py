@@ -14,7 +14,7 @@ from nodestate.cli.flags import Flag, boolean
 from nodestate.cli.job.tasks import ALLOCATION_FLAGS, named_allocation, task_of
 from nodestate.cli.job.work import find_allocation, newest_first
 from nodestate.cli.lookup import find_job_id
-from nodestate.cli.session import CommandError, Session, command, failing
+from nodestate.cli.session import CommandError, Session, command, error_prefix
 from nodestate.client import Client
 from nodestate.model.allocation import RUNNING
 from nodestate.wire.agent_proxy import ExecOutput, TerminalSize
@@ -92,7 +92,7 @@ async def _exec(
         Flag("group", "<name>", "the group; needed if several have the action"),
         *_COMMAND_FLAGS,
     ],
-    failing="Error querying job",
+    error_prefix="Error querying job",
 )
 async def _action(session: Session, client: Client, action: str) -> int:
     """Run an action that a job's task defines.
@@ -160,7 +160,7 @@ async def _run(
     args, console = session.args, session.console
     has_input = args.i is not False
     has_tty = has_input and console.is_interactive if args.t is None else args.t
-    with failing("Error running the command"), ExitStack() as stack:
+    with error_prefix("Error running the command"), ExitStack() as stack:
         stdin: bytes | AsyncGenerator[bytes | TerminalSize, None] = b""
         if has_input and has_tty and os.isatty(console.input_descriptor):
             leave = stack.enter_context(_raw(console.input_descriptor))

@@ -23,7 +23,7 @@ from nodestate.wire.work import JobWritten, SubmissionSent
     does="write",
     json=True,
     flags=[*CHANGE_FLAGS, switch("yes", "do not ask for confirmation")],
-    failing="Error starting job",
+    error_prefix="Error starting job",
 )
 async def _start(session: Session, client: Client, job: str) -> int:
     """Run a stopped job again as it was, and follow its deployment."""

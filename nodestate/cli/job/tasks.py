@@ -12,7 +12,7 @@ from typing import Annotated, Final
 from nodestate.cli.flags import Flag, switch
 from nodestate.cli.job.work import find_allocation, newest_first
 from nodestate.cli.lookup import children_of, find_job_id
-from nodestate.cli.session import CommandError, Session, command, failing
+from nodestate.cli.session import CommandError, Session, command, error_prefix
 from nodestate.cli.terminal import columns, pairs, point_in_time, short_id, size
 from nodestate.client import Client
 from nodestate.model.allocation import RUNNING
@@ -81,9 +81,9 @@ async def named_allocation(
     session: Session, client: Client, named: str, task: str = ""
 ) -> Allocation:
     if session.args.job:
-        with failing("Error querying job"):
+        with error_prefix("Error querying job"):
             job_id = await find_job_id(client, named)
-        with failing("Error querying job allocations"):
+        with error_prefix("Error querying job allocations"):
             listed = newest_first(await client.jobs.allocations(job_id))
             while not listed and (child := await _newest_child(client, job_id)):
                 session.console.error(f'Using the newest child, "{child}"')
@@ -182,7 +182,7 @@ async def _copy(
         switch("stdout", "its standard output: the default, but -f alone follows both"),
         Flag("task", "<name>", "the task, if there are several", default=""),
     ],
-    failing="Error reading logs",
+    error_prefix="Error reading logs",
 )
 async def _logs(session: Session, client: Client, *words: _AndTask) -> None:
     """Print a task's output, or follow it."""
@@ -221,7 +221,7 @@ async def _follow_both(session: Session, source: Source) -> None:
         switch("stat", "describe the file or directory instead"),
         switch("H", "sizes in bytes"),
     ],
-    failing="Error reading files",
+    error_prefix="Error reading files",
 )
 async def _files(
     session: Session, client: Client, *words: Annotated[str, "<allocation> [<path>]"]
@@ -261,7 +261,7 @@ def _file_table(session: Session, files: Sequence[FileInfo]) -> str:
     asks="server",
     template=True,
     flags=ALLOCATION_FLAGS,
-    failing="Error querying allocation checks",
+    error_prefix="Error querying allocation checks",
 )
 async def _checks(session: Session, client: Client, allocation: str) -> None:
     """Show the latest results of an allocation's health checks."""
@@ -299,7 +299,7 @@ async def _checks(session: Session, client: Client, allocation: str) -> None:
         Flag("task", "<name>", "only this task; else all that run", default=""),
         switch("all-tasks", "also tasks that have ended, such as prestart tasks"),
     ],
-    failing="Error restarting allocation",
+    error_prefix="Error restarting allocation",
 )
 async def _restart(session: Session, client: Client, *words: _AndTask) -> None:
     """Restart the tasks of an allocation in place."""
@@ -322,7 +322,7 @@ async def _restart(session: Session, client: Client, *words: _AndTask) -> None:
         Flag("s", "<signal>", "the signal's name", default="SIGKILL"),
         Flag("task", "<name>", "only this task; else all that run", default=""),
     ],
-    failing="Error signalling allocation",
+    error_prefix="Error signalling allocation",
 )
 async def _signal(session: Session, client: Client, *words: _AndTask) -> None:
     """Send a signal to the tasks of an allocation."""

@@ -21,7 +21,7 @@ from nodestate.cli.session import (
     Session,
     as_json,
     command,
-    failing,
+    error_prefix,
 )
 from nodestate.cli.terminal import (
     NONE,
@@ -275,10 +275,10 @@ async def _follow_evaluation(
     console.output(f'==> Monitoring evaluation "{_short_id(session, evaluation_id)}"')
     known, index = _Reported(), 0
     while True:
-        with failing(_FOLLOWING):
+        with error_prefix(_FOLLOWING):
             read = client.evaluations.read(evaluation_id, Query(index=index))
             found = await patiently(session, read.answer)
-        with failing(_ALLOCATIONS):
+        with error_prefix(_ALLOCATIONS):
             listing = client.evaluations.allocations(evaluation_id)
             allocations = (await patiently(session, listing.answer)).value
         known = _report(session, known, found.value, allocations)
@@ -407,7 +407,7 @@ CHECKS_S_MAX: Final = 2.0
         switch("short", "only the last event of each task"),
         switch("verbose", "full ids, and how the node was chosen"),
     ],
-    failing=_LISTING,
+    error_prefix=_LISTING,
     lists="alloc",
 )
 async def _status(
@@ -439,7 +439,7 @@ async def find_allocation(
         if hasattr(session.args, "job")
         else "'nodestate job allocs' shows those of a job",
     )
-    with failing(_READING):
+    with error_prefix(_READING):
         return await client.allocations.read(found.id).answer()
 
 
@@ -632,7 +632,7 @@ def _resource_table(allocation: Allocation, needs: AllocationResources) -> str:
         switch("no-shutdown-delay", "skip the shutdown_delay of groups and tasks"),
         switch("json", "write the server's answer, and do not wait"),
     ],
-    failing="Error stopping allocation",
+    error_prefix="Error stopping allocation",
 )
 async def _stop(session: Session, client: Client, allocation: str) -> int:
     """Stop an allocation, and have it replaced elsewhere."""
@@ -650,7 +650,9 @@ async def _stop(session: Session, client: Client, allocation: str) -> int:
     return 0
 
 
-@command("alloc start", "0af996ed", does="destroy", failing="Error starting allocation")
+@command(
+    "alloc start", "0af996ed", does="destroy", error_prefix="Error starting allocation"
+)
 async def _start(session: Session, client: Client, allocation: str) -> None:
     """Start a replacement before the old allocation has stopped.
 
@@ -678,7 +680,7 @@ _IN_PROGRESS: Final = "N/A - In Progress"
         switch("monitor", "follow it to its end"),
         switch("verbose", "full ids, and the evaluations before and after"),
     ],
-    failing="Error querying allocations",
+    error_prefix="Error querying allocations",
 )
 async def _eval_status(session: Session, client: Client, evaluation: str) -> int:
     """Show an evaluation, by its id or an id prefix."""
@@ -718,7 +720,7 @@ async def _find_evaluation(
         noun="evaluation",
         listed_by="eval list",
     )
-    with failing(_READING_EVALUATION):
+    with error_prefix(_READING_EVALUATION):
         return await client.evaluations.read(found.id).answer()
 
 
@@ -769,7 +771,7 @@ def _failures_text(evaluation: Evaluation) -> str:
         Flag("page-token", "<token>", "continue after an earlier page"),
         switch("verbose", "full ids"),
     ],
-    failing=_LISTING_EVALUATIONS,
+    error_prefix=_LISTING_EVALUATIONS,
     lists="eval",
 )
 async def _list_evaluations(session: Session, client: Client) -> None:

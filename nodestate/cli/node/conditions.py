@@ -54,7 +54,7 @@ def troubles_of(stub: NodeStub) -> str:
         Flag("source", "<name>", "who found it; else USER"),
         duration("ttl", "count it as unknown unless it is set again by then"),
     ],
-    failing="Error setting condition",
+    error_prefix="Error setting condition",
 )
 async def _set(session: Session, client: Client, node: str, condition: str) -> None:
     """Report a node's condition as healthy or unhealthy."""
@@ -83,7 +83,7 @@ async def _set(session: Session, client: Client, node: str, condition: str) -> N
     "web1 fan",
     does="write",
     json=True,
-    failing="Error clearing condition",
+    error_prefix="Error clearing condition",
 )
 async def _clear(session: Session, client: Client, node: str, condition: str) -> None:
     """Remove a condition from a node."""
@@ -123,7 +123,7 @@ async def _find(session: Session, client: Client, named: str) -> Node:
         switch("unhealthy", "only those that are unhealthy or unknown"),
         Flag("filter", "<expression>", "only of nodes that match", default=""),
     ],
-    failing="Error listing conditions",
+    error_prefix="Error listing conditions",
     takes="either one or no arguments",
 )
 async def _list(session: Session, client: Client, node: str | None = None) -> None:

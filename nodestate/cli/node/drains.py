@@ -29,7 +29,7 @@ from nodestate.cli.session import (
     CommandError,
     Session,
     command,
-    failing,
+    error_prefix,
 )
 from nodestate.cli.terminal import bar, columns, counted, go_time, point_in_time
 from nodestate.cli.watching import patiently
@@ -56,7 +56,7 @@ async def show_plan(
     session: Session, client: Client, node: Node, spec: DrainSpec
 ) -> bool:
     """Print what draining one node would do; return whether all its work is known to find room."""
-    with failing(_PLANNING):
+    with error_prefix(_PLANNING):
         read = await client.nodes.drain_view(node.id, spec, room=True).answer()
     console, preview = session.console, read.value.preview
     has_room = preview is not UNSET and not any(lacks(preview))
@@ -79,7 +79,7 @@ async def show_plan(
 async def _show_preview(client: Client, choice: NodeChoice, spec: DrainSpec) -> bool:
     session, names = choice.session, {one.id: one.name for one in choice.nodes}
     is_lost = session.args.lost
-    with failing(_PLANNING):
+    with error_prefix(_PLANNING):
         preview = await client.nodes.preview(
             list(names), None if is_lost else spec, lost=is_lost
         )
@@ -395,7 +395,9 @@ async def _drain(session: Session, client: Client, *nodes: NodeName) -> int:
     choice = await choose_nodes(
         session, client, nodes, _PLANNING if args.plan else _TOGGLING
     )
-    with failing(_PLANNING if args.plan else _TOGGLING):  # before any node is closed
+    with error_prefix(
+        _PLANNING if args.plan else _TOGGLING
+    ):  # before any node is closed
         await require_order(client.nodes, choice.nodes[0].id, spec)
     if args.plan:
         if choice.is_single and not args.lost:
@@ -423,7 +425,7 @@ async def _toggle(client: Client, choice: NodeChoice, spec: DrainSpec | None) ->
         # the last, and then have to move again.
         for node in choice.nodes:
             if node.scheduling_eligibility == ELIGIBLE:
-                with failing(f'Error closing node "{node.id}" before the drains'):
+                with error_prefix(f'Error closing node "{node.id}" before the drains'):
                     await client.nodes.set_eligibility(
                         node.id, INELIGIBLE, reason=reason
                     )

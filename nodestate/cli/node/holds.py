@@ -24,7 +24,7 @@ from nodestate.cli.session import (
     Session,
     command,
     duration_flag,
-    failing,
+    error_prefix,
     time_flag,
 )
 from nodestate.cli.terminal import columns, point_in_time, short_id, yes_no
@@ -131,7 +131,7 @@ async def _add(session: Session, client: Client, *nodes: NodeName) -> None:
         )
 
     if drain is not None:
-        with failing(doing):  # before any node is closed
+        with error_prefix(doing):  # before any node is closed
             await require_order(client.nodes, choice.nodes[0].id, drain)
         await warn_of_room(client, choice, drain)
     if drain is not None and len(choice.nodes) > 1:
@@ -139,7 +139,7 @@ async def _add(session: Session, client: Client, *nodes: NodeName) -> None:
         # to the last, and then have to move again.
         for node in choice.nodes:
             if node.scheduling_eligibility == ELIGIBLE:
-                with failing(f'Error closing node "{node.id}" before the drains'):
+                with error_prefix(f'Error closing node "{node.id}" before the drains'):
                     await hold(node, None)
     await _write(client, choice, doing, lambda node: hold(node, drain))
 
@@ -223,7 +223,7 @@ def _standing(node: Node) -> str:
     json=True,
     past=True,
     flags=[Flag("owner", "<name>", "only the holds of this owner")],
-    failing="Error listing holds",
+    error_prefix="Error listing holds",
 )
 async def _list(session: Session, client: Client) -> None:
     """List the holds on all nodes."""

@@ -28,7 +28,7 @@ NO_FINGERPRINT: Final = (
         Flag("node-pool", "<name>", "the pool of its nodes; else any", default=""),
         switch("quiet", "print only the token"),
     ],
-    failing="Error creating join token",
+    error_prefix="Error creating join token",
 )
 async def _create(session: Session, client: Client) -> None:
     """Create a token with which new agents join."""
@@ -70,7 +70,7 @@ def _described(session: Session, token: JoinTokenShown) -> list[tuple[str, str]]
     "node join-token list",
     does="read",
     json=True,
-    failing="Error listing join tokens",
+    error_prefix="Error listing join tokens",
     lists="node join-token",
 )
 async def _list(session: Session, client: Client) -> None:
@@ -90,7 +90,7 @@ async def _list(session: Session, client: Client) -> None:
     "node join-token delete",
     "5f1c0e7a9b3d2c48",
     does="destroy",
-    failing="Error deleting join token",
+    error_prefix="Error deleting join token",
 )
 async def _delete(session: Session, client: Client, id_: str) -> None:
     """Delete a join token; its nodes stay."""

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from nodestate import systemd
 from nodestate.agents.host.directory import replace_file
 from nodestate.cli.node.simulate_agents import client_for_each_server
-from nodestate.cli.session import CLIENT_VARIABLES, CommandError, Session, failing
+from nodestate.cli.session import CLIENT_VARIABLES, CommandError, Session, error_prefix
 from nodestate.errors import ConfigError, NodestateError, is_temporary, system_reason
 from nodestate.texts import read_text
 from nodestate.wire.join_tokens import (
@@ -66,7 +66,7 @@ def read_join_token(session: Session) -> JoinText | None:
         text = session.environment.get("NODESTATE_JOIN_TOKEN") or None
     if text is None:
         return None
-    with failing("Error reading the join token"):
+    with error_prefix("Error reading the join token"):
         token = parse_join_text(text)
     for client in client_for_each_server(session) if token.fingerprint else ():
         if not client.addresses[0].startswith("https://"):

@@ -7,7 +7,7 @@ from typing import Annotated, Final
 from nodestate.cli.flags import Flag, repeated
 from nodestate.cli.lookup import find_node, own_node_ids
 from nodestate.cli.node.own_node import use_cards
-from nodestate.cli.session import CommandError, Session, command, failing
+from nodestate.cli.session import CommandError, Session, command, error_prefix
 from nodestate.cli.terminal import pairs
 from nodestate.client import Client
 from nodestate.errors import ResponseError
@@ -32,7 +32,7 @@ def _use_own_server(session: Session) -> None:
 async def _node_id(session: Session, client: Client) -> str:
     named = session.args.node_id
     if named:
-        with failing("Error querying node"):
+        with error_prefix("Error querying node"):
             return (await find_node(session, client, named)).value.id
     if named is not None:
         # A script whose variable is unset must not change this machine's node instead.
@@ -62,7 +62,7 @@ async def _node_id(session: Session, client: Client) -> str:
     before_client=_use_own_server,
     template=True,
     flags=[_NODE_FLAG],
-    failing="Error reading dynamic node metadata",
+    error_prefix="Error reading dynamic node metadata",
 )
 async def _read(session: Session, client: Client) -> None:
     """Show a node's metadata, and where each key came from.
@@ -104,7 +104,7 @@ def _rows(meta: Mapping[str, str | None] | None) -> str:
             kind=int,
         ),
     ],
-    failing="Error applying dynamic node metadata",
+    error_prefix="Error applying dynamic node metadata",
 )
 async def _apply(
     session: Session, client: Client, *words: Annotated[str, "[<key>=<value>...]"]

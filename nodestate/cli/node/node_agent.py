@@ -30,7 +30,7 @@ from nodestate.cli.node.network_flags import (
 )
 from nodestate.cli.node.own_node import announce
 from nodestate.cli.node.simulate_agents import client_for_each_server
-from nodestate.cli.session import CommandError, Session, command, failing
+from nodestate.cli.session import CommandError, Session, command, error_prefix
 from nodestate.errors import ConfigError
 from nodestate.jobspec.agent_support import DEFAULT_KILL_TIMEOUT_S_MAX
 from nodestate.logs import configure_logging
@@ -122,7 +122,7 @@ async def _node_agent(session: Session) -> None:
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, told_to_stop.set)
     with (
-        failing("Error running the agent"),
+        error_prefix("Error running the agent"),
         open_directory(
             Path(args.data_dir), session.ids, keeps_tasks=args.keep_tasks
         ) as directory,

@@ -7,7 +7,7 @@ import msgspec
 
 from nodestate.cli.flags import Flag
 from nodestate.cli.lookup import confirm, find_node, own_node_id, searchable
-from nodestate.cli.session import CommandError, Session, as_json, failing
+from nodestate.cli.session import CommandError, Session, as_json, error_prefix
 from nodestate.cli.terminal import columns, counted, on_one_line, short_id
 from nodestate.client import Client, Read
 from nodestate.model.encoding import encode_json
@@ -103,7 +103,7 @@ class NodeChoice(msgspec.Struct, frozen=True):
         console.begin_changes()
         for node in self.nodes:
             place = f'node "{node.id}", {len(answers)} of {len(self.reads)} done'
-            with failing(doing if self.is_single else f"{doing} ({place})"):
+            with error_prefix(doing if self.is_single else f"{doing} ({place})"):
                 answers.append(await write(node))
             if done and not is_json:
                 console.output(f'Node "{node.id}" {done}')
@@ -124,7 +124,7 @@ async def choose_nodes(
 ) -> NodeChoice:
     """Find all the nodes before any is changed, so that a wrong name changes nothing."""
     args = session.args
-    with failing(doing):
+    with error_prefix(doing):
         if args.filter:
             stubs = await client.nodes.list(filter=args.filter)
             stubs.sort(key=lambda stub: (stub.name, stub.id))

@@ -42,7 +42,10 @@ def _pool(body: Body) -> NodePool:
 
 
 @command(
-    "node pool list", does="read", template=True, failing="Error querying node pools"
+    "node pool list",
+    does="read",
+    template=True,
+    error_prefix="Error querying node pools",
 )
 async def _list(session: Session, client: Client) -> None:
     """List the node pools that your token may read."""
@@ -59,7 +62,7 @@ async def _list(session: Session, client: Client) -> None:
     "gpu",
     does="read",
     template=True,
-    failing="Error querying node pool",
+    error_prefix="Error querying node pool",
 )
 async def _info(session: Session, client: Client, node_pool: str) -> None:
     """Show a node pool."""
@@ -73,7 +76,10 @@ async def _info(session: Session, client: Client, node_pool: str) -> None:
 
 
 @command(
-    "node pool apply", "gpu.nomad.hcl", does="write", failing="Error applying node pool"
+    "node pool apply",
+    "gpu.nomad.hcl",
+    does="write",
+    error_prefix="Error applying node pool",
 )
 async def _apply(session: Session, client: Client, path: str) -> None:
     """Create or update a node pool from a file.
@@ -85,7 +91,9 @@ async def _apply(session: Session, client: Client, path: str) -> None:
     session.console.output(f'Successfully applied node pool "{pool.name}"!')
 
 
-@command("node pool delete", "gpu", does="destroy", failing="Error deleting node pool")
+@command(
+    "node pool delete", "gpu", does="destroy", error_prefix="Error deleting node pool"
+)
 async def _delete(session: Session, client: Client, node_pool: str) -> None:
     """Delete a node pool that has no nodes and no jobs."""
     await client.node_pools.delete(node_pool)
@@ -98,7 +106,7 @@ async def _delete(session: Session, client: Client, node_pool: str) -> None:
     does="read",
     template=True,
     flags=[switch("verbose", "full ids")],
-    failing="Error querying node pool nodes",
+    error_prefix="Error querying node pool nodes",
 )
 async def _nodes(session: Session, client: Client, node_pool: str) -> None:
     """List the nodes of a pool."""
@@ -114,7 +122,7 @@ async def _nodes(session: Session, client: Client, node_pool: str) -> None:
     "gpu",
     does="read",
     template=True,
-    failing="Error querying node pool jobs",
+    error_prefix="Error querying node pool jobs",
 )
 async def _jobs(session: Session, client: Client, node_pool: str) -> None:
     """List the jobs of a pool."""

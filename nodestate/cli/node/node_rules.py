@@ -5,7 +5,7 @@ from typing import Final
 
 from nodestate.cli.flags import Flag, switch
 from nodestate.cli.node.rule_files import read_rule
-from nodestate.cli.session import Session, command, failing, rfc3339_flag
+from nodestate.cli.session import Session, command, error_prefix, rfc3339_flag
 from nodestate.cli.terminal import columns, counted, pairs, point_in_time, short_id
 from nodestate.client import Client
 from nodestate.model.node_rule import Action, Budget, NodeRule, Standing
@@ -30,7 +30,7 @@ _NAME_FLAG: Final = Flag(
             kind=int,
         ),
     ],
-    failing="Error applying node rule",
+    error_prefix="Error applying node rule",
 )
 async def _apply(session: Session, client: Client, path: str) -> None:
     """Create or replace a node rule from a file.
@@ -53,7 +53,7 @@ def _budget_text(budget: Budget) -> str:
     "node rule list",
     does="read",
     json=True,
-    failing="Error listing node rules",
+    error_prefix="Error listing node rules",
     lists="node rule",
 )
 async def _list(session: Session, client: Client) -> None:
@@ -108,7 +108,7 @@ def _described(rule: NodeRule) -> list[tuple[str, str]]:
     does="read",
     json=True,
     flags=[switch("verbose", "full ids")],
-    failing="Error querying node rule",
+    error_prefix="Error querying node rule",
 )
 async def _status(session: Session, client: Client, name: str) -> None:
     """Show a node rule, and what it is doing about each node."""
@@ -146,7 +146,9 @@ async def _status(session: Session, client: Client, name: str) -> None:
         )
 
 
-@command("node rule resume", "disk", does="write", failing="Error resuming node rule")
+@command(
+    "node rule resume", "disk", does="write", error_prefix="Error resuming node rule"
+)
 async def _resume(session: Session, client: Client, name: str) -> None:
     """Resume a suspended rule.
 
@@ -156,7 +158,9 @@ async def _resume(session: Session, client: Client, name: str) -> None:
     session.console.output(f'Node rule "{name}" acts, within its budget')
 
 
-@command("node rule delete", "disk", does="destroy", failing="Error deleting node rule")
+@command(
+    "node rule delete", "disk", does="destroy", error_prefix="Error deleting node rule"
+)
 async def _delete(session: Session, client: Client, name: str) -> None:
     """Delete a node rule, and release its holds."""
     await client.node_rules.delete(name)
@@ -177,7 +181,7 @@ async def _delete(session: Session, client: Client, name: str) -> None:
             kind=int,
         ),
     ],
-    failing="Error setting the budget",
+    error_prefix="Error setting the budget",
 )
 async def _budget(session: Session, client: Client) -> None:
     """Show or set how many nodes all rules together may hold.
@@ -187,7 +191,7 @@ async def _budget(session: Session, client: Client) -> None:
     nodes, percent = session.args.nodes, session.args.percent
     budget = Budget(nodes=nodes or 0, percent=percent or 0)
     if nodes is None and percent is None:
-        with failing("Error querying the budget"):
+        with error_prefix("Error querying the budget"):
             budget = await client.node_rules.budget()
     else:
         await client.node_rules.set_budget(nodes=budget.nodes, percent=budget.percent)
@@ -206,7 +210,7 @@ async def _budget(session: Session, client: Client) -> None:
         Flag("since", "<time>", "from then on: 7d, 14:00; else the whole history"),
         switch("verbose", "full ids"),
     ],
-    failing="Error testing node rule",
+    error_prefix="Error testing node rule",
 )
 async def _test(session: Session, client: Client, path: str) -> None:
     """Dry-run a rule against the history; nothing is changed."""

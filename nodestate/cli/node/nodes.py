@@ -16,7 +16,7 @@ from nodestate.cli.node.node_choice import (
     choose_nodes,
 )
 from nodestate.cli.node.own_node import SELF_FLAGS, use_own_node
-from nodestate.cli.session import CommandError, Session, as_json, command, failing
+from nodestate.cli.session import CommandError, Session, as_json, command, error_prefix
 from nodestate.cli.terminal import (
     columns,
     pairs,
@@ -127,12 +127,12 @@ async def _list_nodes(session: Session, client: Client) -> int:
     if _is_export(session):
         from nodestate.cli.node import node_lists  # noqa: PLC0415  few calls need it
 
-        with failing(_LISTING):
+        with error_prefix(_LISTING):
             await node_lists.export_nodes(session, client)
         return 0
     if args.quiet and (args.verbose or args.json):
         raise CommandError("-quiet cannot be used with -verbose or -json")
-    with failing(_LISTING):
+    with error_prefix(_LISTING):
         listed = await client.nodes.list(
             filter=args.filter or "",
             per_page=args.per_page or 0,
@@ -188,7 +188,7 @@ async def _rows(
         row += [stub.address, stub.version] if args.verbose else []
         row += [yes_no(stub.drain), stub.scheduling_eligibility, stub.status]
         if args.allocs:
-            with failing(_ALLOCATIONS):
+            with error_prefix(_ALLOCATIONS):
                 allocations = await client.nodes.allocations(stub.id)
             row.append(str(len(_running(allocations))))
         row += [",".join(one.owner for one in stub.holds)] if is_any_held else []
@@ -226,7 +226,7 @@ def _next_page(session: Session, listed: Read[list[NodeStub]]) -> str:
 
 
 async def _find(session: Session, client: Client, named: str | None) -> Read[Node]:
-    with failing("Error querying node info"):
+    with error_prefix("Error querying node info"):
         if named is None or session.args.self:
             return await client.nodes.read(await own_node_id(session, client)).answer()
         return await find_node(
@@ -240,7 +240,7 @@ async def _show_node(session: Session, client: Client, named: str | None) -> int
     if session.wrote_json(found):
         return 0
     node = found.value
-    with failing(_ALLOCATIONS):
+    with error_prefix(_ALLOCATIONS):
         allocations = await client.nodes.allocations(node.id)
     console.output(pairs(_basics(session, node)))
     if node.holds:
@@ -462,7 +462,7 @@ async def _set_eligibility(session: Session, client: Client, *nodes: NodeName) -
     "f7476465",
     does="write",
     json=True,
-    failing="Error evaluating node",
+    error_prefix="Error evaluating node",
 )
 async def _evaluate(session: Session, client: Client, node: str) -> None:
     """Create evaluations for the jobs that concern a node."""
@@ -478,7 +478,9 @@ async def _evaluate(session: Session, client: Client, node: str) -> None:
     session.console.output("\n".join(lines))
 
 
-@command("node give-up", "f7476465", does="destroy", failing="Error giving up nodes")
+@command(
+    "node give-up", "f7476465", does="destroy", error_prefix="Error giving up nodes"
+)
 async def _give_up(session: Session, client: Client, *nodes: NodeName) -> None:
     """Stop waiting for silent nodes, and reschedule their work.
 

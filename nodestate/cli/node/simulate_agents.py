@@ -23,7 +23,7 @@ from nodestate.cli.session import (
     Session,
     as_json,
     command,
-    failing,
+    error_prefix,
 )
 from nodestate.cli.terminal import shell_quoted
 from nodestate.cli.times import days_as_hours
@@ -31,7 +31,7 @@ from nodestate.client import DEFAULT_ADDRESS, Client
 from nodestate.client.client import split_addresses
 from nodestate.errors import NodestateError, ResponseError
 from nodestate.jobspec.agent_support import is_simulated
-from nodestate.local.ending import outliving_reader
+from nodestate.local.ending import ignoring_closed_output
 from nodestate.model.encoding import encode_json
 from nodestate.model.node import ADOPTED, DEFAULT_POOL, Node, NodeStatus
 from nodestate.model.text import NANOSECONDS, format_duration, parse_duration_ns
@@ -165,7 +165,7 @@ class FleetLoop(ResolverMixin, uvloop.Loop):  # type: ignore[misc]  # uvloop's o
 async def _run(session: Session, fleet: AgentFleet) -> int:
     args = session.args
     started_s = session.clock.monotonic_s()
-    with failing("Error simulating agents"):
+    with error_prefix("Error simulating agents"):
         async with contextlib.AsyncExitStack() as begun:
             awaiting = asyncio.create_task(_report_registration_errors(session, fleet))
             try:
@@ -187,7 +187,7 @@ async def _run(session: Session, fleet: AgentFleet) -> int:
             if args.purge:
                 await fleet.purge()
     if not args.purge:
-        outliving_reader(session.console.error)(
+        ignoring_closed_output(session.console.error)(
             f"The nodes stay registered. To remove them: {_purge_command(session)}"
         )
     _line(session, counts)
@@ -206,7 +206,7 @@ async def _report_registration_errors(session: Session, fleet: AgentFleet) -> No
         reason = fleet.counts().last_error
         if reason != said:
             said = reason
-            outliving_reader(session.console.error)(
+            ignoring_closed_output(session.console.error)(
                 f"Nodes not registered yet: {reason}"
             )
 
@@ -233,7 +233,7 @@ async def _warn_of_real_nodes(session: Session) -> None:
     )
     if names:
         more = f" and {len(names) - 1} more" if names[1:] else ""
-        outliving_reader(session.console.error)(
+        ignoring_closed_output(session.console.error)(
             f'Warning: pool "{pool}" has real nodes ({names[0]}{more}). Work that is '
             'placed on a simulated node is "running" without a process. '
             "-node-pool with another name keeps the two apart."
@@ -260,7 +260,9 @@ async def _show(session: Session, fleet: AgentFleet) -> None:
         _line(session, counts)
         if counts.errors > error_count:
             error_count = counts.errors
-            outliving_reader(session.console.error)(f"Last error: {counts.last_error}")
+            ignoring_closed_output(session.console.error)(
+                f"Last error: {counts.last_error}"
+            )
 
 
 async def _lose(session: Session, fleet: AgentFleet) -> None:
@@ -316,7 +318,7 @@ def _line(session: Session, counts: FleetCounts) -> None:
 
 def _say(session: Session, text: str) -> None:
     console = session.console
-    outliving_reader(console.error if session.args.json else console.output)(text)
+    ignoring_closed_output(console.error if session.args.json else console.output)(text)
 
 
 # From flags to a fleet
@@ -330,7 +332,7 @@ def client_for_each_server(session: Session) -> list[Client]:
 def _addresses(session: Session) -> tuple[str, ...]:
     """Return the servers' addresses, without a user or password."""
     text = session.setting("address", "ADDR", DEFAULT_ADDRESS)
-    with failing("Error initializing client"):
+    with error_prefix("Error initializing client"):
         return split_addresses(_names(text) or (text,))
 
 
@@ -338,7 +340,7 @@ def _rpc_links(session: Session) -> list[RpcLink]:
     args = session.args
     if args.rpc is None:
         return []
-    with failing("Error initializing client"):
+    with error_prefix("Error initializing client"):
         tls = session.tls() if args.rpc_tls else None
         region = session.setting("region", "REGION", "global")
         return [

@@ -59,7 +59,7 @@ from nodestate.cli.session import (
     Session,
     command,
     duration_flag,
-    failing,
+    error_prefix,
 )
 from nodestate.cli.terminal import columns, counted, short_id
 from nodestate.client import Client
@@ -127,7 +127,7 @@ _DOING: Final = "Error preparing the roll"
         ),
     ],
     program="behind --",
-    failing=_DOING,
+    error_prefix=_DOING,
 )
 async def _roll(session: Session, client: Client, *nodes: NodeName) -> int:
     """Drain nodes in turn, and run a command for each node.
@@ -451,7 +451,7 @@ async def _show_plan(
     outlooks = {one.id: "none" for one in survey.left if one.is_external}
     prospects: list[ProspectShown] = []
     obstacles = _obstacle(survey, options).splitlines()
-    with failing("Error querying what a drain would do"):
+    with error_prefix("Error querying what a drain would do"):
         for first in range(0, len(ids), options.parallel):
             batch = ids[first : first + options.parallel]
             together = await client.nodes.preview(batch, options.drain)

@@ -33,13 +33,13 @@ from nodestate.testing.simulated.disk import MemoryDisk
 from nodestate.testing.simulated.driver import Driver
 from nodestate.testing.simulated.loop import Process
 from nodestate.testing.simulated.network import SimulatedNetwork
-from nodestate.testing.simulated.ports import (
+from nodestate.testing.simulated.sockets import HOST, MACHINE, SocketLoop
+from nodestate.testing.simulated.stand_ins import (
     Delay,
     SeededIds,
     SimulatedClock,
     SimulatedSpawner,
 )
-from nodestate.testing.simulated.sockets import HOST, MACHINE, SocketLoop
 from nodestate.testing.snapshots import Snapshot, lay_out_from
 from nodestate.testing.switches import SwitchedProcess
 

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
 from nodestate.errors import JournalError
-from nodestate.ports import DirectoryIdentity, DiskFile, FileStamp
+from nodestate.interfaces import DirectoryIdentity, DiskFile, FileStamp
 
 T = TypeVar("T")
 

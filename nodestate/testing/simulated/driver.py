@@ -23,8 +23,8 @@ from nodestate.client import sync
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.resolving import ResolvingLoop
 from nodestate.testing.simulated.loop import START_NS, SimulationError
-from nodestate.testing.simulated.ports import SeededIds
 from nodestate.testing.simulated.sockets import HOST, SocketLoop
+from nodestate.testing.simulated.stand_ins import SeededIds
 
 T = TypeVar("T")
 Step = Callable[[], Awaitable[object]]

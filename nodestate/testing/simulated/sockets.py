@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from typing_extensions import override
 
-from nodestate.ports import Connection
+from nodestate.interfaces import Connection
 from nodestate.testing.simulated.loop import VirtualTimeLoop
 from nodestate.testing.simulated.network import NetworkView, SimulatedNetwork
 

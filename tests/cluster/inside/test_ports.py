@@ -12,10 +12,10 @@ import time
 import pytest
 from typing_extensions import override
 
-from cluster.inside import ports as lab
+from cluster.inside import stand_ins as lab
 from cluster.inside.orders import Action, DiskOrder, Effect, OrderFile, Orders
-from cluster.inside.ports import CLOCK_ORDER, LabCalls, LabClock, LabPath
 from cluster.inside.power_loss import PAGE_BYTES, Shadow, lose_power
+from cluster.inside.stand_ins import CLOCK_ORDER, LabCalls, LabClock, LabPath
 from nodestate import portable
 from nodestate.errors import JournalError
 from nodestate.storage import directory, disk

@@ -10,7 +10,7 @@ from nodestate.model.allocation import DeploymentStatus, TaskEvent, TaskState
 from nodestate.model.command import EndHolds, UpdateEvaluations
 from nodestate.model.text import Timestamp
 from nodestate.planning.drains import WaitingDrains
-from nodestate.planning.fleet import Fleet
+from nodestate.planning.fleet import FleetCache
 from nodestate.planning.preview import private_copy
 from nodestate.planning.roster import Rosters
 from nodestate.planning.scheduling import Scheduling
@@ -242,7 +242,7 @@ class World(Doubting):
 
 def new_scheduling(evaluation):
     """Return a `Scheduling` that takes the first of equal nodes, whatever the evaluation's id."""
-    return Scheduling(evaluation, Fleet(node_order=lambda items, _: iter(items)))
+    return Scheduling(evaluation, FleetCache(node_order=lambda items, _: iter(items)))
 
 
 def revision_of(job):

@@ -16,7 +16,7 @@ from typing import Final
 import structlog
 
 from nodestate.agents.host.drivers.commands import run_for_output
-from nodestate.agents.host.drivers.interface import Start
+from nodestate.agents.host.drivers.interface import StartRequest
 from nodestate.agents.host.drivers.sessions import KILL_ROUND_S, KILL_ROUNDS_MAX
 from nodestate.agents.host.supervisor import REASON_BYTES_MAX
 from nodestate.errors import RpcError
@@ -64,7 +64,7 @@ class Cgroups:
         if missing := CONTROLLERS - self.controllers:
             log.warning("tasks' cgroups lack limits", missing=",".join(sorted(missing)))
 
-    async def make(self, start: Start, supervisor_pid: int) -> str:
+    async def make(self, start: StartRequest, supervisor_pid: int) -> str:
         """Move a waiting supervisor to a new scope; return its task's cgroup, or `""`."""
         if not self._is_usable:
             return ""

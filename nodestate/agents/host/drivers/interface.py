@@ -19,7 +19,7 @@ class TemporaryLaunchError(NodestateError):
     """A task cannot be started now; its restart policy says whether to try again."""
 
 
-class Start(NamedTuple):
+class StartRequest(NamedTuple):
     """What a driver needs to start or take up one run of a task, whose directories are ready."""
 
     assignment: Assignment
@@ -141,10 +141,12 @@ class Driver(Protocol):
     async def watch(self) -> None:
         """Do the driver's upkeep until cancelled; a driver that has none returns."""
 
-    def running(self, start: Start) -> AbstractAsyncContextManager[Run]:
+    def running(self, start: StartRequest) -> AbstractAsyncContextManager[Run]:
         """Start a run; raises `LaunchError`, `TemporaryLaunchError` or `OSError`."""
 
-    def taken_up(self, start: Start, /) -> AbstractAsyncContextManager[Run | None]:
+    def taken_up(
+        self, start: StartRequest, /
+    ) -> AbstractAsyncContextManager[Run | None]:
         """Find the task's run that an earlier agent has left, ended or not, and yield it.
 
         If the context yields `None`, no process of the task is on the machine, even if the agent's

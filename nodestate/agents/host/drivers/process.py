@@ -20,7 +20,7 @@ from nodestate.agents.host.directory import DataDirectory
 from nodestate.agents.host.drivers import kept_process
 from nodestate.agents.host.drivers.cgroups import Cgroups
 from nodestate.agents.host.drivers.children import running_child
-from nodestate.agents.host.drivers.interface import Exit, Fingerprint, Run, Start
+from nodestate.agents.host.drivers.interface import Exit, Fingerprint, Run, StartRequest
 from nodestate.agents.host.drivers.kept_process import KeptProcess
 from nodestate.agents.host.drivers.sessions import (
     SUPERVISOR,
@@ -95,7 +95,7 @@ class Processes:
         pass
 
     @asynccontextmanager
-    async def running(self, start: Start) -> AsyncIterator[Run]:
+    async def running(self, start: StartRequest) -> AsyncIterator[Run]:
         async def confine(pid: int) -> None:
             if self._makes_cgroups:
                 launch["cgroup"] = await self._cgroups.make(start, pid)
@@ -117,7 +117,7 @@ class Processes:
             await self._cgroups.remove(own)
 
     @asynccontextmanager
-    async def taken_up(self, start: Start, /) -> AsyncIterator[Run | None]:
+    async def taken_up(self, start: StartRequest, /) -> AsyncIterator[Run | None]:
         own = Path(start.launch["directory"])
         process = self._kept((start.assignment.id, start.task.name))
         async with process.attached():

@@ -66,7 +66,13 @@ from nodestate.errors import NodestateError, ResponseError, is_temporary
 from nodestate.jobspec.blocks import Template, templates_of
 from nodestate.jobspec.drivers import traits_of
 from nodestate.model.job import Identity as IdentityBlock, Task
-from nodestate.templating import Dependency, Keeping, Rendering, Service, TemplateError
+from nodestate.templating import (
+    Dependency,
+    Rendering,
+    Service,
+    SilenceRule,
+    TemplateError,
+)
 from nodestate.templating.limits import OUTPUT_BYTES_MAX, TEMPLATE_BYTES_MAX
 
 WATCHES_MAX: Final = 1000
@@ -191,7 +197,7 @@ class _File:
         """Render the template once, with the values in `known`.
 
         The servers may have stopped hearing from the node of a service instance. Whether such an
-        instance stays listed depends on whether the template restarts its task; see `Keeping`.
+        instance stays listed depends on whether the template restarts its task; see `SilenceRule`.
         """
         assert self.parsed is not None
         render = partial(
@@ -202,13 +208,13 @@ class _File:
             is_missing_key_an_error=self.block.err_missing_key,
         )
         if not self.block.restarts_task:
-            return render(keeping=Keeping.IF_EMPTY)
+            return render(keeping=SilenceRule.IF_EMPTY)
         # An agent of 0.5.0 kept fewer instances of silent nodes. An upgrade must not restart the
         # task just to put them back. So render as 0.5.0 did, for as long as that gives the content
         # which the task already has.
         if self.inherited_digest:
             with suppress(TemplateError):
-                earlier = render(keeping=Keeping.AS_IN_0_5_0)
+                earlier = render(keeping=SilenceRule.AS_IN_0_5_0)
                 if earlier.missing - known.keys():
                     return earlier  # too soon to tell
                 is_same = sha256(earlier.content).hexdigest() == self.inherited_digest
@@ -216,7 +222,7 @@ class _File:
                 if is_same and has_silence and not earlier.missing:
                     return earlier
             self.inherited_digest = ""
-        return render(keeping=Keeping.WHILE_SUSPECTED)
+        return render(keeping=SilenceRule.WHILE_SUSPECTED)
 
     def keep_earlier(self) -> None:
         """Adopt the file that an earlier agent wrote, if it exists, as the current rendering."""

@@ -13,7 +13,7 @@ from nodestate.api.replies import UpgradeReply
 from nodestate.api.route import WARNING
 from nodestate.calls.problems import problem_of
 from nodestate.errors import FrameError, NodestateError, RequestError, RpcError
-from nodestate.ports import AgentStream
+from nodestate.interfaces import AgentStream
 from nodestate.wire.agent_proxy import HEARTBEAT_S
 
 INPUT_BYTES_MAX: Final = 1 << 20
@@ -174,7 +174,7 @@ async def _watch_client(call: HttpCall, socket: web.WebSocketResponse) -> None:
     from closing a quiet shell.
     """
     while True:
-        await call.services.clock.sleep(HEARTBEAT_S)
+        await call.backend.clock.sleep(HEARTBEAT_S)
         call.permit_again()
         await socket.pong()
 

@@ -78,13 +78,13 @@ from nodestate.errors import (
     RequestError,
     RpcError,
 )
+from nodestate.interfaces import AgentCalls, AgentStream
 from nodestate.jobspec.agent_support import is_simulated
 from nodestate.jobspec.drivers import traits_of
 from nodestate.model.allocation import Allocation
 from nodestate.model.job import Task
 from nodestate.model.node import NodeKey, NodeStatus
 from nodestate.model.node_id import KEY_LENGTH, hyphenated, typed_digits
-from nodestate.ports import AgentCalls, AgentStream
 from nodestate.wire.agent_proxy import RestartSent, SignalSent
 
 ANSWER_S_MAX: Final = 120.0
@@ -117,11 +117,11 @@ async def _agents(call: HttpCall, key: NodeKey) -> AsyncIterator[AgentCalls]:
     The `with` block may take `ANSWER_S_MAX`. A failure of the agent, or a failure to reach it,
     becomes a `ProblemError` with an HTTP status.
     """
-    state = call.services.view.state()
+    state = call.backend.view.state()
     node = state.node(key)
-    agents: AgentCalls | None = call.services.agents
+    agents: AgentCalls | None = call.backend.agents
     if node is not None and node.status == NodeStatus.READY and is_simulated(node):
-        agents = SimulatedAgents(state, call.services.clock)
+        agents = SimulatedAgents(state, call.backend.clock)
     if agents is None:
         raise ProblemError(NO_PATH)
     try:
@@ -142,7 +142,7 @@ async def _arguments(
     call: HttpCall, target: NodeKey | Allocation
 ) -> tuple[NodeKey, dict[str, Any]]:
     """Return the key of the node to ask, and the fields that every call to an agent has."""
-    config = call.services.config
+    config = call.backend.config
     fields = {"AllowStale": True, "Namespace": "default", "Region": config.region}
     if isinstance(target, Allocation):
         fields |= {"AllocID": target.id, "Namespace": target.namespace}
@@ -151,7 +151,7 @@ async def _arguments(
         # This call bypasses the log, so nothing else would catch a revoked token that
         # this server has not seen yet.
         await make_current(call)
-        if takes_callers_tokens(call.services.view.state(), target):
+        if takes_callers_tokens(call.backend.view.state(), target):
             fields["AuthToken"] = call.token()
     return target, {**fields, "NodeID": hyphenated(target)}
 
@@ -193,7 +193,7 @@ async def _payloads(
     try:
         while payload is not None:
             call.permit_again()
-            if call.services.is_stopping or call.is_gone():
+            if call.backend.is_stopping or call.is_gone():
                 _cut_off(call)
             yield payload
             payload = await stream.receive_payload()
@@ -228,7 +228,7 @@ def _check_as_write(call: HttpCall) -> None:
         raise ProblemError(Problem(403, "a browser may change nothing by GET"))
     if call.request.method == "HEAD":
         raise RequestError("HEAD changes nothing: ask with GET")
-    if call.services.audit and (problem := call.services.audit.problem()):
+    if call.backend.audit and (problem := call.backend.audit.problem()):
         raise ProblemError(problem)
 
 
@@ -247,9 +247,9 @@ async def named_node(
     if not named:
         raise RequestError(NO_NODE_NAMED)
     await begin_read(call)
-    if catches_up and _key(named) not in call.services.view.state().nodes:
+    if catches_up and _key(named) not in call.backend.view.state().nodes:
         await make_fresh(call)
-    if _key(named) not in call.services.view.state().nodes:
+    if _key(named) not in call.backend.view.state().nodes:
         raise ProblemError(Problem(404, f'Unknown node "{named[:SHOWN_MAX]}"'))
     return _key(named)
 
@@ -292,7 +292,7 @@ async def _allocation(call: HttpCall, id_text: str, *one_of: Capability) -> Allo
         raise RequestError(MISSING_ID)
     await begin_read(call)
     unknown = Problem(404, f'Unknown allocation "{id_text[:SHOWN_MAX]}"')
-    found = call.services.view.state().allocations.get(hyphenated(_key(id_text)))
+    found = call.backend.view.state().allocations.get(hyphenated(_key(id_text)))
     if found is None:
         raise ProblemError(unknown)
 
@@ -352,7 +352,7 @@ async def ask_allocation(call: HttpCall) -> Reply:
 
 async def _signal(call: HttpCall, allocation: Allocation) -> Reply:
     sent = await _optional_body(call, SignalSent)
-    node = call.services.view.state().node(allocation.node_key)
+    node = call.backend.view.state().node(allocation.node_key)
     known = ((node and node.attributes) or {}).get("os.signals", "")
     signal = sent.signal.upper()
     # An agent treats an unknown signal name as SIGINT, which ends most tasks.
@@ -378,7 +378,7 @@ async def execute(call: HttpCall, *, is_action: bool = False) -> Reply:
     headers = call.request.headers
     if not (call.lenient_flag("ws_handshake") and "Upgrade" in headers):
         return await _execute(call, is_action=is_action)
-    lacks_token = call.services.config.acl_enabled and not call.token()
+    lacks_token = call.backend.config.acl_enabled and not call.token()
     # A script in a browser cannot see the HTTP status of a failed upgrade. So a browser's socket is
     # opened even for a refusal, which is then sent in the close frame.
     if not lacks_token and "Origin" not in headers:
@@ -407,7 +407,7 @@ async def _execute(
     id_text = _text(call, "allocID") if is_action else call.id_text
     allocation = await _allocation(call, id_text, ALLOC_EXEC)
     name = _text(call, "task")
-    job = call.services.view.state().job_of(allocation)
+    job = call.backend.view.state().job_of(allocation)
     group = None if job is None else job.group(allocation.task_group)
     tasks = {task.name: task for task in group.tasks} if group else {}
     if name not in tasks:
@@ -586,7 +586,7 @@ async def _merged_logs(call: HttpCall, id_text: str) -> Reply:
             logs[id_] = _read_log(call, key, common | fields)
     if not logs:
         raise ProblemError(Problem(404, next(iter(unknown.values()))))
-    merged = MergedLogs(call.services.clock, logs, unknown)
+    merged = MergedLogs(call.backend.clock, logs, unknown)
     call.call_when_gone(merged.close)
     return EndlessReply(
         JSON_TYPE,

@@ -42,7 +42,7 @@ DRIFT_S: Final = 20.0
 
 
 class SimulatedAgents:
-    """Makes up agents' answers for nodes of `simulate-agents`; implements `ports.AgentCalls`."""
+    """Makes up agents' answers for nodes of `simulate-agents`; implements `AgentCalls`."""
 
     def __init__(self, state: State, clock: Clock) -> None:
         self._state = state
@@ -203,7 +203,7 @@ def _core_count(attributes: dict[str, str] | None) -> int:
 
 
 class _Log:
-    """The log of a simulated task, which has one line; implements `ports.AgentStream`.
+    """The log of a simulated task, which has one line; implements `interfaces.AgentStream`.
 
     With `follows`, the stream stays open after that line, as a real log does.
     """

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from nodestate import __version__
 from nodestate.acl.permissions import Identity
 from nodestate.acl.policies import REGISTER_JOB
-from nodestate.api.call import HttpCall, Services
+from nodestate.api.call import HttpBackend, HttpCall
 from nodestate.api.endpoints.doctor.findings import Facts, ServerFacts, diagnose
 from nodestate.api.endpoints.doctor.rule_findings import (
     JOBS_NEED_TOKEN,
@@ -28,7 +28,7 @@ from nodestate.api.endpoints.doctor.rule_findings import (
 )
 from nodestate.api.replies import Reply
 from nodestate.api.request import check_region
-from nodestate.api.route import PRETTY, READS, REGION, Route, ask
+from nodestate.api.route import PRETTY, READS, REGION, Route, indexless_read
 from nodestate.calls.authorization import authorize
 from nodestate.calls.checkups import Checkup
 from nodestate.calls.permissions import AGENT_READ, ANY_TOKEN, NODE_READ, OPEN, Need
@@ -37,10 +37,10 @@ from nodestate.calls.waiting import is_fresh
 from nodestate.clock import in_slices
 from nodestate.config.settings import is_loopback, split_address
 from nodestate.errors import NoLeaderError, OutcomeUnknownError, PermissionDeniedError
+from nodestate.interfaces import UNKNOWN_RELEASE, Member, MemberHealth
 from nodestate.metrics import MetricsSummary
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.node_rules import pinned
-from nodestate.ports import UNKNOWN_RELEASE, Member, MemberHealth
 from nodestate.wire.doctor import NOTE, Diagnosis, Finding
 
 PEER_S_MAX: Final = 2.0
@@ -57,21 +57,21 @@ _NO_ANSWER: Final = (NoLeaderError, OutcomeUnknownError, msgspec.DecodeError)
 
 async def read_diagnosis(call: HttpCall) -> Reply:
     """Answer `GET /v1/status/doctor`."""
-    services = call.services
-    check_region(call.query, services.config)
+    backend = call.backend
+    check_region(call.query, backend.config)
 
     # The route needs no token and uses Raft's connections, so concurrent requests share one round
     # of questions to the servers.
-    servers: tuple[ServerFacts, ...] = await services.shared_work.result(
-        ServerFacts, lambda: _ask_servers(services)
+    servers: tuple[ServerFacts, ...] = await backend.shared_work.result(
+        ServerFacts, lambda: _ask_servers(backend)
     )
     is_permitted = await _is_permitted(call, AGENT_READ)
     if not is_permitted:
         servers = tuple(
             replace(one, release=UNKNOWN_RELEASE, checkup=None) for one in servers
         )
-    facts = _facts(services, servers, is_permitted=is_permitted)
-    if services.view.is_caught_up():  # otherwise the diagnosis has `no-leader`
+    facts = _facts(backend, servers, is_permitted=is_permitted)
+    if backend.view.is_caught_up():  # otherwise the diagnosis has `no-leader`
         found = await _about_nodes(call, has_agent_read=is_permitted)
         facts = replace(facts, about_nodes=found + await _notes(call))
     return call.json(diagnose(facts))
@@ -80,20 +80,20 @@ async def read_diagnosis(call: HttpCall) -> Reply:
 async def _notes(call: HttpCall) -> tuple[Finding, ...]:
     if not await _is_permitted(call, ANY_TOKEN, may_wait=False):
         return (JOBS_NEED_TOKEN,)
-    state, clock = call.services.view.state(), call.services.clock
+    state, clock = call.backend.view.state(), call.backend.clock
     notes = find_notes(state, call.identity().permissions, clock.now_ns())
     return tuple(await in_slices(notes, clock))
 
 
 async def _about_nodes(call: HttpCall, *, has_agent_read: bool) -> tuple[Finding, ...]:
-    services, state = call.services, call.services.view.state
+    backend, state = call.backend, call.backend.view.state
     if not await _is_permitted(call, NODE_READ, may_wait=False):
         # A monitor with only `agent:read` must get OK for a sound cluster, and for no other. So the
         # unchecked nodes are only a note, unless they may hide a warning. A caller without
         # `agent:read` never gets OK anyway, and must learn nothing about nodes from the severity.
         may_hide_warning = bool(state().node_rules) or (
             has_agent_read
-            and await in_slices(has_duplicate_agent(state()), services.clock)
+            and await in_slices(has_duplicate_agent(state()), backend.clock)
         )
         if may_hide_warning:
             return (NODES_NEED_TOKEN,)
@@ -102,26 +102,26 @@ async def _about_nodes(call: HttpCall, *, has_agent_read: bool) -> tuple[Finding
         return ()
 
     async def find() -> tuple[Finding, ...]:
-        work = find_about_nodes(pinned(state()), services.clock.now_ns())
+        work = find_about_nodes(pinned(state()), backend.clock.now_ns())
         findings = [RULES_TOO_SLOW]
         with suppress(TimeoutError):
             async with asyncio.timeout(NODES_S_MAX):
-                findings = await in_slices(work, services.clock)
+                findings = await in_slices(work, backend.clock)
         return tuple(findings)
 
-    found: tuple[Finding, ...] = await services.shared_work.result(Finding, find)
+    found: tuple[Finding, ...] = await backend.shared_work.result(Finding, find)
     return found
 
 
 async def _is_permitted(call: HttpCall, need: Need, *, may_wait: bool = True) -> bool:
-    services = call.services
-    if not services.config.acl_enabled:
+    backend = call.backend
+    if not backend.config.acl_enabled:
         return True
     try:
         if (
             may_wait
             and call.token()
-            and services.leadership.status().leader_id is not None
+            and backend.leadership.status().leader_id is not None
         ):
             # `authorize` may need the leader: the token may be new, or be the cluster's first token
             # in its first use.
@@ -135,13 +135,13 @@ async def _is_permitted(call: HttpCall, need: Need, *, may_wait: bool = True) ->
 
 
 def _facts(
-    services: Services, servers: tuple[ServerFacts, ...], *, is_permitted: bool
+    backend: HttpBackend, servers: tuple[ServerFacts, ...], *, is_permitted: bool
 ) -> Facts:
-    config, state = services.config, services.view.state()
-    status, members = services.leadership.status(), services.admin.membership().members
-    servers = tuple(replace(one, fault=services.fault_of(one.name)) for one in servers)
+    config, state = backend.config, backend.view.state()
+    status, members = backend.leadership.status(), backend.admin.membership().members
+    servers = tuple(replace(one, fault=backend.fault_of(one.name)) for one in servers)
     # While the server replays its log, its state is outdated.
-    is_current = services.view.is_caught_up()
+    is_current = backend.view.is_caught_up()
     is_exposed = (
         config.acl_enabled
         and is_current
@@ -149,9 +149,9 @@ def _facts(
         and not is_loopback(split_address(config.http)[0])
     )
     return Facts(
-        now_s=services.clock.now_ns() / NANOSECONDS,
+        now_s=backend.clock.now_ns() / NANOSECONDS,
         asked=config.name,
-        leader=(status.leader_id or "") if is_fresh(services) else "",
+        leader=(status.leader_id or "") if is_fresh(backend) else "",
         servers=servers,
         is_formed=bool(members),
         is_member=not status.is_removed
@@ -162,18 +162,18 @@ def _facts(
         has_acls=config.acl_enabled,
         awaits_bootstrap=is_exposed
         and not (state.acl_bootstrap or config.acl_bootstrap_sha256),
-        may_anybody_write=is_exposed and _may_anybody_write(services),
+        may_anybody_write=is_exposed and _may_anybody_write(backend),
         has_variables=is_current and is_permitted and bool(state.root_keys),
         is_permitted=is_permitted,
-        is_local=services.is_local,
+        is_local=backend.is_local,
         scheme="https" if config.has_http_tls else "http",
         configured_addresses=tuple(one.http for one in config.servers if one.http),
     )
 
 
-def _may_anybody_write(services: Services) -> bool:
-    state, now_ns = services.view.state(), services.clock.now_ns()
-    anybody = services.resolver.resolve(state, "", now_ns)
+def _may_anybody_write(backend: HttpBackend) -> bool:
+    state, now_ns = backend.view.state(), backend.clock.now_ns()
+    anybody = backend.resolver.resolve(state, "", now_ns)
     return isinstance(anybody, Identity) and (
         anybody.permissions.allows_node_write
         or anybody.permissions.allows_operator_write
@@ -182,17 +182,17 @@ def _may_anybody_write(services: Services) -> bool:
     )
 
 
-async def _ask_servers(services: Services) -> tuple[ServerFacts, ...]:
+async def _ask_servers(backend: HttpBackend) -> tuple[ServerFacts, ...]:
     """Return the facts about every server, asking all at once; the leader reports their lag."""
-    name, members = services.config.name, services.admin.membership().members
+    name, members = backend.config.name, backend.admin.membership().members
     peers = [one for one in members if one.server_id != name]
     # Read the gauges before the checkup, so that the checkup has the cause of any failure that the
     # gauges show.
-    gauges = _gauges(services.metrics.summary(services.clock.now_ns()))
+    gauges = _gauges(backend.metrics.summary(backend.clock.now_ns()))
     health, checkup, others = await asyncio.gather(
-        _ask_leader(services),
-        _checkup(services, name),
-        asyncio.gather(*(_ask_peer(services, one) for one in peers)),
+        _ask_leader(backend),
+        _checkup(backend, name),
+        asyncio.gather(*(_ask_peer(backend, one) for one in peers)),
     )
     own = ServerFacts(
         name=name,
@@ -206,7 +206,7 @@ async def _ask_servers(services: Services) -> tuple[ServerFacts, ...]:
         checkup=checkup,
     )
     servers = {one.name: one for one in (own, *others)}
-    for address in services.leadership.servers():
+    for address in backend.leadership.servers():
         if address.server_id in servers:
             servers[address.server_id] = replace(
                 servers[address.server_id],
@@ -225,25 +225,25 @@ async def _ask_servers(services: Services) -> tuple[ServerFacts, ...]:
     return tuple(servers[server_id] for server_id in sorted(servers))
 
 
-async def _ask_leader(services: Services) -> tuple[MemberHealth, ...] | None:
+async def _ask_leader(backend: HttpBackend) -> tuple[MemberHealth, ...] | None:
     """Return the members' health as the leader sees it, or `None` if the leader does not answer.
 
     During an election the result is empty, since there is no leader to lag behind.
     """
-    leader_id = services.leadership.status().leader_id
+    leader_id = backend.leadership.status().leader_id
     if leader_id is None:
         return ()
     try:
-        return await services.admin.health(deadline_s=PEER_S_MAX)
+        return await backend.admin.health(deadline_s=PEER_S_MAX)
     except NoLeaderError:
         return ()
     except _NO_ANSWER:
-        return None if services.leadership.status().leader_id == leader_id else ()
+        return None if backend.leadership.status().leader_id == leader_id else ()
 
 
-async def _ask_peer(services: Services, member: Member) -> ServerFacts:
+async def _ask_peer(backend: HttpBackend, member: Member) -> ServerFacts:
     gauges, checkup = await asyncio.gather(
-        _peers_gauges(services, member), _checkup(services, member.server_id)
+        _peers_gauges(backend, member), _checkup(backend, member.server_id)
     )
     return ServerFacts(
         name=member.server_id,
@@ -256,10 +256,12 @@ async def _ask_peer(services: Services, member: Member) -> ServerFacts:
     )
 
 
-async def _peers_gauges(services: Services, member: Member) -> dict[str, float] | None:
+async def _peers_gauges(
+    backend: HttpBackend, member: Member
+) -> dict[str, float] | None:
     """Return a peer's gauges by name, or `None` if the peer does not answer."""
     try:
-        encoded = await services.leader_calls.ask_metrics(
+        encoded = await backend.leader_calls.ask_metrics(
             member.server_id, deadline_s=PEER_S_MAX
         )
         return _gauges(msgspec.json.decode(encoded, type=MetricsSummary))
@@ -271,11 +273,11 @@ async def _peers_gauges(services: Services, member: Member) -> dict[str, float] 
         return None
 
 
-async def _checkup(services: Services, server_id: str) -> Checkup | None:
-    if services.checkups is None:
+async def _checkup(backend: HttpBackend, server_id: str) -> Checkup | None:
+    if backend.checkups is None:
         return None
     try:
-        return await services.checkups.ask(server_id, PEER_S_MAX)
+        return await backend.checkups.ask(server_id, PEER_S_MAX)
     except _NO_ANSWER:
         return None
 
@@ -291,6 +293,6 @@ ROUTES: Final = (
         "status.doctor",
         read_diagnosis,
         OPEN,
-        ask("Say what is wrong with the servers", Diagnosis, PRETTY, REGION),
+        indexless_read("Say what is wrong with the servers", Diagnosis, PRETTY, REGION),
     ),
 )

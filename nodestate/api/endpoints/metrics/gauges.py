@@ -20,7 +20,7 @@ from nodestate.acl.policies import LIST_JOBS
 from nodestate.api.shapes import encode
 from nodestate.calls.rule_filters import RuleFilter
 from nodestate.errors import RequestError
-from nodestate.fsm.cases import ailment_of, cases_of, is_held, is_left_for_dead
+from nodestate.fsm.rule_cases import ailment_of, cases_of, is_held, is_left_for_dead
 from nodestate.fsm.state import State
 from nodestate.jobspec.blocks import blocks_of
 from nodestate.metrics import prometheus_labels

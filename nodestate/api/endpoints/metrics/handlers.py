@@ -10,7 +10,7 @@ from nodestate.acl.permissions import (
     NOTHING as NOTHING_PERMITTED,
     Identity,
 )
-from nodestate.api.call import HttpCall, Services, no_effect
+from nodestate.api.call import HttpBackend, HttpCall, no_effect
 from nodestate.api.endpoints.metrics.gauges import (
     AUTOPILOT_HEALTHY,
     GaugeTable,
@@ -50,17 +50,17 @@ PEER_METRICS_S_MAX: Final = 1.0
 
 async def read_metrics(call: HttpCall) -> Reply:
     """Answer `GET /v1/metrics`."""
-    services = call.services
+    backend = call.backend
     of_leader = await _state_gauges(call) + await _health_gauges(call)
     if call.query.get("format", "") == "prometheus":
         header = f"Content-Type: {PROMETHEUS_CONTENT_TYPE}\r\n".encode("ascii")
-        declared = services.metrics.to_prometheus().encode()
-        text = await in_slices(prometheus_parts(of_leader), services.clock)
+        declared = backend.metrics.to_prometheus().encode()
+        text = await in_slices(prometheus_parts(of_leader), backend.clock)
         return Reply(200, header, Body(b"".join([declared, *text])))
     if call.query.get("format", "") not in {"", "json"}:
         call.warn(f"{no_effect('parameter', 'format')} unless it is prometheus")
-    summary = services.metrics.summary(services.clock.now_ns())
-    parts = await in_slices(json_parts(of_leader), services.clock)
+    summary = backend.metrics.summary(backend.clock.now_ns())
+    parts = await in_slices(json_parts(of_leader), backend.clock)
     return call.json(msgspec.structs.replace(summary, gauges=[*summary.gauges, *parts]))
 
 
@@ -70,27 +70,27 @@ async def _state_gauges(call: HttpCall) -> list[GaugeTable]:
     The route needs no token, so a series whose labels have names, such as a job's, is included only
     if the caller's token may read those names.
     """
-    services = call.services
-    if not services.leadership.status().is_leader:
+    backend = call.backend
+    if not backend.leadership.status().is_leader:
         return []
-    state, permissions = services.view.state(), MANAGEMENT_PERMISSIONS
-    if services.config.acl_enabled:
-        found = services.resolver.resolve(state, call.token(), services.clock.now_ns())
+    state, permissions = backend.view.state(), MANAGEMENT_PERMISSIONS
+    if backend.config.acl_enabled:
+        found = backend.resolver.resolve(state, call.token(), backend.clock.now_ns())
         permissions = (
             found.permissions if isinstance(found, Identity) else NOTHING_PERMITTED
         )
-    has_dead_children = services.config.metrics_of_dead_children
+    has_dead_children = backend.config.metrics_of_dead_children
     of_jobs = job_gauges(state, permissions, has_dead_children=has_dead_children)
-    gauges = await in_slices(of_jobs, services.clock)
-    lack, unserved = await in_slices(missing_gauges(state, permissions), services.clock)
+    gauges = await in_slices(of_jobs, backend.clock)
+    lack, unserved = await in_slices(missing_gauges(state, permissions), backend.clock)
     of_services = service_gauges(state, unserved, permissions)
     gauges.append(lack)
-    gauges.append(await in_slices(node_gauges(state), services.clock))
-    gauges.append(await in_slices(of_services, services.clock))
+    gauges.append(await in_slices(node_gauges(state), backend.clock))
+    gauges.append(await in_slices(of_services, backend.clock))
     if permissions.allows_node_read:
-        gauges.append(await in_slices(condition_gauges(state), services.clock))
-        work = rule_gauges(services.view.state(), services.clock.now_ns())
-        gauges.append(await in_slices(work, services.clock))
+        gauges.append(await in_slices(condition_gauges(state), backend.clock))
+        work = rule_gauges(backend.view.state(), backend.clock.now_ns())
+        gauges.append(await in_slices(work, backend.clock))
     return gauges
 
 
@@ -99,10 +99,10 @@ async def _health_gauges(call: HttpCall) -> list[GaugeTable]:
 
     As in Nomad, only the leader has this gauge.
     """
-    if not call.services.leadership.status().is_leader:
+    if not call.backend.leadership.status().is_leader:
         return []
     try:
-        health = await ask_health(call.services, PEER_METRICS_S_MAX)
+        health = await ask_health(call.backend, PEER_METRICS_S_MAX)
     except (NoLeaderError, OutcomeUnknownError):
         return []
     return [GaugeTable([AUTOPILOT_HEALTHY], [{}], [[int(health.is_healthy)]])]
@@ -110,35 +110,35 @@ async def _health_gauges(call: HttpCall) -> list[GaugeTable]:
 
 async def list_server_metrics(call: HttpCall) -> Reply:
     """Answer `GET /v1/metrics/servers`; it needs no leader."""
-    services = call.services
+    backend = call.backend
 
     async def gather() -> list[ServerMetrics]:
-        members = services.admin.membership().members
+        members = backend.admin.membership().members
         found = await asyncio.gather(
-            *(metrics_of(services, member.server_id) for member in members)
+            *(metrics_of(backend, member.server_id) for member in members)
         )
         return [
             ServerMetrics(
                 name=member.server_id,
                 voter=member.is_voter,
                 metrics=metrics,
-                fault=services.fault_of(member.server_id) or msgspec.UNSET,
+                fault=backend.fault_of(member.server_id) or msgspec.UNSET,
             )
             for member, metrics in zip(members, found, strict=True)
         ]
 
     # This route needs no token and uses Raft's connections. So concurrent requests share one round
     # of questions, whatever their prefix, and each peer gets one call at a time.
-    servers = await services.shared_work.result(ServerMetrics, gather)
+    servers = await backend.shared_work.result(ServerMetrics, gather)
     prefix = call.query.get("prefix", "")
     return call.json([_under_prefix(server, prefix) for server in servers])
 
 
-async def metrics_of(services: Services, server_id: str) -> MetricsSummary | None:
-    if server_id == services.leadership.status().server_id:
-        return services.metrics.summary(services.clock.now_ns())
+async def metrics_of(backend: HttpBackend, server_id: str) -> MetricsSummary | None:
+    if server_id == backend.leadership.status().server_id:
+        return backend.metrics.summary(backend.clock.now_ns())
     try:
-        encoded = await services.leader_calls.ask_metrics(
+        encoded = await backend.leader_calls.ask_metrics(
             server_id, deadline_s=PEER_METRICS_S_MAX
         )
         return msgspec.json.decode(encoded, type=MetricsSummary)

@@ -21,7 +21,7 @@ from nodestate.api.endpoints.node_rules.checks import (
     parse_rule,
 )
 from nodestate.api.endpoints.node_rules.trial import try_rule
-from nodestate.api.past import TIME, parse_time, travelling
+from nodestate.api.past import TIME, open_history, parse_time
 from nodestate.api.replies import Reply
 from nodestate.api.request import read_cas
 from nodestate.api.route import (
@@ -45,8 +45,8 @@ from nodestate.calls.problems import refused
 from nodestate.calls.rule_filters import matching_keys
 from nodestate.clock import in_slices
 from nodestate.errors import PermissionDeniedError
-from nodestate.fsm.cases import cases_of, is_held
 from nodestate.fsm.node_rules import NOT_FOUND
+from nodestate.fsm.rule_cases import cases_of, is_held
 from nodestate.fsm.state import JOBS, NODES, State
 from nodestate.model.batch import DISPATCH_INFIX
 from nodestate.model.command import (
@@ -112,7 +112,7 @@ async def read_status(call: HttpCall) -> Reply:
     rule = state.node_rules.get(call.id_text)
     if rule is None:
         return text_reply(404, NOT_FOUND.reason, headers)
-    state, clock = pinned(state), call.services.clock
+    state, clock = pinned(state), call.backend.clock
     matching = await in_slices(matching_keys(state, rule), clock)
     plan = await in_slices(judge_rule(state, rule, matching, clock.now_ns()), clock)
     names = (condition_names(state.nodes[key]) for key in matching)
@@ -187,11 +187,11 @@ def _overall_budget(state: State) -> Budget:
 
 async def try_on_past(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node-rule/:name/test`; nothing is changed."""
-    rule, services = await parse_rule(call), call.services
+    rule, backend = await parse_rule(call), call.backend
     since_ns = parse_time(call.query, "since") or 0
-    async with travelling(call) as timeline:
-        overall = _overall_budget(services.view.state())
-        trial = await try_rule(timeline, services.clock, rule, overall, since_ns)
+    async with open_history(call) as timeline:
+        overall = _overall_budget(backend.view.state())
+        trial = await try_rule(timeline, backend.clock, rule, overall, since_ns)
     call.permit_again()
     return call.json(trial)
 
@@ -205,13 +205,13 @@ async def write_rule(call: HttpCall) -> Reply:
     await call.prepare_write()
     await _permit_dispatch(call, rule)
     command = UpsertNodeRule(
-        at_ns=call.services.clock.now_ns(), rule=rule, cas_index=read_cas(call.query)
+        at_ns=call.backend.clock.now_ns(), rule=rule, cas_index=read_cas(call.query)
     )
     accepted = await call.propose(command)
     if rule.dispatch is not None:
-        for text in dispatch_warnings(call.services.view.state(), rule.dispatch):
+        for text in dispatch_warnings(call.backend.view.state(), rule.dispatch):
             call.warn(text)
-    if text := condition_warning(call.services.view.state(), rule.condition):
+    if text := condition_warning(call.backend.view.state(), rule.condition):
         call.warn(text)
     return written(accepted.index)
 
@@ -221,12 +221,12 @@ async def resume_rule(call: HttpCall) -> Reply:
     await call.prepare_write()
     cas_index = read_cas(call.query)
     await make_fresh(call)
-    rule = call.services.view.state().node_rules.get(call.id_text)
+    rule = call.backend.view.state().node_rules.get(call.id_text)
     if rule is None:
         raise refused(NOT_FOUND)
     await _permit_dispatch(call, rule)
     command = SetRuleStanding(
-        at_ns=call.services.clock.now_ns(),
+        at_ns=call.backend.clock.now_ns(),
         name=rule.name,
         standing=Standing.RESUMED,
         # Resume only the version of the rule whose job was checked above. If the caller's `cas`
@@ -255,9 +255,9 @@ async def delete_rule(call: HttpCall) -> Reply:
     if not is_rule_name(call.id_text):
         raise refused(NOT_FOUND)
     command = DeleteNodeRule(
-        at_ns=call.services.clock.now_ns(),
+        at_ns=call.backend.clock.now_ns(),
         name=call.id_text,
-        seed=call.services.ids.new_seed(),
+        seed=call.backend.ids.new_seed(),
         cas_index=read_cas(call.query),
     )
     return written((await call.propose(command)).index)
@@ -267,7 +267,7 @@ async def write_budget(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node-rules/budget`."""
     budget = await parse_overall_budget(call)
     await call.prepare_write()
-    command = SetOverallBudget(at_ns=call.services.clock.now_ns(), budget=budget)
+    command = SetOverallBudget(at_ns=call.backend.clock.now_ns(), budget=budget)
     return written((await call.propose(command)).index)
 
 

@@ -17,8 +17,8 @@ from msgspec.structs import replace
 
 from nodestate.calls.rule_filters import RuleFilter
 from nodestate.clock import Clock, Pace, in_slices
-from nodestate.fsm.cases import is_held
 from nodestate.fsm.machine import apply
+from nodestate.fsm.rule_cases import is_held
 from nodestate.fsm.state import NODES, State
 from nodestate.history.reading import Timeline, When
 from nodestate.model.command import (

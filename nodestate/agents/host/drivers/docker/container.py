@@ -11,7 +11,7 @@ from nodestate.agents.host.drivers.docker.commands import ContainerCommand, exec
 from nodestate.agents.host.drivers.docker.engine import Engine, EngineError
 from nodestate.agents.host.drivers.docker.logs import ContainerLog
 from nodestate.agents.host.drivers.docker.plan import config_of, shared_network
-from nodestate.agents.host.drivers.interface import Exit, Start
+from nodestate.agents.host.drivers.interface import Exit, StartRequest
 from nodestate.agents.host.launch import LaunchError
 from nodestate.agents.host.supervisor import Launch
 from nodestate.agents.host.threads import WRITERS
@@ -51,7 +51,7 @@ class Container:
         self,
         engine: Engine,
         id_: str,
-        start: Start,
+        start: StartRequest,
         starting: asyncio.Lock,
         clock: Clock,
     ) -> None:

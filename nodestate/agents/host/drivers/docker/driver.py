@@ -43,7 +43,7 @@ from nodestate.agents.host.drivers.docker.plan import (
 from nodestate.agents.host.drivers.interface import (
     Fingerprint,
     Run,
-    Start,
+    StartRequest,
     TemporaryLaunchError,
 )
 from nodestate.agents.host.facts import DockerSpec
@@ -146,7 +146,7 @@ class Docker:
     # Runs
 
     @asynccontextmanager
-    async def running(self, start: Start) -> AsyncIterator[Run]:
+    async def running(self, start: StartRequest) -> AsyncIterator[Run]:
         self._unreleased.discard(start.assignment.id)
         until_s, has_waited = self._clock.monotonic_s() + START_S_MAX, False
         while True:
@@ -172,7 +172,7 @@ class Docker:
             yield run
 
     @asynccontextmanager
-    async def taken_up(self, start: Start, /) -> AsyncIterator[Run | None]:
+    async def taken_up(self, start: StartRequest, /) -> AsyncIterator[Run | None]:
         self._unreleased.discard(start.assignment.id)
         while True:
             with suppress(EngineError):
@@ -194,7 +194,7 @@ class Docker:
                 run.resume()
             yield run
 
-    async def _find_left(self, start: Start) -> dict[str, Any] | None:
+    async def _find_left(self, start: StartRequest) -> dict[str, Any] | None:
         """Return the task's container, if that was ever started."""
         if start.run_id and self._is_silent:
             # Its checks must not wait for Docker. "paused" is the safe guess: it is alive
@@ -245,7 +245,9 @@ class Docker:
         await self._images.release(allocation_id)  # last, since it needs the disk
 
     @asynccontextmanager
-    async def _following(self, id_: str, start: Start) -> AsyncIterator[Container]:
+    async def _following(
+        self, id_: str, start: StartRequest
+    ) -> AsyncIterator[Container]:
         run = Container(self._engine, id_, start, self._lock(start), self._clock)
         is_kept = self._directory.keeps_tasks
         try:
@@ -258,7 +260,7 @@ class Docker:
 
     # Steps of a start
 
-    async def _start_with_network(self, start: Start) -> str:
+    async def _start_with_network(self, start: StartRequest) -> str:
         config, network = config_of(start), shared_network(start)
         holder = "" if network is None else f"nomad_init_{start.assignment.id}"
         body = await READERS.run(plan_container, start, config, holder)
@@ -269,7 +271,7 @@ class Docker:
             await self._hold_network(start, holder, plan)
         return await self._start(start, body)
 
-    async def _image(self, start: Start, config: DockerConfig) -> str:
+    async def _image(self, start: StartRequest, config: DockerConfig) -> str:
         getting = asyncio.create_task(self._images.get(start, config))
         try:
             if not await first_of(getting, start.until_stopped()):
@@ -278,7 +280,7 @@ class Docker:
         finally:
             getting.cancel()
 
-    async def _hold_network(self, start: Start, name: str, body: Body) -> None:
+    async def _hold_network(self, start: StartRequest, name: str, body: Body) -> None:
         async with self._lock(start):
             found = await self._find(start, name)
             if found and found["State"] in _ALIVE:
@@ -288,7 +290,7 @@ class Docker:
             id_ = await self._create(start, name, body)
             await self._engine.call("POST", f"/containers/{id_}/start")
 
-    async def _start(self, start: Start, body: Body) -> str:
+    async def _start(self, start: StartRequest, body: Body) -> str:
         name, allocation = _name_of(start), Path(start.launch["directory"]).parent
         inside = [one for one in bound_paths(body) if one.is_relative_to(allocation)]
         if earlier := await self._find(start, name):
@@ -320,7 +322,7 @@ class Docker:
 
     @asynccontextmanager
     async def _unchanging(
-        self, start: Start, paths: Sequence[Path]
+        self, start: StartRequest, paths: Sequence[Path]
     ) -> AsyncIterator[None]:
         """Temporarily pause the allocation's containers that could put a symlink into `paths`.
 
@@ -342,7 +344,7 @@ class Docker:
                     await self._pause(start, one["Id"])
             yield
 
-    async def _pause(self, start: Start, id_: str) -> None:
+    async def _pause(self, start: StartRequest, id_: str) -> None:
         try:
             # No time limit: a pause that timed out could still take effect after its `_unpause`.
             await self._engine.call("POST", f"/containers/{id_}/pause", wait_s_max=None)
@@ -360,7 +362,7 @@ class Docker:
         except EngineError as error:
             log.warning("container not resumed", container=id_, error=str(error))
 
-    def _lock(self, start: Start) -> asyncio.Lock:
+    def _lock(self, start: StartRequest) -> asyncio.Lock:
         """Return the lock under which an allocation's containers start, one at a time."""
         return self._locks.setdefault(start.assignment.id, asyncio.Lock())
 
@@ -376,7 +378,7 @@ class Docker:
         is_known = not name or bool(CONTAINER_BRIDGE.fullmatch(name))
         return is_known and shown.get("Driver") in ("bridge", "host")
 
-    async def _create(self, start: Start, name: str, body: Body) -> str:
+    async def _create(self, start: StartRequest, name: str, body: Body) -> str:
         host = body["HostConfig"]
         own = await self.name_server() if self.name_server else ""
         for text in host.get("Dns", ()):
@@ -435,7 +437,7 @@ class Docker:
             os.access, shared.parent, os.F_OK
         )
 
-    async def _find(self, start: Start, name: str) -> dict[str, Any] | None:
+    async def _find(self, start: StartRequest, name: str) -> dict[str, Any] | None:
         found = await self._own(start.assignment.id)
         return next((one for one in found if f"/{name}" in one["Names"]), None)
 
@@ -474,7 +476,7 @@ def _allocation_of(container: dict[str, Any]) -> str:
     return str(container["Labels"][ALLOCATION_LABEL])
 
 
-def _name_of(start: Start) -> str:
+def _name_of(start: StartRequest) -> str:
     """Return Nomad's name for a task's container, where Docker allows that."""
     name = start.task.name
     if not _PLAIN_NAME.fullmatch(name):

@@ -15,7 +15,7 @@ import structlog
 from nodestate.agents.host.directory import replace_file
 from nodestate.agents.host.drivers.docker.engine import Engine, EngineError
 from nodestate.agents.host.drivers.docker.plan import split_image
-from nodestate.agents.host.drivers.interface import Start, TemporaryLaunchError
+from nodestate.agents.host.drivers.interface import StartRequest, TemporaryLaunchError
 from nodestate.agents.host.launch import LaunchError
 from nodestate.agents.host.threads import WRITERS
 from nodestate.clock import Clock
@@ -54,7 +54,7 @@ class Images:
         if self._saved.used.pop(allocation_id, None):
             await self._save()
 
-    async def get(self, start: Start, config: DockerConfig) -> str:
+    async def get(self, start: StartRequest, config: DockerConfig) -> str:
         """Pull a task's image if necessary, and return its reference.
 
         As in Nomad, an image with the tag `latest` is always pulled.
@@ -106,7 +106,7 @@ class Images:
                 except EngineError as error:
                     log.warning("image not removed", image=id_, error=str(error))
 
-    async def _use(self, start: Start, reference: str) -> Any:
+    async def _use(self, start: StartRequest, reference: str) -> Any:
         """Return Docker's description of an image or `None`; keep the image until `release`."""
         async with self._removing:
             image = await self._engine.call_if_there("GET", f"/images/{reference}/json")

@@ -22,7 +22,7 @@ from nodestate.agents.environment import (
     nvidia_gpus,
     ports_of,
 )
-from nodestate.agents.host.drivers.interface import Start, TemporaryLaunchError
+from nodestate.agents.host.drivers.interface import StartRequest, TemporaryLaunchError
 from nodestate.agents.host.launch import LaunchError
 from nodestate.agents.host.tree import SECRETS, SHARED
 from nodestate.jobspec.blocks import SELINUX_LABELS, JobBlocks
@@ -65,7 +65,7 @@ _PROPAGATIONS: Final = {"host-to-task": "rslave", "bidirectional": "rshared"}
 Body = dict[str, Any]
 
 
-def config_of(start: Start) -> DockerConfig:
+def config_of(start: StartRequest) -> DockerConfig:
     """Return a task's config with its variables filled in.
 
     Raises `LaunchError` if the config is invalid, or needs a feature that the node does not allow.
@@ -89,13 +89,13 @@ def split_image(image: str) -> tuple[str, str]:
     return found["name"], found["digest"] or found["tag"] or "latest"
 
 
-def shared_network(start: Start) -> NetworkResource | None:
+def shared_network(start: StartRequest) -> NetworkResource | None:
     """Return the group's network, if its tasks share one that is not the node's."""
     network = _group_network(start)
     return network if network.mode in ("bridge", "none") else None
 
 
-def plan_network(start: Start, network: NetworkResource) -> Body:
+def plan_network(start: StartRequest, network: NetworkResource) -> Body:
     """Return the request body for creating the container that holds a group's shared network.
 
     The containers of the group's tasks get that container's `/etc/hosts`.
@@ -124,7 +124,7 @@ def plan_network(start: Start, network: NetworkResource) -> Body:
     }
 
 
-def plan_container(start: Start, config: DockerConfig, holder: str) -> Body:
+def plan_container(start: StartRequest, config: DockerConfig, holder: str) -> Body:
     """Return the body that creates a task's container.
 
     `holder` is the name of the container that holds the group's shared network, or empty.
@@ -212,20 +212,20 @@ def bound_paths(body: Body) -> list[Path]:
     ]
 
 
-def _of_node(start: Start) -> dict[str, str]:
+def _of_node(start: StartRequest) -> dict[str, str]:
     return node_variables(start.assignment, start.node, start.launch.get("secrets", {}))
 
 
-def _read(config: object, start: Start) -> DockerConfig:
+def _read(config: object, start: StartRequest) -> DockerConfig:
     environment = start.launch["environment"]
     return read_config(filled_config(config, environment, _of_node(start)))
 
 
-def _filler(start: Start) -> Callable[[str], str]:
+def _filler(start: StartRequest) -> Callable[[str], str]:
     return partial(interpolate, variables=start.launch["environment"] | _of_node(start))
 
 
-def _group_network(start: Start) -> NetworkResource:
+def _group_network(start: StartRequest) -> NetworkResource:
     group = start.assignment.group
     return group.networks[0] if group and group.networks else NetworkResource()
 
@@ -235,7 +235,7 @@ def _resolver(dns: DNSConfig, fill: Callable[[str], str]) -> Body:
     return {key: list(map(fill, texts)) for key, texts in given.items() if texts}
 
 
-def _own_ports(start: Start, config: DockerConfig) -> Iterator[AllocatedPort]:
+def _own_ports(start: StartRequest, config: DockerConfig) -> Iterator[AllocatedPort]:
     """Yield the group's ports that `config.ports` names, and those of the task's own network."""
     of_group = ports_of(start.assignment, None)
     by_label = {one.label: one for one in ports_of(start.assignment, start.task)}
@@ -263,7 +263,7 @@ def _published(ports: Iterable[AllocatedPort]) -> tuple[Body, Body]:
     return {inner: {} for inner in bindings}, bindings
 
 
-def _limits(start: Start, config: DockerConfig) -> Body:
+def _limits(start: StartRequest, config: DockerConfig) -> Body:
     resources = start.assignment.allocated_resources or AllocatedResources()
     own = resources.tasks.get(start.task.name, AllocatedTask())
     soft, hard = own.memory.memory_mb << 20, own.memory.memory_max_mb << 20
@@ -291,11 +291,11 @@ def _limits(start: Start, config: DockerConfig) -> Body:
     return limits
 
 
-def _on_node(start: Start, source: str) -> str:
+def _on_node(start: StartRequest, source: str) -> str:
     return os.path.normpath(Path(start.launch["directory"], source))
 
 
-def _bind(start: Start, volume: str) -> str:
+def _bind(start: StartRequest, volume: str) -> str:
     source, _, rest = volume.partition(":")
     path = _on_node(start, source)
     # Docker would cut the path at a colon of the task's name, and bind another.
@@ -304,14 +304,14 @@ def _bind(start: Start, volume: str) -> str:
     return f"{path}:{rest}"
 
 
-def _mounts(start: Start, config: DockerConfig) -> Iterator[Body]:
+def _mounts(start: StartRequest, config: DockerConfig) -> Iterator[Body]:
     for source in (f"../{SHARED}", "local", SECRETS):
         yield _mount(start, Mount(f"/{source.removeprefix('../')}", "bind", source))
     for mount in (*config.mount, *config.mounts):
         yield _mount(start, mount)
 
 
-def _host_volumes(start: Start) -> Iterator[tuple[Body, str]]:
+def _host_volumes(start: StartRequest) -> Iterator[tuple[Body, str]]:
     """Yield the mount of each `volume_mount`, and its SELinux label."""
     job, group = start.assignment.job, start.assignment.group
     assert job is not None
@@ -352,7 +352,7 @@ def _labelled(mount: Body, label: str) -> str:
     return f"{source}:{target}:{access},{mount['BindOptions']['Propagation']},{label}"
 
 
-def _mount(start: Start, mount: Mount) -> Body:
+def _mount(start: StartRequest, mount: Mount) -> Body:
     body: Body = {
         "Type": mount.type,
         "Target": mount.target,

@@ -1,4 +1,4 @@
-"""The interfaces ("ports") through which a server's packages use each other.
+"""The interfaces through which a server's packages use each other.
 
 `server.py` gives each package the implementations that it needs.
 """
