@@ -21,7 +21,7 @@ def opened(path, bytes_max=1 << 20, files_max=3, *, is_synced=False):
 
 
 @pytest.mark.parametrize("is_synced", [False, True])
-def test_lines_are_added_to_what_is_there(tmp_path, is_synced):
+def test_lines_are_appended_to_an_existing_audit_file(tmp_path, is_synced):
     path = tmp_path / "audit.jsonl"
     for part in (LINES[:50], LINES[50:]):
         file = opened(path, is_synced=is_synced)
@@ -33,7 +33,7 @@ def test_lines_are_added_to_what_is_there(tmp_path, is_synced):
 
 
 @pytest.mark.parametrize("at_once", [1, 7, 100])
-def test_files_have_a_size_and_a_number(tmp_path, at_once):
+def test_rotation_bounds_the_size_and_number_of_audit_files(tmp_path, at_once):
     path = tmp_path / "audit.jsonl"
     file = opened(path, bytes_max=95, files_max=4)
 
@@ -49,7 +49,7 @@ def test_files_have_a_size_and_a_number(tmp_path, at_once):
     assert b"".join(contents) == b"".join(LINES[60:])
 
 
-def test_one_file_alone_is_begun_again(tmp_path):
+def test_with_a_limit_of_one_file_rotation_starts_the_file_over(tmp_path):
     path = tmp_path / "audit.jsonl"
     file = opened(path, bytes_max=95, files_max=1)
 
@@ -60,7 +60,7 @@ def test_one_file_alone_is_begun_again(tmp_path):
     assert path.read_bytes() == b"".join(LINES[90:])
 
 
-def test_a_line_that_is_longer_than_a_file_is_written_all_the_same(tmp_path):
+def test_a_line_longer_than_the_file_size_limit_is_still_written(tmp_path):
     path = tmp_path / "audit.jsonl"
     file = opened(path, bytes_max=5)
 
@@ -81,7 +81,7 @@ def test_a_line_torn_by_a_crash_does_not_spoil_the_next(tmp_path):
     assert path.read_bytes() == b"line 000\nline\nline 001\n"
 
 
-def test_what_a_full_disk_took_half_of_is_taken_back(tmp_path, monkeypatch):
+def test_a_partial_write_on_a_full_disk_is_rolled_back(tmp_path, monkeypatch):
     path = tmp_path / "audit.jsonl"
     file = opened(path)
     file.append(LINES[:1])
@@ -125,7 +125,7 @@ def fail(*_):
     raise OSError(errno.EROFS, "Read-only file system")
 
 
-def test_a_link_is_not_followed(tmp_path):
+def test_a_symlink_as_the_audit_file_is_refused(tmp_path):
     (tmp_path / "audit.jsonl").symlink_to(tmp_path / "elsewhere")
 
     with pytest.raises(OSError, match="symbolic links"):

@@ -26,7 +26,9 @@ def answers(state):
 @pytest.mark.sweep
 @pytest.mark.parametrize("changes_max", [7, 1000])
 @pytest.mark.parametrize("seed", range(3))
-def test_an_answer_that_has_changed_has_news(seed, changes_max, monkeypatch):
+def test_a_blocking_query_is_told_of_every_change_to_its_answer(
+    seed, changes_max, monkeypatch
+):
     monkeypatch.setattr(changes, "CHANGES_MAX", changes_max)
     random, state = Random(seed), new_state()
     recent = RecentChanges(Watch())

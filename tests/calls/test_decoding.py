@@ -30,7 +30,7 @@ def refusal(value):
     return str(refused.value)
 
 
-def test_null_is_an_object_that_says_nothing():
+def test_a_null_body_decodes_as_an_empty_object():
     assert to_struct(None, Whole) == Whole()
 
 
@@ -43,21 +43,21 @@ def test_null_is_an_object_that_says_nothing():
         ({"Config": {"a": [1, 1e999]}}, "Config.a[1]"),
     ],
 )
-def test_the_place_is_named_from_the_outside_in(value, where):
+def test_a_decoding_error_names_the_path_of_the_bad_field(value, where):
     assert f"request body at {where}: found" in refusal(value)
 
 
-def test_a_long_place_is_cut():
+def test_a_long_field_path_is_truncated_in_the_error():
     text = refusal({"ByName": {"k" * 100_000: 1}})
 
     assert len(text) < WHERE_CHARACTERS_MAX + 100
 
 
-def test_an_empty_map_is_none():
+def test_an_empty_map_decodes_as_none():
     assert to_struct({"Part": {"Meta": {}}}, Whole) == Whole(part=Part())
 
 
-def test_a_map_of_texts_may_have_nulls():
+def test_null_in_a_string_map_decodes_as_an_empty_string():
     sent = {"Part": {"Meta": {"a": None, "b": "x"}}}
 
     assert to_struct(sent, Whole) == Whole(part=Part(meta={"a": "", "b": "x"}))
@@ -79,9 +79,9 @@ PARTS = st.builds(
         by_name=st.none() | st.dictionaries(st.text(), PARTS, min_size=1, max_size=3),
     )
 )
-def test_what_is_sent_as_we_write_it_is_what_it_was(whole):
+def test_a_request_body_survives_the_json_round_trip(whole):
     assert to_struct(msgspec.json.decode(encode_json(whole)), Whole) == whole
 
 
-def test_the_last_spelling_of_a_key_that_has_a_value_counts():
+def test_among_keys_that_differ_in_case_the_last_non_null_value_wins():
     assert value_at({"ID": "a", "id": "b", "Id": None}, "ID") == "b"

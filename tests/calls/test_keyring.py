@@ -94,7 +94,7 @@ async def test_a_key_encrypts_nothing_until_a_majority_has_it_on_disk(servers):
     assert await servers.keyrings["c"].decrypt(variable) == ITEMS
 
 
-async def test_a_key_that_no_variable_uses_yet_is_not_made_again(servers):
+async def test_another_server_reuses_a_key_that_no_variable_uses_yet(servers):
     first = await servers.keyrings["a"].cipher_for_writing()
 
     await servers.write("b")
@@ -102,7 +102,9 @@ async def test_a_key_that_no_variable_uses_yet_is_not_made_again(servers):
     assert servers.files() == [first.line] * 3
 
 
-async def test_members_that_change_before_the_commit_need_their_own_majority(servers):
+async def test_a_membership_change_requires_a_majority_to_confirm_the_key_again(
+    servers,
+):
     keyring = servers.keyrings["a"]
     cipher = await keyring.cipher_for_writing()
     servers.down = {"b", "c"}
@@ -118,7 +120,7 @@ async def test_members_that_change_before_the_commit_need_their_own_majority(ser
     assert servers.files()[1] == cipher.line
 
 
-async def test_a_key_that_is_made_during_a_change_of_members_is_handed_on_too(servers):
+async def test_a_key_made_during_a_membership_change_reaches_the_new_member(servers):
     await servers.write("a")
     newer = Cipher(bytes(32))
 
@@ -129,7 +131,9 @@ async def test_a_key_that_is_made_during_a_change_of_members_is_handed_on_too(se
     assert newer.line in servers.files()[2]
 
 
-async def test_first_writes_at_all_servers_at_once_are_readable_on_each_alone(servers):
+async def test_concurrent_first_variables_can_be_decrypted_by_each_server_alone(
+    servers,
+):
     variables = await asyncio.gather(*(servers.write(name, name) for name in "abc"))
     servers.down = set("abc")
 
@@ -192,7 +196,7 @@ async def test_a_damaged_key_is_not_used_but_fetched_again(servers):
     assert line in servers.files()[0].splitlines(keepends=True)
 
 
-async def test_a_backup_on_one_server_opens_variables_on_all(servers):
+async def test_a_keyring_restored_on_one_server_lets_a_peer_decrypt_variables(servers):
     variable = await servers.write("a")
     backup = servers.files()[0]
     for name in "abc":
@@ -234,7 +238,7 @@ def real_disk(servers, tmp_path):
 
 
 @pytest.mark.usefixtures("real_disk")
-async def test_no_variable_is_written_until_the_name_of_the_keyring_is_durable(servers):
+async def test_no_variable_is_written_until_the_keyrings_directory_is_synced(servers):
     servers.keyrings = {"a": servers.keyrings["a"]}
 
     with failing_directory_syncs():
@@ -319,7 +323,7 @@ async def test_a_keyring_whose_sync_has_failed_is_written_anew(servers, tmp_path
     assert file.read_bytes() == OLD_KEY
 
 
-async def test_the_doubt_about_a_keyring_lasts_until_it_is_written_anew(
+async def test_after_a_failed_sync_no_key_is_confirmed_until_the_keyring_is_rewritten(
     servers, real_disk, tmp_path, monkeypatch
 ):
     def refuse(*_):
@@ -360,9 +364,7 @@ async def test_a_key_can_be_added_by_hand_to_a_keyring_that_cannot_be_replaced(
 
 
 @pytest.mark.usefixtures("real_disk")
-async def test_a_keyring_whose_new_name_was_not_synced_is_written_anew(
-    servers, tmp_path
-):
+async def test_a_keyring_is_rewritten_after_a_failed_directory_sync(servers, tmp_path):
     keyring = servers.keyrings["a"]
     await keyring.answer(OLD_KEY)
     with failing_directory_syncs(), pytest.raises(NoLeaderError):
@@ -407,7 +409,7 @@ async def test_a_keyring_whose_erasure_was_not_synced_is_written_anew(
     assert file.stat().st_ino != doubtful
 
 
-async def test_what_is_no_key_stays_in_the_file(servers):
+async def test_an_invalid_line_in_the_keyring_file_is_preserved(servers):
     servers.disks["a"].replace_file(KEYRING_FILE, b"a typing error")
 
     await servers.write("a")
@@ -424,7 +426,7 @@ async def writers_amid_an_exchange(servers, *deadlines_s):
     return writers
 
 
-async def test_writes_that_come_together_share_one_exchange(servers):
+async def test_concurrent_writes_share_one_key_exchange(servers):
     await servers.write("a")
     servers.asked.clear()
 
@@ -433,7 +435,7 @@ async def test_writes_that_come_together_share_one_exchange(servers):
     assert servers.asked == ["b", "c"]
 
 
-async def test_a_write_does_not_trust_an_exchange_that_began_before_it(servers):
+async def test_a_write_does_not_rely_on_a_key_exchange_that_began_earlier(servers):
     await servers.write("a")
     early = await writers_amid_an_exchange(servers, 0.0)
     servers.wipe("b")
@@ -448,7 +450,9 @@ async def test_a_write_does_not_trust_an_exchange_that_began_before_it(servers):
 
 @pytest.mark.parametrize("cancelled", [0, 1])
 @pytest.mark.parametrize("turns", [1, 4])
-async def test_a_cancelled_writer_fails_no_other(servers, cancelled, turns):
+async def test_a_cancelled_writer_does_not_fail_concurrent_writers(
+    servers, cancelled, turns
+):
     await servers.write("a")
     writers = [asyncio.create_task(servers.write("a", path)) for path in "xyz"]
     for _ in range(turns):
@@ -459,7 +463,7 @@ async def test_a_cancelled_writer_fails_no_other(servers, cancelled, turns):
     assert all(await asyncio.gather(*writers))
 
 
-async def test_writers_of_one_exchange_keep_their_own_deadlines(servers):
+async def test_writers_that_share_a_key_exchange_keep_their_own_deadlines(servers):
     await servers.write("a")
     servers.down = {"b", "c"}
     hasty, patient = await writers_amid_an_exchange(servers, 0.0, 5.0)
@@ -472,7 +476,7 @@ async def test_writers_of_one_exchange_keep_their_own_deadlines(servers):
     assert patient.result()
 
 
-async def test_a_shared_exchange_is_judged_by_the_members_at_its_end(servers):
+async def test_a_key_exchange_needs_a_majority_of_the_members_as_of_its_end(servers):
     await servers.write("a")
     writers = await writers_amid_an_exchange(servers, 0.0, 0.0)
 

@@ -17,13 +17,13 @@ def is_met(need, rules, **query):
 
 
 @pytest.mark.parametrize("need", LOOKING, ids=lambda need: need.name)
-def test_a_management_token_meets_every_need_but_to_be_a_nodes_agent(need):
+def test_a_management_token_has_every_permission_except_a_nodes_own_secret(need):
     is_met = need is not permissions.OWN_AGENT
 
     assert need.is_met(ALL, {}) == need.is_met(ALL, {"namespace": "*"}) == is_met
 
 
-def test_without_rights_only_a_few_needs_are_met_and_these_show_nothing():
+def test_a_token_without_rights_passes_only_three_known_permission_checks():
     """What topics take is asked for by the handler, which knows them."""
     met = {need.name for need in LOOKING if need.is_met and need.is_met(NOTHING, {})}
 
@@ -34,7 +34,7 @@ def test_without_rights_only_a_few_needs_are_met_and_these_show_nothing():
     }
 
 
-def test_what_agents_do_and_what_is_open_look_at_no_token():
+def test_only_open_and_node_secret_permissions_ignore_the_acl_token():
     blind = {need.name for need in NEEDS if need.is_met is None}
 
     assert blind == {"open", "node secret"}
@@ -64,7 +64,9 @@ def test_what_agents_do_and_what_is_open_look_at_no_token():
         (permissions.NODE_READ, 'namespace "*" { policy = "write" }', False),
     ],
 )
-def test_levels_meet_what_they_are_for(need, reading, writing):
+def test_node_agent_and_operator_policies_grant_only_their_own_permissions(
+    need, reading, writing
+):
     assert is_met(need, reading) is writing
 
 
@@ -87,13 +89,13 @@ READER = 'namespace "team" { policy = "read" }'
         (permissions.ALLOCATION_LIFECYCLE, 'namespace "team" { capabilities = ["alloc-lifecycle"] }', "", True),
     ],
 )  # fmt: skip
-def test_a_capability_counts_in_the_namespace_that_is_asked_for(
+def test_a_capability_is_checked_in_the_requested_namespace(
     need, rules, namespace, expected
 ):
     assert is_met(need, rules, namespace=namespace) is expected
 
 
-def test_the_secret_of_a_node_does_only_where_it_says_so():
+def test_only_the_listed_permissions_accept_a_node_secret():
     assert {need.name for need in NEEDS if need.agents is Agents.ANY} == {
         "node:read",
         "namespace:read-job (the allocation's)",
@@ -105,7 +107,7 @@ def test_the_secret_of_a_node_does_only_where_it_says_so():
     ]
 
 
-def test_an_agent_may_read_what_there_is_and_nothing_more():
+def test_a_node_agent_may_read_jobs_but_not_submit_jobs_or_read_nodes():
     assert permissions.OF_AGENTS.allows_namespace("team", READ_JOB)
     assert not permissions.OF_AGENTS.allows_namespace("team", SUBMIT_JOB)
     assert not permissions.OF_AGENTS.allows_node_read

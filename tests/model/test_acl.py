@@ -52,7 +52,7 @@ def test_a_policy_has_nomads_hash(told):
     assert text_hash(policy_hash(policy)) == told["Hash"]
 
 
-def test_whatever_a_user_writes_has_its_part_in_the_hash():
+def test_policy_and_role_links_change_the_hash_of_a_token_or_role():
     token = ACLToken(name="a", type="client", policies=("p",))
     linked = msgspec.structs.replace(token, roles=(RoleLink(id="r", name="x"),))
     role = ACLRole(name="a", policies=(PolicyLink(name="p"),))
@@ -82,7 +82,7 @@ def test_a_role_is_spelt_as_nomad_spells_it():
 @pytest.mark.parametrize(
     ("expires_ns", "is_expired"), [(0, False), (99, True), (100, True), (101, False)]
 )
-def test_a_token_ends_when_its_time_has_come(expires_ns, is_expired):
+def test_a_token_is_expired_from_its_expiration_time_on(expires_ns, is_expired):
     token = ACLToken(expiration_time=Timestamp(expires_ns))
 
     assert token.is_expired(100) is is_expired
@@ -104,14 +104,14 @@ def test_a_token_ends_when_its_time_has_come(expires_ns, is_expired):
         "\ud800" * 36,
     ],
 )
-def test_what_is_no_uuid_has_no_form(text):
+def test_a_malformed_uuid_has_no_canonical_form(text):
     assert canonical_uuid(text) is None
 
 
 @given(st.uuids())
-def test_a_uuid_is_the_same_in_either_case(uuid):
+def test_the_canonical_form_of_a_uuid_is_lower_case(uuid):
     assert canonical_uuid(str(uuid).upper()) == canonical_uuid(str(uuid)) == str(uuid)
 
 
-def test_a_secret_of_any_text_has_a_digest():
+def test_a_secret_with_a_lone_surrogate_has_its_own_digest():
     assert secret_digest("\udcff") != secret_digest("ÿ")

@@ -39,7 +39,7 @@ SERVICE, BATCH, SYSTEM = JobType.SERVICE, JobType.BATCH, JobType.SYSTEM
         ("unknown", False),
     ],
 )
-def test_an_agent_reports_an_allocation_over(client, is_terminal):
+def test_complete_failed_and_lost_are_the_terminal_client_statuses(client, is_terminal):
     assert Allocation(client_status=client).is_client_terminal is is_terminal
 
 
@@ -56,7 +56,9 @@ def test_an_agent_reports_an_allocation_over(client, is_terminal):
         (BATCH, "running", "stop", False),
     ],
 )
-def test_it_is_finished_when_both_sides_say_so(kind, client, desired, is_finished):
+def test_an_allocation_is_finished_when_client_terminal_and_stopped_or_batch(
+    kind, client, desired, is_finished
+):
     allocation = Allocation(job_type=kind, client_status=client, desired_status=desired)
 
     assert allocation.is_finished is is_finished
@@ -82,13 +84,13 @@ RESOURCES = AllocatedResources(
 )
 
 
-def test_the_sum_has_all_tasks_and_what_they_share():
+def test_legacy_total_resources_add_up_task_and_shared_resources():
     assert legacy_sum(RESOURCES) == LegacyResources(
         cpu=120, memory_mb=74, memory_max_mb=74, disk_mb=300, networks=[SHARED, OWN]
     )
 
 
-def test_what_is_shared_is_disk_and_networks():
+def test_legacy_shared_resources_are_disk_and_networks():
     assert legacy_shared(RESOURCES) == LegacyResources(disk_mb=300, networks=[SHARED])
 
 
@@ -99,7 +101,7 @@ def test_tasks_have_no_disk_of_their_own():
     }
 
 
-def test_no_networks_are_none():
+def test_legacy_resources_without_networks_have_null_networks():
     assert all_networks(AllocatedResources()) == ()
     assert legacy_sum(AllocatedResources()).networks is None
 
@@ -129,11 +131,13 @@ def after(*times):
         (ReschedulePolicy(unlimited=True), after(990, 991, 992), True),
     ],
 )
-def test_attempts_count_within_the_interval(policy, allocation, expected):
+def test_only_reschedule_attempts_within_the_interval_count(
+    policy, allocation, expected
+):
     assert has_attempts_left(policy, allocation, NOW_NS) is expected
 
 
-def test_room_would_help_unless_every_node_was_filtered():
+def test_a_placement_is_ruled_out_only_if_nodes_were_filtered_and_none_exhausted():
     assert AllocMetric(nodes_filtered=1).is_ruled_out
     assert not AllocMetric(nodes_filtered=1, nodes_exhausted=1).is_ruled_out
     assert not AllocMetric().is_ruled_out

@@ -223,7 +223,7 @@ COMMANDS = {
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("tag", COMMANDS)
-def test_a_command_reads_back_by_its_tag(tag):
+def test_every_command_round_trips_with_its_wire_tag(tag):
     content = MSGPACK.encode(COMMANDS[tag])
 
     assert msgspec.msgpack.decode(content)["type"] == tag
@@ -231,7 +231,7 @@ def test_a_command_reads_back_by_its_tag(tag):
 
 
 @pytest.mark.parametrize("tag", COMMANDS)
-def test_the_log_has_subjects_for_a_command_and_each_of_its_nodes_among_them(tag):
+def test_a_commands_log_subjects_include_its_nodes(tag):
     """A new command may need a row in `_FURTHER` of replication/subjects.py."""
     command = COMMANDS[tag]
     has_none = tag.startswith(("restore.", "node_rule.budget", "acl.one_time.use"))
@@ -245,7 +245,7 @@ def test_the_log_has_subjects_for_a_command_and_each_of_its_nodes_among_them(tag
         assert (KEY[:8] in subjects) == (KEY.encode() in MSGPACK.encode(command))
 
 
-def test_every_command_is_here():
+def test_every_command_type_has_an_example():
     assert_rows(
         "COMMANDS in tests/model/test_command.py",
         map(type, COMMANDS.values()),
@@ -254,7 +254,7 @@ def test_every_command_is_here():
     )
 
 
-def test_a_version_that_this_code_does_not_know_is_no_command():
+def test_a_command_that_raises_the_state_to_an_unknown_version_fails_to_decode():
     """A server that went on without its rules would make another state."""
     command = c.RaiseVersion(at_ns=1, version=LATEST_VERSION + 1)
 
@@ -262,7 +262,7 @@ def test_a_version_that_this_code_does_not_know_is_no_command():
         DECODER.decode(MSGPACK.encode(command))
 
 
-def test_what_is_usual_is_not_written():
+def test_an_encoded_command_omits_fields_with_default_values():
     content = msgspec.msgpack.decode(MSGPACK.encode(COMMANDS["node.drain"]))
 
     assert content.keys() == {"type", "at_ns", "key", "strategy", "seed"}
@@ -270,14 +270,14 @@ def test_what_is_usual_is_not_written():
 
 
 @pytest.mark.parametrize("tag", ["node.explode", "", None])
-def test_an_unknown_tag_is_not_passed_over(tag):
+def test_a_command_with_an_unknown_tag_fails_to_decode(tag):
     content = msgspec.msgpack.encode({"type": tag, "at_ns": 1, "key": KEY})
 
     with pytest.raises(msgspec.ValidationError):
         DECODER.decode(content)
 
 
-def test_a_command_without_its_time_is_none():
+def test_a_command_without_a_timestamp_fails_to_decode():
     content = msgspec.msgpack.encode({"type": "node.evaluate", "key": KEY, "seed": b""})
 
     with pytest.raises(msgspec.ValidationError, match="at_ns"):

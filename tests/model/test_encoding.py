@@ -29,7 +29,7 @@ def test_json_is_compact_and_spelt_as_nomad_spells_it():
     )
 
 
-def test_no_time_is_null():
+def test_an_unset_timestamp_is_null_in_json():
     assert b'"Timestamp":null' in encode_json(NodeEvent())
 
 
@@ -46,7 +46,7 @@ def test_times_are_read_from_json(value, time):
 
 
 @pytest.mark.parametrize("ns", [TIME_NS_MIN, TIME_NS_MAX, NOW_NS + DEADLINE_NS_MAX])
-def test_the_first_and_the_last_time_can_be_kept(ns):
+def test_the_earliest_and_latest_timestamps_survive_the_round_trip(ns):
     """What is shown must be readable: a drain may end in 290 years."""
     time = from_json_value(Timestamp, format_rfc3339(ns))
 
@@ -54,13 +54,13 @@ def test_the_first_and_the_last_time_can_be_kept(ns):
 
 
 @pytest.mark.parametrize("ns", [TIME_NS_MIN - 1, TIME_NS_MAX + 1])
-def test_a_time_that_cannot_be_kept_is_refused(ns):
+def test_a_timestamp_out_of_range_is_refused(ns):
     with pytest.raises(ValueError, match="time out of range"):
         from_json_value(Timestamp, format_rfc3339(ns))
 
 
 @pytest.mark.parametrize("value", [5, "yesterday", True, [], "9999-01-01T00:00:00Z"])
-def test_what_is_no_time_is_refused(value):
+def test_an_invalid_json_timestamp_is_refused(value):
     with pytest.raises(ValueError, match="time"):
         from_json_value(Timestamp, value)
 
@@ -69,20 +69,20 @@ def test_msgpack_reads_back_what_it_wrote():
     assert msgpack_decoder(NodeEvent).decode(MSGPACK.encode(EVENT)) == EVENT
 
 
-def test_msgpack_does_not_show_the_order_of_a_map():
+def test_msgpack_encoding_does_not_depend_on_the_order_of_a_map():
     other = msgspec.structs.replace(EVENT, details={"a": "1", "b": "2"})
 
     assert MSGPACK.encode(other) == MSGPACK.encode(EVENT)
 
 
-def test_a_time_that_is_no_number_is_refused():
+def test_a_non_numeric_msgpack_timestamp_is_refused():
     content = msgspec.msgpack.encode({"Timestamp": "now"})
 
     with pytest.raises(msgspec.ValidationError, match="expected nanoseconds"):
         msgpack_decoder(NodeEvent).decode(content)
 
 
-def test_types_that_nobody_thought_of_fail_loudly():
+def test_encoding_or_decoding_an_unsupported_type_raises():
     """Not `repr`, not a dictionary: bytes that nobody could read back are no bytes."""
     with pytest.raises(NotImplementedError):
         encode_json(object())
@@ -94,14 +94,14 @@ def test_types_that_nobody_thought_of_fail_loudly():
         msgpack_decoder(complex).decode(MSGPACK.encode(1))
 
 
-def test_a_secret_is_kept_and_is_not_shown():
+def test_a_secret_is_kept_in_msgpack_and_redacted_in_json():
     secret = Secret("hidden")
 
     assert msgpack_decoder(Secret).decode(MSGPACK.encode(secret)) == secret
     assert encode_json({"SecretID": secret}) == b'{"SecretID":"<redacted>"}'
 
 
-def test_what_is_no_text_is_no_secret():
+def test_a_secret_that_is_not_a_string_fails_to_decode():
     with pytest.raises(msgspec.ValidationError, match="expected a secret, found int"):
         msgpack_decoder(Secret).decode(MSGPACK.encode(5))
 

@@ -125,14 +125,14 @@ EVENTS = {
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("tag", EVENTS)
-def test_an_event_reads_back_by_its_tag(tag):
+def test_every_event_round_trips_with_its_wire_tag(tag):
     content = MSGPACK.encode(EVENTS[tag])
 
     assert msgspec.msgpack.decode(content)["type"] == tag
     assert msgpack_decoder(e.Event).decode(content) == EVENTS[tag]
 
 
-def test_every_event_is_here():
+def test_every_event_type_has_an_example():
     assert_rows(
         "EVENTS in tests/model/test_event.py",
         map(type, EVENTS.values()),

@@ -30,7 +30,7 @@ def test_a_system_job_runs_in_its_datacenters_until_stopped(
     ("pool", "is_for_it"),
     [("all", True), ("gpu", True), ("default", False), ("", False)],
 )
-def test_a_job_is_for_the_nodes_of_its_pool(pool, is_for_it):
+def test_a_job_targets_only_nodes_of_its_node_pool(pool, is_for_it):
     job = Job(type=JobType.SYSTEM, datacenters=("dc1",), node_pool=pool)
     node = Node(datacenter="dc1", node_pool="gpu")
 

@@ -66,7 +66,7 @@ def with_device(**fields):
         pytest.param(WITH_GPU, "v1:3952190679390530442", id="device"),
     ],
 )  # fmt: skip
-def test_the_number_is_nomads(node, expected):
+def test_the_computed_class_equals_nomads(node, expected):
     assert compute_class(node) == expected
 
 
@@ -88,7 +88,7 @@ def test_the_number_is_nomads(node, expected):
         pytest.param(replace(A, attributes=dict(reversed(ATTRIBUTES.items()))), id="order"),
     ],
 )  # fmt: skip
-def test_what_a_scheduler_need_not_know_does_not_count(node):
+def test_the_computed_class_ignores_unique_and_irrelevant_node_fields(node):
     assert compute_class(node) == A_CLASS
 
 
@@ -105,11 +105,11 @@ def test_what_a_scheduler_need_not_know_does_not_count(node):
         pytest.param(replace(A, node_pool="gpu"), id="pool"),
     ],
 )  # fmt: skip
-def test_what_a_scheduler_looks_at_counts(node):
+def test_the_computed_class_changes_with_fields_that_constraints_use(node):
     assert compute_class(node) != A_CLASS
 
 
-def test_each_part_of_a_device_counts():
+def test_each_part_of_a_device_changes_the_computed_class():
     unlike = [
         WITH_GPU,
         with_device(vendor="w"),
@@ -139,12 +139,12 @@ def test_each_part_of_a_device_counts():
         pytest.param(with_device(instances=[DeviceInstance(id="i")]), id="instances"),
     ],
 )  # fmt: skip
-def test_instances_and_unique_attributes_of_a_device_do_not_count(node):
+def test_the_computed_class_ignores_instances_and_unique_attributes_of_a_device(node):
     assert compute_class(node) == compute_class(WITH_GPU)
 
 
 @pytest.mark.parametrize("length", [127, 128, 129, 4096])
-def test_a_text_counts_to_its_last_character(length):
+def test_the_last_character_of_a_long_meta_value_changes_the_computed_class(length):
     """Short texts are remembered with their hash, long ones are not."""
     text = "x" * length
     classes = {
@@ -159,10 +159,10 @@ def test_a_text_counts_to_its_last_character(length):
 
 
 @pytest.mark.parametrize("text", ["a", "gpu-1_B", "x" * 128])
-def test_letters_digits_hyphens_and_underscores_make_a_name(text):
+def test_a_pool_name_may_have_letters_digits_hyphens_and_underscores(text):
     assert is_pool_name(text)
 
 
 @pytest.mark.parametrize("text", ["", "x" * 129, "a b", "é", "a/b", "gpu\n", "*"])
-def test_nothing_else_does(text):
+def test_an_empty_or_long_pool_name_or_one_with_other_characters_is_invalid(text):
     assert not is_pool_name(text)

@@ -30,7 +30,7 @@ BAD_BYTE = f"{LOOKUP}Invalid UUID: encoding/hex: invalid byte: "
         ("--" + KEY + "00", KEY + "00"),
     ],
 )
-def test_hyphens_may_stand_anywhere(text, key):
+def test_hyphens_may_stand_anywhere_in_a_node_id(text, key):
     assert node_key(text) == key
 
 
@@ -46,7 +46,7 @@ def test_hyphens_may_stand_anywhere(text, key):
         ("---" + KEY + "0", "Input (without hyphens) must be even length"),
     ],
 )
-def test_what_is_no_id_is_refused(text, error):
+def test_a_malformed_node_id_is_refused(text, error):
     with pytest.raises(RequestError) as caught:
         node_key(text)
 
@@ -64,7 +64,7 @@ def test_what_is_no_id_is_refused(text, error):
         ("\x7f", "U+007F"),
     ],
 )
-def test_the_first_bad_byte_is_named(byte, shown):
+def test_the_error_for_a_node_id_names_the_first_non_hex_byte(byte, shown):
     with pytest.raises(RequestError) as caught:
         node_key("----" + KEY[:10] + byte + "y" + KEY[12:])
 
@@ -74,7 +74,7 @@ def test_the_first_bad_byte_is_named(byte, shown):
 @pytest.mark.parametrize(
     ("text", "shown"), [("ä", "U+00C3 'Ã'"), ("a\udcff", "U+00FF 'ÿ'")]
 )
-def test_text_outside_ascii_is_named_byte_by_byte(text, shown):
+def test_the_error_for_a_non_ascii_prefix_names_a_byte_and_not_a_character(text, shown):
     with pytest.raises(RequestError) as caught:
         node_key_prefix(text)
 
@@ -94,7 +94,7 @@ def test_text_outside_ascii_is_named_byte_by_byte(text, shown):
         (ID, KEY),
     ],
 )
-def test_a_prefix_is_the_start_of_keys(text, prefix):
+def test_a_node_id_prefix_is_lower_cased_and_stripped_of_hyphens(text, prefix):
     assert node_key_prefix(text) == prefix
 
 
@@ -107,7 +107,7 @@ def test_a_prefix_is_the_start_of_keys(text, prefix):
         ("ä" * 19, "Invalid UUID length. UUID have 36 characters; got 38"),
     ],
 )
-def test_what_is_no_prefix_is_refused(text, error):
+def test_a_malformed_node_id_prefix_is_refused(text, error):
     with pytest.raises(RequestError) as caught:
         node_key_prefix(text)
 
@@ -117,7 +117,7 @@ def test_what_is_no_prefix_is_refused(text, error):
 @pytest.mark.sweep
 @settings(max_examples=50)
 @given(st.text() | st.text(alphabet="0123456789abcdefABCDEF-", max_size=40))
-def test_any_text_is_a_key_or_refused(text):
+def test_any_text_as_a_node_id_yields_a_hex_key_or_a_request_error(text):
     for read in (node_key, node_key_prefix):
         try:
             key = read(text)
@@ -141,17 +141,17 @@ def test_any_text_is_a_key_or_refused(text):
         ("0" * 34, "0" * 34),
     ],
 )
-def test_a_prefix_of_a_record_has_its_hyphens_where_ids_have_them(text, prefix):
+def test_a_record_id_prefix_gets_hyphens_at_the_uuid_positions(text, prefix):
     assert record_id_prefix(text, "alloc") == prefix
 
 
-def test_an_id_of_a_record_is_in_the_form_that_records_have():
+def test_a_record_id_is_normalized_to_a_lower_case_uuid():
     assert record_id(ID.upper(), "eval") == ID
     # Fewer hyphens leave room for too many digits: no record is called so.
     assert record_id("0" * 36, "eval") == "0" * 36
 
 
-def test_what_is_no_id_of_a_record_says_of_which_kind():
+def test_the_error_for_a_malformed_record_id_names_the_kind_of_record():
     with pytest.raises(RequestError, match=r"^alloc lookup failed: index error: UUID"):
         record_id("f747", "alloc")
     with pytest.raises(RequestError, match=r"^eval lookup failed: index error: Input"):
@@ -175,5 +175,5 @@ def test_what_is_no_id_of_a_record_says_of_which_kind():
         ("\udcff", None),
     ],
 )
-def test_what_is_typed_of_an_id_is_digits_or_nothing(text, digits):
+def test_a_partial_id_yields_its_hex_digits_or_none_if_malformed(text, digits):
     assert typed_digits(text) == digits

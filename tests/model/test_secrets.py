@@ -19,13 +19,13 @@ def test_a_secret_is_redacted_at_any_depth_and_the_rest_stays():
     assert shown.tokens == (TokenWrite(token, REDACTED), TokenWrite(token))
 
 
-def test_the_piece_of_a_restore_is_redacted_since_it_has_the_tokens():
+def test_a_snapshot_chunk_in_a_restore_command_is_redacted():
     command = AddRestorePiece(at_ns=1, restore_id="r", number=3, piece=b"s3cr3t")
 
     assert redacted(command).piece == REDACTED
 
 
-def test_what_is_left_without_secrets_still_decodes():
+def test_an_event_stripped_of_its_secrets_still_decodes():
     event = ACLTokenUpserted(ACLToken(), Secret("s3cr3t"))
     command = register(registration(N1))
 
@@ -35,7 +35,7 @@ def test_what_is_left_without_secrets_still_decodes():
     assert without_secrets(command).registrations[0].secret_sha256 == b""
 
 
-def test_no_field_is_only_named_like_a_secret():
+def test_fields_named_secret_have_the_secret_type_except_two_known_fields():
     named = [
         (kind.__name__, field.name)
         for kind in records_in(Command | Event)

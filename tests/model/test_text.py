@@ -21,7 +21,7 @@ YEAR_9999_NS = 253_402_300_799 * 10**9
 
 
 @given(st.integers(min_value=-62_000_000_000, max_value=253_402_300_799))
-def test_the_calendar_is_the_standard_one(seconds):
+def test_rfc3339_dates_agree_with_pythons_datetime(seconds):
     expected = (EPOCH + timedelta(seconds=seconds)).strftime("%m-%dT%H:%M:%SZ")
 
     text = format_rfc3339(seconds * 10**9)
@@ -33,7 +33,7 @@ def test_the_calendar_is_the_standard_one(seconds):
 
 
 @given(st.integers(min_value=1, max_value=YEAR_9999_NS))
-def test_a_text_reads_back_to_the_same_nanosecond(ns):
+def test_an_rfc3339_time_round_trips_to_the_nanosecond(ns):
     text = format_rfc3339(ns)
 
     assert text is not None
@@ -50,7 +50,7 @@ def test_a_text_reads_back_to_the_same_nanosecond(ns):
         (1_566_814_982 * 10**9, "2019-08-26T10:23:02Z"),
     ],
 )
-def test_trailing_zeros_are_dropped_and_zero_is_none(ns, text):
+def test_rfc3339_formatting_drops_trailing_zeros_and_gives_none_for_time_zero(ns, text):
     assert format_rfc3339(ns) == text
 
 
@@ -64,7 +64,7 @@ def test_trailing_zeros_are_dropped_and_zero_is_none(ns, text):
         ("0001-01-01T00:00:00Z", None),
     ],
 )
-def test_offsets_and_letter_case_are_read(text, utc):
+def test_rfc3339_parsing_accepts_zone_offsets_and_lower_case(text, utc):
     assert format_rfc3339(parse_rfc3339(text)) == utc
 
 
@@ -87,7 +87,7 @@ def test_offsets_and_letter_case_are_read(text, utc):
         "x" * 10_000,
     ],
 )
-def test_what_is_no_time_is_refused(text):
+def test_a_malformed_rfc3339_time_is_refused(text):
     with pytest.raises(ValueError, match=r"time|day"):
         parse_rfc3339(text)
 
@@ -126,7 +126,7 @@ S = 1_000_000_000
         ("2562047h47m16.854775807s", (1 << 63) - 1),
     ],
 )
-def test_a_duration_is_read(text, ns):
+def test_a_go_duration_is_parsed_to_nanoseconds(text, ns):
     assert parse_duration_ns(text) == ns
 
 
@@ -144,7 +144,7 @@ def test_a_duration_is_read(text, ns):
         ("٣s", 'time: invalid duration "٣s"'),
     ],
 )
-def test_what_is_no_duration_is_named_in_gos_words(text, complaint):
+def test_a_malformed_duration_gets_gos_error_message(text, complaint):
     with pytest.raises(ValueError, match="time:") as caught:
         parse_duration_ns(text)
 
@@ -154,13 +154,13 @@ def test_what_is_no_duration_is_named_in_gos_words(text, complaint):
 @pytest.mark.parametrize(
     "text", ["s", "1S", "--1s", "1e3s", "2562048h", "1" * 65 + "s", "0x1s", "1s1"]
 )
-def test_what_is_no_duration_is_refused(text):
+def test_a_malformed_duration_is_refused(text):
     with pytest.raises(ValueError, match="duration"):
         parse_duration_ns(text)
 
 
 @given(st.text(alphabet="0123456789.hmsnu+-", max_size=70))
-def test_a_duration_is_a_number_or_an_error(text):
+def test_parsing_any_text_as_a_duration_gives_an_integer_or_a_value_error(text):
     with suppress(ValueError):
         assert isinstance(parse_duration_ns(text), int)
 
@@ -176,7 +176,7 @@ def test_a_duration_is_a_number_or_an_error(text):
         (3_600 * S, "1h0m0s"),
     ],
 )
-def test_a_duration_is_written(ns, text):
+def test_a_duration_is_formatted_as_in_go(ns, text):
     assert format_duration(ns) == text
 
 
@@ -207,7 +207,7 @@ def test_a_duration_is_written(ns, text):
         ("prod-*", "production", False),
     ],
 )
-def test_stars_stand_for_any_run(label, name, is_match):
+def test_a_star_in_a_glob_matches_any_run_of_characters(label, name, is_match):
     assert Glob(label).matches(name) is is_match
 
 
@@ -223,7 +223,7 @@ def matches_slowly(label, name):
 
 
 @given(st.text("ab*", max_size=7), st.text("ab", max_size=8))
-def test_a_glob_matches_what_its_definition_says(label, name):
+def test_glob_matching_agrees_with_a_reference_implementation(label, name):
     if "*" in label:
         assert Glob(label).matches(name) is matches_slowly(label, name)
 

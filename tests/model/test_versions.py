@@ -59,7 +59,7 @@ def test_no_newer_field_is_in_a_record_that_is_encoded_by_position():
         assert not any("Since(" in repr(field.type) for field in fields_of(kind)), kind
 
 
-def test_a_users_command_needs_the_version_of_the_fields_that_it_sets():
+def test_a_users_command_needs_the_state_version_of_the_fields_that_it_sets():
     def needed(**fields):
         return DeregisterJob(at_ns=1, key=("a", "b"), seed=b"", **fields).version_needed
 
@@ -67,7 +67,7 @@ def test_a_users_command_needs_the_version_of_the_fields_that_it_sets():
     assert register(registration(N1, cgroup_parent="/nomad")).version_needed == 0
 
 
-def test_newer_fields_are_reset_at_every_depth_and_the_others_stay():
+def test_stripping_newer_fields_resets_them_at_every_depth_and_keeps_older_fields():
     def command(resources, **fields):
         node = msgspec.convert({"NodeResources": resources}, Node)
         return register(registration(N1, node_resources=node.node_resources, **fields))
@@ -97,7 +97,7 @@ def test_newer_fields_are_reset_at_every_depth_and_the_others_stay():
         ({"Lifecycle": {"Hook": "prestart"}}, 4),
     ],
 )
-def test_only_a_job_that_would_lose_something_waits_for_the_upgrade(task, version):
+def test_a_job_needs_a_newer_state_version_only_if_it_uses_newer_fields(task, version):
     job = complete_job({"Datacenters": ["dc1"], "TaskGroups": [{"Tasks": [task]}]})
 
     assert RegisterJob(at_ns=1, job=job, seed=b"").version_needed == version

@@ -28,7 +28,7 @@ def test_an_entry_body_survives_the_round_trip():
     assert entries.decode_body(entries.encode_formation(formation)) == formation
 
 
-def test_an_election_and_a_configuration_say_when_they_were_appended():
+def test_election_and_configuration_entries_carry_their_append_time():
     election = entries.encode_election("A", 5)
     configuration = entries.encode_configuration(Configuration(()), 6)
 
@@ -38,7 +38,7 @@ def test_an_election_and_a_configuration_say_when_they_were_appended():
 
 
 @pytest.mark.parametrize("ends_outage", [False, True])
-def test_an_election_says_whether_it_ends_an_outage(ends_outage):
+def test_an_election_entry_records_whether_it_ends_an_outage(ends_outage):
     election = entries.encode_election("A", 5, ends_outage=ends_outage)
 
     assert entries.has_ended_outage(election) is ends_outage
@@ -64,7 +64,7 @@ def test_a_command_entry_carries_its_origin_floor_and_idempotency_key():
     assert envelope.request() == Request(ORIGIN, 5, key)
 
 
-def test_an_entry_from_before_requests_were_remembered_is_read():
+def test_an_old_entry_without_floor_and_idempotency_key_is_decoded():
     body = b"\x00" + MSGPACK.encode([ORIGIN, COMMAND])
 
     envelope = entries.decode_body(body)
@@ -80,7 +80,7 @@ def test_an_undecodable_body_is_a_journal_error(body):
         entries.decode_body(body)
 
 
-def test_a_body_nested_without_end_is_an_error():
+def test_a_too_deeply_nested_body_is_a_journal_error():
     with pytest.raises(JournalError):
         entries.decode_body(b"\x00" + b"\x91" * 5000 + b"\xc0")
     with pytest.raises(JournalError):
@@ -140,7 +140,7 @@ def test_a_large_command_is_compressed_and_counts_with_its_plain_size():
 
 
 @pytest.mark.parametrize("count", [1, entries.BODY_BYTES_MAX // 32 + 1])
-def test_a_small_command_and_one_that_is_too_large_are_not_compressed(count):
+def test_small_and_oversized_commands_are_not_compressed(count):
     body = entries.encode_command(ORIGIN, purging(count), may_compress=True)
 
     assert body[0] == entries.COMMAND

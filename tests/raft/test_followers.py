@@ -93,7 +93,7 @@ def test_a_new_incarnation_resets_only_that_followers_progress():
     assert sent.followers.get("C") is not None
 
 
-def test_only_a_follower_that_answers_and_takes_entries_holds_the_log():
+def test_only_a_responsive_replicating_follower_holds_back_compaction():
     sent = Sent(journal_of(9))
     sent.followers.set_members({"B": "b"}, 5.0)
     progress = progress_of(sent, "B")
@@ -187,7 +187,7 @@ def heartbeat(sent):
     return message
 
 
-def test_only_a_rejected_probe_at_match_index_resets_it():
+def test_match_index_is_reset_only_when_a_probe_at_that_index_is_rejected():
     sent = having_acknowledged(9)
     first = heartbeat(sent)
     second = heartbeat(sent)
@@ -218,7 +218,7 @@ def test_after_a_reset_only_replies_to_later_messages_raise_match_index():
     assert progress_of(sent, "B").match_index == 9
 
 
-def test_a_loss_is_noticed_though_the_last_reply_was_read_after_the_disconnect():
+def test_a_followers_lost_entries_are_noticed_despite_a_late_acknowledgement():
     sent = having_acknowledged(9)
     last = heartbeat(sent)
     progress_of(sent, "B").probe()
@@ -230,7 +230,7 @@ def test_a_loss_is_noticed_though_the_last_reply_was_read_after_the_disconnect()
     assert sent.losses == [("B", 9)]
 
 
-def test_a_follower_that_said_installed_before_a_power_cut_has_lost_nothing():
+def test_a_snapshot_install_undone_by_a_power_cut_is_not_reported_as_log_loss():
     sent = Sent(journal_of(9))
     sent.followers.set_members({"B": "b"}, 0.0)
     progress_of(sent, "B").on_match(2)
@@ -263,7 +263,7 @@ def replicating():
     return progress
 
 
-def test_one_probe_is_out_at_a_time():
+def test_only_one_probe_is_in_flight_at_a_time():
     progress = Progress(last_index=4, now_s=0.0)
     assert progress.may_send(9)
 
@@ -273,7 +273,7 @@ def test_one_probe_is_out_at_a_time():
     assert progress.next_index == 5
 
 
-def test_after_a_match_batches_follow_each_other_without_waiting():
+def test_batches_are_pipelined_once_the_followers_log_matches():
     progress = replicating()
     assert not progress.may_send(4)
     assert progress.may_send(9)

@@ -53,7 +53,7 @@ def test_the_founders_all_vote():
     )
 
 
-def test_a_vote_belongs_to_a_data_directory():
+def test_only_a_voter_with_the_configured_incarnation_has_a_vote():
     configuration = of(one("A"), one("B", is_voter=False))
 
     assert configuration.has_vote("A", "A-1")
@@ -69,9 +69,7 @@ def test_members_stay_sorted():
 
 @pytest.mark.slow
 @given(member_sets, member_sets)
-def test_any_two_majorities_around_a_permitted_change_have_a_server_in_common(
-    before, after
-):
+def test_quorums_before_and_after_a_permitted_membership_change_overlap(before, after):
     """That is what makes one vote at a time safe."""
     if not before.voters():
         return
@@ -100,7 +98,7 @@ def test_an_invalid_membership_change_is_refused():
     check_change(ABC, ABC.with_member(one("A", incarnation="x", is_voter=False)))
 
 
-def test_a_configuration_entry_reads_back():
+def test_a_configuration_entry_round_trips_and_cannot_be_proposed():
     body = entries.encode_configuration(ABC)
 
     assert body[:1] == entries.CONFIGURATION_MARK

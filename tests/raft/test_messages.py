@@ -65,7 +65,7 @@ def test_a_message_survives_the_round_trip(message):
     assert message_reader().feed(encode_frame(message)) == [message]
 
 
-def test_entries_come_back_as_entries():
+def test_entries_of_an_append_message_are_decoded_as_entry_objects():
     sent = AppendEntries(1, 2, 3, 4, 5, (Entry(b"a", 3, 1),))
 
     (received,) = message_reader().feed(encode_frame(sent))
@@ -87,7 +87,7 @@ def test_the_handshake_survives_the_round_trip(formation):
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 5, 7, 64])
-def test_pieces_of_any_size_give_the_same_messages(size):
+def test_a_stream_fed_in_chunks_of_any_size_yields_the_same_messages(size):
     reader = message_reader()
     messages = []
 
@@ -99,7 +99,7 @@ def test_pieces_of_any_size_give_the_same_messages(size):
 
 
 @given(cuts=st.lists(st.integers(0, len(STREAM)), max_size=8))
-def test_any_cuts_give_the_same_messages(cuts):
+def test_a_stream_split_at_any_offsets_yields_the_same_messages(cuts):
     reader = message_reader()
     messages = []
     edges = [0, *sorted(cuts), len(STREAM)]
@@ -143,7 +143,7 @@ def test_a_frame_of_exactly_the_limit_passes_and_one_more_does_not():
         encode_frame(Proposal(1, bytes(FRAME_BYTES_MAX - overhead + 1)))
 
 
-def test_entries_of_every_awkward_size_pass_whole():
+def test_entries_with_sizes_near_multiples_of_64_kib_survive_framing():
     for size in [k * 65536 + d for k in (1, 2, 3, 5) for d in (-60, -51, -1, 0, 1)]:
         message = AppendEntries(1, 0, 0, 0, 1, (Entry(b"z" * size, 1, 1),))
         assert message_reader().feed(encode_frame(message)) == [message]
@@ -183,7 +183,7 @@ def test_a_large_frame_that_trickles_in_is_not_copied_again_and_again():
         b"\x80\x02csystem\x85q\x01.",
     ],
 )
-def test_bytes_that_are_no_message_are_refused(body):
+def test_a_malformed_message_raises_a_frame_error(body):
     with pytest.raises(FrameError):
         message_reader().feed(frame(body))
 
@@ -208,7 +208,7 @@ def test_a_field_beyond_its_bound_is_refused(hello):
         hello_reader().feed(encode_frame(hello))
 
 
-def test_no_flipped_bit_raises_anything_but_a_frame_error():
+def test_a_flipped_bit_raises_no_exception_other_than_a_frame_error():
     refused_count = 0
     for message in MESSAGES:
         data = encode_frame(message)
@@ -222,7 +222,7 @@ def test_no_flipped_bit_raises_anything_but_a_frame_error():
     assert refused_count > 100
 
 
-def test_noise_raises_nothing_but_a_frame_error():
+def test_random_bytes_raise_no_exception_other_than_a_frame_error():
     rng = random.Random(7)
     for _ in range(3000):
         body = rng.randbytes(rng.randrange(60))
@@ -243,7 +243,7 @@ class Mark:
         return self.position
 
 
-def test_a_message_leaves_when_its_position_is_durable():
+def test_the_outbox_sends_a_message_once_its_journal_position_is_durable():
     mark = Mark()
     sent = []
 

@@ -23,13 +23,13 @@ from tests.replication.fakes import HandCluster
 AUDITED_SHA256 = "e8bdf06797085d734df86e24ab4802fe87893dff77268565ec036f7ad4a1cfe4"
 
 
-def test_the_stock_module_is_the_one_that_was_audited():
+def test_the_installed_pysyncobj_module_has_the_audited_checksum():
     content = Path(pysyncobj.syncobj.__file__).read_bytes()
 
     assert hashlib.sha256(content).hexdigest() == AUDITED_SHA256
 
 
-def test_every_overridden_name_is_still_there():
+def test_every_overridden_name_exists_in_syncobj():
     stock = vars(pysyncobj.SyncObj)
     overrides = [name for name, _ in _overrides()]
 
@@ -37,7 +37,7 @@ def test_every_overridden_name_is_still_there():
     assert [name for name in overrides if name not in stock] == []
 
 
-def test_every_override_names_the_fault_it_answers():
+def test_every_override_cites_a_pysyncobj_fault_in_its_docstring():
     for name, value in _overrides():
         assert re.search(r"\(F\d", value.__doc__), name
 
@@ -69,7 +69,7 @@ def _overrides():
 
 
 @pytest.mark.parametrize("name", ["load", "loads", "dump", "dumps"])
-def test_pickle_is_poisoned(name):
+def test_pysyncobjs_pickle_functions_raise(name):
     with pytest.raises(JournalError, match="pickle"):
         getattr(pysyncobj.pickle, name)(b"cos\nsystem\n(S'true'\ntR.")
     if hasattr(pysyncobj.journal, name):
@@ -77,7 +77,7 @@ def test_pickle_is_poisoned(name):
             getattr(pysyncobj.journal, name)(b"")
 
 
-def test_the_standard_pickle_is_as_it_was():
+def test_the_standard_librarys_pickle_is_left_unpatched():
     unpickler = pickle._Unpickler
 
     assert unpickler.dispatch[pickle.BINSTRING[0]] is unpickler.load_binstring
@@ -226,7 +226,7 @@ def with_a_backlog(count, size=0):
     return a
 
 
-def test_a_large_entry_is_prepared_once_in_each_tick_after_those_before_it():
+def test_a_large_entry_is_prepared_one_step_per_tick_and_applied_in_order():
     a = HandCluster("A").elect("A")
     for body in "before", "large".ljust(LARGE_ENTRY_BYTES), "after":
         a.propose(body)
@@ -253,7 +253,9 @@ def test_a_large_entry_is_prepared_once_in_each_tick_after_those_before_it():
         ("A", APPLY_STEP_ENTRIES + 1, 1),
     ],
 )
-def test_a_follower_that_is_behind_prepares_without_a_pause(name, backlog, step_count):
+def test_a_lagging_follower_prepares_a_large_entry_in_a_single_tick(
+    name, backlog, step_count
+):
     cluster = HandCluster("AB")
     a, server = cluster.elect("A"), cluster[name]
     a.propose("large", LARGE_ENTRY_BYTES)

@@ -43,7 +43,7 @@ def test_a_vote_is_given_again_to_the_same_candidate_only():
 
 
 @pytest.mark.parametrize("term", [4, 6])
-def test_no_vote_in_another_term(term):
+def test_no_vote_is_granted_to_a_request_of_another_term(term):
     assert not rules.may_grant_vote(REQUEST._replace(term=term), VOTER)
 
 
@@ -102,7 +102,7 @@ def test_a_log_matches_if_it_has_the_previous_index_and_term():
     assert not matches(4, 2)
 
 
-def test_matching_entries_are_not_new():
+def test_the_search_for_the_first_new_entry_skips_matching_entries():
     """An old message may come late: what it brings is there, and more (a1)."""
 
     def first_new(*entries):

@@ -28,14 +28,14 @@ def found(disk):
     return AppliedFile(disk, "i1").found
 
 
-def test_a_directory_without_the_file_has_no_mark_however_often_it_starts():
+def test_a_directory_without_the_applied_file_has_no_applied_mark_on_any_start():
     disk, file = marked()
     file.close()
 
     assert (file.found, found(disk), found(disk)) == (None, None, None)
 
 
-def test_marking_syncs_nothing_and_is_exact_after_a_kill():
+def test_the_applied_mark_needs_no_sync_and_is_exact_after_a_kill():
     disk, _ = marked(7, 8, 9)
     disk.kill()
 
@@ -44,7 +44,7 @@ def test_marking_syncs_nothing_and_is_exact_after_a_kill():
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_after_a_power_cut_no_mark_is_exact_until_one_is_recorded(seed):
+def test_after_a_power_cut_the_applied_mark_stays_inexact_over_restarts(seed):
     disk, _ = marked(7, 8, 9)
     disk.crash(random.Random(seed))
 
@@ -55,7 +55,7 @@ def test_after_a_power_cut_no_mark_is_exact_until_one_is_recorded(seed):
     assert found(disk) == file.found
 
 
-def test_a_stop_leaves_a_mark_that_is_exact_after_a_boot():
+def test_after_a_clean_stop_the_applied_mark_is_exact_despite_a_reboot():
     disk, file = marked(9)
     file.close()
     disk.crash(random.Random(1))
@@ -64,7 +64,7 @@ def test_a_stop_leaves_a_mark_that_is_exact_after_a_boot():
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_the_mark_of_a_stop_does_not_outlive_the_next_start(seed):
+def test_an_earlier_clean_stop_does_not_make_the_mark_exact_after_a_power_cut(seed):
     disk, file = marked(9)
     file.close()
     AppliedFile(disk, "i1").record(10, 2)
@@ -73,7 +73,7 @@ def test_the_mark_of_a_stop_does_not_outlive_the_next_start(seed):
     assert not found(disk).is_exact
 
 
-def test_a_damaged_mark_is_no_mark():
+def test_a_damaged_applied_mark_is_ignored():
     content = marked(9)[0].read_file(APPLIED_FILE)
     for bit in range(8 * len(content)):
         disk, _ = marked(9)
@@ -85,13 +85,13 @@ def test_a_damaged_mark_is_no_mark():
         assert found(disk) == AppliedMark(3, 1, is_exact=True)
 
 
-def test_the_mark_of_another_data_directory_is_no_mark():
+def test_the_applied_mark_of_another_data_directory_is_ignored():
     disk, _ = marked(9)
 
     assert AppliedFile(disk, "i2").found is None
 
 
-def test_a_disk_that_fails_at_a_stop_leaves_the_mark_of_a_kill():
+def test_a_full_disk_at_a_stop_keeps_the_last_recorded_applied_mark():
     disk, file = marked(9)
     disk.failing["create"] = errno.ENOSPC
 
@@ -100,7 +100,7 @@ def test_a_disk_that_fails_at_a_stop_leaves_the_mark_of_a_kill():
     assert found(disk) == AppliedMark(9, 2, is_exact=True)
 
 
-def test_where_files_cannot_be_mapped_only_a_stop_leaves_a_mark():
+def test_without_mmap_only_a_clean_stop_leaves_an_applied_mark():
     def refuse(name):
         raise JournalError(f"cannot map {name}")
 
@@ -116,7 +116,7 @@ def test_where_files_cannot_be_mapped_only_a_stop_leaves_a_mark():
 
 
 @pytest.mark.slow
-def test_a_real_mark_survives_sigkill(tmp_path):
+def test_the_applied_mark_on_a_real_disk_survives_sigkill(tmp_path):
     program = (
         "import os, pathlib, sys\n"
         "from nodestate.storage.applied import AppliedFile\n"

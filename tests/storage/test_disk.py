@@ -43,7 +43,7 @@ def disk(request, tmp_path):
     disk.close()
 
 
-def test_a_directory_is_looked_at_without_a_change(tmp_path):
+def test_a_read_lock_changes_no_file_and_excludes_a_server(tmp_path):
     disk = SystemDisk(tmp_path)
     disk.lock()
     disk.replace_file("identity", b"me")
@@ -65,7 +65,7 @@ def test_a_directory_is_looked_at_without_a_change(tmp_path):
     disk.close()
 
 
-def test_a_copy_of_a_directory_needs_no_lock_to_be_looked_at(tmp_path):
+def test_a_read_lock_on_a_copied_directory_creates_no_lock_file(tmp_path):
     reader = SystemDisk(tmp_path)
 
     reader.lock_to_read()
@@ -96,7 +96,7 @@ def test_a_listing_follows_a_moved_directory_and_is_empty_once_that_is_removed(
     assert system_disk.names() == []
 
 
-def test_the_sync_of_a_file_fails_unless_its_file_system_has_no_sync(
+def test_a_file_sync_error_is_raised_unless_the_file_system_lacks_fsync(
     system_disk, monkeypatch
 ):
     def sync(number, descriptor):
@@ -187,7 +187,7 @@ async def test_a_file_that_cannot_be_discarded_is_an_error(system_disk, tmp_path
         await system_disk.discard_file("segment")
 
 
-async def test_a_simulated_crash_may_bring_back_what_was_being_discarded():
+async def test_a_simulated_crash_may_bring_back_a_file_that_was_being_discarded():
     outcomes = set()
     for turns in range(6):
         for seed in range(5):
@@ -217,7 +217,7 @@ def test_a_created_file_is_zeros_of_its_full_size(disk):
     file.close()
 
 
-async def test_a_prepared_file_takes_the_place_of_one_of_its_name(disk):
+async def test_a_prepared_file_replaces_an_existing_file_of_the_same_name(disk):
     old = disk.create_file("segment", 10)
     old.write_and_sync_now(0, b"old")
     old.close()
@@ -228,7 +228,7 @@ async def test_a_prepared_file_takes_the_place_of_one_of_its_name(disk):
     file.close()
 
 
-async def test_what_is_written_is_read_also_through_another_handle(disk):
+async def test_written_bytes_are_readable_through_another_file_handle(disk):
     file = disk.create_file("segment", 20)
 
     await file.write_and_sync(2, b"data", trailer=b"mark")
@@ -298,7 +298,7 @@ async def test_a_piece_of_a_file_is_read(disk):
         await disk.read_piece("elsewhere", 0, 1)
 
 
-async def test_what_is_computed_aside_comes_back_with_its_errors(disk):
+async def test_a_background_computation_returns_its_result_or_raises_its_error(disk):
     def fail():
         raise JournalError("odd")
 
@@ -320,7 +320,9 @@ async def test_a_snapshot_does_not_hold_up_the_journal(system_disk):
     file.close()
 
 
-async def test_each_kind_of_write_makes_room_on_a_full_disk(tmp_path, monkeypatch):
+async def test_each_kind_of_write_frees_space_and_retries_on_a_full_disk(
+    tmp_path, monkeypatch
+):
     def fail(descriptor, data, offset):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
@@ -381,7 +383,9 @@ async def test_the_syncs_of_a_staged_file_stay_short(system_disk, monkeypatch):
     staged.abandon()
 
 
-def test_only_the_owner_may_look(system_disk, tmp_path):
+def test_the_data_directory_and_its_files_are_private_to_their_owner(
+    system_disk, tmp_path
+):
     system_disk.replace_file("identity", b"me")
     system_disk.create_file("segment", 1).close()
     asyncio.run(staged(system_disk, b"s"))
@@ -405,7 +409,7 @@ def mode_of(path):
     return stat.S_IMODE(path.stat().st_mode)
 
 
-def test_what_others_could_look_at_is_closed_to_them_and_that_is_said(tmp_path):
+def test_loose_permissions_of_the_data_directory_are_tightened_with_a_warning(tmp_path):
     directory = tmp_path / "data"
     directory.mkdir()
     (directory / "identity").write_bytes(b"me")
@@ -421,7 +425,7 @@ def test_what_others_could_look_at_is_closed_to_them_and_that_is_said(tmp_path):
     assert locked_once(directory) == []
 
 
-def test_the_warning_counts_the_entries_that_were_closed_to_others(tmp_path):
+def test_the_warning_counts_the_files_whose_permissions_were_tightened(tmp_path):
     (tmp_path / "identity").write_bytes(b"me")
     (tmp_path / "identity").chmod(0o644)
     tmp_path.chmod(0o755)
@@ -452,7 +456,9 @@ def test_a_mounted_file_whose_mode_cannot_change_gets_a_warning(
     assert locked_once(tmp_path) == ["file is open to others"]
 
 
-def test_a_directory_that_cannot_be_closed_to_others_is_refused(tmp_path, monkeypatch):
+def test_a_directory_whose_permissions_cannot_be_tightened_is_refused(
+    tmp_path, monkeypatch
+):
     def chmod(path, mode):
         raise OSError(errno.EPERM, os.strerror(errno.EPERM))
 
@@ -464,7 +470,9 @@ def test_a_directory_that_cannot_be_closed_to_others_is_refused(tmp_path, monkey
 
 
 @pytest.mark.parametrize("foreign", ["folder", "link"])
-def test_a_directory_that_is_not_ours_alone_is_left_as_it_is(tmp_path, foreign):
+def test_a_directory_with_a_foreign_folder_or_link_keeps_its_permissions(
+    tmp_path, foreign
+):
     directory = tmp_path / "data"
     directory.mkdir()
     directory.chmod(0o777)
@@ -506,7 +514,7 @@ def test_a_directory_serves_one_server_at_a_time(system_disk, tmp_path):
     other.close()
 
 
-def test_what_was_left_half_made_is_cleared_away(tmp_path):
+def test_leftover_temporary_files_are_removed_on_locking(tmp_path):
     (tmp_path / "segment.tmp").write_bytes(b"half")
     disk = SystemDisk(tmp_path)
     disk.lock()
@@ -516,7 +524,7 @@ def test_what_was_left_half_made_is_cleared_away(tmp_path):
     disk.close()
 
 
-def test_a_directory_that_cannot_be_is_an_error_with_its_name(tmp_path):
+def test_a_directory_that_cannot_be_created_is_named_in_the_error(tmp_path):
     (tmp_path / "file").write_bytes(b"")
 
     with pytest.raises(JournalError, match=r"cannot lock .*file"):
@@ -619,7 +627,7 @@ async def test_a_simulated_crash_leaves_a_staged_file_whole_or_not_at_all():
     assert (11, b"old") not in outcomes
 
 
-async def test_a_simulated_disk_has_room_again_for_what_was_given_up():
+async def test_a_simulated_disk_frees_the_space_of_abandoned_and_removed_files():
     disk = MemoryDisk()
     disk.bytes_free = 10
     file = disk.stage_file("snapshot")
@@ -644,7 +652,7 @@ def open_file_count():
     return len(list(Path("/dev/fd").iterdir()))
 
 
-async def test_a_file_that_nobody_waits_for_any_more_is_closed(system_disk):
+async def test_cancelling_the_preparation_of_a_file_leaks_no_descriptor(system_disk):
     before = open_file_count()
     making = asyncio.ensure_future(system_disk.prepare_file("segment", 4 << 20))
     await asyncio.sleep(0)
@@ -655,7 +663,7 @@ async def test_a_file_that_nobody_waits_for_any_more_is_closed(system_disk):
     assert open_file_count() <= before
 
 
-async def test_a_journal_lives_on_the_real_disk(tmp_path):
+async def test_a_journal_on_a_real_disk_survives_a_restart(tmp_path):
     disk = SystemDisk(tmp_path)
     journal = open_journal(disk, segment_bytes=64 << 10)
     wake = asyncio.Event()
@@ -682,7 +690,7 @@ async def test_a_journal_lives_on_the_real_disk(tmp_path):
     disk.close()
 
 
-def test_a_simulated_crash_keeps_an_arbitrary_mixture():
+def test_a_simulated_crash_keeps_an_arbitrary_subset_of_unsynced_writes():
     outcomes = set()
     for seed in range(60):
         disk = MemoryDisk(page_bytes=2)

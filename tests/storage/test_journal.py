@@ -84,7 +84,7 @@ async def test_a_restart_finds_everything_that_was_durable(disk, journal):
     assert len(segment_names(disk)) > 3
 
 
-async def test_what_is_added_after_a_restart_follows_on(disk):
+async def test_entries_appended_after_a_restart_continue_the_log(disk):
     for first in range(1, 60, 3):
         journal = open_journal(disk)
         assert journal.last_index() == first - 1
@@ -95,7 +95,7 @@ async def test_what_is_added_after_a_restart_follows_on(disk):
     assert contents(open_journal(disk))[2] == tuple(entries(1, 60, body=b"y" * 50))
 
 
-async def test_one_sync_takes_all_that_has_gathered(disk):
+async def test_pending_entries_share_one_sync(disk):
     journal = open_journal(disk, segment_bytes=1 << 16)
     async with writing(journal):
         for index in range(1, 51):
@@ -105,7 +105,7 @@ async def test_one_sync_takes_all_that_has_gathered(disk):
     assert disk.sync_count == 1
 
 
-async def test_what_arrives_during_a_sync_goes_into_the_next(disk):
+async def test_entries_appended_during_a_sync_go_into_the_next_sync(disk):
     gate = asyncio.Event()
     disk.delay = gate.wait
     journal = open_journal(disk, segment_bytes=1 << 16)
@@ -124,7 +124,7 @@ async def test_what_arrives_during_a_sync_goes_into_the_next(disk):
     assert disk.sync_count == 3
 
 
-async def test_durable_is_told_on_the_loop_after_each_sync(journal):
+async def test_the_durability_callback_runs_after_each_sync(journal):
     seen = []
     task = asyncio.create_task(
         journal.run(lambda: seen.append(journal.durable_position()))
@@ -138,7 +138,7 @@ async def test_durable_is_told_on_the_loop_after_each_sync(journal):
     assert seen == [1, 2]
 
 
-async def test_a_sync_in_flight_does_not_vouch_for_what_replaced_its_entries():
+async def test_a_sync_in_flight_does_not_make_replacement_entries_durable():
     gate = asyncio.Event()
     gate.set()
     disk = MemoryDisk(delay=gate.wait)
@@ -164,7 +164,7 @@ async def test_a_sync_in_flight_does_not_vouch_for_what_replaced_its_entries():
     assert seen == [(2, 2), (4, 2), (7, 4)]
 
 
-async def test_a_truncation_shortens_what_is_durable_at_once(journal):
+async def test_a_truncation_lowers_the_durable_index_at_once(journal):
     async with writing(journal):
         await append(journal, 1, 5)
 
@@ -175,7 +175,7 @@ async def test_a_truncation_shortens_what_is_durable_at_once(journal):
     assert journal.durable_index() == journal.last_index() == 0
 
 
-def test_truncating_behind_the_end_changes_nothing(journal):
+def test_truncating_past_the_last_entry_changes_nothing(journal):
     append_all(journal, entries(1, 2))
 
     journal.truncate_from(3)
@@ -191,7 +191,7 @@ def test_the_same_hard_state_is_not_written_twice(journal):
     assert journal.position() == 1
 
 
-def test_entries_are_taken_as_they_fit_but_at_least_one(journal):
+def test_a_read_returns_entries_up_to_a_byte_limit_but_at_least_one(journal):
     append_all(journal, entries(1, 10, body=b"x" * 100))
     one = 100 + ENTRY_OVERHEAD_BYTES
 
@@ -211,7 +211,7 @@ def test_entries_are_found_by_index(journal):
     assert (journal.first_index(), journal.last_term()) == (1, 4)
 
 
-def test_an_index_that_is_not_there_is_a_defect(journal):
+def test_reading_an_index_outside_the_log_fails_an_assertion(journal):
     append_all(journal, entries(1, 2))
 
     for index in (-1, 3):
@@ -227,7 +227,7 @@ def test_an_index_that_is_not_there_is_a_defect(journal):
         [Entry(b"", 3, 0)],
     ],
 )
-def test_entries_that_do_not_follow_are_a_defect_and_change_nothing(wrong, journal):
+def test_an_out_of_order_append_fails_an_assertion_and_changes_nothing(wrong, journal):
     append_all(journal, entries(1, 2))
 
     with pytest.raises(AssertionError):
@@ -254,7 +254,7 @@ def test_a_vote_that_is_too_long_is_refused_and_changes_nothing(journal):
     assert journal.term() == 1
 
 
-async def test_a_record_larger_than_a_segment_gets_one_of_its_own(disk, journal):
+async def test_a_record_larger_than_a_segment_gets_a_larger_segment(disk, journal):
     large = bytes(range(256)) * 64
     bodies = [b"a", large, b"b", large, large, b"c"]
     async with writing(journal):
@@ -270,7 +270,7 @@ async def test_a_record_larger_than_a_segment_gets_one_of_its_own(disk, journal)
 
 
 @pytest.mark.slow
-async def test_a_round_has_a_limit():
+async def test_the_bytes_written_per_sync_are_bounded():
     disk = MemoryDisk(page_bytes=1 << 20)
     journal = open_journal(disk, segment_bytes=5 * ROUND_BYTES_MAX)
     async with writing(journal):
@@ -303,7 +303,9 @@ async def test_the_next_segment_is_made_before_it_is_needed(disk, journal):
 
 
 @pytest.mark.parametrize("action", ["write", "sync"])
-async def test_a_failed_write_or_sync_ends_the_journal(action, disk, journal):
+async def test_after_a_failed_write_or_sync_the_journal_refuses_changes(
+    action, disk, journal
+):
     async with writing(journal):
         await append(journal, 1, 1)
     disk.kill()
@@ -323,7 +325,7 @@ async def test_a_failed_write_or_sync_ends_the_journal(action, disk, journal):
         journal.truncate_from(1)
 
 
-async def test_a_full_disk_at_the_first_segment_ends_the_journal(disk):
+async def test_a_full_disk_at_the_first_segment_fails_the_journal(disk):
     disk.bytes_free = SEGMENT_BYTES - 1
     journal = open_journal(disk)
     append_all(journal, entries(1, 1))
@@ -332,7 +334,7 @@ async def test_a_full_disk_at_the_first_segment_ends_the_journal(disk):
         await journal.run(lambda: pytest.fail("nothing became durable"))
 
 
-async def test_a_full_disk_hurts_only_when_the_segment_is_full(disk):
+async def test_a_full_disk_fails_the_journal_only_once_the_segment_is_full(disk):
     disk.bytes_free = SEGMENT_BYTES
     journal = open_journal(disk)
     async with writing(journal) as writer:
@@ -350,7 +352,7 @@ async def test_a_full_disk_hurts_only_when_the_segment_is_full(disk):
     assert open_journal(disk).last_index() == durable
 
 
-async def test_space_made_in_time_saves_the_journal(disk):
+async def test_the_journal_survives_a_full_disk_if_space_is_freed_in_time(disk):
     disk.bytes_free = SEGMENT_BYTES
     journal = open_journal(disk)
     async with writing(journal):
@@ -364,7 +366,7 @@ async def test_space_made_in_time_saves_the_journal(disk):
     assert journal.durable_index() == 11
 
 
-async def test_a_closed_journal_takes_nothing_more(journal):
+async def test_a_closed_journal_refuses_appends(journal):
 
     journal.close()
 
@@ -415,7 +417,7 @@ async def live(journal, story):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("page_bytes", [512, 4096])
-async def test_power_loss_never_takes_what_was_durable(page_bytes):
+async def test_power_loss_never_loses_a_durable_change(page_bytes):
     """Any page subset may survive; every change told durable does, and in order."""
     lost_count = 0
     for seed in sweeps.sliced(range(CRASH_SEEDS)):
@@ -460,7 +462,7 @@ async def shortened(disk):
     return journal
 
 
-async def test_what_a_snapshot_covers_leaves_memory_at_once_and_the_disk_in_time(
+async def test_compaction_drops_entries_from_memory_at_once_and_segments_later(
     disk, journal
 ):
     async with writing(journal):
@@ -481,7 +483,7 @@ async def test_what_a_snapshot_covers_leaves_memory_at_once_and_the_disk_in_time
     assert segment_names(disk)[0] == "journal-00000004.log"
 
 
-async def test_what_is_before_the_first_entry_cannot_be_asked_for():
+async def test_accessing_a_compacted_entry_fails_an_assertion():
     journal = await shortened(MemoryDisk())
 
     for index in (0, 29):
@@ -495,7 +497,7 @@ async def test_what_is_before_the_first_entry_cannot_be_asked_for():
         journal.truncate_from(30)
 
 
-async def test_a_shortened_journal_is_found_again(disk):
+async def test_a_compacted_journal_is_recovered_after_a_crash(disk):
     journal = await shortened(disk)
     disk.crash(random.Random(1))
 
@@ -511,7 +513,9 @@ async def test_a_shortened_journal_is_found_again(disk):
     assert again.entries_from(31, 1 << 20) == journal.entries_from(31, 1 << 20)
 
 
-async def test_a_shortened_journal_goes_on(disk):
+async def test_a_reopened_compacted_journal_can_be_truncated_appended_to_and_compacted(
+    disk,
+):
     await shortened(disk)
     disk.kill()
     journal = open_journal(disk, snapshot=LogBase(30, 1))
@@ -543,7 +547,7 @@ async def test_compacting_twice_or_to_an_earlier_index_changes_nothing(disk):
     assert segment_names(disk) == before
 
 
-async def test_the_newest_entries_that_fit_are_found(journal):
+async def test_first_within_finds_the_newest_entries_that_fit_a_byte_limit(journal):
     append_all(journal, entries(1, 9, body=b"x" * 100))
     size = len(journal.entry(1).body)
     await journal.compact(3)
@@ -554,7 +558,7 @@ async def test_the_newest_entries_that_fit_are_found(journal):
     assert journal.first_within(range(1, 2), 0) == 1  # gone already
 
 
-async def test_a_log_that_is_covered_whole_is_empty_and_remembers_its_end(
+async def test_a_fully_compacted_log_is_empty_and_keeps_its_last_index_and_term(
     disk, journal
 ):
     async with writing(journal):
@@ -600,7 +604,9 @@ async def test_a_segment_stays_until_a_later_one_is_durable():
     assert segment_names(disk)[0] == "journal-00000002.log"
 
 
-async def test_a_segment_with_an_entry_that_was_replaced_stays_as_well(disk, journal):
+async def test_a_segment_stays_until_compaction_passes_even_its_truncated_entries(
+    disk, journal
+):
     """Its index says how far a snapshot must reach before anyone can do without it."""
     async with writing(journal):
         await append(journal, 1, 4, body=b"c" * 400)
@@ -647,7 +653,7 @@ async def test_two_compactions_at_a_time_leave_no_gap(disk, journal):
     assert again.last_index() == 30
 
 
-async def test_an_installed_snapshot_takes_the_place_of_other_entries(disk, journal):
+async def test_an_installed_snapshot_replaces_a_conflicting_log(disk, journal):
     async with writing(journal):
         await append(journal, 1, 5, term=1)
         journal.reset_to(LogBase(4, 2))
@@ -668,7 +674,9 @@ async def test_an_installed_snapshot_takes_the_place_of_other_entries(disk, jour
     assert again.entries_from(5, 1 << 20) == tuple(entries(5, 2, term=3))
 
 
-async def test_an_installed_snapshot_keeps_what_follows_its_last_entry(disk, journal):
+async def test_an_installed_snapshot_keeps_the_later_entries_of_a_matching_log(
+    disk, journal
+):
     async with writing(journal):
         await append(journal, 1, 5, term=1)
         journal.reset_to(LogBase(4, 1))
@@ -681,7 +689,7 @@ async def test_an_installed_snapshot_keeps_what_follows_its_last_entry(disk, jou
     assert open_journal(disk, snapshot=LogBase(4, 1)).last_index() == 5
 
 
-async def test_an_installed_snapshot_far_ahead_spares_every_segment_before_its_mark(
+async def test_a_snapshot_installed_far_ahead_lets_compaction_remove_older_segments(
     disk, journal
 ):
     async with writing(journal):
@@ -698,7 +706,9 @@ async def test_an_installed_snapshot_far_ahead_spares_every_segment_before_its_m
     assert (again.last_index(), again.last_term()) == (1009, 7)
 
 
-async def test_a_mark_counts_as_its_index_before_and_after_a_restart(disk):
+async def test_a_segment_with_a_snapshot_mark_stays_until_compaction_passes_its_index(
+    disk,
+):
     snapshot = LogBase(1000, 7)
     journal = open_journal(disk)
     async with writing(journal):

@@ -34,7 +34,7 @@ def indexes(reader):
     ]
 
 
-async def test_each_read_yields_only_what_is_new_also_in_later_segments():
+async def test_each_read_yields_only_new_entries_even_across_segments():
     disk = MemoryDisk()
     journal = open_journal(disk)
     reader = JournalReader(disk)
@@ -47,7 +47,7 @@ async def test_each_read_yields_only_what_is_new_also_in_later_segments():
 
 
 @pytest.mark.parametrize("body_bytes", [10, 5000, 3 * PIECE_BYTES])
-async def test_a_later_read_costs_only_what_is_new(monkeypatch, body_bytes):
+async def test_a_later_read_does_not_read_old_bytes_again(monkeypatch, body_bytes):
     disk = MemoryDisk()
     journal = open_journal(disk, segment_bytes=1 << 20)
     reader = JournalReader(disk)
@@ -68,7 +68,7 @@ async def test_a_later_read_costs_only_what_is_new(monkeypatch, body_bytes):
     assert sum(lengths) < 5 * body_bytes + 3 * PIECE_BYTES
 
 
-async def test_without_the_file_durable_later_segments_are_found_too():
+async def test_later_segments_are_found_without_the_durable_position_file():
     disk = MemoryDisk()
     journal = open_journal(disk)
     reader = JournalReader(disk)
@@ -95,7 +95,7 @@ async def test_the_end_of_a_segment_is_read_after_its_compaction():
     assert indexes(reader) == [3, 4, 5, 6]
 
 
-async def test_a_reader_that_compaction_has_overtaken_goes_on_with_what_is_left():
+async def test_a_reader_overtaken_by_compaction_continues_with_the_remaining_entries():
     disk = MemoryDisk()
     journal = open_journal(disk)
     reader = JournalReader(disk)
@@ -135,7 +135,7 @@ async def test_a_segment_that_is_filled_after_it_was_read_is_no_damage():
     assert indexes(JournalReader(Changing(before, after, SECOND))) == [1, 2, 3, 4, 5]
 
 
-async def test_a_write_after_the_segments_were_read_is_no_lost_end():
+async def test_a_write_concurrent_with_a_read_is_not_reported_as_a_lost_tail():
     before = file_contents(await long_journal(3)) | {SECOND: bytes(SEGMENT_BYTES)}
     after = file_contents(await long_journal(4)) | {SECOND: bytes(SEGMENT_BYTES)}
 
@@ -164,7 +164,7 @@ async def test_damage_in_new_records_is_found():
     assert (fault.file, fault.was_durable) == (FIRST, True)
 
 
-def test_a_real_directory_names_what_it_cannot_read(tmp_path):
+def test_a_read_only_directory_names_an_unreadable_file_in_its_error(tmp_path):
     (tmp_path / "file").write_bytes(b"content")
     (tmp_path / "folder").mkdir()
     directory = ReadOnlyDirectory(tmp_path)

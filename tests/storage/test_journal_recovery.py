@@ -43,7 +43,7 @@ FIRST, SECOND, THIRD = (segment_name(number) for number in (1, 2, 3))
 
 
 @pytest.mark.slow
-async def test_no_flipped_bit_ever_loses_or_changes_what_was_durable(disk, journal):
+async def test_no_flipped_bit_silently_loses_or_changes_a_durable_record(disk, journal):
     """Every bit of a journal whose every change was acknowledged, one at a time.
 
     Nothing is lost even in the last round, since the closing mark vouches for it.
@@ -74,7 +74,7 @@ async def test_no_flipped_bit_ever_loses_or_changes_what_was_durable(disk, journ
 
 
 @pytest.mark.slow
-async def test_no_flipped_bit_matters_across_segments(disk):
+async def test_a_flipped_bit_in_any_segment_is_detected_or_harmless(disk):
     await written(disk, *([*entries(i, 1, body=b"s" * 200)] for i in range(1, 25)))
     files = file_contents(disk)
     truth = contents(open_journal(with_files(files)))
@@ -143,7 +143,7 @@ async def test_a_cut_tail_never_comes_back(disk):
     assert b"old" not in (disk.read_file(FIRST))
 
 
-async def test_damage_names_the_file_the_place_and_what_to_do(disk):
+async def test_a_corruption_error_names_the_file_the_offset_and_the_remedy(disk):
     await written(disk, entries(1, 1, body=b"one"), entries(2, 1, body=b"two"))
     data = disk.read_file(FIRST)
     disk.flip_bit(FIRST, data.index(b"one") * 8)
@@ -236,7 +236,7 @@ async def test_a_torn_closing_mark_of_a_full_segment_is_no_damage():
     assert open_journal(with_files(files)).last_index() == 7
 
 
-async def test_segments_that_changed_places_are_refused():
+async def test_swapped_segments_are_refused():
     disk = await long_journal()
     files = file_contents(disk)
     files[FIRST], files[SECOND] = files[SECOND], files[FIRST]
@@ -244,7 +244,9 @@ async def test_segments_that_changed_places_are_refused():
     refuses(with_files(files))
 
 
-async def test_what_a_failed_sync_left_in_memory_is_written_again(disk):
+async def test_recovery_rewrites_records_that_a_failed_sync_left_in_the_page_cache(
+    disk,
+):
     """The system calls such pages clean: only writing them again makes them durable."""
     await written(disk, entries(1, 1))
     journal = open_journal(disk)
@@ -303,7 +305,7 @@ async def two_moments():
 @pytest.mark.sweep
 @pytest.mark.parametrize("lost_bytes", [200, 1024, 4096, 8192])
 @pytest.mark.parametrize("how", ["zeroed", "cut off", "as it was"])
-async def test_a_lost_end_is_damage_though_nothing_in_the_journal_shows_it(
+async def test_a_lost_durable_tail_is_refused_even_if_the_segment_looks_intact(
     how, lost_bytes
 ):
     older, files = await two_moments()
@@ -329,7 +331,7 @@ async def test_a_journal_without_its_last_segments_is_damaged(kept):
     assert "'durable'" in text
 
 
-async def test_a_journal_may_be_ahead_of_the_file_that_says_how_far_it_is_durable():
+async def test_a_stale_damaged_or_missing_durable_position_file_is_tolerated():
     """As after a power cut; or the file is damaged, or an older version removed it."""
     older, files = await two_moments()
     truth = contents(open_journal(with_files(files)))
@@ -368,7 +370,7 @@ async def test_a_gap_in_the_middle_is_refused_whatever_the_snapshot_covers():
     assert refuses(disk, LogBase(19, 1)).startswith(f"{SECOND} is missing, but {THIRD}")
 
 
-async def test_the_first_segment_that_is_left_must_be_whole():
+async def test_a_damaged_header_in_the_first_remaining_segment_is_refused():
     disk = await long_journal()
     disk.remove_file(FIRST)
     files = file_contents(disk)
@@ -384,7 +386,7 @@ async def test_the_first_segment_that_is_left_must_be_whole():
     )
 
 
-async def test_a_segment_that_says_another_end_of_the_log_is_refused():
+async def test_a_segment_whose_header_contradicts_the_preceding_log_is_refused():
     files = file_contents(await long_journal())
     other = await long_journal(term=2)
 
@@ -405,7 +407,9 @@ def test_a_snapshot_without_a_journal_is_refused():
         assert "replace this server" in text
 
 
-async def test_a_mark_needs_its_snapshot(disk, journal):
+async def test_a_journal_with_a_snapshot_mark_is_refused_without_that_snapshot(
+    disk, journal
+):
     async with writing(journal):
         append_all(journal, entries(1, 2))
         journal.reset_to(LogBase(9, 1))
@@ -439,7 +443,7 @@ async def test_a_snapshot_takes_the_place_of_a_log_that_lacks_its_last_entry(
 
 
 @pytest.mark.slow
-async def test_the_mark_of_a_snapshot_that_takes_over_may_need_a_segment():
+async def test_recovery_starts_a_new_segment_if_the_snapshot_mark_does_not_fit():
     file_counts = set()
     for body_bytes in range(820, 960):
         disk = MemoryDisk()
@@ -454,7 +458,7 @@ async def test_the_mark_of_a_snapshot_that_takes_over_may_need_a_segment():
     assert file_counts == {1, 2}
 
 
-async def test_a_log_that_was_truncated_into_lost_segments_begins_where_it_can_be_read(
+async def test_a_log_truncated_into_removed_segments_starts_at_its_first_readable_entry(
     disk, journal
 ):
     async with writing(journal):
@@ -482,7 +486,7 @@ async def test_a_log_that_was_truncated_into_lost_segments_begins_where_it_can_b
     assert (*base_of(empty), empty.last_index()) == (8, 2, 8)
 
 
-async def test_a_snapshot_takes_over_from_a_log_that_ends_in_lost_segments():
+async def test_a_snapshot_replaces_a_log_whose_last_entry_is_in_a_removed_segment():
     """Also where its mark begins a segment, whose header says where that end was."""
     numbers_used = set()
     for vote_count in range(30, 50):
@@ -520,7 +524,7 @@ def test_a_journal_of_the_first_version_is_read():
     assert journal.entry(14).body == b"more" * 30
 
 
-async def test_a_journal_of_the_first_version_goes_on_and_can_be_shortened():
+async def test_a_first_version_journal_can_be_appended_to_and_compacted():
     """Only once a segment that tells where the log was is there for those before it."""
     disk = old_journal()
     journal = open_journal(disk)
@@ -607,7 +611,7 @@ def test_a_first_version_segment_may_begin_with_a_truncation(first_index, base):
     assert journal.position() == 65 - first_index
 
 
-def test_a_first_version_segment_that_says_nothing_of_the_log_is_refused():
+def test_a_first_version_segment_that_gives_no_log_index_is_refused():
     disk = first_version_segment(4)
 
     text = refuses(disk, LogBase(12, 6))
@@ -615,7 +619,7 @@ def test_a_first_version_segment_that_says_nothing_of_the_log_is_refused():
     assert text.startswith(f"{segment_name(4)}, byte 0: nothing in it says where")
 
 
-async def test_a_segment_of_today_tells_where_the_log_was_before_it():
+async def test_a_current_segment_header_gives_the_log_base_that_an_old_segment_lacks():
     """Also when the first one that is left, an older one, does not."""
     disk = first_version_segment(4)
     header = encode_segment(

@@ -87,7 +87,7 @@ def test_an_entry_is_written_like_any_other_record(body):
     assert written == encode_record(RecordKind.ENTRY, encode_entry(one), **place)
 
 
-def test_an_entry_has_the_overhead_that_is_said():
+def test_the_entry_overhead_constant_matches_the_encoding():
     assert len(encode_entry(Entry(b"", 1, 1))) + RECORD_BYTES_MIN == (
         ENTRY_OVERHEAD_BYTES
     )
@@ -102,7 +102,7 @@ def test_a_segment_of_another_format_is_a_fault(version):
     )
 
 
-def test_the_header_of_a_first_version_segment_says_nothing_of_the_log():
+def test_the_header_of_a_first_version_segment_has_no_log_base():
     payload = bytes.fromhex("0100000003000000000000000010000000000000")
     payload += bytes.fromhex("070000000000000001") + b"server1"
 
@@ -118,7 +118,7 @@ def test_the_longest_header_fits_into_the_smallest_segment():
     assert 2 * RECORD_BYTES_MIN + len(header) < SEGMENT_BYTES_MIN
 
 
-def test_a_record_is_valid_only_in_its_place():
+def test_a_record_is_valid_only_at_its_own_segment_and_offset():
     data = build((RecordKind.ENTRY, entry(1), 0))
     offset = len(build())
 
@@ -143,7 +143,7 @@ def test_a_record_with_any_bit_flipped_is_a_fault():
         assert isinstance(decode_record(bytes(damaged), 0, NUMBER), RecordFault), bit
 
 
-def test_a_length_beyond_the_limit_is_a_fault_of_its_own():
+def test_a_record_length_beyond_the_limit_is_a_fault_that_names_the_limit():
     data = bytearray(build())
     data[8:12] = (PAYLOAD_BYTES_MAX + 1).to_bytes(4, "little")
 
@@ -153,7 +153,7 @@ def test_a_length_beyond_the_limit_is_a_fault_of_its_own():
     assert str(PAYLOAD_BYTES_MAX) in found.reason
 
 
-def test_a_kind_of_a_later_version_is_a_fault():
+def test_an_unknown_record_kind_is_a_fault():
     data = encode_record(9, b"", position=1, synced=0, number=NUMBER, offset=0)
 
     assert decode_record(data, 0, NUMBER) == RecordFault(
@@ -182,11 +182,11 @@ def test_a_payload_that_ends_in_zeros_is_whole():
     assert (scan.end, scan.fault) == (len(data), "")
 
 
-def test_a_blank_segment_is_blank():
+def test_a_segment_of_zeros_is_scanned_as_blank():
     assert scan_segment(bytes(100), NUMBER, 5).is_blank
 
 
-def test_the_closing_mark_tells_how_far_all_is_durable():
+def test_the_closing_mark_gives_the_synced_position():
     data = build((RecordKind.ENTRY, entry(1), 0))
     marked = build((RecordKind.ENTRY, entry(1), 0), (RecordKind.SYNCED, b"", 1))
 
@@ -196,7 +196,7 @@ def test_the_closing_mark_tells_how_far_all_is_durable():
     assert scan.fault == ""
 
 
-def test_bytes_behind_the_closing_mark_are_a_torn_round():
+def test_bytes_after_the_closing_mark_are_a_torn_write():
     data = build((RecordKind.SYNCED, b"", 0))
 
     scan = scan_segment(data + b"\1", NUMBER, 0)
@@ -221,7 +221,7 @@ def test_a_later_record_is_found_behind_damage():
     assert (scan.position, scan.synced) == (0, 2)
 
 
-def test_zeros_in_the_middle_do_not_hide_what_follows():
+def test_zeros_in_the_middle_of_a_segment_do_not_hide_later_records():
     first = len(build((RecordKind.ENTRY, entry(1), 0)))
     data = bytearray(
         build(
@@ -238,7 +238,7 @@ def test_zeros_in_the_middle_do_not_hide_what_follows():
     assert (scan.end, scan.position, scan.synced) == (first, 1, 2)
 
 
-def test_a_copy_of_a_record_inside_a_body_is_no_evidence():
+def test_a_record_embedded_in_an_entry_body_does_not_raise_the_synced_position():
     durable = encode_record(
         RecordKind.ENTRY, entry(9), position=2, synced=1, number=NUMBER, offset=77
     )
@@ -251,7 +251,7 @@ def test_a_copy_of_a_record_inside_a_body_is_no_evidence():
     assert scan.synced == 0
 
 
-def test_a_position_that_does_not_follow_is_a_fault():
+def test_a_gap_in_record_positions_is_a_fault():
     data = build((RecordKind.ENTRY, entry(1), 4), start=4)
 
     assert scan_segment(data, NUMBER, 4).fault == ""

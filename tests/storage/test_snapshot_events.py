@@ -45,7 +45,7 @@ def restarted(disk, snapshot):
     return start
 
 
-async def test_a_restart_loses_nothing_up_to_the_snapshot(disk):
+async def test_events_up_to_the_snapshot_survive_a_restart(disk):
     before = Start(disk, 2, 3, 7)
     await before.file.save(at(8))
 
@@ -58,7 +58,7 @@ async def test_a_restart_loses_nothing_up_to_the_snapshot(disk):
     ]
 
 
-async def test_what_was_read_is_written_again_with_what_came_since(disk):
+async def test_restored_events_are_saved_again_together_with_newer_events(disk):
     await Start(disk, 2, 3).file.save(at(4))
     second = restarted(disk, at(4))
     second.add(6)
@@ -67,7 +67,7 @@ async def test_what_was_read_is_written_again_with_what_came_since(disk):
     assert restarted(disk, at(6)).indexes() == [2, 3, 6]
 
 
-async def test_entries_that_the_log_will_say_again_are_left_to_it(disk):
+async def test_saved_events_after_the_snapshot_index_are_not_restored(disk):
     """The snapshot that the file belongs to never came to be: the one before counts."""
     await Start(disk, 2, 3, 7).file.save(at(8))
 
@@ -77,7 +77,9 @@ async def test_entries_that_the_log_will_say_again_are_left_to_it(disk):
 
 
 @pytest.mark.parametrize("snapshot", [at(9), at(8, "another cluster")])
-async def test_a_file_that_does_not_reach_the_snapshot_leaves_a_gap(disk, snapshot):
+async def test_a_stale_or_foreign_event_file_leaves_a_gap_in_the_history(
+    disk, snapshot
+):
     await Start(disk, 2, 7).file.save(at(8))
 
     after = restarted(disk, snapshot)
@@ -86,11 +88,13 @@ async def test_a_file_that_does_not_reach_the_snapshot_leaves_a_gap(disk, snapsh
     assert after.history.missing_index == snapshot.index
 
 
-async def test_without_a_file_there_is_a_gap(disk):
+async def test_a_missing_event_file_leaves_a_gap_in_the_history(disk):
     assert restarted(disk, at(8)).history.missing_index == 8
 
 
-async def test_the_file_is_bounded_and_says_what_it_lacks(disk, monkeypatch):
+async def test_the_event_file_is_bounded_and_records_the_last_dropped_index(
+    disk, monkeypatch
+):
     monkeypatch.setattr(snapshot_events, "FILE_BYTES_MAX", 4000)
     monkeypatch.setattr(snapshot_events, "FRAME_BYTES", 1500)
     await Start(disk, *range(1, 101)).file.save(at(100))
@@ -103,7 +107,7 @@ async def test_the_file_is_bounded_and_says_what_it_lacks(disk, monkeypatch):
     assert after.history.missing_index == kept[0] - 1
 
 
-async def test_damage_anywhere_is_a_gap_and_no_more(disk):
+async def test_a_damaged_event_file_only_leaves_a_gap_in_the_history(disk):
     await Start(disk, 2, 7).file.save(at(8))
     whole = disk.read_file(EVENT_FILE_NAME)
 
@@ -118,7 +122,7 @@ async def test_damage_anywhere_is_a_gap_and_no_more(disk):
             assert after.logger.lines == ["event history lost"]
 
 
-async def test_a_disk_that_fails_costs_consumers_a_gap_and_the_server_nothing(disk):
+async def test_a_failed_write_of_the_event_file_is_logged_and_leaves_a_gap(disk):
     start = Start(disk, 2)
     disk.failing["write"] = errno.ENOSPC
 

@@ -50,16 +50,16 @@ def test_a_file_is_read_as_it_was_written_in_slices_of_any_size(size):
 
 
 @given(st.lists(st.lists(st.binary(max_size=50), max_size=3), max_size=4))
-def test_whatever_is_written_is_read(frames):
+def test_arbitrary_frames_survive_the_round_trip(frames):
     assert scan(written(frames)) == (META, frames)
 
 
-def test_the_header_is_read_alone():
+def test_the_header_can_be_decoded_without_the_rest_of_the_file():
     assert decode_opening(written()[:OPENING_BYTES_MAX]) == META
     assert decode_opening(encode_opening(META)) == META
 
 
-def test_a_file_cut_anywhere_is_not_one():
+def test_a_file_truncated_at_any_length_is_refused():
     content = written()
 
     for length in range(len(content)):
@@ -67,7 +67,7 @@ def test_a_file_cut_anywhere_is_not_one():
             scan(content[:length])
 
 
-def test_a_header_cut_anywhere_is_not_one():
+def test_a_header_truncated_at_any_length_is_refused():
     opening = encode_opening(META)
 
     for length in range(len(opening)):
@@ -85,7 +85,7 @@ def test_a_flipped_bit_anywhere_is_found():
             scan(bytes(damaged))
 
 
-def test_damage_is_named_before_the_end_is_there():
+def test_a_damaged_frame_is_reported_before_the_file_is_complete():
     opening = encode_opening(META)
     damaged = bytearray(written()[:-50])
     damaged[len(opening) + 10] ^= 1
@@ -96,7 +96,7 @@ def test_damage_is_named_before_the_end_is_there():
         SnapshotScanner().feed(bytes(damaged))
 
 
-def test_more_than_the_whole_file_is_refused():
+def test_bytes_after_the_footer_are_refused():
     with pytest.raises(SnapshotError, match="goes on behind its end"):
         scan(written() + b"\0")
     scanner = SnapshotScanner()
@@ -105,7 +105,7 @@ def test_more_than_the_whole_file_is_refused():
         scanner.feed(b"\0")
 
 
-def test_frames_in_another_order_are_found():
+def test_reordered_or_missing_frames_are_refused():
     encoder = SnapshotEncoder()
     opening, first, second, footer = encoder.opening(META), encoder.frame([b"1"]), encoder.frame([b"2"]), encoder.footer()  # fmt: skip
 
@@ -115,7 +115,7 @@ def test_frames_in_another_order_are_found():
         scan(opening + first + footer)
 
 
-def test_something_else_is_no_snapshot():
+def test_a_file_without_the_snapshot_magic_number_is_refused():
     with pytest.raises(SnapshotError, match="does not begin as a snapshot does"):
         scan(b"PK\x03\x04" + bytes(100))
 
@@ -142,23 +142,23 @@ def opening_with(header):
 @pytest.mark.parametrize(
     "header", [b"", b"\xc1", msgspec.msgpack.encode({"index": "x"})]
 )
-def test_a_header_that_makes_no_sense_is_refused(header):
+def test_an_undecodable_header_is_refused(header):
     with pytest.raises(SnapshotError, match="its header cannot be read"):
         decode_opening(opening_with(header))
 
 
 @pytest.mark.parametrize(("version", "length"), [(0, 1), (1, 2 << 20)])
-def test_a_preamble_that_makes_no_sense_is_refused(version, length):
+def test_a_preamble_with_an_invalid_version_or_length_is_refused(version, length):
     with pytest.raises(SnapshotError, match=f"format {version} with a header of"):
         decode_opening(struct.pack("<8sIII", b"nodesnap", version, length, 0))
 
 
-def test_a_frame_of_no_sensible_length_is_refused_at_once():
+def test_an_oversized_frame_length_is_refused_at_once():
     with pytest.raises(SnapshotError, match="a frame of 4294967295 bytes"):
         scan(encode_opening(META) + struct.pack("<II", 0xFFFFFFFF, 0))
 
 
-def test_a_frame_that_unfolds_to_too_much_is_refused():
+def test_a_frame_that_decompresses_beyond_the_limit_is_refused():
     payload = zstandard.ZstdCompressor().compress(bytes(1000))
 
     with pytest.raises(SnapshotError, match="unfolds to 1000 bytes"):
@@ -166,24 +166,24 @@ def test_a_frame_that_unfolds_to_too_much_is_refused():
 
 
 @pytest.mark.parametrize("payload", [b"", b"junk", zstandard.ZstdCompressor().compress(b"\xc1")])  # fmt: skip
-def test_a_frame_that_makes_no_sense_is_refused(payload):
+def test_an_undecodable_frame_is_refused(payload):
     with pytest.raises(SnapshotError, match="a frame"):
         decode_frame(payload)
 
 
-def test_names_sort_as_indexes_do():
+def test_snapshot_file_names_sort_by_index():
     assert snapshot_name(12, 3) == "snapshot-00000000000000000012-3.snap"
     assert parse_name(snapshot_name(12, 3)) == (12, 3)
     assert snapshot_name(99, 9) < snapshot_name(100, 1)
 
 
 @pytest.mark.parametrize("name", ["snapshot-12-3.snap", "journal-00000001.log", snapshot_name(1, 1) + ".1.tmp"])  # fmt: skip
-def test_other_names_are_no_snapshots(name):
+def test_other_file_names_are_not_parsed_as_snapshot_names(name):
     assert parse_name(name) is None
 
 
 @pytest.mark.parametrize("read", [scan, decode_opening])
-def test_a_file_that_was_sent_as_text_is_damaged_and_not_newer(read):
+def test_a_file_mangled_by_a_text_upload_is_reported_as_damaged_not_as_newer(read):
     as_curl_sends_it = written().translate(None, b"\0\r\n")
 
     with pytest.raises(SnapshotError, match=r"^it is damaged: "):

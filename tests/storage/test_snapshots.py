@@ -127,7 +127,7 @@ async def test_the_size_of_the_state_is_known_after_writing_and_after_loading(di
 
 
 @pytest.mark.slow
-async def test_what_was_written_is_there_after_a_restart(disk):
+async def test_a_written_snapshot_is_loaded_after_a_restart(disk):
     info = await store_on(disk).write(meta(), full_state())
 
     again = store_on(disk)
@@ -136,7 +136,7 @@ async def test_what_was_written_is_there_after_a_restart(disk):
     assert has_same_content(again.load_now(info), full_state())
 
 
-async def test_the_same_state_is_the_same_file_everywhere():
+async def test_equal_states_give_identical_snapshot_files():
     disks = [MemoryDisk(), MemoryDisk()]
 
     for disk in disks:
@@ -146,7 +146,7 @@ async def test_the_same_state_is_the_same_file_everywhere():
 
 
 @pytest.mark.slow
-async def test_a_state_of_many_frames_comes_back(disk, monkeypatch):
+async def test_a_state_of_many_frames_survives_the_round_trip(disk, monkeypatch):
     monkeypatch.setattr(snapshots, "FRAME_BYTES", 1000)
     monkeypatch.setattr(snapshots, "READ_BYTES", 777)
     store = store_on(disk)
@@ -158,7 +158,7 @@ async def test_a_state_of_many_frames_comes_back(disk, monkeypatch):
     assert has_same_content(store.load_now(info), state)
 
 
-async def test_the_newest_is_the_one_that_ends_last(disk):
+async def test_the_newest_snapshot_has_the_highest_index_and_then_term(disk):
     store = store_on(disk)
     for index, term in ((9, 1), (100, 10), (100, 9), (20, 11)):
         await store.write(meta(index, term), new_state())
@@ -168,7 +168,7 @@ async def test_the_newest_is_the_one_that_ends_last(disk):
         assert (newest.index, newest.term) == (100, 10)
 
 
-async def test_a_snapshot_that_is_there_is_not_written_again(disk):
+async def test_an_existing_snapshot_is_not_written_again(disk):
     store = store_on(disk)
     first = await store.write(meta(), full_state())
     content = disk.read_file(first.name)
@@ -200,7 +200,7 @@ class CountingClock(FakeClock):
 @pytest.mark.parametrize(
     ("look_s", "count", "sorting_count"), [(0.0051, 79, 9), (0.0, 9, 2)]
 )
-async def test_others_have_their_turn_by_time_and_by_count(
+async def test_writing_and_loading_yield_to_the_event_loop_by_time_and_by_count(
     look_s, count, sorting_count
 ):
     clock = CountingClock(look_s)
@@ -217,7 +217,7 @@ async def test_others_have_their_turn_by_time_and_by_count(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("load", [SnapshotStore.load, SnapshotStore.load_now])
-async def test_a_frame_of_a_release_without_a_bound_is_read(monkeypatch, load):
+async def test_an_oversized_frame_from_an_older_release_is_loaded(monkeypatch, load):
     store = store_on(MemoryDisk())
     info = await store.write(meta(), full_state())
 
@@ -234,7 +234,7 @@ async def test_a_frame_of_a_release_without_a_bound_is_read(monkeypatch, load):
     assert state.nodes == full_state().nodes
 
 
-async def test_what_could_not_be_read_again_is_not_kept(monkeypatch):
+async def test_a_snapshot_that_could_not_be_read_back_is_not_kept(monkeypatch):
     """The log would be cut behind it, and no server would start again."""
     monkeypatch.setattr(
         snapshots, "decode_frame", lambda payload: decode_frame(payload, bytes_max=99)
@@ -247,7 +247,7 @@ async def test_what_could_not_be_read_again_is_not_kept(monkeypatch):
     assert disk.names() == []
 
 
-def test_the_collector_is_off_while_loading_and_on_again_after(monkeypatch):
+def test_python_gc_is_disabled_while_loading_and_enabled_afterwards(monkeypatch):
     disk = MemoryDisk()
     store = store_on(disk)
     info = asyncio.run(store.write(meta(), full_state()))
@@ -270,7 +270,7 @@ def test_the_collector_is_off_while_loading_and_on_again_after(monkeypatch):
 
 
 @pytest.mark.parametrize("node_count", [9, 10])
-async def test_a_large_state_is_not_the_collectors_any_more(monkeypatch, node_count):
+async def test_a_large_loaded_state_is_frozen_out_of_python_gc(monkeypatch, node_count):
     monkeypatch.setattr(snapshots, "FROZEN_NODES_MIN", 10)
     seen = []
     monkeypatch.setattr(gc, "freeze", lambda: seen.append(gc.isenabled()))
@@ -283,7 +283,7 @@ async def test_a_large_state_is_not_the_collectors_any_more(monkeypatch, node_co
     assert gc.isenabled()
 
 
-async def test_a_state_is_let_go_of_in_slices():
+async def test_releasing_a_state_yields_to_the_event_loop():
     clock = CountingClock(0.01)
     state = full_state()
     for number in range(1000):
@@ -330,7 +330,7 @@ async def test_a_damaged_file_is_refused_with_its_name_and_what_to_do(load):
 
 
 @pytest.mark.parametrize("content", [b"", b"something else, and long enough", b"nodesnap\x02" + bytes(20)])  # fmt: skip
-def test_an_unreadable_header_is_an_error_and_never_no_snapshot(content):
+def test_an_unreadable_header_is_an_error_and_not_taken_for_a_missing_snapshot(content):
     disk = MemoryDisk()
     disk.put_file(snapshot_name(5, 1), content)
 
@@ -340,7 +340,7 @@ def test_an_unreadable_header_is_an_error_and_never_no_snapshot(content):
         store_on(disk).newest()
 
 
-async def test_a_file_under_the_name_of_another_is_refused():
+async def test_a_snapshot_whose_header_contradicts_its_file_name_is_refused():
     disk = MemoryDisk()
     store = store_on(disk)
     info = await store.write(meta(), new_state())
@@ -370,7 +370,7 @@ async def test_a_file_that_is_gone_is_an_error(load):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("action", ["write", "sync", "read"])
-async def test_a_failing_disk_leaves_what_was_there(action):
+async def test_a_disk_error_keeps_the_previous_snapshot(action):
     disk = MemoryDisk()
     disk.bytes_free = 1 << 20
     store = store_on(disk)
@@ -388,7 +388,7 @@ async def test_a_failing_disk_leaves_what_was_there(action):
     assert (await store.write(meta(20), full_state())).index == 20
 
 
-async def test_a_full_disk_leaves_what_was_there():
+async def test_a_full_disk_keeps_the_previous_snapshot():
     disk = MemoryDisk()
     store = store_on(disk)
     old = await store.write(meta(), full_state())
@@ -403,7 +403,7 @@ async def test_a_full_disk_leaves_what_was_there():
     await store.write(meta(20), full_state())
 
 
-async def test_what_the_disk_has_not_kept_as_written_gets_no_name(monkeypatch):
+async def test_a_snapshot_corrupted_while_being_written_is_not_kept(monkeypatch):
     disk = MemoryDisk()
     store = store_on(disk)
     stage_file = disk.stage_file
@@ -453,7 +453,7 @@ async def test_a_crash_anywhere_leaves_whole_snapshots_only():
     assert {(10, False), (20, True)} <= found
 
 
-async def test_a_cancelled_writing_leaves_nothing():
+async def test_a_cancelled_snapshot_write_leaves_no_file():
     disk = MemoryDisk()
     store = store_on(disk)
     writing = asyncio.ensure_future(store.write(meta(), wide_state()))
@@ -479,7 +479,7 @@ async def written(state):
 @pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("size", [50, 100_000])
-async def test_what_is_received_is_what_was_sent(disk, size):
+async def test_a_received_snapshot_equals_the_sent_file(disk, size):
     store = store_on(disk)
     content = await written(full_state())
 
@@ -490,7 +490,7 @@ async def test_what_is_received_is_what_was_sent(disk, size):
     assert has_same_content(await store.load(info), full_state())
 
 
-async def test_nothing_shows_before_all_of_it_is_verified(disk):
+async def test_a_received_snapshot_is_not_visible_before_it_is_verified(disk):
     store = store_on(disk)
     content = await written(full_state())
     receiving = store.receive(10, 2, len(content))
@@ -504,7 +504,7 @@ async def test_nothing_shows_before_all_of_it_is_verified(disk):
     assert disk.names() == []
 
 
-async def test_only_what_comes_next_is_taken():
+async def test_a_chunk_at_the_wrong_offset_or_beyond_the_size_is_refused():
     store = store_on(MemoryDisk())
     receiving = store.receive(10, 2, 100)
     await receiving.add(0, bytes(60))
@@ -520,7 +520,7 @@ async def test_only_what_comes_next_is_taken():
         await receiving.finish()
 
 
-async def test_what_does_not_fit_together_is_not_kept():
+async def test_a_damaged_or_mislabelled_received_snapshot_is_not_kept():
     content = await written(full_state())
     flipped = bytearray(content)
     flipped[len(content) // 2] ^= 1
@@ -539,7 +539,7 @@ async def test_what_does_not_fit_together_is_not_kept():
         assert store.newest() is None
 
 
-async def test_what_only_a_newer_version_can_read_is_not_kept():
+async def test_a_received_snapshot_with_undecodable_records_is_not_kept():
     encoder = SnapshotEncoder()
     content = encoder.opening(meta()) + encoder.frame([b"\xc1"]) + encoder.footer()
     disk = MemoryDisk()
@@ -550,7 +550,7 @@ async def test_what_only_a_newer_version_can_read_is_not_kept():
     assert disk.names() == []
 
 
-def test_what_is_too_large_is_not_begun(monkeypatch):
+def test_an_oversized_snapshot_is_refused_before_the_first_chunk(monkeypatch):
     monkeypatch.setattr(snapshots, "SNAPSHOT_BYTES_MAX", 10)
 
     with pytest.raises(SnapshotError, match="11 bytes, at most 10 are taken"):
@@ -585,7 +585,7 @@ async def test_older_snapshots_are_removed_and_the_newest_never(disk):
         await store.read_piece(infos[0], 0, 1)
 
 
-async def test_a_file_that_goes_while_it_is_read_is_an_error():
+async def test_reading_a_chunk_of_a_removed_snapshot_is_an_error():
     disk = MemoryDisk()
     store = store_on(disk)
     info = await store.write(meta(), new_state())
@@ -621,7 +621,7 @@ async def upload_of(content, disk, size=100):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 100, len(FILE)])
-async def test_what_comes_in_slices_is_summed_up_and_read_back(size):
+async def test_an_upload_in_chunks_is_checksummed_and_read_back(size):
     upload = await upload_of(FILE, MemoryDisk(), size)
 
     uploaded = await upload.finish()
@@ -640,14 +640,14 @@ async def test_what_comes_in_slices_is_summed_up_and_read_back(size):
 
 
 @pytest.mark.slow
-async def test_a_file_without_its_end_is_none():
+async def test_a_truncated_upload_is_refused():
     for length in range(0, len(FILE), 61):
         upload = await upload_of(FILE[:length], MemoryDisk(), 1000)
         with pytest.raises(RequestError, match="cannot be restored: it ends too early"):
             await upload.finish()
 
 
-async def test_what_only_some_servers_could_read_is_refused():
+async def test_a_too_deeply_nested_upload_is_refused():
     """How deep Python lets it nest depends on its version and the stack; all have to agree."""
     head = msgspec.msgpack.decode(PIECES[0])
 
@@ -688,7 +688,9 @@ def with_job(**fields):
         (with_job(task_groups=(TaskGroup(name="g", count=50_001),)), "more than 50000"),
     ],
 )
-async def test_a_state_that_no_server_could_go_on_from_is_refused(state, misfit):
+async def test_an_uploaded_job_beyond_the_version_or_count_limit_is_refused(
+    state, misfit
+):
     file = file_of([piece for piece in encode_pieces(state) if piece])
     upload = await upload_of(file, MemoryDisk(), 1000)
 
@@ -696,7 +698,7 @@ async def test_a_state_that_no_server_could_go_on_from_is_refused(state, misfit)
         await upload.finish()
 
 
-def test_a_secret_without_its_node_is_noticed():
+def test_state_validation_finds_a_node_secret_without_its_node():
     """No server writes such a file, and none could read what it would make of it."""
     state = full_state()
     assert find_misfit(state) == ""
@@ -707,7 +709,7 @@ def test_a_secret_without_its_node_is_noticed():
 
 
 @pytest.mark.slow
-async def test_damage_is_found_wherever_it_is():
+async def test_an_upload_with_a_flipped_bit_is_refused():
     for position in range(0, len(FILE), 61):
         spoilt = bytearray(FILE)
         spoilt[position] ^= 1
@@ -715,7 +717,7 @@ async def test_damage_is_found_wherever_it_is():
             await (await upload_of(bytes(spoilt), MemoryDisk(), 1000)).finish()
 
 
-async def test_a_disk_that_is_full_is_not_the_callers_fault():
+async def test_a_full_disk_during_an_upload_is_a_snapshot_error_not_a_bad_request():
     disk = MemoryDisk()
     disk.bytes_free = 150
 
@@ -723,7 +725,7 @@ async def test_a_disk_that_is_full_is_not_the_callers_fault():
         await upload_of(FILE, disk)
 
 
-async def test_a_disk_that_cannot_be_read_is_not_either():
+async def test_a_read_error_on_an_upload_is_a_snapshot_error_not_a_bad_request():
     disk = MemoryDisk()
     upload = await upload_of(FILE, disk)
     await upload.finish()
@@ -733,7 +735,7 @@ async def test_a_disk_that_cannot_be_read_is_not_either():
         _ = [piece async for piece in upload.pieces()]
 
 
-async def test_nothing_is_left_of_it():
+async def test_closing_an_upload_leaves_no_file():
     disk = MemoryDisk()
     upload = await upload_of(FILE, disk)
     await upload.finish()
@@ -745,7 +747,7 @@ async def test_nothing_is_left_of_it():
     assert disk.names() == []
 
 
-async def test_what_the_disk_has_lost_since_is_missed():
+async def test_an_upload_truncated_on_disk_after_verification_fails_on_reading():
     class Disk(MemoryDisk):
         def stage_file(self, name):
             self.staged = super().stage_file(name)

@@ -52,7 +52,7 @@ async def test_a_journal_without_entries_says_where_the_log_ends():
     assert (log.first_index, log.last_index) == (5, 4)
 
 
-async def test_a_write_under_way_is_forgotten_but_damage_ends_the_reading():
+async def test_a_torn_write_is_tolerated_but_damage_ends_the_reading():
     server = Server()
     await server.store(entries(1, 1))
     file = server.disk.open_file(FIRST)
@@ -94,7 +94,9 @@ async def test_a_damaged_journal_that_grows_is_not_read_anew_each_time(monkeypat
     assert log.damage
 
 
-async def test_a_journal_of_a_newer_format_is_named(monkeypatch):
+async def test_a_journal_of_a_newer_format_is_reported_with_its_format_version(
+    monkeypatch,
+):
     server = Server()
     with monkeypatch.context() as newer:
         newer.setattr("nodestate.storage.records.FORMAT_VERSION", FORMAT_VERSION + 1)
@@ -152,7 +154,7 @@ def followed(tmp_path):
         yield log
 
 
-async def test_each_copy_is_read_at_once_and_whole(followed, tmp_path):
+async def test_a_journal_replaced_by_a_copy_is_read_again_in_full(followed, tmp_path):
     for count in (3, 5, 2, 1):
         await put_copy(tmp_path, count)
 
@@ -160,7 +162,7 @@ async def test_each_copy_is_read_at_once_and_whole(followed, tmp_path):
         assert [one.index for one in followed.entries] == list(range(1, count + 1))
 
 
-async def test_an_older_copy_is_called_damaged_only_once_it_has_grown(
+async def test_an_older_journal_copy_is_reported_as_damaged_only_once_it_has_grown(
     followed, tmp_path
 ):
     await put_copy(tmp_path, 5)
@@ -188,7 +190,7 @@ async def test_a_sound_copy_is_found_after_a_damaged_journal_has_grown(
     assert (readings[-1][-5:], followed.damage) == ([1, 2, 3, 4, 5], "")
 
 
-async def test_nothing_is_read_from_an_older_copy_while_it_is_under_way(
+async def test_an_incomplete_older_journal_copy_is_not_read_again_while_unchanged(
     followed, tmp_path, monkeypatch
 ):
     await put_copy(tmp_path, 5)
