@@ -167,7 +167,9 @@ def _show_all(pieces: list[Piece]) -> int:
 # `scripts/lab mutants`: whether every flaw is caught, and by what
 
 
-BY_HAND: Final = "tests/simulation/test_mutants.py::test_a_directed_schedule_finds_it"
+BY_HAND: Final = (
+    "tests/simulation/test_mutants.py::test_a_directed_schedule_catches_the_mutant"
+)
 MISSED: Final = "missed"
 
 

@@ -95,7 +95,7 @@ def test_an_agent_gets_the_limits_of_a_tasks_logs():
     assert (logs["MaxFiles"], logs["MaxFileSizeMB"]) == (2, 7)
 
 
-def test_an_agent_gets_no_field_that_was_added_in_place_to_what_it_runs():
+def test_an_agent_is_not_sent_fields_that_an_upgrade_adds_to_a_running_job():
     def sent(task, **volume):
         volumes = {"v": {"Type": "host", "Source": "v", **volume}}
         group = {"Name": "g", "Tasks": [task], "Volumes": volumes}
@@ -107,7 +107,7 @@ def test_an_agent_gets_no_field_that_was_added_in_place_to_what_it_runs():
     assert sent(later, PerAlloc=True, Sticky=True) == sent({})
 
 
-def test_times_are_left_to_the_codec():
+def test_timestamps_sent_to_an_agent_are_left_for_the_codec_to_encode():
     states = {"t": TaskState(started_at=Timestamp(5))}
 
     sent = for_agent(Allocation(task_group="g", task_states=states), job_with())

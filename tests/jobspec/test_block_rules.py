@@ -84,7 +84,7 @@ def template(**fields):
         (job({"DispatchPayload": {"File": "f"}}), "without ParameterizedJob"),
     ],
 )  # fmt: skip
-def test_a_fault_or_a_part_without_effect_is_a_warning(sent, text):
+def test_an_invalid_or_ineffective_block_gets_a_warning_and_no_error(sent, text):
     submission = read_submission(sent)
 
     assert text in submission.warnings
@@ -100,7 +100,7 @@ def test_a_fault_or_a_part_without_effect_is_a_warning(sent, text):
         template(DestPath="../alloc/x"),
     ],
 )
-def test_docker_bridges_volumes_templates_and_consul_are_taken(sent):
+def test_docker_bridges_volumes_templates_and_consul_get_no_warning(sent):
     submission = read_submission(sent, nodes=[AGENT])
 
     assert (submission.warnings, submission.faults([AGENT]).text) == ("", "")

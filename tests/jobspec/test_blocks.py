@@ -22,7 +22,7 @@ def test_the_blocks_of_a_job_are_read_once():
     assert service.name == "other-g-t"
 
 
-def test_tasks_of_one_name_have_each_their_own_blocks():
+def test_two_tasks_with_the_same_name_keep_their_own_blocks():
     job, _ = submitted({"Services": [{"Name": "a"}]}, {"Services": [{"Name": "b"}]})
 
     services = blocks_of(job).services_in(job.task_groups[0])

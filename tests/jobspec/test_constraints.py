@@ -77,17 +77,17 @@ maybe_texts = st.none() | st.sampled_from(
         (None, "distinct_property", None, True),
     ],
 )
-def test_operands(left, operand, right, is_true):
+def test_each_constraint_operand_compares_as_specified(left, operand, right, is_true):
     assert holds(operand, left, right) is is_true
 
 
 @given(maybe_texts, st.sampled_from(sorted(OPERANDS)), maybe_texts)
-def test_an_operand_always_has_an_answer(left, operand, right):
+def test_every_operand_returns_a_boolean_for_any_values(left, operand, right):
     assert holds(operand, left, right) in {True, False}
 
 
 @given(maybe_texts, maybe_texts)
-def test_two_that_are_there_are_equal_or_not(left, right):
+def test_opposite_operands_give_opposite_results_for_present_values(left, right):
     if left is not None and right is not None:
         assert holds("=", left, right) is not holds("!=", left, right)
         assert holds("<=", left, right) is not holds(">", left, right)
@@ -111,16 +111,16 @@ def test_two_that_are_there_are_equal_or_not(left, right):
         ("", ""),
     ],
 )
-def test_targets(target, found):
+def test_a_constraint_target_resolves_to_its_value_on_the_node(target, found):
     assert target_reader(target)(NODE) == found
 
 
 @pytest.mark.parametrize("target", ["${attr.arch}", "${meta.rack}"])
-def test_a_node_without_any_has_no_such_thing(target):
+def test_an_attr_or_meta_target_is_none_on_a_node_without_those_maps(target):
     assert target_reader(target)(Node()) is None
 
 
-def test_a_pattern_is_compiled_once_however_many_there_are(monkeypatch):
+def test_each_regexp_is_compiled_once_even_beyond_the_cache_size(monkeypatch):
     compiled = []
     compile_pattern = re2.compile
 
@@ -140,7 +140,7 @@ def test_a_pattern_is_compiled_once_however_many_there_are(monkeypatch):
     assert len(compiled) == len(matchers)
 
 
-def test_the_more_there_is_to_read_the_more_it_is_to_ask():
+def test_a_matchers_cost_grows_from_equality_to_long_sets_to_regexps():
     short, long, pattern = (
         Matcher("${node.class}", operand, right).weight
         for operand, right in (
@@ -200,7 +200,9 @@ plain = st.lists(numbers, min_size=1, max_size=4).map(
         ("9" * 18, "> 1", True),
     ],
 )
-def test_version(text, constraint, is_satisfied):
+def test_a_version_constraint_matches_ranges_and_prereleases(
+    text, constraint, is_satisfied
+):
     assert version_question(constraint)(text) is is_satisfied
 
 
@@ -221,12 +223,12 @@ def test_version(text, constraint, is_satisfied):
         ("1.3.0beta1", ">= 0.6.1", False),
     ],
 )
-def test_semver(text, constraint, is_satisfied):
+def test_a_semver_constraint_follows_semver_precedence(text, constraint, is_satisfied):
     assert version_question(constraint, is_strict=True)(text) is is_satisfied
 
 
 @pytest.mark.parametrize("is_too_long", [False, True])
-def test_a_text_has_a_length_that_it_may_have(is_too_long):
+def test_a_version_over_the_length_limit_is_rejected(is_too_long):
     text = "1.0+" + "x" * (TEXT_LENGTH_MAX - 4 + is_too_long)
 
     assert (parse_version(text) is None) is is_too_long
@@ -234,7 +236,7 @@ def test_a_text_has_a_length_that_it_may_have(is_too_long):
 
 
 @given(plain, plain)
-def test_two_versions_are_in_one_of_three_orders(left, right):
+def test_exactly_one_of_less_equal_and_greater_holds_for_two_versions(left, right):
     answers = [version_question(f"{sign}{right}")(left) for sign in ("<", "=", ">")]
 
     assert sorted(answers) == [False, False, True]
@@ -245,6 +247,6 @@ def test_two_versions_are_in_one_of_three_orders(left, right):
 
 
 @given(plain, plain)
-def test_a_pessimistic_answer_is_at_least_what_was_asked(left, right):
+def test_a_pessimistic_version_match_implies_greater_or_equal(left, right):
     if version_question(f"~> {right}")(left):
         assert version_question(f">= {right}")(left)

@@ -46,7 +46,7 @@ def group_of(job):
     return job.task_groups[0]
 
 
-def test_a_job_says_no_more_than_it_must():
+def test_a_minimal_job_gets_the_default_values():
     job = complete()
 
     assert (job.name, job.namespace, job.region) == ("web", "default", "global")
@@ -63,7 +63,7 @@ def test_a_job_says_no_more_than_it_must():
     ("kind", "attempts", "interval"),
     [("service", 2, 1800 * S), ("batch", 3, 86_400 * S), ("system", 2, 1800 * S)],
 )
-def test_restarts_by_type(kind, attempts, interval):
+def test_the_default_restart_policy_depends_on_the_job_type(kind, attempts, interval):
     policy = group_of(complete(Type=kind)).restart_policy
 
     assert policy == RestartPolicy(
@@ -93,11 +93,11 @@ def test_restarts_by_type(kind, attempts, interval):
         ("bogus", None),
     ],
 )
-def test_rescheduling_by_type(kind, policy):
+def test_the_default_reschedule_policy_depends_on_the_job_type(kind, policy):
     assert group_of(complete(Type=kind)).reschedule_policy == policy
 
 
-def test_a_service_is_moved_and_updated_one_at_a_time():
+def test_a_service_migrates_and_updates_one_at_a_time_by_default():
     job = complete()
 
     assert group_of(job).migrate == MigrateStrategy(
@@ -118,7 +118,7 @@ def test_a_service_is_moved_and_updated_one_at_a_time():
 
 
 @pytest.mark.parametrize("kind", ["batch", "system"])
-def test_others_have_neither(kind):
+def test_batch_and_system_jobs_get_no_default_migrate_or_update_block(kind):
     job = complete(Type=kind)
 
     assert (group_of(job).migrate, group_of(job).update) == (None, None)
@@ -144,7 +144,7 @@ def test_an_explicit_zero_stays():
     assert group_of(job).ephemeral_disk.size_mb == 0
 
 
-def test_a_groups_own_word_wins_field_by_field():
+def test_a_groups_blocks_override_the_jobs_field_by_field():
     job = complete(
         Migrate={"MaxParallel": 3, "MinHealthyTime": 5},
         Reschedule={"Delay": 7, "MaxDelay": 9},
@@ -164,7 +164,7 @@ def test_a_groups_own_word_wins_field_by_field():
     assert job.update == UpdateStrategy(stagger=30 * S, max_parallel=4)
 
 
-def test_an_update_of_zeros_asks_for_nothing():
+def test_an_update_block_of_zeros_counts_as_absent():
     zeros = {"Stagger": 0, "MaxParallel": 0, "Canary": 0}
 
     job = complete(Update=zeros)
@@ -172,7 +172,7 @@ def test_an_update_of_zeros_asks_for_nothing():
     assert (job.update, group_of(job).update) == (UpdateStrategy(), None)
 
 
-def test_what_others_may_not_have_is_kept_to_be_complained_of():
+def test_a_batch_jobs_migrate_and_update_blocks_are_kept_for_validation():
     job = complete(
         Type="batch", Migrate={"MaxParallel": 1}, group={"Update": {"Canary": 1}}
     )
@@ -181,7 +181,7 @@ def test_what_others_may_not_have_is_kept_to_be_complained_of():
     assert group_of(job).update is not None
 
 
-def test_preferences_have_a_weight():
+def test_affinities_and_spreads_get_a_default_weight():
     job = complete(
         Affinities=[{"LTarget": "a", "RTarget": "b", "Operand": "="}],
         Spreads=[{"Attribute": "c", "SpreadTarget": []}],
@@ -204,7 +204,7 @@ def test_networks_have_no_bandwidth():
     assert group_of(job).tasks[0].resources.cpu == 100
 
 
-def test_volumes_are_by_name_whatever_the_name():
+def test_a_volume_may_be_named_like_a_field():
     volumes = {"Name": {"Type": "host", "Source": "s", "ReadOnly": None}}
 
     job = complete(group={"Volumes": volumes})
@@ -212,7 +212,7 @@ def test_volumes_are_by_name_whatever_the_name():
     assert group_of(job).volumes == {"Name": VolumeRequest(type="host", source="s")}
 
 
-def test_what_is_opaque_stays_as_it_is():
+def test_a_driver_config_is_kept_unchanged():
     config = {"args": [], "x": None, "y": {"z": 1.5}}
     task = {"Name": "t", "Driver": "exec", "Config": config, "Env": {}}
 
@@ -222,7 +222,7 @@ def test_what_is_opaque_stays_as_it_is():
     assert group_of(job).tasks[0].env is None
 
 
-def test_what_the_servers_say_is_theirs():
+def test_submitted_values_of_server_owned_fields_are_ignored():
     job = complete(
         Status="running", Version=7, Stable=True, SubmitTime=5, CreateIndex=5, JobModifyIndex="x"
     )  # fmt: skip
@@ -230,7 +230,7 @@ def test_what_the_servers_say_is_theirs():
     assert job == complete()
 
 
-def test_a_namespace_of_the_request_is_the_jobs():
+def test_the_requests_namespace_applies_unless_the_job_names_one():
     assert complete_job(MINIMAL, namespace="prod").namespace == "prod"
     named = {**MINIMAL, "Namespace": "own"}
     assert complete_job(named, namespace="prod").namespace == "own"
@@ -241,7 +241,7 @@ def test_a_job_that_names_no_pool_is_in_the_default_one():
     assert complete(NodePool="").node_pool == complete().node_pool == "default"
 
 
-def test_unknown_fields_are_passed_over():
+def test_unknown_fields_are_ignored():
     assert complete(Identity="x", group={"Consul": {}}) == complete()
 
 
@@ -260,7 +260,7 @@ def test_unknown_fields_are_passed_over():
         ({"TaskGroups": [{"Services": {"x": 2**70}}]}, "Job"),
     ],
 )  # fmt: skip
-def test_what_does_not_fit_is_named(fields, where):
+def test_a_type_error_names_the_path_of_its_field(fields, where):
     with pytest.raises(RequestError) as caught:
         complete_job({**MINIMAL, **fields})
 
@@ -314,7 +314,7 @@ def test_no_field_gets_the_type_error_of_msgspec(value):
 
 
 @pytest.mark.parametrize("kind", ["service", "batch", "system"])
-def test_a_whole_job_is_not_made_more_whole(kind):
+def test_filling_in_defaults_is_idempotent(kind):
     job = complete(Type=kind)
 
     again = complete_job(json.loads(encode_json(job)))
@@ -327,7 +327,7 @@ RECORDED = Path(__file__).parent / "recorded_job.json"
 OURS = {"Status", "Version", "SubmitTime", "CreateIndex", "ModifyIndex", "JobModifyIndex"}  # fmt: skip
 
 
-def test_a_recorded_job_becomes_what_the_recorded_server_made_of_it():
+def test_a_recorded_job_gets_the_defaults_that_nomad_gave_it():
     recorded = json.loads(RECORDED.read_text())
 
     job = complete_job(recorded["sent"])

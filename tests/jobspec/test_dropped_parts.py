@@ -46,7 +46,7 @@ RESERVED = 'reserved_ports "a" { static = 80 }'
         ),
     ],
 )
-def test_a_dropped_part_is_warned_of_with_its_place(group, said):
+def test_a_dropped_part_is_warned_of_with_its_position_in_the_file(group, said):
     (warning,) = warnings_of(group)
 
     assert warning.startswith("input.hcl:")
@@ -75,7 +75,7 @@ def test_warnings_are_limited():
     assert len(warnings_of("constraint { is_set = true }\n" * 50)) == WARNINGS_MAX
 
 
-def test_of_a_key_in_two_spellings_the_first_is_warned_of():
+def test_the_overridden_spelling_of_a_repeated_key_gets_a_warning():
     read, warnings = read_keys(
         {"priority": 10, "Priority": 20, "Name": "a", "name": "a"}
     )

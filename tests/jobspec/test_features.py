@@ -30,19 +30,19 @@ def needed(*tasks, **of_group):
     return [(demand.feature, name) for demand, name in found.items()]
 
 
-def test_a_feature_is_needed_once_for_its_first_task():
+def test_a_feature_is_listed_once_with_the_first_task_that_needs_it():
     with_template = {"Templates": [TEMPLATE]}
 
     assert needed({}, with_template, with_template) == [("templates", "t1")]
 
 
-def test_what_earlier_agents_ran_needs_no_feature():
+def test_a_job_that_earlier_agents_could_run_needs_no_feature():
     task = {"Identity": {"Env": True}, "Services": [{"Name": 1}]}
 
     assert not needed(task, Services=[{"Name": "web"}] * (BLOCKS_MAX + 1))
 
 
-def test_too_many_blocks_are_not_read():
+def test_a_task_over_the_block_limit_needs_the_many_blocks_feature():
     task = {"Templates": [TEMPLATE] * (BLOCKS_MAX + 1)}
 
     assert ("blocks.many", "t0") in needed(task)
@@ -74,7 +74,7 @@ def test_demands_are_computed_once_for_a_version():
         ("https://host/f?checksum=file:https://host/sums", "checksum-file"),
     ],
 )
-def test_an_artifact_that_is_no_plain_download_needs_more(source, kind):
+def test_a_git_or_s3_artifact_needs_the_feature_of_its_getter(source, kind):
     job = job_of({"Artifacts": [{"GetterSource": source}]})
 
     _, *more = demands_of(job, job.task_groups[0])
@@ -109,7 +109,9 @@ def test_a_source_is_shown_without_credentials(source, shown):
         ({"EmbeddedTmpl": '{{ $service := env "service" }} service "a"' + " " * PARSED_CHARACTERS_MAX}, []),
     ],
 )  # fmt: skip
-def test_a_template_needs_its_functions_and_a_token_for_reads(fields, more):
+def test_a_template_needs_features_for_its_functions_and_identity_for_reads(
+    fields, more
+):
     found = needed({"Templates": [TEMPLATE | fields]})
 
     assert [feature for feature, _ in found] == ["templates", *more]
@@ -166,7 +168,7 @@ def container(**config):
         ({"mount": [{"source": "named", "target": "/a"}]}, "docker.volumes"),
     ],
 )
-def test_a_container_needs_consent_and_known_options(config, feature):
+def test_a_privileged_or_unknown_docker_option_needs_a_feature(config, feature):
     assert needed(container(**config)) == ([(feature, "t0")] if feature else [])
 
 
@@ -176,7 +178,7 @@ def test_no_option_or_function_is_added_without_a_feature_of_its_own():
     assert len(FIRST_FUNCTIONS) == len(FIRST_FUNCTIONS & FUNCTIONS) == 103
 
 
-def test_a_later_option_or_function_is_demanded_and_listed_by_itself(monkeypatch):
+def test_a_new_docker_option_or_template_function_gets_its_own_feature(monkeypatch):
     for module in (docker_config, features):
         monkeypatch.setattr(module, "OPTIONS", OPTIONS | {"later"})
     monkeypatch.setattr(features, "FUNCTIONS", FUNCTIONS | {"later"})
@@ -187,13 +189,13 @@ def test_a_later_option_or_function_is_demanded_and_listed_by_itself(monkeypatch
     assert later <= features.later_features()
 
 
-def test_a_service_at_the_containers_own_address_is_a_feature():
+def test_a_service_with_address_mode_alloc_needs_a_docker_feature():
     service = {"Name": "web", "Provider": "nomad", "AddressMode": "alloc"}
 
     assert needed(container(), Services=[service]) == [("docker.address_mode", "t0")]
 
 
-def test_a_process_gets_neither_a_bridge_nor_a_volume():
+def test_raw_exec_with_a_bridge_or_a_volume_needs_a_feature():
     mounting = {"VolumeMounts": [{"Volume": "v", "Destination": "/v"}]}
 
     assert needed({}, Networks=[{"Mode": "bridge"}]) == [("raw_exec.bridge", "t0")]

@@ -49,12 +49,12 @@ def ids(value):
     return getattr(value, "__name__", value)
 
 
-def test_the_table_has_the_blocks_of_a_job_and_no_others():
+def test_the_classification_table_covers_exactly_the_blocks_of_a_job():
     assert PATHS.keys() == KINDS.keys()
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=ids)
-def test_each_key_that_is_kept_or_dropped_has_one_kind(kind):
+def test_each_known_key_is_classified_exactly_once(kind):
     known = [key.name for key in _keys_of(kind).values()]
 
     assert Counter(" ".join(KINDS[kind]).split()) == Counter(known)
@@ -73,7 +73,7 @@ MADE_BY_THE_PARSER = {"Identities", "label", "Tasks", "Vault", "Secrets"}
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=ids)
-def test_json_and_files_have_the_same_words(kind):
+def test_json_jobs_and_job_files_have_the_same_keys(kind):
     schema, kinds = schema_at(PATHS[kind]), KINDS[kind]
     in_json = {*kinds.works.split(), *kinds.harmless.split(), *kinds.needed.split()}
     in_files = {one.key for one in schema.fields.values()} | {schema.label} - {""}
@@ -132,7 +132,7 @@ def test_a_harmless_key_gets_a_warning(kind, name):
 
 
 @pytest.mark.parametrize(("kind", "name"), keys("needed"), ids=ids)
-def test_a_needed_key_is_ignored_on_our_agent_and_says_so(kind, name):
+def test_a_key_classified_as_needed_is_ignored_by_our_agent_with_a_warning(kind, name):
     sent = job_with(kind, **{name: VALUES.get(name, {"x": 1})})
     volumes = {"data": HostVolume(name="data", path="/data")}
     (agent,) = nodes(able())
@@ -160,7 +160,7 @@ READ_ELSEWHERE = {
 
 
 @pytest.mark.release
-def test_a_key_that_works_is_read():
+def test_each_key_classified_as_working_is_read_by_the_code():
     command = [sys.executable, Path(__file__).with_name("field_readers.py")]
     read = {
         (owner, field)

@@ -60,7 +60,7 @@ def fault(text, variables="", **inputs):
 
 
 @pytest.mark.parametrize("name", ["24-bad-argument", "27-bad-shell", "28-bad-quoted-key", "29-bad-twice"])  # fmt: skip
-def test_a_fault_is_told_in_nomads_words(name):
+def test_a_parse_error_has_nomads_wording(name):
     text, nomad = case(name)
 
     assert f"Failed to parse job: {fault(text)}".startswith(nomad["Answer"])
@@ -107,7 +107,7 @@ def test_a_fault_points_at_its_cause(name, said):
         ('dynamic "logs" {\nfor_each = 1\ncontent {}\n}', "Iteration over non-iterable value"),
     ],
 )  # fmt: skip
-def test_what_is_wrong_in_a_task_is_said(body, said):
+def test_an_error_in_a_task_block_is_explained(body, said):
     assert said in fault(task_with(body))
 
 
@@ -127,11 +127,11 @@ def test_what_is_wrong_in_a_task_is_said(body, said):
         ('variables { image = 1 }\njob "a" { type = var.imge }', 'Did you mean "image"?'),
     ],
 )  # fmt: skip
-def test_what_is_wrong_in_a_file_is_said(text, said):
+def test_an_error_in_the_structure_of_a_file_is_explained(text, said):
     assert said in fault(text)
 
 
-def test_a_groups_vault_may_have_later_arguments_as_in_nomad():
+def test_a_groups_vault_block_ignores_newer_arguments_as_in_nomad():
     job = read('job "j" {\ngroup "g" {\nvault { cluster = "c" }\ntask "t" {}\n}\n}')
 
     assert task_of(job)["Vault"] == task_of(read(task_with("vault {}")))["Vault"]
@@ -188,7 +188,7 @@ def test_a_tasks_disk_is_ignored_as_by_nomad():
     assert "Resources.DiskMB has no effect here" in submission.warnings
 
 
-def test_a_gateway_without_tasks_is_refused_for_connect():
+def test_a_gateway_without_tasks_is_refused_as_unsupported_connect():
     job = read('job "j" {\ngroup "g" {\nservice {\nconnect {\ngateway {}\n}\n}\n}\n}')
 
     assert "Consul Connect is not supported" in read_submission(job).faults().text
@@ -211,7 +211,7 @@ def test_a_comment_in_a_variable_file_in_json_is_no_variable():
     assert task_of(job)["Config"] == {"x": {"//": 1}}
 
 
-def test_a_variable_without_a_type_has_that_of_its_default():
+def test_an_untyped_variable_takes_the_type_of_its_default():
     said = fault(COUNT, flags={"n": "s3cr3t"})
 
     assert said.endswith('Invalid value for variable "n"; A number is required.')

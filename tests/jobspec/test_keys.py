@@ -62,7 +62,7 @@ def in_task(**fields):
         ),
     ],
 )
-def test_what_does_nothing_is_named(found, expected):
+def test_an_unknown_or_ineffective_key_gets_a_warning(found, expected):
     assert found == [expected]
 
 
@@ -79,11 +79,11 @@ def test_what_does_nothing_is_named(found, expected):
         in_task(Resources={"cores": 2}, LogConfig={"Disabled": False}),
     ],
 )
-def test_what_asks_for_nothing_is_left_alone(found):
+def test_an_empty_or_effective_key_gets_no_warning(found):
     assert found == []
 
 
-def test_a_job_as_it_is_read_has_only_keys_that_are_known():
+def test_a_job_that_is_read_back_has_no_unknown_keys():
     job = complete_job({"ID": "web", "Type": "batch", "TaskGroups": [{"Tasks": [{}]}]})
 
     assert read_keys(decode_json(encode_json(job).decode(), "job"))[1] == []
@@ -99,7 +99,7 @@ def test_a_job_as_it_is_read_has_only_keys_that_are_known():
         ({"meta": {"a": 1}, "Meta": None}, "web", None),
     ],
 )
-def test_of_two_spellings_the_last_counts(sent, name, meta):
+def test_the_last_spelling_of_a_repeated_key_wins(sent, name, meta):
     job, _ = read_submission({"ID": "web", **sent})
 
     assert (job.name, job.meta) == (name, meta)
@@ -111,7 +111,7 @@ def stored_with(**task):
     return msgspec.msgpack.decode(MSGPACK.encode(job), type=Job)
 
 
-def test_a_last_null_unsets_what_it_unsets_in_nomad():
+def test_a_null_in_the_last_spelling_unsets_the_same_fields_as_in_nomad():
     sent = {"user": "a", "killtimeout": 1, "resources": {"cpu": 500}}
     nulls = dict.fromkeys(("User", "KillTimeout", "Resources"))
 
@@ -138,13 +138,13 @@ def test_the_last_spelling_in_a_block_still_counts_once_the_job_is_stored(keys):
     ("sent", "is_set"),
     [({}, False), ({"Name": "default", "Colour": "red"}, False), ({"Env": None}, True)],
 )
-def test_a_block_without_a_key_that_counts_is_none(sent, is_set):
+def test_an_identity_block_without_an_effective_key_counts_as_absent(sent, is_set):
     job = complete_job({"TaskGroups": [{"Tasks": [{"Identity": sent}]}]})
 
     assert (job.task_groups[0].tasks[0].identity is not None) is is_set
 
 
-def test_there_are_only_so_many_warnings_about_keys():
+def test_warnings_about_keys_are_limited():
     found = warnings(**{f"x{number}": 1 for number in range(WARNINGS_MAX + 5)})
 
     assert len(found) == WARNINGS_MAX + 1
@@ -234,7 +234,9 @@ def with_key(place, key, value):
 @pytest.mark.sweep
 @pytest.mark.parametrize("value", [None, 0, False, "", [], {}, {"Cron": None}])
 @pytest.mark.parametrize(("place", "key"), LATER_KEYS)
-def test_a_later_key_that_asks_for_nothing_leaves_the_job_as_it_was(place, key, value):
+def test_an_empty_value_for_a_key_of_newer_nomad_leaves_the_job_unchanged(
+    place, key, value
+):
     job, text = with_key(place, key, value)
 
     assert (job, text) == with_key(place, "Unknown", None)
@@ -243,7 +245,9 @@ def test_a_later_key_that_asks_for_nothing_leaves_the_job_as_it_was(place, key, 
 @pytest.mark.sweep
 @pytest.mark.parametrize("value", ["5m", [1], {"Links": 1, "Name": 1}, [{"Name": 1}]])
 @pytest.mark.parametrize(("place", "key"), LATER_KEYS)
-def test_a_key_that_releases_dropped_is_not_refused_for_its_type(place, key, value):
+def test_a_key_that_earlier_releases_dropped_is_not_refused_for_its_type(
+    place, key, value
+):
     _, text = with_key(place, key, value)
 
     is_kept = key in ("Multiregion", "Sticky", "Schedule")
@@ -267,7 +271,7 @@ def test_a_key_that_releases_dropped_is_not_refused_for_its_type(place, key, val
         ),
     ],
 )
-def test_a_secret_without_its_block_is_named(task, is_named):
+def test_a_reference_to_an_undeclared_secret_gets_a_warning(task, is_named):
     found = "".join(in_task(**task))
 
     assert ("${secret.db.password} stays text" in found) is is_named
@@ -285,7 +289,9 @@ def test_a_secret_in_a_service_is_warned_of_unless_a_check_sends_it():
 
 
 @pytest.mark.parametrize(("named", "count"), [("t", 0), ("", 1)])
-def test_a_secret_in_a_groups_check_is_warned_of_unless_that_names_a_task(named, count):
+def test_a_secret_in_a_group_check_is_warned_of_unless_the_check_names_a_task(
+    named, count
+):
     check = {"Type": "http", "Path": "/", "Header": {"Key": ["${secret.db.key}"]}}
     check |= {"Interval": 10**9, "Timeout": 10**9, "PortLabel": "80", "TaskName": named}
 

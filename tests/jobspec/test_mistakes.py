@@ -140,7 +140,7 @@ def test_a_mistake_gets_one_warning_and_is_not_refused(sent, text):
         job('update { min_healthy_time = "1ms" }\nshutdown_delay = 0'),
     ],
 )
-def test_what_works_gets_no_warning(sent):
+def test_a_correct_job_gets_no_warning(sent):
     assert mistakes(sent) == []
 
 

@@ -56,7 +56,7 @@ def spread(*percents, attribute=RACK, **fields):
         ({"Constraints": [rule("a", "regexp", "(")]}, "failed to compile"),
     ],
 )
-def test_a_device_that_is_never_found(device, said):
+def test_a_device_request_that_can_never_match_gets_a_warning(device, said):
     task = {"Name": "t", "Resources": {"Devices": [{"Name": "gpu"} | device]}}
 
     assert [said in one for one in warnings(Tasks=[task])] == [True] * bool(said)
@@ -90,7 +90,7 @@ def test_rules_that_work_get_no_warning():
         (rule(operand="is_set"), 'Operator "is_set" does not support an RTarget'),
     ],
 )
-def test_a_constraint_that_cannot_work(sent, text):
+def test_a_constraint_that_cannot_work_gets_a_warning(sent, text):
     [found] = warnings({"Constraints": [rule(), sent]})
 
     assert found.startswith(f"Constraint 2 of the job: {text}")
@@ -107,7 +107,7 @@ def test_a_constraint_that_cannot_work(sent, text):
         (rule(operand="version", right="new"), "Version affinity is invalid"),
     ],
 )
-def test_an_affinity_that_cannot_work(sent, text):
+def test_an_affinity_that_cannot_work_gets_a_warning(sent, text):
     [found] = warnings(Tasks=[{"Name": "t", "Affinities": [sent]}])
 
     assert found.startswith(f'Affinity 1 of task "t": {text}')
@@ -125,7 +125,7 @@ def test_an_affinity_that_cannot_work(sent, text):
         (spread(("a", 60), ("b", 60)), "must not be greater than 100%; got 120%"),
     ],
 )
-def test_a_spread_that_cannot_work(sent, text):
+def test_a_spread_that_cannot_work_gets_a_warning(sent, text):
     [found] = warnings(Spreads=[sent])
 
     assert found.startswith('Spread 1 of group "g": ')
@@ -147,7 +147,7 @@ def network(host_network):
         ),
     ],
 )
-def test_a_network_that_is_not_as_asked(of_group, text):
+def test_a_network_that_is_not_assigned_as_written_gets_a_warning(of_group, text):
     *_, found = warnings(**of_group)
 
     assert text in found
@@ -181,7 +181,7 @@ def test_a_consul_service_is_warned_of_if_it_is_kept_off_some_agents():
     assert NEEDS_CONSUL in read_submission(sent, nodes=nodes).warnings
 
 
-def test_our_agent_needs_no_consul_but_shares_no_services_with_one():
+def test_a_service_split_between_our_registry_and_consul_gets_a_warning():
     own = {"nomad.version": "1.6.3+nodestate", "nodestate.features": "consul_services"}
     sent = {"ID": "web", "TaskGroups": [{"Name": "g", "Services": [{"Name": "web"}]}]}
     nodes = [
@@ -216,7 +216,7 @@ def test_a_check_that_our_own_agent_skips_is_warned_of(service, kind):
     assert SKIPPED_CHECKS in found
 
 
-def test_what_our_own_agent_does_not_do_for_a_service_is_warned_of():
+def test_a_service_feature_that_our_agent_lacks_gets_a_warning():
     own = {"nomad.version": "1.6.3+nodestate"}
     plain = {"Name": "web", "Provider": "nomad", "PortLabel": "80"}
     check = {"Type": "tcp", "Interval": 10**9, "Timeout": 10**9}
@@ -244,7 +244,7 @@ def test_what_our_own_agent_does_not_do_for_a_service_is_warned_of():
         ({"Identity": {"File": True}}, "identity", "gives no task a token"),
     ],
 )
-def test_what_our_own_agent_does_not_do_for_a_task_is_warned_of(task, feature, lack):
+def test_a_task_feature_that_our_agent_lacks_gets_a_warning(task, feature, lack):
     own = {"nomad.version": "1.6.3+nodestate"}
     tasks = [{"Driver": "raw_exec", "Config": {"command": "x"}, **task}]
 

@@ -36,17 +36,17 @@ def of_script(text, **fields):
         "${N+(-1)}",
     ],
 )
-def test_arithmetic_that_is_also_an_expansion_is_named(text):
+def test_arithmetic_that_looks_like_a_shell_expansion_gets_a_warning(text):
     assert f"{text} is computed before a shell sees it" in of_script(f"echo {text}")
     assert filled_config({"a": f"echo {text}"}, ENV, {}) != {"a": f"echo {text}"}
 
 
 @pytest.mark.parametrize("text", ["${PORT+1}", "${NOMAD_ALLOC_INDEX%2}"])
-def test_a_value_that_the_node_fills_in_may_be_a_number(text):
+def test_arithmetic_on_a_variable_that_the_node_sets_gets_a_warning(text):
     assert text in of_script(f"echo {text}")
 
 
-def test_a_template_may_set_any_variable():
+def test_arithmetic_on_any_variable_is_warned_of_if_a_template_sets_the_env():
     template = {"EmbeddedTmpl": "X=1", "DestPath": "a"}
 
     assert "${X+1}" in of_script(
@@ -61,7 +61,7 @@ PRINTF = "printf '%%{x}'"
 
 
 @pytest.mark.parametrize("config", [{"command": PRINTF}, {"entrypoint": [1, PRINTF]}])
-def test_each_word_of_the_command_is_looked_at(config):
+def test_command_and_entrypoint_are_checked_for_expansions_too(config):
     assert "%%{" in warnings({"image": "i", **config})
 
 
@@ -75,5 +75,5 @@ def test_each_word_of_the_command_is_looked_at(config):
         "curl -w '%%{http_code}' a",
     ],
 )
-def test_other_texts_get_no_warning(text):
+def test_an_unambiguous_expression_gets_no_warning(text):
     assert not of_script(text)

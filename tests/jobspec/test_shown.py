@@ -70,7 +70,9 @@ def test_groups_read_back_as_a_nomad_server_stored_them():
 @pytest.mark.parametrize(
     ("release", "name"), [(one, name) for one in RELEASED for name in RELEASED[one]]
 )
-def test_a_job_of_a_release_makes_no_version_when_sent_again(release, name, version):
+def test_resubmitting_a_job_stored_by_an_earlier_release_makes_no_version(
+    release, name, version
+):
     known = msgspec.convert(RELEASED[release][name], Job)
 
     assert is_same_spec(stored(SENT[name], known, version), known)
@@ -112,7 +114,7 @@ def test_a_constraint_on_signals_is_shown_once_and_never_stored():
     assert changed.task_groups[0].constraints is None
 
 
-def test_a_written_constraint_stays_where_nothing_implies_it():
+def test_a_written_discovery_constraint_stays_if_no_service_implies_it():
     sent = with_task()
     sent["TaskGroups"][0]["Constraints"] = [DISCOVERY]
 
@@ -140,7 +142,7 @@ def test_cores_are_shown_without_cpu():
     assert (resources["CPU"], resources["Cores"]) == (0, 2)
 
 
-def test_what_has_no_effect_is_shown_all_the_same():
+def test_fields_without_effect_are_still_read_back():
     service = {"Name": "a", "Weights": {"Passing": 2}, "Checks": [{"Notes": "n"}]}
     plugin = {"ID": "nfs"}
 

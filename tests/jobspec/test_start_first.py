@@ -33,7 +33,7 @@ def sent(job="", group="", task=""):
         (YES, NO, False),
     ],
 )
-def test_a_group_inherits_the_jobs_wish(job, group, wish, is_canonical):
+def test_a_group_inherits_start_first_from_its_job(job, group, wish, is_canonical):
     body = sent(job, group)
     if is_canonical:
         canonicalize(body)
@@ -44,7 +44,7 @@ def test_a_group_inherits_the_jobs_wish(job, group, wish, is_canonical):
     assert submission.warnings == ""
 
 
-def test_an_update_block_has_no_such_argument():
+def test_start_first_is_refused_in_an_update_block():
     with pytest.raises(NodestateError, match="start_first"):
         sent("update { start_first = true }")
 
@@ -64,7 +64,7 @@ def test_an_update_block_has_no_such_argument():
         ({"group": META}, ""),
     ],
 )
-def test_a_wish_that_misleads_gets_a_warning(parts, text):
+def test_an_ineffective_or_conflicting_start_first_gets_a_warning(parts, text):
     warnings = read_submission(sent(**parts)).warnings
 
     assert text in warnings

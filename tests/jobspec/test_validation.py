@@ -85,11 +85,11 @@ def test_faults_are_listed_as_nomad_lists_them():
         ),
     ],
 )
-def test_a_job(fields, fault):
+def test_an_invalid_job_field_is_reported(fields, fault):
     assert f"\t* {fault}\n" in of_job(**{"Name": "n", **fields})
 
 
-def test_a_job_without_a_name_has_no_id_either():
+def test_an_empty_job_id_is_reported_as_missing_id_and_missing_name():
     assert of_job(ID="").startswith("2 errors occurred:\n\t* Missing job ID\n\t* Missing job name\n")  # fmt: skip
 
 
@@ -101,11 +101,11 @@ def test_a_job_without_a_name_has_no_id_either():
         ([{**GROUP, "Name": LONG}], f"Name of job task group 1 has 1025 {TOO_LONG}"),
     ],
 )
-def test_names_of_groups(groups, fault):
+def test_a_missing_repeated_or_long_group_name_is_refused(groups, fault):
     assert of_job(TaskGroups=groups) == fault_list([fault])
 
 
-def test_a_system_job_is_once_on_each_node():
+def test_a_system_job_with_a_count_above_one_is_refused():
     text = of_group(job={"Type": "system"}, Count=2)
 
     assert text == fault_list(
@@ -113,7 +113,7 @@ def test_a_system_job_is_once_on_each_node():
     )
 
 
-def test_all_groups_together_are_limited():
+def test_the_total_count_of_all_groups_is_limited():
     most = [{**GROUP, "Count": 49_999}, {**GROUP, "Name": "h", "Count": 1}]
     more = [most[0], {**most[1], "Count": 2}]
 
@@ -133,7 +133,7 @@ AFFINITY = {"LTarget": "a", "RTarget": "b", "Operand": "="}
         ({"Spreads": [{"Attribute": "a"}]}, "System jobs may not have a spread block"),
     ],
 )
-def test_a_system_job_prefers_nothing(fields, fault):
+def test_a_system_job_may_have_no_affinity_or_spread(fields, fault):
     assert of_job(Type="system", **fields) == fault_list([fault])
     assert of_group(job={"Type": "system"}, **fields) == in_group(fault)
 
@@ -170,7 +170,7 @@ def test_a_system_job_is_not_rescheduled():
          "with a delay of 15s"),
     ],
 )  # fmt: skip
-def test_a_group(fields, fault):
+def test_an_invalid_group_field_is_reported(fields, fault):
     assert of_group(**fields) == in_group(fault)
 
 
@@ -192,7 +192,7 @@ def test_jobs_as_people_write_them_have_no_faults(fields):
     ("kind", "block"),
     [("batch", "Update"), ("batch", "Migrate"), ("system", "Migrate")],
 )
-def test_who_may_not_say_how_it_moves_and_updates(kind, block):
+def test_update_and_migrate_blocks_are_refused_for_the_wrong_job_type(kind, block):
     text = of_group(job={"Type": kind}, **{block: {"MaxParallel": 1}})
 
     assert text == in_group(f'Job type "{kind}" does not allow {block.lower()} block')
@@ -212,7 +212,7 @@ def test_who_may_not_say_how_it_moves_and_updates(kind, block):
         ),
     ],
 )
-def test_migration(fields, fault):
+def test_an_invalid_migrate_block_is_reported(fields, fault):
     assert of_group(Migrate=fields) == in_group(fault)
 
 
@@ -242,7 +242,7 @@ LIMITED = {
          'Reschedule Policy can\'t have 6 attempts in an interval of 1m0s and initial delay 5s for the "fibonacci" delay function'),
     ],
 )  # fmt: skip
-def test_rescheduling(fields, fault):
+def test_an_invalid_reschedule_policy_is_reported(fields, fault):
     assert of_group(ReschedulePolicy={**LIMITED, **fields}) == in_group(fault)
 
 
@@ -257,12 +257,12 @@ def test_rescheduling(fields, fault):
         {"DelayFunction": "exponential", "MaxDelay": 3600 * S, "Attempts": 3},
     ],
 )
-def test_rescheduling_that_is_possible(fields):
+def test_a_feasible_reschedule_policy_is_valid(fields):
     assert of_group(ReschedulePolicy={**LIMITED, **fields}) == ""
 
 
 @pytest.mark.parametrize("function", ["constant", "exponential", "fibonacci"])
-def test_any_number_of_attempts_is_counted_at_once(function):
+def test_a_huge_number_of_reschedule_attempts_is_refused_without_hanging(function):
     policy = {
         **LIMITED,
         "DelayFunction": function,
@@ -290,7 +290,7 @@ def test_any_number_of_attempts_is_counted_at_once(function):
          "Constraint 1 has disallowed Operand at task level: distinct_hosts"),
     ],
 )  # fmt: skip
-def test_a_task(fields, fault):
+def test_an_invalid_task_field_is_reported(fields, fault):
     assert of_task(**fields) == in_task(fault, name=fields.get("Name", "t"))
 
 
@@ -302,7 +302,7 @@ def test_a_delay_that_never_grows_is_refused_without_counting_attempts(function,
     assert "Delay cannot be less than 5s" in of_group(ReschedulePolicy=LIMITED | policy)
 
 
-def test_a_task_without_a_name():
+def test_a_task_without_a_name_is_refused():
     assert of_task(Name="") == in_group(
         "Task 1 missing name",
         f"Task  validation failed: {fault_list(['Missing task name'])}",
@@ -319,7 +319,7 @@ def test_a_task_without_a_name():
         ({"Operand": "is_set"}, "No LTarget provided but is required by constraint"),
     ],
 )  # fmt: skip
-def test_a_constraint(constraint, why):
+def test_an_invalid_constraint_is_reported_on_job_group_and_task(constraint, why):
     fault = f"Constraint 1 validation failed: {fault_list([why])}"
 
     assert of_job(Constraints=[constraint]) == fault_list([fault])
@@ -347,7 +347,7 @@ def test_a_constraint(constraint, why):
         ),
     ],
 )
-def test_how_many_may_share_a_property(text, why):
+def test_a_distinct_property_count_must_be_a_positive_integer(text, why):
     constraint = {"LTarget": "a", "Operand": "distinct_property", "RTarget": text}
     fault = f"Constraint 1 validation failed: {fault_list([why])}"
 
@@ -367,11 +367,11 @@ def test_how_many_may_share_a_property(text, why):
         {"LTarget": "a", "RTarget": "b", "Operand": "set_contains_any"},
     ],
 )
-def test_a_constraint_that_is_one(constraint):
+def test_a_well_formed_constraint_is_valid(constraint):
     assert of_job(Constraints=[constraint]) == ""
 
 
-def test_ports_are_each_ones_own():
+def test_a_repeated_port_label_or_static_port_is_refused():
     second = {"Resources": {"Networks": [{"DynamicPorts": [{"Label": "a"}]}]}}
     third = {"Resources": {"Networks": [{"ReservedPorts": [{**STATIC, "Label": "b"}]}]}}
 
@@ -387,7 +387,7 @@ def test_ports_are_each_ones_own():
 
 
 @pytest.mark.parametrize(("count", "is_valid"), [(500, True), (501, False)])
-def test_a_job_has_so_many_tasks(count, is_valid):
+def test_the_number_of_tasks_in_a_job_is_limited(count, is_valid):
     tasks = [{**TASK, "Name": f"t{number}"} for number in range(count)]
     groups = [{**GROUP, "Name": name, "Tasks": tasks} for name in ("a", "b")]
 
@@ -412,7 +412,9 @@ def test_a_job_has_so_many_tasks(count, is_valid):
     ],
     ids=["one", "large", "together", "most"],
 )
-def test_what_each_allocation_repeats_has_a_size(networks, count, found):
+def test_the_size_of_networks_is_limited_per_group_and_for_all_allocations(
+    networks, count, found
+):
     text = of_group(Count=count, Networks=networks)
 
     assert found in text
@@ -420,7 +422,7 @@ def test_what_each_allocation_repeats_has_a_size(networks, count, found):
 
 
 @pytest.mark.parametrize("more", [0, 1])
-def test_a_group_has_so_many_ports(more):
+def test_the_number_of_ports_in_a_group_is_limited(more):
     reserved = [{"Label": f"r{port}", "Value": port} for port in range(500)]
     dynamic = [{"Label": f"d{number}"} for number in range(500 + more)]
 
@@ -435,7 +437,7 @@ RACK = {"Attribute": "${meta.rack}", "SpreadTarget": [{"Value": "r1", "Percent":
 
 
 @pytest.mark.parametrize("more", [0, 1])
-def test_a_job_has_so_many_conditions(more):
+def test_the_number_of_constraints_affinities_and_spreads_is_limited(more):
     task = {**TASK, "Constraints": [LINUX] * 50, "Affinities": [LINUX] * 50}
     group = {**GROUP, "Tasks": [task], "Constraints": [LINUX] * 50}
     group |= {"Affinities": [LINUX] * 49, "Spreads": [RACK]}
@@ -455,7 +457,7 @@ def test_a_job_has_so_many_conditions(more):
 
 
 @pytest.mark.parametrize("more", [0, 1])
-def test_its_conditions_have_so_many_characters(more):
+def test_the_length_of_constraints_affinities_and_spreads_is_limited(more):
     known = len("${meta.rack}" + "r1") + len("${attr.kernel.name}" + "=")
     long = {**LINUX, "RTarget": "x" * (65_536 - known + more)}
 
@@ -477,7 +479,7 @@ def test_its_conditions_have_so_many_characters(more):
         ({"Payload": "eA=="}, PAYLOAD),
     ],
 )
-def test_what_nobody_may_submit(fields, reason):
+def test_a_core_job_or_a_job_with_a_payload_cannot_be_submitted(fields, reason):
     assert refuse_submission(complete_job({**JOB, **fields})) == reason
 
 

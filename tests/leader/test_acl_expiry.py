@@ -35,7 +35,7 @@ def add_tokens(world, *numbers, after_s):
     world.replica.apply(put_tokens(*tokens))
 
 
-async def test_a_token_goes_once_its_time_is_over(world, services):
+async def test_an_expired_token_is_removed(world, services):
     add_tokens(world, 1, after_s=PASSES_S / 2)
     add_tokens(world, 2, after_s=PASSES_S * 1.5)
 
@@ -49,7 +49,9 @@ async def test_a_token_goes_once_its_time_is_over(world, services):
     assert world.metrics.count(EXPIRED) == 2
 
 
-async def test_a_one_time_token_goes_and_its_token_stays(world, services):
+async def test_an_expired_one_time_token_is_removed_but_not_its_acl_token(
+    world, services
+):
     add_tokens(world, 1, 2, after_s=1000 * PASSES_S)
     for number in 1, 2:
         ends_ns = world.clock.now_ns() + int((number - 0.5) * PASSES_S * NANOSECONDS)
@@ -67,7 +69,7 @@ async def test_a_one_time_token_goes_and_its_token_stays(world, services):
     assert world.metrics.count(EXPIRED) == 0
 
 
-async def test_where_there_is_none_nothing_is_written(world, services):
+async def test_nothing_is_written_if_no_token_has_expired(world, services):
     add_tokens(world, 1, after_s=1000 * PASSES_S)
     world.replica.apply(put_tokens(new_token(2)))
 
@@ -76,7 +78,7 @@ async def test_where_there_is_none_nothing_is_written(world, services):
     assert world.proposed(ExpireTokens) == []
 
 
-async def test_many_go_in_entries_of_a_bounded_size(world, services):
+async def test_many_expired_tokens_are_removed_in_bounded_entries(world, services):
     count = EXPIRED_PER_ENTRY_MAX + 1
     add_tokens(world, *range(count), after_s=1)
 
@@ -92,7 +94,9 @@ async def test_many_go_in_entries_of_a_bounded_size(world, services):
 @pytest.mark.parametrize(
     "error", [NoLeaderError("no leader"), OutcomeUnknownError("unknown")]
 )
-async def test_what_fails_is_left_for_the_next_time(world, services, error):
+async def test_a_failed_token_removal_is_retried_in_the_next_pass(
+    world, services, error
+):
     add_tokens(world, 1, after_s=1)
     world.proposer.errors.append(error)
 
@@ -114,7 +118,7 @@ async def test_a_clock_that_jumps_ahead_is_believed_only_after_an_hour(world, se
     assert not world.replica.state().acl_tokens
 
 
-async def test_a_policy_without_a_job_is_named_in_the_log(world):
+async def test_a_policy_whose_job_acl_has_no_job_id_is_logged(world):
     policies = tuple(
         ACLPolicy(name=name, job_acl=JobACL(namespace="default", job_id=job_id))
         for name, job_id in (("old", ""), ("meant", "*"))

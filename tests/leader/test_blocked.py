@@ -96,7 +96,7 @@ def test_an_untracked_evaluation_leaves_its_queue():
     assert (len(blocked), blocked.seen_index()) == (0, 0)
 
 
-def test_a_system_job_waits_for_each_node():
+def test_a_blocked_system_evaluation_is_woken_only_by_room_on_its_node():
     blocked = BlockedEvaluations()
     for number in (1, 2):
         one = system(f"e{number}", f"n{number}", snapshot_index=10)

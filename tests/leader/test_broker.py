@@ -63,7 +63,7 @@ def desk():
     return Desk()
 
 
-def test_what_is_done_is_forgotten(desk):
+def test_an_acked_evaluation_leaves_the_broker(desk):
     desk.put("e")
     first = desk.take()
     desk.nack(first)
@@ -77,7 +77,7 @@ def test_what_is_done_is_forgotten(desk):
     assert desk.broker.seconds_until_due() is None
 
 
-def test_what_was_in_vain_comes_again_later_and_later(desk):
+def test_a_nacked_evaluation_is_redelivered_after_a_growing_delay(desk):
     desk.put("e")
     for delay_s in (FIRST_DELAY_S, LATER_DELAY_S):
         desk.nack(desk.take())
@@ -88,7 +88,7 @@ def test_what_was_in_vain_comes_again_later_and_later(desk):
     assert desk.take().evaluation.id == "e"
 
 
-def test_a_job_has_one_at_a_time(desk):
+def test_a_job_has_one_outstanding_evaluation_at_a_time(desk):
     for number in (1, 2, 3):
         desk.put(f"a{number}", "job", namespace="one")
     for number in (1, 2):
@@ -104,7 +104,7 @@ def test_a_job_has_one_at_a_time(desk):
         assert desk.take().evaluation.id == expected
 
 
-def test_the_oldest_of_a_job_is_next_whatever_its_priority(desk):
+def test_a_jobs_oldest_evaluation_is_next_whatever_its_priority(desk):
     desk.put("first", "job")
     desk.put("third", "job", create_index=9, priority=90)
     desk.put("second", "job", create_index=8, priority=10)
@@ -114,7 +114,7 @@ def test_the_oldest_of_a_job_is_next_whatever_its_priority(desk):
     assert desk.take().evaluation.id == "second"
 
 
-def test_the_highest_priority_is_first_and_then_the_oldest(desk):
+def test_evaluations_are_dequeued_by_priority_and_then_by_age(desk):
     for id_, priority in zip("edcba", (10, 30, 20, 30, 20), strict=True):
         desk.put(id_, priority=priority)
 
@@ -122,7 +122,7 @@ def test_the_highest_priority_is_first_and_then_the_oldest(desk):
 
 
 @pytest.mark.parametrize(("jitter", "kind"), [(0.0, "batch"), (0.99, "service")])
-def test_chance_decides_between_types(desk, jitter, kind):
+def test_a_priority_tie_between_job_types_is_broken_at_random(desk, jitter, kind):
     desk.put("s", type=JobType.SERVICE)
     desk.put("b", type=JobType.BATCH)
     desk.ids.jitter_value = jitter
@@ -130,7 +130,7 @@ def test_chance_decides_between_types(desk, jitter, kind):
     assert desk.take().evaluation.type == kind
 
 
-def test_the_highest_priority_of_all_types_is_first(desk):
+def test_the_highest_priority_is_dequeued_first_across_job_types(desk):
     desk.put("s", type=JobType.SERVICE, priority=10)
     desk.put("b", type=JobType.BATCH, priority=20)
     desk.ids.jitter_value = 0.99
@@ -138,7 +138,7 @@ def test_the_highest_priority_of_all_types_is_first(desk):
     assert desk.take_ids() == ["b", "s"]
 
 
-def test_what_nobody_answers_for_comes_again(desk):
+def test_an_unacked_evaluation_is_redelivered_after_the_nack_timeout(desk):
     desk.put("e")
     delivery = desk.take()
     desk.clock.pause(10)
@@ -152,7 +152,7 @@ def test_what_nobody_answers_for_comes_again(desk):
         desk.ack(delivery)
 
 
-def test_time_can_be_asked_for(desk):
+def test_a_reset_restarts_the_nack_timeout(desk):
     desk.put("e")
     delivery = desk.take()
     desk.clock.pause(NACK_TIMEOUT_S - 1)
@@ -162,7 +162,7 @@ def test_time_can_be_asked_for(desk):
     desk.ack(delivery)
 
 
-def test_time_can_stand_still(desk):
+def test_a_paused_nack_timeout_does_not_expire_until_it_is_reset(desk):
     desk.put("e")
     delivery = desk.take()
     desk.broker.pause("e", delivery.token)
@@ -185,7 +185,7 @@ def fail(desk):
         desk.nack(desk.take())
 
 
-def test_what_fails_too_often_is_put_aside(desk):
+def test_an_evaluation_at_the_delivery_limit_goes_to_the_failed_queue(desk):
     """The job's later evaluations wait for the outcome."""
     desk.put("e", "job")
     fail(desk)
@@ -199,7 +199,7 @@ def test_what_fails_too_often_is_put_aside(desk):
     assert desk.broker.dequeue([FAILED_QUEUE]) is None
 
 
-def test_the_last_delivery_may_do(desk):
+def test_an_ack_on_the_last_delivery_avoids_the_failed_queue(desk):
     desk.put("e")
     for _ in range(DELIVERIES_MAX - 1):
         desk.nack(desk.take())
@@ -210,7 +210,7 @@ def test_the_last_delivery_may_do(desk):
     assert len(desk.broker) == 0
 
 
-def test_an_evaluation_that_comes_again_has_all_its_deliveries(desk):
+def test_an_evaluation_enqueued_again_starts_a_new_delivery_count(desk):
     for _ in range(2):
         desk.put("e")
         for _ in range(DELIVERIES_MAX - 1):
@@ -221,7 +221,7 @@ def test_an_evaluation_that_comes_again_has_all_its_deliveries(desk):
     assert len(desk.broker) == 0
 
 
-def test_what_is_to_wait_waits(desk):
+def test_an_evaluation_with_a_wait_is_delayed_without_holding_up_its_job(desk):
     """A delayed evaluation does not hold up its job."""
     desk.put("e", "job", wait=10_000_000)
     desk.put("other", "job")
@@ -233,7 +233,7 @@ def test_what_is_to_wait_waits(desk):
     assert desk.take().evaluation.id == "e"
 
 
-def test_what_is_for_later_comes_in_the_order_of_time(desk):
+def test_delayed_evaluations_are_delivered_in_wait_until_order(desk):
     for seconds in (2, 1, 3, -1):
         until = Timestamp(desk.clock.now_ns() + seconds * SECOND_NS)
         desk.put(str(seconds), wait_until=until)
@@ -246,7 +246,7 @@ def test_what_is_for_later_comes_in_the_order_of_time(desk):
     assert len(desk.broker) == 1
 
 
-def test_what_is_known_is_taken_once(desk):
+def test_an_evaluation_enqueued_twice_is_delivered_once(desk):
     evaluation = desk.put("e")
     desk.broker.enqueue(evaluation)
     delivery = desk.take()
@@ -257,7 +257,7 @@ def test_what_is_known_is_taken_once(desk):
     assert "e" not in desk.broker
 
 
-def test_others_may_not_speak_for_it(desk):
+def test_ack_nack_and_reset_refuse_a_wrong_token_or_id(desk):
     desk.put("e")
     delivery = desk.take()
 
@@ -270,7 +270,7 @@ def test_others_may_not_speak_for_it(desk):
             speak("unknown", delivery.token)
 
 
-def test_of_those_that_wait_the_newest_is_enough(desk):
+def test_a_jobs_newest_waiting_evaluation_supersedes_older_ones(desk):
     """An evaluation stays if it was made for a time of its own, or has waited for room."""
     desk.put("running", "job")
     desk.put("one", "job")
@@ -300,7 +300,7 @@ def test_of_those_that_wait_the_newest_is_enough(desk):
         ("node-update", "complete", []),
     ],
 )
-def test_a_result_answers_the_requests_that_its_plan_has_seen(
+def test_a_completed_job_evaluation_answers_job_evaluations_in_its_snapshot(
     desk, trigger, status, answered
 ):
     desk.put("running", "job", triggered_by=trigger)
@@ -317,7 +317,7 @@ def test_a_result_answers_the_requests_that_its_plan_has_seen(
 
 
 @pytest.mark.parametrize("count", [0, 1])
-def test_one_that_waits_alone_is_needed(desk, count):
+def test_a_jobs_only_waiting_evaluation_is_not_superseded(desk, count):
     desk.put("running", "job")
     for number in range(count):
         desk.put(f"e{number}", "job")
@@ -325,7 +325,7 @@ def test_one_that_waits_alone_is_needed(desk, count):
     assert desk.broker.take_superseded(JobKey(("default", "job"))) == []
 
 
-def test_hurrying_ends_a_delay_and_delivers_nothing_twice(desk):
+def test_hurrying_a_job_ends_its_nack_delay_and_delivers_nothing_twice(desk):
     key = desk.put("e").job_key
     desk.broker.hurry(key)
     desk.nack(desk.take())
@@ -336,7 +336,7 @@ def test_hurrying_ends_a_delay_and_delivers_nothing_twice(desk):
     assert desk.take_ids() == ["e"]
 
 
-def test_only_a_blocked_evaluation_is_as_old_as_its_job():
+def test_only_a_blocked_evaluation_is_ordered_by_its_job_modify_index():
     desk = Desk()
     desk.put("first", create_index=10)
     desk.put("pending", create_index=11, job_modify_index=1)

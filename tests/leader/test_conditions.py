@@ -58,7 +58,9 @@ async def test_a_write_just_before_a_condition_ends_does_not_delay_it(world, ser
     assert statuses(world) == ["unknown"]
 
 
-async def test_nothing_is_proposed_for_what_is_renewed_or_purged(world, services):
+async def test_no_expiry_is_proposed_for_a_renewed_condition_or_a_purged_node(
+    world, services
+):
     report(world, 2, number=2)
     Clients(world).do(PurgeNodes, keys=(key_of(2),))
     for _ in range(10):
@@ -69,7 +71,7 @@ async def test_nothing_is_proposed_for_what_is_renewed_or_purged(world, services
 
 
 @pytest.mark.slow
-async def test_the_next_leader_ends_many_at_once_though_a_write_is_lost(
+async def test_a_new_leader_expires_conditions_in_batches_despite_a_lost_write(
     world, services
 ):
     world.leadership.lose(None)
@@ -86,7 +88,7 @@ async def test_the_next_leader_ends_many_at_once_though_a_write_is_lost(
     assert counts == [NODES_PER_COMMAND_MAX, 2]
 
 
-async def test_a_clock_that_jumps_ahead_ends_nothing(world, services):
+async def test_a_clock_that_jumps_ahead_expires_no_condition(world, services):
     report(world, 600)
     await world.clock.step(1)
 

@@ -28,7 +28,7 @@ DOWN_S = 25.0
     ("count", "silent_count", "is_doubted"),
     [(1, 1, False), (2, 1, False), (2, 2, True), (3, 2, True), (4, 2, False), (4, 3, True)],
 )  # fmt: skip
-async def test_more_than_half_of_the_nodes_and_at_least_two_raise_a_doubt(
+async def test_silence_of_over_half_the_nodes_and_at_least_two_raises_a_doubt(
     count, silent_count, is_doubted
 ):
     silent = set(range(1, silent_count + 1))
@@ -56,7 +56,7 @@ async def test_more_than_half_of_the_nodes_and_at_least_two_raise_a_doubt(
         ("script", {"network_doubt_nomad_agents": True}, False),
     ],
 )
-async def test_a_doubt_covers_our_agent_and_nomads_on_request(
+async def test_a_doubt_covers_our_agents_by_default_and_nomad_agents_by_setting(
     kind, settings, is_doubted
 ):
     async with living(**settings) as fleet:
@@ -105,7 +105,7 @@ async def test_a_long_grace_does_not_make_the_window_longer():
         assert (fleet.down, fleet.doubted) == ({1, 2}, set())
 
 
-async def test_a_straggler_is_waited_for_when_the_others_are_back():
+async def test_a_node_still_silent_when_the_others_return_is_doubted():
     async with living() as fleet:
         await fleet.join(1, 2, 3)
         fleet.freeze(1, 2, 3)
@@ -135,7 +135,7 @@ async def test_a_straggler_is_waited_for_under_a_new_leader(are_back_first):
         assert fleet.doubted & fleet.down == {1}
 
 
-async def test_a_new_leader_counts_no_suspicion_that_was_over_before():
+async def test_a_new_leader_counts_no_ended_suspicion_towards_a_doubt():
     async with living() as fleet:
         await fleet.join(1, 2, 3)
         fleet.freeze(2, 3)
@@ -150,7 +150,7 @@ async def test_a_new_leader_counts_no_suspicion_that_was_over_before():
         assert (fleet.down, fleet.doubted) == ({1}, set())
 
 
-async def test_a_node_that_was_heard_after_the_cut_dies_alone():
+async def test_a_node_that_dies_after_a_partition_has_healed_is_not_doubted():
     async with living() as fleet:
         await fleet.join(1, 2, 3)
         fleet.freeze(1, 2, 3)
@@ -163,7 +163,7 @@ async def test_a_node_that_was_heard_after_the_cut_dies_alone():
         assert (fleet.down, fleet.doubted) == ({1}, set())
 
 
-async def test_the_first_missed_heartbeat_of_a_cut_waits_for_the_others():
+async def test_the_first_node_to_miss_its_ttl_in_a_partition_waits_for_the_others():
     async with living() as fleet:
         await fleet.join(1, 2, 3, kind="own")
         await fleet.run(12)
@@ -207,7 +207,7 @@ async def test_in_a_large_fleet_a_few_heartbeats_show_that_the_network_works():
         assert fleet.down == {1}
 
 
-async def test_signs_that_count_for_no_heartbeat_put_off_no_verdict():
+async def test_pings_that_are_not_heartbeats_do_not_delay_marking_a_node_down():
     async with living(short_heartbeat_ttls=False) as fleet:
         await fleet.join(1, 2, 3)
         fleet.beating = {2, 3}
@@ -254,7 +254,7 @@ async def test_the_wait_for_other_nodes_has_a_limit():
         assert (fleet.down, fleet.doubted) == ({1}, set())
 
 
-async def test_a_new_leader_adds_the_last_nodes_to_the_doubt():
+async def test_a_new_leader_adds_a_newly_silent_node_to_an_existing_doubt():
     async with living() as fleet:
         await fleet.join(1, 2, 3)
         fleet.freeze(1, 2)
@@ -316,7 +316,7 @@ async def test_a_returned_node_loses_its_mark_though_most_are_still_away(status)
         assert fleet.world.proposed(EndDoubt)[-1].note == "the node is back"
 
 
-async def test_a_straggler_gets_time_to_follow_nodes_that_were_heard_before_the_doubt():
+async def test_a_doubt_lasts_the_settling_time_if_most_nodes_returned_before_it():
     async with living(at_state_8()) as fleet:
         await fleet.join(1, 2, 3, 4)
         fleet.freeze(1, 2, 3, 4)
@@ -341,7 +341,7 @@ async def test_retired_nodes_raise_no_doubt_and_hold_up_no_recovery():
         assert (fleet.down, fleet.doubted) == ({1, 2, 3, 4}, set())
 
 
-async def test_retired_nodes_do_not_outvote_a_cut_and_get_no_mark():
+async def test_retired_nodes_neither_prevent_a_doubt_nor_are_doubted():
     async with living() as fleet:
         await fleet.join(1, 2, 3, 4, 5, 6)
         fleet.close(1, 2, 3, 4)
@@ -352,7 +352,7 @@ async def test_retired_nodes_do_not_outvote_a_cut_and_get_no_mark():
         assert (fleet.down, fleet.doubted) == ({4, 5, 6}, {5, 6})
 
 
-async def test_doubted_nodes_that_are_retired_later_count_no_longer():
+async def test_doubted_nodes_that_are_retired_later_count_towards_no_new_doubt():
     async with living() as fleet:
         await fleet.join(1, 2, 3, 4, 5)
         fleet.freeze(1, 2, 3)
@@ -368,7 +368,9 @@ async def test_doubted_nodes_that_are_retired_later_count_no_longer():
 @pytest.mark.parametrize(
     ("client_status", "doubted"), [("running", {1, 2}), ("complete", set())]
 )
-async def test_a_closed_node_counts_until_its_work_has_ended(client_status, doubted):
+async def test_an_ineligible_node_counts_towards_a_doubt_until_its_work_has_ended(
+    client_status, doubted
+):
     async with living() as fleet:
         await fleet.join(1, 2, 3)
         state = fleet.world.replica.state()
@@ -396,7 +398,7 @@ async def test_after_an_outage_one_unheard_node_is_doubted(count):
         assert fleet.doubted & fleet.down == {1}
 
 
-async def test_a_node_that_was_heard_after_an_outage_dies_alone():
+async def test_a_node_that_dies_after_being_heard_since_an_outage_is_not_doubted():
     async with living() as fleet:
         await fleet.join(1, 2, 3)
         await fleet.elect(longest_term_since_outage_s=0.0)
@@ -413,7 +415,7 @@ async def test_a_node_that_was_heard_after_an_outage_dies_alone():
     ("silent_s", "term_s", "is_doubted"),
     [(0, 12.0, True), (0, 24.0, False), (12, 27.0, True), (12, 40.0, False)],
 )
-async def test_a_later_leader_doubts_a_node_that_no_leader_had_the_time_to_miss(
+async def test_an_unheard_node_is_doubted_if_no_term_since_an_outage_outlasted_its_ttl(
     silent_s, term_s, is_doubted
 ):
     async with living() as fleet:
@@ -466,7 +468,7 @@ async def test_a_long_grace_hides_no_cut_of_agents_without_signs_of_life():
 
 
 @pytest.mark.slow
-async def test_scripts_that_send_no_heartbeats_within_their_grace_are_no_cut():
+async def test_script_nodes_silent_within_their_grace_raise_no_doubt():
     async with living(heartbeat_grace_s=60.0) as fleet:
         await fleet.join(1, 2)
         fleet.freeze(1)
@@ -510,7 +512,7 @@ async def test_the_nodes_of_a_restored_doubt_get_time_to_return():
         assert fleet.doubted == set()
 
 
-async def test_a_node_that_raises_holds_up_the_end_of_no_other_doubt(monkeypatch):
+async def test_an_error_in_ending_one_nodes_doubt_delays_no_other_node(monkeypatch):
     real, tries = registry.DECIDE[EndDoubt], []
 
     def decide(state, command, index):

@@ -93,7 +93,9 @@ async def test_with_older_servers_a_drain_changed_meanwhile_is_planned_again(
 
 
 @pytest.mark.parametrize("error", [NoLeaderError("gone"), OutcomeUnknownError("lost")])
-async def test_a_failure_is_tried_again_after_pauses(world, services, error):
+async def test_a_failed_drain_completion_is_retried_with_backoff(
+    world, services, error
+):
     world.register(1)
     await world.clock.step(1)
     world.proposer.errors = [error] * 5
@@ -106,7 +108,9 @@ async def test_a_failure_is_tried_again_after_pauses(world, services, error):
     assert not world.node(1).drain
 
 
-async def test_many_changes_are_looked_at_together(world, services):
+async def test_drain_changes_right_after_a_pass_wait_for_the_minimum_interval(
+    world, services
+):
     """A change ends the wait at once; the next ones wait for the rest to be over."""
     world.register(1, 2)
     await world.clock.step(1)
@@ -185,9 +189,7 @@ def marked(world):
     return sorted(one.id for one in allocations if one.is_migrating)
 
 
-async def test_work_is_told_to_move_with_an_evaluation_in_the_same_entry(
-    world, drainer
-):
+async def test_a_migration_mark_and_its_evaluation_share_one_entry(world, drainer):
     world.register(1)
     place(world, 3)
     drain(world, 1)
@@ -202,7 +204,7 @@ async def test_work_is_told_to_move_with_an_evaluation_in_the_same_entry(
 
 
 @pytest.mark.parametrize(("count", "deadline"), [(0, HOUR_NS), (2, -1)])
-async def test_with_older_servers_a_restore_holds_up_a_drains_end_but_no_marks(
+async def test_with_older_servers_a_restore_delays_drain_completion_but_not_migration(
     world, drainer, count, deadline
 ):
     set_version(world.replica.state(), LATE_DECISIONS_VERSION - 1)
@@ -232,7 +234,7 @@ async def test_a_restore_that_stalls_holds_up_no_drain(world, drainer):
     assert not world.node(1).drain
 
 
-async def test_with_older_servers_no_drain_ends_by_a_plan_from_before_a_restore(
+async def test_with_older_servers_a_drain_completion_is_decided_again_after_a_restore(
     world, drainer
 ):
     set_version(world.replica.state(), LATE_DECISIONS_VERSION - 1)
@@ -252,7 +254,9 @@ async def test_with_older_servers_no_drain_ends_by_a_plan_from_before_a_restore(
     assert not world.node(1).drain
 
 
-async def test_a_drain_ends_when_the_last_work_is_reported_over(world, drainer):
+async def test_a_drain_ends_when_its_last_allocation_is_reported_complete(
+    world, drainer
+):
     world.register(1)
     placed = place(world, 2)
     idle_callbacks = list(world.replica.state().on_change)
@@ -271,7 +275,7 @@ async def test_a_drain_ends_when_the_last_work_is_reported_over(world, drainer):
     assert world.replica.state().on_change == idle_callbacks
 
 
-async def test_a_drain_that_waits_goes_on_when_its_job_allows_more(world, drainer):
+async def test_a_waiting_drain_continues_when_max_parallel_is_raised(world, drainer):
     world.register(1)
     place(world, 3)
     drain(world, 1)
@@ -309,7 +313,9 @@ async def test_a_forced_drain_does_not_end_before_its_marks_are_written(
 
 
 @pytest.mark.parametrize("is_first", [True, False], ids=["same", "other"])
-async def test_what_is_left_at_the_deadline_is_forced(world, is_first):
+async def test_allocations_left_at_the_drain_deadline_are_forced_to_migrate(
+    world, is_first
+):
     """The leader of that moment forces the work, and none does so earlier."""
     world.register(1, status=NodeStatus.DOWN)
     place(world, 3)

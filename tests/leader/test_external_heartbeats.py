@@ -90,7 +90,9 @@ async def test_a_registration_is_no_heartbeat_whatever_its_ttl(world, ttl_s):
 
 
 @pytest.mark.parametrize("how", ["no ttl", "purge"])
-async def test_a_timer_ends_and_begins_anew_with_the_state(world, how):
+async def test_a_timer_stops_with_a_purge_or_zero_ttl_and_restarts_on_registration(
+    world, how
+):
     if how == "purge":
         world.purge(1)
     else:
@@ -154,7 +156,9 @@ async def test_a_heartbeat_after_a_pause_begins_a_ttl_of_the_usual_length(
     await assert_down_after(world, TTL_S)
 
 
-async def test_a_node_that_is_being_marked_down_must_be_written_ready(world, services):
+async def test_a_heartbeat_needs_a_write_while_its_node_is_being_marked_down(
+    world, services
+):
     world.proposer.gate.clear()
     await world.clock.step(TTL_S + 1)
 
@@ -163,7 +167,7 @@ async def test_a_node_that_is_being_marked_down_must_be_written_ready(world, ser
 
 
 @pytest.mark.parametrize("how", ["longer ttl", "new node"])
-async def test_an_entry_that_overtakes_the_verdict_outdates_it(world, how):
+async def test_a_new_ttl_or_registration_voids_a_pending_down_command(world, how):
     world.proposer.gate.clear()
     await world.clock.step(TTL_S + 1)
     if how == "new node":

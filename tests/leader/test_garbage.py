@@ -55,7 +55,9 @@ def stopped_job(world, id_="job"):
     world.replica.apply(DeregisterJob(key=wanted.key, seed=b"d" * 16, **at))
 
 
-async def test_a_job_that_is_over_goes_in_its_time_and_all_of_it(world, services):
+async def test_a_stopped_job_and_its_evaluations_are_collected_after_four_hours(
+    world, services
+):
     world.register(1)
     stopped_job(world)
     await world.clock.step(3.9 * HOUR_S)
@@ -70,7 +72,7 @@ async def test_a_job_that_is_over_goes_in_its_time_and_all_of_it(world, services
 
 
 @pytest.mark.slow
-async def test_a_node_long_down_goes_after_a_day(world, services):
+async def test_a_down_node_is_collected_after_a_day(world, services):
     world.register(1, status=NodeStatus.DOWN)
     await world.clock.step(23.9 * HOUR_S)
     assert 1 in world.down()
@@ -82,7 +84,7 @@ async def test_a_node_long_down_goes_after_a_day(world, services):
 
 
 @pytest.mark.slow
-async def test_how_often_is_a_setting():
+async def test_the_gc_interval_is_configurable():
     world = World(config=replace(SHORT, gc_interval_s=300, gc_nodes_after_s=0))
     task = asyncio.create_task(world.services().run())
     world.register(1, status=NodeStatus.DOWN)
@@ -112,7 +114,9 @@ async def test_a_quiet_cluster_writes_nothing(world, services):
 
 
 @pytest.mark.slow
-async def test_much_goes_in_batches_with_rests_between(world, services, monkeypatch):
+async def test_garbage_is_collected_in_batches_with_pauses_between(
+    world, services, monkeypatch
+):
     monkeypatch.setattr(housekeeping, "REST_S_MIN", 1.0)
     count = 2 * RECORDS_PER_COMMAND_MAX + 1
     world.register(*range(count), status=NodeStatus.DOWN)
@@ -131,7 +135,7 @@ async def test_much_goes_in_batches_with_rests_between(world, services, monkeypa
 
 
 @pytest.mark.slow
-async def test_what_stays_is_not_looked_at_again_for_each_batch(
+async def test_live_jobs_are_not_scanned_again_for_each_batch(
     world, services, monkeypatch
 ):
     staying, count = 20, 3 * RECORDS_PER_COMMAND_MAX
@@ -150,7 +154,7 @@ async def test_what_stays_is_not_looked_at_again_for_each_batch(
     assert len(looks) == 2 * staying
 
 
-async def test_a_pass_that_finds_nothing_looks_once(world, services, monkeypatch):
+async def test_a_pass_without_garbage_scans_each_job_once(world, services, monkeypatch):
     wanted = Job(id="job", datacenters=("dc1",))
     world.replica.apply(RegisterJob(job=wanted, seed=b"r" * 16, at_ns=1))
     looks = []
@@ -173,7 +177,7 @@ async def test_a_pass_ends_though_garbage_keeps_coming(world, services):
     assert len(world.proposed(CollectGarbage)) == 2
 
 
-async def test_who_asks_need_not_wait_until_it_is_old(world, services):
+async def test_forced_gc_ignores_age(world, services):
     world.register(1, status=NodeStatus.DOWN)
     stopped_job(world)
     await world.clock.step(1)
@@ -185,7 +189,9 @@ async def test_who_asks_need_not_wait_until_it_is_old(world, services):
     assert (command.asked_by, command.note) == ("somebody", "tidy")
 
 
-async def test_an_end_in_the_future_is_an_end(world, services):
+async def test_forced_gc_collects_a_node_whose_down_time_is_in_the_future(
+    world, services
+):
     """The clock of the server that wrote it is ahead of the leader's."""
     world.register(1, status=NodeStatus.DOWN)
     world.clock.set_back(HOUR_S)
@@ -194,7 +200,7 @@ async def test_an_end_in_the_future_is_an_end(world, services):
     assert world.replica.state().nodes == {}
 
 
-async def test_asking_where_nothing_is_over_writes_nothing(world, services):
+async def test_forced_gc_without_garbage_writes_nothing(world, services):
     world.register(1)
     written = world.replica.applied_index()
 
@@ -204,7 +210,7 @@ async def test_asking_where_nothing_is_over_writes_nothing(world, services):
     assert world.replica.applied_index() == written
 
 
-async def test_asking_does_not_put_off_what_is_due(world, services):
+async def test_forced_gc_does_not_postpone_periodic_passes(world, services):
     world.register(1)
     await beat(services, 1)
     for _ in range(10):
@@ -215,7 +221,7 @@ async def test_asking_does_not_put_off_what_is_due(world, services):
     assert passes == 10 + 5
 
 
-async def test_who_asks_is_told_when_it_takes_long(world, services):
+async def test_a_slow_forced_gc_answers_as_incomplete_and_continues(world, services):
     world.register(1, status=NodeStatus.DOWN)
     world.proposer.gate.clear()
 
@@ -233,7 +239,7 @@ async def test_who_asks_is_told_when_it_takes_long(world, services):
 @pytest.mark.parametrize(
     ("error", "may_apply"), [(NoLeaderError, False), (OutcomeUnknownError, True)]
 )
-async def test_what_fails_is_told_and_left_to_the_next(
+async def test_a_failed_forced_gc_reports_its_error_and_the_next_one_collects(
     world, services, error, may_apply
 ):
     world.register(1, status=NodeStatus.DOWN)
@@ -265,7 +271,7 @@ async def test_an_entry_that_removes_nothing_ends_the_pass(
     assert world.metrics.count(COLLECTED, "nodes") == 0
 
 
-async def test_all_who_ask_at_once_share_a_pass_within_a_limit(world, services):
+async def test_concurrent_forced_gcs_share_a_pass_up_to_a_limit(world, services):
     world.register(1, status=NodeStatus.DOWN)
     world.proposer.gate.clear()
     first = asyncio.create_task(ask(services, ASKED))
@@ -282,7 +288,7 @@ async def test_all_who_ask_at_once_share_a_pass_within_a_limit(world, services):
     assert len(world.proposed(CollectGarbage)) == 1
 
 
-async def test_who_asks_is_not_kept_when_the_term_is_over(world, services):
+async def test_waiting_forced_gcs_fail_when_leadership_is_lost(world, services):
     world.register(1, status=NodeStatus.DOWN)
     world.proposer.gate.clear()
     asked = [asyncio.create_task(ask(services, ASKED))]

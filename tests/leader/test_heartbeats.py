@@ -52,7 +52,9 @@ async def timer(world, services):
     await start_timers(services, 1)
 
 
-async def test_a_silent_node_goes_down_not_early_and_soon_after(world, services, timer):
+async def test_a_silent_node_goes_down_right_after_its_ttl_and_grace(
+    world, services, timer
+):
     await world.clock.step(OWN_S - 0.01)
     assert world.down() == set()
     await world.clock.step(2 * TICK_S)
@@ -63,7 +65,9 @@ async def test_a_silent_node_goes_down_not_early_and_soon_after(world, services,
     assert world.metrics.count(MISSED) == 1
 
 
-async def test_the_servers_mark_a_node_down_and_log_which(world, services, timer):
+async def test_a_missed_heartbeat_is_proposed_as_the_server_and_logs_the_node(
+    world, services, timer
+):
     world.replica.state().put(State.jobs, SYSTEM_JOB)
 
     with capture_logs() as logs:
@@ -76,7 +80,7 @@ async def test_the_servers_mark_a_node_down_and_log_which(world, services, timer
     assert line["index"] == world.node(1).modify_index
 
 
-async def test_a_node_that_is_heard_of_stays_up(world, services, timer):
+async def test_heartbeats_keep_a_node_up_without_a_write(world, services, timer):
     written = world.replica.applied_index()
 
     for _ in range(10):
@@ -137,7 +141,7 @@ async def test_a_new_leader_gives_every_node_a_full_period(world):
 
 
 @pytest.mark.slow
-async def test_a_large_fleet_has_longer_than_the_failover_ttl():
+async def test_a_large_fleet_gets_more_than_the_failover_ttl_after_an_election():
     """At one heartbeat per second 200 nodes were given TTLs of up to 400 s."""
     world = World(config=ServerConfig(heartbeats_per_second_max=1.0))
     world.register(*range(1, 201))
@@ -170,7 +174,9 @@ async def test_silent_nodes_are_marked_down_in_bounded_batches(world):
 
 
 class TestStandingStill:
-    async def test_a_stopped_process_marks_nobody_down(self, world, services, timer):
+    async def test_a_paused_leader_process_marks_no_node_down_on_resuming(
+        self, world, services, timer
+    ):
         world.clock.pause(3_600.125)
         with capture_logs() as logs:
             await world.clock.step(FAILOVER_S - 2 * TICK_S)
@@ -182,7 +188,9 @@ class TestStandingStill:
         await world.clock.step(3 * TICK_S)
         assert world.down() == {1}
 
-    async def test_a_sleeping_machine_marks_nobody_down(self, world, services, timer):
+    async def test_a_suspended_leader_machine_marks_no_node_down_on_waking(
+        self, world, services, timer
+    ):
         """Its monotonic clock stood still, the world went on."""
         await world.clock.step(OWN_S - 1)
 
@@ -206,7 +214,7 @@ class TestStandingStill:
         await world.clock.step(FAILOVER_S)
         assert world.down() == {1, 2}
 
-    async def test_what_was_found_before_is_not_proposed_after(
+    async def test_a_ttl_expiry_found_before_a_leader_pause_is_not_proposed_after_it(
         self, world, services, timer
     ):
         world.proposer.errors = [NoLeaderError("gone")] * 2
@@ -221,14 +229,18 @@ class TestStandingStill:
         await world.clock.step(4 * TICK_S)
         assert world.down() == {1}
 
-    async def test_a_short_hiccup_changes_nothing(self, world, services, timer):
+    async def test_a_short_leader_pause_does_not_count_as_a_standstill(
+        self, world, services, timer
+    ):
         world.clock.pause(STANDSTILL_S_MAX)
         await world.clock.step(OWN_S)
 
         assert world.down() == {1}
         assert world.metrics.count(STANDSTILLS) == 0
 
-    async def test_a_stall_adds_only_its_own_length(self, world, services, timer):
+    async def test_a_leader_stall_extends_a_ttl_only_by_its_own_length(
+        self, world, services, timer
+    ):
         world.clock.pause(2.75)
         await world.clock.step(OWN_S - 2 * TICK_S)
         assert world.down() == set()
@@ -246,7 +258,9 @@ class TestStandingStill:
 
         assert world.down() == {1}
 
-    async def test_a_clock_set_back_changes_nothing(self, world, services, timer):
+    async def test_a_wall_clock_set_back_does_not_extend_a_ttl(
+        self, world, services, timer
+    ):
         world.clock.set_back(3_600)
         await world.clock.step(OWN_S + 2 * TICK_S)
 
@@ -254,7 +268,9 @@ class TestStandingStill:
 
 
 class TestHeartbeatOf:
-    async def test_an_unknown_node(self, world, services):
+    async def test_a_heartbeat_of_an_unknown_node_is_refused_as_not_found(
+        self, world, services
+    ):
         answer = await beat(services, 9)
 
         assert answer == HeartbeatAnswer(
@@ -262,7 +278,9 @@ class TestHeartbeatOf:
         )
         assert world.proposer.commands == []
 
-    async def test_somebody_else(self, world, services, timer):
+    async def test_a_heartbeat_with_a_wrong_secret_is_refused_and_renews_no_ttl(
+        self, world, services, timer
+    ):
         await world.clock.step(OWN_S - 1)
         answer = await ask(services, heartbeat_of(1, secret_sha256=bytes(32)))
         await world.clock.step(1 + TICK_S)
@@ -272,7 +290,7 @@ class TestHeartbeatOf:
         )
         assert world.down() == {1}, "a stranger kept the node alive"
 
-    async def test_a_node_that_becomes_ready(self, world, services):
+    async def test_a_heartbeat_makes_an_initializing_node_ready(self, world, services):
         world.register(1, status=NodeStatus.INITIALIZING)
 
         answer = await ask(services, replace(heartbeat_of(1), asked_by="client:1"))
@@ -282,7 +300,9 @@ class TestHeartbeatOf:
         assert world.node(1).status is NodeStatus.READY
         assert answer.ttl_ns == 15_000_000_000
 
-    async def test_a_node_that_is_down_and_says_it_is_ready(self, world, services):
+    async def test_a_ready_heartbeat_revives_a_down_node_and_starts_its_ttl(
+        self, world, services
+    ):
         world.register(1, status=NodeStatus.DOWN)
 
         answer = await beat(services, 1)
@@ -300,7 +320,9 @@ class TestHeartbeatOf:
             (NodeStatus.DOWN, NodeStatus.READY),
         ],
     )
-    async def test_a_node_without_a_status(self, world, services, before, after):
+    async def test_a_heartbeat_without_a_status_changes_only_down_to_ready(
+        self, world, services, before, after
+    ):
         world.register(1, status=before)
 
         answer = await ask(services, heartbeat_of(1, status=None))
@@ -309,7 +331,9 @@ class TestHeartbeatOf:
         assert world.node(1).status is after
         assert answer.ttl_ns > 0
 
-    async def test_a_node_that_says_it_goes_down(self, world, services, timer):
+    async def test_a_down_heartbeat_marks_the_node_down_and_stops_its_timer(
+        self, world, services, timer
+    ):
         answer = await ask(services, heartbeat_of(1, status=NodeStatus.DOWN))
         assert world.metrics.gauges[EXPECTED]() == 0
         await world.clock.step(FAILOVER_S + 1)
@@ -320,7 +344,9 @@ class TestHeartbeatOf:
         kinds = [type(command) for command in world.proposer.commands]
         assert kinds == [UpdateNodeStatus], "its timer fired all the same"
 
-    async def test_a_node_that_is_down_and_says_so_again(self, world, services):
+    async def test_a_repeated_down_heartbeat_is_proposed_but_leaves_the_node_unchanged(
+        self, world, services
+    ):
         """Nothing is written to the node; its evaluations are made once more."""
         world.register(1, status=NodeStatus.DOWN)
 
@@ -336,7 +362,7 @@ class TestHeartbeatOf:
         ("error", "may_apply"),
         [(NoLeaderError("gone"), False), (OutcomeUnknownError("lost"), True)],
     )
-    async def test_a_node_when_it_cannot_be_written(
+    async def test_a_heartbeat_whose_status_write_fails_reports_the_error(
         self, world, services, error, may_apply
     ):
         world.register(1, status=NodeStatus.INITIALIZING)
@@ -346,7 +372,9 @@ class TestHeartbeatOf:
 
         assert answer == NotAnswered(str(error), may_apply=may_apply)
 
-    async def test_a_node_that_is_purged_during_the_write(self, world, services, timer):
+    async def test_a_heartbeat_is_refused_if_its_node_is_purged_during_the_write(
+        self, world, services, timer
+    ):
         world.proposer.gate.clear()
         question = heartbeat_of(1, status=NodeStatus.INITIALIZING)
         answer = asyncio.create_task(ask(services, question))
@@ -359,7 +387,9 @@ class TestHeartbeatOf:
             Refused(RefusalCode.NOT_FOUND, "node not found"), ttl_ns=0
         )
 
-    async def test_a_node_that_is_just_being_marked_down(self, world, services, timer):
+    async def test_a_heartbeat_during_a_down_proposal_writes_ready_after_it(
+        self, world, services, timer
+    ):
         """The command that marks it down is on its way: ready must follow it."""
         world.proposer.gate.clear()
         await world.clock.step(OWN_S + TICK_S)
@@ -376,7 +406,9 @@ class TestHeartbeatOf:
             UpdateNodeStatus,
         ]
 
-    async def test_a_node_whose_time_ends_during_the_write(self, world, services):
+    async def test_a_node_stays_up_if_its_ttl_ends_during_its_status_write(
+        self, world, services
+    ):
         world.register(1, status=NodeStatus.INITIALIZING)
         await start_timers(services, 1)
         await world.clock.step(OWN_S - TICK_S)
@@ -391,7 +423,9 @@ class TestHeartbeatOf:
         assert answer.result().ttl_ns > 0
         assert world.down() == set()
 
-    async def test_a_node_that_may_yet_be_marked_down(self, world, services, timer):
+    async def test_a_heartbeat_after_a_down_proposal_of_unknown_outcome_writes_ready_once(
+        self, world, services, timer
+    ):
         """Nobody knows what became of the command: ready must follow it in the log."""
         world.proposer.errors = [OutcomeUnknownError("lost")]
         await world.clock.step(OWN_S)
@@ -403,7 +437,7 @@ class TestHeartbeatOf:
         kinds = [type(command) for command in world.proposer.commands]
         assert kinds == [UpdateNodeStatus], "once is enough"
 
-    async def test_a_node_whose_time_is_up_but_which_nothing_was_proposed_for(
+    async def test_a_late_heartbeat_keeps_a_node_up_if_the_down_proposal_failed(
         self, world, services
     ):
         world.register(1, 2)
@@ -418,7 +452,9 @@ class TestHeartbeatOf:
 
 
 class TestTimersFollowTheNodes:
-    async def test_a_registration_of_which_nobody_told(self, world, services):
+    async def test_a_registration_not_announced_to_the_leader_gets_a_timer(
+        self, world, services
+    ):
         world.register(1)
 
         await world.clock.step(2)
@@ -427,7 +463,7 @@ class TestTimersFollowTheNodes:
 
         assert world.down() == {1}
 
-    async def test_a_restore_that_takes_one_node_and_brings_another(
+    async def test_a_restore_replaces_the_timers_with_those_of_the_restored_nodes(
         self, world, services
     ):
         world.register(1)
@@ -444,7 +480,7 @@ class TestTimersFollowTheNodes:
         await world.clock.step(FAILOVER_S)
         assert world.down() == {1}
 
-    async def test_a_node_that_registers_right_behind_its_verdict(
+    async def test_a_node_that_registers_right_after_being_marked_down_gets_a_timer(
         self, world, services, timer
     ):
         await world.clock.step(OWN_S)
@@ -455,7 +491,7 @@ class TestTimersFollowTheNodes:
 
         assert world.metrics.gauges[EXPECTED]() == 1
 
-    async def test_a_node_that_registers_just_ahead_of_its_verdict_stays_up(
+    async def test_a_node_that_registers_just_before_its_down_command_stays_up(
         self, world, services, timer
     ):
         world.proposer.gate.clear()
@@ -472,7 +508,7 @@ class TestTimersFollowTheNodes:
         assert world.down() == {1}
 
     @pytest.mark.parametrize("write_count", [1, SKIPPED_VERDICTS_MAX + 1])
-    async def test_writes_ahead_of_each_verdict_keep_no_dead_node_up(
+    async def test_registrations_that_race_each_down_command_keep_no_dead_node_up(
         self, world, services, timer, write_count
     ):
         await world.clock.step(OWN_S - TICK_S)
@@ -491,7 +527,7 @@ class TestTimersFollowTheNodes:
         assert len(world.proposer.commands) == tries
 
     @pytest.mark.parametrize("change", ["register", "purge", "down", "return"])
-    async def test_a_change_ahead_of_a_verdict_spares_no_other_node(
+    async def test_a_change_of_one_node_in_a_down_command_spares_no_other_node(
         self, world, services, change
     ):
         world.register(1, 2)
@@ -510,7 +546,7 @@ class TestTimersFollowTheNodes:
         assert 2 in world.down()
         assert world.metrics.count(MISSED) == (1 if is_up else 2)
 
-    async def test_a_node_that_registers_just_after_its_verdict_gets_no_second(
+    async def test_a_node_that_registers_right_after_going_down_is_not_marked_again(
         self, world, services, timer, monkeypatch
     ):
         propose = world.proposer.propose
@@ -525,7 +561,7 @@ class TestTimersFollowTheNodes:
 
         assert (len(world.proposer.commands), world.metrics.count(MISSED)) == (1, 1)
 
-    async def test_a_refused_verdict_is_tried_again_after_a_new_period(
+    async def test_a_refused_down_command_is_retried_after_a_new_period(
         self, world, services, timer, monkeypatch
     ):
         async def refuse(*_, **__):
@@ -540,7 +576,9 @@ class TestTimersFollowTheNodes:
 
         assert world.down() == {1}
 
-    async def test_a_purge_of_which_nobody_told(self, world, services):
+    async def test_a_purge_not_announced_to_the_leader_stops_the_nodes_timer(
+        self, world, services
+    ):
         world.register(1, 2)
         await start_timers(services, 1, 2)
 
@@ -553,7 +591,9 @@ class TestTimersFollowTheNodes:
         assert isinstance(command, MissHeartbeats)
         assert len(command.keys) == 1
 
-    async def test_a_purge_is_noticed_beside_a_new_node(self, world, services):
+    async def test_a_purge_stops_a_timer_though_another_node_registers_at_once(
+        self, world, services
+    ):
         world.register(1, 2)
         await world.clock.step(2)
 
@@ -563,7 +603,9 @@ class TestTimersFollowTheNodes:
 
         assert world.metrics.gauges[EXPECTED]() == 2
 
-    async def test_a_node_that_came_and_went_between_two_looks(self, world, services):
+    async def test_a_node_registered_and_purged_between_two_passes_leaves_no_timer(
+        self, world, services
+    ):
         world.register(1)
         await world.clock.step(2)
         world.register(2)
@@ -574,7 +616,9 @@ class TestTimersFollowTheNodes:
 
         assert world.metrics.gauges[EXPECTED]() == 1
 
-    async def test_a_node_purged_since_its_time_was_up(self, world, services, timer):
+    async def test_a_node_purged_after_its_ttl_expired_is_not_marked_down(
+        self, world, services, timer
+    ):
         world.proposer.errors = [NoLeaderError("gone")]
         await world.clock.step(OWN_S)
 
@@ -583,7 +627,9 @@ class TestTimersFollowTheNodes:
 
         assert world.proposer.commands == []
 
-    async def test_a_node_that_another_entry_marked_down(self, world, services, timer):
+    async def test_a_node_marked_down_by_another_entry_loses_its_timer(
+        self, world, services, timer
+    ):
         world.set_status(1, NodeStatus.DOWN)
         await world.clock.step(OWN_S + 1)
 
@@ -591,7 +637,7 @@ class TestTimersFollowTheNodes:
         assert world.metrics.gauges[EXPECTED]() == 0
 
     @pytest.mark.parametrize("is_proposed", [False, True])
-    async def test_a_node_whose_time_is_up_gets_no_new_timer(
+    async def test_a_node_whose_ttl_has_expired_gets_no_new_timer(
         self, world, services, timer, is_proposed
     ):
         if is_proposed:
@@ -636,7 +682,7 @@ async def test_a_failed_proposal_is_made_again_and_logged_once(
     assert world.metrics.counters[FAILURES].counts == {}
 
 
-async def test_settings_are_used():
+async def test_the_ttl_grace_and_failover_ttl_settings_are_used():
     config = ServerConfig(
         heartbeat_ttl_s_min=2.0, heartbeat_grace_s=1.0, failover_heartbeat_ttl_s=5.0
     )
@@ -652,7 +698,9 @@ async def test_settings_are_used():
     assert world.down() == {1, 2}
 
 
-async def test_a_node_that_is_back_asks_for_its_system_jobs(world, services):
+async def test_a_heartbeat_of_a_down_node_creates_evaluations_for_system_jobs(
+    world, services
+):
     world.register(1, status=NodeStatus.DOWN)
     world.replica.state().put(State.jobs, SYSTEM_JOB)
 
@@ -668,13 +716,13 @@ async def test_a_node_that_is_back_asks_for_its_system_jobs(world, services):
     ("rate", "base"),
     [(0.0, 10.0), (-1.0, 10.0), (1 / 86_400, 10.0), (2 / 86_400, 4_320_000.0)],
 )
-def test_a_rate_of_next_to_nothing_counts_as_none(rate, base):
+def test_a_heartbeat_rate_of_one_a_day_or_less_does_not_scale_the_ttl(rate, base):
     rules = HeartbeatRules(10.0, rate, grace_s=10.0, failover_ttl_s=300.0)
 
     assert base_ttl_s(100, rules) == pytest.approx(base)
 
 
-async def test_a_heartbeat_that_says_disconnected_is_a_missed_one(
+async def test_a_disconnected_heartbeat_counts_as_a_missed_heartbeat(
     world, services, timer
 ):
     wrong = heartbeat_of(1, status=NodeStatus.DISCONNECTED, secret_sha256=bytes(32))
@@ -724,7 +772,7 @@ async def twins_among(services, turns, receipts):
         ("AaAaAAa", ""),
     ],
 )
-async def test_two_live_agents_are_told_from_restarts_and_late_heartbeats(
+async def test_twin_agents_of_a_node_are_detected_but_not_restarts_or_late_heartbeats(
     services, timer, turns, told
 ):
     assert await twins_among(services, turns, {}) == told
@@ -738,7 +786,9 @@ async def test_the_agents_of_two_nodes_are_no_twins(world, services, timer):
     assert world.metrics.counters[FAILURES].counts == {}
 
 
-async def test_a_receipt_of_an_earlier_term_proves_nothing(world, services, timer):
+async def test_a_heartbeat_receipt_of_an_earlier_term_proves_no_twin_agent(
+    world, services, timer
+):
     receipts = {}
     await twins_among(services, "a" * 9, receipts)
     world.leadership.lose()
@@ -750,12 +800,14 @@ async def test_a_receipt_of_an_earlier_term_proves_nothing(world, services, time
 
 
 @pytest.mark.parametrize("receipt", ["7:1:999", "x", ":" * 9])
-async def test_a_receipt_of_another_leader_proves_nothing(services, timer, receipt):
+async def test_a_foreign_or_malformed_heartbeat_receipt_proves_no_twin_agent(
+    services, timer, receipt
+):
     assert not await twins_among(services, "AbbAbAb", {"a": receipt})
 
 
 @pytest.mark.parametrize("is_down", [False, True])
-async def test_a_heartbeat_unless_down_brings_no_node_back(
+async def test_a_heartbeat_with_unless_down_does_not_revive_a_down_node(
     world, services, timer, is_down
 ):
     await world.clock.step(OWN_S + 1 if is_down else 1)

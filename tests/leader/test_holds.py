@@ -60,7 +60,9 @@ async def test_a_hold_without_an_end_outlasts_one_that_ends(world, services):
     assert len(world.proposed(EndHolds)) == 1
 
 
-async def test_the_next_leader_ends_what_came_due_without_one(world, services):
+async def test_a_new_leader_ends_a_hold_that_expired_while_there_was_no_leader(
+    world, services
+):
     hold_for(world, 5)
     await world.clock.step(1)
     world.leadership.lose(None)
@@ -95,7 +97,7 @@ async def test_a_new_leader_gives_a_node_that_has_shut_down_time_to_return(
     assert not world.node(1).holds
 
 
-async def test_an_end_that_was_lost_is_proposed_again(world, services):
+async def test_a_lost_hold_expiry_is_proposed_again(world, services):
     hold_for(world, 5)
     await world.clock.step(4.9)
     world.proposer.errors.append(OutcomeUnknownError("lost"))

@@ -43,7 +43,7 @@ def begin(world, byte_count=1000):
     assert isinstance(world.replica.apply(command), Accepted)
 
 
-async def test_a_restore_that_nobody_goes_on_with_is_given_up(world, services):
+async def test_a_stalled_restore_is_abandoned(world, services):
     begin(world)
 
     await world.clock.step(SILENCE_S)
@@ -56,7 +56,7 @@ async def test_a_restore_that_nobody_goes_on_with_is_given_up(world, services):
 
 
 @pytest.mark.slow
-async def test_a_slow_restore_goes_on_for_as_long_as_it_takes(world, services):
+async def test_a_slow_restore_that_makes_progress_is_not_abandoned(world, services):
     pieces = [piece for piece in encode_pieces(full_state()) if piece]
     begin(world, sum(map(len, pieces)))
 
@@ -71,7 +71,7 @@ async def test_a_slow_restore_goes_on_for_as_long_as_it_takes(world, services):
     assert world.proposed(AbandonRestore) == []
 
 
-async def test_a_new_leader_begins_to_count_anew(world, services):
+async def test_a_new_leader_restarts_the_timeout_of_a_stalled_restore(world, services):
     begin(world)
     await world.clock.step(SILENCE_S)
 
@@ -83,7 +83,9 @@ async def test_a_new_leader_begins_to_count_anew(world, services):
     assert not world.replica.state().is_restoring
 
 
-async def test_time_in_which_the_process_stood_still_does_not_count(world, services):
+async def test_a_leader_pause_does_not_count_towards_the_restore_timeout(
+    world, services
+):
     begin(world)
     await world.clock.step(LOOK_S)
 
@@ -110,14 +112,18 @@ async def test_a_failed_abandonment_is_tried_again(world, services, error):
 # The state's version
 
 
-async def test_nothing_is_raised_while_a_member_does_not_know_it(world, services):
+async def test_the_state_version_is_not_raised_while_a_member_lacks_support(
+    world, services
+):
     set_version(world.replica.state(), 3)
     await world.clock.step(LOOK_S_MAX)
 
     assert world.proposed(RaiseVersion) == []
 
 
-async def test_a_write_waits_long_enough_for_a_member_that_came_late(world, services):
+async def test_a_late_members_upgrade_raises_the_version_within_a_writes_wait(
+    world, services
+):
     set_version(world.replica.state(), 3)
     for _ in range(20):
         await world.clock.step(VERSION_S_MAX)
@@ -128,7 +134,7 @@ async def test_a_write_waits_long_enough_for_a_member_that_came_late(world, serv
     assert world.replica.state().version == LATEST_VERSION
 
 
-async def test_the_version_is_raised_once_all_know_it(world, services):
+async def test_the_state_version_is_raised_once_all_members_support_it(world, services):
     set_version(world.replica.state(), 3)
     world.known_version = LATEST_VERSION + 1  # all others are of a later release
 
@@ -140,7 +146,9 @@ async def test_the_version_is_raised_once_all_know_it(world, services):
     assert world.replica.state().version == LATEST_VERSION
 
 
-async def test_a_state_restored_from_an_older_one_is_raised_again(world, services):
+async def test_the_state_version_is_raised_again_after_restoring_an_older_state(
+    world, services
+):
     set_version(world.replica.state(), 3)
     world.known_version = LATEST_VERSION
     await world.clock.step(LOOK_S_MAX)
@@ -153,7 +161,7 @@ async def test_a_state_restored_from_an_older_one_is_raised_again(world, service
     assert world.replica.state().version == LATEST_VERSION
 
 
-async def test_what_fails_is_tried_again(world, services):
+async def test_a_failed_raise_of_the_state_version_is_retried(world, services):
     set_version(world.replica.state(), 3)
     world.known_version = LATEST_VERSION
     world.proposer.errors.append(NoLeaderError("no leader"))
@@ -179,7 +187,9 @@ async def pass_hours(world, count):
 
 
 @pytest.mark.slow
-async def test_a_key_lasts_a_day_whatever_the_wall_clock_says(world, services):
+async def test_an_idempotency_key_lasts_a_day_whatever_the_wall_clock_says(
+    world, services
+):
     state, index = world.replica.state(), world.replica.apply(WRITE).index
     requests.evolve_key_used(state, KEY, WRITE, Accepted(), index)
 

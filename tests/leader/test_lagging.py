@@ -49,7 +49,9 @@ def announcement(world):
     return StartTimers((key(1),), index=world.replica.applied_index() + 1)
 
 
-async def test_the_first_heartbeat_finds_its_node(world, services, lag):
+async def test_a_first_heartbeat_waits_until_the_leader_applies_the_registration(
+    world, services, lag
+):
     beating = await begin(services, heartbeat_of(1))
     world.register(1)
     lag.set()
@@ -69,7 +71,9 @@ async def test_a_new_node_gets_its_own_timer(world, services, lag):
     assert world.down() == {1}
 
 
-async def test_nothing_waits_once_the_announced_entry_is_applied(world, services, lag):
+async def test_heartbeats_are_answered_at_once_after_the_registration_is_applied(
+    world, services, lag
+):
     announced = announcement(world)
     starting = await begin(services, announced)
     world.register(1)
@@ -80,7 +84,9 @@ async def test_nothing_waits_once_the_announced_entry_is_applied(world, services
     await starting
 
 
-async def test_a_restarted_agent_that_says_ready_is_ready(world, services, lag):
+async def test_a_ready_heartbeat_takes_effect_after_a_lagging_reregistration(
+    world, services, lag
+):
     world.register(1)
     starting = await begin(services, announcement(world))
     beating = await begin(services, heartbeat_of(1))
@@ -167,7 +173,7 @@ async def test_a_leader_that_cannot_catch_up_does_not_answer(world, services, qu
 
 @pytest.mark.parametrize("question", [heartbeat_of(1), CollectNow(asked_by="me")])
 @pytest.mark.parametrize("leads_again", [False, True])
-async def test_a_term_that_ends_meanwhile_does_not_answer(
+async def test_a_waiting_request_fails_if_the_term_ends(
     world, services, lag, question, leads_again
 ):
     asking = await begin(services, question)

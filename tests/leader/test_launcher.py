@@ -60,7 +60,7 @@ async def clocked(world, services):
     return await Clocked(world).start()
 
 
-async def test_children_come_on_time_and_a_change_counts_at_once(clocked):
+async def test_children_launch_on_time_and_a_new_schedule_applies_at_once(clocked):
     await clocked.every(MINUTELY)
     await clocked.step(59.5)
     assert clocked.launches() == []
@@ -79,7 +79,7 @@ async def test_children_come_on_time_and_a_change_counts_at_once(clocked):
     ("away_s", "launches"),
     [(50, [60, 120]), (70, [60, 120]), (120, [120, 180]), (190, [190, 240, 300])],
 )
-async def test_a_new_leader_makes_one_child_for_what_was_missed(
+async def test_a_new_leader_launches_one_child_for_all_missed_launches(
     world, clocked, away_s, launches
 ):
     await clocked.every(MINUTELY)
@@ -172,7 +172,7 @@ async def test_a_clock_that_was_behind_for_a_moment_adds_no_launch(world, clocke
     ("ahead_s", "is_waited_for"),
     [(launcher.CURSOR_AHEAD_S_MAX, True), (launcher.CURSOR_AHEAD_S_MAX + 1, False)],
 )
-async def test_a_cursor_in_the_future_is_waited_for_up_to_a_limit(
+async def test_a_launch_cursor_in_the_future_is_waited_for_up_to_a_limit(
     clocked, ahead_s, is_waited_for
 ):
     await clocked.every(MINUTELY)
@@ -183,7 +183,7 @@ async def test_a_cursor_in_the_future_is_waited_for_up_to_a_limit(
     assert (timetable.first_due_s > clocked.zero_s) is is_waited_for
 
 
-async def test_a_restored_timetable_replaces_the_one_before(world, clocked):
+async def test_a_restore_replaces_a_jobs_periodic_schedule(world, clocked):
     await clocked.every(MINUTELY)
     saved = clocked.state.shallow_copy()
     await clocked.every("0 0 1 1 * 2099")

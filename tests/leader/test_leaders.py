@@ -257,7 +257,7 @@ def check_drains(realm):
 @pytest.mark.sweep
 @settings(max_examples=40, deadline=None)
 @given(st.lists(events, min_size=10, max_size=30))
-def test_whoever_leads_the_work_is_done_once(history):
+def test_scheduling_invariants_hold_through_random_leader_changes(history):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(heartbeats, "TICK_S", TIMERS_LOOKED_AT_S)
         patch.setattr(leader_services, "Scheduler", OneAtATime)

@@ -145,7 +145,7 @@ async def longest_turn(story, count):
         a_cut_of_all_nodes_and_the_end_of_their_doubt,
     ],
 )
-async def test_the_longest_turn_does_not_grow_with_the_fleet(story):
+async def test_the_longest_event_loop_turn_does_not_grow_with_the_fleet(story):
     small = await longest_turn(story, 5 * BATCH_MAX)
     large = await longest_turn(story, 15 * BATCH_MAX)
 

@@ -45,7 +45,7 @@ async def test_a_lock_outlasts_the_retries_of_nomads_go_package(
     await expect_end_after(world, free_s)
 
 
-async def test_a_renewal_starts_the_count_anew(world, services):
+async def test_a_renewal_restarts_a_locks_ttl(world, services):
     world.replica.apply(acquire())
     await world.clock.step(24)
 
@@ -54,7 +54,7 @@ async def test_a_renewal_starts_the_count_anew(world, services):
     await expect_end_after(world, 25)
 
 
-async def test_a_new_term_starts_the_count_anew(world, services):
+async def test_a_new_term_restarts_a_locks_ttl(world, services):
     world.replica.apply(acquire())
     await world.clock.step(24)
     world.leadership.lose(None)

@@ -181,7 +181,7 @@ async def test_a_check_that_fails_on_all_nodes_at_once_closes_none(fleet):
 
 
 @pytest.mark.slow
-async def test_a_check_that_spreads_over_all_nodes_closes_the_budget(fleet):
+async def test_a_failure_spreading_to_all_nodes_suspends_the_rule_at_its_budget(fleet):
     fleet.start(1000)
 
     for first in range(0, 1000, 250):
@@ -250,7 +250,7 @@ async def test_a_larger_overall_budget_is_used_at_once(fleet):
     assert await fleet.closed_after(0.1) == [1, 2]
 
 
-async def test_a_job_that_comes_late_is_dispatched_for_each_node(fleet):
+async def test_a_repair_job_registered_late_is_dispatched_for_each_held_node(fleet):
     fleet.start(dispatch=Repair(job_id="repair"), budget=Budget(nodes=2))
     fleet.tell(1, 2)
     await fleet.step(5)
@@ -310,7 +310,7 @@ async def test_a_new_leader_believes_no_time_in_the_future(world, fleet, off_s, 
     assert await fleet.closed_after(2) == [1]
 
 
-async def test_a_corrected_time_is_forgotten_with_its_condition(fleet):
+async def test_a_clock_skew_correction_is_dropped_with_its_condition(fleet):
     fleet.start(for_=MINUTE)
     await fleet.step(1)
     fleet.tell(1, off_s=100)
@@ -343,7 +343,9 @@ async def test_a_clock_that_jumps_ahead_skips_no_wait_and_forces_no_drain(world,
     "text",
     ['SchedulingEligibility == "eligible"', 'Status == "ready"', "Holds is empty"],
 )
-async def test_a_held_node_is_not_opened_for_being_closed_or_down(fleet, text):
+async def test_a_hold_stays_if_the_filter_misses_only_because_the_node_is_held_or_down(
+    fleet, text
+):
     fleet.start(filter=text)
     fleet.tell(1)
     await fleet.step(1)
@@ -459,7 +461,9 @@ def previews(monkeypatch):
 
 
 @pytest.mark.slow
-async def test_a_node_without_room_is_only_held_until_room_comes(fleet, previews):
+async def test_a_node_is_held_but_not_drained_until_its_work_has_room_elsewhere(
+    fleet, previews
+):
     fleet.start(2, **DRAINING)
     await fleet.run_on([0, 1], service("web", 2))
     fleet.tell(1)
@@ -552,7 +556,7 @@ async def test_sticky_work_moves_once_its_node_is_no_longer_waited_for(fleet, en
     assert fleet.running(0)
 
 
-async def test_new_room_is_first_for_the_work_that_waits_for_it(fleet):
+async def test_new_room_goes_to_blocked_evaluations_before_a_rules_drain(fleet):
     fleet.start(2, **DRAINING)
     await fleet.run_on([0, 1], service("web", 2))
     fleet.register(service("waiting"))
@@ -579,7 +583,7 @@ async def test_room_that_a_stopped_job_leaves_is_found(fleet):
     assert (fleet.drained(), case.postponed) == ([1], "")
 
 
-async def test_a_drain_that_waits_follows_a_change_of_its_rule(fleet):
+async def test_a_postponed_drain_still_starts_after_its_rule_changes(fleet):
     fleet.start(2, **DRAINING)
     await fleet.run_on([0, 1], service("web", 2))
     fleet.tell(1)
@@ -592,7 +596,7 @@ async def test_a_drain_that_waits_follows_a_change_of_its_rule(fleet):
     assert fleet.drained() == [1]
 
 
-async def test_a_drain_that_waits_follows_a_node_that_gets_other_labels(fleet):
+async def test_a_postponed_drain_still_starts_after_its_nodes_meta_changes(fleet):
     fleet.start(2, **DRAINING)
     await fleet.run_on([0, 1], service("web", 2))
     fleet.tell(1)
@@ -643,7 +647,7 @@ async def test_previews_back_off_while_writes_bring_no_room(fleet, previews):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["disk", "memory"])
-async def test_two_nodes_do_not_count_on_the_same_room(fleet, name):
+async def test_two_drains_do_not_count_on_the_same_room(fleet, name):
     fleet.start(4, **DRAINING)
     fleet.rule("memory", condition="memory", **DRAINING)
     for number in range(3):
@@ -699,7 +703,7 @@ async def test_two_rules_share_no_preview(fleet, previews):
     assert (fleet.drained(), sorted(map(len, previews))) == ([0, 1, 2], [1, 2])
 
 
-async def test_a_node_whose_preview_raises_bars_no_other(fleet, monkeypatch):
+async def test_an_error_in_one_nodes_preview_blocks_no_other_drain(fleet, monkeypatch):
     def find_room(*args, real=rule_drains.find_room):
         assert fleet.key(1) not in args[3]
         return real(*args)
@@ -725,7 +729,7 @@ async def test_a_slow_drain_keeps_the_room_that_it_needs_later(fleet):
     assert (fleet.drained(), fleet.findings()) == ([0], [("needs_room", TAKEN)])
 
 
-async def test_a_drain_that_is_stuck_anyway_bars_no_other(fleet):
+async def test_a_drain_that_is_already_stuck_blocks_no_other_drain(fleet):
     fleet.start(3, **DRAINING)
     await fleet.run_on([2], service("small", cpu=300))
     await fleet.run_on([1], service("other", cpu=300))
@@ -786,7 +790,9 @@ def gate(monkeypatch):
     return event
 
 
-async def test_a_slow_preview_delays_no_hold_and_its_room_may_have_closed(fleet, gate):
+async def test_a_slow_preview_delays_no_hold_and_ignores_room_closed_meanwhile(
+    fleet, gate
+):
     fleet.start(2, **DRAINING)
     fleet.rule("memory", condition="memory")
     await fleet.run_on([0], service("web"))

@@ -62,7 +62,9 @@ async def end(office, *allocations):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("count", [10, 60])
-async def test_an_ending_costs_the_same_however_many_wait(office, count):
+async def test_a_finished_allocation_costs_the_same_however_many_jobs_are_blocked(
+    office, count
+):
     office.add(roomy(1, cpu=100))
     await register_in_order(office, *(batch(f"{number:02}") for number in range(count)))
     before = attempts(office)
@@ -83,7 +85,7 @@ async def test_an_ending_costs_the_same_however_many_wait(office, count):
     ],
     ids=["small", "far", "infeasible"],
 )
-async def test_a_node_that_cannot_help_costs_no_attempt(office, useless):
+async def test_an_unsuitable_new_node_causes_no_scheduling_attempt(office, useless):
     group = sized(200, constraints=ELSEWHERE)
     await register_in_order(
         office, batch("a", group, datacenters=(roomy(1).datacenter,))
@@ -100,7 +102,7 @@ async def test_a_node_that_cannot_help_costs_no_attempt(office, useless):
     assert names(office) == ["a"]
 
 
-async def test_a_node_that_takes_one_group_of_two_is_tried(office):
+async def test_a_node_that_fits_one_of_two_groups_unblocks_the_job(office):
     await register_in_order(office, batch("a", sized(2000), sized(100, name="small")))
 
     office.add(roomy(1))
@@ -171,7 +173,7 @@ def blocked_on(cluster, sent):
 
 
 @pytest.mark.parametrize("reason", [MISSING_CONSUL, MISSING_DEVICES])
-def test_a_useless_node_does_not_hide_that_other_nodes_have_come_to_fit(reason):
+def test_a_skipped_vacancy_does_not_prevent_waking_for_consul_or_devices(reason):
     """The evaluation was blocked during the search for vacancies."""
     cluster = Cluster()
     metrics = {"web": AllocMetric(constraint_filtered={reason: 1})}
@@ -234,7 +236,9 @@ async def test_a_job_that_is_evaluated_again_keeps_its_place_across_queues(offic
     assert names(office) == ["next"]
 
 
-async def test_tasks_that_take_turns_do_not_wait_behind_the_same_ones_at_once(office):
+async def test_a_job_with_a_prestart_task_does_not_queue_behind_concurrent_tasks(
+    office,
+):
     (main,) = sized(100).tasks
     beside = replace(main, name="other")
     before = replace(beside, lifecycle=Lifecycle(hook="prestart"))
@@ -298,7 +302,7 @@ async def test_capacity_changes_are_batched_again_once_the_queue_stands_still(of
 
 
 @pytest.mark.parametrize("is_seen", [True, False])
-async def test_an_evaluation_that_is_removed_waits_no_more(office, is_seen):
+async def test_a_removed_evaluation_is_no_longer_tracked_as_blocked(office, is_seen):
     await register_in_order(office, batch("a"))
     blocked = office.only("blocked")
     if not is_seen:
@@ -330,7 +334,7 @@ def reject_plans(office, monkeypatch, rounds):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize(("rounds", "is_placed"), [(1, True), (3, True), (4, False)])
-async def test_a_job_that_lost_its_nodes_to_others_is_soon_tried_again_but_not_for_ever(
+async def test_a_job_with_plan_conflicts_gets_a_limited_number_of_quick_retries(
     office, monkeypatch, rounds, is_placed
 ):
     reject_plans(office, monkeypatch, rounds)
@@ -361,7 +365,9 @@ async def test_a_job_that_lost_its_node_and_then_found_no_room_waits_for_room(
     assert names(office) == ["loser"]
 
 
-async def test_later_conflicts_put_off_no_retry(office, monkeypatch):
+async def test_later_plan_conflicts_do_not_postpone_an_earlier_retry(
+    office, monkeypatch
+):
     monkeypatch.setattr("nodestate.leader.scheduler.CONFLICT_REST_S", 5)
     reject_plans(office, monkeypatch, 2)
     office.add(roomy(1))
@@ -393,7 +399,9 @@ def random_job(rng, name):
 @pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(6))
-async def test_at_rest_nothing_waits_that_would_fit(office, seed):
+async def test_no_job_that_would_fit_stays_blocked_once_the_cluster_is_idle(
+    office, seed
+):
     rng = random.Random(seed)
     office.add(roomy(1, cpu=300), roomy(2, cpu=300))
     for _ in range(8):
@@ -432,7 +440,7 @@ def demand(sent, cluster=None):
     return demand_of(cluster.state, blocked)
 
 
-def test_jobs_that_differ_only_in_what_no_node_cares_for_have_one_demand():
+def test_jobs_that_differ_only_in_name_count_env_or_meta_share_a_demand():
     (task,) = sized(100).tasks
     other = replace(sized(100, 7, "other"), tasks=(replace(task, env={"A": "b"}),))
 
@@ -452,11 +460,11 @@ def test_jobs_that_differ_only_in_what_no_node_cares_for_have_one_demand():
         batch("b", node_pool="default"),
     ],
 )
-def test_whatever_decides_where_a_job_fits_is_in_its_demand(other):
+def test_jobs_that_differ_in_resources_or_constraints_have_different_demands(other):
     assert demand(other) not in {demand(batch("a")), None}
 
 
-def test_a_job_whose_own_allocations_count_speaks_for_no_other():
+def test_a_job_with_distinct_constraints_or_too_many_groups_shares_no_demand():
     many = [sized(100, name=str(number)) for number in range(GROUPS_MAX + 1)]
     one_node = Cluster().add(roomy(1))
 
@@ -465,17 +473,17 @@ def test_a_job_whose_own_allocations_count_speaks_for_no_other():
     assert demand(batch("c", *many)) is None
 
 
-def test_a_demand_is_that_of_the_groups_that_wait():
+def test_a_demand_ignores_groups_with_nothing_to_place():
     idle = sized(5, 0, "idle")
 
     assert demand(batch("a", idle, sized(100))) == demand(batch("b"))
 
 
-def test_a_need_of_consul_is_a_demand():
+def test_a_consul_service_changes_a_jobs_demand():
     assert demand(fit.job({}, **fit.SERVICE)) not in {demand(fit.job({})), None}
 
 
-def test_a_job_with_an_allocation_of_an_earlier_version_speaks_for_no_other():
+def test_a_job_with_an_allocation_of_an_earlier_version_shares_no_demand():
     cluster = Cluster().add(roomy(1)).register(batch("a"))
     cluster.settle()
     cluster.report(*cluster.state.allocations.values(), client_status="complete")
@@ -483,7 +491,7 @@ def test_a_job_with_an_allocation_of_an_earlier_version_speaks_for_no_other():
     assert demand(batch("a", sized(5000)), cluster) is None
 
 
-def test_a_failure_says_nothing_of_a_later_version():
+def test_an_evaluation_blocked_for_an_earlier_job_version_has_no_demand():
     cluster = Cluster().register(batch("a", sized(5000)))
     cluster.settle()
     (blocked,) = cluster.state.open_evaluations_of(JobKey(("default", "a")))
@@ -493,7 +501,7 @@ def test_a_failure_says_nothing_of_a_later_version():
     assert demand_of(cluster.state, blocked) is None
 
 
-async def test_a_system_job_waits_for_each_node_by_itself(office):
+async def test_blocked_evaluations_of_a_system_job_share_no_demand(office):
     office.add(roomy(1, cpu=100), roomy(2, cpu=100), roomy(3, cpu=100))
     await register_in_order(office, batch("first", sized(100, 3)))
     await register_in_order(office, batch("everywhere", kind=JobType.SYSTEM))

@@ -77,7 +77,7 @@ def complaints(logs):
 @pytest.mark.sweep
 @pytest.mark.parametrize("count", [1, max(DELIVERIES_MAX, STALLS_MAX) + 1])
 @pytest.mark.parametrize("kind", DECISIONS, ids=lambda kind: kind.__name__)
-async def test_a_decision_that_restores_overtake_is_made_again_without_an_error(
+async def test_a_decision_made_before_a_restore_is_made_again_without_an_error(
     world, site, kind, count
 ):
     outcomes = restore_behind(world, kind, count=count)
@@ -93,7 +93,7 @@ async def test_a_decision_that_restores_overtake_is_made_again_without_an_error(
 
 
 @pytest.mark.parametrize("kind", [commands.MissHeartbeats, commands.SuspectNodes])
-async def test_a_verdict_on_silence_outlasts_a_restore(kind):
+async def test_a_missed_heartbeat_or_suspicion_is_accepted_across_a_restore(kind):
     async with living() as fleet:
         await fleet.join(1, 2, 3)
         outcomes = restore_behind(fleet.world, kind)
@@ -196,7 +196,7 @@ async def test_an_evaluation_that_found_nothing_to_do_is_planned_again(world, of
 
 
 @pytest.mark.parametrize("is_registered", [True, False], ids=["answered", "superseded"])
-async def test_evaluations_that_were_to_end_unplanned_are_not_forgotten(
+async def test_answered_or_superseded_evaluations_still_end_after_a_restore(
     world, office, is_registered
 ):
     wanted = job(group(count=1))

@@ -24,7 +24,7 @@ async def assert_judged_after(fleet, seconds):
     assert fleet.down == {1}
 
 
-async def test_no_node_is_judged_until_the_fleet_has_had_time_to_return():
+async def test_no_node_is_marked_down_until_the_fleet_has_had_time_to_return():
     async with living(heartbeats_per_second_max=RATE) as fleet:
         await fleet.join(1, 2, 3)
         fleet.freeze(1)
@@ -34,7 +34,7 @@ async def test_no_node_is_judged_until_the_fleet_has_had_time_to_return():
         assert fleet.doubted == {1}
 
 
-async def test_the_wait_covers_a_node_that_got_through_once():
+async def test_the_return_wait_covers_a_node_heard_once_since_the_outage():
     async with living(heartbeats_per_second_max=RATE) as fleet:
         await fleet.join(1, 2, 3)
         await end_outage(fleet)
@@ -45,7 +45,7 @@ async def test_the_wait_covers_a_node_that_got_through_once():
         assert fleet.doubted == set()
 
 
-async def test_a_cut_within_the_wait_raises_a_doubt_for_its_straggler():
+async def test_a_node_that_stays_silent_after_a_partition_in_the_wait_is_doubted():
     async with living(heartbeats_per_second_max=RATE) as fleet:
         await fleet.join(1, 2, 3)
         await end_outage(fleet)
@@ -58,7 +58,7 @@ async def test_a_cut_within_the_wait_raises_a_doubt_for_its_straggler():
         assert fleet.doubted == {1}
 
 
-async def test_a_later_leader_waits_for_the_rest_and_still_doubts_an_unheard_node():
+async def test_a_later_leader_finishes_the_return_wait_and_doubts_an_unheard_node():
     async with living(heartbeats_per_second_max=RATE / 2) as fleet:
         await fleet.join(1, 2, 3)
         fleet.freeze(1)

@@ -58,7 +58,7 @@ async def calls_to_drain_work(count):
 
 
 @pytest.mark.slow
-async def test_drains_of_nodes_with_work_grow_with_that_work():
+async def test_the_cost_of_rule_drains_grows_linearly_with_the_drained_work():
     sizes = sweeps.size((2, 6, 60), (2, 4, 40))
     _, few, many = [await calls_to_drain_work(count) for count in sizes]
 

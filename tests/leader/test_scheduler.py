@@ -67,7 +67,7 @@ async def test_a_quiet_cluster_writes_nothing(office):
     assert office.world.replica.applied_index() == written
 
 
-async def test_what_waits_is_placed_when_a_node_comes(office):
+async def test_a_blocked_job_is_placed_when_a_node_registers(office):
     office.register(job(group(count=2)))
     await office.run(1)
     assert office.statuses() == ["complete", "blocked"]
@@ -92,7 +92,7 @@ async def test_a_new_job_does_not_wait_while_capacity_changes_are_batched(office
     assert not office.state.open_evaluations_of(JobKey(("default", "other")))
 
 
-async def test_what_waits_is_placed_when_others_are_over(office):
+async def test_a_blocked_job_is_placed_when_other_allocations_complete(office):
     office.add(roomy(1, cpu=150))
     office.register(job(group(count=1)))
     await office.run(1)
@@ -113,7 +113,7 @@ async def test_what_waits_is_placed_when_others_are_over(office):
     assert len(office.live(other)) == 1
 
 
-async def test_room_that_comes_while_a_job_is_looked_at_is_not_missed(office):
+async def test_a_node_that_registers_during_an_evaluation_is_not_missed(office):
     office.world.proposer.gate.clear()
     office.register(job(group(count=1)))
     await office.run()
@@ -167,7 +167,7 @@ async def test_work_that_waits_for_devices_is_placed_once_the_state_has_them(off
     assert len(office.live()) == 1
 
 
-async def test_what_still_finds_no_room_waits_under_its_own_id(office):
+async def test_an_evaluation_that_still_finds_no_room_is_reblocked_under_its_id(office):
     one_a_rack = Constraint(l_target="${meta.rack}", operand="distinct_property")
     office.register(job(group(count=1, constraints=(one_a_rack,))))
     await office.run(1)
@@ -180,7 +180,7 @@ async def test_what_still_finds_no_room_waits_under_its_own_id(office):
     assert office.metrics.evaluations.counts["blocked"] == 1
 
 
-async def test_what_nobody_wants_any_more_waits_no_more(office):
+async def test_scaling_to_zero_cancels_the_blocked_evaluation(office):
     office.register(job(group(count=1)))
     await office.run(1)
     assert office.scheduler.blocked_count() == 1
@@ -192,7 +192,7 @@ async def test_what_nobody_wants_any_more_waits_no_more(office):
     assert office.statuses() == ["complete", "canceled", "complete"]
 
 
-async def test_a_new_leader_takes_up_what_it_finds(office):
+async def test_a_new_leader_resumes_pending_and_blocked_evaluations(office):
     """What waits for room is looked at once."""
     office.world.proposer.gate.clear()
     office.register(job(group(count=1)))
@@ -214,7 +214,7 @@ async def test_a_new_leader_takes_up_what_it_finds(office):
 
 @pytest.mark.parametrize("error", [NoLeaderError("gone"), OutcomeUnknownError("lost")])
 @pytest.mark.parametrize("count", [1, 2])
-async def test_what_could_not_be_written_is_tried_again(office, error, count):
+async def test_a_plan_whose_write_failed_is_retried(office, error, count):
     office.add(roomy(1))
     office.world.proposer.errors = [error] * count
     office.register(job(group(count=1)))
@@ -224,7 +224,9 @@ async def test_what_could_not_be_written_is_tried_again(office, error, count):
     assert office.statuses() == ["complete"]
 
 
-async def test_what_fails_too_often_is_looked_at_later(office):
+async def test_an_evaluation_at_the_delivery_limit_fails_with_a_delayed_follow_up(
+    office,
+):
     office.add(roomy(1))
     office.world.proposer.errors = [OutcomeUnknownError("lost")] * 3
     office.register(job(group(count=1)))
@@ -241,7 +243,7 @@ async def test_what_fails_too_often_is_looked_at_later(office):
     assert len(office.live()) == 1
 
 
-async def test_a_failure_that_could_not_be_written_is_written_later(office):
+async def test_the_write_that_marks_an_evaluation_failed_is_retried(office):
     office.add(roomy(1))
     office.world.proposer.errors = [OutcomeUnknownError("lost")] * 4
     office.register(job(group(count=1)))
@@ -267,7 +269,7 @@ def spoil_first(office, monkeypatch, is_meant, outcome):
 
 
 @pytest.mark.parametrize("kind", [ApplyPlan, UpdateEvaluations])
-async def test_what_was_refused_is_tried_again_and_blames_no_job(
+async def test_a_refused_plan_or_evaluation_update_is_retried_and_blames_no_job(
     office, monkeypatch, kind
 ):
     refused = Refused(RefusalCode.CONFLICT, "it has changed")
@@ -285,7 +287,7 @@ async def test_what_was_refused_is_tried_again_and_blames_no_job(
     assert (office.statuses(), len(office.live())) == (["complete"], count)
 
 
-async def test_evaluations_whose_common_end_was_lost_do_not_stay_pending(
+async def test_evaluations_do_not_stay_pending_if_their_batched_update_is_lost(
     office, monkeypatch
 ):
     def cancels(command):
@@ -325,7 +327,7 @@ def broken(job_id):
     return compute
 
 
-async def test_a_look_may_take_longer_than_a_delivery(office, monkeypatch):
+async def test_planning_may_take_longer_than_the_nack_timeout(office, monkeypatch):
     """Each plan of a large job may."""
 
     def compute(attempt):
@@ -341,7 +343,7 @@ async def test_a_look_may_take_longer_than_a_delivery(office, monkeypatch):
     assert office.statuses() == ["complete"]
 
 
-async def test_workers_plan_in_different_turns_and_not_behind_long_lists(
+async def test_workers_plan_in_separate_loop_turns_and_not_behind_long_lists(
     office, monkeypatch
 ):
     loop, turns, planned = asyncio.get_running_loop(), [0], []
@@ -362,7 +364,7 @@ async def test_workers_plan_in_different_turns_and_not_behind_long_lists(
 
 
 @pytest.mark.parametrize(("count", "turn_count"), [(2, 1), (3, 2)])
-async def test_a_worker_gives_way_again_before_it_proposes_a_large_plan(
+async def test_a_worker_yields_the_event_loop_again_before_proposing_a_large_plan(
     office, monkeypatch, count, turn_count
 ):
     proposed_counts = []
@@ -417,7 +419,7 @@ async def test_a_plan_that_a_restore_undoes_is_made_again(office, monkeypatch):
     assert office.statuses() == ["complete"]
 
 
-async def test_what_is_for_later_is_looked_at_then(office):
+async def test_a_delayed_evaluation_is_processed_at_its_wait_until(office):
     office.add(roomy(1)).register(job(group(count=1)))
     await office.run()
     until = Timestamp(office.world.clock.now_ns() + 30 * SECOND_NS)
@@ -499,9 +501,7 @@ async def test_copies_of_long_placement_failures_fit_into_entries(office):
 
 
 @pytest.mark.parametrize("count", [1, 3])
-async def test_of_the_changes_of_nodes_only_the_newest_waiting_one_is_planned(
-    office, count
-):
+async def test_only_the_newest_waiting_node_update_evaluation_is_planned(office, count):
     for number in range(count + 2):
         office.put(f"e{number}", triggered_by="node-update")
     await office.run(1)
@@ -513,7 +513,7 @@ async def test_of_the_changes_of_nodes_only_the_newest_waiting_one_is_planned(
     assert office.metrics.evaluations.counts == {"complete": 2, "canceled": count}
 
 
-async def test_two_that_wait_for_one_job_become_one(office):
+async def test_a_duplicate_blocked_evaluation_of_a_job_is_canceled(office):
     office.register(job())
     await office.run(1)
     office.put("another", status="blocked", create_index=1)
@@ -553,7 +553,7 @@ async def test_a_job_of_another_type_takes_over_a_purged_ones_id(
     assert office.world.replica.applied_index() < written + 10
 
 
-async def test_who_lost_to_others_is_tried_every_minute(office):
+async def test_an_evaluation_blocked_by_plan_conflicts_is_retried_every_minute(office):
     office.register(job(group(count=1)))
     await office.run(1)
     evaluation = office.only("blocked")
@@ -588,7 +588,7 @@ async def test_conflicts_are_counted(office, monkeypatch):
     assert office.only("failed").status_description == "maximum attempts reached (5)"
 
 
-async def test_a_state_from_a_snapshot_is_read_from_the_beginning(office):
+async def test_evaluations_of_an_installed_snapshot_are_processed(office):
     office.add(roomy(1))
     await office.run()
     other = new_state()
@@ -601,7 +601,7 @@ async def test_a_state_from_a_snapshot_is_read_from_the_beginning(office):
     assert office.state.evaluations["e"].status == "complete"
 
 
-async def test_nothing_is_looked_at_while_operators_have_it_paused(office):
+async def test_no_evaluation_is_processed_while_the_broker_is_paused(office):
     apply = office.world.replica.apply
     pause = UpdateSetting(at_ns=1, setting=SchedulerSettings(pause_eval_broker=True))
     apply(pause)
@@ -616,7 +616,7 @@ async def test_nothing_is_looked_at_while_operators_have_it_paused(office):
     assert office.statuses() == ["complete"]
 
 
-async def test_what_waits_for_its_time_is_taken_up_once(office):
+async def test_a_delayed_evaluation_is_processed_once_by_the_next_leader(office):
     """A leader's broker goes with it; the next one has its own, from the state."""
     office.add(roomy(1)).register(job(group(count=1)))
     await office.run(1)
@@ -635,7 +635,7 @@ async def test_what_waits_for_its_time_is_taken_up_once(office):
     assert office.metrics.evaluations.counts["complete"] == looked + 1
 
 
-async def test_the_next_of_a_job_sees_what_the_one_before_has_placed(office):
+async def test_a_jobs_next_evaluation_sees_the_placements_of_the_previous_one(office):
     office.add(roomy(1))
     office.world.proposer.gate.clear()
     office.register(job(group(count=3)))
@@ -649,7 +649,7 @@ async def test_the_next_of_a_job_sees_what_the_one_before_has_placed(office):
     assert office.statuses() == ["complete", "complete"]
 
 
-async def test_who_comes_to_wait_while_room_is_looked_for_is_not_missed(
+async def test_an_evaluation_blocked_during_a_vacancy_search_is_not_missed(
     office, monkeypatch
 ):
     """What it has not seen may be older than anything that others wait for."""

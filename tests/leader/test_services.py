@@ -75,7 +75,7 @@ async def test_a_follower_runs_nothing_and_answers_nothing(follower):
     assert follower.down() == set()
 
 
-async def test_a_leader_that_is_not_ready_waits(follower):
+async def test_services_start_only_once_the_leader_is_ready(follower):
     _, task = await started(follower)
 
     follower.leadership.gain(is_ready=False)
@@ -87,7 +87,7 @@ async def test_a_leader_that_is_not_ready_waits(follower):
     task.cancel()
 
 
-async def test_leadership_moves_and_the_timers_with_it(world, services):
+async def test_services_and_timers_stop_and_start_with_leadership(world, services):
     world.register(1, 2)
     await world.clock.step(2)
     assert world.metrics.gauges[EXPECTED]() == 2
@@ -104,7 +104,7 @@ async def test_leadership_moves_and_the_timers_with_it(world, services):
 
 
 @pytest.mark.slow
-async def test_a_second_term_in_a_row_begins_anew(world, services):
+async def test_a_second_term_in_a_row_drops_the_timers_of_the_first(world, services):
     """Whatever happened between the terms, the timers of the first mean nothing."""
     world.register(1)
     await beat(services, 1)
@@ -118,7 +118,7 @@ async def test_a_second_term_in_a_row_begins_anew(world, services):
     assert world.down() == {1}, "the services of the first term went on"
 
 
-async def test_answers_stop_with_the_leadership_not_with_the_tasks(world, services):
+async def test_heartbeats_are_refused_as_soon_as_leadership_is_lost(world, services):
     world.register(1)
 
     world.leadership.lose()  # the services have had no time to notice
@@ -157,7 +157,7 @@ async def test_a_heartbeat_on_its_way_when_leadership_ends_is_answered(world, se
     assert world.down() == {1}
 
 
-async def test_what_is_no_question_is_not_answered(world, services):
+async def test_a_malformed_request_to_the_leader_is_refused(world, services):
     for question in (b"", b"\xc1", b"\x80", b"\x81\xa4type\xa1x"):
         from_services = await services.answer(question)
         assert b"no such question" in from_services
@@ -175,7 +175,7 @@ async def test_cancelling_leaves_no_task_behind(world):
 
 
 @pytest.mark.slow
-async def test_a_service_that_fails_begins_again_and_ends_no_server(world):
+async def test_a_failing_service_restarts_and_does_not_stop_the_server(world):
     """What it fails over is in the state, and would end each new leader too."""
     _, task = await started(world)
     world.register(1)
@@ -193,7 +193,7 @@ async def test_a_service_that_fails_begins_again_and_ends_no_server(world):
     await asyncio.gather(task, return_exceptions=True)
 
 
-async def test_evaluations_are_looked_at_while_this_server_leads(follower):
+async def test_evaluations_are_processed_only_while_this_server_leads(follower):
     """Whoever leads takes up what it finds, and shows how much there is."""
     open_gauge = "nodestate_leader_evaluations_open"
     blocked_gauge = "nodestate_leader_evaluations_blocked"
@@ -217,7 +217,7 @@ async def test_evaluations_are_looked_at_while_this_server_leads(follower):
     task.cancel()
 
 
-async def test_the_leader_alone_says_what_is_in_its_reset_file(world, services):
+async def test_only_the_leader_answers_a_read_of_the_acl_reset_file(world, services):
     assert await ask(services, ReadResetFile()) == ResetFileAnswer(0)
 
     world.leadership.lose()
@@ -232,7 +232,7 @@ def missed(world):
     return MissHeartbeats(at_ns=1, keys=(key_of(1),), seed=bytes(16))
 
 
-async def test_proposals_are_for_one_term(world):
+async def test_a_proposal_from_an_earlier_term_is_refused(world):
     term = world.term()
 
     assert isinstance(await term.propose(missed(world)), Accepted)
@@ -246,7 +246,7 @@ async def test_proposals_are_for_one_term(world):
     ("failure_count", "pause_s"),
     [(1, PAUSE_S_MIN), (2, 0.2), (3, 0.4), (7, PAUSE_S_MAX), (10_000, PAUSE_S_MAX)],
 )
-async def test_pauses_grow_up_to_a_bound(world, failure_count, pause_s):
+async def test_the_back_off_grows_up_to_a_bound(world, failure_count, pause_s):
     world.ids.jitter_value = 0.999_999
     task = asyncio.create_task(world.term().pause(failure_count))
     await settle()
@@ -257,7 +257,7 @@ async def test_pauses_grow_up_to_a_bound(world, failure_count, pause_s):
     assert task.done()
 
 
-async def test_a_pause_is_never_shorter_than_half(world):
+async def test_jitter_shortens_a_back_off_by_at_most_half(world):
     world.ids.jitter_value = 0.0
     task = asyncio.create_task(world.term().pause(1))
 
@@ -305,11 +305,11 @@ async def test_a_pass_that_succeeds_resets_the_back_off(world):
         (b"1" * 1_000_000, 0),
     ],
 )
-def test_only_a_number_is_one(content, index):
+def test_only_a_decimal_number_is_a_valid_acl_reset_index(content, index):
     assert parse_reset_index(content) == index
 
 
-def test_the_file_is_read_each_time():
+def test_the_acl_reset_file_is_read_on_each_request():
     files = {RESET_FILE: b"1\n"}
 
     assert read_reset_file(files.get) == ResetFileAnswer(1)
@@ -319,7 +319,7 @@ def test_the_file_is_read_each_time():
     assert read_reset_file(files.get) == ResetFileAnswer(2)
 
 
-def test_a_file_that_cannot_be_read_asks_for_nothing():
+def test_an_unreadable_acl_reset_file_requests_no_reset():
     def fail(name):
         raise JournalError(f"{name}: is a directory")
 

@@ -361,7 +361,7 @@ async def test_retries_slow_down_and_write_nothing_until_the_record_changes(
 
 
 @pytest.mark.parametrize("is_mended", [False, True])
-async def test_the_next_leader_keeps_or_clears_what_a_status_says(
+async def test_a_new_leader_clears_a_set_aside_status_only_if_the_error_is_gone(
     world, site, defect, is_mended
 ):
     defect.put(launcher, "next_launch", lambda *_: True)
@@ -392,7 +392,7 @@ async def test_the_next_leader_clears_a_job_that_has_nothing_left_to_plan(site):
 
 
 @pytest.mark.parametrize("name", ["version", "launcher", "scheduler", "nobody"])
-async def test_a_reason_that_an_agent_made_up_is_no_trouble_of_a_new_leader(site, name):
+async def test_a_new_leader_clears_a_set_aside_status_forged_by_an_agent(site, name):
     site.add(roomy(4, status_description=f"set aside by the leader ({name}): x"))
 
     await site.change_leader()
@@ -401,7 +401,7 @@ async def test_a_reason_that_an_agent_made_up_is_no_trouble_of_a_new_leader(site
     assert (site.said(), await site.troubles()) == ({}, ())
 
 
-async def test_what_an_agent_says_of_its_node_stays(site, defect):
+async def test_setting_a_node_aside_keeps_the_agents_status_description(site, defect):
     defect.put(drains._Survey, "take", lambda *_: True)
     await site.add(roomy(4, status_description="in rack 7")).drain(4).step(2)
     assert site.said()[key_of(4)].startswith("in rack 7; set aside by")
@@ -418,7 +418,9 @@ async def test_what_an_agent_says_of_its_node_stays(site, defect):
         (timed(time_zone="Mars"), "unknown time zone Mars"),
     ],
 )
-async def test_a_timetable_that_this_leader_cannot_read_says_so(site, stored, reason):
+async def test_an_unreadable_periodic_schedule_is_explained_in_the_jobs_status(
+    site, stored, reason
+):
     await site.register(stored).step(2)
 
     assert site.said() == {"job": f"set aside by the leader (launcher): {reason}"}
@@ -432,13 +434,13 @@ async def test_a_job_that_is_stopped_while_set_aside_fails_no_launcher(site):
     assert (site.said(), await site.troubles()) == ({}, ())
 
 
-async def test_a_timetable_that_has_run_out_is_no_trouble(site):
+async def test_a_periodic_job_without_future_launches_is_not_set_aside(site):
     await site.register(timed("0 0 1 1 * 2001")).step(2)
 
     assert (site.said(), await site.troubles(), len(site.state.jobs)) == ({}, (), 1)
 
 
-async def test_a_pass_writes_only_so_many_statuses(site, monkeypatch):
+async def test_status_writes_per_pass_are_limited(site, monkeypatch):
     monkeypatch.setattr(statuses, "WRITES_PER_PASS_MAX", 2)
 
     await site.each(timed(time_zone="Mars")).step(statuses.REST_S / 2)
@@ -457,7 +459,7 @@ async def test_a_status_that_found_no_leader_is_written_later(world, site):
     assert (world.proposer.errors, [*site.said()]) == ([], ["job"])
 
 
-async def test_a_status_is_not_written_again_nor_for_what_is_gone(site):
+async def test_an_unchanged_status_or_one_of_a_removed_record_is_not_written(site):
     site.register(timed("@yearly"))
     of_both = {"job_key": site.named("job").key}, {"node_key": BAD_NODE}
     gone = {"job_key": JobKey(("default", "gone"))}, {"node_key": key_of(9)}
@@ -487,7 +489,7 @@ async def test_among_older_servers_a_job_is_set_aside_without_a_write(
     assert not world.proposed(commands.ExplainStatus)
 
 
-async def test_a_status_that_cannot_be_written_keeps_no_other_unwritten(site, defect):
+async def test_an_error_in_one_status_write_blocks_no_other_status(site, defect):
     defect.in_check(commands.ExplainStatus, lambda _, sent: sent.job_key[1] == "bad")
 
     await site.each(timed(time_zone="Mars")).step(3)
@@ -513,7 +515,7 @@ async def test_an_observer_that_raises_stops_no_entry_and_no_drain(site, defect)
     assert {one["service"] for one in logs if one.get("exc_info")} == {"drainer"}
 
 
-async def test_a_view_that_misses_a_write_stops_no_entry_and_is_void(site, defect):
+async def test_an_error_in_a_job_view_fails_no_entry_and_voids_the_plan(site, defect):
     defect.put(JobView, "note", lambda *_: True)
     planned = plan.compute_plan
 
@@ -595,7 +597,7 @@ def guard(world):
     )
 
 
-def test_only_a_jobs_status_quotes_an_error_which_may_quote_a_job(guard):
+def test_a_jobs_status_quotes_the_error_text_but_a_nodes_only_its_type(guard):
     subjects = of_job(JobKey(("default", "bad"))), of_node(BAD_NODE)
     for subject in subjects:
         guard.blame(subject, TextError("hunter2"))
@@ -603,7 +605,7 @@ def test_only_a_jobs_status_quotes_an_error_which_may_quote_a_job(guard):
     assert [*map(guard.reason_of, subjects)] == ["hunter2", "TextError"]
 
 
-def test_stalls_count_only_in_a_row(guard):
+def test_only_consecutive_stalled_passes_count_as_trouble(guard):
     for _ in range(STALLS_MAX):
         guard.note_pass(is_stalled=True)
         guard.note_pass()
@@ -621,7 +623,7 @@ def test_a_service_is_failing_only_after_enough_errors_in_a_row(guard):
     assert guard.trouble() == Trouble("any", "KeyError", 0)
 
 
-async def test_a_halved_batch_is_not_written_unless_each_half_is(world, guard):
+async def test_a_halved_batch_counts_as_written_only_if_both_halves_are(world, guard):
     async def attempt(keys):
         if "bad" in keys:
             raise ZeroDivisionError

@@ -60,7 +60,7 @@ async def test_a_frozen_node_is_suspected_in_seconds_and_down_after_its_ttl(flee
     assert (fleet.suspected, fleet.doubted) == ({1}, set())
 
 
-async def test_a_counted_sign_is_a_heartbeat_for_those_who_await_one(fleet):
+async def test_a_sign_of_life_satisfies_a_wait_for_a_heartbeat(fleet):
     since_ns = fleet.world.clock.now_ns() + 1
     fleet.freeze(1)
 
@@ -70,7 +70,7 @@ async def test_a_counted_sign_is_a_heartbeat_for_those_who_await_one(fleet):
     assert (awaits(key(1), since_ns), awaits(key(2), since_ns)) == (True, False)
 
 
-def test_the_counts_of_silence_forget_exactly_the_times_of_one_node():
+def test_removing_a_node_from_the_silence_counts_drops_only_its_times():
     counts = SilenceCounts()
     contacts = [
         NodeContact(heard_s=at_s, late_since_s=at_s + 5, counted_as=CountedAs.UP)
@@ -163,7 +163,7 @@ async def test_the_nodes_of_a_silent_server_get_time_to_move(fleet):
     assert fleet.suspected == {1}
 
 
-async def test_a_server_that_stalled_has_nobody_suspected_for_it(fleet):
+async def test_a_stalled_relaying_server_gets_no_live_node_suspected(fleet):
     fleet.servers.remove("a")
     await fleet.run(SIGNS_S - 0.5)
     fleet.servers.append("a")
@@ -182,7 +182,7 @@ async def test_an_earlier_stall_of_its_server_delays_no_suspicion(fleet):
     assert await after(fleet, SIGNS_S) == {1}
 
 
-async def test_a_leader_that_stalled_suspects_nobody_and_begins_anew(fleet):
+async def test_a_stalled_leader_restarts_the_suspicion_timers(fleet):
     await fleet.join(4, kind="nomad")
     fleet.freeze(1)
     fleet.world.clock.pause(60)
@@ -218,7 +218,7 @@ async def test_an_agent_without_its_socket_is_expected_at_its_next_heartbeat(fle
     assert await after(fleet, 10) == {1}
 
 
-async def test_after_an_election_a_node_is_down_as_soon_as_before(fleet):
+async def test_an_election_does_not_lengthen_the_time_to_mark_a_node_down(fleet):
     await fleet.join(4, kind="nomad")
     fleet.freeze(1)
     await fleet.elect()
@@ -239,7 +239,7 @@ async def test_after_an_election_a_node_is_down_as_soon_as_before(fleet):
         ({"failover_heartbeat_ttl_s": 30.0, "short_heartbeat_ttls": False}, 40),
     ],
 )
-async def test_a_new_leader_keeps_to_the_ttl_and_gives_time_to_find_it(
+async def test_a_new_leader_keeps_the_ttl_but_gives_agents_time_to_reconnect(
     settings, down_s
 ):
     async with living(**settings) as fleet:
@@ -267,7 +267,7 @@ async def test_only_a_node_with_signs_has_a_short_ttl_in_a_large_fleet(is_short)
 
 
 @pytest.mark.parametrize(("grace_s", "overdue_s"), [(10.0, 17.5), (2.0, 16.0)])
-async def test_another_agent_is_suspected_when_its_heartbeat_is_overdue(
+async def test_an_agent_without_signs_is_suspected_when_its_heartbeat_is_overdue(
     grace_s, overdue_s
 ):
     async with living(heartbeat_grace_s=grace_s) as fleet:
@@ -277,7 +277,9 @@ async def test_another_agent_is_suspected_when_its_heartbeat_is_overdue(
 
 
 @pytest.mark.parametrize(("is_beat", "overdue_s"), [(False, 17.5), (True, 12.5)])
-async def test_only_a_heartbeat_brings_the_next_one_forward(is_beat, overdue_s):
+async def test_a_heartbeat_but_not_a_registration_can_advance_the_next_deadline(
+    is_beat, overdue_s
+):
     """Nomad's agent registers anew for any change of its facts, and keeps its pace."""
     async with living() as fleet:
         await fleet.join(1, kind="nomad")
@@ -302,7 +304,7 @@ async def test_a_long_grace_delays_the_suspicion_of_agents_without_signs(kind):
         assert await after(fleet, 7.5, "down") == {1}
 
 
-async def test_a_long_grace_delays_that_suspicion_under_a_new_leader_too():
+async def test_a_long_grace_delays_suspicion_under_a_new_leader_too():
     async with living(heartbeat_grace_s=40.0) as fleet:
         await fleet.join(1, kind="nomad")
         await fleet.elect()

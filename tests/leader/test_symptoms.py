@@ -99,7 +99,9 @@ async def test_nothing_is_written_before_the_state_has_conditions(world, service
     assert status(world) == "unhealthy"
 
 
-async def test_a_new_leader_writes_what_happened_without_one(world, services):
+async def test_a_new_leader_writes_a_fault_that_began_while_there_was_no_leader(
+    world, services
+):
     world.leadership.lose(None)
     await world.clock.step(1)
     register(world, healthy=False)
@@ -121,7 +123,9 @@ async def test_writes_that_were_lost_are_proposed_again(world, services):
     assert (status(world), status(world, number=2)) == ("unhealthy", "unhealthy")
 
 
-async def test_a_source_that_wins_the_race_keeps_its_condition(world, services):
+async def test_the_leader_keeps_a_condition_that_another_source_wrote_first(
+    world, services
+):
     world.proposer.gate.clear()
     register(world, healthy=False)
     await world.clock.step(1)
@@ -149,7 +153,7 @@ async def test_a_node_that_keeps_missing_heartbeats_flaps(world, services):
     assert status(world, "flapping") == "unhealthy"
 
 
-async def test_a_start_elsewhere_and_time_alone_change_the_verdict(
+async def test_failing_starts_is_set_by_starts_on_other_nodes_and_cleared_by_time(
     world, services, examined
 ):
     world.register(1, 2)

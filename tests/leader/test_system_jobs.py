@@ -37,7 +37,7 @@ async def test_system_jobs_get_a_nodes_room_before_queued_work(office, how, kind
     assert names(office) == ["x", "y"]
 
 
-async def test_work_of_a_higher_priority_does_not_wait(office):
+async def test_work_of_a_higher_priority_does_not_wait_for_system_jobs(office):
     await queue_up(office, priority=51)
     ARRIVALS["opens"](office)
     await office.run(1)

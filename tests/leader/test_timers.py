@@ -25,7 +25,7 @@ def test_a_timer_fires_once_and_never_early(timers):
     assert len(timers) == 0
 
 
-def test_timers_of_neighbouring_ticks_fire_each_at_its_own():
+def test_timers_of_neighbouring_ticks_each_fire_at_their_own_tick():
     timers = NodeTimers(now_s=0.0)
     for tick in range(1, 9):
         timers.start(key_of(tick), tick * TICK_S)
@@ -54,7 +54,7 @@ def test_due_timers_come_in_the_order_of_their_time(timers):
     assert timers.take_due(10_000.0, ALL) == [B, C, A]
 
 
-def test_putting_off_moves_only_what_would_fire_before(timers):
+def test_postponing_a_timer_never_moves_it_earlier(timers):
     timers.start(A, 101.0)
     timers.start(B, 105.0)
     timers.start(C, 120.0)
@@ -67,7 +67,7 @@ def test_putting_off_moves_only_what_would_fire_before(timers):
     assert timers.take_due(120.0, ALL) == [C]
 
 
-def test_putting_off_starts_a_timer_that_is_missing(timers):
+def test_postponing_a_missing_timer_starts_it(timers):
     timers.put_off(A, 110.0)
 
     assert timers.take_due(110.0, ALL) == [A]
@@ -84,7 +84,7 @@ def test_timers_of_one_tick_are_taken_in_parts(timers):
     assert timers._buckets == {}
 
 
-def test_time_that_goes_back_takes_nothing_twice(timers):
+def test_a_clock_that_goes_back_fires_no_timer_twice(timers):
     timers.start(A, 110.0)
     timers.take_due(115.0, ALL)
     timers.start(B, 116.0)

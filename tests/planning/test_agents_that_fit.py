@@ -85,7 +85,7 @@ def test_a_task_goes_to_the_agents_that_list_its_feature():
     assert homes(cluster) == ["node-4"]
 
 
-def test_jobs_that_need_other_features_share_no_checks_if_reasons_are_cut_short():
+def test_feasibility_checks_differ_by_feature_even_if_their_reasons_are_truncated():
     tasks = TEMPLATE, {"Artifacts": [{"GetterSource": "https://host/f"}]}
     jobs = [job(of_task=one | {"Name": "t" * REASON_LENGTH_MAX}) for one in tasks]
 
@@ -112,7 +112,7 @@ def test_an_agent_that_has_lost_a_feature_gets_no_more_such_tasks():
     assert homes(cluster) == ["node-1"]
 
 
-def test_templates_that_cannot_be_read_fit_no_agent_of_ours():
+def test_a_task_with_an_unreadable_template_is_not_placed_on_our_agent():
     wanted = job(of_task={"Templates": [{"DestPath": 1}]})
 
     assert not homes(run(wanted, *nodes(able("templates"))))
@@ -151,13 +151,15 @@ def test_a_consul_service_goes_to_the_agents_with_consul(of_task):
         ),
     ],
 )
-def test_other_agents_and_other_services_need_no_consul(attributes, fields):
+def test_a_service_that_needs_no_consul_is_placed_on_a_node_without_it(
+    attributes, fields
+):
     cluster = run(job({"Type": "system"}, **fields), *nodes(attributes, CONSUL))
 
     assert "node-1" in homes(cluster)
 
 
-def test_consul_elsewhere_keeps_nothing_off_a_node():
+def test_consul_in_another_datacenter_does_not_rule_out_a_node_without_it():
     elsewhere = roomy(2, attributes=CONSUL, datacenter="dc2")
 
     cluster = run(job({"Datacenters": ["dc1"]}, **SERVICE), *nodes(NOMAD), elsewhere)
@@ -174,7 +176,7 @@ def test_a_drain_of_the_only_node_with_consul_moves_no_service_out_of_the_catalo
 
 
 @pytest.mark.parametrize("kind", ["service", "system"])
-def test_running_allocations_stay_when_consul_comes_and_through_an_update_in_place(
+def test_an_allocation_stays_when_another_node_gets_consul_even_if_updated(
     kind,
 ):
     cluster = run(job({"Type": kind}, **SERVICE), *nodes(NOMAD))
@@ -215,7 +217,7 @@ def test_a_system_job_does_not_wait_for_an_agent_that_would_fail_it():
     assert not list(cluster.state.blocked_evaluations())
 
 
-def test_the_jobs_own_constraint_on_consul_takes_the_place_of_the_rule():
+def test_an_explicit_consul_constraint_replaces_the_implicit_one():
     constraint = {"LTarget": "${attr.consul.version}", "Operand": "is_not_set"}
 
     cluster = run(job({"Constraints": [constraint]}, **SERVICE), *nodes(NOMAD, CONSUL))
@@ -230,7 +232,7 @@ def test_consul_is_looked_for_in_the_datacenters_of_each_job():
     assert [finish(fleet.has_consul(state, one)) for one in jobs] == [True, False]
 
 
-def test_an_allocation_that_is_spared_still_obeys_distinct_hosts():
+def test_an_allocation_exempt_from_the_consul_rule_still_obeys_distinct_hosts():
     cluster = run(job(Count=2, **SERVICE), *nodes(NOMAD))
     cluster.add(roomy(2, attributes=CONSUL)).rest()
 
@@ -241,7 +243,9 @@ def test_an_allocation_that_is_spared_still_obeys_distinct_hosts():
 
 
 @pytest.mark.parametrize(("file", "count"), [("in", 1), ("../../alloc/data/in", 0)])
-def test_our_agent_gets_no_payload_that_it_would_not_write(file, count):
+def test_a_dispatch_payload_outside_the_task_directory_is_not_placed_on_our_agent(
+    file, count
+):
     task = {"DispatchPayload": {"File": file}}
     parent = job({"Type": "batch", "ParameterizedJob": {}}, task)
     cluster = run(parent, *nodes(OWN))
@@ -252,7 +256,7 @@ def test_our_agent_gets_no_payload_that_it_would_not_write(file, count):
     assert homes(run(job(of_task=task), *nodes(OWN)))  # not dispatched: no payload
 
 
-def test_our_agent_restarts_a_task_with_connect_or_a_csi_plugin_that_it_was_given():
+def test_our_agent_does_not_refuse_an_assigned_task_for_connect_or_a_csi_plugin():
     wanted = job(of_task=CSI_PLUGIN, **CONNECT)
     [group] = wanted.task_groups
 
@@ -260,7 +264,7 @@ def test_our_agent_restarts_a_task_with_connect_or_a_csi_plugin_that_it_was_give
 
 
 @pytest.mark.parametrize("kind", ["service", "system"])
-def test_what_needs_a_feature_is_not_added_in_place(kind):
+def test_an_in_place_update_that_needs_a_missing_feature_is_blocked(kind):
     task = {"Driver": "docker", "Config": {"image": "i"}}
     service = {"Name": "web", "Provider": "nomad", "AddressMode": "alloc"}
     cluster = run(job({"Type": kind}, task), *nodes(OWN | {"driver.docker": "1"}))
@@ -274,7 +278,7 @@ def test_what_needs_a_feature_is_not_added_in_place(kind):
 @pytest.mark.parametrize(
     ("others", "lack"), [([], "no node fits 1"), ([roomy(3, cpu=1)], "no room for 1")]
 )
-def test_a_rule_speaks_of_room_only_if_a_node_lacks_room(others, lack):
+def test_a_rules_drain_tells_no_feasible_node_from_no_room(others, lack):
     cluster = run(job(of_task=TEMPLATE), *nodes(NOMAD, OWN), *others)
     state, key = cluster.state, cluster.key(1)
 
@@ -313,7 +317,9 @@ SECRET = {"Name": "db", "Provider": "nomad", "Path": "nomad/jobs"}
         ({}, {"MaxRunDuration": 10**9}, "max_run_duration"),
     ],
 )
-def test_a_later_field_goes_to_the_agents_that_have_it(task, group, feature):
+def test_a_job_with_a_newer_field_goes_only_to_agents_that_support_it(
+    task, group, feature
+):
     earlier = "templates", "identity"
     agents = NOMAD, able(*earlier), able(*earlier, feature), {}
     driver = {"driver.raw_exec": "1"}
@@ -339,7 +345,7 @@ def test_a_secret_needs_a_node_that_gets_tokens():
     ("task", "group"),
     [({}, {"MaxRunDuration": 10**9}), ({"Schedule": {"Cron": {"Start": "0 9"}}}, {})],
 )
-def test_a_field_that_a_release_dropped_restarts_nothing_when_it_is_sent_again(
+def test_resubmitting_a_field_that_an_earlier_release_dropped_restarts_nothing(
     attributes, kind, task, group
 ):
     cluster = run(job({"Type": kind}), *nodes(attributes))
@@ -358,7 +364,7 @@ def test_a_field_that_a_release_dropped_restarts_nothing_when_it_is_sent_again(
         ({"Config": {"namespace": "default"}}, False),
     ],
 )
-def test_a_task_is_replaced_to_get_another_secret(change, is_replaced):
+def test_changing_a_tasks_secret_replaces_the_allocation(change, is_replaced):
     cluster = run(job(of_task={"Secrets": [SECRET]}), *nodes({}))
     (before,) = cluster.live()
 

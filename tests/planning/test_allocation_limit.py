@@ -59,7 +59,7 @@ def test_a_lowered_limit_stops_nothing(kind, change, version):
     assert (after.id, after.job_version) == (before.id, version)
 
 
-def test_a_stale_plan_is_refused_the_last_place():
+def test_a_stale_plan_is_rejected_if_the_node_has_since_reached_its_limit():
     cluster = running(node=limited(1)).register(small()).register(small("other"))
     first, second = cluster.pending()
     stale = cluster.plan(Scheduling(second), second)

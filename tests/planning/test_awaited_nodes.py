@@ -90,7 +90,9 @@ def test_sticky_work_does_not_wait_for_an_ineligible_node():
 @pytest.mark.parametrize(
     ("block", "user"), [({}, "new"), (FENCED, ""), (PATIENT, ""), (FENCED, "new")]
 )
-def test_sticky_work_stays_if_its_node_follows_the_first(silence, block, user):
+def test_sticky_work_stays_if_its_node_returns_soon_after_another_node(
+    silence, block, user
+):
     cluster = running(job(**STICKY, **block), 2)
     getattr(cluster, silence)(1, 2).rest()
     cluster.register(job(user=user, **STICKY, **block)).after(60)
@@ -102,7 +104,7 @@ def test_sticky_work_stays_if_its_node_follows_the_first(silence, block, user):
 
 
 @pytest.mark.parametrize("silence", ["lose", "cut"])
-def test_sticky_work_that_was_stopped_by_hand_stays_if_its_node_follows(silence):
+def test_manually_stopped_sticky_work_is_replaced_on_its_own_returning_node(silence):
     cluster = running(job(**STICKY), 2).suspect(1, 2)
     cluster.do(MarkAllocations, ids=(cluster.original.id,)).lead()
     getattr(cluster, silence)(1, 2).after(60)
@@ -112,14 +114,14 @@ def test_sticky_work_that_was_stopped_by_hand_stays_if_its_node_follows(silence)
     assert places(cluster) == [(1, 0)]
 
 
-def test_in_a_doubt_fenced_work_spares_a_node_that_was_only_suspected():
+def test_in_a_doubt_fenced_work_waits_30_s_before_using_a_once_suspected_node():
     cluster = running(job(**STICKY, **FENCED), 2).suspect(1, 2).hear(2)
 
     assert not cluster.cut(1).rest().after(20).on(2)
     assert cluster.after(10).on(2)
 
 
-def test_an_ineligible_node_gets_time_to_follow_too():
+def test_lost_work_waits_for_its_node_to_return_even_if_that_is_ineligible():
     cluster = running(job(), 2).set_eligibility(1, "ineligible").lose(1, 2).rest()
 
     assert not cluster.back(2).after(29).on(2)

@@ -12,7 +12,7 @@ from tests.fsm.saving import restoring
 from tests.planning.clusters import Cluster, roomy
 from tests.planning.rolling import home, running, service
 from tests.planning.test_rollout_stories import (
-    test_enough_keeps_running_and_every_deployment_ends as tell_story,
+    test_random_rollouts_keep_enough_instances_running_and_always_end as tell_story,
 )
 from tests.planning.works import group, job
 
@@ -82,7 +82,7 @@ def test_a_restore_ends_the_backlog():
     ]
 
 
-def test_what_runs_on_a_node_that_is_back_is_not_lost():
+def test_a_backlog_does_not_mark_work_lost_on_a_node_that_has_returned():
     cluster = Cluster().add(roomy(1)).register(job(group(count=4))).rest()
     cluster.add(roomy(2)).settle().set_status(1, NodeStatus.DOWN)
 

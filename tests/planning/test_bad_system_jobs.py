@@ -83,7 +83,7 @@ def test_a_node_that_goes_away_before_its_verdict_fails_the_deployment(how):
     )
 
 
-def test_a_disconnected_node_fails_it_and_its_allocation_stays_unknown():
+def test_a_disconnect_fails_the_deployment_and_the_allocation_stays_unknown():
     old, new = (
         with_group(system(one), max_client_disconnect=3600 * SECOND_NS) for one in "ab"
     )
@@ -97,14 +97,16 @@ def test_a_disconnected_node_fails_it_and_its_allocation_stays_unknown():
 
 
 @pytest.mark.parametrize(("version", "is_healthy"), [(7, True), (8, False)])
-def test_an_agent_cannot_take_back_that_a_system_job_was_unhealthy(version, is_healthy):
+def test_an_agent_cannot_report_an_unhealthy_system_allocation_healthy_again(
+    version, is_healthy
+):
     cluster = updating(version)
     (first,) = cluster.unjudged()
     cluster.judge(first, is_healthy=False).judge(first)
     assert cluster.state.allocations[first.id].is_healthy is is_healthy
 
 
-def test_an_allocation_that_its_agent_ended_counts_until_it_is_replaced():
+def test_a_lost_node_fails_the_deployment_until_its_ended_allocation_is_replaced():
     cluster = updating()
     silence(cluster.report(*cluster.unjudged(), client_status="complete"))
     assert cluster.deployment.status == "failed"
@@ -115,7 +117,7 @@ def test_an_allocation_that_its_agent_ended_counts_until_it_is_replaced():
     assert cluster.deployment.status == "running"
 
 
-def test_two_nodes_that_go_away_together_revert_once():
+def test_two_nodes_lost_together_cause_one_revert():
     cluster = silence(updating(auto_revert=True, max_parallel=2), 0, 1).rest()
     assert (cluster.job.version, outcome(cluster)) == (2, ("successful", 1, [2]))
 
@@ -125,7 +127,7 @@ def test_a_revert_goes_on_past_a_node_that_was_dead_already():
     assert outcome(silence(cluster, 1).rest()) == ("successful", 1, [2])
 
 
-def test_a_stable_version_fails_on_a_node_that_has_started_it():
+def test_a_lost_node_fails_the_deployment_of_a_stable_version_that_it_started():
     cluster = updating()
     cluster.ask(SetJobStability, version=1, is_stable=True)
     silence(cluster.report(*cluster.unjudged(), client_status="running"))
@@ -144,7 +146,7 @@ def test_a_node_that_an_operator_has_drained_may_be_switched_off():
 
 
 @pytest.mark.parametrize(("owner", "drain"), [("rule:disk", None), ("ops", DRAIN)])
-def test_other_holds_fail_no_deployment(owner, drain):
+def test_a_rules_hold_or_an_operators_drain_fails_no_deployment(owner, drain):
     assert hold(updating(), owner, drain).rest().deployment.status == "successful"
 
 
@@ -227,7 +229,7 @@ def test_a_job_without_an_update_block_leaves_a_datacenter_at_once():
 @pytest.mark.parametrize(
     "new", [renamed(system("old")), replace(system("old"), name="other")]
 )
-def test_a_new_name_reaches_one_node_at_a_time(new):
+def test_a_renamed_job_or_group_is_rolled_out_one_node_at_a_time(new):
     cluster = changing(system("old"), new)
     assert versions(cluster) == [1, 0, 0]
     assert (versions(cluster.rest()), cluster.job.stable) == ([1, 1, 1], True)
@@ -336,7 +338,7 @@ def is_tried_again(cluster):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("how", CLOSINGS)
-def test_the_same_file_is_tried_again_once_the_failing_node_is_closed(how):
+def test_resubmitting_retries_a_failed_version_once_the_failing_node_is_closed(how):
     cluster = updating()
     cluster.fail(*cluster.unjudged()).rest()
     assert not is_tried_again(cluster)
@@ -348,13 +350,13 @@ def test_the_same_file_is_tried_again_once_the_failing_node_is_closed(how):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("how", DEPARTURES)
-def test_the_same_file_takes_no_second_node_when_the_first_is_just_gone(how):
+def test_resubmitting_retries_nothing_if_the_failing_node_has_only_gone_away(how):
     cluster = DEPARTURES[how](updating()).rest()
     assert not is_tried_again(cluster)
     assert others(cluster.rest()) == [0, 0]
 
 
-def test_all_failing_nodes_have_to_be_closed_but_not_those_without_a_verdict():
+def test_a_retry_needs_every_unhealthy_node_closed_but_no_unjudged_node():
     cluster = updating(max_parallel=3)
     same = cluster.job
     cluster.judge(*sorted(cluster.live(), key=home)[:2], is_healthy=False).lead()
@@ -362,14 +364,14 @@ def test_all_failing_nodes_have_to_be_closed_but_not_those_without_a_verdict():
     assert cluster.set_eligibility(1, "ineligible").register(same).job.version == 2
 
 
-def test_a_node_that_gave_no_verdict_in_time_can_be_closed_too():
+def test_closing_a_node_that_missed_the_deadline_allows_a_retry():
     cluster = updating()
     cluster.judge(*cluster.unjudged()).lead().wait(DEADLINE_S)
     assert not is_tried_again(cluster)
     assert is_tried_again(cluster.set_eligibility(1, "ineligible"))
 
 
-def test_an_agents_drain_of_long_ago_does_not_hide_that_the_node_is_closed():
+def test_closing_a_node_allows_a_retry_despite_an_old_drain_by_its_agent():
     cluster = drain_itself(running(system("old"), node_count=2)).rest()
     cluster.set_eligibility(0, "eligible").rest().wait(60)
     cluster.register(system("new")).lead().fail(*cluster.unjudged()).rest()
@@ -379,13 +381,15 @@ def test_an_agents_drain_of_long_ago_does_not_hide_that_the_node_is_closed():
 @pytest.mark.parametrize(
     ("kind", "fields"), [(FailDeployment, {}), (PauseDeployment, {"is_paused": True})]
 )
-def test_the_same_file_does_not_overrule_an_operator(kind, fields):
+def test_resubmitting_retries_no_deployment_that_an_operator_failed_or_paused(
+    kind, fields
+):
     cluster = updating()
     cluster.ask(kind, **fields)
     assert not is_tried_again(cluster.set_eligibility(0, "ineligible"))
 
 
-def test_the_same_file_is_not_tried_again_if_no_node_was_to_blame():
+def test_resubmitting_retries_nothing_if_no_node_caused_the_failure():
     cluster = running(system("old"), node_count=1).add(roomy(1, 5000)).rest()
     large = system("new", cpu=2000)
     cluster.register(large).rest().wait(DEADLINE_S)
@@ -395,5 +399,5 @@ def test_the_same_file_is_not_tried_again_if_no_node_was_to_blame():
     )
 
 
-def test_state_version_7_tries_nothing_again():
+def test_state_version_7_does_not_retry_a_resubmitted_failed_version():
     assert not is_tried_again(failed(version=7).set_eligibility(0, "ineligible"))

@@ -59,7 +59,7 @@ def check(state):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(10))
-def test_buckets_are_what_a_look_at_each_allocation_gives(seed):
+def test_allocation_buckets_match_a_scan_of_every_allocation(seed):
     story = Story(seed)
     for _ in range(40):
         number, copy = story.rng.randrange(NODE_COUNT), story.state.shallow_copy()

@@ -10,7 +10,7 @@ def cancelled(wanted=None):
     return Moving(wanted).begin().stop_drain(0).rest()
 
 
-def test_the_allocation_that_stayed_is_repaired_while_canaries_wait():
+def test_an_original_kept_by_a_cancelled_drain_is_replaced_while_canaries_wait():
     cluster = cancelled().register(web("new", update={"canary": 1})).rest()
 
     cluster.report(cluster.old, client_status="complete").lead().wait(120)
@@ -18,7 +18,7 @@ def test_the_allocation_that_stayed_is_repaired_while_canaries_wait():
     assert [one.job_version for one in cluster.instances()] == [0]
 
 
-def test_the_allocation_that_stayed_is_replaced_only_after_its_agent_has_stopped_it():
+def test_a_lost_original_of_a_cancelled_drain_waits_for_stop_after_disconnect():
     wanted = web(stop_after_client_disconnect=600 * SECOND_NS)
     cluster = cancelled(wanted).miss(0).lead()
 

@@ -50,7 +50,9 @@ def on_every_node(cluster):
 @pytest.mark.parametrize(
     "story", [placed, deployed, updated_in_place, replaced, unblocked, on_every_node]
 )
-def test_one_entry_leaves_what_two_would(story, monkeypatch):
+def test_completing_an_evaluation_in_its_plans_entry_equals_two_entries(
+    story, monkeypatch
+):
     def play():
         cluster = Cluster()
         story(cluster)
@@ -80,7 +82,7 @@ def test_an_older_cluster_ends_an_evaluation_in_an_entry_of_its_own():
     assert cluster.entries[-2].completed is None
 
 
-def test_a_plan_that_only_stops_leaves_the_end_of_the_job_to_the_evaluation():
+def test_a_plan_that_only_stops_completes_its_evaluation_in_a_second_entry():
     cluster = Cluster()
     placed(cluster)
     cluster.settle().entries.clear()
@@ -95,7 +97,7 @@ def test_a_plan_that_leaves_work_without_room_leaves_a_blocked_evaluation():
     assert len(cluster.state.blocked_ids) == 1
 
 
-def test_what_was_dropped_and_then_finds_no_room_is_queued():
+def test_dropped_placements_that_then_find_no_room_count_as_queued():
     cluster = Cluster().add(roomy(1)).register(job(group(count=2)))
     (evaluation,) = cluster.pending()
     scheduling = Scheduling(evaluation)

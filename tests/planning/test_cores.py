@@ -68,7 +68,7 @@ def test_each_task_gets_its_own_cores_and_their_shares():
     ]
 
 
-def test_what_finds_no_cores_waits_until_their_holder_has_ended():
+def test_a_task_without_free_cores_waits_until_their_holder_has_ended():
     cluster = running(job(cores=(3,)), job("other"))
     assert exhausted(cluster) == {"cores": 1}
 
@@ -78,7 +78,7 @@ def test_what_finds_no_cores_waits_until_their_holder_has_ended():
     assert [cpus_of(one) for one in cluster.live(OTHER)] == [[((0, 1), 4000)]]
 
 
-def test_free_cores_are_not_enough_without_their_shares():
+def test_free_cores_are_not_enough_if_the_cpu_shares_are_exhausted():
     shared = job("other", cores=(0,) * 41)
 
     assert exhausted(running(shared, job())) == {"cpu": 1}
@@ -95,7 +95,7 @@ def with_numcores(text):
 
 
 @pytest.mark.parametrize("node", [machine(()), with_numcores("4")])
-def test_a_node_that_pins_no_cores_books_its_mhz_for_each(node):
+def test_a_node_that_pins_no_cores_reserves_mhz_for_each_requested_core(node):
     cluster = running(job(cores=(2, 0, 1), count=2), node=node)
 
     assert [cpus_of(one) for one in cluster.live()] == [
@@ -105,14 +105,14 @@ def test_a_node_that_pins_no_cores_books_its_mhz_for_each(node):
 
 
 @pytest.mark.parametrize("cores", [(5,), (3, 2), (1 << 62,)])
-def test_a_node_that_pins_no_cores_gives_all_that_it_has_and_no_more(cores):
+def test_a_node_that_pins_no_cores_grants_at_most_its_core_count(cores):
     cluster = running(job(cores=cores), job("other", cores=(4,)), node=machine(()))
 
     assert exhausted(cluster) == {"cores": 1}
     assert [cpus_of(one) for one in cluster.live(OTHER)] == [[(None, 8000)]]
 
 
-def test_a_node_that_keeps_all_its_cores_gives_none():
+def test_a_node_that_reserves_all_its_cores_is_exhausted_for_cores():
     assert exhausted(running(job(), node=machine(kept=[0, 1, 2, 3]))) == {"cores": 1}
 
 
@@ -139,7 +139,7 @@ def test_where_cores_cannot_be_counted_a_task_takes_the_default_cpu(node, is_upg
         ({"cores": (0,)}, [(None, 100)]),
     ],
 )
-def test_a_successor_may_have_the_cores_at_once(change, cpus):
+def test_a_replacement_may_take_its_predecessors_cores_at_once(change, cpus):
     cluster = running(job(cores=(3,)))
     [old] = cluster.live()
 

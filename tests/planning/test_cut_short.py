@@ -72,7 +72,7 @@ def test_work_that_a_drain_has_cut_short_fails_and_runs_when_there_is_room(story
     assert site.set_eligibility(1, "eligible").lead().live() == [site.new]
 
 
-def test_work_that_is_moved_at_once_is_no_success_either():
+def test_killed_batch_work_counts_as_failed_even_if_it_is_replaced_at_once():
     site = drained(spare=True, policy=NEVER)
 
     site.report(site.old, **ending(KILLED)).lead()
@@ -148,7 +148,7 @@ def test_work_that_has_ended_by_itself_or_by_its_limit_stays_complete(report):
         lambda site: site.register(with_command(site.wanted)),
     ],
 )
-def test_work_that_its_job_does_not_want_any_more_stays_complete(change):
+def test_batch_work_killed_by_a_job_stop_or_update_stays_complete(change):
     site = Site().run(spare=False, kind=JobType.BATCH)
 
     change(site).lead().report(site.old, **ending(KILLED))
@@ -187,7 +187,7 @@ def test_work_that_finishes_as_it_is_moved_does_not_run_again():
     assert site.rest().register(site.wanted).lead().job.status == "dead"
 
 
-def test_finished_work_spares_the_last_of_a_chain_of_replacements():
+def test_an_original_that_finishes_stops_the_last_of_a_chain_of_replacements():
     site = drained(spare=True)
     site.add(roomy(3)).drain(2, -1).lead()
 
@@ -198,7 +198,7 @@ def test_finished_work_spares_the_last_of_a_chain_of_replacements():
 
 
 @around(DONE_WORK_VERSION)
-def test_lost_work_that_reports_its_success_late_spares_a_third_run(version, is_new):
+def test_lost_work_that_reports_its_success_late_prevents_a_third_run(version, is_new):
     site = Site(new_state(version=version)).run(kind=JobType.BATCH).miss(1).rest()
     site.report(site.old, **ending(FINISHED)).back(1).rest()
 
@@ -256,7 +256,7 @@ def test_finished_work_does_not_run_again_for_a_replacement_that_was_lost():
     assert site.add(roomy(3)).lead().live() == []
 
 
-def test_finished_work_leaves_a_replacement_alone_that_has_started():
+def test_an_original_that_finishes_does_not_stop_a_running_replacement():
     site = drained(spare=True)
     site.report(site.new, client_status="running")
 
@@ -282,7 +282,7 @@ def test_work_that_finishes_while_its_move_is_planned_does_not_run_again(
 
 
 @pytest.mark.parametrize("story", ["", KILLED])
-def test_only_events_that_show_the_work_done_spare_its_replacement(story):
+def test_a_replacement_is_kept_unless_task_events_show_the_original_finished(story):
     site = drained(spare=True)
 
     site.report(site.old, **ending(story))
@@ -307,7 +307,7 @@ def test_a_service_that_exits_with_0_as_it_is_moved_is_replaced():
     assert (site.old.client_status, site.live()) == ("complete", [site.new])
 
 
-def test_with_a_leader_only_the_leader_has_work_to_finish():
+def test_batch_work_is_complete_if_its_leader_task_finished_before_the_kill():
     (app,) = group().tasks
     tasks = (replace(app, leader=True), replace(app, name="logs"))
     site = Site().run(spare=False, kind=JobType.BATCH, tasks=tasks).drain(1, -1).lead()
@@ -319,7 +319,7 @@ def test_with_a_leader_only_the_leader_has_work_to_finish():
     assert site.old.client_status == "complete"
 
 
-def test_a_new_version_runs_although_finished_work_had_spared_its_replacement():
+def test_a_new_version_runs_after_a_finished_original_stopped_its_replacement():
     site = drained(spare=True)
     site.report(site.old, **ending(FINISHED)).rest()
 
@@ -349,7 +349,7 @@ def with_the_first_of_three_apart():
     ],
     ids=["killed", "stopping", "lost", "not yet lost"],
 )
-def test_a_scale_down_keeps_no_removed_number_in_place_of_unfinished_work(cut_short):
+def test_a_scale_down_reruns_unfinished_work_and_stops_the_surplus_index(cut_short):
     site = cut_short(with_the_first_of_three_apart())
 
     site.register(batch_of(2)).add(roomy(3)).lead()
@@ -366,7 +366,7 @@ def test_a_scale_down_stops_no_work_to_repeat_finished_work():
     assert sorted(one.index for one in site.live()) == [1, 2]
 
 
-def test_a_scale_down_leaves_a_finished_number_beyond_the_count_alone():
+def test_a_scale_down_leaves_a_finished_index_beyond_the_count_alone():
     site = with_the_first_of_three_apart()
     (last,) = (one for one in site.live() if one.index == 2)
     site.report(last, **ending(FINISHED))

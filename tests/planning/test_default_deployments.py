@@ -76,7 +76,7 @@ def test_allocations_that_are_still_pending_are_replaced_at_once(block, replaced
     assert sum(cluster.versions()) == replaced_count
 
 
-def test_pending_allocations_use_up_the_limit_of_those_that_run():
+def test_replacing_pending_allocations_uses_up_max_parallel_for_running_ones():
     cluster = fresh().register(service()).lead()
     cluster.judge(*cluster.instances()[:2])
 
@@ -127,7 +127,9 @@ def test_where_the_agent_reports_no_health_running_counts_as_healthy():
     ("block", "attributes"),
     [(OWN, None), ({}, {"nomad.revision": "abc"}), ({}, {"nodestate.version": "1"})],
 )
-def test_health_is_not_presumed_for_an_own_block_or_a_known_agent(block, attributes):
+def test_health_is_not_presumed_with_an_explicit_update_block_or_a_known_agent(
+    block, attributes
+):
     cluster = fresh(roomy(0, attributes=attributes)).register(service(**block)).lead()
 
     start(cluster).wait(HEALTHY_S)
@@ -151,7 +153,7 @@ def test_an_agent_that_judges_only_once_does_not_stall_an_in_place_update():
     assert (cluster.deployment.status, cluster.versions()) == ("successful", [1] * 3)
 
 
-def test_after_a_failed_deployment_what_is_missing_or_has_failed_is_still_placed():
+def test_missing_and_failed_allocations_are_placed_after_a_failed_deployment():
     cluster = running(service(), node_count=1, cpu=300)
     cluster.wait(DEADLINE_S)
     assert (cluster.deployment.status, cluster.serving()) == ("failed", 3)
@@ -171,7 +173,9 @@ def test_a_paused_deployment_replaces_nothing():
 
 
 @pytest.mark.parametrize(("block", "is_accepted"), [({}, True), (OWN, False)])
-def test_a_deployment_that_nobody_asked_for_does_not_block_scaling(block, is_accepted):
+def test_a_deployment_without_an_explicit_update_block_does_not_block_scaling(
+    block, is_accepted
+):
     cluster = fresh().register(service(**block)).lead()
 
     outcome = cluster.ask(ScaleJob, group="web", count=6)

@@ -130,7 +130,7 @@ def test_a_request_for_any_gpu_leaves_the_one_that_another_task_needs():
     assert given_ids(cluster) == [[["1"], ["0"]]]
 
 
-def test_what_finds_no_instance_waits_until_its_holder_has_ended():
+def test_a_task_without_a_free_device_waits_until_its_holder_has_ended():
     cluster = running(job(ask(count=2)), job(id_="other"))
     assert failure(cluster).dimension_exhausted == NONE_FREE
 
@@ -157,7 +157,7 @@ def test_an_unhealthy_instance_is_given_once_it_is_healthy_again():
     assert given_ids(cluster.add(machine()).rest()) == [[["0"]], [["1"]]]
 
 
-def test_a_system_job_runs_where_the_device_is_or_comes_to_be():
+def test_a_system_job_runs_on_each_node_that_has_or_gains_a_healthy_device():
     nodes = [machine(), roomy(2), machine(number=3, sick=["0", "1"])]
     cluster = running(job(Type="system"), nodes=nodes)
     assert [one.node_key for one in cluster.live()] == [cluster.key(1)]
@@ -166,14 +166,14 @@ def test_a_system_job_runs_where_the_device_is_or_comes_to_be():
 
 
 @pytest.mark.parametrize("kind", ["service", "system"])
-def test_an_allocation_stays_when_its_instance_falls_ill(kind):
+def test_an_allocation_stays_when_its_device_becomes_unhealthy(kind):
     cluster = running(job(Type=kind))
     before = cluster.live()
 
     assert cluster.add(machine(sick=["0", "1"])).rest().live() == before != []
 
 
-def test_a_successor_may_have_the_instances_at_once():
+def test_a_replacement_may_take_its_predecessors_devices_at_once():
     cluster = running(job(ask(count=2)))
     [old] = cluster.live()
 
@@ -220,7 +220,7 @@ def test_a_stale_plan_is_refused_an_instance_that_was_taken_since(is_stopping):
 
 
 @pytest.mark.parametrize("node", [machine(sick=["0"]), machine(A100)])
-def test_a_stale_plan_is_refused_an_instance_that_fell_ill_or_is_gone(node):
+def test_a_stale_plan_is_refused_a_device_that_became_unhealthy_or_is_gone(node):
     cluster = running().register(job(ask(count=2)))
     [evaluation] = cluster.pending()
     stale = cluster.plan(Scheduling(evaluation), evaluation)
@@ -304,7 +304,7 @@ def test_a_preview_knows_how_many_instances_are_free_elsewhere():
     assert sorted(fate for _, fate, _ in found.elements()) == [Fate.MOVES, Fate.NO_ROOM]
 
 
-def test_our_agent_needs_the_feature():
+def test_our_agent_gets_a_task_with_a_device_only_with_the_devices_feature():
     own = {"nomad.version": "1.6.3+nodestate"}
     cluster = running(job(), nodes=[replace(machine(), attributes=own)])
     [reason] = failure(cluster).constraint_filtered
@@ -359,7 +359,7 @@ def test_an_id_that_a_node_repeats_is_one_instance():
     assert failure(cluster).constraint_filtered == {"missing devices": 1}
 
 
-def test_an_attribute_that_is_no_number_compares_with_nothing():
+def test_an_infinite_device_attribute_satisfies_no_comparison():
     node = with_first_device(
         machine(), attributes={"x": DeviceAttribute(float_=math.inf)}
     )
@@ -368,7 +368,7 @@ def test_an_attribute_that_is_no_number_compares_with_nothing():
     assert finish(needs.offers_of(node)) is None
 
 
-def test_devices_that_cannot_be_read_take_nothing():
+def test_an_allocation_with_malformed_devices_claims_no_device():
     assert claim_of(allocated(devices=[{"DeviceIDs": 7}])).devices == ()
 
 
@@ -384,7 +384,7 @@ def test_a_plan_that_gives_two_tasks_one_instance_is_refused():
     assert rejected.reason == "device oversubscribed"
 
 
-def test_missing_devices_are_told_before_a_missing_feature():
+def test_missing_devices_are_reported_before_a_missing_feature():
     own = {"nomad.version": "1.6.3+nodestate"}
     cluster = running(job(ask("fpga")), nodes=[replace(machine(), attributes=own)])
 

@@ -58,7 +58,7 @@ def with_task(**fields):
     return replace(made, tasks=(replace(made.tasks[0], **fields),))
 
 
-def test_of_a_new_job_everything_is_added():
+def test_the_diff_of_a_new_job_shows_everything_as_added():
     diff = compare_jobs(None, job(group(count=2)), {"web": Changes(placed=2)})
 
     assert (diff.type, diff.id) == (DiffType.ADDED, "job")
@@ -76,7 +76,7 @@ def test_of_a_new_job_everything_is_added():
     assert web.tasks[0].annotations == ("forces create",)
 
 
-def test_the_same_job_differs_in_nothing_whatever_the_servers_say_of_it():
+def test_server_owned_fields_are_left_out_of_a_diff():
     same = replace(job(), version=7, submit_time=9, modify_index=9, stable=True)
 
     diff = compare_jobs(job(), same, {"web": Changes(ignored=10)})
@@ -91,7 +91,7 @@ def test_the_same_job_differs_in_nothing_whatever_the_servers_say_of_it():
 @pytest.mark.parametrize(
     ("count", "annotation"), [(11, "forces create"), (9, "forces destroy")]
 )
-def test_a_count_says_what_it_leads_to(count, annotation):
+def test_a_changed_count_is_annotated_with_create_or_destroy(count, annotation):
     diff = compare_jobs(job(), changed(with_count(job(), count)), {})
 
     assert diff.type is DiffType.EDITED
@@ -102,7 +102,7 @@ def test_a_count_says_what_it_leads_to(count, annotation):
     assert counted.annotations == (annotation,)
 
 
-def test_a_task_says_whether_what_runs_is_replaced():
+def test_a_changed_task_is_annotated_as_destructive_or_in_place():
     replaced = only_group(group(), with_task(config={"command": "x", "args": ["a"]}))
     in_place = only_group(group(), with_task(kill_timeout=9))
 
@@ -119,7 +119,7 @@ def test_a_task_says_whether_what_runs_is_replaced():
     }
 
 
-def test_a_whole_group_is_shown_with_its_tasks_by_name():
+def test_a_group_diff_has_its_fields_tasks_and_update_counts():
     (app,) = group().tasks
     old = group(count=1, tasks=(app, replace(app, name="same")))
     tasks = replace(app, user="www"), old.tasks[1]
@@ -168,7 +168,9 @@ def test_a_whole_group_is_shown_with_its_tasks_by_name():
 @pytest.mark.parametrize(
     ("is_added", "note"), [(True, "forces create"), (False, "forces destroy")]
 )
-def test_a_group_that_comes_or_goes_shows_its_name_and_policy_only_once(is_added, note):
+def test_an_added_or_deleted_group_shows_no_task_name_or_inherited_policy_twice(
+    is_added, note
+):
     policy = RestartPolicy(attempts=1)
     made = replace(with_task(restart_policy=policy), count=1, restart_policy=policy)
     jobs = job(group("z")), job(made, group("z"))
@@ -206,13 +208,13 @@ def test_dynamic_ports_are_shown_by_label_and_without_a_number():
 @pytest.mark.parametrize(
     ("names", "kind"), [("ab", "Added"), ("", "Deleted"), ("b", "Edited")]
 )
-def test_a_set_of_texts_that_only_grows_or_shrinks_says_so(names, kind):
+def test_a_string_set_that_only_grows_or_shrinks_is_added_or_deleted(names, kind):
     diff = compare_jobs(job(datacenters=("a",)), job(datacenters=tuple(names)), {})
 
     assert [one.type for one in diff.objects] == [kind]
 
 
-def test_true_is_shown_where_one_was():
+def test_a_config_value_changed_from_1_to_true_is_shown_as_edited():
     diff = only_group(with_task(config={"x": 1}), with_task(config={"x": True}))
 
     assert diff.tasks is not None
@@ -220,14 +222,14 @@ def test_true_is_shown_where_one_was():
     assert fields_of(config) == {"x": ("Edited", "1", "true")}
 
 
-def test_groups_and_tasks_come_and_go_by_name():
+def test_groups_are_matched_by_name_in_a_diff():
     diff = compare_jobs(job(group("a"), group("b")), job(group("b"), group("c")), {})
 
     types = {one.name: str(one.type) for one in diff.task_groups or ()}
     assert types == {"a": "Deleted", "b": "None", "c": "Added"}
 
 
-def test_fields_of_maps_are_shown_one_by_one():
+def test_map_entries_are_diffed_key_by_key():
     old = job(meta={"a": "1", "b": "2"}, all_at_once=True)
     new = job(meta={"b": "3", "c": "4"})
 
@@ -239,7 +241,7 @@ def test_fields_of_maps_are_shown_one_by_one():
     }
 
 
-def test_members_of_lists_are_there_or_not():
+def test_list_members_are_shown_as_added_or_deleted_and_never_as_edited():
     linux = Constraint(l_target="${attr.kernel.name}", operand="=", r_target="linux")
     hosts = Constraint(operand="distinct_hosts")
     old = job(constraints=(linux,), datacenters=("dc1", "dc2"))
@@ -268,7 +270,7 @@ def test_volumes_are_compared_by_name():
     ]
 
 
-def test_a_flag_is_no_block_though_it_is_called_like_one():
+def test_the_migrate_flag_of_a_disk_is_diffed_as_a_field_and_not_a_block():
     old = group()
     new = replace(old, ephemeral_disk=EphemeralDisk(size_mb=10, migrate=True))
 
@@ -293,7 +295,7 @@ anything = st.recursive(
 @pytest.mark.sweep
 @example(old=[False], new=[0])
 @given(old=anything, new=anything)
-def test_what_is_only_kept_may_be_anything(old, new):
+def test_a_driver_config_of_any_shape_can_be_diffed(old, new):
     """No shape of it is an error, and what differs is found unless it is an empty one."""
     diff = only_group(with_task(config=old), with_task(config=new))
 
@@ -304,7 +306,7 @@ def test_what_is_only_kept_may_be_anything(old, new):
     encode_json(diff)
 
 
-def test_keys_are_nomads():
+def test_a_diff_is_encoded_with_nomads_json_keys():
     affinity = Affinity(l_target="${node.class}", operand="=", r_target="a")
     diff = compare_jobs(job(), job(affinities=(affinity,)), {})
 
@@ -314,7 +316,7 @@ def test_keys_are_nomads():
     )
 
 
-def test_jobs_are_left_as_they_are():
+def test_diffing_does_not_modify_the_job():
     wanted = job()
     before = encode_json(wanted)
 
@@ -324,7 +326,7 @@ def test_jobs_are_left_as_they_are():
     assert isinstance(wanted, Job)
 
 
-def test_many_fields_are_compared_with_pauses():
+def test_a_diff_of_many_fields_yields_between_steps():
     old, new = (
         job(with_task(config={"args": [text] * 10 * STEP_FIELDS})) for text in "ab"
     )
@@ -366,7 +368,7 @@ def test_a_plan_shows_what_a_recorded_server_showed(plan):
     )
 
 
-def test_versions_are_compared_without_saying_what_would_follow():
+def test_a_diff_of_two_versions_has_no_annotations_or_update_counts():
     old, new = job(group(count=1)), job(group(count=2))
 
     shown = encode_json(finish(job_diff.compare_jobs(old, new)))
@@ -375,7 +377,7 @@ def test_versions_are_compared_without_saying_what_would_follow():
     assert b'"Updates":null' in shown
 
 
-def test_of_what_stays_as_it_is_nothing_is_shown():
+def test_unchanged_fields_are_left_out_of_a_diff():
     wanted = job(group(count=1), priority=50)
 
     diff = compare_jobs(wanted, replace(wanted, priority=60), {})

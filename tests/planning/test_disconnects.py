@@ -66,7 +66,7 @@ def test_an_unknown_allocation_is_replaced_but_not_stopped():
 
 
 @pytest.mark.parametrize("kind", ["service", "batch", "system"])
-def test_when_its_time_is_up_it_is_lost_and_the_node_is_down(kind):
+def test_after_max_client_disconnect_the_allocation_is_lost_and_the_node_down(kind):
     cluster = disconnected(job(kind))
     cluster.now_ns += HOUR_NS - RESCHEDULE_DELAY_S * SECOND_NS - 1
     cluster.register(job(kind)).rest()
@@ -78,7 +78,7 @@ def test_when_its_time_is_up_it_is_lost_and_the_node_is_down(kind):
     assert (cluster.status, cluster.statuses()) == ("down", ["lost", "running"])
 
 
-def test_a_missed_heartbeat_and_a_report_write_the_allocation_and_its_timeout():
+def test_a_disconnect_creates_a_timeout_evaluation_and_a_reconnect_cancels_it():
     cluster = running(job())
     before = cluster.original
     cluster.now_ns += 5
@@ -129,7 +129,7 @@ def report_of(allocation):
     return report(reported(allocation.id), node_key=allocation.node_key, secret=SECRET)
 
 
-def test_the_node_is_down_by_the_entry_that_loses_its_last_unknown_allocation():
+def test_the_entry_that_loses_the_last_unknown_allocation_marks_the_node_down():
     cluster = disconnected(job())
     before = cluster.state.nodes[cluster.key(1)]
     cluster.now_ns += HOUR_NS
@@ -182,7 +182,7 @@ UNKNOWN = {"client_status": "unknown", "alloc_states": (AllocState(value="unknow
         ("longest_running", started(4), started(5) | WELL, "original"),
     ],
 )
-def test_after_a_reconnect_the_group_says_which_of_two_sound_ones_stays(
+def test_the_reconcile_strategy_picks_original_or_replacement_after_a_reconnect(
     strategy, original, replacement, loser
 ):
     running = {"client_status": "running", "name": "a"}
@@ -228,7 +228,7 @@ def test_after_a_reconnect_the_group_says_which_of_two_sound_ones_stays(
         ({"task_group": "gone"}, {}, {}, 0),
     ],
 )
-def test_a_silent_agent_has_stopped_its_tasks_after_all_their_delays(
+def test_a_silent_agents_stop_time_includes_all_shutdown_delays_and_timeouts(
     fields, of_group, of_task, expected_s
 ):
     made = group(**{"stop_after_client_disconnect": 60 * SECOND_NS} | of_group)
@@ -258,7 +258,7 @@ def test_a_silent_agent_has_stopped_its_tasks_after_all_their_delays(
         ),
     ],
 )
-def test_tasks_that_stop_in_turn_each_get_their_time(
+def test_the_stop_time_has_a_kill_timeout_for_each_phase_of_stopping_tasks(
     roles, turn_count, version, is_new
 ):
     made = group(stop_after_client_disconnect=60 * SECOND_NS)
@@ -314,7 +314,9 @@ def test_other_jobs_on_a_disconnected_node_are_lost_at_once():
         (job(Reconcile="keep_replacement"), "running", ["complete", "running"]),
     ],
 )
-def test_after_a_reconnect_one_stays_and_nothing_waits(wanted, status, expected):
+def test_a_reconnect_resolves_the_duplicate_and_leaves_no_evaluation_pending(
+    wanted, status, expected
+):
     cluster = disconnected(wanted)
 
     cluster.back(1, status).rest()
@@ -339,7 +341,7 @@ def test_an_allocation_keeps_its_newest_states(monkeypatch):
 @pytest.mark.parametrize(
     ("strategy", "node"), [("keep_original", 1), ("keep_replacement", 2)]
 )
-def test_the_times_tell_the_original_where_a_restore_made_the_indexes_equal(
+def test_create_time_identifies_the_original_if_a_restore_made_indexes_equal(
     strategy, node
 ):
     cluster = disconnected(job(Reconcile=strategy))
@@ -362,7 +364,7 @@ def test_a_replacement_with_newer_tasks_stays():
     assert cluster.statuses() == ["complete", "complete", "running"]
 
 
-def test_a_report_before_the_heartbeat_changes_nothing():
+def test_a_report_before_the_heartbeat_leaves_an_allocation_unknown():
     cluster = disconnected(job())
 
     cluster.report(cluster.original, client_status="running").rest()
@@ -379,7 +381,7 @@ def test_a_node_that_is_back_gets_no_second_copy_before_it_reports():
     assert cluster.statuses() == ["unknown"]
 
 
-def test_one_that_reconnects_while_its_replacement_is_planned_can_still_be_updated():
+def test_an_allocation_that_reconnects_during_planning_can_still_be_updated():
     cluster = running(job())
     cluster.miss(1).now_ns += RESCHEDULE_DELAY_S * SECOND_NS
     scheduling = Scheduling(cluster.pending()[0])
@@ -394,7 +396,7 @@ def test_one_that_reconnects_while_its_replacement_is_planned_can_still_be_updat
     assert [one.job_version for one in cluster.live()] == [1]
 
 
-def test_without_replace_it_stays_unknown_until_an_operator_stops_it():
+def test_with_replace_false_an_allocation_stays_unknown_until_it_is_stopped():
     cluster = disconnected(job(Replace=False))
     cluster.now_ns += 2 * HOUR_NS
     cluster.register(job(user="new", Replace=False)).rest()
@@ -418,7 +420,7 @@ def test_without_replace_it_stays_unknown_until_an_operator_stops_it():
         lambda cluster: cluster.drain(1),
     ],
 )
-def test_one_that_is_not_wanted_there_any_more_is_lost_and_nothing_waits(act):
+def test_an_unknown_allocation_is_lost_once_it_is_unwanted_on_its_node(act):
     cluster = disconnected(job())
 
     act(cluster).rest()
@@ -430,7 +432,7 @@ def test_one_that_is_not_wanted_there_any_more_is_lost_and_nothing_waits(act):
 @pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(20))
-def test_whatever_happens_each_instance_runs_once_in_the_end(seed):
+def test_each_instance_runs_once_after_random_disconnects_and_updates(seed):
     rng = random.Random(seed)
     block = rng.choice([{}, {"Replace": False}, {"Reconcile": "keep_replacement"}])
     block["update"] = rng.choice(

@@ -42,7 +42,7 @@ def test_a_stateless_service_is_replaced_at_once_and_uses_no_attempt(policy):
 
 
 @pytest.mark.parametrize("node_status", ["away", "back"])
-def test_of_an_original_and_its_replacement_one_stays(node_status):
+def test_only_one_of_original_and_replacement_stays_when_the_node_returns(node_status):
     cluster = running(job()).cut(1, 2).rest()
     if node_status == "back":
         cluster.back(2).register(job(Meta={"a": "b"})).rest()
@@ -112,7 +112,7 @@ def test_the_rest_of_a_long_plan_does_not_go_to_the_first_node_that_returns():
 
 
 @pytest.mark.parametrize("fields", [STATELESS, *AWAITED])
-def test_without_the_mark_the_work_is_lost_and_replaced_and_the_node_is_down(fields):
+def test_when_a_doubt_ends_its_node_goes_down_and_the_work_is_replaced(fields):
     cluster = running(job(**fields)).cut(1, 2, 3).rest().back(3).rest()
 
     cluster.end_doubt(1, 2).rest().after(30)
@@ -120,7 +120,7 @@ def test_without_the_mark_the_work_is_lost_and_replaced_and_the_node_is_down(fie
     assert (cluster.status, cluster.statuses()) == ("down", ["lost", "running"])
 
 
-def test_a_node_that_returns_as_its_mark_ends_keeps_its_work():
+def test_a_node_that_returns_as_its_doubt_ends_keeps_its_work():
     cluster = running(job()).cut(1, 2, 3).rest().set_status(1, NodeStatus.READY)
 
     cluster.end_doubt(1, 2, 3).lead().back(1).rest()
@@ -128,7 +128,7 @@ def test_a_node_that_returns_as_its_mark_ends_keeps_its_work():
     assert cluster.statuses() == ["running"]
 
 
-def test_a_node_that_returns_and_dies_alone_loses_its_work():
+def test_a_node_that_returns_and_then_dies_alone_loses_its_work():
     cluster = running(job(**STICKY)).cut(1, 2).rest().set_status(1, NodeStatus.READY)
 
     assert cluster.miss(1).rest().statuses() == ["lost", "running"]
@@ -144,7 +144,9 @@ def test_a_node_that_returns_and_dies_alone_loses_its_work():
         ({"StopAfterClientDisconnect": 1000}, ["lost"], ["lost", "running"]),
     ],
 )
-def test_a_groups_own_block_wins(block, at_once, later):
+def test_a_groups_disconnect_block_overrides_the_handling_of_a_doubt(
+    block, at_once, later
+):
     cluster = running(job(**STICKY, **block)).cut(1, 2).rest()
     assert cluster.statuses() == at_once
 
@@ -185,7 +187,9 @@ def force_a_drain(cluster):
 @pytest.mark.parametrize("end", [Doubting.back, Doubting.end_doubt])
 @pytest.mark.parametrize("change", [stop_and_run, scale_down_and_up, force_a_drain])
 @pytest.mark.parametrize("fields", [STICKY, BATCH])
-def test_the_successor_of_what_is_stopped_during_a_doubt_waits(fields, change, end):
+def test_the_replacement_of_work_stopped_in_a_doubt_waits_for_the_original(
+    fields, change, end
+):
     cluster = running(job(**fields)).cut(1, 2).rest()
 
     change(cluster)
@@ -247,7 +251,7 @@ def test_a_node_whose_last_work_was_handed_over_is_down_after_the_doubt():
     assert (cluster.status, cluster.statuses()) == ("down", ["lost", "running"])
 
 
-def test_a_node_that_is_heard_before_it_is_down_does_not_get_everybodys_work():
+def test_a_node_that_recovers_in_a_doubt_gets_the_others_work_only_after_30_s():
     cluster = running(job()).suspect(3).cut(1, 2).rest()
 
     cluster.do(SuspectNodes, keys=(), heard=cluster.keys([3])).rest()
@@ -260,7 +264,7 @@ def test_a_node_that_is_heard_before_it_is_down_does_not_get_everybodys_work():
     ("is_heard_first", "statuses"),
     [(False, ["unknown"]), (True, ["unknown", "running"])],
 )
-def test_a_node_that_is_back_before_the_doubt_gets_work_unless_it_shared_the_cut(
+def test_a_node_back_before_the_doubt_gets_work_unless_it_shared_the_partition(
     is_heard_first, statuses
 ):
     cluster = running(job()).suspect(*[3] if is_heard_first else [1, 2, 3])
@@ -275,7 +279,7 @@ def in_version_8(cluster):
     return cluster
 
 
-def test_version_8_marks_no_node_as_returned_that_is_unheard_or_silent_itself():
+def test_version_8_marks_no_unheard_or_doubted_node_as_returned():
     cluster = in_version_8(running(job(), 4)).suspect(1, 2, 3, 4).miss(4)
     cluster.do(SuspectNodes, keys=(), heard=cluster.keys([2]))
 
@@ -286,7 +290,9 @@ def test_version_8_marks_no_node_as_returned_that_is_unheard_or_silent_itself():
 
 
 @pytest.mark.parametrize(("first", "second"), [(1, 2), (2, 1)])
-def test_version_8_marks_a_node_that_is_heard_by_the_latest_cut(first, second):
+def test_version_8_gives_a_recovered_node_the_doubt_deadline_of_the_latest_cut(
+    first, second
+):
     cluster = in_version_8(running(job(), 4)).cut(first)
     cluster.now_ns += 60 * SECOND_NS
     cluster.suspect(4).cut(3, second)
@@ -299,7 +305,9 @@ def test_version_8_marks_a_node_that_is_heard_by_the_latest_cut(first, second):
 
 @pytest.mark.parametrize("is_old", [True, False])
 @pytest.mark.parametrize("is_heard_first", [True, False])
-def test_only_version_8_marks_a_node_that_was_only_suspected(is_heard_first, is_old):
+def test_only_version_8_sets_doubted_until_on_a_node_that_was_only_suspected(
+    is_heard_first, is_old
+):
     cluster = in_version_8(running(job())) if is_old else running(job())
     cluster.suspect(1, 2, 3)
 
@@ -398,7 +406,9 @@ def test_the_deadline_of_a_deployment_begins_again_after_the_doubt_but_only_once
 
 
 @around(RETURNS_VERSION)
-def test_a_deadline_rests_only_if_the_job_has_work_on_a_doubted_node(version, is_new):
+def test_a_progress_deadline_pauses_only_if_the_job_has_work_on_a_doubted_node(
+    version, is_new
+):
     cluster = updating().add(roomy(4), roomy(5)).lead()
     set_version(cluster.state, version)
     deployment_id = cluster.deployment.id
@@ -409,7 +419,9 @@ def test_a_deadline_rests_only_if_the_job_has_work_on_a_doubted_node(version, is
 
 
 @around(RETURNS_VERSION)
-def test_the_end_of_a_doubt_extends_no_deadline_that_has_not_rested(version, is_new):
+def test_the_end_of_a_doubt_extends_no_progress_deadline_that_was_not_paused(
+    version, is_new
+):
     cluster = updating().add(roomy(4), roomy(5)).lead()
     set_version(cluster.state, version)
     deployment_id = cluster.deployment.id
@@ -420,7 +432,7 @@ def test_the_end_of_a_doubt_extends_no_deadline_that_has_not_rested(version, is_
     assert (cluster.state.deployments[deployment_id].status == "failed") is is_new
 
 
-def test_a_system_jobs_trial_keeps_its_turn_in_doubt_and_fails_with_its_node():
+def test_a_system_deployment_waits_for_a_doubted_node_and_fails_if_it_is_lost():
     cluster = updating("system")
     (trial,) = cluster.unjudged()
     cluster.cut(home(trial)).lead()

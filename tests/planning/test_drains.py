@@ -159,7 +159,9 @@ SERVICE_KEY = JobKey(("default", "service"))
         pytest.param([(BATCH, {"client_status": "complete"})], True),
     ],
 )
-def test_what_holds_a_drain_up(allocations, is_done):
+def test_a_drain_completes_only_when_service_and_batch_work_has_ended(
+    allocations, is_done
+):
     world = World()
     for kind, fields in allocations:
         world.add(1, kind=kind, **fields)
@@ -167,7 +169,7 @@ def test_what_holds_a_drain_up(allocations, is_done):
     assert world.ended() == ([(key_of(1), False)] if is_done else [])
 
 
-def test_system_work_goes_last():
+def test_system_allocations_are_drained_last():
     """System work is marked once nothing else is left, and then the drain ends."""
     world = World().add(1, kind=SYSTEM).add(1, **DONE).add(1, 2, SYSTEM)
     world.put(2, draining(2))
@@ -175,7 +177,7 @@ def test_system_work_goes_last():
     assert world.plan() == DrainPlan(system_ids=("a000", "a002"))
 
 
-def test_system_work_may_be_left_alone():
+def test_ignore_system_jobs_leaves_system_allocations_unmarked():
     world = World(ignore_system_jobs=True).add(1, kind=SYSTEM)
 
     assert world.plan().system_ids == ()
@@ -191,7 +193,7 @@ def test_system_work_may_be_left_alone():
         ({"deadline": 0}, False),
     ],
 )
-def test_a_deadline_forces_what_is_left(strategy, is_forced):
+def test_a_deadline_forces_all_remaining_allocations(strategy, is_forced):
     """The job's type and the group's settings make no difference."""
     world = World(0, **strategy)
     for kind in JobType:
@@ -208,7 +210,7 @@ def test_a_forced_drain_may_leave_system_work_alone():
     assert world.plan().forced_ids == ("a000",)
 
 
-def test_a_forced_drain_ends_when_all_is_marked():
+def test_a_forced_drain_ends_once_every_allocation_is_marked():
     """The drain does not wait for the work to stop."""
     world = World(deadline=-1).add(1, **MARKED).add(1, kind=SYSTEM, **MARKED)
 
@@ -216,7 +218,7 @@ def test_a_forced_drain_ends_when_all_is_marked():
 
 
 @pytest.mark.parametrize("kind", [None, SYSTEM])
-def test_a_forced_drain_with_nothing_to_move_is_not_cut_short(kind):
+def test_a_forced_drain_with_nothing_to_move_reports_no_reached_deadline(kind):
     world = World(deadline=-1)
     if kind:
         world.add(1, kind=kind, **MARKED)
@@ -224,7 +226,7 @@ def test_a_forced_drain_with_nothing_to_move_is_not_cut_short(kind):
     assert world.ended() == [(key_of(1), False)]
 
 
-def test_drains_are_forced_each_at_its_time():
+def test_each_drain_is_forced_at_its_own_deadline():
     """Nothing waits for another one's deadline."""
     world = World(deadline=-1).add(1)
     for number, seconds in ((2, 5), (3, 9)):
@@ -240,11 +242,11 @@ def test_drains_are_forced_each_at_its_time():
     assert world.plan(NOW_NS + 9 * SECOND_NS).next_deadline_ns is None
 
 
-def test_a_node_that_is_over_has_no_deadline():
+def test_a_drain_that_completes_schedules_no_deadline():
     assert World().plan().next_deadline_ns is None
 
 
-def test_two_nodes_share_one_group():
+def test_two_draining_nodes_share_a_groups_max_parallel():
     world = World().add(5)
     world.put(2, draining(2, deadline=0))
     world.add(5, 2)
@@ -252,7 +254,7 @@ def test_two_nodes_share_one_group():
     assert world.paced == 1
 
 
-def test_a_job_that_was_purged_holds_up_only_what_runs():
+def test_a_running_allocation_of_a_purged_job_is_unmarked_and_holds_up_the_drain():
     world = World().add(1)
     world.state.remove(
         State.jobs, next(key for key in world.state.jobs if key[1] == "service")
@@ -261,7 +263,7 @@ def test_a_job_that_was_purged_holds_up_only_what_runs():
     assert world.plan() == DrainPlan(next_deadline_ns=LATER.ns)
 
 
-def test_the_oldest_go_first():
+def test_the_oldest_allocations_migrate_first():
     world = World(2, 4).add(4)
 
     assert world.plan().paced_ids == ("a000", "a001")
@@ -287,7 +289,9 @@ class Skipping(Guard):
     ("skipped", "paced_ids"),
     [(None, ("a000",)), (of_node(key_of(1)), ()), (of_job(SERVICE_KEY), ())],
 )
-def test_what_is_set_aside_is_left_out_and_holds_no_other_drain_up(skipped, paced_ids):
+def test_a_node_or_job_that_is_set_aside_is_skipped_and_delays_no_other_drain(
+    skipped, paced_ids
+):
     world = World().add(1, **OUTGOING).add(1, 3, id="copy")
     world.put(2, draining(2))
 
@@ -339,7 +343,9 @@ def test_a_plan_with_any_part_is_not_empty(part):
     max_parallel=st.integers(0, 4),
     count=st.integers(0, 8),
 )
-def test_no_group_falls_below_what_it_counts(there, max_parallel, count):
+def test_a_drain_keeps_count_minus_max_parallel_allocations_healthy(
+    there, max_parallel, count
+):
     """What is settled after the marks is Count - MaxParallel, or what it was before."""
     world = World(max_parallel, count)
     world.put(2, draining(2, deadline=0))
@@ -363,7 +369,7 @@ def test_no_group_falls_below_what_it_counts(there, max_parallel, count):
         assert not one.is_terminal
 
 
-def test_marks_come_first_and_only_paced_ones_are_held_to_their_group():
+def test_marks_are_batched_before_completions_and_only_paced_ones_are_flagged():
     plan = DrainPlan(
         forced_ids=tuple(f"f{one}" for one in range(MARKS_PER_COMMAND_MAX + 1)),
         paced_ids=("p",),
@@ -390,7 +396,7 @@ def test_marks_come_first_and_only_paced_ones_are_held_to_their_group():
 # What a drain waits for
 
 
-def test_a_drain_says_what_moves_and_what_waits():
+def test_a_drain_view_lists_the_moving_and_the_next_allocations():
     world = World().add(1, **DONE).add(1, **STOPPING).add(1, **MARKED).add(4).add(9, 2)
 
     assert view_drain(world.state, key_of(1), NOW_NS) == DrainView(
@@ -417,7 +423,7 @@ def test_a_drain_says_what_moves_and_what_waits():
 
 
 @pytest.mark.parametrize("gone", [{"task_group": "gone"}, {"job_id": "gone"}])
-def test_a_group_that_is_gone_wants_nothing_and_waits_for_the_deadline(gone):
+def test_an_allocation_of_a_removed_group_waits_for_the_drain_deadline(gone):
     found = World().add(1, **gone).group()
 
     assert (found.wanted_count, found.max_parallel) == (0, 0)
@@ -427,7 +433,7 @@ def test_a_group_that_is_gone_wants_nothing_and_waits_for_the_deadline(gone):
 @pytest.mark.parametrize(
     ("ago_ns", "lack"), [(0, Lack.GIVEN_UP), (HOUR_NS, Lack.FAILED)]
 )
-def test_a_drain_says_what_the_copy_of_an_outgoing_allocation_lacks(ago_ns, lack):
+def test_a_drain_view_tells_a_failed_replacement_from_one_out_of_attempts(ago_ns, lack):
     once = ReschedulePolicy(attempts=1, interval=HOUR_NS)
     tried = RescheduleTracker(
         events=(RescheduleEvent(reschedule_time=NOW_NS - ago_ns),)
@@ -482,12 +488,14 @@ def test_a_drain_advances_while_work_can_leave_without_help(
         (World().add_job(SERVICE, ROLLING).add(10), Waits.MAX_PARALLEL),
     ],
 )
-def test_what_a_group_waits_for(world, waits):
+def test_a_drain_view_says_if_a_group_waits_for_max_parallel_health_or_deadline(
+    world, waits
+):
     assert world.group().waits is waits
 
 
 @pytest.mark.parametrize("is_again", [False, True])
-def test_a_group_without_room_says_so(is_again):
+def test_a_drain_view_says_that_a_blocked_group_waits_for_room(is_again):
     world = World().add(9)
     failed = {"web": AllocMetric()}
     world.state.put(
@@ -525,7 +533,9 @@ def test_batch_work_is_left_to_finish():
         ({"deadline": -1, "ignore_system_jobs": True}, False, Waits.IGNORED),
     ],
 )
-def test_what_system_work_waits_for(strategy, is_held_up, waits):
+def test_a_drain_view_says_if_system_work_goes_last_goes_now_or_is_ignored(
+    strategy, is_held_up, waits
+):
     world = World(**strategy).add(1, kind=SYSTEM)
     if is_held_up:
         world.add(1)
@@ -533,7 +543,7 @@ def test_what_system_work_waits_for(strategy, is_held_up, waits):
     assert world.group(SYSTEM).waits is waits
 
 
-def test_a_drain_that_is_only_thought_of():
+def test_a_hypothetical_drain_can_be_viewed_on_a_node_that_is_not_draining():
     world = World().add(3)
     world.put(1, node(1))
 
@@ -548,7 +558,7 @@ def test_a_drain_that_is_only_thought_of():
 
 
 @pytest.mark.parametrize("asked", [DrainStrategy(), None])
-def test_a_drain_of_a_node_that_nobody_knows(asked):
+def test_an_unknown_node_has_no_drain_view(asked):
     assert view_drain(new_state(), key_of(1), NOW_NS, asked) is None
 
 
@@ -559,7 +569,7 @@ def test_a_drain_is_done_when_only_system_work_is_left():
 
 
 @pytest.mark.parametrize("elsewhere", [0, 6])
-def test_what_is_viewed_is_what_is_planned(elsewhere):
+def test_a_drain_view_names_the_same_next_allocations_as_the_plan(elsewhere):
     world = World(2, 5 + elsewhere).add(5).add(elsewhere, 2)
 
     assert world.group().next_ids == world.plan().paced_ids == ("a000", "a001")
@@ -639,7 +649,9 @@ OVER = {"client_status": "complete"}
         pytest.param(World().add(1, client_status="lost"), 0, 1, True, id="lost"),
     ],
 )
-def test_what_a_pass_finds(world, drained, finished, is_done):
+def test_a_drain_pass_marks_as_many_allocations_as_the_groups_health_allows(
+    world, drained, finished, is_done
+):
     assert passed(world) == (drained, finished, is_done)
 
 
@@ -650,14 +662,14 @@ def test_what_a_pass_finds(world, drained, finished, is_done):
         World().add(10, task_group="gone"),
     ],
 )
-def test_who_may_not_move_is_moved_at_the_deadline(world):
+def test_allocations_that_may_not_migrate_are_forced_at_the_deadline(world):
     before, then = world.plan(LATER.ns - 1), world.plan(LATER.ns)
 
     assert (before.paced_ids, before.forced_ids) == ((), ())
     assert len(then.forced_ids) == 10
 
 
-def test_a_view_is_forced_from_its_deadline_on():
+def test_a_drain_view_shows_all_allocations_as_next_from_the_deadline_on():
     world = World(0).add(3)
 
     views = [view_drain(world.state, key_of(1), LATER.ns - ago) for ago in (1, 0)]
@@ -668,7 +680,7 @@ def test_a_view_is_forced_from_its_deadline_on():
 @pytest.mark.parametrize(
     ("deadline", "deadline_ns", "count"), [(0, None, 0), (1, NOW_NS + 1, 0), (-1, 0, 3)]
 )
-def test_a_drain_that_is_thought_of_is_forced_if_it_says_so(
+def test_a_hypothetical_drain_with_a_negative_deadline_is_viewed_as_forced(
     deadline, deadline_ns, count
 ):
     world = World(0).add(3)

@@ -44,7 +44,7 @@ def refusal(wanted, on=None, **job_fields):
     return finish(refusal_of(requirements, on or node()))
 
 
-def test_a_reason_is_no_longer_than_it_has_to_be():
+def test_a_long_filter_reason_is_truncated():
     long = Constraint(l_target="${attr.x}", operand="=", r_target="y" * 1_000_000)
 
     reason = refusal(group(), constraints=(long,))
@@ -63,7 +63,7 @@ def test_a_reason_is_no_longer_than_it_has_to_be():
         ("", False),
     ],
 )
-def test_a_driver_told_of_by_an_attribute(text, is_there):
+def test_a_driver_attribute_counts_only_if_its_value_is_true(text, is_there):
     assert has_driver(node(attributes={"driver.docker": text}), "docker") is is_there
 
 
@@ -71,14 +71,16 @@ def test_a_driver_told_of_by_an_attribute(text, is_there):
     ("detected", "healthy", "is_there"),
     [(True, False, False), (True, True, True), (False, True, False)],
 )
-def test_a_driver_told_of_in_full(detected, healthy, is_there):
+def test_a_driver_entry_must_be_detected_and_healthy_whatever_the_attribute(
+    detected, healthy, is_there
+):
     docker = Driver(detected=detected, healthy=healthy)
     on = node(drivers={"docker": docker}, attributes={"driver.docker": "1"})
 
     assert has_driver(on, "docker") is is_there
 
 
-def test_a_node_that_says_nothing_has_no_driver():
+def test_a_node_without_attributes_has_no_driver():
     assert not has_driver(node(attributes=None), "docker")
 
 
@@ -91,7 +93,7 @@ def test_a_node_that_says_nothing_has_no_driver():
         (False, True, True),
     ],
 )
-def test_a_volume_to_read_or_to_write(
+def test_a_read_only_host_volume_satisfies_only_a_read_only_request(
     is_node_read_only, is_request_read_only, is_there
 ):
     on = node(host_volumes={"data": HostVolume(read_only=is_node_read_only)})
@@ -100,14 +102,14 @@ def test_a_volume_to_read_or_to_write(
     assert has_volume(on, request) is is_there
 
 
-def test_a_volume_that_is_not_there():
+def test_a_node_without_the_requested_host_volume_is_infeasible():
     wanted = group(volumes={"v": VolumeRequest(type="host", source="data")})
 
     assert refusal(wanted) == "missing compatible host volumes"
     assert refusal(wanted, node(host_volumes={"data": HostVolume()})) is None
 
 
-def test_a_node_without_devices():
+def test_a_node_without_devices_is_infeasible_for_a_device_request():
     device = Resources(devices=(DeviceRequest(name="nvidia/gpu"),))
     wanted = group(tasks=(Task(name="a", driver="exec", resources=device),))
 
@@ -121,7 +123,7 @@ REASONS = (
 
 
 @pytest.mark.parametrize("first", range(len(REASONS)))
-def test_reasons_come_in_their_order(first):
+def test_the_first_failing_feasibility_check_gives_the_reason(first):
     """Job, drivers, group, tasks, volumes, devices: the first that refuses is told."""
     is_wrong = [number >= first for number in range(len(REASONS))]
     devices = (DeviceRequest(),) if is_wrong[5] else None
@@ -186,7 +188,9 @@ HOSTS = Constraint(operand="distinct_hosts")
         ("job", {"desired_status": "stop"}, None),
     ],
 )
-def test_distinct_hosts(level, fields, reason):
+def test_distinct_hosts_counts_live_allocations_of_the_job_or_group(
+    level, fields, reason
+):
     placed = [allocation("a1", **fields)]
 
     assert distinct_refusal(HOSTS, level=level, placed=placed) == reason
@@ -204,14 +208,14 @@ def test_distinct_hosts(level, fields, reason):
     ],
 )
 @pytest.mark.parametrize("level", ["job", "group"])
-def test_distinct_property(level, on, right, reason):
+def test_distinct_property_limits_the_allocations_per_value(level, on, right, reason):
     placed = [allocation("a1", 1), allocation("a2", 2)]
     asked = constraint(RACK, "distinct_property", right)
 
     assert distinct_refusal(asked, level=level, on=on, placed=placed) == reason
 
 
-def test_distinct_property_of_a_group_counts_the_group():
+def test_distinct_property_of_a_group_ignores_other_groups():
     placed = [allocation("a1", 1, task_group="other")]
     asked = constraint(RACK, "distinct_property")
 
@@ -219,14 +223,14 @@ def test_distinct_property_of_a_group_counts_the_group():
     assert distinct_refusal(asked, level="job", on=2, placed=placed) is not None
 
 
-def test_an_allocation_on_a_node_that_is_gone_shares_nothing():
+def test_distinct_property_ignores_an_allocation_on_a_purged_node():
     asked = constraint(RACK, "distinct_property")
 
     assert distinct_refusal(asked, placed=[allocation("a1", 9)]) is None
 
 
 @pytest.mark.parametrize("asked", [HOSTS, constraint(RACK, "distinct_property"), LINUX])
-def test_whether_others_matter_is_known(asked):
+def test_only_distinct_constraints_depend_on_other_allocations(asked):
     wanted = group(constraints=(asked,))
 
     assert Distinct(job(wanted), wanted).is_asked is (asked != LINUX)

@@ -97,7 +97,7 @@ def test_the_list_that_was_used_least_recently_is_dropped(monkeypatch, looked_at
 
 
 @pytest.mark.parametrize(("bound", "size"), [("SURVEYS", 2), ("CHECKS", 5)])
-def test_surveys_are_bounded(monkeypatch, bound, size):
+def test_the_cache_of_feasibility_surveys_is_bounded(monkeypatch, bound, size):
     monkeypatch.setattr(module, f"{bound}_KEPT_MAX", size)
     state, fleet = state_of([node(1), node(2)]), FleetCache()
 
@@ -194,7 +194,9 @@ def assert_is_true_of(state, of, ready, findings):
     st.lists(st.tuples(st.integers(1, 5), st.none() | nodes), min_size=4, max_size=10),
     st.randoms(use_true_random=True),
 )
-def test_evaluations_at_different_indexes_may_take_turns(writes, rng):
+def test_the_cache_is_right_for_interleaved_evaluations_at_different_indexes(
+    writes, rng
+):
     state, fleet, waiting = new_state(), FleetCache(), []
     for number, record in writes:
         write(state, number, record)
@@ -238,7 +240,7 @@ def test_the_least_recently_used_survey_goes_first(monkeypatch, limit):
 
 
 @pytest.mark.slow
-def test_what_one_search_remembers_changes_no_other_search():
+def test_results_cached_by_one_search_change_no_other_search():
     """Each job differs from the first in one thing that a node's fit or score depends on."""
     port = NetworkResource(ip="10.0.0.1", reserved_ports=[Port(label="http", value=80)])
     nodes = [node(number, meta={"rack": f"r{number % 2}"}) for number in (1, 2, 3)]
@@ -291,7 +293,7 @@ def test_no_score_is_remembered_across_a_change_of_the_algorithm():
     ],
     ids=["cores", "devices"],
 )
-def test_cores_and_devices_are_looked_at_in_each_search(machine, jobs):
+def test_core_and_device_assignments_are_not_reused_from_the_cache(machine, jobs):
     state, fleet = devices.running(nodes=[machine]).state, FleetCache()
 
     for wanted in jobs:

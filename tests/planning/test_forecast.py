@@ -148,7 +148,7 @@ def test_a_stopped_job_has_no_rollout(four):
     assert foretold(four, replace(service("new"), stop=True)) == {}
 
 
-def test_allocations_that_never_ran_are_replaced_first_and_nothing_is_stable():
+def test_a_forecast_replaces_pending_allocations_first_and_has_no_stable_version():
     def plain(command):
         return replace(service(command, 5), explicit_update=False)
 
@@ -187,7 +187,7 @@ def test_canaries_are_promoted_automatically_only_if_all_groups_say_so(
     assert steps[1] == ("promote", 1, text)
 
 
-def test_a_version_that_fits_in_part_or_nowhere_is_a_risk(four):
+def test_a_forecast_warns_of_a_version_that_fits_only_partly_or_nowhere(four):
     nowhere = (Constraint(l_target="${node.class}", operand="=", r_target="none"),)
 
     ruled_out = foretold(four, with_group(service("new"), constraints=nowhere))
@@ -208,7 +208,7 @@ def test_a_version_that_fits_in_part_or_nowhere_is_a_risk(four):
         ("job", False, 0, False),
     ],
 )
-def test_a_drain_is_a_risk_to_a_paced_group_that_it_moves(
+def test_a_forecast_warns_of_a_drain_that_is_moving_the_updated_group(
     job_id, has_ended, max_parallel, is_moved
 ):
     cluster = Rolling().add(roomy(1)).register(replace(service(count=1), id=job_id))

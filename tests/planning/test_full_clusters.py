@@ -84,7 +84,7 @@ def test_an_update_that_has_outgrown_its_node_waits_and_is_counted():
     assert blocked.failed_tg_allocs["g"].coalesced_failures == 1
 
 
-def test_an_update_that_has_to_wait_leaves_its_room_to_no_other():
+def test_a_blocked_update_does_not_give_its_allocations_room_to_another():
     cluster = Doubting().add(roomy(0, 100)).register(job("old", **BATCH)).rest()
     cluster.add(roomy(1, 200)).rest().set_eligibility(0, "ineligible")
 
@@ -104,7 +104,7 @@ def first_failure(cluster):
 
 
 @pytest.mark.parametrize(("closed", "count", "more"), [(0, 3, 0), (1, 3, 1), (0, 4, 1)])
-def test_only_what_is_not_placed_counts_as_a_further_failure(closed, count, more):
+def test_coalesced_failures_count_only_unplaced_allocations(closed, count, more):
     cluster = filled(100, 100, 100, **BATCH).set_eligibility(closed, "ineligible")
 
     cluster.register(job("new", Count=count, **BATCH))

@@ -87,7 +87,7 @@ def drawn(seed, advice=""):
 
 
 @pytest.mark.slow
-def test_the_verdict_is_what_the_drain_does_and_the_advice_helps():
+def test_a_previewed_gap_matches_the_real_drain_and_its_advice_works():
     seen = set()
     for seed in range(sweeps.size(120, 40)):
         cluster, strategy, numbers, rng = drawn(seed)
@@ -210,7 +210,7 @@ START_FIRST = "start replacements first (-start-first)."
         ),
     ],
 )
-def test_a_gap_has_its_size_and_all_that_would_help(
+def test_a_previewed_gap_has_its_instance_counts_and_complete_advice(
     cluster, strategy, before, least, advice
 ):
     said = verdict(cluster(), strategy)
@@ -218,7 +218,7 @@ def test_a_gap_has_its_size_and_all_that_would_help(
     assert said[1:5] == ("fewer" if least else "outage", before, least, advice)
 
 
-def test_a_distinct_property_does_not_make_the_advice_false():
+def test_the_advice_to_start_first_holds_with_a_distinct_property():
     cluster = Moving(web(constraints=(ONE_A_DATACENTER,)))
 
     assert verdict(cluster, HOUR).advice == f"To avoid it: {START_FIRST}"
@@ -249,7 +249,7 @@ def test_only_services_are_advised_to_start_first(kind, strategy, expected):
     assert said[1:5] == expected
 
 
-def test_a_preview_that_was_given_up_promises_nothing():
+def test_an_abandoned_preview_reports_an_unknown_gap_and_no_advice():
     said = verdict(Moving(web(count=2)), LOST, work_max=1)
 
     assert (said.gap, said.advice) == ("unknown", "")
@@ -258,7 +258,9 @@ def test_a_preview_that_was_given_up_promises_nothing():
 @pytest.mark.sweep
 @pytest.mark.parametrize("parallel", [1, 2, 3])
 @pytest.mark.parametrize(("strategy", "gap"), [(HOUR, "fewer"), (FIRST, "none")])
-def test_nodes_in_turn_open_again_and_wait_for_room(parallel, strategy, gap):
+def test_a_roll_preview_reopens_drained_nodes_and_waits_for_room(
+    parallel, strategy, gap
+):
     cluster = Moving(web(count=2), others=2)
     start = private_copy(cluster.state), cluster.index, cluster.now_ns
     keys = [cluster.key(number) for number in range(3)]
@@ -269,7 +271,9 @@ def test_nodes_in_turn_open_again_and_wait_for_room(parallel, strategy, gap):
 
 
 @pytest.mark.parametrize(("work_max", "gaps"), [(100_000, "ab"), (TURN_WORK_MIN, "a")])
-def test_a_roll_keeps_the_verdict_and_the_homeless_work_of_each_turn(work_max, gaps):
+def test_a_roll_preview_keeps_the_gap_and_the_unplaced_work_of_each_turn(
+    work_max, gaps
+):
     cluster = cluster_of(200).register(sized("a", 1, 200)).rest()
     cluster.add(roomy(2, 300)).register(sized("b", 1, 300)).rest()
     start = private_copy(cluster.state), cluster.index, cluster.now_ns

@@ -51,7 +51,7 @@ def log():
     return log
 
 
-def test_what_has_ended_an_hour_ago_goes(log):
+def test_an_ended_allocation_is_collected_after_an_hour(log):
     assert planned(log, HOUR_NS - 1) is None
     command = collected(log, HOUR_NS)
 
@@ -65,7 +65,7 @@ def test_what_has_ended_an_hour_ago_goes(log):
     ("is_marked", "is_held", "is_wanted"),
     [(True, True, True), (False, True, True), (True, False, True), (True, True, False)],
 )
-def test_wanted_work_that_has_left_a_node_stays_while_that_is_held(
+def test_a_migrated_allocation_of_a_live_job_is_kept_while_its_node_is_held(
     log, is_marked, is_held, is_wanted
 ):
     if is_marked:
@@ -98,7 +98,7 @@ def over(log):
     log.end()
 
 
-def test_a_job_that_is_over_goes_after_four_hours(log):
+def test_a_dead_job_is_collected_after_four_hours(log):
     over(log)
     collected(log, HOUR_NS + MINUTE_NS)
     assert log.state.job(WEB) is not None
@@ -112,7 +112,7 @@ def test_a_job_that_is_over_goes_after_four_hours(log):
     assert planned(log, 5 * HOUR_NS) is None
 
 
-def test_what_a_batch_job_has_done_goes_with_it():
+def test_a_batch_jobs_allocations_and_evaluations_are_collected_with_the_job():
     log = WorkLog(register_job(job(type=JobType.BATCH)))
     log.place(placement("a-1"))
     log.accept(report(reported("a-1", "complete")))
@@ -125,7 +125,7 @@ def test_what_a_batch_job_has_done_goes_with_it():
     assert log.state.evaluations == {}
 
 
-def test_a_node_goes_after_a_day():
+def test_a_down_node_is_collected_after_a_day():
     log = WorkLog()
     log.accept(status(NodeStatus.DOWN))
     assert planned(log, 24 * HOUR_NS - MINUTE_NS) is None
@@ -135,7 +135,7 @@ def test_a_node_goes_after_a_day():
     assert log.state.node_keys == [N2]
 
 
-def test_a_batch_has_its_limit(log):
+def test_a_gc_batch_holds_at_most_its_limit_of_records(log):
     over(log)
     count = len(log.state.allocations) + len(log.state.evaluations) + 1
 
@@ -168,7 +168,7 @@ def test_a_batch_of_jobs_with_long_names_is_smaller():
     assert max(sizes) < 2_100_000
 
 
-def test_what_looked_at_a_batch_job_goes_after_a_day_but_its_work_stays():
+def test_a_live_batch_jobs_old_evaluations_are_collected_but_not_its_allocations():
     """Else each node that comes or goes leaves an evaluation, for as long as it runs."""
     log = WorkLog(register_job(job(type=JobType.BATCH)))
     log.place(placement("a-1"))
@@ -185,7 +185,7 @@ def test_what_looked_at_a_batch_job_goes_after_a_day_but_its_work_stays():
     assert sorted(log.state.allocations) == ["a-1"]
 
 
-def test_whoever_does_not_look_at_ages_takes_even_what_is_to_end_later(log):
+def test_forced_gc_collects_a_job_whose_end_time_is_in_the_future(log):
     over(log)
 
     assert planned(log, -HOUR_NS) is None
@@ -195,7 +195,7 @@ def test_whoever_does_not_look_at_ages_takes_even_what_is_to_end_later(log):
     assert [seen.key for seen in command.jobs] == [WEB]
 
 
-def test_a_full_batch_is_not_looked_for_any_further(log, monkeypatch):
+def test_the_scan_for_garbage_stops_when_the_batch_is_full(log, monkeypatch):
     over(log)
     looked = []
     monkeypatch.setattr(
@@ -209,7 +209,9 @@ def test_a_full_batch_is_not_looked_for_any_further(log, monkeypatch):
 
 
 @pytest.mark.parametrize("is_purged", [False, True])
-def test_the_evaluations_of_a_batch_job_that_is_gone_do_not_stay_for_a_day(is_purged):
+def test_evaluations_of_a_dead_or_purged_batch_job_are_collected_within_hours(
+    is_purged,
+):
     log = WorkLog(register_job(job(type=JobType.BATCH)))
     log.end()
     if is_purged:

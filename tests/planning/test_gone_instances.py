@@ -55,7 +55,7 @@ def predecessors(cluster):
 @pytest.mark.sweep
 @pytest.mark.parametrize("second", [drained, lost])
 @pytest.mark.parametrize("first", [drained, lost])
-def test_a_number_that_still_ran_at_a_scale_down_wins(first, second):
+def test_the_index_that_still_ran_at_a_scale_down_is_the_one_replaced(first, second):
     cluster = spread_over(1, 1, **STICKY)
     (staying,) = cluster.on(2)
     scale_down_and_update(first(cluster, 1))
@@ -66,7 +66,7 @@ def test_a_number_that_still_ran_at_a_scale_down_wins(first, second):
 
 
 @pytest.mark.parametrize("order", [(1, 2), (2, 1)])
-def test_of_numbers_that_ended_before_a_scale_down_the_lowest_wins(order):
+def test_the_lowest_index_is_kept_if_all_ended_before_a_scale_down(order):
     cluster = spread_over(1, 1, **STICKY)
     cluster.register(job(Count=2, user="new", **STICKY))
     drained(cluster, order[0]).register(replace(cluster.job, priority=60)).rest()
@@ -77,7 +77,7 @@ def test_of_numbers_that_ended_before_a_scale_down_the_lowest_wins(order):
     assert numbers(cluster) == [0]
 
 
-def test_of_numbers_that_ended_before_a_scale_down_a_later_version_wins():
+def test_the_index_with_the_later_version_is_kept_if_all_ended_before_a_scale_down():
     cluster = spread_over(1, 1, **STICKY)
     (updated,) = cluster.on(2)
     drained(cluster, 1).register(replace(cluster.job, priority=60)).rest()
@@ -88,7 +88,7 @@ def test_of_numbers_that_ended_before_a_scale_down_a_later_version_wins():
     assert predecessors(cluster) == [updated.id]
 
 
-def test_a_number_that_was_lost_after_a_scale_down_wins_when_its_node_returns():
+def test_an_index_lost_after_a_scale_down_is_replaced_when_its_node_returns():
     cluster = spread_over(1, 1, **STICKY)
     (staying,) = cluster.on(2)
     lost(scale_down_and_update(drained(cluster, 1)), 2)
@@ -99,7 +99,7 @@ def test_a_number_that_was_lost_after_a_scale_down_wins_when_its_node_returns():
     assert predecessors(cluster) == [staying.id]
 
 
-def test_a_later_silence_of_its_node_does_not_bring_back_a_number_that_was_scaled_away():
+def test_a_second_loss_of_its_node_does_not_revive_a_scaled_away_index():
     cluster = spread_over(1, 1, **STICKY)
     (staying,) = cluster.on(2)
     drained(scale_down_and_update(lost(cluster, 1)), 2)
@@ -109,7 +109,7 @@ def test_a_later_silence_of_its_node_does_not_bring_back_a_number_that_was_scale
     assert predecessors(cluster) == [staying.id]
 
 
-def test_a_number_that_was_scaled_away_does_not_come_back_with_its_node():
+def test_a_scaled_away_index_does_not_come_back_with_its_node():
     cluster = spread_over(1, 1, **STICKY)
     (staying,) = cluster.on(2)
     drained(scale_down_and_update(lost(cluster, 1)), 2)
@@ -119,7 +119,7 @@ def test_a_number_that_was_scaled_away_does_not_come_back_with_its_node():
     assert predecessors(cluster) == [staying.id]
 
 
-def test_the_loss_of_work_that_no_node_takes_back_is_dated_after_a_return_too():
+def test_an_index_with_lost_after_0_is_still_the_one_kept_when_its_node_returns():
     cluster = spread_over(1, 1, **STICKY, Disconnect={"LostAfter": 0})
     (staying,) = cluster.on(2)
     scale_down_and_update(drained(cluster, 1), Disconnect={"LostAfter": 0})
@@ -129,7 +129,7 @@ def test_the_loss_of_work_that_no_node_takes_back_is_dated_after_a_return_too():
     assert predecessors(cluster) == [staying.id]
 
 
-def test_a_drain_after_a_return_is_dated():
+def test_an_index_drained_after_its_node_returned_is_still_the_one_kept():
     cluster = returned(lost(spread_over(1, 1, **STICKY), 2), 2)
     (staying,) = cluster.on(2)
     scale_down_and_update(drained(cluster, 1))
@@ -139,7 +139,7 @@ def test_a_drain_after_a_return_is_dated():
     assert predecessors(cluster) == [staying.id]
 
 
-def test_a_number_that_was_lost_with_the_scale_down_does_not_end_the_fence_of_the_other():
+def test_an_index_lost_in_a_scale_down_does_not_shorten_the_kept_ones_stop_wait():
     cluster = spread_over(1, 1, **STICKY, **FENCED)
     (staying,) = cluster.on(2)
     scale(cluster.lose(1), 1).after(60)
@@ -171,7 +171,7 @@ def original_and_copy(**fields):
 
 
 @pytest.mark.parametrize("has_canary", [False, True])
-def test_a_returned_original_that_was_stopped_after_its_copy_is_the_instance(
+def test_a_returned_original_that_stopped_after_its_copy_is_the_predecessor(
     has_canary,
 ):
     fields = CANARY if has_canary else {}
@@ -186,7 +186,7 @@ def test_a_returned_original_that_was_stopped_after_its_copy_is_the_instance(
     assert predecessors(cluster) == [original.id]
 
 
-def test_an_original_that_never_returns_leaves_the_instance_to_its_copy():
+def test_the_copy_is_the_predecessor_if_the_original_never_returns():
     cluster, _, copy = original_and_copy()
 
     drained(cluster, 2).after(7200).set_eligibility(2, "eligible").rest()
@@ -212,13 +212,15 @@ def lost_and_stored(*, has_returned, **fields):
 @pytest.mark.parametrize(
     ("has_returned", "fields"), [(False, {}), (True, {"Disconnect": {"LostAfter": 0}})]
 )
-def test_a_loss_that_was_not_written_again_is_dated_by_its_plan(has_returned, fields):
+def test_a_lost_allocation_that_was_not_rewritten_ran_until_its_plans_index(
+    has_returned, fields
+):
     cluster, one = lost_and_stored(has_returned=has_returned, **fields)
 
     assert inputs_of(cluster).ran_until(one).entry_index == one.alloc_modify_index
 
 
-def test_a_rewritten_loss_is_dated_by_its_start_if_the_node_has_no_events():
+def test_a_rewritten_lost_allocation_ends_at_its_create_index_without_node_events():
     cluster, one = lost_and_stored(has_returned=True)
     node = cluster.state.nodes[one.node_key]
 
@@ -227,7 +229,7 @@ def test_a_rewritten_loss_is_dated_by_its_start_if_the_node_has_no_events():
     assert inputs_of(cluster).ran_until(one).entry_index == one.create_index
 
 
-def test_an_unknown_original_comes_before_its_copy_even_if_that_has_gone():
+def test_an_unknown_original_is_ordered_before_its_copy_even_if_the_copy_ended():
     cluster, original, copy = original_and_copy()
 
     ordered = finish(in_succession(inputs_of(drained(cluster, 2))))
@@ -235,7 +237,7 @@ def test_an_unknown_original_comes_before_its_copy_even_if_that_has_gone():
     assert [one.id for one in ordered] == [original.id, copy.id]
 
 
-def test_a_name_that_has_had_no_disconnect_is_ordered_by_creation():
+def test_allocations_of_a_name_without_a_disconnect_are_ordered_by_creation():
     cluster, original, copy = original_and_copy()
     older = replace(copy, id="older", name="other", create_index=1)
     newer = replace(older, id="newer", create_index=2, client_status="failed")
@@ -245,7 +247,7 @@ def test_a_name_that_has_had_no_disconnect_is_ordered_by_creation():
     assert finish(in_succession(inputs))[:2] == [older, newer]
 
 
-def test_a_canary_does_not_take_the_number_of_a_gone_instance_of_its_own_version():
+def test_a_canary_does_not_take_the_index_of_a_gone_instance_of_its_own_version():
     new = job(Count=2, user="new", **CANARY)
     cluster = running(job(Count=2, **CANARY), 1).register(new).rest()
     cluster.set_eligibility(1, "ineligible").ask(PromoteDeployment, is_all=True)

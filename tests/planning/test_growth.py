@@ -181,7 +181,7 @@ def measured():
         "placing a system job",
     ],
 )
-def test_moving_a_whole_job_grows_with_the_job_but_no_step_does(measured, name):
+def test_whole_job_changes_cost_linear_time_in_steps_of_constant_size(measured, name):
     small, large = measured
 
     assert large.costs[name] < 1.25 * GROWTH * small.costs[name]
@@ -199,7 +199,7 @@ def test_moving_a_whole_job_grows_with_the_job_but_no_step_does(measured, name):
         "a new node for a system job",
     ],
 )
-def test_moving_a_few_costs_the_same_in_a_larger_job(measured, name):
+def test_a_small_change_costs_the_same_in_a_larger_job(measured, name):
     small, large = measured
 
     assert large.costs[name] < 1.25 * small.costs[name]

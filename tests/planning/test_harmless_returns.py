@@ -36,7 +36,7 @@ NEW = "10.0.0.2"
 
 
 @around(HARMLESS_RETURNS_VERSION)
-def test_a_service_that_lacks_nothing_takes_nothing_back(version, is_new):
+def test_a_service_at_its_count_takes_no_lost_allocation_back(version, is_new):
     cluster = spread_over(1, 1)
     set_version(cluster.state, version)
     scale(cluster.lose(1).rest(), 1)
@@ -81,14 +81,14 @@ def test_scaling_down_and_up_starts_no_second_copy_of_an_unknown_instance(fields
     assert [one.index for one in cluster.started() if not one.is_unknown] == [1]
 
 
-def test_batch_work_in_a_doubt_is_scaled_down_by_its_number():
+def test_batch_work_in_a_doubt_is_scaled_down_by_index():
     cluster = scale(spread_over(1, 1, **BATCH).cut(1).rest(), 1)
 
     assert numbers(cluster) == [0]
 
 
 @pytest.mark.parametrize(("first", "second"), [(1, 2), (2, 1)])
-def test_the_first_node_to_return_fills_the_lack_whatever_the_number(first, second):
+def test_the_first_node_to_return_keeps_its_instance_whatever_the_index(first, second):
     cluster = scale(spread_over(1, 1).lose(1, 2).rest(), 1)
 
     cluster.set_status(first, NodeStatus.INITIALIZING).lead()
@@ -97,7 +97,7 @@ def test_the_first_node_to_return_fills_the_lack_whatever_the_number(first, seco
     assert numbers(cluster) == [first - 1]
 
 
-def test_an_instance_that_was_replaced_under_another_number_stays_lost():
+def test_an_instance_that_was_replaced_under_another_index_stays_lost():
     cluster = scale(spread_over(1, 1).lose(1, 2).rest(), 1)
     cluster.add(roomy(3)).rest()
 
@@ -107,7 +107,9 @@ def test_an_instance_that_was_replaced_under_another_number_stays_lost():
 
 
 @pytest.mark.parametrize(("count", "left"), [(1, [0]), (2, [0, 1])])
-def test_batch_work_is_taken_back_by_its_number(count, left):
+def test_lost_batch_work_is_taken_back_only_if_its_index_is_within_the_count(
+    count, left
+):
     cluster = scale(spread_over(2, 1, **BATCH).lose(1).rest(), count)
 
     assert numbers(cluster.back(1).rest()) == left
@@ -132,7 +134,7 @@ def without_the_first(count, **fields):
 @pytest.mark.parametrize(
     ("block", "user"), [({}, ""), ({}, "new"), (FENCED, ""), (PATIENT, "")]
 )
-def test_an_instance_that_outlasted_a_lower_number_keeps_its_disk(
+def test_an_instance_that_outlasted_a_lower_index_keeps_its_disk(
     monkeypatch, roster_min, count, block, user
 ):
     monkeypatch.setattr(roster, "ROSTER_ALLOCATIONS_MIN", roster_min)
@@ -148,21 +150,21 @@ def test_an_instance_that_outlasted_a_lower_number_keeps_its_disk(
     assert old.id in (new.id, new.previous_allocation)
 
 
-def test_a_single_writer_with_a_number_above_the_count_is_waited_for():
+def test_a_single_writer_with_an_index_above_the_count_is_waited_for():
     cluster = without_the_first(1, **FENCED)
 
     assert not cluster.lose(2).lead().live()
     assert numbers(cluster.after(60)) == [1]
 
 
-def test_a_failed_instance_does_not_fill_the_lack():
+def test_a_lost_instance_is_taken_back_if_the_other_instance_has_failed():
     cluster = scale(spread_over(1, 1).lose(1).rest(), 1)
     cluster.fail(*cluster.live()).lead()
 
     assert numbers(cluster.back(1).rest()) == [0]
 
 
-def test_an_instance_of_another_group_does_not_fill_the_lack():
+def test_a_lost_instance_is_taken_back_whatever_other_groups_run():
     cluster = spread_over(2)
     (group,) = cluster.job.task_groups
     other = replace(group, name="other")
@@ -182,7 +184,7 @@ def test_an_unknown_replacement_does_not_make_another_instance_surplus():
     assert [one.is_unknown for one in cluster.on(2)] == [True]
 
 
-def test_an_instance_gets_its_successor_beside_one_that_was_replaced_earlier():
+def test_a_second_unknown_instance_is_replaced_like_the_first():
     cluster = spread_over(1, 1).add(roomy(3)).cut(1).rest()
 
     (second,) = cluster.cut(2).rest().on(2)
@@ -190,7 +192,7 @@ def test_an_instance_gets_its_successor_beside_one_that_was_replaced_earlier():
     assert second.next_allocation in {one.id for one in cluster.on(3)}
 
 
-def test_an_instance_on_another_silent_node_does_not_fill_the_lack():
+def test_a_lost_instance_is_taken_back_while_another_is_on_a_silent_node():
     cluster = spread_over(1, 1, 1, **PATIENT).lose(1).rest().after(60)
     scale(cluster.lose(2).rest(), 2)
 
@@ -200,7 +202,7 @@ def test_an_instance_on_another_silent_node_does_not_fill_the_lack():
     assert numbers(cluster) == [0, 2]
 
 
-def test_an_unknown_instance_gets_the_successor_before_one_whose_replacement_is_lost():
+def test_an_unreplaced_unknown_instance_is_replaced_before_one_with_a_lost_copy():
     cluster = spread_over(1, 1, 1).add(roomy(4)).cut(1).rest()
     scale(cluster.lose(4).cut(2).rest(), 2)
 
@@ -240,7 +242,9 @@ def test_work_on_an_address_that_is_gone_is_replaced_at_once(silence, fields):
 
 
 @around(HARMLESS_RETURNS_VERSION)
-def test_an_address_that_is_gone_counts_from_its_version_on(version, is_new):
+def test_work_on_a_vanished_address_stays_lost_from_the_new_state_version_on(
+    version, is_new
+):
     cluster = listening()
     set_version(cluster.state, version)
 
@@ -250,7 +254,9 @@ def test_an_address_that_is_gone_counts_from_its_version_on(version, is_new):
 
 
 @around(HARMLESS_RETURNS_VERSION)
-def test_doubted_work_leaves_an_old_address_from_its_version_on(version, is_new):
+def test_doubted_work_migrates_off_an_old_address_from_the_new_state_version_on(
+    version, is_new
+):
     cluster = listening()
     set_version(cluster.state, version)
 
@@ -260,7 +266,7 @@ def test_doubted_work_leaves_an_old_address_from_its_version_on(version, is_new)
 
 
 @pytest.mark.parametrize("silence", ["lose", "cut"])
-def test_work_runs_on_if_its_address_is_still_one_of_the_node(silence):
+def test_work_runs_on_if_the_node_still_has_its_address(silence):
     cluster = getattr(listening(), silence)(1).rest()
 
     assert cluster.add(machine(NEW, OLD)).back(1).rest().statuses() == ["running"]

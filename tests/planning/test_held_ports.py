@@ -78,7 +78,7 @@ def test_before_the_upgrade_nothing_is_planned_that_older_servers_would_reject()
 
 
 @pytest.mark.parametrize("cpu", [100, 800], ids=["with room", "overcommitted"])
-def test_a_handover_turns_no_update_in_place_into_a_restart(cpu):
+def test_a_port_handover_turns_no_in_place_update_into_a_restart(cpu):
     cluster = handing_over(job("other", network=DYNAMIC), cpu=cpu)
     before = {
         one.id: one.job_version + 1 for one in cluster.live() + cluster.live(OTHER)

@@ -138,11 +138,11 @@ def test_a_static_port_is_given_once_for_each_host_network():
         ({"Mode": "bridge"}, "missing network"),
     ],
 )
-def test_a_network_that_the_node_cannot_give_is_named(network, reason):
+def test_a_network_that_cannot_be_assigned_is_reported_with_its_reason(network, reason):
     assert reasons(run(machine(), **network)) == {reason}
 
 
-def test_a_node_that_lists_no_host_networks_takes_any():
+def test_a_node_that_lists_no_host_networks_accepts_any_host_network():
     node = roomy(1, node_resources=fleets.node().node_resources)
 
     cluster = run(node, Mode="bridge", ReservedPorts=[PUBLIC | {"Value": 80}])
@@ -180,7 +180,7 @@ def test_an_in_place_update_keeps_the_ports():
         ({"Hook": "poststart"}, 400),
     ],
 )
-def test_only_tasks_that_run_at_the_same_time_add_up(lifecycle, cpu):
+def test_resources_add_up_only_for_tasks_that_run_at_the_same_time(lifecycle, cpu):
     tasks = [task(), task("other", Lifecycle=lifecycle, Resources={"CPU": 300})]
 
     cluster = (
@@ -205,7 +205,9 @@ def test_only_tasks_that_run_at_the_same_time_add_up(lifecycle, cpu):
         ({"Scaling": {"Max": 9}, "MaxClientDisconnect": 5}, False),
     ],
 )
-def test_what_an_agent_reads_only_at_the_start_is_destructive(change, expected):
+def test_changing_a_field_that_agents_read_only_at_start_is_destructive(
+    change, expected
+):
     group = {"Networks": [{"DynamicPorts": [HTTP]}]}
 
     assert is_destructive(job(**group), job(**group | change), "g") is expected

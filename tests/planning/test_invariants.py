@@ -172,7 +172,7 @@ def fresh(version):
 @settings(max_examples=400, deadline=None)
 @example(LATEST_VERSION, [settling, failing(0), settling, failing(0)], 1)
 @given(versions, st.lists(steps, max_size=25), st.sampled_from([1, 256]))
-def test_whatever_happens(version, history, placements_max):
+def test_planning_invariants_hold_after_any_history(version, history, placements_max):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("nodestate.planning.plan.PLACEMENTS_MAX", placements_max)
         patch.setattr("nodestate.planning.plan.STOPS_MAX", placements_max)
@@ -189,7 +189,7 @@ def test_whatever_happens(version, history, placements_max):
 @pytest.mark.sweep
 @settings(max_examples=100, deadline=None)
 @given(versions, st.lists(steps, max_size=20))
-def test_at_rest_nothing_is_written(version, history):
+def test_reevaluating_blocked_evaluations_at_rest_writes_nothing(version, history):
     """This also holds for a new leader, which tries each blocked evaluation again."""
     cluster = fresh(version)
     for step in history:
@@ -221,7 +221,7 @@ def look_at_what_waits(cluster):
     drained=st.sets(numbers, min_size=1, max_size=2),
     deadline_s=st.sampled_from([-1, 600, 0]),
 )
-def test_with_room_and_agents_every_drain_ends_and_leaves_nothing(
+def test_every_drain_ends_and_empties_its_node_if_the_cluster_has_room(
     version, history, drained, deadline_s
 ):
     cluster = fresh(version)

@@ -59,7 +59,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_the_judgement_of_a_missed_heartbeat(name):
+def test_a_missed_heartbeat_is_judged_by_the_silence_of_the_other_nodes(name):
     silent, others, expected = CASES[name]
 
     assert judge(silent, others, NOW_S) is expected
@@ -78,7 +78,9 @@ def test_the_judgement_of_a_missed_heartbeat(name):
         (fleet(doubted=1, heard=2), False),
     ],
 )
-def test_a_cut_is_the_recent_silence_of_most_nodes_and_of_two(silence, expected):
+def test_a_partition_is_assumed_if_most_nodes_and_at_least_two_just_fell_silent(
+    silence, expected
+):
     assert is_cut(silence, NOW_S) is expected
 
 

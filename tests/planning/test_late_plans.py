@@ -123,7 +123,7 @@ def replacement(cluster, kind):
 @pytest.mark.parametrize("begin", [first_run, update_in_place, replacement])
 @pytest.mark.parametrize("kind", ["system", "sysbatch", "service", "batch"])
 @pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
-def test_a_nodes_change_behind_a_plan_ends_as_it_would_before_or_after_the_plan(
+def test_a_node_change_that_races_a_plan_ends_as_if_it_came_before_or_after(
     new_cluster, change, kind, begin
 ):
     before, behind, after = clusters = [new_cluster() for _ in range(3)]
@@ -195,7 +195,7 @@ def test_a_plan_with_a_dropped_part_begins_its_deployment_unless_all_at_once(
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_writes_that_do_not_matter_cost_no_plan_and_no_evaluation(kind):
+def test_an_irrelevant_node_write_causes_no_second_plan_or_evaluation(kind):
     cluster = Racing()
     cluster.is_busy = True
     first_run(cluster, kind)
@@ -218,7 +218,7 @@ def test_writes_that_do_not_matter_cost_no_plan_and_no_evaluation(kind):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_node_whose_metadata_changes_behind_every_plan_gets_its_work(kind):
+def test_a_node_whose_metadata_change_races_every_plan_gets_its_work(kind):
     def write(cluster):
         cluster.change_node(1, meta={"rack": "a", "load": str(cluster.index)})
 
@@ -234,7 +234,7 @@ def test_a_node_whose_metadata_changes_behind_every_plan_gets_its_work(kind):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_node_whose_address_changes_behind_every_plan_gets_its_work(kind):
+def test_a_node_whose_address_change_races_every_plan_gets_its_work(kind):
     cluster = Racing()
     first_run(cluster, kind)
     cluster.behind = [lambda x: x.add(machine(1, f"10.0.0.{x.index}"))] * 20
@@ -244,7 +244,7 @@ def test_a_node_whose_address_changes_behind_every_plan_gets_its_work(kind):
 
 
 @pytest.mark.parametrize("kind", ["system", "sysbatch"])
-def test_a_node_that_leaves_its_datacenter_behind_many_plans_fails_no_evaluation(kind):
+def test_a_datacenter_change_that_races_many_plans_fails_no_evaluation(kind):
     cluster = Racing()
     first_run(cluster, kind)
     (evaluation,) = cluster.pending()
@@ -259,7 +259,7 @@ def test_a_node_that_leaves_its_datacenter_behind_many_plans_fails_no_evaluation
     assert not cluster.live()
 
 
-def test_a_write_and_one_real_conflict_do_not_fail_batch_work(new_cluster):
+def test_a_racing_node_write_and_one_real_conflict_do_not_fail_batch_work(new_cluster):
     cluster = new_cluster().add(machine(1)).register(choosy("batch"))
     cluster.behind = [lambda x: x.set_eligibility(1, "ineligible").add(machine(2))]
 
@@ -311,7 +311,7 @@ def having_lost_a_canary(cluster):
     ids=["lost", "canary", "lost canary", "in doubt", "only suspected"],
 )
 @pytest.mark.parametrize(("version", "count"), [(LATEST_VERSION, 0), (OLDER, 1)])
-def test_a_node_that_returns_behind_a_plan_waits_for_the_other_silent_nodes(
+def test_a_node_that_returns_during_planning_gets_no_lost_work_for_30_s(
     new_cluster, begin, change, version, count
 ):
     cluster = new_cluster(version)
@@ -324,7 +324,7 @@ def test_a_node_that_returns_behind_a_plan_waits_for_the_other_silent_nodes(
     assert not cluster.evaluations("failed")
 
 
-def test_a_node_that_returns_behind_a_plan_gets_new_work_at_once(new_cluster):
+def test_a_node_that_returns_during_planning_gets_new_work_at_once(new_cluster):
     cluster = new_cluster().add(roomy(1), roomy(2)).lose(1).register(job())
     cluster.behind = [falls_silent_and_returns]
 
@@ -361,7 +361,7 @@ def ends(number, how="fail"):
 
 
 @pytest.mark.parametrize(("version", "count"), [(LATEST_VERSION, 1), (OLDER, 0)])
-def test_a_service_is_placed_anew_if_its_instance_fails_behind_a_scale_down(
+def test_an_instance_whose_failure_races_a_scale_down_is_replaced(
     new_cluster, version, count
 ):
     cluster = new_cluster(version).add(roomy(1))
@@ -374,7 +374,7 @@ def test_a_service_is_placed_anew_if_its_instance_fails_behind_a_scale_down(
 @pytest.mark.parametrize("is_all_at_once", [False, True])
 @pytest.mark.parametrize("how", ["fail", "complete"])
 @pytest.mark.parametrize("kind", KINDS)
-def test_work_that_ends_behind_its_update_is_left_to_no_later_evaluation(
+def test_work_whose_end_races_its_update_is_handled_by_the_same_evaluation(
     new_cluster, kind, how, is_all_at_once
 ):
     policy = NO_ATTEMPTS if kind in {"service", "batch"} else {}
@@ -407,7 +407,7 @@ def test_a_missed_update_and_one_real_conflict_do_not_fail_batch_work(
 
 
 @pytest.mark.parametrize("version", [LATEST_VERSION, OLDER])
-def test_batch_work_that_fails_behind_its_update_runs_again(version):
+def test_batch_work_whose_failure_races_its_update_runs_again(version):
     wanted = job("batch", **NO_ATTEMPTS)
     cluster = Racing(new_state(version=version)).add(roomy(1)).register(wanted).rest()
     cluster.register(replace(wanted, priority=70))

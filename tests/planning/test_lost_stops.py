@@ -45,7 +45,7 @@ def test_the_work_of_a_stopped_job_is_not_taken_back_after_a_run(
     assert stopped.id not in {one.id for one in cluster.live()}
 
 
-def test_the_work_of_a_job_that_was_stopped_just_after_a_silence_is_not_needed():
+def test_lost_work_of_a_job_stopped_just_after_the_loss_is_marked_not_needed():
     cluster = running(job(), 1)
     (stopped,) = cluster.live()
 
@@ -55,7 +55,7 @@ def test_the_work_of_a_job_that_was_stopped_just_after_a_silence_is_not_needed()
 
 
 @pytest.mark.parametrize("fields", [STATELESS, PATIENT, BATCH])
-def test_an_instance_that_is_lost_as_it_is_scaled_away_is_not_needed(fields):
+def test_an_instance_lost_during_its_scale_down_is_marked_not_needed(fields):
     cluster = spread_over(1, 1, **fields)
     (surplus,) = cluster.on(2)
 
@@ -64,7 +64,7 @@ def test_an_instance_that_is_lost_as_it_is_scaled_away_is_not_needed(fields):
     assert fate(cluster, surplus) == ("lost", StopReason.NOT_NEEDED)
 
 
-def test_a_number_that_is_lost_as_it_is_scaled_away_does_not_come_back():
+def test_an_index_lost_during_its_scale_down_does_not_come_back():
     cluster = spread_over(1, 1, **STICKY)
     (staying,) = cluster.on(2)
     cluster.register(job(user="new", **STICKY)).lose(1).rest()
@@ -82,7 +82,7 @@ def test_a_number_that_is_lost_as_it_is_scaled_away_does_not_come_back():
         ("", StopReason.NODE_DOWN),
     ],
 )
-def test_an_allocation_that_is_lost_while_it_stops_keeps_any_reason(stored, told):
+def test_an_allocation_lost_while_stopping_keeps_its_stop_reason(stored, told):
     cluster = running(job(), 1)
     (one,) = cluster.live()
     stopping = replace(one, desired_status="stop", desired_description=str(stored))
@@ -93,7 +93,7 @@ def test_an_allocation_that_is_lost_while_it_stops_keeps_any_reason(stored, told
     assert fate(cluster, one) == ("lost", told)
 
 
-def test_an_instance_that_is_still_wanted_is_lost_for_its_node():
+def test_a_lost_instance_that_is_still_wanted_has_node_down_as_its_reason():
     cluster = running(job(), 1)
     (one,) = cluster.live()
 
@@ -102,7 +102,7 @@ def test_an_instance_that_is_still_wanted_is_lost_for_its_node():
     assert fate(cluster, one) == ("lost", StopReason.NODE_DOWN)
 
 
-def test_a_dry_run_adds_a_lost_instance_that_is_still_wanted_to_the_surplus():
+def test_a_dry_run_counts_both_lost_and_surplus_instances_as_stopped():
     cluster = spread_over(2, 1).lose(1)
     cluster.register(job(Count=2))
 

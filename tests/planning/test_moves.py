@@ -133,7 +133,9 @@ def test_an_instance_is_missing_until_its_replacement_serves(kind, fields, lack)
         (SYSTEM, {"update": replace(DEFAULT_UPDATE, min_healthy_time=1)}, YOUNG, []),
     ],
 )
-def test_the_group_says_how_long_it_is_waited_for(kind, of_group, fields, expected):
+def test_the_groups_policies_decide_how_long_a_replacement_is_awaited(
+    kind, of_group, fields, expected
+):
     missing = Moved(kind, **of_group).put(**fields).missing()
 
     assert [lack for _, lack, _ in missing] == expected
@@ -150,7 +152,7 @@ def test_the_group_says_how_long_it_is_waited_for(kind, of_group, fields, expect
         RUNNING | {"name": "web.g[1]"},
     ],
 )
-def test_what_ends_moves_on_or_is_another_instance_replaces_nothing(fields):
+def test_an_ended_migrating_or_unrelated_allocation_is_no_replacement(fields):
     assert Moved().put(**fields).missing() == [("old", "scheduler", None)]
 
 
@@ -161,7 +163,7 @@ def test_a_canary_is_replaced_by_a_canary():
 
 
 @pytest.mark.parametrize("kind", [SERVICE, BATCH, SYSTEM])
-def test_only_a_service_is_sure_to_be_replaced_once_the_scheduler_has_looked(kind):
+def test_without_an_open_evaluation_only_a_service_counts_as_missing(kind):
     moved, waits = Moved(kind), [("old", "scheduler", None)]
     assert moved.missing() == (waits if kind is SERVICE else [])
 
@@ -185,11 +187,11 @@ def test_work_that_its_job_does_not_want_is_not_missing(fields):
     assert moved.missing() == []
 
 
-def test_a_service_that_has_its_count_under_other_names_misses_nothing():
+def test_a_service_at_its_count_under_other_names_has_no_missing_work():
     assert Moved().put(**RUNNING | HEALTHY, name="web.g[1]").missing() == []
 
 
-def test_a_system_job_counts_only_on_its_own_node_and_once_that_is_open():
+def test_system_work_is_missing_only_on_its_own_node_and_only_if_eligible():
     moved = Moved(SYSTEM).put().put("far", on=2, **SETTLED)
     moved.put("foreign", namespace="other", **SETTLED)
     assert moved.missing() == [("old", "start", "new")]

@@ -47,7 +47,7 @@ def moving(status=UNSET, wanted=None, **options):
     return cluster
 
 
-def test_a_copy_is_listed_once_it_is_healthy_and_then_for_good():
+def test_a_copy_is_listed_once_healthy_and_stays_listed_if_its_check_fails():
     cluster = moving("pending")
 
     def seen(status):
@@ -101,7 +101,7 @@ def test_a_copy_is_listed_by_the_entry_that_takes_its_original_away(end):
 
 
 @pytest.mark.parametrize("is_late", [False, True])
-def test_a_disconnected_original_withholds_nothing(is_late):
+def test_a_copy_is_listed_at_once_if_its_original_is_disconnected(is_late):
     cluster = moving(wanted=web(max_client_disconnect=60 * SECOND_NS))
 
     cluster.set_status(0, NodeStatus.DISCONNECTED)
@@ -142,7 +142,7 @@ def test_the_copy_of_a_failed_copy_is_withheld_too():
     assert listed(cluster) == {cluster.old.id}
 
 
-def test_nothing_else_is_withheld_whatever_the_agent_says():
+def test_a_new_service_or_a_healthy_copy_is_not_withheld_whatever_the_agent_says():
     cluster = moving()
     assert not offer(cluster, cluster.copy, name="new", withheld=True).withheld
 
@@ -270,7 +270,7 @@ def test_a_preview_without_a_gap_says_why_requests_may_fail(options, need):
     assert said.advice == (need and f"To avoid failed requests: {need}.")
 
 
-def test_the_advice_to_start_first_names_what_else_is_missing():
+def test_the_advice_to_start_first_also_asks_for_a_missing_check():
     said = previewed(strategy=HOUR, service={"Checks": []})
 
     assert said.advice == (
@@ -278,7 +278,7 @@ def test_the_advice_to_start_first_names_what_else_is_missing():
     )
 
 
-def test_work_that_never_leaves_needs_nothing():
+def test_work_that_never_migrates_has_no_gap_and_gets_no_advice():
     migrate = replace(GROUP.migrate, max_parallel=0)
     endless = replace(FIRST, deadline=0)
 

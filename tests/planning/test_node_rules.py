@@ -69,7 +69,7 @@ def children(log):
     return [one.meta for one in log.state.jobs.values() if one.dispatched]
 
 
-def test_a_node_is_closed_after_for_and_opened_after_recover_after():
+def test_a_rule_closes_a_node_after_its_for_time_and_opens_it_after_recover_after():
     log = ruled(for_=MINUTE, recover_after=2 * MINUTE)
     log.tell(1, message="full")
 
@@ -92,7 +92,7 @@ def test_other_conditions_and_other_nodes_are_left_alone():
     assert log.act() == []
 
 
-def test_who_waits_longest_is_closed_when_the_budget_has_room():
+def test_the_longest_waiting_node_is_closed_when_the_budget_has_room():
     log = ruled()
     for number in 5, 3, 1:
         log.tell(number)
@@ -161,7 +161,7 @@ def test_a_dispatch_waits_for_the_drain_but_not_for_a_condition_that_flaps():
     log.accept(dispatch)
 
 
-def test_a_pinned_state_is_judged_as_it_was():
+def test_a_rule_judged_on_a_pinned_state_ignores_later_writes():
     log = ruled()
     log.tell(1, 2)
     log.act()
@@ -262,7 +262,7 @@ def test_a_node_that_a_person_opens_stays_open_until_it_fails_anew():
     assert (log.act(9999), log.phases()) == ([1], ["needs_person"])
 
 
-def test_a_node_stays_excused_while_it_is_out_of_the_filter():
+def test_a_manually_released_node_stays_excused_while_it_is_out_of_the_filter():
     log = ruled()
     log.tell(1)
     log.act()
@@ -313,7 +313,7 @@ def test_an_unknown_condition_neither_closes_nor_opens():
         lambda log: log.accept(put_rule(condition="memory")),
     ],
 )
-def test_a_hold_goes_with_its_cause(change):
+def test_a_hold_ends_when_its_condition_or_its_filter_match_is_gone(change):
     log = ruled(recover_after=MINUTE, action=Action.DRAIN)
     log.tell(1)
     log.act()
@@ -385,7 +385,7 @@ def test_a_rule_about_another_condition_takes_no_notice_of_suspicions():
 
 
 @pytest.mark.parametrize("is_down", [False, True])
-def test_a_rule_that_names_unreachable_repairs_such_a_node(is_down):
+def test_a_rule_on_the_unreachable_condition_repairs_a_silent_node(is_down):
     log = ruled(condition="unreachable", for_=MINUTE, dispatch=Repair(job_id="repair"))
     put_repair_job(log)
     suspect(log, 1)
@@ -579,7 +579,7 @@ def test_a_node_that_was_closed_says_what_it_waits_for(rule, changes, expected):
     assert log.plan().findings == [expected]
 
 
-def test_the_leader_asks_in_its_own_name_and_for_the_rule_that_it_has_judged():
+def test_rule_commands_are_proposed_as_the_server_with_the_judged_rules_index():
     log = ruled(budget=Budget(nodes=1, per="Meta.rack"))
     rule_index = log.index
     log.tell(1)
@@ -710,7 +710,7 @@ def test_a_node_that_dies_unhealthy_is_closed_only_when_it_returns():
     assert log.act() == [1]
 
 
-def test_a_rule_with_a_repair_closes_a_dead_node_after_the_living():
+def test_a_rule_with_a_repair_closes_live_nodes_before_a_down_node():
     log = ruled(dispatch=Repair(job_id="repair"))
     log.tell(1, 2)
     lose(log, 1)
@@ -775,7 +775,7 @@ def test_a_node_can_be_purged_if_it_is_down_and_only_rules_hold_it():
     assert (log.act(), len(log.state.rule_cases)) == ([2], 1)
 
 
-def test_a_persons_hold_under_the_name_of_a_rule_that_has_released_prevents_a_purge():
+def test_a_manual_hold_named_like_a_released_rule_prevents_a_purge():
     log = ruled()
     for healthy in False, True:
         log.tell(1, healthy=healthy)
@@ -817,7 +817,9 @@ def test_held_nodes_count_by_the_new_key_of_a_changed_budget():
 
 @pytest.mark.parametrize("is_job_late", [False, True])
 @pytest.mark.parametrize("healthy", [True, None])
-def test_a_repair_that_comes_late_is_only_for_unhealthy_nodes(is_job_late, healthy):
+def test_a_repair_added_late_is_dispatched_only_for_unhealthy_nodes(
+    is_job_late, healthy
+):
     rule = {"release_by_hand": True, "budget": Budget(nodes=2)}
     repairing = put_rule(dispatch=Repair(job_id="repair"), **rule)
     log = ruled(**rule)

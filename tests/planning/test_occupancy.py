@@ -37,7 +37,9 @@ ONE = allocation("a1", takes=(1000, 100, 10))
         ({"desired_status": "stop"}, 3000, 0),
     ],
 )
-def test_what_takes_room_and_what_is_to_stay(fields, free_cpu, count):
+def test_a_stopping_allocation_takes_room_but_is_not_counted_for_its_job(
+    fields, free_cpu, count
+):
     occupancy = occupancy_of(allocation("a1", takes=(1000, 100, 10), **fields))
 
     assert cpu_left(occupancy) == free_cpu
@@ -58,7 +60,7 @@ def test_a_planned_stop_frees_room_once_and_can_be_undone(then, left):
     assert (cpu_left(occupancy), occupancy.count_on(key(1))) == left
 
 
-def test_stopping_what_is_over_frees_nothing():
+def test_stopping_a_terminal_allocation_frees_no_room():
     over = allocation("a1", client_status="failed")
     occupancy = occupancy_of(over)
 
@@ -68,7 +70,7 @@ def test_stopping_what_is_over_frees_nothing():
     assert occupancy.count_on(key(1)) == 0
 
 
-def test_what_was_on_a_node_that_is_gone_can_be_stopped():
+def test_an_allocation_on_a_purged_node_can_be_stopped():
     lost = allocation("a1", 9)
     occupancy = occupancy_of(lost)
 
@@ -77,14 +79,14 @@ def test_what_was_on_a_node_that_is_gone_can_be_stopped():
     assert occupancy.count_on(key(9)) == 0
 
 
-def test_a_tally_adds_up_nodes_that_have_different_counts():
+def test_a_property_tally_sums_allocations_over_nodes_with_the_same_value():
     nodes = [node(number, meta={"rack": "a"}) for number in (1, 2)]
     state = state_of(nodes, [ONE, allocation("a2", 2), allocation("a3", 2)])
 
     assert occupancy_with(state, (RACK, None)).tally(RACK, None) == {"a": 3}
 
 
-def test_a_tally_follows_the_plan():
+def test_a_property_tally_follows_the_plans_stops_and_placements():
     two = allocation("a2", 2, task_group="other")
     occupancy = occupancy_of(ONE, two, allocation("a3", 3), allocation("a4", 9))
 
@@ -113,7 +115,7 @@ def test_a_tally_that_was_changed_equals_one_counted_anew(changes):
 # Seeded randomness
 
 
-def test_the_numbers_are_the_same_for_ever():
+def test_seeded_random_numbers_match_their_recorded_values():
     """A run has to be the same on another machine and in another year."""
     rng = SeededRandom("4d1a", 17)
 
@@ -121,13 +123,13 @@ def test_the_numbers_are_the_same_for_ever():
 
 
 @given(st.text(max_size=5), st.integers(1, 2**32))
-def test_a_number_is_below_its_bound(seed, bound):
+def test_a_seeded_random_number_is_below_its_bound(seed, bound):
     rng = SeededRandom(seed)
 
     assert all(0 <= rng.below(bound) < bound for _ in range(20))
 
 
-def test_no_number_is_favoured():
+def test_seeded_random_numbers_are_evenly_distributed():
     rng = SeededRandom("even")
     counts = Counter(rng.below(10) for _ in range(10_000))
 

@@ -77,7 +77,7 @@ def test_starting_first_ends_with_the_last_hold_that_asks_for_it():
     assert cluster.old.is_terminal
 
 
-def test_an_allocation_whose_copy_serves_is_handed_over_all_the_same():
+def test_a_healthy_copy_takes_over_though_the_drain_no_longer_starts_first():
     cluster = Moving().begin()
 
     cluster.judge(cluster.copy).drain(0).lead()
@@ -117,14 +117,14 @@ def test_a_copy_may_share_the_distinct_property_of_its_original():
     assert sorted(map(home, cluster.rest().live())) == [1, 3]
 
 
-def test_pairs_of_one_plan_count_once_each():
+def test_distinct_property_counts_each_pair_of_one_plan_once():
     cluster = begun(racked(web(count=2, at_once=2, **per_rack(2)), "a", "a"))
 
     assert new_homes(cluster) == [1, 1]
 
 
 @pytest.mark.parametrize(("limit", "placed"), [(1, [1]), (2, [1, 1])])
-def test_a_pair_of_an_earlier_plan_counts_once(limit, placed):
+def test_distinct_property_counts_a_pair_of_an_earlier_plan_once(limit, placed):
     cluster = begun(racked(web(**per_rack(limit)), "a", "a"))
 
     cluster.register(web(count=3, **per_rack(limit))).lead()
@@ -133,7 +133,7 @@ def test_a_pair_of_an_earlier_plan_counts_once(limit, placed):
 
 
 @pytest.mark.parametrize("spares", ["", "b"])
-def test_an_original_keeps_its_value_since_the_drain_may_be_cancelled(spares):
+def test_a_draining_original_keeps_its_distinct_property_value_taken(spares):
     cluster = begun(racked(web(**per_rack()), "a", spares))
     cluster.add(roomy(7, meta={"rack": "a"})).register(web(count=2, **per_rack()))
 
@@ -142,7 +142,7 @@ def test_an_original_keeps_its_value_since_the_drain_may_be_cancelled(spares):
     assert 7 not in map(home, cluster.live())
 
 
-def test_the_copy_of_a_failed_copy_may_share_the_value_too():
+def test_the_copy_of_a_failed_copy_may_share_the_originals_distinct_property():
     cluster = begun(racked(web(**per_rack()), "a", "a"))
 
     cluster.fail(*cluster.unjudged()).lead().wait(120)
@@ -159,7 +159,7 @@ def test_a_spread_puts_the_copy_where_its_original_leaves():
     assert new_homes(begun(cluster)) == [11]
 
 
-def test_an_outgoing_allocation_keeps_its_value_once_its_copy_is_placed_elsewhere():
+def test_an_originals_distinct_property_stays_taken_if_its_copy_goes_elsewhere():
     place = "${node.datacenter}"
     wanted = job(
         Count=2,

@@ -46,7 +46,7 @@ def spread(**percents):
     return [{"Attribute": ZONE, "Weight": 100, "SpreadTarget": targets}]
 
 
-def test_the_pool_is_a_target():
+def test_a_constraint_can_target_the_node_pool():
     wanted = job({"NodePool": "all", "Constraints": [equals("${node.pool}", "fast")]})
 
     cluster = run(wanted, roomy(1, node_pool="slow"), roomy(2, node_pool="fast"))
@@ -80,7 +80,9 @@ def test_a_system_job_runs_all_its_groups_despite_distinct_hosts():
 
 @pytest.mark.sweep
 @pytest.mark.parametrize(("percent", "count"), [(20, 4), (50, 9), (60, 10), (80, 14)])
-def test_values_that_a_spread_does_not_name_share_the_rest(percent, count):
+def test_values_that_a_spread_does_not_name_share_the_remaining_percentage(
+    percent, count
+):
     """The counts are Nomad 1.6.3's: anti-affinity keeps them below the share."""
     small = {"Resources": {"CPU": 10, "MemoryMB": 16}}
     wanted = job(None, small, Count=20, Spreads=spread(a=percent))
@@ -88,7 +90,7 @@ def test_values_that_a_spread_does_not_name_share_the_rest(percent, count):
     assert Counter(homes(run(wanted, *zoned("abcde"))))["node-1"] == count
 
 
-def test_a_spread_that_names_only_what_to_avoid_avoids_it():
+def test_a_spread_target_of_zero_percent_gets_no_allocation():
     cluster = run(job(Count=12, Spreads=spread(a=0)), *zoned("abc"))
 
     assert set(homes(cluster)) == {"node-2", "node-3"}
@@ -150,7 +152,7 @@ def test_signals_and_services_imply_constraints_on_nomad_agents(
 
 
 @pytest.mark.parametrize("disk", [{"Sticky": True}, {"Migrate": True}])
-def test_a_disk_that_is_kept_keeps_its_node(disk):
+def test_a_sticky_or_migrating_disk_keeps_an_update_on_its_node(disk):
     large, small = zoned("a")[0], zoned("ab", (200, 100, 999))[1]
     cluster = run(job(EphemeralDisk=disk), large).add(small)
 

@@ -66,7 +66,7 @@ def test_ids_are_random_uuids_that_follow_from_a_seed():
     assert varying.bit_count() == 122
 
 
-def test_another_look_has_other_ids():
+def test_another_attempt_gives_other_allocation_ids():
     cluster = Cluster().add(roomy(1)).register(job(group(count=1)))
 
     plans = [
@@ -77,7 +77,7 @@ def test_another_look_has_other_ids():
     assert first != second
 
 
-def test_what_follows_is_of_the_same_job():
+def test_a_follow_up_evaluation_inherits_its_parents_job_and_priority():
     child = child_of(EVALUATION, "c", Trigger.QUEUED_ALLOCS, status="blocked")
 
     assert child == Evaluation(
@@ -91,7 +91,7 @@ def test_what_follows_is_of_the_same_job():
     )
 
 
-def test_where_it_failed_before_counts():
+def test_the_penalised_nodes_include_those_of_earlier_failures():
     (one,) = Work(job()).runs([1], reschedule_tracker=tracker((9, 5))).allocations
     (event,) = one.reschedule_tracker.events
     earlier = replace(event, prev_node_id=node(2).id)
@@ -111,7 +111,7 @@ def sticky(cluster):
     return cluster.register(job(group(count=1, ephemeral_disk=disk))).settle()
 
 
-def test_a_sticky_disk_stays_where_it_is():
+def test_an_update_with_a_sticky_disk_stays_on_its_node():
     cluster = sticky(Cluster())
     (old,) = cluster.live()
 
@@ -134,7 +134,7 @@ def test_a_sticky_disk_moves_off_a_node_that_drains():
     assert new.node_key != old.node_key
 
 
-def test_what_is_stopped_has_no_version_and_no_numbers_but_zero():
+def test_the_plan_of_a_stopped_job_has_no_version_and_queues_nothing():
     cluster = Cluster().add(roomy(1)).register(job(group(count=2))).settle()
     cluster.deregister()
 
@@ -146,13 +146,13 @@ def test_what_is_stopped_has_no_version_and_no_numbers_but_zero():
     assert finish(compute_plan(attempt(cluster, job=None))).queued == {}
 
 
-def test_all_at_once_is_the_plans():
+def test_a_plan_carries_its_jobs_all_at_once_flag():
     cluster = Cluster().add(roomy(1)).register(job(group(count=1), all_at_once=True))
 
     assert finish(compute_plan(attempt(cluster))).plan.is_all_at_once
 
 
-def test_numbers_are_what_becomes_of_the_group():
+def test_a_plan_counts_a_groups_migrated_ignored_and_queued_allocations():
     cluster = Cluster().add(roomy(1)).register(job(group(count=3))).settle()
     first, *_ = cluster.live()
     cluster.state.put(State.allocations, replace(first, desired_transition=MARK))
@@ -165,7 +165,7 @@ def test_numbers_are_what_becomes_of_the_group():
     assert computed.plan.snapshot_index == cluster.index
 
 
-def test_nodes_that_a_system_job_does_not_fit_are_in_no_number():
+def test_infeasible_nodes_are_left_out_of_a_system_jobs_plan_counts():
     """Else the plan of a system job that nobody changed never comes to rest."""
     on_one = (
         Constraint(l_target="${node.unique.name}", operand="=", r_target="node-1"),
@@ -181,7 +181,7 @@ def test_nodes_that_a_system_job_does_not_fit_are_in_no_number():
     assert again == Changes(ignored=1)
 
 
-def test_a_node_that_a_changed_system_job_no_longer_fits_only_stops_it():
+def test_a_system_job_is_only_stopped_on_a_node_that_it_no_longer_fits():
     wanted = job(group(count=1), kind=JobType.SYSTEM)
     cluster = Cluster().add(roomy(1), roomy(2)).register(wanted).settle()
     on_one = (
@@ -209,7 +209,7 @@ def plans(cluster):
 
 @pytest.mark.usefixtures("short_plans")
 @pytest.mark.parametrize("count", [2, 3, 4, 7])
-def test_a_long_plan_is_cut(count):
+def test_many_placements_are_split_over_several_plans(count):
     cluster = Cluster().add(roomy(1)).register(job(group(count=count))).settle()
 
     assert sorted(one.index for one in cluster.live()) == list(range(count))
@@ -221,7 +221,7 @@ def test_a_long_plan_is_cut(count):
 
 @pytest.mark.usefixtures("short_plans")
 @pytest.mark.parametrize("change", CHANGES)
-def test_a_long_change_is_cut(change):
+def test_many_updates_are_split_over_several_plans(change):
     cluster = Cluster().add(roomy(1, cpu=9000)).register(job(group(count=7))).settle()
     cluster.entries.clear()
 
@@ -235,7 +235,7 @@ def test_a_long_change_is_cut(change):
 
 
 @pytest.mark.usefixtures("short_plans")
-def test_what_moves_is_cut_with_its_replacement():
+def test_a_split_plan_keeps_each_migration_with_its_replacement():
     cluster = Cluster().add(roomy(1)).register(job(group(count=5))).settle().obey()
     cluster.add(roomy(2)).drain(1, -1).mark(*cluster.live())
     cluster.entries.clear()
@@ -248,7 +248,7 @@ def test_what_moves_is_cut_with_its_replacement():
 
 
 @pytest.mark.usefixtures("short_plans")
-def test_what_moves_is_left_for_its_replacement_where_updates_are_cut():
+def test_a_migration_keeps_its_predecessor_link_when_updates_are_split():
     cluster = Cluster().add(roomy(1)).register(job(group(count=7))).settle().obey()
     cluster.add(roomy(2)).drain(1).move()
     (moving,) = [one.id for one in cluster.live() if one.is_migrating]
@@ -260,7 +260,7 @@ def test_what_moves_is_left_for_its_replacement_where_updates_are_cut():
 
 
 @pytest.mark.usefixtures("short_plans")
-def test_what_moves_goes_at_once_where_others_have_its_room():
+def test_split_updates_succeed_on_a_shrunk_node_by_stopping_migrations_first():
     """Its node has less than it had: with it there, no update of the others would fit."""
     cluster = Cluster().add(roomy(1)).register(job(group(count=7))).settle().obey()
     moving = tuple(one.id for one in cluster.live()[:3])
@@ -279,7 +279,7 @@ def test_what_moves_goes_at_once_where_others_have_its_room():
 
 
 @pytest.mark.usefixtures("short_plans")
-def test_a_job_that_goes_is_stopped_in_parts():
+def test_the_stops_of_a_deregistered_job_are_split_over_several_plans():
     cluster = Cluster().add(roomy(1)).register(job(group(count=5))).settle()
     cluster.entries.clear()
 
@@ -291,7 +291,7 @@ def test_a_job_that_goes_is_stopped_in_parts():
 
 @pytest.mark.usefixtures("short_plans")
 @pytest.mark.parametrize("is_at_once", [False, True])
-def test_what_is_lost_and_finds_no_other_place_is_said_to_be_in_parts(is_at_once):
+def test_lost_allocations_without_room_are_marked_lost_in_several_plans(is_at_once):
     wanted = job(group(count=5), all_at_once=is_at_once)
     cluster = Cluster().add(roomy(1)).register(wanted).settle()
     cluster.entries.clear()
@@ -306,7 +306,7 @@ def test_what_is_lost_and_finds_no_other_place_is_said_to_be_in_parts(is_at_once
     assert len(cluster.live()) == 5
 
 
-def test_what_is_replaced_later_is_written_down_in_parts(monkeypatch):
+def test_delayed_reschedules_are_recorded_in_several_plans(monkeypatch):
     """An entry with 50,000 of them held up all servers for most of a second."""
     monkeypatch.setattr("nodestate.planning.plan.ANNOTATIONS_MAX", 2)
     cluster = Cluster().add(roomy(1, cpu=9000)).register(job(group(count=15))).rest()
@@ -323,7 +323,7 @@ def test_what_is_replaced_later_is_written_down_in_parts(monkeypatch):
 
 
 @pytest.mark.usefixtures("short_plans")
-def test_what_a_cut_plan_has_placed_stays_though_more_had_failed():
+def test_placements_of_a_split_plan_stay_though_more_allocations_had_failed():
     cluster = Cluster().add(roomy(1)).register(job(group(count=9))).settle()
     cluster.fail(*cluster.live()).settle()
     cluster.entries.clear()
@@ -336,7 +336,7 @@ def test_what_a_cut_plan_has_placed_stays_though_more_had_failed():
     assert len(cluster.rest().live()) == 5
 
 
-def test_what_runs_instead_of_more_that_had_failed_stays():
+def test_running_allocations_stay_though_more_had_failed_before_a_scale_down():
     cluster = Cluster().add(roomy(1)).register(job(group(count=9))).settle()
     cluster.fail(*cluster.live()).settle()
     cluster.register(with_command(job(group(count=5)))).rest()
@@ -349,7 +349,7 @@ def test_what_runs_instead_of_more_that_had_failed_stays():
 
 
 @pytest.mark.parametrize("change", [None, *CHANGES])
-def test_a_plan_is_cut_by_its_bytes(change, monkeypatch):
+def test_a_plan_is_split_at_its_byte_limit(change, monkeypatch):
     monkeypatch.setattr("nodestate.planning.plan.PLAN_BYTES_MAX", 1)
     cluster = Cluster().add(roomy(1)).register(job(group(count=3))).settle()
     if change is not None:
@@ -362,7 +362,7 @@ def test_a_plan_is_cut_by_its_bytes(change, monkeypatch):
 
 
 @pytest.mark.slow
-def test_plans_of_much_explained_placements_fit_into_entries():
+def test_plans_with_large_placement_metrics_fit_into_log_entries():
     """Each says which constraints left nodes out, which is 36 KB of them here."""
     racks = range(1, 101)
     nodes = [roomy(rack, cpu=9000, attributes={"rack": f"r{rack}"}) for rack in racks]
@@ -386,7 +386,9 @@ def test_plans_of_much_explained_placements_fit_into_entries():
 
 
 @pytest.mark.parametrize("has_work", [False, True])
-def test_what_is_too_much_at_once_fails_and_says_so(has_work, monkeypatch):
+def test_an_oversized_all_at_once_plan_fails_its_evaluation_with_a_reason(
+    has_work, monkeypatch
+):
     monkeypatch.setattr("nodestate.planning.plan.ALL_AT_ONCE_BYTES_MAX", 3000)
     cluster = Cluster().add(roomy(1))
     if has_work:
@@ -401,7 +403,9 @@ def test_what_is_too_much_at_once_fails_and_says_so(has_work, monkeypatch):
     assert not cluster.evaluations("blocked")
 
 
-def test_what_is_lost_is_said_to_be_though_all_at_once_is_too_much(monkeypatch):
+def test_allocations_are_marked_lost_though_the_all_at_once_plan_is_oversized(
+    monkeypatch,
+):
     wanted = job(group(count=6), all_at_once=True)
     cluster = Cluster().add(roomy(1), roomy(2), roomy(3)).register(wanted).settle()
     monkeypatch.setattr("nodestate.planning.plan.ALL_AT_ONCE_BYTES_MAX", 3000)
@@ -419,7 +423,7 @@ def test_what_is_lost_is_said_to_be_though_all_at_once_is_too_much(monkeypatch):
 
 @pytest.mark.usefixtures("short_plans")
 @pytest.mark.parametrize("is_stopped", [False, True])
-def test_what_is_wanted_at_once_need_not_go_at_once(is_stopped):
+def test_the_stops_of_an_all_at_once_job_may_be_split(is_stopped):
     wanted = job(group(count=6), all_at_once=True)
     cluster = Cluster().add(roomy(1)).register(wanted).settle()
     cluster.entries.clear()
@@ -434,7 +438,7 @@ def test_what_is_wanted_at_once_need_not_go_at_once(is_stopped):
 
 
 @pytest.mark.usefixtures("short_plans")
-def test_what_changes_waits_for_what_is_placed_where_all_is_wanted_at_once():
+def test_all_at_once_updates_and_placements_share_the_last_plan_after_the_stops():
     old = job(group(count=6), group("api", count=2), all_at_once=True)
     cluster = Cluster().add(roomy(1)).register(old).settle()
     cluster.entries.clear()
@@ -450,7 +454,7 @@ def test_what_changes_waits_for_what_is_placed_where_all_is_wanted_at_once():
 
 
 @pytest.mark.usefixtures("short_plans")
-def test_all_at_once_is_not_cut():
+def test_all_at_once_placements_are_not_split():
     wanted = job(group(count=7), all_at_once=True)
     cluster = Cluster().add(roomy(1)).register(wanted).settle()
 

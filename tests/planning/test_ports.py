@@ -68,7 +68,7 @@ def assign(room, asked):
         ([], {"cidr": "ten"}, ask(), "no networks available"),
     ],
 )  # fmt: skip
-def test_what_cannot_be_assigned(claims, fields, asked, reason):
+def test_a_failed_network_assignment_names_its_reason(claims, fields, asked, reason):
     room = Room(node(**{"cidr": "192.168.0.100/30", **fields}))
     for claim in claims:
         room.add(claim)
@@ -82,7 +82,7 @@ def test_a_taken_port_leads_to_the_next_address():
     assert assign(room, ask(static=[8000])).ip == "192.168.0.101"
 
 
-def test_dynamic_ports_are_distinct_and_lead_where_they_should():
+def test_dynamic_ports_are_distinct_and_map_to_their_to_ports():
     offer = assign(room_with(taken(8000)), ask(dynamic=[0, -1, 8080], mbits=5))
 
     first, same, other = offer.dynamic_ports
@@ -128,7 +128,7 @@ def test_a_device_without_bandwidth_is_passed_over():
         ("fd00::1/128", "fd00::1", 1),
     ],
 )
-def test_addresses(cidr, first, count):
+def test_a_cidr_gives_its_addresses_up_to_a_limit(cidr, first, count):
     addresses = addresses_of(cidr)
 
     assert (addresses[0], len(addresses)) == (first, count)
@@ -137,7 +137,7 @@ def test_addresses(cidr, first, count):
 @pytest.mark.parametrize(
     "cidr", ["", "10.0.0.1", "10.0.0.256/24", "10.0.0.1/33", "x/8"]
 )
-def test_what_is_no_network_has_no_addresses(cidr):
+def test_an_invalid_cidr_has_no_addresses(cidr):
     assert addresses_of(cidr) == ()
 
 
@@ -148,7 +148,7 @@ def test_what_is_no_network_has_no_addresses(cidr):
     st.lists(st.sampled_from((0, -1, 80)), max_size=4),
     st.text(max_size=3),
 )
-def test_what_is_assigned_fits(used, static, dynamic, seed):
+def test_an_assigned_network_always_fits_its_node(used, static, dynamic, seed):
     kept = f"20010-{DYNAMIC_PORT_MAX}"
     room = room_with(taken(*used), ports=kept)
 
@@ -162,7 +162,7 @@ def test_what_is_assigned_fits(used, static, dynamic, seed):
         assert len(offer.dynamic_ports or ()) == len(dynamic)
 
 
-def test_an_assignment_takes_nothing_yet():
+def test_offering_a_network_reserves_no_port_or_bandwidth():
     room = room_with()
     offer = assign(room, ask(static=[80], mbits=1000))
 

@@ -86,7 +86,7 @@ class Checked(Rolling):
         (True, "of a later release", Health.HEALTHY),
     ],
 )
-def test_checks_decide_once_they_are_reported(first, checks, expected):
+def test_reported_checks_override_the_first_health_verdict(first, checks, expected):
     cluster = Checked(web())
     (one,) = cluster.first
     before = cluster.judge(one, is_healthy=first).now(one)
@@ -118,7 +118,7 @@ def test_only_a_report_with_a_verdict_changes_the_checks():
 @pytest.mark.parametrize(
     ("first", "expected"), [(None, Health.UNJUDGED), (False, Health.HEALTHY)]
 )
-def test_a_first_report_has_checks_only_with_its_verdict(first, expected):
+def test_checks_in_a_first_report_count_only_with_a_health_verdict(first, expected):
     cluster = Checked(web())
     (one,) = cluster.register(web("new")).lead().unjudged()
     told = DeploymentStatus(healthy=first, checks=PASSING)
@@ -128,7 +128,7 @@ def test_a_first_report_has_checks_only_with_its_verdict(first, expected):
     assert present_health(cluster.now(one)) is expected
 
 
-def test_news_of_checks_does_not_undo_an_operators_verdict():
+def test_a_report_of_checks_does_not_undo_an_operators_verdict():
     cluster = Checked(web(count=2))
     (one,) = cluster.register(web("new", 2)).lead().unjudged()
     cluster.judge(one, is_healthy=False).ask(SetAllocationHealth, healthy_ids=(one.id,))
@@ -150,7 +150,7 @@ def test_an_update_in_place_remembers_the_present_health():
 # Drains
 
 
-def test_instances_that_were_late_move_one_at_a_time():
+def test_instances_that_became_healthy_late_migrate_one_at_a_time():
     cluster = Checked(web(count=3))
     cluster.late(PASSING, *cluster.first)
 
@@ -160,7 +160,7 @@ def test_instances_that_were_late_move_one_at_a_time():
     assert len(cluster.drain(0).stopped()) == 1
 
 
-def test_an_instance_that_was_late_elsewhere_holds_no_drain_up():
+def test_an_instance_that_became_healthy_late_on_another_node_delays_no_drain():
     cluster = Checked(web(count=2), here=1)
 
     assert cluster.late(PASSING, cluster.first[1]).drain(0).stopped() == [0]
@@ -181,7 +181,9 @@ def test_a_drain_waits_until_another_instance_has_recovered(update):
 @pytest.mark.parametrize("is_late", [False, True])
 @pytest.mark.parametrize("at_once", [1, 2])
 @WITH_AND_WITHOUT_UPDATES
-def test_checks_that_fail_everywhere_move_max_parallel(update, at_once, is_late):
+def test_a_drain_moves_max_parallel_instances_if_all_checks_fail(
+    update, at_once, is_late
+):
     cluster = Checked(web(count=3, at_once=at_once, update=update))
     if is_late:
         cluster.late(PASSING, *cluster.first)
@@ -189,7 +191,7 @@ def test_checks_that_fail_everywhere_move_max_parallel(update, at_once, is_late)
     assert len(cluster.tell(FAILING, *cluster.first).drain(0).stopped()) == at_once
 
 
-def test_a_stale_mark_moves_no_more_than_the_checks_allow():
+def test_a_stale_migration_command_marks_no_more_than_the_checks_allow():
     cluster = Checked(web(count=3))
     ids = tuple(one.id for one in cluster.first)
     cluster.tell(FAILING, *cluster.first).drain(0)
@@ -226,7 +228,9 @@ def test_sick_instances_go_on_moving_when_their_replacements_are_sick_too():
 
 
 @pytest.mark.parametrize("checks", [PASSING, RECOVERING, FAILING])
-def test_a_late_instance_starts_first_once_it_has_passed(checks):
+def test_an_instance_that_became_healthy_late_gets_its_replacement_started_first(
+    checks,
+):
     cluster = Checked(web())
     cluster.late(checks, *cluster.first).drain(0, start_first=True)
 
@@ -323,7 +327,7 @@ def test_an_update_replaces_the_ailing_instance_first(three, checks):
     assert three.register(web("new", 3)).stopped() == [2]
 
 
-def test_checks_that_fail_everywhere_let_an_update_stop_one(three):
+def test_an_update_stops_one_instance_if_all_checks_fail(three):
     assert three.tell(FAILING, *three.first).register(web("new", 3)).stopped() == [0]
     assert three.rest().versions() == [1, 1, 1]
 
@@ -337,7 +341,7 @@ def test_an_update_waits_while_several_instances_recover(three, then, expected):
     assert three.tell(then, *three.first[1:]).stopped() == expected
 
 
-def test_what_failed_while_it_recovered_holds_no_update_up():
+def test_allocations_that_failed_while_recovering_delay_no_update():
     cluster = Checked(web(count=2, reschedule_policy=NEVER_AGAIN))
     cluster.tell(RECOVERING, *cluster.first).fail(*cluster.first)
 
@@ -353,7 +357,7 @@ def test_an_update_waits_for_a_new_instance_that_has_fallen_sick(three):
     assert three.tell(PASSING, new).stopped() == [0, 1]
 
 
-def test_a_late_instance_still_fails_its_deployment(three):
+def test_an_instance_that_becomes_healthy_late_still_fails_its_deployment(three):
     (new,) = three.register(web("new", 3)).lead().unjudged()
 
     assert three.late(PASSING, new).stopped() == [0]
@@ -366,7 +370,9 @@ def test_a_late_instance_still_fails_its_deployment(three):
     ("first", "checks", "status"),
     [(True, FAILING, "successful"), (False, PASSING, "running")],
 )
-def test_a_deployment_ends_by_the_first_verdicts(three, first, checks, status):
+def test_a_deployments_outcome_follows_first_verdicts_and_not_later_checks(
+    three, first, checks, status
+):
     (new,) = three.register(web(count=4)).lead().judge(*three.first).unjudged()
 
     three.judge(new, is_healthy=first).tell(checks, new).lead()

@@ -120,7 +120,7 @@ def check(cluster, rng, numbers, *, has_lots):
 
 
 @pytest.mark.slow
-def test_without_lots_every_allocation_goes_where_the_preview_says():
+def test_without_score_ties_every_allocation_goes_where_the_preview_says():
     """No two nodes score alike, and no two jobs have one priority."""
     seen = set()
     for seed in range(sweeps.size(60, 30)):
@@ -149,7 +149,7 @@ def test_without_lots_every_allocation_goes_where_the_preview_says():
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("node_count", [8, SCORE_ALL_NODES_MAX + 20])
-def test_with_lots_one_group_finds_the_room_that_the_preview_says(node_count):
+def test_with_score_ties_a_group_finds_as_much_room_as_the_preview_says(node_count):
     seen = set()
     for seed in range(5):
         rng = random.Random(seed)
@@ -161,7 +161,7 @@ def test_with_lots_one_group_finds_the_room_that_the_preview_says(node_count):
     assert seen == {Fate.MOVES, Fate.NO_ROOM}
 
 
-def test_on_the_only_node_one_stops_at_once_and_the_rest_at_the_deadline():
+def test_draining_the_only_node_stops_one_allocation_now_and_the_rest_at_the_deadline():
     cluster = cluster_of(1000).register(sized("web", 3)).rest()
 
     first = ("web", Fate.NO_ROOM, Leaves.SOON)
@@ -184,7 +184,7 @@ def test_a_group_that_waits_for_room_already_cannot_move():
 @pytest.mark.parametrize(
     "patience", ["max_client_disconnect", "stop_after_client_disconnect"]
 )
-def test_work_that_outlasts_a_lost_node_is_followed_to_its_replacement(patience):
+def test_a_loss_preview_finds_the_delayed_replacements_of_a_disconnect_policy(patience):
     cluster = cluster_of(1000)
     cluster.register(sized("web", 2, **{patience: 60 * SECOND_NS})).rest()
     cluster.add(roomy(2)).rest()
@@ -204,7 +204,7 @@ def test_a_copy_that_has_started_first_is_the_successor():
     assert prospect.successor.id == copy.id
 
 
-def test_work_that_first_waits_for_room_is_followed():
+def test_a_preview_finds_a_replacement_that_first_waits_for_room():
     cluster = cluster_of(100).register(sized("web", 1)).rest()
     (old,) = cluster.on(1)
     cluster.add(roomy(2, 100)).register(sized("short", 1)).rest()
@@ -234,7 +234,7 @@ def test_a_drain_under_way_takes_its_room_first():
     assert prospect.failure.dimension_exhausted == {"cpu": 1}
 
 
-def test_at_its_limit_of_work_a_preview_says_what_it_does_not_know():
+def test_a_preview_at_its_work_limit_reports_the_remaining_fates_as_unknown():
     cluster = cluster_of(2000).register(sized("web", 20)).rest()
     cluster.add(roomy(2, 2000)).rest()
 

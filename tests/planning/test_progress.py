@@ -35,7 +35,7 @@ def progress(waits, awaited, available, needed, due_ns=DUE_NS, name="web"):
 @pytest.mark.parametrize(
     ("check", "waits"), [("checks", "health"), ("manual", "manual_health")]
 )
-def test_a_group_waits_for_the_gravest_of_its_troubles(check, waits):
+def test_a_groups_progress_names_its_most_serious_reason_to_wait(check, waits):
     cluster = updating(5, max_parallel=4, health_check=check)
     well, sick, failing, new = cluster.unjudged()
     assert view(cluster) == [progress(waits, [well, sick, failing, new], 0, 5)]
@@ -69,7 +69,7 @@ def test_canaries_alone_are_counted_until_their_promotion():
     assert view(cluster) == [progress("promotion", [], 2, 2, None)]
 
 
-def test_each_group_is_told_apart_and_an_unpaced_one_only_without_room():
+def test_progress_lists_each_paced_group_and_an_unpaced_one_only_without_room():
     paced = {"update": DEFAULT_UPDATE}
     wanted = job(
         group("plain", 1),

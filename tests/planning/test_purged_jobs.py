@@ -74,7 +74,7 @@ def test_the_purged_work_is_stopped_and_the_new_job_starts_afresh(fields):
     assert {one.status for one in cluster.state.deployments.values()} <= {"successful"}
 
 
-def test_the_purge_counts_although_the_broker_has_cancelled_its_evaluation():
+def test_purged_work_is_stopped_although_the_purges_evaluation_was_cancelled():
     cluster, old_ids = raced(**CANARY)
 
     cancel_the_purges_evaluation(cluster)
@@ -209,7 +209,9 @@ def test_the_new_jobs_own_work_is_not_taken_for_purged_work():
     assert not awaits_purge(cluster.state, cluster.job)
 
 
-def test_the_purges_own_evaluation_counts_as_a_plan_that_has_followed_it(monkeypatch):
+def test_a_job_no_longer_awaits_its_purge_once_the_purges_evaluation_has_run(
+    monkeypatch,
+):
     cluster, _ = raced(1, **CANARY)
     as_nomad_plans_it(cluster, monkeypatch, cluster.pending()[:1])
 

@@ -64,12 +64,12 @@ def fit(total, reserved, ask):
         ((100, 100), (200, 100), (0, 0), 1.0),
     ],
 )
-def test_binpack(total, reserved, ask, score):
+def test_the_binpack_score_rises_with_a_nodes_utilisation(total, reserved, ask, score):
     assert fit(total, reserved, ask) == pytest.approx(score, abs=5e-5)
 
 
 @given(st.integers(1, 100_000), st.data())
-def test_binpack_is_what_the_formula_says(whole, data):
+def test_the_binpack_score_matches_its_formula(whole, data):
     """Our power of ten is good to the last few digits."""
     free_cpu = data.draw(st.integers(0, whole))
     free_memory = data.draw(st.integers(0, whole))
@@ -84,7 +84,9 @@ def test_binpack_is_what_the_formula_says(whole, data):
     ("neighbours", "count", "score"),
     [(2, 4, -0.75), (1, 3, -2 / 3), (1, 0, -2.0)],
 )
-def test_anti_affinity(neighbours, count, score):
+def test_the_anti_affinity_penalty_grows_with_allocations_on_the_node(
+    neighbours, count, score
+):
     assert anti_affinity(neighbours, count) == score
 
 
@@ -103,7 +105,9 @@ def test_anti_affinity(neighbours, count, score):
         ),
     ],
 )  # fmt: skip
-def test_what_is_shown_of_a_score(is_system, has_spreads, names):
+def test_the_score_parts_shown_depend_on_job_type_and_spreads(
+    is_system, has_spreads, names
+):
     score = Candidate(key(1), 0.0, 0.5, penalty=-1.0, spread=0.25)
 
     shown = score.shown(is_system=is_system, has_spreads=has_spreads)
@@ -166,7 +170,9 @@ def over_racks(weight=50, **percents):
         ({}, "ab ", [1], [-1, 1, -1]),  # evenly
     ],
 )
-def test_a_spread_favours_what_is_under_its_share(percents, racks, placed, scores):
+def test_a_spread_favours_values_below_their_target_share(
+    percents, racks, placed, scores
+):
     found = spread_scores(over_racks(**percents), racks=racks, placed=placed)
 
     assert found == pytest.approx(scores)
@@ -191,14 +197,14 @@ def test_spreads_count_by_their_weights():
         ({"a": 4, "b": 2}, {"a": -1.0, "b": 1.0}),
     ],
 )
-def test_an_even_spread_favours_what_has_least(tally, boosts):
+def test_an_even_spread_favours_the_least_used_value(tally, boosts):
     extent = extent_of(Tally(tally))
 
     found = {value: even_boost(tally.get(value, 0), extent) for value in boosts}
     assert found == boosts
 
 
-def test_an_even_spread_is_counted_through_once_for_all_values(monkeypatch):
+def test_an_even_spread_scans_its_tally_once_for_all_values(monkeypatch):
     counted = []
 
     def count(tally):
@@ -242,14 +248,16 @@ def candidates_of(scores, *, limit, set_aside_max):
         ([5, 5, 5], 3, 0, 3, [(0, 5), (1, 5), (2, 5)]),
     ],
 )
-def test_candidates(scores, limit, set_aside_max, looked_at, best):
+def test_the_candidate_search_skips_a_few_poor_scores_and_ranks_the_rest(
+    scores, limit, set_aside_max, looked_at, best
+):
     found = candidates_of(scores, limit=limit, set_aside_max=set_aside_max)
 
     assert found == (scores[:looked_at], best)
 
 
 @given(st.lists(st.integers(-3, 3), max_size=20))
-def test_of_many_the_best_few_are_kept(scores):
+def test_only_the_best_few_candidates_are_kept(scores):
     _, best = candidates_of(scores, limit=len(scores), set_aside_max=0)
 
     expected = sorted(enumerate(scores), key=lambda item: (-item[1], item[0]))
@@ -272,20 +280,20 @@ PAIR = group(
 )
 
 
-def test_a_group_needs_what_its_tasks_need():
+def test_a_groups_resources_are_the_sum_of_its_tasks():
     needs = Needs(job(PAIR), PAIR)
 
     assert (needs.cpu, needs.memory_mb, needs.disk_mb) == (520, 266, 150)
 
 
-def test_only_the_first_network_of_each_counts():
+def test_only_the_first_network_of_a_group_or_task_counts():
     assert list(Needs(job(PAIR), PAIR).networks.items()) == [
         (None, FIRST),
         ("log", OWN),
     ]
 
 
-def test_what_an_allocation_gets():
+def test_allocated_resources_list_each_task_and_the_shared_network_and_disk():
     needs = Needs(job(PAIR), PAIR)
 
     assert needs.resources({None: [FIRST], "log": [OWN]}) == AllocatedResources(
@@ -311,7 +319,7 @@ def test_what_an_allocation_gets():
         ({"spreads": (Spread(),)}, True),
     ],
 )
-def test_affinities_and_spreads_make_a_group_choosy(fields, is_choosy):
+def test_affinities_and_spreads_mark_a_group_as_having_preferences(fields, is_choosy):
     by_group, plain = group(**fields), group()
 
     assert Needs(job(by_group), by_group).conditions.is_choosy is is_choosy

@@ -52,7 +52,9 @@ def counted(count):
         (0, 0, (), ()),
     ],
 )
-def test_a_group_gets_what_it_counts(count, there, placed, stopped):
+def test_allocations_are_placed_or_stopped_to_match_the_count(
+    count, there, placed, stopped
+):
     found = Work(counted(count)).runs(range(there)).reconcile()
 
     assert found.placed == list(placed)
@@ -60,20 +62,20 @@ def test_a_group_gets_what_it_counts(count, there, placed, stopped):
     assert found.texts <= {"alloc not needed due to job update"}
 
 
-def test_all_of_a_name_stop_where_none_is_wanted():
+def test_a_count_of_zero_stops_every_allocation_with_a_duplicate_name():
     found = Work(counted(0)).runs([n % 2 for n in range(20)]).reconcile()
 
     assert len(found.stopped_ids) == len(set(found.stopped_ids)) == 20
 
 
-def test_scaling_down_stops_the_highest_numbers_first():
+def test_scaling_down_stops_the_highest_indexes_first():
     work = Work(counted(1)).runs([2, 0, 3, 1])
     number_of = {one.id: one.index for one in work.allocations}
 
     assert [number_of[one.id] for one in work.reconcile().found.stops] == [3, 2, 1]
 
 
-def test_scaling_down_stops_one_of_each_name_before_any_second():
+def test_scaling_down_stops_duplicates_and_keeps_one_allocation_per_name():
     assert Work(counted(2)).runs([0, 0, 1, 1]).reconcile().stopped == [0, 1]
 
 
@@ -86,7 +88,9 @@ def test_scaling_down_stops_one_of_each_name_before_any_second():
     ],
 )
 @pytest.mark.parametrize("change", [changed, with_command])
-def test_a_new_version(change, count, stopped, updated, placed):
+def test_a_new_version_updates_in_place_or_replaces_and_adjusts_the_count(
+    change, count, stopped, updated, placed
+):
     """The update is in place, unless another command is to run."""
     old = counted(10)
     found = Work(with_count(change(old), count)).runs(range(10), old).reconcile()
@@ -97,7 +101,7 @@ def test_a_new_version(change, count, stopped, updated, placed):
     assert both == ((list(updated), []) if change is changed else ([], list(updated)))
 
 
-def test_what_is_replaced_stops_only_with_its_replacement():
+def test_a_destructive_update_stops_an_allocation_only_with_its_replacement():
     """Nothing is stopped for a placement that may not come about."""
     old = counted(1)
     found = Work(with_command(old)).runs([0], old).reconcile()
@@ -118,7 +122,9 @@ def test_what_is_replaced_stops_only_with_its_replacement():
     ],
 )
 @pytest.mark.parametrize("is_purged", [False, True])
-def test_a_lost_node(count, stopped, placed, is_purged):
+def test_allocations_on_a_down_node_are_lost_and_replaced_up_to_the_count(
+    count, stopped, placed, is_purged
+):
     work = Work(counted(count)).runs(range(10)).set_down(0, 1)
     if is_purged:
         del work.nodes[key_of(0)], work.nodes[key_of(1)]
@@ -139,7 +145,9 @@ def test_a_lost_node(count, stopped, placed, is_purged):
         ([0, 1, 2], 8, [0, 1, 2], [0]),
     ],
 )
-def test_what_is_marked_moves(marked, count, stopped, placed):
+def test_allocations_marked_to_migrate_are_stopped_and_replaced(
+    marked, count, stopped, placed
+):
     work = Work(counted(count)).runs(range(10))
     for number in marked:
         work.change(number, desired_transition=MARK)
@@ -160,7 +168,7 @@ def test_what_is_marked_moves(marked, count, stopped, placed):
 
 
 @pytest.mark.parametrize("is_purged", [False, True], ids=["stopped", "purged"])
-def test_a_job_that_is_not_wanted_stops(is_purged):
+def test_a_stopped_or_purged_job_has_its_live_allocations_stopped(is_purged):
     work = Work(job()).runs(range(5)).change(0, client_status="complete")
     work.change(1, desired_status="stop").change(2, **failed()).set_down(3)
     work.job = None if is_purged else replace(job(), stop=True)
@@ -172,7 +180,7 @@ def test_a_job_that_is_not_wanted_stops(is_purged):
     assert not found.found.placements
 
 
-def test_each_group_gets_its_own():
+def test_each_group_is_filled_up_to_its_own_count():
     work = Work(job(group("full", 2), group("part", 3)))
     work.runs([0, 1], group_name="full").runs([0], group_name="part")
 
@@ -210,7 +218,7 @@ FORCE = DesiredTransition(force_reschedule=True)
         pytest.param(work_of(0).runs([0], client_status="lost", **STOP).set_down(0), id="lost"),
     ],
 )  # fmt: skip
-def test_nothing_is_to_be_done(work):
+def test_a_job_that_needs_no_change_gets_an_empty_result(work):
     assert work.reconcile().is_nothing()
 
 
@@ -218,7 +226,7 @@ def test_nothing_is_to_be_done(work):
 
 
 @pytest.mark.parametrize("kind", [JobType.SERVICE, BATCH])
-def test_a_failure_is_replaced_after_its_delay(kind):
+def test_a_failed_allocation_is_rescheduled_only_after_its_delay(kind):
     wanted = job(group(count=2, reschedule_policy=LATER), kind=kind)
     work = Work(wanted).runs([0, 1]).change(0, **failed(5))
 
@@ -228,7 +236,7 @@ def test_a_failure_is_replaced_after_its_delay(kind):
     assert (found.placed, found.stopped) == ([], [])
 
 
-def test_what_is_due_together_has_one_evaluation():
+def test_reschedules_due_together_share_one_follow_up_evaluation():
     work = Work(job(group(count=7, reschedule_policy=LATER))).runs(range(7))
     for number in range(5):
         work.change(number, **failed(0))
@@ -242,7 +250,7 @@ def test_what_is_due_together_has_one_evaluation():
 
 
 @pytest.mark.parametrize(("apart_s", "windows"), [(4.999, 1), (5, 2)])
-def test_a_window_is_less_than_five_seconds(apart_s, windows):
+def test_reschedules_less_than_five_seconds_apart_are_batched(apart_s, windows):
     work = Work(job(group(count=2, reschedule_policy=LATER))).runs([0, 1])
     work.change(0, **failed(0)).change(1, **failed(-apart_s))
 
@@ -253,7 +261,9 @@ def test_a_window_is_less_than_five_seconds(apart_s, windows):
 @pytest.mark.parametrize(
     ("ago_s", "is_now"), [(20, True), (15, True), (14, True), (13.999, False)]
 )
-def test_what_is_due_is_replaced(kind, ago_s, is_now):
+def test_a_failed_allocation_is_rescheduled_from_a_second_before_it_is_due(
+    kind, ago_s, is_now
+):
     wanted = job(group(count=1, reschedule_policy=LATER), kind=kind)
     found = Work(wanted).runs([0]).change(0, **failed(ago_s)).reconcile()
 
@@ -266,7 +276,7 @@ def test_what_is_due_is_replaced(kind, ago_s, is_now):
 
 
 @pytest.mark.parametrize("followup", ["eval", "other"])
-def test_the_evaluation_that_was_to_replace_it_does(followup):
+def test_only_its_follow_up_evaluation_reschedules_an_allocation_early(followup):
     """An allocation that another evaluation will replace is left to that evaluation."""
     wanted = job(group(count=1, reschedule_policy=LATER))
     work = Work(wanted).runs([0]).change(0, followup_eval_id=followup, **failed(0))
@@ -284,7 +294,7 @@ def test_the_evaluation_that_was_to_replace_it_does(followup):
         pytest.param({"client_status": "lost", "desired_status": "stop"}, id="lost"),
     ],
 )
-def test_a_service_that_is_over_is_placed_afresh(over):
+def test_a_stopped_service_allocation_is_replaced_without_a_predecessor(over):
     found = Work(counted(2)).runs([0, 1]).change(0, **over).reconcile()
 
     (wanted,) = found.found.placements
@@ -330,7 +340,9 @@ PURGED = {"create_index": 300, "job_modify_index": 300}
         pytest.param(work_of(1).runs([0]).runs([1], **FAILED).set_down(1), [], [1], [], id="surplus"),
     ],
 )  # fmt: skip
-def test_what_is_placed_stopped_and_lost(work, placed, stopped, lost):
+def test_edge_cases_give_the_expected_placed_stopped_and_lost_indexes(
+    work, placed, stopped, lost
+):
     found = work.reconcile()
 
     assert (found.placed, found.stopped, found.lost) == (placed, stopped, lost)
@@ -338,7 +350,7 @@ def test_what_is_placed_stopped_and_lost(work, placed, stopped, lost):
 
 @pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.parametrize("policy", [NEVER, LATER])
-def test_a_failure_that_there_is_no_place_for_is_not_replaced(change, policy):
+def test_a_failed_allocation_beyond_the_count_is_not_replaced(change, policy):
     old = job(group(count=2, reschedule_policy=policy))
     work = Work(with_count(change(old), 0)).runs([0, 1], old).change(1, **failed(0))
 
@@ -349,7 +361,7 @@ def test_a_failure_that_there_is_no_place_for_is_not_replaced(change, policy):
 
 
 @pytest.mark.parametrize("policy", [NEVER, LATER])
-def test_a_failure_is_too_much_before_what_runs_or_moves(policy):
+def test_scaling_down_drops_failed_allocations_before_running_or_migrating_ones(policy):
     old = job(group(count=4, reschedule_policy=policy))
     work = Work(with_count(changed(old), 2)).runs(range(4), old)
     work.change(0, **failed(0)).change(1, **failed(0))
@@ -364,7 +376,7 @@ def test_a_failure_is_too_much_before_what_runs_or_moves(policy):
 
 
 @pytest.mark.parametrize("client", ["running", "pending"])
-def test_what_ran_is_lost_and_replaced(client):
+def test_a_running_or_pending_allocation_on_a_down_node_is_lost_and_replaced(client):
     work = Work(counted(1)).runs([0], client_status=client).set_down(0)
 
     found = work.reconcile()
@@ -373,7 +385,7 @@ def test_what_ran_is_lost_and_replaced(client):
     assert found.texts == {"alloc is lost since its node is down"}
 
 
-def test_an_unchanged_job_is_not_sorted(monkeypatch):
+def test_the_allocations_of_an_unchanged_job_are_not_sorted(monkeypatch):
     """By 50,000 numbers, that held the leader up for a fifth of a second at each look."""
     work = Work(job()).runs(range(10))
     monkeypatch.setattr(Allocation, "index", property(lambda _: pytest.fail("read")))
@@ -407,7 +419,7 @@ ANY = st.fixed_dictionaries(
     policy=st.sampled_from([NEVER, ALWAYS, LATER, ONCE]),
     change=st.sampled_from(CHANGES),
 )
-def test_whatever_there_is_becomes_what_is_wanted(
+def test_reconciling_any_allocations_never_exceeds_the_count_or_stops_twice(
     *, count, there, down, drained, kind, policy, change
 ):
     old = job(group(count=3, reschedule_policy=policy), kind=kind)
@@ -435,7 +447,7 @@ def test_whatever_there_is_becomes_what_is_wanted(
     assert not gone, "nothing stays where nothing runs"
 
 
-def test_what_a_removed_group_had_is_stopped_once():
+def test_allocations_of_a_removed_group_are_stopped_once():
     work = Work(changed(job(group("new", 2)))).runs([0, 1], job()).change(1, **STOP)
 
     found = work.reconcile()
@@ -444,7 +456,7 @@ def test_what_a_removed_group_had_is_stopped_once():
     assert [one.name for one in found.found.placements] == ["job.new[0]", "job.new[1]"]
 
 
-def test_a_lost_name_that_is_not_wanted_has_no_successor():
+def test_a_lost_allocation_beyond_the_count_is_not_replaced():
     old = counted(6)
     work = Work(with_count(changed(old), 2)).runs([0, 1, 5], old).set_down(5)
 
@@ -453,7 +465,7 @@ def test_a_lost_name_that_is_not_wanted_has_no_successor():
     assert (found.lost, found.placed) == ([5], [])
 
 
-def test_a_lost_name_that_is_taken_has_no_successor():
+def test_a_lost_allocation_with_a_duplicate_name_has_no_successor():
     work = Work(job(group(count=2))).runs([0, 0])
     first, second = work.allocations
     work.allocations = [first, replace(second, node_key=key_of(9))]
@@ -475,7 +487,7 @@ def test_allocations_are_in_the_order_in_which_they_were_made():
     assert in_order([third, second, first]) == [first, second, third]
 
 
-def test_another_incarnation_is_not_current_whatever_its_index():
+def test_an_allocation_of_a_purged_and_recreated_job_needs_replacement():
     old = job()
     work = Work(replace(old, create_index=999)).runs([0], old)
     assert work.job is not None
@@ -484,7 +496,7 @@ def test_another_incarnation_is_not_current_whatever_its_index():
     assert VersionComparer(work.job, work).needs_replacement(work.allocations[0])
 
 
-def test_a_version_that_nobody_knows_has_to_be_replaced():
+def test_an_allocation_of_an_unknown_job_version_needs_replacement():
     work = Work(changed(job())).runs([0], job())
     work.versions.clear()
     assert work.job is not None

@@ -69,7 +69,7 @@ def test_a_second_deployment_waits_only_for_outdated_instances():
 
 @pytest.mark.parametrize("roster_min", [0, 64], ids=["roster", "from scratch"])
 @pytest.mark.parametrize("original", ["returns", "stays away", "is purged"])
-def test_an_instance_stays_in_its_deployment_if_its_copy_goes_on(
+def test_a_copy_that_wins_a_reconnect_joins_the_originals_deployment(
     original, roster_min, monkeypatch
 ):
     monkeypatch.setattr(roster, "ROSTER_ALLOCATIONS_MIN", roster_min)
@@ -122,7 +122,7 @@ def beside_a_stopped_twin(status="running", **twin_fields):
         ({"deployment_status": DeploymentStatus(canary=True)}, 0),
     ],
 )
-def test_only_the_copy_of_an_active_deployments_instance_joins_it(
+def test_a_copy_joins_only_an_active_deployment_and_not_for_a_canary(
     fields, joining, roster_min, monkeypatch
 ):
     monkeypatch.setattr(roster, "ROSTER_ALLOCATIONS_MIN", roster_min)

@@ -50,7 +50,7 @@ ROWS = [
 
 
 @pytest.mark.parametrize(("of_job", "task", "group", "agents", "warning"), ROWS)
-def test_what_a_release_ignored_is_placed_with_a_warning(
+def test_a_job_with_parts_that_a_release_ignored_is_placed_with_a_warning(
     of_job, task, group, agents, warning
 ):
     volumes = {"data": HostVolume(name="data", path="/data")}
@@ -70,7 +70,9 @@ def stored_by(version, wanted):
 
 
 @pytest.mark.parametrize(("version", "count"), [(0, 0), (6, 2), (7, 0), (8, 0)])
-def test_once_needs_no_agent_that_has_it_in_a_job_that_ran_without(version, count):
+def test_template_once_needs_no_agent_feature_in_a_job_older_than_version_7(
+    version, count
+):
     cluster = stored_by(version, job(of_task=ONCE))
     assert bool(cluster.live()) == bool(count)
     cluster.upgrade()
@@ -81,7 +83,7 @@ def test_once_needs_no_agent_that_has_it_in_a_job_that_ran_without(version, coun
 
 
 @pytest.mark.parametrize("is_raised", [False, True])
-def test_once_needs_no_such_agent_in_a_job_that_passed_through_version_7(is_raised):
+def test_template_once_stays_exempt_in_an_old_job_upgraded_through_version_7(is_raised):
     cluster = stored_by(6, job(of_task=ONCE))
     cluster.accept(RaiseVersion(at_ns=0, version=7))
     cluster.register(job({"ID": "later"}, ONCE)).rest()
@@ -116,7 +118,7 @@ def test_the_warning_of_an_agent_names_the_exception_for_older_jobs(task, is_sai
     assert ("a job from 0.3.0 or older runs without it" in warnings) == is_said
 
 
-def test_once_needs_no_agent_that_has_it_in_the_child_of_such_a_job():
+def test_template_once_needs_no_agent_feature_in_the_child_of_an_old_job():
     parent = job({"Type": "batch", "ParameterizedJob": {}}, ONCE)
     cluster = stored_by(6, parent)
     cluster.upgrade()
@@ -149,7 +151,7 @@ def test_only_version_8_notes_which_jobs_are_older_than_version_7(version, is_no
     )
 
 
-def test_a_version_of_a_job_that_is_not_stored_yet_is_not_of_0_3_0():
+def test_an_unstored_job_version_does_not_count_as_stored_by_release_0_3_0():
     cluster = stored_by(6, job())
     cluster.upgrade()
 
@@ -157,7 +159,7 @@ def test_a_version_of_a_job_that_is_not_stored_yet_is_not_of_0_3_0():
     assert not cluster.state.is_early_version(job())
 
 
-def test_only_a_job_created_before_the_noted_index_is_of_0_3_0():
+def test_only_a_job_created_before_the_upgrade_index_counts_as_from_0_3_0():
     cluster = stored_by(6, job())
     cluster.upgrade()
     state = cluster.state

@@ -133,7 +133,7 @@ def test_work_that_has_timed_out_never_runs_again(kind, group):
 
 
 @pytest.mark.parametrize("kind", ["batch", "sysbatch"])
-def test_a_new_limit_is_an_update_in_place(kind):
+def test_a_new_max_run_duration_is_an_update_in_place(kind):
     cluster = running(job(kind)).purge(2).rest()
     ids = set(cluster.state.allocations)
 

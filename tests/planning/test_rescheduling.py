@@ -28,7 +28,7 @@ def failure(*events, ago_s=0):
     )
 
 
-def test_the_last_task_to_end_says_when_it_failed():
+def test_the_failure_time_is_when_the_last_task_finished():
     states = {
         name: TaskState(finished_at=Timestamp(at_ns))
         for name, at_ns in (("a", 5), ("b", 9), ("c", 0))
@@ -42,7 +42,7 @@ def test_the_last_task_to_end_says_when_it_failed():
     )
 
 
-def test_it_did_not_fail_after_that_was_written():
+def test_the_failure_time_is_never_later_than_the_allocations_modify_time():
     """Whatever the clock of its agent says."""
     state = TaskState(finished_at=Timestamp(2**64 - 1))
 
@@ -57,7 +57,7 @@ def test_an_agent_whose_clock_is_behind_skips_no_delay():
 
 
 @pytest.mark.parametrize("events", [(), ((1, (2**63 - 1) // SECOND_NS),)])
-def test_no_delay_is_longer_than_can_be_written(events):
+def test_a_reschedule_delay_is_capped_to_fit_64_bits(events):
     policy = replace(EXPONENTIAL, delay=2**64 - 1)
     one = failure(*events)
 
@@ -79,7 +79,7 @@ def test_no_delay_is_longer_than_can_be_written(events):
         (FIBONACCI, [5, 10], 15),
     ],
 )
-def test_delays_grow(policy, delays, delay_s):
+def test_reschedule_delays_follow_the_delay_function(policy, delays, delay_s):
     one = failure(*((1, delay) for delay in delays))
 
     assert next_delay_ns(one, policy) == delay_s * SECOND_NS
@@ -89,20 +89,20 @@ def test_delays_grow(policy, delays, delay_s):
 @pytest.mark.parametrize(
     ("lived_s", "delay_s"), [(59, 60), (60, 60), (60.001, 5), (600, 5)]
 )
-def test_a_delay_at_its_limit_begins_again_after_a_long_life(lived_s, delay_s):
+def test_a_delay_over_max_delay_resets_after_a_long_enough_run(lived_s, delay_s):
     policy = replace(EXPONENTIAL, max_delay=60 * SECOND_NS)
 
     assert next_delay_ns(failure((lived_s, 40)), policy) == delay_s * SECOND_NS
 
 
 @pytest.mark.parametrize("lived_s", [1, 600])
-def test_a_delay_up_to_its_limit_is_left_alone(lived_s):
+def test_a_delay_that_just_reaches_max_delay_is_not_reset(lived_s):
     policy = replace(EXPONENTIAL, max_delay=60 * SECOND_NS)
 
     assert next_delay_ns(failure((lived_s, 30)), policy) == 60 * SECOND_NS
 
 
-def test_a_series_begins_again_behind_its_limit():
+def test_a_fibonacci_series_restarts_after_a_reset_from_max_delay():
     policy = replace(FIBONACCI, max_delay=60 * SECOND_NS)
 
     assert next_delay_ns(failure((9, 60), (1, 5)), policy) == 5 * SECOND_NS
@@ -123,15 +123,17 @@ def test_a_series_begins_again_behind_its_limit():
         (replace(LIMITED, interval=6 * SECOND_NS), [], True),
     ],
 )
-def test_what_a_policy_allows(policy, events, is_allowed):
+def test_a_policy_allows_only_its_attempts_within_its_interval(
+    policy, events, is_allowed
+):
     assert may_reschedule(failure(*events), policy) is is_allowed
 
 
-def test_what_was_told_to_stop_is_not_rescheduled():
+def test_a_stopped_allocation_is_not_rescheduled():
     assert not may_reschedule(replace(failure(), desired_status="stop"), ALWAYS)
 
 
-def test_a_limited_policy_remembers_its_interval():
+def test_a_limited_policy_tracks_only_the_reschedules_within_its_interval():
     one = failure((601, 1), (600, 2), (1, 3))
     remembered = tracker_after(one, LIMITED, NOW_NS).events
 
@@ -141,7 +143,7 @@ def test_a_limited_policy_remembers_its_interval():
     assert newest.reschedule_time == NOW_NS
 
 
-def test_an_unlimited_one_remembers_six():
+def test_an_unlimited_policy_tracks_the_last_six_reschedules():
     one = failure(*((700 - delay, delay) for delay in (5, 10, 20, 40, 80, 160)))
     remembered = tracker_after(one, EXPONENTIAL, NOW_NS).events
 
@@ -149,5 +151,5 @@ def test_an_unlimited_one_remembers_six():
     assert delays == [10, 20, 40, 80, 160, 320]
 
 
-def test_what_is_forced_without_a_policy_is_remembered_too():
+def test_a_forced_reschedule_without_a_policy_is_tracked_too():
     assert [one.delay for one in tracker_after(failure(), None, NOW_NS).events] == [0]

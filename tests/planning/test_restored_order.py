@@ -114,7 +114,7 @@ def test_a_case_is_restored_although_its_repair_job_was_purged(log_length):
     assert len(restored(cluster, log_length).state.rule_cases) == 1
 
 
-def test_a_case_keeps_an_index_that_is_not_capped():
+def test_a_restore_into_a_longer_log_leaves_rule_cases_unchanged():
     cluster = closed_and_recovered(ruled())
 
     assert restored(cluster, LONG).state.rule_cases == cluster.state.rule_cases

@@ -86,14 +86,14 @@ def test_work_is_taken_back_if_its_node_falls_silent_again_before_it_reports():
 
 
 @around(RETURNS_VERSION)
-def test_work_is_taken_back_from_its_version_on(version, is_new):
+def test_lost_work_is_taken_back_only_from_the_new_state_version_on(version, is_new):
     cluster = running(job(), 1)
     set_version(cluster.state, version)
 
     assert is_taken_back(cluster.lose(1).rest()) is is_new
 
 
-def test_a_node_that_no_doubt_covers_takes_nothing_back():
+def test_a_node_that_is_not_eligible_for_doubts_takes_nothing_back():
     assert not is_taken_back(running(job(), 1).miss(1).rest())
 
 
@@ -106,7 +106,7 @@ def test_a_node_that_has_said_itself_that_it_is_down_takes_nothing_back():
 @pytest.mark.parametrize(
     "block", [{"Disconnect": {"LostAfter": 0}}, {"StopAfterClientDisconnect": 1000}]
 )
-def test_a_group_with_a_block_of_its_own_is_not_taken_back(block):
+def test_work_with_its_own_disconnect_settings_is_not_taken_back(block):
     assert not is_taken_back(alone(job(**block)))
 
 
@@ -340,7 +340,9 @@ def test_work_that_awaits_its_update_is_taken_back_if_its_job_was_only_scaled():
 
 
 @pytest.mark.parametrize(("kind", "is_back"), [("batch", True), ("sysbatch", False)])
-def test_a_later_launch_takes_the_place_only_of_sysbatch_work(kind, is_back):
+def test_a_later_periodic_launch_supersedes_lost_sysbatch_but_not_batch_work(
+    kind, is_back
+):
     periodic = Periodic(specs=("* * * * *",), prohibit_overlap=True)
     cluster = Doubting().add(roomy(1)).register(replace(job(kind), periodic=periodic))
     cluster.accept(force_launch(cluster.job, b"first"))
@@ -393,7 +395,7 @@ def test_an_overtaken_plan_starts_no_second_writer_beside_one_that_is_to_move():
     assert moved.previous_allocation == cluster.original.id
 
 
-def test_a_rehearsal_expects_the_report_of_work_that_was_taken_back():
+def test_a_drain_preview_moves_work_that_was_taken_back_but_not_yet_reported():
     cluster = alone(job()).set_status(1, NodeStatus.READY).add(roomy(2))
     rehearsal = DrainSimulation(
         private_copy(cluster.state), cluster.index, cluster.now_ns
@@ -418,7 +420,7 @@ def test_work_that_was_taken_back_is_updated_like_any_other():
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("fields", [STATELESS, *AWAITED])
-def test_the_first_node_of_a_site_that_returns_lets_the_other_follow(fields):
+def test_lost_work_waits_30_s_for_its_node_after_another_node_returns(fields):
     cluster = running(job(**fields), 2).lose(1, 2).rest().back(2).after(29)
     assert cluster.statuses() == ["lost"]
 
@@ -427,7 +429,7 @@ def test_the_first_node_of_a_site_that_returns_lets_the_other_follow(fields):
 
 
 @pytest.mark.parametrize("fields", [STATELESS, *AWAITED])
-def test_the_work_moves_if_the_other_node_does_not_follow(fields):
+def test_lost_work_moves_to_a_returned_node_if_its_own_stays_down_for_30_s(fields):
     cluster = running(job(**fields), 2).lose(1, 2).rest().back(2).rest()
 
     assert cluster.after(30).statuses() == ["lost", "running"]
@@ -440,7 +442,7 @@ def test_the_evaluation_says_why_the_node_was_passed_over():
     assert blocked.failed_tg_allocs["g"].constraint_filtered == {JUST_RETURNED: 1}
 
 
-def test_an_evaluation_that_was_blocked_before_the_return_says_why_for_as_long():
+def test_a_blocked_evaluation_names_a_just_returned_node_only_during_the_wait():
     def reasons():
         (blocked,) = cluster.evaluations("blocked")
         return blocked.failed_tg_allocs["g"].constraint_filtered
@@ -475,7 +477,7 @@ def test_other_placements_use_a_node_that_has_just_returned():
     assert sorted(one.name for one in cluster.on(2)) == ["job.g[1]", "other.g[0]"]
 
 
-def test_work_whose_job_was_updated_waits_for_its_node_as_long():
+def test_lost_work_still_waits_30_s_for_its_node_after_a_job_update():
     cluster = running(job(), 2).lose(1, 2).rest().back(2).rest()
 
     cluster.register(job(user="new")).rest()
@@ -495,13 +497,13 @@ def test_a_dry_run_passes_a_returned_node_over_exactly_if_the_scheduler_will(wan
     assert bool(planned.failed) == bool(cluster.evaluations("blocked"))
 
 
-def test_a_node_that_was_only_suspected_mends_a_single_death_at_once():
+def test_a_node_that_was_only_suspected_takes_a_single_lost_nodes_work_at_once():
     cluster = running(job(), 2).suspect(1, 2).hear(2)
 
     assert cluster.lose(1).rest().statuses() == ["lost", "running"]
 
 
-def test_a_clock_that_was_far_ahead_withholds_no_node():
+def test_a_return_time_in_the_future_does_not_keep_work_off_a_node():
     cluster = running(job(), 2).lose(2).back(2)
     cluster.now_ns -= 30 * SECOND_NS
 

@@ -164,7 +164,7 @@ class Story(Rolling):
 @pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(60))
-def test_enough_keeps_running_and_every_deployment_ends(seed):
+def test_random_rollouts_keep_enough_instances_running_and_always_end(seed):
     story = Story(seed)
     for _ in range(story.rng.choice((15, 40, 80))):
         story.happen()

@@ -101,7 +101,7 @@ PENDING = UNJUDGED | {"client_status": "pending"}
 
 @pytest.mark.parametrize("kind", [JobType.SERVICE, JobType.SYSTEM])
 @pytest.mark.parametrize("younger_index", [2, 1], ids=["own", "capped"])
-def test_what_serves_least_is_replaced_first(kind, younger_index):
+def test_the_least_healthy_allocations_are_replaced_first(kind, younger_index):
     def wanted(command):
         count = 1 if kind is JobType.SYSTEM else 5
         return replace(service(command, count, max_parallel=5), type=kind)
@@ -137,7 +137,7 @@ def test_what_serves_least_is_replaced_first(kind, younger_index):
         (PENDING | {"task_states": {"app": TaskState(restarts=1)}}, False, 1),
     ],
 )
-def test_only_what_never_ran_is_replaced_beyond_the_default_limit(
+def test_only_allocations_that_never_ran_are_replaced_beyond_the_default_limit(
     fields, has_own_block, replaced_count
 ):
     cluster = running(service(count=3), 1)
@@ -191,7 +191,7 @@ def test_an_update_that_no_longer_fits_in_place_is_paced_too():
     assert cluster.versions() == [1, 0, 0, 0]
 
 
-def test_a_newer_version_first_replaces_what_does_not_serve_yet():
+def test_a_newer_version_first_replaces_allocations_that_are_not_healthy_yet():
     cluster = updating()
     cluster.obey().lead()
     first_id = cluster.deployment.id
@@ -259,7 +259,9 @@ def test_the_watcher_has_a_complete_allocation_replaced_if_the_report_does_not()
 
 
 @pytest.mark.parametrize("priorities", [[60], [60, 70]])
-def test_after_an_in_place_update_what_never_served_is_still_replaced_first(priorities):
+def test_a_never_healthy_allocation_is_replaced_first_after_an_in_place_update(
+    priorities,
+):
     cluster = running(service(count=0))
     cluster.register(service()).lead()
     *serving, starting = cluster.instances()
@@ -402,7 +404,7 @@ def test_a_drain_does_not_count_on_an_unhealthy_allocation():
     ],
     ids=["drain", "failure", "lost node", "pause", "fail", "newer version"],
 )
-def test_a_step_is_dropped_if_something_comes_between_plan_and_entry(overtake):
+def test_a_rollout_step_is_dropped_if_a_failure_drain_or_pause_races_its_plan(overtake):
     cluster = updating()
     cluster.obey().watch()
     scheduling = Scheduling(cluster.pending()[0])

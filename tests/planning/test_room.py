@@ -43,7 +43,7 @@ def batch(id_="b"):
         (batch(), 1, HOUR, "no room for 1 of its allocations", False),
     ],
 )
-def test_a_drain_needs_room_for_all_that_it_would_move(
+def test_a_drain_needs_room_for_every_allocation_that_it_would_move(
     wanted, cpu, strategy, lack, moves
 ):
     cluster = cluster_of(300).register(wanted).rest().add(roomy(2, cpu)).rest()

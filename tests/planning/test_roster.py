@@ -101,7 +101,7 @@ class Compared(Story):
         (JobType.SYSBATCH, 2),
     ],
 )
-def test_plans_are_those_from_scratch(kind, seed_count):
+def test_plans_with_a_cached_roster_equal_plans_from_scratch(kind, seed_count):
     steady_count = 0
     seeds = sweeps.sliced(range(seed_count))
     for seed in seeds:

@@ -106,7 +106,7 @@ def test_a_spread_over_nodes_uses_every_node():
     assert sorted(numbers) == list(range(1, 151))
 
 
-def test_cohorts_beyond_the_first_hundred_are_reached():
+def test_a_spread_over_400_values_still_finds_the_only_free_node():
     state = fleet_of(400, filling(range(2, 401)))
 
     assert place(state, group(spreads=spread(NAME))) == [1]
@@ -125,7 +125,7 @@ def test_small_jobs_do_not_all_begin_in_one_rack():
     [(None, 11), ((constraint(RACK, "distinct_property"),), 1)],
     ids=["full", "ruled out"],
 )
-def test_a_stop_reopens_the_nodes_that_it_makes_room_on(distinct, expected):
+def test_a_planned_stop_makes_a_rejected_node_a_candidate_again(distinct, expected):
     [old] = filling([11], job_id="web")
     liked = liking(NAME, f"node-{expected}")
     wanted = group(count=2, constraints=distinct, affinities=liked)
@@ -136,7 +136,7 @@ def test_a_stop_reopens_the_nodes_that_it_makes_room_on(distinct, expected):
     assert finish(selector.choose(wanted)).selected.key == key(expected)
 
 
-def test_a_node_where_it_failed_is_not_taken_just_for_being_found_first():
+def test_a_penalised_node_is_not_chosen_just_for_being_found_first():
     state, wanted = fleet_of(300, filling(range(3, 301))), group()
 
     for seed in range(5):
@@ -263,7 +263,7 @@ def test_four_times_the_fleet_and_the_job_is_about_four_times_the_work(work, fie
 
 
 @pytest.mark.slow
-def test_a_spread_visits_no_more_nodes_than_none(work):
+def test_a_search_with_a_spread_visits_no_more_nodes_than_one_without(work):
     state = fleet_of(200)
     place(state, group(count=400))
     plain = work.pop("visit")
@@ -275,7 +275,7 @@ def test_a_spread_visits_no_more_nodes_than_none(work):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("size", SIZES)
-def test_a_plan_meets_a_full_node_once(work, size):
+def test_a_plan_visits_each_full_node_only_once(work, size):
     state = fleet_of(size, filling(range(3, size + 1)))
 
     place(state, group(count=50))
@@ -328,7 +328,7 @@ def test_jobs_of_one_size_search_a_full_fleet_once(work, size):
 @pytest.mark.sweep
 @settings(max_examples=20)
 @given(st.randoms(use_true_random=True))
-def test_what_a_fleet_remembers_changes_no_choice(rng):
+def test_the_fleet_cache_changes_no_placement_choice(rng):
     size = rng.choice((5, 105))
     state, fleet = fleet_of(size, filling(range(3, size + 1))), FleetCache()
     asked = [
@@ -361,7 +361,7 @@ def test_what_a_fleet_remembers_changes_no_choice(rng):
             state.indexes[ALLOCATIONS] += 1
 
 
-def test_only_the_winner_gets_ports(work):
+def test_ports_are_assigned_only_on_the_chosen_node(work):
     ask = NetworkResource(dynamic_ports=[Port(label="http")])
 
     place(fleet_of(150), group(count=20, network=ask))

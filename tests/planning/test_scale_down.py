@@ -110,7 +110,7 @@ def test_an_unknown_instance_outlasts_an_instance_that_a_user_has_stopped():
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("user", ["", "new"])
-def test_instances_that_the_drain_has_yet_to_mark_go_before_higher_numbers(user):
+def test_instances_that_the_drain_has_yet_to_mark_go_before_higher_indexes(user):
     cluster = spread_over(4, 6, **STICKY).drain(1)
 
     cluster.register(job(user=user, Count=9, **STICKY)).settle()
@@ -120,7 +120,7 @@ def test_instances_that_the_drain_has_yet_to_mark_go_before_higher_numbers(user)
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("fields", [STICKY, STATELESS])
-def test_of_two_unknown_instances_the_one_on_a_draining_node_goes(fields):
+def test_a_scale_down_stops_the_unknown_instance_on_a_draining_node_first(fields):
     cluster = spread_over(1, 1, **fields).cut(1, 2).rest().drain(1)
 
     cluster.register(job(Count=1, **fields)).settle()
@@ -129,7 +129,7 @@ def test_of_two_unknown_instances_the_one_on_a_draining_node_goes(fields):
 
 
 @pytest.mark.parametrize("fields", [IN_PLACE, BATCH])
-def test_replace_false_and_batch_work_are_scaled_down_by_number(fields):
+def test_replace_false_and_batch_work_are_scaled_down_by_index(fields):
     cluster = spread_over(1, 1, **fields).cut(1).rest().drain(1)
 
     cluster.register(job(Count=1, **fields)).settle()
@@ -137,7 +137,7 @@ def test_replace_false_and_batch_work_are_scaled_down_by_number(fields):
     assert numbers(cluster) == [0]
 
 
-def test_a_disconnected_canary_with_a_number_beyond_the_count_is_waited_for():
+def test_a_disconnected_canary_with_an_index_beyond_the_count_is_waited_for():
     fields = {"Update": {"Canary": 1, "MaxParallel": 1}, **STICKY, **PATIENT}
     cluster = scale(spread_over(1, 1, **fields).lose(1).rest(), 1).add(roomy(3))
     cluster.register(job(user="new", **fields)).rest()
@@ -151,7 +151,7 @@ def test_a_disconnected_canary_with_a_number_beyond_the_count_is_waited_for():
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("fields", [STICKY, STATELESS])
-def test_a_higher_number_that_stayed_without_its_update_keeps_its_disk(fields):
+def test_a_higher_index_kept_by_a_scale_down_but_not_yet_updated_keeps_its_disk(fields):
     cluster = spread_over(1, 1, **fields)
     (staying,) = cluster.on(2)
     cluster.drain(1).register(job(user="new", **fields)).rest()
@@ -167,7 +167,7 @@ def test_a_higher_number_that_stayed_without_its_update_keeps_its_disk(fields):
 @pytest.mark.sweep
 @pytest.mark.parametrize("count", [0, 1])
 @pytest.mark.parametrize("is_lost", [False, True])
-def test_a_scale_up_brings_back_no_number_beyond_the_count(is_lost, count):
+def test_a_scale_up_brings_back_no_index_beyond_the_count(is_lost, count):
     cluster = spread_over(2, 1, **STICKY)
     (cluster.lose(2) if is_lost else cluster.drain(2, -1)).rest()
     scale(cluster, count).add(roomy(3)).rest()
@@ -175,7 +175,7 @@ def test_a_scale_up_brings_back_no_number_beyond_the_count(is_lost, count):
     assert numbers(scale(cluster, count + 1)) == list(range(count + 1))
 
 
-def test_a_higher_number_that_outlasted_a_scale_down_keeps_its_disk_at_a_scale_up():
+def test_a_higher_index_kept_by_a_scale_down_keeps_its_disk_at_a_scale_up():
     cluster = spread_over(2, 1, **STICKY)
     (staying,) = cluster.on(2)
     cluster.drain(1).register(job(user="new", **STICKY)).rest()
@@ -187,14 +187,14 @@ def test_a_higher_number_that_outlasted_a_scale_down_keeps_its_disk_at_a_scale_u
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("count", [0, 1])
-def test_a_scale_up_brings_back_no_disconnected_number_beyond_the_count(count):
+def test_a_scale_up_brings_back_no_disconnected_index_beyond_the_count(count):
     cluster = spread_over(2, 1, **STICKY, **PATIENT).lose(2).rest()
     scale(cluster, count).after(20).add(roomy(3)).rest()
 
     assert numbers(scale(cluster, count + 1)) == list(range(count + 1))
 
 
-def test_a_run_after_a_stop_brings_back_no_number_beyond_the_count():
+def test_restarting_a_stopped_job_brings_back_no_index_beyond_the_count():
     cluster = scale(spread_over(2, 1, **STICKY).drain(2, -1).rest(), 2)
 
     cluster.deregister().rest().add(roomy(3)).register(job(Count=2, **STICKY)).rest()
@@ -202,7 +202,7 @@ def test_a_run_after_a_stop_brings_back_no_number_beyond_the_count():
     assert numbers(cluster) == [0, 1]
 
 
-def test_a_number_that_was_lost_with_the_scale_down_stays_away():
+def test_an_index_lost_during_a_scale_down_does_not_return_at_a_scale_up():
     cluster = scale(spread_over(2, 1, **STICKY).lose(2), 1).add(roomy(3))
 
     assert numbers(scale(cluster, 2)) == [0, 1]
@@ -211,7 +211,9 @@ def test_a_number_that_was_lost_with_the_scale_down_stays_away():
 @pytest.mark.sweep
 @pytest.mark.parametrize("is_lost_first", [False, True])
 @pytest.mark.parametrize("fields", [NO_ATTEMPTS, STATELESS])
-def test_a_failed_instance_that_is_scaled_away_takes_no_place(fields, is_lost_first):
+def test_a_failed_instance_that_was_scaled_away_does_not_count_towards_the_count(
+    fields, is_lost_first
+):
     cluster = spread_over(1, 1, **fields)
     cluster.fail(*cluster.on(2)).rest()
     if is_lost_first:
@@ -233,13 +235,13 @@ def test_an_instance_that_fails_before_its_update_keeps_its_place(lost, failing)
     assert [one.previous_allocation for one in cluster.instances()] == [staying.id]
 
 
-def test_batch_work_beyond_the_count_gives_way_to_a_failed_number():
+def test_a_batch_scale_down_reruns_a_failed_index_and_stops_the_surplus_one():
     cluster = spread_over(1, 1, **BATCH).add(roomy(3))
 
     assert numbers(scale(cluster.fail(*cluster.on(1)).rest(), 1)) == [0]
 
 
-def test_batch_work_stays_only_for_a_number_that_has_finished_the_present_tasks():
+def test_surplus_batch_work_stays_only_if_a_lower_index_finished_this_version():
     cluster = spread_over(1, 1, **BATCH).add(roomy(3))
     cluster.report(*cluster.on(1), client_status="complete").rest()
     assert numbers(scale(cluster, 1)) == [1]
@@ -247,14 +249,14 @@ def test_batch_work_stays_only_for_a_number_that_has_finished_the_present_tasks(
     assert numbers(cluster.register(job(user="new", **BATCH)).rest()) == [0]
 
 
-def test_the_finished_number_for_which_batch_work_stays_is_not_free():
+def test_a_finished_batch_index_is_not_rerun_while_a_surplus_one_stands_in():
     cluster = spread_over(1, 1, 1, **BATCH).add(roomy(4))
     cluster.report(*cluster.on(1), client_status="complete").fail(*cluster.on(2))
 
     assert numbers(scale(cluster.rest(), 2)) == [1, 2]
 
 
-def test_the_finished_number_runs_again_if_the_batch_work_in_its_place_is_lost():
+def test_a_finished_batch_index_is_rerun_if_its_surplus_stand_in_is_lost():
     cluster = spread_over(1, 1, **BATCH).add(roomy(3))
     scale(cluster.report(*cluster.on(1), client_status="complete").rest(), 1)
 
@@ -271,7 +273,7 @@ def test_an_unknown_original_is_stopped_if_its_replacement_loses():
     assert numbers(cluster) == [1]
 
 
-def test_an_unknown_original_that_was_replaced_has_no_claim_of_its_own():
+def test_a_replaced_unknown_original_does_not_keep_its_index_in_a_scale_down():
     cluster = spread_over(1, 1, **PATIENT).add(roomy(3)).lose(1).rest().after(60)
     cluster.drain(3, -1).rest().drain(2)
 
@@ -279,7 +281,7 @@ def test_an_unknown_original_that_was_replaced_has_no_claim_of_its_own():
 
 
 @pytest.mark.parametrize("kind", ["service", "batch"])
-def test_a_lost_number_that_was_scaled_away_and_back_waits_for_its_fence(kind):
+def test_a_lost_index_scaled_away_and_back_waits_until_it_must_have_stopped(kind):
     cluster = spread_over(1, 2, kind=kind, **FENCED).lose(2).rest()
 
     scale(scale(cluster, 1).add(roomy(3)), 2)
@@ -288,14 +290,14 @@ def test_a_lost_number_that_was_scaled_away_and_back_waits_for_its_fence(kind):
     assert numbers(cluster.after(3600)) == [0, 1]
 
 
-def test_of_two_instances_that_have_just_ended_the_lost_one_wins():
+def test_a_scale_down_keeps_a_lost_index_rather_than_a_failed_one():
     cluster = spread_over(1, 1, **NO_ATTEMPTS).add(roomy(3))
     cluster.register(job(Count=1, **NO_ATTEMPTS))
 
     assert numbers(cluster.fail(*cluster.on(1)).lose(2).rest()) == [1]
 
 
-def test_the_versions_of_a_purged_job_take_no_place_away():
+def test_versions_of_a_purged_job_do_not_affect_which_index_a_scale_down_keeps():
     cluster = spread_over(1)
     cluster.register(job(Name="other")).add(roomy(2)).rest()
     cluster.deregister(is_purge=True).rest().register(job(Count=2)).rest()
@@ -305,7 +307,7 @@ def test_the_versions_of_a_purged_job_take_no_place_away():
     assert numbers(scale(cluster, 1).add(roomy(3)).rest()) == [1]
 
 
-def test_a_run_after_a_stop_waits_until_a_lost_higher_number_must_have_stopped():
+def test_restarting_a_job_waits_until_a_lost_higher_index_must_have_stopped():
     cluster = scale(spread_over(1, 1, **FENCED).drain(1, -1).rest(), 1)
     cluster.lose(2).rest().deregister().rest().add(roomy(3))
 
@@ -313,27 +315,27 @@ def test_a_run_after_a_stop_waits_until_a_lost_higher_number_must_have_stopped()
     assert numbers(cluster.after(120)) == [0]
 
 
-def test_an_unknown_original_of_a_finished_number_does_not_come_back():
+def test_an_unknown_original_of_a_finished_index_does_not_come_back():
     cluster = spread_over(1, 1, **BATCH, **PATIENT).add(roomy(3))
     cluster.lose(1).rest().after(60).report(*cluster.on(3), client_status="complete")
 
     assert numbers(scale(cluster, 1).back(1).rest()) == [1]
 
 
-def test_a_run_after_a_stop_waits_for_no_lost_number_that_was_scaled_away():
+def test_restarting_a_job_waits_for_no_lost_index_that_was_scaled_away():
     cluster = scale(spread_over(1, 1, **FENCED).lose(2).rest(), 1).add(roomy(3))
 
     assert numbers(cluster.deregister().rest().register(job(**FENCED)).rest()) == [0]
 
 
 @pytest.mark.parametrize(("disk", "count"), [({}, 0), ({}, 1), (STICKY, 1)])
-def test_a_scale_up_waits_for_no_lost_number_beyond_the_count(disk, count):
+def test_a_scale_up_waits_for_no_lost_index_beyond_the_count(disk, count):
     cluster = scale(spread_over(2, 1, **FENCED, **disk).lose(2).rest(), count)
 
     assert numbers(scale(cluster.add(roomy(3)), 2)) == [0, 1]
 
 
-def test_scaling_down_and_up_ends_no_wait_for_a_lost_number_that_had_stayed():
+def test_scaling_down_and_up_does_not_end_the_wait_for_a_lost_higher_index():
     cluster = scale(spread_over(1, 2, **FENCED).drain(1, -1).rest(), 2)
     scale(cluster.lose(2).rest(), 1).add(roomy(3))
 
@@ -341,14 +343,14 @@ def test_scaling_down_and_up_ends_no_wait_for_a_lost_number_that_had_stayed():
     assert numbers(cluster.after(120)) == [0, 1]
 
 
-def test_a_higher_number_that_runs_outlasts_a_stop_that_was_never_planned():
+def test_a_running_higher_index_survives_a_job_stop_undone_before_planning():
     cluster = scale(spread_over(1, 1).drain(1, -1).rest(), 1).add(roomy(3))
     wanted = cluster.job
 
     assert numbers(cluster.deregister().register(wanted).rest()) == [1]
 
 
-def test_a_scale_up_from_nothing_waits_until_a_lost_higher_number_must_have_stopped():
+def test_a_scale_up_from_zero_waits_until_a_lost_higher_index_must_have_stopped():
     cluster = scale(spread_over(1, 1, **FENCED).drain(1, -1).rest(), 1)
     scale(cluster.lose(2).rest(), 0).add(roomy(3))
 
@@ -356,7 +358,7 @@ def test_a_scale_up_from_nothing_waits_until_a_lost_higher_number_must_have_stop
     assert numbers(cluster.after(120)) == [0]
 
 
-def test_a_run_after_a_stop_waits_for_a_sticky_number_that_stayed_without_its_update():
+def test_restarting_a_job_waits_for_a_lost_sticky_index_that_missed_its_update():
     changed = job(user="new", **FENCED, **STICKY)
     cluster = spread_over(1, 1, **FENCED, **STICKY).drain(1).register(changed).rest()
     cluster.lose(2).rest().deregister().rest().add(roomy(3))
@@ -364,7 +366,7 @@ def test_a_run_after_a_stop_waits_for_a_sticky_number_that_stayed_without_its_up
     assert numbers(cluster.register(changed).rest()) == []
 
 
-def test_a_scale_to_0_ends_no_wait_for_a_sticky_number_that_stayed_without_its_update():
+def test_scaling_to_0_and_up_waits_for_a_lost_sticky_index_that_missed_its_update():
     changed = job(user="new", **FENCED, **STICKY)
     cluster = spread_over(1, 1, **FENCED, **STICKY).drain(1).register(changed).rest()
     scale(cluster.lose(2).rest(), 0).add(roomy(3))
@@ -373,21 +375,21 @@ def test_a_scale_to_0_ends_no_wait_for_a_sticky_number_that_stayed_without_its_u
     assert numbers(cluster.after(120)) == [0]
 
 
-def test_a_run_after_a_stop_waits_for_no_fenced_number_that_was_moved():
+def test_restarting_a_job_does_not_wait_for_a_higher_index_that_was_drained():
     cluster = scale(spread_over(1, 1, **FENCED).drain(1, -1).rest(), 1)
     cluster.drain(2, -1).rest().deregister().rest().add(roomy(3))
 
     assert numbers(cluster.register(job(**FENCED)).rest()) == [0]
 
 
-def test_a_group_that_was_removed_comes_back_without_its_higher_number():
+def test_a_removed_group_comes_back_without_its_higher_index():
     cluster = scale(spread_over(1, 1).drain(1, -1).rest(), 1).lose(2).rest()
     cluster.register(job(Name="other")).rest().register(job())
 
     assert numbers(cluster.add(roomy(3)).rest()) == [0]
 
 
-def test_a_stop_before_an_instance_began_takes_no_place_away():
+def test_a_job_stop_before_an_instance_began_does_not_cost_it_its_index():
     cluster = spread_over(1).deregister().rest().add(roomy(2)).register(job()).rest()
     cluster.set_eligibility(2, "ineligible")
     scale(cluster.add(roomy(3)), 2).set_eligibility(3, "ineligible")
@@ -396,7 +398,7 @@ def test_a_stop_before_an_instance_began_takes_no_place_away():
     assert numbers(cluster.add(roomy(4)).rest()) == [1]
 
 
-def test_the_wait_for_a_lost_higher_number_ends_at_its_very_time():
+def test_the_wait_for_a_lost_higher_index_ends_exactly_at_its_wait_until():
     cluster = scale(spread_over(1, 1, **FENCED).drain(1, -1).rest(), 1)
     scale(scale(cluster.lose(2).rest(), 0).add(roomy(3)), 1)
     waits = [one.wait_until.ns for one in cluster.state.evaluations.values()]
@@ -405,7 +407,7 @@ def test_the_wait_for_a_lost_higher_number_ends_at_its_very_time():
     assert numbers(cluster.rest()) == [0]
 
 
-def test_an_outgoing_higher_number_whose_copy_failed_outlasts_an_unplanned_stop():
+def test_a_draining_higher_index_with_a_failed_copy_survives_an_undone_job_stop():
     cluster = scale(spread_over(1, 1).drain(1, -1).rest(), 1).add(roomy(3))
     cluster.drain(2, start_first=True).move()
     cluster.settle().fail(*cluster.on(3))

@@ -41,7 +41,7 @@ def test_a_job_is_placed():
     assert len(cluster.entries) == 3, "node, job, plan"
 
 
-def test_nothing_to_do_takes_no_plan():
+def test_an_evaluation_with_nothing_to_do_writes_no_plan():
     cluster = Cluster().add(roomy(1)).register(job(group(count=0))).settle()
 
     assert cluster.evaluations()[0].queued_allocations == {"web": 0}
@@ -67,7 +67,7 @@ def test_without_nodes_a_job_waits():
     assert len(cluster.entries) == 2, "no plan"
 
 
-def test_an_evaluation_and_its_blocked_one_are_written_whole():
+def test_a_complete_evaluation_and_its_blocked_one_have_all_their_fields():
     wanted = job(sized(600, 3), namespace="team", priority=70)
     nodes = roomy(1, node_class="big"), roomy(2, node_class="bare", drivers=None)
     cluster = Cluster().add(*nodes).register(wanted)
@@ -138,7 +138,7 @@ def test_one_group_does_not_wait_for_another():
     assert blocked.status == "blocked"
 
 
-def test_of_many_groups_that_fail_the_last_have_only_numbers(monkeypatch):
+def test_failure_metrics_beyond_the_size_limit_keep_only_their_counts(monkeypatch):
     monkeypatch.setattr("nodestate.planning.scheduling.FAILED_BYTES_MAX", 500)
     groups = [group(f"g{n}", count=2, constraints=(CONSTRAINT,)) for n in range(9)]
 
@@ -155,7 +155,7 @@ def test_of_many_groups_that_fail_the_last_have_only_numbers(monkeypatch):
     )
 
 
-def test_as_much_is_placed_as_there_is_room_for():
+def test_a_job_that_partly_fits_is_placed_in_part_and_the_rest_is_queued():
     cluster = Cluster().add(roomy(1, cpu=3900)).register(job(sized(3600, 3)))
 
     cluster.settle()
@@ -165,7 +165,7 @@ def test_as_much_is_placed_as_there_is_room_for():
     assert complete.queued_allocations == {"web": 2}
 
 
-def test_what_still_finds_no_room_waits_on():
+def test_a_blocked_evaluation_that_still_finds_no_room_writes_nothing():
     """The evaluation keeps its id, and no entry is written."""
     cluster = Cluster().register(job()).settle()
     (blocked,) = cluster.evaluations("blocked")
@@ -178,7 +178,7 @@ def test_what_still_finds_no_room_waits_on():
     assert cluster.index == written
 
 
-def test_other_numbers_are_written():
+def test_a_blocked_evaluation_is_rewritten_when_its_queued_count_changes():
     cluster = Cluster().register(job(sized(600, 3))).settle()
     (blocked,) = cluster.evaluations("blocked")
     cluster.register(job(sized(600, 5)))
@@ -199,7 +199,7 @@ def test_other_numbers_are_written():
         lambda cluster: cluster.register(job(group(count=0))),
     ],
 )
-def test_what_nobody_wants_any_more_is_complete(end):
+def test_a_blocked_evaluation_completes_when_its_job_is_stopped_or_scaled_to_0(end):
     cluster = Cluster().register(job()).settle()
     (blocked,) = cluster.evaluations("blocked")
     written = end(cluster).index
@@ -221,7 +221,9 @@ class Rejecting(Cluster):
 @pytest.mark.parametrize(
     ("kind", "attempts"), [(JobType.SERVICE, 5), (JobType.BATCH, 2)]
 )
-def test_conflicts_end_after_so_many_attempts(kind, attempts):
+def test_plan_conflicts_fail_an_evaluation_at_the_attempt_limit_and_block_another(
+    kind, attempts
+):
     cluster = Rejecting().add(roomy(1)).register(job(group(count=2), kind=kind))
 
     cluster.settle()
@@ -235,7 +237,7 @@ def test_conflicts_end_after_so_many_attempts(kind, attempts):
     assert failed.blocked_eval == blocked.id
 
 
-def test_a_system_job_that_never_fits_has_no_other_to_wait():
+def test_a_system_job_at_the_attempt_limit_gets_no_blocked_evaluation():
     cluster = Rejecting().add(roomy(1)).register(job(group(count=1), kind=SYSTEM))
 
     cluster.settle()
@@ -244,7 +246,7 @@ def test_a_system_job_that_never_fits_has_no_other_to_wait():
     assert failed.status_description == "maximum attempts reached (5)"
 
 
-def test_progress_gives_new_attempts():
+def test_a_partly_applied_plan_resets_the_attempt_count():
     scheduling = Scheduling(
         Evaluation(id="e", job_id="job", triggered_by="job-register")
     )
@@ -257,7 +259,7 @@ def test_progress_gives_new_attempts():
 
 
 @pytest.mark.parametrize("trigger", ["scheduled", "nonsense"])
-def test_a_trigger_that_nobody_knows_fails(trigger):
+def test_an_evaluation_with_an_unknown_trigger_fails(trigger):
     scheduling = Scheduling(Evaluation(id="e", triggered_by=trigger))
     assert not scheduling.is_open
 
@@ -269,7 +271,7 @@ def test_a_trigger_that_nobody_knows_fails(trigger):
     )
 
 
-def test_the_newest_alone_waits():
+def test_a_newer_blocked_evaluation_cancels_the_older_one():
     cluster = Cluster().register(job()).settle()
     (older,) = cluster.evaluations("blocked")
 
@@ -284,7 +286,7 @@ def test_the_newest_alone_waits():
     )
 
 
-def test_what_moves_stops_though_there_is_no_other_node():
+def test_a_migrating_allocation_is_stopped_though_there_is_no_other_node():
     cluster = Cluster().add(roomy(1)).register(job(group(count=2))).settle().obey()
     cluster.drain(1, -1)
 
@@ -297,7 +299,7 @@ def test_what_moves_stops_though_there_is_no_other_node():
     assert complete.queued_allocations == {"web": 2}
 
 
-def test_an_update_that_fits_nowhere_leaves_what_runs():
+def test_an_update_that_fits_nowhere_leaves_the_old_allocation_running():
     cluster = Cluster().add(roomy(1)).register(job(sized(600))).settle()
 
     cluster.register(job(sized(1600))).settle()
@@ -327,7 +329,7 @@ def test_a_full_node_takes_an_update(is_destructive):
         assert cluster.state.allocations[old.id].next_allocation == new.id
 
 
-def test_an_update_on_a_closed_node_is_written():
+def test_an_allocation_on_an_ineligible_node_is_updated_in_place():
     cluster = Cluster().add(roomy(1)).register(job(group(count=1))).settle()
     cluster.set_eligibility(1, "ineligible")
 
@@ -339,7 +341,7 @@ def test_an_update_on_a_closed_node_is_written():
 # Failures
 
 
-def test_a_failure_is_replaced_elsewhere():
+def test_a_failed_allocation_is_rescheduled_on_another_node():
     policy = ReschedulePolicy(
         attempts=1, interval=900 * SECOND_NS, delay=SECOND_NS, delay_function="constant"
     )
@@ -362,7 +364,7 @@ def test_a_failure_is_replaced_elsewhere():
     assert cluster.live() == []
 
 
-def test_a_failure_that_finds_no_room_is_not_forgotten():
+def test_a_failed_allocation_without_room_is_rescheduled_once_a_node_opens():
     cluster = Cluster().add(roomy(1)).register(job(group(count=1))).settle()
     (first,) = cluster.live()
     cluster.set_eligibility(1, "ineligible")
@@ -380,7 +382,7 @@ def test_a_failure_that_finds_no_room_is_not_forgotten():
     assert second.reschedule_tracker is not None
 
 
-def test_a_failure_waits_for_its_delay():
+def test_a_failed_allocation_is_rescheduled_by_a_delayed_follow_up_evaluation():
     policy = ReschedulePolicy(unlimited=True, delay=30 * SECOND_NS)
     wanted = job(group(count=1, reschedule_policy=policy))
     cluster = Cluster().add(roomy(1)).register(wanted).settle()
@@ -403,7 +405,7 @@ def test_a_failure_waits_for_its_delay():
 # System jobs
 
 
-def test_a_node_that_will_not_do_is_no_failure():
+def test_an_infeasible_node_is_no_placement_failure_of_a_system_job():
     wanted = job(
         group("all", 1), group("some", 1, constraints=(CONSTRAINT,)), kind=SYSTEM
     )
@@ -418,7 +420,7 @@ def test_a_node_that_will_not_do_is_no_failure():
     assert evaluation.failed_tg_allocs is None
 
 
-def test_each_full_node_is_waited_for():
+def test_a_system_job_gets_a_blocked_evaluation_for_each_full_node():
     nodes = [roomy(number, cpu=50) for number in range(1, 4)]
     cluster = Cluster().add(*nodes, roomy(4)).register(job(group(count=1), kind=SYSTEM))
 
@@ -437,7 +439,7 @@ def test_each_full_node_is_waited_for():
     assert cluster.index == written, "they wait on, and no others do"
 
 
-def test_a_node_that_has_room_at_last_ends_its_wait_though_another_is_full():
+def test_a_nodes_blocked_evaluation_completes_though_another_node_is_still_full():
     nodes = [roomy(number, cpu=50) for number in (1, 2)]
     cluster = Cluster().add(*nodes).register(job(group(count=1), kind=SYSTEM)).settle()
     first, second = sorted(cluster.evaluations("blocked"), key=lambda one: one.node_id)
@@ -458,14 +460,14 @@ def test_a_caller_can_ask_for_shorter_plans():
     assert len(command.plan.placements) == 2
 
 
-def test_a_full_node_is_waited_for_once():
+def test_a_full_node_gets_only_one_blocked_evaluation_per_system_job():
     cluster = Cluster().add(roomy(1, cpu=50)).register(job(group(count=1), kind=SYSTEM))
     cluster.settle().register(job(group(count=1), kind=SYSTEM)).settle()
 
     assert len(cluster.evaluations("blocked")) == 1
 
 
-def test_a_node_that_is_gone_is_waited_for_no_longer():
+def test_purging_a_node_cancels_its_blocked_system_evaluation():
     """One is always too small, and others that are too come and go."""
     cluster = Cluster().add(roomy(1, cpu=50)).register(job(group(count=1), kind=SYSTEM))
 
@@ -480,7 +482,7 @@ def test_a_node_that_is_gone_is_waited_for_no_longer():
     assert texts == {NODE_GONE}
 
 
-def test_a_node_that_comes_back_runs_it_again():
+def test_a_system_job_runs_again_on_a_node_that_comes_back():
     cluster = Cluster().add(roomy(1), roomy(2))
     cluster.register(job(group(count=1), kind=SYSTEM)).settle()
 
@@ -492,7 +494,7 @@ def test_a_node_that_comes_back_runs_it_again():
 
 @pytest.mark.parametrize("is_purge", [False, True])
 @pytest.mark.parametrize("kind", list(JobType))
-def test_a_job_that_goes_takes_all_with_it(kind, is_purge):
+def test_deregistering_a_job_stops_all_its_allocations(kind, is_purge):
     cluster = Cluster().add(roomy(1)).register(job(group(count=1), kind=kind)).settle()
 
     cluster.deregister(is_purge=is_purge).settle()
@@ -501,7 +503,7 @@ def test_a_job_that_goes_takes_all_with_it(kind, is_purge):
     assert len(cluster.state.allocations) == 1
 
 
-def test_the_same_look_makes_the_same_plan():
+def test_the_same_evaluation_and_state_give_the_same_plan():
     cluster = Cluster().add(*[roomy(number) for number in range(5)]).register(job())
     (evaluation,) = cluster.pending()
 
@@ -522,7 +524,7 @@ def test_the_same_look_makes_the_same_plan():
 # Dry runs
 
 
-def test_a_dry_run_says_what_would_be_and_changes_nothing():
+def test_a_dry_run_reports_the_plan_and_changes_no_state():
     cluster = Cluster().add(roomy(1)).register(job(sized(200, 3))).settle()
     (stored,) = cluster.state.jobs.values()
     wanted = replace(
@@ -545,7 +547,7 @@ def test_a_dry_run_says_what_would_be_and_changes_nothing():
     assert cluster.state.jobs == before.jobs
 
 
-def test_a_dry_run_of_a_new_job():
+def test_a_dry_run_of_a_new_job_plans_its_placements_without_storing_it():
     cluster = Cluster().add(roomy(1))
 
     found = finish(dry_run(cluster.state, job(group(count=2)), 1, cluster.now_ns))
@@ -554,7 +556,7 @@ def test_a_dry_run_of_a_new_job():
     assert cluster.state.job(JOB) is None
 
 
-def test_a_dry_run_replaces_what_failed_no_sooner_than_a_registration():
+def test_a_dry_run_respects_the_reschedule_delay_like_a_registration():
     """It failed just now, and has no evaluation of its own: nobody wanted it any more."""
     cluster = Cluster().add(roomy(1)).register(job(group(count=1))).settle()
     cluster.fail(*cluster.live()).deregister().rest()
@@ -582,7 +584,7 @@ def waiting():
     return Cluster().add(closed).register(one_of()).settle()
 
 
-def test_a_node_that_opens_gets_what_waits():
+def test_a_blocked_job_is_placed_on_a_node_that_becomes_eligible():
     cluster = waiting().set_eligibility(1, "eligible").lead()
 
     assert [one.node_name for one in cluster.live()] == ["node-1"]
@@ -590,7 +592,7 @@ def test_a_node_that_opens_gets_what_waits():
 
 
 @pytest.mark.parametrize("is_opened", [True, False])
-def test_a_drain_that_ends_and_opens_its_node_gives_it_what_waits(is_opened):
+def test_a_cancelled_drain_unblocks_a_job_only_if_it_marks_the_node_eligible(is_opened):
     cluster = waiting().drain(1)
 
     cluster.stop_drain(1, mark_eligible=is_opened).lead()
@@ -598,7 +600,7 @@ def test_a_drain_that_ends_and_opens_its_node_gives_it_what_waits(is_opened):
     assert len(cluster.live()) == is_opened
 
 
-def test_a_job_waits_for_whatever_there_may_be():
+def test_a_blocked_evaluation_is_escaped_and_has_no_class_eligibility():
     """V44: nothing is said of classes, everything may be of use."""
     nodes = roomy(1, cpu=50, node_class="big"), roomy(2, node_class="other")
     wanted = job(group(count=1, constraints=(CONSTRAINT,)))
@@ -611,7 +613,7 @@ def test_a_job_waits_for_whatever_there_may_be():
     assert (metric.nodes_filtered, metric.nodes_exhausted) == (1, 1)
 
 
-def test_nodes_of_one_class_are_looked_at_each():
+def test_driver_health_is_checked_for_each_node_of_a_class():
     """Health of drivers is no part of the class."""
     ill = {"exec": Driver(detected=True, healthy=False)}
     cluster = Cluster().add(roomy(1, drivers=ill), roomy(2), roomy(3, drivers=ill))
@@ -621,7 +623,7 @@ def test_nodes_of_one_class_are_looked_at_each():
     assert {one.node_name for one in cluster.live()} == {"node-2"}
 
 
-def test_where_it_failed_is_the_second_choice():
+def test_a_reschedule_penalises_the_node_of_the_failure():
     """The node where it failed is the fuller one, and would be the better one else."""
     policy = replace(ALWAYS, delay=SECOND_NS)
     wanted = job(group(count=1, reschedule_policy=policy))
@@ -643,7 +645,7 @@ def test_where_it_failed_is_the_second_choice():
 # System jobs
 
 
-def test_ten_nodes_have_one_each():
+def test_a_system_job_gets_one_allocation_on_each_node():
     nodes = [roomy(number) for number in range(10)]
     cluster = Cluster().add(*nodes).register(one_of(SYSTEM)).settle()
 
@@ -656,7 +658,7 @@ def test_ten_nodes_have_one_each():
     assert evaluation.queued_allocations == {"web": 0}
 
 
-def test_a_system_job_without_nodes_waits_for_nothing():
+def test_a_system_job_without_nodes_gets_no_blocked_evaluation():
     cluster = Cluster().register(one_of(SYSTEM)).settle()
 
     (evaluation,) = cluster.evaluations()
@@ -665,7 +667,7 @@ def test_a_system_job_without_nodes_waits_for_nothing():
 
 
 @pytest.mark.parametrize("is_destructive", [True, False])
-def test_a_new_version_runs_where_the_old_one_did(is_destructive):
+def test_a_new_version_of_a_system_job_runs_on_the_same_nodes(is_destructive):
     nodes = [roomy(number) for number in range(10)]
     cluster = Cluster().add(*nodes).register(one_of(SYSTEM)).settle().obey()
     before = {one.id: one.node_key for one in cluster.live()}
@@ -685,7 +687,7 @@ def test_a_new_version_runs_where_the_old_one_did(is_destructive):
 # Nodes that go and come back
 
 
-def test_what_was_lost_stays_where_it_went():
+def test_a_replacement_stays_when_the_lost_allocations_node_returns():
     cluster = Cluster().add(roomy(1)).register(one_of()).settle().obey().add(roomy(2))
     (first,) = cluster.live()
 

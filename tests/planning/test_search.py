@@ -39,7 +39,7 @@ def scores_of(choice):
     return {each.node_id: each for each in choice.metrics.score_meta_data or ()}
 
 
-def test_the_first_is_full_the_second_too_small_and_the_third_has_room():
+def test_binpack_chooses_the_node_that_the_allocation_fills_best():
     choice = searched(
         group(ask=(1024, 1024, 0)),
         [
@@ -66,7 +66,7 @@ def test_the_first_is_full_the_second_too_small_and_the_third_has_room():
         ({"desired_status": "stop"}, 0.0),
     ],
 )
-def test_neighbours(fields, score):
+def test_anti_affinity_counts_only_live_allocations_of_the_same_group(fields, score):
     placed = [allocation("a1", **fields), allocation("a2", **fields)]
 
     found = scores_of(searched(group(count=4), [node()], placed))["node-1"]
@@ -76,7 +76,7 @@ def test_neighbours(fields, score):
     assert found.norm_score == pytest.approx(sum(parts) / len(parts))
 
 
-def test_a_node_where_it_failed_is_worth_less():
+def test_a_node_of_an_earlier_failure_gets_the_reschedule_penalty():
     choice = searched(group(), [node(1), node(2)], penalised={key(1)})
 
     first, second = scores_of(choice)["node-1"], scores_of(choice)["node-2"]
@@ -86,7 +86,7 @@ def test_a_node_where_it_failed_is_worth_less():
     assert choice.selected.key == key(2)
 
 
-def test_a_system_job_is_only_packed():
+def test_a_system_job_is_scored_only_by_binpack():
     wanted = group(count=4, spreads=(Spread(attribute="${meta.rack}"),))
     choice = searched(wanted, [node()], [allocation("a1")], type=JobType.SYSTEM)
 
@@ -105,7 +105,7 @@ def test_a_spread_is_part_of_the_score():
     assert choice.selected.key == key(2)
 
 
-def test_what_was_filtered_and_what_was_full():
+def test_a_failed_search_counts_filtered_and_exhausted_nodes_by_reason():
     nodes = [
         node(1, node_class="a", attributes={"driver.exec": "1"}),
         node(2, node_class="b", attributes={"kernel.name": "linux"}),
@@ -140,7 +140,7 @@ def test_what_was_filtered_and_what_was_full():
         ([{"mbits": 2000}], "bandwidth exceeded"),
     ],
 )
-def test_before_version_5_a_node_with_a_network_conflict_gets_no_more(
+def test_before_version_5_a_node_with_a_network_conflict_is_exhausted(
     networks, dimension
 ):
     """The state machine would refuse it, again and again."""
@@ -174,7 +174,7 @@ def asked(*static, dynamic=0, mbits=0):
     )
 
 
-def test_networks_that_are_not_to_be_had():
+def test_a_node_without_enough_bandwidth_is_exhausted():
     choice = searched(group(network=asked(mbits=1001)), [node()])
 
     assert choice.metrics.dimension_exhausted == {"network: bandwidth exceeded": 1}
@@ -200,7 +200,7 @@ def two_tasks(first, second, shared=None):
         (two_tasks(asked(80), asked(81), asked(82)), None),
     ],
 )
-def test_networks_of_one_group_are_assigned_one_after_the_other(wanted, reason):
+def test_the_networks_of_one_group_compete_for_ports_and_bandwidth(wanted, reason):
     room = Room(node())
 
     found = assign_networks(room, Needs(job(wanted), wanted), SeededRandom("ports"))
@@ -208,7 +208,7 @@ def test_networks_of_one_group_are_assigned_one_after_the_other(wanted, reason):
     assert (found if isinstance(found, str) else None) == reason
 
 
-def test_the_choice_has_the_ports():
+def test_the_chosen_node_comes_with_its_assigned_ports():
     wanted = group(network=asked(80, dynamic=2))
 
     selected = searched(wanted, [node()]).selected
@@ -243,7 +243,7 @@ def test_a_node_whose_static_port_is_taken_is_exhausted_even_if_it_would_not_win
     assert choice.metrics.nodes_exhausted == 1
 
 
-def test_where_jobs_are_to_be_spread_the_emptier_node_is_better():
+def test_the_spread_algorithm_prefers_the_emptier_node():
     wanted = group(ask=(1024, 1024, 0))
     nodes = [
         node(1, total=(2048, 2048, 0), reserved=(1024, 1024, 0)),
@@ -263,7 +263,7 @@ def test_where_jobs_are_to_be_spread_the_emptier_node_is_better():
 # Metrics
 
 
-def test_a_search_is_told_in_numbers():
+def test_a_search_record_converts_to_an_alloc_metric():
     record = SearchRecord()
     record.evaluated_count = 5
     record.filter(node(node_class="large"), "missing drivers")
@@ -286,14 +286,14 @@ def test_a_search_is_told_in_numbers():
     )
 
 
-def test_what_did_not_happen_is_null():
+def test_an_empty_search_record_leaves_its_metric_maps_null():
     """As a real server shows it."""
     assert SearchRecord().metric({}, []) == AllocMetric(
         nodes_available={}, nodes_in_pool=0
     )
 
 
-def test_reasons_are_sorted():
+def test_filter_reasons_are_sorted():
     record = SearchRecord()
     for reason in ("b", "c", "a"):
         record.filter(node(), reason)

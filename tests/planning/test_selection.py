@@ -55,11 +55,11 @@ def chosen(selector, wanted, **fields):
         ({"drain_strategy": DrainStrategy()}, False),
     ],
 )
-def test_who_takes_new_work(fields, expected):
+def test_only_a_ready_eligible_node_without_a_drain_takes_new_work(fields, expected):
     assert is_ready(node(**fields)) is expected
 
 
-def test_nodes_of_the_jobs_datacenters():
+def test_only_ready_nodes_of_the_jobs_datacenters_are_available():
     nodes = [
         node(1),
         node(2, **DRAINING),
@@ -107,7 +107,9 @@ def test_datacenters_may_be_patterns(datacenters, ready, available):
         (JobType.BATCH, 1000, 2),
     ],
 )
-def test_how_many_are_enough(job_type, ready_count, limit):
+def test_the_sample_size_is_logarithmic_for_services_and_two_for_batch(
+    job_type, ready_count, limit
+):
     assert sample_limit(job_type, ready_count) == limit
 
 
@@ -134,11 +136,13 @@ LIKING = Affinity(l_target="${meta.rack}", operand="=", r_target="r1")
         (SCORE_ALL_NODES_MAX + 1, {"affinities": (LIKING,)}, SCORE_ALL_NODES_MAX),
     ],
 )
-def test_how_many_are_looked_at(count, job_fields, expected):
+def test_a_small_fleet_is_scored_whole_and_a_large_one_is_sampled(
+    count, job_fields, expected
+):
     assert evaluated(count, **job_fields) == [expected]
 
 
-def test_a_few_poor_ones_are_set_aside_where_not_all_are_looked_at():
+def test_a_sampled_search_skips_a_few_poorly_scored_nodes():
     """Every node has one of the group already: three are passed over for better ones."""
     count = SCORE_ALL_NODES_MAX + 1
     nodes = [node(number) for number in range(1, count + 1)]
@@ -151,7 +155,7 @@ def test_a_few_poor_ones_are_set_aside_where_not_all_are_looked_at():
     assert choice.selected is not None
 
 
-def test_the_next_choice_goes_on_where_the_last_one_stopped():
+def test_the_next_search_resumes_at_the_node_where_the_last_one_stopped():
     """One group per node: nobody is asked twice before all were asked once."""
     wanted = group(constraints=(Constraint(operand="distinct_hosts"),))
     count = SCORE_ALL_NODES_MAX + 20
@@ -161,7 +165,7 @@ def test_the_next_choice_goes_on_where_the_last_one_stopped():
     assert set(counts) == {7}
 
 
-def test_three_of_a_service_are_on_three_nodes():
+def test_three_allocations_of_a_service_go_to_three_nodes():
     """As a real server has it: the second one on a node is worth less."""
     wanted = group(count=3)
     nodes = [
@@ -173,7 +177,7 @@ def test_three_of_a_service_are_on_three_nodes():
     assert {chosen(selector, wanted) for _ in range(3)} == {1, 2, 3}
 
 
-def test_room_that_the_plan_frees_is_room():
+def test_room_freed_by_a_planned_stop_can_be_used_in_the_same_plan():
     filling = allocation("a1", takes=(4000, 8192, 100_000))
     selector = selection_of(state_of([node()], [filling]), job(group()))
 
@@ -182,7 +186,7 @@ def test_room_that_the_plan_frees_is_room():
     assert chosen(selector, group()) == 1
 
 
-def test_groups_share_the_room():
+def test_one_groups_placement_uses_up_room_for_the_next_group():
     one, other = group("one", ask=(3000, 1, 10)), group("other", ask=(3000, 1, 10))
     selector = selection_of(state_of([node()]), job(one, other))
 
@@ -200,7 +204,7 @@ def test_groups_share_the_room():
         ({"total": (10, 10, 10)}, 2),
     ],
 )
-def test_a_preferred_node_is_taken_if_it_will_do(fields, expected):
+def test_a_preferred_node_is_chosen_if_it_is_feasible_and_has_room(fields, expected):
     """The other one is fuller, and would be better."""
     there = allocation("a1", 2, takes=(3000, 6000, 10), job_id="other")
     selector = selection_of(
@@ -210,13 +214,13 @@ def test_a_preferred_node_is_taken_if_it_will_do(fields, expected):
     assert chosen(selector, group(), preferred=key(1)) == expected
 
 
-def test_a_preferred_node_that_is_gone():
+def test_another_node_is_chosen_if_the_preferred_one_is_gone():
     selector = selection_of(state_of([node(1)]), job(group()))
 
     assert chosen(selector, group(), preferred=key(9)) == 1
 
 
-def test_one_node_can_be_asked_for():
+def test_a_placement_on_a_given_node_evaluates_only_that_node():
     wanted = group(ask=(3000, 64, 300))
     selector = selection_of(
         state_of([node(1), node(2)]), job(wanted, type=JobType.SYSTEM)
@@ -243,7 +247,7 @@ def updated(wanted, nodes=None, placed=None, others=()):
     return selector, placed, finish(selector.update(placed, wanted))
 
 
-def test_an_update_in_place_has_its_own_room():
+def test_an_update_in_place_reuses_the_room_of_its_allocation():
     wanted = group(ask=(3500, 128, 300), network=NetworkResource())
 
     selector, _, resources = updated(wanted)
@@ -274,7 +278,7 @@ def test_an_update_that_cannot_be_in_place_changes_nothing(wanted):
     [{"mbits": 10}, {"ports": "25000"}, {"cidr": ""}],
     ids=["slower", "port kept", "no network"],
 )
-def test_an_update_in_place_needs_what_its_network_takes(fields):
+def test_an_update_in_place_fails_if_the_node_no_longer_offers_its_network(fields):
     """Its node has registered again since, with less."""
     network = replace(NETWORK, mbits=100)
     placed = allocation("a1", network=network)
@@ -283,19 +287,19 @@ def test_an_update_in_place_needs_what_its_network_takes(fields):
     assert updated(group(), nodes=[node(**fields)], placed=placed)[2] is None
 
 
-def test_an_update_in_place_needs_its_node():
+def test_an_update_in_place_fails_if_the_node_is_gone():
     assert updated(group(), placed=allocation("a1", 9))[2] is None
 
 
 @pytest.mark.parametrize(("other", "is_possible"), [("a2", False), ("", True)])
-def test_an_update_in_place_minds_the_others(other, is_possible):
+def test_an_update_in_place_obeys_distinct_hosts(other, is_possible):
     others = [allocation(other)] if other else []
     wanted = group(constraints=(Constraint(operand="distinct_hosts"),))
 
     assert (updated(wanted, others=others)[2] is not None) is is_possible
 
 
-def test_an_update_in_place_is_no_matter_of_being_ready():
+def test_an_update_in_place_is_possible_on_a_draining_node():
     assert updated(group(), nodes=[node(**DRAINING)])[2] is not None
 
 
@@ -316,7 +320,7 @@ def test_the_same_seed_gives_the_same_choices():
     assert story(SEED) != story((*SEED, "again"))
 
 
-def test_the_choices_are_the_same_for_ever():
+def test_seeded_choices_match_their_recorded_values():
     """On every machine, in every process and in every version of Python."""
     found = []
     for choice in story(SEED):
@@ -334,7 +338,7 @@ def test_the_choices_are_the_same_for_ever():
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(3))
-def test_equals_are_not_always_taken_in_the_order_of_their_keys(seed):
+def test_ties_between_nodes_are_broken_by_the_seed_and_not_by_key(seed):
     nodes = [node(number) for number in range(1, 30)]
     taken = {
         chosen(selection_of(state_of(nodes), job(group()), (seed, each)), group())
@@ -344,7 +348,7 @@ def test_equals_are_not_always_taken_in_the_order_of_their_keys(seed):
     assert len(taken) > 5
 
 
-def test_a_search_through_many_nodes_pauses():
+def test_a_search_through_many_nodes_yields_between_steps():
     wanted = group(ask=(99_999, 1, 1))
     count = WEIGHT_PER_STEP + 1
     nodes = [node(number) for number in range(1, count + 1)]
@@ -360,7 +364,9 @@ def test_a_search_through_many_nodes_pauses():
 
 @pytest.mark.parametrize("question", ["constraints", "affinities"])
 @pytest.mark.parametrize("level", [job, group])
-def test_the_more_is_asked_of_a_node_the_more_pauses_there_are(question, level):
+def test_a_search_yields_more_often_with_more_constraints_or_affinities(
+    question, level
+):
     count = 10
     kind = Constraint if question == "constraints" else Affinity
     asked = kind(l_target="${node.class}", operand="regexp", r_target="^$")
@@ -376,7 +382,7 @@ def test_the_more_is_asked_of_a_node_the_more_pauses_there_are(question, level):
     assert len(list(there)) >= count - 1
 
 
-def test_many_spreads_are_scored_with_pauses():
+def test_scoring_many_spreads_yields_between_steps():
     wanted = group(spreads=(Spread(attribute="${node.unique.id}"),) * WEIGHT_PER_STEP)
     selector = selection_of(state_of([node()]), job(wanted))
     finish(selector.choose(wanted))

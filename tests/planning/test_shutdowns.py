@@ -91,7 +91,7 @@ class Rebooting(Rolling):
     ("kind", "fields", "has_spare"),
     [*((*one, True) for one in STAYING), (SERVICE, {}, False), (BATCH, {}, False)],
 )
-def test_what_gains_nothing_by_moving_starts_again_in_place(
+def test_work_that_gains_nothing_by_moving_restarts_in_place_after_a_reboot(
     kind, fields, has_spare, drain
 ):
     cluster = Rebooting(work(kind, 2, **fields), has_spare=has_spare)
@@ -116,7 +116,7 @@ def test_a_boot_before_the_deadline_takes_back_a_move_without_room(start_first):
     assert [one.id for one in cluster.live()] == cluster.ids
 
 
-def test_a_service_moves_at_once_if_it_has_room_and_the_rest_runs_on():
+def test_a_shutdown_moves_only_the_service_instances_that_have_room_elsewhere():
     cluster = Rebooting(work(count=3, ask=(300, 64, 10)), has_spare=False)
 
     cluster.add(roomy(1, cpu=300)).shut_down().after(DEADLINE_NS)
@@ -206,7 +206,7 @@ def test_an_operator_can_move_unknown_work_that_waits_for_its_node():
     assert (cluster.old.client_status, len(cluster.on(1))) == ("lost", 1)
 
 
-def test_unknown_work_that_was_replaced_before_the_shutdown_is_no_instance():
+def test_a_replacement_stays_if_its_unknown_originals_node_then_shuts_down():
     replaced = Disconnect(lost_after=2 * WAIT_NS)
     cluster = Rebooting(work(disconnect=replaced, **STICKY), has_spare=True)
     cluster.do(MissHeartbeats, keys=(cluster.key(0),)).rest().after(DEADLINE_NS)
@@ -238,7 +238,9 @@ def test_a_drain_does_not_count_on_an_instance_that_waits_for_its_node(max_paral
 @pytest.mark.parametrize(
     ("version", "status"), [(7, NodeStatus.DOWN), (8, NodeStatus.READY)]
 )
-def test_any_other_pending_instance_counts_for_a_drain_by_its_verdict(version, status):
+def test_a_pending_instance_that_awaits_no_reboot_still_counts_as_healthy_in_a_drain(
+    version, status
+):
     cluster = Rebooting(sticky_service(max_parallel=0), has_spare=True, version=version)
     cluster.set_eligibility(0, "ineligible")
     cluster.register(sticky_service(count=2, max_parallel=0)).rest()
@@ -343,7 +345,7 @@ def test_a_failed_service_with_state_is_rescheduled_after_the_boot(kind, waits):
     assert [one.node_key for one in cluster.live()] == [cluster.key(0 if waits else 1)]
 
 
-def test_a_mark_from_a_stale_plan_moves_no_state():
+def test_a_stale_migration_mark_does_not_move_sticky_work_in_a_shutdown():
     cluster = Rebooting(work(**STICKY), has_spare=True)
     cluster.do(SetHold, key=cluster.key(0), owner=SHUTDOWN, drain=DRAIN, wait_ns=0)
 

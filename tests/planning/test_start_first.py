@@ -91,7 +91,9 @@ class Moving(Flaky):
         (configured(devices=[{"host_path": "/dev/a"}]), False, False),
     ],
 )
-def test_a_group_or_for_a_stateless_one_the_operator_asks(fields, unasked, asked):
+def test_a_drain_starts_first_if_the_group_asks_or_for_stateless_work_on_request(
+    fields, unasked, asked
+):
     job = web(**fields)
 
     assert starts_first(job, job, "web", is_asked=False) is unasked
@@ -105,11 +107,11 @@ def test_a_group_or_for_a_stateless_one_the_operator_asks(fields, unasked, asked
         (configured(devices=[{"host_path": "/dev/a"}]), "a device"),
     ],
 )
-def test_a_stateful_group_says_what_it_keeps(fields, kept):
+def test_a_stateful_group_is_explained_by_its_volume_or_device(fields, kept):
     assert why_stateful(*web(**fields).task_groups) == kept
 
 
-def test_either_version_of_the_job_can_rule_two_copies_out():
+def test_either_job_version_can_forbid_starting_first():
     resources = replace(TASK.resources, devices=(DeviceRequest(name="gpu"),))
     for other in web(wish=False), web(tasks=(replace(TASK, resources=resources),)):
         assert not starts_first(web(), other, "web", is_asked=True)
@@ -185,7 +187,7 @@ def test_the_old_allocation_stops_only_when_its_copy_is_healthy(wish, asked):
         lambda: Moving(web(meta={META_KEY: "true"}), version=6).drain(0),
     ],
 )
-def test_other_drains_stop_first(drained):
+def test_a_plain_forced_or_stateful_drain_stops_the_old_allocation_first(drained):
     assert drained().lead().old.is_terminal
 
 
@@ -244,7 +246,7 @@ def test_the_deadline_stops_the_old_allocation_and_keeps_the_copy(others):
     ],
 )
 @pytest.mark.parametrize("disconnect_ns", [None, 3600 * SECOND_NS])
-def test_the_old_allocation_outlasts_each_copy_that_goes(lose, disconnect_ns):
+def test_the_old_allocation_keeps_running_however_its_copy_is_lost(lose, disconnect_ns):
     cluster = Moving(web(max_client_disconnect=disconnect_ns)).begin()
 
     for _ in range(2):
@@ -307,7 +309,7 @@ def test_a_cancelled_drain_keeps_the_old_allocation_alone(cancel, copy):
     assert cluster.add(roomy(5)).begin().rest().live() == [cluster.copy]
 
 
-def test_a_drain_that_another_hold_still_asks_for_keeps_the_pair():
+def test_another_hold_on_a_draining_node_keeps_original_and_copy_running():
     cluster = Moving().begin()
 
     cluster.do(SetHold, key=cluster.key(0), owner="me")
@@ -317,7 +319,7 @@ def test_a_drain_that_another_hold_still_asks_for_keeps_the_pair():
 
 
 @pytest.mark.parametrize("count", [0, 1, 3])
-def test_scaling_takes_pairs_for_one_instance(count):
+def test_scaling_counts_an_original_and_its_copy_as_one_instance(count):
     cluster = Moving(web(count=2, at_once=2)).begin()
 
     cluster.register(web(count=count, at_once=2)).lead()
@@ -331,7 +333,7 @@ def test_scaling_takes_pairs_for_one_instance(count):
 @pytest.mark.parametrize("copy", ["failed", "complete"])
 @pytest.mark.parametrize("seconds", [0, 120])
 @pytest.mark.parametrize("number", [0, 1])
-def test_scaling_down_counts_an_old_allocation_for_its_ended_copy(
+def test_scaling_down_counts_an_original_in_place_of_its_ended_copy(
     other, copy, seconds, number
 ):
     cluster = Moving(web(count=2, at_once=2)).begin()
@@ -363,7 +365,7 @@ def test_a_canary_that_is_drained_before_its_promotion_is_planned_serves_on():
     assert cluster.healthy_count() == 1
 
 
-def test_a_promoted_canary_takes_the_place_of_both():
+def test_a_promoted_canary_replaces_both_original_and_copy():
     cluster = Moving().begin()
     cluster.register(web("new", count=2, update={"canary": 1})).lead()
 
@@ -394,7 +396,7 @@ def test_a_plan_that_gives_a_copy_up_is_void_once_that_copy_has_taken_over():
     assert cluster.live() == [cluster.copy]
 
 
-def test_stopping_the_job_stops_both():
+def test_stopping_the_job_stops_both_original_and_copy():
     assert Moving().begin().deregister().lead().live() == []
 
 
@@ -464,7 +466,7 @@ KINDS = (
 @given(
     st.lists(st.tuples(st.sampled_from(KINDS.split()), st.integers(0, 3)), min_size=8)
 )
-def test_whatever_happens_a_drain_costs_no_instance_and_leaves_no_copy(steps):
+def test_a_drain_loses_no_instance_and_leaves_no_copy_under_random_events(steps):
     cluster = Watched(web(count=3, at_once=2)).drain(0, 0, start_first=True).lead()
 
     for step in steps:

@@ -20,7 +20,9 @@ def odd(number):
     ("count", "pauses"), [(STEP_RECORDS, 0), (2 * STEP_RECORDS + 1, 2)]
 )
 @pytest.mark.parametrize(("stepped", "built_in"), [(filtered, filter), (mapped, map)])
-def test_only_a_long_list_is_gone_through_with_pauses(stepped, built_in, count, pauses):
+def test_filtering_and_mapping_yield_only_for_a_long_list(
+    stepped, built_in, count, pauses
+):
     items = range(count)
 
     assert finish(stepped(odd, items)) == list(built_in(odd, items))
@@ -30,7 +32,7 @@ def test_only_a_long_list_is_gone_through_with_pauses(stepped, built_in, count, 
 @pytest.mark.parametrize(
     ("count", "pauses"), [(RUN_RECORDS, 0), (2 * RUN_RECORDS + 1, 6)]
 )
-def test_a_long_list_is_sorted_in_runs_and_equals_keep_their_order(count, pauses):
+def test_a_long_list_is_sorted_stably_in_steps(count, pauses):
     items = range(count)
 
     assert finish(ordered(items, odd)) == [*items[::2], *items[1::2]]

@@ -62,7 +62,7 @@ def details(cluster, number=1):
 SERVICE, BATCH, SYSTEM = JobType.SERVICE, JobType.BATCH, JobType.SYSTEM
 
 
-def test_a_service_moves():
+def test_a_drain_moves_a_service_to_the_other_node():
     cluster = with_jobs(SERVICE)
 
     cluster.drain(1, 600).rest()
@@ -75,7 +75,7 @@ def test_a_service_moves():
     assert node.drain_strategy is None
 
 
-def test_a_service_with_nowhere_to_go_is_forced():
+def test_a_service_without_another_node_is_stopped_at_the_drain_deadline():
     cluster = with_jobs(SERVICE, is_pair=False).drain(1, 1)
     cluster.settle().move()
     cluster.now_ns += SECOND_NS
@@ -89,7 +89,7 @@ def test_a_service_with_nowhere_to_go_is_forced():
 
 
 @pytest.mark.parametrize("deadline_s", [-1, 0, 60])
-def test_an_empty_node_is_done(deadline_s):
+def test_the_drain_of_an_empty_node_completes(deadline_s):
     cluster = Cluster().add(roomy(1)).drain(1, deadline_s).rest()
 
     assert messages(cluster) == MESSAGES
@@ -168,7 +168,7 @@ def test_a_job_that_is_purged_lets_its_drain_go_on():
     assert not cluster.state.nodes[cluster.key(1)].is_draining
 
 
-def test_a_job_that_comes_back_before_anybody_looked_has_its_own_work():
+def test_a_job_purged_and_run_again_before_planning_gets_new_allocations():
     cluster = Cluster().add(roomy(1), roomy(2)).register(job(group(count=2))).rest()
     before = {one.id for one in cluster.live()}
 
@@ -180,7 +180,7 @@ def test_a_job_that_comes_back_before_anybody_looked_has_its_own_work():
 
 
 @pytest.mark.parametrize("is_draining", [False, True])
-def test_a_job_that_comes_back_as_another_kind_holds_no_drain_up(is_draining):
+def test_a_job_recreated_with_another_type_holds_no_drain_up(is_draining):
     cluster = Cluster().add(roomy(1)).register(job(group(count=1))).rest()
     cluster.add(roomy(2))
     everywhere = group(count=1, migrate=None, reschedule_policy=None)
@@ -197,7 +197,7 @@ def test_a_job_that_comes_back_as_another_kind_holds_no_drain_up(is_draining):
     assert [one.node_name for one in cluster.live()] == ["node-2"]
 
 
-def test_a_service_in_the_place_of_a_system_job_has_names_of_its_own():
+def test_a_service_that_replaces_a_purged_system_job_gets_distinct_indexes():
     everywhere = group(count=1, migrate=None, reschedule_policy=None)
     cluster = Cluster().add(roomy(1), roomy(2), roomy(3))
     cluster.register(job(everywhere, kind=JobType.SYSTEM)).rest()
@@ -216,7 +216,7 @@ def test_a_node_that_is_purged_takes_its_drain_with_it():
     assert {one.client_status for one in cluster.on(1)} == {"lost"}
 
 
-def test_a_drain_that_stops_takes_back_no_marks():
+def test_a_cancelled_drain_still_migrates_the_allocations_already_marked():
     cluster = with_jobs(SERVICE, count=3).drain(1).settle()
     cluster.move()
     cluster.stop_drain(1).rest()
@@ -225,7 +225,7 @@ def test_a_drain_that_stops_takes_back_no_marks():
     assert cluster.state.nodes[cluster.key(1)].scheduling_eligibility == "ineligible"
 
 
-def test_four_move_two_at_a_time():
+def test_four_allocations_migrate_two_at_a_time_with_max_parallel_2():
     """The worked example."""
     wanted = job(group(count=4, migrate=MigrateStrategy(max_parallel=2)))
     cluster = Cluster().add(roomy(1)).register(wanted).settle().obey().add(roomy(2))
@@ -241,7 +241,7 @@ def test_four_move_two_at_a_time():
     assert messages(cluster) == MESSAGES
 
 
-def test_what_fails_again_and_again_is_given_up():
+def test_rescheduling_stops_when_the_attempts_are_used_up():
     policy = ReschedulePolicy(
         attempts=3,
         interval=900 * SECOND_NS,
@@ -281,7 +281,9 @@ def test_what_fails_again_and_again_is_given_up():
         ),
     ],
 )
-def test_a_node_that_takes_only_one_says_why(fields, metric, reason):
+def test_a_second_allocation_that_does_not_fit_the_node_reports_the_reason(
+    fields, metric, reason
+):
     cluster = Cluster().add(roomy(1)).register(job(group(count=2, **fields))).settle()
 
     assert len(cluster.live()) == 1
@@ -365,7 +367,7 @@ def test_a_shorter_deadline_takes_the_place_of_a_longer_one():
     assert cluster.index == written
 
 
-def test_a_drain_may_lose_its_deadline():
+def test_updating_a_drain_can_remove_its_deadline():
     cluster = with_jobs(BATCH).drain(1, 60).rest().drain(1, 0).rest()
 
     wait(cluster, 3600)
@@ -398,7 +400,7 @@ def test_a_node_that_goes_down_as_it_is_forced_loses_its_work():
     assert (system.queued, system.lost) == (0, 1)
 
 
-def test_quick_agents_do_not_hide_that_a_drain_was_cut_short():
+def test_a_forced_drain_reports_its_deadline_though_its_work_ends_at_once():
     """All that was marked is over before the drainer comes round again."""
     cluster = with_jobs(BATCH).drain(1, -1)
     cluster.move()
@@ -408,7 +410,9 @@ def test_quick_agents_do_not_hide_that_a_drain_was_cut_short():
     assert details(cluster) == {"deadline_reached": "true"}
 
 
-def test_marks_and_their_evaluations_are_cut_together(monkeypatch):
+def test_each_batch_of_migration_marks_has_its_evaluations_in_its_own_entry(
+    monkeypatch,
+):
     """Each entry has its own evaluations, so that none of them waits for another."""
     monkeypatch.setattr("nodestate.planning.drains.MARKS_PER_COMMAND_MAX", 2)
     cluster = with_jobs(SERVICE, BATCH, SYSTEM, count=1).drain(1, -1)

@@ -202,14 +202,14 @@ def test_no_canary_on_a_suspected_node_is_promoted_automatically():
 @pytest.mark.parametrize(
     ("end", "after"), [(hear, (3, [1, 1, 1])), (lose, (2, [1, 1]))]
 )
-def test_a_system_deployment_ends_only_with_the_suspicion(end, after):
+def test_a_system_deployment_waits_until_a_suspected_node_is_heard_or_lost(end, after):
     cluster = suspect(running(system("old"), node_count=3), 0)
 
     assert outcome(cluster.register(system("new")).rest()) == ("running", 3, [0, 1, 1])
     assert outcome(end(cluster, 0).rest()) == ("successful", *after)
 
 
-def test_a_system_deployment_takes_no_next_turn_beside_a_suspected_one():
+def test_a_system_deployment_pauses_while_an_updated_node_is_suspected():
     cluster = running(system("old"), node_count=2).register(system("new")).lead()
 
     suspect(cluster.judge(*cluster.unjudged()), 0).lead()

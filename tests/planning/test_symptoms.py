@@ -88,7 +88,7 @@ def fleet():
     return Fleet(9)
 
 
-def test_a_node_that_is_well_gets_no_condition_and_no_second_look(fleet):
+def test_a_healthy_node_gets_no_condition_and_is_not_examined_again(fleet):
     fleet.change(1, drivers={"java": Driver(), "exec": replace(BROKEN, healthy=True)})
     lacking = replace(BROKEN, health_description="Cgroup mount point unavailable")
     fleet.change(2, drivers={"exec": lacking})
@@ -157,7 +157,7 @@ def test_a_node_flaps_from_its_third_return_until_it_has_been_quiet(fleet):
     assert fleet.found() == {}
 
 
-def test_a_node_flaps_on_when_other_events_have_pushed_its_misses_out(fleet):
+def test_a_node_stays_flapping_when_its_missed_heartbeat_events_are_evicted(fleet):
     fleet.flap(1, times=3)
     fleet.examine()
     fleet.change(1, events=())
@@ -198,7 +198,7 @@ def test_nodes_that_are_long_gone_are_no_part_of_the_fleet(fleet):
     assert fleet.examine() == set()
 
 
-def test_one_of_two_nodes_can_flap():
+def test_a_node_can_be_flapping_in_a_fleet_of_two():
     fleet = Fleet(2)
     fleet.flap(1, times=3)
 
@@ -243,7 +243,9 @@ def test_a_job_and_its_children_count_once(fleet, jobs):
         (2, "running", {"namespace": "other"}),
     ],
 )
-def test_only_the_same_task_on_another_node_clears_a_job(fleet, on, status, fields):
+def test_a_node_is_blamed_only_if_the_same_task_starts_on_another_node(
+    fleet, on, status, fields
+):
     fleet.place(on, JOBS, status, **fields)
     fleet.place(1, JOBS, "failed")
 
@@ -294,7 +296,7 @@ def test_a_task_that_only_waited_for_a_failed_one_marks_no_node(fleet):
 
 
 @pytest.mark.parametrize(("failing_count", "marked_count"), [(2, 2), (3, 0)])
-def test_jobs_that_fail_on_most_other_nodes_are_themselves_at_fault(
+def test_jobs_that_fail_on_most_other_nodes_mark_no_node(
     fleet, failing_count, marked_count
 ):
     fleet.place(9, JOBS, "running")
@@ -326,7 +328,7 @@ def test_a_node_that_starts_nothing_recovers_with_time(fleet, is_collected):
     assert fleet.examine(1) == set()
 
 
-def test_a_node_recovers_when_a_failed_job_starts_on_it_and_not_by_another(fleet):
+def test_a_node_recovers_only_when_a_job_that_had_failed_there_starts(fleet):
     fleet.place(1, JOBS, "failed")
     fleet.place(2, JOBS, "running")
     fleet.examine()
@@ -366,7 +368,7 @@ def test_old_failures_on_other_nodes_do_not_blame_a_job(fleet):
     assert fleet.examine() == {(1, "failing-starts")}
 
 
-def test_jobs_of_one_name_in_three_namespaces_are_three(fleet):
+def test_jobs_of_one_name_in_three_namespaces_count_as_three_jobs(fleet):
     for namespace in JOBS:
         fleet.place(1, ["web"], "failed", namespace=namespace)
         fleet.place(2, ["web"], "running", namespace=namespace)

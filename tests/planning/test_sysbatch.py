@@ -29,7 +29,7 @@ def live_on(cluster):
     return sorted(int(one.node_name.removeprefix("node-")) for one in cluster.live())
 
 
-def test_it_runs_once_on_each_node_and_is_dead_then():
+def test_a_sysbatch_job_runs_once_on_each_node_and_is_then_dead():
     assert live_on(started()) == [1, 2, 3]
 
     cluster = ended()
@@ -37,7 +37,7 @@ def test_it_runs_once_on_each_node_and_is_dead_then():
     assert (live_on(cluster), cluster.state.jobs[JOB].status) == ([], JobStatus.DEAD)
 
 
-def test_each_node_runs_the_count():
+def test_each_node_runs_as_many_allocations_as_the_groups_count():
     cluster = started(job(group(count=2), kind=JobType.SYSBATCH))
 
     assert live_on(cluster) == [1, 1, 2, 2, 3, 3]
@@ -45,16 +45,16 @@ def test_each_node_runs_the_count():
 
 @pytest.mark.parametrize("status", ["complete", "failed"])
 @pytest.mark.parametrize("again", [SYSBATCH, replace(SYSBATCH, priority=60)])
-def test_the_same_tasks_do_not_run_again(status, again):
+def test_resubmitting_unchanged_tasks_does_not_run_them_again(status, again):
     assert live_on(ended(status).register(again).settle()) == []
 
 
-def test_stopping_and_starting_does_not_run_it_again():
+def test_stopping_and_starting_a_finished_job_does_not_run_it_again():
     assert live_on(ended().deregister().settle().register(SYSBATCH).settle()) == []
 
 
 @pytest.mark.parametrize("before", [started, ended])
-def test_changed_tasks_run_again_everywhere_and_once(before):
+def test_changed_tasks_run_once_more_on_every_node(before):
     changed = with_command(SYSBATCH)
     cluster = before().register(changed).settle().obey()
     assert live_on(cluster) == [1, 2, 3]
@@ -64,13 +64,13 @@ def test_changed_tasks_run_again_everywhere_and_once(before):
     assert live_on(cluster.register(changed).settle()) == []
 
 
-def test_a_purged_job_leaves_no_memory():
+def test_a_purged_job_runs_again_when_it_is_resubmitted():
     cluster = ended().deregister(is_purge=True).settle()
 
     assert live_on(cluster.register(SYSBATCH).settle()) == [1, 2, 3]
 
 
-def test_a_new_node_gets_it_only_when_it_is_registered_again():
+def test_a_new_node_runs_a_finished_job_only_when_the_job_is_resubmitted():
     cluster = ended().add(roomy(4))
     assert cluster.pending() == []
 
@@ -94,7 +94,7 @@ def test_a_stopped_allocation_is_not_replaced():
     assert live_on(cluster) == [2, 3]
 
 
-def test_a_drain_waits_for_it_until_the_deadline():
+def test_a_drain_waits_for_a_sysbatch_allocation_until_the_deadline():
     cluster = started().drain(1, deadline_s=60, ignore_system_jobs=True)
     cluster.move()
     cluster.settle()
@@ -107,7 +107,7 @@ def test_a_drain_waits_for_it_until_the_deadline():
     assert live_on(cluster) == [2, 3]
 
 
-def test_a_cluster_with_older_servers_refuses_it():
+def test_a_cluster_with_older_servers_refuses_a_sysbatch_job():
     cluster = Cluster(new_state(version=4))
 
     refused = check(cluster.state, RegisterJob(at_ns=1, job=SYSBATCH, seed=b""))

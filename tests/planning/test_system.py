@@ -46,7 +46,7 @@ def placed_on(found):
     return [int(one.node_key, 16) for one in found.found.placements if one.node_key]
 
 
-def test_a_new_node_gets_one():
+def test_a_new_node_gets_a_system_allocation():
     work = running(range(10))
     work.nodes[key_of(10)] = node(10)
 
@@ -65,7 +65,7 @@ def test_a_new_node_gets_one():
         draining(0),
     ],
 )
-def test_a_node_that_takes_nothing_gets_nothing(closed):
+def test_an_unready_ineligible_or_foreign_node_gets_no_system_allocation(closed):
     work = Work(SYSTEM)
     work.nodes = {key_of(0): closed}
 
@@ -73,7 +73,7 @@ def test_a_node_that_takes_nothing_gets_nothing(closed):
 
 
 @pytest.mark.parametrize("is_purged", [False, True])
-def test_what_is_on_a_lost_node_is_lost(is_purged):
+def test_an_allocation_on_a_down_or_purged_node_is_lost_and_not_replaced(is_purged):
     work = running([0, 1]).set_down(0)
     if is_purged:
         del work.nodes[key_of(0)]
@@ -84,7 +84,7 @@ def test_what_is_on_a_lost_node_is_lost(is_purged):
     assert not found.placed
 
 
-def test_what_is_marked_stops():
+def test_an_allocation_marked_to_migrate_is_stopped():
     """On an eligible node, the work is placed again."""
     work = running([0, 1]).change(0, desired_transition=MARK)
     work.nodes[key_of(0)] = draining(0)
@@ -98,7 +98,7 @@ def test_what_is_marked_stops():
 
 
 @pytest.mark.parametrize("wanted", [SYSTEM, changed(SYSTEM), with_command(SYSTEM)])
-def test_what_is_on_a_draining_node_is_left_until_it_is_marked(wanted):
+def test_an_allocation_on_a_draining_node_runs_until_it_is_marked(wanted):
     work = running([0], wanted=wanted)
     work.nodes[key_of(0)] = draining(0)
 
@@ -122,21 +122,21 @@ def test_what_is_on_a_draining_node_is_left_until_it_is_marked(wanted):
         changed(SYSTEM, datacenters=("dc2",)),
     ],
 )
-def test_on_a_closed_node_it_runs_on_whatever_has_changed(closed, wanted):
+def test_an_allocation_on_a_closed_node_ignores_job_updates(closed, wanted):
     work = running([0], wanted=wanted)
     work.nodes[key_of(0)] = closed
 
     assert reconcile(work).is_nothing()
 
 
-def test_a_closed_node_is_left_when_the_job_moves_to_another_pool():
+def test_an_allocation_on_a_closed_node_stops_when_the_job_changes_its_pool():
     work = running([0], wanted=changed(SYSTEM, node_pool="gpu"))
     work.set_nodes(0, scheduling_eligibility="ineligible")
 
     assert reconcile(work).stopped_ids == ["a000"]
 
 
-def test_a_node_that_the_job_does_not_want_any_more_is_left():
+def test_an_allocation_stops_when_its_node_leaves_the_jobs_datacenters():
     found = reconcile(running([0]).set_nodes(0, datacenter="dc2"))
 
     assert found.stopped_ids == ["a000"]
@@ -144,7 +144,7 @@ def test_a_node_that_the_job_does_not_want_any_more_is_left():
 
 
 @pytest.mark.parametrize("is_purged", [False, True])
-def test_a_job_that_is_not_wanted_stops(is_purged):
+def test_a_stopped_or_purged_job_has_all_its_allocations_stopped(is_purged):
     work = running(range(3)).set_down(2)
     work.job = None if is_purged else replace(SYSTEM, stop=True)
 
@@ -154,7 +154,7 @@ def test_a_job_that_is_not_wanted_stops(is_purged):
     assert [stop.id for stop in found.found.stops if stop.is_lost] == ["a002"]
 
 
-def test_what_failed_is_placed_again_where_it_was():
+def test_a_failed_allocation_is_replaced_on_the_same_node():
     work = running([0]).change(0, **failed())
 
     (wanted,) = reconcile(work).found.placements
@@ -164,7 +164,7 @@ def test_what_failed_is_placed_again_where_it_was():
     assert not wanted.is_rescheduling
 
 
-def test_the_last_one_that_ended_is_the_previous_one():
+def test_the_last_ended_allocation_is_the_predecessor():
     work = running([0, 0, 0]).change(0, **failed())
     first, second, third = work.allocations
     work.allocations = [replace(third, next_allocation="gone"), second, first]
@@ -174,7 +174,7 @@ def test_the_last_one_that_ended_is_the_previous_one():
     assert wanted.previous == second
 
 
-def test_every_group_has_its_own():
+def test_each_group_is_placed_with_its_count_on_every_node():
     wanted = job(group("a", 1), group("b", 2), kind=JobType.SYSTEM)
     work = Work(wanted)
     work.nodes = {key_of(number): node(number) for number in range(2)}
@@ -184,14 +184,14 @@ def test_every_group_has_its_own():
     assert finish(found.found.queued()) == {"a": 2, "b": 4}
 
 
-def test_two_of_one_name_on_one_node_are_one_too_many():
+def test_a_duplicate_allocation_on_one_node_is_stopped():
     found = reconcile(running([0, 0]))
 
     assert found.stopped_ids == ["a001"]
     assert not found.placed
 
 
-def test_a_name_that_is_not_wanted_stops():
+def test_an_allocation_with_an_index_beyond_the_count_is_stopped():
     work = running([0]).change(0, name="job.web[1]")
 
     found = reconcile(work)

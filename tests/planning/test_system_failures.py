@@ -48,7 +48,7 @@ def test_only_the_group_that_fits_nowhere_fails_over_several_plans(kind, monkeyp
 
 
 @pytest.mark.parametrize("status", ["running", "complete"])
-def test_one_node_that_fits_ends_the_failure_for_good(kind, status):
+def test_no_failure_is_reported_once_one_node_has_run_the_job(kind, status):
     cluster = run(choosy(kind), roomy(1))
 
     cluster.add(roomy(2, node_class="big")).do(EvaluateJob, key=JOB).rest()
@@ -64,7 +64,7 @@ def test_a_closed_node_does_not_hide_the_failure(kind):
     assert failures(run(choosy(kind), roomy(1), closed))["g"].nodes_filtered == 1
 
 
-def test_a_full_node_is_reported_rather_than_those_ruled_out(kind):
+def test_a_full_node_is_reported_rather_than_the_filtered_nodes(kind):
     cluster = run(choosy(kind), roomy(1), roomy(2, cpu=1, node_class="big"))
 
     assert failures(cluster)["g"].dimension_exhausted == {"cpu": 1}

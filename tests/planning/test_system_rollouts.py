@@ -55,7 +55,7 @@ def outcome(cluster):
     return cluster.deployment.status, cluster.progress.desired_total, versions(cluster)
 
 
-def test_each_step_waits_for_health_and_canaries_are_left_out():
+def test_each_step_waits_for_health_and_the_canary_setting_is_ignored():
     cluster = updating(max_parallel=2, canary=1)
     assert outcome(cluster) == ("running", 4, [1, 1, 0, 0])
     assert versions(cluster.judge(cluster.unjudged()[0]).lead()) == [1, 1, 1, 0]
@@ -73,7 +73,7 @@ def test_no_node_follows_an_unhealthy_one_before_the_watcher_has_looked():
     assert cluster.plan(Scheduling(evaluation), evaluation) is None
 
 
-def test_a_version_without_the_block_is_reverted_to_as_it_was_and_at_once():
+def test_a_revert_to_a_version_without_an_update_block_is_unchanged_and_unpaced():
     cluster = running(with_group(system("old"), update=None), node_count=2)
     plain = cluster.job
     cluster.register(system("new")).rest()
@@ -152,7 +152,7 @@ def test_unhealthy_work_that_ended_and_is_not_replaced_is_no_success(is_closed):
     assert cluster.rest().deployment.status == "failed"
 
 
-def test_a_step_past_a_full_node_is_not_dropped_for_other_news():
+def test_a_step_that_skips_a_full_node_is_applied_despite_an_unrelated_report():
     cluster = updating().add(roomy(0, 10))
     cluster.report(*cluster.on(0), client_status="complete")
     evaluation, *_ = cluster.pending()
@@ -167,7 +167,9 @@ def test_a_step_past_a_full_node_is_not_dropped_for_other_news():
     ("version", "expected"),
     [(CLOSED_GAPS_VERSION - 1, [0, 0]), (CLOSED_GAPS_VERSION, [1, 0])],
 )
-def test_ended_work_keeps_its_turn_in_older_states(version, expected, is_closed):
+def test_an_ended_allocation_uses_up_max_parallel_only_in_older_state_versions(
+    version, expected, is_closed
+):
     cluster = Rolling(new_state(version=version)).add(*map(roomy, range(3)))
     cluster.register(system("old")).rest().register(system("new")).lead()
     if is_closed:
@@ -225,7 +227,7 @@ def test_nodes_that_no_longer_fit_run_on_until_the_new_version_is_healthy():
         (JUDGING, {}, 10, False),
     ],
 )
-def test_the_servers_judge_for_agents_that_do_not(
+def test_the_servers_presume_health_for_agents_that_report_none(
     attributes, update, wait_s, is_presumed
 ):
     cluster = running(system("old", **update), node_count=0).add(roomy(0)).lead()
@@ -267,7 +269,7 @@ def test_a_stale_plan_takes_no_second_node_down(status):
     assert versions(cluster).count(0) == 3
 
 
-def test_work_that_a_stale_plan_starts_again_keeps_its_turn():
+def test_a_stale_plan_replaces_an_ended_allocation_but_updates_no_further_node():
     cluster = updating(max_parallel=2)
     ended, other = cluster.unjudged()
     cluster.judge(other).report(ended, client_status="complete")

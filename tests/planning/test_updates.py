@@ -112,13 +112,13 @@ IN_PLACE = {
 
 
 @pytest.mark.parametrize("after", DESTRUCTIVE.values(), ids=DESTRUCTIVE)
-def test_what_runs_has_to_be_replaced(after):
+def test_a_destructive_change_is_detected_in_both_directions(after):
     assert is_destructive(BEFORE, after, "web")
     assert is_destructive(after, BEFORE, "web")
 
 
 @pytest.mark.parametrize("after", IN_PLACE.values(), ids=IN_PLACE)
-def test_what_runs_goes_on(after):
+def test_an_in_place_change_is_not_destructive(after):
     assert not is_destructive(BEFORE, after, "web")
 
 
@@ -131,13 +131,15 @@ def test_what_runs_goes_on(after):
         ({"static": 81}, True),
     ],
 )
-def test_networks_are_compared_by_what_is_asked_for(fields, is_replaced):
+def test_a_changed_port_is_destructive_but_changed_bandwidth_is_not(
+    fields, is_replaced
+):
     assert is_destructive(WITH_NETWORK, networked(**fields), "web") is is_replaced
     after = of_group(networks=network(**fields))
     assert is_destructive(WITH_GROUP_NETWORK, after, "web") is is_replaced
 
 
-def test_the_numbers_of_dynamic_ports_do_not_count():
+def test_assigned_dynamic_port_numbers_are_not_compared():
     given = [
         NetworkResource(mbits=10, dynamic_ports=[Port(label="http", value=20_001)])
     ]
@@ -154,7 +156,7 @@ def test_the_numbers_of_dynamic_ports_do_not_count():
         ({"vault": {"Policies": ["x"]}}, {"vault": {"Policies": ["x"], "Env": True}}),
     ],
 )  # fmt: skip
-def test_what_another_client_writes_of_the_same_job_replaces_nothing(before, after):
+def test_explicit_defaults_from_another_client_are_not_destructive(before, after):
     assert not is_destructive(of_task(**before), of_task(**after), "web")
 
 
@@ -182,7 +184,7 @@ levels = st.tuples(texts, texts, texts)
 
 @pytest.mark.slow
 @given(levels, levels)
-def test_meta_is_compared_as_if_it_were_put_together(old, new):
+def test_meta_is_compared_after_merging_job_group_and_task(old, new):
     def of(job_meta, group_meta, task_meta):
         return replace(
             of_group(of_task(meta=task_meta), meta=group_meta), meta=job_meta
@@ -195,7 +197,7 @@ def test_meta_is_compared_as_if_it_were_put_together(old, new):
 
 
 @pytest.mark.slow
-def test_thousands_of_tasks_with_thousands_of_texts_are_compared_at_once():
+def test_thousands_of_tasks_and_meta_keys_are_compared_quickly():
     """To put the texts together for each task took 20 seconds."""
     (task,) = group().tasks
     tasks = tuple(replace(task, name=f"t{number}") for number in range(15_000))
@@ -208,7 +210,7 @@ def test_thousands_of_tasks_with_thousands_of_texts_are_compared_at_once():
     assert process_time() - began_s < 4
 
 
-def test_a_group_that_is_not_in_both_has_to_be_replaced():
+def test_a_group_missing_from_a_version_counts_as_destructive():
     assert is_destructive(BEFORE, BEFORE, "other")
 
 
@@ -258,7 +260,7 @@ VAULT = {"Policies": ["p"]}
         {**TEMPLATE, "Uid": -1, "Gid": -1, "Wait": {}},
     ],
 )
-def test_a_template_says_the_same_in_every_clients_words(same):
+def test_a_template_compares_equal_across_client_versions_and_spellings(same):
     assert not differ("templates", [same], [TEMPLATE])
 
 
@@ -274,7 +276,7 @@ def test_a_template_says_the_same_in_every_clients_words(same):
         ({"Wait": {"Min": 5}}, {"Wait": {"Min": 5, "Max": None}}),
     ],
 )
-def test_the_parts_of_a_template_have_defaults_too(one, same):
+def test_nested_template_fields_are_compared_with_their_defaults(one, same):
     assert not differ("templates", [one], [same])
 
 
@@ -290,7 +292,7 @@ def test_the_parts_of_a_template_have_defaults_too(one, same):
         {"Uid": 0},
     ],
 )
-def test_a_template_that_says_something_else_is_another(other):
+def test_a_template_with_a_changed_field_compares_as_different(other):
     assert differ("templates", [{**TEMPLATE, **other}], [TEMPLATE])
 
 
@@ -303,7 +305,7 @@ def test_a_template_that_says_something_else_is_another(other):
         {"GetterInsecure": False, "Chown": False},
     ],
 )
-def test_an_artifact_says_the_same_in_every_clients_words(same):
+def test_an_artifact_compares_equal_with_or_without_explicit_defaults(same):
     assert not differ("artifacts", [{**ARTIFACT, **same}], [ARTIFACT])
 
 
@@ -311,7 +313,7 @@ def test_an_artifact_says_the_same_in_every_clients_words(same):
     ("place", "is_same"),
     [("local/a.tgz", True), ("local/", False), ("local/b.tgz", False)],
 )
-def test_an_artifact_that_is_one_file_keeps_its_name(place, is_same):
+def test_a_file_artifacts_default_destination_has_the_sources_file_name(place, is_same):
     file = {**ARTIFACT, "GetterMode": "file"}
     placed = {**file, "RelativeDest": place}
 
@@ -327,15 +329,15 @@ def test_an_artifact_that_is_one_file_keeps_its_name(place, is_same):
         {"Cluster": "default"},
     ],
 )
-def test_a_vault_block_says_the_same_in_every_clients_words(same):
+def test_a_vault_block_compares_equal_with_or_without_explicit_defaults(same):
     assert not differ("vault", {**VAULT, **same}, VAULT)
 
 
-def test_a_vault_block_without_a_word_is_one():
+def test_an_empty_vault_block_differs_from_no_vault_block():
     assert differ("vault", {}, None)
 
 
-def test_of_two_spellings_the_one_that_agents_are_sent_is_compared():
+def test_a_key_in_two_spellings_is_compared_by_the_value_sent_to_agents():
     private = {**TEMPLATE, "Perms": "0600"}
     both = {**private, "perms": "0644"}
 
@@ -354,14 +356,14 @@ def test_mounts_are_compared_with_their_defaults():
 
 @pytest.mark.parametrize("sent", ["x", 5, [5, None, ["x"]]])
 @pytest.mark.parametrize("name", ["templates", "artifacts", "vault", "volume_mounts"])
-def test_what_is_no_block_is_compared_as_sent(name, sent):
+def test_a_malformed_block_is_compared_as_sent(name, sent):
     assert not differ(name, sent, sent)
     assert differ(name, sent, "y")
     assert differ(name, sent, None)
     assert differ(name, None, sent)
 
 
-def test_another_signal_is_another_template():
+def test_a_template_with_another_change_signal_compares_as_different():
     signalled = {**TEMPLATE, "ChangeMode": "signal"}
 
     assert differ("templates", [signalled], [{**signalled, "ChangeSignal": "SIGUSR1"}])

@@ -23,7 +23,7 @@ def found(cluster, after_index):
     return finish(find_vacancies(cluster.state, after_index))
 
 
-def test_a_node_that_registers_has_room(cluster):
+def test_a_node_that_registers_is_a_vacancy(cluster):
     before = cluster.index
     cluster.add(roomy(3))
 
@@ -31,7 +31,7 @@ def test_a_node_that_registers_has_room(cluster):
     assert found(cluster, before + 1) == Vacancies(0, {})
 
 
-def test_a_node_that_closes_or_goes_has_none(cluster):
+def test_an_ineligible_or_down_node_is_no_vacancy(cluster):
     before = cluster.index
     cluster.set_eligibility(2, "eligible").set_eligibility(2, "ineligible")
     cluster.set_status(1, NodeStatus.DOWN)
@@ -42,7 +42,9 @@ def test_a_node_that_closes_or_goes_has_none(cluster):
 @pytest.mark.parametrize(
     ("status", "has_room"), [("complete", True), ("failed", True), ("running", False)]
 )
-def test_what_an_agent_reports_over_makes_room(cluster, status, has_room):
+def test_an_allocation_makes_a_vacancy_only_when_its_agent_reports_its_end(
+    cluster, status, has_room
+):
     """An allocation that only the servers want to stop makes no room."""
     before = cluster.index
     cluster.deregister().settle()
@@ -60,7 +62,7 @@ def test_what_an_agent_reports_over_makes_room(cluster, status, has_room):
     )
 
 
-def test_what_is_over_on_a_closed_node_makes_none(cluster):
+def test_an_allocation_that_ends_on_an_ineligible_node_makes_no_vacancy(cluster):
     (one,) = cluster.on(1)
     cluster.set_eligibility(1, "ineligible")
     before = cluster.index
@@ -71,7 +73,7 @@ def test_what_is_over_on_a_closed_node_makes_none(cluster):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(5))
-def test_remembered_endings_give_what_a_search_of_all_allocations_gives(seed):
+def test_cached_allocation_endings_give_the_same_vacancies_as_a_full_scan(seed):
     story, endings = Story(seed), Endings()
     story.collect = lambda: None  # a removed allocation is remembered, which is no loss
     for _ in range(40):

@@ -31,7 +31,7 @@ def read(state):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(10))
-def test_a_view_stays_as_a_copy_would(seed):
+def test_a_view_reads_like_a_copy_despite_later_writes(seed):
     story, views = Story(seed), JobViews()
     for _ in range(6):
         copy = story.state.shallow_copy()
@@ -43,7 +43,7 @@ def test_a_view_stays_as_a_copy_would(seed):
         assert not view.is_ended
 
 
-def test_a_closed_view_hears_of_no_more_writes():
+def test_closing_a_view_removes_its_change_callback():
     state = Story(0).state
     callbacks = list(state.on_change)
 
@@ -78,7 +78,7 @@ def test_views_share_the_nodes_until_one_changes():
     assert nodes() == cluster.state.nodes != first
 
 
-def test_a_restore_ends_a_view_and_what_follows_does_not_show_in_it():
+def test_a_restore_ends_a_view_and_later_writes_do_not_show_in_it():
     cluster = running(service())
     commands = restoring(cluster.state)
     cluster.register(service("new")).rest()

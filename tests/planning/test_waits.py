@@ -73,7 +73,7 @@ def test_a_single_writer_waits_until_its_predecessor_has_ended(replace_it, field
     assert site.new.alloc_modify_index == site.new.create_index
 
 
-def test_older_servers_let_nothing_wait():
+def test_with_older_servers_no_replacement_waits_for_its_predecessor():
     site = Site(new_state(version=7)).run(**SINGLE).drain(1).lead()
 
     assert site.new.waits_for is UNSET
@@ -87,7 +87,7 @@ def test_either_version_of_the_job_can_forbid_two_copies():
         assert site.new.waits_for == site.wait_of(None)
 
 
-def test_any_other_group_waits_until_the_stop_is_overdue():
+def test_an_ordinary_replacement_waits_until_its_predecessors_stop_is_overdue():
     (task,) = group().tasks
     task = replace(task, kill_timeout=20 * SECOND_NS, shutdown_delay=2 * SECOND_NS)
 
@@ -97,7 +97,7 @@ def test_any_other_group_waits_until_the_stop_is_overdue():
 
 
 @pytest.mark.parametrize(("late_s", "limit_s"), [(10, 20), (31, 0)])
-def test_a_late_replacement_waits_only_for_the_rest(late_s, limit_s):
+def test_a_late_replacement_waits_only_for_the_remaining_stop_time(late_s, limit_s):
     site = drained(spare=False)
     site.now_ns += late_s * SECOND_NS
 
@@ -139,7 +139,7 @@ def test_a_stop_is_overdue_by_the_timeouts_of_the_version_that_stops():
     assert site.new.waits_for == site.wait_of(50)
 
 
-def test_news_of_a_stop_under_way_does_not_begin_the_wait_anew():
+def test_a_report_during_a_stop_does_not_restart_the_replacements_wait():
     site = drained()
     before = site.new
     site.now_ns += 10 * SECOND_NS
@@ -177,7 +177,7 @@ def test_a_system_job_waits_only_on_its_own_node():
     assert waits == {"node-1": site.wait_of(None), "node-2": UNSET}
 
 
-def test_the_replacement_of_one_that_waits_waits_for_both():
+def test_the_replacement_of_a_waiting_allocation_waits_for_both_predecessors():
     site = drained(**SINGLE)
     second = site.new
     site.add(roomy(3)).drain(2, -1).lead()
@@ -199,7 +199,7 @@ GONE = [
 
 
 @pytest.mark.parametrize("lose", GONE)
-def test_a_node_that_is_gone_frees_the_replacement(lose):
+def test_a_replacement_stops_waiting_when_its_predecessors_node_is_gone(lose):
     site = drained(**SINGLE)
 
     lose(site).lead()
@@ -216,7 +216,7 @@ def test_an_allocation_that_is_collected_before_it_is_lost_frees_the_replacement
 
 
 @pytest.mark.parametrize("lose", GONE)
-def test_nothing_is_freed_before_a_node_that_is_cut_off_stops_its_work(lose):
+def test_a_replacement_waits_until_a_cut_off_node_must_have_stopped_its_work(lose):
     site = drained(**SINGLE, **CUT_OFF)
 
     lose(site).lead().collect()
@@ -247,7 +247,7 @@ def test_a_single_writer_gives_a_node_that_is_back_time_to_stop_lost_work(
     assert site.new.waits_for == (site.wait_of(limit_s) if limit_s else UNSET)
 
 
-def test_lost_work_on_its_own_node_is_left_to_the_agent():
+def test_a_replacement_on_the_node_of_its_lost_predecessor_gets_no_wait():
     site = Site().run(spare=False, **SINGLE).miss(1).lead().back(1).lead()
 
     assert (site.new.previous_allocation, site.new.waits_for) == (site.old.id, UNSET)
@@ -278,7 +278,7 @@ def test_an_operator_frees_the_replacement_of_a_stop_that_hangs():
     assert site.miss(1).lead().new.waits_for == site.wait_of(0)
 
 
-def test_only_an_allocation_that_waits_is_freed():
+def test_starting_an_allocation_that_does_not_wait_changes_nothing():
     site = drained()
 
     assert start(site, site.old.id).index == 0
@@ -326,7 +326,7 @@ def test_a_new_instance_has_no_predecessor(again):
     assert site.lead().new.previous_allocation == ""
 
 
-def test_what_a_purged_job_has_left_is_no_predecessor():
+def test_an_allocation_of_a_purged_job_is_no_predecessor():
     site = drained(spare=False).rest().add(roomy(2))
 
     purged_and_run(site)

@@ -39,11 +39,11 @@ FAULTS = {
     "F5": {
         f"{_VOTES}::test_nothing_is_acknowledged_before_it_is_durable": log.acknowledge_at_once,
         f"{_VOTES}::test_a_leader_does_not_count_what_it_has_not_synced": log.count_what_is_not_synced,
-        f"{_JOURNAL}::test_power_loss_never_takes_what_was_durable": (
+        f"{_JOURNAL}::test_power_loss_never_loses_a_durable_change": (
             parts.never_sync,
             CorruptRecordError,
         ),
-        "test_journal_recovery::test_no_flipped_bit_ever_loses_or_changes_what_was_durable": (
+        "test_journal_recovery::test_no_flipped_bit_silently_loses_or_changes_a_durable_record": (
             parts.ask_for_no_checksum,
             UnicodeDecodeError,
         ),
@@ -68,7 +68,7 @@ FAULTS = {
         f"{_OTHERS}::test_each_entry_is_applied_once_under_its_own_index": log.apply_twice_behind_the_unknown,
     },
     "F10": {
-        "test_pysyncobj::test_pickle_is_poisoned": parts.arm_pickle,
+        "test_pysyncobj::test_pysyncobjs_pickle_functions_raise": parts.arm_pickle,
         "test_hostile_bytes::test_no_pickle_is_run_wherever_it_comes_in": parts.unpickle_what_comes_in,
     },
     "F11": {
@@ -122,7 +122,7 @@ FAULTS = {
     },
     "F17": {
         "test_snapshotting::test_it_is_tried_again_ever_more_seldom_and_logged_once": parts.try_again_at_once,
-        "test_snapshots::test_what_the_disk_has_not_kept_as_written_gets_no_name": parts.name_before_verifying,
+        "test_snapshots::test_a_snapshot_corrupted_while_being_written_is_not_kept": parts.name_before_verifying,
     },
     "F18": {
         f"{_VOTES}::test_a_server_that_was_cut_off_deposes_nobody_on_its_return": log.stand_without_asking,
@@ -224,11 +224,11 @@ SCHEDULES = {
     "c5": f"{_VOTES}::test_a_leader_steps_down_on_a_reply_with_a_higher_term",
     "c6": f"{_VOTES}::test_a_vote_is_granted_again_to_the_same_candidate",
     "d1": f"{_VOTES}::test_nothing_is_acknowledged_before_it_is_durable",
-    "d2": f"{_JOURNAL}::test_power_loss_never_takes_what_was_durable",
+    "d2": f"{_JOURNAL}::test_power_loss_never_loses_a_durable_change",
     "d3": "test_records::test_positions_and_offsets_are_not_limited_to_32_bits",
     "d5": f"{_OTHERS}::test_a_kill_anywhere_in_a_compaction_loses_nothing",
     "d6": f"{_OTHERS}::test_a_kill_between_a_snapshot_and_the_shortened_log_loses_nothing",
-    "d7": f"{_JOURNAL}::test_a_full_disk_hurts_only_when_the_segment_is_full",
+    "d7": f"{_JOURNAL}::test_a_full_disk_fails_the_journal_only_once_the_segment_is_full",
     "e1": f"{_OTHERS}::test_a_server_whose_snapshot_is_gone_does_not_start",
     "e2": f"{_OTHERS}::test_an_entry_that_cannot_be_applied_stops_the_server_at_each_start",
     "e3": f"{_OTHERS}::test_an_entry_is_applied_once_though_its_caller_goes_at_that_moment",
@@ -241,7 +241,7 @@ SCHEDULES = {
     "g3": f"{_OTHERS}::test_a_follower_a_little_behind_needs_no_snapshot",
     "g4": f"{_MEMBERS}::test_a_snapshot_reply_counts_as_contact_with_the_follower",
     "g5": "test_snapshotting::test_it_is_tried_again_ever_more_seldom_and_logged_once",
-    "g6": "test_snapshots::test_what_the_disk_has_not_kept_as_written_gets_no_name",
+    "g6": "test_snapshots::test_a_snapshot_corrupted_while_being_written_is_not_kept",
     "g8": "test_transport::test_a_peer_that_does_not_keep_up_is_sent_nothing_more",
     "h1": "test_proposer::test_a_connection_that_breaks_after_the_request_leaves_nobody_waiting",
     "h2": "test_proposer::test_a_reply_that_is_lost_does_not_matter_if_the_entry_comes",

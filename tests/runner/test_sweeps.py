@@ -7,7 +7,9 @@ import sys
 
 import pytest
 
-SWEEP = "tests/planning/test_views.py::test_a_view_stays_as_a_copy_would"
+SWEEP = (
+    "tests/planning/test_views.py::test_a_view_reads_like_a_copy_despite_later_writes"
+)
 
 
 @pytest.mark.slow

@@ -38,12 +38,12 @@ LOST = tasks.noted(TaskState(), 1, "Lost", TASK_LOST, fails=True)
 
 
 @pytest.mark.slow
-def test_a_watcher_may_be_shown_a_condition():
+def test_a_node_condition_shown_to_a_watcher_is_no_violation():
     assert play_one(decode_scenario(WATCHED)).violations == ()
 
 
 @pytest.mark.slow
-def test_blame_for_work_that_a_drain_has_stopped_is_found():
+def test_blaming_a_node_for_work_stopped_by_a_drain_is_a_violation():
     name = "blames_a_node_for_stopped_work"
     scenario = read_directed()[name]
 

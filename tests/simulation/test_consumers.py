@@ -31,7 +31,7 @@ def gap(wanted: int, following: int) -> Told:
     return Told("server1", b"", wanted, following, is_gap=True)
 
 
-def test_what_is_expected_is_what_was_asked_for():
+def test_a_consumer_is_expected_to_get_only_the_events_it_subscribed_to():
     assert list(EXPECTED) == [3, 8, 9]
     assert list(expected_lines(LOG, ())) == [3, 5, 8, 9]
     assert expected_lines({3: [StateRestored("r")]}, ()) == {}
@@ -54,7 +54,7 @@ def test_what_is_expected_is_what_was_asked_for():
         ([line(3), gap(4, 4)], "was told by server1 that there is no entry 4"),
     ],
 )
-def test_every_lapse_is_seen(told, complaint):
+def test_a_missed_repeated_or_reordered_event_is_a_violation(told, complaint):
     found = next(judge_told(told, EXPECTED), "")
 
     assert found.startswith(complaint) if complaint else found == ""

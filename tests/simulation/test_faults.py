@@ -92,7 +92,7 @@ def test_a_follower_is_starved_until_it_needs_a_snapshot():
     assert starved.counts["snapshots installed"] >= 1
 
 
-def test_a_fault_ends_when_another_server_leads():
+def test_an_isolation_until_leader_changed_causes_an_election_and_no_violation():
     verdict = play_one(scenario_with("isolate", until="leader_changed"))
 
     assert verdict.violations == ()
@@ -100,7 +100,7 @@ def test_a_fault_ends_when_another_server_leads():
 
 
 @pytest.mark.parametrize("version", [3, 4])
-def test_a_retry_through_a_server_whose_clock_is_a_day_ahead(version):
+def test_a_retry_through_a_server_whose_clock_is_a_day_ahead_is_applied_once(version):
     environment = Environment(state_version=version)
     day = {"by_ms": 86_400_000}
     steps = (

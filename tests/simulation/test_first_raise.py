@@ -11,7 +11,9 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("remedy", ["start", "remove"])
-def test_only_writes_with_newer_fields_fail_and_the_advice_helps(monkeypatch, remedy):
+def test_newer_fields_are_refused_until_the_lost_server_is_started_or_removed(
+    monkeypatch, remedy
+):
     async def never_raise(_):
         return 0.2
 

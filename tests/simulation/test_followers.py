@@ -74,14 +74,14 @@ def broken_by(listing: Listing) -> list[str]:
         ({"is_partial": False, "asked_index": 0}, []),
     ],
 )
-def test_every_lapse_is_seen(changes, broken):
+def test_a_wrong_cache_or_watcher_answer_breaks_the_matching_promise(changes, broken):
     assert broken_by(replace(RIGHT, **changes)) == broken
 
 
 @pytest.mark.parametrize(
     "rare", ["", followers.PARTIAL, followers.MOVED_PARTIAL, followers.REMOVALS]
 )
-def test_caches_are_not_proved_right_by_whole_lists_or_without_removals(rare):
+def test_the_cache_check_is_inconclusive_without_partial_lists_and_removals(rare):
     counts = Counter(dict.fromkeys((followers.CURSORS, followers.PARTIAL), 100))
     counts.update(dict.fromkeys((followers.MOVED, followers.MOVED_PARTIAL), 50))
     counts[followers.REMOVALS] = 1

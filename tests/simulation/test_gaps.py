@@ -56,7 +56,7 @@ def plan_results(monkeypatch):
         ([CLOSING, replace(CLOSING, op=3, change="open")], [[]]),
     ],
 )
-def test_an_aim_changes_the_node_of_its_entry_before_that_is_applied(
+def test_a_targeted_fault_changes_the_node_between_decision_and_entry(
     aims, reasons, monkeypatch
 ):
     results = plan_results(monkeypatch)
@@ -78,7 +78,7 @@ def test_a_dropped_plan_that_is_not_made_again_is_a_violation(monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_forgotten_placement_is_a_violation_without_an_aim_too(monkeypatch):
+def test_a_forgotten_placement_is_a_violation_without_a_targeted_fault_too(monkeypatch):
     monkeypatch.setattr(BlockedEvaluations, "unblock", lambda *_: [])
     late = ops.AddMachine(at_ms=2000, node="m1")
 
@@ -94,7 +94,7 @@ def test_an_exception_that_sets_a_job_aside_is_a_violation(monkeypatch):
     assert play_one(with_aims()).violations[0].promise == NO_SURPRISE
 
 
-def test_drawn_scenarios_have_every_entry_and_change_and_read_back_as_they_are():
+def test_random_scenarios_cover_every_targeted_fault_and_round_trip():
     scenarios = [draw_scenario(seed, kinds=GAPS) for seed in range(50)]
     aims = [x for one in scenarios for x in one.operations if isinstance(x, ops.Aim)]
     kinds = (ops.NodeChange, ops.JobChange, ops.MachineChange)
@@ -105,7 +105,7 @@ def test_drawn_scenarios_have_every_entry_and_change_and_read_back_as_they_are()
 
 
 @pytest.mark.slow
-def test_promises_are_kept_whatever_falls_into_the_gap():
+def test_no_promise_breaks_with_changes_between_decision_and_entry():
     played = play_seeds(SEEDS, 0, GAPS)
     counts = sum((Counter(one.counts) for one in played), Counter())
 

@@ -103,7 +103,7 @@ SILENCE_EFFECTS = {
 
 
 @pytest.mark.slow
-def test_silence_harms_nothing_and_each_promise_about_it_is_tried():
+def test_silent_nodes_break_no_promise_and_exercise_every_silence_check():
     verdicts = play_seeds(SILENCE_SEEDS, 0, SILENCE)
     counts = sum((Counter(one.counts) for one in verdicts), Counter())
 
@@ -157,7 +157,7 @@ OWN_NEWS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", OWN_NEWS)
-def test_a_node_answers_with_no_instance_that_it_has_seen_fail(case):
+def test_a_node_resolves_no_service_instance_that_it_has_seen_fail(case):
     scenario = read_directed()["waits_for_servers_to_tell_of_its_own_checks"]
     machine, job, *_ = scenario.operations
     machine = replace(machine, asks=("main", "second"))
@@ -169,7 +169,7 @@ def test_a_node_answers_with_no_instance_that_it_has_seen_fail(case):
 
 
 @pytest.mark.slow
-def test_names_are_saved_if_the_disk_has_room_again_while_the_agent_ends():
+def test_service_names_are_saved_if_a_full_disk_frees_up_during_agent_shutdown():
     scenario = read_directed()["saves_no_names_at_its_end"]
     full = BreakDisk(at_ms=3900, node="m0", how="full", for_ms=3000)
     cut_off = Partition(at_ms=4790, node="m0", how="silent", for_ms=9000)
@@ -216,7 +216,7 @@ def test_a_drain_of_a_rule_does_not_end_the_wait_for_a_later_reboot():
 
 
 @pytest.mark.slow
-def test_the_disk_of_a_promoted_canary_is_judged_at_its_replacement():
+def test_a_promoted_canarys_sticky_disk_is_checked_at_its_replacement():
     played = play_one(read_directed()["takes_over_no_disk"])
 
     assert not played.violations
@@ -224,7 +224,7 @@ def test_the_disk_of_a_promoted_canary_is_judged_at_its_replacement():
 
 
 @pytest.mark.slow
-def test_a_canary_owes_its_disk_although_the_old_version_started_later():
+def test_a_canarys_sticky_disk_is_checked_though_the_old_version_started_later():
     name = "a-sticky-canary-is-placed-before-its-old-version-and-replaced"
     scenario = read_scenario(SCENARIO_FILES / f"{name}.toml")
 
@@ -232,7 +232,7 @@ def test_a_canary_owes_its_disk_although_the_old_version_started_later():
 
 
 @pytest.mark.slow
-def test_killed_batch_work_is_no_success_if_its_other_copy_has_lost_too():
+def test_batch_work_shown_complete_with_both_copies_killed_is_a_violation():
     name = "killed-copies-of-returned-batch-work-are-complete"
     scenario = read_scenario(SCENARIO_FILES / f"{name}.toml")
 
@@ -251,7 +251,7 @@ def test_killed_batch_work_is_no_success_if_its_other_copy_has_lost_too():
         "updates_all_that_fails_at_once",
     ],
 )
-def test_the_work_of_real_agents_is_judged_without_an_aim(name):
+def test_flaws_in_the_work_of_real_agents_are_found_without_a_targeted_fault(name):
     scenario = read_directed()[name]
 
     assert not play_one(scenario).violations
@@ -259,7 +259,7 @@ def test_the_work_of_real_agents_is_judged_without_an_aim(name):
 
 
 @pytest.mark.slow
-def test_a_rule_gets_its_time_before_it_is_judged_at_rest():
+def test_the_final_check_waits_for_a_rules_recover_after():
     scenario = read_directed()["keeps_a_recovered_node_closed"]
     machine, rule, *reports = scenario.operations
     operations = (machine, replace(rule, recover_ms=30_000), *reports)
@@ -297,7 +297,7 @@ def test_drained_batch_work_with_attempts_must_be_replaced_although_it_is_lost()
 
 
 @pytest.mark.slow
-def test_an_instance_whose_checks_pass_is_not_updated_beside_one_that_starts():
+def test_updating_a_healthy_instance_while_another_starts_is_a_violation():
     name = "a-failing-instance-is-updated-beside-one-that-starts"
     scenario = read_scenario(SCENARIO_FILES / f"{name}.toml")
     operations = tuple(x for x in scenario.operations if not isinstance(x, SetChecks))

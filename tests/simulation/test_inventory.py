@@ -25,7 +25,7 @@ MUST_HAPPEN = (
 
 
 @pytest.mark.slow
-def test_tags_stay_caches_are_right_and_external_nodes_are_kept_without_work():
+def test_tags_caches_and_external_nodes_keep_their_promises_under_faults():
     plays = play_seeds((5, 6), 3, INVENTORY)
 
     assert [(one.seed, one.violations) for one in plays if one.violations] == []

@@ -77,7 +77,7 @@ def small(*operations: Operation, is_nomad: bool = False) -> Scenario:
     )
 
 
-def test_a_drain_moves_what_is_on_a_node():
+def test_drains_complete_and_migrate_the_allocations_of_their_nodes():
     drain = DrainNode(at_ms=2500, op=2, server="server1", node="n1", deadline_ms=0)
     both = small(drain, replace(drain, at_ms=2600, op=3, node="n2"))
 
@@ -90,7 +90,7 @@ def test_a_drain_moves_what_is_on_a_node():
 
 
 @pytest.mark.slow
-def test_a_node_that_perishes_is_found_out_and_replaced():
+def test_dead_nodes_are_marked_down_and_their_allocations_replaced():
     verdict = play_one(small(Perish(at_ms=2500, node="n1"), Perish(at_ms=2500, node="n2")))  # fmt: skip
 
     assert verdict.violations == ()

@@ -81,7 +81,7 @@ def idle(cluster: Cluster, steps_s: list[int]) -> None:
         cluster.apply(UpdateEvaluations(at_ns=cluster.now_ns, changes=()))
 
 
-def test_launches_on_time_or_several_in_one_are_held(periodic):
+def test_punctual_or_merged_launches_pass_the_check(periodic):
     assert result(periodic, LAUNCHED_ONCE) is Result.INCONCLUSIVE
     for late_s in (0, 0, EVERY_S + 1, 0, 3600, -3600, 0):
         launch(periodic, late_s)
@@ -211,7 +211,7 @@ def registered(*names: str) -> Cluster:
     ("names", "expected"),
     [("ab", Result.HELD), ("a", Result.VIOLATED), ("abc", Result.VIOLATED)],
 )
-def test_a_missing_instance_or_a_ghost_is_found(names, expected):
+def test_a_missing_or_extra_service_instance_is_found(names, expected):
     assert result(registered(*names), REGISTRY) is expected
 
 

@@ -86,7 +86,7 @@ def tenure(number, sent_ns, **fields):
         (tenure(1, 0, lost_ns=16, writes=[(17, 4)]), tenure(5, 20), GUARDED),
     ],
 )
-def test_the_checker_blames_just_what_is_wrong(first, second, violated):
+def test_the_lock_checker_reports_exactly_the_broken_promise(first, second, violated):
     for tenures in ([first, second], [second, first]):
         found = {one.promise for one in check_locks(tenures)}
 

@@ -17,7 +17,7 @@ def running_loop() -> VirtualTimeLoop:
     return running
 
 
-def test_an_hour_passes_at_once_and_in_order():
+def test_virtual_time_passes_at_once_and_wakes_sleepers_in_order():
     seen = []
 
     async def sleep(seconds: float) -> None:
@@ -32,7 +32,7 @@ def test_an_hour_passes_at_once_and_in_order():
     assert seen == [(1, 1.0), (60, 60.0), (3600, 3600.0)]
 
 
-def test_a_paused_process_does_later_what_was_due_in_order():
+def test_a_paused_process_runs_its_due_timers_in_order_when_resumed():
     seen = []
 
     async def main():
@@ -58,7 +58,7 @@ def test_a_paused_process_does_later_what_was_due_in_order():
     assert seen == [(0, 1.0), (1, 11.5), (2, 12.5)]
 
 
-def test_a_killed_process_runs_no_more_not_even_its_ends():
+def test_a_killed_process_runs_no_more_code_not_even_finally_blocks():
     seen: list[str | float] = []
 
     async def main():
@@ -84,7 +84,7 @@ def test_a_killed_process_runs_no_more_not_even_its_ends():
     assert seen == [10.5]
 
 
-def test_what_a_process_begins_belongs_to_it():
+def test_killing_a_process_also_ends_its_child_tasks_and_timers():
     async def main():
         seen = []
         process = Process(running_loop(), "a")
@@ -106,7 +106,7 @@ def test_what_a_process_begins_belongs_to_it():
     loop.run(main())
 
 
-def test_a_trap_is_between_two_callbacks():
+def test_call_after_fires_after_the_given_number_of_callbacks():
     async def main():
         running = running_loop()
         counts = []
@@ -119,7 +119,7 @@ def test_a_trap_is_between_two_callbacks():
     loop.run(main())
 
 
-def test_waiting_for_nothing_is_an_error_of_the_simulation():
+def test_a_deadlock_raises_a_simulation_error():
     async def main():
         await asyncio.get_running_loop().create_future()
 

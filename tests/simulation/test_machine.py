@@ -33,7 +33,7 @@ async def orphaned(start, *, keeps_tasks):
     return machine
 
 
-def test_a_tied_run_is_stopped_before_the_next_agent_begins():
+def test_an_orphaned_task_that_is_not_kept_is_stopped_when_the_driver_opens():
     async def story():
         machine = await orphaned(start_of("stop_s=inf"), keeps_tasks=False)
         await machine.driver.open()
@@ -42,7 +42,7 @@ def test_a_tied_run_is_stopped_before_the_next_agent_begins():
     assert run(story()) == [(1, "stop", signal.SIGINT), (6, "kill", 9), (6, "end", -9)]
 
 
-def test_a_kept_run_keeps_its_exit_code_until_its_context_is_left():
+def test_a_recovered_task_keeps_its_exit_code_until_it_is_released():
     async def story():
         start = start_of("run_s=3", "code=7,0")
         driver = (await orphaned(start, keeps_tasks=True)).driver
@@ -56,7 +56,7 @@ def test_a_kept_run_keeps_its_exit_code_until_its_context_is_left():
     run(story())
 
 
-def test_no_run_is_taken_up_after_a_reboot():
+def test_no_task_is_recovered_after_a_reboot():
     async def story():
         machine = await orphaned(start_of(), keeps_tasks=True)
         machine.reboot()
@@ -67,7 +67,7 @@ def test_no_run_is_taken_up_after_a_reboot():
 
 
 @pytest.mark.parametrize(("point", "left"), [(0, b"o"), (1, b"no"), (2, b"n")])
-def test_a_crash_comes_before_in_or_after_an_overwrite(point, left):
+def test_a_crash_in_an_overwrite_leaves_old_mixed_or_new_bytes(point, left):
     async def story():
         machine = SimulatedMachine()
         await machine.store.replace("file", b"o" * 999)
@@ -80,7 +80,7 @@ def test_a_crash_comes_before_in_or_after_an_overwrite(point, left):
     assert set(run(story())) == set(left)
 
 
-def test_a_driver_that_hangs_tells_of_an_end_only_when_it_is_back():
+def test_a_hung_driver_reports_a_tasks_exit_only_after_it_recovers():
     async def story():
         machine = await orphaned(start_of("run_s=2"), keeps_tasks=True)
         (process,), hang = machine.runs, machine.driver.hang

@@ -120,7 +120,7 @@ class Movers(Operators):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(12))
-def test_operators_find_one_cluster_after_each_step(seed):
+def test_exactly_one_cluster_exists_after_each_membership_change(seed):
     async def main():
         operators = Movers(seed)
         try:

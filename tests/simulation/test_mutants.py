@@ -132,7 +132,7 @@ BY_HAND = {
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("name", sorted(BY_CHANCE - set(DIRECTED)))
-def test_chance_finds_it(name):
+def test_random_scenarios_catch_the_mutant(name):
     assert find(name, FIRST_SEEDS.get(name, 1)) is not None, (
         f"not found in {FLAWS[name].seeds} scenarios"
     )
@@ -140,13 +140,13 @@ def test_chance_finds_it(name):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("name", sorted(DIRECTED))
-def test_a_directed_scenario_finds_it(name):
+def test_a_directed_scenario_catches_the_mutant(name):
     assert play_one(DIRECTED[name]).violations == ()
     assert is_shown(name, DIRECTED[name])
 
 
 @pytest.mark.parametrize("name", sorted(BY_HAND))
-def test_a_directed_schedule_finds_it(name):
+def test_a_directed_schedule_catches_the_mutant(name):
     schedule = BY_HAND[name]
     schedule()
 
@@ -162,7 +162,7 @@ def test_every_mutant_is_caught_somewhere():
     assert len(FLAWS) >= 60
 
 
-def test_an_entry_that_is_repeated_changes_nothing_as_long_as_requests_are_known():
+def test_an_entry_applied_twice_changes_no_state_while_requests_are_deduplicated():
     """Either rule alone keeps the state right; the judge sees the entry all the same."""
     scenario = Scenario(
         name="a snapshot that ends with a drain",
@@ -189,7 +189,7 @@ def test_an_entry_that_is_repeated_changes_nothing_as_long_as_requests_are_known
     assert "server1 is not in the state of its log" in both
 
 
-def test_a_clock_that_goes_forward_looks_like_a_standstill(monkeypatch):
+def test_a_forward_clock_jump_counts_as_a_pause_and_marks_no_node_down(monkeypatch):
     """So even by the wall clock nobody is marked down who beats, unless both rules go."""
     name = "misses_heartbeats_by_the_wall_clock"
     scenario = DIRECTED[name]

@@ -60,7 +60,7 @@ def play(story):
     loop.run(main())
 
 
-def test_what_is_sent_arrives_in_order():
+def test_writes_arrive_in_order():
     async def story(pair, connection):
         for number in range(20):
             connection.write(b"%d" % number)
@@ -102,7 +102,7 @@ def test_dialling_over_a_cut_goes_through_once_it_is_healed():
     play(story)
 
 
-def test_a_paused_process_hears_everything_afterwards():
+def test_a_paused_process_receives_all_data_when_resumed():
     async def story(pair, connection):
         pair.b.pause()
         connection.write(b"one")
@@ -116,7 +116,7 @@ def test_a_paused_process_hears_everything_afterwards():
     play(story)
 
 
-def test_what_a_killed_process_sent_still_arrives_and_then_the_end():
+def test_a_killed_process_delivers_its_last_writes_and_then_eof():
     async def story(pair, connection):
         connection.write(b"last words")
         pair.a.kill()
@@ -128,7 +128,7 @@ def test_what_a_killed_process_sent_still_arrives_and_then_the_end():
     play(story)
 
 
-def test_the_end_of_a_process_is_heard_though_it_was_dialled_before_it_listened():
+def test_a_killed_listener_closes_a_connection_dialled_before_it_listened():
     async def main():
         pair = Pair()
         dialling = pair.network.view("a", pair.a).connect(
@@ -164,7 +164,7 @@ def test_an_old_connection_delivers_late_while_a_new_one_is_up():
     play(story)
 
 
-def test_a_slow_direction_takes_that_much_longer():
+def test_a_slowed_direction_adds_its_delay_to_each_write():
     async def story(pair, connection):
         pair.network.slow("a", "b", 0.4)
         now_s = asyncio.get_running_loop().time()

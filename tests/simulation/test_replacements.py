@@ -93,7 +93,7 @@ class Replacers(Operators):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(12))
-def test_who_was_replaced_disturbs_nobody(seed):
+def test_a_replaced_server_that_returns_does_not_disturb_the_cluster(seed):
     async def main():
         operators = Replacers(seed)
         try:

@@ -26,7 +26,7 @@ def times_of(scenario: Scenario) -> set[int]:
 
 
 @given(st.sets(st.integers(0, 39), max_size=5))
-def test_exactly_what_is_needed_is_left(needed):
+def test_shrinking_leaves_exactly_the_steps_that_the_failure_needs(needed):
     wanted = {100 * number for number in needed}
     plays = []
 
@@ -41,20 +41,20 @@ def test_exactly_what_is_needed_is_left(needed):
     assert len(plays) < 400
 
 
-def test_it_ends_with_what_it_has_when_it_may_play_no_more():
+def test_shrinking_returns_its_best_scenario_at_the_limit_of_plays():
     shortest = shrink(scenario_of(64), lambda one: len(times_of(one)) > 3, plays_max=3)
 
     assert 3 < len(times_of(shortest)) < 64
 
 
-def test_a_failure_that_needs_the_whole_time_keeps_it():
+def test_shrinking_keeps_a_duration_that_the_failure_needs():
     shortest = shrink(scenario_of(4), lambda one: one.duration_ms == 60_000)
 
     assert times_of(shortest) == set()
     assert shortest.duration_ms == 60_000
 
 
-def test_what_does_not_matter_becomes_usual_and_what_does_stays():
+def test_shrinking_resets_only_irrelevant_settings_to_their_defaults():
     scenario = Scenario(
         name="x",
         settings={"segment_bytes": 4096, "digest_entries": 4},
@@ -72,7 +72,7 @@ def test_what_does_not_matter_becomes_usual_and_what_does_stays():
     assert shortest.environment == Environment(delay_ms_max=60.0)
 
 
-def test_what_clients_drew_is_shrunk_like_what_was_listed():
+def test_a_random_workload_is_shrunk_to_listed_operations():
     scenario = Scenario(name="x", workload=Workload(operations_per_s=10, watchers=0))
 
     shortest = shrink(scenario, lambda one: len(one.operations) > 0)

@@ -73,14 +73,14 @@ for seed in map(int, sys.argv[1:]):
         - {INVENTORY, GAPS}
     ),
 )
-def test_each_kind_of_fault_alone(kinds):
+def test_no_promise_breaks_under_one_kind_of_fault_at_a_time(kinds):
     verdicts = play_seeds(range(500, 505), 3, kinds=kinds)
 
     assert [verdict for verdict in verdicts if verdict.violations] == []
 
 
 @pytest.mark.sweep
-def test_promises_are_kept_whatever_happens():
+def test_no_promise_breaks_under_all_kinds_of_faults_together():
     """A sample: `scripts/lab run` plays thousands, and shortens one that fails."""
     verdicts = play_seeds(sweeps.sliced(range(1, 101)), 0, kinds="all")
     counts = sum((Counter(verdict.counts) for verdict in verdicts), Counter())
@@ -109,7 +109,7 @@ def test_promises_are_kept_whatever_happens():
 @pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(("seed", "kinds"), [(5, "all"), (3, WORK), (3, VARIABLES)])
-def test_a_scenario_always_tells_the_same_story(seed, kinds):
+def test_a_scenario_replays_with_the_same_trace_and_verdict(seed, kinds):
     scenario = draw_scenario(seed, 3, kinds)
     one: Trace = []
     other: Trace = []
@@ -123,7 +123,7 @@ def test_a_scenario_always_tells_the_same_story(seed, kinds):
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_nothing_hangs_on_the_order_of_hashes():
+def test_the_trace_does_not_depend_on_the_hash_seed():
     """The same seeds in processes that hash differently: every message is the same."""
     prints, seeds = [], sweeps.sliced(range(25, 19, -1))
     for hash_seed in ("1", "2"):
@@ -142,7 +142,7 @@ def test_nothing_hangs_on_the_order_of_hashes():
     assert prints[0].count(b"\n") == len(seeds)
 
 
-def test_a_scenario_without_faults_is_kept_too():
+def test_no_promise_breaks_in_a_scenario_without_faults():
     verdict = storm.play(draw_scenario(7, 3, "calm"))
 
     assert verdict.violations == ()
@@ -153,7 +153,7 @@ def test_a_scenario_without_faults_is_kept_too():
 @pytest.mark.parametrize(
     "path", sorted(SCENARIO_FILES.glob("*.toml")), ids=lambda p: p.stem
 )
-def test_what_once_failed_does_not_fail_again(path):
+def test_a_regression_scenario_breaks_no_promise(path):
     """The shortest scenarios of faults that were found; each file's name says which."""
     assert storm.play(read_scenario(path)).violations == ()
 
@@ -187,7 +187,7 @@ SCENARIO = Scenario(
 
 
 @pytest.mark.slow
-def test_what_is_recorded_is_the_same_run_and_holds():
+def test_recording_a_history_changes_no_verdict_and_the_history_passes_its_checks():
     kept = []
 
     verdict = play(SCENARIO, keep=kept.append)
@@ -207,14 +207,14 @@ def broken_promises() -> set[str]:
 
 
 @pytest.mark.slow
-def test_what_readers_and_watchers_are_shown_is_held_against_the_log(monkeypatch):
+def test_a_read_or_watch_that_contradicts_the_log_is_a_violation(monkeypatch):
     monkeypatch.setattr(sender, "state_of", lambda _: "ready eligible")
 
     assert broken_promises() >= {TRUTH, SHOWN}
 
 
 @pytest.mark.slow
-def test_a_node_that_differs_in_anything_at_one_index_is_found(monkeypatch):
+def test_two_different_bodies_of_a_node_at_one_index_are_a_violation(monkeypatch):
     sums = iter(range(10_000))
     monkeypatch.setattr(sender, "crc32", lambda _: next(sums))
 
@@ -222,7 +222,7 @@ def test_a_node_that_differs_in_anything_at_one_index_is_found(monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_fault_that_the_lab_fails_to_do_fails_the_scenario(monkeypatch):
+def test_a_fault_that_cannot_be_injected_fails_the_scenario(monkeypatch):
     monkeypatch.setattr(SimulatedStage, "kill", None)
 
     assert broken_promises() == {LAB_WORKS}

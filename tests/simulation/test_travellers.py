@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.sweep
-def test_the_past_stays_the_same_through_snapshot_installs_and_power_losses():
+def test_reads_of_the_past_stay_the_same_through_snapshot_installs_and_power_loss():
     scenario = read_directed()["hides_the_gap_of_an_installed_snapshot"]
     plays = [
         play_one(replace(scenario, seed=seed)) for seed in sweeps.sliced(range(2, 5))

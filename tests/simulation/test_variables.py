@@ -44,7 +44,7 @@ def replace(how: str, target: str = "all") -> Step:
 
 
 @pytest.mark.parametrize("how", ["emptied", "removed", "alone"])
-def test_each_member_is_emptied_and_then_asked_for_the_variable(monkeypatch, how):
+def test_a_variable_stays_readable_after_each_member_is_wiped_in_turn(monkeypatch, how):
     wipe, wiped = SimulatedCluster.wipe, set()
 
     def noting(cluster, name):
@@ -68,7 +68,7 @@ def test_an_emptied_member_that_never_gets_its_vote_is_found(monkeypatch):
     }
 
 
-def test_a_key_that_was_destroyed_before_the_last_change_earns_no_vote():
+def test_a_vote_for_a_member_whose_key_was_destroyed_earlier_is_a_violation():
     names, key = ("a", "b"), Cipher(bytes(32))
     judge, disks = Judge(names), {name: MemoryDisk() for name in names}
     keys = KeyJudge(judge, disks)

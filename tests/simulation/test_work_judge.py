@@ -95,13 +95,13 @@ def test_a_drain_that_ends_while_work_is_left_is_found(cluster, trusting):
     assert judge.drained == {cluster.key(1): False}
 
 
-def test_a_drain_that_is_forced_marks_what_it_leaves(cluster, trusting):
+def test_a_forced_drain_that_ends_with_unmarked_work_is_found(cluster, trusting):
     cluster.drain(1, -1)
 
     assert promises(judged(cluster, end_of(cluster, 1, deadline_reached=True))) == {DRAINS}  # fmt: skip
 
 
-def test_a_drain_that_is_forced_and_has_marked_all_may_end(cluster):
+def test_a_forced_drain_may_end_once_all_its_work_is_marked(cluster):
     cluster.drain(1, -1).mark(*cluster.live())
 
     judge = judged(cluster, end_of(cluster, 1, deadline_reached=True))
@@ -116,7 +116,7 @@ def test_a_drain_that_is_forced_and_has_marked_all_may_end(cluster):
 @pytest.mark.parametrize(
     "owners", [(), ("eligibility",), ("eligibility", "rule:disk"), ("rule:disk",)]
 )
-def test_a_drained_node_that_opens_unasked_is_watched_unless_rules_closed_it(
+def test_a_reopened_drained_node_is_still_checked_unless_only_rules_held_it(
     cluster, owners
 ):
     key = cluster.key(1)
@@ -134,7 +134,7 @@ def test_a_drained_node_that_opens_unasked_is_watched_unless_rules_closed_it(
     assert (key in judge.drained) == (owners != ("rule:disk",))
 
 
-def test_more_marks_than_a_group_lets_go_are_found(cluster):
+def test_more_migration_marks_than_max_parallel_are_found(cluster):
     cluster.drain(1)
     marked = [replace(one, desired_transition=MARK) for one in cluster.live()]
 
@@ -145,14 +145,14 @@ def test_more_marks_than_a_group_lets_go_are_found(cluster):
     assert promises(both) == {PACING}
 
 
-def test_marks_without_a_drain_are_found(cluster):
+def test_migration_marks_without_a_drain_are_found(cluster):
     marked = replace(cluster.live()[0], desired_transition=MARK)
 
     assert promises(judged(cluster, mark(marked.id), AllocationMarked(marked))) == {PACING}  # fmt: skip
 
 
 @pytest.mark.parametrize("fault", ["twice", "too much", "closed"])
-def test_placements_that_should_not_be_are_found(cluster, fault):
+def test_a_duplicate_oversized_or_ineligible_placement_is_found(cluster, fault):
     placed = replace(cluster.live()[0], id="new", node_key=cluster.key(2))
     if fault == "closed":
         cluster.set_eligibility(2, "ineligible")
@@ -165,7 +165,9 @@ def test_placements_that_should_not_be_are_found(cluster, fault):
 
 
 @pytest.mark.parametrize("desired_status", ["run", "stop"])
-def test_a_successor_shares_a_device_only_with_what_is_to_stop(cluster, desired_status):
+def test_a_successor_may_share_a_device_only_with_a_stopping_predecessor(
+    cluster, desired_status
+):
     old, new = cluster.live()
     tasks = {
         name: replace(task, devices=[{"DeviceIDs": ["0"]}])
@@ -180,7 +182,7 @@ def test_a_successor_shares_a_device_only_with_what_is_to_stop(cluster, desired_
     assert (DEVICES_ONCE in promises(judge)) == (desired_status == "run")
 
 
-def test_system_jobs_are_alone_on_a_node_and_not_in_their_name(cluster):
+def test_a_system_allocation_is_a_duplicate_only_on_the_same_node(cluster):
     system = replace(cluster.live()[0], job_type=JobType.SYSTEM, job_id="system")
     away = replace(system, id="away", node_key=cluster.key(2))
     again = replace(system, id="again", node_key=cluster.key(2))
@@ -190,14 +192,14 @@ def test_system_jobs_are_alone_on_a_node_and_not_in_their_name(cluster):
     assert promises(judged(cluster, NOTHING, AllocationPlaced(again))) == {ONCE}
 
 
-def test_what_was_stopped_and_runs_again_is_found(cluster):
+def test_a_stopped_allocation_that_is_set_to_run_again_is_found(cluster):
     one = cluster.live()[0]
     cluster.state.put(State.allocations, replace(one, desired_status="stop"))
 
     assert promises(judged(cluster, NOTHING, AllocationUpdated(one))) == {FINALITY}
 
 
-def test_who_does_not_know_its_successor_is_found(cluster):
+def test_a_predecessor_without_a_link_to_its_successor_is_found(cluster):
     former = cluster.live()[0]
     placed = replace(former, id="new", previous_allocation=former.id)
 
@@ -210,7 +212,7 @@ def test_an_index_that_falls_is_found(cluster):
     assert promises(judged(cluster, NOTHING, AllocationUpdated(changed))) == {RECORDS}
 
 
-def test_a_node_that_drains_and_is_open_is_found(cluster):
+def test_a_draining_node_that_is_eligible_is_found(cluster):
     cluster.drain(1)
     key = cluster.key(1)
     node = replace(cluster.state.nodes[key], scheduling_eligibility="eligible")

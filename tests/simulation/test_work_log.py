@@ -42,11 +42,11 @@ def violated(*commands: Command) -> set[str]:
     return {promise for promise, result in found.items() if result is Result.VIOLATED}
 
 
-def test_a_drain_that_ends_well_is_held(cluster):
+def test_the_log_of_a_correct_drain_passes_every_check(cluster):
     assert results(*cluster.entries) == dict.fromkeys((*UNITS, REST), Result.HELD)
 
 
-def test_a_drain_that_is_said_to_end_at_once_is_found(cluster, monkeypatch):
+def test_a_drain_completed_before_its_work_has_moved_is_found(cluster, monkeypatch):
     # The flaw: the state machine ends each drain that the leader names.
     monkeypatch.setattr("nodestate.fsm.drains.LATE_DECISIONS_VERSION", 1 << 30)
     at = next(
@@ -60,7 +60,7 @@ def test_a_drain_that_is_said_to_end_at_once_is_found(cluster, monkeypatch):
     assert DRAINS in violated(*cluster.entries[:at], early, *cluster.entries[at:])
 
 
-def test_work_that_was_left_is_found_once_all_was_healed(cluster):
+def test_unfinished_work_is_a_violation_only_after_the_faults_have_healed(cluster):
     half = cluster.entries[: len(cluster.entries) // 2]
 
     assert REST in violated(*half)
@@ -74,5 +74,5 @@ def test_an_admission_of_agents_is_replayed_without_its_secrets(cluster):
     assert violated(*cluster.entries, admit) == set()
 
 
-def test_there_is_nothing_to_say_without_jobs(cluster):
+def test_a_log_without_jobs_gets_no_verdict(cluster):
     assert results(*cluster.entries[:2]) == {}

@@ -44,7 +44,7 @@ def gaps(cluster):
         ("batch", "failed"),
     ],
 )
-def test_an_end_that_nothing_follows_is_found(kind, status):
+def test_an_ended_allocation_without_replacement_or_evaluation_is_found(kind, status):
     cluster = running(job(kind))
     ended = cluster.live()[0]
 
@@ -55,7 +55,7 @@ def test_an_end_that_nothing_follows_is_found(kind, status):
 
 
 @pytest.mark.parametrize("kind", ["service", "system"])
-def test_an_evaluation_is_a_reason_until_the_replacement_is_placed(kind):
+def test_a_pending_evaluation_excuses_a_missing_replacement(kind):
     cluster = running(job(kind))
 
     cluster.report(cluster.live()[0], client_status="complete")
@@ -72,7 +72,7 @@ def test_an_evaluation_is_a_reason_until_the_replacement_is_placed(kind):
         (job("batch"), "complete"),
     ],
 )
-def test_what_its_job_does_not_replace_is_no_gap(wanted, status):
+def test_an_allocation_that_its_job_does_not_replace_is_not_missing(wanted, status):
     cluster = running(wanted)
 
     change(cluster, cluster.live()[0], client_status=status)
@@ -80,7 +80,7 @@ def test_what_its_job_does_not_replace_is_no_gap(wanted, status):
     assert gaps(cluster) == []
 
 
-def test_a_policy_without_attempts_is_no_reason_to_leave_a_completed_service():
+def test_a_completed_service_needs_replacing_even_without_reschedule_attempts():
     cluster = running(job(ReschedulePolicy=NEVER))
 
     change(cluster, cluster.live()[0], client_status="complete")
@@ -89,7 +89,9 @@ def test_a_policy_without_attempts_is_no_reason_to_leave_a_completed_service():
 
 
 @pytest.mark.parametrize(("status", "count"), [("failed", 0), ("complete", 1)])
-def test_a_running_deployment_is_a_reason_only_for_a_failure(status, count):
+def test_a_running_deployment_excuses_a_failed_but_not_a_complete_allocation(
+    status, count
+):
     cluster = running(job()).register(job(user="new")).lead()
 
     change(cluster, *cluster.unjudged(), client_status=status)
@@ -113,7 +115,9 @@ def test_an_ended_task_that_is_shown_as_running_is_found():
     [({}, 1), ({"Update": {"MaxParallel": 2}}, 2), ({"Update": {"MaxParallel": 0}}, 4)],
 )
 @pytest.mark.parametrize("stopped_count", [1, 2, 3])
-def test_an_update_may_stop_up_to_its_limit(block, limit, stopped_count):
+def test_an_update_that_stops_more_than_max_parallel_is_found(
+    block, limit, stopped_count
+):
     cluster = running(job(**block))
     for deployment in cluster.state.deployments_of(cluster.job.key):
         cluster.state.remove(State.deployments, deployment.id)  # the limit needs none
@@ -128,7 +132,9 @@ def test_an_update_may_stop_up_to_its_limit(block, limit, stopped_count):
 
 
 @pytest.mark.parametrize(("policy", "count"), [(NEVER, 0), (None, 1)])
-def test_a_place_that_is_filled_under_a_higher_number_is_judged_by_that(policy, count):
+def test_a_lost_allocation_is_judged_by_its_replacement_with_a_higher_index(
+    policy, count
+):
     cluster = running(job(Count=1, ReschedulePolicy=policy))
     (first,) = cluster.live()
     change(cluster, first, client_status="lost")
@@ -140,7 +146,9 @@ def test_a_place_that_is_filled_under_a_higher_number_is_judged_by_that(policy, 
 
 
 @pytest.mark.parametrize(("entries_later", "count"), [(0, 2), (1, 3)])
-def test_a_failure_under_a_higher_number_explains_one_earlier_gap(entries_later, count):
+def test_a_failure_with_a_higher_index_excuses_one_earlier_lost_allocation(
+    entries_later, count
+):
     cluster = running(job(Count=3, ReschedulePolicy=NEVER))
     lost, lost_index = cluster.live(), cluster.index + entries_later
     change(cluster, *lost, client_status="lost", modify_index=lost_index)
