@@ -24,7 +24,6 @@ from nodestate.api.endpoints import (
     history,
     holds,
     job_files,
-    jobs,
     join_tokens,
     namespaces,
     node_meta,
@@ -45,6 +44,7 @@ from nodestate.api.endpoints import (
 )
 from nodestate.api.endpoints.agent_proxy import handlers as agent_proxy
 from nodestate.api.endpoints.doctor import handlers as doctor
+from nodestate.api.endpoints.jobs import routes as jobs
 from nodestate.api.endpoints.metrics import handlers as metrics
 from nodestate.api.endpoints.node_rules import handlers as node_rules
 from nodestate.api.openapi import describe

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from nodestate.api.endpoints.jobs import DRY_RUNS_MAX
+from nodestate.api.endpoints.jobs.writes import DRY_RUNS_MAX
 from nodestate.fsm.state import State
 from nodestate.model.command import UpdateNodeStatus
 from nodestate.model.node import NodeStatus
@@ -112,7 +112,7 @@ async def test_what_happens_meanwhile_is_not_in_it(api, monkeypatch):
         "seed": b"",
         "at_ns": api.clock.now_ns(),
     }
-    monkeypatch.setattr("nodestate.api.endpoints.jobs.dry_run", interrupted)
+    monkeypatch.setattr("nodestate.api.endpoints.jobs.writes.dry_run", interrupted)
 
     answer = await plan(api)
 
@@ -131,7 +131,7 @@ async def test_allocations_that_are_removed_meanwhile_still_count(api, monkeypat
     await add_node(api)
     await submit(api, TaskGroups=[group_body(Count=2)])
     schedule(api)
-    monkeypatch.setattr("nodestate.api.endpoints.jobs.dry_run", interrupted)
+    monkeypatch.setattr("nodestate.api.endpoints.jobs.writes.dry_run", interrupted)
 
     assert updates(await plan(api)) == {"Ignore": 2}
     assert not api.replica.state().allocations
@@ -175,7 +175,7 @@ async def test_others_have_their_turn_and_there_are_not_too_many(api, monkeypatc
     async def give_way(*_):
         await asyncio.sleep(0)
 
-    monkeypatch.setattr("nodestate.api.endpoints.jobs.dry_run", slow)
+    monkeypatch.setattr("nodestate.api.endpoints.jobs.writes.dry_run", slow)
     monkeypatch.setattr("nodestate.clock.Pace.pause_if_due", give_way)
     body = {"Job": job_body()}
     runs = [

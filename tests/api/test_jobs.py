@@ -5,7 +5,7 @@ from urllib.parse import quote
 import pytest
 
 from nodestate.api.call import next_page_line
-from nodestate.api.endpoints.jobs import parse_token
+from nodestate.api.endpoints.jobs.reads import parse_token
 from nodestate.api.lists import Lists, Selection
 from nodestate.api.views import JOBS, JobRow
 from nodestate.fsm.state import State
@@ -162,7 +162,9 @@ async def test_reads_are_pretty_and_have_heads(api, tail):
 async def test_a_job_is_encoded_once_for_each_version(api, monkeypatch):
     await submit(api)
     first = await api.get("/v1/job/web")
-    monkeypatch.setattr("nodestate.api.endpoints.jobs.encode_job", lambda _: b"again")
+    monkeypatch.setattr(
+        "nodestate.api.endpoints.jobs.reads.encode_job", lambda _: b"again"
+    )
 
     assert (await api.get("/v1/job/web")).body == first.body
     await submit(api, Priority=60)

@@ -8,7 +8,7 @@ import pytest
 
 from nodestate.api import replies
 from nodestate.api.endpoints import operator
-from nodestate.api.endpoints.jobs import REGISTRATION_DISABLED
+from nodestate.api.endpoints.jobs.writes import REGISTRATION_DISABLED
 from nodestate.api.endpoints.operator import read_cas
 from nodestate.calls.caller import VERSION_S_MAX
 from nodestate.errors import (

@@ -1,7 +1,7 @@
 """Holds the handlers of the HTTP API: one file for each noun, with its `ROUTES` at the end.
 
-A noun that needs several files has a folder, with `ROUTES` in its `handlers.py`. The handlers use
-the rest of `api` and each other. In the rest of `api`, only `api.routes` imports them.
+A noun that needs several files has a folder, with `ROUTES` in its `handlers.py` or `routes.py`. The
+handlers use the rest of `api` and each other. In the rest of `api`, only `api.routes` imports them.
 
 Words that these files share:
 

@@ -13,10 +13,10 @@ from nodestate.api.call import (
     read_job_record,
     text_reply,
 )
-from nodestate.api.endpoints.jobs import (
+from nodestate.api.endpoints.jobs.paths import key_of
+from nodestate.api.endpoints.jobs.writes import (
     OTHER_ID_IN_BODY,
     check_open,
-    key_of,
     key_of_write,
 )
 from nodestate.api.replies import Reply

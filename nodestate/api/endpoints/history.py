@@ -8,7 +8,8 @@ from msgspec.structs import replace
 
 from nodestate.api import request
 from nodestate.api.call import HttpCall, begin_read, next_page_line, read, read_headers
-from nodestate.api.endpoints import jobs
+from nodestate.api.endpoints.jobs.paths import key_of, take_namesake
+from nodestate.api.endpoints.jobs.reads import read_job
 from nodestate.api.past import (
     TIME,
     history_of,
@@ -155,9 +156,9 @@ async def list_record_history(table: str, call: HttpCall) -> Reply:
     """
     if table != JOBS:
         return await _answer(call, [table], _key(call, table, call.id_text))
-    if jobs.take_namesake(call, "/history"):
-        return await jobs.read_job(call)
-    return await _answer(call, [table], jobs.key_of(call))
+    if take_namesake(call, "/history"):
+        return await read_job(call)
+    return await _answer(call, [table], key_of(call))
 
 
 def _key(call: HttpCall, table: str, id_: str) -> Any:

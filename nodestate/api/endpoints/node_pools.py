@@ -20,7 +20,7 @@ from nodestate.api.call import (
     text_reply,
     written,
 )
-from nodestate.api.endpoints import jobs
+from nodestate.api.endpoints.jobs.reads import list_jobs, load_jobs
 from nodestate.api.endpoints.nodes import list_nodes, list_of_nodes, load_nodes
 from nodestate.api.past import PastState
 from nodestate.api.replies import Reply
@@ -110,7 +110,7 @@ async def list_pool_nodes(call: HttpCall) -> Reply:
 async def list_pool_jobs(call: HttpCall) -> Reply:
     """Answer `GET /v1/node/pool/:name/jobs`: the list of jobs that name this pool."""
     await _require_readable_pool(call)
-    return await jobs.list_jobs(call, call.id_text)
+    return await list_jobs(call, call.id_text)
 
 
 async def _require_readable_pool(call: HttpCall) -> None:
@@ -185,7 +185,7 @@ async def _load_pool_nodes(call: HttpCall, past: PastState) -> None:
 
 async def _load_pool_jobs(call: HttpCall, past: PastState) -> None:
     await past.load(State.node_pools)
-    await jobs.load_jobs(call, past)
+    await load_jobs(call, past)
 
 
 ROUTES: Final = (

@@ -18,7 +18,9 @@ from nodestate.api.call import (
     select_page,
     text_reply,
 )
-from nodestate.api.endpoints.jobs import check_open, key_of, read_job, take_namesake
+from nodestate.api.endpoints.jobs.paths import key_of, take_namesake
+from nodestate.api.endpoints.jobs.reads import read_job
+from nodestate.api.endpoints.jobs.writes import check_open
 from nodestate.api.replies import Reply
 from nodestate.api.route import (
     NAMESPACE,

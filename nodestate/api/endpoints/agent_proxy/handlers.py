@@ -30,7 +30,7 @@ from nodestate.api.endpoints.agent_proxy.merged_logs import (
     MergedLogs,
 )
 from nodestate.api.endpoints.agent_proxy.simulated_agents import SimulatedAgents
-from nodestate.api.endpoints.jobs import key_of
+from nodestate.api.endpoints.jobs.paths import key_of
 from nodestate.api.problems import no_such_path, wrong_method
 from nodestate.api.replies import (
     JSON_TYPE,

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from nodestate.acl.policies import DISPATCH_JOB, READ_JOB
 from nodestate.api.call import HttpCall, begin_read, read, text_reply, written
-from nodestate.api.endpoints.jobs import check_open
+from nodestate.api.endpoints.jobs.writes import check_open
 from nodestate.api.endpoints.node_rules.checks import (
     condition_names,
     condition_warning,

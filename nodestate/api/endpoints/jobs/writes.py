@@ -1,0 +1,564 @@
+"""Serves the writes of jobs, and the dry runs that validate or plan a registration."""
+
+import re
+from functools import partial
+from typing import Final
+
+from msgspec.structs import asdict, replace
+
+from nodestate.acl.job_paths import path_warning
+from nodestate.acl.policies import (
+    EVALUATE_JOB,
+    MOUNT_READONLY,
+    MOUNT_READWRITE,
+    PLAN_JOB,
+    READ_JOB,
+    REGISTER_JOB,
+    REVERT_JOB,
+    STABLE_JOB,
+    Capability,
+)
+from nodestate.api import job_sources, request
+from nodestate.api.call import (
+    HttpCall,
+    index_line,
+    no_effect,
+)
+from nodestate.api.endpoints.jobs.paths import (
+    is_last_slash_escaped,
+    key_of,
+)
+from nodestate.api.endpoints.namespaces import creation_warning
+from nodestate.api.records import skips_shutdown_delay
+from nodestate.api.replies import Reply
+from nodestate.api.shapes import (
+    describe_job_write,
+    shown_failures,
+)
+from nodestate.calls.authorization import authorize_if
+from nodestate.calls.options import NO_SUCH_REGION
+from nodestate.calls.permissions import (
+    need_name,
+)
+from nodestate.calls.problems import Problem, ProblemError, refused
+from nodestate.calls.waiting import wait_until_fresh, wait_until_linearizable
+from nodestate.clock import in_slices
+from nodestate.errors import PermissionDeniedError, RequestError
+from nodestate.fsm.jobs import decide_register_job
+from nodestate.fsm.namespaces import has_namespace, namespace_fault
+from nodestate.fsm.node_pools import place_in_pool
+from nodestate.fsm.state import State
+from nodestate.jobspec.batch import has_newer_timetable
+from nodestate.jobspec.blocks import blocks_of
+from nodestate.jobspec.later_fields import without_later_fields
+from nodestate.jobspec.rules import OversizedJobError, check_counts
+from nodestate.jobspec.submission import Submission, read_submission, warnings_text
+from nodestate.model.command import (
+    DeregisterJob,
+    EvaluateJob,
+    RegisterJob,
+    RevertJob,
+    SetJobStability,
+)
+from nodestate.model.decoding import value_at
+from nodestate.model.event import JobRegistered
+from nodestate.model.job import PRIORITY_MAX, Job, JobKey
+from nodestate.model.outcome import NODE_POOL_OF_JOB_NOT_FOUND, Refused
+from nodestate.model.text import fault_list
+from nodestate.model.versions import (
+    DEVICES_VERSION,
+    LATER_FIELDS_VERSION,
+    NAMESPACES_VERSION,
+    REQUEST_OPTIONS_VERSION,
+    TIMETABLES_VERSION,
+)
+from nodestate.planning.forecast import dry_run, forecast
+from nodestate.planning.job_diff import compare_jobs
+from nodestate.planning.launches import NO_TIME_LEFT, next_launch
+from nodestate.planning.reconciled import Changes
+from nodestate.planning.roster import Roster
+from nodestate.planning.updates import as_stored, with_known_pace
+from nodestate.planning.views import JobViews
+from nodestate.wire import ABSENT
+from nodestate.wire.deployments import RevertSent, StabilitySent, StabilityWritten
+from nodestate.wire.work import (
+    DesiredUpdates,
+    EvaluationSent,
+    JobDeregistered,
+    JobPlanned,
+    JobValidated,
+    PlanAnnotations,
+    PlanSent,
+    ValidationSent,
+)
+
+NO_DEVICES_YET: Final = (
+    "A task with a device is not placed until every server of the cluster is upgraded"
+)
+NO_LATER_FIELDS_YET: Final = (
+    "Secrets, Actions, UI, MaxRunDuration, Schedule, Identities, Multiregion and a volume's "
+    "Sticky and PerAlloc are dropped until every server is upgraded: submit the job again then"
+)
+OTHER_JOB: Final = "Job ID does not match name"
+NO_ID_IN_BODY: Final = "JobID must be specified"
+OTHER_ID_IN_BODY: Final = "Job ID does not match"
+OTHER_EVALUATION: Final = "JobID not same as job name"
+WRONG_PRIORITY: Final = "Eval priority must be between 1 and 100 inclusively"
+NO_EVALUATION_JOB: Final = "Job ID must be specified"
+REGISTRATION_DISABLED: Final = (
+    "Job registration, dispatch, and scale are disabled by the scheduler configuration"
+)
+
+
+_UNSUPPORTED_ENDING: Final = re.compile(
+    r".+/(versions/[^/]+/tag|dispatch/payload)", re.DOTALL
+)
+"""Matches endpoints of later versions of Nomad, which routing takes for part of a job's id."""
+
+
+async def register_job(call: HttpCall) -> Reply:
+    """Answer `PUT /v1/jobs` and `PUT /v1/job/:id`."""
+    unsupported = _unsupported_endpoint(call)
+    try:
+        sent = await job_sources.read_registration(call)
+    except RequestError as error:
+        raise unsupported or error from None
+    if unsupported and not (
+        isinstance(sent.job, dict) and value_at(sent.job, "ID") == call.id_text
+    ):
+        raise unsupported
+    if sent.job_modify_index and not sent.enforce_index:
+        call.warn(f"{no_effect('field', 'JobModifyIndex')} without EnforceIndex")
+    await call.prepare_write()
+    if sent.preserve_resources:
+        await call.warn_before_version(REQUEST_OPTIONS_VERSION, "PreserveResources")
+    call.take_namespace(sent.namespace)
+    submission = await submitted_job(call, sent.job, REGISTER_JOB, OTHER_JOB)
+    job = submission.job
+    await authorize_if(call, check_open)
+    await authorize_if(call, lambda asking: _check_volumes(asking, job))
+    if has_newer_timetable(job):
+        await call.require_version(TIMETABLES_VERSION)
+    backend, source = call.backend, None
+    if backend.config.namespaces_required:
+        # Before this state version, the state machine accepts a job in any namespace.
+        await call.wait_for_version(NAMESPACES_VERSION)
+    if sent.submission is not None:
+        if warning := await job_sources.why_not_kept(call, sent.submission):
+            submission = submission.with_warning(warning)
+        else:
+            source = job_sources.source_of(sent.submission)
+    command = RegisterJob(
+        job=job,
+        source=source,
+        is_index_enforced=sent.enforce_index,
+        enforced_index=sent.job_modify_index,
+        keeps_counts=sent.preserve_counts,
+        keeps_resources=sent.preserve_resources,
+        needs_namespace=backend.config.namespaces_required,
+        eval_priority=_checked_priority(sent.eval_priority),
+        at_ns=backend.clock.now_ns(),
+        seed=backend.ids.new_seed(),
+    )
+    accepted = await call.propose(command)
+    if accepted.written_ids:
+        warning = creation_warning(call, job.namespace, is_created=True)
+        submission = submission.with_warning(warning)
+    written = describe_job_write(
+        accepted, call.backend.view.applied_index(), warnings=submission.warnings
+    )
+    return call.json(written, headers=index_line(written.index))
+
+
+def _checked_priority(priority: int) -> int:
+    """Return an evaluation's priority if it is in range; 0 stands for the job's priority."""
+    if not 0 <= priority <= PRIORITY_MAX:
+        raise RequestError(WRONG_PRIORITY)
+    return priority
+
+
+def _unsupported_endpoint(call: HttpCall) -> ProblemError | None:
+    """Return a 501 if the path ends like an unsupported endpoint of Nomad, else `None`.
+
+    The caller must raise the error unless the ending turns out to be a part of a job's id.
+    """
+    found = _UNSUPPORTED_ENDING.fullmatch(call.id_text)
+    if found is None or is_last_slash_escaped(call):
+        return None
+    return ProblemError(Problem(501, f"{found[1]} is not supported"))
+
+
+async def submitted_job(
+    call: HttpCall, sent: object, capability: Capability, other_job: str
+) -> Submission:
+    """Validate a job that was sent, and return it with its defaults and its warnings.
+
+    `other_job` is the error text for a job whose id differs from the id in the path. Consul and
+    Vault tokens are dropped.
+    """
+    submission = await _job_in_namespace(call, sent, capability)
+    job = submission.job
+    if call.id_text and job.id != call.id_text:
+        raise RequestError(other_job)
+    if job.region != call.backend.config.region:
+        raise RequestError(NO_SUCH_REGION)
+    if reason := submission.faults(
+        call.backend.view.state().ordinary_nodes.values()
+    ).text:
+        raise RequestError(reason)
+    submission = await _with_launch_warning(call, submission)
+    if (earlier := without_later_fields(job)) != job:
+        await call.wait_for_version(LATER_FIELDS_VERSION)
+        if not await call.cluster_has(LATER_FIELDS_VERSION):
+            job, submission = earlier, submission.with_warning(NO_LATER_FIELDS_YET)
+    job = replace(job, consul_token="", vault_token="")
+    if isinstance(sent, dict) and value_at(sent, "CreateIndex"):
+        job = with_known_pace(call.backend.view.state(), job)
+    return submission._replace(job=as_stored(call.backend.view.state(), job))
+
+
+async def _with_launch_warning(call: HttpCall, submission: Submission) -> Submission:
+    """Return the submission of a valid job, with a warning if its timetable has no launch left."""
+    job, clock = submission.job, call.backend.clock
+    if job.periodic is None:
+        return submission
+    # The children of a parameterized job take over its timetable.
+    work = next_launch(replace(job, parameterized_job=None), clock.now_ns())
+    if (await in_slices(work, clock)).reason != NO_TIME_LEFT:
+        return submission
+    return submission.with_warning(f"The job never launches: {NO_TIME_LEFT}")
+
+
+async def _job_in_namespace(
+    call: HttpCall, sent: object, capability: Capability, *, needs_id: bool = True
+) -> Submission:
+    """Decode a job, settle its namespace, and require `capability` in that namespace.
+
+    The namespace in the request wins. If the request names none, the job's own applies, so the
+    permission can be checked only after the job is decoded.
+    """
+    namespace = request.read_namespace(call.query)
+    state = call.backend.view.state()
+    submission = read_submission(
+        sent,
+        namespace=namespace,
+        region=call.backend.config.region,
+        nodes=state.ordinary_nodes.values(),
+        has_acls=call.backend.config.acl_enabled,
+        oversubscribes=state.scheduler.memory_oversubscription_enabled,
+        needs_id=needs_id,
+    )
+    job = submission.job
+    for key, token in (
+        ("ConsulToken", job.consul_token),
+        ("VaultToken", job.vault_token),
+    ):
+        if token:
+            call.warn(no_effect("field", f"Job.{key}"))
+    if call.query.get("namespace", ""):
+        job = replace(job, namespace=namespace)
+    request.check_namespace(job.namespace)
+    await _permit_in(call, job.namespace, capability)
+    if any(task.resources.devices for one in job.task_groups for task in one.tasks):
+        await call.wait_for_version(DEVICES_VERSION)
+        state = call.backend.view.state()
+        if state.version < DEVICES_VERSION:
+            submission = submission.with_warning(NO_DEVICES_YET)
+    of_paths = filter(None, [path_warning(state, job)])
+    return submission._replace(job=job).with_warning(*call.warnings, *of_paths)
+
+
+async def key_of_write(call: HttpCall, named: str, capability: Capability) -> JobKey:
+    """Return the key of the job to change, once the caller has `capability` in its namespace.
+
+    `named` is the namespace in the request's body.
+    """
+    call.take_namespace(named)
+    await _permit_in(call, request.read_namespace(call.query), capability)
+    return key_of(call)
+
+
+async def _permit_in(call: HttpCall, namespace: str, capability: Capability) -> None:
+    def check(asking: HttpCall) -> None:
+        if not asking.may(capability, namespace):
+            raise PermissionDeniedError(need_name(capability))
+
+    await authorize_if(call, check)
+
+
+def check_open(call: HttpCall) -> None:
+    """Refuse with 403 while `RejectJobRegistration` is set; management tokens are exempt."""
+    if not call.backend.view.state().scheduler.reject_job_registration:
+        return
+    has_acls = call.backend.config.acl_enabled
+    if not (has_acls and call.identity().permissions.is_management):
+        raise ProblemError(Problem(403, REGISTRATION_DISABLED))
+
+
+def _check_volumes(call: HttpCall, job: Job) -> None:
+    """Refuse a job that mounts a host volume without permission."""
+    permissions = call.identity().permissions
+    for group in job.task_groups or ():
+        if not group.volumes:
+            continue
+        # Whatever a task mounts inside a bidirectional mount also appears on the node, even if the
+        # volume is read-only. So such a volume needs write permission.
+        bidirectional = {
+            mount.volume
+            for task in group.tasks
+            for mount in blocks_of(job).of(group, task).volume_mounts
+            if mount.propagation_mode == "bidirectional"
+        }
+        for name, volume in group.volumes.items():
+            only_reads = volume.read_only and name not in bidirectional
+            wanted = MOUNT_READONLY if only_reads else MOUNT_READWRITE
+            allows = partial(permissions.allows_host_volume, volume.source)
+            # Read-write permission includes read-only mounts.
+            if not (allows(wanted) or allows(MOUNT_READWRITE)):
+                raise PermissionDeniedError(wanted)
+
+
+async def validate_job(call: HttpCall) -> Reply:
+    """Answer `PUT /v1/validate/job`; an invalid job still gets a 200."""
+    try:
+        sent = await call.decoded(ValidationSent, check_counts)
+    except OversizedJobError as error:
+        faults = (error.fault,)
+        return call.json(
+            JobValidated(error=str(error), validation_errors=faults, warnings="")
+        )
+    request.check_region(call.query, call.backend.config)
+    submission = await _job_in_namespace(call, sent.job, READ_JOB, needs_id=False)
+    state = call.backend.view.state()
+    reasons, text = submission.faults(state.ordinary_nodes.values())
+    may_create = not call.backend.config.namespaces_required
+    fault = namespace_fault(state, submission.job, may_create=may_create)
+    if isinstance(place_in_pool(state, submission.job), Refused):
+        fault = NODE_POOL_OF_JOB_NOT_FOUND.format(
+            submission.job.id, submission.job.node_pool
+        )
+    if fault and not reasons:
+        reasons, text = (fault,), fault_list([fault])
+    if not reasons:
+        submission = await _with_launch_warning(call, submission)
+    answer = JobValidated(
+        error=text,
+        validation_errors=reasons or None,
+        warnings=_warnings_before_registration(call, submission),
+    )
+    return call.json(answer)
+
+
+def _warnings_before_registration(call: HttpCall, submission: Submission) -> str:
+    backend, job = call.backend, submission.job
+    if backend.config.namespaces_required or has_namespace(backend.view.state(), job):
+        return submission.warnings
+    warning = creation_warning(call, job.namespace, is_created=False)
+    return submission.with_warning(warning).warnings
+
+
+async def deregister_job(call: HttpCall) -> Reply:
+    """Answer `DELETE /v1/job/:id`; an unknown job is no error."""
+    is_purge = request.read_word_flag(call.query, "purge")
+    priority_text = call.query.get("eval_priority", "") or "0"
+    if re.fullmatch("-?[0-9]{1,9}", priority_text) is None:
+        raise RequestError(WRONG_PRIORITY)
+    eval_priority = _checked_priority(int(priority_text))
+    await call.prepare_write()
+    backend = call.backend
+    if (unsupported := _unsupported_endpoint(call)) and not call.has_used_key():
+        # This server may not have the job with that id yet.
+        await wait_until_linearizable(backend, deadline_s=call.remaining_s())
+        if key_of(call) not in backend.view.state().jobs:
+            raise unsupported
+    command = DeregisterJob(
+        key=key_of(call),
+        is_purge=is_purge,
+        no_shutdown_delay=await skips_shutdown_delay(call),
+        eval_priority=eval_priority,
+        at_ns=backend.clock.now_ns(),
+        seed=backend.ids.new_seed(),
+    )
+    accepted = await call.propose(command)
+    # Nomad returns this index even for a periodic or parameterized job, which gets no evaluation.
+    written = replace(
+        describe_job_write(accepted, call.backend.view.applied_index()),
+        eval_create_index=accepted.index,
+    )
+    return call.json(
+        JobDeregistered(**asdict(written)), headers=index_line(written.index)
+    )
+
+
+async def evaluate_job(call: HttpCall) -> Reply:
+    """Answer `PUT /v1/job/:id/evaluate`; the body may be left out."""
+    sent = EvaluationSent(job_id=call.id_text)
+    body = await call.body()
+    if body:
+        sent = call.parsed(body, EvaluationSent)
+        if not sent.job_id:
+            raise RequestError(NO_EVALUATION_JOB)
+        if sent.job_id != call.id_text:
+            raise RequestError(OTHER_EVALUATION)
+    key = await key_of_write(call, sent.namespace, EVALUATE_JOB)
+    await call.prepare_write()
+    backend = call.backend
+    command = EvaluateJob(
+        key=key,
+        force_reschedule=sent.eval_options.force_reschedule,
+        at_ns=backend.clock.now_ns(),
+        seed=backend.ids.new_seed(),
+    )
+    accepted = await call.propose(command)
+    written = describe_job_write(
+        accepted,
+        call.backend.view.applied_index(),
+        warnings=warnings_text(call.warnings),
+    )
+    return call.json(written, headers=index_line(accepted.index))
+
+
+def _check_repeated(call: HttpCall, job_id: str) -> None:
+    """Refuse a body that does not name the job in the path."""
+    if not job_id:
+        raise RequestError(NO_ID_IN_BODY)
+    if job_id != call.id_text:
+        raise RequestError(OTHER_ID_IN_BODY)
+
+
+async def revert_job(call: HttpCall) -> Reply:
+    """Answer `PUT /v1/job/:id/revert`.
+
+    The checks of a registration apply too: `RejectJobRegistration`, and the permissions for the old
+    version's host volumes.
+    """
+    sent, backend = await call.decoded(RevertSent), call.backend
+    _check_repeated(call, sent.job_id)
+    key = await key_of_write(call, sent.namespace, REVERT_JOB)
+
+    def check_volumes(asking: HttpCall) -> None:
+        for version in backend.view.state().versions_of(key):
+            if version.version == sent.job_version:
+                _check_volumes(asking, version)
+
+    await call.prepare_write()
+    if not call.identity().permissions.is_management:
+        # A version that this server does not have yet would pass unchecked.
+        await wait_until_linearizable(backend, deadline_s=call.remaining_s())
+    await authorize_if(call, check_open)
+    await authorize_if(call, check_volumes)
+    command = RevertJob(
+        key=key,
+        version=sent.job_version,
+        prior_version=sent.enforce_prior_version,
+        at_ns=backend.clock.now_ns(),
+        seed=backend.ids.new_seed(),
+    )
+    accepted = await call.propose(command)
+    written = describe_job_write(
+        accepted,
+        call.backend.view.applied_index(),
+        warnings=warnings_text(call.warnings),
+    )
+    return call.json(written, headers=index_line(written.index))
+
+
+async def set_stability(call: HttpCall) -> Reply:
+    """Answer `PUT /v1/job/:id/stable`."""
+    sent = await call.decoded(StabilitySent)
+    _check_repeated(call, sent.job_id)
+    key = await key_of_write(call, sent.namespace, STABLE_JOB)
+    await call.prepare_write()
+    command = SetJobStability(
+        key=key,
+        version=sent.job_version,
+        is_stable=sent.stable,
+        at_ns=call.backend.clock.now_ns(),
+    )
+    index = (await call.propose(command)).index
+    return call.json(StabilityWritten(index=index), headers=index_line(index))
+
+
+# Dry runs
+
+DRY_RUNS_MAX: Final = 8
+"""The maximum number of dry runs at once; each costs a scheduler run and a copy of the node
+table."""
+
+
+async def plan_job(call: HttpCall) -> Reply:
+    """Answer `PUT /v1/job/:id/plan`; nothing is changed."""
+    sent = await call.decoded(PlanSent, check_counts)
+    options = call.read_options()
+    call.take_namespace(sent.namespace)
+    submission = await submitted_job(call, sent.job, PLAN_JOB, OTHER_ID_IN_BODY)
+    await wait_until_fresh(call, options)
+    job, warnings = submission.job, _warnings_before_registration(call, submission)
+    with call.backend.limit("dry runs", "DRY_RUNS_MAX", DRY_RUNS_MAX):
+        return await _plan(call, job, warnings, shows_diff=sent.diff)
+
+
+async def _plan(call: HttpCall, job: Job, warnings: str, *, shows_diff: bool) -> Reply:
+    backend = call.backend
+    index = backend.view.applied_index()
+    state = backend.view.state()
+    now_ns = backend.clock.now_ns()
+    known = state.job(job.key)
+    needs_namespace = backend.config.namespaces_required
+    command = RegisterJob(
+        job=job, at_ns=now_ns, seed=b"", needs_namespace=needs_namespace
+    )
+    proposed = _proposed(state, command, index + 1)
+    roster = Roster(state, job.key)
+    with JobViews().open(state, job.key) as view:
+        work = dry_run(view, proposed, index, now_ns, roster, backend.node_order)
+        found = await in_slices(work, backend.clock)
+        later = forecast(
+            view, proposed, found, index, now_ns, roster, backend.node_order
+        )
+        rollout = await in_slices(later, backend.clock)
+    diff = None
+    if shows_diff:
+        compared = compare_jobs(known, proposed, found.changes)
+        diff = await in_slices(compared, backend.clock)
+    launch = await in_slices(next_launch(job, now_ns), backend.clock)
+    known_index = 0 if known is None else known.job_modify_index
+    planned = JobPlanned(
+        annotations=PlanAnnotations(
+            desired_tg_updates={
+                name: _updates(changes)
+                for name, changes in sorted(found.changes.items())
+            }
+        ),
+        diff=diff,
+        failed_tg_allocs=shown_failures(found.failed or None),
+        index=known_index,
+        job_modify_index=known_index,
+        next_periodic_launch=launch.at,
+        rollout=rollout or ABSENT,
+        warnings=warnings,
+    )
+    return call.json(planned, headers=index_line(known_index))
+
+
+def _proposed(state: State, command: RegisterJob, index: int) -> Job:
+    """Return the job as registration would store it, or raise the refusal."""
+    decided = decide_register_job(state, command, index)
+    if isinstance(decided, Refused):
+        raise refused(decided)
+    for event in decided.events:
+        if isinstance(event, JobRegistered):
+            return event.job
+    return state.jobs[command.job.key]
+
+
+def _updates(changes: Changes) -> DesiredUpdates:
+    return DesiredUpdates(
+        canary=changes.canaries,
+        destructive_update=changes.updated,
+        ignore=changes.ignored,
+        in_place_update=changes.updated_in_place,
+        migrate=changes.migrated,
+        place=changes.placed,
+        stop=changes.stopped,
+    )
