@@ -4,15 +4,16 @@ A file that is the command's standard output is written through that stream. Rep
 would leave the program that reads the stream with the old one.
 """
 
-import fcntl
+import io
 import os
 import stat
+import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from nodestate.cli.session import STANDARD_INPUT, CommandError, Session
-from nodestate.cli.terminal import Console, counted
+from nodestate.cli.terminal import Console
 from nodestate.client import files
 from nodestate.local.ending import cleaning_up_at_end
 from nodestate.portable import sync_all
@@ -49,9 +50,7 @@ def writing_secrets(session: Session, path: Path) -> Iterator[Write]:
     A regular file is replaced atomically, unless it is standard output.
     """
     console = session.console
-    opened = (
-        _to_output(console, path) if console.is_output(path) else files.writing(path)
-    )
+    opened = _to_output(console) if console.is_output(path) else files.writing(path)
     try:
         with cleaning_up_at_end(), opened as write:
             yield write
@@ -60,7 +59,7 @@ def writing_secrets(session: Session, path: Path) -> Iterator[Write]:
 
 
 @contextmanager
-def _to_output(console: Console, path: Path) -> Iterator[Write]:
+def _to_output(console: Console) -> Iterator[Write]:
     descriptor = console.output_descriptor
     before = os.fstat(descriptor)
     is_regular = stat.S_ISREG(before.st_mode)
@@ -69,16 +68,17 @@ def _to_output(console: Console, path: Path) -> Iterator[Write]:
             # A shell's `>` creates a file that everybody can read.
             with suppress(OSError):  # the file may be another user's
                 os.fchmod(descriptor, 0o600)
-            if fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_APPEND:
-                os.lseek(descriptor, 0, os.SEEK_END)
-            if start := os.lseek(descriptor, 0, os.SEEK_CUR):
-                console.error(
-                    f"Warning: {path} already had {counted(start, 'byte')}, which stay in front"
-                )
-        yield write
+        if is_regular and before.st_size:
+            # After a shell's `>>`, the file may hold the last backup. A snapshot behind that one
+            # could not be read, so the old content goes, but only once the new content is whole.
+            with tempfile.TemporaryFile() as whole:
+                yield whole.write
+                os.ftruncate(descriptor, 0)
+                os.lseek(descriptor, 0, os.SEEK_SET)
+                whole.seek(0)
+                while piece := whole.read(io.DEFAULT_BUFFER_SIZE):
+                    write(piece)
+        else:
+            yield write
     if is_regular:
-        # A file that was opened for reading and writing may have had longer content.
-        end = os.lseek(descriptor, 0, os.SEEK_CUR)
-        if end < before.st_size:
-            os.ftruncate(descriptor, end)
         sync_all(descriptor)

@@ -92,12 +92,20 @@ async def test_a_warning_does_not_get_into_the_snapshot(save):
 
 
 @pytest.mark.slow
-async def test_appending_a_snapshot_to_a_non_empty_stdout_file_warns(save):
+async def test_a_snapshot_replaces_the_content_of_a_stdout_that_appends(save):
     with opened("out", "a+b", b"earlier") as out:
         ran = await save("/dev/stdout", out)
 
-        assert (ran.returncode, read_back(out)) == (0, b"earlier" + CONTENT)
-    assert b"already had 7 bytes" in ran.stderr
+        assert (ran.returncode, read_back(out)) == (0, CONTENT)
+
+
+@pytest.mark.slow
+async def test_a_failed_transfer_keeps_the_content_of_a_stdout_file(save, serving):
+    serving.on(SNAPSHOT, Answer(CONTENT[:-1], headers={"Digest": digest_of(CONTENT)}))
+    with opened("out", "a+b", b"earlier") as out:
+        ran = await save("/dev/stdout", out)
+
+        assert (ran.returncode, read_back(out)) == (1, b"earlier")
 
 
 @pytest.mark.slow
