@@ -48,7 +48,7 @@ class _Queue:
     ranks: list[Rank] = field(default_factory=list)
     room_index: int = 0
     woken_id: str = ""
-    """The member that was woken, and that no worker has taken yet."""
+    """The id of the member that was woken and that no worker has taken yet, or `""`."""
     skipped_index: int = 0
     """No vacancy up to this index fits the demand."""
 

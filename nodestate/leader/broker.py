@@ -35,7 +35,7 @@ class Delivery(NamedTuple):
     evaluation: Evaluation
     token: str
     read_index: int = 0
-    """Set by the worker as it begins: none of its writes counts after a later restore."""
+    """The applied index when the worker began; a restore after that index voids its writes."""
 
 
 @dataclass(slots=True)

@@ -54,7 +54,7 @@ NODES_PER_PASS_MAX: Final = 256
 REPORT_GAP_S_MAX: Final = 1.0
 """A server whose reports are further apart is stalled or overloaded."""
 IN_FLIGHT_S_MAX: Final = 2.0
-"""For so long after an announced restart, a sign of life may be from before it."""
+"""For this long after an agent announces a restart, a sign of life may be the old process's."""
 NEVER: Final = -math.inf
 
 
@@ -64,33 +64,33 @@ class CountedAs(Enum):
     UP = auto()
     DOUBTED = auto()
     NOTHING = auto()
-    """It is retired, or it is down and not waited for."""
+    """The node is not counted: it is retired, or it is down and not in doubt."""
 
 
 class NodeContact(msgspec.Struct, gc=False):
     """What this leader knows about hearing one node. Times in seconds are the `TimerClock`'s."""
 
     heard_s: float = NEVER
-    """Its last heartbeat, registration or sign of life."""
+    """The time of the node's last heartbeat, registration or sign of life."""
     through_server: str | None = None
-    """The server that reported its last sign of life."""
+    """The server that reported the node's last sign of life."""
     ttl_began_s: float = NEVER
-    """When its present TTL or fresh period began."""
+    """When the node's current TTL or fresh period began."""
     promised_until_s: float = NEVER
-    """The latest end of any long TTL that its agent was told, with the grace."""
+    """When the last of the long TTLs that the agent was given runs out, including the grace."""
     renewed_at_ns: int | None = None
-    """The wall time of its last heartbeat, or of a sign of life that counted as one."""
+    """The wall time of the last heartbeat, or of a sign of life that counted as a heartbeat."""
     restart_announced_s: float = NEVER
     receipt_span: ReceiptSpan | None = None
 
     late_since_s: float | None = None
     is_suspicion_delayed: bool = False
-    """Its suspicion timer has fired once, and now runs for the delay of a long grace."""
+    """Whether the suspicion timer has fired, and now runs again for the delay of a long grace."""
     is_suspected: bool = False
     is_overdue: bool = False
-    """Its TTL and the grace are over, and no verdict has been written yet."""
+    """Whether the node's TTL and the grace are over, and no verdict has been written yet."""
     is_silenced: bool = False
-    """A test has asked for it to go down."""
+    """Whether a simulated agent has asked for its node to go down at once."""
     counted_as: CountedAs = CountedAs.NOTHING
 
     # These two are set at the start of the term, and cleared when the node is heard.
@@ -136,7 +136,7 @@ class Contacts:
         self._logged_outage_ended_s = clock.now_s - term.since_outage_s
         self._receipts = Receipts(str(clock.wall_ns))
         self._steady_reports_s: dict[str, tuple[float, float]] = {}
-        """By server, the first and the last of its latest reports that had no gap."""
+        """For each server, when its latest unbroken run of reports began, and its last report."""
 
     def close(self) -> None:
         """Stop observing the state. A later `advance` reviews all nodes again."""
@@ -164,7 +164,7 @@ class Contacts:
         return self._contacts[key].renewed_at_ns if key in self._contacts else None
 
     def return_wait_ends_s(self) -> float:
-        """Return until when the fleet may return from the last outage; `NEVER` without one."""
+        """Return when the return wait after the servers' last outage ends; `NEVER` if none."""
         ended_s = max(self._logged_outage_ended_s, self._clock.outage_ended_s)
         return ended_s + self._periods.return_wait_s()
 
@@ -222,7 +222,7 @@ class Contacts:
         self._steady_reports_s[server_id] = first_s, now_s
 
     def hear_sign(self, key: NodeKey, node: Node, server_id: str) -> bool:
-        """Take a sign of life of a node that is up; return whether it began a new TTL."""
+        """Record a sign of life from a node that is up; say whether the sign began a new TTL."""
         contact = self._contact(key)
         now_s = self._clock.now_s
         if contact.late_since_s is not None:
@@ -241,7 +241,7 @@ class Contacts:
         return True
 
     def silence(self, key: NodeKey) -> None:
-        """Make a node overdue at the next tick, without a suspicion, as a test has asked."""
+        """Make a node overdue at the next tick, with no suspicion, as a simulated agent asks."""
         contact = self._contact(key)
         contact.is_silenced = True
         self._start_down_timer(key, contact, 0.0)
@@ -258,7 +258,7 @@ class Contacts:
             self._end_silence(contact)
 
     def _contact(self, key: NodeKey) -> NodeContact:
-        """Return the node's record; a node may be heard before it was reviewed."""
+        """Return the node's contact, creating it if the node is heard before its first review."""
         if key not in self._contacts:
             self._contacts[key] = NodeContact()
         return self._contacts[key]
@@ -291,7 +291,7 @@ class Contacts:
     # Following the state and the time
 
     def advance(self) -> bool:
-        """Review changed nodes and fire due timers, a bounded number; say whether more wait."""
+        """Review a batch of changed nodes, and fire a batch of due timers; say if more remain."""
         state = self._term.view.state()
         if self._changed.follow(state):
             # After a restore, the nodes that are gone must be forgotten too.
@@ -324,7 +324,7 @@ class Contacts:
     def _for_each(
         self, step: Callable[[State, NodeKey], None], state: State, keys: list[NodeKey]
     ) -> None:
-        """Take a step for each node; one that raises is set aside, and is reviewed again later."""
+        """Call `step` for each node. If it raises, set the node aside for a later review."""
         for key in keys:
             try:
                 step(state, key)
@@ -357,7 +357,7 @@ class Contacts:
                 self._suspicion_timers.start(key, late_s)
 
     def _take_over(self, contact: NodeContact, node: Node) -> None:
-        """Note what earlier leaders have left behind about a node that is up."""
+        """Infer from a node that is up whether earlier leaders suspected it, or heard it."""
         if contact.counted_as is CountedAs.UP:
             self._earlier_suspicions.add(node)
         if contact.heard_s != NEVER:
@@ -380,7 +380,7 @@ class Contacts:
         contact.was_unheard_since_outage = led_s < next_step_s
 
     def _on_suspicion_timer(self, state: State, key: NodeKey) -> None:
-        """Take a node for late and then suspect it, or restart its timer if it is too soon."""
+        """Mark the node as late and then as suspected, or restart its timer if it is too soon."""
         node = state.ordinary_nodes.get(key)
         if node is None:
             return
@@ -408,10 +408,10 @@ class Contacts:
         self._on_suspicion(key)
 
     def _excused_until_s(self, contact: NodeContact) -> float:
-        """Return until when a server, and not the node, may be to blame for its silence.
+        """Return the time until which the node's silence may be a server's fault.
 
-        That is so after a pause of this leader, and after a gap in the reports of the server
-        through which the node was last heard. The agent then needs time to move to another.
+        That is the case after a pause of this leader, and after a gap in the reports of the server
+        through which the node was last heard. The agent then needs time to move to another server.
         """
         if contact.expected_since_s < self._clock.resumed_s:
             return self._clock.resumed_s + MOVE_S
@@ -481,7 +481,7 @@ class Contacts:
     ) -> dict[NodeKey, Judgement]:
         """Judge overdue nodes that are in the state; an undecided one is due again in a tick.
 
-        `covered` are those among them that a doubt can cover.
+        `covered` has those of `keys` whose work is waited for if the network is in doubt.
         """
         state = self._term.view.state()
         now_s = self._clock.now_s
@@ -541,7 +541,7 @@ def _counted_as(state: State, key: NodeKey) -> CountedAs:
 
 
 class SilenceCounts:
-    """The sorted times from which a cut is told; `FleetSilence` says what each is.
+    """Sorted times of contact and silence, for detecting a cut; `FleetSilence` explains each.
 
     `remove` a record before its `counted_as`, `heard_s` or `late_since_s` changes, and `add`
     it afterwards.

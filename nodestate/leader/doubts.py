@@ -1,4 +1,4 @@
-"""Which nodes a doubt about the network can cover, and the service that ends doubts.
+"""The service that ends doubts about the network, and the rule for which nodes a doubt covers.
 
 A doubt begins in `heartbeats`, as `planning/doubts.py` judges. From then on it is in the state,
 as the node's `doubted_until`, and so outlasts the leader.
@@ -23,7 +23,11 @@ from nodestate.model.versions import LIVENESS_VERSION
 from nodestate.planning.guard import of_node
 
 SETTLE_S: Final = 30.0
-"""How long the others get to follow a node that has returned, a new leader or a restore."""
+"""How long agents get to reconnect after an election or a restore, before any doubt ends.
+
+By the rules of state version 8, a node that has returned also stays in doubt for this long, so that
+the other nodes can follow.
+"""
 REST_S_MIN: Final = 1.0
 REST_S_MAX: Final = 5.0
 
@@ -51,7 +55,7 @@ class Doubts(LeaderService):
 
     @override
     async def look(self) -> float | None:
-        """Go through the nodes in doubt, a batch in each turn of the event loop."""
+        """End the doubts that are over, checking one batch of nodes per turn of the event loop."""
         clock = self._term.clock
         state = self._term.view.state()
         now_ns = self.trusted_now_ns()

@@ -32,7 +32,10 @@ The pause grows with a pass's duration, and a pass may be long only because it s
 loop with the scheduler.
 """
 RESTORE_POLL_S: Final = 0.5
-"""How soon a completion that a restore holds up is tried again; an abandon wakes no waiter."""
+"""How often a drain's completion is retried during a restore.
+
+The drainer has to poll, because it is not woken when a restore is abandoned.
+"""
 
 
 class DrainMetrics:
@@ -96,7 +99,7 @@ class Drainer(LeaderService):
         return min(IDLE_S_MAX, left_ns / 1e9)
 
     def _must_wait_for_restore(self, generation: int) -> bool:
-        """Say whether a restore holds up completions; that serves only state versions up to 11.
+        """Say whether a restore holds up the completion of drains; only up to state version 11.
 
         Those versions check a completion only against its node. A restore may bring the node back
         unchanged, but with unmarked work, which would stay on the drained node.

@@ -34,7 +34,7 @@ from nodestate.planning.guard import Guard, of_node
 from nodestate.planning.observers import StateObserver
 
 NODES_PER_PASS_MAX: Final = 256
-"""Also the most nodes that one entry of the log marks down."""
+"""The most nodes that one pass visits, and so the most that one log entry marks down."""
 
 
 class _RunningTTLs(StateObserver):
@@ -89,7 +89,7 @@ class _RunningTTLs(StateObserver):
 
 
 class ExternalHeartbeats(LeaderService):
-    """The timers of external nodes in one term. `Heartbeats` keeps `clock` ticking."""
+    """The service that runs the timers of external nodes. `Heartbeats` keeps `clock` ticking."""
 
     name = "external_heartbeats"
     # A restore wakes the watchers of any table. Changes of nodes arrive in `_RunningTTLs`.
@@ -103,7 +103,7 @@ class ExternalHeartbeats(LeaderService):
         """The nodes in a `MissExternalHeartbeats` whose outcome is not known yet."""
 
     async def hear(self, question: HearExternal) -> ExternalAnswer | NotAnswered:
-        """Begin a new TTL for these nodes, and return those that must be written ready."""
+        """Begin a new TTL for these nodes; return those that the caller must mark as ready."""
         # A deposed leader must not answer: the timers of its successor would run on.
         failure = await self._term.catch_up()
         if failure is not None:
@@ -145,7 +145,7 @@ class ExternalHeartbeats(LeaderService):
         self._ttls.close()
 
     async def _visit(self, keys: Sequence[NodeKey]) -> bool:
-        """Mark those of the nodes down that are overdue, and start the timers of the others."""
+        """Mark the overdue nodes among `keys` down, and start the timers of the others."""
         nodes = self._term.view.state().nodes
         overdue = {}
         for key in keys:

@@ -46,7 +46,7 @@ from nodestate.planning.doubts import Judgement
 from nodestate.planning.guard import of_node
 
 AWAITED_S_MAX: Final = 60.0
-"""If the settings let a node be silent for longer, no deployment waits for its heartbeat."""
+"""Deployments wait for heartbeats only if a small fleet's longest TTL plus grace is within this."""
 MISSED_BATCH_MAX: Final = 512
 """Nodes marked down by one entry of the log."""
 SKIPPED_VERDICTS_MAX: Final = 4
@@ -71,7 +71,10 @@ class HeartbeatMetrics:
 
 
 class Heartbeats(LeaderService):
-    """The heartbeats of one term. `watch_timers` must run beside the service's own loop."""
+    """The service that answers heartbeats, and marks overdue nodes down.
+
+    `watch_timers` must run as a task beside the service's own loop.
+    """
 
     name = "heartbeats"
 
@@ -100,7 +103,7 @@ class Heartbeats(LeaderService):
         return self._contacts.timer_count()
 
     def awaits_heartbeat(self, key: NodeKey, since_ns: int) -> bool:
-        """Say whether the node has sent no heartbeat since then, and soon must, or go down.
+        """Say whether the node has sent no heartbeat since `since_ns`, and soon must or go down.
 
         A node that was never heard is awaited only if it has an agent: a script that plays a
         node may never send a heartbeat.
@@ -114,7 +117,7 @@ class Heartbeats(LeaderService):
         return node_kind(self._term.view.state().node(key)) is NodeKind.KNOWN_AGENT
 
     async def watch_timers(self) -> None:
-        """Advance the timers on every tick, and without a rest while more wait."""
+        """Advance the timers on every tick, and again at once while work is left."""
         try:
             while True:
                 self.clock.check()
@@ -137,7 +140,10 @@ class Heartbeats(LeaderService):
     # Answering agents
 
     def renew(self, question: Heartbeat) -> HeartbeatAnswer | None:
-        """Restart a node's timer; `None`, with nothing done, if `heartbeat` must handle it."""
+        """Restart a node's timer and return the answer, if that needs no write and no wait.
+
+        Otherwise do nothing and return `None`: the caller must then await `heartbeat`.
+        """
         state = self._term.view.state()
         node = state.node(question.key)
         if node is None or not _has_secret(state, question):
@@ -146,7 +152,7 @@ class Heartbeats(LeaderService):
         if status is not node.status or node.is_silent:
             return None
         if question.key in self._proposed:
-            # It may yet be marked down, and must be written ready after that.
+            # The node may yet be marked down, and must be written as ready after that.
             return None
         if self._lags(question.key):
             return None
@@ -160,7 +166,7 @@ class Heartbeats(LeaderService):
         return replace(answer, receipt=receipt, has_twin=has_twin)
 
     def count_signs(self, question: SignsOfLife) -> SignsAnswer:
-        """Hear the nodes that are up, and begin a new TTL for those that have a short one."""
+        """Record signs of life from nodes that are up; return those whose short TTL restarted."""
         self.clock.check()
         self._contacts.note_report(question.server_id)
         nodes = self._term.view.state().ordinary_nodes
@@ -175,7 +181,7 @@ class Heartbeats(LeaderService):
         return SignsAnswer(tuple(counted))
 
     async def heartbeat(self, question: Heartbeat) -> HeartbeatAnswer | NotAnswered:
-        """Restart a node's timer; write only what changes its status."""
+        """Restart a node's timer and answer; write to the log only if its status may change."""
         is_known = _has_secret(self._term.view.state(), question)
         if not is_known or self._lags(question.key):
             # The node's latest registration may not have been applied here yet.
@@ -209,7 +215,10 @@ class Heartbeats(LeaderService):
         return await self._write_status(question, _wanted_status(node, question.status))
 
     def start_timers(self, question: StartTimers) -> TimersAnswer | None:
-        """Start the timers of nodes that have just registered; `None` before that is applied."""
+        """Start the timers of newly registered nodes, and return their TTLs.
+
+        Do nothing and return `None` if the registration is not applied on this server yet.
+        """
         if self._term.view.applied_index() < question.index:
             return None
         return self._restart_all(question.keys)
@@ -246,8 +255,8 @@ class Heartbeats(LeaderService):
             secret_sha256=question.secret_sha256,
             seed=question.seed,
         )
-        # If its timer fired during the write, it would be marked down right behind this
-        # entry, though it was heard in time and is given a TTL.
+        # Restart the timer first. If it fired during the write, the node would be marked down right
+        # after this entry, although it was heard in time and is given a TTL.
         self._restart_if_up(question.key)
         try:
             outcome = await self._term.propose(command)
@@ -273,7 +282,10 @@ class Heartbeats(LeaderService):
     def _restart_if_up(
         self, key: NodeKey, beat: Heartbeat | None = None
     ) -> tuple[int, int]:
-        """Return a node's TTL and check-in time in ns: 0, and no timer, if it is down or gone."""
+        """Restart a node's timers, and return its TTL and its check-in time, in ns.
+
+        If the node is down or gone, stop its timers and return zeros.
+        """
         self.clock.check()
         node = self._term.view.state().ordinary_nodes.get(key)
         if node is None or node.is_silent:
@@ -365,7 +377,10 @@ class Heartbeats(LeaderService):
         doubt_ns: int,
         seen_index: int,
     ) -> list[NodeKey]:
-        """Return the nodes that the entry has skipped for `seen_index`; those stay overdue."""
+        """Propose one verdict, and return the nodes that it has skipped, which stay overdue.
+
+        A node is skipped if it has changed after `seen_index`, unless that index is 0.
+        """
         # A node may have been heard while another part of its batch was written.
         batch = [key for key in keys if self._contacts.is_overdue(key)]
         if not batch:
@@ -414,9 +429,10 @@ class Heartbeats(LeaderService):
 
 
 def _was_skipped(node: Node | None, verdict: MissHeartbeats) -> bool:
-    """Say whether an applied verdict has left a node alone that is up.
+    """Say whether an applied verdict has skipped this node, and so left it up.
 
-    A node that was marked, and has returned already, has the verdict's node event.
+    A node that was marked down and has returned already is up too, but has the verdict's node
+    event.
     """
     if node is None or node.is_silent or not verdict.seen_index:
         return False

@@ -497,7 +497,7 @@ class VersionRaiser(LeaderService):
 
 RESET_FILE: Final = "acl-bootstrap-reset"
 DIGITS_MAX: Final = 20
-"""The digits of the largest index."""
+"""The number of digits in the largest log index."""
 
 ReadFile = Callable[[str], bytes | None]
 

@@ -53,9 +53,10 @@ SKEW_NS_MAX: Final = 2 * NANOSECONDS
 
 @dataclass(slots=True)
 class _Matches:
-    """The `keys` of the nodes that pass the filter `text`; those in `changed` need a new test.
+    """A cache of which nodes pass one rule's filter, whose source is `text`.
 
-    Until `is_complete`, all nodes need a test.
+    `keys` are the nodes that pass, and those in `changed` must be tested again. Until `is_complete`
+    is set, all nodes must be tested.
     """
 
     text: str
@@ -76,7 +77,10 @@ class _NodeMemory(StateObserver):
         self._changed: set[NodeKey] = set()
         self._matches: dict[str, _Matches] = {}
         self._seen_ns: dict[tuple[NodeKey, str, int], int] = {}
-        """By node, condition name and `since`: the leader's own time, where `since` is off."""
+        """When this leader saw a condition change, if the condition's `since` is too far off.
+
+        The key is the node, the condition's name, and its `since` in ns.
+        """
 
     @override
     def _note(self, state: State, change: Change) -> None:

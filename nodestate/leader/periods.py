@@ -11,11 +11,14 @@ from nodestate.model.node import Node
 LATE_S: Final = 2.5
 """How late a heartbeat or sign may be: Nomad's agent sends one only when its TTL is over."""
 SUSPECTED_S: Final = 7.5
-"""For how long an agent without signs of life is suspected before its TTL and grace are over."""
+"""How long a node without signs of life is suspected before its TTL and the grace are over."""
 MOVE_S: Final = 11.0
 """How long agents may take to leave two silent servers, and to be heard through a third."""
 SHORT_FRESH_S: Final = 25.0
-"""The least that a new leader gives a node with a short TTL, which may have to find it."""
+"""The least fresh period with a short TTL: the agent may first have to find the new leader.
+
+A node never gets more than it would with a long TTL, though.
+"""
 RETURN_WAIT_S_MAX: Final = 300.0
 
 # TTLs, as Nomad computes them
@@ -24,7 +27,7 @@ _RATE_MIN: Final = 1 / 86_400
 
 
 class HeartbeatRules(NamedTuple):
-    """The settings that the arithmetic needs, in seconds and per second."""
+    """The settings from which TTLs are computed, in seconds and in heartbeats per second."""
 
     ttl_s_min: float
     per_second_max: float
@@ -33,14 +36,14 @@ class HeartbeatRules(NamedTuple):
 
 
 def base_ttl_s(node_count: int, rules: HeartbeatRules) -> float:
-    """Return the shortest TTL at which all nodes together keep within the rate."""
+    """Return the shortest TTL that keeps the fleet's heartbeats within `per_second_max`."""
     if rules.per_second_max <= _RATE_MIN:
         return rules.ttl_s_min
     return max(rules.ttl_s_min, node_count / rules.per_second_max)
 
 
 def ttl_s(node_count: int, rules: HeartbeatRules, *, jitter: float) -> float:
-    """Return a TTL for one node; `jitter`, from 0 up to 1, spreads them to twice the base."""
+    """Return a TTL for one node: the base TTL at a `jitter` of 0, and twice that at 1."""
     return base_ttl_s(node_count, rules) * (1 + jitter)
 
 
@@ -69,7 +72,7 @@ class Periods:
         return node.shows_life is True and self._term.config.short_heartbeat_ttls
 
     def draw_long_ttl_s(self) -> float:
-        """Return a random TTL at which the nodes that are up keep within the rate."""
+        """Return a random TTL that keeps the heartbeats of live nodes within the rate limit."""
         up_count = len(self._term.view.state().budget_counts.alive)
         return ttl_s(up_count, self._rules, jitter=self._term.ids.jitter())
 
@@ -95,10 +98,10 @@ class Periods:
         return 2 * ping_interval_s(len(self._term.view.state().ordinary_nodes)) + LATE_S
 
     def suspicion_delay_s(self, node: Node) -> float:
-        """Return how long a late node is not yet suspected; 0 with the default grace.
+        """Return the delay until a late node is suspected; 0 with the default grace.
 
-        Who writes a longer grace has agents that are late without being ill, or scripts that
-        send no heartbeats at all.
+        An operator who sets a longer grace has healthy agents that are late, or scripts that send
+        no heartbeats at all.
         """
         if node.shows_life:
             return 0.0
@@ -115,7 +118,7 @@ class Periods:
         return expected_s + self._lateness_s
 
     def fresh_down_after_s(self, node: Node) -> float:
-        """Return the node's fresh period: at least the longest that any leader may have given."""
+        """Return the node's fresh period, which covers any TTL that a leader may have given it."""
         longest_s = max(self._rules.failover_ttl_s, self.longest_ttl_s())
         long_s = self.down_after_s(longest_s)
         if not self.has_short_ttl(node):

@@ -144,7 +144,7 @@ class Scheduler(LeaderService):
         self._is_ready = asyncio.Event()
         self._turn = asyncio.Lock()
         self._generation: int | None = None
-        """The generation of the state whose open evaluations the broker has all been given."""
+        """The state's generation when the broker was last given all open evaluations."""
         self._followed_index = -1
         self._room_index = -1
         """Capacity changes up to this index have been searched for vacancies."""
@@ -304,9 +304,10 @@ class Scheduler(LeaderService):
             self._retry_at_s = min(self._retry_at_s, soon_s)
 
     def _conflict_count(self, blocked: Evaluation) -> int:
-        """Count how many evaluations in a row, back from `blocked`, plan conflicts have caused.
+        """Count the evaluations caused by plan conflicts, from `blocked` back along its chain.
 
-        Counting stops at `CONFLICT_RETRIES_MAX + 1`.
+        Counting stops at the first evaluation with another trigger, or at `CONFLICT_RETRIES_MAX +
+        1`.
         """
         evaluations = self._term.view.state().evaluations
         current: Evaluation | None = blocked

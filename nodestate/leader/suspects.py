@@ -1,7 +1,7 @@
-"""The nodes on which the scheduler's search for room has raised.
+"""Finds out whether a node or a job is to blame when the scheduler's search for room raises.
 
-A search leaves such a node out and goes on. Whether the node or the job is to blame shows only
-when the plan is done: the job, if every node that it could use has raised.
+A search leaves out a node that raises, and goes on. The blame is settled only when the plan is
+done: the job is to blame if every node that it could use has raised, and otherwise the nodes are.
 """
 
 from contextvars import ContextVar
@@ -21,18 +21,21 @@ from nodestate.planning.steps import Steps
 NODE_LEFT_OUT: Final = "node left out of a search for room"
 
 _ERRORS: Final = ContextVar[dict[NodeKey, Exception]]("errors")
-"""Those of the plan that the running worker computes: workers take turns, and share a fleet."""
+"""The errors, by node, of the plan that the current worker is computing.
+
+Each worker has its own, because workers take turns and share one `FleetCache`.
+"""
 
 
 class SearchGuard(Guard):
-    """The guard of the scheduler's `FleetCache`; it hands the guilty to the scheduler's own."""
+    """The guard of the scheduler's `FleetCache`; reports faulty nodes to the scheduler's guard."""
 
     def __init__(self, guard: ServiceGuard) -> None:
         self._guard = guard
         self._met_by: dict[NodeKey, JobKey] = {}
 
     def begin(self) -> None:
-        """Call before a plan."""
+        """Start an empty collection of errors for this worker; call this before each plan."""
         _ERRORS.set({})
 
     @override
@@ -41,7 +44,11 @@ class SearchGuard(Guard):
         _ERRORS.get()[subject[1]] = error
 
     def judge(self, state: State, job: Job) -> Exception | None:
-        """After a plan, set the nodes aside that have raised, or return the job's error."""
+        """Set aside the nodes that have raised during the plan, and return `None`.
+
+        If every node that the job could use has raised, the job is to blame: set no node aside, and
+        return the first error.
+        """
         errors = _ERRORS.get()
         if errors and all(
             key in errors or not (is_ready(node) and job.is_for(node))
@@ -54,7 +61,10 @@ class SearchGuard(Guard):
         return None
 
     def retry(self, state: State, key: NodeKey) -> Steps[None]:
-        """Search a node that is set aside for the job that met its error, and place nothing."""
+        """Test a set-aside node by repeating the search for the job with which it raised.
+
+        Nothing is placed. If the search raises again, the node stays set aside.
+        """
         yield
         job_key = self._met_by.pop(key, None)
         job = None if job_key is None else state.job(job_key)

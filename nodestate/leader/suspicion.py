@@ -1,4 +1,4 @@
-"""Marks nodes as `unreachable` that no server hears, long before they are down.
+"""Marks a node as `unreachable` when no server hears it, long before it is marked down.
 
 A wrong suspicion costs a node some requests and new work, and ends with its next sign of life.
 `contacts` decides which nodes are suspected. This service makes the state agree with that.
@@ -25,7 +25,7 @@ NODES_PER_COMMAND_MAX: Final = 512
 
 
 class Suspicion(LeaderService):
-    """Writes the condition `unreachable`, as `is_suspected` says."""
+    """The service that keeps each node's condition `unreachable` in line with `is_suspected`."""
 
     name = "suspicion"
 

@@ -52,7 +52,10 @@ class LeaderTerm:
     failures: Counter
     node_order: NodeOrder = shuffled
     longest_term_since_outage_s: float = math.inf
-    """As `Leadership` had it when this term began."""
+    """The length of the longest term that had ended since the servers' last outage.
+
+    The value is read from `Leadership` when this term begins.
+    """
     since_outage_s: float = math.inf
     """How long after the end of the servers' last outage this term began."""
     guards: dict[str, ServiceGuard] = field(default_factory=dict)
@@ -86,10 +89,10 @@ class LeaderTerm:
         )
 
     async def propose_decision(self, command: Command, read_index: int) -> Outcome:
-        """Propose what the leader has decided on the state from `read_index` on; see `propose`.
+        """Propose a command that was decided from the state at `read_index` or later.
 
-        The outcome is `DECIDED_BEFORE_RESTORE` if a snapshot was restored after that index. That
-        is no error: the caller decides again.
+        The outcome is `DECIDED_BEFORE_RESTORE` if a snapshot was restored after that index. That is
+        no error: the caller decides again. Raises as `propose` does.
         """
         return await self.propose(replace(command, decided_index=read_index))
 

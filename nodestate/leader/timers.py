@@ -14,7 +14,7 @@ TICK_S: Final = 0.25
 STANDSTILL_S_MAX: Final = 1.0
 """A longer gap between two ticks means that the process stood still."""
 STALL_S_MAX: Final = 3.0
-"""A shorter standstill is a stall, and any other is a pause."""
+"""A standstill shorter than this is a stall; any other is a pause (see `TimerClock`)."""
 STALLED: Final = "process stood still, every node has that much longer"
 PAUSED: Final = "process stood still, every node has a fresh period"
 
@@ -113,7 +113,7 @@ class TimerClock:
         self.resumed_s = -inf
         """When the last pause ended."""
         self.outage_ended_s = -inf
-        """When the last pause ended that was as long as an outage of all servers.
+        """The end of the last pause that was long enough to count as an outage of all servers.
 
         If any majority had worked meanwhile, it would have elected another leader.
         """

@@ -13,7 +13,7 @@ _RECEIPT: Final = re.compile(r"(.*):([0-9]{1,18}):([0-9]{1,18})")
 
 
 class ReceiptSpan(NamedTuple):
-    """The numbers of two heartbeats between which one agent has lived."""
+    """The numbers of one agent's first and latest heartbeat; the agent was alive in between."""
 
     first: int
     last: int
@@ -23,23 +23,26 @@ class ReceiptSpan(NamedTuple):
 
 
 class Renewal(NamedTuple):
-    """An agent's next receipt, and what its last receipt has shown."""
+    """An agent's next receipt, and whether its last receipt revealed a second live agent."""
 
     receipt: str
     has_twin: bool
     span: ReceiptSpan | None
-    """To be passed to the node's next renewal."""
+    """The span to pass as `known` to the node's next `renew`."""
 
 
 class Receipts:
-    """The receipts of one term, which `issuer` names; those of other terms prove nothing."""
+    """Issues and checks the receipts of the term named `issuer`; other terms' are ignored."""
 
     def __init__(self, issuer: str) -> None:
         self._issuer = issuer
         self._count = 0
 
     def renew(self, shown: str, known: ReceiptSpan | None) -> Renewal:
-        """Compare the receipt that an agent shows with the span last shown for its node."""
+        """Issue the next receipt, and check the receipt `shown` for a second live agent.
+
+        `known` is the span that was last shown for the same node.
+        """
         self._count += 1
         match = _RECEIPT.fullmatch(shown)
         if match is None or match[1] != self._issuer:
