@@ -1,14 +1,14 @@
 """The state machine: applies log entries to the state, deterministically.
 
-`machine.apply` is the only way in. A function marked `@decides(Command)` returns a refusal,
-or events that carry the finished records (in a `Decision`, if the proposer is told more). A
-function marked `@evolves(Event)` writes them and cannot refuse, so no change is left half
-done. A change and its evaluations are one entry; Nomad writes two, and a crash between them
-loses the second. `machine.decide_ahead` lets a caller pause between deciding and writing.
+`machine.apply` is the only way in. A function marked `@decides(Command)` returns a refusal, or
+events that carry the finished records; it wraps the events in a `Decision` to add fields to the
+outcome. A function marked `@evolves(Event)` writes the records and cannot refuse, so no change is
+left half done. A change and its evaluations are one entry; Nomad writes two, and a crash between
+them loses the second. `machine.decide_ahead` lets a caller pause between deciding and writing.
 
-`state` declares every table and index once, using the classes in `tables` and `indexes`.
-Rollouts and drains count a job's allocations with the index in `buckets`, and never read
-them all.
+`state` declares every table and index once, using the classes in `tables` and `indexes`. Rollouts
+and drains count a job's allocations with the index in `buckets`, so that they need not read every
+allocation.
 
 This package uses no clock, randomness, disk or network, and does not depend on the order of
 sets. Whatever could differ between servers is in the command: the time, a secret's digest,

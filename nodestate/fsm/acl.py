@@ -105,7 +105,7 @@ def _policy(known: ACLPolicy | None, policy: ACLPolicy, index: int) -> ACLPolicy
 def decide_delete_policies(
     state: State, command: DeletePolicies, _: int
 ) -> list[Event]:
-    """Delete policies. A name that does not exist is no error, and moves the table's index too."""
+    """Delete policies. An unknown name is no error, and still raises the table's index."""
     return [
         ACLPolicyDeleted(name, state.acl_policies.get(name))
         for name in dict.fromkeys(command.names)
@@ -256,7 +256,8 @@ def decide_bootstrap(
 ) -> Decision | Refused:
     """Create the first management token.
 
-    A second bootstrap is refused, unless its `reset_index` is the index of the last one.
+    A further bootstrap is refused, unless `reset_index` is the `modify_index` of the stored
+    bootstrap record.
     """
     known = state.acl_bootstrap.get(BOOTSTRAP_KEY)
     if known is not None and command.reset_index != known.modify_index:
@@ -284,9 +285,9 @@ def decide_bootstrap_by_digest(
 ) -> list[Event] | Refused:
     """Create the first management token from its secret's digest, unless ACLs are bootstrapped.
 
-    If they are, do nothing, without a refusal. The record of the bootstrap survives the token's
-    deletion and any restore, so a deleted token is not created again. Refuse if the accessor or
-    the secret is in use.
+    If ACLs are bootstrapped already, write nothing and do not refuse. The record of the bootstrap
+    survives the token's deletion and any restore, so a deleted token is not created again. Refuse
+    if the accessor or the secret is in use.
     """
     if BOOTSTRAP_KEY in state.acl_bootstrap:
         return []
@@ -441,13 +442,14 @@ def knows_permit(state: State, accessor_id: str) -> bool:
 
 
 def permit_of(state: State, accessor_id: str) -> Permit:
-    """Return the current ACL indexes that a caller's permissions depend on.
+    """Return the two current indexes that a caller's permissions depend on.
 
-    The first is the token's `modify_index`, and the second the last change of policies or roles;
-    that is 0 for management tokens and agents, which do not depend on policies. An agent has its
-    node's `create_index` in place of a token's index, and a task has its allocation's. The first
-    index is 0 once the token is deleted, the node is purged or the allocation has ended, so that
-    earlier permits no longer match.
+    The first index is the `modify_index` of the caller's token. For an agent it is the node's
+    `create_index`, and for a task the allocation's. It is 0 once the token is deleted, the node is
+    purged or the allocation has ended, so that earlier permits no longer match.
+
+    The second index is that of the last change of policies or roles. It is 0 for management tokens
+    and agents, which do not depend on policies.
     """
     if accessor_id.startswith(AGENT_PREFIX):
         return Permit(
@@ -480,7 +482,7 @@ def _node_create_index(state: State, node_id: str) -> int:
 
 
 def is_outdated(state: State, command: Command) -> bool:
-    """Say whether `permit_of` the caller has changed since the permission check.
+    """Say whether the caller's permit (`permit_of`) has changed since the permission check.
 
     A command that carries no permit is never outdated.
     """

@@ -14,7 +14,7 @@ from nodestate.model.node import REVISION, NodeKey
 from nodestate.model.versions import ADMISSIONS_VERSION, HTTP_ADMISSIONS_VERSION
 
 TASK_KEY: Final = "task2"
-"""The key of the only record in `task_keys`. It names the format of the tokens that are signed."""
+"""The table key of the only record in `task_keys`. It names the format of the task tokens."""
 
 _NONE: Final = Admission()
 
@@ -67,10 +67,10 @@ def decide_admit_agents(state: State, command: AdmitAgents, _: int) -> list[Even
 
 
 def decide_first_admissions(state: State) -> list[Event]:
-    """Record what each node has at the entry that raises the state to `ADMISSIONS_VERSION`.
+    """Write the nodes' first admissions, when the state is raised to `ADMISSIONS_VERSION`.
 
-    That is whether the node claims to run Nomad's agent, and which of its allocations have not
-    ended, and so have task tokens of the old format.
+    An admission records whether the node claims to run Nomad's agent. It also lists the node's
+    allocations that have not ended, because those have task tokens of the old format.
     """
     events: list[Event] = []
     for key in state.node_keys:
@@ -87,11 +87,11 @@ def decide_first_admissions(state: State) -> list[Event]:
 
 
 def decide_http_admissions(state: State) -> list[Event]:
-    """Mark the agents that joined over HTTP, at the raise to `HTTP_ADMISSIONS_VERSION`.
+    """Mark the agents that joined over HTTP, when the state is raised to `HTTP_ADMISSIONS_VERSION`.
 
-    Those are the agents that are bound to a pool, which only a join token does, or whose node
-    has the attribute `nodestate.version`. A node can set that attribute itself. That is safe,
-    because it is read only this once, and the mark only takes trust away.
+    An agent is marked if it is bound to a node pool, which only a join token can do, or if its node
+    has the attribute `nodestate.version`. A node can set that attribute itself. This is safe,
+    because the attribute is read only this once, and the mark only takes trust away.
     """
     events: list[Event] = []
     for key in state.node_keys:

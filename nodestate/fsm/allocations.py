@@ -159,14 +159,14 @@ def group_budget(group: TaskGroup, headcount: Headcount) -> int:
 class MoveLimit(NamedTuple):
     """How many of a group's allocations a drain may move now.
 
-    With `frees_expendable`, the allocations that are `is_expendable` move too, outside of
-    `budget`.
+    If `frees_expendable` is true, expendable allocations (`is_expendable`) may move too, and do not
+    count against `budget`.
     """
 
     budget: int
     frees_expendable: bool = False
     harmless_budget: int = 0
-    """How many may move in total, provided that those beyond `budget` stop no healthy instance."""
+    """How many allocations may move in all, if no move beyond `budget` stops a healthy instance."""
 
 
 def is_expendable(allocation: Allocation) -> bool:
@@ -197,11 +197,13 @@ def _is_judged_and_up(view: NodeView, one: Allocation) -> bool:
 def move_limit(state: State, job: Job, group: TaskGroup) -> MoveLimit:
     """Return how many of the group's allocations drains may move now.
 
-    The `budget` is `migrate.max_parallel`, less the instances that are missing already; it is 0
-    without a `migrate` block. In a group with rolling updates, every instance that is not
-    available counts as missing. In other groups, `group_budget` decides, without the allocations
-    that wait for their node or are on a suspected one. Both budgets are at most `max_parallel`
-    less the allocations that are marked `start_first` and are not client-terminal.
+    The `budget` is `migrate.max_parallel` minus the instances that are missing already; it is 0
+    without a `migrate` block. In a group with rolling updates, every instance that is not available
+    counts as missing. In other groups, `group_budget` computes the budget, and is not given the
+    allocations that wait for their node or are on a suspected node.
+
+    Each allocation that is marked `start_first` and is not client-terminal takes one of the
+    `max_parallel` places. Neither `budget` nor `harmless_budget` exceeds the places that are left.
     """
     if group.migrate is None:
         return MoveLimit(NO_BUDGET)
@@ -254,12 +256,13 @@ def move_limit(state: State, job: Job, group: TaskGroup) -> MoveLimit:
 def within_limit(
     state: State, limit: MoveLimit, in_turn: Iterable[Allocation]
 ) -> Iterator[Allocation]:
-    """Yield those of the allocations that may move now, taking them in the order of `in_turn`.
+    """Yield the allocations of `in_turn` that may move now, in their order.
 
-    All of them must be of one group, and on draining nodes. Only the first `max(budget,
-    harmless_budget)` are considered. One whose checks fail is always yielded, and takes nothing
-    from `limit.budget`. Any other takes 1, and is yielded if budget is left or if
-    `would_start_first` holds for it. The caller deals with `frees_expendable`.
+    The allocations must be of one group, and on draining nodes. Only the first
+    `max(budget, harmless_budget)` are considered. An allocation whose checks fail is always
+    yielded, and uses no budget. Any other allocation is yielded if some of `limit.budget` is left
+    or if its copy would start first (`would_start_first`), and then uses 1 of the budget. The
+    caller has to handle `frees_expendable`.
     """
     budget = limit.budget
     count_max = max(budget, limit.harmless_budget)
@@ -307,10 +310,10 @@ def decide_report_allocations(
 ) -> Decision | Refused:
     """Record what agents report about their allocations, and create the evaluations this needs.
 
-    News of an allocation that does not exist, or is not on the reporting node, is ignored. The
-    command may hold the reports of several agents. Each is refused on its own if its node is
-    unknown or disconnected, or its secret is wrong; `refused_reports` lists those. If the command
-    holds only one report and that is refused, the whole command is refused.
+    A reported allocation is ignored if it does not exist, or is not on the reporting node. The
+    command may hold the reports of several agents. Each report is refused on its own if its node is
+    unknown or disconnected, or its secret is wrong; `refused_reports` lists the refused reports. If
+    the command holds only one report and that is refused, the whole command is refused.
     """
     reported: dict[str, Allocation] = {}
     refused: list[RefusedReport] = []
@@ -353,8 +356,9 @@ def _reported(
 ) -> Allocation | None:
     """Return the allocation after the report, `None` if nothing changes.
 
-    The whole report is ignored if its status is `lost` or no client status at all. It is also
-    ignored if the allocation is client-terminal, unless it says complete or failed.
+    The whole report is ignored if its status is `lost` or is not a valid client status. If the
+    allocation is client-terminal, the report is ignored unless its status is `complete` or
+    `failed`.
     """
     if sent.client_status not in _REPORTABLE:
         return None
@@ -382,8 +386,9 @@ def _reported(
 def _is_overtaken(stored: Allocation, sent: ReportedAllocation) -> bool:
     """Say whether a report is older than the stored one, going by the tasks' events.
 
-    That is so if the last event of each reported task is stored already, and for some task a
-    later one is too. It is never so unless both statuses are pending or running.
+    The report is older if the last event of each reported task is stored already, and some task has
+    a later stored event. The answer is false unless the stored and the reported status are each
+    `pending` or `running`.
 
     An agent that gets no answer sends a newer report through another server, and the first report
     may enter the log after that. Its outdated status would then stay for good, since agents
@@ -500,12 +505,12 @@ def _trigger_of(state: State, allocation: Allocation, at_ns: int) -> Trigger | N
 def _leaves_gap(state: State, ended: Allocation) -> bool:
     """Say whether an allocation that has just ended needs an evaluation to get its replacement.
 
-    These are the cases that the reschedule policy does not cover. The allocation completed
-    while its job still wants it. Or it was lost, and its replacement had to wait for the agent
-    to stop it. Or it is batch work that was killed before it was done, or has missed an update.
+    The reschedule policy does not cover these cases: the allocation completed while its job still
+    wants it; or it was lost, and its replacement had to wait for the agent to stop it; or it is
+    batch work that was killed before it was done, or that has missed an update.
 
-    The answer is false if it has a replacement, was `unknown` until this report, or had the same
-    status before, and always before `DEFAULT_DEPLOYMENTS_VERSION`.
+    The answer is false if the allocation has a replacement, was `unknown` until this report, or had
+    the same status before. It is always false before `DEFAULT_DEPLOYMENTS_VERSION`.
     """
     stored = state.allocations[ended.id]
     if state.version < DEFAULT_DEPLOYMENTS_VERSION or ended.next_allocation:
@@ -544,12 +549,16 @@ def decide_mark_allocations(
 ) -> list[Event] | Refused:
     """Set the desired transition of live allocations, and create one evaluation per job.
 
-    Unknown ids are skipped; if all are unknown, the command is refused unless it is a drain's. A
-    terminal allocation gets no evaluation, and no mark but `no_shutdown_delay`, unless it
-    `is_kept_for_node`: the mark then makes its loss final. For a drain, only the allocations that
-    may move now are marked, and only a new mark gets an evaluation. With
-    `is_paced`, a listed allocation that has waited for its copy is stopped if that copy is
-    available.
+    Unknown ids are skipped. If all ids are unknown, the command is refused, unless `is_drain` is
+    set.
+
+    A terminal allocation gets no evaluation, and no mark except `no_shutdown_delay`. But a lost
+    allocation that its node could still take back (`is_kept_for_node`) is treated like a live one,
+    and the mark makes its loss final.
+
+    With `is_drain`, only the allocations that may move now are marked, and only a new mark creates
+    an evaluation. With `is_paced`, a listed allocation that has waited for its copy is stopped if
+    the copy is available.
     """
     found = [
         state.allocations[id_]
@@ -596,10 +605,11 @@ def _drainable(
 ) -> tuple[list[Allocation], set[str]]:
     """Return the allocations that drains may move now, and the ids whose copy would start first.
 
-    Left out are allocations whose node does not drain, those that stay through a shutdown, and
-    those of system jobs that the drain ignores. If the drain's deadline has passed and the command
-    is not `is_paced`, all others move. Otherwise those move that `_paced` or `_is_system_due`
-    allows, except for an available copy that has yet to take over.
+    An allocation never moves if its node is not draining, if it stays through a shutdown, or if it
+    belongs to a system job and the drain ignores those. Every other allocation moves if the drain's
+    deadline has passed and the command does not have `is_paced`. Otherwise an allocation moves only
+    if `_paced` or `_is_system_due` allows it, and it is not an available copy that has yet to take
+    over.
 
     The deadline is checked again here, because it may have been extended since the leader planned
     the command. The ids may include allocations that cannot move yet.
@@ -636,7 +646,8 @@ def _is_system_due(
 ) -> bool:
     """Say whether the allocation is a system job's, and all other work on its node has ended.
 
-    Other system jobs are not waited for. For a command that `is_paced`, the answer is false.
+    The allocations of system jobs do not count as other work. The answer is false if the command
+    has `is_paced`.
     """
     if command.is_paced or not allocation.job_type.is_daemon:
         return False
@@ -799,14 +810,15 @@ def is_allocation_spent(
 ) -> bool:
     """Say whether garbage collection may remove the allocation.
 
-    It must exist and be `is_off_its_node`. That is enough if its job was purged, even if the id
-    is in use again, or is in `removed_jobs`, which the same entry removes. Otherwise it must have
-    been told to stop, be complete or have a replacement; so a failed allocation that was neither
-    stopped nor replaced is kept.
+    The allocation must exist, and no longer run on its node (`is_off_its_node`). Nothing more is
+    needed if its job was purged, even if a new job has the same id, or if its job is among
+    `removed_jobs`, which the same entry removes. Otherwise the allocation must have been told to
+    stop, be complete or have a replacement. So a failed allocation that was neither stopped nor
+    replaced is kept.
 
-    A batch job's allocations are kept as long as the job is, or the finished work would run
-    again. So are those of a system job's `failed_deployment`, and an allocation is kept while
-    `_awaits_repair` holds.
+    A batch job's allocations are kept as long as the job is, or the finished work would run again.
+    Also kept are the allocations of a system job's `failed_deployment`, and those that a deployment
+    may still need (`_awaits_repair`).
     """
     allocation = state.allocations.get(id_)
     if allocation is None or not is_off_its_node(state, allocation):
@@ -830,10 +842,10 @@ def is_allocation_spent(
 def _awaits_repair(state: State, job: Job, ended: Allocation) -> bool:
     """Say whether the job's latest deployment may still need the record of an ended allocation.
 
-    The allocation must have no replacement, its instance must still be wanted, and the job must
-    have a latest deployment whose status is anything but successful. For a canary, that deployment
-    must also be its own, and active. For any other allocation, `has_deployments` must hold, and
-    the job must not be stopped.
+    The answer is true if the allocation has no replacement, its instance is still wanted, and the
+    job has a latest deployment that has not succeeded. A canary must also belong to that
+    deployment, which must be active. For any other allocation, the job must use deployments
+    (`has_deployments`) and not be stopped.
 
     The reason: a deployment that is paused, has failed or has canaries places an instance only as
     the replacement of such a record. If the record were collected, the instance would stay
@@ -858,9 +870,9 @@ def _awaits_repair(state: State, job: Job, ended: Allocation) -> bool:
 def is_off_its_node(state: State, allocation: Allocation) -> bool:
     """Say whether the allocation no longer counts as running on its node.
 
-    That is so if it is client-terminal. It is also so if it was told to stop and its node is down
-    or purged, unless it `is_in_doubt`: the network may be to blame for the silence, so it may
-    still run.
+    The answer is true for a client-terminal allocation. It is also true for an allocation that was
+    told to stop and whose node is down or purged, unless the network may be to blame for the node's
+    silence (`is_in_doubt`): the allocation may then still run.
     """
     if allocation.is_client_terminal:
         return True

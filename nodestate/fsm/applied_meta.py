@@ -1,4 +1,7 @@
-"""Which keys of a node's metadata were applied on the servers, and so outlast a registration."""
+"""Applied metadata: the keys of a node's `meta` that `node meta apply` has set on the servers.
+
+Applied keys keep their values when the node registers again.
+"""
 
 from typing import Final
 
@@ -24,9 +27,11 @@ META_TOO_LARGE: Final = Refused(RefusalCode.INVALID, TOO_LARGE)
 def decide_keep_applied(
     state: State, key: NodeKey, sent: Node
 ) -> tuple[Node, list[Event]] | Refused:
-    """Return a registration's node with the applied keys, and the events to add to its own.
+    """Merge the stored applied keys into `sent`, the node of a registration.
 
-    Refused if the registered and the applied keys are too large together.
+    Return the merged node, and the events to add to the registration's events. Refuse if the
+    registered and the applied keys are too large together. If `sent` has a real agent, the applied
+    keys are dropped instead.
     """
     applied = state.applied_meta.get(key)
     if applied is None:
@@ -43,7 +48,7 @@ def decide_keep_applied(
 
 
 def with_meta(node: Node, meta: dict[str, str]) -> Node:
-    """Return the node with this metadata, and with the computed class that follows."""
+    """Return the node with this metadata, and with its class computed again."""
     node = replace(node, meta=shared_texts(meta))
     return replace(node, computed_class=compute_class(node))
 
@@ -51,7 +56,7 @@ def with_meta(node: Node, meta: dict[str, str]) -> Node:
 def decide_applied(
     state: State, key: NodeKey, hidden: dict[str, str | None]
 ) -> list[Event]:
-    """Store the node's `AppliedMeta`, if that has changed. This wakes no reader of nodes."""
+    """Store the node's `AppliedMeta` if it has changed, without waking blocking reads of nodes."""
     if hidden == state.applied_meta.get(key, NOTHING_APPLIED).hidden:
         return []
     return [AppliedMetaUpdated(key, AppliedMeta(hidden=dict(sorted(hidden.items()))))]

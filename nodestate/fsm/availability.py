@@ -1,8 +1,8 @@
 """How many allocations of a group serve, and how many more may be taken away.
 
-Drains and rolling updates share one budget: each counts what the other has taken down.
-The leader plans by these rules, and the state machine checks them again when it applies
-the entry, since a drain and an update may both have been planned from the same state.
+Drains and rolling updates share one budget: each counts the allocations that the other has taken
+down. The leader plans by these rules, and the state machine checks them again when it applies the
+entry, since a drain and an update may both have been planned from the same state.
 
 These rules judge one sample for a whole bucket of allocations. So every field that they read
 must be part of `buckets._likeness`.
@@ -61,8 +61,9 @@ def is_failed_or_judged_unhealthy(allocation: Allocation) -> bool:
 def health_to_remember(allocation: Allocation) -> bool | UnsetType:
     """Return the new `was_healthy` of an allocation whose verdict an in-place update resets.
 
-    That is whether its `present_health` is `HEALTHY`. For `TASKS_FAILED` and `UNJUDGED`, it is the
-    first verdict instead, or without one the old `was_healthy`, which may be unset.
+    The result says whether `present_health` is `HEALTHY`. But if that health is `TASKS_FAILED` or
+    `UNJUDGED`, the result is the first verdict or, without a verdict, the old `was_healthy`, which
+    may be unset.
     """
     health = present_health(allocation)
     if health in (Health.UNJUDGED, Health.TASKS_FAILED):
@@ -120,10 +121,11 @@ def unavailable_count(
     headcount: Headcount,
     is_up: Callable[[NodeView, Allocation], bool] = is_available,
 ) -> int:
-    """Return how many allocations the group lacks to have its count up; canaries do not count.
+    """Return how many allocations the group lacks to reach its count.
 
-    The result is at least the number of migrating allocations. A surplus does not make up for
-    those, because the next plan stops the surplus, and may pick the healthy allocations.
+    An allocation counts if it passes `is_up`, and is neither terminal nor a canary. The result is
+    at least the number of migrating allocations. A surplus does not make up for migrating
+    allocations, because the next plan stops the surplus, and may pick the healthy ones.
     """
     members = [
         (one, count)

@@ -1,10 +1,12 @@
-"""A job's allocations, in buckets of those that the rules of rollouts and drains treat alike.
+"""An index that groups each job's allocations into buckets, for rollouts and drains to count.
 
-A rule judges one allocation, the sample, for its whole bucket. So counting what is available
-costs the same for a job of 50,000 allocations as for a job of five.
+The allocations in a bucket are alike, so a rule judges one of them, the sample, for the whole
+bucket. So counting what is available costs the same for a job of 50,000 allocations as for a job of
+five.
 
-Alike means equal in all that `_likeness` reads, and on nodes of the same `NodeKind` that are all
-suspected or all not. A rule that is applied to a sample must read nothing else.
+Allocations are alike if they are equal in every field that `_likeness` reads, and their nodes have
+the same `NodeKind` and are either all suspected or all unsuspected. A rule that is applied to a
+sample must read nothing else.
 """
 
 from collections.abc import Iterable, Mapping
@@ -25,13 +27,17 @@ _KNOWN_AGENTS: Final = frozenset({"nomad.revision", "nodestate.version"})
 """The node attributes that Nomad's agent and ours set. Both report health."""
 
 Headcount = list[tuple[Allocation, int]]
-"""Samples, each with the number of allocations that it stands for; -1 subtracts one allocation."""
+"""Pairs of a sample and the number of allocations that it stands for. A pair with the number -1
+takes one allocation out of the total."""
 
 _Likeness = tuple[object, ...]
 
 
 class NodeKind(IntEnum):
-    """Whether an allocation's node is gone, or else whether its agent is known to report health."""
+    """The kind of an allocation's node: gone, or with a known agent, or with a third-party agent.
+
+    Only a known agent, which is Nomad's or nodestate's, can be relied on to report health.
+    """
 
     GONE = 0
     """The node is down, disconnected or purged."""
@@ -98,7 +104,7 @@ class JobBuckets:
     def attach(
         self, allocations: Mapping[str, Allocation], by_node: GroupIndex[NodeKey, str]
     ) -> None:
-        """Keep the table and the index in which `set_host` looks up a node's allocations."""
+        """Store the table and the index in which `set_host` looks up a node's allocations."""
         self._allocations = allocations
         self._by_node = by_node
 
@@ -110,17 +116,20 @@ class JobBuckets:
         return copy
 
     def fork(self) -> "JobBuckets":
-        """Return a copy that may be written to, once it is attached."""
+        """Return a writable copy; call its `attach` before writing to it."""
         fork: JobBuckets = self.copy()
         fork._hosts = self._hosts.copy()
         return fork
 
     def buckets(self, key: JobKey) -> Iterable[dict[str, int]]:
-        """Return the job's buckets in no fixed order; each has `modify_index` by id."""
+        """Return the job's buckets in no fixed order; each maps ids to their `modify_index`."""
         return self._by_job[key].values() if key in self._by_job else ()
 
     def group(self, key: JobKey) -> Iterable[str]:
-        """Return the ids of the job's allocations, in no fixed order; use them before any write."""
+        """Return the ids of the job's allocations, in no fixed order.
+
+        The result is not a copy: it is valid only until the next write.
+        """
         return chain.from_iterable(self.buckets(key))
 
     def count(self, key: JobKey) -> int:

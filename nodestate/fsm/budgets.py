@@ -46,8 +46,8 @@ class BudgetCounts:
     """How many rules hold each node."""
     held_silent_keys: Counter[NodeKey] = field(default_factory=Counter)
     """Like `held_keys`, but only the silent nodes."""
-    # An index is shown only the record that changes. So it keeps its own references to the
-    # nodes that have holds, the cases that closed a node, and each rule's budget.
+    # An index's `update` gets only the record that changes. So this index keeps its own references
+    # to the nodes that have holds, the cases that closed a node, and each rule's budget.
     nodes_with_holds: dict[NodeKey, Node] = field(default_factory=dict)
     """The nodes that have a hold of any owner, not only of a rule."""
     _cases: dict[tuple[str, NodeKey], RuleCase] = field(default_factory=dict)
@@ -59,7 +59,8 @@ class BudgetCounts:
     def census(self, create_index_max: int | None) -> Census:
         """Return the checksum of the nodes that are alive and were created up to an index.
 
-        With `None`, the index is that of the newest node that is alive.
+        If `create_index_max` is `None`, the `create_index` of the newest node that is alive is
+        used.
         """
         if create_index_max is None:
             create_index_max = self.alive[-1][0] if self.alive else 0
@@ -94,7 +95,7 @@ class BudgetCounts:
     def load_node(self, key: NodeKey, node: Node) -> None:
         """Add a node of a snapshot, and leave `alive` unsorted.
 
-        No hold is counted here: a snapshot has the cases after the nodes.
+        The node's holds are counted later, by `put_case`: in a snapshot the cases follow the nodes.
         """
         if _is_counted(node):
             create_index, node_hash = _row_of(node)

@@ -392,7 +392,7 @@ class Room:
         return not 0 <= value <= PORT_MAX
 
     def shortfall_of(self, cpu: int, memory_mb: int, disk_mb: int) -> str | None:
-        """Return the first resource that is too short for these further amounts, or `None`."""
+        """Return the first resource that lacks room for these additional amounts, or `None`."""
         totals = self.totals
         usage = self._usage
         if usage.cpu + cpu > totals.cpu:
@@ -404,7 +404,7 @@ class Room:
         return None
 
     def shortfall_for(self, claim: Claim) -> str | None:
-        """Return the resource that is too short for the claim, or `None` if the claim fits.
+        """Return the resource that lacks room for the claim, or `None` if the claim fits.
 
         A collision of ports, cores or devices among the node's other claims is ignored. The limit
         on the number of allocations is not checked: see `has_too_many`.

@@ -33,7 +33,7 @@ from nodestate.model.versions import TIMETABLES_VERSION
 
 @decides(LaunchJobs)
 def decide_launch_jobs(state: State, command: LaunchJobs, index: int) -> list[Event]:
-    """Move each job's launch cursor past the launch, and create the child.
+    """Create the child for each launch, and move the parent's launch cursor to the launch's time.
 
     A launch is skipped if the cursor has changed since the leader saw it: the launch was made
     already, or the job has a new timetable. The cursor moves without a child if
@@ -82,9 +82,9 @@ def decide_force_launch(
 ) -> list[Event] | Refused:
     """Launch a child of a periodic job now, regardless of `prohibit_overlap`.
 
-    The child's id ends in the current second, or in the first later second whose id is free.
-    Refuse if the job is missing, not periodic, stopped or parameterized, or if its `periodic`
-    block is disabled.
+    The child's id ends with the current Unix time in seconds. If that id is taken, the first later
+    second that gives a free id is used. Refuse if the job is missing, not periodic, stopped or
+    parameterized, or if its `periodic` block is disabled.
     """
     parent = state.job(command.key)
     if parent is None:
@@ -122,7 +122,7 @@ def _child_of(parent: Job, id_: str, **changes: Any) -> Job:
 def _register(
     state: State, child: Job, trigger: Trigger, entry: AppliedEntry
 ) -> list[Event]:
-    """Create the child job and, unless it only launches children itself, its evaluation."""
+    """Create the child job, and its evaluation unless the child is itself a parent job."""
     events = decide_version(state, child, entry)
     if child.is_parent:
         # The dispatched child of a job that is both parameterized and periodic is periodic.

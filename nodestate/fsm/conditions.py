@@ -56,10 +56,12 @@ def decide_set_conditions(
     """Apply all of the reports about one node, or none if any is refused.
 
     A report with neither `healthy` nor `alerts` clears its condition. If no condition changes,
-    there is no event. A report is ignored, not refused, if it `is_overruled`, or if the command
-    `spares_other_sources` and the condition is another source's. Refusals are for an unknown
-    node, a wrong secret, a TTL out of range, too many conditions, and a node's own report about a
-    condition that `_is_protected`.
+    there is no event. A report is ignored, not refused, if it would overwrite the servers'
+    `unreachable` (`is_overruled`), or if the command has `spares_other_sources` and another source
+    wrote the condition.
+
+    The command is refused for an unknown node, a wrong secret, a TTL out of range, too many
+    conditions, or a node's own report about a protected condition (`_is_protected`).
     """
     node = state.node(command.key)
     if node is None:
@@ -125,10 +127,11 @@ def is_overruled(state: State, node: Node, name: str) -> bool:
 
 
 def _is_protected(state: State, one: Condition) -> bool:
-    """Say whether the node's own secret may not change or clear the condition.
+    """Say whether the condition is protected from reports that use the node's own secret.
 
-    It may not if an ACL token, Alertmanager or the servers made the last report. From
-    `OWN_VERDICTS_VERSION` on, the answer for the servers' `unreachable` is false.
+    Such a report may neither change nor clear a condition that was last reported by an ACL token,
+    Alertmanager or the servers. From `OWN_VERDICTS_VERSION` on, the servers' `unreachable` is not
+    protected.
     """
     is_verdict = one.name == UNREACHABLE and one.source == SERVERS_SOURCE
     if is_verdict and state.version >= OWN_VERDICTS_VERSION:
@@ -146,9 +149,9 @@ def _reported(
 ) -> Condition:
     """Return the condition after a report; `known` itself if the report changes nothing.
 
-    The condition's end is set to 1.5 times the TTL from now. A repeated report moves it only once
-    less than one TTL is left, so that most need no entry. A condition thus becomes unknown
-    between 1 and 1.5 TTLs after its last report; with a TTL of 0, never.
+    The condition's end (`until`) is set to 1.5 times the TTL from now. A repeated report moves the
+    end only when less than one TTL is left, so that most reports need no log entry. A condition
+    thus becomes unknown between 1 and 1.5 TTLs after its last report; with a TTL of 0, never.
     """
     status = ConditionStatus.HEALTHY if report.healthy else ConditionStatus.UNHEALTHY
     condition = Condition(

@@ -1,4 +1,4 @@
-"""Indexes that count: the work that each job has, and the resources in use on each node."""
+"""Indexes of each job's live allocations and open evaluations, and of each node's usage."""
 
 from typing import Any
 
@@ -13,7 +13,7 @@ from nodestate.model.node import NodeKey
 
 
 class UsageByNode(Index[dict[NodeKey, Usage]]):
-    """The `Usage` of each node that has any."""
+    """The resources in use (`Usage`) on each node; a node on which none are in use is left out."""
 
     @override
     def empty(self) -> dict[NodeKey, Usage]:

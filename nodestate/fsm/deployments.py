@@ -1,8 +1,8 @@
 """Deployments: their counters, operators' commands, the watcher's steps, and checks of plans.
 
-A scheduler's plan creates and completes a deployment. A new job version cancels it (see
-`jobs`). An allocation's verdict is the first judgement of its health, by which a deployment
-goes.
+A scheduler's plan creates and completes a deployment. A new job version cancels it (see `jobs`). An
+allocation's verdict is the first judgement of its health. A deployment counts verdicts, and not the
+results of later checks.
 """
 
 from collections import Counter, defaultdict
@@ -118,7 +118,8 @@ NO_ALLOCATION_NAMED: Final = "must specify at least one healthy/unhealthy alloca
 def find_active(state: State, id_: str, verb: str) -> Deployment | Refused:
     """Return the deployment if it is running or paused, else a refusal.
 
-    A missing one is `NOT_FOUND`. One that has ended gives "can't `verb` terminal deployment".
+    A missing deployment is refused with `NOT_FOUND`. A deployment that has ended is refused with
+    the text "can't `verb` terminal deployment".
     """
     deployment = state.deployments.get(id_)
     if deployment is None:
@@ -149,8 +150,9 @@ def with_counters(
 ) -> list[Event]:
     """Return an entry's events, with the deployments' counters updated for its allocations.
 
-    A deployment's existing event is updated, or else a `DeploymentCounted` is added. No
-    allocation or deployment may be in more than one of the events; the result keeps that rule.
+    If a deployment has an event already, the counters go into that event; otherwise a
+    `DeploymentCounted` is added. No allocation or deployment may be in more than one of `events`,
+    and none is in more than one event of the result.
     """
     written = {
         event.deployment.id: event.deployment
@@ -247,8 +249,8 @@ def _is_awaited(deployment: Deployment, one: Allocation) -> bool:
 class ProgressCounts:
     """Counts, by group, the allocations on which a deployment's progress depends.
 
-    `done` counts those that are `is_done`, and `available` those that are `is_deployed`. An
-    instance is valid only until the state changes.
+    `done` counts the allocations that pass `is_done`, and `available` those that pass
+    `is_deployed`. The counts are valid only until the state changes.
     """
 
     def __init__(self, state: State, deployment: Deployment) -> None:
@@ -277,10 +279,10 @@ class ProgressCounts:
     def changed_index(self) -> int:
         """Return the index of the last change of an allocation that the scheduler must act on.
 
-        Those are allocations that are `is_deployed`, that have a status of their checks, or,
-        while the deployment is running, that completed without a replacement. They must be of
-        one of its groups, and not told to stop, but may belong to an earlier deployment. Return
-        0 if there is none.
+        An allocation counts if it passes `is_deployed`, if its checks have a status, or if it
+        completed without a replacement and the deployment is running. It must be in one of the
+        deployment's groups, and not told to stop, but may belong to an earlier deployment. Return 0
+        if no allocation counts.
         """
         state = self._state
         deployment = self.deployment
@@ -305,7 +307,8 @@ class ProgressCounts:
     def deadlines(self) -> dict[str, int]:
         """Return the progress deadline, in ns, of each group that still lacks healthy allocations.
 
-        There are none unless the deployment is running, and none while they `_rest_in_doubt`.
+        The result is empty unless the deployment is running. It is also empty while a doubt about
+        the network suspends the deadlines (`_rest_in_doubt`).
         """
         if self.deployment.status != DEPLOYMENT_RUNNING:
             return {}
@@ -319,9 +322,10 @@ class ProgressCounts:
 
 
 def _rest_in_doubt(state: State, key: JobKey) -> bool:
-    """Say whether the job's deadlines rest, because it has work on a doubted node.
+    """Say whether the job's progress deadlines are suspended, as it has work on a doubted node.
 
-    Before `RETURNS_VERSION` the deadlines of all jobs rest while any node is doubted.
+    A node is doubted if the network may be to blame for its silence. Before `RETURNS_VERSION` the
+    deadlines of all jobs are suspended while any node is doubted.
     """
     if not state.doubted_keys or state.version < RETURNS_VERSION:
         return bool(state.doubted_keys)
@@ -337,7 +341,7 @@ def _rest_in_doubt(state: State, key: JobKey) -> bool:
 def decide_rested(
     state: State, keys: Iterable[NodeKey], index: int, at_ns: int
 ) -> Iterator[Event]:
-    """Restart the progress deadlines that have rested, when the doubt about these nodes ends.
+    """Restart the suspended progress deadlines, when the doubt about the nodes in `keys` ends.
 
     Time during a doubt about the network must not count. Otherwise a network cut would fail the
     deployments, and their reverts would stop work that is fine.
@@ -368,10 +372,13 @@ def system_members(
 ) -> dict[str, Headcount]:
     """Return, by group, the allocations that count for a system job's deployment.
 
-    Only the deployment's own allocations count, and not those that are told to stop or are in
-    `leaving_ids`. Neither does one that is replaced, is migrating, is on a node that is gone, or
-    has completed on a node that takes no replacement, unless it has failed or was found
-    unhealthy. Add up the counts: one in `leaving_ids` is taken out by an item with the count -1.
+    Only the deployment's own allocations count, and none that is told to stop or is in
+    `leaving_ids`. An allocation is also left out if it is replaced, is migrating, is on a node that
+    is gone, or has completed on a node that takes no replacement. But in these four cases a failed
+    or unhealthy allocation still counts.
+
+    The caller must add up the counts: an allocation in `leaving_ids` is taken out by an extra item
+    with the count -1.
     """
     if state.version >= CLOSED_GAPS_VERSION:
         ended = state.completed_allocations_of(deployment.job_key)
@@ -411,8 +418,8 @@ def is_rolled_out(
 ) -> bool:
     """Say whether no group waits for promotion, and each has reached its `desired_total`.
 
-    An allocation of the deployment counts if it `is_deployed`, is no canary, and is not in
-    `stopped_ids`.
+    An allocation of the deployment counts if it passes `is_deployed`, is not a canary, and is not
+    in `stopped_ids`.
     """
     counts: Counter[str] = Counter()
     for one, count in _staying(state, deployment.job_key, stopped_ids):
@@ -584,9 +591,9 @@ def _fail(
 ) -> list[Event]:
     """Fail the deployment, and revert its job if one of the named groups has `auto_revert`.
 
-    The job goes back to its newest stable version. It stays as it is if there is none, if
-    `reverted_to` refuses that version, or if it has the same specification; `description` is
-    extended to say so. An evaluation is created in every case.
+    The job goes back to its newest stable version. The job is not reverted if it has no stable
+    version, if `reverted_to` refuses that version, or if that version has the same specification;
+    `description` is extended to say so. An evaluation is created in every case.
     """
     reverted: list[Event] = []
     reverted_version = None
@@ -620,7 +627,7 @@ def _fail(
 def with_departures(
     state: State, events: Sequence[Event], index: int, at_ns: int
 ) -> Sequence[Event]:
-    """Return the events, adding the failure of system deployments that lose a node in them.
+    """Return the events, plus the failure of each system deployment that they take a node from.
 
     A deployment fails if a node goes away (see `is_departure`) before its new allocation there
     is healthy, because the new version may have killed the node. That allocation is marked
@@ -690,11 +697,11 @@ def _is_on_trial(state: State, one: Allocation) -> bool:
 def decide_set_health(
     state: State, command: SetAllocationHealth, index: int
 ) -> Decision | Refused:
-    """Set allocations' health as an operator says; an unhealthy one fails the deployment.
+    """Set allocations' health as an operator says; an unhealthy allocation fails the deployment.
 
-    The job is then reverted as in `_fail`, if an unhealthy one's group has `auto_revert`.
-    Refused if the deployment is missing or has ended, if no allocation is named, or if a named
-    one is unknown or not in the deployment.
+    The job is then reverted as in `_fail`, if the group of an unhealthy allocation has
+    `auto_revert`. Refused if the deployment is missing or has ended, if no allocation is named, or
+    if a named allocation is unknown or not in the deployment.
     """
     verdicts = dict.fromkeys(command.healthy_ids, True)
     verdicts |= dict.fromkeys(command.unhealthy_ids, False)
@@ -796,9 +803,10 @@ def next_step(
 
 
 def _blocks_auto_promotion(state: State, one: Allocation) -> bool:
-    """Say whether this is a canary whose checks fail or recover, or whose node is suspected.
+    """Say whether the allocation is a canary that prevents an automatic promotion.
 
-    A promotion stops the old allocations. With such a canary, only an operator may do that.
+    A canary does if its checks are failing or recovering, or if its node is suspected. A promotion
+    stops the old allocations, and with such a canary only an operator may do that.
     """
     if not is_canary(one):
         return False
@@ -811,11 +819,12 @@ def presumed_healthy(
 ) -> list[tuple[int, Allocation]]:
     """Return the allocations that will count as healthy without a report, and from when.
 
-    Each item is a wall time in ns, which may lie ahead, and the allocation. A third-party agent
-    may never report health, or not again after an in-place update. So running there for
-    `min_healthy_time` is enough, if the group has no update block of its own and the node is not
-    suspected. In addition, either no allocation on the node has reported health, or this one was
-    healthy before an in-place update. System jobs have their own rule, in `_presumed_of_system`.
+    Each item is a wall time in ns, which may lie ahead, and the allocation. A third-party agent may
+    never report health, or not again after an in-place update. So an allocation on such an agent
+    counts as healthy once it has run for `min_healthy_time`, under three conditions: its group has
+    no update block of its own; its node is not suspected; and either no allocation on the node has
+    reported health, or the allocation was healthy before an in-place update. System jobs have their
+    own rule, in `_presumed_of_system`.
     """
     if state.version < DEFAULT_DEPLOYMENTS_VERSION:
         return []
@@ -836,7 +845,7 @@ def presumed_healthy(
             and not state.is_suspected(one.node_key)
         )
     )
-    # The agents of these nodes have reported health before, so their verdict is awaited.
+    # The agents of these nodes have reported health before, so wait for their verdict.
     judging = {
         key
         for key in {one.node_key for one in unjudged}
@@ -892,8 +901,9 @@ def _is_fatal(state: State, deployment: Deployment, broken: Allocation) -> bool:
 def _has_unseen_health(state: State, progress: ProgressCounts) -> bool:
     """Say whether the job needs an evaluation for the latest change of its allocations.
 
-    That change is `changed_index`. The job needs none if an evaluation that was not cancelled
-    has seen it, or if one is pending without a delay.
+    `ProgressCounts.changed_index` gives the index of that change. The answer is false if an
+    evaluation that was not cancelled has seen the change, or if an evaluation is pending without a
+    delay.
     """
     key = progress.deployment.job_key
     if any(
@@ -928,11 +938,11 @@ def evolve_deployment_removed(state: State, event: DeploymentRemoved) -> None:
 
 
 def is_stale(state: State, rollout: DeploymentPlan) -> bool:
-    """Say whether the job's version, or the deployment's status or promotion, is not the plan's.
+    """Say whether the job's version, or the deployment's status or promotion, changed since a plan.
 
-    A plan is also stale if its job or its deployment has been removed. One that creates a
-    deployment is stale if the latest deployment is of the same job version already, unless that
-    one has succeeded or was cancelled because no node was left.
+    A plan is also stale if its job or its deployment has been removed. A plan that creates a
+    deployment is stale if the job's latest deployment is of the same job version already, unless
+    that deployment has succeeded or was cancelled because no node was left.
     """
     seen = rollout.deployment
     job = state.job(seen.job_key)
@@ -959,10 +969,10 @@ def _phase(deployment: Deployment) -> tuple[str, dict[str, bool]]:
 def over_budget(state: State, plan: Plan, stops: list[Stop]) -> list[str]:
     """Return the ids of the allocations whose destructive update must be dropped from the plan.
 
-    Those updates would take more of a group down than `max_parallel` allows or, except in a
-    system job, are on a suspected node. The planner kept to the limit, but a drain's mark, a
-    failure or a lost node may have come between the plan and its entry. A plan without a
-    deployment has no limit. An id may be listed more than once.
+    An update is dropped if it would take more of its group down than `max_parallel` allows. Except
+    in a system job, it is also dropped if the allocation is on a suspected node. The planner kept
+    to the limit, but a drain's mark, a failure or a lost node may have come between the plan and
+    its entry. A plan without a deployment has no limit. An id may be listed more than once.
     """
     if plan.rollout is None:
         return []
@@ -1002,7 +1012,7 @@ def over_budget(state: State, plan: Plan, stops: list[Stop]) -> list[str]:
 def _over_system_budget(
     state: State, plan: Plan, deployment: Deployment, stops: list[Stop]
 ) -> list[str]:
-    """Return `over_budget` for a system job."""
+    """Return the ids of a system job's allocations whose update would exceed `max_parallel`."""
     job = state.jobs[deployment.job_key]
     leaving_ids = {stop.id for stop in stops}
     if state.version >= CLOSED_GAPS_VERSION:
@@ -1050,10 +1060,10 @@ def decide_rollout(
 ) -> list[Event]:
     """Return the events by which a plan creates, changes or completes its deployment.
 
-    The plan's `is_complete` counts only if `is_rolled_out` agrees, without the allocations in
-    `stopped_ids`, and never in a plan that creates the deployment or changes its number of
-    canaries. Completion also marks the job version as stable. A system job's deployment that has
-    no node left is cancelled instead.
+    The deployment is completed only if the plan has `is_complete`, and `is_rolled_out` is true
+    without the allocations in `stopped_ids`. A plan that creates the deployment, or changes its
+    number of canaries, never completes it. Completion also marks the job version as stable. A
+    system job's deployment that has no node left is cancelled instead.
     """
     planned = rollout.deployment
     stored = state.deployments.get(planned.id)

@@ -18,7 +18,7 @@ from nodestate.model.encoding import MSGPACK
 from nodestate.model.versions import LATEST_VERSION, LAYOUT_VERSION_MIN, layout_of
 
 RECORDS_PER_STEP: Final = 128
-"""Few enough that a step takes 3 ms at most."""
+"""How many records are hashed between pauses: few enough that a step takes 3 ms at most."""
 SHA_BYTES: Final = sha256().digest_size
 
 Digests = tuple[tuple[str, bytes], ...]
@@ -46,10 +46,10 @@ class Digester:
     def steps(self, state: State) -> Generator[None, None, Digests]:
         """Return the digests of all tables, yielding wherever the caller may pause.
 
-        The state must not change meanwhile: pass a `shallow_copy`. The first pair is no table:
-        its name, `form-…`, is a hash of how many fields the records have in the state's
-        version. Results whose names differ, as from a server of an older release, are not
-        comparable.
+        The state must not change meanwhile: pass a `shallow_copy`. The first pair of the result
+        does not stand for a table. Its name is `form-` and a hash of the records' numbers of fields
+        in the state's version. Two results cannot be compared if their names differ, as when one is
+        from a server of an older release.
         """
         version = max(state.version, LAYOUT_VERSION_MIN)
         if version != self._version:

@@ -1,14 +1,13 @@
 """Disconnected nodes and unknown allocations (`max_client_disconnect`, `disconnect`).
 
-When a node misses its heartbeat, the same entry marks as `unknown` the allocations that may
-outlast a disconnect. It also creates delayed evaluations for the end of their time, so no timer
-lives outside the state. The node is `disconnected` as long as it has unknown allocations, and
-`down` after that. The scheduler decides what to replace and what to stop
-(`planning.disconnects`).
+When a node misses its heartbeat, the same entry marks as `unknown` the allocations that may outlast
+a disconnect. That entry also creates delayed evaluations for their timeouts, so no timer lives
+outside the state. The node is `disconnected` as long as it has unknown allocations, and `down`
+after that. The scheduler decides what to replace and what to stop (`planning.disconnects`).
 
 A doubt is the leader's suspicion that the network has failed, because most nodes fell silent at
-once, or the servers had an outage. It makes the allocations of groups without a `disconnect` block
-unknown too.
+once, or the servers had an outage. During a doubt, the allocations of groups without a `disconnect`
+block become unknown too.
 """
 
 from collections.abc import Iterable, Mapping
@@ -65,8 +64,8 @@ TASK_KILLED: Final = "Killed"
 def disconnect_of(allocation: Allocation, job: Job | None) -> Disconnect:
     """Return the `disconnect` block of the allocation's group; `job` is the version it runs.
 
-    Without a block, it is made from the group's older fields. It has the defaults if `job` is
-    `None` or lacks the group.
+    If the group has no such block, the result is made from the group's older fields. The result has
+    the defaults if `job` is `None` or lacks the group.
     """
     group = None if job is None else job.group(allocation.task_group)
     return Disconnect() if group is None else group.on_disconnect
@@ -123,7 +122,7 @@ def stopped_by_agent_at_ns(
 
 
 def _in_order_of_stopping(group: TaskGroup) -> tuple[list[Task], ...]:
-    """Return the tasks that an agent stops together: the leader, the others, the sidecars."""
+    """Return the group's tasks in the three stages of a stop: leader, other tasks, sidecars."""
     leaders: list[Task] = []
     others: list[Task] = []
     sidecars: list[Task] = []
@@ -154,8 +153,9 @@ def is_left_to_doubt(allocation: Allocation, job: Job | None) -> bool:
 def is_in_doubt(view: WorkView, allocation: Allocation) -> bool:
     """Say whether a doubt covers the allocation: it may still run, and must not be lost yet.
 
-    That needs `is_left_to_doubt`, and lasts while the node has `doubted_until`. On a node that
-    has returned, it lasts while the allocation is unknown: the agent reports in a moment.
+    A doubt covers only allocations that pass `is_left_to_doubt`, and lasts while their node has
+    `doubted_until`. After the node has returned, an allocation stays covered while it is unknown,
+    because the agent is about to report on it.
     """
     node = view.node(allocation.node_key)
     if node is None:
@@ -188,11 +188,11 @@ def decide_silence(
 ) -> tuple[NodeStatus, list[Event]]:
     """Return the new status of a node that missed its heartbeat, and the events that follow.
 
-    The events mark live allocations as unknown, with no timeout if a doubt covers them
-    (`is_doubted`) or their group has `replace` off. Any other becomes unknown only if it is
-    running and has `lost_after`, and gets an evaluation for that timeout. A migrating one
-    becomes unknown only under a doubt. The status is `disconnected` if any allocation on the
-    node is then unknown, else `down`.
+    The events mark live allocations as unknown. An allocation becomes unknown without a timeout if
+    a doubt covers it (`is_doubted`), or if its group has `replace` off. Any other allocation
+    becomes unknown only if it is running and its group has `lost_after`; it gets an evaluation for
+    that timeout. A migrating allocation becomes unknown only if a doubt covers it. The status is
+    `disconnected` if any allocation on the node is then unknown, else `down`.
     """
     status = NodeStatus.DOWN
     events: list[Event] = []
@@ -272,9 +272,9 @@ def refuse_report(state: State, key: NodeKey) -> Refused | None:
 def reconnected(reported: Allocation, at_ns: int) -> Allocation:
     """Record the reconnect of an allocation that was unknown until this report.
 
-    Its `next_allocation` is cleared, so that it competes with its replacement. That link stays
-    if the allocation has failed, is told to stop, or is outgoing. An outgoing one still waits
-    for its copy; only a doubt makes such an allocation unknown.
+    Its `next_allocation` is cleared, so that it competes with its replacement. The link stays if
+    the allocation has failed, is told to stop, or is outgoing, which means that a drain keeps it
+    running until its copy is healthy. Only a doubt makes an outgoing allocation unknown.
     """
     is_replaced = (
         reported.client_status == FAILED
@@ -316,10 +316,12 @@ def after_report(
     """Return the allocation to store after a report, or `None` if nothing changes.
 
     `updated` is the result of the report, `None` if the report changed nothing. The first report
-    after a restore is always stored, as it confirms the allocation (`is_unconfirmed`). Then, and
-    when a report ends the status `unknown`, raise `alloc_modify_index` so that the agent fetches
-    the allocation again. On seeing `unknown`, Nomad's agent stores the allocation without its
-    job, and crashes on that at its next start. Fetching repairs its copy.
+    after a restore is always stored, as it confirms the allocation (`is_unconfirmed`).
+
+    That first report raises `alloc_modify_index`, and so does a report that ends the status
+    `unknown`. The agent then fetches the allocation again, which repairs its copy: on seeing
+    `unknown`, Nomad's agent stores the allocation without its job, and would crash at its next
+    start.
     """
     if is_unconfirmed(state, stored):
         # The offset distinguishes this restore from one that happened at the same index in the

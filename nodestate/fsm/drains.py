@@ -73,9 +73,9 @@ def decide_set_drain(
 ) -> list[Event] | Refused:
     """Start, change or stop a drain. The node is written even if its drain stays the same.
 
-    On a node that has holds, a new drain is stored in the hold of `_owner_of`, and the node gets
-    the drain that all its holds ask for together. Refused if the node is unknown, if `cas_index`
-    does not match, or for a stop with `mark_eligible` on a node that has holds.
+    On a node that has holds, a new drain is stored in the hold of a built-in owner (`_owner_of`),
+    and the node's drain combines the drains of all its holds. Refused if the node is unknown, if
+    `cas_index` does not match, or for a stop with `mark_eligible` on a node that has holds.
     """
     node = state.node(command.key)
     if node is None:
@@ -112,9 +112,10 @@ def decide_set_drain(
 def _owner_of(command: SetDrain) -> str:
     """Return the built-in owner of the hold that stores this drain, on a node that has holds.
 
-    It is `agent` for an agent's own drain, and `eligibility` for any other. The hold of `agent`
-    goes when the drain is over. If it stayed, an agent that drains its node as it shuts down,
-    say for a reboot under a hold, would keep the node ineligible after that hold.
+    The owner is `agent` for an agent's own drain, and `eligibility` for any other drain. The
+    `agent` hold is removed when the drain is over. Otherwise an agent that drains its node as it
+    shuts down, say for a reboot under another hold, would keep the node ineligible after that other
+    hold is released.
     """
     return AGENT if command.accessor_id.startswith(AGENT_PREFIX) else ELIGIBILITY
 
@@ -122,8 +123,9 @@ def _owner_of(command: SetDrain) -> str:
 def inherits_start_first(node: Node, command: SetDrain | SetHold) -> bool:
     """Say whether the command's drain takes over `start_first` from the drain that it replaces.
 
-    That needs `keeps_start_first`, and only the drain of the command's own owner counts.
-    Another owner's `start_first` must end with that owner's hold, so it is not copied.
+    The command must have `keeps_start_first`. On a node with holds, only the drain of the command's
+    own hold counts. Another owner's `start_first` must end with that owner's hold, so it is not
+    copied.
     """
     if not command.keeps_start_first:
         return False
@@ -273,11 +275,15 @@ def stopped(
 
 # The end of a drain
 #
-# The drainer plans by `drain_end`, and the state machine asks it again.
+# The leader's drainer plans with `drain_end`, and the state machine calls it again.
 
 
 class DrainEnd(NamedTuple):
-    """A drain that waits no longer. It is over once nothing is left `to_mark`."""
+    """The last step of a drain that has stopped waiting for its allocations to end.
+
+    `to_mark` has the allocations that must still be marked to migrate. The drain is over once that
+    list is empty.
+    """
 
     to_mark: list[Allocation]
     is_forced: bool
@@ -298,11 +304,12 @@ def is_unmarked(allocation: Allocation) -> bool:
 def drain_end(
     strategy: DrainStrategy, work: list[Allocation], at_ns: int
 ) -> DrainEnd | None:
-    """Return what the end of a drain needs, or `None` while the drain waits for its `work`.
+    """Return the last step of a drain, or `None` while the drain still waits for its `work`.
 
     A drain waits until its service and batch allocations are client-terminal, and then marks the
-    system allocations. At the deadline it marks everything, and waits for no agent. An outgoing
-    allocation is then marked again, so that it no longer runs until its copy is healthy.
+    system allocations to migrate. At the deadline it marks all allocations, and waits for no agent.
+    An outgoing allocation, which runs until its copy is healthy, is then marked again so that it
+    stops without waiting for the copy.
     """
     unfinished = [one for one in work if is_unfinished(one)]
     if unfinished and not is_forced(strategy, at_ns):
@@ -317,7 +324,7 @@ def drain_end(
 def decide_complete_drains(
     state: State, command: CompleteDrains, index: int
 ) -> list[Event]:
-    """Mark the named drains as complete, but skip each that is not over by now."""
+    """Mark the named drains as complete; skip any that is not over when the entry is applied."""
     is_decided_here = state.version >= LATE_DECISIONS_VERSION
     decided: list[Event] = []
     drains_by_node = {drain.key: drain for drain in command.drains}
@@ -330,8 +337,8 @@ def decide_complete_drains(
             end = drain_end(strategy, work_to_drain(state, key), command.at_ns)
             if end is None or end.to_mark:
                 continue
-            # Quick agents may have ended the work since its marks, which must not hide that the
-            # drain was forced. But the drain may also have got a later deadline.
+            # The drain counts as forced even if agents have ended the marked work by now. But check
+            # the deadline again, because it may have been extended since the proposal.
             was_forced = was_forced and is_forced(strategy, command.at_ns)
             was_forced = was_forced or end.is_forced
         elif node.modify_index != named.modify_index:

@@ -1,7 +1,8 @@
 """Whether batch work that is reported `complete` has finished, or was only stopped.
 
-Agents, Nomad's and ours, report as `complete` whatever they were told to stop. Only the
-events of the tasks tell a stop from an end, so a report without events is believed.
+Nomad's agent and ours report an allocation as `complete` after they were told to stop it. Only the
+task events show whether the work finished or was stopped, so a report without events is taken as it
+is.
 """
 
 from collections.abc import Callable
@@ -31,7 +32,7 @@ _RUN_EVENT_TYPES: Final = frozenset(
 def failed_if_cut_short(
     state: State, stored: Allocation, sent: ReportedAllocation
 ) -> ReportedAllocation:
-    """Return the report, changed to `failed` if it calls killed batch work `complete`.
+    """Return the report, changed to `failed` if it says `complete` for batch work that was killed.
 
     This applies to work that was stopped for a move or the loss of its node, or by a stop that a
     restore has undone since. Work that its job does not want any more stays complete. So does
@@ -106,7 +107,10 @@ def _was_killed(task: TaskState) -> bool:
 
 
 def _is_unfinished(task: TaskState) -> bool:
-    """Say whether the task has events, and they show no last run that exited by itself with 0."""
+    """Say whether the task's events show that its work is unfinished; false without events.
+
+    The work is finished only if the task's last run exited by itself with code 0.
+    """
     if not task.events:
         return False
     last = next((x for x in reversed(task.events) if x.type in _RUN_EVENT_TYPES), None)

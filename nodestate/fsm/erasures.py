@@ -42,7 +42,7 @@ def decide_erase_job(
 
 
 def _leftover_versions(state: State, key: JobKey) -> Iterator[str]:
-    """Yield a description of each stored version of a job and its children, but the current one.
+    """Describe each stored version of a job and its children, except the job's current version.
 
     An allocation keeps its job version in the state, so leftover allocations are found too.
     """

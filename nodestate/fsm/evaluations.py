@@ -302,8 +302,8 @@ class _Updates:
 def created_evaluation(evaluation: Evaluation, index: int, at_ns: int) -> Evaluation:
     """Return a new evaluation with the times and indexes of the entry that stores it.
 
-    If the evaluation has a `create_time` already, both times are that one, and `at_ns` is not
-    used.
+    If the evaluation has a `create_time` already, that time is kept and also becomes its
+    `modify_time`; `at_ns` is then not used.
     """
     create_time = evaluation.create_time or at_ns
     return replace(

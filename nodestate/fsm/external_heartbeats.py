@@ -1,6 +1,6 @@
-"""The status of external nodes: what a prober reports, and what a TTL ends.
+"""The status of external nodes, which changes when a prober reports it or a TTL runs out.
 
-An external node has no work, so nothing follows from its status but the node's own record.
+An external node has no allocations, so a change of its status writes only the node's own record.
 """
 
 from typing import Final
@@ -46,7 +46,11 @@ def decide_report_external(
 def decide_miss_external(
     state: State, command: MissExternalHeartbeats, index: int
 ) -> list[NodeStatusUpdated]:
-    """Mark external nodes down, unless an entry ahead of this one has outdated their timers."""
+    """Mark external nodes down whose TTL has run out; skip those that are gone or silent.
+
+    A node is also skipped if its `create_index` or TTL has changed since the leader's timer ran
+    out.
+    """
     missed = cluster_event(HEARTBEAT_MISSED, command.at_ns, index)
     decided = []
     for key, timed in sorted(command.nodes.items()):
@@ -59,7 +63,7 @@ def decide_miss_external(
 def _status_updated(
     key: NodeKey, node: Node, status: NodeStatus, event: NodeEvent
 ) -> NodeStatusUpdated:
-    """Return the change of a node's status, at the time and index of its node event."""
+    """Return the event that sets the node's status; its time and index are those of `event`."""
     updated = replace(
         node,
         status=status,

@@ -1,7 +1,8 @@
 """The registration of external nodes: machines without an agent, a secret or work.
 
-The node is found by its name here, in the order of the log, so two tools that register one name
-at once make one node. The caller's `node:write` travels in the command's permit.
+A node's name is looked up when the entry is applied, so two tools that register the same name at
+once create only one node. The caller's `node:write` is checked before the proposal, and the command
+carries the permit.
 """
 
 from typing import Final
@@ -25,7 +26,7 @@ NAME_TAKEN: Final = Refused(
 
 
 def registered_key(state: State, registration: Registration) -> NodeKey:
-    """Return the key of the node that a registration writes, which need not exist yet."""
+    """Return the key of the node that a registration writes; that node may not exist yet."""
     if not registration.is_by_name:
         return registration.key
     return state.external_keys_by_name.get(registration.node.name, registration.key)

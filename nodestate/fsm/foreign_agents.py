@@ -1,4 +1,4 @@
-"""Keeps work from an agent that comes from another cluster, with a higher index than our log.
+"""Keeps allocations off a node whose agent has seen a higher index in another cluster.
 
 Nomad's agent ignores a list of allocations unless the list's index is above the last one that
 the agent saw. So it would start nothing here, and kill its old tasks at whatever moment our log

@@ -1,8 +1,8 @@
-"""Drains that start first: an outgoing allocation runs until its copy is healthy.
+"""Drains with `start_first`: an outgoing allocation runs until its replacement is healthy.
 
-The outgoing allocation is marked to migrate, with `start_first`. Its `next_allocation` names
-the latest copy. The state machine stops the outgoing allocation, and no plan does, so that the
-copy's health is judged in the same entry as the stop.
+The outgoing allocation is marked to migrate, with `start_first`. Its replacement is called a copy,
+and `next_allocation` names the latest copy. The outgoing allocation is stopped by the state machine
+and not by a plan, so that the copy's health is judged in the same entry as the stop.
 """
 
 from collections.abc import Iterable
@@ -47,8 +47,9 @@ def would_start_first(state: State, one: Allocation, strategy: DrainStrategy) ->
 def _is_wished(state: State, one: Allocation, strategy: DrainStrategy) -> bool:
     """Say whether the job or the drain asks to start first, and the group allows it.
 
-    Only a service's group does, and only if neither the current job version nor the allocation's
-    says no. The drain's wish alone does not cover a group with state (`why_stateful`).
+    Only the group of a service job allows it, and only if neither the job's current version nor the
+    version that the allocation runs forbids it. For a group with state (`why_stateful`), the job
+    itself must ask; the drain's request is not enough.
     """
     job = state.job(one.job_key)
     running = state.job_of(one)
@@ -86,9 +87,9 @@ def decide_cancelled_moves(
 ) -> list[Event]:
     """When a node's drain is cancelled, keep either each outgoing allocation or its copy.
 
-    If the copy is available already, the old allocation is stopped. Otherwise the old one stays,
-    no longer marked to migrate, and its copy is stopped. But if the node is down or
-    disconnected, and no doubt covers the allocation, only `start_first` is cleared, and the move
+    If the copy is available already, the outgoing allocation is stopped. Otherwise the outgoing
+    allocation stays and loses its mark to migrate, and the copy is stopped. But if the node is down
+    or disconnected, and no doubt covers the allocation, only `start_first` is cleared, and the move
     goes on. In a shutdown, every live allocation that is marked to migrate is treated like an
     outgoing one. The caller must create evaluations for the jobs.
     """
@@ -122,9 +123,9 @@ def decide_cancelled_moves(
 def decide_changed_moves(
     state: State, key: NodeKey, strategy: DrainStrategy, entry: AppliedEntry
 ) -> list[Event]:
-    """Clear `start_first` where neither the node's changed drain nor the job asks for it now.
+    """Clear `start_first` on outgoing allocations if neither the new drain nor the job asks for it.
 
-    Such an outgoing allocation then stops without waiting for its copy. One whose copy is
+    Such an allocation then stops without waiting for its copy. An allocation whose copy is
     available already is left as it is. The caller must create evaluations for the jobs.
     """
     if state.version < NO_GAP_VERSION:

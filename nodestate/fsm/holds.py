@@ -124,9 +124,9 @@ def _refuse_hold(node: Node, command: SetHold) -> Refused | None:
 
 
 def _drain_of(node: Node, known: Hold | None, command: SetHold) -> DrainStrategy | None:
-    """Return the drain that the command's hold asks for, if any; `known` is the hold before.
+    """Return the drain that the command asks for, if any; `known` is the owner's previous hold.
 
-    Renewing a hold with the same `deadline` does not put off the time of that deadline.
+    If a hold is renewed with the same `deadline`, its drain is still forced at the original time.
     """
     asked = command.drain
     running = None if known is None else known.drain
@@ -144,10 +144,10 @@ def _drain_of(node: Node, known: Hold | None, command: SetHold) -> DrainStrategy
 
 
 def _holders(node: Node) -> Sequence[Hold]:
-    """Return the node's holds; for an ineligible node without any, a hold that stands for that.
+    """Return the node's holds; for an ineligible node without holds, return a substitute hold.
 
-    This hold has the owner `eligibility`, and is made from the last node event that closed the
-    node. It keeps the node ineligible when a hold that is placed now is released.
+    The substitute has the owner `eligibility`, and is made from the last node event that closed the
+    node. It keeps the node ineligible after the hold that is being placed now is released.
     """
     if node.holds or node.scheduling_eligibility == ELIGIBLE:
         return node.holds or ()
@@ -284,10 +284,10 @@ def _decide_holds(
 def _with_evaluations(
     state: State, decided: list[Event], entry: AppliedEntry
 ) -> list[Event]:
-    """Return the events of nodes, followed by the changed moves and evaluations that they cause.
+    """Return the events in `decided`, plus the changes of moves and the evaluations they cause.
 
-    A node gets evaluations if it is eligible now, if its new drain cancels or changes moves of
-    allocations, or if its work no longer waits for it to return from a shutdown.
+    A node gets evaluations if it is eligible now, if the change of its drain cancels or changes
+    moves of allocations, or if its allocations no longer wait for it to return from a shutdown.
     """
     following: list[Event] = []
     for event in decided:

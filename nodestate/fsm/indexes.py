@@ -123,9 +123,10 @@ class Sorted(Index[list[K]]):
 
 
 class SortedInChunks(Index[Sequence[K]]):
-    """Like `Sorted`, for millions of keys, where an insertion would move megabytes of a list.
+    """A table's keys in ascending order, like `Sorted`, for a table with millions of keys.
 
-    Reading by position costs more than in a list, so read slices.
+    The keys are stored in chunks, because an insertion into one list would move megabytes. Reading
+    a key by its position costs more than in a list, so read slices.
     """
 
     def __init__(self, table: Table[K, Any]) -> None:
@@ -185,7 +186,7 @@ class ByCreation(_SortedRows[tuple[int, str]]):
 
 
 class SortedBy(_SortedRows[tuple[Any, ...]]):
-    """A row for each record, in ascending order: some of its fields, and then its key."""
+    """A sorted list with one row per record: the values that `fields_of` returns, then the key."""
 
     def __init__(
         self, table: Table[Any, R], fields_of: Callable[[R], tuple[Any, ...]]
@@ -266,7 +267,7 @@ class Having(Subset[K]):
 
 
 class SomeRecords(Index[dict[K, R]]):
-    """Like `Subset`, with the records: a part of a table that is read as the table is."""
+    """A filtered copy of a table: the records for which `is_member` is true, by key."""
 
     def __init__(self, table: Table[K, R], is_member: Callable[[R], object]) -> None:
         super().__init__(table)
@@ -285,7 +286,10 @@ class SomeRecords(Index[dict[K, R]]):
 
 
 class SomeSorted(Index[list[K]]):
-    """Like `Sorted`, for the records that meet a condition which no write changes."""
+    """The sorted keys of the records for which `is_member` is true.
+
+    The result of `is_member` must stay the same when a record is replaced.
+    """
 
     def __init__(self, table: Table[K, R], is_member: Callable[[R], object]) -> None:
         super().__init__(table)
@@ -340,9 +344,9 @@ class Grouped(Index[GroupIndex[V, K]]):
 
 
 class SomeGrouped(Grouped[V | None, K]):
-    """Like `Grouped`, but leaves out the records whose value is `None`.
+    """A table's keys in groups, like `Grouped`, without the records whose group is `None`.
 
-    Use it where those are most of a large table.
+    Use this index where most records of a large table have no group.
     """
 
     @override
@@ -365,10 +369,10 @@ class SomeGrouped(Grouped[V | None, K]):
 
 
 class Unique(Index[dict[V, K]]):
-    """Maps a value that no two records of a table share to the key of its record.
+    """Maps a value that is unique in a table to the key of the record that has the value.
 
-    The `decide_*` functions must refuse a second record with the same value. If a snapshot has
-    one, `duplicate` returns the text of the `SnapshotError`.
+    The `decide_*` functions must refuse a second record with the same value. If a snapshot has such
+    a record, `duplicate` returns the text of the `SnapshotError`.
     """
 
     def __init__(

@@ -96,7 +96,7 @@ _SERVER_FIELDS: Final = {
     "job_modify_index": 0,
     "explicit_update": UNSET,
 }
-"""The fields that the servers set, each with the neutral value that it has in a comparison."""
+"""The job's fields that the servers set, with the values they are reset to for a comparison."""
 
 
 def is_same_spec(one: Job, other: Job) -> bool:
@@ -236,12 +236,12 @@ def decide_version(
 
 
 def with_released_pace(state: State, job: Job) -> Job:
-    """Return the job, with `explicit_pace` set if it needs that to keep the pace of 0.3.0.
+    """Return the job, with `explicit_pace` set if it needs that to roll out as in release 0.3.0.
 
-    Release 0.3.0 paced a system job by its stagger, even the default one. Today a default
-    stagger counts only with `explicit_pace`. So it is set on a system job with the default
-    stagger whose version was stored under that release's rules. Any other job is returned
-    unchanged.
+    Release 0.3.0 paced a system job by its stagger, even by the default stagger. Later releases use
+    the default stagger only if the job has `explicit_pace`. So this function sets `explicit_pace`
+    on a system job that has the default stagger and whose version was stored under the rules of
+    0.3.0. Any other job is returned unchanged.
     """
     is_early = state.version >= EARLY_JOBS_VERSION and state.is_early_version(job)
     if is_early and job.type.is_daemon and job.update.stagger == DEFAULT_UPDATE.stagger:
@@ -252,7 +252,7 @@ def with_released_pace(state: State, job: Job) -> Job:
 def decide_same_source(state: State, origin: Job, events: list[Event]) -> list[Event]:
     """Return the event that gives a new job version the same source file as `origin`.
 
-    The new version is that of the first of `events`. Return nothing if that event creates no
+    The new version is taken from `events[0]`. Return no event if `events` does not begin with a new
     version, or if `origin` has no source.
     """
     source = state.job_sources.get(version_key(origin))
@@ -301,8 +301,9 @@ def _cancel_deployment(state: State, job: Job, entry: AppliedEntry) -> list[Even
 def _with_parent_of(known: Job, sent: Job) -> Job:
     """Return `sent` with the parent that launched `known`, since no request may name a parent.
 
-    The id has to show the launch: early releases stored whatever `ParentID` was submitted. A
-    dispatched job needs no such rule, as it cannot be registered again.
+    The parent is kept only if the job's id is that of a periodic launch by that parent, because
+    early releases stored whatever `ParentID` was submitted. A dispatched job needs no such rule, as
+    it cannot be registered again.
     """
     is_launched = known.id.startswith(known.parent_id + PERIODIC_INFIX)
     return replace(sent, parent_id=known.parent_id) if is_launched else sent
@@ -689,9 +690,9 @@ def decide_evaluate_job(
 ) -> Decision | Refused:
     """Create an evaluation; with `force_reschedule`, mark failed allocations for replacement.
 
-    Only those are marked that are neither replaced nor told to stop, and whose group is still in
-    the job. Refused if the job is unknown, periodic or parameterized, or if the marks would start
-    it in a deleted node pool.
+    A failed allocation is marked only if it is neither replaced nor told to stop, and its group is
+    still in the job. Refused if the job is unknown, periodic or parameterized, or if the marks
+    would start the job in a deleted node pool.
     """
     job = state.job(command.key)
     if job is None:

@@ -71,15 +71,15 @@ def service_key(namespace: str, name: str) -> WatchKey:
 
 
 def namespace_services_key(namespace: str) -> WatchKey:
-    """Return the key of the service instances of a namespace, or for `*` of all."""
+    """Return the key of a namespace's service instances; `*` stands for all namespaces."""
     return (SERVICES,) if namespace == "*" else (_NAMESPACE_SERVICES, namespace)
 
 
 def service_names_key(namespace: str) -> WatchKey:
-    """Return the key of the names and tags of a namespace's services, or for `*` of all.
+    """Return the key of the names and tags of a namespace's services; `*` means all namespaces.
 
-    An event does not show whether those change, so `keys_of` never returns this key.
-    `calls.changes` wakes its waiters instead.
+    An event does not show whether names or tags change, so `keys_of` never returns this key.
+    `calls.changes` wakes the key's waiters instead.
     """
     return (_SERVICE_NAMES, namespace)
 
@@ -107,7 +107,7 @@ def instance_keys(instance: ServiceInstance) -> tuple[WatchKey, ...]:
 def keys_of(event: Event) -> tuple[WatchKey, ...]:
     """Return the watch keys that an event touches.
 
-    A restore has none here: `machine` wakes every waiter for it.
+    The result is empty for a restore, because `machine` then wakes every waiter.
     """
     if isinstance(event, NodeChanged):
         return (event.table,), (event.table, event.key)

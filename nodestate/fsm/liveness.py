@@ -1,11 +1,12 @@
-"""Suspicion of single nodes, and the end of a doubt about the network.
+"""Marking nodes as suspected (`unreachable`), and ending a doubt about the network.
 
 A doubt means that silent nodes may only be cut off from the servers. It begins in
 `nodes.decide_miss_heartbeats`, which sets `doubted_until` on those nodes. Their allocations are
 not declared lost while the field is set. A node loses the field when it returns.
 
-In state version 8 a node that had returned kept the field as a mark, and so did a node that had
-only been suspected with the others. The rules for those marks stay, for logs of that version.
+In state version 8, a node that returns keeps `doubted_until` as a mark. A node that was only
+suspected together with the doubted nodes gets the same mark. The rules for these marks are needed
+to replay logs of that version.
 """
 
 from msgspec import UNSET
@@ -47,9 +48,9 @@ def takes_verdict(state: State, node: Node) -> bool:
 def decide_suspect(state: State, command: SuspectNodes, index: int) -> list[Event]:
     """Write the condition `unreachable`: unhealthy on `command.keys`, healthy on `command.heard`.
 
-    A node is skipped if it is purged, down or disconnected, if its condition says so already, or
-    if `takes_verdict` is false. A node in both lists counts as heard. One that is heard again
-    gets evaluations for its jobs.
+    A node is skipped if it is purged, down or disconnected, if its condition has that status
+    already, or if `takes_verdict` is false. A node in both lists counts as heard. A node that is
+    heard again gets evaluations for its jobs.
     """
     entry = AppliedEntry(index, command.at_ns, command.seed)
     wanted = dict.fromkeys(command.keys, True) | dict.fromkeys(command.heard, False)
@@ -78,7 +79,7 @@ def decide_suspect(state: State, command: SuspectNodes, index: int) -> list[Even
 
 
 def _last_cut_off(state: State) -> Node | None:
-    """Return the silent node in doubt that fell silent last, `None` if there is none."""
+    """Return the doubted node that fell silent last and has not returned, or `None`."""
     away = (
         state.nodes[key] for key in state.doubted_keys if key not in state.returned_keys
     )
@@ -89,12 +90,13 @@ def _last_cut_off(state: State) -> Node | None:
 def decide_end_doubt(state: State, command: EndDoubt, index: int) -> list[Event]:
     """Clear `doubted_until` on the nodes, and evaluate the jobs of those that are still silent.
 
-    The scheduler then declares lost the allocations whose status is still unknown. If an
-    operator ends the doubt, the nodes do not take those back when they return. Nodes without the
-    field are skipped. The progress deadlines that have rested begin again.
+    The scheduler then declares lost the allocations whose status is still unknown. If an operator
+    ends the doubt, a node that returns does not take those allocations back. Nodes without
+    `doubted_until` are skipped. The progress deadlines that the doubt has suspended are restarted.
 
-    If this clears the last marks of returned nodes, the jobs of every silent node in doubt are
-    evaluated, named in the command or not.
+    Nodes that returned in state version 8 still have `doubted_until`. If the command clears the
+    field on all such nodes, the jobs of every silent node in doubt are evaluated, even if the
+    command does not name that node.
     """
     entry = AppliedEntry(index, command.at_ns, command.seed)
     keys = [key for key in dict.fromkeys(command.keys) if key in state.doubted_keys]

@@ -90,10 +90,11 @@ def decide_release_lock(
 def decide_revoke_lock(
     state: State, command: RevokeLock, index: int
 ) -> list[Event] | Refused:
-    """Take a lock from its holder: at once if forced, else by letting it expire without renewal.
+    """Take a lock from its holder.
 
-    Refused if the variable is not locked, or if `lock_index` is neither 0 nor the lock's fencing
-    number.
+    With `is_forced` the lock is freed at once. Otherwise it can no longer be renewed, and is freed
+    when it expires. Refused if the variable is not locked, or if `lock_index` is neither 0 nor the
+    lock's fencing number.
     """
     lease = state.leases.get(command.key)
     if lease is None:
@@ -103,7 +104,7 @@ def decide_revoke_lock(
         return Refused(RefusalCode.CONFLICT, text)
     if command.is_forced:
         return _ended(state, lease, command.at_ns, index)
-    # The leader goes on counting from the last renewal, as the holder does.
+    # The lock's TTL still counts from the last renewal, for the leader as for the holder.
     events: list[Event] = [LeaseGranted(replace(lease, id_sha256=b""))]
     # Write the variable too, so that the history shows who revoked the lock.
     if known := state.variables.get(lease.key):

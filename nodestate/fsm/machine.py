@@ -78,8 +78,8 @@ from nodestate.model.versions import PERMITS_VERSION
 EVERYTHING: Final[WatchKey] = ()
 """The watch key of a restore: it wakes every waiter."""
 SLICED_EVENTS_MIN: Final = 64
-"""From this many events on, `decide_ahead` lets its caller pause. An entry with fewer is
-applied in a few milliseconds."""
+"""`decide_ahead` lets its caller pause if an entry has at least this many events. An entry with
+fewer events is applied in a few milliseconds."""
 DECIDED_BEFORE_RESTORE: Final = Refused(RefusalCode.CONFLICT, RESTORED_SINCE)
 """The refusal of a command whose `decided_index` is older than the last restore."""
 
@@ -109,9 +109,9 @@ def apply(
 ) -> Applied:
     """Apply one entry. This must not raise: every command has an outcome in every state.
 
-    A `request` that was applied before is not applied again: its first outcome comes back, or a
-    refusal if that may have been forgotten. `decided` is what `decide_ahead` returned for this
-    entry.
+    A `request` that was applied before is not applied again: the result has its first outcome, or a
+    refusal if that outcome may have been forgotten. `decided` is what `decide_ahead` returned for
+    this entry.
     """
     if state.restore is not None:
         restores.drop_if_late(state, index)
@@ -139,8 +139,8 @@ def decide_ahead(
     Return what to pass to `apply` as `decided`, or `None` if the command cannot be decided
     ahead. The result is valid only if no other entry is applied before this one.
     """
-    # Not during a restore: `apply` may drop a late restore before it decides, and some rules
-    # depend on whether a restore is under way.
+    # Do not decide ahead during a restore: `apply` may drop a late restore before it decides, and
+    # some rules depend on whether a restore is under way.
     if type(command) not in DECIDE or state.is_restoring:
         return None
     decided = _decide(state, index, command)
@@ -157,10 +157,12 @@ def decide_ahead(
 def check(state: State, command: Command) -> Refused | None:
     """Return a refusal if the command must not enter the log, as some server may not know it yet.
 
-    The first piece of a snapshot that is too new is refused as well (`refuse_newer`), and so is a
-    decision from before a restore. The command is also decided as a dry run, whose result is
-    ignored: a command that its rule refuses gives `None` here. If the rule raises, it does so
-    here, and not in `apply`, where the exception would stop every server.
+    Also refused are the first piece of a snapshot that is too new (`refuse_newer`), and a command
+    whose `decided_index` is older than the last restore.
+
+    The command is also decided in a dry run, whose result is ignored: if its rule refuses the
+    command, this function still returns `None`. The dry run makes a faulty rule raise here and not
+    in `apply`, where the exception would stop every server.
     """
     refused = settings.refuse_unknown(state, command)
     if refused is not None:
@@ -217,8 +219,8 @@ def _decide_registrations(
 ) -> Iterator[tuple[Registration, list[Event] | Refused]]:
     """Yield each registration with its events or its refusal.
 
-    Each is decided only when the caller asks for it, so that it sees the registrations that the
-    caller has written before.
+    A registration is decided only when the caller asks for the next item, so that the decision sees
+    the earlier registrations, which the caller has written by then.
     """
     entry = AppliedEntry(index, command.at_ns, command.seed)
     for registration in command.registrations:

@@ -96,8 +96,9 @@ def _jobs_in(state: State, namespace: Namespace) -> Iterator[Job]:
 def has_namespace(state: State, job: Job) -> bool:
     """Say whether a job's namespace exists, whatever the job's status.
 
-    The default namespace always counts as existing, and before `NAMESPACES_VERSION` every one
-    does. A stored job can lack its namespace, because dead jobs stay when it is deleted.
+    The default namespace always counts as existing; before `NAMESPACES_VERSION`, every namespace
+    does. A stored job can lack its namespace, because dead jobs stay when their namespace is
+    deleted.
     """
     is_implicit = (
         job.namespace == DEFAULT_NAMESPACE or state.version < NAMESPACES_VERSION

@@ -1,4 +1,7 @@
-"""`node meta apply` for a node without a real agent: external, simulated, or a script's."""
+"""Applies `node meta apply` to a node that has no real agent to keep its metadata.
+
+Such a node is external, simulated, or registered by a script.
+"""
 
 from typing import Final
 
@@ -25,8 +28,8 @@ def decide_apply_meta(
 ) -> list[Event] | Refused:
     """Merge keys into the node's metadata. The node is written only if a value changes.
 
-    A key that is set outlasts registrations, even if the node had that value already. A key that
-    is removed is forgotten, so the next registration may bring it again.
+    A key that the command sets keeps its value through later registrations, even if the node had
+    that value already. A removal is not remembered, so the next registration may add the key again.
     """
     key = command.key
     node = state.node(key)

@@ -86,9 +86,9 @@ def decide_upsert_node_rule(
 ) -> list[Event] | Refused:
     """Create or replace a rule.
 
-    A suspended rule stays suspended, and a resumed one becomes active if it changes. Refused if
-    `cas_index` is given and is not the rule's `modify_index` (0 for a new rule), or if a new
-    rule would exceed `NODE_RULES_MAX`.
+    A suspended rule stays suspended. A rule with the standing `RESUMED` becomes `ACTIVE` if the
+    command changes it. Refused if `cas_index` is given and is not the rule's `modify_index` (0 for
+    a new rule), or if a new rule would exceed `NODE_RULES_MAX`.
     """
     known = state.node_rules.get(command.rule.name)
     if command.cas_index not in (None, known.modify_index if known else 0):
@@ -136,8 +136,9 @@ def decide_set_rule_standing(
 ) -> list[Event] | Refused:
     """Suspend or resume a rule.
 
-    Resuming a rule that is not suspended, or suspending one that is, changes nothing and is not
-    refused. Refused if the rule is unknown, or `cas_index` is not its `modify_index`.
+    Nothing changes, and nothing is refused, if the command resumes a rule that is not suspended, or
+    suspends a suspended rule. Refused if the rule is unknown, or `cas_index` is not its
+    `modify_index`.
     """
     rule = state.node_rules.get(command.name)
     if rule is None:
@@ -172,11 +173,12 @@ def decide_set_overall_budget(
 def decide_take_rule_step(
     state: State, command: TakeRuleStep, index: int
 ) -> list[Event] | Refused:
-    """Take a rule's step on a node, or refuse it if what the leader based it on has changed.
+    """Take a rule's step on a node; refuse it if the facts that the leader used have changed.
 
-    The leader based it on the rule, the status and `since` of the node's condition, and for a rule
-    with a filter on the node's computed class. Other changes of the node are ignored: a steady
-    stream of them would keep the step from ever being taken.
+    Those facts are the rule, and the status and `since` of the node's condition. If the rule has a
+    filter, they include the node's computed class; before `LATE_DECISIONS_VERSION` they always do.
+    Other changes of the node are ignored: a steady stream of changes would keep the step from ever
+    being taken.
 
     `CLOSE` is refused if the rule holds the node already, and the later steps if it does not. A
     suspended rule may only release and forget. `FORGET` removes the case of a node that the
@@ -330,8 +332,8 @@ def _dispatch(
     """Dispatch the rule's repair job for the node, and write the new job's id into the case.
 
     Refused if the rule has no repair job, or has dispatched it since it closed the node. If the
-    repair `awaits_drain`, also refused until that drain has begun and the node no longer
-    drains. A refusal of the dispatch itself is passed on.
+    repair has to follow a drain (`awaits_drain`), also refused until that drain has begun and
+    ended. A refusal of the dispatch itself is passed on.
     """
     is_drain_over = case.is_drained and not node.is_draining
     is_early = awaits_drain(state, rule, node, case) and not is_drain_over
@@ -344,10 +346,11 @@ def _dispatch(
 
 
 def awaits_drain(state: State, rule: NodeRule, node: Node, case: RuleCase) -> bool:
-    """Say whether the rule's repair comes only after a drain.
+    """Say whether the rule's repair job must wait until the node has been drained.
 
-    A dead node whose work has no room is not drained, so that it can take that work back. Its
-    repair cannot wait: the repair may be all that brings the node and its work back.
+    It must if the rule's action is `DRAIN`, with one exception. A dead node whose allocations find
+    no room elsewhere is not drained, so that it can take them back when it returns. The repair of
+    such a node cannot wait, because only the repair may bring the node and its work back.
     """
     is_dead_without_room = (
         state.version >= HARMLESS_RETURNS_VERSION

@@ -257,15 +257,15 @@ def refuse_registration(
 ) -> Refused | None:
     """Refuse a new node that the caller may not add, a wrong secret, or a forbidden node pool.
 
-    With `is_known`, a new node needs a join token. A pool is forbidden if the node's join token
-    allows only another one.
+    If the registration has `is_known`, the caller may add a new node only with a join token. A pool
+    is forbidden if the node's join token binds the node to another pool.
 
     A join token that is sent is not checked if the node exists and shows its own secret. So a
     retry or a restart neither uses the token again, nor fails because the token has expired.
     """
     known = state.node(registration.key)
     if known is not None and known.external:
-        # Whoever may add no node gets the same answer as for an unknown node.
+        # A caller that may not add nodes gets the same answer as for an unknown node.
         if registration.join_sha256:
             return refuse_join(state, registration, at_ns)
         return NOT_PERMITTED if registration.is_known else OTHER_KIND
@@ -296,7 +296,10 @@ def first_registered(sent: Node, entry: AppliedEntry) -> Node:
 
 
 def _with_why_closed(node: Node, entry: AppliedEntry) -> Node:
-    """Say in a node event why a new node of nodestate's own agent is ineligible, if it is."""
+    """Return the new node, with a node event that says why it has joined as ineligible.
+
+    The node is returned unchanged unless it is ineligible and runs nodestate's own agent.
+    """
     if node.scheduling_eligibility != INELIGIBLE or not node.has_own_agent:
         return node
     why = {"reason": JOINED_CLOSED}
@@ -329,7 +332,7 @@ def _registered_again(known: Node, sent: Node, entry: AppliedEntry) -> Node:
 
 
 def _after_silence(state: State, known: Node, node: Node, entry: AppliedEntry) -> Node:
-    """Return `node`, the new record, without the marks of silence that its new status outdates.
+    """Return `node`, the new record, with `doubted_until` and `unreachable` fitted to its status.
 
     If the new status is down or disconnected, an earlier `doubted_until` is cleared, so that
     the node's work is no longer waited for. If the old record `known` was silent and the node
@@ -482,10 +485,13 @@ def decide_miss_heartbeats(
 ) -> list[Event]:
     """Mark nodes down or disconnected; skip those that are purged or silent already.
 
-    `doubt_ns` is set if the leader suspects the network, and not the nodes.
-    The nodes then get `doubted_until`, and their work is waited for until that time. A node that
-    `is_retired` by now is not waited for. With `keeps_work`, the nodes may take their work back
-    even after it is lost (`fsm.returns`).
+    If `seen_index` is set, a node that was written after that index is skipped too.
+
+    `doubt_ns` is set if the leader blames the network, and not the nodes. The nodes then get
+    `doubted_until`, and their allocations are not declared lost before that time. From
+    `LATE_DECISIONS_VERSION` on, a closed node on which nothing runs (`is_retired`) does not get the
+    field. With `keeps_work`, a node that returns may take back even its lost allocations
+    (`fsm.returns`).
     """
     entry = AppliedEntry(index, command.at_ns, command.seed)
     is_doubted = command.doubt_ns > 0 and state.version >= LIVENESS_VERSION
@@ -533,10 +539,10 @@ def _decide_missed(
 
 
 def _last_returned(state: State, cut: set[NodeKey]) -> NodeKey | None:
-    """Return the node that was last heard again since the nodes in `cut` became unreachable.
+    """Return the latest node to be heard again after the nodes in `cut` became unreachable.
 
-    Such a node was cut off with them, but came back before its heartbeat TTL ran out. `None` if
-    there is no such node.
+    Such a node was cut off with them, but came back before its heartbeat TTL ran out. Return `None`
+    if there is no such node.
     """
     # `verdict_ns` is when a node last became unreachable, or was heard again.
     suspected_ns = (

@@ -1,4 +1,8 @@
-"""The causes of an outage, the node events that begin or end one, and why a node is closed."""
+"""What a node's events say about its outages, and about why it is ineligible.
+
+An outage has one of two causes: the node was reported down, or its TTL ran out. The constants name
+the causes, and the node events that begin and end an outage.
+"""
 
 from typing import Final
 
@@ -19,15 +23,17 @@ RETURN_EVENTS: Final = frozenset({REPORTED_READY, BACK_BY_HEARTBEAT, REREGISTERE
 
 
 def why_closed(node: Node, events: tuple[NodeEvent, ...], earlier: str = "") -> str:
-    """Return the reason with which an ineligible node without holds was closed or drained.
+    """Return the reason that was given when a node without holds was made ineligible or drained.
 
-    `events` are the node's latest, and `earlier` is the reason that held before them.
+    `events` are the node's latest events, oldest first. `earlier` is the reason that applied before
+    those events; it is returned if none of them closed the node.
     """
     for event in reversed(events):
         if event.message == MARKED_INELIGIBLE:
             return (event.details or {}).get("reason", "")
         if event.message in {drains.STARTED, drains.CHANGED} and node.last_drain:
-            # Any event between `earlier` and the drain may have opened the node.
+            # Use `earlier` only if the drain is the first event: any event before the drain may
+            # have made the node eligible.
             kept = earlier if event is events[0] else ""
             return (node.last_drain.meta or {}).get("message") or kept
     return earlier

@@ -33,7 +33,7 @@ from nodestate.model.node import (
 from nodestate.model.text import NO_TIME, Timestamp
 
 PARTS_MAX: Final = 1 << 14
-"""With more parts than this, the dictionary is reset before the next piece."""
+"""If the dictionary has more parts than this, it is reset before the next piece."""
 
 _Ref = Annotated[int, msgspec.Meta(ge=0)]
 """The number of a part. The parts of each kind count from 1 as they are written; 0 is `None`."""
@@ -42,7 +42,8 @@ _Ref = Annotated[int, msgspec.Meta(ge=0)]
 class _Parts(msgspec.Struct, array_like=True, gc=False):
     """The shared parts that are new in a piece, by kind.
 
-    A frame is a node in which the fields that `_Packed` has are reset to their defaults.
+    A frame is the rest of a node: a `Node` in which every field that `_Packed` stores is reset to
+    its default.
     """
 
     frames: list[Node]
@@ -58,9 +59,9 @@ class _Parts(msgspec.Struct, array_like=True, gc=False):
 class _Packed(msgspec.Struct, array_like=True, gc=False):
     """A node in a snapshot: the values that only it has, and the numbers of its shared parts.
 
-    `unique` has the attributes that begin with `unique.`, `driver_times` the drivers' update
-    times in the order of their names, and `networks` the networks of `node_resources`. Each of
-    `events` is the number of its part, its time and its index.
+    `unique` has the attributes that begin with `unique.`. `driver_times` has the drivers' update
+    times, in the order of the drivers' names. `networks` has the networks of `node_resources`. Each
+    item of `events` is a node event's part number, time and index.
     """
 
     key: NodeKey
@@ -87,7 +88,8 @@ class _Packed(msgspec.Struct, array_like=True, gc=False):
     node_resources: _Ref
     reserved_resources: _Ref
     address: str | msgspec.UnsetType = msgspec.UNSET
-    """Written only for an external node, so the bytes of other nodes are as in each release."""
+    """Written only for an external node, so other nodes encode to the same bytes in every
+    release."""
 
 
 class _NodesPiece(msgspec.Struct, array_like=True, gc=False):

@@ -4,8 +4,9 @@ A plan may have been made from an old state, so it is checked again here. The pl
 stops, placements, in-place updates and annotations. If a node cannot take all the parts that
 concern it, all of those parts are dropped, and the scheduler plans them again.
 
-No part is dropped merely because its node was written, or a busy node would get no work. The
-outcome is one that the node's change could have had just before the plan, or just after it.
+No part is dropped merely because its node was written since the plan was made: a node that is
+written often would then get no work. The check ensures a result that could also have come about if
+the node had changed just before the plan, or just after it.
 """
 
 from collections import defaultdict
@@ -158,10 +159,10 @@ def _is_outdated(state: State, command: ApplyPlan, index: int) -> bool:
 
 
 def _overtaken_by_returns(state: State, plan: Plan) -> list[str]:
-    """Return the ids of the parts that give up work whose node has returned since the plan.
+    """Return the ids of the parts that give up an allocation whose node has returned since.
 
-    Those are the stops that mark such work as lost, and the placements that replace it without
-    stopping it otherwise.
+    Such a part is a stop that marks the allocation as lost, or a placement that replaces the
+    allocation while the plan has no other kind of stop for it.
     """
     if not state.silences:
         return []
@@ -174,8 +175,9 @@ def _overtaken_by_returns(state: State, plan: Plan) -> list[str]:
         runs_on = not (one.is_client_terminal or one.is_migrating)
         if id_ in stops:
             return runs_on and stops[id_].is_lost
-        # Without a stop, the plan has seen the allocation as lost or unknown. If it has ended
-        # or was marked since, the replacement would repeat finished work, or start beside it.
+        # The plan has no stop for the allocation, so the planner saw it as lost or unknown. If the
+        # allocation has ended or was marked since, the replacement would repeat finished work, or
+        # run beside the allocation.
         was_unknown = bool(one.alloc_states)
         return was_unknown and (runs_on or one.modify_index > plan.snapshot_index)
 
@@ -270,7 +272,7 @@ class _Check:
         return not stored.is_server_terminal
 
     def _is_to_update(self, update: InPlaceUpdate) -> bool:
-        """Say whether the allocation is still on its node, and live or successfully done.
+        """Say whether the allocation is still on its node, and is live or completed batch work.
 
         Batch work that has finished since the plan gets the new version too. With the old
         version, the job's next evaluation would run that work again.
@@ -297,8 +299,9 @@ class _Check:
         """Say whether the placement's id is unused, and its predecessor is not replaced already.
 
         `known` has the ids of the plan's earlier placements and of their predecessors. A
-        predecessor that the placement runs `beside` may have a replacement already. One that is
-        gone is no obstacle, unless the placement is to take its job version (`keeps_version`).
+        predecessor that the placement runs `beside` is allowed to have a replacement. A predecessor
+        that is gone makes the answer false only if the placement is to take the predecessor's job
+        version (`keeps_version`).
         """
         if placement.id in self._state.allocations or placement.id in known:
             return False
@@ -361,10 +364,12 @@ class _Check:
 
     @cached_property
     def _successions(self) -> list[tuple[str, str]]:
-        """Return the id of each needed stop, paired with the id of each of its successors.
+        """Return pairs of ids: a stop that is still needed, and a placement that succeeds it.
 
-        A successor names the stopped allocation, or is the same instance of the job. A system job
-        has the same name on each node, where the stop and the placement are dropped together.
+        A placement is a successor if its `previous_allocation` is the stopped allocation, or if it
+        has the same name. Names are not compared for a job that runs on every node, because its
+        allocations have the same name on each node. There the stop and the placement are on one
+        node, and so are dropped together.
         """
         by_predecessor: defaultdict[str, list[str]] = defaultdict(list)
         by_name: defaultdict[str, list[str]] = defaultdict(list)
@@ -394,9 +399,9 @@ class _Check:
     def _shortcoming(self, key: NodeKey, parts: list[Part]) -> str:
         """Return why the node cannot take its parts, `""` if it can.
 
-        Stops and annotations alone are always taken, even if the node is gone. Only a placement
-        needs a node that is ready, eligible, not draining and not suspected. To a plan, an
-        external node is no node.
+        If the parts are only stops and annotations, they are always taken, even if the node is
+        gone. Only a placement needs a node that is ready, eligible, not draining and not suspected.
+        An external node counts as missing.
         """
         node = self._state.ordinary_nodes.get(key)
         kinds = set(map(type, parts))
@@ -430,14 +435,19 @@ class _Check:
     def _misfit(self, key: NodeKey, node: Node, parts: list[Part]) -> str:
         """Return why a node that was written since the plan must not get its placements, or `""`.
 
-        These are the changes that would have kept a placement away before the plan, and would
-        have moved it, or could not have come, after the plan. Other changes, such as one of a
-        constraint's attribute, leave an allocation where it is, so they need no check.
+        Three things are checked: the node has left the datacenters or pool of a job that runs on
+        every node; it has just returned without the address of a port; or it has just returned and
+        is withheld from replacements. Before the plan, such a change would have prevented the
+        placement. After the plan, it would have moved the allocation, or could not have happened.
+
+        Other changes, such as a new value of an attribute that a constraint reads, leave a placed
+        allocation where it is, so they need no check.
         """
         assert self.job is not None, "without its job a placement is dropped"
         if self.job.type.runs_on_every_node and not self.job.is_for(node):
             return NOT_TARGETED
-        # Only a return moves work off an address that is gone; a mere registration does not.
+        # Allocations are moved off an address that is gone only when their node returns from
+        # silence, and not when it merely registers again.
         has_returned = self._returned.has_just_returned(key, node)
         for part in parts:
             if not isinstance(part, Placement):
@@ -712,11 +722,11 @@ class _PlanEvents:
         self._link_back(placement)
 
     def _link_back(self, placement: Placement) -> None:
-        """Point `next_allocation` of the allocations that the placement replaces at it.
+        """Set `next_allocation` to the placement's id in the allocations that it replaces.
 
-        Those are the one that it runs `beside`, and its predecessor unless that has reconnected.
-        Their `alloc_modify_index` stays, so that their agents do not fetch them again, unless an
-        agent has yet to learn of the stop (`is_kept_for_node`).
+        Those are the allocation that the placement runs `beside`, and its predecessor unless the
+        predecessor has reconnected. Their `alloc_modify_index` stays, so that their agents do not
+        fetch them again, unless an agent has yet to learn of the stop (`is_kept_for_node`).
         """
         for id_ in filter(None, (placement.previous_allocation, placement.beside)):
             previous = self._changed.get(id_) or self._state.allocations.get(id_)

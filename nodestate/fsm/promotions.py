@@ -43,9 +43,10 @@ class _Block(msgspec.Struct):
 def promoted(state: State, canaries: list[Allocation]) -> Iterator[ServiceInstance]:
     """Yield the canaries' service instances that carry `canary_tags`, with their new tags.
 
-    The new tags are the `tags` of the matching `service` block. If those contain `${…}`, or
-    several blocks with different `tags` match, they are copied from the same block's instance
-    in an allocation that is no canary. If there is no such instance, the present tags stay.
+    The new tags are the `tags` of the matching `service` block. If those contain `${…}`, or several
+    blocks with different `tags` match, the tags are instead copied from the instance that the same
+    block has in an allocation that is not a canary. If there is no such instance, the present tags
+    stay.
     """
     keys = sorted({one.job_key for one in canaries})
     ids = (id_ for key in keys for id_ in sorted(state.services_by_job.group(key)))

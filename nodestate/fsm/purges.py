@@ -18,12 +18,12 @@ from nodestate.model.versions import LIVE_BUDGETS_VERSION
 def decide_purge(
     state: State, command: PurgeNodes, index: int
 ) -> list[Event] | Refused:
-    """Remove all of the nodes, or none if any is unknown, has changed, or is kept by holds.
+    """Remove all of the nodes, or none if any is unknown, has changed, or has a hold against it.
 
-    Their allocations stay in the state, their jobs get evaluations, and the repair jobs that
-    node rules dispatched for them are stopped. Every hold keeps a node, except `AGENT`,
-    `ELIGIBILITY` and `SHUTDOWN` (`is_pinned`). A node that is down can be purged if only node
-    rules hold it.
+    Their allocations stay in the state, their jobs get evaluations, and the repair jobs that node
+    rules dispatched for them are stopped. Any hold prevents the purge, unless its owner is `AGENT`,
+    `ELIGIBILITY` or `SHUTDOWN` (`is_pinned`). A node that is down can be purged if only node rules
+    hold it.
     """
     entry = AppliedEntry(index, command.at_ns, command.seed)
     decided: list[Event] = []

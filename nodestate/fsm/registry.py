@@ -11,13 +11,14 @@ from nodestate.model.outcome import Accepted, Refused
 
 
 class Decision(msgspec.Struct, frozen=True, gc=False):
-    """What a `decide_*` function returns if a plain list of events does not say enough."""
+    """The result of a `decide_*` function that needs to return more than a list of events."""
 
     events: Sequence[Event]
     told: Accepted = Accepted()
     """The fields of the outcome that are special to the command; `machine` fills in the others."""
     is_silent: bool = False
-    """The events are written, but no index moves, and no watcher or history is told."""
+    """If true, the events are written, but no table's index is raised, no blocking read is woken,
+    and the history is not told."""
 
 
 C = TypeVar("C")

@@ -37,8 +37,8 @@ def repair_jobs(state: State, case: RuleCase) -> list[Job]:
 def is_repair_placed(state: State, case: RuleCase) -> bool:
     """Say whether the case's repair job has an allocation that runs, or may start at any moment.
 
-    Any allocation counts that is not `is_off_its_node`, even one that was told to stop. The
-    answer is `False` for a job that was dispatched but has no allocation yet.
+    An allocation counts until it passes `is_off_its_node`, even if it was told to stop. The answer
+    is `False` for a job that was dispatched but has no allocation yet.
     """
     return not all(
         is_off_its_node(state, one)

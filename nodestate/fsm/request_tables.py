@@ -1,4 +1,4 @@
-"""The tables that deduplicate requests (see `requests`), and what is special about each."""
+"""The classes of the tables with which `requests` deduplicates requests."""
 
 from collections.abc import Iterator
 from typing import Any, ClassVar
@@ -14,7 +14,7 @@ from nodestate.model.outcome import KeptKey, KeyId, Remembered, Session, Session
 class SessionTable(Table[SessionId, Session]):
     """The servers' sessions. Every entry changes a session in place, without calling `on_change`.
 
-    Snapshots have a session's outcomes in `OutcomeTable` instead, since there may be many.
+    A snapshot stores the sessions' outcomes separately, in `OutcomeTable`, since there may be many.
     """
 
     @property

@@ -5,8 +5,8 @@ as long as the server may retry them. A request's floor is the lowest sequence n
 server still waits for. Outcomes below it are forgotten, and a proposal whose outcome may have
 been forgotten is refused as stale.
 
-The table `idempotency_keys` has callers' keys until `KEYS_MAX` newer ones have come, or the
-leader expires them (`KeyExpiry`).
+The table `idempotency_keys` keeps a caller's key until the newer keys weigh `KEYS_MAX` in all, or
+the leader expires the key (`KeyExpiry`).
 """
 
 from typing import Final
@@ -35,14 +35,15 @@ from nodestate.model.settings import StateVersion
 from nodestate.model.versions import DEPLOYMENTS_VERSION
 
 OUTCOMES_MAX: Final = 100_000
-"""Outcomes kept per session. A proposer never runs further ahead of its oldest open
-proposal, so no awaited outcome is dropped."""
+"""How many outcomes a session keeps. A proposer is never more than this many proposals ahead of its
+oldest open one, so no outcome that it waits for is dropped."""
 SESSIONS_MAX: Final = 64
 SESSION_ENTRIES_MIN: Final = 100_000
 """A session used within this many entries is kept, even beyond `SESSIONS_MAX`. That is
 longer than any proposer waits."""
 KEYS_MAX: Final = 50_000
-"""The total weight of kept keys: 1 each, plus 1 per registration and evaluation."""
+"""The limit on the total weight of the stored idempotency keys. A key weighs 1, plus 1 for each
+registration and evaluation in its outcome."""
 KEY_AGE_NS: Final = 24 * 3600 * 1_000_000_000
 
 _STALE: Final = Refused(RefusalCode.STALE_REQUEST, STALE_REQUEST)
@@ -145,9 +146,9 @@ def decide_key(state: State, key: IdempotencyKey, command: Command) -> Outcome |
 def uses_up_key(command: Command, outcome: Outcome) -> bool:
     """Say whether the outcome is to be stored under the request's idempotency key.
 
-    It is not if an agent's command was refused entirely: agents' endpoints need no token, so
-    anybody could otherwise push out others' keys. Nor is it if a write was refused for a
-    retired root key, because the server then repeats that write.
+    The outcome is not stored if an agent's command was refused entirely: agents' endpoints need no
+    token, so anybody could otherwise push out other callers' keys. Nor is it stored if a write was
+    refused for a retired root key, because the server then repeats that write.
     """
     if not command.is_of_agent:
         return not (isinstance(outcome, Refused) and outcome.reason == KEY_NOT_ACTIVE)
@@ -195,7 +196,7 @@ def _is_expired(state: State, kept: KeptKey, at_ns: int) -> bool:
     """Say whether a key has expired: by the leader's mark, or in old state versions by its age."""
     version = state.settings.get(StateVersion.kind)
     if isinstance(version, StateVersion) and version.number >= DEPLOYMENTS_VERSION:
-        # Not by `at_ns`: one server whose clock is a day ahead would expire every key.
+        # Do not compare `at_ns`: one server whose clock is a day ahead would expire every key.
         return kept.index <= (version.expired_keys_index or 0)
     return at_ns - kept.at_ns > KEY_AGE_NS
 

@@ -46,7 +46,7 @@ from nodestate.model.versions import (
 )
 
 RESTORE_ENTRIES_MAX: Final = 200_000
-"""After so many entries a restore that is not finished is dropped."""
+"""A restore is dropped if it has not finished within this many log entries."""
 RESTORE_BYTES_MAX: Final = 4 << 30
 RESTORE_ID_LENGTH_MAX: Final = 64
 
@@ -58,7 +58,7 @@ _UNKNOWN: Final = Refused(RefusalCode.NOT_FOUND, UNKNOWN)
 
 
 class StagedRestore:
-    """The pieces received so far; changed in place, and only by entries."""
+    """A restore in progress, with the pieces received so far. Only entries change it, in place."""
 
     def __init__(self, state: State, command: BeginRestore, index: int) -> None:
         self.restore_id = command.restore_id
@@ -241,10 +241,10 @@ def _finish(state: State, command: FinishRestore, index: int) -> None:
 def _note_early_jobs(restored: State, saved: StateVersion) -> None:
     """Record in `early_jobs` which restored jobs were stored by release 0.3.0 or earlier.
 
-    Normally a job's indexes are compared with `later_fields_index` to tell that. But the
-    restore has capped `later_fields_index`, and not the jobs' indexes, which are keys. In a
-    cluster with a shorter log, every restored job would thus look newer than state version 7.
-    So the comparison is made here, with the uncapped indexes in `saved`.
+    Normally such a job is recognised by indexes below `later_fields_index`. But the restore has
+    capped `later_fields_index`, and has not capped the jobs' indexes, because they are part of
+    keys. In a cluster with a shorter log, every restored job would thus look newer than state
+    version 7. So the comparison is made here, with the uncapped indexes in `saved`.
 
     The state has the snapshot's version until the leader raises it again. Snapshots keep
     `early_jobs` meanwhile, because `layout_of` leaves out only newer fields that have their
@@ -279,10 +279,12 @@ def _note_early_jobs(restored: State, saved: StateVersion) -> None:
 
 
 def _keep_cases_newer(restored: State, loader: StateLoader, index: int) -> None:
-    """Give `index` to each capped case that is newer than its node rule and the rule's repair job.
+    """Keep a restored rule case newer than its node rule and repair job, if it was so when saved.
 
-    Only such a case gets its repair after the node has recovered. The cap may have given all three
-    the same index, and neither a rule nor a case has a time that could tell their order.
+    After its node has recovered, a case gets its repair only if it is newer than both. But capping
+    the indexes may have given all three the same index, and neither a rule nor a case has a time
+    that could show their order. So each such case whose index was capped gets `index` as its
+    `modify_index`.
     """
     for key, case in list(restored.rule_cases.items()):
         rule = restored.node_rules[case.rule]
@@ -290,7 +292,8 @@ def _keep_cases_newer(restored: State, loader: StateLoader, index: int) -> None:
         if rule.dispatch is None or saved_index == case.modify_index:
             continue
         job_key = JobKey((rule.dispatch.namespace, rule.dispatch.job_id))
-        # Not the job's `job_modify_index`: after an earlier restore, that is of a third log.
+        # Do not use the job's `job_modify_index`: after an earlier restore, that index belongs to
+        # yet another cluster's log.
         job_index = loader.saved_submit_indexes.get(job_key, 0)
         rule_index = loader.saved_indexes[State.node_rules.name, rule.name]
         if saved_index > max(rule_index, job_index):

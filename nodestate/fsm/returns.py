@@ -1,10 +1,10 @@
-"""A node that returns takes back the work that was not replaced.
+"""Lets a node that returns take back its lost allocations that were not replaced.
 
 When a node misses its heartbeats, a `Silence` records its live allocations. The scheduler then
-marks them lost, and replaces those for which it finds room. The other ones probably still run,
-and stopping them would gain nothing. So the entry in which the node returns makes them
-`unknown` and wanted again, and the agent's next report says how they really are. From there on
-they are like any allocation that has outlasted a disconnect.
+marks them lost, and replaces those for which it finds room. The others probably still run, and
+stopping them would gain nothing. So the entry in which the node returns sets their client status to
+`unknown` and their desired status to `run`, and the agent's next report gives their true status.
+From there on they are like any allocation that has outlasted a disconnect.
 
 This is the only way in which an allocation that was told to stop is wanted again. Until then its
 agent is not told of the stop (`as_told_to_agent`).
@@ -73,10 +73,11 @@ def decide_give_up_work(state: State, key: NodeKey) -> list[Event]:
 def decide_take_back(
     state: State, key: NodeKey, node: Node, entry: AppliedEntry
 ) -> list[Event]:
-    """Return what follows when a node stops being down or disconnected.
+    """Return the events that follow when a node stops being down or disconnected.
 
-    The node takes back its `work_to_take_back`. If it was in doubt, the progress deadlines of
-    its jobs begin again. `node` is the new record: `state` still has the node as silent.
+    The node takes back the allocations that `work_to_take_back` returns. If the node was in doubt,
+    the progress deadlines of its jobs are restarted. `node` is the new record: `state` still has
+    the node as silent.
     """
     if state.version < RETURNS_VERSION:
         return []
@@ -91,8 +92,8 @@ def decide_take_back(
     for one in _remembered_work(state, key):
         if one.client_status != LOST:
             continue
-        # The agent has to fetch the allocation again also if the loss stands: the agent may
-        # have read it while it was still kept for the node.
+        # The agent has to fetch the allocation again even if it stays lost: the agent may have read
+        # it earlier, while `as_told_to_agent` still hid the stop.
         written = replace(one, modify_index=index, alloc_modify_index=index)
         if one.id in taken_ids:
             written = replace(_wanted_again(written), modify_time=entry.at_ns)
@@ -110,11 +111,13 @@ def _remembered_work(state: State, key: NodeKey) -> list[Allocation]:
 
 
 def work_to_take_back(state: State, key: NodeKey, node: Node) -> list[Allocation]:
-    """Return the lost allocations that a silent node takes back if it returns now, as `node`.
+    """Return the lost allocations that a silent node would take back if it returned now.
 
-    Of those that are kept for the node, two kinds would do harm. One with a port on an address
-    that is gone could only fail. And one more than its service lacks would have the scheduler
-    stop a healthy instance as surplus, before the returned instance has started.
+    `node` is the record that the node would have after its return. The result has the allocations
+    that pass `is_kept_for_node`. From `HARMLESS_RETURNS_VERSION` on, two harmful kinds are left
+    out. An allocation with a port on an address that is gone could only fail. An allocation beyond
+    its service's count would make the scheduler stop a healthy instance as surplus, before the
+    returned instance has started.
     """
     kept = [x for x in _remembered_work(state, key) if is_kept_for_node(state, x)]
     if state.version < HARMLESS_RETURNS_VERSION:
@@ -134,7 +137,7 @@ def work_to_take_back(state: State, key: NodeKey, node: Node) -> list[Allocation
 
 
 def _is_interchangeable(state: State, one: Allocation) -> bool:
-    """Say whether any other instance of its group may stand for the allocation."""
+    """Say whether any other instance of the same group can take the allocation's place."""
     return (
         state.version >= HARMLESS_RETURNS_VERSION
         and one.job_type is JobType.SERVICE
@@ -173,7 +176,10 @@ def _count_in(job: Job, one: Allocation) -> int:
 
 
 def has_port_elsewhere(resources: AllocatedResources, node: Node) -> bool:
-    """Say whether the node lists its addresses, and one of the ports is on none of them."""
+    """Say whether a port in `resources` is on an address that the node does not have.
+
+    The answer is false if the node lists no addresses at all.
+    """
     offered = {
         address.address
         for interface in node.node_networks
@@ -217,14 +223,18 @@ def _wanted_again(lost: Allocation) -> Allocation:
 def as_told_to_agent(state: State, one: Allocation) -> Allocation:
     """Return the allocation as its own agent is to see it: without a stop that may be undone.
 
-    After a cut, an agent's blocking query is often answered before its heartbeat. The agent
-    would kill the tasks a moment before the node takes them back.
+    After a network cut, an agent's blocking query is often answered before its heartbeat. If the
+    agent saw the stop, it would kill the tasks a moment before the node takes them back.
     """
     return _wanted_again(one) if is_kept_for_node(state, one) else one
 
 
 def is_kept_for_node(state: State, one: Allocation) -> bool:
-    """Say whether the allocation is lost, and was neither replaced nor called off."""
+    """Say whether the allocation is lost, and its silent node may still take it back.
+
+    The allocation must have been lost because its node went down. It must not have been replaced
+    since, nor its work called off (`_is_left_as_it_was`).
+    """
     return (
         one.client_status == LOST
         and one.was_stopped_for(StopReason.NODE_DOWN)
@@ -236,9 +246,10 @@ def is_kept_for_node(state: State, one: Allocation) -> bool:
 def _is_left_as_it_was(state: State, one: Allocation) -> bool:
     """Say whether the allocation's node is silent, and nobody has called its work off since.
 
-    The work is called off if the node was given up or drained, if the allocation was stopped, or
-    if its job was purged, stopped or changed. A job that was only scaled counts as unchanged, as
-    long as every new count includes the allocation's number, or for a service is above 0.
+    The work is called off if the node was given up or drained, if the allocation was stopped, or if
+    its job was purged, stopped or changed. A job that was only scaled counts as unchanged, as long
+    as each later count is above the allocation's instance number. For an allocation that passes
+    `_is_interchangeable`, any count above 0 is enough.
     """
     silence = state.silences.get(one.node_key)
     if silence is None or one.id not in silence.job_versions or one.is_migrating:
@@ -264,7 +275,8 @@ def _is_left_as_it_was(state: State, one: Allocation) -> bool:
     count_min = 1 if _is_interchangeable(state, one) else one.index + 1
     if any(_count_in(later, one) < count_min for later in later_jobs):
         return False
-    # In a deployment the two may differ. Scaling repeats the job's version, a revert the other.
+    # During a deployment, the job's version at the start of the silence may differ from the
+    # allocation's version. Scaling repeats the first, and a revert repeats the second.
     known_jobs = [
         kept for kept in versions if kept.version in (version_then, one.job_version)
     ]
@@ -275,7 +287,7 @@ def _is_left_as_it_was(state: State, one: Allocation) -> bool:
 
 
 def wants_same_tasks(later: Job, earlier: Job, one: Allocation) -> bool:
-    """Say whether two versions of the allocation's job differ for it at most in the count."""
+    """Say whether two job versions would run the allocation's group alike, apart from its count."""
     group = later.group(one.task_group)
     earlier_group = earlier.group(one.task_group)
     if later.stop or group is None or earlier_group is None:
@@ -300,8 +312,12 @@ def _is_replaced(state: State, lost: Allocation) -> bool:
 
 
 def _has_promoted_successor(state: State, lost: Allocation) -> bool:
-    """Say whether a canary was promoted for the allocation, which does not link the two."""
-    # Of its own version, a promoted canary takes the place only of another canary.
+    """Say whether a promoted canary has replaced the lost allocation.
+
+    No field links the two allocations, so they are matched by name.
+    """
+    # A promoted canary replaces an allocation of the same job version only if that allocation is a
+    # canary too.
     version_min = lost.job_version if is_canary(lost) else lost.job_version + 1
     for deployment in state.deployments_of(lost.job_key):
         group = deployment.task_groups.get(lost.task_group)
@@ -327,7 +343,11 @@ def _has_other_launch(state: State, lost: Allocation) -> bool:
 
 
 def is_on_returned_node(state: State, one: Allocation) -> bool:
-    """Say whether the allocation's node is back from a missed heartbeat, and keeps such work."""
+    """Say whether the allocation's node is back from a missed heartbeat.
+
+    The allocation must also pass `is_left_to_doubt`: a node does not take back the work of a group
+    that has disconnect settings of its own.
+    """
     silence = state.silences.get(one.node_key)
     return (
         silence is not None

@@ -1,7 +1,7 @@
-"""Questions about node rules that the state machine, the leader and reads must answer alike.
+"""Queries about node rules, shared so that the state machine, the leader and reads agree.
 
-A rule closes a node by placing a hold on it. A case (`RuleCase`) records what one rule has done
-to one node, and stays after the hold.
+A rule closes a node by placing a hold on it. A case (`RuleCase`) records what one rule has done to
+one node, and stays after the hold is released.
 """
 
 from collections import Counter
@@ -77,13 +77,12 @@ def ailment_of(rule: NodeRule, node: Node, case: RuleCase | None) -> Condition |
 
 
 def is_left_for_dead(rule: NodeRule, node: Node, case: RuleCase | None) -> bool:
-    """Say whether the rule must not close this node, because it is down or its work is awaited.
+    """Say whether the rule must not close this node, because the node is down or in doubt.
 
-    The answer is true if the node is down or disconnected and has `doubted_until`. It is also true
-    if the node is down and has the rule's condition, and the rule either has no repair job or has
-    closed the node since the condition's status last changed.
-
-    A hold on a node that is down would only use up the budget, but a repair job may revive it.
+    A node is in doubt if it is down or disconnected and has `doubted_until`; no rule closes such a
+    node. A node that is down and has the rule's condition is closed only for a repair: the rule
+    must have a repair job, and must not have closed the node since the condition's status last
+    changed. A hold alone would only use up the budget, but a repair job may revive the node.
     """
     # A drain would stop the work that may still be running on the node.
     if node.is_silent and node.doubted_until:
@@ -137,9 +136,9 @@ def census_of(state: State, create_index_max: int | None = None) -> Census:
 
 
 class Spending:
-    """Counts the nodes that a rule closes against its own budget and the budget over all rules.
+    """A tally of the nodes that a rule closes, checked against its budget and the overall budget.
 
-    It starts from the holds in the state, and never changes the state.
+    The tally starts from the holds in the state, and never changes the state.
     """
 
     def __init__(self, state: State, rule: NodeRule) -> None:

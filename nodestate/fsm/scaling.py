@@ -1,4 +1,4 @@
-"""Scaling policies, which follow the `scaling` blocks of jobs, and scaling events."""
+"""Scaling policies, which are derived from the `scaling` blocks of jobs, and scaling events."""
 
 from msgspec.structs import replace
 

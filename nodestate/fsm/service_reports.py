@@ -1,13 +1,14 @@
-"""Mends the service registry after an agent's report has overtaken an earlier one.
+"""Corrects the service registry when an agent's reports enter the log in the wrong order.
 
 An agent that gets no answer from a server sends its next report through another server. The first
-report may enter the log after that, and would stay for good, since agents report only changes.
+report may enter the log after the second, and would stay for good, since agents report only
+changes. Reports have no sequence numbers, so a late report looks like a new report that came
+through another server, or through a lagging server. Every report is therefore applied, and after
+one that may be late the agent is made to register its services again.
 
-Reports have no numbers, so a late report cannot be told from a new one that came through another
-server, or a lagging one. All are therefore applied, and the agent is made to say again what is true.
-
-Nomad's agent is left out. It registers its tasks' services side by side, so that its reports
-overlap, and it may never judge an allocation's health if it has to fetch the allocation again.
+Nomad's agent is never asked to do that. It registers its tasks' services concurrently, so its
+reports overlap. It may also never judge an allocation's health if it has to fetch the allocation
+again.
 """
 
 from nodestate.fsm.disconnects import decide_register_again
@@ -22,10 +23,12 @@ from nodestate.model.service import ServiceReport, allocation_id_in
 def with_report_noted(
     state: State, command: UpdateServices, changes: list[Event], index: int
 ) -> Decision:
-    """Return a report's `changes` of instances, and the events that guard against late reports.
+    """Return a report's `changes` of instances, plus the events that guard against late reports.
 
-    The agent repeats itself only if the report has changed an instance. A repetition that changes
-    nothing therefore ends the exchange, however much the agent's reports overlap.
+    The report is noted for each live allocation on the node that it concerns. The agent is asked to
+    register an allocation's services again only if the report may be late and has changed one of
+    the allocation's instances. So a repeated report that changes nothing ends the exchange, however
+    much the agent's reports overlap.
     """
     changed_ids = {
         x.instance.alloc_id for x in changes if isinstance(x, ServiceChanged)
@@ -48,11 +51,12 @@ def _named_ids(command: UpdateServices) -> set[str]:
 
 
 def _may_be_late(state: State, command: UpdateServices, one: Allocation) -> bool:
-    """Say whether the last report on the allocation may be newer than this one."""
+    """Say whether the report in `command` may be older than the allocation's last noted report."""
     last = state.service_reports.get(one.id)
     if last is None:
         return False
-    # A report that was delayed on its way to the server has a fresh `seen_index`.
+    # A report that was delayed on its way to the server has a fresh `seen_index`, so a change of
+    # server counts too.
     return command.seen_index < last.modify_index or command.server_id != last.server_id
 
 

@@ -1,9 +1,9 @@
 """The service registry: agents register instances, which never outlive their allocation.
 
-An instance is also removed when its node is down or purged. While the node is `disconnected`,
-the instance stays, since its allocation may still be serving, but is not healthy. It is not
-healthy either while the node is suspected, or is waited for in a doubt about the network,
-but readers may then keep using it (`as_served`).
+An instance is also removed when its node is down or purged. While the node is `disconnected`, the
+instance stays, since its allocation may still be serving, but it does not count as healthy. Nor
+does it while the node is suspected, or while the leader blames the network for the node's silence
+(a doubt); in these two cases readers may keep using the instance (`as_served`).
 
 A drain with `start_first` runs a copy beside the original allocation. The copy's instances are
 withheld, which means shown as pending, until the copy is healthy or the original is no longer
@@ -160,15 +160,16 @@ def _health(
     passing or `UNSET` becomes `PENDING`. Otherwise any reported status becomes `STOPPING` if the
     allocation is terminal.
 
-    Then the node counts. While `_may_serve_unheard`, what is still passing or `UNSET` becomes
-    `UNREACHABLE`. In every other case, a silent node gives `DISCONNECTED`.
+    Then look at the node. If it is suspected or in doubt (`_may_serve_unheard`), a health that is
+    still passing or `UNSET` becomes `UNREACHABLE`. In every other case, a silent node gives
+    `DISCONNECTED`.
     """
     health = instance.check_status
     if instance.withheld and health in (UNSET, PASSING):
         health = PENDING
     elif allocation.is_terminal and health:
-        # Nomad's agent reports no check status, and deregisters its instances itself. They do
-        # not become `stopping`, so that their readers wake only once, for the deregistration.
+        # Nomad's agent reports no check status, and deregisters its instances itself. Its instances
+        # do not become `stopping`, so that their readers wake only once, for the deregistration.
         health = STOPPING
     if health in (UNSET, PASSING) and _may_serve_unheard(state, node):
         return UNREACHABLE

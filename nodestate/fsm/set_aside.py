@@ -1,4 +1,4 @@
-"""Shows in the status description of a job or node why the leader has set it aside.
+"""Writes into a job's or node's status description why the leader has set the record aside.
 
 A service of the leader sets a record aside when working on it raises an exception.
 """
@@ -19,8 +19,8 @@ def decide_explain_status(
 ) -> list[Event]:
     """Write the command's reasons into the `status_description` of its job or node.
 
-    As little as possible is read of the record: it has made the leader's code raise, and an
-    exception here would stop every server.
+    This function reads as little of the record as possible. The record has already made the
+    leader's code raise an exception, and an exception here would stop every server.
     """
     job = None if command.job_key is None else state.job(command.job_key)
     if job is not None:

@@ -51,7 +51,7 @@ def refuse_unknown(state: State, command: Command) -> Refused | None:
 
 @decides(AskOfMember)
 def decide_ask_of_member(state: State, command: AskOfMember, index: int) -> list[Event]:
-    """Change nothing: the entry only shows the history who asked for a change of the members."""
+    """Change nothing: the entry only lets the history record who asked for a membership change."""
     del state, command, index
     return []
 

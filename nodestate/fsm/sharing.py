@@ -1,9 +1,9 @@
-"""Sharing the equal parts of allocations, which otherwise take three quarters of their memory.
+"""Saves memory by sharing the equal parts of allocations.
 
-Each allocation is decoded on its own, with its own copy of names, resources and scores. Here a
-record's parts are replaced, in place, by equal objects from caches of recent parts. No value
-changes, so it does not matter that the caches differ between servers. A shared part must never
-be changed afterwards.
+Each allocation is decoded on its own, with its own copy of names, resources and scores. Such copies
+would take three quarters of the allocations' memory. Here a record's parts are replaced, in place,
+by equal objects from caches of recent parts. No value changes, so it does not matter that the
+caches differ between servers. A shared part must never be changed afterwards.
 """
 
 from collections import deque
@@ -27,8 +27,8 @@ PART_BYTES_MAX: Final = 1 << 10
 """A part with a longer encoding is not cached, which bounds the memory that the cache holds."""
 
 _atoms: Final[dict[Any, Any]] = {}
-# These two are keyed by a part's encoding. Unlike `==`, it tells 0.0 from -0.0 and 1 from 1.0,
-# as a digest does.
+# `_parts` and `_scores` are keyed by a part's encoding. Unlike `==`, the encoding tells 0.0 from
+# -0.0 and 1 from 1.0, as a digest does.
 _parts: Final[dict[bytes, Any]] = {}
 _scores: Final[dict[bytes, NodeScore]] = {}
 _last_scores: Final[dict[str, NodeScore]] = {}

@@ -1,8 +1,8 @@
 """A node that shuts itself down: which allocations stay on it, and wait for its return.
 
 The wait is stored in the node's `SHUTDOWN` hold, whose end time is set when the node goes down.
-Until the hold ends, no allocation is lost, and a stateless one moves only if it finds room. A
-drain by anybody else also ends the wait (`with_holds`).
+Until the hold ends, no allocation is lost, and a stateless allocation moves only if another node
+has room. The wait also ends if another owner's hold drains the node (`with_holds`).
 """
 
 from typing import Protocol
@@ -38,8 +38,9 @@ class WorkView(Protocol):
 def keeps_work_through_shutdown(node: Node | None) -> bool:
     """Say whether the node is shutting down or has shut down, and keeps its work.
 
-    That needs a `SHUTDOWN` hold with a wait. The answer is `False` if the hold was placed when
-    the node was silent already. No clock is read: the wait lasts as long as the hold has it.
+    The node must have a `SHUTDOWN` hold whose `wait` is set. The answer is `False` if the hold was
+    placed when the node was silent already. No clock is read: the answer stays `True` until the
+    hold is removed or loses its `wait`.
     """
     if node is None:
         return False

@@ -31,10 +31,10 @@ from nodestate.model.versions import (
 
 PIECES_VERSION: Final = 1
 RECORDS_PER_PIECE: Final = 64
-"""Few enough that a piece takes 3 ms at most, to write or to read."""
+"""The most records in a piece: few enough that writing or reading one takes 3 ms at most."""
 
 PIECE_BYTES: Final = 1 << 20
-"""A piece is closed at this size; a single record may be that large."""
+"""A piece takes no further record once it has this many bytes. One record may be that large."""
 
 NEWER: Final = "it was written by a newer version of nodestate"
 
@@ -42,9 +42,10 @@ NEWER: Final = "it was written by a newer version of nodestate"
 class _Head(msgspec.Struct, frozen=True, kw_only=True):
     """The first piece of a snapshot.
 
-    `version` is the format of the pieces, and `indexes` has the tables' indexes. `counts` has
-    the number of records by table, and `fields` the number of fields by class of record: fields
-    are only ever added. `state_version` is there from state version 5 on.
+    `version` is the format of the pieces, and `indexes` has the tables' indexes. `counts` has the
+    number of records in each table. `fields` has the number of fields in each class of record; a
+    number is enough, because fields are only ever added. `state_version` is written from state
+    version 5 on.
     """
 
     version: int
@@ -181,13 +182,13 @@ class StateLoader:
         self._rest = list(kind.tables)  # the last piece's table, and those after it
         self._last_key: Any = None
         self._nodes = NodeUnpacker()
-        # The steps that are left of sorting the indexes of the tables that are complete.
+        # The remaining steps of sorting the indexes of the fully loaded tables.
         self._sorting: Iterator[None] = iter(())
         self.byte_count = 0
         self.saved_version = StateVersion()
         """The snapshot's record of its state version, with its indexes not capped."""
         self.saved_indexes: dict[tuple[str, str], int] = {}
-        """By table and key, the `modify_index` of each node rule and case, not capped."""
+        """The uncapped `modify_index` of each node rule and rule case, by table name and key."""
         self.saved_submit_indexes: dict[JobKey, int] = {}
         """The `submit_index` of each parameterized job, not capped."""
 

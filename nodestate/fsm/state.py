@@ -448,9 +448,10 @@ class State(Tables):
         return max(record.modify_index, self.restored_index(table))
 
     def restored_index(self, table: str) -> int:
-        """Return the lowest index among `table` and the tables that every state version has.
+        """Return a lower bound for the index of a read of `table`; a restore raises the bound.
 
-        A restore writes all tables, so it raises the result. Other entries seldom do.
+        The result is the lowest of the indexes of `table` and of the tables that every state
+        version has. A restore writes all tables, so it raises the result. Other entries seldom do.
         """
         # Tables of later versions do not count: they have index 0 in a state that was restored
         # before they existed.
@@ -587,7 +588,7 @@ class State(Tables):
         return self._allocations([id_ for one in buckets for id_ in one.members])
 
     def completed_allocations_of(self, key: JobKey) -> list[Allocation]:
-        """Return a job's allocations that completed without a stop, and have no replacement."""
+        """Return a job's `complete` allocations that were neither told to stop nor replaced."""
         return self.allocations_like(
             key,
             lambda one: (
@@ -659,10 +660,10 @@ class State(Tables):
     def is_early(self, job: Job) -> bool:
         """Say whether a job may have been created under the rules of release 0.3.0.
 
-        That is so if it was created before the state reached `LATER_FIELDS_VERSION`, and so for
-        every job while the state's version is lower, but not 0. Such a job may be placed on
-        agents that lack the features in `later_fields.WAIVED`. A child of a periodic or
-        parameterized job is judged by its parent.
+        The answer is true if the job was created before the state reached `LATER_FIELDS_VERSION`.
+        So it is true for every job while the state's version is below that version and above 0.
+        Such a job may be placed on agents that lack the features in `later_fields.WAIVED`. A child
+        of a periodic or parameterized job is judged by its parent.
         """
         if 0 < self.version < LATER_FIELDS_VERSION:
             return True
@@ -686,7 +687,10 @@ class State(Tables):
         return noted is not None and job.version < noted.version_count
 
     def _restored_as_early(self, job: Job) -> EarlyJob | None:
-        """Return the note that a restore made if release 0.3.0 stored this job, else `None`."""
+        """Return the job's entry in `early_jobs`, or `None` if it has none.
+
+        A restore makes such an entry for a job that was stored under the rules of release 0.3.0.
+        """
         setting = self.settings.get(VERSION)
         if type(setting) is not StateVersion or not setting.early_jobs:
             return None

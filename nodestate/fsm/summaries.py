@@ -257,7 +257,7 @@ class _JobChanges:
         return counts
 
     def _is_made_by(self, parent: Job, child: Job) -> bool:
-        """Say whether this parent launched the child, and not a purged job with the same id."""
+        """Say whether the child is this parent's, rather than that of a purged job with its id."""
         if self._state.version < TRUE_COUNTS_VERSION:
             return parent.create_index <= child.create_index
         return _is_older(self._state, parent, child)

@@ -36,8 +36,8 @@ def _is_closed_by_operator(node: Node | None, since_ns: int) -> bool:
 
     The answer is `False` for a missing or eligible node. A node with holds was closed by an
     operator if any hold has an owner other than the agent or a node rule. A node without holds
-    always was, with one exception: its agent asked for its last drain, and that drain was last
-    updated at `since_ns` or later, to the second.
+    counts as closed by an operator, unless its agent asked for its last drain, and that drain was
+    last updated at `since_ns` or later (compared in whole seconds).
     """
     if node is None or node.scheduling_eligibility == ELIGIBLE:
         return False
@@ -65,15 +65,16 @@ def failed_deployment(state: State, job: Job) -> Deployment | None:
 
 
 def may_try_again(state: State, job: Job) -> bool:
-    """Say whether an operator has closed every node to blame for a system job's failed deployment.
+    """Say whether a system job's failed deployment may be tried again.
 
-    To blame are the nodes of the deployment's failed or unhealthy allocations or, if there are
-    none, of those not yet judged healthy or unhealthy. The answer is `False` if no node is to
-    blame, if one of them is purged, if an operator failed the deployment, or if
-    `failed_deployment` finds none.
+    It may once an operator has closed every node that is to blame. A node is to blame if it has a
+    failed or unhealthy allocation of the deployment. If there is no such allocation, the nodes of
+    the allocations without a health verdict are to blame. The answer is `False` if no node is to
+    blame, if one of them is purged, if an operator failed the deployment, or if `failed_deployment`
+    finds none.
 
-    Only on `True` does submitting the same job start a new deployment. Otherwise a tool that
-    submits the job again and again would give a bad version to one more node each time.
+    Submitting the same job starts a new deployment only if the answer is `True`. Otherwise a tool
+    that submits the job again and again would give a bad version to one more node each time.
     """
     failed = failed_deployment(state, job)
     if failed is None or failed.status_description.startswith(FAILED_BY_OPERATOR):

@@ -1,4 +1,4 @@
-"""How a table is declared, and what follows from the declaration.
+"""The classes that declare the state's tables and indexes, and that write to them.
 
 A subclass of `Tables` lists its tables and their indexes as class attributes. On the class,
 `State.jobs` is the declaration; on an instance, `state.jobs` is a plain `dict`. Copies,
@@ -141,7 +141,7 @@ class Table(Part[dict[K, R]]):
         if self._share is not None and self.key_of is not None:
             for _, record in items:
                 self._share(record)
-            # The record's own key is an equal object, and so takes no further memory.
+            # Use the key object that the record holds, so that the key takes no further memory.
             items = [(self.key_of(record), record) for _, record in items]
         getattr(state, self.name).update(items)
         for index in self.indexes:
@@ -155,7 +155,7 @@ class Table(Part[dict[K, R]]):
 
 
 class Index(Part[T]):
-    """What is derived from a table's records, and kept up to date by `put` and `remove`."""
+    """A secondary index: a value derived from a table, which `put` and `remove` keep up to date."""
 
     def __init__(self, table: Table[Any, Any]) -> None:
         self.table = table
@@ -163,7 +163,7 @@ class Index(Part[T]):
         table.indexes.append(self)
 
     def only_with(self, field: str) -> Self:
-        """Declare that the index has no record whose `field` is empty, so writes may skip it."""
+        """Declare that the index ignores records whose `field` is empty, so writes may skip it."""
         self.needed_field = field
         return self
 
@@ -177,7 +177,7 @@ class Index(Part[T]):
             self.update(value, key, None, record)
 
     def sort(self, value: T) -> Iterator[None]:
-        """Sort what `load` has only appended, once all records of `table` are loaded.
+        """Sort the rows that `load` has appended, once all records of `table` are loaded.
 
         Yield where the caller may pause. Inserting each record at its place instead would take
         quadratic time: seconds for 100,000 records.
@@ -306,7 +306,7 @@ class Pinned(Mapping[K, R]):
 
     @property
     def is_ended(self) -> bool:
-        """Say whether a restore has replaced the table; `live` changes no more then."""
+        """Say whether a restore has replaced the table, after which `live` no longer changes."""
         return getattr(self._state, self._name) is not self.live
 
     def note(self, change: Change) -> None:

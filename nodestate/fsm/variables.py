@@ -277,7 +277,7 @@ def _root_key_added(state: State, key_id: str, at_ns: int, index: int) -> RootKe
 def _mark_unused_keys(
     state: State, replaced: Iterable[Variable], at_ns: int, index: int
 ) -> list[Event]:
-    """Return the events that mark retired root keys as unused, as they lose their last variables.
+    """Return the events that mark as unused each retired root key that loses its last variables.
 
     `replaced` has the old records of the variables that this entry overwrites or deletes.
     """

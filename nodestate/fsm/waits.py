@@ -1,8 +1,9 @@
 """A new allocation waits until the earlier allocations of its instance have really stopped.
 
-Those are found by name: after a job is stopped and run again, no `previous_allocation` names
-them. The wait is part of the new allocation, and ends in the entry that ends the awaited one.
-A wait may have a limit, which the agent counts down: no server has a timer for it.
+The earlier allocations are found by name, because after a job is stopped and run again, no
+`previous_allocation` names them. The wait is stored in the new allocation's `waits_for`, and ends
+in the entry that ends the awaited allocation. A wait may have a limit, which the agent counts down:
+no server has a timer for it.
 
 A change of the wait must not raise `alloc_modify_index`. Nomad's agent would fetch the
 allocation again just as its tasks start, miss that start, and never report it healthy.
@@ -114,11 +115,11 @@ def _with_updated_wait(
 ) -> Allocation | None:
     """Return a new or waiting allocation with its wait brought up to date, `None` if unchanged.
 
-    An allocation that runs or is terminal is always returned, without a wait. A canary is left
-    unchanged. Any other is stopped if another allocation has finished the same batch work. A wait
-    stays as it is if its limit is 0, or if the awaited allocation is in `same_instance` and this
-    entry does not end it. Otherwise it gets the longest of the waits for the other allocations,
-    or loses its wait if there is none.
+    The first of these cases applies. A running or terminal allocation is always returned, without a
+    wait. A canary is unchanged. An allocation is stopped if another one has finished the same batch
+    work. An existing wait is unchanged if its limit is 0, or if the awaited allocation is in
+    `same_instance` and this entry does not end it. Otherwise the allocation gets the longest of its
+    waits for the other allocations (`_wait_for`), or no wait if it needs none.
 
     `same_instance` has the instance's allocations that the entry writes, or that wait, are
     stopping or are lost.
@@ -149,8 +150,8 @@ def _with_updated_wait(
 def _earlier_runs(state: State, one: Allocation) -> Iterator[Allocation]:
     """Yield the predecessors of batch work, the latest first.
 
-    A lost one may have reported its success only when its replacement was running already. If
-    that replacement is then moved or fails, the work must not run a third time.
+    A lost predecessor may have reported its success only after its replacement had started. If that
+    replacement is then moved or fails, the work must not run a third time.
     """
     if state.version < DONE_WORK_VERSION or not one.job_type.runs_to_completion:
         return
@@ -175,17 +176,23 @@ def _length_ns(wait: Wait) -> int:
 def _wait_for(
     state: State, old: Allocation, new: Allocation, at_ns: int
 ) -> Wait | None:
-    """Return the wait of `new` for the end of `old`, `None` if `new` need not wait for it.
+    """Return the wait of `new` for the end of `old`, `None` if `new` need not wait.
 
-    Only a stopping or lost `old` is waited for, and not if `starts_first` lets the two overlap.
-    If `old` is stopping on a live node, the wait lasts until the stop is overdue, or has no limit
-    if two copies must never run (`is_exclusive`). If `old` is lost, or its node is silent or
-    gone, the wait lasts until the agent will have stopped `old` by itself. There is no wait if
-    that time has passed, or if the group does not ask the agent to do so.
+    `new` waits only if `old` is stopping or lost, and `starts_first` does not let the two overlap.
+    Work is exclusive if two copies of it must never run (`is_exclusive`).
 
-    Exclusive or batch work waits without a limit for a stopping `old` that `is_in_doubt`. If the
-    node of a lost `old` is back, such work waits at least until the stop is overdue, counted from
-    the node's return: batch work always, and exclusive work unless its wait `_is_left_to_agent`.
+    If `old` is stopping on a live node, the wait lasts until the stop is overdue; for exclusive
+    work it has no limit.
+
+    If `old` is lost, or its node is silent or gone, the wait lasts until the agent will have
+    stopped `old` by itself. There is no wait if that time has passed, or if the group does not ask
+    the agent to do so.
+
+    Exclusive work and batch work wait longer in two cases. If `old` is stopping and a doubt about
+    the network covers it (`is_in_doubt`), the wait has no limit. If `old` is lost and its node is
+    back, the wait lasts at least until the stop is overdue, counted from the node's return. Batch
+    work always gets this second wait; other exclusive work gets it unless the agent itself makes
+    `new` wait (`_is_left_to_agent`).
     """
     if not (old.is_stopping or old.client_status == LOST):
         return None
@@ -225,7 +232,7 @@ def _wait_for(
 def _may_be_done(state: State, lost: Allocation) -> bool:
     """Say whether the agent's report may yet show that a lost allocation has done its work.
 
-    A `ready` node is no proof that the report has come: the heartbeats that a cut has held up
+    The report may be missing even if the node is `ready`: heartbeats that a network cut has delayed
     arrive in any order.
     """
     return (

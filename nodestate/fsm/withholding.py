@@ -3,7 +3,8 @@
 Nodes that were cut off together come back some seconds apart. If the first node got the work of all
 the others, their tasks would be stopped a moment later, and sticky data would stay behind.
 
-The scheduler's searches go by this rule, and `plans` checks it again for a node that has changed.
+The scheduler follows this rule when it searches for nodes. `plans` checks the rule again if a node
+has changed since the plan was made.
 """
 
 from collections.abc import Callable
@@ -17,7 +18,7 @@ from nodestate.model.node import Node, NodeKey, NodeStatus
 from nodestate.model.text import NANOSECONDS
 
 FOLLOW_NS: Final = 30 * NANOSECONDS
-"""How long a node that has returned is withheld, so that the other silent nodes can return too."""
+"""How long a returned node gets no work of other silent nodes, so that those can return too."""
 JUST_RETURNED: Final = "node has just returned, and other silent nodes may follow"
 """The reason, in `AllocMetric.constraint_filtered`, why a search skipped such a node."""
 
@@ -26,7 +27,7 @@ IsWithheld = Callable[[NodeKey, Node], bool]
 
 
 class ReturnedNodes:
-    """Tells the searches of one plan which nodes to skip, because they have only just returned."""
+    """The nodes that the searches of one plan must skip, because they have only just returned."""
 
     def __init__(self, state: State, now_ns: int) -> None:
         self._state = state
