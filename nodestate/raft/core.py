@@ -66,8 +66,9 @@ STREAK_COMMITS_MIN: Final = 8
 for up to that time, to send it with the next entry. With one client that saves a third of the
 messages; the commit of a single write is still sent at once."""
 STREAK_ENTRIES_MAX: Final = 2
-"""A commit of more entries than this ends a streak. Followers should apply so many entries while
-the leader answers its clients, and not when they have the next entries to store."""
+"""A commit of more entries than this ends a streak, so the commit index is sent at once. Followers
+then apply the large batch while the leader answers its clients, rather than when they have the next
+entries to store."""
 _ROLES: Final = {
     FOLLOWER: Role.FOLLOWER,
     CANDIDATE: Role.CANDIDATE,
@@ -76,7 +77,8 @@ _ROLES: Final = {
 
 
 OUTAGE_ELECTIONS: Final = 5
-"""So many election timeouts may pass without a leader before that counts as an outage."""
+"""A time without a leader counts as an outage once it is longer than this many of the longest
+election timeouts, and longer than `OUTAGE_S_MIN`."""
 
 
 class Timeouts(NamedTuple):
@@ -125,9 +127,8 @@ class EnginePorts(NamedTuple):
     `apply` is called with the index and body of each committed entry, once and in order. `wake`
     asks for a tick soon. `members_changed` is called when another configuration takes effect.
 
-    Before a large entry is applied, `prepare` is called with the entry until it returns true.
-    That is one call in each tick, except on a follower that is behind, which makes all the calls
-    in one tick.
+    Before a large entry is applied, `prepare` is called with the entry until it returns true. Each
+    tick makes one such call, but a follower that is behind makes all the calls in one tick.
     """
 
     journal: Journal
@@ -233,7 +234,7 @@ class Engine(SyncObjBase):
         # The index that `is_caught_up` waits for: the commit index in the first message from a
         # leader, or the first entry of this server's own term if it was elected before that.
         self._catch_up_index: int | None = None
-        # The state here is as new as the leader's was at this time.
+        # The local state has every entry that the leader had committed at this time.
         self._current_at_s = -math.inf
         self._awaited: _UnappliedCommit | None = None
         # The commits that this server made as leader and has not applied yet, oldest first.
@@ -286,7 +287,7 @@ class Engine(SyncObjBase):
             commits.popleft()
 
     def next_due_at_s(self) -> float:
-        """Return when a leader's next heartbeat is due, or another server's next election."""
+        """Return when the next heartbeat is due if this server leads, else the next election."""
         if self.is_leader():
             return self._heartbeat_due_at_s
         return self._election_due_at_s
@@ -405,11 +406,13 @@ class Engine(SyncObjBase):
     def _is_leaving(self) -> bool:
         """Say whether this server still has a vote in the last committed configuration.
 
-        Call only if the server has no vote in the latest configuration: true then means that its
-        removal is in its log, but not known to be committed. Such a server still campaigns after
-        a candidate has asked for its vote, without counting its own (Raft thesis, 4.2.2).
-        Otherwise two voters could be stuck: if only the leaving one has the removal entry, it
-        refuses the other's shorter log for ever.
+        Call only if the server has no vote in the latest configuration. True then means that the
+        server's removal is in its log, but is not known to be committed.
+
+        Such a server still campaigns after a candidate has asked for its vote, and does not count
+        its own vote (Raft thesis, 4.2.2). Otherwise a cluster of two voters could be stuck: if only
+        the leaving voter has the removal entry, it refuses for ever to elect the other voter, whose
+        log is shorter.
         """
         _, committed = self._configurations.as_of(self._commit_index)
         return committed.has_vote(self._server_id, self._incarnation)
@@ -487,10 +490,11 @@ class Engine(SyncObjBase):
         self.post(peer_id, reply)
 
     def _sees_outage(self) -> bool:
-        """Say whether this server has known no leader since its start, or for many elections.
+        """Say whether this server has had no leader since its start, or for very long.
 
-        One server alone may only have been restarted or cut off. But a working leader is in
-        contact with a majority, so there was none if a whole majority says this.
+        `OUTAGE_ELECTIONS` sets how long. One server's answer proves no outage: that server may only
+        have been restarted or cut off. But a working leader is in contact with a majority, so if a
+        whole majority answers true, there was no leader.
         """
         outage_s = max(OUTAGE_S_MIN, OUTAGE_ELECTIONS * self._timeouts.election_s_max)
         return self._clock.monotonic_s() - self._contact.at_s > outage_s
@@ -674,20 +678,20 @@ class Engine(SyncObjBase):
     def await_commit(self, peer_id: str, index: int) -> None:
         """Record that a follower proposed entry `index`, so its commit is sent without delay.
 
-        A client waits on that follower, so the commit index must not wait for the next entry, as
-        it may during quick successive writes (`STREAK_COMMITS_MIN`). Does nothing if the peer is
-        no follower of this server.
+        During a streak of writes, the leader holds the commit index back until the next entry
+        (`STREAK_COMMITS_MIN`). It must not do so here, because a client is waiting on that
+        follower. Does nothing if the peer is no follower of this server.
         """
         progress = self._followers.get(peer_id)
         if progress is not None:
             progress.awaited_index = index
 
     def _end_streak(self) -> None:
-        """Stop making a new commit index wait for the next entry; the next tick sends it.
+        """End the streak of writes, so that the next tick sends any commit index held back.
 
-        The leader saves messages by that wait during a streak: `STREAK_COMMITS_MIN` or more
-        commits in a row that were each followed at once by a new entry. The count starts again at
-        0.
+        A streak is a run of commits that were each followed at once by a new entry. From
+        `STREAK_COMMITS_MIN` such commits on, the leader saves messages by sending the commit index
+        with the next entry. The count of commits starts again at 0.
         """
         if self._streak_timer is not None:
             self._streak_timer.cancel()
@@ -760,7 +764,8 @@ class Engine(SyncObjBase):
         if self._commit_index - before > STREAK_ENTRIES_MAX:
             self._end_streak()
         elif self._streak_timer is None:
-            # A lone voter begins no streak, but one that has begun needs the timer to end it.
+            # A lone voter begins no streak. But a streak that began while there were other voters
+            # still needs the timer to end it.
             has_other_voters = len(durable) > 1
             if has_other_voters or self._streak_count > 0:
                 self._streak_timer = self._clock.call_later(
@@ -938,11 +943,11 @@ class Engine(SyncObjBase):
         self._outbox.post(leader_id, reply, position=position)
 
     def _note_contact(self, message: AppendEntries) -> None:
-        """Update from a leader's message when the leader was last alive, and the state's age.
+        """Use a leader's message to update the time of the last contact and the state's age.
 
-        The time at which the message is read proves nothing: it may have waited in a buffer while
-        this process was frozen. But the leader sent it after receiving this server's reply to the
-        message `heard_sequence`, so the time of that reply counts.
+        The time at which the message is read proves nothing: the message may have waited in a
+        buffer while this process was frozen. But the leader sent it after receiving this server's
+        reply to the message `heard_sequence`, so the leader was alive when that reply was sent.
         """
         now = self._clock.monotonic_s()
         contact = self._contact
@@ -1216,7 +1221,7 @@ class Engine(SyncObjBase):
                 best_match_index = progress.match_index
         return best_id
 
-    # What the replica asks
+    # Queries that the replica makes
 
     def leadership(self) -> tuple[int, int, str | None, bool]:
         """Return the role, term, leader and readiness to lead, for detecting a change of any."""
@@ -1245,8 +1250,8 @@ class Engine(SyncObjBase):
     def hears_a_leader(self) -> bool:
         """Say whether this server leads, or heard its leader within the shortest election timeout.
 
-        This goes by when the message was read, though it may have waited in a buffer.
-        `state_age_s` does allow for that wait.
+        The time counts from when the leader's message was read, although the message may have
+        waited in a buffer. `state_age_s`, in contrast, allows for that wait.
         """
         if self.is_leader():
             return True
@@ -1283,9 +1288,9 @@ class Engine(SyncObjBase):
     def state_age_s(self) -> float | None:
         """Return how many seconds old this server's state may be, `None` if that is not known.
 
-        The state has every entry that was committed that long ago. If the server leads, or hears
-        its leader, but lags in applying, the age is that of the first unapplied entry. A leader
-        that is ready to lead returns an age of up to two heartbeats as 0.0.
+        The state has every entry that was committed that long ago. If the server leads or hears its
+        leader, but lags in applying, the result is the age of the first unapplied entry. A leader
+        that is ready to lead rounds an age of up to two heartbeats down to 0.0.
         """
         if self.is_ready_to_lead():
             lag_s = self._clock.monotonic_s() - self._lagging_since_s()
@@ -1298,11 +1303,11 @@ class Engine(SyncObjBase):
         return self._clock.monotonic_s() - self._current_at_s
 
     def _lagging_since_s(self) -> float:
-        """Return when this leader committed its first unapplied entry; else infinity."""
+        """Return when this leader committed its first unapplied entry; infinity without any."""
         return self._own_commits[0].at_s if self._own_commits else math.inf
 
     def slowest_index(self) -> int:
-        """Return the lowest index up to which a follower has the log; without any, the log's end.
+        """Return the lowest match index of the followers; the log's last index if none counts.
 
         A follower counts only if it answered within the shortest election timeout, and is neither
         being probed nor installing a snapshot.
@@ -1311,7 +1316,7 @@ class Engine(SyncObjBase):
         return self._followers.slowest_index(since_s)
 
     def has_answered_since(self, peer_id: str, since_s: float) -> bool:
-        """Say whether a follower has answered a message that this leader sent after that time."""
+        """Say whether a follower has answered a message that this leader sent after `since_s`."""
         progress = self._followers.get(peer_id)
         return progress is not None and progress.contact.at_s > since_s
 

@@ -22,16 +22,18 @@ NOOP: Final = 1
 FORMATION: Final = 2
 CONFIGURATION: Final = 3
 COMPRESSED_COMMAND: Final = 4
-"""A command as one zstd frame; from `COMPRESSED_ENTRIES_VERSION` on."""
+"""The kind of a command that is stored as one zstd frame. Such entries are written from state
+version `COMPRESSED_ENTRIES_VERSION` on."""
 
 # A frame holds 8 MiB; the rest is room for the message around one entry.
 BODY_BYTES_MAX: Final = (8 << 20) - (64 << 10)
 COMPRESSED_BYTES_MIN: Final = 16 << 10
-"""Smaller commands are not compressed. Compression saves memory: the log since the last snapshot
-is kept there, and a large plan shrinks to a tenth."""
+"""Smaller commands are not compressed. Compression saves memory, because the log since the last
+snapshot is kept in memory. A large plan shrinks to a tenth."""
 
 FROM_NEWER_RELEASE: Final = f"{NEWER}, so run that version"
-"""Said of an entry with an unknown kind, command or value. Damage fails a checksum earlier."""
+"""The error text for an entry with an unknown kind, command or value. Such an entry is taken to
+come from a newer release, because a damaged entry would have failed its checksum before."""
 
 COMMAND_MARK: Final = bytes([COMMAND])
 NOOP_BODY: Final = bytes([NOOP])
@@ -42,8 +44,8 @@ CONFIGURATION_MARK: Final = bytes([CONFIGURATION])
 class Envelope(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """A command, with the ids by which the state machine recognises a repeat of it.
 
-    `origin` is the id of the proposal. Its proposer no longer waits for sequences below `floor`,
-    so the state machine may forget their outcomes.
+    `origin` is the id of the proposal, and includes a sequence number. The proposer no longer waits
+    for its proposals with a sequence below `floor`, so the state machine may forget their outcomes.
     """
 
     origin: Origin
@@ -109,9 +111,9 @@ def encode_barrier(origin: Origin) -> bytes:
 def encode_election(leader_id: str, at_ns: int, *, ends_outage: bool = False) -> bytes:
     """Return the body of a term's first entry: a no-op that names the leader and the time.
 
-    The body is a barrier's, with the time as an extra item after the origin's three fields.
-    If the election ends an outage of the servers, `true` follows as a fifth item. `decode_body`
-    skips extra items in every release; `time_of` and `has_ended_outage` read them.
+    The body has the form of a barrier's, with the time as a fourth item after the origin's three
+    fields. If the election ends an outage of the servers, `true` follows as a fifth item.
+    `decode_body` skips extra items in every release; `time_of` and `has_ended_outage` read them.
     """
     items: list[object] = [leader_id, ELECTION_BOOT_ID, 0, at_ns]
     if ends_outage:
@@ -120,7 +122,7 @@ def encode_election(leader_id: str, at_ns: int, *, ends_outage: bool = False) ->
 
 
 def has_ended_outage(election: bytes) -> bool:
-    """Say whether the body of a term's first entry tells of an outage before that term."""
+    """Say whether a term's first entry, given as its body, marks the end of an outage."""
     items = _items_decoder.decode(election[1:])
     return [bytes(item) for item in items[4:5]] == [MSGPACK.encode(True)]
 

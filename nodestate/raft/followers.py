@@ -21,9 +21,10 @@ IN_FLIGHT_BYTES_MAX: Final = 8 << 20
 IN_FLIGHT_MESSAGES_MAX: Final = 64
 GATHERED_ENTRIES_MIN: Final = 128
 SMALL_BYTES: Final = 64 << 10
-"""While some bytes, but fewer than this, are in flight to a follower, new entries wait for its
-reply, or until `GATHERED_ENTRIES_MIN` of them have gathered. Under load that saves most of the
-messages. The next heartbeat carries the waiting entries, since a slow disk may delay the reply."""
+"""While the bytes in flight to a follower are above 0 and below this number, new entries are held
+back. They are sent when the follower replies, or once `GATHERED_ENTRIES_MIN` of them wait. Under
+load that saves most of the messages. The next heartbeat carries the waiting entries too, since a
+slow disk may delay the reply."""
 BATCH_BYTES_MAX: Final = 1 << 20
 PROBE_BYTES_MAX: Final = 64 << 10
 
@@ -31,9 +32,9 @@ PROBE_BYTES_MAX: Final = 64 << 10
 class Contact:
     """Tracks `at_s`, the latest time at which another server was certainly alive.
 
-    That is when this server sent a message that the other has since answered. The time at which
-    the answer is read proves nothing: the answer may have waited in a socket's buffer while this
-    process was frozen. One message at a time is timed.
+    That is the time at which this server sent a message that the other server has since answered.
+    The time at which the answer is read proves nothing: the answer may have waited in a socket's
+    buffer while this process was frozen. One message at a time is timed.
     """
 
     __slots__ = ("_sent_at_s", "_timed_sequence", "at_s")
@@ -50,7 +51,7 @@ class Contact:
             self._sent_at_s = now_s
 
     def on_answered(self, sequence: int) -> None:
-        """Move `at_s` to the timed message's sending, if that or a later message was answered."""
+        """Set `at_s` to when the timed message was sent, if `sequence` is that message or later."""
         if self._timed_sequence is not None and sequence >= self._timed_sequence:
             self.at_s = max(self.at_s, self._sent_at_s)
             self._timed_sequence = None
@@ -94,9 +95,11 @@ class Progress:
         self.acked_sequence = 0
         self.sent_commit_index = 0
         self.awaited_index = 0
-        """The last entry that this follower proposed: a client waits there for its commit."""
+        """The last entry that this follower proposed. A client on the follower waits for that
+        entry's commit."""
         self.reset_sequence = 0
-        """Replies up to this message may acknowledge entries that the follower has lost since."""
+        """The last message that was sent before the follower was found to have lost entries.
+        Replies to messages up to this sequence may acknowledge the lost entries."""
         # The first message since the latest `probe`. Rejections of earlier messages are ignored.
         self._floor_sequence: int | None = None
         self._is_answer_due = False
@@ -175,8 +178,9 @@ class Progress:
         A probe leaves `next_index` as it is, and no more entries are sent until it is answered.
         """
         self.sent_commit_index = commit_index
-        # Answers to messages before this one are about another place in the log. This message
-        # need not be a probe: a late reply can end the probing before a probe is sent.
+        # Rejections of earlier messages are about another place in the log, so this message becomes
+        # the floor. It need not be a probe: a late reply can end the probing before a probe is
+        # sent.
         if self._floor_sequence is None:
             self._floor_sequence = sequence
         if self.is_probing:
@@ -219,8 +223,8 @@ class Progress:
         to the entry after `match_index`, whatever the hint.
 
         A follower that rejects a probe at `match_index` has lost entries that it had acknowledged,
-        as when its disk is put back to an older copy. `match_index` is then reset to 0, with which
-        each new leader begins too. Otherwise the same probe would be rejected for ever.
+        as when its disk is restored from an older copy. `match_index` is then reset to 0, the value
+        that a new leader starts with too. Otherwise the same probe would be rejected for ever.
         """
         if self._floor_sequence is None or sequence < self._floor_sequence:
             return
@@ -243,10 +247,11 @@ class Progress:
         self.is_installing = True
 
     def on_installed(self, index: int) -> None:
-        """Resume with a probe after entry `index`, up to which the follower has a snapshot.
+        """Resume replication with a probe after entry `index`, where the follower's snapshot ends.
 
-        Only the probe's reply raises `match_index`. A follower also says "installed" if its log
-        has those entries, though they may not be durable there yet.
+        Only the probe's reply raises `match_index`. The reason is that a follower also answers
+        "installed" if its log has the snapshot's entries already, and those entries may not be
+        durable there yet.
         """
         self.probe()
         self.next_index = max(self.match_index, index) + 1
@@ -293,7 +298,10 @@ class Followers:
         need_snapshot: Callable[[str], None],
         on_entries_lost: Callable[[str, int], None] = lambda *_: None,
     ) -> None:
-        """`on_entries_lost` gets a follower's id, and the acknowledged index that it now lacks."""
+        """`on_entries_lost` is called when a follower has lost entries that it had acknowledged.
+
+        Its arguments are the follower's id and the last index that the follower had acknowledged.
+        """
         self._journal = journal
         self._send = send
         self._is_connected = is_connected
@@ -452,7 +460,7 @@ class Followers:
     def _send_empty(
         self, peer_id: str, progress: Progress, leader: LeaderState
     ) -> None:
-        """Send a heartbeat that matches every log, so its reply waits for no entry's sync."""
+        """Send a heartbeat that matches every log, so that the reply need not wait for the disk."""
         self._send_message(
             peer_id, progress, leader, prev_index=0, prev_term=0, batch=()
         )

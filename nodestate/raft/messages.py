@@ -104,7 +104,8 @@ class RequestVote(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False
 class VoteReply(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False):
     """Grant or refuse a vote or a pre-vote; `incarnation` is copied from the request.
 
-    With a granted vote, `reports_outage` says that the voter has known no leader for long.
+    With a granted vote, `reports_outage` says that the voter has had no leader since its start, or
+    for many election timeouts.
     """
 
     term: Natural
@@ -136,7 +137,11 @@ class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=Fal
 
 
 class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=13, gc=False):
-    """A follower's reply: its last durable matching index, or a hint where its log differs."""
+    """A follower's reply to `AppendEntries`.
+
+    On success, `match_index` is the last matching entry that is durable on the follower. On a
+    rejection, `conflict_index` and `conflict_term` hint at where the follower's log differs.
+    """
 
     term: Natural
     sequence: Natural
@@ -388,8 +393,8 @@ class Outbox:
     def post(self, peer_id: str, message: Message, *, position: int) -> None:
         """Send a message as soon as the journal is durable up to `position`, which may be now.
 
-        A message that can go now overtakes those that still wait. If the peer cannot be sent the
-        message when its time comes, the message is dropped.
+        A message that can go now overtakes those that still wait. If sending fails, as when the
+        peer is disconnected, the message is dropped.
         """
         if position <= self._journal.durable_position():
             self._send(peer_id, message)
@@ -397,7 +402,7 @@ class Outbox:
             self._held.append((position, peer_id, message))
 
     def release(self) -> None:
-        """Send held messages, oldest first, until one's position is not durable yet."""
+        """Send the held messages in order, up to the first whose position is not durable yet."""
         durable = self._journal.durable_position()
         while self._held:
             position, peer_id, message = self._held[0]

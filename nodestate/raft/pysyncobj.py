@@ -32,8 +32,8 @@ FIRST_COMMIT_INDEX: Final = 1
 APPLY_STEP_ENTRIES: Final = 16
 """How many entries one run of the base's apply loop gets."""
 LARGE_ENTRY_BYTES: Final = 4096
-"""An entry of at least this size is applied in a run of its own. A full plan has some 20,000
-bytes, and takes over 10 ms."""
+"""An entry of at least this size is applied in a run of its own. A full plan has some 20,000 bytes,
+and takes over 10 ms to apply."""
 
 # The base's numbers for a server's role.
 FOLLOWER: Final = 0
@@ -220,10 +220,11 @@ class _SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]  # untyped
     def _is_ready(self, entry: Entry, backlog_count: int) -> bool:
         """Take a step of preparing a large entry, and return whether it can be applied now.
 
-        `backlog_count` is the number of committed entries that wait to be applied. A follower
-        with more than `APPLY_STEP_ENTRIES` of them takes all the steps at once, and returns true.
-        On a leader, pauses between the steps also slow the proposers down. No proposer waits for
-        a follower, so a follower that is busy with reads would fall further and further behind.
+        `backlog_count` is the number of committed entries that wait to be applied. A follower with
+        more than `APPLY_STEP_ENTRIES` of them takes all the steps at once, and returns true.
+        Otherwise a follower that is busy with reads would fall further and further behind, because
+        no proposer waits for a follower. A leader needs no such rule: its pauses between the steps
+        also slow the proposers down.
         """
         is_behind = backlog_count > APPLY_STEP_ENTRIES and not self.is_leader()
         while not self._prepare(entry):
