@@ -5,8 +5,9 @@ entries are applied to. `proposer` appends commands; `leader_calls` carries the 
 servers that never enter the log. `cluster_time` keeps the time that commands are stamped with.
 `backups` saves snapshots on a schedule, and `rescue` when the journal's files are lost.
 
-Four modules are no part of a server. They show the log to a user: `inspection` one journal,
-`log_rows` and `subjects` several side by side, and `replay` the entries' events.
+Four modules are no part of a server, but show the log to a user. `inspection` shows one journal,
+`log_rows` and `subjects` show several journals side by side, and `replay` finds the entries'
+events.
 
 What holds here:
 
@@ -23,9 +24,9 @@ What holds here:
 - A server votes only with the data directory (incarnation) that the log names (`formation`).
 - No member gets a vote without the root keys, and no member is removed unless a majority of the
   remaining voters has those keys (`administration`).
-- Clock, randomness, files and sockets are reached through what `server.py` hands over. Only
-  `storage.disk`, `storage.backups` and `network` touch the system, `wipes` before a start, and
-  `rescue_advice` after a refused start.
+- Clock, randomness, files and sockets are reached through the objects that `server.py` passes in.
+  Only `storage.disk`, `storage.backups` and `network` use the operating system directly, apart from
+  `wipes` before a start and `rescue_advice` after a refused start.
 
 Tasks: the journal's writer, the replica's tick, the timekeeper, the keyring's task, one dialler
 per peer, the checks of journal and snapshot, and one task for each clock that is being read and

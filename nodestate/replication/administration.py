@@ -324,7 +324,8 @@ class Administration:
         try:
             done = await self._do(AddServer(server), deadline_s)
         except OutcomeUnknownError:
-            # A move of this server, or of the leader, ends the connection that the answer needs.
+            # If this server or the leader is the member that moves, the move ends the connection on
+            # which the answer would come.
             index = await self._wait_for_member(server, give_up_at_s)
             if index is None:
                 raise
@@ -334,7 +335,11 @@ class Administration:
     async def _wait_for_member(
         self, server: ServerAddress, give_up_at_s: float
     ) -> int | None:
-        """Return the index of committed members that have `server` at its addresses, if in time."""
+        """Wait until the committed configuration lists `server` at its addresses.
+
+        Returns the index of that configuration's entry, or `None` if the wait fails or reaches
+        `give_up_at_s`.
+        """
         engine = self._replica.engine
         assert engine is not None, "a leader was asked"
         while (left_s := give_up_at_s - self._clock.monotonic_s()) > 0:
@@ -480,10 +485,11 @@ class Administration:
     ) -> None:
         """Raise RequestError unless a majority of `voters` answers now; `lost` does not count.
 
-        New members count as soon as they are in the log. Without their majority, the cluster can
-        neither commit the change nor take it back. Health would not show that in time: a server
-        that has just died is still healthy. Autopilot needs no such check, since it gives a vote
-        only to a server that answers, and takes it only from one that does not.
+        A new configuration takes effect as soon as it is in the log. Unless a majority of its
+        voters answers, the cluster can neither commit the change nor take it back. The members'
+        health is too old for this check: a server that has just died still counts as healthy.
+        Autopilot needs no such check, since it gives a vote only to a server that answers, and
+        takes a vote only from a server that does not.
 
         Raises NoLeaderError if the leader, the term or the members change meanwhile.
         """
@@ -515,7 +521,8 @@ class Administration:
             await self._replica.keyring.hand_on(holders)
         except RequestError:
             # After a RequestError, autopilot tries its next change, which it derived from the old
-            # configuration. So if the term or members have changed, NoLeaderError must win.
+            # configuration. So if the term or members have changed, raise NoLeaderError instead,
+            # which ends autopilot's pass.
             if (engine.term(), engine.configuration_index()) == before:
                 raise
         if (engine.term(), engine.configuration_index()) != before:
@@ -613,10 +620,11 @@ class Administration:
     async def _transfer(self, server_id: str | None) -> Done:
         """Transfer the leadership, and wait up to an election timeout to learn the new leader.
 
-        With `None`, the most up-to-date voter is chosen; this server's own id changes nothing.
-        The result names the new leader, who need not be the chosen voter, or the chosen voter if
-        no leader is known in time. Raises RequestError if there is no such voter, or this server
-        still leads afterwards. Raises NoLeaderError if it does not lead at the start.
+        With `None`, the most up-to-date voter is chosen; this server's own id changes nothing. The
+        result names the new leader, which need not be the chosen voter. If no leader is known in
+        time, the result names the chosen voter. Raises RequestError if there is no such voter, or
+        this server still leads afterwards. Raises NoLeaderError if this server does not lead at the
+        start.
         """
         engine = self._engine()
         if server_id is None:

@@ -60,9 +60,9 @@ def first_difference(one: Digests, other: Digests) -> tuple[str, bytes, bytes] |
 def judge(reports: Mapping[str, Digests], voters: Sequence[str]) -> Digests | None:
     """Return the digests that a majority of the voters reported.
 
-    Returns `NO_MAJORITY` if no majority can agree any more. Returns `None` while missing reports
-    could still make a majority, or if there is no majority and voters of different releases hash
-    different tables.
+    Returns `NO_MAJORITY` if no majority can agree any more. Returns `None`, for undecided, in two
+    cases: missing reports could still make a majority; or there is no majority, but the voters run
+    different releases that hash different tables.
     """
     cast = [reports[voter] for voter in voters if voter in reports]
     if not cast:

@@ -31,7 +31,7 @@ class Resolved(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def is_stale(self) -> bool:
-        """Say whether the state machine refused the entry as too old to tell if it is a repeat."""
+        """Say whether the entry was refused as too old to be checked for being a repeat."""
         outcome = self.outcome
         if not isinstance(outcome, Refused):
             return False
@@ -106,9 +106,9 @@ class PendingProposals:
     def __init__(self, server_id: str, boot_id: str) -> None:
         self._server_id = server_id
         self._boot_id = boot_id
-        # Whether the state machine has a session for this boot id. Until it has, proposals carry
-        # the floor 1: it would take a higher floor to mean that it has dropped the session, and
-        # refuse the proposal as stale.
+        # Whether the state machine has a session for this boot id. Until then, proposals carry the
+        # floor 1. With a higher floor, the state machine would conclude that it had dropped the
+        # session, and refuse the proposal as stale.
         self._has_session = False
         self._last_sequence = 0
         self._last_attempt_id = 0
@@ -120,8 +120,9 @@ class PendingProposals:
     def has_room(self) -> bool:
         """Say whether another proposal may begin.
 
-        The state machine keeps `OUTCOMES_MAX` outcomes for each session. A proposal too far ahead
-        of the oldest waiting one could push that one's outcome out.
+        The state machine keeps `OUTCOMES_MAX` outcomes for each session. A proposal that is too far
+        ahead of the oldest waiting proposal could make the state machine forget the oldest one's
+        outcome.
         """
         ahead_max = OUTCOMES_MAX - 2
         # `_floor` may be too low, but is cheaper than finding the lowest waiting sequence.
@@ -207,10 +208,12 @@ class PendingProposals:
         The attempt ends as `NotAppended` if the leader refused it. A reply is ignored if the
         attempt is closed, or was sent to another peer.
 
-        `applied_term` is the term of the entry that is applied here at the reply's index. With
-        `None` (not applied yet), the index and term are recorded. With another term than the
-        reply's, or 0 (compacted), the attempt ends as `REPLACED`: had the entry been its own,
-        `resolve` would have ended it. With the reply's term, nothing is left to do.
+        `applied_term` is the term of the entry that this server has applied at the reply's index:
+
+        - `None` (not applied yet): the reply's index and term are recorded.
+        - The reply's term: nothing is left to do.
+        - Another term, or 0 (compacted): the attempt ends as `REPLACED`. Had the applied entry been
+          the attempt's own, `resolve` would have ended the attempt already.
         """
         attempt = self._by_id.get(reply.proposal_id)
         if attempt is None or attempt.peer_id != peer_id:
@@ -223,7 +226,7 @@ class PendingProposals:
             attempt.end(REPLACED)
 
     def on_applied(self, indexes: range, term_at: Callable[[int], int]) -> None:
-        """End the attempts at these newly applied indexes whose entries another term replaced."""
+        """End each attempt at a newly applied index that holds an entry of another term."""
         if not self._by_index:
             return
         for index in indexes:
@@ -253,9 +256,9 @@ class PendingProposals:
     def on_leader_known(self, term: int) -> None:
         """End the attempts from before the leader's `term`, so that they are tried again.
 
-        The term decides, not the name: a leader that restarts may be elected again, and knows
-        nothing of what it was sent. The attempts end as `MaybeAppended`. An attempt with `is_only`
-        stays open.
+        Terms are compared, not the leaders' ids: a leader that restarts may be elected again, and
+        has then forgotten the proposals that it was sent. The attempts end as `MaybeAppended`. An
+        attempt with `is_only` stays open.
         """
         for attempt in self._repeatable():
             if attempt.term < term:
@@ -310,10 +313,10 @@ class Appender:
     def submit(self, attempt: Attempt, body: bytes) -> bool:
         """Append an attempt's entry here if this server leads, else send it to the leader.
 
-        Returns whether the entry was appended or sent. It is not if no leader is known or
-        connected in both directions, or if this server is transferring its leadership or its
-        journal fails. Raises RequestError if the body is too large, and TooBusyError if this server
-        leads and has too much uncommitted.
+        Returns whether the entry was appended or sent. The result is false if no leader is known,
+        if the leader is not connected in both directions, if this server is transferring its
+        leadership, or if its journal fails. Raises RequestError if the body is too large, and
+        TooBusyError if this server leads and has too much uncommitted.
         """
         engine = self._engine
         if engine is None:
@@ -350,7 +353,8 @@ class Appender:
             index, term = engine.propose(body)
             self._proposals.place(attempt, index, term)
         except TooBusyError:
-            # This is a kind of NoLeaderError, but the caller reports its reason.
+            # TooBusyError is a kind of NoLeaderError. Let it pass, so that the caller can report
+            # the overload.
             raise
         except (JournalError, NoLeaderError):
             return False

@@ -33,7 +33,8 @@ CATCH_UP_S_MAX: Final = 10.0
 STEP_S_MAX: Final = 600.0
 """How long taking the snapshot, or one operation in the directory, may take."""
 FIRST_TABLES: Final = (State.jobs, State.variables, State.nodes, State.acl_tokens)
-"""A backup is saved early if one of these tables has records, but has none in any kept backup."""
+"""A backup is saved early if one of these tables has records now, but is empty in every kept
+backup."""
 
 NO_ANSWER: Final = "the disk of backup_dir does not answer"
 KEYS_MISSING: Final = "the backup lacks the root keys {}, which no server within reach has: older backups stay"
@@ -100,8 +101,8 @@ class Backups:
         """Save a backup if one is due, and return the seconds until the next check.
 
         A backup is due if there is none, or the newest is `backup_interval_s` old. It is saved
-        early if one of `FIRST_TABLES` has records, but has none in any kept backup. Nothing is
-        saved until this server has caught up, or while the directory cannot be scanned.
+        early if one of `FIRST_TABLES` has records now, but is empty in every kept backup. Nothing
+        is saved until this server has caught up, or while the directory cannot be scanned.
         """
         replica = self._replica
         interval_s = self._config.backup_interval_s

@@ -48,8 +48,8 @@ class ClusterClock:
         self.sleep = own.sleep
         self.call_later = own.call_later
         self.is_steady = False
-        """Whether the time is set and had no large correction lately, so `confirms` can be
-        skipped."""
+        """Whether the time is set and had no large correction lately. If so, a proposer need not
+        call `confirms`."""
         self._offset_ns: int | None = None
         self._is_set = asyncio.Event()
         self._checks_stamps_until_s = -math.inf
@@ -73,9 +73,10 @@ class ClusterClock:
     def set(self, offset_ns: int | None, *, request_s_max: float = 0.0) -> None:
         """Set the cluster's time as an offset; with `None`, follow this machine's wall clock.
 
-        After a correction of more than `STAMP_ERROR_NS_MAX`, `confirms` checks timestamps for
-        `request_s_max`, which is how long a request that read the old time can last. The first
-        call starts these checks too, if the machine's clock had jumped before it.
+        After a correction of more than `STAMP_ERROR_NS_MAX`, `confirms` checks timestamps for the
+        next `request_s_max` seconds. That is how long a request can last that has read the old
+        time. The first call starts these checks too, if the machine's clock had jumped before that
+        call.
         """
         before_ns = self.now_ns()
         self._offset_ns = offset_ns
@@ -121,8 +122,9 @@ class Span(NamedTuple):
 
 
 def majority_span(spans: Sequence[Span], voter_count: int) -> Span | None:
-    """Return the range of offsets that no majority of the voters' clocks is ahead of or behind.
+    """Return the range of offsets that a majority of the voters' clocks does not rule out.
 
+    An offset is ruled out if the clocks of a majority are all ahead of it, or all behind it.
     `spans` has the clocks that were read. Returns `None` if they are fewer than a majority.
     """
     quorum = voter_count // 2 + 1
@@ -284,8 +286,8 @@ class Timekeeper:
     def _follow_voters(self, own: Span, voters: Sequence[str]) -> None:
         """Set the cluster's time to the one that the voters agree on, if that is known.
 
-        If it is not, and a voter's release cannot tell its time, follow this machine's clock.
-        Otherwise the time stays as it is.
+        If no agreed time is known, and some voter runs a release that cannot report its time,
+        follow this machine's clock. In any other case the time stays as it is.
         """
         offset_ns = self._agreed_offset_ns(own, voters)
         if offset_ns is not None:
@@ -299,9 +301,9 @@ class Timekeeper:
     def _agreed_offset_ns(self, own: Span, voters: Sequence[str]) -> int | None:
         """Return the offset of the cluster's time, `None` while it is not known.
 
-        Starts from the time that another server reports, else this server's previous time, else
-        the median of the clocks. If a majority of the clocks was read, the result is moved into
-        their `majority_span`.
+        The starting point is the time that another server reports. Without a report it is this
+        server's previous time, and without that the median of the clocks. If the clocks of a
+        majority were read, the result is moved into their `majority_span`.
         """
         walls = [one.wall for one in self._readings.values() if one.wall is not None]
         if self._config.name in voters:
@@ -337,9 +339,10 @@ class Timekeeper:
         """Choose the first time, when no voter that is heard knows the cluster's time yet.
 
         The choice is the median of `walls`. If the two middle clocks disagree, returns `None` for
-        `TIE_S_MAX`, so that another voter can break the tie. After that the earlier clock wins,
-        because what is done too early cannot be undone. But the later clock wins if the earlier
-        one is more than `STAMP_ERROR_NS_MAX` behind a timestamp in a log.
+        up to `TIE_S_MAX`, so that another voter can break the tie. After that the earlier clock
+        wins: a time that is ahead makes things happen too early, which cannot be undone. But the
+        later clock wins if the earlier clock is more than `STAMP_ERROR_NS_MAX` behind a timestamp
+        in a log.
         """
         middle = majority_span(walls, len(walls))
         now_s = self._clock.monotonic_s()

@@ -52,7 +52,10 @@ def read_first_entry(entry: Entry) -> Formation:
 
 
 def check_first_entry(own: DirectoryIdentity | None, entry: Entry) -> None:
-    """Refuse another cluster's journal like a damaged one: the same advice leads out."""
+    """Raise `CorruptRecordError` if entry 1 shows that the journal is another cluster's.
+
+    A damaged journal raises the same error, because the advice to the operator is the same.
+    """
     try:
         check_cluster(own, "the journal", read_first_entry(entry).cluster_id)
     except FormationError as error:
@@ -73,7 +76,7 @@ class FormationState:
         *,
         is_joining: bool = False,
     ) -> None:
-        """With `is_joining`, the server forms no cluster, but joins the first that connects."""
+        """With `is_joining`, the server forms no cluster, but joins the first one to dial it."""
         self.own = own
         self.formation = formation
         self._is_joining = is_joining
@@ -87,13 +90,15 @@ class FormationState:
     def judge(self, claim: PeerClaim) -> str:
         """Return why a peer's connection is refused, or "" to accept it.
 
-        A server in a cluster accepts peers of the same cluster, and its founding members that are
-        in no cluster yet. A server in no cluster accepts only a peer that is in one, and only if
-        the peer is configured here, has dialled this server by name, or this server is joining. A
-        peer with this server's own id is always refused.
+        A server that is in a cluster accepts peers of the same cluster. It also accepts the
+        cluster's founding members that are in no cluster yet.
 
-        As a side effect, a server in no cluster records which configured peers are in none
-        either. `new_formation` waits for that.
+        A server that is in no cluster accepts only a peer that is in a cluster. In addition, the
+        peer must be configured here or have dialled this server by name, or this server must be
+        joining. A peer with this server's own id is always refused.
+
+        As a side effect, a server in no cluster records which configured peers are in no cluster
+        either. `new_formation` needs that record.
         """
         if claim.server_id == self.own.server_id:
             return f"this is server {claim.server_id!r}"

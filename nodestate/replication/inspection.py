@@ -98,7 +98,10 @@ def read_entries(
 def _first_to_replay(
     log: StoredLog, replay: Replay, start: int, warn: Callable[[str], None]
 ) -> int:
-    """Return `start`, or a later index if applied entries from `start` on are too old to replay."""
+    """Return the first index from `start` on that can be replayed, and warn of skipped entries.
+
+    The result is `start` itself unless applied entries had to be skipped as too old to replay.
+    """
     applied = range(max(start, log.first_index), log.applied_index + 1)
     index = applied.start
     while index in applied and not replay.move_to(index - 1):
@@ -121,7 +124,10 @@ def _tell_gaps(indexes: list[int], start: int, warn: Callable[[str], None]) -> N
 
 
 def _settle_applied(log: StoredLog, warn: Callable[[str], None]) -> None:
-    """Say so if the file `applied` does not tell which entries are applied."""
+    """Warn if the file `applied` is missing or invalid, or does not fit the journal.
+
+    Without a valid file, every kept entry is counted as applied.
+    """
     mark = log.mark
     first_unapplied = max(log.applied_index + 1, log.first_index)
     if mark is None:
@@ -151,7 +157,7 @@ def command_type(body: entries.Body) -> str:
 
 
 def readable_command(body: entries.Body) -> Any:
-    """Return the command, redacted; an entry without a command gets the same form."""
+    """Return an entry's command, redacted; for any other entry, a dict of its type and fields."""
     if isinstance(body, entries.Envelope):
         return redacted(body.command)
     return {"type": command_type(body), **(_readable(body) or {})}

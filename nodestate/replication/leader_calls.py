@@ -51,7 +51,8 @@ CHECKUP: Final = 8
 
 Answerer = Callable[[bytes], Awaitable[bytes]]
 QuickAnswerer = Callable[[bytes], bytes | None]
-"""Returns the answer at once, which saves a task, or `None` to leave it to the `Answerer`."""
+"""A handler that needs no task: it returns the answer at once, or `None` to leave the request to
+the `Answerer`."""
 
 
 class _OpenRequest:
@@ -91,8 +92,8 @@ class PeerRequests:
         self._quick_answerers: dict[int, QuickAnswerer] = {}
         self._engine: Engine | None = None
         self.plain_answers: dict[int, Callable[[], bytes]] = {}
-        """By kind of request, a function whose result is the answer, in any role and under any
-        load."""
+        """For some kinds of request, a function that returns the answer. These kinds are answered
+        in any role and under any load."""
 
     def attach(self, engine: Engine) -> None:
         """Set the engine, once this server belongs to a cluster."""
@@ -182,9 +183,9 @@ class PeerRequests:
     def on_request(self, peer_id: str, request: PeerRequest) -> None:
         """Answer or refuse a peer's request; an answer that has to wait gets a task of its own.
 
-        A kind in `plain_answers` is always answered. Any other is refused if it has no handler, if
-        it is for the leader and this server does not lead, or if it has to wait and
-        `PEER_REQUESTS_MAX` answers are waiting already.
+        A kind in `plain_answers` is always answered. Any other request is refused in three cases:
+        its kind has no handler; it is for the leader, and this server does not lead; or its answer
+        has to wait, and `PEER_REQUESTS_MAX` answers are waiting already.
         """
         plain_answer = self.plain_answers.get(request.kind)
         if plain_answer is not None:
@@ -344,8 +345,8 @@ class _WaitingRead(NamedTuple):
 class SharedRounds:
     """Runs one ReadIndex round at a time; reads that arrive meanwhile share the next round.
 
-    A read must not join the running round: that round may have begun before a write that was
-    acknowledged before the read.
+    A read must not join the running round. A write may have been acknowledged after that round
+    began but before the read arrived, and the read would miss that write.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Joins the logs of a cluster's servers into rows, one for each index and term: `local log`."""
+"""The table of `local log`: the logs of a cluster's servers, with a row per index and term."""
 
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -22,7 +22,7 @@ UNKNOWN_FATE: Final = "too old to tell whether it was kept"
 
 
 class Word(StrEnum):
-    """What one server has of an entry."""
+    """The status of an entry on one server, as shown in that server's column."""
 
     APPLIED = "applied"
     COMPACTED = "compacted"
@@ -32,18 +32,22 @@ class Word(StrEnum):
 
 
 _BY_WEIGHT: Final = (Word.APPLIED, Word.COMPACTED, Word.REPLACED, Word.STORED)
-"""The first of these that any server has is the outcome of a row."""
+"""The statuses by precedence. A row's outcome is the first of them that any server has."""
 
 
 class LeftOut(NamedTuple):
-    """Rows that are not among the newest ones, but lie between two of them."""
+    """A run of rows that is not shown, between two of the newest rows that are shown."""
 
     row_count: int
     first_index: int
 
 
 class Row(msgspec.Struct, frozen=True, kw_only=True):
-    """One entry. `body` is `None` if it cannot be decoded; `subjects` name what it is about."""
+    """One log entry, with its status on each server.
+
+    `body` is `None` if the entry cannot be decoded. `subjects` are the names of the nodes, jobs or
+    other records that the entry is about.
+    """
 
     index: int
     term: int
@@ -66,11 +70,19 @@ class _Committed:
         self._spans[term] = min(lowest, index), max(highest, index)
 
     def has(self, index: int, term: int) -> bool:
-        """One leader wrote all entries of a term, so each commits the term's earlier ones."""
+        """Say whether an entry is known to be committed.
+
+        One leader wrote all entries of a term, so a committed entry implies that the term's earlier
+        entries are committed too.
+        """
         return term in self._spans and index <= self._spans[term][1]
 
     def excludes(self, index: int, term: int) -> bool:
-        """Say whether an entry is lost for good: terms never fall along the committed log."""
+        """Say whether an entry can never be committed.
+
+        Terms never fall along the committed log. So an entry is lost if a later term is committed
+        at or before its index, or an earlier term at or after its index.
+        """
         return not self.has(index, term) and any(
             (other > term and lowest <= index) or (other < term and highest >= index)
             for other, (lowest, highest) in self._spans.items()
@@ -78,14 +90,17 @@ class _Committed:
 
 
 class SideBySide:
-    """The rows of some servers' logs. Call `begin`, or later `read_on`, and then `take_rows`.
+    """Reads the logs of several servers, and yields one `Row` for each entry.
+
+    Call `begin` for the first reading, and `read_on` for each later one. After a reading, call
+    `take_rows`.
 
     An entry becomes *due* when a server adds, drops or applies it. Due entries are taken in the
     log's order. A row that is taken as applied or compacted is *done*, and its entries are freed.
     Any other row stays *open*, and is taken again when its outcome changes.
 
-    `on_damage` is told once of each file that cannot be used; the rows go on without that file.
-    The methods raise `JournalError` if the logs are of two clusters, or cannot be replayed.
+    `on_damage` is called once for each file that cannot be used, and the rows are made without that
+    file. The methods raise `JournalError` if the logs are of two clusters, or cannot be replayed.
     """
 
     def __init__(
@@ -106,7 +121,7 @@ class SideBySide:
         self._due_at_s: dict[EntryKey, float] = {}
         self._open: dict[EntryKey, Row] = {}
         self._left_out_before: dict[EntryKey, LeftOut] = {}
-        # The committed entries up to here were taken, or are not wanted.
+        # The committed entries up to this index have been taken as rows, or are not wanted.
         self._done_index = 0
 
     def close(self) -> None:
@@ -159,10 +174,11 @@ class SideBySide:
                 yield row
 
     def _choose_newest(self, found: dict[EntryKey, StoredEntry], count: int) -> None:
-        """Make `count` rows due: the newest applied ones, and the end of each term's tail.
+        """Make `count` rows due: the newest applied rows, and the last rows of each term's tail.
 
-        A tail is what a leader wrote and nobody has applied. The highest indexes alone would not
-        do: a cut-off leader's tail may end thousands of entries beyond the log that counts.
+        A term's tail is the entries that its leader wrote and no server has applied. Choosing the
+        highest indexes would not do: the tail of a leader that is cut off may end thousands of
+        entries beyond the committed log.
         """
         keys = sorted(found)
         applied_index = self._applied_index()
@@ -181,7 +197,8 @@ class SideBySide:
                 tails[term] = range(first_place, place + 1)
             else:
                 applied = range(place + 1)
-        # The spans take turns, each from its end, so a short span leaves its share to the others.
+        # Pick one row from each span in turn, starting at the spans' ends. A short span thus leaves
+        # its share to the others.
         spans = [applied, *reversed(tails.values())]
         turns = (one[-n] for n in range(1, count + 1) for one in spans if n <= len(one))
         places = sorted(list(dict.fromkeys(turns))[:count])
@@ -194,7 +211,10 @@ class SideBySide:
                 )
 
     def _go_back(self) -> None:
-        """Forget the undone entries: older copies have replaced the files of all servers."""
+        """Start the replay again, and forget the rows that are due or open.
+
+        Call when older copies have replaced the files of all servers.
+        """
         self.replay = Replay(list(self._logs.values()), self._tell)
         self._is_following = False
         self._done_index = self._applied_index()
@@ -233,7 +253,8 @@ class SideBySide:
             except JournalError as error:
                 self._tell(f"{name}: {error}")
                 continue
-            # A copy's journal tells again of the entries that were dropped long ago.
+            # If a copy has replaced the files, the journal is read from its start, and again
+            # reports the entries that were dropped long ago. Skip those.
             changed += [
                 one
                 for one in found
@@ -271,7 +292,7 @@ class SideBySide:
             self._on_damage(damage)
 
     def _is_news(self, entry: StoredEntry) -> bool:
-        """Say whether an entry's change may need a row: not if a follower only catches up."""
+        """Say whether an entry's change may need a row; a follower's catching up needs none."""
         if entry.index < self._first_index:
             return False
         if entry.index > self._done_index or entry.key in self._open:
@@ -310,7 +331,7 @@ class SideBySide:
         except JournalError as error:
             body = None
             replayed = Replayed(note=str(error))
-        # The names come from the state before the entry, which may purge its node.
+        # Take the names from the state before the entry, because the entry may purge its node.
         self._replay_up_to(entry.index - 1)
         if shown is None:
             subjects: Sequence[str] = self.replay.names.subjects_of(

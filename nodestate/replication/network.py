@@ -143,20 +143,23 @@ class TlsStream:
 KEEPALIVE_IDLE_S: Final = 5
 KEEPALIVE_INTERVAL_S: Final = 2
 KEEPALIVE_COUNT: Final = 3
-"""After a power cut, a server can move only once these probes have ended its old connections."""
+"""TCP's keep-alive probes. After a power cut, a server can move to another address only once these
+probes have ended its old connections."""
 UNACKED_MS_MAX: Final = 5000
 """A connection is closed as dead when sent bytes stay unacknowledged for this long."""
 LOOK_UP_S_MAX: Final = 120.0
-"""Above the resolver's own limits. With one name server down, each look-up takes 5 s or more."""
+"""The timeout of a name's look-up, which is longer than the resolver's own timeouts. With one name
+server down, each look-up takes 5 s or more."""
 SLOW_LOOK_UP_S: Final = 2.0
 SLOW_HOSTS_MAX: Final = 64
-"""The names that are remembered as slow, so that each is logged once until it is quick again."""
+"""How many host names are remembered as slow to look up. A remembered name is not logged again
+until one of its look-ups has been quick."""
 NEXT_ADDRESS_S: Final = 0.25
 """How long one address of a name may be silent before the next is tried too."""
 BACKLOG_MAX: Final = 128
 TLS_HANDSHAKE_S_MAX: Final = 3.0
 TLS_HANDSHAKES_MAX: Final = 64
-"""Most incoming handshakes in progress, from all addresses."""
+"""The limit on incoming handshakes in progress, from all addresses together."""
 
 
 class SystemNetwork:
@@ -208,10 +211,11 @@ class SystemNetwork:
     async def connect(
         self, host: str, port: int, handler: ConnectionHandler, *, deadline_s: float
     ) -> Connection:
-        """Connect, or raise `OSError`.
+        """Connect to a peer, or raise `OSError`.
 
-        That includes `TimeoutError`, and `PeerRefusedError` if authentication fails. `deadline_s`
-        begins after the look-up of the name, or a slow name server would fail every attempt.
+        The error is a `TimeoutError` if time runs out, and a `PeerRefusedError` if authentication
+        fails. `deadline_s` begins after the look-up of the name. Otherwise a slow name server would
+        make every attempt fail.
         """
         try:
             return await self._connect(host, port, handler, deadline_s)

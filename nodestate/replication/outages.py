@@ -1,14 +1,15 @@
 """Remembers the last outage of the servers: a long time in which none of them could lead.
 
-A candidate learns of an outage from its votes, and says so in its term's first entry. So a
-later leader knows of it too, even one that was still switched off during that election. A
-server misses the outage only if it gets that entry inside a snapshot.
+With its vote, each voter reports whether it has been without a leader since its start, or for many
+election timeouts. There was an outage if all the voters that elect a candidate report this. The new
+leader records the outage in its term's first entry. So a later leader knows of the outage too, even
+if it was switched off during that election. A server misses the outage only if it gets that entry
+inside a snapshot.
 
-Each voter says whether it has been without a leader since its start, or for many election
-timeouts. There was an outage if all who elect the candidate say so. The times in the terms' first
-entries tell a later leader how much is left of the wait for the fleet, in which no node is judged
-and no doubt expires. A pause that a leader outlasts without an election leaves no entry, so a
-later leader does not wait for the fleet after such a pause.
+After an outage, the leader waits for the nodes' agents to return. During that wait it judges no
+node, and lets no node's `doubted_until` expire. From the times in the terms' first entries, a later
+leader works out how much of the wait is left. If a leader outlasts a pause without an election, the
+log has no entry about the pause, so a later leader does not wait.
 """
 
 import math
@@ -17,13 +18,14 @@ from nodestate.model.text import NANOSECONDS
 
 
 class LastOutage:
-    """Is told of each election in the log, in order."""
+    """Tracks the time since the last outage; call `note_election` for each election, in order."""
 
     def __init__(self) -> None:
         self.longest_term_since_s = math.inf
-        """The longest time from one election to the next; infinity if no outage is known."""
+        """The longest time from one election to the next since the outage; infinity if no outage is
+        known."""
         self.since_s = math.inf
-        """The time from the outage's end to the latest election, or infinity likewise."""
+        """The time from the outage's end to the latest election; infinity if no outage is known."""
         self._elected_at_ns = 0
 
     def note_election(self, at_ns: int, *, ends_outage: bool) -> None:

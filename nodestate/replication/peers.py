@@ -65,7 +65,8 @@ TWO_CLUSTERS: Final = (
 FAREWELL_S: Final = 2.0
 """How long the connection to a removed server stays open."""
 SETTINGS_FILE: Final = "servers"
-"""The file that keeps the addresses of the last run's settings, to detect changed ones."""
+"""The file that keeps the servers' addresses from the last run's settings, so that a start can tell
+which addresses have changed."""
 
 _servers_decoder: Final = msgspec.json.Decoder(tuple[ServerAddress, ...])
 
@@ -332,8 +333,8 @@ class Peers:
     def is_refused_as_no_member(self) -> bool:
         """Say whether a member's last refusal was `NO_MEMBER`, as after this server's removal.
 
-        A connection to that member clears its refusal. `NOT_MEMBER`, the refusal for a server that
-        is in no cluster yet, does not count.
+        A successful connection to that member clears its refusal. The similarly named `NOT_MEMBER`,
+        with which a server is refused that is in no cluster yet, does not count.
         """
         refusals = self._last_refusals
         return any(refusals.get(one.server_id) == NO_MEMBER for one in self.servers)
@@ -369,8 +370,8 @@ class Peers:
     def _is_unwelcome(self, server_id: str, address: str) -> bool:
         """Say whether a peer must be refused with `NO_MEMBER`.
 
-        It must if `_is_certainly_no_member` says so. Without TLS, it must also if its `address` is
-        malformed or not loopback, even if it is a member. An empty `address` is not checked.
+        A peer is refused if `_is_certainly_no_member` says so. Without TLS, even a member is
+        refused if its `address` is malformed or not loopback. An empty `address` is not checked.
         """
         if self._is_certainly_no_member(server_id):
             return True
@@ -401,10 +402,10 @@ class Peers:
     def _take_address(self, hello: Hello) -> None:
         """Dial a member at the address in its `Hello`, if that is newer than the local log's.
 
-        It is newer if the caller says that it has moved, or has a newer Raft configuration. If a
-        caller with the member's incarnation announces no newer address, the member's pending move
-        is dropped. A caller that the local log does not list is dialled at the address it
-        announces, if that passes `_is_dialable`.
+        The address is newer if the caller says that it has moved, or has a newer Raft
+        configuration. If a caller with the member's incarnation announces no newer address, the
+        member's pending move is dropped. A caller that the local log does not list is dialled at
+        the address it announces, if that address passes `_is_dialable`.
         """
         engine = self._engine
         member = None
@@ -487,7 +488,7 @@ class Peers:
         )
 
     def forget_strangers(self) -> None:
-        """Disconnect, and stop dialling, each peer that has been no member for `FAREWELL_S`.
+        """Disconnect and stop dialling each peer that has not been a member for `FAREWELL_S`.
 
         The time runs only while the local log is known to be current. The delay lets a removed
         server send the answers that it still owes.
@@ -602,9 +603,10 @@ class Peers:
     def _compare_settings(self, engine: Engine, formation: Formation) -> None:
         """Record a move for each member whose addresses in the settings are newer than the log.
 
-        They count as newer only if the peer or the HTTP address has changed since the settings were
-        last saved; then each that can be dialled is taken. Unchanged addresses may be long
-        outdated, or be ones on which a server only listens.
+        A member's addresses count as newer only if its peer or HTTP address has changed since the
+        settings were last saved. In that case each of the two addresses is used if it can be
+        dialled. Unchanged addresses are ignored: they may be long outdated, or be meant only for
+        listening.
         """
         before = {
             server_id: ServerAddress(server_id, peer, http)
@@ -661,9 +663,9 @@ def _is_dialable(address: str) -> bool:
 
 
 def servers_of(config: ServerConfig) -> tuple[ServerAddress, ...]:
-    """Return the servers in the settings, sorted by id; only this one if they list none.
+    """Return the servers in the settings, sorted by id; only this server if none is listed.
 
-    Raises `ConfigError` if they list servers, but not this one.
+    Raises `ConfigError` if the settings list servers, but not this server.
     """
     servers = {
         server.name: ServerAddress(server.name, server.peer, server.http)

@@ -25,7 +25,7 @@ class Prepared(NamedTuple):
 class Preparation:
     """Prepares the next entry to be applied, if that entry is large.
 
-    `ready` holds the result from the last step until the replica applies the entry.
+    After the last step, `ready` holds the result until the replica applies the entry.
     """
 
     def __init__(self, state: Callable[[], State]) -> None:

@@ -52,8 +52,9 @@ class RecoveryTracker:
         """
         term = self._journal.term_at(index)
         if index < self.marked_index and term > self._marked_term:
-            # Terms never fall along a log, so the marked entry will never come: the servers
-            # run on copies, and `tar` has read the mark later than the journals.
+            # Terms never fall along a log, so the marked entry will never come. This happens if the
+            # servers run on copies of their directories, and the copying tool, such as `tar`, read
+            # the mark later than the journals.
             log.warning(
                 "the cluster has lost writes that this server had served",
                 served_index=self.marked_index,

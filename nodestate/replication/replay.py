@@ -25,7 +25,11 @@ _REFUSALS_OF_REQUESTS: Final = (RefusalCode.STALE_REQUEST, RefusalCode.KEY_REUSE
 
 
 class Replayed(NamedTuple):
-    """An entry's events, and a note if they are not all that was asked for, or are of a restore."""
+    """The result of replaying an entry: its events, and a note for the user.
+
+    The note says, for example, that the entry was refused, was a repeat or is too old to replay.
+    For a restore, it gives the index at which the restored state was saved.
+    """
 
     events: Sequence[Event] = ()
     note: str = ""
@@ -39,11 +43,11 @@ class _Snapshot(NamedTuple):
 
 
 class Replay:
-    """One state, moved along the applied entries of some logs of one cluster.
+    """Rebuilds the state at a given index, from the snapshots and logs of one cluster's servers.
 
-    Each entry is replayed once, from whichever log has it. `state` is the state at `index`.
-    `on_damage` is told of each snapshot that cannot be used. The methods raise `JournalError`
-    at an entry that cannot be decoded: every later state would be wrong without that entry.
+    Each applied entry is replayed once, from whichever log has it. `state` is the state at `index`.
+    `on_damage` is called for each snapshot that cannot be used. The methods raise `JournalError` at
+    an entry that cannot be decoded: every later state would be wrong without that entry.
     """
 
     def __init__(
@@ -58,14 +62,17 @@ class Replay:
         self.names = Names(self._search_names)
 
     def forget_snapshots(self) -> None:
-        """List the snapshots again when one is needed; call when the logs have moved on."""
+        """Drop the cached list of snapshots; call after the logs have been read again."""
         self._snapshots = None
 
     def of(self, entry: StoredEntry, body: entries.Body | None = None) -> Replayed:
-        """Replay an applied entry; `body` saves decoding it. The log's order is cheapest."""
+        """Replay an applied entry, and return its events.
+
+        Pass `body` if the entry is decoded already. Calls are cheapest in the order of the log.
+        """
         if not self.move_to(entry.index - 1):
             return Replayed(note=TOO_OLD)
-        restore = self.state.restore  # its last entry removes it
+        restore = self.state.restore  # the restore's last entry removes this record
         applied = self._apply(entry, body)
         if applied is None:
             return Replayed()
@@ -90,7 +97,7 @@ class Replay:
         return True
 
     def learn_names_from_entries(self) -> None:
-        """Call before entries are freed that the replay has not passed."""
+        """Learn the names in all entries; call before freeing entries that were not replayed."""
         found = {
             one.key: one for log in self._logs for one in (*log.dropped, *log.entries)
         }
@@ -98,7 +105,10 @@ class Replay:
             self.names.learn_from_entry(found[key].body)
 
     def _search_names(self) -> None:
-        """Learn names from all files. No replay needs these snapshots, so no damage is told."""
+        """Learn names from all snapshots and entries.
+
+        A damaged snapshot is skipped and not reported, because no replay depends on it here.
+        """
         snapshots = {one.at_index: one for one in self._usable(range(sys.maxsize))}
         for snapshot in snapshots.values():
             with suppress(JournalError, SnapshotError, FileNotFoundError):
@@ -179,7 +189,7 @@ def _snapshots_of(log: StoredLog) -> list[_Snapshot]:
     try:
         names = log.directory.names()
     except JournalError:
-        return []  # reading the journal tells of a directory that is gone
+        return []  # a missing directory is reported when the journal is read
     return [_Snapshot(*key, name, log) for name in names if (key := parse_name(name))]
 
 
@@ -202,5 +212,6 @@ def _note_on(applied: machine.Applied) -> str:
         return f"{len(reasons)} of the batch {REFUSED}: {reasons[0]}"
     if reasons:
         return f"{REFUSED}: {reasons[0]}"
-    # Not judged by the events: the steps of a restore, for one, change the state without any.
+    # Go by the outcome's index, not by the events: some entries, such as the steps of a restore,
+    # change the state without any event.
     return "" if outcome.index else NO_CHANGE

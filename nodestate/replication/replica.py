@@ -398,7 +398,7 @@ class Replica:
         return ConfigurationLog(1, initial_configuration(formation))
 
     async def stop(self) -> None:
-        """Close connections and files; what was acknowledged is on disk already."""
+        """Close connections and files; every acknowledged entry is on disk already."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -589,7 +589,8 @@ class Replica:
 
     def _record_election(self, index: int, leader_id: str, encoded: bytes) -> None:
         at_ns = entries.time_of(encoded)
-        # No leader came before a new cluster's first one either, but no node has missed it.
+        # A new cluster's first election also reports an outage. It counts only if there are
+        # ordinary nodes, which could have missed a leader.
         ends_outage = entries.has_ended_outage(encoded) and bool(
             self._state.ordinary_nodes
         )
@@ -626,7 +627,7 @@ class Replica:
     async def _save_before_snapshot(self, meta: SnapshotMeta) -> None:
         """Save the event buffer and the history up to a snapshot's index.
 
-        A start from that snapshot replays only later entries, and so could not rebuild them.
+        A start from that snapshot replays only later entries, and so could rebuild neither.
         """
         await self._event_file.save(meta)
         if self._history is not None:
@@ -645,8 +646,8 @@ class Replica:
     def _adopt(self, state: State, index: int) -> None:
         """Replace the state by the one of an installed snapshot."""
         assert self.engine is not None
-        # `release` frees the old records in slices, by emptying a state. It gets a copy, because
-        # a read may still be using the old state.
+        # `release` frees the old records in slices, by emptying the state that it is given. So give
+        # it a copy: a read may still be using the old state.
         old = self._state.shallow_copy()
         self._state = state
         self._preparation.forget()
@@ -687,7 +688,8 @@ class Replica:
         """Send a peer a keyring request with `keys`, and return the keys that it answers with.
 
         Raises the errors of `PeerRequests.ask`. If `keys` is not empty, also raises `NoLeaderError`
-        if the peer has answered but lacks the member's incarnation; it has got the keys by then.
+        if the peer that answered does not have the incarnation that the log records for it. The
+        peer has received the keys in that case too.
         """
         theirs = await self.peer_requests.ask(
             peer_id, keys, deadline_s=deadline_s, kind=KEYRING
@@ -709,14 +711,14 @@ class Replica:
         return self.engine.applied_index() if self.engine is not None else 0
 
     def is_caught_up(self) -> bool:
-        """Say whether this replica has at any time since its start applied all that was committed.
+        """Say whether this replica has ever caught up with the commit index since its start.
 
-        Once true it stays true, even if the replica falls behind or loses its leader.
+        Once true, the answer stays true, even if the replica falls behind or loses its leader.
         """
         return self._is_caught_up
 
     def recovery(self) -> Recovery:
-        """Return `DONE` once the replica is as new as anything it has served, or else why not."""
+        """Return the stage of recovery: `DONE` once the replica is as new as all it has served."""
         return Recovery.NO_MARK if self._recovery is None else self._recovery.stage
 
     async def wait_until_applied(self, index: int, *, deadline_s: float) -> bool:

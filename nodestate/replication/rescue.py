@@ -1,10 +1,12 @@
-"""Notices that the journal's files are no longer in their place, and saves the state.
+"""Detects that the journal's files were deleted, moved or replaced, and saves the state.
 
-Writes to a deleted file succeed, so nothing else would tell before the next start. The server
-goes on serving: one command may have hit every server, and then memory has the last copy.
+Writes to a deleted file succeed, so without this check the loss would show only at the next start.
+The server goes on serving: a single shell command may have hit every server's files, and the last
+copy of the state is then in memory.
 
-An orderly stop leaves a directory that starts, or a snapshot to import. If the path has become
-another server's, nothing is written there: the state goes to where the own directory was moved.
+An orderly stop leaves either a directory from which the server can start, or a snapshot to import.
+If the data directory's path now leads to another server's data, nothing is written there. The state
+is then saved in this server's own directory, wherever that was moved.
 """
 
 import asyncio
@@ -38,7 +40,10 @@ THROWN_AWAY: Final = "the data directory and the settings were both removed"
 
 
 class JournalGuard:
-    """Watches one journal; `loss` says what is wrong with its files, or is empty."""
+    """Checks that a journal's files are still in place, and saves a snapshot if they are not.
+
+    `loss` describes what is wrong with the files, or is empty.
+    """
 
     def __init__(
         self,
@@ -66,7 +71,7 @@ class JournalGuard:
         )
 
     async def run(self, clock: Clock) -> None:
-        """Check at intervals; after a loss, try at each check until the state is saved."""
+        """Check the files every `CHECK_S`; after a loss, try each time until the state is saved."""
         while True:
             await clock.sleep(CHECK_S)
             await self._check()
@@ -76,7 +81,11 @@ class JournalGuard:
     async def check_at_stop(
         self, is_thrown_away: Callable[[], bool] = lambda: False
     ) -> None:
-        """Call once the server's tasks have ended, so that no write follows the snapshot."""
+        """Check the files a last time, and save the state if they are lost.
+
+        Call once the server's tasks have ended, so that no write follows the snapshot. Nothing is
+        saved if `is_thrown_away` says that the data directory and the settings were both removed.
+        """
         await self._check()
         if not self.loss:
             self._note(await self._make_fit_to_start())
@@ -90,14 +99,19 @@ class JournalGuard:
             await self._save(self._write_at_stop)
 
     async def _make_fit_to_start(self) -> str:
-        """Write again what a start needs beside the journal; return why that is not enough."""
+        """Rewrite the lost files that a start needs besides the journal.
+
+        These are the file `durable`, the identity and the newest snapshot. Returns "" on success,
+        or else why the server could not start from this directory.
+        """
         try:
             if is_wiped(self._disk.names()):
                 return WIPED
             if change := await self._journal.find_change():
                 return change
             await self._journal.mend_durable_file()
-            # Only now: beside an old journal, the identity would allow a second vote.
+            # Restore the identity only after the journal has passed the checks above. With its
+            # identity and an old journal, the server could vote twice in one term.
             if self._disk.read_file(IDENTITY_FILE) != self._identity:
                 self._disk.replace_file(IDENTITY_FILE, self._identity)
                 self._logger.warning(
@@ -153,7 +167,11 @@ class JournalGuard:
         return await self._snapshots.save_at_stop()
 
     async def _save(self, write: Callable[[], Awaitable[str]]) -> None:
-        """Write a snapshot. The keyring writes its own file again, once there is a directory."""
+        """Save a snapshot by calling `write`, and log whether that succeeded.
+
+        The root keys are not saved here: the keyring rewrites its own file once the directory
+        exists again.
+        """
         try:
             async with asyncio.timeout(SAVE_S_MAX):
                 await self._take_directory()

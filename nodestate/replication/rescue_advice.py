@@ -1,4 +1,4 @@
-"""The ways out for a cluster whose servers refuse their data directories."""
+"""Advice to an operator on how to recover when servers cannot start from their directories."""
 
 import shlex
 import sys
@@ -14,11 +14,12 @@ from nodestate.storage.snapshot_format import parse_name
 def rescue_advice(
     error: Exception, data_dirs: Sequence[Path], settings: Path | None
 ) -> str:
-    """Say how to get the most data back after a refused start."""
+    """Return advice on how to recover the most data after `error` has prevented a start."""
     by_import = import_advice(data_dirs, settings)
     saved_index = max((index for (index, _), _ in _snapshots_in(data_dirs)), default=0)
-    # A rescue's snapshot has what the journal lacks. Without `durable`, the server would
-    # start from that snapshot, but with an old vote.
+    # A snapshot beyond the journal's end, as `rescue` saves, has the entries that the journal
+    # lacks. Do not advise deleting `durable` then: the server would start from that snapshot, but
+    # with an old vote.
     if not isinstance(error, ShortJournalError) or error.last_index <= saved_index:
         return by_import
     return (
@@ -31,7 +32,7 @@ def rescue_advice(
 
 
 def import_advice(data_dirs: Sequence[Path], settings: Path | None) -> str:
-    """Say how to build a new cluster from the newest snapshot in these directories."""
+    """Return advice on how to build a new cluster from the newest snapshot in `data_dirs`."""
     found = _snapshots_in(data_dirs)
     if not found:
         return (
@@ -41,7 +42,7 @@ def import_advice(data_dirs: Sequence[Path], settings: Path | None) -> str:
     _, snapshot = max(found)
     suffix = ".old"
     while any(Path(f"{one}{suffix}").exists() for one in data_dirs):
-        suffix += ".old"  # or `mv` would move the data into that of an earlier rescue
+        suffix += ".old"  # or `mv` would move the data into an earlier rescue's folder
     aside = f"{snapshot.parent}{suffix}"
     # Under `scripts/run`, the program is not on the path.
     words = [sys.executable, "-m", "nodestate"]

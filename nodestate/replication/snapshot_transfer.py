@@ -69,9 +69,9 @@ class _Sending:
     def accepts(self, reply: SnapshotReply) -> bool:
         """Say whether a reply counts: it must be the first answer to the chunk sent most recently.
 
-        "Installed" and a refusal are final, so they also count as answers to an earlier chunk
-        of this file. The peer may need longer to verify a file than the leader waits for an
-        answer.
+        A reply that says "installed", or refuses the snapshot, is final. So it also counts if it
+        answers an earlier chunk of this file: the peer may need longer to verify a file than the
+        leader waits for an answer.
         """
         if reply.index != self.info.index:
             return False
@@ -392,8 +392,8 @@ class SnapshotReceiver:
     def on_chunk(self, leader_id: str, chunk: SnapshotChunk) -> None:
         """Queue a chunk from the current leader; a task writes the chunk and then answers it.
 
-        It replaces a chunk that still waits. A chunk of a file that is being verified is answered
-        at once instead.
+        The chunk replaces any chunk that is still queued. If its file is complete and is being
+        verified, the chunk is answered at once instead of being queued.
         """
         if self._is_finishing(leader_id, chunk):
             # Verifying may take minutes. Answer at once, or the leader gives the transfer up.

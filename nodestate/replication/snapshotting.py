@@ -41,18 +41,20 @@ KEPT: Final = 2
 KEPT_IN_USE: Final = 6
 """How many snapshots are kept during a transfer, so that the file being sent is not removed."""
 STATE_BYTES_PER_LOG_BYTE: Final = 2
-"""A restart replays a byte of the log about as fast as it loads two of a snapshot."""
+"""A restart replays one byte of the log in about the time that it needs to load two bytes of a
+snapshot."""
 ALLOCATION_BYTES: Final = 2000
-"""About what a new allocation adds to a snapshot."""
+"""The approximate bytes that a new allocation adds to a snapshot."""
 NOT_NOW: Final = "no snapshot can be taken now"
 STOPPED: Final = "the server stopped before the snapshot was written"
 TAIL_BYTES_PER_ENTRY: Final = 2 << 10
 TAIL_BYTES_MIN: Final = 16 << 20
-"""The tail has a limit in bytes too: it stays in memory, and one entry may have megabytes."""
+"""The tail is the entries that a compaction keeps for followers. These two constants also limit its
+size in bytes, because it stays in memory and one entry may have megabytes."""
 
 
 class Limits(NamedTuple):
-    """The entries or bytes that make a snapshot due, and the entries that compaction keeps."""
+    """How many entries or bytes make a snapshot due, and how many entries compaction keeps."""
 
     entries_max: int
     bytes_max: int
@@ -111,7 +113,7 @@ class Compactor:
         self._applied = _AppliedAmount(0, 0)
         # The part of `_applied` that the newest snapshot covers.
         self._covered = _AppliedAmount(0, 0)
-        self._collected_count = 0  # of records, since the last capture or install
+        self._collected_count = 0  # records collected since the last capture or install
         self._is_log_garbage = False
         # This future exists from the capture until the log is compacted. It gets its result
         # earlier, as soon as the snapshot is durable.
@@ -179,8 +181,9 @@ class Compactor:
     async def write_now(self) -> SnapshotInfo:
         """Write a snapshot and return it once it is durable.
 
-        If one is being written already, that one is returned. Raises `SnapshotError` if it cannot
-        be written, or if `capture` returns no state. Cancelling this does not stop the writing.
+        If a snapshot is being written already, that snapshot is returned. Raises `SnapshotError` if
+        the snapshot cannot be written, or if `capture` returns no state. Cancelling this does not
+        stop the writing.
         """
         if self._under_way is None:
             captured = self._capture()
@@ -203,8 +206,8 @@ class Compactor:
         state_bytes = self._store.state_bytes
         if state_bytes // STATE_BYTES_PER_LOG_BYTE <= self._limits.bytes_max:
             return bytes_since >= self._limits.bytes_max
-        # Count new allocations into the state's size. A restart would have to load them from
-        # the new snapshot, which saves little over replaying their entries.
+        # Add the new allocations to the state's size, which puts the snapshot off. A restart would
+        # load them from a new snapshot hardly faster than it replays their entries.
         state_bytes += max(0, added_count) * ALLOCATION_BYTES
         return bytes_since >= state_bytes // STATE_BYTES_PER_LOG_BYTE
 
@@ -237,7 +240,8 @@ class Compactor:
             result.set_result(info)
             # A snapshot from the leader, which covers more, may have been installed meanwhile.
             self._covered = max(self._covered, applied)
-            # If the flag was set during the write, it was set for the log before this snapshot.
+            # A garbage collection during the write may have set this flag again, judging by the log
+            # that this snapshot now replaces.
             self._is_log_garbage = False
             self._note_written(info, self._clock.monotonic_s() - started_s)
             await self._let_go(info.index)
@@ -419,7 +423,8 @@ class Snapshotting:
     async def _check_and_mend(self) -> None:
         """Check the newest snapshot at intervals and on request, and rewrite it if it is damaged.
 
-        The state is still in memory now, whereas a restart would depend on the damaged file.
+        The snapshot can be rewritten now, because the state is still in memory. A restart would
+        depend on the damaged file.
         """
         while True:
             newest = self._store.newest()
@@ -516,7 +521,7 @@ class Snapshotting:
         return await self._store.read_piece(snapshot, offset, length)
 
     def log_ends(self) -> LogEnds:
-        """Return the log's first index, and the last index and term of log and newest snapshot."""
+        """Return the ends of the log, and the index and term of the newest snapshot."""
         snapshot = self._store.newest()
         return LogEnds(
             first_index=self._journal.first_index(),

@@ -20,7 +20,7 @@ class _Kind(Enum):
 
     NAME = auto()
     ID = auto()
-    """Of a record that has no name."""
+    """The id of a record that has no name."""
     NODE = auto()
     ALLOCATION = auto()
     EVALUATION = auto()
@@ -36,9 +36,10 @@ _Subject = tuple[_Kind, str]
 class Names:
     """Finds the names of subjects, also for nodes and allocations that the state lacks.
 
-    Such a record was purged, or its entry was lost, or the state is too old to rebuild. `search`
-    is costly, and is called at the first such record: it passes all that the files have to
-    `learn_from_state` and `learn_from_entry`.
+    A record is missing from the state if it was purged, if its entry was lost, or if the state at
+    that entry is too old to rebuild. At the first missing record, the costly `search` is called,
+    once. It must pass every stored snapshot to `learn_from_state`, and every stored entry to
+    `learn_from_entry`.
     """
 
     def __init__(self, search: Callable[[], None]) -> None:
@@ -60,11 +61,11 @@ class Names:
             self._allocations[one.id] = _placed(one.job_key[1], one.node_key)
 
     def learn_from_entry(self, encoded: bytes) -> None:
-        """Note the names that an entry brings, whatever became of the entry."""
+        """Learn the names of an entry's nodes and allocations, even if it was never applied."""
         is_plain = encoded.startswith(entries.COMMAND_MARK)
         if is_plain and not any(tag in encoded for tag in _TAGS_WITH_NAMES):
             return  # saves decoding it
-        with suppress(JournalError):  # the entry's own row tells of that
+        with suppress(JournalError):  # the entry's own row reports the error
             match entries.decode_body(encoded):
                 case entries.Envelope(command=commands.RegisterNodes() as command):
                     self._learn_registrations(command)
@@ -77,14 +78,17 @@ class Names:
                     pass
 
     def subjects_of(self, body: entries.Body | None, state: State) -> list[str]:
-        """Return a name for each subject, the chief one first; else the start of its id."""
+        """Return the names of the records that an entry is about, the main record first.
+
+        A record whose name is unknown is shown by the start of its id.
+        """
         if not isinstance(body, entries.Envelope):
             return []
         command = body.command
         if isinstance(command, commands.RegisterNodes):
             self._learn_registrations(command)
             return _registered_names(command, state)
-        # Each record once, but two nodes may have the same name.
+        # Remove duplicates by record, not by name: two nodes may have the same name.
         subjects = dict.fromkeys(
             one
             for subject in _subjects_in(command)
@@ -97,7 +101,11 @@ class Names:
             self._nodes.setdefault(one.key, one.node.name)
 
     def _stands_for(self, subject: _Subject, state: State) -> list[_Subject]:
-        """Return the job, node or service by which people know a record that has only an id."""
+        """Return the subjects to show for `subject`, such as an allocation's job and node.
+
+        People know a record that has only an id by its job, node or service. If those are unknown,
+        or the subject is of another kind, the subject itself is returned.
+        """
         kind, text = subject
         if kind is _Kind.ALLOCATION:
             if allocation := state.allocations.get(text):
@@ -169,7 +177,7 @@ def _placed(job_id: str, node_key: NodeKey) -> list[_Subject]:
 
 
 def _subjects_in(command: commands.Command) -> list[_Subject]:
-    """Return what the fields `key`, `keys`, `name` and `names` say, and then what others do."""
+    """Return a command's subjects: from its `keys`, `names`, `key` and `name`, then `_FURTHER`."""
     key = getattr(command, "key", None)
     name = getattr(command, "name", None)
     subjects = _nodes(*getattr(command, "keys", ()))
@@ -281,4 +289,5 @@ _FURTHER: Final[dict[type, Callable[[Any], list[_Subject]]]] = {
     commands.AskOfMember: lambda c: _names(c.server_id),
     commands.UpdateSetting: lambda c: _names(c.setting.kind),
 }
-"""For each command `c` that has some: the subjects in other fields than those four."""
+"""By type of command, a function that returns the subjects in the command's fields other than
+`key`, `keys`, `name` and `names`."""

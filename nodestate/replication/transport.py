@@ -47,7 +47,8 @@ HANDSHAKE_S_MAX: Final = 3.0
 LOST: Final = "connection lost"
 SAME_NAME: Final = "this server is called the same"
 WRITE_BUFFER_BYTES_MAX: Final = 32 << 20
-"""Room for four of the largest frames. With more buffered, the peer is not keeping up."""
+"""The write buffer's limit: four of the largest frames. If more is buffered, the peer is not
+keeping up."""
 
 
 class OutgoingOwner(Protocol):
@@ -262,7 +263,7 @@ BACKOFF_S_MIN: Final = 0.05
 BACKOFF_S_MAX: Final = 1.0
 PEERS_MAX: Final = 32
 HALF_OPEN_MAX: Final = 64
-"""Connections that may be waiting for their handshake, from all addresses."""
+"""The limit on connections that wait for their handshake, from all addresses together."""
 
 
 class Handshake(Protocol):
@@ -473,10 +474,10 @@ class PeerTransport:
     def judge(self, link: Incoming, hello: Hello) -> Welcome | HelloRefusal:
         """Check a `Hello`'s protocol and server name, and then let the `Handshake` decide.
 
-        An unknown peer is refused without asking the `Handshake` if its address is malformed, or
-        `PEERS_MAX` peers are known. So is a copy of a peer that still runs. If the peer is accepted,
-        this link replaces the peer's older incoming link, and an unknown peer is dialled from now
-        on.
+        Two kinds of peer are refused without asking the `Handshake`. One is an unknown peer, if its
+        address is malformed or `PEERS_MAX` peers are known. The other is a copy of a peer that is
+        still running (`_refuse_copy`). If the peer is accepted, this link replaces the peer's older
+        incoming link, and an unknown peer is dialled from now on.
         """
         if hello.protocol != PROTOCOL_VERSION:
             return HelloRefusal(
@@ -531,11 +532,15 @@ class PeerTransport:
             del self._incoming[link.peer_id]
 
     def _refuse_copy(self, hello: Hello) -> HelloRefusal | None:
-        """Refuse a move while the same data directory has a link from another address.
+        """Return a refusal if the caller says it has moved, but is a copy of a running server.
 
-        The outgoing link proves nothing, because one server may answer at both addresses. After
-        a power cut, TCP's keep-alive ends the old link, and the moved server's next try succeeds.
-        A TCP relay answers the keep-alive itself, so behind one only `add-peer` leads out.
+        The caller counts as a copy while an incoming link with the same incarnation is open from
+        another address. The outgoing link proves nothing, because one server may answer at both
+        addresses.
+
+        A server that really has moved after a power cut is refused too, until TCP's keep-alive ends
+        its old link. Its next try then succeeds. But a TCP relay answers the keep-alive itself, so
+        behind a relay the operator must move the server with `add-peer`.
         """
         link = self._incoming.get(hello.server_id)
         running = None if link is None else link.hello
@@ -643,9 +648,10 @@ _NO_ANSWER: Final = "no answer"
 
 
 class TrialAnswer(NamedTuple):
-    """Why a server cannot become a member, and its incarnation if it accepted the handshake.
+    """The result of a trial handshake with a server.
 
-    Both are "" if the server was not reached.
+    `objection` says why the server cannot become a member. `incarnation` is set if the server
+    accepted the handshake. Both are "" if the server was not reached.
     """
 
     objection: str = ""

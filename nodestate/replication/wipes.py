@@ -1,7 +1,8 @@
-"""Lets a server start empty whose whole data directory was removed while it ran.
+"""Lets a server start empty after its whole data directory was removed while it ran.
 
-The server cannot know whether the removal was meant, so it saves its state all the same. A
-snapshot without a journal would refuse the next start, which therefore moves those files aside.
+The running server cannot know whether the removal was intended, so it still saves its state, and
+marks the directory with the file `wiped`. A snapshot without a journal would make the next start
+fail. So a start that finds the mark moves the saved files aside.
 """
 
 import os
@@ -42,7 +43,11 @@ ADVICE: Final = (
 
 
 def is_wiped(names: Collection[str]) -> bool:
-    """With an identity, somebody has put the data back, and the server may have voted."""
+    """Say whether a directory with these file names is marked as wiped, and has no identity.
+
+    An identity file means that somebody has put the data back. The server may have voted with that
+    data, so the directory no longer counts as wiped.
+    """
     return WIPED_FILE in names and IDENTITY_FILE not in names
 
 
@@ -54,15 +59,22 @@ def is_wiped_and_unused(directory: Path) -> bool:
 
 
 def mark_if_wiped(disk: Disk) -> None:
-    """Call before a rescue writes its first file."""
+    """Mark the directory as wiped if it has neither an identity nor a journal.
+
+    Call before a rescue writes its first file.
+    """
     names = disk.names()
     if IDENTITY_FILE not in names and not present_segments(names):
         disk.replace_file(WIPED_FILE, b"")
 
 
 def set_rescue_aside(directory: Path, logger: structlog.stdlib.BoundLogger) -> None:
-    """Call before a server opens its files. Leaves a directory without the mark alone."""
-    # `Path.exists` raises for a forbidden directory, which the server's start explains better.
+    """Move the saved state of a wiped directory aside, so that the server starts empty.
+
+    Call before a server opens its files. A directory without the file `wiped` is left alone.
+    """
+    # `Path.exists` would raise for a directory that may not be read. The server's start gives a
+    # better error for that case.
     if not os.path.exists(directory / WIPED_FILE):  # noqa: PTH110  see above
         return
     with closing(SystemDisk(directory)) as disk:
@@ -78,7 +90,7 @@ def clear_mark(disk: SystemDisk) -> None:
     names = disk.names()
     if is_wiped(names):
         disk.move_files(filter(_holds_state, names), RESCUED_FOLDER)
-    # Last, so that a start that is cut off here is completed by the next.
+    # Remove the mark last: if this start is interrupted, the next start finishes the move.
     disk.remove_file(WIPED_FILE)
 
 
