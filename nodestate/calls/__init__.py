@@ -1,4 +1,4 @@
-"""What a request needs, whichever protocol brought it: `api` (HTTP) and `rpc` share this.
+"""The handling of requests that `api` (HTTP) and `rpc` share, independent of the protocol.
 
 A protocol subclasses `caller.Caller`, and gets from here: permissions (`permissions`,
 `authorization`), fresh and blocking reads (`waiting`, `changes`), proposals (`Caller.propose`),

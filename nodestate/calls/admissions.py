@@ -56,15 +56,15 @@ async def admit(
 
 
 async def with_true_identity(caller: Caller, sent: Registration) -> Registration:
-    """Return a registration that lists the feature `identity` only if the node gets tokens.
+    """Return the registration, without the feature `identity` if the node would get no tokens.
 
     A registration without the feature, or with `is_agent`, is returned unchanged. A caller with
     management rights gets `is_agent` set, as over RPC: it can read every variable anyway.
 
-    For other callers, the node loses the feature unless it is admitted, or is new and brings a
-    join token. The scheduler reads only the node's record, and would place tasks there that wait
-    for their tokens for ever. For a node that is not admitted, this server first catches up with
-    the leader, or raises `NoLeaderError`.
+    For other callers, the node loses the feature unless it is admitted, or is new and brings a join
+    token. Otherwise the scheduler, which reads only the node's record, would place tasks on the
+    node that would wait for their tokens for ever. For a node that is not admitted, this server
+    first catches up with the leader, or raises `NoLeaderError`.
     """
     node = sent.node
     view = caller.backend.view

@@ -135,7 +135,8 @@ FORCED_DEADLINE_NS: Final = -1_000_000_000
 TIMERS_S_MAX: Final = 1.0
 """How long a committed registration waits for the leader to give its TTL."""
 NAMES: Final = ("name", "datacenter", "node_class", "http_addr")
-"""A node's fields with the shorter size limit: lists, allocations and evaluations repeat them."""
+"""The node's fields that have the shorter size limit of names, because lists, allocations and
+evaluations repeat them."""
 NO_ALLOCATIONS: Final = "must update at least one allocation"
 EVALUATIONS_SET: Final = "evals field must not be set"
 ALLOCATIONS_PER_REPORT_MAX: Final = 1000
@@ -154,7 +155,10 @@ def eligibility_of(state: State, key: NodeKey) -> str:
 
 
 def _returns_closed(state: State, key: NodeKey) -> bool | UnsetType:
-    """Return what nodestate's own agent is to remember; other agents are told nothing."""
+    """Return `returns_closed` of the node, for nodestate's own agent to remember.
+
+    The result is `UNSET` for a node of any other agent, and for an unknown node.
+    """
     node = state.node(key)
     if node is None or not is_own_agent(node):
         return UNSET
@@ -198,9 +202,10 @@ async def register_external(
 
 
 async def _authorize_external(caller: Caller) -> None:
-    """Raise unless the caller has `node:write`; no certificate or join token stands in.
+    """Raise unless the caller has `node:write`; a certificate or a join token is not enough.
 
-    The command then carries a permit, so a token that was revoked on the leader writes nothing.
+    The check also adds a permit to the caller's command. So the state machine refuses the write if
+    the token has been revoked on the leader.
     """
     if caller.backend.config.acl_enabled:
         await authorize(caller, NODE_WRITE)
@@ -254,8 +259,8 @@ async def register_many(
 
     An invalid or refused node raises nothing: its result has the error. If no node is valid, or
     this server can refuse them all itself, no entry is written and the index is 0. The errors of
-    `Caller.propose` are raised for the whole batch. An entry that is a result already, because
-    its node could not be read, is passed on.
+    `Caller.propose` are raised for the whole batch. An item of `sent` that is a `NodeRegistered` is
+    the error for a node that could not be parsed, and is returned unchanged.
     """
     may_write = False
     if any(isinstance(one, NodeSent) and one.external for one in sent):
@@ -392,7 +397,7 @@ async def _propose_registrations(
 async def _as_permitted(
     caller: Caller, registration: Registration, *, may_add: bool, is_agent: bool
 ) -> Registration:
-    """Add to an ordinary node's registration what this server knows of the caller and the node."""
+    """Return an ordinary node's registration, adjusted to the caller's rights and to the state."""
     if not may_add:
         registration = replace(registration, is_known=True)
     if is_agent:
@@ -418,10 +423,15 @@ def _in_bound_pool(state: State, registration: Registration) -> Registration:
 
 
 def _as_it_was(backend: Backend, registration: Registration) -> Registration:
-    """Close a node of nodestate's own agent if this server last knew it as closed.
+    """Make a registration ineligible if the node was closed when this server last knew it.
 
-    That counts only if the node is new when the entry is applied. This server may still have the
-    node, and not yet the purge. No node is opened, or `-start-ineligible` would keep no work off it.
+    This applies only to nodes of nodestate's own agent; `returns_closed` says what counts as
+    closed. The registration's eligibility takes effect only if the node is new when the entry is
+    applied. A node that this server still has is checked too, because this server may not have
+    applied its purge yet.
+
+    A registration is never made eligible here. Otherwise `-start-ineligible` would not keep work
+    off the node.
     """
     node = registration.node
     if not is_own_agent(node) or node.is_draining:
@@ -439,7 +449,10 @@ def _as_it_was(backend: Backend, registration: Registration) -> Registration:
 def _refusals(
     state: State, registrations: Sequence[Registration], now_ns: int
 ) -> list[Refused | None]:
-    """Return the refusals of ordinary nodes; only the state machine refuses an external one."""
+    """Return each registration's refusal, or `None`.
+
+    An external node always gets `None`, because only the state machine refuses external nodes.
+    """
     return [
         None if one.node.external else refuse_registration(state, one, now_ns)
         for one in registrations
@@ -720,10 +733,11 @@ def _events(caller: Caller, sent: Sequence[NodeEvent] | None) -> tuple[NodeEvent
 
 
 async def masked_error(caller: Caller, error: ProblemError) -> ProblemError:
-    """Return `error`, but "wrong secret" for a 403 or 404 unless the caller `may_know_nodes`.
+    """Return the error to show to the caller: `error`, or "wrong secret" in its place.
 
-    A caller that may not read nodes must not learn whether a node exists. As a result, the
-    agent of a purged node is told to register again only if the agent has a token.
+    A caller that may not read nodes must not learn whether a node exists. So a 403 or 404 becomes
+    "wrong secret" unless the caller `may_know_nodes`. Any other error is returned unchanged. As a
+    result, the agent of a purged node is told to register again only if the agent has a token.
     """
     # Check both errors alike, or the response time would reveal whether the node exists.
     reveals_nodes = error.problem.status in {HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND}
@@ -896,8 +910,8 @@ async def allocations_of(
     """Return the allocations of a node, which need not exist; block if `options` ask for that.
 
     Allocations that the caller may not read are left out, but still count for the index. If the
-    node's own agent sends a non-empty `since`, the result has a new cursor; if `since` is a
-    valid cursor, the result has only the changes after it.
+    agent of this node sends a non-empty `since`, the result has a new cursor. If `since` is a valid
+    cursor, the result has only the changes after that cursor.
     """
     key = caller.node_key()
     feeds = caller.backend.feeds
@@ -944,12 +958,14 @@ async def allocations_of(
 
 
 def refuse_former_agent(caller: Caller, state: State) -> None:
-    """Raise `RequestError` if a node of nodestate's own agent is read with a wrong secret.
+    """Raise `RequestError` if the request's token is not the secret of the node that it reads.
 
-    Call this only under `real_agents_refused`: it stops a real agent whose node a simulated agent
-    has taken over. The former agent goes on reading its work while its heartbeats are refused,
-    and without ACLs nothing else checks its secret. Any token but the node's secret is refused.
-    Nothing is raised with ACLs on, without a token, or for an unknown node.
+    Only nodes of nodestate's own agent are checked. Nothing is raised with ACLs on, without a
+    token, or for an unknown node.
+
+    Call this only under `real_agents_refused`. It stops a real agent whose node a simulated agent
+    has taken over. The real agent goes on reading its work while its heartbeats are refused, and
+    without ACLs nothing else checks its secret.
     """
     key = caller.node_key()
     secret = caller.token()

@@ -94,8 +94,8 @@ class AuditFile:
 
     def _rotate(self) -> None:
         """Rotate the files, dropping the oldest at the limit, and open a new current file."""
-        # The current file is gone if an earlier try could not open the new one, as on a full
-        # disk. Shifting again would then drop one more old file at each try.
+        # The current file is gone if an earlier rotation could not open a new file, as on a full
+        # disk. Renaming the files again would then drop one more old file at each try.
         if self._path.exists():
             for number in range(self._files_max - 1, 0, -1):
                 older = self._numbered(number - 1)
@@ -149,8 +149,8 @@ class Audit(Enum):
     HARMLESS = "harmless"
     """Audited, but served even if the log fails.
 
-    For a dry run, a prober's heartbeats, and those writes of agents that running work depends on.
-    A refusal of those writes would do this:
+    This is for a dry run, a prober's heartbeats, and the agents' writes that running work depends
+    on. Refusing these writes of agents would do harm:
     - registering again: a restarted agent would send no heartbeats, and its node would go down;
     - reports: finished batch work could run again, and a healthy deployment could be reverted;
     - services: Nomad's agent would fail the allocation, and nodestate's would send no reports.

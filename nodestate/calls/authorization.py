@@ -50,11 +50,14 @@ NOT_FORMED: Final = Problem(
 async def authorize(call: Caller, need: Need) -> None:
     """Identify the caller, and raise unless the caller has the permission `need`.
 
-    A refusal is checked again after trying to catch up with the leader. A granted permission is
-    checked again after catching up if the need is exclusive, or if an agent writes with only its
-    node's SecretID; a `?stale` read skips that, and for any other request a failure to catch up
-    raises `NoLeaderError`. The first use of the token of `acl_bootstrap_sha256` bootstraps the
-    ACLs, and so writes a log entry.
+    A refusal is checked again after trying to catch up with the leader.
+
+    A granted permission is checked again after catching up in two cases: the need `is_exclusive`,
+    or an agent writes with only its node's SecretID. A failure to catch up then raises
+    `NoLeaderError`. A `?stale` read skips this second check.
+
+    The first use of the token of `acl_bootstrap_sha256` bootstraps the ACLs, and so writes a log
+    entry.
     """
     try:
         call.permit(need)
@@ -94,7 +97,7 @@ async def authorize_if(call: Caller, check: Callable[[Any], None]) -> None:
 
 
 async def wait_for_admission(call: Caller) -> None:
-    """Wait up to `ADMISSION_S_MAX` if the caller's token is a task's on a node not yet admitted.
+    """Wait up to `ADMISSION_S_MAX` if the caller is a task whose node is not admitted yet.
 
     A task's token from state version 5 is valid only once the node's agent has contacted a
     server after the upgrade. For any other token this returns at once.
@@ -154,7 +157,7 @@ def _may_be_known_elsewhere(call: Caller) -> bool:
 
 
 def _is_stale_read(call: Caller) -> bool:
-    """Say whether this is a read with `?stale`. A write must not skip a check that way."""
+    """Say whether this is a read with `?stale`; a write may not use `?stale` to skip a check."""
     if not call.is_reading():
         return False
     stale = call.query.get("stale")

@@ -148,13 +148,13 @@ class WaiterCounts:
 
 @dataclass(kw_only=True, eq=False, repr=False)
 class Backend:
-    """What all requests share: the parts that `server.py` gives it, and counts of requests.
+    """The parts of a server that all requests share, and the counts of running requests.
 
     - `is_in_dispute` says whether no majority of servers has the same state.
     - `receive_snapshot` starts receiving a snapshot that a client uploads.
     - `clock_warning` returns a text that says how far this machine's clock is off, or "".
     - `fault_of` names the fault that was injected into a server of a local cluster, or is "".
-    - `is_local` says whether `nodestate up` keeps this server.
+    - `is_local` says whether this server belongs to a local cluster that `nodestate up` runs.
     """
 
     config: ServerConfig
@@ -203,7 +203,7 @@ class Backend:
             )
         self.writing_count = 0
         self.last_outcome_s = -inf
-        """When the log last gave a caller's write its outcome."""
+        """When a caller's proposal last got an outcome, whether accepted or refused."""
         self.polling_count = 0
         self.is_stopping = False
 
@@ -231,10 +231,11 @@ class Backend:
         self.watch.wake_all()
 
     def knows_version(self) -> bool:
-        """Say whether the replica's state version can be taken for the cluster's.
+        """Say whether the replica's state version can be trusted to be the cluster's.
 
-        A replica that is empty, or replays its log, has a version that the cluster has left. And
-        no release stays at version 0: a new cluster leaves it once all servers have connected.
+        A replica that is empty, or is replaying its log, may still be at a version that the cluster
+        has left. Version 0 is never trusted, because no release stays there: a new cluster raises
+        its version once all servers have connected.
         """
         version = self.view.state().version
         return version >= LATEST_VERSION or (version > 0 and self.view.is_caught_up())
@@ -332,10 +333,10 @@ class Caller(ABC):
         """Set the callback for a disconnect; `None` removes it."""
 
     def begin_long_wait(self) -> None:  # noqa: B027  only HTTP has half-closed connections
-        """Note that the request blocks or streams: a client who stops sending has then left."""
+        """Note that the request blocks or streams, so a client that stops sending has left."""
 
     def requires_leader(self) -> bool:
-        """Say whether the request asks that a blocking read fail once the replica is not fresh."""
+        """Say whether a blocking read is to fail as soon as the replica is no longer fresh."""
         return False
 
     def idempotency(self) -> IdempotencyKey | None:
@@ -426,9 +427,9 @@ class Caller(ABC):
     def rights_keys(self) -> tuple[WatchKey, ...]:
         """Return the watch keys of the records on which the caller's permissions depend.
 
-        These are its token, or its allocation if it is a task, and all policies and roles. For an
-        agent it is only its node. There are none if `permit` was never called, or after
-        `settle_permissions`.
+        For most callers these are the token, all policies and all roles. A task has its allocation
+        in place of the token. An agent has only its node. The result is empty if `permit` was never
+        called, or after `settle_permissions`.
         """
         if self._need is None:
             return ()
@@ -442,7 +443,7 @@ class Caller(ABC):
         return token, table_key(ACL_POLICIES), table_key(ACL_ROLES)
 
     def index_of(self, index: int) -> int:
-        """Return a read's index: the highest of its data's and the caller's ACL indexes.
+        """Return a read's index: the highest of the data's `index` and the caller's ACL indexes.
 
         A change of permissions changes which records are shown. The index is never 0, which
         would make a blocking client spin.
@@ -553,7 +554,8 @@ class Caller(ABC):
         under way raise `ProblemError` too. After a `NoLeaderError` nothing was changed; after an
         `OutcomeUnknownError` the command may have been applied.
 
-        A command that would lose a field first waits in `learn_version`.
+        If the command sets a field that the replica's state version lacks, this first waits in
+        `learn_version`.
         """
         if self.reason:
             command = msgspec.structs.replace(command, note=self.reason)
@@ -563,7 +565,10 @@ class Caller(ABC):
         return await self._submit(command)
 
     async def _submit(self, command: Command) -> Accepted:
-        """Do the part of `propose` that counts as a write under way, and may hold up others."""
+        """Propose the command, counting it as a write under way.
+
+        Such writes are limited to `proposals_max`, so this part of `propose` may hold up others.
+        """
         backend = self.backend
         limit = backend.config.proposals_max
         if backend.writing_count >= limit:
@@ -625,9 +630,10 @@ class Caller(ABC):
         self.permit_again()
 
     async def cluster_has(self, version: int) -> bool:
-        """Say whether the cluster has a state version; ask before dropping a part of a write.
+        """Say whether the cluster has reached a state version.
 
-        If the replica's version is lower, this waits and raises as `learn_version` does.
+        Call this before dropping the part of a write that needs that version. If the replica's
+        version is lower, this waits and raises as `learn_version` does.
         """
         view = self.backend.view
         if view.state().version < version:
@@ -664,7 +670,8 @@ def _would_lose_field(view: StateView, command: Command) -> bool:
     """Say whether the command sets a field that the replica's state version lacks."""
     version = view.state().version
     if isinstance(command, SetDrain) and version == 0 and view.is_caught_up():
-        # Every plain drain sets this field, but a new cluster has no `StartFirst` to keep.
+        # Every plain drain sets `keeps_start_first`. A new cluster has no `StartFirst` to keep, so
+        # losing this field does no harm.
         command = msgspec.structs.replace(command, keeps_start_first=False)
     return without_newer_fields(command, version) != command
 
@@ -701,7 +708,7 @@ def caller_of(call: Caller) -> str:
 
 
 def client_of(call: Caller) -> str:
-    """Return the key of per-client limits: `caller_of`, or the address if anonymous or unknown.
+    """Return the key of per-client limits: `caller_of`, or the address without a valid token.
 
     A request with an invalid token counts for its address, so guessing tokens is limited too.
     """

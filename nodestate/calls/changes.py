@@ -1,11 +1,12 @@
-"""What has changed lately, remembered for three kinds of question.
+"""Three in-memory records of recent changes, which spare reads from checking everything.
 
 - `ChangeLogs`, by table: which records a list with `since` or a filter has to check again.
 - `RecentChanges`, by watch key: whether a read of services or variables has news.
 - `Feeds`, by node: which allocations an agent has not read yet.
 
-Each is an `Observer` of the replica, so each server remembers for itself. Where a memory does not
-reach back far enough, the reader gets the whole answer. That is harmless; a missed change is not.
+Each is an `Observer` of the replica, so each server keeps its own records. If a record does not
+reach back far enough, the reader gets the whole answer. That is harmless, whereas a missed change
+is not.
 
 Nothing is saved on disk. After a restart, `ChangeLogs` has only the writes to nodes that were
 replayed after the latest snapshot. It keeps no write to allocations until a request first needs
@@ -43,10 +44,12 @@ from nodestate.watch import Watch, WatchKey, is_prefix_key, record_key, table_ke
 
 WRITES_MAX: Final = 10_000
 LOG_BYTES_MAX: Final = 3 << 20
-"""A write is forgotten once entries of this many bytes about its table have followed it.
+"""A write to a table is forgotten once the later log entries about that table add up to this many
+bytes.
 
-That bounds the memory for replaced records: each of them either came with one of those entries,
-or was in the state before them."""
+That bounds the memory for the old versions of records: each old version either came with one of
+those entries, or was in the state before them.
+"""
 FLEET_NODES: Final = 100_000
 """`WRITES_MAX` and `LOG_BYTES_MAX` grow with the fleet, and are doubled at this many nodes."""
 
@@ -66,9 +69,9 @@ class _TableLog:
 class ChangeLogs(Observer):
     """The latest writes to tables, so that a list costs only what has changed since an index.
 
-    Writes to nodes are always remembered, and writes to another table from the first question
-    about that table on. Servers with the same state give the same answer, unless one of them
-    does not remember far enough back.
+    Writes to nodes are always remembered. Writes to any other table are remembered from the first
+    request about that table on. Servers with the same state give the same answer, unless one of
+    them does not remember far enough back.
     """
 
     state: State
@@ -136,7 +139,8 @@ class ChangeLogs(Observer):
 CHANGES_MAX: Final = 16_384
 """Changes remembered for each table. A change counts once for each of its 2 to 12 watch keys."""
 FIRST_INDEX: Final = 2
-"""The lowest index that shows that a client has had an answer: a first request sends index 1."""
+"""The lowest index that a client can only have got from an answer. A client's first request may
+send index 1."""
 
 Concern = Callable[[Any], bool]
 """Says whether a read may show a changed `ServiceInstance`, or a changed `VariableKey`."""
@@ -145,9 +149,9 @@ Concern = Callable[[Any], bool]
 class Interest(NamedTuple):
     """Which changes may alter a read's answer: the changes of `table` that touch the watch `key`.
 
-    `concern_in` returns a test that narrows these changes further. It is given a state that is
-    at least as new as the client's last answer. The test has to stay right until the read's
-    answer changes.
+    `concern_in` takes a state, and returns a test that narrows these changes further. That state is
+    at least as new as the client's last answer. The test must stay valid until the read's answer
+    changes.
     """
 
     table: str
@@ -180,8 +184,9 @@ class RecentChanges(Observer):
     Such a read has the index of its whole table, as in Nomad. Judged by that index alone, a
     query on a busy table would return at once every time, although its answer is the same.
 
-    The changes are remembered from the first such query on. This class also wakes the readers of
-    `service_names_key`, which no entry touches by itself, and those of `_note_silence`.
+    The changes are remembered from the first such query on. This class also wakes two kinds of
+    reader: those that watch a `service_names_key`, which no entry touches by itself, and those of a
+    service with instances on a node that is disconnected (`_note_silence`).
     """
 
     _state: State
@@ -201,7 +206,8 @@ class RecentChanges(Observer):
             name: _TableChanges(self._state.table_index(name))
             for name in (SERVICES, VARIABLES)
         }
-        # A disconnect does not raise the registry's index, so the floor does not cover it.
+        # A node's disconnect does not raise the index of the services table, so `floor` does not
+        # cover it. Record the disconnects that have happened already.
         for key in self._state.doubted_keys:
             self._note_silence(key)
 
@@ -254,8 +260,9 @@ class RecentChanges(Observer):
     def _note_silence(self, node_key: NodeKey) -> None:
         """Count a node's unreachable instances as changed when the node is disconnected.
 
-        In a doubt of the network they stay as they are stored. But templates that have kept them
-        during the suspicion are to drop them now.
+        While the servers suspect the network instead of the node, the stored instances do not
+        change. But a template that kept these instances while the node was only suspected must drop
+        them now, so its read has to be woken.
         """
         state = self._state
         for allocation_id in state.allocations_by_node.group(node_key):
@@ -346,14 +353,14 @@ class Feed:
 
 
 class Feeds(Observer):
-    """What has changed of a node's allocations since its agent last read them from this server.
+    """Tracks, for each node, the allocations that have changed since its agent's last read here.
 
-    A cursor is good only on the server that gave it, and only while that server has seen every
-    write since. So a partial answer never depends on how far another server, or an earlier
-    state, had come. Any other cursor gets the whole list.
+    A cursor is valid only on the server that issued it, and only while that server has seen every
+    write since. So a partial answer never depends on the progress of another server, or of an
+    earlier state. A read with any other cursor gets the whole list.
 
-    `ChangeLogs` cannot do this job: one large plan would overrun the log of allocations, and
-    every agent would then read its whole list.
+    `ChangeLogs` cannot do this job: one large plan would overrun the log of allocations, and every
+    agent would then read its whole list.
     """
 
     _state: State
@@ -385,8 +392,8 @@ class Feeds(Observer):
         feed = self.of(key)
         if not feed.allocation_count:
             return self._state.node_allocations_index(key)
-        # `restored_index` also rises without a restore, when the table that was written
-        # longest ago is written again. No reset tells the feed of that.
+        # Read `restored_index` each time. It also rises without a restore, when the table that was
+        # written longest ago is written again, and no `reset` tells the feed of that.
         return max(
             feed.index,
             self._state.restored_index(ALLOCATIONS),

@@ -1,4 +1,4 @@
-"""The facts that a server gives `doctor` and keeps out of its metrics, which anyone may read."""
+"""A server's checkup: the facts for `doctor` that are kept out of the public metrics."""
 
 import asyncio
 import shutil
@@ -18,7 +18,9 @@ SEGMENTS_SPARE: Final = 4
 
 
 class Checkup(msgspec.Struct, frozen=True, kw_only=True):
-    """One server's facts; servers of different releases exchange it, so every field has a default.
+    """One server's facts for `doctor`.
+
+    Every field has a default, because servers of different releases exchange checkups.
 
     `free_bytes` is `None` if the data directory's disk could not be measured in time. Below
     `free_bytes_wanted` the history stops growing, and below `free_bytes_needed` the server is

@@ -38,7 +38,11 @@ T = TypeVar("T", bound=msgspec.Struct)
 
 
 class Limits(NamedTuple):
-    """What is kept: the start of a text, the first entries of a map, the end of a list."""
+    """How much of a record is kept when it is cut.
+
+    A text keeps its first `characters`, a map its first `map_entries`, and a list its last
+    `list_entries`.
+    """
 
     characters: int
     map_entries: int

@@ -30,7 +30,8 @@ from nodestate.wire.nodes import NodeSent
 
 DEFAULT_DATACENTER: Final = "dc1"
 EXTERNAL_TTL_S_MIN: Final = 1
-"""The shortest TTL of an external node. It also catches seconds that were sent as ns."""
+"""The shortest TTL of an external node. The limit also catches a client that sends seconds where
+nanoseconds are expected."""
 EXTERNAL_TTL_S_MAX: Final = 365 * 24 * 3600
 """The longest TTL of an external node."""
 
@@ -40,7 +41,7 @@ _HOST_NAME: Final = re.compile(rf"(?:{_LABEL}\.)*(?!\d+\.?$){_LABEL}\.?", re.ASC
 
 
 def external_registration(sent: NodeSent, ids: IdSource) -> Registration:
-    """Return the registration, or raise a `RequestError` that names the wrong key."""
+    """Return an external node's registration; `RequestError` names any invalid field."""
     check_external(sent)
     node = Node(
         id=sent.id or ids.new_id(),
@@ -71,7 +72,7 @@ def _wrong(key: str, found: str, expected: str) -> RequestError:
 
 
 def check_external(sent: NodeSent) -> None:
-    """Raise a `RequestError` that names the wrong key, if there is one."""
+    """Validate an external node, and raise a `RequestError` that names the first invalid field."""
     ttl_ns_of(sent.ttl)
     check_sizes(sent, "Node", names=("name", "datacenter", "node_class", "address"))
     if sent.secret_id:
@@ -112,7 +113,7 @@ def _is_id(text: str) -> bool:
 
 
 def _is_plain(text: str) -> bool:
-    """Say whether a name can stand on a line of its own, and be typed as it is shown."""
+    """Say whether a name is printable and has no space at either end, so that it can be typed."""
     return text.isprintable() and text == text.strip()
 
 
@@ -121,7 +122,10 @@ def _is_pool(text: str) -> bool:
 
 
 def is_address(text: str) -> bool:
-    """Say whether the text names a host. Tools pass it to `ssh`, so it is never an option."""
+    """Say whether the text is an IP address or a host name.
+
+    Tools pass the address to `ssh`, so a text that looks like an option must never be accepted.
+    """
     try:
         ip_address(text)
     except ValueError:
@@ -148,7 +152,11 @@ def ttl_ns_of(sent: object) -> int:
 
 
 def hardware_of(sent: NodeResources | None) -> NodeResources | None:
-    """Drop what a read fills in, so that a record which is sent back changes nothing."""
+    """Return the resources without the dynamic port range, or `None` if nothing else is set.
+
+    A read fills that range in. It is dropped here, so that sending back a record that was read
+    changes nothing.
+    """
     if sent is None:
         return None
     hardware = replace(sent, min_dynamic_port=0, max_dynamic_port=0)

@@ -1,7 +1,7 @@
-"""Whether a node is to be closed if it joins again after the servers have forgotten it.
+"""Remembers which removed nodes were closed (ineligible), so that they rejoin closed.
 
-The node's agent remembers that too, and so bridges a restore or a new cluster. But the agent
-cannot know of a change that came just before a purge, or while the agent did not run.
+The node's agent remembers that too, which covers a restore or a new cluster. But the agent cannot
+know of a change that came just before a purge, or while the agent was not running.
 """
 
 from typing import Final
@@ -17,10 +17,12 @@ FORGOTTEN_MAX: Final = 10_000
 
 
 def returns_closed(node: Node) -> bool:
-    """Say whether the node is closed by more than its own shutdown and node rules.
+    """Say whether the node should be ineligible if it is removed and registers again.
 
-    Holds are forgotten with the node, so nothing would open it again. A shutdown is over when
-    the node returns, and a rule closes the node anew if it is still sick.
+    A node without holds keeps its eligibility. A node with holds returns closed unless they all
+    belong to its own shutdown or to node rules. Those holds do not count, because holds are removed
+    with the node, and nothing would make the node eligible again. Nor are they needed: a shutdown
+    is over when the node returns, and a rule closes the node anew if it is still sick.
     """
     if not node.holds:
         return node.scheduling_eligibility == INELIGIBLE
@@ -29,7 +31,10 @@ def returns_closed(node: Node) -> bool:
 
 
 class ForgottenNodes:
-    """An `Observer` of the nodes of nodestate's own agent that were removed last."""
+    """An `Observer` that remembers `returns_closed` of the most recently removed nodes.
+
+    Only nodes of nodestate's own agent are remembered.
+    """
 
     def __init__(self) -> None:
         self._was_closed: dict[NodeKey, bool] = {}

@@ -1,18 +1,19 @@
 """Shared by the listeners: the limit on TLS handshakes, and the watch for a ClientHello.
 
-Answering a ClientHello takes up to 3 ms, so a listener begins only a few handshakes in an iteration
-of the event loop. That limits the answers only if each ClientHello is there already. Busy clients
-connect first and send theirs much later, and a thousand answers in one iteration would cost the
-leader its majority.
+Answering a ClientHello takes up to 3 ms, and a thousand answers in one iteration of the event loop
+would cost the leader its majority. So a listener begins only a few handshakes in each iteration.
+That limits the answers only if each ClientHello has arrived when its handshake begins. But busy
+clients connect first, and send their ClientHello much later.
 
-A socket therefore stays bare until its first TLS record has arrived, and meanwhile takes no turn
-from another client. Common clients send their ClientHello in one record.
+A socket's handshake therefore does not begin until its first TLS record has arrived. Until then the
+socket does not count against the limit, and delays no other client. Common clients send their
+ClientHello in one record.
 
-The later steps of a handshake take no turns, although the check of a client's certificate costs as
-much as the answer to the ClientHello, or more. Pacing those steps would need the event loop's
-`SSLProtocol`, which is no public name of asyncio or uvloop. The steps of ordinary clients arrive
-spread out, because their ClientHellos were answered in turn. docs/reference/limits.md has the cases
-that remain.
+The later steps of a handshake are not limited, although the check of a client's certificate costs
+as much as the answer to the ClientHello, or more. Pacing those steps would need the event loop's
+`SSLProtocol`, which is not public in asyncio or uvloop. The later steps of ordinary clients arrive
+spread out, because their ClientHellos were answered a few at a time. docs/reference/limits.md lists
+the cases that remain.
 """
 
 import asyncio
@@ -36,10 +37,11 @@ _PEEK: Final = int(socket.MSG_PEEK | socket.MSG_DONTWAIT)
 def watch_for_hello(
     accepted: socket.socket, on_hello: Callable[[], None], on_reset: Callable[[], None]
 ) -> None:
-    """Call `on_hello` once a handshake would not wait for the socket's first record, maybe at once.
+    """Call `on_hello` once the socket's first TLS record has arrived, which may be at once.
 
-    That is also so if the client has closed the socket, or does not speak TLS. No byte is consumed.
-    Call `stop_watching` before the socket is used or closed.
+    `on_hello` is also called if the client has closed the socket or does not speak TLS, since a
+    handshake would not wait then either. If the connection is reset, `on_reset` is called instead.
+    No byte is consumed. Call `stop_watching` before the socket is used or closed.
     """
     _look(accepted, on_hello, on_reset, known_count=-1)
 
@@ -56,7 +58,10 @@ def _look(
     on_reset: Callable[[], None],
     known_count: int,
 ) -> None:
-    """Call back, or wait for more bytes than the `known_count` of the last look."""
+    """Peek at the socket, and either call `on_hello` or `on_reset`, or wait for more bytes.
+
+    `known_count` is how many bytes the previous peek found, or -1 at the first peek.
+    """
     try:
         start = accepted.recv(_RECORD_BYTES_MAX, _PEEK)
     except BlockingIOError:
@@ -69,7 +74,8 @@ def _look(
     if len(start) >= needed_count or len(start) == known_count:
         on_hello()
         return
-    # A peek does not report a reset behind the bytes, and uvloop would then stop watching.
+    # A peek does not report a reset that follows the buffered bytes, and uvloop would stop watching
+    # such a socket. So ask the socket for its error.
     if accepted.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
         on_reset()
         return
@@ -80,7 +86,10 @@ def _look(
 
 
 def _record_bytes(start: bytes) -> int:
-    """Return the length of the record that begins so, as far as known; 0 if it is no handshake."""
+    """Return the length of the TLS record that begins with `start`; 0 if it is no handshake.
+
+    While the record's head is incomplete, returns the length of the head.
+    """
     if start and start[0] != _HANDSHAKE:
         return 0
     if len(start) < _HEAD_BYTES:
@@ -89,6 +98,6 @@ def _record_bytes(start: bytes) -> int:
 
 
 def _wake_at(accepted: socket.socket, byte_count: int) -> None:
-    """Let the socket count as readable only once it has so many bytes, or has ended."""
+    """Make the socket count as readable only once it has `byte_count` bytes, or has ended."""
     with suppress(OSError):  # the connection may have been reset
         accepted.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, byte_count)

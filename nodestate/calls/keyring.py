@@ -7,16 +7,17 @@ their peer connections.
 - Before each write a majority of the voters confirms that it has the key on disk, so an
   acknowledged variable is as durable as its entry. Writes that arrive together share one
   exchange, which begins after the last of them has arrived.
-- Before a member gets a vote or is removed, the leader distributes every key, also those that
-  only old snapshots need. A key that no server has does not block the change.
+- Before a member gets a vote or is removed, the leader distributes every key, including the keys
+  that only old snapshots need. A key that no server has does not block the change.
 - A server whose state names a key that it lacks asks its peers until it has the key.
 - A key's id is its digest, so a damaged key is never taken for the right one.
 - The file is read again at each exchange and every `CHECK_S`: an operator may add keys to it,
   and keys that have vanished from it are written again.
-- A key counts as stored only once this process has synced the file with the key, and the file's
-  name. That a key can be read from the file proves nothing about a power cut.
-- A key leaves the file only if the cluster's current state says that it was removed. A replica
-  that lags, or replays its log, may show a removal that a restore has lifted since.
+- A key counts as stored only once this process has synced both the file that holds the key and the
+  file's directory entry. Being able to read the key from the file does not prove that it would
+  survive a power cut.
+- A key leaves the file only if the cluster's current state says that the key was removed. A replica
+  that lags, or replays its log, may show a removal that a restore has undone since.
 
 In an exchange a server offers keys, and each peer answers with all the keys that it knows. An
 answer means that the offered keys are on the peer's disk. An empty offer only fetches keys.
@@ -65,9 +66,10 @@ EXCHANGE_S_MAX: Final = 1.5
 CHECK_S: Final = 1.0
 """How often a server reads its file, and asks its peers for keys that it lacks."""
 RETRY_S: Final = 0.1
-"""The pause before an exchange is repeated that reached no majority."""
+"""The pause before repeating an exchange that reached no majority."""
 ROUNDS_MAX: Final = 3
-"""The most rounds of `hand_on` for one change of members, if new keys keep appearing."""
+"""The most times that `hand_on` distributes the keys for one change of members, if new keys keep
+appearing."""
 
 KEY_MISSING: Final = (
     f"{WITHOUT_KEY} {{}}, which no server within reach has: add the "
@@ -318,9 +320,10 @@ class Keyring:
         If there is no leader or the disk fails, nothing is erased, and the next call tries
         again.
 
-        A key that a snapshot restore brings back must stay. A restore offers its keys after its
-        first entry is committed. So either the state shows the restore once this replica has
-        caught up, or the offer arrives during the catching up and is recorded in `_offered`.
+        A key that a snapshot restore brings back must stay. A restore offers its keys only after
+        its first entry is committed. So there are two cases, and the key stays in both. Either the
+        state shows the restore once this replica has caught up, or the offer arrives while the
+        replica catches up and is recorded in `_offered`.
         """
         if not self._removed(self._ciphers):
             return
@@ -369,7 +372,7 @@ class Keyring:
     # Members
 
     async def hand_on(self, voters: Collection[str]) -> None:
-        """Return once a majority of `voters` has every key on disk that is not removed or lost.
+        """Return once a majority of `voters` has all keys on disk, except removed or lost keys.
 
         Raises `RequestError` if that majority is missed, or new keys keep appearing. If this
         server first has to fetch a key, the errors of `store_on_majority` may be raised too.
@@ -459,8 +462,9 @@ class Keyring:
         The exchange ends once a majority has answered. With an empty offer, it also waits for
         the remaining peers while a key that the state names is missing.
 
-        No caller joins an exchange that has begun: a peer may have lost its file since it
-        answered. Nor does a caller wait for such an exchange, which silent peers may hold up.
+        No caller joins an exchange that has begun: a peer that has answered already may have lost
+        its file since. Nor does a caller wait for such an exchange to end before starting its own,
+        because silent peers may hold that exchange up.
         """
 
         def is_enough(exchange: _Exchange) -> bool:
@@ -576,8 +580,10 @@ class Keyring:
         """Make the file durable, with its `content` and the `added` keys.
 
         A key that is found in the file may not be durable: the sync after a rename may have failed,
-        or an operator may have added the key. A sync is enough for that, and works on a full disk,
-        a link and a mount. But a sync after a failed one may succeed without saving anything.
+        or an operator may have added the key. If no key is added, the file is only synced. Unlike a
+        rewrite, a sync also works on a full disk, and on a file that is a link or a mount. But
+        after a failed sync the file is rewritten, because a second sync may succeed without saving
+        anything.
         """
         if added or self._is_file_doubtful:
             # Keep the lines that are not valid keys: one may be a key with a typing error.

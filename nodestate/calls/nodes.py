@@ -1,6 +1,7 @@
-"""What users do to a node, at a server's HTTP port or through that of Nomad's agent.
+"""A user's evaluation or purge of a node, sent to a server or through Nomad's agent.
 
-The endpoint has checked the caller's permission, and has waited for a leader.
+Before it calls these functions, the endpoint must check the caller's permission and wait for a
+leader.
 """
 
 from nodestate.calls.agents import eligibility_of

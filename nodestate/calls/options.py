@@ -16,7 +16,7 @@ NO_QUERY: Final[Query] = {}
 class ReadOptions(msgspec.Struct, frozen=True):
     """How to answer a read; with `index` 0 it does not block.
 
-    A read is stale, consistent or neither, never both.
+    At most one of `is_stale` and `is_consistent` is set.
     """
 
     index: int = 0

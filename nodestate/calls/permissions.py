@@ -49,7 +49,7 @@ from nodestate.model.variable import VariableKey
 
 
 class Agents(Enum):
-    """Which nodes' SecretIDs a route accepts as a token: none, any, or that of the path's node."""
+    """Whose SecretID a route accepts as a token: no node's, any node's, or the path's node's."""
 
     NONE = "none"
     ANY = "any"
@@ -105,7 +105,7 @@ def _in_namespace(capability: Capability) -> Need:
 def _may_be_allowed(
     permissions: Permissions, query: Query, capability: Capability
 ) -> bool:
-    """Say whether the capability is granted in the query's namespace, or without one, in any.
+    """Say whether the capability is granted in the query's namespace, or in any if it has none.
 
     If the query names no namespace, the body may name one, which the handler must check.
     """

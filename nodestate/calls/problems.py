@@ -27,7 +27,7 @@ SHORTEST_BODIES: Final = (
     'an agent, and {"Node": {"ID": "<uuid>", "SecretID": "<uuid>", "Name": "web2", '
     '"Attributes": {"kernel.name": "linux"}, "Datacenter": "dc1"}} for an agent'
 )
-"""Ends the refusal of an incomplete registration over HTTP."""
+"""The text that is appended to the error for an incomplete registration over HTTP."""
 OUTCOME_UNKNOWN: Final = (
     "outcome unknown: not applied before the deadline, and it may still be; "
     "read the node to find out, or ask again with the same Idempotency-Key"
@@ -128,7 +128,10 @@ def problem_of(error: NodestateError) -> Problem:
 
 @contextmanager
 def writing_batch(*, is_partly_written: bool) -> Iterator[None]:
-    """Once a request has written a batch, no later error may say that nothing was changed."""
+    """Turn any `NodestateError` into `OutcomeUnknownError` if `is_partly_written`.
+
+    Once a request has written one of its batches, no later error may say that nothing was changed.
+    """
     try:
         yield
     except NodestateError as error:

@@ -1,7 +1,7 @@
 """Reads the nodes of a registration from parsed JSON, and finds the keys that have no effect.
 
-Releases ignored `External`, `Address` and `TTL`. A node that a release accepted therefore stays
-an ordinary node, whatever those keys hold.
+Earlier releases ignored `External`, `Address` and `TTL`. So a node that has all the fields which
+those releases required stays an ordinary node, whatever these three keys hold.
 """
 
 from collections.abc import Iterable, Iterator
@@ -23,9 +23,11 @@ _ONLY_ORDINARY: Final = frozenset(
     | {"nodemaxallocs", "drain", "drainstrategy", "statusdescription"}
 )
 _FILLED_BY_READS: Final = frozenset({"resources", "reserved", "reservedresources"})
-"""An external node stores none of these either, but a record that was read has them."""
+"""More keys that an external node does not store. A read fills them in, so they are not reported as
+unused in a record that was read and sent back."""
 _KNOWN: Final = frozenset({*keys_of(FullNode), *keys_of(NodeStub)})
-"""Includes the keys that servers set: clients send back a record that they have read."""
+"""All keys of a node, including those that servers set: clients send back records that they have
+read."""
 _MEANT: Final = {
     **{lower: key.name for lower, key in keys_of(NodeSent).items()},
     # What other inventories call these keys.
@@ -64,7 +66,7 @@ def read_ordinary_node(value: Any, where: str = "Node") -> NodeSent:
 
 
 def unused_node_keys(values: Iterable[Any]) -> Iterator[str]:
-    """Yield each key that has a value but no effect, once for all nodes."""
+    """Yield each key that has a value but no effect, only once even if several nodes have it."""
     seen: set[str] = set()
     for value in values:
         if not isinstance(value, dict):

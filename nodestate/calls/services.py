@@ -69,21 +69,27 @@ def _end_of(rows: Sequence[tuple[Any, ...]], start: tuple[Any, ...]) -> int:
 
 
 class Unheard(Enum):
-    """What a list of healthy instances does with unreachable ones, while it has others."""
+    """How a list of healthy instances treats unreachable instances, whose node is silent.
+
+    If the service has no healthy instance, `as_served` may show unreachable instances anyway.
+    """
 
     LEFT_OUT = auto()
     SUSPECTED_STAY = auto()
-    """They count as healthy until their node is down or disconnected; see `unheard_for`."""
+    """Unreachable instances keep their last check status until their node is down or disconnected;
+    see `unheard_for`."""
     MARKED = auto()
-    """They are listed as `MarkedInstance`, and the agent decides for each of its templates."""
+    """Unreachable instances are listed as `MarkedInstance`, and the agent decides for each of its
+    templates whether to use them."""
 
 
 class Shown(NamedTuple):
     """Which service instances a reader is shown.
 
-    A task is not shown instances of provider `consul`; `services_in` gives the reason. A
-    withheld instance belongs to a drain's replacement that is not healthy yet, and is shown
-    only with `with_withheld` or to its own allocation; `only_healthy` does not hide it then.
+    A task is not shown instances of provider `consul`; `services_in` gives the reason. A withheld
+    instance belongs to a drain's replacement that is not healthy yet. Such an instance is shown
+    only with `with_withheld`, or to its own allocation. In those two cases `only_healthy` does not
+    hide it.
     """
 
     only_healthy: bool = False
@@ -92,7 +98,7 @@ class Shown(NamedTuple):
     own_id: str = ""
     """The id of the reader's allocation, which may need its own instance to become healthy."""
     unheard: Unheard = Unheard.LEFT_OUT
-    """Anything else needs `only_healthy`."""
+    """Any value other than `LEFT_OUT` requires `only_healthy`."""
 
     def index_in(self, state: State) -> int:
         """Return the index of this reader's answer."""
@@ -120,12 +126,16 @@ def has_withheld(state: State, allocation_id: str) -> bool:
 
 
 def unheard_for(state: State, claims: Claims | None) -> Unheard:
-    """Return how to serve a task whose agent cannot tell a suspicion from a failure.
+    """Choose whether a task's reads keep the instances on suspected nodes, or leave them out.
 
-    Nomad's agents, and ours up to 0.5.0, restart a task whenever the list in its template
-    changes. So the list keeps suspected instances if the task has such a template. But a task
-    that is given its token may ask for itself, as a proxy does, and must learn of a suspicion at
-    once. Its reads cannot be told from those of its templates.
+    This is for agents that cannot tell a suspected node from a failed one: Nomad's, and ours up to
+    0.5.0. They restart a task whenever the list of instances in its template changes. So the list
+    keeps suspected instances if the task has a template that may read services and restarts the
+    task.
+
+    The exception is a task that is given its own token. Such a task may query the registry itself,
+    as a proxy does, and must learn of a suspicion at once. Its own reads cannot be told from those
+    of its templates, so both leave suspected instances out.
     """
     allocation = state.allocations.get(claims.allocation_id) if claims else None
     job = state.job_of(allocation) if allocation else None
@@ -144,7 +154,7 @@ def unheard_for(state: State, claims: Claims | None) -> Unheard:
 
 
 def mark_of(state: State, one: ServiceInstance) -> str | UnsetType:
-    """Return `MarkedInstance.unheard` for an instance as it is stored."""
+    """Return a stored instance's mark: `SUSPECTED`, `DOUBTED`, or `UNSET` unless unreachable."""
     if one.health != UNREACHABLE:
         return UNSET
     node = state.node(state.allocations[one.alloc_id].node_key)
@@ -198,9 +208,9 @@ def instances_of(
 ) -> list[ServiceInstance]:
     """Return the instances of a service that `shown` includes, sorted by id.
 
-    The list begins at `first_id` and has at most `count` instances; 0 means no limit. Unless
-    they are marked, their health is that of `as_served`, and `shown` filters by that health. By
-    default, withheld instances are left out.
+    The list begins at `first_id` and has at most `count` instances; 0 means no limit. Except with
+    `Unheard.MARKED`, the instances have the health that `as_served` gives them, and `shown` filters
+    by that health. By default, withheld instances are left out.
     """
 
     def starting_at(id_: str) -> Iterator[ServiceInstance]:
@@ -228,9 +238,11 @@ async def instances_matching(
     shown: Shown,
     clock: Clock,
 ) -> list[ServiceInstance]:
-    """Return those of `instances_of` that match a filter, by the rule of `service.selected`.
+    """Return the instances from `instances_of` that match a filter.
 
-    A filter may be slow, so it is applied in slices. The state is read before the first pause.
+    If none matches, the unreachable instances are tried with their last check status, as
+    `service.selected` does. A filter may be slow, so it is applied in slices. The state is read
+    before the first pause.
     """
     matches = compile_filter(filter_text, ServiceInstance).matches
     step_records = records_per_step(filter_text)
@@ -335,8 +347,9 @@ def chosen(
 ) -> list[ServiceInstance]:
     """Return the instances that `choice` picks, the best first.
 
-    If any instance is marked, the list goes on until it has enough healthy ones. So the agent can
-    take the first `choice.number` of it with the marked instances, or without them.
+    If any instance is a `MarkedInstance`, the list goes on until it has `choice.number` healthy
+    instances. So the agent can take the first `choice.number` instances, whether it keeps the
+    marked instances or skips them.
     """
     if choice is None:
         return instances
@@ -403,9 +416,10 @@ async def update(
     provider `consul` are dropped without an error. A wrong `secret` raises `ProblemError`; other
     errors are those of `Caller.propose`.
 
-    `seen_index` is this server's applied index, read before the request's first wait. During a
-    wait, the agent may give up, and send a newer report through another server. Pass no index for
-    Nomad's agent, which must not be asked to repeat a report (`fsm.service_reports`).
+    `seen_index` is this server's applied index, read before the request's first wait. It lets the
+    state machine notice that a newer report may have overtaken this one: during a wait, the agent
+    may give up, and send a newer report through another server. Pass no index for Nomad's agent,
+    which must not be asked to repeat a report (`fsm.service_reports`).
 
     If the state version has no service registry yet, this writes nothing and returns 0. An
     error would make the agent fail the allocation. The agent registers its instances again once

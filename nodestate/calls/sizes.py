@@ -14,9 +14,10 @@ from nodestate.errors import RequestError
 from nodestate.model.decoding import MisfitError, misfit_text, within
 
 NAME_CHARACTERS_MAX: Final = 256
-"""Length of a node's name, class or datacenter; a host name has 253 at most."""
+"""The longest name, class or datacenter of a node; a host name has at most 253 characters."""
 TEXT_CHARACTERS_MAX: Final = 16 << 10
-"""Length of any other text that agents send; a real node's longest has about 200."""
+"""The longest of any other text that agents send; a real node's longest text has about 200
+characters."""
 ENTRIES_MAX: Final = 1000
 """Entries of a map; real nodes have some dozen attributes."""
 RECORD_BYTES_MAX: Final = 512 << 10

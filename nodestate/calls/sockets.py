@@ -42,7 +42,7 @@ def has_room_for_client(spare: int = 0) -> bool:
 
 
 NETWORK_GROUPS: Final = 4
-"""The 16-bit groups of an IPv6 address that identify one customer's network, a /64."""
+"""How many leading 16-bit groups of an IPv6 address identify one customer's network, a /64."""
 
 
 def address_of(transport: asyncio.BaseTransport) -> str:

@@ -23,7 +23,7 @@ def interest_in(key: VariableKey) -> Interest:
 
 
 def interest_in_list(call: Caller, namespace: str, prefix: str) -> Interest:
-    """Return the changes that may alter a list: to variables under `prefix` that are visible."""
+    """Return the changes that may alter a list: those of visible variables under `prefix`."""
     is_of_all = namespace == ALL_NAMESPACES
 
     def is_listed(key: VariableKey) -> bool:
@@ -33,8 +33,9 @@ def interest_in_list(call: Caller, namespace: str, prefix: str) -> Interest:
             return False
         permissions = call.identity().permissions
         task = permissions.task
-        # A closed path would be the task's own, but belongs to another job. It becomes readable
-        # when that job is gone, and the caller's ACL indexes do not change then, so count it.
+        # A closed path is named like one of the task's own paths, but belongs to another job. It
+        # becomes readable when that job is gone, without a change of the caller's ACL indexes. So
+        # changes at such a path count too.
         is_closed = task is not None and path in task.closed_paths
         return is_closed or permissions.allows_variable(*key, VARIABLE_LIST)
 

@@ -1,7 +1,7 @@
-"""Waits of a read: until the replica is fresh enough, and until its answer changes.
+"""The two waits of a read: until the replica is fresh enough, and until the answer changes.
 
-A blocking read first registers, then reads, and then waits. In any other order, a write between
-two of these steps would not wake the read.
+A blocking read first registers its watch keys, then reads, and then waits. In any other order, a
+write between two of these steps would not wake the read.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -27,10 +27,10 @@ JITTER_PART: Final = 16
 async def wait_until_fresh(call: Caller, options: ReadOptions) -> None:
     """Return when the replica may answer; `NoLeaderError` if that takes too long.
 
-    A stale read waits only after a restart, and fails with the 503 of `wait_until_recovered`
-    instead. A consistent read waits for a ReadIndex round. Any other read needs a state that is
-    at most `read_staleness_max_s` old, so that a server that is cut off or far behind stops
-    answering. After a wait the permission is checked again.
+    A stale read waits only after a restart; if that wait fails, it raises the 503 of
+    `wait_until_recovered` instead of `NoLeaderError`. A consistent read waits for a ReadIndex
+    round. Any other read needs a state that is at most `read_staleness_max_s` old, so that a server
+    that is cut off or far behind stops answering. After a wait the permission is checked again.
     """
     backend = call.backend
     if options.is_stale:
@@ -91,8 +91,8 @@ async def wait_until_linearizable(backend: Backend, *, deadline_s: float) -> Non
 def is_fresh(backend: Backend) -> bool:
     """Say whether the replica is recent enough to answer for the cluster.
 
-    Its `last_contact_s` must be at most `read_staleness_max_s`, and it must have caught up once
-    since its start.
+    The server's `last_contact_s` must be at most `read_staleness_max_s`, and the replica must have
+    caught up once since its start.
     """
     contact_s = backend.leadership.status().last_contact_s
     if contact_s is None or contact_s > backend.config.read_staleness_max_s:
