@@ -139,7 +139,10 @@ class WebPage:
         return is_script and self._trusts_origin(request)
 
     def share(self, request: web.BaseRequest, reply: Reply) -> None:
-        """Add CORS headers to the reply if the request is from a page of a trusted origin."""
+        """Add CORS headers to the reply if the request is from a page of a trusted origin.
+
+        A page needs these headers after failing over to this server.
+        """
         is_for_page = PAGE_HEADER in request.headers or request.method == "OPTIONS"
         if not (is_for_page and self._trusts_origin(request)):
             return

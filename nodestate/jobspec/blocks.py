@@ -114,7 +114,11 @@ class VolumeMount(Record, frozen=True, kw_only=True):
 
 
 class Vault(Record, frozen=True, kw_only=True):
-    """A task's request for a Vault token. No real agent is given a task that asks for a token."""
+    """A task's request for a Vault token.
+
+    The scheduler places no such task on a real agent. If such a task is there anyway, this block is
+    left out of what RPC sends.
+    """
 
     policies: list[str] | None = None
     role: Annotated[str, LATER] = ""

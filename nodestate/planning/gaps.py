@@ -52,10 +52,10 @@ class Verdict(NamedTuple):
 
 
 class GroupWatch:
-    """Counts one group's working instances during a simulated drain, to give a `Verdict`.
+    """Counts one group's working instances during a simulated drain or loss of nodes.
 
-    The caller adds the group's allocations on the drained nodes to `leaving`, and sets `lacks_room`
-    and `is_late`.
+    The caller adds the group's allocations on those nodes to `leaving`, and sets `lacks_room` and
+    `is_late`. The result is a `Verdict`.
     """
 
     def __init__(self, state: State, sample: Allocation) -> None:

@@ -137,9 +137,11 @@ def rolls_at(holds: Iterable[Hold]) -> dict[str, Progress]:
 
 
 def check_not_abandoned(node: NodeStub, own: str) -> None:
-    """Raise `StopError` if another roll has begun work on this node, and its process has ended.
+    """Raise `StopError` if another roll from this machine has abandoned this node.
 
-    Waiting for that roll would be in vain. `own` is the owner of this roll's holds.
+    That roll has begun work on the node, and its process has ended, so waiting for it would be in
+    vain. A roll from another machine is assumed to be running. `own` is the owner of this roll's
+    holds.
     """
     for owner, noted in rolls_at(node.holds).items():
         if owner != own and noted.has_ended:
