@@ -21,10 +21,10 @@ CLIENT: Final = "client"
 MANAGEMENT: Final = "management"
 
 TASK_PREFIX: Final = "task:"
-"""Begins the accessor of a task's token; the id of its allocation follows."""
+"""The prefix of the accessor of a task's token; the allocation's id follows it."""
 
 ALL_JOBS: Final = "*"
-"""In a `JobACL`. Earlier releases also took an empty job for it."""
+"""The job id that stands for all jobs in a `JobACL`; earlier releases also accepted `""`."""
 
 ANONYMOUS_POLICY: Final = "anonymous"
 """The policy for requests without a token."""
@@ -37,7 +37,7 @@ _UUID: Final = re.compile(
 
 
 class JobACL(Record, frozen=True, kw_only=True):
-    """The tasks that have a policy; the job `*`, and an empty group or task, stand for all."""
+    """The tasks that a policy applies to; the job `*`, or an empty group or task, means all."""
 
     namespace: str = ""
     job_id: str = ""
@@ -46,7 +46,7 @@ class JobACL(Record, frozen=True, kw_only=True):
 
 
 class ACLPolicy(Record, frozen=True, kw_only=True):
-    """Rules under a name. `rules` is the text as it was written, HCL 1 or JSON."""
+    """A named set of ACL rules. `rules` is the text as it was written, in HCL 1 or JSON."""
 
     name: str = ""
     description: str = ""
@@ -60,17 +60,20 @@ class ACLPolicy(Record, frozen=True, kw_only=True):
     is_for_all_jobs: Annotated[bool | msgspec.UnsetType, Since(6, is_optional=True)] = (
         msgspec.UNSET
     )
-    """Set with the job `*`. In Nomad and in 0.2.0 that is one job's name, and stays so."""
+    """True if the job `*` in `JobACL` means all jobs.
+
+    In Nomad and in 0.2.0, `*` is the name of one job. It stays so in a policy without this flag.
+    """
 
     @property
     def lacks_job(self) -> bool:
-        """Say whether it is for all tasks of a namespace without saying so."""
+        """Say whether `job_acl` names only a namespace, and so covers all tasks in it."""
         scope = self.job_acl or JobACL()
         return bool(scope.namespace) and not (scope.job_id or scope.group or scope.task)
 
 
 class RoleLink(Record, frozen=True, kw_only=True):
-    """A role that a token has; the name is the role's when the token was written."""
+    """A token's link to a role; `name` is what the role was called when the token was written."""
 
     id: str = ""
     name: str = ""
@@ -111,9 +114,10 @@ class ACLToken(Record, frozen=True, kw_only=True):
 
 
 class OneTimeToken(Record, frozen=True, kw_only=True):
-    """The right to fetch a token once, by a secret of which only the digest is kept.
+    """A one-time token: a secret that can be exchanged once for an ACL token.
 
-    `sealed_secret` is the token's own secret, which only the one-time secret opens.
+    Only the digest of the one-time secret is stored. `sealed_secret` is the ACL token's secret,
+    encrypted so that only the one-time secret opens it.
     """
 
     secret_sha256: SecretBytes
@@ -127,7 +131,7 @@ class OneTimeToken(Record, frozen=True, kw_only=True):
 
 
 class ACLRole(Record, frozen=True, kw_only=True):
-    """Policies under one name, which tokens link to."""
+    """A named set of policies, which tokens link to."""
 
     id: str = ""
     name: str = ""

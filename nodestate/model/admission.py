@@ -8,21 +8,23 @@ from nodestate.model.versions import Since
 
 
 class Admission(Record, frozen=True, kw_only=True):
-    """What is known of a node's agent; a node that only `node:write` vouches for has none.
+    """A record of how a node's agent has joined the cluster.
 
-    State version 5 did not record how a node joined. The next two fields are what a node
-    had when that version ended, and `is_agent` follows once its agent has shown itself.
+    A node that was registered with nothing but the permission `node:write` has no such record.
+
+    State version 5 did not record how a node joined. `had_revision` and `old_token_ids` say what
+    the node had when that version ended, and `is_agent` is set once its agent has proved to be one.
     """
 
     is_agent: Annotated[bool, Since(6)] = False
     had_revision: Annotated[bool, Since(6)] = False
-    """It claimed to be one of Nomad's agents."""
+    """Whether the node claimed to run Nomad's agent, by having the attribute `nomad.revision`."""
     old_token_ids: Annotated[tuple[str, ...], Since(6)] = ()
     """The allocations whose tasks have tokens of the old form, sorted."""
     node_pool: Annotated[str, Since(6)] = ""
-    """The only pool that its join token allows it."""
+    """The node pool to which the node's join token binds it, if any."""
     is_over_http: Annotated[bool, Since(7)] = False
-    """The agent joined over HTTP, so it is not Nomad's, and needs no caller's token."""
+    """Whether the agent joined over HTTP. It is then not Nomad's, and is sent no caller's token."""
 
     def has_old_tokens(self, allocation_id: str) -> bool:
         position = bisect_left(self.old_token_ids, allocation_id)

@@ -41,7 +41,7 @@ LOST: Final = "lost"
 CLIENT_STATUSES: Final = (PENDING, RUNNING, COMPLETE, FAILED, LOST)
 CLIENT_TERMINAL: Final = frozenset({COMPLETE, FAILED, LOST})
 UNKNOWN: Final = "unknown"
-"""The client status while its node is disconnected; only servers set it."""
+"""An allocation's client status while its node is disconnected; only servers set this status."""
 
 RUN: Final = "run"
 STOP: Final = "stop"
@@ -49,11 +49,14 @@ EVICT: Final = "evict"
 SERVER_TERMINAL: Final = frozenset({STOP, EVICT})
 
 TIMED_OUT: Final = "allocation exceeded max_run_duration"
-"""The client description of work that is `complete` without being done, and its event's text."""
+"""The client description, and task event text, of work that was killed at its time limit.
+
+Such an allocation is `complete`, although its work is not done.
+"""
 CUT_SHORT: Final = "Tasks were killed before their work was done"
 """The client description of batch work that was reported `complete`, and stored as `failed`."""
 AWAITS_NODE: Final = "Its node has shut down, and is awaited until"
-"""With a time, the client description of work that would start again in place."""
+"""The client description of work that waits to restart on its shut-down node; a time follows."""
 
 TASK_EVENTS_MAX: Final = 10
 """How many lines of a task's history are kept, the newest ones."""
@@ -95,7 +98,7 @@ class StopReason(StrEnum):
 
 
 class _Wanted(NamedTuple):
-    """What is still wanted after an allocation has ended; all false for an unknown text."""
+    """The consequences of a stop reason for an ended allocation; all false for an unknown text."""
 
     instance: bool
     """A paused, failed or canary deployment places a replacement for the allocation."""
@@ -152,7 +155,7 @@ InstanceId = tuple[str, str]
 
 
 class AllocatedDevice(Record, frozen=True, kw_only=True):
-    """The instances of one of the node's devices that a task has to itself."""
+    """The instances of one kind of device that are allocated to a task, for its exclusive use."""
 
     device_ids: tuple[str, ...] | None = msgspec.field(name="DeviceIDs", default=None)
     name: str = ""
@@ -167,7 +170,10 @@ class AllocatedTask(Record, frozen=True, kw_only=True):
     memory: MemoryResources = MemoryResources()
     networks: list[NetworkResource] | None = None
     devices: Opaque = None
-    """Read it by `devices_of`. Untyped, since earlier releases store what they import."""
+    """The task's devices; read them with `devices_of`.
+
+    The field is untyped, because earlier releases stored imported values unchecked.
+    """
 
 
 def devices_of(task: AllocatedTask) -> list[AllocatedDevice]:
@@ -192,9 +198,10 @@ def instance_id(key: InstanceKey) -> InstanceId:
 
 
 def held_instances(node: Node, keys: Iterable[InstanceKey]) -> set[InstanceId]:
-    """Return which instances of a node the allocations with these keys hold.
+    """Return the ids of the node's device instances that are taken, given the allocated `keys`.
 
-    A type that the node no longer has may have been renamed to any of its types.
+    A device type that the node no longer has may have been renamed. An instance of such a type
+    therefore counts as taken under each of the node's types.
     """
     devices = node.node_resources.devices if node.node_resources else None
     types = {device.type for device in devices or ()}
@@ -206,7 +213,7 @@ def held_instances(node: Node, keys: Iterable[InstanceKey]) -> set[InstanceId]:
 
 
 def stored_devices(devices: list[AllocatedDevice] | None) -> Opaque:
-    """Return `AllocatedTask.devices` as a server has it that has read it from the log."""
+    """Return the devices for `AllocatedTask.devices`, in the untyped form that the log yields."""
     return msgspec.json.decode(msgspec.json.encode(devices)) if devices else None
 
 
@@ -271,7 +278,7 @@ class AllocMetric(Record, frozen=True, kw_only=True):
     resources_exhausted: Annotated[
         dict[str, LegacyResources] | msgspec.UnsetType, Since(5)
     ] = msgspec.UNSET
-    """By task, the CPU and memory that a group's failed placements lacked in all."""
+    """For each task, the total CPU and memory that the group's failed placements lacked."""
 
     @property
     def is_ruled_out(self) -> bool:
@@ -312,7 +319,7 @@ class TaskEvent(Record, frozen=True, kw_only=True):
 
     @property
     def cause(self) -> str:
-        """Return what a failure was, in one line."""
+        """Return the cause of the failure that this event reports, in one line."""
         if self.type == "Terminated":
             signal = f"signal {self.signal}" if self.signal else ""
             notes = ", ".join(filter(None, (signal, " ".join(self.message.split()))))
@@ -372,7 +379,10 @@ def failure_text(states: dict[str, TaskState] | None) -> str:
 
 
 class Standing(StrEnum):
-    """How checks stand; `RECOVERING` ones pass, but not yet for `min_healthy_time`."""
+    """The state of an allocation's checks.
+
+    `RECOVERING` checks pass, but have not yet passed for `min_healthy_time`.
+    """
 
     FAILING = "failing"
     RECOVERING = "recovering"
@@ -380,7 +390,7 @@ class Standing(StrEnum):
 
 
 class DeploymentStatus(Record, frozen=True, kw_only=True):
-    """The first verdict on health, and how `Checks` stand once they have said otherwise."""
+    """The first verdict on an allocation's health, and its `Checks` if they later disagreed."""
 
     healthy: bool | None = None
     timestamp: Timestamp = NO_TIME
@@ -392,7 +402,7 @@ class DeploymentStatus(Record, frozen=True, kw_only=True):
 
 
 class Health(Enum):
-    """How an allocation works now. It is derived by `present_health`, and never stored.
+    """An allocation's current health. It is derived by `present_health`, and never stored.
 
     It does not say whether the allocation still runs: one that is complete or lost keeps its
     last health. Deployments go by the first verdict instead, which later checks do not change.
@@ -419,7 +429,7 @@ NOT_WORKING: Final = (Health.FAILING, Health.NEVER_HEALTHY, Health.TASKS_FAILED)
 
 
 class _Reported(Protocol):
-    """What agents report: part of a stored allocation, of a report, and of an API answer."""
+    """The agent-reported fields that a stored allocation, a report and an API answer share."""
 
     @property
     def client_status(self) -> str: ...
@@ -430,17 +440,17 @@ class _Reported(Protocol):
 
 
 def has_timed_out(allocation: _Reported) -> bool:
-    """Say whether its agent has killed the tasks because `max_run_duration` was over."""
+    """Say whether the agent killed the allocation's tasks because `max_run_duration` was over."""
     return allocation.client_description == TIMED_OUT
 
 
 def was_cut_short(allocation: _Reported) -> bool:
-    """Say whether it is batch work that counts as failed because a stop killed its tasks."""
+    """Say whether the allocation is batch work that has failed because a stop killed its tasks."""
     return allocation.client_description == CUT_SHORT
 
 
 def awaits_reboot(allocation: _Reported) -> bool:
-    """Say whether its node has shut down, and it is to start again when the node is back."""
+    """Say whether the allocation waits to start again when its shut-down node is back."""
     return allocation.client_description.startswith(AWAITS_NODE)
 
 
@@ -494,7 +504,7 @@ class DesiredTransition(Record, frozen=True, kw_only=True):
     no_shutdown_delay: Annotated[bool | None, Since(5)] = None
     """Tells the agent to skip the `shutdown_delay` of the group and its tasks."""
     start_first: Annotated[bool | msgspec.UnsetType, Since(7)] = msgspec.UNSET
-    """With `migrate`: it runs until its `next_allocation` is healthy."""
+    """With `migrate`: the allocation keeps running until its `next_allocation` is healthy."""
 
 
 class RescheduleEvent(Record, frozen=True, kw_only=True):
@@ -513,12 +523,12 @@ class RescheduleTracker(Record, frozen=True, kw_only=True):
 
 
 class Wait(Record, frozen=True, kw_only=True):
-    """An earlier allocation of the same instance, whose end the tasks wait for."""
+    """A new allocation's wait for the end of an earlier allocation of the same instance."""
 
     alloc_id: str = ""
     node_name: str = ""
     limit: int | None = None
-    """How long the agent waits at most, in ns from when it reads this; 0 frees the tasks."""
+    """The longest wait in ns, from when the agent reads it; 0 ends the wait, `None` is no limit."""
 
     @property
     def text(self) -> str:
@@ -573,7 +583,10 @@ class Allocation(Record, frozen=True, kw_only=True):
     has_reported_health: Annotated[bool, Since(5)] = False
     """Whether its agent has ever judged its health; servers and operators may judge too."""
     confirmed_restore: Annotated[int | msgspec.UnsetType, Since(5)] = msgspec.UNSET
-    """The last restore after which its agent has reported, by the index that agents see."""
+    """The index of the last restore after which the agent has reported on this allocation.
+
+    The index includes `State.agent_index_offset`, as all indexes that agents see do.
+    """
     waits_for: Annotated[Wait | msgspec.UnsetType, Since(8)] = msgspec.UNSET
 
     @property
@@ -610,20 +623,20 @@ class Allocation(Record, frozen=True, kw_only=True):
 
     @property
     def has_given_way(self) -> bool:
-        """Say whether it was stopped in favour of another allocation of its name.
+        """Say whether this allocation was stopped in favour of another with the same name.
 
-        Such a record may be the newest of that name, and yet is not the instance.
+        Such a record may be the newest with that name, but the other allocation runs the instance.
         """
         return self.desired_description in _GIVEN_WAY
 
     @property
     def is_instance_wanted(self) -> bool:
-        """Say whether a deployment that places no new instances still replaces this one."""
+        """Say whether even a paused, failed or canary deployment replaces this allocation."""
         return self.desired_description in _INSTANCE_WANTED
 
     @property
     def is_work_wanted(self) -> bool:
-        """Say whether it was stopped for a move or for its node, not to call its work off."""
+        """Say whether it was stopped for a move or because of its node, so its work is wanted."""
         return self.desired_description in _WORK_WANTED
 
     @property
@@ -633,7 +646,10 @@ class Allocation(Record, frozen=True, kw_only=True):
 
     @property
     def instance(self) -> InstanceName:
-        """Return what it shares with its predecessors; a system job has one on each node."""
+        """Return the name of the instance, which an allocation shares with its predecessors.
+
+        A system or sysbatch job has one instance on each node, so the node is part of the name.
+        """
         node_key = self.node_key if self.job_type.runs_on_every_node else ""
         return self.namespace, self.job_id, self.name, node_key
 
@@ -646,12 +662,12 @@ class Allocation(Record, frozen=True, kw_only=True):
 
     @property
     def is_unknown(self) -> bool:
-        """Say whether it is still wanted, and was not heard of since its node disconnected."""
+        """Say whether the allocation is `unknown` after a disconnect, and was not told to stop."""
         return self.client_status == UNKNOWN and not self.is_server_terminal
 
     @property
     def is_reconnected(self) -> bool:
-        """Say whether it was unknown once, and runs on."""
+        """Say whether the allocation was `unknown` earlier, and is now live and reported again."""
         return bool(self.alloc_states) and not (self.is_terminal or self.is_unknown)
 
     @property
@@ -665,7 +681,7 @@ class Allocation(Record, frozen=True, kw_only=True):
 
     @property
     def checks(self) -> str:
-        """Return its `Standing`, or `""` if its first verdict or its failure says it all."""
+        """Return the `Standing` of its checks; `""` if none is recorded, or if it has failed."""
         status = None if self.client_status == FAILED else self.deployment_status
         return (status.checks or "") if status else ""
 
@@ -722,9 +738,11 @@ def total_memory_mb(resources: AllocatedResources) -> int:
 
 
 def _peak(resources: AllocatedResources, amount: Callable[[AllocatedTask], int]) -> int:
-    """Prestart tasks end before the main tasks start, and poststop ones start after them.
+    """Return the largest sum of `amount` over the tasks that run at the same time.
 
-    Unlike in Nomad 1.6, poststart tasks count: they run beside the main ones.
+    Prestart tasks end before the main tasks start, unless they are sidecars, and poststop tasks
+    start after the main tasks. Unlike in Nomad 1.6, poststart tasks count: they run beside the main
+    tasks.
     """
     lifecycles = resources.task_lifecycles or {}
     always = before = main = after = 0

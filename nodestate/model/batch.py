@@ -1,4 +1,4 @@
-"""What makes a batch job a parent: a template whose children run on time or on request."""
+"""The blocks that make a batch job a parent, whose children run on a schedule or on request."""
 
 from typing import Annotated, Final
 
@@ -7,7 +7,7 @@ from nodestate.model.versions import Since
 
 PERIODIC_INFIX: Final = "/periodic-"
 DISPATCH_INFIX: Final = "/dispatch-"
-"""In a child's id, these follow the id of its parent."""
+"""A child job's id is its parent's id, then one of these infixes, then a suffix."""
 
 CRON: Final = "cron"
 UTC: Final = "UTC"
@@ -34,7 +34,7 @@ class Periodic(Record, frozen=True, kw_only=True):
 
 
 class Parameterized(Record, frozen=True, kw_only=True):
-    """What a dispatch of the job may and must bring."""
+    """The payload and the metadata keys that a dispatch of the job may or must provide."""
 
     payload: Annotated[str, Since(5)] = PAYLOAD_OPTIONAL
     meta_required: Annotated[tuple[str, ...] | None, Since(5)] = None
@@ -42,9 +42,10 @@ class Parameterized(Record, frozen=True, kw_only=True):
 
 
 class LaunchCursor(Record, frozen=True, kw_only=True):
-    """How far a periodic job's timetable is done: its next launch follows `after_s`.
+    """A periodic job's position in its schedule: the next launch is the first after `after_s`.
 
-    A job has one while it launches. `create_index` is that of the entry that moved it last.
+    A job has a cursor for as long as it launches children. `create_index` is the index of the log
+    entry that last moved the cursor.
     """
 
     namespace: str

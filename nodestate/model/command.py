@@ -60,7 +60,7 @@ from nodestate.secret import Secret
 
 ANONYMOUS = "anonymous"
 AGENT_PREFIX = "client:"
-"""With a node's id, the `asked_by` of an agent that showed its SecretID."""
+"""The start of `asked_by` for an agent that has shown its SecretID; the node's id follows."""
 SERVER = "server"
 
 
@@ -86,13 +86,13 @@ class _Command(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_default
     since: ClassVar[int] = 0
     """The state version that introduced this command."""
     is_of_agent: ClassVar[bool] = False
-    """Whether a node's agent asks for it, with a secret that is checked when it is applied."""
+    """Whether agents send this command, with a node's secret that is checked when it is applied."""
 
     at_ns: int
     asked_by: str = ANONYMOUS
     permit: Permit | None = None
     note: Annotated[str, Since(5, is_optional=True)] = ""
-    """Why it was asked for; only for the history, and for event streams."""
+    """The reason for the command; used only by the history and by event streams."""
     decided_index: Annotated[int, Since(12, is_optional=True)] = 0
     """Set on a decision of the leader: the last entry that was applied when the leader began to
     read the state. The command is refused if a snapshot was restored after that entry."""
@@ -128,13 +128,13 @@ class Registration(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     is_agent: Annotated[bool, Since(6, is_optional=True)] = False
     """The caller has shown that it is an agent: see `Caller.joins_as_agent`."""
     join_sha256: Annotated[SecretBytes, Since(6, is_optional=True)] = b""
-    """The digest of a join token's secret, with which a node may be new in spite of `is_known`."""
+    """The digest of a join token's secret, which allows a new node even if `is_known` is set."""
     is_over_http: Annotated[bool, Since(7, is_optional=True)] = False
     """With `is_agent`: the caller came to the HTTP port."""
     is_by_name: Annotated[bool, Since(9)] = False
-    """An external node came without an ID: `key` counts only if its name is new."""
+    """Whether an external node came without an ID; `key` is then used only if its name is new."""
     cas_index: Annotated[int | None, Since(9)] = None
-    """Refuse an external node unless this is its `modify_index`, or 0 and the node is new."""
+    """For an external node: refuse unless this is its `modify_index`, or is 0 for a new node."""
 
 
 class RegisterNodes(_Command, frozen=True, kw_only=True, tag="node.register"):
@@ -161,9 +161,10 @@ class RegisterNodes(_Command, frozen=True, kw_only=True, tag="node.register"):
 
 
 class AdmitAgents(_Command, frozen=True, kw_only=True, tag="node.admit"):
-    """Record that agents run these nodes, each if it still has the secret of that digest.
+    """Record that agents run these nodes; skip a node whose secret no longer has the given digest.
 
-    `task_key` is random, and signs the tokens of tasks unless the state has a key.
+    `task_key` is random. It becomes the key that signs task tokens, unless the state has such a
+    key.
     """
 
     since: ClassVar[int] = ADMISSIONS_VERSION
@@ -209,7 +210,7 @@ class MissHeartbeats(_Command, frozen=True, kw_only=True, tag="node.miss_heartbe
     keys: tuple[NodeKey, ...]
     seed: bytes
     doubt_ns: Annotated[int, Since(8, is_optional=True)] = 0
-    """If the network is in doubt: for how long the nodes are waited for, unless retired."""
+    """If the network is in doubt: how long to wait for the nodes, except for retired ones."""
     keeps_work: Annotated[bool, Since(9, is_optional=True)] = False
     """Whether the nodes, when they return, take back the work that was not replaced."""
     seen_index: Annotated[int, Since(11, is_optional=True)] = 0
@@ -217,7 +218,7 @@ class MissHeartbeats(_Command, frozen=True, kw_only=True, tag="node.miss_heartbe
 
 
 class SuspectNodes(_Command, frozen=True, kw_only=True, tag="node.suspect"):
-    """Mark the nodes of `keys` as unreachable, and those that were `heard` as reached."""
+    """Mark the nodes in `keys` as unreachable, and the nodes in `heard` as reachable again."""
 
     since: ClassVar[int] = LIVENESS_VERSION
 
@@ -268,7 +269,10 @@ class EmitNodeEvents(_Command, frozen=True, kw_only=True, tag="node.events"):
 
 
 class SetForeignIndex(_Command, frozen=True, kw_only=True, tag="node.foreign_index"):
-    """Hold off a node's agent that asks with another cluster's index; 0 ends that."""
+    """Hold off a node's agent that queries with an index from another cluster.
+
+    A `foreign_index` of 0 ends the hold-off.
+    """
 
     since: ClassVar[int] = 5
     is_of_agent: ClassVar[bool] = True
@@ -285,9 +289,9 @@ class SetForeignIndex(_Command, frozen=True, kw_only=True, tag="node.foreign_ind
 class SetDrain(_Command, frozen=True, kw_only=True, tag="node.drain"):
     """Start, change or stop a drain.
 
-    With a `strategy` (deadline and flag; the times are set from `at_ns` when it is
-    applied) the drain starts or changes. Without one it stops, and `mark_eligible`
-    says whether the node opens again. `accessor_id` is `LastDrain`'s text for who asked.
+    With a `strategy` the drain starts or changes; the strategy's times are computed from `at_ns`
+    when the command is applied. Without one the drain stops, and `mark_eligible` says whether the
+    node becomes eligible again. `accessor_id` names the caller in `LastDrain`.
     """
 
     key: NodeKey
@@ -298,9 +302,9 @@ class SetDrain(_Command, frozen=True, kw_only=True, tag="node.drain"):
     seed: bytes
     reason: str = ""
     cas_index: Annotated[int | None, Since(5)] = None
-    """Refuse unless this is the node's `modify_index`; so in all commands for a node."""
+    """Refuse unless this is the node's `modify_index`; other node commands use the field alike."""
     keeps_start_first: Annotated[bool, Since(9, is_optional=True)] = False
-    """The request did not say `StartFirst`, so the drain that it replaces decides."""
+    """Whether the request left out `StartFirst`, so that the replaced drain's setting is kept."""
 
 
 class CompletedDrain(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
@@ -397,7 +401,7 @@ class ReleaseHold(_Command, frozen=True, kw_only=True, tag="node.release_hold"):
 
 
 class EndHolds(_Command, frozen=True, kw_only=True, tag="node.end_holds"):
-    """Remove those holds of the nodes that have ended at `at_ns`."""
+    """Remove these nodes' holds whose end time has come by `at_ns`."""
 
     since: ClassVar[int] = HOLDS_VERSION
 
@@ -406,10 +410,10 @@ class EndHolds(_Command, frozen=True, kw_only=True, tag="node.end_holds"):
 
 
 class ConditionReport(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """What a source says of one condition; without `healthy` the condition is cleared.
+    """A source's report on one condition; without `healthy` or `alerts` it clears the condition.
 
-    `alerts` stand in place of `healthy` and `message`: the messages of those that fire, and
-    `None` for those that are resolved. The condition is unhealthy while any alert fires.
+    `alerts` is given instead of `healthy` and `message`. It has the message of each firing alert,
+    and `None` for each resolved one. The condition is unhealthy while any alert fires.
     """
 
     name: str
@@ -425,7 +429,7 @@ class ConditionReport(msgspec.Struct, frozen=True, gc=False, omit_defaults=True)
 
 
 class SetConditions(_Command, frozen=True, kw_only=True, tag="node.conditions"):
-    """Report or clear conditions of a node; `secret_sha256` if its own agent asks."""
+    """Report or clear conditions of a node; `secret_sha256` is set if the node's agent asks."""
 
     since: ClassVar[int] = CONDITIONS_VERSION
 
@@ -433,13 +437,13 @@ class SetConditions(_Command, frozen=True, kw_only=True, tag="node.conditions"):
     reports: tuple[ConditionReport, ...]
     secret_sha256: SecretBytes | None = None
     spares_other_sources: bool = False
-    """Whether a report is dropped if the condition is another source's by now."""
+    """Whether to ignore a report if the stored condition has another source."""
 
 
 class ExpireConditions(
     _Command, frozen=True, kw_only=True, tag="node.expire_conditions"
 ):
-    """Mark those conditions of the nodes as unknown that have ended at `at_ns`."""
+    """Mark these nodes' conditions as unknown if their TTL has run out by `at_ns`."""
 
     since: ClassVar[int] = CONDITIONS_VERSION
 
@@ -495,11 +499,14 @@ class Census(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class TakeRuleStep(_Command, frozen=True, kw_only=True, tag="node_rule.step"):
-    """Take a rule's next step about a node, unless the rule or the step's cause has changed.
+    """Take a rule's next step for a node, unless the rule or the step's cause has changed.
 
-    The cause is the status and the `since` of the node's condition, `None` without one. The
-    state machine reads no filter, so the leader says how many nodes of `census` match the
-    rule and are in `group`, this node's group of the budget. The node was of `computed_class`.
+    `cause` is the status and the `since` of the node's condition, or `None` if it has no such
+    condition. `group` is the node's group in the rule's budget, and `computed_class` is the node's
+    class as the leader saw it.
+
+    The state machine evaluates no filter, so the leader does the counting: `matching_count` is how
+    many of the nodes that `census` covers match the rule and are in `group`.
     """
 
     since: ClassVar[int] = CONDITIONS_VERSION
@@ -513,7 +520,7 @@ class TakeRuleStep(_Command, frozen=True, kw_only=True, tag="node_rule.step"):
     reason: str = ""
     group: str = ""
     case_index: int = 0
-    """The `modify_index` of the node's case, so that a release ends no later hold."""
+    """The `modify_index` of the node's case, so that a late release cannot end a newer hold."""
     computed_class: str = ""
     matching_count: int = 0
     census: Census | None = None
@@ -638,7 +645,7 @@ class ScaleJob(_Command, frozen=True, kw_only=True, tag="job.scale"):
 
 
 class RevertJob(_Command, frozen=True, kw_only=True, tag="job.revert"):
-    """Register an earlier version of a job again, if the current one is `prior_version`."""
+    """Register an earlier version of a job again; with `prior_version`, only from that version."""
 
     since: ClassVar[int] = DEPLOYMENTS_VERSION
 
@@ -649,7 +656,7 @@ class RevertJob(_Command, frozen=True, kw_only=True, tag="job.revert"):
 
 
 class SetJobStability(_Command, frozen=True, kw_only=True, tag="job.stable"):
-    """Say whether `auto_revert` may go back to a version of a job."""
+    """Mark a job version as stable or not; `auto_revert` goes back only to a stable version."""
 
     since: ClassVar[int] = DEPLOYMENTS_VERSION
 
@@ -659,7 +666,7 @@ class SetJobStability(_Command, frozen=True, kw_only=True, tag="job.stable"):
 
 
 class Launch(msgspec.Struct, frozen=True, gc=False):
-    """A periodic job's launch of second `at_s`, unless its cursor is no longer `seen`."""
+    """One launch of a periodic job, at `at_s`; skipped if the job's cursor is no longer `seen`."""
 
     seen: LaunchCursor
     at_s: int
@@ -684,7 +691,7 @@ class ForceLaunch(_Command, frozen=True, kw_only=True, tag="job.force_launch"):
 
 
 class DispatchJob(_Command, frozen=True, kw_only=True, tag="job.dispatch"):
-    """Make a child of a parameterized job, unless one has the `idempotency_token`."""
+    """Create a child of a parameterized job, unless a child has this `idempotency_token`."""
 
     since: ClassVar[int] = JOB_KINDS_VERSION
 
@@ -699,7 +706,7 @@ class DispatchJob(_Command, frozen=True, kw_only=True, tag="job.dispatch"):
 
 
 class EraseJob(_Command, frozen=True, kw_only=True, tag="job.erase"):
-    """Have every server erase what a job and its children were until now from its history."""
+    """Have every server erase the past of a job and its children from its history."""
 
     since: ClassVar[int] = ERASURES_VERSION
 
@@ -710,7 +717,7 @@ class EraseJob(_Command, frozen=True, kw_only=True, tag="job.erase"):
 
 
 class DeploymentCommand(_Command, frozen=True, kw_only=True):
-    """What an operator asks of one active deployment."""
+    """Base of the commands that an operator sends for one active deployment."""
 
     since: ClassVar[int] = DEPLOYMENTS_VERSION
 
@@ -763,7 +770,7 @@ class AdvanceDeployments(_Command, frozen=True, kw_only=True, tag="deployment.ad
 
 
 class AgentReport(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """What one agent says of allocations on its node."""
+    """One agent's report on allocations of its node."""
 
     key: NodeKey
     secret_sha256: SecretBytes
@@ -790,12 +797,12 @@ class UpdateServices(_Command, frozen=True, kw_only=True, tag="service.update"):
     instances: tuple[ServiceInstance, ...] = ()
     removed_ids: tuple[str, ...] = ()
     replaced_ids: Annotated[tuple[str, ...], Since(6, is_optional=True)] = ()
-    """Allocations that keep no instance but those in `instances`."""
+    """The allocations whose service instances are all removed, except for those in `instances`."""
     seen_index: Annotated[int, Since(12, is_optional=True)] = 0
     """The last entry that the receiving server had applied when the report arrived there; 0 if
     the agent must not be asked to repeat itself (`fsm.service_reports`)."""
     server_id: Annotated[str, Since(12, is_optional=True)] = ""
-    """With `seen_index`, the receiving server."""
+    """The server that received the report; set together with `seen_index`."""
 
 
 class DeleteService(_Command, frozen=True, kw_only=True, tag="service.delete"):
@@ -824,7 +831,7 @@ class MarkAllocations(_Command, frozen=True, kw_only=True, tag="allocation.mark"
 
 
 class StartAllocation(_Command, frozen=True, kw_only=True, tag="allocation.start"):
-    """Let an allocation start, although the one that it waits for has not ended."""
+    """Let an allocation start without waiting any longer for an earlier allocation to end."""
 
     since: ClassVar[int] = WAITS_VERSION
 
@@ -951,7 +958,7 @@ class DeleteTokens(_Command, frozen=True, kw_only=True, tag="acl.token.delete"):
 
 
 class BootstrapACL(_Command, frozen=True, kw_only=True, tag="acl.bootstrap"):
-    """Make the first management token; where there is one, only a reset makes another.
+    """Create the first management token; after a bootstrap, only a reset allows another.
 
     `reset_index` is what the operator has written into the leader's reset file, 0 where
     there is none. `secret` is a UUID in lower case, as is `accessor_id`.
@@ -965,7 +972,7 @@ class BootstrapACL(_Command, frozen=True, kw_only=True, tag="acl.bootstrap"):
 class BootstrapByDigest(
     _Command, frozen=True, kw_only=True, tag="acl.bootstrap_digest"
 ):
-    """Make the first management token from its secret's digest; nothing, after any bootstrap."""
+    """Create the first management token from its secret's digest; do nothing after a bootstrap."""
 
     since: ClassVar[int] = DIGEST_BOOTSTRAP_VERSION
 
@@ -993,7 +1000,7 @@ class DeleteRoles(_Command, frozen=True, kw_only=True, tag="acl.role.delete"):
 
 
 class ExpireTokens(_Command, frozen=True, kw_only=True, tag="acl.token.expire"):
-    """Remove those of the tokens, and of their one-time tokens, that have expired at `at_ns`."""
+    """Remove these tokens, and their one-time tokens, each only if it has expired by `at_ns`."""
 
     accessor_ids: tuple[str, ...]
 
@@ -1042,8 +1049,8 @@ class DeleteNamespace(_Command, frozen=True, kw_only=True, tag="namespace.delete
 class PutVariable(_Command, frozen=True, kw_only=True, tag="variable.put"):
     """Write an encrypted variable; its indexes and times are set when it is applied.
 
-    With `cas_index` only if the stored variable has that index, or with 0 if there is none.
-    `lock_sha256` must be the digest of the lock's id, and empty if there is no lock.
+    With `cas_index`, the stored variable must have that index; 0 means that the variable must not
+    exist. `lock_sha256` must be the digest of the lock's id, and empty if there is no lock.
     """
 
     since: ClassVar[int] = VARIABLES_VERSION
@@ -1080,7 +1087,7 @@ class AcquireLock(_Command, frozen=True, kw_only=True, tag="lock.acquire"):
 
 
 class RenewLock(_Command, frozen=True, kw_only=True, tag="lock.renew"):
-    """Have the leader count a lock's time anew."""
+    """Renew a lock, so that the leader restarts the lock's TTL."""
 
     since: ClassVar[int] = LOCKS_VERSION
 
@@ -1098,7 +1105,7 @@ class ReleaseLock(_Command, frozen=True, kw_only=True, tag="lock.release"):
 
 
 class RevokeLock(_Command, frozen=True, kw_only=True, tag="lock.revoke"):
-    """Take a lock from its holder. It runs out, or with `is_forced` is free at once.
+    """Take a lock from its holder: the lock is left to expire, or with `is_forced` is free at once.
 
     `lock_index` is the lock's fencing number, or 0 for whichever lock is held.
     """
@@ -1111,7 +1118,7 @@ class RevokeLock(_Command, frozen=True, kw_only=True, tag="lock.revoke"):
 
 
 class ExpireLocks(_Command, frozen=True, kw_only=True, tag="lock.expire"):
-    """Free locks, each only if the renewal that the leader counted from is still the last."""
+    """Free expired locks, except those renewed since the renewal that the leader has timed."""
 
     since: ClassVar[int] = LOCKS_VERSION
 
@@ -1139,7 +1146,7 @@ class RemoveRootKey(_Command, frozen=True, kw_only=True, tag="root_key.remove"):
 
 
 class Rekeyed(msgspec.Struct, frozen=True, gc=False):
-    """A variable's new ciphertext, and the digest of the one that it was made from."""
+    """A variable's new ciphertext, and the digest of the ciphertext that it replaces."""
 
     key: VariableKey
     ciphertext: SecretBytes
@@ -1147,9 +1154,9 @@ class Rekeyed(msgspec.Struct, frozen=True, gc=False):
 
 
 class RekeyVariables(_Command, frozen=True, kw_only=True, tag="variable.rekey"):
-    """Put variables under the active key, except those that were written meanwhile.
+    """Store variables re-encrypted with the active key; skip those that were written meanwhile.
 
-    Their indexes and times stay, since their items do.
+    Their indexes and times do not change, because their items do not.
     """
 
     since: ClassVar[int] = ROTATIONS_VERSION
@@ -1162,9 +1169,9 @@ class RekeyVariables(_Command, frozen=True, kw_only=True, tag="variable.rekey"):
 
 
 class RaiseVersion(_Command, frozen=True, kw_only=True, tag="version.raise"):
-    """Apply the entries that follow by the rules of that version.
+    """Raise the state's version, so that later entries are applied by the rules of `version`.
 
-    A newer one than this code knows does not decode, and so stops the server, as an
+    A version that is newer than this code knows fails to decode. That stops the server, as an
     unknown command does.
     """
 
@@ -1172,9 +1179,10 @@ class RaiseVersion(_Command, frozen=True, kw_only=True, tag="version.raise"):
 
 
 class AskOfMember(_Command, frozen=True, kw_only=True, tag="member.ask"):
-    """Tell the history who asks for a change of the members or the leader; changes nothing.
+    """Record in the history who asks for a membership change or a leadership transfer.
 
-    The entries that make such a change are Raft's own, and have no place for who and why.
+    The command changes no state. It is needed because the entries that make such a change are
+    Raft's own, and have no fields for the caller and the reason.
     """
 
     since: ClassVar[int] = HISTORY_VERSION
@@ -1198,9 +1206,10 @@ class UpdateSetting(_Command, frozen=True, kw_only=True, tag="setting.update"):
 
 
 class ExplainStatus(_Command, frozen=True, kw_only=True, tag="status.explain"):
-    """Say on the status of one job or node why services of the leader have set it aside.
+    """Write into a job's or node's status description why the leader has set the record aside.
 
-    `reasons` is by service; without any, the status says nothing of it any more.
+    `reasons` maps each of the leader's services to its reason. If it is empty, all reasons are
+    removed from the description.
     """
 
     since: ClassVar[int] = SET_ASIDE_VERSION

@@ -6,7 +6,7 @@ from typing import Final
 from nodestate.model.text import NANOSECONDS
 
 SUBSYSTEM: Final = "Condition"
-"""That of the node events about conditions."""
+"""The `subsystem` of node events about conditions."""
 SERVERS_SOURCE: Final = "nodestate-servers"
 UNREACHABLE: Final = "unreachable"
 READ_ONLY: Final = "read-only"
@@ -16,7 +16,10 @@ NODE_UNREACHABLE: Final = "node is unreachable"
 NODE_READ_ONLY: Final = "node is read-only"
 NODE_INITIALIZING: Final = "node is initializing"
 PASSING_REASONS: Final = (NODE_UNREACHABLE, NODE_READ_ONLY, NODE_INITIALIZING)
-"""Why a node gets no work for now. Its work stays, and work that needs this very node waits."""
+"""The temporary reasons why a node gets no new work.
+
+The node's work stays, and new work that needs this very node waits.
+"""
 RESERVED_NAME: Final = (
     f'the servers replace the condition "{UNREACHABLE}" with their own verdict:'
     " choose another name"
@@ -29,17 +32,17 @@ NAME_RULE: Final = (
     f"1 to {NAME_CHARACTERS_MAX} letters, digits, '-', '_', '.' and ':', not only dots"
 )
 MESSAGE_CHARACTERS_MAX: Final = 512
-"""A rule makes the message the reason of its hold, which has this limit."""
+"""The limit of a hold's reason too, because a node rule uses the message as that reason."""
 SOURCE_CHARACTERS_MAX: Final = 64
 TTL_NS_MIN: Final = NANOSECONDS
 TTL_NS_MAX: Final = 30 * 24 * 3600 * NANOSECONDS
 ALERTS_MAX: Final = 32
-"""The firing alerts that one condition keeps."""
+"""The most firing alerts that one condition keeps."""
 _NOT_IN_NAME: Final = re.compile(r"[^a-zA-Z0-9_.:-]")
 
 
 def as_condition_name(text: str) -> str:
-    """Return the text, cut, and with `_` for what a name cannot have."""
+    """Return the text cut to a name's length, with `_` for each character that is not allowed."""
     return _NOT_IN_NAME.sub("_", text[:NAME_CHARACTERS_MAX])
 
 

@@ -52,8 +52,8 @@ _Fit = Callable[[Any], Any]
 class StrictBody(Record, frozen=True, kw_only=True):
     """A body that people also write by hand, so a misspelt key is refused.
 
-    If `decisive_key` is missing from the body, every unknown key is refused. Releases ignored
-    the `lenient_keys`, so a misspelling or a wrong type of those is skipped, not refused.
+    If `decisive_key` is missing from the body, every unknown key is refused. Earlier releases
+    ignored the `lenient_keys`, so a misspelling or a wrong type of those is skipped, not refused.
     """
 
     decisive_key: ClassVar[str] = ""
@@ -79,7 +79,7 @@ def to_struct(value: Any, kind: type[T], where: str = "") -> T:
 def unused_keys(value: Any, kind: type[msgspec.Struct]) -> list[str]:
     """Return the paths of keys that `to_struct` has skipped, unless their value is zero or empty.
 
-    Of nested objects only handwritten ones are searched: agents send whole records.
+    A nested object is searched only if it is a `StrictBody`, because agents send whole records.
     """
     paths: list[str] = []
     known = keys_of(kind)
@@ -342,7 +342,7 @@ def _plan_map(info: inspect.DictType) -> _Fit:
 
 
 def _are_texts(values: Iterable[Any]) -> bool:
-    """Check all values without a step of Python for each: they are not counted yet."""
+    """Say whether all values are strings, without a Python loop: there may be any number."""
     return {str}.issuperset(map(type, values))
 
 
@@ -408,13 +408,16 @@ class Key(NamedTuple):
     is_kept: bool = False
     """Whether the blocks under it are stored as they were sent."""
     unset: tuple[object, ...] = ()
-    """The values that unset it, also behind another spelling. Any other `null` is skipped."""
+    """The values that unset this key, even if an earlier spelling of the key has set it.
+
+    A `null` that is not listed here is skipped.
+    """
 
 
 Keys = Mapping[str, Key]
-"""By lower-case name."""
+"""The known keys of a block, by their names in lower case."""
 OnUnused = Callable[[str, str, Any, Keys], None]
-"""Is told the path of a block, a key without effect, its value, and the known keys.
+"""A callback for a key without effect; gets the block's path, the key, its value and known keys.
 
 The key is unknown, ignored, or overridden by a later spelling of it.
 """
@@ -453,11 +456,11 @@ def respelled(
     *,
     is_kept: bool = False,
 ) -> Any:
-    """Return a block or a list of blocks with the known keys alone, as Nomad spells them.
+    """Return a block, or a list of blocks, with only the known keys, in Nomad's spelling.
 
-    The result has no `null` fields. A value of the wrong type stays, for the conversion to
-    report, but one in a map of texts is a `RequestError`. Paths are made only from a `place`.
-    A block that `is_kept` stays as it was sent, and is searched for unused keys.
+    The result has no `null` fields. A value of the wrong type stays, for the conversion to report,
+    except in a map of strings, where it raises `RequestError`. Paths are built only if `place` is
+    given. With `is_kept` the block stays as it was sent, but is still searched for unused keys.
     """
     if isinstance(sent, list):
         return [
@@ -480,7 +483,8 @@ def respelled(
         elif last.get(key.name) == written:
             under = _under(key, value, place and f"{place}.{key.name}", on_unused)
             kept[written] = under
-            # A block of unused keys alone is empty; one with a known key that is `null` is not.
+            # A block with only unused keys counts as empty. A block with a known key does not, even
+            # if that key's value is `null`.
             if under not in key.unset or _has_used_key(value, key.inner or {}):
                 read[key.name] = under
         elif value is not None:  # a later spelling of the key counts

@@ -73,7 +73,7 @@ def has_any_own_update(job: Job) -> bool:
 
 
 def has_deployments(job: Job, state_version: int) -> bool:
-    """Say whether it is a service, or a system job with an update block."""
+    """Say whether the job has deployments: a service, or a system job with an update block."""
     if job.type is JobType.SYSTEM and state_version >= SYSTEM_DEPLOYMENTS_VERSION:
         return any(
             one.update and one.update.max_parallel > 0 for one in job.task_groups
@@ -148,7 +148,7 @@ class DeploymentGroup(Record, frozen=True, kw_only=True):
 
     @property
     def needed_count(self) -> int:
-        """Return how many healthy allocations it takes to be promoted, or else done."""
+        """Return how many healthy allocations the group needs for promotion, or else to finish."""
         return self.desired_canaries if self.is_canarying else self.desired_total
 
 
@@ -221,7 +221,10 @@ def latest_of(deployments: Iterable[Deployment]) -> Deployment | None:
 def changed_deployment(
     deployment: Deployment, index: int, at_ns: int, **fields: Any
 ) -> Deployment:
-    """Return the deployment as an entry writes it, with a description that fits."""
+    """Return the deployment with `fields` changed by a log entry.
+
+    The description of a running deployment is brought up to date too.
+    """
     written = replace(deployment, modify_index=index, modify_time=at_ns, **fields)
     if written.status == DEPLOYMENT_RUNNING:
         return replace(written, status_description=written.running_description)
@@ -229,7 +232,7 @@ def changed_deployment(
 
 
 def with_new_deadline(group: DeploymentGroup, at_ns: int) -> DeploymentGroup:
-    """Return the group with a whole progress deadline from now on, if it has one."""
+    """Return the group with its progress deadline, if it has one, restarted from `at_ns`."""
     if group.progress_deadline <= 0:
         return group
     due_ns = max(group.require_progress_by.ns, at_ns + group.progress_deadline)

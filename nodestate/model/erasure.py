@@ -11,7 +11,7 @@ _INFIX: Final = re.compile(f"{DISPATCH_INFIX}|{PERIODIC_INFIX}")
 
 
 class Erasure(Record, frozen=True, kw_only=True):
-    """No server keeps what a job and its children were before `modify_index`."""
+    """An order to all servers to erase a job's and its children's history before `modify_index`."""
 
     namespace: str
     job_id: str
@@ -24,5 +24,5 @@ class Erasure(Record, frozen=True, kw_only=True):
 
 
 def lineage(job_id: str) -> list[str]:
-    """Return a job's id, and the ids of the jobs that it descends from by its name."""
+    """Return a job's id, followed by the ids of its ancestors, as the id itself implies them."""
     return [job_id, *(job_id[: found.start()] for found in _INFIX.finditer(job_id))]

@@ -48,7 +48,7 @@ EVAL_TERMINAL: Final = frozenset({EVAL_COMPLETE, EVAL_FAILED, EVAL_CANCELED})
 class Evaluation(Record, frozen=True, kw_only=True):
     """A request to schedule a job. Times are in ns, `wait` is a duration.
 
-    `triggered_by` is one of `Trigger`, or the word of a later version.
+    `triggered_by` is a `Trigger`, or a value that only a later release knows.
     """
 
     id: str = ""
@@ -120,10 +120,10 @@ class _Part(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=T
 
 
 class Placement(_Part, frozen=True, kw_only=True):
-    """A new allocation. `previous_allocation` is the one whose place it takes.
+    """A new allocation; `previous_allocation` is the allocation that it replaces.
 
-    With `keeps_version` it has the job version and deployment of that one, not the plan's:
-    until canaries are promoted, nothing else runs their version.
+    With `keeps_version` it gets the job version and the deployment of that predecessor, not the
+    plan's. Until canaries are promoted, only they run the new version.
     """
 
     id: str
@@ -139,9 +139,9 @@ class Placement(_Part, frozen=True, kw_only=True):
     beside: Annotated[str, Since(7)] = ""
     """The outgoing allocation that runs until this one is healthy."""
     job_version: Annotated[int | None, Since(8)] = None
-    """The earlier version that it runs, outside of any deployment."""
+    """An earlier job version that the allocation runs, outside of any deployment."""
     lost_canary: Annotated[str, Since(12, is_optional=True)] = ""
-    """The lost canary in whose place it runs; a canary has no `previous_allocation` for that."""
+    """The id of the lost canary that this canary replaces, in place of `previous_allocation`."""
 
 
 class InPlaceUpdate(_Part, frozen=True, kw_only=True):
@@ -163,8 +163,8 @@ class Annotation(_Part, frozen=True, kw_only=True):
 class Stop(_Part, frozen=True, kw_only=True):
     """An allocation that is to stop, with the text that says why.
 
-    `is_lost` says that its node is down or gone. `only_with` is the id of the placement
-    that takes its place, where the one must not happen without the other.
+    `is_lost` says that its node is down or gone. `only_with` is the id of the placement that
+    replaces the allocation, if the stop and that placement must be applied together or not at all.
     """
 
     id: str
@@ -177,9 +177,9 @@ class Stop(_Part, frozen=True, kw_only=True):
 class DeploymentPlan(_Part, frozen=True, kw_only=True):
     """The deployment that a plan was made for, as the scheduler saw it or wants it made.
 
-    If it has been paused, promoted or ended since, nothing of the plan is applied.
-    `is_changed` says that it is new, or that a group of it now needs canaries or other nodes;
-    `is_complete` that it has succeeded. Its counters are never taken from a plan.
+    If the deployment has been paused, promoted or ended since, no part of the plan is applied.
+    `is_changed` says that the deployment is new, or that one of its groups now needs canaries or
+    other nodes. `is_complete` says that it has succeeded. Its counters are never taken from a plan.
     """
 
     deployment: Deployment

@@ -55,10 +55,16 @@ class _Event(msgspec.Struct, frozen=True, gc=False):
 
 
 class _WithPrevious(_Event, frozen=True, kw_only=True, omit_defaults=True):
-    """A base of its own makes the field keyword-only, so subclasses can add required ones."""
+    """An event with the field `previous`.
+
+    A separate base class makes the field keyword-only, so subclasses can add required fields.
+    """
 
     previous: Availability | None = None
-    """Before the change; `None` for a new node, and in events stored by state version 3."""
+    """The node's availability before the change.
+
+    It is `None` for a new node, and in events that were stored by state version 3.
+    """
 
 
 class NodeChanged(_WithPrevious, frozen=True):
@@ -206,7 +212,7 @@ class NodePurged(NodeChanged, frozen=True, tag="node.purged"):
 
 
 class AdmissionUpdated(_Event, frozen=True, tag="admission.updated"):
-    """More is known of a node's agent."""
+    """The record of how a node's agent has joined was created or changed."""
 
     table: ClassVar[str] = "admissions"
 
@@ -232,7 +238,7 @@ class NodeMetaUpdated(NodeChanged, frozen=True, tag="node.meta_updated"):
 
 
 class AppliedMetaUpdated(_Event, frozen=True, tag="applied_meta.updated"):
-    """A node has other applied keys, or these hide other values."""
+    """A node's applied metadata keys changed, or the registered values that they hide did."""
 
     table: ClassVar[str] = "applied_meta"
 
@@ -419,7 +425,7 @@ class ACLPolicyUpserted(_Event, frozen=True, tag="acl.policy_upserted"):
 
 
 class ACLPolicyDeleted(_Event, frozen=True, tag="acl.policy_deleted"):
-    """A policy was to be removed; `policy` is what it was, `None` if there was none."""
+    """A policy's deletion was requested; `policy` is the old record, `None` if there was none."""
 
     table: ClassVar[str] = "acl_policies"
 
@@ -433,7 +439,7 @@ class ACLPolicyDeleted(_Event, frozen=True, tag="acl.policy_deleted"):
 
 
 class ACLTokenUpserted(ACLTokenChanged, frozen=True, tag="acl.token_upserted"):
-    """A token was written; a new one with its secret."""
+    """A token was created or updated; only a new token comes with its `secret`."""
 
     secret: Secret | None
 
@@ -563,7 +569,7 @@ class VariableDeleted(VariableChanged, frozen=True, tag="variable.deleted"):
 
 
 class VariableRekeyed(VariableChanged, frozen=True, tag="variable.rekeyed"):
-    """A variable has the same items and indexes under another key."""
+    """A variable was encrypted again with another root key; its items and indexes are unchanged."""
 
 
 class LeaseChanged(_Event, frozen=True):
@@ -584,7 +590,7 @@ class LeaseGranted(LeaseChanged, frozen=True, tag="lease.granted"):
 
 
 class LeaseEnded(LeaseChanged, frozen=True, tag="lease.ended"):
-    """A lock was released, has expired, or went with its variable; this is what it was."""
+    """A lock was released, has expired, or was deleted with its variable; `lease` is its record."""
 
 
 class RootKeyChanged(_Event, frozen=True):
@@ -600,15 +606,15 @@ class RootKeyAdded(RootKeyChanged, frozen=True, tag="root_key.added"):
 
 
 class RootKeyUpdated(RootKeyChanged, frozen=True, tag="root_key.updated"):
-    """A key was replaced as the active one, is to lose its variables, or has lost the last."""
+    """A root key ceased to be active, was marked for rekeying, or has lost its last variable."""
 
 
 class RootKeyRemoved(RootKeyChanged, frozen=True, tag="root_key.removed"):
-    """A key is to leave every server's file; this is the record that says so."""
+    """A root key was removed, and every server must erase it from its keyring file."""
 
 
 class JobErased(_Event, frozen=True, tag="job.erased"):
-    """A job's past is to go from the history."""
+    """The erasure of a job's past from the history was ordered."""
 
     table: ClassVar[str] = "erasures"
 
@@ -668,7 +674,7 @@ class ScalingPolicyUpserted(
 class ScalingPolicyRemoved(
     ScalingPolicyChanged, frozen=True, tag="scaling.policy_removed"
 ):
-    """A scaling policy went with its block or its job; this is what it was."""
+    """A scaling policy was removed with its block or its job; `policy` is its last record."""
 
 
 class ScalingEventAdded(_Event, frozen=True, tag="scaling.event_added"):

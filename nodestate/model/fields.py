@@ -35,7 +35,7 @@ def records_in(
 
 
 class _Paths(NamedTuple):
-    """A record class's chosen fields, and its fields that may hold records with some."""
+    """A record class's chosen fields, and the fields that may lead to nested chosen fields."""
 
     chosen: list[FieldInfo]
     leading_on: list[str]

@@ -1,8 +1,8 @@
-"""The rules for a node's holds: who keeps it closed, and which drain follows.
+"""The rules for a node's holds: who keeps the node closed, and which drain results.
 
-A held node is ineligible. What Nomad's own calls ask for stands among its holds under two
-built-in owners, but only beside a hold that somebody placed: alone, the node's eligibility and
-drain say it all, and the record is that of a node that was never held.
+A held node is ineligible. Nomad's own drain and eligibility calls are recorded as holds too, under
+two built-in owners, but only while another owner also holds the node. Otherwise the node's
+eligibility and drain say everything, and its record looks like that of a node that was never held.
 """
 
 import re
@@ -19,13 +19,13 @@ from nodestate.model.text import NANOSECONDS, format_rfc3339
 from nodestate.model.versions import SHUTDOWNS_VERSION
 
 HOLDS_MAX: Final = 16
-"""The holds of one node, besides those of the built-in owners."""
+"""The most holds that one node may have, not counting those of the built-in owners."""
 ELIGIBILITY: Final = "eligibility"
 """The owner that stands for whoever closed or drained the node with Nomad's calls."""
 AGENT: Final = "agent"
 """The owner of a drain that the node's agent asked for; it goes when the drain is over."""
 SHUTDOWN: Final = "agent:shutdown"
-"""The owner of the one hold that a node's secret places and releases."""
+"""The owner of a shutdown's hold, the only hold that a node's secret may place and release."""
 REBOOT_WAIT_S: Final = 600
 """How long work waits for a node that has shut down, unless its agent says otherwise."""
 BUILT_IN_OWNERS: Final = frozenset({AGENT, ELIGIBILITY})
@@ -49,7 +49,10 @@ def placed_holds(holds: Iterable[Hold]) -> list[Hold]:
 
 
 def is_pinned(node: Node, version: int) -> bool:
-    """Say whether holds keep the node's record; a machine may have shut down for good."""
+    """Say whether a hold protects the node from being purged or garbage collected.
+
+    From `SHUTDOWNS_VERSION` on, a shutdown's hold does not: the machine may never come back.
+    """
     owners = {one.owner for one in placed_holds(node.holds or ())}
     return bool(owners - {SHUTDOWN} if version >= SHUTDOWNS_VERSION else owners)
 
@@ -59,14 +62,15 @@ def with_holds(node: Node, holds: Iterable[Hold]) -> Node:
     by_owner = {one.owner: one for one in holds}
     others = (one for one in by_owner.values() if one.owner != SHUTDOWN)
     if SHUTDOWN in by_owner and any(one.drain for one in others):
-        # For good: that drain may be over before the work that it has marked has moved.
+        # Drop the shutdown's wait permanently: the other owner's drain may end before the work that
+        # it has marked has moved.
         by_owner[SHUTDOWN] = replace(by_owner[SHUTDOWN], wait=UNSET)
     ordered = tuple(sorted(by_owner.values(), key=attrgetter("owner")))
     return replace(node, holds=ordered if placed_holds(ordered) else UNSET)
 
 
 def with_hold(node: Node, hold: Hold) -> Node:
-    """Return the node with one more hold, or with this one in place of its owner's."""
+    """Return the node with this hold added, replacing any earlier hold of the same owner."""
     return with_holds(node, (*(node.holds or ()), hold))
 
 
@@ -79,7 +83,7 @@ def without_drains(node: Node) -> Node:
 
 
 def marked_ready(node: Node, index: int) -> Node:
-    """Tell each hold that the node is back, after a restart or a silence of its agent."""
+    """Return the node with `ready_index` set in each hold: it is back from a restart or silence."""
     return with_holds(
         node, (replace(one, ready_index=index) for one in node.holds or ())
     )
@@ -88,8 +92,8 @@ def marked_ready(node: Node, index: int) -> Node:
 def joint_drain(holds: Iterable[Hold]) -> DrainStrategy | None:
     """Return the drain that does what each hold asks for, `None` if none asks for one.
 
-    It has the earliest deadline, and leaves system jobs alone only if all of them do. It
-    starts first if any does.
+    The drain has the earliest of the holds' deadlines. It ignores system jobs only if all their
+    drains do, and has `start_first` if any of them has.
     """
     drains = [one.drain for one in holds if one.drain is not None]
     if not drains:

@@ -45,7 +45,7 @@ JOB_VERSIONS_MAX: Final = 6
 
 
 def job_text(key: JobKey) -> str:
-    """Return a key as one text; the NUL lets ids be looked for by prefix in a namespace."""
+    """Return the key as one string; the NUL separator allows prefix searches within a namespace."""
     return "\0".join(key)
 
 
@@ -59,7 +59,7 @@ class JobType(StrEnum):
 
     @cached_property
     def runs_on_every_node(self) -> bool:
-        """Say whether each of the job's nodes runs each group, whatever their number."""
+        """Say whether each group runs on every one of the job's nodes, however many there are."""
         return self in (JobType.SYSTEM, JobType.SYSBATCH)
 
     @cached_property
@@ -69,7 +69,7 @@ class JobType(StrEnum):
 
     @cached_property
     def is_daemon(self) -> bool:
-        """Say whether it runs on every node for good; a drain stops such work last."""
+        """Say whether such jobs run on every node and never complete; a drain stops them last."""
         return self.runs_on_every_node and not self.runs_to_completion
 
 
@@ -179,7 +179,7 @@ class UpdateStrategy(Record, frozen=True, kw_only=True):
     explicit_pace: Annotated[bool | msgspec.UnsetType, Since(8, is_optional=True)] = (
         msgspec.UNSET
     )
-    """True if a system job's `stagger` and `min_healthy_time` count even as defaults."""
+    """True if a system job's `stagger` and `min_healthy_time` apply even at their defaults."""
 
 
 DEFAULT_UPDATE: Final = UpdateStrategy(
@@ -362,7 +362,7 @@ class Task(Record, frozen=True, kw_only=True):
     csi_plugin_config: Annotated[Opaque, Since(5, is_optional=True)] = msgspec.field(
         name="CSIPluginConfig", default=None
     )
-    """Kept to be read back; no agent is sent it."""
+    """Stored only so that it can be read back; it is never sent to an agent."""
     scaling_policies: Annotated[Opaque, ALWAYS_EMPTY] = None
     actions: Annotated[
         tuple[JobAction, ...] | msgspec.UnsetType, Since(7, is_optional=True)
@@ -402,7 +402,7 @@ class TaskGroup(Record, frozen=True, kw_only=True):
 
     @property
     def has_disconnect(self) -> bool:
-        """Say whether it says, in either spelling, what happens when its node is silent."""
+        """Say whether the group has a `disconnect` block, or one of Nomad 1.6's fields for it."""
         older = self.max_client_disconnect, self.stop_after_client_disconnect
         return self.disconnect is not None or older != (None, None)
 
@@ -487,7 +487,7 @@ class Job(Record, frozen=True, kw_only=True):
 
     @property
     def is_parameterized(self) -> bool:
-        """Say whether it can be dispatched; its children keep the block, but cannot."""
+        """Say whether the job can be dispatched; its children have the block too, but cannot be."""
         return self.parameterized_job is not None and not self.dispatched
 
     @property
@@ -517,10 +517,11 @@ class Job(Record, frozen=True, kw_only=True):
 
     @property
     def submit_index(self) -> int:
-        """Return `job_modify_index` in the form that compares with other records' indexes.
+        """Return `job_modify_index`, capped so that it is comparable with other records' indexes.
 
-        A restore from a longer log caps those, but not `job_modify_index`. So the result may equal
-        that of a record which is really older or newer: see `was_submitted_by`.
+        A restore from a longer log caps the other indexes, but not `job_modify_index`. So the
+        result may equal the index of a record that is really older or newer: see
+        `was_submitted_by`.
         """
         return min(self.job_modify_index, self.modify_index)
 
@@ -538,7 +539,7 @@ class Job(Record, frozen=True, kw_only=True):
         )
 
     def is_in_pool_of(self, node: Node) -> bool:
-        """Say whether the job may run on the nodes of this one's pool."""
+        """Say whether the job may run in this node's pool."""
         return self.node_pool in (ALL_POOLS, node.node_pool)
 
     def is_wanted_on(self, node: Node) -> bool:

@@ -11,7 +11,10 @@ ID_BYTES: Final = 8
 
 
 class JoinToken(Record, frozen=True, kw_only=True):
-    """`used` of `uses` nodes have joined with it; an empty `node_pool` allows any pool."""
+    """A token with which up to `uses` new nodes may join; `used` counts those that have.
+
+    An empty `node_pool` allows any pool.
+    """
 
     secret_sha256: SecretBytes
     id: str
@@ -31,5 +34,5 @@ class JoinToken(Record, frozen=True, kw_only=True):
 
 
 def join_token_id(secret_sha256: bytes) -> str:
-    """Return the public id of a token, by which its secret also finds it."""
+    """Return a token's public id: the start of its secret's digest, so the secret finds it too."""
     return secret_sha256[:ID_BYTES].hex()

@@ -1,4 +1,4 @@
-"""Namespaces: what jobs, and the permissions on them, are divided by."""
+"""Namespaces, which partition jobs and the permissions on them."""
 
 import re
 from hashlib import blake2b

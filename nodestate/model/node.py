@@ -30,7 +30,7 @@ DEFAULT_NETWORK: Final = "default"
 UNIQUE_PREFIX: Final = "unique."
 """The prefix of attributes that are unique to one node."""
 ADOPTED: Final = "unique.nodestate.adopted"
-"""The attribute of a snapshot's node that a simulated agent runs; it changes no class."""
+"""Marks a node from a snapshot that a simulated agent runs; the computed class ignores it."""
 REVISION: Final = "nomad.revision"
 """The attribute that only Nomad's agents have; `Node.Register` adds it if a build lacks it."""
 
@@ -381,7 +381,7 @@ class Hold(Record, frozen=True, kw_only=True):
     meta: dict[str, str] | None = None
     """Keys and values for the owner's use."""
     wait: Annotated[int | msgspec.UnsetType, Since(8)] = msgspec.UNSET
-    """Only of a shutdown: how long, in ns, the node's work waits once the node is down."""
+    """Only in a shutdown's hold: how long, in ns, the node's work waits once the node is down."""
 
 
 class ConditionStatus(StrEnum):
@@ -418,7 +418,7 @@ class Condition(Record, frozen=True, kw_only=True):
     )
     """For each of `Alerts`, a hash of the group that sent it last."""
     protected: Annotated[bool | msgspec.UnsetType, Since(7)] = msgspec.UNSET
-    """Only if an ACL token made the last report: the node's secret cannot change it."""
+    """True if an ACL token made the last report; the node's secret then cannot change it."""
 
 
 class Node(Record, frozen=True, kw_only=True):
@@ -491,7 +491,7 @@ class Node(Record, frozen=True, kw_only=True):
     cgroup_parent: Annotated[str, Since(4)] = ""
     """The cgroup under which the agent runs tasks; servers only store it."""
     foreign_index: Annotated[int | msgspec.UnsetType, Since(5)] = msgspec.UNSET
-    """Another cluster's index that its agent asks with; the agent is held off meanwhile."""
+    """Only while the agent is held off: the index from another cluster that it queries with."""
     holds: Annotated[tuple[Hold, ...] | msgspec.UnsetType, Since(5)] = msgspec.UNSET
     """Who keeps the node closed, sorted by owner; only if it is held."""
     conditions: Annotated[dict[str, Condition] | msgspec.UnsetType, Since(6)] = (
@@ -503,9 +503,9 @@ class Node(Record, frozen=True, kw_only=True):
     shows_life: Annotated[bool | msgspec.UnsetType, Since(8, is_optional=True)] = (
         msgspec.UNSET
     )
-    """Only if its agent gives signs of life, and has been told a TTL that rests on them."""
+    """True if the agent gives signs of life, and was given a TTL that relies on them."""
     doubted_until: Annotated[Timestamp | msgspec.UnsetType, Since(8)] = msgspec.UNSET
-    """Only if the network is in doubt, and not the node: until when its work is waited for."""
+    """Only while the network is blamed for the node's silence: when the wait for its work ends."""
     external: Annotated[bool | msgspec.UnsetType, Since(9)] = msgspec.UNSET
     """Only for a machine without an agent. Such a node has no secret, and gets no work."""
     address: Annotated[str | msgspec.UnsetType, Since(9)] = msgspec.UNSET
@@ -515,9 +515,9 @@ class Node(Record, frozen=True, kw_only=True):
 
     @property
     def host(self) -> str:
-        """Return the `Address` of lists and filters: its own, or the host of `http_addr`.
+        """Return the `Address` that lists and filters use: `address`, or the host of `http_addr`.
 
-        IPv6 comes without brackets, and a malformed `http_addr` gives "".
+        An IPv6 address comes without brackets, and a malformed `http_addr` gives "".
         """
         if self.address:
             return self.address
@@ -548,7 +548,7 @@ class Node(Record, frozen=True, kw_only=True):
     def conditions_with(
         self, is_unreachable: bool, at_ns: int
     ) -> dict[str, Condition] | msgspec.UnsetType:
-        """Return its conditions with the servers' verdict as the one named `unreachable`."""
+        """Return the node's conditions, with `unreachable` set to this verdict of the servers."""
         verdict = Condition(
             name=UNREACHABLE,
             healthy=not is_unreachable,
@@ -563,7 +563,7 @@ class Node(Record, frozen=True, kw_only=True):
 
     @property
     def is_unhealthy(self) -> bool:
-        """Say whether any of its conditions is."""
+        """Say whether any of the node's conditions is unhealthy."""
         conditions = self.conditions.values() if self.conditions else ()
         return any(one.status is ConditionStatus.UNHEALTHY for one in conditions)
 
@@ -601,7 +601,7 @@ class Node(Record, frozen=True, kw_only=True):
 
     @property
     def has_real_agent(self) -> bool:
-        """Say whether Nomad's agent or our own has registered it, even if that is away now."""
+        """Say whether Nomad's agent or ours registered the node, even if the agent is gone now."""
         if self.external or self.has_simulated_agent:
             return False
         return self.has_own_agent or REVISION in (self.attributes or ())
@@ -612,7 +612,7 @@ class Node(Record, frozen=True, kw_only=True):
 # A node is in one pool. A job names the pool whose nodes may run it, or `all`.
 
 ALL_POOLS: Final = "all"
-"""The pool of every node: none registers in it, and jobs may name it."""
+"""The built-in pool that contains every node; jobs may name it, but no node registers in it."""
 FIRST_INDEX: Final = 1
 """The index at which the cluster was formed, and that of the built-in pools."""
 POOL_DESCRIPTION_MAX: Final = 256
@@ -642,7 +642,7 @@ BUILT_IN_POOLS: Final = {
     ALL_POOLS: _built_in(ALL_POOLS, "Node pool with all nodes in the cluster."),
     DEFAULT_POOL: _built_in(DEFAULT_POOL, "Default node pool."),
 }
-"""Always there, never changed, and in no table."""
+"""The pools that always exist; they cannot be changed, and are stored in no table."""
 
 
 def is_pool_name(text: str) -> bool:

@@ -40,7 +40,7 @@ def record_id_prefix(text: str, what: str) -> str:
 
 
 def typed_digits(text: str) -> str | None:
-    """Return the hex digits of a partly typed id, even or odd in number; else `None`."""
+    """Return the hex digits of an id prefix, even an odd number of them; `None` if malformed."""
     digits = text.replace("-", "")
     is_hex = digits.isascii() and not digits.encode().translate(None, _HEX_DIGITS)
     if not is_hex or len(text) > ID_LENGTH or text.count("-") > HYPHENS_MAX:

@@ -9,9 +9,9 @@ from nodestate.errors import BAD_META_KEY
 from nodestate.model.node import Record
 
 METADATA_KEYS_MAX: Final = 1000
-"""As for every map of a node (`calls.sizes.ENTRIES_MAX`)."""
+"""The most metadata keys, the same limit as for every map of a node (`calls.sizes.ENTRIES_MAX`)."""
 METADATA_BYTES_MAX: Final = 256 << 10
-"""Half of what a node may have: an agent whose node is too large could not start."""
+"""Half of a node's size limit, because an agent whose node is too large could not start."""
 SHOWN_MAX: Final = 128
 TOO_LARGE: Final = (
     f"with the applied keys, Meta may have at most {METADATA_KEYS_MAX} keys "

@@ -36,7 +36,10 @@ class Budget(Record, frozen=True, kw_only=True):
     per: str = ""
 
     def allowed(self, node_count: int) -> int:
-        """Return how many of so many nodes; a share is rounded down, but not below one."""
+        """Return how many of `node_count` nodes may be closed; 0 for an empty budget.
+
+        A percentage is rounded down, but allows at least one node.
+        """
         share = max(1, node_count * self.percent // 100) if self.percent else 0
         return min((one for one in (self.nodes, share) if one), default=0)
 
@@ -73,9 +76,9 @@ class Standing(StrEnum):
 
     ACTIVE = "active"
     SUSPENDED = "suspended"
-    """Most of its nodes were unhealthy, so the check is the suspect. It only opens nodes."""
+    """The rule only opens nodes: most of its nodes were unhealthy, so the check may be at fault."""
     RESUMED = "resumed"
-    """A person has said to go on. It is `active` again once most nodes are not unhealthy."""
+    """An operator has resumed the rule. It is `active` again once most nodes are not unhealthy."""
 
 
 class RuleDrain(Record, frozen=True, kw_only=True):
@@ -94,14 +97,17 @@ class Repair(Record, frozen=True, kw_only=True):
 
 
 class Relapses(Record, frozen=True, kw_only=True):
-    """A node that is closed `count` times `within` a span stays held; 0 for never."""
+    """A limit on closings: a node that is closed `count` times in the span `within` stays held.
+
+    A `count` of 0 is no limit.
+    """
 
     count: int = 3
     within: int = 24 * _HOUR_NS
 
 
 class NodeRule(Record, frozen=True, kw_only=True):
-    """A rule. Servers write the fields from `standing` on."""
+    """A node rule. The servers set `standing` and the fields after it."""
 
     name: str = ""
     description: str = ""
@@ -153,12 +159,15 @@ class RuleCase(Record, frozen=True, kw_only=True):
     """Why the drain waits, if the leader has looked for room and found too little."""
     dispatched_job_id: str = ""
     excused_since: Timestamp = NO_TIME
-    """The `since` of the condition with which a person opened the node."""
+    """The condition's `since` when an operator opened the node; the rule excuses that episode."""
     modify_index: int = 0
     per: Annotated[str, Since(LIVE_BUDGETS_VERSION)] = ""
     group: Annotated[str, Since(LIVE_BUDGETS_VERSION)] = ""
-    """The node's value of the budget's `per` at the closing. The hold goes on using that
-    budget: a node that is reinstalled may register without its rack for a while."""
+    """The node's value of the budget's `per` when the rule closed the node.
+
+    The hold keeps counting against that group's budget, because a reinstalled node may register
+    without its rack for a while.
+    """
 
     @property
     def key(self) -> str:

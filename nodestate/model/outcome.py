@@ -74,7 +74,7 @@ ACL_SECRET_IN_USE: Final = "another token has this SecretID"  # noqa: S105  a te
 
 
 class Refused(msgspec.Struct, frozen=True, gc=False, tag="refused", omit_defaults=True):
-    """Nothing changed, and why. `is_replayed` is as for `Accepted`."""
+    """The outcome of a refused command: nothing changed. `is_replayed` is as in `Accepted`."""
 
     code: RefusalCode
     reason: str
@@ -112,16 +112,17 @@ class Accepted(
     tag="accepted",
     omit_defaults=True,
 ):
-    """Applied. `index` is the entry's, or 0 when it changed nothing.
+    """The outcome of an applied command. `index` is the entry's, or 0 if nothing changed.
 
-    `node_count` is the number of registered nodes after the entry. Evaluations are made
-    by the entry itself, so `eval_create_index` is `index` wherever there are any.
-    `job_modify_index` is that of the job that was asked about, 0 if there is none.
-    `written_ids` name the tokens, roles or nodes that were written, a job's new namespace or a
-    dispatched job: records and secrets are in no outcome, which is kept for a long time.
-    `is_replayed` says that the entry was not applied: this is what was told to an earlier
-    one with the same idempotency key.
-    `reverted_job_version` is the version that a failed deployment's job went back to.
+    `node_count` is the number of registered nodes after the entry. The entry itself creates any
+    evaluations, so their `eval_create_index` is `index`. `job_modify_index` is that of the
+    command's job, 0 if there is none.
+
+    `written_ids` names the tokens, roles or nodes that were written, a job's new namespace, or a
+    dispatched job. An outcome is kept for a long time, so it contains no records and no secrets.
+
+    `is_replayed` says that the entry was not applied, and that this is the outcome of an earlier
+    entry with the same idempotency key.
     """
 
     index: int = 0
@@ -222,17 +223,17 @@ class KeptKey(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class Heartbeat(msgspec.Struct, frozen=True, gc=False, kw_only=True, tag="heartbeat"):
-    """An agent says that its node lives; without a status it keeps the one it has."""
+    """An agent's heartbeat for its node; without a `status`, a node that is up keeps its own."""
 
     key: NodeKey
     status: NodeStatus | None
     secret_sha256: SecretBytes
     at_ns: int
-    """Only leaders of earlier releases read it: a starting server's time may be wrong."""
+    """Read only by leaders of earlier releases, because a starting server's time may be wrong."""
     asked_by: str
     seed: bytes
     receipt: str | None = None
-    """As in `leader.twins`; `None` for an agent that keeps no receipts."""
+    """The receipt from the last answer (`leader.twins`); `None` if the agent keeps no receipts."""
     unless_down: bool = False
     has_socket: bool = False
     restarts: bool = False
@@ -250,7 +251,7 @@ class StartTimers(msgspec.Struct, frozen=True, gc=False, tag="start_timers"):
 
     keys: tuple[NodeKey, ...]
     index: int = 0
-    """Of their registration; servers of earlier releases do not send it."""
+    """The log index of the registration; servers of earlier releases do not send it."""
 
 
 class HearExternal(msgspec.Struct, frozen=True, gc=False, tag="hear_external"):
@@ -326,7 +327,7 @@ class ResetFileAnswer(msgspec.Struct, frozen=True, gc=False, tag="reset_file"):
 
 
 class Trouble(msgspec.Struct, frozen=True, gc=False):
-    """A service of the leader: why it keeps failing, if it does, and what it has set aside."""
+    """A report on a leader service: why it keeps failing, if so, and how much it has set aside."""
 
     name: str
     failure: str = ""
@@ -334,7 +335,7 @@ class Trouble(msgspec.Struct, frozen=True, gc=False):
 
 
 class TroublesAnswer(msgspec.Struct, frozen=True, gc=False, tag="troubles"):
-    """The services that are not well, sorted by name."""
+    """The leader's services that keep failing or have set records aside, sorted by name."""
 
     services: tuple[Trouble, ...]
 

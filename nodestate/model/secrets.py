@@ -1,4 +1,4 @@
-"""Hiding the secrets in commands, events and records. Only a field's type says what is one."""
+"""Hides the secrets in commands, events and records. A field's type alone marks it as secret."""
 
 from typing import Annotated, Any, Final
 
@@ -8,7 +8,7 @@ from nodestate.model.fields import Rewriter, fields_of, records_in, types_in
 from nodestate.secret import Secret
 
 SecretBytes = Annotated[bytes, Secret]
-"""Bytes that are hidden like a `Secret`: the digest of one, or data that may contain some."""
+"""Bytes that are hidden like a `Secret`: a secret's digest, or data that may contain secrets."""
 
 REDACTED: Final = "(redacted)"
 
@@ -32,4 +32,4 @@ def _emptied(field: FieldInfo, value: Any) -> Any:
 without_secrets: Final = Rewriter(_is_secret, _emptied)
 """Empties every field that holds secrets; the result still decodes as its type."""
 redacted: Final = Rewriter(_is_secret, lambda _, value: value and REDACTED)
-"""Puts a word in place of every secret; the result is only for showing."""
+"""Replaces every secret with `REDACTED`; the result is only for display."""

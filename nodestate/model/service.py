@@ -102,7 +102,7 @@ def selected(
 
 
 def id_prefix(allocation_id: str) -> str:
-    """Return how the ids of an allocation's instances begin, so no other can take one."""
+    """Return the prefix of an allocation's instance ids, which no other allocation can use."""
     return f"{_ID_PREFIX}{allocation_id}-"
 
 

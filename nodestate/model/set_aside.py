@@ -10,7 +10,10 @@ _REASON: Final = re.compile(rf"{SET_ASIDE} \((\w+)\): (.*?)(?=; {SET_ASIDE}|$)")
 
 
 def described(description: str, reasons: Mapping[str, str]) -> str:
-    """Replace a description's reasons, by service; what an agent wrote before them stays."""
+    """Return the description with its reasons replaced by `reasons`, which are keyed by service.
+
+    Any text that an agent wrote before the reasons is kept.
+    """
     own, found, _ = description.partition(SET_ASIDE)
     parts = [f"{SET_ASIDE} ({name}): {reasons[name]}" for name in sorted(reasons)]
     own = own.removesuffix(_SEPARATOR) if found else own

@@ -19,7 +19,7 @@ SCHEDULER: Final = "scheduler"
 
 
 class EarlyJob(Record, frozen=True, kw_only=True):
-    """A job that is older than state version 7, and how many of its versions are."""
+    """A job from before state version 7, and how many of its versions date from before then."""
 
     create_index: int = 0
     version_count: int = 0
@@ -45,21 +45,27 @@ class StateVersion(Record, frozen=True, kw_only=True, tag=VERSION):
     restore_index: Annotated[int | UnsetType, Since(5)] = UNSET
     """The entry that finished the last restore: see `fsm.disconnects.is_unconfirmed`."""
     later_fields_index: Annotated[int, Since(8)] = 0
-    """The entry that raised `number` to 7 or past it, or else a later one."""
+    """The index of the entry that raised `number` to 7 or beyond, or of some later entry."""
     early_jobs: Annotated[dict[str, EarlyJob] | UnsetType, Since(9)] = UNSET
-    """Set by a restore, by `job_text`: the jobs' indexes are then of another log, and can no
-    longer be compared with `later_fields_index`."""
+    """The jobs that are older than state version 7, keyed by `job_text`; set by a restore.
+
+    Restored jobs have the indexes of another log, which cannot be compared with
+    `later_fields_index`.
+    """
 
     @property
     def early_before_index(self) -> int:
-        """Return an index after which 0.3.0's rules stored no job; 0 before version 7."""
+        """Return an index after which no job was stored by the rules of release 0.3.0.
+
+        The result is 0 before state version 7.
+        """
         if self.number == LATER_FIELDS_VERSION:
             return self.modify_index  # set by the raise to 7, or by a later entry
         return self.later_fields_index
 
 
 class AutopilotSettings(Record, frozen=True, kw_only=True, tag=AUTOPILOT):
-    """What the leader does about servers by itself, and which it calls healthy.
+    """Autopilot's settings: when a server counts as healthy, and what the leader does by itself.
 
     Durations are nanoseconds. A `last_contact_threshold` of 0 is the shortest election
     timeout, which each server has in its own settings.
@@ -76,7 +82,7 @@ class AutopilotSettings(Record, frozen=True, kw_only=True, tag=AUTOPILOT):
 
 
 class Preemption(Record, frozen=True, kw_only=True):
-    """Which job types may preempt other jobs in Nomad. Here they are only given back."""
+    """Which job types may preempt others in Nomad. Here the flags are only stored and shown."""
 
     batch_scheduler_enabled: bool = False
     service_scheduler_enabled: bool = False
@@ -102,4 +108,4 @@ class SchedulerSettings(Record, frozen=True, kw_only=True, tag=SCHEDULER):
 ChosenSetting = AutopilotSettings | SchedulerSettings
 """The settings that operators change; one that was never written has its defaults."""
 Setting = StateVersion | ChosenSetting
-"""Each is kept under its `kind`."""
+"""Any record of the settings table, in which its `kind` is its key."""

@@ -1,6 +1,6 @@
 """Whether a drain may start a group's replacement before it stops the old allocation.
 
-Two copies of a database must never run, so whatever cannot be read counts against it.
+Two copies of a database must never run at once, so a setting that cannot be read counts as a no.
 """
 
 import posixpath
@@ -18,7 +18,11 @@ OLD_SERVERS: Final = (
 
 
 def starts_first(job: Job, running: Job, group_name: str, *, is_asked: bool) -> bool:
-    """Judge a move from the version `running` to `job`; `is_asked` is the drain's wish."""
+    """Say whether a group's replacement may start before the old allocation stops.
+
+    `running` is the old allocation's job version, and `job` the replacement's. `is_asked` says that
+    the drain asks to start first.
+    """
     new, old = job.group(group_name), running.group(group_name)
     if new is None or old is None or not (job.type is running.type is JobType.SERVICE):
         return False
@@ -29,12 +33,15 @@ def starts_first(job: Job, running: Job, group_name: str, *, is_asked: bool) -> 
 
 
 def is_exclusive(job: Job, group: TaskGroup) -> bool:
-    """Say whether two copies must not run even if a stop hangs."""
+    """Say whether two copies of an instance must never overlap, even if a stop hangs."""
     return wish_of(job, group) is False or bool(why_stateful(group))
 
 
 def wish_of(job: Job, group: TaskGroup) -> bool | None:
-    """Return what `migrate` and `meta` say, `None` if neither does; a no wins."""
+    """Return whether the job asks to start first, in `migrate` or `meta`; `None` if neither says.
+
+    If the two disagree, the result is false.
+    """
     wishes = []
     if group.migrate is not None and group.migrate.start_first is not UNSET:
         wishes.append(group.migrate.start_first)
@@ -45,7 +52,11 @@ def wish_of(job: Job, group: TaskGroup) -> bool | None:
 
 
 def why_stateful(group: TaskGroup) -> str:
-    """Complete "the group has ...": what an operator's wish does not cover, or `""`."""
+    """Return what makes the group stateful, such as "a sticky disk", or `""` if nothing does.
+
+    The text completes "the group has ...". A drain's request to start first does not apply to such
+    a group.
+    """
     if group.ephemeral_disk.sticky or group.ephemeral_disk.migrate:
         return "a sticky disk"
     if any(not one.read_only for one in (group.volumes or {}).values()):

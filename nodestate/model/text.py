@@ -70,7 +70,7 @@ class Timestamp:
 
 
 class LocalTimestamp(Timestamp):
-    """A time that is sent as a clock shows it that is `offset_s` ahead of UTC."""
+    """A time that is sent in the time zone that is `offset_s` seconds ahead of UTC."""
 
     __slots__ = ("offset_s",)
 
@@ -240,7 +240,7 @@ _BOOLEANS: Final = {
 
 
 def parse_bool(text: str) -> bool | None:
-    """Return `None` for a text that is none of Go's words for true and false."""
+    """Return the boolean that Go would read from the text, or `None` if the text is no boolean."""
     return _BOOLEANS.get(text)
 
 
@@ -276,11 +276,11 @@ class Glob:
 SHOWN_MAX: Final = 64
 """Characters of a user's text that an error repeats."""
 LONG_SHOWN_MAX: Final = 256
-"""The same for a path, or a name that may well be long."""
+"""Like `SHOWN_MAX`, but for a path or a name that may well be long."""
 
 
 def quoted(text: str) -> str:
-    """Return all of a text in quotes. Outcomes have such texts: never change them."""
+    """Return the whole text in quotes. Never change the format: stored outcomes contain it."""
     return json.dumps(text, ensure_ascii=False)
 
 
@@ -290,7 +290,7 @@ def excerpt(text: str, characters_max: int = SHOWN_MAX) -> str:
 
 
 def fault_list(faults: Sequence[str]) -> str:
-    """Return faults as Nomad lists them; a list inside keeps its own two newlines."""
+    """Return the faults as Nomad lists errors; a nested list keeps its two final newlines."""
     if not faults:
         return ""
     head = "1 error" if len(faults) == 1 else f"{len(faults)} errors"

@@ -13,7 +13,7 @@ VariableKey = NewType("VariableKey", tuple[str, str])
 
 
 def variable_text(key: VariableKey) -> str:
-    """Return a key as one text; the NUL lets paths be watched by prefix in a namespace."""
+    """Return the key as one string; the NUL separator allows prefix watches within a namespace."""
     return "\0".join(key)
 
 
@@ -26,10 +26,10 @@ class VariableLock(Record, frozen=True, kw_only=True):
 
 
 class Lease(Record, frozen=True, kw_only=True):
-    """A held lock. It is apart from its variable, so that a renewal changes no variable.
+    """A held lock. It is stored apart from its variable, so that a renewal changes no variable.
 
-    `id_sha256` is the digest of the holder's secret, and empty if nobody can renew it.
-    `renew_index` is the entry from which the leader counts.
+    `id_sha256` is the digest of the holder's secret, and is empty if nobody can renew the lock.
+    `renew_index` is the log index of the renewal from which the leader times the lock.
     """
 
     namespace: str = ""
@@ -44,7 +44,7 @@ class Lease(Record, frozen=True, kw_only=True):
 
 
 class Variable(Record, frozen=True, kw_only=True):
-    """A variable whose items only the root key `key_id` opens; times are in nanoseconds."""
+    """A variable, with its items encrypted by the root key `key_id`; times are in nanoseconds."""
 
     namespace: str = ""
     path: str = ""
@@ -55,7 +55,7 @@ class Variable(Record, frozen=True, kw_only=True):
     modify_index: int = 0
     modify_time: int = 0
     lock: Annotated[VariableLock | None, Since(LOCKS_VERSION)] = None
-    """A copy from its lease, for lists, events and the history."""
+    """A copy of the lock in the variable's `Lease`, for lists, events and the history."""
 
     @property
     def key(self) -> VariableKey:
@@ -63,7 +63,7 @@ class Variable(Record, frozen=True, kw_only=True):
 
 
 class RootKey(Record, frozen=True, kw_only=True):
-    """Says that a key was taken into use. The key itself is never in the state."""
+    """The record of a root key that was taken into use. The key itself is never in the state."""
 
     key_id: str = ""
     create_time: int = 0
@@ -72,4 +72,4 @@ class RootKey(Record, frozen=True, kw_only=True):
     is_rekeying: Annotated[bool, Since(ROTATIONS_VERSION)] = False
     """Its variables are to be encrypted again, with the active key."""
     used_until_time: Annotated[int, Since(ROTATIONS_VERSION)] = 0
-    """Since when it is neither active nor needed by a variable; 0 if that is not known."""
+    """The time since which the key is neither active nor needed by a variable; 0 if unknown."""

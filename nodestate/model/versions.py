@@ -47,8 +47,10 @@ VARIABLES_VERSION: Final = 5
 TASK_TOKENS_VERSION: Final = 5
 """Adds policies for the tasks of a job, and permits to the writes of tasks."""
 HELD_PORTS_VERSION: Final = 5
-"""A stopped allocation holds its ports against all but its successor until it has ended, and
-a port or room that the two share blocks no other part of a plan."""
+"""A stopped allocation keeps its ports until it has ended; only its successor may take them.
+
+Ports or capacity that the allocation shares with its successor block no other part of a plan.
+"""
 SERVICES_VERSION: Final = 5
 """Adds the service registry."""
 RESERVED_CORES_VERSION: Final = 5
@@ -79,7 +81,7 @@ TIMETABLES_VERSION: Final = 6
 """Adds the time zone `Local` and weekdays such as `SAT-SUN`. With `prohibit_overlap`, a child
 that is stopping holds launches back."""
 INHERITED_SOURCES_VERSION: Final = 6
-"""A job version that a stop, a scaling or a revert makes has the source of its origin."""
+"""A job version made by a stop, a scaling or a revert inherits the source of its base version."""
 PREEMPTION_SWITCHES_VERSION: Final = 6
 """Keeps the scheduler's switches for preemption, which have no effect."""
 ERASURES_VERSION: Final = 6
@@ -97,7 +99,7 @@ DEVICES_VERSION: Final = 6
 LOCKS_VERSION: Final = 6
 """Adds locks on variables."""
 DEVICE_IDS_VERSION: Final = 7
-"""A placement is refused an instance that is taken under another vendor or model."""
+"""A placement cannot get a device instance that is taken under another vendor or model name."""
 HTTP_ADMISSIONS_VERSION: Final = 7
 """Records which agents joined over HTTP: they are sent no caller's token."""
 PROTECTED_CONDITIONS_VERSION: Final = 7
@@ -105,8 +107,11 @@ PROTECTED_CONDITIONS_VERSION: Final = 7
 REPAIRS_VERSION: Final = 7
 """The job that a node rule has dispatched ends no later than the rule's hold."""
 LIVE_BUDGETS_VERSION: Final = 7
-"""A rule's share is of the nodes that are alive or held, and a held node keeps its group. A
-node that is down is closed only for a repair, and can be purged under a rule's hold."""
+"""A node rule's percentage counts the nodes that are alive or held.
+
+A held node stays in its group of the budget. A node that is down is closed only for a repair, and
+can be purged while a rule holds it.
+"""
 SHUTDOWNS_VERSION: Final = 7
 """Adds the hold of a node's own shutdown, which prevents no purge and no collection."""
 SERVICE_HEALTH_VERSION: Final = 7
@@ -122,27 +127,33 @@ LATER_FIELDS_VERSION: Final = 7
 REQUEST_OPTIONS_VERSION: Final = 7
 """Adds a namespace's network modes, `PreserveResources`, and the priority of a dispatch."""
 NO_GAP_VERSION: Final = 8
-"""The registry withholds a copy until it is healthy, and a promotion changes tags at once. A
-drain that no longer asks to start first stops its outgoing allocations."""
+"""The service registry hides a drain's replacement until the replacement is healthy.
+
+A promotion changes service tags at once. A drain that no longer asks to start first stops its
+outgoing allocations.
+"""
 WAITS_VERSION: Final = 8
 """A new allocation waits for the end of the earlier ones of its instance."""
 CUT_SHORT_VERSION: Final = 8
 """Batch work has failed if it was killed for a move, or for the loss of its node."""
 SYSTEM_FAILURES_VERSION: Final = 8
-"""A node that goes away fails a system job's deployment. After a failure, new nodes get the
-stable version, and the same job is a new version once the failing nodes are closed."""
+"""A node that goes away fails a system job's deployment.
+
+After a failed deployment, new nodes get the stable version. Once the failing nodes are closed,
+registering the same job again creates a new version.
+"""
 REBOOTS_VERSION: Final = 8
 """A shutdown moves only stateless work that has room; the rest waits for the node."""
 PRESENT_HEALTH_VERSION: Final = 8
-"""Adds how an allocation's checks stand after its first verdict; drains and updates go by it."""
+"""Adds the state of an allocation's checks after its first verdict; drains and updates use it."""
 RAISED_PLANS_VERSION: Final = 8
 """A plan with stops is made again if the state's version was raised since."""
 LIVENESS_VERSION: Final = 8
 """Adds the servers' condition `unreachable`, the doubt about the network, and short TTLs."""
 AGENT_ACTORS_VERSION: Final = 8
-"""The history credits what needs a node's secret to that node's agent."""
+"""The history attributes a write that needs a node's secret to that node's agent."""
 EARLY_JOBS_VERSION: Final = 8
-"""Records which jobs are older than version 7, and whether an update's pace was written."""
+"""Records which jobs are older than version 7, and adds `explicit_pace` to update blocks."""
 ENDING_PLANS_VERSION: Final = 8
 """An evaluation's last plan may complete the evaluation."""
 CLOSED_GAPS_VERSION: Final = 8
@@ -156,9 +167,15 @@ RESTORED_EARLY_JOBS_VERSION: Final = 9
 """A restore notes which jobs are older than version 7."""
 RETURNS_VERSION: Final = 9
 """A node that returns takes back its lost work that was not replaced, and is no longer in doubt.
-A doubt lets only the deadlines of those jobs rest that have work on a doubted node."""
+
+A doubt suspends the deadlines of only those jobs that have work on a doubted node.
+"""
 WHOLE_STOPS_VERSION: Final = 9
-"""The wait for a lost allocation allows for tasks that stop in turn, and holds on its own node."""
+"""The wait for a lost allocation allows for tasks that stop one after another.
+
+A successor on the lost allocation's own node waits too, unless it names that allocation as its
+predecessor: then the agent does the waiting.
+"""
 EXTERNAL_NODES_VERSION: Final = 9
 """Adds external nodes, and the metadata that servers keep for a node."""
 HARMLESS_RETURNS_VERSION: Final = 10
@@ -195,8 +212,8 @@ FIXMAP_KEYS_MAX: Final = 15
 class Since:
     """Marks a field with the state version that brings it.
 
-    Before that version a user's command that sets the field is refused. With `is_optional`
-    the command is taken without the value: use it for fields that the server fills in.
+    Before that version, a user's command that sets the field is refused. With `is_optional` the
+    command is accepted and the value is dropped: use that for fields that the server fills in.
     """
 
     version: int
@@ -224,10 +241,10 @@ def without_newer_fields(value: T, version: int) -> T:
 
 @cache
 def layout_of(version: int) -> Rewriter:
-    """Return what prepares a record for encoding, so that it has the bytes of `version`.
+    """Return a rewriter that makes a record encode to the same bytes as in `version`.
 
-    Newer fields become `UNSET`, which msgspec leaves out. One that has a value stays: it is a
-    defect, and a digest that differs is better than a snapshot that loses data.
+    Newer fields become `UNSET`, which msgspec leaves out. A newer field that has a value stays:
+    that is a defect, and a digest that differs is better than a snapshot that loses data.
     """
     known = max(version, LAYOUT_VERSION_MIN)
 
@@ -250,7 +267,7 @@ def layout_of(version: int) -> Rewriter:
 
 
 def field_counts(annotations: Iterable[Any], version: int) -> dict[str, int]:
-    """Return how many fields each record class has in a version, down to the innermost."""
+    """Return how many fields each record class, including nested ones, has in a state version."""
 
     def is_known(field: FieldInfo) -> bool:
         return _since(field).version <= version
