@@ -55,7 +55,10 @@ CONNECTION_WAIT_S: Final = 10.0
 CONNECTIONS_MAX: Final = 100
 SOCKET_CLOSE_S_MAX: Final = 0.5
 _NO_REPLY: Final = (TimeoutError, aiohttp.ClientError, HttpProcessingError)
-"""The last is what aiohttp raises for a malformed chunk if it has no compiled parser."""
+"""The errors that mean that no reply came.
+
+aiohttp raises `HttpProcessingError` for a malformed chunk if it has no compiled parser.
+"""
 _NOT_SENT: Final = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
 _SENT_AGAIN: Final = frozenset({"DELETE", "PUT"})
 """aiohttp repeats these methods by itself when a keep-alive connection breaks."""
@@ -130,7 +133,7 @@ def _new_socket(address: aiohttp.AddrInfoType) -> socket.socket:
 
 
 class _Connector(aiohttp.TCPConnector):
-    """Knows its idle connections, and aborts a TLS connection that does not return to the pool.
+    """A connector that tracks idle connections, and aborts a TLS connection that is not reused.
 
     A graceful close waits for the server's `close_notify`, and aiohttp does not track the
     connection meanwhile. A client that is closed during that wait would leak the socket.
@@ -391,7 +394,10 @@ class Connections:
         return response
 
     def _tls_for(self, url: URL) -> ssl.SSLContext | bool:
-        """Default to our shared TLS context, not to the one that aiohttp made at import."""
+        """Return the TLS context for a URL: by default our shared one, not aiohttp's own.
+
+        The context that aiohttp would use is the one that it made at import.
+        """
         if url.scheme != "https":
             return True  # loading the system's CAs would slow the start of each command
         return self._tls or shared_context()
@@ -410,8 +416,8 @@ class Connections:
     ) -> tuple[URL, Mapping[str, str], str | None]:
         """Return the URL to connect to, the headers, and the name that a certificate must have.
 
-        A fragment is one of the host's IP addresses (`client/servers.py`). The connection
-        goes there, but proxies and TLS still see the name.
+        If the URL has a fragment, that is one of the host's IP addresses (`client/servers.py`). The
+        connection goes to that address, but proxies and TLS still see the host's name.
         """
         if not url.raw_fragment:
             return url, headers, self._tls_server_name
@@ -463,7 +469,7 @@ async def _raise_refusal(
 async def _send_once(
     request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
 ) -> aiohttp.ClientResponse:
-    """Report a broken connection by an error at which aiohttp does not repeat the request."""
+    """Send the request; if the connection breaks, raise an error that aiohttp does not retry."""
     try:
         return await send(request)
     except _NOT_SENT:

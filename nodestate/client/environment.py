@@ -19,7 +19,7 @@ TEST_NODE_VARIABLE: Final = "NODESTATE_TEST_NODE_ID"
 def client_options(
     environment: Mapping[str, str], given: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Return the arguments of a client: those that are `given`, and else the environment's."""
+    """Return a client's arguments: those in `given`, and the others from the environment."""
     options: dict[str, Any] = {
         "addresses": setting_in(environment, "ADDR") or DEFAULT_ADDRESS,
         "token": setting_in(environment, "TOKEN"),
@@ -36,7 +36,10 @@ def client_options(
 def tls_context(
     environment: Mapping[str, str], ca_der: bytes | None = None
 ) -> ssl.SSLContext:
-    """Raise `ConfigError` if a file cannot be used."""
+    """Return the TLS context that the environment describes.
+
+    Raises `ConfigError` if a certificate or key file cannot be used.
+    """
     return client_context(
         ca_cert=setting_in(environment, "CACERT"),
         ca_path=setting_in(environment, "CAPATH"),
@@ -48,11 +51,11 @@ def tls_context(
 
 
 def default_address_and_token() -> tuple[str, str]:
-    """Return the cluster of a client that was given no address.
+    """Return the address and the token for a client that was given no address.
 
-    Only under `nodestate test` does the environment count: there, the default address would lead
-    the tool under test to the user's own cluster. Elsewhere the environment may name production,
-    which a program that was written for the default address must not reach.
+    The environment is read only under `nodestate test`, where the default address would lead the
+    tool under test to the user's own cluster. Elsewhere the environment may name production, which
+    a program that was written for the default address must not reach.
     """
     address = setting_in(os.environ, "ADDR")
     if address and os.environ.get(TEST_FOLDER_VARIABLE):

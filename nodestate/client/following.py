@@ -300,7 +300,7 @@ class FollowedNodes(NodeMapping):
 class Changes(AsyncIterator[tuple[Node | None, Node | None]]):
     """Iterates over the changes of a cache, and merges a node's changes that are unread.
 
-    This is no generator, because cancelling a wait for the next change would end one.
+    This is not a generator, because cancelling a wait for the next change would end a generator.
     """
 
     def __init__(self, followed: FollowedNodes, cache: _NodeCache) -> None:

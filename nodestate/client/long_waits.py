@@ -1,4 +1,4 @@
-"""A long wait that is made of short requests, because proxies end a long one."""
+"""Makes a long blocking query out of short requests, because proxies cut off long requests."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -36,12 +36,12 @@ class _Seen(NamedTuple, Generic[T]):
 async def ask_until_changed(
     ask: Callable[[Query], Awaitable[Answer]], clock: Clock, query: Query
 ) -> Answer:
-    """Ask; a blocking query that names no wait is repeated for up to five minutes.
+    """Return the answer to `query`; repeat a blocking query without a wait for up to five minutes.
 
     Changes that do not concern the read raise its index too, and a repeated request is then
-    answered at once. So answers are compared with the unchanged value. That value is read while
-    the first request still waits, because the first answer itself may have news that came at the
-    very end of its wait. If the value is unknown, each early answer counts as news.
+    answered at once. So each answer is compared with the unchanged value. That value is sampled
+    while the first request still waits, because the first answer itself may contain a change from
+    the very end of its wait. Without such a sample, every early answer counts as a change.
     """
     if query.index <= 0 or in_seconds(query.wait_s) > 0:
         return await ask(query)
@@ -91,8 +91,9 @@ async def _look_and_sample(
 ) -> tuple[_Seen[T], bytes | None]:
     """Return a blocking query's answer, and the body of a plain read from late in its wait.
 
-    The body is `None` unless the query was seen to wait on afterwards, for its usual time. A
-    query that took longer may have waited at a frozen server, and missed news that the body has.
+    The body is `None` unless the query was still waiting after that read, and ended at its usual
+    time. A query that took longer may have waited at a frozen server, and missed a change that the
+    body contains.
     """
     began_s = clock.monotonic_s()
     body = None
@@ -122,10 +123,11 @@ async def ask_through_outage(
     query: Query,
     limit_s: float = WATCH_OUTAGE_S_MAX,
 ) -> T:
-    """Ask; a query that fails only after the whole usual wait is repeated until `limit_s`.
+    """Return the answer to `query`; retry a temporary failure that comes after the whole wait.
 
-    A server that has lost its majority says so when the wait ends. One long request would
-    have outlasted that outage, even without retries.
+    Retries end `limit_s` after the first attempt began. A server that has lost its majority says so
+    only when the wait ends. One long request would have outlasted that outage, even without
+    retries.
     """
     began_s = clock.monotonic_s()
     has_usual_wait = query.index > 0 and query.wait_s == WATCH_WAIT_S

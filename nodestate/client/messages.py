@@ -14,7 +14,7 @@ from nodestate.errors import ResponseError
 from nodestate.wire.nodes import CLUSTER_HEADER
 
 REQUEST_TIMEOUT_S: Final = 10.0
-"""The timeout, before any blocking wait is added; longer than a server's for a write."""
+"""A request's timeout, without any blocking wait; longer than a server's timeout for a write."""
 ERROR_TEXT_BYTES_MAX: Final = 4096
 OK: Final = frozenset({200})
 WARNING_HEADER: Final = "X-Nodestate-Warning"

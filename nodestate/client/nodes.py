@@ -195,7 +195,7 @@ class Nodes(Part):
         filter: str = "",  # noqa: A002  the API's word
         query: Query = NOW,
     ) -> Reading[OutageSummary]:
-        """Add up what `outages` lists: each node's time down, and the per cent that it was up."""
+        """Sum up what `outages` lists: each node's downtime, and its uptime as a percentage."""
         path = path_of("nodes", "outages", "summary")
         choice = query_parameters(
             since=time_text(since), until=time_text(until), filter=filter
@@ -552,7 +552,7 @@ class Nodes(Part):
 
 
 def raise_conflict(reply: Reply) -> None:
-    """Raise the error of a 409: `NodeChangedError` if the answer is the node."""
+    """Raise for a 409 reply: `NodeChangedError` if its body is a node, else `ResponseError`."""
     if reply.status != 409:
         return
     if not reply.body.startswith(b"{"):
@@ -761,8 +761,8 @@ class Agents(Part):
     ) -> TaskTokens:
         """Return the tokens of an allocation's tasks; the node must have joined as an agent.
 
-        A node that has not joined so yet does so by this call, if ACLs are off or the caller may
-        join as an agent. Any other node is refused.
+        If the node has not yet joined as an agent, this call admits it, provided that ACLs are off
+        or the caller may join as an agent. Otherwise the call is refused.
         """
         body = {"SecretID": secret_id, "AllocID": allocation_id}
         path = path_of("node", node_id, "task-tokens")
@@ -828,8 +828,8 @@ class Agents(Part):
     ) -> T:
         """Send a write that is safe to repeat, with an idempotency key only if `key` is given.
 
-        The servers remember a limited number of keys, and a large fleet's would evict other
-        clients'.
+        The servers remember a limited number of keys, and the keys of a large fleet would evict
+        those of other clients.
         """
         repeat = Repeat.KEYED if key else Repeat.HARMLESS
         reply = await self._calls.change(path, body, repeat=repeat, key=key)

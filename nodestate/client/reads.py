@@ -15,7 +15,7 @@ from nodestate.client.times import Time, in_seconds, time_text
 from nodestate.wire.waits import WATCH_WAIT_S
 
 BLOCKING_WAIT_S_DEFAULT: Final = 300.0
-"""How long a blocking query that names no wait lasts, over all its requests."""
+"""The total duration of a blocking query without `wait_s`, over all its requests."""
 _JITTER_PART: Final = 16  # a server adds up to a sixteenth to a wait
 
 T = TypeVar("T")
@@ -47,12 +47,9 @@ class ListOptions(TypedDict, total=False):
 class Query(msgspec.Struct, frozen=True, kw_only=True):
     """Blocking and consistency options of a read.
 
-    With `index`, the read waits up to `wait_s` seconds for a higher index, or else five
-    minutes, in requests of 25 seconds that proxies allow. A `consistent` read sees every
-    acknowledged write, and a `stale` read is answered even without a leader.
-    With `at` (a time; as text, RFC 3339) or `at_index`, nodes, jobs and allocations are read
-    as they were then. `cluster_id` names the cluster that `index` came from: a server of
-    another cluster answers at once.
+    With `index`, the read waits for a higher index, for up to `wait_s` seconds. Without `wait_s` it
+    waits for five minutes, in requests of 25 seconds, which proxies allow. A `consistent` read sees
+    every acknowledged write, and a `stale` read is answered even without a leader.
     """
 
     index: int = 0

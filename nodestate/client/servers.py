@@ -1,7 +1,8 @@
-"""A client's servers, and whose turn it is. Each IP address of a name is a server of its own.
+"""The list of a client's servers, and the choice of the current one.
 
-Such a server is written as the given address with the IP address for a fragment:
-`https://api.example:4646#10.0.0.1`. A name with a single IP address stays as it was given.
+Each IP address of a host name counts as a separate server. Such a server is written as the given
+address, with the IP address as its fragment: `https://api.example:4646#10.0.0.1`. A name with a
+single IP address stays as it was given.
 """
 
 import asyncio
@@ -21,23 +22,26 @@ from nodestate.clock import Clock
 
 LOOK_UP_EVERY_S: Final = 10.0
 LOOK_UP_S_MAX: Final = 6.0
-"""A resolver asks its second name server after five seconds."""
+"""The timeout of a DNS lookup; a resolver asks its second name server after five seconds."""
 REFRESH_WAIT_S_MAX: Final = 0.5
-"""How long a later lookup holds up a request, which then goes to the known servers."""
+"""How long a request waits for a repeated DNS lookup, before it goes to the known servers."""
 SERVERS_PER_NAME_MAX: Final = 16
 STAGGER_S: Final = 0.25
-"""One more IP address of a name is probed after this long, as in RFC 8305."""
+"""The delay between the probes of a name's IP addresses, as in RFC 8305."""
 
 LookUp = Callable[[str], Awaitable[Sequence[str]]]
 
 
 def as_given(server: str) -> str:
-    """Return the address by which the user knows a server."""
+    """Return a server's address as the user gave it, without the IP address in the fragment."""
     return server.partition("#")[0]
 
 
 def may_name_several(address: str) -> bool:
-    """Say whether the host is a name. `localhost` is one machine, also with two IP addresses."""
+    """Say whether the address may stand for several servers, because its host is a DNS name.
+
+    `localhost` does not: it is one machine, even if it has two IP addresses.
+    """
     host = urlsplit(address).hostname or ""
     try:
         ipaddress.ip_address(host)
@@ -47,7 +51,7 @@ def may_name_several(address: str) -> bool:
 
 
 async def one_server(address: str) -> Sequence[str]:
-    """Take an address for a single server, without asking DNS."""
+    """Return the address as the only server that it stands for, without asking DNS."""
     return [address]
 
 
@@ -69,9 +73,10 @@ async def servers_at(address: str) -> Sequence[str]:
 
 
 class ServerList:
-    """`all` servers of a client in the order of failover, and the `current` one.
+    """A client's servers: `all` has them in failover order, and `current` gets the next request.
 
-    A name is looked up only when it has its turn. The lookups are added to `tasks`.
+    A name is looked up only when one of its servers is the current one. The lookups run as tasks,
+    which are added to `tasks`.
     """
 
     def __init__(
@@ -85,7 +90,7 @@ class ServerList:
     ) -> None:
         self.all = tuple(addresses)
         self.are_nodestate = False
-        """Whether a server of a name has told its cluster's id, which Nomad does not."""
+        """Whether a probed server behind a name has sent a cluster id, which Nomad never does."""
         self._given = self.all
         self._turn = 0
         self._found: dict[str, Sequence[str]] = {one: [one] for one in addresses}
@@ -106,7 +111,7 @@ class ServerList:
             self._turn = (self._turn + 1) % len(self.all)
 
     def turn_to(self, server: str) -> None:
-        """Switch to this server, unless its name has lost it meanwhile."""
+        """Switch to this server, unless a DNS lookup has removed it from the list meanwhile."""
         if server in self.all:
             self._turn = self.all.index(server)
 
@@ -125,7 +130,7 @@ class ServerList:
         await asyncio.wait([lookup], timeout=None if is_first else REFRESH_WAIT_S_MAX)
 
     async def _follow(self, address: str) -> None:
-        """Take up a name's new servers. While DNS fails, the known ones stay."""
+        """Look up a name, and update its servers in the list; if DNS fails, keep the known ones."""
         found = await self._look_up(address)
         if found and set(found) != set(self._found[address]):
             best = found[0]
@@ -140,7 +145,8 @@ class ServerList:
     async def _first_to_answer(self, servers: Sequence[str]) -> str:
         """Return the first server to answer a probe without a 5xx status, else the first.
 
-        A frozen server still accepts connections, and not every write can be sent again.
+        The probe is needed because a frozen server still accepts connections, and a write that was
+        sent there cannot always be sent again.
         """
         answered: list[str] = []
 

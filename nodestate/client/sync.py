@@ -156,7 +156,8 @@ class _RunningLoop:
             self._give_up(error)
 
     def begin(self, call: _Call[Any]) -> None:
-        # In this order, a dying loop either finds the call, or has set its cause before.
+        # Add the call before checking `_cause`: a dying loop then either finds the call and fails
+        # it, or has already set the cause.
         self._calls.add(call)
         if self._cause is not None:
             raise _loop_failure(self._cause)

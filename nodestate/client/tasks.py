@@ -115,7 +115,7 @@ class Tasks(Part):
         return await self._ask(HostStats, "stats", node_id=node_id)
 
     async def node_meta(self, node_id: str) -> NodeMetadata:
-        """Return a node's metadata, given its id or name; a real agent is asked itself."""
+        """Return a node's metadata, given its id or name; a node's real agent is asked directly."""
         node_id = await find_node_id(self._calls, node_id)
         return await self._ask(NodeMetadata, "metadata", node_id=node_id)
 

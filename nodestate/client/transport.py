@@ -121,9 +121,10 @@ def judge(request: Request, result: Reply | NodestateError, *, in_doubt: bool) -
 
 
 def _says_less(failure: NodestateError, earlier: NodestateError, server: str) -> bool:
-    """Say whether an unreachable IP address would hide an answer from the same name.
+    """Say whether `failure` is an unreachable IP address of a name that gave the `earlier` answer.
 
-    A name often has IPv6 addresses at which nothing listens.
+    Such a failure must not hide that answer: a name often has IPv6 addresses at which nothing
+    listens.
     """
     return (
         isinstance(failure, UnreachableError)
@@ -135,8 +136,8 @@ def _says_less(failure: NodestateError, earlier: NodestateError, server: str) ->
 class Transport:
     """Sends requests to the server that last answered, failing over to the next.
 
-    `read`, `question`, `write` and `change` build requests; `send` and `stream` choose
-    the server and retry. If `past` has `at` or `at_index`, reads without their own use that.
+    `read`, `question`, `write` and `change` build requests; `send` and `stream` choose the server
+    and retry. If `past` has an `at` or `at_index`, it applies to every read that has neither.
     """
 
     def __init__(
@@ -293,8 +294,9 @@ class Transport:
     def _may_repeat(self, request: Request, sent_count: int) -> bool:
         """Say whether to send a write again that may have been applied.
 
-        Nomad ignores idempotency keys. So one address and `ONCE` must mean a single write
-        there, however many servers the name has.
+        Nomad ignores idempotency keys. So unless the servers are known to be nodestate's, the limit
+        counts the addresses that were given, not the servers behind them: with one address and
+        `ONCE`, the write is sent only once.
         """
         is_asked_for = sent_count < self._retries.rounds * self._given_count
         return bool(request.key) and (is_asked_for or self._servers.are_nodestate)
@@ -354,7 +356,11 @@ class Transport:
     async def _attempts_while_limited(
         self, request: Request, limited: set[str]
     ) -> AsyncGenerator[str, None]:
-        """Yield `_attempts`, and again after a pause if the caller has put a server in `limited`."""
+        """Yield the servers of `_attempts`, and start over after a pause if one was rate-limited.
+
+        The caller adds each server that answers 429 to `limited`. The pauses end once they add up
+        to `rate_limit_wait_s`.
+        """
         left_s = self._retries.rate_limit_wait_s
         while True:
             async with contextlib.aclosing(self._attempts(request)) as attempts:

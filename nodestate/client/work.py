@@ -414,7 +414,7 @@ class Evaluations(Part):
     def with_related(
         self, evaluation_id: str, query: Query = NOW
     ) -> Reading[FullEvaluation]:
-        """Read an evaluation with all that its previous, next and blocked links lead to."""
+        """Read an evaluation, and all others that its previous, next and blocked links lead to."""
         path = path_of("evaluation", evaluation_id)
         return self._calls.read(
             path, FullEvaluation, query, query_parameters(related=True)
