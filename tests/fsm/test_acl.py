@@ -116,7 +116,7 @@ def test_a_policy_is_written_with_its_hash_and_its_indexes():
     assert log.state.table_index(ACL_POLICIES) == log.index
 
 
-def test_a_policy_that_is_replaced_keeps_when_it_was_created(log):
+def test_a_replaced_policy_keeps_its_create_index(log):
     created = log.state.acl_policies["reader"].create_index
 
     log.accept(put_policies(reader=NODE_WRITE))
@@ -126,7 +126,7 @@ def test_a_policy_that_is_replaced_keeps_when_it_was_created(log):
     assert written.rules == NODE_WRITE
 
 
-def test_a_policy_that_is_deleted_leaves_its_name_with_tokens(log):
+def test_tokens_keep_the_name_of_a_deleted_policy(log):
     was = log.state.acl_policies["reader"]
 
     applied = log.apply(delete_policies("reader", "reader"))
@@ -175,7 +175,7 @@ def test_a_token_is_written_and_found_by_its_secret():
     assert log.state.acl_secrets == {A1: Secret(secret_of(1))}
 
 
-def test_a_token_that_changes_keeps_what_only_the_server_says(log):
+def test_an_updated_token_keeps_its_secret_create_time_and_create_index(log):
     was = log.state.acl_tokens[A1]
     secret = log.state.acl_secrets[A1]
 
@@ -194,7 +194,7 @@ def test_a_token_that_changes_keeps_what_only_the_server_says(log):
     assert outcome.written_ids == (A1,)
 
 
-def test_nothing_is_none():
+def test_a_tokens_empty_policies_and_roles_are_stored_as_none():
     log = Log()
 
     log.accept(put_tokens(new_token(policies=(), roles=())))
@@ -262,7 +262,7 @@ def test_nothing_is_none():
         (delete_tokens(A1.upper().replace("1", "F")), INVALID, None),
     ],
 )
-def test_a_token_that_cannot_be_is_refused_and_so_are_those_with_it(
+def test_an_invalid_token_write_is_refused_with_its_whole_batch(
     log, command, code, reason
 ):
     refused = log.refuse(command)
@@ -287,7 +287,7 @@ def test_a_token_links_to_roles_by_id_or_by_name_each_once(log):
     assert log.state.acl_tokens[A1].roles == (RoleLink(id=R1, name="role-11"),)
 
 
-def test_what_a_token_was_told_of_its_end_may_be_said_again(log):
+def test_a_token_update_may_repeat_or_omit_the_expiration(log):
     ends = {"expiration_time": Timestamp(START_NS + 9), "expiration_ttl": "9ns"}
     log.accept(put_tokens(new_token(3, **ends)))
 
@@ -309,7 +309,7 @@ def test_a_token_that_is_deleted_is_found_no_more(log):
     assert log.state.acl_token_of(secret_of(2)) is not None
 
 
-def test_the_time_of_the_command_says_which_tokens_are_over(log):
+def test_tokens_expire_by_the_time_in_the_command(log):
     ends = Timestamp(START_NS + 10)
     log.accept(put_tokens(new_token(3, expiration_time=ends)))
 
@@ -323,7 +323,7 @@ def test_the_time_of_the_command_says_which_tokens_are_over(log):
 # Bootstrap
 
 
-def test_the_first_token_may_do_everything():
+def test_bootstrap_creates_a_global_management_token():
     log = Log()
 
     applied = log.apply(bootstrap())
@@ -349,7 +349,7 @@ def test_the_first_token_may_do_everything():
     assert log.state.table_index("acl_bootstrap") == log.index
 
 
-def test_of_two_who_bootstrap_at_once_one_gets_a_token():
+def test_a_second_bootstrap_is_refused():
     log = Log(bootstrap(1))
     first = log.index
 
@@ -388,7 +388,7 @@ def test_a_reset_where_nothing_was_bootstrapped_is_a_bootstrap():
     assert log.state.acl_tokens.keys() == {uuid(100)}
 
 
-def test_a_secret_that_is_in_use_bootstraps_nothing(log):
+def test_a_bootstrap_with_a_secret_in_use_is_refused(log):
     command = replace(bootstrap(), secret=Secret(secret_of(1)))
 
     assert log.refuse(command).reason == ACL_SECRET_IN_USE
@@ -453,11 +453,11 @@ def test_a_role_that_changes_its_name_is_found_by_the_new_one(log):
         (delete_roles(R1, R2), NOT_FOUND, "ACL role not found"),
     ],
 )
-def test_a_role_that_cannot_be_is_refused(log, command, code, reason):
+def test_an_invalid_role_write_is_refused(log, command, code, reason):
     assert log.refuse(command) == Refused(code, reason)
 
 
-def test_a_role_that_is_deleted_leaves_its_links(log):
+def test_tokens_keep_their_links_to_a_deleted_role(log):
     log.accept(change_token(roles=(RoleLink(id=R1),)))
 
     log.accept(delete_roles(R1, R1))
@@ -529,7 +529,7 @@ drawn = st.one_of(
 @pytest.mark.slow
 @pytest.mark.sweep
 @given(versions, st.lists(drawn, max_size=25))
-def test_whatever_is_asked_the_tables_fit_each_other(version, commands):
+def test_any_commands_keep_the_acl_tables_consistent(version, commands):
     state = new_state(version=version)
     for index, command in enumerate(commands, 1000):
         before = Before(state)
@@ -560,7 +560,7 @@ def test_no_secret_shows_in_an_event_a_command_an_outcome_or_a_listing():
     assert any("<redacted>" in text for text in shown)
 
 
-def test_a_copy_stays_as_it_was(log):
+def test_acl_commands_do_not_change_a_shallow_copy_of_the_state(log):
     copy = log.state.shallow_copy()
     before = encode_state(copy)
 
@@ -571,7 +571,7 @@ def test_a_copy_stays_as_it_was(log):
     assert copy.acl_token_of(secret_of(1)) == copy.acl_tokens[A1]
 
 
-def test_a_state_without_these_tables_still_loads():
+def test_a_snapshot_without_acl_tables_still_loads():
     """Older servers wrote neither the tables nor their indexes."""
     log = Log(register(registration(N1)))
     head, *rest = pieces_of(log.state)
@@ -599,14 +599,14 @@ def test_a_state_without_these_tables_still_loads():
         ("acl_secrets", [(A1, Secret(secret_of(1)))], f"no token {A1}, but its secret"),
     ],
 )
-def test_records_that_do_not_fit_each_other_are_no_state(table, records, reason):
+def test_a_snapshot_with_inconsistent_acl_records_is_refused(table, records, reason):
     head = next(encode_pieces(new_state()))
 
     with pytest.raises(SnapshotError, match=reason):
         load([head, MSGPACK.encode((table, records))])
 
 
-def test_a_secret_that_two_tokens_have_is_no_state(log):
+def test_a_snapshot_where_two_tokens_share_a_secret_is_refused(log):
     state = log.state
     state.acl_secrets[A2] = state.acl_secrets[A1]
 
@@ -660,7 +660,7 @@ def replica():
 
 
 @pytest.mark.parametrize("accessor_id", [A1, A2, ANONYMOUS, "client:somewhere"])
-def test_what_is_permitted_is_done(replica, accessor_id):
+def test_a_command_with_a_current_permit_is_accepted(replica, accessor_id):
     outcome = replica.apply(replica.permitted(accessor_id)).outcome
 
     assert isinstance(outcome, Accepted)
@@ -689,7 +689,7 @@ def test_what_is_permitted_is_done(replica, accessor_id):
         (AGENT, put_policies(anonymous=NODE_READ), False),
     ],
 )
-def test_what_is_not_so_any_more_permits_nothing(
+def test_only_acl_changes_that_may_affect_the_caller_outdate_a_permit(
     replica, accessor_id, change, is_refused
 ):
     command = replica.permitted(accessor_id)
@@ -701,7 +701,7 @@ def test_what_is_not_so_any_more_permits_nothing(
     assert bool(applied.events) is not is_refused
 
 
-def test_an_agent_is_that_of_the_node_that_was_registered_then(replica):
+def test_an_agents_permit_stays_outdated_after_a_purge_and_a_new_registration(replica):
     command = replica.permitted(AGENT)
     replica.apply(purge(N1))
     assert replica.apply(command).outcome is acl.OUTDATED
@@ -711,7 +711,7 @@ def test_an_agent_is_that_of_the_node_that_was_registered_then(replica):
     assert replica.apply(command).outcome is acl.OUTDATED
 
 
-def test_agents_have_permits_once_every_server_knows_them(replica):
+def test_agents_have_permits_only_after_the_state_version_is_raised(replica):
     set_version(replica.state, 2)
     assert not acl.knows_permit(replica.state, AGENT)
     assert acl.knows_permit(replica.state, A1)
@@ -721,13 +721,13 @@ def test_agents_have_permits_once_every_server_knows_them(replica):
     assert acl.knows_permit(replica.state, AGENT)
 
 
-def test_what_nobody_had_to_permit_is_done_whatever_changes(replica):
+def test_a_command_without_a_permit_is_applied_after_a_policy_change(replica):
     replica.apply(put_policies(anonymous=NODE_READ))
 
     assert replica.apply(drain()).events
 
 
-def test_a_refused_permit_leaves_the_key_to_the_request_that_follows(replica):
+def test_an_outdated_permit_does_not_use_up_the_idempotency_key(replica):
     command = replica.permitted(A1)
     replica.apply(put_policies(other=NODE_READ))
     assert replica.apply(command, KEY).outcome is acl.OUTDATED
@@ -738,7 +738,7 @@ def test_a_refused_permit_leaves_the_key_to_the_request_that_follows(replica):
     assert not again.outcome.is_replayed
 
 
-def test_what_a_key_was_told_is_for_who_is_still_permitted(replica):
+def test_an_idempotency_key_is_not_replayed_for_a_deleted_token(replica):
     command = replica.permitted(A1)
     assert isinstance(replica.apply(command, KEY).outcome, Accepted)
     replica.apply(delete_tokens(A1))
@@ -746,7 +746,7 @@ def test_what_a_key_was_told_is_for_who_is_still_permitted(replica):
     assert replica.apply(command, KEY).outcome is acl.OUTDATED
 
 
-def test_commands_from_before_permits_are_read_as_without_one():
+def test_a_command_encoded_without_a_permit_decodes_without_a_permit():
     decoder = msgpack_decoder(Command)
     old, new = drain(), replace(drain(), permit=Permit(3, 4))
 
@@ -755,7 +755,7 @@ def test_commands_from_before_permits_are_read_as_without_one():
     assert decoder.decode(MSGPACK.encode(new)) == new
 
 
-def test_a_node_that_must_be_known_is_not_added():
+def test_a_registration_limited_to_known_nodes_adds_no_new_node():
     state = new_state()
     known = replace(registration(), is_known=True)
 

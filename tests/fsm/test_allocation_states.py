@@ -92,11 +92,11 @@ class ReadyNodes:
         return False
 
 
-def test_every_health_occurs():
+def test_the_sample_allocations_cover_every_health_value():
     assert set(map(present_health, every_allocation())) == set(Health)
 
 
-def test_the_members_of_health_mean_what_the_released_functions_meant():
+def test_health_values_agree_with_the_last_releases_health_functions():
     for one in every_allocation():
         health = present_health(one)
 
@@ -150,13 +150,13 @@ TEXTS = {
 }
 
 
-def test_the_reasons_are_the_released_texts_and_each_has_a_row():
+def test_stop_reasons_keep_their_released_texts_and_each_has_a_still_wanted_row():
     assert set(StopReason) == TEXTS
     assert set(_STILL_WANTED) == set(StopReason)
 
 
 @pytest.mark.parametrize("text", [*sorted(TEXTS), "a text of Nomad"])
-def test_the_same_is_still_wanted_as_released(text):
+def test_each_stop_reason_leaves_the_same_work_wanted_as_in_the_last_release(text):
     ended = Allocation(desired_description=text)
     replaced = Allocation(desired_description=text, next_allocation="a2")
 

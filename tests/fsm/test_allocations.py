@@ -83,7 +83,7 @@ def log():
 # Reports
 
 
-def test_a_report_moves_the_index_but_not_the_agents(log):
+def test_a_report_moves_modify_index_but_not_alloc_modify_index(log):
     before = log.alloc("a-1")
 
     log.accept(report(reported("a-1", client_description="up"), at_ns=START_NS + 9))
@@ -107,7 +107,7 @@ def test_an_allocation_remembers_its_network_and_that_its_agent_judges_health(lo
     assert after(client_description="up") == (True, network)
 
 
-def test_what_is_known_already_writes_nothing(log):
+def test_a_repeated_report_writes_nothing(log):
     log.accept(report(reported("a-1")))
 
     assert log.accept(report(reported("a-1"))).index == 0
@@ -203,13 +203,13 @@ def test_work_that_has_timed_out_is_complete_after_a_restore_too():
     assert log.alloc("a-1").client_status == "complete"
 
 
-def test_the_last_word_of_a_report_holds(log):
+def test_the_last_status_of_an_allocation_in_a_report_wins(log):
     log.accept(report(reported("a-1", "running"), reported("a-1", "complete")))
 
     assert log.alloc("a-1").client_status == "complete"
 
 
-def test_an_unknown_or_foreign_allocation_is_passed_over(log):
+def test_a_report_skips_unknown_allocations_and_those_of_other_nodes(log):
     told = log.accept(report(reported("none"), reported("a-3"), reported("a-1")))
 
     assert told.index == log.index
@@ -218,18 +218,18 @@ def test_an_unknown_or_foreign_allocation_is_passed_over(log):
 
 
 @pytest.mark.parametrize("word", ["lost", "unknown", ""])
-def test_an_agent_does_not_say_lost(log, word):
+def test_a_reported_status_of_lost_unknown_or_empty_is_ignored(log, word):
     assert log.accept(report(reported("a-1", word))).index == 0
 
 
 @pytest.mark.parametrize("ended", ["complete", "failed"])
-def test_what_has_ended_does_not_run_again(log, ended):
+def test_an_ended_allocation_ignores_a_report_of_running(log, ended):
     log.accept(report(reported("a-1", ended)))
 
     assert log.accept(report(reported("a-1", "running"))).index == 0
 
 
-def test_a_lost_one_may_turn_out_to_be_complete(log):
+def test_a_lost_allocation_can_be_reported_complete_but_not_running(log):
     log.accept(mark("a-1"))
     log.carry_out(stop("a-1", is_lost=True))
 
@@ -240,7 +240,7 @@ def test_a_lost_one_may_turn_out_to_be_complete(log):
     assert log.alloc("a-1").desired_status == "stop"
 
 
-def test_silence_about_tasks_takes_nothing_back(log):
+def test_a_report_without_task_states_keeps_the_stored_task_states(log):
     states = {"t": TaskState(state="running")}
     log.accept(report(reported("a-1", task_states=states)))
 
@@ -249,7 +249,7 @@ def test_silence_about_tasks_takes_nothing_back(log):
     assert log.alloc("a-1").task_states == states
 
 
-def test_the_newest_lines_of_a_task_are_kept(log):
+def test_only_the_newest_task_events_are_kept(log):
     lines = tuple(TaskEvent(time=time) for time in range(TASK_EVENTS_MAX + 2))
 
     log.accept(report(reported("a-1", task_states={"t": TaskState(events=lines)})))
@@ -298,7 +298,7 @@ def test_a_delayed_report_does_not_undo_a_newer_one(log, version, sent, times, w
 # Health
 
 
-def test_health_has_the_index_at_which_it_was_told(log):
+def test_deployment_status_has_the_index_of_its_report(log):
     log.accept(report(reported("a-1", deployment_status=HEALTHY)))
 
     assert log.alloc("a-1").deployment_status == replace(
@@ -309,7 +309,7 @@ def test_health_has_the_index_at_which_it_was_told(log):
 @pytest.mark.parametrize(
     "told", [None, DeploymentStatus(), replace(HEALTHY, timestamp=Timestamp(9))]
 )
-def test_known_health_stays(log, told):
+def test_a_report_without_a_new_health_verdict_keeps_the_deployment_status(log, told):
     log.accept(report(reported("a-1", deployment_status=HEALTHY)))
     known = log.alloc("a-1").deployment_status
 
@@ -318,7 +318,7 @@ def test_known_health_stays(log, told):
     assert log.alloc("a-1").deployment_status == known
 
 
-def test_health_may_change(log):
+def test_a_healthy_allocation_can_be_reported_unhealthy(log):
     log.accept(report(reported("a-1", deployment_status=HEALTHY)))
 
     log.accept(
@@ -347,7 +347,7 @@ def test_two_failures_of_a_job_call_for_one_evaluation(log):
     assert told.eval_create_index == told.index == log.index
 
 
-def test_a_failure_with_no_attempts_left_calls_for_none(log):
+def test_a_failure_with_no_reschedule_attempts_left_makes_no_evaluation(log):
     events = (RescheduleEvent(reschedule_time=START_NS - 1),)
     log.state.put(
         State.allocations,
@@ -357,7 +357,7 @@ def test_a_failure_with_no_attempts_left_calls_for_none(log):
     assert log.accept(report(reported("a-1", "failed"))).eval_ids == ()
 
 
-def test_a_failure_that_is_planned_for_calls_for_none(log):
+def test_a_failure_with_a_followup_evaluation_makes_no_new_evaluation(log):
     log.state.put(
         State.allocations, replace(log.alloc("a-1"), followup_eval_id="later")
     )
@@ -365,20 +365,20 @@ def test_a_failure_that_is_planned_for_calls_for_none(log):
     assert log.accept(report(reported("a-1", "failed"))).eval_ids == ()
 
 
-def test_a_failure_of_what_is_to_stop_calls_for_none(log):
+def test_a_failure_of_a_stopping_allocation_makes_no_evaluation(log):
     log.accept(mark("a-1"))
     log.carry_out(stop("a-1"))
 
     assert log.accept(report(reported("a-1", "failed"))).eval_ids == ()
 
 
-def test_a_failure_of_a_group_that_is_gone_calls_for_none(log):
+def test_a_failure_in_a_removed_group_makes_no_evaluation(log):
     log.accept(register_job(job("web", group("other"))))
 
     assert log.accept(report(reported("a-1", "failed"))).eval_ids == ()
 
 
-def test_an_orphan_that_runs_is_looked_at(log):
+def test_a_running_allocation_of_a_purged_job_makes_a_deregister_evaluation(log):
     log.accept(stop_job(is_purge=True))
 
     assert log.accept(report(reported("a-2", "failed"))).eval_ids == ()
@@ -435,7 +435,7 @@ def test_an_operators_mark_and_its_evaluation_are_one_entry(log):
 
 
 @pytest.mark.parametrize("order", [1, -1])
-def test_an_unset_flag_leaves_the_others_alone(log, order):
+def test_setting_one_transition_flag_keeps_the_other_flags(log, order):
     flags = ["migrate", "reschedule", "force_reschedule", "no_shutdown_delay"]
 
     for flag in flags[::order]:
@@ -464,7 +464,7 @@ def test_a_stopping_allocation_is_marked_only_to_skip_its_shutdown_delay(log):
     assert log.accept(mark("a-1", transition=hurry)).index == 0
 
 
-def test_an_operator_is_told_of_an_unknown_allocation(log):
+def test_an_operators_mark_on_an_unknown_allocation_is_refused(log):
     refused = log.refuse(mark("none"))
 
     assert (refused.code, refused.reason) == (RefusalCode.NOT_FOUND, ALLOCATION_NOT_FOUND)  # fmt: skip
@@ -481,18 +481,18 @@ def test_marks_of_a_drain_make_one_evaluation_per_job(log):
     assert (evaluation.triggered_by, evaluation.node_id) == ("node-drain", "")
 
 
-def test_marks_of_a_drain_that_is_over_do_nothing(log):
+def test_drain_marks_on_a_node_that_is_not_draining_write_nothing(log):
     assert log.accept(mark("a-1", is_drain=True)).index == 0
 
 
-def test_marks_that_are_there_make_no_evaluation(log):
+def test_a_repeated_drain_mark_writes_nothing(log):
     log.accept(drain(-1))
     log.accept(mark("a-1", is_drain=True))
 
     assert log.accept(mark("a-1", is_drain=True)).index == 0
 
 
-def test_paced_marks_keep_to_what_the_group_lets_go(log):
+def test_paced_drain_marks_stay_within_the_groups_migration_budget(log):
     for id_, node_key in (("a-1", N1), ("a-2", N1), ("a-3", N2)):
         log.accept(healthy(id_, node_key))
     log.accept(drain())
@@ -517,7 +517,7 @@ def test_forced_marks_wait_if_the_drain_was_given_more_time_meanwhile(log):
     assert not log.alloc("a-2").is_migrating
 
 
-def test_a_forced_mark_holds_from_the_moment_in_which_the_deadline_is_over(log):
+def test_a_forced_drain_mark_applies_from_the_deadline_on(log):
     log.accept(drain(60 * 10**9))
 
     early = log.accept(mark("a-1", is_drain=True, at_ns=START_NS + 60 * 10**9 - 1))
@@ -527,7 +527,7 @@ def test_a_forced_mark_holds_from_the_moment_in_which_the_deadline_is_over(log):
     assert log.alloc("a-1").is_migrating
 
 
-def test_system_jobs_are_marked_once_nothing_else_is_left(log):
+def test_a_drain_marks_system_allocations_only_after_the_others_have_ended(log):
     log.accept(register_job(job("system", type=JobType.SYSTEM)))
     log.place(placement("s-1"), of=SYSTEM)
     log.accept(drain())
@@ -551,7 +551,7 @@ def test_paced_marks_of_a_purged_job_do_nothing(log):
     assert outcome.index == 0
 
 
-def test_a_report_of_a_node_that_is_gone_spoils_no_others():
+def test_a_purged_nodes_report_is_refused_without_the_rest_of_its_batch():
     log = WorkLog(register_job())
     log.place(placement("a-1"), placement("a-2", N2))
     log.accept(purge(N1))
@@ -574,7 +574,9 @@ def test_a_report_of_a_node_that_is_gone_spoils_no_others():
         (JobType.SYSTEM, False, True),
     ],
 )
-def test_a_drain_marks_what_it_does_not_ignore(kind, is_system_ignored, is_marked):
+def test_a_forced_drain_marks_system_allocations_unless_it_ignores_them(
+    kind, is_system_ignored, is_marked
+):
     log = WorkLog(register_job(job(type=kind)))
     log.place(placement("a-1"))
     log.accept(drain(-1, is_system_ignored=is_system_ignored))
@@ -600,7 +602,7 @@ def budget(*allocations, count=4, max_parallel=2):
     )
 
 
-def test_a_healthy_group_lets_max_parallel_go():
+def test_the_migration_budget_of_a_healthy_group_is_max_parallel():
     assert budget(*[allocation()] * 4) == 2
 
 
@@ -615,27 +617,27 @@ def test_a_healthy_group_lets_max_parallel_go():
         allocation(task_group="other"),
     ],
 )
-def test_what_is_not_settled_does_not_count(other):
+def test_an_unsettled_allocation_adds_nothing_to_the_migration_budget(other):
     assert budget(*[allocation()] * 3, other) == 1
 
 
-def test_an_unhealthy_one_is_settled():
+def test_allocations_judged_unhealthy_count_toward_the_migration_budget():
     assert budget(*[allocation(deployment_status=DeploymentStatus(healthy=False))] * 4) == 2  # fmt: skip
 
 
-def test_a_group_that_is_short_lets_nothing_go():
+def test_a_group_far_below_its_count_has_no_migration_budget():
     assert budget(allocation()) == 0
 
 
-def test_a_group_that_shrinks_lets_more_go():
+def test_a_group_above_its_count_has_a_larger_migration_budget():
     assert budget(*[allocation()] * 4, count=2) == 4
 
 
-def test_no_parallel_moves_are_none():
+def test_max_parallel_0_gives_no_migration_budget():
     assert budget(*[allocation()] * 4, max_parallel=0) == 0
 
 
-def test_a_group_that_says_nothing_of_moving_is_not_moved():
+def test_a_group_without_a_migrate_block_has_no_migration_budget():
     assert group_budget(group(migrate=None), [(allocation(), 4)]) == 0
 
 
@@ -661,7 +663,7 @@ def test_a_drain_is_forced_at_once_at_its_deadline_or_never(strategy, at_ns, exp
         (JobType.SYSTEM, "run", "running", False),
     ],
 )
-def test_what_agents_have_not_reported_over_holds_a_drain_up(
+def test_a_running_allocation_holds_up_a_drain_unless_its_job_is_a_system_job(
     kind, desired, client, expected
 ):
     one = Allocation(job_type=kind, desired_status=desired, client_status=client)
@@ -697,11 +699,11 @@ def removed(log, *ids, **fields):
 # Allocations
 
 
-def test_a_live_one_stays():
+def test_gc_keeps_a_live_allocation():
     assert removed(worked(), "a-1", "none") == set()
 
 
-def test_a_complete_service_allocation_goes():
+def test_gc_removes_a_complete_service_allocation():
     log = worked()
     end_all(log)
 
@@ -710,7 +712,7 @@ def test_a_complete_service_allocation_goes():
     assert log.state.allocations_on(N1) == []
 
 
-def test_a_failed_one_keeps_its_place_until_it_is_replaced():
+def test_gc_keeps_a_failed_allocation_until_it_is_replaced():
     log = worked()
     log.accept(report(reported("a-1", "failed")))
     assert removed(log, "a-1") == set()
@@ -721,7 +723,7 @@ def test_a_failed_one_keeps_its_place_until_it_is_replaced():
 
 
 @pytest.mark.parametrize("command", [status(NodeStatus.DOWN), purge(N1)])
-def test_one_that_is_to_stop_goes_with_its_agent(command):
+def test_gc_removes_a_stopping_allocation_once_its_node_is_down_or_purged(command):
     log = worked()
     log.accept(evaluate_job())
     log.carry_out(stop("a-1"))
@@ -733,7 +735,7 @@ def test_one_that_is_to_stop_goes_with_its_agent(command):
 
 
 @pytest.mark.parametrize("command", [status(NodeStatus.DOWN), purge(N1)])
-def test_an_allocation_of_a_purged_job_outlasts_its_agent_until_it_is_stopped(command):
+def test_gc_keeps_a_purged_jobs_allocation_on_a_lost_node_until_it_is_stopped(command):
     log = worked()
     log.accept(stop_job(is_purge=True))
     log.accept(command)
@@ -744,7 +746,7 @@ def test_an_allocation_of_a_purged_job_outlasts_its_agent_until_it_is_stopped(co
     assert removed(log, "a-1") == {"a-1"}
 
 
-def test_one_that_never_ended_is_not_counted_any_more():
+def test_gc_of_an_allocation_that_never_ended_lowers_the_job_summary():
     log = worked()
     log.accept(evaluate_job())
     log.carry_out(stop("a-1"))
@@ -756,7 +758,7 @@ def test_one_that_never_ended_is_not_counted_any_more():
     assert log.summary().summary["g"].starting == 1
 
 
-def test_what_a_batch_job_has_done_stays_as_long_as_the_job():
+def test_gc_removes_finished_batch_allocations_only_with_their_job():
     log = worked(type=JobType.BATCH)
     end_all(log)
     assert removed(log, "a-1") == set()
@@ -768,7 +770,7 @@ def test_what_a_batch_job_has_done_stays_as_long_as_the_job():
 # Evaluations
 
 
-def test_an_evaluation_goes_with_its_allocations():
+def test_gc_removes_an_evaluation_only_with_its_last_allocation():
     log = worked()
     id_ = log.alloc("a-1").eval_id
     end_all(log)
@@ -779,7 +781,7 @@ def test_an_evaluation_goes_with_its_allocations():
     assert log.state.evaluations.keys() == others
 
 
-def test_an_open_evaluation_stays():
+def test_gc_keeps_an_open_evaluation():
     log = worked()
     told = log.accept(evaluate_job())
 
@@ -789,7 +791,7 @@ def test_an_open_evaluation_stays():
 # Jobs
 
 
-def test_a_dead_job_goes_and_its_allocations_can_follow():
+def test_gc_removes_a_dead_job_but_keeps_the_version_its_allocations_ran():
     log = worked()
     log.accept(stop_job())
     log.carry_out(stop("a-1"), stop("a-2", N2))
@@ -802,7 +804,7 @@ def test_a_dead_job_goes_and_its_allocations_can_follow():
 
 
 @pytest.mark.parametrize("case", ["not stopped", "work", "changed", "evaluated"])
-def test_a_job_of_use_stays(case):
+def test_gc_keeps_a_job_that_is_unstopped_changed_or_still_evaluated(case):
     log = worked()
     end_all(log)
     seen = seen_job(log)
@@ -829,7 +831,7 @@ def seen_node(log):
     return (SeenNode(N1, log.node().modify_index),)
 
 
-def test_a_node_that_is_down_goes_once_nothing_lives_on_it():
+def test_gc_removes_a_down_node_once_it_has_no_live_allocation():
     log = worked()
     log.accept(status(NodeStatus.DOWN))
     log.accept(collect(nodes=seen_node(log)))
@@ -842,7 +844,7 @@ def test_a_node_that_is_down_goes_once_nothing_lives_on_it():
     assert N1 not in log.state.node_secrets
 
 
-def test_a_node_that_came_back_stays():
+def test_gc_keeps_a_node_that_is_ready_again():
     log = WorkLog()
     log.accept(status(NodeStatus.DOWN))
     seen = seen_node(log)
@@ -852,7 +854,7 @@ def test_a_node_that_came_back_stays():
     assert log.accept(collect(nodes=seen_node(log))).index == 0
 
 
-def test_a_node_that_is_down_again_is_another_case():
+def test_gc_keeps_a_node_that_went_down_again_after_the_leader_saw_it():
     log = WorkLog()
     log.accept(status(NodeStatus.DOWN))
     seen = seen_node(log)

@@ -75,11 +75,13 @@ FILLING = allocation_with(1000, 1024, 5000)
         ([allocation_with(1000, 1024, 5001)], "disk"),
     ],
 )
-def test_room_of_a_node(allocations, shortfall):
+def test_the_shortfall_names_the_first_resource_that_live_allocations_exceed(
+    allocations, shortfall
+):
     assert room_left(SMALL, allocations).shortfall() == shortfall
 
 
-def test_what_is_left_is_what_was_there_without_what_is_kept_and_taken():
+def test_free_room_is_capacity_minus_reserved_and_allocated_resources():
     room = room_left(SMALL, [allocation_with(300, 24, 1000)])
 
     assert room.shortfall_of(701, 1000, 4000)
@@ -107,7 +109,7 @@ def test_what_is_left_is_what_was_there_without_what_is_kept_and_taken():
         ([{"mbits": 1, "device": "eth9"}], "bandwidth exceeded"),
     ],
 )  # fmt: skip
-def test_networks_of_a_node(networks, shortfall):
+def test_port_collisions_and_exceeded_bandwidth_are_shortfalls(networks, shortfall):
     node = node_with((10, 10, 10), ports="22")
     allocations = [
         allocation_with(1, 1, 1, network=network_with(**fields)) for fields in networks
@@ -116,7 +118,7 @@ def test_networks_of_a_node(networks, shortfall):
     assert room_left(node, allocations).shortfall() == shortfall
 
 
-def test_the_whole_claim_counts():
+def test_a_claim_sums_all_tasks_and_the_shared_resources():
     shared, one, two = (network_with(static=[number]) for number in (1, 2, 3))
     resources = AllocatedResources(
         tasks={
@@ -130,7 +132,7 @@ def test_the_whole_claim_counts():
     assert claim_of(AllocatedResources()) == Claim(allocations=1)
 
 
-def test_the_older_form_counts_where_the_newer_is_missing():
+def test_legacy_resources_count_where_node_resources_are_missing():
     kept = network_with(static=[22], mbits=100)
     node = Node(
         resources=LegacyResources(cpu=9, memory_mb=8, disk_mb=7, networks=[ETH0]),
@@ -145,7 +147,7 @@ def test_the_older_form_counts_where_the_newer_is_missing():
     assert astuple(totals_of(Node()))[:3] == (0, 0, 0)
 
 
-def test_a_network_without_a_device_is_none():
+def test_a_node_network_without_a_device_is_ignored():
     node = node_with((1, 1, 1), networks=[NetworkResource(cidr="10.0.0.0/8")])
 
     assert not totals_of(node).networks
@@ -168,13 +170,13 @@ def test_a_network_without_a_device_is_none():
         ("9" * 5000, set()),
     ],
 )
-def test_ports_as_a_text(text, ports):
+def test_port_lists_and_ranges_are_parsed(text, ports):
     assert parse_ports(text) == ports
 
 
 @pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 30), st.integers(0, 30)), min_size=1))
-def test_ports_of_many_parts_are_those_of_each(parts):
+def test_a_list_of_port_ranges_parses_to_their_union(parts):
     text = ",".join(f"{first}-{last}" for first, last in parts)
 
     assert parse_ports(text) == {
@@ -183,7 +185,7 @@ def test_ports_of_many_parts_are_those_of_each(parts):
 
 
 @pytest.mark.slow
-def test_a_port_that_many_parts_have_costs_no_more_than_once():
+def test_many_overlapping_port_ranges_parse_quickly():
     text = ",".join(["0-65535"] * 100_000)
     started_s = time.process_time()
 
@@ -213,7 +215,7 @@ claims = st.builds(
 @pytest.mark.slow
 @pytest.mark.sweep
 @given(st.lists(claims, max_size=5), st.lists(claims, max_size=5))
-def test_what_is_given_back_was_never_there(kept, given_back):
+def test_a_removed_claim_leaves_no_trace_in_a_nodes_room(kept, given_back):
     """Those that came and went leave no trace, in whatever order they went."""
     node = node_with((10, 10, 10), ports="22")
     expected, room = Room(node), Room(node)
@@ -235,7 +237,7 @@ def test_what_is_given_back_was_never_there(kept, given_back):
 @pytest.mark.slow
 @pytest.mark.sweep
 @given(st.lists(claims, max_size=6), st.randoms(use_true_random=False))
-def test_a_usage_does_not_depend_on_its_history(taken, rng):
+def test_usage_does_not_depend_on_the_order_of_additions_and_removals(taken, rng):
     """Servers that have loaded a snapshot have added up in another order."""
     usage = reduce(Usage.plus, taken, NO_USAGE)
     rng.shuffle(taken)

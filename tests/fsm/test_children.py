@@ -67,7 +67,7 @@ def test_a_parent_is_never_evaluated(parent):
     assert family.deregister(is_purge=True).evaluations() == []
 
 
-def test_a_dispatched_child_is_its_parent_with_what_was_sent():
+def test_a_dispatched_child_copies_its_parent_with_the_sent_payload_meta_and_priority():
     parent = replace(PRINT, meta={"page": "1", "tray": "a"})
     family = Family().register(parent)
     sent = {"payload": b"hi", "meta": {"page": "2"}, "priority": 9}
@@ -105,7 +105,7 @@ def test_a_child_that_is_dispatched_without_a_payload_has_none():
     assert family.state.jobs["default", "job/dispatch-1"].payload is None
 
 
-def test_a_launch_that_is_passed_over_holds_up_no_other_of_its_entry():
+def test_a_skipped_launch_does_not_block_the_other_launches_of_its_entry():
     family = Family().register(CLOCK)
     due = launch(family.cursor, NOW_S + 60)
     gone = launch(replace(family.cursor, job_id="gone"), NOW_S + 60)
@@ -120,7 +120,7 @@ def test_a_launch_that_is_passed_over_holds_up_no_other_of_its_entry():
     assert [one.triggered_by for one in family.evaluations()] == ["periodic-job"]
 
 
-def test_the_evaluation_of_a_purged_job_does_not_run_the_parent_of_its_id():
+def test_a_purged_jobs_evaluation_places_nothing_for_a_new_parent_with_its_id():
     family = Family().begin(PLAIN).settle().deregister(is_purge=True)
 
     assert family.register(CLOCK).settle().live() == []
@@ -140,11 +140,11 @@ def test_a_cluster_with_older_servers_refuses_a_parent(parent):
         (PLAIN, PRINT, "cannot update non-parameterized job to being parameterized"),
     ],
 )
-def test_a_job_stays_of_its_kind(before, after, text):
+def test_a_job_cannot_switch_between_parameterized_and_plain(before, after, text):
     assert Family().begin(before).apply(register_job(after)).reason == text
 
 
-def test_a_launch_that_comes_again_makes_nothing_even_if_its_child_is_gone():
+def test_a_repeated_launch_makes_no_child_even_if_the_first_child_is_purged():
     family = Family().begin(CLOCK)
     first = launch(family.cursor, 60)
     family.accept(first)
@@ -173,7 +173,7 @@ def test_only_a_new_timetable_drops_a_launch_that_is_under_way(changed, children
     assert family.children() == children
 
 
-def test_a_job_that_is_started_again_makes_up_for_nothing():
+def test_a_restarted_periodic_job_skips_the_launches_it_missed():
     family = Family().begin(CLOCK).deregister()
     assert family.cursor is None
     family.now_ns += HOUR_NS
@@ -230,7 +230,7 @@ def test_a_child_of_a_purged_parent_holds_launches_back_but_is_not_counted():
     assert (family.children(), family.counts()) == (["periodic-60"], (0, 0, 0))
 
 
-def test_forcing_twice_in_a_second_runs_twice_and_stands_for_that_seconds_launch():
+def test_two_forced_launches_in_a_second_both_run_and_replace_the_next_seconds_launch():
     family = Family().begin(ALONE)
     for seed in b"1", b"2":
         family.accept(replace(force_launch(ALONE, seed), at_ns=59 * SECOND_NS))
@@ -241,7 +241,7 @@ def test_forcing_twice_in_a_second_runs_twice_and_stands_for_that_seconds_launch
     assert (family.pending(), family.counts()) == ([], (0, 0, 2))
 
 
-def test_a_parent_counts_its_children_and_keeps_the_removed_ones():
+def test_a_parents_child_counts_include_removed_children():
     family = Family().begin(CLOCK).launch(60).launch(120)
     assert family.counts() == (2, 0, 0)
     assert family.settle().counts() == (0, 2, 0)
@@ -306,7 +306,7 @@ def test_a_stopped_parent_is_kept_as_long_as_any_job_that_has_ended():
     assert finish(plan_garbage(family.state, family.now_ns + 5 * HOUR_NS)).jobs
 
 
-def test_a_token_names_its_child_for_as_long_as_that_exists():
+def test_an_idempotency_token_returns_the_same_child_until_the_child_is_purged():
     family = Family().begin(PRINT)
 
     def child_of(name, token):
@@ -330,7 +330,7 @@ def test_a_dispatched_child_is_neither_dispatched_nor_registered_again():
     assert family.apply(again).reason == "field 'Dispatched' is read-only"
 
 
-def test_a_job_of_both_kinds_dispatches_children_that_launch():
+def test_a_periodic_parameterized_job_dispatches_periodic_children():
     family = Family().begin(replace(PRINT, periodic=TIMETABLE))
     family.accept(dispatch(PRINT, payload=b"x", meta={"page": "7"}))
     assert (family.cursor, family.evaluations()) == (None, [])
@@ -376,7 +376,7 @@ def test_counts_stay_true_where_a_restore_makes_parent_and_child_equally_old():
     assert family.counts()[:2] == (0, 1)
 
 
-def test_the_upgrade_mends_counts_that_a_restore_has_left_behind():
+def test_the_upgrade_corrects_child_counts_that_a_restore_left_wrong():
     saved = Family(new_state(version=5), index=5000)
     family = restored_into_younger(saved.add(roomy(1)).register(CLOCK), version=5)
     family.launch(60).settle().complete().launch(120).settle()

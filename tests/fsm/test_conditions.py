@@ -28,7 +28,7 @@ def at(seconds):
     return START_NS + seconds * SECOND_NS
 
 
-def test_since_and_events_follow_the_status_and_not_the_message():
+def test_only_a_status_change_moves_a_conditions_since_and_adds_a_node_event():
     log = Ruled(1)
     log.accept(report(healthy=True))
     log.accept(report(message="93 %", source="df", at_ns=at(1)))
@@ -112,7 +112,7 @@ def test_conditions_outlast_a_registration():
     assert log.node().is_unhealthy
 
 
-def test_a_full_node_takes_no_other_condition():
+def test_a_node_at_the_condition_limit_refuses_a_new_condition():
     log = Ruled(1)
     for number in range(CONDITIONS_MAX):
         log.accept(report(name=f"c{number}"))
@@ -145,7 +145,7 @@ def test_a_condition_ttl_out_of_range_is_refused(ttl):
     log.accept(report(ttl=TTL_NS_MAX))
 
 
-def test_nodes_are_found_by_the_first_end_of_their_conditions():
+def test_nodes_are_indexed_by_their_earliest_condition_expiry():
     log = Ruled(2)
     log.accept(report(name="lasting"))
     log.accept(report(name="slow", ttl=2 * TTL))
@@ -168,7 +168,9 @@ def test_nodes_are_found_by_the_first_end_of_their_conditions():
         ({"alerts": {"a": "full"}}, 6, False),
     ],
 )
-def test_a_nodes_secret_changes_only_what_the_node_wrote(fields, version, is_protected):
+def test_a_node_secret_may_change_only_conditions_that_the_node_wrote(
+    fields, version, is_protected
+):
     log = Ruled(1, version)
     log.accept(report(**fields))
 
@@ -227,7 +229,7 @@ def test_at_the_alert_limit_the_earliest_alerts_are_kept():
     assert list(log.node().condition("disk").alerts) == [*keys[:-1], "z"]
 
 
-def test_a_full_node_drops_its_oldest_resolved_alert_but_not_for_its_own_secret():
+def test_the_condition_limit_evicts_the_oldest_resolved_alert_except_for_an_agents_report():
     log = Ruled(1)
     for name, seconds in ("a", 2), ("b", 1):
         for text in "fires", None:

@@ -83,7 +83,9 @@ def test_a_pause_stops_the_deadline_and_a_resume_restores_the_description():
         with_group(service("new"), reschedule_policy=NEVER),
     ],
 )
-def test_an_allocation_without_a_second_chance_fails_the_deployment(new):
+def test_a_failed_allocation_fails_a_deployment_without_progress_deadline_or_rescheduling(
+    new,
+):
     cluster = running(service())
     cluster.register(new).lead().fail(*cluster.unjudged())
 
@@ -206,7 +208,7 @@ def test_an_operator_can_overrule_an_unhealthy_verdict():
     ],
     ids=["pause", "promote", "fail", "health", "advance", "stable", "revert"],
 )
-def test_asking_a_second_time_changes_nothing(ask):
+def test_a_repeated_deployment_command_changes_nothing(ask):
     cluster = updating(canary=2, auto_promote=True, auto_revert=True).obey()
     assert ask(cluster).index
     once = encode_state(cluster.state)
@@ -239,7 +241,7 @@ def test_a_rollback_that_fails_is_not_rolled_back():
     )
 
 
-def test_an_unhealthy_allocation_reverts_only_by_its_own_group():
+def test_an_unhealthy_allocation_does_not_trigger_another_groups_auto_revert():
     def with_two_groups(command):
         web = service(command)
         (other,) = service(command, auto_revert=True).task_groups
@@ -290,7 +292,7 @@ def test_a_reverted_or_scaled_version_is_stable_only_once_it_has_run(kind, field
     assert (before.version, before.stable, cluster.job.stable) == (2, False, True)
 
 
-def test_marking_an_old_version_leaves_the_current_one():
+def test_marking_an_old_version_unstable_leaves_the_current_version_stable():
     cluster = updating()
     current = cluster.rest().state.jobs[JOB]
 
@@ -324,7 +326,7 @@ def test_of_two_old_stable_versions_the_newer_is_kept():
 # Scaling
 
 
-def test_a_policy_changes_only_with_its_block_or_a_stop():
+def test_a_scaling_policy_changes_only_with_its_block_or_a_job_stop():
     cluster = running(with_group(service(), scaling=Scaling(min=1, max=5)))
     policies = cluster.state.scaling_policies
     (policy,) = policies.values()
@@ -352,7 +354,7 @@ def test_a_policy_changes_only_with_its_block_or_a_stop():
 
 
 @pytest.mark.parametrize(("kind", "is_kept"), [("horizontal", True), ("other", False)])
-def test_a_policy_keeps_the_id_that_nomad_gave_it_while_its_type_stays(kind, is_kept):
+def test_an_imported_scaling_policy_keeps_its_id_unless_its_type_changes(kind, is_kept):
     def scaled(**fields):
         return with_group(service(), scaling=Scaling(**{"type": "horizontal"} | fields))
 
@@ -463,7 +465,7 @@ def test_a_rollout_goes_on_after_a_restore_into_a_younger_cluster():
     assert (cluster.deployment.status, cluster.versions()) == ("successful", [1] * 4)
 
 
-def test_until_the_upgrade_is_complete_nothing_shows_that_old_servers_do_not_know():
+def test_state_version_3_writes_no_deployment_tables_and_refuses_scaling():
     cluster = Rolling(new_state(version=3))
     for command in restoring(cluster.state):
         cluster.accept(command)

@@ -40,7 +40,7 @@ def differing(one, other):
     return [name for (name, a), (_, b) in zip(one, other, strict=True) if a != b]
 
 
-def test_every_table_has_one_behind_the_form():
+def test_the_digests_list_the_format_first_and_then_every_table():
     names = [name for name, _ in table_digests(full_state())]
 
     assert names[0].startswith("form-")
@@ -48,7 +48,7 @@ def test_every_table_has_one_behind_the_form():
     assert len(set(dict(table_digests(full_state())).values())) == len(names)
 
 
-def test_every_index_is_that_of_a_table():
+def test_every_name_in_state_indexes_is_a_table():
     assert new_state().indexes.keys() <= {table.name for table in State.tables}
 
 
@@ -69,7 +69,7 @@ CHANGES = {
 @pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("name", [table.name for table in State.tables])
-def test_a_change_shows_in_its_table_alone(name):
+def test_a_change_alters_only_the_digest_of_its_table(name):
     state = full_state()
     digester = Digester()
     before, _ = digest_with(digester, state)
@@ -81,7 +81,7 @@ def test_a_change_shows_in_its_table_alone(name):
     assert after == table_digests(state)
 
 
-def test_the_index_of_a_table_shows():
+def test_a_tables_index_is_part_of_its_digest():
     state = full_state()
     before = table_digests(state)
 
@@ -90,7 +90,7 @@ def test_the_index_of_a_table_shows():
     assert differing(before, table_digests(state)) == ["jobs"]
 
 
-def test_the_way_to_a_state_does_not_show():
+def test_a_decoded_state_has_the_same_digests():
     restored = decode_state(encode_state(full_state()))
 
     assert table_digests(restored) == table_digests(full_state())
@@ -99,7 +99,7 @@ def test_the_way_to_a_state_does_not_show():
 @pytest.mark.slow
 @pytest.mark.sweep
 @given(versions, sequences(), st.sets(st.integers(0, 25)))
-def test_what_is_remembered_never_shows(version, applying, digested_at):
+def test_cached_digests_equal_fresh_digests(version, applying, digested_at):
     """Digested now and then while entries come, as by a server that has just started."""
     state = worked_state(version)
     digester = Digester()
@@ -131,7 +131,7 @@ def sums(monkeypatch):
     return counting
 
 
-def test_only_what_has_changed_is_encoded_again(sums):
+def test_only_changed_records_are_hashed_again(sums):
     state = full_state()
     digester = Digester()
     digest_with(digester, state)
@@ -150,7 +150,7 @@ def test_only_what_has_changed_is_encoded_again(sums):
     assert sums.count == unchanged + 2
 
 
-def test_a_table_that_loses_its_oldest_is_not_encoded_again(sums):
+def test_removing_a_tables_oldest_records_does_not_rehash_the_rest(sums):
     state = full_state()
     kept = next(iter(state.idempotency_keys.values()))
     for number in range(4 * RECORDS_PER_STEP):
@@ -171,7 +171,7 @@ def test_a_table_that_loses_its_oldest_is_not_encoded_again(sums):
     assert digests == table_digests(state)
 
 
-def test_what_is_remembered_is_one_generation(monkeypatch):
+def test_the_digest_cache_holds_only_current_records(monkeypatch):
     state = full_state()
     digester = Digester()
     for _ in range(3):
@@ -184,7 +184,7 @@ def test_what_is_remembered_is_one_generation(monkeypatch):
     assert len(remembered.digests) == 32 * len(state.nodes)
 
 
-def test_others_have_their_turn():
+def test_digesting_a_large_state_yields_between_steps():
     state = new_state(version=0)
     for number in range(10 * RECORDS_PER_STEP):
         state.put_at(State.nodes, key(number), node(key(number)))

@@ -320,7 +320,7 @@ TICKET = {"ticket": "7"}
         ([purge(), register(registration(drain=True))], drain(), {"message": "disk"}),
     ],
 )
-def test_a_reason_joins_the_meta_of_its_own_drain(earlier, command, meta):
+def test_a_drain_reason_is_added_to_the_meta_of_last_drain(earlier, command, meta):
     log = Log(register(), *earlier)
 
     log.accept(replace(command, reason="disk"))
@@ -400,7 +400,7 @@ def test_a_node_that_registered_draining_can_complete_its_drain():
     [drain(), stop_drain(), emit("x"), register()],
     ids=["changed", "stopped", "lines", "registered"],
 )
-def test_older_servers_skip_the_completion_of_a_node_that_was_written(change):
+def test_an_older_state_skips_a_drain_completion_if_the_node_changed_meanwhile(change):
     log = Log(register(), drain(), version=LATE_DECISIONS_VERSION - 1)
     seen = ended(log)
     log.accept(change)
@@ -475,7 +475,7 @@ def test_c06_an_agent_restart_keeps_drain_and_eligibility():
     assert log.node(N2).scheduling_eligibility == "ineligible"
 
 
-def test_c23_d_opening_without_a_drain_leaves_the_last_drain_alone():
+def test_c23_d_marking_eligible_without_a_drain_keeps_last_drain():
     log = Log(register(), drain(meta=WHY), stop_drain())
     log.put_system_job()
     last, lines = log.node().last_drain, log.messages()

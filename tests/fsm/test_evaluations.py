@@ -74,7 +74,7 @@ def with_allocation(**fields):
     return state
 
 
-def test_an_evaluation_says_what_is_asked_and_why():
+def test_a_node_evaluation_records_its_job_node_and_trigger():
     state = with_allocation(namespace="apps", job_type=JobType.BATCH, job_priority=33)
 
     assert decide(state) == [
@@ -110,7 +110,9 @@ def test_an_evaluation_says_what_is_asked_and_why():
         ("batch", "stop", "running", True),
     ],
 )
-def test_a_finished_allocation_concerns_nobody(kind, desired, client, is_made):
+def test_a_node_update_makes_no_evaluation_for_a_finished_allocation(
+    kind, desired, client, is_made
+):
     state = with_allocation(
         job_type=JobType(kind), desired_status=desired, client_status=client
     )
@@ -130,7 +132,9 @@ def test_a_finished_allocation_concerns_nobody(kind, desired, client, is_made):
         ({"type": JobType.BATCH}, False),
     ],
 )
-def test_a_system_job_is_concerned_where_it_wants_to_run(fields, is_made):
+def test_a_node_update_evaluates_the_unstopped_system_jobs_of_its_datacenter(
+    fields, is_made
+):
     state = new_state()
     state.put(
         State.jobs,
@@ -142,7 +146,7 @@ def test_a_system_job_is_concerned_where_it_wants_to_run(fields, is_made):
     assert bool(decide(state)) is is_made
 
 
-def test_each_job_is_asked_for_once_and_in_order():
+def test_a_node_update_makes_one_evaluation_per_job_in_key_order():
     state = new_state()
     for job_id in ("z", "a"):
         state.put(State.jobs, Job(id=job_id, type=JobType.SYSTEM, datacenters=("dc1",)))
@@ -171,7 +175,7 @@ def test_each_job_is_asked_for_once_and_in_order():
     assert [each.priority for each in made] == [50, 50, 2, 0]
 
 
-def test_an_id_is_a_uuid_that_the_seed_alone_gives():
+def test_a_derived_evaluation_id_is_a_deterministic_uuid4():
     made = derived_id(SEED, N1, WEB)
 
     assert made == "e2100d9c-b3ee-4cc8-b218-c16982f78a2b"
@@ -192,7 +196,7 @@ def test_another_seed_node_or_job_gives_another_id():
     assert len(made) == 5
 
 
-def test_a_node_twice_in_a_batch_has_its_jobs_looked_at_once():
+def test_a_node_registered_twice_in_a_batch_has_its_jobs_evaluated_once():
     log = Log()
     log.put_system_job()
 
@@ -203,7 +207,7 @@ def test_a_node_twice_in_a_batch_has_its_jobs_looked_at_once():
 
 
 @pytest.mark.parametrize(("asked", "priority"), [(0, 33), (90, 90)])
-def test_the_evaluation_of_a_job_says_which_job_and_why(asked, priority):
+def test_a_job_evaluation_records_its_job_priority_and_trigger(asked, priority):
     sent = job(namespace="apps", type=JobType.BATCH, priority=33)
 
     log = Log(register_job(sent, eval_priority=asked))
@@ -228,7 +232,7 @@ def test_the_evaluation_of_a_job_says_which_job_and_why(asked, priority):
 # What becomes of evaluations
 
 
-def test_an_evaluation_ends_with_what_its_scheduler_says():
+def test_an_ended_evaluation_takes_the_schedulers_status_and_keeps_its_create_index():
     log = WorkLog(register_job())
     before = log.evaluation()
 
@@ -244,7 +248,7 @@ def test_an_evaluation_ends_with_what_its_scheduler_says():
     assert (after.modify_index, after.modify_time) == (log.index, START_NS + 1)
 
 
-def test_a_new_evaluation_is_stored_as_of_this_entry():
+def test_a_new_evaluation_gets_the_index_and_time_of_its_entry():
     log = WorkLog(register_job())
     blocked = Evaluation(id="b", job_id="web", status="blocked", create_index=5)
     command = UpdateEvaluations(at_ns=7, changes=(EvaluationChange(blocked),))
@@ -259,7 +263,7 @@ def test_a_new_evaluation_is_stored_as_of_this_entry():
 
 
 @pytest.mark.parametrize("case", ["moved", "over", "there", "gone"])
-def test_a_change_of_what_has_changed_is_passed_over(case):
+def test_a_stale_evaluation_change_is_skipped_or_if_atomic_refused(case):
     log = WorkLog(register_job())
     command = log.ending(status_description="late")
     if case == "moved":
@@ -291,7 +295,7 @@ def test_a_change_sees_the_earlier_changes_of_its_entry():
     assert [one.status for one in log.state.evaluations.values()] == ["complete"]
 
 
-def test_success_ends_those_that_wait_for_room():
+def test_a_successful_evaluation_cancels_the_jobs_blocked_evaluation():
     log = WorkLog(register_job())
     log.end(status="blocked")
     blocked = log.state.blocked_evaluations()[0]
@@ -307,7 +311,7 @@ def test_success_ends_those_that_wait_for_room():
     assert log.state.blocked_evaluations() == []
 
 
-def test_an_end_with_failures_leaves_those_that_wait():
+def test_an_evaluation_with_failed_placements_keeps_the_blocked_evaluation():
     log = WorkLog(register_job())
     log.end(status="blocked")
     log.accept(evaluate_job())
@@ -319,7 +323,7 @@ def test_an_end_with_failures_leaves_those_that_wait():
     assert len(log.state.blocked_evaluations()) == 1
 
 
-def test_one_for_its_work_and_one_for_each_system_job():
+def test_a_node_update_evaluates_the_nodes_jobs_and_each_system_job():
     log = Log(register())
     log.put_allocation(job_id="A", job_type=JobType.BATCH, job_priority=33)
     log.put_system_job("S")
@@ -338,7 +342,7 @@ def test_one_for_its_work_and_one_for_each_system_job():
         assert one.create_index == 77
 
 
-def test_a_node_without_work_asks_for_nothing():
+def test_evaluating_a_node_without_work_makes_no_evaluation():
     log = Log(register())
 
     told = log.accept(evaluate())
@@ -347,7 +351,7 @@ def test_a_node_without_work_asks_for_nothing():
     assert (told.eval_ids, told.eval_create_index, told.index) == ((), 0, 0)
 
 
-def test_jobs_of_one_name_in_two_namespaces_are_two():
+def test_jobs_of_one_name_in_two_namespaces_get_separate_evaluations():
     log = Log(register())
     for namespace in ("x", "y"):
         log.put_allocation(namespace, job_id="a", namespace=namespace)
@@ -358,7 +362,7 @@ def test_jobs_of_one_name_in_two_namespaces_are_two():
     assert [(one.namespace, one.job_id) for one in made] == [("x", "a"), ("y", "a")]
 
 
-def test_a_node_that_registers_as_down_asks_for_its_work():
+def test_a_node_that_registers_as_down_has_its_jobs_evaluated():
     log = Log(register())
     log.put_allocation()
 
@@ -369,7 +373,7 @@ def test_a_node_that_registers_as_down_asks_for_its_work():
     assert evaluation.create_index == evaluation.node_modify_index == log.index
 
 
-def test_a_purged_node_asks_for_its_own_work_alone():
+def test_a_purge_evaluates_only_the_jobs_on_the_purged_node():
     log = Log(register(registration(N1), registration(N2)))
     log.put_allocation("a1", job_id="one")
     log.put_allocation("a2", job_id="two", node_key=N2)
@@ -382,7 +386,7 @@ def test_a_purged_node_asks_for_its_own_work_alone():
     assert [one.id for one in log.state.allocations_on(N1)] == ["a1"]
 
 
-def test_success_ends_all_of_the_job_that_wait_and_no_others():
+def test_a_successful_evaluation_cancels_all_blocked_evaluations_of_its_job_only():
     log = WorkLog(register_job(), register_job(job("other")))
     waiting = [
         Evaluation(id=id_, job_id=job_id, status="blocked")
@@ -403,7 +407,7 @@ def test_success_ends_all_of_the_job_that_wait_and_no_others():
     assert statuses == {"b1": "canceled", "b2": "canceled", "b3": "blocked"}
 
 
-def test_success_ends_what_the_same_entry_has_made():
+def test_a_successful_evaluation_cancels_a_blocked_evaluation_from_the_same_entry():
     log = WorkLog(register_job())
     made = tuple(
         EvaluationChange(Evaluation(id=id_, job_id=job_id, status=word))
@@ -482,7 +486,7 @@ def test_evaluations_are_deleted_all_or_none_while_the_broker_is_paused():
         (job("other"), {"client_status": "running"}, True),
     ],
 )
-def test_an_evaluation_is_not_deleted_while_its_job_needs_what_it_placed(
+def test_an_evaluation_is_not_deleted_while_its_job_needs_its_allocations(
     stored, placed, is_safe
 ):
     log = Log(PAUSE)

@@ -403,7 +403,7 @@ def test_a_report_changes_only_the_agents_fields_of_an_allocation():
     )
 
 
-def test_an_in_place_update_renews_what_an_allocation_has_from_its_job():
+def test_an_in_place_update_replaces_an_allocations_job_fields():
     update = InPlaceUpdate(id="a-1", node_key=N1, resources=work.resources())
     of_job = {name for name in names_in(Allocation) if name.startswith("job_")}
     assert_owners(

@@ -147,7 +147,7 @@ def test_old_entries_have_their_old_effects(path):
 
 
 @pytest.mark.parametrize("path", RELEASES, ids=lambda path: path.stem)
-def test_an_old_state_is_written_as_it_was(path):
+def test_an_old_releases_state_encodes_to_the_same_bytes(path):
     content = bytes.fromhex(json.loads(path.read_text())["state"])
 
     assert as_written_by(path.stem, encode_state(decode_state(content))) == content

@@ -88,7 +88,7 @@ def finish_drain(log):
     log.accept(complete(CompletedDrain(N1, log.node().modify_index)))
 
 
-def test_a_hold_closes_the_node_and_says_who_why_and_until_when():
+def test_a_hold_closes_the_node_and_records_its_owner_reason_and_end():
     log = log_of(ADA)
     before = log.node()
 
@@ -269,7 +269,7 @@ def test_eligibility_keeps_its_reason_and_can_be_released_under_a_hold():
     assert is_open(log)
 
 
-def test_eligibility_keeps_its_reason_past_the_drain_of_an_earlier_hold():
+def test_the_eligibility_hold_keeps_its_reason_after_another_holds_drain():
     closing = replace(eligibility("ineligible"), reason="scale in")
 
     log = log_of(closing, hold(deadline=0), release(), hold())
@@ -447,7 +447,7 @@ def test_bad_holds_are_refused():
 @pytest.mark.parametrize(
     "write", [eligibility("ineligible"), drain(), purge(), hold(), release()]
 )
-def test_cas_takes_only_the_index_that_the_node_has(write):
+def test_a_cas_write_needs_the_nodes_current_modify_index(write):
     log = log_of()
     index = log.node().modify_index
 
@@ -468,7 +468,7 @@ def test_no_hold_and_no_cas_enters_the_log_while_an_old_server_is_left(write):
     assert (check(log.state, write) is None) == (write.since < 5)
 
 
-def test_a_node_that_is_purged_meanwhile_has_no_holds():
+def test_setting_or_releasing_a_hold_on_a_purged_node_is_not_found():
     log = log_of(purge(N1))
 
     for command in hold(), release():

@@ -62,7 +62,7 @@ def test_a_new_job_has_the_entrys_index_and_an_evaluation():
     assert (evaluation.node_id, evaluation.node_modify_index) == ("", 0)
 
 
-def test_the_servers_fields_of_a_job_are_not_the_senders(log):
+def test_a_registration_ignores_sent_status_version_and_indexes(log):
     log.place(placement("a-1"))
     claimed = {"status": JobStatus.DEAD, "status_description": "x", "stable": True}
     sent = job(priority=60, version=9, create_index=9, **claimed)
@@ -81,7 +81,7 @@ def test_the_servers_fields_of_a_job_are_not_the_senders(log):
     assert log.job() == log.state.versions_of(WEB)[0] == expected
 
 
-def test_a_registration_can_keep_counts_and_resources_but_for_networks():
+def test_a_registration_can_keep_counts_and_resources_except_networks():
     log = WorkLog(register_job(job("web", group(count=5, ask=(500, 512, 10)))))
     network = NetworkResource(mbits=1)
     sent = group(network=network)
@@ -116,7 +116,7 @@ def test_a_change_is_a_new_version_of_the_same_job(log):
     assert [each.version for each in log.state.versions_of(WEB)] == [1, 0]
 
 
-def test_the_same_again_only_makes_an_evaluation(log):
+def test_registering_an_unchanged_job_only_makes_an_evaluation(log):
     created = log.job()
 
     told = log.accept(register_job(job(status=JobStatus.DEAD, version=9)))
@@ -136,7 +136,7 @@ def test_the_answer_has_the_index_of_the_jobs_newest_version(log):
     assert log.accept(replace(scaling, count=7)).job_modify_index == log.index
 
 
-def test_one_and_true_are_not_the_same():
+def test_config_values_1_and_true_make_different_job_specs():
     one, true = (
         job("web", group(tasks=(Task(name="t", config={"x": value}),)))
         for value in (1, True)
@@ -154,7 +154,7 @@ def test_one_and_true_are_not_the_same():
         (7, "Enforcing job modify index 7: job exists with conflicting job modify index: 1001"),
     ],
 )  # fmt: skip
-def test_an_enforced_index_must_be_the_jobs(enforced, reason, log):
+def test_a_registration_with_a_wrong_enforced_index_is_refused(enforced, reason, log):
 
     refused = log.refuse(
         register_job(job(priority=1), is_index_enforced=True, enforced_index=enforced)
@@ -163,7 +163,7 @@ def test_an_enforced_index_must_be_the_jobs(enforced, reason, log):
     assert (refused.code, refused.reason) == (RefusalCode.CONFLICT, reason)
 
 
-def test_an_enforced_index_of_no_job():
+def test_a_new_job_needs_an_enforced_index_of_0():
     log = WorkLog()
 
     refused = log.refuse(register_job(is_index_enforced=True, enforced_index=7))
@@ -172,7 +172,7 @@ def test_an_enforced_index_of_no_job():
     log.accept(register_job(is_index_enforced=True))
 
 
-def test_the_right_index_is_taken(log):
+def test_a_registration_with_the_current_enforced_index_is_accepted(log):
     index = log.job().job_modify_index
 
     log.accept(
@@ -190,7 +190,7 @@ def test_a_job_keeps_its_type(log):
     assert refused.code is RefusalCode.INVALID
 
 
-def test_stopping_is_a_version_and_an_evaluation():
+def test_stopping_a_job_makes_a_new_version_and_an_evaluation():
     log = WorkLog(register_job(job(priority=70)))
 
     told = log.accept(stop_job())
@@ -214,7 +214,7 @@ def test_stopping_twice_writes_no_version():
     assert len(told.eval_ids) == 1
 
 
-def test_a_stopped_job_starts_again_as_the_same():
+def test_registering_a_stopped_job_restarts_it_with_the_next_version():
     log = WorkLog(register_job(), stop_job())
 
     log.accept(register_job())
@@ -222,7 +222,7 @@ def test_a_stopped_job_starts_again_as_the_same():
     assert (log.job().stop, log.job().version) == (False, 2)
 
 
-def test_a_purged_job_is_gone_with_its_numbers(log):
+def test_a_purge_removes_the_job_its_summary_and_its_versions(log):
 
     told = log.accept(stop_job(is_purge=True))
 
@@ -233,7 +233,7 @@ def test_a_purged_job_is_gone_with_its_numbers(log):
     assert log.evaluation().triggered_by == "job-deregister"
 
 
-def test_a_purged_job_comes_back_as_another(log):
+def test_a_job_registered_after_a_purge_starts_at_version_0(log):
     log.place(placement("a-1"))
     log.accept(stop_job(is_purge=True))
 
@@ -245,7 +245,7 @@ def test_a_purged_job_comes_back_as_another(log):
     assert log.summary().summary["g"].starting == 0
 
 
-def test_versions_of_a_former_job_go_with_its_last_allocation(log):
+def test_versions_of_a_purged_job_are_removed_with_its_last_allocation(log):
     log.place(placement("a-1"))
     log.accept(stop_job(is_purge=True))
     log.accept(register_job())
@@ -258,7 +258,7 @@ def test_versions_of_a_former_job_go_with_its_last_allocation(log):
     assert kept.create_index == log.job().create_index
 
 
-def test_an_unknown_job_is_stopped_by_nothing():
+def test_stopping_an_unknown_job_writes_nothing():
     log = WorkLog()
 
     told = log.accept(stop_job())
@@ -278,7 +278,7 @@ def test_versions_are_kept_while_they_are_recent_or_run(log):
     assert ran.version == 0
 
 
-def test_a_forced_evaluation_marks_what_failed_and_was_not_replaced():
+def test_a_forced_evaluation_marks_failed_unstopped_allocations_for_rescheduling():
     log = WorkLog(register_job(job("web", group(count=3))))
     log.place(placement("a-1"), placement("a-2"), placement("a-3"))
     log.accept(report(reported("a-1", "failed"), reported("a-2", "failed")))
@@ -374,7 +374,7 @@ def test_a_stopped_job_runs_until_its_allocations_stop():
     assert log.job().status is JobStatus.DEAD
 
 
-def test_a_mark_changes_no_status():
+def test_marking_an_allocation_does_not_change_the_job_status():
     log = placed()
 
     assert log.followed(mark("a-1")) == ["allocation.marked", "evaluation.created"]
@@ -383,21 +383,21 @@ def test_a_mark_changes_no_status():
 # Numbers
 
 
-def test_a_new_job_has_a_line_for_each_group():
+def test_a_new_jobs_summary_has_a_row_for_each_group():
     log = WorkLog(register_job(job("web", group("a"), group("b"))))
 
     assert log.summary().summary == {"a": GroupSummary(), "b": GroupSummary()}
     assert log.summary().create_index == log.summary().modify_index == log.index
 
 
-def test_what_could_not_be_placed_is_queued(log):
+def test_the_summary_counts_unplaced_allocations_as_queued(log):
 
     log.end(queued_allocations={"g": 2, "gone": 5}, failed_tg_allocs=FAILED)
 
     assert log.summary().summary == {"g": GroupSummary(queued=2)}
 
 
-def test_a_placed_one_starts_and_is_not_queued_any_more(log):
+def test_a_placement_moves_the_summary_count_from_queued_to_starting(log):
     log.end(status="blocked", queued_allocations={"g": 2})
 
     log.carry_out(placement("a-1"))
@@ -407,7 +407,7 @@ def test_a_placed_one_starts_and_is_not_queued_any_more(log):
     assert numbers(log) == GroupSummary(queued=0, starting=3)
 
 
-def test_reports_move_it_on():
+def test_agent_reports_update_the_summary_counts():
     log = placed()
 
     log.accept(report(reported("a-1", "running")))
@@ -417,7 +417,7 @@ def test_reports_move_it_on():
     assert numbers(log) == GroupSummary(starting=1, failed=1)
 
 
-def test_a_lost_one_that_comes_back_is_complete():
+def test_the_summary_counts_a_lost_allocation_as_complete_once_so_reported():
     log = placed()
     log.accept(report(reported("a-1")))
     log.accept(mark("a-1"))
@@ -429,7 +429,7 @@ def test_a_lost_one_that_comes_back_is_complete():
     assert numbers(log) == GroupSummary(starting=1, complete=1)
 
 
-def test_a_removed_groups_numbers_stay():
+def test_the_summary_keeps_the_counts_of_a_removed_group():
     log = placed()
 
     log.accept(register_job(job("web", group("other"))))
@@ -440,7 +440,7 @@ def test_a_removed_groups_numbers_stay():
     }
 
 
-def test_allocations_of_a_former_job_do_not_count():
+def test_the_summary_ignores_allocations_of_a_purged_job_with_the_same_id():
     log = placed()
     log.accept(stop_job(is_purge=True))
     log.accept(register_job())
@@ -451,7 +451,7 @@ def test_allocations_of_a_former_job_do_not_count():
     assert log.state.work_of(WEB).live_allocations == 1
 
 
-def test_numbers_that_stay_are_not_written():
+def test_an_unchanged_summary_is_not_written():
     log = placed()
     before = log.summary()
 
@@ -471,7 +471,7 @@ def test_a_job_that_no_entry_registered_is_left_alone():
     assert log.state.job(JobKey(("default", "web"))) == job()
 
 
-def test_who_was_lost_stays_lost_in_the_numbers_when_forgotten(log):
+def test_the_summary_keeps_its_lost_count_after_gc(log):
     log.place(placement("a-1"))
     log.accept(evaluate_job())
     log.carry_out(stop("a-1", is_lost=True))

@@ -51,7 +51,7 @@ ALLOCATION = Allocation(
 
 
 @pytest.mark.parametrize("kind", [AllocationReported, AllocationRemoved])
-def test_an_allocation_belongs_to_a_node_a_job_and_an_evaluation(kind):
+def test_an_allocation_event_has_the_keys_of_its_node_job_and_evaluation(kind):
     assert list(keys_of(kind(ALLOCATION))) == [
         ("allocations",),
         ("allocations", "a"),
@@ -61,7 +61,7 @@ def test_an_allocation_belongs_to_a_node_a_job_and_an_evaluation(kind):
     ]
 
 
-def test_an_evaluation_belongs_to_a_job():
+def test_an_evaluation_event_has_the_key_of_its_job():
     event = EvaluationUpdated(Evaluation(id="e", namespace="prod", job_id="web"))
 
     assert list(keys_of(event)) == [
@@ -78,11 +78,11 @@ def test_an_evaluation_belongs_to_a_job():
         JobSummaryUpdated(JobSummary(job_id="web", namespace="prod")),
     ],
 )
-def test_a_job_and_its_numbers_are_read_together(event):
+def test_job_and_job_summary_events_have_the_same_keys(event):
     assert list(keys_of(event)) == [("jobs",), job_key(WEB)]
 
 
-def test_a_deployment_and_a_scaling_event_belong_to_a_job():
+def test_deployment_and_scaling_events_have_a_key_of_their_job():
     deployment = Deployment(id="d", namespace="prod", job_id="web")
 
     assert keys_of(DeploymentRemoved(deployment)) == (
@@ -93,7 +93,7 @@ def test_a_deployment_and_a_scaling_event_belong_to_a_job():
     assert job_key(WEB) in keys_of(ScalingEventAdded(WEB, "g", ScalingEvent()))
 
 
-def test_an_instance_belongs_to_a_service_a_namespace_a_job_and_an_allocation():
+def test_a_service_event_has_the_keys_of_its_service_namespace_job_and_allocation():
     one = instance("a", "HTTP", namespace="prod", job_id="web")
 
     assert set(keys_of(ServiceRegistered(one))) - {("services", one.id)} == {
@@ -129,15 +129,15 @@ def test_no_two_reads_share_a_key():
     assert len(set(keys)) == len(keys)
 
 
-def test_a_job_is_one_of_its_namespace():
+def test_a_jobs_key_includes_its_namespace():
     assert job_key(WEB) == ("jobs", "prod\0web")
 
 
-def test_a_node_is_only_itself():
+def test_a_node_event_has_only_the_keys_of_the_node_and_its_table():
     assert list(keys_of(NodePurged(N1, Node()))) == [("nodes",), ("nodes", N1)]
 
 
-def test_a_restore_is_everybodys():
+def test_a_restore_event_has_no_keys_of_its_own():
     assert list(keys_of(StateRestored("r"))) == []
 
 
@@ -155,11 +155,11 @@ POLICY, TOKEN, ROLE = ACLPolicy(name="p"), ACLToken(accessor_id="a"), ACLRole(id
         (ACLRoleDeleted(ROLE), ("acl_roles", "r")),
     ],
 )
-def test_a_record_of_acls_is_waited_for_alone_or_with_its_table(event, key):
+def test_an_acl_event_has_the_keys_of_its_record_and_its_table(event, key):
     assert list(keys_of(event)) == [key[:1], key]
 
 
-def test_there_is_one_bootstrap():
+def test_a_bootstrap_event_has_only_the_key_of_its_table():
     event = ACLBootstrapped(ACLBootstrap(accessor_id="a"))
 
     assert list(keys_of(event)) == [("acl_bootstrap",)]

@@ -88,7 +88,7 @@ def test_a_forced_drain_ends_and_says_that_it_was_forced(is_busy, has_work_ended
     assert node_of(cluster).events[-1].details == {"deadline_reached": "true"}
 
 
-def test_a_drain_that_was_forced_behind_its_completion_says_so():
+def test_a_drain_forced_after_its_completion_was_decided_records_deadline_reached():
     cluster = Racing().add(roomy(1)).drain(1)
     completion = decide_end(cluster)
     gets_work_and_drains_again(cluster)
@@ -160,7 +160,7 @@ def test_a_late_completion_does_not_end_a_drain_that_now_moves_system_jobs(is_bu
 
 
 @pytest.mark.parametrize("version", [LATEST_VERSION, OLDER])
-def test_a_drain_that_is_not_over_holds_up_no_other_of_its_entry(version):
+def test_an_unfinished_drain_does_not_block_other_completions_in_its_entry(version):
     cluster = working(version=version).add(roomy(2)).drain(1, -1).drain(2)
     completion = decide_end(cluster)
     drains = tuple(sorted(completion.drains, key=lambda one: one.key))
@@ -190,7 +190,7 @@ def judge(cluster):
 @pytest.mark.parametrize(
     ("version", "is_doubted"), [(LATEST_VERSION, False), (OLDER, True)]
 )
-def test_a_closed_node_that_has_become_empty_is_not_waited_for(
+def test_a_silent_closed_node_that_has_become_empty_is_not_doubted(
     close, version, is_doubted, is_busy
 ):
     cluster = close(working(version=version, is_busy=is_busy))
@@ -203,13 +203,13 @@ def test_a_closed_node_that_has_become_empty_is_not_waited_for(
     assert bool(node.events[-1].details) is is_doubted
 
 
-def test_a_closed_node_with_work_is_waited_for_beside_a_retired_one():
+def test_of_two_silent_draining_nodes_only_the_node_with_work_is_doubted():
     cluster = working().add(roomy(2)).drain(1).drain(2).cut(2, 1)
 
     assert list(cluster.state.doubted_keys) == [cluster.key(1)]
 
 
-def test_an_empty_node_that_is_open_is_waited_for():
+def test_a_silent_empty_node_that_is_eligible_is_doubted():
     assert judge(Racing().add(roomy(1))).doubted_until
 
 
@@ -224,7 +224,7 @@ def test_an_empty_node_that_is_open_is_waited_for():
         (OLDER, "", False),
     ],
 )
-def test_only_a_rule_with_a_filter_minds_a_change_of_metadata(
+def test_a_metadata_change_outdates_a_rules_step_only_if_the_rule_has_a_filter(
     version, filter_, is_taken
 ):
     log = Ruled(1, version)

@@ -171,7 +171,7 @@ def test_a_nodes_own_report_is_not_refused_after_a_verdict(version, is_new):
     assert log.node().is_unreachable
 
 
-def test_a_node_that_is_heard_again_takes_another_sources_report():
+def test_another_source_can_report_unreachable_once_the_suspicion_has_ended():
     log = two_nodes()
     log.accept(suspect(N1))
     log.accept(suspect(heard=(N1,)))
@@ -221,7 +221,7 @@ def test_a_node_that_returns_from_down_is_no_longer_unreachable(back, version, i
 
 @around(LIVENESS_VERSION)
 @pytest.mark.parametrize("source", [SERVERS_SOURCE, "ping"])
-def test_the_servers_verdict_takes_no_room_from_other_conditions(
+def test_the_servers_unreachable_condition_does_not_count_toward_the_limit(
     source, version, is_new
 ):
     log = two_nodes(version)

@@ -105,7 +105,9 @@ def test_a_lock_is_written_on_its_variable_and_in_its_lease(
         (RevokeLock(at_ns=1, key=KEY), False),
     ],
 )
-def test_a_lock_that_is_revoked_without_force_runs_out_first(cluster, ending, is_free):
+def test_release_expiry_and_forced_revocation_free_a_lock_but_plain_revocation_does_not(
+    cluster, ending, is_free
+):
     cluster.takes(acquire())
     held, lease = cluster.state.variables[KEY], cluster.state.leases[KEY]
 
@@ -131,7 +133,7 @@ def test_only_the_lock_that_is_held_can_be_revoked(cluster):
     assert cluster.apply(revoke).outcome == Refused("conflict", text)
 
 
-def test_a_renewal_moves_no_index_and_tells_nobody(cluster):
+def test_a_lock_renewal_moves_no_index_and_emits_no_event(cluster):
     cluster.takes(register(), acquire())
     before = cluster.state.indexes.copy(), cluster.state.variables.copy()
 
@@ -181,7 +183,7 @@ def test_a_held_lock_outlasts_a_restore(cluster, earlier):
         RevokeLock(at_ns=1, key=KEY, is_forced=True),
     ],
 )
-def test_a_lock_whose_variable_a_restore_has_taken_can_be_ended(cluster, ending):
+def test_a_lock_can_be_ended_after_a_restore_removed_its_variable(cluster, ending):
     saved = cluster.saved()
     cluster.takes(acquire())
     cluster.restore(saved)
@@ -190,7 +192,7 @@ def test_a_lock_whose_variable_a_restore_has_taken_can_be_ended(cluster, ending)
     assert (cluster.state.leases, cluster.state.variables) == ({}, {})
 
 
-def test_a_restored_lock_runs_out_and_the_next_has_a_higher_number(cluster):
+def test_a_restored_lock_must_expire_and_the_next_lock_gets_a_higher_index(cluster):
     longer = Cluster(index=1_000_000)
     longer.takes(acquire())
 

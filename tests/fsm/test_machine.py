@@ -109,7 +109,7 @@ def draining_log():
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_every_command_is_decided_and_written(name):
+def test_each_node_command_yields_its_expected_events(name):
     log = draining_log()
 
     applied = log.apply(COMMANDS[name])
@@ -118,7 +118,7 @@ def test_every_command_is_decided_and_written(name):
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_the_outcome_tells_indexes_evaluations_and_count(name):
+def test_the_outcome_has_the_indexes_evaluation_ids_and_node_count(name):
     log = draining_log()
 
     applied = log.apply(COMMANDS[name])
@@ -141,7 +141,7 @@ def test_the_outcome_tells_indexes_evaluations_and_count(name):
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_the_keys_are_those_of_tables_and_records_written(name):
+def test_an_entrys_keys_name_the_tables_and_records_it_wrote(name):
     log = draining_log()
 
     applied = log.apply(COMMANDS[name])
@@ -158,7 +158,7 @@ def test_the_keys_are_those_of_tables_and_records_written(name):
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_only_tables_that_were_written_move(name):
+def test_only_written_tables_get_a_new_index(name):
     log = draining_log()
     before = dict(log.state.indexes)
 
@@ -170,7 +170,7 @@ def test_only_tables_that_were_written_move(name):
     }
 
 
-def test_an_entry_that_changes_one_node_tells_all_that_others_do():
+def test_an_entry_that_changes_one_node_returns_its_outcome_event_and_keys():
     log = Log(register(registration(N1), registration(N2)))
 
     applied = log.apply(emit("line"))
@@ -183,7 +183,7 @@ def test_an_entry_that_changes_one_node_tells_all_that_others_do():
     )
 
 
-def test_an_entry_that_changes_no_node_tells_no_index_of_a_node():
+def test_an_entry_that_changes_no_node_returns_no_node_modify_index():
     log = WorkLog()
 
     outcome = log.accept(register_job())
@@ -218,7 +218,7 @@ def test_checking_a_command_writes_nothing(name):
     assert encode_state(log.state) == before
 
 
-def test_checking_finds_what_would_stop_every_server():
+def test_checking_a_command_raises_on_a_broken_state():
     """A proposer checks for this alone: better one answer of 500 than no cluster."""
     broken = new_state()
     broken.nodes = None
@@ -235,7 +235,7 @@ def test_checking_finds_what_would_stop_every_server():
     ("owner", "name"),
     [(machine, "decide_job_summaries"), (services, "decide_followed_services")],
 )
-def test_checking_decides_what_follows_from_a_rule_too(
+def test_checking_a_command_also_decides_job_summaries_and_services(
     command, owner, name, monkeypatch
 ):
     log = Log(register())
@@ -295,7 +295,7 @@ def test_a_node_twice_in_a_batch_is_registered_and_registered_again():
     assert outcome.node_count == 1
 
 
-def test_the_first_secret_of_a_batch_counts():
+def test_a_second_secret_for_one_node_in_a_batch_is_refused():
     log = Log()
 
     outcome = log.accept(register(registration(), registration(secret=OTHER_SECRET)))

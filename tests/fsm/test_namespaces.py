@@ -56,7 +56,7 @@ def test_an_older_snapshot_gets_its_namespaces_when_the_version_is_raised_again(
 
 
 @pytest.mark.parametrize("command", [put_namespace("ops"), delete_namespace("ops")])
-def test_a_write_waits_until_all_servers_are_upgraded(command):
+def test_a_namespace_write_is_refused_until_all_servers_are_upgraded(command):
     assert machine.check(Cluster(version=4).state, command).reason == NOT_YET
 
 
@@ -93,7 +93,7 @@ def test_a_dead_job_does_not_come_to_life_in_a_deleted_namespace():
     assert "nonexistent namespace" in scaled.reason
 
 
-def test_a_revert_is_held_to_the_drivers_that_are_allowed_now():
+def test_a_revert_is_refused_if_the_namespace_now_forbids_its_driver():
     cluster, web = Cluster(), job("web", namespace="ops")
     cluster.apply(register_job(web), register_job(replace(web, priority=60)))
     limits = NamespaceCapabilities(enabled_task_drivers=("java",))

@@ -231,7 +231,7 @@ def test_only_a_suspended_rule_is_resumed_and_a_change_makes_it_active():
     assert after(put_rule(for_=1)) == (True, "active", "")
 
 
-def test_a_rule_is_written_only_under_its_index_and_within_the_limit(monkeypatch):
+def test_rule_writes_check_the_cas_index_and_the_rule_limit(monkeypatch):
     monkeypatch.setattr(node_rules, "NODE_RULES_MAX", 1)
     log = Ruled(1)
     index = log.accept(put_rule()).index

@@ -520,7 +520,9 @@ def test_a_batch_of_missed_heartbeats_skips_unknown_and_down_nodes():
 @pytest.mark.parametrize(
     ("desired", "after"), [("run", "disconnected"), ("stop", "down")]
 )
-def test_only_work_that_is_to_run_keeps_a_silent_node_disconnected(log, desired, after):
+def test_only_allocations_desired_to_run_keep_a_silent_node_disconnected(
+    log, desired, after
+):
     log.put_allocation(client_status="unknown", desired_status=desired)
 
     log.accept(miss())

@@ -24,20 +24,20 @@ def through(*batches):
     return [unpacker.decode(Raw(packer.encode(batch))) for batch in batches]
 
 
-def test_every_field_of_a_node_survives():
+def test_every_field_of_a_node_survives_packing():
     whole = canonical(node(**WHOLE))
 
     assert through([(key(1), whole)]) == [[(key(1), whole)]]
 
 
-def test_a_node_without_anything_survives():
+def test_an_empty_node_survives_packing():
     assert through([(key(1), Node())]) == [[(key(1), Node())]]
 
 
 @pytest.mark.slow
 @pytest.mark.sweep
 @given(st.lists(st.lists(strategies.nodes().map(canonical), max_size=3), max_size=3))
-def test_any_nodes_survive(batches):
+def test_generated_nodes_survive_packing(batches):
     keyed = [[(key(1), each) for each in batch] for batch in batches]
 
     assert through(*keyed) == keyed
@@ -104,7 +104,7 @@ def test_external_nodes_with_different_addresses_share_a_frame():
     assert through(items) == [items]
 
 
-def test_what_nodes_have_in_common_is_written_once_and_shared():
+def test_common_parts_of_nodes_are_packed_once_and_shared_after_unpacking():
     packer = NodePacker()
     first = packer.encode([(key(1), alike(1))])
     second = packer.encode([(key(2), alike(2))])
@@ -122,7 +122,7 @@ def test_what_nodes_have_in_common_is_written_once_and_shared():
     assert one.node_class is other.node_class
 
 
-def test_the_order_of_a_map_does_not_show():
+def test_packed_bytes_do_not_depend_on_the_order_of_a_map():
     forward = node(
         attributes={"a": "1", "unique.x": "2", "z": "3"}, meta={"a": "", "b": ""}
     )
@@ -146,7 +146,7 @@ def test_the_order_of_a_map_does_not_show():
     assert read.drivers == drivers  # fmt: skip
 
 
-def test_parts_are_forgotten_when_there_are_too_many(monkeypatch):
+def test_the_cache_of_shared_parts_is_bounded(monkeypatch):
     monkeypatch.setattr(packing, "PARTS_MAX", 5)
     packer, unpacker = NodePacker(), NodeUnpacker()
 
@@ -158,7 +158,7 @@ def test_parts_are_forgotten_when_there_are_too_many(monkeypatch):
 
 
 @pytest.mark.parametrize("field", range(13, 23))
-def test_a_part_that_is_not_there_is_an_error(field):
+def test_unpacking_refuses_a_reference_to_a_missing_part(field):
     piece = msgpack.decode(NodePacker().encode([(key(1), alike(1))]))
     piece[2][0][field] = 9
 
@@ -167,7 +167,7 @@ def test_a_part_that_is_not_there_is_an_error(field):
 
 
 @pytest.mark.parametrize(("field", "value"), [(10, []), (13, 0)])
-def test_parts_that_do_not_fit_are_an_error(field, value):
+def test_unpacking_refuses_mismatched_parts(field, value):
     piece = msgpack.decode(NodePacker().encode([(key(1), alike(1))]))
     piece[2][0][field] = value
 

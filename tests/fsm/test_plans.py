@@ -80,7 +80,7 @@ def full(log, **fields):
 # Carried out
 
 
-def test_a_placement_is_a_whole_allocation(log):
+def test_a_placement_is_stored_as_a_complete_allocation_record(log):
     tracker = RescheduleTracker(events=(RescheduleEvent(prev_alloc_id="p"),))
     metrics = AllocMetric(nodes_evaluated=2)
 
@@ -113,7 +113,7 @@ def test_a_placement_is_a_whole_allocation(log):
     assert log.evaluation().modify_index == log.index
 
 
-def test_a_stop_leaves_the_version_of_the_job(log):
+def test_a_stopped_allocation_keeps_its_job_version(log):
     log.place(placement("a-1"))
     before = log.alloc("a-1")
     log.accept(register_job(job("web", group(count=9))))
@@ -130,7 +130,7 @@ def test_a_stop_leaves_the_version_of_the_job(log):
     )
 
 
-def test_a_replacement_and_the_replaced_know_each_other(log):
+def test_a_replacement_and_its_predecessor_link_to_each_other(log):
     place_one(log)
 
     log.carry_out(stop("a-1"), placement("a-2", N2, previous_allocation="a-1"))
@@ -140,7 +140,7 @@ def test_a_replacement_and_the_replaced_know_each_other(log):
     assert log.alloc("a-2").previous_allocation == "a-1"
 
 
-def test_a_link_back_is_nothing_that_the_agent_must_know(log):
+def test_setting_next_allocation_does_not_move_alloc_modify_index(log):
     log.place(placement("a-1"))
     before = log.alloc("a-1")
     log.accept(evaluate_job())
@@ -175,7 +175,7 @@ def test_one_plan_does_not_replace_an_allocation_twice(log):
     assert log.alloc("a-1").next_allocation == "a-2"
 
 
-def test_a_placement_that_is_there_twice_is_not_carried_out(log):
+def test_a_plan_that_places_one_id_twice_places_neither(log):
     result = log.carry_out(placement("a-1"), placement("a-1", N2))
 
     assert result.dropped == ("a-1",)
@@ -202,7 +202,7 @@ def test_an_update_in_place_runs_the_new_version(log):
     assert log.state.allocations_from(before.eval_id) == []
 
 
-def test_who_waits_for_an_evaluations_allocations_learns_that_another_has_them(log):
+def test_an_in_place_update_wakes_readers_of_the_old_and_the_new_evaluation(log):
     log.place(placement("a-1"))
     before = log.alloc("a-1")
     log.accept(register_job(job("web", group(count=9))))
@@ -215,7 +215,7 @@ def test_who_waits_for_an_evaluations_allocations_learns_that_another_has_them(l
         assert evaluation_allocations_key(eval_id) in applied.keys
 
 
-def test_an_annotation_keeps_the_version_and_its_evaluation_is_made(log):
+def test_an_annotation_keeps_the_job_version_and_its_followup_evaluation_is_stored(log):
     log.place(placement("a-1"))
     log.accept(report(reported("a-1", "failed")))
     log.accept(register_job(job("web", group(count=9))))
@@ -233,7 +233,7 @@ def test_an_annotation_keeps_the_version_and_its_evaluation_is_made(log):
     assert (stored.create_index, stored.create_time) == (log.index, START_NS)
 
 
-def test_a_plan_of_nothing_writes_nothing(log):
+def test_an_empty_plan_writes_nothing(log):
     told = log.accept(log.plan())
 
     assert told.index == 0
@@ -270,7 +270,7 @@ def test_a_plan_that_completes_its_evaluation_makes_its_follow_ups(log):
     assert log.state.evaluations["later"].status == "pending"
 
 
-def test_a_plan_that_loses_a_part_leaves_its_evaluation_open(log):
+def test_a_partly_dropped_plan_leaves_its_evaluation_pending(log):
     command = completing(log, placement("a-1"), placement("a-2", key(9)))
 
     result = log.accept(command).plan
@@ -298,7 +298,7 @@ def test_a_plan_from_before_a_restore_completes_nothing(log):
 
 
 @pytest.mark.parametrize("moved", ["plan", "update", "end", "gone"])
-def test_a_plan_of_an_evaluation_that_moved_on_is_refused(log, moved):
+def test_a_plan_is_refused_if_its_evaluation_has_changed_or_is_unknown(log, moved):
     command = log.plan(placement("a-1"))
     if moved == "plan":
         log.carry_out(placement("a-2"))
@@ -334,7 +334,7 @@ def test_a_job_that_was_purged_is_not_placed(log):
     assert log.state.allocations == {}
 
 
-def test_a_job_of_the_same_name_is_another(log):
+def test_a_plan_for_a_purged_job_is_dropped_although_its_id_is_registered_again(log):
     version = version_key(log.job())
     log.place(placement("a-1"))
     log.accept(stop_job(is_purge=True))
@@ -355,7 +355,7 @@ def test_an_older_version_may_still_be_placed(log):
     assert log.alloc("a-1").job_version == 0
 
 
-def test_a_stop_of_what_is_over_or_gone_is_passed_over(log):
+def test_a_stop_of_a_stopped_or_unknown_allocation_is_skipped(log):
     place_one(log)
     log.carry_out(stop("a-1"))
 
@@ -364,7 +364,7 @@ def test_a_stop_of_what_is_over_or_gone_is_passed_over(log):
     assert (result.stopped_count, result.dropped) == (0, ())
 
 
-def test_a_stopping_one_on_a_dead_node_is_lost(log):
+def test_a_stopping_allocation_can_still_be_marked_lost(log):
     place_one(log)
     log.carry_out(stop("a-1"))
 
@@ -375,7 +375,7 @@ def test_a_stopping_one_on_a_dead_node_is_lost(log):
     assert lost.desired_description == "down"
 
 
-def test_an_agents_word_is_not_lost(log):
+def test_an_allocation_reported_complete_is_not_marked_lost(log):
     log.place(placement("a-1"))
     log.accept(report(reported("a-1", "complete")))
     log.accept(evaluate_job())
@@ -429,7 +429,7 @@ def test_an_external_node_takes_nothing(log):
 
 
 @pytest.mark.parametrize("command", [purge(N1), status(NodeStatus.DOWN), drain()])
-def test_stops_alone_are_carried_out_anywhere(log, command):
+def test_a_plan_of_only_stops_applies_on_a_purged_down_or_draining_node(log, command):
     log.place(placement("a-1"))
     log.accept(command)
     log.accept(evaluate_job())
@@ -454,7 +454,7 @@ def test_an_update_in_place_must_still_fit(log):
     assert rejected(log, updates=(update,)) == (RejectedNode(N1, "cpu"),)
 
 
-def test_a_node_that_is_just_full_is_not_too_full(log):
+def test_a_placement_that_exactly_fills_a_node_is_accepted(log):
     full(log)
 
     assert rejected(log, placement("a-2", resources=resources(100))) == ()
@@ -466,7 +466,7 @@ def test_a_stop_in_the_same_plan_makes_room(log):
     assert rejected(log, stop("a-1"), placement("a-2", resources=BIG)) == ()
 
 
-def test_a_stop_makes_room_once(log):
+def test_a_stop_listed_twice_frees_its_resources_once(log):
     log.place(placement("a-1", resources=resources(500)))
     log.accept(evaluate_job())
     twice = (stop("a-1"), stop("a-1"), placement("a-2", resources=resources(1001)))
@@ -474,7 +474,7 @@ def test_a_stop_makes_room_once(log):
     assert rejected(log, *twice) == (RejectedNode(N1, "cpu"),)
 
 
-def test_what_is_stopped_is_not_updated_as_well(log):
+def test_an_allocation_stopped_by_a_plan_is_not_also_updated_in_place(log):
     place_one(log)
     update = InPlaceUpdate(id="a-1", node_key=N1, resources=resources(120))
 
@@ -484,7 +484,7 @@ def test_what_is_stopped_is_not_updated_as_well(log):
     assert log.alloc("a-1").allocated_resources == resources()
 
 
-def test_what_is_to_stop_takes_room_until_it_has(log):
+def test_a_stopping_allocation_holds_its_resources_until_it_has_ended(log):
     full(log)
     log.carry_out(stop("a-1"))
 
@@ -494,7 +494,7 @@ def test_what_is_to_stop_takes_room_until_it_has(log):
     assert rejected(log, placement("a-2", resources=BIG)) == ()
 
 
-def test_placements_of_one_plan_take_room_of_each_other(log):
+def test_placements_of_one_plan_must_fit_on_the_node_together(log):
     found = rejected(
         log, placement("a-1", resources=BIG), placement("a-2", resources=BIG)
     )
@@ -503,7 +503,7 @@ def test_placements_of_one_plan_take_room_of_each_other(log):
     assert log.state.allocations == {}
 
 
-def test_a_port_is_taken_once(log):
+def test_a_placement_on_a_used_port_is_rejected(log):
     network = NetworkResource(
         device="eth0", ip="10.0.0.3", dynamic_ports=[Port(label="p", value=20_001)]
     )
@@ -528,7 +528,7 @@ def test_a_port_is_taken_once(log):
     assert found == (RejectedNode(N3, "reserved port collision"),)
 
 
-def test_beside_a_port_sums_count_too(log):
+def test_cpu_is_still_checked_on_a_node_whose_allocations_have_networks(log):
     network = NetworkResource(device="", ip="10.0.0.1")
     with_network = resources(900, networks=[network])
     log.place(placement("a-1", resources=with_network))
@@ -539,7 +539,7 @@ def test_beside_a_port_sums_count_too(log):
     assert found == (RejectedNode(N1, "cpu"),)
 
 
-def test_a_node_without_resources_takes_what_needs_none(log):
+def test_a_node_without_resources_rejects_a_placement_that_needs_cpu(log):
     log.accept(register(registration(N3, node_resources=NodeResources())))
 
     found = rejected(log, placement("a-1", N3))
@@ -575,7 +575,7 @@ def test_all_at_once_is_all_or_nothing(log):
 
 
 @pytest.mark.parametrize("version", [SUCCESSORS_VERSION - 1, SUCCESSORS_VERSION])
-def test_a_replaced_one_goes_on_when_its_replacement_has_no_place(log, version):
+def test_a_paired_stop_is_dropped_when_its_replacement_is_rejected(log, version):
     place_one(log)
     set_version(log.state, version)
 
@@ -589,7 +589,7 @@ def test_a_replaced_one_goes_on_when_its_replacement_has_no_place(log, version):
     assert log.alloc("a-1").next_allocation == ""
 
 
-def test_a_replacement_is_not_placed_when_the_replaced_one_goes_on(log):
+def test_a_replacement_is_dropped_when_its_paired_stop_is_dropped(log):
     full(log)
 
     result = log.carry_out(
@@ -601,7 +601,7 @@ def test_a_replacement_is_not_placed_when_the_replaced_one_goes_on(log):
     assert result.dropped == ("a-1", "a-2", "a-3")
 
 
-def test_room_that_a_dropped_stop_would_have_made_is_not_there(log):
+def test_a_dropped_stop_frees_no_resources(log):
     full(log)
 
     result = log.carry_out(
@@ -614,7 +614,7 @@ def test_room_that_a_dropped_stop_would_have_made_is_not_there(log):
     assert list(log.state.allocations) == ["a-1"]
 
 
-def test_a_migration_stops_whether_or_not_there_is_a_place(log):
+def test_an_unpaired_stop_applies_although_its_replacement_is_rejected(log):
     place_one(log)
 
     log.carry_out(stop("a-1"), placement("a-2", key(9), previous_allocation="a-1"))
@@ -724,7 +724,7 @@ def test_batch_work_that_was_stopped_or_is_gone_gets_no_update(id_):
     assert log.carry_out(updates=(update,)).updated_count == 0
 
 
-def test_allocations_are_found_by_what_they_belong_to(log):
+def test_allocations_are_found_by_job_evaluation_and_node(log):
     log.place(placement("a-2", N2), placement("a-1"))
     log.accept(evaluate_job())
 
@@ -737,7 +737,7 @@ def test_allocations_are_found_by_what_they_belong_to(log):
 # Plans that meet a full node
 
 
-def test_what_fits_is_placed_and_the_scheduler_looks_again(log):
+def test_a_partly_rejected_plan_places_the_rest_and_returns_a_refresh_index(log):
     full(log)
 
     result = log.carry_out(
@@ -751,7 +751,7 @@ def test_what_fits_is_placed_and_the_scheduler_looks_again(log):
     assert result.refresh_index == log.index
 
 
-def test_what_fills_a_node_may_be_written_again(log):
+def test_an_in_place_update_may_fill_the_whole_node(log):
     full(log)
     update = InPlaceUpdate(id="a-1", node_key=N1, resources=resources(1000))
 
@@ -761,7 +761,9 @@ def test_what_fills_a_node_may_be_written_again(log):
 
 
 @pytest.mark.parametrize("case", ["gone", "stopped", "elsewhere"])
-def test_a_note_on_what_is_gone_is_passed_over(case, log):
+def test_an_annotation_of_a_stopped_unknown_or_misplaced_allocation_is_skipped(
+    case, log
+):
     full(log)
     if case == "stopped":
         log.carry_out(stop("a-1"))
@@ -787,7 +789,7 @@ def test_a_version_that_is_not_kept_any_more_is_not_placed(log):
     assert "a-2" not in log.state.allocations
 
 
-def test_who_was_replaced_is_left_alone_when_its_successor_changes(log):
+def test_updating_a_successor_in_place_leaves_its_predecessor_unchanged(log):
     full(log)
     log.carry_out(stop("a-1"), placement("a-2", N2, previous_allocation="a-1"))
     replaced = log.alloc("a-1")
@@ -826,7 +828,9 @@ COLLISION = (RejectedNode(N1, "reserved port collision"),)
 
 @pytest.mark.parametrize(("version", "expected"), [(4, COLLISION), (5, ())])
 @pytest.mark.parametrize("wanted", [resources(), holding(20_001)])
-def test_a_port_that_is_handed_over_blocks_nobody_else(log, wanted, version, expected):
+def test_a_port_handover_does_not_block_other_placements_on_the_node(
+    log, wanted, version, expected
+):
     with_holder(log, version)
     hand_over(log)
 

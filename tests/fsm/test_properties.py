@@ -111,7 +111,9 @@ def changed_keys(before, after):
 
 @pytest.mark.sweep
 @given(versions, sequences(), sequences())
-def test_a_saved_state_goes_on_as_it_would_have(version, applying, following):
+def test_a_reloaded_state_applies_later_entries_like_the_original(
+    version, applying, following
+):
     """Whether it is decoded whole, loaded from pieces, or restored by entries."""
     state = apply_all(worked_state(version), applying)
     decoded, loaded = decode_state(encode_state(state)), load(pieces_of(state))
@@ -133,7 +135,9 @@ def test_a_saved_state_goes_on_as_it_would_have(version, applying, following):
 @given(
     versions, sequences(min_size=0, max_size=5), st.lists(registrations(), max_size=5)
 )
-def test_a_batch_does_what_its_registrations_do_one_by_one(version, applying, batch):
+def test_a_batch_of_registrations_equals_the_same_registrations_one_by_one(
+    version, applying, batch
+):
     state = apply_all(worked_state(version), applying)
     other = decode_state(encode_state(state))
     index = FIRST_INDEX + len(applying)
@@ -159,7 +163,7 @@ def about_nodes(kinds):
     return {kind for kind in kinds if kind.__struct_config__.tag.startswith("node")}
 
 
-def test_every_command_about_nodes_is_drawn():
+def test_the_hypothesis_strategy_covers_every_node_command():
     assert_rows(
         "commands() in tests/strategies.py",
         about_nodes(drawn_kinds()),
@@ -240,7 +244,7 @@ def replayed(path, *, hash_seed):
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_every_process_makes_the_same_bytes(tmp_path):
+def test_replays_give_the_same_digests_under_any_hash_seed(tmp_path):
     logs = drawn_logs()
     path = tmp_path / "logs"
     path.write_bytes(msgspec.msgpack.encode(logs))

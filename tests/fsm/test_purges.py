@@ -85,7 +85,7 @@ def test_a_purged_node_registers_as_a_new_one():
     assert log.state.node_secrets == {N1: OTHER_SECRET}
 
 
-def test_a_purge_asks_for_the_system_jobs_of_each_node():
+def test_a_purge_evaluates_system_jobs_once_per_node():
     log = Log(register(registration(N1), registration(N2)))
     log.put_system_job()
 

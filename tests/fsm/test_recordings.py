@@ -41,14 +41,14 @@ OUTCOMES = msgpack_decoder(Outcome)
 read = cache(recordings.read)
 
 
-def test_every_file_is_checked():
+def test_every_recording_file_is_pinned():
     files = recordings.FOLDER.glob("*.msgpack.xz")
 
     assert {path.name.removesuffix(".msgpack.xz") for path in files} == set(PINNED)
 
 
 @pytest.mark.parametrize("name", PINNED)
-def test_every_command_has_an_effect_at_the_version_of_the_file(name):
+def test_each_recording_covers_every_command_of_its_state_version(name):
     version, command_count = PINNED[name]
     with_effect = set()
 

@@ -206,7 +206,7 @@ def test_a_command_about_jobs_is_told_why_it_is_refused(log, code, reasons):
             assert log.refuse(command) == Refused(code, reason)
 
 
-def test_what_just_keeps_to_a_limit_is_accepted():
+def test_job_commands_exactly_at_a_limit_are_accepted():
     log = workshop()
 
     for command in (

@@ -86,7 +86,7 @@ def test_a_difference_fails_although_a_later_entry_hides_it(judge):
     assert "needs a guard" in report
 
 
-def test_a_record_that_was_put_in_by_hand_reaches_the_release(judge):
+def test_a_record_that_a_test_puts_into_the_state_is_copied_to_the_release(judge):
     def story():
         log = Log(register())
         log.put_allocation()
@@ -134,7 +134,7 @@ def test_an_exception_in_this_tree_at_the_releases_version_is_a_difference(
     assert "this tree raises AssertionError" in report
 
 
-def test_a_release_that_loads_no_snapshot_asks_for_a_guard(judge):
+def test_the_report_asks_for_a_guard_if_the_release_cannot_load_the_snapshot(judge):
     changes = {"fsm/snapshot.py": "StateLoader.finish = lambda _: 1 / 0"}
 
     is_same, report = judge(
@@ -363,7 +363,7 @@ def fill_a_session():
             machine.apply(state, 1 + number, drain(), request)
 
 
-def test_a_changed_rule_fails_behind_a_patched_limit(judge):
+def test_a_changed_rule_is_detected_in_a_test_that_patches_a_limit(judge):
     text = """
 def _forget_below(session, floor, rule=_forget_below):
     rule(session, floor + (len(session.outcomes) > OUTCOMES_MAX))

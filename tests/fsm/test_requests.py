@@ -115,7 +115,7 @@ def test_a_refusal_is_remembered_too():
     assert replica.repeat(request(), evaluate(N2)).outcome == first.outcome
 
 
-def test_other_sequences_starts_and_servers_are_other_requests():
+def test_another_sequence_boot_id_or_server_id_makes_a_new_request():
     replica = Replica()
 
     for asked in (
@@ -164,7 +164,7 @@ def test_an_entry_from_before_requests_were_remembered_is_applied_and_not_rememb
     assert encode_state(replica.state) == encode_state(other.state)
 
 
-def test_what_nobody_waits_for_is_forgotten_and_refused():
+def test_outcomes_below_the_floor_are_forgotten_and_their_repeats_refused():
     replica = Replica()
     for sequence in (1, 2, 3):
         replica.apply(request(sequence))
@@ -188,7 +188,9 @@ def test_outcomes_of_a_session_are_bounded(monkeypatch):
     assert replica.repeat(request(1)).outcome == STALE
 
 
-def test_sessions_are_bounded_by_use_and_never_while_young(monkeypatch):
+def test_the_session_limit_evicts_least_recently_used_sessions_but_no_young_session(
+    monkeypatch,
+):
     monkeypatch.setattr(requests, "SESSIONS_MAX", 2)
     monkeypatch.setattr(requests, "SESSION_ENTRIES_MIN", 10)
     replica = Replica()
@@ -217,7 +219,7 @@ def test_a_session_is_young_for_an_exact_number_of_entries(monkeypatch, age, is_
     assert (("A", "a") in replica.state.sessions) is is_kept
 
 
-def test_what_a_proposal_was_told_can_be_found():
+def test_a_remembered_outcome_is_found_by_its_origin():
     replica = Replica()
     applied = replica.apply(request(7))
 
@@ -231,7 +233,7 @@ def test_what_a_proposal_was_told_can_be_found():
 # The caller's key
 
 
-def test_a_key_gets_the_first_answer():
+def test_a_repeated_idempotency_key_replays_the_first_outcome():
     replica = Replica()
 
     first = replica.key(1)
@@ -245,7 +247,7 @@ def test_a_key_gets_the_first_answer():
     assert replica.line_count() == 1
 
 
-def test_a_key_keeps_a_refusal_though_it_would_be_accepted_now():
+def test_an_idempotency_key_replays_a_refusal_though_the_command_would_now_succeed():
     replica = Replica()
     first = replica.apply(request(1, key="k"), evaluate(N2))
     replica.apply(request(2), register(registration(N2)))
@@ -256,7 +258,7 @@ def test_a_key_keeps_a_refusal_though_it_would_be_accepted_now():
     assert again.outcome == replace(first.outcome, is_replayed=True)
 
 
-def test_a_key_with_another_request_is_refused_and_keeps_the_first():
+def test_an_idempotency_key_reused_for_another_request_is_refused():
     replica = Replica()
     replica.key(1)
 
@@ -267,7 +269,7 @@ def test_a_key_with_another_request_is_refused_and_keeps_the_first():
     assert replica.line_count() == 1
 
 
-def test_a_key_is_its_callers_alone():
+def test_idempotency_keys_are_separate_per_caller():
     replica = Replica()
     replica.key(1, asked_by="one")
 
@@ -275,7 +277,7 @@ def test_a_key_is_its_callers_alone():
     assert replica.key(3, asked_by="one").is_repeat
 
 
-def test_the_proposers_id_counts_before_the_key():
+def test_the_request_id_takes_precedence_over_the_idempotency_key():
     replica = Replica()
     first = replica.key(1)
     again = replica.key(2)
@@ -285,7 +287,7 @@ def test_the_proposers_id_counts_before_the_key():
     assert replica.repeat(request(1)).outcome == first.outcome
 
 
-def test_a_stale_id_does_not_use_its_key():
+def test_a_stale_request_does_not_use_up_its_idempotency_key():
     replica = Replica()
 
     replica.repeat(request(5, floor=3, key="k"))
@@ -345,7 +347,7 @@ def test_before_version_4_a_key_expires_by_the_times_in_the_log():
     assert len(replica.state.idempotency_keys) == 1
 
 
-def test_time_that_goes_back_makes_no_key_young_again():
+def test_a_clock_that_goes_back_revives_no_expired_idempotency_key():
     replica = Replica(version=3)
     replica.key(1, "old")
     replica.key(2, "ahead", at_ns=START_NS + requests.KEY_AGE_NS + 1)
@@ -355,7 +357,7 @@ def test_time_that_goes_back_makes_no_key_young_again():
     assert replica.key(4, "ahead", at_ns=START_NS - HOUR_NS).is_repeat
 
 
-def test_a_key_from_a_clock_that_is_behind_is_as_young_as_the_log():
+def test_an_idempotency_key_from_a_slow_clock_does_not_expire_early():
     replica = Replica()
     replica.key(1, "now")
     replica.key(2, "behind", at_ns=START_NS - 2 * requests.KEY_AGE_NS)
@@ -390,7 +392,9 @@ def test_an_agent_that_is_refused_uses_up_no_key():
     assert [key for _, key in replica.state.idempotency_keys] == ["k2"]
 
 
-def test_a_key_of_a_batch_counts_for_all_of_it(monkeypatch):
+def test_a_batchs_idempotency_key_counts_once_per_registration_toward_the_limit(
+    monkeypatch,
+):
     monkeypatch.setattr(requests, "KEYS_MAX", 5)
     replica = Replica()
     batch = register(registration(N1), registration(N2), registration(N1, secret=OTHER_SECRET))  # fmt: skip
@@ -403,7 +407,9 @@ def test_a_key_of_a_batch_counts_for_all_of_it(monkeypatch):
     assert [key for _, key in replica.state.idempotency_keys] == ["batch", "after"]
 
 
-def test_one_answer_that_is_over_the_bound_is_kept_alone(monkeypatch):
+def test_an_outcome_larger_than_the_key_limit_is_kept_and_evicts_the_others(
+    monkeypatch,
+):
     monkeypatch.setattr(requests, "KEYS_MAX", 2)
     replica = Replica()
     batch = register(*[registration()] * 9)
@@ -455,7 +461,9 @@ def apply_all(state, log, first_index=FIRST_INDEX):
 @given(
     versions, entry_lists(), st.lists(st.tuples(st.integers(0, 40), st.integers(0, 40)))
 )
-def test_repeats_anywhere_leave_the_state_as_it_is_without_them(version, log, repeats):
+def test_repeated_entries_anywhere_in_the_log_do_not_change_the_state(
+    version, log, repeats
+):
     with_repeats = [(entry, False) for entry in log]
     for what, where in repeats:
         if log:
@@ -480,7 +488,7 @@ def test_repeats_anywhere_leave_the_state_as_it_is_without_them(version, log, re
 @pytest.mark.slow
 @pytest.mark.sweep
 @given(versions, entry_lists())
-def test_two_replicas_remember_the_same(version, log):
+def test_two_replicas_remember_the_same_outcomes(version, log):
     one, other = worked_state(version), worked_state(version)
     stored = as_stored([command for _, command in log])
 
@@ -496,7 +504,7 @@ def test_two_replicas_remember_the_same(version, log):
 @pytest.mark.slow
 @pytest.mark.sweep
 @given(versions, entry_lists(), st.integers(0, 20))
-def test_a_restored_state_remembers_what_was_answered(version, log, cut):
+def test_a_decoded_state_keeps_its_sessions_and_idempotency_keys(version, log, cut):
     state = worked_state(version)
     apply_all(state, log[:cut])
 
@@ -529,7 +537,7 @@ def test_a_key_is_applied_once_for_each_caller(version, log):
     assert set(used) <= state.idempotency_keys.keys() <= {key for key, *_ in asked}
 
 
-def test_registrations_keep_each_result():
+def test_a_replayed_batch_keeps_the_result_of_each_registration():
     replica = Replica()
     batch = register(registration(N1, secret=OTHER_SECRET), registration(N2))
     assert isinstance(batch, RegisterNodes)

@@ -80,7 +80,7 @@ def replica():
 # Restored
 
 
-def test_the_saved_state_takes_the_place_of_what_was_there():
+def test_a_restore_replaces_the_state_with_the_saved_state():
     saved = full_state()
     replica = Replica(index=10_000)
     replica.accept(register(registration(key(7))))
@@ -96,11 +96,11 @@ def test_the_saved_state_takes_the_place_of_what_was_there():
     assert not replica.state.is_restoring
 
 
-def test_everyone_who_waits_is_woken(replica):
+def test_a_restore_wakes_every_blocking_query(replica):
     assert replica.apply(*restoring(full_state())).keys == (EVERYTHING,)
 
 
-def test_nothing_shows_before_the_last_step(replica):
+def test_the_state_is_unchanged_until_a_restores_last_entry(replica):
     before = encode_state(replica.state)
 
     for command in restoring(full_state())[:-1]:
@@ -110,7 +110,7 @@ def test_nothing_shows_before_the_last_step(replica):
         assert replica.state.is_restoring
 
 
-def test_other_entries_go_on_meanwhile_and_are_overwritten(replica):
+def test_entries_during_a_restore_apply_and_are_then_overwritten(replica):
     saved = full_state()
     *most, last = restoring(saved)
 
@@ -122,7 +122,7 @@ def test_other_entries_go_on_meanwhile_and_are_overwritten(replica):
     assert replica.state.nodes.keys() == saved.nodes.keys()
 
 
-def test_no_record_says_that_it_changed_later_than_it_did(replica):
+def test_restored_records_have_no_index_above_that_of_the_restore(replica):
     saved = full_state()
 
     replica.accept(*restoring(saved))
@@ -141,7 +141,7 @@ def test_no_record_says_that_it_changed_later_than_it_did(replica):
         assert kept == capped
 
 
-def test_what_requests_were_told_is_kept(replica):
+def test_a_restore_keeps_the_remembered_outcomes_of_requests(replica):
     replica.index += 1
     asked = Request(Origin("B", "boot", 1), 1)
     told = machine.apply(replica.state, replica.index, drain(), asked)
@@ -169,7 +169,7 @@ def restore_steps():
 
 @pytest.mark.slow
 @given(st.data())
-def test_all_servers_do_the_same_whatever_the_order(data):
+def test_replicas_agree_on_restore_steps_in_any_order(data):
     """Steps in any order, from servers that take over from each other, and other entries."""
     steps = restore_steps()
     log = data.draw(st.lists(st.sampled_from(steps), max_size=30))
@@ -185,7 +185,7 @@ def test_all_servers_do_the_same_whatever_the_order(data):
 # Refused
 
 
-def test_one_at_a_time(replica):
+def test_a_second_restore_is_refused_while_the_first_is_under_way(replica):
     pieces = pieces_of(full_state())
     replica.accept(begin(pieces))
 
@@ -198,7 +198,7 @@ def test_one_at_a_time(replica):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("command", [add(0, b""), finish(), abandon()])
-def test_what_was_not_begun_is_unknown(replica, command):
+def test_a_step_of_an_unknown_restore_is_refused(replica, command):
     expected = Refused(RefusalCode.NOT_FOUND, UNKNOWN)
 
     assert replica.refuse(command) == expected
@@ -219,7 +219,9 @@ def test_what_was_not_begun_is_unknown(replica, command):
         ({"sha256": b"short"}, "a SHA-256 of 5 bytes"),
     ],
 )
-def test_what_cannot_end_well_is_not_begun(replica, fields, reason):
+def test_a_restore_with_an_invalid_id_size_or_checksum_is_not_begun(
+    replica, fields, reason
+):
     refused = replica.refuse(begin([b"x"], **fields))
 
     assert refused == Refused(RefusalCode.INVALID, reason)
@@ -229,7 +231,7 @@ def test_what_cannot_end_well_is_not_begun(replica, fields, reason):
     )
 
 
-def test_pieces_come_in_order(replica):
+def test_a_piece_out_of_order_is_refused(replica):
     pieces = pieces_of(full_state())
     replica.accept(begin(pieces), add(0, pieces[0]))
 
@@ -240,7 +242,7 @@ def test_pieces_come_in_order(replica):
     replica.accept(*adding(pieces)[1:], finish())
 
 
-def test_more_than_was_announced_is_refused(replica):
+def test_a_piece_beyond_the_announced_size_is_refused(replica):
     pieces = pieces_of(full_state())
     replica.accept(begin(pieces[:1]), add(0, pieces[0]))
 
@@ -248,7 +250,7 @@ def test_more_than_was_announced_is_refused(replica):
 
 
 @pytest.mark.parametrize("piece", [b"", b"\xc1", b"junk"])
-def test_a_piece_that_does_not_fit_ends_the_restore(replica, piece):
+def test_an_unreadable_piece_ends_the_restore(replica, piece):
     pieces = pieces_of(full_state())
     replica.accept(begin(pieces), add(0, pieces[0]))
 
@@ -260,7 +262,7 @@ def test_a_piece_that_does_not_fit_ends_the_restore(replica, piece):
     assert replica.refuse(finish()).code is RefusalCode.NOT_FOUND
 
 
-def test_too_little_is_not_finished_and_may_still_come(replica):
+def test_an_early_finish_is_refused_and_the_restore_can_continue(replica):
     pieces = pieces_of(full_state())
     replica.accept(begin(pieces), *adding(pieces)[:-1])
 
@@ -269,7 +271,7 @@ def test_too_little_is_not_finished_and_may_still_come(replica):
     replica.accept(adding(pieces)[-1], finish())
 
 
-def test_something_else_than_was_announced_is_not_finished(replica):
+def test_a_restore_with_a_wrong_checksum_cannot_finish(replica):
     pieces = pieces_of(full_state())
     replica.accept(begin(pieces, sha256=bytes(32)), *adding(pieces))
 
@@ -323,7 +325,7 @@ def test_deciding_ahead_does_not_see_a_restore_that_the_entry_drops(monkeypatch)
     assert applied.outcome.code is RefusalCode.NOT_FOUND
 
 
-def test_a_restore_opens_no_bootstrap():
+def test_a_restore_does_not_reopen_the_acl_bootstrap():
     before, after = ACLBootstrap(modify_index=5), ACLBootstrap(modify_index=9)
     for restored, known in ((before, after), (None, after), (before, None)):
         saved, replica = new_state(), Replica()
@@ -339,14 +341,14 @@ def test_a_restore_opens_no_bootstrap():
         assert bootstrap.modify_index == replica.index
 
 
-def test_where_nobody_ever_made_a_token_a_restore_leaves_it_so():
+def test_acls_that_were_never_bootstrapped_stay_so_after_a_restore():
     replica = Replica()
     replica.apply(*restoring(new_state()))
 
     assert not replica.state.acl_bootstrap
 
 
-def test_a_restore_turns_no_two_records_round():
+def test_a_restore_keeps_the_order_of_create_indexes():
     saved = full_state()
     replica = Replica()
 

@@ -235,7 +235,7 @@ def play(seed):
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_rules_keep_their_promises_on_every_replica():
+def test_node_rules_keep_their_invariants_on_every_replica():
     counts = sum(map(play, sweeps.sliced(range(30))), Counter())
 
     assert counts["nodes closed by rules"] > (100 if sweeps.is_whole else 0)

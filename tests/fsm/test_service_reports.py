@@ -61,7 +61,7 @@ OVERTAKEN = {
 
 @pytest.mark.parametrize("is_busy", [False, True], ids=["quiet", "busy"])
 @pytest.mark.parametrize(("late", "newer"), OVERTAKEN.values(), ids=OVERTAKEN)
-def test_a_report_that_was_overtaken_makes_the_agent_repeat_itself(
+def test_an_overtaken_service_report_asks_the_agent_to_report_again(
     late, newer, is_busy
 ):
     log = serving()
@@ -76,7 +76,7 @@ def test_a_report_that_was_overtaken_makes_the_agent_repeat_itself(
     assert asked_to_repeat(log) == [FIRST]
 
 
-def test_a_report_that_replaces_nothing_with_nothing_still_overtakes():
+def test_an_empty_report_that_changes_nothing_still_overtakes_an_older_report():
     log = serving()
     log.accept(replacing())
     late = arrived(log, update_services(OTHER))
@@ -87,7 +87,7 @@ def test_a_report_that_replaces_nothing_with_nothing_still_overtakes():
     assert asked_to_repeat(log) == [FIRST]
 
 
-def test_a_report_through_a_lagging_server_is_applied_and_its_repetition_ends_it():
+def test_a_report_through_a_lagging_server_is_applied_and_requested_again_once():
     log = serving()
     lagging = replace(
         update_services(CRITICAL), seen_index=log.index - 1, server_id="a"
@@ -101,7 +101,7 @@ def test_a_report_through_a_lagging_server_is_applied_and_its_repetition_ends_it
     assert not asked_to_repeat(log)
 
 
-def test_only_an_allocation_whose_instances_change_is_repeated():
+def test_only_an_allocation_whose_instances_change_must_be_reported_again():
     log = serving()
     second = instance(SECOND)
     late = arrived(log, update_services(CRITICAL, second))
@@ -145,7 +145,7 @@ def test_a_report_that_was_delayed_on_its_way_to_another_server_is_repeated(
     assert asked_to_repeat(log) == [FIRST]
 
 
-def test_an_agent_that_has_moved_to_another_server_repeats_itself_once():
+def test_an_agent_that_moved_to_another_server_is_asked_to_report_again_once():
     log = serving()
 
     log.accept(arrived(log, update_services(CRITICAL), "b"))
@@ -177,7 +177,7 @@ def test_reports_are_noted_only_for_live_allocations_of_the_reporting_node():
     assert list(log.state.service_reports) == [FIRST]
 
 
-def test_the_note_of_a_report_goes_with_its_allocation():
+def test_gc_removes_the_service_report_record_with_its_allocation():
     log = serving()
     log.accept(report(reported(FIRST, "complete")))
 

@@ -55,7 +55,7 @@ def registered(**fields):
     return log
 
 
-def test_an_instance_is_where_its_allocation_is_whatever_the_agent_says():
+def test_an_instance_takes_namespace_job_node_and_datacenter_from_its_allocation():
     log = placed()
     lying = replace(FIRST, namespace="x", job_id="x", node_id="x", datacenter="x")
 
@@ -137,7 +137,9 @@ def test_an_allocation_has_a_limited_number_of_instances():
     ],
     ids=lambda command: type(command).__name__,
 )
-def test_an_instance_goes_in_the_entry_that_ends_it(command):
+def test_an_instance_is_removed_on_deletion_or_when_its_allocation_or_node_ends(
+    command,
+):
     log = registered()
 
     assert log.followed(command).count("service.deregistered") == 1
@@ -151,7 +153,7 @@ def test_an_instance_is_deleted_only_in_its_namespace():
 
 
 @pytest.mark.parametrize("is_node_collected", [False, True])
-def test_an_instance_from_a_down_node_goes_with_the_garbage(is_node_collected):
+def test_gc_removes_an_instance_that_a_down_node_registered(is_node_collected):
     log = placed()
     log.accept(miss(N1))
     log.accept(update_services(FIRST))
@@ -177,7 +179,9 @@ def test_a_disconnected_node_keeps_its_instances_until_their_allocations_are_los
 
 @pytest.mark.parametrize("back", [status(NodeStatus.READY), register()])
 @pytest.mark.parametrize("services", [SERVICES, None])
-def test_a_node_that_is_back_before_its_work_is_lost_registers_again(back, services):
+def test_a_node_back_before_its_work_is_lost_is_asked_to_register_its_services_again(
+    back, services
+):
     log = registered(services=services)
     log.accept(miss(N1))
 
@@ -187,7 +191,7 @@ def test_a_node_that_is_back_before_its_work_is_lost_registers_again(back, servi
 
 
 @pytest.mark.parametrize("word", [NodeStatus.READY, NodeStatus.DOWN])
-def test_a_node_that_registers_with_the_status_that_it_had_is_not_back(word):
+def test_a_registration_with_an_unchanged_status_updates_no_allocation(word):
     log = registered()
     log.accept(status(word))
 
@@ -211,7 +215,9 @@ def test_services_that_ran_before_the_upgrade_are_registered_after_it():
 
 @pytest.mark.parametrize("back_as", [NodeStatus.READY, NodeStatus.INITIALIZING])
 @pytest.mark.parametrize("version", [5, 6])
-def test_a_purged_node_that_is_back_in_time_registers_again(back_as, version):
+def test_a_purged_node_that_returns_is_asked_to_register_its_services_again(
+    back_as, version
+):
     log = registered(version=version)
     log.accept(purge(N1))
 
@@ -220,7 +226,7 @@ def test_a_purged_node_that_is_back_in_time_registers_again(back_as, version):
     assert (log.alloc("a-1").alloc_modify_index == index) is (version == 6)
 
 
-def test_an_agent_replaces_the_instances_that_it_does_not_know():
+def test_a_replacing_report_removes_the_allocations_unlisted_instances():
     log = registered(version=6)
     log.accept(update_services(instance("a-1", "admin")))
 

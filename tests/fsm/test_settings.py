@@ -23,7 +23,7 @@ from tests.fsm.pooling import put_pools, raise_version, update_setting
 from tests.fsm.work import register_job, stop_job
 
 
-def test_a_state_begins_with_the_oldest_rules():
+def test_a_new_state_has_version_0():
     assert Log(version=0).state.version == 0
 
 
@@ -39,13 +39,13 @@ def test_the_version_is_raised_by_an_entry():
     assert log.state.indexes[SETTINGS] == accepted.index
 
 
-def test_a_version_that_is_there_is_not_raised_again():
+def test_raising_to_the_current_version_writes_nothing():
     log = Log()
 
     assert log.accept(raise_version()).index == 0
 
 
-def test_with_the_version_come_the_pools_that_nodes_are_in():
+def test_raising_the_version_creates_the_pools_of_existing_nodes():
     log = Log(
         register(
             registration(N1, node_pool="gpu"),
@@ -69,7 +69,7 @@ def test_with_the_version_come_the_pools_that_nodes_are_in():
 @pytest.mark.parametrize(
     "command", [update_setting(AutopilotSettings()), put_pools("gpu")]
 )
-def test_what_some_server_may_not_know_must_not_enter_the_log(command):
+def test_a_command_newer_than_the_state_version_is_refused(command):
     """A server of an older release stops when it is to apply what it does not know."""
     old, new = Log(version=0), Log()
 
@@ -90,7 +90,7 @@ def test_what_some_server_may_not_know_must_not_enter_the_log(command):
         replace(stop_job(), eval_priority=7),
     ],
 )
-def test_what_the_first_release_takes_for_something_else_waits_for_all(command):
+def test_job_options_that_the_first_release_misreads_are_refused_at_version_3(command):
     """A pattern is a name there, and fields that it does not know say nothing."""
     refused = machine.check(Log(version=3).state, command)
 
@@ -99,7 +99,7 @@ def test_what_the_first_release_takes_for_something_else_waits_for_all(command):
     assert machine.check(Log(version=3).state, register_job()) is None
 
 
-def test_what_nobody_has_set_is_as_in_a_new_cluster():
+def test_unset_autopilot_and_scheduler_settings_have_their_defaults():
     state = Log().state
 
     assert state.autopilot == AutopilotSettings(create_index=1, modify_index=1)
@@ -125,7 +125,7 @@ def test_a_setting_is_written_whole(setting):
     assert log.state.indexes[SETTINGS] == index
 
 
-def test_a_setting_that_has_changed_since_it_was_read_stays():
+def test_a_setting_write_with_a_stale_index_changes_nothing():
     log = Log()
     first = update_setting(
         SchedulerSettings(scheduler_algorithm="spread"),

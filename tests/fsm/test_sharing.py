@@ -90,7 +90,7 @@ def test_allocations_of_a_group_share_their_resources_and_texts(is_loaded):
 
 @pytest.mark.parametrize("share", [sharing.share_loaded, sharing.share_placed])
 @pytest.mark.parametrize("name", [*COUNTED, "nodes_in_pool"])
-def test_searches_that_met_the_same_nodes_share_their_counts(monkeypatch, share, name):
+def test_allocations_with_equal_metrics_share_their_counts(monkeypatch, share, name):
     monkeypatch.setattr(sharing, "_atoms", {})
     monkeypatch.setattr(sharing, "_parts", {})
     metrics = AllocMetric(**{name: {"cpu": 7} if name in COUNTED else 5000})
@@ -135,7 +135,7 @@ def test_scores_with_the_same_parts_keep_their_own_means():
 
 
 @pytest.mark.parametrize("share", [sharing.share_loaded, sharing.share_placed])
-def test_what_is_remembered_is_bounded(monkeypatch, share):
+def test_the_sharing_caches_are_bounded(monkeypatch, share):
     monkeypatch.setattr(sharing, "_last_scores", {})
     monkeypatch.setattr(sharing, "NODES_MAX", 30)
     monkeypatch.setattr(sharing, "ATOMS_MAX", 30)

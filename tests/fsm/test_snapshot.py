@@ -79,7 +79,7 @@ def small_log():
     return log
 
 
-def test_a_restored_state_is_the_one_that_was_written():
+def test_a_decoded_state_equals_the_encoded_state():
     state = full_log().state
 
     restored = decode_state(encode_state(state))
@@ -89,13 +89,13 @@ def test_a_restored_state_is_the_one_that_was_written():
     assert encode_state(restored) == encode_state(state)
 
 
-def test_an_empty_state_survives():
+def test_an_empty_state_survives_encoding_and_decoding():
     assert encode_state(decode_state(encode_state(new_state()))) == encode_state(
         new_state()
     )
 
 
-def test_the_way_to_a_state_does_not_show():
+def test_the_encoded_state_does_not_depend_on_the_order_of_writes():
     one, other = new_state(), new_state()
     for node_key in (N1, N2, N3):
         one.put_at(State.nodes, node_key, node(node_key, meta={"a": "1", "b": "2"}))
@@ -109,14 +109,14 @@ def test_the_way_to_a_state_does_not_show():
     assert encode_state(one) == encode_state(other)
 
 
-def test_tables_that_nobody_knew_then_are_empty():
+def test_a_table_index_missing_from_a_snapshot_is_0():
     content = msgspec.msgpack.decode(encode_state(full_log().state))
     del content["indexes"]["jobs"]
 
     assert decode_state(msgspec.msgpack.encode(content)).table_index("jobs") == 0
 
 
-def test_the_digest_is_that_of_the_bytes():
+def test_the_digest_is_the_sha256_of_the_encoded_state():
     state = full_log().state
 
     assert digest(state) == hashlib.sha256(encode_state(state)).hexdigest()
@@ -142,7 +142,7 @@ def test_a_snapshot_cut_anywhere_is_refused():
 
 
 @pytest.mark.slow
-def test_a_flipped_byte_is_refused_or_read():
+def test_a_flipped_byte_raises_nothing_but_snapshot_error():
     """No other error comes out; that what is read is right is for the file's checksum."""
     content = encode_state(small_log().state)
 
@@ -170,7 +170,7 @@ def changed(piece, **fields):
     return msgspec.msgpack.encode({**msgspec.msgpack.decode(piece), **fields})
 
 
-def test_a_state_comes_back_as_it_was():
+def test_a_state_loaded_from_pieces_equals_the_original():
     state = full_state()
 
     restored = load(pieces_of(state))
@@ -186,7 +186,7 @@ def test_an_empty_state_is_one_piece():
     assert encode_state(load(pieces_of(empty))) == encode_state(empty)
 
 
-def test_the_way_to_a_state_does_not_show_in_pieces():
+def test_the_pieces_do_not_depend_on_the_order_of_writes():
     one, other = new_state(), new_state()
     for number in range(500):
         evaluation = Evaluation(id=f"{number:05d}")
@@ -205,12 +205,12 @@ def test_the_way_to_a_state_does_not_show_in_pieces():
     assert pieces_of(one) == pieces_of(other)
 
 
-def test_no_piece_has_many_records():
+def test_a_table_with_many_records_is_split_into_pieces():
     assert len(pieces_of(wide_state())) == len(pieces_of(new_state())) + 3
     assert load(pieces_of(wide_state())).nodes == wide_state().nodes
 
 
-def test_no_piece_has_many_bytes(monkeypatch):
+def test_pieces_are_bounded_in_bytes(monkeypatch):
     """Evaluations had megabytes each, and 64 of them more than a snapshot can hold."""
     monkeypatch.setattr(pieces_module, "PIECE_BYTES", 1500)
     state = full_state()
@@ -227,7 +227,7 @@ def test_no_piece_has_many_bytes(monkeypatch):
     assert pieces_of(load(pieces)) == pieces
 
 
-def test_what_is_nested_without_end_is_refused():
+def test_a_piece_nested_too_deeply_is_refused():
     nested = b"\x91" * 1_000_000 + b"\xc0"
     head = b"\x81" + msgspec.msgpack.encode("unknown") + nested
 
@@ -235,7 +235,7 @@ def test_what_is_nested_without_end_is_refused():
         load([head])
 
 
-def test_a_piece_may_be_a_pause_without_content():
+def test_encoding_a_large_table_yields_empty_pieces_as_pauses():
     state = new_state()
     for number in range(5000):
         state.put(State.node_pools, NodePool(name=str(number)))
@@ -244,7 +244,7 @@ def test_a_piece_may_be_a_pause_without_content():
 
 
 @pytest.mark.parametrize("place", [0, 1, 2, 3])
-def test_a_piece_that_is_missing_is_missed(place):
+def test_a_snapshot_with_a_missing_piece_is_refused(place):
     pieces = pieces_of(wide_state())
     del pieces[place]
 
@@ -316,7 +316,7 @@ def test_a_table_with_fewer_records_than_it_says_is_refused():
         load(pieces)
 
 
-def test_nothing_at_all_is_no_state():
+def test_a_snapshot_without_pieces_is_refused():
     with pytest.raises(SnapshotError, match="no pieces"):
         load([])
 
@@ -333,12 +333,12 @@ def test_nothing_at_all_is_no_state():
         ({"fields": {"Volume": 3}}, "newer version of nodestate: Volume has 3 fields"),
     ],
 )
-def test_what_a_newer_version_wrote_is_refused(fields, text):
+def test_a_snapshot_with_a_newer_format_table_or_field_is_refused(fields, text):
     with pytest.raises(SnapshotError, match=text):
         load([changed(pieces_of(new_state(version=0))[0], **fields)])
 
 
-def test_a_state_that_goes_by_newer_rules_is_refused():
+def test_a_snapshot_with_a_newer_state_version_is_refused():
     """Whoever went on from it by the older ones would make another state than others."""
     state = new_state()
     state.settings[StateVersion.kind] = StateVersion(number=LATEST_VERSION)
@@ -349,14 +349,14 @@ def test_a_state_that_goes_by_newer_rules_is_refused():
         load(pieces_of(state))
 
 
-def test_a_piece_of_a_table_that_nobody_knows_is_refused():
+def test_a_piece_of_an_unknown_table_is_refused():
     head = pieces_of(new_state(version=0))[0]
 
     with pytest.raises(SnapshotError, match="newer version"):
         load([head, msgspec.msgpack.encode(("volumes", []))])
 
 
-def test_what_an_older_version_wrote_is_read():
+def test_a_snapshot_with_fewer_tables_and_fields_loads():
     """It knew fewer tables, and fewer fields of what it knew."""
     head = pieces_of(new_state(version=0))[0]
     counts = msgspec.msgpack.decode(head)["counts"]
@@ -370,7 +370,7 @@ def test_what_an_older_version_wrote_is_read():
     assert state.table_index("jobs") == 0
 
 
-def test_every_kind_of_record_is_counted():
+def test_the_snapshots_field_counts_include_nested_record_types():
     assert {"Node", "Driver", "Port", "DeviceLocality", "LastDrain", "NodeEvent", "Job", "Allocation", "Evaluation", "Accepted", "Refused", "KeptKey"} <= set(FIELDS)  # fmt: skip
 
 
@@ -384,7 +384,7 @@ def test_an_outcome_without_its_session_is_refused():
 
 @pytest.mark.release
 @pytest.mark.sweep
-def test_a_cut_piece_is_refused_and_a_flipped_byte_refused_or_read():
+def test_a_truncated_piece_is_refused_and_a_flipped_byte_raises_no_other_error():
     """No other error comes out; that what is read is right is for the file's checksum."""
     pieces = pieces_of(full_state())
 
@@ -402,7 +402,7 @@ def test_a_cut_piece_is_refused_and_a_flipped_byte_refused_or_read():
                 load([*before, damaged, *after])
 
 
-def test_allocations_find_their_jobs_where_indexes_are_lower():
+def test_allocations_find_their_job_versions_after_loading_with_capped_indexes():
     """A job's `create_index` says which job it is: it stays, whatever else is capped."""
     log = WorkLog(register_job())
     log.place(placement("a-1"))

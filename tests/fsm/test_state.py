@@ -54,7 +54,7 @@ def test_nodes_are_in_the_order_of_their_keys():
     assert state.node_keys == KEYS
 
 
-def test_a_node_written_again_takes_the_others_place():
+def test_writing_a_node_again_replaces_its_record():
     state = state_with(N1)
     renamed = node(N1, name="renamed")
 
@@ -122,7 +122,7 @@ def test_a_shallow_copy_stays_as_it_was_and_shares_the_records():
         assert getattr(copy, name) == before[name], name
 
 
-def test_a_node_knows_what_is_taken_of_it():
+def test_a_nodes_usage_sums_its_live_allocations():
     network = NetworkResource(device="eth0")
     state = new_state()
     first = Allocation(id="a", node_key=N1, allocated_resources=resources(100))
@@ -146,7 +146,7 @@ def test_a_node_knows_what_is_taken_of_it():
     assert state.usage_by_node == {}
 
 
-def test_what_is_taken_follows_an_allocation_to_another_node():
+def test_usage_follows_an_allocation_to_another_node():
     state = new_state()
     first = Allocation(id="a", node_key=N1, allocated_resources=resources(100))
     state.put(State.allocations, first)
@@ -157,7 +157,7 @@ def test_what_is_taken_follows_an_allocation_to_another_node():
     assert state.usage_by_node == {N2: taken}
 
 
-def test_a_periodic_job_knows_its_childrens_allocations_until_they_end():
+def test_a_periodic_childs_allocation_is_indexed_by_its_parent_until_it_ends():
     state, parent = new_state(), JobKey(("default", "tick"))
     launched = Allocation(id="a", namespace="default", job_id="tick/periodic-60")
     state.put(State.allocations, launched)
@@ -168,7 +168,7 @@ def test_a_periodic_job_knows_its_childrens_allocations_until_they_end():
     assert not state.launched_allocations.group(parent)
 
 
-def test_work_is_counted_by_job():
+def test_live_allocations_and_open_evaluations_are_counted_by_job():
     state = new_state()
     state.put(State.allocations, Allocation(id="a", job_id="web"))
     state.put(State.evaluations, Evaluation(id="e", job_id="web", status="blocked"))
@@ -194,7 +194,7 @@ def test_the_count_of_live_allocations_follows_an_allocation_to_another_job():
     assert state.live_allocation_counts == {WEB: 1}
 
 
-def test_an_allocation_moves_between_versions():
+def test_the_indexes_follow_an_allocation_to_another_job_version_and_evaluation():
     state = new_state()
     known = Allocation(id="a", job_id="web", job_create_index=5, eval_id="e")
     state.put(State.allocations, known)
@@ -219,7 +219,7 @@ def test_system_jobs_are_found_in_order():
     assert [job.id for job in state.system_jobs()] == ["b"]
 
 
-def test_a_node_has_its_own_allocations_though_another_key_begins_alike():
+def test_allocations_are_found_by_the_exact_node_key_and_not_by_a_prefix():
     log = Log(register(registration(N1), registration(N3)))
     log.put_allocation("a1", node_key=N1)
     log.put_allocation("a3", node_key=N3)
@@ -238,7 +238,7 @@ def index(*pairs):
     return made
 
 
-def test_members_are_in_the_order_they_came():
+def test_an_index_group_keeps_insertion_order():
     made = index(("a", 2), ("b", 5), ("a", 1), ("a", 2))
 
     assert list(made.group("a")) == [2, 1]
@@ -247,7 +247,7 @@ def test_members_are_in_the_order_they_came():
     assert made.count("c") == 0
 
 
-def test_an_empty_group_leaves_nothing_behind():
+def test_an_emptied_index_group_is_removed():
     made = index(("a", 1), ("b", 2))
 
     made.discard("a", 1)
@@ -258,7 +258,7 @@ def test_an_empty_group_leaves_nothing_behind():
     assert made != index()
 
 
-def test_a_copy_stays_as_it_was():
+def test_a_copy_of_an_index_ignores_later_writes():
     made = index(("a", 1), ("b", 1))
     copy = made.copy()
 
@@ -270,7 +270,7 @@ def test_a_copy_stays_as_it_was():
     assert made == index(("a", 1), ("a", 2), ("c", 3))
 
 
-def test_a_group_is_copied_once_per_copy():
+def test_an_index_group_is_copied_only_on_the_first_write_after_a_copy():
     made = index(("a", 1))
     made.copy()
     made.add("a", 2)
@@ -281,6 +281,6 @@ def test_a_group_is_copied_once_per_copy():
     assert made.group("a") is group
 
 
-def test_a_copy_is_only_for_reading():
+def test_a_copy_of_an_index_is_read_only():
     with pytest.raises(AssertionError, match="only for reading"):
         index(("a", 1)).copy().add("a", 2)

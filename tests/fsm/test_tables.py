@@ -15,7 +15,7 @@ from tests.build import new_state
 from tests.fsm.states import full_state
 
 
-def test_a_table_that_is_put_back_has_the_same_records():
+def test_a_table_loaded_from_its_items_has_the_same_records():
     state, other = full_state(), new_state(version=0)
 
     for table in State.tables:
@@ -43,7 +43,7 @@ def test_observers_hear_of_each_record_before_and_after():
     assert state.shallow_copy().on_change == []
 
 
-def test_the_changes_are_a_complete_record_of_what_entries_did():
+def test_an_observer_can_rebuild_the_tables_from_the_changes():
     """Events are not: a purge also drops a summary, and old versions go without one."""
     tables = {table.name: {} for table in State.tables if table.is_restored}
 
@@ -58,7 +58,7 @@ def test_the_changes_are_a_complete_record_of_what_entries_did():
     assert tables == {name: getattr(state, name) for name in tables}
 
 
-def test_sorting_takes_breath_between_runs():
+def test_sorting_yields_a_pause_after_each_run_of_keys():
     keys = [f"{number:05d}" for number in range(3 * RUN_KEYS)]
     shuffled = list(keys)
     random.Random(1).shuffle(shuffled)

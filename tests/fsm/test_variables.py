@@ -34,7 +34,7 @@ def log():
     return Log(put_variable("db"))
 
 
-def test_an_update_keeps_when_the_variable_was_created(log):
+def test_an_update_keeps_a_variables_create_time_and_index(log):
     created = log.state.variables[KEY]
 
     log.accept(replace(put_variable("db"), at_ns=START_NS + 1))
@@ -45,7 +45,7 @@ def test_an_update_keeps_when_the_variable_was_created(log):
     assert log.state.root_keys["k"].create_index == created.create_index
 
 
-def test_a_write_under_another_index_is_refused(log):
+def test_a_variable_write_with_a_wrong_cas_index_is_refused(log):
     index = log.state.variables[KEY].modify_index
 
     for command in (
@@ -61,7 +61,7 @@ def test_a_variable_needs_its_namespace(log):
     assert log.refuse(put_variable("db", "nowhere")).code is RefusalCode.NOT_FOUND
 
 
-def test_a_deleted_variable_leaves_the_record_of_its_key(log):
+def test_deleting_a_variable_keeps_its_root_key(log):
     delete = DeleteVariable(at_ns=START_NS, key=KEY)
 
     log.accept(delete)
@@ -70,7 +70,7 @@ def test_a_deleted_variable_leaves_the_record_of_its_key(log):
     assert log.apply(delete).events == ()
 
 
-def test_the_newest_key_stays_so_when_a_restore_makes_the_indexes_equal():
+def test_the_newest_root_key_stays_newest_when_a_restore_makes_indexes_equal():
     saved, younger = Log(*[raise_version()] * 9), Log()
     for number, key_id in enumerate("za"):
         command = put_variable(key_id)
@@ -94,7 +94,7 @@ def test_a_rotated_key_stays_active_after_a_restore_though_the_clock_went_back()
     assert newest_root_key(younger.state).key_id == "a"
 
 
-def test_a_retired_key_takes_no_variable(log):
+def test_a_write_under_a_retired_root_key_is_refused(log):
     log.accept(RotateRootKey(at_ns=START_NS, key_id="new"))
 
     for command in (
@@ -105,7 +105,7 @@ def test_a_retired_key_takes_no_variable(log):
         assert log.refuse(command).reason == KEY_NOT_ACTIVE
 
 
-def test_a_removed_key_takes_no_variable(log):
+def test_a_write_under_a_removed_root_key_is_refused(log):
     log.accept(DeleteVariable(at_ns=START_NS, key=KEY))
     log.accept(RotateRootKey(at_ns=START_NS, key_id="new"))
     log.accept(RemoveRootKey(at_ns=START_NS, key_id="k"))
@@ -113,7 +113,7 @@ def test_a_removed_key_takes_no_variable(log):
     assert log.refuse(put_variable("db")).reason == KEY_NOT_ACTIVE
 
 
-def test_a_plain_rotation_ends_no_full_one_and_notes_when_an_unused_key_retired(log):
+def test_a_plain_rotation_keeps_rekeying_going_and_records_when_a_key_retired(log):
     log.accept(RotateRootKey(at_ns=START_NS + 1, key_id="unused", is_full=True))
     log.accept(RotateRootKey(at_ns=START_NS + 2, key_id="new"))
 
@@ -186,7 +186,9 @@ def test_a_key_is_in_use_until_its_last_variable_leaves_it(last):
 
 
 @pytest.mark.parametrize(("version", "removed"), [(5, []), (6, ["later"])])
-def test_a_restore_lifts_the_removal_of_only_the_keys_that_it_has(version, removed):
+def test_a_restore_revives_only_the_removed_root_keys_that_its_snapshot_has(
+    version, removed
+):
     steps = restoring(Log(put_variable("db"), version=version).state)
     log = Log(*(RotateRootKey(at_ns=1, key_id=one) for one in ("k", "later", "new")))
     for key_id in "k", "later":

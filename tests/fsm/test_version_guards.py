@@ -211,7 +211,7 @@ def test_a_job_without_an_update_block_scales_during_its_deployment(version, is_
 
 
 @around(TRUE_COUNTS_VERSION)
-def test_a_stop_cancels_the_evaluation_that_waits_to_replace(version, is_new):
+def test_a_job_stop_cancels_a_delayed_reschedule_evaluation(version, is_new):
     cluster = Rolling(new_state(version=version)).add(roomy(1))
     policy = replace(UNLIMITED, delay=60 * SECOND_NS)
     cluster.register(
@@ -226,7 +226,7 @@ def test_a_stop_cancels_the_evaluation_that_waits_to_replace(version, is_new):
 
 
 @around(DEPLOYMENTS_VERSION)
-def test_a_drain_takes_turns_with_an_update(version, is_new):
+def test_a_rolling_jobs_move_limit_frees_expendable_allocations(version, is_new):
     web = group(update=DEFAULT_UPDATE, migrate=MigrateStrategy(max_parallel=1))
     rolling = job("web", web, explicit_update=True)
 

@@ -407,7 +407,7 @@ STEPS = (
 
 @pytest.mark.sweep
 @given(versions, st.data())
-def test_every_entry_keeps_what_must_hold(version, data):
+def test_every_job_and_allocation_entry_keeps_the_invariants(version, data):
     player = Player(version)
 
     for step in data.draw(st.lists(st.sampled_from(STEPS), min_size=8, max_size=25)):

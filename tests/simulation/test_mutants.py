@@ -67,7 +67,9 @@ REPEATS = "repeats_the_last_entry_of_its_snapshot"
 
 def carry_out_a_plan_of_an_evaluation_that_was_planned_for_since():
     log = WorkLog(register_job())
-    test_plans.test_a_plan_of_an_evaluation_that_moved_on_is_refused(log, "plan")
+    test_plans.test_a_plan_is_refused_if_its_evaluation_has_changed_or_is_unknown(
+        log, "plan"
+    )
 
 
 def keep_a_dead_server_until_the_rest_has_the_key():
