@@ -18,7 +18,7 @@ from tests.fsm.acls import A1, new_token, put_tokens, token
 from tests.fsm.entries import Log
 
 
-def test_a_token_is_looked_at_as_it_is_by_now():
+def test_token_now_returns_the_stored_token_or_none_once_deleted():
     state = Log(put_tokens(new_token())).state
     stored = state.acl_tokens[A1]
 
@@ -31,7 +31,7 @@ def test_a_token_is_looked_at_as_it_is_by_now():
     assert token_now(state, Identity(ANONYMOUS_TOKEN, NOTHING)) is ANONYMOUS_TOKEN
 
 
-async def test_without_acls_every_route_about_them_says_so(api):
+async def test_without_acls_the_acl_routes_answer_acl_support_disabled(api):
     answered = {"acl.token_self", "acl.permissions"}
     for route in ROUTES:
         if route.name.startswith("acl.") and route.name not in answered:
@@ -59,7 +59,9 @@ async def test_without_acls_every_route_about_them_says_so(api):
         ("GET", "role/a/b", 404, "no such path: /v1/acl/role/a/b"),
     ],
 )
-async def test_wrong_methods_and_paths(acl_api, methods, path, status, text):
+async def test_wrong_methods_and_paths_of_acl_routes_are_refused(
+    acl_api, methods, path, status, text
+):
     acls = await bootstrapped(acl_api)
     for method in methods.split():
         assert told(await acls.ask(method, f"/v1/acl/{path}", {})) == (status, text)
@@ -132,7 +134,9 @@ async def all_at_once(api, monkeypatch, headers):
         pytest.param({"Idempotency-Key": "1"}, id="with a key that others have too"),
     ],
 )
-async def test_of_many_at_once_one_gets_a_token(acl_api, monkeypatch, headers):
+async def test_only_one_of_concurrent_bootstraps_gets_a_token(
+    acl_api, monkeypatch, headers
+):
     answers = await all_at_once(acl_api, monkeypatch, headers)
 
     assert [answer.status for answer in answers] == [200, 400, 400]
@@ -140,7 +144,7 @@ async def test_of_many_at_once_one_gets_a_token(acl_api, monkeypatch, headers):
     assert len(acl_api.replica.state().acl_tokens) == 1
 
 
-async def test_a_reset_makes_another_and_older_ones_stay_good(acl_api):
+async def test_a_bootstrap_reset_makes_a_new_token_and_old_tokens_stay_valid(acl_api):
     first = await bootstrapped(acl_api)
     index = acl_api.replica.applied_index()
 
@@ -166,7 +170,7 @@ async def test_a_reset_makes_another_and_older_ones_stay_good(acl_api):
     assert acl_api.questions.count(ReadResetFile()) == 3
 
 
-async def test_the_secret_may_be_chosen(acl_api):
+async def test_the_bootstrap_secret_may_be_chosen(acl_api):
     answer = await acl_api.put(BOOTSTRAP, {"BootstrapSecret": CHOSEN.upper()})
 
     assert answer.json["SecretID"] == CHOSEN
@@ -182,7 +186,9 @@ async def test_the_secret_may_be_chosen(acl_api):
         ("[]", "failed to decode request body: "),
     ],
 )
-async def test_what_is_no_secret_is_refused_and_not_shown(acl_api, body, text):
+async def test_an_invalid_bootstrap_secret_is_refused_and_not_echoed(
+    acl_api, body, text
+):
     answer = await acl_api.put(BOOTSTRAP, body)
 
     assert answer.status == 400
@@ -191,7 +197,7 @@ async def test_what_is_no_secret_is_refused_and_not_shown(acl_api, body, text):
     assert not acl_api.replica.state().acl_tokens
 
 
-async def test_a_key_is_no_way_to_the_token_of_another(acl_api):
+async def test_an_idempotency_key_alone_does_not_replay_the_bootstrap_token(acl_api):
     key = {"Idempotency-Key": "1"}
     first = await acl_api.ask("PUT", BOOTSTRAP, headers=key)
 
@@ -200,7 +206,7 @@ async def test_a_key_is_no_way_to_the_token_of_another(acl_api):
     assert told(again) == (400, done(first.index))
 
 
-async def test_who_knows_the_secret_may_ask_again_with_the_same_key(acl_api):
+async def test_a_bootstrap_is_replayed_for_the_same_secret_and_idempotency_key(acl_api):
     body, key = {"BootstrapSecret": CHOSEN}, {"Idempotency-Key": "1"}
     first = await acl_api.ask("PUT", BOOTSTRAP, body, key)
 
@@ -212,7 +218,7 @@ async def test_who_knows_the_secret_may_ask_again_with_the_same_key(acl_api):
     assert told(without) == (400, done(first.index))
 
 
-async def test_without_a_leader_nothing_comes_of_it(acl_api):
+async def test_a_bootstrap_without_a_leader_is_503_with_no_effect(acl_api):
     acl_api.leadership.lose(leader_id=None)
 
     answer = await acl_api.within(5, acl_api.put(BOOTSTRAP))
@@ -273,7 +279,7 @@ async def test_a_new_role_is_answered_in_full(acls, method):
         ({"Policies": ["p"]}, "request body at Policies[0]: found a string"),
     ],
 )
-async def test_what_cannot_be_a_role_is_refused(acls, sent, text):
+async def test_an_invalid_role_is_refused(acls, sent, text):
     await acls.role("taken", "p")
 
     answer = await acls.put(ROLE, body(**sent))
@@ -282,7 +288,7 @@ async def test_what_cannot_be_a_role_is_refused(acls, sent, text):
     assert len(acls.api.replica.state().acl_roles) == 1
 
 
-async def test_a_role_is_changed_whole(acls):
+async def test_a_role_update_replaces_its_name_and_policies(acls):
     role = await acls.role("r", "p")
     sent = body(ID=role["ID"], Name="s", Policies=[{"Name": "q"}])
 
@@ -296,7 +302,7 @@ async def test_a_role_is_changed_whole(acls):
     assert (await acls.get(f"{ROLE}/name/s")).json == changed
 
 
-async def test_body_and_path_are_of_one_role(acls):
+async def test_a_role_id_in_the_body_must_match_the_path(acls):
     role = await acls.role("r", "p")
 
     for sent in ({}, {"ID": UNKNOWN}):
@@ -304,7 +310,7 @@ async def test_body_and_path_are_of_one_role(acls):
         assert told(answer) == (400, "ACL role ID does not match request path")
 
 
-async def test_a_role_is_deleted_once(acls):
+async def test_deleting_a_role_twice_is_404(acls):
     role = await acls.role("r", "p")
 
     gone = await acls.delete(f"{ROLE}/{role['ID']}")
@@ -315,7 +321,7 @@ async def test_a_role_is_deleted_once(acls):
     assert (await acls.delete(f"{ROLE}/x")).status == 400
 
 
-async def test_who_sees_which_roles(acls):
+async def test_a_client_token_sees_only_its_own_roles(acls):
     own, other = await acls.role("own", "p"), await acls.role("other", "q")
     secret = (await acls.token(Roles=[{"Name": "own"}]))["SecretID"]
 
@@ -336,7 +342,7 @@ async def test_who_sees_which_roles(acls):
         assert answer.index == table_index(acls)
 
 
-async def test_the_list_is_by_id_and_takes_a_prefix(acls):
+async def test_the_role_list_is_sorted_by_id_and_takes_a_prefix(acls):
     roles = [await acls.role(name, "p") for name in ("a", "b", "c")]
     ids = sorted(role["ID"] for role in roles)
 
@@ -349,7 +355,7 @@ async def test_the_list_is_by_id_and_takes_a_prefix(acls):
 
 
 @pytest.mark.parametrize("path", ["roles", "role/{}", "role/name/r"])
-async def test_reads_wait_for_a_change(acls, path):
+async def test_blocking_role_reads_wake_only_on_a_role_change(acls, path):
     role = await acls.role("r", "p")
     target = f"/v1/acl/{path.format(role['ID'])}?index={table_index(acls)}"
 
@@ -364,7 +370,7 @@ async def test_reads_wait_for_a_change(acls, path):
     assert answer.index == table_index(acls)
 
 
-async def test_a_key_gives_the_same_role(acls):
+async def test_an_idempotency_key_replays_the_same_role(acls):
     first = await acls.put(ROLE, body(), Idempotency_Key="k")
     again = await acls.put(ROLE, body(), Idempotency_Key="k")
     await acls.delete(f"{ROLE}/{first.json['ID']}")
@@ -387,7 +393,7 @@ node_pool "def*" { policy = "read" }
 """
 
 
-async def test_globs_and_denials_are_resolved(guarded):
+async def test_the_permissions_route_resolves_globs_and_denials(guarded):
     shown = (await guarded.get(PERMISSIONS, guarded.may(some=RULES))).json
 
     assert (shown["Node"], shown["Agent"], shown["Operator"]) == ("write", "read", "")
@@ -395,7 +401,7 @@ async def test_globs_and_denials_are_resolved(guarded):
     assert shown["NodePools"] == {"default": ["read"]}
 
 
-async def test_rights_to_variables_are_those_of_any_path(guarded):
+async def test_permissions_show_variable_capabilities_granted_on_any_path(guarded):
     rules = 'namespace "team" { variables { path "a/*" { capabilities = ["read"] } } }'
 
     shown = (await guarded.get(PERMISSIONS, guarded.may(some=rules))).json
@@ -403,7 +409,7 @@ async def test_rights_to_variables_are_those_of_any_path(guarded):
     assert shown["Variables"] == ["list", "read"]
 
 
-async def test_without_a_token_no_name_is_given_away(guarded):
+async def test_permissions_without_a_token_name_no_namespace_or_pool(guarded):
     shown = (await guarded.api.get(PERMISSIONS)).json
 
     assert {key for key in shown if shown[key]} == {"ACLsEnabled", "AccessorID", "Name"}

@@ -39,7 +39,7 @@ async def test_a_policy_is_written_and_the_answer_is_only_an_index(acls, method)
     assert policy.modify_index == answer.index == table_index(acls)
 
 
-async def test_a_byte_order_mark_is_no_part_of_the_rules(acls):
+async def test_a_byte_order_mark_is_stripped_from_the_rules(acls):
     assert (await acls.policy("p", rules=f"\ufeff{NODE_READ}")).status == 200
 
     assert acls.api.replica.state().acl_policies["p"].rules == NODE_READ
@@ -55,7 +55,7 @@ async def test_a_policy_is_replaced_whole(acls):
     assert (read["Description"], read["Rules"]) == ("", "")
 
 
-async def test_every_write_says_who_made_it(acls):
+async def test_policy_writes_and_deletes_record_the_callers_accessor(acls):
     await acls.policy("p")
     await acls.delete("/v1/acl/policy/p")
 
@@ -80,7 +80,7 @@ async def test_every_write_says_who_made_it(acls):
         ("p", {"Name": "p", "JobACL": {"Namespace": "a", "Task": "t"}}, "policy 0 invalid: 1 error occurred:\n\t* group must be set to set task"),
     ],
 )  # fmt: skip
-async def test_what_cannot_be_a_policy_is_refused(acls, name, body, text):
+async def test_an_invalid_policy_is_refused(acls, name, body, text):
     written = acls.api.replica.applied_index()
 
     answer = await acls.put(f"/v1/acl/policy/{name}", body)
@@ -91,7 +91,7 @@ async def test_what_cannot_be_a_policy_is_refused(acls, name, body, text):
     assert acls.api.replica.applied_index() == written
 
 
-async def test_a_policy_for_no_job_is_one_for_tokens(acls):
+async def test_a_policy_with_a_null_job_acl_is_accepted(acls):
     body = {"Name": "p", "JobACL": None}
 
     assert (await acls.put("/v1/acl/policy/p", body)).status == 200
@@ -116,7 +116,7 @@ async def test_a_policy_is_deleted_whether_it_is_there_or_not(acls):
     assert not acls.api.replica.state().acl_policies
 
 
-async def test_a_name_that_no_policy_has_is_not_deleted(acls):
+async def test_deleting_a_policy_with_an_invalid_name_is_400(acls):
     for name in ("a%20b", "%ff", "a" * 129):
         answer = await acls.delete(f"/v1/acl/policy/{name}")
         assert (answer.status, answer.text[:12]) == (400, "invalid name")
@@ -125,7 +125,7 @@ async def test_a_name_that_no_policy_has_is_not_deleted(acls):
 # Read
 
 
-async def test_a_policy_is_read_with_what_was_understood(acls):
+async def test_a_policy_is_read_with_its_parsed_rules_json(acls):
     told = RECORDED["read"]
     body = {key: told[key] for key in ("Name", "Description", "Rules")}
     written = await acls.put(f"/v1/acl/policy/{told['Name']}", body)
@@ -149,7 +149,7 @@ async def test_a_policy_that_is_not_there_is_404_with_the_tables_index(acls):
     assert answer.nomad_headers() == READ_HEADERS
 
 
-async def test_who_has_a_policy_may_read_it_and_learns_of_no_other(acls):
+async def test_a_token_reads_its_own_policies_and_gets_403_for_others(acls):
     await acls.policy("own")
     await acls.policy("other")
     secret = (await acls.token("own", "missing"))["SecretID"]
@@ -170,7 +170,7 @@ async def test_who_has_a_policy_may_read_it_and_learns_of_no_other(acls):
     assert (await acls.get("/v1/acl/policy/other", "")).text == "Permission denied"
 
 
-async def test_policies_of_a_role_are_the_tokens(acls):
+async def test_a_token_reads_the_policies_of_its_roles(acls):
     await acls.policy("own")
     role = await acls.role("r", "own")
     secret = (await acls.token(Roles=[{"ID": role["ID"]}]))["SecretID"]
@@ -181,7 +181,7 @@ async def test_policies_of_a_role_are_the_tokens(acls):
     assert own.each("Name") == ["own"]
 
 
-async def test_the_list_has_stubs_by_name(acls):
+async def test_the_policy_list_has_stubs_sorted_by_name(acls):
     for name in ("b", "a", "c"):
         await acls.policy(name, Description=name)
 
@@ -198,7 +198,7 @@ async def test_the_list_has_stubs_by_name(acls):
     assert pretty.body.startswith(b"[\n    {\n")
 
 
-async def test_who_sees_which_policies(acls):
+async def test_a_client_token_lists_only_its_own_policies(acls):
     for name in ("a", "b"):
         await acls.policy(name)
     secret = (await acls.token("a", "missing"))["SecretID"]
@@ -213,7 +213,7 @@ async def test_who_sees_which_policies(acls):
     assert await names_for(acls, secret) == ["a"]
 
 
-async def test_the_list_of_none_is_never_at_index_0(acl_api):
+async def test_an_empty_policy_list_is_at_index_1(acl_api):
     answer = await acl_api.get("/v1/acl/policies")
 
     assert (answer.status, answer.body, answer.index) == (200, b"[]", 1)
@@ -239,7 +239,7 @@ async def test_a_list_waits_for_any_write_of_a_policy(acls):
     assert answer.index == table_index(acls)
 
 
-async def test_a_policy_waits_for_its_own_write(acls):
+async def test_a_blocking_policy_read_ignores_other_policies(acls):
     first = await acls.policy("a")
     path = f"/v1/acl/policy/a?index={first.index}"
 
@@ -253,7 +253,7 @@ async def test_a_policy_waits_for_its_own_write(acls):
     assert answer.json["Description"] == "new"
 
 
-async def test_a_policy_that_was_taken_away_meanwhile_is_not_shown(acls):
+async def test_a_blocking_policy_read_is_403_once_the_token_loses_the_policy(acls):
     await acls.policy("a")
     token = await acls.token("a")
     index = (await acls.get("/v1/acl/policy/a", token["SecretID"])).index

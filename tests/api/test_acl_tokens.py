@@ -61,7 +61,7 @@ async def test_a_new_token_is_answered_in_full(acls, method):
     assert len({token["AccessorID"], token["SecretID"], acls.secret}) == 3
 
 
-async def test_a_token_works_at_once_and_names_what_may_come_to_be(acls):
+async def test_a_token_works_at_once_and_may_name_a_missing_policy(acls):
     token = await acls.token("missing")
 
     own = await acls.get("/v1/acl/token/self", token["SecretID"])
@@ -69,7 +69,7 @@ async def test_a_token_works_at_once_and_names_what_may_come_to_be(acls):
     assert own.json == token
 
 
-async def test_go_clients_send_a_token_whole(acls):
+async def test_a_token_body_with_gos_zero_values_is_accepted(acls):
     sent = body(
         AccessorID="",
         SecretID="",
@@ -118,7 +118,7 @@ async def test_go_clients_send_a_token_whole(acls):
         ({"AccessorID": "x"}, "token lookup failed: index error: UUID must be 36"),
     ],
 )  # fmt: skip
-async def test_what_cannot_be_a_token_is_refused(acls, sent, text):
+async def test_an_invalid_token_is_refused(acls, sent, text):
     answer = await acls.put(TOKEN, body(**sent))
 
     assert (answer.status, answer.text[: len(text)]) == (400, text)
@@ -126,7 +126,7 @@ async def test_what_cannot_be_a_token_is_refused(acls, sent, text):
     assert len(acls.api.replica.state().acl_tokens) == 1
 
 
-async def test_a_token_may_be_brought_along_whole(acls):
+async def test_a_client_token_can_be_created_with_a_chosen_accessor_and_secret(acls):
     brought = body(AccessorID=UNKNOWN, SecretID=CHOSEN.upper())
 
     half = await acls.put(TOKEN, body(AccessorID=UNKNOWN))
@@ -144,7 +144,7 @@ async def test_a_token_may_be_brought_along_whole(acls):
     assert (await acls.get("/v1/acl/token/self", CHOSEN)).json == made.json
 
 
-async def test_a_token_with_roles_and_an_end_says_so(acls):
+async def test_a_new_token_shows_its_roles_and_expiration(acls):
     role = await acls.role("r", "reader")
     by_name = body(Policies=None, Roles=[{"Name": "r"}], ExpirationTTL="1h")
     by_id = body(Roles=[{"ID": role["ID"]}], ExpirationTTL=HOUR_NS)
@@ -156,7 +156,7 @@ async def test_a_token_with_roles_and_an_end_says_so(acls):
         assert token["ExpirationTime"] == "2023-11-14T23:13:20Z"
 
 
-async def test_an_expired_token_is_as_good_as_none(acls):
+async def test_an_expired_token_is_refused_but_readable_by_management(acls):
     token = await acls.token("reader", ExpirationTTL="1m")
     acls.api.clock.suspend(61)
 
@@ -197,7 +197,7 @@ async def test_asking_again_with_the_same_key_gives_the_same_token(acls):
     assert len(acls.api.replica.state().acl_tokens) == 2
 
 
-async def test_what_is_kept_for_a_key_has_no_secret(acls):
+async def test_the_stored_outcome_of_an_idempotency_key_has_no_secret(acls):
     token = (await acls.put(TOKEN, body(), Idempotency_Key="k")).json
     state = acls.api.replica.state()
 
@@ -216,7 +216,7 @@ async def test_what_is_kept_for_a_key_has_no_secret(acls):
     assert token["SecretID"].encode() not in kept
 
 
-async def test_a_key_of_a_token_that_is_gone_makes_no_other(acls):
+async def test_replaying_the_creation_of_a_deleted_token_is_404(acls):
     made = (await acls.put(TOKEN, body(), Idempotency_Key="k")).json
     await acls.delete(f"{TOKEN}/{made['AccessorID']}")
 
@@ -242,7 +242,7 @@ async def change(acls, token, **fields):
     return await acls.put(f"{TOKEN}/{accessor}", body(AccessorID=accessor, **fields))
 
 
-async def test_a_change_keeps_what_the_server_has_made(acls):
+async def test_a_token_update_keeps_the_secret_accessor_and_creation_fields(acls):
     token = await acls.token("reader")
     acls.api.clock.suspend(100)
 
@@ -259,7 +259,7 @@ async def test_a_change_keeps_what_the_server_has_made(acls):
     assert changed["ModifyIndex"] > token["ModifyIndex"]
 
 
-async def test_a_change_does_not_bring_back_what_was_deleted(acls):
+async def test_an_update_does_not_recreate_a_deleted_token(acls):
     token = await acls.token("reader")
     path = f"{TOKEN}/{token['AccessorID']}"
     await acls.delete(path)
@@ -271,7 +271,9 @@ async def test_a_change_does_not_bring_back_what_was_deleted(acls):
     assert (await acls.get(f"{TOKEN}/self", token["SecretID"])).status == 403
 
 
-async def test_a_token_may_become_a_manager_and_be_changed_without_a_path(acls):
+async def test_a_token_can_become_management_by_an_update_without_an_id_in_the_path(
+    acls,
+):
     token = await acls.token("reader")
     sent = {"AccessorID": token["AccessorID"], "Type": "management"}
 
@@ -294,7 +296,7 @@ async def test_a_token_may_become_a_manager_and_be_changed_without_a_path(acls):
         ({"Type": "x"}, complaint("token type must be client or management")),
     ],
 )
-async def test_some_of_it_cannot_be_changed(acls, fields, text):
+async def test_an_update_of_a_tokens_immutable_fields_is_refused(acls, fields, text):
     token = await acls.token("reader", ExpirationTTL="1h")
     accessor = token["AccessorID"]
 
@@ -306,7 +308,7 @@ async def test_some_of_it_cannot_be_changed(acls, fields, text):
     assert (await acls.get(f"{TOKEN}/{accessor}")).json == token
 
 
-async def test_an_end_may_be_sent_as_it_was_read(acls):
+async def test_a_token_update_may_repeat_the_expiration_time(acls):
     token = await acls.token("reader", ExpirationTTL="1h")
 
     answer = await acls.put(f"{TOKEN}/{token['AccessorID']}", token)
@@ -337,7 +339,7 @@ async def test_a_deleted_token_is_refused_at_once(acls):
         ("anonymous", "token lookup failed: index error: UUID must be 36 characters"),
     ],
 )
-async def test_what_is_not_there_cannot_be_deleted(acls, accessor, text):
+async def test_deleting_an_unknown_token_is_400(acls, accessor, text):
     assert told(await acls.delete(f"{TOKEN}/{accessor}")) == (400, text)
 
 
@@ -362,7 +364,7 @@ async def test_the_list_has_stubs_by_accessor_without_a_secret(acls):
         assert token["SecretID"] not in answer.text
 
 
-async def test_some_can_be_asked_for(acls):
+async def test_the_token_list_supports_global_prefix_reverse_and_filter(acls):
     for name in ("a", "b"):
         await acls.token("reader", Name=name)
     worldwide = await acls.token("reader", Name="g", Global=True)
@@ -398,13 +400,13 @@ async def test_some_can_be_asked_for(acls):
         ('filter=Secret=="a"', "failed to create result paginator: failed to read filter expression: no field is called 'Secret'"),
     ],
 )  # fmt: skip
-async def test_what_makes_no_sense_is_refused(acls, query, text):
+async def test_a_bad_query_of_the_token_list_is_400(acls, query, text):
     answer = await acls.get(f"/v1/acl/tokens?{query}")
 
     assert (answer.status, answer.text[: len(text)]) == (400, text)
 
 
-async def test_a_list_waits_for_its_tokens(acls):
+async def test_a_blocking_token_list_wakes_on_tokens_and_not_on_policies(acls):
     path = f"/v1/acl/tokens?index={table_index(acls)}"
 
     async def write():
@@ -434,7 +436,7 @@ async def test_a_token_is_read_by_managers_and_by_its_holder(acls):
         assert told(answer) == (403, "Permission denied")
 
 
-async def test_only_managers_learn_that_there_is_none(acls):
+async def test_only_management_learns_that_a_token_does_not_exist(acls):
     secret = (await acls.token("reader"))["SecretID"]
     for accessor, status, text in (
         (UNKNOWN, 404, "ACL token not found"),
@@ -448,7 +450,7 @@ async def test_only_managers_learn_that_there_is_none(acls):
     assert missing.index == table_index(acls)
 
 
-async def test_a_read_of_one_waits_for_its_change_and_then_asks_who_may(acls):
+async def test_a_blocking_token_read_wakes_on_its_change_and_authorizes_again(acls):
     own = await acls.token("reader")
     path = f"{TOKEN}/{own['AccessorID']}?index={own['ModifyIndex']}"
     headers = {"X-Nomad-Token": own["SecretID"]}
@@ -472,7 +474,7 @@ async def test_a_read_of_one_waits_for_its_change_and_then_asks_who_may(acls):
 # One's own
 
 
-async def test_only_a_secret_is_a_token(acls):
+async def test_an_accessor_or_unknown_secret_does_not_authenticate(acls):
     own = await acls.token("reader")
 
     for secret in (own["AccessorID"], UNKNOWN_SECRET, "bogus", own["SecretID"][1:]):
@@ -480,7 +482,7 @@ async def test_only_a_secret_is_a_token(acls):
         assert told(answer) == (403, "ACL token not found")
 
 
-async def test_who_has_no_token_is_anonymous(acls):
+async def test_token_self_without_a_token_is_the_anonymous_token(acls):
     answer = await acls.get("/v1/acl/token/self", "")
 
     assert answer.json["AccessorID"] == "anonymous"
@@ -488,7 +490,7 @@ async def test_who_has_no_token_is_anonymous(acls):
     assert answer.index >= table_index(acls)
 
 
-async def test_ones_own_is_answered_at_once_and_bearers_are_taken(acls):
+async def test_token_self_never_blocks_and_accepts_a_bearer_token(acls):
     headers = {"Authorization": f"Bearer {acls.secret}"}
 
     answer = await acls.api.get("/v1/acl/token/self?index=9999", headers)
@@ -497,7 +499,7 @@ async def test_ones_own_is_answered_at_once_and_bearers_are_taken(acls):
     assert answer.index == answer.json["ModifyIndex"]
 
 
-async def test_without_acls_ones_own_says_so(api):
+async def test_token_self_without_acls_is_the_acls_disabled_token(api):
     answer = await api.get("/v1/acl/token/self", {"X-Nomad-Token": "nonsense"})
 
     token = answer.json

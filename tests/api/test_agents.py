@@ -97,7 +97,7 @@ async def test_a_node_that_becomes_ready_is_told_its_evaluations(api, way):
     assert (made["NodeID"], made["CreateTime"]) == (NODE_ID, api.clock.now_ns())
 
 
-async def test_all_that_an_agent_says_of_its_node_is_kept(api):
+async def test_registration_keeps_all_fields_that_an_agent_may_set(api):
     plain = {
         "Name": "beta",
         "NodeClass": "large",
@@ -131,7 +131,7 @@ async def test_all_that_an_agent_says_of_its_node_is_kept(api):
     assert node["ReservedResources"]["Cpu"]["CpuShares"] == 4
 
 
-async def test_only_the_digest_of_the_secret_goes_on(api):
+async def test_only_the_digest_of_the_node_secret_is_proposed(api):
     await api.register()
 
     (command,) = api.proposer.commands
@@ -143,7 +143,7 @@ async def test_only_the_digest_of_the_secret_goes_on(api):
     assert SECRET not in (await api.get(NODE_PATH)).text
 
 
-async def test_another_secret_does_not_register(api):
+async def test_registering_a_known_node_with_another_secret_is_refused(api):
     await api.register()
     before = (await api.get(NODE_PATH)).body
 
@@ -176,7 +176,9 @@ async def test_another_secret_does_not_register(api):
         ({"NodePool": "all"}, 'node is not allowed to register in node pool "all"'),
     ],
 )  # fmt: skip
-async def test_a_registration_without_what_it_needs_is_refused(api, fields, text):
+async def test_a_registration_with_a_missing_or_invalid_field_is_refused(
+    api, fields, text
+):
     answer = await api.put("/v1/nodes", {"Node": node_body(**fields)})
 
     advice = f"; {SHORTEST_BODIES}" if text.startswith("missing") else ""
@@ -207,7 +209,7 @@ async def test_status_eligibility_and_pool_have_defaults(api):
     assert api.replica.state().nodes[KEY].node_max_allocs is msgspec.UNSET
 
 
-async def test_what_is_not_the_agents_to_say_is_not_taken(api):
+async def test_reregistration_ignores_fields_that_the_servers_own(api):
     await api.register()
     before = await api.read()
 
@@ -240,7 +242,7 @@ async def test_what_is_not_the_agents_to_say_is_not_taken(api):
         ({"Drain": True, "DrainStrategy": {"Deadline": 5}}, 5),
     ],
 )
-async def test_a_node_that_comes_draining_is_closed(api, fields, deadline):
+async def test_a_node_that_registers_as_draining_is_ineligible(api, fields, deadline):
     await api.register(**fields)
 
     node = await api.read()
@@ -258,7 +260,7 @@ async def test_a_node_registered_as_down_gets_no_ttl(api):
 
 
 @pytest.mark.parametrize("error", [NoLeaderError("x"), OutcomeUnknownError("x")])
-async def test_a_registration_without_the_leaders_word_gets_the_shortest_ttl(
+async def test_a_registration_gets_the_shortest_ttl_if_the_leader_call_fails(
     api, error
 ):
     api.leader_calls.errors.append(error)
@@ -288,7 +290,7 @@ async def test_each_node_of_a_batch_gets_its_own_ttl_or_else_the_shortest(api):
     assert [one["HeartbeatTTL"] for one in results] == [SHORTEST_NS, TTL_NS]
 
 
-async def test_an_unknown_outcome_is_said_to_be(api):
+async def test_a_registration_with_an_unknown_outcome_is_504(api):
     api.proposer.errors.append(OutcomeUnknownError("x"))
 
     answer = await api.put("/v1/nodes", {"Node": node_body()})
@@ -331,7 +333,7 @@ async def test_a_batch_is_accepted_node_by_node(api):
     assert api.questions[-1] == StartTimers((node_key(UNKNOWN_ID),), answer.index)
 
 
-async def test_a_batch_of_which_nothing_is_right_writes_nothing(api):
+async def test_a_batch_without_a_valid_node_writes_nothing(api):
     answer = await api.put("/v1/nodes", {"Nodes": [node_body(Name="")]})
 
     assert (answer.status, answer.index, answer.json["Index"]) == (200, 0, 0)
@@ -376,7 +378,7 @@ async def test_only_a_batch_may_have_a_longer_body(make_api, body, limit, settin
         ({"JoinSecret": "0" * 32}, "JoinSecret is for one Node, not for Nodes"),
     ],
 )
-async def test_a_batch_has_nothing_that_is_for_one_node(api, more, text):
+async def test_a_batch_with_single_node_fields_is_refused(api, more, text):
     assert told(await api.put("/v1/nodes", {"Nodes": [], **more})) == (400, text)
 
 
@@ -453,7 +455,9 @@ async def test_a_heartbeat_is_answered_once_its_change_can_be_read_here(api):
         ({"SecretID": OTHER_SECRET}, 403, "node secret ID does not match"),
     ],
 )  # fmt: skip
-async def test_a_heartbeat_that_proves_nothing_is_refused(api, body, status, text):
+async def test_a_heartbeat_without_a_valid_secret_or_body_is_refused(
+    api, body, status, text
+):
     await api.register()
     before = (await api.get(NODE_PATH)).body
 
@@ -481,7 +485,7 @@ async def test_a_heartbeat_waits_for_a_leader_that_is_not_ready_yet(api):
         (True, 504, "unknown", "outcome unknown: "),
     ],
 )
-async def test_a_leader_that_cannot_say_is_not_believed(
+async def test_a_heartbeat_that_the_leader_leaves_unanswered_is_an_error(
     api, may_apply, status, outcome, text
 ):
     await api.register()
@@ -550,7 +554,7 @@ def padded(byte_count):
         (padded, "", 524_288),
     ],
 )
-async def test_what_an_agent_sends_of_its_node_has_a_size(api, make, where, limit):
+async def test_the_fields_of_a_registration_have_size_limits(api, make, where, limit):
     """Answers repeat it: a node's name for each allocation that is on it."""
     within = await api.put("/v1/nodes", {"Node": node_body(**make(limit))})
     beyond = await api.put("/v1/nodes", {"Node": node_body(**make(limit + 1))})
@@ -561,7 +565,7 @@ async def test_what_an_agent_sends_of_its_node_has_a_size(api, make, where, limi
     assert len(api.proposer.commands) == 1
 
 
-async def test_one_node_that_is_too_large_leaves_the_others_of_its_batch(api):
+async def test_an_oversized_node_does_not_fail_the_rest_of_its_batch(api):
     nodes = [node_body(), node_body(OTHER_ID, Name="a" * 257)]
 
     answer = await api.put("/v1/nodes", {"Nodes": nodes})
@@ -607,7 +611,7 @@ async def test_an_event_is_stored_as_sent(api):
         ),
     ],
 )
-async def test_events_that_are_none_are_refused(api, events, text):
+async def test_missing_or_malformed_node_events_are_refused(api, events, text):
     await api.register()
 
     answer = await api.put(
@@ -617,7 +621,7 @@ async def test_events_that_are_none_are_refused(api, events, text):
     assert told(answer) == (400, text)
 
 
-async def test_events_have_a_limit(api):
+async def test_a_request_has_at_most_1000_node_events(api):
     await api.register()
 
     within, beyond = [
@@ -643,7 +647,7 @@ async def test_events_have_a_limit(api):
         (lambda size: {"Details": entries(size)}, ".Details", 1000),
     ],
 )
-async def test_an_event_has_a_size(api, make, where, limit):
+async def test_the_fields_of_a_node_event_have_size_limits(api, make, where, limit):
     await api.register()
 
     within, beyond = [
@@ -665,7 +669,9 @@ async def test_an_event_has_a_size(api, make, where, limit):
         (NODE_ID, "", 400),
     ],
 )
-async def test_events_without_proof_are_refused(api, node_id, secret, status):
+async def test_node_events_without_the_nodes_secret_are_refused(
+    api, node_id, secret, status
+):
     await api.register()
     body = {"SecretID": secret, "NodeEvents": [{"Message": "x"}]}
 
@@ -696,7 +702,7 @@ async def shown(api, id_):
     return (await api.get(f"/v1/allocation/{id_}")).json
 
 
-async def test_what_an_agent_says_is_written_and_moves_one_index(working):
+async def test_an_allocation_report_is_stored_and_moves_only_the_modify_index(working):
     id_, other = placed(working)
     before = await shown(working, id_)
     state = {"State": "running", "StartedAt": "2026-01-02T03:04:05Z", "Restarts": 2}
@@ -723,7 +729,7 @@ async def test_what_an_agent_says_is_written_and_moves_one_index(working):
     assert (await shown(working, other))["ClientStatus"] == "pending"
 
 
-async def test_what_else_an_agent_says_is_passed_over(working):
+async def test_an_allocation_report_cannot_change_fields_that_the_servers_own(working):
     id_, _ = placed(working)
     before = await shown(working, id_)
 
@@ -744,7 +750,7 @@ async def test_what_else_an_agent_says_is_passed_over(working):
     assert changed == {"ClientStatus", "ModifyIndex"} | (changed & {"ModifyTime"})
 
 
-async def test_many_are_reported_in_one_entry(working):
+async def test_a_report_of_several_allocations_is_one_log_entry(working):
     before = working.replica.applied_index()
 
     answer = await reported(working, *(said(id_) for id_ in placed(working)))
@@ -775,14 +781,14 @@ async def test_health_is_kept_with_the_index_at_which_it_changed(working):
     }
 
 
-async def test_one_that_is_unknown_is_passed_over(working):
+async def test_a_report_skips_an_unknown_allocation(working):
     id_, _ = placed(working)
 
     assert (await send(working, said(UNKNOWN_ID), said(id_.upper()))).status == 200
     assert (await shown(working, id_))["ClientStatus"] == "running"
 
 
-async def test_one_of_another_node_is_passed_over(working):
+async def test_a_report_skips_an_allocation_of_another_node(working):
     await add_node(working, OTHER_ID)
     id_, _ = placed(working)
     body = {"SecretID": SECRET, "Alloc": [said(id_)]}
@@ -793,7 +799,7 @@ async def test_one_of_another_node_is_passed_over(working):
     assert (await shown(working, id_))["ClientStatus"] == "pending"
 
 
-async def test_of_a_long_history_the_newest_lines_are_kept_and_logged(working):
+async def test_only_the_newest_task_events_of_a_report_are_kept_and_logged(working):
     id_, _ = placed(working)
     events = [{"Type": "Started", "Time": number} for number in range(50)]
 
@@ -811,13 +817,13 @@ async def test_of_a_long_history_the_newest_lines_are_kept_and_logged(working):
 
 
 @pytest.mark.parametrize("body", [{}, {"Alloc": []}, {"Alloc": None}])
-async def test_a_report_is_about_something(working, body):
+async def test_a_report_without_allocations_is_refused(working, body):
     answer = await working.put(PATH, {"SecretID": SECRET, **body})
 
     assert told(answer) == (400, "must update at least one allocation")
 
 
-async def test_evaluations_are_not_an_agents_to_make(working):
+async def test_a_report_with_evaluations_is_refused(working):
     answer = await send(working, said(placed(working)[0]), Evals=[{"ID": "x"}])
 
     assert told(answer) == (400, "evals field must not be set")
@@ -842,7 +848,7 @@ async def test_evaluations_are_not_an_agents_to_make(working):
         ),
     ],
 )
-async def test_a_malformed_one_is_refused_and_with_it_the_report(
+async def test_one_malformed_allocation_fails_the_whole_report(
     working, allocation, text
 ):
     id_, _ = placed(working)
@@ -878,7 +884,7 @@ async def test_only_the_node_itself_may_report(working, node_id, secret, status,
     assert (await shown(working, id_))["ClientStatus"] == "pending"
 
 
-async def test_the_secret_may_be_the_token(working):
+async def test_a_report_may_send_the_node_secret_as_its_token(working):
     id_, _ = placed(working)
 
     answer = await working.ask(
@@ -889,7 +895,7 @@ async def test_the_secret_may_be_the_token(working):
     assert SECRET.encode() not in repr(working.proposer.commands).encode()
 
 
-async def test_a_report_has_a_limit(working, monkeypatch):
+async def test_the_number_of_allocations_in_a_report_has_a_limit(working, monkeypatch):
     monkeypatch.setattr(agent_calls, "ALLOCATIONS_PER_REPORT_MAX", 1)
 
     within = await send(working, said(placed(working)[0]))
@@ -967,7 +973,7 @@ async def test_cutting_keeps_the_task_that_failed(working):
     assert not working.replica.state().allocations[id_].is_successful
 
 
-async def test_a_node_is_told_of_cuts_once_an_hour(working):
+async def test_truncated_reports_add_one_node_event_an_hour(working):
     long = said(placed(working)[0], ClientDescription="x" * 20_000)
 
     for _ in range(3):
@@ -1028,7 +1034,7 @@ async def test_a_rehearsal_gives_no_work_to_a_nodes_former_agent(make_api):
     [(False, OF_OURS, NODE_ID), (True, OF_NOMAD, NODE_ID), (True, OF_OURS, UNKNOWN_ID)],
     ids=["no rehearsal", "Nomad's agent", "no node"],
 )
-async def test_otherwise_any_token_reads_a_nodes_work_without_acls(
+async def test_without_acls_any_token_lists_a_nodes_allocations_unless_a_rehearsal_adopted_it(
     make_api, is_rehearsal, attributes, node_id
 ):
     api = await make_api(real_agents_refused=is_rehearsal)

@@ -84,7 +84,9 @@ async def test_an_alert_fires_and_resolves(api, instance):
     assert await conditions(api, OTHER_ID) == {}
 
 
-async def test_a_setting_names_the_label_and_a_name_may_look_like_a_port(make_api):
+async def test_the_node_label_is_configurable_and_a_node_name_may_end_like_a_port(
+    make_api,
+):
     api = await make_api(alertmanager_node_label="node")
     await api.register(Name="rack:1")
     await api.register(OTHER_ID, Name="rack")
@@ -112,7 +114,7 @@ async def test_a_name_may_be_an_ipv6_address(api):
     assert len(await told(api)) == 1
 
 
-async def test_names_and_messages_are_made_to_fit(api):
+async def test_condition_names_and_messages_are_sanitized_and_truncated(api):
     await notify(
         api,
         firing("m" * 999, alertname="Disk füll " + "x" * 99),
@@ -127,7 +129,7 @@ async def test_names_and_messages_are_made_to_fit(api):
     }
 
 
-async def test_two_disks_do_not_cancel_each_other_even_in_two_groups(api):
+async def test_resolving_one_of_two_alerts_keeps_their_condition_unhealthy(api):
     await notify(api, firing("a", device="a"))
     since = (await conditions(api))["DiskFull"]["Since"]
     await api.clock.step(1)
@@ -159,7 +161,7 @@ async def test_the_order_of_labels_does_not_matter(api):
     assert await told(api) == {"DiskFull": ("healthy", "")}
 
 
-async def test_a_condition_keeps_few_alerts_and_takes_others_as_those_end(api):
+async def test_a_condition_at_its_alert_limit_takes_new_alerts_as_others_resolve(api):
     disks = [str(number) for number in range(ALERTS_MAX + 1)]
     await notify(api, *(firing(one, device=one) for one in disks[:-1]))
     assert (await notify(api, firing("last", device=disks[-1])))["ChangedCount"] == 0
@@ -170,7 +172,7 @@ async def test_a_condition_keeps_few_alerts_and_takes_others_as_those_end(api):
     assert await told(api) == {"DiskFull": ("unhealthy", "last")}
 
 
-async def test_repeats_and_ends_of_other_alerts_write_nothing(api):
+async def test_repeated_alerts_and_resolutions_of_unknown_alerts_write_nothing(api):
     await api.put(f"{NODE_PATH}/condition/Fan", {"Healthy": False})
     await notify(api, firing())
     index = api.replica.applied_index()
@@ -199,7 +201,9 @@ async def test_repeats_and_ends_of_other_alerts_write_nothing(api):
         (None, "its status is neither firing nor resolved"),
     ],
 )
-async def test_an_alert_that_cannot_be_used_harms_no_other(api, alert, reason):
+async def test_an_unusable_alert_is_skipped_and_the_rest_are_applied(
+    api, alert, reason
+):
     count = SKIPPED_SHOWN_MAX + 1
 
     taken = await notify(api, *[alert] * count, firing(instance="web2"))
@@ -211,7 +215,7 @@ async def test_an_alert_that_cannot_be_used_harms_no_other(api, alert, reason):
     assert f"alerts_skipped_total {count}\n" in api.metrics.to_prometheus()
 
 
-async def test_a_name_of_two_nodes_is_no_guess_but_an_alert_still_ends(api):
+async def test_an_ambiguous_node_name_skips_a_firing_alert_but_not_a_resolution(api):
     await notify(api, firing(instance="web2"))
     await api.register(Name="web2")
 
@@ -230,7 +234,7 @@ async def test_a_name_of_two_nodes_is_no_guess_but_an_alert_still_ends(api):
     assert await told(api, OTHER_ID) == {"DiskFull": ("healthy", "")}
 
 
-async def test_a_name_means_the_node_that_has_replaced_one_that_is_down(api):
+async def test_a_shared_name_prefers_the_live_node_over_the_down_node(api):
     await api.register(Name="web1", Status="down")
     await notify(api, firing(alertname="Gone"))
     await api.register(OTHER_ID, Name="web1")
@@ -241,7 +245,7 @@ async def test_a_name_means_the_node_that_has_replaced_one_that_is_down(api):
     assert await told(api, OTHER_ID) == {"DiskFull": ("unhealthy", "full")}
 
 
-async def test_on_a_full_node_only_the_oldest_resolved_alert_makes_way(api):
+async def test_a_node_at_its_condition_limit_evicts_only_the_oldest_resolved_alert(api):
     await api.put(f"{NODE_PATH}/condition/own", {"Healthy": True})
     names = [f"A{number}" for number in range(CONDITIONS_MAX + 1)]
 
@@ -294,7 +298,7 @@ async def test_a_write_that_fails_has_alertmanager_try_again(
 @pytest.mark.parametrize(
     "body", [{}, notification(firing()) | {"version": "5"}, notification("alert")]
 )
-async def test_what_is_no_notification_is_refused(api, body):
+async def test_a_body_that_is_not_a_notification_is_refused(api, body):
     assert (await api.ask("POST", PATH, body)).status == 400
     assert await told(api) == {}
 
@@ -326,7 +330,9 @@ async def test_a_revoked_token_learns_nothing_about_nodes(guarded):
     assert (await guarded.put(PATH, WRITER, notification(firing()))).status == 403
 
 
-async def test_the_message_of_a_full_conditions_alert_follows_it(api):
+async def test_an_alerts_message_is_updated_when_its_condition_is_at_the_alert_limit(
+    api,
+):
     disks = [f"d{number}" for number in range(2 * ALERTS_MAX)]
     await notify(api, firing("old", device="kept"))
 
@@ -343,7 +349,7 @@ async def test_alerts_that_alertmanager_has_cut_off_are_counted(api):
     assert "alerts_skipped_total 7\n" in api.metrics.to_prometheus()
 
 
-async def test_a_cluster_with_older_servers_says_so_whatever_is_sent(api):
+async def test_a_notification_is_409_until_all_servers_are_upgraded(api):
     api.replica.state().settings[VERSION] = StateVersion(number=5)
 
     answer = await api.within(3, api.ask("POST", PATH, notification(resolved())))
@@ -409,7 +415,7 @@ async def test_an_alert_ends_when_a_whole_notification_lacks_it(api, later):
         {"alerts": None},
     ],
 )
-async def test_another_group_ends_no_alert(api, fields):
+async def test_a_notification_of_another_group_resolves_no_alert(api, fields):
     await notify_group(api, firing())
 
     await notify_group(api, firing(instance="web2"), **fields)

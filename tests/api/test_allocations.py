@@ -483,7 +483,9 @@ async def test_the_evaluation_list_supports_prefix_and_pages(evaluated):
 
 
 @pytest.mark.parametrize("reverse", ["", "&reverse=true"])
-async def test_pages_go_on_though_the_next_one_was_removed(evaluated, reverse):
+async def test_evaluation_paging_continues_when_the_tokens_evaluation_was_removed(
+    evaluated, reverse
+):
     ids = all_ids(evaluated)[:: -1 if reverse else 1]
     whole = await evaluated.get(f"/v1/evaluations?{reverse}")
     first = await evaluated.get(f"/v1/evaluations?per_page=1{reverse}")
@@ -605,7 +607,7 @@ async def test_a_failed_placement_says_how_much_each_task_lacks(api):
         assert (lacking["MemoryMB"], lacking["CPU"]) == (6000, 0)
 
 
-async def test_a_lack_beyond_64_bits_is_cut(api):
+async def test_exhausted_resources_are_capped_at_the_largest_int64(api):
     task = group_body()["Tasks"][0] | {"Resources": {"CPU": 1 << 62}}
     await run_job(api, TaskGroups=[group_body(Count=9, Tasks=[task])])
 
@@ -662,7 +664,7 @@ async def test_a_shutdown_delay_that_has_begun_can_be_cut_short(api, method, pat
 @pytest.mark.sweep
 @STOPS
 @pytest.mark.parametrize(("version", "value"), [(4, "true"), (5, "perhaps")])
-async def test_a_stop_that_cannot_skip_the_delay_goes_on_and_says_so(
+async def test_a_stop_that_cannot_skip_the_delay_succeeds_with_a_warning(
     api, method, path, version, value
 ):
     await run_job(api)

@@ -70,7 +70,7 @@ def quoted(text):
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 @given(sent=requests() | st.binary(min_size=1, max_size=80))
-def test_whatever_is_sent_is_never_a_5xx_and_changes_only_with_a_200(sent):
+def test_no_request_gets_a_5xx_and_only_a_200_changes_state(sent):
     asyncio.run(send_and_judge(sent))
 
 

@@ -120,7 +120,7 @@ async def test_a_connection_without_an_address_is_closed(api, monkeypatch):
     assert b" 404 " in await answer_of(api.connect())
 
 
-async def test_a_health_check_passes_the_other_connections_of_its_proxy(api, set_pace):
+async def test_a_health_check_overtakes_queued_connections_of_its_proxy(api, set_pace):
     for _ in range(60):
         api.connect()
     check = api.connect(request_bytes("GET", "/v1/agent/health"))
@@ -178,7 +178,7 @@ async def test_waiting_connections_count_towards_the_limits(api, set_pace, monke
 @pytest.mark.parametrize(
     "api", [{"connections_max": 1}, {"connections_per_address_max": 1}], indirect=True
 )
-async def test_a_newcomer_does_not_cost_a_waiting_connection_its_room(api, set_pace):
+async def test_a_new_connection_does_not_displace_one_that_was_waiting(api, set_pace):
     waited = api.connect()
     await until_waiting(api, 1)
     set_pace(1)
@@ -199,7 +199,7 @@ async def test_a_newcomer_does_not_cost_a_waiting_connection_its_room(api, set_p
 @pytest.mark.parametrize(
     ("pace", "limit_s", "status"), [(1, DEADLINE_S, b" 404 "), (0, 0.01, b" 503 ")]
 )
-async def test_a_stop_answers_those_in_the_backlog(
+async def test_shutdown_answers_connections_in_the_backlog(
     api, set_pace, pace, limit_s, status
 ):
     clients = [api.connect() for _ in range(20)]
@@ -214,7 +214,7 @@ async def test_a_stop_answers_those_in_the_backlog(
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("iterations", range(1, 8))
-async def test_a_stop_that_runs_out_of_time_answers_those_being_set_up(
+async def test_a_shutdown_that_times_out_answers_connections_being_set_up(
     api, set_pace, monkeypatch, iterations
 ):
     """The server is so slow that the stop's time lasts for only a few iterations."""

@@ -88,7 +88,7 @@ async def test_lines_are_written_in_their_order(tmp_path):
     assert [line["index"] for line in log.lines()] == list(range(500))
 
 
-async def test_what_callers_write_has_a_length(tmp_path):
+async def test_caller_supplied_fields_of_an_audit_line_are_truncated(tmp_path):
     log = Log(tmp_path / "audit.jsonl")
 
     log.take(id="a" * 10_000, namespace="b" * 10_000, request_id="\ud800" * 10_000)
@@ -98,7 +98,7 @@ async def test_what_callers_write_has_a_length(tmp_path):
     assert log.lines()[0]["request_id"] == "?" * 256
 
 
-async def test_a_full_disk_is_said_once_and_nothing_is_lost(tmp_path, disk):
+async def test_a_full_disk_is_logged_once_and_no_audit_line_is_lost(tmp_path, disk):
     log = Log(tmp_path / "audit.jsonl")
     disk.is_full = True
 
@@ -122,7 +122,9 @@ async def test_a_full_disk_is_said_once_and_nothing_is_lost(tmp_path, disk):
     assert log.counted("lost_total") == 0
 
 
-async def test_lines_that_wait_have_a_limit(tmp_path, disk, monkeypatch):
+async def test_audit_lines_beyond_the_queue_limit_are_dropped_and_counted(
+    tmp_path, disk, monkeypatch
+):
     monkeypatch.setattr(audit, "LINES_MAX", 5)
     log = Log(tmp_path / "audit.jsonl")
     disk.answers.clear()
@@ -136,7 +138,9 @@ async def test_lines_that_wait_have_a_limit(tmp_path, disk, monkeypatch):
     assert [line["index"] for line in log.lines()] == [0, 1, 2, 3, 4]
 
 
-async def test_a_disk_that_hangs_is_waited_for_so_long(tmp_path, disk, monkeypatch):
+async def test_a_hanging_audit_write_is_reported_as_a_problem_until_it_ends(
+    tmp_path, disk, monkeypatch
+):
     monkeypatch.setattr(audit, "WRITE_S_MAX", 0.02)
     log = Log(tmp_path / "audit.jsonl", audit_enforced=True)
     disk.answers.clear()
@@ -168,7 +172,7 @@ async def test_closing_leaves_the_file_open_for_a_write_that_hangs(
 
 
 @pytest.mark.parametrize("is_enforced", [False, True])
-async def test_what_cannot_be_written_down_is_done_or_not(
+async def test_a_failing_audit_log_refuses_writes_only_when_enforced(
     make_api, tmp_path, disk, is_enforced
 ):
     api = await make_api(
@@ -208,7 +212,7 @@ def test_a_file_that_cannot_be_opened_ends_the_server(tmp_path):
         Log(tmp_path / "no" / "audit.jsonl")
 
 
-def test_a_key_is_told_from_others_and_not_shown():
+def test_key_digests_differ_and_do_not_contain_the_key():
     assert key_digest("") == ""
     assert len({key_digest("a"), key_digest("b"), key_digest("\ud800")}) == 3
     assert "secret" not in key_digest("secret")

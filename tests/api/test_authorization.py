@@ -92,7 +92,7 @@ async def test_a_refusal_says_no_more_than_nomads(guarded, kind, expected):
     assert answer.headers["content-type"] == "text/plain; charset=utf-8"
 
 
-async def test_who_shows_no_token_may_what_the_anonymous_policy_says(guarded):
+async def test_a_request_without_a_token_gets_the_anonymous_policy(guarded):
     guarded.apply(put_policies(anonymous='node { policy = "read" }'))
 
     assert (await guarded.get("/v1/nodes", "")).status == 200
@@ -121,7 +121,7 @@ async def test_a_token_comes_in_one_of_two_headers(guarded, headers, status):
     assert (await guarded.api.get("/v1/nodes", headers)).status == status
 
 
-async def test_a_token_in_the_query_is_none(guarded):
+async def test_a_token_in_the_query_is_ignored(guarded):
     assert told(await guarded.get(f"/v1/nodes?token={READER}", "")) == DENIED
 
 
@@ -143,7 +143,7 @@ async def test_a_token_in_the_query_is_none(guarded):
         ("PUT", "/v1/operator/snapshot", "no snapshot"),
     ],
 )
-async def test_who_may_not_ask_learns_nothing_of_what_is_wrong(
+async def test_permission_is_denied_before_a_request_is_validated(
     guarded, method, path, body
 ):
     answer = await guarded.ask(method, path, KINDS["deny"], body)
@@ -153,7 +153,7 @@ async def test_who_may_not_ask_learns_nothing_of_what_is_wrong(
         assert answer.outcome == "none"
 
 
-async def test_a_body_that_never_comes_is_not_waited_for(guarded):
+async def test_a_denied_request_is_answered_without_waiting_for_its_body(guarded):
     async with guarded.api.connected() as (reader, writer):
         head = f"PUT {NODE_PATH}/drain HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n"
         writer.write(f"{head}\r\n".encode())
@@ -161,7 +161,7 @@ async def test_a_body_that_never_comes_is_not_waited_for(guarded):
         assert b" 403 " in await reader.readline()
 
 
-async def test_who_waits_is_asked_again_before_the_answer(guarded):
+async def test_a_blocking_query_is_authorized_again_before_its_answer(guarded):
     index = (await guarded.get("/v1/nodes", READER)).index
     reading = asyncio.create_task(
         guarded.get(f"/v1/nodes?index={index}&wait=60s", READER)
@@ -194,7 +194,7 @@ async def test_a_changed_policy_counts_at_once(guarded):
     ],
 )
 @pytest.mark.parametrize("path", ["/v1/nodes", "/v1/nodes?stale"])
-async def test_a_connection_may_no_more_than_its_next_request(
+async def test_each_request_on_a_connection_is_authorized_against_the_current_acls(
     guarded, path, change, expected
 ):
     read = request_bytes("GET", path, None, {"X-Nomad-Token": READER})
@@ -240,7 +240,9 @@ async def test_a_connection_lends_its_token_to_no_other_request(guarded):
         ("", ANONYMOUS, "token:anonymous"),
     ],
 )
-async def test_a_change_says_who_asked_for_it(guarded, secret, asked_by, accessor):
+async def test_a_write_records_its_caller_in_the_command_and_last_drain(
+    guarded, secret, asked_by, accessor
+):
     guarded.apply(put_policies(anonymous=NODE_WRITER))
 
     await guarded.put(f"{NODE_PATH}/drain", secret, DRAIN)
@@ -260,13 +262,13 @@ async def test_without_acls_everybody_is_anonymous(api):
     assert (await api.read())["LastDrain"]["AccessorID"] == "token:acls-disabled"
 
 
-async def test_the_leader_is_told_who_has_garbage_collected(guarded):
+async def test_a_forced_gc_passes_the_callers_accessor_to_the_leader(guarded):
     await guarded.put("/v1/system/gc", KINDS["management"])
 
     assert guarded.api.questions[-1].asked_by == uuid(6)
 
 
-async def test_a_key_is_its_callers_alone(guarded):
+async def test_an_idempotency_key_is_scoped_to_its_caller(guarded):
     first = await guarded.put(
         f"{NODE_PATH}/drain", WRITER, DRAIN, Idempotency_Key="key"
     )
@@ -285,7 +287,7 @@ async def test_a_key_is_its_callers_alone(guarded):
 # How long tokens live
 
 
-async def test_the_life_of_a_token_is_within_what_is_set(make_api):
+async def test_a_tokens_ttl_must_be_within_the_configured_bounds(make_api):
     guarded = await guard(
         await make_api(
             acl_enabled=True, acl_token_ttl_s_min=10.0, acl_token_ttl_s_max=20.0
@@ -318,7 +320,7 @@ async def test_the_life_of_a_token_is_within_what_is_set(make_api):
         ("client.mars.nomad", 403, False),
     ],
 )
-async def test_an_agents_certificate_does_for_a_node_that_is_new(
+async def test_an_agents_certificate_may_register_a_new_node_and_other_certificates_may_not(
     guarded, tmp_path, name, status, is_warned_of
 ):
     authority = make_authority()
@@ -355,7 +357,7 @@ async def test_an_agents_certificate_does_for_a_node_that_is_new(
         listener.close()
 
 
-async def test_all_steps_of_a_restore_say_who_asked(guarded):
+async def test_every_command_of_a_restore_records_the_caller(guarded):
     content = snapshot_of(guarded.api.replica.state())
     secret = KINDS["management"]
     before = len(guarded.api.proposer.commands)
@@ -371,7 +373,9 @@ async def test_all_steps_of_a_restore_say_who_asked(guarded):
 
 
 @pytest.mark.slow
-async def test_what_was_asked_before_permits_nothing(guarded):
+async def test_an_earlier_request_on_a_connection_does_not_affect_authorization(
+    guarded,
+):
     secrets = [
         "",
         READER,
@@ -424,7 +428,9 @@ async def test_what_was_asked_before_permits_nothing(guarded):
         (change_token(5, policies=("reading",)), DENIED),
     ],
 )
-async def test_what_is_taken_away_meanwhile_permits_nothing(guarded, change, expected):
+async def test_a_permission_revoked_while_a_write_is_pending_refuses_the_write(
+    guarded, change, expected
+):
     assert told(await put_while(guarded, WRITER, change)) == expected
     node = guarded.api.replica.state().node(KEY)
     assert not node.drain
@@ -441,7 +447,9 @@ async def test_what_is_taken_away_meanwhile_permits_nothing(guarded, change, exp
         (SECRET, put_policies(writing=READS_ALL)),
     ],
 )
-async def test_what_is_still_permitted_is_done_once(guarded, secret, change):
+async def test_a_pending_write_that_stays_permitted_after_an_acl_change_applies_once(
+    guarded, secret, change
+):
     answer = await put_while(guarded, secret, change)
 
     assert answer.status == 200
@@ -471,13 +479,15 @@ def lagging(guarded, *commands):
 NEW = put_tokens(new_token(9, policies=("writing",)))
 
 
-async def test_a_token_made_elsewhere_is_good_here(guarded):
+async def test_a_lagging_server_accepts_a_newly_created_token(guarded):
     lagging(guarded, NEW)
 
     assert (await guarded.put(f"{NODE_PATH}/drain", secret_of(9), DRAIN)).status == 200
 
 
-async def test_so_are_rules_that_only_the_record_can_tell(guarded):
+async def test_a_lagging_server_checks_node_pool_writes_against_the_newest_policy(
+    guarded,
+):
     secret = guarded.may(pools='node_pool "a" { policy = "write" }')
     rules = 'node_pool "b" { policy = "write" }'
     lagging(guarded, put_policies(**{"pools-21": rules}))
@@ -488,7 +498,7 @@ async def test_so_are_rules_that_only_the_record_can_tell(guarded):
     assert (answer.status, told(gone)) == (200, DENIED)
 
 
-async def test_a_stale_read_takes_what_is_known_here(guarded):
+async def test_a_stale_read_uses_only_locally_known_tokens(guarded):
     lagging(guarded, NEW)
 
     assert told(await guarded.get("/v1/nodes?stale", secret_of(9))) == NOT_FOUND
@@ -500,7 +510,7 @@ async def test_a_token_deleted_elsewhere_permits_no_consistent_read(guarded):
     assert told(await guarded.get("/v1/nodes?consistent", READER)) == NOT_FOUND
 
 
-async def test_nor_what_no_log_could_refuse(guarded):
+async def test_a_token_deleted_elsewhere_cannot_transfer_leadership(guarded):
     lagging(guarded, delete_tokens(uuid(6)))
 
     answer = await guarded.put(
@@ -510,7 +520,9 @@ async def test_nor_what_no_log_could_refuse(guarded):
     assert told(answer) == NOT_FOUND
 
 
-async def test_nor_what_an_agent_does_whose_node_is_another_by_now(guarded):
+async def test_the_secret_of_a_node_replaced_elsewhere_cannot_drain_the_new_node(
+    guarded,
+):
     known = guarded.api.replica.state().node(KEY)
     assert known is not None
     other = Registration(key=KEY, node=known, secret_sha256=b"o" * 32)
@@ -534,7 +546,9 @@ async def test_nor_what_an_agent_does_whose_node_is_another_by_now(guarded):
         ("PUT", "/v1/operator/raft/transfer-leadership"),
     ],
 )
-async def test_nor_when_the_leader_first_does_not_answer(guarded, method, path):
+async def test_a_token_deleted_elsewhere_is_refused_after_a_retried_read_index(
+    guarded, method, path
+):
     lagging(guarded, delete_tokens(uuid(6)))
     replica = guarded.api.replica
     catch_up, is_lost = replica.wait_until_linearizable, [True]
@@ -552,7 +566,7 @@ async def test_nor_when_the_leader_first_does_not_answer(guarded, method, path):
     assert told(await asking) == NOT_FOUND
 
 
-async def test_a_leader_that_never_answers_makes_a_secret_unavailable(guarded):
+async def test_saving_a_snapshot_is_503_if_the_leader_never_answers(guarded):
     async def lose(*, deadline_s):
         raise NoLeaderError("No cluster leader")
 
@@ -563,14 +577,16 @@ async def test_a_leader_that_never_answers_makes_a_secret_unavailable(guarded):
         assert (await guarded.api.within(60, asking)).status == 503
 
 
-async def test_without_a_leader_a_refusal_is_not_waited_for(guarded):
+async def test_without_a_leader_an_unknown_token_is_refused_at_once(guarded):
     guarded.api.leadership.leader_id = None
 
     assert told(await guarded.get("/v1/nodes", KINDS["unknown"])) == NOT_FOUND
     assert (await guarded.get("/v1/nodes?stale", READER)).status == 200
 
 
-async def test_a_leader_that_does_not_answer_is_not_waited_for_long(guarded):
+async def test_an_unknown_token_is_checked_with_the_leader_once_with_a_short_deadline(
+    guarded,
+):
     replica = guarded.api.replica
     replica.linearizable_deadlines_s.clear()
     replica.read_errors.append(NoLeaderError("No cluster leader"))
@@ -579,7 +595,7 @@ async def test_a_leader_that_does_not_answer_is_not_waited_for_long(guarded):
     assert replica.linearizable_deadlines_s == [FRESH_S_MAX]
 
 
-async def test_nonsense_costs_the_leader_nothing(guarded):
+async def test_a_malformed_or_known_token_needs_no_read_index(guarded):
     guarded.api.replica.linearizable_deadlines_s.clear()
 
     await guarded.get("/v1/nodes", KINDS["malformed"])
@@ -609,13 +625,17 @@ async def after_a_wait(guarded, path, secret, change):
     "path",
     ["/v1/nodes", "/v1/job/web", "/v1/acl/token/self", "/v1/event/stream?topic=Node"],
 )
-async def test_a_server_that_was_cut_off_answers_nobody_who_is_gone(guarded, path):
+async def test_a_server_that_was_cut_off_refuses_a_token_deleted_meanwhile(
+    guarded, path
+):
     answer = await after_a_wait(guarded, path, READER, delete_tokens(uuid(4)))
 
     assert told(answer) == NOT_FOUND
 
 
-async def test_a_stream_that_waits_for_an_index_is_permitted_when_it_begins(guarded):
+async def test_a_stream_that_waits_for_an_index_is_authorized_after_catching_up(
+    guarded,
+):
     lagging(guarded, delete_tokens(uuid(4)))
 
     answer = await guarded.get("/v1/event/stream?topic=Node&index=999", READER)
@@ -624,7 +644,9 @@ async def test_a_stream_that_waits_for_an_index_is_permitted_when_it_begins(guar
 
 
 @pytest.mark.parametrize("parameters", ["", "?stale"])
-async def test_who_is_no_manager_any_more_is_told_no_secret(guarded, parameters):
+async def test_a_management_token_deleted_elsewhere_cannot_read_a_tokens_secret(
+    guarded, parameters
+):
     lagging(guarded, delete_tokens(uuid(6)))
 
     path = f"/v1/acl/token/{uuid(5)}{parameters}"
@@ -634,7 +656,9 @@ async def test_who_is_no_manager_any_more_is_told_no_secret(guarded, parameters)
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("parameters", ["", "?stale", "?stale=true", "?stale=false"])
-async def test_nor_given_a_snapshot_which_has_all_of_them(guarded, parameters):
+async def test_a_management_token_deleted_elsewhere_cannot_save_a_snapshot(
+    guarded, parameters
+):
     lagging(guarded, delete_tokens(uuid(6)))
 
     answer = await guarded.get(
@@ -659,7 +683,9 @@ async def test_a_server_that_was_removed_shows_no_secrets(guarded, path):
 @pytest.mark.parametrize(
     "path", ["/v1/allocations?namespace=*", "/v1/evaluations?namespace=*&per_page=9"]
 )
-async def test_who_becomes_less_while_waiting_sees_less(guarded, path):
+async def test_a_blocking_list_shows_less_when_its_token_is_demoted_meanwhile(
+    guarded, path
+):
     manager = KINDS["management"]
     index = (await guarded.get(path, manager)).index
     reading = asyncio.create_task(guarded.get(f"{path}&index={index}", manager))
@@ -674,7 +700,7 @@ async def test_who_becomes_less_while_waiting_sees_less(guarded, path):
     assert {one["Namespace"] for one in (await reading).json} == {"team"}
 
 
-async def test_a_token_that_ends_while_it_waits_is_shown_nothing(guarded):
+async def test_a_token_that_expires_during_a_blocking_read_is_refused(guarded):
     clock = guarded.api.clock
     end = Timestamp(clock.now_ns() + 5 * 10**9)
     guarded.apply(put_tokens(new_token(9, policies=("reading",), expiration_time=end)))
@@ -727,14 +753,14 @@ def sent_with(secret, *, acl_enabled=True):
         ("nonsense", "unknown", ADDRESS),
     ],
 )
-def test_who_it_is_and_whom_it_counts_for(secret, caller, client):
+def test_caller_and_client_are_derived_from_the_secret(secret, caller, client):
     call = sent_with(secret)
 
     assert (caller_of(call), client_of(call)) == (caller, client)
 
 
 @pytest.mark.parametrize("secret", ["", TOKEN, SECRET, NO_TOKEN])
-def test_without_acls_everybody_is_an_address(secret):
+def test_without_acls_the_caller_is_anonymous_and_the_client_is_its_address(secret):
     call = sent_with(secret, acl_enabled=False)
 
     assert (caller_of(call), client_of(call)) == ("anonymous", ADDRESS)

@@ -54,7 +54,7 @@ from tests.fsm.acls import new_token, put_policies, put_tokens, secret_of, uuid
         ("management", 200),
     ],
 )
-async def test_a_node_is_added_by_who_may_write_nodes(guarded, kind, status):
+async def test_registering_a_new_node_needs_node_write(guarded, kind, status):
     answer = await guarded.put("/v1/nodes", KINDS[kind], registration())
 
     assert answer.status == status
@@ -71,7 +71,7 @@ async def test_a_known_node_registers_by_its_secret_alone(guarded):
     assert told(wrong) == (403, "node secret ID does not match. Not registering node.")
 
 
-async def test_one_that_was_purged_elsewhere_is_new(guarded):
+async def test_a_node_purged_while_its_registration_is_pending_needs_a_token(guarded):
     api = guarded.api
     api.proposer.gate.clear()
     asking = asyncio.create_task(guarded.put("/v1/nodes", "", registration(NODE_ID)))
@@ -83,7 +83,7 @@ async def test_one_that_was_purged_elsewhere_is_new(guarded):
     assert api.replica.state().node(KEY) is None
 
 
-async def test_of_many_nodes_only_known_ones_are_taken(guarded):
+async def test_a_batch_without_a_token_registers_only_known_nodes(guarded):
     nodes = [node_body(NODE_ID), node_body(NEW_NODE)]
     answer = await guarded.put("/v1/nodes", "", {"Nodes": nodes})
 
@@ -92,7 +92,7 @@ async def test_of_many_nodes_only_known_ones_are_taken(guarded):
     assert guarded.api.replica.state().node(node_key(NEW_NODE)) is None
 
 
-async def test_what_agents_do_takes_no_token(guarded):
+async def test_a_heartbeat_needs_the_node_secret_and_no_token(guarded):
     sent = {"SecretID": SECRET, "Status": "ready"}
 
     assert (await guarded.put(f"{NODE_PATH}/heartbeat", "", sent)).status == 200
@@ -130,7 +130,7 @@ async def test_a_stranger_does_not_learn_whether_there_is_a_node(guarded, what, 
 
 
 @pytest.mark.slow
-async def test_what_may_not_be_seen_is_as_if_it_were_not_there(guarded):
+async def test_a_forbidden_record_is_answered_like_a_missing_record(guarded):
     """Of all routes with an id, for who may do nothing, or something in another namespace."""
     evaluations = guarded.api.replica.state().evaluations.values()
     allocation = guarded.allocation_of("web")
@@ -173,7 +173,9 @@ async def test_what_may_not_be_seen_is_as_if_it_were_not_there(guarded):
     assert telling == set()
 
 
-async def test_a_stranger_does_not_learn_it_by_registering(guarded):
+async def test_registering_without_a_token_does_not_reveal_whether_a_node_exists(
+    guarded,
+):
     ids = (NODE_ID, UNKNOWN_ID)
     nodes = [node_body(node_id, SecretID=WRONG) for node_id in ids]
 
@@ -194,7 +196,7 @@ async def test_a_stranger_still_registers_the_node_whose_secret_it_has(guarded):
     assert [one["Error"] for one in answer.json["Results"]] == ["Permission denied", ""]
 
 
-async def test_a_stranger_is_told_an_error_that_says_nothing_of_a_node(guarded):
+async def test_a_caller_without_a_token_still_gets_429_from_a_busy_server(guarded):
     guarded.api.services.writing_count = guarded.api.services.config.proposals_max
     body = {"SecretID": SECRET, "NodeEvents": [{}]}
 
@@ -223,7 +225,7 @@ async def test_an_agent_reads_all_of_its_own_allocations(guarded):
     assert told(await guarded.get(path, other)) == NOT_FOUND
 
 
-async def test_an_agent_may_be_asked_about_by_a_short_id_of_another(guarded):
+async def test_a_node_secret_is_refused_for_a_short_or_malformed_node_id(guarded):
     """The path names a node by all of its id, and nothing else is the agent's own."""
     short = await guarded.put(f"/v1/node/{NODE_ID[:8]}/drain", SECRET, DRAIN)
     nonsense = await guarded.put("/v1/node/x/drain", SECRET, DRAIN)
@@ -250,7 +252,7 @@ async def test_lists_of_all_namespaces_show_those_that_may_be_read(guarded):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("path", ["jobs", "job/new", "job/new/plan", "validate/job"])
-async def test_a_job_is_sent_to_the_namespace_that_it_names_by_who_may(guarded, path):
+async def test_submitting_a_job_needs_the_right_in_its_target_namespace(guarded, path):
     secret = guarded.may(team='namespace "team" { policy = "write" }')
 
     async def sent(namespace, query=""):
@@ -266,7 +268,7 @@ async def test_a_job_is_sent_to_the_namespace_that_it_names_by_who_may(guarded, 
 
 
 @pytest.mark.slow
-async def test_a_page_of_all_namespaces_is_full_of_what_may_be_read(guarded):
+async def test_a_page_of_all_namespaces_is_filled_with_readable_records(guarded):
     for number in range(3):
         await guarded.run_job(f"team-{number}", "team")
         await guarded.run_job(f"default-{number}")
@@ -282,7 +284,7 @@ async def test_a_page_of_all_namespaces_is_full_of_what_may_be_read(guarded):
         assert len({one["ID"] for one in entries}) == 4
 
 
-async def test_who_waits_for_a_list_is_woken_by_what_is_not_shown(guarded):
+async def test_a_blocking_list_also_wakes_on_records_that_it_hides(guarded):
     secret = guarded.may(team=IN_TEAM)
     before = await guarded.get("/v1/allocations?namespace=*", secret)
     path = f"/v1/allocations?namespace=*&index={before.index}&wait=60s"
@@ -295,7 +297,7 @@ async def test_who_waits_for_a_list_is_woken_by_what_is_not_shown(guarded):
     assert after.json == before.json
 
 
-async def test_allocations_of_a_node_are_those_that_may_be_read(guarded):
+async def test_a_nodes_allocation_list_has_only_readable_namespaces(guarded):
     secret = guarded.may(team=IN_TEAM, nodes='node { policy = "read" }')
     state = guarded.api.replica.state()
     for node_id in (NODE_ID, OTHER_ID):
@@ -313,7 +315,7 @@ async def test_allocations_of_a_node_are_those_that_may_be_read(guarded):
     assert told(await guarded.get(f"{NODE_PATH}/allocations", jobs_only)) == DENIED
 
 
-async def test_an_allocation_that_may_not_be_read_is_as_if_not_there(guarded):
+async def test_an_unreadable_allocation_is_404_like_a_missing_allocation(guarded):
     secret = guarded.may(team=IN_TEAM)
     hidden = guarded.allocation_of("web")
     answer = await guarded.get(f"/v1/allocation/{hidden}", secret)
@@ -327,7 +329,9 @@ async def test_an_allocation_that_may_not_be_read_is_as_if_not_there(guarded):
 
 
 @pytest.mark.slow
-async def test_nobody_learns_by_waiting_for_it_either(guarded):
+async def test_a_blocking_read_of_an_unreadable_allocation_does_not_wake_on_its_change(
+    guarded,
+):
     secret = guarded.may(team=IN_TEAM)
     hidden = guarded.allocation_of("web")
     index = (await guarded.get(f"/v1/allocation/{hidden}", secret)).index
@@ -346,7 +350,7 @@ async def test_nobody_learns_by_waiting_for_it_either(guarded):
 LIFECYCLE = 'namespace "team" { capabilities = ["alloc-lifecycle"] }'
 
 
-async def test_an_allocation_is_stopped_by_who_may_in_its_namespace(guarded):
+async def test_stopping_an_allocation_needs_alloc_lifecycle_in_its_namespace(guarded):
     secret = guarded.may(team=LIFECYCLE)
     reader = guarded.may(
         team=LIFECYCLE, default='namespace "default" { policy = "read" }'
@@ -373,7 +377,7 @@ async def test_an_allocation_is_stopped_by_who_may_in_its_namespace(guarded):
         ('namespace "default" { policy = "deny" }', (404, "alloc not found")),
     ],
 )
-async def test_what_is_taken_away_meanwhile_in_its_namespace_stops_nothing(
+async def test_a_pending_allocation_stop_is_refused_once_its_capability_is_revoked(
     guarded, left, expected
 ):
     lifecycle = 'namespace "default" { capabilities = ["alloc-lifecycle"] }'
@@ -394,7 +398,7 @@ async def test_what_is_taken_away_meanwhile_in_its_namespace_stops_nothing(
     assert not marked.migrate
 
 
-async def test_one_that_is_not_known_here_yet_is_asked_for_first(guarded):
+async def test_stopping_an_unknown_allocation_uses_read_index_before_the_404(guarded):
     secret = guarded.may(team=LIFECYCLE)
     guarded.api.replica.linearizable_deadlines_s.clear()
 
@@ -414,7 +418,7 @@ SUBMITTING = {
 
 
 @pytest.mark.slow
-async def test_what_submit_job_allows_can_be_allowed_by_itself(guarded):
+async def test_each_part_of_submit_job_has_its_own_capability(guarded):
     """Words of Nomad 2.0."""
     allowed = {}
     for word in (*SUBMITTING, "submit-job", "read-job"):
@@ -451,7 +455,7 @@ async def test_an_evaluation_is_read_in_its_own_namespace(guarded):
 
 
 @pytest.mark.slow
-async def test_a_drain_names_jobs_only_to_who_may_read_them(guarded):
+async def test_the_drain_view_names_only_jobs_that_the_token_may_read(guarded):
     secret = guarded.may(team=IN_TEAM, nodes='node { policy = "read" }')
     for number in range(4):
         await guarded.run_job(f"more-{number}", "team" if number % 2 else "default")
@@ -480,7 +484,9 @@ async def test_a_drain_names_jobs_only_to_who_may_read_them(guarded):
     assert not any(f'"{id_}' in answer.text + preview.text for id_ in hidden)
 
 
-async def test_missing_work_is_counted_but_not_named_to_who_may_not_read_it(guarded):
+async def test_missing_allocations_are_listed_without_names_for_a_token_without_read_job(
+    guarded,
+):
     secret = guarded.may(nodes='node { policy = "write" }')
     node_id = guarded.busy_node()[0]
     ids = [
@@ -510,7 +516,9 @@ async def test_missing_work_is_counted_but_not_named_to_who_may_not_read_it(guar
         ('host_volume "certs" { policy = "deny" }', True, 403),
     ],
 )
-async def test_a_job_mounts_what_its_author_may(guarded, rule, is_read_only, status):
+async def test_a_job_with_a_host_volume_needs_the_submitters_right_to_that_volume(
+    guarded, rule, is_read_only, status
+):
     rules = {"submit": 'namespace "default" { policy = "write" }'}
     secret = guarded.may(**rules, **({"volume": rule} if rule else {}))
     volume = {"Name": "v", "Type": "host", "Source": "certs", "ReadOnly": is_read_only}
@@ -550,7 +558,7 @@ async def test_a_bidirectional_mount_needs_readwrite(guarded, policy, mount, sta
     assert (await guarded.put("/v1/jobs", secret, body)).status == status
 
 
-async def test_a_volume_that_is_taken_away_meanwhile_is_not_mounted(guarded):
+async def test_a_pending_job_is_refused_once_its_host_volume_right_is_revoked(guarded):
     submit = 'namespace "default" { policy = "write" }'
     volume_rule = 'host_volume "certs" { policy = "write" }'
     guarded.apply(put_policies(submit=submit, volume=volume_rule))
@@ -625,7 +633,9 @@ async def test_an_agent_whose_node_was_replaced_does_not_drain_the_new_one(guard
         ),
     ],
 )
-async def test_what_strangers_ask_is_not_in_the_log(guarded, path, body):
+async def test_a_write_without_a_token_or_the_nodes_secret_is_never_proposed(
+    guarded, path, body
+):
     proposed = len(guarded.api.proposer.commands)
 
     answer = await guarded.put(path, "", body, Idempotency_Key="k")
@@ -637,7 +647,9 @@ async def test_what_strangers_ask_is_not_in_the_log(guarded, path, body):
     assert len(guarded.api.proposer.commands) == proposed
 
 
-async def test_a_pause_is_told_to_who_may_not_read_the_settings(guarded):
+async def test_the_drain_view_warns_of_a_paused_scheduler_without_operator_read(
+    guarded,
+):
     settings, secret = (
         "/v1/operator/scheduler/configuration",
         guarded.may(nodes='node { policy = "read" }'),

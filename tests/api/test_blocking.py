@@ -249,7 +249,7 @@ async def test_shutdown_answers_pending_blocking_queries(api):
     assert (answer.status, answer.index) == (200, index)
 
 
-async def test_a_thousand_readers_of_one_list_share_one_encoding(make_api):
+async def test_blocking_readers_of_one_list_get_the_same_gzip_body(make_api):
     api = await make_api()
     index = (await api.register()).index
     waiting = [

@@ -94,7 +94,9 @@ async def test_a_search_is_in_the_bodys_namespace(guarded, twins, path):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("query", ["", "?namespace=default", "?namespace=*"])
-async def test_a_variables_own_namespace_goes_before_the_querys(guarded, twins, query):
+async def test_a_variables_namespace_in_the_body_overrides_the_query(
+    guarded, twins, query
+):
     path, body = f"/v1/var/db{query}", {"Namespace": "team", "Items": {"a": "b"}}
 
     assert (await guarded.put(path, twins["default"], body)).status == 403

@@ -49,7 +49,7 @@ def collect(api):
 
 
 @pytest.mark.parametrize("is_state_new", [False, True])
-async def test_what_was_removed_is_in_no_cache(api, is_state_new):
+async def test_a_removed_record_leaves_every_cache(api, is_state_new):
     await api.get("/v1/jobs")
     if is_state_new:
         install_snapshot(api, api)
@@ -64,7 +64,7 @@ async def test_what_was_removed_is_in_no_cache(api, is_state_new):
     assert cached(api) == []
 
 
-async def test_what_stays_is_not_encoded_again(api, monkeypatch):
+async def test_a_surviving_record_is_not_encoded_again_after_gc(api, monkeypatch):
     await run_job(api, Type="batch")
     report(api, "complete")
     await submit(api, "stays")
@@ -78,7 +78,7 @@ async def test_what_stays_is_not_encoded_again(api, monkeypatch):
     assert [one["ID"] for one in (await api.get("/v1/jobs")).json] == ["stays"]
 
 
-def test_a_dropped_record_leaves_room():
+def test_a_dropped_record_frees_its_cache_space():
     cache, record = lists.RecordCache(bytes_max=10), Job()
     first = cache.body(1, lambda: b"12345", record)
     cache.body(2, lambda: b"12345", record)
@@ -90,7 +90,7 @@ def test_a_dropped_record_leaves_room():
     assert cache.body(1, bytes, record) is first
 
 
-async def test_a_removed_entry_of_a_list_leaves_room(api, monkeypatch):
+async def test_a_removed_list_entry_frees_its_cache_space(api, monkeypatch):
     await run_job(api, Type="batch")
     report(api, "complete")
     size = len((await api.get("/v1/allocations")).text)

@@ -27,7 +27,9 @@ PRINT = {"Type": "batch", "ParameterizedJob": {}}
         ("read-job", [403, 403, 403]),
     ],
 )
-async def test_who_may_dispatch_force_and_register(guarded, capability, statuses):
+async def test_dispatch_periodic_force_and_register_each_check_their_capability(
+    guarded, capability, statuses
+):
     writer = guarded.may(write='namespace "default" { policy = "write" }')
     secret = guarded.may(
         one=f'namespace "default" {{ capabilities = ["{capability}"] }}'
@@ -88,7 +90,7 @@ async def test_no_job_is_dispatched_while_registration_is_off(api):
     assert (await api.put("/v1/job/print/dispatch", {})).status == 403
 
 
-async def test_a_child_wakes_who_waits_for_its_parents_summary(api):
+async def test_a_new_child_wakes_a_blocking_read_of_its_parents_summary(api):
     index = (await submit(api, "a/clock", **CLOCK)).index
 
     summary = await api.read_during(
@@ -126,7 +128,7 @@ def timed(spec, zone="UTC"):
 @pytest.mark.parametrize(
     "sent", [timed("0,30, * * * *"), timed("0 9 * * SAT-SUN"), timed("@daily", "Local")]
 )
-async def test_a_timetable_that_nomad_takes_has_a_next_launch(api, sent):
+async def test_a_cron_spec_that_nomad_accepts_has_a_next_launch(api, sent):
     planned = await api.put("/v1/job/clock/plan", sent)
     registered = await api.put("/v1/jobs", sent)
     shown = await api.get("/v1/launch/clock")
@@ -137,7 +139,7 @@ async def test_a_timetable_that_nomad_takes_has_a_next_launch(api, sent):
 
 
 @pytest.mark.parametrize("spec", ["0 0 30 2 *", "0 0 1 1 * 1999", ", * * * *"])
-async def test_a_timetable_without_a_launch_says_so(api, spec):
+async def test_a_cron_spec_that_never_launches_gets_a_warning(api, spec):
     for path in "/v1/validate/job", "/v1/job/clock/plan", "/v1/jobs":
         answer = await api.put(path, timed(spec))
         assert "never launches: no time" in answer.json["Warnings"], path
@@ -153,7 +155,7 @@ async def test_a_timetable_without_a_launch_says_so(api, spec):
         (Periodic(specs=("@daily",), time_zone="Mars"), "unknown time zone Mars"),
     ],
 )
-async def test_a_stored_timetable_that_cannot_be_read_says_why(api, periodic, reason):
+async def test_an_unreadable_stored_cron_spec_shows_a_reason(api, periodic, reason):
     await submit(api, "web")
     stored = job(kind=JobType.BATCH, periodic=periodic)
     api.replica.apply(RegisterJob(at_ns=1, job=stored, seed=b""))
@@ -170,7 +172,7 @@ async def test_a_stored_timetable_that_cannot_be_read_says_why(api, periodic, re
         (timed("0 9 * * 6-7,SUN-SUN,"), 200),
     ],
 )
-async def test_a_timetable_that_would_stop_an_older_leader_waits_for_the_upgrade(
+async def test_a_cron_spec_that_would_stop_an_older_leader_waits_for_the_upgrade(
     api, sent, status
 ):
     state = api.replica.state()
@@ -205,7 +207,7 @@ async def test_a_bad_parent_is_refused(api, fields, text):
     assert (answer.status, text in answer.text) == (400, True), answer.text
 
 
-async def test_what_has_no_effect_in_a_sysbatch_job_is_warned_of(api):
+async def test_spread_and_reschedule_in_a_sysbatch_job_get_warnings(api):
     group = group_body(
         Spreads=[{"Attribute": "${node.class}"}],
         ReschedulePolicy={

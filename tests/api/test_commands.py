@@ -120,7 +120,7 @@ async def play(api, step):
 @pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("command", TOOLS)
-async def test_a_command_reads_what_it_asks_for(busy, command):
+async def test_each_cli_command_finds_the_fields_that_it_reads(busy, command):
     for step in TOOLS[command]:
         await play(busy, step)
 

@@ -46,7 +46,7 @@ def reported(healthy):
     return SetConditions(key=KEY, reports=(report,), at_ns=1)
 
 
-async def test_only_a_node_with_conditions_shows_any(api):
+async def test_the_conditions_key_is_shown_only_for_a_node_with_conditions(api):
     async def shown():
         return [await api.read(), *(await api.get("/v1/nodes")).json]
 
@@ -100,7 +100,7 @@ async def test_a_report_may_reach_every_limit(api):
         assert (await conditions(api))[name]["TTL"] == ttl
 
 
-async def test_what_changes_nothing_is_not_logged(api):
+async def test_a_repeated_or_refused_condition_report_is_not_logged(api):
     for number in range(CONDITIONS_MAX):
         await api.put(f"{NODE_PATH}/condition/c{number}", FULL)
     index = api.replica.applied_index()
@@ -118,7 +118,7 @@ async def test_what_changes_nothing_is_not_logged(api):
 
 
 @pytest.mark.slow
-async def test_a_life_time_is_renewed_now_and_then(api):
+async def test_repeated_reports_renew_a_conditions_ttl_with_few_log_entries(api):
     index = api.replica.applied_index()
 
     for _ in range(60):
@@ -143,7 +143,9 @@ async def test_a_server_that_lags_does_not_skip_a_change(guarded, method, body):
     assert not guarded.api.replica.state().nodes[KEY].is_unhealthy
 
 
-async def test_a_server_that_lags_does_not_refuse_for_what_is_over(guarded):
+async def test_a_lagging_server_does_not_count_a_cleared_condition_towards_the_limit(
+    guarded,
+):
     await guarded.put(DISK, WRITER, FULL)
     for number in range(1, CONDITIONS_MAX):
         await guarded.put(f"{DISK}{number}", WRITER, FULL)
@@ -152,7 +154,7 @@ async def test_a_server_that_lags_does_not_refuse_for_what_is_over(guarded):
     assert (await guarded.put(f"{NODE_PATH}/condition/fan", WRITER, FULL)).status == 200
 
 
-async def test_a_repeat_is_no_success_without_a_leader_to_confirm_it(api):
+async def test_a_repeated_report_is_503_without_a_leader_to_confirm_it(api):
     await api.put(DISK, FULL)
     api.replica.read_errors = [NoLeaderError("No cluster leader")] * 1000
 
@@ -168,7 +170,7 @@ async def test_a_repeat_with_a_revoked_token_is_refused(guarded):
     assert (await guarded.put(DISK, WRITER, FULL)).status == 403
 
 
-async def test_the_key_of_a_repeat_is_remembered(api):
+async def test_the_idempotency_key_of_an_unchanged_report_is_remembered(api):
     await api.put(DISK, FULL)
     await api.ask("PUT", DISK, FULL, {"Idempotency-Key": "k"})
     await api.ask("DELETE", DISK)
@@ -207,7 +209,9 @@ async def changes_by_secret(guarded, source="df"):
 @pytest.mark.sweep
 @pytest.mark.parametrize("source", ["df", "nodestate-agent"])
 @pytest.mark.parametrize("healthy", [False, True])
-async def test_a_nodes_secret_changes_no_condition_of_a_token(guarded, healthy, source):
+async def test_a_nodes_secret_cannot_change_a_condition_set_by_a_token(
+    guarded, healthy, source
+):
     body = {"Healthy": healthy, "Source": source}
     await guarded.put(DISK, SECRET, body)
     await guarded.put(DISK, WRITER, body)  # the same report, by another writer
@@ -265,7 +269,7 @@ async def test_no_condition_is_protected_without_acls(api):
     assert "Protected" not in (await conditions(api))["disk"]
 
 
-async def test_an_agent_does_not_compare_with_a_server_that_lags(guarded):
+async def test_an_agent_reads_current_conditions_from_a_lagging_server(guarded):
     node = SimpleNamespace(node_id=NODE_ID, secret_id=SECRET)
     lagging(guarded, reported(healthy=False))
 
@@ -280,7 +284,7 @@ async def test_a_secret_is_checked_again_when_the_report_is_applied(guarded):
     assert guarded.api.proposer.commands[-1].secret_sha256 == secret_sha256
 
 
-async def test_a_registration_neither_brings_nor_takes_conditions(api):
+async def test_a_registration_neither_adds_nor_removes_conditions(api):
     forged = {"gpu": {"Name": "gpu", "Healthy": False, "Status": "unhealthy"}}
     await api.put(DISK, FULL)
 
@@ -333,7 +337,9 @@ async def test_the_list_is_filtered_by_conditions(api, expression, found):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_saved", [False, True])
-async def test_the_history_has_no_renewals_but_the_past_has(api, is_saved):
+async def test_ttl_renewals_are_left_out_of_the_history_but_visible_with_at_index(
+    api, is_saved
+):
     pasts = {}
     for _ in range(40):
         index = (await api.put(DISK, FULL | {"TTL": 2 * SECOND})).index
@@ -378,7 +384,7 @@ def series(answer):
 
 
 @pytest.mark.slow
-async def test_the_gauge_has_few_names_and_keeps_those_that_are_unhealthy(api):
+async def test_the_condition_gauge_limits_its_names_and_keeps_unhealthy_ones(api):
     for number, node_id in enumerate((NODE_ID, OTHER_ID, UNKNOWN_ID)):
         await api.register(node_id)
         path = f"/v1/node/{node_id}/condition"
@@ -414,7 +420,9 @@ def suspect(api):
 @pytest.mark.parametrize("caller", [SECRET, WRITER])
 @pytest.mark.parametrize("name", ["unreachable", "flapping", "disk"])
 @pytest.mark.parametrize("source", ["nodestate-servers", " Nodestate-Servers"])
-async def test_nobody_signs_as_the_servers(guarded, caller, name, source):
+async def test_a_report_cannot_use_the_servers_name_as_its_source(
+    guarded, caller, name, source
+):
     body = {"Healthy": False, "Source": source}
 
     answer = await guarded.put(f"{NODE_PATH}/condition/{name}", caller, body)
@@ -456,7 +464,7 @@ async def test_a_report_is_answered_though_its_node_is_purged_right_after_it(
     ("method", "body"), [("PUT", {"Healthy": True}), ("DELETE", None)]
 )
 @pytest.mark.parametrize("headers", [None, {"Idempotency-Key": "k"}])
-async def test_a_write_to_a_suspicion_says_that_it_had_no_effect(
+async def test_a_write_to_the_servers_unreachable_condition_warns_of_no_effect(
     api, method, body, headers
 ):
     suspect(api)
@@ -469,7 +477,7 @@ async def test_a_write_to_a_suspicion_says_that_it_had_no_effect(
     assert await conditions(api) == before
 
 
-async def test_a_first_registration_brings_no_verdict_along(api):
+async def test_a_first_registration_cannot_set_the_unreachable_condition(api):
     verdict = {"Status": "unhealthy", "Source": "nodestate-servers"}
 
     await api.register(OTHER_ID, Conditions={"unreachable": verdict})
@@ -477,7 +485,9 @@ async def test_a_first_registration_brings_no_verdict_along(api):
     assert "Conditions" not in await api.read(OTHER_ID)
 
 
-async def test_a_node_that_reports_unreachable_is_not_refused_after_a_verdict(guarded):
+async def test_a_nodes_own_unreachable_report_is_accepted_during_and_after_suspicion(
+    guarded,
+):
     api, report = guarded.api, {"Healthy": False, "Source": "ping"}
     await guarded.put(UNREACHABLE, SECRET, report)
     suspect(api)

@@ -29,7 +29,7 @@ async def exchange(api, *parts):
             return await reader.read()
 
 
-async def test_requests_in_a_row_are_answered_in_order(api):
+async def test_pipelined_requests_are_answered_in_order(api):
     await api.register()
     paths = ["/v1/nodes", NODE_PATH, "/v1/bogus", "/v1/status/leader"] * 5
 
@@ -41,7 +41,7 @@ async def test_requests_in_a_row_are_answered_in_order(api):
 
 
 @pytest.mark.slow
-async def test_many_requests_in_a_row_hold_up_nobody_else(api):
+async def test_many_pipelined_requests_do_not_block_the_event_loop(api):
     turns = 0
 
     def take_turn():
@@ -59,7 +59,7 @@ async def test_many_requests_in_a_row_hold_up_nobody_else(api):
     assert turns >= 400
 
 
-async def test_a_body_that_nobody_reads_is_not_the_next_request(api):
+async def test_an_unread_body_is_not_parsed_as_the_next_request(api):
     await api.register()
 
     async with api.connected() as (reader, writer):
@@ -73,7 +73,9 @@ async def test_a_body_that_nobody_reads_is_not_the_next_request(api):
     assert answers[1].json == ["global"]
 
 
-async def test_a_server_that_ends_answers_whoever_is_connected(api, monkeypatch):
+async def test_a_stopping_server_answers_requests_on_idle_and_new_connections(
+    api, monkeypatch
+):
     """Idle or new: a request that meets a closed connection is one of unknown outcome."""
     await api.register()
     async with api.connected() as idle, api.connected() as new:
@@ -95,7 +97,7 @@ async def test_a_server_that_ends_answers_whoever_is_connected(api, monkeypatch)
         await ending
 
 
-async def test_clients_that_ask_nothing_do_not_keep_a_server_from_ending(api):
+async def test_idle_connections_do_not_delay_shutdown(api):
     async with api.connected() as idle, api.connected() as new, asyncio.timeout(10):
         idle[1].write(request_bytes("GET", "/v1/regions"))
         await read_answer(idle[0])
@@ -115,7 +117,7 @@ async def test_clients_that_ask_nothing_do_not_keep_a_server_from_ending(api):
         ("1.0", "keep-alive", True, "keep-alive"),
     ],
 )
-async def test_a_connection_is_kept_as_the_client_wishes(
+async def test_keep_alive_follows_the_http_version_and_connection_header(
     api, version, connection, is_kept, said
 ):
     headers = {} if connection is None else {"Connection": connection}
@@ -132,7 +134,7 @@ async def test_a_connection_is_kept_as_the_client_wishes(
             assert await reader.read() == b""
 
 
-async def test_a_body_in_chunks_is_a_body(api):
+async def test_a_chunked_body_is_accepted(api):
     await api.register()
     head = PUT % (
         f"{NODE_PATH}/eligibility".encode(),
@@ -153,7 +155,7 @@ async def test_a_body_in_chunks_is_a_body(api):
     assert (await api.read())["SchedulingEligibility"] == "ineligible"
 
 
-async def test_chunks_that_are_none_are_refused(api):
+async def test_malformed_chunks_are_refused(api):
     await api.register()
     head = PUT % (
         f"{NODE_PATH}/eligibility".encode(),
@@ -165,7 +167,7 @@ async def test_chunks_that_are_none_are_refused(api):
     assert received.startswith(b"HTTP/1.1 400 ")
 
 
-async def test_a_client_that_waits_to_be_asked_is_asked(api):
+async def test_expect_100_continue_gets_a_continue_response(api):
     await api.register()
     lines = b"Expect: 100-continue\r\nContent-Length: %d\r\n" % len(CLOSED)
 
@@ -185,9 +187,7 @@ async def test_a_client_that_waits_to_be_asked_is_asked(api):
         ("/v1/none", 404),
     ],
 )
-async def test_a_client_that_was_not_asked_for_its_body_is_told_to_connect_anew(
-    api, path, status
-):
+async def test_an_answer_without_100_continue_closes_the_connection(api, path, status):
     """It may leave the body out: then its next request would be taken for it."""
     await api.register()
     lines = b"Expect: 100-continue\r\nContent-Length: 2\r\n"
@@ -199,7 +199,7 @@ async def test_a_client_that_was_not_asked_for_its_body_is_told_to_connect_anew(
     assert (answer.status, answer.headers.get("connection")) == (status, "close")
 
 
-async def test_a_client_that_sends_its_body_unasked_keeps_its_connection(api):
+async def test_a_body_sent_without_waiting_for_100_continue_keeps_the_connection(api):
     await api.register()
     lines = b"Expect: 100-continue\r\nContent-Length: 2\r\n"
 
@@ -220,7 +220,7 @@ async def test_an_encoded_body_is_refused(api, encoding):
     assert answer.headers["connection"] == "close"
 
 
-async def test_identity_is_no_encoding(api):
+async def test_content_encoding_identity_is_accepted(api):
     body = {"Node": node_body()}
 
     answer = await api.ask("PUT", "/v1/nodes", body, {"Content-Encoding": "identity"})
@@ -256,7 +256,7 @@ async def test_a_body_in_chunks_has_the_same_limit(make_api, monkeypatch):
     assert received.startswith(b"HTTP/1.1 413 ")
 
 
-async def test_a_body_that_never_ends_is_given_up(make_api, monkeypatch):
+async def test_an_unfinished_body_times_out_with_408(make_api, monkeypatch):
     monkeypatch.setattr(api_request, "BODY_S_MAX", 0.02)
     monkeypatch.setattr(connections, "LINGER_S_MAX", 0.02)
     api = await make_api()
@@ -279,7 +279,9 @@ async def test_a_body_that_never_ends_is_given_up(make_api, monkeypatch):
         (b"GET / HTTP/1.1\r\nA: " + b"a" * 2000 + b"\r\n\r\n", 431),
     ],
 )
-async def test_what_is_no_request_is_told_so_and_ended(make_api, sent, status):
+async def test_a_malformed_request_gets_an_error_and_a_closed_connection(
+    make_api, sent, status
+):
     api = await make_api(header_bytes_max=1024)
 
     received = await exchange(api, sent)
@@ -301,7 +303,7 @@ async def test_what_is_no_request_is_told_so_and_ended(make_api, sent, status):
     ],
     ids=["list", "no path", "bad request", "no request", "half a request"],
 )
-async def test_browsers_are_told_to_take_every_answer_for_what_it_says(make_api, sent):
+async def test_every_answer_has_the_nosniff_header_exactly_once(make_api, sent):
     """Once, also where operators had set it themselves."""
     headers = {"x-content-type-options": "nosniff", "foo": "bar"}
     api = await make_api(http_head_s_max=0.05, http_response_headers=headers)
@@ -311,7 +313,7 @@ async def test_browsers_are_told_to_take_every_answer_for_what_it_says(make_api,
     assert received.lower().count(b"x-content-type-options: nosniff\r\n") == 1
 
 
-async def test_one_connection_too_many_is_told_so(make_api):
+async def test_a_connection_over_connections_max_gets_429(make_api):
     api = await make_api(connections_max=2)
     async with api.connected() as (reader, writer):
         writer.write(request_bytes("GET", "/v1/nodes"))
@@ -328,7 +330,7 @@ async def test_one_connection_too_many_is_told_so(make_api):
         assert (await api.get("/v1/nodes")).status == 200
 
 
-async def test_a_connection_too_many_that_says_nothing_is_ended(make_api, monkeypatch):
+async def test_a_silent_connection_over_the_limit_is_closed(make_api, monkeypatch):
     monkeypatch.setattr(connections, "REFUSAL_S_MAX", 0.02)
     api = await make_api(connections_max=1)
     async with api.connected():
@@ -353,7 +355,7 @@ async def test_a_write_whose_client_goes_away_is_still_done(api):
     assert (await api.read())["SchedulingEligibility"] == "ineligible"
 
 
-async def test_a_request_comes_in_any_pieces(api):
+async def test_a_request_may_arrive_byte_by_byte(api):
     request = request_bytes("GET", "/v1/nodes")
 
     async with api.connected() as (reader, writer):
@@ -389,7 +391,7 @@ GET = request_bytes("GET", "/v1/nodes")
 @pytest.mark.parametrize(
     "before", [b"", GET, GET * 40], ids=["first", "second", "last"]
 )
-async def test_half_a_head_has_the_time_of_a_head(make_api, before):
+async def test_a_partial_request_head_times_out_after_http_head_s_max(make_api, before):
     """Also one that comes at once, with the connection or with the request before it."""
     api = await make_api(http_head_s_max=0.05, http_idle_s_max=60)
 
@@ -401,7 +403,9 @@ async def test_half_a_head_has_the_time_of_a_head(make_api, before):
 
 
 @pytest.mark.parametrize("turns", range(6))
-async def test_half_a_head_is_timed_in_whichever_turn_of_a_request_it_comes(api, turns):
+async def test_a_partial_pipelined_head_starts_its_timer_whenever_it_arrives(
+    api, turns
+):
     async with api.connected() as (reader, writer):
         writer.write(GET)
         await read_answer(reader)
@@ -415,7 +419,7 @@ async def test_half_a_head_is_timed_in_whichever_turn_of_a_request_it_comes(api,
         await api.until(lambda: timers_of(api) == 1)
 
 
-async def test_the_rest_of_a_body_is_no_head(make_api):
+async def test_the_rest_of_a_body_does_not_count_towards_head_bytes_max(make_api):
     api = await make_api(head_bytes_max=1024)
     whole = request_bytes("PUT", "/v1/nodes", b" " * 2048)
 
@@ -437,7 +441,7 @@ async def test_reading_a_body_starts_no_time_limit_for_a_head(api, size):
         assert timers_of(api) == 0
 
 
-async def test_half_a_head_waits_for_the_answer_before_it(make_api, skip):
+async def test_a_partial_head_times_out_only_after_the_previous_answer(make_api, skip):
     api = await make_api(http_head_s_max=20)
     await api.register()
     api.proposer.gate.clear()
@@ -454,7 +458,7 @@ async def test_half_a_head_waits_for_the_answer_before_it(make_api, skip):
         assert (await read_answer(reader)).status == 408
 
 
-async def test_time_for_headers_is_not_time_between_requests(make_api, skip):
+async def test_the_header_timeout_does_not_run_between_requests(make_api, skip):
     api = await make_api(http_head_s_max=20)
     request = request_bytes("GET", "/v1/nodes")
 
@@ -520,7 +524,7 @@ async def test_headers_together_have_a_limit(make_api):
 
 
 @pytest.mark.parametrize(("count", "status"), [(127, 200), (128, 431), (5000, 431)])
-async def test_headers_have_a_limit_on_how_many(api, count, status):
+async def test_more_than_128_headers_are_refused(api, count, status):
     lines = b"".join(b"X-%d: a\r\n" % number for number in range(count))
 
     async with api.connected() as (reader, writer):
@@ -545,7 +549,7 @@ async def test_requests_sent_far_ahead_are_all_answered(api):
     assert 0 < longest <= 32
 
 
-async def test_one_connection_too_many_of_an_address_is_told_so(make_api):
+async def test_a_connection_over_the_per_address_limit_gets_429(make_api):
     api = await make_api(
         connections_per_address_max=1, http_response_headers={"foo": "bar"}
     )
@@ -576,7 +580,7 @@ async def test_one_connection_too_many_of_an_address_is_told_so(make_api):
         ("/a/socket", ""),
     ],
 )
-def test_whom_a_connection_is_counted_for(name, address):
+def test_address_of_maps_a_peer_name_to_the_counted_address(name, address):
     class Transport(asyncio.BaseTransport):
         def get_extra_info(self, what, default=None):
             assert what == "peername"
@@ -614,7 +618,9 @@ SMUGGLED = b"GET /v1/regions HTTP/1.1\r\nHost: localhost\r\n\r\n"
         (b"Transfer-Encoding: chunked\r\n", b"1\r\naX0\r\n\r\n"),
     ],
 )
-async def test_no_request_hides_in_the_frame_of_another(api, lines, body):
+async def test_ambiguous_framing_is_refused_so_that_no_request_is_smuggled(
+    api, lines, body
+):
     """What two programs may read in two ways is refused, and ends the connection."""
     head = PUT % (f"{NODE_PATH}/eligibility".encode(), lines)
 
@@ -625,7 +631,7 @@ async def test_no_request_hides_in_the_frame_of_another(api, lines, body):
     assert api.proposer.commands == []
 
 
-async def test_an_upgrade_that_there_is_none_of_leaves_the_connection_as_it_is(api):
+async def test_an_h2c_upgrade_offer_is_ignored_and_the_connection_stays_usable(api):
     """Some clients offer HTTP/2 in the first request of every connection."""
     headers = {
         "Connection": "Upgrade, HTTP2-Settings",

@@ -46,7 +46,9 @@ def in_task(**fields):
     ("path", "status"),
     [("jobs", 400), ("job/web", 400), ("job/web/plan", 400), ("validate/job", 200)],
 )
-async def test_each_route_that_reads_a_job_counts_first(api, path, status):
+async def test_each_job_route_refuses_too_many_tasks_before_decoding_them(
+    api, path, status
+):
     body = {"job": job_body(**in_group(Tasks=BLOCKS))}
 
     answer, steps = await asked_with_steps(api, "PUT", f"/v1/{path}", body)
@@ -80,7 +82,9 @@ async def test_each_route_that_reads_a_job_counts_first(api, path, status):
         ),
     ],
 )
-async def test_each_list_of_a_job_is_counted_first(api, fields, what):
+async def test_each_oversized_list_of_a_job_is_refused_before_it_is_decoded(
+    api, fields, what
+):
     body = {"Job": job_body(**fields)}
     await api.put("/v1/validate/job", {"Job": job_body(Periodic={"Spec": "@daily"})})
 
@@ -130,7 +134,9 @@ async def test_an_error_lists_only_the_first_faults_of_a_group(api, extra):
         ("DELETE", "/v1/evaluations", {"EvalIDs": TEXTS}, 400),
     ],
 )
-async def test_other_lists_are_counted_first(api, method, path, fields, status):
+async def test_oversized_lists_outside_jobs_are_counted_before_they_are_decoded(
+    api, method, path, fields, status
+):
     await api.register()
     body = fields | ({"SecretID": SECRET} if NODE_PATH in path else {})
 
@@ -151,7 +157,9 @@ async def test_other_lists_are_counted_first(api, method, path, fields, status):
         ("role/a", "Policies", BLOCKS),
     ],
 )
-async def test_links_of_tokens_and_roles_are_counted_first(acl_api, path, key, links):
+async def test_too_many_links_of_a_token_or_role_are_refused_before_decoding(
+    acl_api, path, key, links
+):
     acls = await bootstrapped(acl_api)
 
     answer, steps = await asked_with_steps(acls, "PUT", f"/v1/acl/{path}", {key: links})

@@ -42,11 +42,13 @@ async def left_behind(api, group, kind="service", spec=HOUR, agents=(OURS, OURS)
         (MIGRATING, {"agents": [OURS, NOMADS]}, "a sticky disk"),
     ],
 )
-async def test_a_preview_names_what_does_not_move_along(api, group, more, left):
+async def test_a_preview_names_the_data_that_a_move_leaves_behind(
+    api, group, more, left
+):
     assert await left_behind(api, group, **more) == left
 
 
-def test_the_command_line_names_it_beside_the_move():
+def test_the_preview_text_names_data_left_behind_beside_the_move():
     one = ProspectShown(fate="moves", to_node_name="b", left_behind="a sticky disk")
 
     text = preview_text(PreviewShown(allocations=(one,), complete=True), {})

@@ -105,7 +105,7 @@ async def test_bad_input_is_refused_and_writes_nothing(site, path, body, words):
     assert words in answer.text
 
 
-async def test_a_write_without_an_action_is_told_which_there_are(api):
+async def test_a_deployment_write_without_an_action_lists_the_actions(api):
     answer = await api.put(f"/v1/deployment/{UNKNOWN_ID}")
 
     assert answer.status == 404
@@ -162,7 +162,9 @@ async def test_scaling_policies_are_listed_by_page_and_by_namespace(api):
 @pytest.mark.parametrize(
     ("action", "body"), [("scale", {**GROUP, "Count": 2}), ("revert", {"JobID": "web"})]
 )
-async def test_a_cluster_closed_to_jobs_neither_scales_nor_reverts(api, action, body):
+async def test_scale_and_revert_are_refused_while_job_registration_is_rejected(
+    api, action, body
+):
     await submit(api)
     await submit(api, Priority=60)
     closed = {"RejectJobRegistration": True}
@@ -250,7 +252,9 @@ async def register(guarded, job):
 @pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("call", CALLS)
-async def test_a_call_takes_its_capability_in_the_namespace_of_the_job(guarded, call):
+async def test_deployment_and_scaling_routes_need_their_capability_in_the_jobs_namespace(
+    guarded, call
+):
     """Each token may do everything in another namespace, which must not help it."""
     for release in "12":
         await register(guarded, service(release, scaling={"Max": 5}))
@@ -285,7 +289,7 @@ async def test_a_call_takes_its_capability_in_the_namespace_of_the_job(guarded, 
     ]
 
 
-async def test_a_revert_takes_the_right_to_mount_the_old_versions_volumes(guarded):
+async def test_a_revert_needs_the_right_to_mount_the_old_versions_volumes(guarded):
     mounting = service()
     mounting["TaskGroups"][0]["Volumes"] = {"v": {"Type": "host", "Source": "keys"}}
     await register(guarded, mounting)

@@ -11,7 +11,7 @@ from tests.steps import finish
 REGIONS = {"Regions": [{"Name": "a"}]}
 
 
-async def test_a_job_with_an_ignored_part_is_a_note_for_those_who_may_list_it(api):
+async def test_a_job_with_an_ignored_block_is_a_note_for_tokens_that_may_list_it(api):
     await submit(api, "plain")
     await submit(api, "wide", Multiregion=REGIONS)
     await submit(api, "stopped", Multiregion=REGIONS, Stop=True)

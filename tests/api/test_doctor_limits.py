@@ -32,7 +32,7 @@ async def test_a_node_that_cannot_limit_memory_is_a_note(api, driver, descriptio
     assert NODE_ID in found["Command"]
 
 
-async def test_a_node_that_is_down_runs_no_task_to_limit(api):
+async def test_a_down_node_gets_no_note_about_memory_limits(api):
     await api.register(Status="down", Drivers=drivers("raw_exec", "no memory limits"))
 
     assert await findings(api) == []

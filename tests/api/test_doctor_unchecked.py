@@ -59,7 +59,9 @@ async def test_several_hidden_namespaces_get_one_note(make_api):
     assert [one["Title"] for one in answer.json["Findings"]].count(JOBS) == 1
 
 
-async def test_lag_is_unknown_if_the_leader_does_not_tell_it(api, monkeypatch):
+async def test_server_lag_is_reported_as_unchecked_if_the_leader_does_not_answer(
+    api, monkeypatch
+):
     async def health(deadline_s):
         raise OutcomeUnknownError("no answer")
 

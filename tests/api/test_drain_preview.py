@@ -65,7 +65,7 @@ async def drain(api, **spec):
     assert (await api.put(DRAIN, {"DrainSpec": spec})).status == 200
 
 
-async def test_it_says_of_a_node_what_a_drain_would_do(working):
+async def test_the_drain_view_of_an_undrained_node_shows_what_a_drain_would_do(working):
     await report_healthy(working)
     web = ids_of(working, "web")
 
@@ -105,7 +105,9 @@ async def test_it_says_of_a_node_what_a_drain_would_do(working):
     assert working.replica.state().draining_keys == {}
 
 
-async def test_it_says_of_a_drain_what_it_waits_for(working):
+async def test_the_drain_view_of_a_draining_node_shows_what_each_group_waits_for(
+    working,
+):
     await drain(working, Deadline=HOUR)
 
     shown = await view(working)
@@ -118,7 +120,7 @@ async def test_it_says_of_a_drain_what_it_waits_for(working):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("text", ["1h", "3600000000000", "3600s", "3600000000000ns"])
-async def test_a_deadline_that_is_asked_for_counts_from_now(working, text):
+async def test_the_deadline_parameter_counts_from_now(working, text):
     shown = await view(working, f"?deadline={text}")
 
     assert working.clock.now_ns() == START_NS
@@ -127,7 +129,7 @@ async def test_a_deadline_that_is_asked_for_counts_from_now(working, text):
 
 
 @pytest.mark.parametrize("text", ["-1s", "-1000000000"])
-async def test_a_drain_may_be_asked_for_that_is_forced_at_once(working, text):
+async def test_the_deadline_parameter_can_preview_a_forced_drain(working, text):
     shown = await view(working, f"?deadline={text}")
 
     assert (shown["Forced"], shown["Deadline"]) == (True, None)
@@ -136,7 +138,9 @@ async def test_a_drain_may_be_asked_for_that_is_forced_at_once(working, text):
 
 
 @pytest.mark.parametrize("text", ["0", "0s"])
-async def test_a_drain_may_be_asked_for_that_is_never_forced(working, text):
+async def test_the_deadline_parameter_can_preview_a_drain_without_a_deadline(
+    working, text
+):
     await drain(working, Deadline=HOUR)
 
     assert (await view(working, f"?deadline={text}"))["Deadline"] is None
@@ -146,7 +150,7 @@ async def test_a_deadline_may_be_one_nanosecond(working):
     assert (await view(working, "?deadline=1"))["Deadline"].endswith(":20.000000001Z")
 
 
-async def test_system_jobs_may_be_asked_to_stay(working):
+async def test_the_ignore_system_jobs_parameter_overrides_the_drains_setting(working):
     await drain(working, Deadline=HOUR, IgnoreSystemJobs=True)
 
     as_it_is = await view(working)
@@ -161,7 +165,7 @@ async def test_system_jobs_may_be_asked_to_stay(working):
     assert (await view(working, "?ignore_system_jobs"))["IgnoreSystemJobs"] is True
 
 
-async def test_a_node_with_nothing_is_done(api):
+async def test_the_drain_view_of_an_empty_node_is_done(api):
     await add_node(api)
 
     shown = await view(api)
@@ -176,7 +180,7 @@ async def index_of(api):
     return (await api.get(DRAIN)).index
 
 
-async def test_its_index_is_that_of_the_latest_change_to_what_it_shows(working):
+async def test_the_drain_views_index_is_that_of_its_latest_change(working):
     await report_healthy(working)
     web = (await working.get(f"/v1/allocation/{ids_of(working, 'web')[-1]}")).index
     assert await index_of(working) == web
@@ -185,7 +189,9 @@ async def test_its_index_is_that_of_the_latest_change_to_what_it_shows(working):
     assert await index_of(working) == working.replica.applied_index() > web
 
 
-async def test_it_waits_for_the_node_and_its_allocations_and_those_of_its_jobs(working):
+async def test_the_drain_view_wakes_on_changes_of_the_node_its_allocations_and_jobs(
+    working,
+):
     async def read_after(write):
         index = await index_of(working)
         answer = await working.read_during(f"{DRAIN}?index={index}", write)
@@ -205,7 +211,7 @@ async def test_it_waits_for_the_node_and_its_allocations_and_those_of_its_jobs(w
     await working.read_during(path, lambda: schedule(working))
 
 
-async def test_it_waits_for_those_of_its_jobs_on_other_nodes(working):
+async def test_the_drain_view_wakes_on_its_jobs_allocations_on_other_nodes(working):
     await submit(working, TaskGroups=[group_body(Count=3)])
     schedule(working)
     state = working.replica.state()
@@ -223,7 +229,7 @@ async def test_it_waits_for_those_of_its_jobs_on_other_nodes(working):
     assert answer.index == working.replica.applied_index() > index
 
 
-async def test_it_waits_for_its_jobs_to_be_looked_at(working):
+async def test_the_drain_view_wakes_on_an_evaluation_of_its_jobs(working):
     index = await index_of(working)
 
     answer = await working.read_during(
@@ -245,7 +251,7 @@ def remove(api, job_id):
     api.replica.apply(CollectGarbage(at_ns=at_ns, allocation_ids=ids))
 
 
-async def test_its_index_does_not_go_back_with_what_is_removed(working):
+async def test_the_drain_views_index_rises_when_a_job_is_removed(working):
     await end(working, "web")
     index = await index_of(working)
 
@@ -257,7 +263,9 @@ async def test_its_index_does_not_go_back_with_what_is_removed(working):
     assert answer.index == working.replica.applied_index() > index
 
 
-async def test_what_was_removed_between_two_reads_shows_a_moment_later(working):
+async def test_the_drain_view_shows_a_removal_between_two_reads_after_a_short_wait(
+    working,
+):
     await end(working, "web")
     index = await index_of(working)
     remove(working, "web")
@@ -270,14 +278,14 @@ async def test_what_was_removed_between_two_reads_shows_a_moment_later(working):
     assert answer.index > index
 
 
-async def test_what_was_changed_between_two_reads_shows_at_once(working):
+async def test_the_drain_view_shows_a_change_between_two_reads_at_once(working):
     index = await index_of(working)
     await report_healthy(working)
 
     assert (await working.get(f"{DRAIN}?index={index}&wait=1h")).index > index
 
 
-async def test_it_does_not_wait_for_what_does_not_concern_it(working):
+async def test_the_drain_view_does_not_wake_on_unrelated_changes(working):
     await report_healthy(working)
     path = f"{DRAIN}?index={await index_of(working)}"
 
@@ -292,7 +300,9 @@ async def test_it_does_not_wait_for_what_does_not_concern_it(working):
     assert told(await working.read_during(path, write)) == (404, "node not found")
 
 
-async def test_what_ended_before_the_drain_is_not_counted_as_drained(working):
+async def test_an_allocation_that_ended_before_the_drain_is_not_counted_as_drained(
+    working,
+):
     earlier, later = ids_of(working, "web")
     await report(working, earlier, "complete")
     await drain(working)
@@ -427,7 +437,7 @@ async def test_missing_work_names_its_replacement_and_why_that_failed(api):
     ("gap", "advice", "shown"),
     [("none", "A.", "Requests may fail."), ("none", "", ""), ("outage", "A.", "")],
 )
-def test_a_hidden_job_is_not_said_to_have_no_gap_if_requests_may_fail(
+def test_a_hidden_jobs_verdict_hides_its_advice_but_says_if_requests_may_fail(
     gap, advice, shown
 ):
     call = SimpleNamespace(may=lambda *_: False)

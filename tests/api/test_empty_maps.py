@@ -49,7 +49,7 @@ async def test_a_node_is_read_with_three_empty_maps_and_its_other_nulls(external
         ("nodes?fields=Meta.rack,Allocated", {"Meta": {}}),
     ],
 )
-async def test_a_list_has_those_of_the_maps_that_it_shows_empty(external, path, maps):
+async def test_a_node_list_shows_its_unset_maps_as_empty(external, path, maps):
     (entry,) = (await external.get(f"/v1/{path}")).json
 
     assert maps_of(entry) == maps
@@ -62,7 +62,7 @@ async def test_a_map_with_entries_keeps_them(api):
     assert maps_of((await api.get(NODE_PATH)).json) == EMPTY | maps
 
 
-async def test_the_state_and_rpc_keep_none(external):
+async def test_unset_node_maps_stay_none_in_the_state_and_in_rpc(external):
     await external.get_all([NODE_PATH, "/v1/nodes"])
     (node,) = external.replica.state().nodes.values()
 

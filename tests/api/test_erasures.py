@@ -89,7 +89,9 @@ async def check_gone(api, first, child, allocation_ids):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("place", ["memory", "file", "file of 0.2.0"])
-async def test_a_job_and_its_children_go_and_all_else_stays(api, monkeypatch, place):
+async def test_an_erasure_removes_a_jobs_and_its_childrens_history_and_no_other(
+    api, monkeypatch, place
+):
     await add_node(api)
     first = api.replica.applied_index()
     others = ("web.api", "webs", "we")
@@ -137,7 +139,7 @@ async def test_a_job_and_its_children_go_and_all_else_stays(api, monkeypatch, pl
     )
 
 
-async def test_an_erasure_is_refused_while_the_state_has_some_of_the_past(api):
+async def test_an_erasure_is_refused_until_the_job_and_its_children_are_purged(api):
     await add_node(api)
     child = await leak(api)
     await submit(api, **LEAKING | {"Meta": {"a": "changed"}})
@@ -150,7 +152,9 @@ async def test_an_erasure_is_refused_while_the_state_has_some_of_the_past(api):
     assert (await api.put(PATH, {"JobID": "web"})).status == 200
 
 
-async def test_a_job_that_was_registered_again_keeps_its_present_and_its_future(api):
+async def test_an_erasure_keeps_the_current_and_later_versions_of_a_reregistered_job(
+    api,
+):
     await submit(api, Meta={"a": PASSWORD})
     await purge_all(api, "web")
     await submit(api, Meta={"a": "clean"})
@@ -166,7 +170,7 @@ async def test_a_job_that_was_registered_again_keeps_its_present_and_its_future(
     assert [one["Operation"] for one in found] == ["job.register", "job.erase"]
 
 
-async def test_the_job_of_that_name_in_another_namespace_stays(api):
+async def test_an_erasure_spares_the_same_job_id_in_another_namespace(api):
     await submit(api)
     index = api.replica.applied_index()
     await purge_all(api, "web")
@@ -193,7 +197,7 @@ async def test_a_bad_job_id_is_refused(api, body):
     assert api.proposer.commands == []
 
 
-async def test_an_earlier_erasure_that_is_done_does_not_pass_for_a_later_one(api):
+async def test_a_finished_erasure_does_not_make_a_later_erasure_look_finished(api):
     await api.put(PATH, {"JobID": "first"})
     await finish(api)
 
@@ -208,7 +212,7 @@ async def test_the_namespace_in_the_body_is_the_one_that_is_erased(api):
     assert [*api.replica.state().erasures] == [("blue", "web")]
 
 
-async def test_an_erasure_that_is_asked_again_under_its_key_erases_no_more(api):
+async def test_an_erasure_replayed_by_its_idempotency_key_erases_no_more(api):
     asked = "PUT", PATH, {"JobID": "web"}, {"Idempotency-Key": "once"}
 
     first, again = await api.ask(*asked), await api.ask(*asked)

@@ -63,7 +63,7 @@ async def test_an_evaluation_is_deleted_only_while_the_broker_is_paused(api):
     assert (await api.get(f"/v1/evaluation/{id_}")).status == 404
 
 
-async def test_one_id_that_is_unknown_or_in_use_deletes_nothing(api):
+async def test_one_unknown_or_in_use_evaluation_id_fails_the_whole_deletion(api):
     await run_job(api)
     report(api, "running")
     (used,) = evaluations(api)
@@ -154,7 +154,7 @@ async def test_related_evaluations_are_shown_on_request(api):
     assert woken.index > full.index
 
 
-async def test_the_client_counts_relates_and_deletes(api):
+async def test_the_client_counts_deletes_and_reads_related_evaluations(api):
     await run_job(api, TaskGroups=[group_body(Count=99)])
     first, blocked = evaluations(api)
     await submit(api, "db")

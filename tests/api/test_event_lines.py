@@ -105,7 +105,7 @@ def test_all_events_of_an_entry_are_in_one_line_in_its_order():
     assert keys_of(line) == ["n1", "n2", "a1", "a2"]
 
 
-def test_who_wants_the_same_is_sent_the_same_bytes():
+def test_subscribers_with_the_same_selection_share_one_encoded_line():
     lines = EventLines()
 
     assert lines.line(ENTRY, NODES, None) is lines.line(ENTRY, NODES, None)
@@ -113,7 +113,7 @@ def test_who_wants_the_same_is_sent_the_same_bytes():
     assert lines.line(ENTRY, select(("Job",), "default"), None) is NOTHING
 
 
-def test_what_is_in_namespaces_that_may_not_be_read_is_left_out():
+def test_events_of_unreadable_namespaces_are_left_out():
     rules = 'namespace "team" { policy = "read" }'
     permissions = Permissions([parse_policy(rules)])
 
@@ -122,7 +122,7 @@ def test_what_is_in_namespaces_that_may_not_be_read_is_left_out():
     assert keys_of(line) == ["a2"]
 
 
-def test_what_came_from_the_disk_makes_the_same_line():
+def test_an_entry_read_from_disk_gives_the_same_line():
     back = decode_entry(encode_entry(ENTRY))
 
     assert EventLines().line(back, EVERYTHING, None) == EventLines().line(
@@ -148,7 +148,7 @@ def test_lines_are_kept_up_to_a_limit(monkeypatch, limit):
     assert again is not first
 
 
-def test_the_last_line_says_why_and_up_to_where_all_was_sent():
+def test_the_error_line_has_the_reason_and_the_last_index_sent():
     line = json.loads(error_line(12, "why"))
 
     assert line == {"Index": 11, "Events": [], "Error": "why", "index": 0}
@@ -195,7 +195,7 @@ def test_topics_and_keys_choose_events(topics, namespace, expected):
     assert tuple(one for one in ALL if selection.wants(one)) == expected
 
 
-def test_who_asks_for_the_same_shares_a_selection():
+def test_equal_topics_and_namespace_share_one_selection():
     assert select(("Node",), "default") is select(("Node",), "default")
     assert select(("Node",), "default") is not select(("Node",), "team")
 
@@ -237,9 +237,7 @@ RULES = {
         ((), "default", set()),
     ],
 )
-def test_each_topic_takes_its_right_and_together_they_take_all(
-    topics, namespace, allowed
-):
+def test_a_selection_needs_the_rights_of_all_its_topics(topics, namespace, allowed):
     need = select(topics, namespace).need()
     assert need.is_met is not None
 
@@ -256,7 +254,7 @@ def test_each_topic_takes_its_right_and_together_they_take_all(
 KINDS_OF_TOPIC = {topic.name: topic.types for _, topic in streamed()}
 
 
-def test_a_selection_knows_what_it_depends_on():
+def test_a_selection_reports_its_tables_event_kinds_and_last_changed_index():
     state = new_state()
     state.indexes |= {"nodes": 5, "jobs": 9}
     nodes, everything = select(("Node:n1",), "default"), select((), "default")
@@ -337,7 +335,7 @@ def test_each_event_has_nomads_topic_and_type(event, topic, kind):
     assert SECRET.encode() not in encode_event(7, outlined)
 
 
-def test_keys_and_namespaces_are_what_consumers_choose_by():
+def test_each_topics_events_have_their_key_namespace_and_filter_keys():
     found = {
         outlined.topic: (outlined.key, outlined.namespace, outlined.filter_keys)
         for event, *_ in TOLD
@@ -385,7 +383,9 @@ CONSEQUENCES = [
 
 
 @pytest.mark.parametrize(("changed", "topic"), CONSEQUENCES)
-def test_a_consequence_has_the_type_of_what_the_entry_was_about(changed, topic):
+def test_a_side_effect_event_takes_its_type_from_the_entrys_leading_event(
+    changed, topic
+):
     for leading, expected in (
         (AllocationReported(ALLOCATION), "AllocationUpdated"),
         (JobStopped(JOB), "JobDeregistered"),
@@ -402,7 +402,7 @@ def test_deleting_no_policy_and_marking_a_version_stable_are_no_events(event):
     assert outline(event, event) is None
 
 
-def test_every_event_is_told_or_known_not_to_be():
+def test_every_event_type_has_a_topic_or_is_listed_as_untold():
     told = {kind for kinds in KINDS_OF_TOPIC.values() for kind in kinds}
 
     assert_rows(

@@ -57,7 +57,7 @@ async def test_a_heartbeat_comes_at_once_and_then_each_change_as_a_line(api):
     assert event["Payload"] == {"Node": await api.read()}
 
 
-async def test_nodes_go_through_all_that_nomad_calls_by_name(api):
+async def test_a_nodes_life_cycle_is_streamed_with_nomads_event_types(api):
     async with streaming(api, TOPIC) as stream:
         await api.register()
         await api.put(f"{NODE_PATH}/eligibility", {"Eligibility": "ineligible"})
@@ -85,7 +85,7 @@ async def test_a_batch_is_one_line(api):
     assert [event["Key"] for event in events] == [NODE_ID, OTHER_ID]
 
 
-async def test_it_begins_with_the_index_that_is_asked_for(api):
+async def test_a_stream_begins_at_the_requested_index(api):
     indexes = [(await api.register()).index for _ in range(5)]
 
     async def first_after(query):
@@ -99,7 +99,7 @@ async def test_it_begins_with_the_index_that_is_asked_for(api):
     assert await first_after(f"index={indexes[4]}") == indexes[4]
 
 
-async def test_who_comes_too_late_is_told_and_goes_on_with_what_there_is(api):
+async def test_a_stream_from_an_evicted_index_gets_a_gap_and_the_oldest_kept_event(api):
     api.replica.event_buffer._events_max = 3
     indexes = [(await api.register()).index for _ in range(5)]
 
@@ -111,7 +111,7 @@ async def test_who_comes_too_late_is_told_and_goes_on_with_what_there_is(api):
         assert (await stream.events())[0]["Index"] == indexes[2]
 
 
-async def test_an_index_that_never_was_is_told_and_what_comes_next_is_sent(api):
+async def test_a_stream_from_a_future_index_gets_a_gap_and_the_next_event(api):
     index = (await api.register()).index
 
     async with streaming(api, f"{TOPIC}&index={index + 1000}") as stream:
@@ -122,7 +122,7 @@ async def test_an_index_that_never_was_is_told_and_what_comes_next_is_sent(api):
         assert (await stream.events())[0]["Index"] == index + 1
 
 
-async def test_an_index_that_is_on_its_way_here_is_waited_for(api):
+async def test_a_lagging_server_catches_up_to_the_requested_index_without_a_gap(api):
     """Another server has shown it already: here it must not come twice, nor be a gap."""
     index = (await api.register()).index
     api.replica.read_gate.clear()
@@ -140,14 +140,14 @@ async def test_an_index_that_is_on_its_way_here_is_waited_for(api):
     assert await reading == b"{}"
 
 
-async def test_without_a_leader_nobody_knows_whether_an_index_is_one(api):
+async def test_a_stream_from_a_future_index_is_503_without_a_leader_unless_stale(api):
     api.replica.read_errors.append(NoLeaderError("none"))
 
     assert told(await api.get(f"{PATH}?index=1000")) == (503, "No cluster leader")
     assert (await api.get(f"{PATH}?index=1000&stale")).status == 200
 
 
-async def test_head_says_where_the_log_is(api):
+async def test_a_head_request_returns_the_index_and_opens_no_stream(api):
     index = (await api.register()).index
 
     answer = await api.ask("HEAD", PATH)
@@ -156,7 +156,7 @@ async def test_head_says_where_the_log_is(api):
     assert api.gauge("nodestate_api_event_streams") == 0
 
 
-async def test_how_long_one_goes_on_is_no_time_to_an_answer(api):
+async def test_a_streams_duration_is_measured_under_the_events_waiting_route(api):
     async with streaming(api, TOPIC):
         pass
     await api.until(lambda: api.gauge("nodestate_api_event_streams") == 0)
@@ -166,7 +166,7 @@ async def test_how_long_one_goes_on_is_no_time_to_an_answer(api):
     assert 'nodestate_api_request_seconds_count{route="events.waiting"} 1' in text
 
 
-async def test_an_older_client_is_sent_lines_without_chunks(api):
+async def test_an_http_1_0_client_is_sent_lines_without_chunks(api):
     async with streaming(api, TOPIC, version="1.0") as stream:
         assert not stream.is_chunked
         assert await stream.raw_line() == b"{}"
@@ -203,7 +203,7 @@ async def test_streams_are_limited_in_all_and_for_each_client(make_api):
         ("topic=a:b:c", 400, 400),
     ],
 )
-async def test_each_topic_takes_its_right(guarded, query, reader, manager):
+async def test_each_topic_needs_its_own_permission(guarded, query, reader, manager):
     secret = guarded.may(nodes='node { policy = "read" }')
 
     refused = await guarded.get(f"{PATH}?{query}", secret)
@@ -232,7 +232,7 @@ async def test_of_all_namespaces_only_those_that_may_be_read_are_shown(guarded):
     assert answer.status == 403
 
 
-async def test_unknown_nodes_are_awaited(api):
+async def test_a_stream_may_select_a_node_that_does_not_exist_yet(api):
     """A key need not be there yet."""
     async with streaming(api, f"topic=Node:{UNKNOWN_ID}") as stream:
         await api.register()
@@ -262,7 +262,7 @@ def ended(api, reason):
     return float(found[0].removeprefix(name)) if found else 0.0
 
 
-async def test_heartbeats_come_within_half_a_minute_whatever_else_does(api):
+async def test_stream_heartbeats_come_within_30_seconds_even_between_events(api):
     assert HEARTBEAT_S * (1 + 1 / JITTER_PART) < 30  # the wait of all readers, too
     async with streaming(api, TOPIC) as stream:
         assert await stream.raw_line() == b"{}"
@@ -288,7 +288,7 @@ async def test_a_restored_state_is_a_gap_and_the_stream_goes_on(api):
         assert (gap["Index"], in_go(gap)) == (index + 5, "error")
 
 
-async def test_it_is_none_where_nothing_that_is_wanted_has_changed(api):
+async def test_skipped_entries_are_no_gap_if_no_selected_table_changed(api):
     index = (await api.register()).index
     async with streaming(api, f"{TOPIC}&index={index}") as stream:
         await stream.events()
@@ -300,7 +300,7 @@ async def test_it_is_none_where_nothing_that_is_wanted_has_changed(api):
         assert await stream.raw_line() == b"{}"
 
 
-async def test_what_others_wanted_pushes_nobody_out(api):
+async def test_evicted_events_of_other_topics_do_not_end_a_stream(api):
     """The history has moved on, but not over anything that this one was to be sent."""
     api.replica.event_buffer._events_max = 2
     async with streaming(api, "topic=Job") as stream:
@@ -312,7 +312,9 @@ async def test_what_others_wanted_pushes_nobody_out(api):
         assert await stream.raw_line() == b"{}"
 
 
-async def test_one_that_was_left_behind_is_told_and_cut_off(api, monkeypatch):
+async def test_a_stream_whose_unsent_events_were_evicted_ends_as_too_slow(
+    api, monkeypatch
+):
     """The history has moved on over what it was still to be sent."""
     api.replica.event_buffer._events_max = 2
     async with streaming(api, TOPIC) as stream:
@@ -329,7 +331,7 @@ async def test_one_that_was_left_behind_is_told_and_cut_off(api, monkeypatch):
 
 
 @pytest.mark.slow
-async def test_a_reader_that_sleeps_costs_one_piece_and_is_cut_off(api, monkeypatch):
+async def test_a_stream_whose_client_stops_reading_ends_as_too_slow(api, monkeypatch):
     monkeypatch.setattr(replies, "STALLED_S_MAX", 0.05)
     meta = {f"text{number}": "x" * 10_000 for number in range(4)}
     nodes = [
@@ -346,7 +348,7 @@ async def test_a_reader_that_sleeps_costs_one_piece_and_is_cut_off(api, monkeypa
     await api.until(lambda: api.gauge("nodestate_api_event_streams") == 0)
 
 
-async def test_a_server_that_stops_says_so(api):
+async def test_a_stopping_server_ends_a_stream_with_an_error_line(api):
     await api.register()
     async with streaming(api, TOPIC) as stream:
         stopping = asyncio.create_task(api.server.shutdown(DEADLINE_S))
@@ -356,7 +358,7 @@ async def test_a_server_that_stops_says_so(api):
     assert line["Error"].endswith(STOPPING)
 
 
-async def test_a_server_without_a_leader_ends_a_stream_unless_that_is_fine(api):
+async def test_a_server_without_a_leader_ends_a_stream_unless_it_is_stale(api):
     async with streaming(api, TOPIC) as stream, streaming(api, "stale") as stale:
         api.leadership.lose(None)
         await api.clock.step(HEARTBEAT_S + 1)
@@ -367,7 +369,7 @@ async def test_a_server_without_a_leader_ends_a_stream_unless_that_is_fine(api):
     assert line["Error"].endswith(CUT_OFF)
 
 
-async def test_a_client_that_goes_leaves_nothing_behind(api):
+async def test_a_disconnected_stream_leaves_no_waiter(api):
     async with streaming(api, TOPIC):
         assert api.replica.watch.waiter_count() == 1
 
@@ -375,7 +377,7 @@ async def test_a_client_that_goes_leaves_nothing_behind(api):
     assert api.replica.watch.waiter_count() == 0
 
 
-async def test_what_another_version_wrote_down_is_a_gap(api):
+async def test_an_undecodable_stored_entry_is_sent_as_a_gap(api):
     index = (await api.register()).index
     stored = StoredEvents(msgspec.msgpack.encode([{"a": 1}]), 1)
     broken = Recorded(index - 1, stored, len(stored.raw))
@@ -402,7 +404,7 @@ async def test_what_another_version_wrote_down_is_a_gap(api):
     ],
     ids=["deleted", "changed", "policy"],
 )
-async def test_a_stream_ends_with_the_right_to_it(guarded, change):
+async def test_a_stream_ends_when_its_permission_is_revoked(guarded, change):
     headers = {"X-Nomad-Token": KINDS["read"]}
     async with streaming(guarded.api, TOPIC, headers) as stream:
         guarded.apply(change)
@@ -412,7 +414,7 @@ async def test_a_stream_ends_with_the_right_to_it(guarded, change):
     assert ended(guarded.api, "not_permitted") == 1
 
 
-async def test_it_ends_when_its_token_expires(guarded):
+async def test_a_stream_ends_when_its_token_expires(guarded):
     clock = guarded.api.clock
     expires = Timestamp(clock.now_ns() + 10 * 10**9)
     guarded.apply(
@@ -426,7 +428,7 @@ async def test_it_ends_when_its_token_expires(guarded):
     assert line["Error"].endswith(NOT_PERMITTED)
 
 
-async def test_it_goes_on_while_others_lose_theirs(guarded):
+async def test_a_stream_survives_changes_of_other_tokens_and_policies(guarded):
     headers = {"X-Nomad-Token": KINDS["read"]}
     async with streaming(guarded.api, TOPIC, headers) as stream:
         await stream.events()
@@ -438,7 +440,7 @@ async def test_it_goes_on_while_others_lose_theirs(guarded):
         assert (await stream.events())[0]["Key"] == NODE_ID
 
 
-def test_a_piece_has_room_for_some_entries():
+def test_piece_entries_max_allows_more_than_one_entry():
     assert events.PIECE_ENTRIES_MAX > 1
 
 
@@ -493,7 +495,7 @@ async def test_a_bad_reason_changes_nothing(api, action, body, reason):
     assert api.replica.applied_index() == registered.index
 
 
-async def test_the_name_of_a_token_outlives_it(guarded):
+async def test_a_deleted_tokens_name_stays_in_event_details(guarded):
     guarded.apply(put_tokens(new_token(30, name="oncall", policies=("writing",))))
     body = {**CLOSE, "Reason": "fan"}
     done = await guarded.put(f"{NODE_PATH}/eligibility", secret_of(30), body)
@@ -511,7 +513,7 @@ async def test_the_name_of_a_token_outlives_it(guarded):
     assert line["Details"]["ActorName"] == "oncall"
 
 
-async def test_a_drain_keeps_its_reasons_beside_its_meta_and_the_next_has_its_own(api):
+async def test_last_drain_meta_has_only_the_latest_drains_reasons_and_meta(api):
     await api.register()
     path = f"{NODE_PATH}/drain"
     await api.put(path, {**DRAIN, "Meta": {"ticket": "7"}, "Reason": "a"})
@@ -528,7 +530,7 @@ async def test_a_drain_keeps_its_reasons_beside_its_meta_and_the_next_has_its_ow
     ]
 
 
-async def test_the_message_of_the_nomad_command_is_a_reason_in_the_stream(api):
+async def test_a_drains_meta_message_is_the_reason_in_the_stream(api):
     await api.register()
     done = await api.put(f"{NODE_PATH}/drain", {**DRAIN, "Meta": {"message": "fan"}})
 

@@ -73,7 +73,7 @@ async def test_a_cluster_is_the_same_with_and_without_external_nodes():
     assert 'nodestate_rule_nodes_closed{rule="disk"} 1' in alone["gauges"]
 
 
-async def test_drains_holds_and_conditions_end_and_no_heartbeat_is_missed():
+async def test_an_external_nodes_drain_hold_and_condition_expire_and_it_stays_ready():
     async with leading_api(
         heartbeat_grace_s=1, heartbeat_ttl_s_min=1, failover_heartbeat_ttl_s=2
     ) as api:

@@ -45,7 +45,7 @@ def errors(answer):
     return [one["Error"] for one in answer.json["Results"]]
 
 
-async def test_a_name_is_enough_and_two_tools_make_one_node(api):
+async def test_concurrent_registrations_of_one_name_make_one_external_node(api):
     one, other = await asyncio.gather(register(api), register(api))
 
     node = await api.read(one.json["ID"])
@@ -103,7 +103,7 @@ async def test_a_record_that_is_sent_back_changes_nothing(api, fields):
     assert not warning(again)
 
 
-async def test_an_id_renames_a_node_but_takes_no_other_nodes_name(api):
+async def test_an_id_renames_a_node_but_cannot_take_another_nodes_name(api):
     await register(api, ID=NODE_ID)
     assert (await register(api, ID=OTHER_ID)).status == 409
     await register(api, ID=NODE_ID, Name="db2")
@@ -112,7 +112,7 @@ async def test_an_id_renames_a_node_but_takes_no_other_nodes_name(api):
     assert (await register(api, Name="db2")).json["ID"] == NODE_ID
 
 
-async def test_cas_counts_for_one_external_node(api):
+async def test_cas_applies_only_to_a_single_external_registration(api):
     assert (await register(api, "?cas=7")).status == 409
     first = await register(api, "?cas=0")
     missed = await register(api, "?cas=0")
@@ -211,7 +211,9 @@ async def test_filters_and_fields_are_right_for_both_kinds(api):
 
 
 @pytest.mark.parametrize("key", ["External", "Address", "TTL"])
-async def test_a_node_that_a_release_accepted_stays_ordinary(api, key):
+async def test_external_only_fields_on_an_ordinary_node_are_dropped_with_a_warning(
+    api, key
+):
     for value in (True, "x" * 20_000, 1.5, [1], {"a": 1}):
         assert f"Node.{key}" in warning(await api.register(**{key: value}))
         assert key not in await api.read()
@@ -225,7 +227,7 @@ async def test_a_node_with_a_secret_is_told_why_it_is_not_external(api):
     assert 'it needs "External": true' in warning(await api.register(TTL="5m"))
 
 
-async def test_an_unknown_key_gets_the_nearest_right_one(api):
+async def test_an_unknown_key_gets_a_spelling_suggestion(api):
     for key, meant in {"Mtea": "Meta", "Tags": "Meta", "Class": "NodeClass"}.items():
         assert warning(await api.register(**{key: "x"})).endswith(f'mean "{meant}"?')
     assert warning(await register(api, **{"ü\r\n": 1})).endswith("no effect here")
@@ -319,7 +321,7 @@ def agent_calls(node_id, secret):
 
 
 @pytest.mark.parametrize("secret", ["", SECRET])
-async def test_nothing_acts_as_the_agent_without_acls(api, secret):
+async def test_agent_routes_refuse_an_external_node_even_without_acls(api, secret):
     await register(api, ID=NODE_ID)
     before = await api.read()
 
@@ -350,7 +352,7 @@ async def test_to_a_stranger_an_external_node_is_like_an_unknown_one(guarded):
             ).status == 403
 
 
-async def test_the_token_is_credited_and_never_an_agent(api, guarded):
+async def test_the_history_credits_an_external_registration_to_its_caller(api, guarded):
     await register(api)
     await guarded.put(
         NODES, WRITER, {"Node": external_body()}, X_Nodestate_Reason="new"

@@ -12,7 +12,7 @@ async def busy(api):
     return api
 
 
-async def test_each_key_has_the_value_that_other_answers_have(busy):
+async def test_each_selected_field_has_the_same_value_as_in_the_full_record(busy):
     node = (await busy.get("/v1/nodes")).json[0] | await busy.read()
     (allocation,) = (await busy.get("/v1/allocations?resources=true")).json
 
@@ -22,7 +22,7 @@ async def test_each_key_has_the_value_that_other_answers_have(busy):
             assert answer.json == [{"ID": whole["ID"], key: value}]
 
 
-async def test_capacity_and_single_keys_of_maps(api):
+async def test_fields_can_select_capacity_and_single_map_keys(api):
     await api.register(
         Meta={"rack": "r1", "row": "2"},
         NodeResources=ROOM,
@@ -40,7 +40,7 @@ async def test_capacity_and_single_keys_of_maps(api):
     ]
 
 
-async def test_a_wait_for_allocated_ends_when_an_allocation_does(busy):
+async def test_a_blocking_list_of_allocated_wakes_when_an_allocation_ends(busy):
     path = "/v1/nodes?fields=Allocated"
     before = await busy.get(path)
     (allocation,) = (await busy.get("/v1/allocations?fields=Allocated")).json
@@ -56,7 +56,7 @@ async def test_a_wait_for_allocated_ends_when_an_allocation_does(busy):
 
 
 @pytest.mark.parametrize("field", ["Name", "Allocated"])
-async def test_filters_and_pages_work_as_without(busy, field):
+async def test_filters_and_pages_work_with_the_fields_parameter(busy, field):
     await busy.register(OTHER_ID, Name="beta")
     path = f"/v1/nodes?fields={field}"
 

@@ -61,7 +61,7 @@ async def test_a_repeated_filter_looks_only_at_the_nodes_that_changed(
     assert sorted(one.id for one in tested) == [id_of(1), id_of(7)]
 
 
-async def test_kept_keys_are_not_used_after_a_write(api):
+async def test_a_filters_cached_keys_are_not_used_after_a_write(api):
     await put_node(api, 1)
     await numbers_in(api, filter=RACK_1)
     filters, selection = api.services.filters, lists.Selection(filter=RACK_1)
@@ -84,7 +84,9 @@ async def test_readers_of_a_new_filter_share_one_pass(api, tested):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("part", [{"per_page": 1}, {"prefix": id_of(1)}])
-async def test_a_part_is_scanned_for_until_its_filter_recurs(api, tested, part):
+async def test_a_partial_list_is_scanned_until_its_filter_recurs_and_is_cached(
+    api, tested, part
+):
     register(api, range(FLEET), lambda _: "r1")
     counts = []
     for _ in range(3):
@@ -109,7 +111,7 @@ async def test_long_answers_and_their_pages_are_right(api, monkeypatch, picked_m
     assert await numbers_in(api, filter=RACK_1, **page) == odd[5:205]
 
 
-async def test_past_the_limit_of_memory_the_longest_unused_filter_is_scanned(
+async def test_the_least_recently_used_filter_is_evicted_at_the_memory_limit(
     api, tested, monkeypatch
 ):
     each = kept_filters.EMPTY_BYTES + len(RACK_1) + 3 * kept_filters.KEY_BYTES
@@ -126,7 +128,9 @@ async def test_past_the_limit_of_memory_the_longest_unused_filter_is_scanned(
 
 
 @pytest.mark.slow
-async def test_a_filter_starts_over_when_its_changes_are_forgotten(api, monkeypatch):
+async def test_a_cached_filter_is_rebuilt_when_the_change_log_has_dropped_writes(
+    api, monkeypatch
+):
     monkeypatch.setattr(changes, "WRITES_MAX", 1)
     register(api, range(FLEET))
     await numbers_in(api, filter=RACK_1)
@@ -138,7 +142,7 @@ async def test_a_filter_starts_over_when_its_changes_are_forgotten(api, monkeypa
 
 @pytest.mark.slow
 @pytest.mark.parametrize("spare_steps", [-8, 256])
-async def test_writes_during_a_pass_leave_the_answer_true_of_its_index(
+async def test_a_filtered_list_matches_its_index_despite_writes_during_the_scan(
     api, monkeypatch, spare_steps
 ):
     monkeypatch.setattr(kept_filters, "SPARE_STEPS_MAX", spare_steps)
@@ -157,7 +161,7 @@ async def test_writes_during_a_pass_leave_the_answer_true_of_its_index(
     assert await numbers_in(api, filter=RACK_1) == [previous]
 
 
-async def test_a_read_of_the_past_leaves_the_kept_filter_alone(api):
+async def test_an_at_index_read_does_not_change_the_cached_filter(api):
     then = await put_node(api, 1)
     await put_node(api, 1, "r2")
     await put_node(api, 2)
@@ -209,7 +213,7 @@ async def test_a_watcher_of_fields_sleeps_through_changes_of_other_fields(api):
     assert answer.each("Meta") == [{"rack": "r2"}]
 
 
-async def test_a_wait_in_vain_ends_with_the_index_of_the_table(api):
+async def test_a_timed_out_filtered_list_returns_the_tables_index(api):
     index = await put_node(api, 1)
     later = await put_node(api, 2, "r2")
 
@@ -219,13 +223,13 @@ async def test_a_wait_in_vain_ends_with_the_index_of_the_table(api):
     assert (answer.index, answer.each("ID")) == (later, [id_of(1)])
 
 
-async def test_index_1_asks_for_a_first_answer(api):
+async def test_a_filtered_list_at_index_1_is_answered_at_once(api):
     await put_node(api, 1, "r2")
 
     assert await numbers_in(api, filter=RACK_1, index=1) == []
 
 
-async def test_an_index_before_what_is_remembered_is_answered(api, monkeypatch):
+async def test_an_index_older_than_the_change_log_is_answered_at_once(api, monkeypatch):
     monkeypatch.setattr(changes, "WRITES_MAX", 1)
     index = await put_node(api, 1)
     await set_closed(api, 1)
@@ -242,7 +246,9 @@ async def test_a_restore_wakes_a_filtered_watcher(api):
 
 
 @pytest.mark.parametrize("many", [range(2, 3), range(2, 20)])
-async def test_an_entry_is_checked_outside_the_applying_of_the_log(api, tested, many):
+async def test_a_watchers_filter_runs_after_and_not_during_the_apply_of_an_entry(
+    api, tested, many
+):
     index = await put_node(api, 1)
 
     async def writes():
@@ -366,7 +372,7 @@ async def test_a_filter_never_runs_on_an_allocation_that_its_caller_may_not_see(
     assert {one.namespace for one in tested} == {"team"}
 
 
-async def test_a_filter_of_allocations_is_kept_for_who_sees_them_all(guarded, tested):
+async def test_an_allocation_filter_is_cached_for_a_management_token(guarded, tested):
     path = allocations_path(namespace="*", filter='DesiredStatus == "run"')
     first = await guarded.get(path, KINDS["management"])
     tested.clear()

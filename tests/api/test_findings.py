@@ -57,7 +57,7 @@ def diagnosis(*changes, count=3, is_local=False, has_leader=True):
         ([{**SAVING, "backup_age_seconds": 121}], "backup-old", ["warning"]),
     ],
 )
-def test_where_a_finding_begins(changes, check, severities):
+def test_each_finding_has_its_severity_from_its_threshold(changes, check, severities):
     findings = diagnosis(*changes).findings
 
     assert [one.severity for one in findings if one.check == check] == severities
@@ -69,7 +69,7 @@ def test_the_summary_has_the_newest_backup_of_all_servers():
     assert diagnosis(*saving).summary.endswith("The newest backup is 7s old.")
 
 
-def test_a_server_without_certificates_is_told_from_one_that_has_not_said():
+def test_a_server_without_certificates_differs_from_a_server_that_is_silent():
     ends = {"api_certificate_expires_at_seconds": 2e9, "is_leader": 1}
     plain = {"rpc_certificate_expires_at_seconds": 0}
 
@@ -85,7 +85,7 @@ def test_a_learner_is_no_fault_where_no_more_servers_may_vote():
     assert [one.check for one in findings] == ["backups-off"]
 
 
-def test_a_leader_that_reaches_nobody_neither_leads_nor_calls_the_others_dead():
+def test_a_leader_that_reaches_no_peer_is_reported_as_cut_off():
     found = diagnosis(SILENT, SILENT)
 
     assert found.leader == ""
@@ -117,7 +117,7 @@ def test_a_leader_that_reaches_nobody_neither_leads_nor_calls_the_others_dead():
         ),
     ],
 )
-def test_a_local_cluster_is_told_only_its_faults_and_how_to_heal_them(changes, titles):
+def test_a_local_clusters_findings_are_only_faults_with_a_heal_command(changes, titles):
     findings = diagnosis(*changes, is_local=True).findings
 
     assert [one.title for one in findings] == titles
@@ -125,7 +125,7 @@ def test_a_local_cluster_is_told_only_its_faults_and_how_to_heal_them(changes, t
 
 
 @pytest.mark.parametrize("lost_count", [1, 3])
-def test_no_survival_is_promised_while_a_journal_is_lost(lost_count):
+def test_the_summary_counts_servers_that_would_fail_at_a_restart(lost_count):
     lost = [{"replication_journal_lost": 1}] * lost_count
 
     assert diagnosis(*lost).summary == (
@@ -163,7 +163,7 @@ def test_an_emptied_voter_is_named_and_does_not_count(changes, ending):
     assert found.findings[0].title.endswith(ending)
 
 
-def test_without_the_cause_of_a_lost_journal_permissions_come_first():
+def test_advice_for_a_lost_journal_of_unknown_cause_starts_with_permissions():
     found = diagnosis({"replication_journal_lost": 1, "checkup": None})
 
     assert "Permission denied" in found.findings[0].advice.split(".")[0]

@@ -33,7 +33,7 @@ def admin(api):
     return Acls(api, {"SecretID": SECRET, "AccessorID": ""})
 
 
-async def test_the_first_request_works_and_no_server_has_the_secret(api, admin):
+async def test_the_first_token_works_at_once_and_its_secret_is_never_stored(api, admin):
     own = await admin.get(SELF)
 
     assert (own.status, own.json["Type"], own.json["SecretID"]) == (
@@ -57,7 +57,7 @@ async def test_a_first_write_keeps_its_idempotency_key(api, admin):
     assert len(api.replica.state().acl_tokens) == 2
 
 
-async def test_nobody_else_gets_in_or_writes_an_entry(api, admin):
+async def test_other_secrets_and_bootstraps_are_refused_without_a_log_entry(api, admin):
     for secret in ("", UNKNOWN_SECRET, secret_digest(SECRET).hex()):
         assert (await admin.get("/v1/nodes", secret)).status == 403
     for body in (None, {"BootstrapSecret": SECRET}):
@@ -78,7 +78,9 @@ async def test_first_requests_at_once_make_one_token(api, admin):
 
 
 @pytest.mark.parametrize("error", [NoLeaderError("full"), OutcomeUnknownError("lost")])
-async def test_a_failed_first_entry_is_no_refusal_and_is_made_again(api, admin, error):
+async def test_a_failed_first_token_entry_is_a_5xx_and_the_next_request_works(
+    api, admin, error
+):
     api.proposer.errors.append(error)
 
     failed = await admin.put("/v1/acl/token", {"Type": "management"})
@@ -88,7 +90,7 @@ async def test_a_failed_first_entry_is_no_refusal_and_is_made_again(api, admin, 
     assert (await admin.get(SELF)).status == 200
 
 
-async def test_it_waits_for_all_servers_and_says_so(api):
+async def test_the_first_token_is_503_until_all_servers_are_upgraded(api):
     del api.replica.state().settings[StateVersion.kind]
 
     answer = await api.within(5, api.get(SELF, as_who(SECRET)))
@@ -114,7 +116,7 @@ async def test_a_reset_gives_another_token(api, admin):
     assert (await api.put(BOOTSTRAP)).json["SecretID"]
 
 
-async def test_it_has_no_effect_on_a_state_that_was_bootstrapped(api, admin):
+async def test_the_first_token_has_no_effect_on_a_bootstrapped_cluster(api, admin):
     api.replica.apply(bootstrap())
 
     assert (await admin.get(SELF)).status == 403
@@ -132,13 +134,13 @@ async def test_a_restore_brings_the_tokens_of_the_snapshot(api, admin):
     assert (await api.put(BOOTSTRAP)).status == 400
 
 
-def test_no_other_token_can_have_its_secret(api):
+def test_no_other_token_can_have_the_first_tokens_secret(api):
     api.replica.apply(BY_DIGEST)
 
     assert "another token" in api.replica.apply(put_tokens(new_token(7))).reason
 
 
-def test_it_does_not_take_the_secret_of_another_token(api):
+def test_the_first_token_cannot_have_another_tokens_secret(api):
     api.replica.apply(put_tokens(new_token(7)))
 
     assert "another token" in api.replica.apply(BY_DIGEST).reason

@@ -77,7 +77,7 @@ async def test_no_request_of_a_quick_burst_waits(api, monkeypatch):
     assert sum(counts) == CLIENTS
 
 
-async def test_each_iteration_has_its_own_time(api):
+async def test_a_gates_time_budget_starts_anew_in_each_loop_iteration(api):
     gate = Gate(api.services, None, has_deadline=False)
     assert gate.is_open(0)
     assert not gate.is_open(2 * ITERATION_S_MAX)
@@ -124,7 +124,9 @@ async def reasons_after(api, *tasks):
     return [one.reason for one in api.proposer.commands if hasattr(one, "eligibility")]
 
 
-async def test_patient_tokens_at_one_address_take_turns_and_keep_their_order(guarded):
+async def test_queued_writes_alternate_between_tokens_and_keep_each_tokens_order(
+    guarded,
+):
     api = guarded.api
     tasks = [await stall(api, KINDS["write"])]
     for reason in "abc":
@@ -146,7 +148,9 @@ async def test_a_write_whose_caller_has_left_is_not_begun_and_the_newest_goes_fi
     assert await reasons_after(api, first, *others) == ["first", "c", "b"]
 
 
-async def test_a_caller_who_leaves_just_after_its_turn_also_turns_the_queue(api):
+async def test_a_caller_who_leaves_just_after_admission_makes_the_queue_newest_first(
+    api,
+):
     first = await stall(api)
     left, *others = [await queued(api, write(api, reason)) for reason in "abc"]
     api.proposer.gate.set()
@@ -360,9 +364,7 @@ async def test_a_stopping_server_refuses_the_requests_that_wait(api):
         ("GET", "/v1/nodes?filter=Name==a", None),
     ],
 )
-async def test_other_kinds_of_request_pass_the_writes_that_wait(
-    api, method, path, body
-):
+async def test_other_kinds_of_request_overtake_queued_writes(api, method, path, body):
     tasks = [await stall(api), await queued(api, write(api))]
 
     assert (await api.ask(method, path, body)).status in {200, 400}
@@ -371,7 +373,7 @@ async def test_other_kinds_of_request_pass_the_writes_that_wait(
     await reasons_after(api, *tasks)
 
 
-async def test_a_slow_body_a_blocking_query_and_a_stream_hold_no_place(api):
+async def test_a_slow_body_a_blocking_query_and_a_stream_hold_no_gate_slot(api):
     index = (await api.register()).index
     begun = [
         request_bytes("PUT", f"{NODE_PATH}/drain", {"DrainSpec": {}})[:-1],
@@ -393,7 +395,7 @@ async def test_a_slow_body_a_blocking_query_and_a_stream_hold_no_place(api):
 @pytest.mark.parametrize(
     "costly", ['Name matches "slow"', "any Meta as k { k == slow }"]
 )
-async def test_a_costly_filter_holds_up_no_cheap_one_and_ends_with_its_caller(
+async def test_a_costly_filter_delays_no_cheap_filter_and_ends_when_its_caller_leaves(
     api, monkeypatch, costly
 ):
     running = []
@@ -453,7 +455,7 @@ async def hang_up(api, asking):
     await api.until(lambda: api.server.connection_count < before)
 
 
-async def test_identical_lists_take_one_place_and_outlast_their_first_caller(
+async def test_identical_lists_share_one_computation_that_outlasts_its_first_caller(
     api, slow_list
 ):
     first, *others = [await arrived(api, slow_list.path) for _ in range(5)]
@@ -466,7 +468,9 @@ async def test_identical_lists_take_one_place_and_outlast_their_first_caller(
     assert len(slow_list.makers) == 1
 
 
-async def test_a_list_gives_up_its_place_when_its_last_caller_has_left(api, slow_list):
+async def test_a_lists_computation_is_canceled_when_its_last_caller_leaves(
+    api, slow_list
+):
     *same, other, last = [await arrived(api, slow_list.path + end) for end in "aabc"]
     assert api.gauge(QUEUED) == 1
 

@@ -63,7 +63,7 @@ async def test_parameters_have_a_limit(api, count, status):
     ],
 )  # fmt: skip
 @pytest.mark.parametrize("method", ["GET", "PUT"])
-async def test_a_path_leads_where_it_says_or_nowhere(api, path, method):
+async def test_an_odd_path_gets_a_short_4xx_and_writes_nothing(api, path, method):
     await api.register()
     before = len(api.proposer.commands)
 
@@ -91,7 +91,9 @@ async def test_a_path_leads_where_it_says_or_nowhere(api, path, method):
     ],
 )
 @pytest.mark.parametrize("path", ["/v1/nodes", "/v1/jobs", "/v1/allocations"])
-async def test_a_parameter_that_asks_too_much_is_refused_in_few_words(api, path, query):
+async def test_an_excessive_parameter_gets_a_short_400_or_an_empty_list(
+    api, path, query
+):
     answer = await api.get(f"{path}?{query}")
 
     # An expression may be shown, and has a length.
@@ -100,7 +102,7 @@ async def test_a_parameter_that_asks_too_much_is_refused_in_few_words(api, path,
         assert (answer.status, answer.json) == (200, [])
 
 
-async def test_a_write_has_its_line(make_api, tmp_path):
+async def test_a_write_gets_an_audit_line(make_api, tmp_path):
     path = tmp_path / "audit.jsonl"
     api = await make_api(audit_file=str(path))
     headers = {"Idempotency-Key": KEY, "X-Request-Id": "r1"}
@@ -144,7 +146,7 @@ async def test_a_write_has_its_line(make_api, tmp_path):
     assert KEY not in path.read_text()
 
 
-async def test_all_requests_have_one_if_that_is_asked_for(make_api, tmp_path):
+async def test_audit_requests_all_logs_reads_and_heartbeats_too(make_api, tmp_path):
     path = tmp_path / "audit.jsonl"
     api = await make_api(audit_file=str(path), audit_requests="all")
 
@@ -164,7 +166,7 @@ async def test_all_requests_have_one_if_that_is_asked_for(make_api, tmp_path):
     assert lines[2]["who"] == f"client:{NODE_ID}"
 
 
-async def test_with_acls_it_says_who(make_api, tmp_path):
+async def test_with_acls_an_audit_line_names_the_caller(make_api, tmp_path):
     path = tmp_path / "audit.jsonl"
     api = await make_api(acl_enabled=True, audit_file=str(path), audit_requests="all")
     acls = await bootstrapped(api)
@@ -199,7 +201,7 @@ async def test_with_acls_it_says_who(make_api, tmp_path):
         assert secret not in text
 
 
-async def test_reads_that_show_secrets_of_others_have_a_line(make_api, tmp_path):
+async def test_reads_that_show_secrets_get_an_audit_line(make_api, tmp_path):
     path = tmp_path / "audit.jsonl"
     api = await make_api(acl_enabled=True, audit_file=str(path))
     acls = await bootstrapped(api)
@@ -214,7 +216,7 @@ async def test_reads_that_show_secrets_of_others_have_a_line(make_api, tmp_path)
     ]
 
 
-async def test_a_secret_in_the_path_is_not_written_down(make_api, tmp_path):
+async def test_a_secret_in_the_path_is_hidden_in_the_audit_log(make_api, tmp_path):
     path = tmp_path / "audit.jsonl"
     api = await make_api(acl_enabled=True, audit_file=str(path), audit_requests="all")
     acls = await bootstrapped(api)
@@ -232,7 +234,7 @@ async def test_a_secret_in_the_path_is_not_written_down(make_api, tmp_path):
         assert secret not in path.read_text().lower()
 
 
-async def test_bytes_that_are_no_text_have_a_line_too(make_api, tmp_path):
+async def test_a_path_with_invalid_utf8_gets_an_audit_line(make_api, tmp_path):
     path = tmp_path / "audit.jsonl"
     api = await make_api(audit_file=str(path))
 
@@ -243,7 +245,7 @@ async def test_bytes_that_are_no_text_have_a_line_too(make_api, tmp_path):
     assert line["status"] == 400
 
 
-async def test_tokens_that_are_none_are_limited_by_address(make_api):
+async def test_unknown_tokens_are_rate_limited_by_address(make_api):
     api = await make_api(acl_enabled=True, requests_per_second_max=2)
     acls = await bootstrapped(api)
 
@@ -257,7 +259,9 @@ async def test_tokens_that_are_none_are_limited_by_address(make_api):
     assert (await acls.get("/v1/nodes")).status == 200
 
 
-async def test_where_it_is_enforced_an_answer_waits_for_its_line(make_api, tmp_path):
+async def test_with_audit_enforced_an_answer_waits_for_its_audit_line(
+    make_api, tmp_path
+):
     path = tmp_path / "audit.jsonl"
     api = await make_api(audit_file=str(path), audit_enforced=True)
 
@@ -266,7 +270,7 @@ async def test_where_it_is_enforced_an_answer_waits_for_its_line(make_api, tmp_p
         assert len(lines_in(path)) == count
 
 
-async def test_an_answer_that_was_sent_is_written_down_before_the_end(
+async def test_shutdown_writes_the_audit_line_of_every_answered_request(
     make_api, tmp_path
 ):
     path = tmp_path / "audit.jsonl"
@@ -294,7 +298,7 @@ def accepted(limit, client="a"):
     return limit.judge_client(client) is None
 
 
-def test_without_a_limit_everything_goes():
+def test_without_a_rate_limit_every_request_is_accepted():
     limit = RequestRates(ServerConfig(), FakeClock())
 
     assert not limit.are_limited
@@ -302,7 +306,7 @@ def test_without_a_limit_everything_goes():
 
 
 @pytest.mark.parametrize("rate", [0.1, 0.5, 1.0, 3.0, 50.0])
-def test_a_burst_and_then_the_rate(rate):
+def test_the_rate_limit_allows_a_burst_and_then_the_steady_rate(rate):
     clock = FakeClock()
     limit = limited(clock, rate)
 
@@ -321,7 +325,7 @@ def test_a_burst_and_then_the_rate(rate):
     rate=st.sampled_from([0.5, 1.0, 7.0, 100.0]),
     gaps_ms=st.lists(st.integers(0, 3000), min_size=1, max_size=200),
 )
-def test_never_more_than_the_burst_and_the_rate(rate, gaps_ms):
+def test_accepted_requests_never_exceed_the_burst_plus_the_rate(rate, gaps_ms):
     clock = FakeClock()
     limit = limited(clock, rate)
     count, elapsed_s = 0, 0.0
@@ -336,7 +340,7 @@ def test_never_more_than_the_burst_and_the_rate(rate, gaps_ms):
         assert count == len(gaps_ms)
 
 
-def test_who_waits_as_long_as_said_is_answered():
+def test_a_client_that_waits_for_retry_after_is_accepted():
     clock = FakeClock()
     limit = limited(clock, 0.3)
     assert accepted(limit)
@@ -349,14 +353,14 @@ def test_who_waits_as_long_as_said_is_answered():
     assert accepted(limit)
 
 
-def test_clients_do_not_count_for_each_other():
+def test_each_client_has_its_own_rate_limit():
     limit = limited(FakeClock(), 1)
 
     assert [accepted(limit, "a") for _ in range(3)] == [True, True, False]
     assert accepted(limit, "b")
 
 
-def test_clients_that_are_remembered_have_a_limit(monkeypatch):
+def test_the_rate_limiter_remembers_a_bounded_number_of_clients(monkeypatch):
     monkeypatch.setattr(api_rates, "CLIENTS_MAX", 10)
     clock = FakeClock()
     limit = limited(clock, 1)
@@ -372,7 +376,7 @@ def test_clients_that_are_remembered_have_a_limit(monkeypatch):
         assert all(accepted(limit, str(number)) for number in range(10))
 
 
-def test_blocking_queries_are_counted_in_and_out():
+def test_an_ended_blocking_query_frees_its_clients_slot():
     counts = WaiterCounts(ServerConfig(watchers_per_client_max=2))
     for _ in range(3):
         counts.begin("a")
@@ -390,7 +394,7 @@ def test_blocking_queries_are_counted_in_and_out():
     assert not counts._counts
 
 
-async def test_too_many_requests_are_told_the_setting(make_api):
+async def test_a_429_names_requests_per_second_max(make_api):
     api = await make_api(
         requests_per_second_max=1, http_response_headers={"foo": "bar"}
     )
@@ -416,7 +420,7 @@ async def test_health_checks_neither_use_up_a_clients_rate_nor_fail_by_it(make_a
     assert statuses == [200, 200, 200, 429]
 
 
-async def test_a_write_that_comes_too_fast_is_not_done(make_api):
+async def test_a_rate_limited_write_is_not_proposed(make_api):
     api = await make_api(requests_per_second_max=0.1)
     await api.get("/v1/nodes")
 
@@ -426,7 +430,7 @@ async def test_a_write_that_comes_too_fast_is_not_done(make_api):
     assert api.proposer.commands == []
 
 
-async def test_a_connection_has_a_limit_of_its_own(make_api):
+async def test_a_connection_has_its_own_rate_limit(make_api):
     api = await make_api(connection_requests_per_second_max=1)
 
     async with api.connected() as (reader, writer):
@@ -482,7 +486,7 @@ def check(**settings):
         *("server1", "nodes.example", "NODES.example:4646", "s2", "db.internal:1"),
     ],
 )
-def test_who_asks_by_an_address_or_a_known_name_is_answered(host):
+def test_a_host_header_with_an_address_or_a_known_name_is_accepted(host):
     others = (ServerEntry(name="s2", peer="127.0.0.1:1", http="db.internal:4646"),)
     known = check(http_hosts_allowed=("nodes.example",), servers=others)
 
@@ -502,14 +506,14 @@ def test_who_asks_by_an_address_or_a_known_name_is_answered(host):
     ],
 )  # fmt: skip
 @pytest.mark.parametrize("method", ["GET", "PUT"])
-def test_a_page_whose_name_leads_here_is_refused(host, method):
+def test_an_unknown_host_header_is_refused(host, method):
     problem = check().problem_with(asked(method, Host=host))
 
     assert (problem.status, problem.closes) == (403, True)
     assert "http_hosts_allowed" in problem.text
 
 
-def test_what_is_shown_of_a_host_is_short_and_plain():
+def test_a_refused_host_is_quoted_short_and_in_printable_ascii():
     problem = check().problem_with(asked(Host="é\x1b" + "a" * 10_000))
 
     assert problem.text.isascii()
@@ -518,11 +522,11 @@ def test_what_is_shown_of_a_host_is_short_and_plain():
 
 
 @pytest.mark.parametrize("http", ["0.0.0.0:4646", "10.0.0.1:4646", "nodes.example:80"])
-def test_a_server_that_others_can_reach_may_have_any_name(http):
+def test_a_server_on_a_reachable_address_accepts_any_host_header(http):
     assert check(http=http).problem_with(asked(Host="whatever.example")) is None
 
 
-def test_unless_it_is_told_its_names():
+def test_http_hosts_allowed_restricts_a_server_on_a_reachable_address():
     told = check(http="0.0.0.0:4646", http_hosts_allowed=("nodes.example",))
 
     assert told.problem_with(asked(Host="nodes.example:4646")) is None
@@ -530,11 +534,11 @@ def test_unless_it_is_told_its_names():
     assert told.problem_with(asked(Host="whatever.example")) is not None
 
 
-def test_a_request_without_a_host_is_no_browsers():
+def test_a_request_without_a_host_header_is_accepted():
     assert check().problem_with(asked()) is None
 
 
-def test_names_that_are_remembered_have_a_limit(monkeypatch):
+def test_the_cache_of_accepted_hosts_has_a_limit(monkeypatch):
     monkeypatch.setattr(origins, "HOSTS_KEPT_MAX", 3)
     one = check()
 
@@ -582,7 +586,7 @@ def test_a_page_of_another_origin_may_not_write(http, headers, method):
     ],
 )
 @pytest.mark.parametrize("method", WRITES)
-def test_programs_and_pages_that_may_do_write(method, headers):
+def test_programs_and_allowed_origins_may_write(method, headers):
     allowed = check(http_origins_allowed=("https://nodes.example",))
 
     assert allowed.problem_with(asked(method, Host="127.0.0.1:4646", **headers)) is None
@@ -598,19 +602,19 @@ def test_programs_and_pages_that_may_do_write(method, headers):
         ("http://LocalHost:4646", "localhost:4646"),
     ],
 )
-def test_its_own_pages_are_known_by_where_they_ask(origin, host):
+def test_a_write_whose_origin_matches_its_host_is_accepted(origin, host):
     assert check().problem_with(asked("PUT", Host=host, Origin=origin)) is None
 
 
 @pytest.mark.parametrize("method", ["GET", "HEAD", "OPTIONS"])
-def test_who_cannot_change_anything_is_not_asked_where_from(method):
+def test_the_origin_of_a_read_is_not_checked(method):
     request = asked(method, Host="localhost", Origin="https://evil.example")
 
     assert check().problem_with(request) is None
 
 
 @pytest.mark.parametrize("acl_enabled", [False, True])
-async def test_a_write_of_another_page_changes_nothing(make_api, acl_enabled):
+async def test_a_cross_origin_write_is_403_and_changes_nothing(make_api, acl_enabled):
     api = await make_api(acl_enabled=acl_enabled, http_response_headers={"foo": "bar"})
     headers = {"Origin": "https://evil.example", "Content-Type": "text/plain"}
 
@@ -625,9 +629,7 @@ async def test_a_write_of_another_page_changes_nothing(make_api, acl_enabled):
 
 @pytest.mark.parametrize("acl_enabled", [False, True])
 @pytest.mark.parametrize("path", ["/v1/nodes", "/v1/status/leader", "/v1/bogus", "/"])
-async def test_a_page_reads_nothing_under_a_name_of_its_own(
-    make_api, path, acl_enabled
-):
+async def test_a_read_with_a_foreign_host_header_is_403(make_api, path, acl_enabled):
     api = await make_api(acl_enabled=acl_enabled)
     sent = request_bytes("GET", path).replace(b"localhost", b"evil.example:4646")
 

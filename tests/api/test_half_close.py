@@ -140,7 +140,9 @@ async def status_after_release(api):
     ],
 )
 @pytest.mark.parametrize("is_used", [False, True])
-def test_whole_requests_are_answered_and_the_connection_ends(content, count, is_used):
+def test_complete_requests_before_a_fin_are_answered_and_the_connection_closes(
+    content, count, is_used
+):
     async def test(api):
         client = await used_connection(api) if is_used else api.connect()
         await settle()
@@ -265,7 +267,7 @@ def test_a_fin_ends_other_work_once_that_is_a_second_old(age_s, status, is_froze
     run(test)
 
 
-def test_a_reset_counts_at_once():
+def test_a_tcp_reset_drops_a_pending_report_at_once():
     async def test(api):
         client = api.connect()
         await hold_report(api, lambda: client.sendall(REPORT))
@@ -283,7 +285,9 @@ def test_a_reset_counts_at_once():
 @pytest.mark.parametrize("is_used", [False, True])
 @pytest.mark.parametrize("ticks_first", [False, True])
 @pytest.mark.parametrize(("frozen_s", "status"), [(0.8, "down"), (1.2, "ready")])
-def test_a_standstill_counts_towards_the_second(is_used, ticks_first, frozen_s, status):
+def test_a_server_freeze_counts_towards_the_age_of_a_half_closed_request(
+    is_used, ticks_first, frozen_s, status
+):
     async def test(api):
         client = await used_connection(api) if is_used else None
         api.clock.pause(frozen_s)
@@ -371,7 +375,7 @@ def test_the_report_of_another_program_is_written_although_it_hangs_up(kind, end
     run(test)
 
 
-def test_an_old_registration_of_an_external_node_is_no_report():
+def test_an_old_external_registration_is_applied_despite_a_fin():
     body = {"Node": {"Name": "b", "External": True}}
     registration = request_bytes("PUT", "/v1/nodes", body, OUR_HEADERS)
 
@@ -388,7 +392,7 @@ def test_an_old_registration_of_an_external_node_is_no_report():
 
 
 @pytest.mark.parametrize("cut", [5, -5], ids=["in the head", "in the body"])
-def test_a_standstill_counts_for_a_report_whose_end_arrives_later(cut):
+def test_a_server_freeze_ages_a_report_whose_end_arrives_later(cut):
     async def test(api):
         client = await used_connection(api)
         api.clock.pause(5)
@@ -402,7 +406,7 @@ def test_a_standstill_counts_for_a_report_whose_end_arrives_later(cut):
     run(test)
 
 
-def test_a_standstill_counts_for_a_first_request_that_is_read_after_the_set_up():
+def test_a_server_freeze_ages_a_first_request_read_after_connection_set_up():
     async def test(api):
         client = api.connect()
         api.clock.pause(5)
@@ -416,7 +420,7 @@ def test_a_standstill_counts_for_a_first_request_that_is_read_after_the_set_up()
     run(test)
 
 
-def test_no_absence_is_counted_after_a_stop():
+def test_server_absence_is_not_counted_after_its_tracker_stops():
     async def test(api):
         api.server.absence.stop()
         api.leadership.last_contact_s = None
@@ -428,7 +432,7 @@ def test_no_absence_is_counted_after_a_stop():
     run(test)
 
 
-def test_a_standstill_counts_for_the_whole_backlog(monkeypatch):
+def test_a_server_freeze_ages_requests_still_in_the_backlog(monkeypatch):
     monkeypatch.setattr("nodestate.api.server.ACCEPTS_PER_ITERATION_MAX", 0)
 
     async def test(api):
@@ -445,7 +449,7 @@ def test_a_standstill_counts_for_the_whole_backlog(monkeypatch):
 
 
 @pytest.mark.parametrize("is_used", [False, True])
-def test_a_standstill_does_not_count_for_later_requests(is_used):
+def test_a_server_freeze_does_not_age_later_requests(is_used):
     async def test(api):
         api.clock.pause(5)
         client = await used_connection(api)
@@ -499,7 +503,9 @@ def test_a_half_closed_connection_waits_for_its_set_up_for_a_second(monkeypatch)
 @pytest.mark.parametrize("ending", ["close", "shutdown", "close_notify"])
 @pytest.mark.parametrize(("age_s", "status"), [(0.9, "down"), (1.1, "ready")])
 @pytest.mark.parametrize("is_frozen", [False, True])
-def test_with_tls_young_work_is_done_too(tmp_path, ending, is_frozen, age_s, status):
+def test_with_tls_a_close_drops_an_old_report_but_not_a_young_report(
+    tmp_path, ending, is_frozen, age_s, status
+):
     def send(client):
         client.sendall(REPORT)
         if ending == "close":
@@ -533,7 +539,7 @@ def test_with_tls_the_wait_for_the_hello_does_not_make_a_request_old(tmp_path):
     run_with_tls(tmp_path, test, hello_after_s=2)
 
 
-def test_with_tls_a_reset_counts_at_once_too(tmp_path):
+def test_with_tls_a_tcp_reset_drops_a_pending_report_at_once(tmp_path):
     async def test(api, client):
         await hold_report(api, lambda: client.sendall(REPORT))
 

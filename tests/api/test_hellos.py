@@ -61,7 +61,7 @@ def test_a_socket_with_nothing_to_wait_for_is_handed_over_at_once(early):
 
 
 @pytest.mark.parametrize("cut", [0, 1, 4, 5, 104])
-def test_a_socket_is_handed_over_with_its_whole_record_and_as_it_was(cut):
+def test_a_socket_is_handed_over_unread_once_its_tls_record_is_complete(cut):
     async def test(case):
         case.begin()
         await settle()

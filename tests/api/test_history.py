@@ -125,7 +125,7 @@ async def test_a_write_with_too_long_a_reason_changes_nothing(api):
     assert len(await entries(api)) == 1
 
 
-async def test_a_repeated_write_is_told_once_with_its_first_reason(api):
+async def test_a_replayed_write_is_listed_once_with_its_first_reason(api):
     await add_node(api)
     await set_node(api, CLOSE, "first", **{"Idempotency-Key": "k"})
     again = await set_node(api, CLOSE, "second", **{"Idempotency-Key": "k"})
@@ -235,7 +235,7 @@ async def test_pages_give_each_entry_once_however_early_a_search_ends(
     assert max(sizes) == (5 if search_s_max > 0 else 4)
 
 
-async def test_a_search_of_one_large_entry_lets_the_loop_turn(api, monkeypatch):
+async def test_a_search_of_one_large_entry_yields_to_the_event_loop(api, monkeypatch):
     monkeypatch.setattr(reading, "STEP_RECORDS", 10)
     nodes = [node_body(uuid(number)) for number in range(30)]
     await api.put("/v1/nodes", {"Nodes": nodes})
@@ -256,7 +256,7 @@ async def test_a_search_of_one_large_entry_lets_the_loop_turn(api, monkeypatch):
 
 
 @pytest.mark.parametrize("path", [f"{NODE_PATH}/history?", "/v1/history?kind=node&"])
-async def test_a_follower_waits_for_what_is_wanted_and_new(api, path):
+async def test_a_blocking_history_read_wakes_only_on_new_matching_entries(api, path):
     seen = (await api.register()).index
     waiting = asyncio.create_task(api.get(f"{path}index={seen}&after_index={seen}"))
     await api.until_waiting()
@@ -282,7 +282,7 @@ async def test_a_server_without_history_says_so(make_api):
 # Two moments
 
 
-async def test_a_diff_has_what_differs_and_not_what_came_and_went(api):
+async def test_a_diff_shows_net_changes_and_omits_records_that_came_and_went(api):
     await api.register(OTHER_ID, Name="beta")
     first = (await api.register()).index
     await api.put(f"/v1/node/{OTHER_ID}/purge")
@@ -304,7 +304,7 @@ async def test_a_diff_has_what_differs_and_not_what_came_and_went(api):
         assert (await api.get(f"/v1/history/diff?{query}")).status == 400
 
 
-async def test_a_diff_shows_some_records_and_counts_all(api, monkeypatch):
+async def test_a_diff_limits_its_listed_records_but_counts_all(api, monkeypatch):
     monkeypatch.setattr("nodestate.history.reading.DIFFERING_RECORDS_MAX", 1)
     first = (await submit(api)).index
     await api.register()
@@ -496,7 +496,7 @@ async def test_only_a_reader_of_a_record_gets_the_records_own_index(guarded):
 
 
 @pytest.mark.parametrize("path", ["/v1/history", "/v1/history/diff?from_index=9"])
-async def test_an_answer_says_that_its_token_may_not_see_all(guarded, path):
+async def test_filtered_by_acls_is_true_except_for_a_management_token(guarded, path):
     for secret in ("", KINDS["write"], MANAGER):
         answer = await guarded.get(path, secret)
         assert answer.json["FilteredByACLs"] == (secret != MANAGER)

@@ -14,7 +14,7 @@ AS_AGENT = {"X-Nomad-Token": SECRET}
 
 
 @pytest.mark.parametrize("has_acls", [True, False])
-async def test_all_that_a_node_does_with_its_secret_is_the_agents(has_acls):
+async def test_the_history_credits_writes_with_a_nodes_secret_to_its_agent(has_acls):
     async with running_api(acl_enabled=has_acls) as api:
         await (guard(api) if has_acls else run_job(api))
         since = api.replica.applied_index()
@@ -37,7 +37,9 @@ async def test_all_that_a_node_does_with_its_secret_is_the_agents(has_acls):
         assert {one["Operation"] for one in new if one["Actor"] != AGENT} == set()
 
 
-async def test_a_secret_names_no_agent_for_another_node_or_for_a_token(api, guarded):
+async def test_the_history_credits_no_agent_for_another_node_or_a_tokens_write(
+    api, guarded
+):
     await api.register()
     await api.register(OTHER_ID, SecretID=OTHER_ID)
     await api.ask("PUT", f"/v1/node/{OTHER_ID}/drain", {"DrainSpec": {}}, AS_AGENT)

@@ -80,7 +80,7 @@ async def test_every_history_of_one_record_lists_restores(api):
         assert await listed(api, path) == [index], path
 
 
-async def test_other_histories_list_none(api):
+async def test_broad_histories_and_unknown_records_list_no_restores(api):
     await add_node(api)
     await restore_now(api)
 
@@ -184,7 +184,7 @@ async def restore_as_manager(guarded):
     ).index
 
 
-async def test_who_restored_is_told_only_with_operator_read(guarded):
+async def test_the_actor_of_a_restore_is_shown_only_with_operator_read(guarded):
     of_nodes = guarded.may(nodes='node { policy = "read" }')
     await restore_as_manager(guarded)
 

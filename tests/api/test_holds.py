@@ -132,7 +132,7 @@ async def test_the_longest_deadline_fits_a_snapshot(api):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("name", WRITES)
-async def test_a_late_write_is_answered_with_the_node_as_it_is(api, name):
+async def test_a_write_with_a_stale_cas_is_409_with_the_current_node(api, name):
     seen = (await api.read())["ModifyIndex"]
     await api.register(Name="renamed")
     now = await api.read()

@@ -127,19 +127,19 @@ def test_a_key_is_visible_ascii(key):
     assert read_key(headers_of(("idempotency-key", key))) == key
 
 
-def test_a_request_may_have_none():
+def test_a_request_without_the_header_has_an_empty_key():
     assert read_key(headers_of(("X-Request-Id", "k"))) == ""
 
 
 @pytest.mark.parametrize("key", ["", "k" * 256, "a b", "a\tb", "schlüssel", "a\x7f"])
-def test_what_is_no_key_is_refused(key):
+def test_an_invalid_key_is_refused(key):
     with pytest.raises(RequestError) as refused:
         read_key(headers_of(("Idempotency-Key", key)))
 
     assert str(refused.value) == INVALID_KEY
 
 
-def test_two_keys_are_none():
+def test_two_key_headers_are_refused():
     with pytest.raises(RequestError):
         read_key(headers_of(("Idempotency-Key", "a"), ("Idempotency-Key", "b")))
 
@@ -151,7 +151,7 @@ def printed(path="/v1/nodes", query=None, token="", content=b"{}"):
     return fingerprint(path, query or {}, token=token, content=content)
 
 
-def test_how_the_answer_is_to_look_makes_no_other_request():
+def test_the_fingerprint_ignores_presentation_parameters_and_their_order():
     query = {"enable": "true", "namespace": "a"}
     shown = {"pretty": "", "region": "global", "wait": "1s", "index": "7"}
 
@@ -160,7 +160,7 @@ def test_how_the_answer_is_to_look_makes_no_other_request():
     assert len(printed()) == 32
 
 
-def test_everything_else_makes_another_request():
+def test_the_fingerprint_depends_on_path_query_token_and_body():
     prints = [
         printed(),
         printed("/v1/node"),
@@ -182,7 +182,7 @@ parts = st.tuples(
 
 @pytest.mark.slow
 @given(parts, parts)
-def test_two_requests_never_look_alike(one, other):
+def test_different_requests_never_share_a_fingerprint(one, other):
     """What belongs to one part is never taken for the next one's."""
     prints = [
         printed(path, query, token, content)
@@ -196,7 +196,7 @@ def test_two_requests_never_look_alike(one, other):
     assert (prints[0] == prints[1]) == (one == other)
 
 
-def test_bytes_that_are_no_text_have_a_fingerprint():
+def test_a_path_with_invalid_utf8_has_a_fingerprint():
     assert printed("/v1/node/\udcff", {"enable": "\udcff"}) != printed("/v1/node/")
 
 
@@ -216,7 +216,7 @@ def test_every_route_that_writes_is_tried_here_or_needs_no_key():
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("name", LOGGED)
-async def test_asking_again_gets_the_first_answer_and_does_nothing(api, name):
+async def test_a_repeated_key_replays_the_first_answer_and_changes_nothing(api, name):
     path, body = LOGGED[name]
     await api.register()
 
@@ -249,7 +249,7 @@ async def test_another_request_under_the_key_is_refused(api, name):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("name", OF_WORK)
-async def test_work_that_is_asked_for_again_is_done_once(api, name):
+async def test_a_repeated_job_or_allocation_write_is_applied_once(api, name):
     await add_node(api)
     await submit(api)
     await submit(api, Update={"MaxParallel": 1, "AutoRevert": True})
@@ -291,7 +291,7 @@ def _other(body):
     return {"Node": node_body(OTHER_ID)}
 
 
-async def test_a_batch_gets_each_of_its_answers_again(api):
+async def test_a_replayed_batch_returns_the_same_results(api):
     first = await api.ask("PUT", "/v1/nodes", BATCH, KEY)
     await api.put(f"/v1/node/{OTHER_ID}/purge")
     again = await api.ask("PUT", "/v1/nodes", BATCH, KEY)
@@ -307,7 +307,7 @@ async def test_a_batch_gets_each_of_its_answers_again(api):
     assert (await api.get(f"/v1/node/{OTHER_ID}")).status == 404
 
 
-async def test_a_refusal_is_answered_again_too(api):
+async def test_a_refusal_is_replayed_too(api):
     path = f"/v1/node/{UNKNOWN_ID}/evaluate"
 
     first = await api.ask("PUT", path, None, KEY)
@@ -320,7 +320,7 @@ async def test_a_refusal_is_answered_again_too(api):
     assert again.outcome == "none"
 
 
-async def test_the_proof_in_a_header_is_part_of_the_request(api):
+async def test_a_node_secret_in_the_header_is_part_of_the_fingerprint(api):
     await api.register()
     path, body = f"{NODE_PATH}/events", {"NodeEvents": LINES}
     await api.ask("PUT", path, body, {**KEY, "X-Nomad-Token": SECRET})
@@ -330,7 +330,7 @@ async def test_the_proof_in_a_header_is_part_of_the_request(api):
     assert (await api.ask("PUT", path, body, other)).status == 422
 
 
-async def test_what_never_got_into_the_log_leaves_the_key_free(api):
+async def test_a_request_refused_before_the_log_leaves_its_key_free(api):
     await api.register()
     path = f"{NODE_PATH}/eligibility"
 
@@ -341,7 +341,7 @@ async def test_what_never_got_into_the_log_leaves_the_key_free(api):
     assert REPLAYED not in accepted.headers
 
 
-async def test_whoever_heard_nothing_may_ask_again(api):
+async def test_a_write_with_an_unknown_outcome_can_be_retried_with_its_key(api):
     await api.register()
     path, body = LOGGED["node.drain"]
     api.proposer.errors.append(OutcomeUnknownError("x"))
@@ -355,7 +355,7 @@ async def test_whoever_heard_nothing_may_ask_again(api):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("name", [*LOGGED, "node.heartbeat"])
-async def test_a_key_that_is_none_is_named(api, name):
+async def test_an_invalid_key_is_400_on_each_write_route(api, name):
     path, body = LOGGED.get(name, (f"{NODE_PATH}/heartbeat", {"SecretID": SECRET}))
     await api.register()
 
@@ -364,7 +364,7 @@ async def test_a_key_that_is_none_is_named(api, name):
     assert told(answer) == (400, INVALID_KEY)
 
 
-async def test_a_key_means_nothing_on_a_heartbeat(api):
+async def test_a_heartbeat_ignores_its_idempotency_key(api):
     await api.register()
     body = {"SecretID": SECRET}
 
@@ -377,7 +377,7 @@ async def test_a_key_means_nothing_on_a_heartbeat(api):
     assert all(REPLAYED not in answer.headers for answer in answers)
 
 
-async def test_a_write_without_a_key_is_a_new_one_each_time(api):
+async def test_a_write_without_a_key_is_applied_each_time(api):
     await api.register()
     path, body = LOGGED["node.events"]
 

@@ -218,7 +218,7 @@ def declared(name):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("name", NOMAD)
-def test_a_route_declares_what_works_and_not_what_is_warned_of(name):
+def test_a_route_declares_its_working_parameters_and_not_its_ignored_ones(name):
     assert set(NOMAD[name].work.split()) <= declared(name)
     assert not set(NOMAD[name].warned.split()) & declared(name)
 
@@ -264,7 +264,7 @@ async def test_each_part_that_has_no_effect_is_named_in_a_warning(make_api):
 
 
 @pytest.mark.slow
-async def test_what_is_unsupported_is_refused_by_name(make_api):
+async def test_unsupported_request_fields_are_refused(make_api):
     async for api, method, asked, headers in every_request(make_api):
         for name in NOMAD.get(asked.name, Parts()).refused.split():
             body = asked.body | {name: REFUSED_VALUES.get(name, True)}
@@ -326,7 +326,7 @@ async def test_a_warning_says_what_is_ignored(api, method, path, body, warning):
     assert await warnings_of(api, method, path, body) == (200, [warning])
 
 
-async def test_a_target_that_is_asked_again_is_judged_for_its_method(api):
+async def test_warnings_for_a_repeated_url_depend_on_the_method(api):
     path = "/v1/node/pools?per_page=1"
     warned = (200, ['parameter "per_page" has no effect here'])
 
@@ -336,7 +336,7 @@ async def test_a_target_that_is_asked_again_is_judged_for_its_method(api):
         assert (await warnings_of(api, "GET", "/v1/nodes?unknown=1", None))[1]
 
 
-async def test_a_secret_that_is_not_taken_is_warned_of(guarded_by_manager):
+async def test_a_secret_id_without_an_accessor_id_gets_a_warning(guarded_by_manager):
     api, headers = guarded_by_manager
     body = {"Type": "management", "SecretID": MANAGER}
 
@@ -368,7 +368,7 @@ async def guarded_by_manager(acl_api):
     return acl_api, {"X-Nomad-Token": MANAGER}
 
 
-async def test_what_asks_for_nothing_has_no_warning(api):
+async def test_ignored_fields_with_empty_values_get_no_warning(api):
     body = {"Job": job_body(), "PolicyOverride": False, "Region": "", "Other": None}
     path = "/v1/jobs?global=false&region=&"
 
@@ -395,7 +395,7 @@ async def test_warnings_are_limited(api):
         ("job/web/scale", {"Target": {"Group": "grp"}}),
     ],
 )
-async def test_an_answer_with_warnings_has_them_there_too(api, path, body):
+async def test_ignored_fields_also_appear_in_an_answers_warnings_field(api, path, body):
     await submit(api)
     await submit(api, Priority=60)
 
@@ -442,7 +442,7 @@ def flags_that_are_true_if_bare():
     return {*read, "healthy"}
 
 
-def test_only_a_flag_that_needs_a_value_is_warned_of_without_one():
+def test_only_a_flag_that_needs_a_value_gets_a_warning_when_bare():
     bare = flags_that_are_true_if_bare()
     warned, unwarned = set(), set()
 

@@ -11,7 +11,9 @@ OTHER = {"X-Nodestate-Index-Cluster": "another"}
 
 
 @pytest.mark.parametrize("query", ["", "?index=99"])
-async def test_a_read_for_another_cluster_is_as_consistent_as_any(make_api, query):
+async def test_a_read_with_another_clusters_index_still_obeys_read_consistency(
+    make_api, query
+):
     api = await make_api(read_consistency="consistent")
     api.replica.read_errors = [NoLeaderError("No cluster leader")]
 

@@ -35,7 +35,7 @@ def recorded_steps():
     return recording if isinstance(recording, list) else recording["steps"]
 
 
-async def test_the_answers_are_nomads(api):
+async def test_job_parse_answers_match_nomads_recorded_answers(api):
     for number, step in list(enumerate(recorded_steps()))[171:180]:
         is_read = step["method"] == "GET"
         answer = await (api.get(PATH) if is_read else api.put(PATH, step["body"]))
@@ -146,7 +146,7 @@ async def test_two_tokens_at_one_address_are_two_clients(acl_api, stuck):
     await slow
 
 
-async def test_the_clients_that_wait_are_bounded(monkeypatch, stuck):
+async def test_the_parse_queue_refuses_clients_over_its_limit(monkeypatch, stuck):
     monkeypatch.setattr(job_files, "WAITING_MAX", 2)
     # With one thread, all wait behind the stuck worker: a file that is done is not counted.
     with ThreadPoolExecutor(1) as threads:
@@ -188,7 +188,7 @@ async def test_a_server_that_stops_does_not_wait_for_a_parse(api, stuck):
 
 
 @pytest.mark.slow
-async def test_a_worker_that_its_deadline_ends_is_replaced(api, stuck):
+async def test_a_parse_worker_killed_by_its_deadline_is_replaced(api, stuck):
     (slow,) = await parsing(api)
     await until_taken(api)
 
@@ -216,7 +216,7 @@ def test_the_worker_ends_when_a_file_has_used_its_time():
     assert ran.returncode == -signal.SIGPROF
 
 
-async def test_the_client_parses(api):
+async def test_the_client_parses_job_files(api):
     text, nomad = case("18-variables")
 
     async with Client(f"http://127.0.0.1:{api.port}") as client:

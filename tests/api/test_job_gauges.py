@@ -37,7 +37,7 @@ async def three_on_a_node_for_one(api, id_="web"):
     report(api, "running")
 
 
-async def test_they_say_what_runs_what_waits_and_what_is_lacking(api):
+async def test_job_gauges_show_running_queued_and_blocked_work(api):
     await three_on_a_node_for_one(api)
 
     lines = of_nomad(await api.get(PATH))
@@ -57,7 +57,7 @@ async def test_they_say_what_runs_what_waits_and_what_is_lacking(api):
     )
 
 
-async def test_every_metric_says_what_it_is(api):
+async def test_every_metric_has_a_help_line(api):
     await three_on_a_node_for_one(api)
 
     lines = [line.split() for line in (await api.get(PATH)).text.splitlines()]
@@ -66,13 +66,13 @@ async def test_every_metric_says_what_it_is(api):
     assert described == [one[2] for one in lines if one[1] == "TYPE"]
 
 
-async def test_a_jobs_id_stays_inside_its_label(api):
+async def test_a_job_id_is_escaped_in_its_label(api):
     await three_on_a_node_for_one(api, 'a"}\\1')
 
     assert 'job="a\\"}\\\\1",namespace' in (await api.get(PATH)).text
 
 
-async def test_a_follower_has_none_so_that_sums_count_a_job_once(api):
+async def test_a_follower_exports_no_job_gauges(api):
     await three_on_a_node_for_one(api)
     api.leadership.lose("server2")
 
@@ -128,7 +128,7 @@ def gauges_of(state):
     return job_gauges(state, MANAGEMENT, has_dead_children=True)
 
 
-def test_both_forms_have_every_series_of_many_jobs():
+def test_prometheus_and_json_have_every_series_of_many_jobs():
     tables = finish(gauges_of(many_jobs()))
 
     text = b"".join(finish(gauges.prometheus_parts(tables))).decode()
@@ -168,7 +168,7 @@ def test_labels_are_encoded_once_for_all_gauges_and_in_steps(
     assert len(counts) > 7 * MANY / STEP_RECORDS
 
 
-def test_jobs_are_read_in_steps_and_may_go_meanwhile():
+def test_jobs_are_read_in_steps_and_may_be_removed_meanwhile():
     state = many_jobs()
     work = gauges_of(state)
 
@@ -180,7 +180,7 @@ def test_jobs_are_read_in_steps_and_may_go_meanwhile():
     assert len(finish(work)[2].labels) == MANY
 
 
-async def test_a_blocked_evaluation_may_go_while_the_gauges_are_read(api):
+async def test_a_blocked_evaluation_may_be_removed_while_the_gauges_are_read(api):
     await three_on_a_node_for_one(api)
     state = api.replica.state()
     work = gauges_of(state)
@@ -191,7 +191,7 @@ async def test_a_blocked_evaluation_may_go_while_the_gauges_are_read(api):
     assert not any(one.labels for one in finish(work) if "job.cpu" in one.names[0])
 
 
-async def test_what_blocked_evaluations_lack_is_hidden_without_permission(api):
+async def test_blocked_evaluation_gauges_have_no_labels_without_permission(api):
     await three_on_a_node_for_one(api)
 
     work = job_gauges(api.replica.state(), NOTHING, has_dead_children=True)
@@ -199,7 +199,7 @@ async def test_what_blocked_evaluations_lack_is_hidden_without_permission(api):
     assert [labels for one in finish(work) for labels in one.labels if labels] == []
 
 
-async def test_what_a_datacenter_lacks_is_a_sum_and_needs_node_read(api):
+async def test_blocked_resources_per_datacenter_are_summed_and_need_node_read(api):
     await three_on_a_node_for_one(api)
     await submit(api, "more", TaskGroups=[group_body(Name="g", Tasks=[TASK])])
     schedule(api)

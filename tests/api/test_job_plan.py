@@ -42,7 +42,7 @@ def updates(answer, name="grp"):
     return {word: count for word, count in found.items() if count}
 
 
-async def test_a_new_job_would_be_placed(api):
+async def test_a_plan_of_a_new_job_shows_placements_and_writes_nothing(api):
     await add_node(api)
     before = api.replica.applied_index()
 
@@ -58,7 +58,7 @@ async def test_a_new_job_would_be_placed(api):
     assert not api.replica.state().allocations
 
 
-async def test_what_finds_no_room_says_why(api):
+async def test_a_plan_without_room_names_the_exhausted_dimension(api):
     await add_node(api)
     task = {**COMMAND, "Resources": {"CPU": 99_999, "MemoryMB": 64}}
 
@@ -79,7 +79,9 @@ async def test_what_finds_no_room_says_why(api):
         (group_body(Count=2, Tasks=[COMMAND]), {"DestructiveUpdate": 2}, "Edited"),
     ],
 )
-async def test_what_would_become_of_what_runs(api, group, expected, type_):
+async def test_a_plan_counts_the_updates_of_existing_allocations(
+    api, group, expected, type_
+):
     await add_node(api)
     index = (await submit(api, TaskGroups=[group_body(Count=2)])).index
     schedule(api)
@@ -95,7 +97,9 @@ async def test_what_would_become_of_what_runs(api, group, expected, type_):
     assert (await api.get("/v1/job/web")).body == before
 
 
-async def test_what_happens_meanwhile_is_not_in_it(api, monkeypatch):
+async def test_a_plan_ignores_a_node_that_goes_down_while_it_is_computed(
+    api, monkeypatch
+):
     """The plan is of one moment, though others have their turn while it is made."""
 
     def interrupted(state, *rest):
@@ -152,9 +156,7 @@ async def test_a_diff_is_there_only_if_asked_for(api):
         ("web?region=mars", {"Job": job_body()}, 400, "No path to region"),
     ],
 )
-async def test_what_can_not_be_registered_can_not_be_planned(
-    api, path, body, status, text
-):
+async def test_an_invalid_plan_request_is_refused(api, path, body, status, text):
     await submit(api)
     name, _, query = path.partition("?")
     answer = await api.put(f"/v1/job/{name}/plan?{query}", body)
@@ -163,7 +165,9 @@ async def test_what_can_not_be_registered_can_not_be_planned(
     assert text in answer.text
 
 
-async def test_others_have_their_turn_and_there_are_not_too_many(api, monkeypatch):
+async def test_slow_plans_do_not_block_reads_and_are_limited_in_number(
+    api, monkeypatch
+):
     """Dry runs that take long hold up neither reads nor each other, up to a limit."""
     is_held = True
 
@@ -280,7 +284,7 @@ async def test_a_drain_and_a_paused_scheduler_are_foretold(site):
     assert ("drain" in drain, "paused" in scheduler) == (True, True)
 
 
-async def test_it_says_to_which_version_a_failure_would_go_back(site):
+async def test_a_plan_names_the_version_that_a_failure_would_revert_to(site):
     job = service("2", AutoRevert=True)
 
     assert "no stable version" in (await rollout_of(site, job))["OnFailure"]
@@ -308,7 +312,7 @@ async def test_canaries_of_a_system_job_get_a_warning(api):
     assert "canary is ignored" in answer.json["Warnings"]
 
 
-async def test_no_steps_are_promised_while_a_server_is_of_the_first_release(api):
+async def test_a_plan_replaces_all_at_once_until_every_server_is_upgraded(api):
     await run_job(api)
     api.replica.state().settings[VERSION] = StateVersion(number=3)
 

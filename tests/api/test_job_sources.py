@@ -59,7 +59,7 @@ async def scale_revert_and_stop(api):
     await api.ask("DELETE", "/v1/job/web")
 
 
-async def test_a_version_that_the_server_makes_has_the_source_of_its_origin(api):
+async def test_a_scaled_reverted_or_stopped_version_keeps_the_source_of_its_origin(api):
     await scale_revert_and_stop(api)
 
     text = SENT["Source"]
@@ -84,7 +84,7 @@ async def test_a_rollback_has_the_source_of_the_stable_version(site):
     assert await sources(site.api) == ["1", BROKEN, "1"]
 
 
-async def test_no_variable_flags_are_an_empty_map(api):
+async def test_empty_variable_flags_are_read_as_an_empty_map(api):
     """Nomad's page shows no box for variables if they are null."""
     sent = {"Source": "x", "VariableFlags": {}}
     await api.put("/v1/jobs", {"Job": job_body(), "Submission": sent})
@@ -97,7 +97,7 @@ async def test_the_version_must_be_a_number(api, query):
     assert told(await api.get(PATH + query)) == (400, job_sources.BAD_VERSION)
 
 
-async def test_sources_go_with_their_versions_and_with_a_purge(api):
+async def test_sources_are_removed_with_old_versions_and_by_a_purge(api):
     await run_job(api)
     for priority in range(1, JOB_VERSIONS_MAX + 3):
         await register(api, Priority=priority)
@@ -130,7 +130,9 @@ async def test_a_job_is_registered_without_a_source_of_two_megabytes(api):
 
 
 @pytest.mark.parametrize("submission", [None, {"Source": "x"}])
-async def test_a_source_makes_no_room_for_a_larger_job(make_api, submission):
+async def test_a_submission_does_not_raise_the_body_limit_for_the_job(
+    make_api, submission
+):
     api = await make_api(body_bytes_max=2048)
     body = {"Job": job_body(Meta={"a": "x" * 2048}), "Submission": submission}
 
@@ -139,7 +141,7 @@ async def test_a_source_makes_no_room_for_a_larger_job(make_api, submission):
     assert (answer.status, "(body_bytes_max)" in answer.text) == (413, True)
 
 
-async def test_variables_are_secrets_in_the_journal_and_in_stored_events(api):
+async def test_without_secrets_strips_source_variables_from_commands_and_events(api):
     await register(api)
 
     command, events = (

@@ -65,7 +65,7 @@ async def test_a_job_that_is_read_may_be_sent_back_as_it_is(api):
     assert again.json["JobModifyIndex"] == first.index
 
 
-async def test_groups_may_keep_their_counts(api):
+async def test_preserve_counts_keeps_the_counts_of_existing_groups(api):
     """Who deploys a new version need not undo what an autoscaler has done."""
     await submit(api, TaskGroups=[group_body(Count=7)])
     groups = [group_body(Count=2), {**group_body(Count=3), "Name": "new"}]
@@ -136,11 +136,11 @@ async def test_a_priority_of_an_evaluation_out_of_range_is_refused(api, priority
         ({"Job": job_body(Priority=2**64)}, "Job: a number is out of range"),
     ],
 )  # fmt: skip
-async def test_what_is_no_job_is_refused(api, body, text):
+async def test_a_body_without_a_valid_job_is_refused(api, body, text):
     assert text in await refused(api, body)
 
 
-async def test_a_service_that_does_not_say_how_it_moves_is_told(api):
+async def test_a_service_job_gets_the_default_migrate_block(api):
     await submit(api)
 
     (group,) = (await api.get("/v1/job/web")).json["TaskGroups"]
@@ -152,7 +152,7 @@ async def test_a_service_that_does_not_say_how_it_moves_is_told(api):
     }
 
 
-async def test_the_path_and_the_body_are_of_one_job(api):
+async def test_the_job_id_in_the_body_must_match_the_path(api):
     text = await refused(api, {"Job": job_body()}, "/v1/job/other")
 
     assert text == "Job ID does not match name"
@@ -169,7 +169,7 @@ async def test_the_path_and_the_body_are_of_one_job(api):
         ("?namespace=ops", "team", "ops"),
     ],
 )
-async def test_the_request_names_the_namespace_or_else_the_job(
+async def test_the_querys_namespace_overrides_the_jobs_namespace(
     api, query, named, expected
 ):
     await add_node(api)
@@ -184,7 +184,7 @@ async def test_the_request_names_the_namespace_or_else_the_job(
     assert planned.json["Diff"]["Type"] == "None"
 
 
-async def test_the_region_is_ours_if_a_job_names_none(make_api):
+async def test_a_jobs_region_defaults_to_the_servers_and_others_are_refused(make_api):
     api = await make_api(region="mars")
     await submit(api)
 
@@ -194,7 +194,7 @@ async def test_the_region_is_ours_if_a_job_names_none(make_api):
     assert await refused(api, {}, "/v1/jobs?region=venus") == "No path to region"
 
 
-async def test_tokens_for_others_never_enter_the_log(api):
+async def test_vault_and_consul_tokens_never_enter_the_log(api):
     await submit(api, VaultToken="secret", ConsulToken="secret")
 
     (command,) = api.proposer.commands
@@ -205,7 +205,7 @@ async def test_tokens_for_others_never_enter_the_log(api):
 # Only if it is still as it was
 
 
-async def test_a_job_that_is_not_as_it_was_stays_as_it_is(api):
+async def test_enforce_index_with_a_wrong_index_is_409_and_changes_nothing(api):
     await submit(api)
     before = work_of(api)
     body = {"Job": job_body("other"), "EnforceIndex": True, "JobModifyIndex": 7}
@@ -221,7 +221,7 @@ def work_of(api):
     return {"jobs": dict(state.jobs), "evaluations": dict(state.evaluations)}
 
 
-async def test_a_job_that_is_as_it_was_is_changed(api):
+async def test_enforce_index_with_the_current_index_registers_the_job(api):
     body = {"Job": job_body(), "EnforceIndex": True, "JobModifyIndex": 0}
     first = await api.put("/v1/jobs", body)
     body = {"Job": job_body(Priority=60), "EnforceIndex": True, "JobModifyIndex": 10}
@@ -242,7 +242,7 @@ async def test_a_body_has_its_limit(make_api):
 # Stopping
 
 
-async def test_a_job_that_is_stopped_is_still_there(api):
+async def test_a_stopped_job_stays_readable_and_gets_an_evaluation(api):
     await submit(api, Type="batch", Priority=70)
     answer = await api.ask("DELETE", "/v1/job/web")
 
@@ -261,7 +261,7 @@ async def test_a_job_that_is_stopped_is_still_there(api):
 
 
 @pytest.mark.parametrize("query", ["", "?purge=true"])
-async def test_a_job_that_is_unknown_is_gone_already(api, query):
+async def test_stopping_an_unknown_job_succeeds_without_an_evaluation(api, query):
     answer = await api.ask("DELETE", f"/v1/job/none{query}")
 
     assert answer.status == 200
@@ -285,7 +285,7 @@ async def test_a_job_that_is_unknown_is_gone_already(api, query):
 @pytest.mark.parametrize(
     "body", [None, {"JobID": "web"}, {"JobID": "web", "EvalOptions": {}}]
 )
-async def test_a_job_is_looked_at_again_when_asked(api, body):
+async def test_evaluating_a_job_creates_an_evaluation(api, body):
     await submit(api)
     answer = await api.put("/v1/job/web/evaluate", body)
 
@@ -297,7 +297,7 @@ async def test_a_job_is_looked_at_again_when_asked(api, body):
     assert evaluation.triggered_by == "job-register"
 
 
-async def test_what_failed_is_replaced_whatever_its_policy_says(api):
+async def test_force_reschedule_replaces_a_failed_allocation_despite_its_policy(api):
     await add_node(api)
     never = {"Attempts": 0, "Interval": 86_400_000_000_000, "Unlimited": False}
     await submit(api, TaskGroups=[group_body(ReschedulePolicy=never)])
@@ -330,7 +330,9 @@ async def test_what_failed_is_replaced_whatever_its_policy_says(api):
         ("web", {"JobID": 1}, 400, "request body at JobID: found an integer"),
     ],
 )
-async def test_what_can_not_be_evaluated(api, path, body, status, text):
+async def test_a_bad_evaluate_request_creates_no_evaluation(
+    api, path, body, status, text
+):
     await submit(api)
     answer = await api.put(f"/v1/job/{path}/evaluate", body)
 
@@ -353,7 +355,7 @@ async def test_the_namespace_of_a_write_is_that_of_its_parameter(api):
 # Checking
 
 
-async def test_what_is_wrong_with_a_job_is_an_answer_and_no_error(api):
+async def test_validating_an_invalid_job_is_200_with_its_errors(api):
     job = {"ID": "x", "Datacenters": ["dc1", ""]}
     answer = await api.put("/v1/validate/job", {"Job": job})
 
@@ -367,7 +369,7 @@ async def test_what_is_wrong_with_a_job_is_an_answer_and_no_error(api):
     }
 
 
-async def test_a_misspelt_key_is_named_whatever_is_done_with_the_job(api):
+async def test_validate_plan_and_register_all_warn_of_a_misspelt_key(api):
     body = {"Job": job_body(TaskGroups=[group_body(Cuont=3)])}
     expected = "1 warning:\n\n* Job.TaskGroups[0].Cuont is unknown: did you mean Count?"
 
@@ -376,14 +378,14 @@ async def test_a_misspelt_key_is_named_whatever_is_done_with_the_job(api):
         assert (answer.status, answer.json["Warnings"]) == (200, expected), path
 
 
-async def test_a_job_with_nothing_wrong_is_left_alone(api):
+async def test_validating_a_valid_job_reports_no_error_and_writes_nothing(api):
     answer = await api.put("/v1/validate/job", {"Job": job_body()})
 
     assert (answer.json["Error"], answer.json["ValidationErrors"]) == ("", None)
     assert not api.proposer.commands
 
 
-async def test_a_job_that_nobody_may_submit_is_wrong_too(api):
+async def test_validation_reports_the_core_job_type_as_an_error(api):
     answer = await api.put("/v1/validate/job", {"Job": job_body(Type="_core")})
 
     assert answer.json["Error"] == "job type cannot be core"
@@ -398,7 +400,7 @@ async def test_a_job_that_nobody_may_submit_is_wrong_too(api):
         ("?namespace=a%20b", {"Job": job_body()}, "invalid namespace"),
     ],
 )
-async def test_what_is_no_job_can_not_be_checked(api, path, body, text):
+async def test_a_malformed_validate_request_is_400(api, path, body, text):
     answer = await api.put(f"/v1/validate/job{path}", body)
 
     assert answer.status == 400
@@ -492,7 +494,9 @@ async def test_a_network_has_no_bandwidth_by_default(api):
         (f"/v1/node/{UNKNOWN_ID}/drain", {"DrainSpec": {"Deadline": "1h"}}),
     ],
 )
-async def test_a_duration_as_text_is_told_to_be_in_nanoseconds(api, path, body):
+async def test_a_duration_given_as_text_is_refused_with_a_hint_about_nanoseconds(
+    api, path, body
+):
     answer = await api.put(path, body)
 
     assert (answer.status, "in nanoseconds" in answer.text) == (400, True), answer.text

@@ -58,7 +58,9 @@ async def test_a_job_is_read_in_full_at_its_own_index(api):
         ("/deployment", 200, "null"),
     ],
 )
-async def test_a_job_that_is_unknown_has_nothing(api, tail, status, body):
+async def test_reads_of_an_unknown_job_are_404_or_empty_at_index_1(
+    api, tail, status, body
+):
     fresh = await api.get(f"/v1/job/none{tail}")
 
     assert (fresh.status, fresh.text, fresh.index) == (status, body, 1)
@@ -76,7 +78,7 @@ async def test_a_job_that_is_unknown_has_nothing(api, tail, status, body):
         "team%2Factions",
     ],
 )
-async def test_an_id_below_that_of_a_job_is_a_job_that_is_not_found(api, id_):
+async def test_an_unknown_id_that_extends_a_jobs_id_is_job_not_found(api, id_):
     await submit(api, "team")
 
     answer = await api.get(f"/v1/job/{id_}?namespace=default")
@@ -91,7 +93,7 @@ async def test_an_id_below_that_of_a_job_is_a_job_that_is_not_found(api, id_):
         ("bogus", 404, "no such path: /v1/job/team/web/bogus"),
     ],
 )
-async def test_what_a_job_does_not_have_is_not_taken_for_the_job(
+async def test_an_unsupported_subpath_of_an_existing_job_is_not_job_not_found(
     api, part, status, text
 ):
     """An autoscaler that reads `job not found` forgets the job."""
@@ -122,7 +124,7 @@ async def test_ids_may_hold_anything_that_is_escaped(api):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("tail", READS)
-async def test_jobs_of_other_namespaces_are_others(api, tail):
+async def test_a_job_is_not_found_through_another_namespace(api, tail):
     body = job_body(Namespace="team", Priority=70)
     await api.put("/v1/jobs?namespace=team", {"Job": body})
 
@@ -136,7 +138,7 @@ async def test_jobs_of_other_namespaces_are_others(api, tail):
 @pytest.mark.sweep
 @pytest.mark.parametrize("name", ["*", "a%20b", "a%2A"])
 @pytest.mark.parametrize("tail", READS)
-async def test_a_namespace_is_one_with_a_name(api, tail, name):
+async def test_a_job_read_with_an_invalid_namespace_is_400(api, tail, name):
     answer = await api.get(f"/v1/job/web{tail}?namespace={name}")
 
     assert answer.status == 400
@@ -145,7 +147,7 @@ async def test_a_namespace_is_one_with_a_name(api, tail, name):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("tail", READS)
-async def test_reads_are_pretty_and_have_heads(api, tail):
+async def test_job_reads_support_pretty_head_and_gzip(api, tail):
     await run_job(api)
     path = f"/v1/job/web{tail}"
 
@@ -174,7 +176,7 @@ async def test_a_job_is_encoded_once_for_each_version(api, monkeypatch):
 # Waiting
 
 
-async def test_a_read_of_a_job_waits_for_that_job(api):
+async def test_a_blocking_job_read_ignores_other_jobs(api):
     index = (await submit(api)).index
 
     await submit(api, "earlier")
@@ -189,7 +191,7 @@ async def test_a_read_of_a_job_waits_for_that_job(api):
     assert answer.index == index + 3
 
 
-async def test_a_read_of_a_job_waits_for_it_to_come_and_to_go(api):
+async def test_a_blocking_job_read_wakes_on_registration_and_purge(api):
     came = await api.read_during("/v1/job/web?index=1", lambda: submit(api))
     assert (came.status, came.json["ID"]) == (200, "web")
 
@@ -199,7 +201,7 @@ async def test_a_read_of_a_job_waits_for_it_to_come_and_to_go(api):
     assert gone.index == came.index + 1
 
 
-async def test_a_summary_waits_for_other_numbers(api):
+async def test_a_blocking_summary_read_wakes_when_its_counts_change(api):
     await run_job(api)
     index = (await api.get("/v1/job/web/summary")).index
 
@@ -212,7 +214,7 @@ async def test_a_summary_waits_for_other_numbers(api):
 
 
 @pytest.mark.parametrize("tail", ["allocations", "evaluations"])
-async def test_what_there_is_of_a_job_waits_for_that_alone(api, tail):
+async def test_blocking_lists_of_a_job_ignore_other_jobs(api, tail):
     await run_job(api)
     index = (await api.get(f"/v1/job/web/{tail}")).index
     seen = []
@@ -232,7 +234,7 @@ async def test_what_there_is_of_a_job_waits_for_that_alone(api, tail):
     assert len(answer.json) in {1, 2}
 
 
-async def test_a_wait_that_nothing_ends_runs_out(api):
+async def test_a_blocking_read_without_a_change_times_out(api):
     path = "/v1/job/web/deployments?index=1&wait=2s"
     answer = await api.within(3, api.get(path))
 
@@ -242,7 +244,7 @@ async def test_a_wait_that_nothing_ends_runs_out(api):
 # What there is of a job
 
 
-async def test_what_a_purged_job_ran_is_told_to_stop_and_still_listed(api):
+async def test_a_purged_jobs_allocations_are_stopped_and_still_listed(api):
     await run_job(api, Type="system")
     report(api, "running")
 
@@ -256,7 +258,7 @@ async def test_what_a_purged_job_ran_is_told_to_stop_and_still_listed(api):
     assert [one["ID"] for one in await allocations(api)] == [listed["ID"]]
 
 
-async def test_allocations_are_those_of_the_job_that_is_there_now(api):
+async def test_allocations_of_a_purged_job_of_the_same_id_are_listed_only_with_all(api):
     await run_job(api)
     (old,) = await allocations(api)
     await purge(api)
@@ -273,7 +275,7 @@ async def test_allocations_are_those_of_the_job_that_is_there_now(api):
     assert await allocations(api, "?all=0") == [new]
 
 
-async def test_evaluations_are_in_full_by_status_then_id(api):
+async def test_a_jobs_evaluations_are_full_records_sorted_by_status_then_id(api):
     await submit(api)
     schedule(api)  # there is no node: one waits for room
     for _ in range(3):
@@ -378,7 +380,7 @@ async def test_meta_is_shown_if_it_is_asked_for(api):
     assert (await api.get("/v1/jobs?meta=maybe")).status == 400
 
 
-async def test_meta_is_shown_to_those_who_may_read_the_job(guarded):
+async def test_the_job_list_shows_meta_only_with_read_job(guarded):
     body = {"Job": job_body("web", Meta={"owner": "me"})}
     await guarded.put("/v1/jobs", KINDS["management"], body)
     lists = guarded.may(lists='namespace "default" { capabilities = ["list-jobs"] }')
@@ -400,7 +402,7 @@ async def test_meta_is_shown_to_those_who_may_read_the_job(guarded):
         ('Type == "service" and NodePool == "default"', [True, True]),
     ],
 )
-async def test_a_filter_sees_of_a_job_what_its_caller_may_see(
+async def test_a_job_filter_sees_only_the_fields_that_its_caller_may_read(
     guarded, expression, found
 ):
     body = {"Job": job_body("web", Meta={"owner": "me"})}
@@ -425,7 +427,7 @@ async def test_a_filter_sees_of_a_job_what_its_caller_may_see(
         ("%FF", []),
     ],
 )
-async def test_a_prefix_is_a_plain_one(api, prefix, expected):
+async def test_the_job_list_takes_a_plain_id_prefix(api, prefix, expected):
     for id_ in ("web", "web-2", "web-1", "api"):
         await submit(api, id_)
 
@@ -502,7 +504,7 @@ async def test_pages_lead_back_from_the_last_to_the_first(api):
     assert await ids(api, "reverse=true&namespace=*&per_page=2") == ["web-4", "x"]
 
 
-async def test_a_short_page_copies_no_more_than_it_has(api):
+async def test_a_short_page_does_not_copy_the_job_table(api):
     state = api.replica.state()
     for number in range(300):
         state.put(State.jobs, Job(id=f"{number:03}", name="web"))
@@ -515,7 +517,7 @@ async def test_a_short_page_copies_no_more_than_it_has(api):
 @pytest.mark.parametrize(
     "key", [("default", "web"), ("a", "x.y/z"), ("a", "é %\n"), ("a", "")]
 )
-def test_tokens_say_where_a_page_begins(key):
+def test_a_job_page_token_is_printable_and_parses_back_to_its_key(key):
     row = JobRow(Job(namespace=key[0], id=key[1]), None)
     line = next_page_line(Lists(None)[JOBS].token_of(row, Selection()))
     token = line.decode("ascii").removeprefix("X-Nomad-NextToken: ").rstrip("\r\n")
@@ -524,7 +526,7 @@ def test_tokens_say_where_a_page_begins(key):
     assert parse_token(token) == key
 
 
-async def test_a_list_waits_for_any_job_of_its_own(api):
+async def test_a_blocking_job_list_wakes_only_on_its_own_namespace(api):
     index = (await submit(api)).index
 
     async def write():
@@ -540,7 +542,7 @@ async def test_a_list_waits_for_any_job_of_its_own(api):
 
 
 @pytest.mark.parametrize("query", ["prefix=we", "namespace=*", "namespace=*&prefix=z"])
-async def test_lists_of_all_kinds_wait(api, query):
+async def test_every_kind_of_blocking_job_list_wakes_on_a_new_job(api, query):
     index = (await submit(api, "other")).index
 
     answer = await api.read_during(
@@ -568,7 +570,7 @@ async def test_a_stub_is_encoded_once_for_each_version(api, monkeypatch):
     assert encoded == ["b"]
 
 
-async def test_a_stub_shows_the_numbers_of_the_moment(api):
+async def test_a_job_stub_has_the_current_summary_counts(api):
     await run_job(api)
     placed = (await api.get("/v1/jobs")).json[0]
     report(api, "running")
@@ -591,7 +593,7 @@ async def names(api, query=""):
     return [one["Name"] for one in listed]
 
 
-async def test_one_comes_with_its_first_job_and_outlives_its_last(api):
+async def test_a_namespace_is_created_with_its_first_job_and_outlives_its_last_job(api):
     created = (await submit(api, Namespace="team")).index
     await submit(api, "web2", Namespace="team")
     for id_ in ("web", "web2"):
@@ -603,14 +605,14 @@ async def test_one_comes_with_its_first_job_and_outlives_its_last(api):
     assert answer.json["CreateIndex"] == answer.json["ModifyIndex"] == created
 
 
-async def test_they_are_listed_by_prefix(api):
+async def test_namespaces_are_listed_by_prefix(api):
     for name in ("team-b", "team-a", "other"):
         await submit(api, Namespace=name)
 
     assert await names(api, "?prefix=team") == ["team-a", "team-b"]
 
 
-async def test_a_reader_waits_for_the_next_one(api):
+async def test_a_blocking_namespace_list_wakes_on_a_new_namespace(api):
     index = (await api.get(LIST)).index
 
     answer = await api.read_during(
@@ -621,7 +623,7 @@ async def test_a_reader_waits_for_the_next_one(api):
     assert answer.index > index
 
 
-async def test_everybody_sees_those_in_which_they_may_do_anything(guarded):
+async def test_a_token_sees_only_namespaces_in_which_it_has_a_capability(guarded):
     secret = guarded.may(team='namespace "team" { policy = "read" }')
 
     seen = await guarded.get(LIST, secret)

@@ -77,7 +77,9 @@ async def test_the_history_says_which_token_admitted_a_node(guarded):
     assert "Secret" not in str(joined)
 
 
-async def test_a_retry_or_a_restart_uses_nothing_and_outlasts_the_token(guarded):
+async def test_a_repeated_join_counts_once_and_works_after_the_token_is_deleted(
+    guarded,
+):
     await create(guarded, Uses=2)
     answers = await asyncio.gather(join(guarded), join(guarded))
     assert [one.status for one in answers] == [200, 200]
@@ -317,7 +319,9 @@ async def test_ended_tokens_make_room_and_valid_ones_are_limited(guarded, monkey
     assert await used(guarded) == [0, 0]
 
 
-async def test_only_a_full_table_drops_tokens_and_only_spent_ones(guarded, monkeypatch):
+async def test_only_a_full_table_drops_tokens_and_only_used_up_tokens(
+    guarded, monkeypatch
+):
     monkeypatch.setattr(join_tokens, "JOIN_TOKENS_MAX", 3)
     await create(guarded, Uses=3)
     await create(guarded, "spent")
@@ -330,7 +334,7 @@ async def test_only_a_full_table_drops_tokens_and_only_spent_ones(guarded, monke
     assert sorted(await used(guarded)) == [0, 0, 2]
 
 
-async def test_without_acls_nobody_makes_a_token(api):
+async def test_creating_a_join_token_without_acls_is_400(api):
     answer = await api.put(PATH, {"SecretSHA256": secret_digest(JOIN).hex()})
 
     assert told(answer) == (400, "ACL support disabled")

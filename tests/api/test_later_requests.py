@@ -91,7 +91,7 @@ async def test_existing_tasks_keep_their_resources_but_get_the_ports_sent(api):
         ({"Priorty": 80}, 60, 1),
     ],
 )
-async def test_a_child_gets_a_valid_priority_and_any_other_is_warned_of(
+async def test_a_dispatch_takes_a_valid_priority_and_warns_of_an_invalid_priority(
     api, sent, priority, warnings
 ):
     await submit(api, "print", **PRINT)
@@ -155,7 +155,7 @@ async def test_a_job_is_stored_as_by_the_last_release_until_all_are_upgraded(
     assert api.replica.state().jobs["default", "web"].version == 0
 
 
-async def test_each_version_is_compared_with_the_one_that_is_named(api):
+async def test_diff_version_compares_each_version_with_the_named_version(api):
     for priority in 10, 20, 30:
         await submit(api, Priority=priority)
     path = "/v1/job/web/versions?diffs=true&diff_version="

@@ -117,7 +117,7 @@ async def test_without_a_certificate_it_is_plain_http():
 
 
 @on_uvloop
-async def test_with_one_it_is_https_and_nothing_else(tmp_path):
+async def test_with_a_certificate_only_https_is_served(tmp_path):
     ca = make_authority()
 
     async with listening(config(tmp_path, ca)) as (_, address):
@@ -155,7 +155,7 @@ async def test_a_large_answer_arrives_whole_even_at_a_slow_reader(tmp_path, vers
 
 
 @on_uvloop
-async def test_half_a_request_that_is_there_before_its_connection_is_given_up():
+async def test_a_partial_request_sent_before_the_accept_times_out_with_408():
     server = make_server(http_head_s_max=0.05, http_idle_s_max=60)
     async with listening(PLAIN, server) as (_, address):
         # Nothing is accepted meanwhile: the system takes both.
@@ -168,7 +168,7 @@ async def test_half_a_request_that_is_there_before_its_connection_is_given_up():
 
 
 @on_uvloop
-async def test_half_a_handshake_is_given_up(tmp_path, monkeypatch):
+async def test_a_partial_tls_handshake_times_out(tmp_path, monkeypatch):
     monkeypatch.setattr("nodestate.api.server.TLS_HANDSHAKE_S_MAX", 0.05)
 
     async with listening(config(tmp_path, make_authority())) as (_, address):
@@ -287,7 +287,7 @@ def has_ended(client):
 
 @pytest.mark.slow
 @on_uvloop
-async def test_a_newcomer_passes_a_long_queue_of_hellos(tmp_path, monkeypatch):
+async def test_a_new_client_overtakes_a_long_queue_of_tls_hellos(tmp_path, monkeypatch):
     monkeypatch.setattr("nodestate.api.overload.arrivals.HELLOS_IN_ORDER_MAX", 10)
     monkeypatch.setattr("nodestate.api.overload.arrivals.SWEEPS_APART_S", 0.0)
     ca = make_authority()
@@ -383,7 +383,7 @@ async def test_a_client_that_leaves_before_its_whole_hello_is_let_go_at_once(
 
 @pytest.mark.parametrize("limit", ["connections_max", "connections_per_address_max"])
 @on_uvloop
-async def test_one_connection_too_many_is_told_so_over_tls_as_well(tmp_path, limit):
+async def test_a_connection_over_the_limit_gets_429_over_tls_too(tmp_path, limit):
     ca, server = make_authority(), make_server(**{limit: 1})
     context, writers = trusting(tmp_path, ca), []
     async with listening(config(tmp_path, ca), server) as (_, address):
@@ -402,7 +402,7 @@ async def test_one_connection_too_many_is_told_so_over_tls_as_well(tmp_path, lim
 
 
 @on_uvloop
-async def test_many_who_come_at_once_do_not_each_wait_a_turn_of_the_loop():
+async def test_a_burst_of_connections_is_accepted_in_few_loop_iterations():
     server = make_server(connections_max=100)
     async with listening(PLAIN, server) as (_, address):
         with contextlib.ExitStack() as stack:
@@ -417,7 +417,7 @@ async def test_many_who_come_at_once_do_not_each_wait_a_turn_of_the_loop():
 
 @pytest.mark.slow
 @on_uvloop
-async def test_of_many_who_come_at_once_each_gets_tls_or_nothing(tmp_path):
+async def test_in_a_mixed_burst_tls_clients_are_served_and_plain_clients_fail(tmp_path):
     ca = make_authority()
     server = make_server(connections_max=100)
     async with listening(config(tmp_path, ca), server) as (_, address):
@@ -433,7 +433,7 @@ async def test_of_many_who_come_at_once_each_gets_tls_or_nothing(tmp_path):
 
 
 @on_uvloop
-async def test_of_many_who_come_at_once_no_more_are_served_than_may_be():
+async def test_a_burst_beyond_connections_max_gets_429():
     server = make_server(connections_max=1)
     async with listening(PLAIN, server) as (_, address):
         # Without a turn for the server between them.
@@ -447,7 +447,7 @@ async def test_of_many_who_come_at_once_no_more_are_served_than_may_be():
 
 
 @on_uvloop
-async def test_of_many_who_come_at_once_as_many_stay_as_there_is_room_for(monkeypatch):
+async def test_a_burst_keeps_only_as_many_connections_as_descriptors_allow(monkeypatch):
     gc.collect()  # or a file that is collected meanwhile makes room
     server = make_server(connections_max=100)
     async with listening(PLAIN, server) as (_, address):
@@ -472,7 +472,7 @@ async def test_of_many_who_come_at_once_as_many_stay_as_there_is_room_for(monkey
 
 @pytest.mark.parametrize("has_tls", [False, True])
 @on_uvloop
-async def test_without_room_for_a_client_it_is_sent_away_and_others_stay(
+async def test_without_free_descriptors_a_new_client_is_closed_and_others_stay(
     tmp_path, monkeypatch, has_tls
 ):
     """It does not even begin to shake hands."""
@@ -502,7 +502,7 @@ async def test_without_room_for_a_client_it_is_sent_away_and_others_stay(
 
 @pytest.mark.slow
 @on_uvloop
-async def test_a_client_that_must_show_a_certificate_gets_nothing_without(tmp_path):
+async def test_verify_client_refuses_a_client_without_a_trusted_certificate(tmp_path):
     ca, other = make_authority(), make_authority()
     settings = config(
         tmp_path,
@@ -526,7 +526,7 @@ async def test_a_client_that_must_show_a_certificate_gets_nothing_without(tmp_pa
 
 @pytest.mark.slow
 @on_uvloop
-async def test_a_new_certificate_is_for_new_connections_and_nobody_is_turned_away(
+async def test_a_reloaded_certificate_serves_new_connections_and_old_ones_stay(
     tmp_path,
 ):
     old, new = make_authority(), make_authority()
@@ -555,7 +555,7 @@ async def test_a_new_certificate_is_for_new_connections_and_nobody_is_turned_awa
 
 
 @on_uvloop
-async def test_a_certificate_that_cannot_be_used_changes_nothing(tmp_path):
+async def test_reloading_an_unusable_certificate_keeps_the_old_certificate(tmp_path):
     ca = make_authority()
     settings = config(tmp_path, ca)
 
@@ -592,7 +592,7 @@ async def test_a_reload_without_a_descriptor_to_spare_changes_nothing(
 
 
 @on_uvloop
-async def test_after_closing_nobody_listens_not_even_after_a_reload():
+async def test_a_reloaded_listener_accepts_no_connection_after_it_is_closed():
     async with listening(PLAIN) as (listener, address):
         await listener.reload()
         assert await fetch(f"http://{address}/") == b"http"
@@ -616,13 +616,13 @@ async def test_a_port_in_use_is_an_error_with_the_address():
 @pytest.mark.parametrize(
     ("limit", "most"), [(65_536, 64_256), (4096, 2816), (1024, 512)]
 )
-def test_a_part_of_the_limit_is_not_for_clients(monkeypatch, limit, most):
+def test_part_of_the_open_file_limit_is_reserved_from_clients(monkeypatch, limit, most):
     monkeypatch.setattr(resource, "getrlimit", lambda _: (limit, limit))
 
     assert most_with_clients() == most
 
 
-def test_there_is_room_until_so_many_are_open(monkeypatch):
+def test_there_is_room_for_a_client_until_the_descriptor_limit_is_reached(monkeypatch):
     lowest_free = os.open("/", os.O_RDONLY)
     os.close(lowest_free)
     monkeypatch.setattr(sockets, "most_with_clients", lambda: lowest_free + 1)
@@ -635,7 +635,7 @@ def test_there_is_room_until_so_many_are_open(monkeypatch):
     assert has_room_for_client()
 
 
-def test_without_any_left_there_is_no_room(monkeypatch):
+def test_there_is_no_room_for_a_client_when_open_fails_with_emfile(monkeypatch):
     def fail(path, flags):
         raise OSError(errno.EMFILE, "too many")
 

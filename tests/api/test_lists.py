@@ -51,7 +51,7 @@ from tests.fsm.acls import (
 JOBS = [Job(id=str(number), priority=number % 2) for number in range(SLICE_NODES + 7)]
 
 
-async def test_parts_are_in_order_whatever_the_slices():
+async def test_encode_parts_keeps_the_order_across_slices():
     parts = await encode_parts(FakeClock(), JOBS, lambda job: job.id.encode())
 
     assert parts == [job.id.encode() for job in JOBS]
@@ -103,7 +103,7 @@ async def test_management_tokens_share_a_list_of_nodes(guarded):
     assert len(made) == 1
 
 
-async def test_a_shared_list_is_of_one_path_and_one_index(make_api):
+async def test_a_shared_list_is_not_reused_for_another_path_or_index(make_api):
     guarded = await guard(await make_api(acl_enabled=True))
     never_forgotten_lists(guarded.api)
     secret = guarded.may(all=READS_ALL)  # its index is the highest
@@ -259,7 +259,7 @@ async def test_every_list_is_paged_reversed_and_filtered(make_api, path, key):
 
 
 @pytest.mark.parametrize("table", ["nodes", "jobs", "allocations", "evaluations"])
-async def test_a_list_begins_empty_at_index_1_and_waits_for_its_first_entry(api, table):
+async def test_a_list_begins_empty_at_index_1_and_wakes_on_its_first_entry(api, table):
     empty = await api.get(f"/v1/{table}")
     woken = await api.read_during(f"/v1/{table}?index=1", lambda: run_job(api))
     plain, pretty = await api.get(f"/v1/{table}"), await api.get(f"/v1/{table}?pretty")
@@ -295,7 +295,9 @@ async def test_an_unknown_record_is_not_found_at_the_index_of_its_table(
 
 
 @pytest.mark.parametrize("table", ["allocations", "evaluations"])
-async def test_each_namespace_has_a_list_of_work_and_all_have_one(api, table):
+async def test_allocations_and_evaluations_are_listed_per_namespace_or_for_all(
+    api, table
+):
     await run_job(api)
     await submit(api, "other", Namespace="dev")
     schedule(api)
@@ -700,7 +702,7 @@ async def test_a_waiting_reader_rebuilds_a_shared_list_whose_build_was_cancelled
     ("length", "count"),
     [(0, 0), (1, 1), (api_lists.SLICE_NODES, 1), (api_lists.SLICE_NODES + 1, 2)],
 )
-def test_slices_cover_everything_once(length, count):
+def test_slices_cover_every_item_exactly_once(length, count):
     pieces = [[*range(length)][piece] for piece in slices(length)]
 
     assert [item for piece in pieces for item in piece] == [*range(length)]

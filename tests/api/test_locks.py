@@ -34,7 +34,7 @@ def expire(api):
     api.replica.apply(ExpireLocks(at_ns=1, renewals=((KEY, lease(api).renew_index),)))
 
 
-async def test_an_acquisition_makes_the_variable_and_tells_its_index(api):
+async def test_an_acquisition_creates_the_variable_and_returns_the_locks_index(api):
     body = {"Lock": {"TTL": "90s"}}
 
     answer = await api.put(f"{PATH}?lock-acquire", body)
@@ -67,7 +67,9 @@ async def test_an_acquisition_replaces_the_items_only_if_it_has_any(api, sent, k
         ("PUT", "?lock-release", "other", LOCK_NOT_HELD),
     ],
 )
-async def test_nobody_else_changes_a_locked_variable(api, method, query, lock_id, text):
+async def test_only_the_holder_may_change_a_locked_variable(
+    api, method, query, lock_id, text
+):
     await acquire(api, ITEMS)
     before = (await api.get(PATH)).json, lease(api)
     body = {"Items": {"who": "you"}, "Lock": {"ID": lock_id}}
@@ -110,7 +112,7 @@ async def test_the_holder_deletes_the_variable_with_its_lock(api):
 
 
 @pytest.mark.parametrize("query", ["", "?lock-renew", "?lock-release"])
-async def test_who_has_lost_the_lock_is_refused_even_if_it_is_free(api, query):
+async def test_a_former_holder_is_refused_even_if_the_lock_is_free(api, query):
     held = await acquire(api)
     expire(api)
 
@@ -121,7 +123,7 @@ async def test_who_has_lost_the_lock_is_refused_even_if_it_is_free(api, query):
 
 @pytest.mark.parametrize("query", ["", "?lock-renew"])
 @pytest.mark.parametrize("field", ["TTL", "LockDelay"])
-async def test_the_durations_cannot_change(api, query, field):
+async def test_a_held_locks_ttl_and_delay_cannot_change(api, query, field):
     held = await acquire(api)
 
     answer = await api.put(PATH + query, ITEMS | {"Lock": held["Lock"] | {field: "1h"}})
@@ -129,7 +131,7 @@ async def test_the_durations_cannot_change(api, query, field):
     assert (answer.status, "cannot change" in answer.text) == (400, True)
 
 
-async def test_a_lock_without_the_parameter_is_not_taken_silently(api):
+async def test_a_lock_in_the_body_without_lock_acquire_gets_a_warning(api):
     answer = await api.put(PATH, ITEMS | {"Lock": {"TTL": "15s"}})
 
     assert "lock-acquire" in answer.headers["x-nodestate-warning"]
@@ -152,7 +154,7 @@ async def test_only_the_holder_sees_the_id_and_a_renewal_is_no_event(api):
     assert held["Lock"]["ID"].encode() not in stored
 
 
-async def test_a_repeated_acquisition_is_counted_anew_or_refused(api):
+async def test_a_replayed_acquisition_renews_the_lock_or_is_refused_after_expiry(api):
     async def ask(key="k"):
         return await api.ask(
             "PUT", f"{PATH}?lock-acquire", "{}", {"Idempotency-Key": key}
@@ -171,7 +173,7 @@ async def test_a_repeated_acquisition_is_counted_anew_or_refused(api):
     assert other.json["Lock"]["ID"] != first.json["Lock"]["ID"]
 
 
-async def test_the_items_of_a_release_are_in_no_fingerprint(api):
+async def test_a_releases_items_are_not_part_of_its_idempotency_fingerprint(api):
     held, key = await acquire(api), {"Idempotency-Key": "k"}
 
     for body in (held | ITEMS, held):
@@ -190,7 +192,7 @@ async def test_a_repeated_renewal_renews_again(api):
     assert (len(counted_from), api.replica.state().idempotency_keys) == (2, {})
 
 
-async def test_locks_need_the_right_to_write_and_show_no_items_without_that_to_read(
+async def test_acquiring_needs_write_revoking_needs_management_and_items_need_read(
     make_api,
 ):
     guarded = await guard(await make_api(acl_enabled=True))
@@ -214,7 +216,7 @@ async def test_no_lock_is_taken_until_every_server_knows_locks(api):
     assert (answer.status, api.proposer.commands) == (409, [])
 
 
-async def test_the_leader_counts_no_less_than_was_asked_for(api):
+async def test_a_locks_ttl_is_rounded_up_to_whole_milliseconds(api):
     held = await acquire(api, {"Lock": {"TTL": "1000.4ms"}})
 
     assert (held["Lock"]["TTL"], lease(api).lock.ttl_ns) == ("1.001s", 1_001_000_000)
@@ -229,7 +231,7 @@ async def test_an_acquisition_heeds_cas(api):
     assert (await api.put(f"{PATH}?lock-acquire&cas={index}", {})).status == 200
 
 
-def test_what_a_snapshot_has_of_a_request_does_not_give_its_id():
+def test_a_lock_id_depends_on_the_body_and_not_only_on_the_key_and_caller():
     kept = {"idempotency": lambda: IdempotencyKey("k", b"f"), "asked_by": lambda: "a"}
 
     ids = {new_id(SimpleNamespace(content=one, **kept)) for one in (b"1", b"2")}
@@ -237,7 +239,7 @@ def test_what_a_snapshot_has_of_a_request_does_not_give_its_id():
     assert len(ids) == 2
 
 
-async def test_a_revoked_lock_serves_nobody_until_it_runs_out(api):
+async def test_a_revoked_lock_refuses_every_write_until_it_expires(api):
     held = await acquire(api)
     counted_from = lease(api).renew_index
 

@@ -66,7 +66,7 @@ async def test_a_refused_registration_is_not_told_that_it_was_registered(api):
         (b"\xef\xbb\xbf" + ONE.replace(b"one", rb"\ufffd\ud83d\ude00"), []),
     ],
 )
-async def test_only_what_is_lost_of_a_body_is_warned_of(api, body, causes):
+async def test_only_a_lost_part_of_a_body_gets_a_warning(api, body, causes):
     status, warnings = await put(api, "/v1/nodes", body)
 
     assert status == 200

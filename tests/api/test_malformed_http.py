@@ -70,5 +70,7 @@ async def test_a_refusal_names_the_wrong_part_and_echoes_nothing(api, request_, 
         (PUT + b"Content-Length: %b\r\n\r\n" % (b"9" * 30), "Content-Length is not"),
     ],
 )  # fmt: skip
-async def test_what_only_the_parser_in_c_refuses_is_named_too(api, request_, part):
+async def test_a_request_that_only_the_c_parser_refuses_has_its_wrong_part_named(
+    api, request_, part
+):
     assert part in await refusal_of(api, request_)

@@ -45,7 +45,7 @@ async def waiting_for(api, paths):
     return asyncio.gather(*readings)
 
 
-async def test_equal_watchers_share_one_look_at_a_large_entry(api, sifted):
+async def test_equal_watchers_share_one_scan_of_a_large_entry(api, sifted):
     path = nodes_path(filter=RACK_1, index=await put_node(api, 1))
     readings = await waiting_for(api, [path] * READERS)
 
@@ -68,7 +68,7 @@ async def test_equal_followers_share_the_work_of_a_large_entry(api, sifted):
     assert len(sifted) <= 2 * len(MANY)
 
 
-async def test_other_watchers_hold_a_large_entrys_rows_one_at_a_time(api, sifted):
+async def test_different_watchers_scan_a_large_entry_one_after_another(api, sifted):
     index = await put_node(api, 1)
     paths = [nodes_path(filter=f'Meta.rack == "r{n}"', index=index) for n in (1, 2)]
     readings = await waiting_for(api, paths)
@@ -104,7 +104,7 @@ async def test_watchers_of_two_routes_share_no_verdict(api, has_cursor):
     await targets
 
 
-async def test_a_few_changes_do_not_queue_behind_many(api):
+async def test_a_cursor_read_of_few_changes_does_not_queue_behind_long_scans(api):
     cache = Cache()
     await cache.update(api)
     register(api, range(SLICE_NODES))
@@ -118,7 +118,9 @@ async def test_a_few_changes_do_not_queue_behind_many(api):
     assert len(cache.entries) == SLICE_NODES
 
 
-async def test_a_watcher_of_usage_checks_a_large_entry_later_too(api, sifted):
+async def test_a_watcher_of_allocated_scans_a_large_entry_only_after_the_apply(
+    api, sifted
+):
     path = nodes_path(fields="Allocated", index=await put_node(api, 1))
     readings = await waiting_for(api, [path])
 
@@ -182,7 +184,7 @@ async def until_judged(api, turns, write):
             await asyncio.sleep(0)
 
 
-async def test_equal_readers_are_judged_once_for_a_small_entry(api, turns):
+async def test_equal_readers_share_one_filter_evaluation_for_a_small_entry(api, turns):
     path = nodes_path(filter=RACK_1, index=await put_node(api, 1))
     tests = turns.calls_of(Filter, "matches")
     readings = await waiting_for(api, [path] * CROWD)
@@ -194,7 +196,9 @@ async def test_equal_readers_are_judged_once_for_a_small_entry(api, turns):
     assert [len(one.json) for one in await readings] == [2] * CROWD
 
 
-async def test_followers_with_other_cursors_are_equal_once_they_are_level(api, turns):
+async def test_caught_up_readers_with_different_cursors_share_one_filter_evaluation(
+    api, turns
+):
     paths = []
     for number in range(READERS):
         await put_node(api, number, rack="r2")
@@ -220,7 +224,7 @@ async def test_followers_with_other_cursors_are_equal_once_they_are_level(api, t
         (NodeFields, "encode", lambda n: {"fields": f"Meta.rack,Meta.{n}"}),
     ],
 )
-async def test_unlike_readers_are_judged_one_in_a_turn(
+async def test_only_a_few_different_readers_are_evaluated_in_one_loop_turn(
     api, turns, owner, name, parameter
 ):
     calls = turns.calls_of(owner, name)
@@ -270,7 +274,7 @@ async def test_a_costly_filter_tests_one_node_in_a_step(api, turns, monkeypatch,
     assert max(tests.values()) <= 2
 
 
-async def test_a_reader_that_has_gone_is_not_judged(api, sifted):
+async def test_no_filter_is_evaluated_for_a_reader_that_has_disconnected(api, sifted):
     path = nodes_path(filter=RACK_1, index=await put_node(api, 1))
     queue = api.services.reader_queues.queue_for(is_long=False, step_rows=SLICE_NODES)
     readings = await waiting_for(api, [path])
@@ -320,7 +324,7 @@ async def test_a_rules_costly_filter_tests_one_node_in_a_step(api):
 @pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("path", ["/v1/nodes", "/v1/allocations", "/v1/jobs"])
-async def test_long_filters_that_arrive_together_are_parsed_one_in_a_turn(
+async def test_long_filters_that_arrive_together_are_parsed_over_several_loop_turns(
     api, turns, path
 ):
     parses = turns.calls_of(expressions, "parse_expression")

@@ -23,7 +23,7 @@ READS = ("/v1/nodes", NODE_PATH, f"{NODE_PATH}/allocations")
 
 
 @pytest.mark.parametrize("path", READS)
-async def test_reads_carry_three_headers(api, path):
+async def test_reads_carry_the_index_known_leader_and_last_contact_headers(api, path):
     await api.register()
 
     answer = await api.get(path)
@@ -34,7 +34,7 @@ async def test_reads_carry_three_headers(api, path):
     assert answer.headers["x-nomad-lastcontact"] == "0"
 
 
-async def test_writes_carry_the_index_alone(api):
+async def test_writes_carry_only_the_index_header(api):
     await api.register()
     secret = {"SecretID": SECRET}
 
@@ -69,7 +69,7 @@ async def test_the_last_contact_is_in_whole_milliseconds(api, contact_s, shown):
     assert (await api.get("/v1/nodes?stale")).headers["x-nomad-lastcontact"] == shown
 
 
-async def test_an_unknown_leader_is_said_to_be(api):
+async def test_a_stale_read_without_a_leader_has_known_leader_false(api):
     api.leadership.lose(None)
 
     answer = await api.get("/v1/nodes?stale")
@@ -78,7 +78,7 @@ async def test_an_unknown_leader_is_said_to_be(api):
     assert answer.headers["x-nomad-knownleader"] == "false"
 
 
-async def test_types_are_exact(api):
+async def test_json_and_error_answers_have_their_exact_content_types(api):
     assert (await api.get("/v1/nodes")).headers["content-type"] == "application/json"
     text = (await api.get("/v1/x")).headers["content-type"]
     assert text == "text/plain; charset=utf-8"
@@ -132,7 +132,9 @@ async def test_configured_headers_are_on_every_answer(make_api, path):
         "/v1",
     ],
 )
-async def test_an_unknown_route_is_named_and_has_no_extras(make_api, path):
+async def test_an_unknown_path_is_404_without_configured_or_nomad_headers(
+    make_api, path
+):
     api = await make_api(http_response_headers={"foo": "bar"})
 
     answer = await api.get(path)
@@ -142,7 +144,7 @@ async def test_an_unknown_route_is_named_and_has_no_extras(make_api, path):
     assert answer.nomad_headers() == set()
 
 
-async def test_whoever_comes_to_the_front_door_is_shown_the_way(api):
+async def test_the_root_path_redirects_to_the_ui(api):
     answer = await api.get("/")
 
     assert (answer.status, answer.headers["location"]) == (307, "/ui/")
@@ -175,7 +177,7 @@ async def test_a_registration_needs_a_body(api):
         ("POST", "/v1/status/leader", "GET, HEAD"),
     ],
 )
-async def test_a_wrong_method_is_told_the_right_ones(api, method, path, allowed):
+async def test_a_wrong_method_is_405_with_an_allow_header(api, method, path, allowed):
     answer = await api.ask(method, path, "{}")
 
     assert told(answer) == (405, "Invalid method")
@@ -193,7 +195,7 @@ async def test_head_is_the_get_without_its_body(api, path):
     assert int(head.headers["content-length"]) == len(get.body) > 0
 
 
-async def test_a_head_leaves_nothing_behind_on_the_connection(api):
+async def test_a_head_answer_leaves_no_body_bytes_on_the_connection(api):
     async with api.connected() as (reader, writer):
         writer.write(
             request_bytes("HEAD", "/v1/nodes") + request_bytes("GET", "/v1/nodes")
@@ -202,7 +204,7 @@ async def test_a_head_leaves_nothing_behind_on_the_connection(api):
         assert (await read_answer(reader)).body == b"[]"
 
 
-async def test_an_origin_changes_nothing(api):
+async def test_an_origin_header_on_a_read_adds_no_cors_headers(api):
     answer = await api.get("/v1/nodes", {"Origin": "http://elsewhere.example"})
 
     assert answer.status == 200
@@ -239,7 +241,9 @@ async def test_one_trailing_slash_is_forgiven(api, path):
         ("GET", "//v1/x", "/v1/x"),
     ],
 )
-async def test_doubled_slashes_are_one(api, method, path, clean_path):
+async def test_doubled_slashes_count_as_one_without_a_redirect(
+    api, method, path, clean_path
+):
     await api.register()
 
     answer, clean = [await api.ask(method, one, "{}") for one in (path, clean_path)]
@@ -267,7 +271,7 @@ async def test_a_missing_id_is_named(api, method, path):
 
 
 @pytest.mark.parametrize("path", ["/v1/nodes", "/v1/x"])
-async def test_gzip_is_used_when_it_is_named(api, path):
+async def test_gzip_is_used_when_accept_encoding_names_it(api, path):
     answer = await api.get(path, {"Accept-Encoding": "deflate, gzip;q=0.5"})
     plain = await api.get(path)
 
@@ -280,7 +284,7 @@ async def test_gzip_is_used_when_it_is_named(api, path):
     "value",
     ["gzip;q=0", "gzip; q=0.0", "*", "br", ""],
 )
-async def test_gzip_is_not_used_otherwise(api, value):
+async def test_gzip_is_not_used_unless_accept_encoding_allows_it(api, value):
     answer = await api.get("/v1/nodes", {"Accept-Encoding": value})
 
     assert "content-encoding" not in answer.headers
@@ -348,7 +352,7 @@ async def test_a_write_for_another_region_is_refused(api):
 
 
 @pytest.mark.parametrize("query", ["", "?stale=false", "?consistent"])
-async def test_without_a_leader_a_read_is_refused_in_the_end(api, query):
+async def test_without_a_leader_a_read_is_503_by_its_deadline(api, query):
     api.leadership.lose(None)
     reading = asyncio.create_task(api.get(f"/v1/nodes{query}"))
     if query != "?consistent":
@@ -384,7 +388,7 @@ async def test_a_read_waits_for_a_leader_that_comes(api):
         (0.0, False, 503),
     ],
 )
-async def test_a_read_is_as_old_as_the_setting_allows(
+async def test_a_default_read_needs_recent_leader_contact_and_a_caught_up_replica(
     api, contact_s, is_caught_up, status
 ):
     api.leadership.lose(None)
@@ -422,7 +426,7 @@ async def test_without_a_leader_a_write_is_refused_and_not_done(api, tail):
 
 @pytest.mark.parametrize("tail", ["drain", "eligibility"])
 @pytest.mark.parametrize("body", [None, "", " \n"])
-async def test_an_empty_body_is_said_to_be_empty(api, tail, body):
+async def test_an_empty_body_is_400_request_body_is_empty(api, tail, body):
     answer = await api.put(f"{NODE_PATH}/{tail}", body)
 
     assert told(answer) == (400, "Request body is empty")
@@ -480,7 +484,7 @@ async def test_a_body_is_read_as_leniently_as_nomad_reads_it(api, body):
     assert (await api.read())["SchedulingEligibility"] == "ineligible"
 
 
-async def test_names_are_written_as_they_are(api):
+async def test_json_strings_keep_html_and_non_ascii_characters_but_escape_u2028(api):
     await api.register(Name="<>&é/\u2028")
 
     body = (await api.get(NODE_PATH)).text
@@ -488,7 +492,7 @@ async def test_names_are_written_as_they_are(api):
     assert '"<>&é/\\u2028"' in body
 
 
-async def test_the_order_in_which_a_request_is_judged(api):
+async def test_the_body_and_parameters_are_validated_before_the_node_id(api):
     """Spec 1.5: a broken body before a bad id, a bad word before an unknown node."""
     bad_id = await api.put("/v1/node/short/eligibility", "{")
     bad_word = await api.put(f"/v1/node/{UNKNOWN_ID}/eligibility", {"Eligibility": "x"})
@@ -502,7 +506,7 @@ async def test_the_order_in_which_a_request_is_judged(api):
     assert bad_index.text == "Invalid index"
 
 
-async def test_a_defect_is_logged_and_shows_nothing_of_itself(api):
+async def test_a_defect_is_logged_and_answered_with_a_bare_500(api):
     await api.register()
     api.proposer.errors.append(ZeroDivisionError("inside"))
 
@@ -539,7 +543,7 @@ async def test_requests_are_measured_by_route_and_status(api):
     assert NODE_ID not in text
 
 
-async def test_whole_addresses_and_escapes_lead_to_the_same_place(api):
+async def test_absolute_urls_and_percent_escapes_reach_the_same_route(api):
     await api.register()
     body = (await api.get(NODE_PATH)).body
 

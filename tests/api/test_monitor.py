@@ -52,7 +52,7 @@ async def next_line(api, stream):
     return line
 
 
-async def test_frames_have_the_text_and_where_it_begins(api):
+async def test_monitor_frames_have_the_log_text_and_its_offset(api):
     log = structlog.get_logger()
     async with monitoring(api) as stream:
         assert stream.headers["content-type"] == "application/json"
@@ -72,7 +72,7 @@ async def test_frames_have_the_text_and_where_it_begins(api):
     assert (first["File"], first["FileEvent"]) == ("", "log")
 
 
-async def test_a_heartbeat_comes_again_and_again(api):
+async def test_a_monitor_stream_repeats_its_heartbeat(api):
     async with monitoring(api) as stream:
         assert await stream.raw_line() == b"{}"
         reading = asyncio.create_task(stream.raw_line())
@@ -107,7 +107,9 @@ async def test_plain_text_has_no_frames(api):
         ("region=moon", 400, None),
     ],
 )
-async def test_what_it_cannot_tell_it_refuses(api, query, status, text):
+async def test_a_bad_monitor_request_is_refused_and_adds_no_listener(
+    api, query, status, text
+):
     api.leadership.addresses = (
         *api.leadership.addresses,
         ServerAddress("server2", "10.0.0.2:4647", "10.0.0.2:4646"),
@@ -121,12 +123,12 @@ async def test_what_it_cannot_tell_it_refuses(api, query, status, text):
 
 
 @pytest.mark.parametrize("name", ["leader", "server1", "server1.global"])
-async def test_a_server_may_be_named(api, name):
+async def test_a_monitor_request_may_name_this_server_by_server_id(api, name):
     async with monitoring(api, f"server_id={name}") as stream:
         assert stream.status == 200
 
 
-async def test_there_are_only_so_many(api):
+async def test_a_monitor_over_listeners_max_gets_429(api):
     listeners = [await _open(api) for _ in range(LISTENERS_MAX)]
 
     answer = await api.get(PATH)
@@ -143,7 +145,7 @@ async def _open(api):
     return monitor
 
 
-async def test_who_reads_too_slowly_is_told_so_and_cut_off(api):
+async def test_a_slow_monitor_reader_is_told_so_and_cut_off(api):
     async with monitoring(api, PLAIN) as stream:
         for _ in range(3):
             structlog.get_logger().info("x" * (WAITING_BYTES_MAX // 2))
@@ -153,7 +155,7 @@ async def test_who_reads_too_slowly_is_told_so_and_cut_off(api):
     await api.until(lambda: api.feed.listener_count == 0)
 
 
-async def test_who_may_not_read_it_any_more_is_told_so_and_cut_off(guarded):
+async def test_a_monitor_whose_token_is_deleted_is_told_so_and_cut_off(guarded):
     api = guarded.api
     headers = {"X-Nomad-Token": guarded.may(reader='agent { policy = "read" }')}
     async with monitoring(api, PLAIN, headers=headers) as stream:
@@ -163,7 +165,7 @@ async def test_who_may_not_read_it_any_more_is_told_so_and_cut_off(guarded):
         assert await stream.is_over()
 
 
-async def test_who_listens_for_debugging_hears_of_each_request(api):
+async def test_a_debug_monitor_turns_on_the_logging_of_requests(api):
     """Though the server itself writes none of it down, and else does not make it."""
     await api.get("/v1/regions")
     assert api.logs == []

@@ -102,7 +102,7 @@ async def leaked(guarded):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_created_again", [True, False])
-async def test_the_next_owner_of_a_name_reads_nothing_of_the_earlier_one(
+async def test_the_next_owner_of_a_namespace_name_cannot_read_its_earlier_history(
     guarded, leaked, is_created_again
 ):
     secret = guarded.may(team=OWNER)
@@ -126,7 +126,9 @@ async def test_the_next_owner_of_a_name_reads_nothing_of_the_earlier_one(
 
 
 @pytest.mark.slow
-async def test_a_dead_job_that_outlived_its_namespace_leaves_no_past(guarded):
+async def test_a_dead_job_that_outlived_its_namespace_shows_the_next_owner_no_history(
+    guarded,
+):
     periodic = {"Enabled": True, "Spec": "@daily", "SpecType": "cron"}
     job = job_body("team-web", Type="batch", Periodic=periodic, Namespace="team")
     await write(guarded, "DELETE", "job/team-web?namespace=team&purge=true")
@@ -186,7 +188,9 @@ async def test_a_restore_does_not_make_a_namespace_older(guarded):
     assert job.status == 200
 
 
-async def test_work_that_came_with_a_snapshot_of_0_1_0_is_its_namespaces_own(guarded):
+async def test_records_restored_from_a_0_1_0_snapshot_stay_visible_in_their_namespace(
+    guarded,
+):
     saved = Log(register_job(built_job(namespace="team")), version=4).state
     await write(guarded, "PUT", "operator/snapshot", snapshot_of(saved))
     state = guarded.api.replica.state()
@@ -197,7 +201,9 @@ async def test_work_that_came_with_a_snapshot_of_0_1_0_is_its_namespaces_own(gua
     assert not NamespaceAges(state).hides_record(raised + 1, restored)
 
 
-async def test_what_a_node_had_allocated_is_the_same_for_all(guarded, leaked):
+async def test_a_nodes_past_allocated_total_is_the_same_for_every_token(
+    guarded, leaked
+):
     await write(guarded, "DELETE", "job/team-web?namespace=team&purge=true")
     await write(guarded, "DELETE", "namespace/team")
     path = f"/v1/nodes?fields=ID,Allocated&at_index={leaked[0]}"

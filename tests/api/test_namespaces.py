@@ -152,7 +152,7 @@ async def test_a_token_learns_only_of_its_own_namespaces_and_writes_none(make_ap
     )
 
 
-async def test_during_an_upgrade_they_are_listed_by_their_jobs_and_no_index_goes_back(
+async def test_namespaces_read_the_same_before_and_after_the_upgrade(
     api,
 ):
     state = api.replica.state()

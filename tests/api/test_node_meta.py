@@ -44,7 +44,7 @@ async def apply(api, meta, query="", **fields):
     return await api.put(PATH + query, {"Meta": meta, **fields})
 
 
-async def test_tools_that_write_at_once_lose_no_key(api, register):
+async def test_concurrent_meta_writes_and_a_registration_lose_no_key(api, register):
     await asyncio.gather(
         apply(api, {"z": "1"}), register(REGISTERED), apply(api, {"a": ""})
     )
@@ -53,7 +53,7 @@ async def test_tools_that_write_at_once_lose_no_key(api, register):
     assert list(api.replica.state().nodes[KEY].meta) == ["a", "rack", "row", "z"]
 
 
-async def test_an_applied_key_wins_until_it_is_unset(api, register):
+async def test_an_applied_key_overrides_the_registered_value_until_unset(api, register):
     await apply(api, {"rack": "r8"})
     applied = await apply(api, {"rack": "r9", "team": "db"})
     assert applied.json["Static"] == REGISTERED
@@ -72,7 +72,7 @@ async def test_an_applied_key_wins_until_it_is_unset(api, register):
     assert (await api.read())["Meta"] == REGISTERED
 
 
-async def test_a_value_that_the_node_has_wakes_nobody_but_is_kept(api, register):
+async def test_applying_an_unchanged_value_moves_no_index_but_is_kept(api, register):
     before = await api.get("/v1/nodes")
 
     answer = await apply(api, {"rack": "r1", "absent": None})
@@ -82,7 +82,7 @@ async def test_a_value_that_the_node_has_wakes_nobody_but_is_kept(api, register)
     assert (await api.read())["Meta"] == {"rack": "r1"}
 
 
-async def test_a_registration_under_applied_keys_wakes_nobody(api):
+async def test_registering_a_key_that_is_overridden_moves_no_index(api):
     async def register(rack):
         return await api.put("/v1/nodes", {"Node": EXTERNAL | {"Meta": {"rack": rack}}})
 
@@ -133,7 +133,9 @@ async def test_bad_input_is_named_and_changes_nothing(api):
 @pytest.mark.parametrize(
     ("count", "text"), [(501, ""), (9, "x" * 16_000)], ids=["keys", "bytes"]
 )
-async def test_limits_hold_when_keys_add_up(api, register, count, text):
+async def test_the_size_limit_counts_existing_and_new_keys_together(
+    api, register, count, text
+):
     first, second = ({f"{name}{n}": text for n in range(count)} for name in "ab")
     await apply(api, first)
 
@@ -150,7 +152,9 @@ async def test_a_node_over_the_limit_can_lose_keys(api):
     assert (await apply(api, {"a0": None})).status == 200
 
 
-async def test_applied_keys_go_with_a_purge_and_return_with_a_restore(api, register):
+async def test_applied_keys_are_removed_by_a_purge_and_return_with_a_restore(
+    api, register
+):
     applied = await apply(api, {"rack": "r9"})
     snapshot = snapshot_of(api.replica.state())
 
@@ -163,7 +167,7 @@ async def test_applied_keys_go_with_a_purge_and_return_with_a_restore(api, regis
     assert (await api.get(PATH)).json == applied.json
 
 
-async def test_the_class_and_system_jobs_follow(api):
+async def test_applied_meta_updates_the_computed_class_and_places_system_jobs(api):
     await add_node(api, Meta={})
     wanted = {"LTarget": "${meta.gpu}", "Operand": "=", "RTarget": "yes"}
     await submit(api, Type="system", Constraints=[wanted])
@@ -182,7 +186,9 @@ async def test_the_class_and_system_jobs_follow(api):
 
 
 @pytest.mark.parametrize("attributes", REAL_AGENTS)
-async def test_a_real_agent_takes_over_and_is_not_bypassed(api, attributes):
+async def test_a_real_agents_registration_drops_applied_keys_and_blocks_new_ones(
+    api, attributes
+):
     await api.register()
     await apply(api, {"rack": "r9"})
 
@@ -199,7 +205,7 @@ async def test_a_real_agent_takes_over_and_is_not_bypassed(api, attributes):
     assert (state.nodes[KEY].meta, state.applied_meta) == (REGISTERED, {})
 
 
-async def test_a_simulated_node_takes_keys(api):
+async def test_meta_can_be_applied_to_a_simulated_node(api):
     await api.register(Attributes={REVISION: "abc", ADOPTED: "true"})
 
     assert (await apply(api, {"a": "b"})).json["Dynamic"] == {"a": "b"}

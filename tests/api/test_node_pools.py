@@ -29,7 +29,7 @@ async def pooled(api):
     return api
 
 
-async def test_two_are_always_there(api):
+async def test_the_pools_all_and_default_always_exist(api):
     answer = await api.get(LIST)
 
     assert answer.json[0] == {
@@ -45,7 +45,7 @@ async def test_two_are_always_there(api):
     assert answer.index == 1
 
 
-async def test_one_comes_with_its_first_node_and_outlives_its_last(pooled):
+async def test_a_pool_is_created_with_its_first_node_and_outlives_its_last_node(pooled):
     answer = await pooled.get(f"{ONE}/gpu")
 
     assert answer.json["CreateIndex"] == (await pooled.read())["CreateIndex"]
@@ -72,7 +72,9 @@ async def test_one_comes_with_its_first_node_and_outlives_its_last(pooled):
     ],
     ids=["pool", "setting", "patterns"],
 )
-async def test_a_new_cluster_takes_the_first_at_once(api, path, body):
+async def test_an_early_write_on_a_new_cluster_waits_for_the_state_version_and_succeeds(
+    api, path, body
+):
     """Its servers are well a moment before the log knows that all of them know of this."""
     api.replica.state().settings.clear()
     writing = asyncio.create_task(api.put(path, body))
@@ -85,7 +87,7 @@ async def test_a_new_cluster_takes_the_first_at_once(api, path, body):
 
 
 @pytest.mark.parametrize("path", [LIST, f"{ONE}/gpu"])
-async def test_one_is_written_and_written_again(api, path):
+async def test_a_second_write_replaces_a_pool_and_keeps_its_create_index(api, path):
     sent = {"Name": "gpu", "Description": "machines", "Meta": {"env": "prod"}}
 
     written = await api.put(path, sent)
@@ -119,7 +121,9 @@ async def test_one_is_written_and_written_again(api, path):
         ),
     ],
 )
-async def test_what_cannot_be_written_changes_nothing(api, sent, status, text):
+async def test_an_invalid_pool_write_is_refused_and_adds_no_pool(
+    api, sent, status, text
+):
     answer = await api.put(f"{ONE}/gpu", sent)
 
     assert answer.status == status
@@ -127,7 +131,7 @@ async def test_what_cannot_be_written_changes_nothing(api, sent, status, text):
     assert len((await api.get(LIST)).json) == 2
 
 
-async def test_a_bad_name_is_named(api):
+async def test_an_invalid_pool_name_is_quoted_in_the_error(api):
     answer = await api.put(LIST, {"Name": "a b"})
 
     assert answer.status == 400
@@ -135,14 +139,14 @@ async def test_a_bad_name_is_named(api):
 
 
 @pytest.mark.parametrize("name", ["a%20b", "%ff", "gpu"])
-async def test_one_that_cannot_be_is_not_there(api, name):
+async def test_reading_or_deleting_an_unknown_or_invalid_pool_name_is_404(api, name):
     for method in ("GET", "DELETE"):
         answer = await api.ask(method, f"{ONE}/{name}")
 
         assert told(answer) == (404, "node pool not found")
 
 
-async def test_the_list_is_cut_and_filtered(api):
+async def test_the_pool_list_supports_pages_and_filters(api):
     for name in ("a", "b", "c"):
         await api.put(LIST, {"Name": name, "Meta": {"env": name}})
 
@@ -161,11 +165,11 @@ async def test_the_list_is_cut_and_filtered(api):
     ("pool", "expected"),
     [("all", [OTHER_ID, NODE_ID]), ("default", [OTHER_ID]), ("gpu", [NODE_ID])],
 )
-async def test_the_nodes_of_a_pool(pooled, pool, expected):
+async def test_a_pool_lists_its_nodes(pooled, pool, expected):
     assert await ids(pooled, f"{ONE}/{pool}/nodes") == expected
 
 
-async def test_the_list_of_a_pool_is_cut_and_filtered_like_any(pooled):
+async def test_a_pools_node_list_supports_prefix_and_filter(pooled):
     path = f"{ONE}/gpu/nodes"
 
     assert await ids(pooled, f"{path}?prefix=f7") == [NODE_ID]
@@ -199,7 +203,7 @@ async def test_jobs_are_in_the_pool_that_they_name(pooled):
     assert [one["NodePool"] for one in listed] == ["all", "gpu", "default"]
 
 
-async def test_a_reader_waits_for_the_next_one(api):
+async def test_a_blocking_pool_list_wakes_on_a_new_pool(api):
     index = (await api.get(LIST)).index
 
     answer = await api.read_during(
@@ -218,7 +222,7 @@ async def test_a_pool_with_an_odd_or_empty_name_is_not_found(api, method, name):
     assert answer.text.endswith("not found")
 
 
-async def test_everybody_sees_the_pools_that_they_may_read(guarded):
+async def test_a_token_sees_only_the_pools_that_it_may_read(guarded):
     nodes = 'node { policy = "read" }'
     secret = guarded.may(mine=f'{nodes}\nnode_pool "def*" {{ policy = "read" }}')
 
@@ -230,7 +234,7 @@ async def test_everybody_sees_the_pools_that_they_may_read(guarded):
     assert (await guarded.get(f"{ONE}/all/nodes", secret)).status == 403
 
 
-async def test_the_jobs_of_a_pool_are_those_that_may_be_read(guarded):
+async def test_a_pools_job_list_has_only_readable_namespaces(guarded):
     pools = 'node_pool "*" { policy = "read" }'
     rules = f'{pools}\nnamespace "team" {{ capabilities = ["read-job"] }}'
     secret = guarded.may(mine=rules)
@@ -240,7 +244,7 @@ async def test_the_jobs_of_a_pool_are_those_that_may_be_read(guarded):
     assert listed.each("ID") == ["team-web"]
 
 
-async def test_a_pool_is_written_by_whom_its_rules_let(guarded):
+async def test_writing_or_deleting_a_pool_needs_the_capability_for_that_pool(guarded):
     rules = 'node_pool "team-*" { capabilities = ["write", "read"] }'
     secret = guarded.may(mine=rules)
 

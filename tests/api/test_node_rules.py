@@ -90,14 +90,14 @@ async def test_a_rule_is_stored_with_its_defaults_and_can_be_written_back(api):
 
 
 @pytest.mark.parametrize("budget", [None, {}, {"Nodes": 0}, {"Per": "Datacenter"}])
-async def test_a_rule_without_a_budget_gets_a_tenth(api, budget):
+async def test_a_rule_without_a_budget_gets_ten_percent(api, budget):
     await put_rule(api, Budget=budget)
 
     expected = {"Nodes": 0, "Percent": 10, "Per": ""} | (budget or {})
     assert (await api.get(PATH)).json["Budget"] == expected
 
 
-async def test_each_spelling_of_a_budgets_key_is_stored_as_one(api):
+async def test_a_budgets_per_key_is_stored_in_its_canonical_spelling(api):
     for sent, stored in {
         "${meta.Rack}": "Meta.Rack",
         "meta.rack.row": "Meta.rack.row",
@@ -150,7 +150,7 @@ async def test_a_wrong_rule_is_refused_with_the_reason_and_writes_nothing(api):
     assert api.proposer.commands == []
 
 
-async def test_every_name_makes_a_valid_owner(api):
+async def test_a_rule_name_must_make_a_valid_hold_owner(api):
     await put_rule(api, "n" * 59)
 
     assert is_owner_name(api.replica.state().node_rules["n" * 59].owner)
@@ -175,7 +175,7 @@ async def test_cas_guards_every_write(api):
     assert (await api.put(f"{PATH}/resume")).status == 404
 
 
-async def test_only_the_rule_that_was_checked_is_resumed(api, monkeypatch):
+async def test_resuming_a_rule_that_changed_after_the_check_is_409(api, monkeypatch):
     await put_rule(api)
     suspend(api)
     propose = api.proposer.propose
@@ -228,7 +228,7 @@ async def test_the_overall_budget_is_no_limit_until_it_is_set(api):
     assert after.json["Nodes"] == 3
 
 
-async def test_the_status_says_where_each_matching_node_stands(api):
+async def test_the_rule_status_has_counts_and_each_unhealthy_nodes_phase(api):
     await add_nodes(api, 7, NodeClass="gpu")
     await add_nodes(api, 1, first=8)
     await put_rule(api, Filter='NodeClass == "gpu"', Budget={"Nodes": 1})
@@ -288,7 +288,9 @@ async def test_a_job_that_cannot_serve_the_rule_is_a_warning(api, block, warning
     assert found is None if warning is None else warning in found
 
 
-async def test_writing_or_resuming_a_dispatch_needs_that_right_there(guarded):
+async def test_writing_or_resuming_a_dispatch_rule_needs_dispatch_job_in_its_namespace(
+    guarded,
+):
     def dispatcher(namespace):
         rule = f'namespace "{namespace}" {{ capabilities = ["dispatch-job"] }}'
         return guarded.may(nodes=NODE_WRITER, jobs=rule)
@@ -302,7 +304,9 @@ async def test_writing_or_resuming_a_dispatch_needs_that_right_there(guarded):
     assert (await guarded.put(f"{PATH}/resume", there)).status == 200
 
 
-async def test_a_rule_is_no_way_around_disabled_dispatches(guarded):
+async def test_a_dispatch_rule_needs_management_while_job_registration_is_disabled(
+    guarded,
+):
     writer = guarded.may(
         nodes=NODE_WRITER, jobs='namespace "team" { policy = "write" }'
     )
@@ -326,7 +330,7 @@ async def test_nobody_places_a_hold_in_the_name_of_a_rule(api):
 
 
 @pytest.mark.slow
-async def test_a_reader_of_nodes_learns_no_name_of_a_job(guarded):
+async def test_a_token_with_only_node_read_sees_no_job_name_in_rules(guarded):
     api, reader = guarded.api, guarded.may(nodes=NODE_READER)
     paths = (PATH, f"{PATH}/status", "/v1/node-rules", "/v1/history")
 

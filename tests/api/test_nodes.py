@@ -25,7 +25,7 @@ async def ids(api, query):
 # List
 
 
-async def test_the_list_has_every_node_by_the_bytes_of_its_id(api):
+async def test_the_node_list_is_sorted_by_the_bytes_of_the_id(api):
     for start in ("ffffffff", "0000000a", "AAAAAAAA", "99999999"):
         await api.register(start + NODE_ID[8:])
 
@@ -192,7 +192,7 @@ async def test_unknown_parameters_change_nothing(api, six):
     assert await ids(api, "_filter=x") == six
 
 
-async def test_one_changed_node_costs_one_encoding(api, six):
+async def test_changing_one_node_changes_only_its_list_entry(api, six):
     """The list shows the change, and the entries of the others are the same bytes."""
     before = (await api.get("/v1/nodes")).json
 
@@ -422,7 +422,9 @@ async def test_a_purged_node_is_gone(api):
 
 
 @pytest.mark.parametrize("deadline", [10_000_000_000, 0, -1])
-async def test_a_drain_starts(api, deadline):
+async def test_starting_a_drain_sets_the_strategy_and_makes_the_node_ineligible(
+    api, deadline
+):
     await api.register()
 
     answer = await api.put(

@@ -90,7 +90,9 @@ async def test_a_replaced_state_is_no_longer_observed(api):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("kind", [ChangeLogs, RecentChanges, Feeds, HttpBackend])
-async def test_a_cache_that_raises_is_reset_and_harms_no_other(api, monkeypatch, kind):
+async def test_a_cache_that_raises_is_reset_and_the_other_caches_are_kept(
+    api, monkeypatch, kind
+):
     caches = await fill_caches(api)
 
     with monkeypatch.context() as patch:

@@ -30,7 +30,9 @@ async def exchange(guarded, secret, **headers):
     return await guarded.put(f"{PATH}/exchange", "", body, **headers)
 
 
-async def test_it_is_exchanged_once_even_with_the_same_idempotency_key(guarded):
+async def test_a_one_time_token_is_exchanged_once_even_with_the_same_idempotency_key(
+    guarded,
+):
     secret = await create(guarded, READER.upper())
 
     first = await exchange(guarded, secret, Idempotency_Key="k")
@@ -52,7 +54,7 @@ async def test_of_two_exchanges_at_once_one_is_refused(guarded, headers):
     assert sorted(one.status for one in await both) == [200, 403]
 
 
-async def test_a_new_one_voids_only_the_earlier_one_of_its_token(guarded):
+async def test_a_new_one_time_token_voids_only_its_acl_tokens_previous_one(guarded):
     earlier = await create(guarded, Idempotency_Key="k")
     other = await create(guarded, WRITER)
     later = await create(guarded, Idempotency_Key="k")
@@ -63,7 +65,7 @@ async def test_a_new_one_voids_only_the_earlier_one_of_its_token(guarded):
     assert (await exchange(guarded, other)).json["Token"]["SecretID"] == WRITER
 
 
-async def test_each_seals_its_token_with_its_own_secret(guarded):
+async def test_two_one_time_tokens_seal_the_same_acl_secret_differently(guarded):
     await create(guarded)
     await create(guarded)
 
@@ -71,7 +73,9 @@ async def test_each_seals_its_token_with_its_own_secret(guarded):
     assert earlier.token.sealed_secret != later.token.sealed_secret
 
 
-async def test_it_lasts_ten_minutes_and_no_longer_than_its_token(guarded):
+async def test_a_one_time_token_lasts_ten_minutes_and_no_longer_than_its_acl_token(
+    guarded,
+):
     clock = guarded.api.clock
     ends = Timestamp(clock.now_ns() + 60 * NANOSECONDS)
     guarded.apply(put_tokens(new_token(30, expiration_time=ends)))
@@ -86,7 +90,9 @@ async def test_it_lasts_ten_minutes_and_no_longer_than_its_token(guarded):
     assert told(await exchange(guarded, late)) == DENIED
 
 
-async def test_it_goes_with_its_token_even_if_that_is_imported_again(guarded):
+async def test_deleting_an_acl_token_voids_its_one_time_token_even_if_it_is_recreated(
+    guarded,
+):
     secret = await create(guarded)
 
     guarded.apply(delete_tokens(uuid(4)))
@@ -95,7 +101,7 @@ async def test_it_goes_with_its_token_even_if_that_is_imported_again(guarded):
     assert told(await exchange(guarded, secret)) == DENIED
 
 
-async def test_a_restore_voids_all_and_brings_none_back(guarded):
+async def test_a_restore_voids_all_one_time_tokens_and_brings_none_back(guarded):
     used, unused = await create(guarded), await create(guarded, WRITER)
     saved = snapshot_of(guarded.api.replica.state())
     assert (await exchange(guarded, used)).status == 200
@@ -106,7 +112,7 @@ async def test_a_restore_voids_all_and_brings_none_back(guarded):
     assert told(await exchange(guarded, unused)) == DENIED
 
 
-async def test_an_import_brings_none_back(guarded, tmp_path):
+async def test_an_import_brings_no_one_time_token_back(guarded, tmp_path):
     await create(guarded)
     saved = tmp_path / "backup.snap"
     saved.write_bytes(snapshot_of(guarded.api.replica.state()))
@@ -114,7 +120,7 @@ async def test_an_import_brings_none_back(guarded, tmp_path):
     assert not read_snapshot(saved).state.one_time_tokens
 
 
-async def test_a_collection_spares_one_that_was_made_meanwhile(guarded):
+async def test_an_expiry_command_spares_a_one_time_token_that_is_still_valid(guarded):
     secret = await create(guarded)
     now_ns = guarded.api.clock.now_ns()
 
@@ -123,7 +129,7 @@ async def test_a_collection_spares_one_that_was_made_meanwhile(guarded):
     assert (await exchange(guarded, secret)).status == 200
 
 
-async def test_a_token_that_is_deleted_meanwhile_gets_none(guarded):
+async def test_an_acl_token_deleted_during_the_request_gets_no_one_time_token(guarded):
     deletion = delete_tokens(uuid(4))
 
     answer = await put_while(guarded, READER, deletion, path=PATH, body=None)
@@ -132,7 +138,7 @@ async def test_a_token_that_is_deleted_meanwhile_gets_none(guarded):
     assert not guarded.api.replica.state().one_time_tokens
 
 
-async def test_a_server_that_lags_catches_up_first(guarded, monkeypatch):
+async def test_a_lagging_server_catches_up_before_an_exchange(guarded, monkeypatch):
     secret = await create(guarded)
     view, missed = guarded.api.services.view, [guarded.api.proposer.commands[-1]]
     guarded.apply(UseOneTimeToken(at_ns=1, secret_sha256=secret_digest(secret)))
@@ -149,7 +155,7 @@ async def test_a_server_that_lags_catches_up_first(guarded, monkeypatch):
 
 
 @pytest.mark.parametrize(("is_applied", "status"), [(False, 200), (True, 403)])
-async def test_an_exchange_that_a_failover_leaves_in_doubt_shows_nothing(
+async def test_an_exchange_with_an_unknown_outcome_reveals_no_secret(
     guarded, monkeypatch, is_applied, status
 ):
     secret = await create(guarded)
@@ -167,7 +173,7 @@ async def test_an_exchange_that_a_failover_leaves_in_doubt_shows_nothing(
     assert (await exchange(guarded, secret)).status == status
 
 
-async def test_who_has_no_token_writes_nothing_to_the_log(guarded):
+async def test_a_request_without_a_valid_secret_writes_no_log_entry(guarded):
     await create(guarded)
     count = len(guarded.api.proposer.commands)
 
@@ -179,7 +185,7 @@ async def test_who_has_no_token_writes_nothing_to_the_log(guarded):
     assert len(guarded.api.proposer.commands) == count
 
 
-async def test_no_secret_is_kept_or_told_even_of_a_token_known_by_its_digest(
+async def test_an_exchange_for_the_first_token_stores_and_logs_no_secret(
     make_api, tmp_path
 ):
     first, audit = secret_of(40), tmp_path / "audit"

@@ -126,13 +126,13 @@ def test_every_method_of_every_route_is_in_the_document():
     }
 
 
-def test_it_is_an_openapi_document():
+def test_the_document_is_valid_openapi():
     import schemathesis  # noqa: PLC0415  takes a second to load
 
     schemathesis.openapi.from_dict(DOCUMENT).validate()
 
 
-def test_operations_have_ids_of_their_own_after_their_routes():
+def test_operation_ids_are_unique_and_include_every_route_name():
     ids = [
         operation["operationId"]
         for methods in DOCUMENT["paths"].values()
@@ -162,7 +162,7 @@ def test_each_operation_says_what_it_needs_and_whether_its_path_has_an_id():
 
 
 @pytest.mark.slow
-def test_all_that_is_referred_to_is_there_and_nothing_else():
+def test_every_component_is_referenced():
     text = json.dumps(DOCUMENT)
 
     for kind, parts in COMPONENTS.items():
@@ -184,7 +184,7 @@ async def test_a_conflict_with_a_lock_is_as_the_document_says(api):
 
 
 @pytest.mark.slow
-async def test_it_is_served_as_it_is_described(api):
+async def test_the_document_is_served_as_json(api):
     answer = await api.get(PATH)
 
     assert answer.status == 200
@@ -210,7 +210,7 @@ QUERIES = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("query", QUERIES)
-async def test_what_handlers_answer_is_as_the_document_says(make_api, query):
+async def test_every_handlers_answer_matches_the_document(make_api, query):
     faults = defaultdict(list)
     succeeded = set()
 
@@ -227,7 +227,7 @@ async def test_what_handlers_answer_is_as_the_document_says(make_api, query):
 
 
 @pytest.mark.slow
-async def test_the_index_of_what_is_not_there_is_as_the_document_says(api):
+async def test_reads_of_unknown_ids_match_the_document(api):
     for route in ROUTES:
         if not ("id" in route.path and route.methods is READS):
             continue
@@ -287,13 +287,13 @@ def fields_of(name):
 
 
 @pytest.mark.parametrize("name", EXPLAINED)
-def test_each_field_of_the_nodes_api_has_a_text(name):
+def test_each_field_of_the_nodes_api_has_a_description(name):
     assert [
         key for key, one in fields_of(name).items() if not one.get("description")
     ] == []
 
 
-def test_a_field_borrows_a_text_only_if_it_has_none():
+def test_a_stub_field_inherits_a_description_only_if_it_has_none():
     node, stub = fields_of("Node"), fields_of("Stub")
 
     assert stub["Name"]["description"] == node["Name"]["description"]
@@ -423,7 +423,7 @@ def test_whole_numbers_are_of_64_bits():
     assert (schema["minimum"], schema["maximum"]) == (-(2**63), 2**63 - 1)
 
 
-def test_what_is_sent_is_whole_but_for_what_is_asked_for():
+def test_a_response_schema_requires_all_fields_but_the_optional_ones():
     schema, components = sent(Whole)
 
     assert schema == {"$ref": "#/components/schemas/Whole"}
@@ -436,7 +436,7 @@ def test_what_is_sent_is_whole_but_for_what_is_asked_for():
     assert whole["properties"]["ByName"]["type"] == ["object", "null"]
 
 
-def test_what_is_received_may_leave_out_anything_or_have_null_for_it():
+def test_a_request_schema_makes_every_field_optional_and_nullable():
     schema, components = received(Whole)
 
     assert schema == {"$ref": "#/components/schemas/WholeInput"}
@@ -455,14 +455,14 @@ def test_shapes_that_only_clients_send_keep_their_name():
     assert set(components) == {"AskedSent", "InnerInput"}
 
 
-def test_a_record_may_have_itself_in_it():
+def test_a_recursive_record_refers_to_its_own_schema():
     _, components = sent(Nested)
 
     parts = components["Nested"]["properties"]["Parts"]
     assert parts["items"] == {"$ref": "#/components/schemas/Nested"}
 
 
-def test_a_record_says_in_one_sentence_what_it_is():
+def test_a_records_schema_has_a_one_sentence_description():
     _, components = sent(Inner)
 
     assert components["Inner"]["description"] == "What is in it."
@@ -535,9 +535,7 @@ def looked_at(monkeypatch):
 
 
 @pytest.mark.slow
-async def test_handlers_look_at_the_parameters_that_are_said_and_at_no_others(
-    make_api, looked_at
-):
+async def test_handlers_read_exactly_their_declared_parameters(make_api, looked_at):
     found = defaultdict(set)
 
     def every_parameter(asked):
@@ -559,7 +557,7 @@ async def test_handlers_look_at_the_parameters_that_are_said_and_at_no_others(
 
 
 @pytest.mark.slow
-async def test_a_key_is_looked_at_where_that_is_said(make_api):
+async def test_exactly_the_routes_that_declare_an_idempotency_key_check_it(make_api):
     found = {}
 
     async for told in ask_everything(make_api, Idempotency_Key="no key"):
@@ -660,7 +658,7 @@ async def test_no_record_has_a_null_where_nomad_sends_an_object(make_api):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("type_", ["service", "batch", "system", "sysbatch"])
-async def test_the_barest_records_have_none_either(api, type_):
+async def test_minimal_records_have_no_null_where_nomad_sends_an_object(api, type_):
     await run_job(api, Type=type_, TaskGroups=[group_body()])
     await api.register(OTHER_ID)
     (allocation,) = api.replica.state().allocations

@@ -67,7 +67,7 @@ async def test_the_configuration_lists_the_members_as_nomad_does(three):
     ]
 
 
-async def test_without_a_leader_the_configuration_must_be_asked_for_stale(three):
+async def test_without_a_leader_the_raft_configuration_needs_stale(three):
     three.leadership.lose(None)
 
     refused, stale = (
@@ -101,7 +101,9 @@ async def test_a_peer_is_removed_by_id_or_address(three, query):
         ("id=server2&region=elsewhere", 400, "No path to region"),
     ],
 )
-async def test_a_peer_must_be_named_once_and_be_one(three, query, status, text):
+async def test_removing_a_peer_needs_exactly_one_valid_id_or_address(
+    three, query, status, text
+):
     answer = await delete(three, query)
 
     assert answer.status == status
@@ -110,7 +112,7 @@ async def test_a_peer_must_be_named_once_and_be_one(three, query, status, text):
     assert len(ids(three)) == 3
 
 
-async def test_whoever_is_asked_knows_a_member_that_was_just_added(three):
+async def test_a_lagging_server_catches_up_before_removing_a_newly_added_peer(three):
     """A server that lags behind waits until it has what the leader had."""
     three.leadership.lose("server2")
     three.replica.read_gate.clear()
@@ -171,7 +173,9 @@ async def test_an_added_peer_needs_a_name_and_two_addresses(three, query, part):
     ("method", "path"),
     [("DELETE", f"{PEER}?id=server2"), ("PUT", ADDED), ("PUT", TRANSFER)],
 )
-async def test_what_became_of_a_change_is_said(three, method, path, error, expected):
+async def test_a_failed_membership_or_leadership_change_reports_its_outcome(
+    three, method, path, error, expected
+):
     three.admin.errors.append(error)
 
     answer = await three.ask(method, path)
@@ -184,13 +188,15 @@ async def test_what_became_of_a_change_is_said(three, method, path, error, expec
     ("method", "path"),
     [("DELETE", f"{PEER}?id=server2"), ("PUT", ADDED), ("PUT", TRANSFER)],
 )
-async def test_a_change_that_was_not_made_is_tried_again(three, method, path):
+async def test_a_membership_or_leadership_change_is_retried_after_a_no_leader_error(
+    three, method, path
+):
     """A new leader takes a moment until it may change the members."""
     three.admin.errors += [NoLeaderError("x"), NoLeaderError("x")]
     assert (await three.within(1, three.ask(method, path))).status == 200
 
 
-async def test_a_change_without_a_leader_ends(three):
+async def test_a_membership_change_without_a_leader_is_503_by_its_deadline(three):
     three.admin.errors += [NoLeaderError("x")] * 1000
     asking = asyncio.create_task(delete(three, "id=server2"))
     await three.until(lambda: three.clock.timer_count() > 0)
@@ -220,7 +226,9 @@ SERVER3 = {"Address": "[::1]:5647", "ID": "server3"}
         ("", SERVER2),
     ],
 )
-async def test_leadership_goes_to_whom_it_is_given(three, query, leader):
+async def test_a_leadership_transfer_reports_the_old_and_new_leader(
+    three, query, leader
+):
     answer = await three.put(f"{TRANSFER}{query}")
 
     assert answer.status == 200
@@ -241,7 +249,9 @@ async def test_giving_leadership_to_the_leader_changes_nothing(three):
     ("query", "status"),
     [("?id=x", 404), ("?id=server1&address=10.0.0.1:4647", 400), ("?id=server3", 400)],
 )
-async def test_leadership_goes_to_one_voter_only(three, query, status):
+async def test_a_leadership_transfer_to_a_learner_or_a_badly_named_server_is_refused(
+    three, query, status
+):
     three.admin.learners.add("server3")
 
     assert (await three.put(f"{TRANSFER}{query}")).status == status
@@ -283,7 +293,7 @@ async def test_a_snapshot_is_the_last_answer_of_its_connection(api):
     assert received[1] == received[0] + content
 
 
-async def test_a_snapshot_of_a_server_without_a_leader_must_be_asked_for_stale(api):
+async def test_without_a_leader_a_snapshot_needs_stale(api):
     api.admin.snapshot_bytes = b"x"
     api.leadership.lose("server2")
     api.leadership.last_contact_s = 9.0
@@ -321,7 +331,7 @@ async def test_a_snapshot_that_cannot_be_made_says_why(api, when):
     assert (await api.get(SNAPSHOT)).status == 200
 
 
-async def test_a_snapshot_that_is_shorter_than_it_was_is_an_error(api):
+async def test_a_snapshot_that_shrinks_while_it_is_read_is_an_error(api):
     api.admin.snapshot_bytes = b"x" * (SLICE + 1)
     read_snapshot = api.admin.read_snapshot
 
@@ -375,7 +385,7 @@ HEALTH = "/v1/operator/autopilot/health"
 # Configuration
 
 
-async def test_the_configuration_says_what_is_so(make_api):
+async def test_the_autopilot_configuration_shows_the_effective_defaults(make_api):
     api = await make_api(election_timeout_s_min=1.5)
 
     answer = await api.get(AUTOPILOT)
@@ -406,7 +416,7 @@ async def test_autopilot_settings_can_be_written_back(api, query):
     assert now == read | {"ModifyIndex": answer.index}
 
 
-async def test_the_settings_are_written_whole(api):
+async def test_an_autopilot_write_replaces_all_settings(api):
     sent = {
         "CleanupDeadServers": True,
         "LastContactThreshold": "1500ms",
@@ -426,13 +436,13 @@ async def test_the_settings_are_written_whole(api):
     assert (now["LastContactThreshold"], now["ServerStabilizationTime"]) == ("1s", "0s")
 
 
-async def test_a_duration_is_never_rounded_to_nothing(api):
+async def test_a_tiny_autopilot_duration_is_rounded_up_to_one_millisecond(api):
     await api.put(AUTOPILOT, {"LastContactThreshold": "10us"})
 
     assert (await api.get(AUTOPILOT)).json["LastContactThreshold"] == "1ms"
 
 
-async def test_of_another_index_nothing_is_written(api):
+async def test_an_autopilot_write_with_a_wrong_cas_changes_nothing(api):
     answer = await api.put(f"{AUTOPILOT}?cas=7", {"MaxTrailingLogs": 9})
 
     assert (answer.status, answer.body, answer.index) == (200, b"false", 1)
@@ -452,7 +462,7 @@ async def test_an_enterprise_setting_is_refused_by_name(api, name):
     assert answer.outcome == "none"
 
 
-async def test_nothing_is_set_before_every_server_knows_of_it(api):
+async def test_an_autopilot_write_is_409_until_every_server_is_upgraded(api):
     api.replica.state().settings.clear()
     answer = await api.within(VERSION_S_MAX, api.put(AUTOPILOT, {}))
 
@@ -474,14 +484,16 @@ async def test_nothing_is_set_before_every_server_knows_of_it(api):
         ("?cas=x", {}, "Error parsing cas value: "),
     ],
 )
-async def test_what_cannot_be_read_is_refused_in_nomads_words(api, query, body, text):
+async def test_a_malformed_autopilot_write_is_refused_in_nomads_words(
+    api, query, body, text
+):
     answer = await api.put(f"{AUTOPILOT}{query}", body)
 
     assert answer.status == 400
     assert answer.text.startswith(text)
 
 
-async def test_a_body_has_a_limit_of_its_own(make_api):
+async def test_an_autopilot_body_over_body_bytes_max_is_413(make_api):
     api = await make_api(body_bytes_max=1024)
 
     assert (await api.put(AUTOPILOT, json.dumps({"a": "x" * 2000}))).status == 413
@@ -490,7 +502,7 @@ async def test_a_body_has_a_limit_of_its_own(make_api):
 # Health
 
 
-async def test_a_cluster_in_which_all_are_well(three):
+async def test_autopilot_health_of_a_healthy_cluster_lists_every_server(three):
     answer = await three.get(HEALTH)
 
     assert answer.status == 200
@@ -528,7 +540,7 @@ async def test_a_cluster_in_which_all_are_well(three):
         ({"server3"}, {"server3"}, 0, 429),
     ],
 )
-async def test_one_that_is_not_well_makes_it_429(
+async def test_an_unhealthy_server_makes_autopilot_health_429(
     three, unhealthy, learners, tolerance, status
 ):
     three.admin.unhealthy = unhealthy
@@ -555,7 +567,7 @@ async def test_the_next_leader_is_asked_for_health(three):
     assert (await three.within(2, three.get(HEALTH))).status == 200
 
 
-async def test_without_a_leader_nobody_knows(three):
+async def test_autopilot_health_without_a_leader_is_503(three):
     three.leadership.lose(None)
     assert told(await three.within(5, three.get(HEALTH))) == (503, "No cluster leader")
 
@@ -565,7 +577,7 @@ async def test_without_a_leader_nobody_knows(three):
 SCHEDULER = "/v1/operator/scheduler/configuration"
 
 
-async def test_the_scheduler_packs_and_preempts_nobody(api):
+async def test_the_scheduler_defaults_to_binpack_without_preemption(api):
     answer = await api.get(SCHEDULER)
 
     assert answer.json == {
@@ -602,7 +614,7 @@ async def test_scheduler_settings_can_be_written_back(api, method):
     assert now == read | {"ModifyIndex": answer.index}
 
 
-async def test_a_write_says_all_there_is_to_say(api):
+async def test_a_scheduler_write_resets_omitted_settings(api):
     await api.put(SCHEDULER, {"SchedulerAlgorithm": "spread", "PauseEvalBroker": True})
     await api.put(SCHEDULER, {"SchedulerAlgorithm": "spread"})
 
@@ -619,7 +631,7 @@ async def test_memory_oversubscription_can_be_turned_on(api):
 
 @pytest.mark.parametrize("version", [5, 6])
 @pytest.mark.parametrize("kind", ["System", "SysBatch", "Batch", "Service"])
-async def test_preemption_is_warned_of_and_given_back_once_it_is_known(
+async def test_preemption_gets_a_warning_and_is_stored_only_after_the_upgrade(
     api, kind, version
 ):
     api.replica.state().settings[VERSION] = StateVersion(number=version)
@@ -637,7 +649,7 @@ async def test_preemption_is_warned_of_and_given_back_once_it_is_known(
     assert turned_on == ([switch] if version == 6 else [])
 
 
-async def test_a_write_may_hold_only_for_what_was_read(api):
+async def test_a_scheduler_write_with_a_stale_cas_is_not_applied(api):
     first = await api.put(f"{SCHEDULER}?cas=1", {"SchedulerAlgorithm": "spread"})
     late = await api.put(f"{SCHEDULER}?cas=1", {})
 
@@ -647,7 +659,7 @@ async def test_a_write_may_hold_only_for_what_was_read(api):
     assert read["SchedulerConfig"]["SchedulerAlgorithm"] == "spread"
 
 
-async def test_what_cannot_be_set_is_refused_by_name(api):
+async def test_an_invalid_scheduler_algorithm_is_refused_by_name(api):
     answer = await api.put(SCHEDULER, {"SchedulerAlgorithm": "luck"})
 
     assert told(answer) == (400, 'invalid scheduler algorithm: "luck"')
@@ -667,7 +679,7 @@ async def test_a_cluster_can_be_closed_to_new_jobs(api):
 
 
 @pytest.mark.parametrize(("text", "cas"), [("", None), ("0", 0), ("7", 7)])
-def test_a_write_may_name_the_index_that_it_follows(text, cas):
+def test_read_cas_parses_the_cas_parameter(text, cas):
     assert read_cas({"cas": text}) == cas
 
 
@@ -686,7 +698,7 @@ async def test_the_leader_is_asked_to_collect_garbage(api):
 
 
 @pytest.mark.parametrize("error", [NoLeaderError("x"), OutcomeUnknownError("x")])
-async def test_whoever_leads_next_is_asked_again(api, error):
+async def test_a_forced_gc_is_retried_after_a_leader_error(api, error):
     api.leader_calls.errors += [error, error]
 
     assert (await api.within(5, api.put(COLLECT))).status == 200
@@ -696,7 +708,7 @@ async def test_whoever_leads_next_is_asked_again(api, error):
 @pytest.mark.parametrize(
     ("may_apply", "status", "outcome"), [(False, 503, "none"), (True, 504, "unknown")]
 )
-async def test_who_asks_in_vain_is_told_what_may_still_happen(
+async def test_an_unanswered_forced_gc_reports_whether_it_may_still_apply(
     api, may_apply, status, outcome
 ):
     async def answer(_):
@@ -708,7 +720,7 @@ async def test_who_asks_in_vain_is_told_what_may_still_happen(
     assert (refused.status, refused.outcome) == (status, outcome)
 
 
-async def test_summaries_are_always_right(api):
+async def test_reconciling_summaries_succeeds_and_writes_nothing(api):
     written = api.replica.applied_index()
 
     answer = await api.put(RECONCILE)

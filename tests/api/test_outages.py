@@ -179,7 +179,7 @@ async def test_a_node_that_is_disconnected_and_then_down_has_one_outage(api):
     assert await outages(api) == [first | {"Status": "down"}]
 
 
-async def test_all_before_a_restore_is_unknown(api):
+async def test_an_outage_that_began_before_a_restore_has_an_unknown_start(api):
     await add(api)
     fell, _ = await report(api, is_down=True)
     api.clock.suspend(60)
@@ -280,7 +280,7 @@ async def test_the_summary_counts_all_time_down_inside_the_window(api):
     }
 
 
-async def test_the_summary_has_the_nodes_of_today_and_of_the_window_worst_first(api):
+async def test_the_summary_lists_current_and_purged_nodes_worst_first(api):
     await api.register(Name="agent", Status="ready")
     await add(api, "dies later", id_of(1))
     await add(api, "gone", id_of(2))
@@ -320,7 +320,7 @@ async def test_the_time_between_a_purge_and_a_return_is_neither_up_nor_down(api)
     assert await rows(api, "Status Known UpPercent") == [("purged", 6 * MINUTE, 50)]
 
 
-async def test_outages_that_overlap_by_a_wrong_clock_give_no_share_below_zero(api):
+async def test_outages_that_overlap_by_a_wrong_clock_give_no_negative_up_percent(api):
     await add(api, Status="down")
     early_ns = api.clock.now_ns()
     await report(api, is_down=False)
@@ -469,7 +469,9 @@ async def test_the_outages_agree_with_reads_of_the_past_at_every_index(
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(11))
-async def test_the_summary_agrees_with_the_lists_of_nodes_meanwhile(api, seed):
+async def test_the_summary_agrees_with_the_node_states_seen_during_the_window(
+    api, seed
+):
     rng = Random(seed)
     await add(api, "z", id_of(0))
     seen = []

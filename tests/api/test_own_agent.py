@@ -104,7 +104,7 @@ SHUT_DOWN = ("shutdown", {"SecretID": SECRET, "Deadline": 1})
         ([CLOSE, SHUT_DOWN], True),
     ],
 )
-async def test_a_node_that_is_purged_at_once_returns_closed_if_it_was_or_asks_to_be(
+async def test_a_purged_node_rejoins_ineligible_if_it_was_or_asks_to_be(
     api, sent, writes, is_closed
 ):
     await api.register(Attributes=OF_OURS)
@@ -122,7 +122,7 @@ async def test_a_node_that_is_purged_at_once_returns_closed_if_it_was_or_asks_to
     assert (JOINED_CLOSED in str(node["Events"])) is is_closed
 
 
-async def test_servers_remember_only_so_many_purged_nodes(api, monkeypatch):
+async def test_the_memory_of_purged_nodes_has_a_limit(api, monkeypatch):
     monkeypatch.setattr("nodestate.calls.forgotten.FORGOTTEN_MAX", 0)
     await api.register(Attributes=OF_OURS, SchedulingEligibility="ineligible")
     await api.put(f"{NODE_PATH}/purge")
@@ -133,7 +133,9 @@ async def test_servers_remember_only_so_many_purged_nodes(api, monkeypatch):
 
 
 @pytest.mark.parametrize("attributes", [{"arch": "x86"}, OF_OURS])
-async def test_a_purged_node_of_another_agent_returns_as_it_says(api, attributes):
+async def test_an_ineligible_node_of_another_agent_rejoins_eligible_after_a_purge(
+    api, attributes
+):
     await api.register()
     await api.put(f"{NODE_PATH}/eligibility", {"Eligibility": "ineligible"})
     await api.put(f"{NODE_PATH}/purge")
@@ -148,7 +150,9 @@ async def test_a_purged_node_of_another_agent_returns_as_it_says(api, attributes
     ("owners", "is_closed"),
     [(["rule:disk"], False), (["oncall"], True), (["rule:disk", "eligibility"], True)],
 )
-def test_of_holds_only_those_of_people_and_tools_outlast_the_node(owners, is_closed):
+def test_only_holds_of_people_and_tools_make_a_purged_node_rejoin_closed(
+    owners, is_closed
+):
     holds = tuple(Hold(owner=one) for one in owners)
     node = Node(scheduling_eligibility="ineligible", holds=holds)
 
@@ -165,7 +169,7 @@ async def test_a_new_node_says_why_it_is_closed_from_version_9_on(api, version, 
 
 
 @pytest.mark.parametrize("gives_signs", [True, False])
-async def test_a_node_that_gives_signs_registers_again_once_after_the_upgrade(
+async def test_a_node_with_signs_of_life_registers_again_once_after_the_upgrade(
     api, gives_signs
 ):
     features = {"nodestate.features": "signs_of_life" if gives_signs else "other"}
@@ -187,9 +191,7 @@ async def test_a_node_that_gives_signs_registers_again_once_after_the_upgrade(
 
 @pytest.mark.parametrize("is_sent", [True, False])
 @pytest.mark.parametrize("gives_signs", [True, False])
-async def test_what_a_heartbeat_says_of_signs_reaches_the_leader(
-    api, gives_signs, is_sent
-):
+async def test_a_heartbeats_liveness_fields_reach_the_leader(api, gives_signs, is_sent):
     features = {"nodestate.features": "signs_of_life" if gives_signs else "other"}
     await api.register(Attributes=features)
     questions = []
@@ -237,7 +239,7 @@ async def test_the_tokens_of_tasks_need_the_nodes_secret_and_are_not_cached(work
         (READER, f"/v1/node/{UNKNOWN_ID}", (404, "node not found")),
     ],
 )
-async def test_asking_for_tokens_hides_an_unknown_node_but_no_unknown_allocation(
+async def test_task_tokens_hide_an_unknown_node_from_strangers_but_not_an_unknown_allocation(
     guarded, token, path, expected
 ):
     body = {"SecretID": SECRET, "AllocID": UNKNOWN_ID}

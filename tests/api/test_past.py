@@ -102,7 +102,7 @@ async def test_no_flag_makes_a_route_read_a_table_that_it_did_not_load(
     await witness.compare()
 
 
-async def test_what_was_allocated_on_a_node_has_a_past(api):
+async def test_a_nodes_allocated_field_can_be_read_in_the_past(api):
     paths = ["/v1/nodes?fields=Allocated", "/v1/nodes?fields=Name", NODE_PATH]
     witness = Witness(api, paths)
     await run_job(api)
@@ -114,7 +114,9 @@ async def test_what_was_allocated_on_a_node_has_a_past(api):
     await witness.compare()
 
 
-async def test_a_table_that_was_not_loaded_is_not_taken_for_empty(api, monkeypatch):
+async def test_reading_a_past_table_that_was_not_loaded_is_500_and_not_empty(
+    api, monkeypatch
+):
     async def forget(*_, **__):
         return ()
 
@@ -124,7 +126,7 @@ async def test_a_table_that_was_not_loaded_is_not_taken_for_empty(api, monkeypat
         assert (await api.get(f"{path}?at_index={index}")).status == 500
 
 
-async def test_the_index_of_a_read_knows_of_removals_before_the_history_began(api):
+async def test_a_past_reads_index_accounts_for_removals_before_the_history_began(api):
     await run_job(api)
     for job_id in ("brief", "second"):
         await submit(api, job_id)
@@ -163,7 +165,7 @@ async def test_a_job_whose_path_ends_like_an_action_has_a_past(api):
     await witness.compare()
 
 
-async def test_a_token_gets_the_index_that_it_got_then(guarded):
+async def test_a_past_read_returns_the_same_index_that_the_token_got_then(guarded):
     secret = guarded.may(team=IN_TEAM)
     witness = Witness(guarded.api, ["/v1/jobs?namespace=*"], {"X-Nomad-Token": secret})
     await witness.look()
@@ -173,14 +175,14 @@ async def test_a_token_gets_the_index_that_it_got_then(guarded):
     await witness.compare()
 
 
-async def test_a_hidden_allocation_was_never_there(guarded):
+async def test_an_unreadable_allocation_is_404_in_the_past_too(guarded):
     then = guarded.api.replica.applied_index()
     path = f"/v1/allocation/{guarded.allocation_of('web')}?at_index={then}"
     assert (await guarded.get(path, KINDS["read"])).status == 200
     assert (await guarded.get(path, guarded.may(team=IN_TEAM))).status == 404
 
 
-async def test_a_time_stands_for_the_last_entry_up_to_it(api):
+async def test_the_at_parameter_selects_the_last_entry_up_to_that_time(api):
     began_ns = api.clock.now_ns()
     await api.clock.step(10)
     await add_node(api)
@@ -217,7 +219,7 @@ async def test_a_time_stands_for_the_last_entry_up_to_it(api):
     ],
     ids=lambda text: text[:40],
 )
-async def test_what_cannot_be_answered_is_refused(api, path, text):
+async def test_an_unanswerable_read_of_the_past_is_400(api, path, text):
     await add_node(api)
     answer = await api.get(path)
     assert (answer.status, text in answer.text) == (400, True), answer.text
@@ -226,7 +228,7 @@ async def test_what_cannot_be_answered_is_refused(api, path, text):
 @pytest.mark.parametrize(
     "path", ["/v1/vars?at_index=10", f"{NODE_PATH}/drain?at=2023-11-14T22:13:20Z"]
 )
-async def test_a_route_without_a_past_warns_that_it_answers_with_today(api, path):
+async def test_a_route_without_a_past_warns_that_it_answers_with_the_present(api, path):
     await add_node(api)
 
     answer = await api.get(path)
@@ -236,7 +238,7 @@ async def test_a_route_without_a_past_warns_that_it_answers_with_today(api, path
     assert "x-nodestate-at-index" not in answer.headers
 
 
-async def test_what_a_change_left_is_not_read_from_a_later_restore(api):
+async def test_the_last_change_before_a_restore_shows_no_fields(api):
     await submit(api, Priority=10)
     content = snapshot_of(api.replica.state())
     await submit(api, Priority=20)
@@ -287,7 +289,7 @@ async def test_the_past_ends_at_a_gap_and_the_history_names_it(api):
     assert are_lost == [False, True, False]
 
 
-async def test_a_time_before_a_chunk_that_was_cut_is_before_the_beginning(api):
+async def test_a_time_in_the_trimmed_part_of_a_chunk_is_before_the_history(api):
     await add_node(api)
     then = format_rfc3339(api.clock.now_ns() + NANOSECONDS)
     for body in (CLOSE, OPEN):
@@ -304,7 +306,7 @@ async def test_a_time_before_a_chunk_that_was_cut_is_before_the_beginning(api):
     )
 
 
-async def test_writes_and_a_restore_during_a_read_are_not_in_it(api):
+async def test_a_timeline_ignores_writes_and_a_restore_after_it_was_opened(api):
     await api.register(Name="restored")
     content = snapshot_of(api.replica.state())
     await api.register(OTHER_ID)
@@ -326,9 +328,7 @@ async def test_writes_and_a_restore_during_a_read_are_not_in_it(api):
         (TrimmedHistoryError(reading.COPYING), reading.COPYING),
     ],
 )
-async def test_a_history_that_fails_a_read_is_unavailable(
-    api, monkeypatch, error, text
-):
+async def test_a_failed_history_read_is_503(api, monkeypatch, error, text):
     def fail(*_):
         raise error
 

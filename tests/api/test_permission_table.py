@@ -313,7 +313,9 @@ def verdict(answer):
 
 
 @pytest.mark.parametrize("route", ROUTES, ids=lambda route: route.name)
-async def test_every_route_lets_through_who_may_and_nobody_else(guarded, route):
+async def test_every_route_admits_exactly_the_kinds_of_token_that_it_should(
+    guarded, route
+):
     allowed = LETS_THROUGH[what_it_takes(route)]
     path = path_of(guarded, route)
     body = _PROOF if _SORT[route.methods] == WRITE else None
@@ -334,7 +336,7 @@ async def test_every_route_lets_through_who_may_and_nobody_else(guarded, route):
     assert found == expected
 
 
-async def test_without_acls_nobody_is_asked(make_api):
+async def test_without_acls_no_route_answers_403(make_api):
     """But agents have to prove themselves, and there are no ACLs to ask about."""
     guarded = await guard(await make_api())
     untouched = guarded.api.replica.applied_index()
@@ -349,5 +351,5 @@ async def test_without_acls_nobody_is_asked(make_api):
         assert answer.status != 403, route.name
 
 
-def test_every_word_is_used_and_every_expectation_has_one():
+def test_the_expected_needs_and_the_table_of_admitted_tokens_have_the_same_keys():
     assert set(EXPECTED.values()) == set(LETS_THROUGH)

@@ -47,7 +47,7 @@ def play(arrivals):
 
 
 @pytest.mark.parametrize("times", [2, 5])
-def test_beside_a_greedy_tool_the_capacity_is_useful_and_another_client_is_served(
+def test_a_greedy_client_neither_wastes_capacity_nor_starves_another_client(
     times,
 ):
     useful, _ = play(lambda tick: ["tool"] * times + ["other"] * (tick % 10 == 0))
@@ -55,26 +55,26 @@ def test_beside_a_greedy_tool_the_capacity_is_useful_and_another_client_is_serve
     assert (useful.total(), useful["other"]) == (TICKS / 2, TICKS / 20)
 
 
-def test_a_fleet_of_single_callers_is_served_at_the_capacity_too():
+def test_many_single_callers_are_served_at_full_capacity():
     useful, _ = play(lambda tick: [(tick, 0), (tick, 1)])
 
     assert useful.total() == TICKS / 2
 
 
-def test_in_the_order_of_arrival_nothing_would_be_useful(monkeypatch):
+def test_a_plain_fifo_queue_would_answer_no_overloading_caller_in_time(monkeypatch):
     monkeypatch.setattr(FairQueue, "give_up", FairQueue.remove)
 
     assert play(lambda _: ["tool"] * 2)[0].total() == 0
 
 
-def test_a_burst_ends_by_itself():
+def test_the_queue_empties_after_a_burst():
     useful, queue = play(lambda tick: ["tool"] * (3 if tick < 100 else tick % 5 < 3))
 
     assert useful.total() >= 0.6 * TICKS / 2
     assert not queue.waiting
 
 
-def test_only_the_hasty_clients_order_is_turned_and_only_for_a_while():
+def test_giving_up_makes_only_that_clients_queue_newest_first_and_only_for_a_while():
     now_s = 0
     queue = FairQueue(lambda: now_s)
     for work in ("h1", "h2", "h3", "h4", "h5", "h6", "p1", "p2", "p3"):
@@ -100,7 +100,7 @@ def test_a_caller_who_leaves_a_short_queue_changes_no_order():
     assert (queue.take(), queue.is_too_long) == ("c", False)
 
 
-def test_new_clients_pass_a_fleet_whose_work_is_overdue():
+def test_a_new_client_overtakes_clients_whose_work_is_overdue():
     queue = FairQueue(lambda: 0)
     for work in "abc":
         queue.add(work, work)

@@ -50,7 +50,9 @@ def restart_alone(api, stage=Recovery.BEHIND_MARK):
 
 @pytest.mark.parametrize("stage", NOT_RECOVERED)
 @pytest.mark.parametrize("query", ["stale", "stale&index=1&wait=1m"])
-async def test_a_stale_read_is_refused_at_once_with_the_reason(api, stage, query):
+async def test_a_stale_read_during_recovery_is_refused_at_once_with_the_reason(
+    api, stage, query
+):
     restart_alone(api, stage)
 
     answer = await api.get(f"/v1/nodes?{query}")
@@ -61,7 +63,7 @@ async def test_a_stale_read_is_refused_at_once_with_the_reason(api, stage, query
 
 
 @pytest.mark.slow
-async def test_no_route_answers_a_stale_read_from_the_state(api):
+async def test_during_recovery_no_route_answers_a_stale_read_from_the_state(api):
     api.services.agents = QuietAgents()
     await fill(api)
     reads = [one for one in requests(api) if ROUTE[one.name].methods is READS]
@@ -126,7 +128,7 @@ async def test_a_server_that_stops_waits_for_no_leader(api):
     assert told(await reading) == (503, "No cluster leader")
 
 
-async def test_no_route_about_acls_answers_a_stale_read(acl_api):
+async def test_during_recovery_no_acl_route_answers_a_stale_read(acl_api):
     asked = await acl_requests(acl_api)
     paths = [
         one.path({"stale": "true"})
@@ -143,7 +145,7 @@ async def test_no_route_about_acls_answers_a_stale_read(acl_api):
 
 
 @pytest.mark.parametrize("query", ["", "?stale"])
-async def test_a_token_that_the_server_may_lack_is_not_called_unknown(acl_api, query):
+async def test_during_recovery_an_unknown_token_is_503_and_not_403(acl_api, query):
     restart_alone(acl_api)
 
     answer = await acl_api.ask(

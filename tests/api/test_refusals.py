@@ -137,7 +137,7 @@ ALLOWED = {
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("path", ALLOWED)
-async def test_any_other_method_is_told_the_allowed_ones(api, path):
+async def test_any_other_method_is_405_with_an_allow_header(api, path):
     for method in ("DELETE", "GET", "HEAD", "PATCH", "POST", "PUT"):
         if method not in ALLOWED[path]:
             answer = await api.ask(method, f"/v1/{path}")
@@ -164,7 +164,7 @@ def test_a_failure_becomes_a_status_and_a_text(error, status, text, outcome):
     assert (problem.status, problem.text, problem.outcome) == (status, text, outcome)
 
 
-def test_whoever_may_not_is_told_what_it_takes():
+def test_a_permission_denial_names_the_needed_right_in_a_header():
     problem = problem_of(errors.PermissionDeniedError("node:write"))
 
     assert problem.headers == b"X-Nodestate-Need: node:write\r\n"
@@ -178,7 +178,7 @@ def test_every_refusal_has_a_status(code):
     assert 400 <= problem.status < 500
 
 
-def test_an_internal_error_is_one():
+def test_an_unclassified_error_becomes_the_internal_problem():
     assert problem_of(errors.NodestateError("x")) is INTERNAL
 
 
@@ -222,7 +222,7 @@ async def test_a_burst_above_proposals_max_waits(make_api, limit, kind_count):
     assert {one.status for one in await asyncio.gather(*writes)} == {200}
 
 
-async def test_one_write_too_many_is_told_so(make_api):
+async def test_a_write_over_proposals_max_gets_429(make_api):
     api = await make_api(proposals_max=1)
     await api.register()
     api.proposer.gate.clear()
@@ -259,7 +259,7 @@ LISTS = [
 
 
 @pytest.mark.parametrize("path", LISTS)
-async def test_a_list_is_empty_and_has_an_index(api, path):
+async def test_plugin_and_volume_lists_are_empty_at_index_1(api, path):
     answer = await api.get(f"{path}?prefix=ab&namespace=default")
 
     assert (answer.status, answer.body) == (200, b"[]")
@@ -268,7 +268,7 @@ async def test_a_list_is_empty_and_has_an_index(api, path):
 
 
 @pytest.mark.parametrize("path", LISTS)
-async def test_who_waits_for_one_waits_it_out(api, path):
+async def test_a_blocking_plugin_or_volume_list_waits_until_its_timeout(api, path):
     timers_before = api.clock.timer_count()
     reading = asyncio.create_task(api.get(f"{path}?index=1&wait=2s"))
     await api.until(lambda: api.clock.timer_count() > timers_before)
@@ -335,7 +335,7 @@ async def test_an_allocation_without_an_agent_is_a_clean_error(working, method, 
     assert told(unknown) == (404, f'Unknown allocation "{UNKNOWN_ID}"')
 
 
-async def test_what_may_not_be_seen_is_as_if_not_there(guarded):
+async def test_a_client_route_reports_an_unreadable_allocation_as_unknown(guarded):
     allocation = guarded.allocation_of("web")
     path = f"/v1/client/allocation/{allocation}/stats"
     elsewhere = guarded.may(team='namespace "team" { policy = "read" }')

@@ -46,7 +46,7 @@ async def test_a_body_is_compressed_once(length):
     assert await body.gzipped() is first
 
 
-async def test_one_who_goes_away_does_not_take_the_bytes_from_the_others():
+async def test_a_canceled_reader_does_not_cancel_the_shared_gzip_compression():
     body = Body(b"x" * (1 << 20))
     leaving = asyncio.create_task(body.gzipped())
     staying = asyncio.create_task(body.gzipped())
@@ -88,7 +88,7 @@ async def test_a_large_list_arrives_whole_and_leaves_the_connection_usable(api):
 
 
 @pytest.mark.slow
-async def test_a_reader_that_takes_nothing_is_cut_off(api, monkeypatch):
+async def test_a_client_that_reads_nothing_is_cut_off(api, monkeypatch):
     await large_list(api)
     monkeypatch.setattr(connections, "WRITE_S_MAX", 0.05)
     requests = request_bytes("GET", "/v1/nodes") * 30
@@ -110,7 +110,7 @@ class Reader(asyncio.Transport):
         self.is_gone = True
 
 
-def test_what_many_are_sent_counts_once():
+def test_a_body_shared_by_many_readers_counts_once_as_unsent():
     unsent, readers = Unsent(100), [Reader() for _ in range(20)]
     for reader in readers:
         unsent.add("list", 60, reader)
@@ -122,7 +122,7 @@ def test_what_many_are_sent_counts_once():
     assert not any(reader.is_gone for reader in readers)
 
 
-def test_over_the_limit_they_go_whose_answer_nobody_has_asked_for_longest():
+def test_over_the_unsent_limit_readers_of_the_least_recently_requested_body_are_dropped():
     unsent, readers = Unsent(100), [Reader() for _ in range(4)]
     unsent.add("asked again", 40, readers[1])
     unsent.add("old", 60, readers[0])
@@ -163,7 +163,7 @@ async def ask_and_take_nothing(api, stack, path):
 
 
 @pytest.mark.slow
-async def test_many_readers_of_one_list_that_take_nothing_keep_it_once(api):
+async def test_stalled_readers_of_one_list_hold_its_bytes_only_once(api):
     put_large_nodes(api)
 
     async with AsyncExitStack() as stack:
@@ -175,7 +175,7 @@ async def test_many_readers_of_one_list_that_take_nothing_keep_it_once(api):
 
 
 @pytest.mark.slow
-async def test_a_reader_that_takes_nothing_makes_room_for_others(make_api):
+async def test_a_stalled_reader_is_dropped_at_unsent_bytes_max(make_api):
     api = await make_api(unsent_bytes_max=16 << 20)
     put_large_nodes(api)
 

@@ -70,7 +70,7 @@ def test_a_query_is_split_as_go_does(text, expected):
 @pytest.mark.slow
 @pytest.mark.sweep
 @given(st.text(max_size=60))
-def test_no_query_is_too_odd(text):
+def test_parse_query_accepts_any_text(text):
     assert isinstance(parse_query(text), dict)
 
 
@@ -82,7 +82,7 @@ def test_no_query_is_too_odd(text):
         *((word, None) for word in ("", "yes", "tRUE", "2", " true")),
     ],
 )
-def test_boolean_words(text, value):
+def test_parse_bool_maps_each_word_to_its_value(text, value):
     assert parse_bool(text) is value
 
 
@@ -98,7 +98,7 @@ def test_boolean_words(text, value):
         ({"wait": "0"}, 0, 300),
     ],
 )
-def test_index_and_wait(query, index, wait_s):
+def test_the_index_and_wait_parameters_are_parsed(query, index, wait_s):
     options = parse_read_options(query, CONFIG)
 
     assert (options.index, options.wait_s) == (index, wait_s)
@@ -108,7 +108,7 @@ def test_index_and_wait(query, index, wait_s):
     "text",
     ["-1", "+1", "1.5", "0x1", " 1", "\u0661", "18446744073709551616", "9" * 9999],
 )
-def test_what_is_no_index(text):
+def test_an_invalid_index_is_refused(text):
     with pytest.raises(RequestError, match="Invalid index"):
         parse_read_options({"index": text}, CONFIG)
 
@@ -140,7 +140,7 @@ def test_a_read_is_stale_consistent_or_neither(query, mode, is_consistent, is_st
     ("query", "is_on"),
     [({}, False), ({"x": ""}, True), ({"x": "True"}, True), ({"x": "0"}, False)],
 )
-def test_a_flag_is_on_when_present_unless_it_says_no(query, is_on):
+def test_a_flag_is_on_when_present_unless_its_value_is_false(query, is_on):
     assert request.read_flag(query, "x") is is_on
 
 
@@ -153,19 +153,19 @@ def test_a_flag_is_on_when_present_unless_it_says_no(query, is_on):
         ({"namespace": "A" * 128}, "A" * 128),
     ],
 )
-def test_a_request_is_about_one_namespace(query, namespace):
+def test_read_namespace_returns_the_querys_namespace_or_the_default(query, namespace):
     assert read_namespace(query) == namespace
     assert read_namespace(query, may_be_all=True) == namespace
 
 
-def test_a_list_may_be_of_all_namespaces_and_nothing_else_may():
+def test_only_a_list_accepts_the_wildcard_namespace():
     assert read_namespace({"namespace": "*"}, may_be_all=True) == "*"
     with pytest.raises(RequestError, match="only lists"):
         read_namespace({"namespace": "*"})
 
 
 @pytest.mark.parametrize("name", ["a b", "a*", "a/b", "é", "\udcff", "A" * 129, "a\n"])
-def test_a_namespace_has_a_plain_name(name):
+def test_an_invalid_namespace_name_is_refused_in_a_short_error(name):
     with pytest.raises(RequestError, match=r"^invalid namespace \"") as raised:
         read_namespace({"namespace": name}, may_be_all=True)
 
@@ -285,7 +285,7 @@ TAKEN = {
 
 @pytest.mark.sweep
 @pytest.mark.parametrize(("body", "expected"), TAKEN.items())
-def test_is_taken(body, expected):
+def test_a_valid_body_is_decoded(body, expected):
     decoded = decode_body(body, Sent)
     assert decoded == expected
     encode_json(decoded).decode("utf-8")
@@ -295,7 +295,7 @@ def test_is_taken(body, expected):
 
 
 @pytest.mark.parametrize("body", [b"", b" ", b"\r\n\t "])
-def test_no_body_is_said_to_be_empty(body):
+def test_a_missing_body_is_refused_as_empty(body):
     assert refusal(body) == "Request body is empty"
 
 
@@ -313,7 +313,7 @@ def test_no_body_is_said_to_be_empty(body):
         b'{"Specs":[{},',
     ],
 )
-def test_a_cut_body_is_said_to_end(body):
+def test_a_truncated_body_is_refused_for_its_early_end(body):
     assert " end" in refusal(body)
 
 
@@ -347,7 +347,7 @@ def test_a_cut_body_is_said_to_end(body):
         pytest.param(b"false", id="a boolean"),
     ],
 )
-def test_is_refused(body):
+def test_an_invalid_body_is_refused_with_what_was_expected(body):
     assert "expected" in refusal(body)
 
 
@@ -382,7 +382,7 @@ def test_is_refused(body):
         (b'{"Meta":{"a":{}}}', "Meta.a"),
     ],
 )
-def test_a_misfit_is_located(body, where):
+def test_a_type_error_names_its_place_in_the_body(body, where):
     text = refusal(body)
     assert f" {where}:" in text
     assert "found" in text
@@ -420,7 +420,7 @@ def test_a_number_with_a_point_is_told_why_it_is_no_integer():
         (AutopilotSent, {"CleanupDeadServer": True}, "CleanupDeadServer", "CleanupDeadServers"),
     ],
 )  # fmt: skip
-def test_a_misspelt_key_does_not_mean_that_it_was_left_out(kind, sent, key, meant):
+def test_a_misspelt_key_is_refused_with_the_intended_key(kind, sent, key, meant):
     text = refusal(json.dumps(sent).encode(), kind)
 
     assert f'found an unknown field "{key}", expected {meant}' in text
@@ -443,11 +443,11 @@ def test_a_misspelt_key_does_not_mean_that_it_was_left_out(kind, sent, key, mean
         (AutopilotSent, ["MinQuorum", "CreateIndex", "ModifyIndex"]),
     ],
 )
-def test_keys_of_nomads_own_tools_are_passed_over(kind, keys):
+def test_extra_keys_of_nomads_own_tools_are_ignored(kind, keys):
     assert decode_body(json.dumps(dict.fromkeys(keys)).encode(), kind) == kind()
 
 
-def test_keys_that_nobody_knows_are_counted():
+def test_too_many_unknown_keys_are_refused():
     body = json.dumps({f"x{number}": 0 for number in range(UNKNOWN_KEYS_MAX + 1)})
 
     assert "UNKNOWN_KEYS_MAX" in refusal(body.encode(), HeartbeatSent)
@@ -462,7 +462,7 @@ def test_a_refusal_shows_no_value():
     assert "5f3c" not in refusal(b'{"Count":"5f3c"}')
 
 
-def test_of_two_keys_that_differ_in_case_the_exact_one_is_meant():
+def test_an_exact_key_match_wins_over_a_case_insensitive_match():
     class Twins(msgspec.Struct, frozen=True):
         upper: int = msgspec.field(name="KEY", default=0)
         lower: int = msgspec.field(name="key", default=0)
@@ -502,7 +502,7 @@ def test_a_number_of_many_digits_is_refused(number):
         if name.endswith("Sent")
     ],
 )
-def test_every_request_can_be_left_empty(kind):
+def test_every_request_type_decodes_from_an_empty_object(kind):
     assert decode_body(b"{}", kind) == kind()
 
 
@@ -531,7 +531,7 @@ _JSON_VALUES = st.recursive(
 
 @pytest.mark.slow
 @given(st.binary() | _JSON_VALUES.map(lambda value: json.dumps(value).encode()))
-def test_anything_gives_a_value_or_a_refusal(body):
+def test_any_body_is_decoded_or_refused_with_a_request_error(body):
     try:
         decoded = decode_body(body, Sent)
     except RequestError as error:
@@ -592,13 +592,13 @@ RECORDS = (
 
 @pytest.mark.sweep
 @given(st.one_of(map(values_of, RECORDS)))
-def test_what_we_send_we_take(record):
+def test_an_encoded_record_decodes_to_itself(record):
     assert decode_body(encode_json(record), type(record)) == record
 
 
 @pytest.mark.slow
 @given(values_of(DeviceResource))
-def test_what_we_send_we_take_in_any_case(record):
+def test_an_encoded_record_decodes_with_lower_case_keys(record):
     def lowered(value):
         if isinstance(value, dict):
             return {key.lower(): lowered(part) for key, part in value.items()}
@@ -628,7 +628,7 @@ def test_a_body_at_the_limit_of_values_is_read():
     assert decode_body(body, EligibilitySent) == EligibilitySent()
 
 
-def test_an_integer_of_very_many_digits_is_no_error_where_nobody_reads_it():
+def test_a_huge_integer_under_an_unknown_key_is_ignored():
     body = b'{"Unknown":' + b"9" * 5000 + b"}"
 
     assert decode_body(body, EligibilitySent) == EligibilitySent()
@@ -651,7 +651,7 @@ class Kept(Record, frozen=True, kw_only=True):
         (b"[" * 65 + b"]" * 65, json.loads("[" * 65 + "]" * 65)),
     ],
 )
-def test_what_may_be_anything_is_kept_as_it_is(sent, kept):
+def test_a_free_form_config_is_kept_as_sent(sent, kept):
     assert decode_body(b'{"Config":' + sent + b"}", Kept).config == kept
 
 
@@ -662,6 +662,6 @@ def test_what_may_be_anything_is_kept_as_it_is(sent, kept):
         (b'{"a":1e999}', "Config.a: found a number out of range"),
     ],
 )
-def test_what_may_be_anything_has_its_limits_too(sent, text):
+def test_a_free_form_config_has_limits_too(sent, text):
     with pytest.raises(RequestError, match=text):
         decode_body(b'{"Config":' + sent + b"}", Kept)

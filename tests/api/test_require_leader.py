@@ -35,7 +35,9 @@ async def hear_no_leader_for(api, seconds):
 
 
 @pytest.mark.parametrize("mode", ["", "&stale", "&consistent"])
-async def test_only_a_read_that_asks_ends_and_not_for_an_election(api, mode):
+async def test_only_a_require_leader_read_ends_and_only_after_a_long_loss_of_the_leader(
+    api, mode
+):
     path = f"{NODE_PATH}?index={(await api.register()).index}&wait=60s{mode}"
     async with watched(api):
         asking, *others = (
@@ -65,7 +67,7 @@ async def test_waiting_reads_are_woken_once_for_each_loss_of_the_majority(api):
     assert len(wakes) == 2
 
 
-async def test_a_stream_that_asks_ends_without_waiting_for_its_heartbeat(api):
+async def test_a_require_leader_stream_ends_without_waiting_for_its_heartbeat(api):
     async with watched(api), streaming(api, "", ASKING) as stream, streaming(api):
         await hear_no_leader_for(api, 6.0)
 
@@ -75,7 +77,7 @@ async def test_a_stream_that_asks_ends_without_waiting_for_its_heartbeat(api):
 
 
 @pytest.mark.parametrize("reader", ["assignments", "names", "templates"])
-async def test_the_waiting_reads_of_our_agent_ask(api, reader):
+async def test_our_agents_blocking_reads_end_when_the_leader_is_lost(api, reader):
     index = (await api.register()).index
     query = Query(index=index, wait_s=60)
     async with watched(api), Client(f"127.0.0.1:{api.port}", retries=ONCE) as client:

@@ -51,7 +51,7 @@ async def node_count(api):
 
 
 @pytest.mark.parametrize("method", ["PUT", "POST"])
-async def test_a_snapshot_takes_the_place_of_the_state(api, saved, method):
+async def test_a_restore_replaces_the_state_with_the_snapshot(api, saved, method):
     before = await node_count(api)
     headers = {"Digest": digest_of(saved)}
 
@@ -66,7 +66,9 @@ async def test_a_snapshot_takes_the_place_of_the_state(api, saved, method):
     assert api.disk.staged_bytes == 0
 
 
-async def test_who_waits_before_or_after_a_restore_sees_the_other_state(api, saved):
+async def test_blocking_reads_from_before_a_restore_return_the_restored_state(
+    api, saved
+):
     closed = await api.put(f"{NODE_PATH}/eligibility", {"Eligibility": "ineligible"})
     wait = f"?index={closed.index}&wait=300s"
     reading = asyncio.gather(api.get(NODE_PATH + wait), api.get(f"/v1/nodes{wait}"))
@@ -94,7 +96,9 @@ async def test_who_waits_before_or_after_a_restore_sees_the_other_state(api, sav
         (lambda content: content, {"Digest": "sha-256=!"}, snapshots.MALFORMED_DIGEST),
     ],
 )
-async def test_what_is_no_snapshot_enters_no_log(api, saved, spoil, headers, part):
+async def test_an_invalid_snapshot_is_refused_before_any_log_entry(
+    api, saved, spoil, headers, part
+):
     answer = await restore(api, spoil(saved), **headers)
 
     assert answer.status == 400
@@ -114,7 +118,9 @@ async def test_a_body_over_the_limit_is_refused(api, saved, monkeypatch):
     assert steps(api) == []
 
 
-async def test_pieces_that_are_no_state_change_nothing(api):
+async def test_a_snapshot_with_valid_checksums_but_an_incomplete_state_changes_nothing(
+    api,
+):
     """Right in every checksum, and refused by the state machine: then it is forgotten."""
     await api.register()
     pieces = [piece for piece in encode_pieces(api.replica.state()) if piece]
@@ -124,7 +130,7 @@ async def test_pieces_that_are_no_state_change_nothing(api):
     assert api.replica.state().restore is None
 
 
-async def test_a_full_disk_is_said_and_changes_nothing(api, saved):
+async def test_a_disk_error_fails_a_restore_with_500_and_changes_nothing(api, saved):
     api.disk.bytes_free = 10
 
     full = await restore(api, saved)
@@ -147,7 +153,7 @@ async def test_a_full_disk_is_said_and_changes_nothing(api, saved):
         (OutcomeUnknownError("x"), snapshots.NOT_RESTORED),
     ],
 )
-async def test_an_entry_that_is_lost_before_the_last_changes_nothing(
+async def test_a_restore_that_loses_an_entry_before_its_last_is_abandoned(
     api, saved, step, error, text
 ):
     fail_at(api, step, error)
@@ -161,7 +167,7 @@ async def test_an_entry_that_is_lost_before_the_last_changes_nothing(
     assert api.replica.state().restore is None
 
 
-async def test_a_last_entry_that_is_lost_may_still_be_applied(api, saved):
+async def test_a_restore_that_loses_its_last_entry_has_an_unknown_outcome(api, saved):
     pieces = sum(1 for piece in encode_pieces(api.replica.state()) if piece)
     fail_at(api, pieces + 1, OutcomeUnknownError("x"))
 
@@ -194,7 +200,7 @@ async def begin_another(api):
     await api.proposer.propose(command, deadline_s=1.0)
 
 
-async def test_a_second_restore_is_refused_unless_the_first_is_given_up(api, saved):
+async def test_a_second_restore_is_refused_unless_it_is_forced(api, saved):
     await begin_another(api)
 
     refused = await restore(api, saved)
@@ -206,7 +212,7 @@ async def test_a_second_restore_is_refused_unless_the_first_is_given_up(api, sav
     assert await node_count(api) == 1
 
 
-async def test_one_server_takes_one_at_a_time(api, saved):
+async def test_a_server_accepts_one_restore_at_a_time(api, saved):
     api.proposer.gate.clear()
     first = asyncio.create_task(restore(api, saved))
     await api.until(lambda: api.disk.staged_bytes > 0)
@@ -220,7 +226,7 @@ async def test_one_server_takes_one_at_a_time(api, saved):
     assert (await restore(api, saved)).status == 200
 
 
-async def test_the_same_restore_again_does_not_undo_what_came_since(api, saved):
+async def test_a_replayed_restore_does_not_undo_later_writes(api, saved):
     first = await restore(api, saved, Idempotency_Key="k")
     await api.register(OTHER_ID)
 
@@ -234,7 +240,7 @@ async def test_the_same_restore_again_does_not_undo_what_came_since(api, saved):
     assert api.replica.state().restore is None
 
 
-async def test_a_long_restore_has_the_time_of_a_request_for_each_entry(api, saved):
+async def test_each_entry_of_a_long_restore_gets_a_full_deadline(api, saved):
     deadlines = []
     propose = api.proposer.propose
 
@@ -273,9 +279,7 @@ async def test_a_body_that_comes_in_chunks_is_taken(api, saved):
         assert (await read_answer(reader)).status == 200
 
 
-async def test_a_body_that_does_not_say_how_long_it_is_has_its_limit(
-    api, saved, monkeypatch
-):
+async def test_a_chunked_snapshot_over_the_upload_limit_is_413(api, saved, monkeypatch):
     monkeypatch.setattr(snapshots, "UPLOAD_BYTES_MAX", len(saved) - 1)
     async with api.connected() as (reader, writer):
         writer.write(HEAD)
@@ -287,7 +291,7 @@ async def test_a_body_that_does_not_say_how_long_it_is_has_its_limit(
     assert api.disk.staged_bytes == 0
 
 
-async def test_a_body_that_stops_coming_is_given_up(api, saved, monkeypatch):
+async def test_a_stalled_snapshot_upload_times_out_with_408(api, saved, monkeypatch):
     monkeypatch.setattr(request, "BODY_S_MAX", 0.05)
     async with api.connected() as (reader, writer):
         writer.write(HEAD)
@@ -302,7 +306,7 @@ async def test_a_body_that_is_encoded_is_refused(api, saved):
     assert (await restore(api, saved, Content_Encoding="gzip")).status == 415
 
 
-async def test_no_answer_has_an_index_of_the_cluster_that_a_job_was_restored_from(api):
+async def test_answers_about_a_restored_job_have_no_index_of_the_source_cluster(api):
     family = Family(index=5000).begin(PRINT)
     family.accept(replace(dispatch(PRINT), idempotency_token="once"))
     await restore(api, snapshot_of(family.state))

@@ -99,7 +99,7 @@ async def test_a_key_that_the_disk_refuses_does_not_become_active(api):
     assert await states(api) == ["active"]
 
 
-async def test_a_rotation_is_no_success_until_new_members_have_its_key(
+async def test_a_rotation_is_504_if_new_members_do_not_confirm_its_key(
     api, monkeypatch
 ):
     async def unconfirmed(*_):
@@ -118,7 +118,7 @@ async def test_a_repeated_rotation_answers_with_the_first_key(api):
     assert (again.json, await states(api)) == (first.json, ["active"])
 
 
-async def test_a_write_is_repeated_across_a_rotation(api):
+async def test_an_idempotent_write_is_replayed_across_a_rotation(api):
     write = ("PUT", "/v1/var/a", BODY, {"Idempotency-Key": "k"})
     first = await api.ask(*write)
 
@@ -142,7 +142,7 @@ async def test_a_write_that_a_rotation_overtakes_is_encrypted_again(api):
     assert ((await writing).status, key_of(api, "b")) == (200, new.key_id)
 
 
-async def test_a_lost_active_key_does_not_bring_a_retired_one_back(api):
+async def test_a_lost_active_key_is_replaced_by_a_new_key_and_not_a_retired_key(api):
     await api.put("/v1/var/a", BODY)
     api.replica.apply(RotateRootKey(at_ns=api.clock.now_ns(), key_id="lost"))
 
@@ -218,7 +218,7 @@ async def test_a_full_rotation_never_overwrites_a_write_or_a_deletion(led):
     assert (await led.get("/v1/var/b")).status == 404
 
 
-async def test_what_cannot_be_decrypted_holds_up_no_other_variable(led):
+async def test_an_undecryptable_variable_does_not_block_rekeying_the_others(led):
     led.replica.apply(put_variable("lost"))
     await led.put("/v1/var/a", BODY)
     moved = replace(led.replica.state().variables["default", "a"], path="damaged")
@@ -303,7 +303,7 @@ async def test_a_restore_with_its_keyring_brings_a_removed_key_back(api):
     assert (await api.get("/v1/var/a")).json["Items"] == BODY["Items"]
 
 
-async def test_a_restore_lifts_no_removal_of_a_key_that_it_does_not_name(api):
+async def test_a_restore_does_not_undo_the_removal_of_a_key_that_it_does_not_use(api):
     before_all_keys = snapshot_of(api.replica.state())
     old, _, _ = await retire(api)
     await remove(api, old)
@@ -341,7 +341,7 @@ async def test_a_key_that_is_offered_while_its_removal_is_checked_stays(api):
 
 
 @pytest.mark.parametrize("error", [NoLeaderError, OutcomeUnknownError])
-async def test_a_replica_that_may_lag_erases_nothing(api, error):
+async def test_a_replica_that_may_lag_erases_no_key(api, error):
     old, _, _ = await retire(api)
     await remove(api, old)
     api.replica.read_errors.append(error("cut off"))
@@ -364,7 +364,7 @@ async def test_a_restore_says_that_it_undoes_a_rotation(api, has_key):
     assert "rotate -full" in (await restore(api, snapshot)).headers[WARNING]
 
 
-async def test_a_write_does_not_set_up_the_known_keys_again(api, monkeypatch):
+async def test_a_variable_write_reuses_the_existing_ciphers(api, monkeypatch):
     await retire(api)
     monkeypatch.delattr(Cipher, "__init__")
 

@@ -70,7 +70,7 @@ def test_paths_lead_to_their_routes(path, name, id_text):
         "v1/nodes",
     ],
 )
-def test_other_paths_lead_nowhere(path):
+def test_unknown_paths_match_no_route(path):
     place = TABLE.find(path)
 
     assert (place.resource, place.missing) == (None, "")
@@ -135,7 +135,7 @@ def test_long_ids_end_where_a_known_tail_begins(path, name, id_text):
         ("/v1/acl/role/name", "ACL role name"),
     ],
 )
-def test_a_path_without_its_id_lacks_just_that(path, missing):
+def test_a_path_without_its_id_names_the_missing_id(path, missing):
     place = TABLE.find(f"{path}/")
 
     assert place.resource is None
@@ -158,7 +158,7 @@ def test_doubled_slashes_stay_only_where_an_id_is_missing(path, cleaned):
     assert TABLE.clean(path) == cleaned
 
 
-def test_every_route_has_a_name_of_its_own_and_is_found():
+def test_every_route_has_a_unique_name_and_is_found_by_its_path():
     assert len({route.name for route in ROUTES}) == len(ROUTES)
     for route in ROUTES:
         for method in route.methods:
@@ -170,7 +170,7 @@ def test_every_route_has_a_name_of_its_own_and_is_found():
             )
 
 
-def test_every_route_says_who_may_use_it():
+def test_every_route_declares_its_need_and_operator_routes_need_operator_rights():
     of_operators = {MANAGEMENT, OPERATOR_READ, OPERATOR_SNAPSHOT_SAVE, OPERATOR_WRITE}
     for route in ROUTES:
         assert isinstance(route.need, Need), route.name
@@ -182,7 +182,7 @@ def test_every_route_says_who_may_use_it():
 
 
 @pytest.mark.parametrize("tail", ["", "/", "//", "//summary"])
-def test_a_path_without_its_long_id_lacks_just_that(tail):
+def test_a_job_path_without_its_id_is_missing_job_id(tail):
     place = LONG.find(f"/v1/job{tail}")
 
     assert (place.resource, place.missing) == (None, "missing job ID")

@@ -17,7 +17,7 @@ def of_rules(answer):
     return [one for one in lines if "{rule=" in one]
 
 
-async def test_they_count_each_rules_nodes(api):
+async def test_rule_gauges_count_each_rules_nodes(api):
     await add_nodes(api, 12)
     await put_rule(api, Filter='Name != "n4"', Action="drain", Budget={"Nodes": 3})
     await put_rule(api, "late", For=10**12)

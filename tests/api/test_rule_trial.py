@@ -114,7 +114,7 @@ async def test_the_trial_agrees_with_what_a_live_rule_did(seed):
     assert rule_trial.NO_ROOM in trial["Caveats"]
 
 
-async def test_it_says_who_was_closed_for_how_long_and_who_waited(api):
+async def test_a_trial_reports_each_closing_and_wait_with_its_times(api):
     await add_nodes(api, 6)
     start_ns = await live_through(
         api, (1, False), (2, False), (3, False), (3, True), (1, True), None, None, None
@@ -134,7 +134,7 @@ async def test_it_says_who_was_closed_for_how_long_and_who_waited(api):
     assert api.replica.state().node_rules == {}
 
 
-async def test_todays_overall_budget_counts(api):
+async def test_a_trial_applies_the_current_overall_budget(api):
     await add_nodes(api, 6)
     await live_through(api, (1, False), (2, False))
     await api.put("/v1/node-rules/budget", {"Nodes": 1})
@@ -225,7 +225,7 @@ async def test_no_closing_ends_before_it_began_if_a_clock_went_back(api):
     assert minutes((await trial_of(api))["Closings"], start_ns) == [("n1", 2, 2)]
 
 
-async def test_the_limit_of_changes_cuts_no_entry_in_two(api, monkeypatch):
+async def test_the_limit_of_changes_does_not_split_an_entry(api, monkeypatch):
     monkeypatch.setattr(rule_trial, "CHANGES_MAX", 1)
     start_ns = api.clock.now_ns()
     await add_nodes(api, 1)
@@ -235,7 +235,7 @@ async def test_the_limit_of_changes_cuts_no_entry_in_two(api, monkeypatch):
     assert parse_rfc3339((await trial_of(api))["Since"]) == start_ns
 
 
-async def test_it_begins_when_asked_or_says_that_it_cannot(api):
+async def test_a_trial_starts_at_since_or_warns_of_a_short_history(api):
     await add_nodes(api, 5)
     start_ns = await live_through(api, (1, False), (1, True), (2, False), None, None)
 
@@ -259,7 +259,7 @@ async def test_a_condition_that_nobody_reported_is_pointed_out(api):
     assert rule_trial.NEVER_SEEN in (await trial_of(api, Condition="dsik"))["Caveats"]
 
 
-async def test_too_many_changes_leave_the_newest_part(api, monkeypatch):
+async def test_a_trial_with_too_many_changes_covers_only_the_newest(api, monkeypatch):
     monkeypatch.setattr(rule_trial, "CHANGES_MAX", 2)
     await add_nodes(api, 5)
     start_ns = await live_through(api, (1, False), (1, True), (2, False), (2, True))
@@ -271,7 +271,7 @@ async def test_too_many_changes_leave_the_newest_part(api, monkeypatch):
     assert rule_trial.TOO_MUCH in trial["Caveats"]
 
 
-async def test_a_long_list_is_cut_and_still_counted(api, monkeypatch):
+async def test_a_long_list_of_closings_is_truncated_but_fully_counted(api, monkeypatch):
     monkeypatch.setattr(rule_trial, "SPANS_MAX", 1)
     await add_nodes(api, 5)
     start_ns = await live_through(api, (1, False), (1, True), (2, False), (2, True))
@@ -301,7 +301,7 @@ async def test_without_a_history_there_is_no_trial(make_api):
     assert (await api.put(f"{PATH}/test", {"Condition": "disk"})).status == 501
 
 
-async def test_a_dead_node_would_have_been_closed_only_for_a_repair(api):
+async def test_a_trial_closes_a_down_node_only_if_the_rule_dispatches_a_repair(api):
     await add_nodes(api, 3)
     keys = (node_key(uuid(1)),)
     api.replica.apply(MissHeartbeats(at_ns=api.clock.now_ns(), keys=keys, seed=SEED))

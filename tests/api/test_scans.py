@@ -88,7 +88,7 @@ async def test_only_a_list_that_needs_a_scan_waits_behind_scans(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("end_scan")
-async def test_a_blocking_query_waits_behind_no_scan_before_or_after_its_news(api):
+async def test_a_blocking_query_never_queues_behind_a_scan(api):
     index = (await api.get("/v1/nodes")).index
     path = matching(f"^m{NODE_COUNT}$") + f"&index={index}"
     asking = asyncio.create_task(api.get(path))

@@ -48,7 +48,7 @@ async def found(api, prefix, context, query=""):
         ("1", [OTHER_ID]),
     ],
 )
-async def test_nodes_are_found_by_as_much_of_an_id_as_was_typed(api, prefix, ids):
+async def test_nodes_are_found_by_any_prefix_of_their_id(api, prefix, ids):
     await api.register()
     await api.register(OTHER_ID)
 
@@ -56,7 +56,7 @@ async def test_nodes_are_found_by_as_much_of_an_id_as_was_typed(api, prefix, ids
 
 
 @pytest.mark.parametrize("prefix", ["zz", "f7-4-7-6-4-6", "f" * 37, "f7 "])
-async def test_what_begins_no_id_leaves_kinds_with_ids_out(api, prefix):
+async def test_a_prefix_that_fits_no_uuid_skips_the_contexts_with_uuids(api, prefix):
     await api.register()
 
     answer = await search(api, prefix, "all")
@@ -66,7 +66,7 @@ async def test_what_begins_no_id_leaves_kinds_with_ids_out(api, prefix):
     assert (await search(api, prefix, "nodes")).json["Matches"] == {}
 
 
-async def test_work_is_found_by_its_ids(api):
+async def test_allocations_and_evaluations_are_found_by_id_prefix(api):
     await run_job(api)
     (allocation,) = api.replica.state().allocations
     (evaluation,) = evaluations(api)
@@ -127,7 +127,7 @@ async def test_scaling_policies_are_found_in_the_namespace_that_is_asked(api):
 @pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("more", [1, 0])
-async def test_at_most_so_many_are_shown(api, more):
+async def test_matches_are_sorted_and_truncated_at_matches_max(api, more):
     count = MATCHES_MAX + more
     for number in range(count):
         await api.register(f"ab{number:06x}-aaaa-bbbb-cccc-0123456789ab")
@@ -142,7 +142,7 @@ async def test_at_most_so_many_are_shown(api, more):
     assert answer["Truncations"]["allocs"] is False
 
 
-async def test_the_index_is_the_latest_of_what_was_looked_at(api):
+async def test_a_searchs_index_is_the_highest_of_the_searched_tables(api):
     fresh = await search(api, "f7", "all")
     node_index = (await api.register()).index
     job_index = (await submit(api)).index
@@ -159,7 +159,7 @@ async def test_the_index_is_the_latest_of_what_was_looked_at(api):
 
 
 @pytest.mark.parametrize("context", ["bogus", "", "Nodes"])
-async def test_another_kind_is_refused_in_nomads_words(api, context):
+async def test_an_unknown_search_context_is_refused_in_nomads_words(api, context):
     answer = await search(api, "f7", context)
 
     assert told(answer) == (
@@ -170,7 +170,7 @@ async def test_another_kind_is_refused_in_nomads_words(api, context):
 
 
 @pytest.mark.parametrize("body", [None, "{", {"Prefix": 7, "Context": "nodes"}])
-async def test_a_body_that_is_none_is_refused(api, body):
+async def test_a_malformed_search_body_is_400(api, body):
     assert (await api.put(PATH, body)).status == 400
 
 
@@ -184,7 +184,7 @@ async def kinds_of(guarded, secret, context="all"):
     return set(answer.json["Matches"])
 
 
-async def test_everybody_finds_what_they_may_see(guarded):
+async def test_a_token_searches_only_the_contexts_that_it_may_read(guarded):
     nodes = guarded.may(nodes='node { policy = "read" }')
     work = guarded.may(work='namespace "default" { policy = "read" }')
     team = guarded.may(team='namespace "team" { policy = "read" }')
@@ -206,7 +206,7 @@ async def test_everybody_finds_what_they_may_see(guarded):
         ('namespace "team" { policy = "read" }', "evals"),
     ],
 )
-async def test_who_asks_for_what_they_may_not_see_is_refused(guarded, rules, context):
+async def test_searching_a_forbidden_context_is_403(guarded, rules, context):
     secret = guarded.may(rules=rules)
 
     answer = await guarded.ask("PUT", PATH, secret, {"Prefix": "", "Context": context})
@@ -214,7 +214,7 @@ async def test_who_asks_for_what_they_may_not_see_is_refused(guarded, rules, con
     assert told(answer) == (403, "Permission denied")
 
 
-async def test_of_all_namespaces_only_those_are_searched_that_are_seen(guarded):
+async def test_a_search_of_all_namespaces_finds_only_readable_jobs(guarded):
     secret = guarded.may(team='namespace "team" { policy = "read" }')
     body = {"Prefix": "", "Context": "jobs"}
 
@@ -230,7 +230,9 @@ async def test_of_all_namespaces_only_those_are_searched_that_are_seen(guarded):
     assert len(all_of_them.json["Matches"]["jobs"]) == len(jobs)
 
 
-async def test_of_all_namespaces_only_that_work_is_found_that_is_seen(guarded):
+async def test_a_search_of_all_namespaces_finds_only_readable_allocations_and_evaluations(
+    guarded,
+):
     secret = guarded.may(team='namespace "team" { policy = "read" }')
     state = guarded.api.replica.state()
 
@@ -272,7 +274,7 @@ async def test_nodes_are_found_by_their_names(api):
     }
 
 
-async def test_a_job_is_found_by_what_is_in_it(api):
+async def test_a_fuzzy_search_finds_a_jobs_groups_tasks_images_and_commands(api):
     docker = {"Name": "redis", "Driver": "docker", "Config": {"image": "redis:7"}}
     await submit(api, "cache", TaskGroups=[{"Name": "redis-group", "Tasks": [docker]}])
     await submit(api, "other")
@@ -304,7 +306,7 @@ async def test_allocations_are_found_by_their_names_and_evaluations_by_their_ids
     assert await matches(api, evaluation[:6], "evals") == {}
 
 
-async def test_groups_of_things_are_found_too(api):
+async def test_a_fuzzy_search_finds_node_pools_and_namespaces(api):
     await api.register(NODE_ID, NodePool="big-gpu")
 
     assert await matches(api, "gpu") == {
@@ -324,7 +326,7 @@ async def test_a_fuzzy_search_without_a_match_has_nomads_keys(api):
     assert answer.index == answer.json["Index"] == 1
 
 
-async def test_the_index_of_a_fuzzy_search_is_the_latest_of_what_was_looked_at(api):
+async def test_a_fuzzy_searchs_index_is_the_highest_of_the_searched_tables(api):
     node_index = (await api.register()).index
     job_index = (await submit(api)).index
 
@@ -332,18 +334,18 @@ async def test_the_index_of_a_fuzzy_search_is_the_latest_of_what_was_looked_at(a
     assert (await fuzzy_search(api, "alpha")).index == job_index
 
 
-async def test_a_text_has_a_length(api):
+async def test_a_fuzzy_search_text_has_a_minimum_and_a_maximum_length(api):
     answers = [await fuzzy_search(api, "a" * length) for length in (0, 1, 2, 257)]
 
     assert [answer.status for answer in answers] == [400, 400, 200, 400]
     assert answers[1].text == "fuzzy search query must be at least 2 characters, got 1"
 
 
-async def test_another_kind_is_refused(api):
+async def test_an_unknown_fuzzy_search_context_is_400(api):
     assert (await fuzzy_search(api, "abc", "bogus")).status == 400
 
 
-async def test_everybody_finds_by_name_what_they_may_see(guarded):
+async def test_a_fuzzy_search_finds_only_readable_jobs(guarded):
     nodes = guarded.may(nodes='node { policy = "read" }')
     team = guarded.may(team='namespace "team" { policy = "read" }')
     body = {"Text": "we", "Context": "jobs"}
@@ -363,7 +365,7 @@ def names(best):
     return [match.id for match in best.matches()]
 
 
-def test_what_is_nearest_to_the_beginning_comes_first_then_what_is_short():
+def test_fuzzy_matches_are_ranked_by_position_then_by_length():
     best = Best("ab")
     for name in ("xab", "abcd", "AB", "abc", "zzzab", "no"):
         best.consider(name)
@@ -372,7 +374,7 @@ def test_what_is_nearest_to_the_beginning_comes_first_then_what_is_short():
 
 
 @given(st.lists(st.text("ab", max_size=4), max_size=3000))
-def test_the_best_are_the_same_however_many_there_are(given_names):
+def test_the_best_fuzzy_matches_equal_the_top_of_a_full_sort(given_names):
     best = Best("a")
     for name in given_names:
         best.consider(name)

@@ -95,7 +95,7 @@ async def test_a_withheld_instance_is_shown_to_its_tasks_and_on_request(
     assert sorted(found.each("Port")) == ports
 
 
-async def test_a_choice_among_healthy_instances_moves_on_from_each_that_fails(api):
+async def test_choose_moves_to_another_healthy_instance_when_the_chosen_one_fails(api):
     for port in range(3):
         await offer(api, port)
     path, seen = "/v1/service/http?healthy=true&choose=1|a", []
@@ -158,7 +158,7 @@ async def test_a_lookup_finds_instances_in_any_case_and_lists_a_namespace(api):
     assert list(names.values()) == [{"Instances": [], "Services": []}] * 3
 
 
-async def test_a_lookup_wakes_only_for_its_names_and_has_only_the_changed_ones(api):
+async def test_a_lookup_wakes_only_for_its_names_and_returns_only_changed_names(api):
     for port, name in enumerate(("a", "B", "c")):
         await offer(api, port, name=name)
     waiting = await watch(api, "default.a", "default.b", "default.")
@@ -171,7 +171,7 @@ async def test_a_lookup_wakes_only_for_its_names_and_has_only_the_changed_ones(a
     assert list(waiting.result().json["Names"]) == ["default.b"]
 
 
-async def test_a_lookup_in_an_empty_registry_waits_and_ends_without_news(api):
+async def test_a_lookup_in_an_empty_registry_times_out_with_no_names(api):
     await api.register()
     waiting = await watch(api, "default.a")
 
@@ -181,7 +181,7 @@ async def test_a_lookup_in_an_empty_registry_waits_and_ends_without_news(api):
     assert (answer["Names"], answer["NodeCount"]) == ({}, 1)
 
 
-async def test_a_lookup_hears_of_a_restore(api):
+async def test_a_blocking_lookup_wakes_on_a_restore(api):
     await run_job(api)
     before = snapshot_of(api.replica.state())
     await offer(api, 1)
@@ -209,7 +209,7 @@ async def test_a_server_catches_up_before_a_first_answer_or_if_it_is_behind(api,
     assert found["Health"] == "critical"
 
 
-async def test_a_lookup_has_only_so_many_names(api):
+async def test_a_lookup_of_more_than_names_max_names_is_refused(api):
     await api.register()
     many = {f"default.s{number}": 0 for number in range(NAMES_MAX + 1)}
 

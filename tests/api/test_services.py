@@ -52,7 +52,9 @@ async def test_a_bad_instance_is_refused_with_its_whole_request(
     assert not api.replica.state().services
 
 
-async def test_a_call_has_only_so_many_instances(api, placed, monkeypatch):
+async def test_the_number_of_instances_in_one_call_has_a_limit(
+    api, placed, monkeypatch
+):
     monkeypatch.setattr("nodestate.calls.services.INSTANCES_PER_CALL_MAX", 2)
     two = [instance_body(placed, name) for name in "ab"]
 
@@ -72,7 +74,7 @@ async def test_a_node_cannot_register_with_or_for_another_node(api, placed):
         assert answer.status == 403
 
 
-async def test_a_report_that_waited_while_another_was_applied_is_asked_for_again(api):
+async def test_racing_service_reports_make_the_agent_fetch_the_allocation_again(api):
     offering = group_body(Services=[{"Name": "http", "Provider": "nomad"}])
     await run_job(api, TaskGroups=[offering])
     (placed,) = api.replica.state().allocations
@@ -117,7 +119,9 @@ async def test_during_an_upgrade_an_agent_gets_a_warning_and_no_error(api, place
         "/v1/allocation/{}/services?",
     ],
 )
-async def test_every_read_waits_for_a_registration_and_for_its_end(api, placed, path):
+async def test_every_blocking_service_read_wakes_on_registration_and_deregistration(
+    api, placed, path
+):
     path, sent = path.format(placed), instance_body(placed)
 
     came = await api.read_during(f"{path}index=1", lambda: register_services(api, sent))
@@ -208,7 +212,7 @@ class Counted:
         ("/v1/job/web/services", 1),
     ],
 )
-async def test_a_read_among_10000_instances_costs_what_it_returns(
+async def test_a_read_among_10000_instances_touches_fewer_than_100_entries(
     api, placed, path, count
 ):
     state = api.replica.state()
@@ -225,7 +229,7 @@ async def test_a_read_among_10000_instances_costs_what_it_returns(
     assert 0 < sum(part.taken for part in parts) < 100
 
 
-async def test_a_change_wakes_only_those_who_wait_for_it(api, placed):
+async def test_a_registration_wakes_only_the_readers_of_its_service(api, placed):
     others = [
         *(f"/v1/service/other{number}?" for number in range(20)),
         "/v1/service/http?namespace=team&",

@@ -84,7 +84,7 @@ def test_a_full_record_has_no_null_resources():
     assert (bare["Reserved"]["CPU"], full["Resources"]["CPU"]) == (0, 5)
 
 
-def test_what_is_reserved_is_there_in_the_old_form_too():
+def test_reserved_resources_are_also_shown_in_the_legacy_reserved_field():
     kept = ReservedResources(
         cpu=CpuResources(cpu_shares=100),
         memory=MemoryResources(memory_mb=256),
@@ -103,14 +103,14 @@ def test_what_is_reserved_is_there_in_the_old_form_too():
     ("http_addr", "address"),
     [("a:1", "a"), ("[::1]:1", "::1"), ("::1", ""), ("a", ""), ("", ""), ("[::1]", "")],
 )
-def test_the_address_is_the_host_or_nothing(http_addr, address):
+def test_a_stubs_address_is_the_host_of_http_addr_or_empty(http_addr, address):
     assert json.loads(encode_stub(Node(http_addr=http_addr)))["Address"] == address
 
 
 @pytest.mark.parametrize(
     "values", [[], [{}], [{"a": [], "b": "x\ny"}, 5, {"c": {"d": 1}}]]
 )
-def test_lists_are_as_json_writes_them(values):
+def test_joined_lists_match_standard_json_in_compact_and_pretty_form(values):
     parts = [json.dumps(value, separators=(",", ":")).encode() for value in values]
 
     compact = join_list(parts)
@@ -164,7 +164,7 @@ def full(one, job=None):
     return json.loads(encode_allocation(one, encode_job_of_allocation(job)))
 
 
-def test_the_full_one_has_every_key_and_no_other():
+def test_a_full_allocation_has_exactly_the_expected_keys():
     shown = full(allocation())
 
     assert sorted(shown) == FULL_KEYS.split()
@@ -178,7 +178,7 @@ def test_the_full_one_has_every_key_and_no_other():
     assert (shown["DeploymentID"], shown["Metrics"], shown["Job"]) == ("", None, None)
 
 
-def test_its_job_is_the_version_that_it_runs_in_full():
+def test_a_full_allocation_includes_the_full_job_version_that_it_runs():
     job = Job(id="web", version=3, type=JobType.BATCH)
 
     shown = full(allocation(), job)["Job"]
@@ -187,7 +187,7 @@ def test_its_job_is_the_version_that_it_runs_in_full():
     assert shown["Periodic"] is None
 
 
-def test_the_old_forms_of_its_resources_agree_with_the_new_one():
+def test_an_allocations_legacy_resources_agree_with_allocated_resources():
     task = AllocatedTask(
         cpu=CpuResources(cpu_shares=100),
         memory=MemoryResources(memory_mb=64),
@@ -223,14 +223,14 @@ def test_the_old_forms_of_its_resources_agree_with_the_new_one():
     assert shown["TaskResources"]["b"]["CPU"] == 100
 
 
-def test_an_entry_of_a_list_has_every_key_of_one_and_no_other():
+def test_an_allocation_stub_has_exactly_the_expected_keys():
     shown = json.loads(encode_allocation_stub(allocation()))
 
     assert sorted(shown) == sorted(STUB_KEYS.split())
     assert (shown["JobType"], shown["JobVersion"]) == ("batch", 3)
 
 
-def test_a_history_of_replacements_is_shown_in_both():
+def test_the_reschedule_tracker_is_in_the_full_allocation_and_the_stub():
     events = (RescheduleEvent(reschedule_time=5, prev_alloc_id="a0", delay=30),)
     one = allocation(reschedule_tracker=RescheduleTracker(events=events))
     expected = {
@@ -246,14 +246,14 @@ def test_a_history_of_replacements_is_shown_in_both():
 @pytest.mark.parametrize(
     "encode", [full, lambda one: json.loads(encode_allocation_stub(one))]
 )
-def test_each_line_of_its_history_has_a_text(encode):
+def test_an_allocations_task_event_has_a_display_message(encode):
     event = encode(allocation(task_states=STARTED))["TaskStates"]["web"]["Events"][0]
 
     assert event["DisplayMessage"] == "Task started by client"
     assert len(event) == 24
 
 
-def test_a_list_shows_more_or_less_if_asked():
+def test_an_allocation_stub_can_add_resources_or_omit_task_states():
     resources = AllocatedResources(shared=AllocatedShared(disk_mb=300))
     one = allocation(task_states=STARTED, allocated_resources=resources)
 
@@ -265,7 +265,7 @@ def test_a_list_shows_more_or_less_if_asked():
     assert "AllocatedResources" not in less
 
 
-def test_what_javascript_takes_for_a_line_break_is_escaped_in_a_job_too():
+def test_u2028_is_escaped_in_an_allocations_job():
     raw = encode_job_of_allocation(Job(id="web", meta={"note": "a\u2028b"}))
 
     assert rb"a\u2028b" in bytes(raw)
@@ -290,7 +290,7 @@ def test_an_evaluation_has_every_key_and_no_other():
     assert (shown["Wait"], shown["WaitUntil"]) == (0, None)
 
 
-def test_what_could_not_be_placed_says_why():
+def test_an_evaluation_shows_its_failed_placements_and_queued_counts():
     metric = AllocMetric(nodes_evaluated=2, dimension_exhausted={"cpu": 2})
     evaluation = Evaluation(
         id="e1",
@@ -367,14 +367,14 @@ def test_the_last_spelling_of_a_key_counts():
     assert from_({"id": "other", "ID": "web"}).id == "web"
 
 
-def test_unknown_fields_are_passed_over():
+def test_unknown_job_fields_are_ignored():
     assert from_({**FULL, "Colour": "red", "Update": {"Blue": 1}}) == from_(
         {**FULL, "Update": {}}
     )
 
 
 @pytest.mark.parametrize("sent", [[], "web", 1, True])
-def test_a_job_is_an_object(sent):
+def test_a_job_that_is_not_a_json_object_is_refused(sent):
     with pytest.raises(RequestError, match="expected an object"):
         from_(sent)
 
@@ -388,7 +388,7 @@ def test_a_job_is_an_object(sent):
         ({"ID": "a", "TaskGroups": [{"Tasks": [{"Env": {"a": 1}}]}]}, "Env"),
     ],
 )
-def test_what_does_not_fit_says_where(sent, text):
+def test_a_type_error_in_a_job_names_its_place(sent, text):
     with pytest.raises(RequestError, match=text):
         from_(sent)
 
@@ -464,11 +464,11 @@ SECOND_NS = 1_000_000_000
         ),
     ],
 )  # fmt: skip
-def test_a_line_says_what_it_is_about(event, text):
+def test_each_task_event_has_its_display_message(event, text):
     assert display_message(event) == text
 
 
-def test_each_line_without_a_text_is_given_one():
+def test_a_task_event_without_a_display_message_is_given_one():
     said = TaskEvent(type="Received", display_message="got it")
     state = TaskState(state="running", events=(said, TaskEvent(type="Started")))
 
@@ -483,7 +483,7 @@ def test_each_line_without_a_text_is_given_one():
 
 
 @pytest.mark.parametrize("states", [None, {}])
-def test_no_tasks_are_none(states):
+def test_empty_task_states_are_shown_as_none(states):
     assert with_messages(states) is None
 
 
@@ -493,7 +493,7 @@ def test_a_task_event_without_details_has_an_empty_object():
     assert with_messages({"web": state})["web"].events[0].details == {}
 
 
-def test_our_own_agents_networks_are_there_in_the_old_form_too():
+def test_our_agents_networks_are_also_shown_in_the_legacy_resources():
     owned = NodeResources(networks=[NetworkResource(device="eth0")])
     own = {"nomad.version": "1.6.3+nodestate"}
 

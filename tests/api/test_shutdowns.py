@@ -32,7 +32,7 @@ async def set_status(api, status):
     assert (await api.read())["Status"] == status
 
 
-async def test_a_node_drains_once_and_opens_after_the_boot(api):
+async def test_a_shutdown_drains_a_node_once_and_its_end_makes_the_node_eligible(api):
     assert (await shut_down(api)).json == {"ShouldWait": False}
     drained = await api.read()
     await shut_down(api)
@@ -46,7 +46,9 @@ async def test_a_node_drains_once_and_opens_after_the_boot(api):
 @pytest.mark.sweep
 @pytest.mark.parametrize("is_before", [False, True])
 @pytest.mark.parametrize("path", CLOSINGS)
-async def test_a_secret_does_not_open_what_another_has_closed(api, path, is_before):
+async def test_ending_a_shutdown_does_not_reopen_a_node_that_an_operator_closed(
+    api, path, is_before
+):
     if not is_before:
         await shut_down(api)
     await api.put(f"{NODE_PATH}/{path}", CLOSINGS[path])
@@ -60,13 +62,13 @@ async def test_a_secret_does_not_open_what_another_has_closed(api, path, is_befo
     )
 
 
-async def test_a_secret_drains_no_other_node(api):
+async def test_a_nodes_secret_cannot_shut_down_another_node(api):
     await api.register(OTHER_ID, SecretID=UNKNOWN_ID)
 
     assert (await shut_down(api, path=f"/v1/node/{OTHER_ID}")).status == 403
 
 
-async def test_an_operator_cannot_hold_as_the_agent(api):
+async def test_an_operator_cannot_place_the_agents_shutdown_hold(api):
     assert (await api.put(f"{NODE_PATH}/hold/agent:shutdown", {})).status == 400
 
 
@@ -76,24 +78,26 @@ async def test_a_node_that_has_shut_down_can_be_purged(api):
 
 
 @pytest.mark.parametrize(("sent", "wait_s"), [({}, 600), ({"Wait": 0}, 0)])
-async def test_an_agent_that_names_no_wait_gets_the_usual_one(api, sent, wait_s):
+async def test_a_shutdown_without_a_wait_gets_the_default_wait(api, sent, wait_s):
     await shut_down(api, **sent)
 
     assert (await api.read())["Holds"][0]["Wait"] == wait_s * SECOND_NS
 
 
-async def test_a_wait_is_not_negative(api):
+async def test_a_shutdown_with_a_negative_wait_is_400(api):
     assert (await shut_down(api, Wait=-1)).status == 400
 
 
-async def test_without_a_deadline_a_wait_only_closes_the_node(api):
+async def test_a_shutdown_with_a_wait_but_no_deadline_closes_the_node_without_a_drain(
+    api,
+):
     assert (await shut_down(api, 0, Wait=0)).json == {"ShouldWait": False}
 
     node = await api.read()
     assert (node["SchedulingEligibility"], node["Drain"]) == ("ineligible", False)
 
 
-async def test_a_shutdown_right_after_the_boot_begins_anew(api):
+async def test_a_shutdown_right_after_a_boot_clears_the_expiry_of_its_hold(api):
     await shut_down(api)
     await set_status(api, "down")
     await set_status(api, "ready")
@@ -103,7 +107,7 @@ async def test_a_shutdown_right_after_the_boot_begins_anew(api):
     assert not (await api.read())["Holds"][0]["Until"]
 
 
-async def test_a_shutdown_of_a_node_that_is_still_down_keeps_the_wait(api):
+async def test_a_repeated_shutdown_of_a_down_node_keeps_its_hold_unchanged(api):
     await shut_down(api)
     await set_status(api, "down")
     waiting = await api.read()
@@ -134,7 +138,7 @@ async def work(api, kind, *, spare, **group):
         ("full", False, False),
     ],
 )
-async def test_an_agent_waits_only_for_what_will_move(
+async def test_an_agent_is_told_to_wait_only_for_allocations_that_will_move(
     api, kind, spare, is_sticky, should_wait
 ):
     await work(api, kind, spare=spare, EphemeralDisk={"Sticky": is_sticky})
@@ -149,7 +153,9 @@ async def test_an_agent_waits_for_an_operators_drain_without_room(api):
     assert (await shut_down(api)).json == {"ShouldWait": True}
 
 
-async def test_an_agent_waits_for_the_end_of_what_has_taken_the_last_room(api):
+async def test_an_agent_waits_for_an_allocation_whose_replacement_took_the_last_room(
+    api,
+):
     await work(api, "service", spare=True, EphemeralDisk={"SizeMB": 6000})
     await shut_down(api, 1)
     await api.clock.step(1)

@@ -58,7 +58,7 @@ async def test_the_cursor_of_an_empty_cluster_brings_the_first_node(api):
     assert (is_partial(answer), answer.each("ID")) == (True, [id_of(1)])
 
 
-async def test_an_answer_has_what_changed_and_what_was_purged(api):
+async def test_a_partial_answer_has_changed_nodes_and_removals(api):
     cache = await filled(api)
     await set_closed(api, 2)
     await put_node(api, 4)
@@ -74,7 +74,9 @@ async def test_an_answer_has_what_changed_and_what_was_purged(api):
     assert (await cache.update(api)).json == []
 
 
-async def test_a_node_that_leaves_the_filter_is_removed_and_no_stranger_is_named(api):
+async def test_a_node_that_leaves_the_filter_is_a_removal_and_unmatched_nodes_are_omitted(
+    api,
+):
     cache = await filled(api, filter=RACK_1, fields="Meta.rack")
     await put_node(api, 1, "r2")
     await set_closed(api, 2)
@@ -86,7 +88,7 @@ async def test_a_node_that_leaves_the_filter_is_removed_and_no_stranger_is_named
     assert answer.json == [{"ID": id_of(4), "Meta": {"rack": "r1"}}, removal(1)]
 
 
-async def test_changes_keep_to_the_prefix_and_the_order(api):
+async def test_a_partial_answer_respects_prefix_and_reverse(api):
     cache = await filled(api, prefix="00", reverse="true")
     await api.register(NODE_ID)
     await set_closed(api, 1)
@@ -106,7 +108,7 @@ async def test_an_id_in_a_new_spelling_replaces_the_old_one(api):
     assert cache.listed() == (await api.get("/v1/nodes")).json
 
 
-async def test_a_star_gives_nodes_in_full(api):
+async def test_fields_star_gives_full_nodes_with_a_cursor(api):
     cache = await filled(api, fields="*")
     await set_closed(api, 2)
 
@@ -115,7 +117,7 @@ async def test_a_star_gives_nodes_in_full(api):
     assert cache.listed() == [await api.read(id_of(one)) for one in (1, 2, 3)]
 
 
-async def test_a_pool_is_followed_too(api):
+async def test_a_pools_node_list_supports_a_cursor(api):
     await put_node(api, 1, NodePool="gpu")
     path = "/v1/node/pool/gpu/nodes?since="
     cursor = (await api.get(path)).headers["x-nodestate-cursor"]
@@ -124,7 +126,7 @@ async def test_a_pool_is_followed_too(api):
     assert (await api.get(path + cursor)).json == [removal(1)]
 
 
-async def test_what_allocations_take_is_a_change_of_their_node(api):
+async def test_a_change_of_allocated_resources_is_a_change_of_the_node(api):
     await add_node(api)
     cache = Cache(fields="Allocated")
     await cache.update(api)
@@ -171,7 +173,7 @@ async def test_a_cursor_with_no_time_to_wait_is_answered_at_once(api, wait):
     assert (is_partial(reading.result()), reading.result().json) == (True, [])
 
 
-async def test_a_wait_in_vain_moves_the_cursor_on(api):
+async def test_a_timed_out_wait_advances_the_cursor(api):
     cache = await filled(api, filter=RACK_1)
     before, index = cache.cursor, (await set_closed(api, 3)).index
 
@@ -191,7 +193,7 @@ async def test_a_wait_with_a_cursor_is_not_timed_as_a_slow_read(api):
     assert 'request_seconds_count{route="nodes.list.waiting"} 1' in text
 
 
-async def test_the_whole_list_does_not_wait(api):
+async def test_since_0_returns_the_whole_list_without_waiting(api):
     await put_node(api, 1)
 
     answer = await api.get(nodes_path(since=0, index=999, wait="9s"))
@@ -216,7 +218,7 @@ async def test_a_restore_gives_a_waiting_reader_the_whole_list(api):
     assert [*cache.entries] == [id_of(1), id_of(2)]
 
 
-async def test_another_cluster_gives_the_whole_list(api):
+async def test_a_cursor_of_another_cluster_gives_the_whole_list(api):
     cache = await filled(api)
     api.admin.cluster_id = "another"
 
@@ -234,14 +236,14 @@ async def test_another_cluster_gives_the_whole_list(api):
         {"os": "true"},
     ],
 )
-async def test_the_cursor_of_another_question_gives_the_whole_list(api, other):
+async def test_a_cursor_of_another_query_gives_the_whole_list(api, other):
     cache = await filled(api)
 
     assert not is_partial(await api.get(cache.path(**other)))
 
 
 @pytest.mark.parametrize(("write_count", "is_known"), [(3, True), (4, False)])
-async def test_only_so_many_writes_are_remembered(
+async def test_a_cursor_older_than_the_remembered_number_of_writes_gives_the_whole_list(
     api, monkeypatch, write_count, is_known
 ):
     monkeypatch.setattr(changes, "WRITES_MAX", 2)
@@ -254,7 +256,7 @@ async def test_only_so_many_writes_are_remembered(
 
 
 @pytest.mark.parametrize(("byte_count", "is_known"), [(50, True), (49, False)])
-async def test_a_write_is_forgotten_after_so_much_log(
+async def test_a_cursor_older_than_the_remembered_bytes_of_log_gives_the_whole_list(
     api, monkeypatch, byte_count, is_known
 ):
     monkeypatch.setattr(changes, "LOG_BYTES_MAX", byte_count)
@@ -267,7 +269,7 @@ async def test_a_write_is_forgotten_after_so_much_log(
     assert is_partial(await cache.update(api)) is is_known
 
 
-async def test_a_server_remembers_from_its_snapshot_on_without_being_asked(
+async def test_a_server_answers_cursors_partially_from_its_installed_snapshot_on(
     api, make_api
 ):
     other, old = await make_api(), await filled(api)
@@ -329,13 +331,13 @@ async def test_a_malformed_cursor_is_refused(api, cursor):
         {"filter": "Stauts == x"},
     ],
 )
-async def test_pages_the_past_and_bad_filters_are_refused(api, more):
+async def test_since_is_refused_with_pages_a_past_index_or_a_bad_filter(api, more):
     await put_node(api, 1)
 
     assert (await api.get(nodes_path(since=0, **more))).status == 400
 
 
-async def test_a_time_is_refused_for_the_cursors_sake(api):
+async def test_since_is_refused_with_the_at_parameter(api):
     await put_node(api, 1)
 
     answer = await api.get(nodes_path(since=0, at=format_rfc3339(api.clock.now_ns())))
@@ -343,7 +345,7 @@ async def test_a_time_is_refused_for_the_cursors_sake(api):
     assert (answer.status, answer.text[:16]) == (400, "`since` takes no")
 
 
-async def test_a_cursor_is_no_permission(guarded):
+async def test_a_read_with_a_cursor_still_needs_node_read(guarded):
     cache = Cache()
     cache.take(await guarded.get(cache.path(), READER))
     token = {"X-Nomad-Token": READER}
@@ -356,7 +358,9 @@ async def test_a_cursor_is_no_permission(guarded):
     assert told(waited) == DENIED
 
 
-async def test_a_later_change_of_policies_neither_hides_nor_feigns_news(guarded):
+async def test_an_unrelated_policy_change_neither_hides_changes_nor_ends_a_wait(
+    guarded,
+):
     cache, token = Cache(), {"X-Nomad-Token": READER}
     cache.take(await guarded.get(cache.path(), READER))
     await guarded.put(f"{NODE_PATH}/drain", KINDS["write"], {"DrainSpec": {}})

@@ -20,7 +20,7 @@ WAYS = [("drain", "DrainSpec"), ("hold/oncall", "Drain")]
 
 
 @pytest.mark.parametrize(("path", "key"), WAYS)
-async def test_a_drain_has_the_key_only_while_it_starts_first(api, path, key):
+async def test_drain_strategy_shows_start_first_only_while_it_is_on(api, path, key):
     await api.register()
 
     await api.put(f"{NODE_PATH}/{path}", {key: {"StartFirst": True}})
@@ -40,7 +40,7 @@ async def test_a_drain_has_the_key_only_while_it_starts_first(api, path, key):
         (True, "?start_first=false", False),
     ],
 )
-async def test_the_view_takes_the_order_from_the_query_or_the_drain(
+async def test_the_drain_view_takes_start_first_from_the_query_or_else_the_drain(
     api, is_running, query, is_shown
 ):
     await api.register()
@@ -50,7 +50,7 @@ async def test_the_view_takes_the_order_from_the_query_or_the_drain(
 
 
 @pytest.mark.parametrize(("path", "key"), WAYS)
-async def test_the_nodes_event_tells_the_order(api, path, key):
+async def test_the_drains_node_event_records_start_first(api, path, key):
     await api.register()
     await api.put(f"{NODE_PATH}/{path}", {key: FIRST})
 
@@ -81,7 +81,7 @@ async def test_one_of_several_holds_is_enough_to_start_first(api):
     assert (await api.read())["DrainStrategy"]["StartFirst"] is True
 
 
-async def test_a_shutdown_starts_first(api):
+async def test_a_shutdown_can_drain_with_start_first(api):
     await api.register()
     await api.put(f"{NODE_PATH}/shutdown", {"SecretID": SECRET, "Deadline": 9} | FIRST)
 
@@ -89,7 +89,7 @@ async def test_a_shutdown_starts_first(api):
 
 
 @pytest.mark.parametrize("is_asked", [True, False])
-async def test_a_rule_starts_first(api, is_asked):
+async def test_a_node_rule_passes_start_first_to_its_drain(api, is_asked):
     await api.register()
     await put_rule(api, Action="drain", For=0, Drain={"StartFirst": is_asked})
     tell(api, NODE_ID)
@@ -114,7 +114,9 @@ async def test_a_rule_cannot_both_force_and_start_first(api):
         ("PUT", "/v1/nodes/preview", {"NodeIDs": [NODE_ID], "DrainSpec": FIRST}),
     ],
 )
-async def test_a_cluster_with_older_servers_refuses(api, method, path, body):
+async def test_start_first_is_409_until_all_servers_are_upgraded(
+    api, method, path, body
+):
     await api.register()
     api.replica.state().settings[VERSION] = StateVersion(number=6)
 
@@ -124,7 +126,7 @@ async def test_a_cluster_with_older_servers_refuses(api, method, path, body):
 
 
 @pytest.mark.parametrize("block", [FIRST, {}])
-async def test_only_a_write_that_asks_needs_all_servers_upgraded(api, block):
+async def test_only_a_write_with_start_first_needs_all_servers_upgraded(api, block):
     await api.register()
     await api.put(DRAIN, {"DrainSpec": block})
     await put_rule(api, Drain=block)
@@ -136,7 +138,7 @@ async def test_only_a_write_that_asks_needs_all_servers_upgraded(api, block):
 @pytest.mark.parametrize(
     ("fields", "name"), [({"Migrate": FIRST}, "StartFirst"), ({"Meta": YES}, META_KEY)]
 )
-async def test_a_job_asks_without_a_restart(api, fields, name):
+async def test_adding_start_first_to_a_job_replaces_no_allocation(api, fields, name):
     await add_node(api)
     await submit(api)
     schedule(api)
@@ -180,7 +182,7 @@ async def starts_first(api):
         ({"Deadline": -1}, False),
     ],
 )
-async def test_a_drain_that_is_sent_again_without_the_key_keeps_it_with_a_warning(
+async def test_a_repeated_drain_that_omits_start_first_keeps_it_with_a_warning(
     api, path, key, is_held_by_another, again, is_kept
 ):
     await api.register()
@@ -195,7 +197,9 @@ async def test_a_drain_that_is_sent_again_without_the_key_keeps_it_with_a_warnin
 
 
 @pytest.mark.parametrize(("path", "key"), WAYS)
-async def test_a_drain_does_not_inherit_the_key_of_another_owners_hold(api, path, key):
+async def test_a_drain_does_not_inherit_start_first_from_another_owners_hold(
+    api, path, key
+):
     await api.register()
     await api.put(f"{NODE_PATH}/hold/asker", {"Drain": FIRST})
 
@@ -208,7 +212,9 @@ async def test_a_drain_does_not_inherit_the_key_of_another_owners_hold(api, path
 
 
 @pytest.mark.parametrize(("path", "key"), WAYS)
-async def test_a_new_drain_does_not_inherit_the_key_of_an_ended_one(api, path, key):
+async def test_a_new_drain_does_not_inherit_start_first_from_an_ended_drain(
+    api, path, key
+):
     await api.register()
     await api.put(f"{NODE_PATH}/{path}", {key: FIRST})
     await api.put(DRAIN, {"DrainSpec": None})
@@ -221,7 +227,7 @@ async def test_a_new_drain_does_not_inherit_the_key_of_an_ended_one(api, path, k
 
 @pytest.mark.parametrize(("path", "key"), WAYS)
 @around(KEPT_START_FIRST_VERSION)
-async def test_the_key_is_kept_once_all_servers_know_that(
+async def test_an_omitted_start_first_is_kept_only_once_all_servers_are_upgraded(
     api, monkeypatch, path, key, version, is_new
 ):
     await api.register()

@@ -26,7 +26,7 @@ async def test_the_leader_and_the_peers_are_their_peer_addresses(three):
     assert leader.nomad_headers() == peers.nomad_headers() == set()
 
 
-async def test_without_a_leader_there_is_none_to_name(api):
+async def test_without_a_leader_status_leader_is_503_or_empty_if_stale(api):
     api.leadership.lose(None)
     answer = await api.within(5, api.get("/v1/status/leader"))
 
@@ -57,7 +57,7 @@ async def test_health_is_json_at_any_status(
     assert answer.headers["content-type"] == "application/json"
 
 
-async def test_a_server_that_is_not_well_says_why(three):
+async def test_an_unhealthy_server_gives_the_reason_in_agent_health(three):
     async def message():
         answer = await three.get("/v1/agent/health")
         assert (answer.status, answer.json["server"]["ok"]) == (500, False)
@@ -80,7 +80,7 @@ async def test_a_server_that_is_not_well_says_why(three):
     )
 
 
-async def test_who_is_removed_is_listed_no_more(three):
+async def test_a_removed_peer_leaves_the_lists_of_peers_and_members(three):
     await three.ask("DELETE", "/v1/operator/raft/peer?id=server3")
 
     peers = await three.get("/v1/status/peers")
@@ -93,7 +93,7 @@ async def test_who_is_removed_is_listed_no_more(three):
     ]
 
 
-async def test_members_lead_to_the_leaders_address(three):
+async def test_agent_members_has_each_server_and_the_leaders_address(three):
     answer = await three.get("/v1/agent/members")
 
     listed = answer.json
@@ -134,7 +134,7 @@ async def test_a_member_that_is_not_reached_has_failed(three):
     assert [one["Status"] for one in members] == ["alive", "failed", "alive"]
 
 
-async def test_a_server_alone_expects_nobody(api):
+async def test_a_single_server_has_the_bootstrap_tag_and_no_expect_tag(api):
     """The tags say so as Nomad's do."""
     (member,) = (await api.get("/v1/agent/members")).json["Members"]
 
@@ -154,14 +154,14 @@ SELF = "/v1/agent/self"
 # Itself
 
 
-async def test_there_are_three_parts_and_no_index(three):
+async def test_agent_self_has_config_member_and_stats_and_no_index(three):
     answer = await three.get(SELF)
 
     assert set(answer.json) == {"config", "member", "stats"}
     assert answer.nomad_headers() == set()
 
 
-async def test_all_stats_are_texts(three):
+async def test_all_stats_of_agent_self_are_strings(three):
     """One number among them, and the whole answer is lost to typed clients."""
     stats = (await three.get(SELF)).json["stats"]
 
@@ -171,7 +171,7 @@ async def test_all_stats_are_texts(three):
         assert all(isinstance(text, str) for text in part.values())
 
 
-async def test_no_node_runs_here(three):
+async def test_agent_self_shows_that_no_client_runs_on_the_server(three):
     """By that `nomad node status -self` knows."""
     answer = (await three.get(SELF)).json
 
@@ -179,7 +179,7 @@ async def test_no_node_runs_here(three):
     assert answer["config"]["Client"] == {"Enabled": False}
 
 
-async def test_what_is_configured_is_under_nomads_names(make_api):
+async def test_agent_self_shows_the_configuration_under_nomads_names(make_api):
     api = await make_api(
         name="server2",
         datacenter="dc9",
@@ -212,7 +212,7 @@ async def test_what_is_configured_is_under_nomads_names(make_api):
     assert config["TLSConfig"]["KeyFile"] == "<redacted>"
 
 
-async def test_the_member_is_the_one_in_the_list(three):
+async def test_the_member_of_agent_self_is_also_in_agent_members(three):
     member = (await three.get(SELF)).json["member"]
     members = (await three.get("/v1/agent/members")).json["Members"]
 
@@ -220,7 +220,7 @@ async def test_the_member_is_the_one_in_the_list(three):
     assert member["Name"] == "server1.global"
 
 
-async def test_a_leader_says_so(three):
+async def test_agent_self_on_a_leader_shows_leader_stats(three):
     await three.register()
     applied = three.replica.applied_index()
 
@@ -255,7 +255,7 @@ async def test_a_server_shows_the_states_version_and_the_newest_that_it_knows(th
     assert raft["state_version_max"] == str(LATEST_VERSION)
 
 
-async def test_a_follower_says_so(three):
+async def test_agent_self_on_a_follower_shows_follower_stats(three):
     three.leadership.lose("server2")
     three.leadership.last_contact_s = 0.25
     three.admin.learners = {"server3"}
@@ -292,7 +292,7 @@ async def test_the_servers_are_listed_by_address(three):
 
 
 @pytest.mark.parametrize("method", ["PUT", "POST"])
-async def test_who_joins_a_member_is_told_that_it_is_one(three, method):
+async def test_joining_existing_members_counts_them_as_joined(three, method):
     answer = await three.ask(
         method, "/v1/agent/join?address=10.0.0.2:4647&address=10.0.0.1:4647"
     )
@@ -300,7 +300,7 @@ async def test_who_joins_a_member_is_told_that_it_is_one(three, method):
     assert (answer.status, answer.json) == (200, {"num_joined": 2, "error": ""})
 
 
-async def test_who_joins_another_is_told_how_one_is_added(three):
+async def test_joining_an_unknown_address_explains_how_to_add_a_peer(three):
     before = three.admin.membership()
 
     answer = await three.put("/v1/agent/join?address=10.0.0.2:4647&address=nope")
@@ -313,20 +313,22 @@ async def test_who_joins_another_is_told_how_one_is_added(three):
     assert three.admin.membership() == before
 
 
-async def test_a_join_has_a_limit(api):
+async def test_a_join_with_too_many_addresses_is_400(api):
     query = "&".join(f"address=10.0.0.9:{port}" for port in range(1, 102))
 
     assert (await api.put(f"/v1/agent/join?{query}")).status == 400
 
 
-async def test_who_is_not_there_has_left(three):
+async def test_force_leave_of_an_unknown_server_succeeds(three):
     answer = await three.put("/v1/agent/force-leave?node=nobody.global")
 
     assert (answer.status, answer.body) == (200, b"")
 
 
 @pytest.mark.parametrize("name", ["server2", "server2.global"])
-async def test_a_member_does_not_leave_by_force(three, name):
+async def test_force_leave_of_a_member_is_409_and_names_the_peer_removal_route(
+    three, name
+):
     answer = await three.ask("POST", f"/v1/agent/force-leave?node={name}")
 
     assert answer.status == 409
@@ -337,7 +339,7 @@ async def test_a_member_does_not_leave_by_force(three, name):
 # The two forms in which measures are sent.
 
 
-async def test_the_default_is_nomads_json(api):
+async def test_metrics_default_to_nomads_json_format(api):
     answer = await api.get("/v1/metrics")
 
     assert answer.status == 200
@@ -346,7 +348,7 @@ async def test_the_default_is_nomads_json(api):
     assert answer.nomad_headers() == set()
 
 
-async def test_prometheus_gets_its_text(api):
+async def test_format_prometheus_gives_metrics_as_prometheus_text(api):
     answer = await api.get("/v1/metrics?format=prometheus")
 
     assert answer.headers["content-type"].startswith("text/plain; version=0.0.4")
@@ -354,7 +356,7 @@ async def test_prometheus_gets_its_text(api):
     assert "nodestate_api_connections 1" in answer.text
 
 
-async def test_any_server_has_the_metrics_of_those_that_answer(api):
+async def test_any_server_collects_the_metrics_of_the_reachable_servers(api):
     api.leadership.addresses += (
         ServerAddress("server2", "127.0.0.1:5647", "127.0.0.1:5646"),
         ServerAddress("server3", "127.0.0.1:6647", "127.0.0.1:6646"),

@@ -65,7 +65,9 @@ def no_room(monkeypatch):
     monkeypatch.setattr(strangers, "STRANGERS_BYTES_MAX", 0)
 
 
-async def test_a_body_is_parsed_only_after_the_last_one_and_an_equal_rest(guarded):
+async def test_an_anonymous_large_body_waits_for_the_previous_one_and_an_equal_pause(
+    guarded,
+):
     async with turn_taken(guarded):
         second = await begun(guarded.put(NODES, "", large("no object")))
         await guarded.api.clock.step(0.5)
@@ -77,13 +79,17 @@ async def test_a_body_is_parsed_only_after_the_last_one_and_an_equal_rest(guarde
     assert (await second).status == 400
 
 
-async def test_the_wait_for_a_turn_has_a_limit(guarded, monkeypatch):
+async def test_an_anonymous_large_body_that_waits_too_long_gets_429(
+    guarded, monkeypatch
+):
     async with turn_taken(guarded):
         monkeypatch.setattr(strangers, "TURN_WAIT_S_MAX", 0)
         assert (await guarded.put(NODES, "", large("no object"))).status == 429
 
 
-async def test_bodies_share_their_room_and_give_it_back(guarded, monkeypatch):
+async def test_anonymous_large_bodies_share_a_byte_budget_that_is_freed_afterwards(
+    guarded, monkeypatch
+):
     monkeypatch.setattr(strangers, "STRANGERS_BYTES_MAX", len(KNOWN))
 
     async with turn_taken(guarded):
@@ -92,20 +98,24 @@ async def test_bodies_share_their_room_and_give_it_back(guarded, monkeypatch):
     assert (await guarded.put(NODES, "", KNOWN)).status == 200
 
 
-async def test_every_route_that_checks_no_token_is_limited(guarded, no_room):
+async def test_every_route_without_a_token_check_limits_anonymous_large_bodies(
+    guarded, no_room
+):
     paths = [NODES, "/v1/acl/bootstrap", "/v1/acl/token/onetime/exchange"]
     for path in paths + [f"{NODE_PATH}/{one}" for one in OF_AGENTS]:
         assert (await guarded.put(path, WRONG, large({}))).status == 429, path
 
 
-async def test_a_body_without_a_length_is_limited(guarded, no_room):
+async def test_an_anonymous_chunked_body_counts_as_large(guarded, no_room):
     head = request_bytes("PUT", NODES, headers={"Transfer-Encoding": "chunked"})
     async with guarded.api.connected() as (reader, writer):
         writer.write(head + f"{len(KNOWN):x}\r\n{KNOWN}\r\n0\r\n\r\n".encode())
         assert (await read_answer(reader)).status == 429
 
 
-async def test_known_callers_and_small_bodies_need_no_room(guarded, api, no_room):
+async def test_known_callers_and_small_bodies_bypass_the_anonymous_body_limit(
+    guarded, api, no_room
+):
     secret_first = KNOWN.strip().ljust(len(KNOWN))
 
     for token, body in (WRITER, KNOWN), (SECRET, KNOWN), ("", secret_first):
@@ -114,19 +124,23 @@ async def test_known_callers_and_small_bodies_need_no_room(guarded, api, no_room
     assert (await api.put(NODES, KNOWN)).status == 200
 
 
-async def test_an_agents_certificate_needs_no_room(guarded, no_room, monkeypatch):
+async def test_an_agents_certificate_bypasses_the_anonymous_body_limit(
+    guarded, no_room, monkeypatch
+):
     monkeypatch.setattr(strangers.HttpCall, "has_agent_certificate", lambda _: True)
 
     assert (await guarded.put(NODES, "", KNOWN)).status == 200
 
 
-async def test_the_id_of_a_node_makes_no_difference(guarded, no_room):
+async def test_the_anonymous_body_limit_treats_known_and_unknown_node_ids_alike(
+    guarded, no_room
+):
     for node_id in NODE_ID, UNKNOWN_ID:
         body = json.dumps({"Node": node_body(node_id, SecretID=WRONG)})
         assert (await guarded.put(NODES, "", body.ljust(len(KNOWN)))).status == 429
 
 
-async def test_a_large_batch_passes_a_slow_body(guarded):
+async def test_a_large_batch_is_not_blocked_by_an_unfinished_body(guarded):
     batch = KNOWN.ljust(2 * guarded.api.services.config.body_bytes_max)
     async with guarded.api.connected() as (_, writer):
         writer.write(request_bytes("PUT", NODES, KNOWN)[:-1])

@@ -77,7 +77,9 @@ async def send_back(api, **of_update):
         (None, FILLED | SLOW, 30),
     ],
 )
-async def test_the_longer_of_the_written_times_counts(api, of_job, of_group, seconds):
+async def test_a_system_jobs_pace_is_the_longer_of_its_explicit_update_times(
+    api, of_job, of_group, seconds
+):
     await run(api, of_job, of_group)
     assert pace_s(api) == seconds
 
@@ -88,7 +90,7 @@ async def test_the_longer_of_the_written_times_counts(api, of_job, of_group, sec
     assert (stored(api).version, pace_s(api)) == (1, seconds)
 
 
-async def test_a_stagger_that_is_edited_into_a_job_that_was_read_counts(api):
+async def test_a_stagger_added_to_a_job_that_was_read_back_sets_its_pace(api):
     await run(api, QUICK)
 
     await send_back(api, **SLOW)
@@ -96,7 +98,7 @@ async def test_a_stagger_that_is_edited_into_a_job_that_was_read_counts(api):
     assert pace_s(api) == 30
 
 
-async def test_a_written_default_changes_no_answer_and_makes_no_version(api):
+async def test_an_explicit_default_stagger_changes_no_answer_and_makes_no_version(api):
     await run(api, PLAIN)
     plain = (await api.get("/v1/job/web")).json
 
@@ -110,13 +112,13 @@ async def test_a_written_default_changes_no_answer_and_makes_no_version(api):
     assert pace_s(api) == 10
 
 
-async def test_a_service_is_stored_as_before(api):
+async def test_a_service_job_stores_no_explicit_pace(api):
     await submit(api, Update=SLOW)
 
     assert not stored(api).task_groups[0].update.explicit_pace
 
 
-async def test_the_agent_waits_as_long_as_the_servers(api):
+async def test_the_agents_health_wait_equals_the_system_jobs_pace(api):
     await add_node(api)
     await run(api, SLOW)
     schedule(api)
@@ -138,7 +140,7 @@ async def test_the_agent_waits_as_long_as_the_servers(api):
         (7, SLOW, None, 10),
     ],
 )
-async def test_a_stored_job_keeps_the_pace_of_its_release(
+async def test_a_job_stored_by_an_older_release_keeps_its_pace_after_the_upgrade(
     api, how, version, of_job, of_group, seconds
 ):
     store(api, version, of_job, of_group)

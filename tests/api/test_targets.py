@@ -47,7 +47,7 @@ async def test_a_node_is_one_group_whose_labels_keep_its_texts(api):
 
 
 @pytest.mark.parametrize(("query", "end"), [("?port=65535", ":65535"), ("", "")])
-async def test_every_kind_of_node_has_its_address_as_target(api, query, end):
+async def test_a_nodes_target_is_its_address_or_empty_without_one(api, query, end):
     await api.register(id_of(1), Name="ours", HTTPAddr="192.0.2.1:0")
     await api.register(id_of(2), Name="nomads", HTTPAddr="[2001:db8::2]:4646")
     await api.register(id_of(3), Name="script", HTTPAddr="")
@@ -67,7 +67,9 @@ async def test_every_kind_of_node_has_its_address_as_target(api, query, end):
     }
 
 
-async def test_keys_become_label_names_and_collide_in_a_fixed_way(api):
+async def test_meta_keys_become_label_names_and_collisions_resolve_deterministically(
+    api,
+):
     keys = ["a-b", "a_b", "a~b", "c.d", "c-d", "1 größe"]
     await api.register(Meta={key: key for key in keys})
 

@@ -73,7 +73,7 @@ async def test_a_write_waits_for_the_version_and_keeps_its_fields(api, kept):
     ("version", "is_caught_up", "problem"),
     [(0, True, VERSION_NOT_AGREED), (4, False, VERSION_NOT_LEARNED)],
 )
-async def test_a_write_is_told_the_cause_at_its_deadline(
+async def test_a_write_that_waits_for_the_version_gets_503_with_the_cause_at_its_deadline(
     api, kept, version, is_caught_up, problem
 ):
     await run_job(api)
@@ -90,7 +90,9 @@ async def test_a_write_is_told_the_cause_at_its_deadline(
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("plain", PLAIN)
-async def test_other_writes_pass_a_write_that_waits(make_api, plain):
+async def test_other_writes_overtake_a_write_that_waits_for_the_version(
+    make_api, plain
+):
     api = await make_api(proposals_max=1)
     await run_job(api)
     put_at(api, 0)
@@ -103,7 +105,7 @@ async def test_other_writes_pass_a_write_that_waits(make_api, plain):
 
 
 @pytest.mark.parametrize(("version", "is_caught_up"), [(1, True), (7, False)])
-async def test_nothing_waits_in_an_upgrade_or_for_a_known_field(
+async def test_a_write_does_not_wait_during_an_upgrade_or_if_its_fields_are_known(
     api, version, is_caught_up
 ):
     put_at(api, version, is_caught_up=is_caught_up)
@@ -121,7 +123,7 @@ async def test_a_drain_waits_while_an_unseen_drain_may_start_first(api):
     assert (await asking).status == 503
 
 
-async def test_a_stop_ends_the_wait(api):
+async def test_a_stopping_server_ends_the_wait_for_the_version_with_503(api):
     put_at(api, 0)
     asking = await held(api, "PUT", "/v1/nodes", LIMITED)
 
@@ -147,7 +149,9 @@ async def test_a_policy_for_all_jobs_waits_for_the_version(acl_api):
 
 
 @pytest.mark.parametrize(("version", "notes"), [(LATEST_VERSION, ["why"]), (0, [])])
-async def test_a_removal_waits_briefly_to_tell_its_reason(three, version, notes):
+async def test_a_peer_removal_waits_briefly_for_the_version_to_log_its_reason(
+    three, version, notes
+):
     put_at(three, 0)
     three.clock.call_later(0.1, lambda: put_at(three, version))
 

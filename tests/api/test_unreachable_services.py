@@ -57,14 +57,14 @@ def test_unreachable_instances_are_served_only_without_a_healthy_one(healths, an
     assert read(state_with(*healths)) == answer
 
 
-def test_a_page_goes_by_the_whole_service():
+def test_the_fallback_to_unreachable_instances_considers_the_service_and_not_the_page():
     state = state_with("passing", "unreachable", "unreachable")
 
     assert read(state, "1", 1) == {}
     assert read(state, "1", 1, only_healthy=False) == {1: "unreachable"}
 
 
-def test_a_task_keeps_its_instances_beside_those_of_consul_which_it_is_not_shown():
+def test_a_task_gets_unreachable_instances_if_only_consul_instances_are_healthy():
     state = state_with("unreachable", "passing", provider="consul")
 
     assert read(state) == {1: "passing"}
@@ -72,7 +72,7 @@ def test_a_task_keeps_its_instances_beside_those_of_consul_which_it_is_not_shown
 
 
 @pytest.mark.parametrize("only_healthy", [False, True])
-def test_any_instance_that_returns_is_news_for_a_choice_of_kept_ones(only_healthy):
+def test_a_choice_among_unreachable_instances_watches_every_instance(only_healthy):
     state, choice = state_with(*["unreachable"] * 4), registry.Choice(1, "key")
     shown = registry.Shown(only_healthy)
 
@@ -103,7 +103,7 @@ async def test_a_service_whose_nodes_are_all_suspected_is_answered_as_before(
     assert (await api.get("/v1/services/failing")).each("Count") == [3]
 
 
-async def test_a_node_that_looks_a_service_up_gets_the_kept_instances_as_healthy(api):
+async def test_a_lookup_shows_the_last_suspected_instance_as_passing(api):
     await offer(api, 0)
     waiting = await watch(api, "default.http")
 
@@ -116,7 +116,7 @@ async def test_a_node_that_looks_a_service_up_gets_the_kept_instances_as_healthy
         assert one["Health"] == "passing"
 
 
-async def test_a_lookup_marks_no_instance_whose_node_is_heard(api):
+async def test_a_lookup_does_not_mark_an_instance_of_a_reachable_node_as_unheard(api):
     await offer(api, 0)
 
     answer = await look_up(api, {"default.http": 0})
@@ -223,7 +223,7 @@ async def test_a_template_learns_at_once_that_a_suspected_node_is_disconnected(
     assert (marks(first), marks(second)) == (before, after)
 
 
-async def test_a_server_that_had_no_blocking_read_yet_tells_of_the_disconnect(api):
+async def test_a_first_blocking_read_reports_a_disconnect_since_its_index(api):
     await with_suspected_primary(api)
     path = "/v1/service/http?healthy&unheard=true"
     first = await api.get(path)
@@ -247,7 +247,7 @@ async def test_a_lookup_learns_at_once_that_a_suspected_node_is_disconnected(api
     assert (one["Health"], one["Unheard"]) == ("passing", "doubted")
 
 
-async def test_marked_instances_do_not_count_towards_a_choice(api):
+async def test_unheard_instances_do_not_count_towards_choose(api):
     await with_suspected_primary(api)
 
     answers = [
@@ -260,7 +260,7 @@ async def test_marked_instances_do_not_count_towards_a_choice(api):
     assert set(map(tuple, answers)) == {(1,), (0, 1)}
 
 
-async def test_a_list_of_all_instances_has_no_marks(api):
+async def test_a_list_without_the_healthy_parameter_marks_no_instance_as_unheard(api):
     await with_suspected_primary(api)
 
     found = await api.get("/v1/service/http?unheard=true")

@@ -58,7 +58,9 @@ async def limited(make_api):
         ("app/open?namespace=team", [403, 403, 403]),
     ],
 )
-async def test_the_closest_path_decides(limited, path, statuses):
+async def test_the_closest_path_rule_decides_access_to_a_variable(
+    limited, path, statuses
+):
     guarded, token = limited
 
     answers = [
@@ -69,7 +71,7 @@ async def test_the_closest_path_decides(limited, path, statuses):
     assert [one.status for one in answers] == statuses
 
 
-async def test_lists_and_searches_show_what_may_be_listed(limited):
+async def test_lists_and_searches_show_only_variables_that_the_token_may_list(limited):
     guarded, token = limited
     search = {"Prefix": "app/", "Context": "vars"}
 
@@ -205,7 +207,7 @@ async def test_events_name_a_variable_without_its_items(api):
 
 
 @pytest.mark.slow
-async def test_among_10_000_variables_work_is_done_only_for_those_asked_for(
+async def test_among_10_000_variables_a_write_wakes_and_encodes_only_the_watched_ones(
     api, monkeypatch
 ):
     for number in range(10_000):

@@ -45,7 +45,7 @@ def impatient(monkeypatch):
 @pytest.mark.sweep
 @pytest.mark.parametrize("is_new", [False, True])
 @pytest.mark.parametrize(("first", "method", "path", "body"), REFUSED_BEFORE)
-async def test_a_request_is_refused_before_its_version(
+async def test_a_new_kind_of_request_is_refused_before_its_state_version(
     api, impatient, first, method, path, body, is_new
 ):
     await api.register()
@@ -64,7 +64,7 @@ async def test_a_request_is_refused_before_its_version(
 @pytest.mark.sweep
 @around(versions.REQUEST_OPTIONS_VERSION)
 @pytest.mark.parametrize(("path", "body"), WARNED_BEFORE)
-async def test_an_option_is_warned_of_before_its_version(
+async def test_a_new_option_gets_a_warning_before_its_state_version(
     api, impatient, path, body, version, is_new
 ):
     await submit(api, "print", Type="batch", ParameterizedJob={})
@@ -110,12 +110,14 @@ async def test_the_index_of_a_namespace_stays_when_another_is_written(api):
 
 
 @around(versions.NAMESPACES_VERSION)
-def test_namespaces_have_ages(version, is_new):
+def test_namespace_ages_apply_only_from_their_state_version_on(version, is_new):
     assert (ages_for(new_state(version=version), NOTHING) is not None) is is_new
 
 
 @around(versions.HISTORY_VERSION)
-async def test_who_asks_for_a_change_of_members_is_logged(api, three, version, is_new):
+async def test_the_reason_for_a_leadership_transfer_is_logged_from_its_state_version_on(
+    api, three, version, is_new
+):
     set_version(api.replica.state(), version)
     path = "/v1/operator/raft/transfer-leadership"
 

@@ -116,7 +116,7 @@ def test_during_the_upgrade_nothing_new_enters_the_log():
     assert without_newer_fields([NodePool(colour="red")], NEXT - 1) == [NodePool()]
 
 
-def test_a_snapshot_has_the_table_and_the_field_and_an_old_server_refuses_it():
+def test_a_snapshot_has_a_new_table_and_field_and_an_old_server_refuses_it():
     state, loader = with_toys(), StateLoader(ToyState)
 
     for piece in pieces_of(state.shallow_copy()):
@@ -129,7 +129,7 @@ def test_a_snapshot_has_the_table_and_the_field_and_an_old_server_refuses_it():
         load(pieces_of(state))
 
 
-def test_the_digest_covers_the_table_and_the_field():
+def test_the_digest_covers_a_new_table_and_a_new_field():
     state = with_toys()
     before = table_digests(state)
 
@@ -142,7 +142,7 @@ def test_the_digest_covers_the_table_and_the_field():
     }
 
 
-def test_a_restore_replaces_the_table_and_moves_its_index():
+def test_a_restore_replaces_a_new_table_and_moves_its_index():
     state = state_of(ToyState, NEXT, NodePool(name="arm"))
     machine.apply(state, 1, add("kite"))
 
@@ -153,7 +153,7 @@ def test_a_restore_replaces_the_table_and_moves_its_index():
     assert state.node_pools["gpu"].colour == "red"
 
 
-async def test_the_list_blocks_and_has_pages_and_the_table_is_searched(api):
+async def test_a_new_table_gets_blocking_lists_pages_filters_and_search(api):
     api.replica.apply(add("ball"))
     api.replica.apply(add("kite"))
     first = await api.get("/v1/toys?per_page=1")
@@ -168,7 +168,7 @@ async def test_the_list_blocks_and_has_pages_and_the_table_is_searched(api):
     assert found.json["Matches"] == {"toys": ["kite"]}
 
 
-async def test_the_events_are_a_topic(api):
+async def test_a_new_tables_events_get_their_own_topic(api):
     async with streaming(api, "topic=Toy:ball") as stream:
         assert await stream.raw_line() == b"{}"
         api.replica.apply(add("kite"))

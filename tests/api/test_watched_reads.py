@@ -387,7 +387,9 @@ class DeployingWorld(World):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.sweep
-async def test_the_same_holds_for_deployments_and_scaling(make_api, seed):
+async def test_deployment_and_scaling_indexes_never_go_back_and_changes_end_waits(
+    make_api, seed
+):
     world = await begin(make_api, DeployingWorld, seed)
     clients = {}
     asking = []

@@ -112,7 +112,7 @@ def test_no_modules_import_each_other_in_a_circle():
 
 
 @pytest.mark.slow
-async def test_what_the_first_view_loads_is_under_150_kb_as_sent(api):
+async def test_the_first_view_loads_under_150_kb_compressed(api):
     sent, waiting = {}, ["/ui/"]
     while waiting:
         path = waiting.pop()
