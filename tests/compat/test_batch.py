@@ -102,7 +102,7 @@ async def play_drain(player):
         ("11-details:drain", play_drain),
     ],
 )
-async def test_a_part_is_answered_as_recorded(story, play):
+async def test_each_part_of_the_batch_recordings_is_answered_as_recorded(story, play):
     async with leading_api() as api:
         set_clock(api)
         player = TodayPlayer(api, story)

@@ -70,7 +70,7 @@ def test_whole_seconds_stay_whole_and_null_stays_null():
     assert differs(exact, "2026-11-24T23:20:53.18+01:00")
 
 
-def test_a_force_deadline_is_the_start_and_the_deadline():
+def test_force_deadline_must_equal_started_at_plus_deadline():
     strategy = {
         "Deadline": 5,
         "ForceDeadline": "2026-11-24T23:20:53.000000006Z",
@@ -86,7 +86,7 @@ def test_nanoseconds_are_read_as_they_are_written():
     assert parse_time_ns("1970-01-01T00:00:01.5Z") == 1_500_000_000
 
 
-def test_a_wait_that_ran_out_took_its_time():
+def test_a_timed_out_read_must_have_taken_about_its_wait():
     expected = replace(EXPECTED, elapsed="ran out")
 
     def took(elapsed_s):
@@ -107,7 +107,7 @@ def test_a_list_is_in_the_order_of_ids():
     assert problems(replace(EXPECTED, json=nodes[::-1]), answer(nodes[::-1])) == []
 
 
-def test_an_index_stands_for_one_index():
+def test_a_recorded_index_maps_to_exactly_one_of_our_indexes():
     indexes = IndexMap()
 
     assert indexes.bind(7, 20) is None
@@ -130,7 +130,7 @@ def test_two_writes_never_share_an_index():
     assert indexes.bind(8, 20, is_write=True) is not None
 
 
-def test_an_index_in_a_path_is_ours_if_it_was_answered():
+def test_a_recorded_index_in_a_path_is_translated_to_our_index():
     indexes = IndexMap()
     indexes.bind(148, 60)
 
@@ -157,5 +157,5 @@ def test_an_index_in_a_path_is_ours_if_it_was_answered():
         ({"Port": 4647}, {"Port": 1 << 16}, False),
     ],
 )
-def test_of_a_server_only_the_ports_may_differ(wanted, found, is_same):
+def test_a_servers_address_may_differ_only_in_its_port(wanted, found, is_same):
     assert (list(compare_value(wanted, found, "", IndexMap())) == []) is is_same

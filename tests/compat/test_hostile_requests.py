@@ -167,9 +167,7 @@ QUICK = settings(
 @pytest.mark.sweep
 @QUICK
 @given(sent=requests())
-def test_no_request_is_the_servers_fault_or_changes_what_it_was_not_allowed_to(
-    server, sent
-):
+def test_no_request_gets_a_server_error_or_makes_a_forbidden_change(server, sent):
     judge(server, sent)
 
 

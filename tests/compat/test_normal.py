@@ -35,7 +35,7 @@ def found(wanted, other):
         {"ModifyIndex": 99, "CreateTime": 77},
     ],
 )
-def test_what_is_a_runs_own_is_left_out(fields):
+def test_fields_that_differ_from_run_to_run_are_not_compared(fields):
     assert found(allocation(), allocation(**fields)) == []
 
 
@@ -51,12 +51,12 @@ def test_what_is_a_runs_own_is_left_out(fields):
         {"CreateTime": "5"},
     ],
 )
-def test_everything_else_counts(fields):
+def test_a_difference_in_any_other_field_is_found(fields):
     assert found(allocation(), allocation(**fields)) != []
     assert found([allocation()], [allocation(**fields)]) != []
 
 
-def test_a_list_has_the_same_kinds_of_records_however_many():
+def test_lists_are_compared_by_kinds_of_record_and_not_by_count_or_order():
     one, other = allocation(), allocation(ClientStatus="lost")
 
     assert found([one, other], [other, allocation(ID=OTHER), one]) == []
@@ -64,7 +64,7 @@ def test_a_list_has_the_same_kinds_of_records_however_many():
     assert found([one], [one, other]) != []
 
 
-def test_of_a_metric_the_keys_count():
+def test_metrics_are_compared_by_their_keys_and_not_their_numbers():
     metric = {"NodesEvaluated": 3, "Scores": None}
 
     assert (

@@ -37,13 +37,13 @@ def play(name, *entries):
     return echo, [each for each in problems if "StatusUpdatedAt" not in each]
 
 
-def test_what_was_recorded_is_what_is_expected():
+def test_replaying_the_recorded_answers_finds_no_problem():
     _, problems = play("01-nodes")
 
     assert problems == []
 
 
-def test_a_listed_difference_is_expected_and_nothing_else():
+def test_a_listed_deviation_replaces_the_recorded_expectation():
     entry = Deviation("V2", "01-nodes", (17,), "", "a reason", {"status": 400})
 
     _, problems = play("01-nodes", entry)
@@ -51,7 +51,7 @@ def test_a_listed_difference_is_expected_and_nothing_else():
     assert [each[:11] for each in problems] == ["01-nodes 17"]
 
 
-def test_an_entry_that_makes_no_difference_is_reported():
+def test_a_deviation_that_makes_no_difference_is_reported():
     entry = Deviation("V2", "01-nodes", (17,), "", "a reason", {"status": 500})
 
     _, problems = play("01-nodes", entry)
@@ -59,7 +59,7 @@ def test_an_entry_that_makes_no_difference_is_reported():
     assert problems == ["01-nodes 17: V2 made no difference"]
 
 
-def test_a_kind_of_steps_that_never_comes_is_reported():
+def test_a_deviation_that_matches_no_step_is_reported():
     entry = Deviation("V29", "02-eligibility", (), "node", "a reason", {"status": 200})
 
     _, problems = play("02-eligibility", entry)

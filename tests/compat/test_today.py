@@ -77,7 +77,7 @@ async def test_plans_and_diffs_are_answered_as_recorded():
         await player.play(33, 46)
 
 
-async def test_acl_words_are_answered_as_recorded():
+async def test_acl_capabilities_are_answered_as_recorded():
     async with leading_api(acl_enabled=True) as api:
         player = TodayPlayer(api, "14-acl-today")
         manager = (await player.put("/v1/acl/bootstrap")).json["SecretID"]

@@ -13,7 +13,7 @@ def has_ttl(answer):
     return bool(TTL_NS_MIN <= answer.json["HeartbeatTTL"] <= TTL_NS_MAX)
 
 
-def test_registration_and_heartbeat_tell_when_and_whom_to_ask_next(server):
+def test_registration_and_heartbeat_return_a_ttl_and_the_servers(server):
     agent = Agent(server)
 
     for answer in (agent.register(), agent.heartbeat(), agent.heartbeat(None)):

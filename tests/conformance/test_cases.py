@@ -14,7 +14,9 @@ TOGGLES = 200
 HEARTBEATS = 10
 
 
-def test_the_same_index_is_the_same_body_and_no_wake_up_is_lost(server):
+def test_a_blocking_reader_gets_bodies_that_match_their_index_and_misses_no_last_write(
+    server,
+):
     """A reader that misses the last write waits until its request times out."""
     agent = registered(server)
     seen = [server.get(agent.path)]

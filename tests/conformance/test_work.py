@@ -20,7 +20,7 @@ def site(server):
 # Allocations
 
 
-def test_keys_without_a_value_are_there(site):
+def test_an_allocations_empty_fields_are_present_in_its_json(site):
     """Nomad omits these keys; this is deviation V35 in `tests/compat/deviations.toml`."""
     (one,) = site.placed(site.submit())
 
@@ -59,7 +59,7 @@ def test_a_node_with_an_allocation_is_evaluated_for_its_job(site):
     assert made["Status"] in {"pending", "complete"}
 
 
-def test_a_system_job_is_looked_at_as_well(site):
+def test_evaluating_a_node_also_evaluates_system_jobs(site):
     site.run()
     site.submit("system")
 
@@ -69,7 +69,7 @@ def test_a_system_job_is_looked_at_as_well(site):
 
 
 @pytest.mark.parametrize(("job_type", "count"), [("service", 2), ("system", 1)])
-def test_each_job_is_looked_at_once(site, job_type, count):
+def test_evaluating_a_node_creates_one_evaluation_per_job(site, job_type, count):
     site.run(job_type, count)
 
     answer = site.server.put(f"{site.agent.path}/evaluate")
@@ -77,7 +77,7 @@ def test_each_job_is_looked_at_once(site, job_type, count):
     assert [made["Type"] for made in site.evaluated(answer)] == [job_type]
 
 
-def test_a_node_that_is_opened_again_is_looked_at(site):
+def test_canceling_a_drain_with_mark_eligible_evaluates_the_nodes_jobs(site):
     site.submit("system")
     site.run()
     site.agent.drain({"Deadline": 0})
@@ -91,7 +91,7 @@ def test_a_node_that_is_opened_again_is_looked_at(site):
     assert node["Events"][-1]["Message"] == "Node drain disabled"
 
 
-def test_a_system_job_is_looked_at_whenever_its_node_comes_or_goes(server):
+def test_a_system_job_is_evaluated_whenever_a_node_becomes_ready_or_down(server):
     site = Site(server)
     site.submit("system")
 
@@ -111,7 +111,7 @@ def test_a_system_job_is_looked_at_whenever_its_node_comes_or_goes(server):
 # Drains
 
 
-def test_a_system_allocation_holds_no_drain_up(site):
+def test_an_ignored_system_allocation_does_not_block_a_drain(site):
     job_id = site.run("system")
 
     site.agent.drain({"Deadline": 0, "IgnoreSystemJobs": True})
@@ -123,7 +123,7 @@ def test_a_system_allocation_holds_no_drain_up(site):
 
 
 @pytest.mark.parametrize("job_type", ["service", "batch"])
-def test_what_runs_holds_a_drain_up_until_it_is_over(site, job_type):
+def test_a_running_allocation_blocks_a_drain_until_it_completes(site, job_type):
     job_id = site.run(job_type)
 
     site.agent.drain({"Deadline": 0})
@@ -154,7 +154,7 @@ def test_a_deadline_ends_a_drain_that_is_held_up(site, deadline):
     assert one["DesiredDescription"] == "alloc is being migrated"
 
 
-def test_what_was_on_a_node_that_goes_down_while_it_drains_is_lost(site):
+def test_allocations_of_a_node_that_goes_down_while_draining_are_lost(site):
     job_id = site.run()
     site.agent.drain({"Deadline": 0})
 

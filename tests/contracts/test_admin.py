@@ -28,7 +28,7 @@ async def test_a_server_alone_is_its_own_leader(server):
 
 
 @on_both
-async def test_who_is_added_has_no_vote_and_its_addresses_can_change(server):
+async def test_an_added_server_has_no_vote_and_its_addresses_can_change(server):
     before = server.admin.membership().index
     moved = ServerAddress(NEWCOMER.server_id, "127.0.0.8:4647", "127.0.0.8:4646")
 
@@ -47,7 +47,7 @@ async def test_who_is_added_has_no_vote_and_its_addresses_can_change(server):
 
 
 @on_both
-async def test_who_is_removed_is_a_member_no_more(server):
+async def test_a_removed_server_is_no_longer_a_member(server):
     added = await server.admin.add_server(NEWCOMER, deadline_s=DEADLINE_S)
 
     index = await server.admin.remove_server("server9", deadline_s=DEADLINE_S)
@@ -84,14 +84,14 @@ async def test_a_snapshot_is_read_in_pieces(server):
 
 
 @on_both
-async def test_a_linearizable_read_is_as_of_what_is_applied(server):
+async def test_a_linearizable_read_returns_an_index_that_is_already_applied(server):
     index = await server.view.wait_until_linearizable(deadline_s=DEADLINE_S)
 
     assert 0 < index <= server.view.applied_index()
 
 
 @on_both
-async def test_a_server_alone_is_well_and_knows_where_its_log_ends(server):
+async def test_a_single_server_reports_itself_healthy_and_its_last_log_index(server):
     ends = server.admin.log_ends()
     (one,) = await server.admin.health(deadline_s=DEADLINE_S)
 

@@ -36,7 +36,7 @@ def eligibility(word):
 
 
 @on_both
-async def test_what_was_accepted_is_in_the_state_at_its_index(server):
+async def test_an_accepted_command_is_in_the_state_at_its_index(server):
     before = server.view.applied_index()
 
     outcome = await server.proposer.propose(
@@ -62,7 +62,7 @@ async def test_a_refusal_is_a_value_and_changes_nothing(server):
 
 
 @on_both
-async def test_what_changes_nothing_has_index_0(server):
+async def test_a_command_that_changes_nothing_has_index_0(server):
     outcome = await server.proposer.propose(
         eligibility(ELIGIBLE), deadline_s=DEADLINE_S
     )
@@ -72,7 +72,9 @@ async def test_what_changes_nothing_has_index_0(server):
 
 
 @on_both
-async def test_the_same_key_gets_the_first_outcome_and_another_request_none(server):
+async def test_an_idempotency_key_replays_its_outcome_and_refuses_another_request(
+    server,
+):
     def propose(word, fingerprint):
         key = IdempotencyKey("k", fingerprint)
         return server.proposer.propose(
@@ -92,7 +94,7 @@ async def test_the_same_key_gets_the_first_outcome_and_another_request_none(serv
 
 
 @on_both
-async def test_whoever_waits_for_the_record_is_woken(server):
+async def test_a_proposal_wakes_the_waiters_of_its_record(server):
     with server.watch.waiter(record_key("nodes", KEY)) as waiter:
         await server.proposer.propose(eligibility(INELIGIBLE), deadline_s=DEADLINE_S)
 
@@ -100,7 +102,7 @@ async def test_whoever_waits_for_the_record_is_woken(server):
 
 
 @on_both
-async def test_a_leader_of_another_term_proposes_nothing(server):
+async def test_propose_as_leader_is_refused_for_another_term(server):
     before = records(server.view.state())
     term = server.leadership.status().term
 
@@ -113,7 +115,7 @@ async def test_a_leader_of_another_term_proposes_nothing(server):
 
 
 @on_both
-async def test_the_leader_of_the_term_proposes(server):
+async def test_propose_as_leader_succeeds_in_the_current_term(server):
     outcome = await server.proposer.propose_as_leader(
         eligibility(INELIGIBLE),
         term=server.leadership.status().term,
@@ -125,7 +127,9 @@ async def test_the_leader_of_the_term_proposes(server):
 
 
 @on_both
-async def test_what_is_applied_need_not_be_waited_for(server):
+async def test_wait_until_applied_is_true_for_an_applied_index_and_false_on_timeout(
+    server,
+):
     index = server.view.applied_index()
 
     assert server.view.is_caught_up()
@@ -134,7 +138,7 @@ async def test_what_is_applied_need_not_be_waited_for(server):
 
 
 @on_both
-async def test_the_status_is_that_of_a_leader_heard_of_now(server):
+async def test_a_leaders_status_has_zero_last_contact_and_the_applied_index(server):
     await asyncio.sleep(2 * STATUS_S_MAX)  # it is cached for so long
     status = server.leadership.status()
 

@@ -140,7 +140,7 @@ def test_a_node_event_whose_effect_was_removed_is_rejected(judge, storm):
     assert verdict == "not linearizable: 1 of the nodes"
 
 
-def test_a_search_that_times_out_is_no_pass(judge, storm):
+def test_a_search_that_times_out_is_inconclusive(judge, storm):
     """To reject the read, the search would have to try each subset of 60 unknown writes."""
     close = Operation(op="w", client="c", verb=Verb.CLOSE, node="hard", called_ns=0)
     read = replace(close, verb=Verb.READ, returned_ns=1, answer=Answer.DONE, seen="?")
@@ -151,7 +151,7 @@ def test_a_search_that_times_out_is_no_pass(judge, storm):
 
 
 @pytest.mark.parametrize("is_read", [True, False], ids=["reads", "writes"])
-def test_few_judged_operations_are_no_pass(judge, is_read):
+def test_a_history_with_too_few_reads_or_writes_is_inconclusive(judge, is_read):
     """Many reads without a write prove as little as many writes without a read."""
     read = Operation(op="r", client="c", verb=Verb.READ, node="n", called_ns=0)
     read = replace(read, answer=Answer.DONE, seen="absent")

@@ -89,7 +89,7 @@ _DONE = "-- done --"
 
 @pytest.mark.release
 @pytest.mark.timeout(STORY_S_MAX + DEADLINE_S)
-def test_the_guides_work_and_only_a_reboot_stops_tasks():
+def test_the_production_guides_work_and_only_a_reboot_stops_tasks():
     if not all(shutil.which(one, path="/usr/bin") for one in PROGRAMS):
         pytest.skip(f"needs {', '.join(PROGRAMS)} in /usr/bin")
     with private_network() as network:
@@ -110,7 +110,7 @@ def test_the_guides_work_and_only_a_reboot_stops_tasks():
     assert not any(reader.unplayed.values())
 
 
-def test_the_story_names_each_heading_that_has_blocks():
+def test_the_production_story_names_each_guide_heading_that_has_code_blocks():
     """The story itself finds a forgotten block only at its end, in the tests of a release."""
     story = Path(__file__).read_text(encoding="utf-8")
 

@@ -41,7 +41,7 @@ FIND = "getent ahosts 0a000001.addr.consul"
 @pytest.mark.skipif(
     not RESOLVED.exists(), reason="needs systemd-resolved: run .ci/programs"
 )
-def test_only_names_under_consul_change():
+def test_systemd_resolved_sends_only_names_under_consul_to_the_agent():
     with private_network() as network:
         (node,) = network.boot(node1="10.0.0.11")
         shutil.copytree(RESOLVED, node.path("/root/resolved"), symlinks=True)

@@ -96,7 +96,7 @@ def test_a_failed_static_check_ends_the_run_before_any_test(run_ci):
     assert ran.stdout.endswith("the cause\n")
 
 
-def test_a_failed_kit_leaves_the_run_red_and_is_told_last(run_ci):
+def test_a_failed_releases_step_fails_the_run_and_is_printed_last(run_ci):
     ran = run_ci(failing=".ci/releases")
 
     assert (ran.returncode, closing_lines(ran)) == (1, ["1 passed, 1 deselected"])
@@ -120,7 +120,9 @@ def test_a_shallow_clone_skips_the_replays_and_says_so(run_ci, tmp_path):
     assert ".ci/replays is skipped" in ran.stdout
 
 
-def test_the_summary_has_the_evidence_of_a_kit_that_others_followed(run_ci):
+def test_the_summary_repeats_the_evidence_of_a_release_whose_output_scrolled_away(
+    run_ci,
+):
     lines = "release one:", "DIFFERENCE  no list", "EVIDENCE  503", "release two:"
     saying = "".join(f"echo '{line}'; " for line in lines) + "seq 100"
 

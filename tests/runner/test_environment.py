@@ -100,7 +100,7 @@ def test_pip_installs_if_uv_cannot_or_would_miss_a_setting(checkout, setting, uv
 
 
 @pytest.mark.parametrize("step", ["venv", "fetch", "uv"])
-def test_ctrl_c_ends_a_start_and_the_next_start_is_whole(checkout, step):
+def test_ctrl_c_ends_the_set_up_and_the_next_start_completes_it(checkout, step):
     assert ended(begin(checkout, INTERRUPTED=step)) == 130
     assert steps(checkout)[-1] == step
 
@@ -120,7 +120,7 @@ def test_failed_extras_leave_an_environment_that_starts_offline(checkout, mishap
     assert steps(checkout).count("venv") == 1
 
 
-def test_of_two_starts_one_installs(checkout):
+def test_only_one_of_two_concurrent_starts_installs(checkout):
     lock = os.open(checkout, os.O_RDONLY)
     fcntl.flock(lock, fcntl.LOCK_EX)
     starts = [begin(checkout), begin(checkout)]
@@ -132,7 +132,7 @@ def test_of_two_starts_one_installs(checkout):
     assert steps(checkout) == ["venv", "fetch", "uv"]
 
 
-def test_the_program_does_not_hold_the_lock(checkout):
+def test_the_started_program_does_not_inherit_the_install_lock(checkout):
     program = "EXTRA=dev extra=dev bash scripts/environment"
     assert ended(begin(checkout, program)) == 0
 
@@ -165,7 +165,9 @@ def test_pip_installs_into_the_environment_even_with_pip_user(checkout):
     assert ended(begin(checkout, PIP_USER="yes", UV="missing")) == 0
 
 
-def test_an_environment_on_a_volume_is_made(checkout, tmp_path):
+def test_an_environment_is_made_in_a_venv_folder_that_cannot_be_removed(
+    checkout, tmp_path
+):
     """`rm` empties a volume, and then fails to remove the folder itself."""
     (checkout / ".venv").mkdir()
     rm = tmp_path / "bin" / "rm"

@@ -52,7 +52,7 @@ def test_a_fork_has_its_directory_environment_streams_and_exit_code(tmp_path):
     assert b"loud" in ran.stderr
 
 
-def test_what_python_reads_at_its_start_needs_an_ordinary_start():
+def test_a_changed_python_startup_variable_starts_a_process_without_the_fork_server():
     environment = {**os.environ, "PYTHONHASHSEED": "77"}
     with subprocess.Popen(WAITING, stdin=subprocess.PIPE, env=environment) as process:
         assert not is_fork(process)
@@ -67,7 +67,7 @@ def test_another_checkout_runs_its_own_code(tmp_path):
 
 
 @pytest.mark.unforked
-def test_a_mark_asks_for_ordinary_starts():
+def test_a_marked_test_starts_processes_without_the_fork_server():
     with subprocess.Popen(WAITING, stdin=subprocess.PIPE) as process:
         assert not is_fork(process)
         process.kill()
