@@ -82,7 +82,9 @@ def opened(config):
         ("127.0.1.1 m22.lan", ""),
     ],
 )
-def test_a_secure_server_listens_everywhere_if_its_name_would_hide_it(hosts, warning):
+def test_a_secure_server_listens_everywhere_if_loopback_would_hide_it_from_others(
+    hosts, warning
+):
     config = secure(*hosts.split())
 
     assert opened(config) == ([*PORTS] if warning == OPENED else [])
@@ -90,7 +92,7 @@ def test_a_secure_server_listens_everywhere_if_its_name_would_hide_it(hosts, war
     assert [warning in one for one in warnings] == ([True] if warning else [])
 
 
-def test_a_server_that_joins_expects_other_machines():
+def test_a_secure_server_that_joins_opens_its_ports_to_other_machines():
     assert opened(replace(secure("alias.test"), join=True)) == [*PORTS]
 
 

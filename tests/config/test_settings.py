@@ -43,7 +43,7 @@ def test_an_address_is_host_and_port(address, expected):
         f"{'a' * 64}.example:80",
     ],
 )
-def test_what_is_no_address_is_refused(address):
+def test_an_invalid_address_is_refused(address):
     with pytest.raises(ValueError, match=r"^(must|the port must) "):
         split_address(address)
 

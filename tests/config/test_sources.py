@@ -61,7 +61,7 @@ def cluster(servers, **others):
     return {"NODESTATE_SERVERS": json.dumps(servers), "NODESTATE_NAME": "s1"} | others
 
 
-def test_without_anything_the_defaults_hold():
+def test_without_a_file_environment_or_flags_the_defaults_apply():
     assert load_config(None, {}, {}) == ServerConfig()
 
 
@@ -77,7 +77,7 @@ def test_without_anything_the_defaults_hold():
         ("acl_enabled", "TRUE", True),
     ],
 )
-def test_a_word_is_taken_in_any_case_and_in_nomads_spelling(
+def test_an_enum_setting_is_accepted_in_any_case_and_in_nomads_spelling(
     tmp_path, setting, given, taken
 ):
     for config in (
@@ -88,11 +88,11 @@ def test_a_word_is_taken_in_any_case_and_in_nomads_spelling(
         assert getattr(config, setting) == taken
 
 
-def test_a_wrong_word_is_shown_as_it_was_written():
+def test_an_invalid_enum_value_is_quoted_as_it_was_written():
     assert 'log_level = "LOUD": must be' in complaint(overrides={"log_level": "LOUD"})
 
 
-def test_flags_win_over_the_environment_and_that_over_the_file(tmp_path):
+def test_flags_override_the_environment_which_overrides_the_file(tmp_path):
     path = write(tmp_path, 'log_level = "error"\nregion = "eu"\nname = "a"\n')
     environment = {"NODESTATE_LOG_LEVEL": "debug", "NODESTATE_REGION": "us"}
 
@@ -170,14 +170,14 @@ def test_a_ttl_that_is_written_with_its_default_value_keeps_its_meaning(written)
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("setting", SETTINGS)
-def test_every_setting_refuses_what_is_no_value_of_it(setting):
+def test_every_setting_refuses_an_invalid_value(setting):
     text = complaint(None, {environment_name(setting): ""})
 
     assert text.startswith(f'environment {environment_name(setting)}: {setting} = "": ')
     assert text.endswith(allowed(setting)) or setting == "servers"
 
 
-def test_both_sides_of_a_bound():
+def test_a_number_at_its_bound_is_accepted_and_beyond_it_is_refused():
     lowest, highest = {"raft_heartbeat_s": "0.01"}, {"election_timeout_s_max": "120"}
     assert load_config(None, {}, lowest).raft_heartbeat_s == 0.01
     assert load_config(None, {}, highest).election_timeout_s_max == 120.0
@@ -248,7 +248,7 @@ def test_a_file_in_another_encoding_is_refused(tmp_path):
     )
 
 
-def test_a_misspelt_variable_is_named_and_a_stranger_is_left_alone():
+def test_a_misspelt_variable_is_refused_and_unrelated_variables_are_ignored():
     assert complaint(None, {"NODESTATE_LOG_LEVL": "debug"}) == (
         "environment NODESTATE_LOG_LEVL: no such setting; "
         "did you mean NODESTATE_LOG_LEVEL?"
@@ -283,7 +283,7 @@ def test_http_may_listen_elsewhere_than_it_is_reached():
 
 
 @pytest.mark.parametrize("number", [1, 2, 3])
-def test_the_local_cluster_is_on_its_ports(number):
+def test_the_local_clusters_files_set_each_servers_name_and_ports(number):
     config = load_config(LOCAL / f"server{number}.toml", {}, {})
 
     assert config.name == f"server{number}"
@@ -293,7 +293,7 @@ def test_the_local_cluster_is_on_its_ports(number):
     assert [entry.name for entry in config.servers] == ["server1", "server2", "server3"]
 
 
-def test_a_server_for_trying_things_stands_alone(tmp_path):
+def test_the_dev_config_is_a_single_server_on_loopback(tmp_path):
     config = dev_config(0, str(tmp_path))
 
     assert (config.http, config.peer) == ("127.0.0.1:0", "127.0.0.1:0")
@@ -303,7 +303,7 @@ def test_a_server_for_trying_things_stands_alone(tmp_path):
         dev_config(65_536, str(tmp_path))
 
 
-def test_the_examples_on_the_page_are_good(tmp_path):
+def test_the_toml_examples_of_the_settings_page_load(tmp_path):
     examples = (DOCS / "reference/settings.md").read_text().split("```toml\n")[1:]
 
     names = [
@@ -342,7 +342,7 @@ def test_a_secret_is_taken_from_the_environment_alone(tmp_path):
 
 
 @pytest.mark.parametrize("text", [KEY[:-2], f"{KEY} {KEY}", "x" * 44])
-def test_a_secret_is_not_shown_even_if_it_is_none(text):
+def test_an_invalid_secret_is_not_shown_in_its_error(text):
     message = complaint(None, {"NODESTATE_CLUSTER_KEYS": text})
 
     assert message.startswith("environment NODESTATE_CLUSTER_KEYS: cluster_keys = ")
@@ -471,7 +471,9 @@ def test_a_peer_address_other_than_the_listed_one_is_refused():
 
 
 @pytest.mark.parametrize("peer", ["0.0.0.0:99", "[::]:99"])
-def test_a_founder_behind_nat_listens_everywhere_and_is_known_by_its_table(peer):
+def test_a_founder_behind_nat_listens_everywhere_and_advertises_its_listed_address(
+    peer,
+):
     config = first_server(peer=peer, servers=servers(3), cluster_key_file="key")
 
     check_config(config)
@@ -486,13 +488,13 @@ def test_a_founder_behind_nat_listens_everywhere_and_is_known_by_its_table(peer)
         {"peer_tls_cert": "cert", "peer_tls_key": "key", "peer_tls_ca": "ca"},
     ],
 )
-def test_servers_that_prove_who_they_are_may_listen_anywhere(settings):
+def test_a_peer_address_beyond_loopback_needs_peer_authentication(settings):
     assert objection(peer="10.0.0.1:4647").endswith("peer_tls_key and peer_tls_ca")
 
     check_config(first_server(peer="10.0.0.1:4647", **settings))
 
 
-def test_acls_are_off_and_bounds_nomads_unless_said_otherwise():
+def test_acls_default_to_off_and_token_ttl_bounds_to_nomads():
     settings = ServerConfig()
 
     assert not settings.acl_enabled
@@ -511,17 +513,17 @@ def test_acls_are_off_and_bounds_nomads_unless_said_otherwise():
         {**HTTP, "region": "eu.west"},
     ],
 )
-def test_what_may_be(settings):
+def test_valid_settings_pass_the_check(settings):
     check_config(first_server(**settings))
 
 
 @pytest.mark.parametrize("name", ["a b", "", "a:", "é", "a\r\nb"])
-def test_a_headers_name_is_a_token(name):
+def test_an_invalid_response_header_name_is_refused(name):
     assert "a name is letters" in objection(http_response_headers={name: "x"})
 
 
 @pytest.mark.parametrize("text", ["a\rb", "a\nb", "a\r\nX: y", "\x00", "\x7f", "é"])
-def test_a_headers_text_cannot_begin_another(text):
+def test_a_response_header_value_with_a_control_or_non_ascii_character_is_refused(text):
     assert "no line breaks" in objection(http_response_headers={"X-A": text})
 
 
@@ -532,21 +534,21 @@ def test_a_headers_text_cannot_begin_another(text):
         *("X-Nomad-Index", "x-nodestate-outcome", "X-Request-Id", "Vary", "Allow"),
     ],
 )
-def test_headers_that_the_server_sets_are_its_own(name):
+def test_a_response_header_that_the_server_sets_itself_is_refused(name):
     assert objection(http_response_headers={"A": "b", name: "1"}) == (
         f'settings: http_response_headers = "{name}": '
         "is a header that the server sets itself"
     )
 
 
-def test_a_header_is_set_once():
+def test_a_response_header_given_twice_is_refused():
     refusal = 'http_response_headers = "a": is there twice'
 
     assert refusal in objection(http_response_headers={"A": "1", "a": "2"})
 
 
 @pytest.mark.parametrize("host", ["", "*", "a:80", "[::1]", "a/b", ".a", "a.", "a b"])
-def test_a_host_is_a_name_without_a_port(host):
+def test_an_allowed_host_must_be_a_name_without_a_port(host):
     message = objection(http_hosts_allowed=("good", host))
 
     assert f'http_hosts_allowed = "{host}": is no host name' in message
@@ -556,7 +558,7 @@ def test_a_host_is_a_name_without_a_port(host):
     "origin",
     ["*", "null", "nodes.example", "https://", "https://a/", "ftp://a", "http://a:b"],
 )
-def test_an_origin_is_what_browsers_send(origin):
+def test_an_allowed_origin_must_have_the_form_that_browsers_send(origin):
     message = objection(http_origins_allowed=(origin,))
 
     assert f'http_origins_allowed = "{origin}": is no origin' in message
@@ -578,7 +580,9 @@ def test_an_origin_is_what_browsers_send(origin):
         ),
     ],
 )
-def test_certificates_and_keys_that_go_together(settings, has_peer_tls, has_http_tls):
+def test_complete_tls_settings_turn_on_peer_or_http_tls(
+    settings, has_peer_tls, has_http_tls
+):
     tls = first_server(**settings)
 
     check_config(tls)
@@ -633,7 +637,7 @@ def test_certificates_and_keys_that_go_together(settings, has_peer_tls, has_http
         ),
     ],
 )
-def test_what_does_not_go_together_is_named_with_what_is_missing(
+def test_incomplete_or_conflicting_settings_are_refused_with_their_rule(
     settings, setting, rule
 ):
     message = objection(**settings)

@@ -147,7 +147,7 @@ def test_costly_work_in_c_reaches_the_limit_after_few_tries(name):
     assert 0 < calls[Evaluator._attempt.__qualname__] <= TRIES_MAX[name]
 
 
-def test_a_written_text_of_very_many_marks_out_of_order_is_over_a_limit():
+def test_a_literal_with_very_many_unordered_combining_marks_is_over_a_limit():
     marks = "\u0301" * 20_000 + "\u0316" * 20_000
 
     with pytest.raises(LimitError, match="combining marks in a row"):
@@ -155,7 +155,7 @@ def test_a_written_text_of_very_many_marks_out_of_order_is_over_a_limit():
 
 
 @pytest.mark.parametrize("marks", ["\u0301\u0316" * 50, "\u0316" * 9999])
-def test_marks_that_are_few_or_in_order_are_taken(marks):
+def test_few_or_ordered_combining_marks_are_accepted_and_normalized(marks):
     assert evaluated(f'"x{marks}"') == unicodedata.normalize("NFC", f"x{marks}")
 
 

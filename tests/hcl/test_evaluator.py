@@ -153,7 +153,7 @@ for name, text in json.load(sys.stdin).items():
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_too_much_ends_at_a_limit_within_caps_on_memory_and_time():
+def test_an_excessive_file_ends_with_a_limit_error_within_memory_and_time_caps():
     tried = dict(sweeps.sliced(list(TOO_MUCH.items())))
 
     said = subprocess.check_output(

@@ -77,7 +77,7 @@ def test_a_block_can_be_written_in_many_ways(text):
         ('a = "é" "ü" {}', [("a", "é"), ("ü", [])]),
     ],
 )
-def test_every_form_that_rules_have_is_read(text, items):
+def test_every_syntax_form_of_acl_rules_is_parsed(text, items):
     assert plain(parse_rules_text(text)) == items
 
 
@@ -90,11 +90,11 @@ def test_every_form_that_rules_have_is_read(text, items):
         ('x "a" {} x "a" {}', [("x", [("a", [])]), ("x", [("a", [])])]),
     ],
 )
-def test_what_is_there_twice_is_read_twice(text, items):
+def test_a_repeated_item_is_parsed_twice(text, items):
     assert plain(parse_rules_text(text)) == items
 
 
-def test_an_item_says_where_it_stands():
+def test_a_parsed_item_has_its_line_and_column():
     body = parse_rules_text('node {}\n  agent {\n policy = "x" }')
 
     (_, agent) = body.items
@@ -143,7 +143,7 @@ def test_an_item_says_where_it_stands():
         ("\x00", "line 1, column 1: found '\\x00', expected a name or a string"),
     ],
 )
-def test_what_cannot_be_read_is_refused_with_its_place(text, reason):
+def test_a_syntax_error_is_reported_with_its_place(text, reason):
     with pytest.raises(RequestError) as refused:
         parse_rules_text(text)
 
@@ -210,7 +210,7 @@ HOSTILE = {
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("text", HOSTILE.values(), ids=HOSTILE)
-def test_no_text_takes_long(text):
+def test_no_text_takes_long_to_parse(text):
     began = time.process_time()
 
     told = read_or_refused(text)
@@ -254,7 +254,7 @@ def from_json(value):
 @pytest.mark.slow
 @pytest.mark.sweep
 @given(st.dictionaries(st.text(max_size=3), json_values, max_size=3), st.booleans())
-def test_json_is_read_as_json(value, is_ascii):
+def test_rules_in_json_parse_to_the_same_values(value, is_ascii):
     text = json.dumps(value, ensure_ascii=is_ascii)
 
     try:

@@ -37,7 +37,7 @@ def match(path, operator, value="", *, negated=False):
         ("\t\r\n Name ==\n x ", match("Name", MatchOperator.EQUAL, "x")),
     ],
 )
-def test_each_operator(text, tree):
+def test_each_operator_is_parsed(text, tree):
     assert parse_expression(text) == tree
 
 
@@ -53,7 +53,7 @@ def test_each_operator(text, tree):
         ('"/Meta/a~1b~0c" == 1', "Meta|a/b~c"),
     ],
 )
-def test_each_form_of_a_selector(text, path):
+def test_each_form_of_a_selector_is_parsed(text, path):
     assert parse_expression(text) == match(path, MatchOperator.EQUAL, "1")
 
 
@@ -73,7 +73,7 @@ def test_each_form_of_a_selector(text, path):
         (r"`\d+" + "`", r"\d+"),
     ],
 )
-def test_each_form_of_a_value(written, value):
+def test_each_form_of_a_value_is_parsed(written, value):
     assert parse_expression(f"Name == {written}") == match(
         "Name", MatchOperator.EQUAL, value
     )
@@ -90,7 +90,7 @@ def test_each_form_of_a_value(written, value):
         ("any any as all { A == 1 }", "any", ("all",), False),
     ],
 )
-def test_each_form_of_going_through(text, path, names, is_all):
+def test_each_form_of_any_and_all_is_parsed(text, path, names, is_all):
     part = match("A", MatchOperator.EQUAL, "1")
 
     assert parse_expression(text) == Each(
@@ -108,7 +108,7 @@ def test_each_form_of_going_through(text, path, names, is_all):
         ("Name == as", match("Name", MatchOperator.EQUAL, "as")),
     ],
 )
-def test_any_and_all_are_words_elsewhere(text, tree):
+def test_any_and_all_are_plain_words_outside_a_quantifier(text, tree):
     assert parse_expression(text) == tree
 
 
@@ -120,7 +120,7 @@ def test_and_binds_tighter_than_or_and_not_tighter_than_both():
     assert tree == AnyOf((both, match("C", MatchOperator.EQUAL, "3")), depth=3)
 
 
-def test_parentheses_group():
+def test_parentheses_override_precedence():
     tree = parse_expression("A == 1 and (B == 2 or C == 3)")
 
     either = AnyOf(
@@ -170,14 +170,14 @@ def test_a_word_that_begins_like_an_operator_is_a_word():
         ('x in "/"', "'/' is no field"),
     ],
 )
-def test_what_is_no_expression_is_refused_with_its_place(text, complaint):
+def test_an_invalid_expression_is_refused_with_its_place(text, complaint):
     with pytest.raises(RequestError) as caught:
         parse_expression(text)
 
     assert complaint in str(caught.value)
 
 
-def test_the_length_limit():
+def test_an_expression_over_2048_characters_is_refused():
     padded = "Name == x".ljust(EXPRESSION_CHARACTERS_MAX)
 
     assert parse_expression(padded) == match("Name", MatchOperator.EQUAL, "x")
@@ -185,26 +185,26 @@ def test_the_length_limit():
         parse_expression(padded + " ")
 
 
-def test_the_depth_limit():
+def test_an_expression_nested_deeper_than_32_is_refused():
     parse_expression("not " * EXPRESSION_DEPTH_MAX + "A == 1")
     with pytest.raises(RequestError, match="nests deeper than 32"):
         parse_expression("not " * (EXPRESSION_DEPTH_MAX + 1) + "A == 1")
 
 
-def test_going_through_is_depth():
+def test_nested_quantifiers_count_towards_the_depth_limit():
     nested = "any A as a { " * (EXPRESSION_DEPTH_MAX + 1) + "a == 1"
 
     with pytest.raises(RequestError, match="nests deeper than 32"):
         parse_expression(nested + " }" * (EXPRESSION_DEPTH_MAX + 1))
 
 
-def test_parentheses_alone_are_no_depth():
+def test_parentheses_alone_do_not_count_towards_the_depth_limit():
     text = "(" * 900 + "A == 1" + ")" * 900
 
     assert parse_expression(text) == match("A", MatchOperator.EQUAL, "1")
 
 
-def test_a_long_chain_is_flat():
+def test_a_long_chain_of_or_has_depth_1():
     tree = parse_expression(" or ".join(["A == 1"] * 150))
 
     assert isinstance(tree, AnyOf)

@@ -76,7 +76,7 @@ FLEET = {
         ("Meta is empty", {"N3"}),
     ],
 )
-def test_an_absent_key_is_an_answer_and_no_error(text, names):
+def test_a_filter_on_an_absent_map_key_is_evaluated_without_an_error(text, names):
     assert matching(text, META) == names
 
 
@@ -142,14 +142,14 @@ def test_a_position_past_the_end_of_a_list_is_absent():
         ("Name == `\ud800`", "not valid Unicode"),
     ],
 )
-def test_what_makes_no_sense_is_refused_before_any_node_is_seen(text, complaint):
+def test_an_invalid_filter_is_refused_when_it_is_compiled(text, complaint):
     with pytest.raises(RequestError) as caught:
         compile_filter(text)
 
     assert complaint in str(caught.value)
 
 
-def test_the_limit_on_regular_expressions():
+def test_more_than_8_regular_expressions_are_refused():
     question = "Name matches `x`"
 
     compile_filter(" and ".join([question] * PATTERNS_MAX))
@@ -157,14 +157,14 @@ def test_the_limit_on_regular_expressions():
         compile_filter(" or ".join([f"not {question}"] * (PATTERNS_MAX + 1)))
 
 
-def test_a_hostile_regular_expression_is_linear():
+def test_a_hostile_regular_expression_does_not_backtrack():
     """With a backtracking engine this takes longer than the universe has been there."""
     node = Node(name="a" * 5_000)
 
     assert not compile_filter("Name matches `^(a+)+$b`").matches(node)
 
 
-def test_filters_are_kept_and_forgotten():
+def test_compiled_filters_are_cached_up_to_a_limit():
     kept = compile_filter("Name == kept")
 
     assert compile_filter("Name == kept") is kept
@@ -175,7 +175,7 @@ def test_filters_are_kept_and_forgotten():
 
 @pytest.mark.slow
 @given(strategies.text(alphabet='NameMt.[]{}"`()=! andortisemp0ly_,\\/\n', max_size=60))
-def test_any_text_is_a_filter_or_a_request_error(text):
+def test_any_text_compiles_to_a_filter_or_raises_a_request_error(text):
     try:
         found = compile_filter(text)
     except RequestError:
@@ -250,7 +250,7 @@ WEB = Job(
         ("any Datacenters as _ { ID == web }", None),
     ],
 )
-def test_what_is_in_lists_and_maps_is_found_as_nomad_finds_it(text, is_true):
+def test_filters_on_lists_and_maps_give_nomads_results(text, is_true):
     """Answers of Nomad 1.6.3 to `/v1/jobs?filter=`; `None` is 400."""
     if is_true is None:
         with pytest.raises(RequestError):
@@ -269,7 +269,7 @@ def test_what_is_in_lists_and_maps_is_found_as_nomad_finds_it(text, is_true):
         ("any Events as i, e { i == 0 and e.Message == up }", set()),
     ],
 )
-def test_nodes_are_gone_through_too(text, names):
+def test_any_and_all_work_on_a_nodes_lists_and_maps(text, names):
     nodes = {
         "a": Node(
             drivers={"docker": Driver(healthy=True)},
@@ -299,14 +299,14 @@ def test_nodes_are_gone_through_too(text, names):
         ),
     ],
 )  # fmt: skip
-def test_going_through_has_its_limits(text, complaint):
+def test_an_invalid_or_excessive_any_or_all_is_refused(text, complaint):
     with pytest.raises(RequestError) as caught:
         compile_filter(text)
 
     assert complaint in str(caught.value)
 
 
-def test_what_is_only_kept_is_there_or_not_and_is_not_looked_into():
+def test_an_opaque_block_can_be_tested_for_nil_but_its_fields_cannot_be_selected():
     assert compile_filter("Vault is nil", Task).matches(Task())
     assert not compile_filter("Vault is nil", Task).matches(Task(vault={"a": 1}))
     with pytest.raises(RequestError, match="Vault is an object"):

@@ -59,13 +59,13 @@ NODE = Node(
         ("Events/0/Timestamp", ValueKind.TEXT, "1970-01-01T00:00:01Z"),
     ],
 )
-def test_a_path_leads_to_what_the_json_shows(path, kind, value):
+def test_a_selector_reads_the_value_that_the_json_shows(path, kind, value):
     selector = find_selector(path.split("/"))
 
     assert (selector.kind, selector.read(NODE)) == (kind, value)
 
 
-def test_what_can_be_null_is_known():
+def test_a_selector_knows_whether_its_field_is_nullable():
     assert find_selector(["DrainStrategy"]).is_nullable
     assert not find_selector(["Status"]).is_nullable
     assert (
@@ -91,7 +91,7 @@ def test_what_can_be_null_is_known():
         ("Events/\u0661", "no position in it"),
     ],
 )
-def test_a_path_that_leads_nowhere_is_refused_by_name(path, complaint):
+def test_an_unknown_selector_path_is_refused_by_name(path, complaint):
     with pytest.raises(RequestError) as caught:
         find_selector(path.split("/"))
 

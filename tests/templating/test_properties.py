@@ -58,7 +58,7 @@ def text_of(text, **environment):
 @pytest.mark.sweep
 @settings(max_examples=300)
 @given(st.lists(st.sampled_from(WORDS), max_size=12).map("".join))
-def test_any_text_renders_or_fails_at_one_of_its_lines(words):
+def test_any_text_renders_or_fails_with_a_valid_line_number(words):
     for text in (words, f"{{{{ {words} }}}}"):
         line = 1
         try:
@@ -138,7 +138,7 @@ def test_quotient_and_remainder_make_up_the_number(number, divisor):
 
 @pytest.mark.slow
 @given(st.text("abé"), st.text("abé", min_size=1, max_size=2), st.text("xy"))
-def test_three_ways_to_replace_agree(text, old, new):
+def test_replace_all_regex_replace_all_and_split_join_agree(text, old, new):
     ways = (
         f'replaceAll "{old}" "{new}" "{text}"',
         f'regexReplaceAll "{old}" "{new}" "{text}"',
@@ -149,7 +149,7 @@ def test_three_ways_to_replace_agree(text, old, new):
 
 
 @given(st.integers(0, 2**33))
-def test_a_time_is_printed_as_the_calendar_has_it(seconds):
+def test_a_timestamp_is_printed_as_its_utc_date_and_time(seconds):
     expected = f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M:%S} +0000 UTC"
 
     assert date_of(seconds * 10**9).decode() == expected

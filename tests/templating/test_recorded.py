@@ -75,11 +75,11 @@ def result_of(case):
 
 
 @pytest.mark.parametrize("case", CASES, ids=range(len(CASES)))
-def test_the_result_is_nomads(case):
+def test_each_template_case_gives_nomads_recorded_result(case):
     assert result_of(case) == RESULTS[case.line], case.line
 
 
-def test_the_recording_has_just_these_cases():
+def test_the_recording_has_exactly_the_listed_cases():
     assert list(RESULTS) == [case.line for case in CASES]
 
 

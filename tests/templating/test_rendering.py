@@ -37,7 +37,7 @@ def failure(text, known=None, **environment):
     return raised.value
 
 
-def test_each_pass_asks_for_what_the_last_one_led_to():
+def test_each_pass_asks_for_the_dependencies_that_the_previous_pass_revealed():
     text = '{{ with nomadVar "db" }}{{ range nomadService .name.Value }}{{ .Port }}{{ end }}{{ end }}'
     web = Dependency("service", "web")
     known = {DB: variable(name="web")}
@@ -48,7 +48,7 @@ def test_each_pass_asks_for_what_the_last_one_led_to():
     assert (last.text, last.used, last.missing) == ("80", {DB, web}, set())
 
 
-def test_one_pass_asks_for_all_that_it_can_and_gives_no_half_text():
+def test_one_pass_reports_all_missing_dependencies_and_renders_no_partial_text():
     first = rendered(
         'a{{ (nomadVar "db").a }}{{ range nomadVar "b" }}{{ end }}{{ nomadServices }}'
     )
@@ -57,7 +57,7 @@ def test_one_pass_asks_for_all_that_it_can_and_gives_no_half_text():
     assert first.text == ""
 
 
-def test_a_variable_that_does_not_exist_is_missing_unless_only_asked_about():
+def test_an_absent_variable_is_missing_for_nomad_var_but_false_for_nomad_var_exists():
     assert rendered('{{ nomadVar "db" }}', {DB: None}).missing == {DB}
     assert rendered('{{ nomadVarExists "db" }}', {DB: None}).text == "false"
     assert rendered(
@@ -65,7 +65,7 @@ def test_a_variable_that_does_not_exist_is_missing_unless_only_asked_about():
     ).missing == {DB}
 
 
-def test_an_empty_list_is_missing_only_for_the_safe_function():
+def test_an_empty_variable_list_is_missing_only_for_nomad_var_list_safe():
     known = {Dependency("variables", "a"): []}
 
     assert rendered('{{ nomadVarList "a" }}', known).text == "[]"
@@ -86,11 +86,11 @@ def test_an_empty_list_is_missing_only_for_the_safe_function():
         ('nomadServices "@eu"', Dependency("services", region="eu")),
     ],
 )
-def test_a_query_is_taken_apart(call, dependency):
+def test_a_query_argument_is_parsed_into_its_dependency(call, dependency):
     assert rendered(f"{{{{ {call} }}}}").missing == {dependency}
 
 
-def test_an_error_counts_only_once_nothing_before_it_is_missing():
+def test_an_error_is_raised_only_once_no_earlier_dependency_is_missing():
     text = '{{ (index (nomadService "web") 0).Port }}'
     web = Dependency("service", "web")
 
@@ -205,11 +205,11 @@ BEYOND = [
 @pytest.mark.parametrize(
     ("limit", "text"), BEYOND, ids=[f"{at}-{row[0]}" for at, row in enumerate(BEYOND)]
 )
-def test_a_limit_ends_the_work_and_is_named(limit, text):
+def test_exceeding_a_limit_fails_the_rendering_and_names_the_limit(limit, text):
     assert failure(text, LONG="a" * 100_000).cause.endswith(f"({limit})")
 
 
-def test_the_deepest_rendering_leaves_frames_to_the_caller():
+def test_the_deepest_rendering_fits_in_700_stack_frames():
     call = "print (" * 40 + 'executeTemplate "a"' + ")" * 40
     texts = [text for limit, text in BEYOND if limit == "DEPTH_MAX"]
     texts.append(
@@ -225,7 +225,7 @@ def test_the_deepest_rendering_leaves_frames_to_the_caller():
     assert len(causes) == 1
 
 
-def test_a_long_chain_of_else_if_is_not_deep():
+def test_a_long_chain_of_else_if_does_not_reach_the_depth_limit():
     text = "{{ if 0 }}" + "{{ else if 0 }}" * 500 + "{{ else }}last{{ end }}"
 
     assert rendered(text).text == "last"

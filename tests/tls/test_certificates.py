@@ -47,7 +47,7 @@ def dns_names(pair):
     return found.value.get_values_for_type(x509.DNSName)
 
 
-def test_a_cluster_key_gives_one_authority_for_ever():
+def test_a_cluster_key_always_derives_the_same_authority():
     authority = derived_authority(KEY)
 
     assert authority.pair.certificate_pem == derived_authority(KEY).pair.certificate_pem
@@ -68,7 +68,7 @@ def test_another_key_gives_an_authority_of_another_name():
     assert one.serial_number != other.serial_number
 
 
-def test_a_derived_authority_issues_a_name_and_a_new_key_each_time():
+def test_a_derived_authority_issues_a_peer_certificate_with_a_new_key_each_time():
     authority = derived_authority(KEY)
     pairs = [authority.issue_to_peer("server1", "eu") for _ in range(2)]
 
@@ -81,7 +81,7 @@ def test_a_derived_authority_issues_a_name_and_a_new_key_each_time():
     assert pairs[0].key_pem != pairs[1].key_pem
 
 
-def test_an_operators_certificates_are_as_every_client_takes_them():
+def test_an_operators_certificate_has_an_ec_key_its_names_and_its_validity():
     authority = new_authority(validity_of(NOW_NS, 1825))
     subject = Subject(
         name="server1", dns_names=["localhost", "a.example"], ip_addresses=["::1"]
@@ -103,7 +103,7 @@ def test_an_operators_certificates_are_as_every_client_takes_them():
 
 
 @pytest.mark.parametrize("is_server", [True, False])
-def test_only_a_server_may_be_dialled(is_server):
+def test_only_a_server_certificate_has_the_server_auth_usage(is_server):
     pair = server_pair(make_authority(), is_server=is_server)
     usage = certificate_of(pair).extensions.get_extension_for_class(
         x509.ExtendedKeyUsage
@@ -131,7 +131,7 @@ def strict_contexts(directory, authority, pair):
 
 
 @pytest.mark.parametrize("is_derived", [True, False])
-def test_openssl_takes_them_at_its_strictest(tmp_path, is_derived):
+def test_issued_certificates_pass_openssls_strict_verification(tmp_path, is_derived):
     authority = derived_authority(KEY) if is_derived else make_authority()
     pair = authority.issue_to_peer("s", "r") if is_derived else server_pair(authority)
 
@@ -152,7 +152,7 @@ def test_an_authority_for_some_domains_vouches_for_no_others(tmp_path):
         shake_hands(*strict_contexts(tmp_path, authority, pair))
 
 
-def test_an_authority_that_was_kept_issues_on():
+def test_an_authority_read_back_from_pem_issues_valid_certificates():
     authority = make_authority()
     kept = authority.pair
 
@@ -163,7 +163,7 @@ def test_an_authority_that_was_kept_issues_on():
 
 
 @pytest.mark.slow
-def test_what_is_no_authority_is_refused_without_its_key():
+def test_an_invalid_authority_certificate_or_key_is_refused():
     one, other = make_authority(), make_authority()
     leaf = server_pair(one)
     rsa_key = rsa.generate_private_key(65537, 2048).private_bytes(

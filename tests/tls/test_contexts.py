@@ -63,7 +63,7 @@ def test_servers_with_one_key_know_each_other_by_name():
     assert meet(two, one) == ("server1", "Server_2.x")
 
 
-def test_the_connection_is_of_tls_1_3_and_nothing_is_resumed():
+def test_a_peer_connection_uses_tls_1_3_without_session_resumption():
     one, two = keyed(KEY), keyed(KEY)
     server, client = shake_hands(one.contexts.accepting, two.contexts.dialling)
 
@@ -92,7 +92,7 @@ def test_older_versions_of_tls_are_refused():
         ([OTHER_KEY, KEY], [OTHER_KEY]),
     ],
 )
-def test_while_keys_are_exchanged_both_are_accepted(mine, yours):
+def test_during_a_cluster_key_rotation_both_keys_are_accepted(mine, yours):
     one, two = keyed(*mine), keyed(*yours, name="server2")
 
     assert meet(one, two) == ("server2", "server1")
@@ -132,7 +132,9 @@ def test_a_key_file_has_one_key_in_each_line(tmp_path, encoding):
     ],
     ids=["read", "group", "write", "UTF-16", "empty", "binary", "long", "huge"],
 )
-def test_a_key_file_is_refused_without_showing_it(tmp_path, content, mode, reason):
+def test_a_bad_key_file_is_refused_without_showing_its_content(
+    tmp_path, content, mode, reason
+):
     path = write_secret(tmp_path / "key", content, mode)
 
     with pytest.raises(ConfigError) as caught:
@@ -178,7 +180,7 @@ def test_servers_with_certificates_know_each_other_by_name(tmp_path):
     assert meet(one, two) == ("server2", "server1")
 
 
-def test_while_authorities_are_exchanged_both_are_accepted(tmp_path):
+def test_during_a_ca_rotation_both_authorities_are_accepted(tmp_path):
     old, new = make_authority(), make_authority()
     one = certified(tmp_path / "1", server_pair(old), old, new)
     two = certified(
@@ -237,7 +239,7 @@ def test_a_certificate_with_a_name_that_is_no_text_is_refused(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_name_is_kept_as_it_is(tmp_path):
+def test_a_peers_name_is_read_unchanged_from_its_certificate(tmp_path):
     ca = make_authority()
     one = certified(tmp_path / "1", server_pair(ca), ca)
     for name in ("SERVER2", "*", "a.b"):
@@ -264,7 +266,7 @@ def own_certificate_is_refused(directory, pair, *trusted, **names):
 
 
 @pytest.mark.slow
-def test_what_peers_would_refuse_is_refused_at_start(tmp_path):
+def test_a_certificate_that_peers_would_refuse_is_refused_at_start(tmp_path):
     ca, other = make_authority(), make_authority()
 
     assert own_certificate_is_refused(tmp_path, server_pair(ca, days_ago=2), ca) == (
@@ -298,7 +300,7 @@ def test_a_key_that_is_not_the_certificates_is_refused(tmp_path):
     )
 
 
-def test_a_key_with_a_password_is_refused_and_nobody_is_asked(tmp_path):
+def test_an_encrypted_key_is_refused_without_a_password_prompt(tmp_path):
     ca = make_authority()
     pair = server_pair(ca)
     key = load_pem_private_key(pair.key_pem, None).private_bytes(
@@ -329,7 +331,7 @@ def test_a_file_without_authorities_is_refused(tmp_path, content, reason):
 
 
 @pytest.mark.slow
-def test_reloading_takes_what_is_there_now(tmp_path):
+def test_a_reload_takes_the_current_certificate_and_authority_files(tmp_path):
     old, new = make_authority(), make_authority()
     one = certified(tmp_path, server_pair(old), old)
     two = certified(tmp_path / "2", server_pair(new, "server2"), new, name="server2")
@@ -349,7 +351,7 @@ def test_reloading_takes_what_is_there_now(tmp_path):
 
 
 @pytest.mark.slow
-def test_reloading_what_cannot_be_used_changes_nothing(tmp_path):
+def test_reloading_an_expired_certificate_keeps_the_old_contexts(tmp_path):
     ca = make_authority()
     one = certified(tmp_path, server_pair(ca), ca)
     two = certified(tmp_path / "2", server_pair(ca, "server2"), ca, name="server2")
@@ -405,7 +407,7 @@ def test_a_client_knows_the_server_by_its_authority(tmp_path):
 
 
 @pytest.mark.slow
-def test_tls_1_2_is_for_clients_only(tmp_path):
+def test_the_http_listener_accepts_tls_1_2_as_its_minimum(tmp_path):
     accepting = http_context(http_settings(tmp_path, make_authority()))
     assert accepting is not None
     dialling = client_context(skip_verify=True)
@@ -452,7 +454,7 @@ def test_an_http_key_that_others_can_read_is_refused(tmp_path):
         http_context(settings)
 
 
-def test_a_certificate_of_a_version_that_nobody_uses_is_refused(tmp_path):
+def test_a_certificate_that_is_not_x509_version_3_is_refused(tmp_path):
     ca = derived_authority(bytes(32))
     pair = altered(ca, server_pair(ca), VERSION_3, VERSION_2)
     certificate, _ = write_pair(tmp_path, "http", pair)
@@ -463,7 +465,7 @@ def test_a_certificate_of_a_version_that_nobody_uses_is_refused(tmp_path):
         )
 
 
-def test_when_a_certificate_ends_is_known(tmp_path):
+def test_a_certificates_expiry_time_is_reported_or_0_without_a_file(tmp_path):
     ca = make_authority()
     settings = http_settings(tmp_path, ca)
     pem = Path(settings.http_tls_cert).read_bytes()

@@ -37,7 +37,7 @@ def test_a_client_reads_answers_of_older_and_newer_servers(name):
     )
 
 
-def test_what_was_not_asked_for_is_left_out_and_read_as_the_default():
+def test_an_absent_field_is_left_out_and_read_as_its_default():
     sent = encode(NodeStub(id="1", attributes=ABSENT, node_resources=ABSENT))
 
     assert b"Attributes" not in sent
@@ -46,7 +46,7 @@ def test_what_was_not_asked_for_is_left_out_and_read_as_the_default():
     assert msgspec.json.decode(sent, type=NodeStub).attributes is None
 
 
-def test_a_write_without_warnings_is_read_as_one_with_none():
+def test_an_absent_warnings_field_is_read_as_empty():
     sent = encode(JobWritten(warnings=ABSENT))
 
     assert msgspec.json.decode(sent, type=JobWritten).warnings == ""
