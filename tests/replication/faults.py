@@ -34,11 +34,11 @@ FAULTS = {
     "F4": {
         f"{_OTHERS}::test_a_kill_anywhere_in_a_compaction_loses_nothing": parts.write_the_log_anew,
         f"{_OTHERS}::test_a_kill_between_a_snapshot_and_the_shortened_log_loses_nothing": log.clear_a_log_that_is_longer,
-        "test_snapshotting::test_the_log_lets_go_only_once_the_snapshot_is_durable": parts.shorten_before_it_is_durable,
+        "test_snapshotting::test_the_log_is_compacted_only_once_the_snapshot_is_durable": parts.shorten_before_it_is_durable,
     },
     "F5": {
         f"{_VOTES}::test_nothing_is_acknowledged_before_it_is_durable": log.acknowledge_at_once,
-        f"{_VOTES}::test_a_leader_does_not_count_what_it_has_not_synced": log.count_what_is_not_synced,
+        f"{_VOTES}::test_a_leader_does_not_count_its_own_unsynced_entries_toward_a_commit": log.count_what_is_not_synced,
         f"{_JOURNAL}::test_power_loss_never_loses_a_durable_change": (
             parts.never_sync,
             CorruptRecordError,
@@ -56,7 +56,7 @@ FAULTS = {
     },
     "F7": {
         "test_snapshot_transfer::test_a_file_that_cannot_be_loaded_is_not_installed": parts.acknowledge_what_failed,
-        "test_snapshot_transfer::test_all_received_is_not_installed": parts.take_received_for_installed,
+        "test_snapshot_transfer::test_a_fully_received_snapshot_does_not_count_as_installed": parts.take_received_for_installed,
     },
     "F8": {
         f"{_OTHERS}::test_a_server_whose_snapshot_is_damaged_does_not_start": parts.begin_empty,
@@ -69,7 +69,7 @@ FAULTS = {
     },
     "F10": {
         "test_pysyncobj::test_pysyncobjs_pickle_functions_raise": parts.arm_pickle,
-        "test_hostile_bytes::test_no_pickle_is_run_wherever_it_comes_in": parts.unpickle_what_comes_in,
+        "test_hostile_bytes::test_no_decoder_of_peer_or_disk_bytes_runs_a_pickle": parts.unpickle_what_comes_in,
     },
     "F11": {
         f"{_VOTES}::test_a_new_leader_is_not_ready_before_its_own_entry_is_applied": log.call_every_leader_ready,
@@ -79,7 +79,7 @@ FAULTS = {
     "F12": {
         f"{_VOTES}::test_one_vote_delivered_twice_elects_nobody": log.count_votes_by_number,
         f"{_VOTES}::test_a_vote_of_a_stranger_counts_for_nothing": log.count_votes_by_number,
-        f"{_VOTES}::test_a_forged_answer_moves_nothing_out_of_bounds": log.believe_every_acknowledgement,
+        f"{_VOTES}::test_a_forged_reply_moves_no_index_out_of_bounds": log.believe_every_acknowledgement,
         "test_transport::test_a_new_connection_silences_the_old_one_of_the_same_peer": parts.listen_to_old_connections,
     },
     "F13": {
@@ -91,16 +91,16 @@ FAULTS = {
             parts.believe_replies_alone,
             OutcomeUnknownError,
         ),
-        f"{_OTHERS}::test_a_proposal_that_could_not_be_sent_is_not_waited_for": (
+        f"{_OTHERS}::test_a_proposal_that_could_not_be_sent_is_retried_once_sending_works": (
             parts.wait_for_what_was_not_sent,
             OutcomeUnknownError,
         ),
-        "test_proposer::test_what_is_in_the_log_twice_happens_once": parts.apply_repeats,
+        "test_proposer::test_a_proposal_that_is_in_the_log_twice_is_applied_once": parts.apply_repeats,
         f"{_OTHERS}::test_a_proposal_whose_entry_comes_with_a_snapshot_is_answered": (
             parts.forget_who_waits_at_a_snapshot,
             OutcomeUnknownError,
         ),
-        "test_attempts::test_what_a_snapshot_has_passed_by_is_tried_again": (
+        "test_attempts::test_an_installed_snapshot_ends_the_attempts_at_or_below_its_index": (
             parts.forget_who_waits_at_a_snapshot,
             asyncio.InvalidStateError,
         ),
@@ -121,7 +121,7 @@ FAULTS = {
         "test_disk::test_a_full_disk_leaves_no_file_behind": parts.make_files_without_room,
     },
     "F17": {
-        "test_snapshotting::test_it_is_tried_again_ever_more_seldom_and_logged_once": parts.try_again_at_once,
+        "test_snapshotting::test_a_failed_snapshot_is_retried_with_back_off_and_logged_once": parts.try_again_at_once,
         "test_snapshots::test_a_snapshot_corrupted_while_being_written_is_not_kept": parts.name_before_verifying,
     },
     "F18": {
@@ -136,7 +136,7 @@ FAULTS = {
     "F20": {
         f"{_OTHERS}::test_a_follower_a_little_behind_needs_no_snapshot": parts.keep_no_tail,
         f"{_MEMBERS}::test_a_snapshot_reply_counts_as_contact_with_the_follower": log.take_who_installs_for_dead,
-        "test_snapshot_transfer::test_while_it_verifies_it_answers_that_it_is_alive": parts.install_in_silence,
+        "test_snapshot_transfer::test_a_follower_keeps_answering_while_it_verifies_a_snapshot": parts.install_in_silence,
         "test_followers::test_in_flight_bytes_are_bounded": log.send_without_bounds,
         "test_transport::test_a_peer_that_does_not_keep_up_is_sent_nothing_more": parts.buffer_without_end,
     },
@@ -240,23 +240,23 @@ SCHEDULES = {
     "g2": f"{_OTHERS}::test_a_snapshot_reply_does_not_advance_match_index",
     "g3": f"{_OTHERS}::test_a_follower_a_little_behind_needs_no_snapshot",
     "g4": f"{_MEMBERS}::test_a_snapshot_reply_counts_as_contact_with_the_follower",
-    "g5": "test_snapshotting::test_it_is_tried_again_ever_more_seldom_and_logged_once",
+    "g5": "test_snapshotting::test_a_failed_snapshot_is_retried_with_back_off_and_logged_once",
     "g6": "test_snapshots::test_a_snapshot_corrupted_while_being_written_is_not_kept",
     "g8": "test_transport::test_a_peer_that_does_not_keep_up_is_sent_nothing_more",
     "h1": "test_proposer::test_a_connection_that_breaks_after_the_request_leaves_nobody_waiting",
     "h2": "test_proposer::test_a_reply_that_is_lost_does_not_matter_if_the_entry_comes",
-    "h3": f"{_OTHERS}::test_a_proposal_that_could_not_be_sent_is_not_waited_for",
-    "h4": "test_proposer::test_what_is_in_the_log_twice_happens_once",
+    "h3": f"{_OTHERS}::test_a_proposal_that_could_not_be_sent_is_retried_once_sending_works",
+    "h4": "test_proposer::test_a_proposal_that_is_in_the_log_twice_is_applied_once",
     "h5": f"{_OTHERS}::test_a_proposal_whose_entry_comes_with_a_snapshot_is_answered",
-    "h6": f"{_OTHERS}::test_a_deposed_leaders_proposal_is_made_again_behind_a_snapshot",
+    "h6": f"{_OTHERS}::test_a_deposed_leaders_proposal_is_retried_after_a_snapshot_install",
     "h7": "test_proposer::test_an_entry_that_was_replaced_is_proposed_again",
     "i1": f"{_LOG}::test_entries_of_every_size_arrive_whole",
     "j1": "test_entries::test_a_peer_may_propose_commands_and_barriers_only",
     "j2": f"{_MEMBERS}::test_an_uncommitted_change_is_found_again_after_a_restart",
     "j3": f"{_OTHERS}::test_a_learner_that_is_not_there_yet_stops_no_writes",
-    "k1": "test_hostile_bytes::test_no_pickle_is_run_wherever_it_comes_in",
+    "k1": "test_hostile_bytes::test_no_decoder_of_peer_or_disk_bytes_runs_a_pickle",
     "k10": f"{_VOTES}::test_malformed_entries_are_dropped",
-    "k11": f"{_VOTES}::test_a_forged_answer_moves_nothing_out_of_bounds",
+    "k11": f"{_VOTES}::test_a_forged_reply_moves_no_index_out_of_bounds",
     "k12": "test_messages::test_a_length_beyond_the_limit_is_refused_before_anything_arrives",
     "r1": f"{_MEMBERS}::test_a_leader_that_is_cut_off_confirms_no_read",
     "r3": f"{_VOTES}::test_a_new_leader_is_not_ready_before_its_own_entry_is_applied",

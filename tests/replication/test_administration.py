@@ -72,7 +72,7 @@ def on(request):
 
 
 @with_cluster()
-async def test_who_the_members_are(cluster, leader):
+async def test_membership_lists_every_server_with_its_role_and_address(cluster, leader):
     membership = leader.administration.membership()
 
     assert membership.index == 1
@@ -87,7 +87,7 @@ async def test_who_the_members_are(cluster, leader):
 
 @pytest.mark.slow
 @with_cluster()
-async def test_leadership_is_handed_over_from_anywhere(on, cluster):
+async def test_a_leadership_transfer_can_be_requested_on_any_server(on, cluster):
     before = cluster.leader().server_id
     started_s = asyncio.get_running_loop().time()
 
@@ -103,7 +103,7 @@ async def test_leadership_is_handed_over_from_anywhere(on, cluster):
 
 @pytest.mark.slow
 @with_cluster()
-async def test_leadership_goes_to_whom_it_is_given(on, cluster):
+async def test_leadership_is_transferred_to_the_named_server(on, cluster):
     for name in ("server2", "server3", "server2", "server2"):
         after = await on(cluster).transfer_leadership(name, deadline_s=3.0)
         assert after == name
@@ -111,7 +111,9 @@ async def test_leadership_goes_to_whom_it_is_given(on, cluster):
 
 
 @with_cluster()
-async def test_what_cannot_be_done_is_said_and_changes_nothing(on, cluster):
+async def test_a_transfer_or_removal_that_names_an_unknown_server_is_refused(
+    on, cluster
+):
     admin = on(cluster)
     for wanted in (
         admin.transfer_leadership("server9", deadline_s=3.0),
@@ -123,7 +125,7 @@ async def test_what_cannot_be_done_is_said_and_changes_nothing(on, cluster):
 
 
 @with_cluster()
-async def test_a_removed_server_is_a_member_no_more_and_knows_it(
+async def test_a_removed_server_learns_of_its_removal_and_gets_no_more_entries(
     cluster, leader, follower
 ):
 
@@ -186,7 +188,7 @@ async def test_a_server_that_was_removed_is_added_again(gone_s, cluster, followe
 
 @pytest.mark.slow
 @with_cluster(4, founders=3)
-async def test_a_server_that_moved_is_in_the_log_where_it_is_now(cluster):
+async def test_a_moved_servers_new_address_is_written_to_the_log(cluster):
     """So it is known there, should all of them stop at once and its disk be lost."""
 
     old = cluster.configs["server4"]
@@ -222,7 +224,9 @@ async def test_a_server_that_moved_is_in_the_log_where_it_is_now(cluster):
 @pytest.mark.sweep
 @pytest.mark.parametrize("name", ["server4", "server2", "server1"])
 @with_cluster(4, founders=3)
-async def test_no_member_is_where_a_server_of_another_cluster_is(on, name, cluster):
+async def test_adding_a_server_at_another_clusters_address_is_refused(
+    on, name, cluster
+):
     config = cluster.configs["server4"]
     cluster.configs["server4"] = replace(config, servers=config.servers[3:])
     other = await cluster.start("server4")
@@ -251,7 +255,7 @@ async def test_no_member_is_where_a_server_of_another_cluster_is(on, name, clust
     ],
 )
 @with_cluster()
-async def test_no_server_is_put_where_it_cannot_be(
+async def test_adding_a_server_at_an_unusable_address_is_refused(
     on, server_id, address, reason, cluster
 ):
     server = ServerAddress(server_id, address, "127.0.0.1:99")
@@ -281,13 +285,13 @@ async def test_a_leader_that_is_about_to_stop_hands_over_and_a_follower_does_not
 
 
 @with_cluster(1)
-async def test_a_server_alone_has_nobody_to_hand_over_to(cluster, leader):
+async def test_a_single_server_stays_leader_when_it_retires(cluster, leader):
     await leader.administration.retire()
     assert cluster.leader() is leader
 
 
 @with_cluster()
-async def test_an_errand_that_cannot_be_read_is_not_done(cluster):
+async def test_an_unreadable_administration_request_is_refused(cluster):
     replica = cluster.leader().replica
     with pytest.raises(NoLeaderError, match="cannot be read"):
         await replica.peer_requests.ask_leader(
@@ -296,7 +300,7 @@ async def test_an_errand_that_cannot_be_read_is_not_done(cluster):
 
 
 @with_cluster()
-async def test_without_a_leader_nothing_is_done(cluster):
+async def test_a_leadership_transfer_fails_without_a_leader(cluster):
     for name in ("server1", "server2"):
         cluster.kill(name, has_power_loss=False)
     (last,) = cluster.servers.values()
@@ -307,7 +311,9 @@ async def test_without_a_leader_nothing_is_done(cluster):
 
 
 @with_cluster()
-async def test_how_the_members_do_is_the_leaders_to_say(on, cluster, leader):
+async def test_any_server_reports_member_health_as_the_leader_sees_it(
+    on, cluster, leader
+):
     await until(lambda: all_have_all(cluster))
     ends = leader.administration.log_ends()
     # Long enough for the leader to have looked by itself.
@@ -330,7 +336,9 @@ async def test_how_the_members_do_is_the_leaders_to_say(on, cluster, leader):
 
 
 @with_cluster()
-async def test_a_member_that_is_gone_is_not_well(cluster, leader, follower):
+async def test_a_dead_member_is_reported_unhealthy_and_unreached(
+    cluster, leader, follower
+):
     cluster.kill(follower.server_id, has_power_loss=False)
     await asyncio.sleep(2 * SETTINGS["election_timeout_s_min"])
 
@@ -356,7 +364,7 @@ def all_have_all(cluster):
 @pytest.mark.slow
 @pytest.mark.parametrize("is_set", [True, False])
 @with_cluster(4)
-async def test_a_dead_member_is_removed_where_that_is_set(
+async def test_a_dead_member_is_removed_only_with_cleanup_dead_servers(
     is_set, monkeypatch, cluster, follower
 ):
     monkeypatch.setattr(administration, "DEAD_AFTER_S", 3.0)
@@ -392,7 +400,7 @@ async def test_a_spare_takes_the_place_of_a_dead_voter(monkeypatch, cluster, fol
 
 @pytest.mark.slow
 @with_cluster(4, founders=3)
-async def test_a_learner_votes_once_it_has_been_well_for_as_long_as_is_set(cluster):
+async def test_a_learner_is_promoted_after_the_server_stabilization_time(cluster):
     await set_autopilot(cluster, server_stabilization_time=5 * NANOSECONDS)
     new = cluster.configs["server4"]
     await cluster.start("server4")
@@ -437,7 +445,9 @@ async def test_learners_that_are_due_together_are_promoted_one_per_pass(
 
 
 @with_cluster()
-async def test_how_long_a_member_may_be_silent_is_set_for_all(cluster, follower):
+async def test_a_member_silent_within_last_contact_threshold_is_healthy(
+    cluster, follower
+):
     await set_autopilot(cluster, last_contact_threshold=60 * NANOSECONDS)
     cluster.kill(follower.server_id, has_power_loss=False)
     await asyncio.sleep(2 * SETTINGS["election_timeout_s_min"])
@@ -448,7 +458,9 @@ async def test_how_long_a_member_may_be_silent_is_set_for_all(cluster, follower)
 
 
 @with_cluster()
-async def test_how_far_a_member_may_lag_is_set_for_all(cluster, follower):
+async def test_a_member_more_than_max_trailing_logs_behind_is_unhealthy(
+    cluster, follower
+):
     silence_ns = 60 * NANOSECONDS
     await set_autopilot(cluster, last_contact_threshold=silence_ns, max_trailing_logs=1)
     await asyncio.sleep(1.0)
@@ -524,15 +536,15 @@ def seconds(healths):
         (member(match_index=COMMITTED - LAG_MAX - 1), False),
     ],
 )
-def test_who_is_heard_of_and_not_far_behind_is_well(given, expected):
+def test_a_member_is_healthy_if_recently_heard_and_not_far_behind(given, expected):
     assert is_member_healthy(given, measure()) is expected
 
 
-def test_who_has_nothing_is_not_well_however_short_the_log_is():
+def test_a_member_without_entries_is_unhealthy_however_short_the_log():
     assert not is_member_healthy(member(match_index=0), measure(commit_index=3))
 
 
-def test_the_leader_is_described_by_its_own_log():
+def test_the_leaders_health_row_shows_the_end_of_its_own_log():
     leader, follower = look(HealthBook(), LEADER, member(match_index=990), at_s=77)
 
     assert (leader.last_index, leader.last_term, leader.contact_s) == (1005, 3, 0.0)
@@ -542,7 +554,7 @@ def test_the_leader_is_described_by_its_own_log():
     assert not follower.is_leader
 
 
-def test_since_when_is_that_of_the_last_change():
+def test_a_members_since_time_is_that_of_its_last_health_change():
     book = HealthBook()
     silent = member(contact_s=5.0)
 
@@ -561,7 +573,7 @@ def test_since_when_is_that_of_the_last_change():
     assert seconds(looks) == [10, 10, 30, 30, 50]
 
 
-def test_another_term_and_another_membership_begin_anew():
+def test_a_members_since_time_restarts_with_a_new_term_or_after_rejoining():
     book = HealthBook()
     look(book, member(), member("server3"), at_s=10)
     look(book, member(), at_s=20)
@@ -573,7 +585,7 @@ def test_another_term_and_another_membership_begin_anew():
     assert seconds(later) == [40]
 
 
-def test_how_long_a_member_has_been_well_is_not_told_by_the_wall_clock():
+def test_a_members_healthy_duration_ignores_the_wall_clock():
     book = HealthBook()
     members = member(), member("server3", contact_s=5.0)
     hour_ns = 3600 * NANOSECONDS
@@ -602,7 +614,9 @@ OTHERS = tuple(member(f"server{number}") for number in (3, 4, 5))
     ],
     ids=["of five", "of four", "of three", "not yet", "never heard", "a learner"],
 )
-def test_a_dead_member_goes_unless_its_vote_is_missed(members, expected):
+def test_a_dead_member_is_chosen_for_removal_unless_its_vote_is_needed(
+    members, expected
+):
     assert find_dead(members) == expected
 
 

@@ -277,7 +277,7 @@ async def test_a_reconnected_server_can_report_its_digest_again(cluster):
     ]
 
 
-async def test_only_the_leader_takes_reports(cluster):
+async def test_a_follower_ignores_digest_reports(cluster):
     for name in NAMES:
         cluster["B"].agreement.on_digest(name, StateDigest(100, digests()))
 
@@ -285,7 +285,7 @@ async def test_only_the_leader_takes_reports(cluster):
     assert cluster["B"].agreement._reports == {}
 
 
-async def test_without_a_leader_nothing_is_sent(cluster):
+async def test_without_a_leader_no_digest_is_sent(cluster):
     cluster.leader = None
 
     await cluster.apply(100, B=digests())
@@ -312,7 +312,7 @@ async def test_the_state_may_change_while_it_is_digested(cluster):
     assert cluster["B"].sent == [("A", StateDigest(100, digests()))]
 
 
-async def test_one_digest_at_a_time(cluster):
+async def test_a_digest_is_skipped_while_another_is_being_computed(cluster):
     member = cluster["B"]
     member.applied(100, digests())
     member.applied(200, digests())

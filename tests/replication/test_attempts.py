@@ -84,7 +84,9 @@ async def test_a_proposal_is_resolved_without_an_open_attempt(proposals):
     assert not first.ending.done()
 
 
-async def test_whichever_attempt_is_applied_resolves_the_open_one(proposals):
+async def test_the_first_applied_entry_of_a_proposal_resolves_its_open_attempt(
+    proposals,
+):
     first = await opened(proposals)
     proposals.place(first, 7, 2)
     proposals.close(first)
@@ -98,7 +100,9 @@ async def test_whichever_attempt_is_applied_resolves_the_open_one(proposals):
     assert first.pending.resolved == RESOLVED
 
 
-async def test_another_start_or_server_has_other_proposals(proposals, attempt):
+async def test_an_entry_of_another_boot_server_or_sequence_resolves_no_attempt(
+    proposals, attempt
+):
     sequence = attempt.pending.origin.sequence
 
     proposals.resolve(Origin("A", "earlier", sequence), RESOLVED)
@@ -108,7 +112,9 @@ async def test_another_start_or_server_has_other_proposals(proposals, attempt):
     assert not attempt.ending.done()
 
 
-async def test_an_entry_of_another_term_in_its_place_means_lost(proposals, attempt):
+async def test_an_attempt_is_replaced_when_another_terms_entry_is_applied_at_its_index(
+    proposals, attempt
+):
     proposals.place(attempt, 7, 2)
 
     proposals.on_applied(range(6, 7), lambda _: 3)
@@ -120,7 +126,9 @@ async def test_an_entry_of_another_term_in_its_place_means_lost(proposals, attem
     assert is_empty(proposals)
 
 
-async def test_a_reply_places_an_attempt(proposals, attempt):
+async def test_the_leaders_reply_gives_an_attempt_its_index_and_term(
+    proposals, attempt
+):
 
     proposals.on_reply(
         "B", ProposalReply(attempt.attempt_id, 7, 2, ""), applied_term=None
@@ -130,7 +138,9 @@ async def test_a_reply_places_an_attempt(proposals, attempt):
     assert attempt.ending.result() == REPLACED
 
 
-async def test_a_reply_after_another_entry_was_applied_there_means_lost(proposals):
+async def test_a_late_reply_ends_an_attempt_as_replaced_if_another_term_has_its_index(
+    proposals,
+):
     same, other = await opened(proposals), await opened(proposals)
 
     proposals.on_reply("B", ProposalReply(same.attempt_id, 7, 2, ""), applied_term=2)
@@ -140,7 +150,7 @@ async def test_a_reply_after_another_entry_was_applied_there_means_lost(proposal
     assert other.ending.result() == REPLACED
 
 
-async def test_a_reply_about_an_entry_that_is_in_no_log_any_more_means_lost(
+async def test_a_reply_about_an_entry_no_longer_in_the_log_ends_the_attempt_as_replaced(
     proposals, attempt
 ):
 
@@ -158,7 +168,9 @@ async def test_a_refusal_ends_an_attempt(proposals, attempt):
     assert attempt.ending.result() == NotAppended("no")
 
 
-async def test_only_the_asked_server_answers(proposals, attempt):
+async def test_a_reply_from_another_server_or_for_another_attempt_is_ignored(
+    proposals, attempt
+):
 
     proposals.on_reply(
         "C", ProposalReply(attempt.attempt_id, 0, 0, "no"), applied_term=None
@@ -168,7 +180,7 @@ async def test_only_the_asked_server_answers(proposals, attempt):
     assert not attempt.ending.done()
 
 
-async def test_the_first_ending_counts(proposals, attempt):
+async def test_an_expired_attempt_is_not_resolved_later(proposals, attempt):
 
     proposals.expire(GIVE_UP_AT_S)
     attempt.end(RESOLVED)
@@ -176,7 +188,7 @@ async def test_the_first_ending_counts(proposals, attempt):
     assert attempt.ending.result() == Expired()
 
 
-async def test_only_those_whose_time_is_over_expire(proposals):
+async def test_only_attempts_past_their_deadline_expire(proposals):
     early, late = (proposals.open(proposals.begin(), at_s) for at_s in (3.0, 5.0))
 
     assert proposals.expire(2.0) == 3.0
@@ -186,7 +198,7 @@ async def test_only_those_whose_time_is_over_expire(proposals):
     assert proposals.expire(5.0) is None
 
 
-async def test_a_caller_that_has_gone_hears_nothing(proposals, attempt):
+async def test_ending_a_cancelled_attempt_leaves_it_cancelled(proposals, attempt):
     attempt.ending.cancel()
 
     attempt.end(RESOLVED)
@@ -195,7 +207,7 @@ async def test_a_caller_that_has_gone_hears_nothing(proposals, attempt):
     assert attempt.ending.cancelled()
 
 
-async def test_closing_one_of_two_in_the_same_place_leaves_the_other(proposals):
+async def test_closing_an_attempt_keeps_another_attempt_at_the_same_index(proposals):
     first, second = await opened(proposals), await opened(proposals)
     proposals.place(first, 7, 2)
     proposals.place(second, 7, 3)
@@ -211,7 +223,9 @@ async def test_closing_one_of_two_in_the_same_place_leaves_the_other(proposals):
 
 
 @pytest.mark.parametrize("is_placed", [False, True])
-async def test_a_new_leader_ends_what_it_need_not_have(is_placed, proposals, attempt):
+async def test_a_leader_of_a_later_term_ends_a_forwarded_attempt(
+    is_placed, proposals, attempt
+):
     if is_placed:
         proposals.place(attempt, 7, 2)
 
@@ -222,7 +236,7 @@ async def test_a_new_leader_ends_what_it_need_not_have(is_placed, proposals, att
     assert attempt.ending.result() == LEADER_CHANGED
 
 
-async def test_what_a_leader_has_appended_itself_is_ended_once_it_is_deposed(proposals):
+async def test_a_leaders_own_attempt_ends_once_a_later_term_has_a_leader(proposals):
     attempt = proposals.open(proposals.begin(), GIVE_UP_AT_S)
     proposals.place(attempt, 7, 2)
 
@@ -233,7 +247,7 @@ async def test_what_a_leader_has_appended_itself_is_ended_once_it_is_deposed(pro
     assert attempt.ending.result() == LEADER_CHANGED
 
 
-async def test_a_lost_connection_ends_what_went_over_it(proposals):
+async def test_a_lost_connection_ends_the_attempts_sent_over_it(proposals):
     attempt, placed = await opened(proposals), await opened(proposals)
     proposals.place(placed, 7, 2)
 
@@ -245,7 +259,9 @@ async def test_a_lost_connection_ends_what_went_over_it(proposals):
     assert placed.ending.result() == DISCONNECTED
 
 
-async def test_the_only_attempt_is_waited_for_to_the_end(proposals):
+async def test_an_unrepeatable_attempt_outlasts_a_leader_change_and_a_disconnect(
+    proposals,
+):
     attempt = await opened(proposals, is_only=True)
 
     proposals.on_leader_known(3)
@@ -254,7 +270,9 @@ async def test_the_only_attempt_is_waited_for_to_the_end(proposals):
     assert not attempt.ending.done()
 
 
-async def test_a_snapshot_resolves_what_its_state_remembers(proposals):
+async def test_an_installed_snapshot_resolves_proposals_whose_outcomes_it_has(
+    proposals,
+):
     found, without_attempt, other = [await opened(proposals) for _ in range(3)]
     proposals.close(without_attempt)
     asked = []
@@ -273,7 +291,7 @@ async def test_a_snapshot_resolves_what_its_state_remembers(proposals):
     ]  # fmt: skip
 
 
-async def test_what_a_snapshot_has_passed_by_is_tried_again(proposals):
+async def test_an_installed_snapshot_ends_the_attempts_at_or_below_its_index(proposals):
     """Even the only attempt: its entry will not be applied here, whatever it was."""
     below, at, above = [await opened(proposals, is_only=True) for _ in range(3)]
     for attempt, index in ((below, 19), (at, 20), (above, 21)):
@@ -311,7 +329,7 @@ def test_the_floor_is_the_lowest_sequence_that_is_waited_for():
     assert proposals.begin().floor == 5
 
 
-def test_a_proposal_that_is_waited_for_alone_is_its_own_floor():
+def test_the_floor_of_the_only_pending_proposal_is_its_own_sequence():
     proposals = known_book()
 
     for sequence in range(2, 5):
@@ -331,7 +349,7 @@ def test_the_floor_stays_until_the_state_machine_knows_the_boot_id(resolved, pro
     assert proposals.begin().floor == 1
 
 
-def test_what_nobody_waits_for_any_more_makes_the_boot_id_known(proposals):
+def test_an_abandoned_proposal_that_is_applied_still_makes_the_boot_id_known(proposals):
     pending = proposals.begin()
     proposals.finish(pending)
 
@@ -340,7 +358,7 @@ def test_what_nobody_waits_for_any_more_makes_the_boot_id_known(proposals):
     assert proposals.begin().floor == 2
 
 
-async def test_a_new_boot_id_has_a_floor_of_its_own_and_keeps_what_is_waited_for():
+async def test_a_renewed_boot_id_has_its_own_floor_and_keeps_pending_proposals():
     proposals = known_book()
     old = await opened(proposals)
 
@@ -368,7 +386,7 @@ def test_a_boot_id_is_renewed_once():
 
 
 @pytest.mark.slow
-def test_nobody_gets_further_ahead_than_is_remembered():
+def test_no_proposal_begins_more_than_outcomes_max_past_the_oldest_pending():
     proposals = known_book()
     first = proposals.begin()
     for _ in range(OUTCOMES_MAX - 1):
@@ -412,7 +430,7 @@ class Desk:
         return attempt, self.appender.submit(attempt, body)
 
 
-async def test_without_a_cluster_nothing_is_taken_and_whoever_asks_is_told():
+async def test_before_the_cluster_forms_own_and_forwarded_proposals_are_refused():
     desk = Desk()
 
     assert not desk.submit()[1]
@@ -421,7 +439,7 @@ async def test_without_a_cluster_nothing_is_taken_and_whoever_asks_is_told():
     assert desk.sent == [("B", ProposalReply(7, 0, 0, NO_LEADER))]
 
 
-async def test_a_leader_appends_and_others_send_to_it():
+async def test_a_leader_appends_a_proposal_and_a_follower_forwards_it():
     cluster = HandCluster()
     a, desk, other = cluster.elect("A"), Desk(), Desk()
     desk.attach(a)
@@ -440,7 +458,7 @@ async def test_a_leader_appends_and_others_send_to_it():
     assert not other.submit()[1]
 
 
-async def test_nothing_is_sent_to_a_leader_whose_refusal_could_not_arrive():
+async def test_no_proposal_is_forwarded_to_a_leader_whose_reply_could_not_arrive():
     cluster, desk = HandCluster(), Desk()
     cluster.elect("A")
     desk.attach(cluster["B"])
@@ -450,7 +468,9 @@ async def test_nothing_is_sent_to_a_leader_whose_refusal_could_not_arrive():
     assert desk.sent == []
 
 
-async def test_a_leader_that_can_take_no_more_says_so(monkeypatch):
+async def test_a_leader_with_too_much_uncommitted_refuses_proposals_as_too_busy(
+    monkeypatch,
+):
     monkeypatch.setattr("nodestate.raft.core.UNCOMMITTED_BYTES_MAX", 1)
     cluster, desk = HandCluster(), Desk()
     a = cluster.elect("A")

@@ -146,7 +146,7 @@ async def test_the_first_record_of_a_kind_is_saved_early_and_displaces_no_backup
 
 
 @pytest.mark.slow
-async def test_a_kind_that_any_backup_has_waits_for_the_interval(rig):
+async def test_no_early_backup_is_made_for_a_record_kind_that_a_backup_already_has(rig):
     await rig.after(0)
     await rig.client.variables.delete("app/db")
     await rig.after(HOUR_S)
@@ -180,7 +180,7 @@ async def test_a_restart_keeps_the_schedule_and_removes_an_unfinished_file(rig):
     assert rig.files() == [first]
 
 
-async def test_a_clock_that_was_ahead_puts_no_backup_off_and_keeps_no_old_one(rig):
+async def test_a_backup_dated_in_the_future_delays_no_backup_and_is_pruned(rig):
     await rig.after(1000 * HOUR_S)
     (ahead,) = rig.files()
     await rig.client.variables.put("app/new", ITEMS)
@@ -341,7 +341,7 @@ FAULTS = {
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("fault", FAULTS)
-async def test_a_failure_shows_costs_no_backup_and_is_tried_again(
+async def test_a_failed_backup_is_reported_keeps_older_backups_and_is_retried(
     rig, monkeypatch, fault
 ):
     rig.restart(backup_files_max=1)
@@ -360,7 +360,9 @@ async def test_a_failure_shows_costs_no_backup_and_is_tried_again(
 
 
 @pytest.mark.slow
-async def test_a_copy_ends_when_others_fill_the_disk_meanwhile(rig, monkeypatch):
+async def test_a_backup_is_abandoned_when_the_disk_fills_during_the_copy(
+    rig, monkeypatch
+):
     def usage(_):
         return SimpleNamespace(free=0 if any(rig.path.glob(".*")) else 1 << 40)
 
@@ -471,7 +473,7 @@ def test_backups_are_not_kept_in_the_data_directory(tmp_path, inside):
         quick_config(tmp_path, backup_dir=str(tmp_path / inside))
 
 
-async def test_a_snapshot_that_has_rotted_becomes_no_backup(rig):
+async def test_a_truncated_snapshot_is_not_saved_as_a_backup(rig):
     saved = await rig.replica.snapshots.save(deadline_s=STARTED_S_MAX)
     os.truncate(Path(rig.config.data_dir, saved.name), saved.byte_count - 1)
     backups = directory.BackupDirectory(rig.config, rig.replica.cluster_id)
@@ -573,7 +575,9 @@ async def test_a_backup_has_the_keys_of_peers_from_before_and_after_its_snapshot
     assert unseal(read_sealed_keys(rig.files()[-1]), Path("key")) == b"".join(lines)
 
 
-async def test_each_of_the_public_keys_has_a_private_key_that_opens(sealed, tmp_path):
+async def test_a_backup_also_opens_with_the_second_configured_key_pair(
+    sealed, tmp_path
+):
     (tmp_path / "key").write_text(str(SECOND))
 
     assert (await operator(f"snapshot verify -identity key {sealed}")).code == 0
@@ -598,7 +602,9 @@ async def test_import_takes_the_keyring_that_the_other_commands_take(rig, sealed
     assert "with -keyring" in (await operator("import -check plain.snap")).out
 
 
-async def test_a_file_of_the_other_kind_is_refused_with_its_flag(rig, sealed):
+async def test_swapped_keyring_and_identity_files_are_refused_naming_the_right_flag(
+    rig, sealed
+):
     keyring = f"data/{KEYRING_FILE}"
     for reader in READERS:
         private = await operator(f"{reader} -keyring key {sealed}", rig.url)
@@ -611,7 +617,7 @@ async def test_a_file_of_the_other_kind_is_refused_with_its_flag(rig, sealed):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["import", "restore"])
-async def test_one_file_and_the_private_key_make_a_new_cluster(
+async def test_a_sealed_backup_and_the_private_key_restore_variables_in_a_new_cluster(
     sealed, tmp_path, monkeypatch, way
 ):
     # Here the command runs on a thread, which may not set signal handlers.
@@ -673,7 +679,7 @@ async def test_a_private_key_is_refused_in_place_of_a_file_or_without_sealed_key
         assert (pasted.code, "KEY-1" in pasted.err) == (1, False)
 
 
-async def test_a_backup_that_lacks_a_key_fails_and_replaces_none(
+async def test_a_backup_that_lacks_a_root_key_fails_and_replaces_no_older_backup(
     rig, sealed, monkeypatch
 ):
     monkeypatch.setattr(rig.replica.keyring, "missing_key_ids", lambda: ["lost"])

@@ -62,7 +62,9 @@ async def restart(cluster, *names):
 
 
 @given(st.lists(st.integers(-9, 9), min_size=2, max_size=4), st.integers(), st.data())
-def test_one_clock_moves_no_time_beyond_the_others(right, wrong, data):
+def test_one_wrong_clock_cannot_move_cluster_time_outside_the_other_clocks(
+    right, wrong, data
+):
     heard = data.draw(st.permutations([*right, wrong]))[data.draw(st.integers(0, 1)) :]
     held = data.draw(st.integers(min(right), max(right)))
 
@@ -75,7 +77,7 @@ def test_one_clock_moves_no_time_beyond_the_others(right, wrong, data):
 @either_way
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @with_cluster()
-async def test_one_clock_that_jumps_moves_no_time(
+async def test_one_clock_that_jumps_does_not_move_cluster_time(
     cluster, leader, follower, role, by_s
 ):
     wrong = leader if role == "leader" else follower
@@ -151,7 +153,7 @@ async def test_a_single_server_goes_by_its_own_clock(cluster, leader, by_s):
 @pytest.mark.slow
 @either_way
 @with_cluster()
-async def test_two_that_disagree_keep_the_time_they_had(
+async def test_two_servers_whose_clocks_disagree_keep_the_previous_cluster_time(
     cluster, leader, follower, by_s
 ):
     cluster.kill(follower.server_id, has_power_loss=False)
@@ -179,7 +181,7 @@ async def test_a_starting_server_takes_the_time_of_a_running_one(cluster, by_s):
 @pytest.mark.slow
 @either_way
 @with_cluster()
-async def test_the_log_decides_between_two_that_start_and_disagree(
+async def test_the_log_decides_the_time_when_two_starting_servers_disagree(
     cluster, leader, by_s
 ):
     await write(leader)
@@ -196,7 +198,7 @@ async def test_the_log_decides_between_two_that_start_and_disagree(
 @pytest.mark.slow
 @either_way
 @with_cluster()
-async def test_what_a_starting_server_stamped_wrongly_is_not_proposed(
+async def test_a_command_stamped_by_a_starting_servers_wrong_clock_is_not_proposed(
     cluster, follower, by_s
 ):
     before_ns = follower.replica.last_stamp_ns()
@@ -231,7 +233,7 @@ async def test_an_isolated_server_keeps_the_time(cluster, follower):
 @pytest.mark.sweep
 @pytest.mark.parametrize("pause_s", [4, 60])
 @with_cluster()
-async def test_answers_that_waited_for_a_frozen_server_move_no_time(
+async def test_clock_replies_delayed_by_a_freeze_do_not_move_cluster_time(
     cluster, follower, pause_s
 ):
     await asyncio.sleep(POLL_S)

@@ -132,7 +132,9 @@ async def test_a_snapshot_that_nobody_reads_is_mended_within_a_minute(
 
 
 @with_cluster(1, **SLOW)
-async def test_a_full_disk_fails_the_save_and_puts_the_mending_off(cluster, leader):
+async def test_a_full_disk_fails_the_save_and_delays_the_snapshot_repair(
+    cluster, leader
+):
     disk = await damage_snapshot(cluster, leader)
     disk.failing["write"] = errno.ENOSPC
     with pytest.raises(SnapshotError, match="No space"):
@@ -147,7 +149,7 @@ async def test_a_full_disk_fails_the_save_and_puts_the_mending_off(cluster, lead
 
 
 @with_cluster(1, **SLOW)
-async def test_a_restore_puts_the_mending_off(cluster, leader):
+async def test_a_restore_in_progress_delays_the_snapshot_repair(cluster, leader):
     disk = await damage_snapshot(cluster, leader)
     common = {"restore_id": "r", "at_ns": leader.clock.now_ns()}
     begin = BeginRestore(**common, byte_count=1, sha256=bytes(32))
@@ -165,7 +167,7 @@ async def test_a_restore_puts_the_mending_off(cluster, leader):
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(4))
 @with_cluster(**SMALL)
-async def test_a_leader_hands_on_no_flipped_bit_of_any_file(
+async def test_flipped_bits_in_a_leaders_files_reach_no_peer_and_no_download(
     cluster, leader, follower, seed
 ):
     await first_variable(cluster)

@@ -144,7 +144,7 @@ def test_each_fault_has_its_tests():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
-def test_they_fail_with_the_stock_behaviour(fault):
+def test_a_faults_tests_fail_when_the_stock_behaviour_is_put_back(fault):
     trial = tried(Trial(fault), fault)
 
     assert trial.names - trial.failed == set()
@@ -152,7 +152,7 @@ def test_they_fail_with_the_stock_behaviour(fault):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["F1", "F7", "F12"])
-def test_nothing_but_that_behaviour_makes_them_fail(fault):
+def test_a_faults_tests_pass_in_a_trial_without_the_stock_behaviour(fault):
     """As all of them show that pass by themselves; this shows that a trial lets them."""
     trial = tried(Trial(fault, is_put_back=False), fault)
 
@@ -186,7 +186,7 @@ def test_the_stock_package_has_the_fault(fault):
     assert stock_report()[fault] == line_of(fault, STOCK[fault])
 
 
-def test_the_report_shows_each_fact_and_has_no_number_of_its_own():
+def test_the_fault_report_shows_every_measured_value_and_no_hard_coded_number():
     for fault, cases in LINES.items():
         texts, fields, *_ = zip(*string.Formatter().parse(" ".join(cases)), strict=True)
 
@@ -211,7 +211,7 @@ def test_the_report_refuses_an_unknown_fault():
     assert played.stderr == "there is no fault 'F24'; the faults are F1 to F23\n"
 
 
-def test_the_table_names_them():
+def test_the_documented_fault_table_names_each_faults_tests():
     rows = re.findall(r"(?m)^\| (F\d+) \|(.*)\|(.*)\|$", TABLE.read_text())
 
     named = {fault: re.findall(r"`(\w+::\w+)`", tests) for fault, _, tests in rows}
@@ -222,7 +222,7 @@ def test_the_table_names_them():
     ]
 
 
-def test_the_page_says_what_each_fault_does_and_needs():
+def test_the_fault_page_has_a_complete_row_for_each_fault():
     rows = re.findall(r"(?m)^\| (F\d+) \| \w.* \| \w.* \|$", PAGE.read_text())
 
     assert sorted(rows) == sorted(FAULTS)

@@ -95,7 +95,7 @@ def test_a_directory_that_has_lost_its_log_is_refused():
         load_identity(disk, "A", NamedIds("A"), has_log=False)
 
 
-def test_an_identity_without_a_cluster_is_as_it_was_written_before_there_were_any():
+def test_an_identity_without_a_cluster_id_keeps_its_original_encoding():
     content = encode_identity(DirectoryIdentity("A", "a1"))
 
     assert content == (
@@ -150,7 +150,7 @@ def test_a_single_server_forms_at_once():
     )
 
 
-def test_a_server_that_joins_forms_nothing_and_is_of_the_cluster_that_calls():
+def test_a_joining_server_forms_no_cluster_and_accepts_the_cluster_that_dials_it():
     joining = FormationState(
         DirectoryIdentity("D", "d1"), [address("D")], None, is_joining=True
     )
@@ -170,7 +170,7 @@ def test_an_unformed_server_accepts_the_cluster_that_it_finds():
     assert member("B", "b2").judge(PeerClaim("A", "a1", FORMATION)) == ""
 
 
-def test_a_formed_founder_is_not_taken_for_an_empty_one():
+def test_an_emptied_founder_forms_no_new_cluster_once_a_peer_shows_the_old_cluster():
     """Its empty successor must not form again with those who have said they are empty."""
     founder = member("A", "a2")
     founder.judge(PeerClaim("B", "b1", None))
@@ -180,7 +180,7 @@ def test_a_formed_founder_is_not_taken_for_an_empty_one():
     assert founder.new_formation("c2") is None
 
 
-def test_an_empty_directory_is_only_spoken_to_if_the_cluster_was_formed_with_it():
+def test_an_unformed_peer_is_accepted_only_with_its_founding_incarnation():
     formed = member("A", "a1", FORMATION)
 
     assert formed.judge(PeerClaim("B", "b1", None)) == ""
@@ -188,7 +188,7 @@ def test_an_empty_directory_is_only_spoken_to_if_the_cluster_was_formed_with_it(
     assert formed.judge(PeerClaim("D", "d1", None)) == NOT_MEMBER
 
 
-def test_whoever_is_of_the_cluster_is_spoken_to():
+def test_any_peer_of_the_same_cluster_is_accepted():
     """It may be a member by entries that are not here yet; what counts is judged later."""
     formed = member("A", "a1", FORMATION)
 
@@ -204,7 +204,7 @@ def test_formed_servers_refuse_another_cluster():
     assert "is in cluster c9" in formed.judge(PeerClaim("B", "b1", other))
 
 
-def test_strangers_and_namesakes_are_refused():
+def test_unconfigured_peers_and_peers_with_this_servers_name_are_refused():
     unformed = member("A", "a1")
 
     assert "not configured here" in unformed.judge(PeerClaim("D", "d1", None))

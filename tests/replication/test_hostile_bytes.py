@@ -66,7 +66,7 @@ PATHS = {
 
 
 @pytest.mark.parametrize("path", PATHS)
-def test_no_pickle_is_run_wherever_it_comes_in(path):
+def test_no_decoder_of_peer_or_disk_bytes_runs_a_pickle(path):
     """k1: from peers, from strangers and from the disk."""
     error, read = PATHS[path]
     hostile.SPRUNG.clear()

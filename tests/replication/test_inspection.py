@@ -161,7 +161,7 @@ async def test_a_body_that_cannot_be_read_is_shown_with_its_length():
     assert "entry of kind 0 cannot be read" in str(shown[2]["Error"])
 
 
-async def test_what_was_replaced_is_shown_as_such():
+async def test_truncated_entries_are_shown_as_replaced():
     disk = MemoryDisk()
     journal = open_journal(disk)
     async with writing(journal):
@@ -186,7 +186,7 @@ async def test_what_was_replaced_is_shown_as_such():
     ]
 
 
-async def test_a_shortened_journal_is_read_from_what_is_left():
+async def test_a_compacted_journal_is_read_from_its_first_remaining_segment():
     disk = await long_journal()
     disk.remove_file(FIRST)
     disk.put_file(segment_name(6), bytes(SEGMENT_BYTES))
@@ -203,7 +203,7 @@ def test_a_journal_of_the_first_version_is_read():
     assert [line.index for line in found if not line.is_replaced] == list(range(1, 15))
 
 
-async def test_damage_is_the_last_line():
+async def test_the_listing_ends_with_the_damaged_record():
     disk = await long_journal()
     data = disk.read_file(SECOND)
     offset = data.index(b"s" * 400) - 45
@@ -237,7 +237,7 @@ async def test_a_torn_tail_is_the_last_line_and_not_called_damage():
 
 
 @pytest.mark.parametrize("left", [b"", b"torn"])
-async def test_an_end_that_was_durable_and_is_lost_is_damage(left):
+async def test_a_lost_durable_tail_is_reported_as_damage(left):
     disk = MemoryDisk()
     await written(disk, entries(1, 1), entries(2, 1))
     data = disk.read_file(FIRST).rstrip(b"\0")
@@ -251,7 +251,7 @@ async def test_an_end_that_was_durable_and_is_lost_is_damage(left):
     assert len(lines(disk)) == 2
 
 
-async def test_a_journal_that_is_blank_and_was_not_is_damage():
+async def test_a_zeroed_journal_that_had_durable_records_is_damage():
     disk = MemoryDisk()
     await written(disk, entries(1, 2))
     disk.put_file(FIRST, bytes(SEGMENT_BYTES))
@@ -270,7 +270,7 @@ async def test_a_journal_that_lost_its_only_durable_record_is_damage():
     assert reason == "the end is lost: position 0 is the last, but 1 was durable"
 
 
-async def test_a_torn_closing_mark_matters_to_nobody_once_the_next_segment_is_begun():
+async def test_a_torn_closing_mark_is_ignored_once_the_next_segment_is_begun():
     disk = await long_journal()
     data = disk.read_file(FIRST)
     disk.put_file(FIRST, data[: data.rindex(MAGIC) + 9].ljust(SEGMENT_BYTES, b"\0"))
@@ -336,7 +336,7 @@ async def test_a_first_segment_that_begins_with_rubbish_is_damage():
     assert (fault(disk).file, fault(disk).offset) == (SECOND, 0)
 
 
-def test_where_there_is_no_journal_that_is_an_error():
+def test_a_directory_without_a_journal_is_an_error():
     disk = MemoryDisk()
     disk.put_file("identity", b"me")
 

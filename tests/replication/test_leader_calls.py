@@ -91,7 +91,7 @@ async def asked(desk):
     return task, question.request_id
 
 
-async def test_an_answer_reaches_whoever_asked_and_nobody_else(desk):
+async def test_each_reply_reaches_the_request_with_its_id(desk):
     first, first_id = await asked(desk)
     second, second_id = await asked(desk)
 
@@ -101,14 +101,14 @@ async def test_an_answer_reaches_whoever_asked_and_nobody_else(desk):
     assert (await first, await second) == (b"a", b"b")
 
 
-async def test_without_a_connection_nothing_was_taken(desk):
+async def test_a_request_without_a_connection_raises_no_leader(desk):
     desk.wire.is_up = False
 
     with pytest.raises(NoLeaderError):
         await desk.ask()
 
 
-async def test_a_refusal_says_that_nothing_was_taken(desk):
+async def test_a_refused_request_raises_no_leader(desk):
     task, request_id = await asked(desk)
 
     desk.peer_requests.on_answer("server2", PeerReply(request_id, b"", "no leader"))
@@ -127,7 +127,7 @@ async def test_past_the_deadline_the_outcome_is_unknown(desk):
         await task
 
 
-async def test_a_lost_connection_leaves_its_own_questions_unknown(desk):
+async def test_a_lost_connection_ends_only_that_peers_requests_as_unknown(desk):
     task, request_id = await asked(desk)
 
     desk.peer_requests.on_disconnected("server3")
@@ -139,7 +139,7 @@ async def test_a_lost_connection_leaves_its_own_questions_unknown(desk):
     desk.peer_requests.on_answer("server2", PeerReply(request_id, b"late", ""))
 
 
-async def test_another_server_cannot_answer(desk):
+async def test_a_reply_from_a_server_that_was_not_asked_is_ignored(desk):
     task, request_id = await asked(desk)
 
     desk.peer_requests.on_answer("server3", PeerReply(request_id, b"forged", ""))
@@ -148,7 +148,7 @@ async def test_another_server_cannot_answer(desk):
     assert await task == b"true"
 
 
-async def test_there_is_a_limit_to_what_may_be_unanswered(desk, monkeypatch):
+async def test_the_number_of_unanswered_requests_is_limited(desk, monkeypatch):
     monkeypatch.setattr(leader_calls, "PEER_REQUESTS_MAX", 1)
     task, request_id = await asked(desk)
 
@@ -189,7 +189,9 @@ async def test_a_leader_answers_its_peers(desk):
 
 
 @pytest.mark.parametrize("has_answerer", [False, True])
-async def test_who_does_not_lead_or_cannot_answer_says_so_at_once(desk, has_answerer):
+async def test_a_follower_or_a_leader_without_a_handler_refuses_a_request_at_once(
+    desk, has_answerer
+):
     if has_answerer:
         desk.peer_requests.answer_with(echo)
 
@@ -202,7 +204,7 @@ async def test_who_does_not_lead_or_cannot_answer_says_so_at_once(desk, has_answ
     assert desk.tasks.waiting == []
 
 
-async def test_what_needs_no_waiting_is_answered_at_once(desk):
+async def test_a_request_with_an_immediate_handler_is_answered_at_once(desk):
     desk.peer_requests.answer_with(
         echo, at_once=lambda body: b"quick" if body == b"x" else None
     )
@@ -216,7 +218,7 @@ async def test_what_needs_no_waiting_is_answered_at_once(desk):
     assert slow == b"answer to y"
 
 
-async def test_leadership_lost_on_the_way_is_said(desk):
+async def test_leadership_lost_during_a_request_is_replied_as_a_refusal(desk):
     async def lose(body):
         raise NoLeaderError("lost it")
 
@@ -229,7 +231,7 @@ async def test_leadership_lost_on_the_way_is_said(desk):
 
 
 @pytest.mark.parametrize("error", [JournalError("disk full"), ValueError("a defect")])
-async def test_what_may_have_had_an_effect_is_not_called_refused(desk, error):
+async def test_a_request_that_may_have_had_an_effect_gets_no_refusal(desk, error):
     """And ends no server, whatever it is."""
 
     async def fail(body):
@@ -243,7 +245,7 @@ async def test_what_may_have_had_an_effect_is_not_called_refused(desk, error):
     assert desk.wire.sent == []
 
 
-async def test_whoever_leads_is_asked(desk):
+async def test_ask_leader_asks_the_current_leader_remote_or_local(desk):
     with pytest.raises(NoLeaderError):
         await desk.peer_requests.ask_leader(b"x", deadline_s=DEADLINE_S)
     desk.follow(None)
@@ -266,7 +268,7 @@ async def test_whoever_leads_is_asked(desk):
     assert answer == b"answer to x"
 
 
-async def test_the_leader_asks_itself_without_the_wire(desk):
+async def test_the_leader_answers_its_own_request_without_the_network(desk):
     with pytest.raises(NoLeaderError):
         await desk.peer_requests.answer_here(b"x", deadline_s=DEADLINE_S)
     desk.peer_requests.answer_with(echo)
@@ -317,7 +319,7 @@ def rounds():
     return Rounds()
 
 
-async def test_who_comes_together_shares_a_round(rounds):
+async def test_simultaneous_readers_share_one_read_index_round(rounds):
     readers = [rounds.join() for _ in range(5)]
     await settle()
 
@@ -326,7 +328,7 @@ async def test_who_comes_together_shares_a_round(rounds):
     assert await asyncio.gather(*readers) == [7] * 5
 
 
-async def test_who_comes_during_a_round_shares_the_next(rounds):
+async def test_readers_that_arrive_during_a_round_share_the_next_round(rounds):
     """Something may have been committed since the one under way began."""
     first = rounds.join()
     await settle()
@@ -342,7 +344,7 @@ async def test_who_comes_during_a_round_shares_the_next(rounds):
     assert await asyncio.gather(*late) == [9, 9]
 
 
-async def test_a_failed_round_fails_for_those_who_shared_it_alone(rounds):
+async def test_a_failed_read_index_round_fails_only_its_own_readers(rounds):
     first = rounds.join()
     await settle()
     second = rounds.join()
@@ -357,7 +359,7 @@ async def test_a_failed_round_fails_for_those_who_shared_it_alone(rounds):
     assert rounds.tasks.errors() == []
 
 
-async def test_a_reader_that_goes_away_takes_the_round_from_nobody(rounds):
+async def test_a_cancelled_reader_does_not_cancel_the_shared_round(rounds):
     gone, stays = rounds.join(), rounds.join()
     await settle()
     gone.cancel()
@@ -367,7 +369,7 @@ async def test_a_reader_that_goes_away_takes_the_round_from_nobody(rounds):
     assert await stays == 4
 
 
-async def test_a_reader_whose_time_is_over_leaves_and_the_others_stay(rounds):
+async def test_a_readers_timeout_does_not_fail_the_other_readers_of_its_round(rounds):
     hasty, patient = (
         rounds.join(give_up_at_s=rounds.clock.monotonic_s() + 1),
         rounds.join(),
@@ -425,7 +427,7 @@ class Follower:
         self.clock.pause(timeout_s)
 
 
-async def test_a_follower_asks_and_then_waits_for_its_own_replica():
+async def test_a_follower_asks_for_the_read_index_and_waits_until_it_is_applied():
     follower = Follower()
     follower.applied = 12
     follower.answers = [(12).to_bytes(8, "big")]
@@ -434,7 +436,7 @@ async def test_a_follower_asks_and_then_waits_for_its_own_replica():
     assert follower.kinds == [READ_INDEX]
 
 
-async def test_a_replica_that_stays_behind_is_not_read():
+async def test_a_read_fails_if_the_replica_stays_behind_the_read_index():
     follower = Follower()
     follower.answers = [(12).to_bytes(8, "big")]
 

@@ -114,7 +114,7 @@ async def test_entries_of_the_marks_term_are_applied_though_the_journal_ends_bef
     assert Watched([server], 3).first == ["3/2 applied machine-1 NodeRegistered"]
 
 
-async def test_entries_behind_the_mark_are_only_stored():
+async def test_entries_after_the_applied_mark_are_shown_as_stored():
     server = Server()
     await server.store(START + KEPT)
     server.mark(2, 2)
@@ -125,7 +125,7 @@ async def test_entries_behind_the_mark_are_only_stored():
     ]
 
 
-async def test_nothing_is_applied_by_the_mark_of_another_directory():
+async def test_the_applied_mark_of_another_data_directory_is_ignored():
     server, other = Server(), Server(incarnation="other")
     await server.store(START)
     await other.apply(START)
@@ -148,7 +148,9 @@ async def test_an_installed_snapshot_replaces_lost_entries_and_compacts_kept_one
 
 
 @pytest.mark.parametrize(("term", "note"), [(2, TOO_OLD), (3, UNKNOWN_FATE)])
-async def test_a_discarded_entry_is_known_as_kept_only_by_its_term(term, note):
+async def test_a_compacted_entry_is_known_to_be_committed_only_by_the_snapshots_term(
+    term, note
+):
     server = Server()
     await server.store(START + LOST)
     await server.install(START + LOST + logged(5, term, NOOP))
@@ -186,7 +188,7 @@ async def test_a_later_terms_entry_is_lost_where_an_earlier_term_has_committed(
     assert words["server1"] == word
 
 
-async def test_a_server_without_a_journal_has_nothing_and_is_no_damage():
+async def test_a_server_without_a_journal_shows_no_entries_and_no_damage():
     servers = [Server("server1"), Server("server2")]
     await servers[1].apply(START)
 
@@ -356,7 +358,7 @@ async def test_a_snapshot_of_another_cluster_is_not_replayed():
     assert damage.endswith("it is of another cluster, other")
 
 
-async def test_a_damaged_snapshot_is_told_and_an_older_start_is_taken():
+async def test_a_damaged_snapshot_is_reported_and_the_replay_starts_earlier():
     server = Server()
     await server.apply(LONG)
     name = server.save_snapshot(LONG[:29])
@@ -559,7 +561,7 @@ async def test_a_write_that_a_deposed_leader_stores_late_gets_its_row():
     assert watched.settled() == ["4/2 stored - - machine-1"]
 
 
-async def test_following_shows_new_writes_beneath_a_lost_tail_and_then_its_end():
+async def test_following_shows_new_writes_below_a_lost_tail_and_then_the_tail_as_replaced():
     servers = await cut_off()
     await servers[0].store(logged(5, 2, *[NOOP] * 20))
     watched = Watched(servers, None, 4)
@@ -587,7 +589,7 @@ async def test_following_from_a_later_index_shows_nothing_before_it():
     assert shown == ["30/2 applied machine-30 NodeRegistered"]
 
 
-async def test_following_through_compactions_replays_and_keeps_only_what_is_new(
+async def test_following_through_compactions_replays_and_keeps_only_new_entries(
     replayed,
 ):
     servers = await three_servers()
@@ -710,7 +712,9 @@ async def test_a_copy_that_is_under_way_is_no_damage(watch, tmp_path):
     assert (watched.settled(), watched.damages) == ([f"6/3 {APPLIED}"], [])
 
 
-async def test_a_damaged_copy_is_told_and_a_sound_one_is_read_again(watch, tmp_path):
+async def test_a_damaged_copy_is_reported_and_following_resumes_with_a_sound_copy(
+    watch, tmp_path
+):
     server = Server()
     await server.apply(START)
     watched = watch([server])

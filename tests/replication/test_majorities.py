@@ -30,7 +30,7 @@ def remove(leader, name):
 @pytest.mark.parametrize("is_leader", [False, True])
 @pytest.mark.parametrize("change", [remove, move])
 @with_cluster()
-async def test_while_one_of_three_is_dead_only_that_server_is_changed(
+async def test_with_one_of_three_servers_dead_only_the_dead_member_may_be_changed(
     change, is_leader, dead_s, cluster, leader
 ):
     dead, living = followers(cluster)
@@ -137,7 +137,7 @@ async def test_a_move_that_never_reached_the_leader_stays_unknown(
 
 
 @with_cluster()
-async def test_a_follower_that_is_cut_off_by_its_own_move_reports_no_failure(
+async def test_a_follower_cut_off_by_its_own_move_reports_an_unknown_outcome(
     leader, follower
 ):
     with pytest.raises(OutcomeUnknownError):

@@ -90,7 +90,7 @@ async def test_bytes_go_both_ways_in_order():
     await accepted.until(lost_count=1)
 
 
-async def test_closing_sends_the_rest_first():
+async def test_closing_a_connection_sends_its_buffered_bytes_first():
     accepted, dialled, connection = await connected()
     large = bytes(4 << 20)
 
@@ -134,7 +134,7 @@ async def test_a_refused_connection_is_an_os_error():
         await network.connect(LOOPBACK, port, Recorder(), deadline_s=DEADLINE_S)
 
 
-async def test_what_is_no_host_name_is_an_os_error():
+async def test_dialling_a_malformed_host_name_raises_os_error():
     """The loop has another error for it, which ended whoever dialled."""
     with pytest.raises(OSError, match="no host name"):
         await SystemNetwork().connect("10.0.0..4", 1, Recorder(), deadline_s=DEADLINE_S)
@@ -167,7 +167,7 @@ class Counted:
         self.times += 1
 
 
-def test_the_first_tenth_and_hundredth_time_of_an_address_is_logged():
+def test_the_1st_10th_and_100th_complaint_about_an_address_are_logged():
     counted = Counted()
     complaints = Complaints(counted.add)
 
@@ -186,7 +186,7 @@ def test_the_first_tenth_and_hundredth_time_of_an_address_is_logged():
     assert counted.times == 121
 
 
-def test_addresses_without_end_take_no_memory_without_end():
+def test_complaints_are_counted_for_a_bounded_number_of_addresses():
     counted = Counted()
     complaints = Complaints(counted.add)
 
@@ -221,7 +221,7 @@ def pair():
     return accepted, dialled
 
 
-def test_both_ends_know_the_other():
+def test_both_ends_of_a_tls_stream_know_the_peers_name():
     accepted, dialled = pair()
 
     assert (accepted.peer_name, dialled.peer_name) == ("server2", "server1")
@@ -233,7 +233,7 @@ def test_both_ends_know_the_other():
     messages=st.lists(st.binary(max_size=100_000), max_size=4),
     cut=st.integers(1, 50_000),
 )
-def test_what_is_sealed_arrives_in_order_however_it_is_cut(messages, cut):
+def test_tls_messages_arrive_in_order_however_the_bytes_are_split(messages, cut):
     accepted, dialled = pair()
     sealed = b"".join(dialled.seal(message) for message in messages)
 
@@ -246,7 +246,7 @@ def test_what_is_sealed_arrives_in_order_however_it_is_cut(messages, cut):
     assert not accepted.has_ended
 
 
-def test_nothing_of_it_can_be_read_on_the_way():
+def test_tls_records_do_not_contain_the_plaintext():
     _, dialled = pair()
 
     assert b"secret" not in dialled.seal(b"secret" * 100)
@@ -256,7 +256,7 @@ def test_nothing_of_it_can_be_read_on_the_way():
 @pytest.mark.sweep
 @settings(max_examples=60, deadline=None)
 @given(data=st.data())
-def test_a_changed_byte_ends_it_and_nothing_after_is_delivered(data):
+def test_nothing_is_delivered_after_a_changed_byte_in_a_tls_stream(data):
     accepted, dialled = pair()
     sealed = dialled.seal(b"before" * 5000) + dialled.seal(b"after")
     at = data.draw(st.integers(0, len(sealed) - 1))
@@ -306,7 +306,7 @@ def tampered(name, sent):
         ("another version", b"1"),
     ],
 )
-def test_records_out_of_their_place_are_refused(name, delivered):
+def test_tls_records_out_of_sequence_are_refused(name, delivered):
     accepted, dialled = pair()
     sent = [dialled.seal(text) for text in (b"1", b"2", b"3")]
     received = []
@@ -318,7 +318,7 @@ def test_records_out_of_their_place_are_refused(name, delivered):
     assert b"".join(received) == delivered
 
 
-def test_a_recorded_stream_is_of_no_use_a_second_time():
+def test_a_replayed_tls_handshake_is_refused():
     accepted = TlsStream(ONE, is_accepting=True)
     dialled = TlsStream(TWO, is_accepting=False)
     recorded = [dialled.start()]
@@ -336,7 +336,7 @@ def test_a_recorded_stream_is_of_no_use_a_second_time():
 
 
 @pytest.mark.parametrize("is_accepting", [True, False])
-def test_what_an_end_said_itself_is_not_taken_back(is_accepting):
+def test_a_tls_record_reflected_to_its_sender_is_refused(is_accepting):
     accepted, dialled = pair()
     end = accepted if is_accepting else dialled
 
@@ -344,7 +344,7 @@ def test_what_an_end_said_itself_is_not_taken_back(is_accepting):
         end.feed(end.seal(b"reflected"))
 
 
-def test_a_first_flight_that_comes_back_is_refused():
+def test_a_reflected_client_hello_is_refused():
     dialled = TlsStream(TWO, is_accepting=False)
 
     with pytest.raises(PeerRefusedError, match="unexpected message"):
@@ -383,7 +383,7 @@ def test_a_server_of_another_region_is_refused_by_either_end():
     assert (accepted.peer_name, dialled.peer_name) == ("", "")
 
 
-def test_a_farewell_comes_after_what_was_sent():
+def test_data_before_a_tls_close_notify_is_delivered_and_later_bytes_are_refused():
     accepted, dialled = pair()
     sealed = dialled.seal(b"last")
     with pytest.raises(ssl.SSLWantReadError):
@@ -398,7 +398,7 @@ def test_a_farewell_comes_after_what_was_sent():
         accepted.feed(b"more")
 
 
-def test_the_answer_to_a_farewell_ends_the_stream():
+def test_the_answer_to_a_tls_close_notify_ends_the_stream():
     accepted, dialled = pair()
     for end in accepted, dialled:
         with pytest.raises(ssl.SSLWantReadError):

@@ -126,7 +126,7 @@ async def test_both_ends_know_who_the_other_is(site):
 
 
 @pytest.mark.slow
-async def test_closing_sends_the_rest_first(site):
+async def test_closing_a_connection_sends_its_buffered_bytes_first(site):
     dialled, connection = await dial(site.port)
     await site.until(accepted=1)
     large = bytes(4 << 20)
@@ -156,7 +156,7 @@ async def test_aborting_is_heard_on_both_sides_once(site):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
-def test_large_frames_arrive_whole_and_what_waits_is_known(run):
+def test_large_frames_arrive_whole_and_buffered_bytes_are_counted(run):
     frame = bytes(range(256)) * (32 << 10)  # 8 MiB
     count = 4
 
@@ -238,7 +238,9 @@ class Tampering:
         ("oversized", b"-one-"),
     ],
 )
-async def test_whoever_is_in_between_can_only_end_it(site, proxy, tampering, delivered):
+async def test_a_tampering_proxy_can_only_end_the_connection(
+    site, proxy, tampering, delivered
+):
     dialled, connection = await dial(await proxy.start())
     await site.until(accepted=1)
     accepted = site.accepted[0]
@@ -280,9 +282,7 @@ async def test_a_recorded_conversation_is_refused_when_it_is_repeated(site, prox
 @pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("record_number", range(3))
-async def test_a_handshake_that_is_changed_on_the_way_comes_to_nothing(
-    site, proxy, record_number
-):
+async def test_a_tampered_handshake_is_refused(site, proxy, record_number):
     count = 0
 
     def edit(record):
@@ -304,7 +304,7 @@ async def test_a_handshake_that_is_changed_on_the_way_comes_to_nothing(
     await assert_a_peer_still_gets_through(site)
 
 
-async def test_a_connection_that_leads_back_is_refused():
+async def test_dialling_a_listener_that_echoes_the_handshake_fails():
     class Mirror(Recorder):
         def on_bytes(self, data):
             self.connection.write(data)
@@ -382,7 +382,7 @@ def stranger(tmp_path, kind):
         "in older TLS",
     ],
 )
-async def test_strangers_get_no_word_in_whatever_certificate_they_have(tmp_path, kind):
+async def test_a_caller_without_a_valid_peer_certificate_is_refused(tmp_path, kind):
     context = stranger(tmp_path, kind)
     directory = tmp_path / "site"
     site = Site(
@@ -420,7 +420,7 @@ async def test_a_server_with_another_key_is_refused_by_either_end(site):
     await end(other)
 
 
-async def test_a_certificate_that_is_not_taken_is_told_to_who_showed_it():
+async def test_a_dialler_whose_certificate_is_rejected_counts_the_refusal_too():
     # It trusts our key, too, so that only we have something to object to.
     site = Site(keyed("server1", KEY))
     lines = []
@@ -450,7 +450,7 @@ async def test_a_certificate_that_is_not_taken_is_told_to_who_showed_it():
         b"\x16\x03\x01\xff\xff" + bytes(1 << 17),
     ],
 )
-async def test_who_speaks_without_tls_is_hung_up_on(site, noise):
+async def test_a_caller_without_tls_is_disconnected(site, noise):
     reader, writer = await asyncio.open_connection(HOST, site.port)
     writer.write(noise)
     # What it may still hear is an alert of TLS.
@@ -474,7 +474,7 @@ async def test_a_server_without_tls_does_not_get_through_to_one_with_it(site):
     assert connection.peer_name() is None
 
 
-async def test_a_server_with_tls_does_not_settle_for_less():
+async def test_a_server_with_tls_does_not_fall_back_to_plaintext():
     plain = Recorder()
     listener = await SystemNetwork().listen(HOST, 0, lambda: plain)
     dialling = asyncio.create_task(dial(listener.port()))
@@ -504,7 +504,9 @@ async def heard(caller):
         return await asyncio.get_running_loop().sock_recv(caller, 1)
 
 
-async def test_a_handshake_that_does_not_come_is_not_waited_for(site, monkeypatch):
+async def test_a_silent_caller_is_disconnected_at_the_handshake_timeout(
+    site, monkeypatch
+):
     monkeypatch.setattr(network_module, "TLS_HANDSHAKE_S_MAX", 0.01)
     caller = await silent(site.port)
 
@@ -545,7 +547,9 @@ async def test_a_flood_of_half_open_connections_keeps_no_peer_out(site, monkeypa
         caller.close()
 
 
-async def test_a_flood_costs_the_address_that_it_comes_from(site, monkeypatch):
+async def test_a_handshake_flood_evicts_only_connections_from_its_own_address(
+    site, monkeypatch
+):
     require_second_loopback_address()
     monkeypatch.setattr(network_module, "TLS_HANDSHAKE_S_MAX", 600)
 
@@ -567,7 +571,7 @@ async def test_a_flood_costs_the_address_that_it_comes_from(site, monkeypatch):
         caller.close()
 
 
-async def test_a_listener_that_closes_ends_what_is_half_open(site, monkeypatch):
+async def test_closing_a_listener_ends_only_unfinished_handshakes(site, monkeypatch):
     monkeypatch.setattr(network_module, "TLS_HANDSHAKE_S_MAX", 600)
     caller = await silent(site.port)
     dialled, connection = await dial(site.port)
@@ -583,7 +587,7 @@ async def test_a_listener_that_closes_ends_what_is_half_open(site, monkeypatch):
     await dialled.until(lost_count=1)
 
 
-async def test_dialling_who_says_nothing_ends_in_time():
+async def test_dialling_a_silent_listener_times_out():
     listener = await SystemNetwork().listen(HOST, 0, Recorder)
 
     with pytest.raises(TimeoutError):
@@ -594,7 +598,7 @@ async def test_dialling_who_says_nothing_ends_in_time():
     await listener.close()
 
 
-async def test_dialling_who_hangs_up_is_an_os_error():
+async def test_dialling_a_listener_that_hangs_up_raises_os_error():
     class Rude(Recorder):
         def on_made(self, connection):
             connection.abort()
@@ -611,7 +615,9 @@ async def test_dialling_who_hangs_up_is_an_os_error():
 
 
 @pytest.mark.slow
-async def test_new_connections_use_what_was_reloaded_and_old_ones_live_on(tmp_path):
+async def test_new_connections_use_reloaded_certificates_and_old_connections_stay_open(
+    tmp_path,
+):
     old, new = make_authority(), make_authority()
     tls = PeerTls(ServerConfig(**peer_settings(tmp_path, server_pair(old), old)))
     two = ServerConfig(

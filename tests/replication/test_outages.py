@@ -121,7 +121,7 @@ def other_than(cluster, server):
     return next(name for name in cluster.configs if name != server.server_id)
 
 
-def test_the_longest_term_counts_and_the_next_outage_begins_anew():
+def test_the_longest_term_since_an_outage_is_kept_until_the_next_outage():
     outage = LastOutage()
     seen_s = []
 

@@ -242,7 +242,7 @@ async def test_an_empty_server_joins_no_cluster_of_a_peer_that_it_may_not_dial(e
 # Where members are
 
 
-async def test_who_is_in_no_log_here_is_dialled_where_it_says_that_it_is(empty):
+async def test_an_empty_server_dials_a_caller_at_its_announced_address(empty):
     """An emptied server may be called by one that its settings have elsewhere."""
     empty.peers.judge_hello(hello("B", address=ELSEWHERE))
     await settle()
@@ -250,7 +250,7 @@ async def test_who_is_in_no_log_here_is_dialled_where_it_says_that_it_is(empty):
     assert empty.network.dials[55] == 1
 
 
-async def test_the_log_says_where_members_are_and_the_settings_where_it_does_not():
+async def test_member_addresses_come_from_the_log_and_else_from_the_settings():
     server = Server()
     there = member("D", peer="127.0.0.1:44", http="h:4")
     await server.start(member("A"), member("B", peer="", http=""), there)
@@ -271,7 +271,7 @@ async def test_a_member_is_dialled_where_the_log_says_that_it_is_now(server):
     assert server.network.dials[55] >= 1
 
 
-async def test_a_member_that_cannot_be_dialled_ends_nobody():
+async def test_a_members_malformed_address_does_not_stop_the_dialling_of_others():
     """Such an address is refused now, and may still be in a log."""
     server = Server()
     there = member("D", peer="127.0.0.1:44")
@@ -297,7 +297,7 @@ async def test_a_member_that_has_moved_is_dialled_there_before_the_log_says_so(s
     assert server.peers.moved(after) is None
 
 
-async def test_an_operators_word_is_newer_than_a_members_own(server):
+async def test_a_new_address_in_the_log_overrides_a_members_announced_address(server):
     server.peers.judge_hello(hello("B", address=ELSEWHERE, has_moved=True))
     assert server.places()["B"] == ELSEWHERE
 
@@ -309,7 +309,9 @@ async def test_an_operators_word_is_newer_than_a_members_own(server):
     assert server.places()["B"] == "127.0.0.1:66"
 
 
-async def test_a_server_whose_log_is_newer_knows_better_where_it_is(server):
+async def test_a_peer_with_a_newer_membership_is_dialled_at_its_announced_address(
+    server,
+):
     """What is here may be long overtaken: B may be a new machine that leads."""
     server.reach("B", "b")
     said = hello("B", "new", address=ELSEWHERE, members_index=9)
@@ -336,7 +338,7 @@ async def restart(server, **places):
     return again
 
 
-async def test_what_has_changed_in_the_settings_is_newer_than_the_log(server):
+async def test_addresses_changed_in_the_settings_override_the_log(server):
     again = await restart(server, A=ELSEWHERE, B="127.0.0.1:66")
 
     said = again.peers.hello("B")
@@ -351,7 +353,7 @@ async def test_what_has_changed_in_the_settings_is_newer_than_the_log(server):
     await again.stop()
 
 
-async def test_until_the_log_has_it_a_new_address_stays_new_over_restarts(server):
+async def test_a_changed_address_is_announced_as_a_move_across_restarts(server):
     again = await restart(server, A=ELSEWHERE)
     third = await restart(again, A=ELSEWHERE)
 
@@ -359,7 +361,7 @@ async def test_until_the_log_has_it_a_new_address_stays_new_over_restarts(server
     await third.stop()
 
 
-async def test_settings_that_have_not_changed_are_older_than_the_log(server):
+async def test_the_log_overrides_addresses_in_unchanged_settings(server):
     server.log(member("A", peer=ELSEWHERE), member("B", peer="127.0.0.1:66"))
 
     again = await restart(server)
@@ -370,14 +372,14 @@ async def test_settings_that_have_not_changed_are_older_than_the_log(server):
     await again.stop()
 
 
-async def test_where_a_server_only_listens_is_not_where_it_has_moved(server):
+async def test_a_wildcard_listen_address_is_not_taken_as_a_move(server):
     again = await restart(server, A="0.0.0.0:55")
 
     assert again.places()["A"] == PLACES["A"].peer_address
     await again.stop()
 
 
-async def test_a_damaged_list_of_servers_is_none(server):
+async def test_a_damaged_file_of_saved_server_addresses_is_ignored(server):
     server.disk.replace_file(SETTINGS_FILE, b"{")
     await server.stop()
 
@@ -388,7 +390,7 @@ async def test_a_damaged_list_of_servers_is_none(server):
     await again.stop()
 
 
-async def test_settings_may_lead_to_a_machine_that_was_replaced(server):
+async def test_a_replaced_machine_at_an_address_from_the_settings_is_refused(server):
     again = await restart(server, B=ELSEWHERE)
 
     assert again.reach("B", "old") == OTHER_DIRECTORY
@@ -403,7 +405,7 @@ async def test_settings_may_lead_to_a_machine_that_was_replaced(server):
 # Who speaks for a member
 
 
-async def test_only_the_directory_that_the_log_knows_has_a_members_word(server):
+async def test_only_the_incarnation_in_the_log_counts_as_the_member(server):
     assert not server.peers.has_member_incarnation("B")
     server.peers.judge_hello(hello("B"))
     assert server.peers.has_member_incarnation("B")
@@ -419,7 +421,7 @@ async def test_only_the_directory_that_the_log_knows_has_a_members_word(server):
     assert server.peers.has_member_incarnation("D")
 
 
-async def test_who_was_replaced_is_not_heard(server):
+async def test_a_hello_from_a_replaced_incarnation_is_refused(server):
     assert server.peers.judge_hello(hello("B", "old")) == HelloRefusal(OTHER_DIRECTORY)
 
     # The log here may not know yet who answers at the member's address.
@@ -430,7 +432,7 @@ async def test_who_was_replaced_is_not_heard(server):
     assert isinstance(server.peers.judge_hello(hello("B")), Welcome)
 
 
-async def test_who_is_refused_is_not_remembered(server):
+async def test_the_incarnation_of_a_refused_peer_is_not_recorded(server):
     other = Formation("another", FORMATION.members)
 
     assert isinstance(
@@ -439,13 +441,13 @@ async def test_who_is_refused_is_not_remembered(server):
     assert not server.peers.has_member_incarnation("B")
 
 
-async def test_a_peer_is_told_which_state_this_server_knows(server):
+async def test_the_welcome_carries_the_servers_state_version_and_release(server):
     answer = server.peers.judge_hello(hello("B"))
 
     assert answer == Welcome("A", "a", FORMATION, LATEST_VERSION, release=__version__)
 
 
-async def test_what_every_member_knows_is_what_the_oldest_of_them_does(server):
+async def test_the_known_state_version_is_the_lowest_among_the_members(server):
     assert server.peers.known_version() == 0
 
     server.reach("B", "b", version=3)
@@ -458,7 +460,7 @@ async def test_what_every_member_knows_is_what_the_oldest_of_them_does(server):
 # Who is no member
 
 
-async def test_who_is_no_member_is_refused_while_a_leader_is_in_contact(server):
+async def test_a_non_member_is_refused_while_a_leader_is_in_contact(server):
     assert server.peers.judge_hello(hello("D")) == HelloRefusal(NO_MEMBER)
     assert server.reach("D", "d") == NO_MEMBER
 
@@ -473,7 +475,9 @@ async def test_who_is_no_member_is_refused_while_a_leader_is_in_contact(server):
         {"followed": {"D"}},
     ],
 )
-async def test_who_may_be_a_member_by_now_is_heard(server, change):
+async def test_a_non_member_is_welcomed_while_the_membership_here_may_be_stale(
+    server, change
+):
     """What this server knows may be long overtaken: D may be the leader of all others."""
     vars(server.engine).update(change)
 
@@ -487,7 +491,9 @@ async def test_a_server_that_is_still_catching_up_hears_everyone(server):
 
 
 @pytest.mark.parametrize("address", ["192.0.2.1:77", "nonsense"])
-async def test_without_certificates_only_this_machine_is_dialled(server, address):
+async def test_without_tls_a_caller_that_announces_a_non_loopback_address_is_refused(
+    server, address
+):
     server.is_caught_up = False
 
     answer = server.peers.judge_hello(hello("D", address=address))
@@ -511,7 +517,7 @@ async def test_a_server_that_was_removed_is_hung_up_on_after_a_while():
     await server.stop()
 
 
-async def test_a_server_that_is_alone_listens_to_nobody():
+async def test_a_single_server_opens_no_peer_listener():
     server = Server("A", peer="127.0.0.1:0")
     await server.start(member("A"))
 
@@ -521,7 +527,7 @@ async def test_a_server_that_is_alone_listens_to_nobody():
     await server.stop()
 
 
-def test_a_server_must_be_among_the_servers():
+def test_a_servers_name_must_be_in_the_servers_setting():
     config = ServerConfig(name="Z", servers=config_of("A", "B").servers)
 
     with pytest.raises(ConfigError, match="'Z' is not among servers: A, B"):

@@ -119,7 +119,7 @@ async def test_reads_between_the_steps_see_all_of_a_plan_or_nothing(cluster, lea
 
 @pytest.mark.slow
 @with_cluster()
-async def test_an_entry_that_a_snapshot_overtakes_is_not_taken_for_the_next(
+async def test_a_prepared_entry_is_discarded_when_a_snapshot_overtakes_it(
     cluster, leader, follower
 ):
     command = await large_plan(leader, 2 * PLACEMENTS_MAX)

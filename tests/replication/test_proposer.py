@@ -81,7 +81,7 @@ async def test_a_follower_is_not_kept_waiting_for_a_heartbeat(follower, monkeypa
 
 
 @with_cluster(version=0)
-async def test_what_an_older_server_may_not_know_is_not_appended(leader):
+async def test_a_command_newer_than_the_state_version_is_not_appended(leader):
     before = leader.replica.applied_index()
     command = UpsertNodePools(at_ns=START_NS, pools=(NodePool(name="gpu"),))
 
@@ -204,7 +204,7 @@ async def test_a_write_is_tried_again_in_a_new_term_of_the_same_leader(
 
 
 @with_cluster()
-async def test_a_write_of_the_present_term_is_not_tried_again(follower):
+async def test_a_leadership_notice_within_the_same_term_retries_no_write(follower):
     proposing = asyncio.create_task(register(follower))
     await asyncio.sleep(0)
     (attempt,) = follower.replica.proposals._by_id.values()
@@ -256,7 +256,7 @@ async def test_a_reply_that_is_lost_does_not_matter_if_the_entry_comes(follower)
 
 
 @with_cluster()
-async def test_silence_ends_as_unknown_and_the_write_may_still_come(
+async def test_a_write_that_the_leader_never_answers_ends_as_unknown(
     cluster, leader, follower
 ):
     isolate(cluster, leader, can_hear=True)
@@ -320,7 +320,7 @@ async def test_proposals_in_flight_are_bounded(leader):
 
 
 @with_cluster()
-async def test_what_the_leader_says_as_leader_is_said_in_its_term_only(
+async def test_propose_as_leader_works_only_on_the_leader_in_the_given_term(
     leader, follower
 ):
     term = leader.replica.status().term
@@ -393,7 +393,9 @@ def entries_of(server):
 
 
 @with_cluster()
-async def test_what_is_in_the_log_twice_happens_once(cluster, leader, follower):
+async def test_a_proposal_that_is_in_the_log_twice_is_applied_once(
+    cluster, leader, follower
+):
     """h1.2: the leader has the entry, the follower hears nothing and asks again."""
 
     await register(follower)
@@ -414,7 +416,9 @@ async def test_what_is_in_the_log_twice_happens_once(cluster, leader, follower):
 
 
 @with_cluster()
-async def test_a_new_leader_is_asked_under_the_same_id(cluster, leader, follower):
+async def test_a_write_retried_with_a_new_leader_is_applied_once(
+    cluster, leader, follower
+):
     """h1.6, h1.7: the old leader's entry is in its log alone, or in all of them."""
 
     await register(follower)
@@ -435,7 +439,9 @@ async def test_a_new_leader_is_asked_under_the_same_id(cluster, leader, follower
 
 
 @with_cluster()
-async def test_a_key_is_answered_once_through_any_server(cluster, follower):
+async def test_an_idempotency_key_is_applied_once_and_replayed_through_any_server(
+    cluster, follower
+):
     await register(follower)
     key = IdempotencyKey("k", b"f" * 32)
     outcomes = [
@@ -453,7 +459,7 @@ async def test_a_key_is_answered_once_through_any_server(cluster, follower):
 
 
 @with_cluster(1)
-async def test_a_server_that_was_forgotten_goes_on_under_another_id(leader):
+async def test_a_server_whose_session_was_evicted_continues_with_a_new_boot_id(leader):
     await register(leader)
     before = leader.replica.proposals.begin().origin
     leader.replica.state().sessions.clear()
@@ -579,7 +585,9 @@ OUTCOME = Accepted(index=9)
 STALE = Refused(RefusalCode.STALE_REQUEST, STALE_REQUEST)
 
 
-async def test_what_may_be_in_a_log_is_submitted_again_as_it_was(replica, propose):
+async def test_a_proposal_is_resubmitted_with_the_same_bytes_after_a_disconnect(
+    replica, propose
+):
     task = await propose()
     replica.proposals.on_disconnected("B")
     await settle()
@@ -591,7 +599,7 @@ async def test_what_may_be_in_a_log_is_submitted_again_as_it_was(replica, propos
     assert await task == OUTCOME
 
 
-async def test_what_may_be_in_a_log_is_not_refused_for_a_corrected_time(
+async def test_a_proposal_already_sent_is_not_refused_after_a_clock_correction(
     replica, cluster_clock, propose
 ):
     task = await propose()
@@ -616,7 +624,7 @@ async def test_a_barrier_is_submitted_just_after_the_time_was_corrected(
     assert await task == OUTCOME
 
 
-async def test_a_leader_change_is_heard_of(replica, propose):
+async def test_a_proposal_is_resubmitted_to_a_new_leader(replica, propose):
     task = await propose()
 
     replica.leader_id = "C"
@@ -628,7 +636,9 @@ async def test_a_leader_change_is_heard_of(replica, propose):
     await task
 
 
-async def test_an_outcome_between_two_attempts_is_heard(replica, propose):
+async def test_an_outcome_that_arrives_between_two_attempts_is_returned(
+    replica, propose
+):
     task = await propose()
     replica.accepts = False
     replica.proposals.on_disconnected("B")
@@ -640,7 +650,9 @@ async def test_an_outcome_between_two_attempts_is_heard(replica, propose):
     assert await task == OUTCOME
 
 
-async def test_what_may_be_in_a_log_is_unknown_in_the_end(replica, clock, propose):
+async def test_a_sent_proposal_without_an_outcome_ends_as_unknown_at_the_deadline(
+    replica, clock, propose
+):
     """h1: never "not sent" once anything was, whatever became of later attempts."""
     task = await propose()
     replica.accepts = False
@@ -652,7 +664,7 @@ async def test_what_may_be_in_a_log_is_unknown_in_the_end(replica, clock, propos
         await task
 
 
-async def test_a_refusal_after_a_doubtful_attempt_leaves_it_unknown(
+async def test_a_refused_retry_after_a_disconnect_leaves_the_outcome_unknown(
     replica, clock, propose
 ):
     task = await propose()
@@ -667,7 +679,9 @@ async def test_a_refusal_after_a_doubtful_attempt_leaves_it_unknown(
         await task
 
 
-async def test_each_wait_ends_in_its_own_time(clock, proposer, propose, monkeypatch):
+async def test_each_proposal_times_out_at_its_own_deadline(
+    clock, proposer, propose, monkeypatch
+):
     """Also on a loop that counts whole milliseconds, and runs timers a moment early."""
     call_later = clock.call_later
     monkeypatch.setattr(
@@ -693,7 +707,7 @@ async def test_each_wait_ends_in_its_own_time(clock, proposer, propose, monkeypa
         (TOO_MUCH_UNCOMMITTED, TooBusyError, TOO_MUCH_UNCOMMITTED),
     ],
 )
-async def test_what_was_certainly_never_appended_is_not_unknown(
+async def test_a_proposal_that_was_never_appended_fails_with_a_definite_error(
     replica, clock, propose, reason, error, text
 ):
     task = await propose()
@@ -706,7 +720,7 @@ async def test_what_was_certainly_never_appended_is_not_unknown(
     assert type(raised.value) is error
 
 
-async def test_a_forgotten_id_of_which_nothing_else_can_be_there_is_replaced(
+async def test_a_stale_first_attempt_is_resubmitted_under_a_new_boot_id(
     replica, propose
 ):
     task = await propose()
@@ -719,7 +733,7 @@ async def test_a_forgotten_id_of_which_nothing_else_can_be_there_is_replaced(
     assert await task == OUTCOME
 
 
-async def test_a_forgotten_id_of_which_there_is_another_attempt_is_unknown(
+async def test_a_stale_answer_after_a_second_attempt_leaves_the_outcome_unknown(
     replica, propose
 ):
     task = await propose()
@@ -733,7 +747,7 @@ async def test_a_forgotten_id_of_which_there_is_another_attempt_is_unknown(
     assert len(replica.submitted) == 2
 
 
-async def test_a_leaders_own_word_is_said_once(replica, proposer, propose):
+async def test_propose_as_leader_never_resubmits(replica, proposer, propose):
     for end, error in (
         (lambda: replica.apply(STALE), NoLeaderError),
         (lambda: replica.proposals.on_installed(9, lambda origin: None), OutcomeUnknownError),
@@ -749,7 +763,7 @@ async def test_a_leaders_own_word_is_said_once(replica, proposer, propose):
     replica.proposals._pending.clear()
 
 
-async def test_a_leaders_own_word_is_waited_for_though_another_leads(
+async def test_propose_as_leader_waits_for_its_entry_after_a_leader_change(
     replica, proposer, propose
 ):
     """Its entry may be in the new leader's log, and its services must not repeat it."""
@@ -777,7 +791,9 @@ async def test_the_callers_key_and_the_floor_are_in_the_entry(replica, proposer,
     replica.apply(OUTCOME)
 
 
-async def test_a_proposer_waits_for_no_more_than_is_remembered(replica, proposer):
+async def test_a_proposal_is_too_busy_when_no_more_outcomes_can_be_remembered(
+    replica, proposer
+):
     replica.proposals.has_room = lambda: False
 
     with pytest.raises(TooBusyError, match="proposals_max"):

@@ -35,7 +35,7 @@ async def assert_recovers_with_its_peers(cluster, replica, index):
 
 
 @with_cluster(3)
-async def test_after_a_kill_a_server_alone_serves_what_it_had_served(
+async def test_a_killed_server_recovers_its_applied_state_without_its_peers(
     cluster, leader, follower
 ):
     index = await served_by(follower, leader)
@@ -118,7 +118,9 @@ async def test_a_mark_does_not_commit_an_entry_of_another_term(cluster, leader):
 
 
 @with_cluster(1)
-async def test_a_mark_that_the_cluster_has_lost_is_not_waited_for(cluster, leader):
+async def test_recovery_does_not_wait_for_an_applied_mark_that_the_cluster_has_lost(
+    cluster, leader
+):
     index = await served_by(leader, leader)
     engine = leader.replica.engine
     cluster.kill(leader.server_id, has_power_loss=False)
@@ -133,7 +135,9 @@ async def test_a_mark_that_the_cluster_has_lost_is_not_waited_for(cluster, leade
 
 
 @with_cluster(3)
-async def test_a_mark_of_the_present_term_is_waited_for(cluster, leader, follower):
+async def test_recovery_waits_for_an_applied_mark_of_the_current_term(
+    cluster, leader, follower
+):
     index = await served_by(follower, leader)
     engine = follower.replica.engine
     cluster.kill(follower.server_id, has_power_loss=False)

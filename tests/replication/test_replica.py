@@ -157,7 +157,7 @@ async def test_a_server_with_an_emptied_directory_comes_back_as_a_learner_and_th
     ],
 )
 @with_cluster()
-async def test_what_counts_does_so_for_a_data_directory_and_not_for_a_name(
+async def test_peer_messages_count_only_from_the_members_own_incarnation(
     message, cluster, leader
 ):
     """An emptied directory has forgotten its promises, and must not stand in for them."""
@@ -277,7 +277,9 @@ async def test_a_new_connection_causes_a_tick_without_waiting_for_the_timer(
 
 
 @with_cluster()
-async def test_a_restore_is_told_before_the_next_entry_of_its_tick(leader):
+async def test_observers_are_reset_by_a_restore_before_the_next_entry_is_applied(
+    leader,
+):
     """Whoever follows the tables' changes would else miss that entry's."""
     replica, node_counts = leader.replica, []
     *steps, last = restoring(replica.state())
@@ -298,7 +300,9 @@ async def test_a_restore_is_told_before_the_next_entry_of_its_tick(leader):
 
 
 @with_cluster()
-async def test_a_caller_that_went_away_changes_nothing(cluster, leader):
+async def test_a_cancelled_proposal_is_still_applied_and_leaves_no_attempt(
+    cluster, leader
+):
     """e1.3: an entry is applied once, whoever waits for it."""
 
     proposing = asyncio.create_task(register(leader))
@@ -334,7 +338,7 @@ async def test_waiting_for_an_index_has_a_deadline(leader):
 
 
 @with_cluster()
-async def test_a_tick_that_changes_the_term_shows_in_the_same_moment(cluster, leader):
+async def test_the_status_shows_a_new_term_right_after_the_tick(cluster, leader):
     replica = leader.replica
     before = replica.status()
     newer = VoteReply(before.term + 5, is_granted=False)
@@ -350,7 +354,7 @@ async def test_a_tick_that_changes_the_term_shows_in_the_same_moment(cluster, le
 
 
 @with_cluster()
-async def test_a_change_of_leader_is_told(cluster, follower):
+async def test_a_leader_change_calls_the_on_change_listeners(cluster, follower):
     seen = []
     follower.replica.on_change(lambda: seen.append(follower.replica.status().leader_id))
     cluster.kill(follower.replica.status().leader_id, has_power_loss=False)
@@ -461,7 +465,7 @@ def event_indexes(server):
 
 
 @with_cluster()
-async def test_the_leader_is_asked_from_anywhere(cluster, leader, follower):
+async def test_ask_leader_reaches_the_leader_from_any_server(cluster, leader, follower):
     for server in servers(cluster):
         server.replica.peer_requests.answer_with(_answer_as(server.server_id))
     for server in (follower, leader):
@@ -496,7 +500,7 @@ async def _never(question):
 
 
 @in_virtual_time
-async def test_a_name_that_is_not_among_the_servers_is_a_setting_that_cannot_be():
+async def test_a_name_missing_from_the_servers_setting_stops_the_start():
     cluster = SimulatedCluster(1, 3, SETTINGS)
     cluster.configs["server1"] = replace(cluster.configs["server1"], name="stranger")
     with pytest.raises(ConfigError, match="'stranger' is not among servers"):
@@ -550,7 +554,7 @@ def test_before_there_is_a_cluster_nobody_leads():
     assert (status.server_id, status.leader_id, status.applied_index) == ("A", None, 0)
 
 
-def test_it_is_found_out_once_a_moment():
+def test_the_status_is_cached_for_a_short_time():
     where, clock, engine = standing()
 
     first = where.status()
@@ -562,7 +566,7 @@ def test_it_is_found_out_once_a_moment():
     assert where.status().leader_id is None
 
 
-def test_a_leader_that_may_be_none_any_more_names_nobody():
+def test_a_leader_unsure_of_its_quorum_reports_no_leader():
     where, _, engine = standing()
     engine.is_leading, engine.is_sure = True, False
     assert where.status().leader_id is None
@@ -572,7 +576,7 @@ def test_a_leader_that_may_be_none_any_more_names_nobody():
     assert where.status().leader_id == "B"
 
 
-def test_what_a_tick_changed_is_seen_at_once():
+def test_forgetting_the_cached_status_shows_a_change_at_once():
     where, _, engine = standing()
     where.status()
 
@@ -585,7 +589,7 @@ def test_what_a_tick_changed_is_seen_at_once():
 # Waits for an index or a change: all end
 
 
-async def test_an_applied_index_wakes_those_up_to_it():
+async def test_an_applied_index_wakes_the_waiters_up_to_that_index():
     clock = FakeClock()
     waiters = AppliedWaiters(clock)
     tasks = [asyncio.create_task(waiters.wait(index, 5.0)) for index in (9, 7, 8)]
@@ -645,7 +649,7 @@ class CountedIndex(int):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("are_cancelled", [False, True])
-async def test_many_that_end_together_are_not_looked_for_one_by_one(are_cancelled):
+async def test_many_waits_that_end_together_are_removed_in_linear_time(are_cancelled):
     clock, count = FakeClock(), 1000
     waiters = AppliedWaiters(clock)
     tasks = [
@@ -668,7 +672,7 @@ async def test_many_that_end_together_are_not_looked_for_one_by_one(are_cancelle
     assert await staying
 
 
-async def test_a_change_wakes_everyone():
+async def test_a_change_wakes_every_change_waiter():
     clock = FakeClock()
     waiters = ChangeWaiters(clock)
     tasks = [asyncio.create_task(waiters.wait(5.0)) for _ in range(2)]
@@ -680,7 +684,7 @@ async def test_a_change_wakes_everyone():
     assert not waiters._futures
 
 
-async def test_a_wait_for_change_is_over_in_time():
+async def test_a_wait_for_a_change_ends_at_its_timeout():
     clock = FakeClock()
     waiters = ChangeWaiters(clock)
     task = asyncio.create_task(waiters.wait(5.0))

@@ -30,7 +30,9 @@ def saved_indexes(disk):
 
 
 @with_cluster(**SLOW)
-async def test_a_server_saves_its_state_at_once_and_at_the_stop(cluster, leader):
+async def test_a_server_that_lost_its_journal_saves_its_state_at_once_and_at_the_stop(
+    cluster, leader
+):
     disk = cluster.disks[leader.server_id]
     disk.remove_file(FIRST)
     await asyncio.sleep(CHECK_S + 1)
@@ -48,7 +50,9 @@ async def test_a_server_saves_its_state_at_once_and_at_the_stop(cluster, leader)
 
 
 @with_cluster(1, **SLOW)
-async def test_only_a_displaced_directory_is_used_on_the_event_loop(cluster, leader):
+async def test_the_guard_makes_blocking_disk_calls_only_for_a_displaced_directory(
+    cluster, leader
+):
     disk = cluster.disks[leader.server_id]
     calls = []
     disk.is_path_foreign = lambda: calls.append("is_path_foreign")
@@ -148,7 +152,7 @@ async def test_a_stop_writes_a_lost_identity_again_unless_wiped(cluster, leader)
 
 
 @with_cluster(1, **SLOW)
-async def test_a_stop_writes_nothing_but_what_is_lost(cluster, leader):
+async def test_a_stop_rewrites_only_lost_files(cluster, leader):
     disk = cluster.disks[leader.server_id]
     guard = leader.replica.journal_guard
     saved = await leader.replica.snapshots.save(deadline_s=9)
@@ -276,7 +280,7 @@ async def test_only_the_open_segment_must_keep_its_inode(
     ],
     ids=range(6),
 )
-async def test_only_a_blank_next_segment_may_differ(
+async def test_a_changed_segment_is_reported_unless_it_is_the_blank_next_segment(
     on_files, tmp_path, number, content, is_told
 ):
     _, journal, _ = on_files
@@ -341,7 +345,9 @@ async def test_no_foreign_directory_is_reclaimed(on_files, tmp_path, found, is_f
     assert (data / "lock").exists() != is_foreign
 
 
-async def test_no_name_changes_beside_a_foreign_identity(on_files, tmp_path):
+async def test_no_file_is_added_or_removed_in_a_directory_with_a_foreign_identity(
+    on_files, tmp_path
+):
     disk, _, _ = on_files
     disk.set_owner(DirectoryIdentity("a", "i"))
     staged = disk.stage_file("new")

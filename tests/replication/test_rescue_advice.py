@@ -41,7 +41,7 @@ def test_the_newest_snapshot_is_imported_with_its_keyring(tmp_path, earlier, suf
     ]
 
 
-def test_no_file_is_named_that_the_server_lacks(tmp_path):
+def test_the_advice_names_no_file_that_the_server_lacks(tmp_path):
     assert "has no snapshot" in advice_for(tmp_path, "a/lock")
 
     words = command_in(advice_for(tmp_path, f"a/{OLDER}"))
@@ -53,7 +53,7 @@ def test_no_file_is_named_that_the_server_lacks(tmp_path):
     ("files", "last_index", "is_advised"),
     [([], 0, False), ([], 1, True), ([NEWER], 10, False), ([NEWER], 11, True)],
 )
-def test_durable_is_to_go_only_if_the_journal_has_the_most(
+def test_deleting_the_durable_file_is_advised_only_if_the_journal_is_the_newest_data(
     tmp_path, files, last_index, is_advised
 ):
     for name in files:

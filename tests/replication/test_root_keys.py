@@ -148,7 +148,9 @@ async def test_no_removal_leaves_a_key_without_a_majority(cluster, leader):
 
 @pytest.mark.slow
 @with_cluster(4)
-async def test_a_dead_server_stays_until_the_rest_has_the_key(cluster, monkeypatch):
+async def test_a_dead_server_is_not_removed_until_enough_others_have_the_root_key(
+    cluster, monkeypatch
+):
     monkeypatch.setattr(administration, "DEAD_AFTER_S", 2.0)
     await first_variable(cluster, cleanup_dead_servers=True)
     dead, *full = followers(cluster)
@@ -164,7 +166,7 @@ async def test_a_dead_server_stays_until_the_rest_has_the_key(cluster, monkeypat
 
 @pytest.mark.slow
 @with_cluster(4, founders=3)
-async def test_a_key_that_no_server_has_holds_up_no_change(cluster):
+async def test_a_root_key_that_no_server_has_blocks_no_membership_change(cluster):
     await first_variable(cluster, Cipher(bytes(32)))
     emptied, dead = followers(cluster)
 
@@ -204,7 +206,7 @@ async def test_a_removal_first_fetches_the_key_that_only_the_leaver_has(cluster)
     ids=["deleted", "emptied", "cut", "changed", "replaced", "no text"],
 )
 @pytest.mark.parametrize("count", [1, 3])
-def test_a_file_is_written_again_before_the_next_write_and_without_one(count, damage):
+def test_a_damaged_keyring_is_rewritten_before_a_write_and_periodically(count, damage):
     @with_cluster(count)
     async def play(cluster, leader):
         variable = await first_variable(cluster)
@@ -232,7 +234,7 @@ def test_a_file_is_written_again_before_the_next_write_and_without_one(count, da
 
 
 @with_cluster(1)
-async def test_a_server_that_stops_writes_its_vanished_file_again(cluster, leader):
+async def test_a_stopping_server_rewrites_its_deleted_keyring(cluster, leader):
     variable = await first_variable(cluster)
     cluster.disks["server1"].remove_file(KEYRING_FILE)
 
@@ -251,7 +253,9 @@ async def test_a_server_with_a_full_disk_reads_and_writes_variables(cluster, fol
 
 
 @with_cluster()
-async def test_a_write_that_no_majority_can_store_the_key_for_says_why(cluster, leader):
+async def test_a_write_fails_with_the_disk_error_if_no_majority_can_store_the_key(
+    cluster, leader
+):
     await first_variable(cluster)
     for name in followers(cluster):
         lose_and_block_keyring(cluster, name)
@@ -263,7 +267,7 @@ async def test_a_write_that_no_majority_can_store_the_key_for_says_why(cluster, 
 
 
 @with_cluster(1)
-async def test_a_file_that_cannot_be_read_is_not_replaced(cluster, leader):
+async def test_an_unreadable_keyring_is_not_overwritten(cluster, leader):
     variable = await first_variable(cluster)
     disk = cluster.disks["server1"]
     disk.replace_file(KEYRING_FILE, b"another key")
@@ -321,7 +325,9 @@ async def test_a_server_that_was_away_fetches_a_key_that_nothing_uses(cluster, l
 
 @pytest.mark.slow
 @with_cluster(5)
-async def test_a_removal_that_waited_for_keys_undoes_no_other(cluster, leader):
+async def test_a_removal_that_waited_for_keys_does_not_undo_a_concurrent_removal(
+    cluster, leader
+):
     await first_variable(cluster)
     first, second, *_ = followers(cluster)
     keyring, remove = leader.services.keyring, leader.administration.remove_server
@@ -364,7 +370,9 @@ async def test_a_rotation_without_a_majority_makes_no_key(cluster, leader):
 
 
 @with_cluster()
-async def test_a_removed_key_leaves_a_server_that_was_down(cluster, leader):
+async def test_a_server_that_was_down_deletes_a_removed_key_and_does_not_spread_it(
+    cluster, leader
+):
     old = (await first_variable(cluster)).key_id
     down, other = followers(cluster)
     await until(lambda: old in key_ids(cluster, down))

@@ -63,19 +63,21 @@ def test_the_last_commit_of_a_streak_is_sent_after_a_short_wait(cluster, a, stre
     assert write(cluster, a) == {"B", "C"}
 
 
-def test_a_commit_of_many_entries_does_not_wait(cluster, a, streak):
+def test_a_commit_of_many_entries_is_announced_at_once(cluster, a, streak):
     for _ in range(STREAK_ENTRIES_MAX):
         a.propose("more")
 
     assert write(cluster, a) == {"B", "C"}
 
 
-def test_a_follower_that_proposed_the_entry_does_not_wait(cluster, a, streak):
+def test_a_commit_is_announced_at_once_to_the_follower_that_proposed_it(
+    cluster, a, streak
+):
     assert write(cluster, a, proposed_by="C") == {"C"}
     assert write(cluster, a) == set()
 
 
-def test_a_consistent_read_does_not_wait(cluster, a, streak):
+def test_a_consistent_read_announces_a_held_back_commit_at_once(cluster, a, streak):
     assert write(cluster, a) == set()
     confirmed = []
 

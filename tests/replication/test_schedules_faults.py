@@ -407,7 +407,9 @@ async def test_a_follower_a_little_behind_needs_no_snapshot():
 
 
 @with_cluster()
-async def test_a_proposal_that_could_not_be_sent_is_not_waited_for(cluster, follower):
+async def test_a_proposal_that_could_not_be_sent_is_retried_once_sending_works(
+    cluster, follower
+):
     """h3: the leader is known, and not connected; it is asked as soon as it is."""
 
     leader_id = cluster.leader().server_id
@@ -479,7 +481,7 @@ async def test_an_install_frees_the_segments_that_it_supersedes(
 
 
 @with_cluster(snapshot_tail_entries=2)
-async def test_a_follower_that_was_just_heard_is_not_left_behind(
+async def test_compaction_keeps_the_entries_that_a_recently_heard_follower_needs(
     cluster, leader, follower
 ):
     await register(follower)
@@ -530,7 +532,7 @@ async def test_a_proposal_whose_entry_comes_with_a_snapshot_is_answered(
 
 @pytest.mark.slow
 @with_cluster(**SNAPSHOTS_SOON)
-async def test_a_deposed_leaders_proposal_is_made_again_behind_a_snapshot(cluster):
+async def test_a_deposed_leaders_proposal_is_retried_after_a_snapshot_install(cluster):
     """h6: its entry was replaced by what is in the snapshot."""
 
     old = await leader_of(cluster)

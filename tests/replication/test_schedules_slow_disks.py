@@ -53,7 +53,7 @@ def test_a_leader_whose_followers_disks_hang_stays_leader_and_commits_nothing(
     assert [len(cluster[name].bodies()) for name in "ABC"] == [4, 4, 4]
 
 
-def test_no_answer_piles_up_behind_a_disk_that_hangs(cluster, a):
+def test_heartbeat_replies_do_not_pile_up_behind_a_disk_that_hangs(cluster, a):
     """But for those that acknowledge entries: each of these is sent once."""
     a.propose("v")
 

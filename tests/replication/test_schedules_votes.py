@@ -103,7 +103,7 @@ def test_a_vote_survives_a_crash(cluster):
     assert cluster.waiting("B", "C") == [VoteReply(a.engine.term(), False)]
 
 
-def test_a_vote_that_was_not_durable_was_not_given(cluster):
+def test_a_vote_that_was_not_synced_is_forgotten_after_a_crash(cluster):
     a, b = cluster["A"], cluster["B"]
     a.campaign()
     (request,) = cluster.waiting("A", "B")
@@ -391,7 +391,7 @@ def test_nothing_is_acknowledged_before_it_is_durable(cluster, a):
     assert a.engine.commit_index() == index
 
 
-def test_a_leader_does_not_count_what_it_has_not_synced(cluster, a):
+def test_a_leader_does_not_count_its_own_unsynced_entries_toward_a_commit(cluster, a):
     index = a.propose("v")
     a.tick()
     cluster.deliver("A", "B")
@@ -431,7 +431,7 @@ def test_a_delayed_append_does_not_truncate_the_log(cluster, a):
         AppendReply(2, 1, False, 0, 0, 0),
     ],
 )
-def test_a_forged_answer_moves_nothing_out_of_bounds(reply, cluster, a):
+def test_a_forged_reply_moves_no_index_out_of_bounds(reply, cluster, a):
     """k1.11."""
     commit_index = a.engine.commit_index()
 

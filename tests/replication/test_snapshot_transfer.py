@@ -106,7 +106,7 @@ async def test_the_next_chunk_follows_the_answer_to_the_last(leader):
     assert leader.metrics.count(name) == SIZE
 
 
-async def test_a_chunk_says_what_it_is_of(leader):
+async def test_a_chunk_carries_its_snapshots_index_term_and_size(leader):
     await leader.offer()
 
     (chunk,) = leader.chunks
@@ -114,7 +114,7 @@ async def test_a_chunk_says_what_it_is_of(leader):
     assert (chunk.total_bytes, len(chunk.data)) == (SIZE, CHUNK_BYTES_MAX)
 
 
-async def test_all_received_is_not_installed(leader):
+async def test_a_fully_received_snapshot_does_not_count_as_installed(leader):
     await leader.offer()
     for end in ENDS:
         await leader.answer(end)
@@ -123,7 +123,7 @@ async def test_all_received_is_not_installed(leader):
     assert leader.is_sending()
 
 
-async def test_a_peer_that_verifies_is_asked_now_and_then(leader):
+async def test_the_leader_polls_a_peer_that_is_verifying_the_snapshot(leader):
     await leader.offer()
     for end in ENDS:
         await leader.answer(end)
@@ -140,14 +140,14 @@ async def test_a_peer_that_verifies_is_asked_now_and_then(leader):
     assert leader.installed == [("B", 50)]
 
 
-async def test_what_is_offered_once_is_sent_once(leader):
+async def test_repeated_offers_start_only_one_transfer(leader):
     for _ in range(3):
         await leader.offer()
 
     assert leader.offsets() == [0]
 
 
-async def test_two_peers_are_served_apart(leader):
+async def test_transfers_to_two_peers_advance_independently(leader):
     await leader.offer("B")
     await leader.offer("C")
     await leader.answer(ENDS[0], to=0, peer_id="B")
@@ -167,7 +167,7 @@ async def test_without_a_snapshot_nothing_is_sent():
     assert leader.sender.oldest_in_use() is None
 
 
-async def test_what_is_in_use_is_known(leader):
+async def test_the_sender_reports_the_oldest_snapshot_in_transfer(leader):
     await leader.offer("B")
     leader.store.put(60, SIZE)
     await leader.offer("C")
@@ -201,7 +201,7 @@ async def test_a_peer_that_never_answers_is_given_up(leader):
     assert leader.metrics.count(name) == 1
 
 
-async def test_each_answer_renews_the_patience(leader):
+async def test_each_answer_resets_the_count_of_attempts(leader):
     await leader.offer()
     for end in ENDS[:2]:
         await leader.clock.step((ATTEMPTS_MAX - 1) * REPLY_S_MAX)
@@ -211,7 +211,7 @@ async def test_each_answer_renews_the_patience(leader):
     assert leader.offsets()[-1] == ENDS[1]
 
 
-async def test_an_unsent_chunk_is_one_without_an_answer(leader):
+async def test_a_chunk_that_cannot_be_sent_counts_as_unanswered(leader):
     leader.is_up = False
     await leader.offer()
     await leader.clock.step((ATTEMPTS_MAX - 1) * REPLY_S_MAX)
@@ -222,7 +222,9 @@ async def test_an_unsent_chunk_is_one_without_an_answer(leader):
     assert not leader.is_sending()
 
 
-async def test_a_peer_that_says_why_not_is_left_alone_longer_and_longer(leader):
+async def test_a_peer_that_refuses_snapshots_is_retried_with_exponential_back_off(
+    leader,
+):
     waits = []
     for _ in range(9):
         await leader.offer()
@@ -263,7 +265,9 @@ async def test_a_peer_that_comes_back_is_served_at_once(leader):
 
 
 @pytest.mark.parametrize("is_disconnected", [True, False])
-async def test_what_is_stopped_sends_no_more(leader, is_disconnected):
+async def test_a_stopped_or_disconnected_transfer_sends_no_more_chunks(
+    leader, is_disconnected
+):
     await leader.offer()
     if is_disconnected:
         leader.sender.on_disconnected("B")
@@ -279,7 +283,7 @@ async def test_what_is_stopped_sends_no_more(leader, is_disconnected):
     assert leader.logger.lines == ["snapshot offered"]
 
 
-async def test_stopped_in_the_middle_of_a_read_it_sends_nothing(leader):
+async def test_a_sender_stopped_during_a_read_sends_nothing(leader):
     reading = leader.store.hold("read")
     await leader.offer()
     leader.sender.stop()
@@ -290,7 +294,7 @@ async def test_stopped_in_the_middle_of_a_read_it_sends_nothing(leader):
     assert not leader.is_sending()
 
 
-async def test_stopped_in_the_middle_of_a_read_that_fails_it_blames_nobody(leader):
+async def test_a_read_that_fails_after_the_sender_stopped_causes_no_back_off(leader):
     reading = asyncio.Event()
 
     async def fail():
@@ -309,7 +313,7 @@ async def test_stopped_in_the_middle_of_a_read_that_fails_it_blames_nobody(leade
     assert "snapshot not installed by peer" not in leader.logger.lines
 
 
-async def test_who_leads_again_begins_without_grudges(leader):
+async def test_stopping_the_sender_clears_the_back_off(leader):
     await leader.offer()
     await leader.answer(0, reason="disk full")
     leader.sender.stop()
@@ -318,7 +322,7 @@ async def test_who_leads_again_begins_without_grudges(leader):
     assert leader.offsets() == [0, 0]
 
 
-async def test_a_new_term_begins_anew(leader):
+async def test_a_new_term_restarts_the_transfer(leader):
     await leader.offer()
     await leader.answer(ENDS[0])
     await leader.offer(term=TERM + 1)
@@ -332,7 +336,9 @@ async def test_a_new_term_begins_anew(leader):
 
 
 @pytest.mark.parametrize("received_bytes", [0, 17, ENDS[0]])
-async def test_it_goes_on_from_where_the_peer_is(leader, received_bytes):
+async def test_the_transfer_resumes_at_the_offset_that_the_peer_reports(
+    leader, received_bytes
+):
     await leader.offer()
     await leader.answer(ENDS[0])
     await leader.answer(received_bytes)
@@ -342,7 +348,7 @@ async def test_it_goes_on_from_where_the_peer_is(leader, received_bytes):
     assert leader.chunks[-1].data == expected
 
 
-async def test_a_peer_cannot_have_more_than_there_is(leader):
+async def test_a_reported_offset_beyond_the_file_ends_the_transfer(leader):
     await leader.offer()
     await leader.answer(SIZE + 1)
 
@@ -350,7 +356,7 @@ async def test_a_peer_cannot_have_more_than_there_is(leader):
     assert leader.installed == []
 
 
-async def test_answers_to_earlier_chunks_do_not_move_it(leader):
+async def test_answers_to_earlier_chunks_do_not_advance_the_transfer(leader):
     await leader.offer()
     await leader.clock.step(REPLY_S_MAX)
     await leader.answer(ENDS[1], to=0)
@@ -361,7 +367,7 @@ async def test_answers_to_earlier_chunks_do_not_move_it(leader):
     assert leader.offsets() == [0, 0, ENDS[0]]
 
 
-async def test_installed_counts_however_late_it_is_said(leader):
+async def test_an_installed_reply_to_an_earlier_chunk_still_counts(leader):
     await leader.offer()
     for end in ENDS[:2]:
         await leader.answer(end)
@@ -399,7 +405,7 @@ async def test_an_answer_that_comes_while_the_next_try_is_prepared_counts(leader
     assert leader.offsets() == [0, ENDS[0]]
 
 
-async def test_no_more_goes_out_in_a_second_than_may():
+async def test_the_transfer_keeps_to_its_rate_limit():
     leader = Leader(bytes_per_s_max=CHUNK_BYTES_MAX // 2)
     leader.store.put(50, 6 * CHUNK_BYTES_MAX)
     began_s = leader.clock.monotonic_s()
@@ -413,7 +419,9 @@ async def test_no_more_goes_out_in_a_second_than_may():
     assert leader.offsets() == [n * CHUNK_BYTES_MAX for n in range(6)]
 
 
-async def test_a_snapshot_that_is_gone_makes_room_for_the_newest(leader):
+async def test_the_transfer_restarts_with_the_newest_snapshot_if_its_file_is_removed(
+    leader,
+):
     await leader.offer()
     (old,) = leader.store.files
     leader.store.put(90, SIZE)
@@ -430,7 +438,7 @@ async def test_a_snapshot_that_is_gone_makes_room_for_the_newest(leader):
     assert leader.installed == [("B", 90)]
 
 
-async def test_a_newer_one_alone_is_no_reason_to_begin_again(leader):
+async def test_a_newer_snapshot_does_not_restart_a_running_transfer(leader):
     await leader.offer()
     leader.store.put(90, SIZE)
     await leader.answer(ENDS[0])
@@ -546,7 +554,7 @@ def follower():
     return Follower()
 
 
-async def test_a_snapshot_is_installed_and_then_said_to_be(follower):
+async def test_a_snapshot_is_installed_before_it_is_acknowledged(follower):
     for offset, end in zip((0, *ENDS[:2]), ENDS[:2], strict=False):
         reply = await follower.take(offset)
         assert said(reply) == (
@@ -575,7 +583,7 @@ async def test_a_snapshot_is_installed_and_then_said_to_be(follower):
     assert follower.metrics.count(name) == 1
 
 
-async def test_installed_is_said_again_to_who_did_not_hear_it(follower):
+async def test_chunks_of_an_installed_snapshot_are_answered_as_installed(follower):
     await follower.take_all()
 
     for offset in (ENDS[1], SIZE, 0):
@@ -585,7 +593,9 @@ async def test_installed_is_said_again_to_who_did_not_hear_it(follower):
 
 
 @pytest.mark.parametrize("step", ["add", "verify", "load", "keep"])
-async def test_nothing_is_said_before_it_is_so(follower, step):
+async def test_the_last_chunk_is_not_acknowledged_while_an_install_step_runs(
+    follower, step
+):
     """Whatever still runs, nothing is acknowledged of what hangs on it (F7)."""
     for offset in (0, ENDS[0]):
         await follower.take(offset)
@@ -604,7 +614,7 @@ async def test_nothing_is_said_before_it_is_so(follower, step):
     assert follower.installed == [50]
 
 
-async def test_a_crash_at_any_step_says_nothing_and_leaves_nothing_half_done():
+async def test_an_install_cancelled_at_any_step_installs_and_acknowledges_nothing():
     for step in ("add", "verify", "load", "keep"):
         follower = Follower()
         await follower.take_all_until(step)
@@ -640,7 +650,7 @@ async def _flip(bit):
     assert (await follower.take_all()).is_installed
 
 
-async def test_the_end_missing_is_found(follower):
+async def test_a_truncated_snapshot_is_refused(follower):
     await follower.take(0, total_bytes=1000, data=content(50, SIZE)[:1000])
 
     assert follower.last().reason
@@ -659,7 +669,9 @@ async def test_a_file_that_cannot_be_loaded_is_not_installed(follower):
 
 
 @pytest.mark.parametrize("offset", [1, ENDS[0] - 1, ENDS[1], SIZE])
-async def test_a_chunk_out_of_place_is_answered_with_what_there_is(follower, offset):
+async def test_a_chunk_at_a_wrong_offset_is_answered_with_the_received_byte_count(
+    follower, offset
+):
     await follower.take(0)
 
     reply = await follower.take(offset, data=b"x" * 7 if offset < SIZE else b"")
@@ -683,7 +695,9 @@ async def test_a_chunk_twice_is_taken_once(follower):
     assert (await follower.take(ENDS[1])).is_installed
 
 
-async def test_the_middle_of_an_unknown_file_is_answered_with_nothing(follower):
+async def test_a_middle_chunk_of_an_unknown_snapshot_is_answered_with_offset_0(
+    follower,
+):
     reply = await follower.take(ENDS[0])
 
     assert (reply.received_bytes, reply.reason) == (0, "")
@@ -693,7 +707,9 @@ async def test_the_middle_of_an_unknown_file_is_answered_with_nothing(follower):
 @pytest.mark.parametrize(
     "other", [{"leader_id": "C"}, {"index": 60}, {"total_bytes": SIZE + 1}]
 )
-async def test_another_file_takes_the_place_of_the_old(follower, other):
+async def test_the_first_chunk_of_another_snapshot_replaces_the_partial_file(
+    follower, other
+):
     await follower.take(0)
     reply = await follower.take(0, **other)
 
@@ -703,7 +719,9 @@ async def test_another_file_takes_the_place_of_the_old(follower, other):
     assert reply.received_bytes == 0
 
 
-async def test_what_is_committed_here_is_not_installed_again(follower):
+async def test_a_snapshot_at_the_commit_index_is_acknowledged_without_an_install(
+    follower,
+):
     follower.commit_index = 50
 
     reply = await follower.take(0)
@@ -714,7 +732,9 @@ async def test_what_is_committed_here_is_not_installed_again(follower):
 
 
 @pytest.mark.parametrize("step", ["verify", "load", "keep"])
-async def test_what_came_meanwhile_by_entries_is_not_undone(follower, step):
+async def test_an_install_is_skipped_if_the_commit_index_overtakes_the_snapshot(
+    follower, step
+):
     reached = await follower.take_all_until(step)
     follower.commit_index = 55
     reached.set()
@@ -724,7 +744,9 @@ async def test_what_came_meanwhile_by_entries_is_not_undone(follower, step):
     assert follower.last().is_installed
 
 
-async def test_what_is_no_longer_needed_in_the_middle_is_let_go(follower):
+async def test_a_partial_file_is_dropped_once_the_commit_index_reaches_the_snapshot(
+    follower,
+):
     await follower.take(0)
     follower.commit_index = 50
 
@@ -732,7 +754,9 @@ async def test_what_is_no_longer_needed_in_the_middle_is_let_go(follower):
     assert follower.store.staged == []
 
 
-async def test_a_full_disk_is_said_and_the_server_goes_on(follower):
+async def test_a_full_disk_is_reported_to_the_leader_and_does_not_stop_the_server(
+    follower,
+):
     for _ in range(3):
         follower.store.fail("add", JournalError("cannot write: no space left"))
         reply = await follower.take(0)
@@ -746,7 +770,7 @@ async def test_a_full_disk_is_said_and_the_server_goes_on(follower):
     assert (await follower.take_all()).is_installed
 
 
-async def test_an_error_is_loud_once(follower):
+async def test_a_repeated_install_failure_is_logged_as_an_error_only_once(follower):
     loud = []
     follower.logger.error = lambda event, **_: loud.append(event)
     follower.store.fail("add", JournalError("cannot write: no space left"))
@@ -758,7 +782,7 @@ async def test_an_error_is_loud_once(follower):
     assert follower.metrics.count(name) == 3
 
 
-async def test_what_fails_in_the_middle_of_installing_stops_the_server(follower):
+async def test_a_journal_error_during_the_install_stops_the_server(follower):
     follower.install_error = JournalError("the log cannot be reset")
 
     await follower.take_all()
@@ -803,7 +827,7 @@ async def test_at_most_one_chunk_waits(follower):
 
 
 @pytest.mark.parametrize("step", ["verify", "load", "keep"])
-async def test_while_it_verifies_it_answers_that_it_is_alive(follower, step):
+async def test_a_follower_keeps_answering_while_it_verifies_a_snapshot(follower, step):
     reached = await follower.take_all_until(step)
     for chunk in (ENDS[1], SIZE):
         reply = await follower.take(chunk)
@@ -830,7 +854,7 @@ async def test_another_leader_waits_for_the_end_of_an_install(follower):
     assert begun[1].received_bytes == ENDS[0]
 
 
-async def test_the_answer_has_the_term_of_its_moment(follower):
+async def test_a_reply_carries_the_term_at_the_time_it_is_sent(follower):
     adding = follower.store.hold("add")
     follower.put(0)
     await settle()
@@ -854,7 +878,7 @@ async def test_an_unfinished_file_is_not_kept_for_ever(follower):
     assert (await follower.take(ENDS[1])).received_bytes == 0
 
 
-async def test_a_slow_disk_is_no_idle_leader(follower):
+async def test_a_slow_disk_write_does_not_trigger_the_idle_timeout(follower):
     await follower.take(0)
     adding = follower.store.hold("add")
     follower.put(ENDS[0])
@@ -868,7 +892,7 @@ async def test_a_slow_disk_is_no_idle_leader(follower):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("step", ["add", "verify", "load", "keep"])
-async def test_a_server_that_follows_no_more_lets_go(follower, step):
+async def test_an_abandoned_install_installs_nothing_and_leaves_no_file(follower, step):
     reached = await follower.take_all_until(step)
     follower.receiver.abandon()
     reached.set()
@@ -881,7 +905,7 @@ async def test_a_server_that_follows_no_more_lets_go(follower, step):
     assert (await follower.take_all(leader_id="C", index=60)).is_installed
 
 
-async def test_what_is_let_go_while_more_is_written_leaves_no_file(follower):
+async def test_a_transfer_abandoned_during_a_write_leaves_no_file(follower):
     await follower.take(0)
     adding = follower.store.hold("add")
     follower.put(ENDS[0])
@@ -894,7 +918,7 @@ async def test_what_is_let_go_while_more_is_written_leaves_no_file(follower):
     assert (await follower.take(ENDS[1])).received_bytes == 0
 
 
-async def test_what_nobody_works_on_is_let_go_at_once(follower):
+async def test_abandoning_an_idle_transfer_removes_its_file_at_once(follower):
     await follower.take(0)
     follower.receiver.abandon()
 

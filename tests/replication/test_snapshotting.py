@@ -122,7 +122,7 @@ def captures(server):
     return [one for one in server.steps if one.startswith("capture")]
 
 
-async def test_a_snapshot_is_due_once_more_was_collected_than_is_left(server):
+async def test_a_snapshot_is_due_once_gc_has_removed_more_records_than_are_left(server):
     for count in (3, 2, 1):
         server.apply(2)
         assert captures(server) == []
@@ -136,7 +136,7 @@ async def test_a_snapshot_is_due_once_more_was_collected_than_is_left(server):
     assert captures(server) == ["capture 7"]
 
 
-async def test_garbage_brings_no_snapshot_that_would_free_little(server):
+async def test_gc_triggers_no_snapshot_that_would_free_few_entries(server):
     server.apply(LIMITS.tail_entries - 1)
     server.compactor.note_collected(100, left_count=0)
 
@@ -145,7 +145,7 @@ async def test_garbage_brings_no_snapshot_that_would_free_little(server):
     assert captures(server) == []
 
 
-async def test_garbage_before_an_install_brings_no_snapshot(server):
+async def test_gc_before_a_snapshot_install_triggers_no_snapshot(server):
     server.apply(LIMITS.tail_entries)
     server.compactor.note_collected(100, left_count=0)
     server.compactor.note_installed()
@@ -157,7 +157,7 @@ async def test_garbage_before_an_install_brings_no_snapshot(server):
     assert captures(server) == []
 
 
-async def test_garbage_during_a_snapshot_brings_no_second_one_at_once(server):
+async def test_gc_during_a_snapshot_triggers_no_second_snapshot_at_once(server):
     written = server.hold("write")
     server.apply(LIMITS.entries_max)
     server.compactor.note_collected(100, left_count=0)
@@ -169,7 +169,7 @@ async def test_garbage_during_a_snapshot_brings_no_second_one_at_once(server):
     assert captures(server) == ["capture 10"]
 
 
-async def test_a_snapshot_is_due_after_so_many_entries(server):
+async def test_a_snapshot_is_due_at_the_entry_limit(server):
     await server.apply_and_settle(9)
     assert server.steps == []
 
@@ -178,7 +178,7 @@ async def test_a_snapshot_is_due_after_so_many_entries(server):
     assert server.steps == ["capture 10", "write 10", "compact 7", "prune"]
 
 
-async def test_or_after_so_many_bytes(server):
+async def test_a_snapshot_is_due_at_the_byte_limit(server):
     await server.apply_and_settle(2, entry_bytes=400)
     assert server.steps == []
 
@@ -226,14 +226,14 @@ async def test_new_allocations_do_not_raise_the_limit_on_entries(server):
     assert captures(server) == ["capture 1"]
 
 
-async def test_of_large_entries_fewer_are_kept(server):
+async def test_compaction_keeps_fewer_entries_when_they_are_large(server):
     server.index = 9
     await server.apply_and_settle(1, entry_bytes=8 << 20)
 
     assert "compact 9" in server.steps
 
 
-async def test_the_log_lets_go_only_once_the_snapshot_is_durable(server):
+async def test_the_log_is_compacted_only_once_the_snapshot_is_durable(server):
     durable = server.hold("write")
     await server.apply_and_settle(10)
     assert server.steps == ["capture 10", "write 10"]
@@ -244,7 +244,7 @@ async def test_the_log_lets_go_only_once_the_snapshot_is_durable(server):
     assert server.steps[2:] == ["compact 7", "prune"]
 
 
-async def test_no_snapshot_counts_before_the_events_up_to_it_are_durable(server):
+async def test_a_snapshot_is_written_only_after_its_events_are_durable(server):
     server.events_are_durable.clear()
     await server.apply_and_settle(10)
     assert server.events_saved == [10]
@@ -256,7 +256,9 @@ async def test_no_snapshot_counts_before_the_events_up_to_it_are_durable(server)
     assert server.steps[1] == "write 10"
 
 
-async def test_one_snapshot_at_a_time_and_none_while_the_log_lets_go(server):
+async def test_no_snapshot_starts_during_another_snapshots_write_compaction_or_pruning(
+    server,
+):
     for action in ("write", "compact", "prune"):
         released = server.hold(action)
         await server.apply_and_settle(25)
@@ -272,7 +274,7 @@ async def test_one_snapshot_at_a_time_and_none_while_the_log_lets_go(server):
         server.steps.clear()
 
 
-async def test_what_was_applied_meanwhile_counts_for_the_next_one(server):
+async def test_entries_applied_during_a_snapshot_count_toward_the_next_snapshot(server):
     durable = server.hold("write")
     server.apply(10, entry_bytes=10)
     await server.apply_and_settle(7, entry_bytes=10)
@@ -286,7 +288,7 @@ async def test_what_was_applied_meanwhile_counts_for_the_next_one(server):
     assert "write 20" in server.steps
 
 
-async def test_what_cannot_be_captured_now_is_captured_later(server):
+async def test_a_due_snapshot_is_taken_once_the_state_can_be_captured(server):
     server.is_ready = False
     server.apply(12)
     server.is_ready = True
@@ -318,7 +320,7 @@ async def test_entries_stay_for_a_follower_that_keeps_answering(server):
     assert server.steps[-3:] == ["write 11", "compact 6", "prune"]
 
 
-async def test_snapshots_that_are_on_their_way_are_kept_longer(server):
+async def test_more_snapshots_are_kept_while_a_transfer_runs(server):
     await server.apply_and_settle(10)
     assert server.keep == KEPT
 
@@ -339,7 +341,7 @@ async def test_a_failed_snapshot_leaves_the_log_alone(server, error):
     assert all(task.exception() is None for task in server.tasks)
 
 
-async def test_it_is_tried_again_ever_more_seldom_and_logged_once(server):
+async def test_a_failed_snapshot_is_retried_with_back_off_and_logged_once(server):
     server.fail("write", JournalError("disk full"))
     await server.apply_and_settle(10)
     tried_at_s, began_s = [], server.clock.monotonic_s()
@@ -375,7 +377,7 @@ async def test_it_is_tried_again_ever_more_seldom_and_logged_once(server):
     assert server.logger.lines.count("snapshot cannot be written") == 2
 
 
-async def test_a_log_that_cannot_let_go_stops_the_server(server):
+async def test_a_failed_log_compaction_stops_the_server(server):
     server.fail("compact", JournalError("cannot remove"))
     await server.apply_and_settle(10)
 
@@ -383,7 +385,7 @@ async def test_a_log_that_cannot_let_go_stops_the_server(server):
     assert isinstance(task.exception(), JournalError)
 
 
-async def test_an_old_snapshot_that_cannot_be_removed_does_not(server):
+async def test_a_failure_to_remove_old_snapshots_is_only_logged(server):
     server.fail("prune", JournalError("cannot remove"))
     await server.apply_and_settle(20)
     await server.apply_and_settle(10)
@@ -392,7 +394,7 @@ async def test_an_old_snapshot_that_cannot_be_removed_does_not(server):
     assert server.logger.lines.count("old snapshots cannot be removed") == 2
 
 
-async def test_an_operator_need_not_wait_until_it_is_due(server):
+async def test_a_requested_snapshot_is_written_before_it_is_due(server):
     server.apply(3)
 
     written = await server.compactor.write_now()
@@ -402,7 +404,7 @@ async def test_an_operator_need_not_wait_until_it_is_due(server):
     assert server.steps == ["capture 3", "write 3", "compact 0", "prune"]
 
 
-async def test_an_operator_joins_what_is_under_way(server):
+async def test_snapshot_requests_share_the_snapshot_in_progress(server):
     durable = server.hold("write")
     server.apply(10)
     first = asyncio.create_task(server.compactor.write_now())
@@ -417,7 +419,7 @@ async def test_an_operator_joins_what_is_under_way(server):
     assert server.steps.count("capture 10") == 1
 
 
-async def test_an_operator_who_leaves_does_not_end_it(server):
+async def test_a_cancelled_snapshot_request_does_not_cancel_the_snapshot(server):
     durable = server.hold("write")
     server.apply(1)
     waiting = asyncio.create_task(server.compactor.write_now())
@@ -430,7 +432,7 @@ async def test_an_operator_who_leaves_does_not_end_it(server):
     assert server.steps[-1] == "prune"
 
 
-async def test_an_operator_is_told_why_not(server):
+async def test_a_requested_snapshot_that_fails_raises_the_reason(server):
     server.fail("write", JournalError("disk full"))
     with pytest.raises(SnapshotError, match="disk full"):
         await server.compactor.write_now()
@@ -440,7 +442,7 @@ async def test_an_operator_is_told_why_not(server):
         await server.compactor.write_now()
 
 
-async def test_an_operator_need_not_wait_for_the_back_off(server):
+async def test_a_requested_snapshot_ignores_the_back_off(server):
     server.fail("write", JournalError("disk full"))
     await server.apply_and_settle(10)
     server.before.clear()
@@ -448,7 +450,7 @@ async def test_an_operator_need_not_wait_for_the_back_off(server):
     assert await server.compactor.write_now() == snapshot(10)
 
 
-async def test_an_operator_is_told_that_the_server_stops(server):
+async def test_a_requested_snapshot_fails_when_the_server_stops(server):
     server.hold("write")
     server.apply(1)
     waiting = asyncio.create_task(server.compactor.write_now())
@@ -459,7 +461,7 @@ async def test_an_operator_is_told_that_the_server_stops(server):
         await waiting
 
 
-async def test_after_a_snapshot_from_elsewhere_counting_begins_anew(server):
+async def test_an_installed_snapshot_resets_the_entry_count(server):
     server.apply(9)
     server.compactor.note_installed()
     await server.apply_and_settle(9)
@@ -468,7 +470,9 @@ async def test_after_a_snapshot_from_elsewhere_counting_begins_anew(server):
     assert server.entries_since() == 9
 
 
-async def test_a_snapshot_that_an_installed_one_overtook_counts_for_nothing(server):
+async def test_a_snapshot_overtaken_by_an_install_does_not_change_the_entry_count(
+    server,
+):
     durable = server.hold("write")
     server.apply(10)
     await server.apply_and_settle(3)
@@ -480,7 +484,7 @@ async def test_a_snapshot_that_an_installed_one_overtook_counts_for_nothing(serv
     assert server.entries_since() == 2
 
 
-async def test_it_is_measured(server):
+async def test_a_written_snapshot_updates_the_metrics(server):
     async def take_a_second():
         await server.clock.sleep(1.0)
 

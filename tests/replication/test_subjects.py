@@ -128,7 +128,7 @@ def test_an_id_is_looked_up_only_among_the_records_of_its_kind(kind, fields, nam
     assert subjects_of(kind(at_ns=0, **fields), state) == names.split()
 
 
-def test_the_files_are_searched_once_and_only_for_what_is_unknown():
+def test_the_files_are_searched_once_and_only_for_unknown_ids():
     searches, state = [], new_state()
     names = Names(lambda: searches.append(1))
     purged = allocation("a")

@@ -216,7 +216,7 @@ async def test_a_connection_resets_the_back_off(lone, network):
     assert network.dials[port] == dials + 1
 
 
-async def test_a_lost_connection_is_told_and_dialled_again(pair, network):
+async def test_a_lost_connection_is_reported_and_dialled_again(pair, network):
     one, two = pair
 
     for link in list(network.connections):
@@ -288,7 +288,7 @@ async def test_a_refused_server_is_told_why_and_sends_nothing(network):
     await close(one, two)
 
 
-async def test_a_server_hangs_up_on_one_it_does_not_like(network):
+async def test_a_dialler_that_rejects_the_welcome_stays_unconnected(network):
     one = Server(network, "server1", "server2")
     two = Server(network, "server2", "server1")
     one.greeter.dislike = "it has forgotten its votes"
@@ -366,7 +366,9 @@ async def test_a_move_is_refused_until_the_link_from_the_old_address_ends(
         pytest.param(ORIGINAL, replace(MOVED, incarnation="other"), id="no copy"),
     ],
 )
-async def test_the_handshake_judges_any_other_second_link(lone, network, first, second):
+async def test_a_second_link_that_is_no_conflicting_move_replaces_the_first(
+    lone, network, first, second
+):
     old = await stranger(network, encode_frame(first))
 
     new = await stranger(network, encode_frame(second))
@@ -374,9 +376,7 @@ async def test_the_handshake_judges_any_other_second_link(lone, network, first, 
     assert (old.was_lost, new.was_lost) == (True, False)
 
 
-async def test_what_the_old_connection_had_already_received_is_not_delivered(
-    lone, network
-):
+async def test_a_frame_begun_on_a_replaced_connection_is_not_delivered(lone, network):
     old = await stranger(network, hello_of("server2"))
     assert isinstance(old.connection, MemoryConnection)
     assert old.connection.other is not None
@@ -391,7 +391,9 @@ async def test_what_the_old_connection_had_already_received_is_not_delivered(
     assert lone.inbox.messages == []
 
 
-async def test_a_peer_dropped_by_a_message_delivers_nothing_behind_it(lone, network):
+async def test_dropping_a_peer_during_a_message_discards_its_later_messages(
+    lone, network
+):
     caller = await stranger(network, hello_of("server2"))
     lone.inbox.then = lambda: lone.transport.drop("server2")
     caller.say(encode_frame(vote(1)) + encode_frame(vote(2)))
@@ -418,7 +420,7 @@ async def test_strangers_are_refused_with_a_reason(lone, network, hello, reason)
 
 
 @pytest.mark.parametrize("certified", ["server3", "server1", ""])
-async def test_a_server_speaks_only_for_the_one_in_its_certificate(
+async def test_a_hello_with_another_name_than_the_certificate_is_refused(
     lone, network, certified
 ):
     caller = await stranger(network, certified_name=certified)
@@ -433,7 +435,7 @@ async def test_a_server_speaks_only_for_the_one_in_its_certificate(
     assert lone.refused_count() == 1
 
 
-async def test_a_server_that_is_the_one_in_its_certificate_is_heard(lone, network):
+async def test_a_hello_with_the_name_in_the_certificate_is_accepted(lone, network):
     caller = await stranger(network, certified_name="server2")
 
     caller.say(hello_of("server2"))
@@ -469,9 +471,7 @@ async def test_hostile_bytes_end_the_connection_and_nothing_else(lone, network, 
     assert not good.was_lost
 
 
-async def test_a_good_message_before_hostile_bytes_counts_or_not_but_alone(
-    lone, network
-):
+async def test_only_the_message_before_hostile_bytes_is_delivered(lone, network):
     caller = await stranger(network, hello_of("server2"))
 
     caller.say(encode_frame(vote(1)))
@@ -482,7 +482,9 @@ async def test_a_good_message_before_hostile_bytes_counts_or_not_but_alone(
     assert caller.was_lost
 
 
-async def test_a_handshake_that_does_not_come_is_not_waited_for(lone, network):
+async def test_an_incomplete_hello_is_disconnected_at_the_handshake_timeout(
+    lone, network
+):
     caller = await stranger(network, b"\0")
 
     await lone.clock.step(HANDSHAKE_S_MAX)
@@ -509,7 +511,9 @@ async def test_half_open_connections_have_a_limit(lone, network):
     assert not (await stranger(network)).was_lost
 
 
-async def test_an_answer_that_does_not_come_is_not_waited_for(lone, network):
+async def test_a_dialled_peer_that_sends_no_welcome_is_disconnected_at_the_timeout(
+    lone, network
+):
     silent = Stranger()
     network.accepts[PORTS["server2"]] = lambda: silent
     await lone.clock.step(BACKOFF_S_MAX)
@@ -541,7 +545,7 @@ async def test_a_hostile_answer_ends_the_attempt(lone, network, answer):
     assert lone.inbox.messages == []
 
 
-async def test_whoever_was_dialled_must_not_send(lone, network):
+async def test_a_dialled_peer_that_sends_a_message_back_is_disconnected(lone, network):
     peer = Stranger()
     network.accepts[PORTS["server2"]] = lambda: peer
     await lone.clock.step(BACKOFF_S_MAX)
@@ -695,7 +699,7 @@ async def test_a_server_that_is_not_known_is_dialled_where_it_says_it_is(lone, n
     assert network.dials[99] >= 1
 
 
-async def test_only_so_many_servers_are_known(lone, network):
+async def test_the_number_of_known_peers_is_limited(lone, network):
     for number in range(PEERS_MAX + 5):
         hello = Hello(PROTOCOL_VERSION, f"s{number}", "i", None, f"{HOST}:{number}")
         await stranger(network, encode_frame(hello))
@@ -834,7 +838,7 @@ async def test_a_refused_incoming_link_hears_why_and_is_forgotten():
     assert owner.told == [HELLO, "no", "forgotten"]
 
 
-async def test_an_incoming_link_without_room_is_not_in_the_books():
+async def test_an_incoming_link_over_the_limit_is_closed_without_telling_its_owner():
     owner = Owner()
     owner.has_room = False
     link, connection = accepted(owner, FakeClock())
@@ -859,7 +863,7 @@ async def test_an_incoming_link_gives_up_on_a_slow_handshake(half):
     assert owner.told == [f"no handshake within {HANDSHAKE_S_MAX} s", "forgotten"]
 
 
-async def test_an_ended_incoming_link_is_deaf():
+async def test_an_ended_incoming_link_ignores_further_bytes():
     owner = Owner()
     link, _ = accepted(owner, FakeClock())
     link.on_bytes(encode_frame(HELLO))
@@ -925,7 +929,9 @@ async def ask(network, clock):
         (Welcome("server5", "i5", None), "it says that it is 'server5'"),
     ],
 )
-async def test_what_a_server_answers_says_whether_it_can_be_a_member(answer, objection):
+async def test_the_answer_to_a_trial_hello_decides_whether_a_server_can_be_added(
+    answer, objection
+):
     network, asked = MemoryNetwork(), Asked(answer)
     network.accepts[PORT] = lambda: asked
 
@@ -935,7 +941,7 @@ async def test_what_a_server_answers_says_whether_it_can_be_a_member(answer, obj
     assert asked.was_lost
 
 
-async def test_what_is_no_server_cannot_be_a_member():
+async def test_a_trial_hello_objects_to_a_port_that_answers_with_http():
     network, asked = MemoryNetwork(), Stranger()
     network.accepts[PORT] = lambda: asked
     asking = begin(network, FakeClock())
@@ -946,7 +952,7 @@ async def test_what_is_no_server_cannot_be_a_member():
     assert "not its peer port (frame of" in await asking
 
 
-async def test_another_servers_certificate_is_an_objection(monkeypatch):
+async def test_a_trial_hello_objects_to_another_servers_certificate(monkeypatch):
     network = MemoryNetwork()
 
     async def connect_to_another(host, port, handler, *, deadline_s):
@@ -961,7 +967,7 @@ async def test_another_servers_certificate_is_an_objection(monkeypatch):
     assert "its certificate is that of 'server5'" in await ask(network, FakeClock())
 
 
-async def test_who_is_refused_by_tls_cannot_be_a_member(monkeypatch):
+async def test_a_trial_hello_objects_when_the_tls_handshake_is_refused(monkeypatch):
     network = MemoryNetwork()
 
     async def refuse(*_, **__):
@@ -972,7 +978,7 @@ async def test_who_is_refused_by_tls_cannot_be_a_member(monkeypatch):
     assert await ask(network, FakeClock()) == "TLS: bad certificate"
 
 
-async def test_whoever_stops_waiting_hangs_up():
+async def test_a_cancelled_trial_hello_closes_its_connection():
     network, silent = MemoryNetwork(), Stranger()
     network.accepts[PORT] = lambda: silent
     asking = begin(network, FakeClock())
@@ -985,5 +991,5 @@ async def test_whoever_stops_waiting_hangs_up():
     assert silent.was_lost
 
 
-async def test_a_server_that_is_not_there_may_still_come():
+async def test_a_trial_hello_has_no_objection_when_nothing_listens():
     assert await ask(MemoryNetwork(), FakeClock()) == ""

@@ -74,7 +74,9 @@ def carry_out_a_plan_of_an_evaluation_that_was_planned_for_since():
 
 def keep_a_dead_server_until_the_rest_has_the_key():
     with pytest.MonkeyPatch.context() as patch:
-        keys.test_a_dead_server_stays_until_the_rest_has_the_key(monkeypatch=patch)
+        keys.test_a_dead_server_is_not_removed_until_enough_others_have_the_root_key(
+            monkeypatch=patch
+        )
 
 
 async def is_refused(asking) -> bool:
