@@ -115,7 +115,7 @@ async def test_the_node_changes_after_the_failure_so_that_system_jobs_return(nod
 
 
 @virtual
-async def test_the_facts_know_the_booked_disk_from_an_agents_first_registration(node):
+async def test_booked_disk_is_counted_right_after_a_reboot_and_freed_by_a_stop(node):
     network = Network(node)
     await network.change(5, OLD, by_reboot=True)
     await node.at(6)
@@ -128,7 +128,9 @@ async def test_the_facts_know_the_booked_disk_from_an_agents_first_registration(
 
 @pytest.mark.parametrize("has_twin", [False, True])
 @virtual
-async def test_a_copy_of_a_node_fails_no_work_at_the_originals_address(node, has_twin):
+async def test_a_missing_address_fails_no_allocation_while_the_node_has_a_twin(
+    node, has_twin
+):
     node.start(has_address=lambda _: False)
     conditions_of(node)
     fields = {"AllocatedResources": {"Shared": SHARED}, "ClientStatus": "running"}

@@ -58,7 +58,7 @@ def healthy(listed):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["http", "rpc"])
-async def test_work_runs_moves_when_a_node_drains_and_is_taken_up_again(
+async def test_allocations_migrate_off_a_drained_node_and_survive_a_fleet_restart(
     tmp_path, protocol
 ):
     address = f"127.0.0.1:{take_free_ports(1)[0]}"

@@ -134,7 +134,9 @@ async def test_work_is_not_started_from_an_answer_that_outlasted_the_ttl(
         assert world.agent.machines["a"].assignment.is_wanted is is_started
 
 
-async def test_a_stop_after_a_silence_needs_no_second_answer(world, monkeypatch):
+async def test_a_stop_is_obeyed_even_while_heartbeats_and_further_reads_hang(
+    world, monkeypatch
+):
     async def never(*_):
         await asyncio.Event().wait()
 
@@ -149,7 +151,7 @@ async def test_a_stop_after_a_silence_needs_no_second_answer(world, monkeypatch)
     assert not world.agent.machines["a"].assignment.is_wanted
 
 
-async def test_what_is_stopped_is_reported_complete(world):
+async def test_a_stopped_allocation_is_reported_complete(world):
     world.cluster.add(world.node_id, kind="service")
     await world.clock.step(30)
     assert world.status() == "running"
@@ -185,7 +187,7 @@ async def test_no_call_has_more_reports_than_its_limit(world):
     assert [len(batch) for batch in world.cluster.reports] == [REPORTS_PER_CALL_MAX, 1]
 
 
-async def test_what_the_servers_have_forgotten_is_forgotten(world):
+async def test_the_agent_drops_an_allocation_that_the_servers_no_longer_list(world):
     world.cluster.add(world.node_id)
     await world.clock.step(5)
     assert list(world.agent.machines) == ["a"]
@@ -232,7 +234,7 @@ async def test_a_report_that_is_refused_is_counted_and_made_again_later(world):
     assert world.status() == "complete"
 
 
-async def test_a_node_that_is_silent_says_nothing_and_works_on(world):
+async def test_a_silent_node_sends_no_request_while_its_tasks_run_on(world):
     world.cluster.add(world.node_id)
     await world.clock.step(5)
     asked_count = world.client.asked_count
@@ -244,7 +246,7 @@ async def test_a_node_that_is_silent_says_nothing_and_works_on(world):
     assert world.agent.machines["a"].client_status == "complete"
 
 
-async def test_a_node_that_comes_back_soon_just_goes_on(world):
+async def test_a_node_stays_ready_through_a_short_silence(world):
     await world.clock.step(20)
     world.agent.fall_silent()
     await world.clock.step(1)
@@ -254,7 +256,7 @@ async def test_a_node_that_comes_back_soon_just_goes_on(world):
     assert {status for _, _, status in world.cluster.heartbeats} == {"ready"}
 
 
-async def test_what_happened_during_a_short_silence_is_told_afterwards(world):
+async def test_a_task_start_during_a_short_silence_is_reported_afterwards(world):
     world.cluster.add(world.node_id)
     await world.clock.step(0.5)
     world.agent.fall_silent()
@@ -282,7 +284,9 @@ async def test_a_report_that_a_silence_cut_short_is_made_again(world):
     assert world.status() == "complete"
 
 
-async def test_a_node_that_was_lost_is_ready_after_it_has_seen_what_is_wanted(world):
+async def test_a_lost_node_returns_as_initializing_then_ready_and_stops_its_lost_task(
+    world,
+):
     world.cluster.add(world.node_id, kind="service")
     await world.clock.step(5)
     world.agent.fall_silent()
@@ -300,7 +304,7 @@ async def test_a_node_that_was_lost_is_ready_after_it_has_seen_what_is_wanted(wo
     assert world.status() == "complete"
 
 
-async def test_what_nobody_was_told_while_it_was_silent_is_told_afterwards(world):
+async def test_a_task_end_during_a_long_silence_is_reported_afterwards(world):
     world.cluster.add(world.node_id)
     await world.clock.step(5)
     world.agent.fall_silent()
@@ -311,7 +315,7 @@ async def test_what_nobody_was_told_while_it_was_silent_is_told_afterwards(world
     assert world.status() == "complete"
 
 
-async def test_a_node_that_falls_silent_before_it_has_begun_comes_back():
+async def test_a_node_silenced_right_after_registration_heartbeats_when_it_returns():
     world = World()
 
     async with world.fleet:
@@ -332,7 +336,7 @@ async def test_a_purged_node_registers_again(world):
     assert world.node_id in world.cluster.secrets
 
 
-async def test_a_node_whose_secret_is_not_known_does_not_give_up(world):
+async def test_a_node_with_a_mismatched_secret_counts_errors_and_does_not_spin(world):
     world.cluster.secrets[world.node_id] = "another"
     await world.clock.step(30)
 
@@ -341,7 +345,7 @@ async def test_a_node_whose_secret_is_not_known_does_not_give_up(world):
     assert 0 < counts.errors < 20
 
 
-async def test_an_index_that_goes_back_is_followed(world):
+async def test_the_agent_obeys_a_list_whose_index_went_back_after_a_restore(world):
     """A snapshot was restored: what is there now is what counts."""
     world.cluster.add(world.node_id)
     await world.clock.step(5)
@@ -369,7 +373,7 @@ async def test_a_simulator_that_was_started_again_goes_on_with_the_same_work():
         assert world.status() == "complete"
 
 
-async def test_a_server_that_lags_costs_no_task():
+async def test_a_stale_list_from_a_lagging_server_stops_no_task():
     world = World()
     lagging = FakeClient(FakeCluster(world.clock)).allocations
     current = world.client.allocations
@@ -410,7 +414,7 @@ async def test_health_that_a_restore_forgot_is_reported_again(world):
     assert world.cluster.allocations[world.node_id]["a"].deployment_status.healthy
 
 
-async def test_an_end_that_a_restore_forgot_is_reported_again(world):
+async def test_a_completion_that_a_restore_forgot_is_reported_again(world):
     world.cluster.add(world.node_id)
     await world.clock.step(5)
     saved = world.cluster.allocations[world.node_id]["a"]
@@ -432,7 +436,7 @@ async def running_service(world, name="a"):
 
 @pytest.mark.parametrize("gone", [None, ResponseError(403, NODE_SECRET_MISMATCH)])
 @pytest.mark.parametrize("is_restored", [False, True])
-async def test_a_removed_node_stops_its_work_and_comes_back_when_it_may(
+async def test_a_removed_node_stops_its_work_and_rejoins_once_it_is_admitted(
     world, gone, is_restored
 ):
     said: list[ResponseError] = []
@@ -469,7 +473,7 @@ async def test_a_removed_node_stops_its_work_and_comes_back_when_it_may(
         ResponseError(403, "Permission denied"),
     ],
 )
-async def test_no_failure_but_the_leaders_refusal_stops_work(world, error):
+async def test_errors_other_than_the_leaders_refusal_stop_no_task(world, error):
     work = await running_service(world)
     world.client.error = error
     await world.clock.step(100)
@@ -477,7 +481,7 @@ async def test_no_failure_but_the_leaders_refusal_stops_work(world, error):
     assert not work.is_stopping
 
 
-async def test_a_purged_node_reads_what_it_has_lost_before_it_is_ready(world):
+async def test_a_purged_node_stops_its_lost_task_and_is_ready_again(world):
     work = await running_service(world)
     world.cluster.secrets.clear()
     world.cluster.allocations.clear()

@@ -138,17 +138,17 @@ async def test_an_archive_is_unpacked(alloc, name, packed):
     [("f.gz", gzip.compress(b"1")), ("f.zip", zip_of(TWO[0]))],
     ids=["gz", "zip"],
 )
-async def test_one_packed_file_goes_to_its_destination(alloc, name, packed):
+async def test_file_mode_unpacks_a_single_file_to_its_destination(alloc, name, packed):
     fields = {"GetterMode": "file", "RelativeDest": "local/one"}
 
     assert await alloc.fetch(name, packed, **fields) == {"local/one": b"1"}
 
 
-async def test_one_file_is_not_taken_from_several(alloc):
+async def test_file_mode_refuses_an_archive_with_several_files(alloc):
     assert "a single file" in await alloc.refusal("f.tar", TAR, GetterMode="file")
 
 
-async def test_modes_and_times_are_kept_but_for_setuid(alloc):
+async def test_unpacking_keeps_modes_and_mtimes_but_drops_setuid(alloc):
     await alloc.fetch("f.tar", tar_of(("run", b"x", {"mode": 0o6772})))
 
     status = (alloc.path / "web/local/run").stat()
@@ -246,7 +246,7 @@ async def test_https_needs_a_certificate_that_the_machine_trusts(
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("kind", ["md5", "sha1", "sha256", "sha512"])
-async def test_a_checksum_decides(alloc, kind):
+async def test_a_download_is_kept_only_if_its_checksum_matches(alloc, kind):
     name = f"f?checksum={hashlib.new(kind, b'hi').hexdigest()}"
 
     assert "Checksums did not match" in await alloc.refusal(name, b"ho")
@@ -303,7 +303,9 @@ REFUSED = {
 @pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("reason", REFUSED)
-async def test_a_failure_is_told_without_credentials_and_leaves_no_file(alloc, reason):
+async def test_a_failed_download_is_reported_without_credentials_and_leaves_no_file(
+    alloc, reason
+):
     name, page, fields = REFUSED[reason]
     alloc.web.url = f"http://hush:hush@{alloc.web.host}"
 
@@ -315,7 +317,9 @@ async def test_a_failure_is_told_without_credentials_and_leaves_no_file(alloc, r
 
 
 @pytest.mark.parametrize("source", ["http://me:hu/sh@", "http://[hush@", "${WORD}@"])
-async def test_a_source_that_is_no_url_is_not_quoted(alloc, web, source):
+async def test_the_error_for_a_malformed_source_does_not_quote_the_source(
+    alloc, web, source
+):
     with pytest.raises(ArtifactError) as raised:
         await alloc.fetch_all({"GetterSource": f"{source}{web.host}/f"})
 
@@ -334,7 +338,7 @@ async def test_a_source_that_is_no_url_is_not_quoted(alloc, web, source):
     ],
     ids=["cut header", "bad header", "gz", "zst", "xz"],
 )
-async def test_a_part_of_an_archive_is_no_success(alloc, name, packed):
+async def test_a_truncated_archive_is_refused(alloc, name, packed):
     assert "not a whole" in await alloc.refusal(name, packed)
 
 
@@ -363,14 +367,18 @@ async def test_a_part_of_an_archive_is_no_success(alloc, name, packed):
     ],
     ids=lambda one: one if isinstance(one, str) else "",
 )
-async def test_a_limit_is_named(alloc, monkeypatch, module, limit, name, page):
+async def test_a_download_over_a_limit_fails_with_the_limits_name(
+    alloc, monkeypatch, module, limit, name, page
+):
     monkeypatch.setattr(module, limit, 100)
 
     assert f"({limit})" in await alloc.refusal(name, page)
 
 
 @pytest.mark.slow
-async def test_all_headers_of_a_tar_file_count_and_no_content(alloc, monkeypatch):
+async def test_the_tar_header_limit_counts_all_headers_but_no_file_content(
+    alloc, monkeypatch
+):
     monkeypatch.setattr(unpacking, "HEADER_BYTES_MAX", 50_000)
 
     assert "(HEADER_BYTES_MAX)" in await alloc.refusal("f.tar", LONG_TAR)
@@ -455,7 +463,9 @@ def zst_with_window(power):
 @pytest.mark.parametrize(
     ("name", "pack"), [("f.txz", xz_with_window), ("f.tzst", zst_with_window)]
 )
-async def test_an_archive_cannot_ask_for_any_amount_of_memory(alloc, name, pack):
+async def test_an_archive_with_too_large_a_compression_window_is_refused(
+    alloc, name, pack
+):
     assert "(WINDOW_BYTES_MAX)" in await alloc.refusal(name, pack(28))
     assert len(await alloc.fetch(name, pack(27))) == 2
 
@@ -496,7 +506,7 @@ async def test_a_cancelled_fetch_waits_for_the_end_of_its_unpacking(alloc, monke
 
 
 @pytest.mark.parametrize("name", ["f", "f.tar"])
-async def test_a_full_disk_is_told(alloc, monkeypatch, name):
+async def test_a_full_disk_fails_the_download_with_the_reason(alloc, monkeypatch, name):
     def fill(*_, **__):
         raise OSError(errno.ENOSPC, "full")
 
@@ -546,7 +556,9 @@ async def test_the_links_of_an_archive_become_plain_files(alloc, tmp_path):
     }
 
 
-async def test_no_link_of_a_task_leads_an_artifact_out(alloc, tmp_path):
+async def test_an_artifact_is_not_written_through_a_link_that_a_task_made(
+    alloc, tmp_path
+):
     await alloc.fetch_all()
     (tmp_path / "out").write_bytes(b"mine")
     local = alloc.path / "web/local"
@@ -582,7 +594,7 @@ async def test_a_restart_fetches_nothing_again(host, web):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["false", "local/false", "${NOMAD_TASK_DIR}/false"])
-async def test_a_download_can_be_the_command(host, web, command):
+async def test_a_downloaded_file_can_be_the_tasks_command(host, web, command):
     web.pages["/false"] = b"#!/bin/sh\necho $1\n"
     config = {"command": command, "args": ["hi"]}
     host.add("batch", with_artifacts("", web, "false") | {"Config": config})

@@ -20,7 +20,7 @@ def interfaces(monkeypatch):
     return had
 
 
-def test_only_the_machine_and_its_containers_may_ask(interfaces):
+def test_only_addresses_of_the_machine_and_its_containers_are_allowed(interfaces):
     own = ["127.0.0.9", "::1", "::ffff:127.0.0.1", "10.0.0.5", "172.17.3.4"]
     others = ["10.0.0.6", "10.1.0.2", "::ffff:10.0.0.6", "2001:db8::1", "", "x"]
     assert list(filter(Askers(FakeClock()).allows, 2 * (own + others))) == 2 * own
@@ -32,12 +32,12 @@ def test_a_container_is_told_from_the_machine_by_its_bridge(interfaces):
     assert list(found) == ["lo", "lo", "lo", "docker0"]
 
 
-def test_a_bridges_address_with_a_label_is_of_that_bridge(interfaces):
+def test_a_labelled_address_belongs_to_its_bridge(interfaces):
     interfaces["br-0123456789ab:1"] = "172.18.0.1/16"
     assert Askers(FakeClock()).interface_of("172.18.0.2") == "br-0123456789ab"
 
 
-async def test_a_bridge_counts_only_while_it_exists(interfaces):
+async def test_a_bridges_network_is_allowed_only_while_the_bridge_exists(interfaces):
     clock = FakeClock()
     judge = Askers(clock)
     for _ in range(2):

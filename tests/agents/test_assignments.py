@@ -12,7 +12,7 @@ from nodestate.model.text import Timestamp
 from tests.agents.assigned import SECOND, allocation_json, assigned
 
 
-def test_tasks_are_those_of_the_group():
+def test_task_names_come_from_the_group_in_its_order():
     assert assigned(tasks=("b", "a")).task_names == ("b", "a")
 
 
@@ -24,7 +24,7 @@ def test_tasks_are_those_of_the_group():
         ({}, ("task",)),
     ],
 )
-def test_tasks_of_a_forgotten_job_are_told_from_what_is_left_of_it(fields, names):
+def test_task_names_come_from_the_allocation_when_its_job_is_gone(fields, names):
     assert assigned(Job=None, **fields).task_names == names
 
 
@@ -44,11 +44,11 @@ def test_a_forgotten_job_restarts_nothing_and_has_no_health():
         ({"ClientStatus": "lost"}, False),
     ],
 )
-def test_what_is_stopped_or_lost_is_not_wanted(fields, is_wanted):
+def test_a_stopped_or_lost_allocation_is_not_wanted(fields, is_wanted):
     assert assigned(**fields).is_wanted is is_wanted
 
 
-def test_health_is_by_the_migrate_block_or_that_of_the_deployment():
+def test_health_times_come_from_migrate_or_in_a_deployment_from_update():
     update = {
         "HealthCheck": "task_states",
         "MinHealthyTime": 3 * SECOND,
@@ -62,11 +62,11 @@ def test_health_is_by_the_migrate_block_or_that_of_the_deployment():
 
 
 @pytest.mark.parametrize("kind", ["batch", "system"])
-def test_only_services_are_judged_outside_deployments(kind):
+def test_outside_deployments_only_services_have_a_health_deadline(kind):
     assert assigned(kind).health_ns is None
 
 
-def test_a_system_job_is_judged_in_a_deployment_for_at_least_its_stagger():
+def test_a_system_deployments_healthy_time_is_at_least_its_stagger():
     group = {"Update": {"Stagger": 90, "MinHealthyTime": 3, "HealthyDeadline": 60}}
 
     assert assigned("system", group=group).health_ns is None
@@ -81,7 +81,7 @@ def test_a_group_without_a_migrate_block_has_the_usual_times():
     assert assigned(group={"Migrate": None}).health_ns == (10 * SECOND, 300 * SECOND)
 
 
-def test_a_report_has_nomads_names():
+def test_a_report_is_encoded_with_nomads_field_names():
     report = Report(
         id="a",
         node_id="n",
@@ -105,6 +105,6 @@ def test_a_report_has_nomads_names():
     assert sent["DeploymentStatus"]["Healthy"] is True
 
 
-def test_what_an_agent_does_not_use_is_skipped():
+def test_unused_and_unknown_allocation_fields_are_skipped():
     assert assigned(Metrics={"Scores": {"x": 1.5}}, Unheard={"Of": []}).id
     assert allocation_json()["Job"]["TaskGroups"]

@@ -83,7 +83,9 @@ def test_a_forbidden_path_shows_nothing(root, path, reason):
 
 
 @pytest.mark.parametrize("swapped", ["d", "d/file", "fifo"])
-def test_what_is_swapped_in_after_the_check_is_not_read(root, monkeypatch, swapped):
+def test_a_link_or_fifo_swapped_in_after_the_path_check_is_not_read(
+    root, monkeypatch, swapped
+):
     (root / "d").mkdir()
     (root / "d/file").write_text("harmless")
     victim, check = root / swapped.replace("fifo", "d/file"), os.lstat
@@ -410,7 +412,9 @@ async def test_the_example_job_answers_at_the_address_that_is_shown(site, tmp_pa
 
 
 @pytest.mark.slow
-async def test_it_takes_the_nodes_secret_to_connect_and_a_token_to_ask(site, cluster):
+async def test_connecting_needs_the_nodes_secret_and_reading_logs_needs_a_token(
+    site, cluster
+):
     async with Client(cluster.urls[0], retries=ONCE) as anybody:
         for secret in (cluster.token, site.id):
             with pytest.raises(ResponseError, match="403"):

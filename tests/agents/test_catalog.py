@@ -115,7 +115,7 @@ async def test_the_operators_namespaces_are_shown_together(node):
 
 
 @virtual
-async def test_the_last_answers_outlast_the_servers_and_the_agent(node):
+async def test_saved_answers_survive_a_server_outage_and_an_agent_restart(node):
     registry = await knowing_db(node)
     registry.put("default.db", "warning", node_id="there")
     await asyncio.sleep(0.5)
@@ -143,7 +143,7 @@ def suspect(registry, served="unreachable", at=None):
 @pytest.mark.parametrize("is_kept_at_first", [False, True])
 @pytest.mark.parametrize("is_refused", [False, True])
 @virtual
-async def test_a_node_that_was_cut_off_gives_the_others_time_to_return(
+async def test_a_node_that_was_cut_off_keeps_unreachable_instances_for_a_grace_period(
     node, is_refused, is_kept_at_first
 ):
     registry = await knowing_db(node)
@@ -165,7 +165,7 @@ async def test_a_node_that_was_cut_off_gives_the_others_time_to_return(
 
 @pytest.mark.parametrize(("suspected_s", "left_s"), [(2, 5), (7, 5)])
 @virtual
-async def test_a_suspicion_from_before_or_after_the_nodes_own_cut_counts_at_once(
+async def test_an_instance_suspected_outside_the_nodes_own_outage_is_unreachable_at_once(
     node, suspected_s, left_s
 ):
     registry = await knowing_db(node)
@@ -181,7 +181,7 @@ async def test_a_suspicion_from_before_or_after_the_nodes_own_cut_counts_at_once
 
 
 @virtual
-async def test_a_name_that_is_new_after_a_cut_has_no_unreachable_instance(node):
+async def test_a_name_first_asked_after_an_outage_gets_no_grace_period(node):
     registry = await Registry(node).start()
     registry.view.leave(registry)
     suspect(registry)
@@ -190,7 +190,7 @@ async def test_a_name_that_is_new_after_a_cut_has_no_unreachable_instance(node):
 
 
 @virtual
-async def test_a_second_cut_prolongs_the_time_that_the_others_get(node):
+async def test_a_second_outage_extends_the_grace_period_of_unreachable_instances(node):
     registry = await knowing_db(node)
     await node.at(5)
     registry.view.leave(registry)
@@ -205,7 +205,7 @@ async def test_a_second_cut_prolongs_the_time_that_the_others_get(node):
 
 @pytest.mark.parametrize("saved", [None, b"{", b"[]", b'{"\xff": {}}'])
 @virtual
-async def test_a_server_goes_before_the_saved_answers(node, saved):
+async def test_a_servers_answer_takes_precedence_over_saved_answers(node, saved):
     registry = await knowing_db(node)
     await node.at(5)
     registry.files |= {catalog.SAVED_NAME: zlib.compress(saved)} if saved else {}
@@ -259,7 +259,9 @@ async def test_after_a_failure_all_names_are_read_anew(node):
 
 
 @virtual
-async def test_the_node_knows_its_own_instances_better_unless_they_are_stopped(node):
+async def test_local_check_results_override_the_servers_unless_the_instance_is_stopping(
+    node,
+):
     registry = await knowing_db(node)
 
     for status in "pending", "critical", None, "passing":
@@ -273,7 +275,7 @@ async def test_the_node_knows_its_own_instances_better_unless_they_are_stopped(n
 
 
 @virtual
-async def test_its_own_node_does_not_answer_with_a_copy_that_is_withheld(node):
+async def test_a_withheld_instance_stays_pending_though_its_local_check_passes(node):
     registry = await knowing_db(node)
     registry.put("default.db", "pending", withheld=True)
     await node.at(2)
@@ -284,7 +286,7 @@ async def test_its_own_node_does_not_answer_with_a_copy_that_is_withheld(node):
 
 
 @virtual
-async def test_a_flood_of_unknown_names_displaces_no_service_and_no_news(
+async def test_a_known_service_stays_watched_during_a_flood_of_unknown_names(
     node, monkeypatch
 ):
     monkeypatch.setattr(catalog, "NAMES_MAX", 3)
@@ -351,7 +353,9 @@ async def test_readers_wake_when_the_saved_names_are_confirmed_and_no_sooner(nod
 
 
 @virtual
-async def test_an_instance_withdrawn_here_stays_so_until_the_next_agent_checks_it(node):
+async def test_a_withdrawn_instance_stays_stopping_until_the_next_agents_check_passes(
+    node,
+):
     registry = await knowing_db(node)
     registry.catalog.note_own("a", {})
 
@@ -364,7 +368,7 @@ async def test_an_instance_withdrawn_here_stays_so_until_the_next_agent_checks_i
 
 
 @virtual
-async def test_a_large_fleet_asks_as_seldom_as_proxies_allow(node):
+async def test_a_node_of_a_large_fleet_repeats_its_blocking_query_seldom(node):
     registry = await Registry(node).start()
     registry.node_count = 1000
     await registry.health()
@@ -388,7 +392,9 @@ async def test_a_failure_on_a_disconnected_node_outlasts_the_agent(node):
 
 
 @virtual
-async def test_an_instance_that_was_kept_before_the_nodes_own_cut_is_not_spared(node):
+async def test_an_instance_suspected_before_the_nodes_own_outage_gets_no_grace_period(
+    node,
+):
     registry = await knowing_db(node)
     at = suspect(registry, "passing")
     await node.at(5)
@@ -402,7 +408,7 @@ async def test_an_instance_that_was_kept_before_the_nodes_own_cut_is_not_spared(
 
 
 @virtual
-async def test_news_long_after_a_short_stall_of_the_server_is_not_spared(node):
+async def test_a_suspicion_long_after_a_short_server_stall_gets_no_grace_period(node):
     registry = await knowing_db(node)
     await node.at(2)
     registry.view.leave(registry)
@@ -417,7 +423,7 @@ async def test_news_long_after_a_short_stall_of_the_server_is_not_spared(node):
 
 
 @virtual
-async def test_the_first_answer_after_a_long_back_off_spares(node):
+async def test_the_grace_period_applies_to_the_first_answer_after_a_long_back_off(node):
     registry = await knowing_db(node)
     await node.at(2)
     look_up, registry.is_down = registry.look_up, True
@@ -439,7 +445,9 @@ async def test_the_first_answer_after_a_long_back_off_spares(node):
 
 
 @virtual
-async def test_a_short_stall_spares_nothing_in_the_query_after_the_long_one(node):
+async def test_a_short_stall_gives_no_grace_period_once_a_later_query_has_returned(
+    node,
+):
     registry = await knowing_db(node)
     await node.at(2)
     registry.view.leave(registry)

@@ -94,7 +94,7 @@ async def read(api, since="0", headers=OWN):
 # With a server
 
 
-async def test_a_child_costs_the_same_bytes_and_work_after_many_as_after_few(
+async def test_the_cost_of_reading_changes_does_not_grow_with_finished_allocations(
     monkeypatch,
 ):
     sizes, passes = [], []
@@ -128,7 +128,7 @@ async def test_a_child_costs_the_same_bytes_and_work_after_many_as_after_few(
     assert not passes
 
 
-async def test_an_agent_forgets_what_was_collected_and_nothing_else(api):
+async def test_an_agent_forgets_only_garbage_collected_allocations(api):
     await place(api, "old", 2)
     report(api, "complete")
     (live,) = await place(api, "live")
@@ -231,7 +231,7 @@ async def test_a_cursor_that_this_server_did_not_give_gets_the_whole_list(api, c
     assert await read(api, cursor.format(own.partition(".")[0])) == (ids, False, own)
 
 
-async def test_a_cursor_ends_with_an_installed_snapshot(api):
+async def test_a_snapshot_install_invalidates_cursors(api):
     ids = await place(api, "job")
     *_, cursor = await read(api)
     api.replica.install(api.replica.state().shallow_copy())
@@ -247,7 +247,7 @@ async def test_only_the_nodes_agent_gets_changes(api, headers):
     assert await read(api, cursor, headers) == (ids, False, None)
 
 
-async def test_with_acls_a_cursor_shows_a_token_nothing_more():
+async def test_a_cursor_shows_an_acl_token_no_allocation_that_it_may_not_read():
     async with running_api(acl_enabled=True) as api:
         guarded = await guard(api)
         node_id, secret = guarded.busy_node()
@@ -271,7 +271,7 @@ async def test_an_agent_of_an_earlier_release_gets_whole_lists_and_no_feed(api):
     assert not api.services.feeds._feeds
 
 
-async def test_the_past_is_listed_whole_and_leaves_the_cursor_good(api):
+async def test_a_read_at_an_index_gets_the_whole_list_and_leaves_the_cursor_valid(api):
     ids = await place(api, "job", 2)
     *_, cursor = await read(api)
     index = api.services.view.applied_index()
@@ -284,7 +284,7 @@ async def test_the_past_is_listed_whole_and_leaves_the_cursor_good(api):
     assert await read(api, cursor) == ([], True, cursor)
 
 
-async def test_nothing_is_kept_for_an_agent_that_has_gone(api, monkeypatch):
+async def test_a_feed_with_too_many_unread_changes_is_dropped(api, monkeypatch):
     monkeypatch.setattr(changes, "SPARE_CHANGES_MAX", 1)
     ids = await place(api, "job", 2)
     *_, cursor = await read(api)
@@ -297,7 +297,9 @@ async def test_nothing_is_kept_for_an_agent_that_has_gone(api, monkeypatch):
     assert (await read(api, cursor))[:2] == (ids, False)
 
 
-async def test_collected_allocations_leave_no_room_for_unread_changes(api, monkeypatch):
+async def test_a_feed_is_dropped_when_unread_removals_exceed_its_limit(
+    api, monkeypatch
+):
     monkeypatch.setattr(changes, "SPARE_CHANGES_MAX", 1)
     await place(api, "job", 2)
     report(api, "complete")
@@ -316,7 +318,7 @@ async def test_a_node_may_get_many_allocations_between_two_reads(api, monkeypatc
     assert (await read(api, cursor))[:2] == (ids, True)
 
 
-async def test_nothing_is_kept_for_a_purged_node(api):
+async def test_a_purged_node_has_no_feed_and_no_cursor(api):
     *_, cursor = await read(api)
 
     await api.put(f"{NODE_PATH}/purge")
@@ -378,7 +380,7 @@ async def running(link):
         await asyncio.gather(task, return_exceptions=True)
 
 
-async def test_a_child_wakes_the_agent_once_a_step_and_touches_no_finished_one():
+async def test_a_new_allocation_costs_one_read_per_status_and_touches_no_finished_one():
     finished = [assigned("batch", ID=f"{n}", ClientStatus="complete") for n in range(9)]
     link = ChangesLink(FakeClock(), finished)
     async with running(link) as agent:
@@ -393,7 +395,7 @@ async def test_a_child_wakes_the_agent_once_a_step_and_touches_no_finished_one()
             assert link.read_count == 1 + 1 + len(link.reported)
 
 
-async def test_an_end_that_was_undone_during_its_report_is_reported_again():
+async def test_a_completion_undone_during_its_report_is_reported_again():
     link = ChangesLink(FakeClock(), [first := assigned("batch")])
 
     async def undo_the_end_once():
@@ -408,7 +410,7 @@ async def test_an_end_that_was_undone_during_its_report_is_reported_again():
     assert link.stored[first.id].client_status == "complete"
 
 
-async def test_an_end_that_is_undone_long_after_its_report_is_reported_again():
+async def test_a_completion_undone_long_after_its_report_is_reported_again():
     link = ChangesLink(FakeClock(), [first := assigned("batch")])
     async with running(link) as agent:
         await link.clock.step(5)
@@ -440,7 +442,7 @@ async def test_work_that_was_removed_is_stopped_and_not_reported():
         lambda work: work.registration.begin(Serving(1, ("web",)), {"id"}),
     ],
 )
-def test_work_that_is_over_is_not_settled_while_something_is_left_to_tell(leave):
+def test_a_finished_allocation_is_not_settled_while_a_report_is_pending(leave):
     machine = TaskMachine(assigned("batch", ClientStatus="complete"), STEADY, "", 0)
     assert machine.is_settled
 
@@ -475,7 +477,7 @@ async def test_a_whole_list_that_lacks_a_running_task_stops_nothing_by_itself():
     assert not agent.dropped
 
 
-async def test_an_older_answer_is_not_taken_nor_is_its_cursor():
+async def test_a_list_with_an_older_index_is_ignored_along_with_its_cursor():
     stopped = assigned(DesiredStatus="stop", ClientStatus="complete")
     link = ScriptedLink(
         Listing(9, [stopped], "a.0"),

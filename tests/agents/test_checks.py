@@ -129,7 +129,7 @@ async def test_a_check_that_never_passes_is_named_at_the_deadline(node, site):
     ],
 )
 @virtual
-async def test_a_check_that_does_not_count_keeps_nothing_from_being_healthy(
+async def test_a_failing_check_that_health_ignores_leaves_the_allocation_healthy(
     node, site, assignment, second
 ):
     site.start(node, assignment)
@@ -175,7 +175,7 @@ async def test_failures_in_a_row_after_the_grace_restart_the_task_by_its_policy(
 
 @pytest.mark.slow
 @virtual
-async def test_a_batch_task_that_a_check_stops_is_not_done_whatever_it_returns(
+async def test_a_batch_task_stopped_by_check_restart_is_restarted_and_then_fails(
     node, site
 ):
     site.start(node, allocation(service(CheckRestart=AFTER_TWO), kind="batch"))
@@ -196,7 +196,7 @@ async def test_a_check_of_the_group_restarts_all_its_tasks_once(node, site):
 
 
 @virtual
-async def test_a_new_run_begins_with_no_failures(node, site):
+async def test_a_task_restart_resets_the_count_of_check_failures(node, site):
     site.start(node, allocation(of_task=[service(CheckRestart={"Limit": 2})]))
     await site.until(8, "failure")
     assert [second for second, _ in site.events("Restart Signaled")] == [3, 7]
@@ -224,7 +224,7 @@ async def test_a_restart_of_all_tasks_renews_their_restart_policy(node, site):
 
 
 @virtual
-async def test_news_of_an_allocation_that_winds_up_starts_no_check(node, site):
+async def test_an_allocation_update_does_not_restart_stopped_checks(node, site):
     site.start(node, allocation(service()))
     await site.until(2, "success")
     node.work.checks.stop()
@@ -292,7 +292,7 @@ async def test_the_checks_and_their_results_end_with_the_allocation(node, site):
         (service(Protocol="ftp"), 'nomad: unsupported protocol scheme "ftp"'),
     ],
 )
-def test_what_a_check_asks(sent, probe):
+def test_a_checks_definition_determines_its_probe(sent, probe):
     (check,) = checks_of(allocation(of_task=[sent]), NODE, {}).values()
     assert check.probe == probe
 

@@ -31,7 +31,9 @@ async def test_the_latest_finished_allocations_stay(node, monkeypatch):
 
 
 @virtual
-async def test_the_oldest_make_room_before_new_work_starts(node):
+async def test_the_oldest_finished_allocation_is_removed_to_make_room_for_a_new_one(
+    node,
+):
     add_finishing(node)
     await node.at(6)
     node.machine.folders.room = 2
@@ -42,7 +44,7 @@ async def test_the_oldest_make_room_before_new_work_starts(node):
 
 
 @virtual
-async def test_a_disk_that_is_full_of_other_things_costs_no_small_job_its_logs(node):
+async def test_a_small_finished_directory_is_kept_even_on_a_full_disk(node):
     node.machine.folders.room, node.machine.folders.small = 0, {IDS[1]}
     add_finishing(node)
     await node.at(120)
@@ -52,7 +54,7 @@ async def test_a_disk_that_is_full_of_other_things_costs_no_small_job_its_logs(n
 
 @pytest.mark.slow
 @virtual
-async def test_a_record_outlives_its_directory_until_a_server_has_the_end(
+async def test_a_record_outlives_its_directory_while_its_completion_is_unreported(
     node, monkeypatch
 ):
     monkeypatch.setattr(cleaning, "FINISHED_KEPT_MAX", 1)
@@ -102,7 +104,7 @@ async def test_a_directory_that_cannot_be_removed_holds_up_no_other(node):
 @pytest.mark.parametrize("disk", [{}, STICKY])
 @pytest.mark.parametrize("successors", [[OTHER_ID], [IDS[0], OTHER_ID]])
 @virtual
-async def test_a_sticky_disk_reaches_the_next_that_runs_though_room_is_short(
+async def test_a_sticky_disk_reaches_the_running_successor_though_the_disk_is_full(
     node, disk, successors
 ):
     node.add("service", task("stop_s=4"), **disk)
@@ -121,7 +123,7 @@ async def test_a_sticky_disk_reaches_the_next_that_runs_though_room_is_short(
 
 
 @virtual
-async def test_a_sticky_disk_passes_a_successor_that_was_lost_before_it_arrived(node):
+async def test_a_sticky_disk_is_inherited_across_a_lost_successor(node):
     node.add("service", task(), **STICKY)
     await node.at(2)
     node.update(desired_status="stop")
@@ -135,7 +137,7 @@ async def test_a_sticky_disk_passes_a_successor_that_was_lost_before_it_arrived(
 
 
 @virtual
-async def test_an_end_that_the_servers_have_yet_to_date_is_the_latest(
+async def test_an_allocation_that_has_only_just_finished_is_kept_as_the_latest(
     node, monkeypatch
 ):
     monkeypatch.setattr(cleaning, "FINISHED_KEPT_MAX", 2)
@@ -147,7 +149,7 @@ async def test_an_end_that_the_servers_have_yet_to_date_is_the_latest(
 
 
 @virtual
-async def test_nothing_makes_room_that_another_removal_has_made_meanwhile(node):
+async def test_making_room_removes_nothing_if_a_concurrent_removal_frees_enough(node):
     add_finishing(node)
     await node.at(6)
     node.machine.folders.room, node.machine.store.delay_s_max = len(IDS) - 1, 0.1
@@ -159,7 +161,7 @@ async def test_nothing_makes_room_that_another_removal_has_made_meanwhile(node):
 
 
 @virtual
-async def test_new_work_gets_the_disk_that_it_has_asked_for(node):
+async def test_finished_directories_are_removed_until_a_new_ephemeral_disk_fits(node):
     folders = node.machine.folders
     folders.is_short_of_room = lambda needed_mb=0: (
         needed_mb > 100 - 20 * len(folders.made)

@@ -90,7 +90,9 @@ async def test_a_terminal_has_the_callers_size_and_its_ctrl_c(caller):
 
 @pytest.mark.skipif(not psutil.LINUX, reason="only Linux hands orphans to the guard")
 @pytest.mark.parametrize("who", ["command", "task", "caller"])
-async def test_nothing_is_left_of_a_command_whoever_ends(caller, tmp_path, who):
+async def test_no_process_is_left_when_the_command_its_task_or_its_caller_ends(
+    caller, tmp_path, who
+):
     running = caller.start(f"{WITH_A_DAEMON}; read line")
     processes = await take_pids(tmp_path / "pids")
 
@@ -106,7 +108,7 @@ async def test_nothing_is_left_of_a_command_whoever_ends(caller, tmp_path, who):
     assert who == "caller" or caller.code == {"command": 0, "task": 137}[who]
 
 
-async def test_a_caller_that_does_not_read_costs_one_piece(caller):
+async def test_only_one_output_chunk_is_sent_to_a_caller_that_does_not_read(caller):
     caller.reads.clear()
     running = caller.start("yes")
     await soon(lambda: caller.outputs)

@@ -97,7 +97,7 @@ async def test_only_a_fault_and_its_recovery_are_reported(site):
     assert site.writes == [FULL, HEALTHY]
 
 
-async def test_it_takes_the_count_of_equal_verdicts_in_a_row(site):
+async def test_a_condition_flips_only_after_flip_count_equal_verdicts_in_a_row(site):
     async with site.running(flip_count=3):
         assert await site.sees(FULL, FULL, HEALTHY, FULL, UNDECIDED, FULL, FULL) == []
         assert await site.sees(FULL) == [FULL]
@@ -142,7 +142,7 @@ async def test_a_protected_condition_is_not_cleared_whatever_its_source(site):
         assert list(site.stored) == ["old"]
 
 
-async def test_a_fault_takes_the_place_of_one_that_has_become_unknown(site):
+async def test_a_fault_replaces_another_sources_condition_whose_status_is_unknown(site):
     site.store(message="theirs", source="operator")
     site.stored["disk"] = replace(site.stored["disk"], status=ConditionStatus.UNKNOWN)
 
@@ -163,7 +163,7 @@ async def test_a_report_that_meets_an_election_is_soon_repeated(site):
     assert site.writes == [FULL]
 
 
-async def test_what_the_servers_lose_is_reported_again(site):
+async def test_a_condition_that_the_servers_lose_is_reported_again(site):
     async with site.running():
         await site.sees(FULL)
         site.stored.clear()
@@ -208,7 +208,9 @@ async def test_a_check_that_raises_is_run_again(site):
 
 
 @pytest.mark.parametrize("fails", [True, False])
-async def test_a_run_that_cannot_be_stopped_is_late_and_gets_no_second(site, fails):
+async def test_an_uncancellable_check_is_reported_late_and_not_started_twice(
+    site, fails
+):
     returned, runs = asyncio.Event(), []
 
     async def hang():
@@ -231,7 +233,7 @@ async def test_a_run_that_cannot_be_stopped_is_late_and_gets_no_second(site, fai
         assert site.writes == [late, HEALTHY]
 
 
-async def test_a_run_that_cannot_be_stopped_does_not_keep_the_agent(site, monkeypatch):
+async def test_an_uncancellable_check_does_not_block_the_agents_exit(site, monkeypatch):
     monkeypatch.setattr(conditions, "END_S_MAX", 0)
     stopped = asyncio.Event()
 
@@ -248,7 +250,7 @@ async def test_a_run_that_cannot_be_stopped_does_not_keep_the_agent(site, monkey
     assert stopped.is_set()
 
 
-async def test_a_run_that_is_late_is_stopped_and_run_again(site):
+async def test_a_check_that_times_out_is_cancelled_and_run_again(site):
     waits = [asyncio.Event()]
 
     async def hang_once():

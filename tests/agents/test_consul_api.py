@@ -182,7 +182,7 @@ async def node(monkeypatch):
         (f"web?index={2**63}", "abc"),
     ],
 )
-async def test_parameters_choose_instances(node, asked, ids):
+async def test_query_parameters_filter_the_instances_of_a_service(node, asked, ids):
     assert [one["Service"]["ID"] for one in await node.json(HEALTH + asked)] == [*ids]
 
 
@@ -216,7 +216,7 @@ async def test_the_log_says_once_that_connect_must_be_turned_off(node):
     assert ["connectAware" in one["event"] for one in logged] == [True]
 
 
-async def test_the_address_of_all_ipv6_takes_ipv4_too(node):
+async def test_the_ipv6_wildcard_address_accepts_ipv4_too(node):
     try:
         held = socket.create_server(
             ("::", 0), family=socket.AF_INET6, dualstack_ipv6=True
@@ -238,7 +238,9 @@ async def test_a_withheld_instance_is_in_no_list(node):
         assert [one["ServiceID"] for one in await node.json(path)] == ["old"]
 
 
-async def test_health_has_consuls_three_words_and_a_stopping_instance_is_gone(node):
+async def test_health_maps_to_consuls_three_statuses_and_stopping_instances_are_omitted(
+    node,
+):
     healths = ("", PASSING, WARNING, CRITICAL, PENDING, DISCONNECTED, STOPPING)
     node.offer(*(instance(one, health=one) for one in healths))
 
@@ -254,14 +256,14 @@ async def test_health_has_consuls_three_words_and_a_stopping_instance_is_gone(no
     ]
 
 
-async def test_the_list_of_services_watches_instances_only_to_narrow_it(node):
+async def test_the_unfiltered_list_of_services_watches_no_instances(node):
     assert await node.json(SERVICES) == {"db": [], "web": ["Y", "x"]}
     assert node.asked == {"default."}
     assert await node.json(f"{SERVICES}?dc=dc2") == {"web": []}
     assert [*await node.json(f'{SERVICES}?filter=ServiceTags contains "x"')] == ["web"]
 
 
-async def test_names_that_differ_in_case_have_each_check_once(node):
+async def test_service_names_that_differ_only_in_case_duplicate_no_check(node):
     node.offer(instance("a", "web"), instance("b", "Web"))
     assert len(await node.json(CHECKS)) == 2
 
@@ -290,7 +292,7 @@ async def test_a_change_of_health_ends_only_the_waits_that_it_concerns(node):
     assert [await (await one).json() for one in others] == [[], {}]
 
 
-async def test_a_wait_ends_when_asked_or_at_the_limit(node, monkeypatch):
+async def test_a_blocking_query_ends_after_its_wait_or_at_the_limit(node, monkeypatch):
     index = await node.index_of(WEB)
     assert await node.index_of(f"{WEB}?index={index}&wait=1ms") == index
     monkeypatch.setattr(consul_api, "WAIT_S_MAX", 0.001)
@@ -348,7 +350,7 @@ async def test_writes_are_not_offered(node):
     assert (await node.ask(WEB, "PUT")).status == 501
 
 
-async def test_addresses_and_private_names_are_good_hosts(node):
+async def test_ip_addresses_and_private_names_are_accepted_as_host_header(node):
     for host in ("localhost:8500", "[::1]:8500", "Node-1", "host.docker.internal"):
         assert (await node.ask(SELF, headers={"Host": host})).status == 200
 
@@ -360,7 +362,7 @@ async def test_another_machine_gets_no_answer(node, monkeypatch):
     assert not node.asked
 
 
-async def test_a_waiter_that_leaves_makes_room_for_a_connection(node, monkeypatch):
+async def test_a_cancelled_blocking_query_frees_its_connection_slot(node, monkeypatch):
     monkeypatch.setattr(consul_api, "CONNECTIONS_MAX", 1)
     request = f"GET {SELF} HTTP/1.0\r\n\r\n".encode()
     waiting = await node.blocked(WEB)
@@ -372,7 +374,7 @@ async def test_a_waiter_that_leaves_makes_room_for_a_connection(node, monkeypatc
     assert b"200" in await node.send(request)
 
 
-async def test_a_waiter_does_not_hold_up_the_end():
+async def test_a_blocking_query_does_not_delay_shutdown():
     async with asyncio.timeout(DEADLINE_S), serving() as node:
         request = f"GET {WEB}?index={await node.index_of(WEB)} HTTP/1.0\r\n\r\n"
         waiting = asyncio.create_task(node.send(request.encode()))

@@ -37,7 +37,7 @@ def test_instances_are_numbered_by_type():
     assert ids == [["0", "1"], ["0"], ["2"]]
 
 
-def test_like_instances_are_one_device_however_they_are_named():
+def test_instances_with_equal_model_and_attributes_form_one_device():
     texts = ["a/gpu/m,id=x", "a/gpu/m,id=y,ecc=true", "a/gpu/m,id=z"]
     devices = registered_devices(map(parse_device, texts))
 
@@ -61,12 +61,12 @@ def test_like_instances_are_one_device_however_they_are_named():
         ("a/gpu/m a/gpu/n,id=0", 'have the id "0"'),
     ],
 )
-def test_a_device_that_cannot_be_is_refused(texts, fault):
+def test_an_invalid_device_definition_is_refused(texts, fault):
     with pytest.raises(ValueError, match=fault):
         registered_devices(map(parse_device, texts.split()))
 
 
-async def test_one_instance_of_one_simulated_node_falls_ill():
+async def test_one_device_instance_of_a_simulated_node_can_be_marked_unhealthy():
     clock, sent = FakeClock(), []
     client = FakeClient(FakeCluster(clock))
     register = client.agents.register

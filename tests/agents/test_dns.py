@@ -149,7 +149,7 @@ async def test_answers_are_shuffled_and_follow_the_catalog(node):
         ({"by": asyncquery.tcp}, 100),
     ],
 )
-async def test_a_long_answer_is_cut_and_says_so(node, how, count):
+async def test_a_long_answer_is_truncated_and_has_the_tc_flag(node, how, count):
     answer = await node.ask("many.service.consul A", **how)
     assert (len(answer.answer), flags.TC in answer.flags) == (count, count < 100)
 
@@ -218,14 +218,14 @@ async def test_the_service_consul_is_where_the_asker_reaches_consuls_api(
     assert texts((await node.ask(question)).answer) == ["10.0.0.8"]
 
 
-async def test_a_host_name_is_followed_but_not_for_ever(node):
+async def test_an_instances_host_name_is_resolved_and_an_alias_loop_ends(node):
     answer = await node.ask("named.service.consul A")
     assert texts(answer.answer) == ["db.test.", ADDRESS]
     assert answer.answer[1] == rrset.from_text("db.test.", 0, "IN", "A", ADDRESS)
     assert (await node.ask("circle.service.consul A")).answer
 
 
-async def test_what_cannot_be_answered_is_not_called_missing(node):
+async def test_an_unanswerable_query_gets_an_error_code_other_than_nxdomain(node):
     forwarding.OF_MACHINE.unlink()
     for name in ("new.service.consul", "db.test", "named.service.consul"):
         assert (await node.ask(f"{name} A")).rcode() == rcode.SERVFAIL
@@ -254,7 +254,7 @@ async def test_resolvers_that_hang_leave_room_for_services(node, monkeypatch):
     assert len(node.server._tasks["foreign"]) == 2
 
 
-async def test_a_stranger_gets_nothing(node):
+async def test_a_query_from_a_disallowed_address_gets_no_answer(node):
     require_second_loopback_address()
     node.server._askers.allows = lambda host: host == HOST
     query = message.make_query("web.service.consul", "A")
@@ -307,7 +307,7 @@ def test_any_packet_and_instance_give_a_valid_answer(
     assert len(answer) <= (question.edns_bytes or 512)
 
 
-def test_the_records_of_a_query_leave_nothing_in_dnspython():
+def test_an_unknown_record_type_in_a_query_does_not_grow_dnspythons_cache():
     packet = bytearray(message.make_query("consul", "A").to_wire())
     packet[7] = 1  # one answer, of a private type and the class ANY
     before = dict(rdata._rdata_classes)
@@ -317,7 +317,7 @@ def test_the_records_of_a_query_leave_nothing_in_dnspython():
     assert rdata._rdata_classes == before
 
 
-async def test_scraps_and_answers_get_no_answer(node):
+async def test_short_packets_and_dns_responses_get_no_answer(node):
     answer = message.make_response(message.make_query("consul", "A")).to_wire()
     with socket.socket(type=socket.SOCK_DGRAM) as udp:
         for packet in (b"", b"short", answer, b"id" + bytes(2000)):

@@ -134,14 +134,14 @@ async def asking(node, *resolvers):
     return answer
 
 
-async def test_a_resolver_is_still_heard_after_its_turn(node, pair):
+async def test_a_late_answer_is_accepted_after_the_next_resolver_was_asked(node, pair):
     private, _ = pair
     answer = await asking(node, *pair)
     private.say()
     assert texts((await answer).answer) == [private.host]
 
 
-async def test_a_silent_resolver_holds_nothing_up_until_it_answers(
+async def test_a_silent_resolver_is_not_waited_for_until_it_answers_again(
     node, pair, monkeypatch
 ):
     private, public = pair
@@ -213,7 +213,7 @@ async def test_a_silent_resolver_keeps_one_socket_open(node, pair):
         (["::1", "::1", "::2", "::3", "::4"], None, ["::1", "::2", "::3"]),
     ],
 )
-async def test_the_resolvers_are_the_machines_without_the_node(
+async def test_queries_go_to_the_machines_resolvers_except_the_node_itself(
     forwarded, monkeypatch, of_machine, of_stub, expected
 ):
     write(forwarding.OF_MACHINE, *of_machine)
@@ -287,7 +287,9 @@ async def test_containers_keep_the_resolvers_of_dockers_settings(
 @pytest.mark.slow
 @needs_linux
 @pytest.mark.parametrize("by", [asyncquery.udp, asyncquery.tcp])
-async def test_resolved_gets_only_what_it_cannot_ask_for_itself(node, forwarded, by):
+async def test_systemd_resolved_is_refused_names_that_its_own_uplinks_can_answer(
+    node, forwarded, by
+):
     """Its file is this user's, so this process counts as systemd-resolved."""
     write(forwarding.OF_RESOLVED, HOST)
     write(forwarding.OF_MACHINE, STUB, HOST)
@@ -306,7 +308,7 @@ async def test_resolved_gets_only_what_it_cannot_ask_for_itself(node, forwarded,
     ("domains", "is_forwarded"),
     [("~consul", False), ("b.test db", False), ("~consul Test", True), ("~.", True)],
 )
-async def test_resolved_is_answered_for_names_that_it_sends_nowhere_else(
+async def test_systemd_resolveds_queries_in_its_global_domains_are_forwarded(
     node, forwarded, domains, is_forwarded
 ):
     write(forwarding.OF_RESOLVED, HOST)
@@ -316,14 +318,16 @@ async def test_resolved_is_answered_for_names_that_it_sends_nowhere_else(
 
 
 @needs_linux
-async def test_a_container_is_not_taken_for_resolved(node, monkeypatch):
+async def test_a_container_is_not_mistaken_for_systemd_resolved(node, monkeypatch):
     write(forwarding.OF_RESOLVED, HOST, "127.0.0.2")
     assert (await node.ask("db.test A", from_bridge(monkeypatch, "docker0"))).answer
 
 
 @needs_linux
 @pytest.mark.parametrize("named_in", ["", "RESOLVED_CONFIG", "OF_RESOLVED"])
-async def test_resolved_is_suspected_only_at_an_address_that_it_knows(node, named_in):
+async def test_an_asker_counts_as_systemd_resolved_only_at_a_configured_address(
+    node, named_in
+):
     """So containers on the host's network cost no reading of all the machine's sockets."""
     write(forwarding.OF_RESOLVED, HOST)
     if named_in:
@@ -334,7 +338,7 @@ async def test_resolved_is_suspected_only_at_an_address_that_it_knows(node, name
 
 
 @needs_linux
-async def test_an_alias_is_followed_for_resolved_too(node):
+async def test_an_alias_is_followed_for_systemd_resolved_too(node):
     write(forwarding.OF_RESOLVED, HOST)
     assert ADDRESS in texts((await node.ask("named.service.consul A")).answer)
 
@@ -354,7 +358,7 @@ async def test_an_alias_is_followed_for_resolved_too(node):
         ("lo", STUB, rcode.REFUSED, 0, False),
     ],
 )
-async def test_the_default_bridge_is_spared_the_stubs_own_answers(
+async def test_for_the_default_bridge_an_uplink_replaces_the_stubs_local_answers(
     node, forwarded, monkeypatch, bridge, first, code, bits, goes_round
 ):
     write(forwarding.OF_MACHINE, first)
@@ -387,7 +391,9 @@ async def test_the_default_bridge_waits_for_no_llmnr(
 
 @needs_linux
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-async def test_other_askers_get_the_answer_of_resolveds_stub(node, forwarded):
+async def test_askers_other_than_systemd_resolved_are_forwarded_to_its_stub(
+    node, forwarded
+):
     write(forwarding.OF_MACHINE, STUB)
     write(forwarding.OF_RESOLVED, HOST)
     os.chown(forwarding.OF_RESOLVED, 1, 1)

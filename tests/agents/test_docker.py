@@ -165,7 +165,9 @@ async def test_a_container_asks_docker_for_its_gpus(idle, engine, task, visible)
     }
 
 
-async def test_names_of_labels_are_filled_in_and_those_of_variables_stay(host, engine):
+async def test_label_names_are_interpolated_and_env_names_keep_their_dashes(
+    host, engine
+):
     named = {"Env": {"log4j-level": "1", "a=b": "2", "NOMAD_META_a-b": "3"}}
     host.add(
         "service",
@@ -190,7 +192,7 @@ async def test_a_container_that_ran_out_of_memory_says_so_and_restarts(host, eng
     assert 'Exit Code: 137, Exit Message: "OOM Killed"' in host.messages()
 
 
-async def test_a_kill_for_memory_fails_a_container_that_exits_with_0(host, engine):
+async def test_an_oom_kill_fails_a_container_that_exits_with_0(host, engine):
     host.add("batch", container(), RestartPolicy={"Attempts": 0, "Mode": "fail"})
     (await soon(engine.running)).end(0, is_oom_killed=True)
 
@@ -280,7 +282,7 @@ async def test_a_stop_does_not_wait_for_a_pull(host, engine):
         ({"pids_limit": "few"}, "$.pids_limit"),
     ],
 )
-async def test_a_config_that_is_bad_or_lacks_consent_makes_no_container(
+async def test_an_invalid_or_disallowed_config_creates_no_container(
     host, engine, config, reason
 ):
     host.add(
@@ -293,7 +295,9 @@ async def test_a_config_that_is_bad_or_lacks_consent_makes_no_container(
     assert not engine.calls
 
 
-async def test_consent_and_host_volumes_reach_the_container(idle, engine, tmp_path):
+async def test_privileged_mode_binds_and_host_volumes_reach_the_container_if_allowed(
+    idle, engine, tmp_path
+):
     volume = HostVolume(name="given", path=str(tmp_path / "given"), read_only=True)
     mounts = {"VolumeMounts": [{"Volume": "v", "Destination": "/data"}]}
     task = container(fields=mounts, privileged=True, volumes=[f"{tmp_path}:/x:ro"])
@@ -346,7 +350,7 @@ async def test_an_selinux_label_reaches_dockers_bind(
     assert [one["Source"] for one in made["Mounts"][3:]] == [str(tmp_path)]
 
 
-async def test_a_container_gets_its_limits_and_its_way_to_stop(
+async def test_a_container_gets_its_resource_limits_stop_signal_and_stop_timeout(
     idle, engine, monkeypatch
 ):
     monkeypatch.setitem(RESOURCES["Tasks"]["web"]["Memory"], "MemoryMaxMB", 32)
@@ -393,7 +397,7 @@ async def test_a_container_that_somebody_removes_has_not_completed(host, engine)
     assert host.stored.client_status == "failed"
 
 
-async def test_a_log_block_keeps_the_bound_that_it_does_not_set(host, engine):
+async def test_a_logging_block_without_max_size_keeps_the_default_size(host, engine):
     host.add("service", container(logging=[{"config": [{"max-file": 5}]}]))
 
     assert (await soon(engine.running)).body["HostConfig"]["LogConfig"] == {
@@ -764,7 +768,7 @@ def test_a_disk_that_fills_up_rotates_no_log(tmp_path, monkeypatch):
     assert [one.read_text() for one in files] == ["abcd", "ef"]
 
 
-def test_a_new_reading_starts_shortly_before_the_last_line(tmp_path):
+def test_log_reading_resumes_shortly_before_the_last_copied_line(tmp_path):
     log = log_in(tmp_path)
     assert log.rewind() == 0
 
@@ -774,7 +778,9 @@ def test_a_new_reading_starts_shortly_before_the_last_line(tmp_path):
 
 
 @pytest.mark.parametrize(("now_s", "text"), [(70, "ab"), (55, "aba")])
-def test_an_older_line_is_a_repeat_unless_the_clock_was_set_back(tmp_path, now_s, text):
+def test_an_older_log_line_is_skipped_unless_the_clock_was_set_back(
+    tmp_path, now_s, text
+):
     log = log_in(tmp_path)
     frames = [(1, b"1970-01-01T00:00:50Z a"), (1, b"1970-01-01T00:01:00Z b")]
     log.write(frames, NOW_NS)

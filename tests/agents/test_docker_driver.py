@@ -102,7 +102,7 @@ async def node(tmp_path, engine):
         ("Podman Engine", False, "no memory limit"),
     ],
 )
-async def test_a_lacking_daemon_is_warned_of_once_and_used(
+async def test_a_daemon_with_missing_features_gets_one_warning_and_stays_healthy(
     tmp_path, engine, component, limits_memory, word
 ):
     engine.component, engine.limits_memory = component, limits_memory
@@ -119,7 +119,9 @@ async def test_a_lacking_daemon_is_warned_of_once_and_used(
     assert warned == ([] if word == "Healthy" else [shown["HealthDescription"]])
 
 
-async def test_the_daemon_is_used_while_it_is_asked_what_it_lacks(node, monkeypatch):
+async def test_the_driver_has_no_fault_while_the_daemons_features_are_probed(
+    node, monkeypatch
+):
     async def lack(_):
         return node.driver.fingerprint().fault
 
@@ -165,7 +167,7 @@ async def test_an_image_that_was_there_before_its_pull_stays(node, engine, tags)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("was_there", [False, True])
-async def test_images_that_a_tag_has_left_go_and_a_foreign_tag_stays(
+async def test_superseded_images_are_removed_unless_the_tag_predates_the_first_pull(
     node, engine, was_there
 ):
     if was_there:
@@ -192,7 +194,7 @@ async def test_an_image_stays_while_somebody_else_uses_or_names_it(node, engine)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("why", ["turned off", "damaged list"])
-async def test_images_stay_without_a_delay_or_a_list(node, why):
+async def test_images_stay_if_cleanup_is_off_or_the_image_list_is_damaged(node, why):
     await node.run_once("app:1")
     if why == "turned off":
         await node.start_agent(image_delay_s=None)
@@ -204,7 +206,7 @@ async def test_images_stay_without_a_delay_or_a_list(node, why):
 
 
 @pytest.mark.parametrize("detail", [{"message": "gone"}, {"code": 500}])
-async def test_a_pull_that_fails_only_in_its_detail_starts_no_old_image(
+async def test_a_pull_with_only_an_error_detail_fails_though_an_old_image_exists(
     node, engine, detail
 ):
     engine.images["box"].add("box:latest")
@@ -242,7 +244,9 @@ async def test_a_new_node_finds_the_containers_of_its_directory_and_no_others(
 @pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("fate", ["killed", "removed", "restarted"])
-async def test_a_run_fails_with_its_bridge_and_the_next_has_one(node, engine, fate):
+async def test_a_run_notices_the_end_of_its_pause_container_and_the_next_run_gets_one(
+    node, engine, fate
+):
     async def end_the_holder(one):
         if one is holder:
             holder.end(137)
@@ -344,7 +348,7 @@ async def test_a_removal_waits_for_a_long_kill_timeout(node):
         *(({"network_mode": one}, [[]]) for one in ("none", "macvlan", "lan")),
     ],
 )
-async def test_which_containers_get_the_node_as_name_server(
+async def test_a_containers_network_and_dns_settings_decide_its_name_servers(
     node, engine, start, expected
 ):
     named = {"com.docker.network.bridge.name": "br0"}

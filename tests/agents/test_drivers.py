@@ -129,7 +129,7 @@ async def test_a_run_is_signalled_and_stopped_and_the_next_one_is_killed(kind):
     assert not kind.remains()
 
 
-async def test_a_command_has_the_callers_input_and_gives_its_code(kind):
+async def test_a_command_gets_the_callers_input_and_returns_its_exit_code(kind):
     caller = Caller(kind.path)
     caller.inputs.put_nowait({"Stdin": {"Data": b"hello", "Close": True}})
 
@@ -160,7 +160,9 @@ async def test_a_change_script_has_variables_filled_in(kind):
 
 
 @pytest.mark.parametrize("kind", [Tied], indirect=True)
-async def test_a_rendered_value_becomes_no_code_of_a_script_and_no_event(kind):
+async def test_a_rendered_value_is_neither_run_as_shell_code_nor_shown_in_an_event(
+    kind,
+):
     values = dict.fromkeys(("WORD", "NOMAD_META_a"), "; exit 7;")
     text = "echo ${WORD} ${NOMAD_META_a}"
 
@@ -222,7 +224,7 @@ async def test_a_run_is_taken_up_until_its_end_has_been_recorded(kind):
 
 
 @keeping
-async def test_a_stray_is_listed_until_it_is_released(kind):
+async def test_an_allocation_left_running_is_listed_until_it_is_released(kind):
     await kind.leave_running()
 
     async with kind.driver() as driver:

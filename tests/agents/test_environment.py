@@ -34,7 +34,7 @@ def filled(text):
 
 
 @pytest.mark.parametrize(("text", "result"), AS_IN_NOMAD.items())
-def test_a_text_of_the_config_is_a_template(text, result):
+def test_config_strings_are_evaluated_as_templates(text, result):
     assert filled(text) == result
 
 
@@ -47,7 +47,7 @@ def test_a_text_of_the_config_is_a_template(text, result):
         '%{http_code} %{ if } ${{ a }} ${ ${"',
     ],
 )
-def test_what_cannot_be_evaluated_stays_and_the_rest_is_filled_in(text):
+def test_an_invalid_expression_stays_literal_and_the_others_are_interpolated(text):
     assert filled("${X:-${KEY}} ${N + 1} " + text) == "${X:-v} 13 " + text
 
 
@@ -68,7 +68,7 @@ def test_an_expression_may_give_all_arguments():
     ],
     ids=["loops", "nesting", "many", "quotes"],
 )
-def test_the_work_on_a_config_is_bounded(text):
+def test_too_costly_an_expression_in_a_config_stays_literal(text):
     assert filled(text + "${KEY}") == text + "v"
 
 
@@ -81,7 +81,7 @@ def test_variables_do_not_multiply_without_bound():
     assert len(planned["command"][-1]) < 10 << 20
 
 
-def test_the_given_gpus_count_before_the_jobs_env():
+def test_assigned_gpus_override_the_jobs_visible_devices_variables():
     env = {"CUDA_VISIBLE_DEVICES": "0", "NVIDIA_VISIBLE_DEVICES": "all"}
     env["OWN"] = "${CUDA_VISIBLE_DEVICES}"
 

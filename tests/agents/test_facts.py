@@ -48,7 +48,7 @@ def aliases(facts):
     }
 
 
-def test_the_interface_for_resolved_is_never_the_nodes(links, tmp_path):
+def test_the_nodestate0_interface_is_never_the_default_network(links, tmp_path):
     del links["eth0"]
     links |= {"nodestate0": ["192.0.0.8"], "wg0": ["10.8.0.5"]}
     assert aliases(Facts(HostSpec(), tmp_path)) == {"default": "10.8.0.5"}
@@ -180,7 +180,7 @@ def disk(tmp_path, monkeypatch):
     return disk
 
 
-def test_the_offer_follows_the_disk_both_ways_but_not_in_small_steps(disk):
+def test_offered_disk_follows_free_space_but_ignores_small_changes(disk):
     offers = []
     for disk.others_mb in (0, 4, 8, 12, 11, 100, 50):
         offers.append(disk.offer())
@@ -192,7 +192,7 @@ def test_the_offer_follows_the_disk_both_ways_but_not_in_small_steps(disk):
 @pytest.mark.parametrize(
     ("booked_mb", "offer"), [({}, 10), ({"a": 7}, 10), ({"a": 1}, 5)]
 )
-def test_only_what_an_allocation_uses_beyond_its_booking_lowers_the_offer(
+def test_only_usage_beyond_an_allocations_booking_lowers_the_offered_disk(
     disk, booked_mb, offer
 ):
     disk.write("a", 6)
@@ -219,7 +219,7 @@ def test_running_allocations_fit_their_node_even_on_a_full_disk(disk):
     assert disk.offer(a=3, b=4) == 7
 
 
-def test_the_node_names_its_volume_and_its_limits(disk):
+def test_attributes_include_storage_user_cpu_model_and_max_kill_timeout(disk):
     facts = Facts(HostSpec(kill_timeout_s_max=120), disk.path)
 
     found = facts.read({})["Attributes"]

@@ -15,7 +15,7 @@ from tests.systems import failing_directory_syncs, replace_syncs
 NAME = "records/one"
 
 
-def test_no_start_uses_an_identity_whose_name_is_not_durable(tmp_path):
+def test_the_data_directory_does_not_open_while_directory_syncs_fail(tmp_path):
     for _ in range(2):
         with failing_directory_syncs(), pytest.raises(ConfigError, match="output"):
             open_directory(tmp_path, SystemIdSource()).__enter__()
@@ -24,7 +24,7 @@ def test_no_start_uses_an_identity_whose_name_is_not_durable(tmp_path):
         assert directory.node_id
 
 
-async def test_no_file_is_saved_until_the_name_of_its_folder_is_durable(tmp_path):
+async def test_no_file_is_saved_while_the_sync_of_its_folders_parent_fails(tmp_path):
     store = LocalStore(tmp_path)
 
     for _ in range(2):

@@ -25,7 +25,7 @@ def test_a_fate_is_the_same_however_often_and_in_whatever_order_it_is_drawn():
     assert forwards == backwards[::-1]
 
 
-def test_another_seed_node_or_allocation_is_another_fate():
+def test_a_fate_depends_on_seed_node_and_allocation():
     origin = Origin("seed", "node", "allocation")
     others = (
         replace(origin, seed="other"),
@@ -36,13 +36,13 @@ def test_another_seed_node_or_allocation_is_another_fate():
     assert all(fate(other) != fate(origin) for other in others)
 
 
-def test_a_draw_is_what_it_was_in_earlier_releases():
+def test_a_seed_draws_the_same_start_time_as_in_earlier_releases():
     drawn = fate(Origin("seed", "node", "allocation"))
 
     assert drawn.start_ns == 905_944_801
 
 
-def test_about_as_many_fail_as_are_to_and_crashes_are_over_after_the_first_life():
+def test_failure_rates_match_the_behaviour_and_crashes_hit_only_the_first_run():
     first = [fate(origin).exit_code != 0 for origin in origins(2000)]
     second = [fate(origin, life=1).exit_code != 0 for origin in origins(2000)]
 
@@ -72,13 +72,13 @@ def test_a_service_runs_until_told_and_a_batch_task_ends_by_itself():
     width=st.integers(0, 10**12),
     name=st.integers(0, 10**6),
 )
-def test_what_is_drawn_is_within_its_span(least, width, name):
+def test_a_drawn_kill_time_is_within_its_span(least, width, name):
     behaviour = Behaviour(kill=Span(least, least + width))
 
     assert least <= draw_kill_ns(behaviour, Origin("", "", str(name))) <= least + width
 
 
-def test_speed_shortens_what_is_drawn():
+def test_speed_divides_a_drawn_kill_time():
     origin = origins(1)[0]
     slow = Behaviour(kill=Span(8 * SECOND, 8 * SECOND))
 

@@ -59,7 +59,7 @@ async def test_clients_are_open_as_long_as_the_fleet_is():
     assert not any(client.is_open for client in world.clients)
 
 
-async def test_nothing_is_left_running():
+async def test_a_closed_fleet_leaves_no_asyncio_task():
     world = World()
     before = asyncio.all_tasks()
 
@@ -69,13 +69,13 @@ async def test_nothing_is_left_running():
     assert asyncio.all_tasks() == before
 
 
-async def test_what_is_raised_inside_comes_out_as_it_was():
+async def test_an_exception_inside_the_fleets_block_propagates_unwrapped():
     with pytest.raises(ResponseError, match="ours"):
         async with World().running():
             raise ResponseError(400, "ours")
 
 
-async def test_counts_say_how_the_fleet_does():
+async def test_counts_cover_nodes_allocations_reports_and_errors():
     world = World()
     node_ids = [agent.node_id for agent in world.fleet.agents]
     world.cluster.add(node_ids[0], "a", "service")
@@ -98,7 +98,7 @@ async def test_counts_say_how_the_fleet_does():
     assert counts.errors == 0
 
 
-async def test_the_nodes_that_are_lost_are_those_that_the_seed_says():
+async def test_the_same_seed_loses_the_same_nodes():
     lost = []
     for _ in range(2):
         world = World(node_count=12)
@@ -109,7 +109,7 @@ async def test_the_nodes_that_are_lost_are_those_that_the_seed_says():
     assert len(set(lost[0])) == 6
 
 
-async def test_no_more_are_lost_than_there_are():
+async def test_lose_and_bring_back_affect_at_most_the_nodes_available():
     async with World(node_count=3).running() as fleet:
         assert len(fleet.lose(2)) == 2
         assert len(fleet.lose(2)) == 1
@@ -190,7 +190,7 @@ async def test_nodes_go_on_with_another_server_when_theirs_is_gone():
     assert counts.errors > 0
 
 
-async def test_a_slow_fleet_is_slow_from_when_it_is_told():
+async def test_latency_set_on_a_running_fleet_makes_heartbeats_late():
     world = World()
     async with world.running() as fleet:
         fleet.set_latency(4.0)

@@ -80,7 +80,7 @@ async def test_a_directory_is_worth_removing_for_its_space_or_its_inodes(
 
 
 @pytest.mark.slow
-async def test_a_payload_may_lie_as_deep_as_a_path_can_lead(folders):
+async def test_a_very_deep_payload_path_works_up_to_the_depth_limit(folders):
     path = "local/" + "d/" * 1200 + "f"
     try:
         own = await make(folders, payload=path, user=None if os.geteuid() else 12)
@@ -131,7 +131,9 @@ async def test_secrets_are_in_memory_until_their_allocation_is_closed(folders):
     shell("rm -r one; test ! -e one2", folders.root)
 
 
-async def test_the_secrets_of_an_earlier_release_are_not_covered(folders):
+async def test_no_tmpfs_is_mounted_on_secrets_in_an_earlier_releases_allocation(
+    folders,
+):
     shell("mkdir -p one/alloc/logs one/web/secrets", folders.root)
 
     for name in ("one/later", "one/web"):
@@ -178,7 +180,7 @@ async def test_folders_that_were_removed_by_hand_are_made_again(folders):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("renames", range(3))
-async def test_a_sticky_disk_is_inherited_whatever_step_was_the_last(
+async def test_an_interrupted_sticky_disk_move_is_completed_by_a_retry(
     folders, monkeypatch, renames
 ):
     def rename_or_fail(*names, **more):

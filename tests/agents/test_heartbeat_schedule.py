@@ -44,7 +44,7 @@ CASES = {
 
 
 @pytest.mark.parametrize(("steps", "due_s"), CASES.values(), ids=CASES)
-def test_when_the_heartbeat_is_due(steps, due_s):
+def test_the_next_heartbeats_due_time_follows_from_earlier_events(steps, due_s):
     schedule = after(*steps)
 
     assert schedule.due_s(schedule.replanned_s(15, 0)) == due_s
@@ -59,7 +59,7 @@ def test_when_the_heartbeat_is_due(steps, due_s):
         ([("note_answer", 0, 5)], 5 + TTL_S_MIN),
     ],
 )
-def test_when_the_ttl_ends(steps, end_s):
+def test_the_end_of_the_ttl_follows_from_earlier_events(steps, end_s):
     assert after(*steps).ttl_end_s == end_s
 
 

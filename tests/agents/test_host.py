@@ -141,7 +141,7 @@ async def test_a_stubborn_task_is_killed_before_its_replacement_starts(host):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs a subreaper")
-async def test_a_forgotten_allocation_leaves_no_file_and_not_even_a_daemon(host):
+async def test_a_forgotten_allocation_leaves_no_file_and_no_daemonized_process(host):
     daemon = "(setsid sh -c 'echo $$ >pids; exec sleep 300' &); exec sleep 300"
     host.add("service", script(daemon))
     (process,) = await host.pids()
@@ -262,7 +262,7 @@ async def test_tasks_may_open_more_files_than_the_agent_was_started_with(idle):
     assert 512 < int(idle.text("alloc/logs/web.stdout.0")) <= OPEN_FILES
 
 
-async def test_the_next_agent_runs_only_what_was_unfinished_though_no_server_knows(
+async def test_the_next_agent_reruns_only_unfinished_tasks_though_no_report_arrived(
     idle,
 ):
     async def unheard(*_):
@@ -346,12 +346,12 @@ def test_facts_are_the_machines_and_need_no_connection(tmp_path, monkeypatch):
     assert facts.read({}) == node
 
 
-def test_an_unknown_interface_is_refused_with_those_that_there_are(tmp_path):
+def test_the_error_for_an_unknown_interface_lists_the_existing_ones(tmp_path):
     with pytest.raises(ConfigError, match=r'"nope".*lo'):
         Facts(HostSpec(interface="nope"), tmp_path).read({})
 
 
-def test_a_data_directory_is_for_one_agent_and_keeps_its_secret(tmp_path):
+def test_a_data_directory_admits_one_agent_and_its_node_file_is_private(tmp_path):
     with (
         open_directory(tmp_path, IDS),
         pytest.raises(ConfigError, match="another agent"),

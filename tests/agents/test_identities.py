@@ -19,12 +19,12 @@ SPEC = FleetSpec(node_count=5, seed="7")
 RESERVED = ip_network("198.18.0.0/15")
 
 
-def test_the_same_seed_is_the_same_nodes():
+def test_the_same_seed_gives_the_same_nodes():
     assert identities(SPEC) == identities(SPEC)
     assert identities(SPEC) == identities(replace(SPEC, node_count=9))[:5]
 
 
-def test_another_seed_is_other_nodes():
+def test_another_seed_gives_other_node_ids():
     ours = {one.node_id for one in identities(SPEC)}
     others = {one.node_id for one in identities(replace(SPEC, seed="8"))}
 
@@ -47,7 +47,7 @@ def test_datacenters_and_classes_take_turns():
     assert [node["NodeClass"] for node in nodes] == ["a", "b", "c", "a", "b"]
 
 
-def test_what_is_given_comes_on_top_of_what_every_node_has():
+def test_given_attributes_and_meta_are_merged_over_the_defaults():
     spec = replace(
         SPEC, attributes={"kernel.name": "bsd", "x": "1"}, meta={"rack": "r"}
     )
@@ -59,7 +59,7 @@ def test_what_is_given_comes_on_top_of_what_every_node_has():
     assert node["Meta"] == {"rack": "r"}
 
 
-def test_a_node_has_what_jobs_and_exporters_look_at_in_every_real_one():
+def test_a_simulated_node_has_the_usual_attributes_and_driver_update_times():
     registration = identities(SPEC)[0].registration(
         "ready", now_ns=1_700_000_000 * 10**9
     )

@@ -95,7 +95,7 @@ async def test_the_next_agent_takes_up_a_task_and_can_stop_it(host):
 
 @pytest.mark.parametrize(("code", "status"), [(0, "complete"), (7, "failed")])
 @pytest.mark.parametrize("is_rebooted", [False, True])
-async def test_output_and_exit_code_that_came_meanwhile_are_there(
+async def test_output_and_exit_code_from_while_no_agent_ran_are_kept(
     host, monkeypatch, code, status, is_rebooted
 ):
     processes = await host.leave_running("batch", script(ON_CUE), RestartPolicy=None)
@@ -149,7 +149,9 @@ async def test_nothing_is_reported_before_the_servers_list_is_read(host, monkeyp
 
 @pytest.mark.parametrize("is_damaged", [False, True])
 @pytest.mark.parametrize("fate", ["lost", "forgotten"])
-async def test_what_the_servers_no_longer_want_is_stopped(host, fate, is_damaged):
+async def test_a_kept_task_that_the_servers_no_longer_want_is_stopped(
+    host, fate, is_damaged
+):
     processes = await host.leave_running("service", script(WITH_A_CHILD))
     host.cluster.update(host.node_id, ALLOCATION_ID, client_status="lost")
     if fate == "forgotten":
@@ -236,7 +238,7 @@ async def test_a_task_that_a_shutdown_ended_runs_again_if_the_servers_want_it(
         await soon(lambda: host.events()[-2:] == ["Interrupted", "Started"])
 
 
-async def test_an_agent_without_the_flag_takes_tasks_up_and_stops_them_at_its_end(
+async def test_an_agent_without_keep_tasks_adopts_kept_tasks_and_stops_them_on_exit(
     host, monkeypatch
 ):
     monkeypatch.setattr(service, "LEAVE_S_MAX", 30)

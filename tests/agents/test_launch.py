@@ -66,7 +66,7 @@ def test_arguments_are_interpolated(text, result):
         (TWO_MODELS, {"NODESTATE_DEVICES_FPGA": "a,b"}),
     ],
 )
-def test_a_task_is_told_its_own_devices(given, expected):
+def test_a_tasks_environment_names_its_own_devices(given, expected):
     one = assigned(group={"Tasks": [script("")]}, AllocatedResources=given)
 
     found = plan_launch(one, one.group.tasks[0], NODE, Path("/a"))["environment"]

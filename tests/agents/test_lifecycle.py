@@ -68,9 +68,7 @@ async def test_a_service_that_keeps_ending_fails_with_its_siblings(node):
 @pytest.mark.sweep
 @pytest.mark.parametrize("step_s", [0, -3600, 3600])
 @virtual
-async def test_each_interval_has_its_restarts_whatever_the_wall_clock_does(
-    node, step_s
-):
+async def test_restart_intervals_ignore_steps_of_the_wall_clock(node, step_s):
     policy = {
         "Attempts": 1,
         "Interval": 20 * SECOND,
@@ -141,7 +139,7 @@ CAUSES = {
 @pytest.mark.sweep
 @pytest.mark.parametrize("cause", CAUSES)
 @virtual
-async def test_every_end_unlists_waits_signals_waits_and_kills(
+async def test_every_kind_of_stop_deregisters_waits_signals_and_then_kills(
     node, cause, monkeypatch
 ):
     finding = Finding("failure" if cause == "check" else "success", "")
@@ -170,7 +168,7 @@ async def test_every_end_unlists_waits_signals_waits_and_kills(
 @pytest.mark.parametrize(("answer_s", "signal_s"), [(2, 12), (1000, 15)])
 @pytest.mark.parametrize("cause", ["stop", "restart"])
 @virtual
-async def test_the_signal_waits_for_the_registry_but_not_for_long(
+async def test_the_kill_signal_waits_a_bounded_time_for_deregistration(
     node, cause, answer_s, signal_s
 ):
     node.add("service", task(Services=[SERVICE]))
@@ -185,7 +183,7 @@ async def test_the_signal_waits_for_the_registry_but_not_for_long(
 
 @pytest.mark.parametrize("found_s", [13, 30])
 @virtual
-async def test_a_new_agent_waits_for_the_registry_from_when_it_has_found_the_task(
+async def test_a_new_agents_wait_for_deregistration_begins_when_it_finds_the_task(
     node, found_s
 ):
     taken_up = node.machine.driver.taken_up
@@ -210,7 +208,7 @@ async def test_a_new_agent_waits_for_the_registry_from_when_it_has_found_the_tas
 
 
 @virtual
-async def test_the_delays_of_group_and_task_add_up(node):
+async def test_the_shutdown_delays_of_group_and_task_add_up(node):
     node.add("service", task(ShutdownDelay=2 * SECOND), ShutdownDelay=3 * SECOND)
     await node.at(10)
     node.stop()
@@ -285,7 +283,7 @@ async def test_the_node_bounds_the_kill_timeout_and_the_event_says_so(
 
 
 @virtual
-async def test_a_task_that_is_stopped_while_it_starts_does_not_stay(node):
+async def test_a_task_stopped_while_starting_ends_as_soon_as_it_has_started(node):
     node.add("service", task("start_s=5"))
     await node.at(2)
     node.stop()
@@ -316,7 +314,7 @@ async def test_a_batch_task_that_finishes_while_its_restart_is_saved_is_done(nod
 
 
 @virtual
-async def test_the_delay_of_the_group_holds_for_a_poststop_task(node):
+async def test_the_groups_shutdown_delay_applies_to_a_poststop_task(node):
     node.start(keeps_tasks=False)
     last = task("", "last", "poststop")
     node.add("batch", task("run_s=1"), last, ShutdownDelay=5 * SECOND)
@@ -344,7 +342,9 @@ async def test_a_restart_of_all_tasks_begins_with_the_prestart_task_each_time(no
 
 
 @virtual
-async def test_a_restart_of_all_tasks_that_a_stop_overtakes_is_no_success(node):
+async def test_a_restart_of_all_tasks_fails_if_the_allocation_is_stopped_meanwhile(
+    node,
+):
     node.add("service", task("stop_s=3"))
     await node.at(5)
     node.machine.later(1, node.stop)
@@ -374,7 +374,7 @@ async def test_a_service_of_the_group_is_listed_before_the_start_and_over_a_rest
 
 
 @virtual
-async def test_a_replacement_waits_and_its_deadline_counts_from_its_turn(node):
+async def test_a_replacements_healthy_deadline_counts_from_its_predecessors_end(node):
     node.add("service", task("stop_s=inf", KillTimeout=20 * SECOND))
     await node.at(5)
     migrate = {"MinHealthyTime": 2 * SECOND, "HealthyDeadline": 5 * SECOND}
@@ -414,7 +414,9 @@ async def test_health_waits_for_a_poststart_task(node, code, is_healthy):
 
 @pytest.mark.parametrize("step_s", [-600, 600])
 @virtual
-async def test_a_step_of_the_wall_clock_does_not_move_the_verdict(node, step_s):
+async def test_a_step_of_the_wall_clock_does_not_change_when_health_is_set(
+    node, step_s
+):
     node.add("service", task())
     await node.at(2)
     node.machine.step_clock(step_s)
@@ -427,7 +429,7 @@ async def test_a_step_of_the_wall_clock_does_not_move_the_verdict(node, step_s):
 
 
 @virtual
-async def test_silence_stops_only_a_group_that_asks_for_that(node):
+async def test_a_disconnect_stops_only_groups_with_stop_after_client_disconnect(node):
     node.add("service", task(), StopAfterClientDisconnect=20 * SECOND)
     node.add("service", task("", "other"), id_=OTHER_ID)
     await node.at(100)
@@ -517,7 +519,7 @@ async def test_a_poststop_task_waits_for_a_start_under_way(node):
 
 
 @virtual
-async def test_an_update_in_place_is_judged_from_its_arrival(node):
+async def test_the_healthy_time_of_an_in_place_update_counts_from_its_arrival(node):
     node.add("service", task())
     await node.at(20)
     node.update(deployment_id="next", deployment_status=None)
@@ -541,7 +543,7 @@ async def test_a_task_that_ran_out_of_memory_has_failed_whatever_it_returns(node
 
 
 @virtual
-async def test_the_sidecar_of_batch_work_is_restarted_though_it_ends_well(node):
+async def test_a_batch_jobs_sidecar_is_restarted_even_after_exit_code_0(node):
     side = task("run_s=1,inf", "side", "prestart", sidecar=True)
     node.add("batch", task(), side)
     await node.at(5)

@@ -113,7 +113,7 @@ async def test_heartbeats_tell_our_agent_of_the_servers_and_of_a_twin():
     assert written.cluster.addresses == ("http://b:2", "http://[fd00::1]:3")
 
 
-async def test_for_a_learnt_link_another_cluster_is_unreachable():
+async def test_a_learnt_server_of_another_cluster_counts_as_unreachable():
     async with (
         running_api() as api,
         Client(f"127.0.0.1:{api.port}", retries=ONCE, cluster_id="ours") as client,
@@ -128,7 +128,7 @@ async def test_for_a_learnt_link_another_cluster_is_unreachable():
         assert (await HttpLink(client).pull(NODE, 0, "", {})).cursor
 
 
-async def test_a_learnt_link_believes_no_server_that_ignores_the_clusters_id():
+async def test_a_learnt_server_that_ignores_the_cluster_id_counts_as_unreachable():
     async def list_nothing(_):
         return web.json_response([])
 

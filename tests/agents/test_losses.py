@@ -29,7 +29,9 @@ TAGGED = ServiceName("db", ("primary",))
         (None, {SECRET: "new"}, False),
     ],
 )
-def test_only_a_change_that_brings_nothing_new_is_a_loss(before, after, is_loss):
+def test_a_change_of_template_inputs_counts_as_a_loss_only_if_it_adds_nothing(
+    before, after, is_loss
+):
     assert is_only_a_loss(before, after) is is_loss
 
 
@@ -41,7 +43,7 @@ def test_only_a_change_that_brings_nothing_new_is_a_loss(before, after, is_loss)
         (False, UNHEARD_S_MAX + 1, False),
     ],
 )
-def test_signs_of_life_make_a_silence_count_within_a_long_ttl(
+def test_with_signs_of_life_a_ping_gap_shorter_than_the_ttl_counts_as_an_outage(
     gives_signs, gap_s, has_returned
 ):
     schedule = HeartbeatSchedule(0.0)

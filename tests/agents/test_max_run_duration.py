@@ -23,7 +23,7 @@ def has_timed_out(node):
 
 @pytest.mark.parametrize("kind", ["batch", "sysbatch"])
 @virtual
-async def test_tasks_stop_as_usual_and_poststop_tasks_do_not_run(node, kind):
+async def test_a_timeout_stops_tasks_gracefully_and_skips_poststop_tasks(node, kind):
     main = task("stop_s=inf", KillTimeout=5 * SECOND, ShutdownDelay=2 * SECOND)
     node.add(kind, task("run_s=20", "init", "prestart"), main, LAST, **LIMIT)
     await node.at(70)

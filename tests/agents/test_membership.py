@@ -98,7 +98,9 @@ async def test_a_purged_node_is_ready_again_once_its_lost_tasks_have_ended(node)
     ],
 )
 @virtual
-async def test_a_forgotten_node_joins_as_it_was(node, is_restarted, answers, joined_as):
+async def test_a_forgotten_node_rejoins_ineligible_only_if_the_servers_last_said_so(
+    node, is_restarted, answers, joined_as
+):
     for number, fields in enumerate(answers, 1):
         node.cluster.heartbeat_fields = {"cluster": ClusterListed(), **fields}
         await node.at(10 * number)
@@ -178,7 +180,9 @@ async def test_no_unsafe_address_is_learnt_and_none_behind_a_proxy(node, given, 
 
 @pytest.mark.parametrize("content", [b"", b"\xff", b"[]", None])
 @virtual
-async def test_a_list_is_ignored_if_damaged_or_for_other_addresses(node, content):
+async def test_a_saved_server_list_is_ignored_if_damaged_or_for_other_addresses(
+    node, content
+):
     clients = learning(node, "http://server2:4646")
     await node.at(2)
     if content is None:
@@ -286,7 +290,7 @@ def conditions_of(node):
 
 
 @virtual
-async def test_a_twin_is_a_condition_until_it_is_heard_no_more(node):
+async def test_a_duplicate_agent_is_reported_as_a_condition_until_it_is_gone(node):
     reports = conditions_of(node)
     node.cluster.heartbeat_fields["has_twin"] = True
     await node.at(10)

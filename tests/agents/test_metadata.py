@@ -11,7 +11,9 @@ from nodestate.model.node_meta import METADATA_BYTES_MAX
 STATIC = {"rack": "r1", "spare": "yes"}
 
 
-async def test_changes_count_before_the_flags_and_outlast_the_agent(tmp_path):
+async def test_dynamic_metadata_overrides_static_metadata_and_survives_a_restart(
+    tmp_path,
+):
     first = Metadata(STATIC, LocalStore(tmp_path))
     await first.apply({"rack": "r2", "new": "", "gone": "x"})
 
@@ -31,7 +33,7 @@ async def test_changes_count_before_the_flags_and_outlast_the_agent(tmp_path):
         ({f"k{number}": "" for number in range(ENTRIES_MAX)}, "ENTRIES_MAX"),
     ],
 )
-async def test_a_refusal_changes_nothing(tmp_path, changes, reason):
+async def test_a_refused_update_changes_no_metadata(tmp_path, changes, reason):
     metadata = Metadata(STATIC, LocalStore(tmp_path))
 
     with pytest.raises(RpcError, match=reason):
@@ -44,7 +46,7 @@ async def test_a_refusal_changes_nothing(tmp_path, changes, reason):
     )
 
 
-async def test_what_cannot_be_saved_is_not_applied(tmp_path):
+async def test_metadata_that_cannot_be_saved_is_not_applied(tmp_path):
     metadata = Metadata(STATIC, LocalStore(tmp_path / "none/none"))
 
     with pytest.raises(RpcError, match="not saved"):

@@ -102,7 +102,9 @@ async def test_an_agent_without_allocations_joins_and_gets_work(
 @pytest.mark.parametrize("is_restarted", [False, True])
 @pytest.mark.parametrize("work", ["running", "pending", "stray", "silent driver"])
 @virtual
-async def test_an_agent_that_has_or_may_have_work_stays(node, work, is_restarted):
+async def test_an_agent_that_may_have_tasks_does_not_join_a_new_cluster(
+    node, work, is_restarted
+):
     site = Site(node)
     if work != "silent driver":
         node.add("service", task("start_s=999" if work == "pending" else ""))
@@ -146,7 +148,9 @@ async def test_an_agent_joins_once_its_driver_says_that_nothing_runs(node):
 
 
 @virtual
-async def test_an_agent_joins_when_its_work_has_ended_and_keeps_what_that_left(node):
+async def test_an_agent_joins_once_its_tasks_have_ended_and_keeps_their_directories(
+    node,
+):
     site = Site(node)
     node.add("batch", task("run_s=60"))
     node.add("batch", task("run_s=1", "early"), id_=OTHER_ID)
@@ -171,7 +175,7 @@ async def test_an_agent_joins_when_its_work_has_ended_and_keeps_what_that_left(n
 @pytest.mark.parametrize("others", ["healthy", "silent", "unknown"])
 @pytest.mark.parametrize("given_count", [1, 3])
 @virtual
-async def test_one_stranger_among_its_servers_takes_no_idle_node(
+async def test_an_idle_node_does_not_join_when_only_one_server_is_of_a_new_cluster(
     node, given_count, others
 ):
     site = Site(node, 3, given_count)
@@ -187,7 +191,7 @@ async def test_one_stranger_among_its_servers_takes_no_idle_node(
 
 
 @virtual
-async def test_a_new_cluster_that_refuses_an_idle_node_counts_as_silence(node):
+async def test_a_node_refused_by_a_new_cluster_can_return_to_its_old_cluster(node):
     site = Site(node)
     await node.at(20)
     new = site.start_cluster("new", site.addresses)

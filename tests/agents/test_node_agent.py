@@ -32,7 +32,7 @@ JOB = {"ID": "web", "Datacenters": ["dc1"], "TaskGroups": [GROUP]}
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="names Linux's loopback interface")
-async def test_it_joins_runs_a_job_and_leaves_no_process_however_it_ends(
+async def test_the_agent_joins_runs_a_job_and_leaves_no_process_however_it_ends(
     tmp_path, capfd
 ):
     authority, data = make_authority(), tmp_path / "node"
@@ -146,7 +146,9 @@ async def test_a_server_of_another_ca_is_sent_no_secret(tmp_path, capfd, shown):
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="names Linux's loopback interface")
-async def test_a_token_is_all_that_a_machine_needs_and_only_once(tmp_path, capfd):
+async def test_a_join_token_alone_admits_a_machine_and_is_needed_only_once(
+    tmp_path, capfd
+):
     data, file = tmp_path / "node", tmp_path / "token"
     cert, key = write_pair(tmp_path, "server", server_pair(OURS))
     ca = write_authority(tmp_path, OURS)
@@ -217,7 +219,9 @@ async def test_a_joining_agent_waits_for_its_servers_until_it_is_stopped(
 
 
 @pytest.mark.slow
-async def test_an_agent_that_cannot_keep_the_ca_spends_no_use(tmp_path, capfd):
+async def test_an_agent_that_cannot_save_the_ca_does_not_send_its_join_token(
+    tmp_path, capfd
+):
     (tmp_path / "ca.new").mkdir()
     async with serving(tmp_path, OURS, pem_of(OURS)) as (url, heard):
         with agent(tmp_path, "-join", TOKEN, NODESTATE_ADDR=url) as process:
@@ -263,5 +267,5 @@ def nomads_commands(directory):
 
 
 @pytest.mark.slow
-def test_nomads_commands_look_into_it_over_tls_with_acls(tmp_path):
+def test_nomads_cli_inspects_our_agents_tasks_over_tls_with_acls(tmp_path):
     box.play_in_box(nomads_commands, tmp_path)

@@ -45,7 +45,7 @@ def run(name, path, **thresholds):
         (Reserve(), 100, 0, True),
     ],
 )
-async def test_disk_space_has_a_band_in_which_nothing_changes(
+async def test_the_disk_check_is_undecided_between_its_two_thresholds(
     monkeypatch, tmp_path, reserve, total, free, healthy
 ):
     usage = SimpleNamespace(total=total * MIB, free=free * MIB)
@@ -67,7 +67,7 @@ async def test_disk_space_has_a_band_in_which_nothing_changes(
         (0, 0, HEALTHY),
     ],
 )
-async def test_inodes_count_where_their_number_is_fixed(
+async def test_inodes_are_checked_only_where_their_number_is_fixed(
     monkeypatch, tmp_path, total, free, verdict
 ):
     disk = SimpleNamespace(f_files=total, f_favail=free)
@@ -76,7 +76,9 @@ async def test_inodes_count_where_their_number_is_fixed(
     assert await run("inodes", tmp_path, inodes=Reserve(500_000)) == verdict
 
 
-async def test_a_directory_that_can_be_written_is_left_as_it_was(tmp_path):
+async def test_the_read_only_check_passes_and_leaves_no_file_in_a_writable_directory(
+    tmp_path,
+):
     assert await run("read-only", tmp_path) == HEALTHY
     assert list(tmp_path.iterdir()) == []
 
@@ -162,7 +164,7 @@ async def test_a_hung_disk_holds_a_thread_that_the_agent_need_not_wait_for(
         ("sleep 300 &", HEALTHY),
     ],
 )
-async def test_a_command_is_read_as_a_plugin_of_nagios(command, verdict):
+async def test_a_check_commands_result_is_read_like_a_nagios_plugins(command, verdict):
     assert await command_check(command, PATH).run() == verdict
 
 
@@ -178,7 +180,7 @@ async def test_nothing_is_left_of_a_command_that_is_stopped(tmp_path):
     assert not any(map(is_alive, processes))
 
 
-def test_a_disk_that_hangs_is_one_fault_and_not_a_full_disk(tmp_path):
+def test_only_the_read_only_check_fails_by_timing_out(tmp_path):
     checks = built_in_checks(tmp_path, Thresholds())
 
     assert [name for name in checks if checks[name].fails_when_late] == ["read-only"]

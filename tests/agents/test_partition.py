@@ -27,7 +27,9 @@ def statuses_at_the_report(node):
 
 @pytest.mark.parametrize("back_s", range(40, 52, 3))
 @virtual
-async def test_a_node_is_ready_again_only_after_it_has_told_what_ended(node, back_s):
+async def test_a_node_is_ready_again_only_after_it_has_reported_ended_tasks(
+    node, back_s
+):
     node.add("batch", task("run_s=20"))
     await node.at(2)
     statuses = statuses_at_the_report(node)
@@ -102,7 +104,7 @@ async def test_a_change_of_the_node_during_a_partition_does_not_make_it_ready(no
 @pytest.mark.slow
 @pytest.mark.parametrize("restart_s", [35, 70])
 @virtual
-async def test_a_restart_does_not_begin_stop_on_client_after_anew(node, restart_s):
+async def test_an_agent_restart_does_not_reset_stop_on_client_after(node, restart_s):
     node.add("service", task(), StopAfterClientDisconnect=30 * SECOND)
     await node.at(20)
     heard_s = node.cluster.heartbeats[-1][0]

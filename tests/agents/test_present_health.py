@@ -35,7 +35,7 @@ async def test_checks_pass_again_only_after_the_healthy_time(node, site, provide
 
 
 @virtual
-async def test_a_late_allocation_is_reported_once_it_passes(node, site):
+async def test_checks_are_still_reported_after_a_missed_healthy_deadline(node, site):
     site.start(node, allocation(of_task=[service()], update=SOON))
     seen = []
 
@@ -47,7 +47,7 @@ async def test_a_late_allocation_is_reported_once_it_passes(node, site):
 
 
 @virtual
-async def test_checks_do_not_speak_for_a_task_that_never_started(node, site):
+async def test_passing_checks_are_not_reported_while_a_task_has_not_started(node, site):
     site.start(node, allocation(service(), other="start_s=60", update=SOON))
     await site.until(16, 200)
     assert told(node) == (False, UNSET)
@@ -63,7 +63,9 @@ async def test_checks_do_not_speak_for_a_task_that_never_started(node, site):
     ],
 )
 @virtual
-async def test_without_a_check_that_counts_the_verdict_stays(node, site, assignment):
+async def test_an_allocation_stays_healthy_if_no_check_counts_for_its_health(
+    node, site, assignment
+):
     site.start(node, assignment)
     await site.until(6, 200)
     await node.work.restart("other")
@@ -83,7 +85,7 @@ async def test_an_update_that_removes_the_checks_ends_their_failure(node, site):
 
 @pytest.mark.parametrize(("code", "checks"), [(200, UNSET), (500, "failing")])
 @virtual
-async def test_a_new_agent_has_no_news_before_its_first_result(
+async def test_an_agent_restart_keeps_the_reported_check_state(
     node, site, code, checks
 ):
     site.start(node, allocation(service(), update=SOON))

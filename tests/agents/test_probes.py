@@ -76,7 +76,7 @@ async def test_bytes_that_should_not_follow_the_headers_fail_no_check(method, an
         assert (await run_probe(probe._replace(method=method))).status == "success"
 
 
-async def test_a_request_has_what_the_job_says_and_nothing_of_the_agent(
+async def test_a_request_has_the_jobs_headers_and_not_the_agents_proxy_or_credentials(
     monkeypatch, tmp_path
 ):
     (tmp_path / "netrc").write_text("default login agent password hidden\n")
@@ -110,7 +110,7 @@ async def test_a_tcp_check_passes_by_connecting_also_to_a_name():
             assert found == ("success", "nomad: tcp ok", 0)
 
 
-async def test_a_closed_port_fails_in_the_words_of_nomad():
+async def test_a_closed_port_fails_with_nomads_error_text():
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         probe = Probe(*closed.getsockname(), 30)
@@ -203,13 +203,13 @@ async def test_a_late_body_is_shown_as_far_as_it_came(monkeypatch):
         assert await run_probe(probe) == ("success", "half", 202)
 
 
-async def test_a_length_below_0_does_not_read_on_for_ever():
+async def test_a_negative_content_length_does_not_hang_the_probe():
     head = b"HTTP/1.1 500 X\r\nTransfer-Encoding: x\r\nContent-Length: -1\r\n\r\nmore"
     async with serving(head) as (probe, _), asyncio.timeout(5):
         assert await run_probe(probe) == ("failure", "", 500)
 
 
-async def test_an_address_keeps_its_zone(monkeypatch):
+async def test_an_ipv6_address_is_dialled_with_its_zone(monkeypatch):
     dialled = []
 
     async def connect(found, **_):
@@ -227,7 +227,7 @@ def test_a_redirect_without_a_port_goes_to_the_usual_one(scheme, port):
     assert probes._origin(f"{scheme}://shop.test/") == (scheme, "shop.test", port)
 
 
-async def test_a_name_is_sent_in_ascii(monkeypatch):
+async def test_a_non_ascii_host_name_is_sent_as_punycode(monkeypatch):
     connect = probes._connect
     monkeypatch.setattr(probes, "_connect", lambda _, port: connect("127.0.0.1", port))
     async with serving(OK) as (probe, requests):
@@ -264,7 +264,9 @@ async def test_a_path_keeps_its_escapes(path, sent):
     ("code", "method", "then"),
     [(302, "PUT", "GET"), (303, "HEAD", "HEAD"), (307, "PUT", "PUT")],
 )
-async def test_a_redirect_keeps_what_gos_client_keeps(code, method, then):
+async def test_a_redirect_keeps_method_headers_and_body_as_gos_client_does(
+    code, method, then
+):
     moved = b"HTTP/1.1 %d X\r\nLocation: /%%7E \xc3\xa9\r\n\r\n" % code
     headers = (("Host", "shop.example"), ("Cookie", "a=b"))
     async with serving(moved) as (probe, requests):

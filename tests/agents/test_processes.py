@@ -113,7 +113,7 @@ async def test_the_tasks_of_a_lost_data_directory_are_stopped_by_their_signal(
     assert (data / "told").exists()
 
 
-async def test_of_a_task_that_was_doubled_the_later_run_is_taken_up(data):
+async def test_the_later_of_two_runs_of_a_task_is_taken_up_and_the_earlier_killed(data):
     _, first = await leave_running(data)
     damage(data, RUN, "missing")
     start, second = await leave_running(data)
@@ -154,7 +154,7 @@ async def test_nothing_is_left_of_a_task_whose_supervisor_was_killed(
     ("prefix", "number"),
     [("setsid", signal.SIGKILL), ("env -i", signal.SIGKILL), ("", signal.SIGSTOP)],
 )
-async def test_a_run_ends_whole_though_its_supervisor_is_killed_or_frozen(
+async def test_a_kill_ends_all_processes_though_the_supervisor_is_killed_or_frozen(
     data, keeps_tasks, prefix, number
 ):
     start = start_of(data, script(wandering(data, prefix)))
@@ -243,7 +243,7 @@ async def test_tasks_go_with_a_data_directory_that_is_moved(data):
         assert await old.allocation_ids() == {ALLOCATION_ID}
 
 
-async def test_a_variable_of_a_job_names_no_path_to_remove(data):
+async def test_a_forged_secrets_dir_variable_adds_no_allocation_id(data):
     await leave_running(
         data, f"export NOMAD_SECRETS_DIR={data}/alloc/../a/secrets; {WITH_A_CHILD}"
     )

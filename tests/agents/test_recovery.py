@@ -75,7 +75,7 @@ async def test_a_task_that_ended_in_a_partition_is_complete_though_it_was_lost(
 
 @pytest.mark.parametrize("is_rebooted", [False, True])
 @virtual
-async def test_a_task_whose_end_the_servers_know_is_over_whatever_the_record_says(
+async def test_a_task_reported_as_ended_is_not_rerun_from_a_stale_record(
     node, is_rebooted
 ):
     node.add("batch", task("run_s=5"), task("", "other"))
@@ -96,7 +96,7 @@ async def test_a_task_whose_end_the_servers_know_is_over_whatever_the_record_say
 
 
 @virtual
-async def test_an_end_is_recorded_on_a_full_disk(node):
+async def test_a_tasks_exit_is_recorded_on_a_full_disk(node):
     node.start(keeps_tasks=False)
     node.add("batch", task("run_s=5"), *(task("", f"other{n}") for n in range(9)))
     await node.at(2)
@@ -189,7 +189,7 @@ async def test_a_record_with_a_wrong_checksum_is_not_believed(node):
 
 
 @virtual
-async def test_new_work_waits_until_what_no_record_claims_has_stopped(node):
+async def test_new_work_waits_until_tasks_without_a_record_have_stopped(node):
     node.add("service", task("stop_s=3"))
     await node.at(5)
     node.machine.store.files.clear()
@@ -286,7 +286,7 @@ async def test_a_task_that_was_replaced_meanwhile_is_not_started_again(node):
 
 @pytest.mark.parametrize(("end_s", "is_healthy"), [(5, False), (15, True)])
 @virtual
-async def test_a_failure_between_agents_counts_for_health_unless_it_is_judged(
+async def test_a_failure_while_no_agent_runs_is_unhealthy_unless_health_was_set(
     node, end_s, is_healthy
 ):
     node.add("service", task("run_s=20"), RestartPolicy=None)
@@ -462,7 +462,7 @@ async def test_a_stray_that_cannot_be_stopped_does_not_hold_up_new_work_for_ever
 
 @pytest.mark.parametrize("end", ["stop", "reboot", "partition"])
 @virtual
-async def test_lost_batch_work_that_was_not_done_is_no_success(node, end):
+async def test_an_unfinished_lost_batch_allocation_is_reported_failed(node, end):
     node.start(keeps_tasks=False)
     node.add("batch", task())
     await node.at(5)
@@ -544,7 +544,7 @@ async def test_only_a_kept_task_of_this_boot_restarts_without_a_server(
 
 
 @virtual
-async def test_what_the_disk_has_refused_is_saved_once_it_works(node):
+async def test_a_record_that_the_disk_refused_is_saved_once_the_disk_works(node):
     node.start(keeps_tasks=False)
     node.add("batch", task("run_s=5"))
     await node.at(2)
@@ -614,7 +614,7 @@ async def test_the_exit_of_a_lost_allocation_arrives_without_its_record(
 
 
 @virtual
-async def test_a_start_that_may_have_failed_is_not_repeated_without_servers(node):
+async def test_an_unrecorded_start_is_not_repeated_while_no_server_answers(node):
     node.add("batch", task("start_s=2"))
     await node.at(1)
     node.machine.store.is_failing = True
@@ -629,7 +629,7 @@ async def test_a_start_that_may_have_failed_is_not_repeated_without_servers(node
 
 @pytest.mark.parametrize("is_told_to_stop", [False, True])
 @virtual
-async def test_a_refused_end_is_saved_within_a_second_and_at_the_agents_end(
+async def test_a_failed_save_of_a_tasks_end_is_retried_within_a_second_and_on_exit(
     node, is_told_to_stop
 ):
     node.add("batch", task("run_s=1 code=1"), RestartPolicy=SLOW_RESTART)
@@ -648,7 +648,7 @@ async def test_a_refused_end_is_saved_within_a_second_and_at_the_agents_end(
 
 
 @virtual
-async def test_an_end_that_the_servers_count_as_failed_is_settled(node):
+async def test_a_stopped_allocation_that_the_servers_mark_failed_is_settled(node):
     node.add("batch", task())
     await node.at(2)
     node.stop()

@@ -27,7 +27,7 @@ def job(id_, kind, task):
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="names Linux's loopback interface")
-async def test_an_upgrade_from_0_2_0_and_the_way_back_leave_no_double(
+async def test_an_upgrade_from_0_2_0_and_a_downgrade_duplicate_no_node_or_task(
     tmp_path, capfd, monkeypatch
 ):
     data, old = tmp_path / "node", tmp_path / "old"

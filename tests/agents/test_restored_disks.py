@@ -165,7 +165,9 @@ async def test_the_disk_follows_a_restore_back_and_a_restore_forward(node, is_er
 
 
 @virtual
-async def test_an_allocation_with_its_own_data_keeps_that(node):
+async def test_an_allocation_that_still_has_its_own_disk_passes_it_on_after_a_restore(
+    node,
+):
     await place(node, FIRST)
     snapshot = save(node)
     await place(node, SECOND, FIRST, disk="")
@@ -209,7 +211,9 @@ async def test_a_forgotten_disk_and_its_records_go_when_enough_others_have_finis
 
 
 @virtual
-async def test_a_directory_may_make_room_once_the_heir_of_its_disk_runs(node):
+async def test_old_directories_can_be_removed_once_the_sticky_disks_successor_runs(
+    node,
+):
     restore(node, await update_after_snapshot(node))
     await place(node, NEW, FIRST)
 

@@ -22,7 +22,7 @@ from tests.agents.virtual import task
         pytest.param(True, 1.0, 10.0, 15.0, id="the fence is far off"),
     ],
 )
-def test_a_new_agents_wait_for_the_registry_does_not_put_off_the_fence(
+def test_a_new_agents_wait_for_deregistration_does_not_delay_stop_on_client_after(
     is_stopped, stop_s, taken_up_s, signal_s
 ):
     group = {"Tasks": [task()], "StopAfterClientDisconnect": 10 * SECOND}

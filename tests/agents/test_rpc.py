@@ -20,7 +20,7 @@ from tests.scripted_server import raw_server
 (NODE,) = identities(FleetSpec(node_count=1))
 
 
-def test_an_address_is_host_and_port():
+def test_an_rpc_address_given_as_a_url_is_refused():
     with pytest.raises(ConfigError, match="host:port"):
         RpcLink("http://127.0.0.1:1")
 
@@ -39,7 +39,7 @@ async def test_a_cut_call_has_an_unknown_outcome_and_the_next_one_dials_again():
 
 
 @pytest.mark.slow
-async def test_refusals_are_told_from_servers_that_cannot_answer(tmp_path):
+async def test_a_servers_refusal_over_rpc_raises_a_response_error(tmp_path):
     address = f"127.0.0.1:{take_free_ports(1)[0]}"
     link = RpcLink(address)
     with running_server(tmp_path, rpc=address) as server:

@@ -49,7 +49,7 @@ async def test_nodes_are_spread_over_the_servers():
         ResponseError(429, "too many"),
     ],
 )
-async def test_another_server_is_asked_at_once_and_the_failing_one_rests(error):
+async def test_a_call_fails_over_at_once_and_the_failed_server_is_backed_off(error):
     world = World()
     world.clients[0].error = error
 
@@ -71,7 +71,7 @@ async def test_the_nodes_of_a_server_that_is_gone_are_spread_over_the_others():
     assert world.asked() == [1, 4, 4]
 
 
-async def test_a_server_is_asked_again_when_it_has_rested():
+async def test_a_failed_server_is_asked_again_after_its_back_off():
     world = World()
     world.clients[0].error = unreachable()
     await world.ask(0)
@@ -83,7 +83,7 @@ async def test_a_server_is_asked_again_when_it_has_rested():
     assert world.asked() == [2, 1, 0]
 
 
-async def test_an_answer_that_every_server_would_give_is_passed_on():
+async def test_a_404_is_raised_without_trying_another_server():
     world = World()
     world.clients[0].error = ResponseError(404, "node not found")
 
@@ -93,7 +93,7 @@ async def test_an_answer_that_every_server_would_give_is_passed_on():
     assert world.asked() == [1, 0, 0]
 
 
-async def test_a_question_waits_until_a_server_is_back():
+async def test_a_call_is_retried_until_a_server_is_back():
     world = World()
     for client in world.clients:
         client.error = unreachable()
@@ -108,7 +108,7 @@ async def test_a_question_waits_until_a_server_is_back():
     assert sum(world.asked()) < 20
 
 
-async def test_a_question_is_given_up_in_the_end():
+async def test_a_call_fails_as_unreachable_after_the_retry_limit():
     world = World()
     for client in world.clients:
         client.error = unreachable()
@@ -120,7 +120,7 @@ async def test_a_question_is_given_up_in_the_end():
         await asked
 
 
-async def test_a_slow_network_holds_up_every_question():
+async def test_simulated_latency_delays_a_call():
     world = World(latency_s=2.0)
     asked = world.ask()
 

@@ -83,7 +83,9 @@ async def test_a_service_without_a_provider_is_registered(node, site, is_canary)
 
 @PROVIDERS
 @virtual
-async def test_only_changes_are_written_and_at_once(node, site, provider):
+async def test_a_check_status_is_sent_at_once_and_only_when_it_changes(
+    node, site, provider
+):
     site.start(node, allocation(service(provider=provider)))
 
     for second, code in (20, 200), (30, 500), (40, 200):
@@ -114,7 +116,9 @@ async def test_a_flapping_check_recovers_at_a_bounded_rate(node, site):
 
 
 @virtual
-async def test_a_first_pass_and_an_end_wait_for_no_batch(node, site):
+async def test_a_first_passing_check_and_a_completion_are_sent_without_batching(
+    node, site
+):
     site.start(node, allocation(consul()))
     await node.at(1.1)
     assert site.told == ["pending", "passing"]
@@ -129,7 +133,7 @@ async def test_a_first_pass_and_an_end_wait_for_no_batch(node, site):
 
 
 @virtual
-async def test_a_refused_end_is_repeated_no_faster_than_batches(
+async def test_a_refused_completion_report_is_retried_at_a_bounded_rate(
     node, site, monkeypatch
 ):
     tries = []
@@ -187,7 +191,9 @@ async def test_a_restart_is_critical_before_the_signal_and_until_a_new_result(
     [task("start_s=60", "other"), task("run_s=6", "other", "poststart", sidecar=True)],
 )
 @virtual
-async def test_a_groups_instance_does_not_depend_on_a_bystander(node, site, other):
+async def test_a_group_service_passes_while_a_task_starts_late_or_a_sidecar_restarts(
+    node, site, other
+):
     group = {"Services": [consul()], "Tasks": [task(), other]}
     group["RestartPolicy"] = {"Attempts": 9, "Interval": 600 * SECOND, "Delay": SECOND}
     site.start(node, assigned(group=group, AllocatedResources=PORTS))
@@ -197,7 +203,9 @@ async def test_a_groups_instance_does_not_depend_on_a_bystander(node, site, othe
 
 @pytest.mark.parametrize("hook", ["prestart", "poststop"])
 @virtual
-async def test_the_check_of_a_task_that_runs_once_holds_nothing_up(node, site, hook):
+async def test_a_failing_check_of_a_one_shot_task_does_not_delay_health(
+    node, site, hook
+):
     once = task("run_s=0", "once", hook, Services=[consul()])
     site.start(
         node, assigned(group={"Tasks": [task(), once]}, AllocatedResources=PORTS)
@@ -207,7 +215,9 @@ async def test_the_check_of_a_task_that_runs_once_holds_nothing_up(node, site, h
 
 
 @virtual
-async def test_a_new_agent_and_an_update_in_place_leave_no_gap(node, site):
+async def test_an_agent_restart_or_in_place_update_does_not_reapply_initial_status(
+    node, site
+):
     site.start(node, allocation(of_task=[consul(InitialStatus="critical")]))
     await node.at(5)
     assert site.told == ["critical", "passing"]
@@ -251,7 +261,9 @@ async def test_a_new_agent_and_an_update_in_place_leave_no_gap(node, site):
     ],
 )
 @virtual
-async def test_what_a_result_means(node, site, sent, code, status, is_healthy):
+async def test_an_http_status_determines_check_status_and_allocation_health(
+    node, site, sent, code, status, is_healthy
+):
     site.start(node, allocation(sent))
     await site.until(61, code)
     assert (site.told[-1], site.verdict[0]) == (status, is_healthy)
@@ -307,7 +319,7 @@ def port(site, monkeypatch):
 @pytest.mark.sweep
 @pytest.mark.parametrize("opens_s", [2.1, 13, 43])
 @virtual
-async def test_a_task_that_begins_to_listen_waits_for_no_interval(
+async def test_a_starting_task_is_probed_more_often_until_its_check_passes(
     node, site, port, opens_s
 ):
     start_s = 20
@@ -336,7 +348,9 @@ async def test_tolerated_failures_at_a_start_keep_their_interval(node, site, por
 
 
 @virtual
-async def test_a_long_interval_does_not_outlast_the_deployment(node, site):
+async def test_a_check_with_a_long_interval_is_retried_before_the_healthy_deadline(
+    node, site
+):
     site.start(node, allocation(consul(Interval=3600 * SECOND)))
     await site.until(5, 500)
     await site.until(30, 200)
@@ -370,7 +384,7 @@ async def test_after_an_upgrade_only_a_check_that_has_passed_restarts(node, site
 
 
 @virtual
-async def test_the_node_knows_of_a_failure_without_servers(node, site):
+async def test_a_check_failure_reaches_the_local_catalog_without_servers(node, site):
     noted = []
     node.agent.catalog.note_own = lambda _, statuses: noted.append([*statuses.values()])
     site.start(node, allocation(consul()))
@@ -381,7 +395,7 @@ async def test_the_node_knows_of_a_failure_without_servers(node, site):
 
 
 @virtual
-async def test_a_failure_counts_while_a_bystander_stops(node, site):
+async def test_a_check_failure_is_reported_while_an_unrelated_task_stops(node, site):
     site.start(node, allocation(consul(), other="start_s=4 stop_s=60"))
     await node.at(10)
     site.status = 500
@@ -403,7 +417,7 @@ async def test_a_failure_counts_while_a_bystander_stops(node, site):
     ],
 )
 @virtual
-async def test_a_node_that_answers_for_names_gives_readers_time_before_a_signal(
+async def test_a_node_with_dns_or_consul_api_has_a_default_shutdown_delay(
     node, site, is_restart, flag, of_task, group, delay_s
 ):
     node.start(spec=HostSpec(**{flag: "127.0.0.1"}))
@@ -434,7 +448,7 @@ async def test_a_node_that_answers_for_names_gives_readers_time_before_a_signal(
     ],
 )
 @virtual
-async def test_an_instance_that_nobody_can_relieve_has_only_a_written_delay(
+async def test_the_last_healthy_instance_gets_no_default_shutdown_delay(
     node, site, is_restart, others, group, delay_s
 ):
     node.start(spec=HostSpec(dns_address="127.0.0.1"))
@@ -464,7 +478,7 @@ async def test_an_instance_that_nobody_can_relieve_has_only_a_written_delay(
     ],
 )
 @virtual
-async def test_a_delay_that_a_restart_skips_does_not_replace_the_usual_one(
+async def test_a_shutdown_delay_that_a_restart_skips_does_not_replace_the_default(
     node, site, group, of_sibling, delay_s
 ):
     node.start(spec=HostSpec(dns_address="127.0.0.1"))
@@ -480,7 +494,9 @@ async def test_a_delay_that_a_restart_skips_does_not_replace_the_usual_one(
 
 
 @virtual
-async def test_each_stop_asks_anew_and_waits_no_longer_for_a_hung_server(node, site):
+async def test_each_stop_looks_up_other_instances_and_a_hung_lookup_adds_no_delay(
+    node, site
+):
     node.start(spec=HostSpec(dns_address="127.0.0.1"))
     site.start(node, allocation(service()))
     await node.at(10)
@@ -500,7 +516,7 @@ async def test_each_stop_asks_anew_and_waits_no_longer_for_a_hung_server(node, s
 
 @pytest.mark.parametrize(("start_first", "delay_s"), [(True, 3), (UNSET, 0)])
 @virtual
-async def test_an_allocation_that_hands_over_gives_readers_time_on_any_node(
+async def test_a_start_first_migration_has_a_default_shutdown_delay_on_any_node(
     node, site, start_first, delay_s
 ):
     site.start(node, allocation(service()))
@@ -541,7 +557,9 @@ PUBLISHED = ("127.0.0.2", 2000)
         (GROUP, "alloc", "81", {}, None),
     ],
 )
-def test_where_a_container_is_registered_and_asked(owner, mode, port, network, place):
+def test_address_mode_decides_where_a_container_is_registered_and_probed(
+    owner, mode, port, network, place
+):
     services = [consul(port=port) | {"AddressMode": mode}]
     group = {
         "Tasks": [task(Driver="docker", Services=services if owner else None)],
@@ -559,7 +577,7 @@ def test_where_a_container_is_registered_and_asked(owner, mode, port, network, p
     assert check.probe[:2] == place if place else isinstance(check.probe, str)
 
 
-def test_a_published_port_is_asked_on_the_node_whatever_the_service_says():
+def test_a_published_port_is_probed_on_the_node_even_in_driver_address_mode():
     sent = consul() | {"AddressMode": "driver"}
     web = task(Driver="docker", Config={"ports": ["http"]}, Services=[sent])
     assignment = assigned(group={"Tasks": [web]}, AllocatedResources=PORTS)

@@ -42,7 +42,7 @@ def test_an_instance_has_the_address_of_its_port_or_its_own(fields, place):
     assert (one.address, one.port) == place
 
 
-def test_ids_are_nomads_and_a_tasks_service_needs_that_task_to_run():
+def test_instances_have_nomads_ids_and_only_running_tasks_offer_services():
     tasks = [
         {"Name": name, "Env": {"A": "b"}, "Services": [service("${TASK}-${A}")]}
         for name in ("up", "down")
@@ -93,7 +93,9 @@ async def world():
         yield made
 
 
-async def test_instances_follow_the_job_and_go_before_the_tasks_do(world):
+async def test_instances_follow_job_updates_and_are_deregistered_before_tasks_stop(
+    world,
+):
     await world.place(service("old"))
     await world.clock.step(60)
     assert (world.names(), world.cluster.service_call_count) == (["old"], 1)
@@ -118,7 +120,9 @@ async def test_a_restored_registry_is_made_to_follow_the_allocation(world, left)
 
 
 @pytest.mark.parametrize("services", [[], [service(Provider="consul")]])
-async def test_other_work_makes_no_call(world, services):
+async def test_an_allocation_with_nothing_to_register_makes_no_service_call(
+    world, services
+):
     await world.place(*services)
     await world.change(desired_status="stop")
 
@@ -168,7 +172,7 @@ async def test_services_that_cannot_be_read_are_named_in_a_task_event(world):
 
 
 @pytest.mark.parametrize("left", [["web"], ["renamed"], []])
-async def test_the_next_agent_removes_the_services_that_went_meanwhile(left):
+async def test_the_next_agent_deregisters_services_removed_from_the_job_meanwhile(left):
     world = Offering()
     async with world.running():
         await world.place(service("web"), service("admin"))

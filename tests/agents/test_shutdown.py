@@ -63,7 +63,9 @@ async def test_a_node_that_leaves_is_down_once_its_tasks_have_ended(node, deadli
     ],
 )
 @virtual
-async def test_what_may_be_a_copy_leaves_without_a_word(node, past, wait_s, is_told):
+async def test_a_possible_clone_of_a_node_leaves_without_telling_the_servers(
+    node, past, wait_s, is_told
+):
     await working(node, goes_down=past == "reboot")
     await node.running
     if past in {"copy", "reboot"}:
@@ -162,7 +164,7 @@ async def test_a_sticky_disk_outlasts_a_late_boot_until_its_successor_comes(node
 
 @pytest.mark.parametrize("is_asked", [False, True])
 @virtual
-async def test_a_shutdown_starts_first_if_asked(node, is_asked):
+async def test_a_shutdown_drain_uses_start_first_if_configured(node, is_asked):
     await working(node, deadline_s=3, drain_starts_first=is_asked)
     await node.running
 
@@ -170,7 +172,7 @@ async def test_a_shutdown_starts_first_if_asked(node, is_asked):
 
 
 @virtual
-async def test_a_restart_of_the_service_stops_and_drains_nothing(node):
+async def test_a_restart_of_the_agents_service_stops_and_drains_nothing(node):
     await working(node, goes_down=False, deadline_s=60)
     await node.running
 

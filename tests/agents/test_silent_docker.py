@@ -99,7 +99,9 @@ def exit_codes(node):
     return [one.exit_code for one in events if one.type == "Terminated"]
 
 
-async def test_an_end_during_the_silence_is_reported_afterwards(node, silence):
+async def test_a_container_exit_while_docker_is_silent_is_reported_afterwards(
+    node, silence
+):
     async with node.running():
         web = await running(node, "batch")
         await silence[0]()
@@ -154,7 +156,9 @@ async def test_the_next_agent_sends_a_held_up_signal_before_it_kills(
     assert taken == [f"{signal.SIGUSR1:d}", "9"]
 
 
-async def test_an_end_before_a_held_up_signal_is_the_tasks_own(node, silence):
+async def test_a_task_that_exits_before_a_delayed_signal_is_terminated_not_killed(
+    node, silence
+):
     async with node.running():
         web = await running(node, "batch")
         await silence[0]()
@@ -181,7 +185,9 @@ async def test_a_start_waits_for_docker_and_uses_up_no_restart(node, silence):
 
 
 @pytest.mark.parametrize("end", ["stop", "limit"])
-async def test_a_start_waits_no_longer_than_a_stop_or_its_limit(node, monkeypatch, end):
+async def test_a_starts_wait_for_docker_ends_at_a_stop_or_at_its_time_limit(
+    node, monkeypatch, end
+):
     monkeypatch.setattr(docker, "START_S_MAX", 0 if end == "limit" else 99)
     async with node.running():
         await joined(node)
@@ -321,7 +327,7 @@ async def test_the_next_agent_checks_and_lists_a_container_without_docker(
 
 
 @pytest.mark.parametrize("has_rebooted", [False, True])
-async def test_the_next_agent_goes_by_its_record_only_in_the_same_boot(
+async def test_an_exit_while_no_agent_ran_counts_as_interrupted_only_after_a_reboot(
     node, monkeypatch, has_rebooted
 ):
     async with node.running(keeps_tasks=True):
@@ -358,7 +364,9 @@ async def test_a_script_check_that_docker_cannot_run_keeps_its_verdict(
         assert await checking == (0, "")
 
 
-async def test_an_agent_ends_without_docker_and_reports_no_end(node, silence):
+async def test_an_agent_exits_while_docker_is_silent_and_reports_no_task_exit(
+    node, silence
+):
     async with asyncio.timeout(DEADLINE_S), node.running():
         web = await running(node, "service")
         await silence[0]()

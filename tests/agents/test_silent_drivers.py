@@ -18,7 +18,9 @@ def start_with_docker(node):
 
 @pytest.mark.parametrize("call", ["open", "allocation_ids"])
 @virtual
-async def test_heartbeats_and_processes_wait_for_no_other_driver(node, call):
+async def test_a_hung_docker_driver_delays_neither_the_node_nor_raw_exec_tasks(
+    node, call
+):
     setattr(start_with_docker(node), call, asyncio.Event().wait)
     node.add("service", task())
     node.add("service", task(name="box", Driver="docker"), id_=OTHER_ID)
@@ -70,7 +72,7 @@ async def test_an_agent_waits_for_a_slow_stop_whose_driver_answers(node):
 
 @pytest.mark.parametrize(("is_lost", "told_s"), [(False, 4), (True, 9)])
 @virtual
-async def test_servers_soon_hear_of_a_driver_but_first_of_its_lost_work(
+async def test_a_driver_fault_is_reported_soon_but_waits_for_reports_of_lost_work(
     node, is_lost, told_s
 ):
     node.add("batch", task("stop_s=inf", KillTimeout=30 * 10**9))

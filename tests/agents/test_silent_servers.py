@@ -194,12 +194,12 @@ async def test_counted_pings_replace_heartbeats_until_the_check_in(node):
     assert [(x.at_s, x.has_socket) for x in server.beats] == [(75, True), (150, True)]
 
 
-def test_the_real_agent_lists_the_feature():
+def test_the_real_agent_lists_the_signs_of_life_feature():
     assert SIGNS_OF_LIFE in facts._FEATURES
 
 
 @virtual
-async def test_the_ttl_begins_at_the_answer_however_late_the_news_comes(node):
+async def test_a_stalled_servers_late_ping_answer_does_not_extend_the_ttl(node):
     (server,) = start(node, 1)
     await node.at(3.5)
     server.runs.clear()
@@ -234,7 +234,9 @@ async def test_without_a_socket_heartbeats_begin_after_two_seconds(node):
 
 
 @virtual
-async def test_a_node_that_registers_again_minds_its_lack_of_a_socket_at_once(node):
+async def test_a_node_that_registers_again_assumes_that_signs_of_life_are_expected(
+    node,
+):
     (server,) = start(node, 1, interval_s=0)
     server.socket_error = ResponseError(400, "no WebSocket")
     await node.at(5)
@@ -376,7 +378,9 @@ async def test_the_return_to_a_server_ends_no_stream_of_a_user(node):
 
 @pytest.mark.parametrize("count", [1, 3])
 @virtual
-async def test_an_agent_whose_servers_all_stall_keeps_what_it_has(node, count):
+async def test_an_agent_whose_servers_all_stall_only_probes_and_moves_no_call(
+    node, count
+):
     servers = start(node, count)
     await node.at(5)
     forget_calls(servers)
@@ -403,7 +407,7 @@ async def test_a_slow_answer_of_another_server_is_no_reason_to_move(node):
 
 
 @virtual
-async def test_a_stall_of_the_agent_is_no_silence_of_a_server(node):
+async def test_an_agents_own_stall_is_not_mistaken_for_a_silent_server(node):
     servers = start(node, 3, interval_s=0)
     await node.at(5)
     forget_calls(servers)
@@ -433,7 +437,7 @@ async def test_a_lost_connection_is_replaced_if_its_server_answers(node):
 
 
 @virtual
-async def test_reads_stay_at_a_home_that_is_the_best_of_several_servers(node):
+async def test_reads_stay_at_the_home_server_when_only_its_socket_is_lost(node):
     home, other = start(node, 2)
     await node.at(5)
     other.runs.clear()
@@ -488,7 +492,7 @@ async def test_each_address_of_a_name_is_a_server_and_new_ones_are_found(
 
 
 @virtual
-async def test_an_election_is_no_reason_to_move(node):
+async def test_an_election_does_not_move_the_socket_to_another_server(node):
     home, other = start(node, 2, check_in_s=10)
     await node.at(5)
     heartbeat = home.heartbeat
@@ -519,7 +523,7 @@ async def test_a_server_without_a_majority_is_left_for_good(node):
 
 
 @virtual
-async def test_a_read_that_was_refused_once_comes_back_to_the_socket(node):
+async def test_a_read_that_was_refused_once_returns_to_the_home_server(node):
     home, other = start(node, 2)
     await node.at(5)
     allocations = home.allocations
@@ -538,7 +542,7 @@ async def test_a_read_that_was_refused_once_comes_back_to_the_socket(node):
 
 
 @virtual
-async def test_a_read_that_began_in_a_stall_comes_back_to_the_socket(node):
+async def test_a_read_that_began_in_a_stall_returns_to_the_home_server(node):
     home, other = start(node, 2)
     await node.at(5)
     home.runs.clear()
@@ -555,7 +559,7 @@ async def test_a_read_that_began_in_a_stall_comes_back_to_the_socket(node):
 
 @pytest.mark.parametrize("refusal", [400, 502, None])
 @virtual
-async def test_proxies_that_pass_no_socket_move_no_call(node, refusal):
+async def test_refused_or_hung_websockets_move_no_call_to_another_server(node, refusal):
     servers = start(node, 2)
     for one in servers:
         one.hangs_sockets = refusal is None
@@ -654,7 +658,7 @@ def test_nodes_that_use_rpc_cannot_show_life():
 
 @pytest.mark.slow
 @virtual
-async def test_a_fleet_opens_sockets_and_probes_in_turns(node):
+async def test_a_fleet_limits_concurrent_socket_openings_and_probes(node):
     """All at once, they would make the simulator so slow that each ran into its limit."""
     servers = [Server(node.cluster, n) for n in range(2)]
     spec, most = FleetSpec(node_count=100, shows_life=True), Counter()
@@ -677,7 +681,9 @@ async def test_a_fleet_opens_sockets_and_probes_in_turns(node):
 
 @pytest.mark.slow
 @virtual
-async def test_a_fleet_that_shows_life_starts_and_beats_in_turns(node, monkeypatch):
+async def test_a_fleet_with_signs_of_life_starts_in_batches_and_limits_heartbeats(
+    node, monkeypatch
+):
     """A simulator that lags behind its own nodes has them suspected, and never catches up."""
     monkeypatch.setattr(fleet, "REGISTRATIONS_PER_CALL_MAX", 50)
     server, spec = Server(node.cluster, 0), FleetSpec(node_count=150, shows_life=True)

@@ -118,7 +118,7 @@ def test_a_limit_counts_on_after_a_restart_and_follows_an_update():
     assert steps(work, 1000) == [(7, "running"), (9, "complete")]
 
 
-def test_what_fails_is_restarted_as_often_as_its_policy_says():
+def test_a_failing_task_is_restarted_as_often_as_its_policy_says():
     work = machine("batch", behaviour=FAILING)
 
     assert steps(work, 1000) == [
@@ -174,7 +174,7 @@ def test_a_crash_starts_the_time_to_be_healthy_again():
     assert work.report()[0].deployment_status.healthy is True
 
 
-def test_what_is_not_healthy_by_its_deadline_is_unhealthy():
+def test_an_allocation_that_misses_its_healthy_deadline_is_unhealthy():
     migrate = {"MinHealthyTime": 50 * SECOND, "HealthyDeadline": 20 * SECOND}
     work = machine(group={"Migrate": migrate})
 
@@ -182,7 +182,7 @@ def test_what_is_not_healthy_by_its_deadline_is_unhealthy():
     assert work.report()[0].deployment_status.healthy is False
 
 
-def test_one_task_fails_and_takes_the_others_with_it():
+def test_a_failed_task_stops_its_siblings():
     policy = {"Attempts": 0, "Interval": SECOND, "Delay": SECOND, "Mode": "fail"}
     work = machine(
         tasks=("a", "b", "c"), group={"RestartPolicy": policy}, behaviour=FAILING
@@ -195,7 +195,7 @@ def test_one_task_fails_and_takes_the_others_with_it():
     assert sum(task.failed for task in report.task_states.values()) == 1
 
 
-def test_the_others_run_on_while_one_task_is_restarted():
+def test_siblings_run_on_while_one_task_is_restarted():
     work = machine(tasks=("a", "b"), behaviour=FAILING)
 
     assert steps(work, 6)[-1] == (6, "running")
@@ -207,7 +207,7 @@ def test_the_others_run_on_while_one_task_is_restarted():
 
 
 @pytest.mark.parametrize("desired", ["stop", "evict"])
-def test_what_is_told_to_stop_is_complete_once_it_has_stopped(desired):
+def test_a_stopped_allocation_is_complete_once_its_task_is_killed(desired):
     work = machine()
     steps(work, 30)
 
@@ -222,7 +222,7 @@ def test_what_is_told_to_stop_is_complete_once_it_has_stopped(desired):
     assert [line.type for line in lines][-2:] == ["Killing", "Killed"]
 
 
-def test_a_stop_said_twice_is_not_put_off():
+def test_a_repeated_stop_does_not_delay_completion():
     work = machine()
     steps(work, 30)
     stopped = as_stored(work, desired_status="stop")
@@ -233,7 +233,7 @@ def test_a_stop_said_twice_is_not_put_off():
     assert steps(work, 1000) == [(42, "complete")]
 
 
-def test_what_has_not_started_stops_at_once():
+def test_an_allocation_that_has_not_started_stops_at_once():
     work = machine()
 
     work.see(as_stored(work, desired_status="stop"), at(0.5))
@@ -251,7 +251,7 @@ def test_a_lost_allocation_that_runs_is_stopped_and_reported():
     assert steps(work, 1000) == [(42, "complete")]
 
 
-def test_one_that_ended_while_it_was_given_up_is_reported_again():
+def test_a_completed_allocation_marked_lost_is_reported_again():
     work = machine("batch")
     steps(work, 1000)
     stored = as_stored(work)
@@ -276,7 +276,7 @@ def test_a_report_is_due_until_it_is_confirmed_and_again_after_the_next_step():
 
 
 @pytest.mark.parametrize("status", ["complete", "failed"])
-def test_what_was_over_is_over_for_a_node_that_has_forgotten_it(status):
+def test_a_terminal_allocation_stays_terminal_after_a_simulator_restart(status):
     work = machine(ClientStatus=status, TaskStates={"web": {"State": "dead"}})
 
     assert work.is_over
@@ -284,7 +284,7 @@ def test_what_was_over_is_over_for_a_node_that_has_forgotten_it(status):
     assert work.due_at_ns is None
 
 
-def test_a_lost_allocation_is_stopped_by_a_node_that_has_forgotten_it():
+def test_a_lost_allocation_is_reported_complete_after_a_simulator_restart():
     work = machine(ClientStatus="lost", DesiredStatus="stop")
 
     work.advance(at(0))
@@ -295,7 +295,9 @@ def test_a_lost_allocation_is_stopped_by_a_node_that_has_forgotten_it():
 
 @pytest.mark.parametrize("kind", ["service", "batch"])
 @pytest.mark.parametrize("behaviour", [STEADY, FAILING, CRASHING])
-def test_a_node_that_was_started_again_goes_on_as_if_nothing_had_been(kind, behaviour):
+def test_a_running_allocation_keeps_its_schedule_over_a_simulator_restart(
+    kind, behaviour
+):
     """Where work runs: what has not begun to run begins to start again."""
     work = machine(kind, behaviour=behaviour)
     steps(work, 5)
@@ -307,7 +309,7 @@ def test_a_node_that_was_started_again_goes_on_as_if_nothing_had_been(kind, beha
     assert steps(again, 1000) == steps(work, 1000)
 
 
-def test_one_that_waits_to_be_restarted_starts_when_its_node_has_forgotten_it():
+def test_a_task_in_its_restart_delay_starts_after_a_simulator_restart():
     work = machine(behaviour=CRASHING)
     steps(work, 7)
     again = TaskMachine(as_stored(work), CRASHING, "seed", at(8))
@@ -328,7 +330,7 @@ def test_health_that_is_known_is_not_judged_again():
     assert work.report()[0].deployment_status == DeploymentStatus(healthy=False)
 
 
-def test_everything_is_as_fast_as_it_is_told_to_be():
+def test_speed_shortens_the_start_and_the_healthy_time():
     work = machine(behaviour=replace(STEADY, speed=10.0))
 
     assert steps(work, 1000) == [(0.1, "running"), (1.1, "running")]
@@ -347,7 +349,9 @@ def test_the_time_to_be_healthy_may_be_given():
     kind=st.sampled_from(["service", "batch", "system"]),
     seed=st.integers(0, 10**6).map(str),
 )
-def test_how_often_somebody_looks_changes_nothing(looks, kind, seed):
+def test_the_report_does_not_depend_on_how_often_the_machine_is_advanced(
+    looks, kind, seed
+):
     behaviour = Behaviour(failure_rate=0.3, crash_rate=0.3)
     looked_at = TaskMachine(assigned(kind), behaviour, seed, START)
     left_alone = TaskMachine(assigned(kind), behaviour, seed, START)
@@ -389,7 +393,7 @@ def test_a_canary_is_judged_like_any_other():
 @pytest.mark.parametrize(
     ("kind", "status"), [("service", "running"), ("batch", "complete")]
 )
-def test_what_the_servers_call_unknown_is_reported_as_it_is(kind, status):
+def test_an_unknown_allocation_is_reported_with_its_real_status(kind, status):
     work = machine(kind)
     work.advance(at(100))
 
@@ -436,7 +440,7 @@ def test_there_is_nothing_to_report_of_an_adopted_allocation(fields):
     assert work.client_status == work.assignment.client_status
 
 
-def test_an_adopted_task_that_was_about_to_start_does():
+def test_an_adopted_pending_task_starts():
     work = adopted(tasks=("web", "side"), TaskStates={"web": LONG_AGO, "side": {}})
 
     work.advance(at(1))
@@ -451,7 +455,7 @@ def test_adopted_batch_work_runs_from_the_adoption():
 
 
 @pytest.mark.parametrize("year", [2020, 2030])
-def test_health_that_was_open_is_judged_from_the_adoption(year):
+def test_the_healthy_time_of_an_adopted_allocation_counts_from_the_adoption(year):
     task = {"State": "running", "StartedAt": f"{year}-01-01T00:00:00Z"}
     work = adopted(DeploymentStatus=None, TaskStates={"web": task})
 

@@ -45,7 +45,9 @@ CASES = {
 
 
 @pytest.mark.parametrize(("answers", "spared", "ends"), CASES.values(), ids=CASES)
-def test_which_indexes_are_spared(answers, spared, ends):
+def test_the_answers_around_an_outage_decide_which_suspicions_are_ignored(
+    answers, spared, ends
+):
     sparing, has_ended = after(answers)
 
     assert list(filter(sparing.spares, range(20))) == spared
@@ -62,7 +64,7 @@ def test_which_indexes_are_spared(answers, spared, ends):
         ([BACK], 1, 135, 0),
     ],
 )
-def test_a_query_returns_in_time_to_begin_and_to_end_the_sparing(
+def test_a_blocking_query_returns_in_time_to_start_and_end_the_grace_period(
     answers, leave_count, now_s, wait_s
 ):
     sparing, _ = after(answers)

@@ -56,7 +56,9 @@ async def test_a_stop_is_done_and_reported_without_the_disk(node, stall_s, stops
 
 @pytest.mark.parametrize("are_killable", [True, False])
 @virtual
-async def test_a_fence_kills_every_task_in_time(node, are_killable):
+async def test_stop_on_client_after_kills_tasks_in_time_on_a_stalled_disk(
+    node, are_killable
+):
     tasks = task("stop_s=inf", "first", Leader=True), task("stop_s=inf")
     node.add("service", *tasks, StopAfterClientDisconnect=30 * SECOND)
     await stall(node, 20)
@@ -101,7 +103,7 @@ async def test_hundreds_of_hung_writes_leave_other_work_its_threads():
     assert all(await asyncio.gather(*writes))
 
 
-async def test_a_file_that_is_used_on_the_loop_is_noticed(
+async def test_file_access_on_the_event_loop_raises_blocking_error(
     tmp_path, monkeypatch, blocking_calls
 ):
     monkeypatch.setattr(WRITERS, "run", operator.call)

@@ -92,7 +92,7 @@ async def test_a_start_fails_behind_a_predecessor_whose_files_cannot_be_cleared(
 
 
 @virtual
-async def test_the_wait_for_another_allocation_does_not_count(node):
+async def test_the_stall_timeout_excludes_the_wait_for_another_allocation(node):
     await stall(node)
     add(node, fields={"WaitsFor": {"AllocID": OTHER_ID, "Limit": 20 * SECOND}})
 
@@ -123,7 +123,9 @@ async def test_work_with_state_or_without_a_replacement_waits(node, options):
 
 @pytest.mark.parametrize("is_used_up", [False, True])
 @virtual
-async def test_only_attempts_within_the_interval_are_used_up(node, is_used_up):
+async def test_a_stalled_start_fails_only_if_reschedule_attempts_remain_in_the_interval(
+    node, is_used_up
+):
     await stall(node)
     at_ns = node.machine.clock.now_ns() - (0 if is_used_up else 700 * SECOND)
     tracker = {"Events": [{"RescheduleTime": at_ns}]}

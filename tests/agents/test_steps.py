@@ -145,7 +145,7 @@ class Runner:
     st.lists(st.tuples(st.sampled_from(INPUTS), st.integers(0, 4)), min_size=15),
     st.sampled_from(["drop", "interrupt"]),
 )
-def test_a_task_has_one_run_none_after_its_end_and_every_stop_ends(
+def test_any_sequence_of_inputs_finishes_after_a_stop_and_breaks_no_invariant(
     kind, others, played, ending
 ):
     runner = Runner(first_record(kind, others))
@@ -176,7 +176,7 @@ def test_a_task_has_one_run_none_after_its_end_and_every_stop_ends(
         ),
     ],
 )
-def test_a_record_that_cannot_be_is_named(phase, flags, broken):
+def test_an_impossible_record_has_its_broken_invariants_named(phase, flags, broken):
     record = replace(first_record().with_task("web", phase=phase), **flags)
 
     assert broken_invariants(record) == broken
@@ -192,7 +192,7 @@ def test_a_new_agent_takes_the_verdict_that_the_servers_have(is_first, is_health
     assert listed.health.healthy is is_healthy
 
 
-def test_a_report_takes_nothing_back_that_the_servers_know():
+def test_a_report_keeps_the_servers_task_states_if_they_are_further_along():
     saved = first_record()
     further = {"web": TaskState(state="pending", restarts=2)}
 

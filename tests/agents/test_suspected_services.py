@@ -275,7 +275,7 @@ async def cut_off(node, seconds=60):
 @both_functions
 @pytest.mark.parametrize("state", ["doubted", "gone", "failing"])
 @virtual
-async def test_after_its_own_cut_a_reader_gives_the_others_time_to_follow(
+async def test_after_its_nodes_outage_a_task_restarts_only_after_a_grace_period(
     node, tmp_path, text, state
 ):
     registry = Registry(node, tmp_path, "heard", "heard")

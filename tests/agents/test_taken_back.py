@@ -93,7 +93,9 @@ def with_server(node):
 
 @pytest.mark.parametrize("reads_first", [False, True])
 @virtual
-async def test_a_task_runs_on_and_is_reported_and_registered_again(node, reads_first):
+async def test_a_task_taken_back_runs_on_and_is_reported_and_registered_again(
+    node, reads_first
+):
     server = with_server(node)
     node.add("service", task(), Services=SERVICES)
 
@@ -116,7 +118,9 @@ async def test_batch_work_that_ended_meanwhile_is_reported_again(node, reads_fir
 
 @pytest.mark.parametrize(("is_rebooted", "start_count"), [(False, 1), (True, 2)])
 @virtual
-async def test_a_new_agent_goes_on_with_the_work(node, is_rebooted, start_count):
+async def test_a_restarted_agent_continues_an_allocation_that_is_taken_back(
+    node, is_rebooted, start_count
+):
     def start_again():
         if is_rebooted:
             node.machine.reboot(has_power_loss=True)

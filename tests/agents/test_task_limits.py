@@ -75,7 +75,9 @@ async def test_bad_users_keep_the_agent_from_starting(host, flags, given):
 
 
 @pytest.mark.parametrize("user", ["", "daemon"])
-async def test_a_task_from_before_the_flags_restarts_as_its_user(host, flags, user):
+async def test_a_task_started_before_the_task_user_flag_restarts_as_its_old_user(
+    host, flags, user
+):
     processes = await host.leave_running("service", script(ON_CUE, User=user))
     private = [host.path, host.path / "node.json", host.record.parent, host.record]
     (volume := host.path / "volume").mkdir()
@@ -138,7 +140,7 @@ def cgroup(tmp_path):
         Path(path).rmdir()
 
 
-async def test_a_cgroup_has_the_commands_and_ends_with_every_child(
+async def test_a_tasks_cgroup_holds_its_commands_and_its_end_kills_every_child(
     tmp_path, driver, cgroup
 ):
     hidden = "(cd /; exec env -i setsid sleep 60) & echo $PPID $! >pids; wait"
@@ -161,7 +163,7 @@ async def test_a_cgroup_has_the_commands_and_ends_with_every_child(
 
 @pytest.mark.parametrize("keeps_tasks", [False, True])
 @pytest.mark.parametrize("kills", [0, 1])
-async def test_limits_are_set_and_an_oom_kill_is_told(
+async def test_cgroup_limits_are_set_and_an_oom_kill_is_reported(
     tmp_path, driver, monkeypatch, keeps_tasks, kills
 ):
     # Plain files stand in for the kernel's: few test machines hand out the controllers.

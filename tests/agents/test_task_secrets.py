@@ -77,7 +77,9 @@ async def test_a_secret_is_filled_in_once_wherever_a_variable_is(node, host):
     ],
 )  # fmt: skip
 @virtual
-async def test_what_is_missing_fails_the_start_by_name(node, host, fields, error, said):
+async def test_a_missing_secret_fails_the_start_and_is_named(
+    node, host, fields, error, said
+):
     host.start(node)
     host.client.read_error = error
     run(host, **fields)
@@ -120,7 +122,7 @@ async def test_each_start_reads_afresh_and_a_change_restarts_nothing(node, host)
 @pytest.mark.parametrize("is_new_agent", [False, True])
 @pytest.mark.parametrize("is_deleted", [False, True])
 @virtual
-async def test_a_restart_has_the_last_values_if_it_gets_no_others(
+async def test_a_restart_keeps_the_last_secrets_if_they_cannot_be_read(
     node, host, is_new_agent, is_deleted
 ):
     host.start(node)
@@ -144,7 +146,7 @@ async def test_a_restart_has_the_last_values_if_it_gets_no_others(
 @pytest.mark.sweep
 @pytest.mark.parametrize("kind", [LaunchError, TemporaryLaunchError, OSError])
 @virtual
-async def test_no_value_is_in_an_event_or_a_log_line(node, host, kind, monkeypatch):
+async def test_no_secret_is_in_an_event_or_a_log_line(node, host, kind, monkeypatch):
     def refuse(_, start):
         start.note(f"Downloading image {start.launch['command'][0]}")
         raise kind(f"no such file: {start.launch['command']}")
@@ -166,7 +168,7 @@ async def test_no_value_is_in_an_event_or_a_log_line(node, host, kind, monkeypat
 
 
 @virtual
-async def test_a_service_publishes_no_value_and_a_checks_header_has_it(
+async def test_a_secret_reaches_a_checks_header_but_not_the_registered_service(
     node, host, monkeypatch
 ):
     probes = []
@@ -194,7 +196,7 @@ async def test_a_service_publishes_no_value_and_a_checks_header_has_it(
 @pytest.mark.sweep
 @pytest.mark.parametrize("namer", ["check", "service", "nothing"])
 @virtual
-async def test_a_groups_check_has_the_values_of_the_task_that_it_names(
+async def test_a_groups_check_has_the_secrets_of_the_task_that_it_names(
     node, host, monkeypatch, namer
 ):
     probes = []
@@ -226,7 +228,7 @@ async def test_a_groups_check_has_the_values_of_the_task_that_it_names(
 
 
 @virtual
-async def test_the_output_of_a_script_check_has_no_value(node, host, monkeypatch):
+async def test_secrets_are_masked_in_a_script_checks_output(node, host, monkeypatch):
     async def output(*_):
         return b"no user first"
 
@@ -243,7 +245,7 @@ async def test_the_output_of_a_script_check_has_no_value(node, host, monkeypatch
 
 
 @virtual
-async def test_a_failed_download_names_no_value(node, host, monkeypatch):
+async def test_secrets_are_masked_in_a_download_error(node, host, monkeypatch):
     async def fetch(_):
         raise ArtifactError("no host first")
 
@@ -254,7 +256,7 @@ async def test_a_failed_download_names_no_value(node, host, monkeypatch):
     await tells(host, "no host [secret]")
 
 
-def test_saved_values_are_for_the_agent_alone(tmp_path):
+def test_saved_secrets_are_readable_only_by_the_agent(tmp_path):
     TaskSecrets(tmp_path, "web").save()
 
     assert [one.stat().st_mode & 0o777 for one in tmp_path.iterdir()] == [0o600]

@@ -33,7 +33,7 @@ def test_a_restart_is_counted_and_says_when():
     assert task.events[-1].display_message == "Task restarting in 15s"
 
 
-def test_what_fails_for_good_says_how_often_it_was_tried():
+def test_a_task_that_is_given_up_names_its_allowed_attempts():
     tried = tasks.given_up(tasks.received(1), 2, 2)
     untried = tasks.given_up(tasks.received(1), 2, 0)
 
@@ -43,14 +43,14 @@ def test_what_fails_for_good_says_how_often_it_was_tried():
     assert untried.events[-1].restart_reason == "Policy allows no restarts"
 
 
-def test_a_stop_is_announced_and_then_done():
+def test_a_stop_records_killing_and_then_killed():
     task = tasks.killed(tasks.killing(tasks.received(1), 2), 3)
 
     assert types(task) == ["Received", "Killing", "Killed"]
     assert task.finished_at == Timestamp(3)
 
 
-def test_the_newest_lines_are_kept():
+def test_only_the_newest_task_events_are_kept():
     task = tasks.received(0)
     for at in range(1, 30):
         task = tasks.restarting(task, at, 0)

@@ -59,7 +59,7 @@ def test_no_path_leads_out_or_to_the_agents_files(own, path, role):
         TaskFile(own, path, role)
 
 
-def test_no_source_is_of_the_host_and_no_destination_a_log_or_a_new_task(own):
+def test_host_sources_and_destinations_in_logs_or_unmade_tasks_are_refused(own):
     with pytest.raises(TemplateFileError, match="escapes"):
         TaskFile(own, str(own.parent.parent / "outside/file"), "source")
     with pytest.raises(TemplateFileError, match="escapes"):

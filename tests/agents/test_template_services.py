@@ -51,7 +51,9 @@ def started(node, path):
 
 
 @virtual
-async def test_service_follows_health_in_consuls_words(node, tmp_path):
+async def test_the_service_function_follows_health_with_consuls_status_names(
+    node, tmp_path
+):
     host = started(node, tmp_path)
     host.client.offer("default.db", "", "warning", "pending", "stopping")
     run(host, STATUSES)
@@ -82,7 +84,7 @@ async def test_the_jobs_namespace_comes_before_those_that_the_operator_names(
 
 
 @virtual
-async def test_service_waits_for_a_server_and_says_why(node, tmp_path):
+async def test_the_service_function_waits_for_a_server_and_says_why(node, tmp_path):
     host = started(node, tmp_path)
     host.client.read_error = ResponseError(403, "no agent")
     run(host, STATUSES)

@@ -255,7 +255,9 @@ async def test_a_script_that_fails_may_fail_its_task(node, host, called, told):
 
 
 @virtual
-async def test_a_change_waits_for_rest_but_no_longer_than_its_maximum(node, host):
+async def test_a_change_is_rendered_after_wait_min_or_at_the_latest_after_wait_max(
+    node, host
+):
     host.start(node)
     wait = {"Min": 3600 * SECOND, "Max": 3600 * SECOND}
     run(
@@ -412,7 +414,7 @@ async def test_a_reboot_leaves_no_secret_and_the_task_waits_for_new_ones(node, h
 
 
 @virtual
-async def test_a_kept_task_restarts_only_for_a_change_that_it_does_not_know(node, host):
+async def test_a_kept_task_restarts_only_if_its_rendering_has_changed(node, host):
     host.start(node)
     run(host, block())
     await starts_with(host, "first")
@@ -429,7 +431,9 @@ async def test_a_kept_task_restarts_only_for_a_change_that_it_does_not_know(node
 
 
 @virtual
-async def test_reads_beyond_the_limit_poll_and_others_rest(node, host, monkeypatch):
+async def test_reads_beyond_the_limit_of_blocking_queries_poll_instead(
+    node, host, monkeypatch
+):
     monkeypatch.setattr(template_reads, "BLOCKING_MAX", 1)
     host.start(node)
     host.client.put(b="one")
@@ -457,7 +461,9 @@ async def test_render_templates_puts_back_what_the_task_has_changed(node, host):
 
 @pytest.mark.parametrize("user", ["", "nobody"])
 @virtual
-async def test_identity_gives_the_token_to_the_task_alone(node, host, user):
+async def test_identity_puts_the_token_in_env_and_in_a_file_private_to_the_task(
+    node, host, user
+):
     host.start(node)
     if user and os.geteuid() != 0:
         pytest.skip("only root runs tasks as another user")
@@ -473,9 +479,7 @@ async def test_identity_gives_the_token_to_the_task_alone(node, host, user):
 
 
 @virtual
-async def test_a_task_whose_node_gets_no_tokens_runs_without_but_reads_nothing(
-    node, host
-):
+async def test_without_a_task_token_a_task_runs_but_templates_read_nothing(node, host):
     host.start(node)
     host.client.token_error = ResponseError(403, "no agent")
     reading = task("", "reader", Templates=[block()])

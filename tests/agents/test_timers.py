@@ -99,7 +99,7 @@ def test_each_change_of_a_template_waits_anew_up_to_the_maximum(wait_max, latest
         assert (dues_s, file.due_s) == ([10, 19, latest_s], None)
 
 
-async def test_a_socket_that_speaks_again_marks_the_end_of_the_cut(monkeypatch):
+async def test_data_on_a_silent_socket_marks_the_end_of_the_outage(monkeypatch):
     monkeypatch.setattr(sockets._Socket, "flush", lambda _: None)
     server = Flaky(unreachable())
     view = View([server], 0, Flaky.answer, server.clock, SequentialIds())

@@ -87,7 +87,9 @@ USERS = {
         *("link d", "fifo d", "bind d", "swap d"),
     ],
 )
-def test_no_hostile_tree_leads_out(root, outside, mount, monkeypatch, user, trap):
+def test_no_link_mount_or_fifo_gives_access_outside_the_allocation(
+    root, outside, mount, monkeypatch, user, trap
+):
     def put(make):
         place.rename(root / "web/moved")
         make(target, place)
@@ -175,7 +177,9 @@ def test_removal_does_not_follow_a_directory_that_is_moved_out(root, monkeypatch
     assert (root.parent / "d").exists()
 
 
-def test_any_user_removes_what_is_closed_to_its_owner(root, monkeypatch):
+def test_a_non_root_user_removes_own_directories_that_lack_permissions(
+    root, monkeypatch
+):
     user = os.geteuid()
     monkeypatch.chdir(root)
     for path in (root, *root.rglob("*")):

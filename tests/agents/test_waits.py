@@ -40,7 +40,7 @@ async def test_tasks_wait_until_the_servers_free_them_and_say_so(node, freed):
 
 
 @virtual
-async def test_a_limit_counts_from_when_the_agent_reads_it(node):
+async def test_a_waits_limit_counts_from_when_the_agent_reads_it(node):
     node.add("service", task(), fields=waits(30))
     await node.at(20)
     node.update(waits_for=Wait(alloc_id=OTHER_ID, limit=100 * SECOND))
@@ -109,7 +109,7 @@ def writers(node):
     ],
 )
 @virtual
-async def test_no_limit_lets_exclusive_work_overlap_on_one_node(
+async def test_exclusive_work_on_one_node_waits_for_its_predecessor_beyond_the_limit(
     node, old, new, is_named
 ):
     node.add("service", task(), task("run_s=100", "last", "poststop"), **old)
