@@ -94,7 +94,9 @@ async def tokens(agent, id_, **more):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("name", [None, PERSON, UNNAMED])
-async def test_node_write_registers_a_node_and_opens_no_variable(site, name):
+async def test_a_node_registered_with_node_write_gets_no_task_token_and_no_variable(
+    site, name
+):
     site = await site(has_tls=name is not None)
     await site.add_node(**OF_NOMAD)
     id_, agent = await site.place(), await site.connect(name)
@@ -112,7 +114,9 @@ async def test_node_write_registers_a_node_and_opens_no_variable(site, name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [PERSON, AGENT])
-async def test_only_an_agent_is_shown_the_token_of_who_asks_it(site, name):
+async def test_a_callers_token_is_forwarded_only_to_a_holder_of_an_agent_certificate(
+    site, name
+):
     site = await site()
     await site.add_node(**OF_NOMAD)
     agent = await site.connect(name)
@@ -151,7 +155,7 @@ async def test_an_agent_is_sent_a_token_that_it_could_not_compute(site):
     assert site.api.replica.applied_index() == index
 
 
-async def test_a_purged_agents_id_brings_no_tokens_with_it(site):
+async def test_reusing_a_purged_nodes_id_gives_no_task_tokens(site):
     site = await site(has_tls=False)
     agent = await site.connect()
     await agent.call("Node.Register", Node=node(), AuthToken=MANAGER)
@@ -167,7 +171,7 @@ async def test_a_purged_agents_id_brings_no_tokens_with_it(site):
     assert await site.status(from_secret(id_, OTHER_SECRET)) == 403
 
 
-async def test_a_token_does_not_return_with_another_agent_of_the_same_id(site):
+async def test_an_old_task_token_stays_void_when_another_agent_reuses_the_node_id(site):
     site = await site()
     first, second = [await site.connect(AGENT, one) for one in (SECRET, OTHER_SECRET)]
     await first.call("Node.Register", Node=node())
@@ -205,7 +209,7 @@ async def test_over_http_only_an_agents_certificate_joins_an_agent(
     assert len(sent) == (holder is Holder.AGENT)
 
 
-async def test_a_token_of_nomads_does_not_wait_for_its_agent_after_the_upgrade(site):
+async def test_a_nomad_jwt_works_after_the_upgrade_before_its_agent_connects(site):
     site = await site(has_tls=False, version=5)
     await site.add_node(**OF_NOMAD)
     id_ = await site.place()
@@ -275,7 +279,7 @@ async def test_a_connected_agents_task_keeps_its_token_through_the_upgrade(
 @pytest.mark.parametrize(
     ("name", "attributes"), [(PERSON, OF_NOMAD), (UNNAMED, {}), (None, {})]
 )
-async def test_the_upgrade_voids_what_a_node_of_node_write_has_computed(
+async def test_the_upgrade_voids_task_tokens_of_a_node_registered_with_node_write(
     site, name, attributes
 ):
     site = await site(has_tls=name is not None, version=5)
@@ -307,7 +311,9 @@ async def test_a_token_outlasts_a_restore_into_a_new_cluster(site, version):
     assert (await new.get("/v1/vars", token)).each("Path") == ["nomad/jobs/web"]
 
 
-async def test_without_acls_whoever_speaks_rpc_for_a_node_is_its_agent(served):
+async def test_without_acls_an_rpc_caller_with_the_nodes_secret_gets_task_tokens(
+    served,
+):
     await served.api.register(NodeResources=ROOM, Drivers=DRIVERS)
     id_, agent = await served.place(), await served.connect(NODE_ID)
 
@@ -381,7 +387,7 @@ async def test_node_write_gets_no_token_over_http_before_the_upgrade_or_after(si
 
 
 @pytest.mark.parametrize("token", ["", MANAGER], ids=["own secret", "manager"])
-async def test_a_node_of_state_5_is_told_to_register_until_its_identity_is_true(
+async def test_the_upgrade_from_state_5_makes_a_node_register_again_to_settle_identity(
     site, token
 ):
     async def is_told():

@@ -90,7 +90,7 @@ async def is_sent_token(server, agent):
 
 
 @pytest.mark.parametrize("version", [5, 6, LATEST_VERSION])
-async def test_no_token_goes_down_a_websocket(start, version):
+async def test_a_callers_token_is_not_forwarded_over_a_websocket(start, version):
     server = await start(version=version)
     first = await server.connect()
     await first.call("Node.Register", Node=node(**NOMADS), AuthToken=MANAGER)
@@ -177,7 +177,9 @@ async def test_before_the_upgrade_our_agent_gets_no_token_on_any_connection(star
         {"nodestate.version": "1", "nomad.advertise.address": "a:1"},
     ],
 )
-async def test_no_attribute_earns_a_node_of_node_write_any_token(start, attributes):
+async def test_a_node_registered_with_node_write_gets_no_token_whatever_its_attributes(
+    start, attributes
+):
     server = await start()
     await server.add_node()
     id_, agent = await server.place(), await server.connect()

@@ -71,7 +71,7 @@ class Reader:
         until(lambda: self.inspect(name)["State"]["Health"]["Status"] == "healthy")
 
 
-def test_the_guide_to_containers(play_with_docker):
+def test_the_commands_of_the_containers_guide_work(play_with_docker):
     skip_without_programs()
     play_with_docker(the_guide, wait_s_max=WORK_DEADLINE_S)
 

@@ -50,7 +50,9 @@ async def test_a_blocking_read_is_refused_only_at_its_deadline(served, recovery,
     assert api.services.polling_count == 0
 
 
-async def test_no_crowd_holds_a_call_beyond_its_deadline(served, monkeypatch):
+async def test_the_leader_poll_rate_limit_holds_no_call_beyond_its_deadline(
+    served, monkeypatch
+):
     monkeypatch.setattr("nodestate.calls.caller.POLLS_PER_SECOND_MAX", 0.001)
     (call,) = await held(served, await served.join(), *BLOCKING_READ)
 
@@ -88,7 +90,9 @@ async def test_allocations_that_were_listed_are_sent_without_a_leader(served):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("asked", [HEARTBEAT, FIRST_READ, BLOCKING_READ, REGISTRATION])
-async def test_a_crowd_looks_for_a_leader_at_a_bounded_rate(served, monkeypatch, asked):
+async def test_many_waiting_calls_poll_for_a_leader_at_a_bounded_rate(
+    served, monkeypatch, asked
+):
     agent, clock, pauses_s = await served.join(), served.api.clock, []
     served.api.leader_calls.answer_with(None)
     calls = await held(served, agent, *asked, count=CROWD)
@@ -126,7 +130,7 @@ async def test_a_rush_of_calls_begins_few_at_a_time_and_in_order(served, monkeyp
     assert list(turns_by_call) == list(range(200))
 
 
-async def test_a_heartbeat_does_not_wait_in_line(serve, monkeypatch):
+async def test_a_heartbeat_bypasses_the_call_queue(serve, monkeypatch):
     monkeypatch.setattr("nodestate.rpc.server.CALLS_PER_TURN_MAX", 0)
     served = await serve()
     await served.api.register(SecretID=SECRET)
@@ -137,7 +141,7 @@ async def test_a_heartbeat_does_not_wait_in_line(serve, monkeypatch):
     assert reply["HeartbeatTTL"] > 0
 
 
-async def test_calls_that_block_do_not_hold_up_the_line(served):
+async def test_blocking_queries_do_not_hold_up_the_call_queue(served):
     agent, count = await served.join(), 2 * CALLS_PER_TURN_MAX
     index = (await agent.call(FIRST_READ[0]))["Index"]
 

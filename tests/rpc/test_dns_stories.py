@@ -80,7 +80,7 @@ def consul_answers_alike(directory):
 
 
 @pytest.mark.skipif(not CONSUL.exists(), reason=NEEDS_CONSUL)
-def test_consul_answers_alike(tmp_path):
+def test_our_dns_server_answers_like_a_real_consul(tmp_path):
     play_in_box(consul_answers_alike, tmp_path)
 
 
@@ -134,5 +134,5 @@ def containers_find_names(directory):
         assert set(forwarded) == {"other.test."}
 
 
-def test_containers_find_names(play_with_docker):
+def test_real_containers_resolve_names_through_the_agents_dns_server(play_with_docker):
     play_with_docker(containers_find_names)

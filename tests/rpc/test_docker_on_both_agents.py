@@ -397,5 +397,5 @@ def containers_run_alike(directory):
 
 
 @pytest.mark.release
-def test_containers_run_alike(play_with_docker):
+def test_containers_run_alike_on_our_agent_and_nomads(play_with_docker):
     play_with_docker(containers_run_alike)

@@ -39,7 +39,7 @@ async def blocked(served, agent):
     return waiting
 
 
-async def test_an_agent_joins_and_is_told_where_and_when_to_call(served):
+async def test_register_and_heartbeat_replies_have_the_ttl_and_server_addresses(served):
     agent = await served.join(Status="initializing")
     beat = await agent.call("Node.UpdateStatus", Status="ready")
 
@@ -57,7 +57,7 @@ async def test_a_restarted_agent_stays_ready_and_no_ttl_is_zero(served):
     assert (await agent.call("Node.UpdateStatus", Status="down"))["HeartbeatTTL"] > 0
 
 
-async def test_no_agent_is_sent_to_an_address_that_only_listens(served):
+async def test_wildcard_rpc_addresses_are_replaced_by_reachable_ones(served):
     peers = {
         "server1": "0.0.0.0",
         "far": "192.0.2.2",
@@ -199,7 +199,7 @@ async def test_an_agent_brings_devices_and_is_told_their_ids(served):
     assert given == [kind | {"DeviceIDs": ["b"]}]
 
 
-async def test_a_server_that_lags_lists_what_it_has_yet_to_apply(served):
+async def test_a_lagging_server_catches_up_before_it_lists_allocations(served):
     agent, replica = await served.join(), served.api.replica
     replica.read_gate.clear()
     asking = asyncio.create_task(agent.call("Node.GetClientAllocs", AllowStale=True))
@@ -256,7 +256,7 @@ async def test_indexes_rise_over_a_restore_into_a_shorter_log(serve, saved_versi
     assert pulled["Allocs"][0]["AllocModifyIndex"] == listed
 
 
-async def test_a_wait_ends_with_its_stream(served):
+async def test_a_blocking_query_ends_when_its_call_is_cancelled(served):
     (await blocked(served, await served.join())).cancel()
     await served.api.until_waiting(0)
 
@@ -302,7 +302,7 @@ async def test_a_predecessor_is_read_by_any_node_and_is_nil_once_gone(served):
         await other.call("Alloc.GetAlloc", AllocID=id_, AuthToken="")
 
 
-async def test_an_agent_begins_a_drain_and_ends_none(served):
+async def test_an_agent_may_start_its_own_drain_but_not_cancel_it(served):
     agent = await served.join()
     await agent.call("Node.UpdateDrain", DrainStrategy={"Deadline": 5})
 
@@ -312,7 +312,7 @@ async def test_an_agent_begins_a_drain_and_ends_none(served):
 
 
 @pytest.mark.parametrize("is_asked", [True, False])
-async def test_a_drain_over_rpc_starts_first(served, is_asked):
+async def test_a_drain_over_rpc_keeps_its_start_first_flag(served, is_asked):
     agent = await served.join()
     await agent.call("Node.UpdateDrain", DrainStrategy={"StartFirst": is_asked})
 
@@ -349,7 +349,7 @@ async def test_an_agent_that_drains_itself_and_restarts_keeps_the_nodes_holds(se
     assert (shown["Status"], shown["SchedulingEligibility"]) == ("ready", "ineligible")
 
 
-async def test_an_agent_neither_brings_nor_takes_conditions(served):
+async def test_a_registration_neither_sets_nor_clears_conditions(served):
     forged = {"gpu": {"Status": "unhealthy"}}
     agent = await served.join(Conditions=forged)
     assert "Conditions" not in (await agent.call("Node.GetNode"))["Node"]
@@ -360,7 +360,9 @@ async def test_an_agent_neither_brings_nor_takes_conditions(served):
     assert list((await agent.call("Node.GetNode"))["Node"]["Conditions"]) == ["disk"]
 
 
-async def test_whatever_fails_is_answered(served, monkeypatch):
+async def test_a_crash_an_unknown_method_and_a_wrong_region_each_get_an_error_reply(
+    served, monkeypatch
+):
     monkeypatch.setitem(ENDPOINTS, "Node.GetNode", lambda _: 1 / 0)
     agent = await served.join()
 
@@ -395,7 +397,7 @@ async def test_with_acls_no_stranger_joins_and_a_token_shows_its_own_policies(se
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("kind", ["deleted", "expired", "malformed", "own agent"])
-async def test_a_void_token_is_no_error_after_which_the_agent_would_keep_it(
+async def test_a_void_token_gets_an_empty_identity_and_no_policies_instead_of_an_error(
     serve, tmp_path, kind
 ):
     served = await serve(acl_enabled=True, audit_file=str(tmp_path / "audit"))
@@ -413,7 +415,7 @@ async def test_a_void_token_is_no_error_after_which_the_agent_would_keep_it(
     assert (last["route"], last["status"]) == ("ACL.GetPolicies", 403)
 
 
-async def test_an_agent_gets_rules_in_the_words_that_it_knows(serve):
+async def test_policies_are_sent_without_rules_that_nomads_agent_does_not_know(serve):
     served = await serve(acl_enabled=True)
     token = (await guard(served.api)).may(
         later="""
@@ -485,7 +487,7 @@ async def test_writes_and_refusals_are_audited_without_secrets(serve, tmp_path):
     assert SECRET not in path.read_text()
 
 
-async def test_a_server_that_stops_sends_its_agents_on(served):
+async def test_a_stopping_server_answers_no_cluster_leader(served):
     agent = await served.join()
     served.api.services.stop()
 
@@ -494,7 +496,7 @@ async def test_a_server_that_stops_sends_its_agents_on(served):
 
 
 @pytest.mark.slow
-async def test_an_agent_at_rest_writes_no_entry():
+async def test_an_idle_agents_heartbeats_and_reads_write_no_log_entry():
     address = f"127.0.0.1:{take_free_ports(1)[0]}"
     with running_cluster(settings={"rpc": address}) as cluster:
         until(lambda: "state version raised" in cluster.processes[0].log_text())

@@ -73,7 +73,9 @@ async def test_an_agent_is_served_over_http(failing):
     await served.api.register()
 
 
-async def test_an_agent_is_refused_what_running_work_does_not_need(failing):
+async def test_a_failing_audit_log_refuses_agent_writes_that_running_work_does_not_need(
+    failing,
+):
     served, agent, allocation_id = failing
     before = len(served.api.proposer.commands)
     bodies = {

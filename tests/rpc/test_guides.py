@@ -101,7 +101,7 @@ def the_docker_guide(directory):
         assert reader.run(call).stdout == "Hello\n"
 
 
-def test_the_docker_guide(play_with_docker):
+def test_the_commands_of_the_docker_guide_work(play_with_docker):
     play_with_docker(the_docker_guide)
 
 
@@ -113,7 +113,7 @@ def the_container_of_the_quick_start(directory):
         assert "UTC" in reader.play("nodestate alloc logs")
 
 
-def test_the_container_of_the_quick_start(play_with_docker):
+def test_the_container_of_the_quick_start_runs(play_with_docker):
     play_with_docker(the_container_of_the_quick_start)
 
 
@@ -142,7 +142,7 @@ def the_services_guide(directory):
         read_until(answers, {"Hello from api 0"}.__eq__)
 
 
-def test_the_services_guide(tmp_path_factory):
+def test_the_commands_of_the_services_guide_work(tmp_path_factory):
     skip_without(TRAEFIK)
     # A short path: a Unix socket is made below it.
     play_in_box(the_services_guide, tmp_path_factory.mktemp("s"))

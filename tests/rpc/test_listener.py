@@ -55,7 +55,9 @@ async def until_closed(reader):
         pytest.param(STREAMING + b"\xc1" * 1000, "names no method", id="long header"),
     ],
 )
-async def test_who_is_no_agent_is_hung_up_on(serve, monkeypatch, sent, reason):
+async def test_a_silent_or_malformed_connection_is_closed_with_a_logged_reason(
+    serve, monkeypatch, sent, reason
+):
     if reason == "ping":
         monkeypatch.setattr(connection, "KEEP_ALIVE_S", 0.01)
     served = await serve(rpc_handshake_s_max=30 if sent else 0.01)
@@ -68,7 +70,9 @@ async def test_who_is_no_agent_is_hung_up_on(serve, monkeypatch, sent, reason):
 
 
 @pytest.mark.parametrize("has_tls", [False, True])
-async def test_a_streaming_call_is_told_where_to_go(serve, with_tls, has_tls):
+async def test_a_streaming_call_is_refused_with_a_hint_to_use_http(
+    serve, with_tls, has_tls
+):
     served = await (with_tls() if has_tls else serve())
     async with served.raw() as (reader, writer):
         if has_tls:
@@ -87,7 +91,9 @@ async def test_a_streaming_call_is_told_where_to_go(serve, with_tls, has_tls):
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
-async def test_all_interfaces_are_those_of_both_families(serve, monkeypatch, host):
+async def test_listening_on_all_interfaces_accepts_ipv4_and_ipv6(
+    serve, monkeypatch, host
+):
     try:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
     except OSError:
@@ -162,7 +168,9 @@ async def test_a_connect_can_be_cancelled_in_its_tls_handshake():
 @pytest.mark.parametrize(
     "limit", ["rpc_connections_max", "rpc_connections_per_address_max"]
 )
-async def test_a_connection_too_many_waits_for_one_to_end(serve, limit):
+async def test_a_connection_over_the_limit_is_refused_until_another_closes(
+    serve, limit
+):
     served = await serve(**{limit: 1})
     first = await served.join()
 
@@ -192,7 +200,9 @@ async def test_a_call_of_any_size_is_answered_in_bounded_memory(serve):
         ),
     ],
 )
-async def test_who_holds_most_memory_is_dropped_and_nobody_else(serve, hoarded):
+async def test_only_the_connection_that_buffers_most_is_dropped_at_the_memory_limit(
+    serve, hoarded
+):
     served = await serve(rpc_buffered_bytes_max=1 << 20)
     good, greedy = await served.join(), await served.connect()
     served.api.replica.read_gate.clear()
@@ -316,7 +326,7 @@ async def test_arbitrary_arguments_are_answered(served, method):
     assert defects(served) == []
 
 
-async def test_with_tls_only_a_certificate_of_the_authority_lets_in(with_tls):
+async def test_with_tls_only_a_certificate_signed_by_the_ca_is_accepted(with_tls):
     served = await with_tls(acl_enabled=True)
 
     for tls in (None, served.context(None), served.context(make_authority())):
@@ -382,7 +392,7 @@ def test_a_port_without_tls_is_warned_of_where_it_matters():
     )
 
 
-async def test_a_rush_of_agents_finds_room_to_wait(serve, monkeypatch):
+async def test_the_listen_backlog_is_at_least_4096(serve, monkeypatch):
     backlogs, listen = [], socket.socket.listen
 
     def note(self, backlog):

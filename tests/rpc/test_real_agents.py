@@ -422,6 +422,6 @@ def an_agent_with_tls_and_acls_works_and_drains_itself(directory):
         an_agent_with_tls_and_acls_works_and_drains_itself,
     ],
 )
-def test_with_real_agents(story, tmp_path_factory):
+def test_nomads_agents_run_work_for_our_servers(story, tmp_path_factory):
     # A short path: agents make Unix sockets below it.
     play_in_box(story, tmp_path_factory.mktemp("n"))

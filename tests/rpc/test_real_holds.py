@@ -147,6 +147,6 @@ def nomads_drain_starts_first_where_the_job_asks(site):
         a_roll_restarts_each_agent_once_its_work_has_left,
     ],
 )
-def test_with_real_agents(story, tmp_path_factory):
+def test_holds_work_with_nomads_agents_and_command_line(story, tmp_path_factory):
     # A short path: agents make Unix sockets below it.
     play_in_box(story, tmp_path_factory.mktemp("n"))

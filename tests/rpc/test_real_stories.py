@@ -373,6 +373,6 @@ def an_agent_of_another_cluster_is_held_off_and_keeps_its_tasks(directory):
         an_agent_of_another_cluster_is_held_off_and_keeps_its_tasks,
     ],
 )
-def test_with_real_agents(story, tmp_path_factory):
+def test_nomads_agents_cope_with_failures_and_edge_cases(story, tmp_path_factory):
     # A short path: agents make Unix sockets below it.
     play_in_box(story, tmp_path_factory.mktemp("n"))

@@ -398,6 +398,6 @@ def a_cluster_goes_back(directory):
         a_cluster_goes_back,
     ],
 )
-def test_with_real_servers(story, tmp_path_factory):
+def test_a_takeover_from_real_nomad_servers_works(story, tmp_path_factory):
     # A short path: agents make Unix sockets below it.
     play_in_box(story, tmp_path_factory.mktemp("n"))

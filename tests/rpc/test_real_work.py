@@ -175,5 +175,7 @@ def a_changed_system_job_on_closed_and_draining_nodes(directory):
         a_changed_system_job_on_closed_and_draining_nodes,
     ],
 )
-def test_work_that_should_run_runs(story, tmp_path_factory):
+def test_the_wanted_processes_run_on_nomads_agents_after_updates_and_outages(
+    story, tmp_path_factory
+):
     play_in_box(story, tmp_path_factory.mktemp("box"))

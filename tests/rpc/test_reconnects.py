@@ -140,7 +140,7 @@ async def test_after_a_restore_a_stop_is_sent_once_the_agent_has_reported(
     assert (await fetched(agent))[1] > before
 
 
-async def test_each_restore_asks_anew_even_at_the_same_time_of_day(served):
+async def test_a_second_restore_at_the_same_time_asks_for_a_new_report(served):
     agent, id_ = await running(served)
     restore(served)
     await say(agent, id_, "running")
@@ -152,7 +152,9 @@ async def test_each_restore_asks_anew_even_at_the_same_time_of_day(served):
     assert (status, after > before) == ("unknown", True)
 
 
-async def test_an_update_in_place_after_a_restore_is_no_report(served):
+async def test_an_allocation_stays_unknown_after_a_restore_despite_an_in_place_update(
+    served,
+):
     agent, id_ = await running(served)
     restore(served)
     await submit(served.api, TaskGroups=[group_body(Count=1)], Priority=60)
@@ -162,7 +164,7 @@ async def test_an_update_in_place_after_a_restore_is_no_report(served):
     assert (await fetched(agent))[0] == "unknown"
 
 
-async def test_what_is_placed_after_a_restore_is_sent_as_it_is(served):
+async def test_an_allocation_placed_after_a_restore_is_sent_as_pending(served):
     agent = await served.join()
     restore(served)
     await served.place()

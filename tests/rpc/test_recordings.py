@@ -183,7 +183,7 @@ async def differences(url, address):
     return player.differences
 
 
-def test_the_stories_differ_only_as_listed():
+def test_rpc_replies_differ_from_nomads_recordings_only_as_listed():
     address = f"127.0.0.1:{take_free_ports(1)[0]}"
     with running_cluster(settings={"rpc": address}) as cluster:
         found = asyncio.run(differences(cluster.url, address))

@@ -63,7 +63,7 @@ def test_all_agents_of_a_batch_are_told_that_it_failed():
     assert submit("ab", error=error)[0] == [error, error]
 
 
-def test_nobody_waits_for_ever_if_the_proposing_call_is_cancelled():
+def test_a_cancelled_proposal_gives_the_rest_of_its_batch_an_unknown_outcome():
     (_, other), _ = submit("ab", error=asyncio.CancelledError())
 
     assert isinstance(other, OutcomeUnknownError)

@@ -99,7 +99,7 @@ async def test_an_answer_that_is_too_large_names_the_limit(site):
     assert (answer.status, "MESSAGE_BYTES_MAX" in answer.text) == (502, True)
 
 
-async def test_metadata_is_refused_if_with_the_earlier_it_is_too_large(site):
+async def test_new_metadata_is_refused_if_the_merged_metadata_is_too_large(site):
     earlier, more = ({f"{name}{n}": "" for n in range(510)} for name in "ab")
     site.agent.replies["NodeMeta.Read"] = {"Meta": earlier}
     path = f"/v1/client/metadata?node_id={NODE_ID}"
@@ -148,7 +148,7 @@ async def next_record(answer):
     return record
 
 
-async def test_merged_logs_go_on_without_one_that_fails_and_end_with_their_reader(site):
+async def test_merged_logs_survive_one_failed_log_and_end_with_their_reader(site):
     spellings = [site.allocation, site.allocation.replace("-", "")]
     site.agent.streams["FileSystem.Logs"] = []
     path = MERGED.format(",".join(["gone", *spellings, "gone"])) + "&follow=true"
@@ -181,7 +181,7 @@ async def test_merged_logs_are_read_no_faster_than_they_are_taken(served):
     assert next(pieces) <= WAITING_LINES_MAX + 2
 
 
-async def test_merged_logs_refuse_an_id_that_no_line_could_name(served):
+async def test_merged_logs_refuse_an_id_that_is_not_utf8(served):
     await served.join()
     path = MERGED.format(f"%ff,{await served.place()}")
     async with served.api.connected() as (reader, writer):
@@ -207,7 +207,7 @@ async def test_merged_logs_are_of_one_to_fifty_allocations(served, count, status
     assert answer.status == status
 
 
-async def test_a_lost_agent_breaks_the_answer_and_then_has_no_path(site):
+async def test_a_lost_agent_aborts_its_stream_and_later_calls_get_no_path_to_node(site):
     site.agent.streams["Agent.Monitor"] = [{"Payload": b"half"}]
     async with site.http.get(f"/v1/agent/monitor?node_id={NODE_ID}") as answer:
         site.agent.client.close()
@@ -259,7 +259,7 @@ async def test_exec_ends_with_a_caller_whose_input_is_not_read(site):
             await asyncio.sleep(0.01)
 
 
-async def test_exec_warns_of_the_handshake_that_it_does_not_take(site):
+async def test_exec_warns_when_ws_handshake_has_no_effect(site):
     site.agent.streams["Allocations.Exec"] = []
 
     path = BROWSERS_EXEC.format(site.allocation)
@@ -334,7 +334,7 @@ async def test_bad_requests_reach_no_agent(site):
     assert site.agent.asked == []
 
 
-async def test_tunnels_have_a_limit_and_end_when_nobody_asks(served, monkeypatch):
+async def test_tunnels_are_limited_and_an_unused_tunnel_expires(served, monkeypatch):
     monkeypatch.setattr(tunnels, "TUNNELS_MAX", 1)
     agent = await served.join()
     agent.streams["Agent.Monitor"] = []
@@ -393,7 +393,9 @@ def token_with(secured, *capabilities):
         ("GET", EXEC, "alloc-node-exec", "alloc-exec"),
     ],
 )
-async def test_each_takes_nomads_capability(secured, method, path, too_little, more):
+async def test_each_allocation_endpoint_needs_the_capability_that_nomad_requires(
+    secured, method, path, too_little, more
+):
     path, ask = path.format(secured.allocation), secured.guarded.ask
 
     for token in (token_with(secured, too_little), secured.agent.secret):
@@ -418,7 +420,7 @@ async def test_exec_in_a_container_takes_only_alloc_exec(serve, monkeypatch):
     assert "needs a WebSocket" in allowed.text
 
 
-async def test_the_token_of_a_handshake_counts_for_as_long_as_it_exists(secured):
+async def test_a_handshakes_token_authorizes_exec_until_the_token_is_deleted(secured):
     token = token_with(secured, "alloc-exec", "alloc-node-exec")
     http, path = await http_session(secured), BROWSERS_EXEC.format(secured.allocation)
     secured.agent.streams = {"Allocations.Exec": [{"Payload": b"{}"}]}

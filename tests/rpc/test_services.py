@@ -187,7 +187,7 @@ async def test_a_template_finds_no_service_of_provider_consul(served, running):
     assert list(map(len, found)) == [0, 0, 1]
 
 
-async def test_the_setting_hides_unhealthy_instances_from_a_template(serve):
+async def test_services_healthy_only_hides_unhealthy_instances_from_a_template(serve):
     served = await serve(acl_enabled=True, services_healthy_only=True)
     guarded = await guard(served.api)
     agent = await served.connect(*guarded.busy_node())
@@ -208,7 +208,7 @@ async def test_the_setting_hides_unhealthy_instances_from_a_template(serve):
         ("noop", {"Filter": "primary in Tags"}, ["own"]),
     ],
 )
-async def test_a_suspected_instance_stays_for_a_restart_or_an_empty_answer(
+async def test_a_suspected_instance_stays_listed_to_avoid_a_restart_or_an_empty_answer(
     serve, mode, asked, ids
 ):
     served = await serve(services_healthy_only=True)

@@ -93,7 +93,7 @@ async def server():
     assert task.cancelled()
 
 
-async def test_each_ping_says_that_the_answer_before_was_counted(server):
+async def test_each_ping_confirms_that_the_previous_pong_was_counted(server):
     agent = server.connect()
     await server.step(0)
     for _ in range(2):
@@ -148,7 +148,7 @@ async def test_an_answer_that_may_have_waited_in_a_frozen_server_is_dropped(serv
     assert (server.heard, agent.counted) == ([], [False, False])
 
 
-async def test_answers_that_nobody_asked_for_count_for_nothing(server):
+async def test_unsolicited_and_repeated_pongs_are_not_counted(server):
     agent = server.connect()
     await server.step(0)
     pong = agent.session.take_output()
@@ -172,7 +172,9 @@ async def test_only_the_present_agent_of_a_node_that_shows_life_is_pinged(server
     assert old.pings == other.pings == purged.pings == []
 
 
-async def test_reports_begin_with_the_first_socket_and_outlast_the_last(server):
+async def test_reports_to_the_leader_begin_with_the_first_socket_and_go_on_without_one(
+    server,
+):
     await server.step(1)
     assert server.reports == []
     agent = server.connect()
@@ -209,7 +211,7 @@ async def test_a_socket_that_has_closed_delays_no_ping_of_another(server):
     assert len(agent.pings) == 2
 
 
-async def test_a_server_that_is_cut_off_lets_each_agent_go_at_its_next_ping(server):
+async def test_a_server_that_is_cut_off_closes_a_socket_when_its_ping_is_due(server):
     agent = server.connect(shows_life=False)
     await server.step(1)
     assert not agent.connection.closed.is_set()

@@ -171,7 +171,9 @@ async def test_a_part_that_fails_fails_the_report_and_leaves_the_stream_usable(s
     ],
     ids=["long", "huge", "entries", "number"],
 )
-async def test_one_allocation_is_cut_and_all_are_taken(served, event, reason):
+async def test_an_oversized_allocation_is_truncated_and_the_whole_report_is_applied(
+    served, event, reason
+):
     agent = await served.join()
     first, odd, last = await placed(served, 3)
 

@@ -187,7 +187,9 @@ async def test_a_job_acl_without_a_job_is_refused_unless_it_is_stored(task):
     assert widened.status == 400
 
 
-async def test_a_stored_star_gains_no_task_until_it_is_written_again(task):
+async def test_a_stored_wildcard_job_acl_matches_no_task_until_it_is_written_again(
+    task,
+):
     guarded, _, token = task
     store(guarded, job_acl=JobACL(namespace="default", job_id="*"))
 
@@ -203,7 +205,7 @@ async def test_a_stored_star_gains_no_task_until_it_is_written_again(task):
     assert "x-nodestate-warning" not in again.headers
 
 
-async def test_a_star_is_one_job_while_a_server_of_0_2_0_may_read_it(task):
+async def test_a_wildcard_job_acl_is_literal_before_state_version_6(task):
     guarded, _, _ = task
     guarded.api.replica.state().settings[VERSION] = StateVersion(number=5)
     scope = {"Namespace": "default", "JobID": "*"}
@@ -233,7 +235,7 @@ async def claims_in(guarded, id_):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("id_", ["web/dispatch-1", "web/periodic-1", "web-manual"])
-async def test_a_submitted_parent_is_dropped(task, id_):
+async def test_a_submitted_jobs_parent_id_is_dropped(task, id_):
     guarded, _, _ = task
 
     await submit(guarded, id_, ParentID="web", Dispatched=True, Type="batch")
@@ -254,7 +256,9 @@ async def test_a_submitted_parent_is_dropped(task, id_):
         ("clock/dispatch-1", "batch"),
     ],
 )
-async def test_a_stored_false_parent_lends_no_identity(task, id_, kind):
+async def test_a_stored_forged_parent_id_does_not_give_the_parents_identity(
+    task, id_, kind
+):
     guarded, _, _ = task
     await submit(guarded, "clock", **CLOCK)
     job = complete_job(job_body(id_, Type=kind))
@@ -275,7 +279,7 @@ async def test_a_stored_false_parent_lends_no_identity(task, id_, kind):
         (CLOCK | PRINT, ["dispatch", "periodic/force"]),
     ],
 )
-async def test_a_childs_task_counts_as_one_of_the_submitted_job(
+async def test_a_child_jobs_task_has_the_claims_of_the_submitted_job(
     task, fields, actions, is_purged
 ):
     guarded, _, _ = task
@@ -300,7 +304,9 @@ async def test_a_childs_task_counts_as_one_of_the_submitted_job(
         pytest.param(LONG, f"{LONG}/grp", f"nomad/jobs/{LONG}/grp", id="longest"),
     ],
 )
-async def test_a_path_of_two_jobs_is_the_older_ones(task, first, second, path):
+async def test_a_variable_path_shared_by_two_jobs_belongs_to_the_older_job(
+    task, first, second, path
+):
     guarded, _, _ = task
     await submit(guarded, first)
 
@@ -315,7 +321,9 @@ async def test_a_path_of_two_jobs_is_the_older_ones(task, first, second, path):
         assert may.allows_variable("default", "nomad/jobs", VARIABLE_READ)
 
 
-async def test_a_job_below_an_older_ones_id_keeps_the_paths_that_it_alone_has(task):
+async def test_a_job_whose_id_extends_an_older_jobs_keeps_its_unshared_variable_path(
+    task,
+):
     guarded, _, _ = task
 
     assert "nomad/jobs" not in (await submit(guarded, "web/other")).json["Warnings"]
@@ -324,7 +332,7 @@ async def test_a_job_below_an_older_ones_id_keeps_the_paths_that_it_alone_has(ta
     assert may.allows_variable("default", "nomad/jobs/web/other", VARIABLE_READ)
 
 
-async def test_only_so_many_tasks_permissions_are_kept(task, monkeypatch):
+async def test_the_cache_of_task_permissions_is_bounded(task, monkeypatch):
     monkeypatch.setattr("nodestate.acl.permissions.TOKENS_KEPT_MAX", 1)
     guarded, _, _ = task
     state, resolver = guarded.api.replica.state(), Resolver()

@@ -83,7 +83,7 @@ def the_docker_guide_of_a_team(directory):
 
 
 @pytest.mark.release
-def test_the_docker_guide_of_a_team(play_with_docker):
+def test_the_docker_guide_works_with_a_teams_token(play_with_docker):
     play_with_docker(the_docker_guide_of_a_team)
 
 

@@ -29,7 +29,9 @@ STATUS = {"Status.Leader": "/v1/status/leader", "Status.Peers": "/v1/status/peer
 
 @pytest.mark.parametrize("acl_enabled", [False, True])
 @pytest.mark.parametrize("method", STATUS)
-async def test_anybody_is_told_the_servers_as_over_http(serve, method, acl_enabled):
+async def test_status_calls_need_no_token_and_answer_as_over_http(
+    serve, method, acl_enabled
+):
     served = await serve(acl_enabled=acl_enabled)
     stranger = await served.connect()
     expected = (await served.api.get(STATUS[method])).json
@@ -39,7 +41,7 @@ async def test_anybody_is_told_the_servers_as_over_http(serve, method, acl_enabl
     assert expected
 
 
-async def test_only_a_stale_call_is_answered_that_nobody_leads(served):
+async def test_without_a_leader_status_leader_answers_only_a_stale_call(served):
     agent = await served.connect()
     served.api.leadership.leader_id = None
 

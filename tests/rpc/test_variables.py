@@ -110,7 +110,7 @@ async def test_with_acls_a_task_reads_only_its_own_paths(serve):
             await agent.call(READ, AuthToken=token, **place)
 
 
-async def test_a_template_outlasts_the_leader_but_is_shown_nothing_older(
+async def test_template_reads_work_without_a_leader_but_never_go_back_in_index(
     served, template
 ):
     """An agent kills a running task whose template has failed for some minutes."""

@@ -176,7 +176,7 @@ async def with_acls(make_world, request):
 
 
 @pytest.mark.sweep
-async def test_a_service_wakes_for_its_own_instances(world):
+async def test_a_service_query_wakes_only_for_its_own_instances(world):
     def other(number):
         return world.register(world.instance("db", number))
 
@@ -192,7 +192,7 @@ async def test_a_service_wakes_for_its_own_instances(world):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("owner", ["job/web", "allocation/{}"])
-async def test_the_services_of_a_job_or_allocation_wake_for_their_own(
+async def test_a_query_for_a_jobs_or_allocations_services_wakes_only_for_those(
     make_world, owner
 ):
     world = await make_world("http", acl_enabled=True)
@@ -211,7 +211,7 @@ async def test_the_services_of_a_job_or_allocation_wake_for_their_own(
 
 
 @pytest.mark.sweep
-async def test_a_choice_wakes_only_if_it_changes(world):
+async def test_a_choose_query_wakes_only_if_its_selection_changes(world):
     best, second, third, *worse = world.ranked("web")
     read = service("web", Choose="2|k")
 
@@ -230,7 +230,9 @@ async def test_a_choice_wakes_only_if_it_changes(world):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("part", [{"Filter": "Port == 81"}, {"PerPage": 1}])
-async def test_a_choice_from_a_part_of_the_instances_misses_no_change(with_acls, part):
+async def test_a_choose_query_over_a_subset_of_instances_misses_no_change(
+    with_acls, part
+):
     world, choice = with_acls, Choice(1, "k")
     others = [world.instance("web", number) for number in range(1, 30)]
     first = world.instance("web", 0, port=81)
@@ -244,7 +246,9 @@ async def test_a_choice_from_a_part_of_the_instances_misses_no_change(with_acls,
     )
 
 
-async def test_a_choice_wakes_only_if_it_changes_also_after_a_takeover(make_world):
+async def test_a_choose_query_wakes_only_for_a_new_selection_after_a_takeover_too(
+    make_world,
+):
     world = await make_world("rpc", acl_enabled=False)
     world.shift_indexes(10**15)
     best, second, *worse = world.ranked("web")
@@ -258,7 +262,7 @@ async def test_a_choice_wakes_only_if_it_changes_also_after_a_takeover(make_worl
 
 
 @pytest.mark.slow
-async def test_a_choice_from_the_last_page_misses_no_change(with_acls):
+async def test_a_choose_query_on_the_last_page_misses_no_change(with_acls):
     world, choice = with_acls, Choice(1, "k")
     others = [world.instance("web", number) for number in range(30)]
     last = world.instance("web", 99)
@@ -315,7 +319,9 @@ async def test_a_templates_list_of_services_wakes_for_names_and_tags(
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("namespace", ["default", "*"])
-async def test_any_other_list_of_services_wakes_for_each_instance(with_acls, namespace):
+async def test_a_service_list_that_is_not_a_templates_wakes_for_each_new_instance(
+    with_acls, namespace
+):
     """A proxy may wait on the list alone, and then read each service again."""
     world, read = with_acls, names(namespace)
     if world.protocol == "rpc":
@@ -352,7 +358,9 @@ async def test_a_variable_wakes_for_its_lock_and_not_for_a_renewal(with_acls):
 
 
 @pytest.mark.sweep
-async def test_a_variable_wakes_for_itself_whether_it_exists_or_not(world):
+async def test_a_variable_query_wakes_only_for_its_own_creation_update_or_deletion(
+    world,
+):
     def other(number):
         return world.write(f"{OWN}/{number}")
 
@@ -407,7 +415,7 @@ async def test_a_list_wakes_for_a_path_that_has_opened_to_its_task(with_acls):
 
 
 @pytest.mark.slow
-async def test_a_new_root_key_is_no_change_of_a_list(with_acls):
+async def test_a_rekeyed_variable_does_not_end_a_blocking_list_query(with_acls):
     world, state = with_acls, with_acls.api.replica.state()
     await world.write(OWN)
     index, _ = await world.ask(variables(""))
@@ -456,7 +464,9 @@ READS += [variable(OWN), variables(OWN)]
 @pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("how", ["restore", "install"])
-async def test_a_replaced_state_is_news_and_is_followed(with_acls, how):
+async def test_blocking_queries_wake_for_a_replaced_state_and_for_later_changes(
+    with_acls, how
+):
     world, replica = with_acls, with_acls.api.replica
     web = world.instance("web", 0)
 
@@ -493,7 +503,9 @@ async def test_a_replaced_state_is_news_and_is_followed(with_acls, how):
 
 
 @pytest.mark.slow
-async def test_a_change_that_is_forgotten_is_not_missed(with_acls, monkeypatch):
+async def test_a_change_dropped_from_the_change_buffer_is_not_missed(
+    with_acls, monkeypatch
+):
     monkeypatch.setattr(changes, "CHANGES_MAX", 4)
     world = with_acls
     await world.write(OWN)
@@ -509,7 +521,7 @@ async def test_a_change_that_is_forgotten_is_not_missed(with_acls, monkeypatch):
         assert (await world.ask(read, index))[1] != content
 
 
-async def test_index_one_asks_for_a_first_answer(served):
+async def test_a_query_with_index_1_returns_once_any_variable_was_written(served):
     api = served.api
     waiting = asyncio.create_task(api.get("/v1/var/a?index=1"))
     await api.until_waiting()

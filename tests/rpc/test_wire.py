@@ -75,7 +75,7 @@ def test_a_ping_is_answered():
     assert session.take_output() == frame(PING, ACK, 0, 77)
 
 
-def test_a_stream_too_many_is_reset_until_one_is_closed():
+def test_a_stream_over_the_limit_is_reset_until_another_is_closed():
     session = Session(is_client=False)
     opened = session.feed(
         b"".join(frame(WINDOW_UPDATE, SYN, 2 * n + 1) for n in range(STREAMS_MAX + 1))
@@ -101,12 +101,12 @@ def test_a_stream_too_many_is_reset_until_one_is_closed():
         ),
     ],
 )
-def test_what_breaks_yamux_is_refused(sent):
+def test_an_invalid_yamux_frame_is_refused(sent):
     with pytest.raises(FrameError):
         Session(is_client=False).feed(sent)
 
 
-def test_all_that_an_agent_writes_is_read():
+def test_every_recorded_msgpack_value_of_nomads_agent_is_decoded():
     rows = [row for row in recorded("codec.jsonl") if row["kind"] == "encode"]
     values = [codec.decode(bytes.fromhex("91" + row["hex"]))[0][0] for row in rows]
 
@@ -135,6 +135,6 @@ def test_times_are_written_as_an_agent_reads_them():
         [[{}] * 1000] * 200,
     ],
 )
-def test_what_no_agent_writes_is_refused(value):
+def test_a_msgpack_value_that_no_agent_sends_is_refused(value):
     with pytest.raises(FrameError):
         codec.decode(msgpack.packb(value))

@@ -5,7 +5,7 @@ the ping's value.
 from nodestate.rpc.yamux import Session
 
 
-def test_a_ping_and_its_answer_are_told_with_their_value() -> None:
+def test_ping_and_pong_callbacks_get_the_pings_value() -> None:
     server, agent = Session(is_client=False), Session(is_client=True)
     told: list[tuple[str, int]] = []
     for session in (server, agent):
