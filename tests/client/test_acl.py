@@ -25,7 +25,9 @@ async def test_a_token_is_read_whole_and_does_not_show_its_secret(scripted, clie
     assert scripted.asked[0].query == {"index": "3", "wait": "25000ms"}
 
 
-async def test_lists_take_a_prefix_and_that_of_tokens_a_filter(scripted, client):
+async def test_acl_lists_take_a_prefix_and_the_token_list_also_a_filter(
+    scripted, client
+):
     for table in ("policies", "roles", "tokens"):
         scripted.on(f"/v1/acl/{table}", Answer([]))
 

@@ -98,7 +98,7 @@ async def test_waits_and_a_tokens_life_take_a_timedelta(scripted):
     ("deadline", "is_warned"),
     [(600, True), (14 * 86_400, True), (0, False), (-1, False), (10**6, False)],
 )
-async def test_a_deadline_that_is_meant_as_seconds_is_warned_of(
+async def test_a_drain_deadline_that_looks_like_seconds_causes_a_warning(
     real, deadline, is_warned
 ):
     await real.nodes.hold(NODE_ID, "me", drain=DrainSpec(deadline=deadline))
@@ -170,7 +170,7 @@ async def test_a_name_must_be_that_of_exactly_one_node(real, api):
     assert len(await real.nodes.list()) == 2
 
 
-async def test_a_name_may_be_as_long_as_an_id(real, api):
+async def test_a_node_name_as_long_as_an_id_is_still_looked_up(real, api):
     await api.register(id_of(2), Name="w" * 36)
 
     assert (await real.nodes.read("w" * 36)).id == id_of(2)

@@ -101,7 +101,7 @@ async def test_bad_bytes_after_the_last_chunk_do_not_spoil_the_answer():
         assert [piece async for piece in pieces] == [b"!"]
 
 
-async def test_an_answer_that_is_no_http_has_no_body_to_fail(caplog):
+async def test_a_non_http_answer_raises_unreachable_and_logs_nothing(caplog):
     async def answer(reader, writer):
         await reader.readuntil(b"\r\n\r\n")
         writer.write(b"no HTTP\r\n\r\n")

@@ -55,11 +55,11 @@ def test_only_a_list_or_map_that_was_left_out_is_empty(kind, name, empty):
     assert getattr(decode_answer(b"{}", kind), name) == empty
 
 
-def test_a_drain_does_not_claim_that_nothing_is_missing():
+def test_an_absent_missing_field_of_a_drain_view_stays_unset():
     assert decode_answer(b'{"NodeID":"n"}', DrainShown).missing is UNSET
 
 
-async def test_the_holds_of_a_read_node_are_those_of_the_listed_one(real):
+async def test_reading_and_listing_a_node_give_the_same_holds(real):
     assert [*(await real.nodes.read(NODE_ID)).holds] == []
 
     await real.nodes.hold(NODE_ID, "ops")
@@ -68,7 +68,7 @@ async def test_the_holds_of_a_read_node_are_those_of_the_listed_one(real):
     assert (await real.nodes.read(NODE_ID)).holds == listed.holds != ()
 
 
-def test_the_record_of_an_event_has_them_at_every_depth():
+def test_an_events_record_gets_empty_lists_and_maps_at_every_depth():
     payload = {"Node": {"Conditions": {"disk": {}}}}
     sent = {"Topic": "Node", "Type": "", "Key": "", "Payload": payload}
     event = decode_answer(json.dumps(sent).encode(), StreamedEvent)
@@ -80,7 +80,7 @@ def test_the_record_of_an_event_has_them_at_every_depth():
     assert without_empties(node) == Node(conditions={"disk": Condition()})
 
 
-async def test_what_was_read_can_be_registered_again(api, real):  # noqa: F811  the fixture
+async def test_a_node_or_job_that_was_read_can_be_registered_again(api, real):  # noqa: F811  the fixture
     await submit(api)
     node, job = await real.nodes.read(NODE_ID), await real.jobs.read("web")
 

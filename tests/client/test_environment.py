@@ -49,7 +49,7 @@ async def test_the_default_address_ignores_the_environment(exported):
     assert Client().addresses == (DEFAULT_ADDRESS,)
 
 
-async def test_under_nodestate_test_a_client_without_an_address_takes_the_tests(
+async def test_under_nodestate_test_a_client_without_an_address_uses_the_environment(
     exported, monkeypatch
 ):
     monkeypatch.setenv("NODESTATE_TEST_DIR", "files")

@@ -90,7 +90,7 @@ async def test_entries_come_with_their_records():
     assert server.queries[0] == {"topic": ["Node", "Job:web"], "index": ["0"]}
 
 
-async def test_what_breaks_off_is_gone_on_with_elsewhere():
+async def test_a_broken_stream_resumes_on_another_server():
     one = Server([{}, line(7, "n1"), line(8, "n1")])
     other = Server([{}, line(9, "n1")])
     async with serving(one, other) as client:
@@ -112,7 +112,7 @@ async def test_a_server_that_ends_the_stream_is_asked_last():
     assert (one.indexes(), other.indexes()) == ([0], [8])
 
 
-async def test_what_one_server_lacks_another_may_have():
+async def test_events_that_one_server_lacks_are_fetched_from_another_server():
     one = Server([gap(5, 20), line(20, "n1")])
     other = Server([{}, line(5, "n1"), line(20, "n1")])
     async with serving(one, other) as client:
@@ -132,7 +132,7 @@ async def test_each_gap_is_looked_for_on_the_other_server():
     assert [happened.index for happened in found] == [5, 6]
 
 
-async def test_what_nobody_has_is_told():
+async def test_a_gap_is_reported_if_no_server_has_the_events():
     one, other = Server([gap(5, 20)]), Server([gap(5, 12), line(13, "n1")])
     async with serving(one, other) as client:
         told, happened = await take(client.events.stream(index=5), 2)
@@ -142,7 +142,7 @@ async def test_what_nobody_has_is_told():
     assert happened.index == 13
 
 
-async def test_a_refusal_ends_it_and_it_can_be_gone_on_with():
+async def test_a_refusal_is_raised_and_the_stream_can_be_resumed():
     server = Server([{}, line(7, "n1")], 403, [{}, line(8, "n1")])
     async with serving(server) as client:
         stream = client.events.stream()
@@ -178,18 +178,18 @@ async def test_a_cancelled_wait_loses_nothing():
 
 
 @pytest.mark.parametrize("body", [[], [{"Index": "x"}]])
-async def test_what_is_no_stream_is_an_error(body):
+async def test_a_body_that_is_no_event_stream_is_an_error(body):
     async with serving(Server(body, body)) as client:
         with pytest.raises((UnreachableError, ResponseError)):
             await take(client.events.stream(), 1)
 
 
-async def test_one_can_begin_with_now():
+async def test_last_index_returns_the_servers_current_index():
     async with serving(Server()) as client:
         assert await client.events.last_index() == 42
 
 
-async def test_who_breaks_off_a_loop_lets_go_of_its_connection():
+async def test_breaking_out_of_a_loop_over_events_closes_the_connection():
     hung_up = asyncio.Event()
 
     async def tell_one(reader, writer):
@@ -210,7 +210,7 @@ async def test_who_breaks_off_a_loop_lets_go_of_its_connection():
 
 
 @pytest.mark.parametrize("is_kept", [True, False])
-def test_a_loop_ends_in_silence_with_a_stream_that_was_broken_off(caplog, is_kept):
+def test_an_unfinished_stream_logs_nothing_when_the_event_loop_ends(caplog, is_kept):
     async def hear_one():
         async with serving(Server([{}, line(7, "n1"), line(8, "n1")])) as client:
             stream = client.events.stream()

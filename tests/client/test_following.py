@@ -121,7 +121,7 @@ async def test_a_whole_list_yields_only_its_differences():
         assert (sorted(nodes), nodes.index) == (["changed", "same"], 3)
 
 
-async def test_a_slow_reader_costs_one_change_for_each_node_and_an_absent_one_nothing():
+async def test_unread_changes_are_merged_per_node_and_dropped_with_their_iterator():
     async with following("a", "b") as (servers, nodes):
         await waiting_in(changes := nodes.changes())
 
@@ -206,7 +206,7 @@ async def test_an_answer_may_take_longer_the_longer_none_has_come():
             assert servers.slack_s == slack_s
 
 
-async def test_a_cache_that_has_begun_outlasts_an_old_server():
+async def test_a_running_cache_skips_a_server_that_is_too_old():
     async with following("a") as (servers, nodes):
         await servers.fail(ResponseError(400, 'unknown field "*"'))
         await servers.clock.step(1)
@@ -337,7 +337,7 @@ def test_a_refusal_is_raised_at_entry(scripted, answer, text):  # noqa: F811  th
 
 
 @pytest.mark.parametrize("closes_client", [False, True])
-def test_a_reader_on_another_thread_ends(scripted, closes_client):  # noqa: F811  the fixture
+def test_a_reader_on_another_thread_ends_on_close(scripted, closes_client):  # noqa: F811  the fixture
     first = Answer([node()], headers={"X-Nodestate-Cursor": "c"})
     scripted.on("/v1/nodes", first, Answer("No cluster leader", 503))
     seen, has_begun = [], threading.Event()
@@ -371,7 +371,7 @@ def names_of(nodes):
 
 
 @pytest.mark.slow
-def test_it_has_whole_nodes_its_own_writes_and_what_a_restore_undoes():
+def test_the_node_cache_has_whole_nodes_and_follows_own_writes_and_restores():
     with simulated_cluster(1) as cluster, SyncClient(cluster.url) as tool:
         inside = cluster.add_node(Name="inside", Meta={"rack": "r1"})
         cluster.add_node(Name="outside")
@@ -417,7 +417,7 @@ FOREIGN = '[{"ID": "x", "Name": "foreign"}]'
 @pytest.mark.parametrize(
     "old", [("400 Bad Request", 'unknown field "*"'), ("200 OK", "[]")]
 )
-def test_it_begins_at_the_one_server_that_is_new_enough(old):
+def test_the_node_cache_starts_at_the_only_server_that_is_new_enough(old):
     with simulated_cluster(1) as cluster, stand_in(cluster, *old):
         cluster.add_node(Name="own")
         with SyncClient([STAND_IN, cluster.url]) as tool, tool.nodes.follow() as nodes:
@@ -434,7 +434,7 @@ def test_the_first_list_may_take_longer_than_other_requests():
         assert names_of(nodes) == ["foreign"]
 
 
-def test_it_keeps_to_its_cluster_if_another_answers_at_the_next_address():
+def test_the_node_cache_ignores_another_cluster_at_the_next_address():
     with simulated_cluster(1) as cluster, stand_in(cluster, WHOLE, FOREIGN):
         cluster.add_node(Name="own")
         with SyncClient([cluster.url, STAND_IN]) as tool, tool.nodes.follow() as nodes:
@@ -457,7 +457,7 @@ def test_closing_the_client_ends_the_task_and_every_reader():
 
 
 @pytest.mark.slow
-def test_it_outlasts_an_outage_and_shows_its_age():
+def test_the_node_cache_outlasts_an_outage_and_shows_its_age():
     with simulated_cluster(1) as cluster:
         tool = SyncClient(cluster.url, retries=ONCE)
         with tool, tool.nodes.follow() as nodes:
@@ -491,7 +491,7 @@ def test_a_revoked_token_is_raised():
 @pytest.mark.slow
 @pytest.mark.parametrize("server", ["leader", "follower"])
 @pytest.mark.parametrize("fault", ["pause", "isolate", "kill"])
-def test_it_sees_a_change_within_10_s_when_its_server_fails(fault, server):
+def test_the_node_cache_sees_a_change_within_10_s_when_its_server_fails(fault, server):
     with simulated_cluster() as cluster:
         leader = cluster.leader()
         urls = sorted(
@@ -511,7 +511,7 @@ def test_it_sees_a_change_within_10_s_when_its_server_fails(fault, server):
 
 
 @pytest.mark.slow
-def test_it_never_goes_back_on_a_lagging_server_and_until_outwaits_one():
+def test_a_lagging_server_neither_rolls_the_node_cache_back_nor_ends_until_early():
     with (
         simulated_cluster(settings={"read_staleness_max_s": 600}) as cluster,
         cluster.isolate("follower") as lagging,

@@ -9,7 +9,7 @@ from nodestate.client import Client, Query, SyncClient, because
 from tests.api.conftest import NODE_ID, running_api
 
 
-async def test_a_reason_is_that_of_the_task_or_thread_that_writes():
+async def test_a_write_reason_applies_only_to_its_own_task_or_thread():
     async with running_api() as api:
         url = f"http://127.0.0.1:{api.port}"
 
@@ -39,7 +39,7 @@ async def test_a_reason_is_that_of_the_task_or_thread_that_writes():
     }
 
 
-async def test_the_past_is_read_at_a_time():
+async def test_reads_history_and_diffs_take_a_past_datetime():
     async with running_api() as api, Client(f"http://127.0.0.1:{api.port}") as client:
         index = (await api.register()).index
         then = datetime.fromtimestamp(api.clock.now_ns() / 1e9 + 1, UTC)

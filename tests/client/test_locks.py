@@ -116,7 +116,7 @@ async def test_after_a_pause_the_lock_is_lost_before_anything_else_runs():
         await work()
 
 
-async def test_a_renewal_that_is_answered_too_late_brings_nothing_back():
+async def test_a_renewal_answered_after_the_lease_ended_does_not_regain_the_lock():
     servers = Servers()
     await servers.lock.acquire()
     servers.takes_s = 0.1
@@ -212,7 +212,9 @@ def test_a_blocking_holder_releases_the_lock():
     assert servers.asked == [("acquire", ""), ("release", "id")]
 
 
-async def test_a_server_that_ignores_the_parameter_grants_no_lock(client, scripted):
+async def test_acquiring_a_lock_fails_if_the_server_answers_without_a_lock(
+    client, scripted
+):
     scripted.on("/v1/var/a", Answer({"Path": "a"}))
 
     with pytest.raises(ResponseError, match="without a lock"):

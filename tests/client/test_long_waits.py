@@ -32,7 +32,7 @@ def answer_of(body, index=1):
         (100, 200, 999, [100], 100),
     ],
 )
-async def test_requests_are_repeated_until_news(
+async def test_a_long_wait_repeats_its_request_until_the_value_changes(
     wait_s, status, news_s, waits_s, ended_s
 ):
     clock, asked_s, answered_s = FakeClock(), [], []
@@ -58,7 +58,7 @@ async def test_requests_are_repeated_until_news(
 
 
 @pytest.mark.parametrize(("wait_s", "count"), [(25, 3), (30, 1)])
-async def test_only_the_usual_wait_is_repeated_through_an_outage(wait_s, count):
+async def test_only_the_default_wait_is_repeated_through_an_outage(wait_s, count):
     clock = FakeClock()
     asked = []
 
@@ -76,7 +76,7 @@ async def test_only_the_usual_wait_is_repeated_through_an_outage(wait_s, count):
 
 @pytest.mark.parametrize("news_s", [3, 22, 25.5, 51.5, 60, 999])
 @pytest.mark.parametrize("writes_per_s", [0.1, 1000])
-async def test_unrelated_writes_do_not_end_the_wait_and_hide_no_news(
+async def test_unrelated_writes_neither_end_a_long_wait_nor_hide_a_change(
     news_s, writes_per_s
 ):
     clock = FakeClock()
@@ -113,7 +113,7 @@ async def test_unrelated_writes_do_not_end_the_wait_and_hide_no_news(
     assert len(asked) < 20
 
 
-async def test_news_ends_a_wait_whose_first_request_hung_at_a_frozen_server():
+async def test_a_change_ends_a_wait_whose_first_request_hung_at_a_frozen_server():
     clock = FakeClock()
     pauses_s = [35, 0]
 

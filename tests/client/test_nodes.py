@@ -38,7 +38,7 @@ async def test_a_read_returns_the_record_and_how_fresh_it_is(scripted, client):
         (Query(consistent=True), {"consistent": "true"}),
     ],
 )
-async def test_a_query_says_how_to_answer(scripted, client, query, sent):
+async def test_query_options_are_sent_as_url_parameters(scripted, client, query, sent):
     scripted.on(f"/v1/node/{NODE_ID}/allocations", Answer([]))
 
     await client.nodes.allocations(NODE_ID, query).answer()
@@ -97,7 +97,9 @@ async def test_a_query_says_how_to_answer(scripted, client, query, sent):
         ),
     ],
 )
-async def test_a_write_sends_what_the_api_wants(scripted, client, act, path, body):
+async def test_each_node_write_sends_its_expected_body(
+    scripted, client, act, path, body
+):
     scripted.on(path, Answer({"Index": 9, "NodeModifyIndex": 9, "EvalIDs": None}))
 
     written = await act(client)
@@ -118,7 +120,7 @@ async def test_a_write_sends_what_the_api_wants(scripted, client, act, path, bod
         lambda c, **key: c.agents.emit_events(NODE_ID, "s", [], **key),
     ],
 )
-async def test_a_write_may_have_a_key_to_ask_again_with(scripted, client, act):
+async def test_a_node_write_sends_the_callers_idempotency_key(scripted, client, act):
     for path in ("", "/drain", "/eligibility", "/evaluate", "/purge", "/events"):
         scripted.on(f"/v1/node/{NODE_ID}{path}", Answer())
     scripted.on("/v1/nodes", Answer())
@@ -133,7 +135,7 @@ async def test_a_write_may_have_a_key_to_ask_again_with(scripted, client, act):
     assert own != "k1"
 
 
-async def test_a_node_id_cannot_leave_its_place_in_the_path(scripted, client):
+async def test_a_node_id_cannot_escape_its_path_segment(scripted, client):
     for node_id in ("../status/peers", "a/b", "a?b", "..", "é"):
         with pytest.raises(ResponseError, match="404"):
             await client.agents.heartbeat(node_id, "secret")
@@ -165,7 +167,9 @@ async def test_an_agent_reads_and_reports_with_its_nodes_secret(scripted):
     assert pushed.body == {"SecretID": "s3cret", "Alloc": [{"ID": "a"}]}
 
 
-async def test_no_drain_starts_first_on_a_server_that_ignores_the_key(scripted, client):
+async def test_a_start_first_drain_is_refused_if_the_server_does_not_support_it(
+    scripted, client
+):
     scripted.on(f"/v1/node/{NODE_ID}/drain", Answer({}))
     spec = DrainSpec(start_first=True)
 

@@ -106,7 +106,9 @@ async def test_a_certificate_is_checked_against_the_name(site, tmp_path):
                 await other.status.peers()
 
 
-async def test_a_name_is_followed_and_its_servers_outlast_dns(site, monkeypatch):
+async def test_the_client_follows_dns_changes_and_keeps_its_servers_when_dns_fails(
+    site, monkeypatch
+):
     monkeypatch.setattr(servers, "REFRESH_WAIT_S_MAX", DEADLINE_S)
     monkeypatch.setattr(servers, "LOOK_UP_EVERY_S", 0)
     async with site.client() as client:
@@ -118,7 +120,7 @@ async def test_a_name_is_followed_and_its_servers_outlast_dns(site, monkeypatch)
 
 
 @pytest.mark.parametrize("host", ["localhost", "127.0.0.1", "[::1]"])
-async def test_one_machine_is_one_server(site, host):
+async def test_a_host_that_names_one_machine_counts_as_one_server(site, host):
     assert await servers.servers_at(f"http://{host}:1") == [f"http://{host}:1"]
 
 
@@ -134,7 +136,9 @@ async def test_a_write_in_doubt_goes_to_each_given_address_in_order(site):
 
 
 @pytest.mark.parametrize(("headers", "count"), [({}, 1), ({CLUSTER_HEADER: "ours"}, 3)])
-async def test_a_write_in_doubt_is_repeated_only_where_keys_count(site, headers, count):
+async def test_a_write_in_doubt_is_repeated_only_if_the_server_honours_idempotency_keys(
+    site, headers, count
+):
     site.status, site.headers = 504, headers
     async with site.client() as client:
         with pytest.raises(OutcomeUnknownError):
@@ -144,7 +148,7 @@ async def test_a_write_in_doubt_is_repeated_only_where_keys_count(site, headers,
     assert keys == keys[:1] * count
 
 
-async def test_an_address_without_a_server_hides_no_answer(site):
+async def test_a_dead_address_does_not_hide_a_live_servers_error_response(site):
     site.ips, site.status = [A, NOBODY], 503
     async with site.client() as client:
         with pytest.raises(ResponseError) as raised:

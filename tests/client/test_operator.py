@@ -25,7 +25,7 @@ async def test_a_removal_whose_answer_is_lost_may_have_happened(hanging_up):
     assert set(asked) == {b"DELETE"}
 
 
-async def test_a_snapshot_that_breaks_off_is_none(hanging_up):
+async def test_a_broken_snapshot_download_raises_unreachable(hanging_up):
     address, _ = hanging_up
     async with Client(address, retries=ONCE) as client:
         with pytest.raises(UnreachableError, match="GET http://127"):
@@ -98,19 +98,21 @@ async def test_a_snapshot_is_sent_with_its_digest(scripted, client, tmp_path):
 
 
 @pytest.mark.parametrize("status", [200, 500])
-async def test_bad_health_is_an_answer(scripted, client, status):
+async def test_an_unhealthy_agent_is_returned_as_a_value_and_not_raised(
+    scripted, client, status
+):
     health = {"server": {"ok": status == 200, "message": "no leader"}}
     scripted.on("/v1/agent/health", Answer(health, status))
 
     assert await client.status.health() == PartHealth(status == 200, "no leader")
 
 
-async def test_health_of_a_server_without_it_is_an_error(client):
+async def test_a_404_from_the_health_endpoint_is_raised(client):
     with pytest.raises(ResponseError, match="404"):
         await client.status.health()
 
 
-async def test_members_and_metrics(scripted, client):
+async def test_members_agent_info_and_metrics_are_read(scripted, client):
     members = [{"Name": "s1.global", "Addr": "127.0.0.1", "Tags": {"port": "4647"}}]
     scripted.on("/v1/agent/members", Answer({"ServerDC": "dc1", "Members": members}))
     scripted.on("/v1/agent/self", Answer({"stats": {}}))

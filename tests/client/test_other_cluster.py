@@ -30,7 +30,9 @@ def replace_cluster(cluster, node_count):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("node_count", [0, 2, 4])
-def test_loops_go_on_in_a_new_cluster_whatever_its_index(node_count, caplog):
+def test_watches_and_streams_continue_in_a_new_cluster_whatever_its_index(
+    node_count, caplog
+):
     with simulated_cluster(1) as cluster, SyncClient(cluster.url) as tool:
         for name in ("old0", "old1"):
             cluster.add_node(Name=name)
@@ -79,7 +81,7 @@ def test_a_read_waits_only_in_the_cluster_of_its_index():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["kill", "pause"])
-def test_loops_keep_to_their_cluster_while_it_elects_a_leader(fault):
+def test_watches_and_streams_keep_to_their_cluster_while_it_elects_a_leader(fault):
     async def be_another_cluster(reader, writer):
         try:
             await reader.readuntil(b"\r\n\r\n")
@@ -108,7 +110,9 @@ def test_loops_keep_to_their_cluster_while_it_elects_a_leader(fault):
 @pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_loop_ends_without_servers_unless_it_is_to_go_on_forever(kind, caplog):
+def test_a_watch_or_stream_fails_without_servers_unless_watch_forever_is_set(
+    kind, caplog
+):
     with (
         simulated_cluster(1) as cluster,
         looping(cluster.urls, [kind]) as (ending,),
@@ -124,7 +128,7 @@ def test_a_loop_ends_without_servers_unless_it_is_to_go_on_forever(kind, caplog)
     assert "asking again" in caplog.text
 
 
-def test_a_refusal_ends_even_an_endless_loop_and_a_plain_read_gives_up():
+def test_watch_forever_still_raises_refusals_and_does_not_apply_to_plain_reads():
     with (
         simulated_cluster(1) as cluster,
         SyncClient(cluster.url, retries=FOREVER) as tool,

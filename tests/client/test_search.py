@@ -30,7 +30,7 @@ async def test_servers_are_listed(client):
     assert await client.status.server_addresses() == [one.peer_address for one in THREE]
 
 
-async def test_how_the_servers_do_is_an_answer_good_or_bad(api, client):
+async def test_autopilot_health_is_returned_whether_healthy_or_not(api, client):
     well = await client.operator.health()
     api.admin.unhealthy = {"server3"}
     unwell = await client.operator.health()
@@ -43,7 +43,7 @@ async def test_how_the_servers_do_is_an_answer_good_or_bad(api, client):
     assert [one.healthy for one in unwell.servers] == [True, True, False]
 
 
-async def test_that_there_are_too_many_requests_is_no_health():
+async def test_a_plain_429_from_autopilot_health_is_raised():
     async with scripted_server() as script:
         script.on("/v1/operator/autopilot/health", Answer("too many", status=429))
         async with Client(script.address, retries=ONCE) as client:
@@ -71,7 +71,7 @@ async def test_settings_are_read_and_written(client):
         assert await write(read)
 
 
-async def test_things_are_found(api, client):
+async def test_prefix_and_fuzzy_search_find_nodes_and_jobs(api, client):
     await api.register(NODE_ID, Name="alpha")
     await api.put("/v1/jobs?namespace=team", {"Job": job_body(Namespace="team")})
 

@@ -81,7 +81,9 @@ def blind_s(cluster, loops, since_s, name="new"):
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["pause", "isolate"])
 @pytest.mark.parametrize("is_leader", [True, False])
-def test_a_loop_leaves_a_server_that_fails_during_its_wait(fault, is_leader):
+def test_watches_and_streams_leave_a_server_that_fails_during_their_wait(
+    fault, is_leader
+):
     with simulated_cluster() as cluster:
         urls = leader_first(cluster)[:: 1 if is_leader else -1]
         with looping(urls) as loops:
@@ -92,7 +94,7 @@ def test_a_loop_leaves_a_server_that_fails_during_its_wait(fault, is_leader):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("fault", ["pause", "isolate"])
-def test_a_loop_begins_although_its_first_server_has_failed(fault):
+def test_watches_and_streams_begin_although_their_first_server_has_failed(fault):
     with (
         simulated_cluster() as cluster,
         getattr(cluster, fault)(cluster.url),
@@ -104,7 +106,7 @@ def test_a_loop_begins_although_its_first_server_has_failed(fault):
 @pytest.mark.slow
 @pytest.mark.parametrize("first", ["pause", "isolate"])
 @pytest.mark.parametrize("second", ["pause", "isolate"])
-def test_a_loop_passes_two_bad_servers_of_five(first, second):
+def test_watches_and_streams_get_past_two_failed_servers_of_five(first, second):
     with simulated_cluster(5) as cluster:
         urls = leader_first(cluster)
         with (
@@ -141,7 +143,7 @@ def test_a_watch_lives_through_a_loss_of_the_majority(retries):
             assert blind_s(cluster, loops, time.monotonic()) < 1
 
 
-def test_a_loop_with_one_address_waits_for_its_frozen_server():
+def test_watches_and_streams_with_one_address_wait_for_their_frozen_server():
     with simulated_cluster(1) as cluster, looping(cluster.urls) as loops:
         time.sleep(1)
         with cluster.pause(cluster.url):
@@ -151,7 +153,7 @@ def test_a_loop_with_one_address_waits_for_its_frozen_server():
 
 
 @pytest.mark.slow
-def test_loops_behind_a_balancer_leave_a_frozen_server_in_forty_seconds():
+def test_watches_and_streams_behind_a_balancer_leave_a_frozen_server_in_40_s():
     async def copy(reader, writer):
         with closing(writer), suppress(ConnectionError):
             while piece := await reader.read(4096):
@@ -174,7 +176,7 @@ def test_loops_behind_a_balancer_leave_a_frozen_server_in_forty_seconds():
                 assert blind_s(cluster, loops, began_s) < 40
 
 
-def test_a_large_answer_arrives_although_it_keeps_each_server_from_its_probes():
+def test_a_slow_answer_arrives_although_its_busy_server_answers_no_probes():
     busy_until_s = {2: 0, 3: 0}
 
     async def serve(port, reader, writer):
@@ -203,7 +205,7 @@ def test_a_write_waits_for_its_frozen_server():
 
 
 @pytest.mark.slow
-def test_loops_leave_real_servers_that_are_frozen_or_isolated():
+def test_watches_and_streams_leave_real_servers_that_are_frozen_or_isolated():
     with running_cluster(3) as cluster:
         for fault in (cluster.pause, cluster.isolate):
             urls = leader_first(cluster)
@@ -218,7 +220,7 @@ def test_loops_leave_real_servers_that_are_frozen_or_isolated():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("address_count", "probe_count"), [(1, 0), (2, 5)])
-def test_all_loops_of_a_client_share_one_probe_a_second(
+def test_a_clients_watches_and_streams_share_one_probe_a_second(
     address_count, probe_count, monkeypatch
 ):
     probed, probe = [], Connections.probe

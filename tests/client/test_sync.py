@@ -46,7 +46,7 @@ def methods(part):
     }
 
 
-def test_every_method_has_its_synchronous_face():
+def test_every_async_method_has_a_sync_counterpart():
     synchronous, asynchronous = parts(SyncClient()), parts(Client())
     behind = synchronous.pop("asynchronous")
     asynchronous.pop("addresses")
@@ -62,7 +62,7 @@ def test_every_method_has_its_synchronous_face():
         )
 
 
-def test_it_asks_and_returns_the_value(scripted):
+def test_the_sync_client_returns_values_and_raises_errors(scripted):
     scripted.add_nodes(node())
     with SyncClient(scripted.address) as client:
         (stub,) = client.nodes.list(prefix="f7")
@@ -74,7 +74,7 @@ def test_it_asks_and_returns_the_value(scripted):
     assert scripted.queries("/v1/nodes") == [{"prefix": "f7"}]
 
 
-def test_it_watches(scripted):
+def test_the_sync_client_watches_a_list(scripted):
     scripted.on("/v1/nodes", Answer([], index=2), Answer([node()], index=3))
     with SyncClient(scripted.address) as client:
         watch = client.nodes.watch()
@@ -82,7 +82,7 @@ def test_it_watches(scripted):
         assert [len(next(watch)), len(next(watch))] == [0, 1]
 
 
-def test_every_read_can_be_watched_and_tells_more_than_its_value(scripted):
+def test_a_sync_read_also_offers_watch_and_answer(scripted):
     first, second = node(), node(Name="web2")
     scripted.on(f"/v1/node/{NODE_ID}", Answer(first, index=2), Answer(second, index=3))
     with SyncClient(scripted.address) as client:
@@ -106,7 +106,7 @@ def test_a_watch_goes_on_after_an_error(scripted):
         assert len(next(watch)) == 1
 
 
-def test_an_iterator_that_ends_ends():
+def test_iterate_stops_when_the_async_iterator_ends():
     async def count():
         yield 1
         yield 2
@@ -115,7 +115,7 @@ def test_an_iterator_that_ends_ends():
         assert list(client.iterate(count())) == [1, 2]
 
 
-def test_it_needs_no_block(scripted):
+def test_the_sync_client_works_without_a_with_block(scripted):
     scripted.on("/v1/status/peers", Answer([]))
     assert SyncClient(scripted.address).status.peers() == []
     client = SyncClient(scripted.address)
@@ -129,7 +129,7 @@ def test_it_needs_no_block(scripted):
         assert client.status.peers() == []
 
 
-def test_a_client_that_is_forgotten_lets_go_of_its_connections(scripted):
+def test_a_garbage_collected_sync_client_is_closed(scripted):
     scripted.on("/v1/status/peers", Answer([]))
     client = SyncClient(scripted.address)
     client.status.peers()
@@ -143,7 +143,7 @@ def test_a_client_that_is_forgotten_lets_go_of_its_connections(scripted):
 
 
 @pytest.mark.slow
-def test_a_process_ends_in_silence_with_a_client_that_was_not_closed(scripted):
+def test_an_unclosed_client_prints_no_warning_at_exit(scripted):
     scripted.on("/v1/status/peers", Answer([]))
     code = f"""
 from nodestate.client import SyncClient
@@ -162,7 +162,7 @@ print(client.status.peers())
     assert (ran.returncode, ran.stdout, ran.stderr) == (0, "[]\n", "")
 
 
-def test_methods_say_what_they_do():
+def test_sync_methods_have_the_docstrings_of_the_async_methods():
     assert SyncClient.__doc__
     assert SyncClient().nodes.drain.__doc__ == Client().nodes.drain.__doc__
 
@@ -190,13 +190,13 @@ async def fail():
     raise ValueError("no")
 
 
-def test_it_runs_elsewhere_and_brings_back_what_comes(loop):
+def test_the_loop_thread_runs_a_call_and_returns_its_result_or_error(loop):
     assert loop.run(thread_name()) == "nodestate-client"
     with pytest.raises(ValueError, match="no"):
         loop.run(fail())
 
 
-def test_it_can_be_stopped_twice_and_started_again():
+def test_the_loop_thread_can_be_stopped_twice_and_started_again():
     loop = LoopThread()
     loop.stop()
     with pytest.raises(RuntimeError, match="closed"):
@@ -243,7 +243,7 @@ def late():
     signal.signal(signal.SIGUSR1, before)
 
 
-def test_whatever_error_interrupts_nothing_goes_on_after_it(loop, late):
+def test_an_error_from_a_signal_handler_cancels_the_running_call(loop, late):
     hanging, main = Hanging(), threading.get_ident()
 
     async def interrupt_and_hang():
@@ -306,7 +306,7 @@ def test_wherever_a_call_is_interrupted_the_next_one_is_answered(loop):
     assert place > 10
 
 
-def test_who_waits_in_another_thread_is_told_when_it_is_stopped(loop):
+def test_stopping_the_loop_thread_raises_in_a_waiting_thread(loop):
     hanging, errors = Hanging(), []
 
     def wait():
@@ -331,7 +331,7 @@ forks_beside_threads = pytest.mark.filterwarnings(
 
 
 @forks_beside_threads
-def test_who_uses_it_after_a_fork_is_told_what_to_do(loop):
+def test_a_used_loop_thread_raises_with_advice_after_a_fork(loop):
     reading, writing = os.pipe()
 
     child = os.fork()
@@ -353,7 +353,7 @@ def test_who_uses_it_after_a_fork_is_told_what_to_do(loop):
 
 
 @forks_beside_threads
-def test_what_was_not_used_before_a_fork_can_be_after_it():
+def test_an_unused_loop_thread_works_after_a_fork():
     loop = LoopThread()
 
     child = os.fork()

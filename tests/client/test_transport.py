@@ -46,7 +46,7 @@ from tests.scripted_server import NODE_ID, Answer, raw_server, scripted_server
         ("10.0.0.1:4646", "http://10.0.0.1:4646"),
     ],
 )
-def test_an_address_is_what_stands_before_v1(address, base):
+def test_an_address_is_normalized_to_its_base_url(address, base):
     assert base_address(address) == base
 
 
@@ -64,12 +64,12 @@ def test_an_address_is_what_stands_before_v1(address, base):
         f"http://{'a' * 64}.example",
     ],
 )
-def test_what_is_no_address_is_refused(address):
+def test_a_malformed_address_is_refused(address):
     with pytest.raises(ConfigError, match=r"address .*: must be like http://127"):
         base_address(address)
 
 
-def test_no_part_of_a_path_leaves_its_place():
+def test_path_segments_are_percent_encoded():
     assert path_of("node", "../a?b#c", "drain") == "/v1/node/..%2Fa%3Fb%23c/drain"
 
 
@@ -78,13 +78,13 @@ def test_a_record_in_the_place_of_its_id_is_refused():
         path_of("node", Reply(200, {}, b""))
 
 
-def test_what_says_nothing_is_not_written_out():
+def test_empty_zero_and_false_query_parameters_are_omitted():
     said = query_parameters(prefix="", per_page=0, reverse=False, os=True, index=7)
 
     assert said == {"os": "true", "index": "7"}
 
 
-def test_an_answer_without_headers_is_of_no_index():
+def test_an_answer_without_headers_has_index_0():
     assert (Reply(200, {}, b"").index(), Reply(200, {}, b"").is_replayed) == (0, False)
 
 
@@ -125,7 +125,7 @@ async def test_an_error_has_status_text_and_outcome(scripted, client):
     assert str(error) == "Unexpected response code: 400 (missing node ID)"
 
 
-async def test_a_question_may_be_sent_anywhere_and_has_no_key(scripted):
+async def test_a_job_plan_is_retried_and_has_no_idempotency_key(scripted):
     scripted.on("/v1/job/a/plan", Answer("no leader", 503), Answer({"Index": 1}))
     async with Client(scripted.address) as client:
         await client.jobs.plan("a", {"ID": "a"})
@@ -154,7 +154,7 @@ async def test_a_body_that_does_not_fit_is_an_error(scripted, client):
 # One request to one server, and what it means if no answer comes.
 
 
-async def test_without_a_server_nothing_was_sent():
+async def test_a_write_that_cannot_connect_raises_unreachable():
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         port = unused.getsockname()[1]
@@ -185,7 +185,7 @@ async def test_an_unanswered_registration_is_unknown_only_with_a_key(
             await client.agents.register({}, idempotency_key=key)
 
 
-async def test_a_write_is_unknown_though_it_could_not_be_sent_once_more():
+async def test_a_sent_delete_is_unknown_although_its_automatic_resend_could_not_connect():
     """aiohttp sends a DELETE again when a kept connection breaks."""
     asked = []
 
@@ -265,7 +265,7 @@ async def test_an_answer_may_take_its_time_to_arrive(slow):
         assert await client.status.leader() == "01234567"
 
 
-async def test_what_gets_no_connection_was_not_sent(skip):
+async def test_a_write_that_gets_no_pooled_connection_raises_unreachable(skip):
     has_come = asyncio.Event()
 
     async def hang(reader, writer):
@@ -299,7 +299,7 @@ async def test_a_dead_machine_is_not_blamed_on_the_clients_pool(monkeypatch):
 
 
 @pytest.mark.slow
-async def test_a_server_is_asked_over_tls_and_must_be_who_it_should(tmp_path):
+async def test_the_client_verifies_the_servers_certificate_and_name(tmp_path):
     authority = make_authority()
     certificate, key = write_pair(tmp_path, "http", server_pair(authority))
     settings = ServerConfig(http_tls_cert=certificate, http_tls_key=key)
@@ -361,7 +361,7 @@ async def test_a_closed_client_leaves_no_socket_waiting_for_a_servers_tls_shutdo
 
 
 @pytest.mark.slow
-async def test_tls_with_a_server_that_has_none_is_an_error_in_words(scripted):
+async def test_https_to_a_plain_http_server_is_a_readable_tls_error(scripted):
     address = scripted.address.replace("http", "https")
     async with Client(
         address, tls=client_context(skip_verify=True), retries=ONCE
@@ -409,7 +409,9 @@ ONLY_ONCE = Request(method="POST", path="/v1/operator/raft/peer")
         (WRITE, SILENCE, Fate.IN_DOUBT, Fate.IN_DOUBT),
     ],
 )
-def test_what_has_become_of_a_request(request_, result, fate, fate_in_doubt):
+def test_judge_decides_a_requests_fate_from_its_result(
+    request_, result, fate, fate_in_doubt
+):
     assert judge(request_, result, in_doubt=False) is fate
     if fate_in_doubt is not None:
         assert judge(request_, result, in_doubt=True) is fate_in_doubt
@@ -493,7 +495,7 @@ async def test_a_write_in_doubt_is_asked_for_again_under_its_key():
     assert "" not in world.keys
 
 
-async def test_a_refusal_after_doubt_counts_once_the_server_remembers_it():
+async def test_after_an_unknown_outcome_only_a_replayed_refusal_is_final():
     world = World(SILENCE, REFUSED, REMEMBERED)
 
     refused = await world.send(WRITE)
@@ -503,7 +505,7 @@ async def test_a_refusal_after_doubt_counts_once_the_server_remembers_it():
     assert world.servers_asked == "aba"
 
 
-async def test_what_is_still_unknown_is_said_with_the_key_to_find_out():
+async def test_a_write_still_unknown_after_all_retries_raises_with_its_idempotency_key():
     world = World(LOST, BUSY, rounds=3)
 
     unknown = await world.send(WRITE)
@@ -522,7 +524,7 @@ async def test_a_write_that_has_no_key_is_not_repeated_in_doubt():
     assert world.servers_asked == "a"
 
 
-async def test_what_is_sent_once_has_a_key_to_find_out_with_too():
+async def test_an_unknown_write_without_retries_also_raises_with_its_idempotency_key():
     world = World(SILENCE, servers="a", rounds=1)
 
     unknown = await world.send(WRITE)
@@ -532,7 +534,7 @@ async def test_what_is_sent_once_has_a_key_to_find_out_with_too():
     assert world.keys == {unknown.idempotency_key}
 
 
-async def test_pauses_grow_and_the_deadline_ends_them():
+async def test_retry_pauses_grow_and_retries_end_at_the_deadline():
     world = World(BUSY, servers="a", rounds=100, deadline_s=10.0)
 
     assert isinstance(await world.send(READ), ResponseError)
@@ -544,7 +546,7 @@ async def test_pauses_grow_and_the_deadline_ends_them():
     assert times[-1] - times[0] <= 10.0
 
 
-async def test_a_stream_begins_at_a_server_that_has_one():
+async def test_a_download_moves_to_the_next_server_after_a_503():
     async with scripted_server() as without, scripted_server() as having:
         without.on("/v1/operator/snapshot", Answer("No cluster leader", 503))
         having.on("/v1/operator/snapshot", Answer(b"x"))
@@ -556,7 +558,7 @@ async def test_a_stream_begins_at_a_server_that_has_one():
     assert pieces == [b"x"]
 
 
-async def test_an_agreed_refusal_is_not_repeated():
+async def test_a_write_refused_with_404_is_not_retried():
     async with scripted_server() as script:
         script.on(f"/v1/node/{NODE_ID}/drain", Answer("node not found", 404))
         async with Client([script.address] * 2) as client:
@@ -598,7 +600,7 @@ class Server:
         return result
 
 
-async def test_a_reading_is_its_value_or_its_answer_and_asks_each_time():
+async def test_each_await_of_a_reading_or_its_answer_sends_a_new_request():
     server = Server(read(3), read(4))
     reading = Reading(server.ask, Query(index=2), 1)
 
@@ -637,7 +639,7 @@ async def take(watch, count):
     return seen
 
 
-async def test_a_watch_yields_what_is_there_and_then_what_is_newer():
+async def test_a_watch_yields_the_current_value_and_then_only_newer_values():
     server = Server(read(3), read(3), read(5), read(9))
 
     assert await take(Watch(server.ask), 3) == ["at 3", "at 5", "at 9"]
@@ -645,7 +647,7 @@ async def test_a_watch_yields_what_is_there_and_then_what_is_newer():
     assert server.waited_for == [0, 3, 3, 5]
 
 
-async def test_an_index_of_nothing_is_waited_past():
+async def test_a_watch_waits_on_index_1_after_an_answer_with_index_0():
     server = Server(read(0), read(0), read(2))
 
     assert await take(Watch(server.ask), 2) == ["at 0", "at 2"]
@@ -653,7 +655,7 @@ async def test_an_index_of_nothing_is_waited_past():
     assert server.waited_for == [0, 1, 0]
 
 
-async def test_a_server_that_is_behind_is_no_news_if_there_are_others():
+async def test_a_watch_skips_a_lagging_servers_answer_if_there_are_other_servers():
     server = Server(read(9), read(7), read(10), read(8), read(11))
 
     assert await take(Watch(server.ask, servers=2), 3) == ["at 9", "at 10", "at 11"]
@@ -661,7 +663,7 @@ async def test_a_server_that_is_behind_is_no_news_if_there_are_others():
     assert server.waited_for == [0, 9, 9, 10, 10]
 
 
-async def test_once_all_servers_are_behind_it_begins_again():
+async def test_a_watch_restarts_once_all_servers_answer_with_a_lower_index():
     server = Server(read(9), read(2), read(2), read(2))
 
     assert await take(Watch(server.ask, servers=2), 2) == ["at 9", "at 2"]
@@ -738,12 +740,12 @@ async def test_a_watch_that_is_cancelled_goes_on_where_it_was():
         (dict[str, tuple[str, ...]], '{"a": null}', {"a": ()}),
     ],
 )
-def test_null_is_what_is_empty_as_nomads_servers_send_it(kind, body, value):
+def test_a_null_from_nomad_decodes_as_an_empty_value(kind, body, value):
     assert Reply(200, {}, body.encode()).decoded(kind) == with_empties(value)
 
 
 @pytest.mark.parametrize("body", ["null", '{"Datacenters": null, "Priority": "high"}'])
-def test_no_record_or_a_wrong_type_is_still_an_error(body):
+def test_a_missing_record_or_a_wrong_type_is_a_decoding_error(body):
     with pytest.raises(ResponseError, match="unexpected body"):
         Reply(200, {}, body.encode()).decoded(Job)
 

@@ -21,7 +21,7 @@ from nodestate.resolving import ResolvingLoop
 from tests.fakes import FakeClock, SequentialIds
 
 
-async def test_both_clients_work_without_what_windows_lacks(tmp_path):
+async def test_both_clients_work_without_the_features_that_windows_lacks(tmp_path):
     async def answer(_):
         return web.json_response("leader")
 
@@ -80,7 +80,7 @@ def test_only_named_folders_are_trusted(monkeypatch, variable, expected):
         (64, None, os.strerror(64)),
     ],
 )
-def test_errors_of_both_loops_have_the_words_of_linux(number, winerror, expected):
+def test_windows_socket_errors_get_the_linux_wording(number, winerror, expected):
     error = OSError(number, "its own words")
     error.winerror = winerror
 
@@ -139,7 +139,7 @@ def test_no_directory_is_opened_for_a_sync(monkeypatch, tmp_path):
     portable.sync_directory(tmp_path / "cannot be opened")
 
 
-def test_elsewhere_a_wait_is_one_call():
+def test_outside_windows_an_interruptible_wait_is_a_single_call():
     assert portable.wait_interruptibly(dict) == {}
     assert portable.wait_interruptibly(dict, 5) == {"timeout": 5}
 

@@ -50,7 +50,7 @@ async def test_ids_are_quoted(scripted, client):
     assert scripted.asked[0].query == {"index": "3", "wait": "25000ms", "stale": "true"}
 
 
-async def test_a_write_may_be_asked_for_again(scripted, client):
+async def test_a_job_registration_sends_the_callers_idempotency_key(scripted, client):
     scripted.on("/v1/jobs", Answer({"EvalID": EVAL_ID, "Index": 7}))
 
     written = await client.jobs.register({"ID": "web"}, idempotency_key="k")
@@ -59,7 +59,7 @@ async def test_a_write_may_be_asked_for_again(scripted, client):
     assert scripted.asked[0].headers["Idempotency-Key"] == "k"
 
 
-async def test_an_answer_that_is_none_is_said(scripted, client):
+async def test_an_answer_of_the_wrong_json_type_is_an_error(scripted, client):
     scripted.on("/v1/job/web", Answer([]))
 
     with pytest.raises(ResponseError, match="unexpected body: Expected `object`"):
