@@ -44,7 +44,7 @@ def state():
     ).state
 
 
-def test_a_list_has_no_secret(state):
+def test_a_listed_token_has_no_secret(state):
     stub = shown(token_stub(with_current_roles(state.acl_tokens[A1], state.acl_roles)))
 
     assert stub == {
@@ -62,7 +62,7 @@ def test_a_list_has_no_secret(state):
     }
 
 
-def test_who_may_have_a_secret_is_sent_it_and_it_is_not_written_down(state):
+def test_a_token_answer_has_the_secret_but_its_repr_does_not(state):
     answer = token_answer(state, state.acl_tokens[A1])
 
     assert shown(answer)["SecretID"] == secret_of(1)
@@ -70,7 +70,7 @@ def test_who_may_have_a_secret_is_sent_it_and_it_is_not_written_down(state):
     assert secret_of(1) not in f"{answer} {[answer]!r}"
 
 
-def test_roles_are_shown_as_they_are_called_now(state):
+def test_a_tokens_roles_are_shown_with_their_current_names(state):
     state.put(State.acl_roles, role(name="new"))
 
     assert token_stub(
@@ -102,7 +102,7 @@ def test_todays_rules_are_shown_as_a_real_server_shows_them():
     assert answer["RulesJSON"] == told["RulesJSON"]
 
 
-def test_blocks_that_say_nothing_are_shown_so():
+def test_an_empty_namespace_block_is_shown_with_empty_fields():
     rules = 'namespace "b" {}'
 
     told = shown(policy_answer(ACLPolicy(name="p", rules=rules)))["RulesJSON"]

@@ -38,7 +38,7 @@ def test_a_token_that_a_real_server_took_is_taken(told):
 @pytest.mark.parametrize(
     "told", RECORDED["refused"], ids=lambda told: str(told["Body"])
 )
-def test_what_a_real_server_refused_is_refused_with_its_words(told):
+def test_a_body_that_nomad_refused_is_refused_with_nomads_message(told):
     body, text = told["Body"], told["Text"]
     # Up to what Go's debug print, or its parser, says.
     leading = re.split(r"&acl|object expected|'bogus': ", text)[0].rstrip("\n")
@@ -70,7 +70,7 @@ def problems(error):
     return listed
 
 
-def test_all_that_is_wrong_is_told_at_once():
+def test_all_problems_of_a_policy_are_reported_at_once():
     with pytest.raises(
         RequestError, match=r"^policy 0 invalid: 3 errors occurred:"
     ) as e:
@@ -86,7 +86,7 @@ def test_all_that_is_wrong_is_told_at_once():
 @pytest.mark.parametrize(
     "name", ["", "a b", "a_b", "a/b", "é", "a*", "a" * 129, "\ud800"]
 )
-def test_a_name_that_cannot_be_is_refused(name):
+def test_an_invalid_policy_or_role_name_is_refused(name):
     with pytest.raises(RequestError, match="invalid name '"):
         check_policy(ACLPolicy(name=name))
     with pytest.raises(RequestError, match="invalid name '"):
@@ -94,7 +94,7 @@ def test_a_name_that_cannot_be_is_refused(name):
 
 
 @pytest.mark.parametrize("name", ["a", "A-9", "a" * 128, "anonymous", "-"])
-def test_a_name_that_can_be_is_taken(name):
+def test_a_valid_policy_or_role_name_is_accepted(name):
     check_policy(ACLPolicy(name=name, description="d" * 256))
     check_role(ACLRole(name=name, policies=(PolicyLink(name="not-there"),)))
 
@@ -121,14 +121,14 @@ def test_a_name_that_can_be_is_taken(name):
         (ACLToken(name="\ud800", type="client", policies=("p",)), "token name is not valid Unicode"),
     ],
 )  # fmt: skip
-def test_a_token_that_cannot_be_is_refused(token, problem):
+def test_an_invalid_token_is_refused(token, problem):
     with pytest.raises(RequestError, match=r"^token 0 invalid: 1 error") as error:
         check_token(token)
 
     assert problems(error) == [problem]
 
 
-def test_what_is_wrong_with_a_tokens_end_is_told_with_the_rest():
+def test_an_expiry_problem_is_reported_with_the_tokens_other_problems():
     token = ACLToken(type="client")
 
     with pytest.raises(RequestError) as error:
@@ -137,7 +137,7 @@ def test_what_is_wrong_with_a_tokens_end_is_told_with_the_rest():
     assert problems(error) == ["client token missing policies", "expired already"]
 
 
-def test_a_token_may_name_what_does_not_exist():
+def test_token_validation_accepts_unknown_policies_and_roles():
     check_token(ACLToken(name="n" * 256, type="client", policies=("a_b", "é", "")))
     check_token(ACLToken(type="client", roles=(RoleLink(name="r"),)))
     check_token(ACLToken(type="management"))
@@ -153,7 +153,7 @@ def test_a_role_has_a_policy_and_a_bounded_description():
     ]
 
 
-def test_texts_that_cannot_be_kept_are_refused():
+def test_a_policy_with_invalid_unicode_is_refused():
     with pytest.raises(RequestError) as error:
         check_policy(ACLPolicy(name="p", description="\ud800", rules="# \ud800"))
 

@@ -28,7 +28,7 @@ HOUR_NS = 3600 * 10**9
         (EXPIRY_NS_MAX, NO_TIME, NOW_NS + EXPIRY_NS_MAX, "24h0m0s"),
     ],
 )
-def test_an_end_in_bounds_is_taken(ttl_ns, time, ends_ns, ttl):
+def test_a_token_expiry_within_bounds_is_accepted(ttl_ns, time, ends_ns, ttl):
     assert plan_expiry(ttl_ns, time, NOW_NS) == Expiry(Timestamp(ends_ns), ttl)
 
 
@@ -46,7 +46,7 @@ def test_an_end_in_bounds_is_taken(ttl_ns, time, ends_ns, ttl):
         ),
     ],
 )  # fmt: skip
-def test_an_end_out_of_bounds_is_a_problem(ttl_ns, time, problem):
+def test_a_token_expiry_out_of_bounds_is_reported_as_a_problem(ttl_ns, time, problem):
     assert plan_expiry(ttl_ns, time, NOW_NS) == Expiry(problems=(problem,))
 
 
@@ -57,7 +57,7 @@ def test_the_bounds_can_be_set():
     assert plan_expiry(6, NO_TIME, NOW_NS, least_ns=5, most_ns=5).problems
 
 
-def test_tokens_are_found_once_they_are_over_in_their_order():
+def test_expired_tokens_are_listed_in_accessor_order_up_to_a_limit():
     state = new_state()
     for number, ends_ns in ((3, NOW_NS), (1, NOW_NS - 1), (2, NOW_NS + 1), (4, 0)):
         record = token(number, expiration_time=Timestamp(ends_ns))

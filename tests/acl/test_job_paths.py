@@ -32,7 +32,7 @@ def readers(cluster):
 
 
 @pytest.mark.parametrize("are_both_restored", [False, True])
-def test_a_restored_job_stays_the_older_when_the_log_has_passed_its_index(
+def test_a_restored_job_keeps_its_path_from_a_younger_job_at_any_log_index(
     are_both_restored,
 ):
     cluster = restored(OLDER, YOUNGER) if are_both_restored else restored(OLDER)

@@ -97,7 +97,7 @@ ALL_QUESTIONS = [name for asked in QUESTIONS.values() for name in asked]
         *(("plugin", word) for word in ("deny", "list", "read")),
     ],
 )
-def test_a_level_allows_its_own_questions_alone(block, word):
+def test_a_policy_level_grants_only_the_permissions_of_its_block(block, word):
     asked = permissions(f'{block} {{ policy = "{word}" }}')
 
     allowed = {name for name in ALL_QUESTIONS if getattr(asked, name)}
@@ -147,7 +147,7 @@ RIGHTS = {
 
 
 @pytest.mark.parametrize("right", RIGHTS)
-def test_each_right_is_held_by_those_of_the_table(right):
+def test_each_right_is_held_by_management_and_exactly_the_expected_tokens(right):
     question, allowed = RIGHTS[right]
 
     assert {name for name in TOKENS if question(TOKENS[name])} == {
@@ -156,7 +156,7 @@ def test_each_right_is_held_by_those_of_the_table(right):
     }
 
 
-def test_management_may_do_everything_and_nothing_nothing():
+def test_management_permissions_allow_everything_and_empty_permissions_nothing():
     questions = [name for name in dir(Permissions) if name.startswith("allows_")]
     asked = {
         "allows_namespace": ("x", READ_JOB),
@@ -210,7 +210,7 @@ def test_deny_beats_write_beats_read(levels, can_read, can_write):
     assert (asked.allows_node_read, asked.allows_node_write) == (can_read, can_write)
 
 
-def test_the_same_label_adds_up():
+def test_capabilities_of_blocks_with_the_same_label_add_up():
     asked = permissions(
         'namespace "a" { capabilities = ["read-job"] } namespace "a" { policy = "" }',
         'namespace "a" { capabilities = ["submit-job"] }',
@@ -249,11 +249,13 @@ def test_a_deny_in_a_repeated_block_does_not_vanish(rules):
         (('operator { capabilities = ["snapshot-save"] }', 'operator { policy = "deny" }'), False),
     ],
 )  # fmt: skip
-def test_who_may_save_a_snapshot(rules, may_save):
+def test_saving_a_snapshot_needs_operator_write_or_snapshot_save_and_no_deny(
+    rules, may_save
+):
     assert permissions(*rules).allows_snapshot_save is may_save
 
 
-def test_host_volumes_and_pools_are_asked_alike():
+def test_host_volume_and_node_pool_rules_apply_only_to_their_own_kind():
     asked = permissions(
         'host_volume "certs-*" { policy = "read" } node_pool "gpu" { policy = "write" }'
     )
@@ -281,13 +283,13 @@ NAMED = [
 
 
 @pytest.mark.parametrize(("name", "globs", "chosen"), NAMED)
-def test_the_glob_that_leaves_the_least_to_its_stars_decides(name, globs, chosen):
+def test_the_most_specific_matching_glob_decides(name, globs, chosen):
     for order in permutations(globs):
         grants = Grants(Rule(each, "", (Capability(each),)) for each in order)
         assert grants.of(name) == ({chosen} if chosen else set())
 
 
-def test_the_name_itself_decides_alone():
+def test_an_exact_namespace_rule_overrides_all_globs():
     asked = permissions(
         'namespace "*" { policy = "deny" }',
         'namespace "default" { policy = "read" }',
@@ -303,7 +305,7 @@ def test_the_name_itself_decides_alone():
     assert not asked.allows_any_in_namespace("quiet")
 
 
-def test_some_namespace_is_enough_where_any_will_do():
+def test_allows_some_namespace_needs_the_capability_in_one_namespace():
     asked = permissions(
         'namespace "a" { policy = "deny" } namespace "b*" { policy = "read" }'
     )
@@ -312,7 +314,7 @@ def test_some_namespace_is_enough_where_any_will_do():
     assert not asked.allows_some_namespace(SUBMIT_JOB)
 
 
-def test_names_that_are_made_up_do_not_fill_the_memory():
+def test_the_cache_of_grants_by_name_is_bounded():
     grants = Grants([Rule("a*", "read", (READ_JOB,))])
 
     for number in range(NAMES_KEPT_MAX + 100):
@@ -374,7 +376,7 @@ def test_the_order_of_policies_and_blocks_does_not_matter(policies):
 
 @pytest.mark.slow
 @given(some_policies, st.data())
-def test_a_deny_more_never_allows_more(policies, data):
+def test_adding_a_deny_never_allows_more(policies, data):
     """Neither of a label that is there nor of a new one."""
     labels = {rule.label for policy in policies for rule in policy.namespaces}
     labels |= {"a*b", "**", *NAMES} - {""}

@@ -69,7 +69,7 @@ def test_the_example_is_read_in_each_of_its_forms(rules):
 
 
 @pytest.mark.parametrize("told", RECORDED["policies"], ids=lambda told: told["Name"])
-def test_what_a_real_server_accepted_is_accepted(told):
+def test_rules_that_nomad_accepted_are_accepted(told):
     assert (parse_policy(told["Rules"]) == NO_RULES) is (told["Rules"] == "")
 
 
@@ -165,7 +165,7 @@ def test_a_level_is_read(block, word):
         ),
     ],
 )
-def test_what_later_versions_and_empty_blocks_have_is_read(rules, policy):
+def test_empty_blocks_and_blocks_of_later_nomad_versions_are_parsed(rules, policy):
     assert parse_policy(rules) == policy
 
 
@@ -175,7 +175,7 @@ def test_what_later_versions_and_empty_blocks_have_is_read(rules, policy):
 @pytest.mark.parametrize(
     "told", [t for t in RECORDED["refused"] if "Rules" in t["Body"]], ids=lambda told: told["Body"]["Name"]
 )  # fmt: skip
-def test_what_a_real_server_refused_is_refused_with_the_same_first_words(told):
+def test_rules_that_nomad_refused_are_refused_with_the_same_first_words(told):
     words = told["Text"].partition("failed to parse rules: ")[2].split("&acl")[0]
     if not words:
         return
@@ -263,7 +263,7 @@ REFUSED = [
 
 @pytest.mark.sweep
 @pytest.mark.parametrize(("rules", "reason"), REFUSED)
-def test_what_cannot_be_used_is_refused(rules, reason):
+def test_invalid_rules_of_a_new_policy_are_refused(rules, reason):
     with pytest.raises(RequestError) as refused:
         parse_policy(rules, is_new=True)
 
@@ -278,7 +278,7 @@ def test_what_cannot_be_used_is_refused(rules, reason):
         'namespace "a" { variables {} } node { policy = "read" }',
     ],
 )
-def test_what_was_stored_before_it_was_looked_into_goes_on(rules):
+def test_rules_stored_before_stricter_checks_still_parse(rules):
     assert parse_policy(rules).node == "read"
 
 
@@ -320,7 +320,7 @@ def test_a_label_that_is_there_twice_is_kept_twice(rules):
     assert [rule.policy for rule in policy.namespaces] == ["deny", "write"]
 
 
-def test_no_rules_grant_nothing_and_unknown_ones_are_refused():
+def test_empty_rules_grant_nothing_and_an_unknown_block_is_refused():
     assert parse_policy("") == NO_RULES
     with pytest.raises(RequestError, match=r"^Invalid policy: foo {}$"):
         parse_policy("foo {}")

@@ -83,7 +83,7 @@ def test_a_token_has_what_its_policies_grant(log):
     assert not identity.permissions.allows_node_write
 
 
-def test_a_secret_is_the_same_in_either_case(log):
+def test_a_secret_is_case_insensitive(log):
     assert resolved(log.state, secret_of(1).upper()).token.accessor_id == A1
 
 
@@ -99,7 +99,7 @@ def test_a_secret_is_the_same_in_either_case(log):
         "anonymous",
     ],
 )
-def test_what_is_no_secret_is_not_found(log, secret):
+def test_an_unknown_or_malformed_secret_is_not_found(log, secret):
     """A malformed one as little as an unknown one: who probes learns nothing (V7)."""
     assert Resolver().resolve(log.state, secret, NOW_NS) is NOT_FOUND
     assert NOT_FOUND.text == "ACL token not found"
@@ -114,7 +114,7 @@ def test_a_deleted_token_is_refused_at_once(log):
     assert resolver.resolve(log.state, secret_of(1), NOW_NS) is NOT_FOUND
 
 
-def test_a_token_ends_without_an_entry():
+def test_a_token_expires_without_a_log_entry():
     end = Timestamp(NOW_NS + 10)
     log = Log(
         put_policies(reader=NODE_READ), put_tokens(new_token(expiration_time=end))
@@ -132,7 +132,7 @@ def test_management_may_do_everything_whatever_policies_say():
     assert resolved(log.state).permissions is MANAGEMENT
 
 
-def test_who_has_no_token_has_what_the_anonymous_policy_grants(log):
+def test_a_request_without_a_token_gets_the_anonymous_policy(log):
     resolver = Resolver()
     assert resolved(log.state, "", resolver) == (ANONYMOUS_TOKEN, NOTHING)
 
@@ -143,7 +143,7 @@ def test_who_has_no_token_has_what_the_anonymous_policy_grants(log):
     assert resolved(log.state, "", resolver).permissions is NOTHING
 
 
-def test_the_anonymous_policy_is_for_nobody_else(log):
+def test_the_anonymous_policy_does_not_apply_to_tokens(log):
     log.accept(put_policies(anonymous=NODE_WRITE))
 
     assert not resolved(log.state).permissions.allows_node_write
@@ -155,7 +155,7 @@ def test_a_policy_that_is_not_there_is_passed_over():
     assert resolved(log.state).permissions is NOTHING
 
 
-def test_a_policy_that_changes_holds_at_once(log):
+def test_a_policy_change_takes_effect_at_once(log):
     resolver = Resolver()
     log.accept(put_policies(reader=NODE_WRITE))
     assert resolved(log.state, resolver=resolver).permissions.allows_node_write
@@ -165,7 +165,7 @@ def test_a_policy_that_changes_holds_at_once(log):
     assert not resolved(log.state, resolver=resolver).permissions.allows_node_write
 
 
-def test_a_token_that_changes_holds_at_once(log):
+def test_a_token_change_takes_effect_at_once(log):
     log.accept(put_policies(denied=NODE_DENY))
     resolver = Resolver()
     assert resolved(log.state, resolver=resolver).permissions.allows_node_read
@@ -193,7 +193,7 @@ def test_roles_add_their_policies_for_as_long_as_they_are_there():
     assert not resolved(log.state, resolver=resolver).permissions.allows_node_write
 
 
-def test_a_policy_that_cannot_be_read_may_have_been_a_deny(log):
+def test_a_token_with_an_unparsable_policy_is_denied(log):
     log.accept(change_token(policies=("reader", "newer")))
     log.accept(put_policies(newer='node { policy = "deny" when = "always" }'))
 
@@ -206,7 +206,7 @@ def test_a_policy_that_cannot_be_read_may_have_been_a_deny(log):
     )
 
 
-def test_what_was_worked_out_is_kept_while_it_holds(log, monkeypatch):
+def test_identities_and_parsed_policies_are_cached_while_valid(log, monkeypatch):
     read = []
 
     def parse(rules):
@@ -227,7 +227,7 @@ def test_what_was_worked_out_is_kept_while_it_holds(log, monkeypatch):
     assert read == [NODE_READ]
 
 
-def test_another_state_is_another_answer(log):
+def test_the_resolver_cache_is_not_used_for_a_replaced_state(log):
     """As after a restore, or a snapshot from the leader."""
     resolver = Resolver()
     resolved(log.state, resolver=resolver)
@@ -241,7 +241,7 @@ def test_another_state_is_another_answer(log):
     assert identity.permissions.allows_node_write
 
 
-def test_what_is_kept_has_a_bound(monkeypatch):
+def test_the_resolver_caches_are_bounded(monkeypatch):
     monkeypatch.setattr(permissions, "TOKENS_KEPT_MAX", 4)
     monkeypatch.setattr(permissions, "POLICIES_KEPT_MAX", 4)
     log = Log(*(put_policies(**{f"p{number}": NODE_READ}) for number in range(10)))
@@ -257,7 +257,7 @@ def test_what_is_kept_has_a_bound(monkeypatch):
     assert len(resolver._policies) <= 4
 
 
-def test_no_secret_is_kept(log):
+def test_the_resolver_cache_holds_no_secret(log):
     resolver = Resolver()
     resolved(log.state, resolver=resolver)
 
@@ -286,26 +286,26 @@ def test_an_agent_is_found_by_its_nodes_secret():
     assert nodes_with_secret(log.state, one) == [N2]
 
 
-def test_no_secret_is_not_the_secret_of_a_node_that_has_an_empty_one():
+def test_an_empty_secret_does_not_match_a_node_with_an_empty_secret():
     log = Log(register(registration(N1, secret=sha256(b"").digest())))
 
     assert nodes_with_secret(log.state, "") == []
 
 
-def test_a_node_that_comes_back_with_another_secret_has_only_that():
+def test_a_node_registered_again_after_a_purge_is_found_only_by_its_new_secret():
     log = Log(register(), purge(), register(registration(N1, secret=OTHER_SECRET)))
 
     assert log.state.nodes_with_secret(SECRET) == []
     assert log.state.nodes_with_secret(OTHER_SECRET) == [N1]
 
 
-def test_a_glob_counts_for_tokens_as_well(log):
+def test_a_namespace_glob_applies_to_a_resolved_token(log):
     log.accept(put_policies(reader='namespace "*" { policy = "read" }'))
 
     assert resolved(log.state).permissions.allows_namespace("default", READ_JOB)
 
 
-def test_an_accessor_that_gets_another_secret_is_not_found_by_the_one_it_had(log):
+def test_a_recreated_token_is_not_found_by_its_old_secret(log):
     resolver = Resolver()
     resolved(log.state, resolver=resolver)
     log.accept(delete_tokens(A1))
@@ -315,7 +315,7 @@ def test_an_accessor_that_gets_another_secret_is_not_found_by_the_one_it_had(log
     assert resolved(log.state, secret_of(7), resolver).token.accessor_id == A1
 
 
-def test_of_what_finds_no_token_nothing_is_kept(log):
+def test_unknown_secrets_are_not_cached(log):
     resolver = Resolver()
     for number in range(100, 110):
         resolver.resolve(log.state, secret_of(number), NOW_NS)
