@@ -26,7 +26,7 @@ async def names_for(acls, secret):
 
 
 @pytest.mark.parametrize("method", ["PUT", "POST"])
-async def test_a_policy_is_written_and_the_answer_is_only_an_index(acls, method):
+async def test_a_policy_write_answers_with_an_index_and_no_body(acls, method):
     body = {"Name": "p", "Description": "d", "Rules": NODE_READ, "RulesJSON": {"a": 1}}
 
     answer = await acls.ask(method, "/v1/acl/policy/p", body)
@@ -223,7 +223,7 @@ async def test_an_empty_policy_list_is_at_index_1(acl_api):
 # Waiting
 
 
-async def test_a_list_waits_for_any_write_of_a_policy(acls):
+async def test_a_blocking_policy_list_wakes_on_policies_and_not_on_tokens(acls):
     await acls.policy("a")
     headers = {"X-Nomad-Token": acls.secret}
     path = f"/v1/acl/policies?index={table_index(acls)}"

@@ -225,7 +225,7 @@ async def test_replaying_the_creation_of_a_deleted_token_is_404(acls):
     assert told(again) == (404, "ACL token not found")
 
 
-async def test_a_command_shows_no_secret(acls):
+async def test_the_repr_of_a_token_command_shows_no_secret(acls):
     token = await acls.token("reader")
     command = acls.api.proposer.commands[-1]
 

@@ -398,7 +398,7 @@ async def test_a_heartbeat_that_changes_nothing_is_at_index_0(api):
     assert (asked.key, asked.status, asked.receipt) == (KEY, None, None)
 
 
-async def test_a_heartbeat_whose_entry_left_the_node_as_it_was_is_at_index_0(api):
+async def test_a_heartbeat_whose_entry_changed_no_node_is_at_index_0(api):
     index = (await api.register()).index
 
     async def answer(_):
@@ -411,7 +411,9 @@ async def test_a_heartbeat_whose_entry_left_the_node_as_it_was_is_at_index_0(api
     ).json == WRITTEN
 
 
-async def test_the_leader_has_a_second_for_timers_and_longer_for_a_heartbeat(api):
+async def test_the_leader_call_has_a_1_s_deadline_for_timers_and_4_s_for_a_heartbeat(
+    api,
+):
     ask_leader, deadlines_s = api.leader_calls.ask_leader, []
 
     async def ask(question, *, deadline_s):
@@ -426,7 +428,7 @@ async def test_the_leader_has_a_second_for_timers_and_longer_for_a_heartbeat(api
     assert deadlines_s == [1.0, 4.0]
 
 
-async def test_a_heartbeat_is_answered_once_its_change_can_be_read_here(api):
+async def test_a_heartbeat_is_answered_once_its_change_is_applied_on_this_server(api):
     await api.register()
     awaited = []
 
@@ -761,7 +763,7 @@ async def test_a_report_of_several_allocations_is_one_log_entry(working):
     }
 
 
-async def test_health_is_kept_with_the_index_at_which_it_changed(working):
+async def test_deployment_health_keeps_the_index_at_which_it_changed(working):
     id_, _ = placed(working)
     healthy = {"Healthy": True, "Timestamp": "2026-01-02T03:04:05Z", "ModifyIndex": 77}
 
@@ -934,7 +936,7 @@ async def cuts(api):
     ],
     ids=["description", "task", "message", "entries"],
 )
-async def test_an_oversized_allocation_is_cut_and_the_node_says_so(
+async def test_an_oversized_allocation_report_is_truncated_and_adds_a_node_event(
     working, make, limit
 ):
     id_, other = placed(working)
@@ -951,7 +953,7 @@ async def test_an_oversized_allocation_is_cut_and_the_node_says_so(
 
 
 @pytest.mark.slow
-async def test_old_task_events_are_cut_before_any_task(working):
+async def test_truncating_a_report_drops_old_task_events_before_any_task(working):
     events = [{"Time": number} for number in range(10)]
     states = {f"t{number}": {"Events": events} for number in range(257)}
     id_ = placed(working)[0]
@@ -963,7 +965,7 @@ async def test_old_task_events_are_cut_before_any_task(working):
     assert [one.time for one in kept["t256"].events] == [7, 8, 9]
 
 
-async def test_cutting_keeps_the_task_that_failed(working):
+async def test_truncating_a_report_keeps_the_failed_task(working):
     states = {f"t{number}": {"State": "dead"} for number in range(1000)}
     states["worst"] = {"State": "dead", "Failed": True}
     id_ = placed(working)[0]
@@ -984,7 +986,7 @@ async def test_truncated_reports_add_one_node_event_an_hour(working):
     assert len(await cuts(working)) == 2
 
 
-async def test_a_body_over_the_limit_of_one_node_is_refused(make_api):
+async def test_an_allocation_report_over_body_bytes_max_is_413(make_api):
     api = await make_api(body_bytes_max=2000)
     await add_node(api)
 
@@ -1014,7 +1016,9 @@ async def test_a_rehearsal_registers_no_real_agent(make_api, attributes):
     await api.register(Attributes=attributes | IS_ADOPTED)
 
 
-async def test_a_rehearsal_gives_no_work_to_a_nodes_former_agent(make_api):
+async def test_a_rehearsal_refuses_to_list_allocations_for_a_nodes_former_agent(
+    make_api,
+):
     api = await make_api(real_agents_refused=True)
     await api.register(Attributes=OF_OURS | IS_ADOPTED)
     path = f"{NODE_PATH}/allocations"

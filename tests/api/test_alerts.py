@@ -278,7 +278,7 @@ async def test_a_node_that_is_purged_meanwhile_is_skipped(api):
     ("failed_count", "answered"),
     [(1, (504, "unknown")), (WRITES_AT_ONCE_MAX, (503, "none"))],
 )
-async def test_a_write_that_fails_has_alertmanager_try_again(
+async def test_a_failed_write_is_an_error_so_that_alertmanagers_retry_applies_all_alerts(
     api, failed_count, answered
 ):
     alerts = [
@@ -443,7 +443,7 @@ async def test_an_alert_of_a_renamed_node_lasts_until_it_is_resolved(api):
     assert await told(api) == ENDED
 
 
-async def test_an_alert_from_before_the_upgrade_gets_its_group_at_a_repeat(api):
+async def test_an_alert_from_before_the_upgrade_gets_its_group_when_it_is_repeated(api):
     api.replica.state().settings[VERSION] = StateVersion(number=6)
     await notify_group(api, firing())
     count = len(api.proposer.commands)
@@ -458,7 +458,9 @@ async def test_an_alert_from_before_the_upgrade_gets_its_group_at_a_repeat(api):
     assert await told(api) == ENDED
 
 
-async def test_an_alert_named_unreachable_is_warned_of_and_ends_no_suspicion(api):
+async def test_an_alert_named_unreachable_gets_a_warning_and_cannot_replace_the_servers_condition(
+    api,
+):
     sent = notification(firing(alertname="unreachable"))
     stored = await api.ask("POST", PATH, sent)
     assert "the servers replace" in stored.headers["x-nodestate-warning"]

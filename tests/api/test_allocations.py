@@ -31,7 +31,7 @@ NODE_LIST = f"{NODE_PATH}/allocations"
 
 
 @pytest.mark.parametrize("is_just_over", [False, True])
-async def test_a_long_list_of_a_node_is_encoded_while_it_is_sent(
+async def test_a_nodes_long_allocation_list_is_streamed_without_a_content_length(
     working, monkeypatch, is_just_over
 ):
     whole = await working.get(NODE_LIST)
@@ -51,7 +51,7 @@ async def test_a_long_list_of_a_node_is_encoded_while_it_is_sent(
 
 
 @pytest.mark.parametrize("status", ["complete", "failed"])
-async def test_an_agent_may_go_without_the_jobs_of_finished_allocations(
+async def test_omit_finished_jobs_leaves_out_the_jobs_of_finished_allocations(
     working, status
 ):
     ended, live = placed(working)

@@ -135,7 +135,7 @@ async def test_a_health_check_overtakes_queued_connections_of_its_proxy(api, set
 @pytest.mark.slow
 @pytest.mark.usefixtures("set_pace")
 @pytest.mark.parametrize("path", [f"{NODE_PATH}/heartbeat", "/v1/var/a?lock-renew"])
-async def test_heartbeats_are_not_held_to_the_pace_of_a_busy_server(api, path):
+async def test_a_busy_server_sets_up_heartbeat_connections_without_pacing(api, path):
     api.connect()
     heartbeat = api.connect(request_bytes("PUT", path, {}))
     await api.until(lambda: api.server.arrivals.count)

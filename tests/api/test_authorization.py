@@ -84,7 +84,9 @@ from tests.waiting import DEADLINE_S
         ("own agent", NOT_FOUND),
     ],
 )
-async def test_a_refusal_says_no_more_than_nomads(guarded, kind, expected):
+async def test_an_acl_refusal_has_nomads_text_and_no_nomad_headers(
+    guarded, kind, expected
+):
     answer = await guarded.get("/v1/nodes", KINDS[kind])
 
     assert told(answer) == expected
@@ -208,7 +210,7 @@ async def test_each_request_on_a_connection_is_authorized_against_the_current_ac
         assert (await read_answer(reader)).status == expected
 
 
-async def test_a_connection_lends_its_token_to_no_other_request(guarded):
+async def test_a_token_applies_only_to_its_own_request_on_a_connection(guarded):
     good = f"Bearer {READER}"
     asked = [
         ("/v1/nodes", {"X-Nomad-Token": READER}, 200),

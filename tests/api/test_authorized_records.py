@@ -679,7 +679,7 @@ async def test_the_drain_view_warns_of_a_paused_scheduler_without_operator_read(
         ("list-jobs", "web/scale", 403, False),
     ],
 )
-async def test_a_job_called_like_an_action_is_shown_only_with_read_job(
+async def test_a_job_whose_id_ends_like_an_action_is_shown_only_with_read_job(
     guarded, capability, path, status, is_namesake
 ):
     id_ = unquote(path).partition("?")[0]
@@ -689,7 +689,9 @@ async def test_a_job_called_like_an_action_is_shown_only_with_read_job(
     assert (answer.status, f'"ID":"{id_}"' in answer.text) == (status, is_namesake)
 
 
-async def test_a_wait_for_a_job_called_like_scale_ends_without_read_job(guarded):
+async def test_a_blocking_read_of_a_job_named_like_scale_is_403_once_read_job_is_revoked(
+    guarded,
+):
     await guarded.run_job("web/scale")
     rules = 'namespace "default" { capabilities = ["read-job", "read-job-scaling"] }'
     secret, api = guarded.may(some=rules), guarded.api

@@ -60,7 +60,7 @@ async def test_the_bodys_namespace_counts_unless_the_query_has_one(
 @pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("path", WRITES)
-async def test_without_a_namespace_a_right_elsewhere_is_not_enough(
+async def test_a_write_without_a_namespace_is_403_with_a_right_only_in_another_namespace(
     guarded, twins, path
 ):
     assert (await guarded.put(path, twins["team"], WRITES[path])).status == 403
@@ -104,7 +104,7 @@ async def test_a_variables_namespace_in_the_body_overrides_the_query(
     assert list(guarded.api.replica.state().variables) == [("team", "db")]
 
 
-async def test_a_deployment_is_changed_by_the_right_in_its_own_namespace(
+async def test_changing_a_deployment_needs_the_right_in_its_own_namespace(
     guarded, twins
 ):
     (found,) = (await guarded.get("/v1/deployments?namespace=team", MANAGER)).json

@@ -73,7 +73,7 @@ async def test_a_bad_dispatch_changes_nothing(api, query, body, text):
 @pytest.mark.parametrize(
     ("fields", "path"), [(PRINT, "dispatch"), (CLOCK, "periodic/force")]
 )
-async def test_a_request_that_is_sent_again_with_its_key_has_one_child(
+async def test_a_dispatch_or_launch_repeated_with_its_idempotency_key_gets_the_same_answer(
     api, fields, path
 ):
     await submit(api, "print", **fields)
@@ -101,7 +101,7 @@ async def test_a_new_child_wakes_a_blocking_read_of_its_parents_summary(api):
     assert summary.json["Children"] == {"Pending": 1, "Running": 0, "Dead": 0}
 
 
-async def test_an_unchanged_parent_is_answered_with_the_index_that_it_has(api):
+async def test_registering_an_unchanged_periodic_job_returns_its_existing_index(api):
     first, again = [await submit(api, **CLOCK) for _ in range(2)]
 
     assert (again.json, again.index) == (first.json, first.index)

@@ -61,7 +61,7 @@ def test_no_two_operations_or_parameters_differ_only_by_spelling():
 
 
 @pytest.mark.slow
-def test_every_answer_may_gain_fields():
+def test_every_answer_schema_allows_additional_properties():
     answers = {name: one for name, one in SCHEMAS.items() if "required" in one}
     closed = closed_document()["components"]["schemas"]
 
@@ -71,12 +71,12 @@ def test_every_answer_may_gain_fields():
         assert closed[name]["additionalProperties"] is False, name
 
 
-def test_a_map_of_anything_is_a_plain_object():
+def test_no_schema_has_an_empty_additional_properties_schema():
     assert [name for name, one in PARTS if one.get("additionalProperties") == {}] == []
 
 
 @pytest.mark.parametrize("method", ["get", "put"])
-def test_a_file_has_a_schema(method):
+def test_the_snapshot_route_has_a_binary_string_schema(method):
     operation = DOCUMENT["paths"]["/v1/operator/snapshot"][method]
     content = operation.get("requestBody", operation["responses"]["200"])["content"]
 

@@ -175,7 +175,7 @@ async def follow_allocations(api):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("is_late", [False, True], ids=["-enable", "-monitor"])
-async def test_a_monitor_ends_with_the_drain(busy, is_late):
+async def test_a_drain_monitor_ends_with_the_drain(busy, is_late):
     """Both of its loops do; `-monitor` begins at the index of a read, not of the write."""
     await add_node(busy, OTHER_ID)
     begun = await play(busy, drain({"Deadline": 3_600_000_000_000}))
@@ -192,7 +192,7 @@ async def test_a_monitor_ends_with_the_drain(busy, is_late):
     assert allocations.result() > 1
 
 
-async def test_a_monitor_ends_when_there_is_nothing_to_drain(busy):
+async def test_a_drain_monitor_ends_when_there_is_nothing_to_drain(busy):
     """The drain may be over before the monitor first asks."""
     await busy.ask("DELETE", "/v1/job/web?purge=true")
     Moving(busy).rest()

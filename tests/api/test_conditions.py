@@ -163,7 +163,7 @@ async def test_a_repeated_report_is_503_without_a_leader_to_confirm_it(api):
     assert (answer.status, answer.outcome) == (503, "none")
 
 
-async def test_a_repeat_with_a_revoked_token_is_refused(guarded):
+async def test_a_repeated_report_with_a_revoked_token_is_refused(guarded):
     await guarded.put(DISK, WRITER, FULL)
     lagging(guarded, delete_tokens(uuid(5)))
 
@@ -231,7 +231,7 @@ async def test_a_nodes_secret_cannot_change_a_condition_set_by_a_token(
         ConditionReport("disk", healthy=False, source="nodestate-servers"),
     ],
 )
-async def test_a_nodes_secret_undoes_no_alert_and_no_report_of_the_servers(
+async def test_a_nodes_secret_cannot_change_a_condition_of_an_alert_or_of_the_servers(
     guarded, report, version, status
 ):
     settings = guarded.api.replica.state().settings
@@ -242,7 +242,9 @@ async def test_a_nodes_secret_undoes_no_alert_and_no_report_of_the_servers(
     assert await changes_by_secret(guarded) == {status}
 
 
-async def test_a_nodes_secret_pushes_no_resolved_alert_out(guarded):
+async def test_a_nodes_secret_cannot_evict_a_resolved_alert_at_the_condition_limit(
+    guarded,
+):
     reports = [ConditionReport(f"c{n}", healthy=True) for n in range(1, CONDITIONS_MAX)]
     reports += [ConditionReport("alert", alerts={"a": text}) for text in ("full", None)]
     guarded.apply(SetConditions(key=KEY, reports=tuple(reports), at_ns=1))

@@ -366,7 +366,7 @@ async def test_a_request_may_arrive_byte_by_byte(api):
             assert (await read_answer(reader)).status == 200
 
 
-async def test_headers_that_trickle_are_given_up(make_api, skip):
+async def test_trickling_headers_time_out_with_408(make_api, skip):
     api = await make_api(http_head_s_max=20)
 
     async with api.connected() as (reader, writer):
@@ -535,7 +535,7 @@ async def test_more_than_128_headers_are_refused(api, count, status):
 
 
 @pytest.mark.slow
-async def test_requests_sent_far_ahead_are_all_answered(api):
+async def test_hundreds_of_pipelined_requests_are_answered_with_a_bounded_queue(api):
     count = 500
 
     async with api.connected() as (reader, writer):

@@ -19,7 +19,7 @@ async def waits_of(site, id_):
     return (await site.api.get(f"/v1/deployment/progress/{id_}")).json["WaitsFor"]
 
 
-async def test_health_wakes_the_reader_of_a_deployment_and_running_does_not(site):
+async def test_a_blocking_deployment_read_wakes_on_health_and_not_on_running(site):
     path = f"/v1/deployment/{await site.begin(service(count=1))}"
     (allocation,) = site.api.replica.state().allocations
     index = (await site.api.get(path)).index
@@ -75,7 +75,7 @@ async def test_a_deployment_that_stands_still_says_why(site, job, reason):
     assert waits["Reason"] == reason
 
 
-def test_every_reason_has_a_text():
+def test_every_reason_for_a_deployment_to_wait_has_a_text():
     assert set(_WAITS) == set(DeploymentWaits) - {DeploymentWaits.NOTHING}
 
 
@@ -200,7 +200,7 @@ async def test_a_number_too_large_to_store_is_refused_in_a_scaling_event(api):
     assert answer.status == 400
 
 
-async def test_preserved_counts_keep_to_the_limit_of_a_job(api):
+async def test_preserve_counts_cannot_exceed_job_max_count(api):
     (group,) = service(count=30_000)["TaskGroups"]
     await submit(api, TaskGroups=[group])
     job = service(count=1)

@@ -341,7 +341,9 @@ async def test_a_preview_names_the_next_node_and_writes_nothing(working):
     assert (await view(working, "?deadline=1h&room=true"))["Preview"] == shown
 
 
-async def test_nodes_that_are_lost_together_have_no_room_for_each_other(working):
+async def test_a_preview_of_losing_all_nodes_finds_no_room_for_their_allocations(
+    working,
+):
     body = {"Filter": 'Status == "ready"', "Lost": True}
 
     shown = (await working.put(PREVIEW, body)).json
@@ -458,7 +460,7 @@ def test_a_hidden_jobs_verdict_hides_its_advice_but_says_if_requests_may_fail(
         (False, ["web"], 0, False),
     ],
 )
-async def test_a_preview_says_if_the_registry_would_list_an_unready_copy(
+async def test_a_preview_warns_if_the_registry_would_list_an_unready_replacement(
     make_api, is_set, names, at_once, is_told, turns
 ):
     api = await make_api(services_healthy_only=is_set)

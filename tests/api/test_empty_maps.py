@@ -24,7 +24,9 @@ def maps_of(node):
     return {key: node[key] for key in EMPTY if key in node}
 
 
-async def test_a_node_is_read_with_three_empty_maps_and_its_other_nulls(external):
+async def test_a_node_shows_unset_attributes_drivers_and_meta_as_empty_and_other_maps_as_null(
+    external,
+):
     index = (await external.get(NODE_PATH)).index
     answers = [
         await external.get(NODE_PATH),
@@ -87,7 +89,7 @@ async def test_a_blocked_evaluation_has_no_queued_allocations(api):
     assert blocked.queued_allocations is None
 
 
-async def test_events_have_the_empty_maps_and_null_failures(external):
+async def test_events_show_unset_maps_as_empty_and_failed_tg_allocs_as_null(external):
     await submit(external)
     payloads = {}
 

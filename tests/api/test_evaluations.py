@@ -41,7 +41,7 @@ async def test_evaluations_are_counted_as_they_would_be_listed(api):
     assert await count(api, "status=pending&namespace=*") == 2
 
 
-async def test_a_count_waits_for_a_change(api):
+async def test_a_blocking_evaluation_count_wakes_on_a_new_evaluation(api):
     index = (await submit(api)).index
 
     answer = await api.read_during(

@@ -131,7 +131,7 @@ def test_an_entry_read_from_disk_gives_the_same_line():
 
 
 @pytest.mark.parametrize("limit", ["LINES_KEPT_MAX", "LINE_BYTES_MAX"])
-def test_lines_are_kept_up_to_a_limit(monkeypatch, limit):
+def test_the_cache_of_event_lines_has_a_limit(monkeypatch, limit):
     one = len(EventLines().line(ENTRY, NODES, None))
     monkeypatch.setattr(event_lines, limit, 2 if limit == "LINES_KEPT_MAX" else 2 * one)
     lines = EventLines()
@@ -398,7 +398,7 @@ def test_a_side_effect_event_takes_its_type_from_the_entrys_leading_event(
 @pytest.mark.parametrize(
     "event", [ACLPolicyDeleted("p", None), JobStabilityUpdated(JOB)]
 )
-def test_deleting_no_policy_and_marking_a_version_stable_are_no_events(event):
+def test_deleting_a_missing_policy_or_marking_a_version_stable_sends_no_event(event):
     assert outline(event, event) is None
 
 

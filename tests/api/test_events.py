@@ -76,7 +76,7 @@ async def test_a_nodes_life_cycle_is_streamed_with_nomads_event_types(api):
     assert last["SecretID"] == ""
 
 
-async def test_a_batch_is_one_line(api):
+async def test_a_batch_registration_is_streamed_as_one_line(api):
     nodes = [node_body(NODE_ID), node_body(OTHER_ID)]
     async with streaming(api, TOPIC) as stream:
         await api.put("/v1/nodes", {"Nodes": nodes})
@@ -174,7 +174,7 @@ async def test_an_http_1_0_client_is_sent_lines_without_chunks(api):
         assert len(await stream.events()) == 1
 
 
-async def test_streams_are_limited_in_all_and_for_each_client(make_api):
+async def test_streams_have_a_total_limit_and_a_per_client_limit(make_api):
     for setting in ("event_consumers_max", "watchers_per_client_max"):
         api = await make_api(**{setting: 2})
         async with streaming(api), streaming(api):
@@ -214,7 +214,7 @@ async def test_each_topic_needs_its_own_permission(guarded, query, reader, manag
     assert (await guarded.get(f"{PATH}?{query}", KINDS["management"])).status == manager
 
 
-async def test_of_all_namespaces_only_those_that_may_be_read_are_shown(guarded):
+async def test_a_stream_of_all_namespaces_shows_only_readable_namespaces(guarded):
     secret = guarded.may(team='namespace "team" { policy = "read" }')
     headers = {"X-Nomad-Token": secret}
 

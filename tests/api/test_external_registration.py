@@ -71,7 +71,7 @@ async def test_each_free_text_is_stored_or_gets_a_warning(api):
             assert node.get(key) == text or key in warning(answer), (key, text)
 
 
-async def test_an_update_keeps_what_the_servers_own(api):
+async def test_an_external_update_keeps_the_fields_that_the_servers_own(api):
     await register(api, ID=NODE_ID, Status="down", Address="::1", Meta={"a": "1"})
     await api.put(f"{NODE_PATH}/hold/me", {})
     before = await api.read()
@@ -123,7 +123,7 @@ async def test_cas_applies_only_to_a_single_external_registration(api):
     assert "cas" in warning(await api.put(f"{NODES}?cas=x", {"Node": node_body()}))
 
 
-async def test_a_node_changes_its_kind_only_after_a_purge(api):
+async def test_a_node_switches_between_external_and_ordinary_only_after_a_purge(api):
     await api.register()
     assert (await register(api, ID=NODE_ID)).status == 409
     await api.put(f"{NODE_PATH}/purge")
@@ -183,7 +183,7 @@ async def test_an_external_node_waits_until_all_servers_are_upgraded(api):
     assert check(new_state(version=9), mixed) is None
 
 
-async def test_filters_and_fields_are_right_for_both_kinds(api):
+async def test_filters_and_fields_work_for_external_and_ordinary_nodes(api):
     await api.register(HTTPAddr="192.0.2.1:4646")
     await register(api, Address="192.0.2.2", TTL="1s")
 
@@ -240,7 +240,9 @@ async def test_an_unknown_key_gets_a_spelling_suggestion(api):
 @pytest.mark.parametrize(
     "body", [{"Name": "x"}, {"Node": {"Name": "x"}}, {"Node": {"External": True}}]
 )
-async def test_an_incomplete_registration_shows_two_bodies_that_work(api, body):
+async def test_the_error_of_an_incomplete_registration_shows_two_valid_example_bodies(
+    api, body
+):
     text = (await api.put(NODES, body)).text.replace("<uuid>", SECRET)
 
     shown = re.findall(r'\{"Node".*?\}\}', text)

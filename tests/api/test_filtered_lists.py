@@ -100,7 +100,9 @@ async def test_a_partial_list_is_scanned_until_its_filter_recurs_and_is_cached(
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("picked_max", [10, FLEET])
-async def test_long_answers_and_their_pages_are_right(api, monkeypatch, picked_max):
+async def test_a_long_filtered_list_is_correct_whole_reversed_and_paged(
+    api, monkeypatch, picked_max
+):
     monkeypatch.setattr(lists, "PICKED_ROWS_MAX", picked_max)
     register(api, range(FLEET), lambda number: f"r{number % 2}")
     odd = [*range(1, FLEET, 2)]
@@ -301,7 +303,7 @@ async def test_a_watcher_of_allocations_wakes_only_when_its_answer_changes(api, 
     assert answer.json != first.json
 
 
-async def test_a_kept_filter_shows_each_token_only_its_namespaces(guarded):
+async def test_a_cached_filter_shows_each_token_only_its_namespaces(guarded):
     asked = {"namespace": "*", "filter": 'DesiredStatus == "run"'}
     secret, api = guarded.may(team=IN_TEAM), guarded.api
     everything = await guarded.get(allocations_path(**asked), KINDS["management"])
@@ -323,7 +325,7 @@ async def test_a_kept_filter_shows_each_token_only_its_namespaces(guarded):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("changed", ["team", "default"])
-async def test_watchers_with_different_rights_do_not_share_a_verdict(guarded, changed):
+async def test_watchers_with_different_rights_are_woken_separately(guarded, changed):
     api = guarded.api
     secrets = {
         "team": guarded.may(team=IN_TEAM),

@@ -79,7 +79,7 @@ def test_a_server_without_certificates_differs_from_a_server_that_is_silent():
     assert [one.certificates for one in servers] == [http, {}, None]
 
 
-def test_a_learner_is_no_fault_where_no_more_servers_may_vote():
+def test_a_learner_is_no_finding_when_the_voters_are_at_their_maximum():
     findings = diagnosis({"is_voter": False}, count=VOTERS_MAX + 1).findings
 
     assert [one.check for one in findings] == ["backups-off"]
@@ -157,7 +157,9 @@ def test_the_summary_counts_servers_that_would_fail_at_a_restart(lost_count):
         ),
     ],
 )
-def test_an_emptied_voter_is_named_and_does_not_count(changes, ending):
+def test_without_a_leader_the_first_finding_accounts_for_voters_with_emptied_disks(
+    changes, ending
+):
     found = diagnosis(*changes, count=len(changes), has_leader=False)
 
     assert found.findings[0].title.endswith(ending)

@@ -242,13 +242,17 @@ async def test_a_write_waits_behind_writes_that_succeed_for_up_to_25_seconds(
     assert await statuses_on_a_slow_disk(api, 9, headers) == {200: 9, 503: 1}
 
 
-async def test_our_oldest_clients_are_refused_before_they_would_leave(api):
+async def test_a_queued_write_of_our_oldest_clients_is_refused_before_their_timeout(
+    api,
+):
     headers = {"Idempotency-Key": "k", "Accept": "*/*"}
 
     assert await statuses_on_a_slow_disk(api, 3, headers) == {200: 2, 503: 2}
 
 
-async def test_our_client_is_refused_before_it_would_leave_even_without_a_key(api):
+async def test_a_queued_write_of_our_client_is_refused_before_its_timeout_even_without_a_key(
+    api,
+):
     tasks = [await stall(api), await queued(api, write(api))]
     async with Client(f"127.0.0.1:{api.port}", retries=ONCE) as client:
         keyless = await queued(api, client.acl.bootstrap())

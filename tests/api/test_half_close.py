@@ -163,7 +163,7 @@ def test_a_report_counts_although_its_sender_does_not_read_the_answer():
     run(test)
 
 
-def test_a_fin_from_our_own_client_drops_even_a_report_that_seems_young():
+def test_a_fin_from_our_own_client_drops_even_a_recent_report():
     report = request_bytes("PUT", "/v1/nodes/heartbeat", {"Down": ["a"]}, OUR_HEADERS)
 
     async def test(api):
@@ -191,7 +191,7 @@ def test_a_report_counts_although_the_next_request_is_cut_short():
 @pytest.mark.sweep
 @pytest.mark.parametrize("fin_after_s", [0, 2])
 @pytest.mark.parametrize("reads", [False, True])
-def test_an_answer_that_has_begun_is_sent_whole_but_old_work_behind_it_is_dropped(
+def test_a_fin_lets_a_begun_answer_finish_but_drops_an_old_pipelined_request(
     monkeypatch, fin_after_s, reads
 ):
     large = bytes(8 << 20)
@@ -251,7 +251,9 @@ def test_an_earlier_blocking_query_does_not_end_the_next_request():
 
 @pytest.mark.parametrize(("age_s", "status"), [(0.9, "down"), (1.1, "ready")])
 @pytest.mark.parametrize("is_frozen", [False, True])
-def test_a_fin_ends_other_work_once_that_is_a_second_old(age_s, status, is_frozen):
+def test_a_fin_cancels_a_pending_request_once_it_is_a_second_old(
+    age_s, status, is_frozen
+):
     async def test(api):
         client = await hold_report(api, lambda: finish(api.connect(), REPORT))
 

@@ -69,7 +69,7 @@ async def test_removed_records_keep_their_history(api):
     assert fields_of(ran) == {"ClientStatus": ("pending", "running")}
 
 
-async def test_a_large_entry_names_all_its_nodes_and_may_end_a_page(api, monkeypatch):
+async def test_a_large_entry_lists_all_its_nodes_and_can_fill_a_page(api, monkeypatch):
     nodes = [node_body(uuid(number), Name=f"n{number}") for number in range(300)]
     await api.put("/v1/nodes", {"Nodes": nodes})
     (entry,) = await entries(api)
@@ -426,7 +426,7 @@ SEEN_WITH = {
 
 
 @pytest.mark.slow
-async def test_each_right_shows_its_kinds_and_no_other(guarded, monkeypatch):
+async def test_each_right_shows_only_its_own_kinds_of_record(guarded, monkeypatch):
     asked, page = [], reading.Timeline.page
 
     def noted(timeline, wanted):
@@ -502,7 +502,7 @@ async def test_filtered_by_acls_is_true_except_for_a_management_token(guarded, p
         assert answer.json["FilteredByACLs"] == (secret != MANAGER)
 
 
-async def test_a_caller_without_rights_makes_the_server_undo_no_large_table(
+async def test_a_diff_for_a_caller_without_rights_loads_no_large_table(
     guarded, monkeypatch
 ):
     undone, undo = [], reading.Timeline._undo
@@ -519,7 +519,7 @@ async def test_a_caller_without_rights_makes_the_server_undo_no_large_table(
     assert not {"nodes", "jobs", "allocations"} & {*undone}
 
 
-async def test_rights_that_were_taken_away_do_not_reach_into_the_past(guarded):
+async def test_revoked_rights_give_no_access_to_the_past(guarded):
     secret = guarded.may(team=IN_TEAM)
     then = guarded.api.replica.applied_index()
     paths = ["/v1/history?", "/v1/history/diff?from_index=9&"]
@@ -537,7 +537,7 @@ async def test_rights_that_were_taken_away_do_not_reach_into_the_past(guarded):
     assert (await guarded.get(f"/v1/nodes?at_index={then}", secret)).status == 403
 
 
-async def test_the_file_answers_as_memory_did_and_without_secrets(varied):
+async def test_the_history_file_gives_the_same_answers_as_memory_and_no_secrets(varied):
     token = {"Name": "ci", "Type": "management"}
     secret = (await varied.put("/v1/acl/token", MANAGER, token)).json["SecretID"]
     paths = ("/v1/history?per_page=200", "/v1/history/diff?from_index=9")

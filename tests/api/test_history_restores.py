@@ -94,7 +94,7 @@ async def test_broad_histories_and_unknown_records_list_no_restores(api):
         assert await listed(api, f"/v1/history?{query}") == [], query
 
 
-async def test_only_restores_since_the_first_entry_are_listed_on_every_page(api):
+async def test_every_page_lists_the_restores_since_the_records_first_entry(api):
     await restore_now(api)
     await add_node(api)
     first = await restore_now(api)

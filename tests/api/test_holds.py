@@ -123,7 +123,7 @@ async def test_the_owner_is_the_last_part_of_the_path(api, spelled):
     assert [one["Owner"] for one in (await api.read())["Holds"]] == ["OPS-X"]
 
 
-async def test_the_longest_deadline_fits_a_snapshot(api):
+async def test_a_hold_with_the_longest_drain_deadline_can_be_saved_and_restored(api):
     answer = await api.put(HOLD, {"Drain": {"Deadline": 2**63 - 1}})
 
     assert answer.status == 200

@@ -203,7 +203,7 @@ def test_a_path_with_invalid_utf8_has_a_fingerprint():
 # Over HTTP
 
 
-def test_every_route_that_writes_is_tried_here_or_needs_no_key():
+def test_every_write_route_is_listed_in_the_idempotency_tests_or_as_exempt():
     names = {route.name for route in ROUTES if route.methods is WRITES}
 
     assert_rows(

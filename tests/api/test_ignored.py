@@ -273,7 +273,7 @@ async def test_unsupported_request_fields_are_refused(make_api):
 
 
 @pytest.mark.slow
-async def test_a_request_with_an_index_waits_or_says_that_it_does_not(make_api):
+async def test_a_request_with_an_index_blocks_or_gets_a_warning(make_api):
     silent = set()
     async for api, method, asked, headers in every_request(make_api):
         is_question = ROUTE[asked.name].methods is READS or "index" in declared(

@@ -200,14 +200,14 @@ async def test_a_parse_worker_killed_by_its_deadline_is_replaced(api, stuck):
 
 
 @pytest.mark.slow
-def test_the_worker_ends_with_its_input():
+def test_the_parse_worker_exits_when_its_input_ends():
     worker = [sys.executable, "-m", "nodestate.api.parse_worker"]
 
     assert subprocess.run(worker, input=b"", check=False).returncode == 0
 
 
 @pytest.mark.slow
-def test_the_worker_ends_when_a_file_has_used_its_time():
+def test_the_parse_worker_is_killed_when_a_file_exceeds_its_cpu_time():
     program = "from nodestate.api import parse_worker as w; w.PROCESSOR_S_MAX = 0.01; w.main()"
     sent = json.dumps({"JobHCL": TOO_MUCH["dynamic in dynamic"]}).encode()
 

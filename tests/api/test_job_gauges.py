@@ -93,7 +93,9 @@ async def test_names_are_shown_only_to_tokens_that_may_list_them(make_api):
 
 
 @pytest.mark.parametrize("has_dead_children", [True, False])
-async def test_a_setting_leaves_only_dead_children_out(make_api, has_dead_children):
+async def test_metrics_of_dead_children_false_omits_only_dead_child_jobs(
+    make_api, has_dead_children
+):
     settings = {} if has_dead_children else {"metrics_of_dead_children": False}
     api = await make_api(**settings)
     await add_node(api)

@@ -124,7 +124,9 @@ async def test_a_plan_ignores_a_node_that_goes_down_while_it_is_computed(
     assert answer.json["FailedTGAllocs"] is None
 
 
-async def test_allocations_that_are_removed_meanwhile_still_count(api, monkeypatch):
+async def test_a_plan_counts_allocations_that_are_removed_while_it_is_computed(
+    api, monkeypatch
+):
     def interrupted(view, *rest):
         yield
         state = api.replica.state()
@@ -213,7 +215,7 @@ async def rollout_of(site, job):
 @pytest.mark.parametrize("canaries", [0, 1, 5])
 @pytest.mark.parametrize("limit", [1, 3])
 @pytest.mark.parametrize(("release", "count"), [("1", 6), ("2", 2), ("2", 4), ("2", 8)])
-async def test_steps_and_rounds_are_those_of_the_real_rollout(
+async def test_a_plans_rollout_steps_and_duration_match_the_real_rollout(
     site, release, count, limit, canaries
 ):
     await site.deploy(service(count=4))
@@ -242,7 +244,7 @@ async def test_a_job_that_stays_as_it_is_has_no_rollout(site):
     assert await rollout_of(site, service()) is None
 
 
-async def test_lack_of_room_is_foretold_though_the_first_step_fits(site):
+async def test_a_plan_warns_of_a_later_lack_of_room_though_the_first_step_fits(site):
     await site.deploy(service())
     job = service("2")
     job["TaskGroups"][0]["Tasks"][0]["Resources"] = {"CPU": 1500}
@@ -263,7 +265,7 @@ async def test_lack_of_room_is_foretold_though_the_first_step_fits(site):
         (service("2", HealthCheck="manual"), "operator"),
     ],
 )
-async def test_an_outage_or_a_wait_for_people_is_foretold(site, job, words):
+async def test_a_plan_warns_of_an_outage_or_of_a_wait_for_an_operator(site, job, words):
     await site.deploy(service())
 
     (risk,) = (await rollout_of(site, job))["Risks"]
@@ -271,7 +273,7 @@ async def test_an_outage_or_a_wait_for_people_is_foretold(site, job, words):
     assert words in risk
 
 
-async def test_a_drain_and_a_paused_scheduler_are_foretold(site):
+async def test_a_plan_warns_of_a_drain_and_a_paused_scheduler(site):
     await site.deploy(service())
     await add_node(site.api, OTHER_ID)
     await site.api.put(

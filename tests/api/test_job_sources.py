@@ -67,7 +67,7 @@ async def test_a_scaled_reverted_or_stopped_version_keeps_the_source_of_its_orig
     assert (await api.get(f"{PATH}?version=5")).json.items() >= SENT.items()
 
 
-async def test_sources_are_not_passed_on_until_every_server_is_upgraded(api):
+async def test_new_versions_inherit_no_source_until_every_server_is_upgraded(api):
     api.replica.state().settings[VERSION] = StateVersion(number=5)
 
     await scale_revert_and_stop(api)
@@ -117,7 +117,9 @@ async def test_a_source_is_not_kept_until_every_server_is_upgraded(api):
     assert api.replica.state().job_sources == {}
 
 
-async def test_a_job_is_registered_without_a_source_of_two_megabytes(api):
+async def test_a_two_megabyte_source_is_discarded_with_a_warning_and_the_job_is_registered(
+    api,
+):
     body = {"Job": job_body(), "Submission": {"Source": "x" * 2_000_000}}
 
     answer = await api.put("/v1/jobs", body)

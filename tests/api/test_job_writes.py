@@ -429,7 +429,7 @@ async def version_and_bandwidths(api):
 
 
 @pytest.mark.parametrize(("state_version", "later_mbits"), [(4, 10), (5, 0)])
-async def test_the_default_bandwidth_of_earlier_releases_makes_no_version(
+async def test_omitting_the_default_bandwidth_of_earlier_releases_makes_no_new_version(
     api, state_version, later_mbits
 ):
     api.services.view.state().settings[VERSION] = StateVersion(number=state_version)

@@ -310,7 +310,7 @@ async def test_versions_are_listed_the_newest_first(api):
     assert answer["KnownLeader"] is True
 
 
-async def test_versions_say_what_each_changed(api):
+async def test_versions_with_diffs_show_what_each_version_changed(api):
     await submit(api)
     await submit(api, TaskGroups=[group_body(), group_body(Name="second")])
     await submit(api, Priority=60)
@@ -326,7 +326,7 @@ async def test_versions_say_what_each_changed(api):
     ]
 
 
-async def test_versions_of_an_earlier_job_of_the_id_are_not_shown(api):
+async def test_versions_of_a_purged_job_with_the_same_id_are_not_shown(api):
     await run_job(api)
     await purge(api)
     schedule(api)

@@ -134,7 +134,9 @@ async def test_a_join_that_a_failover_leaves_in_doubt_counts_once(
     assert await used(guarded) == [1]
 
 
-async def test_twenty_racing_agents_get_exactly_the_uses(guarded):
+async def test_of_twenty_racing_agents_exactly_as_many_join_as_the_token_has_uses(
+    guarded,
+):
     api = guarded.api
     await create(guarded, Uses=7)
     api.proposer.gate.clear()  # all pass this server's own check: the log decides
@@ -195,7 +197,7 @@ async def test_a_token_neither_takes_over_nor_promotes_a_node_that_exists(guarde
     assert await used(guarded) == [0]
 
 
-async def test_a_token_s_pool_binds_its_node_also_after_it_has_joined(guarded):
+async def test_a_tokens_pool_binds_its_node_also_after_it_has_joined(guarded):
     other = (403, 'the node\'s join token allows only node pool "gpu"')
     await create(guarded, NodePool="gpu")
     assert told(await join(guarded, NodePool="prod")) == other
@@ -235,14 +237,14 @@ async def test_a_secret_must_fit_the_whole_digest_not_only_the_id(guarded):
     assert told(await join(guarded)) == refusal(join_tokens.UNKNOWN)
 
 
-async def test_a_whole_token_in_place_of_an_id_enters_no_log(guarded):
+async def test_a_join_secret_sent_in_place_of_an_id_is_not_written_to_the_log(guarded):
     answer = await guarded.ask("DELETE", f"/v1/node/join-token/{JOIN}", ADMIN)
 
     assert answer.status == 404
     assert JOIN not in str(guarded.api.proposer.commands)
 
 
-async def test_a_restore_brings_back_neither_a_token_nor_a_use(guarded):
+async def test_a_restore_undoes_neither_a_tokens_deletion_nor_its_use_count(guarded):
     await create(guarded)
     await create(guarded, "leaked")
     before = snapshot_of(guarded.api.replica.state())
@@ -295,7 +297,7 @@ async def test_bad_input_is_named_and_makes_no_token(guarded, fields):
     assert await used(guarded) == []
 
 
-async def test_creating_a_token_again_gives_no_use_back(guarded):
+async def test_creating_a_token_again_does_not_reset_its_use_count(guarded):
     await create(guarded, key="k")
     await join(guarded)
 

@@ -64,7 +64,7 @@ async def test_a_job_with_a_forbidden_mode_stays_and_scales_but_is_not_reverted(
     assert api.replica.state().jobs["default", "web"].task_groups[0].count == 2
 
 
-async def test_existing_tasks_keep_their_resources_but_get_the_ports_sent(api):
+async def test_preserve_resources_keeps_cpu_and_memory_but_takes_the_new_ports(api):
     await submit(api, TaskGroups=with_tasks(app={"CPU": 111, "MemoryMB": 64}))
     ports = {"Networks": [{"DynamicPorts": [{"Label": "http"}]}]}
     groups = with_tasks(app={"CPU": 222} | ports, new={"CPU": 333})

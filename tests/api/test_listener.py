@@ -216,7 +216,7 @@ async def connect_many(stack, address, count, first_bytes):
     "early_count", [0, 3, 100], ids=["nothing", "3 bytes", "a part"]
 )
 @on_uvloop
-async def test_hellos_that_come_late_and_together_are_answered_a_few_at_a_time(
+async def test_a_burst_of_late_tls_hellos_is_answered_a_few_per_loop_iteration(
     tmp_path, early_count
 ):
     hello = client_hello()

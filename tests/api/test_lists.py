@@ -164,7 +164,9 @@ async def test_a_queued_list_uses_the_permissions_in_force_after_its_wait(
         ("reverse=true", ["b.ac", "b.aa", "a.b", "a.ab"]),
     ],
 )
-async def test_each_parameter_alone_selects_among_all_namespaces(api, query, expected):
+async def test_each_list_parameter_works_alone_across_all_namespaces(
+    api, query, expected
+):
     for name in ("b.ac", "a.b", "b.aa", "a.ab"):
         await submit(api, name[2:], Namespace=name[0])
 
@@ -349,7 +351,7 @@ def ids_in(body):
     return [id_ for id_, _ in msgspec.json.decode(body)]
 
 
-async def test_a_whole_list_is_sorted_and_of_the_tables_index():
+async def test_a_whole_list_is_sorted_and_has_the_tables_index():
     made = await fresh_lists().whole(state_of(3, 1, 2, index=7), "default")
 
     assert made.index == 7

@@ -80,7 +80,9 @@ async def test_only_the_holder_may_change_a_locked_variable(
     assert ((await api.get(PATH)).json, lease(api)) == before
 
 
-async def test_with_cas_the_conflict_is_the_variable_as_nomads_client_expects(api):
+async def test_a_cas_write_to_a_locked_variable_is_409_with_the_variable_as_its_body(
+    api,
+):
     held = await acquire(api)
 
     answer = await api.put(f"{PATH}?cas={held['Lock']['Index']}", ITEMS)
@@ -138,7 +140,7 @@ async def test_a_lock_in_the_body_without_lock_acquire_gets_a_warning(api):
     assert (answer.status, lease(api)) == (200, None)
 
 
-async def test_only_the_holder_sees_the_id_and_a_renewal_is_no_event(api):
+async def test_only_the_holder_sees_the_lock_id_and_a_renewal_sends_no_event(api):
     async with streaming(api, "topic=Variable") as stream:
         held = await acquire(api)
         await api.put(f"{PATH}?lock-renew", held)

@@ -57,7 +57,7 @@ async def test_equal_watchers_share_one_scan_of_a_large_entry(api, sifted):
     assert len(sifted) == len(MANY) + 1
 
 
-async def test_equal_followers_share_the_work_of_a_large_entry(api, sifted):
+async def test_equal_cursor_readers_share_the_scan_of_a_large_entry(api, sifted):
     cache = Cache()
     await cache.update(api)
     readings = await waiting_for(api, [cache.path(wait="9s")] * READERS)
@@ -84,7 +84,9 @@ async def test_different_watchers_scan_a_large_entry_one_after_another(api, sift
 
 
 @pytest.mark.parametrize("has_cursor", [False, True])
-async def test_watchers_of_two_routes_share_no_verdict(api, has_cursor):
+async def test_watchers_of_two_routes_with_one_filter_are_woken_separately(
+    api, has_cursor
+):
     """Prometheus's targets do not show a node's version, and the list of nodes does."""
     index = await put_node(api, 1)
     query = urlencode({"filter": RACK_1, "index": index})

@@ -186,7 +186,7 @@ async def test_a_wrong_method_is_405_with_an_allow_header(api, method, path, all
 
 
 @pytest.mark.parametrize("path", [*READS, "/v1/node/x"])
-async def test_head_is_the_get_without_its_body(api, path):
+async def test_head_has_the_headers_of_get_and_no_body(api, path):
     await api.register()
 
     head, get = await api.ask("HEAD", path), await api.get(path)

@@ -160,7 +160,7 @@ async def test_a_dead_job_that_is_registered_again_shows_no_old_value(guarded):
     assert "old-secret" in (await guarded.get(path, MANAGER)).text
 
 
-def test_a_later_change_does_not_give_an_allocation_to_the_next_owner():
+def test_a_later_change_does_not_show_an_old_allocation_to_the_namespaces_next_owner():
     state = new_state()
     state.put(State.namespaces, Namespace(name="team", create_index=20))
 
@@ -172,7 +172,7 @@ def test_a_later_change_does_not_give_an_allocation_to_the_next_owner():
     ] == [True, False]
 
 
-async def test_a_restore_does_not_make_a_namespace_older(guarded):
+async def test_a_restore_does_not_expose_a_namespaces_earlier_history(guarded):
     content = snapshot_of(guarded.api.replica.state())
     await submit(guarded, "team-web", "old-secret")
     await submit(guarded, "team-web", "old-secret-too")

@@ -117,7 +117,9 @@ async def test_a_namespace_can_be_sent_back_as_it_was_read(api):
     assert (await api.get("/v1/namespace/ops")).json["Hash"] == read["Hash"]
 
 
-async def test_a_job_creates_its_namespace_with_a_warning_that_names_the_nearest(api):
+async def test_a_job_creates_its_namespace_with_a_warning_that_names_the_most_similar(
+    api,
+):
     await api.put("/v1/namespace", {"Name": "prod"})
     body = {"Job": job_body("web", Namespace="prdo")}
 

@@ -277,7 +277,9 @@ async def test_a_node_that_was_opened_again_is_not_in_the_status(api):
         ({"MetaRequired": ["node_id"]}, None),
     ],
 )
-async def test_a_job_that_cannot_serve_the_rule_is_a_warning(api, block, warning):
+async def test_a_dispatch_rule_with_a_missing_or_unsuitable_job_gets_a_warning(
+    api, block, warning
+):
     if block != "no job":
         job = job_body("mend", Type="batch", ParameterizedJob=block)
         assert (await api.put("/v1/jobs", {"Job": job})).status == 200

@@ -103,7 +103,7 @@ async def test_a_cache_that_raises_is_reset_and_the_other_caches_are_kept(
     assert (await api.get("/v1/nodes")).each("ID") == [id_of(n) for n in (1, 2, 3)]
 
 
-async def test_a_follower_gets_the_whole_list_when_the_change_log_has_failed(
+async def test_a_cursor_reader_gets_the_whole_list_when_the_change_log_has_failed(
     api, monkeypatch
 ):
     await put_node(api, 1)

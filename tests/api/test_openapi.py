@@ -413,7 +413,7 @@ def received(kind):
         (str | None, {"type": ["string", "null"]}),
     ],
 )  # fmt: skip
-def test_types_have_their_schemas(kind, schema):
+def test_each_python_type_maps_to_its_json_schema(kind, schema):
     assert sent(kind) == (schema, {})
 
 
@@ -468,7 +468,7 @@ def test_a_records_schema_has_a_one_sentence_description():
     assert components["Inner"]["description"] == "What is in it."
 
 
-def test_two_records_of_one_name_are_a_mistake():
+def test_two_records_with_the_same_name_raise_an_assertion_error():
     schemas = JsonSchemas(are_received=False)
     schemas.of(Inner)
 

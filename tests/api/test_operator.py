@@ -562,7 +562,7 @@ async def test_an_unhealthy_server_makes_autopilot_health_429(
     )
 
 
-async def test_the_next_leader_is_asked_for_health(three):
+async def test_autopilot_health_is_retried_after_a_no_leader_error(three):
     three.admin.errors = [NoLeaderError("gone"), NoLeaderError("gone")]
     assert (await three.within(2, three.get(HEALTH))).status == 200
 

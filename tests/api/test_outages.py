@@ -146,7 +146,7 @@ async def test_a_renamed_and_purged_node_is_known_by_its_last_record(api):
         ("hold/ada", {}, "held by ada"),
     ],
 )
-async def test_the_reason_of_maintenance_outlasts_the_nodes_ten_events(
+async def test_a_maintenance_reason_is_kept_after_its_node_event_has_been_dropped(
     api, path, body, reason
 ):
     await add(api)

@@ -61,7 +61,7 @@ async def test_the_agent_is_told_to_use_tls_where_the_servers_do(api):
     assert registered.json["Cluster"]["Addresses"] == ["https://127.0.0.1:4646"]
 
 
-async def test_receipts_pass_between_the_agent_and_the_leader(api):
+async def test_heartbeat_receipts_pass_between_the_agent_and_the_leader(api):
     await api.register(Attributes=OF_OURS)
     receipts = []
 
@@ -77,7 +77,7 @@ async def test_receipts_pass_between_the_agent_and_the_leader(api):
     assert (written["Receipt"], written["HasTwin"]) == ("new", True)
 
 
-async def test_the_agent_is_told_of_the_hold_of_its_shutdown_and_of_no_other(api):
+async def test_a_heartbeat_reports_the_shutdown_hold_and_no_other_hold(api):
     await api.register(Attributes=OF_OURS)
     await api.put(f"{NODE_PATH}/hold/oncall", {})
     assert "HasShutdownHold" not in await heartbeat(api)

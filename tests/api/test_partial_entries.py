@@ -63,7 +63,7 @@ async def varied(working):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("route", WITH_FIELDS, ids=lambda one: one.name)
-async def test_each_field_fits_the_document(varied, route):
+async def test_each_selectable_field_matches_the_openapi_document(varied, route):
     names = await fields_of(varied, route)
     whole = [name for name in names if "<key>" not in name]
     keys_of_maps = [name for name in names if "<key>" in name]
@@ -82,13 +82,13 @@ async def test_each_field_fits_the_document(varied, route):
 @pytest.mark.parametrize(
     "route", [one for one in WITH_FIELDS if one in WITH_SINCE], ids=lambda one: one.name
 )
-async def test_whole_nodes_fit_the_document(varied, route):
+async def test_whole_nodes_match_the_openapi_document(varied, route):
     assert faults_of(route, await varied.get(f"{path_of(route)}?fields=*")) == []
 
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("route", WITH_SINCE, ids=lambda one: one.name)
-async def test_removals_fit_the_document(varied, route):
+async def test_removal_entries_match_the_openapi_document(varied, route):
     as_agent = {"X-Nomad-Token": SECRET}
     first = await varied.get(f"{path_of(route)}?since=0", as_agent)
     await varied.put(f"/v1/node/{OTHER_ID}/purge")

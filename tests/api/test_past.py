@@ -51,7 +51,7 @@ class Witness:
 
 
 @pytest.mark.slow
-async def test_every_route_answers_as_it_did_after_every_kind_of_write(
+async def test_at_index_reproduces_every_routes_answer_after_every_kind_of_write(
     api, monkeypatch
 ):
     monkeypatch.setattr(recorder, "CHUNK_CHANGES", 16)

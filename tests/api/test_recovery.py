@@ -159,7 +159,7 @@ async def test_during_recovery_an_unknown_token_is_503_and_not_403(acl_api, quer
     ("stage", "status"),
     [(Recovery.POWER_LOST, 200), (Recovery.BEHIND_MARK, 503), (Recovery.NO_MARK, 503)],
 )
-async def test_only_after_a_power_cut_a_snapshot_is_saved_as_a_last_resort(
+async def test_a_recovering_server_saves_a_stale_snapshot_only_after_a_power_cut(
     api, stage, status
 ):
     restart_alone(api, stage)

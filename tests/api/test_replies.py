@@ -136,7 +136,7 @@ def test_over_the_unsent_limit_readers_of_the_least_recently_requested_body_are_
     assert unsent.byte_count == 90
 
 
-def test_one_answer_over_the_limit_is_sent_all_the_same():
+def test_a_single_answer_over_the_unsent_limit_is_still_sent():
     unsent, reader = Unsent(100), Reader()
 
     unsent.add("list", 1000, reader)

@@ -389,7 +389,7 @@ def test_a_type_error_names_its_place_in_the_body(body, where):
     assert "expected" in text
 
 
-def test_a_number_with_a_point_is_told_why_it_is_no_integer():
+def test_a_decimal_point_in_an_integer_is_explained_in_the_error():
     text = refusal(b'{"DrainSpec": {"Deadline": 1.0}}', DrainSent)
 
     assert "expected an integer, without a point or an exponent" in text

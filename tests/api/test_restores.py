@@ -319,7 +319,7 @@ async def test_answers_about_a_restored_job_have_no_index_of_the_source_cluster(
     assert all(0 < one.index <= api.replica.applied_index() for one in answers)
 
 
-async def test_a_write_that_leaves_a_restored_job_as_it_is_has_an_index_of_this_log(
+async def test_an_unchanged_write_of_a_restored_job_returns_an_index_of_this_cluster(
     api,
 ):
     await restore(api, snapshot_of(Family().begin(PRINT).state))

@@ -326,7 +326,7 @@ async def test_no_key_is_removed_or_erased_amid_a_restore(api):
     assert (old in on_disk(api), (await remove(api, old)).status) == (True, 409)
 
 
-async def test_a_key_that_is_offered_while_its_removal_is_checked_stays(api):
+async def test_a_key_offered_again_during_its_removal_check_is_not_erased(api):
     old, _, keyring = await retire(api)
     await remove(api, old)
     api.replica.read_gate.clear()

@@ -110,7 +110,7 @@ LONG = RouteTable(
         ("/v1/acl/token/selfish", "token", "selfish"),
     ],
 )
-def test_long_ids_end_where_a_known_tail_begins(path, name, id_text):
+def test_an_id_with_slashes_ends_where_a_known_suffix_begins(path, name, id_text):
     place = LONG.find(path)
 
     assert place.resource.by_method["GET"].name == name

@@ -54,7 +54,7 @@ async def test_names_of_rules_are_shown_only_to_tokens_that_may_read_them(make_a
     assert of_rules(await guarded.get(PATH, "")) == []
 
 
-async def test_a_node_that_has_died_unhealthy_is_not_waiting(api):
+async def test_a_down_unhealthy_node_is_not_counted_as_waiting(api):
     await add_nodes(api, 3)
     await put_rule(api)
     tell(api, 1)

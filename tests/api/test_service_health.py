@@ -143,7 +143,7 @@ async def test_an_unknown_check_status_is_refused(api):
     assert (answer.status, "CheckStatus must be" in answer.text) == (400, True)
 
 
-async def test_a_lookup_finds_instances_in_any_case_and_lists_a_namespace(api):
+async def test_a_lookup_ignores_the_case_of_a_name_and_can_list_a_namespace(api):
     await offer(api, 1, "critical", "MyDB", Provider="consul", Meta={"a": "b"})
     await api.register(Attributes={"unique.network.ip-address": "10.0.0.5"})
     asked = ["default.mydb", "default.", "team.mydb", "*.", ""]

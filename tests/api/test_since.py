@@ -97,7 +97,7 @@ async def test_a_partial_answer_respects_prefix_and_reverse(api):
     assert (await cache.update(api)).each("ID") == [id_of(3), id_of(1)]
 
 
-async def test_an_id_in_a_new_spelling_replaces_the_old_one(api):
+async def test_a_node_id_in_a_new_case_replaces_its_old_entry(api):
     await api.register(NODE_ID)
     cache = Cache()
     await cache.update(api)

@@ -15,7 +15,7 @@ OK = {"server": {"ok": True, "message": "ok"}}
 NO_LEADER = {"server": {"ok": False, "message": "no leader"}}
 
 
-async def test_the_leader_and_the_peers_are_their_peer_addresses(three):
+async def test_status_leader_and_status_peers_return_peer_addresses(three):
     three.leadership.lose("server2")
 
     leader = await three.get("/v1/status/leader")

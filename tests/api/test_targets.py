@@ -20,7 +20,7 @@ async def test_no_nodes_are_an_empty_list(api):
     assert (await api.get(f"{PATH}?port=9100")).json == []
 
 
-async def test_a_node_is_one_group_whose_labels_keep_its_texts(api):
+async def test_a_node_is_one_target_group_with_its_fields_and_meta_as_labels(api):
     meta = {"name": 'a "b"\n{{ c }} $1'}
     await add_external(
         api, ID=id_of(1), Address="192.0.2.1", NodeClass="net", Meta=meta

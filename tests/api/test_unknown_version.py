@@ -113,7 +113,9 @@ async def test_a_write_does_not_wait_during_an_upgrade_or_if_its_fields_are_know
     assert (await api.put("/v1/nodes", LIMITED)).status == 200
 
 
-async def test_a_drain_waits_while_an_unseen_drain_may_start_first(api):
+async def test_a_drain_waits_for_the_version_while_the_server_may_have_missed_start_first(
+    api,
+):
     await api.register()
     put_at(api, 0, is_caught_up=False)
 

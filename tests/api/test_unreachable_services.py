@@ -91,7 +91,7 @@ def test_a_choice_among_unreachable_instances_watches_every_instance(only_health
         ("filter=Health+==+passing", [0]),
     ],
 )
-async def test_a_service_whose_nodes_are_all_suspected_is_answered_as_before(
+async def test_a_service_whose_nodes_are_all_suspected_keeps_its_instances(
     api, query, ports
 ):
     for port, status in enumerate(["passing", "critical", ""]):

@@ -93,7 +93,7 @@ async def test_a_new_cluster_waits_for_its_version_before_it_drops_a_field(api, 
 
 
 @around(versions.NAMESPACES_VERSION)
-async def test_a_namespace_has_the_index_of_the_jobs_until_it_is_a_record(
+async def test_a_namespace_has_the_job_tables_index_until_the_upgrade(
     api, version, is_new
 ):
     set_version(api.replica.state(), version)

@@ -55,7 +55,7 @@ def test_a_difference_is_found(found):
     assert problems(EXPECTED, found) != []
 
 
-def test_whole_seconds_stay_whole_and_null_stays_null():
+def test_times_must_keep_their_recorded_form_and_null_must_stay_null():
     whole, exact = "2026-11-24T23:20:53Z", "2026-11-24T23:20:53.18Z"
 
     def differs(wanted, found):

@@ -162,7 +162,9 @@ def test_every_setting_can_be_set_by_the_environment(setting):
 
 
 @pytest.mark.parametrize("written", [{}, {"short_heartbeat_ttls": "true"}])
-def test_a_ttl_that_is_written_with_its_default_value_keeps_its_meaning(written):
+def test_writing_the_default_failover_ttl_does_not_turn_on_short_heartbeat_ttls(
+    written,
+):
     config = load_config(None, {}, {"failover_heartbeat_ttl_s": "300", **written})
 
     assert config.short_heartbeat_ttls == bool(written)
@@ -418,7 +420,7 @@ def test_limits_that_leave_no_room_for_each_other_are_refused(settings, expected
     assert objection(**settings).startswith(f"settings: {expected}")
 
 
-def test_three_heartbeats_may_just_fit_into_an_election_timeout():
+def test_an_election_timeout_of_exactly_three_heartbeats_is_accepted():
     check_config(first_server(raft_heartbeat_s=0.1, election_timeout_s_min=0.3))
 
 

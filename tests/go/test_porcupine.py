@@ -97,7 +97,7 @@ def writes_between_reads(operations):
             yield before, write, one
 
 
-def test_a_storm_is_linearizable(judge, storm):
+def test_the_history_of_a_fault_storm_is_linearizable(judge, storm):
     assert judge(storm.operations) == "linearizable"
 
     writes = [one for one in storm.operations if one.verb is not Verb.READ]

@@ -159,7 +159,7 @@ def test_few_or_ordered_combining_marks_are_accepted_and_normalized(marks):
     assert evaluated(f'"x{marks}"') == unicodedata.normalize("NFC", f"x{marks}")
 
 
-def test_a_pattern_that_needs_much_memory_is_taken():
+def test_a_regular_expression_that_needs_much_memory_is_accepted():
     assert evaluated(r'regex_replace("ébène-7", "\\pL{2,20}", "x")') == "x-7"
 
 
@@ -178,7 +178,7 @@ SERVICES_TYPE = "list(object({ name = string, ports = list(object({ tags = list(
         ("range(0, 10, 0.1)[i]", 1_563),
     ],
 )
-def test_an_ordinary_file_fits_the_steps_that_it_took_in_release_0_2(
+def test_an_ordinary_file_needs_no_more_steps_than_in_release_0_2(
     expression, steps, monkeypatch
 ):
     before = f'locals {{\nservices = {SERVICES}\nnumbers = "{[*range(200)]}"\n}}\n'

@@ -112,7 +112,7 @@ def test_any_and_all_are_plain_words_outside_a_quantifier(text, tree):
     assert parse_expression(text) == tree
 
 
-def test_and_binds_tighter_than_or_and_not_tighter_than_both():
+def test_not_binds_tighter_than_and_which_binds_tighter_than_or():
     tree = parse_expression("not A == 1 and B == 2 or C == 3")
 
     not_a = Negated(match("A", MatchOperator.EQUAL, "1"), depth=1)

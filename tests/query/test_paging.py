@@ -35,5 +35,5 @@ def test_a_page_token_over_64_characters_is_refused():
         parse_token("a" * (TOKEN_CHARACTERS_MAX + 1))
 
 
-def test_a_nodes_token_in_upper_case_or_with_hyphens_is_the_same():
+def test_a_node_page_token_ignores_case_and_hyphens():
     assert parse_token("00000012-ABCD") == parse_token("00000012abcd") == "00000012abcd"

@@ -105,7 +105,7 @@ def test_a_value_is_never_read_as_a_template(text):
 
 
 @given(st.binary())
-def test_any_bytes_come_back_from_quotes_and_from_base64(string):
+def test_any_bytes_survive_a_round_trip_through_quoting_and_base64(string):
     text = string.decode(errors="surrogateescape")
     quoted = text_of('{{ env "X" | printf "%q" }}', X=text)
 
@@ -117,7 +117,7 @@ def test_any_bytes_come_back_from_quotes_and_from_base64(string):
 @given(
     DOCUMENTS, st.sampled_from(sorted(one for one in FUNCTIONS if "JSON" in one)[1:])
 )
-def test_json_comes_back_the_same(document, name):
+def test_json_survives_a_round_trip(document, name):
     written = text_of(f'{{{{ env "X" | parseJSON | {name} }}}}', X=json.dumps(document))
 
     assert json.loads(written, parse_int=float) == document

@@ -140,7 +140,7 @@ def test_issued_certificates_pass_openssls_strict_verification(tmp_path, is_deri
     assert server.getpeercert() == client.getpeercert() != {}
 
 
-def test_an_authority_for_some_domains_vouches_for_no_others(tmp_path):
+def test_an_authority_limited_to_domains_cannot_certify_other_domains(tmp_path):
     validity = validity_of(time.time_ns(), 1)
     authority = new_authority(validity, domains=["nodestate", "a.example"])
     for name in ("server1.global.peer.nodestate", "x.a.example"):
