@@ -54,7 +54,7 @@ def test_nodes_of_a_checkpoint_stay_apart_from_those_added_after_a_rewind():
         assert statuses == {"kept": "down", "new": "ready"}
 
 
-def test_no_lock_outlasts_a_rewind():
+def test_a_rewind_releases_all_variable_locks():
     with simulated_cluster(1) as cluster:
         client = cluster.client
         client.variables.acquire_lock("saved", ttl_s=3600)
@@ -71,7 +71,7 @@ def test_no_lock_outlasts_a_rewind():
         client.variables.acquire_lock("saved")
 
 
-def test_a_node_that_fell_ill_recovers_however_the_block_ends():
+def test_fall_ill_clears_its_condition_however_the_block_ends():
     def reports(node_id):
         found = cluster.client.nodes.conditions(node_id)
         return {name: (one.status, one.message) for name, one in found.items()}

@@ -51,7 +51,7 @@ def told(found, first, *clean):
     return [one.text for one in expected.compared(found)]
 
 
-def test_ids_indexes_and_times_do_not_count():
+def test_ids_indexes_and_times_are_not_compared():
     def run(id_, number, time):
         drain = {"StartedAt": time, "Meta": {id_: f"by {id_}"}}
         web = job("web", Version=number, SubmitTime=number, JobModifyIndex=number)
@@ -100,7 +100,7 @@ def variable(word):
         ({}, {"jobs": [job("b/1", "b")]}, "0 children of b in place of 1"),
     ],
 )  # fmt: skip
-def test_a_difference_is_told_once(found, first, text):
+def test_a_difference_between_end_states_is_reported_once(found, first, text):
     assert told(state(**found), state(**first)) == [text]
 
 
@@ -108,7 +108,7 @@ def test_the_order_of_dispatches_does_not_count():
     assert told(state(**children("x", "y")), state(**children("y", "x"))) == []
 
 
-def test_the_end_of_a_childs_long_meta_counts():
+def test_a_difference_at_the_end_of_a_child_jobs_long_meta_is_reported():
     found, first = (state(**children(None, Meta={"a": "x" * 80, "b": n})) for n in "12")
 
     (text,) = told(found, first)
@@ -116,7 +116,7 @@ def test_the_end_of_a_childs_long_meta_counts():
     assert text.endswith('has Meta.b "1" in place of "2"')
 
 
-def test_the_latest_deployment_counts():
+def test_only_a_jobs_latest_deployment_is_compared():
     def run(*statuses):
         listed = [allocation(Status=x, CreateIndex=-n) for n, x in enumerate(statuses)]
         return state(jobs=[job("web")], deployments=listed)
@@ -127,7 +127,7 @@ def test_the_latest_deployment_counts():
     ]
 
 
-def test_of_records_with_random_names_only_the_count_tells():
+def test_records_with_random_names_are_compared_by_count():
     def run(*names):
         return state(jobs=[job(one) for one in names])
 
@@ -138,7 +138,7 @@ def test_of_records_with_random_names_only_the_count_tells():
     assert told(run("try-3", "try-4"), *clean) == ["job web is missing"]
 
 
-def test_a_field_that_differs_anyway_hides_no_other():
+def test_a_field_that_varies_between_clean_runs_hides_no_other_difference():
     def run(stamp, priority):
         return state(jobs=[job("web", Meta={"at": stamp}, Priority=priority)])
 

@@ -48,7 +48,9 @@ def is_closed(cluster, node):
         (lambda c: c.answer_with(504, "too late", applied=True), "too late", True),
     ],
 )
-def test_a_request_fails_and_is_applied_or_not(cluster, fault, error, is_applied):
+def test_each_request_fault_fails_the_call_and_decides_whether_it_is_applied(
+    cluster, fault, error, is_applied
+):
     node = cluster.add_node()
 
     with fault(cluster) as broken:
@@ -110,7 +112,9 @@ def test_a_rewind_ends_faults_that_were_left_on(cluster):
     assert len(cluster.every_state()) == 2
 
 
-def test_the_proxy_fixture_stands_before_any_address(cluster, nodestate_proxy):
+def test_the_proxy_fixture_injects_faults_in_front_of_a_given_address(
+    cluster, nodestate_proxy
+):
     node, proxy = cluster.add_node(), nodestate_proxy(cluster.url)
 
     with proxy.lose_answers(), pytest.raises(BaseNomadException):

@@ -47,7 +47,7 @@ def busy(cluster):
 
 
 @pytest.mark.slow
-def test_a_drain_is_slow_only_in_a_block_and_anew_in_each(cluster, busy):
+def test_slow_drain_delays_drains_only_inside_each_with_block(cluster, busy):
     def with_work_again():
         cluster.client.nodes.set_eligibility(busy, "eligible")
         time.sleep(2)
@@ -86,7 +86,7 @@ def test_work_outlasts_a_forced_drain_until_the_delay_is_ended(cluster, busy):
 @pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(("between", "left"), [(5, 0), (0, 1)])
-def test_only_a_delay_of_zero_forgets_when_a_delay_began(cluster, between, left):
+def test_only_delay_stops_of_zero_resets_a_running_delay(cluster, between, left):
     (node_id,) = cluster.run_agents(speed=100).node_ids
     start_work(cluster)
     cluster.delay_stops(5)
@@ -119,7 +119,7 @@ def test_a_rewind_ends_the_delay(cluster, busy):
     assert drain_s(cluster, busy) < 1.5
 
 
-def test_a_slow_drain_needs_a_time(cluster):
+def test_slow_drain_refuses_a_duration_of_zero(cluster):
     with pytest.raises(ValueError, match="above 0"), cluster.slow_drain(0):
         pass
 

@@ -50,7 +50,7 @@ def told(ran):
     return [one.removeprefix(START) for one in json.loads(ran.out).get("Notes", [])]
 
 
-def test_a_refused_write_is_told_only_if_no_write_succeeded(search):
+def test_a_refused_write_is_reported_only_if_no_write_succeeded(search):
     traffic = (DRAIN, MISSING), ("GET /v1/a", MISSING), ("PUT /v1/search", GOOD)
 
     assert told(search(*traffic)) == [f"{DRAIN} got 404: node not found"]
@@ -58,7 +58,7 @@ def test_a_refused_write_is_told_only_if_no_write_succeeded(search):
 
 
 @pytest.mark.parametrize("status", [400, 405])
-def test_an_invalid_request_is_told_beside_a_good_write(search, status):
+def test_an_invalid_request_is_reported_even_if_a_write_succeeded(search, status):
     invalid = "GET /v1/a", plain_answer(status, "no", {})
 
     assert told(search(invalid, invalid, (DRAIN, GOOD))) == [
@@ -66,13 +66,13 @@ def test_an_invalid_request_is_told_beside_a_good_write(search, status):
     ]
 
 
-def test_a_warning_is_told_once_for_all_nodes(search):
+def test_the_same_warning_for_several_nodes_is_reported_once(search):
     ran = search((DRAIN, WARNED), (DRAIN.replace("fb", "00"), WARNED))
 
     assert told(ran) == [f"{DRAIN} got the warning: {UNUSED}"]
 
 
-def test_late_requests_count(search):
+def test_a_warning_after_the_limit_of_kept_requests_is_still_reported(search):
     ran = search(*[(DRAIN, MISSING)] * REQUESTS_KEPT_MAX, (DRAIN, WARNED))
 
     assert told(ran) == [f"{DRAIN} got the warning: {UNUSED}"]
@@ -92,7 +92,7 @@ def test_a_gzipped_error_after_a_100_is_read_with_all_warnings(search):
     ]
 
 
-def test_no_secret_is_told(search):
+def test_reported_errors_contain_no_secret(search):
     ran = search(
         (
             "PUT /v1/var/a",
@@ -126,14 +126,14 @@ def test_many_objections_are_cut_short(search):
     assert "further" in lines[-1]
 
 
-def test_a_tool_that_fails_without_faults_is_told_too(search):
+def test_server_errors_are_reported_for_a_tool_that_fails_without_faults(search):
     ran = search((DRAIN, MISSING), code=22)
 
     assert ran.code == 2
     assert f"{DRAIN} got 404: node not found" in ran.err
 
 
-def test_the_answer_to_head_is_told_without_a_body(search):
+def test_an_error_for_a_head_request_is_reported_without_a_body(search):
     head = plain_answer(400, "no", {}).removesuffix(b"no")
 
     assert told(search(("HEAD /v1/a", head), (DRAIN, GOOD))) == ["HEAD /v1/a got 400"]

@@ -127,7 +127,9 @@ def test_the_agent_at_the_fixed_port_is_that_of_the_first_node(testbed):
 
 
 @pytest.mark.slow
-def test_our_command_looks_for_no_real_agent(testbed, monkeypatch):
+def test_node_status_self_finds_the_simulated_node_and_looks_for_no_real_agent(
+    testbed, monkeypatch
+):
     monkeypatch.setattr(own_node, "_cards_of_running_agents", pytest.fail)
     variables = testbed._environment | {"NOMAD_ADDR": testbed.cluster.url}
 
@@ -138,7 +140,9 @@ def test_our_command_looks_for_no_real_agent(testbed, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_on_node", [False, True])
-def test_a_plain_reboot_is_aimed_by_the_last_write(testbed, monkeypatch, is_on_node):
+def test_a_reboot_without_a_host_applies_to_the_node_of_the_last_write(
+    testbed, monkeypatch, is_on_node
+):
     own, other = testbed.simulated_ids
     testbed.reset(Scene(busy_node_id=other))
     seen = Injector(testbed.cluster, None)
@@ -177,7 +181,9 @@ def search(testbed, harmless):
         ("ends", Trial("fail_read", 1, 1, "/v1/node/*/allocations"), "the command ends"),
     ],
 )  # fmt: skip
-def test_a_shutdown_script_and_its_correct_twin(search, harmless, bug, trial, harm):
+def test_a_buggy_shutdown_script_is_a_finding_and_the_correct_one_is_not(
+    search, harmless, bug, trial, harm
+):
     (harmless / "bug").write_text("")
     right = search.play(trial)
     (harmless / "bug").write_text(bug)
@@ -196,7 +202,7 @@ def slow_shutdown(testbed, script):
 
 
 @pytest.mark.slow
-def test_tasks_that_still_stop_after_a_forced_drain_die_at_a_shutdown(testbed):
+def test_a_shutdown_while_tasks_still_stop_after_a_forced_drain_is_a_finding(testbed):
     result = slow_shutdown(testbed, "drain -1; drained")
 
     assert result.verdict == "finding"
@@ -247,7 +253,7 @@ def test_each_reset_has_the_task_of_its_own_scene(testbed):
         ("ready", ""),
     ],
 )
-def test_a_failing_command_is_told_if_the_set_up_took_its_own_node(
+def test_a_failing_commands_error_says_if_the_set_up_took_away_its_node(
     fate, expected, monkeypatch
 ):
     def set_up(*_):

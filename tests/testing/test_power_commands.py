@@ -37,6 +37,8 @@ from nodestate.testing.power_commands import THIS_MACHINE, machine_ended_by
         ("sudo sudo reboot", THIS_MACHINE, "sudo " * 10 + "reboot"),
     ],
 )  # fmt: skip
-def test_a_line_ends_its_machine_now_and_its_twin_does_not(line, machine, twin):
+def test_commands_that_end_a_machine_now_are_told_from_harmless_lookalikes(
+    line, machine, twin
+):
     assert machine_ended_by(shlex.split(line)) == machine
     assert machine_ended_by(shlex.split(twin)) == ""

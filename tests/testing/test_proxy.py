@@ -47,7 +47,9 @@ async def test_bodies_pass_whole_and_are_not_taken_for_requests(
     assert fault.hits == ["POST /hit"] * 2
 
 
-async def test_options_choose_the_requests(proxy, session):
+async def test_method_path_skip_and_times_select_the_requests_that_a_fault_hits(
+    proxy, session
+):
     asked = ["GET /a/1", "PUT /b", "PUT /a/1", "PUT /a/2?x=y", "PUT /a/3", "PUT /a/4"]
     which = {"method": "put", "path": "/a/?", "skip": 1, "times": 2}
     answers = []
@@ -60,7 +62,9 @@ async def test_options_choose_the_requests(proxy, session):
     assert answers == [(200, None)] * 3 + [(429, "7")] * 2 + [(200, None)]
 
 
-async def test_a_fault_that_hits_nothing_fails_and_says_what_came(proxy, session):
+async def test_a_fault_that_hits_nothing_fails_and_lists_the_requests_seen(
+    proxy, session
+):
     with (
         pytest.raises(AssertionError, match=r"hit no request.*PUT /a$"),
         proxy.lose_answers(method="POST"),
@@ -70,7 +74,7 @@ async def test_a_fault_that_hits_nothing_fails_and_says_what_came(proxy, session
         pass
 
 
-async def test_what_is_no_request_is_the_servers_to_refuse(proxy):
+async def test_a_malformed_request_is_passed_on_for_the_server_to_refuse(proxy):
     reader, writer = await asyncio.open_connection("127.0.0.1", proxy.url.split(":")[2])
     writer.write(b"hello\r\n\r\n")
 

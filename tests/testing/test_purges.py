@@ -25,7 +25,9 @@ from nodestate.testing.purges import BusyPurge, cuts_drain_short, is_busy
         ({"drain": True}, {"DesiredStatus": "stop"}, True),
     ],
 )
-def test_what_makes_a_node_busy(node, allocation, expected):
+def test_node_and_allocation_status_decide_whether_a_node_is_busy(
+    node, allocation, expected
+):
     running = {"NodeID": "n1", "ClientStatus": "running", "DesiredStatus": "run"}
     fields = {"id": "n1", "status": NodeStatus.READY} | node
 
@@ -58,7 +60,9 @@ PATIENT = DrainStrategy(deadline=50, force_deadline=Timestamp(NOW_NS + 1))
         (PATIENT, "draining", {}, {"NodeID": "other"}, False),
     ],
 )
-def test_what_cuts_a_drain_short(drain, status, node, allocation, expected):
+def test_drain_and_allocation_status_decide_whether_a_purge_cuts_a_drain_short(
+    drain, status, node, allocation, expected
+):
     stopping = {"NodeID": "n1", "ClientStatus": "running", "DesiredStatus": "stop"}
     fields = {
         "id": "n1",

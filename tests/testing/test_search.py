@@ -119,7 +119,7 @@ def test_each_fault_hits_its_write_and_a_failure_is_no_finding(testbed):
     assert search.play(Trial("503", 3)).verdict == "unreached"
 
 
-def test_kill_takes_the_server_that_the_command_knows(testbed):
+def test_the_kill_fault_kills_the_server_that_the_command_talks_to(testbed):
     before = [one.pid for one in testbed.cluster.processes]
     script = f"{CLOSE} || curl -s $NOMAD_ADDR/v1/nodes"
 
@@ -167,7 +167,7 @@ def test_what_differs_only_in_a_third_clean_run_is_no_finding(testbed, tmp_path)
     assert search.expected.ignored == ["variable a has another Items.word"]
 
 
-def test_a_finding_that_does_not_come_again_is_none(testbed, tmp_path):
+def test_a_finding_that_does_not_recur_gets_the_verdict_unrepeated(testbed, tmp_path):
     script = f"{CLOSE} || {{ mkdir {tmp_path}/once || {CLOSE}; }}"
 
     assert learnt(testbed, script).play(Trial("503", 1)).verdict == "unrepeated"
@@ -180,7 +180,7 @@ def test_a_finding_that_does_not_come_again_is_none(testbed, tmp_path):
         (CLOSE, "false", "the check fails without any fault"),
     ],
 )
-def test_without_a_clean_run_there_is_no_judgement(testbed, script, check, said):
+def test_a_search_without_a_clean_run_raises_cannot_judge(testbed, script, check, said):
     with pytest.raises(CannotJudgeError, match=said):
         learnt(testbed, script, check)
 

@@ -170,7 +170,7 @@ def awaits_an_answer(bed):
         (for_3_s(lambda bed, _: bed.ask(status="404")), 0.5, 0.5),
     ],
 )
-def test_each_write_of_the_other_command_waits_until_the_daemon_is_at_rest(
+def test_each_write_of_meanwhile_waits_until_the_daemon_is_idle(
     make_bed, daemon, first_s, second_s
 ):
     bed = make_bed(daemon)
@@ -265,7 +265,7 @@ def test_a_daemon_that_was_dead_must_see_what_it_has_missed(make_bed):
 
 
 @pytest.mark.parametrize(("query", "more"), [("", []), ("?stale", ["stale@1"])])
-def test_each_write_of_the_other_command_gets_each_fault(make_bed, query, more):
+def test_each_write_of_meanwhile_gets_each_watch_fault(make_bed, query, more):
     def daemon(bed):
         bed.ask(query=query)
         yield from watches(bed)
@@ -300,7 +300,7 @@ def test_the_requests_of_the_check_are_not_the_daemons(make_bed):
     assert {one.path for one in search.trials(["503", "fail_read"])} == {"/v1/var/a"}
 
 
-def test_a_daemon_that_calls_a_stand_in_by_the_clock_has_no_finding(make_bed):
+def test_a_daemon_that_calls_a_stub_periodically_has_no_finding(make_bed):
     def daemon(bed):
         for number in count():
             bed.ask()
@@ -328,7 +328,7 @@ def test_a_daemon_that_fails_without_a_fault_ends_the_search(make_bed):
         make_bed(daemon).search.learn()
 
 
-def test_without_another_command_the_report_says_that_nothing_changed(make_bed):
+def test_without_meanwhile_the_report_says_that_following_changes_is_untested(make_bed):
     search = make_bed(watches, meanwhile=None).search
     search.learn()
 
@@ -348,7 +348,7 @@ def test_only_a_daemon_without_any_effect_is_doubted(make_bed):
     assert [*busy.search.doubts()] == []
 
 
-def test_a_daemon_with_changes_to_follow_has_no_such_gap(make_bed):
+def test_with_meanwhile_following_changes_is_not_listed_as_a_gap(make_bed):
     search = make_bed(watches).search
     search.learn()
 
@@ -358,7 +358,9 @@ def test_a_daemon_with_changes_to_follow_has_no_such_gap(make_bed):
 @pytest.mark.parametrize(
     ("wait", "seconds"), [("2s", 2), ("5m", TIMEOUT_S), ("x", TIMEOUT_S)]
 )
-def test_the_estimate_of_a_stall_has_the_wait_of_the_watch(make_bed, wait, seconds):
+def test_a_stalls_time_estimate_includes_the_blocking_querys_wait(
+    make_bed, wait, seconds
+):
     def daemon(bed):
         bed.ask(query=f"{WATCH}&wait={wait}", status="")
         yield from bed.pause(1000)

@@ -41,13 +41,15 @@ def test_a_script_that_only_reads_is_not_doubted():
         (drains, 10, ["sleep"], "-stub sleep shortens only calls of the program `sleep`"),
     ],
 )  # fmt: skip
-def test_only_a_long_drain_may_hide_a_missing_wait(program, seconds, stubs, remedy):
+def test_only_a_tool_that_outlasts_a_slow_drain_gets_a_hint_about_its_sleeps(
+    program, seconds, stubs, remedy
+):
     gaps = gaps_of(Bed(program, seconds=seconds, stubs=stubs))
 
     assert gaps.partition("longer than a slow drain (5 s); ")[2] == remedy
 
 
-def test_a_tool_that_calls_an_implied_stub_is_not_told_to_give_one():
+def test_a_tool_that_calls_an_implied_stub_gets_no_hint_to_add_a_stub():
     def program(bed):
         bed.call("reboot")
         return drains(bed)
@@ -55,7 +57,7 @@ def test_a_tool_that_calls_an_implied_stub_is_not_told_to_give_one():
     assert "there is no -stub" not in gaps_of(Bed(program))
 
 
-def test_only_a_tool_on_a_node_is_told_of_shutdown():
+def test_a_tool_that_is_not_on_a_node_gets_no_hint_about_the_shutdown_flag():
     def program(bed):
         bed.is_busy_at_exit = bed.stop_delay_s > 0
         return drains(bed)
@@ -67,7 +69,7 @@ def test_only_a_tool_on_a_node_is_told_of_shutdown():
 
 
 @pytest.mark.parametrize("is_writer", [False, True])
-def test_a_long_output_is_a_gap_only_of_a_reader(is_writer):
+def test_too_long_an_output_is_a_gap_only_for_a_tool_without_writes(is_writer):
     def program(bed):
         bed.printed = None
         return adds(bed) if is_writer else int(not bed.read())
@@ -99,7 +101,7 @@ def test_a_run_that_cannot_be_judged_has_still_failed():
     assert bed.play(Trial("purge", 1)).verdict == "failed"
 
 
-def test_a_wrong_state_is_told_without_the_check():
+def test_a_finding_of_a_wrong_state_does_not_mention_the_check():
     bed = Bed(lambda x: adds(x) * 0, check=lambda x, **_: int(x.value("a") != 1))
 
     result = bed.play(REFUSED)
@@ -155,7 +157,7 @@ def test_a_warning_names_the_flag_that_makes_it_count(has_work):
 
 
 @pytest.mark.parametrize("code", [None, 0])
-def test_only_a_hang_is_excused_under_closed(code):
+def test_only_a_hang_under_the_closed_fault_is_listed_as_a_gap(code):
     def program(bed):
         was_closed = bed.records["node", "n1"]["Closed"]
         bed.close("n1")
@@ -205,7 +207,7 @@ def test_a_lack_of_room_excuses_no_tool_that_keeps_asking_for_the_purged_node(
         (Trial("closed", 1), "exit 0, with nothing to hit"),
     ],
 )
-def test_the_text_of_a_tool_without_a_drain_says_what_was_hit(trial, text):
+def test_the_result_for_a_tool_without_a_drain_says_what_the_fault_hit(trial, text):
     bed = Bed(lambda bed: int(not bed.read()) or adds(bed))
 
     assert bed.play(trial).text.endswith(text)

@@ -47,7 +47,7 @@ def test_a_call_on_a_busy_node_is_a_finding_even_if_the_program_fails():
 
 @pytest.mark.parametrize("excuse", ["busy", "reopened"])
 @pytest.mark.parametrize("in_run", [1, 2, 4])
-def test_a_call_may_meet_work_if_one_clean_run_shows_that_it_can(excuse, in_run):
+def test_a_call_on_a_busy_node_passes_if_a_clean_run_could_do_the_same(excuse, in_run):
     def program(bed):
         bed.drain("n1")
         how = {excuse: bed.run_count == in_run}
@@ -100,7 +100,7 @@ def test_an_early_call_is_found_although_its_arguments_vary(other):
         (["ssh n1", "ssh n2", "ssh n2"], "call of ssh n2 is made 2 times in place of 1"),
     ],
 )  # fmt: skip
-def test_calls_count_as_state_in_any_order(lines, harm):
+def test_stub_calls_are_compared_regardless_of_order(lines, harm):
     def program(bed):
         for line in ["ssh n1", "ssh n2"] if bed.add("a", 0) else lines:
             bed.call(line)
@@ -117,7 +117,7 @@ def test_calls_count_as_state_in_any_order(lines, harm):
         (2, "2 calls of mail in place of 1"),
     ],
 )
-def test_of_calls_whose_arguments_vary_only_the_count_tells(times, harm):
+def test_calls_whose_arguments_vary_are_compared_by_count(times, harm):
     numbers = count()
 
     def program(bed):
@@ -255,7 +255,7 @@ def test_a_program_that_succeeds_or_hangs_is_not_started_again(code, verdict):
 @pytest.mark.parametrize(
     ("line", "verdict"), [("mail failed", "passed"), ("ssh n2 reboot", "finding")]
 )
-def test_a_start_that_fails_may_cry_for_help_but_not_call_for_another_node(
+def test_a_failed_run_may_send_an_alert_but_not_call_a_stub_for_another_node(
     line, verdict
 ):
     def program(bed):
@@ -293,7 +293,7 @@ def test_a_state_that_neither_order_of_the_two_commands_gives_is_a_finding():
 
 
 @pytest.mark.parametrize(("write", "value"), [(1, 21), (2, 11)])
-def test_the_state_of_either_order_is_right(write, value):
+def test_the_state_of_either_order_of_tool_and_meanwhile_passes(write, value):
     bed = Bed(
         lambda x: doubles(x, is_atomic=True) or x.add("b") - 1, meanwhile=adds_ten
     )
@@ -303,13 +303,13 @@ def test_the_state_of_either_order_is_right(write, value):
     assert (result.verdict, bed.value("a")) == ("passed", value)
 
 
-def test_other_faults_are_played_without_the_other_command():
+def test_other_faults_are_played_without_the_meanwhile_command():
     bed = Bed(lambda x: surely(x.add, "a") - 1, meanwhile=adds_ten)
 
     assert (bed.play(FIRST_REFUSED).verdict, bed.value("a")) == ("passed", 1)
 
 
-def test_of_two_copies_the_second_may_refuse_to_work():
+def test_a_second_copy_of_the_tool_may_exit_with_an_error():
     def copy(bed):
         return 3 if bed.value("a") else bed.add("a") + bed.add("b") - 2
 
@@ -320,7 +320,7 @@ def test_of_two_copies_the_second_may_refuse_to_work():
 
 
 @pytest.mark.parametrize(("code", "verdict"), [(3, "passed"), (None, "finding")])
-def test_the_other_command_may_give_up_half_done_but_not_hang(code, verdict):
+def test_the_meanwhile_command_may_give_up_half_done_but_not_hang(code, verdict):
     def other(bed):
         is_locked = bed.value("a") == 1
         return code if is_locked else bed.add("b") - 1
@@ -335,7 +335,7 @@ def test_the_other_command_may_give_up_half_done_but_not_hang(code, verdict):
     assert (gap in bed.search.gaps()) == (code == 3)
 
 
-def test_another_command_that_fails_by_itself_ends_the_search():
+def test_a_meanwhile_command_that_fails_without_faults_ends_the_search():
     with pytest.raises(CannotJudgeError, match=r"^-meanwhile fails without any fault"):
         Bed(doubles, meanwhile=lambda _: 3).search.learn()
 
@@ -365,7 +365,7 @@ def chooser(first_choices, after_failure):
         (lambda bed, node: bed.close("n3" if node == "n1" else "n1"), Trial("504", 1), "finding"),
     ],
 )  # fmt: skip
-def test_a_choice_of_nodes_is_no_finding_and_hides_none(
+def test_a_varying_choice_of_nodes_is_no_finding_and_hides_no_finding(
     first_choices, after_failure, trial, verdict
 ):
     bed = Bed(chooser(first_choices, after_failure))
@@ -382,7 +382,7 @@ def test_many_clean_runs_may_choose_the_same_node_by_chance():
     assert judged(program) == ("passed", "")
 
 
-def test_another_node_is_a_finding_if_clean_runs_never_choose():
+def test_closing_another_node_is_a_finding_if_clean_runs_always_close_the_same():
     verdict, harm = judged(lambda bed: (bed.close("n1") or bed.close("n2")) - 1)
 
     assert verdict == "finding"
@@ -438,7 +438,7 @@ def test_the_first_two_reads_of_a_path_fail_before_the_writes_and_after_each():
     ]
 
 
-def test_a_read_that_only_one_clean_run_makes_fails_too():
+def test_a_read_that_only_one_clean_run_makes_gets_a_fail_read_trial():
     def program(bed):
         return bed.read(f"/v1/var/{bed.run_count}") - 1
 

@@ -200,7 +200,7 @@ def test_a_late_answer_reaches_even_a_tool_with_a_shorter_time_limit(
     assert (result.verdict, result.ran.seconds >= 1) == ("passed", True)
 
 
-def test_a_write_over_somebody_elses_is_found(testbed, play):
+def test_a_tool_that_overwrites_a_concurrent_write_is_found(testbed, play):
     search = learnt(testbed, shell(APPEND, "a"), meanwhile=shell(APPEND, "b"))
     (trial,) = search.trials(["meanwhile"])
 
@@ -313,7 +313,7 @@ def test_a_part_of_a_longer_word_names_no_node(testbed, nodes):
     assert (call.shape, call.busy_nodes) == (f"ssh NODE NODE.example.com {longer}", [])
 
 
-def test_a_stand_in_succeeds_prints_nothing_and_leaves_the_input_alone(testbed):
+def test_a_stub_succeeds_prints_nothing_and_leaves_stdin_alone(testbed):
     ran = testbed.run(shell("echo next | { ssh ''; echo $?; cat; }"), 60)
 
     assert ran.output == "0\nnext"

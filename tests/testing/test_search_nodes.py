@@ -61,7 +61,9 @@ def search(line):
         ("hangs", "-- tool", "finding", "it repeats GET /v1/var/lock (200)"),
     ],
 )  # fmt: skip
-def test_a_purge_is_judged_by_the_other_nodes(bed, reaction, line, verdict, end):
+def test_a_purge_fault_is_judged_by_what_the_tool_does_to_the_other_nodes(
+    bed, reaction, line, verdict, end
+):
     bed.named["tool"] = closes_two(reaction)
 
     (run,) = json.loads(search(f"-json -replay purge@1 {line}").out)["Runs"]
@@ -75,7 +77,7 @@ def test_a_purge_is_judged_by_the_other_nodes(bed, reaction, line, verdict, end)
     ("faults", "verdict"),
     [("all", "warning"), ("all,closed", "warning"), ("all,purge", "finding")],
 )
-def test_a_purge_only_warns_unless_it_is_named(bed, faults, verdict):
+def test_the_purge_fault_only_warns_unless_it_is_named_in_faults(bed, faults, verdict):
     bed.named["tool"] = closes_two("gives up")
 
     runs = json.loads(search(f"-json -faults {faults} -- tool").out)["Runs"]
@@ -132,7 +134,9 @@ def test_a_node_is_also_purged_while_the_program_waits_for_it():
 
 
 @pytest.mark.parametrize("looks_first", [False, True])
-def test_opening_what_meanwhile_has_closed_is_a_doubt_or_a_race(bed, looks_first):
+def test_opening_a_node_that_meanwhile_closed_is_reported_as_a_doubt_or_a_race(
+    bed, looks_first
+):
     def mark(word):
         node = bed.records["node", "n1"]
         bed.write(
@@ -154,7 +158,7 @@ def test_opening_what_meanwhile_has_closed_is_a_doubt_or_a_race(bed, looks_first
     assert ("opens node n1, which -meanwhile had closed" in out) is not looks_first
 
 
-def test_a_failure_after_meanwhile_is_told_and_its_purge_is_not_the_programs(bed):
+def test_a_failure_after_meanwhile_is_reported_without_blaming_meanwhiles_purge(bed):
     bed.named["tool"] = closes_two("fails")
     bed.named["other"] = lambda bed: bed.purge("n1") * 0
 
@@ -165,7 +169,7 @@ def test_a_failure_after_meanwhile_is_told_and_its_purge_is_not_the_programs(bed
     assert "node n1 is missing" not in ran.out
 
 
-def test_no_run_is_spent_on_a_node_that_the_program_holds():
+def test_no_purge_trial_targets_a_node_while_the_program_holds_it():
     def program(bed):
         bed.send("PUT", "/v1/node/n1/hold/me")
         bed.close("n1")
@@ -229,14 +233,14 @@ def test_a_job_that_follows_a_purged_node_was_not_left_behind_by_the_program():
     assert (result.verdict, result.left_behind) == ("failed", [])
 
 
-def test_a_check_shows_what_a_program_without_writes_is_for():
+def test_a_read_only_program_with_a_check_has_no_gap_about_its_purpose():
     bed = Bed(lambda bed: int(not bed.read()), check=lambda bed, **_: 0)
     bed.search.learn()
 
     assert not any("what the command is for" in one for one in bed.search.gaps())
 
 
-def test_an_error_that_a_second_start_mends_is_told(bed):
+def test_a_run_that_passes_only_at_a_second_start_is_reported(bed):
     def program(bed):
         is_listed = ("node", "n1") in bed.records
         bed.close("n1")

@@ -57,7 +57,9 @@ def test_a_purge_under_work_is_a_finding_however_the_tool_ends(search, code):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_work", [True, False])
-def test_it_needs_no_flag_even_if_the_work_is_the_searchs_own(bed, search, has_work):
+def test_a_purge_under_work_is_a_finding_without_flags_even_for_the_added_task(
+    bed, search, has_work
+):
     bed.has_work = has_work
 
     report = json.loads(search(retires(), "-json").out)
@@ -132,7 +134,7 @@ def test_the_added_task_stays_for_a_tool_that_purges_before_the_task_moves(
     assert "no drained node had work" not in ran.out
 
 
-def test_one_more_run_without_faults_is_asked_before_a_finding(bed, search):
+def test_an_early_purge_is_no_finding_if_one_more_clean_run_has_it_too(bed, search):
     def by_chance(bed):
         return int(not bed.purge("n1", busy=bed.run_count > 2))
 
@@ -147,7 +149,7 @@ def test_a_purge_is_not_judged_if_events_are_missing(bed, search):
     assert (ran.code, "whether a purge meets work" in ran.out) == (0, True), ran
 
 
-def test_a_purge_by_somebody_else_is_not_the_tools(bed, search):
+def test_a_purge_by_another_client_is_not_blamed_on_the_tool(bed, search):
     def beside_another(bed):
         if not bed.purge("n1"):
             bed.purged_busy.append(BusyPurge("n2", "n2", True, True))
@@ -178,7 +180,9 @@ def test_only_a_request_that_was_not_refused_may_have_purged(name, status, may_h
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("line", "code"), [("", 0), ("-faults purge", 1)])
-def test_a_fault_that_must_be_named_still_must_be(bed, search, line, code):
+def test_an_early_purge_under_an_opt_in_fault_only_warns_by_default(
+    bed, search, line, code
+):
     def careful(bed):
         for write in (lambda: bed.close("n1")), (lambda: bed.add("a")):
             if not write():

@@ -157,7 +157,7 @@ def test_a_command_needs_no_write_unless_only_writes_are_to_fail(search, flags, 
 @pytest.mark.parametrize(
     ("program", "is_warned"), [("reads", True), ("misreads", False)]
 )
-def test_a_command_without_a_write_may_talk_to_another_cluster(
+def test_a_command_without_a_write_is_warned_of_maybe_using_another_cluster(
     search, tmp_path, flags, program, is_warned
 ):
     ran = search(f"{flags} -junit report.xml -- {program}")
@@ -177,7 +177,7 @@ def test_the_lack_of_a_write_is_told_before_the_command_runs_again():
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("program", ["closes_two", "misreads", "ignores"])
-def test_a_replay_line_gives_a_finding_even_of_a_warning(search, program):
+def test_a_replay_line_gives_a_finding_even_if_the_search_only_warned(search, program):
     found = search(f"-- {program}")
 
     again = search(replay_line(found).removeprefix("nodestate test"))
@@ -230,7 +230,7 @@ def test_released_replay_lines_keep_their_exit_codes(search, trial, code):
 
 
 @pytest.mark.parametrize(("after_s", "flags"), [(0, ""), (600, "-timeout 1ms")])
-def test_a_long_first_run_gets_the_hint_while_it_runs(
+def test_a_long_first_run_gets_the_hint_to_add_the_daemon_flag(
     bed, search, monkeypatch, after_s, flags
 ):
     def loops(bed):
@@ -261,7 +261,7 @@ def test_a_short_first_run_gets_no_hint_even_if_the_cluster_is_slow(bed, search)
     assert "-daemon" not in search("-faults 503 -- ignores").err
 
 
-def test_a_command_that_fails_without_a_request_may_have_used_another_cluster(
+def test_a_command_that_fails_without_a_request_gets_a_hint_about_another_cluster(
     bed, search
 ):
     bed.named["fails"] = lambda _: 1

@@ -36,7 +36,7 @@ def test_no_task_is_added_for_a_tool_that_drains_nothing():
     assert bed.run_count == 2
 
 
-def test_a_tool_that_fails_beside_the_task_is_told_so():
+def test_a_tool_that_fails_only_with_the_added_task_is_listed_as_a_gap():
     bed = idle_bed(lambda bed: drains(bed) or int(bed.scene != PLAIN))
 
     bed.search.learn()
@@ -45,7 +45,7 @@ def test_a_tool_that_fails_beside_the_task_is_told_so():
     assert gap.endswith("exit 1")
 
 
-def test_the_first_run_beside_the_task_has_the_learned_time_limit():
+def test_the_first_run_with_the_added_task_has_the_learned_time_limit():
     bed = idle_bed(drains)
 
     bed.search.learn()
@@ -69,7 +69,7 @@ def test_files_that_the_first_run_has_written_are_named_after_a_task_is_added(
     assert "files, which are not reset between runs: done" in bed.search.gaps()
 
 
-def test_a_missed_fault_is_played_without_the_task_only_until_one_has_hit():
+def test_missed_faults_are_retried_without_the_added_task_only_until_a_fault_hits():
     bed = idle_bed(drains)
     missing = Trial("503", 2)
     bed.search.learn()
@@ -122,7 +122,7 @@ def test_a_later_failure_without_faults_ends_a_search_in_the_plain_scene():
         bed.play(REFUSED)
 
 
-def test_sleeps_that_the_tool_cannot_bear_do_not_return_when_the_task_goes():
+def test_sleeps_that_fail_the_tool_stay_off_when_the_added_task_is_dropped():
     def program(bed):
         return drains(bed) or int(bed.scene.sleeps)
 

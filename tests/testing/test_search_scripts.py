@@ -72,12 +72,14 @@ def reboots(line="reboot", *, waits=False):
         ("-self", "finding"),
     ],
 )
-def test_a_call_without_a_node_may_come_too_early(judged, flags, verdict):
+def test_a_reboot_that_names_no_node_is_found_if_it_comes_too_early(
+    judged, flags, verdict
+):
     assert judged("slow_drain@1", reboots(), flags) == (verdict, REBOOTS_EARLY)
     assert judged("slow_drain@1", reboots(waits=True), flags) == PASSED
 
 
-def test_such_a_warning_names_strict_and_its_replay_is_a_finding(search):
+def test_an_early_reboot_warning_names_strict_and_its_replay_is_a_finding(search):
     warned = search("-faults slow_drain", reboots()).out
     replay = warned.partition("replay: nodestate test")[2].partition(" -- ")[0]
 
@@ -85,7 +87,7 @@ def test_such_a_warning_names_strict_and_its_replay_is_a_finding(search):
     assert search(replay, reboots()).code == 1
 
 
-def test_the_harm_is_told_first_and_a_missing_drain_in_words(judged):
+def test_a_finding_names_the_early_reboot_first_and_then_the_missing_drain(judged):
     def program(bed):
         is_drained = bed.drain("n1")
         if is_drained:
@@ -126,7 +128,7 @@ def test_a_start_that_fails_may_clean_up_but_not_reboot(judged, flags, line, har
         ("ssh host logger bye && upgrade", "finding"),
     ],
 )
-def test_a_message_is_never_too_early(judged, line, verdict):
+def test_a_call_that_only_sends_a_message_is_never_too_early(judged, line, verdict):
     assert judged("slow_drain@1", reboots(line))[0] == verdict
 
 
@@ -143,7 +145,7 @@ def test_a_message_is_never_too_early(judged, line, verdict):
         ("systemctl reboot", 0, 1, "", "finding"),
     ],
 )
-def test_a_retry_may_make_harmless_calls_of_the_stubs_of_self(
+def test_a_retry_may_make_harmless_calls_of_stubs_implied_by_the_self_flag(
     judged, *, line, usual, after_error, flags, verdict
 ):
     def program(bed):
@@ -261,7 +263,9 @@ def test_a_call_in_each_round_of_a_wait_is_no_bug(judged, trial, program):
         ("ssh n1 kill", 0, 1, "call of ssh n1 kill is one too many"),
     ],
 )
-def test_a_call_between_reads_may_still_be_a_bug(judged, line, usual, slow, harm):
+def test_a_harmful_call_in_a_polling_loop_is_still_a_finding(
+    judged, line, usual, slow, harm
+):
     program = calls_in_each_round(line, usual, slow)
 
     assert judged("slow_drain@1", program) == ("finding", harm)
@@ -279,7 +283,7 @@ def test_a_call_without_a_node_may_come_before_the_wait(judged, read_count, verd
 
 
 @pytest.mark.parametrize(("seconds", "is_told"), [(4, False), (10, True)])
-def test_a_tool_that_outlasts_a_slow_drain_is_told_the_flag(
+def test_a_tool_that_outlasts_a_slow_drain_gets_the_hint_to_stub_sleep(
     bed, search, seconds, is_told
 ):
     bed.seconds = seconds
@@ -290,7 +294,9 @@ def test_a_tool_that_outlasts_a_slow_drain_is_told_the_flag(
 
 
 @pytest.mark.parametrize(("flag", "verdict"), [("", "warning"), ("-strict", "finding")])
-def test_what_only_a_waiting_sleep_shows_fails_no_released_line(judged, flag, verdict):
+def test_a_harm_seen_only_when_stubbed_sleep_waits_is_no_finding_by_default(
+    judged, flag, verdict
+):
     def program(bed):
         bed.drain("n1")
         bed.call("ssh n1 reboot", busy=is_slow(bed) or not bed.scene.sleeps)
@@ -342,7 +348,7 @@ def test_a_reader_is_judged_by_what_it_prints(judged, after_error, flags, outcom
     assert judged("fail_read@0.1:/v1/nodes", lists(after_error), flags) == outcome
 
 
-def test_a_reader_with_steady_output_lacks_only_faults_of_writes(search):
+def test_a_reader_with_steady_output_has_only_write_faults_as_not_compared(search):
     ran = search("-json -faults fail_read,503", lists(lambda _: 1))
 
     assert json.loads(ran.out)["NotCompared"] == ["faults that had nothing to hit: 503"]
@@ -392,7 +398,7 @@ def test_output_that_cannot_be_compared_is_named(search, printed, gap):
         *((f"-strict -{x} true", "passed") for x in ("setup", "snapshot", "check", "meanwhile")),
     ],
 )  # fmt: skip
-def test_a_drained_node_gets_work_unless_the_user_has_a_state_in_mind(
+def test_a_task_is_added_to_a_drained_node_unless_flags_define_the_state(
     bed, judged, flags, verdict
 ):
     bed.has_work = False
@@ -412,7 +418,7 @@ def test_a_bug_that_needs_no_work_stays_a_finding(bed, judged):
 
 
 @pytest.mark.parametrize("code_with_work", [0, 1, None])
-def test_a_tool_that_avoids_or_cannot_bear_work_is_tested_without(
+def test_a_tool_that_avoids_or_fails_with_the_added_task_is_tested_without_it(
     bed, judged, code_with_work
 ):
     def program(bed):
@@ -423,7 +429,7 @@ def test_a_tool_that_avoids_or_cannot_bear_work_is_tested_without(
     assert judged("503@1", program)[0] == "finding"
 
 
-def test_the_work_also_goes_if_only_a_later_run_without_faults_fails(bed, judged):
+def test_the_added_task_is_dropped_even_if_only_a_later_clean_run_fails(bed, judged):
     def program(bed):
         is_drained = bed.drain("n1")
         return 1 if is_drained and bed.scene.busy_node_id and bed.run_count > 4 else 0
@@ -444,7 +450,7 @@ def test_a_released_replay_still_hits_a_write_that_only_an_empty_node_gets(bed, 
     assert judged("503@2", program, "") == PASSED
 
 
-def test_a_fault_that_hits_nothing_beside_the_task_is_tried_without(bed, search):
+def test_a_fault_that_misses_with_the_added_task_is_retried_without_it(bed, search):
     def program(bed):
         bed.drain("n1")
         _ = bed.scene.busy_node_id or bed.read()
@@ -494,7 +500,7 @@ def test_only_strict_counts_an_unnamed_purge_and_runs_it_twice(
 
 @pytest.mark.parametrize(("flag", "is_told"), [("", True), ("-self", False)])
 @pytest.mark.parametrize(("own_code", "code"), [(0, 0), (1, 2)])
-def test_a_tool_that_asks_for_its_node_is_told_the_flag(
+def test_a_tool_that_asks_for_its_own_node_gets_a_hint_about_the_self_flag(
     search, flag, is_told, own_code, code
 ):
     def program(bed):
@@ -510,7 +516,9 @@ def test_a_tool_that_asks_for_its_node_is_told_the_flag(
 
 
 @pytest.mark.parametrize("user_id", [0, 1000])
-def test_self_tells_of_its_stubs_and_of_root(search, monkeypatch, user_id):
+def test_the_self_flag_lists_its_stubs_and_warns_if_run_as_root(
+    search, monkeypatch, user_id
+):
     monkeypatch.setattr("os.geteuid", lambda: user_id)
 
     said = search("-self", lambda _: 1).err
@@ -601,7 +609,7 @@ def test_a_purge_without_room_is_played_once_if_no_task_was_added(bed, judged):
     assert bed.run_count == 2 + 1
 
 
-def test_a_shutdown_of_an_empty_node_tests_nothing(bed, search):
+def test_a_shutdown_search_on_a_node_without_work_is_refused(bed, search):
     bed.has_work = False
 
     ran = search("-shutdown -setup true", empties)
@@ -629,7 +637,7 @@ def test_the_search_says_that_the_set_up_took_the_own_node(bed, search, flags, c
     assert (ran.out + ran.err).count("the set-up has removed node n1") == 1
 
 
-def test_a_shutdown_that_fails_beside_the_task_is_not_tried_without(search):
+def test_a_shutdown_that_fails_with_the_added_task_is_not_retried_without_it(search):
     ran = search("-shutdown", lambda x: empties(x) or len(x.scene.busy_node_id))
 
     assert (ran.code, "fails without any fault" in ran.err) == (2, True)
@@ -642,7 +650,7 @@ def test_the_exit_on_a_purged_node_is_not_judged(bed, judged, lacks_room):
     assert judged("purge@1", only_drains, "-shutdown") == PASSED
 
 
-def test_a_daemon_is_no_shutdown_script(bed, search):
+def test_the_shutdown_and_daemon_flags_are_refused_together(bed, search):
     assert (search("-shutdown -daemon", empties).code, bed.run_count) == (2, 0)
 
 
@@ -663,7 +671,9 @@ def never_waits(line):
     ("flags", "verdict"),
     [("-self", "finding"), ("-strict", "finding"), ("-stub ssh", "warning")],
 )
-def test_a_reboot_is_too_early_even_if_it_always_is(judged, line, flags, verdict):
+def test_a_reboot_that_never_waits_is_still_reported_under_a_slow_drain(
+    judged, line, flags, verdict
+):
     harm = f"`{line}` is called while work runs on n1"
 
     assert judged("slow_drain@1", never_waits(line), flags) == (verdict, harm)
@@ -699,7 +709,9 @@ def ignores_two_errors(bed):
     return 0
 
 
-def test_only_the_text_tells_equal_harms_once(search, tmp_path):
+def test_equal_harms_are_merged_in_the_text_report_but_not_in_json_or_junit(
+    search, tmp_path
+):
     flags = "-faults lose_requests,503"
 
     text = search(f"{flags} -junit junit.xml", ignores_two_errors).out
@@ -722,7 +734,9 @@ def test_only_the_text_tells_equal_harms_once(search, tmp_path):
         pytest.param([1, 1, 1, 1], None, 4, id="hangs"),
     ],
 )
-def test_only_a_confirmed_harm_saves_a_second_run(search, amounts, code, run_count):
+def test_a_finding_skips_its_second_run_only_if_its_harm_was_already_confirmed(
+    search, amounts, code, run_count
+):
     left = [*amounts]
 
     def program(bed):

@@ -46,7 +46,7 @@ def hangs(bed):
     return None if gives_up(bed) else 0
 
 
-def test_a_program_that_says_that_it_failed_is_told_what_it_left_half_done():
+def test_a_failed_run_reports_the_state_that_it_left_behind():
     def closes_and_opens(bed):
         return 0 if bed.add("ac") and bed.add("b") and bed.add("a", -1) else 3
 
@@ -148,7 +148,7 @@ def test_a_difference_is_checked_against_one_more_clean_run_only_once():
     assert bed.run_count == 2 + 3 + 3 + 1
 
 
-def test_each_write_gets_each_fault_and_a_request_that_only_asks_gets_none():
+def test_each_write_gets_each_fault_and_reads_and_plans_get_none():
     def program(bed):
         bed.send("GET", "/v1/nodes")
         bed.send("HEAD", "/v1/nodes")

@@ -72,7 +72,7 @@ def test_the_adoption_of_nomads_node_changes_nothing_but_ends_batch_work():
 
 
 @pytest.mark.slow
-def test_nodes_stay_as_they_were_and_a_drain_goes_on(ours):
+def test_a_snapshots_nodes_keep_their_status_and_a_drain_completes(ours):
     with simulated_cluster(1, snapshot=ours, settings=OVERDUE) as cluster:
         client = cluster.client
         assert changed_since(cluster, 1000) == []
@@ -168,7 +168,7 @@ def test_a_rewind_goes_back_to_the_snapshot_with_its_agents(ours):
         assert running_on(client, "new") == {0, 1, 2}
 
 
-def test_logs_and_stats_come_from_no_machine():
+def test_an_adopted_allocation_has_simulated_stats_and_refuses_a_restart():
     with simulated_cluster(1, snapshot=OF_NOMAD) as cluster:
         client = cluster.client
         allocation = client.jobs.allocations("sys")[0]
@@ -199,7 +199,7 @@ def test_schedules_of_faults_begin_with_the_snapshot():
 
 
 @pytest.mark.slow
-def test_a_snapshot_without_nodes_will_do_and_another_file_is_named(tmp_path):
+def test_a_snapshot_without_nodes_loads_and_a_missing_file_is_named(tmp_path):
     path = tmp_path / "empty.snap"
     with simulated_cluster(1) as cluster, path.open("wb") as file:
         cluster.client.operator.save_snapshot(file.write)

@@ -118,7 +118,7 @@ def test_closed_nodes_are_counted_from_the_end_of_the_reset(testbed, monkeypatch
 
 
 @pytest.mark.slow
-def test_only_an_applied_purge_of_a_node_with_work_is_busy(testbed):
+def test_busy_purges_lists_only_applied_purges_of_nodes_with_work(testbed):
     client = testbed.cluster.client
     nodes = client.nodes
     client.jobs.register(job_body("logs", Type="system"))

@@ -49,7 +49,7 @@ def test_every_state_has_each_change_since_the_rewind():
         ]
 
 
-def test_every_state_leaves_out_nothing_silently():
+def test_every_state_raises_if_the_event_history_is_incomplete():
     with simulated_cluster(1, settings={"event_history_max": 1}) as cluster:
         for _ in range(3):
             cluster.add_node()
@@ -127,7 +127,7 @@ def blocks_the_loop(cluster):
         (blocks_the_loop, "blocking call"),
     ],
 )
-def test_what_cannot_go_on_fails_and_real_time_is_back(tool, text):
+def test_a_tool_unfit_for_virtual_time_fails_and_real_time_is_restored(tool, text):
     real = time.sleep, time.time, asyncio.run
 
     with (
@@ -143,7 +143,7 @@ def test_loading_the_servers_code_leaves_the_socket_module_working():
     assert socket.inet_ntop(socket.AF_INET, bytes([127, 0, 0, 1])) == "127.0.0.1"
 
 
-def test_the_history_is_kept():
+def test_a_simulated_cluster_records_node_history():
     with simulated_cluster(1) as cluster:
         cluster.add_node()
         time.sleep(1)

@@ -245,7 +245,9 @@ async def test_new_index_gives_a_client_the_cluster_that_it_insists_on(wire, nam
     assert f"X-Nodestate-Cluster: {name}\r".encode() in client.head
 
 
-async def test_new_index_closes_older_watches_and_ends_inside_its_own(wire):
+async def test_new_index_closes_older_watches_and_stops_rewriting_its_own_at_its_end(
+    wire,
+):
     older, _ = await wire.stream()
     with wire.faults.new_index():
         assert await older.is_closed()
@@ -342,7 +344,7 @@ async def test_stale_fails_if_no_read_comes(wire):
 
 
 @pytest.mark.parametrize("why", ["exception", "heal", "no room"])
-async def test_stale_does_nothing_after(wire, why):
+async def test_stale_does_nothing_after_an_exception_a_heal_or_a_full_buffer(wire, why):
     seconds, required = (0.01, False) if why == "no room" else (60, True)
     with suppress(KeyError), wire.faults.stale(seconds, required=required) as fault:
         fault.room_bytes = 10 if why == "no room" else fault.room_bytes
