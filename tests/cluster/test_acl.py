@@ -40,7 +40,7 @@ async def everywhere(cluster, method, path, secret="", body=None):
     return await asyncio.gather(*asked)
 
 
-async def test_who_may_do_what_is_one_thing_on_all_servers(guarded):
+async def test_acl_tokens_and_policies_take_effect_at_once_on_all_servers(guarded):
     manager = await check_bootstrap(guarded)
     first, second, third = guarded.servers
     policy = {"Name": "p", "Rules": 'node { policy = "write" }'}

@@ -50,7 +50,9 @@ def active_alerts(address):
     return sorted(one["labels"]["alertname"] for one in alerts)
 
 
-def test_the_alerts_begin_with_the_trouble_and_end_when_it_is_meant(tmp_path):
+def test_alerts_fire_for_a_dead_node_and_end_when_it_is_closed_and_the_job_stopped(
+    tmp_path,
+):
     address = f"127.0.0.1:{take_free_ports(1)[0]}"
     with running_cluster(1) as cluster:
         node = cluster.add_node()

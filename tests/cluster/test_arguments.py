@@ -16,7 +16,7 @@ from cluster.commands.arguments import (
 from cluster.real.servers import CHECKOUT
 
 
-def test_what_can_be_used_is_returned():
+def test_valid_argument_values_are_parsed():
     assert above_zero("0.5") == 0.5
     assert count("7") == 7
     assert server_counts("1,5") == (1, 5)
@@ -35,7 +35,7 @@ def test_what_can_be_used_is_returned():
         (server_counts, "", "a cluster has 1, 3 or 5 servers"),
     ],
 )
-def test_what_cannot_is_refused_with_what_can(kind, text, expected):
+def test_an_invalid_argument_is_refused_with_the_allowed_values(kind, text, expected):
     with pytest.raises(ArgumentTypeError, match=expected):
         kind(text)
 

@@ -31,7 +31,9 @@ async def health_without(cluster, *lost):
     return servers
 
 
-async def test_a_server_that_is_lost_is_not_well_until_it_has_caught_up(make_cluster):
+async def test_a_killed_server_is_unhealthy_and_recovers_after_its_restart(
+    make_cluster,
+):
     async with make_cluster(**QUICK) as cluster:
         await health_without(cluster)
         leader, lost, _ = await cluster.roles()

@@ -84,7 +84,7 @@ async def server():
         yield f"{running.host}:{running.port}", asked
 
 
-async def test_without_a_time_every_request_is_sent_once_with_the_token(server):
+async def test_a_load_without_a_duration_sends_each_request_once_with_the_token(server):
     address, asked = server
     plan = LoadPlan([Request("PUT", f"/{number}", "{}") for number in range(7)], 3)
 
@@ -545,7 +545,9 @@ def test_a_queue_is_measured(measure):
 
 
 @pytest.mark.release
-def test_what_children_leave_behind_is_measured(measure, monkeypatch):
+def test_memory_and_metrics_after_dispatched_children_are_measured(
+    measure, monkeypatch
+):
     monkeypatch.setattr(scheduling, "REST_S_MAX", 0)
 
     found = measure("children", dispatches, QUICK=TINY_DISPATCHES)
@@ -615,7 +617,7 @@ def test_a_step_over_its_limit_is_a_bound_and_the_run_goes_on(measure, monkeypat
 
 
 @pytest.mark.release
-def test_nomad_does_the_same_work(tmp_path):
+def test_every_default_scheduling_step_is_compared_with_nomad(tmp_path):
     if missing := nomad.missing_for_box():
         pytest.skip(missing)
     path = tmp_path / "figures.json"
@@ -678,7 +680,7 @@ def test_agents_are_counted_with_their_helpers_and_without_their_tasks(tmp_path)
 
 
 @pytest.mark.release
-def test_names_are_measured_beside_consul_and_a_change_wakes_only_watchers(tmp_path):
+def test_dns_is_measured_beside_consul_and_a_change_wakes_only_watchers(tmp_path):
     if not consul.CONSUL.exists():
         pytest.skip(consul.NEEDS_CONSUL)
     if missing := nomad.missing_for_box(needs_nomad=False):

@@ -22,7 +22,7 @@ from tests.rpc.conftest import serve  # noqa: F401  a fixture
 
 
 @pytest.mark.release
-async def test_a_node_that_was_down_counts_although_it_is_back(serve):  # noqa: F811  the fixture
+async def test_a_node_that_was_down_counts_as_harm_although_it_is_back(serve):  # noqa: F811  the fixture
     served = await serve()
     api, agent = served.api, FleetAgent(0, [served.address], Counter())
     address = f"127.0.0.1:{api.port}"

@@ -30,7 +30,9 @@ from tests.rpc.conftest import serve  # noqa: F401  a fixture
         ("against", 5000, ["rest"]),
     ],
 )
-def test_other_sides_leave_out_waits_that_tell_nothing_new(side, nodes, steps):
+def test_the_liveness_steps_depend_on_the_compared_side_and_the_fleet_size(
+    side, nodes, steps
+):
     assert steps_of(side, nodes, Plan(STEPS, FULL, 1)) == steps
 
 
@@ -69,14 +71,14 @@ def test_the_default_ttls_are_the_short_ones():
         assert load_config(ours.servers[0].config_path, {}, {}).short_heartbeat_ttls
 
 
-def test_a_time_that_was_cut_short_makes_a_bound_of_what_it_decides():
+def test_a_median_or_worst_time_is_a_bound_if_it_rests_on_a_cut_off_time():
     times = [Measured("", 9, "s", "over"), Measured("", 1, "s"), Measured("", 2, "s")]
 
     assert median_and_worst(times) == (times[2], times[0])
     assert median_and_worst(times[:2]) == (Measured("", 5, "s", "over"), times[0])
 
 
-async def test_a_verdict_counts_although_it_was_undone(serve):  # noqa: F811  the fixture
+async def test_suspicions_and_downs_are_counted_although_the_node_came_back(serve):  # noqa: F811  the fixture
     api = (await serve()).api
     await api.put("/v1/nodes", {"Nodes": make_fleet(range(4))})
     ids, now_ns = [node_id(number) for number in range(4)], api.clock.now_ns()

@@ -53,7 +53,7 @@ def test_a_change_that_did_not_arrive_or_was_not_acknowledged_counts_with_its_ag
     assert delays_of(changes, followers, end_s=30) == ([3, 28, 27, 29, 28, 27], 5)
 
 
-def test_growth_is_told_only_from_a_figure_that_is_no_bound():
+def test_growth_is_reported_only_if_the_small_fleets_figure_is_exact():
     report = Report()
     report.add("watchers_10_since_this", "10 nodes: since", 2, "ms")
     report.add("watchers_99_since_this", "99 nodes: since", 3, "ms", bound="over")

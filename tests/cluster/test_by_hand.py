@@ -140,7 +140,7 @@ def test_up_outlives_its_last_server_and_heal_starts_that_server(terminal):
 
 @pytest.mark.release
 @pytest.mark.unforked
-def test_data_outlives_a_killed_keeper_unless_it_is_to_be_fresh(terminal):
+def test_data_outlives_a_killed_up_command_and_fresh_wipes_it(terminal):
     with SyncClient(terminal.servers[0].url) as client:
         up = terminal.up()
         client.agents.register(make_node(1))
@@ -190,7 +190,7 @@ def test_a_port_in_use_is_named(terminal, use):
         assert f"port in use: {address}" in terminal.do("up", code=1)
 
 
-def test_the_table_says_how_far_each_server_is(tmp_path):
+def test_the_status_table_shows_each_servers_role_indexes_and_lag(tmp_path):
     standings = [
         Standing(role="leader", term=7, commit_index=20, applied_index=20),
         Standing(role="follower", applied_index=10, digest_index=5, digest="ab"),

@@ -68,7 +68,7 @@ async def test_losing_a_follower_changes_nothing(make_cluster):
         assert (await cluster.agreed_nodes()).index == written.index
 
 
-async def test_a_client_may_hop_between_servers(make_cluster):
+async def test_reads_agree_by_index_across_all_servers(make_cluster):
     """One index is one body, and a read that asks for a write sees it."""
     async with make_cluster() as cluster:
         (node,) = await cluster.register(cluster.servers[0], 1)

@@ -56,7 +56,7 @@ def test_promises_that_need_the_log_are_inconclusive_without_a_log():
     }
 
 
-def test_what_the_driver_saw_itself_is_a_violation():
+def test_the_drivers_remarks_count_as_violations():
     history = draw_history(1, DRAWN)
     history.remarks += [
         Remark(at_ns=n, promise="servers go on", text="a") for n in (1, 2)
@@ -67,7 +67,7 @@ def test_what_the_driver_saw_itself_is_a_violation():
     assert (last.promise, last.wrong_count) == ("servers go on", 2)
 
 
-def test_faults_are_held_to_it_that_they_were_any():
+def test_a_run_whose_only_fault_showed_no_effect_is_inconclusive():
     history = draw_history(1, DRAWN)
     history.faults.append(Fault(kind="kill", began_ns=1))
 
@@ -163,7 +163,7 @@ def violated(*servers: ServerState) -> set[str]:
     return {one.promise for one in verdicts if one.result is Result.VIOLATED}
 
 
-def test_one_leader_and_its_likes_are_fine():
+def test_one_leader_per_term_violates_nothing():
     assert violated(LEADER, FOLLOWER, replace(LEADER, server="b", term=3)) == set()
 
 
@@ -177,7 +177,7 @@ def test_another_state_at_the_same_index_is_found():
     assert violated(LEADER, later) == set()
 
 
-def test_states_that_nobody_compared_say_nothing():
+def test_states_of_a_single_server_are_inconclusive():
     verdicts = check_replicas(History(servers=[LEADER] * 20))
 
     assert [one.result for one in verdicts] == [
@@ -195,7 +195,7 @@ def test_states_of_real_servers_without_digests_are_not_judged():
     assert results[ALIKE] is Result.NOT_JUDGED
 
 
-def test_a_leader_that_forgets_its_term_is_found_unless_the_disk_is_another():
+def test_a_leader_that_forgets_its_term_is_found_unless_its_disk_was_replaced():
     back = replace(FOLLOWER, server="a", term=1)
 
     assert violated(LEADER, back) == {MEMORY}
@@ -212,13 +212,13 @@ def progress(*operations) -> Result:
     return check_progress(History(run=HEALED, operations=list(operations))).result
 
 
-def test_after_healing_somebody_must_have_written():
+def test_progress_is_inconclusive_without_a_write_after_healing():
     assert progress(WRITE) is Result.HELD
     assert progress(replace(WRITE, called_ns=9)) is Result.INCONCLUSIVE
     assert check_progress(History(operations=[WRITE])).result is Result.INCONCLUSIVE
 
 
-def test_once_it_has_settled_nobody_is_turned_away():
+def test_a_failed_write_violates_progress_only_after_the_settling_time():
     failed = replace(WRITE, answer=Answer.UNKNOWN, index=0, returned_ns=NEVER)
 
     assert progress(WRITE, failed) is Result.HELD
@@ -226,7 +226,7 @@ def test_once_it_has_settled_nobody_is_turned_away():
     assert progress(WRITE, late) is Result.VIOLATED
 
 
-def test_a_fault_that_nothing_showed_is_none():
+def test_a_fault_without_an_observed_effect_is_not_counted():
     seen = Fault(kind="kill", began_ns=1, observed="exit code -9")
     unseen = replace(seen, kind="slow", observed="")
 
@@ -240,7 +240,7 @@ def test_a_fault_that_nothing_showed_is_none():
     assert check_faults([skipped]).result is Result.NOT_JUDGED
 
 
-def test_another_system_that_was_never_healed_has_no_progress_that_held():
+def test_progress_of_a_foreign_system_is_inconclusive_if_it_was_never_healed():
     results = {one.promise: one.result for one in check_registers(History())}
 
     assert results[PROGRESS] is Result.INCONCLUSIVE

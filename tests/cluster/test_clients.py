@@ -50,7 +50,7 @@ def test_all_attempts_of_a_write_are_one_operation(verb, answers, noted, attempt
     assert (operation.answer, operation.attempts) == (noted, attempts)
 
 
-def test_two_watchers_share_a_node_and_a_server_and_one_leaves_sooner():
+def test_watchers_come_in_pairs_on_one_node_and_server_with_different_waits():
     servers = Scripted("done")
 
     async def watch() -> None:

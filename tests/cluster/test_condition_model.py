@@ -50,7 +50,7 @@ def draw_command(rng, index):
     )
 
 
-def test_conditions_suspicions_and_stale_misses_move_the_same_indexes():
+def test_the_model_and_the_state_machine_modify_a_node_at_the_same_indexes():
     rng, state = Random(1), new_state()
     entries, modified = [], []
     for index in range(2, 1500):

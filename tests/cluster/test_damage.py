@@ -102,7 +102,7 @@ async def test_a_second_process_on_one_directory_is_refused(make_cluster):
         assert await cluster.is_serving(files)
 
 
-async def test_what_only_a_damaged_server_and_the_old_leader_have_is_not_lost(
+async def test_a_write_held_only_by_a_damaged_server_and_the_old_leader_is_not_lost(
     make_cluster,
 ):
     async with make_cluster(**QUICK) as cluster:

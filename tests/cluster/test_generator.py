@@ -24,13 +24,13 @@ SEEDS = st.integers(0, 1_000_000)
 
 
 @given(SEEDS, st.sampled_from(sorted(SCENARIOS)))
-def test_a_seed_always_draws_the_same(seed, scenario):
+def test_a_seed_always_draws_the_same_scenario(seed, scenario):
     assert draw_scenario(seed, 3, scenario) == draw_scenario(seed, 3, scenario)
 
 
 @pytest.mark.sweep
 @given(SEEDS, st.sampled_from([None, 1, 3, 5]))
-def test_a_drawn_scenario_survives_its_file(seed, server_count):
+def test_a_drawn_scenario_survives_encoding_and_decoding(seed, server_count):
     scenario = draw_scenario(seed, server_count)
 
     assert decode_scenario(encode_scenario(scenario)) == scenario
@@ -58,7 +58,7 @@ def test_steps_come_in_their_order_and_operations_have_their_own_numbers(seed):
     assert len(numbers) == len(set(numbers))
 
 
-def test_all_that_the_simulation_has_is_drawn_and_nothing_else():
+def test_the_drawn_faults_are_those_of_the_simulation_except_heal_and_strand():
     scenarios = [draw_scenario(seed) for seed in range(300)]
     scenarios += [draw_scenario(seed, 3, VARIABLES) for seed in range(10)]
     drawn = {step.fault for one in scenarios for step in one.steps}
@@ -67,7 +67,7 @@ def test_all_that_the_simulation_has_is_drawn_and_nothing_else():
     assert drawn == simulated - {"heal", "strand"}
 
 
-def test_a_workload_is_drawn_from_the_seed_beside_what_is_listed():
+def test_a_workloads_drawn_operations_are_added_to_the_listed_ones():
     listed = Write(at_ms=1, op=1, server="server1", verb="register", node="n0")
     workload = Workload(operations_per_s=20, watchers=3)
     scenario = Scenario(
@@ -100,7 +100,7 @@ def storm(seed: int, *, seconds: float = 600, servers: int = 3, skipped=NOT_REAL
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_long_storm_has_every_kind_and_is_a_scenario(seed):
+def test_a_long_storm_has_every_real_fault_and_is_reproducible(seed):
     drawn = storm(seed, servers=5)
 
     assert {step.fault for step in drawn.steps} == REAL
@@ -119,13 +119,13 @@ def test_a_long_storm_has_every_part_and_replaces_members_early(seed):
     assert storm(seed, seconds=60).replacements_min == 0
 
 
-def test_what_cannot_be_done_is_not_drawn():
+def test_skipped_faults_are_not_drawn():
     drawn = storm(1, skipped=NOT_REAL | {"kill", "lose"})
 
     assert {step.fault for step in drawn.steps} == REAL - {"kill", "lose", "ring"}
 
 
-def test_a_server_alone_keeps_the_only_copy_of_its_data():
+def test_a_single_servers_storm_has_no_fault_that_destroys_its_data():
     drawn = storm(1, servers=1)
 
     kinds = {step.fault for step in drawn.steps}

@@ -22,7 +22,7 @@ def sample(at_s: float, memory: float, disk: float, **flags: bool) -> Sample:
     return Sample(at_s, "server1", memory, disk, **flags)
 
 
-def test_the_first_third_is_compared_with_the_last():
+def test_a_trend_compares_the_first_third_of_the_samples_with_the_last():
     samples = [sample(at, 100 + at, 10) for at in range(91)]
 
     memory, disk = find_trends(samples)
@@ -32,7 +32,7 @@ def test_the_first_third_is_compared_with_the_last():
     assert (disk.first_mib, disk.last_mib) == (10, 10)
 
 
-def test_the_calm_is_judged_by_itself():
+def test_memory_in_the_calm_phase_has_its_own_trend():
     storm = [sample(at, 50, 1) for at in range(30)]
     calm = [sample(at, 50 + at * 10, 1, is_calm=True) for at in range(30, 61)]
 
@@ -43,7 +43,7 @@ def test_the_calm_is_judged_by_itself():
     assert not trend.is_flat
 
 
-def test_one_moment_has_no_trend():
+def test_fewer_than_two_samples_give_no_trend():
     assert list(find_trends([sample(1, 2, 3)])) == []
     assert list(find_trends([])) == []
 
@@ -58,12 +58,12 @@ def test_one_moment_has_no_trend():
         (1, 10, False),
     ],
 )
-def test_the_margin_is_a_quarter_and_eight_mib(first, last, is_flat):
+def test_a_trend_is_flat_within_a_quarter_plus_eight_mib(first, last, is_flat):
     assert Trend("memory", first, last, 90).is_flat is is_flat
 
 
 @pytest.mark.skipif(not PROC.joinpath("self").exists(), reason="needs /proc")
-def test_memory_and_disk_are_those_of_the_system(tmp_path):
+def test_memory_of_a_process_and_size_of_a_directory_are_measured(tmp_path):
     (tmp_path / "inner").mkdir()
     (tmp_path / "inner" / "file").write_bytes(os.urandom(MIB))
 

@@ -176,7 +176,9 @@ def test_the_table_has_each_kind_of_file(own):
 
 @pytest.mark.parametrize("act", ACTS)
 @pytest.mark.parametrize("what", [*FILES, FOLDER])
-def test_a_start_has_every_write_or_says_what_to_do(data, own, other, what, act):
+def test_a_start_on_a_harmed_folder_has_the_expected_nodes_or_names_a_remedy(
+    data, own, other, what, act
+):
     harm(data, what, act, own, other)
 
     if served := UNNOTICED.get((what, act, "stopped")):
@@ -221,7 +223,9 @@ def test_a_stop_leaves_a_folder_that_starts_or_a_snapshot(data, own, other, what
 
 
 @pytest.mark.parametrize("way", ["removed", "refilled", "relinked"])
-def test_a_foreign_folder_stays_the_same_however_it_came(data, own, other, way):
+def test_a_running_server_does_not_write_to_another_clusters_folder_swapped_in(
+    data, own, other, way
+):
     place = data.parent
     theirs = shutil.copytree(other.folder, place / "theirs")
     data.symlink_to(data.rename(place / "mine"))
@@ -276,7 +280,9 @@ def test_an_old_journal_does_not_get_its_lost_identity_back(data, own, other):
     assert complaint_of_start(data.parent, own.names | {"before"}) == ""
 
 
-def test_a_link_whose_target_was_removed_gets_the_state(data, own, other):
+def test_the_state_is_saved_and_importable_after_the_data_links_target_is_removed(
+    data, own, other
+):
     place = data.parent
     data.symlink_to(data.rename(place / "target"))
     with serving(place) as server:
@@ -290,7 +296,7 @@ def test_a_link_whose_target_was_removed_gets_the_state(data, own, other):
     assert complaint_of_start(place, own.names | {"before"}) == ""
 
 
-def test_the_advice_leads_out_of_an_archive_that_was_made_under_writes(data, own):
+def test_the_refusals_advice_repairs_a_backup_that_was_copied_during_writes(data, own):
     # `tar` has read the journal first, and the other files some writes later.
     shutil.copy(own.copies[-1] / OPEN_SEGMENT, data)
 

@@ -39,7 +39,7 @@ RECORDS: tuple[AnyRecord, ...] = (
 )
 
 
-def test_every_kind_of_record_comes_back(tmp_path: Path):
+def test_every_kind_of_record_reads_back_as_written(tmp_path: Path):
     path = tmp_path / "history.jsonl"
 
     write_history(path, RECORDS)
@@ -51,7 +51,7 @@ def test_every_kind_of_record_comes_back(tmp_path: Path):
     assert (*history.entries, *history.remarks) == RECORDS[5:]
 
 
-def test_an_operation_that_nobody_saw_the_end_of_is_open_and_unknown(tmp_path: Path):
+def test_an_operation_without_a_recorded_end_is_open_and_unknown(tmp_path: Path):
     write_history(tmp_path / "h", RECORDS[1:2])
 
     (operation,) = read_history(tmp_path / "h").operations
@@ -87,6 +87,6 @@ def test_a_line_that_is_no_record_is_named(tmp_path: Path):
         read_history(path)
 
 
-def test_a_state_is_a_short_text():
+def test_a_node_state_is_written_as_status_eligibility_and_drain():
     assert node_state("ready", "eligible", drains=False) == "ready eligible"
     assert node_state("down", "ineligible", drains=True) == "down ineligible draining"

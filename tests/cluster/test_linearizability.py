@@ -84,7 +84,7 @@ def spoil(operations: list[Operation], seed: int) -> list[Operation]:
 
 @settings(max_examples=150)
 @given(seeds, st.booleans())
-def test_it_agrees_with_brute_force(seed, is_spoilt):
+def test_the_search_agrees_with_brute_force(seed, is_spoilt):
     operations = draw_history(seed, TINY).operations
     if is_spoilt:
         operations = spoil(operations, seed)
@@ -93,7 +93,7 @@ def test_it_agrees_with_brute_force(seed, is_spoilt):
 
 
 @given(seeds, st.integers(1, 6))
-def test_it_agrees_with_the_log_on_what_is_right(seed, clients):
+def test_the_search_accepts_a_correct_history_with_or_without_its_log(seed, clients):
     drawn = Drawn(200, node_count=2, clients_per_node=clients, drain_end_share=0.3)
     history = draw_history(seed, drawn)
     assert check_by_search(history).result is Result.HELD
@@ -105,7 +105,7 @@ def test_it_agrees_with_the_log_on_what_is_right(seed, clients):
 
 @settings(max_examples=20)
 @given(seeds)
-def test_a_read_that_shows_what_never_was_is_found_and_named(seed):
+def test_a_read_of_a_state_that_never_existed_is_found_and_named(seed):
     history = draw_history(seed, Drawn(200, node_count=2))
     reads = [at for at, one in enumerate(history.operations) if one.seen and one.node]
     at = random.Random(seed).choice(reads)
@@ -118,7 +118,7 @@ def test_a_read_that_shows_what_never_was_is_found_and_named(seed):
     assert verdict.first.op == history.operations[at].op
 
 
-def test_it_names_the_first_wrong_operation_and_what_that_contradicts():
+def test_the_search_names_the_first_wrong_operation_and_those_it_contradicts():
     operations = [
         told(Verb.REGISTER, 1, 2),
         told(Verb.CLOSE, 3, 4),
@@ -134,7 +134,7 @@ def test_it_names_the_first_wrong_operation_and_what_that_contradicts():
     assert wrong.contradicts == ("op3", "op5")
 
 
-def test_what_never_was_contradicts_no_operation():
+def test_a_read_of_a_state_that_never_existed_contradicts_no_operation():
     operations = [
         told(Verb.REGISTER, 1, 2),
         told(Verb.READ, 3, 4, seen="initializing eligible"),
@@ -143,7 +143,7 @@ def test_what_never_was_contradicts_no_operation():
     assert Search(operations).explain().contradicts == ()
 
 
-def test_servers_end_drains_by_themselves_where_the_log_is_unknown():
+def test_without_a_log_a_drain_may_have_ended_by_itself():
     operations = [
         told(Verb.REGISTER, 1, 2),
         told(Verb.DRAIN, 3, 4),
@@ -154,7 +154,7 @@ def test_servers_end_drains_by_themselves_where_the_log_is_unknown():
     assert Search(operations).is_explained() is False
 
 
-def test_agents_that_nobody_wrote_down_miss_heartbeats_and_come_back():
+def test_without_a_log_a_node_may_go_down_and_return_unrecorded():
     operations = [
         told(Verb.REGISTER, 1, 2),
         told(Verb.READ, 3, 4, seen="ready eligible"),
@@ -171,7 +171,7 @@ def test_agents_that_nobody_wrote_down_miss_heartbeats_and_come_back():
     assert check_by_search(history).first is not None
 
 
-def test_it_gives_up_after_so_many_steps():
+def test_the_search_is_inconclusive_at_its_step_limit():
     history = draw_history(1, Drawn(400, node_count=1, clients_per_node=20))
 
     verdict = check_by_search(history, steps_max=1000)
@@ -184,7 +184,9 @@ def test_it_gives_up_after_so_many_steps():
 @pytest.mark.parametrize(
     ("steps_max", "result"), [(10, Result.INCONCLUSIVE), (STEPS_MAX, Result.HELD)]
 )
-def test_linearizable_is_not_held_beside_a_search_that_gave_up(steps_max, result):
+def test_linearizability_does_not_count_as_held_if_the_search_gave_up(
+    steps_max, result
+):
     verdicts = check_history(draw_history(1, Drawn(400)), steps_max=steps_max)
 
     results = {one.promise: one.result for one in verdicts}
@@ -192,7 +194,7 @@ def test_linearizable_is_not_held_beside_a_search_that_gave_up(steps_max, result
 
 
 @pytest.mark.parametrize("answer", [Answer.FAILED, Answer.UNKNOWN])
-def test_reads_without_an_answer_say_nothing(answer):
+def test_a_read_without_an_answer_is_no_violation(answer):
     read = told(Verb.READ, 1, 2, seen="down eligible", answer=answer)
 
     assert check_by_search(History(operations=[read])).first is None

@@ -65,7 +65,7 @@ def verdict_on(promise, records, busy_seconds):
         ("level", [LATE]),
     ],
 )
-def test_what_is_late_is_excused_only_by_the_load_at_that_time(promise, records):
+def test_lateness_is_excused_only_by_machine_load_at_the_same_time(promise, records):
     busy = verdict_on(promise, records, MEANWHILE)
 
     assert busy.result is Result.INCONCLUSIVE
@@ -82,7 +82,7 @@ def test_what_is_late_is_excused_only_by_the_load_at_that_time(promise, records)
         ("level", [*[LATE] * 10, replace(LATE, waited=None)]),
     ],
 )
-def test_no_load_excuses_what_is_wrong(promise, records):
+def test_machine_load_excuses_no_wrong_result(promise, records):
     assert verdict_on(promise, records, MEANWHILE).result is Result.VIOLATED
 
 
@@ -97,7 +97,9 @@ def test_no_load_excuses_what_is_wrong(promise, records):
         (ONCE, WAITED, Result.VIOLATED),
     ],
 )
-def test_of_jobs_only_late_work_is_excused(promise, waited, result, monkeypatch):
+def test_among_job_promises_machine_load_excuses_only_lateness(
+    promise, waited, result, monkeypatch
+):
     found = violated(promise, [Wrong(what="wrong")], 1)
     monkeypatch.setattr(everything, "check_work", lambda _: [found])
     run = Run(engine="real", duration_ns=9 * S, waited_for_rest=waited)

@@ -45,7 +45,7 @@ def violated(history: History) -> dict[str, str]:
 
 
 @given(seeds, st.integers(1, 6), st.sampled_from([0.0, 0.3]))
-def test_what_a_right_server_answers_holds(seed, clients, unknown_share):
+def test_a_correct_servers_history_holds(seed, clients, unknown_share):
     drawn = DRAWN._replace(clients_per_node=clients, unknown_share=unknown_share)
 
     verdicts = check_by_log(draw_history(seed, drawn))
@@ -67,7 +67,7 @@ def test_a_write_that_the_log_has_lost_is_found(seed):
 
 
 @given(seeds)
-def test_a_read_that_shows_what_never_was_is_found(seed):
+def test_a_read_of_a_state_that_never_existed_is_found(seed):
     history = draw_history(seed, DRAWN)
     reads = [at for at, one in enumerate(history.operations) if one.seen]
     at = random.Random(seed).choice(reads)
@@ -79,7 +79,7 @@ def test_a_read_that_shows_what_never_was_is_found(seed):
 
 
 @given(seeds)
-def test_a_read_that_does_not_know_of_what_had_returned_is_found(seed):
+def test_a_read_that_misses_an_acknowledged_write_is_found(seed):
     """Its answer was right once, and would be if it were stale."""
     history = draw_history(seed, DRAWN)
     writes = {one.node: one.index for one in history.operations if one.verb != "read"}
@@ -149,7 +149,7 @@ def test_the_first_of_two_wrong_operations_is_named():
     assert judged(*HISTORY, wrong, earlier) == {TRUTH: "op6"}
 
 
-def test_an_order_names_what_it_contradicts():
+def test_an_ordering_violation_names_the_operation_and_entry_it_contradicts():
     read = told(Verb.READ, 5, 6, index=2, seen="ready eligible")
     history = History(operations=[*HISTORY, read], entries=list(ENTRIES))
 
@@ -166,20 +166,20 @@ def test_a_stale_read_may_be_old_but_not_wrong():
     assert judged(*HISTORY, replace(old, index=3)) == {TRUTH: "op7"}
 
 
-def test_what_failed_must_not_be_applied():
+def test_a_failed_write_that_is_in_the_log_is_found():
     failed = replace(HISTORY[1], answer=Answer.FAILED, index=0)
 
     assert judged(HISTORY[0], failed) == {NOT_SENT: "op3"}
 
 
-def test_what_may_have_happened_may_be_there_or_not():
+def test_a_write_with_an_unknown_outcome_may_be_in_the_log_or_not():
     unknown = replace(HISTORY[1], answer=Answer.UNKNOWN, index=0, returned_ns=NEVER)
 
     assert judged(HISTORY[0], unknown) == {}
     assert judged(HISTORY[0], unknown, entries=ENTRIES[:2]) == {}
 
 
-def test_what_may_have_happened_cannot_have_before_it_was_asked():
+def test_a_write_with_an_unknown_outcome_cannot_take_effect_before_its_call():
     late = replace(
         HISTORY[1], answer=Answer.UNKNOWN, index=0, called_ns=9, returned_ns=9
     )
@@ -195,7 +195,7 @@ def test_what_may_have_happened_cannot_have_before_it_was_asked():
         (Verb.OPEN, Answer.DRAINING),
     ],
 )
-def test_a_write_is_in_the_log_even_if_its_answer_has_no_index(verb, answer):
+def test_a_write_answered_without_an_index_must_still_be_in_the_log(verb, answer):
     """That something was so already, or cannot be, is decided by the log alone."""
     lost = told(verb, 7, 8, answer=answer)
 
@@ -309,5 +309,5 @@ def test_another_body_at_the_same_index_is_found():
     assert (verdict.first.op, verdict.first.contradicts) == ("w1", ("op1",))
 
 
-def test_answers_with_nothing_to_compare_say_nothing():
+def test_a_single_body_with_nothing_to_compare_is_inconclusive():
     assert check_bodies([READ]).result is Result.INCONCLUSIVE

@@ -51,7 +51,7 @@ def body_of(command: Command, sequence: int, *, key: str = "", floor: int = 1) -
     return encode_command(origin, command, floor=floor, idempotency=idempotency)
 
 
-async def test_every_write_is_read_back_as_what_was_asked():
+async def test_every_verb_is_read_back_from_the_journal_as_its_change():
     commands = [command_of("op", verb, KEY, at_ns=1) for verb in WEIGHTS]
     bodies = [
         body_of(command, at, key=f"op{at}") for at, command in enumerate(commands, 1)
@@ -68,7 +68,7 @@ async def test_every_write_is_read_back_as_what_was_asked():
     assert kinds == [command.__struct_config__.tag for command in commands]
 
 
-async def test_what_servers_ask_themselves_is_there_too():
+async def test_commands_that_servers_propose_themselves_are_read_back_too():
     drains = (CompletedDrain(KEY, 7),)
     commands: Sequence[Command] = (
         MissHeartbeats(at_ns=1, keys=(KEY,), seed=b""),
@@ -161,7 +161,7 @@ def test_an_agent_uses_up_its_key_after_a_purge_that_a_hold_has_refused():
     assert [bool(entry.changes) for entry in to_entries(log)] == [True] * 4 + [False]
 
 
-def test_several_logs_are_one_even_if_each_lacks_something():
+def test_partial_logs_merge_into_the_whole_log():
     log = [found(index) for index in range(1, 9)]
 
     assert merge_logs([log[5:], [], log[2:6], log[:4]]) == log
@@ -169,14 +169,14 @@ def test_several_logs_are_one_even_if_each_lacks_something():
     assert merge_logs([]) == []
 
 
-def test_the_log_that_would_win_an_election_is_right():
+def test_a_merge_prefers_the_log_that_would_win_an_election():
     log = [found(1), found(2, term=2)]
     given_up = [found(1), found(2), found(3)]
 
     assert merge_logs([given_up, log]) == log
 
 
-def test_a_log_that_has_nothing_in_common_proves_nothing_of_what_was_before():
+def test_a_merge_drops_an_older_log_that_shares_no_entry_with_the_newest():
     log = [found(3, term=2)]
 
     assert merge_logs([[found(1), found(2), found(3)], log]) == log

@@ -18,7 +18,7 @@ PIECES = list(read_pieces())
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("piece", PIECES, ids=lambda piece: piece.exhibit.flaw)
-def test_a_piece_is_red_with_its_flaw_and_green_without(piece):
+def test_a_museum_piece_fails_with_its_flaw_and_passes_without(piece):
     showing = show(piece)
 
     assert showing.whole.violations == ()
@@ -52,7 +52,7 @@ def test_a_guided_tour_tells_the_story_and_shows_what_breaks(capsys):
     assert "acknowledges" in out
 
 
-def test_a_piece_that_shows_nothing_is_said_to_be_wrong(capsys, monkeypatch):
+def test_a_piece_that_shows_no_violation_fails_the_museum_run(capsys, monkeypatch):
     exhibit = Exhibit(
         title="Nothing", story="", thread="", flaw="waits_for_ever", violated=DURABLE
     )
@@ -64,7 +64,7 @@ def test_a_piece_that_shows_nothing_is_said_to_be_wrong(capsys, monkeypatch):
     assert "0 of 1 pieces" in capsys.readouterr().out
 
 
-def test_there_is_no_piece_of_that_number(capsys):
+def test_an_unknown_piece_number_is_refused_with_the_valid_range(capsys):
     assert main(["museum", "99"]) == 1
     assert "no piece 99: there are 1 to" in capsys.readouterr().err
 
@@ -80,7 +80,7 @@ def test_a_flaw_that_chance_finds_is_caught(capsys):
     assert "1 of 1 flaws are caught (100%): 1 by chance" in out
 
 
-def test_a_flaw_that_is_missed_is_said_to_be(capsys, monkeypatch):
+def test_a_missed_flaw_is_reported_and_fails_the_mutants_run(capsys, monkeypatch):
     monkeypatch.setattr(museum, "find", lambda *_: None)
     monkeypatch.setattr(museum, "read_pieces", lambda: iter(()))
     monkeypatch.setattr(museum, "_has_schedule", lambda _: False)
@@ -98,6 +98,8 @@ def test_a_flaw_that_is_missed_is_said_to_be(capsys, monkeypatch):
         ("takes_acks_of_any_term", "a schedule by hand"),
     ],
 )
-def test_what_chance_does_not_find_is_caught_otherwise(name, way):
+def test_a_flaw_that_chance_misses_is_caught_by_a_directed_scenario_or_schedule(
+    name, way
+):
     assert FLAWS[name].seeds == 0
     assert look_for(name, 1).caught_by == way

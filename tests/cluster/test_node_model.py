@@ -15,7 +15,7 @@ from tests.build import new_state
 VERBS = [*WEIGHTS, Verb.MISS, Verb.END_DRAIN]
 
 
-def test_each_step_from_each_state_is_the_state_machines():
+def test_the_model_matches_the_state_machine_for_each_verb_in_each_state():
     ways = {ABSENT: []}
     for before in (reached := [ABSENT]):
         for verb in VERBS:
@@ -28,7 +28,7 @@ def test_each_step_from_each_state_is_the_state_machines():
 
 @pytest.mark.slow
 @given(st.lists(st.sampled_from(VERBS), max_size=30))
-def test_it_does_and_answers_what_the_state_machine_does(verbs):
+def test_the_model_matches_the_state_machine_on_sequences_of_verbs(verbs):
     play(verbs)
 
 

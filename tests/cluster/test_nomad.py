@@ -179,7 +179,7 @@ job "web" {
 
 @pytest.mark.slow
 @pytest.mark.skipif(not NOMAD.exists(), reason=f"needs Nomad 1.6.3: {INSTALL}")
-def test_commands_end_and_say_what_they_do_with_nomad(tmp_path):
+def test_nomads_commands_end_with_the_expected_output_against_our_servers(tmp_path):
     if reason := examine().reason_against(2):
         pytest.skip(reason)
     in_a_box = 'ip link set lo up && exec "$@"'

@@ -71,7 +71,7 @@ async def test_a_server_joins_a_cluster_that_does_not_have_it_in_its_settings(
             await soon(lambda: "operator raft add-peer -peer-id late" in late.log())
 
 
-async def test_leadership_goes_where_it_is_sent(make_cluster):
+async def test_leadership_is_transferred_to_the_named_server(make_cluster):
     async with make_cluster() as cluster:
         leader, asked, wanted = await cluster.roles()
         async with Client(asked.url, retries=ONCE) as client:

@@ -22,7 +22,7 @@ def data_of(text: str) -> Any:
     return json.loads(content)
 
 
-def test_nothing_is_left_to_fill_in_and_nothing_is_fetched():
+def test_the_page_has_no_placeholder_left_and_no_external_resource():
     text = to_page(draw_history(1, Drawn(50)), [held("a", 1)])
 
     assert "{{" not in text
@@ -56,7 +56,7 @@ def test_a_violation_says_what_it_contradicts_and_how_to_see_it_again():
     assert "<code>again --seed 1</code>" in text
 
 
-def test_text_from_outside_stays_text():
+def test_text_from_the_history_is_html_escaped():
     evil = "</script><b>&"
     history = History(
         operations=[told(Verb.READ, 1, 2, node=evil)],
@@ -70,7 +70,7 @@ def test_text_from_outside_stays_text():
     assert data_of(text)["operations"]["nodes"] == [evil]
 
 
-def test_what_never_ended_is_drawn_until_its_client_went_on():
+def test_an_unfinished_operation_is_drawn_until_its_clients_next_one():
     lost = told(Verb.EVENT, 0, NEVER, client="c", answer=Answer.UNKNOWN)
     following = told(Verb.EVENT, 5_000_000, 9_000_000, client="c")
 
@@ -79,7 +79,7 @@ def test_what_never_ended_is_drawn_until_its_client_went_on():
     assert columns["took"] == [5.0, 4.0]
 
 
-def test_of_a_long_run_all_that_is_named_is_drawn(monkeypatch):
+def test_a_long_runs_sampled_operations_include_those_named_in_violations(monkeypatch):
     monkeypatch.setattr(report, "OPERATIONS_SHOWN_MAX", 100)
     history = draw_history(1, Drawn(1000))
     named = history.operations[501].op

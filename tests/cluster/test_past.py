@@ -79,7 +79,7 @@ async def play(cluster, tokens):
     await run("alice", "operator raft transfer", "tired", on=other, may_fail=True)
 
 
-async def test_all_servers_tell_the_story_and_answer_as_they_did(make_cluster):
+async def test_all_servers_serve_the_history_and_reads_of_past_states(make_cluster):
     cluster = make_cluster(acl_enabled=True, snapshot_entries=10, **QUICK)
     async with cluster:
         first = cluster.servers[0]

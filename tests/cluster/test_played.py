@@ -98,7 +98,7 @@ def replay(text: str, *flags: str) -> int:
         (listed(f'do = "stop_job", {ORDER}, job = "j"'), "has_jobs"),
     ],
 )
-def test_what_was_not_played_is_named_and_inconclusive(text, named, capsys):
+def test_an_unplayed_part_of_a_scenario_is_named_and_inconclusive(text, named, capsys):
     assert replay(ALONE + text, "--strict") == 2
 
     out = capsys.readouterr().out
@@ -130,7 +130,7 @@ RULE = f'do = "put_rule", {ORDER}, rule = "r", condition = "c", nodes = 1'
         ),
     ],
 )
-def test_a_promise_whose_check_is_off_is_named_and_is_not_kept(text, promise, capsys):
+def test_a_promise_whose_check_is_off_is_reported_as_not_judged(text, promise, capsys):
     assert replay(ALONE + text, "--strict", "--report", "run") == 0
 
     out = capsys.readouterr().out
@@ -141,7 +141,7 @@ def test_a_promise_whose_check_is_off_is_named_and_is_not_kept(text, promise, ca
     assert f"not judged    {promise}: " in capsys.readouterr().out
 
 
-def test_a_search_that_gave_up_is_not_kept(monkeypatch, capsys):
+def test_a_search_that_gave_up_is_reported_as_not_judged(monkeypatch, capsys):
     monkeypatch.setattr(storm, "SEARCH_STEPS_MAX", 0)
 
     assert replay(ALONE + CLIENTS, "--strict") == 0
@@ -158,7 +158,7 @@ def test_only_strict_changes_the_exit_code_and_the_history_keeps_the_skip(capsys
     assert "ring at 9 ms" in capsys.readouterr().out
 
 
-def test_agents_are_clients_and_a_small_replay_passes():
+def test_a_small_replay_with_agents_and_no_clients_passes_under_strict():
     assert replay(ALONE + JOBS + listed(MACHINE), "--strict", "--report", "run") == 0
 
 
@@ -187,7 +187,7 @@ def test_a_text_for_a_setting_that_does_no_harm_is_only_warned_of(capsys):
     assert "is no number" in capsys.readouterr().err
 
 
-def test_count_leaves_clients_its_abbreviation():
+def test_the_abbreviation_c_still_means_clients_not_count():
     assert _parser().parse_args(["storm", "--c", "3"]).clients == 3
     assert _parser().parse_args(["storm"]).clients == 12
 

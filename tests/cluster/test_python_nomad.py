@@ -114,7 +114,7 @@ def site(request, sites, monkeypatch):
 # Nodes
 
 
-def test_nodes(site):
+def test_nodes_are_listed_looked_up_and_filtered(site):
     id_ = site.add_node(1, NodeClass="lone")
     site.add_node(2)
     nodes = site.nomad.nodes
@@ -137,7 +137,7 @@ def test_nodes(site):
     assert "NodeResources" not in nodes.get_nodes(resources=False)[0]
 
 
-def test_nodes_page_by_page(site):
+def test_nodes_are_listed_page_by_page(site):
     site.add_node(3)
     site.add_node(33)
     everything = [one["ID"] for one in site.nomad.nodes]
@@ -149,7 +149,7 @@ def test_nodes_page_by_page(site):
     assert [one["ID"] for one in rest] == everything[1:]
 
 
-def test_one_node(site):
+def test_a_node_is_read_and_evaluated_and_bad_ids_raise(site):
     id_ = site.add_node(4)
     node = site.nomad.node
 
@@ -179,7 +179,7 @@ def test_a_node_is_closed_and_opened(site):
     assert node[id_]["SchedulingEligibility"] == "ineligible"
 
 
-def test_a_node_is_drained_in_the_old_way(site):
+def test_a_node_is_drained_with_the_legacy_enable_flag(site):
     job_id, allocation = site.run(6)
     node, id_ = site.nomad.node, allocation["NodeID"]
 
@@ -228,7 +228,7 @@ def test_a_node_is_purged(site):
 # Work
 
 
-def test_jobs(site):
+def test_jobs_are_registered_listed_and_parsed(site):
     jobs, body = site.nomad.jobs, site.job(10)
     id_ = body["Job"]["ID"]
 
@@ -252,7 +252,7 @@ def test_jobs(site):
         jobs.parse('job "web" {')
 
 
-def test_one_job(site):
+def test_a_job_is_read_planned_updated_and_evaluated(site):
     id_, allocation = site.run(11)
     job, body = site.nomad.job, site.job(11, Priority=60)
 
@@ -288,7 +288,7 @@ def test_a_job_is_stopped_and_purged(site):
     assert id_ not in site.nomad.job
 
 
-def test_what_jobs_do_not_have_here_is_refused_and_changes_nothing(site):
+def test_periodic_dispatch_and_revert_calls_that_do_not_fit_a_job_are_refused(site):
     body = site.job(13)
     id_, job = body["Job"]["ID"], site.nomad.job
     site.nomad.jobs.register_job(body)
@@ -331,7 +331,7 @@ def test_a_job_is_marked_stable_and_reverted(site):
     assert versions[-1]["Stable"]
 
 
-def test_allocations(site):
+def test_allocations_are_listed_read_and_stopped(site):
     _, placed = site.run(14)
     id_ = placed["ID"]
     allocations, allocation = site.nomad.allocations, site.nomad.allocation
@@ -355,7 +355,7 @@ def test_allocations(site):
     until(lambda: allocation[id_]["DesiredStatus"] == "stop")
 
 
-def test_evaluations(site):
+def test_evaluations_are_listed_and_read_with_their_allocations(site):
     job_id, placed = site.run(15)
     id_ = placed["EvalID"]
     evaluations, evaluation = site.nomad.evaluations, site.nomad.evaluation
@@ -378,7 +378,7 @@ def test_evaluations(site):
 # Servers
 
 
-def test_status(site):
+def test_status_names_the_leader_and_the_peers(site):
     leader, peers = site.nomad.status.leader, site.nomad.status.peers
     address = leader.get_leader()
 
@@ -394,7 +394,7 @@ def test_status(site):
         peers["10.9.9.9:4647"]
 
 
-def test_regions(site):
+def test_regions_lists_only_global(site):
     regions = site.nomad.regions
 
     assert regions.get_regions() == list(regions) == ["global"]
@@ -406,7 +406,7 @@ def test_regions(site):
         regions["mars"]
 
 
-def test_the_agent(site):
+def test_the_agent_endpoints_describe_the_server_and_its_members(site):
     agent = site.nomad.agent
     described = agent.get_agent()
     members = agent.get_members()
@@ -435,7 +435,7 @@ def test_the_agent(site):
         agent.update_servers(site.addresses[0])
 
 
-def test_the_operator(site):
+def test_the_operator_endpoint_lists_the_raft_configuration(site):
     operator = site.nomad.operator
     servers = operator.get_configuration()["Servers"]
     assert sorted(one["Address"] for one in servers) == sorted(site.addresses)
@@ -462,7 +462,7 @@ def test_a_peer_is_removed(site):
     assert len(operator.get_configuration()["Servers"]) == 3
 
 
-def test_search(site):
+def test_prefix_and_fuzzy_search_find_nodes_and_jobs(site):
     job_id, placed = site.run(20)
     id_ = placed["NodeID"]
     search = site.nomad.search
@@ -486,12 +486,12 @@ def test_search(site):
     assert {"ID": job_id, "Scope": ["default", job_id]} in of_jobs
 
 
-def test_the_system(site):
+def test_garbage_collection_and_summary_reconciliation_succeed(site):
     assert site.nomad.system.initiate_garbage_collection() is True
     assert site.nomad.system.reconcile_summaries() is True
 
 
-def test_metrics(site):
+def test_metrics_have_nomads_sections_and_the_leader_gauge(site):
     metrics = site.nomad.metrics.get_metrics()
 
     assert {"Counters", "Gauges", "Points", "Samples", "Timestamp"} <= set(metrics)
@@ -503,7 +503,7 @@ def test_metrics(site):
 # What is not here, and answered so that one goes on
 
 
-def test_what_only_an_agent_could_answer(site):
+def test_client_calls_for_a_node_without_an_agent_get_no_path_to_node(site):
     _, placed = site.run(21)
     client = site.nomad.client
 
@@ -521,7 +521,7 @@ def test_what_only_an_agent_could_answer(site):
             refused()
 
 
-def test_deployments(site):
+def test_deployments_are_read_paused_and_given_allocation_health(site):
     deployments, deployment = site.nomad.deployments, site.nomad.deployment
 
     id_, placed = site.run(23)
@@ -540,7 +540,7 @@ def test_deployments(site):
     assert deployment.get_deployment(made)["TaskGroups"]["grp"]["UnhealthyAllocs"] == 1
 
 
-def test_namespaces(site):
+def test_namespaces_are_listed_created_and_keep_their_jobs_apart(site):
     name = f"team-{site.number}"
     of_team = site.job(22, Namespace=name)
     in_team = nomad.Nomad(address=site.asked.url, namespace=name, timeout=ANSWER_S)
@@ -566,7 +566,7 @@ def test_namespaces(site):
     assert made not in namespaces
 
 
-def test_an_answer_of_another_region_is_refused(site):
+def test_a_request_for_another_region_is_refused(site):
     elsewhere = nomad.Nomad(address=site.asked.url, region="mars", timeout=ANSWER_S)
 
     with pytest.raises(BadRequestNomadException, match="No path to region"):

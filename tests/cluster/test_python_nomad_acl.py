@@ -62,7 +62,7 @@ def test_the_first_token_is_made_once(asked, manager):
         asked().acl.generate_bootstrap()
 
 
-def test_policies(asked):
+def test_policies_are_created_read_updated_and_deleted(asked):
     acl = asked().acl
 
     assert acl.create_policy("reader", READER).status_code == 200
@@ -78,7 +78,7 @@ def test_policies(asked):
         acl.get_policy("reader")
 
 
-def test_tokens_and_what_they_may(asked):
+def test_tokens_are_created_enforced_updated_and_deleted(asked):
     acl = asked().acl
     acl.create_policy("reader", READER)
 

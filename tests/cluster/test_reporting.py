@@ -16,7 +16,9 @@ def write_run(directory: Path, *, is_lost: bool = False) -> None:
     write_history(directory / "history.jsonl", records)
 
 
-def test_a_run_that_held(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_the_report_of_a_run_that_held_exits_with_0(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+):
     write_run(tmp_path)
 
     assert main(["report", str(tmp_path)]) == 0
@@ -24,14 +26,16 @@ def test_a_run_that_held(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     assert "Every judged promise held" in (tmp_path / "report.html").read_text("utf-8")
 
 
-def test_a_run_that_lost_writes(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_the_report_of_a_run_that_lost_writes_exits_with_1(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+):
     write_run(tmp_path, is_lost=True)
 
     assert main(["report", str(tmp_path)]) == 1
     assert "violated      no acknowledged write lost" in capsys.readouterr().out
 
 
-def test_a_directory_without_a_history(
+def test_a_directory_without_a_history_is_refused(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ):
     assert main(["report", str(tmp_path)]) == 1

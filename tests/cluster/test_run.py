@@ -106,7 +106,7 @@ def test_a_scenario_is_played_again_with_its_trace(capsys, tmp_path):
     assert "RequestVote" in captured.err
 
 
-def test_what_is_no_scenario_is_said_to_be_none(capsys, tmp_path):
+def test_replay_refuses_a_file_that_is_no_scenario(capsys, tmp_path):
     path = tmp_path / "one.toml"
     path.write_text("")
 
@@ -114,7 +114,7 @@ def test_what_is_no_scenario_is_said_to_be_none(capsys, tmp_path):
     assert "one.toml: Object missing required field `name`" in capsys.readouterr().err
 
 
-def test_what_only_real_processes_can_have_is_refused(capsys, tmp_path):
+def test_replay_refuses_a_fault_that_needs_real_processes(capsys, tmp_path):
     path = tmp_path / "one.toml"
     steps = (Step(at_ms=1, fault="limit_files"),)
     path.write_text(encode_scenario(Scenario(name="files", steps=steps)))

@@ -88,7 +88,7 @@ def test_any_text_reads_back_as_it_was_written(name, story):
         ("fault = 'slow', parameters = { by_ms = 1 }", "say them beside the fault"),
     ],
 )
-def test_what_is_wrong_is_named(text, complaint):
+def test_an_invalid_scenario_is_refused_with_the_reason(text, complaint):
     if text.startswith("fault"):
         text = f"name = 'x'\nsteps = [{{ at_ms = 1, {text} }}]"
 
@@ -98,7 +98,7 @@ def test_what_is_wrong_is_named(text, complaint):
     assert complaint in str(caught.value)
 
 
-def test_a_file_is_named_with_what_is_wrong_in_it(tmp_path):
+def test_the_error_for_an_invalid_scenario_file_names_the_file(tmp_path):
     path = tmp_path / "wrong.toml"
     path.write_text("seed = 1")
 
@@ -106,7 +106,7 @@ def test_a_file_is_named_with_what_is_wrong_in_it(tmp_path):
         read_scenario(path)
 
 
-def test_what_an_engine_has_not_is_said_with_its_reason():
+def test_a_fault_that_an_engine_lacks_is_listed_with_the_reason():
     scenario = Scenario(name="x", steps=(Step(at_ms=0, fault="limit_files"),))
 
     assert scenario.impossible(Engine.SIM) == {

@@ -322,13 +322,13 @@ def test_every_request_is_answered_as_the_document_says(world, operation):
         ask()
 
 
-def test_most_operations_have_done_something(world):
+def test_most_operations_have_succeeded_at_least_once(world):
     # No agent is connected here: tests/rpc asks those.
     possible = [one for one in world.asked if "/v1/client/" not in one]
     assert len(world.succeeded) > (0.8 if sweeps.is_whole else 0.5) * len(possible)
 
 
-def test_the_server_is_well_after_all_this(world):
+def test_the_server_is_healthy_and_logged_no_defect_after_the_fuzzing(world):
     assert world.server.is_running()
     assert world.list("/v1/nodes") is not None
     assert world.session.get(f"{world.url}/v1/agent/health").status_code == 200

@@ -57,6 +57,6 @@ def test_each_storm_gets_a_line_and_is_kept_unless_it_held(
     assert kept == [f"{text}\n" for _, text in ENDINGS.values()][1:count]
 
 
-def test_a_series_takes_no_file(capsys):
+def test_a_series_of_storms_refuses_a_scenario_file(capsys):
     assert main(["storm", "--count=2", "--scenario=mine.toml"]) == 2
     assert "leave out --scenario" in capsys.readouterr().err

@@ -61,7 +61,7 @@ def test_each_piece_is_judged_without_the_log_before_it(tmp_path, monkeypatch):
         assert list(tmp_path.glob(f"data/server{number}/snapshot-*")), "no snapshot"
 
 
-def test_what_passed_says_so():
+def test_a_passed_soaks_report_has_its_figures_and_seed():
     text = to_text(PASSED)
 
     assert "PASSED" in text
@@ -70,7 +70,7 @@ def test_what_passed_says_so():
     assert "seed 7" in text
 
 
-def test_what_failed_says_how_often_and_with_which_seed():
+def test_a_failed_soaks_report_has_the_violation_count_and_seed():
     report = replace(PASSED, violations=["a node: gone\n    a long trail"] * 3)
 
     text = to_text(report)

@@ -27,7 +27,9 @@ async def test_no_acknowledged_write_is_lost(make_cluster):
         await asked.go_on()
 
 
-async def test_a_server_that_restarts_alone_tells_no_old_or_empty_story(make_cluster):
+async def test_a_server_that_restarts_alone_serves_no_outdated_or_empty_state(
+    make_cluster,
+):
     async with make_cluster() as cluster:
         leader, stopped, emptied = await cluster.roles()
         await cluster.register(leader, 5)

@@ -65,7 +65,7 @@ def result(*calls: VariableCall, parts: tuple[Part, ...] = ()) -> Result:
         (put(1), put(2), replace(RESTORE, **UNKNOWN), read(2), read(1)),
     ],
 )
-def test_what_a_right_server_may_answer_is_held(calls):
+def test_a_correct_servers_variable_history_holds(calls):
     assert result(*calls) is Result.HELD
 
 

@@ -20,18 +20,18 @@ from cluster.checkers.verdicts import (
 WRONG = Wrong(what="read 7 after 9", op="c1-4", contradicts=("c2-8",))
 
 
-def test_nothing_wrong_among_enough_holds():
+def test_a_promise_holds_with_enough_operations_and_no_violation():
     assert judge("p", [], 10, least=10).result is Result.HELD
 
 
-def test_nothing_wrong_among_too_few_says_nothing():
+def test_a_promise_with_too_few_operations_is_inconclusive():
     verdict = judge("p", [], 9, least=10)
 
     assert verdict.result is Result.INCONCLUSIVE
     assert "at least 10 operations" in verdict.reason
 
 
-def test_one_that_is_wrong_among_few_is_wrong():
+def test_a_violation_counts_even_among_too_few_operations():
     assert judge("p", [WRONG], 1, least=10).first == WRONG
 
 

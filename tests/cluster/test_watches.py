@@ -37,7 +37,7 @@ def violated(*watches: Watch, **fields) -> set[str]:
     return {one.promise for one in verdicts if one.result is Result.VIOLATED}
 
 
-def test_a_watcher_that_sees_a_node_come_and_go_is_content():
+def test_a_watch_that_sees_a_node_come_and_go_violates_nothing():
     assert violated(FIRST, SECOND, GONE) == set()
 
 
@@ -49,7 +49,7 @@ def test_a_list_that_lacks_a_node_is_found():
     assert violated(replace(listed, seen=list_state(0))) == {SHOWN}
 
 
-def test_few_answers_say_nothing():
+def test_too_few_watch_answers_are_inconclusive():
     history = History(watches=[FIRST] * (WATCHES_MIN - 1), entries=ENTRIES)
 
     results = {one.result for one in check_watches(history)}
@@ -80,11 +80,11 @@ def test_another_server_may_lag_if_it_says_so():
         replace(FIRST, index=4),
     ],
 )
-def test_what_was_not_so_at_the_index_is_found(wrong):
+def test_an_answer_that_differs_from_the_state_at_its_index_is_found(wrong):
     assert violated(wrong) == {SHOWN}
 
 
-def test_an_index_of_0_makes_clients_ask_in_a_circle():
+def test_an_answer_with_index_0_is_a_violation():
     assert FORWARD in violated(replace(FIRST, index=0, seen=ABSENT))
 
 
@@ -112,7 +112,7 @@ def test_a_wait_that_does_not_end_is_found():
     assert violated(endless) == {WOKEN}
 
 
-def test_times_are_judged_where_nothing_was_done_nor_had_just_been():
+def test_a_late_answer_is_excused_shortly_after_a_played_fault():
     endless = replace(GONE, asked_index=4, returned_ns=9 * S, answer=Answer.UNKNOWN)
     fault = Fault(kind="cut", began_ns=0, ended_ns=1 * S)
 
@@ -121,7 +121,7 @@ def test_times_are_judged_where_nothing_was_done_nor_had_just_been():
     assert violated(endless, faults=[replace(fault, skipped="no")]) == {WOKEN}
 
 
-def test_a_busy_machine_is_no_fault_of_a_server():
+def test_a_late_answer_is_excused_while_the_lab_heard_nothing_of_its_server():
     """Nobody heard of the server for a while: the watch may have begun that much later."""
     late = replace(GONE, asked_index=4, called_ns=0, returned_ns=4 * S)
     looks = [ServerState(server="a", at_ns=at, role="leader") for at in (0, S, 2 * S)]
@@ -138,7 +138,7 @@ def test_a_server_that_is_cut_off_must_say_so():
     assert violated(replace(unaware, answer=Answer.FAILED), faults=[ALONE]) == set()
 
 
-def test_who_waits_on_a_server_that_is_cut_off_is_answered():
+def test_a_watch_left_hanging_on_a_cut_off_server_is_found():
     endless = replace(PARKED, returned_ns=12 * S, answer=Answer.UNKNOWN)
 
     assert violated(endless, faults=[ALONE]) == {CUT_OFF}
@@ -157,5 +157,5 @@ def test_who_waits_on_a_server_that_is_cut_off_is_answered():
         [ALONE, Fault(kind="slow", targets=("b",), began_ns=2 * S, ended_ns=3 * S)],
     ],
 )
-def test_a_server_that_may_have_heard_of_others_need_not_say_so(faults):
+def test_a_server_that_may_have_had_contact_need_not_report_being_cut_off(faults):
     assert violated(PARKED, faults=faults) == set()

@@ -68,7 +68,7 @@ def order(action, effect, **more):
 @pytest.mark.parametrize(
     ("code", "text"), [(errno.EROFS, "Read-only"), (errno.ENOSPC, "No space left")]
 )
-def test_an_action_fails_when_it_is_told_to(orders, data, action, code, text):
+def test_a_disk_action_fails_when_an_order_says_so(orders, data, action, code, text):
     data.replace_file("old", b"content")
     orders.write(order(action, Effect.FAIL, errno=code))
 
@@ -90,7 +90,9 @@ def test_only_the_files_that_an_order_names_are_affected(orders, data):
         data.replace_file("journal", b"2")
 
 
-def test_a_write_is_torn(orders, data, monkeypatch):
+def test_a_tear_order_writes_half_of_the_bytes_and_kills_the_server(
+    orders, data, monkeypatch
+):
     class DeadError(Exception):
         pass
 
@@ -108,7 +110,7 @@ def test_a_write_is_torn(orders, data, monkeypatch):
     file.close()
 
 
-def test_a_power_cut_takes_what_was_not_synced_and_nothing_else(tmp_path, orders, data):
+def test_a_power_cut_loses_only_unsynced_writes(tmp_path, orders, data):
     file = data.create_file("journal", 3 * PAGE_BYTES)
     file.write_and_sync_now(0, b"a" * PAGE_BYTES)
     orders.write(order(Action.SYNC, Effect.FAIL, errno=5))
@@ -127,7 +129,7 @@ def test_a_power_cut_takes_what_was_not_synced_and_nothing_else(tmp_path, orders
     assert list((tmp_path / "shadow").iterdir()) == []
 
 
-def test_a_power_cut_undoes_names_until_the_directory_is_synced(
+def test_a_power_cut_undoes_file_creation_and_removal_in_an_unsynced_directory(
     tmp_path, orders, data, monkeypatch
 ):
     data.replace_file("old", b"before")
@@ -143,7 +145,7 @@ def test_a_power_cut_undoes_names_until_the_directory_is_synced(
     assert data.read_file("old") == b"before"
 
 
-def test_what_a_killed_server_left_unsynced_is_safe_once_the_next_one_syncs(
+def test_a_killed_servers_unsynced_writes_are_safe_after_the_next_sync(
     tmp_path, orders, data
 ):
     file = data.create_file("journal", PAGE_BYTES)

@@ -27,17 +27,19 @@ from cluster.workload.clients import WEIGHTS
         (500, "", Answer.UNKNOWN),
     ],
 )
-def test_an_error_is_certain_only_where_the_server_is(status, outcome, answer):
+def test_a_5xx_answer_is_unknown_unless_the_server_says_nothing_was_applied(
+    status, outcome, answer
+):
     assert to_answer(status, outcome) is answer
 
 
-def test_a_node_that_drains_is_known_by_the_words_of_nomad():
+def test_nomads_error_text_for_a_draining_node_is_recognized():
     text = b"can not set node's scheduling eligibility to eligible while it is draining"
 
     assert to_answer(409, "none", text) is to_answer(500, "", text) is Answer.DRAINING
 
 
-def test_what_a_list_shows_is_seen():
+def test_a_node_list_is_recorded_as_its_count_and_checksum():
     rows = [
         {
             "ID": name,
@@ -57,7 +59,7 @@ def test_what_a_list_shows_is_seen():
     assert to_seen(ALL_NODES, Answer.DONE, b"[]") == list_state(0)
 
 
-def test_everything_that_clients_draw_can_be_asked():
+def test_every_verb_that_clients_draw_maps_to_a_request():
     paths = {verb: to_request(verb, "id", 1, "word")[0] for verb in WEIGHTS}
 
     assert paths[Verb.DRAIN] == paths[Verb.UNDRAIN] == paths[Verb.CANCEL_DRAIN]

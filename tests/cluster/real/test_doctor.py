@@ -8,7 +8,7 @@ from cluster.real.doctor import Finding, Health, examine, to_text
 from cluster.stage import Engine
 
 
-def test_a_machine_that_allows_nothing_skips_what_needs_more_than_python():
+def test_a_machine_that_forbids_a_private_network_skips_faults_that_need_one():
     health = Health((Finding(0, "Python", ""), Finding(2, "a network", "forbidden")))
 
     skipped = health.skipped()
@@ -18,7 +18,7 @@ def test_a_machine_that_allows_nothing_skips_what_needs_more_than_python():
     assert "forbidden" in to_text(health)
 
 
-def test_what_no_real_server_can_have_is_always_skipped():
+def test_faults_that_the_real_engine_lacks_are_always_skipped():
     absent = {
         name for name, fault in CATALOGUE.items() if Engine.REAL not in fault.engines()
     }

@@ -54,7 +54,9 @@ async def evidence(
 
 
 @pytest.mark.parametrize("fault", ["kill_when", "tear_write"])
-async def test_who_dies_in_a_call_is_known_by_the_order(stage, fault):
+async def test_a_death_in_a_disk_call_counts_as_evidence_only_if_the_order_hit(
+    stage, fault
+):
     step = Step(at_ms=0, fault=fault)
 
     assert await evidence(stage, step, is_hit=False, is_killed=True) == ""
@@ -63,7 +65,7 @@ async def test_who_dies_in_a_call_is_known_by_the_order(stage, fault):
 
 @pytest.mark.skipif(shutil.which("strace") is None, reason="needs strace")
 @pytest.mark.parametrize(("count", "is_killed"), [(3, False), (NEVER, True)])
-async def test_who_is_killed_at_a_call_is_known_by_their_number(
+async def test_kill_at_call_has_evidence_only_if_its_own_call_count_killed_the_server(
     stage, count, is_killed
 ):
     parameters = {"call": "wait4", "count": count}
@@ -74,7 +76,9 @@ async def test_who_is_killed_at_a_call_is_known_by_their_number(
     assert bool(seen) is not is_killed
 
 
-async def test_who_is_killed_was_not_restarted(stage, monkeypatch):
+async def test_a_restart_has_no_evidence_if_its_server_was_killed_instead(
+    stage, monkeypatch
+):
     """The one who asks it to stop finds it dead."""
     process = stage.members["server1"].process
     monkeypatch.setattr(

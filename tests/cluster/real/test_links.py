@@ -82,7 +82,7 @@ async def relayed(*, sender="server1"):
 
 
 @pytest.mark.parametrize("sender", ["server1", CLIENTS])
-async def test_all_passes_both_ways_unless_it_is_told_otherwise(sender):
+async def test_a_link_without_faults_relays_both_ways(sender):
     async with relayed(sender=sender) as pair:
         await pair.send(b"question")
         assert await pair.receive(8) == b"question"
@@ -91,7 +91,7 @@ async def test_all_passes_both_ways_unless_it_is_told_otherwise(sender):
         assert pair.there.affected_count == pair.back.affected_count == 0
 
 
-async def test_what_is_held_arrives_in_order_once_the_link_is_healed():
+async def test_held_bytes_arrive_in_order_once_the_link_is_healed():
     async with relayed() as pair:
         pair.there.hold()
         await pair.send(b"first ")
@@ -125,7 +125,7 @@ async def test_delays_and_narrow_links_keep_the_order():
         assert await pair.receive(len(data)) == data
 
 
-async def test_a_sender_that_is_hung_up_on_is_still_heard():
+async def test_delayed_bytes_still_arrive_after_the_sender_is_disconnected():
     async with relayed() as pair:
         pair.there.delay_s = 0.05
         await pair.send(b"late")

@@ -42,7 +42,7 @@ asyncio.run(main())
 
 
 @pytest.mark.release
-def test_what_arrives_is_what_was_sent():
+def test_tcp_delivers_all_bytes_despite_lost_duplicated_and_reordered_packets():
     reason = examine().reason_against(2)
     if reason:
         pytest.skip(reason)

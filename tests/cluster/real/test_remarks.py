@@ -31,7 +31,7 @@ def test_a_logged_loss_is_a_violation_in_one_history(loss, tmp_path):
         assert [one.promise for one in read_history(path).remarks] == promises
 
 
-def test_the_lab_knows_the_texts_of_the_leader():
+def test_the_labs_patterns_match_the_leaders_log_messages():
     assert real_stage.RAISED.search(SERVICE_FAILED)
     assert real_stage.CAUSED_BY_FAULT.search(NOT_REKEYED)
 
@@ -49,7 +49,9 @@ structlog.get_logger().exception("evaluation failed", exc_info={}("x"), set_asid
 @pytest.mark.parametrize(
     ("error", "promises"), [("KeyError", [NO_EXCEPTION]), ("JournalError", [])]
 )
-def test_a_job_is_set_aside_only_for_a_fault(error, promises, tmp_path):
+def test_a_job_set_aside_is_a_violation_unless_a_fault_caused_it(
+    error, promises, tmp_path
+):
     stage = stage_for(ALONE, tmp_path)
     log = stage.members["server1"].files.log_path
     log.parent.mkdir(parents=True, exist_ok=True)
@@ -62,7 +64,9 @@ def test_a_job_is_set_aside_only_for_a_fault(error, promises, tmp_path):
 
 
 @pytest.mark.release
-async def test_a_damaged_server_that_only_runs_has_not_started(tmp_path, monkeypatch):
+async def test_a_damaged_server_that_does_not_serve_in_time_is_a_lab_failure(
+    tmp_path, monkeypatch
+):
     monkeypatch.setattr(real_stage, "START_S_MAX", 0)
     stage, history = stage_for(ALONE, tmp_path), History()
     stage.record = history.add
@@ -77,7 +81,7 @@ async def test_a_damaged_server_that_only_runs_has_not_started(tmp_path, monkeyp
 
 
 @pytest.mark.release
-async def test_the_answer_to_a_failed_errand_is_kept(tmp_path):
+async def test_the_answer_to_a_failed_admin_request_is_kept(tmp_path):
     stage = stage_for(ALONE, tmp_path)
 
     async with stage.running():

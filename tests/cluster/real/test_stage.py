@@ -44,7 +44,7 @@ async def play(scenario: Scenario, directory) -> History:
     return history
 
 
-async def test_a_short_storm(tmp_path):
+async def test_a_short_storm_has_observed_faults_and_no_violation(tmp_path):
     history = await play(decode_scenario(SCENARIO), tmp_path)
 
     assert history.remarks == []
@@ -61,7 +61,7 @@ async def test_a_short_storm(tmp_path):
     assert [str(one) for one in check_history(history) if one.first] == []
 
 
-async def test_what_cannot_be_done_is_skipped_or_remarked_and_the_rest_goes_on(
+async def test_impossible_or_broken_faults_are_recorded_and_the_scenario_goes_on(
     tmp_path, monkeypatch
 ):
     @asynccontextmanager
@@ -91,7 +91,7 @@ async def test_what_cannot_be_done_is_skipped_or_remarked_and_the_rest_goes_on(
     assert any("queries waited" in one.observed for one in history.faults)
 
 
-async def test_a_scenario_is_played_to_the_letter(tmp_path):
+async def test_a_scenarios_steps_and_operations_are_played_as_written(tmp_path):
     steps = (
         Step(at_ms=100, fault="pause", target="server1"),
         Step(at_ms=200, fault="kill", target="server2"),

@@ -16,7 +16,7 @@ from nodestate.local.ending import ClusterError
 from tests.cluster.running import RunningCluster
 
 
-def test_only_what_showed_is_noticed():
+def test_the_ledger_tells_injected_observed_and_unplayed_faults_apart():
     faults = [
         Fault(kind="kill", began_ns=1, observed="server1 was killed"),
         Fault(kind="kill", began_ns=2),
@@ -47,7 +47,7 @@ def test_a_file_that_cannot_be_played_is_refused_with_the_reason(tmp_path):
         read_playable(path)
 
 
-def test_clients_can_do_what_has_a_path_and_a_node():
+def test_an_operation_with_an_unknown_verb_or_node_name_is_not_playable():
     write = Write(at_ms=1, op=1, server="leader", verb="drain", node="n3")
 
     assert is_playable(write)
@@ -63,7 +63,7 @@ WORKLOAD = Workload(clients=4, operations_per_s=200, nodes=6, watchers=2)
 
 
 @pytest.mark.release
-async def test_any_server_is_held_to_the_same_promises(
+async def test_a_server_given_by_url_is_driven_and_violates_no_promise(
     make_cluster: Callable[..., RunningCluster], tmp_path
 ):
     async with make_cluster(count=1) as cluster:
