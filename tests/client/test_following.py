@@ -146,7 +146,7 @@ async def test_the_cache_may_change_while_it_is_iterated():
         assert [key for key, _ in items] == [one.id for one in values] == ["b", "c"]
 
 
-async def test_one_change_copies_no_other_node():
+async def test_a_change_updates_the_node_cache_without_copying_it():
     async with following("a", "b") as (servers, nodes):
         nodes._cache.nodes = kept = Uncopied(nodes._cache.nodes)
 

@@ -77,7 +77,7 @@ def site(monkeypatch):
     return site
 
 
-async def test_a_write_goes_past_the_frozen_addresses_of_a_name(site):
+async def test_a_write_skips_the_frozen_ip_addresses_of_a_host_name(site):
     site.frozen = {A, B}
     async with site.client() as client:
         await transport_of(client).change("/v1/x", repeat=Repeat.NEVER)

@@ -91,7 +91,7 @@ def test_an_answer_without_headers_has_index_0():
 # The client as a whole: what goes with every request.
 
 
-async def test_a_closed_client_says_so():
+async def test_a_client_that_was_not_opened_raises_with_advice():
     with pytest.raises(RuntimeError, match="use the client as a context"):
         await Client().status.peers()
 
@@ -701,7 +701,7 @@ async def test_an_answer_without_a_cluster_id_is_of_no_other_cluster(first, seco
     assert await take(Watch(server.ask), 2) == ["at 9", "at 10"]
 
 
-async def test_a_watch_goes_on_after_an_error_where_it_was():
+async def test_a_watch_resumes_at_its_index_after_an_error():
     server = Server(read(3), UnreachableError("gone"), read(4))
     watch = Watch(server.ask)
 
@@ -712,7 +712,7 @@ async def test_a_watch_goes_on_after_an_error_where_it_was():
     assert server.waited_for == [0, 3, 3]
 
 
-async def test_a_watch_that_is_cancelled_goes_on_where_it_was():
+async def test_a_cancelled_watch_can_be_resumed():
     server = Server(read(3))
     watch = Watch(server.ask)
     await take(watch, 1)

@@ -95,7 +95,7 @@ def test_a_registration_can_keep_counts_and_resources_except_networks():
     assert log.job().task_groups == (kept, group("new"))
 
 
-def test_a_registration_tells_of_the_namespace_that_it_creates(log):
+def test_a_registrations_outcome_names_the_namespace_it_creates(log):
     first, second = (
         log.accept(register_job(job(name, namespace="new"), eval_priority=9))
         for name in "ab"

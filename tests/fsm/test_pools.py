@@ -85,7 +85,7 @@ def test_registering_the_first_node_of_a_pool_creates_the_pool(log):
     assert log.state.indexes[NODE_POOLS] == log.state.indexes[NODES] == log.index
 
 
-def test_a_node_in_a_known_pool_does_not_touch_it(log):
+def test_registering_a_node_leaves_its_existing_pool_unchanged(log):
     log.accept(put_pools("gpu", description="kept"))
     index = log.index
 
@@ -106,7 +106,7 @@ def test_a_pool_outlives_its_last_node(log):
     assert pool_names(log) == ["all", "default"]
 
 
-def test_a_pool_with_a_node_in_it_stays(log):
+def test_a_pool_with_a_node_cannot_be_deleted(log):
     log.accept(register(registration(N1, node_pool="gpu")))
     log.accept(put_pools("empty"))
 
@@ -116,7 +116,7 @@ def test_a_pool_with_a_node_in_it_stays(log):
     assert refused.reason == 'node pool "gpu" has nodes in it'
 
 
-def test_a_pool_stays_as_long_as_a_job_in_it_is_not_dead(log):
+def test_a_pool_cannot_be_deleted_until_its_jobs_are_dead(log):
     log.accept(put_pools("gpu"))
     log.accept(in_pool("gpu", type=JobType.SYSTEM))
 

@@ -200,7 +200,7 @@ CONFLICT = {
     [("invalid", INVALID), ("not_found", NOT_FOUND), ("conflict", CONFLICT)],
     ids=["invalid", "not_found", "conflict"],
 )
-def test_a_command_about_jobs_is_told_why_it_is_refused(log, code, reasons):
+def test_each_refused_job_command_has_its_expected_reason(log, code, reasons):
     for reason, refused in reasons.items():
         for command in refused:
             assert log.refuse(command) == Refused(code, reason)
@@ -221,7 +221,7 @@ def test_job_commands_exactly_at_a_limit_are_accepted():
         log.accept(command)
 
 
-def test_a_command_about_a_deployment_is_told_why_it_is_refused():
+def test_each_refused_deployment_command_has_its_expected_reason():
     cluster = updating(canary=2)
     id_, old = cluster.deployment.id, cluster.instances()[0].id
     cluster.judge(cluster.canaries()[0])

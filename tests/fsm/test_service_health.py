@@ -104,7 +104,7 @@ def test_an_older_state_keeps_no_health():
     assert "service.health_changed" not in log.followed(miss(N1))
 
 
-def test_agents_that_know_health_report_it_again_after_the_upgrade():
+def test_the_upgrade_asks_only_agents_with_health_support_to_report_again():
     log = placed(6)
     log.accept(register(registration(N1, attributes={FEATURES: CONSUL_SERVICES})))
 

@@ -83,7 +83,7 @@ FAULTS = {
         "test_transport::test_a_new_connection_silences_the_old_one_of_the_same_peer": parts.listen_to_old_connections,
     },
     "F13": {
-        "test_proposer::test_a_connection_that_breaks_after_the_request_leaves_nobody_waiting": (
+        "test_proposer::test_a_write_succeeds_although_its_connection_breaks_after_the_request": (
             parts.wait_on_a_lost_connection,
             OutcomeUnknownError,
         ),
@@ -243,7 +243,7 @@ SCHEDULES = {
     "g5": "test_snapshotting::test_a_failed_snapshot_is_retried_with_back_off_and_logged_once",
     "g6": "test_snapshots::test_a_snapshot_corrupted_while_being_written_is_not_kept",
     "g8": "test_transport::test_a_peer_that_does_not_keep_up_is_sent_nothing_more",
-    "h1": "test_proposer::test_a_connection_that_breaks_after_the_request_leaves_nobody_waiting",
+    "h1": "test_proposer::test_a_write_succeeds_although_its_connection_breaks_after_the_request",
     "h2": "test_proposer::test_a_reply_that_is_lost_does_not_matter_if_the_entry_comes",
     "h3": f"{_OTHERS}::test_a_proposal_that_could_not_be_sent_is_retried_once_sending_works",
     "h4": "test_proposer::test_a_proposal_that_is_in_the_log_twice_is_applied_once",

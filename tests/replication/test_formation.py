@@ -134,7 +134,7 @@ def test_the_founder_forms_once_all_others_are_known_to_be_empty():
     assert founder.new_formation("c2") is None
 
 
-def test_nobody_but_the_founder_forms():
+def test_only_the_founder_forms_the_cluster():
     other = member("B", "b1")
     other.judge(PeerClaim("A", "a1", None))
     other.judge(PeerClaim("C", "c1", None))

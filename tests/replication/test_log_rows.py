@@ -607,7 +607,7 @@ async def test_following_through_compactions_replays_and_keeps_only_new_entries(
         assert {len(log.entries) for log in watched.logs._logs.values()} == {1}
 
 
-async def test_following_goes_on_behind_entries_that_were_compacted_unread():
+async def test_following_continues_after_entries_that_were_compacted_unread():
     server = Server()
     await server.apply(START)
     watched = Watched([server])
@@ -663,7 +663,9 @@ def watch(tmp_path):
         yield start
 
 
-async def test_following_goes_on_in_a_copy_and_repeats_no_lost_row(watch, tmp_path):
+async def test_following_continues_in_a_copied_directory_and_repeats_no_lost_row(
+    watch, tmp_path
+):
     servers = await cut_off()
     await servers[0].apply(KEPT)
     watched = watch(servers, None, 1)
@@ -679,7 +681,7 @@ async def test_following_goes_on_in_a_copy_and_repeats_no_lost_row(watch, tmp_pa
 
 @pytest.mark.parametrize("is_in_place", [False, True])
 @pytest.mark.parametrize("count", [1, 3])
-async def test_following_goes_on_in_older_copies_of_all_servers(
+async def test_following_continues_after_all_directories_are_replaced_by_older_copies(
     watch, tmp_path, count, is_in_place
 ):
     old = (await three_servers())[:count]
@@ -697,7 +699,7 @@ async def test_following_goes_on_in_older_copies_of_all_servers(
     assert (watched.settled(), watched.damages) == ([row], [])
 
 
-async def test_a_copy_that_is_under_way_is_no_damage(watch, tmp_path):
+async def test_a_half_copied_data_directory_is_not_reported_as_damage(watch, tmp_path):
     old, *_ = await three_servers()
     servers = await three_servers(START + KEPT)
     watched = watch(servers)

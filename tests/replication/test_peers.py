@@ -264,7 +264,7 @@ async def test_member_addresses_come_from_the_log_and_else_from_the_settings():
     await server.stop()
 
 
-async def test_a_member_is_dialled_where_the_log_says_that_it_is_now(server):
+async def test_a_member_is_dialled_at_its_new_address_from_the_log(server):
     server.log(member("A"), member("B", peer=ELSEWHERE))
     await server.clock.step(5)
 

@@ -92,7 +92,7 @@ async def test_a_command_newer_than_the_state_version_is_not_appended(leader):
 
 
 @with_cluster(version=10)
-async def test_a_verdict_has_no_seen_index_until_every_server_knows_it(leader):
+async def test_a_missed_heartbeats_seen_index_counts_only_from_state_version_11(leader):
     verdict = MissHeartbeats(at_ns=START_NS, keys=(KEY,), seed=bytes(16), seen_index=1)
 
     async def is_skipped_at(version):
@@ -128,7 +128,7 @@ async def test_entries_are_compressed_only_once_every_server_can_read_them(leade
 
 
 @with_cluster()
-async def test_a_follower_whose_disk_hangs_still_hears_what_became_of_its_writes(
+async def test_a_follower_whose_disk_hangs_still_gets_the_outcomes_of_its_writes(
     cluster, follower
 ):
     cluster.disks[follower.server_id].delay = partial(asyncio.sleep, 60.0)
@@ -168,7 +168,7 @@ async def test_a_proposal_waits_for_a_leader():
 
 
 @with_cluster(election_timeout_s_min=2.0, election_timeout_s_max=4.0)
-async def test_a_leader_that_restarts_and_is_elected_again_leaves_nobody_waiting(
+async def test_a_waiting_write_succeeds_when_the_restarted_leader_is_elected_again(
     cluster, leader, follower
 ):
     name = leader.server_id
@@ -230,7 +230,7 @@ async def test_a_write_is_not_tried_again_while_a_new_term_has_no_leader(followe
 
 
 @with_cluster()
-async def test_a_connection_that_breaks_after_the_request_leaves_nobody_waiting(
+async def test_a_write_succeeds_although_its_connection_breaks_after_the_request(
     cluster, follower
 ):
     """h1.1, h1.2: whether it arrived or not, it is asked again and happens once."""

@@ -329,7 +329,7 @@ def test_a_leadership_transfer_waits_for_no_timeout(cluster, a):
     assert b"\x00before" in cluster["B"].bodies()
 
 
-def test_the_successor_is_asked_only_once_it_has_all_of_the_log(cluster, a):
+def test_timeout_now_is_sent_only_once_the_successor_has_the_whole_log(cluster, a):
     a.propose("late")
     a.engine.begin_transfer("B")
     a.step()

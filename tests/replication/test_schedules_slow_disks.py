@@ -227,7 +227,7 @@ def test_a_server_whose_disk_hangs_starts_no_election_and_knows_no_leader(cluste
 
 @pytest.mark.slow
 @with_cluster()
-async def test_with_one_disk_of_three_that_hangs_nothing_waits(cluster, leader):
+async def test_one_hanging_disk_of_three_delays_no_write(cluster, leader):
     """Not even if it is the leader's: the others are a majority."""
 
     for hanging in cluster.servers:

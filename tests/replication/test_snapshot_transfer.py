@@ -813,7 +813,7 @@ async def test_an_empty_file_is_no_snapshot(follower):
 
 
 @pytest.mark.slow
-async def test_at_most_one_chunk_waits(follower):
+async def test_a_busy_receiver_queues_at_most_one_chunk(follower):
     adding = follower.store.hold("add")
     follower.put(0)
     await settle()

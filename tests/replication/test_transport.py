@@ -263,7 +263,9 @@ async def test_dropping_cuts_a_back_off_short(lone, network):
     assert network.dials[port] == before[port] + 2
 
 
-async def test_a_peer_that_dials_cuts_the_back_off_to_it_short(lone, network):
+async def test_an_incoming_connection_ends_the_back_off_for_dialling_that_peer(
+    lone, network
+):
     await lone.clock.step(10)
     before = dict(network.dials)
 
@@ -687,7 +689,7 @@ async def test_this_server_is_no_peer_of_its_own(lone):
     assert lone.transport.peer_ids() == ["server2", "server3"]
 
 
-async def test_a_server_that_is_not_known_is_dialled_where_it_says_it_is(lone, network):
+async def test_an_unknown_server_is_dialled_at_its_announced_address(lone, network):
     hello = Hello(PROTOCOL_VERSION, "server9", "i", None, f"{HOST}:99")
     caller = await stranger(network, encode_frame(hello))
     await lone.clock.step(BACKOFF_S_MAX)
