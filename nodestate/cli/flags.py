@@ -86,7 +86,7 @@ def one_of(name: str, words: Sequence[str], text: str) -> Flag:
 
     def chosen(word: str) -> str:
         if word not in words:
-            raise UsageError(f'-{name} is one of {", ".join(words)}, not "{word}"')
+            raise UsageError(f'-{name} must be one of {", ".join(words)}, not "{word}"')
         return word
 
     return Flag(name, f"<{'|'.join(words)}>", text, kind=chosen)

@@ -29,7 +29,9 @@ NO_ANSWER: Final = (
 PAGE_ADDRESS: Final = (
     "that is the address of the web page: leave out /ui and what follows"
 )
-OTHER_PORT: Final = "this may be the port for peers or agents: the one for HTTP is wanted, 4646 by default"
+OTHER_PORT: Final = (
+    "this may be the port for peers or agents: give the HTTP port, 4646 by default"
+)
 NOT_TRUSTED: Final = (
     "-ca-cert or NODESTATE_CACERT names the file of the CA that vouches for the server"
 )
@@ -38,14 +40,12 @@ OTHER_NAME: Final = (
 )
 NO_TLS: Final = "the server speaks plain HTTP: its address begins with http://"
 MAYBE_TLS: Final = "if the server has TLS, its address begins with https://"
-MAYBE_CLIENT_CERT: Final = (
-    "if the server wants to see a certificate, -client-cert and -client-key show one"
-)
+MAYBE_CLIENT_CERT: Final = "if the server wants to see a certificate, give one with -client-cert and -client-key"
 NO_LEADER: Final = (
     "the servers elect a leader within seconds, if a majority of them runs; "
     "'nodestate operator raft list-peers -stale' names them"
 )
-BAD_TOKEN: Final = "-token or NODESTATE_TOKEN gives the Secret ID of one that is valid"  # noqa: S105  a text
+BAD_TOKEN: Final = "give the Secret ID of a valid token, with -token or NODESTATE_TOKEN"  # noqa: S105  a text
 NEW_JOIN_TOKEN: Final = "'nodestate node join-token create' makes a new join token"  # noqa: S105  a text
 NO_JOIN_TOKEN: Final = f"-join gives the agent a join token; {NEW_JOIN_TOKEN}"
 NO_BASIC_AUTH: Final = (
@@ -72,7 +72,9 @@ OLD_SERVER: Final = (
 FILTER_EXAMPLE: Final = (
     """a filter looks like 'Meta.rack == "r2" and Status == "down"'"""
 )
-TOO_BUSY: Final = "try again in a moment; the text says what there is too much of"
+TOO_BUSY: Final = (
+    "try again in a moment; the error above names the limit that was reached"
+)
 
 _BAD_FILTER: Final = "failed to read filter expression: "
 _NOT_OF_UP: Final = re.compile(r"https://|http://(?!127\.|localhost:|\[::1])")

@@ -186,7 +186,9 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
 
         moment = moment_flag(self, "at")
         if moment is not None and getattr(self.args, "watch", False):
-            raise self.refuse("The past does not change: -watch cannot follow it")
+            raise self.refuse(
+                "-watch cannot be used with -at or -at-index, because the past does not change"
+            )
         if not isinstance(moment, str):
             return Query(at_index=moment)
         self.console.error(f"As of {moment[:19]}Z")
@@ -286,7 +288,9 @@ def time_flag(session: Session, flag: str, *, is_ahead: bool = False) -> int | N
         at_ns = parse_time(text, session.clock.now_ns(), is_ahead=is_ahead)
     except (ValueError, OverflowError) as error:
         forms = FORMS_AHEAD if is_ahead else FORMS
-        raise session.refuse(f'-{flag} "{text}" is no time, such as {forms}') from error
+        raise session.refuse(
+            f'-{flag} "{text}" is not a time: give one such as {forms}'
+        ) from error
     local = datetime.fromtimestamp(at_ns // NANOSECONDS).astimezone()
     if is_local(text) and local.utcoffset():
         in_utc = format_rfc3339(at_ns)

@@ -30,7 +30,7 @@ def checks_of(path, *words, **environment):
         ("-disk-free-min 101%", "an integer or a percentage"),
         ("-inodes-free-min=-1", "an integer or a percentage"),
         ("-memory-pressure-max nan", "from 0 to 100"),
-        (" ".join(f"-check c{n}=true" for n in range(17)), "more than 20"),
+        (" ".join(f"-check c{n}=true" for n in range(17)), "at most 20"),
     ],
 )
 async def test_a_bad_flag_is_refused_and_leaves_no_directory(tmp_path, flags, said):

@@ -148,7 +148,7 @@ def test_adding_and_removing_servers_keeps_edited_settings_comments_and_data(new
 @pytest.mark.parametrize(
     ("old", "new", "complaint"),
     [
-        (r'\Aname = "c"', 'name = "b"', "are both of server b"),
+        (r'\Aname = "c"', 'name = "b"', "are both settings of the server b"),
         (r"(?s)\[\[.*", 'servers = [{name="c", http="hc:1", peer="hc:2"}]', "tables"),
         (r"(?s)\[\[.*", 'join = true\npeer = "0.0.0.0:1"', "no address to dial"),
     ],

@@ -52,4 +52,4 @@ async def test_an_unknown_job_or_a_missing_confirmation_erases_nothing(
 async def test_job_erase_warns_that_a_registered_jobs_current_version_stays(api, typed):
     await submit(api)
 
-    assert "present version stays" in (await typed("job erase -yes -timeout 0 web")).err
+    assert "version is not erased" in (await typed("job erase -yes -timeout 0 web")).err

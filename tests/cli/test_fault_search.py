@@ -33,7 +33,7 @@ WITH_NODESTATE = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
 @pytest.mark.parametrize(
     ("line", "said"),
     [
-        ("", "takes a command behind --"),
+        ("", "takes a command after --"),
         ("./script", "takes no arguments"),
         ("-serve -- true", "-serve takes no command"),
         ("-faults 503,lose -- true", 'No fault "lose": there are lose_answers'),
@@ -50,8 +50,8 @@ WITH_NODESTATE = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
         ("-faults stale -meanwhile true -- true", "needs -daemon and -meanwhile"),
         ("-faults down -daemon -meanwhile true -- true", "-meanwhile and -again"),
         ("-faults down -again -- true", "needs -daemon, -meanwhile and -again"),
-        ("-stub /usr/bin/ssh -- true", 'that the PATH finds, not "/usr/bin/ssh"'),
-        ("-stub ssh, -- true", 'that the PATH finds, not ""'),
+        ("-stub /usr/bin/ssh -- true", 'without a folder, not "/usr/bin/ssh"'),
+        ("-stub ssh, -- true", 'without a folder, not ""'),
         ("-serve -stub ssh", "-serve takes no command, nor"),
         ("-meanwhile 'a | b' -- true", "-meanwhile runs without a shell"),
         ("-meanwhile 'echo 127.0.0.1:2' -- true", "address of your own cluster"),

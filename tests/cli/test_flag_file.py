@@ -73,7 +73,7 @@ def test_a_newly_declared_flag_works_in_the_config_file_too(parse):
     flags = Flags("try", [FLAG_FILE, repeated("tag", ""), one_of("level", ["low"], "")])
 
     assert parse('tag = ["a", "-b"]', flags=flags).tag == ["a", "-b"]
-    with pytest.raises(UsageError, match=r"node\.toml: -level is one of low"):
+    with pytest.raises(UsageError, match=r"node\.toml: -level must be one of low"):
         parse('level = "high"', flags=flags)
 
 

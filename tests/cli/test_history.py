@@ -290,7 +290,10 @@ async def test_a_read_at_a_past_index_fails_if_the_server_ignores_the_parameter(
 @pytest.mark.parametrize(
     ("line", "text"),
     [
-        ("node status -at noonish", '-at "noonish" is no time, such as 14:00'),
+        (
+            "node status -at noonish",
+            '-at "noonish" is not a time: give one such as 14:00',
+        ),
         ("node status -at 1h -at-index 5", "mutually exclusive"),
         ("job status -at 1h -watch", "does not change"),
         ("history -follow -until 1h", "mutually exclusive"),
@@ -356,7 +359,7 @@ async def test_a_node_that_a_restore_has_removed_is_found_by_its_name(api, typed
     ran = await typed("node history alpha")
 
     assert ("node alpha" in ran.out, ran.err.count(RESTORED)) == (True, 5)
-    assert "So may 2 earlier restores" in ran.err
+    assert "2 earlier restores may have" in ran.err
     assert (await typed("node history -verbose alpha")).err.count(RESTORED) == 7
 
 

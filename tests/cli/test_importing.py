@@ -112,5 +112,5 @@ def test_bad_file_leaves_no_directory(run, data, tmp_path):
 def test_import_needs_the_config_flag_except_with_check():
     words = ["operator", "import", KEYSTORE, str(SNAPSHOT)]
 
-    assert "-config names the server" in run_command(words).err
+    assert "-config is required" in run_command(words).err
     assert run_command([*words, "-check"]).code == 0

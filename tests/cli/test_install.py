@@ -129,7 +129,7 @@ def test_a_dry_run_shows_no_secret():
         ("-task-user no-such-user", "no-such-user"),
         ("-unset klass", "klass"),
         ("-join nonsense", "join token"),
-        ("-data-dir prod", "no agent's"),
+        ("-data-dir prod", "not an agent's"),
         ("-data-dir '/a\nUser=b'", "cannot name"),
     ],
 )

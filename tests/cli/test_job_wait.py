@@ -181,7 +181,7 @@ async def test_waiting_for_a_periodic_or_parameterized_job_is_refused(waiter, bl
 
     ran = await waiter.wait()
 
-    assert (ran.code, "runs nothing itself" in ran.err) == (1, True)
+    assert (ran.code, "only through child jobs" in ran.err) == (1, True)
 
 
 # Services and system jobs

@@ -495,7 +495,7 @@ async def test_without_a_name_the_file_is_called_example(run, tmp_path, monkeypa
         (["{file}/x"], "{file}/x: cannot be written: Not a directory\n"),
         (
             ["-type", "cron"],
-            'No job type "cron": it is one of service, batch, system, sysbatch\n',
+            'No job type "cron": choose from service, batch, system, sysbatch\n',
         ),
         (["a", "b"], "This command takes one argument at most: <file>\n"),
     ],

@@ -87,7 +87,7 @@ async def test_a_lock_held_by_another_client_is_shown_and_blocks_lock_and_put(
     [
         ("a", "and a <command>"),
         ("a -ttl 1m true", "Flags go before the path"),
-        ("-ttl 15 a true", "is no duration"),
+        ("-ttl 15 a true", "is not a duration"),
         ("-ttl 1ms a true", "TTL must be between"),
     ],
 )

@@ -630,7 +630,7 @@ async def test_a_roll_of_named_nodes_is_resumed_without_those_that_were_purged(f
     ran = await fleet.roll(*names)
 
     assert (ran.code, fleet.rebooted) == (0, ["done", "broken", "waiting", "last"])
-    assert '"spare" is gone, and left out' in ran.err
+    assert '"spare" no longer exists, and is left out of the roll' in ran.err
     assert 'or id "done" found' in (await fleet.roll(*names)).err  # a new roll
 
 
@@ -955,7 +955,8 @@ async def test_an_owner_name_already_used_for_other_holds_is_refused(fleet):
 
     for owner in ("oncall", owner_of(ran)):
         assert (
-            "not for a roll of these" in (await fleet.roll("web2", "-owner", owner)).err
+            "not as part of a roll of these"
+            in (await fleet.roll("web2", "-owner", owner)).err
         )
 
 
@@ -992,7 +993,7 @@ async def test_a_node_name_with_shell_syntax_is_refused_even_with_yes(empty, nam
     [
         ("-oProxyCommand=x", ["{}"], "could pass for a flag"),
         ("a@b", ["-c", "ssh {} reboot"], "must be a whole argument"),
-        ("a\0b", ["{}"], "nothing that an argument can hold"),
+        ("a\0b", ["{}"], "cannot be an argument"),
         ("web1", ["root@{}"], '{} is "web1" for another node too'),
         ("web2", ["{address}"], "{address} is"),
     ],
@@ -1011,7 +1012,7 @@ async def test_an_unsafe_or_ambiguous_placeholder_value_is_refused_before_any_dr
 @pytest.mark.parametrize(
     ("line", "said"),
     [
-        ("web1", "goes behind --"),
+        ("web1", "goes after --"),
         ("-- true {}", "one or more nodes, or -filter"),
         ("web1 -filter x -- true {}", "one or more nodes, or -filter"),
         ("web1 -- true", "must say which node"),

@@ -86,7 +86,7 @@ async def test_a_node_rule_file_can_set_start_first(tmp_path):
 @pytest.mark.parametrize(
     ("line", "text"),
     [
-        (f"{DRAIN} -force n", "cannot -start-first"),
+        (f"{DRAIN} -force n", "cannot be used with -start-first"),
         ("node drain -disable -start-first n", "can't be combined"),
         ("node hold add -owner me -start-first n", "needs -drain"),
     ],

@@ -196,16 +196,19 @@ def test_a_second_certificate_of_a_name_is_refused():
     [
         ("cert create", "Either -server with a name or -client is needed"),
         ("cert create -server s -client", "Either -server with a name or -client"),
-        ("cert create -server a/b", '-server "a/b": is no name that a server can'),
-        ("cert create -server s -region ../x", '-region "../x": is no name'),
-        ("cert create -server s -region eu.west", "-region eu.west: must have no dots"),
+        ("cert create -server a/b", '-server "a/b": is not a valid name'),
+        ("cert create -server s -region ../x", '-region "../x": is not a valid name'),
+        (
+            "cert create -server s -region eu.west",
+            "-region eu.west: a region in a certificate must have no dots",
+        ),
         ("cert create -client -days 0", "-days 0: must be from 1 to 36500"),
         ("ca create -days 36501", "-days 36501: must be from 1 to 36500"),
-        ("ca create -domain é", '-domain "é": is no DNS name'),
+        ("ca create -domain é", '-domain "é": is not a valid DNS name'),
         ("cert create -client -additional-ipaddress x", "-additional-ipaddress: 'x'"),
         (
             "cert create -client -additional-dnsname s.global.peer.nodestate",
-            "-additional-dnsname s.global.peer.nodestate: is what -server is for",
+            "-additional-dnsname s.global.peer.nodestate: this name is reserved for a server's certificate; use -server",
         ),
         ("cert create -client -ca none.pem", "none.pem: cannot be read: No such file"),
         (

@@ -77,8 +77,11 @@ def test_doctor_advises_no_systemd_commands_for_a_local_cluster(
         ("-nodes=-1", "Error: -nodes must be 0 to 50000"),
         ("-nodes=50001", "Error: -nodes must be 0 to 50000"),
         ("-nodes=3 -demo", "Error: -demo has its own nodes, and takes no -nodes"),
-        ("-- -name=a", 'Error: "-name=a": only -node takes arguments, behind --'),
-        ("-node 3", 'Error: "3" is no flag of `node agent`'),
+        (
+            "-- -name=a",
+            'Error: "-name=a": arguments after -- are for the agent of -node, so give -node too',
+        ),
+        ("-node 3", 'Error: "3" is not a flag of `node agent`'),
     ],
 )
 def test_bad_flags_leave_nothing_behind(tmp_path, flag, said):

@@ -87,6 +87,6 @@ async def test_a_token_that_may_not_read_can_replace_but_not_merge():
 
         merged = await put("-merge", "a", "new=2")
 
-        assert (merged.code, "-merge must read" in merged.err) == (1, True)
+        assert (merged.code, "-merge could not read" in merged.err) == (1, True)
         assert (await put("a", "new=2")).hint.endswith("-force drops them")
         assert (await put("-force", "a", "new=2")).code == 0

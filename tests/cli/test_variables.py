@@ -180,8 +180,8 @@ async def test_a_variable_files_namespace_overrides_the_environment_but_not_the_
         ("a k=-", "", "key= stores an empty value"),
         ("-merge a k=-", "", "key= removes the key"),
         ("a - k=-", 'items { k = "hidden" }', "key= removes the key"),
-        ("-out go-template a k=hidden", "", "-out is one of"),
-        ("-in yaml a -", "k: hidden", "-in is one of"),
+        ("-out go-template a k=hidden", "", "-out must be one of"),
+        ("-in yaml a -", "k: hidden", "-in must be one of"),
     ],
 )
 async def test_bad_input_writes_nothing_and_quotes_no_value(var, rest, typed, said):
@@ -258,4 +258,4 @@ async def test_an_ambiguous_root_key_prefix_removes_no_key(run):
             f"operator root keyring remove -address http://127.0.0.1:{api.port} ab"
         )
 
-    assert (ran.code, "names no single key" in ran.err) == (1, True)
+    assert (ran.code, "does not identify one key" in ran.err) == (1, True)

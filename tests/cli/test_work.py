@@ -484,7 +484,10 @@ async def test_the_monitor_gives_up_on_a_cycle_of_evaluations(scripted, follow):
     ran = await follow()
 
     assert ran.code == 1
-    assert ran.err == f"More than {FOLLOWED_MAX} evaluations, one after the other\n"
+    assert (
+        ran.err
+        == f"Stopped following after {FOLLOWED_MAX} evaluations in a row: 'job status' shows how the job goes on\n"
+    )
 
 
 async def test_persistent_read_errors_end_the_monitor(scripted, follow, monkeypatch):

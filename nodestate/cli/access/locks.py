@@ -45,7 +45,7 @@ def _seconds(session: Session, flag: str, in_file: str, default_s: float) -> flo
     with suppress(ValueError):
         if (seconds := parse_duration_ns(text or f"{default_s}s") / NANOSECONDS) >= 0:
             return seconds
-    raise session.refuse(f'-{flag} "{text}" is no duration, such as 15s')
+    raise session.refuse(f'-{flag} "{text}" is not a duration such as 15s')
 
 
 def _arguments(
@@ -288,7 +288,8 @@ def _noting_signals() -> Iterator[list[int]]:
     does="write",
     flags=[
         switch(
-            "force", "free the lock at once, though its holder may still be at work"
+            "force",
+            "free the lock at once, though the lock's holder may still be at work",
         ),
         Flag("index", "<index>", "only the lock with this fencing number", kind=int),
     ],
@@ -307,7 +308,7 @@ async def _unlock(session: Session, client: Client, path: str) -> None:
     text = f'Revoked the lock on "{path}".'
     if args.force:
         session.console.error(
-            "Warning: its holder may still be at work until it next tries to renew the lock"
+            "Warning: the lock's holder may still be at work until it next tries to renew the lock"
         )
     elif lock := variable.lock:
         text += (

@@ -131,14 +131,18 @@ async def _merge(client: Client, sent: VariableShown, lock_id: str) -> VariableS
             items, cas = (stored.items or {}) | items, stored.modify_index
         except ResponseError as error:
             if error.status != 404:
-                raise CommandError(f"-merge must read the variable: {error}") from error
+                raise CommandError(
+                    f"-merge could not read the variable: {error}"
+                ) from error
         kept = {key: value for key, value in items.items() if changes.get(key) != ""}
         try:
             return await client.variables.put(sent.path, kept, cas=cas, lock_id=lock_id)
         except ResponseError as error:
             if not error.text.startswith("cas conflict"):
                 raise
-    raise CommandError(f"Nothing was written: others were first {MERGES_MAX} times")
+    raise CommandError(
+        f"Nothing was written: other writers changed the variable during each of {MERGES_MAX} tries. Try again"
+    )
 
 
 def _write(session: Session, variable: VariableShown, form: str) -> None:

@@ -40,7 +40,9 @@ def stub_names(session: Session) -> list[str]:
     names = [x.strip() for one in session.args.stub or () for x in one.split(",")]
     for name in names:
         if not re.fullmatch(r"\w[\w.+-]{0,99}", name):
-            raise session.refuse(f'-stub takes names that the PATH finds, not "{name}"')
+            raise session.refuse(
+                f'-stub takes the names of programs on the PATH, without a folder, not "{name}"'
+            )
     return names
 
 

@@ -203,10 +203,10 @@ def _check_flags(session: Session, nodes_max: int) -> None:
     if args.serve and (args.program or any(getattr(args, x) for x in _OF_SEARCH)):
         raise session.refuse(f"-serve takes no command, nor -{', -'.join(_OF_SEARCH)}")
     if not (args.serve or args.program):
-        raise session.refuse("This command takes a command behind --, or -serve")
+        raise session.refuse("This command takes a command after --, or -serve")
     if args.shutdown and args.daemon:
         raise session.refuse(
-            "-shutdown judges the command's exit, and a -daemon has none"
+            "-shutdown cannot be used with -daemon: it judges the command's exit, and a daemon does not exit"
         )
     if not 0 <= (args.nodes or 0) <= nodes_max:
         raise session.refuse(f"-nodes must be 0 to {nodes_max}")
@@ -291,7 +291,7 @@ def _replayed(session: Session) -> "Trial | None":
         if is_whole and fault != "all":
             return trial
     raise session.refuse(
-        "-replay is a fault and a write, such as lose_answers@2 or fail_read@0.1:/v1/nodes"
+        "-replay takes a fault and the request that it hits, such as lose_answers@2 or fail_read@0.1:/v1/nodes"
     )
 
 

@@ -202,7 +202,7 @@ def _init(session: Session) -> None:
     """
     args = session.args
     if not args.out or len(args.server) not in CLUSTER_SIZES:
-        raise session.refuse("-out is needed, and -server one, three or five times")
+        raise session.refuse("Give -out, and give -server one, three or five times")
     if not is_name(args.region) or "." in args.region:
         raise CommandError(f'-region "{args.region}": must be a name without dots')
     check_public_keys("-backup-public-key", args.backup_public_key)
@@ -265,7 +265,7 @@ def _add_server(session: Session) -> None:
     """
     args = session.args
     if len(args.server) != 1:
-        raise session.refuse("-server is needed, once")
+        raise session.refuse("Give -server exactly once")
     server = _parse_server(*args.server[0])
     folder, authority = _open_cluster(session)
     before = members.read_servers(folder)
@@ -454,7 +454,9 @@ def _parse_server(name: str, address: str) -> _Server:
     except ValueError:
         return _Server(name, _host_name(flag, host), port)
     if ip.is_unspecified or "%" in host:
-        raise CommandError(f"{flag}: is no address that other machines can dial")
+        raise CommandError(
+            f"{flag}: other machines cannot dial this address; give the server's own IP or host name"
+        )
     return _Server(name, str(ip), port)
 
 
@@ -462,7 +464,7 @@ def _host_name(flag: str, text: str) -> str:
     name = text.lower()
     # A certificate with a name under the peers' domain could act as that server.
     if not _HOST_NAME.fullmatch(name) or name.endswith(PEER_DOMAIN):
-        raise CommandError(f'{flag}: "{text}" is no host name that a server can have')
+        raise CommandError(f'{flag}: "{text}" is not a valid host name for a server')
     return name
 
 
@@ -471,7 +473,9 @@ def _check_name(flag: str, name: str) -> None:
         raise CommandError(f'{flag} "{name}": a name must be {NAME_RULE}')
     keys = (CA_KEY, BACKUP_KEY, BACKUP_PUBLIC_KEY)
     if name.lower() in {ADMIN_FILE, CA_CERTIFICATE, NODE_UNIT_FILE, *keys}:
-        raise CommandError(f'{flag} "{name}": is the name of a file in the folder')
+        raise CommandError(
+            f'{flag} "{name}": a file in the folder has this name; choose another'
+        )
 
 
 def _check_apart(servers: Sequence[tuple[str, Sequence[str]]]) -> None:

@@ -70,7 +70,7 @@ CONTEXT_LENGTH: Final = 30
 """When a long text has changed: how many characters are shown before the first difference."""
 
 _READING: Final = "Error reading history"
-_FILTERED: Final = "Only changes of what the token may read are shown"
+_FILTERED: Final = "Only changes to records that the token may read are shown"
 _KIND_OF_WORD: Final = {
     word: kind
     for kind, *others in (
@@ -415,7 +415,9 @@ async def _show(session: Session, ask: Ask) -> HistoryPage:
         if not entries:
             session.console.output("No changes found")
         if not entries and args.text:
-            session.console.error("-text does not look into fields, as -value does")
+            session.console.error(
+                "-text does not search the records' fields: use -value for that"
+            )
         _warn_of_restores(session, whole.restores)
         for note in _notes(whole, has_more=has_more):
             session.console.error(note)
@@ -498,7 +500,7 @@ def _warn_of_restores(session: Session, restores: Sequence[HistoryRestore]) -> N
         )
     if more := len(restores) - len(shown):
         session.console.error(
-            f"So may {counted(more, 'earlier restore')}: -verbose lists them"
+            f"{counted(more, 'earlier restore')} may have changed the record too: -verbose lists all restores"
         )
 
 

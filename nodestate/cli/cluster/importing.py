@@ -56,7 +56,9 @@ def _import(session: Session, file: str) -> None:
     if keyring and args.keystore:
         raise session.refuse("-keyring and -keystore are mutually exclusive")
     if not (args.config or args.check):
-        raise session.refuse("-config names the server whose data directory is written")
+        raise session.refuse(
+            "-config is required: give the settings of the server whose data directory is to be written"
+        )
     warn_of_read_dash(session, file, args.keyring, args.keystore, args.identity)
     config, updated = None, {}
     if args.config:

@@ -49,7 +49,7 @@ def read_servers(folder: Path) -> Servers:
     paths = sorted(folder.glob(f"*/{SETTINGS_FILE}"))
     if not paths:
         raise CommandError(
-            f"{folder} has no server's folder",
+            f"{folder} contains no folder of a server",
             hint="copy one back: its settings say where the cluster is",
         )
     with error_prefix("Error in configuration"):
@@ -57,7 +57,9 @@ def read_servers(folder: Path) -> Servers:
     files: dict[str, Path] = {}
     for path, server in servers.items():
         if (first := files.setdefault(server.name, path)) != path:
-            raise CommandError(f"{first} and {path} are both of server {server.name}")
+            raise CommandError(
+                f"{first} and {path} are both settings of the server {server.name}"
+            )
     return servers
 
 

@@ -44,7 +44,9 @@ async def _api(session: Session, client: Client, request: str) -> None:
     args = session.args
     path, _, query = request.partition("?")
     if not path.startswith("/"):
-        raise session.refuse("The request begins with /v1/; -address names the server")
+        raise session.refuse(
+            "The request must be a path, such as /v1/nodes; give the server with -address"
+        )
     parameters = parse_qs(query, keep_blank_values=True)
     if args.filter:
         parameters["filter"] = [args.filter]

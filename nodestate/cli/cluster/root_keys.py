@@ -66,7 +66,7 @@ async def _remove(session: Session, client: Client, key: str) -> None:
     keys = await client.variables.root_keys(Query(consistent=True))
     found = [one.key_id for one in keys if one.key_id.startswith(key.lower())]
     if len(found) > 1 or not key:
-        raise CommandError(f'"{key}" names no single key: give more of its id')
+        raise CommandError(f'"{key}" does not identify one key: give more of the id')
     removed = await client.variables.remove_root_key(found[0] if found else key)
     if not session.wrote_json(removed):
         session.console.output(f"Removed encryption key {removed.key_id}")

@@ -98,7 +98,7 @@ def check_public_keys(flag: str, keys: list[str]) -> None:
     # The error does not quote the value, which may be a private key given by mistake.
     if not all(map(is_public_key, keys)):
         raise CommandError(
-            f"{flag}: is no public key of age: 'age-keygen -y FILE' prints one"
+            f"{flag}: is not a public age key: 'age-keygen -y FILE' prints one"
         )
 
 
@@ -221,7 +221,7 @@ async def _restore(session: Session, client: Client, file: str) -> None:
         except ResponseError as error:
             if keys and NO_SNAPSHOT in error.text:
                 console.error(
-                    "A server of 0.2.0 says this of any restore with -keyring:"
+                    "A server of release 0.2.0 gives this error for every restore with -keyring:"
                 )
             if not (asks and error.status == ANOTHER_CLUSTER):
                 raise

@@ -94,13 +94,17 @@ def _subject(session: Session) -> tuple["Subject", str]:
     args = session.args
     _expect_name("-region", args.region)
     if "." in args.region:
-        raise CommandError(f"-region {args.region}: must have no dots in certificates")
+        raise CommandError(
+            f"-region {args.region}: a region in a certificate must have no dots"
+        )
     names = list(args.additional_dnsname)
     _expect_texts("-additional-dnsname", names)
     # Such a name would let the holder act as that server towards its peers.
     claimed = [name for name in names if name.endswith(PEER_DOMAIN)]
     if claimed:
-        raise CommandError(f"-additional-dnsname {claimed[0]}: is what -server is for")
+        raise CommandError(
+            f"-additional-dnsname {claimed[0]}: this name is reserved for a server's certificate; use -server"
+        )
     addresses = [_address(text) for text in args.additional_ipaddress]
     if not args.server:
         role = "client" if args.client else "cli"
@@ -128,13 +132,13 @@ def _create_key(session: Session) -> None:
 
 def _expect_name(flag: str, text: str) -> None:
     if not is_name(text):
-        raise CommandError(f'{flag} "{text}": is no name that a server can have')
+        raise CommandError(f'{flag} "{text}": is not a valid name for a server')
 
 
 def _expect_texts(flag: str, texts: Sequence[str]) -> None:
     for text in texts:
         if not text or not text.isascii() or not text.isprintable() or " " in text:
-            raise CommandError(f'{flag} "{text}": is no DNS name')
+            raise CommandError(f'{flag} "{text}": is not a valid DNS name')
 
 
 def _address(text: str) -> str:

@@ -155,7 +155,9 @@ def chosen_guests(
     directory, so its `-config` is first looked for in the user's folder, `called_in`.
     """
     if flags and not node:
-        raise ClusterError(f'"{flags[0]}": only -node takes arguments, behind --')
+        raise ClusterError(
+            f'"{flags[0]}": arguments after -- are for the agent of -node, so give -node too'
+        )
     if not 0 <= nodes <= NODES_MAX:
         raise ClusterError(f"-nodes must be 0 to {NODES_MAX}")
     if nodes and demo:
@@ -164,7 +166,7 @@ def chosen_guests(
     if node:
         given = all_commands("node")["node agent"].parser().parse(flags)
         if given.arguments:
-            raise ClusterError(f'"{given.arguments[0]}" is no flag of `node agent`')
+            raise ClusterError(f'"{given.arguments[0]}" is not a flag of `node agent`')
         if given.config and (config := called_in / given.config).exists():
             if is_pipe(config):  # the agent reads it again
                 raise ClusterError(f"{given.config}: {PIPE_READ_ONCE}")

@@ -189,7 +189,7 @@ def _checked(session: Session, settings: Mapping[str, Any]) -> Session:
         args.task_user = "nobody"
     for name in filter(None, (args.task_user, *args.allow_user)):
         if not (args.task_user and service.account(name)):
-            raise session.refuse(f'There is no user "{name}", or no -task-user')
+            raise session.refuse(f'There is no user "{name}", or -task-user is empty')
     names = session.environment.keys() & {"DOCKER_HOST", "NODESTATE_JOIN_TOKEN"}
     environment = {name: session.environment[name] for name in names}
     agent = replace(session, args=args, environment=environment)
@@ -198,7 +198,9 @@ def _checked(session: Session, settings: Mapping[str, Any]) -> Session:
     agent.client()
     data = Path(args.data_dir)
     if service.has_files(data) and not (data / "agent.lock").exists():
-        raise CommandError(f"-data-dir {data} has files that are no agent's")
+        raise CommandError(
+            f"-data-dir {data} has files, but is not an agent's data directory: name an empty one"
+        )
     return agent
 
 

@@ -141,7 +141,9 @@ def _brought_data(folder: Path, config: ServerConfig, data: Path) -> Path | None
     A server's folder has such a directory after an import, for example.
     """
     if has_files(data) and not (data / "lock").exists():
-        raise CommandError(f"data_dir {data} has files that are no server's data")
+        raise CommandError(
+            f"data_dir {data} has files, but is not a server's data directory: name an empty one"
+        )
     for brought in (folder / config.data_dir, folder / "data"):
         if not has_files(brought) or brought.resolve() == data.resolve():
             continue

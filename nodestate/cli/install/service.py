@@ -113,7 +113,9 @@ def quoted(*words: str | Path) -> str:
     """
     for word in map(str, words):
         if not word.isprintable() or set(word) & set("\"'\\$"):
-            raise CommandError(f"{word!r}: a unit cannot name a path with such signs")
+            raise CommandError(
+                f"{word!r}: a systemd unit cannot name a path with quotes, backslashes, $ or control characters"
+            )
     return " ".join(f'"{word}"' for word in words).replace("%", "%%")
 
 
@@ -186,7 +188,9 @@ def made_by_hand(session: Session, unit: Path) -> tuple[list[str], str]:
     with suppress(KeyError, ValueError):
         words = shlex.split(values["ExecStart"])
         return words[words.index("agent") + 1 :], values.get("User", "root")
-    raise CommandError(f"{unit} starts no agent of nodestate: move it away first")
+    raise CommandError(
+        f"{unit} does not start nodestate's agent: move the file away first"
+    )
 
 
 def show(session: Session, files: Files, further: str) -> None:
@@ -340,7 +344,9 @@ def remove_unit(session: Session, unit: Path) -> None:
     session.console.begin_changes()
     if unit.exists():
         if not read_earlier(session, unit).startswith(MARK):
-            raise CommandError(f"{unit} was made by hand: 'install' takes it over")
+            raise CommandError(
+                f"{unit} was made by hand, so it is not removed: run 'install' first, which takes the unit over"
+            )
         call("systemctl", "disable", "--now", unit.name)
         unit.unlink()
         for path in filter(Path.exists, tunnel_order(unit)):

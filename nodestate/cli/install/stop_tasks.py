@@ -33,7 +33,9 @@ async def _stop_tasks(session: Session) -> None:
     if not (name := session.args.data_dir or installed.data_dir):
         raise session.refuse(f"-data-dir is required: {CONFIG} cannot be read")
     if not os.access(Path(name, "agent.lock"), os.R_OK):
-        raise CommandError(f"{name} is no agent's data directory that you may read")
+        raise CommandError(
+            f"{name} is not an agent's data directory, or you may not read it"
+        )
     spec = HostSpec(
         docker=DockerSpec(host=host_of(session.environment), infra_image=""),
         kill_timeout_s_max=parse_duration_ns(installed.max_kill_timeout) / 1e9,

@@ -24,10 +24,12 @@ async def heartbeat_external(
     after all other nodes have been reported.
     """
     if not arguments:
-        raise session.refuse("-external takes names or ids, or - to read them")
+        raise session.refuse(
+            "-external takes names or ids, or - to read them from standard input"
+        )
     is_down = session.args.down or session.args.status == "down"
     if session.args.status not in {"ready", "down"}:
-        raise session.refuse("An external node is either ready or down")
+        raise session.refuse("-status must be ready or down for an external node")
     names = [one for one in arguments if one != STANDARD_INPUT]
     if STANDARD_INPUT in arguments:
         content = session.read_bytes(STANDARD_INPUT, NAMES_BYTES_MAX + 1)

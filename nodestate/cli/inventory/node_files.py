@@ -84,7 +84,9 @@ def _read_json(session: Session) -> MachineList:
 def _external_machines(session: Session) -> MachineList:
     args = session.args
     if args.secret_id or args.secret_id_file:
-        raise session.refuse("An external node has no secret")
+        raise session.refuse(
+            "An external node has no secret: leave out -secret-id and -secret-id-file"
+        )
     if args.file is None and not args.name:
         raise session.refuse("-external needs -name or -file")
     given = _only({})
@@ -98,7 +100,9 @@ def _external_machines(session: Session) -> MachineList:
             raise CommandError(f"{_READING}: {source}: {error}") from None
     is_for_one = args.id or args.name or args.node_address or args.cas is not None
     if is_for_one and not given.is_single:
-        raise session.refuse("-id, -name, -node-address and -cas are for one node")
+        raise session.refuse(
+            "-id, -name, -node-address and -cas are for one node, but the file is a list"
+        )
     if given.machines[0].whole is None:
         _check_flags(session)
         return given

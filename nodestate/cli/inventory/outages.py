@@ -93,7 +93,7 @@ async def _outages(
                 console.error("No nodes match the filter")
     if not found.complete:
         begins = point_in_time(found.travel_begins.time.ns)
-        console.error(f"All before {begins} is unknown: the record begins then")
+        console.error(f"The history begins at {begins}, so earlier outages are unknown")
 
 
 def _print_list(session: Session, found: OutageList) -> None:

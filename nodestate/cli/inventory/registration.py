@@ -130,7 +130,7 @@ async def _register(session: Session, client: Client) -> int:
     unlisted = await find_unlisted(session, client, given, plan) if args.prune else []
     if unlisted and given.is_one_word and args.yes and not args.plan:
         raise CommandError(
-            "The list is one word, as a failed download may be, and -prune would purge "
+            "The list has only one word, so it may be a failed download, and -prune would purge "
             f"{counted(len(unlisted), 'node')}: nothing was changed",
             hint="if that word is your only machine, give -column name=1",
         )

@@ -70,7 +70,9 @@ async def _erase(
     progress = await client.history.erase(job_id)
     with error_prefix("The erasure is in the log, but its progress cannot be read"):
         if any(one.id == job_id for one in await client.jobs.list(prefix=job_id)):
-            session.console.error("The job is registered: its present version stays")
+            session.console.error(
+                "The job is still registered, so its current version is not erased"
+            )
         end_s = session.clock.monotonic_s() + session.args.timeout
         while progress.unfinished and session.clock.monotonic_s() < end_s:
             await asyncio.sleep(LOOKS_APART_S)

@@ -279,7 +279,9 @@ async def _wait(session: Session, client: Client, job: str) -> None:
     read = partial(client.jobs.read, query=_LATEST)
     first = await act_on_job(client, job, read, kind="job")
     if first.is_parent:
-        raise CommandError(f'Job "{first.id}" runs nothing itself: wait for a child')
+        raise CommandError(
+            f'Job "{first.id}" runs only through child jobs: wait for one of those'
+        )
     updates = (one.update or DEFAULT_UPDATE for one in first.task_groups)
     steady_s = max(one.min_healthy_time for one in updates) / NANOSECONDS
     last_awaited = ""

@@ -120,11 +120,11 @@ def _init(session: Session, file: str | None = None) -> None:
 
     args = session.args
     if args.type not in tuple(JobType):
-        raise session.refuse(f'No job type "{args.type}": it is one of {_TYPES}')
+        raise session.refuse(f'No job type "{args.type}": choose from {_TYPES}')
     default = DEFAULT_HCL_FILE if args.hcl else DEFAULT_FILE
     path = default if file is None else file
     if args.hcl and path.endswith(".json"):
-        raise session.refuse("-hcl does not go with a name in .json")
+        raise session.refuse("-hcl cannot be used with a file name that ends in .json")
     name = "short" if args.short else args.type
     name += ".nomad.hcl" if args.hcl or path.endswith(HCL_SUFFIXES) else ".json"
     text = files("nodestate").joinpath("examples", name).read_text("utf-8")

@@ -99,7 +99,7 @@ async def _restart(session: Session, client: Client, job: str) -> int:
     if size is None:
         raise session.refuse(
             f'Invalid -batch-size value "{args.batch_size}": '
-            "it is a number above 0, or a percentage"
+            "give a number above 0, or a percentage"
         )
     pause_ns = _checked_pause_ns(session)
     if args.task and (args.all_tasks or args.reschedule):
@@ -128,7 +128,7 @@ def _checked_pause_ns(session: Session) -> int | None:
     if pause_ns is None:
         raise session.refuse(
             f'Invalid -batch-wait value "{args.batch_wait}": '
-            "it is a duration such as 30s, or ask"
+            "give a duration such as 30s, or ask"
         )
     return pause_ns
 

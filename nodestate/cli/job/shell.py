@@ -101,14 +101,14 @@ async def _action(session: Session, client: Client, action: str) -> int:
     """
     args = session.args
     if not args.job:
-        raise session.refuse("This command takes -job")
+        raise session.refuse("-job is required")
     _check_escape(session)
     job_id = await find_job_id(client, args.job)
     if args.alloc:
         allocation = (await find_allocation(session, client, args.alloc)).value
         if args.group not in {None, allocation.task_group}:
             raise CommandError(
-                f'The allocation is of the group "{allocation.task_group}"'
+                f'-group does not match: the allocation belongs to the group "{allocation.task_group}"'
             )
         # The server looks the action up in the version that the allocation runs.
         id_, task = allocation.id, task_of(allocation, args.task, is_required=True)

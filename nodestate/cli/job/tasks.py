@@ -190,7 +190,9 @@ async def _logs(session: Session, client: Client, *words: _AndTask) -> None:
     named, task = _arguments(session, words, "task")
     is_both = args.f and not is_tail and args.stdout == args.stderr
     if args.stdout and args.stderr and not is_both:
-        raise session.refuse("Only -f alone shows both stdout and stderr")
+        raise session.refuse(
+            "-stdout and -stderr together need -f, without -tail, -n or -c"
+        )
     allocation = await named_allocation(session, client, named, args.task or task)
     task = task_of(allocation, args.task or task, is_required=True)
     source = partial(client.tasks.logs, allocation.id, task)

@@ -264,7 +264,9 @@ async def follow_evaluations(
         wait = format_duration(evaluation.wait) if evaluation.wait else ""
         text = f'Monitoring next evaluation "{_short_id(session, evaluation_id)}"'
         session.console.output(f"    {text}" + (f" in {wait}" if wait else ""))
-    raise CommandError(f"More than {FOLLOWED_MAX} evaluations, one after the other")
+    raise CommandError(
+        f"Stopped following after {FOLLOWED_MAX} evaluations in a row: 'job status' shows how the job goes on"
+    )
 
 
 async def _follow_evaluation(

@@ -66,7 +66,7 @@ def read_checks(session: Session) -> dict[str, NodeCheck]:
     """
     args = session.args
     if not 0 <= args.memory_pressure_max <= 100:
-        raise session.refuse("-memory-pressure-max is a percentage, from 0 to 100")
+        raise session.refuse("-memory-pressure-max must be a percentage, from 0 to 100")
     thresholds = Thresholds(
         **{name: _reserve(session, name) for name in _RESERVES},
         pressure_percent=args.memory_pressure_max,
@@ -93,7 +93,9 @@ def read_checks(session: Session) -> dict[str, NodeCheck]:
     commands = dict(args.check)
     checks = {name: one for name, one in checks.items() if commands.get(name) != OFF}
     if len(checks) > CHECKS_MAX:
-        raise session.refuse(f"-check: more than {CHECKS_MAX}, with the built-in ones")
+        raise session.refuse(
+            f"-check: at most {CHECKS_MAX} checks are allowed, including the built-in ones"
+        )
     return checks
 
 

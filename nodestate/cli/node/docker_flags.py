@@ -93,7 +93,9 @@ def read_docker(session: Session) -> DockerSpec | None:
     names = {capability(one.strip()) for one in args.docker_allow_caps.split(",")}
     names -= {"", *DEFAULT_CAPABILITIES}
     if unknown := sorted(names - {ALL, *FURTHER_CAPABILITIES}):
-        raise session.refuse(f'-docker-allow-caps: "{unknown[0]}" is no capability')
+        raise session.refuse(
+            f'-docker-allow-caps: "{unknown[0]}" is not a Linux capability'
+        )
     if ALL in names:
         names |= FURTHER_CAPABILITIES
     consents = {*map(capability_feature, names), *_listed_consents(session)}
@@ -127,7 +129,9 @@ def _image_delay_s(session: Session) -> float | None:
     with suppress(ValueError):
         if (delay_ns := parse_duration_ns(text)) >= 0:
             return delay_ns / 1e9
-    raise session.refuse(f'-docker-image-delay is like 3m, or never, and not "{text}"')
+    raise session.refuse(
+        f'-docker-image-delay takes a duration such as 3m, or never, not "{text}"'
+    )
 
 
 def _listed_consents(session: Session) -> Iterator[str]:
@@ -138,9 +142,7 @@ def _listed_consents(session: Session) -> Iterator[str]:
             raise session.refuse(f"-docker-allow-{kind}: more than {LISTED_MAX} {noun}")
         for one in sorted(listed):
             if not re.fullmatch(form, one, re.ASCII):
-                raise session.refuse(
-                    f'-docker-allow-{kind} takes {noun}, and "{one}" is none'
-                )
+                raise session.refuse(f'-docker-allow-{kind} takes {noun}, not "{one}"')
             yield beginning + one
 
 

@@ -484,7 +484,9 @@ def _check_flags(session: Session, nodes: Sequence[str]) -> None:
     if args.force and args.no_deadline:
         raise session.refuse("-force and -no-deadline are mutually exclusive")
     if args.force and args.start_first:
-        raise session.refuse("-force stops everything at once: it cannot -start-first")
+        raise session.refuse(
+            "-force stops everything at once: it cannot be used with -start-first"
+        )
 
 
 def start_first_of(session: Session) -> bool | UnsetType:

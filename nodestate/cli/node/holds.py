@@ -74,7 +74,7 @@ _OWNER_FLAGS: Final = [
 def _owner(session: Session) -> str:
     owner: str = session.args.owner or session.environment.get("USER", "")
     if not owner:
-        raise session.refuse("-owner must say whose hold it is")
+        raise session.refuse("-owner is required, since USER is not set")
     return owner
 
 

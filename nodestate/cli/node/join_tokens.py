@@ -97,7 +97,7 @@ async def _delete(session: Session, client: Client, id_: str) -> None:
     if not re.fullmatch(f"[0-9a-f]{{{2 * ID_BYTES}}}", id_):
         # The argument may be the secret token itself, which must not appear in a URL or an error.
         raise session.refuse(
-            "This is no ID of a join token: 'nodestate node join-token list' shows them"
+            "This is not the ID of a join token: 'nodestate node join-token list' shows the IDs"
         )
     await client.join_tokens.delete(id_)
     session.console.output(f"Deleted join token {id_}")

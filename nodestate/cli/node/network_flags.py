@@ -55,7 +55,9 @@ def read_listener(session: Session, flag: str) -> tuple[str, int]:
             host, port = split_address(whole)
             if port:
                 return str(ip_address(host)), port
-    raise session.refuse(f'-{flag} is IP or IP:PORT, such as 127.0.0.1, not "{text}"')
+    raise session.refuse(
+        f'-{flag} takes IP or IP:PORT, such as 127.0.0.1, not "{text}"'
+    )
 
 
 def check_ports(session: Session) -> None:

@@ -184,7 +184,9 @@ def read_spec(session: Session) -> HostSpec:
     check_ports(session)
     for name in args.service_namespace or ():
         if not NAMESPACE_PATTERN.fullmatch(name):
-            raise session.refuse(f'-service-namespace is one namespace, not "{name}"')
+            raise session.refuse(
+                f'-service-namespace takes the name of one namespace, not "{name}"'
+            )
     drain_deadline_s = _seconds(session, "drain-on-shutdown", may_be_0=True)
     if args.start_first and not drain_deadline_s:
         raise session.refuse("-start-first needs -drain-on-shutdown")
@@ -258,4 +260,4 @@ def _seconds(session: Session, flag: str, *, may_be_0: bool = False) -> float:
     with suppress(ValueError):
         if (ns := parse_duration_ns(text)) > 0 or (may_be_0 and ns == 0):
             return ns / 1e9
-    raise session.refuse(f'-{flag} is a duration above 0, such as 2m, not "{text}"')
+    raise session.refuse(f'-{flag} takes a duration above 0, such as 2m, not "{text}"')

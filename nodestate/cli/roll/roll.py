@@ -143,7 +143,9 @@ async def _roll(session: Session, client: Client, *nodes: NodeName) -> int:
         await require_order(client.nodes, survey.left[0].id, options.drain)
     console.output(_headline(survey, options))
     for name in survey.gone:
-        console.error(f"Warning: {quoted(name)} is gone, and left out")
+        console.error(
+            f"Warning: {quoted(name)} no longer exists, and is left out of the roll"
+        )
     for target in survey.left:
         for warning in warnings_for(session.args.program, survey.fleet[target.id]):
             console.error(f"Warning: {warning}")
@@ -161,7 +163,9 @@ async def _roll(session: Session, client: Client, *nodes: NodeName) -> int:
         confirm(session, f"roll {counted(len(survey.left), 'node')}", "Canceling roll")
         # The answer may have taken long, and another run may have gone on meanwhile.
         if (await _survey(session, client, nodes, options)).held != survey.held:
-            raise CommandError("The holds of the roll have changed meanwhile")
+            raise CommandError(
+                "The roll's holds changed while the question was open: run the command again"
+            )
     if survey.held and not session.args.m:
         holds = survey.fleet[next(iter(survey.held))].holds
         reason = next(one.reason for one in holds if one.owner == options.owner)
@@ -188,7 +192,7 @@ async def _roll(session: Session, client: Client, *nodes: NodeName) -> int:
 def _check_flags(session: Session, nodes: Sequence[str]) -> None:
     args = session.args
     if not args.program:
-        raise session.refuse("The command for each node goes behind --")
+        raise session.refuse("The command for each node goes after --")
     if bool(args.filter) == bool(nodes):
         raise session.refuse(NODES_OR_FILTER)
     program, *words = args.program
@@ -348,8 +352,8 @@ def _progress_by_node(
             noted = progress_of(hold)
             if noted is None or noted.choice != options.choice:
                 raise CommandError(
-                    f"{hold.owner} holds {label_of(node)}, and not for a roll of these nodes",
-                    hint="choose the nodes in the words of that roll, or another -owner",
+                    f"{hold.owner} holds {label_of(node)}, but not as part of a roll of these nodes",
+                    hint="choose the nodes with the same names or filter as that roll, or give another -owner",
                 )
             held[node.id] = noted
     return held

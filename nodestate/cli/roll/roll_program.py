@@ -38,7 +38,9 @@ def arguments_for(words: Sequence[str], node: NodeStub) -> list[str]:
             if node.external and not value:
                 raise ValueError("it was registered without an address")
             if not value or "\0" in value:
-                raise ValueError(f"{placeholder} is nothing that an argument can hold")
+                raise ValueError(
+                    f"{placeholder} is empty or has a zero byte, so it cannot be an argument"
+                )
             start = f"{placeholder} is {quoted(value)}, which"
             if node.external or not _is_one_word(value):
                 # Such a value is unsafe even as a whole argument, since `ssh` joins its arguments

@@ -441,7 +441,7 @@ class Roll:
             raise
         except StopError as error:
             raise StopError(
-                f"no preview, which -ignore-room does without: {error}"
+                f"the drain's preview failed (-ignore-room skips the preview): {error}"
             ) from error
         return "; ".join(lacks(preview))
 
