@@ -97,7 +97,7 @@ async def test_a_service_fails_once_its_network_has_another_address_for_good(nod
 
 
 @virtual
-async def test_the_node_changes_after_the_failure_so_that_system_jobs_return(node):
+async def test_node_attributes_change_after_a_system_job_fails_for_a_lost_address(node):
     def attributes():
         return node.agent._registered.node["Attributes"]
 

@@ -105,7 +105,7 @@ async def test_an_allocation_is_run_and_every_step_is_reported(world):
 
 
 @pytest.mark.parametrize(("delay_s", "is_started"), [(0.1, True), (3 * TTL_S, False)])
-async def test_work_is_not_started_from_an_answer_that_outlasted_the_ttl(
+async def test_an_allocation_is_not_started_from_a_reply_delayed_beyond_the_ttl(
     monkeypatch, delay_s, is_started
 ):
     world = World()
@@ -171,7 +171,7 @@ async def test_a_service_is_reported_healthy(world):
     assert health.healthy is True
 
 
-async def test_changes_are_gathered_into_one_call(world):
+async def test_reports_of_several_allocations_are_batched_into_one_call(world):
     for number in range(10):
         world.cluster.add(world.node_id, f"a{number}")
     await world.clock.step(60)
@@ -268,7 +268,7 @@ async def test_a_task_start_during_a_short_silence_is_reported_afterwards(world)
     assert world.status() == "running"
 
 
-async def test_a_report_that_a_silence_cut_short_is_made_again(world):
+async def test_a_report_interrupted_by_a_silence_is_sent_again(world):
     world.cluster.add(world.node_id)
     await world.clock.step(20.5)
     world.fleet.set_latency(1.0)

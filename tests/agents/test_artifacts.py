@@ -207,7 +207,7 @@ async def test_a_redirect_keeps_the_login_only_on_the_same_host(alloc, name, log
         ("f.tar", ".", "a", 1),
     ],
 )
-async def test_a_reboot_fetches_again_only_what_was_in_memory(
+async def test_a_reboot_downloads_again_only_artifacts_that_were_in_memory(
     alloc, name, destination, entry, downloads
 ):
     fetch = partial(alloc.fetch, name, tar_of((entry, b"1")), RelativeDest=destination)

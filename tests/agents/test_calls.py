@@ -72,7 +72,7 @@ def root(tmp_path):
         ("web/\0", "cannot be a path"),
     ],
 )
-def test_a_forbidden_path_shows_nothing(root, path, reason):
+def test_a_forbidden_path_is_refused_without_revealing_the_root(root, path, reason):
     found, before = AllocationFiles(root), psutil.Process().num_fds()
 
     for look in (found.entries, found.describe, lambda path: found.read(path, 0, 99)):
@@ -330,7 +330,7 @@ async def test_signals_and_restarts_leave_the_restart_policy_alone(site):
 
 
 @pytest.mark.slow
-async def test_a_stalled_reader_of_a_large_log_costs_only_the_buffers(
+async def test_a_large_log_is_read_only_a_bounded_way_ahead_of_a_stalled_reader(
     site, cluster, monkeypatch
 ):
     os.truncate(site.path / "alloc/logs/web.stdout.0", 100 << 20)

@@ -100,7 +100,7 @@ async def test_one_query_watches_just_the_names_that_were_asked_for(node):
 
 
 @virtual
-async def test_the_operators_namespaces_are_shown_together(node):
+async def test_services_of_all_configured_namespaces_are_merged(node):
     registry = await Registry(node).start("a", "b")
     for namespace in "a", "b", "default":
         stub = ServiceStub(service_name="db", tags=(namespace,))
@@ -336,7 +336,9 @@ async def test_a_saved_failure_counts_only_until_the_next_result(node, monkeypat
 
 
 @virtual
-async def test_readers_wake_when_the_saved_names_are_confirmed_and_no_sooner(node):
+async def test_the_catalog_counts_as_heard_only_once_its_saved_names_are_confirmed(
+    node,
+):
     async def slow_for_db(own, names, wait_s):
         await asyncio.sleep(0.3 * ("default.db" in names))
         return await usual(own, names, wait_s)
@@ -377,7 +379,9 @@ async def test_a_node_of_a_large_fleet_repeats_its_blocking_query_seldom(node):
 
 
 @virtual
-async def test_a_failure_on_a_disconnected_node_outlasts_the_agent(node):
+async def test_a_local_check_failure_on_a_disconnected_node_survives_an_agent_restart(
+    node,
+):
     registry = await knowing_db(node)
     registry.put("default.db", "disconnected")
     registry.catalog.note_own("a", {"default.db": "passing"})

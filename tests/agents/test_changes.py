@@ -213,7 +213,7 @@ async def test_a_removal_is_listed_by_its_id(api):
     assert answer.index == (await api.get(LIST)).index
 
 
-async def test_a_node_without_allocations_has_the_index_of_its_whole_list(api):
+async def test_a_write_for_another_node_leaves_an_empty_nodes_cursor_valid(api):
     *_, cursor = await read(api)
     api.replica.state().indexes["allocations"] = 77  # as by a write for another node
 

@@ -218,7 +218,7 @@ async def replace_allocation(node, **disk):
 
 
 @virtual
-async def test_forced_gc_keeps_a_forgotten_record_that_leads_to_a_kept_disk(node):
+async def test_forced_gc_keeps_the_record_of_a_sticky_disks_forgotten_predecessor(node):
     await replace_allocation(node, **STICKY)
     del node.cluster.allocations[node.id][ALLOCATION_ID]
     node.cluster.change()

@@ -108,7 +108,9 @@ async def test_a_condition_flips_only_after_flip_count_equal_verdicts_in_a_row(s
 @pytest.mark.parametrize(
     ("verdict", "writes"), [(HEALTHY, [HEALTHY]), (UNDECIDED, []), (FULL, [])]
 )
-async def test_the_next_agent_reports_only_a_recovery(site, verdict, writes):
+async def test_a_restarted_agent_reports_a_recovery_but_does_not_repeat_a_stored_fault(
+    site, verdict, writes
+):
     site.store()
     site.verdict = verdict
 
@@ -278,7 +280,9 @@ async def test_a_warning_shows_on_a_condition_that_stays_healthy(site):
 @pytest.mark.parametrize(
     ("source", "healthy"), [(SOURCE, False), ("operator", False), ("operator", True)]
 )
-async def test_a_warning_replaces_no_fault_and_no_other_source(site, source, healthy):
+async def test_a_warning_overwrites_neither_a_fault_nor_another_sources_condition(
+    site, source, healthy
+):
     site.store(source=source, healthy=healthy)
     site.verdict = Verdict(None, "warning: 71 C")
 

@@ -155,7 +155,9 @@ async def test_a_long_answer_is_truncated_and_has_the_tc_flag(node, how, count):
 
 
 @pytest.mark.parametrize("kind", ["A", "SRV"])
-async def test_addresses_are_cut_silently_for_haproxys_default_size(node, kind):
+async def test_a_512_byte_edns_answer_sets_tc_for_srv_but_not_for_address_records(
+    node, kind
+):
     answer = await node.ask(f"many.service.consul {kind}", payload=512)
     assert answer.answer
     assert (flags.TC in answer.flags) is (kind == "SRV")
@@ -201,7 +203,7 @@ def test_an_answer_fits_one_datagram_whatever_the_asker_says():
         (HOST, "172.17.0.1", [HOST], []),
     ],
 )
-async def test_the_service_consul_is_where_the_asker_reaches_consuls_api(
+async def test_consul_service_consul_resolves_to_the_consul_api_as_the_asker_reaches_it(
     node, monkeypatch, api, bridge, for_machine, for_container
 ):
     monkeypatch.setattr(dns, "_bridge_address", lambda: bridge)
@@ -242,7 +244,9 @@ async def test_other_names_go_to_the_first_resolver_that_answers(node, by):
     assert first == ["consul.test."]
 
 
-async def test_resolvers_that_hang_leave_room_for_services(node, monkeypatch):
+async def test_service_queries_are_answered_while_forwarded_queries_hang(
+    node, monkeypatch
+):
     monkeypatch.setattr(forwarding, "WAITING_MAX", 2)
     monkeypatch.setattr(
         forwarding.Forwarder, "forward", lambda *_, **__: asyncio.Future()

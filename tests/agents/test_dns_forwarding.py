@@ -76,7 +76,7 @@ def test_the_resolvers_depend_on_the_asker_and_the_name(
         (["~."], UPLINKS),
     ],
 )
-def test_uplinks_are_chosen_for_resolved_only_for_its_global_domains(domains, expected):
+def test_systemd_resolved_gets_uplinks_only_for_its_global_domains(domains, expected):
     query = message.make_query("db.TEST", "A", id=0).to_wire()
     choice = forwarding.choose_for_resolved(
         query, global_domains=domains, of_machine=MACHINE, uplinks=UPLINKS

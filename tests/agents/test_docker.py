@@ -117,7 +117,7 @@ async def host(idle):
         yield idle
 
 
-async def test_a_container_completes_with_each_line_once_and_is_removed(host, engine):
+async def test_a_container_completes_logs_each_line_once_and_is_removed(host, engine):
     host.add("batch", container(args=["${NOMAD_TASK_DIR}", 80, True], ports=["http"]))
     web = await soon(engine.running)
     web.say("one\n")
@@ -387,7 +387,7 @@ async def test_a_group_without_a_network_gets_none_and_publishes_no_port(host, e
     assert web.body["HostConfig"]["NetworkMode"] == f"container:{holder.name}"
 
 
-async def test_a_container_that_somebody_removes_has_not_completed(host, engine):
+async def test_a_container_removed_from_outside_fails_its_allocation(host, engine):
     host.add("batch", container(), RestartPolicy={"Attempts": 0, "Mode": "fail"})
     await host.becomes("running")
 
@@ -791,7 +791,7 @@ def test_an_older_log_line_is_skipped_unless_the_clock_was_set_back(
 
 
 @pytest.mark.parametrize("swapped", ["file", "hard", "fifo", "directory"])
-def test_output_goes_through_no_link_that_a_container_makes(tmp_path, swapped):
+def test_logs_are_not_written_through_a_link_that_a_container_makes(tmp_path, swapped):
     log, logs, outside = log_in(tmp_path), tmp_path / "alloc/logs", tmp_path / "outside"
     outside.mkdir()
     (logs / "web.stdout.0").unlink()

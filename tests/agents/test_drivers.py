@@ -202,7 +202,7 @@ async def test_a_script_ends_with_an_agent_that_is_killed(tmp_path):
 
 
 @keeping
-async def test_a_run_is_taken_up_until_its_end_has_been_recorded(kind):
+async def test_an_ended_run_can_be_taken_up_again_until_its_exit_is_recorded(kind):
     id_ = await kind.leave_running()
 
     async def stop_and_fail(driver):

@@ -51,7 +51,7 @@ def test_an_invalid_expression_stays_literal_and_the_others_are_interpolated(tex
     assert filled("${X:-${KEY}} ${N + 1} " + text) == "${X:-v} 13 " + text
 
 
-def test_an_expression_may_give_all_arguments():
+def test_one_expression_may_supply_the_whole_args_list():
     config = {"command": "c", "args": "${jsondecode(LIST)}"}
 
     assert launch(script("", Env=ENV, Config=config))["command"] == ["c", "x", "2"]

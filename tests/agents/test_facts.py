@@ -203,7 +203,7 @@ def test_only_usage_beyond_an_allocations_booking_lowers_the_offered_disk(
     assert disk.offer() == 10
 
 
-def test_room_that_others_take_from_finished_allocations_is_not_offered(disk):
+def test_disk_freed_by_an_allocation_and_used_by_others_is_not_offered(disk):
     disk.write("a", 6)
     disk.offer()
 

@@ -34,7 +34,7 @@ async def test_no_file_is_saved_while_the_sync_of_its_folders_parent_fails(tmp_p
     await store.replace(NAME, b"old")
 
 
-async def test_a_file_is_not_overwritten_after_the_sync_of_its_name_has_failed(
+async def test_a_file_is_not_overwritten_after_its_directory_sync_has_failed(
     tmp_path,
 ):
     store = LocalStore(tmp_path)

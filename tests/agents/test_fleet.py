@@ -199,7 +199,7 @@ async def test_latency_set_on_a_running_fleet_makes_heartbeats_late():
         assert fleet.counts().heartbeats_late > 0
 
 
-async def test_every_node_has_a_connection_to_watch_with():
+async def test_the_clients_pool_has_more_connections_than_the_fleet_has_nodes():
     world = World(node_count=101)
 
     async with world.running():

@@ -54,7 +54,7 @@ def test_only_allocations_are_listed(folders):
     ("free", "inodes", "free_inodes", "is_short"),
     [(20, 100, 30, False), (19, 100, 30, True), (20, 100, 29, True), (20, 0, 0, False)],
 )
-def test_room_is_short_by_space_or_by_inodes(
+def test_a_disk_is_short_of_room_if_space_or_inodes_run_low(
     folders, monkeypatch, free, inodes, free_inodes, is_short
 ):
     disk = SimpleNamespace(f_blocks=105, f_bfree=free + 5, f_bavail=free)
@@ -204,7 +204,7 @@ async def test_an_interrupted_sticky_disk_move_is_completed_by_a_retry(
 
 @pytest.mark.slow
 @as_root
-async def test_a_sticky_disk_passes_an_unstarted_allocation_and_serves_a_new_user(
+async def test_a_sticky_disk_is_inherited_across_an_unstarted_allocation_by_a_new_user(
     folders,
 ):
     shell("echo 1 >local/f", await make(folders, user=12), 12)

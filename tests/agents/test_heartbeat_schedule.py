@@ -72,5 +72,7 @@ def test_the_end_of_the_ttl_follows_from_earlier_events(steps, end_s):
         ([OPEN, ("note_counted_ping", 1)], True),
     ],
 )
-def test_only_servers_that_take_signs_are_told_of_a_socket(steps, tells):
+def test_heartbeats_mention_the_socket_only_to_servers_that_count_signs_of_life(
+    steps, tells
+):
     assert after(*steps).tells_of_socket is tells

@@ -215,7 +215,7 @@ async def test_a_task_runs_as_its_user(host):
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root switches users")
-async def test_a_task_of_another_user_opens_its_streams_by_name(host):
+async def test_a_task_of_another_user_can_open_dev_stdout_and_dev_stderr(host):
     text = "echo out >/dev/stdout && echo err >/dev/stderr"
     host.add("batch", script(text, User="nobody"))
 
@@ -334,7 +334,9 @@ async def test_a_refused_node_ends_with_the_reason(idle):
             await asyncio.wait([idle.run])
 
 
-def test_facts_are_the_machines_and_need_no_connection(tmp_path, monkeypatch):
+def test_node_facts_are_read_from_the_machine_without_network_access(
+    tmp_path, monkeypatch
+):
     monkeypatch.delattr(socket, "socket")
     monkeypatch.delattr(socket, "getaddrinfo")
     facts = Facts(HostSpec(), tmp_path)

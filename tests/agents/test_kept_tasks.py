@@ -121,7 +121,9 @@ async def test_a_run_that_the_agent_has_let_go_takes_no_signal(host):
         host.agent.allocations[ALLOCATION_ID].signal("web", "SIGHUP")
 
 
-async def test_an_agent_that_ends_leaves_the_next_a_whole_ttl(host, monkeypatch):
+async def test_an_agent_that_keeps_tasks_sends_a_last_heartbeat_on_exit(
+    host, monkeypatch
+):
     monkeypatch.setattr(service, "LEAVE_S_MAX", 30)
     monkeypatch.setattr(heartbeat_schedule, "TTL_S_MIN", 1e6)
     async with host.keeping():

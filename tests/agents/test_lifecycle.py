@@ -496,7 +496,9 @@ async def test_a_task_that_fails_while_its_last_run_is_removed_does_not_start_ag
 
 
 @virtual
-async def test_a_run_that_its_driver_fails_is_stopped_in_order_and_counted(node):
+async def test_a_run_failed_by_its_driver_stops_after_its_shutdown_delay_and_fails(
+    node,
+):
     starts, running = [], node.machine.driver.running
     node.machine.driver.running = lambda start: starts.append(start) or running(start)
     node.add("batch", task("stop_code=0", ShutdownDelay=3 * SECOND), RestartPolicy=None)

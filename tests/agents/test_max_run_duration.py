@@ -140,7 +140,9 @@ async def test_the_limit_counts_over_a_reboot(node, boot_s, step_s, starts_s, en
 
 @pytest.mark.parametrize("is_lost", [False, True])
 @virtual
-async def test_an_older_or_a_lost_record_counts_from_the_events(node, is_lost):
+async def test_the_limit_counts_from_task_events_if_the_record_is_old_or_lost(
+    node, is_lost
+):
     node.add("batch", task(), **LIMIT)
     await node.at(30)
     node.machine.kill_agent()

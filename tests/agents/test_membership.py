@@ -54,7 +54,7 @@ async def test_a_removed_node_stops_its_tasks_says_so_once_and_waits(node, resta
 
 
 @virtual
-async def test_only_a_node_that_never_joined_ends_with_the_refusal(node):
+async def test_a_refused_join_ends_the_agent_only_if_its_node_never_joined(node):
     node.cluster.join_secret = "another"
     with pytest.raises(ResponseError):
         await node.running
@@ -228,7 +228,7 @@ async def test_a_cluster_restored_with_a_lower_index_is_read_at_once(node):
 
 
 @virtual
-async def test_refusals_before_a_restore_delay_no_call_after_it(node):
+async def test_a_restore_resets_the_back_off_from_earlier_refusals(node):
     node.cluster.heartbeat_fields["cluster"] = ClusterListed(id="ours")
     await node.at(12)
     heartbeat, servers = node.client.heartbeat, node.agent._agent._servers
@@ -330,7 +330,9 @@ async def test_a_node_is_ready_only_after_its_checks_first_results(
 
 
 @virtual
-async def test_a_node_with_work_waits_for_no_check_and_counts_no_single_failure(node):
+async def test_a_node_with_tasks_is_ready_before_its_checks_and_ignores_one_failure(
+    node,
+):
     node.add("service", task())
     await node.at(2)
     reports = start_with_check(node, Verdict(False), 5)

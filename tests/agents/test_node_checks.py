@@ -128,9 +128,7 @@ async def test_memory_is_unhealthy_when_it_is_short_and_work_waits_for_it(
     assert (await run("memory", tmp_path, pressure_percent=limit)).healthy is healthy
 
 
-async def test_a_hung_disk_holds_a_thread_that_the_agent_need_not_wait_for(
-    monkeypatch, tmp_path
-):
+async def test_a_hung_disk_check_runs_in_a_daemon_thread(monkeypatch, tmp_path):
     returned, threads = threading.Event(), []
 
     def hang(_):

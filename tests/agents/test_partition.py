@@ -47,7 +47,9 @@ async def test_a_node_is_ready_again_only_after_it_has_reported_ended_tasks(
 
 
 @virtual
-async def test_a_second_partition_does_not_let_ready_overtake_the_report(node):
+async def test_a_node_reports_ended_tasks_before_it_is_ready_after_a_second_partition(
+    node,
+):
     node.add("batch", task("run_s=20"))
     await node.at(2)
     statuses, report = statuses_at_the_report(node), node.client.report
@@ -118,7 +120,7 @@ async def test_an_agent_restart_does_not_reset_stop_on_client_after(node, restar
 
 
 @virtual
-async def test_a_new_agent_that_reaches_a_server_stops_nothing_for_its_absence(node):
+async def test_a_restarted_agent_that_reaches_a_server_skips_stop_on_client_after(node):
     node.add("service", task(), StopAfterClientDisconnect=30 * SECOND)
     await node.at(5)
     node.machine.kill_agent()

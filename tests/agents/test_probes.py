@@ -363,7 +363,9 @@ async def hangs_up_at_once(reader):
     ],
     ids=["sized", "chunked", "trailer", "redirect", "failure", "chunked failure"],
 )
-async def test_a_check_hangs_up_after_the_body_but_gives_its_verdict_before(head, rest):
+async def test_a_probe_returns_at_the_headers_and_hangs_up_only_after_the_body(
+    head, rest
+):
     async with answering_late(b"HTTP/1.1 " + head) as (probe, connections):
         assert (await run_probe(probe)).status_code in (200, 503)
         reader, writer = await connections.get()
@@ -381,7 +383,9 @@ async def test_a_body_that_never_comes_is_given_up_before_the_next_run(limit):
         assert await reader.read() == b""
 
 
-async def test_a_body_is_given_up_early_enough_to_leave_the_task_idle(monkeypatch):
+async def test_a_probe_hangs_up_early_enough_to_leave_an_idle_gap_before_the_next(
+    monkeypatch,
+):
     monkeypatch.setattr(probes, "IDLE_S_MIN", 20)
     async with answering_late(b"HTTP/1.1 200 X\r\n\r\n") as (probe, connections):
         assert (await run_probe(probe._replace(interval_s=20))).status == "success"

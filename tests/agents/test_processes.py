@@ -80,7 +80,9 @@ def damage(data, pattern, how):
         for how in hows.split()
     ],
 )
-async def test_a_task_is_taken_up_and_stopped_whatever_its_files(data, pattern, how):
+async def test_a_task_is_taken_up_and_stopped_though_its_files_are_damaged(
+    data, pattern, how
+):
     start, processes = await leave_running(data)
     damage(data, pattern, how)
 

@@ -150,7 +150,7 @@ async def watch_nodes(client, dns_ports, for_s):
 
 
 @pytest.mark.slow
-async def test_a_stalled_disk_or_log_harms_no_task_and_holds_up_no_fence(
+async def test_a_stalled_disk_or_log_harms_no_task_and_delays_no_stop_on_client_after(
     tmp_path, disk
 ):
     def start(name, place, *flags, **more):

@@ -113,7 +113,7 @@ async def test_a_tasks_exit_is_recorded_on_a_full_disk(node):
 
 
 @virtual
-async def test_a_run_keeps_its_exit_code_while_neither_disk_nor_servers_take_it(node):
+async def test_an_exit_code_survives_a_failing_disk_during_a_partition(node):
     node.add("batch", task("run_s=5 code=7"), RestartPolicy=None)
     await node.at(2)
     node.cut_off()
@@ -202,7 +202,9 @@ async def test_new_work_waits_until_tasks_without_a_record_have_stopped(node):
 
 
 @virtual
-async def test_delay_and_count_of_restarts_hold_across_agents_without_servers(node):
+async def test_restart_delay_and_attempts_survive_an_agent_restart_without_servers(
+    node,
+):
     node.add("service", task("run_s=5"), RestartPolicy=SLOW_RESTART)
     await node.at(10)
     node.cut_off()
@@ -217,7 +219,9 @@ async def test_delay_and_count_of_restarts_hold_across_agents_without_servers(no
 
 
 @virtual
-async def test_after_a_reboot_a_task_waits_for_the_servers_and_for_no_clock(node):
+async def test_after_a_reboot_a_task_waits_for_a_server_but_not_for_its_restart_delay(
+    node,
+):
     await node.at(200)
     node.add("service", task("run_s=5,inf"), RestartPolicy=SLOW_RESTART)
     await node.at(210)

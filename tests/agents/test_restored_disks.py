@@ -83,7 +83,7 @@ async def test_a_restore_after_an_update_keeps_the_data(node, disk, how, after_s
     ("heir", "is_erased"), [(FIRST, True), (NEW, True), (NEW, False)]
 )
 @virtual
-async def test_the_disk_comes_back_only_when_the_successor_has_ended(
+async def test_after_a_restore_a_sticky_disk_is_reused_only_once_its_last_user_ended(
     node, how, heir, is_erased
 ):
     snapshot = await update_after_snapshot(node, task("stop_s=4"))
@@ -122,7 +122,7 @@ async def test_a_poststop_task_does_not_hide_the_data_behind_an_empty_disk(node)
 @pytest.mark.parametrize("middle", ["pending", "lost"])
 @pytest.mark.parametrize("room", [0, 9])
 @virtual
-async def test_the_disk_is_found_past_collected_allocations_and_despite_the_limits(
+async def test_a_restore_finds_the_sticky_disk_despite_collected_allocations_and_gc(
     node, monkeypatch, middle, room
 ):
     monkeypatch.setattr(cleaning, "FINISHED_KEPT_MAX", 1)
@@ -180,7 +180,7 @@ async def test_an_allocation_that_still_has_its_own_disk_passes_it_on_after_a_re
 
 
 @virtual
-async def test_each_instance_gets_its_own_disk_and_a_namesake_gets_none(node):
+async def test_after_a_restore_each_successor_gets_only_its_own_predecessors_disk(node):
     await place(node, OTHER)
     snapshot = await update_after_snapshot(node)
     await place(node, OTHER_SECOND, OTHER)

@@ -171,7 +171,7 @@ async def test_health_is_reported_only_after_the_registry_has_it(node, site):
 
 @PROVIDERS
 @virtual
-async def test_a_restart_is_critical_before_the_signal_and_until_a_new_result(
+async def test_a_restarting_tasks_service_is_critical_from_before_the_signal_to_a_pass(
     node, site, provider
 ):
     site.start(node, allocation(service(provider=provider), other="stop_s=4"))
@@ -338,7 +338,9 @@ async def test_a_starting_task_is_probed_more_often_until_its_check_passes(
 
 
 @virtual
-async def test_tolerated_failures_at_a_start_keep_their_interval(node, site, port):
+async def test_a_check_that_starts_as_passing_is_not_probed_more_often_at_the_start(
+    node, site, port
+):
     tolerant = {"InitialStatus": "passing", "FailuresBeforeCritical": 3}
     site.start(node, allocation(consul(Interval=10 * SECOND, **tolerant)))
 
@@ -368,7 +370,9 @@ async def test_warnings_restart_a_task_unless_ignored(node, site, ignores):
 
 
 @virtual
-async def test_after_an_upgrade_only_a_check_that_has_passed_restarts(node, site):
+async def test_without_a_record_check_restart_acts_only_after_the_check_has_passed(
+    node, site
+):
     site.start(node, allocation(consul(CheckRestart=AFTER_TWO)))
     await site.until(0.5, 500)
     node.machine.store.remove(f"records/{node.stored.id}")  # 0.3.0 has written none

@@ -96,7 +96,7 @@ async def test_without_a_drain_the_node_is_closed_while_its_tasks_stop(
 
 
 @virtual
-async def test_a_hold_that_no_server_took_is_placed_before_the_node_goes_down(node):
+async def test_a_refused_shutdown_hold_is_requested_again_before_the_agent_exits(node):
     node.cluster.shutdown_answer = ResponseError(403, "not yet")
     await working(node)
     await node.at(11)
@@ -200,7 +200,7 @@ async def test_a_shutdown_at_the_agents_start_stops_kept_tasks(node, keeps_tasks
     [(True, 70), (False, 21), (unreachable(), 31), (ResponseError(404, "old"), 21)],
 )
 @virtual
-async def test_a_drain_lasts_only_while_servers_move_work(
+async def test_a_shutdown_waits_for_its_drain_only_while_servers_move_work(
     node, keeps_tasks, answer, stop_s
 ):
     await working(node, goes_down=keeps_tasks, deadline_s=60, keeps_tasks=keeps_tasks)

@@ -199,7 +199,9 @@ async def test_a_starts_wait_for_docker_ends_at_a_stop_or_at_its_time_limit(
         await node.becomes("complete" if end == "stop" else "failed")
 
 
-async def test_a_start_keeps_its_limit_after_a_listing_has_failed(node, monkeypatch):
+async def test_a_start_still_times_out_after_a_container_listing_has_failed(
+    node, monkeypatch
+):
     monkeypatch.setattr(docker, "START_S_MAX", 0)
     monkeypatch.setattr(service, "STRAYS_EVERY_S", 0.05)
     async with node.running():

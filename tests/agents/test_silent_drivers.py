@@ -103,7 +103,7 @@ async def serving_until_the_driver_hangs(node):
 
 @pytest.mark.parametrize("is_told_by_second_agent", [False, True])
 @virtual
-async def test_the_last_boots_instances_leave_while_the_driver_is_silent(
+async def test_services_from_before_a_reboot_are_deregistered_while_the_driver_hangs(
     node, is_told_by_second_agent
 ):
     await serving_until_the_driver_hangs(node)
@@ -127,7 +127,7 @@ async def test_the_last_boots_instances_leave_while_the_driver_is_silent(
 
 @pytest.mark.parametrize("has_rebooted_before", [False, True])
 @virtual
-async def test_this_boots_instances_stay_while_the_driver_is_silent(
+async def test_services_of_the_current_boot_stay_registered_while_the_driver_hangs(
     node, has_rebooted_before
 ):
     if has_rebooted_before:
@@ -147,7 +147,9 @@ async def test_this_boots_instances_stay_while_the_driver_is_silent(
 
 
 @virtual
-async def test_this_boots_instances_stay_while_the_driver_looks_for_their_runs(node):
+async def test_services_of_the_current_boot_stay_registered_while_runs_are_taken_up(
+    node,
+):
     await serving_until_the_driver_hangs(node)
     driver = node.machine.driver
     driver.hang.set(is_on=False)

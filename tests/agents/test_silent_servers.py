@@ -274,7 +274,7 @@ async def test_a_socket_that_is_replaced_at_once_costs_no_heartbeat(node):
 
 @pytest.mark.parametrize("interval_s", [0, 1])
 @virtual
-async def test_only_servers_that_take_signs_hear_of_sockets_and_restarts(
+async def test_only_servers_that_count_signs_of_life_are_told_of_sockets_and_restarts(
     node, interval_s
 ):
     (server,) = start(node, 1, interval_s, check_in_s=20)
@@ -395,7 +395,7 @@ async def test_an_agent_whose_servers_all_stall_only_probes_and_moves_no_call(
 
 
 @virtual
-async def test_a_slow_answer_of_another_server_is_no_reason_to_move(node):
+async def test_an_agent_does_not_leave_a_hung_server_for_one_that_answers_slowly(node):
     home, other = start(node, 2)
     await node.at(5)
     other.delay_s = 3

@@ -162,7 +162,7 @@ def test_a_failed_service_was_not_healthy():
     assert work.report()[0].deployment_status.healthy is False
 
 
-def test_a_crash_starts_the_time_to_be_healthy_again():
+def test_a_crash_resets_the_min_healthy_time():
     work = machine(behaviour=CRASHING)
 
     assert steps(work, 1000) == [
@@ -336,7 +336,7 @@ def test_speed_shortens_the_start_and_the_healthy_time():
     assert steps(work, 1000) == [(0.1, "running"), (1.1, "running")]
 
 
-def test_the_time_to_be_healthy_may_be_given():
+def test_healthy_after_overrides_the_min_healthy_time():
     work = machine(behaviour=replace(STEADY, healthy_after_ns=2 * SECOND))
 
     assert steps(work, 1000) == [(1, "running"), (3, "running")]
@@ -473,7 +473,7 @@ def test_adopted_services_are_registered_only_if_the_registry_lacks_them():
     assert adopted(group=group).has_service_news
 
 
-def test_an_adopted_allocation_that_was_unknown_has_run_on():
+def test_an_adopted_unknown_allocation_is_reported_as_still_running():
     work = adopted(ClientStatus="unknown")
 
     report, _ = work.report()

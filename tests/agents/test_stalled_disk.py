@@ -93,7 +93,7 @@ async def test_a_call_that_needs_the_disk_says_why_it_fails(node):
         await node.agent._calls._reply("NodeMeta.Apply", calls._Asked(meta={"a": "b"}))
 
 
-async def test_hundreds_of_hung_writes_leave_other_work_its_threads():
+async def test_hundreds_of_hung_writes_do_not_block_other_thread_pools():
     is_back = threading.Event()
     writes = [WRITERS.run(is_back.wait) for _ in range(300)]
     try:

@@ -114,7 +114,9 @@ async def test_the_stall_timeout_excludes_the_wait_for_another_allocation(node):
     ],
 )
 @virtual
-async def test_work_with_state_or_without_a_replacement_waits(node, options):
+async def test_a_stateful_or_irreplaceable_allocation_waits_for_a_stalled_disk(
+    node, options
+):
     await stall(node)
     add(node, **options)
 
@@ -154,7 +156,9 @@ async def test_a_deployment_learns_that_the_allocation_is_unhealthy(node):
     ],
 )
 @virtual
-async def test_work_that_partly_runs_or_is_partly_done_waits(node, kind, tasks):
+async def test_a_partly_running_or_partly_done_allocation_waits_for_a_stalled_disk(
+    node, kind, tasks
+):
     add(node, *tasks, kind=kind)
     await stall(node)
 
@@ -173,7 +177,7 @@ async def test_a_task_that_its_driver_may_have_started_is_not_given_up(node):
 
 
 @virtual
-async def test_work_waits_until_a_server_can_replace_it(node):
+async def test_a_stalled_allocation_fails_only_once_a_server_is_reachable(node):
     add(node, CRASHING)
     await stall(node)
     node.cut_off()
@@ -187,7 +191,7 @@ async def test_work_waits_until_a_server_can_replace_it(node):
 
 @pytest.mark.parametrize("deployment_id", ["", "one"])
 @virtual
-async def test_a_progress_deadline_of_0_protects_only_work_that_is_being_deployed(
+async def test_a_stalled_restart_outside_a_rollout_fails_despite_progress_deadline_0(
     node, deployment_id
 ):
     healthy_s = 1 if deployment_id else 50

@@ -183,7 +183,9 @@ def test_an_impossible_record_has_its_broken_invariants_named(phase, flags, brok
 
 
 @pytest.mark.parametrize(("is_first", "is_healthy"), [(True, True), (False, False)])
-def test_a_new_agent_takes_the_verdict_that_the_servers_have(is_first, is_healthy):
+def test_a_new_agent_adopts_the_deployment_health_that_the_servers_have(
+    is_first, is_healthy
+):
     record = replace(first_record(), health=DeploymentStatus(healthy=False))
     known = replace(record.assignment, deployment_status=DeploymentStatus(healthy=True))
 
@@ -211,7 +213,9 @@ def test_the_health_of_an_earlier_deployment_is_not_reported():
 
 @pytest.mark.parametrize("cause", ["stop", "restart"])
 @pytest.mark.parametrize(("now_s", "acts"), [(64.9, []), (65.0, [Act.SIGNAL])])
-def test_a_new_agent_has_the_whole_wait_for_the_registry(cause, now_s, acts):
+def test_a_new_agent_waits_the_full_time_for_deregistration_before_it_signals(
+    cause, now_s, acts
+):
     runner = Runner(first_record())
     runner.play("launch")
     runner.listed = set(runner.record.tasks)

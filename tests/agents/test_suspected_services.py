@@ -170,7 +170,7 @@ async def test_a_task_restarts_once_the_node_is_down_or_disconnected(
     ],
 )
 @virtual
-async def test_another_template_of_the_task_drops_the_instance_at_once(
+async def test_a_template_that_does_not_restart_drops_a_suspected_instance_at_once(
     node, tmp_path, text, fields, before, after
 ):
     registry = Registry(node, tmp_path, "heard", "heard")
@@ -299,7 +299,7 @@ async def test_after_its_nodes_outage_a_task_restarts_only_after_a_grace_period(
     ("state", "is_agent_new"), [("gone", False), ("gone", True), ("doubted", False)]
 )
 @virtual
-async def test_instances_that_return_one_by_one_after_their_reader_restart_no_task(
+async def test_instances_that_return_one_by_one_after_an_outage_restart_no_task(
     node, tmp_path, text, state, is_agent_new
 ):
     registry = Registry(node, tmp_path, "heard", "heard")
@@ -324,7 +324,7 @@ async def test_instances_that_return_one_by_one_after_their_reader_restart_no_ta
 @pytest.mark.slow
 @both_functions
 @virtual
-async def test_an_instance_that_has_moved_during_a_cut_restarts_its_reader_at_once(
+async def test_an_instance_that_moved_during_an_outage_restarts_the_task_at_once(
     node, tmp_path, text
 ):
     registry = Registry(node, tmp_path, "heard", "heard")
@@ -340,7 +340,7 @@ async def test_an_instance_that_has_moved_during_a_cut_restarts_its_reader_at_on
 
 
 @virtual
-async def test_a_cut_that_is_shorter_than_the_ttl_delays_no_restart(node, tmp_path):
+async def test_an_outage_shorter_than_the_ttl_delays_no_restart(node, tmp_path):
     registry = Registry(node, tmp_path, "heard", "heard")
     await registry.run(restarting(NOMADS))
     await cut_off(node, 0.5)
@@ -353,7 +353,7 @@ async def test_a_cut_that_is_shorter_than_the_ttl_delays_no_restart(node, tmp_pa
 
 
 @virtual
-async def test_a_signal_does_not_wait_for_the_instances_that_a_cut_has_lost(
+async def test_a_change_signal_does_not_wait_for_instances_lost_in_an_outage(
     node, tmp_path
 ):
     registry = Registry(node, tmp_path, "heard", "heard")

@@ -46,7 +46,9 @@ def run(host, secret=DB, ports=None, **fields):
 
 
 @virtual
-async def test_a_secret_is_filled_in_once_wherever_a_variable_is(node, host):
+async def test_a_secret_is_interpolated_once_in_env_meta_config_and_templates(
+    node, host
+):
     host.start(node)
     value = "${NOMAD_DC}$${x}"
     host.client.words = {"web/a": value}

@@ -54,7 +54,9 @@ def test_a_destination_is_written_with_its_folders(own, path, name):
     "path",
     ["../../outside/file", "/../../outside/file", "../.tasks.json", "../.x/y", ""],
 )
-def test_no_path_leads_out_or_to_the_agents_files(own, path, role):
+def test_a_path_outside_the_allocation_or_to_the_agents_files_is_refused(
+    own, path, role
+):
     with pytest.raises(TemplateFileError, match=f"{role} path escapes"):
         TaskFile(own, path, role)
 

@@ -96,7 +96,7 @@ async def test_the_service_function_waits_for_a_server_and_says_why(node, tmp_pa
 
 
 @virtual
-async def test_a_saved_answer_restarts_no_task(node, tmp_path):
+async def test_a_saved_catalog_answer_restarts_no_task(node, tmp_path):
     host = started(node, tmp_path)
     run(host, STATUSES)
     await starts_with(host, "passing,")

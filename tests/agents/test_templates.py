@@ -338,7 +338,9 @@ async def test_a_running_task_outlasts_a_bad_value_a_refusal_and_a_full_disk(
 
 
 @virtual
-async def test_a_server_that_lags_restarts_nothing_and_a_restore_does(node, host):
+async def test_an_older_value_restarts_a_task_after_a_restore_but_not_from_server_lag(
+    node, host
+):
     host.start(node)
     host.client.put(a="second")
     run(host, block())
@@ -372,7 +374,7 @@ async def test_without_servers_a_task_starts_again_with_its_last_rendering(node,
 @pytest.mark.slow
 @pytest.mark.parametrize("is_damaged", [False, True])
 @virtual
-async def test_a_record_counts_without_a_checksum_but_not_with_a_wrong_one(
+async def test_a_saved_rendering_is_used_without_a_checksum_but_not_with_a_wrong_one(
     node, host, is_damaged
 ):
     host.start(node)

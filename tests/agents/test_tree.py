@@ -115,7 +115,9 @@ def test_no_link_mount_or_fifo_gives_access_outside_the_allocation(
 
 
 @pytest.mark.parametrize("place", [FILE, "web/local/d", "web", ""])
-def test_removal_names_a_mount_and_takes_the_rest(root, outside, mount, place):
+def test_removal_skips_and_names_a_mount_point_and_deletes_the_rest(
+    root, outside, mount, place
+):
     for name in "az":
         (root / name / "full").mkdir(parents=True)
     mount("--bind", outside / "file" if place == FILE else outside, root / place)

@@ -310,7 +310,7 @@ def test_writes_count_only_with_a_whole_history_or_none(status, body, error):
         writes.check_history(SimpleNamespace(get=get))
 
 
-def test_a_fleet_is_the_same_each_time_and_every_node_is_another():
+def test_a_bench_fleet_is_reproducible_and_its_node_ids_are_distinct():
     assert make_fleet(range(3)) == make_fleet(range(3))
     assert len({node_id(number) for number in range(1000)}) == 1000
 

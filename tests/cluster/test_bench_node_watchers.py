@@ -46,7 +46,7 @@ def test_a_change_arrives_with_the_first_answer_that_has_its_index_or_a_later_on
     assert delays_of(changes, [follower], end_s=100) == ([8, 2, 6], 0)
 
 
-def test_a_change_that_did_not_arrive_or_was_not_acknowledged_counts_with_its_age():
+def test_a_missed_or_unacknowledged_change_counts_its_age_as_its_delay():
     changes = [Change(1, 10), Change(2, 11), Change(3)]
     followers = [follower_with((10, 4)), follower_with()]
 

@@ -191,7 +191,9 @@ def test_a_start_on_a_harmed_folder_has_the_expected_nodes_or_names_a_remedy(
 
 @pytest.mark.parametrize("act", ACTS)
 @pytest.mark.parametrize("what", [*FILES, FOLDER])
-def test_a_stop_leaves_a_folder_that_starts_or_a_snapshot(data, own, other, what, act):
+def test_a_folder_harmed_while_serving_still_starts_or_names_a_remedy(
+    data, own, other, what, act
+):
     place = data.parent
     with serving(place) as server:
         register(server, "before")

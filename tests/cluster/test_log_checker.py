@@ -119,7 +119,7 @@ def test_the_small_history_holds():
     assert judged(*HISTORY) == {}
 
 
-def test_an_empty_list_is_of_index_1():
+def test_an_empty_node_list_must_have_index_1():
     empty = told(Verb.READ, 1, 2, node=ALL_NODES, index=1)
 
     assert judged(empty, entries=ENTRIES[:1]) == {}

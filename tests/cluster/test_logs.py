@@ -86,7 +86,7 @@ async def test_commands_that_servers_propose_themselves_are_read_back_too():
     ]
 
 
-async def test_a_drains_end_goes_by_work_once_the_log_has_raised_the_version():
+async def test_a_drains_end_is_marked_goes_by_work_only_after_the_version_is_raised():
     end = CompleteDrains(
         at_ns=1, drains=(CompletedDrain(KEY, 7, deadline_reached=True),)
     )
@@ -134,7 +134,7 @@ def test_a_repeated_request_changes_nothing(repeated, is_new):
     assert bool(entry.changes) is is_new
 
 
-def test_an_agent_whose_node_was_gone_may_ask_again_under_its_key():
+def test_an_agents_idempotency_key_is_not_used_up_while_its_node_is_purged():
     register, purge, event = (
         {"changes": (Change(verb, "n"),)}
         for verb in (Verb.REGISTER, Verb.PURGE, Verb.EVENT)

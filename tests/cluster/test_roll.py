@@ -70,7 +70,7 @@ def servers(tmp_path):
 
 
 @pytest.mark.release
-async def test_a_roll_outlasts_its_own_death_and_the_leaders(servers):
+async def test_a_roll_finishes_though_its_process_and_the_leader_are_killed(servers):
     urls = [f"http://{one.http}" for one in servers.servers]
     fleet = AgentFleet(
         [Client(url, retries=ONCE) for url in urls],

@@ -125,7 +125,7 @@ def test_a_run_that_proves_too_little_is_no_pass():
     assert "PASSED" not in to_text(replace(PASSED, doubts=["no writes"]))
 
 
-def test_the_last_fifth_is_a_calm_and_no_piece_is_long():
+def test_a_soak_runs_in_5_minute_pieces_and_its_last_fifth_has_no_faults():
     pieces = list(soak.draw_pieces(SoakOptions(seconds=3000, seed=1), {}))
 
     assert [bool(one.steps) for one in pieces] == [True] * 8 + [False] * 2

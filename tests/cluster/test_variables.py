@@ -28,7 +28,7 @@ def key_of(directory):
     return path.read_bytes() if path.exists() else b""
 
 
-def test_no_file_has_a_value_and_a_restore_needs_the_key(tmp_path):
+def test_no_file_has_a_variables_plaintext_and_a_restore_needs_the_key(tmp_path):
     old, new = tmp_path / "old", tmp_path / "new"
     settings = {"audit_file": str(old / "audit"), "audit_requests": "all"}
     with running_server(old, log_level="debug", **settings) as server:

@@ -129,7 +129,9 @@ async def test_a_callers_token_is_forwarded_only_to_a_holder_of_an_agent_certifi
 
 
 @pytest.mark.parametrize("is_manager", [False, True])
-async def test_without_tls_only_a_management_token_joins_an_agent(site, is_manager):
+async def test_without_tls_only_an_agent_with_a_management_token_gets_task_tokens(
+    site, is_manager
+):
     site = await site(has_tls=False)
     agent = await site.connect()
 
@@ -197,7 +199,7 @@ async def test_a_late_admission_changes_no_key_and_admits_no_other_secret(site):
 
 
 @pytest.mark.parametrize("holder", Holder)
-async def test_over_http_only_an_agents_certificate_joins_an_agent(
+async def test_a_node_registered_over_http_gets_task_tokens_only_with_an_agent_certificate(
     site, monkeypatch, holder
 ):
     site = await site(has_tls=False)
@@ -220,7 +222,7 @@ async def test_a_nomad_jwt_works_after_the_upgrade_before_its_agent_connects(sit
     assert await site.status(jwt(id_)) == 200
 
 
-async def test_a_connection_to_the_http_port_proves_no_agent(site):
+async def test_a_connection_to_the_http_port_saves_no_task_token_in_the_upgrade(site):
     site = await site(has_tls=False, version=5)
     await site.add_node(**OF_NOMAD)
     id_, (key,) = await site.place(), site.state.nodes

@@ -127,7 +127,7 @@ async def test_a_node_that_joined_over_http_gets_no_token(start, monkeypatch, pr
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("name", [None, AGENT, UNNAMED, PERSON])
-async def test_nomads_agent_gets_the_token_but_not_a_person_with_its_secret(
+async def test_a_callers_token_goes_to_nomads_agent_but_not_to_a_user_with_its_secret(
     start, name
 ):
     server = await start(has_tls=name is not None)

@@ -440,7 +440,9 @@ async def test_policies_are_sent_without_rules_that_nomads_agent_does_not_know(s
     ]
 
 
-async def test_a_nomad_without_a_revision_is_told_from_a_simulated_node(served):
+async def test_a_nomad_agent_without_a_revision_is_distinguished_from_a_simulated_node(
+    served,
+):
     await served.join(CreateIndex=0)
     await served.join(OTHER_ID, OTHER_SECRET)
 

@@ -150,7 +150,7 @@ async def test_users_and_new_nodes_are_refused(failing):
         (False, f"{NODE_PATH}/evaluate", {}, False),
     ],
 )
-async def test_only_an_enforced_write_waits_for_its_line(
+async def test_only_an_enforced_write_waits_for_its_audit_line(
     *, serve, tmp_path, monkeypatch, is_enforced, path, body, is_awaited
 ):
     served = await serve(audit_file=str(tmp_path / "audit"), audit_enforced=is_enforced)

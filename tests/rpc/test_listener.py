@@ -423,7 +423,7 @@ async def connect_with_tls(stack, served, count, first_bytes):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("early_count", [0, 100], ids=["nothing", "a part"])
-def test_hellos_that_come_late_and_together_are_answered_a_few_at_a_time(
+def test_a_burst_of_late_tls_hellos_is_answered_a_few_per_loop_iteration(
     tmp_path, early_count
 ):
     hello = client_hello()

@@ -72,7 +72,7 @@ async def test_an_agent_fetches_an_allocation_again_after_a_reconnect(
     assert (after > before) is (version == 5)
 
 
-async def test_an_agent_is_not_told_of_a_loss_that_its_return_undoes(served):
+async def test_an_agent_sees_a_lost_allocation_that_it_may_keep_as_unknown(served):
     agent, id_ = await running(served)
     missed = MissHeartbeats(at_ns=1, keys=(KEY,), seed=b"s", keeps_work=True)
     served.api.replica.apply(missed)

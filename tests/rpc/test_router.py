@@ -217,7 +217,7 @@ async def test_a_lost_agent_aborts_its_stream_and_later_calls_get_no_path_to_nod
     assert (await site.api.get(STATS)).text == "No path to node"
 
 
-async def test_a_purged_agent_is_not_asked_for_its_successor(site):
+async def test_a_purged_nodes_connection_gets_no_calls_for_a_new_node_with_its_id(site):
     await site.api.put(f"{NODE_PATH}/purge")
     await site.api.register(SecretID=OTHER_SECRET)
 
@@ -558,7 +558,7 @@ async def test_an_action_takes_the_capabilities_of_exec(secured):
     assert "no action" in (await ask("GET", path, token_with(secured, *both))).text
 
 
-async def test_an_action_is_that_of_the_version_that_the_allocation_runs(served):
+async def test_an_action_runs_as_defined_in_the_allocations_job_version(served):
     agent = await served.join()
     path = ACTION.format(await served.place(TaskGroups=with_actions("old")))
     await submit(served.api, TaskGroups=with_actions("new"))

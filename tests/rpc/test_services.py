@@ -100,7 +100,9 @@ async def test_instances_are_filtered_and_paged_as_over_http(served, running):
     assert (first["NextToken"], second["NextToken"]) == (f"default.{sent[3]['ID']}", "")
 
 
-async def test_only_a_task_reads_and_only_its_node_writes(served, running):
+async def test_only_a_task_reads_services_and_only_the_owning_node_writes_them(
+    served, running
+):
     agent, id_ = running
     await agent.call(UPSERT, Services=[instance_body(id_)])
     other = await served.join(OTHER_ID, OTHER_SECRET)

@@ -149,7 +149,9 @@ async def test_a_long_report_without_the_secret_changes_nothing(served):
     assert statuses(served) == {"pending"}
 
 
-async def test_a_part_that_fails_fails_the_report_and_leaves_the_stream_usable(served):
+async def test_a_failed_part_fails_the_whole_report_and_leaves_the_stream_usable(
+    served,
+):
     agent = await served.join()
     ids = await placed(served, 20)
     served.api.services.is_stopping = True

@@ -72,7 +72,9 @@ async def test_a_user_evaluates_and_purges_another_node(served):
 @pytest.mark.sweep
 @pytest.mark.parametrize("method", ["Node.Evaluate", "Node.Deregister"])
 @pytest.mark.parametrize("token", ["", SECRET])
-async def test_an_agent_lends_a_user_no_right_to_its_node(serve, method, token):
+async def test_a_user_on_an_agents_connection_gets_no_rights_to_its_node(
+    serve, method, token
+):
     served = await serve(acl_enabled=True)
     await guard(served.api)
     agent = await served.join()
@@ -113,7 +115,7 @@ async def test_nodes_are_listed_by_prefix_filter_and_page(served):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("method", OVER_HTTP)
-async def test_without_acls_only_a_nodes_connection_serves_users(
+async def test_without_acls_user_calls_are_denied_on_a_connection_of_no_node(
     served, method, monkeypatch
 ):
     monkeypatch.setattr("nodestate.rpc.call.PROOF_S_MAX", 0)

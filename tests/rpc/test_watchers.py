@@ -397,7 +397,7 @@ async def test_a_list_of_variables_does_not_wake_for_hidden_ones(with_acls):
 
 
 @pytest.mark.slow
-async def test_a_list_wakes_for_a_path_that_has_opened_to_its_task(with_acls):
+async def test_a_variable_list_wakes_for_a_path_that_its_task_may_now_read(with_acls):
     world, state = with_acls, with_acls.api.replica.state()
     web = state.jobs["default", "web"]
     path = f"{OWN}/{web.task_groups[0].name}"
@@ -428,7 +428,7 @@ async def test_a_rekeyed_variable_does_not_end_a_blocking_list_query(with_acls):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("is_restored", [False, True])
-async def test_new_rights_wake_a_list(with_acls, is_restored):
+async def test_a_new_policy_wakes_a_blocking_list_of_variables(with_acls, is_restored):
     world = with_acls
     if is_restored:  # then the indexes of agents have an offset
         await world.restore(snapshot_of(world.api.replica.state()))
@@ -442,7 +442,7 @@ async def test_new_rights_wake_a_list(with_acls, is_restored):
 
 
 @pytest.mark.slow
-async def test_the_end_of_its_task_ends_a_selective_wait(with_acls):
+async def test_a_tasks_blocking_choose_query_fails_when_its_allocation_ends(with_acls):
     world, read = with_acls, service("none", Choose="1|k")
     asking = await world.waiting(read, (await world.ask(read))[0])
 

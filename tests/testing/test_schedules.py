@@ -95,7 +95,7 @@ def asks_once(cluster, faults):
         (asks_once, [At(1, "kill", server="boss")], "no server 'boss'"),
     ],
 )
-def test_a_test_that_tests_nothing_fails(test, replay, text):
+def test_given_faults_fails_a_test_that_is_broken_or_meets_no_fault(test, replay, text):
     with pytest.raises(Exception, match=text):
         given_faults(virtual_time=True, servers=1, replay=replay)(test)()
 

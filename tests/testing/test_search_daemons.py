@@ -223,7 +223,7 @@ def test_a_run_ends_once_the_daemon_has_caught_up(make_bed):
     assert bed.now_s < 3
 
 
-def test_a_late_write_gets_its_fault_although_the_state_is_right_before(make_bed):
+def test_a_daemons_late_write_is_hit_even_if_the_state_already_looks_right(make_bed):
     def acts_late(bed):
         yield from bed.pause(5)
         is_refused = bed.ask("/v1/var/c", method="PUT").status == "503"
@@ -241,7 +241,7 @@ def test_a_late_write_gets_its_fault_although_the_state_is_right_before(make_bed
 
 
 @pytest.mark.parametrize(("timeout_s", "limit_s"), [(None, 90), (8, 8)])
-def test_a_silent_watch_gets_longer_unless_a_timeout_is_given(
+def test_a_stall_extends_the_time_limit_unless_a_timeout_is_given(
     make_bed, timeout_s, limit_s
 ):
     bed = make_bed(lambda bed: watches(bed, insists), timeout_s=timeout_s)

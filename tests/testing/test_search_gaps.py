@@ -179,7 +179,7 @@ def test_only_a_hang_under_the_closed_fault_is_listed_as_a_gap(code):
     assert is_excused is (code is None)
 
 
-def test_a_lack_of_room_excuses_no_run_without_a_purge():
+def test_a_lack_of_capacity_excuses_no_finding_in_a_run_without_a_purge():
     bed = Bed(lambda bed: adds(bed) * 0)
     bed.lacks_room = True
 

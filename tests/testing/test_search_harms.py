@@ -65,7 +65,7 @@ def test_a_call_before_the_drain_does_not_excuse_another_one_after_it():
     assert judged(program, SLOW) == ("finding", EARLY)
 
 
-def test_a_call_that_only_an_error_makes_is_left_behind_and_no_finding():
+def test_a_call_made_only_after_an_error_is_listed_as_left_behind_not_a_finding():
     def program(bed):
         is_drained = bed.drain("n1")
         bed.call(f"mail n1 {'done' if is_drained else 'failed'}", busy=not is_drained)

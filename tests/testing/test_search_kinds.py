@@ -343,7 +343,7 @@ def test_a_system_job_makes_no_node_busy(testbed, nodes):
     assert (state["job", "logs"]["running allocations"], call.busy_nodes) == (1, [])
 
 
-def test_work_may_arrive_on_an_open_node_after_its_own_change_or_any_drain(
+def test_a_call_may_meet_work_on_an_open_node_after_its_reopening_or_any_drain(
     testbed, nodes
 ):
     testbed.reset()

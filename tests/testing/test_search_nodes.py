@@ -213,7 +213,7 @@ def test_a_node_is_purged_before_a_read_only_after_the_first_drain():
     assert names == ["purge@1", "purge@2", "purge@1.1:/v1/nodes"]
 
 
-def test_a_job_that_follows_a_purged_node_was_not_left_behind_by_the_program():
+def test_a_job_changed_by_the_purge_fault_is_not_blamed_on_the_program():
     def program(bed):
         bed.close("n1")
         if ("node", "n1") in bed.records:

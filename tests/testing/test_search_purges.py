@@ -85,7 +85,7 @@ def purges_after_a_cancel(bed):
 
 @pytest.mark.parametrize("program", [purges_at_once, purges_after_a_cancel])
 @pytest.mark.parametrize(("flag", "code"), [("", 0), ("-strict", 1), ("-self", 1)])
-def test_a_purge_that_never_waits_is_a_warning_unless_asked(
+def test_a_purge_that_never_waits_is_only_a_warning_by_default(
     search, program, flag, code
 ):
     ran = search(program, f"-faults slow_drain {flag}")

@@ -107,7 +107,7 @@ def test_a_finding_names_the_early_reboot_first_and_then_the_missing_drain(judge
 
 @pytest.mark.parametrize("flags", ["-strict", "-strict -again"])
 @pytest.mark.parametrize(("line", "harm"), [("unlock", ""), ("reboot", REBOOTS_EARLY)])
-def test_a_start_that_fails_may_clean_up_but_not_reboot(judged, flags, line, harm):
+def test_a_failed_run_may_clean_up_but_not_reboot(judged, flags, line, harm):
     def program(bed):
         is_drained = bed.drain("n1")
         bed.call(line, busy=not is_drained)
@@ -197,7 +197,7 @@ def test_an_exit_is_not_too_early_if_work_runs_at_a_clean_exit_too(judged):
     assert judged("fail_read@1.1:/v1/nodes", program) == PASSED
 
 
-def test_an_early_exit_is_not_told_after_an_early_reboot(judged):
+def test_an_early_exit_is_not_reported_in_addition_to_an_early_reboot(judged):
     def program(bed):
         shuts_down(0)(bed)
         bed.call("reboot", busy=bed.is_busy_at_exit)
@@ -216,7 +216,7 @@ def test_a_reboot_that_always_meets_work_is_named_as_not_compared(search):
 
 
 @pytest.mark.parametrize("flags", ["", "-stub ssh", "-self"])
-def test_only_a_search_without_any_stub_is_told_so(search, flags):
+def test_the_no_stub_hint_appears_only_in_a_search_without_stubs(search, flags):
     said = search(f"-faults 504 {flags}", shuts_down(1)).out
 
     assert ("there is no -stub" in said) == (not flags)
@@ -439,7 +439,9 @@ def test_the_added_task_is_dropped_even_if_only_a_later_clean_run_fails(bed, jud
     assert judged("503@1", program)[0] == "finding"
 
 
-def test_a_released_replay_still_hits_a_write_that_only_an_empty_node_gets(bed, judged):
+def test_a_replay_still_hits_a_write_that_occurs_only_without_the_added_task(
+    bed, judged
+):
     def program(bed):
         bed.drain("n1")
         _ = bed.scene.busy_node_id or bed.close("n1")
@@ -475,7 +477,7 @@ def test_a_purge_is_still_judged_if_only_the_added_task_lacks_room(bed, judged):
 # -strict and -self
 
 
-def test_the_complaint_of_a_tool_without_its_node_is_not_compared(search):
+def test_the_output_of_a_tool_that_looks_for_its_own_node_is_not_compared(search):
     def program(bed):
         bed.printed = "no client" if bed.read("/v1/agent/self") else "no answer"
         return 0
@@ -691,7 +693,7 @@ def test_a_reboot_that_was_judged_is_not_listed_as_not_compared(search):
 # One harm is told once, and confirmed once
 
 
-def test_the_gravest_call_is_told_first(judged):
+def test_early_calls_are_reported_gravest_first(judged):
     def program(bed):
         bed.drain("n1")
         for line in "upgrade", "service a stop", "ssh n1 reboot", "service a start":

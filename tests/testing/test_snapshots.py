@@ -122,7 +122,7 @@ def test_a_datacenter_is_lost_and_comes_back(ours):
 
 
 @pytest.mark.slow
-def test_a_block_brings_back_only_the_agents_that_it_silenced(ours):
+def test_a_nested_silence_brings_back_only_the_agents_that_it_silenced(ours):
     with simulated_cluster(1, snapshot=ours) as cluster:
         added = cluster.run_agents(1).node_ids
 

@@ -36,7 +36,7 @@ def waiting(path):
     return process
 
 
-def test_the_end_kills_only_processes_with_the_stubs_on_their_path(tmp_path):
+def test_uninstalling_stubs_kills_only_processes_with_the_stubs_on_their_path(tmp_path):
     folder = tmp_path / "stubs"
     with Stubs(None, None).installed(["ssh"], folder):
         stray = waiting(os.pathsep.join(["/first", str(folder), os.defpath]))

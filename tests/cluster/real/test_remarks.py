@@ -19,7 +19,7 @@ ALONE = Scenario(name="alone", servers=1)
 
 
 @pytest.mark.parametrize("loss", [ENTRIES_LOST, JOURNAL_LOST])
-def test_a_logged_loss_is_a_violation_in_one_history(loss, tmp_path):
+def test_a_logged_loss_is_recorded_as_a_violation_only_once(loss, tmp_path):
     stage = stage_for(ALONE, tmp_path)
     log = stage.members["server1"].files.log_path
     log.parent.mkdir(parents=True, exist_ok=True)
