@@ -167,7 +167,7 @@ class Console:
         """Say whether `path` is the same file as standard output, as `/dev/stdout` is."""
         try:
             return os.path.samestat(path.stat(), os.fstat(self._out.fileno()))
-        except OSError:
+        except (OSError, AttributeError):  # a caller's stream may lack `fileno`
             return False
 
     @contextlib.contextmanager

@@ -9,9 +9,11 @@ import subprocess
 import sys
 from contextlib import contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from nodestate.cli.main import main
 from nodestate.client.files import NO_KEYS
 from tests.api.restoring import SNAPSHOT, digest_of, file_of
 from tests.build import new_state
@@ -140,6 +142,21 @@ async def test_a_keyring_saved_to_stdout_has_no_other_output_mixed_in(save, befo
 
         assert (ran.returncode, read_back(out)) == (0, before + KEY)
     assert names() == ["backup.snap", "out"]
+
+
+async def test_a_snapshot_is_saved_if_stdout_is_an_object_without_a_descriptor(
+    serving, monkeypatch
+):
+    written: list[str] = []
+    stdout = SimpleNamespace(
+        write=written.append, flush=lambda: None, isatty=lambda: False
+    )
+    monkeypatch.setattr("sys.stdout", stdout)
+
+    words = [*SAVE, f"-address={serving.address}", "backup.snap"]
+    code = await asyncio.to_thread(main, words)
+
+    assert (code, "".join(written)) == (0, "State file written to backup.snap\n")
 
 
 async def test_an_open_file_without_a_name_is_written_in_place(serving, run):
