@@ -125,9 +125,9 @@ async def ask_through_outage(
 ) -> T:
     """Return the answer to `query`; retry a temporary failure that comes after the whole wait.
 
-    Retries end `limit_s` after the first attempt began. A server that has lost its majority says so
-    only when the wait ends. One long request would have outlasted that outage, even without
-    retries.
+    Only a blocking query with the usual wait, `WATCH_WAIT_S`, is retried. Retries end `limit_s`
+    after the first attempt began. A server that has lost its majority says so only when the wait
+    ends. One long request would have outlasted that outage, even without retries.
     """
     began_s = clock.monotonic_s()
     has_usual_wait = query.index > 0 and query.wait_s == WATCH_WAIT_S

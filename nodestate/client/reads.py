@@ -50,6 +50,10 @@ class Query(msgspec.Struct, frozen=True, kw_only=True):
     With `index`, the read waits for a higher index, for up to `wait_s` seconds. Without `wait_s` it
     waits for five minutes, in requests of 25 seconds, which proxies allow. A `consistent` read sees
     every acknowledged write, and a `stale` read is answered even without a leader.
+
+    With `at` (a time; as text, RFC 3339) or `at_index`, nodes, jobs and allocations are read as
+    they were then. `cluster_id` names the cluster that `index` came from: a server of another
+    cluster answers at once.
     """
 
     index: int = 0

@@ -52,6 +52,8 @@ def is_pinned(node: Node, version: int) -> bool:
     """Say whether a hold protects the node from being purged or garbage collected.
 
     From `SHUTDOWNS_VERSION` on, a shutdown's hold does not: the machine may never come back.
+    From `LIVE_BUDGETS_VERSION` on, a purge overrides the result for a node that is down and held
+    only by node rules.
     """
     owners = {one.owner for one in placed_holds(node.holds or ())}
     return bool(owners - {SHUTDOWN} if version >= SHUTDOWNS_VERSION else owners)

@@ -123,6 +123,8 @@ class Accepted(
 
     `is_replayed` says that the entry was not applied, and that this is the outcome of an earlier
     entry with the same idempotency key.
+
+    `reverted_job_version` is the version that a failed deployment's job went back to.
     """
 
     index: int = 0
