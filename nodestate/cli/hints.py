@@ -73,7 +73,7 @@ FILTER_EXAMPLE: Final = (
     """a filter looks like 'Meta.rack == "r2" and Status == "down"'"""
 )
 TOO_BUSY: Final = (
-    "try again in a moment; the error above names the limit that was reached"
+    "try again in a moment; the error above says what there is too much of"
 )
 
 _BAD_FILTER: Final = "failed to read filter expression: "

@@ -43,7 +43,7 @@ async def test_the_table_and_the_csv_have_times_lengths_and_reasons(run):
         f"a|22222222|down|{later}|ongoing|5s|<none>|<none>|reported",
         f"b|33333333|down|{later}|ongoing|5s|=disks|<none>|reported",
     ]
-    assert table.err.startswith(f"The history begins at {first}")
+    assert table.err.startswith(f"Outages before {first} are unknown")
     assert sheet.out.splitlines() == [
         "Name,ID,Status,From,To,Seconds,Purged,Maintenance,Reason,"
         "Maintenance To,Cause,Seconds In Window",
@@ -106,7 +106,7 @@ async def test_the_summary_has_a_row_for_each_node_and_warns_of_missing_ttls(run
         "b|33333333|down|1|5s|5s|0s|1m21s|93.827%",
     ]
     assert table.err.startswith("2 external nodes have no TTL")
-    assert "The history begins at" in table.err
+    assert "Outages before" in table.err
     assert sheet.out.splitlines() == [
         "Name,ID,Status,Outages,Down Seconds,Maintenance Seconds,"
         "Lapsed TTL Seconds,Known Seconds,Up Percent",

@@ -79,7 +79,7 @@ def test_doctor_advises_no_systemd_commands_for_a_local_cluster(
         ("-nodes=3 -demo", "Error: -demo has its own nodes, and takes no -nodes"),
         (
             "-- -name=a",
-            'Error: "-name=a": arguments after -- are for the agent of -node, so give -node too',
+            'Error: "-name=a": the only arguments are flags for the agent of -node: give -node, and put them after --',
         ),
         ("-node 3", 'Error: "3" is not a flag of `node agent`'),
     ],

@@ -156,7 +156,7 @@ def chosen_guests(
     """
     if flags and not node:
         raise ClusterError(
-            f'"{flags[0]}": arguments after -- are for the agent of -node, so give -node too'
+            f'"{flags[0]}": the only arguments are flags for the agent of -node: give -node, and put them after --'
         )
     if not 0 <= nodes <= NODES_MAX:
         raise ClusterError(f"-nodes must be 0 to {NODES_MAX}")

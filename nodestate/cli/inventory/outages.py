@@ -93,7 +93,10 @@ async def _outages(
                 console.error("No nodes match the filter")
     if not found.complete:
         begins = point_in_time(found.travel_begins.time.ns)
-        console.error(f"The history begins at {begins}, so earlier outages are unknown")
+        console.error(
+            f"Outages before {begins} are unknown: "
+            "the history begins then, or has a gap or a restore there"
+        )
 
 
 def _print_list(session: Session, found: OutageList) -> None:

@@ -177,7 +177,8 @@ class _Prober:
         self._begin_pass()
         if not self._queued_s:
             self._session.console.error(
-                "Warning: nothing to probe: none of the chosen nodes is an external node with an address"
+                "Warning: nothing to probe: a node must be external, have an address, "
+                f"and not have Meta.{PORT_KEY} set to none"
             )
         workers = [self._work(self._by_ip) for _ in range(self._dialer.socket_count)]
         workers += [self._work(self._by_name) for _ in range(LOOKUPS_MAX)]
