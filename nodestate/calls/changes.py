@@ -63,7 +63,8 @@ class _TableLog:
     def __init__(self, floor: int) -> None:
         self.floor = floor
         self.writes: deque[tuple[int, Any, Any, int]] = deque()
-        """The entry's index, the key, the replaced record, and the table's log bytes so far."""
+        """For each write: its entry's index, the key, the replaced record, and the total bytes of
+        the log's entries about this table so far."""
 
 
 class ChangeLogs(Observer):

@@ -154,7 +154,10 @@ def unheard_for(state: State, claims: Claims | None) -> Unheard:
 
 
 def mark_of(state: State, one: ServiceInstance) -> str | UnsetType:
-    """Return a stored instance's mark: `SUSPECTED`, `DOUBTED`, or `UNSET` unless unreachable."""
+    """Return the mark of a stored instance that is unreachable; `UNSET` for any other instance.
+
+    The mark is `DOUBTED` if the instance's node is down, disconnected or gone, else `SUSPECTED`.
+    """
     if one.health != UNREACHABLE:
         return UNSET
     node = state.node(state.allocations[one.alloc_id].node_key)

@@ -650,9 +650,9 @@ class State(Tables):
 
     @property
     def later_fields_index(self) -> int:
-        """Return an index after which no job was stored by the rules of release 0.3.0.
+        """Return the index at which state version 7 began, or a later one; 0 before that version.
 
-        Those rules end with state version 7. Before that version the result is 0.
+        No job was stored by the older rules, those of release 0.3.0, after that index.
         """
         setting = self.settings.get(VERSION)
         return setting.early_before_index if type(setting) is StateVersion else 0

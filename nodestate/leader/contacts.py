@@ -479,9 +479,10 @@ class Contacts:
     def pass_judgement(
         self, keys: Sequence[NodeKey], covered: set[NodeKey]
     ) -> dict[NodeKey, Judgement]:
-        """Judge overdue nodes that are in the state; an undecided one is due again in a tick.
+        """Decide for each overdue node whether it is down, or the network may be to blame.
 
-        `covered` has those of `keys` whose work is waited for if the network is in doubt.
+        The state must have every node in `keys`. An undecided node is due again in a tick.
+        `covered` has those of `keys` whose work is waited for if the network may be to blame.
         """
         state = self._term.view.state()
         now_s = self._clock.now_s
@@ -570,7 +571,10 @@ class SilenceCounts:
                 _remove_sorted(self._late_since_s, contact.late_since_s)
 
     def note_cut(self, now_s: float) -> None:
-        """Remember a cut, and forget those from before any present silence."""
+        """Record that a cut is seen now: most nodes have fallen silent together.
+
+        An earlier cut is forgotten, unless a node that is still late was already late then.
+        """
         oldest_silence_s = self._late_since_s[0] if self._late_since_s else now_s
         del self._cuts_s[: bisect_left(self._cuts_s, oldest_silence_s)]
         self._cuts_s.append(now_s)

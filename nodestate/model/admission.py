@@ -24,7 +24,8 @@ class Admission(Record, frozen=True, kw_only=True):
     node_pool: Annotated[str, Since(6)] = ""
     """The node pool to which the node's join token binds it, if any."""
     is_over_http: Annotated[bool, Since(7)] = False
-    """Whether the agent joined over HTTP. It is then not Nomad's, and is sent no caller's token."""
+    """Whether the agent joined over HTTP. A request that is forwarded to such an agent does not
+    carry the requester's ACL token. Nomad's agent never joins over HTTP."""
 
     def has_old_tokens(self, allocation_id: str) -> bool:
         position = bisect_left(self.old_token_ids, allocation_id)

@@ -55,9 +55,9 @@ class StateVersion(Record, frozen=True, kw_only=True, tag=VERSION):
 
     @property
     def early_before_index(self) -> int:
-        """Return an index after which no job was stored by the rules of release 0.3.0.
+        """Return the index at which state version 7 began, or a later one; 0 before that version.
 
-        The result is 0 before state version 7.
+        No job was stored by the older rules, those of release 0.3.0, after that index.
         """
         if self.number == LATER_FIELDS_VERSION:
             return self.modify_index  # set by the raise to 7, or by a later entry

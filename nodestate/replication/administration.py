@@ -298,7 +298,10 @@ class Administration:
         )
 
     def log_ends(self) -> LogEnds:
-        """Return how far this server's log goes, with unsynced entries, and its latest digest."""
+        """Return the bounds of this server's log, and the latest digest of the state.
+
+        Entries that are not yet synced count as part of the log.
+        """
         if self._replica.engine is None:
             return LogEnds()
         index, digest = self._replica.latest_digest()
