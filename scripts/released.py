@@ -51,6 +51,7 @@ NOT_OFFERED: Final = {
     "nodestate.errors.UnsyncedNameError",
     # The servers and the command line share these.
     "nodestate.errors.drop_tracebacks",
+    "nodestate.model.deployment.latest_of",
     "nodestate.wire.nodes.APPLIED_KEYS",
 }
 """Names that are not recorded because the manual does not offer them, although they have no leading
@@ -67,6 +68,9 @@ WORDS_NOT_OFFERED: Final = {
     "nodestate.wire.nodes.FullNode": NODE_PROPERTIES,
     "nodestate.answers.DrainSpec": {".keeps_start_first"},
     "nodestate.wire.nodes.DrainSpec": {".keeps_start_first"},
+    # The scheduler and the state machine tell each other these; no answer has them.
+    "nodestate.model.evaluation.Placement": {".lost_canary", "lost_canary="},
+    "nodestate.model.evaluation.PlanResult": {".missed_count", "missed_count="},
     # These tell the server how to read the body.
     "nodestate.wire.nodes.ExternalHeartbeatsSent": {".decisive_key", ".lenient_keys"},
     # The client reads this to block on a record that does not exist yet.
