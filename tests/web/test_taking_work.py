@@ -112,3 +112,16 @@ def test_making_an_unhealthy_node_eligible_does_not_claim_that_it_takes_work(
     expect(condition(page)).to_contain_text("new work avoids it")
     expect(page.locator("body")).to_contain_text("is eligible.")
     expect(page.locator("body")).not_to_contain_text("takes work")
+
+
+def test_opening_several_nodes_promises_no_work(server, page):
+    server.client.agents.register_batch(make_fleet(range(2)))
+    unhealthy("read-only")(server.client.nodes)
+    for number in range(2):
+        server.client.nodes.set_eligibility(node_id(number), "ineligible")
+    page.goto(f"{server.url}/ui/clients?as=list")
+
+    click(page, "checkbox", "Select all 2")
+    click(page, "button", "Open 2…")
+
+    expect(main(page)).to_contain_text("Marks them eligible.")

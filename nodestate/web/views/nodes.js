@@ -259,7 +259,7 @@ function OpenForm({ nodes, ...props }) {
       steps=${[open]}
       ...${props}
     >
-      <p>Work can be placed on them again. Their drains are stopped. Held nodes are left out.</p>
+      <p>Marks them eligible. Their drains are stopped. Held nodes are left out.</p>
     <//>
   `;
 }
