@@ -134,6 +134,20 @@ def write_configs(
     return [files.config_path for files in servers]
 
 
+def _read_settings(path: Path, directory: Path) -> ServerFiles:
+    try:
+        return read_server_files(path, directory=directory)
+    except TextError as error:
+        fault = str(error)
+    except KeyError as error:
+        fault = f"{path}: {error} is missing"
+    except StopIteration:
+        fault = f"{path}: 'servers' has no entry with this server's name"
+    except (OSError, ValueError) as error:
+        fault = f"{path}: {error}"
+    raise ClusterError(f"cannot read the servers' settings: {fault}")
+
+
 class LocalCluster:
     """A cluster on this machine, given by its servers' configuration files.
 
@@ -148,12 +162,7 @@ class LocalCluster:
         say: Callable[[str], None],
         wording: Wording = INSTALLED,
     ) -> None:
-        try:
-            self.servers = [read_server_files(p, directory=directory) for p in configs]
-        except (OSError, TextError, ValueError, KeyError, StopIteration) as error:
-            raise ClusterError(
-                f"cannot read the servers' settings: {error!r}"
-            ) from error
+        self.servers = [_read_settings(path, directory) for path in configs]
         self.say = ignoring_closed_output(say)
         """Prints a progress message. If the output is closed, the message is dropped and the work
         goes on."""
