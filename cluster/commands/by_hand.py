@@ -91,7 +91,8 @@ def _add_command(
         action="append",
         type=input_path,
         metavar="FILE",
-        help="settings of one server, once for each; default: cluster/local",
+        help="settings of one server, once for each; relative paths inside them start in the "
+        "checkout; default: cluster/local",
     )
     return partial(flag, action="store_true")
 
