@@ -164,7 +164,7 @@ def test_a_groups_blocks_override_the_jobs_field_by_field():
     assert job.update == UpdateStrategy(stagger=30 * S, max_parallel=4)
 
 
-def test_an_update_block_of_zeros_counts_as_absent():
+def test_an_update_block_of_zeros_turns_off_the_default_update_strategy():
     zeros = {"Stagger": 0, "MaxParallel": 0, "Canary": 0}
 
     job = complete(Update=zeros)

@@ -74,7 +74,7 @@ def test_demands_are_computed_once_for_a_version():
         ("https://host/f?checksum=file:https://host/sums", "checksum-file"),
     ],
 )
-def test_a_git_or_s3_artifact_needs_the_feature_of_its_getter(source, kind):
+def test_an_artifact_that_is_not_a_plain_download_needs_a_further_feature(source, kind):
     job = job_of({"Artifacts": [{"GetterSource": source}]})
 
     _, *more = demands_of(job, job.task_groups[0])

@@ -182,7 +182,7 @@ async def test_an_earlier_stall_of_its_server_delays_no_suspicion(fleet):
     assert await after(fleet, SIGNS_S) == {1}
 
 
-async def test_a_stalled_leader_restarts_the_suspicion_timers(fleet):
+async def test_a_stalled_leader_suspects_no_node_early_and_restarts_its_timers(fleet):
     await fleet.join(4, kind="nomad")
     fleet.freeze(1)
     fleet.world.clock.pause(60)

@@ -151,7 +151,7 @@ def test_a_consul_service_goes_to_the_agents_with_consul(of_task):
         ),
     ],
 )
-def test_a_service_that_needs_no_consul_is_placed_on_a_node_without_it(
+def test_only_a_consul_service_on_a_nomad_agent_needs_consul_on_its_node(
     attributes, fields
 ):
     cluster = run(job({"Type": "system"}, **fields), *nodes(attributes, CONSUL))
@@ -176,7 +176,7 @@ def test_a_drain_of_the_only_node_with_consul_moves_no_service_out_of_the_catalo
 
 
 @pytest.mark.parametrize("kind", ["service", "system"])
-def test_an_allocation_stays_when_another_node_gets_consul_even_if_updated(
+def test_an_allocation_stays_when_another_node_gets_consul_even_if_updated_in_place(
     kind,
 ):
     cluster = run(job({"Type": kind}, **SERVICE), *nodes(NOMAD))

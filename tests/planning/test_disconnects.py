@@ -396,7 +396,7 @@ def test_an_allocation_that_reconnects_during_planning_can_still_be_updated():
     assert [one.job_version for one in cluster.live()] == [1]
 
 
-def test_with_replace_false_an_allocation_stays_unknown_until_it_is_stopped():
+def test_with_replace_false_an_allocation_stays_unknown_until_an_operator_stops_it():
     cluster = disconnected(job(Replace=False))
     cluster.now_ns += 2 * HOUR_NS
     cluster.register(job(user="new", Replace=False)).rest()
@@ -420,7 +420,7 @@ def test_with_replace_false_an_allocation_stays_unknown_until_it_is_stopped():
         lambda cluster: cluster.drain(1),
     ],
 )
-def test_an_unknown_allocation_is_lost_once_it_is_unwanted_on_its_node(act):
+def test_an_unwanted_unknown_allocation_is_lost_and_leaves_no_evaluation_pending(act):
     cluster = disconnected(job())
 
     act(cluster).rest()

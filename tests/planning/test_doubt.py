@@ -112,7 +112,7 @@ def test_the_rest_of_a_long_plan_does_not_go_to_the_first_node_that_returns():
 
 
 @pytest.mark.parametrize("fields", [STATELESS, *AWAITED])
-def test_when_a_doubt_ends_its_node_goes_down_and_the_work_is_replaced(fields):
+def test_when_a_doubt_ends_its_node_goes_down_and_the_work_is_lost_and_replaced(fields):
     cluster = running(job(**fields)).cut(1, 2, 3).rest().back(3).rest()
 
     cluster.end_doubt(1, 2).rest().after(30)

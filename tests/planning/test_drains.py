@@ -159,7 +159,7 @@ SERVICE_KEY = JobKey(("default", "service"))
         pytest.param([(BATCH, {"client_status": "complete"})], True),
     ],
 )
-def test_a_drain_completes_only_when_service_and_batch_work_has_ended(
+def test_an_unforced_drain_completes_only_when_service_and_batch_work_has_ended(
     allocations, is_done
 ):
     world = World()

@@ -168,7 +168,7 @@ def test_a_batch_of_jobs_with_long_names_is_smaller():
     assert max(sizes) < 2_100_000
 
 
-def test_a_live_batch_jobs_old_evaluations_are_collected_but_not_its_allocations():
+def test_a_live_batch_jobs_evaluations_are_collected_after_a_day_but_not_its_allocations():
     """Else each node that comes or goes leaves an evaluation, for as long as it runs."""
     log = WorkLog(register_job(job(type=JobType.BATCH)))
     log.place(placement("a-1"))

@@ -404,7 +404,7 @@ def test_a_drain_does_not_count_on_an_unhealthy_allocation():
     ],
     ids=["drain", "failure", "lost node", "pause", "fail", "newer version"],
 )
-def test_a_rollout_step_is_dropped_if_a_failure_drain_or_pause_races_its_plan(overtake):
+def test_a_rollout_step_is_dropped_if_a_conflicting_change_races_its_plan(overtake):
     cluster = updating()
     cluster.obey().watch()
     scheduling = Scheduling(cluster.pending()[0])

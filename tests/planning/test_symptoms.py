@@ -328,7 +328,9 @@ def test_a_node_that_starts_nothing_recovers_with_time(fleet, is_collected):
     assert fleet.examine(1) == set()
 
 
-def test_a_node_recovers_only_when_a_job_that_had_failed_there_starts(fleet):
+def test_a_node_recovers_when_a_job_that_failed_there_starts_but_not_when_another_does(
+    fleet,
+):
     fleet.place(1, JOBS, "failed")
     fleet.place(2, JOBS, "running")
     fleet.examine()

@@ -425,7 +425,9 @@ def test_loose_permissions_of_the_data_directory_are_tightened_with_a_warning(tm
     assert locked_once(directory) == []
 
 
-def test_the_warning_counts_the_files_whose_permissions_were_tightened(tmp_path):
+def test_the_warning_about_tightened_permissions_counts_the_directory_and_its_files(
+    tmp_path,
+):
     (tmp_path / "identity").write_bytes(b"me")
     (tmp_path / "identity").chmod(0o644)
     tmp_path.chmod(0o755)

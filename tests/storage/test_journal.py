@@ -706,7 +706,7 @@ async def test_a_snapshot_installed_far_ahead_lets_compaction_remove_older_segme
     assert (again.last_index(), again.last_term()) == (1009, 7)
 
 
-async def test_a_segment_with_a_snapshot_mark_stays_until_compaction_passes_its_index(
+async def test_a_segment_stays_until_compaction_passes_its_snapshot_mark_also_after_a_restart(
     disk,
 ):
     snapshot = LogBase(1000, 7)
