@@ -8,7 +8,7 @@ import argparse
 import asyncio
 import shlex
 from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, chdir, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -120,9 +120,8 @@ def _up(
     links: bool,
 ) -> None:
     try:
-        guests = chosen_guests(
-            flags, caller_path("."), node=node, nodes=nodes, demo=demo
-        )
+        with chdir(caller_path(".")):
+            guests = chosen_guests(flags, node=node, nodes=nodes, demo=demo)
     except UsageError as error:
         raise ClusterError(str(error)) from error
     kind = _KeeperWithRelays if links else Keeper

@@ -3,10 +3,12 @@
 import subprocess
 from argparse import ArgumentTypeError
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from cluster.__main__ import _parser
+from cluster.__main__ import _parser, main
+from cluster.commands import by_hand
 from cluster.commands.arguments import (
     CALLED_IN_VARIABLE,
     above_zero,
@@ -47,6 +49,18 @@ def called_in(tmp_path, monkeypatch):
     monkeypatch.chdir(CHECKOUT)
     (tmp_path / "mine").touch()
     return tmp_path
+
+
+def test_the_config_of_ups_agent_is_read_in_the_callers_folder(called_in, monkeypatch):
+    (called_in / "agent.toml").write_text('name = "mine"')
+    keeper = Mock()
+    monkeypatch.setattr(by_hand, "Keeper", keeper)
+
+    main(["up", "--node", "--", "-config", "agent.toml"])
+
+    (node,) = keeper.call_args.args[1]
+    assert node.keywords["name"] == "mine"
+    assert node.keywords["flags"][-1] == f"-config={called_in / 'agent.toml'}"
 
 
 def paths_in(command):

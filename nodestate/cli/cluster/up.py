@@ -123,9 +123,7 @@ def _up(session: Session, *flags: Annotated[str, "[-- <flags of node agent>]"]) 
     _check_bind(session)
     with cluster_errors(), ExitStack() as stack:
         flags = ("-docker", *flags) if args.docker else flags
-        guests = chosen_guests(
-            flags, Path(), node=args.node, nodes=args.nodes, demo=args.demo
-        )
+        guests = chosen_guests(flags, node=args.node, nodes=args.nodes, demo=args.demo)
         name = args.data_dir or stack.enter_context(
             tempfile.TemporaryDirectory(prefix="nodestate-up-")
         )
@@ -147,16 +145,17 @@ def _up(session: Session, *flags: Annotated[str, "[-- <flags of node agent>]"]) 
 
 
 def chosen_guests(
-    flags: Sequence[str], called_in: Path, *, node: bool, nodes: int, demo: bool
+    flags: Sequence[str], *, node: bool, nodes: int, demo: bool
 ) -> list[Guest]:
     """Return what is to run beside the servers: this machine's node, simulated nodes or the demo.
 
     `flags` are passed to the agent of this machine's node. That agent runs in the cluster's
-    directory, so its `-config` is first looked for in the user's folder, `called_in`.
+    directory, so it gets its `-config` as an absolute path.
     """
     if flags and not node:
         raise ClusterError(
-            f'"{flags[0]}": the only arguments are flags for the agent of -node: give -node, and put them after --'
+            f'"{flags[0]}": the only arguments are flags for the agent of -node: '
+            "give -node, and put them after --"
         )
     if not 0 <= nodes <= NODES_MAX:
         raise ClusterError(f"-nodes must be 0 to {NODES_MAX}")
@@ -167,7 +166,7 @@ def chosen_guests(
         given = all_commands("node")["node agent"].parser().parse(flags)
         if given.arguments:
             raise ClusterError(f'"{given.arguments[0]}" is not a flag of `node agent`')
-        if given.config and (config := called_in / given.config).exists():
+        if given.config and (config := Path(given.config)).exists():
             if is_pipe(config):  # the agent reads it again
                 raise ClusterError(f"{given.config}: {PIPE_READ_ONCE}")
             flags = (*flags, f"-config={config.absolute()}")
