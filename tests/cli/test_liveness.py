@@ -92,6 +92,26 @@ async def test_node_status_shows_an_unreachable_node_as_ready_and_says_why(api):
     assert GIVE_UP not in listed.out + listed.err + one.out
 
 
+@pytest.mark.parametrize(
+    ("fields", "is_avoided"),
+    [
+        ({}, True),
+        ({"Status": "down"}, False),
+        ({"External": True, "SecretID": None}, False),
+    ],
+)
+async def test_node_status_calls_a_read_only_node_avoided_only_if_it_could_get_work(
+    api, fields, is_avoided
+):
+    await add_nodes(api, 1, **fields)
+    tell(api, 1, name="read-only")
+
+    ran = await run(api, "node status n1")
+
+    assert "read-only  unhealthy" in ran.out
+    assert ("Avoided By New Work = node is read-only" in ran.out) == is_avoided
+
+
 async def test_node_status_shows_a_doubted_nodes_deadline_and_the_give_up_command(api):
     until = await doubt_a_node_with_work(api)
     await add_nodes(api, 1, first=2)
@@ -180,6 +200,19 @@ async def test_doctor_notes_each_dead_node_once_even_where_rules_are_used(api):
         f"Nodes that are in doubt: {name}",
         "Nodes that are unreachable: n2",
         SHORT,
+    ]
+
+
+async def test_doctors_command_names_a_dead_node_only_if_it_is_the_only_one(api):
+    await add_nodes(api, 3)
+    apply(api, MissHeartbeats, key(1), key(2))
+    apply(api, SuspectNodes, key(3))
+
+    found = (await api.get("/v1/status/doctor")).json["Findings"]
+
+    assert [one["Command"] for one in found if one["Check"] == "dead-nodes"] == [
+        "nodestate node status",
+        f"nodestate node status {uuid(3)}",
     ]
 
 
