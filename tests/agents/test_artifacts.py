@@ -264,7 +264,9 @@ def coded(body):
 
 
 @pytest.mark.slow
-async def test_gzip_is_decoded_unless_the_job_has_asked_for_it(alloc):
+async def test_a_gzip_response_is_decoded_unless_the_job_sets_accept_encoding_gzip(
+    alloc,
+):
     plain = bytes(1 << 20)
     body = gzip.compress(plain) + gzip.compress(b"!")
     asking = {"GetterHeaders": {"Accept-Encoding": "gzip"}}

@@ -28,7 +28,7 @@ def test_task_names_come_from_the_allocation_when_its_job_is_gone(fields, names)
     assert assigned(Job=None, **fields).task_names == names
 
 
-def test_a_forgotten_job_restarts_nothing_and_has_no_health():
+def test_an_allocation_without_a_job_has_no_restart_attempts_and_no_health_deadline():
     orphan = assigned(Job=None)
 
     assert orphan.restart_policy.attempts == 0

@@ -252,7 +252,9 @@ async def test_the_rule_status_has_counts_and_each_unhealthy_nodes_phase(api):
     ]
 
 
-async def test_a_node_that_was_opened_again_is_not_in_the_status(api):
+async def test_a_rules_status_omits_a_node_that_has_recovered_and_is_eligible_again(
+    api,
+):
     await add_nodes(api, 3)
     await put_rule(api)
     tell(api, 1)

@@ -100,7 +100,7 @@ async def test_jobs_are_found_in_the_namespace_that_is_asked(api):
     assert await found(api, "", "namespaces") == ["default", "team"]
 
 
-async def test_a_search_of_all_names_every_context(api):
+async def test_a_search_in_context_all_returns_a_key_for_each_context_searched(api):
     await api.register(NODE_ID, NodePool="gpu")
 
     assert set((await search(api, "ab", "all")).json["Matches"]) == RECORDED | BY_NAME

@@ -64,7 +64,9 @@ async def test_the_number_of_instances_in_one_call_has_a_limit(
     assert "instances per call" in answer.text
 
 
-async def test_a_node_cannot_register_with_or_for_another_node(api, placed):
+async def test_a_nodes_secret_cannot_register_services_for_another_nodes_allocation(
+    api, placed
+):
     await api.register(OTHER_ID, SecretID=OTHER_SECRET)
 
     for node_id in NODE_ID, OTHER_ID:

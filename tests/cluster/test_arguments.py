@@ -87,7 +87,9 @@ def test_a_relative_path_starts_in_the_callers_folder(called_in, command):
     assert paths_in(command) == [called_in / "mine"] * command.count("mine")
 
 
-def test_examples_and_defaults_stay_in_the_checkout(called_in):
+def test_example_and_default_paths_resolve_in_the_checkout_not_the_callers_folder(
+    called_in,
+):
     example = "cluster/foreign/etcd.toml"
 
     paths = [one.absolute() for one in paths_in(f"foreign {example}")]

@@ -143,7 +143,7 @@ def test_a_read_of_a_state_that_never_existed_contradicts_no_operation():
     assert Search(operations).explain().contradicts == ()
 
 
-def test_without_a_log_a_drain_may_have_ended_by_itself():
+def test_without_a_log_the_checker_accepts_a_history_that_needs_an_unseen_drain_end():
     operations = [
         told(Verb.REGISTER, 1, 2),
         told(Verb.DRAIN, 3, 4),

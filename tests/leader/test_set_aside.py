@@ -532,7 +532,9 @@ async def test_an_error_in_a_job_view_fails_no_entry_and_voids_the_plan(site, de
     assert (len(site.live()), site.said()) == (1, {})
 
 
-async def test_a_heartbeat_that_raises_is_answered_and_blames_its_node(site, defect):
+async def test_a_heartbeat_that_raises_gets_an_error_and_the_node_is_reported_as_set_aside(
+    site, defect
+):
     site.set_status(2, NodeStatus.DOWN)
     defect.in_check(commands.UpdateNodeStatus, lambda *_: True)
 

@@ -172,7 +172,9 @@ async def test_a_stalled_relaying_server_gets_no_live_node_suspected(fleet):
     assert await after(fleet, MOVE_S - SIGNS_S + 0.5) == {1}
 
 
-async def test_an_earlier_stall_of_its_server_delays_no_suspicion(fleet):
+async def test_a_silent_node_is_suspected_on_time_even_if_its_server_stalled_earlier(
+    fleet,
+):
     fleet.servers.remove("a")
     await fleet.run(2)
     fleet.servers.append("a")

@@ -419,7 +419,7 @@ def test_a_progress_deadline_pauses_only_if_the_job_has_work_on_a_doubted_node(
 
 
 @around(RETURNS_VERSION)
-def test_the_end_of_a_doubt_extends_no_progress_deadline_that_was_not_paused(
+def test_the_end_of_a_network_doubt_extends_only_paused_progress_deadlines(
     version, is_new
 ):
     cluster = updating().add(roomy(4), roomy(5)).lead()

@@ -125,7 +125,7 @@ def test_a_copy_stays_withheld_while_its_original_is_suspected_or_waited_for():
     assert cluster.copy.id in listed(cluster)
 
 
-def test_a_cancelled_copy_is_never_listed():
+def test_after_a_drain_is_cancelled_the_registry_lists_the_original_not_the_replacement():
     cluster = moving()
 
     assert listed(cluster.stop_drain(0)) == {cluster.old.id}

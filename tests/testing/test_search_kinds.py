@@ -293,7 +293,9 @@ def calls_of(testbed, script, *arguments):
     return testbed.stubs.calls[known:]
 
 
-def test_a_call_is_for_the_node_whose_name_id_or_address_it_has(testbed, nodes):
+def test_a_stub_call_is_matched_to_a_node_by_a_name_id_or_address_in_its_arguments(
+    testbed, nodes
+):
     testbed.reset()
     node = nodes[BUSY]
     words = BUSY, node.id, node.id[:8], node.address

@@ -683,7 +683,9 @@ def test_a_reboot_that_never_waits_is_still_reported_under_a_slow_drain(
     assert judged("504@1", never_waits(line), flags) == PASSED
 
 
-def test_a_reboot_that_was_judged_is_not_listed_as_not_compared(search):
+def test_a_reboots_timing_is_reported_as_unchecked_unless_a_slow_drain_tested_it(
+    search,
+):
     gap = "whether `reboot` comes too early"
 
     assert gap not in search("-faults slow_drain", never_waits("reboot")).out
