@@ -173,7 +173,9 @@ def play(client, post):
 
 
 @pytest.mark.release
-def test_an_alert_has_a_node_drained_repaired_and_opened(tmp_path):
+def test_an_alertmanager_alert_gets_a_node_drained_repaired_and_eligible_again(
+    tmp_path,
+):
     if not (ALERTMANAGER.exists() and shutil.which("unshare")):
         pytest.skip("needs unshare, and Alertmanager, which .ci/programs fetches")
     with (

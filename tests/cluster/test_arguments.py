@@ -51,7 +51,9 @@ def called_in(tmp_path, monkeypatch):
     return tmp_path
 
 
-def test_the_config_of_ups_agent_is_read_in_the_callers_folder(called_in, monkeypatch):
+def test_lab_up_reads_an_agents_relative_config_path_from_the_callers_folder(
+    called_in, monkeypatch
+):
     (called_in / "agent.toml").write_text('name = "mine"')
     keeper = Mock()
     monkeypatch.setattr(by_hand, "Keeper", keeper)

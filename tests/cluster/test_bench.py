@@ -94,13 +94,13 @@ async def test_a_load_without_a_duration_sends_each_request_once_with_the_token(
     assert sorted(asked) == [(f"/{number}", "secret") for number in range(7)]
 
 
-async def test_a_load_that_connects_too_late_still_asks_once(server):
+async def test_a_load_whose_time_is_over_on_connecting_still_sends_one_request(server):
     load = await LoadPlan([Request("GET", "/")], seconds=1e-9).run_sockets(server[0])
 
     assert load.answers == 1
 
 
-async def test_refused_and_broken_answers_are_no_throughput(server):
+async def test_refused_and_broken_requests_do_not_count_as_throughput(server):
     plan = LoadPlan([Request("GET", "/refuse"), Request("GET", "/break")])
 
     load = await plan.run_sockets(server[0])
@@ -152,7 +152,7 @@ async def test_bare_sockets_raise_if_no_answer_arrives(server, monkeypatch):
 
 
 @pytest.mark.parametrize(("error", "is_success"), [("", True), ("no leader", False)])
-def test_a_bare_call_is_judged_only_when_its_header_and_body_are_whole(
+def test_a_bare_rpc_call_has_an_outcome_only_once_its_answer_is_complete(
     error, is_success
 ):
     has_succeeded = bare_load.prepare_rpc("", "Node.Register", []).has_succeeded
@@ -163,7 +163,9 @@ def test_a_bare_call_is_judged_only_when_its_header_and_body_are_whole(
     assert outcomes == [None] * (len(answer) - 1) + [is_success]
 
 
-async def test_connections_read_chunks_and_raise_at_a_refusal(server):
+async def test_bench_connections_read_chunked_bodies_and_raise_on_a_503_or_a_break(
+    server,
+):
     with closing(Connections(server[0])) as connections:
         assert await connections.send(Request("GET", "/chunks")) == b"in chunks"
         with pytest.raises(OSError, match="503"):
@@ -173,7 +175,9 @@ async def test_connections_read_chunks_and_raise_at_a_refusal(server):
         assert await connections.send(Request("GET", "/")) == b""
 
 
-async def test_a_fan_out_reads_whole_answers_and_refuses_early_ones(server):
+async def test_a_fan_out_times_each_watcher_and_raises_if_one_is_answered_before_the_write(
+    server,
+):
     address, wake = server[0], Request("PUT", "/wake")
     with ExitStack() as stack:
         watchers = [stack.enter_context(closing(Watcher(address))) for _ in range(3)]
@@ -189,7 +193,7 @@ async def test_a_fan_out_reads_whole_answers_and_refuses_early_ones(server):
             fan_out(watchers, address, wake)
 
 
-def test_a_ratio_is_the_median_of_the_rounds_ratios_and_failures_are_told():
+def test_a_ratio_is_the_median_of_the_rounds_ratios_and_failures_are_reported():
     trial, report = Trial("w", "writes"), Report()
     for side, rounds in (
         ("this", [(100, 0.2), (50, 0.1), (90, 0.18)]),
@@ -211,7 +215,7 @@ def test_a_ratio_is_the_median_of_the_rounds_ratios_and_failures_are_told():
     }
 
 
-def test_sides_take_turns_and_a_failed_round_is_in_no_ratio():
+def test_compared_systems_take_turns_and_a_failed_round_is_left_out_of_the_ratio():
     rates = {"this": [10, 30, 50, 8], "nomad": [10, 5, None, 2]}
     sides = {side: lambda side=side: nullcontext(side) for side in rates}
     order, report = [], Report()
@@ -240,13 +244,13 @@ def test_sides_take_turns_and_a_failed_round_is_in_no_ratio():
         ("over", "over", None),
     ],
 )
-def test_the_ratio_of_a_bound_is_a_bound(a, b, bound):
+def test_a_ratio_with_an_upper_or_lower_bound_in_it_is_itself_only_a_bound(a, b, bound):
     found = ratio("ratio", Measured("a", 6, "s", a), Measured("b", 3, "s", b))
 
     assert found == (None if bound is None else Measured("ratio", 2, "x", bound))
 
 
-def test_a_report_tells_bounds_and_failures():
+def test_a_bench_report_shows_lower_bounds_and_failures():
     report = Report()
     report.add("reads", "reads", 44_000, "/s")
     report.add("drain", "drain", 150, "s", bound="over")
@@ -264,7 +268,7 @@ def test_a_gap_is_the_longest_time_without_an_acknowledgement():
     assert operations.longest_gap([], 3, 7) == 4
 
 
-def test_writes_close_all_their_nodes_and_then_open_them():
+def test_the_eligibility_load_makes_all_its_nodes_ineligible_and_then_eligible():
     writes = cluster.eligibility_writes(0, 2)
 
     assert ["ineligible" in one.body for one in writes] == [True, True, False, False]
@@ -300,7 +304,9 @@ def test_no_two_clients_write_to_the_same_node(counts, node_count):
         (200, b'{"Problem": "", "Gaps": [{}]}', AssertionError),
     ],
 )
-def test_writes_count_only_with_a_whole_history_or_none(status, body, error):
+def test_the_write_bench_accepts_a_server_only_with_a_complete_history_or_none(
+    status, body, error
+):
     def get(path):
         if status != 200:
             raise OSError(f"{path}: {status} {body!r}")
@@ -461,7 +467,7 @@ def test_rules_are_measured(measure):
 
 
 @pytest.mark.release
-def test_work_is_measured(measure):
+def test_the_work_bench_measures_placements_evaluations_a_drain_and_memory(measure):
     tiny = work.WorkSizes(nodes=10, jobs=2, per_job=10, small_jobs=4, rounds=1)
 
     found = measure("work", work, QUICK=tiny, REST_S=0.01)
@@ -484,7 +490,9 @@ def test_every_step_of_scheduling_is_measured(measure):
         assert longest_ms >= slices.NOTED_MS_MIN
 
 
-async def test_a_long_turn_is_noted_by_its_processor_time(tmp_path, monkeypatch):
+async def test_a_long_event_loop_turn_is_recorded_with_its_processor_time(
+    tmp_path, monkeypatch
+):
     path, is_last = tmp_path / "turns", asyncio.Event()
     used_s = [10.001, 10.031, 10.033, 10.04]
 
@@ -508,7 +516,9 @@ async def test_a_long_turn_is_noted_by_its_processor_time(tmp_path, monkeypatch)
     assert slices.turns_ms(path, -1) == pytest.approx([7])
 
 
-def test_rounds_of_scheduling_take_turns_and_give_medians(monkeypatch):
+def test_the_scheduling_bench_alternates_the_compared_systems_and_reports_medians(
+    monkeypatch,
+):
     order, seconds = [], {"this": [1, 2, 9], "other": [4, 1, 10]}
 
     def run(stage, _):
@@ -535,7 +545,7 @@ TINY_DISPATCHES = dispatches.Sizes(12, 25, wave=5, warm_up=5, collected=5, dead=
 
 
 @pytest.mark.release
-def test_a_queue_is_measured(measure):
+def test_a_queue_of_dispatched_jobs_is_measured(measure):
     found = measure("queue", dispatches, QUICK=TINY_DISPATCHES, QUEUE_NODES=1)
 
     assert found["queue_25_dispatched_this"] == 25
@@ -583,7 +593,7 @@ def test_metrics_are_timed_in_both_formats_by_their_median(monkeypatch):
     }
 
 
-def test_metrics_without_the_children_give_no_figure():
+def test_the_metrics_bench_raises_if_the_metrics_lack_the_dispatched_children():
     deposed = leader_with_two_children(b"nodestate_nodes 3", b'{"Gauges": []}')
 
     with pytest.raises(ValueError, match="lacks dead children"):
@@ -601,7 +611,9 @@ def test_watchers_are_measured(measure):
 
 
 @pytest.mark.release
-def test_a_step_over_its_limit_is_a_bound_and_the_run_goes_on(measure, monkeypatch):
+def test_a_bench_step_that_times_out_reports_its_time_limit_and_the_run_goes_on(
+    measure, monkeypatch
+):
     never = steps.Step("never", lambda _: asyncio.Event().wait(), ("one_job",))
     monkeypatch.setitem(steps.STEPS, "small_jobs", never)
     flags = "--scale 0.01 0.02 --limit 3 --steps system_job stop_job million"
@@ -631,7 +643,9 @@ def test_every_default_scheduling_step_is_compared_with_nomad(tmp_path):
     assert not any(one["bound"] for one in figures)
 
 
-def test_another_connection_from_the_same_port_is_not_the_agents(monkeypatch):
+def test_an_agents_received_bytes_exclude_another_connection_from_the_same_port(
+    monkeypatch,
+):
     shown = "".join(
         f"ESTAB 0 0 127.0.0.1:40000 127.0.0.1:{port}\n\t cubic bytes_received:{count}\n"
         for port, count in ((4646, 5000), (8080, 7))
@@ -648,7 +662,7 @@ def test_another_connection_from_the_same_port_is_not_the_agents(monkeypatch):
 
 @pytest.mark.release
 @pytest.mark.skipif(not shutil.which("ss"), reason="needs ss")
-def test_a_real_agent_runs_children_and_its_bytes_are_counted(tmp_path):
+def test_the_dispatch_bench_counts_a_real_agents_bytes(tmp_path):
     path = tmp_path / "figures.json"
     flags = "-m cluster bench --quick --only dispatch --json"
 
@@ -699,7 +713,7 @@ def test_dns_is_measured_beside_consul_and_a_change_wakes_only_watchers(tmp_path
 
 
 @pytest.mark.release
-def test_the_gap_of_a_move_is_measured(tmp_path):
+def test_the_service_gap_during_an_allocations_move_is_measured(tmp_path):
     if not consul.CONSUL.exists():
         pytest.skip(consul.NEEDS_CONSUL)
     if missing := nomad.missing_for_box(needs_nomad=False):
@@ -758,7 +772,7 @@ def test_overload_and_a_stop_are_measured(measure):
 
 @pytest.mark.release
 @pytest.mark.skipif(sys.platform != "linux", reason="the simulated agents need Linux")
-def test_a_return_over_tls_is_measured(measure, monkeypatch):
+def test_a_fleets_reconnection_over_tls_is_measured(measure, monkeypatch):
     monkeypatch.setattr(fleet_probe, "FRESH_PERIOD_S", 0)
 
     found = measure("overload", tls_return, "--steps", "tls-return", DOWN_S=0)
@@ -780,7 +794,7 @@ def test_overload_is_measured_behind_a_proxy(measure):
 @pytest.mark.release
 @pytest.mark.skipif(sys.platform != "linux", reason="slows down Linux's syncs")
 @pytest.mark.parametrize("step", ["patient-raw", "patient-clients"])
-def test_patient_writers_are_counted_on_slow_disks(measure, step):
+def test_the_overload_bench_counts_waiting_writers_served_on_slow_disks(measure, step):
     found = measure("overload", patient_writers, "--steps", step, WRITERS=100)
 
     assert found[f"overload_{step}_served_this"] == 5

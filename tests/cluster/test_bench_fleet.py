@@ -75,7 +75,9 @@ async def two_agents(serve, monkeypatch):  # noqa: F811  the fixture
 
 
 @pytest.mark.slow
-async def test_agents_ask_for_work_only_once_all_is_placed(two_agents, monkeypatch):
+async def test_bench_agents_ask_for_allocations_only_once_all_are_placed(
+    two_agents, monkeypatch
+):
     (served, two), methods, call = two_agents, set(), RpcClient.call
     api = served.api
 
@@ -129,7 +131,9 @@ async def test_a_request_that_keeps_failing_is_given_up(two_agents, kind, attemp
         await two.insist(failing(errors))
 
 
-async def test_harm_is_counted_when_the_limit_cuts_the_registering_short(two_agents):
+async def test_the_fleet_bench_counts_down_nodes_though_not_all_nodes_have_registered(
+    two_agents,
+):
     served, two = two_agents
     agent = two.agents[1]
     served.stack.callback(asyncio.create_task(agent.run(is_start=True)).cancel)
@@ -155,7 +159,7 @@ def test_both_systems_get_their_default_ttls(lay_out):
             assert "data_dir" in text
 
 
-def test_nomad_can_be_given_a_patient_raft():
+def test_the_bench_can_give_nomad_a_raft_multiplier_of_5():
     with nomad.laid_out_nomad() as theirs:
         theirs.use_patient_raft()
 

@@ -64,7 +64,7 @@ def test_a_fleet_in_which_the_victims_would_be_most_nodes_is_refused(capsys):
     assert "at least 13 nodes" in capsys.readouterr().err
 
 
-def test_the_default_ttls_are_the_short_ones():
+def test_a_bench_cluster_with_default_ttls_has_short_heartbeat_ttls():
     with cluster.laid_out_cluster(1) as ours:
         ours.use_default_ttls()
 

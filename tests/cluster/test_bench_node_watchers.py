@@ -24,13 +24,13 @@ def follower_with(*arrivals):
 
 
 @pytest.mark.parametrize(("head", "place"), [(LIST, "index=7"), (WHOLE, "since=Ab.7")])
-def test_a_follower_uses_a_cursor_if_it_is_given_one(head, place):
+def test_a_node_list_watcher_uses_the_cursor_if_the_answer_had_one(head, place):
     request = Follower("/v1/nodes?", head).next_request()
 
     assert request.path == f"/v1/nodes?{place}&wait=300s"
 
 
-def test_a_whole_list_does_not_pass_for_an_answer_to_a_cursor():
+def test_a_node_list_watcher_raises_if_its_cursor_is_answered_with_the_whole_list():
     follower = follower_with()
     follower.note(LIST)
     follower.note(PARTIAL)

@@ -125,7 +125,7 @@ def test_a_cluster_is_cut_killed_and_healed_and_ctrl_c_stops_all(terminal):
 
 @pytest.mark.slow
 @pytest.mark.unforked
-def test_up_outlives_its_last_server_and_heal_starts_that_server(terminal):
+def test_lab_up_outlives_its_last_server_and_heal_starts_that_server(terminal):
     up = terminal.up()
 
     terminal.do("kill", "server1")

@@ -51,7 +51,9 @@ async def test_a_server_without_a_majority_says_so_and_answers_stale_reads(
         assert messages.count("Node drain strategy set") <= outcomes.count("unknown")
 
 
-async def test_losing_a_follower_changes_nothing(make_cluster):
+async def test_writes_go_on_without_a_killed_follower_which_catches_up_on_its_return(
+    make_cluster,
+):
     """When the follower is back, it has what the others have."""
     async with make_cluster() as cluster:
         leader, follower, other = await cluster.roles()

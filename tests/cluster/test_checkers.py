@@ -56,7 +56,7 @@ def test_promises_that_need_the_log_are_inconclusive_without_a_log():
     }
 
 
-def test_the_drivers_remarks_count_as_violations():
+def test_remarks_recorded_in_the_history_count_as_violations():
     history = draw_history(1, DRAWN)
     history.remarks += [
         Remark(at_ns=n, promise="servers go on", text="a") for n in (1, 2)
@@ -121,7 +121,9 @@ def test_no_progress_is_demanded_of_servers_that_get_no_processor(starved_s, res
 
 
 @pytest.mark.parametrize(("served_s", "is_late"), [(2, True), (20, False)])
-def test_watchers_are_timed_only_once_their_server_has_recovered(served_s, is_late):
+def test_a_late_watch_answer_is_a_violation_only_once_its_server_has_recovered(
+    served_s, is_late
+):
     second = 10**9
     at = {"server": "a", "client": "c", "node": "n", "answer": Answer.DONE, "index": 1}
     served_ns = served_s * second
@@ -171,7 +173,7 @@ def test_two_leaders_of_a_term_are_found():
     assert violated(LEADER, replace(LEADER, server="b")) == {ELECTION}
 
 
-def test_another_state_at_the_same_index_is_found():
+def test_two_servers_with_different_states_at_one_index_are_a_violation():
     assert violated(LEADER, replace(FOLLOWER, digest="y")) == {ALIKE}
     later = replace(FOLLOWER, digest="y", digest_index=200)
     assert violated(LEADER, later) == set()
@@ -187,7 +189,7 @@ def test_states_of_a_single_server_are_inconclusive():
     ]
 
 
-def test_states_of_real_servers_without_digests_are_not_judged():
+def test_replica_agreement_is_not_judged_for_real_servers_without_digests():
     history = History(run=Run(engine="real"), servers=[replace(LEADER, digest="")])
 
     results = {one.promise: one.result for one in check_replicas(history)}

@@ -49,7 +49,7 @@ def test_lasting_damage_is_kept_to_a_minority(seed, server_count):
 
 
 @given(SEEDS)
-def test_steps_come_in_their_order_and_operations_have_their_own_numbers(seed):
+def test_drawn_steps_are_sorted_by_time_and_drawn_writes_have_unique_numbers(seed):
     scenario = draw_scenario(seed)
 
     times = [step.at_ms for step in scenario.steps]

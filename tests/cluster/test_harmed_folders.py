@@ -257,7 +257,9 @@ def test_a_running_server_does_not_write_to_another_clusters_folder_swapped_in(
 
 
 @pytest.mark.parametrize("what", ["identity", SNAPSHOT, "journal-*"])
-def test_a_start_on_the_files_of_two_clusters_changes_none(data, other, what):
+def test_a_start_on_the_files_of_two_clusters_is_refused_and_changes_no_file(
+    data, other, what
+):
     for path in data.glob(what):
         path.unlink()
     for path in other.folder.glob(what):
@@ -268,7 +270,9 @@ def test_a_start_on_the_files_of_two_clusters_changes_none(data, other, what):
     assert contents(data) == before
 
 
-def test_an_old_journal_does_not_get_its_lost_identity_back(data, own, other):
+def test_an_outdated_journal_without_its_identity_file_is_refused_with_import_advice(
+    data, own, other
+):
     with serving(data.parent) as server:
         register(server, "before")
         for name in (OPEN_SEGMENT, "durable"):

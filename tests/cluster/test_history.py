@@ -79,7 +79,9 @@ def test_a_line_that_a_killed_driver_cut_short_is_left_out(tmp_path: Path):
     assert tuple(read_records(path)) == RECORDS[:-1]
 
 
-def test_a_line_that_is_no_record_is_named(tmp_path: Path):
+def test_the_error_for_an_invalid_history_record_names_its_file_and_line(
+    tmp_path: Path,
+):
     path = tmp_path / "history.jsonl"
     path.write_text('{"type":"run","engine":"real"}\n{"type":"run"}\n')
 

@@ -25,7 +25,7 @@ EVERY_S = 10
 
 
 @pytest.mark.release
-def test_each_outage_is_told_once_and_listed_with_its_true_times(tmp_path):
+def test_each_node_outage_is_announced_once_and_listed_with_its_true_times(tmp_path):
     ports = dict(zip("abc", take_free_ports(3), strict=True))
     rows = "".join(f"{name};127.0.0.1;{port}\n" for name, port in ports.items())
     mailbox = tmp_path / "mailbox"

@@ -115,7 +115,7 @@ def judged(*operations, entries=ENTRIES):
     return violated(History(operations=list(operations), entries=list(entries)))
 
 
-def test_the_small_history_holds():
+def test_the_small_example_history_violates_no_promise():
     assert judged(*HISTORY) == {}
 
 
@@ -206,7 +206,7 @@ def test_a_heartbeat_that_changes_nothing_need_not_be_in_the_log():
     assert judged(*HISTORY, told(Verb.READY, 7, 8)) == {}
 
 
-def test_a_heartbeat_is_found_by_its_index_as_no_entry_names_it():
+def test_a_heartbeat_is_matched_to_its_log_entry_by_index_not_by_operation_id():
     beat = told(Verb.DOWN, 5, 6, index=4)
     entry = Entry(index=4, changes=(Change(Verb.DOWN, "n"),))
 
@@ -225,7 +225,7 @@ def test_a_heartbeat_is_found_by_its_index_as_no_entry_names_it():
         ({"modify_index": 3, "is_forced": True}, False, False),
     ],
 )
-def test_the_end_of_a_drain_counts_unless_work_has_got_a_new_deadline(
+def test_a_logged_drain_end_counts_unless_it_is_forced_and_a_later_drain_is_not(
     end, is_drain_forced, has_ended
 ):
     set_drain = Change(Verb.DRAIN, "n", is_forced=is_drain_forced)
@@ -244,7 +244,7 @@ def test_the_end_of_a_drain_counts_unless_work_has_got_a_new_deadline(
     assert wrong == ({} if has_ended else {TRUTH: "op7"})
 
 
-def test_in_an_older_log_a_drain_ends_only_if_the_node_is_as_it_was():
+def test_in_an_older_log_a_drain_end_counts_only_at_the_nodes_current_modify_index():
     drain = told(Verb.DRAIN, 5, 6, index=4)
     entries = [*ENTRIES, Entry(index=4, op="op5", changes=(Change(Verb.DRAIN, "n"),))]
     ended = told(Verb.READ, 7, 8, index=5, seen="ready ineligible")
@@ -296,13 +296,13 @@ WATCH = Watch(
 )
 
 
-def test_the_same_body_at_the_same_index_holds():
+def test_equal_response_bodies_at_one_index_are_no_violation():
     later = replace(READ, index=8, digest="b")
 
     assert check_bodies([READ, WATCH, later]).result is Result.HELD
 
 
-def test_another_body_at_the_same_index_is_found():
+def test_different_response_bodies_at_one_index_are_a_violation():
     verdict = check_bodies([replace(WATCH, digest="b"), READ])
 
     assert verdict.first is not None

@@ -86,7 +86,7 @@ async def test_commands_that_servers_propose_themselves_are_read_back_too():
     ]
 
 
-async def test_a_drains_end_is_marked_goes_by_work_only_after_the_version_is_raised():
+async def test_a_logged_drain_end_has_goes_by_work_only_from_the_late_decisions_version():
     end = CompleteDrains(
         at_ns=1, drains=(CompletedDrain(KEY, 7, deadline_reached=True),)
     )
@@ -151,7 +151,7 @@ def test_an_agents_idempotency_key_is_not_used_up_while_its_node_is_purged():
     assert [bool(entry.changes) for entry in to_entries(log)] == [True] * 5 + [False]
 
 
-def test_an_agent_uses_up_its_key_after_a_purge_that_a_hold_has_refused():
+def test_an_agents_idempotency_key_is_used_up_if_a_hold_has_prevented_the_purge():
     verbs = (Verb.REGISTER, Verb.HOLD, Verb.PURGE, Verb.EVENT, Verb.EVENT)
     log = [
         found(index, op=str(verb), changes=(Change(verb, "n"),))

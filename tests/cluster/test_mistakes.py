@@ -76,7 +76,7 @@ def test_the_verdict_names_what_could_not_be_played_or_judged(operations, named)
         [MACHINE, FOLLOW, TASKS, SHUTDOWN],
     ],
 )
-def test_clients_beside_agents_raise_no_alarm(operations):
+def test_a_scenario_that_mixes_clients_and_agents_has_no_violation(operations):
     tables = ", ".join(f"{{ {one} }}" for one in operations)
     text = (
         'name = "a"\nservers = 1\nseed = 2\nduration_ms = 12000\nhas_jobs = true\n'

@@ -72,7 +72,7 @@ def test_an_unknown_piece_number_is_refused_with_the_valid_range(capsys):
 # `scripts/lab mutants`
 
 
-def test_a_flaw_that_chance_finds_is_caught(capsys):
+def test_the_mutants_run_reports_a_flaw_caught_by_random_scenarios(capsys):
     assert main(["mutants", "--only", "waits_for_ever"]) == 0
 
     out = capsys.readouterr().out

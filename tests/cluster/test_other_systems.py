@@ -75,7 +75,7 @@ class Adapter:
         ("read garbage done", "op0"),
     ],
 )
-def test_the_first_answer_that_no_order_explains_is_named(told, wrong):
+def test_the_linearizability_check_names_the_first_impossible_answer(told, wrong):
     operations = [
         Operation(
             op=f"op{number}",

@@ -91,7 +91,7 @@ def test_a_long_runs_sampled_operations_include_those_named_in_violations(monkey
     assert len(data["operations"]["op"]) <= 101
 
 
-def test_a_placeholder_in_a_text_stays_as_it_is():
+def test_a_page_placeholder_in_a_scenarios_name_is_not_substituted():
     history = History(run=Run(engine="real", scenario="{{data}}"))
 
     assert "{{data}}" in to_page(history, [])

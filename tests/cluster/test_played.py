@@ -148,7 +148,9 @@ def test_a_search_that_gave_up_is_reported_as_not_judged(monkeypatch, capsys):
     assert f"not judged    {SOME_ORDER}: " in capsys.readouterr().out
 
 
-def test_only_strict_changes_the_exit_code_and_the_history_keeps_the_skip(capsys):
+def test_a_skipped_fault_is_kept_in_the_history_and_fails_the_run_only_under_strict(
+    capsys,
+):
     text = ALONE + CLIENTS + 'steps = [{ at_ms = 9, fault = "ring" }]'
     assert replay(text, "--report", "run") == 0
     capsys.readouterr()
@@ -163,7 +165,7 @@ def test_a_small_replay_with_agents_and_no_clients_passes_under_strict():
 
 
 @pytest.mark.parametrize("fault", ["start", "heal"])
-def test_a_step_that_only_ends_faults_needs_no_effect(fault):
+def test_a_start_or_heal_step_without_an_effect_passes_under_strict(fault):
     steps = f'steps = [{{ at_ms = 9, fault = "{fault}", target = "all" }}]'
     assert replay(ALONE + CLIENTS + steps, "--strict") == 0
 
@@ -177,12 +179,14 @@ def test_a_failure_of_the_lab_is_no_violation_under_strict(monkeypatch):
     assert main(["report", "nowhere", "--strict"]) == 2
 
 
-def test_a_text_for_a_numeric_setting_is_no_violation(capsys):
+def test_a_string_for_a_numeric_setting_exits_with_2_under_strict_not_as_a_violation(
+    capsys,
+):
     assert replay(ALONE + 'settings = { snapshot_entries = "9" }', "--strict") == 2
     assert "'9' is no number" in capsys.readouterr().err
 
 
-def test_a_text_for_a_setting_that_does_no_harm_is_only_warned_of(capsys):
+def test_a_harmless_string_for_a_numeric_setting_only_gets_a_warning(capsys):
     assert replay(ALONE + 'settings = { history_bytes_max = "100000000" }') == 0
     assert "is no number" in capsys.readouterr().err
 
@@ -281,7 +285,7 @@ steps = [
         pytest.param("kill", 3, 8500, 2, id="the overtime is over"),
     ],
 )
-def test_a_delayed_storm_goes_on_until_enough_kinds_took_effect(
+def test_a_delayed_storm_goes_on_until_enough_kinds_of_faults_took_effect(
     first, kinds_min, wipe_ms, step_count
 ):
     text = SHORT_OF_KINDS.format(first=first, kinds_min=kinds_min, wipe_ms=wipe_ms)

@@ -55,7 +55,7 @@ def asked(request, cluster, manager):
     return ask
 
 
-def test_the_first_token_is_made_once(asked, manager):
+def test_acl_bootstrap_gives_a_management_token_only_once(asked, manager):
     assert manager["Type"] == "management"
     assert asked().acl.get_self_token()["AccessorID"] == manager["AccessorID"]
     with pytest.raises(BadRequestNomadException, match="bootstrap already done"):

@@ -45,9 +45,7 @@ def test_a_run_counts_the_scenarios_in_which_a_promise_was_not_judged(capsys):
     assert out.endswith("in all: every judged promise held, in 2 scenarios\n")
 
 
-def test_no_promise_of_the_log_holds_in_a_simulation_that_broke_off(
-    capsys, monkeypatch
-):
+def test_a_simulation_that_raised_reports_no_promise_as_held(capsys, monkeypatch):
     monkeypatch.setattr(storm, "play", lambda *_: 1 / 0)
 
     assert main(["run", "--seeds", "1", "--workers", "1"]) == 1
@@ -84,7 +82,7 @@ def test_a_failure_is_named_shrunk_and_can_be_played_again(
     assert "violated: nobody dies: somebody did" in capsys.readouterr().out
 
 
-def test_the_ledger_has_every_kind_of_fault(capsys):
+def test_a_verbose_run_lists_unplayed_and_unsupported_kinds_of_faults(capsys):
     assert (
         main(["run", "-v", "--seeds", "2", "--workers", "1", "--scenario", "calm"]) == 0
     )
@@ -136,7 +134,7 @@ def test_a_simulation_that_breaks_down_has_failed(monkeypatch):
     )
 
 
-def test_a_run_stops_at_the_third_failure_and_saves_before_it_shortens(
+def test_a_run_stops_at_the_third_failure_and_saves_the_scenarios_before_shrinking(
     capsys, monkeypatch, tmp_path
 ):
     def interrupt(*_, **__):
@@ -153,7 +151,7 @@ def test_a_run_stops_at_the_third_failure_and_saves_before_it_shortens(
     assert "stopped after 3 failures" in capsys.readouterr().out
 
 
-def test_workers_play_the_same_as_one_process(tmp_path, monkeypatch):
+def test_two_workers_give_the_same_fingerprints_as_one(tmp_path, monkeypatch):
     monkeypatch.setattr(run, "CHUNK_SEEDS", 1)
     arguments = ["run", "--seeds", "7", "--servers", "1,3", "--seconds", "1"]
     for workers in "12":

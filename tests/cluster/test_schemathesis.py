@@ -296,7 +296,9 @@ def check_no_defect(case, response):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("operation", operations())
-def test_every_request_is_answered_as_the_document_says(world, operation):
+def test_every_generated_request_is_answered_as_the_openapi_document_says(
+    world, operation
+):
     if operation.method.upper() not in {"GET", "HEAD"}:
         world.refill()
     for mode, count in example_counts(operation).items():

@@ -40,7 +40,7 @@ sys.exit(code)
         (4, 1, "4 of 4 storms: 1 held, 2 inconclusive, 1 violated"),
     ],
 )
-def test_each_storm_gets_a_line_and_is_kept_unless_it_held(
+def test_each_storm_gets_a_summary_line_and_its_output_is_kept_unless_it_passed(
     count, code, summary, tmp_path, monkeypatch, capsys
 ):
     monkeypatch.setattr(series, "STORM", (sys.executable, "-c", STORM))

@@ -32,7 +32,9 @@ OPTIONS = SoakOptions(seconds=60, seed=7)
 
 
 @pytest.mark.release
-def test_each_piece_is_judged_without_the_log_before_it(tmp_path, monkeypatch):
+def test_each_piece_of_a_soak_is_checked_without_the_log_of_earlier_pieces(
+    tmp_path, monkeypatch
+):
     options = SoakOptions(seconds=10, seed=1, snapshot_entries=15)
     storm, calm = soak.draw_pieces(options, {})
     steps = (Step(at_ms=1000, fault="kill", target="all", for_ms=100),)

@@ -77,7 +77,7 @@ def stranger(key):
     return context
 
 
-async def test_keys_are_exchanged_while_writes_go_on(make_cluster, tmp_path):
+async def test_cluster_keys_are_rotated_while_writes_go_on(make_cluster, tmp_path):
     old, new = new_cluster_key(), new_cluster_key()
     path = tmp_path / "cluster-key"
 
@@ -99,7 +99,7 @@ async def test_keys_are_exchanged_while_writes_go_on(make_cluster, tmp_path):
             assert await is_let_through(files, stranger(new))
 
 
-async def test_keys_are_exchanged_by_restarts_alone(make_cluster):
+async def test_cluster_keys_are_rotated_by_restarts_alone(make_cluster):
     old, new = new_cluster_key(), new_cluster_key()
     cluster = make_cluster()
     for process in cluster.processes.values():

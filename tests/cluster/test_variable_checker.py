@@ -104,7 +104,9 @@ def test_a_storm_that_read_or_restored_too_little_is_inconclusive():
 
 
 @pytest.mark.parametrize("verb", sorted(KEY_CHANGES))
-def test_a_storm_with_rotations_needs_each_change_of_a_key_acknowledged(verb):
+def test_a_rotation_storm_is_inconclusive_unless_each_kind_of_key_change_succeeded(
+    verb,
+):
     judged = partial(result, put(1), parts=(Part.ROTATIONS,))
     others = [call(one) for one in KEY_CHANGES - {verb}]
 

@@ -55,7 +55,7 @@ def test_a_run_is_as_good_as_its_worst_verdict(verdicts, result):
     assert overall(verdicts) is result
 
 
-def test_the_text_begins_with_what_is_violated_and_says_what_it_contradicts():
+def test_the_verdict_text_lists_violations_first_with_the_operations_they_contradict():
     text = to_text([held("a", 1), violated("b", [WRONG], 1)])
 
     assert text.splitlines() == [

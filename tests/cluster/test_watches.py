@@ -64,7 +64,7 @@ def test_an_answer_that_is_older_than_the_last_one_is_found():
     assert violated(FIRST, SECOND, replace(back, epoch=1)) == set()
 
 
-def test_another_server_may_lag_if_it_says_so():
+def test_a_watch_may_go_back_on_another_server_only_if_that_server_reports_lag():
     back = replace(FIRST, asked_index=3, server="b", called_ns=2 * S, returned_ns=4 * S)
 
     assert violated(FIRST, SECOND, back) == {FORWARD}
@@ -88,14 +88,14 @@ def test_an_answer_with_index_0_is_a_violation():
     assert FORWARD in violated(replace(FIRST, index=0, seen=ABSENT))
 
 
-def test_a_wake_without_news_is_found_unless_the_wait_was_over():
+def test_a_watch_answered_without_a_change_before_its_wait_ends_is_a_violation():
     early = replace(SECOND, index=2, seen="ready eligible")
 
     assert violated(early) == {IN_VAIN}
     assert violated(replace(early, returned_ns=3 * S)) == set()
 
 
-def test_a_server_that_knows_of_a_change_and_does_not_tell_is_found():
+def test_a_watch_answered_long_after_its_server_applied_the_change_is_a_violation():
     slow = replace(FIRST, wait_ms=60_000, returned_ns=LATE_NS + 2 * S)
     knows = ServerState(server="a", at_ns=1 * S, role="follower", applied_index=2)
 
@@ -106,7 +106,7 @@ def test_a_server_that_knows_of_a_change_and_does_not_tell_is_found():
     assert violated(slow, servers=[knows], faults=[paused]) == set()
 
 
-def test_a_wait_that_does_not_end_is_found():
+def test_a_watch_left_unanswered_beyond_its_wait_is_a_violation():
     endless = replace(GONE, asked_index=4, returned_ns=9 * S, answer=Answer.UNKNOWN)
 
     assert violated(endless) == {WOKEN}
@@ -130,7 +130,7 @@ def test_a_late_answer_is_excused_while_the_lab_heard_nothing_of_its_server():
     assert violated(late, servers=looks) == set()
 
 
-def test_a_server_that_is_cut_off_must_say_so():
+def test_a_cut_off_server_must_fail_a_watch_or_report_no_known_leader():
     unaware = replace(PARKED, returned_ns=1 * S + ALONE_NS + 1)
 
     assert violated(unaware, faults=[ALONE]) == {CUT_OFF}

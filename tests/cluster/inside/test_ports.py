@@ -68,7 +68,9 @@ def order(action, effect, **more):
 @pytest.mark.parametrize(
     ("code", "text"), [(errno.EROFS, "Read-only"), (errno.ENOSPC, "No space left")]
 )
-def test_a_disk_action_fails_when_an_order_says_so(orders, data, action, code, text):
+def test_a_disk_action_fails_with_the_errno_that_a_fault_order_names(
+    orders, data, action, code, text
+):
     data.replace_file("old", b"content")
     orders.write(order(action, Effect.FAIL, errno=code))
 
@@ -162,7 +164,7 @@ def test_a_killed_servers_unsynced_writes_are_safe_after_the_next_sync(
 HOUR_NS = 3_600_000_000_000
 
 
-def test_a_clock_is_moved_and_moved_back(tmp_path):
+def test_a_clock_offset_order_moves_the_servers_clock_until_it_is_withdrawn(tmp_path):
     orders = OrderFile(tmp_path / "server1.orders")
     clock = LabClock(OrderFile(tmp_path / "server1.orders"))
     assert abs(clock.now_ns() - time.time_ns()) < HOUR_NS
@@ -175,7 +177,7 @@ def test_a_clock_is_moved_and_moved_back(tmp_path):
     assert orders.effect_count(CLOCK_ORDER) == 2
 
 
-def test_orders_are_read_again_when_they_change(tmp_path):
+def test_a_changed_file_of_fault_orders_is_read_again(tmp_path):
     outside, inside = (OrderFile(tmp_path / "server1.orders") for _ in range(2))
     assert inside.read() == Orders()
 
@@ -188,7 +190,7 @@ def test_orders_are_read_again_when_they_change(tmp_path):
     assert inside.read() == orders
 
 
-def test_effects_are_counted_by_order(tmp_path):
+def test_fault_effects_are_counted_per_order_id(tmp_path):
     outside, inside = (OrderFile(tmp_path / "server1.orders") for _ in range(2))
     assert outside.effect_count("1") == 0
 

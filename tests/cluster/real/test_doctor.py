@@ -39,7 +39,7 @@ def test_operations_are_listed_with_their_keys(capsys):
     assert "at_ms, op, server, job, is_purge=false" in capsys.readouterr().out
 
 
-def test_the_doctor_has_findings_for_each_rung_on_this_machine():
+def test_the_doctor_has_findings_for_each_level_of_the_lab_on_this_machine():
     findings = examine().findings
 
     assert {one.rung for one in findings} == {0, 1, 2}

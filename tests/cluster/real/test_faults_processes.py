@@ -54,7 +54,7 @@ async def evidence(
 
 
 @pytest.mark.parametrize("fault", ["kill_when", "tear_write"])
-async def test_a_death_in_a_disk_call_counts_as_evidence_only_if_the_order_hit(
+async def test_a_death_is_evidence_of_a_disk_fault_only_if_the_faults_order_took_effect(
     stage, fault
 ):
     step = Step(at_ms=0, fault=fault)
@@ -89,7 +89,7 @@ async def test_a_restart_has_no_evidence_if_its_server_was_killed_instead(
     assert await evidence(stage, step, is_hit=False, is_killed=False) == ""
 
 
-def test_calls_are_counted_by_thread(tmp_path):
+def test_system_calls_in_a_trace_are_counted_per_thread(tmp_path):
     trace = tmp_path / "trace"
     trace.write_text(
         "7 fdatasync(4 <unfinished ...>\n"
@@ -109,7 +109,7 @@ def test_calls_are_counted_by_thread(tmp_path):
 @pytest.mark.parametrize(
     "fault", ["limit_files", "limit_memory", "pause", "slow_process", "slow_disk"]
 )
-async def test_a_fault_ends_well_though_another_has_killed_its_server(
+async def test_a_fault_ends_without_error_after_another_fault_has_killed_its_server(
     stage, fault, is_started
 ):
     act = Act(stage, "act", stage.names)
@@ -123,7 +123,7 @@ async def test_a_fault_ends_well_though_another_has_killed_its_server(
     assert stage.is_running("server1")
 
 
-def test_a_fault_that_ends_does_not_heal_the_link_of_another(stage):
+def test_ending_one_of_two_faults_on_a_link_leaves_the_other_in_force(stage):
     link = stage._links.link("a", "b")
 
     with stage.hindered(Hindrance([("a", "b")], is_cut=True)):

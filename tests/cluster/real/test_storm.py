@@ -79,7 +79,7 @@ async def test_a_server_given_by_url_is_driven_and_violates_no_promise(
     assert [one for one in verdicts if one.result is Result.VIOLATED] == []
 
 
-async def test_an_address_where_nobody_answers_is_named(tmp_path):
+async def test_driving_an_unreachable_url_fails_saying_that_it_lists_no_nodes(tmp_path):
     with pytest.raises(ClusterError, match="does not list its nodes"):
         await drive(
             ["http://127.0.0.1:1"], WORKLOAD, seed=1, seconds=1, directory=tmp_path
