@@ -88,7 +88,9 @@ async def test_a_running_task_outlasts_a_loss_of_its_address(
 
 
 @virtual
-async def test_a_service_fails_once_its_network_has_another_address_for_good(node):
+async def test_a_service_allocation_fails_once_its_nodes_address_has_changed_for_good(
+    node,
+):
     await Network(node).change(5, NEW)
     await node.at(100)
 
@@ -144,7 +146,7 @@ async def test_a_missing_address_fails_no_allocation_while_the_node_has_a_twin(
 
 
 @virtual
-async def test_a_copy_of_a_node_does_not_mark_the_original_down(node):
+async def test_an_exiting_agent_whose_node_has_a_twin_does_not_mark_the_node_down(node):
     node.start(keeps_tasks=False)
     conditions_of(node)
     node.cluster.heartbeat_fields["has_twin"] = True

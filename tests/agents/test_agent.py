@@ -211,7 +211,7 @@ async def test_a_report_that_failed_is_made_again(world):
     assert world.status() == "complete"
 
 
-async def test_heartbeats_wait_for_no_report(world):
+async def test_heartbeats_go_on_while_allocation_reports_are_blocked(world):
     world.fleet._servers.reporting._value = 0
     world.cluster.add(world.node_id)
     await world.clock.step(60)

@@ -26,7 +26,7 @@ def test_only_addresses_of_the_machine_and_its_containers_are_allowed(interfaces
     assert list(filter(Askers(FakeClock()).allows, 2 * (own + others))) == 2 * own
 
 
-def test_a_containers_address_maps_to_its_bridge_and_the_machines_to_loopback(
+def test_a_containers_address_maps_to_its_bridge_and_a_host_address_to_loopback(
     interfaces,
 ):
     hosts = ["127.0.0.9", "10.0.0.5", "172.17.0.1", "172.17.0.2"]

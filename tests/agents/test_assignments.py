@@ -73,11 +73,11 @@ def test_a_system_deployments_healthy_time_is_at_least_its_stagger():
     assert assigned("system", group=group, DeploymentID="d").health_ns == (90, 147)
 
 
-def test_health_that_is_set_by_hand_is_left_alone():
+def test_manual_health_checking_gives_an_allocation_no_health_times():
     assert assigned(group={"Migrate": {"HealthCheck": "manual"}}).health_ns is None
 
 
-def test_a_group_without_a_migrate_block_has_the_usual_times():
+def test_a_group_without_a_migrate_block_has_the_default_health_times():
     assert assigned(group={"Migrate": None}).health_ns == (10 * SECOND, 300 * SECOND)
 
 

@@ -219,7 +219,7 @@ async def test_metadata_is_applied_and_read_through_another_server(site):
 
 
 @pytest.mark.slow
-async def test_a_command_runs_beside_a_task_and_ends_with_its_caller(site):
+async def test_alloc_exec_runs_in_the_tasks_environment_and_ends_with_its_caller(site):
     async def results(*words, task="web", **more):
         return [one async for one in site.tasks.execute(site.id, task, words, **more)]
 

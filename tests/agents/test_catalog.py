@@ -83,7 +83,7 @@ async def knowing_db(node):
 
 
 @virtual
-async def test_one_query_watches_just_the_names_that_were_asked_for(node):
+async def test_one_blocking_query_watches_just_the_services_that_were_looked_up(node):
     registry = await Registry(node).start()
     await node.at(60)
     assert registry.asked == []
@@ -246,7 +246,9 @@ async def test_a_full_disk_delays_only_the_saving(node):
 
 
 @virtual
-async def test_after_a_failure_all_names_are_read_anew(node):
+async def test_after_a_failed_query_the_catalog_rereads_services_even_at_a_lower_index(
+    node,
+):
     registry = await knowing_db(node)
     registry.is_down = True
     await node.at(20)
@@ -319,7 +321,9 @@ async def test_a_name_that_nobody_asks_for_is_dropped(node, monkeypatch):
 
 
 @virtual
-async def test_a_saved_failure_counts_only_until_the_next_result(node, monkeypatch):
+async def test_a_saved_local_check_failure_counts_only_until_the_checks_next_result(
+    node, monkeypatch
+):
     monkeypatch.setattr(catalog, "OWN_ALLOCATIONS_MAX", 1)
     registry = await knowing_db(node)
     registry.catalog.note_own("a", {"default.db": "critical"})
@@ -336,7 +340,7 @@ async def test_a_saved_failure_counts_only_until_the_next_result(node, monkeypat
 
 
 @virtual
-async def test_the_catalog_counts_as_heard_only_once_its_saved_names_are_confirmed(
+async def test_the_catalog_counts_as_synced_only_once_a_server_confirms_its_saved_services(
     node,
 ):
     async def slow_for_db(own, names, wait_s):
@@ -412,7 +416,9 @@ async def test_an_instance_suspected_before_the_nodes_own_outage_gets_no_grace_p
 
 
 @virtual
-async def test_a_suspicion_long_after_a_short_server_stall_gets_no_grace_period(node):
+async def test_an_instance_suspected_long_after_a_short_server_stall_gets_no_grace_period(
+    node,
+):
     registry = await knowing_db(node)
     await node.at(2)
     registry.view.leave(registry)
@@ -449,7 +455,7 @@ async def test_the_grace_period_applies_to_the_first_answer_after_a_long_back_of
 
 
 @virtual
-async def test_a_short_stall_gives_no_grace_period_once_a_later_query_has_returned(
+async def test_a_short_stall_spares_no_suspected_instance_once_a_later_query_has_returned(
     node,
 ):
     registry = await knowing_db(node)

@@ -148,7 +148,7 @@ async def test_an_agent_forgets_only_garbage_collected_allocations(api):
         assert len(api.replica.linearizable_deadlines_s) == asked_count
 
 
-async def test_the_leader_confirms_a_removal_that_stops_a_task(api):
+async def test_an_agent_drops_a_removed_allocation_after_a_consistent_read(api):
     (id_,) = await place(api, "job")
     async with reading_agent(api) as agent:
         report(api, "complete")
@@ -240,7 +240,9 @@ async def test_a_snapshot_install_invalidates_cursors(api):
 
 
 @pytest.mark.parametrize("headers", [{}, {"X-Nomad-Token": OTHER_ID}])
-async def test_only_the_nodes_agent_gets_changes(api, headers):
+async def test_a_cursor_without_the_nodes_secret_gets_the_whole_allocation_list(
+    api, headers
+):
     ids = await place(api, "job")
     *_, cursor = await read(api)
 
@@ -310,7 +312,9 @@ async def test_a_feed_is_dropped_when_unread_removals_exceed_its_limit(
     assert not api.services.feeds._feeds
 
 
-async def test_a_node_may_get_many_allocations_between_two_reads(api, monkeypatch):
+async def test_a_cursor_stays_valid_though_many_allocations_are_placed_between_two_reads(
+    api, monkeypatch
+):
     monkeypatch.setattr(changes, "SPARE_CHANGES_MAX", 1)
     *_, cursor = await read(api)
     ids = await place(api, "job", 3)
@@ -462,7 +466,7 @@ class ScriptedLink(HttpLink):
         return self.listings.pop(0)
 
 
-async def test_a_whole_list_that_lacks_a_running_task_stops_nothing_by_itself():
+async def test_an_allocation_missing_from_a_list_is_kept_if_a_consistent_read_has_it():
     link = ScriptedLink(
         Listing(9, [assigned()], "a.0"),
         Listing(9, [], "b.0"),

@@ -20,7 +20,7 @@ def add_finishing(node):
 
 
 @virtual
-async def test_the_latest_finished_allocations_stay(node, monkeypatch):
+async def test_cleanup_keeps_the_most_recently_finished_allocations(node, monkeypatch):
     monkeypatch.setattr(cleaning, "FINISHED_KEPT_MAX", 2)
     add_finishing(node)
     await node.at(10)

@@ -130,7 +130,9 @@ async def test_the_condition_of_a_check_that_was_removed_is_cleared(site):
     ("healthy", "verdict", "writes"),
     [(False, HEALTHY, []), (False, FULL, []), (True, FULL, [FULL])],
 )
-async def test_a_fault_from_another_source_stays(site, healthy, verdict, writes):
+async def test_a_check_overwrites_another_sources_healthy_condition_but_not_its_fault(
+    site, healthy, verdict, writes
+):
     site.store(message="theirs", source="operator", healthy=healthy)
 
     async with site.running():
@@ -179,7 +181,9 @@ async def test_a_condition_that_the_servers_lose_is_reported_again(site):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("status", [404, 501, 503])
-async def test_servers_without_conditions_are_told_after_their_upgrade(site, status):
+async def test_a_condition_is_reported_once_servers_without_conditions_are_upgraded(
+    site, status
+):
     site.error = ResponseError(status, "no")
     with capture_logs() as lines:
         async with site.running():
@@ -195,7 +199,7 @@ async def test_servers_without_conditions_are_told_after_their_upgrade(site, sta
     assert events == ["node is unhealthy", "conditions not reported"]
 
 
-async def test_a_refused_report_holds_up_no_other(site):
+async def test_a_refused_condition_does_not_hold_up_other_conditions(site):
     site.refusals["a"] = ResponseError(409, "too many")
 
     async with site.running(("a", "b")):

@@ -231,7 +231,9 @@ async def test_the_ipv6_wildcard_address_accepts_ipv4_too(node):
             assert (await node.ask(f"http://{host}:{port}{SELF}")).status == 200
 
 
-async def test_a_withheld_instance_is_in_no_list(node):
+async def test_a_withheld_instance_is_in_neither_the_catalog_nor_the_list_of_checks(
+    node,
+):
     node.offer(instance("old"), instance("copy", health=PENDING, withheld=True))
 
     for path in f"{CATALOG}web", CHECKS:
@@ -310,7 +312,9 @@ async def test_without_servers_an_unknown_name_is_an_error_and_not_empty(
     assert (await node.ask(f"{HEALTH}db")).status == 503
 
 
-async def test_more_services_than_a_node_watches_are_refused(node, monkeypatch):
+async def test_listing_all_checks_is_refused_if_there_are_too_many_services_to_watch(
+    node, monkeypatch
+):
     monkeypatch.setattr(consul_api, "NAMES_MAX", 2)
     assert "too many services" in await (await node.ask(CHECKS)).text()
     assert node.asked == {"default."}
@@ -338,7 +342,7 @@ async def test_more_services_than_a_node_watches_are_refused(node, monkeypatch):
         (WEB, {"Host": "localhost.example"}, 403, "Host"),
     ],
 )
-async def test_a_refusal_says_why_and_watches_nothing(
+async def test_a_refused_request_gets_the_reason_and_starts_no_service_watch(
     node, path, headers, status, text
 ):
     answer = await node.ask(path, headers=headers)
@@ -346,7 +350,7 @@ async def test_a_refusal_says_why_and_watches_nothing(
     assert text in await answer.text()
 
 
-async def test_writes_are_not_offered(node):
+async def test_a_put_request_gets_501(node):
     assert (await node.ask(WEB, "PUT")).status == 501
 
 
@@ -429,7 +433,9 @@ def test_bad_requests_change_no_answer_and_are_not_logged(caplog):
     holds()
 
 
-async def test_an_answer_that_would_be_empty_keeps_unreachable_instances(node):
+async def test_unreachable_instances_count_as_passing_if_no_other_instance_matches(
+    node,
+):
     far = instance("far", datacenter="dc2", tags=("primary",), health="unreachable")
     node.offer(far, instance("near"))
     wanted = {

@@ -172,7 +172,9 @@ async def test_a_512_byte_edns_answer_sets_tc_for_srv_but_not_for_address_record
         ("ill.db.service.consul", []),
     ],
 )
-def test_an_answer_that_would_be_empty_keeps_unreachable_instances(asked, last_bytes):
+def test_unreachable_instances_are_resolved_if_no_other_instance_matches(
+    asked, last_bytes
+):
     instances = [
         instance("10.0.0.1", datacenter="far", tags=("primary",), health="unreachable"),
         instance("10.0.0.2"),
@@ -185,7 +187,7 @@ def test_an_answer_that_would_be_empty_keeps_unreachable_instances(asked, last_b
     assert [one.wire[-1] for one in records] == last_bytes
 
 
-def test_an_answer_fits_one_datagram_whatever_the_asker_says():
+def test_a_udp_answer_fits_one_datagram_even_if_the_query_allows_65535_bytes():
     query = message.make_query("many.service.consul", "A", payload=65_535)
     question = zone.read_question(query.to_wire()[2:])
     _, records = zone.look_up(question, [instance("10.0.0.1")])
@@ -273,7 +275,9 @@ async def test_a_query_from_a_disallowed_address_gets_no_answer(node):
 
 
 @pytest.mark.parametrize("limit", ["CONNECTIONS_MAX", "IDLE_S_MAX"])
-async def test_connections_are_limited(node, monkeypatch, limit):
+async def test_a_tcp_connection_is_closed_at_the_connection_limit_or_the_idle_limit(
+    node, monkeypatch, limit
+):
     monkeypatch.setattr(dns, limit, 0)
     reader, writer = await asyncio.open_connection(HOST, node.port)
     with closing(writer):
@@ -281,7 +285,7 @@ async def test_connections_are_limited(node, monkeypatch, limit):
     await soon(lambda: not node.server._tasks["tcp"])
 
 
-async def test_a_taken_address_is_refused(node, tmp_path):
+async def test_a_dns_address_already_in_use_is_a_config_error(node, tmp_path):
     with pytest.raises(ConfigError, match=rf"-dns {HOST}:\d+: Address already in use$"):
         async with Node(tmp_path).server.serving(HOST, node.port, {}):
             pass

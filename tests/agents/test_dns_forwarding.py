@@ -287,7 +287,7 @@ async def test_containers_keep_the_resolvers_of_dockers_settings(
 @pytest.mark.slow
 @needs_linux
 @pytest.mark.parametrize("by", [asyncquery.udp, asyncquery.tcp])
-async def test_systemd_resolved_is_refused_names_that_its_own_uplinks_can_answer(
+async def test_queries_from_systemd_resolved_are_not_forwarded_while_it_has_its_own_uplinks(
     node, forwarded, by
 ):
     """Its file is this user's, so this process counts as systemd-resolved."""
@@ -358,7 +358,7 @@ async def test_an_alias_is_followed_for_systemd_resolved_too(node):
         ("lo", STUB, rcode.REFUSED, 0, False),
     ],
 )
-async def test_for_the_default_bridge_an_uplink_replaces_the_stubs_local_answers(
+async def test_a_docker0_query_that_the_systemd_stub_answers_locally_is_sent_to_an_uplink(
     node, forwarded, monkeypatch, bridge, first, code, bits, goes_round
 ):
     write(forwarding.OF_MACHINE, first)
@@ -379,7 +379,7 @@ async def test_for_the_default_bridge_an_uplink_replaces_the_stubs_local_answers
     ("bridge", "uplinks", "asks_stub"),
     [("docker0", [HOST], False), ("docker0", [], True), ("lo", [HOST], True)],
 )
-async def test_the_default_bridge_waits_for_no_llmnr(
+async def test_a_single_label_query_from_docker0_skips_the_systemd_stub_if_there_is_an_uplink(
     node, monkeypatch, bridge, uplinks, asks_stub
 ):
     write(forwarding.OF_MACHINE, STUB)
@@ -391,7 +391,7 @@ async def test_the_default_bridge_waits_for_no_llmnr(
 
 @needs_linux
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-async def test_askers_other_than_systemd_resolved_are_forwarded_to_its_stub(
+async def test_queries_not_from_systemd_resolved_are_forwarded_to_the_systemd_stub(
     node, forwarded
 ):
     write(forwarding.OF_MACHINE, STUB)

@@ -461,7 +461,9 @@ async def test_the_next_agent_resumes_a_container_that_was_left_paused(
     assert engine.calls.count(("start", "web")) == 1
 
 
-async def test_a_sibling_whose_bound_folder_was_renamed_is_paused_too(host, engine):
+async def test_a_start_pauses_a_sibling_container_even_if_its_bound_folder_was_renamed(
+    host, engine
+):
     side = container("side", SIDECAR, volumes=["../web/local/old:/x"])
     host.add("service", side, container(volumes=["local/new/below:/x"]))
     first = await soon(lambda: engine.running("side") and engine.running())
@@ -491,7 +493,9 @@ async def test_a_sibling_that_ends_as_it_is_paused_fails_no_start(host, engine):
     assert "Driver Failure" not in host.events()
 
 
-async def test_a_signal_resumes_no_sibling_during_a_start(host, engine):
+async def test_a_signal_to_a_sibling_paused_for_a_start_waits_until_the_start_is_done(
+    host, engine
+):
     async def signal_the_sibling(one):
         if one.name.startswith("web"):
             host.agent._agent.machines[ALLOCATION_ID].signal("side", "SIGHUP")
@@ -528,7 +532,7 @@ async def test_a_command_runs_in_its_container_and_not_on_the_node(
     assert not (tmp_path / "ran").exists()
 
 
-async def test_a_command_ends_with_its_task(host, engine, tmp_path):
+async def test_an_exec_command_is_killed_when_its_task_stops(host, engine, tmp_path):
     host.add("service", container())
     await host.becomes("running")
     caller = Caller(tmp_path)
@@ -731,7 +735,7 @@ def log_in(path, bytes_max=4):
     return ContainerLog(launch | {"log_files_max": 2, "log_bytes_max": bytes_max}, "id")
 
 
-def test_logs_rotate_and_the_next_agent_goes_on_where_they_end(tmp_path):
+def test_logs_rotate_and_the_next_agent_does_not_copy_a_line_twice(tmp_path):
     frames = [(1, b"1 abc"), (1, b"1 def"), (1, b"2 ghi")]
     log_in(tmp_path).write(frames[:2], NOW_NS)
 

@@ -244,7 +244,7 @@ async def test_a_new_node_finds_the_containers_of_its_directory_and_no_others(
 @pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("fate", ["killed", "removed", "restarted"])
-async def test_a_run_notices_the_end_of_its_pause_container_and_the_next_run_gets_one(
+async def test_a_task_notes_that_its_pause_container_ended_and_the_next_run_has_a_running_one(
     node, engine, fate
 ):
     async def end_the_holder(one):
@@ -267,7 +267,9 @@ async def test_a_run_notices_the_end_of_its_pause_container_and_the_next_run_get
         assert engine.running("nomad_init")
 
 
-async def test_an_exit_code_counts_though_the_bridge_has_ended_too(node, engine):
+async def test_a_tasks_exit_code_is_recovered_though_its_pause_container_has_ended_too(
+    node, engine
+):
     await node.leave_running(networks=BRIDGE)
     for one in engine.containers.values():
         one.end(0)
@@ -279,7 +281,7 @@ async def test_an_exit_code_counts_though_the_bridge_has_ended_too(node, engine)
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("mode", ["bridge", "host", "named"])
-async def test_a_bridge_leaves_its_ports_to_a_task_with_its_own_network(
+async def test_a_task_with_its_own_network_mode_publishes_its_ports_instead_of_the_bridge(
     node, engine, mode
 ):
     async with node.running(networks=BRIDGE, network_mode=mode, ports=["http"]):
@@ -314,7 +316,7 @@ async def test_the_stop_signal_arrives_when_the_daemon_is_back(
         assert await soon(lambda: web.signals) == [sent]
 
 
-async def test_a_removal_waits_for_a_long_kill_timeout(node):
+async def test_the_stop_request_to_docker_outlasts_a_long_kill_timeout_on_release(node):
     await node.leave_running()
     answer, limits_s = node.driver._engine._answer, {}
 

@@ -113,7 +113,7 @@ def test_every_driver_of_our_agent_is_tested():
     assert {one.task["Driver"] for one in KINDS} == ours
 
 
-async def test_a_run_is_signalled_and_stopped_and_the_next_one_is_killed(kind):
+async def test_a_driver_signals_stops_and_kills_runs_and_leaves_nothing_behind(kind):
     async with kind.driver() as driver:
         async with driver.running(kind.start) as first:
             await soon(kind.is_up)
@@ -236,7 +236,9 @@ async def test_an_allocation_left_running_is_listed_until_it_is_released(kind):
 
 
 @keeping
-async def test_a_release_that_keeps_exits_removes_a_run_that_it_has_stopped(kind):
+async def test_release_with_keeps_exits_stops_a_running_task_and_keeps_no_exit_for_it(
+    kind,
+):
     await kind.leave_running()
 
     async with kind.driver() as driver:
@@ -248,7 +250,9 @@ async def test_a_release_that_keeps_exits_removes_a_run_that_it_has_stopped(kind
 
 
 @keeping
-async def test_a_release_that_keeps_exits_leaves_a_run_that_had_ended(kind):
+async def test_release_with_keeps_exits_keeps_the_exit_code_of_a_task_that_had_ended(
+    kind,
+):
     await kind.leave_running()
     async with kind.driver() as driver:
         with suppress(asyncio.CancelledError):
@@ -266,7 +270,7 @@ async def test_a_release_that_keeps_exits_leaves_a_run_that_had_ended(kind):
 
 
 @virtual
-async def test_a_trial_driver_needs_only_its_class_and_a_row_of_traits(
+async def test_a_new_driver_needs_only_its_class_and_an_entry_in_the_traits_table(
     node, monkeypatch
 ):
     traits = Traits("-trial", isolates=True, has_own_paths=True)

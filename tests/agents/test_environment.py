@@ -72,7 +72,7 @@ def test_too_costly_an_expression_in_a_config_stays_literal(text):
     assert filled(text + "${KEY}") == text + "v"
 
 
-def test_variables_do_not_multiply_without_bound():
+def test_nested_variable_interpolation_has_a_size_limit():
     env = {f"V{number}": "${NOMAD_META_a}" * 10 for number in range(100)}
 
     planned = launch(script("${V0}" * 100, Meta={"a": "x" * 50_000}, Env=env))

@@ -70,7 +70,9 @@ def test_a_host_network_is_offered_while_it_has_an_address(links, tmp_path):
 
 
 @pytest.mark.parametrize("interface", ["", "eth0"])
-def test_a_node_keeps_its_address_until_it_has_another(links, tmp_path, interface):
+def test_a_node_keeps_a_vanished_address_until_its_interface_has_a_new_one(
+    links, tmp_path, interface
+):
     facts = Facts(HostSpec(interface=interface), tmp_path)
     before = aliases(facts)
 

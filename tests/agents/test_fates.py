@@ -18,14 +18,14 @@ def fate(origin, behaviour=BEHAVIOUR, *, life=0, is_batch=False):
     return draw_fate(behaviour, origin, life=life, is_batch=is_batch)
 
 
-def test_a_fate_is_the_same_however_often_and_in_whatever_order_it_is_drawn():
+def test_a_simulated_tasks_drawn_fate_does_not_depend_on_earlier_draws():
     forwards = [fate(origin) for origin in origins(50)]
     backwards = [fate(origin) for origin in reversed(origins(50))]
 
     assert forwards == backwards[::-1]
 
 
-def test_a_fate_depends_on_seed_node_and_allocation():
+def test_a_simulated_tasks_drawn_fate_depends_on_seed_node_and_allocation():
     origin = Origin("seed", "node", "allocation")
     others = (
         replace(origin, seed="other"),

@@ -50,7 +50,7 @@ async def test_all_nodes_register_in_few_calls_and_are_ready():
         assert set(world.cluster.statuses.values()) == {"ready"}
 
 
-async def test_clients_are_open_as_long_as_the_fleet_is():
+async def test_a_fleet_opens_its_api_clients_on_entry_and_closes_them_on_exit():
     world = World(server_count=2)
 
     async with world.running():
@@ -98,7 +98,7 @@ async def test_counts_cover_nodes_allocations_reports_and_errors():
     assert counts.errors == 0
 
 
-async def test_the_same_seed_loses_the_same_nodes():
+async def test_the_same_seed_picks_the_same_nodes_to_lose():
     lost = []
     for _ in range(2):
         world = World(node_count=12)
@@ -118,7 +118,7 @@ async def test_lose_and_bring_back_affect_at_most_the_nodes_available():
         assert fleet.bring_back() == 0
 
 
-async def test_leaving_marks_all_nodes_down():
+async def test_a_fleet_that_leaves_marks_all_its_nodes_down():
     world = World()
 
     async with world.running() as fleet:
@@ -206,7 +206,7 @@ async def test_the_clients_pool_has_more_connections_than_the_fleet_has_nodes():
         assert world.clients[0].connection_count == connections_needed(world.spec) > 101
 
 
-async def test_adopted_nodes_do_not_register_and_take_turns_to_read():
+async def test_adopted_nodes_limit_their_concurrent_first_requests():
     world = World()
     spec = FleetSpec(node_count=3 * ADOPTIONS_AT_ONCE_MAX)
     adoption = Adoption(status=NodeStatus.READY, instance_ids={})

@@ -42,7 +42,7 @@ def texts(path):
     return sorted(one.read_text() for one in path.rglob("*") if one.is_file())
 
 
-def test_only_allocations_are_listed(folders):
+def test_only_folders_named_by_a_uuid_are_listed_as_allocations(folders):
     id_ = "01234567-89ab-cdef-0123-456789abcdef"
     for name in (id_, "lost+found", "-" * 36):
         (folders.root / name).mkdir()
@@ -150,7 +150,9 @@ async def test_an_agent_that_may_not_mount_says_so_once(folders, monkeypatch):
     assert not (await make(LocalFolders(folders.root)) / "secrets").is_mount()
 
 
-async def test_nothing_is_mounted_where_docker_would_not_see_it(folders, mount):
+async def test_secrets_get_no_tmpfs_under_a_private_mount_that_docker_would_not_see(
+    folders, mount
+):
     mount("--bind", "--make-private", folders.root, folders.root)
 
     assert not (await make(folders) / "secrets").is_mount()
@@ -218,7 +220,9 @@ async def test_a_sticky_disk_is_inherited_across_an_unstarted_allocation_by_a_ne
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("trap", ["link", "file", "mount", "gone"])
-async def test_only_a_plain_directory_is_inherited(folders, tmp_path, mount, trap):
+async def test_a_sticky_disk_inherits_nothing_from_a_link_file_mount_or_missing_folder(
+    folders, tmp_path, mount, trap
+):
     old = await make(folders)
     shell("mkdir outside; echo 1 >outside/f", tmp_path)
     if trap == "mount":

@@ -299,7 +299,9 @@ async def test_thousands_of_finished_allocations_keep_no_new_one_waiting(idle):
     assert {one.id for call in idle.cluster.reports for one in call} == {ALLOCATION_ID}
 
 
-async def test_a_machine_that_changes_registers_again(host, monkeypatch):
+async def test_an_agent_registers_its_node_again_when_the_host_name_changes(
+    host, monkeypatch
+):
     await soon(lambda: host.cluster.statuses.get(host.node_id) == "ready")
     register, names = host.client.register, []
     host.client.register = lambda node, **_: (
@@ -326,7 +328,7 @@ async def test_tasks_are_told_the_pool_that_the_join_token_gave(idle):
     assert idle.text("alloc/logs/web.stdout.0") == "gpu\n"
 
 
-async def test_a_refused_node_ends_with_the_reason(idle):
+async def test_an_agent_refused_with_403_ends_with_the_servers_error(idle):
     idle.client.error = ResponseError(403, "Permission denied")
 
     with pytest.raises(ResponseError, match="Permission denied"):

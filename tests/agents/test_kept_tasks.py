@@ -113,7 +113,9 @@ async def test_output_and_exit_code_from_while_no_agent_ran_are_kept(
     assert host.output == ["run", "end"]
 
 
-async def test_a_run_that_the_agent_has_let_go_takes_no_signal(host):
+async def test_signalling_a_kept_task_through_an_agent_that_has_ended_fails_as_not_running(
+    host,
+):
     """Its descriptors are closed, and their numbers may be those of other files."""
     await host.leave_running("service", script(WITH_A_CHILD))
 
@@ -167,7 +169,7 @@ async def test_a_kept_task_that_the_servers_no_longer_want_is_stopped(
     assert not any(map(is_alive, processes[1:]))
 
 
-async def test_a_damaged_record_costs_no_restart(host):
+async def test_a_kept_task_with_a_damaged_record_is_not_restarted(host):
     processes = await host.leave_running("batch", script(ON_CUE))
     host.record.write_text("{")
 
@@ -180,7 +182,7 @@ async def test_a_damaged_record_costs_no_restart(host):
 
 
 @pytest.mark.parametrize("is_watched", [False, True])
-async def test_a_task_whose_supervisor_is_killed_is_cleared_away_first(
+async def test_a_kept_task_whose_supervisor_was_killed_is_killed_before_its_restart(
     host, is_watched
 ):
     processes = await host.leave_running("service", script(WITH_A_CHILD))
@@ -266,7 +268,7 @@ async def test_a_task_whose_driver_is_no_longer_enabled_is_stopped(host, monkeyp
     assert not any(map(is_alive, processes[1:]))
 
 
-async def test_an_exit_code_needs_no_room_on_the_disk(host):
+async def test_a_kept_tasks_exit_code_is_saved_without_growing_its_record(host):
     processes = await host.leave_running("batch", script(ON_CUE))
     size = (host.kept / "web/record").stat().st_size
     await host.end_with(0, processes)
@@ -300,7 +302,9 @@ async def test_the_files_of_the_first_release_with_kept_tasks_are_read(host):
     assert (event.exit_code, event.time) == (3, 9)
 
 
-async def test_a_kept_supervisor_takes_the_orders_of_the_first_release(host):
+async def test_a_supervisor_obeys_signal_and_kill_orders_in_the_first_releases_format(
+    host,
+):
     text = "trap 'echo hup' HUP; trap '' INT; echo $PPID $$ >pids; while :; do sleep 1 & wait; done"
     processes = await host.leave_running("service", script(text, KillTimeout=1000))
     orders = host.kept / "web/orders"

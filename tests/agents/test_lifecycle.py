@@ -116,7 +116,9 @@ async def test_a_group_without_a_main_task_runs_its_poststop_task(node):
 
 
 @virtual
-async def test_the_poststop_task_of_a_forgotten_allocation_has_a_minute(node):
+async def test_a_poststop_task_gets_one_minute_if_the_servers_no_longer_list_its_allocation(
+    node,
+):
     node.add("service", task("", "main"), task("", "web", "poststop"))
     await node.at(5)
     node.forget()
@@ -356,7 +358,7 @@ async def test_a_restart_of_all_tasks_fails_if_the_allocation_is_stopped_meanwhi
 
 
 @virtual
-async def test_a_service_of_the_group_is_listed_before_the_start_and_over_a_restart(
+async def test_a_group_service_is_registered_before_its_task_starts_and_during_a_restart(
     node,
 ):
     policy = ONE_RESTART | {"Delay": 6 * SECOND}

@@ -76,7 +76,9 @@ async def test_a_report_arrives_without_the_events_that_cannot_be_encoded():
 
 
 @pytest.mark.parametrize("step_ns", [-(10**15), 10**15])
-async def test_a_report_is_taken_after_a_step_of_the_agents_clock(step_ns):
+async def test_servers_accept_an_allocation_report_after_the_agents_clock_has_jumped(
+    step_ns,
+):
     async with running_api() as api, Client(f"127.0.0.1:{api.port}") as client:
         await run_job(api, TaskGroups=[group_body(Count=1)])
         (id_,) = stored = api.replica.state().allocations
@@ -95,7 +97,7 @@ async def test_a_report_is_taken_after_a_step_of_the_agents_clock(step_ns):
         assert stored[id_].client_status == "running"
 
 
-async def test_heartbeats_tell_our_agent_of_the_servers_and_of_a_twin():
+async def test_heartbeat_answers_list_the_servers_and_flag_a_second_agent_for_the_node():
     async with leading_api() as api, Client(f"127.0.0.1:{api.port}") as client:
         await api.register(Attributes={"nomad.version": OWN_BUILD})
         api.leadership.addresses = (

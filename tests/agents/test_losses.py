@@ -29,7 +29,7 @@ TAGGED = ServiceName("db", ("primary",))
         (None, {SECRET: "new"}, False),
     ],
 )
-def test_a_change_of_template_inputs_counts_as_a_loss_only_if_it_adds_nothing(
+def test_a_template_input_change_counts_as_lost_instances_only_if_it_adds_nothing(
     before, after, is_loss
 ):
     assert is_only_a_loss(before, after) is is_loss

@@ -39,7 +39,9 @@ async def test_a_timeout_stops_tasks_gracefully_and_skips_poststop_tasks(node, k
     ("kind", "limit_s"), [("service", 5), ("batch", 0), ("batch", -5)]
 )
 @virtual
-async def test_only_a_positive_limit_of_batch_work_applies(node, kind, limit_s):
+async def test_max_run_duration_is_ignored_for_a_service_or_if_it_is_not_positive(
+    node, kind, limit_s
+):
     node.add(kind, task(), MaxRunDuration=limit_s * SECOND)
     await node.at(10)
 
@@ -64,7 +66,9 @@ async def test_only_a_positive_limit_of_batch_work_applies(node, kind, limit_s):
     ids=["prestart", "restart", "poststop", "template"],
 )
 @virtual
-async def test_the_limit_bounds_every_part_of_the_lifecycle(node, specs):
+async def test_max_run_duration_covers_prestart_restarts_poststop_and_template_waits(
+    node, specs
+):
     node.client.task_tokens = lambda *_: asyncio.Event().wait()
     node.add("batch", *specs, **LIMIT)
     await node.at(59)
@@ -89,7 +93,9 @@ async def test_work_that_is_done_has_not_timed_out_while_its_sidecar_stops(node)
     [(0, 40, [40]), (60, 10, [30]), (60, 90, [90]), (60, 0, [])],
 )
 @virtual
-async def test_an_update_in_place_changes_the_limit(node, before_s, after_s, stops_s):
+async def test_an_in_place_update_changes_max_run_duration(
+    node, before_s, after_s, stops_s
+):
     node.add("batch", task(), MaxRunDuration=before_s * SECOND)
     await node.at(30)
     group = {"Tasks": [task()], "MaxRunDuration": after_s * SECOND}
@@ -103,7 +109,7 @@ async def test_an_update_in_place_changes_the_limit(node, before_s, after_s, sto
 @pytest.mark.parametrize("step_s", [-86_400, 3600])
 @pytest.mark.parametrize("keeps_tasks", [False, True])
 @virtual
-async def test_neither_a_new_agent_nor_the_wall_clock_moves_the_limit(
+async def test_neither_an_agent_restart_nor_a_clock_step_moves_the_max_run_deadline(
     node, step_s, keeps_tasks
 ):
     node.start(keeps_tasks=keeps_tasks)
@@ -125,7 +131,9 @@ async def test_neither_a_new_agent_nor_the_wall_clock_moves_the_limit(
     [(40, 0, [0, 40], 60), (70, 0, [0], 30), (40, -3600, [0, 40], 100)],
 )
 @virtual
-async def test_the_limit_counts_over_a_reboot(node, boot_s, step_s, starts_s, end_s):
+async def test_max_run_duration_keeps_counting_across_a_reboot(
+    node, boot_s, step_s, starts_s, end_s
+):
     node.add("batch", task(), LAST, **LIMIT)
     await node.at(30)
     node.machine.reboot(has_power_loss=True)
@@ -140,7 +148,7 @@ async def test_the_limit_counts_over_a_reboot(node, boot_s, step_s, starts_s, en
 
 @pytest.mark.parametrize("is_lost", [False, True])
 @virtual
-async def test_the_limit_counts_from_task_events_if_the_record_is_old_or_lost(
+async def test_max_run_duration_counts_from_task_events_if_the_record_is_old_or_lost(
     node, is_lost
 ):
     node.add("batch", task(), **LIMIT)

@@ -98,7 +98,7 @@ async def test_a_purged_node_is_ready_again_once_its_lost_tasks_have_ended(node)
     ],
 )
 @virtual
-async def test_a_forgotten_node_rejoins_ineligible_only_if_the_servers_last_said_so(
+async def test_a_node_unknown_to_the_servers_rejoins_ineligible_only_after_returns_closed(
     node, is_restarted, answers, joined_as
 ):
     for number, fields in enumerate(answers, 1):
@@ -170,7 +170,9 @@ async def test_the_agent_goes_on_with_a_server_that_it_has_learnt(node, is_resta
     ],
 )
 @virtual
-async def test_no_unsafe_address_is_learnt_and_none_behind_a_proxy(node, given, listed):
+async def test_an_agent_learns_no_unsafe_server_address_and_none_when_behind_a_proxy(
+    node, given, listed
+):
     node.client.addresses = (given,)
     clients = learning(node, listed)
     await node.at(2)
@@ -330,7 +332,7 @@ async def test_a_node_is_ready_only_after_its_checks_first_results(
 
 
 @virtual
-async def test_a_node_with_tasks_is_ready_before_its_checks_and_ignores_one_failure(
+async def test_a_node_with_tasks_is_ready_before_its_node_checks_and_ignores_one_failure(
     node,
 ):
     node.add("service", task())

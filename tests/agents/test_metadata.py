@@ -55,7 +55,7 @@ async def test_metadata_that_cannot_be_saved_is_not_applied(tmp_path):
     assert metadata.current.meta == STATIC
 
 
-def test_a_damaged_file_is_named(tmp_path):
+def test_the_error_for_a_damaged_metadata_file_names_the_file(tmp_path):
     (tmp_path / "meta.json").write_text("[]")
 
     with pytest.raises(ConfigError, match=r"meta\.json is damaged"):

@@ -80,7 +80,7 @@ class Site:
 @pytest.mark.parametrize("is_restarted", [False, True])
 @pytest.mark.parametrize(("server_count", "given_count"), [(1, 1), (3, 1), (3, 3)])
 @virtual
-async def test_an_agent_without_allocations_joins_and_gets_work(
+async def test_an_agent_without_allocations_joins_a_new_cluster_and_gets_work(
     node, is_restarted, server_count, given_count
 ):
     site = Site(node, server_count, given_count)
@@ -123,7 +123,7 @@ async def test_an_agent_that_may_have_tasks_does_not_join_a_new_cluster(
 
 @pytest.mark.parametrize("join_secret", ["", "that the agent lacks"])
 @virtual
-async def test_an_agent_says_once_that_it_asks_to_join(node, join_secret):
+async def test_an_agent_logs_once_that_it_asks_to_join_a_new_cluster(node, join_secret):
     site = Site(node)
     await node.at(20)
     site.start_cluster("new", site.addresses).join_secret = join_secret
@@ -134,7 +134,7 @@ async def test_an_agent_says_once_that_it_asks_to_join(node, join_secret):
 
 
 @virtual
-async def test_an_agent_joins_once_its_driver_says_that_nothing_runs(node):
+async def test_an_agent_joins_a_new_cluster_once_its_hung_driver_lists_no_tasks(node):
     site = Site(node)
     await node.at(20)
     new = site.start_cluster("new", site.addresses)

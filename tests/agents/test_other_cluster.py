@@ -45,7 +45,7 @@ async def other():
 
 
 @pytest.mark.parametrize("call", CALLS)
-async def test_another_cluster_is_unreachable(other, call):
+async def test_a_server_of_another_cluster_counts_as_unreachable(other, call):
     with pytest.raises(UnreachableError, match="another cluster"):
         await CALLS[call](other.link())
 
@@ -54,7 +54,9 @@ async def test_another_cluster_is_unreachable(other, call):
 
 @pytest.mark.parametrize("call", ["register", "heartbeat"])
 @pytest.mark.parametrize("secret", [SECRET, NODE_ID])
-async def test_another_cluster_is_followed_if_it_knows_the_secret(other, call, secret):
+async def test_an_agent_accepts_another_cluster_only_if_that_cluster_has_the_nodes_secret(
+    other, call, secret
+):
     await other.api.register(Attributes=BODY["Attributes"], SecretID=secret)
 
     if secret == SECRET:
@@ -64,7 +66,7 @@ async def test_another_cluster_is_followed_if_it_knows_the_secret(other, call, s
             await CALLS[call](other.link())
 
 
-async def test_only_its_own_join_token_takes_a_node_into_another_cluster():
+async def test_a_node_joins_another_cluster_with_that_clusters_join_token_not_the_old_one():
     async with (
         leading_api(acl_enabled=True) as api,
         Client(f"127.0.0.1:{api.port}", retries=ONCE) as client,
@@ -85,7 +87,7 @@ async def test_only_its_own_join_token_takes_a_node_into_another_cluster():
 @pytest.mark.sweep
 @pytest.mark.parametrize("has_acls", [False, True])
 @pytest.mark.parametrize("changed", ["", "node", "address"])
-async def test_the_next_agent_joins_an_open_cluster_only_as_a_new_node_or_at_a_new_address(
+async def test_a_restarted_agent_joins_another_open_cluster_only_with_a_new_id_or_address(
     changed, has_acls
 ):
     async with (

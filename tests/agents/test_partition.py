@@ -76,7 +76,7 @@ async def test_a_node_reports_ended_tasks_before_it_is_ready_after_a_second_part
 
 
 @virtual
-async def test_an_overdue_node_that_is_still_ready_changes_no_status(node):
+async def test_a_node_not_marked_down_in_a_partition_keeps_heartbeating_as_ready(node):
     node.add("batch", task())
     await node.at(2)
     node.cluster.heartbeats.clear()

@@ -21,7 +21,9 @@ def told(node):
 
 @PROVIDERS
 @virtual
-async def test_checks_pass_again_only_after_the_healthy_time(node, site, provider):
+async def test_failed_checks_are_reported_as_recovering_until_the_healthy_time_has_passed(
+    node, site, provider
+):
     site.start(node, allocation(service(provider=provider), update=SOON))
     seen = []
 
@@ -98,7 +100,9 @@ async def test_an_agent_restart_keeps_the_reported_check_state(
 
 
 @virtual
-async def test_servers_that_have_lost_the_checks_are_told_again(node, site):
+async def test_the_check_state_is_reported_again_if_the_servers_have_lost_it(
+    node, site
+):
     site.start(node, allocation(service(), update=SOON))
     await site.until(6, 200)
     await site.until(8, 500)
@@ -122,7 +126,7 @@ def two_tasks(provider, **check):
 
 @PROVIDERS
 @virtual
-async def test_an_instance_stays_while_it_answers_after_a_task_has_ended(
+async def test_a_service_instance_whose_check_passes_stays_passing_after_a_task_has_ended(
     node, site, provider
 ):
     site.start(node, two_tasks(provider))

@@ -137,7 +137,7 @@ async def test_a_closed_port_fails_with_nomads_error_text():
         b"\r\nHTTP/1.1 103 X\r\nContent-Length: x\r\n\r\nHTTP/1.1 200 OK",
     ],
 )
-async def test_odd_headers_pass_as_in_consul(head):
+async def test_unusual_response_headers_pass_an_http_check_as_in_consul(head):
     async with serving(head + b"\r\n\r\n") as (probe, _):
         assert await run_probe(probe) == ("success", "nomad: http ok", 200)
 
@@ -376,7 +376,9 @@ async def test_a_probe_returns_at_the_headers_and_hangs_up_only_after_the_body(
 
 
 @pytest.mark.parametrize("limit", ["timeout_s", "interval_s"])
-async def test_a_body_that_never_comes_is_given_up_before_the_next_run(limit):
+async def test_a_probe_whose_body_never_comes_hangs_up_at_its_timeout_or_interval(
+    limit,
+):
     async with answering_late(b"HTTP/1.1 200 X\r\n\r\n") as (probe, connections):
         assert (await run_probe(probe._replace(**{limit: 0.3}))).status == "success"
         reader, _ = await connections.get()

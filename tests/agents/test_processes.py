@@ -192,7 +192,9 @@ async def test_an_exit_code_outlasts_any_flipped_bit_and_the_loss_of_the_fifos(d
         assert kept_process.read_lines(flipped)["exited"] == f"1 {ended.at_ns}"
 
 
-async def test_a_shell_a_reused_pid_and_other_tasks_are_left_alone(data):
+async def test_killing_a_tasks_leftovers_spares_a_shell_a_reused_pid_and_other_tasks(
+    data,
+):
     start, processes = await leave_running(data)
     kill_all_in(data)
     _, others = await leave_running(data.with_name("data2"))
@@ -236,7 +238,7 @@ async def test_a_shell_a_reused_pid_and_other_tasks_are_left_alone(data):
         assert all(map(is_alive, others))
 
 
-async def test_tasks_go_with_a_data_directory_that_is_moved(data):
+async def test_running_tasks_belong_to_a_moved_data_directory_not_to_its_old_path(data):
     await leave_running(data)
     shutil.move(data, moved := data.with_name("moved"))
 

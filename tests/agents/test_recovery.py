@@ -24,7 +24,7 @@ SLOW_RESTART = ONE_RESTART | {"Delay": 30 * SECOND}
 @pytest.mark.slow
 @pytest.mark.parametrize("is_cut_off", [False, True])
 @virtual
-async def test_no_step_is_missed_or_taken_twice_wherever_the_agent_is_killed(
+async def test_no_task_run_is_missed_or_repeated_at_whatever_point_the_agent_is_killed(
     node, is_cut_off
 ):
     for point in count():
@@ -52,7 +52,7 @@ async def test_no_step_is_missed_or_taken_twice_wherever_the_agent_is_killed(
 
 @pytest.mark.parametrize(("keeps_tasks", "end_s"), [(False, 10), (True, 10), (True, 3)])
 @virtual
-async def test_a_task_that_ended_in_a_partition_is_complete_though_it_was_lost(
+async def test_a_task_that_ended_in_a_partition_is_reported_complete_though_marked_lost(
     node, keeps_tasks, end_s
 ):
     node.start(keeps_tasks=keeps_tasks)
@@ -260,7 +260,9 @@ async def test_a_stop_goes_on_without_a_server_and_sends_no_second_signal(node):
 
 @pytest.mark.parametrize("end", ["kill_agent", "reboot"])
 @virtual
-async def test_a_restart_under_way_is_neither_a_failure_nor_completion(node, end):
+async def test_a_task_restart_interrupted_by_an_agent_kill_or_reboot_still_starts_the_task(
+    node, end
+):
     node.add("batch", task("stop_s=3 stop_code=0"), RestartPolicy=None)
     await node.at(5)
     node.machine.process.spawn(node.work.restart("web"))
@@ -425,7 +427,9 @@ async def test_a_reboot_does_not_bring_back_the_failures_of_a_past_interval(node
 
 
 @virtual
-async def test_a_restart_that_a_stop_overtook_holds_up_no_poststop_task(node):
+async def test_a_poststop_task_runs_after_a_stop_has_interrupted_a_restart_of_all_tasks(
+    node,
+):
     node.add("service", task("stop_s=3"), task("run_s=5", "last", "poststop"))
     await node.at(5)
     node.machine.later(1, node.stop)
@@ -451,7 +455,7 @@ async def test_a_task_with_neither_record_nor_job_is_stopped(node):
 
 
 @virtual
-async def test_a_stray_that_cannot_be_stopped_does_not_hold_up_new_work_for_ever(node):
+async def test_an_unstoppable_task_without_a_record_delays_new_work_by_one_minute(node):
     node.add("service", task())
     await node.at(5)
     node.machine.store.files.clear()
@@ -516,7 +520,9 @@ async def test_nothing_starts_of_an_allocation_that_the_servers_know_as_complete
 
 @pytest.mark.parametrize(("act", "end_s"), [("ask_to_stop", 13), ("kill", 8)])
 @virtual
-async def test_a_signal_that_was_recorded_but_not_sent_is_sent(node, act, end_s):
+async def test_the_next_agent_sends_a_stop_or_kill_signal_that_was_recorded_but_not_sent(
+    node, act, end_s
+):
     node.add("service", task("stop_s=inf"))
     await node.at(2)
     (run,) = node.machine.runs
@@ -532,7 +538,7 @@ async def test_a_signal_that_was_recorded_but_not_sent_is_sent(node, act, end_s)
 
 @pytest.mark.parametrize("keeps_tasks", [False, True])
 @virtual
-async def test_only_a_kept_task_of_this_boot_restarts_without_a_server(
+async def test_a_failed_task_needs_a_server_to_restart_after_a_reboot_or_without_keep_tasks(
     node, keeps_tasks
 ):
     node.start(keeps_tasks=keeps_tasks)
@@ -577,7 +583,9 @@ async def test_a_run_that_the_agent_has_let_go_takes_no_signal(node):
 
 
 @virtual
-async def test_an_assignment_is_read_back_whole(node):
+async def test_the_next_agent_reads_a_saved_allocation_back_unchanged_without_a_server(
+    node,
+):
     check = {"Name": "up", "Type": "http", "Path": "/", "Interval": 60 * SECOND}
     last = task(
         hook="poststop",
@@ -599,7 +607,7 @@ async def test_an_assignment_is_read_back_whole(node):
 
 @pytest.mark.parametrize("is_driver_silent", [False, True])
 @virtual
-async def test_the_exit_of_a_lost_allocation_arrives_without_its_record(
+async def test_a_lost_allocations_exit_is_reported_though_its_record_is_damaged(
     node, is_driver_silent
 ):
     node.add("batch", task("run_s=5"))

@@ -106,7 +106,9 @@ async def test_after_a_restore_a_sticky_disk_is_reused_only_once_its_last_user_e
 
 
 @virtual
-async def test_a_poststop_task_does_not_hide_the_data_behind_an_empty_disk(node):
+async def test_a_restore_during_a_poststop_task_still_passes_the_sticky_disks_data_on(
+    node,
+):
     tasks = task("stop_s=2"), task("run_s=1", "last", "poststop")
     snapshot = await update_after_snapshot(node, *tasks)
     await erase(node, FIRST)
@@ -195,7 +197,7 @@ async def test_after_a_restore_each_successor_gets_only_its_own_predecessors_dis
 
 
 @virtual
-async def test_a_forgotten_disk_and_its_records_go_when_enough_others_have_finished(
+async def test_a_sticky_disk_unknown_to_the_servers_is_removed_once_enough_others_finish(
     node, monkeypatch
 ):
     monkeypatch.setattr(cleaning, "FINISHED_KEPT_MAX", 1)

@@ -25,7 +25,7 @@ def test_an_rpc_address_given_as_a_url_is_refused():
         RpcLink("http://127.0.0.1:1")
 
 
-async def test_a_cut_call_has_an_unknown_outcome_and_the_next_one_dials_again():
+async def test_an_rpc_call_cut_off_has_an_unknown_outcome_and_the_next_call_dials_again():
     async def hang_up(reader, writer):
         await reader.readuntil(b"Node.UpdateStatus")
 

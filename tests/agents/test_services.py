@@ -108,7 +108,9 @@ async def test_instances_follow_job_updates_and_are_deregistered_before_tasks_st
 
 
 @pytest.mark.parametrize("left", [["new"], []])
-async def test_a_restored_registry_is_made_to_follow_the_allocation(world, left):
+async def test_the_agent_corrects_outdated_service_instances_after_a_registry_restore(
+    world, left
+):
     await world.place(service("old"))
     saved = dict(world.cluster.instances)
     await world.change(job=offering(*map(service, left)).job, alloc_modify_index=9)
@@ -200,7 +202,9 @@ async def test_an_adopted_node_makes_no_call_for_work_without_services():
 
 
 @pytest.mark.parametrize("hindrance", ["hung report", "back-off"])
-async def test_a_withdrawal_is_sent_promptly(hindrance):
+async def test_a_deregistration_is_sent_promptly_despite_a_hung_report_or_a_back_off(
+    hindrance,
+):
     world = World()
     async with world.running():
         world.cluster.put(world.node_id, offering(service(), ID="a"))

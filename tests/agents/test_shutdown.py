@@ -143,7 +143,9 @@ async def test_interrupted_work_is_pending_and_starts_again_after_the_boot(node,
 
 
 @virtual
-async def test_a_sticky_disk_outlasts_a_late_boot_until_its_successor_comes(node):
+async def test_a_sticky_disk_marked_lost_during_a_reboot_is_kept_for_its_successor(
+    node,
+):
     disk = {"EphemeralDisk": {"Sticky": True}}
     node.start(is_going_down=lambda: True)
     node.add("service", task(), **disk)
@@ -271,7 +273,7 @@ async def test_stop_tasks_interrupts_all_jobs_at_once_and_starts_nothing(
 
 @pytest.mark.parametrize("how", ["shutdown", "stop-tasks"])
 @virtual
-async def test_without_record_and_server_only_unfinished_tasks_run_again(
+async def test_after_an_offline_shutdown_with_a_damaged_record_only_unfinished_tasks_rerun(
     node, monkeypatch, how
 ):
     node.add("batch", task("run_s=5"), task("stop_code=0", "unfinished"))

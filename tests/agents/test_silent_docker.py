@@ -136,7 +136,7 @@ async def test_a_stop_waits_for_docker_and_then_grants_the_kill_timeout(node, si
     assert taken[1] - taken[0] > 0.15
 
 
-async def test_the_next_agent_sends_a_held_up_signal_before_it_kills(
+async def test_the_next_agent_sends_the_stop_signal_that_docker_missed_before_sigkill(
     node, is_outwaiting
 ):
     fields = {"KillTimeout": 300 * MS, "KillSignal": "SIGUSR1"}
@@ -214,7 +214,7 @@ async def test_a_start_still_times_out_after_a_container_listing_has_failed(
         await node.becomes("failed")
 
 
-async def test_a_stray_that_a_silent_docker_could_not_remove_stays_known():
+async def test_a_stray_container_stays_tracked_while_a_silent_docker_cannot_remove_it():
     class Driver:
         async def allocation_ids(self):
             return listings.pop(0)
@@ -347,7 +347,7 @@ async def test_an_exit_while_no_agent_ran_counts_as_interrupted_only_after_a_reb
     assert node.events()[2] == ("Interrupted" if has_rebooted else "Terminated")
 
 
-async def test_a_script_check_that_docker_cannot_run_keeps_its_verdict(
+async def test_a_script_check_waits_for_a_silent_docker_instead_of_failing(
     node, monkeypatch, silence, is_outwaiting
 ):
     monkeypatch.setattr(checks, "FIRST_RUN_S_MAX", 0.01)

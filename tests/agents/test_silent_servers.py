@@ -183,7 +183,7 @@ def forget_calls(servers):
 
 
 @virtual
-async def test_counted_pings_replace_heartbeats_until_the_check_in(node):
+async def test_pings_that_the_server_counts_replace_heartbeats_between_check_ins(node):
     (server,) = start(node, 1)
     await node.at(1)
     server.beats.clear()
@@ -262,7 +262,7 @@ async def test_a_registration_that_shortens_the_ttl_brings_the_heartbeat_forward
 
 
 @virtual
-async def test_a_socket_that_is_replaced_at_once_costs_no_heartbeat(node):
+async def test_a_closed_socket_that_is_replaced_at_once_causes_no_extra_heartbeat(node):
     (server,) = start(node, 1)
     await node.at(20)
     server.beats.clear()
@@ -288,7 +288,7 @@ async def test_only_servers_that_count_signs_of_life_are_told_of_sockets_and_res
 
 
 @virtual
-async def test_stop_on_client_after_counts_from_the_last_counted_sign(node):
+async def test_stop_on_client_after_counts_from_the_last_counted_sign_of_life(node):
     (server,) = start(node, 1)
     node.add("service", task(), StopAfterClientDisconnect=40 * SECOND)
     await node.at(60.5)
@@ -360,7 +360,9 @@ async def test_a_node_returns_to_its_server_once_that_answers_a_probe(node):
 
 
 @virtual
-async def test_the_return_to_a_server_ends_no_stream_of_a_user(node):
+async def test_an_agent_returns_to_its_home_server_only_after_a_users_stream_has_ended(
+    node,
+):
     home, other = start(node, 2)
     await node.at(5)
     home.runs.clear()
@@ -450,7 +452,9 @@ async def test_reads_stay_at_the_home_server_when_only_its_socket_is_lost(node):
 
 
 @virtual
-async def test_reads_begin_anew_at_the_same_address_after_a_silence(node):
+async def test_blocking_reads_restart_at_the_same_server_after_the_socket_goes_silent(
+    node,
+):
     (server,) = start(node, 1)
     await node.agent.catalog.instances("db")
     await node.at(5)
@@ -571,7 +575,9 @@ async def test_refused_or_hung_websockets_move_no_call_to_another_server(node, r
 
 
 @virtual
-async def test_without_a_socket_two_hung_servers_cost_one_time_out(node):
+async def test_without_a_socket_two_hung_servers_delay_a_heartbeat_by_just_one_timeout(
+    node,
+):
     servers = start(node, 5, interval_s=0)
     for one in servers:
         one.socket_error = ResponseError(400, "no WebSocket")
@@ -586,7 +592,7 @@ async def test_without_a_socket_two_hung_servers_cost_one_time_out(node):
 
 
 @virtual
-async def test_if_no_server_is_good_all_are_tried(node):
+async def test_an_agent_keeps_trying_every_server_when_all_are_unreachable(node):
     servers = start(node, 3)
     await node.at(5)
     for one in servers:
@@ -629,7 +635,7 @@ async def test_learnt_addresses_that_hang_delay_no_return_to_the_given_server(no
 
 @pytest.mark.parametrize("shows_life", [False, True])
 @virtual
-async def test_simulated_agents_show_life_only_if_asked_and_not_silent(
+async def test_simulated_agents_send_signs_of_life_only_if_enabled_and_not_silenced(
     node, shows_life
 ):
     server, spec = (
@@ -650,7 +656,7 @@ async def test_simulated_agents_show_life_only_if_asked_and_not_silent(
         assert bool(server.socket) == shows_life
 
 
-def test_nodes_that_use_rpc_cannot_show_life():
+def test_simulated_nodes_that_use_rpc_cannot_send_signs_of_life():
     spec = FleetSpec(node_count=1, shows_life=True)
     with pytest.raises(ConfigError, match="cannot show life"):
         AgentFleet([], spec, clock=None, ids=None, rpc=[object()])
@@ -709,7 +715,9 @@ async def test_a_fleet_with_signs_of_life_starts_in_batches_and_limits_heartbeat
 
 
 @virtual
-async def test_a_first_heartbeat_after_counted_pings_tells_of_the_socket(node):
+async def test_the_first_heartbeat_after_counted_pings_says_that_the_node_has_a_socket(
+    node,
+):
     """Else a machine that freezes just then is suspected five seconds late."""
     server, spec = Server(node.cluster, 0), FleetSpec(node_count=1, shows_life=True)
 

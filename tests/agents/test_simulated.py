@@ -97,7 +97,9 @@ def test_a_batch_task_ends_and_has_no_health():
         (STEADY, -1, 21, False),
     ],
 )
-def test_batch_work_ends_at_its_limit(behaviour, limit_s, end_s, is_timed_out):
+def test_batch_work_ends_at_its_max_run_duration(
+    behaviour, limit_s, end_s, is_timed_out
+):
     group = {"MaxRunDuration": limit_s * SECOND}
     work = machine("batch", behaviour=behaviour, group=group)
 
@@ -105,7 +107,7 @@ def test_batch_work_ends_at_its_limit(behaviour, limit_s, end_s, is_timed_out):
     assert (work.report()[0].client_description == TIMED_OUT) == is_timed_out
 
 
-def test_a_limit_counts_on_after_a_restart_and_follows_an_update():
+def test_max_run_duration_survives_a_simulator_restart_and_follows_an_update():
     work = machine("batch", group={"MaxRunDuration": 10 * SECOND})
     work.advance(at(5))
 
@@ -148,7 +150,7 @@ def test_restarts_begin_anew_with_each_interval():
     assert "failed" not in dict(steps(work, 200)).values()
 
 
-def test_a_policy_may_wait_for_the_next_interval():
+def test_a_restart_policy_in_delay_mode_waits_for_the_next_interval():
     policy = {"Attempts": 0, "Interval": 60 * SECOND, "Delay": SECOND, "Mode": "delay"}
     work = machine("batch", group={"RestartPolicy": policy}, behaviour=FAILING)
 
@@ -319,7 +321,7 @@ def test_a_task_in_its_restart_delay_starts_after_a_simulator_restart():
     assert again.report()[0].task_states["web"].restarts == 1
 
 
-def test_health_that_is_known_is_not_judged_again():
+def test_deployment_health_that_is_already_set_is_not_evaluated_again():
     work = machine(
         ClientStatus="running",
         TaskStates={"web": {"State": "running", "StartedAt": "2023-11-14T22:13:20Z"}},
@@ -369,7 +371,7 @@ def test_the_report_does_not_depend_on_how_often_the_machine_is_advanced(
 UPDATE = {"Update": {"MinHealthyTime": 4 * SECOND, "HealthyDeadline": 60 * SECOND}}
 
 
-def test_another_deployment_is_judged_anew_while_the_tasks_run_on():
+def test_a_new_deployment_gets_a_new_health_verdict_while_the_tasks_run_on():
     work = machine(group=UPDATE, DeploymentID="first")
     work.advance(at(100))
     updated = as_stored(work, deployment_id="second", deployment_status=None)
@@ -383,7 +385,7 @@ def test_another_deployment_is_judged_anew_while_the_tasks_run_on():
     assert work.report()[0].task_states == updated.task_states
 
 
-def test_a_canary_is_judged_like_any_other():
+def test_a_canary_becomes_healthy_like_any_other_allocation():
     work = machine(group=UPDATE, DeploymentID="d", DeploymentStatus={"Canary": True})
 
     assert steps(work, 500) == [(1, "running"), (5, "running")]
@@ -393,7 +395,7 @@ def test_a_canary_is_judged_like_any_other():
 @pytest.mark.parametrize(
     ("kind", "status"), [("service", "running"), ("batch", "complete")]
 )
-def test_an_unknown_allocation_is_reported_with_its_real_status(kind, status):
+def test_an_allocation_marked_unknown_is_reported_with_its_real_status(kind, status):
     work = machine(kind)
     work.advance(at(100))
 

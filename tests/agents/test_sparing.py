@@ -45,7 +45,7 @@ CASES = {
 
 
 @pytest.mark.parametrize(("answers", "spared", "ends"), CASES.values(), ids=CASES)
-def test_the_answers_around_an_outage_decide_which_suspicions_are_ignored(
+def test_catalog_answers_around_an_outage_decide_which_suspected_instances_are_kept(
     answers, spared, ends
 ):
     sparing, has_ended = after(answers)

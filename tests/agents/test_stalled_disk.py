@@ -25,7 +25,9 @@ async def stall(node, at_s):
 
 
 @virtual
-async def test_a_new_task_says_that_it_waits_and_starts_afterwards(node):
+async def test_a_new_task_reports_a_stalled_disk_and_starts_once_the_disk_recovers(
+    node,
+):
     await stall(node, 5)
     with capture_logs() as logs:
         node.add("service", task())
@@ -44,7 +46,9 @@ async def test_a_new_task_says_that_it_waits_and_starts_afterwards(node):
 
 @pytest.mark.parametrize(("stall_s", "stops"), [(0, []), (5, [20])])
 @virtual
-async def test_a_stop_is_done_and_reported_without_the_disk(node, stall_s, stops):
+async def test_an_allocation_is_stopped_and_reported_complete_while_the_disk_is_stalled(
+    node, stall_s, stops
+):
     node.machine.later(2, node.add, "service", task())
     await stall(node, stall_s)
     await node.at(20)
@@ -86,7 +90,7 @@ async def test_an_agent_that_ends_stops_its_tasks_and_tells_the_servers(node):
 
 
 @virtual
-async def test_a_call_that_needs_the_disk_says_why_it_fails(node):
+async def test_a_metadata_update_on_a_stalled_disk_fails_with_the_reason(node):
     await stall(node, 5)
 
     with pytest.raises(RpcError, match="data directory does not answer"):
@@ -114,7 +118,7 @@ async def test_file_access_on_the_event_loop_raises_blocking_error(
     assert "on the event loop: folders.py" in blocking_calls.pop()
 
 
-async def test_cancelled_work_is_finished_and_its_caller_stays_cancelled():
+async def test_a_cancelled_disk_write_finishes_before_its_caller_is_cancelled():
     is_back = threading.Event()
     done = []
     working = asyncio.create_task(WRITERS.finish(lambda: done.append(is_back.wait())))
@@ -127,7 +131,9 @@ async def test_cancelled_work_is_finished_and_its_caller_stays_cancelled():
     assert (working.cancelled(), done) == (True, [True])
 
 
-async def test_a_node_sends_its_first_token_while_its_join_file_hangs(monkeypatch):
+async def test_a_node_registers_with_its_initial_join_token_while_the_token_file_hangs(
+    monkeypatch,
+):
     async def register(body, join_secret):
         return join_secret
 

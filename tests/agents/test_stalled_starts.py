@@ -55,7 +55,9 @@ async def expect_wait(node, name="web"):
 
 @pytest.mark.parametrize("kind", ["service", "batch"])
 @virtual
-async def test_a_first_start_fails_and_nothing_starts_after_the_thaw(node, kind):
+async def test_a_first_start_fails_on_a_stalled_disk_and_nothing_starts_once_it_recovers(
+    node, kind
+):
     await stall(node)
     add(node, task(), task("", "last", "poststop"), kind=kind)
 
@@ -65,7 +67,9 @@ async def test_a_first_start_fails_and_nothing_starts_after_the_thaw(node, kind)
 
 @pytest.mark.parametrize("keeps_tasks", [False, True])
 @virtual
-async def test_a_restart_fails_a_minute_after_its_delay(node, keeps_tasks):
+async def test_a_task_restart_on_a_stalled_disk_fails_a_minute_after_its_restart_delay(
+    node, keeps_tasks
+):
     node.start(keeps_tasks=keeps_tasks)
     add(node, CRASHING, RestartPolicy=ONE_RESTART | {"Delay": 20 * SECOND})
     await stall(node)
@@ -137,7 +141,9 @@ async def test_a_stalled_start_fails_only_if_reschedule_attempts_remain_in_the_i
 
 
 @virtual
-async def test_a_deployment_learns_that_the_allocation_is_unhealthy(node):
+async def test_an_allocation_that_fails_on_a_stalled_disk_is_unhealthy_in_its_deployment(
+    node,
+):
     await stall(node)
     update = {"ProgressDeadline": 600 * SECOND, "HealthyDeadline": 300 * SECOND}
     add(node, Update=update, fields={"DeploymentID": "one"})
@@ -166,7 +172,9 @@ async def test_a_partly_running_or_partly_done_allocation_waits_for_a_stalled_di
 
 
 @virtual
-async def test_a_task_that_its_driver_may_have_started_is_not_given_up(node):
+async def test_a_disk_stall_does_not_fail_a_task_that_its_driver_is_already_starting(
+    node,
+):
     add(node, task("start_s=10"))
     await stall(node)
     await node.at(100)
@@ -209,7 +217,9 @@ async def test_a_stalled_restart_outside_a_rollout_fails_despite_progress_deadli
 
 
 @virtual
-async def test_work_that_is_stopped_during_its_wait_does_not_fail(node):
+async def test_an_allocation_stopped_while_waiting_for_a_stalled_disk_does_not_fail(
+    node,
+):
     await stall(node)
     add(node, id_=OTHER_ID)
     await node.at(30)
@@ -220,7 +230,9 @@ async def test_work_that_is_stopped_during_its_wait_does_not_fail(node):
 
 
 @virtual
-async def test_work_does_not_fail_while_its_agent_ends(node):
+async def test_an_allocation_waiting_for_a_stalled_disk_stays_pending_while_its_agent_exits(
+    node,
+):
     node.start(keeps_tasks=False)
     add(node, task("stop_s=25", KillTimeout=30 * SECOND), id_=OTHER_ID)
     await node.at(0.5)

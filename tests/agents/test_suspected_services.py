@@ -123,7 +123,9 @@ def quiet(text, **fields):
     ],
 )
 @virtual
-async def test_a_suspicion_restarts_no_task(node, tmp_path, text, word):
+async def test_a_suspected_instance_restarts_no_task_whose_template_reads_the_service(
+    node, tmp_path, text, word
+):
     registry = Registry(node, tmp_path, "heard", "heard")
     await registry.run(restarting(text), kind="batch")
 
@@ -133,7 +135,7 @@ async def test_a_suspicion_restarts_no_task(node, tmp_path, text, word):
 
 
 @virtual
-async def test_a_suspicion_of_older_servers_restarts_no_reader_of_the_catalog(
+async def test_an_instance_suspected_by_0_5_0_servers_restarts_no_task_with_a_template(
     node, tmp_path
 ):
     registry = Registry(node, tmp_path, "heard", "heard")
@@ -148,7 +150,7 @@ async def test_a_suspicion_of_older_servers_restarts_no_reader_of_the_catalog(
 @both_functions
 @pytest.mark.parametrize("end", ["gone", "doubted"])
 @virtual
-async def test_a_task_restarts_once_the_node_is_down_or_disconnected(
+async def test_a_task_with_a_template_restarts_once_an_instances_node_is_down_or_disconnected(
     node, tmp_path, text, end
 ):
     registry = Registry(node, tmp_path, "suspected", "heard")
@@ -185,7 +187,7 @@ async def test_a_template_that_does_not_restart_drops_a_suspected_instance_at_on
 @pytest.mark.slow
 @both_functions
 @virtual
-async def test_a_task_and_an_agent_that_start_during_a_suspicion_keep_the_instance(
+async def test_a_suspected_instance_is_rendered_for_a_new_task_and_after_an_agent_restart(
     node, tmp_path, text
 ):
     registry = Registry(node, tmp_path, "suspected", "heard")
@@ -203,7 +205,7 @@ async def test_a_task_and_an_agent_that_start_during_a_suspicion_keep_the_instan
 @pytest.mark.parametrize("text", [*PRIMARIES, PORTS % 'service "db@dc1"'])
 @pytest.mark.parametrize("state", ["suspected", "doubted"])
 @virtual
-async def test_a_selection_that_would_be_empty_keeps_its_instance(
+async def test_a_template_keeps_a_suspected_instance_if_no_other_instance_matches(
     node, tmp_path, text, state
 ):
     registry = Registry(node, tmp_path, state, "heard")
@@ -242,7 +244,7 @@ async def test_a_new_agent_restarts_no_task_for_an_instance_that_0_5_0_had_dropp
 
 
 @virtual
-async def test_a_service_of_doubted_nodes_keeps_the_statuses_that_were_last_heard(
+async def test_templates_show_the_last_known_status_of_instances_on_nodes_in_doubt(
     node, tmp_path
 ):
     registry = Registry(node, tmp_path, "doubted", "doubted")

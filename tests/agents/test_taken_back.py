@@ -93,7 +93,7 @@ def with_server(node):
 
 @pytest.mark.parametrize("reads_first", [False, True])
 @virtual
-async def test_a_task_taken_back_runs_on_and_is_reported_and_registered_again(
+async def test_a_task_taken_back_after_a_silence_runs_on_and_is_reported_and_registered(
     node, reads_first
 ):
     server = with_server(node)
@@ -107,7 +107,9 @@ async def test_a_task_taken_back_runs_on_and_is_reported_and_registered_again(
 
 @pytest.mark.parametrize("reads_first", [False, True])
 @virtual
-async def test_batch_work_that_ended_meanwhile_is_reported_again(node, reads_first):
+async def test_batch_work_that_ended_during_its_nodes_silence_is_reported_complete(
+    node, reads_first
+):
     server = with_server(node)
     node.add("batch", task("run_s=20"), Services=SERVICES)
 
@@ -137,7 +139,7 @@ async def test_a_restarted_agent_continues_an_allocation_that_is_taken_back(
 
 @pytest.mark.parametrize("reads_first", [False, True])
 @virtual
-async def test_a_simulated_allocation_is_reported_and_registered_again(
+async def test_a_simulated_allocation_taken_back_is_reported_and_registered_again(
     node, reads_first
 ):
     server = Server(node.cluster)

@@ -66,7 +66,9 @@ async def test_a_user_that_is_not_allowed_is_refused(host, flags):
 @pytest.mark.parametrize(
     "given", [{"task_user": "no-such"}, {"allowed_users": ("root",)}]
 )
-async def test_bad_users_keep_the_agent_from_starting(host, flags, given):
+async def test_an_unknown_or_disallowed_task_user_keeps_the_agent_from_starting(
+    host, flags, given
+):
     flags(**given)
 
     with pytest.raises(ConfigError, match="-task-user"):

@@ -107,7 +107,9 @@ async def test_a_first_start_waits_for_a_server_and_can_be_stopped(node, host):
 
 
 @virtual
-async def test_each_start_reads_afresh_and_a_change_restarts_nothing(node, host):
+async def test_each_task_start_rereads_its_secrets_and_a_changed_secret_restarts_nothing(
+    node, host
+):
     host.start(node)
     run(host, Templates=[block('OF_FILE={{ env "WORD" }}')])
     await starts_with(host, "first")
@@ -269,7 +271,9 @@ def test_saved_secrets_are_readable_only_by_the_agent(tmp_path):
     "value", ["hunter2", "p@ss w0rd/é:x9", "-----\nAbCdEf\n-----", "#!", "7"]
 )
 @pytest.mark.parametrize("show", [str, ascii, quote, str.upper, lambda x: x[:5]])
-def test_a_value_is_masked_however_it_is_shown(tmp_path, value, show):
+def test_a_secret_is_masked_even_if_escaped_upper_cased_or_truncated(
+    tmp_path, value, show
+):
     secrets = TaskSecrets(tmp_path, "web")
     secrets.values = {"secret.db.word": value, "secret.db.empty": ""}
 

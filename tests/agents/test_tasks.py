@@ -21,7 +21,7 @@ def test_a_task_that_ends_well_is_received_started_and_terminated():
     assert (task.started_at, task.finished_at) == (Timestamp(2), Timestamp(3))
 
 
-def test_a_restart_is_counted_and_says_when():
+def test_a_task_restart_is_counted_and_its_event_gives_the_delay():
     task = tasks.terminated(tasks.started(tasks.received(1), 2), 3, 7)
     task = tasks.restarting(task, 3, 15_000_000_000)
 

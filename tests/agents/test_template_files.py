@@ -117,7 +117,7 @@ def test_a_write_that_fails_leaves_the_old_file_and_no_other(own, monkeypatch):
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")
-def test_a_file_gets_its_owners(own):
+def test_a_rendered_file_gets_the_given_uid_and_gid(own):
     TaskFile(own, "a", "destination").write(b"", Access(0o600, 12, 34))
 
     assert ((own / "a").stat().st_uid, (own / "a").stat().st_gid) == (12, 34)
@@ -145,7 +145,7 @@ def test_a_line_of_environment_is_read_as_nomad_does(line, value):
         *(r'A="secret\q"', r'A="secret\u0000"', "A=secret\x01", "A=secret\udcff"),
     ],
 )
-def test_a_bad_line_is_named_by_its_number_alone(line):
+def test_the_error_for_a_bad_env_file_line_has_its_number_but_not_its_content(line):
     with pytest.raises(EnvFileError, match="line 2") as raised:
         parse_env_file(f"B=c\n{line}")
 

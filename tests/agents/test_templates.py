@@ -163,7 +163,9 @@ async def test_a_source_is_read_from_the_allocation(node, host):
 
 
 @virtual
-async def test_every_rendering_of_the_command_is_executable(node, host):
+async def test_a_template_that_is_the_tasks_command_stays_executable_when_rendered_again(
+    node, host
+):
     host.start(node)
     text = f"#!/bin/sh\necho {WORD}"
     program = block(text, DestPath="run", Perms="640", Envvars=False, ChangeMode="noop")
@@ -287,7 +289,9 @@ async def test_a_change_is_rendered_after_wait_min_or_at_the_latest_after_wait_m
     ],
 )  # fmt: skip
 @virtual
-async def test_a_fault_before_the_start_fails_the_task(node, host, faulty, told):
+async def test_a_template_error_before_the_start_fails_the_task(
+    node, host, faulty, told
+):
     host.start(node)
     run(host, faulty)
     await host.becomes("failed")
@@ -298,7 +302,7 @@ async def test_a_fault_before_the_start_fails_the_task(node, host, faulty, told)
 
 
 @virtual
-async def test_a_poststop_task_with_a_fault_ends_its_allocation(node, host):
+async def test_a_template_error_in_a_poststop_task_fails_the_allocation(node, host):
     host.start(node)
     last = task("", Templates=[block("{{ if }}")], Lifecycle={"Hook": "poststop"})
     node.add("batch", task("run_s=1", "main"), last)
@@ -577,7 +581,9 @@ async def test_a_broken_template_holds_up_no_other(node, host, fault):
 
 
 @virtual
-async def test_a_token_for_a_file_is_not_in_the_environment(node, host):
+async def test_identity_with_file_alone_keeps_the_token_out_of_the_environment(
+    node, host
+):
     host.start(node)
     run(host, block(), Identity={"File": True})
     await starts_with(host, None, name="NOMAD_TOKEN")
@@ -621,7 +627,9 @@ UNLESS_FIRST = (
 
 
 @virtual
-async def test_a_variable_that_is_used_again_is_read_again(node, host):
+async def test_a_variable_that_a_template_drops_and_later_needs_is_read_afresh(
+    node, host
+):
     host.start(node)
     host.client.put(a="second", b="one")
     run(host, block(f"WORD={UNLESS_FIRST}", ChangeMode="noop"))
@@ -668,7 +676,9 @@ async def test_a_change_during_the_first_use_of_a_variable_is_not_lost(
 
 
 @virtual
-async def test_a_read_names_its_namespace_and_trusts_no_404_of_a_proxy(node, host):
+async def test_a_variable_read_sends_its_namespace_and_treats_a_proxys_404_as_an_error(
+    node, host
+):
     host.start(node)
 
     async def answer(_, path, parameters, __):
@@ -722,7 +732,9 @@ async def test_services_and_checks_see_the_rendered_environment(
 
 
 @virtual
-async def test_the_first_rendering_has_the_groups_own_instance(node, host):
+async def test_a_templates_first_rendering_lists_the_groups_own_service_instance(
+    node, host
+):
     host.start(node)
 
     async def slowly(*arguments, **more):
@@ -755,7 +767,9 @@ async def test_a_script_sees_the_new_file_and_environment(node, host):
 
 @pytest.mark.slow
 @virtual
-async def test_a_template_with_once_is_rendered_once_under_any_agent(node, host):
+async def test_a_once_template_is_not_rendered_again_even_after_an_agent_restart(
+    node, host
+):
     host.start(node)
     other = block(DestPath="local/other", Envvars=False, ChangeMode="noop")
     run(host, block(Once=True), other)
@@ -778,7 +792,7 @@ async def test_a_template_with_once_is_rendered_once_under_any_agent(node, host)
     ("left", "word"), [("WORD=first", "first"), (None, "second"), ("?", "second")]
 )
 @virtual
-async def test_a_template_with_once_outlasts_a_reboot_if_its_file_does(
+async def test_a_once_template_is_rendered_again_after_a_reboot_only_if_its_file_is_lost_or_bad(
     node, host, left, word
 ):
     host.start(node)
@@ -797,9 +811,7 @@ async def test_a_template_with_once_outlasts_a_reboot_if_its_file_does(
 
 
 @virtual
-async def test_a_template_with_once_replaces_a_file_from_before_the_first_start(
-    node, host
-):
+async def test_a_once_template_replaces_a_file_from_before_the_first_start(node, host):
     host.start(node)
     host.client.words = {}
     run(host, block(Once=True))
@@ -812,9 +824,7 @@ async def test_a_template_with_once_replaces_a_file_from_before_the_first_start(
 
 
 @virtual
-async def test_a_template_with_once_waits_for_its_input_and_then_reads_no_more(
-    node, host
-):
+async def test_a_once_template_waits_for_its_input_and_then_reads_no_more(node, host):
     host.start(node)
     host.client.words = {}
     run(host, block(Once=True))

@@ -74,7 +74,9 @@ async def test_a_read_resets_the_back_off_of_a_refused_template():
     assert await server.pauses_of(watch()) == [0.4, 0.8, 1.6, 0.2, 0.4, 0.8]
 
 
-async def test_a_connection_resets_the_back_off_of_calls(monkeypatch):
+async def test_a_successful_connection_resets_the_sockets_reconnect_back_off(
+    monkeypatch,
+):
     monkeypatch.setattr(sockets, "carry", lambda *_: asyncio.sleep(0))
     server, ids = Flaky(unreachable()), SequentialIds()
     agent = SimpleNamespace(identity=NODE, note_socket=lambda is_open: None)

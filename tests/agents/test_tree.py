@@ -137,7 +137,7 @@ def test_without_a_mount_table_devices_tell_mounts_apart(root, mount, monkeypatc
         USERS["destination"](root)
 
 
-def test_the_allocations_may_lie_on_a_mount_behind_a_link(tmp_path, mount):
+def test_the_alloc_directory_may_be_a_symlink_to_a_mount(tmp_path, mount):
     (tmp_path / "disk").mkdir()
     mount("-t", "tmpfs", "disk", tmp_path / "disk")
     (tmp_path / "alloc").symlink_to("disk")

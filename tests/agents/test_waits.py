@@ -21,7 +21,9 @@ def waits(limit_s=None, id_=OTHER_ID):
 @pytest.mark.sweep
 @pytest.mark.parametrize("freed", [None, Wait(alloc_id=OTHER_ID, limit=0)])
 @virtual
-async def test_tasks_wait_until_the_servers_free_them_and_say_so(node, freed):
+async def test_waiting_tasks_report_why_and_start_when_the_servers_end_the_wait(
+    node, freed
+):
     migrate = {"MinHealthyTime": 2 * SECOND, "HealthyDeadline": 5 * SECOND}
     tasks = task(), task("run_s=0", "first", "prestart")
     node.add("service", *tasks, fields=waits(), Migrate=migrate)
@@ -40,7 +42,9 @@ async def test_tasks_wait_until_the_servers_free_them_and_say_so(node, freed):
 
 
 @virtual
-async def test_a_waits_limit_counts_from_when_the_agent_reads_it(node):
+async def test_the_limit_of_a_wait_for_a_predecessor_counts_from_when_the_agent_reads_it(
+    node,
+):
     node.add("service", task(), fields=waits(30))
     await node.at(20)
     node.update(waits_for=Wait(alloc_id=OTHER_ID, limit=100 * SECOND))
@@ -60,7 +64,9 @@ async def test_an_allocation_that_is_stopped_as_it_waits_runs_nothing(node):
 
 
 @virtual
-async def test_a_wait_that_a_restore_brings_back_holds_up_no_restart(node):
+async def test_a_wait_for_a_predecessor_brought_back_by_a_restore_delays_no_task_restart(
+    node,
+):
     node.add("service", task("run_s=10"))
     await node.at(5)
     node.update(waits_for=Wait(alloc_id=OTHER_ID))
@@ -72,7 +78,9 @@ async def test_a_wait_that_a_restore_brings_back_holds_up_no_restart(node):
 
 
 @virtual
-async def test_a_predecessor_on_the_same_node_holds_up_nothing_once_overdue(node):
+async def test_a_successor_starts_at_its_wait_limit_though_its_local_predecessor_still_runs(
+    node,
+):
     node.add("service", task(), task("", "last", "poststop"))
     await node.at(5)
     fields = {"PreviousAllocation": ALLOCATION_ID, **waits(30, ALLOCATION_ID)}
@@ -140,7 +148,7 @@ async def test_alloc_start_frees_exclusive_work_before_and_after_the_limit(
 
 @pytest.mark.parametrize("record", ["stale", "damaged"])
 @virtual
-async def test_a_successor_learns_from_a_server_that_its_predecessor_stops(
+async def test_a_successor_waits_for_its_predecessors_end_despite_a_stale_or_damaged_record(
     node, record
 ):
     node.add("service", task("stop_s=inf", KillTimeout=20 * SECOND), **STICKY)
@@ -178,7 +186,9 @@ async def test_a_successor_waits_for_a_lost_run_that_a_silent_driver_hides(node)
 
 
 @pytest.mark.parametrize(("limit_s", "start_s"), [(None, 1001), (400, 401)])
-def test_a_simulated_allocation_waits_too(limit_s, start_s):
+def test_a_simulated_allocation_starts_when_its_wait_is_lifted_or_times_out(
+    limit_s, start_s
+):
     work = TaskMachine(assigned(**waits(limit_s)), STEADY, "seed", 0)
     work.advance(399 * SECOND)
     assert work.report()[0].client_description == TEXT
