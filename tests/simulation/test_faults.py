@@ -76,7 +76,7 @@ def test_a_fault_is_noticed_and_harms_nothing(name):
     assert verdict.counts[f"observed {name}"] == 1
 
 
-def test_a_fault_ends_after_its_time():
+def test_an_isolation_ends_after_its_duration_so_that_more_writes_succeed():
     """Somebody leads again long before the end, or nothing could be written then."""
     cut_off = scenario_with("isolate")
     healed = scenario_with("isolate", for_ms=300)

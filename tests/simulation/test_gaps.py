@@ -56,7 +56,7 @@ def plan_results(monkeypatch):
         ([CLOSING, replace(CLOSING, op=3, change="open")], [[]]),
     ],
 )
-def test_a_targeted_fault_changes_the_node_between_decision_and_entry(
+def test_a_targeted_fault_changes_the_node_between_a_plan_and_its_log_entry(
     aims, reasons, monkeypatch
 ):
     results = plan_results(monkeypatch)
@@ -78,7 +78,9 @@ def test_a_dropped_plan_that_is_not_made_again_is_a_violation(monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_forgotten_placement_is_a_violation_without_a_targeted_fault_too(monkeypatch):
+def test_a_blocked_evaluation_never_unblocked_is_a_violation_without_a_targeted_fault(
+    monkeypatch,
+):
     monkeypatch.setattr(BlockedEvaluations, "unblock", lambda *_: [])
     late = ops.AddMachine(at_ms=2000, node="m1")
 
@@ -105,7 +107,7 @@ def test_random_scenarios_cover_every_targeted_fault_and_round_trip():
 
 
 @pytest.mark.slow
-def test_no_promise_breaks_with_changes_between_decision_and_entry():
+def test_no_promise_breaks_with_changes_between_a_decision_and_its_log_entry():
     played = play_seeds(SEEDS, 0, GAPS)
     counts = sum((Counter(one.counts) for one in played), Counter())
 

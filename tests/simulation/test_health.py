@@ -12,7 +12,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.sweep
-def test_rules_keep_their_budgets_and_devices_are_given_once():
+def test_node_rules_keep_their_budgets_and_no_device_is_assigned_twice():
     """Each failure names its seed; `scripts/lab run` finds its shortest form."""
     verdicts = play_seeds(sweeps.sliced(range(1, 7)), 3, kinds=HEALTH)
 

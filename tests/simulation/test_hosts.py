@@ -67,7 +67,7 @@ EFFECTS = {
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_real_agents_keep_their_promises_and_each_fault_strikes():
+def test_real_agents_break_no_promise_and_each_kind_of_fault_takes_effect():
     verdicts = play_seeds(sweeps.sliced(SEEDS), 0, AGENTS)
     counts = sum((Counter(one.counts) for one in verdicts), Counter())
 
@@ -181,7 +181,7 @@ def test_service_names_are_saved_if_a_full_disk_frees_up_during_agent_shutdown()
 
 
 @pytest.mark.slow
-def test_a_failed_allocation_is_not_healthy_for_having_no_checks_any_more():
+def test_a_failed_allocation_does_not_become_healthy_when_its_checks_are_gone():
     scenario = read_directed()["waits_for_servers_to_tell_of_its_own_checks"]
     machine, job, *_ = scenario.operations
     tasks = (*job.tasks, replace(job.tasks[0], name="second"))
@@ -198,7 +198,7 @@ def test_a_failed_allocation_is_not_healthy_for_having_no_checks_any_more():
 
 
 @pytest.mark.slow
-def test_a_cancelled_drain_of_a_rule_ends_the_wait_for_a_reboot():
+def test_a_sticky_disk_moves_after_a_rules_drain_is_cancelled_during_a_shutdown():
     name = "a-sticky-disk-moves-after-a-drain-is-cancelled-in-a-shutdown"
 
     played = play_one(read_scenario(SCENARIO_FILES / f"{name}.toml"))
@@ -208,7 +208,7 @@ def test_a_cancelled_drain_of_a_rule_ends_the_wait_for_a_reboot():
 
 
 @pytest.mark.slow
-def test_a_drain_of_a_rule_does_not_end_the_wait_for_a_later_reboot():
+def test_moving_state_at_a_reboot_is_caught_even_after_a_rules_cancelled_drain():
     name = "a-node-reboots-after-a-rule-has-cancelled-its-drain"
     scenario = read_scenario(SCENARIO_FILES / f"{name}.toml")
 
@@ -283,7 +283,7 @@ def test_a_system_job_may_stay_on_a_closed_node_through_the_drain_of_a_shutdown(
 
 
 @pytest.mark.slow
-def test_drained_batch_work_with_attempts_must_be_replaced_although_it_is_lost():
+def test_lost_drained_batch_work_with_reschedule_attempts_must_be_replaced():
     name = "drained-batch-work-without-attempts-is-lost"
     scenario = read_scenario(SCENARIO_FILES / f"{name}.toml")
     machine, job, *others = scenario.operations

@@ -33,7 +33,7 @@ GROUPS = [(1, 3, 8), (105, 5, 4), (201, 1, 6)]
 @pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(("first", "server_count", "count"), GROUPS)
-def test_work_is_done_and_drains_end_whatever_happens_to_leaders(
+def test_work_is_placed_and_drains_complete_despite_leader_faults(
     first, server_count, count
 ):
     """Each failure names its seed; `scripts/lab run` finds its shortest form."""

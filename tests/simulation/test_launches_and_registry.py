@@ -148,7 +148,9 @@ def test_a_launch_beside_a_child_is_found_where_overlap_is_prohibited(
     ],
     ids=["too long", "not yet", "no leader", "out of order"],
 )
-def test_a_log_that_grows_without_launches_is_found(periodic, steps_s, expected):
+def test_a_periodic_job_that_stops_launching_while_the_log_grows_is_found(
+    periodic, steps_s, expected
+):
     launch(periodic)
     launch(periodic)
     idle(periodic, steps_s)
@@ -156,7 +158,9 @@ def test_a_log_that_grows_without_launches_is_found(periodic, steps_s, expected)
     assert result(periodic, GO_ON) is expected
 
 
-def test_a_job_whose_timetable_is_dropped_is_still_waited_for(periodic, monkeypatch):
+def test_missing_launches_are_found_even_if_the_jobs_launch_cursor_was_dropped(
+    periodic, monkeypatch
+):
     launch(periodic)
     launch(periodic)
     observe = LaunchJudge.observe
@@ -172,7 +176,7 @@ def test_a_job_whose_timetable_is_dropped_is_still_waited_for(periodic, monkeypa
     assert result(periodic, GO_ON) is Result.VIOLATED
 
 
-def test_a_stopped_job_is_not_waited_for(periodic):
+def test_a_stopped_periodic_job_is_not_expected_to_launch(periodic):
     (job,) = periodic.state.jobs
     launch(periodic)
     launch(periodic)

@@ -7,7 +7,9 @@ from nodestate.replication.replica import Replica
 
 
 @pytest.mark.slow
-def test_the_indexes_are_in_order_after_every_tick(monkeypatch):
+def test_snapshot_applied_commit_and_last_index_are_in_order_after_every_tick(
+    monkeypatch,
+):
     seen = set()
     followers = set()
     tick = Replica._tick

@@ -127,7 +127,7 @@ def test_a_deadlock_raises_a_simulation_error():
         loop.run(main())
 
 
-def test_an_error_in_a_callback_is_kept():
+def test_an_exception_in_a_callback_is_recorded_in_the_loops_errors():
     async def main():
         running = running_loop()
         running.call_soon(lambda: 1 // 0)

@@ -93,7 +93,7 @@ def test_a_hung_driver_reports_a_tasks_exit_only_after_it_recovers():
     assert run(story()) == (None, 2, 21, 21)
 
 
-def test_no_signal_ends_a_process_while_stops_hang():
+def test_sigkill_ends_a_simulated_process_only_once_the_hanging_stops_fault_is_over():
     async def story():
         machine = await orphaned(start_of(), keeps_tasks=True)
         (process,) = machine.runs

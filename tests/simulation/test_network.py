@@ -70,7 +70,7 @@ def test_writes_arrive_in_order():
     play(story)
 
 
-def test_a_cut_holds_up_one_direction_until_it_is_healed():
+def test_a_one_way_cut_delays_only_that_directions_data_until_it_is_healed():
     async def story(pair, connection):
         pair.network.cut("a", "b")
         connection.write(b"late")

@@ -166,7 +166,7 @@ After a mend, move the file up one folder.
 
 
 @pytest.mark.slow
-def test_each_known_fault_breaks_only_its_promises():
+def test_each_known_fault_scenario_breaks_exactly_its_listed_promises():
     broken = {
         path.stem: {one.promise for one in storm.play(read_scenario(path)).violations}
         for path in SCENARIO_FILES.glob("known/*.toml")

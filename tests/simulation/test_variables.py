@@ -86,7 +86,7 @@ def test_a_vote_for_a_member_whose_key_was_destroyed_earlier_is_a_violation():
     assert found.text.startswith("b gets a vote without the key")
 
 
-def test_a_member_that_cannot_be_removed_from_a_whole_cluster_is_found(monkeypatch):
+def test_a_member_that_cannot_be_removed_from_a_healthy_cluster_is_found(monkeypatch):
     async def refuse(*_):
         raise RequestError("never")
 

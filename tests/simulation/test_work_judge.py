@@ -116,7 +116,7 @@ def test_a_forced_drain_may_end_once_all_its_work_is_marked(cluster):
 @pytest.mark.parametrize(
     "owners", [(), ("eligibility",), ("eligibility", "rule:disk"), ("rule:disk",)]
 )
-def test_a_reopened_drained_node_is_still_checked_unless_only_rules_held_it(
+def test_the_drain_check_keeps_tracking_a_reopened_node_unless_only_rules_held_it(
     cluster, owners
 ):
     key = cluster.key(1)
@@ -206,7 +206,7 @@ def test_a_predecessor_without_a_link_to_its_successor_is_found(cluster):
     assert RECORDS in promises(judged(cluster, NOTHING, AllocationPlaced(placed)))
 
 
-def test_an_index_that_falls_is_found(cluster):
+def test_an_allocation_whose_modify_index_decreases_is_found(cluster):
     changed = replace(cluster.live()[0], modify_index=1)
 
     assert promises(judged(cluster, NOTHING, AllocationUpdated(changed))) == {RECORDS}

@@ -72,7 +72,7 @@ def test_a_pending_evaluation_excuses_a_missing_replacement(kind):
         (job("batch"), "complete"),
     ],
 )
-def test_an_allocation_that_its_job_does_not_replace_is_not_missing(wanted, status):
+def test_an_ended_allocation_that_needs_no_replacement_is_no_violation(wanted, status):
     cluster = running(wanted)
 
     change(cluster, cluster.live()[0], client_status=status)
@@ -132,7 +132,7 @@ def test_an_update_that_stops_more_than_max_parallel_is_found(
 
 
 @pytest.mark.parametrize(("policy", "count"), [(NEVER, 0), (None, 1)])
-def test_a_lost_allocation_is_judged_by_its_replacement_with_a_higher_index(
+def test_a_lost_allocation_counts_as_replaced_by_one_with_a_higher_name_index(
     policy, count
 ):
     cluster = running(job(Count=1, ReschedulePolicy=policy))
@@ -146,7 +146,7 @@ def test_a_lost_allocation_is_judged_by_its_replacement_with_a_higher_index(
 
 
 @pytest.mark.parametrize(("entries_later", "count"), [(0, 2), (1, 3)])
-def test_a_failure_with_a_higher_index_excuses_one_earlier_lost_allocation(
+def test_a_failed_allocation_with_a_higher_name_index_excuses_one_earlier_lost_one(
     entries_later, count
 ):
     cluster = running(job(Count=3, ReschedulePolicy=NEVER))
