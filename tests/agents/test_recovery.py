@@ -571,7 +571,9 @@ async def test_a_record_that_the_disk_refused_is_saved_once_the_disk_works(node)
 
 
 @virtual
-async def test_a_run_that_the_agent_has_let_go_takes_no_signal(node):
+async def test_signalling_a_task_through_an_agent_that_has_ended_fails_as_not_running(
+    node,
+):
     """Its descriptors are closed, and their numbers may be those of other files."""
     node.add("service", task())
     await node.at(2)
