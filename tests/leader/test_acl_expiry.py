@@ -107,7 +107,9 @@ async def test_a_failed_token_removal_is_retried_in_the_next_pass(
     assert not world.replica.state().acl_tokens
 
 
-async def test_a_clock_that_jumps_ahead_is_believed_only_after_an_hour(world, services):
+async def test_after_a_clock_jump_tokens_expire_by_the_new_time_only_an_hour_later(
+    world, services
+):
     add_tokens(world, 1, after_s=20 * 3600)
     world.clock.suspend(86_400)
     await world.clock.step(3 * PASSES_S)

@@ -151,7 +151,7 @@ def test_a_vacancy_wakes_an_evaluation_whatever_its_class_eligibility(
     assert len(blocked) == 0
 
 
-def test_a_queue_wakes_one_evaluation_at_a_time_oldest_job_first():
+def test_a_queue_of_blocked_evaluations_wakes_one_at_a_time_oldest_job_first():
     blocked = BlockedEvaluations()
     for id_, age, create_index in (("b", 2, 5), ("a", 1, 9), ("c", 3, 6)):
         one = evaluation(
@@ -169,7 +169,7 @@ def enqueue(blocked, id_, snapshot_index):
     blocked.block(evaluation(id_, job_id=id_, snapshot_index=snapshot_index), "demand")
 
 
-def test_a_queue_stays_awake_until_a_member_finds_no_room():
+def test_a_queue_of_blocked_evaluations_stops_waking_once_one_is_blocked_again():
     blocked = BlockedEvaluations()
     for id_ in "abc":
         enqueue(blocked, id_, 10)

@@ -300,7 +300,7 @@ def test_a_jobs_newest_waiting_evaluation_supersedes_older_ones(desk):
         ("node-update", "complete", []),
     ],
 )
-def test_a_completed_job_evaluation_answers_job_evaluations_in_its_snapshot(
+def test_a_completed_evaluation_settles_register_and_scale_evaluations_in_its_snapshot(
     desk, trigger, status, answered
 ):
     desk.put("running", "job", triggered_by=trigger)
@@ -325,7 +325,7 @@ def test_a_jobs_only_waiting_evaluation_is_not_superseded(desk, count):
     assert desk.broker.take_superseded(JobKey(("default", "job"))) == []
 
 
-def test_hurrying_a_job_ends_its_nack_delay_and_delivers_nothing_twice(desk):
+def test_hurry_ends_a_jobs_nack_delay_and_delivers_no_evaluation_twice(desk):
     key = desk.put("e").job_key
     desk.broker.hurry(key)
     desk.nack(desk.take())

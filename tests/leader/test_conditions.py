@@ -48,7 +48,9 @@ async def test_each_condition_ends_on_time_and_once(world, services):
     assert world.replica.state().condition_ends == []
 
 
-async def test_a_write_just_before_a_condition_ends_does_not_delay_it(world, services):
+async def test_a_write_just_before_a_conditions_ttl_ends_does_not_delay_the_expiry(
+    world, services
+):
     report(world, 2)
     await world.clock.step(2.9)
 

@@ -38,7 +38,7 @@ class Led(Clients):
 
 
 @pytest.mark.parametrize("leader_changes", [0, 2])
-async def test_each_step_has_one_evaluation_however_often_the_leader_changes(
+async def test_each_deployment_step_has_one_evaluation_however_often_the_leader_changes(
     world, leader_changes
 ):
     cluster = await Led(world).start(service())
@@ -97,7 +97,9 @@ async def test_a_system_job_takes_a_step_after_each_stagger(world):
     assert counts == [2, 4, 5]
 
 
-async def test_a_registration_among_other_evaluations_names_its_deployment(world):
+async def test_a_job_register_evaluation_between_node_evaluations_has_the_deployment_id(
+    world,
+):
     cluster = await Led(world).start(service())
     busy = home(cluster.live()[0])
 
@@ -109,7 +111,9 @@ async def test_a_registration_among_other_evaluations_names_its_deployment(world
     assert cluster.state.evaluations[id_].deployment_id == cluster.deployment.id
 
 
-async def test_each_of_many_registrations_is_complete_and_names_the_deployment(world):
+async def test_each_of_many_job_register_evaluations_completes_with_the_deployment_id(
+    world,
+):
     cluster = await Led(world).start(service())
     ids = [cluster.ask(RegisterJob, job=service(one)).eval_ids[0] for one in "abcd"]
     cluster.ask(EvaluateNode, key=cluster.key(home(cluster.live()[0])))

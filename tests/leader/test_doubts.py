@@ -28,7 +28,7 @@ DOWN_S = 25.0
     ("count", "silent_count", "is_doubted"),
     [(1, 1, False), (2, 1, False), (2, 2, True), (3, 2, True), (4, 2, False), (4, 3, True)],
 )  # fmt: skip
-async def test_silence_of_over_half_the_nodes_and_at_least_two_raises_a_doubt(
+async def test_silence_of_over_half_the_nodes_and_at_least_two_raises_a_network_doubt(
     count, silent_count, is_doubted
 ):
     silent = set(range(1, silent_count + 1))
@@ -56,7 +56,7 @@ async def test_silence_of_over_half_the_nodes_and_at_least_two_raises_a_doubt(
         ("script", {"network_doubt_nomad_agents": True}, False),
     ],
 )
-async def test_a_doubt_covers_our_agents_by_default_and_nomad_agents_by_setting(
+async def test_a_network_doubt_covers_our_agents_by_default_and_nomad_agents_by_setting(
     kind, settings, is_doubted
 ):
     async with living(**settings) as fleet:
@@ -68,7 +68,7 @@ async def test_a_doubt_covers_our_agents_by_default_and_nomad_agents_by_setting(
         assert fleet.doubted == ({1, 2} if is_doubted else set())
 
 
-async def test_nodes_that_are_silenced_on_purpose_or_shut_down_are_not_waited_for():
+async def test_a_network_doubt_covers_no_node_that_shut_down_or_was_silenced_on_purpose():
     async with living() as fleet:
         await fleet.join(1, 2, 3, 4)
         held = replace(fleet.world.node(2), holds=(Hold(owner=SHUTDOWN),))
@@ -82,7 +82,7 @@ async def test_nodes_that_are_silenced_on_purpose_or_shut_down_are_not_waited_fo
         assert (fleet.down, fleet.doubted) == ({1, 2, 3, 4}, {3, 4})
 
 
-async def test_nodes_that_die_one_after_the_other_raise_no_doubt():
+async def test_nodes_that_die_one_after_the_other_raise_no_network_doubt():
     async with living() as fleet:
         await fleet.join(1, 2, 3)
         for number in 1, 2, 3:
@@ -92,7 +92,7 @@ async def test_nodes_that_die_one_after_the_other_raise_no_doubt():
         assert (fleet.down, fleet.doubted) == ({1, 2, 3}, set())
 
 
-async def test_a_long_grace_does_not_make_the_window_longer():
+async def test_a_long_grace_does_not_make_silences_25_s_apart_a_network_doubt():
     async with living(heartbeat_grace_s=40.0) as fleet:
         await fleet.join(1, 2, 3)
         await fleet.run(1)
@@ -119,7 +119,9 @@ async def test_a_node_still_silent_when_the_others_return_is_doubted():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("are_back_first", [False, True])
-async def test_a_straggler_is_waited_for_under_a_new_leader(are_back_first):
+async def test_a_new_leader_doubts_a_node_still_silent_after_the_others_have_returned(
+    are_back_first,
+):
     async with living() as fleet:
         await fleet.join(1, 2, 3)
         fleet.freeze(1, 2, 3)
@@ -135,7 +137,7 @@ async def test_a_straggler_is_waited_for_under_a_new_leader(are_back_first):
         assert fleet.doubted & fleet.down == {1}
 
 
-async def test_a_new_leader_counts_no_ended_suspicion_towards_a_doubt():
+async def test_a_new_leader_counts_no_ended_suspicion_towards_a_network_doubt():
     async with living() as fleet:
         await fleet.join(1, 2, 3)
         fleet.freeze(2, 3)
@@ -177,7 +179,7 @@ async def test_the_first_node_to_miss_its_ttl_in_a_partition_waits_for_the_other
         assert fleet.doubted == {1}
 
 
-async def test_a_missed_heartbeat_waits_only_until_another_node_is_heard():
+async def test_marking_a_silent_node_down_is_delayed_only_until_another_node_is_heard():
     async with living() as fleet:
         await fleet.join(1, 2, kind="own")
         await fleet.run(12)
@@ -217,7 +219,7 @@ async def test_pings_that_are_not_heartbeats_do_not_delay_marking_a_node_down():
         assert (fleet.down, fleet.doubted) == ({1}, set())
 
 
-async def test_a_cut_just_before_the_end_of_a_long_ttl_raises_a_doubt():
+async def test_a_partition_just_before_the_end_of_a_long_ttl_raises_a_network_doubt():
     async with living(short_heartbeat_ttls=False) as fleet:
         await fleet.join(1, 2, 3)
         await fleet.run(DOWN_S - 2)
@@ -228,7 +230,7 @@ async def test_a_cut_just_before_the_end_of_a_long_ttl_raises_a_doubt():
         assert fleet.doubted == {1, 2, 3}
 
 
-async def test_a_ttl_shorter_than_a_ping_raises_a_doubt_too():
+async def test_silent_nodes_raise_a_network_doubt_even_with_a_ttl_shorter_than_the_ping_interval():
     async with living(heartbeat_ttl_s_min=0.2, heartbeat_grace_s=0.2) as fleet:
         await fleet.join(1, 2)
         fleet.freeze(1, 2)
@@ -238,7 +240,7 @@ async def test_a_ttl_shorter_than_a_ping_raises_a_doubt_too():
         assert fleet.doubted == {1, 2}
 
 
-async def test_the_wait_for_other_nodes_has_a_limit():
+async def test_a_silent_node_goes_down_after_a_limited_wait_for_other_nodes_heartbeats():
     async with living() as fleet:
         await fleet.join(1, 2)
         fleet.freeze(1, 2)
@@ -254,7 +256,7 @@ async def test_the_wait_for_other_nodes_has_a_limit():
         assert (fleet.down, fleet.doubted) == ({1}, set())
 
 
-async def test_a_new_leader_adds_a_newly_silent_node_to_an_existing_doubt():
+async def test_a_new_leader_adds_a_newly_silent_node_to_an_existing_network_doubt():
     async with living() as fleet:
         await fleet.join(1, 2, 3)
         fleet.freeze(1, 2)
@@ -267,7 +269,7 @@ async def test_a_new_leader_adds_a_newly_silent_node_to_an_existing_doubt():
         assert fleet.doubted == {1, 2, 3}
 
 
-async def test_a_doubt_ends_when_its_time_is_over():
+async def test_a_network_doubt_ends_after_network_doubt_s():
     async with living(network_doubt_s=20.0) as fleet:
         await fleet.join(1, 2)
         fleet.freeze(1, 2)
@@ -281,7 +283,7 @@ async def test_a_doubt_ends_when_its_time_is_over():
         assert "most nodes" in fleet.world.proposed(MissHeartbeats)[0].note
 
 
-async def test_a_new_leader_gives_nodes_time_to_return_before_it_ends_a_doubt():
+async def test_a_new_leader_gives_nodes_time_to_return_before_it_ends_a_network_doubt():
     async with living(network_doubt_s=5.0) as fleet:
         await fleet.join(1, 2)
         fleet.freeze(1, 2)
@@ -300,7 +302,9 @@ def at_state_8():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("status", [NodeStatus.READY, NodeStatus.INITIALIZING])
-async def test_a_returned_node_loses_its_mark_though_most_are_still_away(status):
+async def test_a_returned_node_stops_being_doubted_though_most_nodes_are_still_silent(
+    status,
+):
     async with living(at_state_8()) as fleet:
         await fleet.join(1, 2, 3, 4)
         fleet.freeze(1, 2, 3, 4)
@@ -316,7 +320,7 @@ async def test_a_returned_node_loses_its_mark_though_most_are_still_away(status)
         assert fleet.world.proposed(EndDoubt)[-1].note == "the node is back"
 
 
-async def test_a_doubt_lasts_the_settling_time_if_most_nodes_returned_before_it():
+async def test_a_network_doubt_lasts_the_settling_time_if_most_nodes_returned_before_it_began():
     async with living(at_state_8()) as fleet:
         await fleet.join(1, 2, 3, 4)
         fleet.freeze(1, 2, 3, 4)
@@ -330,7 +334,7 @@ async def test_a_doubt_lasts_the_settling_time_if_most_nodes_returned_before_it(
         assert fleet.doubted == {4}
 
 
-async def test_retired_nodes_raise_no_doubt_and_hold_up_no_recovery():
+async def test_retired_nodes_raise_no_network_doubt_and_hold_up_no_recovery():
     async with living() as fleet:
         await fleet.join(1, 2, 3, 4, 5)
         fleet.close(1, 2, 3)
@@ -341,7 +345,7 @@ async def test_retired_nodes_raise_no_doubt_and_hold_up_no_recovery():
         assert (fleet.down, fleet.doubted) == ({1, 2, 3, 4}, set())
 
 
-async def test_retired_nodes_neither_prevent_a_doubt_nor_are_doubted():
+async def test_retired_nodes_neither_prevent_a_network_doubt_nor_are_doubted():
     async with living() as fleet:
         await fleet.join(1, 2, 3, 4, 5, 6)
         fleet.close(1, 2, 3, 4)
@@ -352,7 +356,7 @@ async def test_retired_nodes_neither_prevent_a_doubt_nor_are_doubted():
         assert (fleet.down, fleet.doubted) == ({4, 5, 6}, {5, 6})
 
 
-async def test_doubted_nodes_that_are_retired_later_count_towards_no_new_doubt():
+async def test_doubted_nodes_that_are_retired_later_count_towards_no_new_network_doubt():
     async with living() as fleet:
         await fleet.join(1, 2, 3, 4, 5)
         fleet.freeze(1, 2, 3)
@@ -368,7 +372,7 @@ async def test_doubted_nodes_that_are_retired_later_count_towards_no_new_doubt()
 @pytest.mark.parametrize(
     ("client_status", "doubted"), [("running", {1, 2}), ("complete", set())]
 )
-async def test_an_ineligible_node_counts_towards_a_doubt_until_its_work_has_ended(
+async def test_an_ineligible_node_counts_towards_a_network_doubt_until_its_work_has_ended(
     client_status, doubted
 ):
     async with living() as fleet:
@@ -387,7 +391,7 @@ async def test_an_ineligible_node_counts_towards_a_doubt_until_its_work_has_ende
 
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 5])
-async def test_after_an_outage_one_unheard_node_is_doubted(count):
+async def test_after_a_server_outage_even_a_single_unheard_node_is_doubted(count):
     async with living() as fleet:
         await fleet.join(*range(1, count + 1))
         fleet.freeze(1)
@@ -431,7 +435,9 @@ async def test_an_unheard_node_is_doubted_if_no_term_since_an_outage_outlasted_i
 
 
 @pytest.mark.parametrize(("pause_s", "is_doubted"), [(5.0, False), (60.0, True)])
-async def test_a_long_pause_that_cost_no_leadership_is_an_outage(pause_s, is_doubted):
+async def test_a_long_leader_pause_counts_as_an_outage_so_a_silent_node_is_doubted(
+    pause_s, is_doubted
+):
     async with living() as fleet:
         await fleet.join(1, 2, 3)
         fleet.freeze(1)
@@ -454,7 +460,7 @@ async def test_a_jump_of_the_wall_clock_is_no_outage():
         assert (fleet.down, fleet.doubted) == ({1}, set())
 
 
-async def test_a_long_grace_hides_no_cut_of_agents_without_signs_of_life():
+async def test_a_long_grace_prevents_no_network_doubt_if_most_agents_send_no_signs_of_life():
     async with living(heartbeat_grace_s=60.0) as fleet:
         await fleet.join(1)
         await fleet.join(2, 3, kind="own")
@@ -468,7 +474,7 @@ async def test_a_long_grace_hides_no_cut_of_agents_without_signs_of_life():
 
 
 @pytest.mark.slow
-async def test_script_nodes_silent_within_their_grace_raise_no_doubt():
+async def test_script_nodes_silent_within_their_grace_raise_no_network_doubt():
     async with living(heartbeat_grace_s=60.0) as fleet:
         await fleet.join(1, 2)
         fleet.freeze(1)
@@ -481,7 +487,7 @@ async def test_script_nodes_silent_within_their_grace_raise_no_doubt():
         assert (fleet.down, fleet.doubted) == ({1}, set())
 
 
-async def test_only_the_nodes_that_a_doubt_can_cover_keep_their_work():
+async def test_a_down_command_sets_keeps_work_only_for_nodes_that_a_network_doubt_can_cover():
     async with living() as fleet:
         await fleet.join(*range(1, 10))
         await fleet.join(10, kind="nomad")
@@ -497,7 +503,7 @@ async def test_only_the_nodes_that_a_doubt_can_cover_keep_their_work():
         assert fleet.doubted == set()
 
 
-async def test_the_nodes_of_a_restored_doubt_get_time_to_return():
+async def test_after_a_restore_doubted_nodes_get_the_settling_time_to_return():
     async with living(network_doubt_s=10.0) as fleet:
         await fleet.join(1, 2)
         fleet.freeze(1, 2)
@@ -512,7 +518,9 @@ async def test_the_nodes_of_a_restored_doubt_get_time_to_return():
         assert fleet.doubted == set()
 
 
-async def test_an_error_in_ending_one_nodes_doubt_delays_no_other_node(monkeypatch):
+async def test_an_error_in_ending_one_nodes_network_doubt_delays_no_other_node(
+    monkeypatch,
+):
     real, tries = registry.DECIDE[EndDoubt], []
 
     def decide(state, command, index):

@@ -126,7 +126,9 @@ async def test_drain_changes_right_after_a_pass_wait_for_the_minimum_interval(
     assert not world.node(2).drain
 
 
-async def test_a_slow_pass_does_not_hold_up_the_next_drain(world, monkeypatch):
+async def test_the_drainers_rest_after_a_slow_pass_is_at_most_half_a_second(
+    world, monkeypatch
+):
     def slow(*arguments):
         world.clock.pause(1)
         return plan_drains(*arguments)
@@ -292,7 +294,7 @@ async def test_a_waiting_drain_continues_when_max_parallel_is_raised(world, drai
 @pytest.mark.parametrize(
     "failure", [NoLeaderError("gone"), Refused(RefusalCode.CONFLICT, "no"), []]
 )
-async def test_a_forced_drain_does_not_end_before_its_marks_are_written(
+async def test_a_forced_drain_does_not_end_before_its_migration_marks_are_written(
     world, drainer, monkeypatch, failure
 ):
     world.register(1)

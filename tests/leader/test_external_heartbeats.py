@@ -105,7 +105,7 @@ async def test_a_timer_stops_with_a_purge_or_zero_ttl_and_restarts_on_registrati
     await assert_down_after(world, TTL_S)
 
 
-async def test_a_node_that_returns_has_its_whole_ttl(world, services):
+async def test_an_external_node_that_returns_from_down_gets_a_full_ttl(world, services):
     await world.clock.step(2 * TTL_S)
     assert (await hear(services)).down == (key(1),)
 
@@ -114,7 +114,7 @@ async def test_a_node_that_returns_has_its_whole_ttl(world, services):
     await assert_down_after(world, TTL_S)
 
 
-async def test_a_new_leader_gives_a_whole_ttl(world):
+async def test_a_new_leader_gives_an_external_node_a_full_ttl(world):
     listener_count = len(world.replica.state().on_change)
     await world.clock.step(TTL_S - 1)
     world.leadership.lose()
@@ -137,7 +137,9 @@ async def test_a_restored_node_gets_a_timer(world):
 
 
 @pytest.mark.parametrize("pause_s", [3.5, 600])
-async def test_a_pause_of_the_leader_adds_only_its_own_length(world, pause_s):
+async def test_a_leader_pause_extends_an_external_nodes_ttl_only_by_the_length_of_the_pause(
+    world, pause_s
+):
     for _ in range(2):
         await world.clock.step(1.5)
         world.clock.pause(pause_s)
@@ -147,7 +149,7 @@ async def test_a_pause_of_the_leader_adds_only_its_own_length(world, pause_s):
     )  # a standstill counts as a tick
 
 
-async def test_a_heartbeat_after_a_pause_begins_a_ttl_of_the_usual_length(
+async def test_a_heartbeat_after_a_leader_pause_begins_a_ttl_of_the_usual_length(
     world, services
 ):
     world.clock.pause(600)
@@ -181,7 +183,7 @@ async def test_a_new_ttl_or_registration_voids_a_pending_down_command(world, how
 
 
 @pytest.mark.parametrize("error", [NoLeaderError, OutcomeUnknownError])
-async def test_a_failed_write_is_tried_again(world, error):
+async def test_a_failed_write_that_marks_an_external_node_down_is_retried(world, error):
     world.proposer.errors.append(error("busy"))
 
     await world.clock.step(TTL_S + 1)
@@ -189,7 +191,7 @@ async def test_a_failed_write_is_tried_again(world, error):
     assert world.down() == {1}
 
 
-async def test_heartbeats_need_a_write_only_while_an_outcome_is_unknown(
+async def test_heartbeats_need_a_write_only_while_a_down_commands_outcome_is_unknown(
     world, services
 ):
     world.proposer.errors += [OutcomeUnknownError("slow")] * 20
@@ -202,7 +204,9 @@ async def test_heartbeats_need_a_write_only_while_an_outcome_is_unknown(
     assert (await hear(services)).down == ()
 
 
-async def test_a_leader_without_a_majority_does_not_answer(world, services):
+async def test_a_leader_without_a_majority_answers_no_external_heartbeat(
+    world, services
+):
     world.replica.read_errors.append(NoLeaderError("deposed"))
 
     assert isinstance(await hear(services), NotAnswered)
@@ -218,7 +222,9 @@ async def test_many_nodes_go_down_in_batches(world, monkeypatch):
     assert [len(x.nodes) for x in world.proposed(MissExternalHeartbeats)] == [2, 2, 1]
 
 
-async def test_a_node_that_raises_is_set_aside_and_tried_again(world, monkeypatch):
+async def test_an_error_in_marking_one_node_down_is_retried_and_delays_no_other_node(
+    world, monkeypatch
+):
     propose = world.proposer.propose
 
     async def checked(command, **options):

@@ -252,7 +252,7 @@ async def test_a_failed_forced_gc_reports_its_error_and_the_next_one_collects(
     assert world.replica.state().nodes == {}
 
 
-async def test_an_entry_that_removes_nothing_ends_the_pass(
+async def test_a_gc_entry_that_removes_nothing_ends_the_gc_pass(
     world, services, monkeypatch
 ):
     """What is of use again by then must not be proposed for ever."""

@@ -249,7 +249,7 @@ class TestStandingStill:
         assert world.down() == {1}
         assert world.metrics.count(STANDSTILLS) == 1
 
-    async def test_a_leader_that_stalls_in_every_turn_notices_a_death(
+    async def test_a_leader_that_stalls_in_every_loop_turn_still_marks_a_silent_node_down(
         self, world, services, timer
     ):
         for _ in range(round(OWN_S / TICK_S)):
@@ -527,7 +527,7 @@ class TestTimersFollowTheNodes:
         assert len(world.proposer.commands) == tries
 
     @pytest.mark.parametrize("change", ["register", "purge", "down", "return"])
-    async def test_a_change_of_one_node_in_a_down_command_spares_no_other_node(
+    async def test_a_down_command_still_marks_its_other_nodes_if_one_node_changes_meanwhile(
         self, world, services, change
     ):
         world.register(1, 2)
@@ -561,7 +561,7 @@ class TestTimersFollowTheNodes:
 
         assert (len(world.proposer.commands), world.metrics.count(MISSED)) == (1, 1)
 
-    async def test_a_refused_down_command_is_retried_after_a_new_period(
+    async def test_a_refused_down_command_is_retried_after_another_ttl(
         self, world, services, timer, monkeypatch
     ):
         async def refuse(*_, **__):
@@ -738,7 +738,9 @@ async def test_a_disconnected_heartbeat_counts_as_a_missed_heartbeat(
     assert world.node(1).events[-1].message == "Node heartbeat missed"
 
 
-async def test_a_status_is_stamped_by_the_leader(world, services, timer):
+async def test_a_nodes_status_updated_at_comes_from_the_leaders_clock(
+    world, services, timer
+):
     """The server that passes a heartbeat on may not have known the cluster's time yet."""
     await ask(services, replace(heartbeat_of(1, status=NodeStatus.DOWN), at_ns=1))
 
@@ -819,7 +821,7 @@ async def test_a_heartbeat_with_unless_down_does_not_revive_a_down_node(
 
 
 @pytest.mark.parametrize("is_marked", [False, True])
-async def test_unless_down_makes_a_node_ready_that_is_not_being_marked_down(
+async def test_a_heartbeat_with_unless_down_makes_a_node_ready_unless_it_is_being_marked_down(
     world, services, timer, is_marked
 ):
     await ask(services, heartbeat_of(1, status=NodeStatus.INITIALIZING))

@@ -121,7 +121,7 @@ async def test_the_state_version_is_not_raised_while_a_member_lacks_support(
     assert world.proposed(RaiseVersion) == []
 
 
-async def test_a_late_members_upgrade_raises_the_version_within_a_writes_wait(
+async def test_the_state_version_is_raised_soon_after_a_last_member_upgrades_late(
     world, services
 ):
     set_version(world.replica.state(), 3)
@@ -203,7 +203,9 @@ async def test_an_idempotency_key_lasts_a_day_whatever_the_wall_clock_says(
 
 
 @pytest.mark.slow
-async def test_nothing_is_proposed_before_every_server_is_upgraded(world, services):
+async def test_no_idempotency_key_is_expired_before_every_server_is_upgraded(
+    world, services
+):
     set_version(world.replica.state(), 3)
     requests.evolve_key_used(world.replica.state(), KEY, WRITE, Accepted(), 1)
 

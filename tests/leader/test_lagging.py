@@ -61,7 +61,9 @@ async def test_a_first_heartbeat_waits_until_the_leader_applies_the_registration
     assert world.proposer.commands == []
 
 
-async def test_a_new_node_gets_its_own_timer(world, services, lag):
+async def test_a_new_nodes_ttl_starts_once_the_leader_has_applied_its_registration(
+    world, services, lag
+):
     starting = await begin(services, announcement(world))
     world.register(1)
     lag.set()
@@ -160,7 +162,9 @@ async def test_a_forced_collection_sees_the_last_write(world, services, lag):
 
 
 @pytest.mark.parametrize("question", [heartbeat_of(1), CollectNow(asked_by="me")])
-async def test_a_leader_that_cannot_catch_up_does_not_answer(world, services, question):
+async def test_a_leader_that_cannot_catch_up_answers_no_heartbeat_or_forced_gc(
+    world, services, question
+):
     world.replica.read_errors.append(NoLeaderError("No cluster leader"))
 
     answer = await ask(services, question)
@@ -203,7 +207,9 @@ async def test_a_heartbeat_that_waits_keeps_its_node_up(world, services, lag):
     await asyncio.gather(starting, beating)
 
 
-async def test_a_wrong_secret_waits_like_an_unknown_node(world, services, lag):
+async def test_a_heartbeat_with_a_wrong_secret_waits_like_one_of_an_unknown_node(
+    world, services, lag
+):
     """Else the time of the refusal would tell whether the node exists."""
     world.register(1)
     await ask(services, heartbeat_of(1))

@@ -134,7 +134,7 @@ def service(name, count=1, cpu=600):
     return job(replace(web, tasks=(task,)), id=name, name=name)
 
 
-async def test_a_node_is_closed_and_opened_on_time(fleet):
+async def test_a_rule_holds_and_releases_a_node_on_time(fleet):
     fleet.start(for_=MINUTE, recover_after=2 * MINUTE)
     await fleet.step(7)
 
@@ -195,7 +195,7 @@ async def test_a_failure_spreading_to_all_nodes_suspends_the_rule_at_its_budget(
 @pytest.mark.sweep
 @pytest.mark.parametrize("is_applied", [False, True])
 @pytest.mark.parametrize("step", [Step.CLOSE, Step.DRAIN, Step.DISPATCH, Step.RELEASE])
-async def test_a_failover_at_any_step_dispatches_the_job_once(
+async def test_a_failover_at_any_rule_step_dispatches_the_repair_job_once(
     world, fleet, monkeypatch, step, is_applied
 ):
     propose, lost = world.proposer.propose, []
@@ -261,7 +261,7 @@ async def test_a_repair_job_registered_late_is_dispatched_for_each_held_node(fle
     assert len(fleet.repairs()) == 2
 
 
-async def test_a_stream_of_writes_to_a_node_does_not_starve_its_steps(
+async def test_a_rule_holds_drains_and_releases_a_node_despite_constant_writes_to_the_node(
     world, fleet, monkeypatch
 ):
     propose, healthy = world.proposer.propose, False
@@ -285,7 +285,9 @@ async def test_a_stream_of_writes_to_a_node_does_not_starve_its_steps(
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("off_s", [-DAY_S, -30, 30, DAY_S])
-async def test_the_clock_of_the_server_that_took_a_report_does_not_count(fleet, off_s):
+async def test_a_rules_waits_ignore_the_clock_skew_of_the_server_that_took_the_report(
+    fleet, off_s
+):
     fleet.start(for_=MINUTE, recover_after=MINUTE)
     await fleet.step(1)
 
@@ -298,7 +300,9 @@ async def test_the_clock_of_the_server_that_took_a_report_does_not_count(fleet, 
 
 
 @pytest.mark.parametrize(("off_s", "left_s"), [(0, 20), (DAY_S, 60)])
-async def test_a_new_leader_believes_no_time_in_the_future(world, fleet, off_s, left_s):
+async def test_a_new_leader_counts_a_condition_dated_in_the_future_from_its_election(
+    world, fleet, off_s, left_s
+):
     fleet.start(for_=MINUTE)
     fleet.tell(1, off_s=off_s)
     world.leadership.lose(None)
@@ -343,7 +347,7 @@ async def test_a_clock_that_jumps_ahead_skips_no_wait_and_forces_no_drain(world,
     "text",
     ['SchedulingEligibility == "eligible"', 'Status == "ready"', "Holds is empty"],
 )
-async def test_a_hold_stays_if_the_filter_misses_only_because_the_node_is_held_or_down(
+async def test_a_hold_stays_if_the_node_fails_the_rules_filter_only_by_being_held_or_down(
     fleet, text
 ):
     fleet.start(filter=text)
@@ -381,7 +385,9 @@ async def test_a_filter_that_fails_on_a_node_neither_closes_nor_opens_it(
     assert fleet.world.metrics.count("nodestate_leader_failures_total", "node rules")
 
 
-async def test_a_rule_that_fails_keeps_its_holds_and_harms_no_other(fleet):
+async def test_a_rule_with_an_invalid_filter_keeps_its_holds_and_blocks_no_other_rule(
+    fleet,
+):
     fleet.start()
     fleet.tell(1)
     await fleet.step(1)
@@ -418,7 +424,9 @@ async def test_a_rule_that_is_deleted_amid_a_pass_is_skipped_without_an_error(
     assert [one for one in lines if one["log_level"] == "error"] == []
 
 
-async def test_a_node_whose_step_raises_harms_no_other(world, fleet, monkeypatch):
+async def test_an_error_in_a_rules_step_for_one_node_delays_no_other_node(
+    world, fleet, monkeypatch
+):
     propose = world.proposer.propose
 
     async def failing(command, **options):
@@ -437,7 +445,7 @@ async def test_a_node_whose_step_raises_harms_no_other(world, fleet, monkeypatch
     assert await fleet.closed_after(10) == [1]
 
 
-async def test_a_node_that_can_take_no_hold_uses_no_budget(fleet):
+async def test_a_node_at_its_limit_of_holds_uses_none_of_a_rules_budget(fleet):
     fleet.start()
     for number in range(HOLDS_MAX):
         fleet.do(SetHold, key=fleet.key(1), owner=f"owner-{number}")
@@ -493,7 +501,9 @@ async def lose_node_without_room(fleet):
     await fleet.step(40)
 
 
-async def test_a_node_is_not_drained_of_lost_work_that_has_no_room(fleet):
+async def test_a_rule_does_not_drain_a_down_node_whose_lost_work_has_no_room_elsewhere(
+    fleet,
+):
     fleet.start(2, **DRAINING)
     await lose_node_without_room(fleet)
     assert fleet.findings() == [("needs_room", "no room for 1 of its allocations")]
@@ -506,7 +516,9 @@ async def test_a_node_is_not_drained_of_lost_work_that_has_no_room(fleet):
 
 @pytest.mark.slow
 @around(HARMLESS_RETURNS_VERSION)
-async def test_a_dead_node_without_room_is_repaired_once(fleet, version, is_new):
+async def test_a_down_node_whose_work_has_no_room_elsewhere_gets_its_repair_job_once(
+    fleet, version, is_new
+):
     fleet.put_repair_job()
     fleet.start(2, dispatch=Repair(job_id="repair"), **DRAINING)
     build.set_version(fleet.state, version)
@@ -519,7 +531,9 @@ async def test_a_dead_node_without_room_is_repaired_once(fleet, version, is_new)
     assert (len(fleet.repairs()), fleet.drained()) == (1, [1])
 
 
-async def test_a_missing_repair_job_is_named_while_a_dead_node_lacks_room(fleet):
+async def test_a_missing_repair_job_is_reported_while_a_down_nodes_work_has_no_room(
+    fleet,
+):
     fleet.start(2, dispatch=Repair(job_id="repair"), **DRAINING)
 
     await lose_node_without_room(fleet)
@@ -534,7 +548,9 @@ async def test_a_missing_repair_job_is_named_while_a_dead_node_lacks_room(fleet)
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("end", ["down", "ineligible", "purged"])
-async def test_sticky_work_moves_once_its_node_is_no_longer_waited_for(fleet, end):
+async def test_lost_sticky_work_moves_once_its_initializing_node_is_down_ineligible_or_purged(
+    fleet, end
+):
     fleet.start(2)
     await fleet.run_on([1], doubting.job(**doubting.STICKY))
     fleet.set_eligibility(0, "ineligible")
@@ -569,7 +585,7 @@ async def test_new_room_goes_to_blocked_evaluations_before_a_rules_drain(fleet):
     assert (fleet.drained(), fleet.state.blocked_evaluations()) == ([], [])
 
 
-async def test_room_that_a_stopped_job_leaves_is_found(fleet):
+async def test_a_postponed_drain_starts_when_a_stopped_job_frees_room(fleet):
     fleet.start(2, **DRAINING)
     for number in range(2):
         await fleet.run_on([number], service(f"web-{number}"))
@@ -633,7 +649,9 @@ async def test_no_drain_begins_while_nodes_are_being_closed(fleet, monkeypatch):
 
 
 @pytest.mark.slow
-async def test_previews_back_off_while_writes_bring_no_room(fleet, previews):
+async def test_a_rules_drain_previews_back_off_while_writes_bring_no_room(
+    fleet, previews
+):
     fleet.start(2, **DRAINING)
     await fleet.run_on([0, 1], service("web", 2))
     fleet.tell(1)
@@ -681,7 +699,9 @@ async def test_as_many_nodes_are_drained_at_once_as_have_room(
 
 
 @pytest.mark.parametrize("busy", [0, 1])
-async def test_an_empty_node_in_a_shared_preview_hides_no_lack_of_room(fleet, busy):
+async def test_of_two_nodes_previewed_together_the_empty_one_drains_and_the_one_without_room_waits(
+    fleet, busy
+):
     fleet.start(2, **DRAINING)
     await fleet.run_on([busy], service("web"))
 
@@ -691,7 +711,7 @@ async def test_an_empty_node_in_a_shared_preview_hides_no_lack_of_room(fleet, bu
     assert fleet.drained() == [1 - busy]
 
 
-async def test_two_rules_share_no_preview(fleet, previews):
+async def test_two_rules_preview_their_drains_separately(fleet, previews):
     """Each rule has its own deadline for drains."""
     fleet.start(**DRAINING)
     fleet.rule("memory", condition="memory", **DRAINING)
@@ -717,7 +737,7 @@ async def test_an_error_in_one_nodes_preview_blocks_no_other_drain(fleet, monkey
     assert fleet.drained() == [0, 2, 3]
 
 
-async def test_a_slow_drain_keeps_the_room_that_it_needs_later(fleet):
+async def test_a_rules_drain_waits_if_a_running_drain_will_need_the_same_room(fleet):
     fleet.start(3, **DRAINING)
     await fleet.run_on([0], service("slow", 3, cpu=300))
     await fleet.run_on([1], service("quick", cpu=300))
@@ -765,7 +785,9 @@ async def test_system_jobs_need_no_room(fleet):
     assert fleet.running(0) == []
 
 
-async def test_a_preview_that_is_given_up_drains_nothing(fleet, monkeypatch):
+async def test_a_rule_drains_nothing_if_its_preview_reaches_the_work_limit(
+    fleet, monkeypatch
+):
     monkeypatch.setattr("nodestate.planning.room.WORK_MAX", 1)
     fleet.start(**DRAINING)
     await fleet.run_on([0], service("web"))
@@ -790,7 +812,7 @@ def gate(monkeypatch):
     return event
 
 
-async def test_a_slow_preview_delays_no_hold_and_ignores_room_closed_meanwhile(
+async def test_a_slow_drain_preview_delays_no_hold_and_counts_no_room_on_a_node_held_meanwhile(
     fleet, gate
 ):
     fleet.start(2, **DRAINING)

@@ -120,7 +120,9 @@ async def test_a_new_node_without_consul_takes_a_job_with_a_service(office):
     assert running(office)
 
 
-async def test_a_slow_core_takes_a_task_that_asks_for_one_core(office):
+async def test_a_blocked_task_that_asks_for_one_core_is_placed_on_a_new_node_with_a_slow_core(
+    office,
+):
     (task,) = sized(100).tasks
     task = replace(task, resources=replace(task.resources, cores=1))
     await register_in_order(office, batch("a", replace(sized(100), tasks=(task,))))
@@ -196,7 +198,9 @@ def test_a_queue_is_not_skipped_if_earlier_vacancies_were_not_searched():
 
 
 @pytest.mark.slow
-async def test_priority_comes_first_and_then_age_across_all_sizes(office):
+async def test_blocked_jobs_are_placed_by_priority_and_then_by_age_whatever_their_size(
+    office,
+):
     office.add(roomy(1, cpu=400))
     await register_in_order(
         office,
@@ -276,7 +280,9 @@ async def test_a_job_with_an_outstanding_evaluation_does_not_hold_up_its_queue(o
     assert names(office) == ["next"]
 
 
-async def test_a_queue_that_moves_does_not_wait_for_more_capacity_changes(office):
+async def test_capacity_changes_are_not_batched_while_blocked_jobs_keep_being_placed(
+    office,
+):
     office.add(roomy(1, cpu=100))
     await register_in_order(office, batch("a"), batch("b"), batch("c"))
     await end(office)
@@ -287,7 +293,9 @@ async def test_a_queue_that_moves_does_not_wait_for_more_capacity_changes(office
     assert len(running(office)) == 1
 
 
-async def test_capacity_changes_are_batched_again_once_the_queue_stands_still(office):
+async def test_capacity_changes_are_batched_again_once_no_blocked_job_can_be_placed(
+    office,
+):
     office.add(roomy(1, cpu=100))
     await register_in_order(office, batch("a"), batch("b"), batch("large", sized(101)))
     await end(office)

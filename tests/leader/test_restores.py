@@ -131,7 +131,9 @@ async def test_a_rules_drain_that_a_restore_overtakes_is_decided_again(
     assert drain.decided_index >= restore_index(site.state) > 0
 
 
-async def test_a_command_of_another_service_keeps_its_older_decided_index(world, site):
+async def test_a_command_that_another_service_decided_before_a_restore_is_dropped(
+    world, site
+):
     command = commands.EndHolds(
         at_ns=site.now_ns,
         keys=(),
@@ -182,7 +184,9 @@ async def test_a_preview_from_before_a_restore_starts_no_drain(
     assert preview_indexes[-1] >= restore_index(site.state)
 
 
-async def test_an_evaluation_that_found_nothing_to_do_is_planned_again(world, office):
+async def test_an_evaluation_that_found_nothing_to_do_before_a_restore_is_planned_again(
+    world, office
+):
     office.add(roomy(1)).register(job(group(count=1), kind=JobType.SYSTEM))
     backup = restoring(office.state)
     office.set_eligibility(1, "ineligible")

@@ -68,7 +68,7 @@ async def test_a_later_leader_finishes_the_return_wait_and_doubts_an_unheard_nod
         assert fleet.doubted == {1}
 
 
-async def test_the_wait_ends_five_minutes_after_the_outage():
+async def test_the_wait_for_nodes_to_return_ends_five_minutes_after_a_server_outage():
     async with living(heartbeats_per_second_max=0.01) as fleet:
         await fleet.join(1, 2, 3, 4)
         fleet.freeze(1)
@@ -77,7 +77,7 @@ async def test_the_wait_ends_five_minutes_after_the_outage():
         await assert_judged_after(fleet, 30)
 
 
-async def test_a_long_pause_of_the_leader_begins_the_wait():
+async def test_a_long_leader_pause_begins_the_wait_for_nodes_to_return():
     async with living(heartbeats_per_second_max=RATE) as fleet:
         await fleet.join(1, 2, 3)
         fleet.freeze(1)
@@ -86,7 +86,7 @@ async def test_a_long_pause_of_the_leader_begins_the_wait():
         await assert_judged_after(fleet, WAIT_S)
 
 
-async def test_no_doubt_ends_within_the_wait():
+async def test_no_network_doubt_ends_during_the_wait_for_nodes_to_return():
     async with living(heartbeats_per_second_max=RATE, network_doubt_s=5.0) as fleet:
         await fleet.join(1, 2, 3)
         fleet.freeze(1, 2, 3)
@@ -100,7 +100,7 @@ async def test_no_doubt_ends_within_the_wait():
         assert fleet.doubted == set()
 
 
-async def test_a_plain_election_begins_no_wait():
+async def test_an_election_without_an_outage_begins_no_wait_for_nodes_to_return():
     async with living(heartbeats_per_second_max=RATE) as fleet:
         await fleet.join(1, 2, 3)
         fleet.freeze(1)
@@ -112,7 +112,9 @@ async def test_a_plain_election_begins_no_wait():
 
 
 @pytest.mark.parametrize("fields", [{"external": True}, {"status": NodeStatus.DOWN}])
-async def test_external_and_down_nodes_add_nothing_to_the_wait(fields):
+async def test_external_and_down_nodes_do_not_lengthen_the_wait_for_nodes_to_return(
+    fields,
+):
     async with living(heartbeats_per_second_max=RATE) as fleet:
         await fleet.join(1)
         other = replace(fleet.world.node(1), id=key(2), **fields)
@@ -125,7 +127,7 @@ async def test_external_and_down_nodes_add_nothing_to_the_wait(fields):
         assert fleet.suspected == {1}
 
 
-async def test_a_node_that_is_silenced_on_purpose_goes_down_within_the_wait():
+async def test_a_node_silenced_on_purpose_goes_down_despite_the_wait_for_nodes_to_return():
     async with living(heartbeats_per_second_max=RATE) as fleet:
         await fleet.join(1, 2, 3)
         await end_outage(fleet)

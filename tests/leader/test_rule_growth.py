@@ -67,7 +67,7 @@ async def test_the_cost_of_rule_drains_grows_linearly_with_the_drained_work():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RULES)
-async def test_ten_times_the_nodes_take_about_ten_times_the_work(name):
+async def test_a_rule_over_ten_times_the_nodes_makes_about_ten_times_the_calls(name):
     await call_counts(2, RULES[name])  # the first filter builds the parser
     sizes = sweeps.size((50, 500), (6, 60))
     few, many = [await call_counts(count, RULES[name]) for count in sizes]

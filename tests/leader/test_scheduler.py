@@ -126,7 +126,9 @@ async def test_a_node_that_registers_during_an_evaluation_is_not_missed(office):
 
 @pytest.mark.parametrize("kind", ["service", "system"])
 @pytest.mark.parametrize("is_purged", [True, False])
-async def test_work_waits_for_consul_only_while_a_node_has_it(office, kind, is_purged):
+async def test_a_job_with_a_service_waits_for_a_consul_node_only_while_some_node_has_consul(
+    office, kind, is_purged
+):
     office.add(*fit.nodes(fit.NOMAD, fit.CONSUL)).set_eligibility(2, "ineligible")
     office.register(fit.job({"Type": kind}, **fit.SERVICE))
     await office.run(1)
@@ -155,7 +157,9 @@ async def test_an_external_node_wakes_no_blocked_evaluation(office):
     assert len(office.world.proposer.commands) == proposed_count
 
 
-async def test_work_that_waits_for_devices_is_placed_once_the_state_has_them(office):
+async def test_a_job_with_devices_is_placed_once_the_state_version_supports_devices(
+    office,
+):
     set_version(office.state, 5)
     office.add(devices.machine()).register(devices.job())
     await office.run(1)
@@ -432,7 +436,7 @@ async def test_a_delayed_evaluation_is_processed_at_its_wait_until(office):
     assert office.state.evaluations["later"].status == "complete"
 
 
-async def test_many_requests_for_one_job_are_answered_together(office):
+async def test_many_evaluations_of_one_job_complete_with_one_shared_result(office):
     office.world.proposer.gate.clear()
     office.register(job(group(count=1)))
     await office.run()
@@ -456,7 +460,7 @@ async def test_many_requests_for_one_job_are_answered_together(office):
     assert len(office.world.proposer.commands) < 10
 
 
-async def test_a_job_is_not_planned_again_until_the_copies_of_its_result_are_written(
+async def test_a_job_is_not_planned_again_until_the_evaluations_sharing_its_result_are_written(
     office, monkeypatch
 ):
     """A late copy of a success would cancel the blocked evaluation of a newer result."""
@@ -486,7 +490,9 @@ async def test_a_job_is_not_planned_again_until_the_copies_of_its_result_are_wri
 
 
 @pytest.mark.slow
-async def test_copies_of_long_placement_failures_fit_into_entries(office):
+async def test_evaluations_that_share_long_placement_failures_fit_into_log_entries(
+    office,
+):
     unmet = Constraint(l_target="${meta.rack}", operand="=", r_target="x" * 900)
     groups = [group(f"g{n}", count=1) for n in range(100)]
     office.add(roomy(1)).register(job(*groups, constraints=(unmet,)))
@@ -530,7 +536,7 @@ async def test_a_duplicate_blocked_evaluation_of_a_job_is_canceled(office):
     ("first", "second", "waiting_count"),
     [(JobType.SERVICE, JobType.SYSTEM, 3), (JobType.SYSTEM, JobType.SERVICE, 1)],
 )
-async def test_a_job_of_another_type_takes_over_a_purged_ones_id(
+async def test_a_purged_jobs_blocked_evaluations_give_way_to_a_same_id_job_of_another_type(
     office, first, second, waiting_count
 ):
     """What waited for the one before is not in the way of what waits for the new one."""
@@ -569,7 +575,7 @@ async def test_an_evaluation_blocked_by_plan_conflicts_is_retried_every_minute(o
         assert office.metrics.evaluations.counts["blocked"] == looked + count
 
 
-async def test_conflicts_are_counted(office, monkeypatch):
+async def test_plan_conflicts_are_counted_in_a_metric(office, monkeypatch):
     office.add(roomy(1))
     full = RejectedNode(roomy(1).id, "cpu")
     rejected = PlanResult(refresh_index=1, rejected=(full,))

@@ -61,7 +61,7 @@ def follower():
     return World(leadership=FakeLeadership(is_leader=False))
 
 
-async def test_a_follower_runs_nothing_and_answers_nothing(follower):
+async def test_a_follower_runs_no_leader_service_and_answers_no_heartbeat(follower):
     follower.register(1)
     services, task = await started(follower)
 
@@ -127,7 +127,7 @@ async def test_heartbeats_are_refused_as_soon_as_leadership_is_lost(world, servi
     assert answer == NotAnswered(NOT_LEADER, may_apply=False)
 
 
-async def test_losing_leadership_ends_a_proposal_in_the_middle(world, services):
+async def test_losing_leadership_cancels_a_proposal_in_flight(world, services):
     world.register(1)
     await beat(services, 1)
     world.proposer.gate.clear()

@@ -233,7 +233,9 @@ async def test_a_record_that_raises_is_set_aside_until_it_works(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("step", ["_review", "_on_suspicion_timer"])
-async def test_a_node_that_raises_stops_no_timer_of_another(site, defect, step):
+async def test_an_error_in_one_nodes_timer_stops_no_other_nodes_timer(
+    site, defect, step
+):
     defect.put(contacts.Contacts, step, lambda _, __, key: key == BAD_NODE)
     await site.change_leader()
     await ask(site.services, beat_of(2))
@@ -252,7 +254,9 @@ async def test_a_node_that_raises_stops_no_timer_of_another(site, defect, step):
     assert (site.said(), await site.troubles()) == ({}, ())
 
 
-async def test_a_token_that_raises_keeps_no_other_from_expiring(world, site, defect):
+async def test_an_error_in_expiring_one_token_keeps_no_other_token_from_expiring(
+    world, site, defect
+):
     defect.monkeypatch.setattr(housekeeping, "EXPIRED_PER_ENTRY_MAX", 1)
     defect.in_check(commands.ExpireTokens, lambda _, sent: uuid(2) in sent.accessor_ids)
     ends = Timestamp(site.now_ns + SECOND_NS)
@@ -296,7 +300,7 @@ async def test_a_forced_drain_is_not_complete_while_work_could_not_be_marked(
     ids=["check", "visit", "assign"],
 )
 @pytest.mark.parametrize("kind", [JobType.SERVICE, JobType.SYSTEM])
-async def test_a_node_that_raises_keeps_no_job_off_the_other_nodes(
+async def test_an_error_in_placing_on_one_node_keeps_no_job_off_the_other_nodes(
     site, defect, place, kind
 ):
     defect.put(*place)
@@ -325,7 +329,9 @@ async def test_a_node_that_raises_again_stays_set_aside_without_a_new_plan(
     assert len([one for one in logs if one.get("exc_info")]) == 1
 
 
-async def test_a_job_that_raises_on_every_node_is_blamed_and_no_node(site, defect):
+async def test_a_placement_error_on_every_node_sets_the_job_aside_and_no_node(
+    site, defect
+):
     defect.put(placement.NodeSearch, "visit", lambda *_: True)
 
     await site.register(job(group(count=1))).step(3)
@@ -333,7 +339,9 @@ async def test_a_job_that_raises_on_every_node_is_blamed_and_no_node(site, defec
     assert [*site.said()] == ["job"]
 
 
-async def test_a_job_that_is_changed_is_planned_at_once(site, defect):
+async def test_a_job_set_aside_after_an_error_is_planned_at_once_when_it_is_changed(
+    site, defect
+):
     defect.put(scheduling, "compute_plan", lambda one: one.job.priority == 13)
     await site.register(job(group(count=1), priority=13)).step(3)
 
@@ -343,7 +351,7 @@ async def test_a_job_that_is_changed_is_planned_at_once(site, defect):
 
 
 @pytest.mark.slow
-async def test_retries_slow_down_and_write_nothing_until_the_record_changes(
+async def test_retries_of_a_failing_job_back_off_and_write_nothing_until_the_job_changes(
     world, site, defect
 ):
     defect.put(launcher, "next_launch", lambda one, _: one.priority == 13)
@@ -375,7 +383,9 @@ async def test_a_new_leader_clears_a_set_aside_status_only_if_the_error_is_gone(
     assert len(world.proposed(commands.ExplainStatus)) == 1 + is_mended
 
 
-async def test_the_next_leader_clears_a_job_that_has_nothing_left_to_plan(site):
+async def test_a_new_leader_clears_the_set_aside_status_of_a_job_with_nothing_to_plan(
+    site,
+):
     await site.register(job(group(count=1))).step(1)
     key = site.named("job").key
     site.accept(
@@ -426,7 +436,9 @@ async def test_an_unreadable_periodic_schedule_is_explained_in_the_jobs_status(
     assert site.said() == {"job": f"set aside by the leader (launcher): {reason}"}
 
 
-async def test_a_job_that_is_stopped_while_set_aside_fails_no_launcher(site):
+async def test_stopping_a_set_aside_periodic_job_clears_its_status_and_the_launchers_trouble(
+    site,
+):
     await site.register(timed(time_zone="Mars")).step(2)
 
     await site.deregister().step(5)
@@ -450,7 +462,9 @@ async def test_status_writes_per_pass_are_limited(site, monkeypatch):
     assert len(site.said()) == 3
 
 
-async def test_a_status_that_found_no_leader_is_written_later(world, site):
+async def test_a_set_aside_status_whose_write_found_no_leader_is_written_later(
+    world, site
+):
     await site.step(1)
     world.proposer.errors = [NoLeaderError("gone")]
 
@@ -503,7 +517,9 @@ async def test_an_error_in_one_status_write_blocks_no_other_status(site, defect)
     assert [[*one.reasons] for one in written] == [["launcher"]] * 3
 
 
-async def test_an_observer_that_raises_stops_no_entry_and_no_drain(site, defect):
+async def test_an_error_in_the_drainers_change_callback_stops_no_entry_and_no_drain(
+    site, defect
+):
     done = await migrations(site)
     defect.put(drains.WaitingDrains, "_note", lambda *_: True)
 
@@ -556,7 +572,7 @@ async def test_a_heartbeat_that_raises_gets_an_error_and_the_node_is_reported_as
         ("garbage", (garbage._GarbageBatch, "command")),
     ],
 )
-async def test_a_service_that_keeps_failing_is_shown_until_it_works(
+async def test_a_leader_service_that_keeps_failing_is_reported_until_it_works(
     world, site, defect, name, place
 ):
     defect.put(*place, lambda *_: True)
@@ -574,7 +590,7 @@ async def test_a_service_that_keeps_failing_is_shown_until_it_works(
     assert (await site.troubles(), world.metrics.gauges[FAILING]()) == ((), 0)
 
 
-async def test_a_service_whose_commands_never_have_an_effect_is_shown(
+async def test_a_leader_service_whose_commands_have_no_effect_is_reported_as_failing(
     site, monkeypatch
 ):
     monkeypatch.setitem(registry.DECIDE, commands.EndHolds, lambda *_: [])
@@ -625,7 +641,9 @@ def test_a_service_is_failing_only_after_enough_errors_in_a_row(guard):
     assert guard.trouble() == Trouble("any", "KeyError", 0)
 
 
-async def test_a_halved_batch_counts_as_written_only_if_both_halves_are(world, guard):
+async def test_a_batch_split_after_an_error_counts_as_written_only_if_both_halves_are(
+    world, guard
+):
     async def attempt(keys):
         if "bad" in keys:
             raise ZeroDivisionError
@@ -647,7 +665,7 @@ async def test_a_batch_that_raises_only_as_a_whole_sets_no_record_aside(guard):
     assert (written, guard.blame_count, [*guard.subjects]) == ([*NAMES], 1, [])
 
 
-async def test_a_node_that_is_heard_while_its_batch_is_halved_stays_up(
+async def test_a_node_heard_while_its_down_command_is_split_after_an_error_stays_up(
     world, site, defect
 ):
     heard = []

@@ -85,7 +85,7 @@ def test_removing_a_node_from_the_silence_counts_drops_only_its_times():
     assert (fleet.heard_s, fleet.silent_since_s) == ([1, 3], [6, 8])
 
 
-async def test_the_sign_of_a_node_that_is_down_does_not_count(fleet):
+async def test_a_sign_of_life_does_not_revive_a_down_node(fleet):
     fleet.freeze(1)
     await fleet.run(DOWN_S)
 
@@ -93,7 +93,7 @@ async def test_the_sign_of_a_node_that_is_down_does_not_count(fleet):
     assert fleet.down == fleet.suspected == {1}
 
 
-async def test_the_sign_of_a_node_that_is_being_marked_down_does_not_count(fleet):
+async def test_a_sign_of_life_does_not_count_while_its_node_is_being_marked_down(fleet):
     fleet.freeze(1)
     await fleet.run(DOWN_S - 1)
     fleet.world.proposer.gate.clear()
@@ -131,7 +131,9 @@ async def test_a_new_leader_ends_the_suspicion_of_an_earlier_one(fleet):
     assert fleet.suspected == set()
 
 
-async def test_a_node_that_is_heard_during_the_write_is_cleared_after_it(fleet):
+async def test_a_node_heard_while_its_suspicion_is_being_written_is_cleared_by_the_next_write(
+    fleet,
+):
     fleet.world.proposer.gate.clear()
     fleet.freeze(1)
     await fleet.run(SIGNS_S)
@@ -154,7 +156,9 @@ async def test_a_suspicion_that_was_not_written_is_written_again(fleet, error):
     assert fleet.suspected == {1}
 
 
-async def test_the_nodes_of_a_silent_server_get_time_to_move(fleet):
+async def test_nodes_of_a_silent_server_get_time_to_move_to_another_before_being_suspected(
+    fleet,
+):
     fleet.servers.remove("a")
     await fleet.run(MOVE_S - 1)
     fleet.through |= {2: "b", 3: "b"}
@@ -195,7 +199,9 @@ async def test_a_stalled_leader_suspects_no_node_early_and_restarts_its_timers(f
     assert fleet.down == {1}
 
 
-async def test_an_announced_restart_is_no_reason_for_suspicion(fleet):
+async def test_a_node_whose_agent_announced_a_restart_goes_down_without_being_suspected(
+    fleet,
+):
     fleet.freeze(1)
     await fleet.beat(1, restarts=True)
     await fleet.report("a", 1)  # it was under way
@@ -205,7 +211,9 @@ async def test_an_announced_restart_is_no_reason_for_suspicion(fleet):
     assert (fleet.down, fleet.suspected) == ({1}, set())
 
 
-async def test_the_signs_of_the_next_agent_end_an_announced_restart(fleet):
+async def test_a_node_can_be_suspected_again_once_its_restarted_agent_sends_signs_of_life(
+    fleet,
+):
     await fleet.beat(1, restarts=True)
     await fleet.run(3)
     fleet.freeze(1)
@@ -213,7 +221,9 @@ async def test_the_signs_of_the_next_agent_end_an_announced_restart(fleet):
     assert await after(fleet, SIGNS_S) == {1}
 
 
-async def test_an_agent_without_its_socket_is_expected_at_its_next_heartbeat(fleet):
+async def test_a_node_whose_agent_lost_its_socket_is_suspected_when_its_next_heartbeat_is_due(
+    fleet,
+):
     fleet.freeze(1)
     await fleet.beat(1)
 
@@ -253,7 +263,9 @@ async def test_a_new_leader_keeps_the_ttl_but_gives_agents_time_to_reconnect(
 
 
 @pytest.mark.parametrize("is_short", [True, False])
-async def test_only_a_node_with_signs_has_a_short_ttl_in_a_large_fleet(is_short):
+async def test_only_a_node_with_signs_of_life_has_a_short_ttl_in_a_large_fleet(
+    is_short,
+):
     settings = {"heartbeats_per_second_max": 0.02, "short_heartbeat_ttls": is_short}
     async with living(**settings) as fleet:
         await fleet.join(1)
@@ -269,7 +281,7 @@ async def test_only_a_node_with_signs_has_a_short_ttl_in_a_large_fleet(is_short)
 
 
 @pytest.mark.parametrize(("grace_s", "overdue_s"), [(10.0, 17.5), (2.0, 16.0)])
-async def test_an_agent_without_signs_is_suspected_when_its_heartbeat_is_overdue(
+async def test_an_agent_without_signs_of_life_is_suspected_when_its_heartbeat_is_overdue(
     grace_s, overdue_s
 ):
     async with living(heartbeat_grace_s=grace_s) as fleet:
@@ -279,7 +291,7 @@ async def test_an_agent_without_signs_is_suspected_when_its_heartbeat_is_overdue
 
 
 @pytest.mark.parametrize(("is_beat", "overdue_s"), [(False, 17.5), (True, 12.5)])
-async def test_a_heartbeat_but_not_a_registration_can_advance_the_next_deadline(
+async def test_a_heartbeat_but_not_a_registration_can_bring_the_suspicion_deadline_forward(
     is_beat, overdue_s
 ):
     """Nomad's agent registers anew for any change of its facts, and keeps its pace."""
@@ -293,7 +305,7 @@ async def test_a_heartbeat_but_not_a_registration_can_advance_the_next_deadline(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["script", "nomad"])
-async def test_a_long_grace_delays_the_suspicion_of_agents_without_signs(kind):
+async def test_a_long_grace_delays_the_suspicion_of_agents_without_signs_of_life(kind):
     async with living(heartbeat_grace_s=40.0) as fleet:
         await fleet.join(1, kind=kind)
         await fleet.join(2)
@@ -314,7 +326,7 @@ async def test_a_long_grace_delays_suspicion_under_a_new_leader_too():
         assert await after(fleet, 20 + 40 - 7.5) == {1}
 
 
-async def test_a_raised_failover_ttl_delays_the_suspicion_of_scripts():
+async def test_a_raised_failover_ttl_delays_suspecting_a_script_node_but_not_a_nomad_agent():
     async with living(failover_heartbeat_ttl_s=3600.0) as fleet:
         await fleet.join(1, kind="script")
         await fleet.join(2, kind="nomad")
@@ -325,7 +337,7 @@ async def test_a_raised_failover_ttl_delays_the_suspicion_of_scripts():
         assert fleet.suspected == {2}
 
 
-async def test_a_node_that_is_heard_again_has_time_for_its_overdue_heartbeat():
+async def test_a_node_whose_signs_of_life_resume_gets_time_to_send_its_overdue_heartbeat():
     async with living(short_heartbeat_ttls=False) as fleet:
         await fleet.join(1, 2, 3)
         fleet.beating = {2, 3}
@@ -341,7 +353,7 @@ async def test_a_node_that_is_heard_again_has_time_for_its_overdue_heartbeat():
         assert fleet.down == {1}
 
 
-async def test_a_leader_that_stalls_again_and_again_still_notices_a_death(fleet):
+async def test_a_leader_that_stalls_again_and_again_still_notices_a_silent_node(fleet):
     fleet.freeze(1)
 
     for _ in range(3):
@@ -397,7 +409,7 @@ async def test_another_sources_condition_prevents_no_suspicion(version, is_new):
         assert len(world.proposed(SuspectNodes)) == (1 if is_new else 0)
 
 
-async def test_nobody_is_suspected_until_all_servers_are_upgraded():
+async def test_no_node_is_suspected_until_all_servers_are_upgraded():
     world = World(replica=FakeReplica(version=7))
     async with living(world) as fleet:
         await fleet.join(1, 2, kind="own")

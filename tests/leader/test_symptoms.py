@@ -74,7 +74,9 @@ async def test_no_node_is_examined_at_rest(world, services, examined):
     assert examined == [[]]
 
 
-async def test_a_fault_that_ends_during_another_write_is_not_written(world, services):
+async def test_no_condition_is_written_for_a_driver_that_recovers_during_another_write(
+    world, services
+):
     world.proposer.gate.clear()
     register(world, healthy=False)
     register(world, healthy=False, number=2)
@@ -88,7 +90,9 @@ async def test_a_fault_that_ends_during_another_write_is_not_written(world, serv
 
 
 @pytest.mark.parametrize("world", [World()])
-async def test_nothing_is_written_before_the_state_has_conditions(world, services):
+async def test_no_condition_is_written_before_the_state_version_supports_conditions(
+    world, services
+):
     set_version(world.replica.state(), 5)
     register(world, healthy=False)
     await world.clock.step(2)
@@ -141,7 +145,9 @@ async def test_the_leader_keeps_a_condition_that_another_source_wrote_first(
 @pytest.mark.parametrize(
     "world", [World(ServerConfig(failover_heartbeat_ttl_s=1, heartbeat_grace_s=1))]
 )
-async def test_a_node_that_keeps_missing_heartbeats_flaps(world, services):
+async def test_a_node_that_keeps_missing_heartbeats_gets_the_flapping_condition(
+    world, services
+):
     world.register(1)
     for _ in range(3):
         assert status(world, "flapping") is None
@@ -153,7 +159,7 @@ async def test_a_node_that_keeps_missing_heartbeats_flaps(world, services):
     assert status(world, "flapping") == "unhealthy"
 
 
-async def test_failing_starts_is_set_by_starts_on_other_nodes_and_cleared_by_time(
+async def test_the_failing_starts_condition_is_set_once_the_jobs_start_elsewhere_and_later_clears(
     world, services, examined
 ):
     world.register(1, 2)

@@ -106,7 +106,7 @@ async def run_new_version(cluster):
 
 
 @pytest.mark.parametrize("has_beaten", [False, True], ids=["Nomad's", "third party"])
-async def test_the_servers_presume_health_only_after_another_heartbeat(
+async def test_a_system_allocation_is_presumed_healthy_only_after_its_nodes_next_heartbeat(
     world, services, has_beaten
 ):
     cluster = await deployed(world, {} if has_beaten else NOMAD_AGENT)
@@ -120,7 +120,9 @@ async def test_the_servers_presume_health_only_after_another_heartbeat(
     assert versions(cluster) == [1, 1]
 
 
-async def test_no_heartbeat_is_awaited_of_a_script_that_never_sent_one(world, services):
+async def test_presumed_health_needs_no_heartbeat_from_a_script_node_that_never_sent_one(
+    world, services
+):
     cluster = await deployed(world, {})
     await run_new_version(cluster)
     assert versions(cluster) == [1, 1]
@@ -134,7 +136,9 @@ async def test_no_heartbeat_is_awaited_of_a_script_that_never_sent_one(world, se
     ],
     ids=["grace", "TTL"],
 )
-async def test_no_heartbeat_is_awaited_if_nodes_may_be_silent_for_long(world, services):
+async def test_presumed_health_needs_no_heartbeat_if_the_ttl_or_grace_is_long(
+    world, services
+):
     cluster = await deployed(world, NOMAD_AGENT)
     await run_new_version(cluster)
     assert versions(cluster) == [1, 1]

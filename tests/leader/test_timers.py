@@ -104,7 +104,7 @@ def test_a_clock_that_goes_back_fires_no_timer_twice(timers):
         max_size=60,
     )
 )
-def test_the_wheel_does_what_a_plain_dictionary_does(steps):
+def test_the_timer_wheel_matches_a_dictionary_of_due_times(steps):
     timers, plain, now_s = NodeTimers(0.0), dict[str, float](), 0.0
     for what, number, seconds in steps:
         key, due_s = key_of(number), now_s + seconds

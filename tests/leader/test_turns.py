@@ -116,7 +116,9 @@ async def longest_turns(story, count, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("story", [usual_days, all_nodes_in_trouble])
-async def test_no_turn_of_a_service_grows_with_the_fleet(story, monkeypatch):
+async def test_no_event_loop_turn_of_a_leader_service_grows_with_the_fleet(
+    story, monkeypatch
+):
     # The fake clock stands still, so a slice would otherwise end only after many steps.
     monkeypatch.setattr(clock, "SLICE_S_MAX", 0.0)
     monkeypatch.setattr(steps, "RUN_RECORDS", STEP_RECORDS_MAX)
