@@ -203,7 +203,7 @@ def test_a_running_allocation_is_not_stopped_for_a_version_that_its_agent_would_
 
 
 @pytest.mark.parametrize(("attributes", "name"), [(OWN, "sigterm"), (CONSUL, "sigiot")])
-def test_a_signal_is_known_in_any_case(attributes, name):
+def test_a_kill_signal_in_lower_case_does_not_prevent_placement(attributes, name):
     assert homes(run(job(of_task={"KillSignal": name}), *nodes(attributes)))
 
 
@@ -278,7 +278,9 @@ def test_an_in_place_update_that_needs_a_missing_feature_is_blocked(kind):
 @pytest.mark.parametrize(
     ("others", "lack"), [([], "no node fits 1"), ([roomy(3, cpu=1)], "no room for 1")]
 )
-def test_a_rules_drain_tells_no_feasible_node_from_no_room(others, lack):
+def test_a_rules_drain_reports_no_feasible_node_and_no_room_as_different_reasons(
+    others, lack
+):
     cluster = run(job(of_task=TEMPLATE), *nodes(NOMAD, OWN), *others)
     state, key = cluster.state, cluster.key(1)
 
@@ -331,7 +333,7 @@ def test_a_job_with_a_newer_field_goes_only_to_agents_that_support_it(
     assert homes(cluster) == ["node-3", "node-4"]
 
 
-def test_a_secret_needs_a_node_that_gets_tokens():
+def test_a_task_with_a_secret_needs_an_agent_with_the_identity_feature_too():
     wanted = job({"Type": "system"}, {"Secrets": [SECRET]})
 
     cluster = run(wanted, *nodes(able("secrets"), able("secrets", "identity")))

@@ -35,7 +35,9 @@ def test_every_kind_of_job_waits_until_the_limit_is_raised(kind):
 
 
 @pytest.mark.parametrize("kind", ["service", "system"])
-def test_a_full_node_takes_a_replacement(kind):
+def test_a_node_at_its_allocation_limit_takes_the_replacement_of_its_own_allocation(
+    kind,
+):
     cluster = running(small(Type=kind), node=limited(1))
 
     cluster.register(small(Type=kind, command="new"))

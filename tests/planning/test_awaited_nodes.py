@@ -114,14 +114,14 @@ def test_manually_stopped_sticky_work_is_replaced_on_its_own_returning_node(sile
     assert places(cluster) == [(1, 0)]
 
 
-def test_in_a_doubt_fenced_work_waits_30_s_before_using_a_once_suspected_node():
+def test_work_with_stop_after_disconnect_avoids_a_once_suspected_node_for_30_s_in_a_partition():
     cluster = running(job(**STICKY, **FENCED), 2).suspect(1, 2).hear(2)
 
     assert not cluster.cut(1).rest().after(20).on(2)
     assert cluster.after(10).on(2)
 
 
-def test_lost_work_waits_for_its_node_to_return_even_if_that_is_ineligible():
+def test_lost_work_waits_for_its_own_node_to_return_even_if_the_node_is_ineligible():
     cluster = running(job(), 2).set_eligibility(1, "ineligible").lose(1, 2).rest()
 
     assert not cluster.back(2).after(29).on(2)

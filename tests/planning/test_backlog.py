@@ -56,7 +56,7 @@ def test_a_new_version_ends_the_backlog():
     assert len(cluster.live()) == 2
 
 
-def test_a_pause_ends_the_backlog():
+def test_pausing_the_deployment_drops_the_backlog_of_placements():
     cluster = running(service("old", 6, max_parallel=6))
     cluster.register(service("new", 6, max_parallel=6))
 

@@ -74,7 +74,7 @@ def others(cluster):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("how", DEPARTURES)
-def test_a_node_that_goes_away_before_its_verdict_fails_the_deployment(how):
+def test_a_node_that_goes_away_before_reporting_health_fails_the_deployment(how):
     cluster = DEPARTURES[how](updating()).rest()
     assert (cluster.deployment.status, others(cluster)) == ("failed", [0, 0])
     assert cluster.progress.unhealthy_allocs == 1
@@ -106,7 +106,7 @@ def test_an_agent_cannot_report_an_unhealthy_system_allocation_healthy_again(
     assert cluster.state.allocations[first.id].is_healthy is is_healthy
 
 
-def test_a_lost_node_fails_the_deployment_until_its_ended_allocation_is_replaced():
+def test_losing_a_node_fails_the_deployment_unless_its_ended_allocation_was_replaced():
     cluster = updating()
     silence(cluster.report(*cluster.unjudged(), client_status="complete"))
     assert cluster.deployment.status == "failed"
@@ -127,7 +127,7 @@ def test_a_revert_goes_on_past_a_node_that_was_dead_already():
     assert outcome(silence(cluster, 1).rest()) == ("successful", 1, [2])
 
 
-def test_a_lost_node_fails_the_deployment_of_a_stable_version_that_it_started():
+def test_losing_a_node_that_runs_the_new_version_fails_the_deployment_even_if_marked_stable():
     cluster = updating()
     cluster.ask(SetJobStability, version=1, is_stable=True)
     silence(cluster.report(*cluster.unjudged(), client_status="running"))
@@ -139,7 +139,7 @@ def test_a_node_that_goes_away_in_an_update_in_place_is_skipped():
     assert outcome(silence(cluster).rest()) == ("successful", 2, [1, 1])
 
 
-def test_a_node_that_an_operator_has_drained_may_be_switched_off():
+def test_switching_off_a_node_that_an_operator_has_drained_fails_no_deployment():
     cluster = updating().drain(0).lead()
     cluster.report(*cluster.on(0), client_status="complete")
     assert outcome(silence(cluster).rest()) == ("successful", 2, [1, 1])
@@ -198,13 +198,13 @@ def moving():
 
 
 @pytest.mark.usefixtures("_rosters")
-def test_nodes_that_are_left_out_run_on_until_the_new_version_is_healthy():
+def test_nodes_of_a_dropped_datacenter_run_the_old_version_until_the_new_one_is_healthy():
     cluster = moving()
     assert versions(cluster) == [0, 0, 1]
     assert outcome(cluster.rest()) == ("successful", 1, [1])
 
 
-def test_nodes_that_are_left_out_run_on_after_a_failure():
+def test_nodes_of_a_dropped_datacenter_keep_the_old_version_if_the_deployment_fails():
     cluster = moving()
     cluster.ask(FailDeployment)
     assert versions(cluster.rest().do(EvaluateJob, key=cluster.job.key).rest()) == [
@@ -310,7 +310,7 @@ def test_without_a_stable_version_a_new_node_gets_the_newest():
     assert versions(cluster) == [1, 0, 0, 1]
 
 
-def test_a_placement_is_dropped_if_its_version_has_gone():
+def test_a_placement_is_dropped_if_its_job_version_is_not_stored():
     cluster = failed().add(roomy(3))
     (evaluation,) = cluster.pending()
     command = cluster.plan(Scheduling(evaluation), evaluation)
@@ -356,7 +356,7 @@ def test_resubmitting_retries_nothing_if_the_failing_node_has_only_gone_away(how
     assert others(cluster.rest()) == [0, 0]
 
 
-def test_a_retry_needs_every_unhealthy_node_closed_but_no_unjudged_node():
+def test_a_resubmission_retries_once_every_unhealthy_node_is_closed_even_if_others_are_open():
     cluster = updating(max_parallel=3)
     same = cluster.job
     cluster.judge(*sorted(cluster.live(), key=home)[:2], is_healthy=False).lead()

@@ -68,7 +68,7 @@ def test_each_task_gets_its_own_cores_and_their_shares():
     ]
 
 
-def test_a_task_without_free_cores_waits_until_their_holder_has_ended():
+def test_a_task_without_free_cores_waits_until_the_allocation_holding_them_has_ended():
     cluster = running(job(cores=(3,)), job("other"))
     assert exhausted(cluster) == {"cores": 1}
 
@@ -84,7 +84,7 @@ def test_free_cores_are_not_enough_if_the_cpu_shares_are_exhausted():
     assert exhausted(running(shared, job())) == {"cpu": 1}
 
 
-def test_a_nomad_agent_without_reservable_cores_gets_no_such_task():
+def test_a_nomad_agent_without_reservable_cores_gets_no_task_that_asks_for_cores():
     cluster = running(job(), node=machine((), attributes={REVISION: "1"}))
 
     assert exhausted(cluster) == {"cores": 1}
@@ -174,7 +174,9 @@ def test_a_stale_plan_is_refused_a_core_that_was_taken_since():
 @pytest.mark.sweep
 @settings(max_examples=30)
 @given(STALE_STEPS)
-def test_only_a_successor_shares_a_core_under_stale_plans(steps):
+def test_under_stale_plans_a_core_is_shared_only_by_an_allocation_and_its_replacement(
+    steps,
+):
     cluster, stale = running(node=machine(kept=[3])), []
     for name, cores, count, is_obeyed in steps:
         cluster.register(job(name, cores=(cores,), count=count))
@@ -200,7 +202,7 @@ def test_memory_max_is_given_with_oversubscription_and_takes_no_room(
     assert (memory.memory_mb, memory.memory_max_mb) == (64, memory_max_mb)
 
 
-def test_another_memory_max_replaces_the_allocation():
+def test_changing_memory_max_replaces_the_allocation():
     cluster = running(job(memory_max=100))
     [old] = cluster.live()
 

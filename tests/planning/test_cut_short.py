@@ -58,7 +58,9 @@ def counts(site):
         "Started Killing Terminated:2",
     ],
 )
-def test_work_that_a_drain_has_cut_short_fails_and_runs_when_there_is_room(story):
+def test_batch_work_killed_by_a_drain_counts_as_failed_and_runs_again_when_there_is_room(
+    story,
+):
     site = drained()
 
     site.report(site.old, **ending(story)).lead()
@@ -131,7 +133,7 @@ def test_a_sysbatch_job_that_is_cut_short_fails():
         ending(KILLED) | {"client_description": TIMED_OUT},
     ],
 )
-def test_work_that_has_ended_by_itself_or_by_its_limit_stays_complete(report):
+def test_drained_batch_work_that_finished_or_timed_out_stays_complete(report):
     site = drained()
 
     site.report(site.old, **report).add(roomy(2)).lead()
@@ -156,7 +158,7 @@ def test_batch_work_killed_by_a_job_stop_or_update_stays_complete(change):
     assert site.old.client_status == "complete"
 
 
-def test_the_upgrade_starts_no_work_again_that_older_servers_took_for_complete():
+def test_an_upgrade_reruns_no_killed_batch_work_that_older_servers_counted_as_complete():
     site = drained(version=7)
     site.report(site.old, **ending(KILLED)).lead()
 
@@ -209,7 +211,7 @@ def test_lost_work_that_reports_its_success_late_prevents_a_third_run(version, i
 
 
 @around(DONE_WORK_VERSION)
-def test_work_that_finishes_before_its_in_place_update_is_applied_is_done(
+def test_batch_work_that_finishes_before_its_in_place_update_is_applied_does_not_run_again(
     version, is_new
 ):
     site = Site(new_state(version=version)).run(kind=JobType.BATCH)
@@ -248,7 +250,7 @@ def test_work_that_ends_without_its_in_place_update_is_planned_again(end):
     assert not scheduling.is_open
 
 
-def test_finished_work_does_not_run_again_for_a_replacement_that_was_lost():
+def test_finished_batch_work_does_not_run_again_though_its_replacement_was_lost():
     site = drained(spare=True).set_status(2, "down").lead()
 
     site.report(site.old, **ending(FINISHED))

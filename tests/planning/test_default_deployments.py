@@ -38,7 +38,7 @@ def start(cluster):
     return cluster.report(*pending, client_status="running").lead()
 
 
-def test_a_broken_version_takes_one_instance_down():
+def test_a_broken_version_fails_its_deployment_after_taking_down_one_instance():
     cluster = running(service())
     assert (cluster.deployment.status, cluster.job.stable) == ("successful", True)
 
@@ -95,7 +95,9 @@ def test_an_allocation_that_restarts_is_not_taken_for_one_that_never_ran():
 
 
 @pytest.mark.parametrize(("block", "replaced_count"), [({}, 4), (OWN, 1)])
-def test_each_group_has_its_own_rules(block, replaced_count):
+def test_a_groups_default_pacing_is_unaffected_by_another_groups_update_block(
+    block, replaced_count
+):
     other = group("db", "db", Count=1, Update={"MinHealthyTime": 1})
     cluster = fresh().register(service("old", other, **block)).lead()
 
@@ -145,7 +147,7 @@ def test_health_is_not_presumed_where_the_agent_has_reported_any():
     assert (cluster.versions(), cluster.serving()) == ([1, 0, 0, 0], 3)
 
 
-def test_an_agent_that_judges_only_once_does_not_stall_an_in_place_update():
+def test_an_agent_that_reports_health_only_once_does_not_stall_an_in_place_update():
     cluster = running(service())
 
     cluster.register(service(Count=3)).lead().wait(HEALTHY_S)

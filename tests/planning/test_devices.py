@@ -98,7 +98,7 @@ def failure(cluster):
     return failed.failed_tg_allocs["g"]
 
 
-def test_each_task_gets_its_own_instances_in_nomads_form():
+def test_each_task_gets_its_own_device_instances_in_nomads_json_format():
     node = machine("nvidia/gpu/T4,count=4")
     [one] = running(job(ask(count=2), None, ask()), nodes=[node]).live()
 
@@ -139,7 +139,7 @@ def test_a_task_without_a_free_device_waits_until_its_holder_has_ended():
     assert given_ids(cluster.rest(), OTHER) == [[["0"]]]
 
 
-def test_a_stopped_allocation_holds_its_instance_within_its_own_plan():
+def test_a_plan_does_not_give_another_group_the_device_of_an_allocation_that_it_stops():
     cluster = running(job(ask(count=2)))
     renamed = job(ask(count=2))
     groups = (replace(renamed.task_groups[0], name="h"),)
@@ -150,7 +150,7 @@ def test_a_stopped_allocation_holds_its_instance_within_its_own_plan():
     assert given_ids(cluster.rest()) == [[["0", "1"]]]
 
 
-def test_an_unhealthy_instance_is_given_once_it_is_healthy_again():
+def test_an_unhealthy_device_instance_is_assigned_once_it_is_healthy_again():
     cluster = running(job(count=2), nodes=[machine(sick=["0"])])
     assert given_ids(cluster) == [[["1"]]]
 
@@ -186,7 +186,7 @@ def test_a_replacement_may_take_its_predecessors_devices_at_once():
 @pytest.mark.sweep
 @pytest.mark.parametrize("kind", ["service", "system"])
 @pytest.mark.parametrize("sick", [(), ["1"], ["0", "1"]])
-def test_an_update_in_place_keeps_the_instance(sick, kind):
+def test_an_update_in_place_keeps_its_device_instance(sick, kind):
     cluster = running(job(id_="other"), job(Type=kind))
     [old] = cluster.live()
     cluster.deregister(OTHER).add(machine(sick=sick)).rest()
@@ -207,7 +207,7 @@ def stale_plan(cluster, count=1):
 
 
 @pytest.mark.parametrize("is_stopping", [False, True])
-def test_a_stale_plan_is_refused_an_instance_that_was_taken_since(is_stopping):
+def test_a_stale_plan_is_rejected_if_its_device_instance_was_taken_since(is_stopping):
     cluster = running()
     stale = stale_plan(cluster, count=2)
     if is_stopping:
@@ -230,13 +230,13 @@ def test_a_stale_plan_is_refused_a_device_that_became_unhealthy_or_is_gone(node)
     assert rejected.reason == "device is unhealthy or gone"
 
 
-def test_an_older_state_places_no_device():
+def test_an_older_state_version_places_no_device():
     cluster = running(job(), version=DEVICES_VERSION - 1)
 
     assert failure(cluster).constraint_filtered == {"missing devices": 1}
 
 
-def test_an_older_state_checks_no_device_in_a_plan():
+def test_an_older_state_version_checks_no_device_in_a_plan():
     cluster, old = running(), running(version=DEVICES_VERSION - 1)
     known_count = len(cluster.entries)
     cluster.accept(stale_plan(cluster))
@@ -247,7 +247,7 @@ def test_an_older_state_checks_no_device_in_a_plan():
     assert given_ids(old) == given_ids(old, OTHER) == [[["0"]]]
 
 
-def test_an_older_state_checks_no_device_in_an_update_in_place():
+def test_an_older_state_version_checks_no_device_in_an_update_in_place():
     cluster, old = running(), running(version=DEVICES_VERSION - 1)
     known_count = len(cluster.entries)
     cluster.register(job()).rest().register(job(Priority=60))
@@ -263,7 +263,7 @@ def test_an_older_state_checks_no_device_in_an_update_in_place():
     assert cluster.accept(update).plan.rejected
 
 
-def test_a_system_job_shows_the_mean_of_its_scores():
+def test_a_system_allocations_score_is_the_mean_of_binpack_and_device_affinity():
     [one] = running(job(ask(likes="${device.model} = T4"), Type="system")).live()
 
     [best] = one.metrics.score_meta_data
@@ -314,7 +314,7 @@ def test_our_agent_gets_a_task_with_a_device_only_with_the_devices_feature():
     assert given_ids(cluster.add(able).rest()) == [[["0"]]]
 
 
-def test_groups_with_other_devices_share_no_remembered_failure():
+def test_a_cached_failure_for_one_device_type_does_not_block_a_request_for_another():
     state, fleet = running().state, FleetCache()
 
     def is_placed(wanted):
@@ -336,7 +336,7 @@ def test_the_few_nodes_with_devices_are_found_in_a_large_fleet():
     assert failure(cluster).nodes_exhausted == 3
 
 
-def test_many_patterns_are_matched_in_steps():
+def test_matching_many_device_regexps_yields_between_steps():
     asks = [ask(needs=f"${{device.model}} regexp T|{number}") for number in range(20)]
 
     steps = list(DeviceNeeds(job(*asks).task_groups[0]).offers_of(machine()))
@@ -394,7 +394,9 @@ def test_missing_devices_are_reported_before_a_missing_feature():
 @pytest.mark.sweep
 @settings(max_examples=30)
 @given(STALE_STEPS)
-def test_only_a_successor_shares_an_instance_under_stale_plans(steps):
+def test_under_stale_plans_a_device_is_shared_only_by_an_allocation_and_its_replacement(
+    steps,
+):
     cluster = running(nodes=[machine("nvidia/gpu/T4,count=4", sick=["1"])])
     stale = []
     for name, asked, count, is_obeyed in steps:
@@ -422,7 +424,7 @@ def test_an_instance_stays_taken_when_its_device_is_renamed(name, version):
     assert given_ids(cluster.deregister().rest(), OTHER) == [[["0"]], [["1"]]]
 
 
-def test_a_successor_may_have_a_renamed_instance_at_once():
+def test_a_replacement_takes_its_predecessors_device_at_once_though_the_model_was_renamed():
     cluster = running(job()).add(machine(A100))
 
     [new] = cluster.register(job(command="new")).lead().live()
@@ -438,7 +440,7 @@ def test_devices_of_two_types_may_have_the_same_id():
     assert given_ids(cluster) == given_ids(cluster, OTHER) == [[["0"]]]
 
 
-def test_an_id_under_two_models_is_one_instance():
+def test_a_device_id_listed_under_two_models_counts_as_one_instance():
     node = machine(A100)
     node.node_resources.devices.extend(machine("nvidia/gpu/T4").node_resources.devices)
 

@@ -358,7 +358,7 @@ def changes_in(diff, *path):
 
 
 @pytest.mark.parametrize("plan", RECORDED["plans"], ids=lambda plan: plan["why"])
-def test_a_plan_shows_what_a_recorded_server_showed(plan):
+def test_a_job_diff_has_the_same_changes_as_a_recorded_nomad_servers(plan):
     old, new = complete_job(RECORDED["registered"]), complete_job(plan["job"])
 
     shown = json.loads(encode_json(compare_jobs(old, new, {})))

@@ -329,7 +329,7 @@ def test_a_reconnect_resolves_the_duplicate_and_leaves_no_evaluation_pending(
     assert cluster.evaluations("pending") == []
 
 
-def test_an_allocation_keeps_its_newest_states(monkeypatch):
+def test_alloc_states_at_their_limit_keep_the_newest_entries(monkeypatch):
     monkeypatch.setattr("nodestate.fsm.disconnects.ALLOC_STATES_MAX", 1)
     cluster = disconnected(job())
 
@@ -355,7 +355,7 @@ def test_create_time_identifies_the_original_if_a_restore_made_indexes_equal(
     assert [one.node_key for one in cluster.live()] == [cluster.key(node)]
 
 
-def test_a_replacement_with_newer_tasks_stays():
+def test_a_replacement_with_newer_tasks_wins_a_reconnect_despite_keep_original():
     cluster = disconnected(job(Reconcile="keep_original"))
     cluster.register(job(user="new", Reconcile="keep_original")).rest()
 
@@ -372,7 +372,7 @@ def test_a_report_before_the_heartbeat_leaves_an_allocation_unknown():
     assert cluster.statuses() == ["unknown", "running"]
 
 
-def test_a_node_that_is_back_gets_no_second_copy_before_it_reports():
+def test_an_unknown_allocation_gets_no_replacement_on_its_own_node_before_the_agent_reports():
     cluster = running(job())
     cluster.purge(2)
 

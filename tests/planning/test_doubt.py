@@ -31,7 +31,9 @@ from tests.steps import finish
 
 
 @pytest.mark.parametrize("policy", [None, {"Attempts": 0, "Unlimited": False}])
-def test_a_stateless_service_is_replaced_at_once_and_uses_no_attempt(policy):
+def test_a_stateless_service_on_a_doubted_node_is_replaced_without_delay_or_reschedule_attempt(
+    policy,
+):
     cluster = running(job(ReschedulePolicy=policy)).cut(1, 2).rest()
 
     assert cluster.statuses() == ["unknown", "running"]
@@ -66,7 +68,7 @@ def test_work_that_must_not_run_twice_is_not_replaced(fields):
 @pytest.mark.sweep
 @pytest.mark.parametrize("order", [(1, 2, 3), (3, 2, 1)])
 @pytest.mark.parametrize("fields", [STATELESS, SYSTEM, *AWAITED])
-def test_a_cut_of_all_nodes_stops_and_places_nothing(fields, order):
+def test_a_partition_from_all_nodes_stops_and_places_nothing(fields, order):
     cluster = running(job(**fields))
     ids = set(cluster.state.allocations)
     cluster.cut(1, 2, 3).rest().wait(120)
@@ -81,7 +83,7 @@ def test_a_cut_of_all_nodes_stops_and_places_nothing(fields, order):
     assert not cluster.evaluations("blocked")
 
 
-def test_a_pending_allocation_is_taken_back():
+def test_a_pending_allocation_on_a_doubted_node_runs_when_the_node_returns():
     cluster = Doubting().add(roomy(1), roomy(2)).register(job()).lead()
 
     cluster.cut(1, 2).lead().back(1, "pending").back(2, "pending").rest()
@@ -112,7 +114,9 @@ def test_the_rest_of_a_long_plan_does_not_go_to_the_first_node_that_returns():
 
 
 @pytest.mark.parametrize("fields", [STATELESS, *AWAITED])
-def test_when_a_doubt_ends_its_node_goes_down_and_the_work_is_lost_and_replaced(fields):
+def test_when_a_network_doubt_ends_its_node_goes_down_and_the_work_is_lost_and_replaced(
+    fields,
+):
     cluster = running(job(**fields)).cut(1, 2, 3).rest().back(3).rest()
 
     cluster.end_doubt(1, 2).rest().after(30)
@@ -120,7 +124,7 @@ def test_when_a_doubt_ends_its_node_goes_down_and_the_work_is_lost_and_replaced(
     assert (cluster.status, cluster.statuses()) == ("down", ["lost", "running"])
 
 
-def test_a_node_that_returns_as_its_doubt_ends_keeps_its_work():
+def test_a_node_that_returns_as_its_network_doubt_ends_keeps_its_work():
     cluster = running(job()).cut(1, 2, 3).rest().set_status(1, NodeStatus.READY)
 
     cluster.end_doubt(1, 2, 3).lead().back(1).rest()
@@ -144,7 +148,7 @@ def test_a_node_that_returns_and_then_dies_alone_loses_its_work():
         ({"StopAfterClientDisconnect": 1000}, ["lost"], ["lost", "running"]),
     ],
 )
-def test_a_groups_disconnect_block_overrides_the_handling_of_a_doubt(
+def test_a_groups_disconnect_block_overrides_the_handling_of_a_network_doubt(
     block, at_once, later
 ):
     cluster = running(job(**STICKY, **block)).cut(1, 2).rest()
@@ -158,7 +162,9 @@ def test_a_groups_disconnect_block_overrides_the_handling_of_a_doubt(
 @pytest.mark.parametrize(
     ("old", "new"), [(STICKY, STATELESS), (STATELESS, STICKY), (BATCH, BATCH)]
 )
-def test_an_update_starts_no_second_copy(old, new):
+def test_a_job_update_starts_no_second_copy_of_sticky_or_batch_work_on_a_doubted_node(
+    old, new
+):
     cluster = running(job(**old)).cut(1, 2, 3).rest()
 
     cluster.register(job(user="new", **new)).add(roomy(4)).rest()
@@ -187,7 +193,7 @@ def force_a_drain(cluster):
 @pytest.mark.parametrize("end", [Doubting.back, Doubting.end_doubt])
 @pytest.mark.parametrize("change", [stop_and_run, scale_down_and_up, force_a_drain])
 @pytest.mark.parametrize("fields", [STICKY, BATCH])
-def test_the_replacement_of_work_stopped_in_a_doubt_waits_for_the_original(
+def test_the_replacement_of_work_stopped_in_a_network_doubt_waits_for_the_original(
     fields, change, end
 ):
     cluster = running(job(**fields)).cut(1, 2).rest()
@@ -203,7 +209,7 @@ def test_the_replacement_of_work_stopped_in_a_doubt_waits_for_the_original(
     assert len(cluster.lead().started()) == 1
 
 
-def test_the_successor_of_a_stateless_service_does_not_wait():
+def test_a_stateless_service_stopped_and_run_again_does_not_wait_for_its_doubted_node():
     cluster = running(job()).cut(1, 2, 3).rest()
 
     stop_and_run(cluster)
@@ -212,7 +218,7 @@ def test_the_successor_of_a_stateless_service_does_not_wait():
     assert len(cluster.lead().started()) == 1
 
 
-def test_a_stop_that_was_under_way_at_the_cut_is_waited_for_until_the_doubt_ends():
+def test_a_replacement_waits_for_a_stopping_sticky_allocation_until_the_network_doubt_ends():
     cluster = running(job(**STICKY)).drain(1).lead().cut(1).lead()
     assert (cluster.status, cluster.started()) == ("down", [])
 
@@ -223,7 +229,7 @@ def test_a_stop_that_was_under_way_at_the_cut_is_waited_for_until_the_doubt_ends
 
 
 @pytest.mark.parametrize("order", [(1, 2, 3), (3, 2, 1)])
-def test_a_drain_that_starts_first_goes_on_after_a_cut_of_all_nodes(order):
+def test_a_drain_that_starts_first_goes_on_after_a_partition_from_all_nodes(order):
     cluster = running(job()).drain(1, start_first=True).lead().cut(1, 2, 3).lead()
     assert cluster.statuses() == ["unknown", "unknown"]
 
@@ -234,7 +240,7 @@ def test_a_drain_that_starts_first_goes_on_after_a_cut_of_all_nodes(order):
     assert cluster.rest().statuses() == ["complete", "running"]
 
 
-def test_a_drain_that_is_cancelled_during_a_doubt_keeps_the_original():
+def test_a_drain_that_is_cancelled_during_a_network_doubt_keeps_the_original():
     cluster = running(job()).drain(1, start_first=True).lead().cut(1, 2, 3).lead()
 
     cluster.stop_drain(1).lead().back(1).back(2).back(3).rest()
@@ -242,7 +248,7 @@ def test_a_drain_that_is_cancelled_during_a_doubt_keeps_the_original():
     assert cluster.statuses() == ["running", "complete"]
 
 
-def test_a_node_whose_last_work_was_handed_over_is_down_after_the_doubt():
+def test_a_drained_node_whose_work_was_already_replaced_is_down_after_the_network_doubt():
     cluster = running(job(), 2).drain(1, start_first=True).lead().cut(1).rest()
     assert cluster.original.is_stopping
 
@@ -251,7 +257,7 @@ def test_a_node_whose_last_work_was_handed_over_is_down_after_the_doubt():
     assert (cluster.status, cluster.statuses()) == ("down", ["lost", "running"])
 
 
-def test_a_node_that_recovers_in_a_doubt_gets_the_others_work_only_after_30_s():
+def test_a_node_that_recovers_in_a_network_doubt_gets_doubted_nodes_work_only_after_30_s():
     cluster = running(job()).suspect(3).cut(1, 2).rest()
 
     cluster.do(SuspectNodes, keys=(), heard=cluster.keys([3])).rest()
@@ -264,7 +270,7 @@ def test_a_node_that_recovers_in_a_doubt_gets_the_others_work_only_after_30_s():
     ("is_heard_first", "statuses"),
     [(False, ["unknown"]), (True, ["unknown", "running"])],
 )
-def test_a_node_back_before_the_doubt_gets_work_unless_it_shared_the_partition(
+def test_a_node_back_before_a_network_doubt_gets_work_unless_it_shared_the_partition(
     is_heard_first, statuses
 ):
     cluster = running(job()).suspect(*[3] if is_heard_first else [1, 2, 3])
@@ -279,7 +285,7 @@ def in_version_8(cluster):
     return cluster
 
 
-def test_version_8_marks_no_unheard_or_doubted_node_as_returned():
+def test_state_version_8_marks_no_unheard_or_doubted_node_as_returned():
     cluster = in_version_8(running(job(), 4)).suspect(1, 2, 3, 4).miss(4)
     cluster.do(SuspectNodes, keys=(), heard=cluster.keys([2]))
 
@@ -290,7 +296,7 @@ def test_version_8_marks_no_unheard_or_doubted_node_as_returned():
 
 
 @pytest.mark.parametrize(("first", "second"), [(1, 2), (2, 1)])
-def test_version_8_gives_a_recovered_node_the_doubt_deadline_of_the_latest_cut(
+def test_state_version_8_gives_a_recovered_node_the_doubted_until_of_the_latest_partition(
     first, second
 ):
     cluster = in_version_8(running(job(), 4)).cut(first)
@@ -305,7 +311,7 @@ def test_version_8_gives_a_recovered_node_the_doubt_deadline_of_the_latest_cut(
 
 @pytest.mark.parametrize("is_old", [True, False])
 @pytest.mark.parametrize("is_heard_first", [True, False])
-def test_only_version_8_sets_doubted_until_on_a_node_that_was_only_suspected(
+def test_only_state_version_8_sets_doubted_until_on_a_node_that_was_only_suspected(
     is_heard_first, is_old
 ):
     cluster = in_version_8(running(job())) if is_old else running(job())
@@ -320,7 +326,7 @@ def test_only_version_8_sets_doubted_until_on_a_node_that_was_only_suspected(
     assert cluster.rest().statuses() == ["unknown"]
 
 
-def test_version_8_marks_no_node_that_is_suspected_only_after_the_cut():
+def test_state_version_8_marks_no_node_as_returned_that_was_suspected_only_after_the_partition():
     cluster = in_version_8(running(job())).cut(1, 2)
     cluster.now_ns += SECOND_NS
 
@@ -332,7 +338,9 @@ def test_version_8_marks_no_node_that_is_suspected_only_after_the_cut():
 @pytest.mark.sweep
 @pytest.mark.parametrize("back_before_count", [0, 1, 2, 3])
 @pytest.mark.parametrize("fields", [STATELESS, SYSTEM, *AWAITED])
-def test_an_upgrade_during_a_doubt_stops_and_places_nothing(fields, back_before_count):
+def test_an_upgrade_during_a_network_doubt_stops_and_places_nothing(
+    fields, back_before_count
+):
     """The node with the work returns last, so the others could replace its work."""
     order = (3, 2, 1)
     cluster = in_version_8(running(job(**fields)))
@@ -351,7 +359,7 @@ def test_an_upgrade_during_a_doubt_stops_and_places_nothing(fields, back_before_
     assert not cluster.state.doubted_keys
 
 
-def test_a_second_doubt_soon_after_the_first_stops_nothing():
+def test_a_second_network_doubt_soon_after_the_first_stops_nothing():
     cluster = running(job()).cut(1, 2, 3).rest().back(1).back(2).rest()
 
     cluster.cut(1, 2).rest().back(2).rest().back(1).back(3).rest()
@@ -382,7 +390,7 @@ def updating(kind="service"):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["service", "system"])
-def test_a_deployment_outlasts_a_cut_that_is_longer_than_its_deadline(kind):
+def test_a_deployment_outlasts_a_partition_that_is_longer_than_its_deadline(kind):
     cluster = updating(kind).cut(1, 2, 3).lead()
     cluster.wait(2 * DEADLINE_S)
     for number in (1, 2, 3):
@@ -395,7 +403,7 @@ def test_a_deployment_outlasts_a_cut_that_is_longer_than_its_deadline(kind):
     assert cluster.versions() == [1, 1, 1]
 
 
-def test_the_deadline_of_a_deployment_begins_again_after_the_doubt_but_only_once():
+def test_the_deadline_of_a_deployment_begins_again_after_the_network_doubt_but_only_once():
     cluster = updating().cut(1, 2, 3).back(1).back(2).back(3).lead()
     deployment_id = cluster.deployment.id
     cluster.end_doubt(1, 2, 3).wait(1)

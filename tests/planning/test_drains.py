@@ -326,7 +326,7 @@ def test_a_node_whose_allocations_raise_leaves_none_of_them_waiting():
 @pytest.mark.parametrize(
     "part", ["forced_ids", "paced_ids", "system_ids", "completions"]
 )
-def test_a_plan_with_any_part_is_not_empty(part):
+def test_a_drain_plan_with_any_mark_or_completion_is_not_empty(part):
     assert DrainPlan(next_deadline_ns=1).is_empty
     assert not DrainPlan(**{part: ("x",)}).is_empty
 
@@ -369,7 +369,7 @@ def test_a_drain_keeps_count_minus_max_parallel_allocations_healthy(
         assert not one.is_terminal
 
 
-def test_marks_are_batched_before_completions_and_only_paced_ones_are_flagged():
+def test_drain_commands_batch_migration_marks_before_completions_and_flag_the_paced_marks():
     plan = DrainPlan(
         forced_ids=tuple(f"f{one}" for one in range(MARKS_PER_COMMAND_MAX + 1)),
         paced_ids=("p",),
@@ -466,7 +466,7 @@ def copy_that_lacks(lack):
         (copy_that_lacks(Lack.GIVEN_UP) | {"waits": Waits.MAX_PARALLEL}, False, False),
     ],
 )
-def test_a_drain_advances_while_work_can_leave_without_help(
+def test_a_drain_view_is_advancing_while_work_can_leave_without_an_operator(
     fields, if_draining, otherwise
 ):
     groups = (World().add(1, **DONE).group()._replace(**fields),)

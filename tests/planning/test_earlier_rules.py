@@ -85,7 +85,9 @@ def any_gpu(task):
     ],
 )
 @pytest.mark.parametrize("is_upgraded", [False, True])
-def test_a_running_allocation_stays_with_its_resources(place, kind, is_upgraded):
+def test_an_allocation_that_todays_rules_would_not_place_keeps_running_with_its_resources(
+    place, kind, is_upgraded
+):
     def allocations():
         return {
             one.id: (one.desired_status, one.client_status, one.allocated_resources)

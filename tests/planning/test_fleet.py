@@ -76,7 +76,7 @@ def test_only_changed_nodes_are_looked_at_again(looked_at):
     assert looked_at == ["node-1", "node-2", "node-3"]
 
 
-def test_nodes_are_remembered_by_pool():
+def test_ready_nodes_are_cached_per_node_pool():
     state, fleet = state_of([node(1), node(2, node_pool="gpu")]), FleetCache()
 
     pools = ("all", "default", "gpu", "empty")
@@ -85,7 +85,7 @@ def test_nodes_are_remembered_by_pool():
     assert found == [[key(1), key(2)], [key(1)], [key(2)], []]
 
 
-def test_the_list_that_was_used_least_recently_is_dropped(monkeypatch, looked_at):
+def test_the_least_recently_used_list_of_ready_nodes_is_evicted(monkeypatch, looked_at):
     monkeypatch.setattr(module, "READY_KEPT_MAX", 2)
     nodes = [node(number, datacenter=f"dc{number}") for number in (1, 2, 3)]
     state, fleet = state_of(nodes), FleetCache()

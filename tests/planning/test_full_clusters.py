@@ -41,7 +41,9 @@ def versions_by_node(cluster):
 
 
 @pytest.mark.parametrize("fields", [BATCH, THREE_AT_ONCE])
-def test_an_update_that_fits_its_node_does_not_wait_for_one_without_room(fields):
+def test_an_update_that_fits_its_node_does_not_wait_for_another_allocation_without_room(
+    fields,
+):
     cluster = filled(100, 100, 100, **fields)
 
     cluster.register(job("new", **fields)).rest()
@@ -84,7 +86,7 @@ def test_an_update_that_has_outgrown_its_node_waits_and_is_counted():
     assert blocked.failed_tg_allocs["g"].coalesced_failures == 1
 
 
-def test_a_blocked_update_does_not_give_its_allocations_room_to_another():
+def test_a_blocked_update_does_not_give_its_allocations_room_to_another_update():
     cluster = Doubting().add(roomy(0, 100)).register(job("old", **BATCH)).rest()
     cluster.add(roomy(1, 200)).rest().set_eligibility(0, "ineligible")
 
@@ -112,7 +114,7 @@ def test_coalesced_failures_count_only_unplaced_allocations(closed, count, more)
     assert first_failure(cluster).coalesced_failures == more
 
 
-def test_a_move_without_room_still_leaves_its_room_to_the_next_group():
+def test_a_migration_that_cannot_be_placed_still_frees_its_old_room_for_the_next_group():
     cluster = Doubting().add(roomy(0, 200)).register(job("old", Count=2, **NEVER_TWO))
     grown = job("new", 300, Count=2, **NEVER_TWO)
     other = replace(job("new", 200, Count=1).task_groups[0], name="h")

@@ -87,7 +87,7 @@ def drawn(seed, advice=""):
 
 
 @pytest.mark.slow
-def test_a_previewed_gap_matches_the_real_drain_and_its_advice_works():
+def test_a_previewed_service_gap_matches_the_real_drain_and_the_previews_advice_works():
     seen = set()
     for seed in range(sweeps.size(120, 40)):
         cluster, strategy, numbers, rng = drawn(seed)
@@ -271,7 +271,7 @@ def test_a_roll_preview_reopens_drained_nodes_and_waits_for_room(
 
 
 @pytest.mark.parametrize(("work_max", "gaps"), [(100_000, "ab"), (TURN_WORK_MIN, "a")])
-def test_a_roll_preview_keeps_the_gap_and_the_unplaced_work_of_each_turn(
+def test_a_roll_preview_reports_the_service_gap_and_unplaced_work_of_each_drained_node(
     work_max, gaps
 ):
     cluster = cluster_of(200).register(sized("a", 1, 200)).rest()
@@ -317,7 +317,7 @@ def failed(cluster):
         ),
     ],
 )
-def test_an_outgoing_allocation_waits_and_is_not_missing(
+def test_an_allocation_awaiting_its_replacement_is_shown_as_waiting_and_not_as_missing(
     begun, lack, is_advancing, prospect
 ):
     cluster = begun()

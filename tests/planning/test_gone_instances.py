@@ -55,7 +55,9 @@ def predecessors(cluster):
 @pytest.mark.sweep
 @pytest.mark.parametrize("second", [drained, lost])
 @pytest.mark.parametrize("first", [drained, lost])
-def test_the_index_that_still_ran_at_a_scale_down_is_the_one_replaced(first, second):
+def test_the_index_that_still_ran_at_a_scale_down_is_replaced_after_a_later_drain_or_loss(
+    first, second
+):
     cluster = spread_over(1, 1, **STICKY)
     (staying,) = cluster.on(2)
     scale_down_and_update(first(cluster, 1))
@@ -119,7 +121,7 @@ def test_a_scaled_away_index_does_not_come_back_with_its_node():
     assert predecessors(cluster) == [staying.id]
 
 
-def test_an_index_with_lost_after_0_is_still_the_one_kept_when_its_node_returns():
+def test_with_lost_after_0_the_index_kept_by_a_scale_down_is_replaced_when_its_node_returns():
     cluster = spread_over(1, 1, **STICKY, Disconnect={"LostAfter": 0})
     (staying,) = cluster.on(2)
     scale_down_and_update(drained(cluster, 1), Disconnect={"LostAfter": 0})
@@ -129,7 +131,7 @@ def test_an_index_with_lost_after_0_is_still_the_one_kept_when_its_node_returns(
     assert predecessors(cluster) == [staying.id]
 
 
-def test_an_index_drained_after_its_node_returned_is_still_the_one_kept():
+def test_the_index_kept_by_a_scale_down_is_replaced_after_a_drain_of_its_once_lost_node():
     cluster = returned(lost(spread_over(1, 1, **STICKY), 2), 2)
     (staying,) = cluster.on(2)
     scale_down_and_update(drained(cluster, 1))
@@ -139,7 +141,7 @@ def test_an_index_drained_after_its_node_returned_is_still_the_one_kept():
     assert predecessors(cluster) == [staying.id]
 
 
-def test_an_index_lost_in_a_scale_down_does_not_shorten_the_kept_ones_stop_wait():
+def test_a_lost_surplus_index_does_not_shorten_the_wait_for_the_kept_index_to_stop():
     cluster = spread_over(1, 1, **STICKY, **FENCED)
     (staying,) = cluster.on(2)
     scale(cluster.lose(1), 1).after(60)
@@ -171,7 +173,7 @@ def original_and_copy(**fields):
 
 
 @pytest.mark.parametrize("has_canary", [False, True])
-def test_a_returned_original_that_stopped_after_its_copy_is_the_predecessor(
+def test_a_reconnected_original_that_outlived_its_replacement_is_the_next_predecessor(
     has_canary,
 ):
     fields = CANARY if has_canary else {}
@@ -186,7 +188,7 @@ def test_a_returned_original_that_stopped_after_its_copy_is_the_predecessor(
     assert predecessors(cluster) == [original.id]
 
 
-def test_the_copy_is_the_predecessor_if_the_original_never_returns():
+def test_the_replacement_is_the_next_predecessor_if_the_unknown_original_never_returns():
     cluster, _, copy = original_and_copy()
 
     drained(cluster, 2).after(7200).set_eligibility(2, "eligible").rest()
@@ -212,7 +214,7 @@ def lost_and_stored(*, has_returned, **fields):
 @pytest.mark.parametrize(
     ("has_returned", "fields"), [(False, {}), (True, {"Disconnect": {"LostAfter": 0}})]
 )
-def test_a_lost_allocation_that_was_not_rewritten_ran_until_its_plans_index(
+def test_ran_until_of_a_lost_allocation_that_was_not_rewritten_is_its_alloc_modify_index(
     has_returned, fields
 ):
     cluster, one = lost_and_stored(has_returned=has_returned, **fields)
@@ -220,7 +222,7 @@ def test_a_lost_allocation_that_was_not_rewritten_ran_until_its_plans_index(
     assert inputs_of(cluster).ran_until(one).entry_index == one.alloc_modify_index
 
 
-def test_a_rewritten_lost_allocation_ends_at_its_create_index_without_node_events():
+def test_ran_until_of_a_rewritten_lost_allocation_is_its_create_index_without_node_events():
     cluster, one = lost_and_stored(has_returned=True)
     node = cluster.state.nodes[one.node_key]
 

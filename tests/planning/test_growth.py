@@ -235,7 +235,7 @@ def drain_cost(node_count, **asked):
 
 
 @pytest.mark.slow
-def test_a_drain_that_starts_first_costs_little_more_and_grows_with_the_work():
+def test_a_start_first_drain_costs_little_more_than_a_plain_one_and_scales_with_its_work():
     small, large = (drain_cost(count, start_first=True) for count in NODE_COUNTS)
 
     assert large < 1.3 * drain_cost(NODE_COUNTS[1])

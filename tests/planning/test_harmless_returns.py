@@ -49,7 +49,9 @@ def test_a_service_at_its_count_takes_no_lost_allocation_back(version, is_new):
 @pytest.mark.parametrize(
     ("count", "left"), [(2, [3, 4]), (3, [0, 3, 4]), (4, [0, 1, 3, 4])]
 )
-def test_a_service_gets_back_as_many_instances_as_it_lacks(silence, count, left):
+def test_a_returning_node_takes_back_only_as_many_instances_as_the_service_lacks(
+    silence, count, left
+):
     cluster = spread_over(3, 2)
     scale(getattr(cluster, silence)(1).rest(), count)
 
@@ -60,7 +62,7 @@ def test_a_service_gets_back_as_many_instances_as_it_lacks(silence, count, left)
 @pytest.mark.parametrize("roster_min", [0, 64])
 @pytest.mark.parametrize("fields", [STICKY, NEVER_TWO])
 @pytest.mark.parametrize(("count", "left"), [(1, [2]), (2, [2, 3]), (3, [0, 2, 3])])
-def test_a_scale_down_in_a_doubt_keeps_the_instances_that_serve(
+def test_a_scale_down_in_a_network_doubt_keeps_the_instances_that_serve(
     monkeypatch, roster_min, fields, count, left
 ):
     monkeypatch.setattr(roster, "ROSTER_ALLOCATIONS_MIN", roster_min)
@@ -81,14 +83,16 @@ def test_scaling_down_and_up_starts_no_second_copy_of_an_unknown_instance(fields
     assert [one.index for one in cluster.started() if not one.is_unknown] == [1]
 
 
-def test_batch_work_in_a_doubt_is_scaled_down_by_index():
+def test_batch_work_in_a_network_doubt_is_scaled_down_by_index():
     cluster = scale(spread_over(1, 1, **BATCH).cut(1).rest(), 1)
 
     assert numbers(cluster) == [0]
 
 
 @pytest.mark.parametrize(("first", "second"), [(1, 2), (2, 1)])
-def test_the_first_node_to_return_keeps_its_instance_whatever_the_index(first, second):
+def test_after_a_scale_down_the_first_node_to_return_keeps_its_instance_whatever_the_index(
+    first, second
+):
     cluster = scale(spread_over(1, 1).lose(1, 2).rest(), 1)
 
     cluster.set_status(first, NodeStatus.INITIALIZING).lead()
@@ -134,7 +138,7 @@ def without_the_first(count, **fields):
 @pytest.mark.parametrize(
     ("block", "user"), [({}, ""), ({}, "new"), (FENCED, ""), (PATIENT, "")]
 )
-def test_an_instance_that_outlasted_a_lower_index_keeps_its_disk(
+def test_a_sticky_instance_that_outlasted_a_lower_index_keeps_its_node_after_being_down(
     monkeypatch, roster_min, count, block, user
 ):
     monkeypatch.setattr(roster, "ROSTER_ALLOCATIONS_MIN", roster_min)
@@ -202,7 +206,7 @@ def test_a_lost_instance_is_taken_back_while_another_is_on_a_silent_node():
     assert numbers(cluster) == [0, 2]
 
 
-def test_an_unreplaced_unknown_instance_is_replaced_before_one_with_a_lost_copy():
+def test_an_unknown_instance_never_replaced_is_replaced_before_one_whose_replacement_was_lost():
     cluster = spread_over(1, 1, 1).add(roomy(4)).cut(1).rest()
     scale(cluster.lose(4).cut(2).rest(), 2)
 

@@ -60,7 +60,7 @@ def test_a_successor_gets_the_port_at_once(is_upgraded, type_):
 
 
 @pytest.mark.parametrize("network", [DYNAMIC, None])
-def test_a_port_that_is_handed_over_blocks_no_other_work(network):
+def test_a_port_passing_to_a_replacement_blocks_no_other_job_on_the_node(network):
     cluster = handing_over()
 
     cluster.register(job("other", network=network, Type="service")).lead()

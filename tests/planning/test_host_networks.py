@@ -100,7 +100,9 @@ def test_dynamic_ports_fill_the_range_of_the_node_except_what_it_reserves():
 @pytest.mark.parametrize(
     ("first", "last", "count"), [(7, 7, 1), (9, 7, 0), (65535, 2**40, 1)]
 )
-def test_an_odd_range_gives_only_ports_that_exist(first, last, count):
+def test_a_tiny_reversed_or_oversized_port_range_gives_only_valid_ports(
+    first, last, count
+):
     assert len(ports(run(machine(first, last), 2, DynamicPorts=[HTTP]))) == count
 
 

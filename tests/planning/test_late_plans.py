@@ -163,7 +163,7 @@ def test_no_port_is_placed_on_an_address_that_is_gone(new_cluster, version, addr
     assert work_of(cluster.rest()) == [(1, 0, [address])]
 
 
-def test_the_address_of_a_port_is_checked_beside_a_stop_on_the_same_node():
+def test_a_replacement_gets_the_new_address_if_its_nodes_address_changes_during_planning():
     cluster = Racing()
     replacement(cluster, "service")
     cluster.behind = [returns_with_another_address]
@@ -180,7 +180,7 @@ def test_a_service_stays_on_a_node_that_has_left_its_datacenter():
 
 
 @pytest.mark.parametrize(("is_all_at_once", "count"), [(False, 1), (True, 0)])
-def test_a_plan_with_a_dropped_part_begins_its_deployment_unless_all_at_once(
+def test_a_partly_applied_plan_begins_its_deployment_unless_the_job_is_all_at_once(
     is_all_at_once, count
 ):
     wanted = replace(job(Count=2), all_at_once=is_all_at_once)
@@ -391,7 +391,7 @@ def test_work_whose_end_races_its_update_is_handled_by_the_same_evaluation(
 
 
 @pytest.mark.parametrize("is_all_at_once", [False, True])
-def test_a_missed_update_and_one_real_conflict_do_not_fail_batch_work(
+def test_an_update_raced_by_an_allocations_end_and_then_a_node_loss_still_places_batch_work(
     new_cluster, is_all_at_once
 ):
     wanted = replace(job("batch", **NO_ATTEMPTS), all_at_once=is_all_at_once)

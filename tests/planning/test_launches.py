@@ -22,7 +22,7 @@ DAILY = Periodic(specs=("@daily",), time_zone="Asia/Tokyo")
         ({"periodic": Periodic(specs=("@daily",), enabled=False)}, "not enabled"),
     ],
 )
-def test_a_job_without_a_launch_says_why(fields, reason):
+def test_a_job_without_a_next_periodic_launch_reports_the_reason(fields, reason):
     made = job(**{"periodic": DAILY} | fields)
 
     assert finish(expected_launch(made, 0)) == NextLaunch(reason=reason)

@@ -29,7 +29,7 @@ def fate(cluster, allocation):
 
 @pytest.mark.parametrize("is_stop_planned", [False, True])
 @pytest.mark.parametrize("fields", [STATELESS, BATCH, SYSTEM])
-def test_the_work_of_a_stopped_job_is_not_taken_back_after_a_run(
+def test_lost_work_of_a_stopped_job_is_not_taken_back_after_the_job_is_run_again(
     fields, is_stop_planned
 ):
     cluster = running(job(**fields), 1)

@@ -187,7 +187,7 @@ def test_work_that_its_job_does_not_want_is_not_missing(fields):
     assert moved.missing() == []
 
 
-def test_a_service_at_its_count_under_other_names_has_no_missing_work():
+def test_a_service_at_its_count_under_other_allocation_names_has_no_missing_work():
     assert Moved().put(**RUNNING | HEALTHY, name="web.g[1]").missing() == []
 
 

@@ -47,7 +47,7 @@ def moving(status=UNSET, wanted=None, **options):
     return cluster
 
 
-def test_a_copy_is_listed_once_healthy_and_stays_listed_if_its_check_fails():
+def test_a_replacement_enters_the_registry_once_healthy_and_stays_if_its_check_fails():
     cluster = moving("pending")
 
     def seen(status):
@@ -61,7 +61,7 @@ def test_a_copy_is_listed_once_healthy_and_stays_listed_if_its_check_fails():
     assert seen("critical") == (True, "critical")
 
 
-def test_a_copy_without_reported_checks_is_not_healthy_before_its_allocation():
+def test_a_replacements_service_without_checks_is_pending_until_its_allocation_is_healthy():
     cluster = moving()
     assert offer(cluster, cluster.copy).health == "pending"
 
@@ -84,7 +84,9 @@ def test_a_copy_without_reported_checks_is_not_healthy_before_its_allocation():
         lambda x: offer(x, x.old, removes=True),
     ],
 )
-def test_a_copy_is_listed_by_the_entry_that_takes_its_original_away(end):
+def test_a_replacement_enters_the_registry_in_the_log_entry_that_removes_its_original(
+    end,
+):
     cluster = moving()
     copy_id, apply = cluster.copy.id, cluster.apply
     assert copy_id not in listed(cluster)
@@ -101,7 +103,9 @@ def test_a_copy_is_listed_by_the_entry_that_takes_its_original_away(end):
 
 
 @pytest.mark.parametrize("is_late", [False, True])
-def test_a_copy_is_listed_at_once_if_its_original_is_disconnected(is_late):
+def test_a_replacement_enters_the_registry_at_once_if_its_original_is_disconnected(
+    is_late,
+):
     cluster = moving(wanted=web(max_client_disconnect=60 * SECOND_NS))
 
     cluster.set_status(0, NodeStatus.DISCONNECTED)
@@ -112,7 +116,7 @@ def test_a_copy_is_listed_at_once_if_its_original_is_disconnected(is_late):
     assert cluster.copy.id in listed(cluster)
 
 
-def test_a_copy_stays_withheld_while_its_original_is_suspected_or_waited_for():
+def test_a_replacement_stays_out_of_the_registry_while_its_original_is_suspected_or_doubted():
     cluster = moving()
     keys = (cluster.key(0),)
 
@@ -131,7 +135,7 @@ def test_after_a_drain_is_cancelled_the_registry_lists_the_original_not_the_repl
     assert listed(cluster.stop_drain(0)) == {cluster.old.id}
 
 
-def test_the_copy_of_a_failed_copy_is_withheld_too():
+def test_the_successor_of_a_failed_replacement_stays_out_of_the_registry_too():
     cluster = moving()
     failed = cluster.copy
     cluster.fail(failed).lead().now_ns += 120 * SECOND_NS
@@ -142,7 +146,7 @@ def test_the_copy_of_a_failed_copy_is_withheld_too():
     assert listed(cluster) == {cluster.old.id}
 
 
-def test_a_new_service_or_a_healthy_copy_is_not_withheld_whatever_the_agent_says():
+def test_the_registry_lists_a_new_service_or_healthy_replacement_whatever_the_agent_says():
     cluster = moving()
     assert not offer(cluster, cluster.copy, name="new", withheld=True).withheld
 
@@ -150,7 +154,7 @@ def test_a_new_service_or_a_healthy_copy_is_not_withheld_whatever_the_agent_says
     assert not offer(cluster, cluster.copy).withheld
 
 
-def test_the_upgrade_withholds_no_copy_that_older_servers_have_listed():
+def test_an_upgrade_hides_no_replacement_that_older_servers_listed_in_the_registry():
     cluster = moving(version=7)
     assert cluster.copy.id in listed(cluster)
 
@@ -263,7 +267,9 @@ def previewed(old=OURS, new=OURS, version=8, strategy=FIRST, service=None, **fie
         ({"version": 7}, "finish the upgrade of the servers"),
     ],
 )
-def test_a_preview_without_a_gap_says_why_requests_may_fail(options, need):
+def test_a_drain_preview_without_a_service_gap_says_why_requests_may_still_fail(
+    options, need
+):
     said = previewed(**options)
 
     assert said.gap == "none"

@@ -83,7 +83,7 @@ def test_a_rule_closes_a_node_after_its_for_time_and_opens_it_after_recover_afte
     assert not finish(has_work(log.state, log.plan().rule))
 
 
-def test_other_conditions_and_other_nodes_are_left_alone():
+def test_a_rule_ignores_other_conditions_and_nodes_outside_its_filter():
     log = ruled()
     log.left_out = {key(2)}
     log.tell(1, name="memory")
@@ -161,7 +161,7 @@ def test_a_dispatch_waits_for_the_drain_but_not_for_a_condition_that_flaps():
     log.accept(dispatch)
 
 
-def test_a_rule_judged_on_a_pinned_state_ignores_later_writes():
+def test_a_rule_evaluated_on_a_pinned_state_ignores_later_writes():
     log = ruled()
     log.tell(1, 2)
     log.act()
@@ -222,7 +222,7 @@ def test_a_rule_without_a_relapse_count_releases_its_node_each_time():
         assert log.closed() == []
 
 
-def test_relapses_count_for_as_long_as_the_latest_closing_does():
+def test_earlier_relapses_keep_counting_while_the_latest_hold_is_within_the_window():
     log = ruled(relapses=Relapses(count=3, within=MINUTE))
 
     # The first closing ages out while the second still counts.
@@ -236,7 +236,7 @@ def test_relapses_count_for_as_long_as_the_latest_closing_does():
     assert log.closed() == [1]
 
 
-def test_a_release_by_hand_forgets_the_relapses():
+def test_a_manual_release_resets_the_relapse_count():
     log = ruled(relapses=Relapses(count=2))
     log.tell(1)
     log.act()
@@ -262,7 +262,7 @@ def test_a_node_that_a_person_opens_stays_open_until_it_fails_anew():
     assert (log.act(9999), log.phases()) == ([1], ["needs_person"])
 
 
-def test_a_manually_released_node_stays_excused_while_it_is_out_of_the_filter():
+def test_a_manually_released_node_is_not_held_again_after_leaving_and_rejoining_the_filter():
     log = ruled()
     log.tell(1)
     log.act()
@@ -341,7 +341,7 @@ def test_a_check_that_fails_on_most_nodes_suspends_its_rule_until_a_person_resum
     assert log.plan().rule.standing == "active"
 
 
-def test_a_resumed_rule_that_is_changed_is_judged_anew():
+def test_changing_a_resumed_rule_suspends_it_again_if_most_nodes_still_fail():
     log = ruled(3)
     log.tell(1, 2)
     log.act()
@@ -395,7 +395,7 @@ def test_a_rule_on_the_unreachable_condition_repairs_a_silent_node(is_down):
     assert (log.act(59), log.act(1), len(children(log))) == ([], [1], 1)
 
 
-def test_the_only_node_of_a_rule_is_closed():
+def test_a_rule_that_covers_a_single_node_holds_that_node_when_it_fails():
     log = ruled(1)
     log.tell(1)
 
@@ -429,7 +429,7 @@ def fill_holds(log):
         ({}, fill_holds, finding("waiting", f"the node has {HOLDS_MAX} holds")),
     ],
 )
-def test_an_open_node_says_why_it_is_not_closed_yet(rule, change, expected):
+def test_a_rule_reports_why_it_does_not_hold_a_failing_node_yet(rule, change, expected):
     log = ruled(**rule)
     log.tell(1)
     if change:
@@ -568,7 +568,7 @@ PURGE_IT = "down for over an hour; purge it if it is gone for good"
         ),
     ],
 )
-def test_a_node_that_was_closed_says_what_it_waits_for(rule, changes, expected):
+def test_a_rule_reports_what_a_held_or_released_node_waits_for(rule, changes, expected):
     log = ruled(**rule)
     log.tell(1)
     log.accept(*log.due())
@@ -637,12 +637,12 @@ class TestShares:
         lose(log, *range(11, 51))
         return log
 
-    def test_nodes_that_are_down_do_not_count(self, log):
+    def test_a_percentage_budget_does_not_count_down_nodes(self, log):
         log.tell(1, 3, 5, 7)
 
         assert log.act() == [1, 3]
 
-    def test_a_held_node_counts_while_it_is_down(self, log):
+    def test_a_percentage_budget_counts_a_held_node_while_it_is_down(self, log):
         log.tell(1)
         log.act()
         lose(log, 1)
@@ -650,7 +650,9 @@ class TestShares:
 
         assert log.act() == [1, 3]
 
-    def test_a_node_that_goes_down_before_the_step_does_not_count(self, log):
+    def test_a_percentage_budget_does_not_count_a_node_that_goes_down_before_the_hold_is_applied(
+        self, log
+    ):
         log.tell(1, 3)
         first, second = log.due()
 
@@ -659,7 +661,7 @@ class TestShares:
         log.accept(first)
         log.refuse(second)
 
-    def test_a_disconnected_node_does_not_count(self, log):
+    def test_a_percentage_budget_does_not_count_a_disconnected_node(self, log):
         away = replace(log.node(key(9)), status=NodeStatus.DISCONNECTED)
         log.state.put_at(State.nodes, key(9), away)
         log.tell(1, 3)
@@ -670,7 +672,7 @@ class TestShares:
 @pytest.mark.parametrize(
     ("numbers", "ttl"), [((1, 2), 0), ((1, 2), SECOND_NS), ((5, 6), 0)]
 )
-def test_a_reboot_does_not_suspend_a_resumed_rule_again(numbers, ttl):
+def test_a_reboot_of_nodes_does_not_suspend_a_resumed_rule_again(numbers, ttl):
     log = ruled(budget=Budget(nodes=2))
     log.tell(*range(1, 7), ttl=ttl)
     log.act()
@@ -791,7 +793,9 @@ def test_a_manual_hold_named_like_a_released_rule_prevents_a_purge():
 
 
 @pytest.mark.parametrize(("meta", "closed"), [(None, [1, 2]), ({"rack": "r0"}, [1])])
-def test_a_held_node_that_leaves_its_rack_uses_both_budgets(meta, closed):
+def test_a_held_node_that_changes_rack_uses_the_budgets_of_its_old_and_new_rack(
+    meta, closed
+):
     log = ruled(budget=Budget(nodes=1, per="Meta.rack"))
     log.tell(1)
     log.act()

@@ -60,7 +60,7 @@ def test_a_hold_that_no_longer_asks_to_start_first_stops_first():
     assert hold(cluster, PLAIN).old.is_terminal
 
 
-def test_a_drain_that_keeps_its_order_keeps_the_old_allocation():
+def test_a_drain_update_with_keeps_start_first_keeps_the_old_allocation_running():
     cluster = Moving(others=0).begin()
 
     cluster.do(SetDrain, key=cluster.key(0), strategy=PLAIN, keeps_start_first=True)
@@ -77,7 +77,7 @@ def test_starting_first_ends_with_the_last_hold_that_asks_for_it():
     assert cluster.old.is_terminal
 
 
-def test_a_healthy_copy_takes_over_though_the_drain_no_longer_starts_first():
+def test_a_healthy_replacement_takes_over_though_the_drain_no_longer_starts_first():
     cluster = Moving().begin()
 
     cluster.judge(cluster.copy).drain(0).lead()
@@ -110,21 +110,23 @@ def new_homes(cluster):
     return sorted(map(home, cluster.unjudged()))
 
 
-def test_a_copy_may_share_the_distinct_property_of_its_original():
+def test_a_replacement_may_share_the_distinct_property_of_its_original():
     cluster = begun(racked(web(count=2, **per_rack()), "ab", "ba"))
 
     assert new_homes(cluster) == [3]
     assert sorted(map(home, cluster.rest().live())) == [1, 3]
 
 
-def test_distinct_property_counts_each_pair_of_one_plan_once():
+def test_distinct_property_counts_original_and_replacement_once_within_one_plan():
     cluster = begun(racked(web(count=2, at_once=2, **per_rack(2)), "a", "a"))
 
     assert new_homes(cluster) == [1, 1]
 
 
 @pytest.mark.parametrize(("limit", "placed"), [(1, [1]), (2, [1, 1])])
-def test_distinct_property_counts_a_pair_of_an_earlier_plan_once(limit, placed):
+def test_distinct_property_counts_original_and_replacement_of_an_earlier_plan_once(
+    limit, placed
+):
     cluster = begun(racked(web(**per_rack(limit)), "a", "a"))
 
     cluster.register(web(count=3, **per_rack(limit))).lead()
@@ -142,7 +144,7 @@ def test_a_draining_original_keeps_its_distinct_property_value_taken(spares):
     assert 7 not in map(home, cluster.live())
 
 
-def test_the_copy_of_a_failed_copy_may_share_the_originals_distinct_property():
+def test_the_replacement_of_a_failed_replacement_may_share_the_originals_distinct_property():
     cluster = begun(racked(web(**per_rack()), "a", "a"))
 
     cluster.fail(*cluster.unjudged()).lead().wait(120)
@@ -151,7 +153,7 @@ def test_the_copy_of_a_failed_copy_may_share_the_originals_distinct_property():
     assert list(map(home, cluster.live())) == [1]
 
 
-def test_a_spread_puts_the_copy_where_its_original_leaves():
+def test_a_spread_puts_the_replacement_in_the_rack_that_its_original_leaves():
     spreads = (Spread(attribute=RACK, weight=100),)
     wanted = replace(web(count=3), spreads=spreads)
     cluster = racked(wanted, "abc", "bcbcbcbca")
@@ -159,7 +161,7 @@ def test_a_spread_puts_the_copy_where_its_original_leaves():
     assert new_homes(begun(cluster)) == [11]
 
 
-def test_an_originals_distinct_property_stays_taken_if_its_copy_goes_elsewhere():
+def test_an_originals_distinct_property_stays_taken_if_its_replacement_goes_elsewhere():
     place = "${node.datacenter}"
     wanted = job(
         Count=2,

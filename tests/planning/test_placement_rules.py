@@ -96,7 +96,7 @@ def test_a_spread_target_of_zero_percent_gets_no_allocation():
     assert set(homes(cluster)) == {"node-2", "node-3"}
 
 
-def test_a_weak_affinity_attracts():
+def test_a_weak_affinity_decides_the_node_beside_a_strong_one_that_no_node_matches():
     large = {"Resources": {"CPU": 6000, "MemoryMB": 3000}}
     affinities = [equals(ZONE, "x", Weight=100), equals(ZONE, "a", Weight=10)]
 

@@ -98,14 +98,14 @@ def test_reported_checks_override_the_first_health_verdict(first, checks, expect
     assert after.alloc_modify_index == before.alloc_modify_index
 
 
-def test_an_older_state_keeps_the_first_verdict():
+def test_an_older_state_version_ignores_check_results_after_the_first_health_verdict():
     cluster = Checked(web(), version=PRESENT_HEALTH_VERSION - 1)
     (one,) = cluster.first
 
     assert cluster.tell(FAILING, one).now(one) == one
 
 
-def test_only_a_report_with_a_verdict_changes_the_checks():
+def test_only_a_report_with_a_health_verdict_changes_an_allocations_present_health():
     cluster = Checked(web())
     (one,) = cluster.first
 
@@ -139,7 +139,7 @@ def test_a_report_of_checks_does_not_undo_an_operators_verdict():
     assert first_verdict(cluster.now(one)) is True
 
 
-def test_an_update_in_place_remembers_the_present_health():
+def test_an_update_in_place_sets_was_healthy_from_the_present_check_results():
     cluster = Checked(web(count=2))
     sick, late = cluster.first
     cluster.tell(FAILING, sick).late(PASSING, late).register(web(count=3)).lead()
@@ -201,7 +201,7 @@ def test_a_stale_migration_command_marks_no_more_than_the_checks_allow():
     assert sum(one.is_migrating for one in cluster.live()) == 1
 
 
-def test_instances_that_have_just_begun_to_pass_wait_for_each_other():
+def test_a_drain_moves_no_instance_while_the_checks_of_all_have_only_just_begun_to_pass():
     cluster = Checked(web(count=2))
 
     assert cluster.tell(RECOVERING, *cluster.first).drain(0).stopped() == []
@@ -263,7 +263,7 @@ def test_a_sick_instance_holds_up_no_drain_that_starts_first():
 
 
 @pytest.mark.parametrize("is_any_ailing", [False, True])
-def test_instances_on_a_node_that_is_gone_hold_up_a_copy(is_any_ailing):
+def test_an_instance_on_a_purged_node_holds_up_a_start_first_migration(is_any_ailing):
     cluster = Checked(web(count=3), here=2)
     if is_any_ailing:
         cluster.tell(RECOVERING, cluster.first[0])

@@ -53,13 +53,13 @@ def test_a_groups_progress_names_its_most_serious_reason_to_wait(check, waits):
     assert view(cluster) == []
 
 
-def test_a_group_whose_step_is_healthy_waits_for_the_scheduler():
+def test_a_group_whose_new_allocations_are_all_healthy_waits_for_the_scheduler():
     cluster = updating().obey()
 
     assert view(cluster) == [progress("scheduler", [], 1, 4)]
 
 
-def test_canaries_alone_are_counted_until_their_promotion():
+def test_progress_counts_only_canaries_until_their_promotion():
     cluster = updating(canary=2)
     first, second = cluster.canaries()
 
@@ -104,7 +104,7 @@ def test_an_old_allocation_on_a_disconnected_node_is_waited_for():
     assert view(cluster) == [progress("health", [away], 1, 2)]
 
 
-def test_only_the_newest_complete_allocation_of_a_name_waits_for_its_delay():
+def test_only_the_newest_complete_allocation_of_a_name_is_shown_as_awaiting_its_reschedule():
     cluster = Flaky().add(roomy(1)).register(service(count=2)).lead()
     cluster.judge(cluster.instances()[0])
     for _ in range(2):
@@ -123,7 +123,7 @@ def system(command):
     )
 
 
-def test_a_system_job_reschedules_nothing_and_waits_for_a_full_node_last():
+def test_a_system_jobs_progress_names_health_or_a_failed_allocation_before_a_full_node():
     cluster = running(system("old"), 2).add(roomy(9, cpu=1))
     first, second = cluster.register(system("new")).lead().unjudged()
     assert view(cluster) == [progress("health", [first, second], 0, 2)]

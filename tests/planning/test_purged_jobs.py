@@ -104,7 +104,7 @@ def test_a_node_that_is_closed_during_the_first_plan_keeps_no_purged_work():
 
 
 @pytest.mark.parametrize("fields", [STICKY, STICKY | CANARY])
-def test_a_single_writer_waits_for_the_end_of_the_purged_one(fields):
+def test_a_sticky_allocation_waits_for_the_end_of_the_purged_jobs_allocation(fields):
     cluster, (old_id,) = raced(1, **fields)
 
     (new,) = cluster.lead().live()
@@ -113,7 +113,7 @@ def test_a_single_writer_waits_for_the_end_of_the_purged_one(fields):
     assert cluster.rest().started() != []
 
 
-def test_a_single_writer_waits_until_the_purged_one_on_a_silent_node_must_have_stopped():
+def test_a_single_writer_waits_until_purged_work_on_a_silent_node_must_have_stopped():
     cluster, _ = raced(1, **FENCED, **CANARY)
 
     (new,) = cluster.lose(1).lead().live()
@@ -158,7 +158,7 @@ def test_purged_work_that_a_deployment_has_taken_over_keeps_serving(
     assert old_ids <= live_ids(cluster.add(roomy(4)).rest())
 
 
-def test_purged_work_keeps_serving_if_its_evaluations_outlast_the_deployment(
+def test_purged_work_keeps_serving_after_the_failed_deployment_that_took_it_over_is_removed(
     monkeypatch,
 ):
     cluster, old_ids = raced(**CANARY)
@@ -172,7 +172,7 @@ def test_purged_work_keeps_serving_if_its_evaluations_outlast_the_deployment(
     assert old_ids <= live_ids(cluster.rest())
 
 
-def test_a_deployment_that_began_before_the_purge_was_planned_replaces_its_work(
+def test_a_deployment_begun_before_the_purge_was_planned_replaces_purged_work_on_promotion(
     monkeypatch,
 ):
     cluster, old_ids = raced(**CANARY)
@@ -209,7 +209,7 @@ def test_the_new_jobs_own_work_is_not_taken_for_purged_work():
     assert not awaits_purge(cluster.state, cluster.job)
 
 
-def test_a_job_no_longer_awaits_its_purge_once_the_purges_evaluation_has_run(
+def test_awaits_purge_is_false_once_the_purges_evaluation_has_run(
     monkeypatch,
 ):
     cluster, _ = raced(1, **CANARY)
@@ -230,7 +230,7 @@ def test_purged_work_does_not_wait_for_its_turn_in_an_update():
     assert {one.id for one in cluster.stopped()} == old_ids
 
 
-def test_a_system_job_awaits_no_purge():
+def test_awaits_purge_is_false_for_a_system_job():
     cluster, _ = raced(1, **SYSTEM)
 
     assert not awaits_purge(cluster.state, cluster.job)

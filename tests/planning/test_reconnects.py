@@ -24,7 +24,9 @@ CANARY = {"Update": {"Canary": 1, "MaxParallel": 1}}
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("then", ["nothing", "canary", "loser is lost"])
-def test_the_loser_of_a_reconnect_does_not_hide_the_sticky_disk(then):
+def test_a_sticky_replacement_follows_the_kept_original_and_not_the_loser_of_a_reconnect(
+    then,
+):
     block = {**PATIENT["Disconnect"], "Reconcile": "keep_original"}
     fields = {"Disconnect": block, **STICKY, **CANARY}
     cluster = running(job(**fields), 2)
@@ -122,7 +124,7 @@ def beside_a_stopped_twin(status="running", **twin_fields):
         ({"deployment_status": DeploymentStatus(canary=True)}, 0),
     ],
 )
-def test_a_copy_joins_only_an_active_deployment_and_not_for_a_canary(
+def test_an_instance_joins_its_stopped_twins_deployment_unless_inactive_or_the_twin_is_a_canary(
     fields, joining, roster_min, monkeypatch
 ):
     monkeypatch.setattr(roster, "ROSTER_ALLOCATIONS_MIN", roster_min)

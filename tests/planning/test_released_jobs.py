@@ -109,7 +109,9 @@ def test_a_job_whose_max_run_duration_was_dropped_can_be_submitted_again():
 @pytest.mark.parametrize(
     ("task", "is_said"), [(ONCE, True), ({"Secrets": [SECRET]}, False)]
 )
-def test_the_warning_of_an_agent_names_the_exception_for_older_jobs(task, is_said):
+def test_the_missing_feature_warning_exempts_jobs_of_0_3_0_for_once_but_not_for_secrets(
+    task, is_said
+):
     sent = {"ID": "job", "TaskGroups": [{"Tasks": [task]}]}
 
     warnings = read_submission(sent, nodes=nodes(NOMAD)).warnings
@@ -141,7 +143,9 @@ def test_a_new_job_and_a_new_secret_need_their_features_after_the_upgrade(name, 
 
 
 @pytest.mark.parametrize(("version", "is_noted"), [(7, False), (8, True)])
-def test_only_version_8_notes_which_jobs_are_older_than_version_7(version, is_noted):
+def test_a_raise_to_state_version_8_but_not_7_records_which_jobs_predate_version_7(
+    version, is_noted
+):
     cluster = stored_by(6, job())
 
     cluster.accept(RaiseVersion(at_ns=0, version=version))
@@ -228,7 +232,7 @@ def noted_ids(state):
     return {one.id for key, one in state.jobs.items() if job_text(key) in noted}
 
 
-def test_a_second_restore_drops_the_note_of_a_job_that_was_purged_and_run_again():
+def test_a_second_restore_drops_the_0_3_0_mark_of_a_job_that_was_purged_and_run_again():
     cluster = restored_from(with_a_long_log(8))
     cluster.accept(DeregisterJob(at_ns=0, seed=SEED, key=job().key, is_purge=True))
     cluster.register(job()).rest()
@@ -236,7 +240,7 @@ def test_a_second_restore_drops_the_note_of_a_job_that_was_purged_and_run_again(
     assert noted_ids(restored_from(cluster).state) == {"daemon"}
 
 
-def test_a_restore_notes_a_parent_of_0_3_0_and_none_of_its_children():
+def test_a_restore_marks_a_parent_job_as_from_0_3_0_but_none_of_its_children():
     parent = job({"Type": "batch", "ParameterizedJob": {}})
     saved = stored_by(6, parent)
     saved.accept(dispatch(parent))
@@ -247,7 +251,7 @@ def test_a_restore_notes_a_parent_of_0_3_0_and_none_of_its_children():
     assert len(early_ids(state)) == 2
 
 
-def test_a_restore_notes_the_jobs_of_a_snapshot_of_state_version_1():
+def test_a_restore_marks_the_jobs_of_a_state_version_1_snapshot_as_from_0_3_0():
     cluster = restored_from(stored_by(1, job()))
 
     assert noted_ids(cluster.state) == {"job"}
@@ -268,7 +272,9 @@ def test_a_restore_remembers_which_versions_of_a_job_0_3_0_stored(version):
 
 
 @around(RESTORED_EARLY_JOBS_VERSION)
-def test_only_version_9_notes_the_jobs_of_0_3_0_in_a_restore(version, is_new):
+def test_a_restore_marks_jobs_as_from_0_3_0_only_from_state_version_9_on(
+    version, is_new
+):
     cluster = restored_from(with_a_long_log(8), version)
 
     assert bool(early_ids(cluster.state)) == is_new

@@ -264,7 +264,7 @@ def test_a_repair_does_not_wait_for_system_jobs_that_the_drain_ignores():
     assert drained(ignore_system_jobs=True).act().stops() == [False]
 
 
-def test_beside_old_servers_the_leader_waits_for_a_repair_that_it_cannot_stop():
+def test_with_older_servers_a_rule_keeps_its_hold_for_a_repair_that_a_release_cannot_stop():
     shop = Workshop(1, CONDITIONS_VERSION).rest().tell(healthy=True)
     assert shop.act().is_held()
     with pytest.raises(AssertionError, match="node is held"):

@@ -184,7 +184,7 @@ def test_a_node_that_is_back_within_the_delay_causes_no_replacement():
     assert cluster.statuses() == ["running"]
 
 
-def test_a_disconnect_uses_up_an_attempt():
+def test_replacing_a_disconnected_allocation_uses_up_a_reschedule_attempt():
     cluster = disconnected(job("batch", MaxClientDisconnect=HOUR_NS))
 
     cluster.add(roomy(3)).miss(2).rest().wait(60)
@@ -220,7 +220,7 @@ def test_a_lost_allocation_is_replaced_once_its_agent_has_stopped_it(kind, meanw
     assert cluster.evaluations("pending") == []
 
 
-def test_a_migration_from_a_node_that_is_down_waits_too():
+def test_a_migration_from_a_down_node_waits_for_stop_after_client_disconnect():
     cluster = running(job(**STOP_AFTER))
     cluster.drain(1, deadline_s=-1).mark(cluster.original).miss(1).rest()
     assert cluster.statuses() == ["lost"]
@@ -231,7 +231,9 @@ def test_a_migration_from_a_node_that_is_down_waits_too():
 
 
 @pytest.mark.parametrize("kind", ["service", "batch"])
-def test_the_wait_ends_when_the_agent_reports_that_it_killed_the_tasks(kind):
+def test_the_wait_for_stop_after_client_disconnect_ends_when_the_agent_reports_the_kill(
+    kind,
+):
     cluster = running(job(kind, **STOP_AFTER))
     cluster.miss(1).rest().set_status(1, NodeStatus.READY).rest()
 
@@ -262,7 +264,7 @@ def test_an_update_counts_the_waiting_instance_as_down():
     assert cluster.rest().versions() == [1, 1]
 
 
-def test_a_lost_canary_waits_too():
+def test_a_lost_canarys_replacement_waits_for_stop_after_client_disconnect():
     group = {"Update": {"Canary": 1}, **STOP_AFTER}
     cluster = running(job(**group)).set_eligibility(1, "ineligible")
     cluster.register(job(user="new", **group)).rest().add(roomy(3)).miss(2).rest()

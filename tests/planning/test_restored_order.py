@@ -81,7 +81,9 @@ def test_a_repair_that_was_due_in_the_backup_is_still_due(log_length, version, i
 
 
 @pytest.mark.parametrize("changed", ["rule", "job"])
-def test_a_repair_that_was_changed_after_the_recovery_is_not_due(log_length, changed):
+def test_a_repair_is_not_due_if_its_rule_or_job_changed_after_the_node_recovered(
+    log_length, changed
+):
     cluster = closed_and_recovered(ruled())
     if changed == "rule":
         cluster.accept(put_rule(description="new", **RULE))
@@ -98,7 +100,9 @@ def test_a_repair_is_still_due_after_a_second_restore(log_length):
     assert is_repair_due(restored(cluster, log_length))
 
 
-def test_a_repair_is_still_due_beside_the_case_of_a_rule_without_one(log_length):
+def test_a_repair_is_still_due_after_a_restore_beside_another_rule_without_a_repair(
+    log_length,
+):
     cluster = closed_and_recovered(ruled())
     cluster.accept(put_rule("a"))
     (case,) = cluster.state.rule_cases.values()
@@ -107,7 +111,9 @@ def test_a_repair_is_still_due_beside_the_case_of_a_rule_without_one(log_length)
     assert is_repair_due(restored(cluster, log_length))
 
 
-def test_a_case_is_restored_although_its_repair_job_was_purged(log_length):
+def test_a_rules_record_of_a_held_node_is_restored_although_the_repair_job_was_purged(
+    log_length,
+):
     cluster = closed_and_recovered(ruled())
     cluster.do(DeregisterJob, key=REPAIR.key, is_purge=True)
 

@@ -93,7 +93,7 @@ def test_lost_work_is_taken_back_only_from_the_new_state_version_on(version, is_
     assert is_taken_back(cluster.lose(1).rest()) is is_new
 
 
-def test_a_node_that_is_not_eligible_for_doubts_takes_nothing_back():
+def test_a_node_marked_down_without_keeps_work_takes_no_lost_work_back():
     assert not is_taken_back(running(job(), 1).miss(1).rest())
 
 
@@ -163,7 +163,9 @@ CALLED_OFF = {
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("name", CALLED_OFF)
-def test_work_that_was_called_off_meanwhile_is_not_taken_back(name):
+def test_lost_work_that_was_replaced_stopped_or_changed_meanwhile_is_not_taken_back(
+    name,
+):
     cluster = alone(job())
     told_index = cluster.original.alloc_modify_index
 
@@ -179,7 +181,7 @@ def test_work_is_taken_back_if_the_removal_of_its_group_is_undone_in_time():
     assert is_taken_back(cluster.register(job()).rest())
 
 
-def test_an_agent_that_only_reads_learns_of_a_late_replacement():
+def test_a_late_replacement_raises_the_lost_allocations_alloc_modify_index():
     cluster = alone(job())
     told_index = cluster.original.alloc_modify_index
 
@@ -198,7 +200,7 @@ def test_work_that_was_collected_is_placed_anew():
     assert cluster.original.id != original_id
 
 
-def test_a_purge_forgets_the_silence_and_a_snapshot_keeps_it():
+def test_a_nodes_silence_record_survives_a_snapshot_and_is_removed_by_a_purge():
     cluster = alone(job())
     loaded = load(pieces_of(cluster.state))
     assert loaded.silences == cluster.state.silences != {}
@@ -213,7 +215,7 @@ def test_work_that_was_stopping_when_its_node_fell_silent_is_not_taken_back():
     assert not is_taken_back(cluster.lose(1).rest())
 
 
-def test_work_that_had_yet_to_wait_for_its_predecessor_is_not_taken_back():
+def test_lost_work_that_was_still_waiting_for_its_predecessor_is_not_taken_back():
     cluster = running(job(**STICKY), 2).drain(1).lead().lose(2).lead()
     (waiting,) = cluster.on(2)
 
@@ -245,7 +247,9 @@ def test_work_of_a_closed_node_is_taken_back():
 @pytest.mark.parametrize(
     ("end", "is_back"), [("outlast_doubt", True), ("end_doubt", False)]
 )
-def test_work_outlasts_the_doubt_unless_its_node_is_given_up(end, is_back):
+def test_lost_work_is_taken_back_after_a_network_doubt_expires_but_not_if_an_operator_ends_it(
+    end, is_back
+):
     cluster = running(job(**STICKY)).cut(1, 2, 3).rest()
 
     getattr(cluster, end)(1, 2, 3).rest()
@@ -305,7 +309,7 @@ def test_work_is_not_taken_back_once_a_canary_is_promoted_in_its_place():
     assert not is_taken_back(cluster.rest())
 
 
-def test_a_promoted_canary_takes_the_place_of_old_work_that_moved_after_it():
+def test_a_promotion_keeps_lost_old_work_lost_even_if_it_moved_after_the_canary_began():
     cluster = with_canary().set_eligibility(2, "ineligible").add(roomy(3))
     stop_the_allocation(cluster)
     (moved,) = cluster.rest().on(3)
@@ -355,7 +359,9 @@ def test_a_later_periodic_launch_supersedes_lost_sysbatch_but_not_batch_work(
 
 
 @pytest.mark.parametrize("is_lost_already", [True, False])
-def test_a_plan_gives_up_no_work_whose_node_has_returned_since(is_lost_already):
+def test_a_stale_plan_replaces_no_lost_work_whose_node_has_returned_since(
+    is_lost_already,
+):
     cluster = running(job(**STICKY), 1).lose(1)
     if is_lost_already:
         cluster.lead()
@@ -387,7 +393,7 @@ def test_an_overtaken_plan_does_not_repeat_batch_work_that_has_finished():
     assert cluster.rest().statuses() == ["complete"]
 
 
-def test_an_overtaken_plan_starts_no_second_writer_beside_one_that_is_to_move():
+def test_a_plan_raced_by_a_nodes_return_starts_no_second_copy_of_sticky_work_marked_to_move():
     cluster = return_during_plan(job(**STICKY), stop_the_allocation)
     assert len(cluster.started()) == 1
 
@@ -435,7 +441,7 @@ def test_lost_work_moves_to_a_returned_node_if_its_own_stays_down_for_30_s(field
     assert cluster.after(30).statuses() == ["lost", "running"]
 
 
-def test_the_evaluation_says_why_the_node_was_passed_over():
+def test_a_blocked_evaluation_names_just_returned_as_the_reason_for_filtering_a_node():
     cluster = running(job(), 2).lose(2).back(2).lose(1).rest()
 
     (blocked,) = cluster.evaluations("blocked")
@@ -469,7 +475,7 @@ def test_a_lost_canary_is_replaced_if_its_node_does_not_follow():
     assert [one.job_version for one in cluster.after(30).on(3)] == [1]
 
 
-def test_other_placements_use_a_node_that_has_just_returned():
+def test_new_instances_and_new_jobs_use_a_node_that_has_just_returned():
     cluster = running(job(), 2).lose(1, 2).rest().back(2).rest()
 
     scaled(cluster, 2).register(replace(job(), id="other")).lead()

@@ -50,7 +50,7 @@ def test_each_step_waits_for_the_health_of_the_one_before(max_parallel):
     assert (cluster.deployment.status, cluster.job.stable) == ("successful", True)
 
 
-def test_a_deployment_is_written_whole_from_its_job_and_its_evaluation():
+def test_a_new_deployment_has_every_field_set_from_its_job_and_its_evaluation():
     cluster = running(service())
     update = {"canary": 1, "auto_promote": True, "auto_revert": True}
     wanted = service("new", **update)
@@ -137,7 +137,7 @@ def test_the_least_healthy_allocations_are_replaced_first(kind, younger_index):
         (PENDING | {"task_states": {"app": TaskState(restarts=1)}}, False, 1),
     ],
 )
-def test_only_allocations_that_never_ran_are_replaced_beyond_the_default_limit(
+def test_only_allocations_that_never_ran_are_replaced_beyond_the_default_max_parallel(
     fields, has_own_block, replaced_count
 ):
     cluster = running(service(count=3), 1)
@@ -172,7 +172,7 @@ def test_a_job_from_before_the_upgrade_gets_a_deployment_with_its_next_version()
     assert cluster.versions() == [2, 1, 1, 1]
 
 
-def test_no_deadline_runs_while_nothing_can_be_placed():
+def test_no_progress_deadline_runs_while_nothing_can_be_placed():
     cluster = running(service(), node_count=0)
 
     cluster.wait(2 * DEADLINE_S)
@@ -228,7 +228,7 @@ def test_a_failed_allocation_is_rescheduled_before_the_rollout_goes_on():
     )
 
 
-def test_a_dry_run_counts_the_first_step_and_what_is_left():
+def test_a_dry_run_counts_the_first_rollout_step_as_updated_and_the_rest_as_deferred():
     cluster = running(service())
     proposed = changed(cluster.job, task_groups=service("new").task_groups)
 
@@ -247,7 +247,7 @@ def test_an_allocation_that_reports_complete_is_replaced_at_once(which, canary):
     assert len(cluster.live()) == 4 + canary
 
 
-def test_the_watcher_has_a_complete_allocation_replaced_if_the_report_does_not():
+def test_the_watcher_replaces_a_complete_allocation_if_the_report_made_no_evaluation():
     cluster = Rolling(new_state(version=DEFAULT_DEPLOYMENTS_VERSION - 1))
     cluster.add(*map(roomy, range(6))).register(service("old")).rest()
     cluster.register(service("new")).lead()
@@ -275,7 +275,7 @@ def test_a_never_healthy_allocation_is_replaced_first_after_an_in_place_update(
     assert cluster.instances()[3].previous_allocation == starting.id
 
 
-def test_after_an_in_place_update_a_step_is_dropped_if_a_failure_overtakes_it():
+def test_a_rollout_step_after_an_in_place_update_is_dropped_if_an_allocation_fails_meanwhile():
     cluster = running(service())
     cluster.register(replace(service(), priority=60)).lead().register(service("new"))
     scheduling = Scheduling(cluster.pending()[0])
@@ -598,7 +598,9 @@ def test_a_system_job_is_replaced_in_steps_that_other_evaluations_do_not_hasten(
 
 
 @pytest.mark.parametrize(("max_parallel", "new_count"), [(4, 4), (5, 4)])
-def test_a_step_of_a_system_job_may_fill_a_plan(monkeypatch, max_parallel, new_count):
+def test_a_system_rollout_step_places_up_to_the_plans_placement_limit(
+    monkeypatch, max_parallel, new_count
+):
     cluster, new = running(system("old"), node_count=6), system("new")
     new = replace(new, update=replace(new.update, max_parallel=max_parallel))
     monkeypatch.setattr(plan, "PLACEMENTS_MAX", 4)

@@ -64,7 +64,7 @@ def test_a_drain_takes_no_room_that_an_earlier_one_would_get(needed, cpu, lack):
     assert found(cluster, 2) == Room(lack, set() if lack else {cluster.key(3)})
 
 
-def test_a_rehearsal_that_is_given_up_finds_no_room(monkeypatch):
+def test_a_drain_preview_that_reaches_its_work_limit_finds_no_room(monkeypatch):
     monkeypatch.setattr(room, "WORK_MAX", 1)
     cluster = cluster_of(100).register(sized("web", 1)).rest().add(roomy(2))
 

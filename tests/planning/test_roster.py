@@ -131,7 +131,7 @@ def test_the_least_recently_used_roster_goes_first(monkeypatch):
     assert take("b") is not second
 
 
-def test_closed_rosters_observe_nothing():
+def test_closing_the_rosters_removes_their_change_callback():
     cluster = running(service())
     count = len(cluster.state.on_change)
 

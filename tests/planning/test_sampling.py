@@ -147,7 +147,7 @@ def test_a_penalised_node_is_not_chosen_just_for_being_found_first():
 
 
 @pytest.mark.parametrize("spreads", [None, spread(RACK)])
-def test_a_failure_accounts_for_every_node(spreads):
+def test_a_placement_failure_counts_every_node_as_filtered_or_exhausted(spreads):
     in_rack = (constraint(RACK, "=", "r1"),)
     wanted = group(ask=WHOLE_NODE, constraints=in_rack, spreads=spreads)
     selector = selector_of(fleet_of(200), wanted)

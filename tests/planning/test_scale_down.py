@@ -87,7 +87,7 @@ def test_the_drain_goes_on_if_the_disconnected_instance_never_returns():
     assert live_ids(cluster) == [one.id for one in cluster.on(3)] != []
 
 
-def test_a_sticky_instance_that_waits_for_a_reboot_is_not_leaving():
+def test_a_scale_down_keeps_a_sticky_instance_that_waits_for_its_nodes_reboot():
     cluster = spread_over(1, 1, **STICKY)
     drain = DrainStrategy(deadline=HOUR_NS)
     cluster.do(
@@ -110,7 +110,9 @@ def test_an_unknown_instance_outlasts_an_instance_that_a_user_has_stopped():
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("user", ["", "new"])
-def test_instances_that_the_drain_has_yet_to_mark_go_before_higher_indexes(user):
+def test_a_scale_down_stops_unmarked_instances_of_a_draining_node_before_higher_indexes(
+    user,
+):
     cluster = spread_over(4, 6, **STICKY).drain(1)
 
     cluster.register(job(user=user, Count=9, **STICKY)).settle()
@@ -129,7 +131,7 @@ def test_a_scale_down_stops_the_unknown_instance_on_a_draining_node_first(fields
 
 
 @pytest.mark.parametrize("fields", [IN_PLACE, BATCH])
-def test_replace_false_and_batch_work_are_scaled_down_by_index(fields):
+def test_batch_work_and_groups_with_replace_false_are_scaled_down_by_index(fields):
     cluster = spread_over(1, 1, **fields).cut(1).rest().drain(1)
 
     cluster.register(job(Count=1, **fields)).settle()
@@ -249,21 +251,21 @@ def test_surplus_batch_work_stays_only_if_a_lower_index_finished_this_version():
     assert numbers(cluster.register(job(user="new", **BATCH)).rest()) == [0]
 
 
-def test_a_finished_batch_index_is_not_rerun_while_a_surplus_one_stands_in():
+def test_a_finished_batch_index_is_not_rerun_while_an_index_beyond_the_count_runs_instead():
     cluster = spread_over(1, 1, 1, **BATCH).add(roomy(4))
     cluster.report(*cluster.on(1), client_status="complete").fail(*cluster.on(2))
 
     assert numbers(scale(cluster.rest(), 2)) == [1, 2]
 
 
-def test_a_finished_batch_index_is_rerun_if_its_surplus_stand_in_is_lost():
+def test_a_finished_batch_index_is_rerun_if_the_index_running_beyond_the_count_is_lost():
     cluster = spread_over(1, 1, **BATCH).add(roomy(3))
     scale(cluster.report(*cluster.on(1), client_status="complete").rest(), 1)
 
     assert numbers(cluster.lose(2).rest()) == [0]
 
 
-def test_an_unknown_original_is_stopped_if_its_replacement_loses():
+def test_a_scale_down_that_stops_a_replacement_also_stops_its_unknown_original():
     cluster = spread_over(1, 1, **PATIENT).add(roomy(3)).lose(1).rest().after(60)
     assert numbers(cluster) == [0, 0, 1]
 
@@ -281,7 +283,7 @@ def test_a_replaced_unknown_original_does_not_keep_its_index_in_a_scale_down():
 
 
 @pytest.mark.parametrize("kind", ["service", "batch"])
-def test_a_lost_index_scaled_away_and_back_waits_until_it_must_have_stopped(kind):
+def test_scaling_down_and_up_replaces_a_lost_index_only_once_it_must_have_stopped(kind):
     cluster = spread_over(1, 2, kind=kind, **FENCED).lose(2).rest()
 
     scale(scale(cluster, 1).add(roomy(3)), 2)
@@ -389,7 +391,7 @@ def test_a_removed_group_comes_back_without_its_higher_index():
     assert numbers(cluster.add(roomy(3)).rest()) == [0]
 
 
-def test_a_job_stop_before_an_instance_began_does_not_cost_it_its_index():
+def test_a_job_stop_from_before_a_lost_instance_began_does_not_discard_the_instances_index():
     cluster = spread_over(1).deregister().rest().add(roomy(2)).register(job()).rest()
     cluster.set_eligibility(2, "ineligible")
     scale(cluster.add(roomy(3)), 2).set_eligibility(3, "ineligible")

@@ -124,7 +124,7 @@ def test_a_complete_evaluation_and_its_blocked_one_have_all_their_fields():
     assert (proposed.asked_by, proposed.plan.snapshot_index) == ("server", seen_index)
 
 
-def test_one_group_does_not_wait_for_another():
+def test_a_group_is_placed_though_another_group_of_its_job_fits_nowhere():
     impossible = group("big", 2, constraints=(CONSTRAINT,))
     cluster = Cluster().add(roomy(1)).register(job(group("web", 2), impossible))
 
@@ -221,7 +221,7 @@ class Rejecting(Cluster):
 @pytest.mark.parametrize(
     ("kind", "attempts"), [(JobType.SERVICE, 5), (JobType.BATCH, 2)]
 )
-def test_plan_conflicts_fail_an_evaluation_at_the_attempt_limit_and_block_another(
+def test_plan_conflicts_at_the_attempt_limit_fail_the_evaluation_and_create_a_blocked_one(
     kind, attempts
 ):
     cluster = Rejecting().add(roomy(1)).register(job(group(count=2), kind=kind))
@@ -310,7 +310,9 @@ def test_an_update_that_fits_nowhere_leaves_the_old_allocation_running():
 
 
 @pytest.mark.parametrize("is_destructive", [False, True])
-def test_a_full_node_takes_an_update(is_destructive):
+def test_an_allocation_is_updated_on_a_node_without_room_for_a_second_one(
+    is_destructive,
+):
     """The node has room for only one allocation."""
     cluster = Cluster().add(roomy(1)).register(job(sized(600))).settle()
     (old,) = cluster.live()
@@ -600,7 +602,7 @@ def test_a_cancelled_drain_unblocks_a_job_only_if_it_marks_the_node_eligible(is_
     assert len(cluster.live()) == is_opened
 
 
-def test_a_blocked_evaluation_is_escaped_and_has_no_class_eligibility():
+def test_a_blocked_evaluation_has_escaped_computed_class_and_no_class_eligibility():
     """V44: nothing is said of classes, everything may be of use."""
     nodes = roomy(1, cpu=50, node_class="big"), roomy(2, node_class="other")
     wanted = job(group(count=1, constraints=(CONSTRAINT,)))

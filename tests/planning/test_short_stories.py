@@ -26,7 +26,9 @@ SETTLED = tomllib.loads((STORIES / "settled.toml").read_text())["story"]
         pytest.param(1, id="longer", marks=pytest.mark.release),
     ],
 )
-def test_every_story_keeps_the_promises(name, extra_depth):
+def test_every_short_sequence_of_events_keeps_the_documented_scheduling_guarantees(
+    name, extra_depth
+):
     scene = SCENES[name]
 
     found = list(distinct(search(scene, scene.depth + extra_depth), KNOWN))
@@ -37,14 +39,16 @@ def test_every_story_keeps_the_promises(name, extra_depth):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("settled", SETTLED, ids=lambda one: one["name"])
-def test_a_long_story_keeps_the_promises(settled):
+def test_a_recorded_long_sequence_of_events_keeps_the_documented_scheduling_guarantees(
+    settled,
+):
     _, found = replay(SCENES[settled["scene"]], settled["story"])
 
     assert found is None, found
 
 
 @pytest.mark.slow
-def test_each_known_failure_still_occurs():
+def test_each_failure_listed_in_known_toml_still_occurs():
     for known in KNOWN:
         _, found = replay(SCENES[known.scene], known.story)
 

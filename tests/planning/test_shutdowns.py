@@ -108,7 +108,9 @@ def test_work_that_gains_nothing_by_moving_restarts_in_place_after_a_reboot(
 
 
 @pytest.mark.parametrize("start_first", [UNSET, True])
-def test_a_boot_before_the_deadline_takes_back_a_move_without_room(start_first):
+def test_work_without_room_elsewhere_stays_if_its_node_boots_before_the_drain_deadline(
+    start_first,
+):
     cluster = Rebooting(work(), has_spare=False)
 
     cluster.shut_down(replace(DRAIN, start_first=start_first)).go_down().boot()
@@ -132,7 +134,7 @@ def test_batch_work_with_room_may_finish_until_the_deadline_and_then_moves():
     assert [one.previous_allocation for one in cluster.on(1)] == cluster.ids
 
 
-def test_an_allocation_is_not_in_the_way_of_its_own_move():
+def test_an_allocations_own_distinct_property_does_not_block_its_move_in_a_shutdown():
     apart = Constraint(operand="distinct_property", l_target="${node.datacenter}")
     cluster = Rebooting(work(constraints=(apart,)), has_spare=True).shut_down()
 
@@ -160,7 +162,7 @@ def test_a_replacement_still_waits_for_stop_on_client_after():
 
 
 @pytest.mark.parametrize("is_orderly", [False, True])
-def test_the_wait_counts_from_when_the_node_went_down(is_orderly):
+def test_the_wait_for_a_reboot_counts_from_when_the_node_went_down(is_orderly):
     cluster = Rebooting(work(**STICKY), has_spare=True).shut_down().after(WAIT_NS)
     if is_orderly:
         cluster.go_down()
@@ -175,7 +177,7 @@ def test_the_wait_counts_from_when_the_node_went_down(is_orderly):
     assert (cluster.old.client_status, len(cluster.on(1))) == ("lost", 1)
 
 
-def test_a_disconnect_block_still_counts_if_the_agent_falls_silent():
+def test_a_disconnect_block_still_applies_if_the_agent_falls_silent_in_a_shutdown():
     outlasting = Disconnect(lost_after=2 * WAIT_NS, replace=False)
     cluster = Rebooting(work(disconnect=outlasting), has_spare=True).shut_down(None)
 
@@ -291,7 +293,9 @@ ENDS = {
 @pytest.mark.sweep
 @pytest.mark.parametrize("end", ENDS)
 @pytest.mark.parametrize(("kind", "fields"), STAYING[:3])
-def test_work_is_lost_when_the_wait_ends(kind, fields, end):
+def test_work_is_lost_and_replaced_when_the_wait_for_its_nodes_reboot_ends(
+    kind, fields, end
+):
     cluster = Rebooting(work(kind, **fields), has_spare=True).shut_down().go_down()
 
     ENDS[end](cluster).rest()
@@ -300,7 +304,7 @@ def test_work_is_lost_when_the_wait_ends(kind, fields, end):
     assert [one.node_key for one in cluster.live()] == [cluster.key(1)]
 
 
-def test_a_hold_without_a_drain_does_not_end_the_wait():
+def test_a_hold_without_a_drain_does_not_end_the_wait_for_a_reboot():
     cluster = Rebooting(work(**STICKY), has_spare=True).shut_down().go_down()
 
     assert hold(cluster).rest().kept_ids() == cluster.ids
@@ -318,7 +322,7 @@ def test_an_operators_drain_beside_the_shutdown_moves_everything(fields, is_befo
     assert not cluster.kept_ids()
 
 
-def test_nothing_waits_for_a_node_that_was_down_before_its_shutdown():
+def test_work_awaits_no_reboot_of_a_node_that_was_down_before_its_shutdown():
     cluster = Rebooting(work(**STICKY), has_spare=True)
 
     cluster.set_status(0, NodeStatus.DOWN).shut_down(None)

@@ -130,7 +130,7 @@ def stopped(cluster, allocation, description):
     )
 
 
-def test_a_copy_that_completes_is_followed_by_one_more_copy():
+def test_a_start_first_replacement_that_completes_is_itself_replaced():
     cluster = Moving().begin()
     ended = cluster.copy
 
@@ -140,7 +140,7 @@ def test_a_copy_that_completes_is_followed_by_one_more_copy():
     assert cluster.copy.previous_allocation == ended.id
 
 
-def test_a_cancel_stops_the_copy_unless_that_serves_already():
+def test_cancelling_a_drain_stops_the_replacement_unless_it_is_already_healthy():
     waiting, relieved = Moving().begin(), Moving().begin()
     old, copy, left = waiting.old, waiting.copy, relieved.judge(relieved.copy).old
 
@@ -161,7 +161,7 @@ def test_a_cancel_stops_the_copy_unless_that_serves_already():
 
 
 @pytest.mark.parametrize(("wish", "asked"), [(True, UNSET), (UNSET, True)])
-def test_the_old_allocation_stops_only_when_its_copy_is_healthy(wish, asked):
+def test_the_old_allocation_stops_only_when_its_replacement_is_healthy(wish, asked):
     cluster = Moving(web(wish=wish)).drain(0, start_first=asked).lead()
     copy = cluster.copy
     cluster.report(copy, client_status="running").lead()
@@ -192,7 +192,9 @@ def test_a_plain_forced_or_stateful_drain_stops_the_old_allocation_first(drained
 
 
 @pytest.mark.parametrize("update", [{}, {"max_parallel": 0}])
-def test_max_parallel_bounds_the_copies_until_the_old_ones_have_ended(update):
+def test_max_parallel_bounds_the_replacements_until_the_old_allocations_have_ended(
+    update,
+):
     cluster = Moving(web(count=5, at_once=2, update=update)).begin()
 
     for count in 2, 2, 1:
@@ -222,7 +224,7 @@ def test_without_room_the_old_allocation_runs_until_there_is_some():
 
 
 @pytest.mark.parametrize("others", [0, 1])
-def test_the_deadline_stops_the_old_allocation_and_keeps_the_copy(others):
+def test_the_deadline_stops_the_old_allocation_and_keeps_the_replacement(others):
     cluster = Moving(others=others).begin()
     cluster.judge(*cluster.unjudged(), is_healthy=False).wait(3599)
     assert not cluster.old.is_terminal
@@ -246,7 +248,9 @@ def test_the_deadline_stops_the_old_allocation_and_keeps_the_copy(others):
     ],
 )
 @pytest.mark.parametrize("disconnect_ns", [None, 3600 * SECOND_NS])
-def test_the_old_allocation_keeps_running_however_its_copy_is_lost(lose, disconnect_ns):
+def test_the_old_allocation_keeps_running_however_its_replacement_is_lost(
+    lose, disconnect_ns
+):
     cluster = Moving(web(max_client_disconnect=disconnect_ns)).begin()
 
     for _ in range(2):
@@ -273,7 +277,7 @@ def test_the_old_allocation_keeps_running_however_its_copy_is_lost(lose, disconn
         lambda cluster: cluster.judge(cluster.copy).stop_drain(0),
     ],
 )
-def test_the_copy_takes_over_when_the_old_allocation_cannot_stay(end):
+def test_the_replacement_takes_over_when_the_old_allocation_cannot_stay(end):
     cluster = Moving().begin()
 
     end(cluster).lead().wait(120)
@@ -291,7 +295,7 @@ def test_the_copy_takes_over_when_the_old_allocation_cannot_stay(end):
     ],
 )
 @pytest.mark.parametrize("copy", ["starting", "failed", "planned", "without room"])
-def test_a_cancelled_drain_keeps_the_old_allocation_alone(cancel, copy):
+def test_a_cancelled_drain_leaves_only_the_old_allocation_running(cancel, copy):
     cluster = Moving(others=int(copy != "without room"))
     drain = DrainStrategy(start_first=True)
     cluster.do(SetHold, key=cluster.key(0), owner="me", drain=drain).move()
@@ -309,7 +313,7 @@ def test_a_cancelled_drain_keeps_the_old_allocation_alone(cancel, copy):
     assert cluster.add(roomy(5)).begin().rest().live() == [cluster.copy]
 
 
-def test_another_hold_on_a_draining_node_keeps_original_and_copy_running():
+def test_another_hold_on_a_draining_node_keeps_original_and_replacement_running():
     cluster = Moving().begin()
 
     cluster.do(SetHold, key=cluster.key(0), owner="me")
@@ -319,7 +323,7 @@ def test_another_hold_on_a_draining_node_keeps_original_and_copy_running():
 
 
 @pytest.mark.parametrize("count", [0, 1, 3])
-def test_scaling_counts_an_original_and_its_copy_as_one_instance(count):
+def test_scaling_counts_an_original_and_its_replacement_as_one_instance(count):
     cluster = Moving(web(count=2, at_once=2)).begin()
 
     cluster.register(web(count=count, at_once=2)).lead()
@@ -333,7 +337,7 @@ def test_scaling_counts_an_original_and_its_copy_as_one_instance(count):
 @pytest.mark.parametrize("copy", ["failed", "complete"])
 @pytest.mark.parametrize("seconds", [0, 120])
 @pytest.mark.parametrize("number", [0, 1])
-def test_scaling_down_counts_an_original_in_place_of_its_ended_copy(
+def test_scaling_down_counts_an_original_in_place_of_its_ended_replacement(
     other, copy, seconds, number
 ):
     cluster = Moving(web(count=2, at_once=2)).begin()
@@ -348,7 +352,7 @@ def test_scaling_down_counts_an_original_in_place_of_its_ended_copy(
     assert (len(cluster.rest().live()), len(cluster.state.draining_keys)) == (1, 0)
 
 
-def test_a_canary_that_is_drained_before_its_promotion_is_planned_serves_on():
+def test_a_promoted_canary_keeps_serving_if_it_is_drained_before_the_promotion_is_planned():
     cluster = Moving(web(wish=False), others=0)
     wanted = web("new", at_once=2, update={"canary": 1})
     (canary,) = cluster.register(wanted).rest().canaries()
@@ -365,7 +369,7 @@ def test_a_canary_that_is_drained_before_its_promotion_is_planned_serves_on():
     assert cluster.healthy_count() == 1
 
 
-def test_a_promoted_canary_replaces_both_original_and_copy():
+def test_a_promoted_canary_replaces_both_original_and_replacement():
     cluster = Moving().begin()
     cluster.register(web("new", count=2, update={"canary": 1})).lead()
 
@@ -374,7 +378,7 @@ def test_a_promoted_canary_replaces_both_original_and_copy():
     assert [one.index for one in cluster.lead().instances()] == [0, 1]
 
 
-def test_a_plan_places_no_copy_that_the_job_has_forbidden_since():
+def test_a_stale_plan_starts_no_replacement_first_if_the_job_has_forbidden_that_since():
     cluster = Moving().drain(0, start_first=True)
     cluster.move()
     plans = [cluster.plan(Scheduling(one), one) for one in cluster.pending()]
@@ -384,7 +388,7 @@ def test_a_plan_places_no_copy_that_the_job_has_forbidden_since():
     assert cluster.live() == [cluster.old]
 
 
-def test_a_plan_that_gives_a_copy_up_is_void_once_that_copy_has_taken_over():
+def test_a_stale_plan_does_not_stop_a_replacement_that_has_taken_over_meanwhile():
     cluster = Moving().begin()
     number = home(cluster.copy)
     (evaluation,) = cluster.miss(number).pending()
@@ -396,11 +400,11 @@ def test_a_plan_that_gives_a_copy_up_is_void_once_that_copy_has_taken_over():
     assert cluster.live() == [cluster.copy]
 
 
-def test_stopping_the_job_stops_both_original_and_copy():
+def test_stopping_the_job_stops_both_original_and_replacement():
     assert Moving().begin().deregister().lead().live() == []
 
 
-def test_while_canaries_wait_each_copy_has_the_old_version():
+def test_while_canaries_wait_each_replacement_has_the_old_version():
     cluster = Moving().set_eligibility(0, "ineligible")
     cluster.register(web("new", update={"canary": 1})).rest().begin()
     cluster.miss(home(cluster.copy)).lead()
@@ -466,7 +470,7 @@ KINDS = (
 @given(
     st.lists(st.tuples(st.sampled_from(KINDS.split()), st.integers(0, 3)), min_size=8)
 )
-def test_a_drain_loses_no_instance_and_leaves_no_copy_under_random_events(steps):
+def test_a_drain_loses_no_instance_and_leaves_no_duplicate_under_random_events(steps):
     cluster = Watched(web(count=3, at_once=2)).drain(0, 0, start_first=True).lead()
 
     for step in steps:

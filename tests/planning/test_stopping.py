@@ -43,7 +43,7 @@ def test_a_purged_job_leaves_no_evaluation_open(end):
 
 
 @pytest.mark.parametrize("end", ["complete", "failed"])
-def test_a_job_that_is_started_again_gets_its_replacement(end):
+def test_a_job_stopped_during_a_reschedule_delay_and_run_again_gets_its_allocation(end):
     cluster = waiting(end).deregister().settle().register(SERVICE).settle()
 
     cluster.now_ns += 60 * SECOND_NS

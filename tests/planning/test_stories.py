@@ -123,7 +123,7 @@ def test_batch_work_that_ends_by_itself_is_not_run_again():
     assert details(cluster) is None
 
 
-def test_allocations_of_a_node_that_is_gone_hold_nothing_up():
+def test_allocations_of_a_purged_or_down_node_hold_up_no_drain():
     cluster = with_jobs(SERVICE, count=4)
     cluster.add(roomy(3)).purge(2).drain(1).rest()
     cluster.add(roomy(2))
@@ -158,7 +158,7 @@ def test_jobs_of_one_name_in_two_namespaces_both_move():
         assert [one.node_name for one in moved] == ["node-2", "node-2"]
 
 
-def test_a_job_that_is_purged_lets_its_drain_go_on():
+def test_a_drain_without_a_deadline_completes_once_its_purged_jobs_work_has_stopped():
     cluster = with_jobs(SERVICE).drain(1, 0).settle()
     cluster.deregister(key("service"), is_purge=True).settle().move()
     assert cluster.state.nodes[cluster.key(1)].is_draining
@@ -302,7 +302,7 @@ def test_a_system_job_comes_back_with_its_node():
     assert one.previous_allocation
 
 
-def test_many_rounds_of_the_same_request_change_nothing():
+def test_registering_an_unchanged_job_again_changes_no_allocation():
     cluster = with_jobs(SERVICE)
     before = cluster.state.allocations.copy()
 
@@ -377,7 +377,7 @@ def test_updating_a_drain_can_remove_its_deadline():
     assert finish(plan_drains(cluster.state, cluster.now_ns)).next_deadline_ns is None
 
 
-def test_work_on_a_node_that_was_removed_holds_nothing_up():
+def test_work_on_a_purged_node_is_lost_and_holds_up_no_drain_of_another_node():
     cluster = Cluster().add(roomy(1), roomy(3)).register(of_kind(SERVICE, 4))
     cluster.settle().obey().add(roomy(2))
     assert (live(cluster, SERVICE, 1), live(cluster, SERVICE, 3)) == (2, 2)
@@ -389,7 +389,7 @@ def test_work_on_a_node_that_was_removed_holds_nothing_up():
     assert {one.client_status for one in cluster.on(3)} == {"lost"}
 
 
-def test_a_node_that_goes_down_as_it_is_forced_loses_its_work():
+def test_work_is_lost_if_its_node_goes_down_during_a_forced_drain():
     cluster = with_jobs(SERVICE, SYSTEM, count=1, is_pair=False).drain(1, -1).lead()
 
     cluster.add(roomy(1, status=NodeStatus.DOWN)).lead()

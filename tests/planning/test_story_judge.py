@@ -90,7 +90,9 @@ def nothing(*_, **__):
         ),
     ],
 )
-def test_a_planted_fault_breaks_its_promise(scene, story, fault, promise, monkeypatch):
+def test_the_story_checker_names_the_guarantee_that_a_planted_scheduler_fault_breaks(
+    scene, story, fault, promise, monkeypatch
+):
     assert replay(SCENES[scene], story)[1] is None
     monkeypatch.setattr(*fault)
 

@@ -101,14 +101,16 @@ def test_work_waits_for_a_suspected_node_and_says_why(kind):
 
 
 @pytest.mark.parametrize("kind", [JobType.SYSTEM, JobType.SYSBATCH])
-def test_a_job_for_every_node_waits_until_a_suspected_node_is_given_up(kind):
+def test_a_system_or_sysbatch_job_stays_blocked_on_a_suspected_node_until_it_is_down(
+    kind,
+):
     cluster = suspect(fleet(2), 0).register(of_kind(kind)).lead()
     assert (homes(cluster), reasons(cluster)) == ([1], REASON)
 
     assert not lose(cluster, 0).lead().evaluations("blocked")
 
 
-def test_a_sysbatch_job_runs_on_a_node_that_returns_from_a_doubt():
+def test_a_sysbatch_job_runs_on_a_node_that_returns_from_a_network_doubt():
     cluster = suspect(fleet(2), 0).register(of_kind(JobType.SYSBATCH)).lead()
 
     lose(cluster, 0, doubt_ns=600 * SECOND_NS).lead().add(roomy(0))
@@ -117,7 +119,7 @@ def test_a_sysbatch_job_runs_on_a_node_that_returns_from_a_doubt():
 
 
 @BOTH_VERSIONS
-def test_a_plan_from_before_the_suspicion_places_nothing_there(version):
+def test_a_stale_plan_places_nothing_on_a_node_that_is_suspected_since(version):
     cluster = fleet(1, version=version).register(service(count=1))
     command = planned(cluster)
 
@@ -147,7 +149,7 @@ def test_a_sticky_disk_waits_for_its_suspected_node(end, number):
     assert homes(end(cluster, 0).lead()) == [number]
 
 
-def test_a_rule_finds_no_room_on_a_suspected_node():
+def test_a_rules_drain_finds_no_room_on_a_suspected_node():
     cluster = suspect(Moving(others=1), 1)
     asked = cluster.index, cluster.now_ns, [cluster.key(0)], HOUR
 
@@ -178,7 +180,9 @@ def test_a_large_jobs_roster_learns_of_a_suspicion():
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("number", [0, 1], ids=["itself", "another"])
-def test_a_plan_from_before_the_suspicion_takes_no_instance_down(number):
+def test_a_stale_update_plan_stops_no_instance_once_a_node_of_the_job_is_suspected(
+    number,
+):
     cluster = Checked(web(count=2), here=1).set_eligibility(1, "ineligible")
     command = planned(cluster.add(roomy(2)).lead().register(web("new", count=2)))
 
@@ -231,7 +235,7 @@ def test_a_suspected_instance_uses_up_a_drains_limit(update, number):
 
 
 @WITH_AND_WITHOUT_UPDATES
-def test_in_an_older_state_the_condition_holds_up_no_drain(update):
+def test_in_an_older_state_version_the_unreachable_condition_holds_up_no_drain(update):
     cluster = Checked(web(count=2, update=update), 1, LIVENESS_VERSION - 1)
 
     assert say_unreachable(cluster, 1).drain(0).stopped() == [0]

@@ -133,7 +133,7 @@ def test_the_condition_of_another_source_is_left_alone(fleet, healthy):
     assert fleet.found() == {}
 
 
-def test_a_node_gets_no_more_conditions_than_it_has_room_for(fleet):
+def test_derived_conditions_do_not_exceed_a_nodes_limit_of_conditions(fleet):
     for number in range(CONDITIONS_MAX - 1):
         fleet.tell(1, name=f"c{number}")
     fleet.change(1, drivers={"exec": BROKEN})
@@ -142,7 +142,9 @@ def test_a_node_gets_no_more_conditions_than_it_has_room_for(fleet):
     assert fleet.examine() == {(1, "flapping")}
 
 
-def test_a_node_flaps_from_its_third_return_until_it_has_been_quiet(fleet):
+def test_a_node_is_flapping_from_its_third_return_until_30_minutes_without_a_miss(
+    fleet,
+):
     fleet.flap(1, times=2)
     assert fleet.examine() == set()
     fleet.miss(1)
@@ -166,13 +168,15 @@ def test_a_node_stays_flapping_when_its_missed_heartbeat_events_are_evicted(flee
     assert fleet.examine(1) == set()
 
 
-def test_misses_that_are_far_apart_are_no_flapping(fleet):
+def test_missed_heartbeats_that_are_far_apart_mark_no_node_as_flapping(fleet):
     fleet.flap(1, times=5, every_minutes=15)
 
     assert fleet.examine() == set()
 
 
-def test_a_clock_that_was_far_ahead_marks_no_node_for_ever(fleet):
+def test_the_flapping_condition_clears_when_a_clock_that_was_far_ahead_is_set_back(
+    fleet,
+):
     fleet.flap(1, times=3)
     fleet.examine()
 
@@ -180,7 +184,7 @@ def test_a_clock_that_was_far_ahead_marks_no_node_for_ever(fleet):
 
 
 @pytest.mark.parametrize(("count", "marked_count"), [(2, 2), (3, 0), (9, 0)])
-def test_misses_that_a_third_of_the_fleet_shares_do_not_count(
+def test_missed_heartbeats_shared_by_a_third_of_the_fleet_do_not_count_as_flapping(
     fleet, count, marked_count
 ):
     for _ in range(3):
@@ -190,7 +194,7 @@ def test_misses_that_a_third_of_the_fleet_shares_do_not_count(
     assert len(fleet.examine()) == marked_count
 
 
-def test_nodes_that_are_long_gone_are_no_part_of_the_fleet(fleet):
+def test_long_down_nodes_do_not_count_towards_the_fleet_size_for_flapping(fleet):
     fleet.miss(*range(3, 10))
     fleet.now_ns += 60 * MINUTE_NS
     fleet.flap(1, 2, times=3)
@@ -206,7 +210,9 @@ def test_a_node_can_be_flapping_in_a_fleet_of_two():
 
 
 @pytest.mark.parametrize("status", ["running", "complete"])
-def test_a_node_is_marked_once_three_of_its_failed_jobs_start_elsewhere(fleet, status):
+def test_a_node_gets_failing_starts_once_three_of_its_failed_jobs_start_elsewhere(
+    fleet, status
+):
     fleet.place(1, JOBS, "failed")
     fleet.place(2, JOBS[:2], status)
     assert fleet.examine() == set()
@@ -224,7 +230,7 @@ def test_a_node_is_marked_once_three_of_its_failed_jobs_start_elsewhere(fleet, s
         ("a", "a/periodic-1", "a/periodic-2", "b"),
     ],
 )
-def test_a_job_and_its_children_count_once(fleet, jobs):
+def test_a_job_and_its_children_count_as_one_job_for_failing_starts(fleet, jobs):
     fleet.place(1, jobs, "failed")
     fleet.place(2, jobs, "running")
 
@@ -252,14 +258,14 @@ def test_a_node_is_blamed_only_if_the_same_task_starts_on_another_node(
     assert fleet.examine() == set()
 
 
-def test_tasks_that_fail_after_their_start_mark_no_node(fleet):
+def test_tasks_that_fail_after_their_start_set_no_failing_starts(fleet):
     fleet.place(1, JOBS, "failed", has_started=True)
     fleet.place(2, JOBS, "running")
 
     assert fleet.found() == {}
 
 
-def test_batch_work_that_a_drain_kills_before_its_start_marks_no_node(fleet):
+def test_batch_work_that_a_drain_kills_before_its_start_sets_no_failing_starts(fleet):
     fleet.place(1, JOBS, "failed", client_description=CUT_SHORT)
     fleet.place(2, JOBS, "running")
 
@@ -270,7 +276,7 @@ def test_batch_work_that_a_drain_kills_before_its_start_marks_no_node(fleet):
     ("text", "is_marked"),
     [(TASK_LOST, False), (TASK_CUT_OFF, False), ("Template failed", True)],
 )
-def test_work_that_is_lost_or_cut_off_before_its_start_marks_no_node(
+def test_work_that_is_lost_or_cut_off_before_its_start_sets_no_failing_starts(
     fleet, text, is_marked
 ):
     fleet.place(1, JOBS, "failed")
@@ -285,7 +291,7 @@ def test_work_that_is_lost_or_cut_off_before_its_start_marks_no_node(
     assert bool(fleet.examine()) is is_marked
 
 
-def test_a_task_that_only_waited_for_a_failed_one_marks_no_node(fleet):
+def test_a_task_that_only_waited_for_a_failed_one_sets_no_failing_starts(fleet):
     fleet.place(1, JOBS, "failed", has_started=True)
     for one in list(fleet.state.allocations.values()):
         tasks = one.task_states | {"waiting": TaskState()}
@@ -296,7 +302,7 @@ def test_a_task_that_only_waited_for_a_failed_one_marks_no_node(fleet):
 
 
 @pytest.mark.parametrize(("failing_count", "marked_count"), [(2, 2), (3, 0)])
-def test_jobs_that_fail_on_most_other_nodes_mark_no_node(
+def test_jobs_that_fail_on_most_other_nodes_set_no_failing_starts(
     fleet, failing_count, marked_count
 ):
     fleet.place(9, JOBS, "running")
@@ -306,7 +312,7 @@ def test_jobs_that_fail_on_most_other_nodes_mark_no_node(
     assert len(fleet.examine()) == marked_count
 
 
-def test_failed_starts_that_are_far_apart_mark_no_node(fleet):
+def test_failed_starts_that_are_far_apart_set_no_failing_starts(fleet):
     fleet.place(2, JOBS, "running")
     for job_id in JOBS:
         fleet.now_ns += 15 * MINUTE_NS
@@ -316,7 +322,9 @@ def test_failed_starts_that_are_far_apart_mark_no_node(fleet):
 
 
 @pytest.mark.parametrize("is_collected", [False, True])
-def test_a_node_that_starts_nothing_recovers_with_time(fleet, is_collected):
+def test_failing_starts_clears_after_30_minutes_on_a_node_that_starts_nothing(
+    fleet, is_collected
+):
     fleet.place(1, JOBS, "failed")
     fleet.place(2, JOBS, "running")
     fleet.examine()
@@ -341,7 +349,7 @@ def test_a_node_recovers_when_a_job_that_failed_there_starts_but_not_when_anothe
     assert fleet.examine(1) == set()
 
 
-def test_a_start_from_before_the_failure_does_not_excuse_the_node(fleet):
+def test_a_successful_start_before_the_failures_does_not_prevent_failing_starts(fleet):
     fleet.place(1, JOBS, "complete")
     fleet.place(1, JOBS, "failed")
     fleet.place(2, JOBS, "running")
@@ -349,7 +357,9 @@ def test_a_start_from_before_the_failure_does_not_excuse_the_node(fleet):
     assert fleet.examine() == {(1, "failing-starts")}
 
 
-def test_a_start_from_before_the_mark_is_no_recovery(fleet):
+def test_a_successful_start_before_failing_starts_was_set_does_not_clear_the_condition(
+    fleet,
+):
     fleet.place(1, ["d", *JOBS], "failed")
     fleet.place(1, ["d"], "running")
     fleet.place(2, JOBS, "running")
@@ -360,7 +370,7 @@ def test_a_start_from_before_the_mark_is_no_recovery(fleet):
     assert fleet.examine(1) == {(1, "failing-starts")}
 
 
-def test_old_failures_on_other_nodes_do_not_blame_a_job(fleet):
+def test_a_jobs_old_failures_on_other_nodes_do_not_prevent_failing_starts(fleet):
     for number in 3, 4, 5:
         fleet.place(number, JOBS, "failed")
     fleet.now_ns += 30 * MINUTE_NS

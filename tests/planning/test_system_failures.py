@@ -23,7 +23,9 @@ def failures(cluster):
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_the_failure_counts_each_node_once_and_nothing_is_queued(kind, count):
+def test_a_system_jobs_placement_failure_counts_each_node_once_and_queues_nothing(
+    kind, count
+):
     nodes = roomy(1, drivers={}, node_class="a"), roomy(2, drivers={}), roomy(3)
 
     [evaluation] = run(choosy(kind, count=count), *nodes).evaluations()
@@ -38,7 +40,9 @@ def test_the_failure_counts_each_node_once_and_nothing_is_queued(kind, count):
     assert (metric.class_filtered, metric.coalesced_failures) == ({"a": 1}, 0)
 
 
-def test_only_the_group_that_fits_nowhere_fails_over_several_plans(kind, monkeypatch):
+def test_across_split_plans_only_the_group_that_fits_nowhere_has_a_placement_failure(
+    kind, monkeypatch
+):
     monkeypatch.setattr(plan, "PLACEMENTS_MAX", 2)
 
     cluster = run(choosy(kind, group("all", 1)), *map(roomy, range(5)))
@@ -58,7 +62,7 @@ def test_no_failure_is_reported_once_one_node_has_run_the_job(kind, status):
     assert failures(cluster.do(EvaluateJob, key=JOB).rest()) is None
 
 
-def test_a_closed_node_does_not_hide_the_failure(kind):
+def test_a_feasible_but_ineligible_node_does_not_hide_a_placement_failure(kind):
     closed = roomy(2, node_class="big", scheduling_eligibility="ineligible")
 
     assert failures(run(choosy(kind), roomy(1), closed))["g"].nodes_filtered == 1
@@ -80,7 +84,9 @@ def test_a_group_without_a_count_or_a_ready_node_has_no_failure(
 
 
 @pytest.mark.parametrize("cpu", [1, 1000])
-def test_a_version_that_fits_nowhere_fails_and_waits_for_no_room(kind, cpu):
+def test_a_version_that_fits_nowhere_has_a_placement_failure_and_no_blocked_evaluation(
+    kind, cpu
+):
     cluster = run(job(group("g", 1), kind=kind), roomy(1, cpu=cpu))
 
     cluster.register(choosy(kind)).settle()

@@ -64,7 +64,7 @@ def test_each_step_waits_for_health_and_the_canary_setting_is_ignored():
     assert {one.type for one in cluster.evaluations()} == {JobType.SYSTEM}
 
 
-def test_no_node_follows_an_unhealthy_one_before_the_watcher_has_looked():
+def test_no_further_node_is_updated_after_an_unhealthy_one_even_before_the_watcher_runs():
     cluster = updating(max_parallel=2)
     good, bad = cluster.unjudged()
     cluster.judge(good).watch()
@@ -94,7 +94,7 @@ def test_a_failure_reverts_only_the_nodes_that_were_updated():
     ("kind", "fields", "newcomers"),
     [(FailDeployment, {}, 0), (PauseDeployment, {"is_paused": True}, 1)],
 )
-def test_a_halted_deployment_replaces_nothing_and_keeps_nodes_served(
+def test_a_failed_or_paused_deployment_updates_no_node_but_places_on_new_and_returning_nodes(
     kind, fields, newcomers
 ):
     cluster = updating()
@@ -117,7 +117,9 @@ def test_a_node_that_leaves_is_not_waited_for(how, number):
 @pytest.mark.sweep
 @pytest.mark.parametrize("number", [0, 1], ids=["healthy", "unjudged"])
 @pytest.mark.parametrize("how", ["closed", "moved", "full", "ruled out"])
-def test_work_that_ended_where_nothing_replaces_it_is_not_waited_for(how, number):
+def test_a_deployment_does_not_wait_for_ended_work_that_its_node_cannot_replace(
+    how, number
+):
     cluster = running(system("old"), node_count=4)
     cluster.register(only_on(system("new"), "node")).lead()
     ended = cluster.judge(*cluster.unjudged()).lead().on(number)
@@ -131,7 +133,7 @@ def test_work_that_ended_where_nothing_replaces_it_is_not_waited_for(how, number
     assert "failed" not in {one.status for one in cluster.evaluations()}
 
 
-def test_a_closed_node_that_is_opened_in_time_is_waited_for_again():
+def test_a_deployment_counts_an_ineligible_node_again_once_the_node_becomes_eligible():
     cluster = updating().set_eligibility(0, "ineligible")
     cluster.report(*cluster.on(0), client_status="complete").lead()
     assert outcome(cluster) == ("running", 3, [1, 0, 0])
@@ -140,7 +142,9 @@ def test_a_closed_node_that_is_opened_in_time_is_waited_for_again():
 
 
 @pytest.mark.parametrize("is_closed", [False, True], ids=["full", "closed"])
-def test_unhealthy_work_that_ended_and_is_not_replaced_is_no_success(is_closed):
+def test_an_unhealthy_allocation_that_ended_without_a_replacement_fails_the_deployment(
+    is_closed,
+):
     cluster = updating(max_parallel=4)
     if is_closed:
         cluster.set_eligibility(0, "ineligible")
@@ -195,7 +199,7 @@ def test_nodes_that_were_ineligible_get_a_deployment_of_their_own():
     assert outcome(cluster.rest().add(roomy(4)).rest()) == ("successful", 2, [1] * 5)
 
 
-def test_a_full_node_counts_only_if_it_runs_an_old_version():
+def test_a_deployment_waits_for_a_full_node_only_if_the_node_runs_an_old_version():
     cluster = running(system("old"), node_count=1).add(roomy(1, 10), roomy(2, 5000))
     cluster.rest().register(system("new")).lead()
     assert cluster.waits() == "health"
@@ -280,7 +284,7 @@ def test_a_stale_plan_replaces_an_ended_allocation_but_updates_no_further_node()
     assert versions(cluster) == [1, 1, 0, 0]
 
 
-def test_a_step_does_not_look_at_the_nodes_that_wait(monkeypatch):
+def test_a_rollout_step_does_not_reconcile_the_nodes_that_await_their_turn(monkeypatch):
     monkeypatch.setattr(roster, "ROSTER_ALLOCATIONS_MIN", 0)
     cluster = updating()
     kept = cluster.rosters.take(cluster.state, JOB)

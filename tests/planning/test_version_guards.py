@@ -33,7 +33,9 @@ def test_a_system_job_is_updated_node_by_node(version, is_new):
 
 
 @around(DEFAULT_DEPLOYMENTS_VERSION)
-def test_running_is_healthy_for_a_group_without_an_update_block(version, is_new):
+def test_a_running_allocation_counts_as_healthy_in_a_group_without_an_update_block(
+    version, is_new
+):
     cluster = Rolling().add(roomy(0))
     cluster.register(replace(service(), explicit_update=False)).lead()
     cluster.report(*cluster.live(), client_status="running")

@@ -53,7 +53,9 @@ def test_closing_a_view_removes_its_change_callback():
     assert state.on_change == callbacks
 
 
-def test_a_missed_write_raises_in_the_reader_and_not_in_the_entry(monkeypatch):
+def test_an_error_in_a_views_change_callback_raises_in_the_reader_and_fails_no_entry(
+    monkeypatch,
+):
     cluster = running(service())
     monkeypatch.setattr(JobView, "note", lambda *_: 1 / 0)
 

@@ -106,13 +106,13 @@ def test_a_late_replacement_waits_only_for_the_remaining_stop_time(late_s, limit
     assert site.new.waits_for == site.wait_of(limit_s)
 
 
-def test_a_node_that_may_be_cut_off_gets_its_time_before_a_stop_is_overdue():
+def test_stop_after_client_disconnect_is_added_to_the_time_before_a_stop_is_overdue():
     site = drained(**CUT_OFF)
 
     assert site.new.waits_for == site.wait_of(130)
 
 
-def test_a_group_that_starts_first_waits_for_nothing():
+def test_a_replacement_in_a_start_first_group_does_not_wait_for_its_predecessor():
     site = Site().run(**DOUBLE)
 
     site.register(with_command(site.wanted)).lead()
@@ -121,7 +121,7 @@ def test_a_group_that_starts_first_waits_for_nothing():
     assert site.new.waits_for is UNSET
 
 
-def test_nothing_waits_for_an_allocation_that_a_drain_has_let_run_beside_its_copy():
+def test_no_later_replacement_waits_for_an_original_that_a_start_first_drain_has_stopped():
     site = Site().run().drain(1, start_first=True).lead().obey().lead()
     copy = site.new
     site.report(copy, client_status="complete").lead()
@@ -151,7 +151,7 @@ def test_a_report_during_a_stop_does_not_restart_the_replacements_wait():
     assert site.new.waits_for == before.waits_for
 
 
-def test_a_canary_waits_for_nothing():
+def test_a_canary_waits_for_no_stopping_allocation():
     site = Site().run(update=replace(DEFAULT_UPDATE, canary=1), **SINGLE)
     site.drain(1).lead()
 
@@ -160,7 +160,7 @@ def test_a_canary_waits_for_nothing():
     assert [one.waits_for for one in site.canaries()] == [UNSET]
 
 
-def test_another_instance_waits_for_nothing():
+def test_an_instance_added_by_scaling_does_not_wait_for_another_instances_predecessor():
     site = drained(**SINGLE)
 
     site.register(with_count(site.wanted, 2)).lead()
@@ -207,7 +207,7 @@ def test_a_replacement_stops_waiting_when_its_predecessors_node_is_gone(lose):
     assert site.new.waits_for is UNSET
 
 
-def test_an_allocation_that_is_collected_before_it_is_lost_frees_the_replacement():
+def test_a_replacement_stops_waiting_if_its_predecessor_is_collected_before_being_marked_lost():
     site = drained(**SINGLE).miss(1)
 
     site.collect()
@@ -235,7 +235,7 @@ def test_a_node_that_reports_the_end_of_lost_work_frees_the_replacement():
 @pytest.mark.parametrize(
     ("fields", "back_s", "limit_s"), [(SINGLE, 10, 20), (SINGLE, 30, 0), ({}, 10, 0)]
 )
-def test_a_single_writer_gives_a_node_that_is_back_time_to_stop_lost_work(
+def test_a_single_writers_replacement_gives_a_returned_node_time_to_stop_the_lost_work(
     fields, back_s, limit_s
 ):
     site = Site().run(spare=False, **fields).miss(1).lead()
@@ -253,7 +253,7 @@ def test_a_replacement_on_the_node_of_its_lost_predecessor_gets_no_wait():
     assert (site.new.previous_allocation, site.new.waits_for) == (site.old.id, UNSET)
 
 
-def test_an_allocation_that_runs_waits_no_more():
+def test_a_replacement_reported_as_running_no_longer_waits_for_its_predecessor():
     site = drained()
 
     site.report(site.new, client_status="running")
@@ -265,7 +265,7 @@ def start(site, id_):
     return site.apply(StartAllocation(at_ns=site.now_ns, id=id_))
 
 
-def test_an_operator_frees_the_replacement_of_a_stop_that_hangs():
+def test_an_operator_can_start_a_replacement_whose_predecessors_stop_hangs():
     site = drained(**SINGLE, **CUT_OFF)
     assert wait_end_ns(site.state, site.old.id) is None
 
@@ -309,7 +309,7 @@ def test_a_sticky_disk_draws_a_late_replacement_back_to_its_node():
     assert site.lead().new.node_name == "node-1"
 
 
-def test_a_predecessor_is_collected_once_nothing_is_queued():
+def test_an_unreplaced_predecessor_is_collected_once_its_group_has_nothing_queued():
     site = drained(spare=False).rest()
 
     site.register(with_count(site.wanted, 0)).rest().collect()
