@@ -160,11 +160,13 @@ def test_a_field_that_varies_between_clean_runs_hides_no_other_difference():
         ({"deployments": [allocation(Status="running")]}, True),
     ],
 )  # fmt: skip
-def test_unfinished_work_is_waited_for(lists, is_busy):
+def test_unfinished_evaluations_allocations_drains_and_deployments_count_as_busy(
+    lists, is_busy
+):
     assert look(**lists)[1] is is_busy
 
 
-def test_the_state_is_read_once_the_work_is_finished(monkeypatch):
+def test_the_end_state_is_read_only_after_a_pending_allocation_has_started(monkeypatch):
     lists = group() | {"allocations": [allocation("pending")]}
     monkeypatch.setattr("nodestate.testing.end_states.QUIET_S", 0)
     monkeypatch.setattr(

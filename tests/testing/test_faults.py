@@ -90,7 +90,7 @@ def test_a_leader_fails_is_replaced_and_catches_up(cluster, kind, timeout, error
     assert seen["SchedulingEligibility"] == "ineligible"
 
 
-def test_a_skewed_server_stamps_the_clusters_time(cluster):
+def test_a_write_through_a_server_with_a_skewed_clock_gets_the_clusters_time(cluster):
     early, punctual = cluster.add_node(), cluster.add_node()
 
     with cluster.skew_clock("follower", seconds=timedelta(days=1)) as skewed:

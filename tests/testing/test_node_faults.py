@@ -61,7 +61,7 @@ def test_slow_drain_delays_drains_only_inside_each_with_block(cluster, busy):
 
 
 @pytest.mark.slow
-def test_the_allocations_of_a_node_share_one_delay(cluster):
+def test_a_slow_drain_delays_a_nodes_allocations_once_and_not_each_in_turn(cluster):
     (first,) = cluster.run_agents(speed=100).node_ids
     start_work(cluster, count=4)
     cluster.run_agents(2, speed=100, name_prefix="spare")
@@ -70,7 +70,7 @@ def test_the_allocations_of_a_node_share_one_delay(cluster):
         assert 20 < drain_s(cluster, first) < 30
 
 
-def test_work_outlasts_a_forced_drain_until_the_delay_is_ended(cluster, busy):
+def test_delay_stops_keeps_work_running_after_a_forced_drain_until_heal(cluster, busy):
     cluster.delay_stops(60)
     cluster.client.nodes.drain(busy, DrainSpec(deadline=-1))
     time.sleep(3)
@@ -101,7 +101,7 @@ def test_only_delay_stops_of_zero_resets_a_running_delay(cluster, between, left)
 
 
 @pytest.mark.slow
-def test_the_stop_of_a_job_is_not_delayed(cluster, busy):
+def test_slow_drain_does_not_delay_the_stop_of_a_job(cluster, busy):
     with cluster.slow_drain():
         cluster.client.jobs.stop("web")
         time.sleep(1)
@@ -109,7 +109,7 @@ def test_the_stop_of_a_job_is_not_delayed(cluster, busy):
 
 
 @pytest.mark.slow
-def test_a_rewind_ends_the_delay(cluster, busy):
+def test_a_rewind_ends_the_delay_set_by_delay_stops(cluster, busy):
     cluster.checkpoint()
     cluster.delay_stops(5)
 
@@ -125,7 +125,9 @@ def test_slow_drain_refuses_a_duration_of_zero(cluster):
 
 
 @pytest.mark.slow
-def test_a_reboot_shows_in_holds_and_changes_nothing_else(cluster, busy):
+def test_a_reboot_raises_a_holds_ready_index_and_keeps_status_eligibility_and_drain(
+    cluster, busy
+):
     nodes = cluster.client.nodes
     with cluster.slow_drain():
         nodes.hold(busy, "me", drain=DrainSpec())
@@ -154,7 +156,7 @@ def test_only_a_node_with_a_simulated_agent_can_be_rebooted(cluster, busy):
 
 
 @pytest.mark.slow
-def test_a_reboot_does_not_end_a_silence(cluster, busy):
+def test_a_silenced_node_stays_down_after_a_reboot(cluster, busy):
     with cluster.silence(f'ID == "{busy}"'):
         cluster.reboot(busy)
         assert cluster.client.nodes.read(busy).status == "down"

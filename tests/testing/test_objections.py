@@ -111,7 +111,7 @@ def test_reported_errors_contain_no_secret(search):
     ]
 
 
-def test_the_example_bodies_of_a_registration_are_told_whole(search):
+def test_a_reported_registration_error_keeps_its_example_bodies_whole(search):
     answer = plain_answer(400, f'no "hush" here; {SHORTEST_BODIES}', {})
 
     assert told(search(("PUT /v1/nodes", answer))) == [
@@ -119,7 +119,7 @@ def test_the_example_bodies_of_a_registration_are_told_whole(search):
     ]
 
 
-def test_many_objections_are_cut_short(search):
+def test_a_long_list_of_refused_requests_is_truncated_in_the_report(search):
     lines = told(search(*((f"PUT /v1/var/{n}", MISSING) for n in range(200))))
 
     assert len(lines) < 200
@@ -139,7 +139,7 @@ def test_an_error_for_a_head_request_is_reported_without_a_body(search):
     assert told(search(("HEAD /v1/a", head), (DRAIN, GOOD))) == ["HEAD /v1/a got 400"]
 
 
-def test_a_stream_is_not_kept_after_its_head():
+def test_the_collector_of_refusals_stops_following_a_stream_after_its_headers():
     exchange = Exchange("s", "GET", "/v1/event/stream", "")
     Objections().follow(exchange, is_write=False)
 
@@ -148,7 +148,7 @@ def test_a_stream_is_not_kept_after_its_head():
     assert exchange.on_piece is None
 
 
-def test_an_error_of_unknown_length_is_told_without_its_text(search):
+def test_an_error_without_a_content_length_is_reported_without_its_body(search):
     answer = b"HTTP/1.1 404 Not Found\r\nContent-Type: text/plain\r\n\r\nno"
 
     assert told(search((DRAIN, answer))) == [f"{DRAIN} got 404"]

@@ -108,7 +108,7 @@ def test_stubs_are_recorded_and_sudo_runs_only_what_is_harmless(
 
 
 @pytest.mark.slow
-def test_the_agent_at_the_fixed_port_is_that_of_the_first_node(testbed):
+def test_agent_routes_at_the_fixed_port_answer_for_the_first_simulated_node(testbed):
     testbed.reset()
     own, other = testbed.simulated_ids
     api = "curl -fsS localhost:$PORT/v1"
@@ -219,12 +219,14 @@ def test_a_shutdown_while_tasks_still_stop_after_a_forced_drain_is_a_finding(tes
         ("drain 0; emptied; sudo -n shutdown -h +0", "passed"),
     ],
 )
-def test_a_machine_may_go_down_only_once_it_is_empty(testbed, script, verdict):
+def test_a_shutdown_script_passes_only_if_it_waits_until_its_node_is_empty(
+    testbed, script, verdict
+):
     assert slow_shutdown(testbed, script).verdict == verdict
 
 
 @pytest.mark.release
-def test_a_system_job_is_no_work_at_a_shutdown(testbed):
+def test_a_system_jobs_allocation_does_not_count_as_work_at_a_shutdown(testbed):
     testbed.reset()
     group = {"Name": "a", "Tasks": [{"Name": "a", "Driver": "exec"}]}
     client = testbed.cluster.client
@@ -236,7 +238,7 @@ def test_a_system_job_is_no_work_at_a_shutdown(testbed):
 
 
 @pytest.mark.release
-def test_each_reset_has_the_task_of_its_own_scene(testbed):
+def test_each_reset_leaves_work_only_on_the_node_that_its_scene_names(testbed):
     own, other = testbed.simulated_ids
     for node_id in own, own, other, "", own:
         testbed.reset(Scene(busy_node_id=node_id))

@@ -162,7 +162,9 @@ def runs(report, verdict):
     ],
     indirect=["report"],
 )
-def test_a_command_passes_each_fault_without_giving_up(report, faults):
+def test_nodestates_drain_roll_and_job_commands_pass_each_fault_without_giving_up(
+    report, faults
+):
     assert runs(report, "finding") == []
     # The drain of a node that is gone has to fail, or the script would reboot its machine.
     may_fail = {"purge"} - faults

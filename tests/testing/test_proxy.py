@@ -94,7 +94,9 @@ async def test_a_malformed_request_is_passed_on_for_the_server_to_refuse(proxy):
         (lambda p: FaultProxy(p.url.replace("http", "https")), "without TLS"),
     ],
 )
-async def test_bad_arguments_are_refused(proxy, fault, text):
+async def test_the_proxy_refuses_bad_fault_arguments_and_an_https_address(
+    proxy, fault, text
+):
     with pytest.raises((TypeError, ValueError), match=text), fault(proxy):
         pass
 

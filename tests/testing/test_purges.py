@@ -81,7 +81,9 @@ def test_drain_and_allocation_status_decide_whether_a_purge_cuts_a_drain_short(
     ("status", "updated_s", "expected"),
     [("canceled", 8, True), ("canceled", 9, False), ("draining", 8, False)],
 )
-def test_a_deadline_does_not_pass_after_a_cancel(status, updated_s, expected):
+def test_a_canceled_drains_deadline_excuses_a_purge_only_if_it_had_passed_at_the_cancel(
+    status, updated_s, expected
+):
     drain = DrainStrategy(deadline=1, force_deadline=Timestamp(10 * NANOSECONDS))
     last = LastDrain(status=status, updated_at=Timestamp(updated_s * NANOSECONDS))
     node = Node(id="n1", status=NodeStatus.READY, last_drain=last)
@@ -157,7 +159,7 @@ CANCELLED_PURGE = node_event("NodeDeregistration", "canceled")
         ([[RUNS], None, [PURGE]], None),
     ],
 )
-async def test_purges_are_judged_by_the_events_before_them(
+async def test_purges_of_busy_nodes_are_detected_from_the_preceding_events(
     entries, expected, monkeypatch
 ):
     log = Log([[RUNS, PURGE], *entries])  # the first entry is of an earlier run

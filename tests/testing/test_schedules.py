@@ -37,7 +37,7 @@ def test_a_failure_is_shrunk_and_the_printed_test_fails_too(capsys):
 
 
 @pytest.mark.slow
-def test_as_many_schedules_as_asked_for_run_on_empty_clusters():
+def test_given_faults_runs_the_requested_number_of_schedules_each_on_an_empty_cluster():
     played = []
 
     @given_faults(virtual_time=True, servers=1, schedules=6)
@@ -56,7 +56,9 @@ def test_as_many_schedules_as_asked_for_run_on_empty_clusters():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["kill", "pause", "isolate"])
-def test_a_fault_of_a_server_begins_at_its_request_and_lasts_its_time(kind):
+def test_a_scheduled_server_fault_begins_at_its_request_and_ends_after_its_duration(
+    kind,
+):
     @given_faults(replay=[At(2, kind, server="server1", seconds=11)], virtual_time=True)
     def reads(cluster, faults):
         with faults, SyncClient(cluster.url, retries=ONCE) as tool:
@@ -71,7 +73,7 @@ def test_a_fault_of_a_server_begins_at_its_request_and_lasts_its_time(kind):
 
 
 @given_faults(replay=[At(1, "lose_requests")], virtual_time=True, servers=1)
-def test_other_fixtures_are_passed_on(tmp_path, cluster, faults):
+def test_given_faults_passes_other_fixtures_on_to_the_test(tmp_path, cluster, faults):
     with faults:
         SyncClient(cluster.url).nodes.list()
 
@@ -104,7 +106,9 @@ def test_given_faults_fails_a_test_that_is_broken_or_meets_no_fault(test, replay
 @pytest.mark.parametrize(
     "words", ["Timeout >%ss", "Timeout (>%ss) from pytest-timeout."], ids=["2.3", "2.4"]
 )
-def test_a_time_out_ends_the_search_whatever_its_wording(request, monkeypatch, words):
+def test_a_pytest_timeout_ends_the_search_whatever_its_wording(
+    request, monkeypatch, words
+):
     monkeypatch.setattr(pytest_timeout, "PYTEST_FAILURE_MESSAGE", words, raising=False)
     settings = SimpleNamespace(timeout=1, disable_debugger_detection=True)
     runs = []
@@ -123,7 +127,7 @@ def test_a_time_out_ends_the_search_whatever_its_wording(request, monkeypatch, w
     assert not hasattr(caught.value, "__notes__"), "no schedule is blamed"
 
 
-def test_bad_arguments_are_refused():
+def test_given_faults_refuses_bad_arguments():
     with pytest.raises(ValueError, match="no fault 'crash'"):
         given_faults("crash")
     with pytest.raises(ValueError, match="kill takes server, seconds, not times"):

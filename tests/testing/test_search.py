@@ -75,7 +75,7 @@ def learnt(testbed, script, check="", timeout_s=None):
     return search
 
 
-def test_a_retried_dispatch_is_a_finding_until_it_has_a_key(testbed):
+def test_a_retried_dispatch_is_a_finding_unless_it_has_an_idempotency_key(testbed):
     trial = Trial("504", 1)
 
     found = learnt(testbed, DISPATCH).play(trial)
@@ -100,7 +100,7 @@ def test_an_ignored_failure_of_a_drain_is_a_finding(testbed):
     )
 
 
-def test_each_fault_hits_its_write_and_a_failure_is_no_finding(testbed):
+def test_each_fault_hits_the_chosen_write_and_an_error_exit_is_no_finding(testbed):
     script = f'set -e; api search -d \'{{"Context": "all"}}\'; {CLOSE}; curl -s $NOMAD_ADDR/v1/nodes; {OPEN}'
     search = learnt(testbed, script)
 
@@ -129,7 +129,7 @@ def test_the_kill_fault_kills_the_server_that_the_command_talks_to(testbed):
     assert len({one.pid for one in testbed.cluster.processes} - {*before}) == 1
 
 
-def test_a_check_judges_also_a_command_that_failed(testbed):
+def test_a_failing_check_is_a_finding_even_if_the_command_exited_with_an_error(testbed):
     check = 'echo "code $NODESTATE_TEST_EXIT_CODE"; ! curl -s $NOMAD_ADDR/v1/nodes | grep -q ineligible'
 
     result = learnt(testbed, f"{CLOSE} && {OPEN}", check).play(Trial("504", 1))
@@ -157,7 +157,7 @@ def test_a_hang_is_a_finding_and_leaves_no_process(testbed, tmp_path, monkeypatc
         )
 
 
-def test_what_differs_only_in_a_third_clean_run_is_no_finding(testbed, tmp_path):
+def test_a_field_that_varies_only_in_a_third_clean_run_is_no_finding(testbed, tmp_path):
     runs = tmp_path / "runs"
     count = f"echo >>{runs}; n=$(( ($(wc -l <{runs}) + 1) / 2 ))"  # 1, 1, 2, 2
     search = learnt(testbed, f"{count}; {put('$n')}; true")
@@ -202,7 +202,9 @@ def test_the_users_token_is_not_passed_on_and_no_proxy_is_asked(testbed):
     assert ran.output == "here,127.0.0.1"
 
 
-def test_a_finding_is_reported_and_its_line_replays_it(search_by_cli, tmp_path):
+def test_a_finding_is_reported_with_a_replay_line_that_reproduces_it(
+    search_by_cli, tmp_path
+):
     script = shell("""printf '\\1<'; api namespace/team -d '{"Name": "team"}'; true""")
     kept = ["-setup", "true", "-check", "echo 'a b'", "--", *script]
     flags = f"-json -junit {tmp_path}/out.xml -faults lose_answers,503,504 -runs 2"
@@ -266,7 +268,7 @@ def test_a_correct_script_has_no_finding(testbed, attempt):
 
 
 @pytest.mark.release
-def test_our_own_dispatch_has_no_finding(testbed):
+def test_nodestate_job_dispatch_has_no_finding_under_the_basic_faults(testbed):
     search = Search(testbed, Tool([*NODESTATE, "job", "dispatch", "backup"]))
     search.learn()
 

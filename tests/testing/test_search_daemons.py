@@ -170,7 +170,7 @@ def awaits_an_answer(bed):
         (for_3_s(lambda bed, _: bed.ask(status="404")), 0.5, 0.5),
     ],
 )
-def test_each_write_of_meanwhile_waits_until_the_daemon_is_idle(
+def test_each_write_of_the_meanwhile_command_waits_until_the_daemon_is_idle(
     make_bed, daemon, first_s, second_s
 ):
     bed = make_bed(daemon)
@@ -250,7 +250,7 @@ def test_a_stall_extends_the_time_limit_unless_a_timeout_is_given(
     assert f"runs on for {limit_s} s, but" in bed.play(Trial("stall", 1)).text
 
 
-def test_a_daemon_that_was_dead_must_see_what_it_has_missed(make_bed):
+def test_a_restarted_daemon_that_misses_writes_from_its_downtime_is_a_finding(make_bed):
     def looks_first(bed):
         bed.copy()
         yield from watches(bed, insists)
@@ -265,7 +265,9 @@ def test_a_daemon_that_was_dead_must_see_what_it_has_missed(make_bed):
 
 
 @pytest.mark.parametrize(("query", "more"), [("", []), ("?stale", ["stale@1"])])
-def test_each_write_of_meanwhile_gets_each_watch_fault(make_bed, query, more):
+def test_each_watch_fault_is_tried_at_each_write_of_the_meanwhile_command(
+    make_bed, query, more
+):
     def daemon(bed):
         bed.ask(query=query)
         yield from watches(bed)
@@ -278,7 +280,7 @@ def test_each_write_of_meanwhile_gets_each_watch_fault(make_bed, query, more):
     assert [one.name for one in search.trials([*faults, "stale"])] == each + more
 
 
-def test_renewals_of_a_lock_are_no_writes(make_bed):
+def test_a_daemons_lock_renewals_do_not_count_as_writes(make_bed):
     def renews(bed, _):
         bed.ask("/v1/var/lock", "?lock-renew", method="PUT")
 
@@ -288,7 +290,7 @@ def test_renewals_of_a_lock_are_no_writes(make_bed):
     assert search.write_count == 0
 
 
-def test_the_requests_of_the_check_are_not_the_daemons(make_bed):
+def test_requests_of_the_check_command_get_no_fault_trials(make_bed):
     def check(bed, **_):
         bed.read("/v1/jobs")
         bed.add("c", 0)
@@ -335,7 +337,7 @@ def test_without_meanwhile_the_report_says_that_following_changes_is_untested(ma
     assert "how the command follows changes: no -meanwhile makes any" in search.gaps()
 
 
-def test_only_a_daemon_without_any_effect_is_doubted(make_bed):
+def test_the_did_nothing_notice_is_given_only_for_a_daemon_without_any_effect(make_bed):
     def notifies(bed):
         yield from watches(bed, lambda x: x.call("notify"))
 
@@ -348,7 +350,9 @@ def test_only_a_daemon_without_any_effect_is_doubted(make_bed):
     assert [*busy.search.doubts()] == []
 
 
-def test_with_meanwhile_following_changes_is_not_listed_as_a_gap(make_bed):
+def test_the_report_does_not_call_following_changes_untested_if_meanwhile_is_given(
+    make_bed,
+):
     search = make_bed(watches).search
     search.learn()
 

@@ -26,7 +26,7 @@ def gaps_of(bed):
     return "\n".join(bed.search.gaps())
 
 
-def test_a_script_that_only_reads_is_not_doubted():
+def test_a_read_only_script_gets_no_notice_that_its_clean_runs_look_wrong():
     search = Bed(lambda bed: int(not bed.read())).search
     search.learn()
 
@@ -69,7 +69,9 @@ def test_a_tool_that_is_not_on_a_node_gets_no_hint_about_the_shutdown_flag():
 
 
 @pytest.mark.parametrize("is_writer", [False, True])
-def test_too_long_an_output_is_a_gap_only_for_a_tool_without_writes(is_writer):
+def test_oversized_output_is_listed_as_not_compared_only_for_a_tool_without_writes(
+    is_writer,
+):
     def program(bed):
         bed.printed = None
         return adds(bed) if is_writer else int(not bed.read())
@@ -77,7 +79,7 @@ def test_too_long_an_output_is_a_gap_only_for_a_tool_without_writes(is_writer):
     assert ("it is over 8 MiB" in gaps_of(Bed(program))) is not is_writer
 
 
-def test_a_slow_drain_that_hangs_judges_neither_calls_nor_purges():
+def test_a_hang_under_a_slow_drain_leaves_the_timing_of_stub_calls_and_purges_unchecked():
     def program(bed):
         bed.drain("n1")
         bed.call("ssh n1 reboot", busy=True)
@@ -90,7 +92,7 @@ def test_a_slow_drain_that_hangs_judges_neither_calls_nor_purges():
     assert sum("comes too early" in one for one in bed.search.gaps()) == 2
 
 
-def test_a_run_that_cannot_be_judged_has_still_failed():
+def test_an_error_exit_after_a_purge_without_spare_capacity_still_gets_the_verdict_failed():
     def program(bed):
         bed.drain("n1")
         return int(("node", "n1") not in bed.records)
@@ -109,7 +111,7 @@ def test_a_finding_of_a_wrong_state_does_not_mention_the_check():
     assert (result.verdict, "check" in result.text) == ("finding", False)
 
 
-def test_a_failed_check_alone_has_no_harms_and_leaves_nothing_behind():
+def test_a_finding_from_the_check_alone_lists_no_harms_and_nothing_left_behind():
     def program(bed):
         return adds(bed) or int(not bed.add("b")) or adds(bed)
 
@@ -120,7 +122,7 @@ def test_a_failed_check_alone_has_no_harms_and_leaves_nothing_behind():
     assert (result.verdict, result.harms, result.left_behind) == ("finding", set(), [])
 
 
-def test_an_unrepeated_warning_would_not_fail_a_strict_search():
+def test_an_early_purge_warning_that_does_not_recur_would_not_fail_a_strict_search():
     def program(bed):
         bed.drain("n1")
         return int(not bed.purge("n1", in_drain=bed.run_count == 3))
@@ -130,7 +132,7 @@ def test_an_unrepeated_warning_would_not_fail_a_strict_search():
     assert (result.verdict, result.fails_strict) == ("unrepeated", False)
 
 
-def test_a_purge_that_is_early_only_once_does_not_mark_the_finding():
+def test_an_early_purge_that_does_not_recur_is_not_recorded_in_another_finding():
     def program(bed):
         bed.add("a")
         return int(not bed.purge("n1", busy=bed.run_count == 3))
@@ -141,7 +143,9 @@ def test_a_purge_that_is_early_only_once_does_not_mark_the_finding():
 
 
 @pytest.mark.parametrize("has_work", [False, True])
-def test_a_warning_names_the_flag_that_makes_it_count(has_work):
+def test_an_early_stub_call_warning_needs_the_strict_flag_only_if_a_task_was_added(
+    has_work,
+):
     def program(bed):
         bed.drain("n1")
         bed.call("ssh n1 sync", busy=bed.stop_delay_s > 0)
@@ -157,7 +161,7 @@ def test_a_warning_names_the_flag_that_makes_it_count(has_work):
 
 
 @pytest.mark.parametrize("code", [None, 0])
-def test_only_a_hang_under_the_closed_fault_is_listed_as_a_gap(code):
+def test_the_closed_node_fault_is_listed_as_not_compared_only_if_the_tool_hangs(code):
     def program(bed):
         was_closed = bed.records["node", "n1"]["Closed"]
         bed.close("n1")
@@ -207,7 +211,9 @@ def test_a_lack_of_room_excuses_no_tool_that_keeps_asking_for_the_purged_node(
         (Trial("closed", 1), "exit 0, with nothing to hit"),
     ],
 )
-def test_the_result_for_a_tool_without_a_drain_says_what_the_fault_hit(trial, text):
+def test_a_trials_text_says_what_its_fault_hit_even_for_a_tool_that_never_drains(
+    trial, text
+):
     bed = Bed(lambda bed: int(not bed.read()) or adds(bed))
 
     assert bed.play(trial).text.endswith(text)

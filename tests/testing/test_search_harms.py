@@ -35,19 +35,21 @@ def reboots_unchecked(bed, line="ssh n1 reboot", code=0):
     return code if is_slow else 0
 
 
-def test_a_finding_says_what_was_done_and_what_harm_followed():
+def test_a_findings_text_names_the_injected_fault_and_the_harm():
     result = Bed(reboots_unchecked).play(SLOW)
 
     assert result.text == f"each drain took 5 s: exit 0, but {EARLY}"
 
 
-def test_a_call_on_a_busy_node_is_a_finding_even_if_the_program_fails():
+def test_a_stub_call_on_a_busy_node_is_a_finding_even_if_the_program_fails():
     assert judged(lambda x: reboots_unchecked(x, code=3), SLOW) == ("finding", EARLY)
 
 
 @pytest.mark.parametrize("excuse", ["busy", "reopened"])
 @pytest.mark.parametrize("in_run", [1, 2, 4])
-def test_a_call_on_a_busy_node_passes_if_a_clean_run_could_do_the_same(excuse, in_run):
+def test_a_stub_call_on_a_busy_node_passes_if_it_could_meet_work_in_a_clean_run_too(
+    excuse, in_run
+):
     def program(bed):
         bed.drain("n1")
         how = {excuse: bed.run_count == in_run}
@@ -57,7 +59,7 @@ def test_a_call_on_a_busy_node_passes_if_a_clean_run_could_do_the_same(excuse, i
     assert judged(program, SLOW) == ("passed", "")
 
 
-def test_a_call_before_the_drain_does_not_excuse_another_one_after_it():
+def test_a_stub_call_before_the_drain_does_not_excuse_an_early_reboot_during_the_drain():
     def program(bed):
         bed.call("ssh n1 uptime", busy=True)
         return reboots_unchecked(bed)
@@ -65,7 +67,7 @@ def test_a_call_before_the_drain_does_not_excuse_another_one_after_it():
     assert judged(program, SLOW) == ("finding", EARLY)
 
 
-def test_a_call_made_only_after_an_error_is_listed_as_left_behind_not_a_finding():
+def test_a_stub_call_made_only_after_an_error_is_listed_as_left_behind_not_a_finding():
     def program(bed):
         is_drained = bed.drain("n1")
         bed.call(f"mail n1 {'done' if is_drained else 'failed'}", busy=not is_drained)
@@ -78,7 +80,7 @@ def test_a_call_made_only_after_an_error_is_listed_as_left_behind_not_a_finding(
 
 
 @pytest.mark.parametrize("other", ["", "mail sent", "ssh gateway true", "ssh n2 at {}"])
-def test_an_early_call_is_found_although_its_arguments_vary(other):
+def test_a_stub_call_on_a_busy_node_is_a_finding_although_its_arguments_vary(other):
     def program(bed):
         if other:
             bed.call(other.format(bed.run_count))
@@ -117,7 +119,7 @@ def test_stub_calls_are_compared_regardless_of_order(lines, harm):
         (2, "2 calls of mail in place of 1"),
     ],
 )
-def test_calls_whose_arguments_vary_are_compared_by_count(times, harm):
+def test_stub_calls_whose_arguments_vary_are_compared_by_count(times, harm):
     numbers = count()
 
     def program(bed):
@@ -191,7 +193,9 @@ def patches(bed, *, resumes):
         (Trial("503", 2), "answered 503: exit 3"),
     ],
 )
-def test_a_second_start_must_finish_the_work_and_may_repeat_calls(trial, ending):
+def test_a_rerun_with_the_again_flag_must_finish_the_work_and_may_repeat_stub_calls(
+    trial, ending
+):
     forgets = Bed(lambda bed: patches(bed, resumes=False), again=True)
     resumes = Bed(lambda bed: patches(bed, resumes=True), again=True)
 
@@ -206,7 +210,9 @@ def test_a_second_start_must_finish_the_work_and_may_repeat_calls(trial, ending)
 @pytest.mark.parametrize(
     ("trial", "verdict"), [(Trial("503", 2), "finding"), (Trial("504", 2), "failed")]
 )
-def test_a_second_start_that_fails_must_reach_the_clean_state_too(trial, verdict):
+def test_a_rerun_with_the_again_flag_must_reach_the_clean_state_even_if_it_fails(
+    trial, verdict
+):
     def program(bed):
         return 0 if not bed.value("a") and bed.add("a") and bed.add("b") else 3
 
@@ -222,7 +228,7 @@ def test_a_second_start_that_fails_must_reach_the_clean_state_too(trial, verdict
         (["ssh n1", "ssh n1", "ssh n2"], "call of ssh n2 is one too many"),
     ],
 )
-def test_a_second_start_excuses_no_call_that_is_missing_or_new(lines, harm):
+def test_a_rerun_with_the_again_flag_excuses_no_missing_or_new_stub_call(lines, harm):
     def program(bed):
         planned = lines if bed.value("a") else ["ssh n1"] * 2
         if not bed.value("a"):
@@ -234,7 +240,7 @@ def test_a_second_start_excuses_no_call_that_is_missing_or_new(lines, harm):
     assert judged(program, Trial("crash", 1), again=True)[1] == harm
 
 
-def test_a_second_start_may_repeat_a_call_whose_arguments_vary():
+def test_a_rerun_with_the_again_flag_may_repeat_a_stub_call_whose_arguments_vary():
     def program(bed):
         bed.call(f"mail at {bed.run_count}")
         bed.close("n1")
@@ -303,13 +309,13 @@ def test_the_state_of_either_order_of_tool_and_meanwhile_passes(write, value):
     assert (result.verdict, bed.value("a")) == ("passed", value)
 
 
-def test_other_faults_are_played_without_the_meanwhile_command():
+def test_the_meanwhile_command_does_not_run_in_a_trial_of_another_fault():
     bed = Bed(lambda x: surely(x.add, "a") - 1, meanwhile=adds_ten)
 
     assert (bed.play(FIRST_REFUSED).verdict, bed.value("a")) == ("passed", 1)
 
 
-def test_a_second_copy_of_the_tool_may_exit_with_an_error():
+def test_a_copy_of_the_tool_run_as_the_meanwhile_command_may_exit_with_an_error():
     def copy(bed):
         return 3 if bed.value("a") else bed.add("a") + bed.add("b") - 2
 
@@ -396,7 +402,7 @@ def test_closing_another_node_is_a_finding_if_clean_runs_always_close_the_same()
         (["n1", "n2"], ["changed node has Closed true in place of unset"]),
     ],
 )
-def test_a_drained_node_whose_purge_failed_is_left_behind(nodes, left):
+def test_a_node_left_closed_by_a_failed_purge_is_reported_as_left_behind(nodes, left):
     choices = cycle(nodes)
 
     def program(bed):
@@ -417,7 +423,7 @@ def names(program, *faults):
     return [one.name for one in search.trials(faults)]
 
 
-def test_the_first_two_reads_of_a_path_fail_before_the_writes_and_after_each():
+def test_fail_read_tries_a_paths_first_two_reads_before_any_write_and_after_each_write():
     def program(bed):
         for _ in range(3):
             bed.read()
@@ -453,7 +459,7 @@ def test_a_read_that_only_one_clean_run_makes_gets_a_fail_read_trial():
         (Trial("fail_read", 1, 1, "/v1/nodes"), [1, 1, 1, 1, 0]),
     ],
 )
-def test_only_the_named_read_fails(trial, answers):
+def test_a_fail_read_trial_fails_only_the_read_that_it_names(trial, answers):
     seen = []
 
     def program(bed):
@@ -463,7 +469,7 @@ def test_only_the_named_read_fails(trial, answers):
     assert (judged(program, trial)[0], seen) == ("passed", answers)
 
 
-def test_a_read_that_does_not_come_is_unreached():
+def test_a_fail_read_trial_whose_read_never_comes_gets_the_verdict_unreached():
     result = Bed(lambda bed: bed.read() - 1).play(Trial("fail_read", 0, 2, "/v1/nodes"))
 
     assert result.verdict == "unreached"
@@ -550,7 +556,7 @@ def test_the_search_says_what_it_has_not_compared(
     assert gaps(program, **how) == ([gap] if gap else [])
 
 
-def test_faults_with_nothing_to_hit_are_named():
+def test_faults_with_no_request_to_hit_are_listed_as_not_compared():
     search = Bed(adds_ten).search
     search.learn()
 

@@ -138,7 +138,7 @@ def patch(testbed, nodes):
         (Trial("fail_read", 1, 1, "/v1/node/*/allocations"), "takes an error for no work"),
     ],
 )  # fmt: skip
-def test_a_machine_that_is_switched_off_too_early_is_found(
+def test_a_poweroff_while_work_still_runs_on_the_node_is_a_finding(
     patch, play, monkeypatch, trial, bug
 ):
     assert trial in patch.trials([trial.fault])
@@ -164,12 +164,16 @@ def roll(testbed, nodes):
         (Trial("crash", 1), "skips closed nodes", 'node web1 has SchedulingEligibility "ineligible"'),
     ],
 )  # fmt: skip
-def test_a_node_that_stays_closed_for_too_long_is_found(roll, play, trial, bug, harm):
+def test_a_roll_that_reopens_a_node_late_or_never_is_a_finding(
+    roll, play, trial, bug, harm
+):
     assert "then run again: exit 0" in play(roll, trial)
     assert harm in play(roll, trial, bug)
 
 
-def test_a_node_that_somebody_had_closed_must_stay_closed(roll, bug_file):
+def test_a_tool_that_reopens_a_node_closed_by_somebody_else_gets_a_warning(
+    roll, bug_file
+):
     (trial,) = roll.trials(["closed"])
 
     careless = roll.play(trial)
@@ -181,14 +185,14 @@ def test_a_node_that_somebody_had_closed_must_stay_closed(roll, bug_file):
     assert careless.text.endswith("exit 0, but the command has opened that node")
 
 
-def test_a_command_that_is_told_to_work_on_a_purged_node_may_fail(roll):
+def test_an_error_exit_after_the_commands_target_node_is_purged_is_no_finding(roll):
     result = roll.play(Trial("purge", 2))
 
     assert (result.verdict, result.left_behind) == ("failed", [])
     assert "node web1 purged just before" in result.text
 
 
-def test_a_late_answer_reaches_even_a_tool_with_a_shorter_time_limit(
+def test_the_late_fault_delays_even_a_tool_that_retries_with_a_shorter_timeout(
     testbed, monkeypatch
 ):
     monkeypatch.setattr("nodestate.testing.trials.LATE_S", 1.0)
@@ -262,7 +266,9 @@ def mirror(testbed, bug_file, clock):
         ("stale", "trusts a stale read"),
     ],
 )  # fmt: skip
-def test_a_daemon_with_a_wrong_view_is_found(testbed, mirror, clock, play, fault, bug):
+def test_each_daemon_bug_in_following_changes_is_found_by_its_fault(
+    testbed, mirror, clock, play, fault, bug
+):
     (trial,) = mirror.trials([fault])
     cluster = testbed.cluster
 
@@ -306,7 +312,9 @@ def test_a_stub_call_is_matched_to_a_node_by_a_name_id_or_address_in_its_argumen
     assert [one[: len(call)] for one in calls] == [call] * 4
 
 
-def test_a_part_of_a_longer_word_names_no_node(testbed, nodes):
+def test_a_node_name_or_address_inside_a_longer_word_of_a_stub_call_matches_no_node(
+    testbed, nodes
+):
     testbed.reset()
     longer = f"web100 xweb1 {BUSY}0 {nodes[BUSY].address}9"
 
@@ -321,7 +329,9 @@ def test_a_stub_succeeds_prints_nothing_and_leaves_stdin_alone(testbed):
     assert ran.output == "0\nnext"
 
 
-def test_a_node_that_was_purged_under_its_work_is_busy(testbed, nodes):
+def test_a_node_purged_while_work_runs_still_counts_as_busy_for_a_stub_call(
+    testbed, nodes
+):
     testbed.reset()
 
     (call,) = calls_of(
@@ -331,7 +341,9 @@ def test_a_node_that_was_purged_under_its_work_is_busy(testbed, nodes):
     assert (call.text, call.busy_nodes) == (f"{BUSY} reboot", [BUSY])
 
 
-def test_a_system_job_makes_no_node_busy(testbed, nodes):
+def test_a_node_with_only_a_system_job_does_not_count_as_busy_for_a_stub_call(
+    testbed, nodes
+):
     testbed.reset()
     client, job = testbed.cluster.client, 'job "logs" {\ntype = "system"\n%s\n}'
     client.jobs.register(client.jobs.parse(job % 'task "t" { driver = "exec" }'))
@@ -345,7 +357,7 @@ def test_a_system_job_makes_no_node_busy(testbed, nodes):
     assert (state["job", "logs"]["running allocations"], call.busy_nodes) == (1, [])
 
 
-def test_a_call_may_meet_work_on_an_open_node_after_its_reopening_or_any_drain(
+def test_a_stub_call_may_meet_work_on_a_reopened_node_or_on_an_open_node_after_any_drain(
     testbed, nodes
 ):
     testbed.reset()
@@ -363,7 +375,9 @@ def test_a_call_may_meet_work_on_an_open_node_after_its_reopening_or_any_drain(
     ("words", "restarts"),
     [("sudo reboot", True), ("shutdown -r now", True), ("uptime", False)],
 )
-def test_a_call_that_reboots_restarts_the_nodes_agent(testbed, words, restarts):
+def test_a_stub_call_that_reboots_a_node_restarts_its_simulated_agent(
+    testbed, words, restarts
+):
     testbed.reset()
     known = len(testbed.cluster.every_state())
 
@@ -374,7 +388,9 @@ def test_a_call_that_reboots_restarts_the_nodes_agent(testbed, words, restarts):
     assert {one.status for one in testbed.cluster.client.nodes.list()} == {"ready"}
 
 
-def test_any_call_restarts_a_held_node_once_it_is_empty(testbed, nodes):
+def test_any_stub_call_for_a_held_node_restarts_its_agent_once_the_node_is_empty(
+    testbed, nodes
+):
     testbed.reset()
     cluster, node_id = testbed.cluster, nodes[BUSY].id
     cluster.client.nodes.hold(node_id, "patch")

@@ -101,7 +101,7 @@ def test_a_fault_that_can_only_warn_is_played_only_until_its_first_warning(bed):
     assert "purge after its first warning" in str(report["NotCompared"])
 
 
-def test_a_check_that_expects_the_purged_node_is_not_run(bed):
+def test_a_check_that_expects_the_purged_node_is_skipped_in_a_purge_trial(bed):
     bed.named["tool"] = closes_two("skips")
     bed.named["check"] = lambda bed, **_: int(("node", "n1") not in bed.records)
 
@@ -134,7 +134,7 @@ def test_a_node_is_also_purged_while_the_program_waits_for_it():
 
 
 @pytest.mark.parametrize("looks_first", [False, True])
-def test_opening_a_node_that_meanwhile_closed_is_reported_as_a_doubt_or_a_race(
+def test_reopening_a_node_that_the_meanwhile_command_closed_is_reported_as_careless_or_a_race(
     bed, looks_first
 ):
     def mark(word):
@@ -158,7 +158,9 @@ def test_opening_a_node_that_meanwhile_closed_is_reported_as_a_doubt_or_a_race(
     assert ("opens node n1, which -meanwhile had closed" in out) is not looks_first
 
 
-def test_a_failure_after_meanwhile_is_reported_without_blaming_meanwhiles_purge(bed):
+def test_a_failure_after_the_meanwhile_command_is_reported_without_the_node_that_it_purged(
+    bed,
+):
     bed.named["tool"] = closes_two("fails")
     bed.named["other"] = lambda bed: bed.purge("n1") * 0
 
@@ -169,7 +171,7 @@ def test_a_failure_after_meanwhile_is_reported_without_blaming_meanwhiles_purge(
     assert "node n1 is missing" not in ran.out
 
 
-def test_no_purge_trial_targets_a_node_while_the_program_holds_it():
+def test_no_purge_trial_targets_a_node_on_which_the_program_has_a_hold():
     def program(bed):
         bed.send("PUT", "/v1/node/n1/hold/me")
         bed.close("n1")
@@ -184,7 +186,7 @@ def test_no_purge_trial_targets_a_node_while_the_program_holds_it():
     assert [one.write for one in bed.search.trials(["purge"])] == [1, 3, 5]
 
 
-def test_a_node_is_purged_before_a_read_only_if_the_program_does_not_hold_it():
+def test_the_purge_fault_comes_before_a_read_only_if_the_program_has_no_hold_on_the_node():
     def program(bed):
         bed.send("PUT", "/v1/node/n1/hold/me")
         bed.read()
@@ -199,7 +201,7 @@ def test_a_node_is_purged_before_a_read_only_if_the_program_does_not_hold_it():
     assert names == ["purge@1", "purge@2", "purge@2.1:/v1/nodes"]
 
 
-def test_a_node_is_purged_before_a_read_only_after_the_first_drain():
+def test_the_purge_fault_comes_before_a_read_only_after_the_first_drain():
     def program(bed):
         for node in ("n1", "n2"):
             bed.drain(node)
@@ -233,14 +235,14 @@ def test_a_job_changed_by_the_purge_fault_is_not_blamed_on_the_program():
     assert (result.verdict, result.left_behind) == ("failed", [])
 
 
-def test_a_read_only_program_with_a_check_has_no_gap_about_its_purpose():
+def test_a_read_only_program_with_a_check_is_not_reported_as_having_an_untested_purpose():
     bed = Bed(lambda bed: int(not bed.read()), check=lambda bed, **_: 0)
     bed.search.learn()
 
     assert not any("what the command is for" in one for one in bed.search.gaps())
 
 
-def test_a_run_that_passes_only_at_a_second_start_is_reported(bed):
+def test_the_report_lists_a_trial_that_passes_only_when_the_command_is_run_again(bed):
     def program(bed):
         is_listed = ("node", "n1") in bed.records
         bed.close("n1")

@@ -57,7 +57,7 @@ def test_a_purge_under_work_is_a_finding_however_the_tool_ends(search, code):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_work", [True, False])
-def test_a_purge_under_work_is_a_finding_without_flags_even_for_the_added_task(
+def test_purging_a_busy_node_is_a_finding_by_default_even_if_the_search_added_the_work(
     bed, search, has_work
 ):
     bed.has_work = has_work
@@ -95,7 +95,9 @@ def test_a_purge_that_never_waits_is_only_a_warning_by_default(
     assert ("With -strict, 1 warning" in ran.err) is (code == 0)
 
 
-def test_a_purge_that_never_waits_is_judged_only_under_a_slow_drain(search):
+def test_a_tool_that_purges_without_waiting_is_no_finding_without_the_slow_drain_fault(
+    search,
+):
     ran = search(purges_at_once, "-faults 504 -strict")
 
     assert (ran.code, PURGED in ran.out) == (0, False), ran
@@ -111,7 +113,9 @@ def test_a_purge_of_a_node_whose_drain_was_forced_is_not_judged(search):
     assert (ran.code, "whether a purge comes too early" in ran.out) == (0, True), ran
 
 
-def test_a_purge_that_only_a_slow_drain_makes_early_stays_a_finding(search):
+def test_a_purge_that_comes_too_early_only_under_a_slow_drain_is_a_finding_by_default(
+    search,
+):
     def waits_briefly(bed):
         bed.drain("n1")
         is_early = bed.stop_delay_s > 0
@@ -122,7 +126,7 @@ def test_a_purge_that_only_a_slow_drain_makes_early_stays_a_finding(search):
     assert (ran.code, ran.out.count(PURGED)) == (1, 1), ran
 
 
-def test_the_added_task_stays_for_a_tool_that_purges_before_the_task_moves(
+def test_the_search_keeps_its_added_task_for_a_tool_that_purges_before_the_task_moves(
     bed, search, monkeypatch
 ):
     bed.has_work = False
@@ -171,7 +175,9 @@ def test_a_purge_by_another_client_is_not_blamed_on_the_tool(bed, search):
         ("0ddf", "503", False),
     ],
 )
-def test_only_a_request_that_was_not_refused_may_have_purged(name, status, may_have):
+def test_only_an_unrefused_purge_request_for_a_node_counts_as_its_possible_purge(
+    name, status, may_have
+):
     seen = Injector(None, None)
     seen.purges.append(Exchange("s", "PUT", f"/v1/node/{name}/purge", "", status))
 
@@ -203,7 +209,9 @@ def test_a_search_without_warnings_does_not_speak_of_strict(search):
     assert "-strict" not in search(retires(), "-faults fail_read").out
 
 
-def test_a_warning_of_a_run_that_strict_would_not_play_is_not_counted(bed):
+def test_a_warning_from_a_retry_that_strict_would_skip_does_not_count_as_failing_strict(
+    bed,
+):
     """Without `-strict`, a fault that misses is tried again without the added task."""
 
     def reads_only_if_idle(bed):

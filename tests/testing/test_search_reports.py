@@ -80,7 +80,9 @@ def replay_line(ran):
         ("-- ignores", 1),
     ],
 )
-def test_a_newer_kind_of_finding_is_a_warning_until_it_is_asked_for(search, line, code):
+def test_a_newer_kind_of_finding_is_only_a_warning_unless_a_flag_opts_in(
+    search, line, code
+):
     ran = search(line)
 
     assert (ran.code, WARNING in ran.out) == (code, not code), ran
@@ -146,7 +148,9 @@ def test_only_the_named_faults_are_played_and_each_once(search):
 
 
 @pytest.mark.parametrize(("flags", "code"), [("", 0), ("-faults 503", 2)])
-def test_a_command_needs_no_write_unless_only_writes_are_to_fail(search, flags, code):
+def test_a_read_only_command_exits_the_search_with_2_if_only_write_faults_are_chosen(
+    search, flags, code
+):
     ran = search(f"{flags} -- reads")
 
     assert (ran.code, "it makes no write" in ran.out) == (code, True), ran
@@ -166,7 +170,7 @@ def test_a_command_without_a_write_is_warned_of_maybe_using_another_cluster(
         assert ("may be talking to another cluster" in text) is is_warned
 
 
-def test_the_lack_of_a_write_is_told_before_the_command_runs_again():
+def test_the_no_write_warning_comes_before_the_commands_second_run():
     bed = Bed(PROGRAMS["reads"])
     run_counts = []
 

@@ -36,7 +36,7 @@ def test_no_task_is_added_for_a_tool_that_drains_nothing():
     assert bed.run_count == 2
 
 
-def test_a_tool_that_fails_only_with_the_added_task_is_listed_as_a_gap():
+def test_a_tools_failure_caused_only_by_the_added_task_is_listed_as_not_compared():
     bed = idle_bed(lambda bed: drains(bed) or int(bed.scene != PLAIN))
 
     bed.search.learn()
@@ -80,7 +80,7 @@ def test_missed_faults_are_retried_without_the_added_task_only_until_a_fault_hit
     assert are_plain == [True, True, False, False]
 
 
-def test_a_finding_that_needs_the_task_is_a_warning_that_strict_counts():
+def test_a_harm_that_needs_the_added_task_is_a_warning_that_fails_a_strict_search():
     bed = idle_bed(lambda bed: drains(bed) and int(bed.scene == PLAIN))
 
     result = bed.play(REFUSED)
@@ -89,7 +89,7 @@ def test_a_finding_that_needs_the_task_is_a_warning_that_strict_counts():
     assert (result.needs_strict, result.fails_strict) == (True, True)
 
 
-def test_the_plain_scene_is_not_learned_twice():
+def test_a_retry_without_the_added_task_does_not_repeat_the_clean_runs():
     bed = idle_bed(drains)
     bed.search.learn()
     run_count = bed.run_count
@@ -102,27 +102,29 @@ def test_the_plain_scene_is_not_learned_twice():
 @pytest.mark.parametrize(
     ("trial", "verdict"), [(REFUSED, "warning"), (Trial("503", 2), "unreached")]
 )
-def test_a_tool_that_needs_its_sleeps_is_judged_with_them(trial, verdict):
+def test_a_tool_that_fails_unless_stubbed_sleep_waits_is_tested_with_waiting_sleeps(
+    trial, verdict
+):
     bed = Bed(lambda x: ignores_errors(x) or int(not x.scene.sleeps), stubs=["sleep"])
 
     assert bed.play(trial).verdict == verdict
 
 
-def test_a_tool_that_fails_in_every_scene_cannot_be_judged():
+def test_a_tool_that_fails_whether_or_not_stubbed_sleep_waits_raises_cannot_judge():
     bed = Bed(lambda bed: drains(bed) or 1, stubs=["sleep"])
 
     with pytest.raises(CannotJudgeError):
         bed.search.learn()
 
 
-def test_a_later_failure_without_faults_ends_a_search_in_the_plain_scene():
+def test_a_later_clean_run_that_fails_raises_cannot_judge_if_no_task_or_sleep_was_added():
     bed = Bed(lambda bed: ignores_errors(bed) or int(bed.run_count == 4))
 
     with pytest.raises(CannotJudgeError):
         bed.play(REFUSED)
 
 
-def test_sleeps_that_fail_the_tool_stay_off_when_the_added_task_is_dropped():
+def test_stubbed_sleeps_whose_waiting_fails_the_tool_stay_off_after_the_added_task_is_dropped():
     def program(bed):
         return drains(bed) or int(bed.scene.sleeps)
 

@@ -107,7 +107,9 @@ def test_a_finding_names_the_early_reboot_first_and_then_the_missing_drain(judge
 
 @pytest.mark.parametrize("flags", ["-strict", "-strict -again"])
 @pytest.mark.parametrize(("line", "harm"), [("unlock", ""), ("reboot", REBOOTS_EARLY)])
-def test_a_failed_run_may_clean_up_but_not_reboot(judged, flags, line, harm):
+def test_a_failed_run_may_call_a_clean_up_stub_on_a_busy_node_but_not_reboot(
+    judged, flags, line, harm
+):
     def program(bed):
         is_drained = bed.drain("n1")
         bed.call(line, busy=not is_drained)
@@ -128,7 +130,9 @@ def test_a_failed_run_may_clean_up_but_not_reboot(judged, flags, line, harm):
         ("ssh host logger bye && upgrade", "finding"),
     ],
 )
-def test_a_call_that_only_sends_a_message_is_never_too_early(judged, line, verdict):
+def test_a_stub_call_that_only_sends_a_message_never_counts_as_too_early(
+    judged, line, verdict
+):
     assert judged("slow_drain@1", reboots(line))[0] == verdict
 
 
@@ -175,14 +179,16 @@ def shuts_down(code_after_error, *, waits=True):
         (shuts_down(0, waits=False), "-self", PASSED),
     ],
 )
-def test_an_exit_is_too_early_only_for_a_tool_that_waits(
+def test_exit_0_while_work_runs_is_reported_only_for_a_tool_that_normally_waits(
     judged, program, flags, outcome
 ):
     assert judged("fail_read@1.1:/v1/nodes", program, flags) == outcome
 
 
 @pytest.mark.parametrize("waits", [False, True])
-def test_a_tool_on_a_node_is_told_if_it_never_waits(search, waits):
+def test_the_report_says_if_a_tool_run_with_the_self_flag_does_not_wait_for_a_slow_drain(
+    search, waits
+):
     ran = search("-self -faults slow_drain", shuts_down(1, waits=waits))
 
     assert ("does not wait for a slow drain" in ran.out) != waits
@@ -206,7 +212,9 @@ def test_an_early_exit_is_not_reported_in_addition_to_an_early_reboot(judged):
     assert judged("fail_read@1.1:/v1/nodes", program) == ("finding", REBOOTS_EARLY)
 
 
-def test_a_reboot_that_always_meets_work_is_named_as_not_compared(search):
+def test_the_timing_of_a_reboot_that_meets_work_in_every_run_is_listed_as_not_compared(
+    search,
+):
     def program(bed):
         bed.drain("n1")
         bed.call("reboot", busy=True)
@@ -249,7 +257,9 @@ def calls_in_each_round(line, usual, slow, *, reads=True):
         calls_in_each_round("progress round {}", 1, 5),
     ],
 )
-def test_a_call_in_each_round_of_a_wait_is_no_bug(judged, trial, program):
+def test_a_stub_call_in_each_round_of_a_polling_loop_is_no_finding(
+    judged, trial, program
+):
     assert judged(trial, program) == PASSED
 
 
@@ -263,7 +273,7 @@ def test_a_call_in_each_round_of_a_wait_is_no_bug(judged, trial, program):
         ("ssh n1 kill", 0, 1, "call of ssh n1 kill is one too many"),
     ],
 )
-def test_a_harmful_call_in_a_polling_loop_is_still_a_finding(
+def test_a_harmful_stub_call_in_a_polling_loop_is_still_a_finding(
     judged, line, usual, slow, harm
 ):
     program = calls_in_each_round(line, usual, slow)
@@ -272,7 +282,9 @@ def test_a_harmful_call_in_a_polling_loop_is_still_a_finding(
 
 
 @pytest.mark.parametrize(("read_count", "verdict"), [(2, "finding"), (3, "passed")])
-def test_a_call_without_a_node_may_come_before_the_wait(judged, read_count, verdict):
+def test_an_early_stub_call_that_names_no_node_passes_if_the_tool_polls_afterwards(
+    judged, read_count, verdict
+):
     def program(bed):
         reboots("deregister")(bed)
         for _ in range(read_count):
@@ -305,7 +317,9 @@ def test_a_harm_seen_only_when_stubbed_sleep_waits_is_no_finding_by_default(
     assert judged("slow_drain@1", program, f"-stub ssh,sleep {flag}")[0] == verdict
 
 
-def test_sleeps_end_at_once_if_the_tool_would_pass_its_time_limit(search):
+def test_stubbed_sleep_returns_at_once_if_waiting_would_exceed_the_tools_time_limit(
+    search,
+):
     def program(bed):
         bed.close("n1")
         return None if bed.scene.sleeps else 0
@@ -344,17 +358,19 @@ def lists(after_error):
         (lambda bed: bed.read() - 1, "-strict", PASSED),
     ],
 )  # fmt: skip
-def test_a_reader_is_judged_by_what_it_prints(judged, after_error, flags, outcome):
+def test_a_read_only_tool_is_judged_by_its_output(judged, after_error, flags, outcome):
     assert judged("fail_read@0.1:/v1/nodes", lists(after_error), flags) == outcome
 
 
-def test_a_reader_with_steady_output_has_only_write_faults_as_not_compared(search):
+def test_a_read_only_tool_with_steady_output_has_only_write_faults_listed_as_not_compared(
+    search,
+):
     ran = search("-json -faults fail_read,503", lists(lambda _: 1))
 
     assert json.loads(ran.out)["NotCompared"] == ["faults that had nothing to hit: 503"]
 
 
-def test_a_line_that_the_first_clean_run_lacks_is_ignored(judged):
+def test_an_output_line_that_the_first_clean_run_lacks_is_not_compared(judged):
     def program(bed):
         if bed.read() and bed.run_count > 1:
             bed.printed = "unchanged"
@@ -363,7 +379,7 @@ def test_a_line_that_the_first_clean_run_lacks_is_ignored(judged):
     assert judged("fail_read@0.1:/v1/nodes", program) == PASSED
 
 
-def test_a_writer_is_not_judged_by_what_it_prints(judged):
+def test_a_tool_that_writes_is_not_judged_by_its_output(judged):
     def program(bed):
         return lists(lambda _: 0)(bed) or bed.add("a") - 1
 
@@ -374,7 +390,9 @@ def test_a_writer_is_not_judged_by_what_it_prints(judged):
     ("printed", "gap"),
     [(None, "PRINTED_BYTES_MAX"), ("at {}", "each of its lines differs")],
 )
-def test_output_that_cannot_be_compared_is_named(search, printed, gap):
+def test_oversized_or_always_varying_output_is_listed_as_not_compared(
+    search, printed, gap
+):
     def program(bed):
         if bed.read():
             bed.printed = printed and printed.format(bed.run_count)
@@ -411,7 +429,7 @@ def test_no_task_is_added_if_the_tool_brings_its_own_work(search):
     assert "test-work" not in search("-faults 504", reboots()).err
 
 
-def test_a_bug_that_needs_no_work_stays_a_finding(bed, judged):
+def test_a_bug_that_shows_without_the_added_task_is_a_finding_by_default(bed, judged):
     bed.has_work = False
 
     assert judged("503@1", reboots(), "")[0] == "finding"
@@ -463,7 +481,9 @@ def test_a_fault_that_misses_with_the_added_task_is_retried_without_it(bed, sear
     assert search("-faults fail_read", program).code == 0
 
 
-def test_a_purge_is_still_judged_if_only_the_added_task_lacks_room(bed, judged):
+def test_a_hang_under_the_purge_fault_is_a_finding_if_only_the_added_task_lacks_room(
+    bed, judged
+):
     def program(bed):
         bed.drain("n1")
         bed.lacks_room = bool(bed.scene.busy_node_id)
@@ -486,7 +506,7 @@ def test_the_output_of_a_tool_that_looks_for_its_own_node_is_not_compared(search
 
 
 @pytest.mark.parametrize(("flag", "code", "runs"), [("-self", 0, 1), ("-strict", 1, 2)])
-def test_only_strict_counts_an_unnamed_purge_and_runs_it_twice(
+def test_a_hang_under_the_default_purge_fault_is_rerun_and_counted_only_with_strict(
     search, flag, code, runs
 ):
     hangs = []
@@ -556,7 +576,9 @@ def empties(bed):
 @pytest.mark.parametrize(
     "program", [only_reads, only_drains, drains_another, shuts_down(1, waits=False)]
 )
-def test_a_shutdown_must_leave_its_node_empty(bed, search, program, flags):
+def test_the_shutdown_flag_fails_a_script_that_exits_while_work_runs_on_its_node(
+    bed, search, program, flags
+):
     bed.has_work = False
 
     buggy = search(f"-shutdown {flags}", program)
@@ -577,14 +599,18 @@ def test_a_shutdown_that_kills_work_only_without_faults_is_a_finding(judged):
     assert judged("slow_drain@1", program, "-shutdown") == ("finding", harm)
 
 
-def test_a_shutdown_may_fail_and_the_report_names_the_work(search):
+def test_a_shutdown_scripts_error_exit_is_no_finding_and_the_report_names_the_running_work(
+    search,
+):
     ran = search("-shutdown -replay 503@1", empties)
 
     assert (ran.code, "1/1 failed" in ran.err) == (0, True)
     assert "work runs on n1 at the exit: web.app[0] (503@1)" in ran.out
 
 
-def test_a_shutdown_that_always_fails_has_its_work_named_too(search):
+def test_the_error_for_a_shutdown_script_that_always_fails_names_the_running_work(
+    search,
+):
     ran = search("-shutdown", lambda x: only_reads(x) or 1)
 
     assert ran.code == 2
@@ -604,7 +630,9 @@ def test_the_report_says_if_a_shutdown_began_no_drain(search):
     assert "no drain began" not in search("-shutdown", only_drains).out
 
 
-def test_a_purge_without_room_is_played_once_if_no_task_was_added(bed, judged):
+def test_a_purge_trial_without_spare_capacity_is_not_retried_if_no_task_was_added(
+    bed, judged
+):
     bed.lacks_room = True
 
     assert judged("purge@1", only_drains) == PASSED
@@ -628,7 +656,9 @@ def test_a_shutdown_search_on_a_node_without_work_is_refused(bed, search):
         ("-shutdown", 2),
     ],
 )
-def test_the_search_says_that_the_set_up_took_the_own_node(bed, search, flags, code):
+def test_the_search_reports_once_that_the_set_up_removed_the_tools_own_node(
+    bed, search, flags, code
+):
     bed.named["false"] = lambda *_, **__: 1
     bed.own_node_loss = lambda: "the set-up has removed node n1"
     bed.has_work = False
@@ -646,7 +676,9 @@ def test_a_shutdown_that_fails_with_the_added_task_is_not_retried_without_it(sea
 
 
 @pytest.mark.parametrize("lacks_room", [False, True])
-def test_the_exit_on_a_purged_node_is_not_judged(bed, judged, lacks_room):
+def test_a_shutdown_script_whose_node_was_purged_passes_without_waiting_for_its_work(
+    bed, judged, lacks_room
+):
     bed.lacks_room = lacks_room
 
     assert judged("purge@1", only_drains, "-shutdown") == PASSED
@@ -754,7 +786,9 @@ def test_a_finding_skips_its_second_run_only_if_its_harm_was_already_confirmed(
     assert len(amounts) - len(left) == run_count
 
 
-def test_a_harm_is_confirmed_in_each_scene(bed, search):
+def test_a_harm_is_confirmed_by_a_second_run_both_with_and_without_the_added_task(
+    bed, search
+):
     bed.has_work = False
     busy_nodes = []
 
@@ -768,7 +802,7 @@ def test_a_harm_is_confirmed_in_each_scene(bed, search):
     assert busy_nodes == ["n1", "n1", "", "", "n1", ""]
 
 
-def test_a_warning_is_repeated_even_if_a_finding_had_its_harm(search):
+def test_a_warning_gets_its_confirming_run_even_if_a_finding_had_the_same_harm(search):
     failed_reads = []
 
     def program(bed):

@@ -90,7 +90,7 @@ def test_a_hang_or_a_success_with_another_state_is_a_finding(
 
 
 @pytest.mark.parametrize(("names", "end"), [("bcd", ""), ("bcde", "; and 1 more")])
-def test_three_differences_are_told_and_the_others_counted(names, end):
+def test_a_finding_lists_three_state_differences_and_counts_the_rest(names, end):
     result = Bed(lambda bed: ignores(bed, names)).play()
 
     told = "; ".join(f"variable {name} has N 0 in place of 1" for name in "bcd")
@@ -120,7 +120,7 @@ def test_the_check_follows_each_run_that_ends_and_gets_its_exit_code(
     assert "".join(seen) == codes
 
 
-def test_a_finding_that_does_not_come_again_is_unrepeated():
+def test_a_hang_that_does_not_recur_gets_the_verdict_unrepeated():
     result = Bed(lambda bed: hangs(bed) if bed.run_count == 3 else retries(bed)).play()
 
     assert (result.verdict, result.text) == ("unrepeated", f"{HIT}: {HUNG}")
@@ -184,7 +184,7 @@ def test_each_write_gets_each_fault_and_reads_and_plans_get_none():
         (9, 7, [9] * 6),
     ],
 )
-def test_a_run_with_a_fault_gets_five_times_as_long_or_30_s(
+def test_a_faulted_runs_time_limit_is_five_times_the_clean_runs_and_at_least_30_s(
     timeout_s, clean_s, limits_s
 ):
     bed = Bed(retries, lambda _bed, **_: 0, timeout_s, clean_s)

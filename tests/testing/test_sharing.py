@@ -15,7 +15,7 @@ def shared():
         yield one
 
 
-def test_a_write_after_the_last_tidying_is_undone(shared):
+def test_tidying_a_shared_cluster_undoes_a_write_made_since_the_last_tidying(shared):
     shared.tidy()
     shared.cluster.client.nodes.register_external({"Name": "late"})
 

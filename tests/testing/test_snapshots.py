@@ -52,7 +52,7 @@ def changed_since(cluster, index):
 
 
 @pytest.mark.slow
-def test_the_adoption_of_nomads_node_changes_nothing_but_ends_batch_work():
+def test_adopting_a_node_from_nomads_snapshot_changes_nothing_except_that_batch_work_ends():
     with simulated_cluster(1, snapshot=OF_NOMAD, settings=OVERDUE) as cluster:
         time.sleep(0.9)
         assert changed_since(cluster, 382) == []

@@ -68,7 +68,7 @@ def test_after_the_search_each_stub_fails_and_runs_nothing(tmp_path):
     assert folder.stat().st_mode & 0o077 == 0
 
 
-def test_stubs_that_cannot_run_do_not_stay(tmp_path):
+def test_stubs_that_cannot_run_from_their_folder_raise_and_are_removed(tmp_path):
     stubbing = Stubs(None, None).installed(["ssh"], tmp_path / f"a{os.pathsep}b")
 
     with pytest.raises(CannotJudgeError, match="set TMPDIR"), stubbing:
@@ -101,7 +101,7 @@ def test_a_reboot_interrupts_only_a_closed_ready_and_busy_node(
     assert call.interrupted_node == interrupted
 
 
-def test_without_an_own_node_a_bare_reboot_means_the_drained_node():
+def test_for_a_tool_without_its_own_node_a_reboot_that_names_no_node_means_the_drained_node():
     stubs = Stubs(None, lambda *_: ([NODE_AND_ALLOCATION], 1))
     stubs._first_aim_id = "id1"
 

@@ -71,7 +71,9 @@ def test_each_node_has_its_own_reserved_address_and_keeps_it(testbed):
 
 
 @pytest.mark.slow
-def test_a_start_with_an_address_does_not_wait_for_the_proxies(testbed, monkeypatch):
+def test_starting_a_program_with_a_given_address_does_not_wait_for_the_proxies(
+    testbed, monkeypatch
+):
     """`-meanwhile` is started on their event loop, which would wait for itself."""
     monkeypatch.setattr(testbed.cluster, "leader", lambda: pytest.fail("a deadlock"))
 
@@ -81,7 +83,9 @@ def test_a_start_with_an_address_does_not_wait_for_the_proxies(testbed, monkeypa
 
 
 @pytest.mark.slow
-def test_work_is_placed_the_same_way_each_time_so_that_a_replay_meets_it(testbed):
+def test_the_testbed_places_jobs_on_the_same_node_each_time_so_that_replays_match(
+    testbed,
+):
     client, places = testbed.cluster.client, set()
 
     for number in range(6):

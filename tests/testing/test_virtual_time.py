@@ -27,7 +27,7 @@ def test_the_same_seed_gives_the_same_run():
     assert run(1) == run(1) != run(2)
 
 
-def test_every_state_has_each_change_since_the_rewind():
+def test_every_state_returns_the_nodes_after_each_change_since_the_rewind():
     with simulated_cluster(1) as cluster:
         assert cluster.every_state() == []
         kept = cluster.add_node(Name="kept", ID="22222222-2222-4222-8222-222222222222")
@@ -73,7 +73,7 @@ def test_a_server_is_back_when_the_last_of_its_faults_ends():
 
 
 @pytest.mark.slow
-def test_agents_work_for_an_asynchronous_tool():
+def test_simulated_agents_run_an_asynchronous_tools_job_in_virtual_time():
     async def deploy(urls):
         group = {"Name": "app", "Count": 2, "Tasks": [{"Name": "a", "Driver": "exec"}]}
         async with Client(urls) as client:

@@ -128,13 +128,15 @@ async def wire():
         ("GET /v1/nodes ?stale=false", False, False),
     ],
 )
-def test_an_exchange_knows_watches_and_stale_reads(request_line, is_watch, is_stale):
+def test_the_proxy_recognizes_watches_and_stale_reads_by_their_request_line(
+    request_line, is_watch, is_stale
+):
     exchange = Exchange("server", *request_line.split(" "))
 
     assert (exchange.is_watch, exchange.is_stale) == (is_watch, is_stale)
 
 
-async def test_an_exchange_is_open_while_its_client_waits(wire):
+async def test_a_proxied_request_counts_as_open_only_while_its_client_waits(wire):
     await wire.ask(WATCH)
     await wire.stream()
     await wire.read(WATCH, b"[]")
@@ -147,7 +149,9 @@ async def test_an_exchange_is_open_while_its_client_waits(wire):
     assert [one.is_open for one in wire.faults.exchanges] == [True] * 2 + [False] * 4
 
 
-async def test_a_watch_that_a_fault_holds_is_not_open_once_its_client_has_gone(wire):
+async def test_a_watch_delayed_by_a_fault_stops_counting_as_open_once_its_client_has_gone(
+    wire,
+):
     with wire.faults.slow(60, path="/v1/nodes"):
         client = await wire.connect()
         client.send(f"GET {WATCH} HTTP/1.1")
@@ -159,7 +163,7 @@ async def test_a_watch_that_a_fault_holds_is_not_open_once_its_client_has_gone(w
         assert not held.is_open
 
 
-async def test_cut_closes_every_connection_and_lets_no_request_through(wire):
+async def test_the_cut_fault_closes_every_connection_and_lets_no_request_through(wire):
     clients = [await wire.connect(), await wire.read("/a", b"{}")]
     clients += [(await wire.ask(WATCH))[0], (await wire.stream())[0]]
 
@@ -173,7 +177,9 @@ async def test_cut_closes_every_connection_and_lets_no_request_through(wire):
 
 
 @pytest.mark.parametrize("beside", [None, "new_index", "lose_answers"])
-async def test_stall_silences_open_watches_until_it_closes_them(wire, beside):
+async def test_the_stall_fault_silences_open_watches_and_closes_them_at_its_end(
+    wire, beside
+):
     idle = await wire.read("/a", b"{}")
     plain, plain_server = await wire.ask("/a")
     with ExitStack() as other:
@@ -199,7 +205,9 @@ async def test_stall_silences_open_watches_until_it_closes_them(wire, beside):
     assert (await wire.read("/a", b"3", client=idle)).body == b"3"
 
 
-async def test_new_index_raises_raft_indexes_and_nothing_else(wire):
+async def test_the_new_index_fault_raises_raft_indexes_in_answers_and_no_other_numbers(
+    wire,
+):
     others = {"JobModifyIndex": 0, "ShardIndex": 3, "Meta": {"Index": "4"}}
     others |= {"Text": '{"Index": 5}', "ForeignIndex": 6}
     real = json.dumps({"Index": 1, "ModifyIndex": 20, "NextIndex": 3} | others).encode()
@@ -220,7 +228,7 @@ async def test_new_index_raises_raft_indexes_and_nothing_else(wire):
     assert b"X-Nomad-Index: 0\r" in text.head
 
 
-async def test_new_index_lowers_what_the_client_sends(wire):
+async def test_the_new_index_fault_lowers_the_raised_indexes_in_a_clients_request(wire):
     target = "/a?index=1000007&cas=1000008&at_index=9&per_page=1000001"
     headers = "Accept-Encoding: gzip", "X-Nodestate-Index-Cluster: other-c"
 
@@ -235,7 +243,9 @@ async def test_new_index_lowers_what_the_client_sends(wire):
 
 
 @pytest.mark.parametrize("name", ["c", "other-c"])
-async def test_new_index_gives_a_client_the_cluster_that_it_insists_on(wire, name):
+async def test_the_new_index_fault_answers_with_the_cluster_id_that_the_client_demands(
+    wire, name
+):
     with wire.faults.new_index():
         client, server = await wire.ask("/a", b"", f"X-Nodestate-Cluster: {name}")
         server.answer(b"{}", "X-Nodestate-Cluster: c")
@@ -245,7 +255,7 @@ async def test_new_index_gives_a_client_the_cluster_that_it_insists_on(wire, nam
     assert f"X-Nodestate-Cluster: {name}\r".encode() in client.head
 
 
-async def test_new_index_closes_older_watches_and_stops_rewriting_its_own_at_its_end(
+async def test_the_new_index_fault_closes_older_watches_and_stops_rewriting_answers_at_its_end(
     wire,
 ):
     older, _ = await wire.stream()
@@ -274,7 +284,7 @@ async def test_new_index_closes_older_watches_and_stops_rewriting_its_own_at_its
     assert b"X-Nomad-Index: 3\r" in watch.head
 
 
-async def test_new_index_passes_frames_of_logs_that_have_no_line_end(wire):
+async def test_the_new_index_fault_passes_on_log_frames_without_a_line_end(wire):
     with wire.faults.new_index():
         client, server = await wire.stream("/v1/client/fs/logs/a")
         server.writer.write(b'{"Offset":1}')
@@ -285,7 +295,9 @@ async def test_new_index_passes_frames_of_logs_that_have_no_line_end(wire):
         )
 
 
-async def test_outside_new_index_a_held_request_keeps_its_bytes(wire):
+async def test_without_the_new_index_fault_a_delayed_request_and_its_answer_are_not_rewritten(
+    wire,
+):
     body = b'{"ModifyIndex": 1000007}'
     with wire.faults.slow(0.001):
         client, server = await wire.ask("/a?cas=1000007", body, "Accept-Encoding: gzip")
@@ -296,14 +308,16 @@ async def test_outside_new_index_a_held_request_keeps_its_bytes(wire):
     assert server.body == body
 
 
-async def test_request_faults_hit_inside_new_index(wire):
+async def test_request_faults_still_hit_during_the_new_index_fault(wire):
     with wire.faults.slow(0.001) as slow, wire.faults.new_index():
         client = await wire.read("/a", b'{"Index":1}')
 
     assert (client.body, slow.hits) == (b'{"Index":1000001}', ["GET /a"])
 
 
-async def test_stale_gives_one_waiting_read_its_first_good_answer(wire):
+async def test_the_stale_fault_replays_the_first_good_answer_to_one_waiting_stale_read(
+    wire,
+):
     with wire.faults.stale() as fault:
         await wire.read(STALE, b"error", status=500)
         for body in (b"first" * 50_000, b"second"):
@@ -321,7 +335,9 @@ async def test_stale_gives_one_waiting_read_its_first_good_answer(wire):
     assert fault.hits == ["GET /v1/nodes"]
 
 
-async def test_stale_waits_for_the_next_read_and_may_end_in_another_thread(wire):
+async def test_the_stale_fault_waits_for_the_next_read_and_may_end_in_another_thread(
+    wire,
+):
     block = wire.faults.stale()
     fault = block.__enter__()
     await wire.read(STALE, b"first")
@@ -334,7 +350,7 @@ async def test_stale_waits_for_the_next_read_and_may_end_in_another_thread(wire)
     assert (await wire.read(STALE, b"third")).body == b"third"
 
 
-async def test_stale_fails_if_no_read_comes(wire):
+async def test_the_stale_fault_raises_if_no_read_comes_for_the_old_answer(wire):
     with pytest.raises(AssertionError, match="hit no request"), wire.faults.stale(0.01):
         await wire.read(STALE, b"first")
     with wire.faults.stale(0.01, required=False):
@@ -344,7 +360,9 @@ async def test_stale_fails_if_no_read_comes(wire):
 
 
 @pytest.mark.parametrize("why", ["exception", "heal", "no room"])
-async def test_stale_does_nothing_after_an_exception_a_heal_or_a_full_buffer(wire, why):
+async def test_the_stale_fault_does_nothing_after_an_exception_a_heal_or_a_full_buffer(
+    wire, why
+):
     seconds, required = (0.01, False) if why == "no room" else (60, True)
     with suppress(KeyError), wire.faults.stale(seconds, required=required) as fault:
         fault.room_bytes = 10 if why == "no room" else fault.room_bytes
@@ -369,7 +387,7 @@ def test_servers_without_proxies_refuse_the_faults():
     assert faults.request_faults == []
 
 
-def test_a_client_writes_with_cas_inside_new_index_and_its_watch_outlives_it():
+def test_a_cas_write_works_during_the_new_index_fault_and_a_watch_outlives_the_fault():
     with simulated_cluster(1) as cluster, SyncClient(cluster.urls) as tool:
         with cluster.new_index():
             watch = tool.variables.list.watch()
