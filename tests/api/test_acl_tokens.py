@@ -186,7 +186,9 @@ async def test_a_token_that_has_expired_since_it_was_checked_writes_nothing(
     assert len(acls.api.replica.state().acl_tokens) == 2
 
 
-async def test_asking_again_with_the_same_key_gives_the_same_token(acls):
+async def test_a_token_creation_repeated_with_its_idempotency_key_gives_the_same_token(
+    acls,
+):
     first = await acls.put(TOKEN, body(), Idempotency_Key="k")
     again = await acls.put(TOKEN, body(), Idempotency_Key="k")
     other = await acls.put(TOKEN, body(Name="o"), Idempotency_Key="k")
@@ -346,7 +348,7 @@ async def test_deleting_an_unknown_token_is_400(acls, accessor, text):
 # Read
 
 
-async def test_the_list_has_stubs_by_accessor_without_a_secret(acls):
+async def test_the_token_list_has_stubs_sorted_by_accessor_and_no_secrets(acls):
     tokens = [await acls.token("reader", Name=f"t{n}") for n in range(5)]
 
     answer = await acls.get("/v1/acl/tokens")
@@ -420,7 +422,7 @@ async def test_a_blocking_token_list_wakes_on_tokens_and_not_on_policies(acls):
     assert answer.index == table_index(acls)
 
 
-async def test_a_token_is_read_by_managers_and_by_its_holder(acls):
+async def test_a_token_is_readable_by_management_tokens_and_by_its_holder(acls):
     own, other = await acls.token("reader"), await acls.token("reader")
     path = f"{TOKEN}/{own['AccessorID']}"
 

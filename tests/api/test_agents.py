@@ -65,7 +65,9 @@ WRITTEN = {
 """What the only node is told when nothing has changed."""
 
 
-async def test_a_registration_is_answered(api):
+async def test_a_registration_returns_its_indexes_and_starts_the_nodes_heartbeat_timer(
+    api,
+):
     answer = await api.register()
 
     indexes = {"Index": answer.index, "NodeModifyIndex": answer.index}
@@ -268,7 +270,9 @@ async def test_a_registration_gets_the_shortest_ttl_if_the_leader_call_fails(
     assert (await api.register()).json["HeartbeatTTL"] == SHORTEST_NS
 
 
-async def test_a_node_that_is_purged_before_its_answer_has_no_eligibility(api):
+async def test_a_registrations_answer_has_no_eligibility_if_the_node_was_purged_meanwhile(
+    api,
+):
     async def answer(_):
         await api.put(f"{NODE_PATH}/purge")
         return MSGPACK.encode(TimersAnswer((0,)))
@@ -340,7 +344,7 @@ async def test_a_batch_without_a_valid_node_writes_nothing(api):
     assert api.proposer.commands == []
 
 
-async def test_a_batch_has_a_limit(make_api):
+async def test_a_registration_batch_over_batch_nodes_max_is_413(make_api):
     api = await make_api(batch_nodes_max=2)
     nodes = [node_body(f"{number:08x}{NODE_ID[8:]}") for number in range(3)]
 
@@ -358,7 +362,9 @@ async def test_a_batch_has_a_limit(make_api):
         ({"Nodes": [node_body()]}, 3000, "batch_body_bytes_max"),
     ],
 )
-async def test_only_a_batch_may_have_a_longer_body(make_api, body, limit, setting):
+async def test_only_a_batch_registration_may_exceed_body_bytes_max(
+    make_api, body, limit, setting
+):
     api = await make_api(body_bytes_max=2000, batch_body_bytes_max=3000)
 
     within = await api.put("/v1/nodes", json.dumps(body).ljust(limit))
@@ -581,7 +587,7 @@ async def test_an_oversized_node_does_not_fail_the_rest_of_its_batch(api):
 # Events
 
 
-async def test_an_event_is_stored_as_sent(api):
+async def test_a_node_event_is_stored_as_sent_except_for_its_create_index(api):
     await api.register()
     event = {
         "Message": "disk is slow",
@@ -873,7 +879,9 @@ async def test_one_malformed_allocation_fails_the_whole_report(
         ("f747", SECRET, 400, "node lookup failed: index error: UUID must be 36 char"),
     ],
 )
-async def test_only_the_node_itself_may_report(working, node_id, secret, status, text):
+async def test_an_allocation_report_needs_a_known_node_and_its_secret(
+    working, node_id, secret, status, text
+):
     id_, _ = placed(working)
 
     answer = await working.put(
@@ -1016,7 +1024,7 @@ async def test_a_rehearsal_registers_no_real_agent(make_api, attributes):
     await api.register(Attributes=attributes | IS_ADOPTED)
 
 
-async def test_a_rehearsal_refuses_to_list_allocations_for_a_nodes_former_agent(
+async def test_a_rehearsal_cluster_refuses_to_list_allocations_for_a_nodes_former_agent(
     make_api,
 ):
     api = await make_api(real_agents_refused=True)
@@ -1048,7 +1056,9 @@ async def test_without_acls_any_token_lists_a_nodes_allocations_unless_a_rehears
     assert told(await api.get(path, {"X-Nomad-Token": OTHER_SECRET})) == (200, "[]")
 
 
-async def test_a_rehearsal_with_acls_shows_a_nodes_work_to_a_token(make_api):
+async def test_a_rehearsal_cluster_with_acls_lists_an_adopted_nodes_allocations_for_an_acl_token(
+    make_api,
+):
     guarded = await guard(await make_api(real_agents_refused=True, acl_enabled=True))
     node = node_body(Attributes=OF_OURS | IS_ADOPTED)
     assert (await guarded.put("/v1/nodes", "", {"Node": node})).status == 200
@@ -1056,7 +1066,7 @@ async def test_a_rehearsal_with_acls_shows_a_nodes_work_to_a_token(make_api):
     assert (await guarded.get(f"{NODE_PATH}/allocations", READER)).status == 200
 
 
-async def test_only_a_simulated_node_may_say_that_it_is_disconnected(api):
+async def test_only_a_simulated_node_may_heartbeat_with_the_status_disconnected(api):
     body = {"SecretID": SECRET, "Status": "disconnected"}
     unknown = await api.put(f"{NODE_PATH}/heartbeat", body)
     await api.register(Attributes=OF_NOMAD)

@@ -106,7 +106,7 @@ async def test_an_alert_finds_an_agents_node_by_its_target_for_prometheus(api):
     assert len(await told(api)) == 1
 
 
-async def test_a_name_may_be_an_ipv6_address(api):
+async def test_an_alert_finds_a_node_whose_name_is_an_ipv6_address(api):
     await api.register(Name="fd00::1")
 
     await notify(api, firing(instance="[fd00::1]:9100"))
@@ -144,7 +144,7 @@ async def test_resolving_one_of_two_alerts_keeps_their_condition_unhealthy(api):
     assert (await conditions(api))["DiskFull"]["Since"] == since
 
 
-async def test_two_notifications_at_once_both_count(api):
+async def test_two_concurrent_notifications_both_add_their_alert_to_the_condition(api):
     api.proposer.gate.clear()
     both = asyncio.gather(*(notify(api, firing(one, device=one)) for one in "ab"))
     await api.until(lambda: api.services.writing_count == 2)
@@ -315,7 +315,9 @@ async def test_a_bearer_token_with_node_write_is_needed(guarded):
     assert guarded.api.replica.state().nodes[KEY].is_unhealthy
 
 
-async def test_a_server_that_lags_loses_no_alert(guarded):
+async def test_a_lagging_server_applies_a_firing_alert_whose_condition_was_cleared_elsewhere(
+    guarded,
+):
     body = notification(firing(instance=NODE_ID))
     await guarded.put(PATH, WRITER, body)
     cleared = SetConditions(key=KEY, reports=(ConditionReport("DiskFull"),), at_ns=1)
@@ -390,7 +392,9 @@ async def notify_group(api, *alerts, **fields):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("later", [firing, resolved])
-async def test_an_alert_ends_when_a_whole_notification_lacks_it(api, later):
+async def test_an_alert_is_resolved_when_an_untruncated_notification_of_its_group_omits_it(
+    api, later
+):
     for _ in range(2):
         await notify_group(api, firing())
         await notify_group(api, firing(instance="web2"), truncatedAlerts=1)

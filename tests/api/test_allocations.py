@@ -384,7 +384,9 @@ async def test_a_stop_marks_the_allocation_and_creates_an_evaluation_in_one_entr
     assert successor["DesiredStatus"] == "run"
 
 
-async def test_a_replacement_says_what_it_waits_for_and_can_be_started(working):
+async def test_a_replacement_allocation_shows_waits_for_and_the_start_route_ends_the_wait(
+    working,
+):
     id_, other = placed(working)
     await working.put(f"/v1/allocation/{id_}/stop")
     schedule(working)

@@ -89,7 +89,7 @@ async def test_without_pollrdhup_a_long_wait_ends_with_a_safe_refusal(
 
 
 @pytest.mark.parametrize(("wait_s", "first"), [(0, 0), (arrivals.OVERDUE_S + 1, -1)])
-async def test_the_newest_connection_goes_first_once_any_is_overdue(
+async def test_the_newest_connection_is_set_up_first_once_any_has_waited_too_long(
     api, set_pace, monkeypatch, wait_s, first
 ):
     clients = [api.connect() for _ in range(3)]
@@ -241,7 +241,9 @@ async def test_a_shutdown_that_times_out_answers_connections_being_set_up(
 
 
 @pytest.mark.parametrize("limit", ["connections_max", "connections_per_address_max"])
-async def test_waiting_connections_bring_a_server_near_its_limit(api, set_pace, limit):
+async def test_connections_awaiting_set_up_count_towards_is_near_limit(
+    api, set_pace, limit
+):
     api.server.config = ServerConfig(**{limit: 16})
     set_pace(0)
     for _ in range(14):

@@ -76,7 +76,7 @@ class Log:
         )
 
 
-async def test_lines_are_written_in_their_order(tmp_path):
+async def test_audit_lines_are_written_in_order(tmp_path):
     log = Log(tmp_path / "audit.jsonl", audit_bytes_max=1 << 30)
 
     for number in range(500):
@@ -207,7 +207,7 @@ async def close_node(api):
     return answer.status
 
 
-def test_a_file_that_cannot_be_opened_ends_the_server(tmp_path):
+def test_an_audit_file_that_cannot_be_opened_is_a_config_error(tmp_path):
     with pytest.raises(ConfigError, match=r"audit_file: cannot write to .*/no/audit"):
         Log(tmp_path / "no" / "audit.jsonl")
 

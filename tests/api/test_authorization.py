@@ -175,7 +175,7 @@ async def test_a_blocking_query_is_authorized_again_before_its_answer(guarded):
     assert told(await reading) == NOT_FOUND
 
 
-async def test_a_changed_policy_counts_at_once(guarded):
+async def test_a_policy_change_applies_to_the_next_request(guarded):
     assert (await guarded.put(f"{NODE_PATH}/drain", WRITER, DRAIN)).status == 200
 
     guarded.apply(put_policies(writing=READS_ALL))

@@ -116,7 +116,9 @@ AS_AGENTS = (
 
 @pytest.mark.sweep
 @pytest.mark.parametrize(("what", "sent"), AS_AGENTS)
-async def test_a_stranger_does_not_learn_whether_there_is_a_node(guarded, what, sent):
+async def test_agent_routes_do_not_reveal_to_an_unauthorized_caller_whether_a_node_exists(
+    guarded, what, sent
+):
     for kind in ("none", "unknown", "deny"):
         known, unknown = [
             await guarded.put(f"/v1/node/{node_id}/{what}", KINDS[kind], sent)
@@ -188,7 +190,9 @@ async def test_registering_without_a_token_does_not_reveal_whether_a_node_exists
     assert errors == ["Permission denied"] * 2
 
 
-async def test_a_stranger_still_registers_the_node_whose_secret_it_has(guarded):
+async def test_a_batch_without_a_token_registers_only_the_node_whose_secret_matches(
+    guarded,
+):
     nodes = [node_body(OTHER_ID, SecretID=WRONG), node_body()]
 
     answer = await guarded.put("/v1/nodes", "", {"Nodes": nodes})
@@ -236,7 +240,7 @@ async def test_a_node_secret_is_refused_for_a_short_or_malformed_node_id(guarded
 # Namespaces
 
 
-async def test_lists_of_all_namespaces_show_those_that_may_be_read(guarded):
+async def test_lists_with_the_wildcard_namespace_show_only_readable_namespaces(guarded):
     secret = guarded.may(team=IN_TEAM)
 
     for path in ("jobs", "allocations", "evaluations"):
@@ -593,7 +597,9 @@ async def test_an_agent_does_not_end_the_drain_of_its_node(guarded, body):
     assert node.is_draining
 
 
-async def test_an_agent_whose_node_was_replaced_does_not_drain_the_new_one(guarded):
+async def test_a_pending_drain_with_a_replaced_nodes_secret_does_not_drain_the_new_node(
+    guarded,
+):
     replica = guarded.api.replica
     known = replica.state().node(KEY)
     assert known is not None

@@ -59,7 +59,7 @@ async def test_any_node_write_wakes_blocking_lists_and_reads(api, write):
         assert listed.each("ModifyIndex") == [read.json["ModifyIndex"]] == [written]
 
 
-async def test_a_read_wakes_when_its_node_arrives(api):
+async def test_a_blocking_read_of_a_missing_node_wakes_when_the_node_registers(api):
     index = (await api.register(OTHER_ID)).index
 
     answer = await api.read_during(f"{NODE_PATH}?index={index}", api.register)
@@ -81,7 +81,9 @@ async def test_a_read_does_not_wake_on_another_nodes_change(api):
     assert (await reading).index == index
 
 
-async def test_a_read_waits_though_another_node_has_changed_since(api):
+async def test_a_blocking_node_read_waits_though_another_node_has_changed_since_its_index(
+    api,
+):
     index = (await api.register()).index
     await api.register(OTHER_ID)
 
@@ -98,7 +100,7 @@ async def test_a_blocking_read_of_job_scale_wakes_on_an_allocation_change(workin
     assert answer.json["TaskGroups"]["grp"]["Running"] == 2
 
 
-async def test_a_prefix_list_wakes_on_its_own_nodes_alone(api):
+async def test_a_blocking_prefix_list_wakes_only_on_nodes_with_that_prefix(api):
     await api.register(OTHER_ID)
     index = (await api.register()).index
     path = f"/v1/nodes?prefix={NODE_ID[:8]}&index={index}&wait=1s"

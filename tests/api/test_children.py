@@ -201,7 +201,7 @@ def with_payload_at(file):
         (with_payload_at(7), "File must be the name of a file"),
     ],
 )
-async def test_a_bad_parent_is_refused(api, fields, text):
+async def test_an_invalid_periodic_or_parameterized_job_is_refused(api, fields, text):
     answer = await api.put("/v1/jobs", {"Job": job_body(**fields)})
 
     assert (answer.status, text in answer.text) == (400, True), answer.text
@@ -223,7 +223,7 @@ async def test_spread_and_reschedule_in_a_sysbatch_job_get_warnings(api):
 
 
 @pytest.mark.parametrize("key", ["IdempotencyToken", "idempotency_token"])
-async def test_a_dispatch_takes_its_token_in_both_spellings(api, key):
+async def test_a_dispatch_accepts_both_spellings_of_its_idempotency_token(api, key):
     await submit(api, "print", **PRINT)
 
     answer = await api.put("/v1/job/print/dispatch", {key: "once"})

@@ -83,7 +83,9 @@ async def test_the_conditions_key_is_shown_only_for_a_node_with_conditions(api):
         ("...", FULL, "invalid condition"),
     ],
 )
-async def test_a_bad_report_is_refused_and_changes_nothing(api, name, body, told):
+async def test_an_invalid_condition_report_is_refused_and_changes_nothing(
+    api, name, body, told
+):
     answer = await api.put(f"{NODE_PATH}/condition/{name}", body)
 
     assert answer.status == 400
@@ -91,7 +93,7 @@ async def test_a_bad_report_is_refused_and_changes_nothing(api, name, body, told
     assert await conditions(api) == {}
 
 
-async def test_a_report_may_reach_every_limit(api):
+async def test_a_condition_report_at_every_size_and_ttl_limit_is_accepted(api):
     name = "aZ0-_.:" + "n" * 57
     body = {"Healthy": True, "Message": "é" * 512, "Source": "s" * 64}
 
@@ -133,7 +135,9 @@ async def test_repeated_reports_renew_a_conditions_ttl_with_few_log_entries(api)
 @pytest.mark.parametrize(
     ("method", "body"), [("PUT", {"Healthy": True}), ("DELETE", None)]
 )
-async def test_a_server_that_lags_does_not_skip_a_change(guarded, method, body):
+async def test_a_lagging_server_does_not_skip_a_condition_write_that_looks_unchanged_locally(
+    guarded, method, body
+):
     await guarded.ask(method, DISK, WRITER, body)
     lagging(guarded, reported(healthy=False))
 
@@ -279,7 +283,9 @@ async def test_an_agent_reads_current_conditions_from_a_lagging_server(guarded):
         assert list(await HttpLink(client).conditions(node)) == ["disk"]
 
 
-async def test_a_secret_is_checked_again_when_the_report_is_applied(guarded):
+async def test_a_condition_reports_command_carries_the_node_secrets_digest_for_a_recheck(
+    guarded,
+):
     await put_while(guarded, SECRET, path=DISK, body=FULL)
 
     secret_sha256 = guarded.api.replica.state().node_secrets[KEY]
@@ -363,7 +369,7 @@ async def test_ttl_renewals_are_left_out_of_the_history_but_visible_with_at_inde
         assert (await api.get(f"{NODE_PATH}?at_index={index}")).json == node
 
 
-async def test_a_report_is_streamed(api):
+async def test_a_condition_report_is_streamed_as_a_node_condition_event(api):
     index = api.replica.applied_index() + 1
     await api.put(DISK, FULL)
 
@@ -401,7 +407,7 @@ async def test_the_condition_gauge_limits_its_names_and_keeps_unhealthy_ones(api
     assert sum(counts.values()) == 3 * CONDITIONS_MAX
 
 
-async def test_the_names_in_the_gauge_need_node_read(guarded):
+async def test_condition_names_in_the_gauge_need_node_read(guarded):
     await guarded.put(DISK, WRITER, FULL)
 
     assert series(await guarded.get(METRICS, READER))["disk", "unhealthy"] == 1

@@ -229,7 +229,9 @@ async def test_content_encoding_identity_is_accepted(api):
 
 
 @pytest.mark.parametrize(("extra", "status"), [(0, 200), (1, 413)])
-async def test_a_body_has_a_limit(make_api, extra, status):
+async def test_a_body_over_body_bytes_max_is_413_and_closes_the_connection(
+    make_api, extra, status
+):
     api = await make_api(body_bytes_max=1024)
     await api.register()
     body = CLOSED.ljust(1024 + extra)
@@ -242,7 +244,7 @@ async def test_a_body_has_a_limit(make_api, extra, status):
         assert answer.headers["connection"] == "close"
 
 
-async def test_a_body_in_chunks_has_the_same_limit(make_api, monkeypatch):
+async def test_a_chunked_body_over_body_bytes_max_is_413(make_api, monkeypatch):
     monkeypatch.setattr(connections, "LINGER_S_MAX", 0.02)
     api = await make_api(body_bytes_max=1024)
     head = PUT % (
@@ -508,7 +510,7 @@ async def test_a_connection_without_requests_is_ended(make_api, skip, is_first):
         assert await reader.read() == b""
 
 
-async def test_headers_together_have_a_limit(make_api):
+async def test_headers_that_together_exceed_head_bytes_max_are_431(make_api):
     api = await make_api(head_bytes_max=4096)
     line = b"X-%d: " + b"a" * 1000 + b"\r\n"
 

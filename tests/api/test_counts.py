@@ -169,7 +169,7 @@ async def test_too_many_links_of_a_token_or_role_are_refused_before_decoding(
 
 
 @pytest.mark.parametrize(("count", "status"), [(256, 200), (257, 400)])
-async def test_a_role_may_have_as_many_links_as_the_limit(acl_api, count, status):
+async def test_a_role_may_link_256_policies_and_no_more(acl_api, count, status):
     acls = await bootstrapped(acl_api)
     policy = {"Name": "a", "Rules": 'node { policy = "read" }'}
     await acls.ask("PUT", "/v1/acl/policy/a", policy)
@@ -180,7 +180,9 @@ async def test_a_role_may_have_as_many_links_as_the_limit(acl_api, count, status
 
 
 @pytest.mark.parametrize(("depth", "status"), [(63, 200), (64, 400)])
-async def test_a_list_of_texts_counts_as_a_level_of_nesting(api, depth, status):
+async def test_an_innermost_list_of_strings_counts_towards_the_json_nesting_limit(
+    api, depth, status
+):
     nested = json.loads("[" * depth + '"a"' + "]" * depth)
 
     answer = await api.put("/v1/validate/job", {"Job": job_body(Unknown=nested)})

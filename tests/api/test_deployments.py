@@ -67,7 +67,9 @@ async def test_a_deployment_names_the_allocations_that_it_waits_for(site):
         (service(count=60), "room"),
     ],
 )
-async def test_a_deployment_that_stands_still_says_why(site, job, reason):
+async def test_a_stalled_deployment_says_whether_it_waits_for_promotion_reschedule_or_room(
+    site, job, reason
+):
     await site.deploy(service())
 
     (waits,) = await waits_of(site, await site.deploy(job))
@@ -94,7 +96,9 @@ def test_every_reason_for_a_deployment_to_wait_has_a_text():
         ("job/web/scale", {**GROUP, "Meta": {"a": "b" * 70_000}}, "META_BYTES_MAX"),
     ],
 )
-async def test_bad_input_is_refused_and_writes_nothing(site, path, body, words):
+async def test_an_invalid_deployment_revert_or_scale_request_is_400_and_writes_nothing(
+    site, path, body, words
+):
     id_ = await site.begin(service())
     before = site.api.replica.applied_index()
     named = {"DeploymentID": id_} if "{}" in path else {}

@@ -354,7 +354,7 @@ async def test_a_preview_of_losing_all_nodes_finds_no_room_for_their_allocations
     assert reason == "no other node is open in its datacenters and pool"
 
 
-async def test_the_view_of_a_drain_costs_no_preview_unless_it_is_asked_for(working):
+async def test_the_drain_view_has_no_preview_unless_one_is_requested(working):
     assert "Preview" not in await view(working)
     assert "Preview" not in await view(working, "?index=1&room=true")
 
@@ -398,13 +398,17 @@ async def test_a_limit_refuses_a_preview_but_not_the_view_of_a_drain(
 
 
 @pytest.mark.parametrize("more", [{"Parallel": -1}, {"Parallel": 1, "Lost": True}])
-async def test_only_drains_are_previewed_in_turns(working, more):
+async def test_a_preview_refuses_parallel_if_it_is_negative_or_combined_with_lost(
+    working, more
+):
     answer = await working.put("/v1/nodes/preview", {"NodeIDs": [NODE_ID], **more})
 
     assert answer.status == 400
 
 
-async def test_missing_work_names_its_replacement_and_why_that_failed(api):
+async def test_the_drain_view_names_a_missing_allocations_failed_replacement_and_the_cause(
+    api,
+):
     await run_job(api)
     await add_node(api, OTHER_ID)
     (old_id,) = placed(api)
@@ -439,7 +443,7 @@ async def test_missing_work_names_its_replacement_and_why_that_failed(api):
     ("gap", "advice", "shown"),
     [("none", "A.", "Requests may fail."), ("none", "", ""), ("outage", "A.", "")],
 )
-def test_a_hidden_jobs_verdict_hides_its_advice_but_says_if_requests_may_fail(
+def test_a_preview_hides_advice_for_an_unreadable_job_but_says_if_requests_may_fail(
     gap, advice, shown
 ):
     call = SimpleNamespace(may=lambda *_: False)

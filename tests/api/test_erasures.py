@@ -180,7 +180,7 @@ async def test_an_erasure_spares_the_same_job_id_in_another_namespace(api):
     assert (await api.get(f"/v1/job/web?at_index={index}")).status == 200
 
 
-async def test_an_event_stream_does_not_replay_what_is_erased(api):
+async def test_an_event_stream_does_not_replay_an_erased_jobs_events(api):
     await submit(api, Meta={"a": PASSWORD})
     await purge_all(api, "web")
     await api.put(PATH, {"JobID": "web"})
@@ -206,7 +206,7 @@ async def test_a_finished_erasure_does_not_make_a_later_erasure_look_finished(ap
     assert answer.json["Unfinished"]["server1"] == "it is still erasing"
 
 
-async def test_the_namespace_in_the_body_is_the_one_that_is_erased(api):
+async def test_an_erasure_applies_to_the_namespace_in_its_body(api):
     await api.put(PATH, {"JobID": "web", "Namespace": "blue"})
 
     assert [*api.replica.state().erasures] == [("blue", "web")]

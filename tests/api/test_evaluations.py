@@ -120,7 +120,7 @@ async def test_a_filter_deletes_in_batches_and_skips_what_is_in_use(api, monkeyp
 
 
 @pytest.mark.parametrize(("batches", "status"), [(0, 503), (1, 504), (2, 504)])
-async def test_a_failure_after_a_batch_has_an_unknown_outcome(
+async def test_an_evaluation_deletion_that_loses_the_leader_after_a_batch_is_504_not_503(
     api, monkeypatch, batches, status
 ):
     monkeypatch.setattr(routes, "DELETED_BATCH", 1)

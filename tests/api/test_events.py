@@ -41,7 +41,7 @@ from tests.waiting import DEADLINE_S
 TOPIC = "topic=Node"
 
 
-async def test_a_heartbeat_comes_at_once_and_then_each_change_as_a_line(api):
+async def test_a_stream_sends_a_heartbeat_at_once_and_then_each_change_as_a_line(api):
     async with streaming(api, TOPIC) as stream:
         assert stream.status == 200
         assert stream.headers["content-type"] == "application/json"
@@ -274,7 +274,7 @@ async def test_stream_heartbeats_come_within_30_seconds_even_between_events(api)
             assert await stream.raw_line() == b"{}"
 
 
-async def test_a_restored_state_is_a_gap_and_the_stream_goes_on(api):
+async def test_a_stream_reports_a_restore_as_a_gap_and_goes_on(api):
     index = (await api.register()).index
     async with streaming(api, f"{TOPIC}&index={index}") as stream:
         await stream.events()
@@ -440,7 +440,7 @@ async def test_a_stream_survives_changes_of_other_tokens_and_policies(guarded):
         assert (await stream.events())[0]["Key"] == NODE_ID
 
 
-def test_piece_entries_max_allows_more_than_one_entry():
+def test_a_stream_may_send_more_than_one_entry_per_piece():
     assert events.PIECE_ENTRIES_MAX > 1
 
 
@@ -461,7 +461,9 @@ async def line_at(api, index, details="true", headers=None):
 
 @pytest.mark.sweep
 @each_change
-async def test_the_stream_has_details_only_if_asked(api, action, body):
+async def test_the_stream_has_details_and_previous_values_only_on_request(
+    api, action, body
+):
     registered = await api.register()
     done = await api.put(f"{NODE_PATH}/{action}", {**body, "Reason": '<new> "disk"'})
 
@@ -565,7 +567,9 @@ async def test_details_name_the_job_version_of_an_allocation(api):
     assert "JobVersion" not in await event("false")
 
 
-async def test_details_are_stored_and_entries_without_them_are_read(api):
+async def test_event_details_are_stored_and_older_entries_without_details_still_stream(
+    api,
+):
     await api.register()
     done = await api.put(f"{NODE_PATH}/eligibility", {**CLOSE, "Reason": "fan"})
     history = api.replica.event_buffer

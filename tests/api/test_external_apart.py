@@ -127,7 +127,9 @@ async def test_an_alert_finds_an_external_node_and_ends_with_its_group(api, inst
     assert await alert(api, "another") == []
 
 
-async def test_an_ordinary_node_keeps_its_alerts_and_a_name_beats_an_address(api):
+async def test_an_alert_prefers_an_ordinary_node_to_an_external_node_and_a_name_to_an_address(
+    api,
+):
     await add_external(api, EXTERNAL[1], Address="web1")
     await add_external(api, Name="web1")
     assert await alert(api, "web1") == [EXTERNAL[0]]

@@ -93,7 +93,7 @@ async def test_an_external_update_keeps_the_fields_that_the_servers_own(api):
 @pytest.mark.parametrize(
     "fields", [{}, {"TTL": "1m", "NodeResources": {"Cpu": {"CpuShares": 9}}}]
 )
-async def test_a_record_that_is_sent_back_changes_nothing(api, fields):
+async def test_registering_an_external_node_as_it_was_read_changes_nothing(api, fields):
     first = await register(api, ID=NODE_ID, **fields)
 
     again = await api.put(NODES, {"Node": await api.read()})
@@ -149,7 +149,9 @@ WRONG = {
 }
 
 
-async def test_a_wrong_value_is_named_and_harms_no_other_entry(api):
+async def test_an_invalid_external_node_field_is_named_and_fails_no_other_node_of_a_batch(
+    api,
+):
     wrong = [(key, external_body(**{key: one})) for key in WRONG for one in WRONG[key]]
     for key, node in wrong:
         answer = await api.put(NODES, {"Node": node})

@@ -69,7 +69,7 @@ def test_the_summary_has_the_newest_backup_of_all_servers():
     assert diagnosis(*saving).summary.endswith("The newest backup is 7s old.")
 
 
-def test_a_server_without_certificates_differs_from_a_server_that_is_silent():
+def test_a_diagnosis_tells_a_server_without_certificates_from_one_that_does_not_answer():
     ends = {"api_certificate_expires_at_seconds": 2e9, "is_leader": 1}
     plain = {"rpc_certificate_expires_at_seconds": 0}
 

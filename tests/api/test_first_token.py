@@ -57,7 +57,9 @@ async def test_a_first_write_keeps_its_idempotency_key(api, admin):
     assert len(api.replica.state().acl_tokens) == 2
 
 
-async def test_other_secrets_and_bootstraps_are_refused_without_a_log_entry(api, admin):
+async def test_with_a_first_token_other_secrets_and_bootstraps_are_refused_without_a_log_entry(
+    api, admin
+):
     for secret in ("", UNKNOWN_SECRET, secret_digest(SECRET).hex()):
         assert (await admin.get("/v1/nodes", secret)).status == 403
     for body in (None, {"BootstrapSecret": SECRET}):
@@ -99,7 +101,7 @@ async def test_the_first_token_is_503_until_all_servers_are_upgraded(api):
     assert api.proposer.commands == []
 
 
-async def test_a_deleted_token_stays_deleted(api, admin):
+async def test_a_deleted_first_token_is_not_created_again(api, admin):
     accessor_id = (await admin.get(SELF)).json["AccessorID"]
     await admin.delete(f"/v1/acl/token/{accessor_id}")
 
@@ -110,7 +112,7 @@ async def test_a_deleted_token_stays_deleted(api, admin):
     assert not api.replica.state().acl_digests
 
 
-async def test_a_reset_gives_another_token(api, admin):
+async def test_a_bootstrap_reset_works_after_the_first_token_was_used(api, admin):
     api.reset_index = (await admin.get(SELF)).json["CreateIndex"]
 
     assert (await api.put(BOOTSTRAP)).json["SecretID"]

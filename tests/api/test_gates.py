@@ -136,7 +136,7 @@ async def test_queued_writes_alternate_between_tokens_and_keep_each_tokens_order
     assert await reasons_after(api, *tasks) == ["first", "a", "other", "b", "c"]
 
 
-async def test_a_write_whose_caller_has_left_is_not_begun_and_the_newest_goes_first(
+async def test_a_queued_write_whose_caller_left_is_dropped_and_the_queue_turns_newest_first(
     api,
 ):
     first = await stall(api)
@@ -178,7 +178,7 @@ async def test_behind_a_stalled_disk_a_write_gets_its_error_by_its_deadline(api)
 @pytest.mark.parametrize(
     ("errors", "left_s"), [([], 4), ([OutcomeUnknownError("")], 1)]
 )
-async def test_only_a_wait_behind_failing_writes_uses_up_the_deadline(
+async def test_a_queued_writes_deadline_shrinks_only_while_it_waits_behind_failing_writes(
     api, monkeypatch, errors, left_s
 ):
     first = await stall(api)
@@ -199,7 +199,9 @@ async def test_only_a_wait_behind_failing_writes_uses_up_the_deadline(
     assert deadlines_s == [pytest.approx(left_s)]
 
 
-async def test_a_write_with_no_time_left_behind_a_failed_one_is_not_begun(api):
+async def test_a_queued_write_whose_deadline_runs_out_behind_a_failed_write_is_not_proposed(
+    api,
+):
     first = await stall(api)
     waiting = await queued(api, write(api))
     await api.clock.step(3.9)
@@ -294,7 +296,9 @@ async def test_an_overdue_write_gets_its_error_once_the_disk_stalls(api):
     await reasons_after(api, *tasks)
 
 
-async def test_the_newest_write_goes_first_for_as_long_as_any_is_overdue(api):
+async def test_the_newest_queued_write_goes_first_while_any_write_has_waited_too_long(
+    api,
+):
     """Behind a proxy that hides hang-ups, the callers of the overdue writes may have left."""
     tasks = [await stall(api)]
     tasks += [await queued(api, write(api, reason)) for reason in "abcd"]
@@ -509,5 +513,7 @@ async def test_no_list_is_begun_for_a_caller_who_left_during_an_earlier_wait(
         (b"\x16\x03\xff", "others"),
     ],
 )
-async def test_the_first_bytes_of_a_connection_tell_its_kind(api, start, name):
+async def test_a_connections_first_bytes_choose_its_queue_by_kind_of_request(
+    api, start, name
+):
     assert api.server.arrivals._gates.kind_of_start(start).name == name

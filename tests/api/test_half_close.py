@@ -154,7 +154,7 @@ def test_complete_requests_before_a_fin_are_answered_and_the_connection_closes(
     run(test)
 
 
-def test_a_report_counts_although_its_sender_does_not_read_the_answer():
+def test_a_status_report_is_applied_although_its_sender_closes_without_reading_the_answer():
     async def test(api):
         await hold_report(api, lambda: finish(api.connect(), REPORT).close())
 
@@ -163,7 +163,7 @@ def test_a_report_counts_although_its_sender_does_not_read_the_answer():
     run(test)
 
 
-def test_a_fin_from_our_own_client_drops_even_a_recent_report():
+def test_a_fin_from_nodestates_own_client_drops_even_a_recent_status_report():
     report = request_bytes("PUT", "/v1/nodes/heartbeat", {"Down": ["a"]}, OUR_HEADERS)
 
     async def test(api):
@@ -175,7 +175,7 @@ def test_a_fin_from_our_own_client_drops_even_a_recent_report():
     run(test)
 
 
-def test_a_report_counts_although_the_next_request_is_cut_short():
+def test_a_status_report_is_applied_although_a_fin_truncates_the_next_request():
     async def test(api):
         content = REPORT + REPORT[:-1]
         client = await hold_report(api, lambda: finish(api.connect(), content))
@@ -236,7 +236,7 @@ def test_a_fin_ends_a_blocking_query_or_a_stream_at_once(path, waits_first):
     run(test)
 
 
-def test_an_earlier_blocking_query_does_not_end_the_next_request():
+def test_a_half_closed_request_is_answered_after_a_blocking_query_on_the_same_connection():
     async def test(api):
         client = api.connect()
         client.sendall(request_bytes("GET", f"{NODE_PATH}?index=99&wait=1s"))
@@ -269,7 +269,7 @@ def test_a_fin_cancels_a_pending_request_once_it_is_a_second_old(
     run(test)
 
 
-def test_a_tcp_reset_drops_a_pending_report_at_once():
+def test_a_tcp_reset_drops_a_pending_status_report_at_once():
     async def test(api):
         client = api.connect()
         await hold_report(api, lambda: client.sendall(REPORT))
@@ -312,7 +312,9 @@ AGENT_REPORTS = {
 
 @pytest.mark.parametrize("kind", AGENT_REPORTS)
 @pytest.mark.parametrize("has_left", [False, True])
-def test_an_agents_old_report_is_written_only_if_the_agent_still_waits(kind, has_left):
+def test_an_agents_report_delayed_by_a_server_freeze_is_written_only_if_the_agent_still_waits(
+    kind, has_left
+):
     body = {"SecretID": SECRET, **AGENT_REPORTS[kind]}
     report = request_bytes("PUT", f"{NODE_PATH}/{kind}", body, OUR_HEADERS)
 
@@ -335,7 +337,7 @@ def test_an_agents_old_report_is_written_only_if_the_agent_still_waits(kind, has
     run(test)
 
 
-async def test_a_server_knows_the_reports_of_the_real_client_by_their_headers():
+async def test_a_request_of_nodestates_own_client_is_recognized_by_its_headers():
     heads = asyncio.Queue()
 
     async def note(reader, writer):
@@ -354,7 +356,9 @@ async def test_a_server_knows_the_reports_of_the_real_client_by_their_headers():
 
 @pytest.mark.parametrize("kind", AGENT_REPORTS)
 @pytest.mark.parametrize("ending", ["a reset", "a FIN after an earlier standstill"])
-def test_the_report_of_another_program_is_written_although_it_hangs_up(kind, ending):
+def test_an_agent_report_from_a_third_party_client_is_written_although_the_client_hangs_up(
+    kind, ending
+):
     """A program that never reads its answers ends with a reset."""
     body = {"SecretID": SECRET, **AGENT_REPORTS[kind]}
 
@@ -377,7 +381,7 @@ def test_the_report_of_another_program_is_written_although_it_hangs_up(kind, end
     run(test)
 
 
-def test_an_old_external_registration_is_applied_despite_a_fin():
+def test_an_external_registration_delayed_by_a_server_freeze_is_applied_despite_a_fin():
     body = {"Node": {"Name": "b", "External": True}}
     registration = request_bytes("PUT", "/v1/nodes", body, OUR_HEADERS)
 
@@ -394,7 +398,9 @@ def test_an_old_external_registration_is_applied_despite_a_fin():
 
 
 @pytest.mark.parametrize("cut", [5, -5], ids=["in the head", "in the body"])
-def test_a_server_freeze_ages_a_report_whose_end_arrives_later(cut):
+def test_a_half_closed_report_begun_during_a_server_freeze_and_finished_later_is_dropped(
+    cut,
+):
     async def test(api):
         client = await used_connection(api)
         api.clock.pause(5)
@@ -408,7 +414,7 @@ def test_a_server_freeze_ages_a_report_whose_end_arrives_later(cut):
     run(test)
 
 
-def test_a_server_freeze_ages_a_first_request_read_after_connection_set_up():
+def test_a_half_closed_report_is_dropped_if_a_server_freeze_delayed_its_connections_set_up():
     async def test(api):
         client = api.connect()
         api.clock.pause(5)
@@ -422,7 +428,7 @@ def test_a_server_freeze_ages_a_first_request_read_after_connection_set_up():
     run(test)
 
 
-def test_server_absence_is_not_counted_after_its_tracker_stops():
+def test_time_without_leader_contact_is_not_counted_after_the_absence_tracker_stops():
     async def test(api):
         api.server.absence.stop()
         api.leadership.last_contact_s = None
@@ -434,7 +440,9 @@ def test_server_absence_is_not_counted_after_its_tracker_stops():
     run(test)
 
 
-def test_a_server_freeze_ages_requests_still_in_the_backlog(monkeypatch):
+def test_a_half_closed_report_that_sat_in_the_backlog_during_a_server_freeze_is_dropped(
+    monkeypatch,
+):
     monkeypatch.setattr("nodestate.api.server.ACCEPTS_PER_ITERATION_MAX", 0)
 
     async def test(api):
@@ -451,7 +459,7 @@ def test_a_server_freeze_ages_requests_still_in_the_backlog(monkeypatch):
 
 
 @pytest.mark.parametrize("is_used", [False, True])
-def test_a_server_freeze_does_not_age_later_requests(is_used):
+def test_a_half_closed_request_sent_after_a_server_freeze_is_answered(is_used):
     async def test(api):
         api.clock.pause(5)
         client = await used_connection(api)
@@ -483,7 +491,9 @@ def test_a_server_that_was_cut_off_drops_a_report_that_tcp_delivers_late(contact
 
 
 @pytest.mark.skipif(not arrivals.POLLRDHUP, reason="needs POLLRDHUP")
-def test_a_half_closed_connection_waits_for_its_set_up_for_a_second(monkeypatch):
+def test_a_half_closed_connection_is_dropped_after_waiting_a_second_for_its_set_up(
+    monkeypatch,
+):
     monkeypatch.setattr(arrivals, "SET_UP_PER_ITERATION_MAX", 0)
     monkeypatch.setattr(arrivals, "SET_UP_PER_BUSY_ITERATION_MAX", 0)
     monkeypatch.setattr(arrivals, "SWEEPS_APART_S", 0)
@@ -505,7 +515,7 @@ def test_a_half_closed_connection_waits_for_its_set_up_for_a_second(monkeypatch)
 @pytest.mark.parametrize("ending", ["close", "shutdown", "close_notify"])
 @pytest.mark.parametrize(("age_s", "status"), [(0.9, "down"), (1.1, "ready")])
 @pytest.mark.parametrize("is_frozen", [False, True])
-def test_with_tls_a_close_drops_an_old_report_but_not_a_young_report(
+def test_with_tls_a_close_drops_a_pending_status_report_only_once_it_is_a_second_old(
     tmp_path, ending, is_frozen, age_s, status
 ):
     def send(client):
@@ -532,7 +542,9 @@ def test_with_tls_a_close_drops_an_old_report_but_not_a_young_report(
     run_with_tls(tmp_path, test)
 
 
-def test_with_tls_the_wait_for_the_hello_does_not_make_a_request_old(tmp_path):
+def test_the_wait_for_a_tls_hello_does_not_count_towards_a_half_closed_requests_age(
+    tmp_path,
+):
     async def test(api, client):
         await hold_report(api, lambda: finish(client, REPORT))
 
@@ -555,7 +567,7 @@ def test_with_tls_a_tcp_reset_drops_a_pending_report_at_once(tmp_path):
 
 
 @pytest.mark.skipif(not hasattr(socket, "TCP_QUICKACK"), reason="needs TCP_QUICKACK")
-def test_a_handshake_without_tickets_is_acknowledged_at_once(tmp_path):
+def test_tcp_quickack_is_set_after_a_tls_handshake_without_session_tickets(tmp_path):
     async def test(api, _client):
         (connection,) = api.server.connections
         accepted = connection.transport.get_extra_info("socket")

@@ -49,7 +49,9 @@ def run(test, early=b""):
 
 
 @pytest.mark.parametrize("early", [RECORD, b"G"], ids=["a whole record", "not TLS"])
-def test_a_socket_with_nothing_to_wait_for_is_handed_over_at_once(early):
+def test_a_socket_with_a_whole_tls_record_or_non_tls_bytes_is_handed_over_at_once(
+    early,
+):
     async def test(case):
         case.accepted.recv(1, socket.MSG_PEEK)  # blocks until the bytes are there
 
@@ -78,7 +80,7 @@ def test_a_socket_is_handed_over_unread_once_its_tls_record_is_complete(cut):
 
 
 @pytest.mark.parametrize("cut", [0, 50])
-def test_a_socket_that_is_reset_is_closed(cut):
+def test_a_socket_that_is_reset_before_its_whole_tls_hello_is_closed(cut):
     async def test(case):
         no_linger = struct.pack("ii", 1, 0)
         case.client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, no_linger)
@@ -108,7 +110,7 @@ def test_a_stop_hands_a_waiting_socket_over():
     ("later_count", "is_closed"),
     [(SPARE_DESCRIPTORS, False), (SPARE_DESCRIPTORS + 1, True)],
 )
-def test_with_few_descriptors_a_socket_is_closed_only_if_many_wait(
+def test_with_few_descriptors_a_socket_awaiting_its_tls_hello_is_closed_only_if_many_wait(
     monkeypatch, later_count, is_closed
 ):
     monkeypatch.setattr("nodestate.calls.sockets.most_with_clients", lambda: 0)

@@ -215,7 +215,7 @@ async def test_a_bad_parameter_is_refused(api, query):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("search_s_max", [1.0, -1.0])
-async def test_pages_give_each_entry_once_however_early_a_search_ends(
+async def test_history_pages_give_each_entry_once_even_if_a_search_runs_out_of_time(
     api, monkeypatch, search_s_max
 ):
     monkeypatch.setattr(reading, "SEARCH_S_MAX", search_s_max)
@@ -426,7 +426,9 @@ SEEN_WITH = {
 
 
 @pytest.mark.slow
-async def test_each_right_shows_only_its_own_kinds_of_record(guarded, monkeypatch):
+async def test_each_acl_right_shows_only_its_own_kinds_of_record_in_the_history(
+    guarded, monkeypatch
+):
     asked, page = [], reading.Timeline.page
 
     def noted(timeline, wanted):

@@ -36,7 +36,9 @@ async def listed(api, path, secret=None):
 
 
 @pytest.mark.parametrize("is_written", [False, True])
-async def test_a_restore_is_listed_beside_the_unchanged_entries(api, is_written):
+async def test_a_records_history_lists_a_restore_separately_and_keeps_its_entries(
+    api, is_written
+):
     await add_node(api)
     saved = snapshot_of(api.replica.state())
     await set_node(api, CLOSE)
@@ -60,7 +62,7 @@ async def test_a_restore_is_listed_beside_the_unchanged_entries(api, is_written)
     ]
 
 
-async def test_every_history_of_one_record_lists_restores(api):
+async def test_every_route_for_a_single_records_history_lists_restores(api):
     await run_job(api)
     state = api.replica.state()
     allocation, evaluation = (

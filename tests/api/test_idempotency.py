@@ -123,7 +123,7 @@ def headers_of(*pairs):
 
 
 @pytest.mark.parametrize("key", ["k", "!" * 255, '"a-b_c.d~"', "1:2;3=4,5"])
-def test_a_key_is_visible_ascii(key):
+def test_an_idempotency_key_of_visible_ascii_is_accepted(key):
     assert read_key(headers_of(("idempotency-key", key))) == key
 
 

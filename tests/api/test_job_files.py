@@ -49,7 +49,9 @@ async def test_job_parse_answers_match_nomads_recorded_answers(api):
             assert answer.text == step["text"]
 
 
-async def test_a_flag_is_read_by_its_variables_type_and_wins_over_the_file(api):
+async def test_a_variable_flag_is_parsed_by_its_variables_type_and_overrides_the_variables_file(
+    api,
+):
     text = """variable "name" {}
     variable "places" { type = list(string) }
     job "a" {
@@ -117,7 +119,7 @@ async def test_the_server_answers_others_while_it_parses(api, stuck):
 
 
 @pytest.mark.slow
-async def test_a_client_with_many_files_delays_only_itself(api, stuck):
+async def test_a_client_with_many_job_files_to_parse_delays_no_other_client(api, stuck):
     many = await parsing(api, job_files.FILES_OF_CLIENT_MAX)
     await until_taken(api)
 
@@ -133,7 +135,9 @@ async def test_a_client_with_many_files_delays_only_itself(api, stuck):
 
 
 @pytest.mark.slow
-async def test_two_tokens_at_one_address_are_two_clients(acl_api, stuck):
+async def test_the_parse_queue_counts_two_tokens_at_one_address_as_two_clients(
+    acl_api, stuck
+):
     acls, body = await bootstrapped(acl_api), {"JobHCL": LEAST}
     other = await acls.put("/v1/acl/token", {"Type": "management"})
     slow = asyncio.create_task(acls.put(PATH, body))

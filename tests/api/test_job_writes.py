@@ -231,7 +231,7 @@ async def test_enforce_index_with_the_current_index_registers_the_job(api):
     assert (await api.get("/v1/job/web")).json["Priority"] == 60
 
 
-async def test_a_body_has_its_limit(make_api):
+async def test_a_job_over_body_bytes_max_is_413(make_api):
     api = await make_api(body_bytes_max=2000)
     answer = await api.put("/v1/jobs", {"Job": job_body(Meta={"a": "b" * 2000})})
 
@@ -341,7 +341,7 @@ async def test_a_bad_evaluate_request_creates_no_evaluation(
     assert len(evaluations(api)) == 1
 
 
-async def test_the_namespace_of_a_write_is_that_of_its_parameter(api):
+async def test_evaluating_or_stopping_a_job_uses_the_namespace_parameter(api):
     await submit(api)
     for method, path in (("PUT", "/v1/job/web/evaluate"), ("DELETE", "/v1/job/web")):
         answer = await api.ask(method, f"{path}?namespace=team")
@@ -407,7 +407,7 @@ async def test_a_malformed_validate_request_is_400(api, path, body, text):
     assert text in answer.text
 
 
-async def test_a_job_may_be_called_like_an_action(api):
+async def test_a_job_id_may_be_or_end_in_an_action_name_like_scale(api):
     await submit(api, "web/scale")
     await api.put("/v1/job/scale", {"Job": job_body("scale")})
 
@@ -442,7 +442,9 @@ async def test_omitting_the_default_bandwidth_of_earlier_releases_makes_no_new_v
     assert await version_and_bandwidths(api) == (1, [later_mbits, later_mbits])
 
 
-async def test_a_consul_service_is_warned_of_on_agents_without_consul(api):
+async def test_a_job_with_a_consul_service_gets_a_warning_if_the_agents_lack_consul(
+    api,
+):
     await api.register(Attributes={"nomad.revision": "ca1fb85"}, Datacenter="dc1")
 
     answer = await submit(api, TaskGroups=[group_body(Services=[{"Name": "web"}])])
@@ -460,7 +462,9 @@ async def put_at_old_version(api, version, body, *, is_raised):
 
 
 @pytest.mark.parametrize("is_raised", [False, True])
-async def test_a_device_is_warned_of_unless_all_servers_know_devices(api, is_raised):
+async def test_a_job_with_a_device_gets_a_warning_until_all_servers_are_upgraded(
+    api, is_raised
+):
     group = group_body()
     group["Tasks"][0]["Resources"] = {"Devices": [{"Name": "gpu"}]}
     body = job_body(TaskGroups=[group])
@@ -470,7 +474,9 @@ async def test_a_device_is_warned_of_unless_all_servers_know_devices(api, is_rai
     assert ("until every server" in answer.json["Warnings"]) != is_raised
 
 
-async def test_a_new_cluster_requires_namespaces_from_its_first_moment(make_api):
+async def test_namespaces_required_applies_while_a_new_cluster_still_raises_its_state_version(
+    make_api,
+):
     api = await make_api(namespaces_required=True)
 
     answer = await put_at_old_version(

@@ -106,7 +106,7 @@ async def test_an_unsupported_subpath_of_an_existing_job_is_not_job_not_found(
 
 
 @pytest.mark.parametrize("path", ["team/web", "team%2Fweb", "team%2fweb"])
-async def test_ids_may_hold_slashes_escaped_or_not(api, path):
+async def test_a_job_id_in_a_path_may_have_escaped_or_plain_slashes(api, path):
     await submit(api, "team/web")
 
     assert (await api.get(f"/v1/job/{path}")).json["ID"] == "team/web"
@@ -114,7 +114,7 @@ async def test_ids_may_hold_slashes_escaped_or_not(api, path):
         assert (await api.get(f"/v1/job/{path}{tail}")).status == 200
 
 
-async def test_ids_may_hold_anything_that_is_escaped(api):
+async def test_a_job_id_in_a_path_may_have_percent_escaped_special_characters(api):
     await submit(api, "a?b%c#d/é")
 
     path = "/v1/job/a%3Fb%25c%23d%2F%C3%A9"
@@ -367,7 +367,7 @@ async def test_the_list_has_a_stub_for_each_job_by_id(api):
     assert stub["JobSummary"]["Children"] == {"Pending": 0, "Running": 0, "Dead": 0}
 
 
-async def test_meta_is_shown_if_it_is_asked_for(api):
+async def test_the_job_list_shows_meta_only_on_request(api):
     await submit(api, "a", Meta={"owner": "me"})
     await submit(api, "b")
 
@@ -434,7 +434,7 @@ async def test_the_job_list_takes_a_plain_id_prefix(api, prefix, expected):
     assert await ids(api, f"prefix={prefix}") == expected
 
 
-async def test_a_list_is_of_one_namespace_or_of_all(api):
+async def test_the_job_list_covers_one_namespace_or_all_with_the_wildcard(api):
     await submit(api, "b")
     await submit(api, "a", Namespace="team")
 
@@ -460,7 +460,9 @@ async def test_a_list_is_of_one_namespace_or_of_all(api):
         ("Stop == true", []),
     ],
 )
-async def test_a_filter_looks_at_jobs_own_fields(api, filter_, expected):
+async def test_a_job_list_filter_is_evaluated_on_the_jobs_fields(
+    api, filter_, expected
+):
     await submit(api, "one", Priority=70)
     await submit(api, "two", Type="batch", Meta={"owner": "as"})
 
@@ -470,7 +472,7 @@ async def test_a_filter_looks_at_jobs_own_fields(api, filter_, expected):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("per_page", [1, 2, 3])
-async def test_pages_lead_through_all_namespaces(api, per_page):
+async def test_paging_the_job_list_continues_across_namespaces(api, per_page):
     expected = ["a.b", "x%y", "é/z", "a.b"]
     for id_ in expected[:3]:
         await submit(api, id_)
@@ -489,7 +491,9 @@ async def test_pages_lead_through_all_namespaces(api, per_page):
     assert seen == expected
 
 
-async def test_pages_lead_back_from_the_last_to_the_first(api):
+async def test_reverse_paging_of_jobs_continues_when_the_page_tokens_job_was_purged(
+    api,
+):
     for id_ in ("a", "web-1", "web-2", "web-3", "x"):
         await submit(api, id_)
     await submit(api, "web-4", Namespace="team")

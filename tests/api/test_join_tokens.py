@@ -47,7 +47,9 @@ def refusal(refused):
     return 403, refused.reason
 
 
-async def test_a_node_joins_as_an_agent_and_the_secret_is_kept_nowhere(guarded):
+async def test_a_node_with_a_join_token_joins_as_trusted_and_the_secret_is_stored_nowhere(
+    guarded,
+):
     api = guarded.api
     assert told(await join(guarded, secret="")) == DENIED
     created = await create(guarded)
@@ -94,7 +96,7 @@ async def test_a_repeated_join_counts_once_and_works_after_the_token_is_deleted(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("token", ["", WRITER], ids=["no token", "node:write"])
-async def test_a_server_that_lags_learns_of_the_token_and_its_pool(
+async def test_a_lagging_server_catches_up_to_find_a_join_token_and_its_pool(
     guarded, monkeypatch, token
 ):
     await create(guarded, NodePool="gpu")
@@ -170,7 +172,9 @@ async def test_a_token_that_has_ended_is_refused_without_a_log_entry(guarded, en
     assert len(api.proposer.commands) == count
 
 
-async def test_the_log_judges_the_expiry_by_the_time_of_the_entry(guarded):
+async def test_a_join_tokens_expiry_is_checked_against_the_time_in_the_log_entry(
+    guarded,
+):
     await create(guarded, TTL="1m", Uses=2)
     await join(guarded)
     command = guarded.api.proposer.commands[-1]
@@ -184,7 +188,9 @@ async def test_the_log_judges_the_expiry_by_the_time_of_the_entry(guarded):
     assert guarded.apply(late).registrations[0].refused == join_tokens.EXPIRED
 
 
-async def test_a_token_neither_takes_over_nor_promotes_a_node_that_exists(guarded):
+async def test_a_join_token_neither_takes_over_an_existing_node_nor_makes_it_trusted(
+    guarded,
+):
     await create(guarded)
     await guarded.put(
         "/v1/nodes", WRITER, {"Node": node_body(NEW_NODE, SecretID=SECRET)}
@@ -197,7 +203,7 @@ async def test_a_token_neither_takes_over_nor_promotes_a_node_that_exists(guarde
     assert await used(guarded) == [0]
 
 
-async def test_a_tokens_pool_binds_its_node_also_after_it_has_joined(guarded):
+async def test_a_node_cannot_leave_its_join_tokens_pool_even_after_joining(guarded):
     other = (403, 'the node\'s join token allows only node pool "gpu"')
     await create(guarded, NodePool="gpu")
     assert told(await join(guarded, NodePool="prod")) == other
@@ -231,7 +237,9 @@ async def test_a_join_token_is_no_acl_token(guarded, shown):
         assert JOIN not in answer.text
 
 
-async def test_a_secret_must_fit_the_whole_digest_not_only_the_id(guarded):
+async def test_a_join_secret_must_match_the_tokens_whole_digest_not_only_its_id(
+    guarded,
+):
     await create(guarded, SecretSHA256=ID.ljust(64, "0"))
 
     assert told(await join(guarded)) == refusal(join_tokens.UNKNOWN)
@@ -290,7 +298,9 @@ async def test_a_batch_takes_no_join_token(guarded):
         {"NodePool": "a b"},
     ],
 )
-async def test_bad_input_is_named_and_makes_no_token(guarded, fields):
+async def test_an_invalid_join_token_field_is_named_and_no_token_is_made(
+    guarded, fields
+):
     answer = await create(guarded, **fields)
 
     assert (answer.status, answer.text.split()[0]) == (400, *fields)
@@ -306,7 +316,9 @@ async def test_creating_a_token_again_does_not_reset_its_use_count(guarded):
     assert (await create(guarded)).status == 409
 
 
-async def test_ended_tokens_make_room_and_valid_ones_are_limited(guarded, monkeypatch):
+async def test_expired_or_used_up_join_tokens_make_room_and_valid_tokens_are_limited(
+    guarded, monkeypatch
+):
     monkeypatch.setattr(join_tokens, "JOIN_TOKENS_MAX", 2)
     await create(guarded, "brief", TTL="1s")
     await guarded.api.clock.step(1)
@@ -321,7 +333,7 @@ async def test_ended_tokens_make_room_and_valid_ones_are_limited(guarded, monkey
     assert await used(guarded) == [0, 0]
 
 
-async def test_only_a_full_table_drops_tokens_and_only_used_up_tokens(
+async def test_used_up_join_tokens_are_dropped_only_from_a_full_table_and_valid_tokens_stay(
     guarded, monkeypatch
 ):
     monkeypatch.setattr(join_tokens, "JOIN_TOKENS_MAX", 3)

@@ -51,7 +51,9 @@ async def test_a_namespace_limits_network_modes(api, limits, groups, refused):
     )
 
 
-async def test_a_job_with_a_forbidden_mode_stays_and_scales_but_is_not_reverted(api):
+async def test_a_job_with_a_newly_forbidden_network_mode_stays_and_scales_but_cannot_be_reverted(
+    api,
+):
     await submit(api, TaskGroups=[group_body(Networks=[{}])])
     await api.put("/v1/namespace", limited(DisabledNetworkModes=["host"]))
 
@@ -104,7 +106,7 @@ async def test_a_dispatch_takes_a_valid_priority_and_warns_of_an_invalid_priorit
     assert (child.priority, evaluation.priority) == (priority, priority)
 
 
-async def test_new_fields_are_dropped_with_a_warning_until_all_are_upgraded(
+async def test_newer_request_fields_are_dropped_with_a_warning_until_all_servers_are_upgraded(
     api, monkeypatch
 ):
     monkeypatch.setattr("nodestate.calls.caller.VERSION_S_MAX", 0)
@@ -139,7 +141,7 @@ async def test_new_fields_are_dropped_with_a_warning_until_all_are_upgraded(
         ({}, {}, {"Schedule": {"Cron": {"Start": "0 9"}}}),
     ],
 )
-async def test_a_job_is_stored_as_by_the_last_release_until_all_are_upgraded(
+async def test_newer_job_fields_get_a_warning_and_make_no_version_until_all_servers_are_upgraded(
     api, monkeypatch, of_job, of_group, of_task
 ):
     monkeypatch.setattr("nodestate.calls.caller.VERSION_S_MAX", 0)
@@ -198,7 +200,9 @@ async def test_an_unsupported_endpoint_says_so(api, method, path, body, status):
 @pytest.mark.parametrize(
     "ending", ["versions/good/tag", "dispatch/payload", "actions", "action"]
 )
-async def test_a_job_whose_id_ends_like_an_endpoint_is_a_job(api, ending):
+async def test_a_job_whose_id_ends_like_a_newer_endpoint_can_be_registered_read_and_stopped(
+    api, ending
+):
     await submit(api)
     id_ = f"web/{ending}"
     path = f"/v1/job/{id_}"

@@ -111,7 +111,7 @@ async def fetch(url, context=True):
 
 
 @on_uvloop
-async def test_without_a_certificate_it_is_plain_http():
+async def test_without_a_certificate_the_listener_serves_plain_http():
     async with listening(PLAIN) as (_, address):
         assert await fetch(f"http://{address}/") == b"http"
 
@@ -354,7 +354,9 @@ async def test_a_short_queue_of_hellos_keeps_its_order(tmp_path, monkeypatch):
 
 
 @on_uvloop
-async def test_a_listener_that_closes_hands_over_a_client_without_a_hello(tmp_path):
+async def test_a_closing_listener_passes_a_client_without_a_tls_hello_on_to_the_server(
+    tmp_path,
+):
     server = make_server()
     async with listening(config(tmp_path, make_authority()), server) as opened:
         listener, address = opened

@@ -127,7 +127,9 @@ async def test_a_shared_list_is_not_reused_for_another_path_or_index(make_api):
         ("per_page=1&pretty", 1),
     ],
 )
-async def test_only_a_costly_list_waits_its_turn(api, monkeypatch, query, turn_count):
+async def test_only_a_costly_list_request_waits_for_a_turn_of_the_event_loop(
+    api, monkeypatch, query, turn_count
+):
     turns = []
 
     async def take_turn(clock):
@@ -525,7 +527,7 @@ async def page_of(state, **fields):
     )
 
 
-async def test_pages_are_full_and_name_the_next_one():
+async def test_pages_are_full_and_their_next_token_is_the_next_records_id():
     state = state_of(*range(1000))
 
     first = await page_of(state, per_page=400)
@@ -583,7 +585,7 @@ async def test_per_page_does_not_count_records_hidden_from_the_caller():
     assert (await page_of(state, sees=lambda _: False))[0] == []
 
 
-async def test_a_token_of_a_missing_record_starts_the_page_at_the_next_id():
+async def test_a_page_token_of_a_missing_record_starts_the_page_at_the_next_id():
     state = state_of(1, 2, 0x11, 0x12)
 
     assert (await page_of(state, token=id_of(3)))[0] == [id_of(0x11), id_of(0x12)]
@@ -836,7 +838,7 @@ def test_an_allocation_whose_job_is_gone_has_a_null_job():
     assert json.loads(body.plain)["Job"] is None
 
 
-def test_only_a_small_page_without_a_filter_is_one_step():
+def test_only_a_small_unfiltered_page_is_built_in_one_step():
     assert Selection(per_page=1).is_one_step()
     assert Selection(per_page=SLICE_NODES - 1).is_one_step()
     assert not Selection().is_one_step()

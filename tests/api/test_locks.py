@@ -256,7 +256,7 @@ async def test_a_revoked_lock_refuses_every_write_until_it_expires(api):
     await acquire(api)
 
 
-async def test_force_frees_only_the_lock_that_is_named(api):
+async def test_a_forced_revocation_frees_only_the_lock_with_the_given_index(api):
     first = {"Lock": {"Index": (await acquire(api))["Lock"]["Index"]}}
 
     freed = await api.put(f"{PATH}?lock-revoke&force=true", first)

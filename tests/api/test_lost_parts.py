@@ -66,7 +66,9 @@ async def test_a_refused_registration_is_not_told_that_it_was_registered(api):
         (b"\xef\xbb\xbf" + ONE.replace(b"one", rb"\ufffd\ud83d\ude00"), []),
     ],
 )
-async def test_only_a_lost_part_of_a_body_gets_a_warning(api, body, causes):
+async def test_a_body_gets_a_warning_only_if_characters_are_replaced_or_trailing_bytes_ignored(
+    api, body, causes
+):
     status, warnings = await put(api, "/v1/nodes", body)
 
     assert status == 200
@@ -106,7 +108,7 @@ async def test_an_ignored_body_in_chunks_is_warned_of(api):
 
 
 @pytest.mark.parametrize("key", ["DrainSpec", "drainspec"])
-async def test_a_body_that_also_starts_a_drain_wins_over_enable(api, key):
+async def test_a_body_that_also_starts_a_drain_overrides_the_enable_parameter(api, key):
     await api.register()
     body = {key: GENTLE["DrainSpec"], "Meta": {"a": "b"}}
 
@@ -129,7 +131,7 @@ async def test_a_body_that_also_starts_a_drain_wins_over_enable(api, key):
         (GENTLE, "eligible", 2),
     ],
 )
-async def test_only_a_body_that_also_ends_a_drain_wins_over_enable(
+async def test_only_a_body_that_also_ends_a_drain_overrides_enable_false(
     api, body, eligibility, warning_count
 ):
     await api.register()
@@ -155,7 +157,7 @@ async def test_only_a_body_that_also_ends_a_drain_wins_over_enable(
         (GENTLE, {"Content-Encoding": "gzip"}, "cannot be read"),
     ],
 )
-async def test_enable_wins_over_a_body_that_disagrees_or_would_be_refused(
+async def test_the_enable_parameter_overrides_a_contradicting_or_invalid_drain_body(
     make_api, body, headers, cause
 ):
     api = await make_api(body_bytes_max=4096)
@@ -168,7 +170,7 @@ async def test_enable_wins_over_a_body_that_disagrees_or_would_be_refused(
     assert (await api.read())["DrainStrategy"]["Deadline"] == FORCED_NS
 
 
-async def test_enable_wins_over_a_body_that_never_arrives(api, skip):
+async def test_the_enable_parameter_applies_if_the_drain_body_never_arrives(api, skip):
     await api.register()
     headers = {"Content-Length": "2", "Expect": "100-continue"}
 
@@ -187,7 +189,7 @@ async def test_enable_wins_over_a_body_that_never_arrives(api, skip):
     ("first", "second", "is_replayed"),
     [(GENTLE, GENTLE, True), (GENTLE, {"DrainSpec": {}}, False), ("{", None, True)],
 )
-async def test_only_a_body_that_wins_over_enable_belongs_to_the_idempotency_key(
+async def test_a_drain_body_is_in_the_idempotency_fingerprint_only_if_it_overrides_enable(
     api, first, second, is_replayed
 ):
     await api.register()

@@ -120,7 +120,7 @@ async def test_a_cursor_read_of_few_changes_does_not_queue_behind_long_scans(api
     assert len(cache.entries) == SLICE_NODES
 
 
-async def test_a_watcher_of_allocated_scans_a_large_entry_only_after_the_apply(
+async def test_a_watcher_of_the_allocated_field_scans_a_large_entry_only_after_it_is_applied(
     api, sifted
 ):
     path = nodes_path(fields="Allocated", index=await put_node(api, 1))
@@ -245,7 +245,7 @@ async def test_only_a_few_different_readers_are_evaluated_in_one_loop_turn(
 @pytest.mark.parametrize(
     "asked", [{}, {"filter": RACK_1}, {"fields": "*"}, {"fields": "Name,Allocated"}]
 )
-async def test_only_a_few_readers_are_woken_or_answered_in_a_turn(
+async def test_only_a_few_readers_are_woken_or_answered_in_one_loop_turn(
     api, turns, monkeypatch, asked
 ):
     monkeypatch.setattr("nodestate.clock.SLICE_S_MAX", 0.0)
@@ -263,7 +263,9 @@ async def test_only_a_few_readers_are_woken_or_answered_in_a_turn(
 
 
 @pytest.mark.parametrize("more", [{}, {"per_page": 5}, {"index": 2}])
-async def test_a_costly_filter_tests_one_node_in_a_step(api, turns, monkeypatch, more):
+async def test_a_costly_filter_yields_to_the_event_loop_between_nodes(
+    api, turns, monkeypatch, more
+):
     monkeypatch.setattr("nodestate.clock.SLICE_S_MAX", 0.0)
     register(api, [0])
     register(api, [0], lambda _: "other")
@@ -314,7 +316,7 @@ async def test_a_cheap_reader_does_not_queue_behind_costly_ones(api, sifted, cha
     await costly_readings
 
 
-async def test_a_rules_costly_filter_tests_one_node_in_a_step(api):
+async def test_a_node_rules_costly_filter_pauses_between_nodes(api):
     register(api, range(20))
 
     steps = matching_keys(api.replica.state(), NodeRule(name="r", filter=COSTLY))

@@ -266,7 +266,7 @@ async def test_doubled_slashes_count_as_one_without_a_redirect(
         ("GET", "/v1/node//allocations"),
     ],
 )
-async def test_a_missing_id_is_named(api, method, path):
+async def test_a_node_path_without_an_id_is_400_missing_node_id(api, method, path):
     assert told(await api.ask(method, path, "{}")) == (400, "missing node ID")
 
 

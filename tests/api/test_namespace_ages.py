@@ -144,7 +144,9 @@ async def test_a_dead_job_that_outlived_its_namespace_shows_the_next_owner_no_hi
     assert asked_with(told, "old-secret") == []
 
 
-async def test_a_dead_job_that_is_registered_again_shows_no_old_value(guarded):
+async def test_a_job_registered_again_shows_the_namespaces_next_owner_no_old_value_in_its_history(
+    guarded,
+):
     periodic = {"Enabled": True, "Spec": "@daily", "SpecType": "cron"}
     job = job_body("team-web", Type="batch", Periodic=periodic, Namespace="team")
     await write(guarded, "DELETE", "job/team-web?namespace=team&purge=true")

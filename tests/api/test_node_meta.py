@@ -95,7 +95,7 @@ async def test_registering_a_key_that_is_overridden_moves_no_index(api):
     assert (await api.get(PATH)).json["Static"] == {"rack": "r2"}
 
 
-async def test_the_client_sends_cas_reason_and_key(api, register):
+async def test_apply_node_meta_sends_cas_reason_and_idempotency_key(api, register):
     node = await api.read()
     options = {"cas": (await api.get(PATH)).index, "reason": "moved"}
 
@@ -111,7 +111,7 @@ async def test_the_client_sends_cas_reason_and_key(api, register):
     assert (entry["Operation"], entry["Reason"]) == ("node.meta", "moved")
 
 
-async def test_bad_input_is_named_and_changes_nothing(api):
+async def test_an_invalid_meta_key_or_value_is_named_and_changes_nothing(api):
     await api.register()
     before = await api.read()
 
@@ -146,7 +146,7 @@ async def test_the_size_limit_counts_existing_and_new_keys_together(
 
 
 @pytest.mark.slow
-async def test_a_node_over_the_limit_can_lose_keys(api):
+async def test_keys_can_be_unset_on_a_node_whose_meta_is_over_the_size_limit(api):
     await api.register(Meta={f"a{n}": "x" * 16_000 for n in range(20)})
 
     assert (await apply(api, {"a0": None})).status == 200
@@ -211,7 +211,7 @@ async def test_meta_can_be_applied_to_a_simulated_node(api):
     assert (await apply(api, {"a": "b"})).json["Dynamic"] == {"a": "b"}
 
 
-async def test_before_the_upgrade_keys_are_read_but_not_applied(api):
+async def test_before_the_upgrade_node_meta_can_be_read_but_applying_it_is_409(api):
     await api.register(Meta=REGISTERED)
     api.replica.state().settings[VERSION] = StateVersion(number=8)
 
@@ -227,7 +227,7 @@ async def test_a_registered_key_that_is_no_identifier_can_only_be_unset(api, reg
         assert (await apply(api, {"serial no": None})).json["Meta"] == {}
 
 
-async def test_a_request_may_have_as_many_changes_as_the_limit(api):
+async def test_a_meta_request_with_exactly_changes_max_keys_is_accepted(api):
     await api.register()
 
     assert (await apply(api, {f"a{n}": None for n in range(2000)})).status == 200

@@ -161,7 +161,7 @@ async def test_a_rule_name_must_make_a_valid_hold_owner(api):
         assert (await api.ask("DELETE", path)).status == 404
 
 
-async def test_cas_guards_every_write(api):
+async def test_cas_guards_writing_resuming_and_deleting_a_rule(api):
     index = (await api.put(f"{PATH}?cas=0", EXAMPLE)).index
     assert (await api.put(f"{PATH}?cas=0", EXAMPLE)).status == 409
     suspend(api)

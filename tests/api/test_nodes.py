@@ -484,7 +484,7 @@ async def test_mark_eligible_applies_only_when_a_drain_is_canceled(api):
     assert (await api.read())["SchedulingEligibility"] == "eligible"
 
 
-async def test_a_misspelt_spec_does_not_end_a_drain(api):
+async def test_a_misspelt_drain_spec_key_is_refused_and_does_not_end_the_drain(api):
     await api.register()
     await api.put(f"{NODE_PATH}/drain", {"DrainSpec": {}})
 

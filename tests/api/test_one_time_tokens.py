@@ -185,7 +185,7 @@ async def test_a_request_without_a_valid_secret_writes_no_log_entry(guarded):
     assert len(guarded.api.proposer.commands) == count
 
 
-async def test_an_exchange_for_the_first_token_stores_and_logs_no_secret(
+async def test_a_one_time_exchange_for_the_initial_management_token_stores_and_logs_no_secret(
     make_api, tmp_path
 ):
     first, audit = secret_of(40), tmp_path / "audit"

@@ -448,7 +448,7 @@ def test_a_request_schema_makes_every_field_optional_and_nullable():
     assert whole["properties"]["Parts"]["items"] == {"anyOf": [reference, NULL]}
 
 
-def test_shapes_that_only_clients_send_keep_their_name():
+def test_a_request_only_type_keeps_its_schema_name_without_the_input_suffix():
     schema, components = received(AskedSent)
 
     assert schema == {"$ref": "#/components/schemas/AskedSent"}
@@ -682,7 +682,9 @@ async def test_minimal_records_have_no_null_where_nomad_sends_an_object(api, typ
         ("node.drain", "PUT", False),
     ],
 )
-def test_only_a_watch_has_the_headers_for_watchers(name, method, is_watch):
+def test_only_blocking_reads_and_streams_declare_the_require_leader_and_cluster_headers(
+    name, method, is_watch
+):
     operation = operation_of(name, method)
     names = {resolved(one)["name"] for one in operation["parameters"]}
 

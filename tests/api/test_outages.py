@@ -201,7 +201,9 @@ async def test_an_outage_that_began_before_a_restore_has_an_unknown_start(api):
     assert await outages(api, f"until={fell}") == []
 
 
-async def test_maintenance_ends_when_the_node_is_first_opened(api):
+async def test_an_outages_maintenance_ends_when_the_node_first_becomes_eligible_again(
+    api,
+):
     await add(api)
     await api.put(f"{NODE_PATH}/eligibility", CLOSE)
     await report(api, is_down=True)
@@ -351,7 +353,7 @@ async def test_a_thousand_nodes_in_one_entry_are_all_listed_and_in_the_history(
     assert sorted(one["Name"] for one in entry["Changes"]) == names
 
 
-async def test_one_nodes_outages_read_only_the_chunks_that_have_the_node(
+async def test_one_nodes_outages_read_only_the_history_chunks_that_have_the_node(
     api, monkeypatch
 ):
     await add(api)
@@ -392,7 +394,9 @@ async def test_a_wrong_query_is_refused(api, query, why):
         (reading, "UNDO_S_MAX", "too many nodes"),
     ],
 )
-async def test_a_search_over_a_limit_is_refused(api, monkeypatch, module, limit, why):
+async def test_an_outage_search_over_a_size_or_time_limit_is_400(
+    api, monkeypatch, module, limit, why
+):
     await add(api, Status="down")
     monkeypatch.setattr(module, limit, 0 if module is search else -1)
 

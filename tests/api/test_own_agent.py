@@ -160,7 +160,9 @@ def test_only_holds_of_people_and_tools_make_a_purged_node_rejoin_closed(
 
 
 @pytest.mark.parametrize(("version", "count"), [(8, 1), (9, 2)])
-async def test_a_new_node_says_why_it_is_closed_from_version_9_on(api, version, count):
+async def test_a_node_that_registers_ineligible_gets_an_extra_node_event_from_state_version_9_on(
+    api, version, count
+):
     set_version(api.services.view.state(), version)
 
     await api.register(Attributes=OF_OURS, SchedulingEligibility="ineligible")
@@ -169,7 +171,7 @@ async def test_a_new_node_says_why_it_is_closed_from_version_9_on(api, version, 
 
 
 @pytest.mark.parametrize("gives_signs", [True, False])
-async def test_a_node_with_signs_of_life_registers_again_once_after_the_upgrade(
+async def test_an_agent_with_the_signs_of_life_feature_is_told_to_reregister_once_after_the_upgrade(
     api, gives_signs
 ):
     features = {"nodestate.features": "signs_of_life" if gives_signs else "other"}
@@ -239,7 +241,7 @@ async def test_the_tokens_of_tasks_need_the_nodes_secret_and_are_not_cached(work
         (READER, f"/v1/node/{UNKNOWN_ID}", (404, "node not found")),
     ],
 )
-async def test_task_tokens_hide_an_unknown_node_from_strangers_but_not_an_unknown_allocation(
+async def test_the_task_tokens_route_hides_an_unknown_node_without_a_token_but_not_an_unknown_allocation(
     guarded, token, path, expected
 ):
     body = {"SecretID": SECRET, "AllocID": UNKNOWN_ID}
@@ -294,7 +296,9 @@ def errors(api):
     return [type(one["exc_info"]) for one in api.logs if one["level"] == "error"]
 
 
-async def test_a_connected_agent_is_attached_until_it_leaves(api, connect):
+async def test_an_agent_stays_attached_to_the_server_until_its_websocket_closes(
+    api, connect
+):
     async with connect() as socket:
         assert await echo(socket) == b"hello"
         assert api.services.agents.attached == [(KEY, SECRET)]

@@ -157,7 +157,7 @@ async def test_a_past_reads_index_accounts_for_removals_before_the_history_began
     await witness.compare()
 
 
-async def test_a_job_whose_path_ends_like_an_action_has_a_past(api):
+async def test_at_index_reads_a_job_whose_id_ends_like_an_action(api):
     witness = Witness(api, ["/v1/job/web/stable"])
     for priority in (10, 20):
         await witness.look()
@@ -228,7 +228,9 @@ async def test_an_unanswerable_read_of_the_past_is_400(api, path, text):
 @pytest.mark.parametrize(
     "path", ["/v1/vars?at_index=10", f"{NODE_PATH}/drain?at=2023-11-14T22:13:20Z"]
 )
-async def test_a_route_without_a_past_warns_that_it_answers_with_the_present(api, path):
+async def test_a_route_that_ignores_at_and_at_index_warns_and_answers_with_the_present(
+    api, path
+):
     await add_node(api)
 
     answer = await api.get(path)
@@ -238,7 +240,9 @@ async def test_a_route_without_a_past_warns_that_it_answers_with_the_present(api
     assert "x-nodestate-at-index" not in answer.headers
 
 
-async def test_the_last_change_before_a_restore_shows_no_fields(api):
+async def test_the_history_shows_no_changed_fields_for_the_last_change_before_a_restore(
+    api,
+):
     await submit(api, Priority=10)
     content = snapshot_of(api.replica.state())
     await submit(api, Priority=20)
@@ -256,7 +260,7 @@ async def test_the_last_change_before_a_restore_shows_no_fields(api):
     assert change["Fields"] is None
 
 
-async def test_the_past_ends_at_a_restore(api):
+async def test_at_index_cannot_read_from_before_a_restore(api):
     await add_node(api)
     content = snapshot_of(api.replica.state())
     closed = await set_node(api, CLOSE)
@@ -273,7 +277,9 @@ async def test_the_past_ends_at_a_restore(api):
     )
 
 
-async def test_the_past_ends_at_a_gap_and_the_history_names_it(api):
+async def test_at_index_cannot_read_from_before_a_history_gap_and_the_history_lists_the_gap(
+    api,
+):
     await submit(api)
     indexes = []
     for priority in (10, 20, 30):
@@ -289,7 +295,9 @@ async def test_the_past_ends_at_a_gap_and_the_history_names_it(api):
     assert are_lost == [False, True, False]
 
 
-async def test_a_time_in_the_trimmed_part_of_a_chunk_is_before_the_history(api):
+async def test_an_at_time_in_the_trimmed_part_of_a_history_chunk_is_refused_as_too_old(
+    api,
+):
     await add_node(api)
     then = format_rfc3339(api.clock.now_ns() + NANOSECONDS)
     for body in (CLOSE, OPEN):
@@ -306,7 +314,7 @@ async def test_a_time_in_the_trimmed_part_of_a_chunk_is_before_the_history(api):
     )
 
 
-async def test_a_timeline_ignores_writes_and_a_restore_after_it_was_opened(api):
+async def test_an_open_history_timeline_ignores_later_writes_and_restores(api):
     await api.register(Name="restored")
     content = snapshot_of(api.replica.state())
     await api.register(OTHER_ID)
@@ -340,7 +348,9 @@ async def test_a_failed_history_read_is_503(api, monkeypatch, error, text):
     assert (answer.status, answer.text) == (503, text)
 
 
-async def test_a_read_of_the_past_is_bounded(api, monkeypatch):
+async def test_reads_of_the_past_are_limited_in_records_time_and_concurrency(
+    api, monkeypatch
+):
     first = (await api.register()).index
     await set_node(api, CLOSE)
     for limit in ("UNDONE_RECORDS_MAX", "UNDO_S_MAX"):

@@ -89,7 +89,7 @@ def test_giving_up_makes_only_that_clients_queue_newest_first_and_only_for_a_whi
     assert (queue.take(), queue.is_too_long) == ("h3", False)
 
 
-def test_a_caller_who_leaves_a_short_queue_changes_no_order():
+def test_a_caller_who_leaves_a_short_queue_does_not_make_it_newest_first():
     queue = FairQueue(lambda: 0)
     for work in "abcde":
         queue.add(work, "tool")

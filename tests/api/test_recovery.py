@@ -116,7 +116,7 @@ async def test_a_stale_read_waits_without_a_leader_while_the_log_is_replayed(
     assert (await reading).status == status
 
 
-async def test_a_server_that_stops_waits_for_no_leader(api):
+async def test_a_stopping_server_answers_a_read_that_waits_for_a_leader_with_503(api):
     api.leadership.lose(None)
     reading = asyncio.create_task(api.get("/v1/nodes"))
     await api.until(lambda: reading.done() or api.services.polling_count)

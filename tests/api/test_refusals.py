@@ -200,7 +200,9 @@ async def test_a_write_waits_for_a_leader_that_comes(api):
 
 
 @pytest.mark.parametrize(("limit", "kind_count"), [(1, 1), (4, 1), (4, 3)])
-async def test_a_burst_above_proposals_max_waits(make_api, limit, kind_count):
+async def test_a_burst_of_writes_above_proposals_max_is_queued_and_succeeds(
+    make_api, limit, kind_count
+):
     api = await make_api(proposals_max=limit)
     await api.register()
     kinds = [

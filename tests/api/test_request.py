@@ -125,7 +125,9 @@ def test_an_invalid_index_is_refused(text):
         ({"stale": "", "consistent": ""}, "default", False, True),
     ],
 )
-def test_a_read_is_stale_consistent_or_neither(query, mode, is_consistent, is_stale):
+def test_a_reads_mode_comes_from_stale_then_consistent_then_the_read_consistency_setting(
+    query, mode, is_consistent, is_stale
+):
     """The setting is for reads that do not say; stale beats consistent."""
     config = ServerConfig(read_consistency=mode)
 
@@ -458,7 +460,7 @@ def test_of_a_repeated_key_only_the_last_one_counts():
     assert "Count" in refusal(b'{"Count":1,"Count":"x"}')
 
 
-def test_a_refusal_shows_no_value():
+def test_a_type_error_does_not_quote_the_bodys_value():
     assert "5f3c" not in refusal(b'{"Count":"5f3c"}')
 
 

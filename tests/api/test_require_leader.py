@@ -35,7 +35,7 @@ async def hear_no_leader_for(api, seconds):
 
 
 @pytest.mark.parametrize("mode", ["", "&stale", "&consistent"])
-async def test_only_a_require_leader_read_ends_and_only_after_a_long_loss_of_the_leader(
+async def test_a_blocking_read_ends_only_with_require_leader_and_only_after_a_long_leader_loss(
     api, mode
 ):
     path = f"{NODE_PATH}?index={(await api.register()).index}&wait=60s{mode}"

@@ -269,7 +269,7 @@ HEAD = (
 ).encode()
 
 
-async def test_a_body_that_comes_in_chunks_is_taken(api, saved):
+async def test_a_chunked_snapshot_upload_is_accepted(api, saved):
     async with api.connected() as (reader, writer):
         writer.write(HEAD)
         for start in range(0, len(saved), 100):
@@ -302,7 +302,7 @@ async def test_a_stalled_snapshot_upload_times_out_with_408(api, saved, monkeypa
     assert (await restore(api, saved)).status == 200
 
 
-async def test_a_body_that_is_encoded_is_refused(api, saved):
+async def test_a_snapshot_upload_with_a_content_encoding_is_415(api, saved):
     assert (await restore(api, saved, Content_Encoding="gzip")).status == 415
 
 
@@ -343,13 +343,15 @@ async def test_an_unchanged_write_of_a_restored_job_returns_an_index_of_this_clu
 @pytest.mark.parametrize(
     "count", ["", "-1", "x", "1" * 30, str(2 << 20), "7", "900000"]
 )
-async def test_a_wrong_length_of_the_keyring_restores_nothing(api, saved, count):
+async def test_a_restore_with_a_wrong_keyring_bytes_parameter_is_400_and_restores_nothing(
+    api, saved, count
+):
     answer = await restore(api, saved, f"?keyring_bytes={count}")
 
     assert (answer.status, steps(api)) == (400, [])
 
 
-async def test_a_restore_whose_client_has_left_ends_with_the_server(api, saved):
+async def test_shutdown_ends_a_restore_whose_client_has_left(api, saved):
     """It would go on with the disk closed, whose threads take no more work."""
     tasks = []
 

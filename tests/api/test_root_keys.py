@@ -110,7 +110,9 @@ async def test_a_rotation_is_504_if_new_members_do_not_confirm_its_key(
     assert (await api.ask("PUT", ROTATE)).status == 504
 
 
-async def test_a_repeated_rotation_answers_with_the_first_key(api):
+async def test_a_rotation_repeated_with_its_idempotency_key_returns_the_same_root_key(
+    api,
+):
     first, again = [
         await api.ask("PUT", ROTATE, None, {"Idempotency-Key": "k"}) for _ in range(2)
     ]
@@ -127,7 +129,9 @@ async def test_an_idempotent_write_is_replayed_across_a_rotation(api):
     assert (await api.ask(*write)).json == first.json
 
 
-async def test_a_write_that_a_rotation_overtakes_is_encrypted_again(api):
+async def test_a_variable_write_overtaken_by_a_rotation_is_encrypted_with_the_new_key(
+    api,
+):
     await api.put("/v1/var/a", BODY)
     new = await api.services.keyring.cipher_for_rotation(1.0)
     api.proposer.gate.clear()
@@ -265,7 +269,9 @@ async def test_a_key_that_is_needed_or_unknown_is_not_removed(api):
     assert on_disk(api).keys() == {old, new}
 
 
-async def test_a_removal_says_when_the_key_was_in_use_and_erases_it(api):
+async def test_removing_a_root_key_reports_its_period_of_use_and_erases_the_key_from_disk(
+    api,
+):
     old, _, _ = await retire(api)
     variable = api.replica.state().variables["default", "a"]
     await api.within(1, api.clock.sleep(1))
@@ -303,7 +309,9 @@ async def test_a_restore_with_its_keyring_brings_a_removed_key_back(api):
     assert (await api.get("/v1/var/a")).json["Items"] == BODY["Items"]
 
 
-async def test_a_restore_does_not_undo_the_removal_of_a_key_that_it_does_not_use(api):
+async def test_restoring_a_snapshot_that_does_not_use_a_removed_key_leaves_the_key_removed(
+    api,
+):
     before_all_keys = snapshot_of(api.replica.state())
     old, _, _ = await retire(api)
     await remove(api, old)
@@ -352,7 +360,7 @@ async def test_a_replica_that_may_lag_erases_no_key(api, error):
 
 
 @pytest.mark.parametrize("has_key", [True, False])
-async def test_a_restore_says_that_it_undoes_a_rotation(api, has_key):
+async def test_a_restore_that_undoes_a_key_rotation_gets_a_warning(api, has_key):
     if has_key:
         await api.put("/v1/var/a", BODY)
     snapshot = snapshot_of(api.replica.state())

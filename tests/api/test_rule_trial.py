@@ -144,7 +144,7 @@ async def test_a_trial_applies_the_current_overall_budget(api):
     assert "over all rules" in trial["Waits"][0]["Description"]
 
 
-async def test_a_check_that_failed_on_most_nodes_suspends_the_rule_for_good(api):
+async def test_a_trial_suspends_its_rule_for_good_once_most_nodes_are_unhealthy(api):
     await add_nodes(api, 3)
     start_ns = await live_through(api, (1, False), (2, False), (1, True), None)
 
@@ -156,7 +156,7 @@ async def test_a_check_that_failed_on_most_nodes_suspends_the_rule_for_good(api)
     assert minutes(trial["Waits"], start_ns) == [("n2", 2, None)]
 
 
-async def test_nodes_that_were_down_do_not_hide_a_check_that_failed_on_the_others(api):
+async def test_a_trial_leaves_down_nodes_out_of_the_count_that_suspends_its_rule(api):
     await add_nodes(api, 5)
     keys = tuple(node_key(uuid(number)) for number in (3, 4, 5))
     api.replica.apply(MissHeartbeats(at_ns=api.clock.now_ns(), keys=keys, seed=SEED))
@@ -167,7 +167,7 @@ async def test_nodes_that_were_down_do_not_hide_a_check_that_failed_on_the_other
     assert trial["SuspendedDescription"] == "2 of 2 nodes were unhealthy"
 
 
-async def test_a_node_that_keeps_relapsing_stays_closed(api):
+async def test_a_trial_keeps_a_node_closed_after_its_third_closing(api):
     await add_nodes(api, 3)
     await live_through(api, *[(1, False), (1, True)] * 4)
 
@@ -177,7 +177,7 @@ async def test_a_node_that_keeps_relapsing_stays_closed(api):
     assert closings[-1]["Description"] == "closed 3 times; release it by hand"
 
 
-async def test_a_purged_node_gives_its_budget_back(api):
+async def test_a_trial_frees_the_budget_of_a_closed_node_that_is_purged(api):
     await add_nodes(api, 5)
     start_ns = await live_through(api, (1, False), (2, False), None)
     await api.put(f"/v1/node/{uuid(1)}/purge")
@@ -188,7 +188,7 @@ async def test_a_purged_node_gives_its_budget_back(api):
     assert trial["MatchingCount"] == 4
 
 
-async def test_a_filter_reads_the_node_as_it_was(api):
+async def test_a_trials_filter_sees_each_node_as_it_was_at_the_time(api):
     """A change of eligibility is stored as a patch, without the node."""
     await add_nodes(api, 3)
     path, start_ns = f"/v1/node/{uuid(1)}/eligibility", api.clock.now_ns()
@@ -203,7 +203,9 @@ async def test_a_filter_reads_the_node_as_it_was(api):
     assert minutes(trial["Closings"], start_ns) == [("n1", 2, None)]
 
 
-async def test_a_node_that_matched_only_while_held_is_not_closed_again(api):
+async def test_a_trial_does_not_reclose_a_node_that_stopped_matching_the_filter_while_held(
+    api,
+):
     await add_nodes(api, 4)
     start_ns = await live_through(api, (1, False))
     await api.put(f"/v1/node/{uuid(1)}/eligibility", {"Eligibility": "ineligible"})
@@ -215,7 +217,7 @@ async def test_a_node_that_matched_only_while_held_is_not_closed_again(api):
     assert trial["MatchingCount"] == 3
 
 
-async def test_no_closing_ends_before_it_began_if_a_clock_went_back(api):
+async def test_no_closing_in_a_trial_ends_before_it_began_if_a_clock_went_back(api):
     await add_nodes(api, 3)
     start_ns = await live_through(api, None, (1, False))
     api.clock.set_back(60)
@@ -225,7 +227,7 @@ async def test_no_closing_ends_before_it_began_if_a_clock_went_back(api):
     assert minutes((await trial_of(api))["Closings"], start_ns) == [("n1", 2, 2)]
 
 
-async def test_the_limit_of_changes_does_not_split_an_entry(api, monkeypatch):
+async def test_a_trials_limit_of_changes_does_not_split_a_log_entry(api, monkeypatch):
     monkeypatch.setattr(rule_trial, "CHANGES_MAX", 1)
     start_ns = api.clock.now_ns()
     await add_nodes(api, 1)
@@ -252,7 +254,7 @@ async def test_a_trial_starts_at_since_or_warns_of_a_short_history(api):
     ).status == 400
 
 
-async def test_a_condition_that_nobody_reported_is_pointed_out(api):
+async def test_a_trial_has_a_caveat_if_its_condition_was_never_reported(api):
     await add_nodes(api, 3)
     tell(api, 1)
 

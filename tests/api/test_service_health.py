@@ -57,7 +57,7 @@ async def watch(api, *names):
         (True, "healthy=false", [0, 1, 2, 3, 4, 5]),
     ],
 )
-async def test_the_parameter_or_else_the_setting_hides_unhealthy_instances(
+async def test_the_healthy_parameter_or_else_services_healthy_only_hides_unhealthy_instances(
     make_api, is_set, query, ports
 ):
     api = await make_api(services_healthy_only=is_set)
@@ -78,7 +78,7 @@ async def test_the_parameter_or_else_the_setting_hides_unhealthy_instances(
         ("", "own", [0, 1]),
     ],
 )
-async def test_a_withheld_instance_is_shown_to_its_tasks_and_on_request(
+async def test_a_withheld_instance_is_listed_only_for_its_own_allocation_or_with_healthy_false(
     api, query, reader, ports
 ):
     await offer(api, 0)
@@ -193,7 +193,9 @@ async def test_a_blocking_lookup_wakes_on_a_restore(api):
 
 
 @pytest.mark.parametrize("index", [0, 10**9])
-async def test_a_server_catches_up_before_a_first_answer_or_if_it_is_behind(api, index):
+async def test_a_service_lookup_at_index_0_or_a_future_index_waits_for_the_server_to_catch_up(
+    api, index
+):
     await offer(api, 1)
     api.replica.read_gate.clear()
     rounds = api.replica.linearizable_deadlines_s

@@ -41,7 +41,7 @@ async def placed(api):
         ({"Tags": "a"}, "Tags"),
     ],
 )
-async def test_a_bad_instance_is_refused_with_its_whole_request(
+async def test_one_invalid_service_instance_fails_the_whole_registration(
     api, placed, fields, text
 ):
     good, bad = instance_body(placed, "good"), instance_body(placed, **fields)
@@ -99,7 +99,9 @@ async def test_racing_service_reports_make_the_agent_fetch_the_allocation_again(
     assert fetch_index() > placed_index
 
 
-async def test_during_an_upgrade_an_agent_gets_a_warning_and_no_error(api, placed):
+async def test_a_service_registration_during_an_upgrade_gets_a_warning_and_writes_nothing(
+    api, placed
+):
     api.replica.state().settings[VERSION] = StateVersion(number=4)
     index = api.replica.applied_index()
 
@@ -264,7 +266,7 @@ async def test_an_agent_replaces_all_instances_of_an_allocation(api, placed):
     ]
 
 
-async def test_after_a_restore_only_the_agent_reads_its_allocations_as_changed(
+async def test_a_restore_raises_alloc_modify_index_only_in_reads_with_the_nodes_secret(
     api, placed
 ):
     """The agent registers an allocation's instances again whenever that index moves."""

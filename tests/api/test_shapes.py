@@ -355,14 +355,14 @@ def respelled(value, spell, *, opaque=False):
 @pytest.mark.slow
 @pytest.mark.sweep
 @given(st.randoms(use_true_random=False))
-def test_keys_may_be_spelt_in_any_case(random):
+def test_a_jobs_json_keys_are_case_insensitive(random):
     def spell(key):
         return "".join(random.choice((one.upper(), one.lower())) for one in key)
 
     assert from_(respelled(FULL, spell)) == complete_job(FULL)
 
 
-def test_the_last_spelling_of_a_key_counts():
+def test_of_a_job_key_sent_in_two_cases_the_last_value_counts():
     assert from_({"ID": "web", "id": "other"}).id == "other"
     assert from_({"id": "other", "ID": "web"}).id == "web"
 

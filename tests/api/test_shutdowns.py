@@ -146,7 +146,9 @@ async def test_an_agent_is_told_to_wait_only_for_allocations_that_will_move(
     assert (await shut_down(api)).json == {"ShouldWait": should_wait}
 
 
-async def test_an_agent_waits_for_an_operators_drain_without_room(api):
+async def test_a_shutdown_tells_the_agent_to_wait_for_an_operators_drain_even_without_spare_capacity(
+    api,
+):
     await work(api, "batch", spare=False)
     await api.put(f"{NODE_PATH}/drain", {"DrainSpec": {}})
 

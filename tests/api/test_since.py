@@ -269,7 +269,7 @@ async def test_a_cursor_older_than_the_remembered_bytes_of_log_gives_the_whole_l
     assert is_partial(await cache.update(api)) is is_known
 
 
-async def test_a_server_answers_cursors_partially_from_its_installed_snapshot_on(
+async def test_after_a_snapshot_install_only_cursors_from_the_snapshot_on_get_partial_answers(
     api, make_api
 ):
     other, old = await make_api(), await filled(api)

@@ -157,7 +157,7 @@ async def test_a_job_stored_by_an_older_release_keeps_its_pace_after_the_upgrade
 
 
 @pytest.mark.parametrize(("versions", "seconds"), [([], 10), ([7], 10), ([7, 8], 30)])
-async def test_an_old_job_regains_its_pace_only_at_state_version_8(
+async def test_a_system_job_stored_by_an_older_release_regains_its_pace_only_at_state_version_8(
     api, versions, seconds
 ):
     store(api, 6, SLOW)

@@ -16,7 +16,7 @@ async def add_external(api, name="switch", **fields):
     assert answer.status == 200, answer.text
 
 
-async def test_no_nodes_are_an_empty_list(api):
+async def test_the_target_list_is_empty_without_nodes(api):
     assert (await api.get(f"{PATH}?port=9100")).json == []
 
 

@@ -51,7 +51,9 @@ async def held(api, *request):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("kept", WITH_NEWER_FIELDS)
-async def test_a_write_waits_for_the_version_and_keeps_its_fields(api, kept):
+async def test_a_write_waits_for_the_state_version_and_keeps_its_newer_fields(
+    api, kept
+):
     await run_job(api)
     put_at(api, 0, is_caught_up=False)
     index = api.replica.applied_index()
@@ -73,7 +75,7 @@ async def test_a_write_waits_for_the_version_and_keeps_its_fields(api, kept):
     ("version", "is_caught_up", "problem"),
     [(0, True, VERSION_NOT_AGREED), (4, False, VERSION_NOT_LEARNED)],
 )
-async def test_a_write_that_waits_for_the_version_gets_503_with_the_cause_at_its_deadline(
+async def test_a_write_waiting_for_the_state_version_gets_503_with_the_cause_at_its_deadline(
     api, kept, version, is_caught_up, problem
 ):
     await run_job(api)
@@ -90,7 +92,7 @@ async def test_a_write_that_waits_for_the_version_gets_503_with_the_cause_at_its
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("plain", PLAIN)
-async def test_other_writes_overtake_a_write_that_waits_for_the_version(
+async def test_other_writes_overtake_a_write_that_waits_for_the_state_version(
     make_api, plain
 ):
     api = await make_api(proposals_max=1)
@@ -105,7 +107,7 @@ async def test_other_writes_overtake_a_write_that_waits_for_the_version(
 
 
 @pytest.mark.parametrize(("version", "is_caught_up"), [(1, True), (7, False)])
-async def test_a_write_does_not_wait_during_an_upgrade_or_if_its_fields_are_known(
+async def test_a_write_does_not_wait_for_the_state_version_in_an_upgrade_or_if_its_fields_are_known(
     api, version, is_caught_up
 ):
     put_at(api, version, is_caught_up=is_caught_up)
@@ -113,7 +115,7 @@ async def test_a_write_does_not_wait_during_an_upgrade_or_if_its_fields_are_know
     assert (await api.put("/v1/nodes", LIMITED)).status == 200
 
 
-async def test_a_drain_waits_for_the_version_while_the_server_may_have_missed_start_first(
+async def test_a_drain_waits_for_the_state_version_while_the_server_may_have_missed_start_first(
     api,
 ):
     await api.register()
@@ -125,7 +127,7 @@ async def test_a_drain_waits_for_the_version_while_the_server_may_have_missed_st
     assert (await asking).status == 503
 
 
-async def test_a_stopping_server_ends_the_wait_for_the_version_with_503(api):
+async def test_a_stopping_server_ends_the_wait_for_the_state_version_with_503(api):
     put_at(api, 0)
     asking = await held(api, "PUT", "/v1/nodes", LIMITED)
 
@@ -135,7 +137,7 @@ async def test_a_stopping_server_ends_the_wait_for_the_version_with_503(api):
     assert (await asking).status == 503
 
 
-async def test_a_policy_for_all_jobs_waits_for_the_version(acl_api):
+async def test_a_policy_for_all_jobs_waits_for_the_state_version(acl_api):
     api = acl_api
     token = {"X-Nomad-Token": (await api.put("/v1/acl/bootstrap")).json["SecretID"]}
     policy = {"Name": "a", "Rules": 'node { policy = "read" }'}
@@ -151,7 +153,7 @@ async def test_a_policy_for_all_jobs_waits_for_the_version(acl_api):
 
 
 @pytest.mark.parametrize(("version", "notes"), [(LATEST_VERSION, ["why"]), (0, [])])
-async def test_a_peer_removal_waits_briefly_for_the_version_to_log_its_reason(
+async def test_a_peer_removal_waits_briefly_for_the_state_version_to_log_its_reason(
     three, version, notes
 ):
     put_at(three, 0)

@@ -72,7 +72,9 @@ def test_a_task_gets_unreachable_instances_if_only_consul_instances_are_healthy(
 
 
 @pytest.mark.parametrize("only_healthy", [False, True])
-def test_a_choice_among_unreachable_instances_watches_every_instance(only_healthy):
+def test_a_blocking_choose_read_watches_every_instance_if_all_are_unreachable(
+    only_healthy,
+):
     state, choice = state_with(*["unreachable"] * 4), registry.Choice(1, "key")
     shown = registry.Shown(only_healthy)
 
@@ -103,7 +105,9 @@ async def test_a_service_whose_nodes_are_all_suspected_keeps_its_instances(
     assert (await api.get("/v1/services/failing")).each("Count") == [3]
 
 
-async def test_a_lookup_shows_the_last_suspected_instance_as_passing(api):
+async def test_a_lookup_shows_a_services_only_instance_as_passing_while_its_node_is_suspected(
+    api,
+):
     await offer(api, 0)
     waiting = await watch(api, "default.http")
 
@@ -160,7 +164,7 @@ def doubt(api):
         ("filter=Health+==+unreachable", [0]),
     ],
 )
-async def test_a_filter_that_would_find_nothing_keeps_unreachable_instances(
+async def test_a_filtered_list_falls_back_to_unreachable_instances_if_no_healthy_instance_matches(
     api, query, ports
 ):
     await with_suspected_primary(api)
@@ -247,7 +251,9 @@ async def test_a_lookup_learns_at_once_that_a_suspected_node_is_disconnected(api
     assert (one["Health"], one["Unheard"]) == ("passing", "doubted")
 
 
-async def test_unheard_instances_do_not_count_towards_choose(api):
+async def test_instances_marked_unheard_do_not_count_towards_the_choose_parameters_number(
+    api,
+):
     await with_suspected_primary(api)
 
     answers = [

@@ -92,7 +92,9 @@ async def test_a_conflict_shows_no_items_to_a_token_that_may_only_write(limited)
     assert answer.json["ModifyIndex"] == answer.index > 0
 
 
-async def test_a_conflict_with_a_missing_variable_shows_an_empty_one(api):
+async def test_a_cas_conflict_on_a_missing_variable_is_409_with_its_path_at_index_0(
+    api,
+):
     answer = await api.put("/v1/var/a?cas=7", BODY)
 
     assert (answer.status, answer.index, answer.json["Path"]) == (409, 0, "a")
@@ -142,7 +144,9 @@ async def test_a_bad_write_changes_nothing_and_quotes_no_value(api, path, body, 
     assert (api.proposer.commands, api.disk.read_file(KEYRING_FILE)) == ([], None)
 
 
-async def test_no_key_is_made_until_every_server_knows_variables(api):
+async def test_a_variable_write_is_409_and_makes_no_root_key_until_all_servers_are_upgraded(
+    api,
+):
     api.replica.state().settings[VERSION] = StateVersion(number=4)
 
     answer = await api.within(3, api.put("/v1/var/a", BODY))
@@ -150,7 +154,9 @@ async def test_no_key_is_made_until_every_server_knows_variables(api):
     assert (answer.status, api.disk.read_file(KEYRING_FILE)) == (409, None)
 
 
-async def test_an_idempotency_key_stores_no_digest_to_test_guesses_against(api):
+async def test_a_variable_writes_idempotency_fingerprint_cannot_be_recomputed_from_its_body(
+    api,
+):
     body, key = '{"Items":{"pin":"1234"}}', {"Idempotency-Key": "k"}
 
     first, again = [await api.ask("PUT", "/v1/var/a", body, key) for _ in range(2)]
@@ -164,7 +170,7 @@ async def test_an_idempotency_key_stores_no_digest_to_test_guesses_against(api):
         )
 
 
-async def test_a_ciphertext_opens_only_at_its_own_path(api):
+async def test_a_variables_ciphertext_cannot_be_decrypted_at_another_path(api):
     await api.put("/v1/var/a", BODY)
     (command,) = api.proposer.commands
 

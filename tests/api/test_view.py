@@ -106,7 +106,7 @@ def test_during_the_upgrade_snapshot_and_digest_are_those_of_an_old_server():
     assert table_digests(new) == table_digests(old)
 
 
-def test_during_the_upgrade_nothing_new_enters_the_log():
+def test_during_the_upgrade_no_new_command_table_or_field_enters_the_log():
     state = state_of(ToyState, NEXT - 1, NodePool(name="gpu"))
     _, head, *_ = restoring(with_toys())
 

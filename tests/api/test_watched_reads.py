@@ -301,7 +301,9 @@ async def begin(make_api, kind, seed):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.sweep
-async def test_no_index_goes_back_and_every_change_ends_a_wait(make_api, seed):
+async def test_no_reads_index_goes_back_and_every_changed_answer_wakes_its_blocking_query(
+    make_api, seed
+):
     world = await begin(make_api, World, seed)
     api, random = world.api, world.random
     clients = [Client(api, path, who) for path in PATHS for who in (MANAGER, READER)]

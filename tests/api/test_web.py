@@ -46,7 +46,7 @@ async def close_node(api, headers):
 
 
 @pytest.mark.parametrize("path", ["/", "/ui"])
-async def test_the_redirect_keeps_the_query(api, path):
+async def test_the_redirect_to_the_ui_keeps_the_query(api, path):
     answer = await api.get(f"{path}?q=a%20b")
 
     assert (answer.status, answer.headers["location"]) == (307, "/ui/?q=a%20b")
@@ -96,7 +96,7 @@ def test_the_page_knows_the_flag_of_each_driver():
     assert f"DRIVER_FLAGS = {{ {flags} }}" in (DIRECTORY / "live/fleet.js").read_text()
 
 
-async def test_the_page_cannot_be_written(api):
+async def test_a_put_to_the_ui_is_405(api):
     assert (await api.put("/ui/")).status == 405
 
 
@@ -151,7 +151,9 @@ async def test_the_page_is_told_of_the_other_servers(api, http, origin):
 
 
 @pytest.mark.parametrize("origin", [OTHER, "http://localhost:5646", "http://a.example"])
-async def test_the_page_of_another_server_may_write(make_api, origin):
+async def test_the_ui_of_another_server_or_an_allowed_origin_may_write(
+    make_api, origin
+):
     api = await make_api(http_origins_allowed=("http://a.example",))
     add_server(api)
 
@@ -176,7 +178,7 @@ async def test_the_page_of_another_server_may_write(make_api, origin):
         {"Referer": BELOW_UI["Referer"], "Sec-Fetch-Site": "cross-site"},
     ],
 )
-async def test_a_write_needs_a_known_origin_and_the_header(api, headers):
+async def test_a_browsers_write_needs_a_known_origin_and_the_uis_header(api, headers):
     add_server(api)
 
     written = await close_node(api, headers)
@@ -187,7 +189,7 @@ async def test_a_write_needs_a_known_origin_and_the_header(api, headers):
     assert "access-control-allow-origin" not in read.headers
 
 
-async def test_the_script_of_nomads_page_behind_the_same_proxy_may_write(api):
+async def test_nomads_ui_behind_the_same_proxy_may_write(api):
     headers = {**BELOW_UI, "Accept": "*/*", "Content-Type": "text/plain;charset=UTF-8"}
     body = {"Text": "web", "Context": "all"}
 
