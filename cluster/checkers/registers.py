@@ -26,6 +26,8 @@ LINEARIZABLE: Final = "each register is linearizable"
 VALUES: Final = ("1", "2", "3", "4", "5")
 SWAPPED_TO: Final = " to "
 KINDS_MIN: Final = 10
+MORE_SECONDS: Final = "give more --seconds"
+MORE_KINDS: Final = f"{MORE_SECONDS}, and no --fault"
 
 
 def check_registers(history: History) -> list[Verdict]:
@@ -38,7 +40,7 @@ def check_registers(history: History) -> list[Verdict]:
     kinds = {fault.kind for fault in history.faults if fault.observed}
     verdicts = [
         check_linearizable(operations),
-        judge(EFFECT, [], len(kinds), "kinds", least=KINDS_MIN),
+        judge(EFFECT, [], len(kinds), "kinds", least=KINDS_MIN, advice=MORE_KINDS),
     ]
     if healed_ns:
         read = {
@@ -47,7 +49,10 @@ def check_registers(history: History) -> list[Verdict]:
             if one.called_ns >= healed_ns and one.answer is Answer.DONE
         }
         due = len({one.node for one in operations}) * len(history.run.servers)
-        verdicts.append(judge(PROGRESS, [], len(read), "last reads", least=due))
+        advice = "read the servers' logs, and run again"
+        verdicts.append(
+            judge(PROGRESS, [], len(read), "last reads", least=due, advice=advice)
+        )
     else:
         verdicts.append(inconclusive(PROGRESS, NEVER_HEALED))
     return verdicts
@@ -69,7 +74,7 @@ def check_linearizable(operations: Sequence[Operation]) -> Verdict:
         reason = f"the keys {', '.join(undecided)} are {UNDECIDED}; {advice}"
         return inconclusive(LINEARIZABLE, reason, count)
     wrong.sort(key=lambda one: one.at_ns)
-    return judge(LINEARIZABLE, wrong, count, least=OPERATIONS_MIN)
+    return judge(LINEARIZABLE, wrong, count, least=OPERATIONS_MIN, advice=MORE_SECONDS)
 
 
 class _RegisterSearch(Search):

@@ -127,17 +127,16 @@ def judge(
     unit: str = "operations",
     *,
     least: int = 1,
+    advice: str = RUN_LONGER,
 ) -> Verdict:
     """Return the verdict for the violations `found` among `checked_count` cases.
 
-    With no violation and fewer than `least` cases, it is inconclusive.
+    With no violation and fewer than `least` cases, it is inconclusive, and gives `advice`.
     """
     if found:
         return violated(promise, found, checked_count, unit)
     if checked_count < least:
-        reason = (
-            f"not put to the test: at least {least:,} {unit} are needed; {RUN_LONGER}"
-        )
+        reason = f"not put to the test: at least {least:,} {unit} are needed; {advice}"
         return inconclusive(promise, reason, checked_count, unit)
     return held(promise, checked_count, unit)
 

@@ -150,6 +150,7 @@ def test_a_store_without_a_disk_is_caught_once_it_is_killed(tmp_path, fault, res
     )
 
     assert f"in all: {result}" in ran.stdout, ran.stderr
+    assert "kinds are needed; give more --seconds, and no --fault" in ran.stdout
     assert ran.returncode == 1
     (page,) = tmp_path.glob("*/report.html")
     (done,) = read_history(page.with_name("history.jsonl")).faults
