@@ -709,7 +709,7 @@ async def test_a_container_outlives_a_short_absence_of_the_daemon(host, engine):
 
 
 @pytest.mark.parametrize("has_live_restore", [False, True])
-async def test_a_container_that_a_stopping_daemon_ends_has_not_completed(
+async def test_a_container_exiting_0_during_a_docker_restart_is_rerun_unless_live_restore_is_on(
     host, engine, has_live_restore
 ):
     engine.has_live_restore = has_live_restore

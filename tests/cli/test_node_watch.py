@@ -434,7 +434,7 @@ def notice_of(name, status="down", **fields):
     return Notice(id=name[:36], name=name, status=status, **fields)
 
 
-def test_a_merged_alert_keeps_the_outage_duration_until_the_next_outage():
+def test_merged_alerts_keep_the_earlier_outage_duration_unless_the_node_went_down_again():
     back = notice_of("a", "ready", after_seconds=5)
     later = (
         notice_of("a", "ready", changes=("eligible",)),

@@ -52,7 +52,9 @@ def test_a_guided_tour_tells_the_story_and_shows_what_breaks(capsys):
     assert "acknowledges" in out
 
 
-def test_a_piece_that_shows_no_violation_fails_the_museum_run(capsys, monkeypatch):
+def test_lab_museum_exits_with_1_if_a_planted_bug_causes_no_violation(
+    capsys, monkeypatch
+):
     exhibit = Exhibit(
         title="Nothing", story="", thread="", flaw="waits_for_ever", violated=DURABLE
     )

@@ -207,7 +207,7 @@ def test_the_stock_lines_of_windows_are_comments():
     assert addresses(read(text)) == BOTH
 
 
-def test_a_hosts_file_may_have_mostly_wrong_addresses():
+def test_a_hosts_file_with_mostly_invalid_addresses_is_read_with_an_error_per_bad_line():
     listed = read("127.0.0.1 localhost\n192.0.2.x kiln\n192.0.2.y loom")
 
     assert [one.place for one in listed.machines if one.error] == ["line 2", "line 3"]

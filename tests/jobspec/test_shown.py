@@ -129,7 +129,7 @@ def test_a_changed_block_is_stored():
     assert changed.task_groups[0].tasks[0].services == [{"Name": "a"}]
 
 
-def test_a_task_is_replaced_to_get_its_token():
+def test_turning_on_identity_env_is_a_destructive_update():
     plain = stored(with_task())
 
     assert is_destructive(plain, stored(with_task(Identity={"Env": True})), "g")

@@ -218,7 +218,7 @@ def test_a_stateless_service_stopped_and_run_again_does_not_wait_for_its_doubted
     assert len(cluster.lead().started()) == 1
 
 
-def test_a_replacement_waits_for_a_stopping_sticky_allocation_until_the_network_doubt_ends():
+def test_a_sticky_allocation_on_a_cut_off_draining_node_is_replaced_only_after_doubted_until():
     cluster = running(job(**STICKY)).drain(1).lead().cut(1).lead()
     assert (cluster.status, cluster.started()) == ("down", [])
 

@@ -153,7 +153,9 @@ def test_a_disconnected_canary_with_an_index_beyond_the_count_is_waited_for():
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("fields", [STICKY, STATELESS])
-def test_a_higher_index_kept_by_a_scale_down_but_not_yet_updated_keeps_its_disk(fields):
+def test_an_outdated_allocation_that_survives_a_scale_down_passes_its_index_to_its_successor(
+    fields,
+):
     cluster = spread_over(1, 1, **fields)
     (staying,) = cluster.on(2)
     cluster.drain(1).register(job(user="new", **fields)).rest()

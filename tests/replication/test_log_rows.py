@@ -561,7 +561,7 @@ async def test_a_write_that_a_deposed_leader_stores_late_gets_its_row():
     assert watched.settled() == ["4/2 stored - - machine-1"]
 
 
-async def test_following_shows_new_writes_below_a_lost_tail_and_then_the_tail_as_replaced():
+async def test_a_followed_log_skips_a_cut_off_servers_entries_and_later_shows_them_as_replaced():
     servers = await cut_off()
     await servers[0].store(logged(5, 2, *[NOOP] * 20))
     watched = Watched(servers, None, 4)

@@ -37,7 +37,7 @@ NODE = key(1)
         (commands.FinishRestore, {"restore_id": "r"}, ""),
     ],
 )  # fmt: skip
-def test_a_command_names_its_subjects(kind, fields, names):
+def test_local_log_names_the_records_that_a_command_affects(kind, fields, names):
     state = new_state()
     apply(state, 2, register(1))
 

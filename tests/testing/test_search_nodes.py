@@ -134,7 +134,7 @@ def test_a_node_is_also_purged_while_the_program_waits_for_it():
 
 
 @pytest.mark.parametrize("looks_first", [False, True])
-def test_reopening_a_node_that_the_meanwhile_command_closed_is_reported_as_careless_or_a_race(
+def test_undoing_another_writers_ineligible_is_reported_as_a_race_only_if_the_tool_read_first(
     bed, looks_first
 ):
     def mark(word):
