@@ -148,7 +148,9 @@ async def test_an_agent_forgets_only_garbage_collected_allocations(api):
         assert len(api.replica.linearizable_deadlines_s) == asked_count
 
 
-async def test_an_agent_drops_a_removed_allocation_after_a_consistent_read(api):
+async def test_a_removal_that_would_stop_a_task_is_first_confirmed_by_a_consistent_read(
+    api,
+):
     (id_,) = await place(api, "job")
     async with reading_agent(api) as agent:
         report(api, "complete")
@@ -466,7 +468,7 @@ class ScriptedLink(HttpLink):
         return self.listings.pop(0)
 
 
-async def test_an_allocation_missing_from_a_list_is_kept_if_a_consistent_read_has_it():
+async def test_an_allocation_missing_from_a_full_list_is_kept_if_a_consistent_read_has_it():
     link = ScriptedLink(
         Listing(9, [assigned()], "a.0"),
         Listing(9, [], "b.0"),

@@ -98,7 +98,7 @@ async def test_a_purged_node_is_ready_again_once_its_lost_tasks_have_ended(node)
     ],
 )
 @virtual
-async def test_a_node_unknown_to_the_servers_rejoins_ineligible_only_after_returns_closed(
+async def test_an_unknown_node_rejoins_ineligible_only_if_the_last_answer_had_returns_closed(
     node, is_restarted, answers, joined_as
 ):
     for number, fields in enumerate(answers, 1):

@@ -106,7 +106,7 @@ async def test_after_a_restore_a_sticky_disk_is_reused_only_once_its_last_user_e
 
 
 @virtual
-async def test_a_restore_during_a_poststop_task_still_passes_the_sticky_disks_data_on(
+async def test_after_a_restore_a_sticky_disks_data_is_passed_on_despite_a_poststop_task(
     node,
 ):
     tasks = task("stop_s=2"), task("run_s=1", "last", "poststop")
@@ -197,7 +197,7 @@ async def test_after_a_restore_each_successor_gets_only_its_own_predecessors_dis
 
 
 @virtual
-async def test_a_sticky_disk_unknown_to_the_servers_is_removed_once_enough_others_finish(
+async def test_a_sticky_disk_unknown_to_the_servers_goes_with_its_records_once_enough_others_finish(
     node, monkeypatch
 ):
     monkeypatch.setattr(cleaning, "FINISHED_KEPT_MAX", 1)

@@ -66,7 +66,7 @@ async def test_a_user_that_is_not_allowed_is_refused(host, flags):
 @pytest.mark.parametrize(
     "given", [{"task_user": "no-such"}, {"allowed_users": ("root",)}]
 )
-async def test_an_unknown_or_disallowed_task_user_keeps_the_agent_from_starting(
+async def test_an_agent_refuses_to_start_with_an_unknown_task_user_or_with_allow_user_alone(
     host, flags, given
 ):
     flags(**given)
