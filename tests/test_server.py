@@ -21,6 +21,7 @@ from nodestate.fsm import machine
 from nodestate.local.probe import open_session, wait_for_leader
 from nodestate.local.processes import lay_out
 from nodestate.logs import LogFeed
+from nodestate.replication.rescue import JournalGuard
 from nodestate.storage import disk
 from nodestate.storage.identity import LostIdentityError
 from tests.build import NODE_ID, node_body
@@ -192,22 +193,22 @@ def fail_writes(monkeypatch, directory):
 async def test_a_server_that_is_told_to_stop_gives_up_the_snapshot_it_writes(
     tmp_path, monkeypatch
 ):
-    """The write under way lasts until the disk is closed, which waits for it."""
+    """The write under way lasts until the last check of the journal, which needs its thread."""
     loop = asyncio.get_running_loop()
-    is_writing, is_closing = asyncio.Event(), threading.Event()
-    append, close = disk.StagedSystemFile._append, disk.SystemDisk.close
+    is_writing, have_tasks_ended = asyncio.Event(), threading.Event()
+    append, check = disk.StagedSystemFile._append, JournalGuard.check_at_stop
 
     def append_slowly(staged, data):
         loop.call_soon_threadsafe(is_writing.set)
-        is_closing.wait(STARTED_S_MAX)
+        have_tasks_ended.wait(STARTED_S_MAX)
         append(staged, data)
 
-    def close_at_last(system_disk):
-        is_closing.set()
-        close(system_disk)
+    async def check_at_last(*arguments):
+        have_tasks_ended.set()
+        await check(*arguments)
 
     monkeypatch.setattr(disk.StagedSystemFile, "_append", append_slowly)
-    monkeypatch.setattr(disk.SystemDisk, "close", close_at_last)
+    monkeypatch.setattr(JournalGuard, "check_at_stop", check_at_last)
     running = RunningServer(quick_config(tmp_path, snapshot_entries=10))
     async with Client(await running.url()) as client:
         for number in range(10):
