@@ -136,7 +136,7 @@ class Client:
         target = middleware._resolve(request)
         route = target.place.resource.by_method["GET"]
         call = HttpCall(
-            middleware._services,
+            middleware._backend,
             request,
             target.place.id_text,
             target.query_text,
