@@ -439,13 +439,14 @@ class InstanceJudge:
         finished = {x.record.version_key for x in lives[:first] if self._is_over(x)}
         if (spared & finished) - {life.record.version_key}:
             return
-        # A new version of batch work that has failed by itself is no replacement either.
-        old, new = before.record, life.record
-        has_failed = old.client_status == FAILED and not old.is_server_terminal
-        if (
-            has_failed
+        # A new version of batch work that has failed by itself is no replacement either. The work
+        # may have failed before any of its processes started.
+        if any(
+            old.client_status == FAILED
+            and not old.is_server_terminal
             and old.job_type is JobType.BATCH
-            and old.job_version < new.job_version
+            and old.job_version < life.record.job_version
+            for old in (one.record for one in chain[:-1])
         ):
             return
         # The agent removes what the servers have collected, and what a full disk has no room for.

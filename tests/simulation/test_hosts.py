@@ -216,6 +216,17 @@ def test_moving_state_at_a_reboot_is_caught_even_after_a_rules_cancelled_drain()
 
 
 @pytest.mark.slow
+def test_a_sticky_disk_is_still_checked_past_failed_batch_work_without_a_new_version():
+    name = "a-new-version-follows-sticky-batch-work-that-failed-before-it-ran"
+    scenario = read_scenario(SCENARIO_FILES / f"{name}.toml")
+    rescheduled = replace(scenario, operations=scenario.operations[:-1])
+
+    assert not play_one(scenario).violations
+    assert not play_one(rescheduled).violations
+    assert is_shown("takes_over_no_disk", rescheduled)
+
+
+@pytest.mark.slow
 def test_a_promoted_canarys_sticky_disk_is_checked_at_its_replacement():
     played = play_one(read_directed()["takes_over_no_disk"])
 
