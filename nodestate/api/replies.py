@@ -68,6 +68,13 @@ class Body:
         self.plain = plain
         self._gzipped: bytes | asyncio.Future[bytes] | None = None
 
+    @classmethod
+    def precompressed(cls, plain: bytes) -> "Body":
+        """Return a body that is gzipped at once and more tightly; call this on a thread."""
+        body = cls(plain)
+        body._gzipped = zlib.compress(plain, wbits=_GZIP_FRAME)
+        return body
+
     def byte_count(self) -> int:
         """Return the size of the plain body plus that of the gzipped body, if it exists yet."""
         gzipped = self._gzipped if isinstance(self._gzipped, bytes) else b""

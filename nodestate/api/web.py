@@ -71,7 +71,7 @@ _ADDRESS: Final = re.compile(r"(?!0\.0\.0\.0:)([a-z0-9.-]+)(:[0-9]+)")
 def _files() -> Mapping[str, Body]:
     """Return the page's files by URL path; they are read once, so no request names a disk path."""
     return {
-        prefix + path.relative_to(folder).as_posix(): Body(path.read_bytes())
+        f"{prefix}{path.relative_to(folder)}": Body.precompressed(path.read_bytes())
         for prefix, folder in ((ASSETS, DIRECTORY), (f"{ASSETS}examples/", EXAMPLES))
         for path in folder.rglob("*")
         if path.suffix in _TYPES

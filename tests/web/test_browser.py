@@ -606,6 +606,19 @@ def test_a_drain_is_previewed_and_followed_while_the_leader_dies(page):
         expect(lines(page)).to_contain_text(told)
 
 
+def test_another_servers_log_is_shown_after_the_pages_own_server_has_died(page):
+    with running_cluster(3) as cluster:
+        first = cluster.processes[0]
+        page.goto(first.files.url)
+        expect(headline(page)).to_contain_text("No machine has joined yet")
+
+        first.kill()
+        click(page, "link", "Servers")
+
+        expect(headline(page)).to_have_text(f"{first.files.name} does not answer")
+        expect(page.get_by_role("log")).to_be_visible()
+
+
 def test_the_overview_shows_doctors_warnings_but_not_its_notes(tmp_path, page):
     unmounted = {"backup_dir": str(tmp_path / "unmounted" / "backups")}
     with running_cluster(1, settings=unmounted) as cluster:
