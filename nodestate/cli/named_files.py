@@ -6,6 +6,7 @@ would leave the program that reads the stream with the old one.
 
 import io
 import os
+import shutil
 import stat
 import tempfile
 from collections.abc import Callable, Iterator
@@ -13,6 +14,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from nodestate.cli.session import STANDARD_INPUT, CommandError, Session
+from nodestate.cli.streams import WaitingFile
 from nodestate.cli.terminal import Console
 from nodestate.client import files
 from nodestate.local.ending import cleaning_up_at_end
@@ -63,7 +65,10 @@ def _to_output(console: Console) -> Iterator[Write]:
     descriptor = console.output_descriptor
     before = os.fstat(descriptor)
     is_regular = stat.S_ISREG(before.st_mode)
-    with console.sparing_output(), console.copying(is_exact=True) as write:
+    # A program that calls `main` may have a stream that takes only text, or drops what a full pipe
+    # refuses. So the bytes go to the descriptor.
+    file = WaitingFile(descriptor, "w", closefd=False)
+    with console.sparing_output(), io.BufferedWriter(file) as output:
         if is_regular:
             # A shell's `>` creates a file that everybody can read.
             with suppress(OSError):  # the file may be another user's
@@ -73,12 +78,11 @@ def _to_output(console: Console) -> Iterator[Write]:
             # could not be read, so the old content goes, but only once the new content is whole.
             with tempfile.TemporaryFile() as whole:
                 yield whole.write
-                os.ftruncate(descriptor, 0)
-                os.lseek(descriptor, 0, os.SEEK_SET)
-                whole.seek(0)
-                while piece := whole.read(io.DEFAULT_BUFFER_SIZE):
-                    write(piece)
+                whole.seek(0)  # flushes, which fails if the temporary folder is full
+                output.truncate(0)
+                output.seek(0)
+                shutil.copyfileobj(whole, output)
         else:
-            yield write
+            yield output.write
     if is_regular:
         sync_all(descriptor)

@@ -13,7 +13,9 @@ from typing import Any
 from typing_extensions import override
 
 
-class _WaitingFile(io.FileIO):
+class WaitingFile(io.FileIO):
+    """A file that waits until it can read or write, even if its descriptor is non-blocking."""
+
     @override
     def write(self, content: Any, /) -> int:
         while (count := super().write(content)) is None:
@@ -42,7 +44,7 @@ def let_streams_wait() -> None:
 
 def _waiting(stream: io.TextIOWrapper) -> io.TextIOWrapper:
     is_output = stream.writable()
-    file = _WaitingFile(stream.fileno(), "w" if is_output else "r", closefd=False)
+    file = WaitingFile(stream.fileno(), "w" if is_output else "r", closefd=False)
     return io.TextIOWrapper(
         io.BufferedWriter(file) if is_output else io.BufferedReader(file),
         encoding=stream.encoding,

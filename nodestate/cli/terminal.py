@@ -174,7 +174,7 @@ class Console:
     def sparing_output(self) -> Iterator[None]:
         """In the block, drop the lines for stderr if they would mix with stdout, as after `2>&1`."""
         errors = self._err
-        with contextlib.suppress(OSError):
+        with contextlib.suppress(OSError, AttributeError):  # as in `is_output`
             if os.path.sameopenfile(self._out.fileno(), errors.fileno()):
                 self._err = io.StringIO()
         try:

@@ -1,6 +1,8 @@
 """Tests files that a command is given by name: standard output, `-`, and signals while writing."""
 
 import asyncio
+import errno
+import io
 import os
 import signal
 import socket
@@ -157,6 +159,61 @@ async def test_a_snapshot_is_saved_if_stdout_is_an_object_without_a_descriptor(
     code = await asyncio.to_thread(main, words)
 
     assert (code, "".join(written)) == (0, "State file written to backup.snap\n")
+
+
+async def test_a_snapshot_reaches_stdout_through_a_callers_wrappers_of_the_streams(
+    serving, monkeypatch
+):
+    text_only = {"write": len, "flush": lambda: None, "isatty": lambda: False}
+    with opened("out") as out:
+        stdout = SimpleNamespace(**text_only, fileno=out.fileno)
+        monkeypatch.setattr("sys.stdout", stdout)
+        monkeypatch.setattr("sys.stderr", SimpleNamespace(**text_only))
+
+        words = [*SAVE, f"-address={serving.address}", "out"]
+        code = await asyncio.to_thread(main, words)
+
+        assert (code, read_back(out)) == (0, CONTENT)
+
+
+async def test_a_whole_snapshot_goes_into_a_callers_non_blocking_pipe(
+    serving, monkeypatch
+):
+    content = file_of([*pieces_of(new_state()), os.urandom(1 << 20)])
+    serving.on(SNAPSHOT, Answer(content, headers={"Digest": digest_of(content)}))
+    reading, writing = os.pipe()
+    os.set_blocking(writing, False)
+
+    def read_slowly():
+        with io.FileIO(reading) as pipe:
+            return b"".join(iter(lambda: pipe.read(100), b""))
+
+    received = asyncio.create_task(asyncio.to_thread(read_slowly))
+    with io.TextIOWrapper(io.FileIO(writing, "w")) as stdout:  # as under `python -u`
+        monkeypatch.setattr("sys.stdout", stdout)
+        words = [*SAVE, f"-address={serving.address}", f"/dev/fd/{writing}"]
+        code = await asyncio.to_thread(main, words)
+
+    assert (code, digest_of(await received)) == (0, digest_of(content))
+
+
+async def test_a_full_temporary_folder_keeps_the_content_of_a_stdout_file(
+    serving, monkeypatch
+):
+    class FullDisk(io.BytesIO):
+        def write(self, _):
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(
+        "tempfile.TemporaryFile", lambda: io.BufferedRandom(FullDisk(), 1 << 20)
+    )
+    with opened("out", "a+b", b"earlier") as out:
+        monkeypatch.setattr("sys.stdout", io.TextIOWrapper(out))
+
+        words = [*SAVE, f"-address={serving.address}", "out"]
+        code = await asyncio.to_thread(main, words)
+
+        assert (code, read_back(out)) == (1, b"earlier")
 
 
 async def test_an_open_file_without_a_name_is_written_in_place(serving, run):
