@@ -21,7 +21,8 @@ def caller_path(text: str) -> Path:
 def input_path(text: str) -> Path:
     """Return the caller's path, or that in the checkout if it exists only there."""
     path, in_checkout = caller_path(text), Path(__file__).parents[2] / text
-    if path.exists() or not in_checkout.exists():
+    # `Path.exists` would raise if the caller's folder may not be read, as after `sudo -u`.
+    if os.path.exists(path) or not in_checkout.exists():  # noqa: PTH110  see above
         return path
     print(f"there is no {text} here: taking {in_checkout}", file=sys.stderr)
     return in_checkout

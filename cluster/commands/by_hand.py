@@ -8,7 +8,7 @@ import argparse
 import asyncio
 import shlex
 from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack, chdir, suppress
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 from typing_extensions import override
 
-from cluster.commands.arguments import caller_path, input_path
+from cluster.commands.arguments import input_path
 from cluster.inside.orders import LISTEN_VARIABLE, ORDERS_VARIABLE
 from cluster.real.servers import CHECKOUT
 from nodestate.cli.cluster.local import show_status
@@ -120,12 +120,23 @@ def _up(
     links: bool,
 ) -> None:
     try:
-        with chdir(caller_path(".")):
-            guests = chosen_guests(flags, node=node, nodes=nodes, demo=demo)
+        guests = chosen_guests(_find_config(flags), node=node, nodes=nodes, demo=demo)
     except UsageError as error:
         raise ClusterError(str(error)) from error
     kind = _KeeperWithRelays if links else Keeper
     kind(cluster, guests).run(fresh=fresh)
+
+
+def _find_config(flags: Sequence[str]) -> list[str]:
+    """Return an agent's flags, with the file of `-config` looked up like the lab's other inputs."""
+    names, found = ("-config", "--config"), list(flags)
+    for place, word in enumerate(flags):
+        name, _, value = word.partition("=")
+        if word and place and flags[place - 1] in names:
+            found[place] = str(input_path(word))
+        elif value and name in names:
+            found[place] = f"{name}={input_path(value)}"
+    return found
 
 
 def _cut(cluster: LocalCluster, server: str, other: str) -> None:

@@ -1,5 +1,6 @@
 """Tests which values the lab's flags accept, and the errors for all others."""
 
+import os
 import subprocess
 from argparse import ArgumentTypeError
 from pathlib import Path
@@ -13,6 +14,7 @@ from cluster.commands.arguments import (
     CALLED_IN_VARIABLE,
     above_zero,
     count,
+    input_path,
     server_counts,
 )
 from cluster.real.servers import CHECKOUT
@@ -63,6 +65,31 @@ def test_lab_up_reads_an_agents_relative_config_path_from_the_callers_folder(
     (node,) = keeper.call_args.args[1]
     assert node.keywords["name"] == "mine"
     assert node.keywords["flags"][-1] == f"-config={called_in / 'agent.toml'}"
+
+
+@pytest.mark.parametrize("flag", ["-config {}", "--config={}"])
+def test_lab_up_finds_an_agents_config_that_is_only_in_the_checkout(
+    called_in, monkeypatch, flag
+):
+    keeper = Mock()
+    monkeypatch.setattr(by_hand, "Keeper", keeper)
+    (called_in / "agent.toml").write_text('name = "mine"')
+    from_checkout = os.path.relpath(called_in / "agent.toml", CHECKOUT)
+    monkeypatch.setenv(CALLED_IN_VARIABLE, str(called_in / "removed"))
+
+    main(["up", "--node", "--", *flag.format(from_checkout).split()])
+
+    (node,) = keeper.call_args.args[1]
+    assert node.keywords["name"] == "mine"
+
+
+def test_an_input_is_found_in_the_checkout_if_the_callers_folder_cannot_be_searched(
+    called_in, monkeypatch
+):
+    # Root may search any folder, but not one whose name is too long.
+    monkeypatch.setenv(CALLED_IN_VARIABLE, str(called_in / ("x" * 300)))
+
+    assert input_path("README.md") == CHECKOUT / "README.md"
 
 
 def paths_in(command):
