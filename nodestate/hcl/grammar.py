@@ -17,6 +17,7 @@ from lark.lexer import Lexer
 from msgspec.structs import replace
 from typing_extensions import override
 
+from nodestate.ast_race import retry_ast_race
 from nodestate.hcl.scanner import NESTING_MAX, Mode, Scanner
 from nodestate.hcl.syntax import (
     Argument,
@@ -95,7 +96,8 @@ class _NoLexer(Lexer):
 def _parser() -> Lark:
     try:
         grammar = files("hcl2").joinpath("hcl2.lark").read_text("utf-8")
-        return Lark(
+        return retry_ast_race(
+            Lark,
             grammar.replace("new_line_or_comment?", "") + _CORRECTIONS,
             parser="lalr",
             lexer=_NoLexer,

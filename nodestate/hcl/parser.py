@@ -13,6 +13,7 @@ import msgspec
 from lark import Lark, Token, Transformer, v_args
 from lark.exceptions import UnexpectedCharacters, UnexpectedInput, UnexpectedToken
 
+from nodestate.ast_race import retry_ast_race
 from nodestate.errors import RequestError
 from nodestate.hcl.tree import Array, Body, Item, Other, Value, place
 
@@ -188,12 +189,12 @@ class _Tree(Transformer[Token, Body]):
 
 @cache
 def _hcl_parser() -> Lark:
-    return Lark(_HCL, parser="lalr", transformer=_Tree())
+    return retry_ast_race(Lark, _HCL, parser="lalr", transformer=_Tree())
 
 
 @cache
 def _json_parser() -> Lark:
-    return Lark(_JSON, parser="lalr", transformer=_Tree())
+    return retry_ast_race(Lark, _JSON, parser="lalr", transformer=_Tree())
 
 
 def prepare() -> None:

@@ -12,6 +12,7 @@ import msgspec
 from lark import Lark, Token, Transformer, v_args
 from lark.exceptions import UnexpectedCharacters, UnexpectedInput, UnexpectedToken
 
+from nodestate.ast_race import retry_ast_race
 from nodestate.errors import RequestError
 from nodestate.query.tree import (
     AllOf,
@@ -302,7 +303,9 @@ class _ExpressionBuilder(Transformer[Token, Expression]):
 @cache
 def _parser() -> Lark:
     """Build the parser on first use, to keep imports fast."""
-    return Lark(_GRAMMAR, parser="lalr", transformer=_ExpressionBuilder())
+    return retry_ast_race(
+        Lark, _GRAMMAR, parser="lalr", transformer=_ExpressionBuilder()
+    )
 
 
 def prepare() -> None:

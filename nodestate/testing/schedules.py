@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple, Self
 
 from typing_extensions import override
 
+from nodestate.ast_race import retry_ast_race
 from nodestate.client.times import in_seconds
 from nodestate.local.processes import Setting
 from nodestate.no_proxy import bypassing_proxies
@@ -456,7 +457,7 @@ def _test_to_paste(test: Test, steps: Sequence[At]) -> str:
     hint = f"\nTo run this schedule alone, give @given_faults {replay}."
     try:
         source = textwrap.dedent(inspect.getsource(test))
-        function = ast.parse(source).body[0]
+        function = retry_ast_race(ast.parse, source).body[0]
     except (OSError, SyntaxError):
         return hint
     for call in getattr(function, "decorator_list", ()):

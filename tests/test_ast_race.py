@@ -1,0 +1,64 @@
+"""Tests that parsers are built although an old Python fails at random in `ast.parse`."""
+
+import ast
+
+import pytest
+
+from nodestate.api import field_texts
+from nodestate.ast_race import TRIES_MAX, retry_ast_race
+from nodestate.hcl import grammar, parser
+from nodestate.model.node import Node
+from nodestate.query import expressions
+
+RACE = "AST constructor recursion depth mismatch (before=78, after=109)"
+
+
+def fail_in_ast_parse(monkeypatch, errors):
+    """Let `ast.parse` raise each of the errors, and work afterwards."""
+    parse = ast.parse
+
+    def failing(*arguments, **options):
+        if errors:
+            raise errors.pop()
+        return parse(*arguments, **options)
+
+    monkeypatch.setattr(ast, "parse", failing)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("cached", "arguments"),
+    [
+        (expressions._parser, ()),
+        (parser._hcl_parser, ()),
+        (parser._json_parser, ()),
+        (grammar._parser, ()),
+        (field_texts._texts_by_class, (Node.__module__,)),
+    ],
+    ids=["filter", "policy", "json-policy", "job", "openapi"],
+)
+def test_a_parser_is_built_although_another_thread_disturbed_ast_parse(
+    monkeypatch, cached, arguments
+):
+    errors = [SystemError(RACE)]
+    fail_in_ast_parse(monkeypatch, errors)
+
+    assert cached.__wrapped__(*arguments)
+    assert not errors
+
+
+def test_the_race_is_raised_only_if_every_try_loses_it(monkeypatch):
+    errors = [SystemError(RACE)] * (2 * TRIES_MAX - 1)
+    fail_in_ast_parse(monkeypatch, errors)
+
+    with pytest.raises(SystemError, match="depth mismatch"):
+        retry_ast_race(ast.literal_eval, "7")
+    assert retry_ast_race(ast.literal_eval, "7") == 7
+    assert not errors
+
+
+def test_another_error_is_raised_without_a_second_try(monkeypatch):
+    fail_in_ast_parse(monkeypatch, [SystemError("something else")])
+
+    with pytest.raises(SystemError, match="something else"):
+        retry_ast_race(ast.literal_eval, "7")
