@@ -8,7 +8,7 @@ import msgspec
 from typing_extensions import override
 
 from nodestate.client.messages import Repeat, path_of
-from nodestate.client.reads import NOW, ListOptions, Query, Reading, query_parameters
+from nodestate.client.reads import NOW, ListOptions, Query, Reading, nonempty_strings
 from nodestate.client.times import duration_text
 from nodestate.client.transport import Part
 from nodestate.model.acl import (
@@ -88,7 +88,7 @@ class Acl(Part):
     def policies(self, query: Query = NOW, *, prefix: str = "") -> Reading[Policies]:
         """List the policies visible to this token, without their rules."""
         path = path_of("acl", "policies")
-        return self._calls.read(path, Policies, query, query_parameters(prefix=prefix))
+        return self._calls.read(path, Policies, query, nonempty_strings(prefix=prefix))
 
     def policy(self, name: str, query: Query = NOW) -> Reading[ACLPolicy]:
         """Read one policy."""
@@ -125,7 +125,7 @@ class Acl(Part):
     ) -> Reading[Tokens]:
         """List tokens, without their secrets."""
         path = path_of("acl", "tokens")
-        return self._calls.read(path, Tokens, query, query_parameters(**options))
+        return self._calls.read(path, Tokens, query, nonempty_strings(**options))
 
     def token(self, accessor_id: str, query: Query = NOW) -> Reading[Token]:
         """Read one token, with its secret."""
@@ -184,7 +184,7 @@ class Acl(Part):
     def roles(self, query: Query = NOW, *, prefix: str = "") -> Reading[Roles]:
         """List the roles visible to this token."""
         path = path_of("acl", "roles")
-        return self._calls.read(path, Roles, query, query_parameters(prefix=prefix))
+        return self._calls.read(path, Roles, query, nonempty_strings(prefix=prefix))
 
     def role(self, role_id: str, query: Query = NOW) -> Reading[ACLRole]:
         """Read one role, by its id."""

@@ -23,7 +23,7 @@ from nodestate.client.messages import REASON_HEADER
 from nodestate.client.node_rules import NodeRules
 from nodestate.client.nodes import Agents, Nodes
 from nodestate.client.operator import Namespaces, NodePools, Operator, Search, Status
-from nodestate.client.reads import NOW, Query, query_parameters
+from nodestate.client.reads import NOW, Query, nonempty_strings
 from nodestate.client.servers import servers_at
 from nodestate.client.services import Services
 from nodestate.client.tasks import Tasks
@@ -96,7 +96,7 @@ class Client:
             headers[REASON_HEADER] = quote(reason, errors="replace")
         self._connections = Connections(
             headers=headers,
-            everywhere=query_parameters(
+            everywhere=nonempty_strings(
                 region=region, namespace=namespace, stale=stale
             ),
             limit=connections_max,

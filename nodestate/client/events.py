@@ -9,7 +9,7 @@ from nodestate.client.connections import Stream
 from nodestate.client.decoding import decode_answer
 from nodestate.client.lookout import Lookout, ServerLeftError
 from nodestate.client.messages import Repeat, Reply, Request, differ, path_of
-from nodestate.client.reads import query_parameters
+from nodestate.client.reads import nonempty_strings
 from nodestate.client.transport import PAUSE_S_MIN, Part, Transport
 from nodestate.errors import ResponseError, UnreachableError
 from nodestate.wire.events import EventsStreamed, GapShown
@@ -59,7 +59,7 @@ class EventStream:
         details: bool = False,
     ) -> None:
         parameters: dict[str, Any] = {"topic": topics}
-        parameters |= query_parameters(namespace=namespace, details=details)
+        parameters |= nonempty_strings(namespace=namespace, details=details)
         self._calls = calls
         self._cursor = _Cursor(calls, parameters, index)
         self._following: AsyncGenerator[EventsStreamed, None] | None = None

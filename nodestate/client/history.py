@@ -4,7 +4,7 @@ from typing import TypedDict, Unpack
 
 from nodestate.client.messages import path_of
 from nodestate.client.nodes import read_of_node
-from nodestate.client.reads import NOW, Query, Reading, query_parameters
+from nodestate.client.reads import NOW, Query, Reading, nonempty_strings
 from nodestate.client.times import Time, time_text
 from nodestate.client.transport import Part
 from nodestate.wire.history import (
@@ -48,7 +48,7 @@ class History(Part):
 
         `name` picks records by their whole name, `prefix` by their id.
         """
-        picked = query_parameters(kind=",".join(kinds), name=name, prefix=prefix)
+        picked = nonempty_strings(kind=",".join(kinds), name=name, prefix=prefix)
         return self._page(picked, query, options)
 
     def of(
@@ -79,7 +79,7 @@ class History(Part):
         *kinds: str,
     ) -> Reading[HistoryDiff]:
         """List the records that differ between two times or indexes; `last` defaults to now."""
-        parameters = query_parameters(kind=",".join(kinds))
+        parameters = nonempty_strings(kind=",".join(kinds))
         for name, moment in (("from", first), ("to", last)):
             if isinstance(moment, int):
                 parameters[f"{name}_index"] = str(moment)
@@ -109,5 +109,5 @@ class History(Part):
             "since": time_text(options.get("since", "")),
             "until": time_text(options.get("until", "")),
         }
-        parameters = picked | query_parameters(**{**options, **times})
+        parameters = picked | nonempty_strings(**{**options, **times})
         return self._calls.read(path_of("history"), HistoryPage, query, parameters)

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from nodestate.client.messages import Repeat, path_of
-from nodestate.client.reads import NOW, Query, Reading, query_parameters
+from nodestate.client.reads import NOW, Query, Reading, nonempty_strings
 from nodestate.client.times import Time, time_text, with_plain_times
 from nodestate.client.transport import Part
 from nodestate.model.node_rule import Budget, NodeRule
@@ -65,7 +65,7 @@ class NodeRules(Part):
         reply = await self._calls.change(
             path_of("node-rule", name, "test"),
             with_plain_times(rule),
-            parameters=query_parameters(since=time_text(since)),
+            parameters=nonempty_strings(since=time_text(since)),
             repeat=Repeat.HARMLESS,
             timeout_s=TRIAL_TIMEOUT_S,
         )

@@ -18,7 +18,7 @@ from nodestate.client.reads import (
     Query,
     Reading,
     Watch,
-    query_parameters,
+    nonempty_strings,
 )
 from nodestate.client.times import Time, in_nanoseconds, time_text, with_plain_times
 from nodestate.client.transport import Part, Transport
@@ -145,14 +145,14 @@ class Nodes(Part):
     ) -> Reading[Stubs]:
         """List nodes."""
         return self._calls.read(
-            path_of("nodes"), Stubs, query, query_parameters(**options)
+            path_of("nodes"), Stubs, query, nonempty_strings(**options)
         )
 
     def list_fields(
         self, *fields: str, query: Query = NOW, **options: Unpack[ListOptions]
     ) -> Reading[Entries]:
         """List nodes with only the given fields, such as `Name`, `Meta.rack` or `Allocated`."""
-        parameters = query_parameters(fields=",".join(fields) or "ID", **options)
+        parameters = nonempty_strings(fields=",".join(fields) or "ID", **options)
         return self._calls.read(path_of("nodes"), Entries, query, parameters)
 
     def prometheus_targets(
@@ -163,7 +163,7 @@ class Nodes(Part):
         query: Query = NOW,
     ) -> Reading[TargetGroups]:
         """List nodes as Prometheus discovers them: each node's address with `port`, and labels."""
-        parameters = query_parameters(filter=filter)
+        parameters = nonempty_strings(filter=filter)
         if port is not None:
             parameters["port"] = str(port)
         path = path_of("nodes", "prometheus")
@@ -182,7 +182,7 @@ class Nodes(Part):
         A node that was purged is found by its id, or by a `filter` on its last record.
         """
         path = path_of("nodes", "outages")
-        choice = query_parameters(
+        choice = nonempty_strings(
             since=time_text(since), until=time_text(until), filter=filter
         )
         return self._read_outages(path, OutageList, node_ids, choice, query)
@@ -197,7 +197,7 @@ class Nodes(Part):
     ) -> Reading[OutageSummary]:
         """Sum up what `outages` lists: each node's downtime, and its uptime as a percentage."""
         path = path_of("nodes", "outages", "summary")
-        choice = query_parameters(
+        choice = nonempty_strings(
             since=time_text(since), until=time_text(until), filter=filter
         )
         return self._read_outages(path, OutageSummary, node_ids, choice, query)
@@ -215,7 +215,7 @@ class Nodes(Part):
 
         async def prepare() -> Reading[_Answer]:
             ids = [await find_node_id(self._calls, one, query) for one in node_ids]
-            parameters = query_parameters(node_id=",".join(ids)) | choice
+            parameters = nonempty_strings(node_id=",".join(ids)) | choice
             return self._calls.read(
                 path, kind, query, parameters, slack_s=_OUTAGES_SLACK_S
             )
@@ -265,7 +265,7 @@ class Nodes(Part):
             "DrainSpec": self._sent(spec),
             "MarkEligible": mark_eligible,
             "Meta": meta,
-            **query_parameters(Reason=reason),
+            **nonempty_strings(Reason=reason),
         }
         path = await self._path(node_id, "drain")
         return await self._change("POST", path, body, cas, idempotency_key)
@@ -283,7 +283,7 @@ class Nodes(Part):
 
         `missing` adds the work that has left the node and does not serve again yet.
         """
-        options = query_parameters(room=room, missing=missing)
+        options = nonempty_strings(room=room, missing=missing)
         spec = self._sent(spec)
         if spec is not None:
             options["deadline"] = f"{spec.deadline}ns"
@@ -362,7 +362,7 @@ class Nodes(Part):
         idempotency_key: str = "",
     ) -> NodeWritten:
         """Make a node `eligible` or `ineligible`."""
-        body = {"Eligibility": eligibility, **query_parameters(Reason=reason)}
+        body = {"Eligibility": eligibility, **nonempty_strings(Reason=reason)}
         path = await self._path(node_id, "eligibility")
         return await self._change("POST", path, body, cas, idempotency_key)
 
@@ -474,7 +474,7 @@ class Nodes(Part):
         idempotency_key: str = "",
     ) -> NodeWritten:
         """Remove a node."""
-        body = query_parameters(Reason=reason)
+        body = nonempty_strings(Reason=reason)
         path = await self._path(node_id, "purge")
         return await self._change("POST", path, body, cas, idempotency_key)
 
@@ -640,7 +640,7 @@ class Agents(Part):
         the agent answers pings on its socket, and `restarts` that it is about to be silent for a
         restart.
         """
-        body = query_parameters(SecretID=secret_id, Status=status, Receipt=receipt)
+        body = nonempty_strings(SecretID=secret_id, Status=status, Receipt=receipt)
         all_flags = {
             "UnlessDown": unless_down,
             "HasSocket": has_socket,
@@ -681,7 +681,7 @@ class Agents(Part):
         """
         path = path_of("node", node_id, "allocations")
         headers = _blocking_headers(secret_id) | {"Accept-Encoding": "identity"}
-        parameters = query_parameters(
+        parameters = nonempty_strings(
             omit_finished_jobs=omit_finished_jobs, since=since
         )
         return self._calls.read(path, list[kind], query, parameters, headers=headers)  # type: ignore[valid-type]

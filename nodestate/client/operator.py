@@ -11,7 +11,7 @@ import msgspec
 
 from nodestate.client import files
 from nodestate.client.messages import Repeat, Request, path_of
-from nodestate.client.reads import NOW, Query, Reading, query_parameters
+from nodestate.client.reads import NOW, Query, Reading, nonempty_strings
 from nodestate.client.times import duration_text
 from nodestate.client.transport import Part
 from nodestate.errors import ResponseError
@@ -91,14 +91,14 @@ class Operator(Part):
         """Add a server as a learner, or change its addresses; return the change's log index."""
         reply = await self._calls.change(
             _PEER,
-            parameters=query_parameters(id=server_id, address=address, http=http),
+            parameters=nonempty_strings(id=server_id, address=address, http=http),
             repeat=Repeat.NEVER,
         )
         return reply.decoded(PeerAdded).index
 
     async def remove_peer(self, *, server_id: str = "", address: str = "") -> None:
         """Remove a server, by id or address."""
-        parameters = query_parameters(id=server_id, address=address)
+        parameters = nonempty_strings(id=server_id, address=address)
         await self._calls.change(
             _PEER, method="DELETE", parameters=parameters, repeat=Repeat.NEVER
         )
@@ -109,7 +109,7 @@ class Operator(Part):
         """Transfer leadership to a voter, by default the most up-to-date one."""
         reply = await self._calls.change(
             path_of("operator", "raft", "transfer-leadership"),
-            parameters=query_parameters(id=server_id, address=address),
+            parameters=nonempty_strings(id=server_id, address=address),
             repeat=Repeat.NEVER,
         )
         return reply.decoded(LeadershipTransferred)
@@ -233,7 +233,7 @@ class Operator(Part):
         request = Request(
             method="GET",
             path=_SNAPSHOT,
-            parameters={**staleness, **query_parameters(keyring=keyring is not None)},
+            parameters={**staleness, **nonempty_strings(keyring=keyring is not None)},
             repeat=Repeat.HARMLESS,
             timeout_s=STREAM_IDLE_S,
         )
@@ -289,7 +289,7 @@ class Operator(Part):
         if is_pipe(path):
             raise OSError(errno.ESPIPE, PIPE_READ_ONCE, str(path))
         keys = files.read_keyring(keyring) if isinstance(keyring, Path) else keyring
-        parameters = query_parameters(force=force, same_cluster=same_cluster)
+        parameters = nonempty_strings(force=force, same_cluster=same_cluster)
         if keys is not None:
             parameters["keyring_bytes"] = str(len(keys))
         with path.open("rb") as file:
@@ -370,7 +370,7 @@ class Status(Part):
 
     def leader(self, region: str = "") -> Reading[str]:
         """Return the leader's peer address, empty if none is known."""
-        options = query_parameters(region=region)
+        options = nonempty_strings(region=region)
         return self._calls.read(path_of("status", "leader"), str, NOW, options)
 
     def peers(self) -> Reading[Texts]:
@@ -411,7 +411,7 @@ class Status(Part):
         request = Request(
             method="GET",
             path=path_of("agent", "monitor"),
-            parameters=query_parameters(
+            parameters=nonempty_strings(
                 log_level=level, log_json=is_json, server_id=server_id
             ),
             repeat=Repeat.HARMLESS,
@@ -430,7 +430,7 @@ class Status(Part):
     def server_metrics(self, prefix: str = "") -> Reading[list[ServerMetrics]]:
         """Return every server's metrics whose names begin with `prefix`."""
         path = path_of("metrics", "servers")
-        options = query_parameters(prefix=prefix)
+        options = nonempty_strings(prefix=prefix)
         return self._calls.read(path, list[ServerMetrics], NOW, options)
 
     async def metrics_text(self) -> str:
@@ -458,7 +458,7 @@ class Search(Part):
     ) -> SearchAnswer:
         """Find ids and names by prefix."""
         body = {"Prefix": prefix, "Context": context}
-        options = query_parameters(namespace=namespace)
+        options = nonempty_strings(namespace=namespace)
         path = path_of("search")
         return await self._calls.question(path, body, SearchAnswer, options)
 
@@ -467,7 +467,7 @@ class Search(Part):
     ) -> FuzzyAnswer:
         """Find names that contain `text`."""
         body = {"Text": text, "Context": context}
-        options = query_parameters(namespace=namespace)
+        options = nonempty_strings(namespace=namespace)
         path = path_of("search", "fuzzy")
         return await self._calls.question(path, body, FuzzyAnswer, options)
 
@@ -479,7 +479,7 @@ class Namespaces(Part):
         """List namespaces."""
         path = path_of("namespaces")
         return self._calls.read(
-            path, Namespaces_, query, query_parameters(prefix=prefix)
+            path, Namespaces_, query, nonempty_strings(prefix=prefix)
         )
 
     def read(self, name: str, query: Query = NOW) -> Reading[Namespace]:
@@ -529,7 +529,7 @@ class NodePools(Part):
     def list(self, query: Query = NOW, *, prefix: str = "") -> Reading[Pools]:
         """List node pools."""
         path = path_of("node", "pools")
-        return self._calls.read(path, Pools, query, query_parameters(prefix=prefix))
+        return self._calls.read(path, Pools, query, nonempty_strings(prefix=prefix))
 
     def read(self, pool: str, query: Query = NOW) -> Reading[NodePool]:
         """Read one node pool."""

@@ -21,8 +21,8 @@ _JITTER_PART: Final = 16  # a server adds up to a sixteenth to a wait
 T = TypeVar("T")
 
 
-def query_parameters(**values: object) -> dict[str, str]:
-    """Return query parameters as strings, omitting empty, zero and false ones."""
+def nonempty_strings(**values: object) -> dict[str, str]:
+    """Return the values as strings for a query, body or header, without empty, zero or false ones."""
     return {
         name: "true" if value is True else str(value)
         for name, value in values.items()
@@ -67,7 +67,7 @@ class Query(msgspec.Struct, frozen=True, kw_only=True):
     def parameters(self) -> dict[str, str]:
         """Return the URL's query parameters."""
         wait_s = in_seconds(self.wait_s)
-        return query_parameters(
+        return nonempty_strings(
             index=max(self.index, 0),
             wait=f"{ceil(wait_s * 1000)}ms" if wait_s > 0 else "",
             stale=self.stale,

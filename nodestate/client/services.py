@@ -1,7 +1,7 @@
 """The service registry."""
 
 from nodestate.client.messages import path_of
-from nodestate.client.reads import NOW, Query, Reading, query_parameters
+from nodestate.client.reads import NOW, Query, Reading, nonempty_strings
 from nodestate.client.transport import Part
 from nodestate.model.service import ServiceInstance
 from nodestate.wire.services import FailingService, NamespaceServices
@@ -41,7 +41,7 @@ class Services(Part):
         `healthy=True` lists only the healthy instances, and `healthy=False` all of them. By
         default the servers' setting decides.
         """
-        parameters = query_parameters(
+        parameters = nonempty_strings(
             filter=filter, per_page=per_page, next_token=next_token, choose=choose
         )
         if healthy is not None:

@@ -12,7 +12,7 @@ import msgspec
 
 from nodestate.client.messages import Repeat, Request, path_of
 from nodestate.client.nodes import Nodes, find_node_id, raise_conflict
-from nodestate.client.reads import Query, query_parameters
+from nodestate.client.reads import Query, nonempty_strings
 from nodestate.client.transport import Part
 from nodestate.errors import OutcomeUnknownError, RequestError, ResponseError
 from nodestate.wire.agent_proxy import (
@@ -56,7 +56,7 @@ class Tasks(Part):
         `offset` is in bytes; with `from_end` it counts back from the end. A stream that breaks
         raises `UnreachableError`, and is not resumed.
         """
-        parameters = query_parameters(
+        parameters = nonempty_strings(
             task=task,
             type="stderr" if stderr else "stdout",
             offset=offset,
@@ -82,7 +82,7 @@ class Tasks(Part):
         if not (follow or offset or from_end):
             whole = path_of("client", "fs", "cat", allocation_id)
             return self._pieces(whole, {"path": path})
-        parameters = query_parameters(
+        parameters = nonempty_strings(
             path=path,
             offset=offset,
             origin="end" if from_end else "start",
@@ -140,7 +140,7 @@ class Tasks(Part):
             )
         reply = await self._calls.change(
             path_of("client", "metadata"),
-            {"NodeID": node.id, "Meta": dict(meta), **query_parameters(Reason=reason)},
+            {"NodeID": node.id, "Meta": dict(meta), **nonempty_strings(Reason=reason)},
             parameters={} if cas is None else {"cas": str(cas)},
             repeat=Repeat.NEVER if node.has_real_agent else Repeat.KEYED,
             key=idempotency_key,
@@ -188,7 +188,7 @@ class Tasks(Part):
         If iterating over `stdin` raises, the connection is cut and that error is raised.
         """
         path = path_of("client", "allocation", allocation_id, "exec")
-        parameters = query_parameters(
+        parameters = nonempty_strings(
             task=task, command=json.dumps([*command]), tty=tty
         )
         return self._run(path, parameters, stdin)
@@ -204,7 +204,7 @@ class Tasks(Part):
         tty: bool = False,
     ) -> AsyncGenerator[ExecOutput, None]:
         """Run an action of a task, as `execute` runs a command."""
-        parameters = query_parameters(allocID=allocation_id, task=task, tty=tty)
+        parameters = nonempty_strings(allocID=allocation_id, task=task, tty=tty)
         return self._run(
             path_of("job", job_id, "action"), parameters | {"action": action}, stdin
         )

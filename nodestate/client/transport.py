@@ -30,7 +30,7 @@ from nodestate.client.messages import (
     Request,
     differ,
 )
-from nodestate.client.reads import NOW, Ask, Query, Read, Reading, query_parameters
+from nodestate.client.reads import NOW, Ask, Query, Read, Reading, nonempty_strings
 from nodestate.client.servers import LookUp, ServerList, as_given, one_server
 from nodestate.client.times import in_seconds
 from nodestate.clock import Clock, IdSource
@@ -417,7 +417,7 @@ class Transport:
         async def ask(query: Query) -> Read[T]:
             if self._past.is_past and not query.is_past:
                 query = replace(query, at=self._past.at, at_index=self._past.at_index)
-            cluster_header = query_parameters(
+            cluster_header = nonempty_strings(
                 **{INDEX_CLUSTER_HEADER: query.cluster_id}
             )
             send = partial(

@@ -9,7 +9,7 @@ from typing import Final, Unpack
 
 from nodestate.client.locks import DEFAULT_S, POLL_S, Lock, LockCalls
 from nodestate.client.messages import REQUEST_TIMEOUT_S, Repeat, Reply, path_of
-from nodestate.client.reads import NOW, ListOptions, Query, Reading, query_parameters
+from nodestate.client.reads import NOW, ListOptions, Query, Reading, nonempty_strings
 from nodestate.client.times import in_seconds
 from nodestate.client.transport import Part
 from nodestate.errors import ResponseError
@@ -54,7 +54,7 @@ class Variables(Part):
     ) -> Reading[builtins.list[VariableStub]]:
         """List variables by path, without their items."""
         return self._calls.read(
-            path_of("vars"), list[VariableStub], query, query_parameters(**options)
+            path_of("vars"), list[VariableStub], query, nonempty_strings(**options)
         )
 
     def read(self, path: str, query: Query = NOW) -> Reading[VariableShown]:
@@ -229,7 +229,7 @@ class Variables(Part):
         """Create a new active key; with `full`, all variables are encrypted again with it."""
         reply = await self._calls.change(
             path_of("operator", "keyring", "rotate"),
-            parameters=query_parameters(full=full),
+            parameters=nonempty_strings(full=full),
             key=idempotency_key,
         )
         return reply.decoded(RootKeyRotated).key

@@ -11,7 +11,7 @@ from nodestate.client.reads import (
     Query,
     Reading,
     Watch,
-    query_parameters,
+    nonempty_strings,
 )
 from nodestate.client.times import with_plain_times
 from nodestate.client.transport import Part
@@ -79,7 +79,7 @@ class Jobs(Part):
     ) -> Reading[Stubs]:
         """List jobs."""
         return self._calls.read(
-            path_of("jobs"), Stubs, query, query_parameters(**options)
+            path_of("jobs"), Stubs, query, nonempty_strings(**options)
         )
 
     def watch(self, **options: Unpack[JobListOptions]) -> Watch[Stubs]:
@@ -99,7 +99,7 @@ class Jobs(Part):
     ) -> Reading[AllocationList]:
         """List a job's allocations; `all_incarnations` adds those from before a purge."""
         path = path_of("job", job_id, "allocations")
-        options = query_parameters(all=all_incarnations)
+        options = nonempty_strings(all=all_incarnations)
         return self._calls.read(path, AllocationList, query, options)
 
     def evaluations(self, job_id: str, query: Query = NOW) -> Reading[EvaluationList]:
@@ -119,7 +119,7 @@ class Jobs(Part):
 
         With `diff_version`, each diff compares with that version instead of the previous one.
         """
-        options = query_parameters(diffs=diffs)
+        options = nonempty_strings(diffs=diffs)
         if diff_version is not None:
             options["diff_version"] = str(diff_version)
         path = path_of("job", job_id, "versions")
@@ -225,7 +225,7 @@ class Jobs(Part):
             priority=priority,
         )
         path = path_of("job", job_id, "dispatch")
-        options = query_parameters(idempotency_token=idempotency_token)
+        options = nonempty_strings(idempotency_token=idempotency_token)
         reply = await self._calls.change(path, body, parameters=options)
         return reply.decoded(JobDispatched)
 
@@ -319,7 +319,7 @@ class Jobs(Part):
         reply = await self._calls.change(
             path_of("job", job_id),
             method="DELETE",
-            parameters=query_parameters(
+            parameters=nonempty_strings(
                 purge=purge, no_shutdown_delay=no_shutdown_delay
             ),
             key=idempotency_key,
@@ -336,7 +336,7 @@ class Allocations(Part):
         """List allocations; a `prefix` of an id must have an even number of digits."""
         path = path_of("allocations")
         return self._calls.read(
-            path, AllocationList, query, query_parameters(**options)
+            path, AllocationList, query, nonempty_strings(**options)
         )
 
     def watch(self, **options: Unpack[NamespacedListOptions]) -> Watch[AllocationList]:
@@ -361,7 +361,7 @@ class Allocations(Part):
         reply = await self._calls.change(
             path_of("allocation", allocation_id, "stop"),
             {},
-            parameters=query_parameters(no_shutdown_delay=no_shutdown_delay),
+            parameters=nonempty_strings(no_shutdown_delay=no_shutdown_delay),
             key=idempotency_key,
         )
         return reply.decoded(JobWritten)
@@ -400,7 +400,7 @@ class Evaluations(Part):
         """List evaluations."""
         path = path_of("evaluations")
         return self._calls.read(
-            path, EvaluationList, query, query_parameters(**options)
+            path, EvaluationList, query, nonempty_strings(**options)
         )
 
     def watch(self, **options: Unpack[EvaluationListOptions]) -> Watch[EvaluationList]:
@@ -417,7 +417,7 @@ class Evaluations(Part):
         """Read an evaluation, and all others that its previous, next and blocked links lead to."""
         path = path_of("evaluation", evaluation_id)
         return self._calls.read(
-            path, FullEvaluation, query, query_parameters(related=True)
+            path, FullEvaluation, query, nonempty_strings(related=True)
         )
 
     def count(
@@ -426,7 +426,7 @@ class Evaluations(Part):
         """Count evaluations."""
         path = path_of("evaluations", "count")
         return self._calls.read(
-            path, EvaluationsCounted, query, query_parameters(**options)
+            path, EvaluationsCounted, query, nonempty_strings(**options)
         )
 
     async def delete(
@@ -471,7 +471,7 @@ class Deployments(Part):
         """List deployments, the oldest first."""
         path = path_of("deployments")
         return self._calls.read(
-            path, DeploymentList, query, query_parameters(**options)
+            path, DeploymentList, query, nonempty_strings(**options)
         )
 
     def watch(self, **options: Unpack[DeploymentListOptions]) -> Watch[DeploymentList]:
@@ -566,7 +566,7 @@ class ScalingPolicies(Part):
     ) -> Reading[PolicyList]:
         """List scaling policies."""
         path = path_of("scaling", "policies")
-        return self._calls.read(path, PolicyList, query, query_parameters(**options))
+        return self._calls.read(path, PolicyList, query, nonempty_strings(**options))
 
     def read(self, policy_id: str, query: Query = NOW) -> Reading[Scaling]:
         """Read one scaling policy, by its full id."""

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from nodestate.client import ONCE, Client, Query, Read, Retries
 from nodestate.client.connections import base_address
 from nodestate.client.messages import Repeat, Reply, Request, path_of
-from nodestate.client.reads import Reading, Watch, query_parameters
+from nodestate.client.reads import Reading, Watch, nonempty_strings
 from nodestate.client.transport import Fate, Transport, judge
 from nodestate.client_tls import client_context
 from nodestate.config.settings import ServerConfig
@@ -79,7 +79,7 @@ def test_a_record_in_the_place_of_its_id_is_refused():
 
 
 def test_empty_zero_and_false_query_parameters_are_omitted():
-    said = query_parameters(prefix="", per_page=0, reverse=False, os=True, index=7)
+    said = nonempty_strings(prefix="", per_page=0, reverse=False, os=True, index=7)
 
     assert said == {"os": "true", "index": "7"}
 

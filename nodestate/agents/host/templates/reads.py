@@ -14,7 +14,7 @@ from nodestate.agents.servers import Servers
 from nodestate.client import Query
 from nodestate.client.connections import CONNECTIONS_MAX
 from nodestate.client.messages import Reply, path_of
-from nodestate.client.reads import query_parameters
+from nodestate.client.reads import nonempty_strings
 from nodestate.errors import NodestateError, ResponseError, is_temporary
 from nodestate.model.conditions import UNREACHABLE
 from nodestate.model.service import (
@@ -187,7 +187,7 @@ def _request_for(dependency: Dependency, namespace: str) -> tuple[str, dict[str,
         "".join((dependency.name, dependency.namespace, dependency.choose)).encode()
     except UnicodeEncodeError:
         raise ResponseError(HTTPStatus.BAD_REQUEST, "a name is not UTF-8") from None
-    parameters = query_parameters(
+    parameters = nonempty_strings(
         namespace=dependency.namespace or namespace,
         region=dependency.region,
         choose=dependency.choose,
@@ -196,7 +196,7 @@ def _request_for(dependency: Dependency, namespace: str) -> tuple[str, dict[str,
         case "variable":
             return path_of("var", dependency.name.strip("/")), parameters
         case "variables":
-            return path_of("vars"), parameters | query_parameters(
+            return path_of("vars"), parameters | nonempty_strings(
                 prefix=dependency.name
             )
         case "service":
