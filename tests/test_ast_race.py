@@ -1,6 +1,7 @@
 """Tests that parsers are built although an old Python fails at random in `ast.parse`."""
 
 import ast
+from unittest.mock import patch
 
 import pytest
 
@@ -13,8 +14,11 @@ from nodestate.query import expressions
 RACE = "AST constructor recursion depth mismatch (before=78, after=109)"
 
 
-def fail_in_ast_parse(monkeypatch, errors):
-    """Let `ast.parse` raise each of the errors, and work afterwards."""
+def raising_in_ast_parse(errors):
+    """In the block, let `ast.parse` raise each of the errors, and work afterwards.
+
+    The patch must end before the test does: pytest parses the source of a failed test.
+    """
     parse = ast.parse
 
     def failing(*arguments, **options):
@@ -22,7 +26,7 @@ def fail_in_ast_parse(monkeypatch, errors):
             raise errors.pop()
         return parse(*arguments, **options)
 
-    monkeypatch.setattr(ast, "parse", failing)
+    return patch.object(ast, "parse", failing)
 
 
 @pytest.mark.slow
@@ -38,27 +42,28 @@ def fail_in_ast_parse(monkeypatch, errors):
     ids=["filter", "policy", "json-policy", "job", "openapi"],
 )
 def test_a_parser_is_built_although_another_thread_disturbed_ast_parse(
-    monkeypatch, cached, arguments
+    cached, arguments
 ):
     errors = [SystemError(RACE)]
-    fail_in_ast_parse(monkeypatch, errors)
 
-    assert cached.__wrapped__(*arguments)
+    with raising_in_ast_parse(errors):
+        assert cached.__wrapped__(*arguments)
+
     assert not errors
 
 
-def test_the_race_is_raised_only_if_every_try_loses_it(monkeypatch):
+def test_the_race_is_raised_only_if_every_try_loses_it():
     errors = [SystemError(RACE)] * (2 * TRIES_MAX - 1)
-    fail_in_ast_parse(monkeypatch, errors)
 
-    with pytest.raises(SystemError, match="depth mismatch"):
-        retry_ast_race(ast.literal_eval, "7")
-    assert retry_ast_race(ast.literal_eval, "7") == 7
-    assert not errors
+    with raising_in_ast_parse(errors):
+        with pytest.raises(SystemError, match="depth mismatch"):
+            retry_ast_race(ast.literal_eval, "7")
+        assert len(errors) == TRIES_MAX - 1
+        assert retry_ast_race(ast.literal_eval, "7") == 7
 
 
-def test_another_error_is_raised_without_a_second_try(monkeypatch):
-    fail_in_ast_parse(monkeypatch, [SystemError("something else")])
+def test_another_error_is_raised_without_a_second_try():
+    errors = [SystemError("something else")]
 
-    with pytest.raises(SystemError, match="something else"):
+    with raising_in_ast_parse(errors), pytest.raises(SystemError, match="else"):
         retry_ast_race(ast.literal_eval, "7")

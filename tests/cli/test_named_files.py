@@ -80,6 +80,7 @@ def names():
 @pytest.mark.parametrize("target", ["/dev/stdout", "/dev/fd/1", "out"])
 async def test_a_snapshot_saved_to_stdout_has_no_other_output_mixed_in(save, target):
     with opened("out", content=b"longer" * len(CONTENT)) as out:
+        out.seek(3)
         ran = await save(target, out)
 
         assert (ran.returncode, ran.stderr) == (0, f"Warning: {WARNING}\n".encode())
