@@ -220,7 +220,7 @@ def add_replay_arguments(again: argparse.ArgumentParser) -> None:
         "--report",
         type=caller_path,
         metavar="DIR",
-        help="write history and report there",
+        help="write history and report there, over any earlier ones",
     )
 
 
@@ -241,6 +241,12 @@ def replay(arguments: argparse.Namespace) -> int:
             if arguments.strict:
                 raise ClusterError(mistake)
             print(f"warning: {mistake}, so a server may fail", file=sys.stderr)
+    if arguments.report is not None:
+        try:
+            arguments.report.mkdir(parents=True, exist_ok=True)
+        except OSError as error:
+            why = f"cannot make {arguments.report}: {error.strerror}"
+            raise ClusterError(why) from error
     print(encode_scenario(scenario))
     trace: Trace | None = [] if arguments.trace else None
     histories: list[History] = []
@@ -262,7 +268,6 @@ def replay(arguments: argparse.Namespace) -> int:
         (history,) = histories
         command = shlex.join(["scripts/lab", "replay", str(path.absolute())])
         history.run = replace(history.run, replay=command)
-        arguments.report.mkdir(parents=True, exist_ok=True)
         write_history(arguments.report / "history.jsonl", history.records())
         print("\nby its history alone, which needs as many cases as a storm:")
         report(history, arguments.report)

@@ -160,6 +160,25 @@ def test_a_skipped_fault_is_kept_in_the_history_and_fails_the_run_only_under_str
     assert "ring at 9 ms" in capsys.readouterr().out
 
 
+@pytest.mark.parametrize("directory", ["mine.toml", "mine.toml/run"])
+def test_a_report_that_has_no_place_is_refused_before_the_replay(directory, capsys):
+    assert replay(ALONE + CLIENTS, "--report", directory) == 1
+
+    out, err = capsys.readouterr()
+    assert f"cannot make {directory}: " in err
+    assert not out
+
+
+def test_the_manual_writes_no_replay_over_the_history_of_a_storm():
+    page = (ROOT / "docs/internals/lab.md").read_text("utf-8")
+    of_storms = set(re.findall(r"--out (\w+)", page))
+    of_replays = set(re.findall(r"--report (\w+)", page))
+
+    assert of_storms
+    assert of_replays
+    assert not of_storms & of_replays
+
+
 def test_a_small_replay_with_agents_and_no_clients_passes_under_strict():
     assert replay(ALONE + JOBS + listed(MACHINE), "--strict", "--report", "run") == 0
 
