@@ -34,7 +34,7 @@ WITH_NODESTATE = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     ("line", "said"),
     [
         ("", "takes a command after --"),
-        ("./script", "takes no arguments"),
+        ("./script", "a command to run goes behind --"),
         ("-serve -- true", "-serve takes no command"),
         ("-faults 503,lose -- true", 'No fault "lose": there are lose_answers'),
         ("-replay 503 -- true", "such as lose_answers@2"),

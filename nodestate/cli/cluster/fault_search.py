@@ -73,6 +73,7 @@ _OF_SHELLS: Final = re.compile(r"[|&;<>]+|.*\$\{?(NOMAD|NODESTATE)_ADDR\b.*")
     does="write",
     asks="nobody",
     program="behind --",
+    takes="no arguments; a command to run goes behind --",
     error_code=EXIT_USAGE,
     flags=[
         Flag("setup", "<command>", "run once, to make the state that each run begins with"),
