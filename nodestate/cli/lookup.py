@@ -150,9 +150,11 @@ async def find_node(
         )
     if len(stubs) > 1:
         table = stub_table(newest_first(stubs), verbose=verbose)
-        raise CommandError(
-            f"{matched} matched multiple nodes\n\n{table}", hint=MORE_OF_ID
-        )
+        if matched == "Name":
+            hint = "give the id of one node in place of the name"
+        else:
+            hint = "give more of the id" if verbose else MORE_OF_ID
+        raise CommandError(f"{matched} matched multiple nodes\n\n{table}", hint=hint)
     (stub,) = stubs
     if is_guess:
         session.console.error(

@@ -36,6 +36,14 @@ async def test_a_name_shared_by_several_nodes_is_an_error(scripted, run):
 
     assert ran.code == 1
     assert ran.err.startswith("Name matched multiple nodes\n\nID ")
+    assert ran.hint == "give the id of one node in place of the name"
+
+
+async def test_the_hint_names_verbose_only_if_the_ids_are_shortened(scripted, run):
+    scripted.add_nodes(node(), node(ID=NODE_ID[:-4] + "0000", Name="web2"))
+
+    assert "-verbose" in (await run("node status", NODE_ID[:8])).hint
+    assert (await run("node evaluate", NODE_ID[:8])).hint == "give more of the id"
 
 
 async def test_a_prefix_of_one_character_is_refused(scripted, run):
