@@ -7,7 +7,7 @@ import pytest
 from nodestate.cli.terminal import Console
 from nodestate.client import Client
 from tests.api.conftest import NODE_ID, running_api
-from tests.api.guarding import READER, guard
+from tests.api.guarding import NEW_NODE, NODE_WRITER, READER, guard
 
 
 @pytest.fixture
@@ -40,6 +40,37 @@ async def test_ui_with_an_id_prints_the_url_of_that_job_node_or_allocation(
         allocation[:-1]: f"allocations/{allocation}",
     }.items():
         assert (await ui(line)).out == f"URL for web UI: {address}/ui/{path}\n"
+
+
+async def register(guarded, node_id, name):
+    body = {"Node": {"ID": node_id, "Name": name, "External": True}}
+    writer = guarded.may(nodes=NODE_WRITER)
+    assert (await guarded.put("/v1/nodes", writer, body)).status == 200
+
+
+@pytest.mark.parametrize("name", ["büro", NODE_ID[:4]])
+async def test_ui_finds_a_node_by_its_name(guarded, address, ui, name):
+    await register(guarded, NEW_NODE, name)
+
+    ran = await ui(name)
+
+    assert ran.out == f"URL for web UI: {address}/ui/clients/{NEW_NODE}\n"
+
+
+async def test_ui_prefers_a_job_to_a_node_of_the_same_name(guarded, ui):
+    await register(guarded, NEW_NODE, "web")
+
+    assert (await ui("web")).out.endswith("/ui/jobs/web@default\n")
+
+
+async def test_ui_lists_the_nodes_that_share_a_name(guarded, ui):
+    name = (await guarded.get(f"/v1/node/{NODE_ID}", READER)).json["Name"]
+    await register(guarded, NEW_NODE, name)
+
+    ran = await ui(name)
+
+    assert (ran.code, NEW_NODE in ran.err, NODE_ID in ran.err) == (1, True, True)
+    assert ran.hint == "give one of these ids"
 
 
 async def test_a_wrong_identifier_makes_no_one_time_token(guarded, ui):

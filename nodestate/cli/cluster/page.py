@@ -1,19 +1,15 @@
 """`ui`: open the web page."""
 
 import webbrowser
+from contextlib import suppress
 from typing import Final
 from urllib.parse import quote, urlencode
 
 from nodestate.cli.flags import switch
-from nodestate.cli.lookup import enter_job_namespace
-from nodestate.cli.session import (
-    MORE_OF_ID,
-    CommandError,
-    Session,
-    command,
-    error_prefix,
-)
+from nodestate.cli.lookup import enter_job_namespace, nodes_called
+from nodestate.cli.session import CommandError, Session, command, error_prefix
 from nodestate.client import Client
+from nodestate.errors import ResponseError
 
 _SECTIONS: Final = {"jobs": "jobs", "nodes": "clients", "allocs": "allocations"}
 """Maps each search context to the section of the web page that shows such records."""
@@ -59,11 +55,18 @@ async def _sign_in_query(client: Client) -> str:
 
 
 async def _path_of(client: Client, identifier: str) -> str:
-    """Return the page's path for the only job, node or allocation with this id or id prefix."""
+    """Return the page's path for the only job, node or allocation with this id or id prefix.
+
+    A node's name works too, unless the id of a job or an allocation begins so.
+    """
     with error_prefix("Error querying search"):
         matches = (await client.search.by_prefix(identifier)).matches
         found = [(kind, id_) for kind in _SECTIONS for id_ in matches.get(kind) or ()]
         found = [one for one in found if one[1] == identifier][:1] or found
+        if all(kind == "nodes" for kind, _ in found):
+            with suppress(ResponseError):  # the token may not list nodes
+                named = await nodes_called(client, identifier)
+                found = [("nodes", one.id) for one in named] or found
         if not found:
             raise CommandError(
                 f'No job, node or allocation with prefix or id "{identifier}" found'
@@ -72,7 +75,7 @@ async def _path_of(client: Client, identifier: str) -> str:
             lines = "\n".join(f"{kind}: {id_}" for kind, id_ in found)
             raise CommandError(
                 f'Multiple matches found for id "{identifier}"\n\n{lines}',
-                hint=MORE_OF_ID,
+                hint="give one of these ids",
             )
         ((kind, id_),) = found
         if kind == "jobs":
