@@ -358,6 +358,35 @@ async def test_a_job_that_finds_no_node_says_why(site, line, job, said):
     assert f"* {said}" in ran.out
 
 
+@pytest.mark.parametrize(
+    ("place", "job", "said"),
+    [
+        (
+            {"NodePool": "gpu"},
+            {"NodePool": "gpu"},
+            'Pool "gpu" has only external nodes; 1 is in pool "default"',
+        ),
+        (
+            {"Datacenter": "fra"},
+            {"Datacenters": ["fra"]},
+            'Pool "default" has only external nodes in datacenter "fra"; 1 is in',
+        ),
+        (
+            {"Datacenter": "ams"},
+            {"Datacenters": ["fra"]},
+            'Pool "default" has no nodes in datacenter "fra"',
+        ),
+    ],
+)
+async def test_a_place_with_external_nodes_is_not_called_empty(site, place, job, said):
+    await site.api.put("/v1/node/pool/gpu", {"Name": "gpu"})
+    await site.api.put("/v1/nodes", {"Node": {"Name": "db", "External": True} | place})
+
+    ran = await typing(site, "job plan -", job_body(**job))
+
+    assert f"* {said}" in ran.out
+
+
 async def test_a_system_job_without_a_node_is_warned_of(site):
     ran = await typing(site, "job run -", job_body(Type="system", Datacenters=["fra"]))
 

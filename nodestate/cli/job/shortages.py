@@ -37,8 +37,12 @@ def _shortage(job: Job, listed: Sequence[NodeStub]) -> str:
         return "The cluster has only external nodes, which take no work"
     if not nodes:
         return "The cluster has no nodes"
-    start = f'Pool "{job.node_pool}" has no nodes'
     in_pool = [one for one in nodes if job.is_in_pool_of(_place_of(one))]
+    is_there = job.is_for if in_pool else job.is_in_pool_of
+    has_external = any(is_there(_place_of(one)) for one in listed if one.external)
+    start = (
+        f'Pool "{job.node_pool}" has {"only external" if has_external else "no"} nodes'
+    )
     if not in_pool:
         pools = _tally(f'in pool "{one.node_pool}"' for one in nodes)
         return f"{start}; {pools}. The job's node_pool chooses the pool"
