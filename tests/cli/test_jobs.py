@@ -481,6 +481,15 @@ async def test_the_example_jobs_of_job_init_pass_validation(run, tmp_path, kind,
     assert (validated.code, validated.out) == (0, "Job validation successful\n")
 
 
+async def test_job_init_quotes_the_file_in_the_commands_that_it_prints(run, tmp_path):
+    path = tmp_path / "my job.hcl"
+
+    ran = await run("job init", str(path))
+
+    verbs = ("validate", "plan", "run")
+    assert ran.out.splitlines()[-3:] == [f"nodestate job {x} '{path}'" for x in verbs]
+
+
 async def test_without_a_name_the_file_is_called_example(run, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 

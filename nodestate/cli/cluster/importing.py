@@ -1,6 +1,7 @@
 """`operator import`: create a new cluster's data from a snapshot of Nomad or of nodestate."""
 
 import asyncio
+import shlex
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -128,7 +129,7 @@ def _objections(report: "Report") -> str:
 def _next_steps(config: ServerConfig, file: str) -> str:
     lines = [
         "Stop all servers of the old cluster, then start this one:",
-        f"  nodestate agent -config {file}",
+        f"  nodestate agent -config {shlex.quote(file)}",
         "As a service: copy its folder to its machine, for 'nodestate server install FOLDER'.",
     ]
     if others := [one.name for one in config.servers if one.name != config.name]:

@@ -142,13 +142,14 @@ def _init(session: Session, file: str | None = None) -> None:
     except OSError as error:
         raise CommandError(f"{path}: cannot be written: {error.strerror}") from error
     other = "It is JSON; 'nodestate job init -hcl' writes HCL.\n"
+    word = shlex.quote(path)
     session.console.output(
         f"Example job file written to {path}\n\n"
         f"{'' if args.hcl or file else other}"
         "It runs as it is on a node with raw_exec and python3:\n\n"
-        f"nodestate job validate {path}\n"
-        f"nodestate job plan {path}\n"
-        f"nodestate job run {path}"
+        f"nodestate job validate {word}\n"
+        f"nodestate job plan {word}\n"
+        f"nodestate job run {word}"
     )
 
 
