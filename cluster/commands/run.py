@@ -232,7 +232,7 @@ def replay(arguments: argparse.Namespace) -> int:
     for fault, reason in scenario.impossible(Engine.SIM).items():
         raise ClusterError(
             f"{path}: no simulation has {fault!r}: {reason}; "
-            f"`scripts/lab storm --scenario {path}` plays it on real servers"
+            f"`scripts/lab storm --scenario {shlex.quote(str(path))}` plays it on real servers"
         )
     defaults = {one.name: one.default for one in fields(ServerConfig)}
     for name, value in scenario.settings.items():
@@ -412,7 +412,7 @@ def _explain(scenario: Scenario, verdict: Played) -> None:
     path = _save(shortest)
     print(f"shortest form, {_size(shortest)} of {_size(scenario)} steps:")
     print(encode_scenario(shortest))
-    print(f"play it again: scripts/lab replay {path}")
+    print(f"play it again: scripts/lab replay {shlex.quote(str(path))}")
 
 
 def _size(scenario: Scenario) -> int:

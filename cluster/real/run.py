@@ -3,6 +3,7 @@
 import asyncio
 import os
 import platform
+import shlex
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -275,7 +276,8 @@ async def log_of(stage: RealStage) -> list[Entry]:
 
 def _describe(stage: RealStage, scenario: Scenario) -> Run:
     name = scenario.name
-    replay = f"scripts/lab storm --scenario {stage.directory}/scenario.toml"
+    path = stage.directory / "scenario.toml"
+    replay = f"scripts/lab storm --scenario {shlex.quote(str(path))}"
     flaw = os.environ.get(FLAW_VARIABLE)
     if flaw:
         name, replay = f"{name}, broken by {flaw}", f"{replay} --flaw {flaw}"

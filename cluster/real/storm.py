@@ -7,6 +7,7 @@ import argparse
 import asyncio
 import os
 import secrets
+import shlex
 import sys
 import tempfile
 import time
@@ -188,7 +189,7 @@ def read_playable(path: Path) -> Scenario:
         if not is_playable(operation):
             raise ClusterError(
                 f"{path}: no client of real servers can do {operation};"
-                f" `scripts/lab replay {path}` plays it, simulated"
+                f" `scripts/lab replay {shlex.quote(str(path))}` plays it, simulated"
             )
     return scenario
 

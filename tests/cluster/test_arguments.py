@@ -17,7 +17,11 @@ from cluster.commands.arguments import (
     input_path,
     server_counts,
 )
+from cluster.real.run import _describe
 from cluster.real.servers import CHECKOUT
+from cluster.real.storm import read_playable
+from cluster.scenario import Scenario
+from nodestate.local.ending import ClusterError
 
 
 def test_valid_argument_values_are_parsed():
@@ -114,6 +118,25 @@ def paths_in(command):
 )
 def test_a_relative_path_starts_in_the_callers_folder(called_in, command):
     assert paths_in(command) == [called_in / "mine"] * command.count("mine")
+
+
+def test_the_command_that_repeats_a_storm_quotes_its_path():
+    stage = Mock(directory=Path("/my run"), names=["server1"])
+
+    described = _describe(stage, Scenario(name="a"))
+
+    assert described.replay == "scripts/lab storm --scenario '/my run/scenario.toml'"
+
+
+def test_the_advice_to_simulate_a_file_quotes_its_path(tmp_path):
+    path = tmp_path / "my file.toml"
+    operation = '{ at_ms = 1, do = "add_machine", node = "m" }'
+    path.write_text(f'name = "a"\nhas_jobs = true\noperations = [{operation}]', "utf-8")
+
+    with pytest.raises(ClusterError) as refused:
+        read_playable(path)
+
+    assert f"`scripts/lab replay '{path}'`" in str(refused.value)
 
 
 def test_example_and_default_paths_resolve_in_the_checkout_not_the_callers_folder(
