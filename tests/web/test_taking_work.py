@@ -7,6 +7,7 @@ import pytest
 from playwright.sync_api import expect
 
 from cluster.workload.fleet import make_fleet, make_node, node_id
+from nodestate.model.text import NANOSECONDS
 from tests.waiting import until
 from tests.web.driving import (
     assert_accessible,
@@ -125,3 +126,18 @@ def test_opening_several_nodes_promises_no_work(server, page):
     click(page, "button", "Open 2…")
 
     expect(main(page)).to_contain_text("Marks them eligible.")
+
+
+def test_a_jobs_page_calls_work_on_a_silent_node_neither_starting_nor_healthy(
+    server, page
+):
+    server.run_agents(1, speed=100)
+    waits = {"LostAfter": 3600 * NANOSECONDS, "Replace": False}
+    server.client.jobs.register(job(count=2, Disconnect=waits))
+    page.goto(f"{server.url}/ui/jobs/web@default")
+    expect(rows(page).filter(has_text="running, healthy")).to_have_count(2)
+
+    with server.silence('Status == "ready"'):
+        expect(main(page)).to_contain_text("2 unknown.")
+        expect(rows(page).filter(has_text="unknown")).to_have_count(2)
+        expect(rows(page).filter(has_text="healthy")).to_have_count(0)

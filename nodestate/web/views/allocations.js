@@ -99,6 +99,8 @@ export function Allocations({ job, record }) {
 export function statusOf(allocation) {
   if (!isLive(allocation)) return allocation.status;
   if (!allocation.isWanted) return "stopping";
+  // Its last reported health is from before its node fell silent.
+  if (allocation.status === "unknown") return "unknown";
   const isRestarting = allocation.status === "pending" && allocation.failure?.restarts > 0;
   return join([
     isRestarting ? "restarting" : allocation.status,

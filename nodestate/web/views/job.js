@@ -152,11 +152,17 @@ function Job({ job: short, tab }) {
 function sentence(job) {
   const { running, starting, failed, complete, troubled } = workOf(job);
   const restarting = troubled.filter((one) => one.status === "pending").length;
+  // `starting` also counts the work on disconnected nodes.
+  const unknown = (job.spawns ? childrenOf(job) : [job])
+    .flatMap((one) => allocationsOf(one.key))
+    .filter((one) => one.isWanted && one.status === "unknown").length;
+  const pending = starting - restarting - unknown;
   const unplaced = unplacedCount(job);
   const counts = join([
     running && plural(running, "allocation runs", "allocations run"),
-    starting > restarting && `${number(starting - restarting)} starting`,
+    pending > 0 && `${number(pending)} starting`,
     restarting && `${number(restarting)} restarting`,
+    unknown && `${number(unknown)} unknown`,
     unplaced && `${number(unplaced)} without a place`,
     failed && (job.spawns ? "the latest child failed" : `${number(failed)} failed`),
     complete && `${number(complete)} complete`,
