@@ -35,6 +35,7 @@ class Cluster:
         self.address = ""
         self.registered = []
         self.purged = []
+        self.purges_max = None
         self.others = []
         self.watched = asyncio.Event()
         self.refuses = False
@@ -46,6 +47,8 @@ class Cluster:
         if request.path == "/v1/nodes":
             return await self._register(request)
         if request.path.endswith("/purge"):
+            if len(self.purged) == self.purges_max:
+                return web.Response(status=409, text="node is held by me")
             self.purged.append(request.path.split("/")[3])
             return web.json_response({})
         if request.method == "GET":
@@ -196,6 +199,16 @@ async def test_nodes_are_removed_at_the_end_if_asked(cluster):
     assert sorted(cluster.purged) == sorted(
         node["ID"] for node in cluster.registered[0]
     )
+
+
+async def test_a_refused_purge_is_warned_of_with_its_reason(cluster):
+    cluster.purges_max = 1
+
+    ran = await run(cluster, "-nodes=2", "-for=50ms", "-purge")
+
+    assert ran.code == 0
+    assert "Warning: purged only 1 of 2 nodes" in ran.err
+    assert "node is held by me" in ran.err
 
 
 async def test_a_refused_registration_fails_simulate_agents_with_a_message(cluster):

@@ -185,7 +185,7 @@ async def _run(session: Session, fleet: AgentFleet) -> int:
             if args.leave:
                 await fleet.leave()
             if args.purge:
-                await fleet.purge()
+                await _purge(session, fleet)
     if not args.purge:
         ignoring_closed_output(session.console.error)(
             f"The nodes stay registered. To remove them: {_purge_command(session)}"
@@ -196,6 +196,18 @@ async def _run(session: Session, fleet: AgentFleet) -> int:
         summary = {"Seconds": ran_s, **msgspec.json.decode(encode_json(counts))}
         session.console.output(as_json(msgspec.json.encode(summary)))
     return EXIT_FAILED if counts.nodes_refused else EXIT_OK
+
+
+async def _purge(session: Session, fleet: AgentFleet) -> None:
+    """Purge the nodes, and warn if some were not purged, as a node with a hold is not."""
+    errors_before = fleet.counts().errors
+    purged = await fleet.purge()
+    if purged < len(fleet.agents):
+        counts = fleet.counts()
+        why = f": {counts.last_error}" if counts.errors > errors_before else ""
+        ignoring_closed_output(session.console.error)(
+            f"Warning: purged only {purged} of {len(fleet.agents)} nodes{why}"
+        )
 
 
 async def _report_registration_errors(session: Session, fleet: AgentFleet) -> None:
