@@ -128,7 +128,7 @@ def test_opening_several_nodes_promises_no_work(server, page):
     expect(main(page)).to_contain_text("Marks them eligible.")
 
 
-def test_a_jobs_page_calls_work_on_a_silent_node_neither_starting_nor_healthy(
+def test_the_page_calls_work_on_a_silent_node_neither_starting_nor_healthy(
     server, page
 ):
     server.run_agents(1, speed=100)
@@ -141,3 +141,18 @@ def test_a_jobs_page_calls_work_on_a_silent_node_neither_starting_nor_healthy(
         expect(main(page)).to_contain_text("2 unknown.")
         expect(rows(page).filter(has_text="unknown")).to_have_count(2)
         expect(rows(page).filter(has_text="healthy")).to_have_count(0)
+
+        click(page, "link", "Jobs")
+        expect(main(page).get_by_role("link", name="2 unknown")).to_be_visible()
+        expect(main(page)).not_to_contain_text("starting")
+
+
+def test_a_job_that_finds_only_external_nodes_is_told_that_they_take_no_work(
+    server, page
+):
+    server.client.nodes.register_external({"Name": "printer"})
+    server.client.jobs.register(job())
+
+    page.goto(f"{server.url}/ui/jobs/web@default")
+
+    expect(main(page)).to_contain_text("external nodes take no work")

@@ -514,13 +514,13 @@ export function whyUnplaced(metrics, record, group) {
 
 /** A job that names no pool, or a wrong datacenter, finds none of the fleet's nodes. */
 function whereNodesAreReady() {
-  const ready = [...fleet.nodes.values()].filter(
-    (node) => node.state === "ready" && !node.isExternal,
-  );
+  const all = [...fleet.nodes.values()];
+  const ready = all.filter((node) => node.state === "ready" && !node.isExternal);
   const [largest] = [...Map.groupBy(ready, (node) => node.pool)].sort(
     (a, b) => b[1].length - a[1].length,
   );
-  if (!largest) return "";
+  if (!largest)
+    return all.some((node) => node.isExternal) ? "; external nodes take no work" : "";
   const [pool, nodes] = largest;
   const datacenters = some([...new Set(nodes.map((node) => node.datacenter))].sort());
   return `; node_pool "${pool}" has ${plural(nodes.length, "ready node")}, in ${datacenters}`;
@@ -541,8 +541,8 @@ export function workOf(job) {
     );
     const total = (name) => sum(children, (child) => workOf(child)[name]);
     const { failed = 0, troubled = [] } = latest && !job.isStopped ? workOf(latest) : {};
-    const [running, starting] = [total("running"), total("starting")];
-    return { running, starting, failed, complete: 0, troubled };
+    const [running, starting, unknown] = ["running", "starting", "unknown"].map(total);
+    return { running, starting, unknown, failed, complete: 0, troubled };
   }
   if (!workByJob.has(job.key)) workByJob.set(job.key, countWork(job));
   return workByJob.get(job.key);
@@ -553,7 +553,7 @@ const isNewer = (one, other) =>
   (one?.createIndex - other?.createIndex || one?.createdAt - other?.createdAt) > 0;
 
 function countWork(job) {
-  const work = { running: 0, starting: 0, failed: 0, complete: 0 };
+  const work = { running: 0, starting: 0, unknown: 0, failed: 0, complete: 0 };
   // A replacement has the same name; those of system jobs differ only by their nodes.
   const slotOf = ({ name, nodeId }) => (job.type.startsWith("sys") ? name + nodeId : name);
   const allocations = allocationsOf(job.key).filter(
@@ -565,6 +565,7 @@ function countWork(job) {
     if (!one.isWanted && !one.isCutShort) continue;
     if (one.status === "running") work.running++;
     else if (one.status === "complete") work.complete++;
+    else if (one.status === "unknown") work.unknown++;
     else if (isLive(one)) work.starting++;
     if (job.isStopped) continue;
     // As `Health.NEVER_HEALTHY` on the server. Failing checks have their own box.

@@ -150,17 +150,12 @@ function Job({ job: short, tab }) {
 }
 
 function sentence(job) {
-  const { running, starting, failed, complete, troubled } = workOf(job);
+  const { running, starting, unknown, failed, complete, troubled } = workOf(job);
   const restarting = troubled.filter((one) => one.status === "pending").length;
-  // `starting` also counts the work on disconnected nodes.
-  const unknown = (job.spawns ? childrenOf(job) : [job])
-    .flatMap((one) => allocationsOf(one.key))
-    .filter((one) => one.isWanted && one.status === "unknown").length;
-  const pending = starting - restarting - unknown;
   const unplaced = unplacedCount(job);
   const counts = join([
     running && plural(running, "allocation runs", "allocations run"),
-    pending > 0 && `${number(pending)} starting`,
+    starting > restarting && `${number(starting - restarting)} starting`,
     restarting && `${number(restarting)} restarting`,
     unknown && `${number(unknown)} unknown`,
     unplaced && `${number(unplaced)} without a place`,
@@ -429,10 +424,10 @@ function ScaleForm({ job, record, onClose }) {
 }
 
 function StopForm({ job, onClose }) {
-  const { running, starting } = workOf(job);
+  const { running, starting, unknown } = workOf(job);
   const effect = job.spawns
     ? "It makes no more children. Those that exist go on."
-    : `${plural(running + starting, "allocation")} will end at once.`;
+    : `${plural(running + starting + unknown, "allocation")} will end at once.`;
   const options = { method: "DELETE", query: { namespace: job.namespace } };
   return html`
     <${ActionForm}

@@ -103,11 +103,12 @@ export function JobRows({ jobs }) {
 
 function JobRow({ job, failing }) {
   const work = workOf(job);
-  const { starting, failed, complete, troubled, outgoing = 0, doubled = 0 } = work;
+  const { starting, unknown, failed, complete, troubled, outgoing = 0, doubled = 0 } = work;
   const unplaced = unplacedCount(job);
   // An outgoing allocation and its copy are one instance.
   const running = work.running - doubled;
-  const wanted = Math.max(running, work.running + starting + unplaced + failed - outgoing);
+  const live = work.running + starting + unknown;
+  const wanted = Math.max(running, live + unplaced + failed - outgoing);
   const restarting = troubled.filter((one) => one.status === "pending").length;
   const note =
     (unplaced && `${number(unplaced)} without a place`) ||
@@ -117,6 +118,7 @@ function JobRow({ job, failing }) {
       failed && (job.spawns ? "the latest failed" : `${number(failed)} failed`),
       restarting && `${number(restarting)} restarting`,
       starting > restarting && `${number(starting - restarting)} starting`,
+      unknown && `${number(unknown)} unknown`,
       outgoing && `${number(outgoing)} moving`,
     ]);
   let state = complete ? `${number(complete)} complete` : "nothing runs";
