@@ -201,6 +201,13 @@ DELETED_POOLS_VERSION: Final = 12
 """Neither a scaling nor a forced evaluation starts a job whose node pool has been deleted."""
 LATEST_VERSION: Final = 12
 """The newest version of the state that this code knows."""
+OLDEST_LIVE_VERSION: Final = 12
+"""The version of the previous release. No command but `RaiseVersion` is proposed below it, so
+handlers of writes, the leader and the planner know no older rules.
+
+A state is older while old entries are replayed, and after the restore of an old backup, until the
+leader raises it. So `fsm/` keeps the old rules, and a read may meet an old state.
+"""
 
 LAYOUT_VERSION_MIN: Final = DEPLOYMENTS_VERSION
 """Records of older states are encoded with the fields of this version, as its release did."""
