@@ -2,7 +2,6 @@
 
 import ast
 import importlib
-import json
 import os
 import re
 from pathlib import Path
@@ -13,10 +12,8 @@ from cluster.checkers.log import LINEARIZABLE, NO_LOSS
 from cluster.checkers.servers import ALIKE
 from nodestate.cli.main import DESCRIPTION
 from scripts.reference import DOCS, PAGES
-from scripts.released import public_modules
 
 ROOT = Path(__file__).parent.parent
-KITS = ROOT.parent / "shared" / "releases"
 SCRIPTS = (
     "scripts/run",
     "scripts/test",
@@ -455,6 +452,12 @@ def test_every_page_that_the_source_names_exists():
 # Public modules
 
 
+def public_modules():
+    page = (DOCS / "reference/python-api.md").read_text("utf-8")
+    section = page.partition("## Public modules")[2].partition("\n## ")[0]
+    return set(re.findall(r"`(nodestate\.[\w.]+)`", section))
+
+
 def modules_used_in(paths):
     """Return the modules that are imported, or named with one of their classes."""
     text = "\n".join(path.read_text(encoding="utf-8") for path in paths)
@@ -473,18 +476,6 @@ def test_the_manual_imports_only_public_modules():
     used = modules_used_in([ROOT / "README.md", *Path(DOCS).rglob("*.md")])
 
     assert "nodestate.client" in used
-    assert used - public_modules() == set()
-
-
-@pytest.mark.skipif(not KITS.is_dir(), reason="there are no release kits")
-def test_the_checks_of_releases_import_only_public_modules():
-    used = modules_used_in(KITS.glob("*/*.py"))
-    for path in KITS.glob("*/program.json"):
-        names = json.loads(path.read_text(encoding="utf-8")).get("python", ())
-        used |= {
-            name.rpartition(".")[0] for name in names if name.startswith("nodestate.")
-        }
-
     assert used - public_modules() == set()
 
 

@@ -14,7 +14,7 @@ from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.slow
 
-STEPS = ("programs", "manual", "releases", "replays", "lowest", "newest")
+STEPS = ("programs", "manual", "replays", "lowest", "newest")
 CONFTEST = """
 def pytest_addoption(parser):
     parser.addoption("--all", action="store_true")
@@ -46,9 +46,9 @@ def run_ci(pytestconfig, tmp_path):
         path.write_text(f"#!/bin/sh\n{line}\n")
         path.chmod(0o755)
 
-    def run(*arguments, tests=PASSING, failing=None, saying="echo the cause"):
+    def run(*arguments, tests=PASSING, failing=None):
         if failing:
-            write_script(failing, f"{saying}; exit 1")
+            write_script(failing, "echo the cause; exit 1")
         (tmp_path / "test_it.py").write_text(tests)
         return subprocess.run(
             [tmp_path / ".ci/run", *arguments],
@@ -92,21 +92,14 @@ def test_a_failed_static_check_ends_the_run_before_any_test(run_ci):
     ran = run_ci(failing="scripts/check")
 
     assert (ran.returncode, closing_lines(ran)) == (1, [])
-    assert not re.search("ran (releases|lowest|newest)", ran.stdout)
+    assert not re.search("ran (replays|lowest|newest)", ran.stdout)
     assert ran.stdout.endswith("the cause\n")
 
 
-def test_a_failed_releases_step_fails_the_run_and_is_printed_last(run_ci):
-    ran = run_ci(failing=".ci/releases")
-
-    assert (ran.returncode, closing_lines(ran)) == (1, ["1 passed, 1 deselected"])
-    assert ran.stdout.endswith("the step releases, which printed:\nthe cause\n")
-
-
-def test_a_failed_replay_leaves_the_run_red(run_ci):
+def test_a_failed_replay_fails_the_run_and_is_printed_last(run_ci):
     ran = run_ci(failing=".ci/replays")
 
-    assert ran.returncode == 1
+    assert (ran.returncode, closing_lines(ran)) == (1, ["1 passed, 1 deselected"])
     assert ran.stdout.endswith("the step replays, which printed:\nthe cause\n")
 
 
@@ -118,21 +111,6 @@ def test_a_shallow_clone_skips_the_replays_and_says_so(run_ci, tmp_path):
 
     assert ran.returncode == 0
     assert ".ci/replays is skipped" in ran.stdout
-
-
-def test_the_summary_repeats_the_evidence_of_a_release_whose_output_scrolled_away(
-    run_ci,
-):
-    lines = "release one:", "DIFFERENCE  no list", "EVIDENCE  503", "release two:"
-    saying = "".join(f"echo '{line}'; " for line in lines) + "seq 100"
-
-    ran = run_ci(failing=".ci/releases", saying=saying)
-
-    assert ran.stdout.splitlines()[-3:] == [
-        "100",
-        "release one: DIFFERENCE  no list",
-        "release one: EVIDENCE  503",
-    ]
 
 
 def test_a_test_that_passes_on_a_second_try_is_named_and_leaves_the_run_red(run_ci):
