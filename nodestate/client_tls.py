@@ -15,6 +15,8 @@ from nodestate.errors import ConfigError
 from nodestate.portable import CA_FOLDER
 from nodestate.texts import PIPE_READ_ONCE, is_pipe
 
+__all__ = ["client_context"]
+
 CA_VARIABLES: Final = ("SSL_CERT_FILE", "SSL_CERT_DIR")
 
 

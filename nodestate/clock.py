@@ -16,6 +16,8 @@ from weakref import WeakKeyDictionary
 
 from nodestate.portable import sleepless_s
 
+__all__ = ["SystemClock", "SystemIdSource"]
+
 TIMER_GRAIN_S: Final = 0.001
 """How much too early a timer may run, because an event loop may count whole milliseconds."""
 

@@ -8,6 +8,16 @@ import os
 
 from nodestate.portable import windows_reason
 
+__all__ = [
+    "ConfigError",
+    "NodestateError",
+    "OutcomeUnknownError",
+    "RequestError",
+    "ResponseError",
+    "TextError",
+    "UnreachableError",
+]
+
 
 def system_reason(error: OSError) -> str:
     """Return the plain `strerror` text, without asyncio's additions."""

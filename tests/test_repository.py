@@ -2,6 +2,7 @@
 
 import ast
 import importlib
+import inspect
 import os
 import re
 from pathlib import Path
@@ -452,31 +453,52 @@ def test_every_page_that_the_source_names_exists():
 # Public modules
 
 
-def public_modules():
+def public_names():
+    """Return the names that the manual's table lists, by their module."""
     page = (DOCS / "reference/python-api.md").read_text("utf-8")
     section = page.partition("## Public modules")[2].partition("\n## ")[0]
-    return set(re.findall(r"`(nodestate\.[\w.]+)`", section))
+    rows = re.findall(r"(?m)^\| `(nodestate[\w.]*)` \|.*\|(.*)\|$", section)
+    return {module: set(re.findall(r"`(\w+)`", names)) for module, names in rows}
 
 
-def modules_used_in(paths):
-    """Return the modules that are imported, or named with one of their classes."""
-    text = "\n".join(path.read_text(encoding="utf-8") for path in paths)
-    return {
-        *re.findall(r"\bfrom (nodestate[\w.]*) import ", text),
-        *re.findall(r"\bimport (nodestate\.[\w.]+)", text),
-        *re.findall(r"\b(nodestate(?:\.[a-z_]+)+)\.[A-Z]", text),
+@pytest.mark.parametrize(("name", "listed"), public_names().items())
+def test_a_public_module_exports_exactly_what_the_manual_lists(name, listed):
+    module = importlib.import_module(name)
+
+    assert set(module.__all__) == listed
+    assert [one for one in listed if not hasattr(module, one)] == []
+
+
+def test_the_manual_uses_only_public_names():
+    text = "\n".join([(ROOT / "README.md").read_text("utf-8"), *manual().values()])
+    imports = re.findall(r"\bfrom (nodestate[\w.]*) import (\([^)]*|[\w, ]+)", text)
+    used = {
+        *(
+            (module, one)
+            for module, names in imports
+            for one in re.findall(r"\w+", names)
+        ),
+        *re.findall(r"\b(nodestate(?:\.[a-z_]+)+)\.([A-Z]\w*|\w+(?=\())", text),
+    }
+    public = {
+        (module, one) for module, names in public_names().items() for one in names
     }
 
+    assert ("nodestate.client", "SyncClient") in used
+    assert ("nodestate.testing", "simulated_cluster") in used
+    assert used - public == set()
 
-def test_every_public_module_can_be_imported():
-    assert [importlib.import_module(name) for name in public_modules()]
 
+def test_each_class_that_a_client_returns_from_a_public_module_is_public():
+    page = (DOCS / "reference/python-api.md").read_text("utf-8")
+    returned = re.findall(r"(?m)^\| `\w+\.\w+\(.*?\)` \| `(.*?)` \|", page)
+    shown = set(re.findall(r"\w+", " ".join(returned)))
 
-def test_the_manual_imports_only_public_modules():
-    used = modules_used_in([ROOT / "README.md", *Path(DOCS).rglob("*.md")])
-
-    assert "nodestate.client" in used
-    assert used - public_modules() == set()
+    assert "NodeStub" in shown
+    for name, listed in public_names().items():
+        classes = inspect.getmembers(importlib.import_module(name), inspect.isclass)
+        own = {word for word, one in classes if one.__module__ == name}
+        assert own & shown <= listed, name
 
 
 # The tree of tests mirrors the tree of the service: a folder for each package

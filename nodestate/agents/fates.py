@@ -10,6 +10,8 @@ from typing import Final
 
 import msgspec
 
+__all__ = ["Behaviour"]
+
 _MS: Final = 1_000_000
 _SECOND: Final = 1000 * _MS
 _WHOLE: Final = 1 << 64

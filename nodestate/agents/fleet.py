@@ -35,6 +35,8 @@ from nodestate.model.allocation import COMPLETE, FAILED, LOST, PENDING, RUNNING
 from nodestate.model.node import NodeStatus, Record
 from nodestate.wire.nodes import NodeRegistered
 
+__all__ = ["AgentFleet"]
+
 REGISTRATIONS_PER_CALL_MAX: Final = 500
 CALLS_AT_ONCE_MAX: Final = 16
 """How many calls run at once, when one call is made for each node."""

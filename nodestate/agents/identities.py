@@ -14,6 +14,8 @@ from nodestate.model.liveness import SIGNS_OF_LIFE
 from nodestate.model.node import NodeStatus
 from nodestate.model.text import format_rfc3339
 
+__all__ = ["FleetSpec"]
+
 NODES_MAX: Final = 50_000
 FIRST_ADDRESS: Final = IPv4Address("198.18.0.1")
 """The default IP address of a fleet's first node. RFC 2544 reserves 198.18.0.0/15 for tests, so

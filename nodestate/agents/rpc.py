@@ -34,6 +34,8 @@ from nodestate.rpc.codec import Message
 from nodestate.wire.nodes import NodeWritten
 from nodestate.wire.waits import WATCH_WAIT_S
 
+__all__ = ["RpcLink"]
+
 CONNECT_S_MAX: Final = 5.0
 CALL_S_MAX: Final = 10.0
 """How long a reply may take, in addition to the wait of a blocking call."""

@@ -32,6 +32,8 @@ from nodestate.cli.terminal import Console, open_streams, restart_in_utf8, wants
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.resolving import ResolvingLoop
 
+__all__ = ["main"]
+
 DESCRIPTION: Final = """\
 nodestate keeps a live record of your machines: which are up, which may take
 work, and who changed what. It is HashiCorp Nomad's Nodes API in Python, with

@@ -21,6 +21,7 @@ and the reply, `reads` has the watches, and `lookout` moves reads away from a si
 The client bounds every wait, follows no redirect, and imports nothing of the server.
 """
 
+from nodestate.client.acl import RoleSpec, TokenSpec
 from nodestate.client.client import Client
 from nodestate.client.connections import DEFAULT_ADDRESS, because
 from nodestate.client.following import FollowedNodes
@@ -29,6 +30,8 @@ from nodestate.client.nodes import NodeChangedError
 from nodestate.client.reads import NOW, Query, Read, Reading, Watch
 from nodestate.client.sync import SyncClient, SyncFollowedNodes, SyncLock
 from nodestate.client.transport import ONCE, Retries
+from nodestate.model.acl import JobACL
+from nodestate.wire.agent_proxy import TerminalSize
 
 __all__ = [
     "DEFAULT_ADDRESS",
@@ -36,6 +39,7 @@ __all__ = [
     "ONCE",
     "Client",
     "FollowedNodes",
+    "JobACL",
     "Lock",
     "LockBusyError",
     "LockLostError",
@@ -44,9 +48,12 @@ __all__ = [
     "Read",
     "Reading",
     "Retries",
+    "RoleSpec",
     "SyncClient",
     "SyncFollowedNodes",
     "SyncLock",
+    "TerminalSize",
+    "TokenSpec",
     "Watch",
     "because",
 ]

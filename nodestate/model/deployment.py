@@ -27,6 +27,15 @@ from nodestate.model.versions import (
     SYSTEM_DEPLOYMENTS_VERSION,
 )
 
+__all__ = [
+    "Deployment",
+    "DeploymentGroup",
+    "GroupRollout",
+    "RolloutAction",
+    "RolloutStep",
+    "ScalingEvent",
+]
+
 DEPLOYMENT_RUNNING: Final = "running"
 DEPLOYMENT_PAUSED: Final = "paused"
 DEPLOYMENT_SUCCESSFUL: Final = "successful"

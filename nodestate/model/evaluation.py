@@ -16,6 +16,8 @@ from nodestate.model.node import NodeKey, Record
 from nodestate.model.text import NO_TIME, Timestamp
 from nodestate.model.versions import Since
 
+__all__ = ["Evaluation"]
+
 
 class Trigger(StrEnum):
     """The reason for an evaluation."""

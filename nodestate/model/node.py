@@ -18,6 +18,41 @@ from nodestate.model.conditions import NOT_HEARD, SERVERS_SOURCE, UNREACHABLE
 from nodestate.model.text import NO_TIME, Timestamp, nomad_name
 from nodestate.model.versions import Since
 
+__all__ = [
+    "Condition",
+    "ConditionStatus",
+    "Core",
+    "CpuResources",
+    "DNSConfig",
+    "DeviceAttribute",
+    "DeviceInstance",
+    "DeviceLocality",
+    "DeviceResource",
+    "DiskResources",
+    "DrainStrategy",
+    "Driver",
+    "Hold",
+    "HostNetwork",
+    "HostVolume",
+    "LastDrain",
+    "LegacyResources",
+    "MemoryResources",
+    "NetworkResource",
+    "Node",
+    "NodeAddress",
+    "NodeEvent",
+    "NodeNetwork",
+    "NodePool",
+    "NodeResources",
+    "NodeStatus",
+    "Port",
+    "Processors",
+    "RequestedDevice",
+    "ReservedNetworks",
+    "ReservedResources",
+    "Topology",
+]
+
 NodeKey = NewType("NodeKey", str)
 """A node's identity: 32 lower-case hex digits. The record shows the id as registered."""
 

@@ -60,14 +60,7 @@ if TYPE_CHECKING:
     from nodestate.testing.schedules import At, given_faults
     from nodestate.testing.simulated.cluster import simulated_cluster
 
-__all__ = [
-    "QUICK",
-    "At",
-    "FaultProxy",
-    "given_faults",
-    "running_cluster",
-    "simulated_cluster",
-]
+__all__ = ["At", "FaultProxy", "given_faults", "running_cluster", "simulated_cluster"]
 
 _LOADED_ON_USE: Final = {
     "At": "schedules",

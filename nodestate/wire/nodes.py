@@ -24,6 +24,25 @@ from nodestate.model.node import (
 from nodestate.model.text import NO_TIME, Timestamp
 from nodestate.wire import MAY_BE_ABSENT
 
+__all__ = [
+    "ClusterListed",
+    "DrainShown",
+    "DrainSpec",
+    "ExternalHeard",
+    "GivenUp",
+    "GroupShown",
+    "MissingShown",
+    "NodeRegistered",
+    "NodeStub",
+    "NodeWritten",
+    "NodesRegistered",
+    "PreviewShown",
+    "ProspectShown",
+    "ServerListed",
+    "TaskTokens",
+    "VerdictShown",
+]
+
 RPC_VERSION: Final = 1  # what servers of Nomad 0.10.9 say
 REASON_CHARACTERS_MAX: Final = 512
 CLUSTER_HEADER: Final = "X-Nodestate-Cluster"

@@ -25,6 +25,28 @@ from nodestate.model.node import LegacyResources, NetworkResource, Record
 from nodestate.model.text import NO_TIME, Timestamp
 from nodestate.wire import MAY_BE_ABSENT
 
+__all__ = [
+    "ActionListed",
+    "Allocation",
+    "AllocationJob",
+    "AllocationResources",
+    "AllocationsReported",
+    "DesiredUpdates",
+    "EvaluationStub",
+    "EvaluationsCounted",
+    "FullEvaluation",
+    "JobDispatched",
+    "JobLaunched",
+    "JobPlanned",
+    "JobStub",
+    "JobSubmission",
+    "JobVersions",
+    "JobWritten",
+    "LaunchShown",
+    "PlanAnnotations",
+    "SubmissionSent",
+]
+
 CURSOR_HEADER: Final = "X-Nodestate-Cursor"
 PARTIAL_HEADER: Final = "X-Nodestate-Partial"
 
