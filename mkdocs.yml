@@ -112,7 +112,6 @@ nav:
           - reference/web-addresses.md
           - reference/limits.md
           - reference/compatibility.md
-          - reference/older-releases.md
   - Internals:
       - internals/architecture.md
       - internals/raft.md

@@ -34,6 +34,7 @@ SCRIPTS = (
 )
 LINKING_PAGES = (
     ROOT / "README.md",
+    ROOT / "CHANGELOG.md",
     ROOT / "tests/README.md",
     ROOT / "tests/replication/README.md",
     *(ROOT / "docs").rglob("*.md"),

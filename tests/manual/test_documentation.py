@@ -298,7 +298,7 @@ def test_documented_commands_that_are_not_run_still_parse():
 
 @pytest.mark.slow
 def test_commands_quoted_in_prose_exist_and_use_only_real_flags():
-    for page in PAGES:
+    for page in (*PAGES, "CHANGELOG.md"):
         prose = re.sub(r"(?s)```.*?```|<!-- Written by scripts/.*", "", text_of(page))
         for code in re.findall(r"`([^`]+)`", prose):
             command, rest = find(code.removeprefix("nodestate ").split())
