@@ -525,7 +525,7 @@ class NodeAgent:
     def _beat(self, status: NodeStatus) -> Awaitable[NodeWritten]:
         def beat(link: Link) -> Awaitable[NodeWritten]:
             # Read again for each server that is tried: the socket may have closed meanwhile.
-            has_socket = self._schedule.tells_of_socket
+            has_socket = self._schedule.has_socket
             self._schedule.note_heartbeat_sent(self._clock.monotonic_s())
             node = replace(self.identity, receipt=self._receipt, has_socket=has_socket)
             return link.heartbeat(node, status)
@@ -754,8 +754,8 @@ class NodeAgent:
         except ResponseError as error:
             if is_temporary(error):
                 raise
-            # Servers of earlier releases answer 404. Once upgraded, they raise the allocation's
-            # index, which makes the agent register its services again.
+            # A 404 says that the node was purged. That is no fault of the allocation, and the next
+            # heartbeat deals with it.
             if error.status != HTTPStatus.NOT_FOUND:
                 faults.append(f"Services are not registered: {error}")
         machine.confirm_services(serving, faults, self._clock.now_ns())

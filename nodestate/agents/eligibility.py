@@ -6,7 +6,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.agents.identities import Identity
-from nodestate.model.node import ELIGIBLE, INELIGIBLE
+from nodestate.model.node import INELIGIBLE
 from nodestate.wire.nodes import NodeWritten
 
 
@@ -32,15 +32,7 @@ class LastEligibility:
         return replace(node, node={**node.node, "SchedulingEligibility": INELIGIBLE})
 
     def note_answer(self, written: NodeWritten) -> None:
-        if written.returns_closed is not UNSET:
-            self._remember(returns_closed=written.returns_closed)
-        elif written.cluster and written.scheduling_eligibility == ELIGIBLE:
-            # Older servers do not say why a node is ineligible, but an eligible node certainly
-            # returns eligible. Only real agents are sent `cluster`, so a simulated node always
-            # joins as its spec describes it.
-            self._remember(returns_closed=False)
-
-    def _remember(self, *, returns_closed: bool) -> None:
-        if returns_closed != self.returns_closed:
+        returns_closed = written.returns_closed
+        if returns_closed is not UNSET and returns_closed != self.returns_closed:
             self.returns_closed = returns_closed
             self.on_change(returns_closed)

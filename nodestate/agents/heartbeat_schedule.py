@@ -18,11 +18,11 @@ long its TTL is."""
 class HeartbeatSchedule:
     """Tracks a node's TTL, and decides when its agent must send the next heartbeat.
 
-    A heartbeat is due after `BEAT_PART` of the TTL. Newer servers also count the agent's answers to
-    pings on its WebSocket as signs of life. Each counted ping restarts the TTL, and so postpones
-    the heartbeat, but only until the check-in: the time by which the servers want a real heartbeat
-    anyway. Those servers suspect a node that gives no signs of life, so while the agent has no
-    socket its heartbeats are due every `WITHOUT_SOCKET_S`.
+    A heartbeat is due after `BEAT_PART` of the TTL. For an agent that announces `SIGNS_OF_LIFE`,
+    the servers also count its answers to pings on its WebSocket. Each counted ping restarts the
+    TTL, and so postpones the heartbeat, but only until the check-in: the time by which the servers
+    want a real heartbeat anyway. The servers suspect such a node if it gives no signs of life, so
+    while the agent has no socket its heartbeats are due every `WITHOUT_SOCKET_S`.
     """
 
     def __init__(self, now_s: float) -> None:
@@ -64,14 +64,8 @@ class HeartbeatSchedule:
         return self._heard_s > self._answered_s
 
     @property
-    def tells_of_socket(self) -> bool:
-        """Say whether the next heartbeat should tell the servers that the agent has a socket.
-
-        Older servers would warn about that unknown key. A server counts as older if it neither
-        counts the agent's answers to pings nor asks for them.
-        """
-        has_socket = self._socketless_due_s is None
-        return has_socket and (self.are_signs_expected or self.has_counted_ping)
+    def has_socket(self) -> bool:
+        return self._socketless_due_s is None
 
     def returned_s(self, now_s: float) -> float:
         """Return the end of the last silence that was long enough for the node to be marked down.

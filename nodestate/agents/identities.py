@@ -20,8 +20,6 @@ NODES_MAX: Final = 50_000
 FIRST_ADDRESS: Final = IPv4Address("198.18.0.1")
 """The default IP address of a fleet's first node. RFC 2544 reserves 198.18.0.0/15 for tests, so
 `ssh` to a node finds no real machine."""
-RESERVED_ADDRESS: Final = FIRST_ADDRESS
-"""An alias of `FIRST_ADDRESS`, kept because users' programs may import it."""
 _MBITS: Final = 1000
 _CPU_CORES: Final = 4
 NOMAD_VERSION: Final = "1.6.3"

@@ -45,8 +45,7 @@ BAD_BODY: Final = (HTTPStatus.BAD_REQUEST, HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
 
 _CONSISTENT: Final = Query(consistent=True)
 _NO_CURSOR: Final = "0"
-"""The value of `since` that asks for all allocations, and for a cursor. Servers of earlier releases
-ignore `since`."""
+"""The value of `since` that asks for all allocations, and for a cursor."""
 _UNDECODABLE: Final = (msgspec.DecodeError, ValueError, RecursionError)
 _PLAIN_KEYS: Final = ("ID", "NodeID", "DesiredStatus", "ClientStatus")
 

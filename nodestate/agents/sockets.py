@@ -24,7 +24,7 @@ BUFFERED_BYTES_MAX: Final = 256 << 20
 RECONNECT_S_MIN: Final = 0.25
 RECONNECT_S_MAX: Final = 10.0
 PING_EVERY_S: Final = 1.0
-"""The ping interval that is assumed until a server names one; servers of 0.4.0 never do."""
+"""The ping interval that is assumed until a server names one."""
 STEP_S: Final = 0.5
 SILENT_STEPS: Final = 3
 """How many steps of `STEP_S` the agent waits for the answer to its own ping.
@@ -130,8 +130,7 @@ async def keep_socket(
     `serve` handles each call from a server; if it is `None`, such calls are closed at once.
 
     A server that refuses the socket is still used for heartbeats, and the attempts go on: a
-    proxy may not pass WebSockets, and servers of earlier releases answer 404 until they are
-    upgraded.
+    proxy may not pass WebSockets.
     """
     pause_s = RECONNECT_S_MIN
     failure_count = 0

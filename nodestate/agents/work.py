@@ -221,9 +221,7 @@ class Work(ABC):
         own, known = self._health, assignment.deployment_status or DeploymentStatus()
         if own is None or not is_judged(own):
             return False
-        # Older servers do not store `checks`. So a difference there is ignored once the allocation
-        # has ended, or the allocation would be reported for ever.
-        return not is_judged(known) or (own.checks != known.checks and not self.is_over)
+        return not is_judged(known) or own.checks != known.checks
 
     def advance(self, now_ns: int) -> None:  # noqa: B027  real work has its own timers
         """Take the steps that are due by now."""

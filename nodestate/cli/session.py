@@ -380,7 +380,7 @@ class Command:
     """If the command runs another program: where it takes that program's command line."""
     writes_log: bool = False
     """Whether the command's lines have timestamps, as in a log. The client's warnings then get a
-    timestamp too, but at their end: their beginning must stay as it is in earlier releases."""
+    timestamp too, but at their end: a script finds any warning by its beginning, `Warning:`."""
     takes: str = ""
     """The text after "This command takes" in the error for a wrong number of arguments. If empty,
     it is derived from the function's parameters."""

@@ -65,8 +65,6 @@ _SENT_AGAIN: Final = frozenset({"DELETE", "PUT"})
 _MISDIRECTED: Final = 421
 """The status with which a server refuses a request that names another cluster."""
 FILE_PIECE_BYTES: Final = 1 << 18
-_WITHOUT_HEALTH: Final = 'parameter "healthy" has no effect here'
-"""A warning of 0.3.0 that is not reported: there, every instance counts as healthy anyway."""
 WARNINGS_KEPT_MAX: Final = 256
 """Distinct warnings that a client remembers, so that a loop of requests reports each once."""
 PROBE_TIMEOUT_S: Final = 2.0
@@ -389,8 +387,7 @@ class Connections:
                 f"{url.origin()} does not answer as a server of cluster {cluster_id}"
             )
         for warning in response.headers.getall(WARNING_HEADER, ()):
-            if warning != _WITHOUT_HEALTH:
-                self.warn_once(warning)
+            self.warn_once(warning)
         return response
 
     def _tls_for(self, url: URL) -> ssl.SSLContext | bool:

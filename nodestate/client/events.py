@@ -15,7 +15,7 @@ from nodestate.errors import ResponseError, UnreachableError
 from nodestate.wire.events import EventsStreamed, GapShown
 
 SILENCE_S_MAX: Final = 35.0
-"""Servers send a heartbeat every 25 seconds; older ones and Nomad every 30."""
+"""Servers send a heartbeat every 25 seconds; Nomad sends one every 30."""
 LINE_BYTES_MAX: Final = 256 << 20
 _STREAM: Final = path_of("event", "stream")
 

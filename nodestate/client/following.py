@@ -34,7 +34,7 @@ SLACK_S_MAX: Final = 120.0
 With a fixed timeout, a whole list that takes longer would be asked for again for ever.
 """
 UNTIL_S: Final = 30.0
-TOO_OLD: Final = "this server is too old to follow nodes: upgrade all servers"
+NO_CURSOR: Final = "this server cannot follow nodes: its answer has no cursor"
 _CONSISTENT: Final = Query(consistent=True)
 # Any index makes a query block; the cursor says which changes it waits for.
 _BLOCKING: Final = Query(index=1, wait_s=WAIT_S)
@@ -123,34 +123,26 @@ class _ListReader:
         self._calls = calls
         self._parameters = {**chosen, "fields": "*", "stale": "false"}
         self._cache = cache
-        self._too_old_count = 0
-        self.waits_for_upgrade = False
-        """Whether to keep asking even if all servers are too old to give a cursor."""
 
     async def next_answer(self, query: Query) -> _Answer:
-        """Ask one server after another, with pauses, until an answer has a cursor.
+        """Ask one server after another, with pauses, until one answers.
 
-        Raises a server's refusal, such as that of a revoked token. Unless
-        `waits_for_upgrade`, also raises once as many answers have come from servers that
-        are too old as the client has addresses.
+        Raises a server's refusal, such as that of a revoked token. Raises `ResponseError` too if
+        the answer has no cursor, as from Nomad: such a list has stubs, and not whole nodes.
         """
         while True:
             try:
                 answer = await self._ask(query)
             except (ResponseError, UnreachableError) as error:
-                if 'unknown field "*"' in str(error):
-                    reason = TOO_OLD
-                elif is_temporary(error):
-                    reason = str(error)
-                else:
+                if not is_temporary(error):
                     raise
-                address = error.address
-            else:
-                if answer.read.cursor:
-                    return answer
-                reason = TOO_OLD
-                address = self._calls.address
-            await self._leave_server(address, reason)
+                self._calls.connections.warn_once(f"cannot follow the nodes: {error}")
+                self._calls.move_on(error.address)
+                await self._calls.clock.sleep(WAIT_S)
+                continue
+            if not answer.read.cursor:
+                raise ResponseError(400, NO_CURSOR)
+            return answer
 
     async def _ask(self, query: Query) -> _Answer:
         since = self._cache.cursor
@@ -163,22 +155,6 @@ class _ListReader:
             slack_s=min(self._cache.age_s, SLACK_S_MAX),
         )
         return _Answer(await reading.answer(), since, asked_at_s)
-
-    async def _leave_server(self, address: str, reason: str) -> None:
-        """Warn, switch to the next server and pause.
-
-        Unless `waits_for_upgrade`, raise `ResponseError` instead once `reason` has been
-        `TOO_OLD` as often as the client has addresses.
-        """
-        # One old server is no reason to give up: during an upgrade the next may be newer.
-        if reason == TOO_OLD:
-            self._too_old_count += 1
-        are_all_too_old = self._too_old_count >= len(self._calls.addresses)
-        if are_all_too_old and not self.waits_for_upgrade:
-            raise ResponseError(400, TOO_OLD)
-        self._calls.connections.warn_once(f"cannot follow the nodes: {reason}")
-        self._calls.move_on(address)
-        await self._calls.clock.sleep(WAIT_S)
 
 
 class NodeMapping(Mapping[str, Node]):
@@ -226,7 +202,6 @@ class FollowedNodes(NodeMapping):
 
     async def __aenter__(self) -> Self:
         await self.until(0, wait_s=self._wait_s)
-        self._reader.waits_for_upgrade = True
         self._task = asyncio.create_task(self._keep_up())
         self._task.add_done_callback(lambda _: self._cache.wake_iterators.set())
         self._calls.tasks.add(self._task)

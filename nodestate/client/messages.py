@@ -106,5 +106,5 @@ def path_of(*parts: str) -> str:
 
 
 def differ(cluster_id: str, other_id: str) -> bool:
-    """Say whether both cluster ids are known and differ. Old servers and proxies give none."""
+    """Say whether both cluster ids are known and differ. Nomad and proxies give none."""
     return bool(cluster_id and other_id) and cluster_id != other_id

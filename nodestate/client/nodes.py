@@ -26,7 +26,6 @@ from nodestate.errors import RequestError, ResponseError
 from nodestate.model.decoding import value_at
 from nodestate.model.node import Condition, Node
 from nodestate.model.node_id import ID_LENGTH, typed_digits
-from nodestate.model.start_first import OLD_SERVERS
 from nodestate.model.text import NANOSECONDS, NO_TIME
 from nodestate.wire.history import OutageList, OutageSummary
 from nodestate.wire.nodes import (
@@ -236,7 +235,7 @@ class Nodes(Part):
         """Return a context manager that keeps a local cache of whole nodes up to date.
 
         Entering it waits for the first list. It raises `UnreachableError` if none comes within
-        `wait_s`, and `ResponseError` if a server refuses or the servers are too old.
+        `wait_s`, and `ResponseError` if a server refuses, or cannot follow nodes.
         """
         return FollowedNodes(self._calls, {"filter": filter, "prefix": prefix}, wait_s)
 
@@ -563,7 +562,7 @@ def raise_conflict(reply: Reply) -> None:
 async def require_order(nodes: Nodes, node_id: str, spec: DrainSpec | None) -> None:
     """Raise `RequestError` if `spec` asks for `start_first` and the servers do not support it.
 
-    Such servers would ignore the field, and stop allocations before their replacements run. A
+    Nomad's servers would ignore the field, and stop allocations before their replacements run. A
     preview of the drain shows whether they support it. If the token may not preview (403), the
     check is skipped and nothing is raised.
     """
@@ -576,10 +575,9 @@ async def require_order(nodes: Nodes, node_id: str, spec: DrainSpec | None) -> N
         # A node's own secret may start a drain but not preview one, so the check is skipped.
         if error.status == 403:
             return
-        # Nomad answers 405, and a partly upgraded cluster 409.
-        if error.status not in {405, 409}:
+        if error.status != 405:  # Nomad's answer
             raise
-    raise RequestError(OLD_SERVERS)
+    raise RequestError("these servers cannot start replacements first")
 
 
 # Agents' calls, authenticated by the node's SecretID.
@@ -724,15 +722,12 @@ class Agents(Part):
         An allocation whose id is in `replace` loses all its instances that are not in
         `instances`.
         """
-        body = {"SecretID": secret_id, "Services": instances, "Deregister": deregister}
-        # Instances with the provider Consul go under a key of their own. Under `Services`, servers
-        # of 0.3.0 would show them to templates that use `nomadServices`, and so restart tasks.
-        of_consul = [one for one in instances if getattr(one, "is_consuls", False)]
-        if of_consul:
-            others = [one for one in instances if one not in of_consul]
-            body |= {"Services": others, "ConsulServices": of_consul}
-        if replace:  # servers of earlier releases warn of the key
-            body["Replace"] = replace
+        body = {
+            "SecretID": secret_id,
+            "Services": instances,
+            "Deregister": deregister,
+            "Replace": replace,
+        }
         path = path_of("node", node_id, "services")
         return await self._write_repeatable(
             path, body, ServicesUpdated, idempotency_key

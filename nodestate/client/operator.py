@@ -174,7 +174,7 @@ class Operator(Part):
         await self._calls.change(path, method="PUT", repeat=Repeat.HARMLESS)
 
     async def reconcile_summaries(self) -> None:
-        """Do nothing, as job summaries are always current; kept for compatibility.
+        """Do nothing, as job summaries are always current; Nomad has this call.
 
         The request is sent all the same, and may fail like any other.
         """
@@ -252,8 +252,8 @@ class Operator(Part):
                 response.status,
                 f"the snapshot is not what the server says it is: {digest or 'no digest'}",
             )
-        # A matching digest is not enough: a server of an earlier release computes it from its file
-        # without checking that file, which may be damaged already.
+        # A matching digest is not enough: it shows only that the bytes arrived as they were sent.
+        # A backup must also match its own checksum.
         if download.is_damaged():
             raise ResponseError(response.status, _DAMAGED)
         if keyring is not None:

@@ -47,7 +47,7 @@ from nodestate.wire.history import AT_INDEX_HEADER
 from nodestate.wire.nodes import INDEX_CLUSTER_HEADER
 from nodestate.wire.work import CURSOR_HEADER, PARTIAL_HEADER
 
-NO_PAST: Final = "this server cannot read the past: it is of an earlier release"
+NO_PAST: Final = "this server cannot read the past: it answered with the present"
 PAUSE_S_MIN: Final = 0.1
 PAUSE_S_MAX: Final = 2.0
 RATE_LIMIT_PAUSE_S: Final = 1.0
@@ -431,7 +431,7 @@ class Transport:
             if await self.turn_back(reply, query.cluster_id):
                 reply = await send()
             at_index = reply.headers.get(AT_INDEX_HEADER)
-            if query.is_past and at_index is None:  # an old server sent the present
+            if query.is_past and at_index is None:  # Nomad ignores the parameters
                 raise ResponseError(501, NO_PAST)
             return Read(
                 value=reply.decoded(kind),

@@ -73,8 +73,8 @@ class KnownNode(msgspec.Struct, frozen=True, kw_only=True):
     """The metadata that `node meta apply` has set. Until `with_meta` is called, those keys are
     counted in `registered`."""
     applied_keys: AppliedMeta | None = None
-    """Which keys `node meta apply` has set. `None` if the list of nodes did not say: the server is
-    of an older release, or the node has a real agent, which keeps those keys itself."""
+    """Which keys `node meta apply` has set. `None` if the node has a real agent, which keeps those
+    keys itself."""
 
     @classmethod
     def of(cls, entry: Entry) -> Self:

@@ -100,15 +100,12 @@ INSTALLED: Final = Wording()
 
 
 class _Holder(msgspec.Struct, frozen=True):
-    """The content of the cluster's lock file, written by the process of `up` that holds it.
-
-    Releases up to 0.5.0 do not write `namespaces`.
-    """
+    """The content of the cluster's lock file, written by the process of `up` that holds it."""
 
     pid: int
     directory: str
     configs: list[str]
-    namespaces: dict[str, str] = {}
+    namespaces: dict[str, str]
 
 
 def write_configs(
@@ -478,7 +475,7 @@ class LocalCluster:
         """
         holder = _read_holder(self._lock)
         own = _namespace(kind)
-        if own and holder and holder.namespaces.get(kind, own) != own:
+        if own and holder and holder.namespaces[kind] != own:
             raise ClusterError(
                 f"this cluster runs in another {kind} namespace; run the command there"
             )

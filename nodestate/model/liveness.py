@@ -25,7 +25,7 @@ def ping_interval_s(node_count: int) -> float:
 
 
 class Ping(NamedTuple):
-    """What a server says in the 32 bits of a yamux ping; older servers send 0."""
+    """What a server says in the 32 bits of a yamux ping; a keep-alive ping has 0."""
 
     interval_s: float
     """When to expect the next ping."""

@@ -12,9 +12,6 @@ from nodestate.model.job import Job, JobType, Task, TaskGroup
 from nodestate.model.text import parse_bool
 
 META_KEY: Final = "nodestate_start_first"
-OLD_SERVERS: Final = (
-    "these servers cannot start replacements first: all need nodestate after 0.3.0"
-)
 
 
 def starts_first(job: Job, running: Job, group_name: str, *, is_asked: bool) -> bool:

@@ -204,7 +204,7 @@ def _selected(
         judged = keeping()
     if any(one.status in ("", "passing") for one in judged):
         found = select(judged)
-        if found or context.keeping is SilenceRule.AS_IN_0_5_0:
+        if found:
             return found
     return select(keeping(*Silence))
 

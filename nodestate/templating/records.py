@@ -81,8 +81,6 @@ class SilenceRule(Enum):
     """Also keep the instance if a query, such as one for a tag, would otherwise find nothing."""
     WHILE_SUSPECTED = auto()
     """Always keep the instance while its node is `Silence.SUSPECTED`; else follow `IF_EMPTY`."""
-    AS_IN_0_5_0 = auto()
-    """Keep the instance only if its service has no other healthy one, as release 0.5.0 did."""
 
 
 class Service(msgspec.Struct, frozen=True):

@@ -1,12 +1,11 @@
 """Bodies of the history API: log entries, who asked for them, what they changed, and outages."""
 
-from typing import Annotated, Any, Final, Literal
+from typing import Any, Final, Literal
 
 import msgspec
 
 from nodestate.model.node import Record
 from nodestate.model.text import NANOSECONDS, NO_TIME, Timestamp
-from nodestate.wire import MAY_BE_ABSENT
 
 Action = Literal["created", "updated", "removed"]
 AT_INDEX_HEADER: Final = "X-Nodestate-At-Index"
@@ -104,8 +103,7 @@ class HistoryPage(Record, frozen=True, kw_only=True):
     gaps: tuple[HistoryGap, ...] = ()
     problem: str = ""
     filtered_by_acls: bool = msgspec.field(default=False, name="FilteredByACLs")
-    # A server of 0.11.0 lacks this field, so a generated client must not require it.
-    restores: Annotated[tuple[HistoryRestore, ...], MAY_BE_ABSENT] = ()
+    restores: tuple[HistoryRestore, ...] = ()
 
 
 class HistoryDiff(Record, frozen=True, kw_only=True):
@@ -164,10 +162,9 @@ class Outage(Record, frozen=True, kw_only=True):
     purged: bool = False
     maintenance: bool = False
     reason: str = ""
-    # A server of 0.7.0 lacks these three, so a generated client must not require them.
-    maintenance_to: Annotated[Timestamp, MAY_BE_ABSENT] = NO_TIME
-    cause: Annotated[str, MAY_BE_ABSENT] = ""
-    external: Annotated[bool, MAY_BE_ABSENT] = False
+    maintenance_to: Timestamp = NO_TIME
+    cause: str = ""
+    external: bool = False
 
 
 class OutageList(Record, frozen=True, kw_only=True):

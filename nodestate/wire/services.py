@@ -41,8 +41,8 @@ class ServicesSent(Record, frozen=True, kw_only=True):
     """The service instances that an agent registers, and the ids of those that it deregisters.
 
     `Replace` has the ids of allocations that lose all instances but those in this request.
-    `ConsulServices` has further instances, with the provider Consul; servers of releases without
-    providers ignore that field.
+    `ConsulServices` has further instances, which count like `Services`. Agents of 0.12.0 send those
+    with the provider Consul there.
     """
 
     secret_id: str = ""
@@ -75,8 +75,7 @@ class MarkedInstance(ServiceInstance, frozen=True, kw_only=True):
     """A service instance, with a mark (`Unheard`) if its node has fallen silent.
 
     `Unheard` is `suspected` until the node is down or disconnected. After that it is `doubted`
-    while the servers suspect the network, and wait for the node. Servers up to 0.5.0 do not send
-    the field.
+    while the servers suspect the network, and wait for the node.
     """
 
     unheard: str | UnsetType = UNSET

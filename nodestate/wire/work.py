@@ -20,7 +20,6 @@ from nodestate.model.deployment import GroupRollout
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job, JobAction, JobSummary, Opaque
 from nodestate.model.job_diff import JobDiff
-from nodestate.model.namespace import Namespace  # noqa: F401  0.1.0 had it here
 from nodestate.model.node import LegacyResources, NetworkResource, Record
 from nodestate.model.text import NO_TIME, Timestamp
 from nodestate.wire import MAY_BE_ABSENT

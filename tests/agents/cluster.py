@@ -128,7 +128,7 @@ class FakeClient:
         self.is_open = False
 
     async def connect(self, node_id, secret_id):
-        """Answer as a server of an earlier release does."""
+        """Answer as a proxy does that passes no WebSockets."""
         raise ResponseError(404, "not found")
 
     async def register_batch(self, nodes):
@@ -234,7 +234,7 @@ class FakeClient:
     async def look_up_services(self, node_id, secret_id, names, wait_s):
         self._ask()
         if self.cluster.found is None:
-            raise ResponseError(404, "not found")  # as a server of 0.3.0 does
+            raise ResponseError(404, "not found")
         found = FoundName(instances=self.cluster.found)
         return NamesFound(index=self.cluster.index, names=dict.fromkeys(names, found))
 

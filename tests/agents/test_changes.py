@@ -268,7 +268,7 @@ async def test_a_cursor_shows_an_acl_token_no_allocation_that_it_may_not_read():
     assert (own.each("ID"), "x-nodestate-partial" in own.headers) == ([web], True)
 
 
-async def test_an_agent_of_an_earlier_release_gets_whole_lists_and_no_feed(api):
+async def test_a_read_without_a_cursor_gets_whole_lists_and_no_feed(api):
     ids = await place(api, "job")
 
     assert await read(api, "") == (ids, False, None)
@@ -489,7 +489,7 @@ async def test_a_list_with_an_older_index_is_ignored_along_with_its_cursor():
         Listing(9, [stopped], "a.0"),
         Listing(5, [assigned(), assigned(ID="collected")], "b.0"),
         Listing(9, [stopped], "b.1"),
-        Listing(10, [stopped]),  # of a server of an earlier release
+        Listing(10, [stopped]),  # without a cursor, as over RPC
         Listing(11, [stopped]),
     )
     agent = agent_of(link, FakeClock())

@@ -181,9 +181,7 @@ async def test_a_condition_that_the_servers_lose_is_reported_again(site):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("status", [404, 501, 503])
-async def test_a_condition_is_reported_once_servers_without_conditions_are_upgraded(
-    site, status
-):
+async def test_a_condition_is_reported_once_the_servers_take_it(site, status):
     site.error = ResponseError(status, "no")
     with capture_logs() as lines:
         async with site.running():

@@ -22,7 +22,7 @@ def after(*steps):
 
 
 CASES = {
-    "older servers need no socket": ([], 15),
+    "no socket is needed unless signs are expected": ([], 15),
     "a socket that does not open": ([SIGNS], 2),
     "an open socket": ([SIGNS, OPEN], 15),
     "a ping puts it off": ([SIGNS, OPEN, ("note_counted_ping", 10)], 25),
@@ -64,15 +64,8 @@ def test_the_end_of_the_ttl_follows_from_earlier_events(steps, end_s):
 
 
 @pytest.mark.parametrize(
-    ("steps", "tells"),
-    [
-        ([OPEN], False),
-        ([SIGNS], False),
-        ([SIGNS, OPEN], True),
-        ([OPEN, ("note_counted_ping", 1)], True),
-    ],
+    ("steps", "has_socket"),
+    [([], False), ([OPEN], True), ([OPEN, ("note_socket_closed", 1)], False)],
 )
-def test_heartbeats_mention_the_socket_only_to_servers_that_count_signs_of_life(
-    steps, tells
-):
-    assert after(*steps).tells_of_socket is tells
+def test_the_agent_has_a_socket_from_its_opening_until_it_closes(steps, has_socket):
+    assert after(*steps).has_socket is has_socket

@@ -89,12 +89,6 @@ async def test_a_purged_node_is_ready_again_once_its_lost_tasks_have_ended(node)
     [
         ([{"returns_closed": True}], "ineligible"),
         ([{"returns_closed": True}, {"returns_closed": False}], "eligible"),
-        # Servers up to 0.5.0
-        ([{"scheduling_eligibility": "ineligible"}], "eligible"),
-        (
-            [{"returns_closed": True}, {"scheduling_eligibility": "eligible"}],
-            "eligible",
-        ),
     ],
 )
 @virtual

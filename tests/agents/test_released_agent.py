@@ -1,6 +1,4 @@
-"""Tests an upgrade from the agent of 0.2.0, which keeps no tasks, and back, on
-one data directory.
-"""
+"""Tests that today's agent takes up the data directory of 0.2.0, which keeps no tasks."""
 
 import asyncio
 import signal
@@ -27,7 +25,7 @@ def job(id_, kind, task):
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="names Linux's loopback interface")
-async def test_an_upgrade_from_0_2_0_and_a_downgrade_duplicate_no_node_or_task(
+async def test_an_upgrade_from_0_2_0_duplicates_no_node_or_task(
     tmp_path, capfd, monkeypatch
 ):
     data, old = tmp_path / "node", tmp_path / "old"
@@ -69,24 +67,12 @@ async def test_an_upgrade_from_0_2_0_and_a_downgrade_duplicate_no_node_or_task(
                     break
 
             await end(process, signal.SIGTERM)
-            process = start("-keep-tasks")
+            start("-keep-tasks")
             second = await next_task(__version__)
             assert not is_alive(first)
 
-            await end(process, signal.SIGTERM)
-            assert is_alive(second)
-            process = start(PYTHONPATH=str(old))
-            third = await next_task("0.2.0")
-            await soon(lambda: not is_alive(second))
-
-            # What today's agent has kept is out of date by now.
-            await end(process, signal.SIGKILL)
-            process = start("-keep-tasks")
-            fourth = await next_task(__version__)
-            assert not is_alive(third)
-
             await client.jobs.stop("web")
-            await soon(lambda: not is_alive(fourth))
+            await soon(lambda: not is_alive(second))
             await soon(lambda: not list((data / "kept").iterdir()))
 
     assert (tmp_path / "runs").read_text() == "run\n"

@@ -131,8 +131,10 @@ async def test_an_allocation_with_nothing_to_register_makes_no_service_call(
     assert world.cluster.service_call_count == 0
 
 
-async def test_servers_without_a_registry_are_asked_again_after_their_upgrade(world):
-    world.cluster.service_error = ResponseError(404, "no such path")
+async def test_a_404_for_services_is_no_fault_and_the_next_change_sends_them_again(
+    world,
+):
+    world.cluster.service_error = ResponseError(404, "node not found")
     await world.place(service())
     await world.clock.step(60)
     assert (world.status(), world.cluster.service_call_count) == ("running", 1)

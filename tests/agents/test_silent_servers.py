@@ -89,7 +89,7 @@ class Socket:
 
 
 class Server(FakeClient):
-    """One that can freeze. Without an `interval_s` it sends no pings, as those of 0.4.0."""
+    """One that can freeze. Without an `interval_s` it sends no pings."""
 
     def __init__(self, cluster, number, interval_s=1):
         super().__init__(cluster, f"http://server{number}:4646")
@@ -272,18 +272,15 @@ async def test_a_closed_socket_that_is_replaced_at_once_causes_no_extra_heartbea
     assert (len(server.sockets), server.beats) == (2, [])
 
 
-@pytest.mark.parametrize("interval_s", [0, 1])
 @virtual
-async def test_only_servers_that_count_signs_of_life_are_told_of_sockets_and_restarts(
-    node, interval_s
-):
-    (server,) = start(node, 1, interval_s, check_in_s=20)
+async def test_heartbeats_tell_of_the_socket_and_only_the_last_one_of_the_restart(node):
+    (server,) = start(node, 1, check_in_s=20)
     await node.at(20)
-    assert server.beats[-1].has_socket is bool(interval_s)
+    assert server.beats[-1].has_socket
     node.told_to_stop.set()
     await node.running
 
-    assert (server.beats[-1].restarts, server.socket) == (bool(interval_s), None)
+    assert (server.beats[-1].restarts, server.socket) == (True, None)
     assert not any(one.restarts for one in server.beats[:-1])
 
 

@@ -20,7 +20,6 @@ HEALTHS = {
     "failing": {"Health": "critical"},
     "suspected": {"Health": "unreachable", "Unheard": "suspected"},
     "doubted": {"Health": "unreachable", "Unheard": "doubted"},
-    "suspected by 0.5.0": {"Health": "unreachable"},
 }
 PORTS = "{{ range %s }}{{ .Port }}{{ end }}"
 CONSULS = PORTS % 'service "db"'
@@ -134,18 +133,6 @@ async def test_a_suspected_instance_restarts_no_task_whose_template_reads_the_se
         assert await registry.starts() == [word]
 
 
-@virtual
-async def test_an_instance_suspected_by_0_5_0_servers_restarts_no_task_with_a_template(
-    node, tmp_path
-):
-    registry = Registry(node, tmp_path, "heard", "heard")
-    await registry.run(restarting(CONSULS))
-
-    registry.offer("suspected by 0.5.0", "heard")
-
-    assert await registry.starts() == ["12"]
-
-
 @pytest.mark.sweep
 @both_functions
 @pytest.mark.parametrize("end", ["gone", "doubted"])
@@ -214,33 +201,6 @@ async def test_a_template_keeps_a_suspected_instance_if_no_other_instance_matche
 
     await registry.holds("1")
     assert await registry.starts() == ["1"]
-
-
-@pytest.mark.slow
-@pytest.mark.sweep
-@pytest.mark.parametrize(
-    ("text", "state", "word"),
-    [
-        (CONSULS, "suspected", "2"),
-        (NOMADS, "suspected", "2"),
-        *((one, "doubted", "") for one in PRIMARIES),
-    ],
-)
-@virtual
-async def test_a_new_agent_restarts_no_task_for_an_instance_that_0_5_0_had_dropped(
-    node, tmp_path, text, state, word
-):
-    # An instance that fails gives the task the rendering that 0.5.0 made of a silent one.
-    registry = Registry(node, tmp_path, "failing", "heard")
-    await registry.run(restarting(text), quiet(CONSULS + NOMADS))
-
-    registry.restart_agent()
-    registry.offer(state, "heard", "heard" if word == "" else "gone")
-    await registry.holds("2323" if word == "" else "22")
-    assert await registry.starts() == [word]
-
-    registry.offer("heard", "heard")
-    await soon(lambda: len(node.machine.runs) > 1)
 
 
 @virtual

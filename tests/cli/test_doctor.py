@@ -723,12 +723,12 @@ def test_doctor_times_out_on_a_frozen_single_server():
         assert time.monotonic() - began_s < doctor_command.ANSWER_S_MAX + 1
 
 
-def test_a_404_from_the_doctor_route_is_unknown_and_blamed_on_an_earlier_release():
+def test_a_404_from_the_doctor_route_is_unknown_and_blamed_on_another_program():
     with simulated_cluster(1) as cluster, cluster.answer_with(404, path=DOCTOR):
         said = doctor(cluster.url)
 
     assert said.verdict == (UNKNOWN, ["address"])
-    assert "earlier release" in said["address"]["Advice"]
+    assert "no server of nodestate" in said["address"]["Advice"]
 
 
 @pytest.mark.parametrize("words", [["-address", "ftp://x"], ["server1"], ["-jsno"]])

@@ -12,10 +12,9 @@ from nodestate.cli.inventory import external_heartbeats as command_line
 from nodestate.errors import NoLeaderError
 from nodestate.model.command import DeleteTokens
 from tests.api.aclworld import bootstrapped
-from tests.api.conftest import NODE_ID, OTHER_ID, running_api
+from tests.api.conftest import NODE_ID, OTHER_ID
 from tests.api.guarding import registration
 from tests.api.leading import leading_api
-from tests.build import new_state
 from tests.cli.conftest import run_at
 
 PATH = "/v1/nodes/heartbeat"
@@ -193,15 +192,6 @@ async def test_a_heartbeat_is_attributed_to_its_token_and_a_revoked_token_gets_4
         asking = await held_at_read(api, report())
         api.replica.apply(DeleteTokens(at_ns=1, accessor_ids=(token["AccessorID"],)))
         assert (await asking).status == 403
-
-
-async def test_heartbeats_wait_until_all_servers_are_upgraded():
-    async with running_api() as api:
-        api.replica.install(new_state(version=8))
-
-        answer = await api.within(3, api.put(PATH, {"Ready": ["web1"]}))
-
-        assert answer.status == 409
 
 
 async def test_the_command_prints_changes_and_fails_for_unknown_nodes(api, run):

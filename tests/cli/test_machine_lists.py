@@ -462,21 +462,18 @@ def as_json(seen):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("form", [as_sheet, as_json])
-@pytest.mark.parametrize("is_old", [False, True])
-async def test_applied_metadata_is_read_per_node_only_from_an_old_server(
-    api, run, monkeypatch, form, is_old
+async def test_applied_metadata_is_read_with_the_list_and_not_per_node(
+    api, run, monkeypatch, form
 ):
     await run(IMPORT, typed=form("1"))
     await run("node meta apply -node-id a seen=1 owner=me")
-    if is_old:
-        monkeypatch.setattr("nodestate.api.fields.APPLIED_KEYS", "unknown")
     asked = []
     read = Tasks.node_meta
     monkeypatch.setattr(Tasks, "node_meta", lambda *x: asked.append(x) or read(*x))
 
     ran = await run(IMPORT, typed=form("2"))
 
-    assert len(asked) == (3 if is_old else 0)
+    assert asked == []
     assert 'Meta.seen of "a" stays "1"' in ran.err
     (applied,) = api.replica.state().applied_meta.values()
     assert applied.hidden == {"owner": None, "seen": "2"}

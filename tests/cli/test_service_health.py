@@ -8,14 +8,11 @@ from functools import partial
 import pytest
 
 from nodestate.agents import adoption
-from nodestate.api.call import no_effect
 from nodestate.api.endpoints.metrics import gauges
-from nodestate.client.messages import WARNING_HEADER
 from tests.api.conftest import running_api
 from tests.api.working import register_services, run_job
 from tests.build import instance_body
 from tests.cli.conftest import cells, run_at
-from tests.scripted_server import Answer
 
 
 async def report(api, name, *statuses):
@@ -50,17 +47,6 @@ async def test_service_info_shows_all_instances_with_health_last(typed):
     assert await last_column("service info -healthy http") == "Health passing unknown"
     assert len(json.loads((await typed("service info -json http")).out)) == 5
     assert "Health = critical" in cells((await typed("service info -verbose http")).out)
-
-
-async def test_service_info_hides_an_old_servers_warning_about_the_healthy_parameter(
-    scripted, run
-):
-    warning = {WARNING_HEADER: no_effect("parameter", "healthy")}
-    scripted.on("/v1/service/http", Answer([], headers=warning))
-
-    ran = await run("service info http")
-
-    assert (ran.code, ran.err) == (0, "")
 
 
 async def test_adoption_lists_unhealthy_service_instances_too(api):

@@ -104,9 +104,7 @@ async def test_start_first_is_refused_with_force_disable_or_a_hold_without_drain
     "line",
     [DRAIN, HOLD, "node drain -plan -start-first", "node roll -yes -start-first"],
 )
-@pytest.mark.parametrize(
-    "answer", [Answer(drain_view()), Answer("", status=405), Answer("", status=409)]
-)
+@pytest.mark.parametrize("answer", [Answer(drain_view()), Answer("", status=405)])
 async def test_start_first_sends_no_write_to_servers_that_lack_it(
     scripted, run, line, answer
 ):
@@ -126,8 +124,7 @@ async def test_start_first_sends_no_write_to_servers_that_lack_it(
     ("answer", "warns"),
     [
         (Answer({"stats": {"raft": {}}}), True),
-        (Answer({"stats": {"raft": {"state_version": "6"}}}), True),
-        (Answer({"stats": {"raft": {"state_version": "7"}}}), False),
+        (Answer({"stats": {"raft": {"state_version": "12"}}}), False),
         (Answer("Permission denied", status=403), False),
     ],
 )

@@ -48,13 +48,8 @@ def stored(site):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("stop_keeps_source", [True, False])
-async def test_job_start_restores_the_same_spec_and_keeps_the_job_source(
-    site, monkeypatch, stop_keeps_source
-):
+async def test_job_start_restores_the_same_spec_and_keeps_the_job_source(site):
     before = stored(site)
-    if not stop_keeps_source:
-        monkeypatch.setattr(jobs, "decide_same_source", lambda *_: [])
     await typing(site, "stop -detach web")
 
     ran = await typing(site, "job start -detach web")

@@ -206,16 +206,6 @@ async def test_an_answer_may_take_longer_the_longer_none_has_come():
             assert servers.slack_s == slack_s
 
 
-async def test_a_running_cache_skips_a_server_that_is_too_old():
-    async with following("a") as (servers, nodes):
-        await servers.fail(ResponseError(400, 'unknown field "*"'))
-        await servers.clock.step(1)
-        await servers.answer(11, entry("b"))
-
-        assert (sorted(nodes), len(servers.left)) == (["a", "b"], 1)
-        assert "upgrade all servers" in servers.warnings[0]
-
-
 async def test_a_refusal_is_raised_by_every_use():
     async with following("a") as (servers, nodes):
         await waiting_in(changes := nodes.changes())
@@ -310,8 +300,7 @@ async def test_a_cache_that_was_never_entered_does_not_look_empty():
 @pytest.mark.parametrize(
     ("answer", "text"),
     [
-        (Answer('unknown field "*": expected one of ID', 400), "upgrade all servers"),
-        (Answer([node()]), "upgrade all servers"),
+        (Answer([node()]), "has no cursor"),
         (Answer("failed to read filter expression", 400), "filter expression"),
         (Answer("Permission denied", 403), "Permission denied"),
     ],
@@ -412,16 +401,6 @@ WHOLE = (
     "200 OK\r\nX-Nomad-Index: 99\r\nX-Nodestate-Cursor: c\r\nX-Nodestate-Cluster: other"
 )
 FOREIGN = '[{"ID": "x", "Name": "foreign"}]'
-
-
-@pytest.mark.parametrize(
-    "old", [("400 Bad Request", 'unknown field "*"'), ("200 OK", "[]")]
-)
-def test_the_node_cache_starts_at_the_only_server_that_is_new_enough(old):
-    with simulated_cluster(1) as cluster, stand_in(cluster, *old):
-        cluster.add_node(Name="own")
-        with SyncClient([STAND_IN, cluster.url]) as tool, tool.nodes.follow() as nodes:
-            assert names_of(nodes) == ["own"]
 
 
 def test_the_first_list_may_take_longer_than_other_requests():

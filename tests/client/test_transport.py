@@ -178,7 +178,7 @@ async def test_a_write_without_an_answer_is_unknown_and_sent_once(hanging_up):
 async def test_an_unanswered_registration_is_unknown_only_with_a_key(
     hanging_up, key, error
 ):
-    """Programs for earlier releases catch `UnreachableError` to repeat an agent's writes."""
+    """Without a key, an agent's write is safe to repeat, which `UnreachableError` says."""
     address, _ = hanging_up
     async with Client(address, retries=ONCE) as client:
         with pytest.raises(error):

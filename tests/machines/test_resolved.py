@@ -13,8 +13,6 @@ cp -r /root/resolved/usr/{bin,lib,share} /root/resolved/lib /usr
 systemd-sysusers systemd-resolve.conf
 systemctl reload dbus
 systemd-run -q nodestate up -servers 1
-mkdir /etc/systemd/resolved.conf.d
-printf '[Resolve]\\nDNS=127.0.0.1:8600\\nDomains=~consul\\n' >/etc/systemd/resolved.conf.d/nodestate.conf
 printf '[Resolve]\\nDNS=127.0.0.7\\nDNSSEC=yes\\n' >/etc/systemd/resolved.conf
 systemctl daemon-reload
 systemctl start systemd-resolved

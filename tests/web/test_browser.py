@@ -133,12 +133,6 @@ def test_the_node_map_fits_the_viewport_and_keeps_its_filters_in_the_url(server,
     expect(rows(page)).to_have_text([re.compile("worker-00047")])
     assert "state=ineligible" in page.url
 
-    page.goto(page.url.replace("state=ineligible", "state=closed"))  # an older link
-    expect(
-        page.get_by_role("button", name="1 ineligible", pressed=True)
-    ).to_be_visible()
-    expect(rows(page)).to_have_text([re.compile("worker-00047")])
-
 
 def test_several_nodes_are_sorted_selected_and_drained_together(server, page):
     def states():

@@ -75,7 +75,9 @@ def _start(command: Command) -> subprocess.Popen[bytes]:
         if os.isatty(0):
             fcntl.ioctl(0, termios.TIOCSCTTY, 0)
 
-    if (cgroup := command.get("cgroup")) is not None:  # an older agent sends none
+    # During an upgrade, the agent that still runs starts the new version of this file. So a key
+    # that was added to `Command` may be missing.
+    if (cgroup := command.get("cgroup")) is not None:
         with suppress(OSError):
             Path("/proc/self/oom_score_adj").write_bytes(b"0")
         if cgroup:  # the memory that this program has by now is not charged to the task

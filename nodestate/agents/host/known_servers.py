@@ -72,7 +72,7 @@ class KnownServers:
         self._learns = learns
         self._machine = machine
         self._joined_id = ""
-        """The cluster that has last accepted the node. Servers of 0.3.0 name none."""
+        """The cluster that has last accepted the node."""
         self._cluster = ClusterListed()
         self._kept: _Kept | None = None
         self._heard = asyncio.Event()

@@ -175,7 +175,7 @@ def plan_payload(assignment: Assignment, task: Task) -> Payload | None:
 def _check(assignment: Assignment, task: Task, node: Mapping[str, Any]) -> None:
     if task.driver not in node["Drivers"]:
         raise LaunchError(f'driver "{task.driver}" is not enabled on this node')
-    # Servers of earlier releases place such a task here.
+    # The scheduler places no such task here, but a stored allocation may have one.
     if reason := why_own_agent_fails(task):
         raise LaunchError(reason)
     job, group = assignment.as_job(), assignment.group

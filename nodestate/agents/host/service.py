@@ -359,7 +359,7 @@ class HostAgent:
         self._resume()
         self._has_resumed.set()
         self._agent.identity = self._identity()  # now with the records' disk bookings
-        with suppress(OSError):  # agents of 0.3.0 kept no list of servers
+        with suppress(OSError):  # a data directory of 0.3.0 has no list of servers
             return bool(self.allocations or self._machine.folders.ids())
         return False
 

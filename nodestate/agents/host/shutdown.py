@@ -3,7 +3,7 @@
 The hold closes the node to new work, and may also drain it. The servers say in each heartbeat's
 answer whether the hold is there. So the agent keeps no note that a power cut could lose, and also
 releases a hold that a snapshot restore brings back. The hold prevents neither a purge nor garbage
-collection. Agents of 0.3.0 do not release it.
+collection.
 """
 
 import asyncio
@@ -92,7 +92,6 @@ class ShutdownHold:
             await self.is_seen.wait()
 
     async def _ask(self, *, is_back: bool) -> bool:
-        # Servers of 0.4.0 take every call without a deadline for the machine's return.
         spec = self._spec
         async with asyncio.timeout(ANSWER_S_MAX):
             return await self._servers.ask(

@@ -168,7 +168,7 @@ def _about_address(address: str, error: NodestateError, severity: str) -> Findin
             check="address",
             severity=UNKNOWN,
             title=f"{address} does not know doctor",
-            advice="It runs an earlier release, or is no server of nodestate. Try:",
+            advice="It is no server of nodestate. If it is Nomad's, try:",
             command="nodestate operator autopilot health",
         )
     # The cause may well be this command's own flags, so the cluster's health is unknown.

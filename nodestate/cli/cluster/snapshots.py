@@ -37,7 +37,6 @@ if TYPE_CHECKING:
 ANOTHER_CLUSTER: Final = 412
 UNREADABLE_SHOWN_MAX: Final = 20
 NOT_UNSEALED: Final = "Error opening the sealed keys"
-NO_SNAPSHOT: Final = "does not begin as a snapshot does"
 
 
 @command(
@@ -219,10 +218,6 @@ async def _restore(session: Session, client: Client, file: str) -> None:
         except OSError as error:
             raise CommandError(f"Error reading {path}: {error.strerror}") from error
         except ResponseError as error:
-            if keys and NO_SNAPSHOT in error.text:
-                console.error(
-                    "A server of release 0.2.0 gives this error for every restore with -keyring:"
-                )
             if not (asks and error.status == ANOTHER_CLUSTER):
                 raise
             return error.text

@@ -5,16 +5,11 @@ DNS server it would get all other names too, and displace the machine's own DNS 
 """
 
 from contextlib import suppress
-from pathlib import Path
-from typing import Final
 
 from nodestate.agents.host.names.askers import LINK, LINK_ADDRESS
 from nodestate.cli.install.service import call, program, quoted
 from nodestate.cli.node.network_flags import read_listener
 from nodestate.cli.session import CommandError, Session, command
-
-CONFIG_OF_0_4_0: Final = Path("/etc/systemd/resolved.conf.d/nodestate.conf")
-"""The file with which release 0.4.0 made the agent a global DNS server."""
 
 
 @command("node route-dns", "8600", does="write", asks="nobody")
@@ -59,14 +54,9 @@ def _remove_link() -> None:
 def configure(agent: Session, *, is_wanted: bool) -> None:
     """Set up the routing of `.consul` names to the agent, or remove it unless `is_wanted`.
 
-    The file `CONFIG_OF_0_4_0` is removed in both cases. A set-up that fails raises no
-    `CommandError`. Instead a test name is looked up after every set-up, and if it does not
-    resolve, a warning with the likely cause is printed.
+    A set-up that fails raises no `CommandError`. Instead a test name is looked up after every
+    set-up, and if it does not resolve, a warning with the likely cause is printed.
     """
-    if CONFIG_OF_0_4_0.exists():
-        CONFIG_OF_0_4_0.unlink()
-        with suppress(CommandError):  # the unit may be masked
-            call("systemctl", "try-restart", "systemd-resolved")
     if not is_wanted:
         _remove_link()
         return

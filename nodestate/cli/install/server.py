@@ -66,8 +66,8 @@ def _install(session: Session, folder: str | None = None) -> None:
     config = load_config(source, {}, given)
     settings = {"data_dir": config.data_dir} | tomllib.loads(read_text(source)) | given
     if config.backup_public_keys:
-        # The keys may come from the folder's `backup.pub`. Written as a setting, they still apply
-        # after a downgrade to a release that does not read that file.
+        # The keys may come from the folder's `backup.pub`. That file is not installed, so they
+        # become a setting.
         settings["backup_public_keys"] = config.backup_public_keys
     files = _relocate(source.parent, settings) | service.tunnel_order(UNIT)
     data = Path(settings["data_dir"])

@@ -143,17 +143,8 @@ async def _known_nodes(
             wanted = f"ID == {quoted(node_id)} or ID == {quoted(node_id.upper())}"
     else:
         session.console.progress("Comparing with the cluster …")
-
-    async def read(*more: str) -> list[KnownNode]:
-        entries = node_entries(client, (*KNOWN_FIELDS, *more), wanted, CONSISTENT)
-        return [KnownNode.of(entry) async for entry in entries]
-
-    try:
-        return await read(APPLIED_KEYS)
-    except ResponseError as error:
-        if error.status != HTTPStatus.BAD_REQUEST:
-            raise
-    return await read()  # a server before 0.8.0 lacks that field
+    entries = node_entries(client, (*KNOWN_FIELDS, APPLIED_KEYS), wanted, CONSISTENT)
+    return [KnownNode.of(entry) async for entry in entries]
 
 
 async def _names_in_any_case(client: Client, name: str) -> list[str]:

@@ -73,9 +73,8 @@ from nodestate.model.job_diff import (
     ObjectDiff,
     TaskDiff,
 )
-from nodestate.model.start_first import OLD_SERVERS, wish_of
+from nodestate.model.start_first import wish_of
 from nodestate.model.text import format_duration
-from nodestate.model.versions import START_FIRST_VERSION
 from nodestate.portable import writing_whole
 from nodestate.texts import FILE_BYTES_MAX, decode_json
 from nodestate.wire.deployments import DeploymentProgress
@@ -266,7 +265,7 @@ async def _run(session: Session, path: _JobFile) -> int:
         with error_prefix("Error submitting job"):
             written = await _register(client, job, submission, args)
         if await _would_stop_first(client, job):
-            console.error(f"Warning: {OLD_SERVERS}")
+            console.error("Warning: these servers cannot start replacements first")
         if session.wrote_json(written):
             return 0
         if written.warnings:
@@ -285,14 +284,15 @@ async def _run(session: Session, path: _JobFile) -> int:
 async def _would_stop_first(client: Client, sent: dict[str, object]) -> bool:
     """Say whether the job wants replacements to start first, but the servers would ignore that.
 
-    The result is false if the servers' state version cannot be read.
+    Nomad's servers do, and they name no state version. The result is false if the token may not
+    ask for that version.
     """
     # Parsing the job needs slow imports, and few jobs use start_first, so search the text first.
     job = as_stored(sent) if re.search(r"(?i)start_?first", str(sent)) else None
     if job and any(wish_of(job, group) for group in job.task_groups):
         with suppress(NodestateError):  # the token may lack `agent:read`
             raft = (await client.status.agent()).get("stats", {}).get("raft", {})
-            return int(raft.get("state_version", 0)) < START_FIRST_VERSION
+            return "state_version" not in raft
     return False
 
 

@@ -485,7 +485,7 @@ class _Restart:
         try:
             if results := await client.tasks.checks(allocation.id):
                 return awaited_check(results.values(), starts)
-        except ResponseError as error:  # an older agent cannot report checks
+        except ResponseError as error:  # Nomad's agents before 1.4 report no checks
             if NOMAD in providers or is_temporary(error) or _was_not_delivered(error):
                 raise
         if NOMAD not in providers and group.name not in self._unchecked_groups:

@@ -13,7 +13,6 @@ from nodestate.cli.terminal import shell_quoted
 from nodestate.client import Client, Query, Read
 from nodestate.errors import ResponseError
 from nodestate.model.job import Job
-from nodestate.model.job_diff import DiffType
 from nodestate.wire.work import JobWritten, SubmissionSent
 
 
@@ -75,31 +74,9 @@ async def _register_unstopped(client: Client, found: Read[Job]) -> JobWritten:
 
 
 async def _source_of(client: Client, job: Job) -> SubmissionSent | None:
-    """Return the source file that the stopped job was submitted as, if the servers have it.
-
-    If servers of an older release stopped the job, only the previous version has the source. That
-    source is used if the two versions differ in nothing but `Stop`.
-    """
-    source = await _submission(client, job.id, job.version)
-    if source is not None:
-        return source
-    kept = await client.jobs.versions(job.id, diffs=True)
-    if not kept.diffs:
-        return None
-    diff = kept.diffs[0]
-    fields = [one.name for one in diff.fields or () if one.type is not DiffType.NONE]
-    kinds = {one.type for one in diff.objects or ()}
-    kinds |= {one.type for one in diff.task_groups or ()}
-    if fields != ["Stop"] or kinds - {DiffType.NONE}:
-        return None
-    return await _submission(client, job.id, kept.versions[1].version)
-
-
-async def _submission(
-    client: Client, job_id: str, version: int
-) -> SubmissionSent | None:
+    """Return the source file that the stopped job was submitted as, if the servers have it."""
     try:
-        kept = await client.jobs.submission(job_id, version)
+        kept = await client.jobs.submission(job.id, job.version)
     except ResponseError as error:
         if error.status != HTTPStatus.NOT_FOUND:
             raise

@@ -43,7 +43,7 @@ class _Card(msgspec.Struct, frozen=True):
     node_id: str
     address: str
     ca_der: bytes
-    data_dir: str = ""
+    data_dir: str
 
 
 async def announce(
@@ -139,7 +139,7 @@ def _use_secret(session: Session, card: _Card) -> str:
     is_unverified = card.ca_der and session.tls().verify_mode is ssl.CERT_NONE
     if is_unverified or not addresses <= set(card.address.split(",")):
         return f"the node's secret goes only to {card.address}, with TLS verified"
-    path = Path(args.data_dir or card.data_dir or DATA, "node.json")
+    path = Path(args.data_dir or card.data_dir, "node.json")
     try:
         identity = read_identity(path)
     except (OSError, ConfigError) as error:

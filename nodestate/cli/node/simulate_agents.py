@@ -29,7 +29,7 @@ from nodestate.cli.terminal import shell_quoted
 from nodestate.cli.times import days_as_hours
 from nodestate.client import DEFAULT_ADDRESS, Client
 from nodestate.client.client import split_addresses
-from nodestate.errors import NodestateError, ResponseError
+from nodestate.errors import NodestateError
 from nodestate.jobspec.agent_support import is_simulated
 from nodestate.local.ending import ignoring_closed_output
 from nodestate.model.encoding import encode_json
@@ -47,7 +47,7 @@ FILES_SPARE: Final = 128
 
 _DEFAULT: Final = Behaviour()
 _TELLING_FIELDS: Final = (
-    *("Name", "NodePool", "Status"),
+    *("Name", "NodePool", "Status", "External"),
     *("Attributes.nodestate.version", "Attributes.nomad.advertise.address"),
     f"Attributes.{ADOPTED}",
 )
@@ -230,10 +230,7 @@ async def _warn_of_real_nodes(session: Session) -> None:
     pool = session.args.node_pool or DEFAULT_POOL
     try:
         async with session.client() as client:
-            try:
-                entries = await client.nodes.list_fields(*_TELLING_FIELDS, "External")
-            except ResponseError:  # an older server refuses the unknown field
-                entries = await client.nodes.list_fields(*_TELLING_FIELDS)
+            entries = await client.nodes.list_fields(*_TELLING_FIELDS)
     except NodestateError:
         return  # the token may register nodes without reading them
     names = sorted(

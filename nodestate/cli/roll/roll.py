@@ -68,7 +68,7 @@ from nodestate.errors import NodestateError
 from nodestate.model.holds import OWNER_RULE, is_owner_name
 from nodestate.model.node import ELIGIBLE, NodeStatus
 from nodestate.model.text import NANOSECONDS, quoted
-from nodestate.wire.nodes import DrainSpec, NodeStub, ProspectShown
+from nodestate.wire.nodes import DrainSpec, NodeStub
 
 PARALLEL_MAX: Final = 64
 """The limit of `-parallel`. Each node that is being rolled has a blocking query open, which takes
@@ -453,7 +453,6 @@ async def _show_plan(
     ids = [one.id for one in survey.left if not one.is_external][:PLAN_NODES_MAX]
     labels = {one.id: one.label for one in survey.left}
     outlooks = {one.id: "none" for one in survey.left if one.is_external}
-    prospects: list[ProspectShown] = []
     obstacles = _obstacle(survey, options).splitlines()
     with error_prefix("Error querying what a drain would do"):
         for first in range(0, len(ids), options.parallel):
@@ -464,30 +463,20 @@ async def _show_plan(
                 if not together.fits and len(batch) > 1:
                     alone = await client.nodes.preview([id_], options.drain)
                 own = [one for one in alone.allocations if one.node_id == id_]
-                prospects += own
                 outlooks[id_] = _fates_text(Counter(one.fate for one in own))
                 if alone.fits and not together.fits:
                     outlooks[id_] += ", with fewer nodes at a time"
                 elif not options.ignores_room:
                     obstacles += [f"{labels[id_]}: {line}" for line in lacks(alone)]
     verdict = "The roll would stop:" if obstacles else "Nothing stands in the way now."
-    costs = await _costs(client, survey, options, prospects)
+    costs = await _costs(client, survey, options)
     lines = [f"\n{_table(survey, outlooks)}\n", *costs]
     session.console.output("\n".join([*lines, verdict, *obstacles]))
     return EXIT_FAILED if obstacles else EXIT_OK
 
 
-async def _costs(
-    client: Client,
-    survey: _Survey,
-    options: Options,
-    known: Sequence[ProspectShown] = (),
-) -> list[str]:
-    """Return lines about the jobs that the roll would disrupt, and the data it would leave behind.
-
-    `known` has the allocations from previews of single batches of nodes. Servers up to 0.5.0 name
-    the data that is left behind only in such previews.
-    """
+async def _costs(client: Client, survey: _Survey, options: Options) -> list[str]:
+    """Return lines about the jobs that the roll would disrupt, and the data it would leave."""
     ids = [one.id for one in survey.left if not one.is_external]
     if not ids:
         return []
@@ -498,11 +487,11 @@ async def _costs(
             preview = await asking
     except (NodestateError, TimeoutError):
         unknown = "Who would notice is not known: the server gave no preview"
-        return [unknown, *data_left(known, names), _DATA_UNKNOWN]
+        return [unknown, _DATA_UNKNOWN]
     # A preview cannot treat the nodes that a resumed roll holds as eligible again, so the gaps in
     # service that it predicts would be wrong.
     lines = [] if survey.held else list(gaps(preview))
-    lines += data_left([*known, *preview.allocations], names)
+    lines += data_left(preview.allocations, names)
     lines += hidden_data(preview)
     if not preview.complete:
         lines.append(_DATA_UNKNOWN)

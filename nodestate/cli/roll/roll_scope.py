@@ -74,7 +74,7 @@ async def _list_narrowed(
 ) -> Read[list[NodeStub]]:
     """List the nodes that match `expression`, and also `narrowing` if the server accepts that.
 
-    Servers up to 0.5.0 know no field `External`, and both filters together may be too long.
+    Both filters together may be too long for the server.
     """
     both = " and ".join(f"({one})" for one in (expression, narrowing) if one)
     try:

@@ -62,9 +62,6 @@ TELL_S: Final = 30.0
 NO_RESTART: Final = (
     "it has not restarted; a command that restarts nothing needs -no-restart"
 )
-NO_HEALTH: Final = (
-    "whether its work is healthy is not known: the server is too old to say"
-)
 _OR_IGNORE: Final = ". -ignore-health goes on regardless"
 NAMES_SHOWN_MAX: Final = 10
 DRIVERS_MAX: Final = 24
@@ -556,12 +553,8 @@ class Roll:
         while not (self.failures or self._options.ignores_health):
             read = self._nodes.drain_view(target.id, query=_after(index), missing=True)
             found = await self._ask(read.answer)
-            if found.value.missing is msgspec.UNSET:
-                self._say(target, NO_HEALTH)
-            text, index = (
-                self._check_work(found.value, began_s, is_held=is_held),
-                found.index,
-            )
+            index = found.index
+            text = self._check_work(found.value, began_s, is_held=is_held)
             if not text:
                 return
             self._say(target, f"waits: {text}", doing="waiting for its work")

@@ -51,7 +51,8 @@ export const NODE_FIELDS =
   "Name,Datacenter,NodePool,NodeClass,Address,Meta,Status," +
   "SchedulingEligibility,Drain,Capacity,ModifyIndex,Attributes.nomad.version," +
   "Attributes.nodestate.version,Attributes.nomad.revision," +
-  "Attributes.nomad.advertise.address,Attributes.unique.nodestate.adopted";
+  "Attributes.nomad.advertise.address,Attributes.unique.nodestate.adopted," +
+  "Holds,Conditions,DoubtedUntil,External";
 
 /** Beside `GROUPINGS`, "meta.team" groups by the key "team" of the metadata. */
 export const META = "meta.";

@@ -15,7 +15,8 @@ export const RECENT_MAX = 12;
 /** Of several changes, the last in this list gives their tick its hue. */
 const SEVERITY = ["closed", "draining", "down"];
 const FIELDS =
-  "Name,Datacenter,NodePool,NodeClass,Address,Meta,Status,SchedulingEligibility,Drain";
+  "Name,Datacenter,NodePool,NodeClass,Address,Meta,Status,SchedulingEligibility,Drain," +
+  "Conditions,External";
 
 const nothingKnown = () => ({
   /** Oldest first: `{index, at, firstAt, count, sign}`, for all within a second. */
@@ -135,20 +136,13 @@ export function fleetAt(at) {
   return shown;
 }
 
-/** During an upgrade, the server that is asked may not know the newer fields yet. */
-const readNodes = (query) =>
-  read("/v1/nodes", { fields: `${FIELDS},Conditions,External`, ...query }).catch((error) => {
-    if (error.status !== 400) throw error;
-    return read("/v1/nodes", { fields: FIELDS, ...query });
-  });
-
 async function readMoment(key, query, at) {
   isReading = true;
   const kept = moments;
   const startedAt = performance.now();
   const moment = { nodes: new Map() };
   try {
-    for (const raw of await readNodes(query)) {
+    for (const raw of await read("/v1/nodes", { fields: FIELDS, ...query })) {
       const meta = raw.Meta ?? {};
       const { state, isOpen } = conditionOf(raw);
       moment.nodes.set(raw.ID, { id: raw.ID, ...placeOf(raw), meta, state, isOpen });

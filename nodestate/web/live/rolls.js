@@ -26,7 +26,7 @@ export const holdsOn = (nodes) =>
     .sort(byName)
     .flatMap((node) => node.holds.map((hold) => ({ node, hold })));
 
-/** `total` is 0 for a roll of a release that did not count. */
+/** `total` is 0 for a stored hold whose `Meta` has no count. */
 export function rollsIn(holds) {
   const ofRolls = holds.filter(({ hold }) => stepOf(hold));
   return [...Map.groupBy(ofRolls, ({ hold }) => hold.Owner)].map(([owner, held]) => {

@@ -72,7 +72,6 @@ export const may = {
 let index = null;
 let running = new AbortController();
 let readingTurns = new AbortController();
-let jobsTimer = 0;
 let problemAt = 0;
 
 export function startSession() {
@@ -168,15 +167,6 @@ async function readAllowed(path, query, convert) {
   }
 }
 
-/** During an upgrade, the server that is asked may not know the newest fields yet. */
-const readNodes = (newer = ["Holds", "Conditions", "DoubtedUntil", "External"]) =>
-  readAllowed("/v1/nodes", { fields: [store.NODE_FIELDS, ...newer].join() }).catch(
-    (error) => {
-      if (error.status !== 400 || !newer.length) throw error;
-      return readNodes(newer.slice(0, -1));
-    },
-  );
-
 /** Only its tasks tell an allocation that waits for a restart from one that starts. */
 async function readRestarts(allocations) {
   const pending = allocations.filter((one) => one.status === "pending");
@@ -199,7 +189,7 @@ async function load(signal) {
     { method: "HEAD" },
   );
   const [nodes, allocations, jobs, deployments, failures] = await Promise.all([
-    readNodes(),
+    readAllowed("/v1/nodes", { fields: store.NODE_FIELDS }),
     readAllowed(
       "/v1/allocations",
       { ...ALL, fields: store.ALLOCATION_FIELDS },
@@ -274,12 +264,8 @@ function apply({ Topic: topic, Type: type, Payload: payload, JobVersion: version
   } else if (topic === "Service") fleet.servicesVersion++;
   else if (topic === "Evaluation") store.keepEvaluation(raw);
   else if (topic === "Deployment") store.keepDeployment(raw);
+  else if (topic === "Job" && payload.Deleted) store.dropJob(store.jobKey(raw));
   else if (topic === "Job") store.keepJob(raw);
-  if (type === "JobDeregistered") {
-    // The event of an older server does not say whether the job was stopped or purged.
-    clearTimeout(jobsTimer);
-    jobsTimer = setTimeout(() => dropRemovedJobs().catch(retryLater), RETRY_MS_MIN);
-  }
 }
 
 // What no event tells of is read again from time to time.

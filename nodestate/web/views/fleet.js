@@ -65,7 +65,7 @@ const UNUSED_OPTIONS = new Map([
 /** The menu offers the most common keys; the address takes any. */
 const META_KEYS_MAX = 200;
 
-/** The key of the state that the address asks for. Older links have the key `closed` itself. */
+/** The key of the state that the address asks for. */
 const chosenState = () =>
   route.params.state === "ineligible" ? "closed" : route.params.state;
 

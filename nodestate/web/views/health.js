@@ -84,7 +84,7 @@ const repairWords = ({ JobID, Namespace }) =>
     ? html`<a class="link" href=${jobLink(`${JobID}@${Namespace}`)}>${JobID}</a>`
     : "a job that your token may not read";
 
-/** Nothing without rules, or with a server that knows none. */
+/** Nothing without rules. */
 export function Rules() {
   const { record: rules } = useRecord("/v1/node-rules", {}, useTicks(RULES_REREAD_MS));
   if (!rules?.length) return null;

@@ -467,13 +467,15 @@ function StartForm({ job, record, onClose }) {
 function PurgeForm({ job, onClose }) {
   const query = { namespace: job.namespace };
   async function purge(reason) {
+    const { pathname } = location;
     // A purge takes no index, so look once more.
     if (!(await read(job.path, { ...query, stale: null })).Stop) {
       throw new Error(`${job.name} was started meanwhile, so nothing was done.`);
     }
     const options = { method: "DELETE", query: { ...query, purge: true }, reason };
     await write(job.path, undefined, options);
-    if (findJob()[0]?.key === job.key) go(address(["jobs"]));
+    // Go by the address: the job's event may have come first, and removed the job.
+    if (location.pathname === pathname) go(address(["jobs"]));
   }
   return html`
     <${ActionForm}

@@ -28,8 +28,7 @@ from nodestate.agents.host.launch import folder_variables
 
 SUPERVISOR: Final = (sys.executable, "-P", "-S", supervisor.__file__)
 KEPT_SESSION: Final = b"kept"
-"""The content of a kept supervisor's file in the directory `sessions`. Releases that cannot keep
-tasks kill such a supervisor all the same, and so do not run its task twice."""
+"""The content of a kept supervisor's file in the directory `sessions`."""
 KILL_ROUNDS_MAX: Final = 100
 KILL_ROUND_S: Final = 0.05
 

@@ -152,7 +152,7 @@ class Conditions:
             try:
                 await self._servers.ask(self._node.number, self._bring_up_to_date)
             except NodestateError as error:
-                # Servers of earlier releases answer 404, which matters only with a fault.
+                # A failure, such as the 404 for a purged node, matters only with a fault.
                 if not all(one.healthy for one in self._verdicts.values()):
                     failure = str(error)
             if failure and failure != last_failure:

@@ -34,7 +34,6 @@ from nodestate.templating import (
 )
 from nodestate.wire.services import (
     DOUBTED,
-    SUSPECTED,
     FoundInstance,
     MarkedInstance,
     NamespaceServices,
@@ -263,9 +262,7 @@ def _service(one: MarkedInstance) -> Service:
 
 def _with_status(one: FoundInstance) -> Service:
     if one.health == UNREACHABLE:
-        # Servers of 0.5.0 do not say whether the node is suspected or doubted. Assume suspected,
-        # which restarts no task even if it is wrong.
-        one = replace(as_heard(one), unheard=one.unheard or SUSPECTED)
+        one = as_heard(one)
     failure = WARNING if one.health == WARNING else CRITICAL
     return replace(
         _service(one),

@@ -21,7 +21,6 @@ import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from signal import Signals
@@ -69,7 +68,6 @@ from nodestate.model.job import Identity as IdentityBlock, Task
 from nodestate.templating import (
     Dependency,
     Rendering,
-    Service,
     SilenceRule,
     TemplateError,
 )
@@ -176,9 +174,6 @@ class _File:
     fault: str = ""
     due_s: float | None = 0.0
     latest_s: float | None = None
-    inherited_digest: str = ""
-    """The digest of the rendering that an earlier agent gave the task. It is cleared once
-    `rendered` no longer has to reproduce that rendering."""
     inputs: Inputs | None = None
     told_inputs: Inputs | None = None
     """The inputs of the last rendering that the task was told of; set once a later rendering has
@@ -200,29 +195,16 @@ class _File:
         instance stays listed depends on whether the template restarts its task; see `SilenceRule`.
         """
         assert self.parsed is not None
-        render = partial(
-            templating.render,
+        keeping = SilenceRule.IF_EMPTY
+        if self.block.restarts_task:
+            keeping = SilenceRule.WHILE_SUSPECTED
+        return templating.render(
             self.parsed,
             environment=environment,
             known=known,
             is_missing_key_an_error=self.block.err_missing_key,
+            keeping=keeping,
         )
-        if not self.block.restarts_task:
-            return render(keeping=SilenceRule.IF_EMPTY)
-        # An agent of 0.5.0 kept fewer instances of silent nodes. An upgrade must not restart the
-        # task just to put them back. So render as 0.5.0 did, for as long as that gives the content
-        # which the task already has.
-        if self.inherited_digest:
-            with suppress(TemplateError):
-                earlier = render(keeping=SilenceRule.AS_IN_0_5_0)
-                if earlier.missing - known.keys():
-                    return earlier  # too soon to tell
-                is_same = sha256(earlier.content).hexdigest() == self.inherited_digest
-                has_silence = any(_has_silence(known[one]) for one in earlier.used)
-                if is_same and has_silence and not earlier.missing:
-                    return earlier
-            self.inherited_digest = ""
-        return render(keeping=SilenceRule.WHILE_SUSPECTED)
 
     def keep_earlier(self) -> None:
         """Adopt the file that an earlier agent wrote, if it exists, as the current rendering."""
@@ -243,13 +225,6 @@ class _File:
     def end_wait(self) -> None:
         """Let the next change begin a new wait, with its own `wait.max`."""
         self.due_s = self.latest_s = None
-
-
-def _has_silence(value: object) -> bool:
-    """Say whether the value of a dependency has an instance whose node is not heard."""
-    if not isinstance(value, tuple):
-        return False
-    return any(isinstance(one, Service) and one.silence for one in value)
 
 
 def needs_rendering(task: Task) -> bool:
@@ -461,7 +436,6 @@ class TaskTemplates:
                 raise TemplateFileError(f'unknown signal "{block.change_signal}"')
             access = _access(block, owner, is_command=destination.name in commands)
             file = _File(block, source, destination, access)
-            file.inherited_digest = self._record.told.get(destination.name, "")
             # If two templates have the same destination, the last one counts. The file is read as
             # `env` if either template asks for that.
             if (earlier := files.pop(destination.name, None)) and earlier.block.envvars:
