@@ -12,14 +12,11 @@ class Release(NamedTuple):
     commit: str
     name: str
     state_version: int
-    has_same_digests: bool = True
 
 
 ROOT = Path(__file__).parents[1]
 RELEASES = (
-    # This commit's records have fewer fields, so its digests are compared only among its own
-    # servers.
-    Release("ed888dc", "0.1.0", 3, has_same_digests=False),
+    Release("ed888dc", "0.1.0", 3),
     Release("1855ed5", "0.1.0", 4),
     Release("e2988a8", "0.2.0", 5),
     Release("b7e7e3b", "0.3.0", 6),
@@ -32,6 +29,7 @@ RELEASES = (
     Release("3d2ea53", "0.9.1", 11),
     Release("cdb8d75", "0.10.0", 11),
     Release("9c527ba", "0.11.0", 11),
+    Release("b2b676e", "0.12.0", 12),
 )
 
 

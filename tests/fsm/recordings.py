@@ -227,7 +227,8 @@ def _fields_set(value):
 def collect(version):
     """Run the tests, and return a few logs that cover what all their logs do (greedy set cover)."""
     collector = Collector()
-    options = ["-m", "not hypothesis", "-k", "not recordings"]
+    # The slow tests search through very many states, which would all be kept and traced.
+    options = ["-m", "not (hypothesis or slow or release)", "-k", "not recordings"]
     options += ["--timeout=0"]  # tracing makes the tests many times slower
     if run_tests([*options, *SOURCES], collector) != pytest.ExitCode.OK:
         sys.exit("the tests fail: nothing is pinned")
