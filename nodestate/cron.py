@@ -75,15 +75,6 @@ def spec_fault(spec: str) -> str:
     return ""
 
 
-def has_range_over_sunday(spec: str) -> bool:
-    """Say whether a valid spec has a weekday range such as `6-0` or `7-2`.
-
-    Release 0.2.0 cannot read such a range.
-    """
-    terms = (_with_numbers(_WEEKDAYS, one) for one in _items(spec)[_WEEKDAYS])
-    return any(_around_sunday(term) != term for term in terms)
-
-
 def weekday_difference(spec: str) -> str:
     """Describe how a valid spec's weekdays differ between here and Nomad; `""` if they do not.
 

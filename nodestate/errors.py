@@ -71,6 +71,10 @@ class TooBusyError(NoLeaderError):
     """Nothing was sent, because too much is under way; it is safe to try again later."""
 
 
+class OldStateError(NoLeaderError):
+    """Nothing was sent, because the server's state is too old to take writes; try again."""
+
+
 class OutcomeUnknownError(NodestateError):
     """A write was sent but not answered; it may have been applied, or may still be.
 

@@ -309,7 +309,7 @@ class Recovery(Enum):
     """The server knows only an earlier index, because it did not stop cleanly, and the machine has
     rebooted since."""
     NO_MARK = auto()
-    """The server knows no index: its data directory is new, emptied, or of an earlier release."""
+    """The server knows no index: its data directory is new or emptied, or lacks the record."""
 
 
 class StateView(Protocol):

@@ -9,11 +9,13 @@ import asyncio
 import heapq
 import io
 import math
+from contextlib import contextmanager
 
+import pytest
 import structlog
 
 from nodestate import __version__
-from nodestate.errors import NoLeaderError, RequestError
+from nodestate.errors import NoLeaderError, OldStateError, RequestError
 from nodestate.event_buffer import EventBuffer, attribution_of
 from nodestate.fsm import machine
 from nodestate.history.recorder import HISTORY_KEY
@@ -28,10 +30,15 @@ from nodestate.interfaces import (
     SavedSnapshot,
     ServerAddress,
 )
-from nodestate.model.command import FinishRestore
+from nodestate.model.command import FinishRestore, RaiseVersion
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.outcome import Origin, Request
-from nodestate.model.versions import LATEST_VERSION
+from nodestate.model.versions import (
+    LATEST_VERSION,
+    NOT_LIVE,
+    is_live,
+    without_newer_fields,
+)
 from nodestate.observers import Observers
 from nodestate.watch import Watch
 from tests.build import new_state
@@ -292,12 +299,23 @@ class FakeReplica:
         return applied.outcome
 
 
+@contextmanager
+def as_old_release():
+    """Let an old state take writes, so that a test can store what an old release stored.
+
+    The state machine applies the rules of the state's version. Raise the state afterwards.
+    """
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("nodestate.model.versions.OLDEST_LIVE_VERSION", 0)
+        yield
+
+
 class FakeProposer:
     """A proposer that applies every command at once, unless a test says otherwise.
 
     Proposals wait while `gate` is clear. While `errors` is not empty, each proposal raises the next
     of them and applies nothing. `commands` lists the applied commands, and `keys` the idempotency
-    key of each.
+    key of each. As with the real proposer, an old state takes no command but `RaiseVersion`.
     """
 
     def __init__(self, replica, leadership=None):
@@ -318,6 +336,13 @@ class FakeProposer:
             raise self.errors.pop(0)
         if self.leadership.leader_id is None:
             raise NoLeaderError("No cluster leader")
+        version = self.replica.state().version
+        if type(command) is not RaiseVersion and not is_live(
+            version, is_caught_up=True
+        ):
+            raise OldStateError(NOT_LIVE)
+        if version < LATEST_VERSION:
+            command = without_newer_fields(command, version)
         # A command that cannot be encoded must fail here, as it would in the real proposer.
         MSGPACK.encode(command)
         sequence = len(self.commands) + 1

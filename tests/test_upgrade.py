@@ -1,4 +1,7 @@
-"""Tests a rolling upgrade of three servers from each earlier release, while they take writes."""
+"""Tests a rolling upgrade of three servers from the previous release, while they take writes.
+
+Older releases upgrade with all servers stopped; `tests/stored` has their data.
+"""
 
 import json
 import shutil
@@ -12,14 +15,11 @@ import pytest
 
 from nodestate import __version__
 from nodestate.client import SyncClient
-from nodestate.errors import NodestateError, NoLeaderError, OutcomeUnknownError
+from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.local.processes import ServerProcess, lay_out, take_free_ports
-from nodestate.model.outcome import NOT_YET
 from nodestate.model.versions import (
-    HISTORY_VERSION,
     LATEST_VERSION,
-    NAMESPACES_VERSION,
-    VARIABLES_VERSION,
+    OLDEST_LIVE_VERSION,
 )
 from nodestate.testing import QUICK
 from nodestate.testing.cluster import Cluster
@@ -89,14 +89,9 @@ class Upgrade:
                 self.job_ids.add(job_id)
                 until(lambda job_id=job_id: self.client.jobs.allocations(job_id))
                 one.nodes.set_eligibility(node.id, "ineligible", reason="why")
-        if self.release.state_version >= VARIABLES_VERSION:
-            self.pass_variables_round()
+        self.pass_variables_round()
         digests = until(self._digests_of_one_index)
-        for one, digest in digests.items():
-            for other, others_digest in digests.items():
-                is_same_release = (one in self.old) == (other in self.old)
-                if is_same_release or self.release.has_same_digests:
-                    assert digest == others_digest, (one.files.name, other.files.name)
+        assert len(set(digests.values())) == 1, digests
 
     def pass_variables_round(self):
         """Write a variable through each server, and read it and the first one through all."""
@@ -195,12 +190,9 @@ class Upgrade:
         assert raft_stats(leader)["term"] == term
 
 
-EARLIER = [pytest.param(one, marks=pytest.mark.release) for one in RELEASES[:-1]]
-
-
-@pytest.fixture(params=[*EARLIER, RELEASES[-1]], ids=lambda release: release.commit)
-def upgrade(request, tmp_path):
-    release, code = request.param, tmp_path / "old"
+@contextmanager
+def cluster_of(release, tmp_path):
+    code = tmp_path / "old"
     unpack_release(release.commit, code)
     environment = {"PYTHONPATH": str(code)}
     cluster = Cluster(
@@ -218,8 +210,14 @@ def upgrade(request, tmp_path):
             cluster.stop()
 
 
+@pytest.fixture
+def upgrade(tmp_path):
+    with cluster_of(RELEASES[-1], tmp_path) as running:
+        yield running
+
+
 def check_while_mixed(upgrade, new_server):
-    """Check what holds while an old server is left: here, what is new must be refused."""
+    """Check what holds while an old server is left."""
     stats = raft_stats(new_server)
     assert stats["state_version"] == str(upgrade.release.state_version)
     assert stats["state_version_max"] == str(LATEST_VERSION)
@@ -228,10 +226,7 @@ def check_while_mixed(upgrade, new_server):
         upgrade.release.name if one in upgrade.old else __version__
         for one in upgrade.cluster.processes
     ]
-    with SyncClient(new_server.files.url, reason="dropped") as new:
-        if upgrade.release.state_version < NAMESPACES_VERSION:
-            with pytest.raises(NodestateError, match=NOT_YET):
-                new.namespaces.put("ops")
+    with SyncClient(new_server.files.url) as new:
         new.jobs.register(job_body("guest", Namespace="team"))
     for process in upgrade.cluster.processes:
         listed = get(process, "/v1/namespaces?consistent")
@@ -242,14 +237,13 @@ def check_history(upgrade):
     """Check that all servers have all the history that was kept, and none has complained."""
     for process in upgrade.cluster.processes:
         page = get(process, "/v1/history?kind=member,leader&per_page=200&consistent")
-        had_history = upgrade.release.state_version >= HISTORY_VERSION
-        assert (page["Begins"]["Index"] == 0) == had_history
+        assert page["Begins"]["Index"] == 0
         assert all(entry["Time"] for entry in page["Entries"][:1])
         lines = map(json.loads, process.log_text().splitlines())
         told = [line["event"] for line in lines if "history" in line["event"]]
         complaints = [one for one in told if one not in HISTORY_NEWS]
-        # The first server was taken back once: a release with a history wrote to its file.
-        was_written = had_history and process is upgrade.cluster.processes[0]
+        # The first server was taken back once: the old release wrote to its file.
+        was_written = process is upgrade.cluster.processes[0]
         assert complaints in ([], ["history index discarded"] * was_written)
 
 
@@ -262,7 +256,7 @@ def check_replay(process):
 
 
 def check_when_upgraded(upgrade):
-    """Check what holds once the state has the latest version: here, what is new works."""
+    """Check what holds once the state has the latest version."""
     assert until(upgrade.client.deployments.list)
     upgrade.client.namespaces.put("ops")
     names = [one.name for one in upgrade.client.namespaces.list()]
@@ -299,3 +293,27 @@ def test_a_rolling_upgrade_loses_nothing_and_keeps_the_replicas_equal(upgrade):
     assert upgrade.running() == list(servers)
     assert {job.id for job in upgrade.client.jobs.list()} == upgrade.job_ids
     assert {node.id for node in upgrade.client.nodes.list()} >= upgrade.node_ids
+
+
+@pytest.mark.release
+def test_a_server_of_an_older_release_is_refused_until_it_is_upgraded(tmp_path):
+    release = [one for one in RELEASES if one.state_version < OLDEST_LIVE_VERSION][-1]
+    with cluster_of(release, tmp_path) as upgrade:
+        first, second, late = upgrade.cluster.processes
+        upgrade.work()
+        for process in first, second, late:
+            process.stop()
+        first.start()
+        second.start()
+        until(upgrade.add_node)
+
+        late.start(upgrade.old_environment)
+        until(lambda: "peer refused" in first.log_text())
+        upgrade.add_node()
+        assert raft_stats(late)["state_version"] == str(release.state_version)
+        late.stop()
+        upgrade.cluster.start()
+
+        upgrade.work()
+        assert raft_stats(late)["state_version"] != str(release.state_version)
+        assert {node.id for node in upgrade.client.nodes.list()} >= upgrade.node_ids

@@ -49,10 +49,7 @@ NO_JOB: Final = (
     "JobACL names no job, so every task of the namespace has the policy: "
     'set JobID to a job, or to "*" for all'
 )
-ONE_JOB: Final = (
-    'its JobACL is for the one job "*": apply it again at state version 6 to give it to '
-    "every job of the namespace"
-)
+ONE_JOB: Final = 'its JobACL is for the one job "*": apply it again to give it to every job of the namespace'
 LEADING_SLASH: Final = "variable path {} begins with '/', so it matches no variable"
 
 

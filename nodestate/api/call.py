@@ -331,12 +331,6 @@ class HttpCall(Caller):
             self.warn(f"{no_effect('parameter', name)} unless it is true or false")
         return default if value is None else value
 
-    async def warn_before_version(self, version: int, field: str) -> None:
-        """Warn that `field` has no effect, if the cluster has not reached this state version."""
-        await self.wait_for_version(version)
-        if not await self.cluster_has(version):
-            self.warn(f"{no_effect('field', field)} until every server is upgraded")
-
     def warn(self, text: str) -> None:
         """Add a warning to the answer; `text` is one line of ASCII, and quotes no value."""
         self.warnings += (text,)
@@ -500,7 +494,7 @@ class HttpCall(Caller):
     # Writing
 
     async def prepare_write(self) -> None:
-        """Check the idempotency key and the region, and wait until a leader is known."""
+        """Check the idempotency key and the region, and wait until writes are taken."""
         headers = self.request.headers
         self._key = api_request.read_key(headers)
         if api_request.REASON in headers:
@@ -508,8 +502,7 @@ class HttpCall(Caller):
         if self.query:
             api_request.check_region(self.query, self.backend.config)
             self.is_pretty()
-        if self.backend.leadership.status().leader_id is None:
-            await self.wait_for_leader()
+        await self.wait_until_writable()
 
     @override
     async def _submit(self, command: Command) -> Accepted:

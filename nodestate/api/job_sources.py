@@ -10,7 +10,6 @@ from nodestate.calls.problems import too_large
 from nodestate.errors import RequestError
 from nodestate.jobspec.rules import check_counts
 from nodestate.model.job import JobKey, JobSource, version_key
-from nodestate.model.versions import NAMESPACES_VERSION
 from nodestate.secret import Secret
 from nodestate.wire.work import JobSent, JobSubmission, SubmissionSent
 
@@ -32,10 +31,8 @@ async def read_registration(call: HttpCall) -> JobSent:
     return sent
 
 
-async def why_not_kept(call: HttpCall, sent: SubmissionSent) -> str:
+def why_not_kept(sent: SubmissionSent) -> str:
     """Return a warning if the job's source cannot be stored with the job, or else `""`."""
-    if not await call.cluster_has(NAMESPACES_VERSION):
-        return "The job's source is not kept until every server is upgraded."
     flags = sent.variable_flags or {}
     texts = (sent.source, sent.variables, sent.format, *flags, *flags.values())
     byte_count = sum(len(text.encode()) for text in texts)

@@ -126,7 +126,7 @@ class JsonSchemas:
 
     def name_of(self, cls: type[msgspec.Struct]) -> str:
         """Return a record's component name."""
-        name = _RELEASED_NAMES.get(cls, cls.__name__)
+        name = _SCHEMA_NAMES.get(cls, cls.__name__)
         if self._are_received and not name.endswith(RECEIVED):
             return name + RECEIVED_RECORD
         return name
@@ -188,13 +188,13 @@ def _may_be_absent(kind: object) -> bool:
     )
 
 
-_RELEASED_NAMES: Final = {
+_SCHEMA_NAMES: Final = {
     FullNode: "Node",
     TaskStateShown: "TaskState",
     NodeStub: "Stub",
     DrainSpec: "DrainSpecSent",
 }
-"""The schema names that released clients know, where they differ from the class names."""
+"""The names of schemas that differ from the class names: generated clients have them."""
 _SCALARS: Final[dict[type[inspect.Type], Schema]] = {
     inspect.StrType: TEXT,
     inspect.BoolType: BOOLEAN,

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from nodestate.acl.policies import READ_JOB, Capability
 from nodestate.api import request
-from nodestate.api.call import HttpCall, no_effect, read, select_page
+from nodestate.api.call import HttpCall, read, select_page
 from nodestate.api.lists import Creation, Selection
 from nodestate.api.route import flag
 from nodestate.calls.authorization import authorize_if
@@ -26,7 +26,6 @@ from nodestate.model.allocation import Allocation
 from nodestate.model.deployment import Deployment
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.node_id import record_id_prefix
-from nodestate.model.versions import NAMESPACES_VERSION
 from nodestate.query.paging import parse_record_token
 from nodestate.watch import record_key
 
@@ -62,17 +61,6 @@ async def permit_change(
 NO_SHUTDOWN_DELAY: Final = flag(
     "no_shutdown_delay", "Skip the `shutdown_delay` of the groups and tasks."
 )
-
-
-async def skips_shutdown_delay(call: HttpCall) -> bool:
-    """Return whether `?no_shutdown_delay` is set; until all servers know it, warn and ignore it."""
-    if not call.lenient_flag(NO_SHUTDOWN_DELAY.name):
-        return False
-    if not await call.cluster_has(NAMESPACES_VERSION):
-        ignored = no_effect("parameter", NO_SHUTDOWN_DELAY.name)
-        call.warn(f"{ignored} until all servers are upgraded")
-        return False
-    return True
 
 
 def visible(call: HttpCall, record: R | None) -> R | None:

@@ -462,16 +462,11 @@ def read_reason(headers: CIMultiDictProxy[str]) -> str:
 
 
 def is_from_our_client(headers: Mapping[str, str]) -> bool:
-    """Say whether the headers are those of `nodestate.client`, of any release.
+    """Say whether the headers are those of `nodestate.client`.
 
     That client sends no `User-Agent` that names it, so other headers have to identify it.
     """
-    if "Accept" not in headers:
-        return False
-    if headers.get(INDEX_CLUSTER_HEADER) == "*":
-        return True
-    # Releases before 0.5.0 lack that header.
-    return "User-Agent" not in headers and IDEMPOTENCY_KEY in headers
+    return "Accept" in headers and headers.get(INDEX_CLUSTER_HEADER) == "*"
 
 
 def read_key(headers: CIMultiDictProxy[str]) -> str:

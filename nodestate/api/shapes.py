@@ -316,7 +316,7 @@ def _shown_allocated(resources: AllocatedResources) -> AllocatedResources:
 def _shown_metric(metric: AllocMetric) -> AllocMetric:
     """Return placement metrics as they are sent, with 0 or `{}` for fields that are not set.
 
-    Nomad sends null for `ResourcesExhausted`, but our client of release 0.2.0 refuses null there.
+    Nomad sends null for `ResourcesExhausted`, but our API's description promises a map.
     """
     return replace(
         metric,

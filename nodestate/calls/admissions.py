@@ -109,8 +109,8 @@ def takes_callers_tokens(state: State, key: NodeKey) -> bool:
     if node is None or not is_trusted(state, key):
         return False
     if state.version < HTTP_ADMISSIONS_VERSION:
-        # This state does not record how the node joined, and an older server's router does
-        # not check the connection.
+        # A server without a leader may still have such a state, which does not record how the
+        # node joined.
         return not is_own_agent(node)
     return not admission_of(state, key).is_over_http
 
@@ -122,14 +122,13 @@ async def task_tokens(
 
     A node that is not admitted yet is admitted first if the caller `joins_as_agent`, or if ACLs
     are off. The result is empty if the allocation's task group is unknown, or nothing can sign its
-    tokens. Raises `ProblemError` if the state's version is too old, the node is unknown or has
-    another secret, the allocation is not on the node, or the node is still not admitted. Catching
-    up with the leader may raise `NoLeaderError`, and `admit` also `OutcomeUnknownError`.
+    tokens. Raises `ProblemError` if the node is unknown or has another secret, the allocation is
+    not on the node, or the node is still not admitted. Catching up with the leader may raise
+    `NoLeaderError`, and `admit` also `OutcomeUnknownError`.
     """
     backend = caller.backend
     key = caller.node_key()
-    # An older state cannot tell an agent from any other caller with `node:write`.
-    await caller.require_version(ADMISSIONS_VERSION)
+    await caller.wait_until_writable()
     await make_fresh(caller)
     state = backend.view.state()
     if refusal := refuse_agent(state, key, secret_sha256):
@@ -147,6 +146,8 @@ async def task_tokens(
     allocation = state.allocations.get(allocation_id)
     if allocation is None or allocation.node_key != key:
         raise ProblemError(NOT_ON_NODE)
+    # An old backup may just have been restored. Its state cannot tell an agent from any other
+    # caller with `node:write`.
     if state.version < ADMISSIONS_VERSION or not is_trusted(state, key):
         raise ProblemError(NOT_AN_AGENT)
     job = state.job_of(allocation)

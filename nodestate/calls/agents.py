@@ -108,7 +108,6 @@ from nodestate.model.outcome import (
     TimersAnswer,
 )
 from nodestate.model.text import NANOSECONDS, SHOWN_MAX, quoted
-from nodestate.model.versions import LIVENESS_VERSION
 from nodestate.wire.nodes import (
     ClusterListed,
     EventsEmitted,
@@ -633,11 +632,7 @@ async def heartbeat(caller: Caller, sent: HeartbeatSent) -> NodeWritten:
     state = backend.view.state()
     # A node that registered before state version 8 lacks `shows_life`. Its agent was given a
     # long TTL and may rely on that, so the agent is asked to register again.
-    lacks_shows_life = (
-        gives_signs
-        and state.version >= LIVENESS_VERSION
-        and not (node and node.shows_life)
-    )
+    lacks_shows_life = gives_signs and not (node and node.shows_life)
     register_again = lacks_shows_life or has_false_identity(state, question.key)
     return NodeWritten(
         eval_create_index=accepted.eval_create_index,

@@ -19,7 +19,6 @@ from nodestate.calls.permissions import NODE_READ_OR_AGENT, NODE_WRITE, Need
 from nodestate.calls.problems import (
     NO_LEADER,
     NOT_CURRENT,
-    Problem,
     ProblemError,
     refused,
 )
@@ -40,11 +39,6 @@ FRESH_S_MAX: Final = 1.0
 """How long a refusal may wait for this server to catch up with the leader."""
 ADMISSION_S_MAX: Final = 3.0
 """How long a request with a task's token waits for the task's node to be admitted."""
-NOT_FORMED: Final = Problem(
-    503,
-    "the first token works once all servers of the cluster have started, "
-    "with a release that knows acl_bootstrap_sha256",
-)
 
 
 async def authorize(call: Caller, need: Need) -> None:
@@ -129,11 +123,6 @@ async def _bootstrap_by_digest(call: Caller) -> None:
     are bootstrapped already, the entry changes nothing, and a deleted token stays deleted.
     """
     backend = call.backend
-    await call.wait_for_leader()
-    try:
-        await call.require_version(BootstrapByDigest.since)
-    except ProblemError:
-        raise ProblemError(NOT_FORMED) from None
     command = BootstrapByDigest(
         at_ns=backend.clock.now_ns(),
         asked_by=SERVER,

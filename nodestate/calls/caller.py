@@ -38,8 +38,6 @@ from nodestate.calls.permissions import (
 from nodestate.calls.problems import (
     MISSING_NODE_ID,
     NO_LEADER,
-    VERSION_NOT_AGREED,
-    VERSION_NOT_LEARNED,
     Problem,
     ProblemError,
     refused,
@@ -49,6 +47,7 @@ from nodestate.clock import Clock, IdSource
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import (
     NoLeaderError,
+    OldStateError,
     PermissionDeniedError,
     RequestError,
 )
@@ -87,13 +86,11 @@ from nodestate.model.command import (
     ANONYMOUS,
     Command,
     Permit,
-    SetDrain,
 )
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.node import NodeKey
 from nodestate.model.node_id import node_key
 from nodestate.model.outcome import (
-    NOT_YET,
     Accepted,
     Answer,
     IdempotencyKey,
@@ -101,7 +98,7 @@ from nodestate.model.outcome import (
     RefusalCode,
     Refused,
 )
-from nodestate.model.versions import LATEST_VERSION, without_newer_fields
+from nodestate.model.versions import NOT_LIVE, is_live
 from nodestate.observers import Observer
 from nodestate.planning.randomness import NodeOrder, shuffled
 from nodestate.watch import Watch, WatchKey, record_key, table_key
@@ -230,15 +227,10 @@ class Backend:
             self.agents.detach_all()
         self.watch.wake_all()
 
-    def knows_version(self) -> bool:
-        """Say whether the replica's state version can be trusted to be the cluster's.
-
-        A replica that is empty, or is replaying its log, may still be at a version that the cluster
-        has left. Version 0 is never trusted, because no release stays there: a new cluster raises
-        its version once all servers have connected.
-        """
-        version = self.view.state().version
-        return version >= LATEST_VERSION or (version > 0 and self.view.is_caught_up())
+    def is_live(self) -> bool:
+        """Say whether the replica's state version lets this server take writes."""
+        view = self.view
+        return is_live(view.state().version, is_caught_up=view.is_caught_up())
 
     def leader_address(self) -> str:
         """Return the leader's peer address, empty if no leader is known."""
@@ -531,6 +523,22 @@ class Caller(ABC):
                 raise NoLeaderError(NO_LEADER)
             await self.pause()
 
+    async def wait_until_writable(self) -> None:
+        """Return once a leader is known and the replica `is_live`, or raise `NoLeaderError`.
+
+        Call this before a write reads the state, so that the write meets no old state version.
+        After a wait for the state, the permission is checked again.
+        """
+        await self.wait_for_leader()
+        backend = self.backend
+        if backend.is_live():
+            return
+        while not backend.is_live():
+            if self.is_out_of_time() or backend.is_stopping:
+                raise OldStateError(NOT_LIVE)
+            await self.pause()
+        self.permit_again()
+
     async def pause(self) -> None:
         """Sleep before the next check for a leader, but not beyond the request's deadline.
 
@@ -553,15 +561,9 @@ class Caller(ABC):
         the command proposed again; that check may raise `PermissionDeniedError`. Too many writes
         under way raise `ProblemError` too. After a `NoLeaderError` nothing was changed; after an
         `OutcomeUnknownError` the command may have been applied.
-
-        If the command sets a field that the replica's state version lacks, this first waits in
-        `learn_version`.
         """
         if self.reason:
             command = msgspec.structs.replace(command, note=self.reason)
-        backend = self.backend
-        if not backend.knows_version() and _would_lose_field(backend.view, command):
-            await self.learn_version()
         return await self._submit(command)
 
     async def _submit(self, command: Command) -> Accepted:
@@ -576,7 +578,7 @@ class Caller(ABC):
         backend.writing_count += 1
         try:
             if refuse_unknown(backend.view.state(), command) is not None:
-                await self.wait_for_version(command.version_needed)
+                await self._wait_for_version(command.version_needed)
             if self._identity is WITHOUT_ACLS and not command.is_of_agent:
                 # Even without ACLs, a change that comes with the node's own SecretID is
                 # recorded as the agent's.
@@ -610,46 +612,10 @@ class Caller(ABC):
         finally:
             backend.writing_count -= 1
 
-    async def learn_version(self) -> None:
-        """Wait until the replica knows the cluster's state version, or raise a 503.
-
-        After a wait the permission is checked again.
-        """
-        backend = self.backend
-        if backend.knows_version():
-            return
-        while not backend.knows_version():
-            if self.is_out_of_time() or backend.is_stopping:
-                is_new = backend.view.is_caught_up()
-                problem = VERSION_NOT_AGREED if is_new else VERSION_NOT_LEARNED
-                if not self.is_over_http:
-                    # Nomad's agents repeat a call that fails with this text.
-                    problem = Problem(503, f"{NO_LEADER}: {problem.text}")
-                raise ProblemError(problem)
-            await self.pause()
-        self.permit_again()
-
-    async def cluster_has(self, version: int) -> bool:
-        """Say whether the cluster has reached a state version.
-
-        Call this before dropping the part of a write that needs that version. If the replica's
-        version is lower, this waits and raises as `learn_version` does.
-        """
-        view = self.backend.view
-        if view.state().version < version:
-            await self.learn_version()
-        return view.state().version >= version
-
-    async def require_version(self, version: int) -> None:
-        """Wait briefly for the state to reach `version`; refuse the request if it does not."""
-        await self.wait_for_version(version)
-        if self.backend.view.state().version < version:
-            raise refused(Refused(RefusalCode.CONFLICT, NOT_YET))
-
-    async def wait_for_version(self, version: int) -> None:
+    async def _wait_for_version(self, version: int) -> None:
         """Wait up to `VERSION_S_MAX` for the state to reach `version`; a timeout is no error.
 
-        A new cluster raises the version a moment after its servers have connected.
+        A new cluster reaches the latest version a moment after all its servers have connected.
         """
         backend = self.backend
         until_s = backend.clock.monotonic_s() + min(VERSION_S_MAX, self.remaining_s())
@@ -664,16 +630,6 @@ class Caller(ABC):
         used = self.idempotency()
         known = self.backend.view.state().idempotency_keys
         return used is not None and (self.asked_by(), used.key) in known
-
-
-def _would_lose_field(view: StateView, command: Command) -> bool:
-    """Say whether the command sets a field that the replica's state version lacks."""
-    version = view.state().version
-    if isinstance(command, SetDrain) and version == 0 and view.is_caught_up():
-        # Every plain drain sets `keeps_start_first`. A new cluster has no `StartFirst` to keep, so
-        # losing this field does no harm.
-        command = msgspec.structs.replace(command, keeps_start_first=False)
-    return without_newer_fields(command, version) != command
 
 
 @lru_cache(maxsize=NODE_KEYS_KEPT_MAX)

@@ -137,8 +137,7 @@ def _read_service(state: State, namespace: str, name: str) -> list[_Read]:
     ids = sorted(state.services_by_lower_name.group((namespace, name.lower())))
     service = [state.services[id_] for id_ in ids]
     read = []
-    # Agents of 0.4.0 and 0.5.0 look only at an instance's health, so send the health that
-    # `as_served` gives.
+    # Send the health that `as_served` gives, so that a look-up agrees with the list of a service.
     for stored, served in zip(service, as_served(service, service), strict=True):
         if node := state.node(state.allocations[stored.alloc_id].node_key):
             read.append(_Read(served, node, mark_of(state, stored)))

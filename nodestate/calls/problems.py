@@ -13,6 +13,7 @@ import msgspec
 from nodestate.errors import (
     NodestateError,
     NoLeaderError,
+    OldStateError,
     OutcomeUnknownError,
     PermissionDeniedError,
     RequestError,
@@ -89,19 +90,6 @@ NOT_RECOVERED: Final = {
     }.items()
 }
 """Errors by stage of recovery. Each begins with `NO_LEADER`, so that agents try another server."""
-VERSION_NOT_LEARNED: Final = Problem(
-    503,
-    "this server has not caught up since its start, and cannot store all fields of "
-    "this write yet: try again, or ask another server",
-    _RETRY,
-)
-VERSION_NOT_AGREED: Final = Problem(
-    503,
-    "this new cluster cannot store all fields of this write until all its servers have "
-    "been connected at once: start the missing servers, or remove them with "
-    "'nodestate operator raft remove-peer'",
-    _RETRY,
-)
 # After a defect, it is unknown whether the write was applied.
 INTERNAL: Final = Problem(500, INTERNAL_ERROR, outcome=OUTCOME_IS_UNKNOWN)
 
@@ -116,7 +104,7 @@ def problem_of(error: NodestateError) -> Problem:
         case PermissionDeniedError():
             need = b"X-Nodestate-Need: %b\r\n" % str(error).encode("ascii")
             return Problem(403, PERMISSION_DENIED, need)
-        case TooBusyError():
+        case TooBusyError() | OldStateError():
             return Problem(503, str(error), _RETRY)
         case NoLeaderError():
             return Problem(503, NO_LEADER, _RETRY)

@@ -20,7 +20,6 @@ from msgspec.structs import asdict
 
 from nodestate.acl.tasks import Claims
 from nodestate.calls import agents
-from nodestate.calls.authorization import make_fresh
 from nodestate.calls.caller import Caller
 from nodestate.calls.changes import Concern, Interest
 from nodestate.calls.options import ALL_NAMESPACES
@@ -34,7 +33,6 @@ from nodestate.jobspec.blocks import blocks_of
 from nodestate.model.command import UpdateServices
 from nodestate.model.conditions import UNREACHABLE
 from nodestate.model.service import FAILING, ServiceInstance, as_heard, instance_fault
-from nodestate.model.versions import SERVICE_HEALTH_VERSION, SERVICES_VERSION
 from nodestate.planning.steps import filtered
 from nodestate.query.filters import compile_filter, records_per_step
 from nodestate.wire.services import (
@@ -423,20 +421,8 @@ async def update(
     state machine notice that a newer report may have overtaken this one: during a wait, the agent
     may give up, and send a newer report through another server. Pass no index for Nomad's agent,
     which must not be asked to repeat a report (`fsm.service_reports`).
-
-    If the state version has no service registry yet, this writes nothing and returns 0. An
-    error would make the agent fail the allocation. The agent registers its instances again once
-    the version has been raised.
     """
     backend = caller.backend
-    if backend.view.state().version < SERVICE_HEALTH_VERSION and any(
-        one.is_consuls for one in instances
-    ):
-        await make_fresh(caller)
-        if not await caller.cluster_has(SERVICE_HEALTH_VERSION):
-            # This state version stores no provider. Consul's instances would look like Nomad's,
-            # and change the templates that list services.
-            instances = [one for one in instances if not one.is_consuls]
     command = UpdateServices(
         key=caller.node_key(),
         secret_sha256=agents.claimed_secret_digest(caller, secret),
@@ -453,10 +439,6 @@ async def update(
     )
     try:
         await agents.refuse_wrong_secret(caller, command.key, command.secret_sha256)
-        if backend.view.state().version < SERVICES_VERSION:
-            await make_fresh(caller)  # this server may only be behind
-            if not await caller.cluster_has(SERVICES_VERSION):
-                return 0
         return (await caller.propose(command)).index
     except ProblemError as error:
         raise await agents.masked_error(caller, error) from None

@@ -4,7 +4,7 @@ import posixpath
 from collections.abc import Iterator
 from typing import Final
 
-from nodestate.cron import LOCAL, find_zone, has_range_over_sunday, spec_fault
+from nodestate.cron import find_zone, spec_fault
 from nodestate.model.batch import (
     CRON,
     PAYLOAD_FORBIDDEN,
@@ -66,19 +66,6 @@ def _validate_periodic(periodic: Periodic) -> Iterator[str]:
         for spec in specs:
             if fault := spec_fault(spec):
                 yield f"Invalid cron spec {quoted(spec)}: {fault}"
-
-
-def has_newer_timetable(job: Job) -> bool:
-    """Say whether a valid job's schedule needs the state version `TIMETABLES_VERSION`.
-
-    A leader of an older release cannot launch such a job.
-    """
-    periodic = job.periodic
-    if periodic is None or not periodic.enabled:
-        return False
-    return periodic.time_zone == LOCAL or any(
-        map(has_range_over_sunday, periodic.all_specs)
-    )
 
 
 def _validate_parameterized(block: Parameterized) -> Iterator[str]:

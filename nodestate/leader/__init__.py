@@ -1,7 +1,8 @@
 """The services that run only on the leader; their decisions are made in `planning`.
 
 `services` starts them as tasks when this server is ready to lead, and cancels them when the
-term ends. `term` has the loop that each service runs; one turn of that loop is called a pass.
+term ends. A state below `OLDEST_LIVE_VERSION` is raised first, so no service knows older rules.
+`term` has the loop that each service runs; one turn of that loop is called a pass.
 
 - `contacts` remembers when each node was heard, and runs the `timers` for the `periods` that a
   node may be silent. `suspicion` then marks the node unreachable, and `heartbeats` marks it down

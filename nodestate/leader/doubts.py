@@ -19,14 +19,13 @@ from nodestate.model.holds import SHUTDOWN, hold_of
 from nodestate.model.node import Node, NodeKey
 from nodestate.model.outcome import Accepted
 from nodestate.model.text import NANOSECONDS
-from nodestate.model.versions import LIVENESS_VERSION
 from nodestate.planning.guard import of_node
 
 SETTLE_S: Final = 30.0
 """How long agents get to reconnect after an election or a restore, before any doubt ends.
 
-By the rules of state version 8, a node that has returned also stays in doubt for this long, so that
-the other nodes can follow.
+A node that was stored with state version 8 may have returned and still be in doubt. That doubt also
+lasts this long, so that the other nodes can follow.
 """
 REST_S_MIN: Final = 1.0
 REST_S_MAX: Final = 5.0
@@ -45,8 +44,7 @@ class Doubts(LeaderService):
     def covers(self, node: Node) -> bool:
         """Say whether the node's work would be waited for in a doubt."""
         config = self._term.config
-        is_old = self._term.view.state().version < LIVENESS_VERSION
-        if is_old or not config.network_doubt_s or hold_of(node, SHUTDOWN):
+        if not config.network_doubt_s or hold_of(node, SHUTDOWN):
             return False
         if node.shows_life:
             return True

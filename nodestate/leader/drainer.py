@@ -13,7 +13,6 @@ from nodestate.interfaces import Metrics
 from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.model.command import CompleteDrains, MarkAllocations
 from nodestate.model.outcome import Refused
-from nodestate.model.versions import LATE_DECISIONS_VERSION
 from nodestate.planning.drains import (
     DrainPlan,
     WaitingDrains,
@@ -30,11 +29,6 @@ REST_S_MAX: Final = 0.5
 
 The pause grows with a pass's duration, and a pass may be long only because it shared the event
 loop with the scheduler.
-"""
-RESTORE_POLL_S: Final = 0.5
-"""How often a drain's completion is retried during a restore.
-
-The drainer has to poll, because it is not woken when a restore is abandoned.
 """
 
 
@@ -70,15 +64,12 @@ class Drainer(LeaderService):
     async def look(self) -> float | None:
         clock = self._term.clock
         began_s = clock.monotonic_s()
-        generation = self._term.view.state().generation
         plan = await self._plan()
         took_s = clock.monotonic_s() - began_s
         blame_count = self._guard.blame_count
         for command in drain_commands(plan, clock.now_ns(), self._term.ids.new_seed):
             if isinstance(command, MarkAllocations):
                 is_written = await self._mark(command)
-            elif self._must_wait_for_restore(generation):
-                return RESTORE_POLL_S
             elif self._guard.blame_count == blame_count:
                 is_written = await self._complete(command)
             else:
@@ -97,17 +88,6 @@ class Drainer(LeaderService):
             return IDLE_S_MAX
         left_ns = max(0, plan.next_deadline_ns - clock.now_ns())
         return min(IDLE_S_MAX, left_ns / 1e9)
-
-    def _must_wait_for_restore(self, generation: int) -> bool:
-        """Say whether a restore holds up the completion of drains; only up to state version 11.
-
-        Those versions check a completion only against its node. A restore may bring the node back
-        unchanged, but with unmarked work, which would stay on the drained node.
-        """
-        state = self._term.view.state()
-        if state.version >= LATE_DECISIONS_VERSION:
-            return False
-        return state.is_restoring or state.generation != generation
 
     async def _plan(self) -> DrainPlan:
         state = self._term.view.state()

@@ -47,7 +47,10 @@ from nodestate.model.outcome import (
     ResetFileAnswer,
 )
 from nodestate.model.text import NANOSECONDS
-from nodestate.model.versions import DEPLOYMENTS_VERSION, LATEST_VERSION
+from nodestate.model.versions import (
+    LATEST_VERSION,
+    OLDEST_LIVE_VERSION,
+)
 from nodestate.planning.garbage import ANY_AGE, Ages, Sweep, plan_garbage
 from nodestate.planning.guard import Subject, of_owner
 
@@ -389,7 +392,7 @@ class KeyExpiry(LeaderService):
         latest = latest_key(state)
         self._indexes.append(0 if latest is None else latest.index)
         index = self._indexes.popleft()
-        if state.version >= DEPLOYMENTS_VERSION and index > expired_keys_index(state):
+        if index > expired_keys_index(state):
             command = CollectGarbage(
                 at_ns=self._term.clock.now_ns(),
                 asked_by=SERVER,
@@ -470,6 +473,9 @@ class VersionRaiser(LeaderService):
 
     After an upgrade, that happens when the last server has come back with the new release. A
     state that is restored from an older snapshot is raised again.
+
+    The raise to `OLDEST_LIVE_VERSION` does not wait for absent members: a server that lacks that
+    version is refused when it returns.
     """
 
     name = "version"
@@ -483,7 +489,7 @@ class VersionRaiser(LeaderService):
     @override
     async def look(self) -> float:
         """Raise the version if possible; check more often at first, while peers connect."""
-        version = min(self._known_version(), LATEST_VERSION)
+        version = min(max(self._known_version(), OLDEST_LIVE_VERSION), LATEST_VERSION)
         if self._term.view.state().version < version:
             command = RaiseVersion(
                 at_ns=self._term.clock.now_ns(), asked_by=SERVER, version=version

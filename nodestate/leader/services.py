@@ -10,6 +10,7 @@ from structlog.typing import FilteringBoundLogger
 from nodestate.calls.keyring import Keyring
 from nodestate.clock import Clock, IdSource
 from nodestate.config.settings import ServerConfig
+from nodestate.fsm.state import SETTINGS
 from nodestate.interfaces import Leadership, Metrics, Proposer, StateView
 from nodestate.leader.conditions import ConditionExpiry
 from nodestate.leader.contacts import TIMERS
@@ -55,13 +56,17 @@ from nodestate.model.outcome import (
     Trouble,
     TroublesAnswer,
 )
+from nodestate.model.versions import OLDEST_LIVE_VERSION
 from nodestate.planning.randomness import NodeOrder, shuffled
-from nodestate.watch import Watch
+from nodestate.watch import Waiter, Watch, table_key
 
 NOT_LEADER: Final = "failed to reset heartbeat since server is not leader"
 
 # mypy does not accept a union as a `type[T]`.
 _QUESTION: Final[msgspec.msgpack.Decoder[Question]] = msgpack_decoder(Question)  # type: ignore[arg-type]
+
+_Loop = tuple[str, Callable[[], Awaitable[None]]]
+"""A service's name, and the function that runs the service."""
 
 
 class LeaderServices:
@@ -104,7 +109,6 @@ class LeaderServices:
         self._term: LeaderTerm | None = None
         self._heartbeats: Heartbeats | None = None
         self._external: ExternalHeartbeats | None = None
-        self._is_changed = asyncio.Event()
         self._collector: GarbageCollector | None = None
         self._scheduler: Scheduler | None = None
         self._heartbeat_metrics = HeartbeatMetrics(metrics)
@@ -149,13 +153,15 @@ class LeaderServices:
 
     async def run(self) -> None:
         """Run the services during each term in which this server leads, until cancelled."""
-        self._leadership.on_change(self._is_changed.set)
-        while True:
-            self._is_changed.clear()
-            if self._leadership.is_ready_to_lead():
-                await self._serve(self._leadership.status().term)
-            else:
-                await self._is_changed.wait()
+        # The settings have the state's version, and a restore wakes every waiter.
+        with self._watch.waiter(table_key(SETTINGS)) as changed:
+            self._leadership.on_change(changed.wake)
+            while True:
+                changed.rearm()
+                if self._leadership.is_ready_to_lead():
+                    await self._serve(self._leadership.status().term, changed)
+                else:
+                    await changed.wait_until_woken()
 
     def answer_at_once(self, question: bytes) -> bytes | None:
         """Answer an encoded question if that needs no waiting, as for most heartbeats.
@@ -212,8 +218,12 @@ class LeaderServices:
             case ReadTroubles():
                 return TroublesAnswer(self._troubles())
 
-    async def _serve(self, number: int) -> None:
-        """Run the services until term `number` is over; return when all their tasks have ended."""
+    async def _serve(self, number: int, changed: Waiter) -> None:
+        """Run the services until term `number` is over; return when all their tasks have ended.
+
+        The services know only the rules of a live state. While the state is older, `VersionRaiser`
+        runs alone. So this also returns when the state is raised, or an old backup is restored.
+        """
         term: LeaderTerm
         term = self._term = LeaderTerm(
             number=number,
@@ -230,6 +240,32 @@ class LeaderServices:
             longest_term_since_outage_s=self._leadership.longest_term_since_outage_s(),
             since_outage_s=self._leadership.since_outage_s(),
         )
+        is_old = self._is_state_old()
+        raiser = VersionRaiser(term, self._known_version)
+        loops: list[_Loop] = [(raiser.name, raiser.run)]
+        if not is_old:
+            loops += self._make_services(term)
+            up_count = len(self._view.state().budget_counts.alive)
+            term.logger.info("leader services started", timers=up_count)
+        try:
+            async with asyncio.TaskGroup() as group:
+                tasks = [
+                    group.create_task(_supervise(term, name, run), name=name)
+                    for name, run in loops
+                ]
+                while self._is_term_on() and self._is_state_old() == is_old:
+                    changed.rearm()
+                    await changed.wait_until_woken()
+                for task in tasks:
+                    task.cancel()
+        finally:
+            self._term = self._heartbeats = self._scheduler = self._collector = None
+            self._external = None
+        if not is_old:
+            term.logger.info("leader services stopped")
+
+    def _make_services(self, term: LeaderTerm) -> list[_Loop]:
+        """Make the services for a live state, and return their loops."""
         heartbeats = self._heartbeats = Heartbeats(term, self._heartbeat_metrics)
         external = self._external = ExternalHeartbeats(term, heartbeats.clock)
         scheduler = self._scheduler = Scheduler(term, self._scheduler_metrics)
@@ -255,32 +291,17 @@ class LeaderServices:
             RestoreExpiry(term),
             LockExpiry(term),
             Rekeyer(term, self._keyring),
-            VersionRaiser(term, self._known_version),
             StatusWriter(term),
             scheduler,
         )
-        loops = [
+        return [
             (TIMERS, heartbeats.watch_timers),
             *((one.name, one.run) for one in services),
             *[(WORKER, scheduler.work)] * WORKERS,
         ]
-        up_count = len(self._view.state().budget_counts.alive)
-        term.logger.info("leader services started", timers=up_count)
-        try:
-            async with asyncio.TaskGroup() as group:
-                tasks = [
-                    group.create_task(_supervise(term, name, run), name=name)
-                    for name, run in loops
-                ]
-                while self._is_term_on():
-                    self._is_changed.clear()
-                    await self._is_changed.wait()
-                for task in tasks:
-                    task.cancel()
-        finally:
-            self._term = self._heartbeats = self._scheduler = self._collector = None
-            self._external = None
-        term.logger.info("leader services stopped")
+
+    def _is_state_old(self) -> bool:
+        return self._view.state().version < OLDEST_LIVE_VERSION
 
     def _is_term_on(self) -> bool:
         """Say whether this server still leads in the term for which the services were started."""

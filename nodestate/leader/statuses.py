@@ -18,7 +18,6 @@ from nodestate.model.job import Job
 from nodestate.model.node import Node
 from nodestate.model.outcome import Accepted
 from nodestate.model.set_aside import SET_ASIDE, described, reasons_in
-from nodestate.model.versions import SET_ASIDE_VERSION
 from nodestate.planning.guard import Subject
 from nodestate.planning.steps import filtered
 
@@ -103,13 +102,13 @@ class StatusWriter(LeaderService):
     ) -> ExplainStatus | None:
         """Return the command that brings the reasons in a record's status up to date.
 
-        The result is `None` if the status is right already, the record is no existing job or
-        node, or the state version is too old. A record that needs no more writes is forgotten.
+        The result is `None` if the status is right already, or the record is no existing job or
+        node. A record that needs no more writes is forgotten.
         """
         state = self._term.view.state()
         table, key = subject
         record = getattr(state, table).get(key) if table in (JOBS, NODES) else None
-        if record is None or state.version < SET_ASIDE_VERSION:
+        if record is None:
             self._described.pop(subject, None)
             return None
         shown = reasons_in(record.status_description)

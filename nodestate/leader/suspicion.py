@@ -18,7 +18,6 @@ from nodestate.model.command import SERVER, SuspectNodes
 from nodestate.model.conditions import NOT_HEARD
 from nodestate.model.node import NodeKey
 from nodestate.model.outcome import Accepted
-from nodestate.model.versions import LIVENESS_VERSION
 from nodestate.planning.guard import of_node
 
 NODES_PER_COMMAND_MAX: Final = 512
@@ -59,8 +58,6 @@ class Suspicion(LeaderService):
     def _differing(self, keys: Collection[NodeKey]) -> list[NodeKey]:
         """Return the nodes whose condition differs from the suspicion, and can be written."""
         state = self._term.view.state()
-        if state.version < LIVENESS_VERSION:
-            return []
         differing = []
         for key in keys:
             node = state.node(key)

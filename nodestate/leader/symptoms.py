@@ -13,7 +13,6 @@ from nodestate.leader.drainer import REST_SHARE
 from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.model.command import SERVER, ConditionReport, SetConditions
 from nodestate.model.node import NodeKey
-from nodestate.model.versions import CONDITIONS_VERSION
 from nodestate.planning.guard import of_node
 from nodestate.planning.steps import Steps, filtered, ordered
 from nodestate.planning.symptoms import ChangedNodes, Diagnosis, diagnose
@@ -45,9 +44,6 @@ class SymptomWatcher(LeaderService):
     async def look(self) -> float | None:
         state = self._term.view.state()
         clock = self._term.clock
-        if state.version < CONDITIONS_VERSION:
-            await clock.sleep(REST_S_MIN)
-            return IDLE_S_MAX
         began_s = clock.monotonic_s()
         found = await in_slices(self._examine(state), clock)
         took_s = clock.monotonic_s() - began_s

@@ -13,7 +13,7 @@ from nodestate.model.acl import ACLPolicy, ACLRole, ACLToken, OneTimeToken
 from nodestate.model.allocation import DesiredTransition, ReportedAllocation
 from nodestate.model.batch import LaunchCursor
 from nodestate.model.evaluation import Evaluation, Plan
-from nodestate.model.job import Job, JobKey, JobSource, JobType, Opaque
+from nodestate.model.job import Job, JobKey, JobSource, Opaque
 from nodestate.model.join_token import JoinToken
 from nodestate.model.namespace import Namespace
 from nodestate.model.node import (
@@ -151,13 +151,6 @@ class RegisterNodes(_Command, frozen=True, kw_only=True, tag="node.register"):
     @property
     def has_external(self) -> bool:
         return any(one.node.external for one in self.registrations)
-
-    @property
-    @override
-    def version_needed(self) -> int:
-        # If `external` were dropped, as an agent's newer fields are, the result would be an
-        # ordinary node without a secret.
-        return EXTERNAL_NODES_VERSION if self.has_external else self.since
 
 
 class AdmitAgents(_Command, frozen=True, kw_only=True, tag="node.admit"):
@@ -599,14 +592,6 @@ class RegisterJob(_Command, frozen=True, kw_only=True, tag="job.register"):
     keeps_resources: Annotated[bool, Since(7, is_optional=True)] = False
     """Existing tasks keep their resources, except for networks."""
 
-    @property
-    @override
-    def version_needed(self) -> int:
-        needed = version_of_fields(self)
-        if self.job.type is JobType.SYSBATCH or self.job.is_parent:
-            needed = max(needed, JOB_KINDS_VERSION)
-        return max(needed, DEPLOYMENTS_VERSION) if self.job.has_patterns else needed
-
 
 class DeregisterJob(_Command, frozen=True, kw_only=True, tag="job.deregister"):
     """Stop or purge a job, and create an evaluation; `eval_priority` 0 is the job's."""
@@ -854,8 +839,8 @@ class ApplyPlan(_Command, frozen=True, kw_only=True, tag="plan.apply"):
     @property
     @override
     def version_needed(self) -> int:
-        # Scheduling goes on during an upgrade: the proposer drops other newer fields.
-        return self.since if self.plan.rollout is None else DEPLOYMENTS_VERSION
+        # Scheduling goes on during an upgrade: the proposer drops newer fields.
+        return self.since
 
 
 class EvaluationChange(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):

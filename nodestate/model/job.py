@@ -511,11 +511,6 @@ class Job(Record, frozen=True, kw_only=True):
         return JobKey((self.namespace, parent)) if is_child else None
 
     @property
-    def has_patterns(self) -> bool:
-        """Say whether one of its datacenters has a wildcard."""
-        return any("*" in name for name in self.datacenters)
-
-    @property
     def submit_index(self) -> int:
         """Return `job_modify_index`, capped so that it is comparable with other records' indexes.
 

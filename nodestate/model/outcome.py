@@ -231,7 +231,7 @@ class Heartbeat(msgspec.Struct, frozen=True, gc=False, kw_only=True, tag="heartb
     status: NodeStatus | None
     secret_sha256: SecretBytes
     at_ns: int
-    """Read only by leaders of earlier releases, because a starting server's time may be wrong."""
+    """Not read, because a starting server's time may be wrong. A leader of 0.12.0 requires it."""
     asked_by: str
     seed: bytes
     receipt: str | None = None

@@ -59,8 +59,6 @@ RECONNECTS_VERSION: Final = 5
 """Agents fetch an allocation again after a reconnect, and report on it after a restore."""
 JOB_KINDS_VERSION: Final = 5
 """Adds sysbatch, periodic and parameterized jobs."""
-COMPRESSED_ENTRIES_VERSION: Final = 5
-"""Large plans and reports are compressed in the log."""
 HOLDS_VERSION: Final = 5
 """Adds holds on nodes, and `cas` to the writes of a node."""
 HISTORY_VERSION: Final = 5
@@ -82,8 +80,6 @@ TIMETABLES_VERSION: Final = 6
 that is stopping holds launches back."""
 INHERITED_SOURCES_VERSION: Final = 6
 """A job version made by a stop, a scaling or a revert inherits the source of its base version."""
-PREEMPTION_SWITCHES_VERSION: Final = 6
-"""Keeps the scheduler's switches for preemption, which have no effect."""
 ERASURES_VERSION: Final = 6
 """Adds the erasure of a job's past from the history."""
 SET_ASIDE_VERSION: Final = 6
@@ -124,8 +120,6 @@ SYSTEM_DEPLOYMENTS_VERSION: Final = 7
 """A system job with an update block has deployments."""
 LATER_FIELDS_VERSION: Final = 7
 """A job keeps the fields of later versions of Nomad, such as `Secrets`."""
-REQUEST_OPTIONS_VERSION: Final = 7
-"""Adds a namespace's network modes, `PreserveResources`, and the priority of a dispatch."""
 NO_GAP_VERSION: Final = 8
 """The service registry hides a drain's replacement until the replacement is healthy.
 
@@ -208,6 +202,10 @@ handlers of writes, the leader and the planner know no older rules.
 A state is older while old entries are replayed, and after the restore of an old backup, until the
 leader raises it. So `fsm/` keeps the old rules, and a read may meet an old state.
 """
+NOT_LIVE: Final = (
+    "this server takes no writes while it catches up, or while the cluster's state_version is "
+    f"below {OLDEST_LIVE_VERSION}: try again, or upgrade every server"
+)
 
 LAYOUT_VERSION_MIN: Final = DEPLOYMENTS_VERSION
 """Records of older states are encoded with the fields of this version, as its release did."""
@@ -228,6 +226,15 @@ class Since:
 
 
 _ALWAYS: Final = Since(0)
+
+
+def is_live(version: int, *, is_caught_up: bool) -> bool:
+    """Say whether a replica at this state version may propose commands.
+
+    A replica that is still replaying may be at a version that the cluster has left. Its proposer
+    would drop the newer fields of an agent's write, although the cluster could store them.
+    """
+    return version >= (OLDEST_LIVE_VERSION if is_caught_up else LATEST_VERSION)
 
 
 def version_of_fields(value: object) -> int:

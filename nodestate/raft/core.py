@@ -514,9 +514,8 @@ class Engine(SyncObjBase):
         makes this server a follower. Votes for an earlier election, or for another incarnation of
         this server, are ignored.
         """
-        if message.is_granted and message.incarnation not in ("", self._incarnation):
-            # The vote was for a candidate with this server's id, but another data directory. An
-            # empty incarnation comes from a release that does not send one.
+        if message.is_granted and message.incarnation != self._incarnation:
+            # The vote was for a candidate with this server's id, but another data directory.
             return
         if message.is_pre_vote and message.is_granted:
             if self._pre_votes is not None and message.term == self._term + 1:
@@ -954,11 +953,7 @@ class Engine(SyncObjBase):
         if message.term != self._contact_term:
             self._contact_term = message.term
             contact.restart()
-        # An earlier release sends no `heard_sequence`, so the time of reading has to do.
-        if message.heard_sequence is None:
-            contact.at_s = now
-        else:
-            contact.on_answered(message.heard_sequence)
+        contact.on_answered(message.heard_sequence)
         contact.on_sent(message.sequence, now)
         # The leader is not sure that it still leads, or has had no reply from here yet. Its
         # commit index then proves nothing about the age of the state.

@@ -22,8 +22,7 @@ NOOP: Final = 1
 FORMATION: Final = 2
 CONFIGURATION: Final = 3
 COMPRESSED_COMMAND: Final = 4
-"""The kind of a command that is stored as one zstd frame. Such entries are written from state
-version `COMPRESSED_ENTRIES_VERSION` on."""
+"""The kind of a command that is stored as one zstd frame."""
 
 # A frame holds 8 MiB; the rest is room for the message around one entry.
 BODY_BYTES_MAX: Final = (8 << 20) - (64 << 10)

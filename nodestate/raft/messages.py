@@ -2,7 +2,7 @@
 
 A frame is a big-endian length of four bytes and that many bytes of msgpack. The length is checked
 before the rest of the frame is awaited. Fields are written by position, so a new field goes last,
-with a default that means what older servers mean. Tags never change.
+with a default that means what the previous release means. Tags never change.
 """
 
 from collections import deque
@@ -51,8 +51,10 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
     `address` is where peers reach the sender, and `called_id` is the server that the sender wants
     to reach. `members_index` is the index of the sender's latest configuration entry, and
-    `has_moved` says that the sender's addresses are newer than that entry's. Earlier releases
-    send neither of these two fields.
+    `has_moved` says that the sender's addresses are newer than that entry's.
+
+    `state_version` is as in `Welcome`. Servers of 0.12.0 do not send it, so only `Welcome` can tell
+    them from older servers.
     """
 
     protocol: Natural
@@ -64,13 +66,15 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
     http_address: Id = ""
     members_index: Natural = 0
     has_moved: bool = False
+    state_version: Natural = 0
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """The answer of a server that accepts the connection.
 
     `state_version` is the newest state version whose rules the server knows. `rpc_address` is
-    where agents reach the server, or "". Servers of 0.1.0 send no `release`.
+    where agents reach the server, or "". The defaults let the `Welcome` of any release be decoded,
+    so that an old server is refused with the reason.
     """
 
     server_id: Id
@@ -88,10 +92,7 @@ class HelloRefusal(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class RequestVote(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
-    """Ask for a vote or a pre-vote.
-
-    `incarnation` is the candidate's, or "" from a release that does not send it.
-    """
+    """Ask for a vote or a pre-vote; `incarnation` is the candidate's."""
 
     term: Natural
     last_index: Natural
@@ -120,7 +121,7 @@ class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=Fal
 
     `heard_sequence` is the latest message to which the leader has this follower's reply. The
     follower thus knows that this message was sent after that reply. It is 0 while the leader is
-    not sure that it still leads, and `None` from a release that does not send it.
+    not sure that it still leads.
 
     `is_commit_only` marks a message that is sent just to move the commit index. A follower whose
     log matches need not answer it.
@@ -132,7 +133,7 @@ class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=Fal
     commit_index: Natural
     sequence: Natural
     entries: tuple[Entry, ...]
-    heard_sequence: Natural | None = None
+    heard_sequence: Natural = 0
     is_commit_only: bool = False
 
 

@@ -18,6 +18,8 @@ What holds here:
   one turn of the event loop; a large entry is decoded and decided in earlier turns
   (`preparation`).
 - A proposal ends in exactly one way: applied, certainly not in the log, or unknown.
+- No command but `RaiseVersion` is proposed below `OLDEST_LIVE_VERSION` (`proposer`), and a peer that
+  lacks that version is refused (`peers`).
 - The events up to a snapshot's index are on disk before the snapshot is. Only event streams
   depend on those events.
 - The index at which a server answers never goes back, even after a restart (`recovery`).

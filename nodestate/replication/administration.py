@@ -569,7 +569,6 @@ class Administration:
         try:
             host, _ = split_address(address)
         except ValueError as error:
-            # Servers of an older release forward the address unchecked.
             raise RequestError(f"address {address!r}: {error}") from error
         if not (self._config.has_peer_tls or is_loopback(host)):
             raise RequestError(

@@ -18,7 +18,7 @@ import structlog
 
 from nodestate.clock import Clock
 from nodestate.config.settings import ServerConfig
-from nodestate.errors import NoLeaderError, OutcomeUnknownError, TooBusyError
+from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.interfaces import Metrics, Spawner
 from nodestate.model.text import NANOSECONDS, format_duration
 from nodestate.replication.leader_calls import CLOCK
@@ -152,12 +152,12 @@ _ANSWER: Final = msgspec.msgpack.Decoder(_Answer)
 
 
 class _Reading(NamedTuple):
-    """A peer's `_Answer`, as spans. `wall` is `None` if the peer's release cannot tell its time."""
+    """A peer's `_Answer`, as spans."""
 
     asked_s: float
-    wall: Span | None = None
-    cluster: Span | None = None
-    logged_ns: int = 0
+    wall: Span
+    cluster: Span | None
+    logged_ns: int
 
 
 class Timekeeper:
@@ -232,8 +232,7 @@ class Timekeeper:
     async def _read(self, peer_id: str) -> None:
         """Ask a peer for its time, store the reading, and adjust the cluster's time.
 
-        Does nothing if no readable answer comes. If a connected peer refuses the request, a
-        reading without a time is stored.
+        Does nothing if no readable answer comes.
         """
         asked_s = self._clock.monotonic_s()
         try:
@@ -241,20 +240,12 @@ class Timekeeper:
                 peer_id, b"", deadline_s=READING_S_MAX, kind=CLOCK
             )
             answer = _ANSWER.decode(encoded)
-        except (OutcomeUnknownError, TooBusyError, msgspec.DecodeError):
+        except (NoLeaderError, OutcomeUnknownError, msgspec.DecodeError):
             return
-        except NoLeaderError:
-            if not self._replica.peers.is_connected(peer_id):
-                return
-            # Take the connected peer for one of an earlier release: those refuse an unknown
-            # kind of request with NoLeaderError. A full write buffer looks the same.
-            reading = _Reading(asked_s)
-        else:
-            wall = self._span(answer.wall_ns, asked_s)
-            cluster_ns = answer.cluster_ns
-            cluster = None if cluster_ns is None else self._span(cluster_ns, asked_s)
-            reading = _Reading(asked_s, wall, cluster, answer.logged_ns)
-        self._readings[peer_id] = reading
+        wall = self._span(answer.wall_ns, asked_s)
+        cluster_ns = answer.cluster_ns
+        cluster = None if cluster_ns is None else self._span(cluster_ns, asked_s)
+        self._readings[peer_id] = _Reading(asked_s, wall, cluster, answer.logged_ns)
         self._adjust()
 
     def _span(self, time_ns: int, asked_s: float) -> Span:
@@ -279,24 +270,10 @@ class Timekeeper:
         if is_only_voter:
             self._offset_ns = own.low_ns
             self._clock.set(None)
-        else:
-            self._follow_voters(own, voters)
-        self._report()
-
-    def _follow_voters(self, own: Span, voters: Sequence[str]) -> None:
-        """Set the cluster's time to the one that the voters agree on, if that is known.
-
-        If no agreed time is known, and some voter runs a release that cannot report its time,
-        follow this machine's clock. In any other case the time stays as it is.
-        """
-        offset_ns = self._agreed_offset_ns(own, voters)
-        if offset_ns is not None:
+        elif (offset_ns := self._agreed_offset_ns(own, voters)) is not None:
             self._offset_ns = offset_ns
             self._clock.set(offset_ns, request_s_max=self._config.propose_timeout_s)
-        elif any(reading.wall is None for reading in self._readings.values()):
-            # During an upgrade, too few voters may be able to tell their time. Go by this
-            # machine's clock meanwhile.
-            self._clock.set(None)
+        self._report()
 
     def _agreed_offset_ns(self, own: Span, voters: Sequence[str]) -> int | None:
         """Return the offset of the cluster's time, `None` while it is not known.
@@ -305,7 +282,7 @@ class Timekeeper:
         server's previous time, and without that the median of the clocks. If the clocks of a
         majority were read, the result is moved into their `majority_span`.
         """
-        walls = [one.wall for one in self._readings.values() if one.wall is not None]
+        walls = [one.wall for one in self._readings.values()]
         if self._config.name in voters:
             walls.append(own)
         allowed = majority_span(walls, len(voters))

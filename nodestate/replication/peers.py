@@ -54,6 +54,7 @@ from nodestate.replication.transport import (
     Receiver,
     TrialAnswer,
     try_handshake,
+    why_too_old,
 )
 
 NO_MEMBER: Final = "no member of the cluster: an operator can add it"
@@ -121,6 +122,9 @@ class Peers:
         self.servers = servers_of(config)
         self.rpc_addresses: dict[str, str] = {}
         """The RPC address that each server last announced; kept while it is down."""
+        self.too_old: set[str] = set()
+        """The peers that last answered as a release that is too old. Such a peer can still dial
+        this server, because its `Hello` does not show that."""
         self._configured = {server.server_id: server for server in self.servers}
         self._has_saved_settings = False
         self._may_form = False
@@ -266,6 +270,7 @@ class Peers:
             here.http_address,
             members_index,
             own.server_id in self._moves,
+            LATEST_VERSION,
         )
 
     def judge_hello(self, hello: Hello) -> Welcome | HelloRefusal:
@@ -299,6 +304,14 @@ class Peers:
         An incarnation other than the log's is accepted at a member's logged address: the member has
         lost its disk. It is refused at an address that only the local settings have.
         """
+        if reason := why_too_old(welcome):
+            if welcome.server_id not in self.too_old:
+                self._logger.error(
+                    "peer refused", peer=welcome.server_id, reason=reason
+                )
+            self.too_old.add(welcome.server_id)
+            return reason
+        self.too_old.discard(welcome.server_id)
         claim = PeerClaim(welcome.server_id, welcome.incarnation, welcome.formation)
         reason = self._judge(claim, "")
         if reason:
@@ -473,7 +486,7 @@ class Peers:
         """Return the highest state version that every member supports.
 
         Returns 0 if this server is in no cluster, or if any other member is disconnected: it may
-        come back as an older release.
+        come back as the previous release.
         """
         if self._engine is None:
             return 0
@@ -591,7 +604,7 @@ class Peers:
             try:
                 places[server.server_id] = split_address(server.peer_address)
             except ValueError as error:
-                # An earlier release let this address into the log; that must not stop us.
+                # A stored log may have such an address, which must not stop the server.
                 self._logger.warning(
                     "member cannot be dialled",
                     member=server.server_id,

@@ -4,6 +4,8 @@ Each proposal ends in exactly one way: applied here, with its outcome; certainly
 so that it is safe to try again; or unknown. A proposal is retried until its deadline, even if an
 earlier attempt may be in the log: all its attempts have the same id, and the state machine
 applies each id only once.
+
+No command but `RaiseVersion` is proposed while the state is below `OLDEST_LIVE_VERSION`.
 """
 
 import asyncio
@@ -11,14 +13,20 @@ from typing import Final
 
 from nodestate.clock import TIMER_GRAIN_S, IdSource, Timer
 from nodestate.config.settings import ServerConfig
-from nodestate.errors import NoLeaderError, OutcomeUnknownError, TooBusyError
+from nodestate.errors import (
+    NoLeaderError,
+    OldStateError,
+    OutcomeUnknownError,
+    TooBusyError,
+)
 from nodestate.fsm import machine
 from nodestate.interfaces import Metrics
-from nodestate.model.command import ApplyPlan, Command, ReportAllocations
+from nodestate.model.command import ApplyPlan, Command, RaiseVersion, ReportAllocations
 from nodestate.model.outcome import Accepted, IdempotencyKey, Outcome, Refused
 from nodestate.model.versions import (
-    COMPRESSED_ENTRIES_VERSION,
     LATEST_VERSION,
+    NOT_LIVE,
+    is_live,
     without_newer_fields,
 )
 from nodestate.raft import entries
@@ -88,16 +96,21 @@ class LogProposer:
 
         Retries for up to `deadline_s` seconds. Each attempt appends the same bytes, and the state
         machine applies an id only once, however often it is in the log. Raises NoLeaderError
-        (TooBusyError under overload) if the command certainly has no effect, OutcomeUnknownError if
-        it may have one, and RequestError if it is too large. A refusal by the state machine is
-        returned, not raised, and may come from a check before the command enters the log.
+        (TooBusyError under overload, OldStateError if the state stays too old) if the command
+        certainly has no effect, OutcomeUnknownError if it may have one, and RequestError if it is
+        too large. A refusal by the state machine is returned, not raised, and may come from a check
+        before the command enters the log.
         """
-        checked = None if command is None else self._checked(command)
+        started_at_s = self._clock.monotonic_s()
+        give_up_at_s = started_at_s + deadline_s
+        checked = (
+            None
+            if command is None
+            else await self._checked_once_live(command, give_up_at_s)
+        )
         if isinstance(checked, Refused):
             return checked
         self._enter()
-        started_at_s = self._clock.monotonic_s()
-        give_up_at_s = started_at_s + deadline_s
         proposals = self._replica.proposals
         pending = proposals.begin()
         try:
@@ -199,6 +212,20 @@ class LogProposer:
         assert isinstance(outcome, Accepted), "a barrier is never refused"
         return outcome.index
 
+    async def _checked_once_live(
+        self, command: Command, give_up_at_s: float
+    ) -> Command | Refused:
+        """Wait until the state's version admits the command, and then return `_checked`."""
+        replica = self._replica
+        while self._is_too_old_for(command):
+            if self._clock.monotonic_s() < give_up_at_s:
+                await replica.wait_for_change(self._pause_s(give_up_at_s))
+            elif replica.status().leader_id is None:
+                raise NoLeaderError(NO_LEADER)
+            else:
+                raise OldStateError(NOT_LIVE)
+        return self._checked(command)
+
     def _begin_anew(self, stale: Pending) -> Pending:
         """Discard a proposal that was refused as stale, and return a blank one.
 
@@ -213,8 +240,11 @@ class LogProposer:
     def _checked(self, command: Command) -> Command | Refused:
         """Return the refusal of `machine.check`, or else the command as it may enter the log.
 
-        Fields that are newer than the state's version are dropped.
+        Fields that are newer than the state's version are dropped. Raises OldStateError if the
+        command must wait until the leader has raised the state's version.
         """
+        if self._is_too_old_for(command):
+            raise OldStateError(NOT_LIVE)
         state = self._replica.state()
         # A command that makes the state machine raise must fail here, where it costs one
         # request: as an entry of the log it would stop every server.
@@ -222,10 +252,16 @@ class LogProposer:
         if refused is not None:
             return refused
         if state.version < LATEST_VERSION:
-            # The cluster may have a server of an older release, which would drop the newer
-            # fields. Drop them here, so that all servers apply the same command.
+            # The cluster may have a server of the previous release, which would drop the
+            # newer fields. Drop them here, so that all servers apply the same command.
             return without_newer_fields(command, state.version)
         return command
+
+    def _is_too_old_for(self, command: Command) -> bool:
+        replica = self._replica
+        if is_live(replica.state().version, is_caught_up=replica.is_caught_up()):
+            return False
+        return type(command) is not RaiseVersion
 
     def _ending_of(self, attempt: Attempt) -> asyncio.Future[AttemptEnding]:
         """Return the future of the attempt's ending, and make sure its deadline is timed."""
@@ -273,14 +309,10 @@ class LogProposer:
     ) -> bytes:
         if command is None:
             return entries.encode_barrier(pending.origin)
-        may_compress = (
-            type(command) in _COMPRESSED_COMMANDS
-            and self._replica.state().version >= COMPRESSED_ENTRIES_VERSION
-        )
         return entries.encode_command(
             pending.origin,
             command,
             floor=pending.floor,
             idempotency=idempotency,
-            may_compress=may_compress,
+            may_compress=type(command) in _COMPRESSED_COMMANDS,
         )

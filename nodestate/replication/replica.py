@@ -789,8 +789,10 @@ class Replica:
 
         Digests, and replies to vote requests, appends and snapshot chunks, are dropped unless the
         peer has the incarnation that the log records for it. While this server is in no cluster,
-        all of Raft's messages are dropped.
+        all of Raft's messages are dropped. So are all messages of a peer that is too old.
         """
+        if peer_id in self.peers.too_old:
+            return
         if isinstance(message, _COUNTED) and not self.peers.has_member_incarnation(
             peer_id
         ):
@@ -996,7 +998,7 @@ class Replica:
             ("log_entries", "Entries in the log.", self._entry_count),
             (
                 "entry_count",
-                "The former name of nodestate_replication_log_entries.",
+                "The same as nodestate_replication_log_entries.",
                 self._entry_count,
             ),
         ):

@@ -24,6 +24,7 @@ from nodestate.interfaces import (
     ServerAddress,
     Spawner,
 )
+from nodestate.model.versions import OLDEST_LIVE_VERSION
 from nodestate.raft.messages import (
     PROTOCOL_VERSION,
     Hello,
@@ -430,8 +431,9 @@ class PeerTransport:
             self._note_failure(peer, f"refused: {answer.reason}")
             self._handshake.was_refused(peer.peer_id, answer.reason)
             return False
-        reason = self._handshake.judge_welcome(answer)
-        if answer.server_id != peer.peer_id:
+        if answer.server_id == peer.peer_id:
+            reason = self._handshake.judge_welcome(answer)
+        else:
             reason = f"it says that it is {answer.server_id!r}"
         if reason:
             self._note_failure(peer, f"unwanted: {reason}")
@@ -619,6 +621,16 @@ class _DialledPeer:
         self.wake = asyncio.Event()
 
 
+def why_too_old(welcome: Welcome) -> str:
+    """Return why a server's release cannot run beside this one, or "" if it can."""
+    if welcome.state_version >= OLDEST_LIVE_VERSION:
+        return ""
+    return (
+        f"it runs release {welcome.release}, which lacks state version {OLDEST_LIVE_VERSION}:"
+        " upgrade it"
+    )
+
+
 def _address_in(hello: Hello) -> tuple[str, int] | None:
     """Return the host and port that a `Hello` announces; `None` if the address is malformed.
 
@@ -696,7 +708,7 @@ class _Probe:
         self._is_answered = False
 
     def take_answer(self, _: Outgoing, answer: Welcome | HelloRefusal) -> bool:
-        """Object if the server is of another cluster or has another name, and end the link.
+        """Object if the server is of another cluster, has another name or is too old; hang up.
 
         Other refusals are ignored, because adding the server as a member may resolve them.
         """
@@ -708,6 +720,8 @@ class _Probe:
                 self.objection = f"it says that it is {self._own_id!r}"
         elif answer.server_id != self._server_id:
             self.objection = f"it says that it is {answer.server_id!r}"
+        elif reason := why_too_old(answer):
+            self.objection = reason
         else:
             self.incarnation = answer.incarnation
         return False

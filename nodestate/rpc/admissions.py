@@ -16,7 +16,6 @@ from nodestate.errors import NodestateError
 from nodestate.fsm.admissions import TASK_KEY, admission_of
 from nodestate.model.acl import secret_digest
 from nodestate.model.node import NodeKey
-from nodestate.model.versions import ADMISSIONS_VERSION
 from nodestate.rpc.connection import Connection
 from nodestate.rpc.router import Router
 from nodestate.tls.contexts import Holder, holder_of
@@ -28,9 +27,9 @@ AGENTS_PER_ENTRY_MAX: Final = 2000
 def is_of_agent(backend: Backend, connection: Connection, key: NodeKey) -> bool:
     """Say whether a connection that has shown a node's secret comes from an agent.
 
-    That is so with an agent's certificate, and always without ACLs. Agents of earlier releases may
-    have no TLS, or a certificate that names no role. They pass if their node already claimed to run
-    Nomad's agent at the end of state version 5 (`had_revision`).
+    That is so with an agent's certificate, and always without ACLs. A node that was stored with state
+    version 5 may have an agent without TLS, or with a certificate that names no role. That agent
+    passes if the node already claimed to run Nomad's agent then (`had_revision`).
     """
     config = backend.config
     holder = holder_of(connection.transport.get_extra_info("peercert"), config.region)
@@ -49,8 +48,6 @@ async def admit_caller(
     the key that signs the tokens, if the state has none.
     """
     state = backend.view.state()
-    if state.version < ADMISSIONS_VERSION:
-        return
     has_key = TASK_KEY in state.task_keys
     wanting = [
         key

@@ -91,7 +91,6 @@ from nodestate.model.node_id import node_key_prefix
 from nodestate.model.service import ServiceInstance
 from nodestate.model.text import NANOSECONDS, SHOWN_MAX
 from nodestate.model.variable import VariableKey
-from nodestate.model.versions import DEPLOYMENTS_VERSION
 from nodestate.rpc.admissions import admit_caller
 from nodestate.rpc.agent_allocation import for_agent
 from nodestate.rpc.call import RpcCall
@@ -185,10 +184,7 @@ async def register(call: RpcCall) -> Message:
         if known and not is_restart and (sent.meta or {}) != (known.meta or {}):
             # This is a user's `node meta apply`. The agent retries, and its heartbeats go on.
             call.check_audit_log()
-    await call.wait_for_leader()
-    if not await call.cluster_has(DEPLOYMENTS_VERSION):
-        # A half-upgraded cluster cannot store the node's networks yet.
-        raise NoLeaderError(NO_LEADER)
+    await call.wait_until_writable()
     written = await agents.register(call, sent, is_restart=is_restart)
     assert sent is not None
     call.note_proven(sent.secret_id)
@@ -205,8 +201,8 @@ async def register(call: RpcCall) -> Message:
 async def _check_certificate(call: RpcCall) -> None:
     """With TLS, refuse a new node unless the connection has an agent's certificate.
 
-    A registered node is authenticated by its secret, so it only causes a warning in the log:
-    earlier releases let a node join with any certificate of the CA.
+    A registered node is authenticated by its secret, so it only causes a warning in the log: a
+    stored node may have joined with any certificate of the CA, and its work must stay up.
     """
     backend = call.backend
     if not backend.config.rpc_tls_cert or call.has_agent_certificate():
@@ -550,7 +546,7 @@ async def _hold_off_foreign_agent(
         return
     await make_fresh(call)  # this server may only be behind
     marked, foreign = indexes()
-    if marked != foreign and view.state().version >= SetForeignIndex.since:
+    if marked != foreign:
         await call.propose(
             SetForeignIndex(
                 key=key,

@@ -15,7 +15,13 @@ from nodestate.calls.problems import (
     problem_of,
 )
 from nodestate.calls.waiting import is_fresh
-from nodestate.errors import FrameError, NodestateError, NoLeaderError, RequestError
+from nodestate.errors import (
+    FrameError,
+    NodestateError,
+    NoLeaderError,
+    OldStateError,
+    RequestError,
+)
 from nodestate.model.command import AGENT_PREFIX
 from nodestate.rpc.call import RpcCall
 from nodestate.rpc.codec import (
@@ -194,8 +200,9 @@ class RpcServer:
             index = fields.get("Index", 0)
             long = [key for key, one in fields.items() if isinstance(one, LongList)]
             pieces = encode_in_pieces(fields, *long) if long else (encode(reply),)
-        except ConnectionError:
-            # A blocking call was abandoned: see `RpcCall.is_gone`.
+        except (ConnectionError, OldStateError):
+            # Nomad's agents repeat a call that fails with this text. A `ConnectionError` is a
+            # blocking call that was abandoned: see `RpcCall.is_gone`.
             problem = Problem(HTTPStatus.SERVICE_UNAVAILABLE, NO_LEADER)
         except Exception as error:
             problem = (

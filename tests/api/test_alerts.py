@@ -16,11 +16,12 @@ from nodestate.model.command import (
 )
 from nodestate.model.conditions import ALERTS_MAX
 from nodestate.model.node import CONDITIONS_MAX
-from nodestate.model.outcome import NOT_YET
 from nodestate.model.settings import VERSION, StateVersion
+from nodestate.model.versions import LATEST_VERSION
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
 from tests.api.guarding import KEY, READER, WRITER
 from tests.api.test_authorization import lagging
+from tests.fakes import as_old_release
 from tests.fsm.acls import delete_tokens, uuid
 from tests.fsm.saving import load, pieces_of
 
@@ -351,14 +352,6 @@ async def test_alerts_that_alertmanager_has_cut_off_are_counted(api):
     assert "alerts_skipped_total 7\n" in api.metrics.to_prometheus()
 
 
-async def test_a_notification_is_409_until_all_servers_are_upgraded(api):
-    api.replica.state().settings[VERSION] = StateVersion(number=5)
-
-    answer = await api.within(3, api.ask("POST", PATH, notification(resolved())))
-
-    assert (answer.status, answer.text) == (409, NOT_YET)
-
-
 async def test_each_part_of_a_large_notification_has_the_whole_deadline(api):
     propose, deadlines_s = api.proposer.propose, []
 
@@ -449,12 +442,10 @@ async def test_an_alert_of_a_renamed_node_lasts_until_it_is_resolved(api):
 
 async def test_an_alert_from_before_the_upgrade_gets_its_group_when_it_is_repeated(api):
     api.replica.state().settings[VERSION] = StateVersion(number=6)
-    await notify_group(api, firing())
-    count = len(api.proposer.commands)
-    await notify_group(api, firing())
-    assert len(api.proposer.commands) == count
+    with as_old_release():
+        await notify_group(api, firing())
     assert "AlertGroups" not in (await conditions(api))["DiskFull"]
-    api.replica.state().settings[VERSION] = StateVersion(number=7)
+    api.replica.state().settings[VERSION] = StateVersion(number=LATEST_VERSION)
 
     await notify_group(api, firing())
     await notify_group(api, firing(instance="web2"))

@@ -10,7 +10,6 @@ from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, State
 from nodestate.model.allocation import RUNNING
 from nodestate.model.command import CollectGarbage, DeregisterJob
 from nodestate.model.job import JobKey
-from nodestate.model.settings import VERSION, StateVersion
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
 from tests.api.restoring import restore, snapshot_of
 from tests.api.working import (
@@ -665,15 +664,13 @@ async def test_a_shutdown_delay_that_has_begun_can_be_cut_short(api, method, pat
 
 @pytest.mark.sweep
 @STOPS
-@pytest.mark.parametrize(("version", "value"), [(4, "true"), (5, "perhaps")])
 async def test_a_stop_that_cannot_skip_the_delay_succeeds_with_a_warning(
-    api, method, path, version, value
+    api, method, path
 ):
     await run_job(api)
-    api.replica.state().settings[VERSION] = StateVersion(number=version)
     path = path.replace("ID", only_allocation(api).id)
 
-    answer = await api.ask(method, f"{path}no_shutdown_delay={value}")
+    answer = await api.ask(method, f"{path}no_shutdown_delay=perhaps")
 
     assert answer.json["EvalID"]
     assert "no_shutdown_delay" in answer.headers["x-nodestate-warning"]

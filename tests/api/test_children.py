@@ -8,7 +8,6 @@ import pytest
 from nodestate.model.batch import Periodic
 from nodestate.model.command import RegisterJob
 from nodestate.model.job import JobType
-from nodestate.model.settings import StateVersion
 from tests.api.working import submit
 from tests.build import group_body, job_body
 from tests.planning.works import job
@@ -161,26 +160,6 @@ async def test_an_unreadable_stored_cron_spec_shows_a_reason(api, periodic, reas
     api.replica.apply(RegisterJob(at_ns=1, job=stored, seed=b""))
 
     assert reason in (await api.get("/v1/launch/job")).json["Reason"]
-
-
-@pytest.mark.parametrize(
-    ("sent", "status"),
-    [
-        (timed("0 9 * * SAT-SUN"), 409),
-        (timed("0 9 * * 7-2"), 409),
-        (timed("@daily", "Local"), 409),
-        (timed("0 9 * * 6-7,SUN-SUN,"), 200),
-    ],
-)
-async def test_a_cron_spec_that_would_stop_an_older_leader_waits_for_the_upgrade(
-    api, sent, status
-):
-    state = api.replica.state()
-    state.settings[StateVersion.kind] = StateVersion(number=5)
-
-    asked = api.put("/v1/jobs", sent)
-
-    assert (await (asked if status == 200 else api.within(30, asked))).status == status
 
 
 def with_payload_at(file):

@@ -17,6 +17,7 @@ from nodestate.errors import NoLeaderError
 from nodestate.model.command import ConditionReport, SetConditions, SuspectNodes
 from nodestate.model.node import CONDITIONS_MAX
 from nodestate.model.settings import VERSION, StateVersion
+from nodestate.model.versions import LATEST_VERSION
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
 from tests.api.guarding import KEY, OTHER_SECRET, READER, WRITER, put_while
 from tests.api.restoring import restore, snapshot_of
@@ -227,7 +228,6 @@ async def test_a_nodes_secret_cannot_change_a_condition_set_by_a_token(
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize(("version", "status"), [(6, 200), (7, 403)])
 @pytest.mark.parametrize(
     "report",
     [
@@ -236,14 +236,14 @@ async def test_a_nodes_secret_cannot_change_a_condition_set_by_a_token(
     ],
 )
 async def test_a_nodes_secret_cannot_change_a_condition_of_an_alert_or_of_the_servers(
-    guarded, report, version, status
+    guarded, report
 ):
     settings = guarded.api.replica.state().settings
     settings[VERSION] = StateVersion(number=6)
     guarded.apply(SetConditions(key=KEY, reports=(report,), at_ns=1))
-    settings[VERSION] = StateVersion(number=version)
+    settings[VERSION] = StateVersion(number=LATEST_VERSION)
 
-    assert await changes_by_secret(guarded) == {status}
+    assert await changes_by_secret(guarded) == {403}
 
 
 async def test_a_nodes_secret_cannot_evict_a_resolved_alert_at_the_condition_limit(
@@ -255,17 +255,6 @@ async def test_a_nodes_secret_cannot_evict_a_resolved_alert_at_the_condition_lim
 
     assert (await guarded.put(DISK, SECRET, FULL)).status == 409
     assert (await guarded.put(DISK, WRITER, FULL)).status == 200
-
-
-async def test_no_condition_is_protected_before_the_upgrade(guarded):
-    guarded.api.replica.state().settings[VERSION] = StateVersion(number=6)
-    assert (await guarded.put(DISK, WRITER, FULL)).status == 200
-    count = len(guarded.api.proposer.commands)
-
-    await guarded.put(DISK, WRITER, FULL)
-
-    assert len(guarded.api.proposer.commands) == count
-    assert "Protected" not in (await guarded.get(NODE_PATH, READER)).text
 
 
 async def test_no_condition_is_protected_without_acls(api):

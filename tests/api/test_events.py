@@ -20,7 +20,6 @@ from nodestate.errors import NoLeaderError
 from nodestate.event_buffer import Recorded, StoredEvents, decode_entry, encode_entry
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.event import StateRestored
-from nodestate.model.settings import VERSION, StateVersion
 from nodestate.model.text import Timestamp, format_rfc3339
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, UNKNOWN_ID
 from tests.api.guarding import DRAIN, KINDS, READER, told
@@ -537,22 +536,6 @@ async def test_a_drains_meta_message_is_the_reason_in_the_stream(api):
     done = await api.put(f"{NODE_PATH}/drain", {**DRAIN, "Meta": {"message": "fan"}})
 
     assert (await line_at(api, done.index))["Details"]["Reason"] == "fan"
-
-
-@each_change
-async def test_during_an_upgrade_a_reason_does_not_enter_the_state(
-    make_api, action, body
-):
-    tables = []
-    for reason in ("", "fan"):
-        api = await make_api()
-        api.replica.state().settings[VERSION] = StateVersion(number=3)
-        await api.register()
-        done = await api.put(f"{NODE_PATH}/{action}", {**body, "Reason": reason})
-        assert (await line_at(api, done.index))["Details"]["Reason"] == reason
-        tables.append(api.replica.state().nodes)
-
-    assert tables[0] == tables[1]
 
 
 async def test_details_name_the_job_version_of_an_allocation(api):

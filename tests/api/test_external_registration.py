@@ -12,8 +12,6 @@ import pytest
 from nodestate.agents.identities import FleetSpec, identities
 from nodestate.api.call import HttpCall
 from nodestate.api.ignored import WARNINGS_MAX
-from nodestate.fsm.machine import check
-from nodestate.model.outcome import NOT_YET
 from nodestate.tls.contexts import Holder
 from nodestate.wire.nodes import NodeSent
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
@@ -27,7 +25,7 @@ from tests.api.guarding import (
     told,
 )
 from tests.api.histories import entries
-from tests.build import SECOND_NS, external_body, new_state, node_body
+from tests.build import SECOND_NS, external_body, node_body
 from tests.fsm.acls import delete_tokens, uuid
 
 NODES = "/v1/nodes"
@@ -173,16 +171,6 @@ async def test_a_batch_says_which_nodes_have_changed(api):
     assert first["ID"] == second["ID"]
     again = await api.put(NODES, {"Nodes": [external_body(), external_body("db2")]})
     assert [one["Index"] for one in again.json["Results"]] == [0, again.index]
-
-
-async def test_an_external_node_waits_until_all_servers_are_upgraded(api):
-    await api.register()
-    await api.put(NODES, {"Nodes": [node_body(), external_body()]})
-    ordinary, mixed = api.proposer.commands[-2:]
-
-    assert check(new_state(version=8), ordinary) is None
-    assert check(new_state(version=8), mixed).reason == NOT_YET
-    assert check(new_state(version=9), mixed) is None
 
 
 async def test_filters_and_fields_work_for_external_and_ordinary_nodes(api):

@@ -9,11 +9,10 @@ from nodestate.fsm.state import State
 from nodestate.model.command import UpdateNodeStatus
 from nodestate.model.node import NodeStatus
 from nodestate.model.node_id import node_key
-from nodestate.model.settings import VERSION, StateVersion
 from nodestate.planning.forecast import dry_run
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID
-from tests.api.leading import Site, service
-from tests.api.working import add_node, run_job, schedule, submit
+from tests.api.leading import service
+from tests.api.working import add_node, schedule, submit
 from tests.build import group_body, job_body
 
 NOTHING = {
@@ -312,13 +311,3 @@ async def test_canaries_of_a_system_job_get_a_warning(api):
     answer = await plan(api, group_body(Update={"Canary": 1}), Type="system")
 
     assert "canary is ignored" in answer.json["Warnings"]
-
-
-async def test_a_plan_replaces_all_at_once_until_every_server_is_upgraded(api):
-    await run_job(api)
-    api.replica.state().settings[VERSION] = StateVersion(number=3)
-
-    rollout = await rollout_of(Site(api), service("2", Canary=1))
-
-    assert [one["Text"] for one in rollout["Steps"]] == ["Replace 1 allocation at once"]
-    assert "until every server is upgraded" in rollout["Risks"][-1]

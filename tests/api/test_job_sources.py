@@ -6,7 +6,6 @@ from nodestate.api import job_sources
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.job import JOB_VERSIONS_MAX
 from nodestate.model.secrets import without_secrets
-from nodestate.model.settings import VERSION, StateVersion
 from tests.api.guarding import told
 from tests.api.leading import BROKEN, service
 from tests.api.working import run_job, submit
@@ -67,14 +66,6 @@ async def test_a_scaled_reverted_or_stopped_version_keeps_the_source_of_its_orig
     assert (await api.get(f"{PATH}?version=5")).json.items() >= SENT.items()
 
 
-async def test_new_versions_inherit_no_source_until_every_server_is_upgraded(api):
-    api.replica.state().settings[VERSION] = StateVersion(number=5)
-
-    await scale_revert_and_stop(api)
-
-    assert await sources(api) == [SENT["Source"], *[None] * 5]
-
-
 async def test_a_rollback_has_the_source_of_the_stable_version(site):
     for release in "1", BROKEN:
         job = service(release, AutoRevert=True, ProgressDeadline=0)
@@ -105,15 +96,6 @@ async def test_sources_are_removed_with_old_versions_and_by_a_purge(api):
 
     await api.ask("DELETE", "/v1/job/web?purge=true")
 
-    assert api.replica.state().job_sources == {}
-
-
-async def test_a_source_is_not_kept_until_every_server_is_upgraded(api):
-    api.replica.state().settings[VERSION] = StateVersion(number=4)
-
-    answer = await register(api)
-
-    assert "until every server is upgraded" in answer.json["Warnings"]
     assert api.replica.state().job_sources == {}
 
 

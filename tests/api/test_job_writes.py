@@ -1,18 +1,14 @@
 """Tests registering, stopping, purging, evaluating and validating jobs over HTTP."""
 
-from functools import partial
-
 import pytest
 
-from nodestate.calls.caller import VERSION_S_MAX
 from nodestate.jobspec.placement_rules import NO_CONSUL
 from nodestate.model.command import EvaluateJob, RegisterJob
-from nodestate.model.settings import VERSION, StateVersion
-from nodestate.model.versions import LATEST_VERSION
 from tests.api.conftest import UNKNOWN_ID
 from tests.api.guarding import told
 from tests.api.working import add_node, evaluations, report, schedule, submit
-from tests.build import group_body, job_body
+from tests.build import group_body, job_body, set_version
+from tests.fakes import as_old_release
 from tests.fsm.pooling import raise_version
 
 BAD_PRIORITY = "1 error occurred:\n\t* job priority must be between [1, 100]\n\n"
@@ -428,18 +424,19 @@ async def version_and_bandwidths(api):
     return job["Version"], [network["MBits"] for network in networks]
 
 
-@pytest.mark.parametrize(("state_version", "later_mbits"), [(4, 10), (5, 0)])
 async def test_omitting_the_default_bandwidth_of_earlier_releases_makes_no_new_version(
-    api, state_version, later_mbits
+    api,
 ):
-    api.services.view.state().settings[VERSION] = StateVersion(number=state_version)
-    await submit(api, TaskGroups=with_networks(MBits=10))
+    set_version(api.replica.state(), 4)
+    with as_old_release():
+        await submit(api, TaskGroups=with_networks(MBits=10))
+    api.replica.apply(raise_version())
 
     await submit(api, TaskGroups=with_networks(MBits=0))
     assert await version_and_bandwidths(api) == (0, [10, 10])
 
     await submit(api, TaskGroups=with_networks(2, MBits=0))
-    assert await version_and_bandwidths(api) == (1, [later_mbits, later_mbits])
+    assert await version_and_bandwidths(api) == (1, [0, 0])
 
 
 async def test_a_job_with_a_consul_service_gets_a_warning_if_the_agents_lack_consul(
@@ -450,40 +447,6 @@ async def test_a_job_with_a_consul_service_gets_a_warning_if_the_agents_lack_con
     answer = await submit(api, TaskGroups=[group_body(Services=[{"Name": "web"}])])
 
     assert NO_CONSUL in answer.json["Warnings"]
-
-
-async def put_at_old_version(api, version, body, *, is_raised):
-    """Register a job; the state's version may be raised a moment later, as in a new cluster."""
-    api.services.view.state().settings[VERSION] = StateVersion(number=version)
-    if is_raised:
-        raising = partial(api.replica.apply, raise_version(LATEST_VERSION))
-        api.clock.call_later(VERSION_S_MAX / 2, raising)
-    return await api.within(VERSION_S_MAX, api.put("/v1/jobs", {"Job": body}))
-
-
-@pytest.mark.parametrize("is_raised", [False, True])
-async def test_a_job_with_a_device_gets_a_warning_until_all_servers_are_upgraded(
-    api, is_raised
-):
-    group = group_body()
-    group["Tasks"][0]["Resources"] = {"Devices": [{"Name": "gpu"}]}
-    body = job_body(TaskGroups=[group])
-
-    answer = await put_at_old_version(api, 5, body, is_raised=is_raised)
-
-    assert ("until every server" in answer.json["Warnings"]) != is_raised
-
-
-async def test_namespaces_required_applies_while_a_new_cluster_still_raises_its_state_version(
-    make_api,
-):
-    api = await make_api(namespaces_required=True)
-
-    answer = await put_at_old_version(
-        api, 3, job_body(Namespace="none"), is_raised=True
-    )
-
-    assert answer.status == 400
 
 
 async def test_a_network_has_no_bandwidth_by_default(api):

@@ -2,7 +2,6 @@
 
 import pytest
 
-from nodestate.model.settings import VERSION, StateVersion
 from tests.api.test_ignored import warnings_of
 from tests.api.working import submit
 from tests.build import group_body, job_body
@@ -104,57 +103,6 @@ async def test_a_dispatch_takes_a_valid_priority_and_warns_of_an_invalid_priorit
     child = api.replica.state().jobs["default", evaluation.job_id]
     assert (status, len(warned)) == (200, warnings)
     assert (child.priority, evaluation.priority) == (priority, priority)
-
-
-async def test_newer_request_fields_are_dropped_with_a_warning_until_all_servers_are_upgraded(
-    api, monkeypatch
-):
-    monkeypatch.setattr("nodestate.calls.caller.VERSION_S_MAX", 0)
-    state = api.replica.state()
-    state.settings[VERSION] = StateVersion(number=6)
-    await submit(api, "print", **PRINT)
-
-    for path, body in (
-        ("/v1/namespace", limited(DisabledNetworkModes=["host"])),
-        ("/v1/jobs", {"Job": job_body(), "PreserveResources": True}),
-        ("/v1/job/print/dispatch", {"Priority": 80}),
-    ):
-        status, [warning] = await warnings_of(api, "PUT", path, body)
-        assert (status, warning.endswith("until every server is upgraded")) == (
-            200,
-            True,
-        )
-
-
-@pytest.mark.sweep
-@pytest.mark.parametrize(
-    ("of_job", "of_group", "of_task"),
-    [
-        ({"UI": {"Description": "a"}}, {}, {}),
-        ({"Multiregion": {"Regions": [{"Name": "a"}]}}, {}, {}),
-        ({}, {"MaxRunDuration": 10**9}, {}),
-        ({}, {"Volumes": {"v": VOLUME | {"PerAlloc": True}}}, {}),
-        ({}, {"Volumes": {"v": VOLUME | {"Sticky": True}}}, {}),
-        ({}, {}, {"Actions": [{"Name": "a", "Command": "b"}]}),
-        ({}, {}, {"Secrets": [{"Name": "a", "Provider": "nomad", "Path": "b"}]}),
-        ({}, {}, {"Identities": [{"Name": "a", "Env": True}]}),
-        ({}, {}, {"Schedule": {"Cron": {"Start": "0 9"}}}),
-    ],
-)
-async def test_newer_job_fields_get_a_warning_and_make_no_version_until_all_servers_are_upgraded(
-    api, monkeypatch, of_job, of_group, of_task
-):
-    monkeypatch.setattr("nodestate.calls.caller.VERSION_S_MAX", 0)
-    api.replica.state().settings[VERSION] = StateVersion(number=6)
-    group = group_body(Volumes={"v": VOLUME})
-    plain = await api.put("/v1/jobs", {"Job": job_body(TaskGroups=[group])})
-    group |= of_group | {"Tasks": [group["Tasks"][0] | of_task]}
-
-    later = await api.put("/v1/jobs", {"Job": job_body(TaskGroups=[group], **of_job)})
-
-    assert "until every server is upgraded" not in plain.json["Warnings"]
-    assert "until every server is upgraded" in later.json["Warnings"]
-    assert api.replica.state().jobs["default", "web"].version == 0
 
 
 async def test_diff_version_compares_each_version_with_the_named_version(api):

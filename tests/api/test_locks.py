@@ -10,7 +10,6 @@ from nodestate.fsm.snapshot import encode_pieces
 from nodestate.model.command import ExpireLocks
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.outcome import LOCK_NOT_HELD, LOCKED, NOT_LOCKED, IdempotencyKey
-from nodestate.model.settings import VERSION, StateVersion
 from tests.api.guarding import KINDS, guard
 from tests.api.streaming import streaming
 
@@ -208,14 +207,6 @@ async def test_acquiring_needs_write_revoking_needs_management_and_items_need_re
     assert (refused.status, taken.status, taken.json["Items"]) == (403, 200, None)
     for token, status in ((writer, 403), (KINDS["management"], 200)):
         assert (await guarded.put(f"{PATH}?lock-revoke", token, {})).status == status
-
-
-async def test_no_lock_is_taken_until_every_server_knows_locks(api):
-    api.replica.state().settings[VERSION] = StateVersion(number=5)
-
-    answer = await api.within(3, api.put(f"{PATH}?lock-acquire", {}))
-
-    assert (answer.status, api.proposer.commands) == (409, [])
 
 
 async def test_a_locks_ttl_is_rounded_up_to_whole_milliseconds(api):

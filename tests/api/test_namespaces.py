@@ -11,6 +11,7 @@ from nodestate.model.settings import VERSION, StateVersion
 from tests.api.guarding import IN_TEAM, KINDS, guard
 from tests.api.working import schedule, submit
 from tests.build import job_body
+from tests.fakes import as_old_release
 from tests.fsm.pooling import raise_version
 
 RECORDING = Path(__file__).parents[1] / "compat/recordings/12-namespaces.json"
@@ -160,7 +161,8 @@ async def test_namespaces_read_the_same_before_and_after_the_upgrade(
     state = api.replica.state()
     state.settings[VERSION] = StateVersion(number=4)
     state.remove(type(state).namespaces, "default")
-    await submit(api, "web", Namespace="team")
+    with as_old_release():
+        await submit(api, "web", Namespace="team")
     paths = "/v1/namespaces", "/v1/namespace/team"
     before = [await api.get(path) for path in paths]
 

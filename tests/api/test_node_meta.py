@@ -12,7 +12,6 @@ from nodestate.fsm.node_meta import KEPT_BY_AGENT
 from nodestate.model.command import ApplyNodeMeta
 from nodestate.model.node import ADOPTED, OWN_BUILD, REVISION
 from nodestate.model.node_meta import METADATA_KEYS_MAX
-from nodestate.model.settings import VERSION, StateVersion
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID
 from tests.api.guarding import KEY
 from tests.api.histories import entries
@@ -209,14 +208,6 @@ async def test_meta_can_be_applied_to_a_simulated_node(api):
     await api.register(Attributes={REVISION: "abc", ADOPTED: "true"})
 
     assert (await apply(api, {"a": "b"})).json["Dynamic"] == {"a": "b"}
-
-
-async def test_before_the_upgrade_node_meta_can_be_read_but_applying_it_is_409(api):
-    await api.register(Meta=REGISTERED)
-    api.replica.state().settings[VERSION] = StateVersion(number=8)
-
-    assert (await api.within(30, apply(api, {"a": "b"}))).status == 409
-    assert (await api.get(PATH)).json["Meta"] == REGISTERED
 
 
 async def test_a_registered_key_that_is_no_identifier_can_only_be_unset(api, register):

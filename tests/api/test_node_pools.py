@@ -2,15 +2,11 @@
 members are listed.
 """
 
-import asyncio
-
 import pytest
 
 from tests.api.conftest import NODE_ID, OTHER_ID
 from tests.api.guarding import told
 from tests.api.working import submit
-from tests.build import job_body
-from tests.fsm.pooling import raise_version
 
 LIST = "/v1/node/pools"
 ONE = "/v1/node/pool"
@@ -61,29 +57,6 @@ async def test_a_pool_is_created_with_its_first_node_and_outlives_its_last_node(
     gone = await pooled.get(f"{ONE}/gpu")
     assert told(gone) == (404, "node pool not found")
     assert gone.index == deleted.index
-
-
-@pytest.mark.parametrize(
-    ("path", "body"),
-    [
-        (LIST, {"Name": "gpu"}),
-        ("/v1/operator/scheduler/configuration", {"SchedulerAlgorithm": "spread"}),
-        ("/v1/jobs", {"Job": job_body("web", Datacenters=["dc*"])}),
-    ],
-    ids=["pool", "setting", "patterns"],
-)
-async def test_an_early_write_on_a_new_cluster_waits_for_the_state_version_and_succeeds(
-    api, path, body
-):
-    """Its servers are well a moment before the log knows that all of them know of this."""
-    api.replica.state().settings.clear()
-    writing = asyncio.create_task(api.put(path, body))
-    await api.until(lambda: api.clock.timer_count() > 0)
-    api.replica.apply(raise_version())
-
-    await api.pass_time(writing, 0.1)
-
-    assert (await writing).status == 200
 
 
 @pytest.mark.parametrize("path", [LIST, f"{ONE}/gpu"])

@@ -10,7 +10,6 @@ from nodestate.api import replies
 from nodestate.api.endpoints import operator
 from nodestate.api.endpoints.jobs.writes import REGISTRATION_DISABLED
 from nodestate.api.endpoints.operator import read_cas
-from nodestate.calls.caller import VERSION_S_MAX
 from nodestate.errors import (
     NoLeaderError,
     OutcomeUnknownError,
@@ -19,7 +18,6 @@ from nodestate.errors import (
 )
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.outcome import CollectNow, NotAnswered
-from nodestate.model.settings import VERSION, StateVersion
 from tests.api.conftest import request_bytes
 from tests.api.guarding import told
 from tests.api.restoring import digest_of
@@ -462,14 +460,6 @@ async def test_an_enterprise_setting_is_refused_by_name(api, name):
     assert answer.outcome == "none"
 
 
-async def test_an_autopilot_write_is_409_until_every_server_is_upgraded(api):
-    api.replica.state().settings.clear()
-    answer = await api.within(VERSION_S_MAX, api.put(AUTOPILOT, {}))
-
-    assert answer.status == 409
-    assert answer.text.startswith("not until every server")
-
-
 @pytest.mark.parametrize(
     ("query", "body", "text"),
     [
@@ -629,12 +619,8 @@ async def test_memory_oversubscription_can_be_turned_on(api):
     assert now["MemoryOversubscriptionEnabled"] is True
 
 
-@pytest.mark.parametrize("version", [5, 6])
 @pytest.mark.parametrize("kind", ["System", "SysBatch", "Batch", "Service"])
-async def test_preemption_gets_a_warning_and_is_stored_only_after_the_upgrade(
-    api, kind, version
-):
-    api.replica.state().settings[VERSION] = StateVersion(number=version)
+async def test_preemption_gets_a_warning_and_is_stored(api, kind):
     switch = f"{kind}SchedulerEnabled"
     sent = {"SchedulerAlgorithm": "spread", "PreemptionConfig": {switch: True}}
 
@@ -642,11 +628,10 @@ async def test_preemption_gets_a_warning_and_is_stored_only_after_the_upgrade(
 
     warning = answer.headers["x-nodestate-warning"]
     assert warning.startswith('field "PreemptionConfig" has no effect here')
-    assert ("not kept" in warning) is (version == 5)
     now = (await api.get(SCHEDULER)).json["SchedulerConfig"]
     assert now["SchedulerAlgorithm"] == "spread"
     turned_on = [name for name, is_on in now["PreemptionConfig"].items() if is_on]
-    assert turned_on == ([switch] if version == 6 else [])
+    assert turned_on == [switch]
 
 
 async def test_a_scheduler_write_with_a_stale_cas_is_not_applied(api):

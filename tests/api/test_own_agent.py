@@ -8,17 +8,20 @@ import pytest
 from nodestate.calls.forgotten import returns_closed
 from nodestate.config.settings import ServerConfig
 from nodestate.fsm.nodes import JOINED_CLOSED
-from nodestate.fsm.state import State
 from nodestate.interfaces import ServerAddress
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.node import Hold, Node
 from nodestate.model.outcome import Accepted, HeartbeatAnswer
-from nodestate.model.versions import LIVENESS_VERSION, without_newer_fields
+from nodestate.model.versions import (
+    LATEST_VERSION,
+    LIVENESS_VERSION,
+)
 from nodestate.wire.agent_proxy import SOCKET_MESSAGE_BYTES_MAX
 from tests.api.conftest import NODE_PATH, QUESTION, SECRET, TTL_NS, UNKNOWN_ID
 from tests.api.guarding import KEY, OTHER_SECRET, READER, told
 from tests.api.working import placed
 from tests.build import set_version
+from tests.fakes import as_old_release
 from tests.waiting import DEADLINE_S
 
 OF_OURS = {"nomad.version": "1.6.3+nodestate"}
@@ -159,15 +162,10 @@ def test_only_holds_of_people_and_tools_make_a_purged_node_rejoin_closed(
     assert returns_closed(node) is is_closed
 
 
-@pytest.mark.parametrize(("version", "count"), [(8, 1), (9, 2)])
-async def test_a_node_that_registers_ineligible_gets_an_extra_node_event_from_state_version_9_on(
-    api, version, count
-):
-    set_version(api.services.view.state(), version)
-
+async def test_a_node_that_registers_ineligible_gets_an_extra_node_event(api):
     await api.register(Attributes=OF_OURS, SchedulingEligibility="ineligible")
 
-    assert len((await api.get(NODE_PATH)).json["Events"]) == count
+    assert len((await api.get(NODE_PATH)).json["Events"]) == 2
 
 
 @pytest.mark.parametrize("gives_signs", [True, False])
@@ -176,14 +174,10 @@ async def test_an_agent_with_the_signs_of_life_feature_is_told_to_reregister_onc
 ):
     features = {"nodestate.features": "signs_of_life" if gives_signs else "other"}
     set_version(api.replica.state(), LIVENESS_VERSION - 1)
-    await api.register(Attributes=features)
-    state = api.replica.state()  # the real proposer drops the fields of newer versions
-    state.put_at(
-        State.nodes, KEY, without_newer_fields(state.nodes[KEY], state.version)
-    )
-    assert "RegisterAgain" not in await heartbeat(api)
+    with as_old_release():
+        await api.register(Attributes=features)
 
-    set_version(api.replica.state(), LIVENESS_VERSION)
+    set_version(api.replica.state(), LATEST_VERSION)
     assert ("RegisterAgain" in await heartbeat(api)) == gives_signs
     await api.register(Attributes=features)
 

@@ -17,7 +17,6 @@ from nodestate.model.command import (
     RekeyVariables,
     RotateRootKey,
 )
-from nodestate.model.settings import VERSION, StateVersion
 from tests.api.leading import leading_api
 from tests.api.restoring import restore, snapshot_of
 from tests.api.streaming import streaming
@@ -79,14 +78,6 @@ async def test_a_rotation_leaves_old_variables_under_the_old_key(led):
 @pytest.mark.parametrize("query", ["?full=perhaps", "?algo=rot13"])
 async def test_a_bad_rotation_makes_no_key(api, query):
     assert ((await api.ask("PUT", ROTATE + query)).status, on_disk(api)) == (400, {})
-
-
-async def test_no_key_is_rotated_until_every_server_knows_how(api):
-    api.replica.state().settings[VERSION] = StateVersion(number=5)
-
-    answer = await api.within(3, api.ask("PUT", ROTATE))
-
-    assert (answer.status, on_disk(api)) == (409, {})
 
 
 async def test_a_key_that_the_disk_refuses_does_not_become_active(api):

@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from nodestate.acl.tasks import Claims
 from nodestate.client import Client
 from nodestate.fsm.state import State
-from nodestate.model.settings import VERSION, StateVersion
 from nodestate.wire.services import NAMES_MAX
 from tests.api.conftest import NODE_ID, SECRET
 from tests.api.guarding import NEW_NODE, OTHER_SECRET, registration
@@ -109,16 +108,6 @@ async def test_choose_moves_to_another_healthy_instance_when_the_chosen_one_fail
             )
 
     assert sorted(seen) == [0, 1, 2]
-
-
-async def test_a_consul_service_is_not_registered_until_all_servers_are_upgraded(api):
-    await run_job(api)
-    api.replica.state().settings[VERSION] = StateVersion(number=6)
-
-    assert (await offer(api, 1, Provider="consul")).status == 200
-    await offer(api, 2)
-
-    assert (await api.get("/v1/service/http")).each("Port") == [2]
 
 
 async def test_a_consul_service_is_sent_under_a_key_that_older_servers_ignore(api):

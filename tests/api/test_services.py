@@ -8,7 +8,6 @@ from msgspec.structs import replace
 from nodestate.api.endpoints import services as routes
 from nodestate.calls.sizes import NAME_CHARACTERS_MAX
 from nodestate.fsm.state import State
-from nodestate.model.settings import VERSION, StateVersion
 from tests.api.conftest import NODE_ID, OTHER_ID, SECRET
 from tests.api.guarding import IN_TEAM, OTHER_SECRET
 from tests.api.restoring import restore, snapshot_of
@@ -97,19 +96,6 @@ async def test_racing_service_reports_make_the_agent_fetch_the_allocation_again(
     await waiting
 
     assert fetch_index() > placed_index
-
-
-async def test_a_service_registration_during_an_upgrade_gets_a_warning_and_writes_nothing(
-    api, placed
-):
-    api.replica.state().settings[VERSION] = StateVersion(number=4)
-    index = api.replica.applied_index()
-
-    answer = await register_services(api, instance_body(placed))
-
-    assert answer.json == {"Index": 0}
-    assert answer.headers["x-nodestate-warning"] == routes.NOT_YET
-    assert api.replica.applied_index() == index
 
 
 @pytest.mark.sweep

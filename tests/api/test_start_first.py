@@ -2,15 +2,11 @@
 
 import pytest
 
-from nodestate.model.outcome import NOT_YET
-from nodestate.model.settings import VERSION, StateVersion
 from nodestate.model.start_first import META_KEY
-from nodestate.model.versions import KEPT_START_FIRST_VERSION, without_newer_fields
 from tests.api.conftest import NODE_ID, NODE_PATH, SECRET
 from tests.api.test_node_rules import act, put_rule, tell
 from tests.api.working import add_node, schedule, submit
 from tests.build import job_body
-from tests.fsm.versions import around
 
 DRAIN = f"{NODE_PATH}/drain"
 FIRST = {"StartFirst": True}
@@ -104,25 +100,6 @@ async def test_a_rule_cannot_both_force_and_start_first(api):
     rule = {"Condition": "disk", "Drain": FIRST | {"Deadline": -1}}
 
     assert "at once" in (await api.put("/v1/node-rule/disk", rule)).text
-
-
-@pytest.mark.parametrize(
-    ("method", "path", "body"),
-    [
-        ("GET", f"{DRAIN}?start_first", None),
-        ("PUT", f"{NODE_PATH}/hold/oncall", {"Drain": FIRST}),
-        ("PUT", "/v1/nodes/preview", {"NodeIDs": [NODE_ID], "DrainSpec": FIRST}),
-    ],
-)
-async def test_start_first_is_409_until_all_servers_are_upgraded(
-    api, method, path, body
-):
-    await api.register()
-    api.replica.state().settings[VERSION] = StateVersion(number=6)
-
-    answer = await api.within(3, api.ask(method, path, body))
-
-    assert (answer.status, answer.text) == (409, NOT_YET)
 
 
 @pytest.mark.parametrize("block", [FIRST, {}])
@@ -223,25 +200,3 @@ async def test_a_new_drain_does_not_inherit_start_first_from_an_ended_drain(
 
     assert WARNING not in answer.headers
     assert not await starts_first(api)
-
-
-@pytest.mark.parametrize(("path", "key"), WAYS)
-@around(KEPT_START_FIRST_VERSION)
-async def test_an_omitted_start_first_is_kept_only_once_all_servers_are_upgraded(
-    api, monkeypatch, path, key, version, is_new
-):
-    await api.register()
-    api.replica.state().settings[VERSION] = StateVersion(number=version)
-    await api.put(f"{NODE_PATH}/{path}", {key: FIRST})
-    propose = api.services.proposer.propose
-
-    def propose_as_logged(command, **options):
-        return propose(without_newer_fields(command, version), **options)
-
-    monkeypatch.setattr(api.services.proposer, "propose", propose_as_logged)
-
-    answer = await api.put(f"{NODE_PATH}/{path}", {key: {"Deadline": HOUR_NS}})
-
-    assert answer.status == 200
-    assert await starts_first(api) is is_new
-    assert (WARNING in answer.headers) is is_new

@@ -156,14 +156,15 @@ async def test_a_job_stored_by_an_older_release_keeps_its_pace_after_the_upgrade
     assert (stored(api).version, pace_s(api)) == (2, seconds)
 
 
-@pytest.mark.parametrize(("versions", "seconds"), [([], 10), ([7], 10), ([7, 8], 30)])
-async def test_a_system_job_stored_by_an_older_release_regains_its_pace_only_at_state_version_8(
-    api, versions, seconds
+@pytest.mark.parametrize("versions", [[], [7], [7, 8]])
+async def test_an_old_system_job_keeps_its_pace_whichever_versions_the_state_passed(
+    api, versions
 ):
     store(api, 6, SLOW)
     for version in versions:
         api.replica.apply(RaiseVersion(at_ns=0, version=version))
+    upgrade(api)
 
     await api.put("/v1/job/web/scale", {"Count": 1, "Target": {"Group": "g"}})
 
-    assert (stored(api).version, pace_s(api)) == (2, seconds)
+    assert (stored(api).version, pace_s(api)) == (2, 30)

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from nodestate.api import views
 from nodestate.api.request import fingerprint
 from nodestate.calls.keyring import KEYRING_FILE
-from nodestate.model.settings import VERSION, StateVersion
 from nodestate.watch import Waiter
 from nodestate.wire.variables import UNDECRYPTABLE, WITHOUT_KEY
 from tests.api.guarding import KINDS, guard
@@ -142,16 +141,6 @@ async def test_a_bad_write_changes_nothing_and_quotes_no_value(api, path, body, 
     assert (answer.status, words in answer.text) == (400, True), answer.text
     assert VALUE not in answer.text
     assert (api.proposer.commands, api.disk.read_file(KEYRING_FILE)) == ([], None)
-
-
-async def test_a_variable_write_is_409_and_makes_no_root_key_until_all_servers_are_upgraded(
-    api,
-):
-    api.replica.state().settings[VERSION] = StateVersion(number=4)
-
-    answer = await api.within(3, api.put("/v1/var/a", BODY))
-
-    assert (answer.status, api.disk.read_file(KEYRING_FILE)) == (409, None)
 
 
 async def test_a_variable_writes_idempotency_fingerprint_cannot_be_recomputed_from_its_body(

@@ -27,7 +27,6 @@ from nodestate.cli.cluster import doctor as doctor_command
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.fsm.digests import Digester
 from nodestate.replication import peers
-from nodestate.replication.leader_calls import CHECKUP, METRICS, PeerRequests
 from nodestate.testing import simulated_cluster
 from nodestate.testing.simulated.sockets import MACHINE
 from nodestate.tls.certificates import new_authority, validity_of
@@ -276,31 +275,24 @@ def test_differing_state_digests_are_critical(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("unknown_kinds", [{CHECKUP}, {CHECKUP, METRICS}])
-def test_a_peer_of_an_earlier_release_is_not_reported_as_away(
-    monkeypatch, unknown_kinds
+def test_a_peer_of_the_previous_release_is_named_only_to_a_permitted_caller(
+    monkeypatch,
 ):
     def welcome(self, hello):
         answer = judge_hello(self, hello)
         is_old = MACHINE.get() == "server2" and hasattr(answer, "release")
-        return replace(answer, release="0.2.0") if is_old else answer
+        return replace(answer, release="0.12.0") if is_old else answer
 
-    def on_request(self, peer_id, request):
-        if MACHINE.get() == "server2" and request.kind in unknown_kinds:
-            request = replace(request, kind=999)
-        really_on_request(self, peer_id, request)
-
-    judge_hello, really_on_request = peers.Peers.judge_hello, PeerRequests.on_request
+    judge_hello = peers.Peers.judge_hello
     monkeypatch.setattr(peers.Peers, "judge_hello", welcome)
-    monkeypatch.setattr(PeerRequests, "on_request", on_request)
     with simulated_cluster(settings={"acl_enabled": True}) as cluster:
         token = cluster.client.acl.bootstrap().secret_id
 
         said = doctor(cluster.urls[0], "-token", token)
 
-        assert said.verdict == (WARNING, ["releases", "unchecked"])
-        assert "server2 0.2.0" in said["releases"]["Title"]
-        assert "0.2.0" not in doctor(cluster.urls[0]).text
+        assert said.verdict == (WARNING, ["releases"])
+        assert "server2 0.12.0" in said["releases"]["Title"]
+        assert "0.12.0" not in doctor(cluster.urls[0]).text
 
 
 @pytest.mark.slow

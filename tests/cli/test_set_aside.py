@@ -5,6 +5,7 @@ leader's services keeps failing.
 import pytest
 
 from nodestate.leader import launcher
+from nodestate.leader.services import NOT_LEADER
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.outcome import NotAnswered
 from nodestate.planning import drains
@@ -101,10 +102,10 @@ async def test_a_leader_service_that_keeps_failing_makes_the_cluster_unhealthy(
     assert (await doctor_says(ask))[0] == 0
 
 
-async def test_an_older_leader_that_cannot_report_its_services_counts_as_healthy(api):
-    async def as_older_release(_):
-        return MSGPACK.encode(NotAnswered("no such question", may_apply=False))
+async def test_a_new_leader_that_has_no_services_yet_counts_as_healthy(api):
+    async def as_new_leader(_):
+        return MSGPACK.encode(NotAnswered(NOT_LEADER, may_apply=False))
 
-    api.leader_calls.answer_with(as_older_release)
+    api.leader_calls.answer_with(as_new_leader)
 
     assert (await api.get(HEALTH)).status == 200

@@ -11,9 +11,10 @@ from nodestate.config.settings import ServerConfig
 from nodestate.fsm import registry
 from nodestate.fsm.state import State
 from nodestate.leader.doubts import SETTLE_S
-from nodestate.model.command import EndDoubt, MissHeartbeats
+from nodestate.model.command import EndDoubt, MissHeartbeats, RaiseVersion
 from nodestate.model.holds import SHUTDOWN
 from nodestate.model.node import Hold, NodeStatus
+from nodestate.model.versions import LATEST_VERSION
 from tests.build import allocation, key
 from tests.fakes import FakeReplica
 from tests.fsm.saving import restoring
@@ -295,45 +296,6 @@ async def test_a_new_leader_gives_nodes_time_to_return_before_it_ends_a_network_
         assert fleet.doubted == {1, 2}
 
 
-def at_state_8():
-    """In this version a node keeps its mark when it returns."""
-    return World(replica=FakeReplica(version=8))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("status", [NodeStatus.READY, NodeStatus.INITIALIZING])
-async def test_a_returned_node_stops_being_doubted_though_most_nodes_are_still_silent(
-    status,
-):
-    async with living(at_state_8()) as fleet:
-        await fleet.join(1, 2, 3, 4)
-        fleet.freeze(1, 2, 3, 4)
-        await fleet.run(DOWN_S)
-        await fleet.revive(1)
-        await fleet.beat(1, status=status)
-
-        await fleet.run(SETTLE_S - 2)
-        assert fleet.doubted == {1, 2, 3, 4}
-        await fleet.run(3)
-
-        assert fleet.doubted == {2, 3, 4}
-        assert fleet.world.proposed(EndDoubt)[-1].note == "the node is back"
-
-
-async def test_a_network_doubt_lasts_the_settling_time_if_most_nodes_returned_before_it_began():
-    async with living(at_state_8()) as fleet:
-        await fleet.join(1, 2, 3, 4)
-        fleet.freeze(1, 2, 3, 4)
-        await fleet.run(DOWN_S - 1)
-        await fleet.revive(1, 2, 3)
-
-        await fleet.run(SETTLE_S - 2)
-        assert fleet.doubted == {3, 4}
-        await fleet.run(4)
-
-        assert fleet.doubted == {4}
-
-
 async def test_retired_nodes_raise_no_network_doubt_and_hold_up_no_recovery():
     async with living() as fleet:
         await fleet.join(1, 2, 3, 4, 5)
@@ -542,3 +504,28 @@ async def test_an_error_in_ending_one_nodes_network_doubt_delays_no_other_node(
     assert len(tries) < 8, "it is set aside, and not tried at each pass"
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
+
+
+@pytest.mark.parametrize("status", [NodeStatus.READY, NodeStatus.INITIALIZING])
+async def test_a_stored_node_that_returned_in_doubt_leaves_it_after_the_settling_time(
+    status,
+):
+    world = World(
+        replica=FakeReplica(version=8)
+    )  # a node then kept its mark when it returned
+    keys = tuple(world.register(1, 2))
+    at_ns = world.clock.now_ns()
+    world.replica.apply(
+        MissHeartbeats(at_ns=at_ns, keys=keys, seed=bytes(16), doubt_ns=10**12)
+    )
+    world.set_status(1, status)
+    world.replica.apply(RaiseVersion(at_ns=at_ns, version=LATEST_VERSION))
+    world.config = ServerConfig(heartbeat_grace_s=3600)
+
+    async with living(world) as fleet:
+        await fleet.run(SETTLE_S - 2)
+        assert fleet.doubted == {1, 2}
+        await fleet.run(4)
+
+        assert fleet.doubted == {2}
+        assert world.proposed(EndDoubt)[-1].note == "the node is back"

@@ -14,7 +14,6 @@ from nodestate.leader.drainer import REST_S_MIN, Drainer, DrainMetrics
 from nodestate.leader.term import IDLE_S_MAX
 from nodestate.model.allocation import Allocation, DeploymentStatus
 from nodestate.model.command import (
-    AbandonRestore,
     BeginRestore,
     CompleteDrains,
     MarkAllocations,
@@ -23,9 +22,7 @@ from nodestate.model.command import (
 from nodestate.model.job import Job, MigrateStrategy, TaskGroup
 from nodestate.model.node import DrainStrategy, NodeStatus
 from nodestate.model.outcome import RefusalCode, Refused
-from nodestate.model.versions import LATE_DECISIONS_VERSION
 from nodestate.planning.drains import plan_drains
-from tests.build import set_version
 from tests.fakes import FakeMetrics, settle
 from tests.leader.worlds import Clients, key_of
 
@@ -70,26 +67,6 @@ async def test_many_drains_end_in_one_entry(world, services):
 
     sizes = [len(one.drains) for one in world.proposed(CompleteDrains)]
     assert sizes == [1, 2]
-
-
-async def test_with_older_servers_a_drain_changed_meanwhile_is_planned_again(
-    world, services
-):
-    set_version(world.replica.state(), LATE_DECISIONS_VERSION - 1)
-    world.register(1)
-    await world.clock.step(1)
-    world.proposer.gate.clear()
-    drain(world, 1)
-    await settle()
-    drain(world, 1, deadline=2 * HOUR_NS)  # the completion on its way is for the first
-
-    world.proposer.gate.set()
-    await settle()
-    assert world.node(1).drain
-    await world.clock.step(1)
-
-    assert not world.node(1).drain
-    assert world.metrics.count(COMPLETED) == 1
 
 
 @pytest.mark.parametrize("error", [NoLeaderError("gone"), OutcomeUnknownError("lost")])
@@ -205,26 +182,6 @@ async def test_a_migration_mark_and_its_evaluation_share_one_entry(world, draine
     assert world.node(1).drain
 
 
-@pytest.mark.parametrize(("count", "deadline"), [(0, HOUR_NS), (2, -1)])
-async def test_with_older_servers_a_restore_delays_drain_completion_but_not_migration(
-    world, drainer, count, deadline
-):
-    set_version(world.replica.state(), LATE_DECISIONS_VERSION - 1)
-    world.register(1)
-    place(world, count)
-    begin = BeginRestore(at_ns=0, restore_id="r", byte_count=1, sha256=bytes(32))
-    Clients(world).accept(begin)
-    drain(world, 1, deadline)
-
-    await world.clock.step(10)
-    assert len(marked(world)) == count
-    assert not world.proposed(CompleteDrains)
-
-    Clients(world).accept(AbandonRestore(at_ns=0, restore_id="r"))
-    await world.clock.step(1)
-    assert not world.node(1).drain
-
-
 async def test_a_restore_that_stalls_holds_up_no_drain(world, drainer):
     world.register(1)
     begin = BeginRestore(at_ns=0, restore_id="r", byte_count=1, sha256=bytes(32))
@@ -233,26 +190,6 @@ async def test_a_restore_that_stalls_holds_up_no_drain(world, drainer):
 
     await world.clock.step(REST_S_MIN)
 
-    assert not world.node(1).drain
-
-
-async def test_with_older_servers_a_drain_completion_is_decided_again_after_a_restore(
-    world, drainer
-):
-    set_version(world.replica.state(), LATE_DECISIONS_VERSION - 1)
-    world.register(1)
-    place(world, 2)
-    world.proposer.gate.clear()
-    drain(world, 1, deadline=-1)
-    await world.clock.step(1)
-    world.replica.state().generation += 1  # as a restore does, while the marks wait
-    restored_ns = world.clock.now_ns()
-
-    world.proposer.gate.set()
-    await world.clock.step(1)
-
-    (completion,) = world.proposed(CompleteDrains)
-    assert completion.at_ns >= restored_ns
     assert not world.node(1).drain
 
 

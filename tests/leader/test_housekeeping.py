@@ -10,12 +10,14 @@ from nodestate.calls.caller import VERSION_S_MAX
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm import requests
 from nodestate.fsm.snapshot import encode_pieces
+from nodestate.leader import housekeeping
 from nodestate.leader.housekeeping import (
     LOOK_S,
     LOOK_S_MAX,
     LOOK_S_MIN,
     SILENT_LOOKS_MAX,
 )
+from nodestate.leader.services import NOT_LEADER
 from nodestate.model.command import (
     SERVER,
     AbandonRestore,
@@ -23,8 +25,14 @@ from nodestate.model.command import (
     BeginRestore,
     RaiseVersion,
 )
-from nodestate.model.outcome import Accepted, IdempotencyKey
-from nodestate.model.versions import LATEST_VERSION
+from nodestate.model.encoding import MSGPACK
+from nodestate.model.outcome import (
+    Accepted,
+    IdempotencyKey,
+    ReadTroubles,
+    TroublesAnswer,
+)
+from nodestate.model.versions import LATEST_VERSION, OLDEST_LIVE_VERSION
 from tests.build import set_version
 from tests.fsm.entries import register
 from tests.fsm.states import full_state
@@ -112,26 +120,50 @@ async def test_a_failed_abandonment_is_tried_again(world, services, error):
 # The state's version
 
 
-async def test_the_state_version_is_not_raised_while_a_member_lacks_support(
+@pytest.fixture
+def next_release(monkeypatch):
+    """Let the leader know one version more than the live state has."""
+    monkeypatch.setattr(housekeeping, "LATEST_VERSION", LATEST_VERSION + 1)
+
+
+async def test_an_old_state_is_raised_without_waiting_for_absent_members(
     world, services
 ):
     set_version(world.replica.state(), 3)
+
     await world.clock.step(LOOK_S_MAX)
 
-    assert world.proposed(RaiseVersion) == []
+    assert [one.version for one in world.proposed(RaiseVersion)] == [
+        OLDEST_LIVE_VERSION
+    ]
 
 
-async def test_the_state_version_is_raised_soon_after_a_last_member_upgrades_late(
-    world, services
+async def test_a_live_state_is_raised_only_once_the_last_member_has_upgraded(
+    world, services, next_release
 ):
-    set_version(world.replica.state(), 3)
+    world.known_version = LATEST_VERSION
     for _ in range(20):
         await world.clock.step(VERSION_S_MAX)
-    world.known_version = LATEST_VERSION
+    assert world.proposed(RaiseVersion) == []
 
+    world.known_version = LATEST_VERSION + 1
     await world.clock.step(VERSION_S_MAX / 2)
 
-    assert world.replica.state().version == LATEST_VERSION
+    assert world.replica.state().version == LATEST_VERSION + 1
+
+
+async def test_the_services_wait_while_a_restored_state_is_old(world, services):
+    question = MSGPACK.encode(ReadTroubles())
+    world.proposer.gate.clear()
+    set_version(world.replica.state(), 3)
+    world.replica.watch.wake_all()  # as a restore does
+    await world.clock.step(1)
+    assert NOT_LEADER.encode() in await services.answer(question)
+
+    world.proposer.gate.set()
+    await world.clock.step(0)
+
+    assert await services.answer(question) == MSGPACK.encode(TroublesAnswer(()))
 
 
 async def test_the_state_version_is_raised_once_all_members_support_it(world, services):
@@ -200,15 +232,3 @@ async def test_an_idempotency_key_lasts_a_day_whatever_the_wall_clock_says(
     await pass_hours(world, 4)
     assert requests.decide_key(state, KEY, WRITE) is None
     assert len(world.proposer.commands) == 1
-
-
-@pytest.mark.slow
-async def test_no_idempotency_key_is_expired_before_every_server_is_upgraded(
-    world, services
-):
-    set_version(world.replica.state(), 3)
-    requests.evolve_key_used(world.replica.state(), KEY, WRITE, Accepted(), 1)
-
-    await pass_hours(world, 28)
-
-    assert not world.proposer.commands

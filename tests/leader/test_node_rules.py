@@ -25,14 +25,12 @@ from nodestate.model.holds import HOLDS_MAX
 from nodestate.model.job import JobKey, JobType
 from nodestate.model.node import NodeStatus, compute_class
 from nodestate.model.node_rule import Action, Budget, Repair, Step
-from nodestate.model.versions import HARMLESS_RETURNS_VERSION
 from nodestate.planning import node_rules as planning
 from nodestate.planning.room import GIVEN_UP, TAKEN
 from nodestate.query.filters import Filter
 from tests import build
 from tests.build import SECOND_NS
 from tests.fsm.ruling import plan_rule, put_rule
-from tests.fsm.versions import around
 from tests.leader.worlds import Clients, World
 from tests.planning import doubting
 from tests.planning.clusters import roomy
@@ -515,16 +513,14 @@ async def test_a_rule_does_not_drain_a_down_node_whose_lost_work_has_no_room_els
 
 
 @pytest.mark.slow
-@around(HARMLESS_RETURNS_VERSION)
 async def test_a_down_node_whose_work_has_no_room_elsewhere_gets_its_repair_job_once(
-    fleet, version, is_new
+    fleet,
 ):
     fleet.put_repair_job()
     fleet.start(2, dispatch=Repair(job_id="repair"), **DRAINING)
-    build.set_version(fleet.state, version)
 
     await lose_node_without_room(fleet)
-    assert (len(fleet.repairs()), fleet.drained()) == (1, [] if is_new else [1])
+    assert (len(fleet.repairs()), fleet.drained()) == (1, [])
 
     fleet.add(roomy(2, 2000))
     await fleet.step(70)

@@ -157,13 +157,11 @@ async def test_an_external_node_wakes_no_blocked_evaluation(office):
     assert len(office.world.proposer.commands) == proposed_count
 
 
-async def test_a_job_with_devices_is_placed_once_the_state_version_supports_devices(
+async def test_a_job_with_devices_that_an_old_state_stored_is_placed_after_the_raise(
     office,
 ):
     set_version(office.state, 5)
     office.add(devices.machine()).register(devices.job())
-    await office.run(1)
-    assert not office.live()
 
     office.accept(RaiseVersion(at_ns=office.now_ns, version=LATEST_VERSION))
     await office.run(1)

@@ -34,7 +34,6 @@ from nodestate.planning import (
 )
 from nodestate.planning.guard import of_job, of_node
 from nodestate.planning.views import JobView
-from tests.build import set_version
 from tests.fsm.acls import new_token, put_tokens, uuid
 from tests.leader.duties import (
     NAMES,
@@ -484,23 +483,6 @@ async def test_an_unchanged_status_or_one_of_a_removed_record_is_not_written(sit
 
     assert [events_of(one, {}) for one in of_both] == [[], []]
     assert [events_of(one, {"launcher": "x"}) for one in gone] == [[], []]
-
-
-async def test_among_older_servers_a_job_is_set_aside_without_a_write(
-    world, services, defect
-):
-    site = Site(world)
-    set_version(site.state, 5)
-    defect.put(launcher, "next_launch", lambda one, _: one.id == "bad")
-    site.register(
-        replace(timed("0,5,10,15,20,25,30,35,40,45,50,55, * * * * * *"), id="a")
-    )
-
-    await site.register(replace(timed(), id="bad")).step(6)
-
-    assert any(one.parent_id == "a" for one in site.state.jobs.values())
-    assert world.metrics.gauges[SET_ASIDE]() == 1
-    assert not world.proposed(commands.ExplainStatus)
 
 
 async def test_an_error_in_one_status_write_blocks_no_other_status(site, defect):

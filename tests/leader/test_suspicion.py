@@ -13,10 +13,7 @@ from nodestate.leader.suspicion import NODES_PER_COMMAND_MAX
 from nodestate.leader.timers import TICK_S
 from nodestate.model.command import ConditionReport, SetConditions, SuspectNodes
 from nodestate.model.node import NodeStatus
-from nodestate.model.versions import OWN_VERDICTS_VERSION
 from tests.build import key
-from tests.fakes import FakeReplica
-from tests.fsm.versions import around
 from tests.leader.living import living
 from tests.leader.worlds import World
 
@@ -392,9 +389,8 @@ async def test_suspicions_reach_the_log_in_batches_at_a_bounded_rate():
         assert len(fleet.suspected) == 2 * NODES_PER_COMMAND_MAX
 
 
-@around(OWN_VERDICTS_VERSION)
-async def test_another_sources_condition_prevents_no_suspicion(version, is_new):
-    world = World(replica=FakeReplica(version=version))
+async def test_another_sources_condition_prevents_no_suspicion():
+    world = World()
     async with living(world) as fleet:
         await fleet.join(1, 2, 3)
         await fleet.run(1)
@@ -404,20 +400,8 @@ async def test_another_sources_condition_prevents_no_suspicion(version, is_new):
 
         await fleet.run(SIGNS_S + 1)
 
-        assert world.replica.state().nodes[key(1)].is_unreachable == is_new
-        # Until the upgrade's end, the leader does not repeat a command without effect.
-        assert len(world.proposed(SuspectNodes)) == (1 if is_new else 0)
-
-
-async def test_no_node_is_suspected_until_all_servers_are_upgraded():
-    world = World(replica=FakeReplica(version=7))
-    async with living(world) as fleet:
-        await fleet.join(1, 2, kind="own")
-
-        await fleet.run(DOWN_S)
-
-        assert (fleet.down, fleet.doubted) == ({1, 2}, set())
-        assert world.proposed(SuspectNodes) == []
+        assert world.replica.state().nodes[key(1)].is_unreachable
+        assert len(world.proposed(SuspectNodes)) == 1
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,6 @@ from nodestate.fsm.state import ALLOCATIONS, State
 from nodestate.leader import symptoms
 from nodestate.model.allocation import TaskState
 from nodestate.model.command import (
-    RaiseVersion,
     RegisterNodes,
     Registration,
     SetConditions,
@@ -19,7 +18,7 @@ from nodestate.model.command import (
 from nodestate.model.node import Driver, NodeStatus
 from nodestate.planning.symptoms import diagnose
 from nodestate.watch import table_key
-from tests.build import allocation, key, node, set_version
+from tests.build import allocation, key, node
 from tests.fsm.ruling import report
 from tests.leader.worlds import SECRET, World
 
@@ -87,20 +86,6 @@ async def test_no_condition_is_written_for_a_driver_that_recovers_during_another
     await world.clock.step(2)
 
     assert (status(world), status(world, number=2)) == ("unhealthy", None)
-
-
-@pytest.mark.parametrize("world", [World()])
-async def test_no_condition_is_written_before_the_state_version_supports_conditions(
-    world, services
-):
-    set_version(world.replica.state(), 5)
-    register(world, healthy=False)
-    await world.clock.step(2)
-    assert world.proposed(SetConditions) == []
-
-    world.replica.apply(RaiseVersion(at_ns=1, version=6))
-    await world.clock.step(1)
-    assert status(world) == "unhealthy"
 
 
 async def test_a_new_leader_writes_a_fault_that_began_while_there_was_no_leader(

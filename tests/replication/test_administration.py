@@ -246,7 +246,6 @@ async def test_adding_a_server_at_another_clusters_address_is_refused(
     ("server_id", "address", "reason"),
     [
         ("server9", "127.0.0.1:4002", "address of 'server2'"),
-        # Passed on by a server of an older release.
         ("server9", "10.0.0..4:4002", "is none"),
         ("server1", "127.0.0.1:4002", "address of 'server2'"),
         ("server3", "127.0.0.1:4002", "address of 'server2'"),

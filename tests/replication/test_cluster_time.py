@@ -259,14 +259,3 @@ async def test_a_suspended_machine_catches_up(cluster, follower):
     await asyncio.sleep(POLL_S + 0.1)
 
     assert errors_s(cluster) == {0}
-
-
-@with_cluster()
-async def test_among_earlier_releases_a_server_goes_by_its_own_clock(cluster, follower):
-    cluster.kill(follower.server_id, has_power_loss=False)
-    for server in servers(cluster):
-        del server.replica.peer_requests.plain_answers[CLOCK]
-
-    started = await cluster.start(follower.server_id)
-
-    assert (await write(started)).index

@@ -13,7 +13,7 @@ from nodestate import __version__
 from nodestate.config.settings import ServerConfig, ServerEntry
 from nodestate.errors import ConfigError
 from nodestate.interfaces import DirectoryIdentity, ServerAddress
-from nodestate.model.versions import LATEST_VERSION
+from nodestate.model.versions import LATEST_VERSION, OLDEST_LIVE_VERSION
 from nodestate.raft.members import Configuration, MemberEntry
 from nodestate.raft.messages import (
     PROTOCOL_VERSION,
@@ -151,7 +151,7 @@ class Server:
         await self.peers.close()
         await self.tasks.end()
 
-    def reach(self, name, incarnation, version=0):
+    def reach(self, name, incarnation, version=LATEST_VERSION):
         """Have somebody answer whom this server dials; return why not, if it hangs up."""
         reason = self.peers.judge_welcome(
             Welcome(name, incarnation, FORMATION, version)
@@ -450,8 +450,8 @@ async def test_the_welcome_carries_the_servers_state_version_and_release(server)
 async def test_the_known_state_version_is_the_lowest_among_the_members(server):
     assert server.peers.known_version() == 0
 
-    server.reach("B", "b", version=3)
-    assert server.peers.known_version() == 3
+    server.reach("B", "b", version=OLDEST_LIVE_VERSION)
+    assert server.peers.known_version() == OLDEST_LIVE_VERSION
 
     server.log(member("A"))
     assert server.peers.known_version() == LATEST_VERSION
@@ -532,3 +532,21 @@ def test_a_servers_name_must_be_in_the_servers_setting():
 
     with pytest.raises(ConfigError, match="'Z' is not among servers: A, B"):
         servers_of(config)
+
+
+async def test_a_peer_that_is_too_old_is_refused_and_logged_once(server):
+    with capture_logs() as logs:
+        reasons = {server.reach("B", "b", OLDEST_LIVE_VERSION - 1) for _ in range(3)}
+
+    (line,) = logs
+    assert (line["event"], line["peer"]) == ("peer refused", "B")
+    assert reasons == {line["reason"]}
+    assert f"lacks state version {OLDEST_LIVE_VERSION}" in line["reason"]
+    assert (server.peers.too_old, server.peers.known_version()) == ({"B"}, 0)
+
+
+async def test_a_peer_that_was_too_old_is_accepted_once_upgraded(server):
+    server.reach("B", "b", OLDEST_LIVE_VERSION - 1)
+
+    assert server.reach("B", "b", OLDEST_LIVE_VERSION) == ""
+    assert server.peers.too_old == set()

@@ -16,6 +16,7 @@ from cluster.simulation.storm import SETTINGS
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import (
     NoLeaderError,
+    OldStateError,
     OutcomeUnknownError,
     RequestError,
     TooBusyError,
@@ -25,7 +26,6 @@ from nodestate.model.allocation import ReportedAllocation
 from nodestate.model.command import (
     AgentReport,
     EmitNodeEvents,
-    MissHeartbeats,
     RaiseVersion,
     RegisterNodes,
     ReportAllocations,
@@ -34,13 +34,13 @@ from nodestate.model.command import (
 from nodestate.model.node import NodeEvent, NodeKey, NodePool
 from nodestate.model.outcome import (
     KEY_REUSED,
-    NOT_YET,
     STALE_REQUEST,
     Accepted,
     IdempotencyKey,
     RefusalCode,
     Refused,
 )
+from nodestate.model.versions import OLDEST_LIVE_VERSION
 from nodestate.raft import core, entries
 from nodestate.raft.entries import Envelope
 from nodestate.raft.messages import TOO_MUCH_UNCOMMITTED, ProposalReply
@@ -80,36 +80,8 @@ async def test_a_follower_is_not_kept_waiting_for_a_heartbeat(follower, monkeypa
     assert follower.clock.monotonic_s() - started_s < 0.3
 
 
-@with_cluster(version=0)
-async def test_a_command_newer_than_the_state_version_is_not_appended(leader):
-    before = leader.replica.applied_index()
-    command = UpsertNodePools(at_ns=START_NS, pools=(NodePool(name="gpu"),))
-
-    outcome = await leader.proposer.propose(command, deadline_s=2.0)
-
-    assert outcome == Refused(RefusalCode.CONFLICT, NOT_YET)
-    assert leader.replica.applied_index() == before
-
-
-@with_cluster(version=10)
-async def test_a_missed_heartbeats_seen_index_counts_only_from_state_version_11(leader):
-    verdict = MissHeartbeats(at_ns=START_NS, keys=(KEY,), seed=bytes(16), seen_index=1)
-
-    async def is_skipped_at(version):
-        raising = RaiseVersion(at_ns=START_NS, version=version)
-        await leader.proposer.propose(raising, deadline_s=2.0)
-        await register(leader)
-        term = leader.replica._journal.entry(leader.replica.applied_index()).term
-        await leader.proposer.propose_as_leader(verdict, term=term, deadline_s=2.0)
-        return not leader.replica.state().node(KEY).is_silent
-
-    # The rule asks for no version, so it would obey any `seen_index` in the log.
-    assert not await is_skipped_at(10)
-    assert await is_skipped_at(11)
-
-
-@with_cluster(version=4)
-async def test_entries_are_compressed_only_once_every_server_can_read_them(leader):
+@with_cluster()
+async def test_a_large_report_is_compressed(leader):
     said = tuple(
         ReportedAllocation(id=f"a{one}", client_status="running") for one in range(999)
     )
@@ -117,14 +89,36 @@ async def test_entries_are_compressed_only_once_every_server_can_read_them(leade
         at_ns=START_NS, reports=(AgentReport(KEY, bytes(32), said),), seed=bytes(16)
     )
 
-    async def kind_at(version):
-        raising = RaiseVersion(at_ns=START_NS, version=version)
-        await leader.proposer.propose(raising, deadline_s=2.0)
-        await leader.proposer.propose(command, deadline_s=2.0)
-        return leader.replica._journal.entry(leader.replica.applied_index()).body[0]
+    await leader.proposer.propose(command, deadline_s=2.0)
 
-    assert await kind_at(4) == entries.COMMAND
-    assert await kind_at(5) == entries.COMPRESSED_COMMAND
+    entry = leader.replica._journal.entry(leader.replica.applied_index())
+    assert entry.body[0] == entries.COMPRESSED_COMMAND
+
+
+@with_cluster(version=OLDEST_LIVE_VERSION - 1)
+async def test_an_old_state_takes_no_command(leader, follower):
+    before = leader.replica.applied_index()
+    command = UpsertNodePools(at_ns=START_NS, pools=(NodePool(name="gpu"),))
+    term = leader.replica.status().term
+
+    for server in leader, follower:
+        with pytest.raises(OldStateError, match="state_version is below"):
+            await server.proposer.propose(command, deadline_s=1.0)
+    with pytest.raises(OldStateError):
+        await leader.proposer.propose_as_leader(command, term=term, deadline_s=1.0)
+
+    assert leader.replica.applied_index() == before
+
+
+@with_cluster(version=OLDEST_LIVE_VERSION - 1)
+async def test_a_command_waits_until_an_old_state_is_raised(leader, follower):
+    waiting = asyncio.create_task(register(follower))
+    await asyncio.sleep(0.5)
+    raising = RaiseVersion(at_ns=START_NS, version=OLDEST_LIVE_VERSION)
+
+    raised = await leader.proposer.propose(raising, deadline_s=1.0)
+
+    assert (await waiting).index == raised.index + 1
 
 
 @with_cluster()
@@ -158,7 +152,8 @@ async def test_without_a_leader_nothing_is_sent_and_the_caller_is_told():
 
 @in_virtual_time
 async def test_a_proposal_waits_for_a_leader():
-    async with running(version=0) as cluster:
+    async with running() as cluster:
+        cluster.kill(cluster.leader().server_id, has_power_loss=False)
         proposals = [
             register(server, server.server_id, deadline_s=10.0)
             for server in servers(cluster)
@@ -512,6 +507,9 @@ class ScriptedReplica:
 
     def state(self):
         return new_state()
+
+    def is_caught_up(self):
+        return True
 
     def submit(self, attempt, body):
         if self.accepts:

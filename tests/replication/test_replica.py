@@ -26,6 +26,7 @@ from nodestate.model.command import CollectGarbage, SeenNode
 from nodestate.model.node import NodeKey, NodeStatus
 from nodestate.raft.members import ClusterImage, decode_image, encode_image
 from nodestate.raft.messages import (
+    AppendEntries,
     AppendReply,
     DigestVerdict,
     Proposal,
@@ -733,3 +734,15 @@ async def test_idle_servers_skip_ticks_and_the_leader_skips_no_heartbeat(
     # A heartbeat may be one tick late, which is a quarter of its interval.
     assert 79 <= engine.deliver.call_count <= 101
     assert engine.tick.call_count <= engine.deliver.call_count + 101
+
+
+@with_cluster()
+async def test_the_messages_of_a_peer_that_is_too_old_are_dropped(leader, follower):
+    term = follower.replica.status().term
+    follower.replica.peers.too_old.add("old")
+
+    follower.replica.on_message("old", AppendEntries(term + 1, 0, 0, 0, 1, ()))
+    await asyncio.sleep(0.1)
+
+    assert follower.replica.status().leader_id == leader.server_id
+    assert follower.replica.status().term == term

@@ -305,18 +305,6 @@ def test_a_followers_state_age_grows_under_a_leader_without_a_quorum():
     assert ages_s[-1] >= 30 * TIMEOUTS.heartbeat_s - TIMEOUTS.election_s_min
 
 
-def test_a_heartbeat_from_an_older_release_counts_as_fresh_on_arrival(cluster):
-    a, b = cluster.elect("A"), cluster["B"]
-    cluster.beat(a)
-    (message, *_) = cluster.waiting("A", "B")
-    cluster.drop("A", "B")
-    cluster.clock.now_s += 0.5
-
-    b.receive("A", replace(message, heard_sequence=None))
-
-    assert b.engine.state_age_s() == 0.0
-
-
 def test_followers_elect_a_new_leader_when_the_leader_dies(cluster, a):
     a.propose("kept")
     cluster.settle()

@@ -12,6 +12,7 @@ from nodestate.config.settings import ServerConfig
 from nodestate.errors import FrameError, PeerRefusedError
 from nodestate.interfaces import ServerAddress
 from nodestate.local.processes import take_free_ports
+from nodestate.model.versions import OLDEST_LIVE_VERSION
 from nodestate.raft.messages import (
     FRAME_BYTES_MAX,
     PROTOCOL_VERSION,
@@ -920,7 +921,11 @@ async def ask(network, clock):
 @pytest.mark.parametrize(
     ("answer", "objection"),
     [
-        (Welcome("server4", "i4", None), ""),
+        (Welcome("server4", "i4", None, OLDEST_LIVE_VERSION), ""),
+        (
+            Welcome("server4", "i4", None, 11, "", "0.11.0"),
+            f"it runs release 0.11.0, which lacks state version {OLDEST_LIVE_VERSION}: upgrade it",
+        ),
         (HelloRefusal(NOT_FORMED), ""),
         (HelloRefusal(NOT_MEMBER), ""),
         (None, ""),

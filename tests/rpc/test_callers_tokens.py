@@ -15,6 +15,7 @@ from nodestate.model.versions import LATEST_VERSION
 from nodestate.tls.contexts import Holder
 from tests.api.conftest import NODE_ID, SECRET
 from tests.api.test_join_tokens import JOIN, create
+from tests.fakes import as_old_release
 from tests.fsm.saving import load, pieces_of
 from tests.rpc.scripted import scripted_agent
 from tests.rpc.test_admissions import (
@@ -93,7 +94,8 @@ async def is_sent_token(server, agent):
 async def test_a_callers_token_is_not_forwarded_over_a_websocket(start, version):
     server = await start(version=version)
     first = await server.connect()
-    await first.call("Node.Register", Node=node(**NOMADS), AuthToken=MANAGER)
+    with as_old_release():
+        await first.call("Node.Register", Node=node(**NOMADS), AuthToken=MANAGER)
 
     async with on_websocket(server) as agent:
         assert not await is_sent_token(server, agent)
@@ -148,20 +150,24 @@ async def test_the_upgrade_notes_which_nodes_joined_over_http(
     start, attributes, pool, is_sent
 ):
     server = await start(version=6)
-    await create(server, NodePool=pool)
-    await server.put("/v1/nodes", "", {"Node": node(**attributes), "JoinSecret": JOIN})
+    with as_old_release():
+        await create(server, NodePool=pool)
+        await server.put(
+            "/v1/nodes", "", {"Node": node(**attributes), "JoinSecret": JOIN}
+        )
     assert not any(one.is_over_http for one in server.state.admissions.values())
 
-    server.apply(RaiseVersion(at_ns=1, version=7))
+    server.apply(RaiseVersion(at_ns=1, version=LATEST_VERSION))
 
     assert await is_sent_token(server, await posing_as_nomad(server)) is is_sent
 
 
 async def test_before_the_upgrade_our_agent_gets_no_token_on_any_connection(start):
-    """A peer of an older release does not say which connection its tunnel ends in."""
+    """A server without a leader may still have the old state."""
     server = await start(version=6)
     agent = await server.connect()
-    await agent.call("Node.Register", Node=node(**OURS), AuthToken=MANAGER)
+    with as_old_release():
+        await agent.call("Node.Register", Node=node(**OURS), AuthToken=MANAGER)
 
     assert not await is_sent_token(server, agent)
 

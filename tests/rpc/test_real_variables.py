@@ -174,16 +174,12 @@ def a_task_keeps_its_token_through_the_upgrade(directory):
     token = run(JOB)
     (rendered,) = directory.glob("client1/alloc/*/app/secrets/env")
 
-    for number, server in enumerate(servers):
+    for server in servers:
         server.stop()
-        cluster.start()
-        ask(f"var put -force nomad/jobs/web word={number}")
-        until(lambda number=number: f"OWN={number}" in rendered.read_text())
-        assert ask("var get -item word nomad/jobs/web", token) == str(number)
-
+    cluster.start()
     raised = f'version":{LATEST_VERSION}'
     until(lambda: raised in "".join(one.log_text() for one in servers))
-    assert ask("var get -item word nomad/jobs/web", token) == "2"
+    assert ask("var get -item word nomad/jobs/web", token) == "first"
     ask("var put -force nomad/jobs/web word=last")
     until(lambda: "OWN=last" in rendered.read_text())
     assert (token[:5], run(JOB.replace("600", "601"))[:5]) == ("task1", "task2")

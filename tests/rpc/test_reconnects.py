@@ -5,12 +5,10 @@ another cluster.
 import asyncio
 
 import pytest
-from msgspec.structs import replace
 
 from nodestate.errors import RpcError
 from nodestate.fsm.foreign_agents import HELD_OFF, RELEASED
 from nodestate.model.command import MissHeartbeats
-from nodestate.model.settings import VERSION
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET
 from tests.api.guarding import KEY, OTHER_SECRET
 from tests.api.working import schedule, submit
@@ -20,11 +18,6 @@ from tests.rpc.test_endpoints import blocked
 
 AS_NOMAD = {"CreateIndex": 0}
 FOREIGN = 50
-
-
-def set_version(served, number):
-    settings = served.api.replica.state().settings
-    settings[VERSION] = replace(settings[VERSION], number=number)
 
 
 async def say(agent, id_, status):
@@ -54,13 +47,9 @@ def restore(served):
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize("version", [4, 5])
 @pytest.mark.parametrize("status", ["running", "failed"])
-async def test_an_agent_fetches_an_allocation_again_after_a_reconnect(
-    served, status, version
-):
+async def test_an_agent_fetches_an_allocation_again_after_a_reconnect(served, status):
     agent, id_ = await running(served, MaxClientDisconnect=10**12)
-    set_version(served, version)
     served.api.replica.apply(MissHeartbeats(at_ns=1, keys=(KEY,), seed=b"s"))
     await agent.call("Node.UpdateStatus", Status="ready")
     was, before = await fetched(agent)
@@ -69,7 +58,7 @@ async def test_an_agent_fetches_an_allocation_again_after_a_reconnect(
 
     now, after = await fetched(agent)
     assert (was, now) == ("unknown", status)
-    assert (after > before) is (version == 5)
+    assert after > before
 
 
 async def test_an_agent_sees_a_lost_allocation_that_it_may_keep_as_unknown(served):
@@ -220,12 +209,3 @@ async def test_an_agent_is_not_held_off_by_a_server_that_is_only_behind(served):
     replica.read_gate.set()
 
     assert list((await asking)["Allocs"]) == [id_]
-
-
-async def test_during_an_upgrade_a_foreign_agent_is_refused_without_a_mark(served):
-    agent = await served.join(**AS_NOMAD)
-    set_version(served, 4)
-
-    await refused(agent)
-
-    assert "ForeignIndex" not in (await served.api.get(NODE_PATH)).json

@@ -8,7 +8,6 @@ from msgspec.structs import replace
 from nodestate.calls.cutting import SERVICE_DROPPED
 from nodestate.errors import RpcError
 from nodestate.fsm.state import State
-from nodestate.model.settings import VERSION, StateVersion
 from tests.api.conftest import OTHER_ID
 from tests.api.guarding import OTHER_SECRET, guard
 from tests.build import group_body, instance_body
@@ -142,14 +141,6 @@ async def test_an_unusable_instance_fails_no_allocation(served, running):
         "good"
     ]
     assert (await served.api.read())["Events"][-1]["Message"] == SERVICE_DROPPED
-
-
-async def test_an_upgrade_fails_no_allocation(served, running):
-    agent, id_ = running
-    served.api.replica.state().settings[VERSION] = StateVersion(number=4)
-
-    assert await agent.call(UPSERT, Services=[instance_body(id_)]) == {"Index": 0}
-    assert await agent.call(DELETE, ID="any") == {"Index": 0}
 
 
 async def test_an_election_fails_no_allocation(served, running):

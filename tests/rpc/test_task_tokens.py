@@ -14,10 +14,11 @@ from nodestate.fsm.allocations import evolve_allocation_removed
 from nodestate.fsm.state import State
 from nodestate.jobspec.defaults import complete_job
 from nodestate.model.acl import ACLPolicy, JobACL
-from nodestate.model.command import RegisterJob, UpsertPolicies
+from nodestate.model.command import RaiseVersion, RegisterJob, UpsertPolicies
 from nodestate.model.event import AllocationRemoved
 from nodestate.model.settings import VERSION, StateVersion
 from nodestate.model.variable import PATH_CHARACTERS_MAX
+from nodestate.model.versions import LATEST_VERSION
 from nodestate.secret import Secret
 from tests.api.conftest import OTHER_ID
 from tests.api.guarding import DENIED, KINDS, NOT_FOUND, OTHER_SECRET, guard
@@ -205,18 +206,20 @@ async def test_a_stored_wildcard_job_acl_matches_no_task_until_it_is_written_aga
     assert "x-nodestate-warning" not in again.headers
 
 
-async def test_a_wildcard_job_acl_is_literal_before_state_version_6(task):
+async def test_a_wildcard_job_acl_that_was_stored_before_state_version_6_stays_literal(
+    task,
+):
     guarded, _, _ = task
+    claims = await claims_in(guarded, "web")
     guarded.api.replica.state().settings[VERSION] = StateVersion(number=5)
-    scope = {"Namespace": "default", "JobID": "*"}
-    body = {"Name": "tasks", "Rules": READS_NODES, "JobACL": scope}
+    scope = JobACL(namespace="default", job_id="*")
+    stored = ACLPolicy(name="tasks", rules=READS_NODES, job_acl=scope)
+    guarded.apply(UpsertPolicies(at_ns=1, policies=(stored,)))
 
-    answer = await guarded.put("/v1/acl/policy/tasks", MANAGER, body)
+    guarded.apply(RaiseVersion(at_ns=1, version=LATEST_VERSION))
 
-    assert answer.status == 200
-    assert "state version 6" in answer.headers["x-nodestate-warning"]
     policy = guarded.api.replica.state().acl_policies["tasks"]
-    assert not (await claims_in(guarded, "web")).fits(policy)
+    assert not claims.fits(policy)
 
 
 async def submit(guarded, id_, **fields):

@@ -119,7 +119,6 @@ from nodestate.model.text import (
     format_duration,
     parse_duration_ns,
 )
-from nodestate.model.versions import ALL_JOBS_VERSION
 from nodestate.query.paging import parse_record_token
 from nodestate.secret import Secret
 from nodestate.texts import BYTE_ORDER_MARK
@@ -603,10 +602,10 @@ async def write_policy(call: HttpCall) -> Reply:
         rules=text,
         job_acl=JobACL(**scope) if any(scope.values()) else None,
     )
-    if scope.get("job_id") == ALL_JOBS and await call.cluster_has(ALL_JOBS_VERSION):
+    if scope.get("job_id") == ALL_JOBS:
         policy = msgspec.structs.replace(policy, is_for_all_jobs=True)
-    # An earlier release accepted a `JobACL` that names no job. Such a policy may be written again,
-    # as long as its `JobACL` stays the same.
+    # A stored policy may have a `JobACL` that names no job. Such a policy may be sent back, as long
+    # as its `JobACL` stays the same.
     known = call.backend.view.state().acl_policies.get(policy.name)
     has_same_tasks = known is not None and known.job_acl == policy.job_acl
     _warn_of(call, policy, rules.check_policy(policy, may_lack_job=has_same_tasks))

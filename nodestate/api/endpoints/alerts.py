@@ -251,7 +251,6 @@ async def take_alerts(call: HttpCall) -> Reply:
     # So it catches up first: a replica that lags would lose alerts.
     await make_fresh(call)
     call.permit_again()
-    await call.require_version(SetConditions.since)
     label = config.alertmanager_node_label
     texts = {(one.labels or {}).get(label, "") for one in sent.alerts or ()}
     nodes = _Nodes(backend.view.state())

@@ -39,7 +39,6 @@ from nodestate.api.records import (
     by_creation,
     permit_change,
     read_record,
-    skips_shutdown_delay,
     visible,
 )
 from nodestate.api.replies import JSON_TYPE, EndlessReply, Reply
@@ -285,7 +284,8 @@ async def stop_allocation(call: HttpCall) -> Reply:
     command = MarkAllocations(
         ids=(await _permitted_id(call),),
         transition=DesiredTransition(
-            migrate=True, no_shutdown_delay=await skips_shutdown_delay(call) or None
+            migrate=True,
+            no_shutdown_delay=call.lenient_flag(NO_SHUTDOWN_DELAY.name) or None,
         ),
         at_ns=call.backend.clock.now_ns(),
         seed=call.backend.ids.new_seed(),

@@ -43,7 +43,6 @@ from nodestate.model.command import DispatchJob, ForceLaunch
 from nodestate.model.job import PRIORITY_MAX
 from nodestate.model.outcome import JOB_NOT_FOUND
 from nodestate.model.text import NANOSECONDS
-from nodestate.model.versions import REQUEST_OPTIONS_VERSION
 from nodestate.planning.launches import expected_launch
 from nodestate.wire import ABSENT
 from nodestate.wire.work import DispatchSent, JobDispatched, JobLaunched, LaunchShown
@@ -87,8 +86,6 @@ async def dispatch_job(call: HttpCall) -> Reply:
     if not 0 <= priority <= PRIORITY_MAX:
         call.warn(f"{no_effect('field', 'Priority')} unless it is 1 to {PRIORITY_MAX}")
         priority = 0
-    elif priority:
-        await call.warn_before_version(REQUEST_OPTIONS_VERSION, "Priority")
     await authorize_if(call, check_open)
     now_ns, ids = call.backend.clock.now_ns(), call.backend.ids
     parts = (prefix, str(now_ns // NANOSECONDS), ids.new_id()[:8])

@@ -52,7 +52,6 @@ from nodestate.model.node_id import node_key
 from nodestate.model.outcome import NODE_NOT_FOUND
 from nodestate.model.start_first import why_stateful
 from nodestate.model.text import NANOSECONDS, NO_TIME, Timestamp, parse_duration_ns
-from nodestate.model.versions import START_FIRST_VERSION
 from nodestate.planning.drains import GroupDrain, view_drain
 from nodestate.planning.gaps import Gap, Verdict
 from nodestate.planning.moves import Missing, missing_work
@@ -104,8 +103,6 @@ async def read_drain(call: HttpCall) -> Reply:
     key = call.node_key()
     deadline_ns, ignores_system_jobs = _drain_asked_for(call.query)
     starts_first = request.read_flag(call.query, "start_first")
-    if starts_first:
-        await call.require_version(START_FIRST_VERSION)
     wants_room = request.read_flag(call.query, "room")
     wants_missing = call.lenient_flag("missing")
     backend = call.backend
@@ -346,8 +343,6 @@ async def preview_nodes(call: HttpCall) -> Reply:
         raise too_large("NodeIDs", "PREVIEW_NODES_MAX", PREVIEW_NODES_MAX)
     wanted = api_call.filter_of(sent.filter, Node)
     spec = sent.drain_spec or DrainSpec(deadline=DEADLINE_NS_DEFAULT)
-    if spec.start_first:
-        await call.require_version(START_FIRST_VERSION)
     await wait_until_fresh(call, options)
     shown = await _preview(
         call,

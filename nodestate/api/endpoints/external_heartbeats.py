@@ -28,7 +28,6 @@ from nodestate.model.decoding import list_at
 from nodestate.model.node import NodeKey
 from nodestate.model.node_id import ID_LENGTH
 from nodestate.model.outcome import ExternalAnswer, HearExternal
-from nodestate.model.versions import EXTERNAL_NODES_VERSION
 from nodestate.planning.drains import in_batches
 from nodestate.planning.steps import STEP_RECORDS, Steps, filtered
 from nodestate.wire.nodes import ExternalHeard, ExternalHeartbeatsSent
@@ -69,7 +68,6 @@ async def heartbeat_external_nodes(call: HttpCall) -> Reply:
     # Another server may just have registered a node, or revoked the token.
     await make_fresh(call)
     call.permit_again()
-    await call.require_version(EXTERNAL_NODES_VERSION)
     state = backend.view.state()
     entries = await in_slices(_find_nodes(state, sent), backend.clock)
 

@@ -38,7 +38,6 @@ from nodestate.model.node import DrainStrategy
 from nodestate.model.node_rule import OWNER_PREFIX
 from nodestate.model.outcome import RefusalCode, Refused
 from nodestate.model.text import NANOSECONDS, excerpt
-from nodestate.model.versions import SHUTDOWNS_VERSION
 from nodestate.planning.drains import view_drain
 from nodestate.planning.room import has_room
 from nodestate.planning.roster import Roster
@@ -142,7 +141,6 @@ async def follow_shutdown(call: HttpCall) -> Reply:
         )
         await call.propose_without_key(release)
     elif not is_back and (hold is None or is_left_over):
-        await call.require_version(SHUTDOWNS_VERSION)
         new_hold = SetHold(
             key=key,
             owner=SHUTDOWN,

@@ -41,7 +41,7 @@ from nodestate.model.namespace import (
     NamespaceCapabilities,
 )
 from nodestate.model.text import LONG_SHOWN_MAX, excerpt, fault_list
-from nodestate.model.versions import NAMESPACES_VERSION, REQUEST_OPTIONS_VERSION
+from nodestate.model.versions import NAMESPACES_VERSION
 from nodestate.watch import record_key, table_key
 from nodestate.wire.work import CapabilitiesSent, NamespaceSent
 
@@ -88,26 +88,16 @@ async def write_namespace(call: HttpCall) -> Reply:
     namespace = Namespace(
         name=sent.name,
         description=sent.description,
-        capabilities=await _capabilities(call, sent.capabilities),
+        capabilities=_capabilities(sent.capabilities),
         meta=sent.meta,
     )
     command = UpsertNamespace(at_ns=call.backend.clock.now_ns(), namespace=namespace)
     return written((await call.propose(command)).index)
 
 
-async def _capabilities(
-    call: HttpCall, sent: CapabilitiesSent | None
-) -> NamespaceCapabilities | None:
+def _capabilities(sent: CapabilitiesSent | None) -> NamespaceCapabilities | None:
     if sent is None:
         return None
-    for key, modes in (
-        ("EnabledNetworkModes", sent.enabled_network_modes),
-        ("DisabledNetworkModes", sent.disabled_network_modes),
-    ):
-        if modes:
-            await call.warn_before_version(
-                REQUEST_OPTIONS_VERSION, f"Capabilities.{key}"
-            )
     return NamespaceCapabilities(
         enabled_task_drivers=sent.enabled_task_drivers,
         disabled_task_drivers=sent.disabled_task_drivers,

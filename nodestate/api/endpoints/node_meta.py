@@ -85,7 +85,6 @@ async def _apply_on_agent(call: HttpCall, key: NodeKey, sent: MetadataSent) -> R
 
 async def _apply_on_servers(call: HttpCall, key: NodeKey, sent: MetadataSent) -> Reply:
     await call.prepare_write()
-    await call.require_version(ApplyNodeMeta.since)
     if len(sent.meta) > CHANGES_MAX:
         raise RequestError(f"Meta has more than {CHANGES_MAX} keys (CHANGES_MAX)")
     to_set = merged(None, sent.meta)

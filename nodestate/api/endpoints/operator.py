@@ -76,7 +76,6 @@ from nodestate.model.text import (
     format_duration,
     parse_duration_ns,
 )
-from nodestate.model.versions import PREEMPTION_SWITCHES_VERSION
 from nodestate.wire import ABSENT
 from nodestate.wire.operator import (
     AutopilotConfiguration,
@@ -255,21 +254,15 @@ async def _tell_history(
     backend = call.backend
     if not call.reason and call.asked_by() == ANONYMOUS:
         return
-    if not backend.knows_version():
-        # `learn_version` would refuse the request if the version stays unknown, but a new cluster
-        # may get its version only through this very change.
-        await call.wait_for_version(AskOfMember.since)
-        call.restart_clock()
-    if backend.view.state().version >= AskOfMember.since:
-        command = AskOfMember(
-            at_ns=backend.clock.now_ns(),
-            asked_by=call.asked_by(),
-            note=call.reason,
-            server_id=server_id,
-            asked=asked,
-        )
-        with contextlib.suppress(NodestateError):
-            await backend.proposer.propose(command, deadline_s=call.remaining_s() / 4)
+    command = AskOfMember(
+        at_ns=backend.clock.now_ns(),
+        asked_by=call.asked_by(),
+        note=call.reason,
+        server_id=server_id,
+        asked=asked,
+    )
+    with contextlib.suppress(NodestateError):
+        await backend.proposer.propose(command, deadline_s=call.remaining_s() / 4)
     call.permit_again()
 
 
@@ -507,11 +500,7 @@ async def write_scheduler(call: HttpCall) -> Reply:
     await call.prepare_write()
     preemption = Preemption(**asdict(sent.preemption_config))
     if preemption != Preemption():
-        warning = no_effect("field", "PreemptionConfig")
-        if not await call.cluster_has(PREEMPTION_SWITCHES_VERSION):
-            warning += ", and is not kept until all servers are upgraded"
-            preemption = Preemption()
-        call.warn(warning)
+        call.warn(no_effect("field", "PreemptionConfig"))
     settings = SchedulerSettings(
         preemption_config=preemption,
         scheduler_algorithm=algorithm,

@@ -76,7 +76,6 @@ from nodestate.model.decoding import list_at
 from nodestate.model.job import JobKey
 from nodestate.model.service import ServiceInstance
 from nodestate.model.text import parse_bool
-from nodestate.model.versions import SERVICES_VERSION
 from nodestate.query.filters import records_per_step
 from nodestate.query.paging import parse_per_page
 from nodestate.wire.services import (
@@ -92,7 +91,6 @@ from nodestate.wire.services import (
 MISSING_NAME: Final = "missing service name"
 INVALID_URI: Final = "invalid URI"
 NOT_SHOWN: Final = "no service is shown: the token lacks namespace:read-job"
-NOT_YET: Final = "no service is registered until all servers are upgraded"
 
 
 async def list_services(call: HttpCall) -> Reply:
@@ -275,8 +273,6 @@ async def update_node_services(call: HttpCall) -> Reply:
         sent.replace or (),
         seen_index=seen_index,
     )
-    if call.backend.view.state().version < SERVICES_VERSION:
-        call.warn(NOT_YET)
     return call.json(ServicesUpdated(index=index), headers=index_line(index))
 
 

@@ -616,8 +616,7 @@ class LeaderReport(NamedTuple):
 async def ask_health(backend: HttpBackend, deadline_s: float) -> LeaderReport:
     members = await backend.admin.health(deadline_s=deadline_s)
     answer = await ask_leader(backend, ReadTroubles(), deadline_s=deadline_s)
-    # A leader of release 0.2.0 does not know the question, and a newly elected leader has no
-    # services yet.
+    # A newly elected leader has no services yet.
     troubles = answer.services if isinstance(answer, TroublesAnswer) else ()
     return LeaderReport(members, troubles)
 

@@ -180,24 +180,19 @@ async def write_variable(call: HttpCall) -> Reply:
     if operation:
         durations_ns = locks.ttl_ns(lock), locks.delay_ns(lock)
         acquire = partial(_acquire, call, key, items, cas_index, durations_ns)
-        return await _with_cipher(call, AcquireLock.since, acquire)
+        return await _with_cipher(call, acquire)
     if not lock.id and (lock.ttl or lock.lock_delay):
         call.warn(f"{no_effect('field', 'Lock')} without its ID or {locks.ACQUIRE}")
     _check_durations(call, key, lock)
     put = partial(_put, call, key, items, cas_index, lock.id)
-    return await _with_cipher(call, PutVariable.since, put)
+    return await _with_cipher(call, put)
 
 
 async def _with_cipher(
-    call: HttpCall, version: int, write: Callable[[Cipher], Awaitable[Reply]]
+    call: HttpCall, write: Callable[[Cipher], Awaitable[Reply]]
 ) -> Reply:
-    """Call `write` with the active root key's cipher; retry if that key is replaced meanwhile.
-
-    `version` is the state version that the write needs.
-    """
+    """Call `write` with the active root key's cipher; retry if that key is replaced meanwhile."""
     await call.prepare_write()
-    # Servers of an older release would not answer when they are offered the key.
-    await call.require_version(version)
     backend, content = call.backend, call.content
     while True:
         active = newest_root_key(backend.view.state())
@@ -530,7 +525,6 @@ async def rotate_root_key(call: HttpCall) -> Reply:
     if call.query.get("algo", "") not in {"", ALGORITHM}:
         raise RequestError(f"algo must be {ALGORITHM}")
     await call.prepare_write()
-    await call.require_version(RotateRootKey.since)
     cipher = await backend.keyring.cipher_for_rotation(call.remaining_s())
     at_ns = backend.clock.now_ns()
     command = RotateRootKey(at_ns=at_ns, key_id=cipher.key_id, is_full=is_full)

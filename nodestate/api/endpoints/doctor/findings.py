@@ -49,7 +49,6 @@ _PORTS: Final = {"api": "http", "replication": "peer", "rpc": "rpc"}
 class ServerFacts(msgspec.Struct, frozen=True, kw_only=True):
     """The facts that `doctor` has gathered about one server.
 
-    A server of an earlier release answers, but has no `checkup`, and perhaps no gauges.
     `trailing_entries` and `silence_s` are as the leader sees the server. `fault` names the faults
     that `nodestate local` has injected into the server.
     """
@@ -590,7 +589,7 @@ def _unchecked(facts: Facts) -> Iterator[Finding]:
                 server=server.name,
                 title=f"The disk, certificates' names and ports of {server.name} were not"
                 " checked",
-                advice="An earlier release cannot tell them. On its machine:",
+                advice="The server did not tell them in time. On its machine:",
                 command="nodestate agent -check -config FILE",
             )
 

@@ -265,10 +265,6 @@ async def _peers_gauges(
             member.server_id, deadline_s=PEER_S_MAX
         )
         return _gauges(msgspec.json.decode(encoded, type=MetricsSummary))
-    except NoLeaderError:
-        # A server of an earlier release also refuses an unknown request with this error. Such a
-        # server does answer, but has no gauges.
-        return {} if member.is_reached and member.release != __version__ else None
     except _NO_ANSWER:
         return None
 

@@ -29,7 +29,7 @@ from nodestate.api.endpoints.jobs.paths import (
     key_of,
 )
 from nodestate.api.endpoints.namespaces import creation_warning
-from nodestate.api.records import skips_shutdown_delay
+from nodestate.api.records import NO_SHUTDOWN_DELAY
 from nodestate.api.replies import Reply
 from nodestate.api.shapes import (
     describe_job_write,
@@ -48,9 +48,7 @@ from nodestate.fsm.jobs import decide_register_job
 from nodestate.fsm.namespaces import has_namespace, namespace_fault
 from nodestate.fsm.node_pools import place_in_pool
 from nodestate.fsm.state import State
-from nodestate.jobspec.batch import has_newer_timetable
 from nodestate.jobspec.blocks import blocks_of
-from nodestate.jobspec.later_fields import without_later_fields
 from nodestate.jobspec.rules import OversizedJobError, check_counts
 from nodestate.jobspec.submission import Submission, read_submission, warnings_text
 from nodestate.model.command import (
@@ -65,13 +63,6 @@ from nodestate.model.event import JobRegistered
 from nodestate.model.job import PRIORITY_MAX, Job, JobKey
 from nodestate.model.outcome import NODE_POOL_OF_JOB_NOT_FOUND, Refused
 from nodestate.model.text import fault_list
-from nodestate.model.versions import (
-    DEVICES_VERSION,
-    LATER_FIELDS_VERSION,
-    NAMESPACES_VERSION,
-    REQUEST_OPTIONS_VERSION,
-    TIMETABLES_VERSION,
-)
 from nodestate.planning.forecast import dry_run, forecast
 from nodestate.planning.job_diff import compare_jobs
 from nodestate.planning.launches import NO_TIME_LEFT, next_launch
@@ -92,13 +83,6 @@ from nodestate.wire.work import (
     ValidationSent,
 )
 
-NO_DEVICES_YET: Final = (
-    "A task with a device is not placed until every server of the cluster is upgraded"
-)
-NO_LATER_FIELDS_YET: Final = (
-    "Secrets, Actions, UI, MaxRunDuration, Schedule, Identities, Multiregion and a volume's "
-    "Sticky and PerAlloc are dropped until every server is upgraded: submit the job again then"
-)
 OTHER_JOB: Final = "Job ID does not match name"
 NO_ID_IN_BODY: Final = "JobID must be specified"
 OTHER_ID_IN_BODY: Final = "Job ID does not match"
@@ -130,21 +114,15 @@ async def register_job(call: HttpCall) -> Reply:
     if sent.job_modify_index and not sent.enforce_index:
         call.warn(f"{no_effect('field', 'JobModifyIndex')} without EnforceIndex")
     await call.prepare_write()
-    if sent.preserve_resources:
-        await call.warn_before_version(REQUEST_OPTIONS_VERSION, "PreserveResources")
     call.take_namespace(sent.namespace)
     submission = await submitted_job(call, sent.job, REGISTER_JOB, OTHER_JOB)
     job = submission.job
     await authorize_if(call, check_open)
     await authorize_if(call, lambda asking: _check_volumes(asking, job))
-    if has_newer_timetable(job):
-        await call.require_version(TIMETABLES_VERSION)
-    backend, source = call.backend, None
-    if backend.config.namespaces_required:
-        # Before this state version, the state machine accepts a job in any namespace.
-        await call.wait_for_version(NAMESPACES_VERSION)
+    backend = call.backend
+    source = None
     if sent.submission is not None:
-        if warning := await job_sources.why_not_kept(call, sent.submission):
+        if warning := job_sources.why_not_kept(sent.submission):
             submission = submission.with_warning(warning)
         else:
             source = job_sources.source_of(sent.submission)
@@ -207,10 +185,6 @@ async def submitted_job(
     ).text:
         raise RequestError(reason)
     submission = await _with_launch_warning(call, submission)
-    if (earlier := without_later_fields(job)) != job:
-        await call.wait_for_version(LATER_FIELDS_VERSION)
-        if not await call.cluster_has(LATER_FIELDS_VERSION):
-            job, submission = earlier, submission.with_warning(NO_LATER_FIELDS_YET)
     job = replace(job, consul_token="", vault_token="")
     if isinstance(sent, dict) and value_at(sent, "CreateIndex"):
         job = with_known_pace(call.backend.view.state(), job)
@@ -259,11 +233,6 @@ async def _job_in_namespace(
         job = replace(job, namespace=namespace)
     request.check_namespace(job.namespace)
     await _permit_in(call, job.namespace, capability)
-    if any(task.resources.devices for one in job.task_groups for task in one.tasks):
-        await call.wait_for_version(DEVICES_VERSION)
-        state = call.backend.view.state()
-        if state.version < DEVICES_VERSION:
-            submission = submission.with_warning(NO_DEVICES_YET)
     of_paths = filter(None, [path_warning(state, job)])
     return submission._replace(job=job).with_warning(*call.warnings, *of_paths)
 
@@ -374,7 +343,7 @@ async def deregister_job(call: HttpCall) -> Reply:
     command = DeregisterJob(
         key=key_of(call),
         is_purge=is_purge,
-        no_shutdown_delay=await skips_shutdown_delay(call),
+        no_shutdown_delay=call.lenient_flag(NO_SHUTDOWN_DELAY.name),
         eval_priority=eval_priority,
         at_ns=backend.clock.now_ns(),
         seed=backend.ids.new_seed(),
