@@ -18,7 +18,6 @@ from nodestate.model.deployment import (
 from nodestate.model.evaluation import Evaluation, Trigger
 from nodestate.model.job import Job, TaskGroup, UpdateStrategy
 from nodestate.model.text import format_duration
-from nodestate.model.versions import DEPLOYMENTS_VERSION
 from nodestate.planning.fleet import FleetCache
 from nodestate.planning.plan import ComputedPlan, SchedulingAttempt, compute_plan
 from nodestate.planning.randomness import NodeOrder, shuffled
@@ -95,11 +94,9 @@ def forecast(
         )
     rollouts = {}
     for group in job.task_groups:
-        changes, update = (
-            first.changes.get(group.name, Changes()),
-            update_of(job, group, state.version),
-        )
-        if update is None or state.version < DEPLOYMENTS_VERSION:
+        changes = first.changes.get(group.name, Changes())
+        update = update_of(job, group, state.version)
+        if update is None:
             rollout = _without_deployment(job, changes)
         else:
             rollout = _deployment(state, job, group, update, changes)
@@ -112,8 +109,6 @@ def forecast(
             risks.append(
                 "A drain is moving this group too: the update may wait for it."
             )
-        if update is not None and state.version < DEPLOYMENTS_VERSION:
-            risks.append("Update blocks are ignored until every server is upgraded.")
         if state.scheduler.pause_eval_broker:
             risks.append(
                 "The scheduler is paused: nothing happens until it is resumed."

@@ -17,7 +17,6 @@ from nodestate.model.job import MigrateStrategy, TaskGroup
 from nodestate.model.node import DrainStrategy, Node
 from nodestate.model.start_first import starts_first, why_stateful
 from nodestate.model.text import format_duration
-from nodestate.model.versions import NO_GAP_VERSION, START_FIRST_VERSION
 
 
 class Gap(StrEnum):
@@ -159,11 +158,9 @@ class GroupWatch:
     def _service_needs(self) -> list[str]:
         """Return what must change so that no request goes to a task that is not listening."""
         state, group, services = self._state, self._group, self._services
-        needs = []
-        if state.version < (NO_GAP_VERSION if services else START_FIRST_VERSION):
-            needs.append("finish the upgrade of the servers")
         if not services:
-            return needs
+            return []
+        needs = []
         for one in services:
             checks = (x for x in one.checks or () if x.on_update != "ignore")
             if not any(agents.own_agent_runs_check(one, x) for x in checks):
@@ -179,7 +176,7 @@ class GroupWatch:
             needs.append("set a shutdown_delay in its tasks")
         elif not has_delay and (
             group.shutdown_delay == 0
-            or any(map(_has_no_usual_delay, self._nodes(olds)))
+            or any(map(agents.is_nomad_agent, self._nodes(olds)))
         ):
             needs.append("set a shutdown_delay")
         copies = filter(None, (state.allocations.get(x.next_allocation) for x in olds))
@@ -198,8 +195,3 @@ class GroupWatch:
         return job is not None and all(
             starts_first(job, one or job, name, is_asked=is_asked) for one in versions
         )
-
-
-def _has_no_usual_delay(node: Node) -> bool:
-    version = (node.attributes or {}).get("nodestate.version", "")
-    return agents.is_nomad_agent(node) or version.startswith(("0.2.", "0.3.", "0.4."))

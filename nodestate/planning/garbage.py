@@ -177,8 +177,8 @@ class _GarbageBatch:
             self._over_since_ns(job), self._ages.jobs_ns
         ):
             self._jobs[key] = SeenJob(key, job.modify_index)
-            # A long name counts as several records: a log entry has a limit in bytes, and earlier
-            # releases did not limit the length of names.
+            # A long name counts as several records: a log entry has a limit in bytes, and a
+            # stored job may be older than the limit on the length of names.
             self._room -= 1 + len(job.namespace + job.id) // NAME_LENGTH_MAX
 
     def _over_since_ns(self, job: Job) -> int:

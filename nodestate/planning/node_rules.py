@@ -29,7 +29,7 @@ from nodestate.fsm.state import State
 from nodestate.fsm.waits import overdue_after_ns
 from nodestate.model.command import SERVER, Census, SetRuleStanding, TakeRuleStep
 from nodestate.model.holds import HOLDS_MAX, hold_of, placed_holds
-from nodestate.model.job import JobKey, JobStatus
+from nodestate.model.job import JobKey
 from nodestate.model.node import Condition, ConditionStatus, Node, NodeKey, NodeStatus
 from nodestate.model.node_rule import (
     Action,
@@ -41,7 +41,6 @@ from nodestate.model.node_rule import (
 )
 from nodestate.model.outcome import Refused
 from nodestate.model.text import NANOSECONDS
-from nodestate.model.versions import REPAIRS_VERSION
 from nodestate.planning.guard import UNGUARDED, Guard, Subject
 from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped, ordered
 
@@ -389,15 +388,11 @@ def _after_repair(
     """Return `release`, or a finding that delays the release while the repair job runs.
 
     Half a power cycle is worse than none. A repair that only waits for room, or to be rescheduled,
-    delays nothing: the release stops it. Before `REPAIRS_VERSION` a release stops no repair, so the
-    release waits for such a repair too.
+    delays nothing: the release stops it.
     """
     jobs = repair_jobs(state, case)
-    if state.version < REPAIRS_VERSION:
-        is_coming = any(one.status is not JobStatus.DEAD for one in jobs)
-    else:
-        opened = (one for job in jobs for one in state.open_evaluations_of(job.key))
-        is_coming = any(not (one.is_blocked or one.wait_until.ns) for one in opened)
+    opened = (one for job in jobs for one in state.open_evaluations_of(job.key))
+    is_coming = any(not (one.is_blocked or one.wait_until.ns) for one in opened)
     if not (is_coming or is_repair_placed(state, case)):
         return release
     phase, text = release.phase, "waiting for the end of its repair"

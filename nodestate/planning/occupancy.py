@@ -19,7 +19,6 @@ from nodestate.fsm.state import State
 from nodestate.jobspec.constraints import target_reader
 from nodestate.model.allocation import AllocatedResources, Allocation
 from nodestate.model.node import NodeKey
-from nodestate.model.versions import HELD_PORTS_VERSION
 
 K = TypeVar("K")
 
@@ -71,7 +70,6 @@ class Occupancy:
         "_state",
         "_stopped_ids",
         "_tallies",
-        "holds_ports",
         "stop_count",
         "touched",
         "usages",
@@ -89,8 +87,6 @@ class Occupancy:
         """The usage of the nodes that the plan has changed."""
         self.touched: list[NodeKey] = []
         self.stop_count = 0
-        # The state machine checks the plan by the rules of its version.
-        self.holds_ports = state.version >= HELD_PORTS_VERSION
 
     def usage(self, key: NodeKey) -> Usage:
         return self.usages.get(key) or self._state.usage_of(key)
@@ -197,7 +193,7 @@ class Occupancy:
 
     def _held_by(self, allocation: Allocation) -> Claim | None:
         """Return the ports, cores and devices that the allocation holds even when stopped."""
-        if not (self.holds_ports and takes_room(allocation)):
+        if not takes_room(allocation):
             return None
         return held_part(claim_of(allocation.allocated_resources))
 

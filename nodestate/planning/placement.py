@@ -42,7 +42,6 @@ from nodestate.model.conditions import PASSING_REASONS
 from nodestate.model.job import Job, JobType, TaskGroup
 from nodestate.model.node import CpuResources, Node, NodeKey
 from nodestate.model.settings import SPREAD
-from nodestate.model.versions import DEVICES_VERSION, RESERVED_CORES_VERSION
 from nodestate.planning.devices import Grant
 from nodestate.planning.fleet import Cohort, Findings, FleetCache, Ready, is_open
 from nodestate.planning.guard import of_node
@@ -351,13 +350,12 @@ class NodeSearch:
         """Return the resources with ports, cores and devices, or what the node lacks."""
         needs, occupancy = self._needs, self._context.occupancy
         grant = self._grants.get(key)
-        if occupancy.holds_ports and not (needs.networks or needs.cores or grant):
+        if not (needs.networks or needs.cores or grant):
             return needs.without_networks
         room = occupancy.room(key)
         self.weight += ROOM_WEIGHT + len(needs.group.tasks)
         self.weight += sum(len(ask.ports) for ask in needs.networks.values())
-        shortfall = None if occupancy.holds_ports else room.shortfall()
-        networks = shortfall or assign_networks(room, needs, self._context.rng)
+        networks = assign_networks(room, needs, self._context.rng)
         if isinstance(networks, str):
             return networks
         shared = networks.get(None)
@@ -417,7 +415,6 @@ class GroupSearches:
         if (
             occupancy.touched
             or is_withheld is not None
-            or not occupancy.holds_ports
             or (needs.networks or needs.cores or needs.distinct.is_asked)
         ):
             return (yield from self._choose_anew(penalised, is_withheld))
@@ -591,9 +588,8 @@ class NodeSelector:
         The node must exist. `is_placed_on` says that the plan places an allocation there.
         """
         self.keep(allocation)
-        occupancy = self._context.occupancy
-        room = occupancy.room(allocation.node_key)
-        shortfall = room.shortfall(counts_held=not occupancy.holds_ports)
+        room = self._context.occupancy.room(allocation.node_key)
+        shortfall = room.shortfall(counts_held=False)
         if shortfall is None and not (is_placed_on and room.has_too_many()):
             return True
         self.stop(allocation)
@@ -703,10 +699,6 @@ class NodeSelector:
         """
         state, occupancy = self._context.state, self._context.occupancy
         key = updated.node_key
-        if not occupancy.holds_ports:
-            room = occupancy.room(key)
-            room.add(claim)
-            return room.shortfall() is None
         with occupancy.handing_over(updated):
             shortfall = occupancy.room(key).shortfall_for(claim)
         return shortfall is None or (
@@ -733,9 +725,7 @@ class NodeSelector:
                 job,
                 group,
                 requires_consul=requires_consul,
-                gives_devices=state.version >= DEVICES_VERSION,
                 is_early=state.is_early(job),
-                reserves_cores=state.version >= RESERVED_CORES_VERSION,
                 is_oversubscribed=state.scheduler.memory_oversubscription_enabled,
             )
             for target, group_name in needs.tallied:

@@ -37,6 +37,7 @@ from nodestate.model.command import (
     Command,
     EvaluationChange,
     MissHeartbeats,
+    RaiseVersion,
     ReportAllocations,
     SetDrain,
     UpdateEvaluations,
@@ -46,6 +47,7 @@ from nodestate.model.job import JobKey, JobType
 from nodestate.model.node import DrainStrategy, NodeKey
 from nodestate.model.outcome import Accepted
 from nodestate.model.text import Timestamp
+from nodestate.model.versions import OLDEST_LIVE_VERSION
 from nodestate.planning.deployments import plan_deployments
 from nodestate.planning.drains import (
     GroupKey,
@@ -184,6 +186,10 @@ class DrainSimulation:
         self._pending: dict[str, Evaluation] = {}
         self._changed_jobs: dict[JobKey, None] = {}
         self._has_vacancy = False
+        if copy.version < OLDEST_LIVE_VERSION:
+            # A server without a leader may have an old state, whose rules would not fit today's
+            # plans. The real drain could only begin after this entry too.
+            self._apply(RaiseVersion(at_ns=now_ns, version=OLDEST_LIVE_VERSION))
 
     def ask_about(self, keys: Sequence[NodeKey]) -> Steps[int]:
         """Choose the nodes to preview, and return how many allocations they run.

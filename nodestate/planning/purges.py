@@ -14,9 +14,10 @@ from nodestate.model.order import CREATED
 def awaits_purge(state: State, job: Job) -> bool:
     """Say whether a purged job with this job's id has live allocations that no plan has handled.
 
-    Nomad and older releases planned the new job as an update of such allocations, which may be the
-    only ones that serve. In that case they stay until a deployment replaces them. That deployment
-    may have been garbage collected, so only the evaluations can show that nothing was planned yet.
+    In a state from Nomad or from an old release, the new job may have been planned as an update of
+    such allocations, which may be the only ones that serve. In that case they stay until a
+    deployment replaces them. That deployment may have been garbage collected, so only the
+    evaluations can show that nothing was planned yet.
     """
     if job.type.runs_on_every_node or state.deployments_by_job.count(job.key):
         return False

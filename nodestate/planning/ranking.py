@@ -436,11 +436,7 @@ def spares_running(reason: str) -> bool:
 
 
 def requirements_of(
-    job: Job,
-    group: TaskGroup,
-    *,
-    requires_consul: bool = False,
-    gives_devices: bool = True,
+    job: Job, group: TaskGroup, *, requires_consul: bool = False
 ) -> tuple[Requirement, ...]:
     """Return the group's feasibility checks, in the order they are run."""
     return (
@@ -453,7 +449,7 @@ def requirements_of(
             for requirement in _constraint_requirements(task.constraints)
         ),
         *_volume_requirements(group),
-        *_device_requirements(group, gives_devices=gives_devices),
+        *_device_requirements(group),
         *_network_requirements(group),
         *_agent_requirements(job, group),
         *_later_requirements(job, group),
@@ -530,16 +526,10 @@ def has_volume(node: Node, request: VolumeRequest) -> bool:
     return request.read_only or not volume.read_only
 
 
-def _device_requirements(
-    group: TaskGroup, *, gives_devices: bool
-) -> Iterator[Requirement]:
+def _device_requirements(group: TaskGroup) -> Iterator[Requirement]:
     """Yield a check that the node has any device at all; `Conditions.check` matches the devices."""
     if any(task.resources.devices for task in group.tasks):
-        yield Requirement(
-            MISSING_DEVICES,
-            lambda node: gives_devices and bool(devices_on(node)),
-            gives_devices,
-        )
+        yield Requirement(MISSING_DEVICES, lambda node: bool(devices_on(node)), None)
 
 
 def _network_requirements(group: TaskGroup) -> Iterator[Requirement]:
@@ -683,12 +673,9 @@ class Conditions:
         group: TaskGroup,
         *,
         requires_consul: bool = False,
-        gives_devices: bool = True,
         is_early: bool = False,
     ) -> None:
-        needed = requirements_of(
-            job, group, requires_consul=requires_consul, gives_devices=gives_devices
-        )
+        needed = requirements_of(job, group, requires_consul=requires_consul)
         waived = WAIVED if is_early else ()
         self._requirements = tuple(one for one in needed if one.terms not in waived)
         self.devices = DeviceNeeds(group)
@@ -852,28 +839,22 @@ class Needs:
         job: Job,
         group: TaskGroup,
         *,
-        reserves_cores: bool = False,
         is_oversubscribed: bool = False,
         requires_consul: bool = False,
-        gives_devices: bool = True,
         is_early: bool = False,
     ) -> None:
         self.group = group
         self.is_system = job.type.runs_on_every_node
         self._is_oversubscribed = is_oversubscribed
         self.conditions = Conditions(
-            job,
-            group,
-            requires_consul=requires_consul,
-            gives_devices=gives_devices,
-            is_early=is_early,
+            job, group, requires_consul=requires_consul, is_early=is_early
         )
         self.distinct = Distinct(job, group)
         self.disk_mb = group.ephemeral_disk.size_mb
         self.cores = {
             task.name: task.resources.cores
             for task in group.tasks
-            if reserves_cores and task.resources.cores > 0
+            if task.resources.cores > 0
         }
         self.networks = _asked_networks(group)
         self.static_ports = [

@@ -55,7 +55,6 @@ from nodestate.model.job import (
     UpdateStrategy,
     version_key,
 )
-from nodestate.model.versions import DEPLOYMENTS_VERSION
 from nodestate.planning.reconcile import reconcile_generic
 from nodestate.planning.reconciled import (
     BY_CREATION,
@@ -74,8 +73,6 @@ from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped, orde
 
 def needs_rollout(state: State, job: Job, inputs: ReconcilerInput) -> Steps[bool]:
     """Say whether the job has deployments, or an earlier version may have left canaries."""
-    if state.version < DEPLOYMENTS_VERSION:
-        return False
     if has_deployments(job, state.version) or state.deployments_by_job.count(job.key):
         return True
     return bool((yield from filtered(is_canary, inputs.allocations)))
@@ -83,8 +80,6 @@ def needs_rollout(state: State, job: Job, inputs: ReconcilerInput) -> Steps[bool
 
 def paced_groups(job: Job, state_version: int) -> dict[str, UpdateStrategy]:
     """Return the update blocks of the groups that are replaced step by step."""
-    if state_version < DEPLOYMENTS_VERSION:
-        return {}
     return {
         group.name: update
         for group in job.task_groups
@@ -459,7 +454,7 @@ class Rollout:
         assert deployment is not None
         progress = deployment.task_groups[group.name]
         if deployment.is_active and not progress.promoted:
-            # The first release stored update blocks without validating them.
+            # A job that was stored at state version 3 has an unvalidated update block.
             progress = replace(
                 progress, desired_canaries=min(update.canary, JOB_COUNT_MAX)
             )
@@ -649,11 +644,9 @@ def stagger_limit(state: State, job: Job, evaluation: Evaluation) -> int | None:
     every node that comes or goes would cut the stagger short.
     """
     update = job.update
-    if not job.type.is_daemon or state.version < DEPLOYMENTS_VERSION:
+    if not job.type.is_daemon or has_deployments(job, state.version):
         return None
-    if min(update.max_parallel, update.stagger) <= 0 or has_deployments(
-        job, state.version
-    ):
+    if min(update.max_parallel, update.stagger) <= 0:
         return None
     is_waiting = any(
         one.triggered_by == Trigger.ROLLING_UPDATE

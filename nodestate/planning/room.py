@@ -8,7 +8,6 @@ from nodestate.fsm.state import State
 from nodestate.model.allocation import Allocation
 from nodestate.model.job import JobType
 from nodestate.model.node import DrainStrategy, NodeKey
-from nodestate.model.versions import HARMLESS_RETURNS_VERSION
 from nodestate.planning.placement import NodeSelector
 from nodestate.planning.preview import DrainSimulation, Fate, private_copy
 from nodestate.planning.randomness import NodeOrder, shuffled
@@ -52,9 +51,7 @@ def _lost_without_room(state: State, key: NodeKey) -> int:
     have no room: with room, the scheduler would have replaced them.
     """
     node = state.node(key)
-    # Under older state versions a repair waits for the drain, and the repair may be what revives
-    # the node. So the drain must not wait.
-    if node is None or state.version < HARMLESS_RETURNS_VERSION:
+    if node is None:
         return 0
     lost = work_to_take_back(state, key, node)
     return len([one for one in lost if not one.job_type.runs_on_every_node])

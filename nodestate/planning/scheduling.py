@@ -25,7 +25,6 @@ from nodestate.model.evaluation import (
     Trigger,
 )
 from nodestate.model.node import NodeKey
-from nodestate.model.versions import ENDING_PLANS_VERSION, LATE_DECISIONS_VERSION
 from nodestate.planning.fleet import FleetCache
 from nodestate.planning.plan import (
     Backlog,
@@ -101,7 +100,6 @@ class Scheduling:
         self._queued: Counter[str] = Counter()
         self._next_eval = evaluation.next_eval
         self._completed: Evaluation | None = None
-        self._awaited_update_count = 0
         if evaluation.triggered_by not in KNOWN_TRIGGERS:
             self._failure = (
                 f"scheduler cannot handle '{evaluation.triggered_by}' evaluation reason"
@@ -154,13 +152,11 @@ class Scheduling:
         for follow_up in computed.follow_ups:
             if follow_up.triggered_by == Trigger.ROLLING_UPDATE:
                 self._next_eval = follow_up.id
-        self._awaited_update_count = _awaited_update_count(state, evaluation, computed)
-        awaits_result = self._awaited_update_count > 0
-        is_last = not (computed.is_cut or computed.failed or awaits_result)
+        is_last = not (computed.is_cut or computed.failed)
         # Only a plan that leaves work running also completes its evaluation. Otherwise the job may
         # end together with the evaluation, which event streams report as `EvaluationUpdated`.
         keeps_running = computed.plan.placements or computed.plan.updates
-        if is_last and keeps_running and state.version >= ENDING_PLANS_VERSION:
+        if is_last and keeps_running:
             self._completed = _as_complete(self._ended(state, now_ns))
             rollout = computed.plan.rollout
             if rollout and (id_ := rollout.deployment.id) not in state.deployments:
@@ -179,10 +175,7 @@ class Scheduling:
         dropped = set(result.dropped)
         for placement in self._computed.plan.placements:
             self._queued[placement.task_group] += placement.id in dropped
-        has_missed_update = (
-            result.missed_count > 0 or result.updated_count < self._awaited_update_count
-        )
-        if not (result.refresh_index or self._computed.is_cut or has_missed_update):
+        if not (result.refresh_index or self._computed.is_cut or result.missed_count):
             self._is_done = True
             return
         self._completed = None
@@ -244,20 +237,6 @@ class Scheduling:
         blocked = writer.blocked(Trigger.MAX_PLAN_ATTEMPTS, CONFLICTS)
         failed = replace(failed, blocked_eval=blocked.id)
         return EvaluationResult(writer.superseding(failed, blocked))
-
-
-def _awaited_update_count(
-    state: State, evaluation: Evaluation, computed: ComputedPlan
-) -> int:
-    """Return how many of the plan's in-place updates the evaluation stays open for.
-
-    This serves only state versions up to 11, which have no `missed_count`. They skip an update
-    silently if the allocation has failed or was stopped since the plan. The new version of a batch
-    job then has to run that work again, and nothing else may evaluate the job.
-    """
-    is_old = state.version < LATE_DECISIONS_VERSION
-    is_batch = evaluation.type.runs_to_completion
-    return len(computed.plan.updates) if is_old and is_batch else 0
 
 
 def _as_complete(ended: Evaluation) -> Evaluation:

@@ -20,7 +20,6 @@ from nodestate.model.encoding import MSGPACK
 from nodestate.model.job import Identity, Job, Opaque, Task, TaskGroup
 from nodestate.model.node import NetworkResource, Record
 from nodestate.model.start_first import META_KEY
-from nodestate.model.versions import NAMESPACES_VERSION
 
 RELEASED_MBITS: Final = 10
 """The bandwidth that releases before state version 5 gave a network that named none."""
@@ -210,9 +209,8 @@ def _networks(networks: list[NetworkResource] | None) -> list[tuple[Any, ...]]:
 def as_stored(state: State, sent: Job) -> Job:
     """Return a submitted job, normalized so that an unchanged job makes no new version.
 
-    Earlier releases stored a default bandwidth, and no `CSIPluginConfig`, so the submitted job is
-    made to match. A job that has really changed loses the default bandwidth, but only once all
-    servers are upgraded: an older leader would restart its tasks.
+    A job that was stored before state version 5 has a default bandwidth, and no `CSIPluginConfig`,
+    so the submitted job is made to match. A job that has really changed is stored as it was sent.
     """
     known = state.job(sent.key)
     sent = as_written(sent, known)
@@ -224,8 +222,7 @@ def as_stored(state: State, sent: Job) -> Job:
     if groups == sent.task_groups:
         return sent
     kept = replace(sent, task_groups=groups)
-    is_upgraded = state.version >= NAMESPACES_VERSION
-    return sent if is_upgraded and not is_same_spec(known, kept) else kept
+    return kept if is_same_spec(known, kept) else sent
 
 
 def with_known_pace(state: State, sent: Job) -> Job:

@@ -7,9 +7,7 @@ from msgspec.structs import replace
 
 from nodestate.model.command import ApplyPlan, UpdateEvaluations
 from nodestate.model.job import JobType
-from nodestate.model.versions import ENDING_PLANS_VERSION, LATEST_VERSION
 from nodestate.planning.scheduling import Scheduling
-from tests.build import new_state
 from tests.planning.clusters import Cluster, roomy
 from tests.planning.rolling import service
 from tests.planning.works import group, job, with_command
@@ -47,6 +45,12 @@ def on_every_node(cluster):
     cluster.add(roomy(1), roomy(2)).register(job(group(count=1), kind=JobType.SYSTEM))
 
 
+def plan_without_completing(scheduling, *arguments, plan=Scheduling.plan, **options):
+    command = yield from plan(scheduling, *arguments, **options)
+    scheduling._completed = None
+    return command and replace(command, completed=None)
+
+
 @pytest.mark.parametrize(
     "story", [placed, deployed, updated_in_place, replaced, unblocked, on_every_node]
 )
@@ -57,8 +61,7 @@ def test_completing_an_evaluation_in_its_plans_entry_equals_two_entries(
         cluster = Cluster()
         story(cluster)
         if is_apart:
-            name = "nodestate.planning.scheduling.ENDING_PLANS_VERSION"
-            monkeypatch.setattr(name, LATEST_VERSION + 1)
+            monkeypatch.setattr(Scheduling, "plan", plan_without_completing)
         cluster.entries.clear()
         cluster.evaluate(*cluster.pending())
         state = cluster.state
@@ -72,14 +75,6 @@ def test_completing_an_evaluation_in_its_plans_entry_equals_two_entries(
 
     assert (one, two) == ([ApplyPlan], [ApplyPlan, UpdateEvaluations])
     assert together == apart
-
-
-def test_an_older_cluster_ends_an_evaluation_in_an_entry_of_its_own():
-    cluster = Cluster(new_state(version=ENDING_PLANS_VERSION - 1))
-    placed(cluster)
-
-    assert kinds(cluster.settle()) == [ApplyPlan, UpdateEvaluations]
-    assert cluster.entries[-2].completed is None
 
 
 def test_a_plan_that_only_stops_completes_its_evaluation_in_a_second_entry():

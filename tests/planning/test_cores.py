@@ -9,7 +9,6 @@ from nodestate.model.job import JobKey
 from nodestate.model.node import REVISION, CpuResources, ReservedResources
 from nodestate.model.settings import SchedulerSettings
 from nodestate.planning.scheduling import Scheduling
-from tests.build import new_state
 from tests.planning.clusters import roomy
 from tests.planning.rolling import STALE_STEPS, Rolling, check_holders, plan_then_apply
 
@@ -42,8 +41,8 @@ def job(id_="job", *, cores=(2,), count=1, command="old", memory_max=0, **fields
     return complete_job({"ID": id_, "TaskGroups": [group], **fields})
 
 
-def running(*jobs, node=None, is_upgraded=True):
-    cluster = Rolling() if is_upgraded else Rolling(new_state(version=4))
+def running(*jobs, node=None):
+    cluster = Rolling()
     cluster.add(node or machine())
     for one in jobs:
         cluster.register(one)
@@ -117,16 +116,15 @@ def test_a_node_that_reserves_all_its_cores_is_exhausted_for_cores():
 
 
 @pytest.mark.parametrize(
-    ("node", "is_upgraded"),
+    "node",
     [
-        (machine(), False),
-        (machine((), total=0), True),
-        (machine((), total=-1), True),
-        *((with_numcores(text), True) for text in ("0", "-4", "many", "9" * 5000)),
+        machine((), total=0),
+        machine((), total=-1),
+        *map(with_numcores, ("0", "-4", "many", "9" * 5000)),
     ],
 )
-def test_where_cores_cannot_be_counted_a_task_takes_the_default_cpu(node, is_upgraded):
-    cluster = running(job(), node=node, is_upgraded=is_upgraded)
+def test_where_cores_cannot_be_counted_a_task_takes_the_default_cpu(node):
+    cluster = running(job(), node=node)
 
     assert [cpus_of(one) for one in cluster.live()] == [[(None, 100)]]
 

@@ -230,12 +230,6 @@ def test_a_stale_plan_is_refused_a_device_that_became_unhealthy_or_is_gone(node)
     assert rejected.reason == "device is unhealthy or gone"
 
 
-def test_an_older_state_version_places_no_device():
-    cluster = running(job(), version=DEVICES_VERSION - 1)
-
-    assert failure(cluster).constraint_filtered == {"missing devices": 1}
-
-
 def test_an_older_state_version_checks_no_device_in_a_plan():
     cluster, old = running(), running(version=DEVICES_VERSION - 1)
     known_count = len(cluster.entries)

@@ -9,11 +9,11 @@ from nodestate.model.allocation import StopReason
 from nodestate.model.command import UpdateSetting
 from nodestate.model.job import DEFAULT_UPDATE, Constraint, JobType, UpdateStrategy
 from nodestate.model.settings import SchedulerSettings
-from nodestate.model.versions import LATEST_VERSION
+from nodestate.model.versions import OLDEST_LIVE_VERSION, PERMITS_VERSION
 from nodestate.planning.forecast import dry_run, forecast
 from nodestate.planning.reconciled import Changes
 from nodestate.planning.roster import Roster
-from tests.build import SECOND_NS, new_state
+from tests.build import SECOND_NS, set_version
 from tests.planning.clusters import roomy
 from tests.planning.flaky import HOUR_NS, Flaky
 from tests.planning.rolling import Rolling, home, running, service, with_group
@@ -247,11 +247,10 @@ UNHEALTHY = "If an allocation is unhealthy it fails and stops where it is."
 
 
 @pytest.mark.parametrize(
-    ("version", "make", "expected"),
+    ("make", "expected"),
     [
-        (LATEST_VERSION, system, ([replacing(3, 1)], 30, UNHEALTHY)),
+        (system, ([replacing(3, 1)], 30, UNHEALTHY)),
         (
-            LATEST_VERSION,
             lambda command: system(command, max_parallel=3),
             (
                 [replacing(3, 3)],
@@ -261,7 +260,6 @@ UNHEALTHY = "If an allocation is unhealthy it fails and stops where it is."
             ),
         ),
         (
-            LATEST_VERSION,
             staggered,
             (
                 [("replace", 3, "Replace 3 allocations, 2 every 30s")],
@@ -270,28 +268,16 @@ UNHEALTHY = "If an allocation is unhealthy it fails and stops where it is."
             ),
         ),
         (
-            LATEST_VERSION,
             lambda command: with_command(
                 job(group(count=2), kind=JobType.BATCH), command
             ),
             ([at_once(2)], 0, ""),
         ),
-        (
-            3,
-            service,
-            (
-                [at_once(4)],
-                0,
-                "",
-                NEEDS_BLOCK,
-                "Update blocks are ignored until every server is upgraded.",
-            ),
-        ),
-        (4, service, ([replacing(4, 1)], 40, STOPS)),
+        (service, ([replacing(4, 1)], 40, STOPS)),
     ],
 )
-def test_each_kind_of_job_has_its_own_pace(version, make, expected):
-    cluster = Rolling(new_state(version=version))
+def test_each_kind_of_job_has_its_own_pace(make, expected):
+    cluster = Rolling()
     cluster.add(*map(roomy, range(3))).register(make("old")).rest()
 
     assert foretold(cluster, make("new")) == {"web": expected}
@@ -453,3 +439,11 @@ def test_a_finished_run_is_marked_as_stopped_when_the_next_version_runs():
     assert [(one.id, one.description) for one in found.plan.stops] == [
         (ended.id, StopReason.UPDATING)
     ]
+
+
+@pytest.mark.parametrize("version", range(PERMITS_VERSION, OLDEST_LIVE_VERSION))
+def test_a_forecast_answers_from_an_old_state(version):
+    cluster = Rolling().add(roomy(0)).register(service()).rest()
+    set_version(cluster.state, version)
+
+    assert foretold(cluster, service("new")).keys() == {"web"}

@@ -10,10 +10,11 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.model.job import Constraint, JobType, MigrateStrategy, ReschedulePolicy
+from nodestate.model.versions import OLDEST_LIVE_VERSION, PERMITS_VERSION
 from nodestate.planning.drains import view_drain
 from nodestate.planning.moves import missing_work
 from nodestate.planning.preview import TURN_WORK_MIN, preview_in_turns, private_copy
-from tests.build import SECOND_NS
+from tests.build import SECOND_NS, set_version
 from tests.planning.clusters import roomy
 from tests.planning.rolling import home, with_group
 from tests.planning.test_preview import (
@@ -188,13 +189,6 @@ START_FIRST = "start replacements first (-start-first)."
             f"To avoid it: {START_FIRST}",
         ),
         (
-            lambda: Moving(version=6),
-            FIRST,
-            1,
-            0,
-            "To avoid it: finish the upgrade of the servers.",
-        ),
-        (
             lambda: Moving().begin(),
             FORCED,
             1,
@@ -327,3 +321,14 @@ def test_an_allocation_awaiting_its_replacement_is_shown_as_waiting_and_not_as_m
     assert [one.lack for one in view_drain(*at).groups[0].outgoing] == [lack]
     assert bool(view_drain(*at).advancing) is is_advancing
     assert preview(cluster, [0], FIRST).prospects[0][1:3] == prospect
+
+
+@pytest.mark.parametrize("version", range(PERMITS_VERSION, OLDEST_LIVE_VERSION))
+def test_a_drain_preview_of_an_old_state_foretells_the_drain_after_the_raise(version):
+    cluster = Moving()
+    set_version(cluster.state, version)
+
+    said = verdict(cluster, FIRST)
+
+    assert (said.gap, said.advice) == ("none", "")
+    assert cluster.state.version == version

@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from nodestate.fsm.capacity import claim_of, takes_room
 from nodestate.jobspec.defaults import complete_job
 from nodestate.model.job import JobKey, JobType
-from tests.build import new_state
 from tests.planning.rolling import Rolling
 from tests.planning.test_host_networks import machine
 
@@ -29,8 +28,8 @@ def job(id_="job", name="g", command="old", network=FIXED, cpu=100, **fields):
     return complete_job({"ID": id_, "Type": "system", "TaskGroups": [group], **fields})
 
 
-def running(*jobs, is_upgraded=True, node=None):
-    cluster = Rolling() if is_upgraded else Rolling(new_state(version=4))
+def running(*jobs, node=None):
+    cluster = Rolling()
     cluster.add(node or machine())
     for one in jobs:
         cluster.register(one)
@@ -48,10 +47,9 @@ def rejections(cluster):
     return [one for one in cluster.evaluations() if one.status == "failed"]
 
 
-@pytest.mark.parametrize("is_upgraded", [True, False])
 @pytest.mark.parametrize("type_", ["system", "service"])
-def test_a_successor_gets_the_port_at_once(is_upgraded, type_):
-    cluster = running(job(Type=type_), is_upgraded=is_upgraded)
+def test_a_successor_gets_the_port_at_once(type_):
+    cluster = running(job(Type=type_))
     [old] = cluster.live()
 
     cluster.register(job(command="new", Type=type_)).lead()
@@ -66,15 +64,6 @@ def test_a_port_passing_to_a_replacement_blocks_no_other_job_on_the_node(network
     cluster.register(job("other", network=network, Type="service")).lead()
 
     assert len(cluster.live(OTHER)) == 1
-
-
-def test_before_the_upgrade_nothing_is_planned_that_older_servers_would_reject():
-    cluster = running(job(), is_upgraded=False).register(job(command="new")).lead()
-
-    cluster.register(job("other", network=DYNAMIC, Type="service")).lead()
-
-    assert (cluster.live(OTHER), rejections(cluster)) == ([], [])
-    assert len(cluster.rest().live(OTHER)) == 1
 
 
 @pytest.mark.parametrize("cpu", [100, 800], ids=["with room", "overcommitted"])

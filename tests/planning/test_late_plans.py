@@ -406,10 +406,9 @@ def test_an_update_raced_by_an_allocations_end_and_then_a_node_loss_still_places
     assert_at_rest(cluster)
 
 
-@pytest.mark.parametrize("version", [LATEST_VERSION, OLDER])
-def test_batch_work_whose_failure_races_its_update_runs_again(version):
+def test_batch_work_whose_failure_races_its_update_runs_again():
     wanted = job("batch", **NO_ATTEMPTS)
-    cluster = Racing(new_state(version=version)).add(roomy(1)).register(wanted).rest()
+    cluster = Racing().add(roomy(1)).register(wanted).rest()
     cluster.register(replace(wanted, priority=70))
     cluster.behind = [ends((0, 1))]
     (evaluation,) = cluster.pending()

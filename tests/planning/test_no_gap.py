@@ -215,7 +215,6 @@ CHECKED = {
     "Checks": [{"Type": "tcp", "Interval": SECOND_NS, "Timeout": SECOND_NS}],
 }
 OURS = {"nomad.version": "1.6.3+nodestate", "nodestate.version": "0.5.0"}
-OLDER = OURS | {"nodestate.version": "0.4.0"}
 NOMADS = {
     REVISION: "a",
     "consul.version": "1.7.3",
@@ -231,10 +230,10 @@ def of_task(**fields):
     return {"tasks": (replace(TASK, services=[CHECKED], **fields),)}
 
 
-def previewed(old=OURS, new=OURS, version=8, strategy=FIRST, service=None, **fields):
+def previewed(old=OURS, new=OURS, strategy=FIRST, service=None, **fields):
     wanted = web(services=[CHECKED | (service or {})])
     wanted = replace(wanted, task_groups=(replace(wanted.task_groups[0], **fields),))
-    cluster = Moving(wanted, 0, version).add(roomy(1, 10_000))
+    cluster = Moving(wanted, 0).add(roomy(1, 10_000))
     for number, attributes in enumerate((old, new)):
         cluster.add(roomy(number, 10_000, attributes=attributes))
     return verdict(cluster, strategy)
@@ -254,7 +253,6 @@ def previewed(old=OURS, new=OURS, version=8, strategy=FIRST, service=None, **fie
         ),
         ({"shutdown_delay": 0}, DELAY),
         ({"old": NOMADS}, DELAY),
-        ({"old": OLDER}, DELAY),
         ({"new": NOMADS}, ""),
         ({"old": NOMADS, "shutdown_delay": 1}, ""),
         ({"old": NOMADS, "tasks": (replace(TASK, shutdown_delay=1),)}, ""),
@@ -264,7 +262,6 @@ def previewed(old=OURS, new=OURS, version=8, strategy=FIRST, service=None, **fie
         ({"shutdown_delay": 1, **of_task()}, ""),
         ({"service": {"Provider": "consul"}, "old": {}, "new": {}}, ""),
         ({"service": {"Provider": "consul"}, "old": {}, "new": NOMADS}, CONSUL),
-        ({"version": 7}, "finish the upgrade of the servers"),
     ],
 )
 def test_a_drain_preview_without_a_service_gap_says_why_requests_may_still_fail(

@@ -264,9 +264,9 @@ def test_a_repair_does_not_wait_for_system_jobs_that_the_drain_ignores():
     assert drained(ignore_system_jobs=True).act().stops() == [False]
 
 
-def test_with_older_servers_a_rule_keeps_its_hold_for_a_repair_that_a_release_cannot_stop():
+def test_in_an_older_state_version_a_release_stops_no_repair():
     shop = Workshop(1, CONDITIONS_VERSION).rest().tell(healthy=True)
-    assert shop.act().is_held()
+    assert shop.is_held()
     with pytest.raises(AssertionError, match="node is held"):
         BY_PERSON["purged"](shop)
 

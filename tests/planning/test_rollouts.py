@@ -159,17 +159,24 @@ def test_with_a_max_parallel_of_0_all_change_at_once():
     assert not cluster.state.deployments
 
 
+def needs_no_rollout(*_):
+    yield
+    return False
+
+
 def test_a_job_from_before_the_upgrade_gets_a_deployment_with_its_next_version():
     cluster = Rolling(new_state(version=3))
-    cluster.add(roomy(0)).register(service()).rest().register(service("new")).lead()
-    assert cluster.versions() == [1] * 4
+    with pytest.MonkeyPatch.context() as patch:
+        # State version 3 has no deployments, so its entries have none.
+        patch.setattr(plan, "needs_rollout", needs_no_rollout)
+        cluster.add(roomy(0)).register(service()).rest()
 
     cluster.upgrade()
-    cluster.register(service("new")).rest()
-    assert not cluster.state.deployments
+    cluster.register(service()).rest()
+    assert (cluster.versions(), len(cluster.state.deployments)) == ([0] * 4, 0)
 
-    cluster.register(service("newer")).lead()
-    assert cluster.versions() == [2, 1, 1, 1]
+    cluster.register(service("new")).lead()
+    assert cluster.versions() == [1, 0, 0, 0]
 
 
 def test_no_progress_deadline_runs_while_nothing_can_be_placed():

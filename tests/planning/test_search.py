@@ -12,7 +12,6 @@ from nodestate.model.settings import SPREAD, SchedulerSettings
 from nodestate.planning.placement import assign_networks
 from nodestate.planning.randomness import SeededRandom
 from nodestate.planning.ranking import Needs, SearchRecord
-from tests.build import set_version
 from tests.planning.fleets import (
     allocation,
     constraint,
@@ -134,16 +133,9 @@ def test_a_failed_search_counts_filtered_and_exhausted_nodes_by_reason():
 
 
 @pytest.mark.parametrize(
-    ("networks", "dimension"),
-    [
-        ([{"static": 80}, {"static": 80}], "reserved port collision"),
-        ([{"mbits": 2000}], "bandwidth exceeded"),
-    ],
+    "networks", [[{"static": 80}, {"static": 80}], [{"mbits": 2000}]]
 )
-def test_before_version_5_a_node_with_a_network_conflict_is_exhausted(
-    networks, dimension
-):
-    """The state machine would refuse it, again and again."""
+def test_a_network_conflict_on_a_node_keeps_no_other_work_away(networks):
     placed = [
         allocation(
             f"a{number}",
@@ -159,11 +151,6 @@ def test_before_version_5_a_node_with_a_network_conflict_is_exhausted(
 
     state = state_of([node()], placed)
     assert finish(selection_of(state, job(group())).choose(group())).selected
-    set_version(state, 4)
-
-    choice = finish(selection_of(state, job(group())).choose(group()))
-
-    assert choice.metrics.dimension_exhausted == {dimension: 1}
 
 
 def asked(*static, dynamic=0, mbits=0):
