@@ -347,9 +347,9 @@ class Change(
 ):
     """What an entry does to one node.
 
-    The end of a drain takes effect only if the node was last modified at `modify_index`, unless
-    it `goes_by_work`. A missed heartbeat with a `modify_index` takes effect only if the node was
-    not modified later. `reports` and `at_ns` are for conditions; `at_ns` is the entry's own
+    `modify_index` is the node's, as the leader saw it. A missed heartbeat that has one takes effect
+    only if the node was not modified later; the forced end of a drain, only if the drain has got no
+    new deadline since. `reports` and `at_ns` are for conditions; `at_ns` is the entry's own
     timestamp, not the lab's time.
     """
 
@@ -362,8 +362,6 @@ class Change(
     """Whether a report is dropped if its condition belongs to another source."""
     is_forced: bool = False
     """For a drain, whether it is forced at once; for its end, whether it reached its deadline."""
-    goes_by_work: bool = False
-    """Whether the end of a drain goes by the node's work, as it does from state version 12 on."""
 
 
 class Entry(Record, frozen=True, kw_only=True, tag="entry"):

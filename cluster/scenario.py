@@ -33,7 +33,7 @@ from cluster.stage import TARGETS, Engine, names_of
 from cluster.workload.operations import AddMachine, Aim, Operation, RunTasks, Workload
 from nodestate.calls.changes import WRITES_MAX
 from nodestate.config.settings import ServerConfig
-from nodestate.model.versions import LATEST_VERSION
+from nodestate.model.versions import LATEST_VERSION, OLDEST_LIVE_VERSION
 
 DURATION_MS_MAX: Final = 24 * 3_600_000
 STEPS_MAX: Final = 10_000
@@ -83,7 +83,9 @@ class Environment(
     """The size of the chunks in which a snapshot is sent."""
     writes_max: Annotated[int, Meta(ge=1, le=WRITES_MAX)] = WRITES_MAX
     """How many recent writes to a table a server remembers, to answer what has changed."""
-    state_version: Annotated[int, Meta(ge=0, le=LATEST_VERSION)] = LATEST_VERSION
+    state_version: Annotated[int, Meta(ge=OLDEST_LIVE_VERSION, le=LATEST_VERSION)] = (
+        LATEST_VERSION
+    )
     """The state version that the first leader upgrades to. A scenario with jobs always gets the
     latest version."""
     inventory_tools: Annotated[int, Meta(ge=0, le=16)] = 0

@@ -4,8 +4,7 @@ It also counts the living nodes that are wrongly suspected or marked down. nodes
 have their default settings. The steps:
 
 - `rest`: counts the log entries and processor time of the largest fleet. This is the only step that
-  another checkout (`--against`) runs. If that checkout's simulated agents hold no socket,
-  `idle_sockets` holds one for each node.
+  another checkout (`--against`) runs.
 - `frozen`: the victims, each a single node in its own process, get SIGSTOP one after the other.
   Their sockets stay open. A measured time ends when the last living server shows the change.
 - `frozen_leader`: the same, but all victims are frozen together with the leader, which holds the
@@ -70,7 +69,7 @@ SERVICE: Final = "web"
 PHASES_S: Final = 2.5
 """The period over which the step `frozen` spreads its freezes. It is longer than the interval
 between two pings."""
-RELEASED_WAIT_S: Final = 310.0
+NOMAD_WAIT_S: Final = 310.0
 """How long Nomad may wait for heartbeats after an election. It is added to a step's time limit if
 the agents give no signs of life."""
 BUSY_LOOP: Final = ("-c", "while True: pass")
@@ -253,7 +252,7 @@ class Trial:
         self.session = session
         self.sizes = plan.sizes
         self.figures = figures
-        self.limit_s = plan.limit_s + (0 if simulators.shows_life else RELEASED_WAIT_S)
+        self.limit_s = plan.limit_s + (0 if simulators.shows_life else NOMAD_WAIT_S)
         self.living: list[str] = []
         self.victims: list[Simulator] = []
         self._victims_started_s = 0.0

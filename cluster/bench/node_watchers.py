@@ -75,8 +75,7 @@ PATIENT_SETTINGS: Final = {
     "NODESTATE_ELECTION_TIMEOUT_S_MAX": "7",
     "NODESTATE_PROPOSE_TIMEOUT_S": "60",
 }
-"""Longer timeouts for the servers. On a busy machine a batch of registrations can take seconds, and
-so can the start of a term in an earlier release."""
+"""Longer timeouts for the servers. On a busy machine a batch of registrations can take seconds."""
 KERNELS: Final = ("6.1.0-18-amd64", "6.1.0-21-amd64")
 """The kernel version that the fleet's nodes have, and a newer version."""
 FILTER_CHANGES_PER_S: Final = 5

@@ -1,14 +1,12 @@
 """Runs simulated agents in processes of their own, and reads how the servers judge their nodes.
 
-Against nodestate the agents keep a socket for signs of life, as the real agent does, if the
-measured checkout's simulator can do that. Against Nomad they speak Nomad's RPC, and send a
-heartbeat after three quarters of their TTL.
+Against nodestate the agents keep a socket for signs of life, as the real agent does. Against Nomad
+they speak Nomad's RPC, and send a heartbeat after three quarters of their TTL.
 """
 
 import asyncio
 import math
 import ssl
-import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
@@ -43,7 +41,6 @@ SIMULATE_FOR_NOMAD: Final = (
     SIMULATE[-1],
 )
 SIMULATE_PACED: Final = (sys.executable, "-P", f"{HERE}/paced_agents.py", SIMULATE[-1])
-HOLD_SOCKETS: Final = (sys.executable, "-P", f"{HERE}/idle_sockets.py")
 NODES_PER_PROCESS_MAX: Final = 250
 """The maximum number of nodes that one process simulates. With more, one iteration of its event
 loop can outlast the agents' probes, and all its agents reconnect."""
@@ -83,14 +80,7 @@ class Simulators:
         self._command = SIMULATE_PACED if is_paced else SIMULATE
         self._processes: list[ServerProcess] = []
         self._started_count = 0
-        self._has_sockets = has_sockets and not self._is_nomad
-        self.shows_life = self._has_sockets and SHOW_LIFE in subprocess.check_output(
-            [*SIMULATE, "-help"],
-            cwd=cluster.leader.files.directory,
-            env=self._environment,
-            stderr=subprocess.STDOUT,
-            text=True,
-        )
+        self.shows_life = has_sockets and not self._is_nomad
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -149,11 +139,6 @@ class Simulators:
                 await _until_connected(process, size * (1 + self.shows_life))
                 while await self._status_of(node_ids[-1]) != "ready":  # noqa: ASYNC110  it may not exist yet
                     await asyncio.sleep(POLL_S)
-                if self._has_sockets and not self.shows_life:
-                    seed = process.files.name
-                    urls = ",".join(one.url for one in self._cluster.servers)
-                    command = [*HOLD_SOCKETS, seed, str(size), urls]
-                    await _until_connected(self._run(f"{seed}-sockets", command), size)
         return node_ids
 
     def servers_of(self, process: ServerProcess) -> list[ServerProcess]:

@@ -27,9 +27,6 @@ class Conditions:
 
     def take(self, change: Change) -> bool:
         """Apply a `SUSPECT`, `REPORT` or `EXPIRE` change, and say whether any condition changed."""
-        if change.verb is Verb.SUSPECT and not change.reports:
-            # A history of release 0.8.0 does not say whether the node was suspected or heard again.
-            return True
         before = dict(self._known)
         if change.verb is Verb.EXPIRE:
             self._expire(change.at_ns)

@@ -16,7 +16,6 @@ from nodestate.model.command import ApplyPlan, Command, MarkAllocations
 from nodestate.model.event import AllocationChanged, Event, StateRestored
 from nodestate.model.job import Job, JobType, TaskGroup
 from nodestate.model.node import DrainStrategy, NodeKey
-from nodestate.model.versions import START_FIRST_VERSION
 
 NO_GAP: Final = "a start-first drain keeps its healthy instances"
 NO_COPY: Final = "a group that may not start first has no extra copy"
@@ -94,8 +93,7 @@ class HandoverJudge:
         status = one.deployment_status
         original = state.allocations.get(self.originals.get(one.id, ""))
         return (
-            state.version >= START_FIRST_VERSION
-            and one.client_status == RUNNING
+            one.client_status == RUNNING
             and not (status and (status.canary or status.healthy is False))
             and not (original and original.is_outgoing)
             and _is_allowed(state, one, is_asked=drain.start_first is True)

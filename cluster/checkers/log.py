@@ -136,7 +136,7 @@ class Replay:
         if verb is _DRAIN:
             self._patient_since[change.node] = 0 if change.is_forced else index
         if verb is _END_DRAIN:
-            return self._ends_drain(change, versions)
+            return self._ends_drain(change)
         if verb is _MISS:
             return not 0 < change.modify_index < versions.indexes[-1]
         if verb in _OF_CONDITIONS:
@@ -147,10 +147,8 @@ class Replay:
             self._conditions[change.node].end_suspicion()
         return True
 
-    def _ends_drain(self, change: Change, versions: Versions) -> bool:
+    def _ends_drain(self, change: Change) -> bool:
         """Say whether the leader's entry ends the drain of a node that is draining."""
-        if not change.goes_by_work:
-            return versions.indexes[-1] == change.modify_index
         # The model knows no work. But only a node with work reaches a deadline, and a drain that
         # has got a new deadline since then waits for that work again.
         has_new_deadline = self._patient_since.get(change.node, 0) > change.modify_index

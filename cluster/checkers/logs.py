@@ -29,7 +29,6 @@ from cluster.history import (
     node_state,
 )
 from nodestate.model.node import ELIGIBLE, NodeStatus
-from nodestate.model.versions import LATE_DECISIONS_VERSION
 
 READ_S: Final = 120.0
 _STATUS_VERBS: Final = {
@@ -46,8 +45,7 @@ class Found(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """A log entry as one server has it, with the identity of its request.
 
     `boot_id`, `sequence` and `floor` come from the proposing server, `caller` and `op`
-    from the client. An entry without a `boot_id` is no request. `state_version` is set if the
-    entry raises the state's version.
+    from the client. An entry without a `boot_id` is no request.
     """
 
     index: int
@@ -59,7 +57,6 @@ class Found(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     op: str = ""
     changes: tuple[Change, ...] = ()
     command: msgspec.Raw = NO_COMMAND
-    state_version: int = 0
 
 
 def read_logs(data_dirs: Iterable[Path]) -> list[Entry]:
@@ -101,7 +98,6 @@ def parse_journal(lines: Iterable[bytes]) -> Iterator[Found]:
             op=body.get("IdempotencyKey", ""),
             changes=tuple(changes_of(command)),
             command=msgspec.Raw(msgspec.json.encode(command)),
-            state_version=version_raised_by(command),
         )
 
 
@@ -176,28 +172,14 @@ def to_entries(log: Sequence[Found]) -> list[Entry]:
         return True
 
     entries = []
-    state_version = 0
     for found in log:
         entry = Entry(index=found.index, term=found.term, op=found.op)
         if is_new(found):
-            state_version = max(state_version, found.state_version)
-            changes = tuple(_at_version(one, state_version) for one in found.changes)
-            entry = replace(entry, changes=changes, command=found.command)
+            entry = replace(entry, changes=found.changes, command=found.command)
         for change in entry.changes:
             states[change.node] = STEPS[change.verb][states[change.node]].after
         entries.append(entry)
     return entries
-
-
-def _at_version(change: Change, state_version: int) -> Change:
-    if change.verb is Verb.END_DRAIN and state_version >= LATE_DECISIONS_VERSION:
-        return replace(change, goes_by_work=True)
-    return change
-
-
-def version_raised_by(command: Mapping[str, Any]) -> int:
-    """Return the state version that a command, as JSON, raises to; 0 for any other command."""
-    return int(command["version"]) if command["type"] == "version.raise" else 0
 
 
 def changes_of(command: Mapping[str, Any]) -> list[Change]:

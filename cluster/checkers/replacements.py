@@ -21,15 +21,12 @@ from nodestate.model.deployment import (
 from nodestate.model.event import Event, StateRestored
 from nodestate.model.job import Job, JobKey, JobType, TaskGroup
 from nodestate.model.node import ELIGIBLE, Node, NodeStatus
-from nodestate.model.versions import DEFAULT_DEPLOYMENTS_VERSION
 
 REPLACED: Final = "wanted work that has ended is replaced, or its job says why not"
 
 
 def unexplained_gaps(state: State, events: Iterable[Event]) -> Iterator[str]:
     """Yield the ended allocations that nothing will replace, in the jobs that `events` concern."""
-    if state.version < DEFAULT_DEPLOYMENTS_VERSION:
-        return
     keys: dict[JobKey, None] = {}
     for event in events:
         if isinstance(event, StateRestored):

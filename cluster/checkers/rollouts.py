@@ -10,10 +10,9 @@ from typing import Final
 from nodestate.fsm.state import State
 from nodestate.model.allocation import RUNNING, Allocation, Standing, StopReason
 from nodestate.model.command import Command, MarkAllocations
-from nodestate.model.deployment import DEPLOYMENT_SUCCESSFUL, has_any_own_update
+from nodestate.model.deployment import DEPLOYMENT_SUCCESSFUL
 from nodestate.model.event import AllocationChanged, DeploymentPlanned, Event
 from nodestate.model.job import Job, JobKey, JobType, TaskGroup
-from nodestate.model.versions import DEFAULT_DEPLOYMENTS_VERSION
 from nodestate.planning.deployments import DeploymentWaits, view_deployment
 
 ROLLOUTS: Final = "updates and drains leave enough running"
@@ -47,7 +46,7 @@ def check_entry(
         group = None if job is None else job.group(name)
         if job and group and job.type is JobType.SYSTEM:
             yield from _check_nodes(before, after, job, group)
-        if job is None or group is None or not _is_paced(after, job, group):
+        if job is None or group is None or not _is_paced(job, group):
             continue
         block = group.migrate if is_drain else group.update
         allowed = 0 if block is None else block.max_parallel
@@ -81,16 +80,10 @@ def _check_nodes(
         yield f"{job.id}.{group.name} is down on {down_count} nodes"
 
 
-def _is_paced(state: State, job: Job, group: TaskGroup) -> bool:
+def _is_paced(job: Job, group: TaskGroup) -> bool:
     """Say whether `max_parallel` limits the group's updates; without a block, the default does."""
-    if job.type is not JobType.SERVICE or not (
-        group.update and group.update.max_parallel
-    ):
-        return False
-    if state.version >= DEFAULT_DEPLOYMENTS_VERSION:
-        return True
-    # Older state versions have no deployments, or only for a job with a block.
-    return has_any_own_update(job) and bool(state.deployments_of(job.key))
+    has_limit = bool(group.update and group.update.max_parallel)
+    return job.type is JobType.SERVICE and has_limit
 
 
 def _stays(allocation: Allocation) -> bool:

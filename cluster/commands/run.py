@@ -237,10 +237,7 @@ def replay(arguments: argparse.Namespace) -> int:
     defaults = {one.name: one.default for one in fields(ServerConfig)}
     for name, value in scenario.settings.items():
         if isinstance(value, str) and type(defaults[name]) in (int, float):
-            mistake = f"{path}: settings.{name}: {value!r} is no number"
-            if arguments.strict:
-                raise ClusterError(mistake)
-            print(f"warning: {mistake}, so a server may fail", file=sys.stderr)
+            raise ClusterError(f"{path}: settings.{name}: {value!r} is no number")
     if arguments.report is not None:
         try:
             arguments.report.mkdir(parents=True, exist_ok=True)

@@ -73,8 +73,6 @@ def add_storm_arguments(storm: argparse.ArgumentParser) -> None:
     )
     storm.add_argument("--servers", type=int, choices=(1, 3, 5), default=3)
     storm.add_argument("--clients", type=count, default=12, help="default: 12")
-    # As an abbreviation, `--c` would be ambiguous with `--count`.
-    storm.add_argument("--c", dest="clients", type=count, help=argparse.SUPPRESS)
     storm.add_argument(
         "--rate", type=float, default=200.0, metavar="N", help="operations a second"
     )

@@ -47,7 +47,7 @@ from cluster.scenarios.silence import draw_silence
 from cluster.stage import FOLLOWER, LEADER, names_of
 from cluster.workload import operations as ops
 from cluster.workload.operations import Operation, Workload
-from nodestate.model.versions import LATEST_VERSION, PERMITS_VERSION
+from nodestate.model.versions import LATEST_VERSION, OLDEST_LIVE_VERSION
 
 DURATION_MS: Final = 4000
 SERVER_COUNTS: Final = (3, 3, 3, 5, 1)
@@ -99,7 +99,6 @@ NEAR_MS: Final = 1000
 FAR_MS: Final = (-24 * HOUR_MS, -HOUR_MS, HOUR_MS, 24 * HOUR_MS)
 WRONG_CLOCK_LASTS_MS: Final = (0, 0, 1500, 5000)
 """The choices for how long a clock stays wrong; 0 is for good, even over a server's restart."""
-FAR_JUMPS_MS: Final = 12 * HOUR_MS
 HISTORY_EVERY: Final = 4
 """One in this many seeds has simulated servers that keep a history, and a client that reads past
 states."""
@@ -115,7 +114,8 @@ FIRST_VARIABLE_OP: Final = 10_000
 FIRST_KEY_OP: Final = 20_000
 VARIABLE_STEPS: Final = (ops.PutVariable,) * 3 + (ops.DeleteVariable, ops.ReadVariable)
 OLD_STATE_EVERY: Final = 5
-"""One in this many seeds stays at the state version of an earlier release, as during an upgrade."""
+"""One in this many seeds stays at the previous release's state version, as during an upgrade, if
+that version is not the latest."""
 LASTS_MS: Final = (50, 300, 900, 1500)
 
 Choices = Mapping[str, Sequence[Value]]
@@ -251,7 +251,6 @@ ADDED: Final = {
 """Kinds of fault that a share of the seeds get on top of their other faults, each with the families
 in which that happens."""
 ADDED_SHARE: Final = 0.25
-_CLOCK_FAULTS: Final = ("jump_clock", "drift_clock")
 _TRAPS: Final = ("kill_when", "tear_write", "fail_disk", "read_only", "fill_disk")
 """Faults that wait for a trigger: they get no end, and a `start` step follows them."""
 
@@ -497,10 +496,10 @@ def draw_scenario(
         steps=tuple(sorted(steps, key=lambda step: step.at_ms)),
         operations=tuple(sorted(operations, key=lambda one: one.at_ms)),
     )
-    if seed % OLD_STATE_EVERY or has_jobs or moves_time_far(scenario):
+    old_versions = range(OLDEST_LIVE_VERSION, LATEST_VERSION)
+    if seed % OLD_STATE_EVERY or has_jobs or not old_versions:
         return scenario
-    released = range(PERMITS_VERSION, LATEST_VERSION)
-    old_version = released[seed // OLD_STATE_EVERY % len(released)]
+    old_version = old_versions[seed // OLD_STATE_EVERY % len(old_versions)]
     environment = replace(scenario.environment, state_version=old_version)
     return replace(scenario, environment=environment)
 
@@ -557,26 +556,6 @@ def _draw_inventory(seed: int, server_count: int | None) -> Scenario:
         ),
         steps=tuple(sorted([*work.steps, failover], key=lambda step: step.at_ms)),
         operations=tuple(sorted(operations, key=lambda one: one.at_ms)),
-    )
-
-
-def moves_time_far(scenario: Scenario) -> bool:
-    """Say whether the cluster's time may jump so far that state version 4 is needed.
-
-    Before version 4, a timestamp that is a day ahead expires every idempotency key. A single wrong
-    clock among three or more servers does not affect the timestamps.
-    """
-    moves = [one for one in scenario.steps if one.fault in _CLOCK_FAULTS]
-    targets = {one.target for one in moves}
-    is_one_server = len(targets) == 1 and (
-        targets <= set(names_of(scenario.servers))
-        or (len(moves) == 1 and targets <= set(_ONE))
-    )
-    are_others_right = scenario.environment.clock_offset_ms_max <= NEAR_MS
-    if is_one_server and are_others_right and scenario.servers > 2:
-        return False
-    return (
-        sum(abs(int(one.parameters.get("by_ms", 0))) for one in moves) >= FAR_JUMPS_MS
     )
 
 

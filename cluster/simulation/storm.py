@@ -23,7 +23,7 @@ from cluster.checkers.inventory import InventoryJudge
 from cluster.checkers.jobs import DRAINS, Reference, WorkJudge, left_behind
 from cluster.checkers.keys import KEYS_KEPT
 from cluster.checkers.locks import check_locks
-from cluster.checkers.logs import Found, changes_of, to_entries, version_raised_by
+from cluster.checkers.logs import Found, changes_of, to_entries
 from cluster.checkers.node_rules import RuleJudge
 from cluster.checkers.played import JUDGED
 from cluster.checkers.raft import (
@@ -39,7 +39,7 @@ from cluster.checkers.unmodelled import find_unmodelled
 from cluster.history import Answer, History, Remark, Run, Verb
 from cluster.play import Player
 from cluster.scenario import Scenario
-from cluster.scenarios.generator import moves_time_far, operations_of
+from cluster.scenarios.generator import operations_of
 from cluster.simulation import agent_socket
 from cluster.simulation.consumers import Consumers
 from cluster.simulation.contenders import Contenders
@@ -155,8 +155,6 @@ async def _play(
     # With jobs, the leader's services run and raise the state version themselves.
     version = 0 if scenario.has_jobs else scenario.environment.state_version
     raising = stage.begin(_raise_version(stage, version))
-    if moves_time_far(scenario):
-        await asyncio.wait([raising], timeout=SETTLE_S_MAX)
     # Scenarios with real agents spend their time on the agents. The family `work` checks the event
     # stream.
     consumers = Consumers(cluster, scenario.seed, is_idle=scenario.has_hosts)
@@ -442,7 +440,6 @@ def _log_of(judge: Judge) -> Iterator[Found]:
             floor=body.floor,
             op=judge.op_at(index),
             changes=tuple(changes_of(command)),
-            state_version=version_raised_by(command),
         )
 
 

@@ -232,9 +232,7 @@ def test_a_logged_drain_end_counts_unless_it_is_forced_and_a_later_drain_is_not(
     entries = (
         *ENTRIES,
         Entry(index=4, op="op5", changes=(set_drain,)),
-        Entry(
-            index=5, changes=(Change(Verb.END_DRAIN, "n", goes_by_work=True, **end),)
-        ),
+        Entry(index=5, changes=(Change(Verb.END_DRAIN, "n", **end),)),
     )
     drain = told(Verb.DRAIN, 5, 6, index=4)
     ended = told(Verb.READ, 7, 8, index=5, seen="ready ineligible")
@@ -242,17 +240,6 @@ def test_a_logged_drain_end_counts_unless_it_is_forced_and_a_later_drain_is_not(
     wrong = judged(*HISTORY, drain, ended, entries=entries)
 
     assert wrong == ({} if has_ended else {TRUTH: "op7"})
-
-
-def test_in_an_older_log_a_drain_end_counts_only_at_the_nodes_current_modify_index():
-    drain = told(Verb.DRAIN, 5, 6, index=4)
-    entries = [*ENTRIES, Entry(index=4, op="op5", changes=(Change(Verb.DRAIN, "n"),))]
-    ended = told(Verb.READ, 7, 8, index=5, seen="ready ineligible")
-
-    for modified_at, expected in ((4, {}), (3, {TRUTH: "op7"})):
-        change = Change(Verb.END_DRAIN, "n", modified_at)
-        end = Entry(index=5, changes=(change,))
-        assert judged(*HISTORY, drain, ended, entries=(*entries, end)) == expected
 
 
 @pytest.mark.parametrize(

@@ -19,14 +19,12 @@ from nodestate.model.command import (
     CompleteDrains,
     ExpireTokens,
     MissHeartbeats,
-    RaiseVersion,
     SetDrain,
 )
 from nodestate.model.encoding import encode_json
 from nodestate.model.node import DrainStrategy
 from nodestate.model.node_id import node_key
 from nodestate.model.outcome import IdempotencyKey, Origin
-from nodestate.model.versions import LATE_DECISIONS_VERSION
 from nodestate.raft.entries import NOOP_BODY, encode_command
 from nodestate.replication.inspection import read_entries
 from nodestate.storage import records
@@ -86,14 +84,11 @@ async def test_commands_that_servers_propose_themselves_are_read_back_too():
     ]
 
 
-async def test_a_logged_drain_end_has_goes_by_work_only_from_the_late_decisions_version():
+async def test_a_logged_drain_and_its_end_say_whether_they_are_forced():
     end = CompleteDrains(
         at_ns=1, drains=(CompletedDrain(KEY, 7, deadline_reached=True),)
     )
     commands = (
-        RaiseVersion(at_ns=1, version=LATE_DECISIONS_VERSION - 1),
-        end,
-        RaiseVersion(at_ns=1, version=LATE_DECISIONS_VERSION),
         SetDrain(at_ns=1, key=KEY, strategy=DrainStrategy(deadline=-1), seed=b""),
         end,
     )
@@ -101,11 +96,9 @@ async def test_a_logged_drain_end_has_goes_by_work_only_from_the_late_decisions_
 
     entries = to_entries(await journal_of(*bodies))
 
-    forced = Change(Verb.END_DRAIN, node_id(1), 7, is_forced=True)
     assert [change for entry in entries for change in entry.changes] == [
-        forced,
         Change(Verb.DRAIN, node_id(1), is_forced=True),
-        replace(forced, goes_by_work=True),
+        Change(Verb.END_DRAIN, node_id(1), 7, is_forced=True),
     ]
 
 

@@ -12,7 +12,7 @@ import pytest
 import structlog
 
 from cluster import scenario as scenarios
-from cluster.__main__ import _parser, main
+from cluster.__main__ import main
 from cluster.checkers.jobs import REST
 from cluster.checkers.linearizability import SOME_ORDER
 from cluster.checkers.liveness import FOLLOWED, MENDED, TAKEN_BACK
@@ -198,21 +198,11 @@ def test_a_failure_of_the_lab_is_no_violation_under_strict(monkeypatch):
     assert main(["report", "nowhere", "--strict"]) == 2
 
 
-def test_a_string_for_a_numeric_setting_exits_with_2_under_strict_not_as_a_violation(
-    capsys,
-):
-    assert replay(ALONE + 'settings = { snapshot_entries = "9" }', "--strict") == 2
+def test_a_string_for_a_numeric_setting_is_refused(capsys):
+    scenario = ALONE + 'settings = { snapshot_entries = "9" }'
+
+    assert (replay(scenario), replay(scenario, "--strict")) == (1, 2)
     assert "'9' is no number" in capsys.readouterr().err
-
-
-def test_a_harmless_string_for_a_numeric_setting_only_gets_a_warning(capsys):
-    assert replay(ALONE + 'settings = { history_bytes_max = "100000000" }') == 0
-    assert "is no number" in capsys.readouterr().err
-
-
-def test_the_abbreviation_c_still_means_clients_not_count():
-    assert _parser().parse_args(["storm", "--c", "3"]).clients == 3
-    assert _parser().parse_args(["storm"]).clients == 12
 
 
 def test_the_examples_are_played_in_full():

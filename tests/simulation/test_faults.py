@@ -99,9 +99,7 @@ def test_an_isolation_until_leader_changed_causes_an_election_and_no_violation()
     assert verdict.counts["elections"] >= 2
 
 
-@pytest.mark.parametrize("version", [3, 4])
-def test_a_retry_through_a_server_whose_clock_is_a_day_ahead_is_applied_once(version):
-    environment = Environment(state_version=version)
+def test_a_retry_through_a_server_whose_clock_is_a_day_ahead_is_applied_once():
     day = {"by_ms": 86_400_000}
     steps = (
         Step(at_ms=0, fault="jump_clock", target="server2", parameters=day),
@@ -111,10 +109,9 @@ def test_a_retry_through_a_server_whose_clock_is_a_day_ahead_is_applied_once(ver
         at_ms=500, op=1, server="server1", verb="register", node="n0", is_retried=True
     )
 
-    scenario = Scenario(
-        name="a day ahead", environment=environment, steps=steps, operations=(write,)
-    )
+    scenario = Scenario(name="a day ahead", steps=steps, operations=(write,))
 
     assert play_one(scenario).violations == ()
+    # Keys expire by the leader's mark, so even a wrong timestamp expires none.
     flawed = play_broken("trusts_its_own_clock", scenario).violations
-    assert (EXACTLY_ONCE in {one.promise for one in flawed}) == (version == 3)
+    assert EXACTLY_ONCE not in {one.promise for one in flawed}

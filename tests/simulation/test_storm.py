@@ -9,6 +9,7 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from cluster.checkers.everything import check_history
 from cluster.checkers.liveness import MENDED, NOTICED
@@ -25,6 +26,7 @@ from cluster.scenario import (
     encode_scenario,
     read_scenario,
 )
+from cluster.scenarios import generator
 from cluster.scenarios.generator import (
     AGENTS,
     FOLLOWERS,
@@ -43,7 +45,7 @@ from cluster.simulation import sender, storm
 from cluster.simulation.stage import SimulatedStage
 from cluster.simulation.storm import play
 from cluster.workload.operations import Workload
-from nodestate.model.versions import LATEST_VERSION
+from nodestate.model.versions import LATEST_VERSION, OLDEST_LIVE_VERSION
 from tests.runner import sweeps
 from tests.waiting import WORK_DEADLINE_S
 
@@ -228,10 +230,24 @@ def test_a_fault_that_cannot_be_injected_fails_the_scenario(monkeypatch):
     assert broken_promises() == {LAB_WORKS}
 
 
+def test_each_fifth_seed_stays_at_an_older_live_state_version(monkeypatch):
+    def versions():
+        drawn = (draw_scenario(seed, 3, "crashes") for seed in (4, 5))
+        return [one.environment.state_version for one in drawn]
+
+    monkeypatch.setattr(generator, "OLDEST_LIVE_VERSION", LATEST_VERSION)
+    assert versions() == [LATEST_VERSION, LATEST_VERSION]
+    monkeypatch.setattr(generator, "OLDEST_LIVE_VERSION", LATEST_VERSION - 1)
+    assert versions() == [LATEST_VERSION, LATEST_VERSION - 1]
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize(("seed", "version"), [(4, LATEST_VERSION), (5, 4), (15, 6)])
-def test_each_fifth_seed_stays_at_the_state_version_of_a_release(seed, version):
-    played = play(draw_scenario(seed, 3, "crashes"))
+@pytest.mark.parametrize("version", range(OLDEST_LIVE_VERSION, LATEST_VERSION + 1))
+def test_a_scenario_ends_at_its_state_version(version):
+    scenario = draw_scenario(5, 3, "crashes")
+    environment = replace(scenario.environment, state_version=version)
+
+    played = play(replace(scenario, environment=environment))
 
     assert played.violations == ()
     assert played.counts[f"ended at state version {version}"] == 1
