@@ -1,8 +1,7 @@
 """Fills the gaps in one server's history from its peers, the newest changes first.
 
 A request is a range of log indexes. The answer has the newest chunks that overlap the range. A peer
-of an earlier release, or one without a history, refuses the request, as it refuses any request of
-an unknown kind.
+without a history refuses the request, as it refuses any request of an unknown kind.
 """
 
 from collections.abc import Awaitable, Callable, Sequence

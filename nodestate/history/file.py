@@ -8,8 +8,8 @@ only a few hot pages however large the file is.
 SQLite has no checksums, and a lost posting looks like a record that did not change. So the table
 `seal` has a sum of the postings for each range of hashes, and a lookup adds up the range that it
 reads and compares the sums. A chunk whose postings the seal does not cover is `unindexed`: readers
-must assume that it may have any record. Chunks are unindexed after damage, and in a file that an
-earlier release has written.
+must assume that it may have any record. Chunks are unindexed after damage, and in a file that
+release 0.2.0 has written.
 
 The `sqlite3` module gives up the interpreter lock at every row, and getting the lock back from a
 busy event loop takes milliseconds. Therefore many values are passed in and out as one JSON text.
@@ -52,9 +52,8 @@ LOG_NAME: Final = f"{FILE_NAME}-wal"
 COPY_NAME: Final = f"{FILE_NAME}.tmp"
 """The name of the copy that `rewrite` makes. A server's start removes files with this suffix."""
 FORMAT: Final = 1
-UNINDEXED_FORMAT: Final = 2
-"""The format number of a file with unindexed chunks. It makes release 0.2.0 discard the file; that
-release's lookups would otherwise miss those chunks."""
+READABLE_FORMATS: Final = (FORMAT, 2)
+"""Releases up to 0.12.0 gave the number 2 to a file with unindexed chunks. Its layout is the same."""
 DISPLACED: Final = "the disk was full, and the journal or a snapshot needed its room"
 FOREIGN: Final = "its path leads to another server's data"
 FILE_MODE: Final = 0o600
@@ -446,7 +445,7 @@ class HistoryFile:
         owner = self._connection.execute("SELECT * FROM owner").fetchone()
         if owner is None:
             self._execute("INSERT INTO owner VALUES (?, ?)", cluster_id, FORMAT)
-        elif owner not in {(cluster_id, FORMAT), (cluster_id, UNINDEXED_FORMAT)}:
+        elif owner not in {(cluster_id, number) for number in READABLE_FORMATS}:
             raise DamagedHistoryError("the file is of another cluster or format")
         listed, checksums, generations = self._connection.execute(
             "SELECT json_group_array(json_array(first, last, earliest_ns, latest_ns,"
@@ -491,7 +490,7 @@ class HistoryFile:
         with self._transaction():
             self._execute("DELETE FROM postings")
             self._execute("DELETE FROM generations")
-            self._write_seal(_Seal(), unindexed)
+            self._write_seal(_Seal())
         self._seal, self.unindexed = _Seal(), unindexed
         self._generations, self._chunk_counts, self._posting_room = {}, Counter(), 0
         self._measure()
@@ -504,12 +503,9 @@ class HistoryFile:
         self._execute("BEGIN")
         return self._connected()
 
-    def _write_seal(self, seal: _Seal, unindexed: frozenset[int]) -> None:
+    def _write_seal(self, seal: _Seal) -> None:
         content = MSGPACK.encode(seal)
         self._insert("seal", [(1, content, crc32(content))])
-        if unindexed or self.unindexed:
-            number = UNINDEXED_FORMAT if unindexed else FORMAT
-            self._execute("UPDATE owner SET format = ?", number)
 
     def _add(self, chunks: Sequence[Indexed]) -> None:
         rows = [(one.span.first, one.head, one.frames) for one, _ in chunks]
@@ -585,7 +581,7 @@ class HistoryFile:
         chunk_sum = self._seal.chunk_sum - _chunk_sum(before) + _chunk_sum(entered)
         seal = replace(self._seal, sums=tuple(sums), chunk_sum=chunk_sum)
         unindexed = self.unindexed - left
-        self._write_seal(seal, unindexed)
+        self._write_seal(seal)
         self._execute("COMMIT")
         self._seal, self.unindexed = seal, unindexed
         for first in before:
@@ -680,7 +676,7 @@ class HistoryFile:
     def _set_erased_index(self, index: int) -> None:
         seal = replace(self._seal, erased_index=index)
         with self._transaction():
-            self._write_seal(seal, self.unindexed)
+            self._write_seal(seal)
         self._seal = seal
 
     def _measure(self) -> None:

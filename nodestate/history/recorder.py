@@ -498,7 +498,7 @@ class History:
         self.revision += 1
         self._revisit_anew()
         if self.file.was_seal_broken:
-            fault = "a row is damaged or lost, or an earlier release has written since"
+            fault = "a row is damaged or lost, or release 0.2.0 has written since"
             self._note_damage("history index discarded", HistoryError(fault))
         if self.file.is_new:
             await self.file.set_erased_index(Erasures(self.state).index)

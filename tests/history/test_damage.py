@@ -1,8 +1,7 @@
 """Tests that damaged history files give either the true answer, or an error and then a new copy."""
 
 import random
-import sqlite3
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import partial
 
 import pytest
@@ -284,8 +283,6 @@ async def test_the_index_of_an_earlier_release_is_not_trusted(start, sound, tmp_
     await kept.rest()
     await kept.stop()
     assert kept.logs == []
-    with closing(sqlite3.connect(path)) as connection:
-        assert connection.execute("SELECT format FROM owner").fetchall() == [(1,)]
 
 
 @pytest.mark.slow

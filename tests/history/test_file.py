@@ -58,6 +58,15 @@ async def test_a_file_that_cannot_be_trusted_is_replaced(start, harm):
     assert (kept.count("damages"), kept.gauge("failing")) == (1, False)
 
 
+async def test_a_file_with_the_format_number_2_keeps_its_changes(start):
+    kept = await restarted_after(
+        start, lambda path: run_sql(path, "UPDATE owner SET format = 2")
+    )
+
+    await kept.check_from(1)
+    assert kept.events() == []
+
+
 async def test_a_damaged_page_found_by_two_readers_is_repaired_once(start):
     def harm(path):
         middle = path.stat().st_size // PAGE_BYTES // 2 * PAGE_BYTES

@@ -11,7 +11,6 @@ from itertools import pairwise
 import pytest
 from msgspec.structs import replace
 
-from nodestate import history as released
 from nodestate.errors import RequestError
 from nodestate.event_buffer import Attribution
 from nodestate.fsm.state import State
@@ -578,10 +577,3 @@ def test_every_table_round_trips_through_a_chunk_except_for_its_secrets():
         if table == "join_tokens":
             expected = {k: replace(v, secret_sha256=b"") for k, v in expected.items()}
         assert found == expected
-
-
-def test_the_released_history_module_still_exports_its_names():
-    assert {*released.__all__} == {
-        *("UNTOLD", "SIFTED_EVENTS_MIN", "StoredEvents", "Attribution", "Recorded"),
-        *("attribution_of", "Gap", "EventHistory", "encode_entry", "decode_entry"),
-    }
