@@ -22,8 +22,8 @@ def owner_of(state: State, job: Job) -> str:
     """Return the id of the job whose variables and policies apply to this job's tasks.
 
     For a child that the servers launched or dispatched, that is the job that a user submitted. For
-    any other job it is the job's own id. `ParentID` alone proves nothing: earlier releases stored
-    whatever `ParentID` was submitted, but never a submitted `Dispatched`.
+    any other job it is the job's own id. `ParentID` alone proves nothing: a job that an early release
+    stored has whatever `ParentID` was submitted, but never a submitted `Dispatched`.
     """
     if job.parent_key is None:
         return job.id

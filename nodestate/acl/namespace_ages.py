@@ -62,7 +62,8 @@ class NamespaceAges:
 def ages_for(state: State, permissions: Permissions) -> NamespaceAges | None:
     """Return the `NamespaceAges` that limit what a caller may see, or `None` if nothing is hidden.
 
-    Nothing is hidden from a management token, nor before the state version that stores namespaces.
+    Nothing is hidden from a management token, nor before the state version that stores namespaces:
+    a server without a leader may still read from such a state.
     """
     is_free = permissions.is_management or state.version < NAMESPACES_VERSION
     return None if is_free else NamespaceAges(state)

@@ -228,8 +228,8 @@ def parse_policy(rules: str, *, is_new: bool = False) -> Policy:
     """Parse a policy's rules, or raise `RequestError`.
 
     `is_new` is for a policy that is being written, and also checks the blocks that grant nothing in
-    nodestate. Earlier releases stored such blocks unchecked, so refusing them in a stored policy
-    would lock out its tokens.
+    nodestate. A stored policy may be older than that check, and refusing it would lock out its
+    tokens.
     """
     if rules == "":
         return NO_RULES

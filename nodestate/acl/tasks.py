@@ -144,6 +144,7 @@ def _signer(state: State, allocation: Allocation) -> Signer | None:
         return None
     imported = state.nomad_task_tokens.get(id_, {})
     is_old = admission_of(state, node_key).has_old_tokens(id_)
+    # A server without a leader may read from an old state, which has no key and no admissions.
     if is_old or state.version < ADMISSIONS_VERSION:
         return Signer(id_, _OLD_FORM, node_digest, imported)
     # The key includes the digest of the node's secret, so that a purged node's tokens do not become

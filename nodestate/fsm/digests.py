@@ -48,8 +48,8 @@ class Digester:
 
         The state must not change meanwhile: pass a `shallow_copy`. The first pair of the result
         does not stand for a table. Its name is `form-` and a hash of the records' numbers of fields
-        in the state's version. Two results cannot be compared if their names differ, as when one is
-        from a server of an older release.
+        in the state's version. Two results cannot be compared if their names differ, as when two
+        releases encode the records differently.
         """
         version = max(state.version, LAYOUT_VERSION_MIN)
         if version != self._version:

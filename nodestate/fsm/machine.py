@@ -207,9 +207,9 @@ def _decide(state: State, index: int, command: Command) -> Decided:
         event = decided[0]
         affects_services = state.services and services.is_affected(state, event)
         if not affects_services:
-            # This is more than a shortcut, and must stay. In every release, the service
-            # instances on a disconnected node keep their health when a heartbeat makes the
-            # node `initializing`.
+            # This is more than a shortcut, and must stay: stored entries are replayed by it. The
+            # service instances on a disconnected node keep their health when a heartbeat makes
+            # the node `initializing`.
             return event
     return Decision(_with_consequences(state, index, command.at_ns, decided))
 

@@ -22,7 +22,7 @@ from nodestate.model.node import (
 )
 
 FLAG_ONLY_DRAIN: Final = DrainStrategy(deadline=-1_000_000_000)
-"""The strategy of a node that sets `drain` without one, as old agents did: a forced drain."""
+"""The strategy of a node that sets `drain` without one, as Nomad's old agents do: a forced drain."""
 
 
 def canonical(node: Node) -> Node:

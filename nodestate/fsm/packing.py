@@ -88,8 +88,7 @@ class _Packed(msgspec.Struct, array_like=True, gc=False):
     node_resources: _Ref
     reserved_resources: _Ref
     address: str | msgspec.UnsetType = msgspec.UNSET
-    """Written only for an external node, so other nodes encode to the same bytes in every
-    release."""
+    """Written only for an external node, so an old state keeps its snapshot's bytes."""
 
 
 class _NodesPiece(msgspec.Struct, array_like=True, gc=False):

@@ -32,8 +32,7 @@ from nodestate.model.text import NANOSECONDS, format_duration, parse_duration_ns
 
 AGENT_USER: Final = "nodestate.user"
 MAX_KILL_TIMEOUT: Final = "nodestate.max_kill_timeout"
-"""This and `AGENT_USER` are node attributes that nodestate's agent sets. Agents of 0.3.0 and older
-do not set them."""
+"""This and `AGENT_USER` are node attributes that nodestate's agent sets."""
 TASK_USERS: Final = "nodestate.task_users"
 ROOT: Final = "root"
 DEFAULT_KILL_TIMEOUT_S_MAX: Final = 30

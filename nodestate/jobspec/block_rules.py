@@ -1,7 +1,7 @@
 """Warns of what Nomad refuses in services, checks, templates, artifacts and a few other blocks.
 
-Released versions of nodestate accept all of this and it harms no agent, so each fault is only a
-warning, in Nomad's words. Faults that would harm an agent are in `agent_support`.
+Each fault is only a warning, in Nomad's words: it harms no agent, and a stored job that has it must
+be accepted when it is sent back. Faults that would harm an agent are in `agent_support`.
 """
 
 import posixpath

@@ -1,9 +1,8 @@
 """Finds the features that a group needs of nodestate's agent, and the features that a node has.
 
 A feature is a named ability of the agent, which lists its features in the node attribute
-`nodestate.features`. An agent of an earlier release has no such attribute, and so no features. What
-no agent can do yet is a feature too, such as `artifacts.git`: if a future agent lists it, today's
-servers will give that agent such work.
+`nodestate.features`. What no agent can do yet is a feature too, such as `artifacts.git`: if a future
+agent lists it, today's servers will give that agent such work.
 
 To add a feature, yield a `Demand` for it from `_task_demands`, and add its name to the agent's list
 in `agents/host/facts.py`. A new Docker option or template function needs neither step: see
@@ -158,7 +157,7 @@ def _task_demands(job: Job, group: TaskGroup, task: Task) -> Iterator[Demand]:
         if is_bridged and "bridge" not in traits.can:
             yield Demand(f"{driver}.bridge", "a bridge network, but no container")
     if not (used or driver == DOCKER):
-        return  # every release of the agent runs such a task
+        return  # such a task needs no feature
     view = blocks_of(job)
     if view.are_too_many:
         yield Demand("blocks.many", f"a job of more than {BLOCKS_MAX} blocks")

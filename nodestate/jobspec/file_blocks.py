@@ -2,8 +2,8 @@
 
 The key is the name in CamelCase, unless `named` gives another. What a file leaves out becomes
 `null`, or for a `PLAIN_` field `""`, zero or false. The fields under `later` are newer than Nomad
-1.6.3, and get no key unless the file writes them, so that a file gives the same job in every
-release. If a block has a record in `blocks`, its arguments are derived from that record.
+1.6.3, and get no key unless the file writes them, so that an unchanged file makes no new version
+of a stored job. If a block has a record in `blocks`, its arguments are derived from that record.
 """
 
 from collections.abc import Callable, Mapping
@@ -351,8 +351,7 @@ _ARTIFACT: Final = _schema_of(blocks.Artifact, {
 VAULT: Final = _schema_of(blocks.Vault, filled="env disable_file change_mode")
 GROUP_VAULT: Final = VAULT._replace()
 """The schema of a group's `vault` block: a copy of `VAULT`, which `job_file` recognizes by
-identity. Nomad 1.6.3 and our releases accept the `later` arguments and then drop them, but only in
-a group."""
+identity. Nomad 1.6.3 accepts the `later` arguments and then drops them, but only in a group."""
 _RESTART: Final = _schema({
     "interval": DURATION, "attempts": INT, "delay": DURATION, "mode": TEXT,
     "render_templates": BOOL,

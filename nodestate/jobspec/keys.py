@@ -46,15 +46,15 @@ _STILL_STORED: Final[Mapping[type[msgspec.Struct], tuple[str, ...]]] = {
     NetworkResource: ("Device", "CIDR", "IP", "MBits"),
     Template: ("VaultGrace",),
 }
-"""Keys of the kind `harmless` that earlier releases stored in the job, and that are therefore still
-stored. Each has a warning of its own elsewhere."""
+"""Keys of the kind `harmless` that are stored all the same. Stored jobs have them, so without them
+an unchanged job would get a new version. Each has a warning of its own elsewhere."""
 _IF_MALFORMED: Final[Mapping[str, object]] = {
     "UI": None, "Actions": None, "Secrets": [{}], "MaxRunDuration": None, "PerAlloc": None,
     "Multiregion": None, "Sticky": None, "Schedule": None, "Identities": None,
 }  # fmt: skip
-"""Keys that earlier releases dropped unread, so that no value of theirs may be refused now. Each
-maps to what replaces a value of the wrong type: `None` drops the key, and any other replacement
-keeps the group off real agents."""
+"""Keys for which no value is refused; Nomad 1.6.3 does not know most of them, and drops those
+unread. Each maps to what replaces a value of the wrong type: `None` drops the key, and any other
+replacement keeps the group off real agents."""
 _FOR_ALL_GROUPS: Final = {"Migrate": MigrateStrategy, "Reschedule": ReschedulePolicy}
 """Job-level blocks that are defaults for its groups."""
 _PLAIN: Final = (Task, Constraint, Affinity, NetworkResource, Port, VolumeRequest)

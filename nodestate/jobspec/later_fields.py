@@ -46,7 +46,7 @@ def secrets_named(*parts: object) -> list[tuple[str, str]]:
 
 
 def without_later_fields(job: Job) -> Job:
-    """Return a job without the fields that servers dropped before state version 7."""
+    """Return a job without the fields that Nomad's agents are not sent."""
     groups = []
     for group in job.task_groups:
         tasks = tuple(

@@ -1,8 +1,8 @@
 """Derives the constraints that a job implies, and warns of placement rules that cannot work.
 
 A placement rule is a constraint, an affinity or a spread. Nomad refuses most of the rules that are
-warned of here. Released versions of nodestate accept them, so they get only a warning, in Nomad's
-words where Nomad has a message.
+warned of here. They get only a warning, in Nomad's words where Nomad has a message: a stored job that
+has such a rule must be accepted when it is sent back.
 """
 
 from collections.abc import Iterable, Iterator

@@ -1,9 +1,9 @@
 """Converts a stored job to the form that Nomad's API shows, and back.
 
-A job is stored much as it was written, as in every release. Nomad adds to a job when it stores it,
-and this module adds the same when the job is read: the defaults of services, templates, artifacts
-and mounts, each task's restart policy, and the implied constraints. So a job stored by an earlier
-release reads like a new one, and neither changes when a client reads it and sends it back.
+A job is stored much as it was written. Nomad adds to a job when it stores it, and this module adds
+the same when the job is read: the defaults of services, templates, artifacts and mounts, each
+task's restart policy, and the implied constraints. So a job reads the same whichever release stored
+it, and does not change when a client reads it and sends it back.
 """
 
 from typing import Any, TypeVar

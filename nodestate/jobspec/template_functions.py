@@ -34,13 +34,13 @@ FIRST_FUNCTIONS: Final = frozenset({
     "toUnescapedJSONPretty", "toUpper", "trim", "trimPrefix", "trimSpace", "trimSuffix",
     "urlquery",
 })  # fmt: skip
-"""The functions that every release of the agent has. Never add to this set: any other function is a
-feature, which an agent has to list."""
+"""The functions that an agent has without listing them; an agent of 0.12.0 lists none of these.
+Never add to this set: any other function is a feature, which an agent has to list."""
 
 _READS: Final = ("nomadVar", "nomadService")
 _CATALOG_READ: Final = r"[-\s\w$,:=(]{0,64}?(?<![\w$])(services?)\b"
 """Matches a call of `service` or `services`, when appended to a template's left delimiter. A search
-for the bare word would also match many templates that old agents can render."""
+for the bare word would also match many templates that need no such feature."""
 _Text = tuple[str, str, str]
 
 

@@ -24,7 +24,7 @@ TASK_PREFIX: Final = "task:"
 """The prefix of the accessor of a task's token; the allocation's id follows it."""
 
 ALL_JOBS: Final = "*"
-"""The job id that stands for all jobs in a `JobACL`; earlier releases also accepted `""`."""
+"""The job id that stands for all jobs in a `JobACL`; a policy with `""` is for all jobs too."""
 
 ANONYMOUS_POLICY: Final = "anonymous"
 """The policy for requests without a token."""

@@ -127,7 +127,7 @@ _STILL_WANTED: Final = {
     # deployment (`_awaits_repair`).
     StopReason.NODE_TAINTED:    _Wanted(instance=False, link=False, work=True),
     # The job may well want this instance. But a paused, failed or canary deployment leaves it
-    # missing, as in every release.
+    # missing. Stored entries are replayed by this rule.
     StopReason.FOREIGN_AGENT:   _Wanted(instance=False, link=False, work=False),
     # The instance is no longer wanted, or another allocation takes its place.
     StopReason.NOT_NEEDED:      _Wanted(instance=False, link=False, work=False),
@@ -172,7 +172,7 @@ class AllocatedTask(Record, frozen=True, kw_only=True):
     devices: Opaque = None
     """The task's devices; read them with `devices_of`.
 
-    The field is untyped, because earlier releases stored imported values unchecked.
+    The field is untyped, because a stored allocation may have an unchecked value from an import.
     """
 
 

@@ -252,8 +252,8 @@ class StartTimers(msgspec.Struct, frozen=True, gc=False, tag="start_timers"):
     """Nodes have just registered: start their timers."""
 
     keys: tuple[NodeKey, ...]
-    index: int = 0
-    """The log index of the registration; servers of earlier releases do not send it."""
+    index: int
+    """The log index of the registration."""
 
 
 class HearExternal(msgspec.Struct, frozen=True, gc=False, tag="hear_external"):

@@ -29,8 +29,9 @@ it drops a file's zero bytes."""
 FRAME_BYTES_MAX: Final = 256 << 20
 """The largest size of one frame, both compressed and uncompressed."""
 OWN_FRAME_BYTES_MAX: Final = 2 << 30
-"""The largest uncompressed frame in the cluster's own snapshots. It is higher because earlier
-releases wrote frames of any size, and a server that cannot read its snapshot does not start."""
+"""The largest uncompressed frame in the cluster's own snapshots. It is higher because a stored
+snapshot may be older than `FRAME_BYTES_MAX`, and a server that cannot read its snapshot does not
+start."""
 FRAME_BYTES: Final = 256 << 10
 """How much of a state is compressed at once."""
 HEADER_BYTES_MAX: Final = 1 << 20
@@ -57,7 +58,7 @@ class SnapshotMeta(msgspec.Struct, frozen=True, kw_only=True):
 
     `configuration` encodes the cluster's membership, and is opaque to this package; the entry at
     `configuration_index` set it. Only a backup has `sealed_keys`, the root keys encrypted for an
-    operator; older releases skip that field.
+    operator.
     """
 
     index: int

@@ -66,7 +66,7 @@ async def test_a_follower_runs_no_leader_service_and_answers_no_heartbeat(follow
     services, task = await started(follower)
 
     assert service_tasks() == set()
-    for question in (heartbeat_of(1), StartTimers((key_of(1),))):
+    for question in (heartbeat_of(1), StartTimers((key_of(1),), index=0)):
         answer = await ask(services, question)
         assert answer == NotAnswered(NOT_LEADER, may_apply=False)
     await follower.clock.step(10_000)

@@ -189,7 +189,7 @@ async def beat(services, number):
 
 
 async def start_timers(services, *numbers):
-    question = StartTimers(tuple(key_of(number) for number in numbers))
+    question = StartTimers(tuple(key_of(number) for number in numbers), index=0)
     answer = await ask(services, question)
     assert isinstance(answer, TimersAnswer)
     return answer
