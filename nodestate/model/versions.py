@@ -193,7 +193,7 @@ RESTORED_ORDER_VERSION: Final = 12
 rule's case is still newer than its rule and repair job."""
 DELETED_POOLS_VERSION: Final = 12
 """Neither a scaling nor a forced evaluation starts a job whose node pool has been deleted."""
-LATEST_VERSION: Final = 12
+LATEST_VERSION: Final = 13
 """The newest version of the state that this code knows."""
 OLDEST_LIVE_VERSION: Final = 12
 """The version of the previous release. No command but `RaiseVersion` is proposed below it, so
