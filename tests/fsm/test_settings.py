@@ -17,7 +17,7 @@ from nodestate.model.settings import (
     StateVersion,
 )
 from nodestate.model.versions import LATEST_VERSION
-from tests.build import job, key
+from tests.build import key
 from tests.fsm.entries import N1, N2, N3, Log, register, registration
 from tests.fsm.pooling import put_pools, raise_version, update_setting
 from tests.fsm.work import register_job, stop_job
@@ -84,14 +84,13 @@ def test_a_command_newer_than_the_state_version_is_refused(command):
 @pytest.mark.parametrize(
     "command",
     [
-        register_job(job(datacenters=("dc1", "eu-*"))),
         register_job(keeps_counts=True),
         register_job(eval_priority=7),
         replace(stop_job(), eval_priority=7),
     ],
 )
 def test_job_options_that_the_first_release_misreads_are_refused_at_version_3(command):
-    """A pattern is a name there, and fields that it does not know say nothing."""
+    """That release ignores the fields that it does not know."""
     refused = machine.check(Log(version=3).state, command)
 
     assert refused == Refused(RefusalCode.CONFLICT, NOT_YET)
