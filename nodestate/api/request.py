@@ -216,6 +216,7 @@ SECOND_OBJECT: Final = (
 _CONTENT_ENCODING: Final = istr("Content-Encoding")
 _READ_AHEAD: Final = web.RequestKey("read_ahead", bytes)
 _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
+_BEFORE_VALUE: Final = b",{["
 _WHITE_SPACE: Final = " \t\n\r"
 _NEXT_OBJECT: Final = re.compile(f"[{_WHITE_SPACE},{BYTE_ORDER_MARK}]*[{{]")
 """Matches the start of a second object. Objects that were joined by hand have commas between them,
@@ -351,13 +352,24 @@ def parse_body(body: bytes, warn: Callable[[str], None] = lambda _: None) -> Any
     `warn` is called for each part that is replaced or ignored, with a text that quotes nothing from
     the body.
     """
-    if len(body) > PARTS_MAX and sum(map(body.count, b",{[")) > PARTS_MAX:
+    if len(body) > PARTS_MAX and _has_too_many_values(body):
         raise too_large("the number of values in the body", "PARTS_MAX", PARTS_MAX)
     try:
         return _STRICT.decode(body)
     except (msgspec.DecodeError, RecursionError, ValueError):
         # The lenient parser accepts what Go's does, or says where the body is wrong.
         return _parse_leniently(body, warn)
+
+
+def _has_too_many_values(body: bytes) -> bool:
+    """Say whether a body has over `PARTS_MAX` commas and opening brackets outside its strings."""
+    if sum(map(body.count, _BEFORE_VALUE)) <= PARTS_MAX:
+        return False  # as most large bodies, which are spared the slower count
+    without_escapes = body.replace(b"\\\\", b"").replace(b'\\"', b"")
+    # A value and its key have at most four quotes, so a body with more is over the limit anyway.
+    pieces = without_escapes.split(b'"', 4 * PARTS_MAX)
+    outside_strings = b"".join(pieces[::2])
+    return sum(map(outside_strings.count, _BEFORE_VALUE)) > PARTS_MAX
 
 
 def _parse_leniently(body: bytes, warn: Callable[[str], None]) -> Any:

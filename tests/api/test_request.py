@@ -624,6 +624,22 @@ def test_a_body_of_very_many_values_is_refused_before_it_is_read(piece):
     assert raised.value.problem.status == 413
 
 
+@pytest.mark.parametrize("piece", ["1,", "{{", "[", '",', "\\,", '\\",'])
+def test_the_punctuation_in_a_string_counts_as_no_values(piece):
+    sent = {"First": "\\", "Unknown": piece * (PARTS_MAX + 1)}
+
+    assert decode_body(json.dumps(sent).encode(), EligibilitySent) == EligibilitySent()
+
+
+@pytest.mark.parametrize("text", ["", '"', "\\", '\\"', ","])
+@pytest.mark.parametrize("value", [0, ""])
+def test_no_string_hides_the_values_after_it_from_their_limit(text, value):
+    body = json.dumps([text, *[value] * 3 * PARTS_MAX]).encode()
+
+    with pytest.raises(ProblemError, match="number of values"):
+        decode_body(body, EligibilitySent)
+
+
 def test_a_body_at_the_limit_of_values_is_read():
     body = b'{"Unknown":[' + b"0," * (PARTS_MAX - 2) + b"0]}"
 
