@@ -139,7 +139,8 @@ def _has_unhealthy_driver(node: Node, group: TaskGroup) -> bool:
 def _may_not_wait_for_room(state: State, group: TaskGroup, ended: Allocation) -> bool:
     """Say whether this is batch work that was moved, found no room, and has no attempts at all.
 
-    As the manual says, such work is not run again.
+    As the manual says, such work is not run again. A lack of room from before the allocation, or
+    of another group, is no excuse.
     """
     policy = group.reschedule_policy
     if policy is None or policy.unlimited or policy.attempts:
@@ -147,7 +148,11 @@ def _may_not_wait_for_room(state: State, group: TaskGroup, ended: Allocation) ->
     return (
         ended.job_type is JobType.BATCH
         and ended.was_stopped_for(StopReason.MIGRATING)
-        and any(one.failed_tg_allocs for one in state.evaluations_of(ended.job_key))
+        and any(
+            one.create_index > ended.create_index
+            and group.name in (one.failed_tg_allocs or ())
+            for one in state.evaluations_of(ended.job_key)
+        )
     )
 
 

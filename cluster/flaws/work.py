@@ -44,9 +44,10 @@ from nodestate.leader.term import LeaderTerm
 from nodestate.model import deployment as deployment_records, start_first
 from nodestate.model.allocation import Health, present_health
 from nodestate.model.command import ApplyPlan, MissHeartbeats, SetDrain, SetEligibility
+from nodestate.model.job import JobType
 from nodestate.model.node import ELIGIBLE, INELIGIBLE
 from nodestate.model.versions import LATEST_VERSION
-from nodestate.planning import drains
+from nodestate.planning import drains, reconcile
 from nodestate.planning.rollouts import Rollout
 from nodestate.replication.cluster_time import ClusterClock
 from nodestate.rpc import endpoints
@@ -372,6 +373,17 @@ def updates_services_without_a_block_at_once(patch: Patches) -> None:
 def leaves_completed_services_alone(patch: Patches) -> None:
     """No evaluation follows when a task that is still wanted ends as `complete`."""
     patch.put(fsm_allocations, "_leaves_gap", lambda *_: False)
+
+
+@flaw(REPLACED, AGENTS, 0)
+@instead_of(reconcile, "_place")
+def places_no_successor_of_batch_work(
+    real: Any, inputs: Any, sets: Any, found: Any, group: Any, job: Any
+) -> Any:
+    """Batch work that has a predecessor is never placed."""
+    yield from real(inputs, sets, found, group, job)
+    if job.type is JobType.BATCH:
+        found.placements[:] = [one for one in found.placements if not one.previous]
 
 
 @flaw(REPLACED, WORK, 40)
