@@ -33,7 +33,7 @@ class AnswerJudge:
 
     Before the leader refuses a heartbeat or answers a forced garbage collection, it must have
     applied every entry that any server had applied when the question came. Before it starts a
-    node's heartbeat timer or accepts a heartbeat, it must have applied the node's registration that
+    node's heartbeat timer or accepts a heartbeat, it must have applied the registration or purge that
     `StartTimers` announced. It may start timers without that once it has waited for `patience_s`.
     """
 

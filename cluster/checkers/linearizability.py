@@ -13,6 +13,7 @@ import random
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
+from cluster.checkers.log import BEATS
 from cluster.checkers.node_model import STATES, STEPS
 from cluster.checkers.verdicts import Verdict, Wrong, inconclusive, judge
 from cluster.history import (
@@ -71,14 +72,22 @@ def check_by_search(history: History, *, steps_max: int = STEPS_MAX) -> Verdict:
 
 
 def by_node(operations: Sequence[Operation]) -> dict[str, list[Operation]]:
-    """Group operations by node, without list reads, stale reads and failures."""
+    """Group operations by node, without list reads, stale reads and failures.
+
+    A heartbeat that changes nothing counts as a stale read: the leader answers it from its replica.
+    """
     nodes: dict[str, list[Operation]] = {}
     for operation in operations:
         is_read = operation.verb is Verb.READ
         says_nothing = operation.answer is Answer.FAILED or (
             is_read and (operation.is_stale or operation.answer is not Answer.DONE)
         )
-        if operation.node != ALL_NODES and not says_nothing:
+        is_from_replica = (
+            operation.verb in BEATS
+            and operation.answer is Answer.DONE
+            and not operation.index
+        )
+        if operation.node != ALL_NODES and not (says_nothing or is_from_replica):
             nodes.setdefault(operation.node, []).append(operation)
     return nodes
 

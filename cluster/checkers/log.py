@@ -57,7 +57,7 @@ _DONE: Final = Answer.DONE
 _UNKNOWN: Final = Answer.UNKNOWN
 _DECIDED: Final = frozenset({Answer.DONE, Answer.ABSENT, Answer.DRAINING})
 """Answers that a server can give to a write only once it is in the log."""
-_BEATS: Final = frozenset({Verb.READY, Verb.DOWN})
+BEATS: Final = frozenset({Verb.READY, Verb.DOWN})
 """The verbs of heartbeats. A heartbeat's log entry does not name its operation, and a heartbeat
 that changes nothing has no entry."""
 
@@ -226,7 +226,7 @@ class _OrderCheck:
         if write.answer is Answer.REFUSED:
             self._blame(TRUTH, write, "was refused, and nothing in the log says why")
         if not write.index:
-            if write.answer in _DECIDED and write.verb not in _BEATS:
+            if write.answer in _DECIDED and write.verb not in BEATS:
                 self._blame(NO_LOSS, write, "was acknowledged, and is not in the log")
             return 0, 0
         entry = self._replay.nameless.get(write.index)

@@ -184,12 +184,13 @@ class Uplink:
             raise failure(f"no answer from {address}") from None
         finally:
             # An agent that gives up a write closes the connection. The FIN counts only where it is
-            # sure to arrive: after the request, on a sound link, from a machine with power.
+            # sure to arrive: from a machine with power, and either on a sound link, or together
+            # with a request that the network still holds.
+            is_link_sound = not self.faults(self._ports.addresses().get(address, ""))
             if (
                 request.method != "GET"
-                and connection.has_arrived
                 and power_loss_count == self._power_loss_count
-                and not self.faults(self._ports.addresses().get(address, ""))
+                and (is_link_sound or not connection.has_arrived)
             ):
                 connection.fin_s = cluster.loop.time() + cluster.network.delay_s_max
         self.on_reply(address, request, reply, sent_s)

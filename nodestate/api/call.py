@@ -80,9 +80,6 @@ from nodestate.tls.contexts import Holder, holder_of
 from nodestate.watch import WatchKey
 from nodestate.wire.nodes import REQUIRE_LEADER_HEADER
 
-ITERATIONS_TO_READ_FIN: Final = 4
-"""How many turns of the event loop to wait before checking whether the client has gone. The loop
-reads a FIN later than the request that precedes it, and with TLS reports the FIN later still."""
 _READS: Final = frozenset({"GET", "HEAD"})
 _WHEN: Final = frozenset({"index", "wait", "stale", "consistent"})
 """The parameters that affect when a read is answered, but not what the answer contains."""
@@ -392,9 +389,15 @@ class HttpCall(Caller):
         A server that was frozen finds old reports in its sockets. Their sender has given up, and
         has sent newer reports to another server, which an old report would undo.
         """
-        for _ in range(ITERATIONS_TO_READ_FIN):
-            await self.backend.clock.sleep(0)
+        await self._let_fin_be_read()
         return self.is_gone()
+
+    @override
+    async def is_withdrawn(self) -> bool:
+        # Only `nodestate.client` is known to hang up because it has given up. Another program
+        # may hang up right after a fresh report or heartbeat, and count on its effect.
+        is_ours = api_request.is_from_our_client(self.request.headers)
+        return is_ours and await self.has_given_up()
 
     @override
     def begin_long_wait(self) -> None:
@@ -507,13 +510,7 @@ class HttpCall(Caller):
     @override
     async def _submit(self, command: Command) -> Accepted:
         with self.gate:
-            # Only `nodestate.client` is known to hang up because it has given up. Another program
-            # may hang up right after a fresh report, and count on that report being written.
-            if (
-                _is_report(command)
-                and api_request.is_from_our_client(self.request.headers)
-                and await self.has_given_up()
-            ):
+            if _is_report(command) and await self.is_withdrawn():
                 raise ConnectionResetError("the client has gone")
             return await super()._submit(command)
 

@@ -12,7 +12,6 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from hashlib import sha256
 from http import HTTPStatus
-from itertools import compress
 from typing import Any, Final, NamedTuple
 
 from msgspec import UNSET, UnsetType
@@ -132,7 +131,7 @@ NO_EVENTS: Final = "no node events given"
 FORCED_DEADLINE_NS: Final = -1_000_000_000
 """The deadline for `Drain` without a strategy and for `?enable=true`: force the drain at once."""
 TIMERS_S_MAX: Final = 1.0
-"""How long a committed registration waits for the leader to give its TTL."""
+"""How long a committed registration or purge waits for the leader to answer `announce`."""
 NAMES: Final = ("name", "datacenter", "node_class", "http_addr")
 """The node's fields that have the shorter size limit of names, because lists, allocations and
 evaluations repeat them."""
@@ -379,16 +378,16 @@ async def _propose_registrations(
         seed=caller.backend.ids.new_seed(),
     )
     accepted = await _hide_existing_nodes(caller, await caller.propose(command))
-    is_timed = [
-        not (result.refused or result.is_down or one.node.external)
-        for one, result in zip(registrations, accepted.registrations, strict=True)
-    ]
-    alive = tuple(one.key for one in compress(registrations, is_timed))
-    question = StartTimers(alive, accepted.index)
-    started = iter(await _start_timers(caller.backend, question) if alive else ())
+    outcomes = list(zip(registrations, accepted.registrations, strict=True))
+    keys = tuple(
+        one.key for one, result in outcomes if not (result.refused or one.node.external)
+    )
+    started_ns = await announce(caller.backend, keys, accepted.index) if keys else {}
     ttls_ns = tuple(
-        next(started) if has_timer else one.node.ttl or 0
-        for one, has_timer in zip(registrations, is_timed, strict=True)
+        one.node.ttl or 0
+        if result.refused or result.is_down or one.node.external
+        else started_ns[one.key]
+        for one, result in outcomes
     )
     return accepted, ttls_ns
 
@@ -474,20 +473,27 @@ async def _hide_existing_nodes(caller: Caller, accepted: Accepted) -> Accepted:
     return replace(accepted, registrations=told)
 
 
-async def _start_timers(backend: Backend, question: StartTimers) -> tuple[int, ...]:
-    """Start the heartbeat timers on the leader, and return their TTLs.
+async def announce(
+    backend: Backend, keys: tuple[NodeKey, ...], index: int
+) -> dict[NodeKey, int]:
+    """Tell the leader that the entry `index` registers or purges nodes, and return their TTLs.
 
-    The nodes are registered already, so if the leader does not answer they get the shortest
+    The leader starts the timers of the nodes that are up. It answers heartbeats from its replica,
+    which may lack the entry still, so it holds back these nodes' heartbeats until it has the entry.
+
+    The entry is committed already, so if the leader does not answer the nodes get the shortest
     TTL: an early heartbeat does no harm.
     """
     shortest_ns = int(backend.config.heartbeat_ttl_s_min * NANOSECONDS)
+    question = StartTimers(keys, index)
     try:
         answer = await ask_leader(backend, question, deadline_s=TIMERS_S_MAX)
     except (NoLeaderError, OutcomeUnknownError):
         answer = None
     if not isinstance(answer, TimersAnswer):
-        return (shortest_ns,) * len(question.keys)
-    return tuple(ttl_ns or shortest_ns for ttl_ns in answer.ttls_ns)
+        return dict.fromkeys(keys, shortest_ns)
+    ttls_ns = zip(keys, answer.ttls_ns, strict=True)
+    return {key: ttl_ns or shortest_ns for key, ttl_ns in ttls_ns}
 
 
 def registration_of(sent: NodeSent) -> Registration:
@@ -668,10 +674,13 @@ async def _ask_until_answered(caller: Caller, question: Heartbeat) -> HeartbeatA
 
     Retries while the heartbeat certainly had no effect, as during an election, and raises
     `NoLeaderError` at the deadline. Raises `OutcomeUnknownError` if the heartbeat may have been
-    applied.
+    applied, and `ConnectionResetError` if the agent has given the heartbeat up.
     """
     backend = caller.backend
     while True:
+        # An old heartbeat would revive a node whose agent has ended. An agent's `down` stays true.
+        if question.status is not NodeStatus.DOWN and await caller.is_withdrawn():
+            raise ConnectionResetError("the client has gone")
         try:
             answer = await ask_leader(
                 backend, question, deadline_s=caller.remaining_s()

@@ -111,6 +111,9 @@ POLLS_PER_SECOND_MAX: Final = 2000
 VERSION_S_MAX: Final = 2.0
 """How long a write waits for the state version that it needs, as in a new cluster."""
 DEADLINE_S_MIN: Final = 0.001
+ITERATIONS_TO_READ_FIN: Final = 4
+"""How many turns of the event loop to wait before checking whether the client has gone. The loop
+reads a FIN later than the request that precedes it, and with TLS reports the FIN later still."""
 NODE_KEYS_KEPT_MAX: Final = 20_000
 """Cached node keys: parsing an id costs as much as the rest of routing."""
 
@@ -319,6 +322,13 @@ class Caller(ABC):
     @abstractmethod
     def is_gone(self) -> bool:
         """Say whether the client has disconnected."""
+
+    @abstractmethod
+    async def is_withdrawn(self) -> bool:
+        """Say whether the client has hung up, and is known to do so only when it gives up.
+
+        Such a request may be old: a network partition or a frozen server has held it back.
+        """
 
     @abstractmethod
     def call_when_gone(self, callback: Callable[[], None] | None) -> None:
@@ -551,6 +561,10 @@ class Caller(ABC):
             await backend.clock.sleep(min(pause_s, self.remaining_s()))
         finally:
             backend.polling_count -= 1
+
+    async def _let_fin_be_read(self) -> None:
+        for _ in range(ITERATIONS_TO_READ_FIN):
+            await self.backend.clock.sleep(0)
 
     # Writing
 

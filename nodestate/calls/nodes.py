@@ -4,7 +4,7 @@ Before it calls these functions, the endpoint must check the caller's permission
 leader.
 """
 
-from nodestate.calls.agents import eligibility_of
+from nodestate.calls.agents import announce, eligibility_of
 from nodestate.calls.caller import Caller
 from nodestate.model.command import EvaluateNode, PurgeNodes
 from nodestate.wire.nodes import NodeWritten
@@ -40,6 +40,9 @@ async def purge(
         seed=call.backend.ids.new_seed(),
     )
     accepted = await call.propose(command)
+    # If the node has registered again, as before a replay, an announcement would renew its TTL.
+    if call.backend.view.state().node(call.node_key()) is None:
+        await announce(call.backend, command.keys, accepted.index)
     return NodeWritten(
         eval_create_index=accepted.eval_create_index,
         eval_ids=accepted.eval_ids or None,

@@ -89,7 +89,7 @@ class Heartbeats(LeaderService):
         self._proposed: dict[NodeKey, None] = {}
         """The nodes in a `MissHeartbeats` whose outcome is not known yet."""
         self._announced: dict[NodeKey, int] = {}
-        """By node, the index of a registration that a follower has applied before this server."""
+        """By node, the index of a registration or purge that a follower has applied first."""
 
     def _on_suspicion(self, key: NodeKey) -> None:
         self.suspicion.note_change(key)
@@ -184,7 +184,7 @@ class Heartbeats(LeaderService):
         """Restart a node's timer and answer; write to the log only if its status may change."""
         is_known = _has_secret(self._term.view.state(), question)
         if not is_known or self._lags(question.key):
-            # The node's latest registration may not have been applied here yet.
+            # The node's latest registration or purge may not have been applied here yet.
             if is_known:
                 self._restart_if_up(question.key)  # it was heard, however long it waits
             failure = await self._term.catch_up()
@@ -224,7 +224,7 @@ class Heartbeats(LeaderService):
         return self._restart_all(question.keys)
 
     async def start_timers_later(self, question: StartTimers) -> TimersAnswer:
-        """Wait until the registration is applied here, and start the timers."""
+        """Wait until the registration or purge is applied here, and start the timers."""
         keys = question.keys
         index = question.index
         self._restart_all(keys)  # a known node's old timer must not fire meanwhile
@@ -237,7 +237,7 @@ class Heartbeats(LeaderService):
         return self._restart_all(keys)
 
     def _lags(self, key: NodeKey) -> bool:
-        """Say whether an announced registration of a node is yet to be applied here."""
+        """Say whether an announced registration or purge of a node is yet to be applied here."""
         index = self._announced.get(key)
         return index is not None and index > self._term.view.applied_index()
 

@@ -249,11 +249,11 @@ class SignsOfLife(msgspec.Struct, frozen=True, gc=False, tag="signs_of_life"):
 
 
 class StartTimers(msgspec.Struct, frozen=True, gc=False, tag="start_timers"):
-    """Nodes have just registered: start their timers."""
+    """Nodes have just registered, or were purged: start the timers of those that are up."""
 
     keys: tuple[NodeKey, ...]
     index: int
-    """The log index of the registration."""
+    """The log index of the registration or purge."""
 
 
 class HearExternal(msgspec.Struct, frozen=True, gc=False, tag="hear_external"):

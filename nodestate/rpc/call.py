@@ -207,5 +207,11 @@ class RpcCall(Caller):
         )
 
     @override
+    async def is_withdrawn(self) -> bool:
+        # An agent keeps a stream open for as long as it awaits the answer.
+        await self._let_fin_be_read()
+        return self._stream.has_ended
+
+    @override
     def call_when_gone(self, callback: Callable[[], None] | None) -> None:
         self._stream.on_end = callback

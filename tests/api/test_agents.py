@@ -256,9 +256,9 @@ async def test_a_node_that_registers_as_draining_is_ineligible(api, fields, dead
     assert (logged.drain, logged.scheduling_eligibility) == (True, "ineligible")
 
 
-async def test_a_node_registered_as_down_gets_no_ttl(api):
+async def test_a_node_registered_as_down_is_announced_but_gets_no_ttl(api):
     assert (await api.register(Status="down")).json["HeartbeatTTL"] == 0
-    assert api.questions == []
+    assert api.questions == [StartTimers((KEY,), api.replica.applied_index())]
 
 
 @pytest.mark.parametrize("error", [NoLeaderError("x"), OutcomeUnknownError("x")])
@@ -334,7 +334,7 @@ async def test_a_batch_is_accepted_node_by_node(api):
     assert answer.json["Index"] == answer.index == (await api.read())["CreateIndex"]
     assert len(api.proposer.commands) == 2
     assert {(one["EvalCreateIndex"], one["EvalIDs"]) for one in results} == {(0, None)}
-    assert api.questions[-1] == StartTimers((node_key(UNKNOWN_ID),), answer.index)
+    assert api.questions[-1] == StartTimers((KEY, node_key(UNKNOWN_ID)), answer.index)
 
 
 async def test_a_batch_without_a_valid_node_writes_nothing(api):
@@ -402,6 +402,36 @@ async def test_a_heartbeat_that_changes_nothing_is_at_index_0(api):
     asked = api.questions[-1]
     assert isinstance(asked, Heartbeat)
     assert (asked.key, asked.status, asked.receipt) == (KEY, None, None)
+
+
+async def test_a_purge_is_announced_to_the_leader(api):
+    await api.register()
+
+    purged = await api.put(f"{NODE_PATH}/purge")
+
+    assert api.questions[-1] == StartTimers((KEY,), purged.index)
+
+
+async def test_a_purge_succeeds_although_no_leader_takes_its_announcement(api):
+    await api.register()
+
+    async def refuse(_):
+        raise NoLeaderError("none")
+
+    api.leader_calls.answer_with(refuse)
+
+    assert (await api.put(f"{NODE_PATH}/purge")).status == 200
+
+
+async def test_a_replayed_purge_restarts_no_timer_of_a_node_that_has_returned(api):
+    await api.register()
+    await api.ask("PUT", f"{NODE_PATH}/purge", None, {"Idempotency-Key": "k"})
+    await api.register()
+    api.questions.clear()
+
+    await api.ask("PUT", f"{NODE_PATH}/purge", None, {"Idempotency-Key": "k"})
+
+    assert api.questions == []
 
 
 async def test_a_heartbeat_whose_entry_changed_no_node_is_at_index_0(api):

@@ -21,7 +21,7 @@ from nodestate.client import Client
 from nodestate.client.transport import ONCE
 from nodestate.client_tls import client_context
 from nodestate.config.settings import ServerConfig, split_address
-from nodestate.errors import UnreachableError
+from nodestate.errors import NoLeaderError, UnreachableError
 from nodestate.wire.nodes import INDEX_CLUSTER_HEADER
 from tests.api.conftest import (
     NODE_PATH,
@@ -299,6 +299,65 @@ def test_a_server_freeze_counts_towards_the_age_of_a_half_closed_request(
         await read_all(finish(client or api.connect(), REPORT))
 
         assert await status_after_release(api) == status
+
+    run(test)
+
+
+@pytest.mark.parametrize(
+    ("status", "headers", "counts"),
+    [
+        ("", OUR_HEADERS, False),
+        ("ready", OUR_HEADERS, False),
+        ("down", OUR_HEADERS, True),
+        ("ready", {}, True),
+    ],
+)
+def test_a_heartbeat_that_its_agent_has_given_up_is_no_sign_of_life(
+    status, headers, counts
+):
+    body = {"SecretID": SECRET, "Status": status}
+    beat = request_bytes("PUT", f"{NODE_PATH}/heartbeat", body, headers)
+
+    async def test(api):
+        await api.register()
+        api.questions.clear()
+
+        await read_all(finish(api.connect(), beat))
+
+        await api.until(lambda: not api.server.connection_count)
+        await settle()
+        assert bool(api.questions) == counts
+
+    run(test)
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        (f"{NODE_PATH}/heartbeat", {"SecretID": SECRET}),
+        ("/v1/nodes/heartbeat", {"Ready": ["a"]}),
+    ],
+)
+def test_a_heartbeat_is_not_sent_to_the_next_leader_once_it_was_given_up(path, body):
+    async def test(api):
+        await api.register()
+        asked = []
+
+        async def refuse(question):
+            asked.append(question)
+            raise NoLeaderError("none")
+
+        api.leader_calls.answer_with(refuse)
+        client = api.connect()
+        client.sendall(request_bytes("PUT", path, body, OUR_HEADERS))
+        await api.until(lambda: asked)
+        finish(client, b"")
+        await settle()
+
+        await api.clock.step(0.5)
+        await settle()
+
+        assert len(asked) == 1
 
     run(test)
 

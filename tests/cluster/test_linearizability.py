@@ -198,3 +198,32 @@ def test_a_read_without_an_answer_is_no_violation(answer):
     read = told(Verb.READ, 1, 2, seen="down eligible", answer=answer)
 
     assert check_by_search(History(operations=[read])).first is None
+
+
+@pytest.mark.parametrize(("index", "is_explained"), [(0, True), (9, False)])
+def test_only_a_heartbeat_without_an_entry_may_be_answered_from_before_a_purge(
+    index, is_explained
+):
+    operations = [
+        told(Verb.REGISTER, 1, 2),
+        told(Verb.PURGE, 3, 8),
+        told(Verb.READ, 4, 5, seen=ABSENT),
+        told(Verb.READY, 6, 7, index=index),
+    ]
+
+    verdict = check_by_search(History(operations=operations))
+
+    assert (verdict.first is None) == is_explained
+
+
+def test_a_heartbeat_that_changes_nothing_explains_no_read():
+    operations = [
+        told(Verb.REGISTER, 1, 2),
+        told(Verb.DOWN, 3, 4),
+        told(Verb.READ, 5, 6, seen="down eligible"),
+    ]
+    entries = [Entry(index=1, changes=(Change(Verb.REGISTER, "n"),))]
+
+    verdict = check_by_search(History(operations=operations, entries=entries))
+
+    assert verdict.first.op == "op5"

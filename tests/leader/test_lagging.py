@@ -13,6 +13,7 @@ from nodestate.model.outcome import (
     Accepted,
     CollectNow,
     NotAnswered,
+    RefusalCode,
     StartTimers,
     TimersAnswer,
 )
@@ -127,6 +128,19 @@ async def test_a_heartbeat_waits_for_the_later_of_two_registrations(
     assert world.node(1).status is NodeStatus.READY
     await world.clock.step(0.5)
     assert not services._heartbeats._announced
+
+
+async def test_a_heartbeat_is_refused_after_a_purge_that_the_leader_lacks(
+    world, services, lag
+):
+    world.register(1)
+    announcing = await begin(services, announcement(world))
+    beating = await begin(services, heartbeat_of(1))
+    world.purge(1)
+    lag.set()
+
+    assert (await beating).outcome.code is RefusalCode.NOT_FOUND
+    assert await announcing == TimersAnswer((0,))
 
 
 async def test_the_old_timer_of_a_restarted_agent_does_not_fire(world, services, lag):

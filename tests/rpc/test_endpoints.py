@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from nodestate.errors import RpcError
+from nodestate.errors import NoLeaderError, RpcError
 from nodestate.interfaces import Recovery, ServerAddress
 from nodestate.jobspec.agent_support import is_nomad_agent
 from nodestate.local.processes import take_free_ports
@@ -22,6 +22,7 @@ from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, TTL_NS, UNKNOWN_ID, no
 from tests.api.guarding import KINDS, OTHER_SECRET, guard
 from tests.api.working import ROOM, report, schedule, submit
 from tests.build import SECOND_NS, group_body
+from tests.fakes import settle
 from tests.fsm.pooling import raise_version
 from tests.fsm.test_restores import restoring
 from tests.planning import test_devices as devices
@@ -47,6 +48,26 @@ async def test_register_and_heartbeat_replies_have_the_ttl_and_server_addresses(
     for reply in (agent.registered, beat):
         assert reply["HeartbeatTTL"] == TTL_NS
         assert [one["RPCAdvertiseAddr"] for one in reply["Servers"]] == [served.address]
+
+
+async def test_the_heartbeat_of_an_agent_that_has_gone_reaches_no_later_leader(served):
+    agent, api, asked = await served.join(), served.api, []
+
+    async def refuse(question):
+        asked.append(question)
+        raise NoLeaderError("none")
+
+    api.leader_calls.answer_with(refuse)
+    beating = asyncio.create_task(agent.call("Node.UpdateStatus", Status="ready"))
+    await api.until(lambda: asked)
+    agent.client.close()
+    await asyncio.gather(beating, return_exceptions=True)
+    await settle()
+
+    await api.clock.step(0.5)
+    await settle()
+
+    assert len(asked) == 1
 
 
 async def test_a_restarted_agent_stays_ready_and_no_ttl_is_zero(served):

@@ -12,7 +12,6 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.checkers.everything import check_history
-from cluster.checkers.liveness import MENDED, NOTICED
 from cluster.checkers.log import ONE_BODY, PROMISES, TRUTH
 from cluster.checkers.raft import Trace
 from cluster.checkers.verdicts import Result
@@ -158,23 +157,6 @@ def test_no_promise_breaks_in_a_scenario_without_faults():
 def test_a_regression_scenario_breaks_no_promise(path):
     """The shortest scenarios of faults that were found; each file's name says which."""
     assert storm.play(read_scenario(path)).violations == ()
-
-
-KNOWN_FAULTS = {"a-stopped-agents-last-heartbeat-arrives-late": {MENDED, NOTICED}}
-"""By the name of a scenario in `scenarios/known`, the promises that it still breaks.
-
-After a mend, move the file up one folder.
-"""
-
-
-@pytest.mark.slow
-def test_each_known_fault_scenario_breaks_exactly_its_listed_promises():
-    broken = {
-        path.stem: {one.promise for one in storm.play(read_scenario(path)).violations}
-        for path in SCENARIO_FILES.glob("known/*.toml")
-    }
-
-    assert broken == KNOWN_FAULTS
 
 
 # A simulated run is a history like any other

@@ -150,6 +150,8 @@ async def _tell_leader(
     """Have the leader restart the nodes' TTLs; return those that are down or being marked down."""
     call.restart_clock()
     while True:
+        if await call.is_withdrawn():
+            raise ConnectionResetError("the client has gone")
         deadline_s = min(call.remaining_s(), QUESTION_S_MAX)
         try:
             answer = await ask_leader(
