@@ -85,7 +85,7 @@ _METHODS: Final = f"""\
 
 `Reading[T]` is a read: awaited it is a `T`, and it can be [watched](../integrate/python.md#watching). `SyncClient`
 returns the `T` itself. Every read of replicated data also takes a `query`, which sets an
-index to wait for, or `stale`. Writes also take an `idempotency_key`.
+index to wait for, `stale` or `consistent`. Writes also take an `idempotency_key`.
 """
 _METRICS: Final = f"""\
 {NOTE}

@@ -401,7 +401,8 @@ class Connections:
 
     def _url(self, address: str, request: Request) -> URL:
         parameters = {**self.everywhere, **request.parameters}
-        if "consistent" in request.parameters and "stale" not in request.parameters:
+        is_consistent = request.parameters.get("consistent", "false") != "false"
+        if is_consistent and "stale" not in request.parameters:
             parameters.pop("stale", None)  # given both, a server would go by `stale`
         query = urlencode(parameters, doseq=True)
         given, mark, ip = address.partition("#")

@@ -48,8 +48,11 @@ class Query(msgspec.Struct, frozen=True, kw_only=True):
     """Blocking and consistency options of a read.
 
     With `index`, the read waits for a higher index, for up to `wait_s` seconds. Without `wait_s` it
-    waits for five minutes, in requests of 25 seconds, which proxies allow. A `consistent` read sees
-    every acknowledged write, and a `stale` read is answered even without a leader.
+    waits for five minutes, in requests of 25 seconds, which proxies allow.
+
+    A read sees every acknowledged write, unless the servers' `read_consistency` says otherwise.
+    `consistent=True` insists on that. With `consistent=False`, the server answers without asking
+    the leader, and may lack the last writes. A `stale` read is answered even without a leader.
 
     With `at` (a time; as text, RFC 3339) or `at_index`, nodes, jobs and allocations are read as
     they were then. `cluster_id` names the cluster that `index` came from: a server of another
@@ -59,7 +62,7 @@ class Query(msgspec.Struct, frozen=True, kw_only=True):
     index: int = 0
     wait_s: float | timedelta = 0.0
     stale: bool = False
-    consistent: bool = False
+    consistent: bool | None = None
     at: Time = ""
     at_index: int | None = None
     cluster_id: str = ""
@@ -71,7 +74,7 @@ class Query(msgspec.Struct, frozen=True, kw_only=True):
             index=max(self.index, 0),
             wait=f"{ceil(wait_s * 1000)}ms" if wait_s > 0 else "",
             stale=self.stale,
-            consistent=self.consistent,
+            consistent="false" if self.consistent is False else self.consistent,
             at=time_text(self.at),
             at_index="" if self.at_index is None else str(self.at_index),
         )

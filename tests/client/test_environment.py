@@ -62,6 +62,15 @@ async def test_under_nodestate_test_a_client_without_an_address_uses_the_environ
     assert Client().addresses == (DEFAULT_ADDRESS,)
 
 
+async def test_a_query_that_opts_out_of_consistency_stays_stale_in_a_stale_client(
+    exported,
+):
+    async with Client(exported.address, stale=True) as client:
+        await client.nodes.list(Query(consistent=False))
+
+    assert exported.queries("/v1/nodes") == [{"stale": "true", "consistent": "false"}]
+
+
 async def test_a_consistent_query_wins_over_a_stale_client(exported):
     async with Client(exported.address, stale=True) as client:
         await client.nodes.list()

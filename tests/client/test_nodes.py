@@ -36,6 +36,7 @@ async def test_a_read_returns_the_record_and_how_fresh_it_is(scripted, client):
         (Query(index=5, wait_s=0.0001), {"index": "5", "wait": "1ms"}),
         (Query(stale=True), {"stale": "true"}),
         (Query(consistent=True), {"consistent": "true"}),
+        (Query(consistent=False), {"consistent": "false"}),
     ],
 )
 async def test_query_options_are_sent_as_url_parameters(scripted, client, query, sent):

@@ -681,7 +681,7 @@ async def test_a_watch_goes_back_only_to_a_consistent_answer():
     ]
 
     modes = [(one.stale, one.consistent) for one in server.queries]
-    assert modes == [(True, False), (True, False), (False, True), (True, False)]
+    assert modes == [(True, None), (True, None), (False, True), (True, None)]
 
 
 async def test_a_server_without_a_leader_never_makes_a_watch_begin_again():
