@@ -35,7 +35,9 @@ async def adopted_fleet(addresses: str, secret: str) -> FleetSpec:
         stubs = await client.nodes.list(
             _CONSISTENT, filter=f'"{ADOPTED}" in Attributes'
         )
-        nodes = await in_turns(stubs, lambda stub: client.nodes.read(stub.id))
+        nodes = await in_turns(
+            stubs, lambda stub: client.nodes.read(stub.id, _CONSISTENT)
+        )
     instance_ids: dict[str, dict[str, set[str]]] = defaultdict(dict)
     for one in await _instances(addresses, secret):
         instance_ids[one.node_id].setdefault(one.alloc_id, set()).add(one.id)
@@ -53,7 +55,7 @@ async def _instances(addresses: str, token: str) -> list[ServiceInstance]:
     for each in listed:
         async with Client(addresses, token=token, namespace=each.namespace) as client:
             names = (one.service_name for one in each.services)
-            read_all = partial(client.services.read, healthy=False)
+            read_all = partial(client.services.read, query=_CONSISTENT, healthy=False)
             for some in await in_turns(names, read_all):
                 instances += some
     return instances

@@ -6,6 +6,7 @@ servers refuse to register it again.
 """
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from functools import partial
@@ -149,6 +150,8 @@ class NodeAgent:
         self._clock = clock
         self._ids = ids
         self._index = 0
+        self._confirmed_s = -math.inf
+        """When the agent last asked for a listing that had every acknowledged write."""
         self._cursor = ""
         self._unsettled: dict[str, Work] = {}
         """The allocations that may still need a step or a report. They are kept apart because
@@ -598,16 +601,21 @@ class NodeAgent:
         # agent left some. Adopted nodes skip that: it would cost one write per allocation.
         is_start = not self.has_read and self.identity.adoption is None
 
-        def pull(link: Link) -> Awaitable[Listing]:
-            return link.pull(self.identity, index, self._cursor, known)
+        async def pull(after: int) -> Listing:
+            asked_s = self._clock.monotonic_s()
+            listing = await self._ask(
+                lambda link: link.pull(self.identity, after, self._cursor, known)
+            )
+            if not after:
+                self._confirmed_s = asked_s
+            return listing
 
-        asked_s = self._clock.monotonic_s()
-        listing = await self._ask(pull)
+        listing = await pull(index)
         has_new_work = any(one.id not in known for one in listing.assignments)
-        if has_new_work and self.returned_s() > asked_s:
-            # The answer may have waited in the network while the TTL ran out. Its new work may
-            # have been replaced by now, and would run twice.
-            listing = await self._ask(pull)
+        if has_new_work and self.returned_s() > self._confirmed_s:
+            # The TTL may have run out, and the new work may have been replaced: it would run twice.
+            # An answer that waited in the network would not show that, nor would a lagging server.
+            listing = await pull(0)
         self._index, self._cursor = listing.modify_index, listing.cursor
         self._tally.read_count += 1
         for number, one in enumerate(listing.assignments):

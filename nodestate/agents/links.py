@@ -44,6 +44,7 @@ together, the process would slow down until all of them timed out."""
 BAD_BODY: Final = (HTTPStatus.BAD_REQUEST, HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
 
 _CONSISTENT: Final = Query(consistent=True)
+_LOCAL: Final = Query(consistent=False)
 _NO_CURSOR: Final = "0"
 """The value of `since` that asks for all allocations, and for a cursor."""
 _UNDECODABLE: Final = (msgspec.DecodeError, ValueError, RecursionError)
@@ -69,6 +70,7 @@ class Link(Protocol):
 
         `known` has the allocations that the agent has now, and `cursor` comes from the listing that
         last updated them. An allocation that has not changed may be returned straight from `known`.
+        With an `index` of 0, the listing comes at once, and has every acknowledged write.
 
         The agent destroys each known allocation that the result marks as removed, or that a full
         listing leaves out.
@@ -212,7 +214,9 @@ class HttpLink:
     ) -> Listing:
         if not index:
             return await self._read(node, _CONSISTENT, _NO_CURSOR)
-        query = Query(index=index, wait_s=WATCH_WAIT_S)
+        # Not consistent: the leader would be asked twice for each pull of each node. A listing
+        # after `index` is at worst late, as any answer may be.
+        query = Query(index=index, wait_s=WATCH_WAIT_S, consistent=False)
         listing = await self._read(node, query, cursor or _NO_CURSOR)
         if listing.is_partial:
             gone = {one.id for one in listing.assignments if one.removed}
@@ -273,10 +277,10 @@ class HttpLink:
     async def probe(self, node: Identity) -> None:
         """Check that the server works, with a small read that does not wait for an election.
 
-        The read succeeds only if the server is in contact with a majority.
+        The read succeeds only if the server has lately been in contact with a majority.
         """
         async with self._opening, asyncio.timeout(PROBE_S_MAX):
-            await self._agents.conditions(node.node_id, node.secret_id, Query())
+            await self._agents.conditions(node.node_id, node.secret_id, _LOCAL)
 
     async def set_condition(
         self, node: Identity, name: str, message: str, source: str, *, healthy: bool

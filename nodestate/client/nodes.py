@@ -739,12 +739,13 @@ class Agents(Part):
         """Wait up to `wait_s` for changes of services, and return those that may have changed.
 
         `names` maps each `NAMESPACE.SERVICE` to the index of the last answer about it, or to 0.
-        A bare `NAMESPACE` asks for its list of services.
+        A bare `NAMESPACE` asks for its list of services. With a 0, the answer has every
+        acknowledged write. Otherwise it is only no older than the given indexes.
         """
         reply = await self._calls.change(
             path_of("node", node_id, "service-lookup"),
             {"Names": names},
-            parameters={"wait": f"{wait_s:.3f}s"},
+            parameters={"wait": f"{wait_s:.3f}s", "consistent": "false"},
             headers=_blocking_headers(secret_id),
             repeat=Repeat.HARMLESS,
             timeout_s=wait_s * 1.1 + LOOKUP_S_MAX,

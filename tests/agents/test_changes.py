@@ -483,6 +483,30 @@ async def test_an_allocation_missing_from_a_full_list_is_kept_if_a_consistent_re
     assert not agent.dropped
 
 
+async def test_the_first_new_work_after_a_return_is_confirmed_by_a_consistent_read():
+    lost = assigned(DesiredStatus="stop", ClientStatus="lost")
+    link = ScriptedLink(
+        Listing(8, [], "a.0"),
+        Listing(9, [assigned()], "a.1"),  # from a lagging server
+        Listing(12, [lost], "a.2"),
+        Listing(13, [lost, assigned(ID="next")], "a.3"),
+    )
+    clock = FakeClock()
+    agent = agent_of(link, clock)
+    await agent._pull(0)
+    await clock.step(60)
+    returned_s = clock.monotonic_s()
+    agent.returned_s = lambda: returned_s
+    await clock.step(1)
+
+    await agent._pull(8)
+    assert agent.machines[lost.id].assignment == lost
+
+    await agent._pull(12)
+    modes = [is_consistent for _, is_consistent in link.asked]
+    assert modes == [True, False, True, False]
+
+
 async def test_a_list_with_an_older_index_is_ignored_along_with_its_cursor():
     stopped = assigned(DesiredStatus="stop", ClientStatus="complete")
     link = ScriptedLink(

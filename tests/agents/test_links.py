@@ -1,22 +1,30 @@
 """Tests our own agent's calls to a server over HTTP."""
 
+from contextlib import aclosing
+
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from msgspec.structs import replace
 
 from nodestate.agents.assignments import Report
+from nodestate.agents.host.templates.reads import TemplateReads
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink
+from nodestate.agents.servers import Servers
 from nodestate.client import ONCE, Client
+from nodestate.clock import SystemClock
 from nodestate.errors import UnreachableError
 from nodestate.interfaces import ServerAddress
 from nodestate.model.allocation import TaskEvent, TaskState
 from nodestate.model.node import OWN_BUILD
+from nodestate.templating import Dependency
 from tests.api.conftest import NODE_ID, SECRET, running_api
 from tests.api.leading import leading_api
 from tests.api.working import run_job
 from tests.build import group_body, node_body
+from tests.fakes import SequentialIds
+from tests.scripted_server import Answer, scripted_server
 
 NODE = Identity(number=0, node_id=NODE_ID, secret_id=SECRET, name="alpha", node={})
 EVENTS = tuple(TaskEvent(time=number) for number in range(10))
@@ -140,3 +148,46 @@ async def test_a_learnt_server_that_ignores_the_cluster_id_counts_as_unreachable
     ):
         with pytest.raises(UnreachableError):
             await HttpLink(client).pull(NODE, 0, "", {})
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "call", "consistent"),
+    [
+        ("conditions", {}, lambda link: link.probe(NODE), "false"),
+        ("conditions", {}, lambda link: link.conditions(NODE), "true"),
+        ("allocations", [], lambda link: link.pull(NODE, 7, "", {}), "false"),
+        ("allocations", [], lambda link: link.pull(NODE, 0, "", {}), "true"),
+        (
+            "service-lookup",
+            {"Index": 7, "Names": {}},
+            lambda link: link.look_up(NODE, {"a.b": 7}, 1),
+            "false",
+        ),
+    ],
+    ids=["probe", "conditions", "blocking pull", "first pull", "look-up"],
+)
+async def test_each_read_of_an_agent_names_its_mode(path, body, call, consistent):
+    path = f"/v1/node/{NODE_ID}/{path}"
+    async with scripted_server() as server, Client(server.address) as client:
+        server.on(path, Answer(body))
+
+        await call(HttpLink(client))
+
+    assert [one.get("consistent") for one in server.queries(path)] == [consistent]
+
+
+async def test_a_template_reads_the_current_value_and_then_watches_the_replica():
+    async with scripted_server() as server, Client(server.address) as client:
+        server.on("/v1/vars", Answer([]))
+        servers = Servers([HttpLink(client)], clock=SystemClock(), ids=SequentialIds())
+        reads = TemplateReads(servers, NODE)
+
+        async with aclosing(
+            reads.watch("token", "default", Dependency("variables", ""))
+        ) as values:
+            assert [await anext(values), await anext(values)] == [(), ()]
+
+    assert [one.get("consistent") for one in server.queries("/v1/vars")] == [
+        "true",
+        "false",
+    ]

@@ -171,8 +171,9 @@ class TemplateReads:
             # limit on those.
             after, index = index, 0
             if after and not self._blocking.locked():
+                query = Query(index=after, wait_s=WATCH_WAIT_S, consistent=False)
                 async with self._blocking:
-                    return await read(link, Query(index=after, wait_s=WATCH_WAIT_S))
+                    return await read(link, query)
             if after:
                 await self._servers.pause(POLL_S)
             async with self._reading:
