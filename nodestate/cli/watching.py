@@ -76,10 +76,7 @@ def next_index(read: Callable[[Query], Reading[Any]]) -> Wait:
     async def wait(index: int) -> int:
         nonlocal cluster_id
         query = Query(
-            index=index,
-            wait_s=WATCH_WAIT_S if index else 0,
-            stale=True,
-            cluster_id=cluster_id,
+            index=index, wait_s=WATCH_WAIT_S if index else 0, cluster_id=cluster_id
         )
         answer = await read(query).answer()
         cluster_id = answer.cluster_id

@@ -180,7 +180,7 @@ async def test_a_drain_is_watched_to_its_end(served, run):
     ]
     assert ran.err == f'{AT}: Node "{NODE_ID}" down\n'
     assert served.queries(NODE)[1:] == [
-        {"index": index, "wait": "25000ms", "stale": "true"}
+        {"index": index, "wait": "25000ms", "consistent": "true"}
         for index in ("50", "50", "55", "56")
     ]
 
@@ -209,10 +209,10 @@ async def test_the_drain_monitor_prints_each_step_of_an_allocations_migration(
         f'All allocations on node "{NODE_ID}" have stopped',
     ]
     assert served.queries(ALLOCATIONS) == [
-        {"stale": "true"},
-        {"index": "3", "wait": "25000ms", "stale": "true"},
-        {"index": "4", "wait": "25000ms", "stale": "true"},
-        {"index": "5", "wait": "25000ms", "stale": "true"},
+        {"consistent": "true"},
+        {"index": "3", "wait": "25000ms", "consistent": "true"},
+        {"index": "4", "wait": "25000ms", "consistent": "true"},
+        {"index": "5", "wait": "25000ms", "consistent": "true"},
     ]
 
 
@@ -255,7 +255,7 @@ async def test_drain_monitor_sends_only_reads(served, run):
     assert served.queries(NODE)[1] == {
         "index": "50",
         "wait": "25000ms",
-        "stale": "true",
+        "consistent": "true",
     }
 
 
@@ -277,6 +277,19 @@ async def test_drain_monitor_says_when_the_node_is_not_draining(served, run):
     ran = await run("node drain -monitor", NODE_ID)
 
     assert (ran.code, ran.out, ran.err) == (0, "", "No drain strategy set\n")
+
+
+async def test_drain_monitor_does_not_believe_a_replica_that_lacks_the_drain(
+    served, run
+):
+    served.on(
+        NODE, Answer(node()), Answer(DRAINING, index=50), Answer(node(), index=60)
+    )
+
+    ran = await run("node drain -monitor", NODE_ID)
+
+    assert (ran.code, ran.err, "Drain complete" in ran.out) == (0, "", True)
+    assert {one.get("consistent") for one in served.queries(NODE)[1:]} == {"true"}
 
 
 async def test_the_drain_monitor_prints_each_change_of_a_groups_wait_reason(
@@ -309,7 +322,7 @@ async def test_the_drain_monitor_prints_each_change_of_a_groups_wait_reason(
         'In job "logs", group "log": 1 still moving',
     ]
     assert served.queries(DRAIN)[1:] == [
-        {"index": index, "wait": "25000ms", "stale": "true"}
+        {"index": index, "wait": "25000ms", "consistent": "true"}
         for index in ("49", "50", "53", "54", "55")
     ]
 

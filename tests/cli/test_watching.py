@@ -178,6 +178,17 @@ async def test_a_changed_cluster_id_refreshes_the_watch_although_the_index_is_eq
     assert scripted.asked[1].headers["X-Nodestate-Index-Cluster"] == "a"
 
 
+@pytest.mark.parametrize("stale", [False, True])
+async def test_a_watch_waits_at_an_old_replica_only_if_the_user_asked_for_that(
+    scripted, stale
+):
+    scripted.on("/v1/nodes", Answer([]))
+    async with Client(scripted.address, stale=stale) as client:
+        await next_index(client.nodes.list)(42)
+
+    assert ("stale" in scripted.asked[0].query) is stale
+
+
 async def test_one_node_is_watched_with_its_allocations(scripted, run):
     scripted.add_nodes(node())
     allocations = f"/v1/node/{NODE_ID}/allocations"

@@ -184,7 +184,8 @@ def _job(group: GroupShown) -> str:
     return f"{group.job_id}@{group.namespace}"
 
 
-# The drain monitor prints Nomad's lines, plus what each group is waiting for.
+# The drain monitor prints Nomad's lines, plus what each group is waiting for. All its reads are
+# consistent: to a replica that lacks the drain, the drain looks complete.
 
 _SYSTEM: Final = "system"
 _LIVE_STATUSES: Final = frozenset({"pending", "running"})
@@ -193,6 +194,10 @@ _LIVE_STATUSES: Final = frozenset({"pending", "running"})
 async def monitor_only(
     session: Session, client: Client, node: Node, index: int
 ) -> None:
+    if node.drain_strategy is None:
+        with error_prefix("Error monitoring node"):
+            found = await client.nodes.read(node.id, Query(consistent=True)).answer()
+        node, index = found.value, found.index
     if node.drain_strategy is None:
         session.console.error("No drain strategy set")
         return
@@ -227,7 +232,7 @@ async def _watch_node(
     last: DrainStrategy | None = None
     while True:
         try:
-            read = client.nodes.read(node_id, Query(index=index, stale=True))
+            read = client.nodes.read(node_id, Query(index=index, consistent=True))
             found = await patiently(session, read.answer)
         except NodestateError as error:
             raise _monitor_error(session, f"Error monitoring node: {error}") from error
@@ -251,7 +256,9 @@ async def _watch_allocations(session: Session, client: Client, node_id: str) -> 
     index = most = 0
     while True:
         try:
-            read = client.nodes.allocations(node_id, Query(index=index, stale=True))
+            read = client.nodes.allocations(
+                node_id, Query(index=index, consistent=True)
+            )
             found = await patiently(session, read.answer)
         except NodestateError as error:
             raise _monitor_error(
@@ -282,7 +289,7 @@ async def _watch_progress(
     Nomad's servers lack this endpoint.
     """
     said: dict[str, str] = {}
-    query = Query(index=max(index - 1, 0), stale=True)
+    query = Query(index=max(index - 1, 0), consistent=True)
     while True:
         try:
             read = client.nodes.drain_view(node_id, query=query)
@@ -306,7 +313,7 @@ async def _watch_progress(
             if said.get(name) != text:
                 say(session, f"In {name}: {text}")
         said |= now
-        query = Query(index=found.index, stale=True)
+        query = Query(index=found.index, consistent=True)
 
 
 def _change(before: Allocation | None, after: Allocation) -> str:
