@@ -60,16 +60,21 @@ async def open_session(token: str = "") -> AsyncIterator[aiohttp.ClientSession]:
 async def ask_server(
     session: aiohttp.ClientSession, files: ServerFiles
 ) -> ServerAnswer:
-    """Probe one server: its health, its leader, and a real read."""
+    """Probe one server: its health, its leader, and a real read.
+
+    No request waits for a leader or a quorum: the wait would make a living server look silent.
+    """
     try:
         async with session.get(f"{files.url}/v1/agent/health") as answer:
             if answer.status != 200:
                 return ServerAnswer(
                     problem=f"not healthy: {_cause(await answer.text())}"
                 )
-        async with session.get(f"{files.url}/v1/status/leader") as answer:
+        async with session.get(f"{files.url}/v1/status/leader?stale") as answer:
             leader = await answer.json() if answer.status == 200 else ""
-        async with session.get(f"{files.url}/v1/nodes?per_page=1") as answer:
+        async with session.get(
+            f"{files.url}/v1/nodes?per_page=1&consistent=false"
+        ) as answer:
             # With ACLs on, a 403 also shows that the server serves.
             if answer.status not in {200, 403}:
                 return ServerAnswer(leader, f"fails a read: {await answer.text()}")

@@ -258,6 +258,19 @@ async def test_a_server_whose_acls_hide_its_status_is_not_called_down(
     assert [one.role for one in standings] == ["leader", "no leader", "down"]
 
 
+async def test_the_probe_of_a_server_waits_for_no_leader_and_no_quorum():
+    async with scripted_server() as server, open_session() as session:
+        server.on("/v1/agent/health", Answer({}))
+        as_json = {"Content-Type": "application/json"}
+        server.on("/v1/status/leader", Answer(b'""', headers=as_json))
+        server.on("/v1/nodes", Answer([]))
+
+        await ask_server(session, SimpleNamespace(url=server.address))
+
+    assert server.queries("/v1/status/leader") == [{"stale": ""}]
+    assert server.queries("/v1/nodes") == [{"per_page": "1", "consistent": "false"}]
+
+
 async def test_an_unhealthy_server_is_described_in_words():
     health = {"server": {"ok": False, "message": "no leader"}}
     async with scripted_server() as server, open_session() as session:
