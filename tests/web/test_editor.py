@@ -323,6 +323,24 @@ def test_start_and_purge_are_refused_if_the_job_changed_since_it_was_shown(
     expect(headline(page)).to_have_text("No job has been registered")
 
 
+def test_scaling_is_refused_if_the_count_shown_is_from_an_old_replica(server, page):
+    client = server.client
+    client.jobs.register(job())
+    old = client.jobs.read.answer("web").body
+    client.jobs.scale("web", "main", 4)
+    page.route(
+        re.compile(r"/v1/job/web\?.*stale"), lambda route: route.fulfill(body=old)
+    )
+    page.goto(f"{server.url}/ui/jobs/web")
+
+    button(page, "Scale…").click()
+    page.get_by_role("spinbutton").fill("2")
+    button(page, "Scale main from 1 to 2").click()
+
+    expect(main(page)).to_contain_text("main was changed meanwhile")
+    assert client.jobs.read("web").task_groups[0].count == 4
+
+
 def test_editing_a_job_needs_write_access_to_its_namespace(page):
     rules = (
         'namespace "default" { policy = "read" }\nnamespace "team" { policy = "write" }'

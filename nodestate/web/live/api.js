@@ -1,5 +1,6 @@
 // Requests to the cluster. One server is asked until it fails to answer, then the next.
-// Reads are `stale`, so that the fleet can be looked at while there is no leader.
+// Reads are `stale` unless they ask for `CURRENT`, so that the fleet can be looked at while
+// there is no leader.
 import { tabStorage } from "../storage.js";
 
 const ANSWER_MS_MAX = 20_000;
@@ -14,6 +15,9 @@ const JSON_TYPE = { "Content-Type": "application/json" };
 const FROM_PAGE = { "X-Nodestate-Page": "1" };
 const TOKEN_KEY = "nodestate.token";
 const OUTCOME_UNKNOWN = "No answer came. Check whether it was done before you try again.";
+
+/** The query of a read that a form decides by, or that must show a write just made. */
+export const CURRENT = { stale: null, consistent: "" };
 
 const others = document.querySelector("meta[name=other-servers]").content.split(" ");
 const origins = [...new Set([location.origin, ...others.filter(Boolean)])];

@@ -1,6 +1,6 @@
 // Job files: reading the one that a version was run with, and from a file to a plan.
 // A file is `{text, variables, flags}`: HCL or JSON, a variable file, and values of `-var`.
-import { readUntil, sleep, write } from "./api.js";
+import { CURRENT, readUntil, sleep, write } from "./api.js";
 import { may } from "./session.js";
 
 const TRIES_MAX = 5;
@@ -36,7 +36,7 @@ async function ask(path, query, body) {
   for (let tries = 1; ; tries++) {
     try {
       const options = { body, isText: true };
-      return parseExactly(await readUntil(NEVER, path, { ...query, stale: null }, options));
+      return parseExactly(await readUntil(NEVER, path, { ...query, ...CURRENT }, options));
     } catch (error) {
       if (error.status === 404 && !body) return null;
       if (![0, 502, 503, 504].includes(error.status) || tries === TRIES_MAX) throw error;

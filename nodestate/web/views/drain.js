@@ -2,6 +2,7 @@
 // and what it waits for.
 import { join, plural, sum, when } from "../format.js";
 import { html, useState } from "../html.js";
+import { CURRENT } from "../live/api.js";
 import { fleet } from "../live/fleet.js";
 import { ActionForm, useNodeChange } from "./actions.js";
 import { Checkbox, Choice, Paged, Squares, useRecord, useTicks } from "./parts.js";
@@ -118,7 +119,7 @@ export function usePreview(node, spec) {
   const asked = { deadline: spec?.Deadline, ignore_system_jobs: spec?.IgnoreSystemJobs };
   const { record: plan } = useRecord(
     spec && `/v1/node/${node.id}/drain`,
-    { ...asked, start_first: spec?.StartFirst, room: true },
+    { ...asked, start_first: spec?.StartFirst, room: true, ...CURRENT },
     useTicks(PREVIEW_REREAD_MS),
   );
   const stuck = Math.max(sum(plan?.Groups ?? [], stuckIn), plan?.Preview?.NoRoom ?? 0);

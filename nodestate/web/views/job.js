@@ -2,7 +2,7 @@
 import { capitalize, join, number, plural, shortId, when } from "../format.js";
 import { html, useMemo, useState } from "../html.js";
 import { lazy } from "../lazy.js";
-import { read, write } from "../live/api.js";
+import { CURRENT, read, write } from "../live/api.js";
 import {
   allocationsOf,
   childrenOf,
@@ -387,12 +387,21 @@ function ScaleForm({ job, record, onClose }) {
     setName(chosen);
     setCount(String(groups.find((one) => one.Name === chosen).Count));
   }
-  const body = { Target: { Group: group.Name }, Count: Number(count) };
+  async function scale(reason) {
+    const query = { namespace: job.namespace };
+    // From an outdated count, what looks like a step up may stop allocations.
+    const { TaskGroups: current } = await read(job.path, { ...query, ...CURRENT });
+    if (current.find((one) => one.Name === group.Name)?.Count !== group.Count) {
+      throw new Error(`${group.Name} was changed meanwhile, so nothing was done.`);
+    }
+    const body = { Target: { Group: group.Name }, Count: Number(count) };
+    await write(`${job.path}/scale`, body, { query, reason });
+  }
   return html`
     <${ActionForm}
       submit="Scale ${group.Name} from ${number(group.Count)} to ${count || "…"}"
       reasonHint="sale on Friday"
-      run=${(reason) => write(`${job.path}/scale`, body, { query: { namespace: job.namespace }, reason })}
+      run=${scale}
       done="${group.Name} has a count of ${count}."
       onClose=${onClose}
     >
@@ -469,7 +478,7 @@ function PurgeForm({ job, onClose }) {
   async function purge(reason) {
     const { pathname } = location;
     // A purge takes no index, so look once more.
-    if (!(await read(job.path, { ...query, stale: null })).Stop) {
+    if (!(await read(job.path, { ...query, ...CURRENT })).Stop) {
       throw new Error(`${job.name} was started meanwhile, so nothing was done.`);
     }
     const options = { method: "DELETE", query: { ...query, purge: true }, reason };

@@ -1,6 +1,7 @@
 // The fleet as a table, in which several nodes are selected and changed together.
 import { byName, capitalize, join, number, percent, plural, some, stateName } from "../format.js";
 import { html, useRef, useState } from "../html.js";
+import { CURRENT } from "../live/api.js";
 import {
   groupingName,
   GROUPINGS,
@@ -269,7 +270,7 @@ function DrainForm({ nodes, ...props }) {
   const [spec, fields] = useDrainSpec();
   const { record: preview, error } = useRecord(
     "/v1/nodes/preview",
-    {},
+    CURRENT,
     useTicks(PREVIEW_REREAD_MS),
     { body: { NodeIDs: targets.map((node) => node.id), DrainSpec: spec } },
   );

@@ -1,7 +1,7 @@
 // ACL policies, and who has them. A client token sees only its own.
 import { compareText, join, plural, some } from "../format.js";
 import { html, useState } from "../html.js";
-import { read, write } from "../live/api.js";
+import { CURRENT, read, write } from "../live/api.js";
 import { may } from "../live/session.js";
 import { go, route } from "../route.js";
 import { AccessPage, policyLink, tokenLink } from "./access-page.js";
@@ -100,7 +100,7 @@ function tasksOf({ JobACL: scope }) {
 }
 
 function Policy({ name }) {
-  const { record, error } = useRecord(apiPath(name), { stale: [] }, 0);
+  const { record, error } = useRecord(apiPath(name), CURRENT, 0);
   const holders = useHolders(name);
   const token = (one) => html`<a href=${tokenLink(one.id)}>${one.name}</a>`;
   let content = html`<${Unread} what="this policy" error=${error} />`;
@@ -138,7 +138,7 @@ function PolicyForm({ onClose }) {
   });
   async function create(reason) {
     // The API has no "create only": a write replaces the policy of that name.
-    const isTaken = await read(apiPath(policy.Name), { stale: [] }).catch((error) => {
+    const isTaken = await read(apiPath(policy.Name), CURRENT).catch((error) => {
       if (error.status !== 404) throw error;
     });
     if (isTaken)

@@ -3,7 +3,7 @@
 import { byName, join, plural, shortId, span, when } from "../format.js";
 import { html, useLayoutEffect, useRef, useState } from "../html.js";
 import { useStyle } from "../lazy.js";
-import { write } from "../live/api.js";
+import { CURRENT, write } from "../live/api.js";
 import { may, session, signIn } from "../live/session.js";
 import { go, route } from "../route.js";
 import { AccessPage, policyLink, tokenLink } from "./access-page.js";
@@ -31,11 +31,11 @@ const BOXES_SHOWN = 24;
 const NEW = { label: "New token", Form: TokenForm };
 const DELETE = { label: "Delete", Form: DeleteForm };
 
-/** Read "tokens", "policies" or "roles"; not `stale`, so that a write shows at once. */
+/** Read "tokens", "policies" or "roles". A write shows at once. */
 export const useList = (noun, writes = 0) =>
   useRecord(
     noun && `/v1/acl/${noun}`,
-    { stale: [], per_page: LISTED_MAX },
+    { ...CURRENT, per_page: LISTED_MAX },
     `${useTicks(REREAD_MS)} ${writes}`,
   );
 

@@ -2,7 +2,7 @@
 // never in the address or in storage, and in the document only once they are asked for.
 import { byName, join, plural, when } from "../format.js";
 import { html, useState } from "../html.js";
-import { write } from "../live/api.js";
+import { CURRENT, write } from "../live/api.js";
 import { may, session } from "../live/session.js";
 import { address, go, route, splitKey, variableLink } from "../route.js";
 import { ActionForm, Actions } from "./actions.js";
@@ -22,8 +22,6 @@ const LIST_REREAD_MS = 10_000;
 const LISTED_MAX = 20_000;
 const PATH_PATTERN = "[a-zA-Z0-9_~\\/\\-]{1,128}";
 const HIDDEN = "••••••••";
-/** Leaves `stale` out: after a write, what was written has to be shown. */
-const CURRENT = { stale: [] };
 
 const NEW = { label: "New variable", Form: VariableForm };
 const OPEN = { label: "Open by path", Form: OpenForm };
