@@ -10,6 +10,7 @@ from nodestate.model.acl import secret_digest
 from nodestate.model.command import BootstrapByDigest
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.settings import StateVersion
+from nodestate.model.versions import NOT_LIVE
 from tests.api.aclworld import UNKNOWN_SECRET, Acls, as_who
 from tests.api.restoring import SNAPSHOT, snapshot_of
 from tests.fsm.acls import bootstrap, new_token, put_tokens, secret_of, uuid
@@ -92,12 +93,12 @@ async def test_a_failed_first_token_entry_is_a_5xx_and_the_next_request_works(
     assert (await admin.get(SELF)).status == 200
 
 
-async def test_the_first_token_is_503_until_all_servers_are_upgraded(api):
+async def test_the_first_token_is_503_until_a_new_cluster_has_its_state_version(api):
     del api.replica.state().settings[StateVersion.kind]
 
-    answer = await api.within(5, api.get(SELF, as_who(SECRET)))
+    answer = await api.get(SELF, as_who(SECRET))
 
-    assert (answer.status, "all servers" in answer.text) == (503, True)
+    assert (answer.status, answer.text) == (503, NOT_LIVE)
     assert api.proposer.commands == []
 
 

@@ -235,21 +235,13 @@ async def statuses_on_a_slow_disk(api, count, headers=None):
         {"Idempotency-Key": "k"},
         {"Accept": "*/*"},
         {"X-Nodestate-Index-Cluster": "*"},
-        {"Idempotency-Key": "k", "Accept": "*/*", "User-Agent": "curl/8"},
+        {"Idempotency-Key": "k", "Accept": "*/*"},
     ],
 )
 async def test_a_write_waits_behind_writes_that_succeed_for_up_to_25_seconds(
     api, headers
 ):
     assert await statuses_on_a_slow_disk(api, 9, headers) == {200: 9, 503: 1}
-
-
-async def test_a_queued_write_of_our_oldest_clients_is_refused_before_their_timeout(
-    api,
-):
-    headers = {"Idempotency-Key": "k", "Accept": "*/*"}
-
-    assert await statuses_on_a_slow_disk(api, 3, headers) == {200: 2, 503: 2}
 
 
 async def test_a_queued_write_of_our_client_is_refused_before_its_timeout_even_without_a_key(

@@ -306,9 +306,10 @@ async def test_the_upgrade_voids_task_tokens_of_a_node_registered_with_node_writ
 async def test_a_token_outlasts_a_restore_into_a_new_cluster(site, version):
     old, new = await site(has_tls=False, version=version), await site(has_tls=False)
     agent = await old.connect()
-    await agent.call("Node.Register", Node=node(**OF_NOMAD), AuthToken=MANAGER)
-    id_ = await old.place()
-    (token,) = await tokens(agent, id_)
+    with as_old_release():
+        await agent.call("Node.Register", Node=node(**OF_NOMAD), AuthToken=MANAGER)
+        id_ = await old.place()
+        (token,) = await tokens(agent, id_)
 
     for command in restoring(old.state):
         new.apply(command)
