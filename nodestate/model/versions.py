@@ -53,8 +53,6 @@ Ports or capacity that the allocation shares with its successor block no other p
 """
 SERVICES_VERSION: Final = 5
 """Adds the service registry."""
-RESERVED_CORES_VERSION: Final = 5
-"""A task that asks for whole cores has them to itself."""
 RECONNECTS_VERSION: Final = 5
 """Agents fetch an allocation again after a reconnect, and report on it after a restore."""
 JOB_KINDS_VERSION: Final = 5
@@ -73,8 +71,6 @@ JOIN_TOKENS_VERSION: Final = 6
 """Adds join tokens, and the pool to which one binds its node."""
 ONE_TIME_TOKENS_VERSION: Final = 6
 """Adds one-time tokens."""
-ALL_JOBS_VERSION: Final = 6
-"""A policy that is written with the job `*` in its `JobACL` is for the whole namespace."""
 TIMETABLES_VERSION: Final = 6
 """Adds the time zone `Local` and weekdays such as `SAT-SUN`. With `prohibit_overlap`, a child
 that is stopping holds launches back."""
@@ -148,12 +144,8 @@ AGENT_ACTORS_VERSION: Final = 8
 """The history attributes a write that needs a node's secret to that node's agent."""
 EARLY_JOBS_VERSION: Final = 8
 """Records which jobs are older than version 7, and adds `explicit_pace` to update blocks."""
-ENDING_PLANS_VERSION: Final = 8
-"""An evaluation's last plan may complete the evaluation."""
 CLOSED_GAPS_VERSION: Final = 8
 """A system job's deployment does not wait for completed work that nothing can replace."""
-KEPT_START_FIRST_VERSION: Final = 9
-"""A drain that is sent again without `StartFirst` keeps that setting."""
 OWN_VERDICTS_VERSION: Final = 9
 """The servers' verdict `unreachable` replaces another source's condition of that name, and no
 report changes the verdict while the node is unreachable."""
