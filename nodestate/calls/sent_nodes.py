@@ -1,7 +1,7 @@
 """Reads the nodes of a registration from parsed JSON, and finds the keys that have no effect.
 
-Earlier releases ignored `External`, `Address` and `TTL`. So a node that has all the fields which
-those releases required stays an ordinary node, whatever these three keys hold.
+Nomad ignores `External`, `Address` and `TTL`. So a node that has all the fields which an agent must
+send is an ordinary node, whatever these three keys hold.
 """
 
 from collections.abc import Iterable, Iterator

@@ -126,10 +126,9 @@ def has_withheld(state: State, allocation_id: str) -> bool:
 def unheard_for(state: State, claims: Claims | None) -> Unheard:
     """Choose whether a task's reads keep the instances on suspected nodes, or leave them out.
 
-    This is for agents that cannot tell a suspected node from a failed one: Nomad's, and ours up to
-    0.5.0. They restart a task whenever the list of instances in its template changes. So the list
-    keeps suspected instances if the task has a template that may read services and restarts the
-    task.
+    This is for Nomad's agents, which cannot tell a suspected node from a failed one. They restart a
+    task whenever the list of instances in its template changes. So the list keeps suspected
+    instances if the task has a template that may read services and restarts the task.
 
     The exception is a task that is given its own token. Such a task may query the registry itself,
     as a proxy does, and must learn of a suspicion at once. Its own reads cannot be told from those
