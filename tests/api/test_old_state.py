@@ -4,8 +4,10 @@ import asyncio
 
 import pytest
 
+from nodestate.calls.caller import VERSION_S_MAX
+from nodestate.fsm import settings
 from nodestate.model import versions
-from nodestate.model.command import DeleteTokens
+from nodestate.model.command import DeleteTokens, UpsertNamespace
 from nodestate.model.versions import LATEST_VERSION, NOT_LIVE, OLDEST_LIVE_VERSION
 from tests.api.conftest import NODE_PATH, SECRET
 from tests.api.working import run_job
@@ -93,10 +95,30 @@ async def test_a_token_that_is_deleted_during_the_wait_is_refused(acl_api):
     token = {"X-Nomad-Token": (await api.put("/v1/acl/bootstrap")).json["SecretID"]}
     state = api.replica.state()
     set_version(state, 5)
-    asking = await held(api, "PUT", "/v1/namespace", {"Name": "a"}, token)
+    asking = await held(api, "PUT", "/v1/var/a", {"Items": {"a": "b"}}, token)
 
     api.replica.apply(DeleteTokens(at_ns=1, accessor_ids=tuple(state.acl_tokens)))
     set_version(state, LATEST_VERSION)
     await api.clock.step(0.1)
 
     assert (await asking).status == 403
+    assert api.services.keyring.ciphers() == []
+
+
+@pytest.mark.parametrize(
+    ("is_raised", "waited_s"), [(True, 0.5), (False, VERSION_S_MAX)]
+)
+async def test_a_command_of_the_next_version_waits_briefly_for_the_raise(
+    api, monkeypatch, is_raised, waited_s
+):
+    """A new cluster passes through the oldest live version until all its servers have connected."""
+    monkeypatch.setattr(settings, "LATEST_VERSION", LATEST_VERSION + 1)
+    monkeypatch.setattr(UpsertNamespace, "since", LATEST_VERSION + 1)
+    if is_raised:
+        state = api.replica.state()
+        api.clock.call_later(waited_s, lambda: set_version(state, LATEST_VERSION + 1))
+    began_s = api.clock.monotonic_s()
+
+    await api.within(2 * VERSION_S_MAX, api.put("/v1/namespace", {"Name": "a"}))
+
+    assert api.clock.monotonic_s() - began_s == pytest.approx(waited_s, abs=0.2)

@@ -5,6 +5,7 @@ idempotency keys.
 from hashlib import sha256
 
 import pytest
+from structlog.testing import capture_logs
 
 from nodestate.calls.caller import VERSION_S_MAX
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
@@ -150,6 +151,23 @@ async def test_a_live_state_is_raised_only_once_the_last_member_has_upgraded(
     await world.clock.step(VERSION_S_MAX / 2)
 
     assert world.replica.state().version == LATEST_VERSION + 1
+
+
+async def test_the_services_log_their_stop_at_a_restore_and_their_start_at_the_raise(
+    world, services
+):
+    world.proposer.gate.clear()
+    with capture_logs() as logs:
+        set_version(world.replica.state(), 3)
+        world.replica.watch.wake_all()  # as a restore does
+        await world.clock.step(1)
+        assert [one["event"] for one in logs] == ["leader services stopped"]
+
+        world.proposer.gate.set()
+        await world.clock.step(0)
+
+    told = [one["event"] for one in logs if "leader services" in one["event"]]
+    assert told == ["leader services stopped", "leader services started"]
 
 
 async def test_the_services_wait_while_a_restored_state_is_old(world, services):

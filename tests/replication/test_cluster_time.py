@@ -259,3 +259,31 @@ async def test_a_suspended_machine_catches_up(cluster, follower):
     await asyncio.sleep(POLL_S + 0.1)
 
     assert errors_s(cluster) == {0}
+
+
+@with_cluster()
+async def test_a_starting_server_takes_the_reported_time_though_no_clock_shows_it(
+    cluster,
+):
+    await asyncio.sleep(SETTLE_S)
+    cluster.kill("server2", has_power_loss=False)
+    cluster.kill("server3", has_power_loss=False)
+    move(cluster, DAY_S, "server1")
+    move(cluster, -DAY_S, "server2")
+
+    await cluster.start("server2")
+    await asyncio.sleep(SETTLE_S)
+
+    assert errors_s(cluster) == {0}
+
+
+@with_cluster()
+async def test_a_wrong_clock_is_logged_once_and_so_is_its_correction(cluster, follower):
+    follower.timekeeper._logger = logger = Mock()
+
+    for by_s in DAY_S, -DAY_S:
+        move(cluster, by_s, follower.server_id)
+        await asyncio.sleep(SETTLE_S)
+
+    logged = [one.args[0] for one in logger.method_calls]
+    assert logged == ["clock is off", "clock is right again"]
