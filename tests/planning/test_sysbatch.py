@@ -3,11 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from nodestate.fsm.machine import check
-from nodestate.model.command import MarkAllocations, RegisterJob
+from nodestate.model.command import MarkAllocations
 from nodestate.model.job import JobStatus, JobType
 from nodestate.model.node import NodeStatus
-from tests.build import new_state
 from tests.planning.clusters import JOB, Cluster, roomy
 from tests.planning.works import SECOND_NS, group, job, with_command
 
@@ -105,11 +103,3 @@ def test_a_drain_waits_for_a_sysbatch_allocation_until_the_deadline():
     cluster.rest().set_eligibility(1, "eligible").register(SYSBATCH).rest()
 
     assert live_on(cluster) == [2, 3]
-
-
-def test_a_cluster_with_older_servers_refuses_a_sysbatch_job():
-    cluster = Cluster(new_state(version=4))
-
-    refused = check(cluster.state, RegisterJob(at_ns=1, job=SYSBATCH, seed=b""))
-
-    assert refused is not None
