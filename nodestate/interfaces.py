@@ -79,6 +79,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     - `is_reached` says whether this server is connected to the member now, or is the member.
     - `has_other_directory` is set for a voter that answers with another incarnation, and so cannot
       use its vote.
+    - `is_too_old` is set if this server refuses the member, because of the member's release.
     - `release` is the version of nodestate that the member ran when it was last reached.
     - `match_index` is how much of the log the member has on disk, and `contact_s` is how long ago
       it answered. Only the leader knows these: on other servers, and for the leader itself, both
@@ -93,6 +94,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     is_leader: bool
     is_reached: bool = True
     has_other_directory: bool = False
+    is_too_old: bool = False
     release: str = UNKNOWN_RELEASE
     match_index: int | None = None
     contact_s: float | None = None

@@ -286,6 +286,7 @@ class Administration:
                     is_reached=entry.server_id == own_id
                     or self._replica.peers.is_connected(entry.server_id),
                     has_other_directory=entry.is_voter and is_other,
+                    is_too_old=entry.server_id in self._replica.peers.too_old,
                     release=self._replica.peers.release_of(entry.server_id),
                     match_index=match_index,
                     contact_s=contact_s,

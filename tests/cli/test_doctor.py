@@ -292,7 +292,34 @@ def test_a_peer_of_the_previous_release_is_named_only_to_a_permitted_caller(
 
         assert said.verdict == (WARNING, ["releases"])
         assert "server2 0.12.0" in said["releases"]["Title"]
+        assert said["releases"]["Command"].endswith("nodestate server install")
         assert "0.12.0" not in doctor(cluster.urls[0]).text
+
+
+@pytest.mark.slow
+def test_for_a_peer_that_is_too_old_doctor_advises_an_upgrade_and_no_restart(
+    monkeypatch,
+):
+    def welcome(self, hello):
+        answer = judge_hello(self, hello)
+        is_old = MACHINE.get() == "server2" and hasattr(answer, "release")
+        return replace(answer, release="0.11.0", state_version=11) if is_old else answer
+
+    judge_hello = peers.Peers.judge_hello
+    with simulated_cluster() as cluster:
+        cluster.processes[1].kill()
+        with monkeypatch.context() as patched:
+            patched.setattr(peers.Peers, "judge_hello", welcome)
+            cluster.processes[1].start()
+            time.sleep(10)
+
+            found = doctor(cluster.urls[0])["server-away"]
+
+        assert found["Title"] == "server2 is refused, because its release is too old"
+        assert "Upgrade from an older release" in found["Advice"]
+        assert not found.get("Command")
+        time.sleep(15)
+        assert doctor(cluster.urls).verdict == (OK, [])
 
 
 @pytest.mark.slow

@@ -168,7 +168,8 @@ def _about_address(address: str, error: NodestateError, severity: str) -> Findin
             check="address",
             severity=UNKNOWN,
             title=f"{address} does not know doctor",
-            advice="It is no server of nodestate. If it is Nomad's, try:",
+            advice="It is no server of nodestate, or one that needs an upgrade. If it is"
+            " Nomad's, try:",
             command="nodestate operator autopilot health",
         )
     # The cause may well be this command's own flags, so the cluster's health is unknown.

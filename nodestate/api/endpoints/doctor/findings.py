@@ -68,6 +68,8 @@ class ServerFacts(msgspec.Struct, frozen=True, kw_only=True):
     fault: str = ""
     has_other_directory: bool = False
     """Set if the asked server's log does not list this server's present data directory."""
+    is_too_old: bool = False
+    """Set if the asked server refused the server's release when it last reached the server."""
 
     @property
     def is_emptied(self) -> bool:
@@ -291,7 +293,17 @@ def _members(facts: Facts) -> Iterator[Finding]:
         name = server.name
         if facts.own.fault and not server.fault:
             continue  # the asked server's own fault explains why `server` is not heard
-        if server.is_away:
+        if server.is_away and server.is_too_old:
+            yield Finding(
+                check="server-away",
+                severity=WARNING,
+                server=name,
+                title=f"{name} is refused, because its release is too old",
+                advice="Servers run beside the previous release only. Keep its data directory,"
+                " and upgrade it as 'Upgrade from an older release' in CHANGELOG.md says. It"
+                " then catches up by itself.",
+            )
+        elif server.is_away:
             yield Finding(
                 check="server-away",
                 severity=WARNING,
@@ -333,8 +345,9 @@ def _members(facts: Facts) -> Iterator[Finding]:
             severity=WARNING,
             title=f"The servers run different releases: {listed}",
             advice="New features stay off until the upgrade is finished. On one older server"
-            " at a time, in a checkout of the new release:",
-            command=f"/opt/nodestate/bin/pip install . && {RESTART}",
+            " at a time, with the new release's wheel:",
+            command="/opt/nodestate/bin/pip install nodestate-*.whl"
+            " && nodestate server install",
         )
 
 

@@ -250,6 +250,7 @@ async def _ask_peer(backend: HttpBackend, member: Member) -> ServerFacts:
         is_voter=member.is_voter,
         answers=gauges is not None,
         has_other_directory=member.has_other_directory,
+        is_too_old=member.is_too_old,
         release=member.release,
         gauges=gauges or {},
         checkup=checkup,
