@@ -152,15 +152,19 @@ async def test_a_secret_that_cannot_be_used_is_named_in_the_hint(guarded, tmp_pa
     assert "as root" in (await typed(DRAIN)).hint
 
 
-async def test_data_dir_finds_the_node_secret_in_a_folder_that_was_moved(
+async def test_an_older_agents_card_without_data_dir_still_finds_the_node_secret(
     guarded, agents, tmp_path
 ):
     await agents.aclose()
-    moved = tmp_path / "moved"
-    moved.mkdir()
-    for name in "node.json", own_node.FILE:
-        (tmp_path / name).rename(moved / name)
+    (tmp_path / "node.toml").touch()
+    card = json.loads((tmp_path / own_node.FILE).read_text())
+    del card["data_dir"]
+    own_node.DATA.mkdir()
+    (tmp_path / "node.json").rename(own_node.DATA / "node.json")
+    (own_node.DATA / own_node.FILE).write_text(json.dumps(card))
+    assert (await typed(DRAIN)).code == 0
 
+    moved = own_node.DATA.rename(tmp_path / "moved")
     assert (await typed(f"{DRAIN} -data-dir {moved}")).code == 0
 
 

@@ -43,7 +43,8 @@ class _Card(msgspec.Struct, frozen=True):
     node_id: str
     address: str
     ca_der: bytes
-    data_dir: str
+    data_dir: str = ""
+    """Missing from the card that an agent of 0.4.0 has stored, until a newer agent starts."""
 
 
 async def announce(
@@ -139,7 +140,7 @@ def _use_secret(session: Session, card: _Card) -> str:
     is_unverified = card.ca_der and session.tls().verify_mode is ssl.CERT_NONE
     if is_unverified or not addresses <= set(card.address.split(",")):
         return f"the node's secret goes only to {card.address}, with TLS verified"
-    path = Path(args.data_dir or card.data_dir, "node.json")
+    path = Path(args.data_dir or card.data_dir or DATA, "node.json")
     try:
         identity = read_identity(path)
     except (OSError, ConfigError) as error:
