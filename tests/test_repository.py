@@ -432,8 +432,9 @@ def test_users_meet_state_versions_only_on_the_upgrade_page():
         name for name, text in pages.items() if re.search(r"(?i)state\s+version", text)
     }
 
+    for_users = naming - {"CONTRIBUTING.md", "internals/architecture.md"}
     # The reference of the log shows stored records, which depend on that version.
-    assert naming <= {"operate/upgrade.md", "CONTRIBUTING.md", "reference/server.md"}
+    assert for_users <= {"operate/upgrade.md", "reference/server.md"}
 
 
 @pytest.mark.slow
