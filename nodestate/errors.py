@@ -71,8 +71,8 @@ class TooBusyError(NoLeaderError):
     """Nothing was sent, because too much is under way; it is safe to try again later."""
 
 
-class OldStateError(NoLeaderError):
-    """Nothing was sent, because the server's state is too old to take writes; try again."""
+class BehindError(NoLeaderError):
+    """Nothing was sent, because the server's replica is too old for the request; try again."""
 
 
 class OutcomeUnknownError(NodestateError):

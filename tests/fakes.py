@@ -15,7 +15,7 @@ import pytest
 import structlog
 
 from nodestate import __version__
-from nodestate.errors import NoLeaderError, OldStateError, RequestError
+from nodestate.errors import BehindError, NoLeaderError, RequestError
 from nodestate.event_buffer import EventBuffer, attribution_of
 from nodestate.fsm import machine
 from nodestate.history.recorder import HISTORY_KEY
@@ -340,7 +340,7 @@ class FakeProposer:
         if type(command) is not RaiseVersion and not is_live(
             version, is_caught_up=True
         ):
-            raise OldStateError(NOT_LIVE)
+            raise BehindError(NOT_LIVE)
         if version < LATEST_VERSION:
             command = without_newer_fields(command, version)
         # A command that cannot be encoded must fail here, as it would in the real proposer.

@@ -44,6 +44,7 @@ from nodestate.api.shapes import (
 )
 from nodestate.api.sharing import Readers, SharedList, SharedWork
 from nodestate.api.view import Sees, View
+from nodestate.calls.authorization import make_fresh
 from nodestate.calls.caller import Backend, Caller
 from nodestate.calls.changes import FIRST_INDEX, Interest
 from nodestate.calls.options import ALL_NAMESPACES, STALE_READ, Query, ReadOptions
@@ -496,8 +497,13 @@ class HttpCall(Caller):
 
     # Writing
 
-    async def prepare_write(self) -> None:
-        """Check the idempotency key and the region, and wait until writes are taken."""
+    async def prepare_write(self, *, catches_up: bool = True) -> None:
+        """Check the idempotency key and the region, and wait until writes are taken.
+
+        Then catch up with the leader, so that the handler neither refuses a write nor lets it pass
+        because this replica lags. A frequent write saves that round trip with `catches_up=False`.
+        It must then leave every decision to the state machine, or catch up before it decides.
+        """
         headers = self.request.headers
         self._key = api_request.read_key(headers)
         if api_request.REASON in headers:
@@ -506,6 +512,10 @@ class HttpCall(Caller):
             api_request.check_region(self.query, self.backend.config)
             self.is_pretty()
         await self.wait_until_writable()
+        if catches_up:
+            with self.gate:
+                await make_fresh(self)
+            self.permit_again()
 
     @override
     async def _submit(self, command: Command) -> Accepted:

@@ -144,5 +144,5 @@ async def _index_of_cursor(call: HttpCall, view: View[Any], digest: str) -> int:
         return -1
     index = int(found["index"])
     if index > view.index(current_state()):
-        await wait_until_linearizable(call.backend, deadline_s=call.remaining_s())
+        await wait_until_linearizable(call, deadline_s=call.remaining_s())
     return index if index <= view.index(current_state()) else -1

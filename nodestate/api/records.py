@@ -17,7 +17,6 @@ from nodestate.api.route import flag
 from nodestate.calls.authorization import authorize_if
 from nodestate.calls.options import Query, ReadOptions
 from nodestate.calls.problems import Problem, ProblemError
-from nodestate.calls.waiting import wait_until_linearizable
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.keys import job_allocations_key, job_evaluations_key
 from nodestate.fsm.state import State
@@ -38,7 +37,10 @@ async def permit_change(
     capability: Capability,
     not_found: str,
 ) -> None:
-    """Refuse a write unless the caller has the capability in the record's namespace."""
+    """Refuse a write unless the caller has the capability in the record's namespace.
+
+    Call `prepare_write` first: a record that this replica lacks may already be in the log.
+    """
     backend = call.backend
 
     def check(asking: HttpCall) -> None:
@@ -51,10 +53,6 @@ async def permit_change(
             raise PermissionDeniedError(capability)
         raise ProblemError(Problem(404, not_found))
 
-    # A record that this replica lacks may already be in the log, so catch up first.
-    is_manager = call.identity().permissions.is_management
-    if not is_manager and find(backend.view.state()) is None:
-        await wait_until_linearizable(backend, deadline_s=call.remaining_s())
     await authorize_if(call, check)
 
 

@@ -21,6 +21,7 @@ from nodestate.calls.options import (
     CONSISTENT_READ,
     NO_SUCH_REGION,
     PLAIN_READ,
+    STALE_READ,
     Query,
     ReadOptions,
 )
@@ -114,17 +115,17 @@ def parse_read_options(query: Query, config: ServerConfig) -> ReadOptions:
     """Parse `wait`, then `index`, then the consistency flags."""
     wait_s = _parse_wait(query.get("wait", ""), config)
     index = parse_index(query.get("index", ""))
+    mode = read_mode(query, config)
+    return ReadOptions(index, wait_s, mode.is_stale, mode.is_consistent)
+
+
+def read_mode(query: Query, config: ServerConfig) -> ReadOptions:
+    """Return the `ReadOptions` that `stale` and `consistent` ask for; `stale` wins."""
     is_stale = read_flag(query, "stale")
+    mode = bare_read(config)
     if "consistent" in query:
-        is_consistent = read_flag(query, "consistent")
-    else:
-        is_consistent = config.read_consistency == CONSISTENT_READS
-    return ReadOptions(
-        index=index,
-        wait_s=wait_s,
-        is_stale=is_stale,
-        is_consistent=is_consistent and not is_stale,
-    )
+        mode = CONSISTENT_READ if read_flag(query, "consistent") else PLAIN_READ
+    return STALE_READ if is_stale else mode
 
 
 def check_region(query: Query, config: ServerConfig) -> None:

@@ -188,15 +188,18 @@ BLOCKING: Final = (
         {**TEXT, "pattern": DURATION},
     ),
 )
+CONSISTENT: Final = flag(
+    "consistent",
+    "True by default. With false, the answer may briefly lack a write that another server "
+    "acknowledged.",
+)
 READING: Final = (
     *BLOCKING,
     flag(
         "stale",
         "Answer without a leader, never from before what this server has served.",
     ),
-    flag(
-        "consistent", "See every write acknowledged before, whichever server is asked."
-    ),
+    CONSISTENT,
     PRETTY,
     REGION,
 )

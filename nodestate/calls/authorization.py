@@ -1,12 +1,12 @@
 """Checks a caller's permission, although this server's copy of the ACLs may lag.
 
 A refusal is checked again after catching up with the leader, so a token that was just made on
-another server works here.
+another server works here. If this server cannot catch up, the answer is a 503 and no refusal.
 
 A permission that was revoked on the leader but not yet here does no harm. A write carries the
 ACL indexes at which it was permitted, and the state machine refuses the write if they have
-changed. Consistent reads, actions that write no log entry, and writes by a node's SecretID are
-checked after catching up.
+changed. Reads that do not opt out, actions that write no log entry, and writes by a node's SecretID
+are checked after catching up.
 """
 
 from collections.abc import Callable, Iterable
@@ -23,9 +23,9 @@ from nodestate.calls.problems import (
     refused,
 )
 from nodestate.calls.waiting import (
-    is_recovered,
     wait_until_linearizable,
     wait_until_recovered,
+    why_behind,
 )
 from nodestate.errors import NoLeaderError, OutcomeUnknownError, PermissionDeniedError
 from nodestate.fsm.state import State
@@ -44,7 +44,7 @@ ADMISSION_S_MAX: Final = 3.0
 async def authorize(call: Caller, need: Need) -> None:
     """Identify the caller, and raise unless the caller has the permission `need`.
 
-    A refusal is checked again after trying to catch up with the leader.
+    A refusal is checked again after catching up with the leader; see `_catch_up_for_refusal`.
 
     A granted permission is checked again after catching up in two cases: the need `is_exclusive`,
     or an agent writes with only its node's SecretID. A failure to catch up then raises
@@ -60,12 +60,11 @@ async def authorize(call: Caller, need: Need) -> None:
             raise
         # After its start, a server may lack every token until it has recovered its state.
         # Wait for the recovery instead of answering 403.
-        was_recovered = is_recovered(call.backend)
         await wait_until_recovered(call)
         if _shows_first_token(call):
             await _bootstrap_by_digest(call)
-        elif not await _try_to_catch_up(call) and was_recovered:
-            raise
+        else:
+            await _catch_up_for_refusal(call)
         await wait_for_admission(call)
     else:
         is_exclusive = need.is_exclusive or call.is_agents_change()
@@ -78,14 +77,13 @@ async def authorize(call: Caller, need: Need) -> None:
 async def authorize_if(call: Caller, check: Callable[[Any], None]) -> None:
     """Run a permission check that needs the record or the body, and keep it for `permit_again`.
 
-    `check` gets the call, and refuses by raising. After a refusal, this server tries to catch up
-    with the leader and checks once more. If it cannot catch up, the first refusal is raised.
+    `check` gets the call, and refuses by raising. After a refusal, this server catches up with
+    the leader and checks once more; see `_catch_up_for_refusal`.
     """
     try:
         call.permit_if(check)
     except (ProblemError, PermissionDeniedError):
-        if not await _try_to_catch_up(call):
-            raise
+        await _catch_up_for_refusal(call)
         call.permit_again()
         call.permit_if(check)
 
@@ -153,7 +151,16 @@ def _is_stale_read(call: Caller) -> bool:
     return stale is not None and (stale == "" or parse_bool(stale) is True)
 
 
-async def _try_to_catch_up(call: Caller) -> bool:
+async def _catch_up_for_refusal(call: Caller) -> None:
+    """Catch up briefly, or raise `NoLeaderError`: the token may be newer than this replica.
+
+    A `?stale` read goes by the replica as it is.
+    """
+    if not (call.is_current or await try_to_catch_up(call) or _is_stale_read(call)):
+        raise why_behind(call.backend)
+
+
+async def try_to_catch_up(call: Caller) -> bool:
     """Try for up to `FRESH_S_MAX` to catch up with the leader, and say whether that succeeded.
 
     Returns `False` at once for a `?stale` read, and if no leader is known.
@@ -163,7 +170,7 @@ async def _try_to_catch_up(call: Caller) -> bool:
         return False
     try:
         await wait_until_linearizable(
-            backend, deadline_s=min(FRESH_S_MAX, call.remaining_s())
+            call, deadline_s=min(FRESH_S_MAX, call.remaining_s())
         )
     except NoLeaderError:
         return False
@@ -179,7 +186,7 @@ async def make_fresh(call: Caller) -> None:
     while True:
         await call.wait_for_leader()
         try:
-            await wait_until_linearizable(call.backend, deadline_s=call.remaining_s())
+            await wait_until_linearizable(call, deadline_s=call.remaining_s())
         except NoLeaderError:
             if call.is_out_of_time():
                 raise
@@ -212,7 +219,7 @@ async def is_refused_early(call: Caller, is_refused: Callable[[State], bool]) ->
     backend = call.backend
     if not backend.config.acl_enabled or not is_refused(backend.view.state()):
         return False
-    if call.has_used_key() or not await _try_to_catch_up(call):
+    if call.has_used_key() or not await try_to_catch_up(call):
         return False
     return is_refused(backend.view.state())
 

@@ -46,8 +46,8 @@ from nodestate.calls.problems import (
 from nodestate.clock import Clock, IdSource
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import (
+    BehindError,
     NoLeaderError,
-    OldStateError,
     PermissionDeniedError,
     RequestError,
 )
@@ -259,7 +259,8 @@ class Caller(ABC):
 
     Each protocol has a subclass, such as `HttpCall`. `id_text` is the id that the request names,
     as written, and `query` has the request's parameters. `is_replayed` is set when the outcome
-    comes from an earlier request with the same idempotency key.
+    comes from an earlier request with the same idempotency key. `is_current` is set once the
+    replica has every write that was acknowledged before the request came.
     """
 
     is_over_http: ClassVar[bool] = True
@@ -272,6 +273,7 @@ class Caller(ABC):
         "_rights",
         "backend",
         "id_text",
+        "is_current",
         "is_replayed",
         "query",
         "reason",
@@ -285,6 +287,7 @@ class Caller(ABC):
         self.id_text = id_text
         self.query = query
         self.started_at_s = started_at_s
+        self.is_current = False
         self.is_replayed = False
         self.reason = ""
         self._checks: tuple[Callable[[Any], None], ...] = ()
@@ -545,7 +548,7 @@ class Caller(ABC):
             return
         while not backend.is_live():
             if self.is_out_of_time() or backend.is_stopping:
-                raise OldStateError(NOT_LIVE)
+                raise BehindError(NOT_LIVE)
             await self.pause()
         self.permit_again()
 

@@ -57,8 +57,9 @@ async def changed_names(
 
     await wait_until_fresh(caller, options)
     newest = own_index()
-    if not all(0 < index <= newest for index in indexes.values()):
-        await wait_until_linearizable(backend, deadline_s=caller.remaining_s())
+    is_behind = not all(0 < index <= newest for index in indexes.values())
+    if is_behind and not caller.is_current:
+        await wait_until_linearizable(caller, deadline_s=caller.remaining_s())
         caller.permit_again()
         newest = own_index()
     if backend.config.acl_enabled and not is_trusted(view.state(), key):

@@ -11,9 +11,9 @@ from typing import Final
 import msgspec
 
 from nodestate.errors import (
+    BehindError,
     NodestateError,
     NoLeaderError,
-    OldStateError,
     OutcomeUnknownError,
     PermissionDeniedError,
     RequestError,
@@ -78,6 +78,10 @@ NOT_CURRENT: Final = Problem(
     "not even if they may be stale",
     _RETRY,
 )
+NOT_CAUGHT_UP: Final = (
+    "this server has a leader, but did not catch up with it in time: try again, or ask "
+    "another server"
+)
 NOT_RECOVERED: Final = {
     stage: Problem(503, f"{NO_LEADER}: {reason}", _RETRY)
     for stage, reason in {
@@ -104,7 +108,7 @@ def problem_of(error: NodestateError) -> Problem:
         case PermissionDeniedError():
             need = b"X-Nodestate-Need: %b\r\n" % str(error).encode("ascii")
             return Problem(403, PERMISSION_DENIED, need)
-        case TooBusyError() | OldStateError():
+        case TooBusyError() | BehindError():
             return Problem(503, str(error), _RETRY)
         case NoLeaderError():
             return Problem(503, NO_LEADER, _RETRY)

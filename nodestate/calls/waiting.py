@@ -10,9 +10,16 @@ from typing import Final
 from nodestate.calls.caller import Backend, Caller, client_of
 from nodestate.calls.changes import Interest
 from nodestate.calls.options import ReadOptions
-from nodestate.calls.problems import NO_LEADER, NOT_RECOVERED, ProblemError, too_many
+from nodestate.calls.problems import (
+    NO_LEADER,
+    NOT_CAUGHT_UP,
+    NOT_RECOVERED,
+    ProblemError,
+    too_many,
+)
 from nodestate.clock import TIMER_GRAIN_S
 from nodestate.errors import (
+    BehindError,
     NoLeaderError,
     OutcomeUnknownError,
 )
@@ -22,15 +29,19 @@ from nodestate.watch import WatchKey
 
 JITTER_PART: Final = 16
 """A wait is extended by up to 1/16, so that waiters do not all time out together."""
+STOPPING_S_MAX: Final = 0.5
+"""How long a blocking read waits for the leader once its server stops. If all servers stop
+together, no leader answers."""
 
 
 async def wait_until_fresh(call: Caller, options: ReadOptions) -> None:
     """Return when the replica may answer; `NoLeaderError` if that takes too long.
 
     A stale read waits only after a restart; if that wait fails, it raises the 503 of
-    `wait_until_recovered` instead of `NoLeaderError`. A consistent read waits for a ReadIndex
-    round. Any other read needs a state that is at most `read_staleness_max_s` old, so that a server
-    that is cut off or far behind stops answering. After a wait the permission is checked again.
+    `wait_until_recovered` instead of `NoLeaderError`. A consistent read, which is the default,
+    waits for ReadIndex. A read with `consistent=false` needs a state that is at most
+    `read_staleness_max_s` old, so that a server that is cut off or far behind stops answering.
+    After a wait the permission is checked again.
     """
     backend = call.backend
     if options.is_stale:
@@ -38,7 +49,9 @@ async def wait_until_fresh(call: Caller, options: ReadOptions) -> None:
             return
         await wait_until_recovered(call)
     elif options.is_consistent:
-        await wait_until_linearizable(backend, deadline_s=call.remaining_s())
+        if call.is_current:
+            return
+        await wait_until_linearizable(call, deadline_s=call.remaining_s())
     elif is_fresh(backend):
         return
     else:
@@ -75,17 +88,25 @@ async def _wait_until_recent(call: Caller) -> None:
     backend = call.backend
     while not is_fresh(backend):
         if call.is_out_of_time() or backend.is_stopping:
-            raise NoLeaderError(NO_LEADER)
+            raise why_behind(backend)
         await call.pause()
 
 
-async def wait_until_linearizable(backend: Backend, *, deadline_s: float) -> None:
+async def wait_until_linearizable(call: Caller, *, deadline_s: float) -> None:
     """Return when the replica shows every write acknowledged so far, else `NoLeaderError`."""
     try:
-        await backend.view.wait_until_linearizable(deadline_s=deadline_s)
-    except OutcomeUnknownError:
+        await call.backend.view.wait_until_linearizable(deadline_s=deadline_s)
+    except (NoLeaderError, OutcomeUnknownError):
         # A read has no outcome that could be unknown: it simply failed.
-        raise NoLeaderError(NO_LEADER) from None
+        raise why_behind(call.backend) from None
+    call.is_current = True
+
+
+def why_behind(backend: Backend) -> NoLeaderError:
+    """Return the error of a request for which the replica did not catch up."""
+    if backend.leadership.status().leader_id is None:
+        return NoLeaderError(NO_LEADER)
+    return BehindError(NOT_CAUGHT_UP)
 
 
 def is_fresh(backend: Backend) -> bool:
@@ -182,7 +203,9 @@ async def wait_until(
     if options.is_consistent:
         # The blocking wait does not count against the request's deadline.
         deadline_s = backend.config.propose_timeout_s
-        await wait_until_linearizable(backend, deadline_s=deadline_s)
+        if backend.is_stopping:
+            deadline_s = STOPPING_S_MAX
+        await wait_until_linearizable(call, deadline_s=deadline_s)
     elif not (options.is_stale or is_fresh(backend)):
         # This server was cut off or frozen during the wait, so its replica may be old.
         call.restart_clock()

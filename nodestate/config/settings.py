@@ -217,7 +217,7 @@ class ServerConfig(
     read_staleness_max_s: Annotated[
         float,
         _number(
-            "a server that heard from no leader for longer refuses plain reads",
+            "a server that heard from no leader for longer refuses reads with consistent=false",
             ge=0.1,
             le=3600,
         ),
@@ -225,11 +225,11 @@ class ServerConfig(
     read_consistency: Annotated[
         str,
         _one_of(
-            "mode of reads that say neither stale nor consistent",
+            "mode of reads that name none; `default` is as consistent=false",
             DEFAULT_READS,
             CONSISTENT_READS,
         ),
-    ] = DEFAULT_READS
+    ] = CONSISTENT_READS
     blocking_wait_s_default: Annotated[
         float,
         _number("default wait of a blocking query", ge=0.001, le=3600),

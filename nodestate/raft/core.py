@@ -675,7 +675,7 @@ class Engine(SyncObjBase):
         return index, term
 
     def await_commit(self, peer_id: str, index: int) -> None:
-        """Record that a follower proposed entry `index`, so its commit is sent without delay.
+        """Record that a follower waits for entry `index`, so its commit is sent without delay.
 
         During a streak of writes, the leader holds the commit index back until the next entry
         (`STREAK_COMMITS_MIN`). It must not do so here, because a client is waiting on that
@@ -683,7 +683,7 @@ class Engine(SyncObjBase):
         """
         progress = self._followers.get(peer_id)
         if progress is not None:
-            progress.awaited_index = index
+            progress.awaited_index = max(progress.awaited_index, index)
 
     def _end_streak(self) -> None:
         """End the streak of writes, so that the next tick sends any commit index held back.
@@ -1050,6 +1050,26 @@ class Engine(SyncObjBase):
         )
         self._is_round_due = True
         self._wake()
+
+    def read_index_for(self, peer_id: str, term: int) -> int | None:
+        """Return the commit index for a peer's read, if that needs no round; otherwise `None`.
+
+        The peer was in `term` after the read began, and this server leads in that term now. If
+        the two are a majority of the voters, no later leader was elected before the read began:
+        one of the two would have voted for it, and left this term.
+
+        The caller must check that the peer has the member's incarnation. A server that has lost its
+        disk has forgotten its votes.
+        """
+        if term != self._term or not self.is_ready_to_lead():
+            return None
+        if not self._has_majority((self._server_id, peer_id)):
+            return None
+        # The read waits for this index, so a commit index that is held back is sent now.
+        self.await_commit(peer_id, self._commit_index)
+        if self._streak_count >= STREAK_COMMITS_MIN:
+            self._wake()
+        return self._commit_index
 
     def _settle_read(self) -> None:
         """Finish the open ReadIndex round if a majority has answered it."""

@@ -95,8 +95,7 @@ class Progress:
         self.acked_sequence = 0
         self.sent_commit_index = 0
         self.awaited_index = 0
-        """The last entry that this follower proposed. A client on the follower waits for that
-        entry's commit."""
+        """The last entry whose commit a client on this follower waits for, to write or to read."""
         self.reset_sequence = 0
         """The last message that was sent before the follower was found to have lost entries.
         Replies to messages up to this sequence may acknowledge the lost entries."""
@@ -140,8 +139,7 @@ class Progress:
         """Say whether the follower was sent the whole log and the commit index.
 
         Always false while the follower is being probed or installs a snapshot. With
-        `is_commit_held`, an older commit index is enough if it covers the last entry that this
-        follower proposed.
+        `is_commit_held`, an older commit index is enough if it covers `awaited_index`.
         """
         if self.is_probing or self.is_installing or self.next_index <= last_index:
             return False

@@ -6,6 +6,8 @@ lost, may still have been carried out.
 A linearizable read needs the leader's commit index, confirmed by a majority in a round that began
 after the read did (ReadIndex, Raft thesis, 6.4). All reads that wait share the next round. A
 follower asks the leader for that index, and waits until it has applied the entry at that index.
+The follower's request has its term, and so counts as its confirmation. With three voters, the
+leader therefore answers without a round.
 """
 
 import asyncio
@@ -56,10 +58,11 @@ the `Answerer`."""
 
 
 class _OpenRequest:
-    __slots__ = ("answer", "peer_id")
+    __slots__ = ("answer", "kind", "peer_id")
 
-    def __init__(self, peer_id: str) -> None:
+    def __init__(self, peer_id: str, kind: int) -> None:
         self.peer_id = peer_id
+        self.kind = kind
         self.answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
     def fail(self, error: NodestateError) -> None:
@@ -147,7 +150,7 @@ class PeerRequests:
         request_id = self._last_id
         if not self._send(peer_id, PeerRequest(request_id, body, kind)):
             raise NoLeaderError(NO_LEADER)
-        waiting = self._open[request_id] = _OpenRequest(peer_id)
+        waiting = self._open[request_id] = _OpenRequest(peer_id, kind)
         timer = self._clock.call_later(deadline_s, waiting.expire)
         try:
             return await waiting.answer
@@ -245,11 +248,19 @@ class PeerRequests:
                     )
                 )
 
+    def on_leader_changed(self) -> None:
+        """Fail the open ReadIndex requests, so that reads do not wait for a frozen leader."""
+        for waiting in self._open.values():
+            if waiting.kind == READ_INDEX:
+                waiting.fail(NoLeaderError(NO_LEADER))
 
-ROUND_S_MAX: Final = 1.0
-"""How long a follower waits for the leader's answer to a ReadIndex request."""
+
+ANSWER_S_MIN: Final = 1.0
+"""How long a follower at least waits for the answer to a ReadIndex request, before it asks again.
+It adds the age of its last contact with the leader, which grows with the network's delay."""
 RETRY_S: Final = 0.05
 INDEX_BYTES: Final = 8
+TERM_BYTES: Final = 8
 DEADLINE_GRAIN_S: Final = 0.05
 """The deadlines of all reads are checked together at this interval: a timer for each read would
 cost more."""
@@ -304,8 +315,11 @@ class Reads:
         if engine is None:
             raise NoLeaderError(NO_LEADER)
         if not engine.is_leader():
+            # The term is read here, after the round's last read has joined.
             answer = await self._replica.peer_requests.ask_leader(
-                b"", deadline_s=ROUND_S_MAX, kind=READ_INDEX
+                engine.term().to_bytes(TERM_BYTES, "big"),
+                deadline_s=ANSWER_S_MIN + (engine.last_contact_s() or 0.0),
+                kind=READ_INDEX,
             )
             if len(answer) != INDEX_BYTES:
                 raise NoLeaderError(f"the leader gave {len(answer)} bytes for an index")
@@ -318,6 +332,19 @@ class Reads:
         if index is None:
             raise NoLeaderError(NO_LEADER)
         return index
+
+    def reply_at_once(self, member_id: str, request: PeerRequest) -> PeerReply | None:
+        """Return the reply to a member's ReadIndex request, or `None` if that takes a round.
+
+        A follower of 0.12.0 sends no term, and always gets a round.
+        """
+        engine = self._replica.engine
+        if engine is None or len(request.body) != TERM_BYTES:
+            return None
+        index = engine.read_index_for(member_id, int.from_bytes(request.body, "big"))
+        if index is None:
+            return None
+        return PeerReply(request.request_id, index.to_bytes(INDEX_BYTES, "big"), "")
 
     async def _answer(self, _: bytes) -> bytes:
         """Return the commit index for a follower's read, once a majority confirms this leader.

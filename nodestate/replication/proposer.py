@@ -14,8 +14,8 @@ from typing import Final
 from nodestate.clock import TIMER_GRAIN_S, IdSource, Timer
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import (
+    BehindError,
     NoLeaderError,
-    OldStateError,
     OutcomeUnknownError,
     TooBusyError,
 )
@@ -96,7 +96,7 @@ class LogProposer:
 
         Retries for up to `deadline_s` seconds. Each attempt appends the same bytes, and the state
         machine applies an id only once, however often it is in the log. Raises NoLeaderError
-        (TooBusyError under overload, OldStateError if the state stays too old) if the command
+        (TooBusyError under overload, BehindError if the state stays too old) if the command
         certainly has no effect, OutcomeUnknownError if it may have one, and RequestError if it is
         too large. A refusal by the state machine is returned, not raised, and may come from a check
         before the command enters the log.
@@ -223,7 +223,7 @@ class LogProposer:
             elif replica.status().leader_id is None:
                 raise NoLeaderError(NO_LEADER)
             else:
-                raise OldStateError(NOT_LIVE)
+                raise BehindError(NOT_LIVE)
         return self._checked(command)
 
     def _begin_anew(self, stale: Pending) -> Pending:
@@ -240,11 +240,11 @@ class LogProposer:
     def _checked(self, command: Command) -> Command | Refused:
         """Return the refusal of `machine.check`, or else the command as it may enter the log.
 
-        Fields that are newer than the state's version are dropped. Raises OldStateError if the
+        Fields that are newer than the state's version are dropped. Raises BehindError if the
         command must wait until the leader has raised the state's version.
         """
         if self._is_too_old_for(command):
-            raise OldStateError(NOT_LIVE)
+            raise BehindError(NOT_LIVE)
         state = self._replica.state()
         # A command that makes the state machine raise must fail here, where it costs one
         # request: as an entry of the log it would stop every server.

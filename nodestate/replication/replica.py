@@ -73,7 +73,13 @@ from nodestate.replication.formation import (
     first_entry,
     read_first_entry,
 )
-from nodestate.replication.leader_calls import HISTORY, KEYRING, PeerRequests, Reads
+from nodestate.replication.leader_calls import (
+    HISTORY,
+    KEYRING,
+    READ_INDEX,
+    PeerRequests,
+    Reads,
+)
 from nodestate.replication.outages import LastOutage
 from nodestate.replication.peers import Peers
 from nodestate.replication.preparation import Preparation
@@ -496,6 +502,7 @@ class Replica:
         if engine.leader_id() != self._leader_id:
             self._leader_id = engine.leader_id()
             self._leader_changes.add()
+            self.peer_requests.on_leader_changed()
             self._logger.info(
                 "leader changed", leader=self._leader_id, term=engine.term()
             )
@@ -810,7 +817,7 @@ class Replica:
             case ProposalReply():
                 self.appender.on_reply(peer_id, message)
             case PeerRequest():
-                self.peer_requests.on_request(peer_id, message)
+                self._on_request(peer_id, message)
             case PeerReply():
                 self.peer_requests.on_answer(peer_id, message)
             case StateDigest():
@@ -818,6 +825,15 @@ class Replica:
             case DigestVerdict():
                 if self.engine is not None and peer_id == self.engine.leader_id():
                     self._agreement.on_verdict(message)
+
+    def _on_request(self, peer_id: str, request: PeerRequest) -> None:
+        reply = None
+        if request.kind == READ_INDEX and self.peers.has_member_incarnation(peer_id):
+            reply = self._reads.reply_at_once(peer_id, request)
+        if reply is None:
+            self.peer_requests.on_request(peer_id, request)
+        else:
+            self.peers.send(peer_id, reply)
 
     def on_connected(self, peer_id: str) -> None:
         """Take note that a peer can be sent messages."""

@@ -134,6 +134,7 @@ class Arguments(Record, frozen=True, kw_only=True):
 
     min_query_index: int = 0
     max_query_time: int = 0
+    allow_stale: bool = False
     alloc_ids: list[str] | None = None
     drain_strategy: DrainStrategy | None = None
     mark_eligible: bool = False
@@ -471,9 +472,10 @@ async def _read_for_template(
 ) -> tuple[State, Message]:
     """Wait as a template's blocking read asks; return the state and the reply's common fields.
 
-    This answers even without a leader, because an agent kills a running task whose template has had
-    errors for some minutes. The leader is asked only if the template has seen a higher index than
-    this server has.
+    Templates send `AllowStale`, and are answered even without a leader: an agent kills a running
+    task whose template has had errors for some minutes. The leader is then asked only if the
+    template has seen a higher index than this server has. A user's read through an agent's HTTP
+    port lacks `AllowStale`, and is linearizable.
     """
     sent, call.outlasts_leader = to_struct(call.body, Arguments), True
     view, offset_of = call.backend.view, attrgetter("agent_index_offset")
@@ -488,8 +490,9 @@ async def _read_for_template(
     if sent.min_query_index > 0:
         await wait_for_news(call, _options(call, sent), interest, log_index, offset_of)
         call.restart_clock()
-        if index() < sent.min_query_index:
-            await make_fresh(call)
+    if not sent.allow_stale or index() < sent.min_query_index:
+        await make_fresh(call)
+        call.permit_again()
     return view.state(), {"Index": index(), "KnownLeader": True}
 
 

@@ -161,3 +161,16 @@ async def put_while(guarded, secret, *changes, path=f"{NODE_PATH}/drain", body=D
 
 def registration(node_id=NEW_NODE, secret=SECRET):
     return {"Node": node_body(node_id, SecretID=secret)}
+
+
+def lagging(replica, *commands):
+    """Let writes that another server acknowledged arrive only when the replica catches up."""
+    wait = replica.wait_until_linearizable
+
+    async def catch_up(*, deadline_s):
+        for command in commands:
+            replica.apply(command)
+        replica.wait_until_linearizable = wait
+        return await wait(deadline_s=deadline_s)
+
+    replica.wait_until_linearizable = catch_up

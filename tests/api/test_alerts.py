@@ -19,8 +19,7 @@ from nodestate.model.node import CONDITIONS_MAX
 from nodestate.model.settings import VERSION, StateVersion
 from nodestate.model.versions import LATEST_VERSION
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
-from tests.api.guarding import KEY, READER, WRITER
-from tests.api.test_authorization import lagging
+from tests.api.guarding import KEY, READER, WRITER, lagging
 from tests.fakes import as_old_release
 from tests.fsm.acls import delete_tokens, uuid
 from tests.fsm.saving import load, pieces_of
@@ -322,13 +321,13 @@ async def test_a_lagging_server_applies_a_firing_alert_whose_condition_was_clear
     body = notification(firing(instance=NODE_ID))
     await guarded.put(PATH, WRITER, body)
     cleared = SetConditions(key=KEY, reports=(ConditionReport("DiskFull"),), at_ns=1)
-    lagging(guarded, cleared)
+    lagging(guarded.api.replica, cleared)
 
     assert (await guarded.put(PATH, WRITER, body)).json["ChangedCount"] == 1
 
 
 async def test_a_revoked_token_learns_nothing_about_nodes(guarded):
-    lagging(guarded, delete_tokens(uuid(5)))
+    lagging(guarded.api.replica, delete_tokens(uuid(5)))
 
     assert (await guarded.put(PATH, WRITER, notification(firing()))).status == 403
 

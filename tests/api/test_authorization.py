@@ -9,6 +9,7 @@ import pytest
 from nodestate.acl.permissions import Resolver
 from nodestate.calls.authorization import FRESH_S_MAX
 from nodestate.calls.caller import caller_of, client_of
+from nodestate.calls.problems import NOT_CAUGHT_UP
 from nodestate.errors import NoLeaderError
 from nodestate.fsm.state import State
 from nodestate.model.acl import CLIENT, MANAGEMENT, ACLToken, secret_digest
@@ -46,6 +47,7 @@ from tests.api.guarding import (
     READS_ALL,
     WRITER,
     guard,
+    lagging,
     put_while,
     registration,
     told,
@@ -464,25 +466,11 @@ async def test_a_pending_write_that_stays_permitted_after_an_acl_change_applies_
 # Where this server lags behind
 
 
-def lagging(guarded, *commands):
-    """Let what was done elsewhere come to be known here once the leader is asked."""
-    replica = guarded.api.replica
-    wait = replica.wait_until_linearizable
-
-    async def catch_up(*, deadline_s):
-        for command in commands:
-            guarded.apply(command)
-        replica.wait_until_linearizable = wait
-        return await wait(deadline_s=deadline_s)
-
-    replica.wait_until_linearizable = catch_up
-
-
 NEW = put_tokens(new_token(9, policies=("writing",)))
 
 
 async def test_a_lagging_server_accepts_a_newly_created_token(guarded):
-    lagging(guarded, NEW)
+    lagging(guarded.api.replica, NEW)
 
     assert (await guarded.put(f"{NODE_PATH}/drain", secret_of(9), DRAIN)).status == 200
 
@@ -492,7 +480,7 @@ async def test_a_lagging_server_checks_node_pool_writes_against_the_newest_polic
 ):
     secret = guarded.may(pools='node_pool "a" { policy = "write" }')
     rules = 'node_pool "b" { policy = "write" }'
-    lagging(guarded, put_policies(**{"pools-21": rules}))
+    lagging(guarded.api.replica, put_policies(**{"pools-21": rules}))
 
     answer = await guarded.put("/v1/node/pools", secret, {"Name": "b"})
     gone = await guarded.put("/v1/node/pools", secret, {"Name": "a"})
@@ -501,19 +489,19 @@ async def test_a_lagging_server_checks_node_pool_writes_against_the_newest_polic
 
 
 async def test_a_stale_read_uses_only_locally_known_tokens(guarded):
-    lagging(guarded, NEW)
+    lagging(guarded.api.replica, NEW)
 
     assert told(await guarded.get("/v1/nodes?stale", secret_of(9))) == NOT_FOUND
 
 
-async def test_a_token_deleted_elsewhere_permits_no_consistent_read(guarded):
-    lagging(guarded, delete_tokens(uuid(4)))
+async def test_a_token_deleted_elsewhere_permits_no_read(guarded):
+    lagging(guarded.api.replica, delete_tokens(uuid(4)))
 
-    assert told(await guarded.get("/v1/nodes?consistent", READER)) == NOT_FOUND
+    assert told(await guarded.get("/v1/nodes", READER)) == NOT_FOUND
 
 
 async def test_a_token_deleted_elsewhere_cannot_transfer_leadership(guarded):
-    lagging(guarded, delete_tokens(uuid(6)))
+    lagging(guarded.api.replica, delete_tokens(uuid(6)))
 
     answer = await guarded.put(
         "/v1/operator/raft/transfer-leadership", KINDS["management"]
@@ -551,7 +539,7 @@ async def test_the_secret_of_a_node_replaced_elsewhere_cannot_drain_the_new_node
 async def test_a_token_deleted_elsewhere_is_refused_after_a_retried_read_index(
     guarded, method, path
 ):
-    lagging(guarded, delete_tokens(uuid(6)))
+    lagging(guarded.api.replica, delete_tokens(uuid(6)))
     replica = guarded.api.replica
     catch_up, is_lost = replica.wait_until_linearizable, [True]
 
@@ -579,10 +567,13 @@ async def test_saving_a_snapshot_is_503_if_the_leader_never_answers(guarded):
         assert (await guarded.api.within(60, asking)).status == 503
 
 
-async def test_without_a_leader_an_unknown_token_is_refused_at_once(guarded):
+async def test_without_a_leader_an_unknown_token_gets_503_at_once(guarded):
     guarded.api.leadership.leader_id = None
 
-    assert told(await guarded.get("/v1/nodes", KINDS["unknown"])) == NOT_FOUND
+    answer = await guarded.get("/v1/nodes", KINDS["unknown"])
+
+    assert told(answer) == (503, "No cluster leader")
+    assert told(await guarded.get("/v1/nodes?stale", KINDS["unknown"])) == NOT_FOUND
     assert (await guarded.get("/v1/nodes?stale", READER)).status == 200
 
 
@@ -593,7 +584,10 @@ async def test_an_unknown_token_is_checked_with_the_leader_once_with_a_short_dea
     replica.linearizable_deadlines_s.clear()
     replica.read_errors.append(NoLeaderError("No cluster leader"))
 
-    assert told(await guarded.get("/v1/nodes", KINDS["unknown"])) == NOT_FOUND
+    assert told(await guarded.get("/v1/nodes", KINDS["unknown"])) == (
+        503,
+        NOT_CAUGHT_UP,
+    )
     assert replica.linearizable_deadlines_s == [FRESH_S_MAX]
 
 
@@ -601,7 +595,7 @@ async def test_a_malformed_or_known_token_needs_no_read_index(guarded):
     guarded.api.replica.linearizable_deadlines_s.clear()
 
     await guarded.get("/v1/nodes", KINDS["malformed"])
-    await guarded.get("/v1/nodes", READER)
+    await guarded.get("/v1/nodes?consistent=false", READER)
 
     assert guarded.api.replica.linearizable_deadlines_s == []
 
@@ -612,13 +606,12 @@ async def test_a_malformed_or_known_token_needs_no_read_index(guarded):
 async def after_a_wait(guarded, path, secret, change):
     """Ask a server that was cut off, and have the change come with its recovery."""
     api = guarded.api
-    api.replica.caught_up = False
-    timers_before = api.clock.timer_count()
+    api.replica.read_gate.clear()
+    count = len(api.replica.linearizable_deadlines_s)
     asking = asyncio.create_task(guarded.get(path, secret))
-    await api.until(lambda: api.clock.timer_count() > timers_before)
+    await api.until(lambda: len(api.replica.linearizable_deadlines_s) > count)
     guarded.apply(change)
-    api.replica.caught_up = True
-    await api.pass_time(asking, 1.0)
+    api.replica.read_gate.set()
     return await asking
 
 
@@ -638,7 +631,7 @@ async def test_a_server_that_was_cut_off_refuses_a_token_deleted_meanwhile(
 async def test_a_stream_that_waits_for_an_index_is_authorized_after_catching_up(
     guarded,
 ):
-    lagging(guarded, delete_tokens(uuid(4)))
+    lagging(guarded.api.replica, delete_tokens(uuid(4)))
 
     answer = await guarded.get("/v1/event/stream?topic=Node&index=999", READER)
 
@@ -649,7 +642,7 @@ async def test_a_stream_that_waits_for_an_index_is_authorized_after_catching_up(
 async def test_a_management_token_deleted_elsewhere_cannot_read_a_tokens_secret(
     guarded, parameters
 ):
-    lagging(guarded, delete_tokens(uuid(6)))
+    lagging(guarded.api.replica, delete_tokens(uuid(6)))
 
     path = f"/v1/acl/token/{uuid(5)}{parameters}"
 
@@ -661,7 +654,7 @@ async def test_a_management_token_deleted_elsewhere_cannot_read_a_tokens_secret(
 async def test_a_management_token_deleted_elsewhere_cannot_save_a_snapshot(
     guarded, parameters
 ):
-    lagging(guarded, delete_tokens(uuid(6)))
+    lagging(guarded.api.replica, delete_tokens(uuid(6)))
 
     answer = await guarded.get(
         f"/v1/operator/snapshot{parameters}", KINDS["management"]

@@ -7,6 +7,8 @@ import asyncio
 
 import pytest
 
+from nodestate.calls.problems import NOT_CAUGHT_UP
+from nodestate.calls.waiting import STOPPING_S_MAX
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET
 from tests.api.guarding import READER, WRITER, guard, told
@@ -271,7 +273,7 @@ async def test_blocking_readers_of_one_list_get_the_same_gzip_body(make_api):
 # Where a server is cut off, or stands still, while somebody waits
 
 
-async def cut_off(api, query=""):
+async def cut_off(api, query="&consistent=false"):
     """Return a read whose wait has ended since no leader is heard."""
     index = (await api.register()).index
     path = f"{NODE_PATH}?index={index}&wait=60s{query}"
@@ -299,7 +301,7 @@ async def test_a_blocking_query_gets_503_if_leader_contact_does_not_return(api):
 
     await api.pass_time(reading, 10)
 
-    assert told(await reading) == (503, "No cluster leader")
+    assert told(await reading) == (503, NOT_CAUGHT_UP)
 
 
 async def test_a_stale_blocking_query_is_answered_without_leader_contact(api):
@@ -328,7 +330,8 @@ async def test_a_consistent_read_uses_one_read_index_and_reports_zero_last_conta
     api.leadership.last_contact_s = 3.5
     mark = "&" if "?" in path else "?"
 
-    plain, consistent = await api.get(path), await api.get(f"{path}{mark}consistent")
+    plain = await api.get(f"{path}{mark}consistent=false")
+    consistent = await api.get(path)
 
     assert contact(plain) == ("true", "3500")
     assert contact(consistent) == KNOWN_NOW
@@ -359,13 +362,19 @@ async def test_a_consistent_read_includes_entries_applied_during_read_index(api)
 
 
 @pytest.mark.parametrize("error", [NoLeaderError("x"), OutcomeUnknownError("x")])
-async def test_a_consistent_read_gets_503_if_read_index_fails(api, error):
+@pytest.mark.parametrize(
+    ("leader_id", "text"), [(None, "No cluster leader"), ("server2", NOT_CAUGHT_UP)]
+)
+async def test_a_read_whose_read_index_fails_says_whether_there_is_a_leader(
+    api, error, leader_id, text
+):
     await api.register()
+    api.leadership.lose(leader_id)
     api.replica.read_errors.append(error)
 
-    answer = await api.get("/v1/nodes?consistent")
+    answer = await api.get("/v1/nodes")
 
-    assert told(answer) == (503, "No cluster leader")
+    assert told(answer) == (503, text)
     assert "x-nodestate-outcome" not in answer.headers
 
 
@@ -420,13 +429,17 @@ async def test_a_consistent_blocking_query_gets_503_if_the_leader_is_lost(api):
 
 
 @pytest.mark.parametrize(
-    ("query", "count"),
-    [("", 1), ("?pretty", 1), ("?stale=false", 1), ("?stale", 0), ("?consistent=0", 0)],
-)
-async def test_the_read_consistency_setting_is_the_default_mode_of_reads(
-    make_api, query, count
+    ("settings", "query", "count"),
+    [
+        ({}, "", 1), ({}, "?pretty", 1), ({}, "?stale=false", 1), ({}, "?stale", 0),
+        ({}, "?consistent=0", 0), ({}, "?consistent&stale", 0),
+        ({"read_consistency": "default"}, "", 0), ({"read_consistency": "default"}, "?consistent", 1),
+    ],
+)  # fmt: skip
+async def test_a_read_is_linearizable_unless_it_or_the_setting_opts_out(
+    make_api, settings, query, count
 ):
-    api = await make_api(read_consistency="consistent")
+    api = await make_api(**settings)
     await api.register()
 
     for path in ("/v1/nodes", NODE_PATH, f"{NODE_PATH}/allocations"):
@@ -448,3 +461,12 @@ async def test_a_read_says_whether_a_leader_is_known(api, contact_s, leader_id, 
     api.leadership.last_contact_s = contact_s
 
     assert contact(await api.get("/v1/nodes?stale")) == shown
+
+
+async def test_a_stopping_server_waits_only_briefly_to_confirm_a_blocking_query(api):
+    index = (await api.register()).index
+
+    answer = await api.read_during(f"{NODE_PATH}?index={index}", api.services.stop)
+
+    assert answer.status == 200
+    assert api.replica.linearizable_deadlines_s[-1] == STOPPING_S_MAX

@@ -19,10 +19,9 @@ from nodestate.model.node import CONDITIONS_MAX
 from nodestate.model.settings import VERSION, StateVersion
 from nodestate.model.versions import LATEST_VERSION
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
-from tests.api.guarding import KEY, OTHER_SECRET, READER, WRITER, put_while
+from tests.api.guarding import KEY, OTHER_SECRET, READER, WRITER, lagging, put_while
 from tests.api.restoring import restore, snapshot_of
 from tests.api.streaming import streaming
-from tests.api.test_authorization import lagging
 from tests.fsm.acls import delete_tokens, uuid
 from tests.fsm.entries import purge
 
@@ -140,7 +139,7 @@ async def test_a_lagging_server_does_not_skip_a_condition_write_that_looks_uncha
     guarded, method, body
 ):
     await guarded.ask(method, DISK, WRITER, body)
-    lagging(guarded, reported(healthy=False))
+    lagging(guarded.api.replica, reported(healthy=False))
 
     answer = await guarded.ask(method, DISK, WRITER, body)
 
@@ -154,7 +153,7 @@ async def test_a_lagging_server_does_not_count_a_cleared_condition_towards_the_l
     await guarded.put(DISK, WRITER, FULL)
     for number in range(1, CONDITIONS_MAX):
         await guarded.put(f"{DISK}{number}", WRITER, FULL)
-    lagging(guarded, reported(healthy=None))
+    lagging(guarded.api.replica, reported(healthy=None))
 
     assert (await guarded.put(f"{NODE_PATH}/condition/fan", WRITER, FULL)).status == 200
 
@@ -170,7 +169,7 @@ async def test_a_repeated_report_is_503_without_a_leader_to_confirm_it(api):
 
 async def test_a_repeated_report_with_a_revoked_token_is_refused(guarded):
     await guarded.put(DISK, WRITER, FULL)
-    lagging(guarded, delete_tokens(uuid(5)))
+    lagging(guarded.api.replica, delete_tokens(uuid(5)))
 
     assert (await guarded.put(DISK, WRITER, FULL)).status == 403
 
@@ -266,7 +265,7 @@ async def test_no_condition_is_protected_without_acls(api):
 
 async def test_an_agent_reads_current_conditions_from_a_lagging_server(guarded):
     node = SimpleNamespace(node_id=NODE_ID, secret_id=SECRET)
-    lagging(guarded, reported(healthy=False))
+    lagging(guarded.api.replica, reported(healthy=False))
 
     async with Client(f"http://127.0.0.1:{guarded.api.port}") as client:
         assert list(await HttpLink(client).conditions(node)) == ["disk"]

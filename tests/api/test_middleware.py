@@ -351,14 +351,14 @@ async def test_a_write_for_another_region_is_refused(api):
     assert (await api.read())["SchedulingEligibility"] == "eligible"
 
 
-@pytest.mark.parametrize("query", ["", "?stale=false", "?consistent"])
+@pytest.mark.parametrize("query", ["", "?consistent=false"])
 async def test_without_a_leader_a_read_is_503_by_its_deadline(api, query):
     api.leadership.lose(None)
     reading = asyncio.create_task(api.get(f"/v1/nodes{query}"))
-    if query != "?consistent":
+    if query:
         await api.until(lambda: api.clock.timer_count() > 0)
     await api.pass_time(reading, 3.9)
-    assert reading.done() is (query == "?consistent")
+    assert reading.done() is (not query)  # the fake ReadIndex fails at once
     await api.pass_time(reading, 0.3)
 
     answer = await reading
@@ -369,9 +369,9 @@ async def test_without_a_leader_a_read_is_503_by_its_deadline(api, query):
     assert "x-nodestate-outcome" not in answer.headers
 
 
-async def test_a_read_waits_for_a_leader_that_comes(api):
+async def test_a_local_read_waits_for_a_leader_that_comes(api):
     api.leadership.lose(None)
-    reading = asyncio.create_task(api.get("/v1/nodes"))
+    reading = asyncio.create_task(api.get("/v1/nodes?consistent=false"))
     await api.until(lambda: api.clock.timer_count() > 0)
 
     api.leadership.gain()
@@ -388,13 +388,13 @@ async def test_a_read_waits_for_a_leader_that_comes(api):
         (0.0, False, 503),
     ],
 )
-async def test_a_default_read_needs_recent_leader_contact_and_a_caught_up_replica(
+async def test_a_local_read_needs_recent_leader_contact_and_a_caught_up_replica(
     api, contact_s, is_caught_up, status
 ):
     api.leadership.lose(None)
     api.leadership.last_contact_s = contact_s
     api.replica.caught_up = is_caught_up
-    reading = asyncio.create_task(api.get("/v1/nodes"))
+    reading = asyncio.create_task(api.get("/v1/nodes?consistent=false"))
     if status == 503:
         await api.until(lambda: api.clock.timer_count() > 0)
         await api.pass_time(reading, 5)

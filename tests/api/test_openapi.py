@@ -9,6 +9,7 @@ import jsonschema_rs
 import msgspec
 import pytest
 from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
 
 from nodestate.api import middleware, request
 from nodestate.api.call import HttpCall
@@ -258,7 +259,8 @@ async def test_prometheus_text_and_poor_health_are_in_the_document_too(api):
 )
 async def test_without_a_leader_errors_are_as_the_document_says(api, method, asked):
     api.leadership.leader_id, api.leadership.last_contact_s = None, None
-    told = Told(asked, method, await api.within(60, api.ask(method, asked.path({}))))
+    api.services.config = replace(api.services.config, propose_timeout_s=0.0)
+    told = Told(asked, method, await api.ask(method, asked.path({})))
 
     assert told.answer.status == 503
     assert judge(told) == []

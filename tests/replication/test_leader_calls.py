@@ -412,6 +412,12 @@ class Follower:
     def is_leader(self):
         return False
 
+    def term(self):
+        return 7
+
+    def last_contact_s(self):
+        return None
+
     async def ask_leader(self, question, *, deadline_s, kind):
         self.kinds.append(kind)
         answer = self.answers.pop(0)

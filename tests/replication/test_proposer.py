@@ -15,8 +15,8 @@ from cluster.simulation.servers import SimulatedCluster
 from cluster.simulation.storm import SETTINGS
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import (
+    BehindError,
     NoLeaderError,
-    OldStateError,
     OutcomeUnknownError,
     RequestError,
     TooBusyError,
@@ -102,9 +102,9 @@ async def test_an_old_state_takes_no_command(leader, follower):
     term = leader.replica.status().term
 
     for server in leader, follower:
-        with pytest.raises(OldStateError, match="state_version is below"):
+        with pytest.raises(BehindError, match="state_version is below"):
             await server.proposer.propose(command, deadline_s=1.0)
-    with pytest.raises(OldStateError):
+    with pytest.raises(BehindError):
         await leader.proposer.propose_as_leader(command, term=term, deadline_s=1.0)
 
     assert leader.replica.applied_index() == before

@@ -88,6 +88,18 @@ def test_a_consistent_read_announces_a_held_back_commit_at_once(cluster, a, stre
     assert confirmed == [cluster["B"].engine.applied_index()]
 
 
+def test_a_followers_read_gets_a_held_back_commit_at_once(cluster, a, streak):
+    assert write(cluster, a) == set()
+    a.is_woken = False
+
+    index = a.engine.read_index_for("B", a.engine.term())
+
+    assert a.is_woken
+    a.tick()
+    cluster.deliver("A", "B")
+    assert cluster["B"].engine.applied_index() == index
+
+
 def test_a_proposal_that_a_follower_can_be_sent_asks_for_a_tick(cluster, a):
     cluster.settle()
     a.tick()

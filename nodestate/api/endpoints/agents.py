@@ -46,7 +46,7 @@ EVENTS_PER_CALL_MAX: Final = 1000
 async def heartbeat_node(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/heartbeat`."""
     sent = await call.decoded(HeartbeatSent)
-    await call.prepare_write()
+    await call.prepare_write(catches_up=False)
     written = await agent_calls.heartbeat(call, sent)
     return call.json(written, headers=index_line(written.index))
 
@@ -54,7 +54,7 @@ async def heartbeat_node(call: HttpCall) -> Reply:
 async def emit_events(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/events`."""
     sent = await call.decoded(EventsSent, _check_event_count)
-    await call.prepare_write()
+    await call.prepare_write(catches_up=False)
     answer = await agent_calls.emit_events(call, sent)
     return call.json(answer, headers=index_line(answer.index))
 
@@ -71,7 +71,7 @@ async def report_allocations(call: HttpCall) -> Reply:
     sent = await call.decoded(
         ReportSent, lambda body: agent_calls.check_report_count(list_at(body, "Alloc"))
     )
-    await call.prepare_write()
+    await call.prepare_write(catches_up=False)
     answer = await agent_calls.report(call, sent)
     return call.json(answer, headers=index_line(answer.index))
 

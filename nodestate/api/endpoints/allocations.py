@@ -68,7 +68,6 @@ from nodestate.calls.permissions import (
     NODE_READ_OR_OWN_AGENT,
 )
 from nodestate.calls.problems import writing_batch
-from nodestate.calls.waiting import wait_until_linearizable
 from nodestate.clock import take_turn
 from nodestate.errors import RequestError
 from nodestate.fsm.evaluations import is_safe_to_delete
@@ -441,7 +440,6 @@ async def _delete_all_but_last_batch(
     under the request's idempotency key.
     """
     backend = call.backend
-    await wait_until_linearizable(backend, deadline_s=call.remaining_s())
     if call.has_used_key():
         # A retry must not delete evaluations that have come to match since the first request.
         return 0, ()

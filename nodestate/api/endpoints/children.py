@@ -81,7 +81,6 @@ async def dispatch_job(call: HttpCall) -> Reply:
             f"Meta has {size} bytes, at most {DISPATCH_META_BYTES_MAX} are allowed"
         )
     payload = _decoded(sent.payload)
-    await call.prepare_write()
     priority = sent.priority
     if not 0 <= priority <= PRIORITY_MAX:
         call.warn(f"{no_effect('field', 'Priority')} unless it is 1 to {PRIORITY_MAX}")
@@ -144,8 +143,9 @@ async def read_next_launch(call: HttpCall) -> Reply:
 
     The path is not below `/v1/job`, where it would hide a job whose id ends like the path.
     """
-    key, clock = key_of(call), call.backend.clock
-    _, job, headers = await read_job_record(call, await begin_read(call), key)
+    options = await begin_read(call)
+    clock = call.backend.clock
+    _, job, headers = await read_job_record(call, options, key_of(call))
     if job is None:
         return text_reply(404, JOB_NOT_FOUND, headers)
     at, reason = await in_slices(expected_launch(job, clock.now_ns()), clock)

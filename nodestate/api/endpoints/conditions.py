@@ -109,7 +109,7 @@ async def _write(call: HttpCall, report: ConditionReport) -> Reply:
     A report that changes nothing gets no log entry, unless the request has an idempotency key.
     The reply's index is then 0.
     """
-    await call.prepare_write()
+    await call.prepare_write(catches_up=False)
     backend = call.backend
     if backend.config.acl_enabled and not call.is_agents_change():
         report = replace(report, is_by_token=True)

@@ -45,7 +45,6 @@ from nodestate.calls.permissions import (
 )
 from nodestate.calls.problems import Problem, ProblemError, refused
 from nodestate.calls.sizes import check_sizes
-from nodestate.calls.waiting import wait_until_linearizable
 from nodestate.clock import in_slices
 from nodestate.errors import RequestError
 from nodestate.fsm.deployments import find_active
@@ -256,7 +255,6 @@ async def unblock_deployment(call: HttpCall) -> Reply:
     """
     sent = await call.decoded(DeploymentSent)
     id_ = await _permitted_id(call, UNBLOCK_DEPLOYMENT, sent)
-    await wait_until_linearizable(call.backend, deadline_s=call.remaining_s())
     found = find_active(call.backend.view.state(), id_, "unblock")
     if isinstance(found, Refused):
         raise refused(found)

@@ -51,7 +51,7 @@ async def read_progress(call: HttpCall) -> Reply:
     backend = call.backend
     request.check_region(call.query, backend.config)
     # A server that lags would report on an earlier erasure, and might say that all is done.
-    await wait_until_linearizable(backend, deadline_s=call.remaining_s())
+    await wait_until_linearizable(call, deadline_s=call.remaining_s())
     call.permit_again()
     return call.json(await _progress(call, last_erasure_index(backend.view.state())))
 

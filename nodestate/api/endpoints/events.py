@@ -12,6 +12,7 @@ from nodestate.api.call import HttpCall, index_line
 from nodestate.api.event_lines import HEARTBEAT, Selection, error_line, gap_line, select
 from nodestate.api.replies import JSON_TYPE, EndlessReply, Reply
 from nodestate.api.route import (
+    CONSISTENT,
     INDEX,
     NAMESPACES,
     READS,
@@ -24,7 +25,7 @@ from nodestate.api.route import (
 )
 from nodestate.calls.authorization import authorize
 from nodestate.calls.caller import client_of
-from nodestate.calls.options import ALL_NAMESPACES, ReadOptions
+from nodestate.calls.options import ALL_NAMESPACES
 from nodestate.calls.permissions import EVENTS
 from nodestate.calls.problems import ProblemError, too_many
 from nodestate.calls.waiting import is_fresh, wait_until_fresh, wait_until_linearizable
@@ -259,15 +260,16 @@ async def stream_events(call: HttpCall) -> Reply:
         has_details=request.read_flag(query, "details"),
     )
     wanted_index = _parse_index(query.get("index", ""))
-    options = ReadOptions(is_stale=request.read_flag(query, "stale"))
+    options = request.read_mode(query, backend.config)
     request.check_region(query, backend.config)
     if backend.config.acl_enabled:
         await authorize(call, selection.need())
     await wait_until_fresh(call, options)
-    if wanted_index > backend.view.applied_index() + 1 and not options.is_stale:
+    is_behind = wanted_index > backend.view.applied_index() + 1
+    if is_behind and not (options.is_stale or call.is_current):
         # The client may have this index from a server that is ahead of this one.
         deadline_s = call.remaining_s()
-        await wait_until_linearizable(backend, deadline_s=deadline_s)
+        await wait_until_linearizable(call, deadline_s=deadline_s)
         call.permit_again()
     headers = JSON_TYPE + NO_CACHE + index_line(backend.view.applied_index())
     consumer = Consumer(call, selection, wanted_index, is_stale=options.is_stale)
@@ -328,6 +330,7 @@ ROUTES: Final = (
                 NAMESPACES,
                 flag("details", "Add time, actor, reason and a node's previous state."),
                 flag("stale", "Keep streaming while there is no leader."),
+                CONSISTENT,
                 REGION,
             ),
             answer=EventsStreamed,

@@ -13,7 +13,6 @@ from nodestate.api.call import HttpCall, index_line
 from nodestate.api.replies import Reply
 from nodestate.api.route import WRITES, Route, write_of
 from nodestate.calls.audit import Audit
-from nodestate.calls.authorization import make_fresh
 from nodestate.calls.caller import ask_leader
 from nodestate.calls.permissions import NODE_WRITE
 from nodestate.calls.problems import NO_LEADER, too_large, writing_batch
@@ -65,9 +64,6 @@ async def heartbeat_external_nodes(call: HttpCall) -> Reply:
     body = await call.body_within("batch_body_bytes_max", limit)
     sent = call.parsed(body, ExternalHeartbeatsSent, _check_count)
     await call.prepare_write()
-    # Another server may just have registered a node, or revoked the token.
-    await make_fresh(call)
-    call.permit_again()
     state = backend.view.state()
     entries = await in_slices(_find_nodes(state, sent), backend.clock)
 

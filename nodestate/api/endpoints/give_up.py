@@ -14,7 +14,6 @@ from nodestate.api import request
 from nodestate.api.call import HttpCall, index_line, no_effect, text_reply
 from nodestate.api.replies import Reply
 from nodestate.api.route import WRITES, Parameter, Route, write_of
-from nodestate.calls.authorization import make_fresh
 from nodestate.calls.permissions import NODE_WRITE
 from nodestate.calls.problems import writing_batch
 from nodestate.fsm.state import State
@@ -54,7 +53,6 @@ async def give_up_nodes(call: HttpCall) -> Reply:
     body = await call.body()
     listed = call.parsed(body, GiveUpSent).node_ids if body else None
     await call.prepare_write()
-    await make_fresh(call)
     state = backend.view.state()
     keys: Collection[NodeKey]
     if listed:

@@ -156,6 +156,7 @@ async def list_record_history(table: str, call: HttpCall) -> Reply:
     """
     if table != JOBS:
         return await _answer(call, [table], _key(call, table, call.id_text))
+    await begin_read(call)
     if take_namesake(call, "/history"):
         return await read_job(call)
     return await _answer(call, [table], key_of(call))

@@ -18,7 +18,6 @@ from nodestate.api.request import read_cas
 from nodestate.api.route import DELETES, WRITES, Route, write_of
 from nodestate.api.shapes import encode
 from nodestate.calls.agents import claimed_secret_digest, masked_error
-from nodestate.calls.authorization import make_fresh
 from nodestate.calls.permissions import NODE_SECRET, NODE_WRITE
 from nodestate.calls.problems import refused
 from nodestate.clock import in_slices
@@ -118,7 +117,6 @@ async def follow_shutdown(call: HttpCall) -> Reply:
     if (sent.wait or 0) < 0:
         raise RequestError("Wait cannot be negative")
     await call.prepare_write()
-    await make_fresh(call)
     backend = call.backend
     key = call.node_key()
     now_ns = backend.clock.now_ns()

@@ -204,7 +204,7 @@ def reason_for(call: HttpCall, reason: str) -> str:
 
 async def evaluate_node(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/evaluate`. The request's body is ignored."""
-    await call.prepare_write()
+    await call.prepare_write(catches_up=False)
     written = await evaluate(call)
     return call.json(written, headers=index_line(written.index))
 
@@ -217,7 +217,7 @@ async def purge_node(call: HttpCall) -> Reply:
     # Only the reason goes into the idempotency fingerprint: a retry that differs in the
     # ignored rest of the body is still the same request.
     call.stand_for(reason.encode())
-    await call.prepare_write()
+    await call.prepare_write(catches_up=False)
     reason = reason_for(call, reason)
     cas_index = request.read_cas(call.query)
     try:
@@ -234,7 +234,7 @@ async def drain_node(call: HttpCall) -> Reply:
     else:
         sent = await call.decoded(DrainSent)
         _check_meta_size(sent)
-    await call.prepare_write()
+    await call.prepare_write(catches_up=False)
     key = call.node_key()
     if sent.node_id:
         _check_same_node(sent.node_id, key)
@@ -331,7 +331,7 @@ async def _body_with_drain_spec(call: HttpCall) -> DrainSent | None:
 async def set_eligibility(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/eligibility`."""
     sent = await call.decoded(EligibilitySent)
-    await call.prepare_write()
+    await call.prepare_write(catches_up=False)
     call.check_id_given()
     if sent.node_event is not None:
         raise RequestError(NODE_EVENT_SET)

@@ -13,7 +13,6 @@ from nodestate.acl.rules import TokenAnswer, token_answer
 from nodestate.api.call import HttpCall, check_enabled, index_line
 from nodestate.api.replies import Reply
 from nodestate.api.route import WRITES, Route, write_of
-from nodestate.calls.authorization import make_fresh
 from nodestate.calls.permissions import ANY_TOKEN, OPEN
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.model.acl import OneTimeToken, secret_digest
@@ -82,7 +81,6 @@ async def exchange_one_time_token(call: HttpCall) -> Reply:
     if not secret:
         raise RequestError("missing OneTimeSecretID")
     await call.prepare_write()
-    await make_fresh(call)  # another server may have created the token a moment ago
     backend = call.backend
     digest, now_ns = secret_digest(secret), backend.clock.now_ns()
     found = backend.view.state().one_time_token_of(digest, now_ns)

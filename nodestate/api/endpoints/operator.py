@@ -116,7 +116,7 @@ async def read_configuration(call: HttpCall) -> Reply:
     """Answer `GET /v1/operator/raft/configuration`; this needs a leader unless `?stale` is set."""
     backend = call.backend
     if not call.read_options().is_stale:
-        await wait_until_linearizable(backend, deadline_s=call.remaining_s())
+        await wait_until_linearizable(call, deadline_s=call.remaining_s())
     membership = backend.admin.membership()
     region = backend.config.region
     return call.json(
@@ -143,7 +143,7 @@ async def remove_peer(call: HttpCall) -> Reply:
     if named is None:
         raise RequestError(NO_PEER_NAMED)
     await call.prepare_write()
-    member = await _find_member(call, *named)
+    member = _find_member(call, *named)
     admin, server_id = call.backend.admin, member.server_id
     await _tell_history(call, server_id, "remove")
     await _administer(
@@ -168,7 +168,7 @@ async def transfer_leadership(call: HttpCall) -> Reply:
     """Answer `PUT /v1/operator/raft/transfer-leadership`; the target is optional."""
     named = _named_peer(call.query)
     await call.prepare_write()
-    member = None if named is None else await _find_member(call, *named)
+    member = None if named is None else _find_member(call, *named)
     backend = call.backend
     admin = backend.admin
     before = _peer(backend, backend.leadership.status().leader_id or "")
@@ -197,11 +197,8 @@ def _named_peer(query: Query) -> tuple[str, str] | None:
     return named[0] if named else None
 
 
-async def _find_member(call: HttpCall, parameter: str, text: str) -> Member:
-    """Find a member, after catching up with the leader."""
-    backend = call.backend
-    await wait_until_linearizable(backend, deadline_s=call.remaining_s())
-    for member in backend.admin.membership().members:
+def _find_member(call: HttpCall, parameter: str, text: str) -> Member:
+    for member in call.backend.admin.membership().members:
         if text == (member.server_id if parameter == "id" else member.peer_address):
             return member
     shown = text[:WORD_SHOWN_MAX]

@@ -78,7 +78,9 @@ _NO_EVENTS: Final = ScalingHistory()
 
 async def scale_job(call: HttpCall) -> Reply:
     """Answer `PUT /v1/job/:id/scale`."""
-    sent, key = await call.decoded(ScaleSent), key_of(call)
+    sent = await call.decoded(ScaleSent)
+    await call.prepare_write()
+    key = key_of(call)
     (namespace, job_id), target = key, sent.target or {}
     if target.get("Job", "") not in {"", job_id}:
         raise RequestError(OTHER_JOB)
@@ -99,7 +101,6 @@ async def scale_job(call: HttpCall) -> Reply:
             f"the scaling event has {size} bytes, at most {META_BYTES_MAX} are allowed "
             "(META_BYTES_MAX)"
         )
-    await call.prepare_write()
     await authorize_if(call, check_open)
     command = ScaleJob(
         key=key,

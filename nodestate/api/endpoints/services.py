@@ -261,7 +261,7 @@ async def update_node_services(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/services`."""
     seen_index = call.backend.view.applied_index()
     sent = await call.decoded(ServicesSent, _check_instance_count)
-    await call.prepare_write()
+    await call.prepare_write(catches_up=False)
     instances = (sent.services or []) + (sent.consul_services or [])
     for instance in instances:
         registry.check_instance(instance)
@@ -286,7 +286,8 @@ async def look_up_services(call: HttpCall) -> Reply:
         raise too_large("the number of names", "NAMES_MAX", NAMES_MAX)
     config = call.backend.config
     request.check_region(call.query, config)
-    options = request.parse_read_options({"wait": call.query.get("wait", "")}, config)
+    # Each name has its own index, in the body.
+    options = request.parse_read_options({**call.query, "index": ""}, config)
     index, changed = await lookups.changed_names(call, options, names)
 
     async def make() -> tuple[bytes, Body]:
@@ -399,7 +400,9 @@ ROUTES: Final = (
         OWN_AGENT,
         Operation(
             summary="Wait for changes of the services that a node's tasks ask for",
-            parameters=tuple(one for one in READING if one.name in {"wait", "region"}),
+            parameters=tuple(
+                one for one in READING if one.name not in {"index", "pretty"}
+            ),
             body=NamesAsked,
             answer=NamesFound,
             errors=(*WITH_BODY, 503),

@@ -130,7 +130,7 @@ async def _catch_up(call: HttpCall) -> bool:
     if is_stale and is_current:
         await make_current(call)
     elif is_current:
-        await wait_until_linearizable(backend, deadline_s=call.remaining_s())
+        await wait_until_linearizable(call, deadline_s=call.remaining_s())
     elif not _is_last_resort(backend):
         await wait_until_recovered(call)
     return is_current
@@ -457,7 +457,7 @@ async def _abandon_other(call: HttpCall) -> None:
     """Abandon the restore that is under way, if there is one."""
     call.restart_clock()
     backend = call.backend
-    await wait_until_linearizable(backend, deadline_s=call.remaining_s())
+    await wait_until_linearizable(call, deadline_s=call.remaining_s())
     other = backend.view.state().restore
     if isinstance(other, StagedRestore):
         await _abandon(call, other.restore_id)

@@ -46,7 +46,7 @@ from nodestate.api.route import (
 )
 from nodestate.calls import variables
 from nodestate.calls.audit import Audit
-from nodestate.calls.authorization import authorize_if
+from nodestate.calls.authorization import authorize_if, make_fresh
 from nodestate.calls.keyring import ALGORITHM, Cipher
 from nodestate.calls.permissions import (
     ANY_TOKEN,
@@ -183,7 +183,7 @@ async def write_variable(call: HttpCall) -> Reply:
         return await _with_cipher(call, acquire)
     if not lock.id and (lock.ttl or lock.lock_delay):
         call.warn(f"{no_effect('field', 'Lock')} without its ID or {locks.ACQUIRE}")
-    _check_durations(call, key, lock)
+    await _check_durations(call, key, lock)
     put = partial(_put, call, key, items, cas_index, lock.id)
     return await _with_cipher(call, put)
 
@@ -192,7 +192,7 @@ async def _with_cipher(
     call: HttpCall, write: Callable[[Cipher], Awaitable[Reply]]
 ) -> Reply:
     """Call `write` with the active root key's cipher; retry if that key is replaced meanwhile."""
-    await call.prepare_write()
+    await call.prepare_write(catches_up=False)
     backend, content = call.backend, call.content
     while True:
         active = newest_root_key(backend.view.state())
@@ -321,8 +321,8 @@ async def _renew_or_release(
     _check_path(call.id_text)
     if not lock.id:
         raise RequestError(NO_LOCK_ID.format(operation))
-    _check_durations(call, key, lock)
-    await call.prepare_write()
+    await _check_durations(call, key, lock)
+    await call.prepare_write(catches_up=False)
     if operation == locks.RENEW:
         await _renew(call, key, lock.id)
         variable = _held_variable(call, key, lock.id)
@@ -373,8 +373,13 @@ async def _renew(call: HttpCall, key: VariableKey, lock_id: str) -> None:
     await call.propose(RenewLock(at_ns=at_ns, key=key, lock_sha256=digest))
 
 
-def _check_durations(call: HttpCall, key: VariableKey, lock: LockSent) -> None:
-    if lease := held_lease(call.backend.view.state(), key, locks.digest_of(lock.id)):
+async def _check_durations(call: HttpCall, key: VariableKey, lock: LockSent) -> None:
+    if not (lock.id and (lock.ttl or lock.lock_delay)):
+        return
+    digest = locks.digest_of(lock.id)
+    if held_lease(call.backend.view.state(), key, digest) is None:
+        await make_fresh(call)  # the lock may have been acquired at another server
+    if lease := held_lease(call.backend.view.state(), key, digest):
         locks.check_unchanged(lock, lease.lock)
 
 
@@ -411,7 +416,7 @@ async def delete_variable(call: HttpCall) -> Reply:
         # An invalid path matches no variable, and may not even be text that the log can encode.
         key = VariableKey((namespace, ""))
     digest = locks.digest_of(await _lock_id_of_delete(call))
-    await call.prepare_write()
+    await call.prepare_write(catches_up=False)
     command = DeleteVariable(
         at_ns=call.backend.clock.now_ns(),
         key=key,

@@ -13,6 +13,7 @@ from nodestate.acl.policies import (
 from nodestate.api import job_sources, request, views
 from nodestate.api.call import (
     HttpCall,
+    begin_read,
     filter_of,
     list_body,
     no_effect,
@@ -74,11 +75,9 @@ def jobs_index(state: State) -> int:
 
 
 async def _begin(call: HttpCall) -> tuple[JobKey, ReadOptions]:
-    """Parse the request, then wait until the replica is fresh enough."""
-    options = call.read_options()
-    key = key_of(call)
-    await wait_until_fresh(call, options)
-    return key, options
+    """Wait until the replica is fresh enough; the job's key depends on which jobs exist."""
+    options = await begin_read(call)
+    return key_of(call), options
 
 
 # One job
@@ -133,6 +132,7 @@ async def read_job_submission(call: HttpCall) -> Reply:
 
     Without `?version`, a job whose id ends in `/submission` is read instead, if there is one.
     """
+    await begin_read(call)
     if "version" not in call.query and take_namesake(call, "/submission"):
         return await read_job(call)
     return await job_sources.read_source(call, key_of(call))

@@ -35,13 +35,13 @@ from nodestate.api.shapes import (
     describe_job_write,
     shown_failures,
 )
-from nodestate.calls.authorization import authorize_if
+from nodestate.calls.authorization import authorize_if, try_to_catch_up
 from nodestate.calls.options import NO_SUCH_REGION
 from nodestate.calls.permissions import (
     need_name,
 )
 from nodestate.calls.problems import Problem, ProblemError, refused
-from nodestate.calls.waiting import wait_until_fresh, wait_until_linearizable
+from nodestate.calls.waiting import wait_until_fresh
 from nodestate.clock import in_slices
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.jobs import decide_register_job
@@ -240,10 +240,12 @@ async def _job_in_namespace(
 async def key_of_write(call: HttpCall, named: str, capability: Capability) -> JobKey:
     """Return the key of the job to change, once the caller has `capability` in its namespace.
 
-    `named` is the namespace in the request's body.
+    `named` is the namespace in the request's body. This includes `prepare_write`, because the key
+    depends on which jobs exist.
     """
     call.take_namespace(named)
     await _permit_in(call, request.read_namespace(call.query), capability)
+    await call.prepare_write()
     return key_of(call)
 
 
@@ -297,6 +299,10 @@ async def validate_job(call: HttpCall) -> Reply:
             JobValidated(error=str(error), validation_errors=faults, warnings="")
         )
     request.check_region(call.query, call.backend.config)
+    # The job may name a node pool or namespace that was just made. Without a leader, a job can
+    # still be validated.
+    if await try_to_catch_up(call):
+        call.permit_again()
     submission = await _job_in_namespace(call, sent.job, READ_JOB, needs_id=False)
     state = call.backend.view.state()
     reasons, text = submission.faults(state.ordinary_nodes.values())
@@ -335,11 +341,10 @@ async def deregister_job(call: HttpCall) -> Reply:
     eval_priority = _checked_priority(int(priority_text))
     await call.prepare_write()
     backend = call.backend
-    if (unsupported := _unsupported_endpoint(call)) and not call.has_used_key():
-        # This server may not have the job with that id yet.
-        await wait_until_linearizable(backend, deadline_s=call.remaining_s())
-        if key_of(call) not in backend.view.state().jobs:
-            raise unsupported
+    unsupported = _unsupported_endpoint(call)
+    is_known = call.has_used_key() or key_of(call) in backend.view.state().jobs
+    if unsupported and not is_known:
+        raise unsupported
     command = DeregisterJob(
         key=key_of(call),
         is_purge=is_purge,
@@ -370,7 +375,6 @@ async def evaluate_job(call: HttpCall) -> Reply:
         if sent.job_id != call.id_text:
             raise RequestError(OTHER_EVALUATION)
     key = await key_of_write(call, sent.namespace, EVALUATE_JOB)
-    await call.prepare_write()
     backend = call.backend
     command = EvaluateJob(
         key=key,
@@ -410,10 +414,6 @@ async def revert_job(call: HttpCall) -> Reply:
             if version.version == sent.job_version:
                 _check_volumes(asking, version)
 
-    await call.prepare_write()
-    if not call.identity().permissions.is_management:
-        # A version that this server does not have yet would pass unchecked.
-        await wait_until_linearizable(backend, deadline_s=call.remaining_s())
     await authorize_if(call, check_open)
     await authorize_if(call, check_volumes)
     command = RevertJob(
@@ -437,7 +437,6 @@ async def set_stability(call: HttpCall) -> Reply:
     sent = await call.decoded(StabilitySent)
     _check_repeated(call, sent.job_id)
     key = await key_of_write(call, sent.namespace, STABLE_JOB)
-    await call.prepare_write()
     command = SetJobStability(
         key=key,
         version=sent.job_version,
@@ -460,8 +459,8 @@ async def plan_job(call: HttpCall) -> Reply:
     sent = await call.decoded(PlanSent, check_counts)
     options = call.read_options()
     call.take_namespace(sent.namespace)
-    submission = await submitted_job(call, sent.job, PLAN_JOB, OTHER_ID_IN_BODY)
     await wait_until_fresh(call, options)
+    submission = await submitted_job(call, sent.job, PLAN_JOB, OTHER_ID_IN_BODY)
     job, warnings = submission.job, _warnings_before_registration(call, submission)
     with call.backend.limit("dry runs", "DRY_RUNS_MAX", DRY_RUNS_MAX):
         return await _plan(call, job, warnings, shows_diff=sent.diff)

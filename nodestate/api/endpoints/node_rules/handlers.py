@@ -39,7 +39,7 @@ from nodestate.api.route import (
     write_of,
 )
 from nodestate.calls.audit import Audit
-from nodestate.calls.authorization import authorize_if, make_fresh
+from nodestate.calls.authorization import authorize_if
 from nodestate.calls.permissions import NODE_READ, NODE_WRITE, need_name
 from nodestate.calls.problems import refused
 from nodestate.calls.rule_filters import matching_keys
@@ -220,7 +220,6 @@ async def resume_rule(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node-rule/:name/resume`."""
     await call.prepare_write()
     cas_index = read_cas(call.query)
-    await make_fresh(call)
     rule = call.backend.view.state().node_rules.get(call.id_text)
     if rule is None:
         raise refused(NOT_FOUND)

@@ -1,0 +1,122 @@
+"""No answer and no refusal follows from a replica that lacks an acknowledged write."""
+
+import asyncio
+
+import pytest
+
+from nodestate.api.route import READS
+from nodestate.jobspec.defaults import complete_job
+from nodestate.model.command import RegisterJob, UpdateSetting, UpsertNodePools
+from nodestate.model.node import NodePool
+from nodestate.model.settings import SchedulerSettings
+from tests.api.conftest import NODE_PATH
+from tests.api.everything import ROUTE, QuietAgents, fill, requests
+from tests.api.guarding import KINDS, lagging
+from tests.api.working import submit
+from tests.build import job_body
+from tests.fsm.acls import delete_tokens, uuid
+
+LOCAL = {
+    # These describe the asked server, and must work without a quorum.
+    *("agent.health", "agent.members", "agent.self", "agent.servers", "metrics"),
+    *("metrics.servers", "status.doctor", "status.leader", "status.peers", "status.ca"),
+    # These read nothing of the state.
+    *("agent.monitor", "jobs.statuses", "openapi", "operator.license", "regions"),
+    # The leader answers this.
+    "operator.autopilot_health",
+}
+WITHOUT_ROUND = {
+    # The state machine or the leader decides these frequent writes, or they catch up only before
+    # they decide something themselves.
+    *("nodes.register", "node.drain", "node.eligibility", "node.evaluate", "node.purge"),
+}
+CLOSING = UpdateSetting(
+    at_ns=1, setting=SchedulerSettings(reject_job_registration=True)
+)
+
+
+@pytest.mark.slow
+async def test_every_route_catches_up_unless_it_is_listed(api):
+    api.services.agents = QuietAgents()
+    await fill(api)
+    rounds = api.replica.linearizable_deadlines_s
+
+    without = set()
+    for asked in requests(api):
+        rounds.clear()
+        methods = ROUTE[asked.name].methods
+        method = "GET" if methods is READS else max(methods)
+        asking = asyncio.create_task(api.ask(method, asked.path({}), asked.body))
+        while not asking.done():
+            await api.pass_time(asking, 1)
+        if not rounds:
+            without.add(asked.name)
+
+    assert without == LOCAL | WITHOUT_ROUND
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        ("/v1/jobs", {"Job": job_body()}),
+        ("/v1/job/web/scale", {"Count": 2, "Target": {"Group": "web"}}),
+        ("/v1/job/web/revert", {"JobID": "web", "JobVersion": 0}),
+        ("/v1/job/web/dispatch", {}),
+        ("/v1/node-rule/r", {"Condition": "disk", "Action": "drain", "Dispatch": {"JobID": "web"}}),
+    ],
+)  # fmt: skip
+async def test_no_job_gets_past_a_closing_that_another_server_acknowledged(
+    api, path, body
+):
+    await submit(api)
+    lagging(api.replica, CLOSING)
+
+    answer = await api.put(path, body)
+
+    assert answer.status == 403, answer.text
+
+
+@pytest.mark.parametrize("path", ["/v1/validate/job", "/v1/job/web/plan"])
+async def test_a_job_may_name_a_node_pool_that_was_just_made(api, path):
+    lagging(api.replica, UpsertNodePools(at_ns=1, pools=(NodePool(name="gpu"),)))
+
+    answer = await api.put(path, {"Job": job_body(NodePool="gpu")})
+
+    assert answer.status == 200, answer.text
+    assert not answer.json.get("Error")
+
+
+async def test_a_job_is_validated_without_a_leader(api):
+    api.leadership.lose(None)
+
+    assert (await api.put("/v1/validate/job", {"Job": job_body()})).status == 200
+
+
+@pytest.mark.parametrize("id_", ["web/", "web/submission", "web/history"])
+async def test_a_new_job_is_found_although_its_id_ends_like_a_route(api, id_):
+    job = complete_job(job_body(id_))
+    lagging(api.replica, RegisterJob(at_ns=1, job=job, seed=b""))
+
+    assert (await api.get(f"/v1/job/{id_}")).json["ID"] == id_
+
+
+async def test_a_token_deleted_elsewhere_opens_no_event_stream(guarded):
+    lagging(guarded.api.replica, delete_tokens(uuid(6)))
+
+    assert (await guarded.get("/v1/event/stream", KINDS["management"])).status == 403
+
+
+@pytest.mark.parametrize(
+    ("query", "count"), [("", 1), ("?stale", 0), ("?consistent=false", 0)]
+)
+async def test_the_event_stream_and_the_service_lookup_obey_the_mode(api, query, count):
+    index = (await api.register()).index
+    rounds = api.replica.linearizable_deadlines_s
+
+    assert (await api.ask("HEAD", f"/v1/event/stream{query}")).status == 200
+    assert len(rounds) == count
+    assert (await api.put(f"{NODE_PATH}/service-lookup{query}", {"Names": {}})).json[
+        "Index"
+    ] == index
+    assert len(rounds) == 2 * count
