@@ -370,7 +370,8 @@ class InstanceJudge:
     def _check_alone(self, life: _Life, other: _Life, now_s: float) -> None:
         """Check a task's start while another allocation of the same instance has a process."""
         older, newer = sorted((life, other), key=lambda one: one.placed_s)
-        if not (runs_alone(older.group) or runs_alone(newer.group)):
+        is_batch = life.record.job_type.runs_to_completion
+        if not (is_batch or runs_alone(older.group) or runs_alone(newer.group)):
             return
         # Canaries wait for nothing, and other versions go on beside them.
         is_other_version = older.record.version_key != newer.record.version_key

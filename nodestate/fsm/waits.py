@@ -45,6 +45,7 @@ from nodestate.model.text import NANOSECONDS
 from nodestate.model.versions import (
     DONE_WORK_VERSION,
     HARMLESS_RETURNS_VERSION,
+    HUNG_BATCH_VERSION,
     WAITS_VERSION,
     WHOLE_STOPS_VERSION,
 )
@@ -182,7 +183,8 @@ def _wait_for(
     Work is exclusive if two copies of it must never run (`is_exclusive`).
 
     If `old` is stopping on a live node, the wait lasts until the stop is overdue; for exclusive
-    work it has no limit.
+    work and batch work it has no limit. Behind a driver that hangs, batch work may still be
+    running, or may have finished already.
 
     If `old` is lost, or its node is silent or gone, the wait lasts until the agent will have
     stopped `old` by itself. There is no wait if that time has passed, or if the group does not ask
@@ -210,12 +212,12 @@ def _wait_for(
     is_strict = is_exclusive(old_job, group) or is_exclusive(new_job, new_group)
     wait = Wait(alloc_id=old.id, node_name=old.node_name)
     node = state.node(old.node_key)
+    must_run_alone = is_strict or old.job_type.runs_to_completion
     if node and not node.is_silent and old.is_stopping:
-        if is_strict:
+        if is_strict or (must_run_alone and state.version >= HUNG_BATCH_VERSION):
             return wait
         limit_ns = old.modify_time + overdue_after_ns(group) - at_ns
         return replace(wait, limit=min(max(limit_ns, 0), TIME_NS_MAX))
-    must_run_alone = is_strict or old.job_type.runs_to_completion
     # The leader doubts that the silent node has died, so `old` may still run.
     if must_run_alone and old.is_stopping and is_in_doubt(state, old):
         return wait  # at the latest until the doubt ends, and `old` is lost

@@ -185,6 +185,12 @@ RESTORED_ORDER_VERSION: Final = 12
 rule's case is still newer than its rule and repair job."""
 DELETED_POOLS_VERSION: Final = 12
 """Neither a scaling nor a forced evaluation starts a job whose node pool has been deleted."""
+BUSY_NODES_VERSION: Final = 13
+"""A node rule's step depends only on what the rule's filter reads, and its budget on no metadata."""
+AWAITED_CALLS_VERSION: Final = 13
+"""A service call of Nomad's agent is refused if a newer call may have overtaken it."""
+HUNG_BATCH_VERSION: Final = 13
+"""Batch work waits without a limit for a predecessor that hangs while stopping."""
 LATEST_VERSION: Final = 13
 """The newest version of the state that this code knows."""
 OLDEST_LIVE_VERSION: Final = 12

@@ -7,11 +7,12 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.fsm.waits import wait_end_ns
+from nodestate.model.allocation import StopReason, TaskEvent, TaskState
 from nodestate.model.command import MarkAllocations, StartAllocation
 from nodestate.model.job import DEFAULT_UPDATE, EphemeralDisk, JobType
 from nodestate.model.node import NodeStatus
 from nodestate.model.outcome import ALLOCATION_NOT_FOUND
-from nodestate.model.versions import WHOLE_STOPS_VERSION
+from nodestate.model.versions import HUNG_BATCH_VERSION, WHOLE_STOPS_VERSION
 from tests.build import new_state, set_version
 from tests.fsm.versions import around
 from tests.planning.clusters import roomy
@@ -26,6 +27,10 @@ CUT_OFF = {"stop_after_client_disconnect": 100 * SECOND_NS}
 
 def drained(**fields):
     return Site().run(**fields).drain(1).lead()
+
+
+def drained_batch_work():
+    return Site().run(kind=JobType.BATCH).drain(1, -1).lead()
 
 
 def moved(site):
@@ -71,6 +76,46 @@ def test_a_single_writer_waits_until_its_predecessor_has_ended(replace_it, field
     site.report(site.old, client_status="complete")
     assert (site.new.waits_for, site.new.modify_index) == (UNSET, site.index)
     assert site.new.alloc_modify_index == site.new.create_index
+
+
+@around(HUNG_BATCH_VERSION)
+@pytest.mark.parametrize(
+    "replace_it",
+    [
+        moved,
+        lambda site: site.drain(1, -1),
+        lambda site: site.register(with_command(site.wanted)),
+        stopped_and_run,
+        purged_and_run,
+    ],
+)
+def test_batch_work_waits_without_a_limit_for_a_stop_that_hangs(
+    replace_it, version, is_new
+):
+    site = Site(new_state(version=version)).run(kind=JobType.BATCH)
+
+    replace_it(site)
+
+    assert site.lead().new.waits_for == site.wait_of(None if is_new else 30)
+
+
+def test_batch_work_that_has_finished_behind_a_hung_driver_does_not_run_again():
+    site = drained_batch_work()
+    site.now_ns += 3600 * SECOND_NS
+    assert site.lead().new.waits_for == site.wait_of(None)
+
+    exited = TaskState(state="dead", events=(TaskEvent(type="Terminated"),))
+    site.report(site.old, client_status="complete", task_states={"app": exited})
+
+    assert site.new.desired_description == StopReason.DONE_MEANWHILE
+
+
+def test_an_operator_can_start_batch_work_whose_predecessors_stop_hangs():
+    site = drained_batch_work()
+
+    site.accept(StartAllocation(at_ns=site.now_ns, id=site.new.id))
+
+    assert site.new.waits_for == site.wait_of(0)
 
 
 def test_with_older_servers_no_replacement_waits_for_its_predecessor():
