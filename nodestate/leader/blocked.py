@@ -19,7 +19,7 @@ from typing_extensions import override
 
 from nodestate.fsm.state import EVALUATIONS, State
 from nodestate.fsm.tables import Change
-from nodestate.leader.broker import Rank, rank_of
+from nodestate.leader.broker import Rank
 from nodestate.model.evaluation import Evaluation, Trigger
 from nodestate.model.job import JobKey
 from nodestate.planning.demands import Demand
@@ -65,6 +65,7 @@ class _Queue:
 class _Waiting(NamedTuple):
     evaluation: Evaluation
     queue: _Queue
+    rank: Rank
 
 
 class BlockedEvaluations:
@@ -76,7 +77,8 @@ class BlockedEvaluations:
     the rest of that evaluation's queue is never woken.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, rank: Callable[[Evaluation], Rank]) -> None:
+        self._rank = rank
         self._waiting: dict[str, _Waiting] = {}
         self._places: dict[_Place, Evaluation] = {}
         self._queues: dict[Hashable, _Queue] = {}
@@ -114,8 +116,9 @@ class BlockedEvaluations:
             self._queues[demand] = queue
         elif evaluation.snapshot_index > queue.latest.snapshot_index:
             queue.latest = evaluation
-        insort(queue.ranks, rank_of(evaluation))
-        self._waiting[evaluation.id] = _Waiting(evaluation, queue)
+        rank = self._rank(evaluation)
+        insort(queue.ranks, rank)
+        self._waiting[evaluation.id] = _Waiting(evaluation, queue, rank)
         self._places[_place_of(evaluation)] = evaluation
         return known if is_duplicate else None
 
@@ -123,9 +126,9 @@ class BlockedEvaluations:
         for eval_id in eval_ids:
             if eval_id not in self._waiting:
                 continue
-            evaluation, queue = self._waiting.pop(eval_id)
+            evaluation, queue, rank = self._waiting.pop(eval_id)
             del self._places[_place_of(evaluation)]
-            del queue.ranks[bisect_left(queue.ranks, rank_of(evaluation))]
+            del queue.ranks[bisect_left(queue.ranks, rank)]
             if not queue.ranks:
                 del self._queues[queue.demand]
 

@@ -7,6 +7,8 @@ from typing import Final, NamedTuple
 
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import NodestateError
+from nodestate.fsm.disconnects import restore_index
+from nodestate.fsm.state import State
 from nodestate.model.evaluation import EVAL_COMPLETE, EVAL_PENDING, Evaluation, Trigger
 from nodestate.model.job import JobKey, JobType
 from nodestate.model.text import NANOSECONDS
@@ -52,7 +54,7 @@ Rank = tuple[int, int, bool, int, str]
 equal indexes, and the evaluation's id."""
 
 
-def rank_of(evaluation: Evaluation) -> Rank:
+def rank_of(state: State, evaluation: Evaluation) -> Rank:
     """Return the evaluation's sort key in a queue.
 
     A blocked evaluation is ranked by its job's modify index, not by its own create index.
@@ -61,10 +63,14 @@ def rank_of(evaluation: Evaluation) -> Rank:
     """
     priority, index = -evaluation.priority, evaluation.create_index
     job_index = evaluation.job_modify_index if evaluation.is_blocked else 0
-    # A restore from a longer log caps the evaluations' indexes, but not those of their jobs.
-    if job_index:
-        return priority, min(job_index, index), False, job_index, evaluation.id
-    return priority, index, True, evaluation.create_time, evaluation.id
+    if not job_index:
+        return priority, index, True, evaluation.create_time, evaluation.id
+    # A restore from a longer log caps all indexes but `job_modify_index`. A job whose index is
+    # above the others is older than all that came after the restore, even if it is run again.
+    job = state.job(evaluation.job_key)
+    is_restored = job_index > min(index, job.modify_index if job else index)
+    index = restore_index(state) if is_restored else job_index
+    return priority, index, False, job_index, evaluation.id
 
 
 class EvaluationBroker:
@@ -75,7 +81,10 @@ class EvaluationBroker:
     `FAILED_QUEUE`. The broker has no timers: its methods check the clock when they are called.
     """
 
-    def __init__(self, clock: Clock, ids: IdSource) -> None:
+    def __init__(
+        self, clock: Clock, ids: IdSource, rank: Callable[[Evaluation], Rank]
+    ) -> None:
+        self._rank = rank
         self._clock = clock
         self._ids = ids
         self._evaluations: dict[str, Evaluation] = {}
@@ -163,7 +172,7 @@ class EvaluationBroker:
             heapq.heappush(waiting, (evaluation.create_index, evaluation.id))
 
     def _make_ready(self, queue: str, evaluation: Evaluation) -> None:
-        heapq.heappush(self._ready.setdefault(queue, []), rank_of(evaluation))
+        heapq.heappush(self._ready.setdefault(queue, []), self._rank(evaluation))
         if queue != FAILED_QUEUE:
             self._ready_ids.add(evaluation.id)
 

@@ -29,6 +29,8 @@ from nodestate.leader.broker import (
     Delivery,
     DeliveryError,
     EvaluationBroker,
+    Rank,
+    rank_of,
 )
 from nodestate.leader.suspects import SearchGuard
 from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
@@ -139,8 +141,8 @@ class Scheduler(LeaderService):
     def __init__(self, term: LeaderTerm, metrics: SchedulerMetrics) -> None:
         super().__init__(term)
         self._metrics = metrics
-        self._broker = EvaluationBroker(term.clock, term.ids)
-        self._blocked = BlockedEvaluations()
+        self._broker = EvaluationBroker(term.clock, term.ids, self._rank)
+        self._blocked = BlockedEvaluations(self._rank)
         self._is_ready = asyncio.Event()
         self._turn = asyncio.Lock()
         self._generation: int | None = None
@@ -276,6 +278,9 @@ class Scheduler(LeaderService):
                 for evaluation in waiting:
                     self._take_in(evaluation, is_first=False)
         self._guard.end_retries()
+
+    def _rank(self, evaluation: Evaluation) -> Rank:
+        return rank_of(self._term.view.state(), evaluation)
 
     def _take_in(self, evaluation: Evaluation, *, is_first: bool) -> None:
         # A new leader runs each blocked evaluation once: its predecessor may have unblocked

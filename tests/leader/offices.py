@@ -3,12 +3,18 @@
 import asyncio
 
 from nodestate.fsm.state import State
+from nodestate.leader.broker import rank_of
 from nodestate.leader.scheduler import Scheduler, SchedulerMetrics
 from nodestate.model.evaluation import Evaluation
 from tests.fakes import FakeMetrics, settle
 from tests.leader.worlds import Clients
 
 ROUNDS = 20
+_NEVER_RESTORED = State()
+
+
+def rank(evaluation):
+    return rank_of(_NEVER_RESTORED, evaluation)
 
 
 class Office(Clients):

@@ -9,6 +9,7 @@ from nodestate.leader.blocked import BlockedEvaluations
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import JobType
 from nodestate.planning.vacancies import Vacancies
+from tests.leader.offices import rank
 
 
 def evaluation(id_="e", **fields):
@@ -32,7 +33,7 @@ def test_only_a_vacancy_after_the_snapshot_index_wakes_an_evaluation(
     snapshot_index, is_free
 ):
     """The room may have come before the wait, or during it."""
-    blocked = BlockedEvaluations()
+    blocked = BlockedEvaluations(rank)
     blocked.block(evaluation(snapshot_index=snapshot_index))
 
     taken = blocked.unblock(room(1000))
@@ -51,7 +52,7 @@ def test_only_a_vacancy_after_the_snapshot_index_wakes_an_evaluation(
 )
 def test_of_two_duplicates_the_evaluation_with_the_later_index_stays(fields, stays):
     """With equal indexes, the newcomer stays."""
-    blocked = BlockedEvaluations()
+    blocked = BlockedEvaluations(rank)
     blocked.block(evaluation("first", snapshot_index=6))
 
     assert blocked.block(evaluation("second", **fields)).id != stays
@@ -60,7 +61,7 @@ def test_of_two_duplicates_the_evaluation_with_the_later_index_stays(fields, sta
 
 
 def test_an_evaluation_that_is_blocked_again_is_no_duplicate():
-    blocked = BlockedEvaluations()
+    blocked = BlockedEvaluations(rank)
     blocked.block(evaluation(snapshot_index=1))
 
     assert blocked.block(evaluation(snapshot_index=9)) is None
@@ -68,7 +69,7 @@ def test_an_evaluation_that_is_blocked_again_is_no_duplicate():
 
 
 def test_jobs_of_one_name_in_two_namespaces_are_blocked_separately():
-    blocked = BlockedEvaluations()
+    blocked = BlockedEvaluations(rank)
     for namespace in ("one", "two"):
         assert blocked.block(evaluation(namespace, namespace=namespace)) is None
 
@@ -76,7 +77,7 @@ def test_jobs_of_one_name_in_two_namespaces_are_blocked_separately():
 
 
 def test_unblock_failed_wakes_only_evaluations_blocked_by_plan_conflicts():
-    blocked = BlockedEvaluations()
+    blocked = BlockedEvaluations(rank)
     lost = evaluation("lost", triggered_by="max-plan-attempts")
     blocked.block(lost)
     blocked.block(evaluation("other", job_id="other", triggered_by="queued-allocs"))
@@ -88,7 +89,7 @@ def test_unblock_failed_wakes_only_evaluations_blocked_by_plan_conflicts():
 
 
 def test_an_untracked_evaluation_leaves_its_queue():
-    blocked = BlockedEvaluations()
+    blocked = BlockedEvaluations(rank)
     blocked.block(evaluation())
 
     blocked.untrack(["e", "unknown"])
@@ -97,7 +98,7 @@ def test_an_untracked_evaluation_leaves_its_queue():
 
 
 def test_a_blocked_system_evaluation_is_woken_only_by_room_on_its_node():
-    blocked = BlockedEvaluations()
+    blocked = BlockedEvaluations(rank)
     for number in (1, 2):
         one = system(f"e{number}", f"n{number}", snapshot_index=10)
         assert blocked.block(one) is None
@@ -108,7 +109,7 @@ def test_a_blocked_system_evaluation_is_woken_only_by_room_on_its_node():
 
 
 def test_the_oldest_evaluations_are_woken_first():
-    blocked = BlockedEvaluations()
+    blocked = BlockedEvaluations(rank)
     for number in (3, 1, 2):
         blocked.block(
             evaluation(
@@ -136,7 +137,7 @@ def test_a_vacancy_wakes_an_evaluation_whatever_its_class_eligibility(
     classes, snapshot_index
 ):
     """V44: what a class was good for is not asked; it costs a look in vain."""
-    blocked = BlockedEvaluations()
+    blocked = BlockedEvaluations(rank)
     evaluation = Evaluation(
         id="e",
         job_id="job",
@@ -152,7 +153,7 @@ def test_a_vacancy_wakes_an_evaluation_whatever_its_class_eligibility(
 
 
 def test_a_queue_of_blocked_evaluations_wakes_one_at_a_time_oldest_job_first():
-    blocked = BlockedEvaluations()
+    blocked = BlockedEvaluations(rank)
     for id_, age, create_index in (("b", 2, 5), ("a", 1, 9), ("c", 3, 6)):
         one = evaluation(
             id_, job_id=id_, job_modify_index=age, create_index=create_index
@@ -170,7 +171,7 @@ def enqueue(blocked, id_, snapshot_index):
 
 
 def test_a_queue_of_blocked_evaluations_stops_waking_once_one_is_blocked_again():
-    blocked = BlockedEvaluations()
+    blocked = BlockedEvaluations(rank)
     for id_ in "abc":
         enqueue(blocked, id_, 10)
     blocked.unblock(room(20))

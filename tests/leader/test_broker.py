@@ -16,6 +16,7 @@ from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import JobKey, JobType
 from nodestate.model.text import Timestamp
 from tests.fakes import FakeClock, SequentialIds
+from tests.leader.offices import rank
 
 SECOND_NS = 1_000_000_000
 
@@ -26,7 +27,7 @@ class Desk:
     def __init__(self):
         self.clock = FakeClock()
         self.ids = SequentialIds(jitter_value=0.0)
-        self.broker = EvaluationBroker(self.clock, self.ids)
+        self.broker = EvaluationBroker(self.clock, self.ids, rank)
         self._count = 0
 
     def put(self, id_, job_id="", **fields):

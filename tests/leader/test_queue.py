@@ -18,6 +18,7 @@ from nodestate.planning.demands import GROUPS_MAX, Demand, demand_of
 from nodestate.planning.ranking import MISSING_CONSUL, MISSING_DEVICES
 from nodestate.planning.scheduling import BATCH_ATTEMPTS_MAX, Scheduling
 from nodestate.planning.vacancies import find_vacancies
+from tests.leader.offices import rank
 from tests.planning import test_agents_that_fit as fit
 from tests.planning.clusters import Cluster, roomy
 from tests.planning.test_scheduling import sized
@@ -161,7 +162,7 @@ async def test_room_that_no_vacancy_announces_is_found_within_a_minute(office):
 
 def after_skipping(cluster, blocked, after_index):
     """Return the waiting evaluations after `skip_queues` with the vacancies since `after_index`."""
-    waiting = BlockedEvaluations()
+    waiting = BlockedEvaluations(rank)
     waiting.block(blocked, demand_of(cluster.state, blocked))
     vacancies = finish(find_vacancies(cluster.state, after_index))
     finish(waiting.skip_queues(cluster.state, vacancies, after_index, cluster.index))

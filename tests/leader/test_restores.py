@@ -23,6 +23,7 @@ from tests.leader import duties
 from tests.leader.living import living
 from tests.leader.worlds import World
 from tests.planning.clusters import roomy
+from tests.planning.moving import LONG, Timed
 from tests.planning.works import group, job
 
 DECISIONS = {
@@ -222,3 +223,30 @@ async def test_answered_or_superseded_evaluations_still_end_after_a_restore(
     (placed,) = office.live()
     assert placed.create_index > restore_index(office.state)
     assert not complaints(logs)
+
+
+@pytest.mark.parametrize("entry_count", [0, 2 * LONG], ids=["at once", "much later"])
+@pytest.mark.parametrize("has_failover", [False, True])
+async def test_a_blocked_job_that_is_run_again_after_a_restore_keeps_its_turn(
+    world, office, entry_count, has_failover
+):
+    old, young = (job(group(count=1), id=name) for name in ("old", "young"))
+    saved = Timed(cpu=1)
+    saved.index += LONG
+    saved.register(old).settle().register(young).settle()
+    for step in restoring(saved.state):
+        office.accept(step)
+    await office.run(2)
+    world.replica._index += entry_count
+
+    office.register(old)
+    await office.run(2)
+    assert not office.evaluations("pending")
+    if has_failover:
+        await office.stop()
+    office.add(roomy(9, 150))
+    if has_failover:
+        office.start()
+    await office.run(1)
+
+    assert [one.job_id for one in office.on(9)] == ["old"]

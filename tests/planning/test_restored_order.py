@@ -3,6 +3,8 @@
 `tests/cli/test_restored_indexes.py` compares whole stories in a short and a long log.
 """
 
+from functools import partial
+
 import pytest
 from msgspec.structs import replace
 
@@ -130,7 +132,12 @@ def test_a_restore_into_a_longer_log_leaves_rule_cases_unchanged():
 
 
 def waiting_jobs(cluster, status):
-    return [one.job_id for one in sorted(cluster.evaluations(status), key=rank_of)]
+    return [
+        one.job_id
+        for one in sorted(
+            cluster.evaluations(status), key=partial(rank_of, cluster.state)
+        )
+    ]
 
 
 def test_blocked_work_keeps_its_place_in_the_queue(log_length):
