@@ -93,6 +93,8 @@ class RuleJudge:
         self._remembered_ns: dict[tuple[str, NodeKey], list[int]] = {}
         self._repairs: dict[JobKey, _Held] = {}
         self._excused: set[tuple[str, NodeKey, int]] = set()
+        self._rack_left_at: dict[tuple[NodeKey, str], int] = {}
+        """By node and rack, the index of the last entry in which the node left the rack."""
         self._statuses: dict[int, Mapping[tuple[NodeKey, str], str]] = {0: {}}
 
     def observe(
@@ -109,6 +111,11 @@ class RuleJudge:
             for key, node in after.nodes.items()
             for name, one in (node.conditions or {}).items()
         }
+        self._rack_left_at |= {
+            (key, _rack(node)): index
+            for key, node in before.nodes.items()
+            if _rack(node) != _rack(after.nodes.get(key, node))
+        }
         held_before, held = _holds_in(before), _holds_in(after)
         for one in held:
             if one.rule not in after.node_rules:
@@ -122,7 +129,7 @@ class RuleJudge:
             return
         for one in held:
             if one not in held_before and one.rule in after.node_rules:
-                yield from self._closed(one, command.at_ns, before, after)
+                yield from self._closed(one, command, before, after)
         for one in held_before:
             if one not in held and one.rule in after.node_rules:
                 yield from self._opened(one, command, before)
@@ -143,10 +150,19 @@ class RuleJudge:
             if closing.child not in restored.jobs:
                 closing.child = None
 
-    def _closed(self, held: _Held, at_ns: int, before: State, after: State) -> Findings:
+    def _closed(
+        self, held: _Held, command: Command, before: State, after: State
+    ) -> Findings:
+        at_ns = command.at_ns
         self._counts["nodes closed by rules"] += 1
         rule, node = after.node_rules[held.rule], before.nodes[held.key]
-        if excess := _over_budget(before, rule, held.key, self._closings):
+        # A node that has left its rack since the leader counted may count there once more.
+        just_left = [
+            one
+            for one, index in self._rack_left_at.items()
+            if index > command.decided_index
+        ]
+        if excess := _over_budget(before, rule, held.key, self._closings, just_left):
             yield BUDGET, f"{_text(after, held)}: {excess}"
         since_ns = _since_ns(node, rule.condition, "unhealthy")
         if since_ns is None or not _matches(rule, node):
@@ -304,11 +320,19 @@ def _matches(rule: NodeRule, node: Node) -> bool:
 
 
 def _rack_of(rule: NodeRule, node: Node) -> str:
-    return (node.meta or {}).get("rack", "") if rule.budget.per else ""
+    return _rack(node) if rule.budget.per else ""
+
+
+def _rack(node: Node) -> str:
+    return (node.meta or {}).get("rack", "")
 
 
 def _over_budget(
-    state: State, rule: NodeRule, key: NodeKey, closings: Mapping[_Held, _Closing]
+    state: State,
+    rule: NodeRule,
+    key: NodeKey,
+    closings: Mapping[_Held, _Closing],
+    just_left: Sequence[tuple[NodeKey, str]] = (),
 ) -> str:
     """Return the budget that one more hold would exceed, "" if there is none.
 
@@ -324,8 +348,9 @@ def _over_budget(
         for one in held
         if one.rule == rule.name and (one.key in near or closings[one].rack == rack)
     }
+    counted = near | {one for one, left in just_left if left == rack and one in alive}
     matching_count = sum(
-        _matches(rule, nodes[one]) if one in alive else one in own for one in near
+        _matches(rule, nodes[one]) if one in alive else one in own for one in counted
     )
     if _is_beyond(rule.budget, len(own | {key}), matching_count):
         return f"{len(own)} of {matching_count} were closed already, by {rule.budget}"

@@ -3,18 +3,32 @@
 The leader, a rule's status and a rule's trial on past states all use this module.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from typing import Final
 
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from nodestate.fsm.rule_cases import reading_of
 from nodestate.fsm.state import State
+from nodestate.model.command import FilterInput, TakeRuleStep
 from nodestate.model.holds import hold_of
 from nodestate.model.node import ELIGIBLE, Node, NodeKey, NodeStatus
-from nodestate.model.node_rule import NodeRule
+from nodestate.model.node_rule import NodeRule, Step
 from nodestate.planning.node_rules import RulePlan, judge_rule
 from nodestate.planning.steps import Steps, filtered
-from nodestate.query.filters import compile_filter, records_per_step
+from nodestate.query.filters import (
+    ValueKind,
+    compile_filter,
+    find_selector,
+    records_per_step,
+)
+from nodestate.query.tree import Each, Expression, FieldMatch, MatchOperator, Negated
+
+_HIDDEN_BY_HOLD: Final = frozenset(
+    {"Status", "SchedulingEligibility", "Drain", "DrainStrategy", "Holds"}
+)
+"""The fields that `_opened` replaces."""
 
 
 class RuleFilter:
@@ -48,6 +62,57 @@ class RuleFilter:
         except Exception as error:  # noqa: BLE001  an error must change no hold
             self.error = error
             return is_held
+
+    def with_reading(self, state: State, command: TakeRuleStep) -> TakeRuleStep:
+        """Return the step with what the filter reads on its node in the judged `state`.
+
+        The state machine refuses the step if that has changed. A hold depends on no value that
+        the filter does more than compare, since such a value may change with every write: the next
+        pass releases a node that has left the filter. But if the hold itself could make the node
+        match again, it depends on all values, as a drain and a repair do.
+        """
+        wanted = self._filter
+        if wanted is None or command.step is Step.FORGET:
+            return command
+        inputs = list(dict.fromkeys(_inputs(wanted.expression)))
+        if command.step is Step.RELEASE:
+            inputs = []  # the next pass holds a node that has joined the filter
+        elif command.step is Step.CLOSE and not wanted.fields & _HIDDEN_BY_HOLD:
+            inputs = [one for one in inputs if one.compared_with is not None]
+        reading = reading_of(state, state.nodes[command.key], tuple(inputs))
+        return replace(command, reading=reading)
+
+
+def _inputs(
+    expression: Expression, bound: tuple[str, ...] = ()
+) -> Iterator[FilterInput]:
+    """Yield the values of a node that an expression reads.
+
+    `bound` has the names that enclosing `any` and `all` give to parts of their collections.
+    """
+    if isinstance(expression, FieldMatch):
+        if expression.path[0] not in bound:
+            yield _input_of(expression)
+    elif isinstance(expression, Negated):
+        yield from _inputs(expression.part, bound)
+    elif isinstance(expression, Each):
+        if expression.path[0] not in bound:
+            yield FilterInput(expression.path)
+        yield from _inputs(expression.part, (*bound, *expression.names))
+    else:
+        for part in expression.parts:
+            yield from _inputs(part, bound)
+
+
+def _input_of(test: FieldMatch) -> FilterInput:
+    if test.path == ("Address",):
+        return FilterInput(("HTTPAddr",))  # see `Node.host`
+    kind = find_selector(test.path).kind
+    if test.operator is MatchOperator.IN and kind is ValueKind.MAP:
+        return FilterInput((*test.path, test.value), compared_with="")
+    if test.operator in (MatchOperator.EQUAL, MatchOperator.EMPTY, MatchOperator.NULL):
+        return FilterInput(test.path, compared_with=test.value)
+    return FilterInput(test.path)
 
 
 def _opened(node: Node) -> Node:

@@ -16,10 +16,12 @@ from nodestate.model.node import Node, NodeKey
 from nodestate.model.node_rule import OWNER_PREFIX, Budget, NodeRule, RuleCase
 
 
-def _row_of(node: Node) -> tuple[int, int]:
-    """Return the node's entry for `BudgetCounts.alive`: its `create_index` and a hash."""
-    node_hash = crc32(f"{node.computed_class}/{node.name}".encode()) + 1
-    return node.create_index, node_hash
+def _row_of(node: Node) -> tuple[int, int, int]:
+    """Return the node's entry for `BudgetCounts.alive`."""
+    kind = f"{node.datacenter}/{node.node_pool}/{node.node_class}"
+    node_hash = crc32(f"{kind}/{node.name}".encode()) + 1
+    class_hash = crc32(f"{node.computed_class}/{node.name}".encode()) + 1
+    return node.create_index, node_hash, class_hash
 
 
 def _is_counted(node: Node) -> bool:
@@ -34,10 +36,12 @@ class BudgetCounts:
     is removed from its counter. External nodes are only in `nodes_with_holds`.
     """
 
-    alive: list[tuple[int, int]] = field(default_factory=list)
-    """For each node that is alive, its `create_index` and a hash of its class and name; sorted."""
+    alive: list[tuple[int, int, int]] = field(default_factory=list)
+    """For each node that is alive, its `create_index` and its parts of both checksums; sorted."""
     checksum: int = 0
-    """The sum of the hashes in `alive`."""
+    """The sum of the hashes of each node's datacenter, pool, `node_class` and name."""
+    class_checksum: int = 0
+    """The sum of the hashes of each node's computed class and name, for older state versions."""
     held: Counter[tuple[str, str]] = field(default_factory=Counter)
     """How many nodes are held, by the rule's name and the group of its budget."""
     held_silent: Counter[tuple[str, str]] = field(default_factory=Counter)
@@ -56,7 +60,7 @@ class BudgetCounts:
     def copy(self) -> "BudgetCounts":
         return BudgetCounts(*map(copy, vars(self).values()))
 
-    def census(self, create_index_max: int | None) -> Census:
+    def census(self, create_index_max: int | None, *, is_by_class: bool) -> Census:
         """Return the checksum of the nodes that are alive and were created up to an index.
 
         If `create_index_max` is `None`, the `create_index` of the newest node that is alive is
@@ -64,9 +68,12 @@ class BudgetCounts:
         """
         if create_index_max is None:
             create_index_max = self.alive[-1][0] if self.alive else 0
-        newer = self.alive[bisect_left(self.alive, (create_index_max + 1, 0)) :]
-        newer_checksum = sum(node_hash for _, node_hash in newer)
-        return Census(create_index_max, self.checksum - newer_checksum)
+        newer = self.alive[bisect_left(self.alive, (create_index_max + 1, 0, 0)) :]
+        if is_by_class:
+            checksum = self.class_checksum - sum(one for _, _, one in newer)
+        else:
+            checksum = self.checksum - sum(one for _, one, _ in newer)
+        return Census(create_index_max, checksum)
 
     def put_node(self, key: NodeKey, before: Node | None, after: Node | None) -> None:
         """Update the counts for a node that was added, changed or removed."""
@@ -75,16 +82,19 @@ class BudgetCounts:
             or after is None
             or before.status is not after.status
             or before.computed_class != after.computed_class
+            or before.datacenter != after.datacenter
+            or before.node_pool != after.node_pool
+            or before.node_class != after.node_class
             or before.name != after.name
             or before.create_index != after.create_index
         ):
             if before is not None and _is_counted(before):
-                _, node_hash = self.alive.pop(bisect_left(self.alive, _row_of(before)))
-                self.checksum -= node_hash
+                row = self.alive.pop(bisect_left(self.alive, _row_of(before)))
+                self._sum_up(row, -1)
             if after is not None and _is_counted(after):
-                create_index, node_hash = _row_of(after)
-                insort(self.alive, (create_index, node_hash))
-                self.checksum += node_hash
+                row = _row_of(after)
+                insort(self.alive, row)
+                self._sum_up(row, 1)
         if key in self.nodes_with_holds:
             self._count(key, -1)
             del self.nodes_with_holds[key]
@@ -98,9 +108,9 @@ class BudgetCounts:
         The node's holds are counted later, by `put_case`: in a snapshot the cases follow the nodes.
         """
         if _is_counted(node):
-            create_index, node_hash = _row_of(node)
-            self.alive.append((create_index, node_hash))
-            self.checksum += node_hash
+            row = _row_of(node)
+            self.alive.append(row)
+            self._sum_up(row, 1)
         if node.holds:
             self.nodes_with_holds[key] = node
 
@@ -122,6 +132,11 @@ class BudgetCounts:
             self._budgets[name] = rule.budget
         for key in keys:
             self._count(key, 1)
+
+    def _sum_up(self, row: tuple[int, int, int], sign: int) -> None:
+        _, node_hash, class_hash = row
+        self.checksum += sign * node_hash
+        self.class_checksum += sign * class_hash
 
     def _count(self, key: NodeKey, sign: int) -> None:
         """Add the rules' holds on a node to the counts (`sign` 1), or subtract them (-1).

@@ -25,6 +25,7 @@ from nodestate.fsm.rule_cases import (
     is_held,
     is_left_for_dead,
     needs_census,
+    reading_of,
 )
 from nodestate.fsm.state import State
 from nodestate.model.batch import DISPATCH_INFIX
@@ -64,6 +65,7 @@ from nodestate.model.node_rule import (
 from nodestate.model.outcome import RefusalCode, Refused
 from nodestate.model.text import NANOSECONDS, Timestamp
 from nodestate.model.versions import (
+    BUSY_NODES_VERSION,
     HARMLESS_RETURNS_VERSION,
     LATE_DECISIONS_VERSION,
     LIVE_BUDGETS_VERSION,
@@ -175,10 +177,9 @@ def decide_take_rule_step(
 ) -> list[Event] | Refused:
     """Take a rule's step on a node; refuse it if the facts that the leader used have changed.
 
-    Those facts are the rule, and the status and `since` of the node's condition. If the rule has a
-    filter, they include the node's computed class; before `LATE_DECISIONS_VERSION` they always do.
-    Other changes of the node are ignored: a steady stream of changes would keep the step from ever
-    being taken.
+    Those facts are the rule, the status and `since` of the node's condition, and what the rule's
+    filter has read on the node. Other changes of the node are ignored: a steady stream of changes
+    would keep the step from ever being taken.
 
     `CLOSE` is refused if the rule holds the node already, and the later steps if it does not. A
     suspended rule may only release and forget. `FORGET` removes the case of a node that the
@@ -196,9 +197,8 @@ def decide_take_rule_step(
     needs_hold = command.step is not Step.CLOSE
     if node is None or is_barred or is_closed != needs_hold:
         return OUTDATED
-    goes_by_class = bool(rule.filter) or state.version < LATE_DECISIONS_VERSION
-    if goes_by_class and command.computed_class != node.computed_class:
-        return OUTDATED  # the rule's filter may no longer match the node
+    if _may_have_left_filter(state, command, rule, node):
+        return OUTDATED
     # A dispatch is due whatever the condition says: the drain may have cured the node.
     if command.step is not Step.DISPATCH and command.cause != cause_of(rule, node):
         return OUTDATED
@@ -210,6 +210,16 @@ def decide_take_rule_step(
     if command.step is Step.DISPATCH:
         return _dispatch(state, command, rule, node, case, index)
     return _open(state, command, rule, node, case, index)
+
+
+def _may_have_left_filter(
+    state: State, command: TakeRuleStep, rule: NodeRule, node: Node
+) -> bool:
+    reading = command.reading
+    if reading is not None and state.version >= BUSY_NODES_VERSION:
+        return reading != reading_of(state, node, reading.inputs)
+    goes_by_class = bool(rule.filter) or state.version < LATE_DECISIONS_VERSION
+    return goes_by_class and command.computed_class != node.computed_class
 
 
 def _open(

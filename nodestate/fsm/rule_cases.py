@@ -7,10 +7,12 @@ one node, and stays after the hold is released.
 from collections import Counter
 from zlib import crc32
 
+import msgspec
 from msgspec.structs import replace
 
 from nodestate.fsm.state import State
-from nodestate.model.command import Census
+from nodestate.model.command import Census, FilterInput, FilterReading
+from nodestate.model.encoding import MSGPACK
 from nodestate.model.event import Event, RuleCaseUpserted
 from nodestate.model.holds import hold_of
 from nodestate.model.node import Condition, ConditionStatus, Node, NodeKey, NodeStatus
@@ -22,7 +24,7 @@ from nodestate.model.node_rule import (
     case_key,
 )
 from nodestate.model.text import NO_TIME
-from nodestate.model.versions import LIVE_BUDGETS_VERSION
+from nodestate.model.versions import BUSY_NODES_VERSION, LIVE_BUDGETS_VERSION, layout_of
 
 
 def cases_of(state: State, rule: str) -> list[RuleCase]:
@@ -119,12 +121,16 @@ def needs_census(rule: NodeRule) -> bool:
 def census_of(state: State, create_index_max: int | None = None) -> Census:
     """Return a checksum of the nodes that were created up to an index; by default, of all nodes.
 
-    The checksum changes when one of them is purged or changes its computed class. From
-    `LIVE_BUDGETS_VERSION` on, nodes that are down or disconnected are left out. It then also
-    changes when a node falls silent or returns, or when one that counts is renamed.
+    The checksum changes when one of them is purged, falls silent, returns, or gets another name,
+    class, datacenter or pool. It ignores metadata and attributes: one node that is written all the
+    time would keep the leader's count from ever being valid.
+
+    Before `BUSY_NODES_VERSION` it covers the whole computed class. Before `LIVE_BUDGETS_VERSION` it
+    covers nothing else, and includes the nodes that are down or disconnected.
     """
     if state.version >= LIVE_BUDGETS_VERSION:
-        return state.budget_counts.census(create_index_max)
+        is_by_class = state.version < BUSY_NODES_VERSION
+        return state.budget_counts.census(create_index_max, is_by_class=is_by_class)
     nodes = state.nodes.values()
     if create_index_max is None:
         create_index_max = max((one.create_index for one in nodes), default=0)
@@ -133,6 +139,29 @@ def census_of(state: State, create_index_max: int | None = None) -> Census:
     )
     checksum = sum((crc32(name.encode()) + 1) * count for name, count in counts.items())
     return Census(create_index_max, checksum)
+
+
+def reading_of(
+    state: State, node: Node, inputs: tuple[FilterInput, ...]
+) -> FilterReading:
+    """Return a checksum of the node's values at `inputs`; a list on a path counts as a whole.
+
+    While the checksum stays the same, so does the result of a filter that has these inputs. The
+    state machine runs no filter itself, because replicas would differ if two releases of the
+    library for regular expressions did.
+    """
+    encoded = MSGPACK.encode(layout_of(state.version)(node))
+    fields = msgspec.msgpack.decode(encoded)
+    values = []
+    for one in inputs:
+        value = fields
+        for part in one.path:
+            if isinstance(value, dict):
+                value = value.get(part)
+        if one.compared_with is not None and isinstance(value, str):
+            value = value == one.compared_with
+        values.append(value)
+    return FilterReading(inputs, crc32(MSGPACK.encode(values)))
 
 
 class Spending:

@@ -273,13 +273,16 @@ class RuleKeeper(LeaderService):
         steps: list[TakeRuleStep] = []
         steps_max = max(STEPS_AT_ONCE_MAX, len(plan.findings) // PASSES_PER_PLAN + 1)
         pace = Pace(term.clock)
+        wanted = RuleFilter(rule)
         for one in plan.findings:
             await pace.pause_if_due()
             if one.step is Step.DRAIN:
                 drain = step_command(view, rule, one, now_ns, b"")
+                drain = wanted.with_reading(view, drain)
                 done.drains.append(replace(drain, decided_index=self._pass_index))
             elif one.step and len(steps) < steps_max:
-                steps.append(step_command(view, rule, one, now_ns, term.ids.new_seed()))
+                step = step_command(view, rule, one, now_ns, term.ids.new_seed())
+                steps.append(wanted.with_reading(view, step))
         if steps and len(plan.findings) > STEPS_AT_ONCE_MAX:
             done.judging_s += term.clock.monotonic_s() - began_s
         for start in range(0, len(steps), STEPS_AT_ONCE_MAX):

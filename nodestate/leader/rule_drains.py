@@ -66,8 +66,8 @@ class RuleDrains(LeaderService):
     def want(self, commands: Iterable[TakeRuleStep]) -> None:
         """Replace the set of wanted drains with `commands`.
 
-        A drain that was already wanted keeps its back-off, unless the rule, the cause or the
-        node's computed class has changed. Any other is due at once, and wakes the service.
+        A drain that was already wanted keeps its back-off, unless the rule, the cause or what
+        the filter reads has changed. Any other is due at once, and wakes the service.
         """
         known = self._wanted
         self._wanted = {}
@@ -229,4 +229,4 @@ class RuleDrains(LeaderService):
 
 def _grounds(command: TakeRuleStep) -> object:
     """Return the fields by which the state machine checks that the drain is still called for."""
-    return command.rule_index, command.cause, command.computed_class
+    return command.rule_index, command.cause, command.reading

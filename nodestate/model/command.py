@@ -485,9 +485,26 @@ class SetOverallBudget(_Command, frozen=True, kw_only=True, tag="node_rule.budge
 
 
 class Census(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """A checksum of the computed classes of the nodes that were created up to an index."""
+    """A checksum of the nodes that were created up to an index (`fsm.rule_cases.census_of`)."""
 
     create_index_max: int
+    checksum: int
+
+
+class FilterInput(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """A value that a filter reads, by its path in the node's JSON.
+
+    If `compared_with` is set, the filter asks only whether the value is absent, or is that text.
+    """
+
+    path: tuple[str, ...]
+    compared_with: str | None = None
+
+
+class FilterReading(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """A checksum of a node's values at `inputs` (`fsm.rule_cases.reading_of`)."""
+
+    inputs: tuple[FilterInput, ...]
     checksum: int
 
 
@@ -495,8 +512,8 @@ class TakeRuleStep(_Command, frozen=True, kw_only=True, tag="node_rule.step"):
     """Take a rule's next step for a node, unless the rule or the step's cause has changed.
 
     `cause` is the status and the `since` of the node's condition, or `None` if it has no such
-    condition. `group` is the node's group in the rule's budget, and `computed_class` is the node's
-    class as the leader saw it.
+    condition. `group` is the node's group in the rule's budget. `reading` is what the rule's filter
+    read on the node; a step without one goes by the node's `computed_class`.
 
     The state machine evaluates no filter, so the leader does the counting: `matching_count` is how
     many of the nodes that `census` covers match the rule and are in `group`.
@@ -517,6 +534,7 @@ class TakeRuleStep(_Command, frozen=True, kw_only=True, tag="node_rule.step"):
     computed_class: str = ""
     matching_count: int = 0
     census: Census | None = None
+    reading: Annotated[FilterReading | None, Since(13, is_optional=True)] = None
 
 
 # Node pools
@@ -788,6 +806,8 @@ class UpdateServices(_Command, frozen=True, kw_only=True, tag="service.update"):
     the agent must not be asked to repeat itself (`fsm.service_reports`)."""
     server_id: Annotated[str, Since(12, is_optional=True)] = ""
     """The server that received the report; set together with `seen_index`."""
+    awaited_index: Annotated[int, Since(13, is_optional=True)] = 0
+    """For a call of Nomad's agent: an entry after which the agent still awaited the call."""
 
 
 class DeleteService(_Command, frozen=True, kw_only=True, tag="service.delete"):

@@ -267,10 +267,13 @@ class Filter:
     `fields` names the record's top-level fields that the filter reads.
     """
 
-    __slots__ = ("_predicate", "fields", "text")
+    __slots__ = ("_predicate", "expression", "fields", "text")
 
-    def __init__(self, text: str, predicate: _Predicate, fields: set[str]) -> None:
+    def __init__(
+        self, text: str, expression: Expression, predicate: _Predicate, fields: set[str]
+    ) -> None:
         self.text = text
+        self.expression = expression
         self.fields = fields
         self._predicate = predicate
 
@@ -315,7 +318,7 @@ def compile_filter(text: str, record: type[msgspec.Struct] = Node) -> Filter:
         fields.add(path[0])
         return find_selector(path, record)
 
-    return Filter(text, _predicate(expression, find), fields)
+    return Filter(text, expression, _predicate(expression, find), fields)
 
 
 def _parts(expression: Expression) -> Iterator[Expression]:

@@ -3,6 +3,7 @@
 The stand-in takes each step of a rule at once, as if there were always room for the work.
 """
 
+from nodestate.calls.rule_filters import RuleFilter
 from nodestate.model.command import (
     CompletedDrain,
     ConditionReport,
@@ -62,7 +63,9 @@ class Ruled(Log):
         if command := standing_command(plan, self.now_ns):
             return [command]
         return [
-            step_command(self.state, plan.rule, one, self.now_ns, SEED)
+            RuleFilter(plan.rule).with_reading(
+                self.state, step_command(self.state, plan.rule, one, self.now_ns, SEED)
+            )
             for one in plan.findings
             if one.step
         ]

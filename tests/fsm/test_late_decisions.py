@@ -14,14 +14,22 @@ from nodestate.model.command import (
     ApplyNodeMeta,
     CompleteDrains,
     MissHeartbeats,
+    RaiseVersion,
     SetEligibility,
 )
 from nodestate.model.node import NodeStatus
-from nodestate.model.versions import LATE_DECISIONS_VERSION, LATEST_VERSION
+from nodestate.model.node_rule import Budget
+from nodestate.model.versions import (
+    BUSY_NODES_VERSION,
+    LATE_DECISIONS_VERSION,
+    LATEST_VERSION,
+    without_newer_fields,
+)
 from nodestate.planning.drains import drain_commands, plan_drains
-from tests.build import new_state
+from tests.build import key, new_state
 from tests.fsm.ruling import Ruled, put_rule
 from tests.fsm.saving import restoring
+from tests.fsm.versions import around
 from tests.planning.clusters import roomy
 from tests.planning.doubting import job
 from tests.planning.flaky import HOUR_NS
@@ -219,16 +227,21 @@ def test_a_silent_empty_node_that_is_eligible_is_doubted():
 @pytest.mark.parametrize(
     ("version", "filter_", "is_taken"),
     [
-        (LATEST_VERSION, "", True),
-        (LATEST_VERSION, 'Name != ""', False),
+        (BUSY_NODES_VERSION, 'Name != ""', True),
+        (BUSY_NODES_VERSION, 'Meta.load != "8"', True),
+        (BUSY_NODES_VERSION, 'Meta.load != "9"', False),
+        (BUSY_NODES_VERSION, 'Meta.load not matches "8"', True),
+        (BUSY_NODES_VERSION - 1, 'Name != ""', False),
+        (LATE_DECISIONS_VERSION, "", True),
         (OLDER, "", False),
     ],
 )
-def test_a_metadata_change_outdates_a_rules_step_only_if_the_rule_has_a_filter(
+def test_a_metadata_change_outdates_a_rules_step_only_if_it_may_matter_to_the_filter(
     version, filter_, is_taken
 ):
     log = Ruled(1, version)
     log.accept(put_rule(filter=filter_))
+    log.accept(ApplyNodeMeta(at_ns=1, key=key(1), meta={"load": "1"}, seed=b""))
     log.tell(1)
     (step,) = log.due()
 
@@ -236,6 +249,36 @@ def test_a_metadata_change_outdates_a_rules_step_only_if_the_rule_has_a_filter(
     log.apply(step)
 
     assert log.closed() == ([1] if is_taken else [])
+
+
+@around(BUSY_NODES_VERSION)
+@pytest.mark.parametrize("per", ["", "Datacenter"])
+def test_metadata_of_a_node_outside_the_filter_does_not_shrink_a_rules_budget(
+    version, is_new, per
+):
+    log = Ruled(11, version)
+    log.left_out.add(key(11))
+    log.accept(put_rule(filter='Name != ""', budget=Budget(percent=50, per=per)))
+    log.tell(1, 2, 3)
+    steps = log.due()
+
+    log.accept(ApplyNodeMeta(at_ns=1, key=key(11), meta={"load": "9"}, seed=b""))
+    for step in steps:
+        log.apply(step)
+
+    assert log.closed() == ([1, 2, 3] if is_new else [1])
+
+
+def test_a_step_that_was_proposed_before_the_raise_still_goes_by_the_computed_class():
+    log = Ruled(1, BUSY_NODES_VERSION - 1)
+    log.accept(put_rule(filter='Meta.load != "9"'))
+    log.tell(1)
+    (step,) = log.due()
+
+    log.accept(RaiseVersion(at_ns=1, version=BUSY_NODES_VERSION))
+    log.accept(ApplyNodeMeta(at_ns=1, key=step.key, meta={"load": "9"}, seed=b""))
+
+    log.refuse(without_newer_fields(step, BUSY_NODES_VERSION - 1))
 
 
 # A restore

@@ -13,8 +13,10 @@ from nodestate.errors import OutcomeUnknownError
 from nodestate.leader import rule_drains
 from nodestate.model.batch import Parameterized
 from nodestate.model.command import (
+    ApplyNodeMeta,
     ConditionReport,
     DeleteNodeRule,
+    DeregisterJob,
     MissHeartbeats,
     SetConditions,
     SetHold,
@@ -276,6 +278,120 @@ async def test_a_rule_holds_drains_and_releases_a_node_despite_constant_writes_t
     healthy = True
     fleet.tell(1, healthy=True)
     assert await fleet.closed_after(1) == []
+
+
+# Changes behind a step
+
+
+def relabel(fleet, number, **meta):
+    fleet.accept(ApplyNodeMeta(at_ns=1, key=fleet.key(number), meta=meta, seed=b""))
+
+
+def change_behind(fleet, monkeypatch, change, steps=tuple(Step)):
+    """Call `change` just before each entry that has one of these steps."""
+    propose = fleet.world.proposer.propose
+
+    async def overtaken(command, **options):
+        if isinstance(command, TakeRuleStep) and command.step in steps:
+            change()
+        return await propose(command, **options)
+
+    monkeypatch.setattr(fleet.world.proposer, "propose", overtaken)
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize(
+    "text",
+    [
+        'NodeClass == ""',
+        'Meta.load != "high"',
+        '"skip" not in Meta',
+        'Name matches "node" and Holds is empty',
+    ],
+)
+async def test_a_rule_with_a_filter_takes_every_step_despite_constant_writes_of_metadata(
+    fleet, monkeypatch, text
+):
+    fleet.put_repair_job()
+    fleet.start(filter=text, dispatch=Repair(job_id="repair"), **DRAINING)
+    relabel(fleet, 1, load="low")
+    change_behind(fleet, monkeypatch, lambda: relabel(fleet, 1, load=str(fleet.index)))
+
+    fleet.tell(1)
+    await fleet.work(5)
+    assert fleet.steps() == [Step.CLOSE, Step.DRAIN, Step.DISPATCH]
+
+    fleet.do(DeregisterJob, key=fleet.repairs()[0].key)
+    fleet.tell(1, healthy=True)
+    await fleet.work(5)
+    assert await fleet.closed_after(1) == []
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("step", [Step.DRAIN, Step.CLOSE, Step.DISPATCH])
+@pytest.mark.parametrize(
+    ("text", "label"),
+    [
+        ('Meta.role != "db"', "role"),
+        ('Meta["unique.role"] != "db"', "unique.role"),
+        ('Meta.role not matches "^d"', "role"),
+        ('"role" not in Meta', "role"),
+        ('all Meta as name, value { value != "db" }', "role"),
+        ('all Meta as name { name != "" and Meta.role != "db" }', "role"),
+    ],
+)
+async def test_a_node_that_leaves_the_filter_behind_a_step_is_neither_drained_nor_repaired(
+    fleet, monkeypatch, step, text, label
+):
+    action = Action.HOLD if step is Step.DISPATCH else Action.DRAIN
+    fleet.put_repair_job()
+    fleet.start(filter=text, action=action, dispatch=Repair(job_id="repair"))
+    relabel(fleet, 1, rack="a")
+    change_behind(
+        fleet, monkeypatch, lambda: relabel(fleet, 1, **{label: "db"}), [step]
+    )
+
+    fleet.tell(1)
+    await fleet.work(5)
+
+    assert fleet.steps().count(step) == 1
+    assert (await fleet.closed_after(1), fleet.drained(), fleet.repairs()) == (
+        [],
+        [],
+        [],
+    )
+
+
+@pytest.mark.parametrize(
+    "text",
+    ['SchedulingEligibility == "eligible"', 'SchedulingEligibility matches "^e"'],
+)
+async def test_a_node_is_not_held_if_the_hold_would_hide_that_it_has_left_the_filter(
+    fleet, monkeypatch, text
+):
+    fleet.start(filter=text, **DRAINING)
+    change_behind(
+        fleet, monkeypatch, lambda: fleet.set_eligibility(1, "ineligible"), [Step.CLOSE]
+    )
+
+    fleet.tell(1)
+
+    assert (await fleet.closed_after(3), fleet.drained()) == ([], [])
+
+
+async def test_a_node_that_joins_the_filter_behind_its_release_is_held_again(
+    fleet, monkeypatch
+):
+    fleet.start(filter='Meta.role != "db"')
+    fleet.tell(1)
+    await fleet.step(1)
+    change_behind(
+        fleet, monkeypatch, lambda: relabel(fleet, 1, role="web"), [Step.RELEASE]
+    )
+
+    relabel(fleet, 1, role="db")
+
+    assert await fleet.closed_after(3) == [1]
 
 
 # Clocks
