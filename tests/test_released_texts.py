@@ -19,6 +19,7 @@ BETWEEN_SERVERS = {
     "model.outcome:KEY_NOT_ACTIVE": "nothing was changed: the root key was replaced meanwhile",
     "model.outcome:NODE_CHANGED": "the node has another ModifyIndex",
     "model.outcome:CAS_CONFLICT": "the variable has another index",
+    "model.outcome:SERVICE_CALL_IS_OLD": "the allocation's services have been reported since",
     "fsm.node_rules:GONE": "down for a day",
     "fsm.conditions:TOO_MANY.reason": "node has 32 conditions (CONDITIONS_MAX)",
 }

@@ -408,6 +408,7 @@ async def update(
     replaced_ids: Sequence[str] = (),
     *,
     seen_index: int = 0,
+    awaited_index: int = 0,
 ) -> int:
     """Register instances on the caller's node and remove `removed_ids`; return the log index.
 
@@ -418,8 +419,8 @@ async def update(
 
     `seen_index` is this server's applied index, read before the request's first wait. It lets the
     state machine notice that a newer report may have overtaken this one: during a wait, the agent
-    may give up, and send a newer report through another server. Pass no index for Nomad's agent,
-    which must not be asked to repeat a report (`fsm.service_reports`).
+    may give up, and send a newer report through another server. For Nomad's agent, which must not
+    be asked to repeat a report, pass `awaited_index` instead (`fsm.service_reports`).
     """
     backend = caller.backend
     command = UpdateServices(
@@ -433,6 +434,7 @@ async def update(
             one for one in replaced_ids if len(one) <= TEXT_CHARACTERS_MAX
         ),
         seen_index=seen_index,
+        awaited_index=awaited_index,
         server_id=backend.config.name if seen_index else "",
         at_ns=backend.clock.now_ns(),
     )

@@ -49,7 +49,6 @@ from nodestate.model.service import (
     ServiceInstance,
 )
 from nodestate.model.versions import (
-    LATE_DECISIONS_VERSION,
     LIVENESS_VERSION,
     NO_GAP_VERSION,
     SERVICE_HEALTH_VERSION,
@@ -74,7 +73,8 @@ def decide_update_services(
 
     A new instance beyond `INSTANCES_PER_ALLOCATION_MAX` is skipped too. The whole command is
     refused if the node is unknown, the secret is wrong, or it would write or remove an instance
-    of an allocation on another node.
+    of an allocation on another node. The agent never sees the refusal of a call that may be late
+    (`fsm.service_reports`).
     """
     if refused := refuse_agent(state, command.key, command.secret_sha256):
         return refused
@@ -129,8 +129,6 @@ def decide_update_services(
             health = _health(state, instance, allocation, node)
             instance = replace(instance, health=health)
         events += _decide_write(known, instance, index)
-    if state.version < LATE_DECISIONS_VERSION or not command.seen_index:
-        return events
     return with_report_noted(state, command, events, index)
 
 

@@ -112,6 +112,15 @@ class RpcCall(Caller):
             self.note_proven(self.token())
         return keys
 
+    async def awaited_index(self) -> int:
+        """Return the index of an entry after which the agent still awaited this call.
+
+        Raises `ConnectionResetError` if the agent has given the call up.
+        """
+        index = self.backend.view.applied_index()
+        await self._stream.confirm_open()
+        return index
+
     async def authenticate_reader(self) -> None:
         """Authenticate a reader of services or variables; the endpoint checks the permissions.
 

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Final, cast
 
 from typing_extensions import override
@@ -13,6 +14,7 @@ from nodestate.rpc import yamux
 KEEP_ALIVE_S: Final = 40.0
 """A connection is pinged after this much silence, and closed after twice as much.
 Agents ping every 30 s."""
+PING_VALUE_MAX: Final = (1 << 32) - 1
 RESERVED_STREAMS: Final = 128
 """Streams that are kept free for an agent's heartbeats and reports; see `Connection.is_crowded`."""
 STREAM_BYTES: Final = 4 << 10
@@ -43,6 +45,11 @@ class MemoryBudget:
 
     def release(self, connection: "Connection") -> None:
         self.byte_count -= self._held.pop(connection, 0)
+
+
+def _note_pong(pinging: dict[int, Callable[[], None]], value: int) -> None:
+    if on_answer := pinging.get(value):
+        on_answer()
 
 
 class Connection(asyncio.Protocol):
@@ -77,6 +84,11 @@ class Connection(asyncio.Protocol):
         self._on_stream = on_stream
         self._budget = budget
         self._is_client = is_client
+        self._ping_count = 0
+        self._pinging: dict[int, Callable[[], None]] = {}
+        """For each unanswered `ping`, by its value, what to call on the answer."""
+        # A bound method would leave each connection in a reference cycle.
+        self.session.on_pong = partial(_note_pong, self._pinging)
         self._silent_rounds = 0
         self._timer: asyncio.TimerHandle | None = None
 
@@ -104,6 +116,19 @@ class Connection(asyncio.Protocol):
             self.flush()
         elif self._silent_rounds > 2:
             self.abort("it did not answer a ping")
+
+    @contextmanager
+    def ping(self, on_answer: Callable[[], None]) -> Iterator[None]:
+        """Ping the other side, and call `on_answer` if it answers before the block ends."""
+        self._ping_count += 1
+        value = self._ping_count % PING_VALUE_MAX + 1  # keep-alives have the value 0
+        self._pinging[value] = on_answer
+        try:
+            self.session.ping(value)
+            self.flush()
+            yield
+        finally:
+            del self._pinging[value]
 
     @override
     def data_received(self, data: bytes) -> None:
@@ -214,6 +239,24 @@ class Stream:
     async def wait_until_acknowledged(self) -> None:
         while not self._state.is_acknowledged:
             await self._wait_for_change()
+
+    async def confirm_open(self) -> None:
+        """Return once the other side has shown that it kept the stream open after this call began.
+
+        Otherwise raise `ConnectionResetError`. A hang-up may wait unread, or behind a network cut;
+        the answer to a ping cannot overtake it. The connection's keep-alive bounds the wait.
+        """
+        answered = asyncio.Event()
+
+        def note_answer() -> None:
+            answered.set()
+            self._changed.set()
+
+        with self.connection.ping(note_answer):
+            while not (answered.is_set() or self.has_ended):
+                await self._wait_for_change()
+        if self.has_ended:
+            raise ConnectionResetError("the stream has ended")
 
     async def read(self, bytes_max: int) -> bytes:
         state = self._state

@@ -88,6 +88,7 @@ from nodestate.model.node import (
     Record,
 )
 from nodestate.model.node_id import node_key_prefix
+from nodestate.model.outcome import SERVICE_CALL_IS_OLD
 from nodestate.model.service import ServiceInstance
 from nodestate.model.text import NANOSECONDS, SHOWN_MAX
 from nodestate.model.variable import VariableKey
@@ -109,8 +110,8 @@ from nodestate.wire.nodes import (
 from nodestate.wire.variables import VariableStub, variable_shown, variable_stub
 from nodestate.wire.work import AllocationSent, ReportSent
 
-UPSERT_S_MAX: Final = 30.0
-"""How long the registration of services waits for a leader."""
+SERVICE_CALL_S_MAX: Final = 30.0
+"""How long the registration or removal of services waits for a leader."""
 CUT_WHILE_READ: Final = f"over {CALL_BYTES_MAX} bytes (CALL_BYTES_MAX)"
 UNREADABLE: Final = "a value of the wrong type or out of range"
 FOREIGN_AGENT: Final = (
@@ -727,7 +728,8 @@ async def upsert_services(call: RpcCall) -> Message:
             reason = str(error)
         else:
             instances.append(instance)
-    index = await _register_patiently(call, instances)
+    node_id = instances[0].node_id if instances else None
+    index = await _update_patiently(call, node_id, instances, [])
     if reason:
         await note_cut(
             call,
@@ -738,31 +740,49 @@ async def upsert_services(call: RpcCall) -> Message:
     return {"Index": index}
 
 
-async def _register_patiently(call: RpcCall, instances: list[ServiceInstance]) -> int:
-    """Register the instances, and retry for up to `UPSERT_S_MAX` to outlast an election.
+async def delete_service(call: RpcCall) -> Message:
+    """Remove a service instance; it is no error if the instance is gone already.
+
+    The agent never repeats a removal that has failed.
+    """
+    id_ = call.text("ID")
+    known = call.backend.view.state().services.get(id_)
+    node_id = None if known is None else known.node_id
+    return {"Index": await _update_patiently(call, node_id, [], [id_])}
+
+
+async def _update_patiently(
+    call: RpcCall,
+    node_id: str | None,
+    instances: list[ServiceInstance],
+    removed_ids: list[str],
+) -> int:
+    """Write the change, and retry for up to `SERVICE_CALL_S_MAX` to outlast an election.
 
     The agent itself retries after errors for only 5 s, but it waits for an answer without a
-    time-out.
+    time-out. A call that the agent has given up is dropped, since it could undo the agent's next.
     """
     clock = call.backend.clock
-    until_s = clock.monotonic_s() + UPSERT_S_MAX
+    until_s = clock.monotonic_s() + SERVICE_CALL_S_MAX
     while True:
         try:
-            await call.authenticate(instances[0].node_id if instances else None)
-            return await services.update(call, "", instances, ()) if instances else 0
+            await call.authenticate(node_id)
+            if not (instances or removed_ids):
+                return 0
+            index = await call.awaited_index()
+            return await services.update(
+                call, "", instances, removed_ids, awaited_index=index
+            )
+        except ProblemError as error:
+            if error.problem.text != SERVICE_CALL_IS_OLD:
+                raise
+            # Another call about the allocation has been written, so the agent's calls get on.
+            until_s = clock.monotonic_s() + SERVICE_CALL_S_MAX
         except (NoLeaderError, OutcomeUnknownError):
             if call.backend.is_stopping or clock.monotonic_s() >= until_s:
                 raise NoLeaderError(NO_LEADER) from None
-        await clock.sleep(LEADER_POLL_S)
+            await clock.sleep(LEADER_POLL_S)
         call.restart_clock()
-
-
-async def delete_service(call: RpcCall) -> Message:
-    """Remove a service instance; it is no error if the instance is gone already."""
-    id_, state = call.text("ID"), call.backend.view.state()
-    known = state.services.get(id_)
-    await call.authenticate(None if known is None else known.node_id)
-    return {"Index": await services.update(call, "", (), (id_,))}
 
 
 async def _read_services(

@@ -8,9 +8,12 @@ from msgspec.structs import replace
 from nodestate.calls.cutting import SERVICE_DROPPED
 from nodestate.errors import RpcError
 from nodestate.fsm.state import State
+from nodestate.model.versions import AWAITED_CALLS_VERSION
 from tests.api.conftest import OTHER_ID
 from tests.api.guarding import OTHER_SECRET, guard
-from tests.build import group_body, instance_body
+from tests.build import group_body, instance_body, set_version
+from tests.fakes import settle
+from tests.fsm.versions import around
 from tests.fsm.work import instance
 from tests.rpc.test_task_tokens import token_of
 from tests.waiting import soon
@@ -52,25 +55,73 @@ async def test_a_template_follows_what_an_agent_registers(served, running):
     assert not served.api.replica.state().services
 
 
-async def test_upserts_that_overlap_make_nomads_agent_fetch_nothing_again(served):
+@around(AWAITED_CALLS_VERSION)
+async def test_upserts_that_overlap_make_nomads_agent_fetch_nothing_again(
+    served, version, is_new
+):
+    set_version(served.api.replica.state(), version)
     agent = await served.join()
     offering = group_body(Services=[{"Name": "http", "Provider": "nomad"}])
     id_ = await served.place(TaskGroups=[offering])
     index = served.api.replica.state().allocations[id_].alloc_modify_index
+    entry_count = len(served.api.proposer.commands)
     gate = served.api.proposer.gate
     gate.clear()
     upserts = [
-        asyncio.create_task(
-            agent.call(UPSERT, Services=[instance_body(id_, Port=port)])
-        )
-        for port in (1, 2)
+        asyncio.create_task(agent.call(UPSERT, Services=[instance_body(id_, name)]))
+        for name in ("http", "admin")
     ]
     await soon(lambda: len(gate._waiters) >= 2)
 
     gate.set()
     await asyncio.gather(*upserts)
 
-    assert served.api.replica.state().allocations[id_].alloc_modify_index == index
+    state = served.api.replica.state()
+    assert state.allocations[id_].alloc_modify_index == index
+    assert len(state.services) == 2
+    assert len(served.api.proposer.commands) - entry_count == (3 if is_new else 2)
+
+
+def service_calls(id_):
+    sent = instance_body(id_)
+    return {UPSERT: {"Services": [sent]}, DELETE: {"ID": sent["ID"]}}
+
+
+@pytest.mark.parametrize(("late", "newer"), [(DELETE, UPSERT), (UPSERT, DELETE)])
+@pytest.mark.parametrize("is_hang_up_seen", [True, False])
+async def test_a_call_that_the_agent_has_given_up_does_not_undo_its_next_call(
+    served, running, monkeypatch, late, newer, is_hang_up_seen
+):
+    (agent, id_), proposer = running, served.api.proposer
+    calls = service_calls(id_)
+    await agent.call(newer, **calls[newer])
+    propose, held, ended = proposer.propose, asyncio.Queue(), asyncio.Event()
+
+    async def cut_off(command, **options):
+        monkeypatch.setattr(proposer, "propose", propose)
+        healed = asyncio.Event()
+        held.put_nowait(healed)
+        await healed.wait()
+        ended.set()
+        return await propose(command, **options)
+
+    monkeypatch.setattr(proposer, "propose", cut_off)
+    transport = agent.client.connection.transport
+    giving_up = asyncio.create_task(agent.call(late, **calls[late]))
+    healed = await held.get()
+    transport.pause_reading()
+    if is_hang_up_seen:
+        transport.abort()
+    await (await served.join()).call(newer, **calls[newer])
+
+    healed.set()
+    await ended.wait()
+    await settle()
+    transport.abort()
+    await asyncio.gather(giving_up, return_exceptions=True)
+    await settle()
+
+    assert bool(served.api.replica.state().services) == (newer == UPSERT)
 
 
 async def test_an_upsert_without_instances_writes_no_entry(served, running):
@@ -143,11 +194,14 @@ async def test_an_unusable_instance_fails_no_allocation(served, running):
     assert (await served.api.read())["Events"][-1]["Message"] == SERVICE_DROPPED
 
 
-async def test_an_election_fails_no_allocation(served, running):
+@pytest.mark.parametrize(("first", "method"), [(DELETE, UPSERT), (UPSERT, DELETE)])
+async def test_a_service_call_outlasts_an_election(served, running, first, method):
     (agent, id_), api = running, served.api
+    calls = service_calls(id_)
+    await agent.call(first, **calls[first])
     leader_id, api.leadership.leader_id = api.leadership.leader_id, None
     timer_count = api.clock.timer_count()
-    calling = asyncio.create_task(agent.call(UPSERT, Services=[instance_body(id_)]))
+    calling = asyncio.create_task(agent.call(method, **calls[method]))
     await api.until(lambda: api.clock.timer_count() > timer_count)
     await api.pass_time(calling, 10)
     assert not calling.done()
