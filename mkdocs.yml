@@ -98,7 +98,6 @@ nav:
           - Blocks and fields of a job: reference/job-fields.md
           - reference/job-files.md
           - reference/scheduling.md
-          - reference/known-defects.md
           - reference/agents.md
           - reference/docker-driver.md
           - reference/names.md

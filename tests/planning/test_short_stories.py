@@ -1,7 +1,6 @@
 """Tests that every short sequence of events in a tiny cluster keeps the manual's promises.
 
-The known failures are exempt. The parts are in `stories/`. To search deeper, print what
-`distinct(search(scene, depth))` yields.
+The parts are in `stories/`. To search deeper, print what `distinct(search(scene, depth))` yields.
 """
 
 import tomllib
@@ -10,11 +9,9 @@ from pathlib import Path
 import pytest
 
 from tests.planning.stories.scenes import SCENES
-from tests.planning.stories.search import Violation, distinct, replay, search
+from tests.planning.stories.search import distinct, replay, search
 
 STORIES = Path(__file__).parent / "stories"
-LISTED = tomllib.loads((STORIES / "known.toml").read_text())
-KNOWN = [Violation(**one) for one in LISTED.get("failure", ())]
 SETTLED = tomllib.loads((STORIES / "settled.toml").read_text())["story"]
 
 
@@ -31,7 +28,7 @@ def test_every_short_sequence_of_events_keeps_the_documented_scheduling_guarante
 ):
     scene = SCENES[name]
 
-    found = list(distinct(search(scene, scene.depth + extra_depth), KNOWN))
+    found = list(distinct(search(scene, scene.depth + extra_depth)))
 
     if found:
         pytest.fail("\n".join(map(str, found)), pytrace=False)
@@ -45,11 +42,3 @@ def test_a_recorded_long_sequence_of_events_keeps_the_documented_scheduling_guar
     _, found = replay(SCENES[settled["scene"]], settled["story"])
 
     assert found is None, found
-
-
-@pytest.mark.slow
-def test_each_failure_listed_in_known_toml_still_occurs():
-    for known in KNOWN:
-        _, found = replay(SCENES[known.scene], known.story)
-
-        assert str(found) == str(known), f"remove this from known.toml:\n{known}"

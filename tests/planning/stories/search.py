@@ -27,7 +27,7 @@ class Violation(NamedTuple):
     seen: str
 
     def __str__(self):
-        """Return an entry for `known.toml`."""
+        """Return the failure as TOML, from which its story can go into `settled.toml`."""
         story = "".join(f'  "{sentence}",\n' for sentence in self.story)
         return (
             f'[[failure]]\nscene = "{self.scene}"\npromise = "{self.promise}"\n'
@@ -75,9 +75,9 @@ def search(scene, depth):
         earlier, latest = latest, reached
 
 
-def distinct(violations, known=()):
-    """Yield the violations that neither an earlier one nor a known one explains."""
-    explained = list(known)
+def distinct(violations):
+    """Yield the violations that no earlier one explains."""
+    explained = []
     for violation in violations:
         if not any(one.explains(violation) for one in explained):
             explained.append(violation)
