@@ -7,8 +7,12 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.fsm import acl, machine
+from nodestate.fsm.admissions import is_trusted
 from nodestate.fsm.allocations import move_limit
 from nodestate.fsm.disconnects import restore_index
+from nodestate.fsm.jobs import with_released_pace
+from nodestate.fsm.node_rules import awaits_drain
+from nodestate.fsm.returns import is_kept_for_node
 from nodestate.fsm.rule_cases import Spending
 from nodestate.fsm.state import State
 from nodestate.model.admission import Admission
@@ -28,19 +32,29 @@ from nodestate.model.event import (
     NodePoolUpserted,
 )
 from nodestate.model.holds import SHUTDOWN
-from nodestate.model.job import DEFAULT_UPDATE, ChildrenSummary, MigrateStrategy
-from nodestate.model.node_rule import Budget
+from nodestate.model.job import (
+    DEFAULT_UPDATE,
+    ChildrenSummary,
+    JobType,
+    MigrateStrategy,
+)
+from nodestate.model.node import OWN_BUILD, NodeStatus
+from nodestate.model.node_rule import Action, Budget, RuleCase
 from nodestate.model.outcome import Refused
 from nodestate.model.versions import (
     ADMISSIONS_VERSION,
     DEFAULT_DEPLOYMENTS_VERSION,
     DEPLOYMENTS_VERSION,
+    EARLY_JOBS_VERSION,
+    HARMLESS_RETURNS_VERSION,
     HTTP_ADMISSIONS_VERSION,
     LATEST_VERSION,
     LIVE_BUDGETS_VERSION,
     NAMESPACES_VERSION,
     PERMITS_VERSION,
+    RAISED_PLANS_VERSION,
     RECONNECTS_VERSION,
+    RETURNS_VERSION,
     ROTATIONS_VERSION,
     SERVICE_HEALTH_VERSION,
     SHUTDOWNS_VERSION,
@@ -55,9 +69,11 @@ from tests.fsm.entries import (
     SEED,
     START_NS,
     Log,
+    drain,
     miss,
     purge,
     register,
+    registration,
 )
 from tests.fsm.pooling import CLOCK, SOURCE, put_variable, raise_version
 from tests.fsm.ruling import Ruled, put_rule
@@ -74,6 +90,7 @@ from tests.fsm.work import (
     update_services,
 )
 from tests.planning.clusters import JOB, roomy
+from tests.planning.doubting import scale, spread_over
 from tests.planning.rolling import Rolling, service, with_group
 
 TASK = acl.TASK_PREFIX + "a-1"
@@ -171,6 +188,13 @@ def test_agents_are_admitted(version, is_new):
     assert (bool(log.state.admissions), bool(log.state.task_keys)) == (is_new, is_new)
 
 
+@around(ADMISSIONS_VERSION)
+def test_a_node_that_was_not_admitted_is_not_trusted(version, is_new):
+    log = Log(register(), version=version)
+
+    assert is_trusted(log.state, N1) is not is_new
+
+
 @around(HTTP_ADMISSIONS_VERSION)
 def test_an_admission_over_http_is_noted(version, is_new):
     log = Log(register(), admit(is_over_http=True), version=version)
@@ -235,7 +259,73 @@ def test_a_rolling_jobs_move_limit_frees_expendable_allocations(version, is_new)
     assert is_rolling is is_new
 
 
-# Holds, node rules and idempotency keys
+@around(EARLY_JOBS_VERSION)
+def test_a_system_job_of_version_6_keeps_its_pace(version, is_new):
+    logs = job("web", group(update=DEFAULT_UPDATE), type=JobType.SYSTEM)
+    log = WorkLog(register_job(replace(logs, update=DEFAULT_UPDATE)), version=6)
+
+    log.accept(raise_version(version))
+
+    assert (with_released_pace(log.state, log.job()) != log.job()) is is_new
+
+
+@around(RAISED_PLANS_VERSION)
+def test_a_plan_from_before_a_raise_stops_nothing(version, is_new):
+    log = WorkLog(register_job(), version=version - 1)
+    log.place(placement("a-1"))
+    log.accept(evaluate_job())
+    plan = log.plan(stop("a-1"), snapshot_index=log.index)
+    log.accept(raise_version(version))
+
+    log.apply(plan)
+
+    assert log.alloc("a-1").is_server_terminal is not is_new
+
+
+@around(HARMLESS_RETURNS_VERSION)
+def test_a_lost_instance_beyond_a_services_count_is_kept_for_its_node(version, is_new):
+    cluster = spread_over(2, 1)
+    set_version(cluster.state, version)
+
+    scale(cluster.lose(1).rest(), 1)
+
+    (second,) = (one for one in cluster.state.allocations.values() if one.index == 1)
+    assert is_kept_for_node(cluster.state, second) is is_new
+
+
+# Nodes, holds, node rules and idempotency keys
+
+
+@around(RETURNS_VERSION)
+def test_a_node_that_joins_as_ineligible_has_an_event_that_says_why(version, is_new):
+    own = {"nomad.version": f"1.6.3{OWN_BUILD}"}
+    closed = registration(attributes=own, scheduling_eligibility="ineligible")
+
+    log = Log(register(closed), version=version)
+
+    assert any(one.details for one in log.node().events) is is_new
+
+
+@around(HARMLESS_RETURNS_VERSION)
+def test_the_repair_of_a_dead_node_without_room_awaits_no_drain(version, is_new):
+    log = Ruled(version=version)
+    log.accept(put_rule(action=Action.DRAIN))
+    log.tell(1)
+    dead = replace(log.node(key(1)), status=NodeStatus.DOWN)
+    case = RuleCase(rule="disk", node_key=key(1), postponed="no room")
+
+    awaits = awaits_drain(log.state, log.state.node_rules["disk"], dead, case)
+
+    assert awaits is not is_new
+
+
+@around(DEPLOYMENTS_VERSION)
+def test_a_nodes_event_has_the_reason_of_its_drain(version, is_new):
+    log = Log(register(), drain(reason="kernel"), version=version)
+
+    details = [one.details or {} for one in log.node().events]
+
+    assert any(one.get("reason") == "kernel" for one in details) is is_new
 
 
 @around(SHUTDOWNS_VERSION)
@@ -342,6 +432,30 @@ def test_a_new_root_key_is_younger_though_the_clock_went_back(version, is_new):
     log.accept(replace(late, variable=variable, at_ns=START_NS - 1))
 
     assert log.state.root_keys["new"].create_time == START_NS + (1 if is_new else -1)
+
+
+def under_new_key(path):
+    command = put_variable(path)
+    variable = replace(command.variable, key_id="new")
+    return replace(command, variable=variable, at_ns=START_NS + 1)
+
+
+@around(ROTATIONS_VERSION)
+def test_a_variable_is_refused_under_a_retired_root_key(version, is_new):
+    log = Log(put_variable("a"), under_new_key("b"), version=version)
+
+    applied = log.apply(put_variable("c"))
+
+    assert isinstance(applied.outcome, Refused) is is_new
+
+
+@around(ROTATIONS_VERSION)
+def test_a_retired_root_key_notes_the_loss_of_its_last_variable(version, is_new):
+    log = Log(put_variable("a"), under_new_key("b"), version=version)
+
+    log.accept(under_new_key("a"))
+
+    assert (log.state.root_keys["k"].used_until_time == START_NS + 1) is is_new
 
 
 @around(ROTATIONS_VERSION)
