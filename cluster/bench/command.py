@@ -27,6 +27,7 @@ from cluster.bench import (
     operations,
     overload,
     page,
+    reads,
     requests,
     rules,
     scheduling,
@@ -67,6 +68,7 @@ PARTS_IN_ROUNDS: Final[dict[str, Callable[[Report, Rounds], None]]] = {
     "metrics": dispatches.measure_metrics,
     "watchers": watchers.measure_watchers,
     "writes": writes.measure_writes,
+    "reads": reads.measure_reads,
     "growth": growth.measure_growth,
     "history": history.measure_history,
     "dispatch": finished_children.measure_dispatch,
@@ -110,6 +112,7 @@ parts (their modules in cluster/bench have the method):
   metrics     the time of /v1/metrics with 10,000 dead children
   watchers    what 5,000 templates cost, and filters and followers of 100,000 nodes
   writes      the rate and the p99 of writes from 1, 64 and 256 clients, and of each kind
+  reads       the rate of linearizable reads at the leader and at a follower
   growth      the leader's processor time for a request, with 3, 5 and 7 servers
   history     the disk that a million changes take, and the time to read them
   dispatch    what one more child costs a real agent that has run thousands

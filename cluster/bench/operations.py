@@ -268,7 +268,10 @@ class _Scale(NamedTuple):
 
     def restart(self) -> None:
         def wait(files: ServerFiles) -> list[float]:
-            paths = ("/v1/nodes?per_page=1", "/v1/nodes?per_page=1&consistent")
+            paths = (
+                "/v1/nodes?per_page=1&consistent=false",
+                "/v1/nodes?per_page=1&consistent",
+            )
             return [_answered_at(files.http, path, SCALE_POLL_S) for path in paths]
 
         stop_all(self.cluster.processes, within_s=SERVING_S)

@@ -54,7 +54,7 @@ def measure_loads(report: Report, *, is_quick: bool) -> None:
         loads.yardstick()
         loads.read("node_reads", "one node", READ_PATH, READ_CLIENTS)
         loads.read("list_reads", "the whole list", "/v1/nodes", LIST_CLIENTS)
-        loads.read_consistently()
+        loads.compare_modes()
         loads.yardstick()
         loads.watch("list_fanout_100", "the list", "/v1/nodes", 100)
         loads.watch("node_fanout_1000", "one node", node_path(WATCHED_NODE), 1000)
@@ -122,19 +122,20 @@ class _Loads:
         for role in ROLES:
             self.report.add_loads(name, title, role, self.cluster.load(plan, role))
 
-    def read_consistently(self) -> None:
-        """Compare consistent reads, which ask the leader, with local and stale ones."""
+    def compare_modes(self) -> None:
+        """Compare the default read, which asks the leader, with local and stale reads."""
+        queries = {"default": "", "stale": "?stale", "local": "?consistent=false"}
         for role in ROLES:
-            loads: dict[str, list[Load]] = {"": [], "stale": [], "consistent": []}
-            for mode in list(loads) * self.rounds:
-                read = Request("GET", f"{READ_PATH}?{mode}".rstrip("?"))
+            loads: dict[str, list[Load]] = {mode: [] for mode in queries}
+            for mode in list(queries) * self.rounds:
+                read = Request("GET", READ_PATH + queries[mode])
                 plan = LoadPlan([read], READ_CLIENTS, self.load_s / 2)
                 loads[mode].append(self.cluster.load(plan, role))
-            for mode in ("stale", "consistent"):
+            for mode in ("stale", "local"):
                 title = f"reads of one node, {mode}, {READ_CLIENTS} clients"
                 self.report.add_loads(f"{mode}_reads", title, role, *loads[mode])
-            cost = median_rate(loads[""]) / median_rate(loads["consistent"])
-            title = f"what a consistent read costs, {READ_CLIENTS} clients"
+            cost = median_rate(loads["local"]) / median_rate(loads["default"])
+            title = f"what a default read costs, {READ_CLIENTS} clients"
             self.report.add("consistent_read_cost", title, cost, "local reads", role)
 
     def watch(self, name: str, what: str, path: str, count: int) -> None:

@@ -34,6 +34,7 @@ from cluster.bench import (
     operations,
     overload,
     patient_writers,
+    reads,
     requests,
     rules,
     scheduling,
@@ -372,6 +373,14 @@ def test_acls_are_measured(measure):
         for load in ("reads", "writes")
         for what in ("off", "on", "cost", "cpu_cost")
     }
+
+
+@pytest.mark.release
+def test_reads_are_measured_at_the_leader_and_at_a_follower(measure):
+    found = measure("reads", reads, NODES=2, CLIENTS=(2,), LOAD_S=0.1)
+
+    assert found["reads_leader_2_this"] > 0
+    assert found["reads_follower_2_this"] > 0
 
 
 @pytest.mark.release
