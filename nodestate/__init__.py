@@ -13,8 +13,8 @@ It is a replicated state machine. Each server has a full copy of the state, call
 - **A pure state machine applies the log** on every server. A command's rule returns a refusal or
   events, and only events change the tables. No rule reads a clock, a file or a socket, so all
   replicas are equal at the same log index.
-- **Reads are local.** A server answers from its own replica. A consistent read first waits for
-  the leader's commit index (ReadIndex); a blocking query waits for a change.
+- **Reads are local, and linearizable.** A server answers from its own replica, once it has applied
+  the leader's commit index (ReadIndex). A blocking query also waits for a change.
 - **Only the leader acts on its own.** Its heartbeat timers, drainer and scheduler in `leader/`
   change the state as any caller does: by proposing commands.
 
