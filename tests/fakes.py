@@ -274,6 +274,13 @@ class FakeReplica:
     async def wait_until_applied(self, index, *, deadline_s):
         return self._index >= index
 
+    def let_later_reads_pass(self):
+        """Return the closed `read_gate` at which reads wait, and put an open one in its place."""
+        closed = self.read_gate
+        self.read_gate = asyncio.Event()
+        self.read_gate.set()
+        return closed
+
     async def wait_until_linearizable(self, *, deadline_s):
         assert deadline_s > 0
         self.linearizable_deadlines_s.append(deadline_s)

@@ -20,11 +20,13 @@ from msgspec.structs import replace
 from nodestate.acl.policies import READ_JOB
 from nodestate.calls.admissions import has_false_identity, with_true_identity
 from nodestate.calls.authorization import (
+    FRESH_S_MAX,
     authorize,
     is_refused_early,
     make_fresh,
     may_add_nodes,
     may_know_nodes,
+    try_to_catch_up,
 )
 from nodestate.calls.caller import Backend, Caller, ask_leader
 from nodestate.calls.cutting import REPORT_CUT, REPORT_LIMITS, cut_to_fit, note_cut
@@ -606,6 +608,10 @@ async def heartbeat(caller: Caller, sent: HeartbeatSent) -> NodeWritten:
     """
     caller.check_id_given()
     backend = caller.backend
+    if backend.view.state().node(caller.node_key()) is None:
+        # The node may have registered at another server, and its record says what the heartbeat
+        # means.
+        await try_to_catch_up(caller)
     if sent.status == NodeStatus.DISCONNECTED and _is_simulated(caller):
         # A simulated agent sends this status to make its TTL expire now.
         status: NodeStatus | None = NodeStatus.DISCONNECTED
@@ -635,7 +641,12 @@ async def heartbeat(caller: Caller, sent: HeartbeatSent) -> NodeWritten:
         await backend.view.wait_until_applied(
             accepted.index, deadline_s=caller.remaining_s()
         )
+    elif answer.node_index > backend.view.applied_index():
+        # The answer shows the node's eligibility. The leader has counted the heartbeat, so a
+        # server that stays behind answers all the same: an error would harm the agent more.
+        await backend.view.wait_until_applied(answer.node_index, deadline_s=FRESH_S_MAX)
     state = backend.view.state()
+    node = state.node(question.key)
     # A node that registered before state version 8 lacks `shows_life`. Its agent was given a
     # long TTL and may rely on that, so the agent is asked to register again.
     lacks_shows_life = gives_signs and not (node and node.shows_life)

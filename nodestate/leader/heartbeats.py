@@ -277,7 +277,11 @@ class Heartbeats(LeaderService):
 
     def _answer(self, question: Heartbeat, accepted: Accepted) -> HeartbeatAnswer:
         ttl_ns, check_in_ns = self._restart_if_up(question.key, question)
-        return HeartbeatAnswer(accepted, ttl_ns, check_in_ns=check_in_ns)
+        node = self._term.view.state().node(question.key)
+        node_index = 0 if node is None else node.modify_index
+        return HeartbeatAnswer(
+            accepted, ttl_ns, check_in_ns=check_in_ns, node_index=node_index
+        )
 
     def _restart_if_up(
         self, key: NodeKey, beat: Heartbeat | None = None

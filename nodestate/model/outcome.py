@@ -297,6 +297,8 @@ class HeartbeatAnswer(msgspec.Struct, frozen=True, gc=False, tag="heartbeat"):
     receipt: str = ""
     has_twin: bool = False
     check_in_ns: int = 0
+    node_index: int = 0
+    """The node's `modify_index` on the leader, which the answering server may not have yet."""
 
 
 class SignsAnswer(msgspec.Struct, frozen=True, gc=False, tag="signs_of_life"):

@@ -517,7 +517,7 @@ async def test_the_secret_of_a_node_replaced_elsewhere_cannot_drain_the_new_node
     assert known is not None
     other = Registration(key=KEY, node=known, secret_sha256=b"o" * 32)
     lagging(
-        guarded,
+        guarded.api.replica,
         PurgeNodes(keys=(KEY,), at_ns=1, seed=b"s" * 16),
         RegisterNodes(registrations=(other,), at_ns=1, seed=b"s" * 16),
     )

@@ -16,7 +16,6 @@ from nodestate.api.endpoints.events import (
     TOO_SLOW,
 )
 from nodestate.calls.waiting import JITTER_PART
-from nodestate.errors import NoLeaderError
 from nodestate.event_buffer import Recorded, StoredEvents, decode_entry, encode_entry
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.event import StateRestored
@@ -140,9 +139,10 @@ async def test_a_lagging_server_catches_up_to_the_requested_index_without_a_gap(
 
 
 async def test_a_stream_from_a_future_index_is_503_without_a_leader_unless_stale(api):
-    api.replica.read_errors.append(NoLeaderError("none"))
+    api.leadership.leader_id = None
+    answer = await api.get(f"{PATH}?index=1000&consistent=false")
 
-    assert told(await api.get(f"{PATH}?index=1000")) == (503, "No cluster leader")
+    assert told(answer) == (503, "No cluster leader")
     assert (await api.get(f"{PATH}?index=1000&stale")).status == 200
 
 

@@ -6,29 +6,53 @@ import pytest
 
 from nodestate.api.route import READS
 from nodestate.jobspec.defaults import complete_job
-from nodestate.model.command import RegisterJob, UpdateSetting, UpsertNodePools
+from nodestate.model.command import (
+    RegisterJob,
+    SetEligibility,
+    UpdateSetting,
+    UpsertNodePools,
+)
+from nodestate.model.encoding import MSGPACK
 from nodestate.model.node import NodePool
+from nodestate.model.outcome import Accepted, HeartbeatAnswer
 from nodestate.model.settings import SchedulerSettings
-from tests.api.conftest import NODE_PATH
+from tests.api.conftest import NODE_ID, NODE_PATH, SECRET, TTL_NS
 from tests.api.everything import ROUTE, QuietAgents, fill, requests
 from tests.api.guarding import KINDS, lagging
 from tests.api.working import submit
-from tests.build import job_body
+from tests.build import job_body, key
 from tests.fsm.acls import delete_tokens, uuid
 
 LOCAL = {
     # These describe the asked server, and must work without a quorum.
     *("agent.health", "agent.members", "agent.self", "agent.servers", "metrics"),
     *("metrics.servers", "status.doctor", "status.leader", "status.peers", "status.ca"),
+    *("agent.force_leave", "agent.join", "agent.set_servers"),
     # These read nothing of the state.
-    *("agent.monitor", "jobs.statuses", "openapi", "operator.license", "regions"),
+    *("agent.monitor", "jobs.parse", "openapi", "regions"),
+    # These are always refused.
+    *("deployment.write", "jobs.statuses", "jobs.statuses_of"),
+    *("operator.license", "operator.set_license"),
     # The leader answers this.
     "operator.autopilot_health",
 }
 WITHOUT_ROUND = {
     # The state machine or the leader decides these frequent writes, or they catch up only before
     # they decide something themselves.
-    *("nodes.register", "node.drain", "node.eligibility", "node.evaluate", "node.purge"),
+    *(
+        "nodes.register",
+        "node.drain",
+        "node.eligibility",
+        "node.evaluate",
+        "node.purge",
+    ),
+    *("node.heartbeat", "node.events", "node.report_allocations", "node.services"),
+    *(
+        "node.set_condition",
+        "node.clear_condition",
+        "variable.write",
+        "variable.delete",
+    ),
 }
 CLOSING = UpdateSetting(
     at_ns=1, setting=SchedulerSettings(reject_job_registration=True)
@@ -120,3 +144,40 @@ async def test_the_event_stream_and_the_service_lookup_obey_the_mode(api, query,
         "Index"
     ] == index
     assert len(rounds) == 2 * count
+
+
+async def test_a_heartbeat_shows_the_eligibility_that_the_leader_has(api, monkeypatch):
+    await api.register()
+    closing = SetEligibility(
+        at_ns=1, key=key(NODE_ID.replace("-", "")), eligibility="ineligible", seed=b""
+    )
+    node_index = api.replica.applied_index() + 1
+
+    async def as_leader(_):
+        return MSGPACK.encode(
+            HeartbeatAnswer(Accepted(), TTL_NS, node_index=node_index)
+        )
+
+    async def catch_up(index, *, deadline_s):
+        return api.replica.apply(closing).index >= index
+
+    api.leader_calls.answer_with(as_leader)
+    monkeypatch.setattr(api.replica, "wait_until_applied", catch_up)
+
+    answer = await api.put(f"{NODE_PATH}/heartbeat", {"SecretID": SECRET})
+
+    assert answer.json["SchedulingEligibility"] == "ineligible"
+
+
+async def test_the_first_heartbeat_at_another_server_is_read_as_that_of_our_own_agent(
+    api, make_api
+):
+    other = await make_api()
+    await other.register(
+        Attributes={"nodestate.version": "1", "nomad.version": "1.6.3+nodestate"}
+    )
+    lagging(api.replica, *other.proposer.commands)
+
+    await api.put(f"{NODE_PATH}/heartbeat", {"SecretID": SECRET, "UnlessDown": True})
+
+    assert api.questions[-1].unless_down

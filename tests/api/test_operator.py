@@ -117,8 +117,9 @@ async def test_a_lagging_server_catches_up_before_removing_a_newly_added_peer(th
     removing = asyncio.create_task(delete(three, "id=server4"))
     await three.until(lambda: len(three.replica.linearizable_deadlines_s) == 1)
 
+    gate = three.replica.let_later_reads_pass()
     await three.put(ADDED)
-    three.replica.read_gate.set()
+    gate.set()
 
     assert (await removing).status == 200
     assert ids(three) == ["server1", "server2", "server3"]

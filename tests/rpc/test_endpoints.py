@@ -225,8 +225,9 @@ async def test_a_lagging_server_catches_up_before_it_lists_allocations(served):
     replica.read_gate.clear()
     asking = asyncio.create_task(agent.call("Node.GetClientAllocs", AllowStale=True))
     await served.api.until(lambda: replica.linearizable_deadlines_s)
+    gate = replica.let_later_reads_pass()
     id_ = await served.place()
-    replica.read_gate.set()
+    gate.set()
 
     assert list((await asking)["Allocs"]) == [id_]
 

@@ -205,7 +205,8 @@ async def test_an_agent_is_not_held_off_by_a_server_that_is_only_behind(served):
         agent.call("Node.GetClientAllocs", MinQueryIndex=replica.applied_index() + 1)
     )
     await served.api.until(lambda: replica.linearizable_deadlines_s)
+    gate = replica.let_later_reads_pass()
     id_ = await served.place()
-    replica.read_gate.set()
+    gate.set()
 
     assert list((await asking)["Allocs"]) == [id_]

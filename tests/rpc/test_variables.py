@@ -18,7 +18,8 @@ async def template(served):
     """Return a function that calls as a task's template does, without ACLs."""
     agent = await served.join()
     token = await token_of(agent, await served.place())
-    return lambda method, **fields: agent.call(method, **{"AuthToken": token} | fields)
+    common = {"AuthToken": token, "AllowStale": True}
+    return lambda method, **fields: agent.call(method, **common | fields)
 
 
 async def test_a_template_waits_for_its_variable(served, template):
@@ -128,3 +129,15 @@ async def test_template_reads_work_without_a_leader_but_never_go_back_in_index(
     assert (await waiting("ServiceRegistration.GetService", 1))["Index"] == 1
     with pytest.raises(RpcError, match="No cluster leader"):
         await waiting(READ, index + 1)
+
+
+@pytest.mark.parametrize(("allows_stale", "count"), [(True, 0), (False, 1)])
+async def test_a_read_that_does_not_allow_stale_catches_up(
+    served, template, allows_stale, count
+):
+    rounds = served.api.replica.linearizable_deadlines_s
+    rounds.clear()
+
+    await template(READ, Path="a", AllowStale=allows_stale)
+
+    assert len(rounds) == count
