@@ -23,7 +23,7 @@ from cluster.checkers.servers import (
 from cluster.checkers.unmodelled import modelled_part
 from cluster.checkers.variables import check_variables
 from cluster.checkers.verdicts import Result, Verdict, Wrong, inconclusive, not_judged
-from cluster.checkers.watches import check_watches
+from cluster.checkers.watches import check_watches, with_blocking_reads
 from cluster.history import (
     LAB_WORKS,
     History,
@@ -48,7 +48,8 @@ def check_history(history: History, *, steps_max: int = STEPS_MAX) -> list[Verdi
     if history.run.engine == REGISTERS:
         return check_registers(history) + _repeat_remarks(history.remarks, load)
     modelled = modelled_part(history)
-    verdicts = check_by_log(modelled)
+    ordered = with_blocking_reads(modelled)
+    verdicts = check_by_log(ordered)
     answers: list[Operation | Watch] = [*history.operations, *history.watches]
     shown = [one for one in answers if one.digest]
     if shown and history.entries:
@@ -57,7 +58,7 @@ def check_history(history: History, *, steps_max: int = STEPS_MAX) -> list[Verdi
         verdicts.append(check_bodies(shown))
     elif shown:
         verdicts.append(not_judged(ONE_BODY, "there is no log to judge by"))
-    verdicts = _with_search(verdicts, check_by_search(modelled, steps_max=steps_max))
+    verdicts = _with_search(verdicts, check_by_search(ordered, steps_max=steps_max))
     if history.watches:
         verdicts += check_watches(modelled)
     if Part.FOLLOWERS in history.run.parts:

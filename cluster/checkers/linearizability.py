@@ -152,7 +152,9 @@ class Search:
             answer = one.answer if number < count else Answer.UNKNOWN
             table = self._table(one, answer)
             if answer is not Answer.UNKNOWN:
-                known.append((one.called_ns, one.returned_ns, table))
+                known.append(
+                    (one.called_ns, one.returned_ns, table, one.verb is Verb.READ)
+                )
             elif one.verb is not Verb.READ and one.called_ns <= end_ns:
                 unknown.append((one.called_ns, table))
         return find_order(known, unknown, steps_max)
@@ -205,8 +207,8 @@ class Search:
         return []
 
 
-def find_order(  # noqa: PLR0915  one loop; calls would take most of its time
-    known: Sequence[tuple[int, int, Transitions]],
+def find_order(  # noqa: PLR0912, PLR0915  one loop; calls would take most of its time
+    known: Sequence[tuple[int, int, Transitions, bool]],
     unknown: Sequence[tuple[int, Transitions]],
     steps_max: int,
     first: str = ABSENT,
@@ -217,6 +219,8 @@ def find_order(  # noqa: PLR0915  one loop; calls would take most of its time
     precedes the first remaining return; both then leave the list. If no known operation fits, the
     search tries an operation with an unknown outcome that was called by then. Returns `None` after
     `steps_max` steps.
+
+    A known operation is its call, its return, its transitions, and whether it is a read.
     """
     # Of the calls and returns at one moment, the calls come first.
     moments = [(one[0], False, number) for number, one in enumerate(known)]
@@ -282,6 +286,10 @@ def find_order(  # noqa: PLR0915  one loop; calls would take most of its time
                     after[before[back]] = before[after[back]] = back
                 mark, left = mark ^ marks[number], left + 1
                 at, candidate = after[at], 0
+                if known[number][3] and known[number][2][state] == state:
+                    # A read that fits now does no better later, so try nothing in its place.
+                    # Otherwise each read that waits, as a blocking one does, doubles the search.
+                    at, candidate = returns[number], len(unknown)
             else:
                 is_used[candidate] = False
                 mark ^= marks[len(known) + candidate]

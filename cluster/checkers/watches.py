@@ -23,7 +23,9 @@ from cluster.history import (
     Answer,
     Fault,
     History,
+    Operation,
     ServerState,
+    Verb,
     Watch,
     find_gap,
 )
@@ -77,6 +79,30 @@ def check_watches(history: History) -> list[Verdict]:
     verdicts.append(verdict(SHOWN, _shown_wrongly(answered, replay), answered))
     verdicts.append(verdict(WOKEN, _woken_late(quiet, replay, history.servers), quiet))
     return verdicts
+
+
+def with_blocking_reads(history: History) -> History:
+    """Return the history with its blocking reads among the operations, unless they are stale.
+
+    A blocking read without a mode needs a place in the order like any other read.
+    """
+    reads = [
+        Operation(
+            op=one.client,
+            client=one.client,
+            verb=Verb.READ,
+            node=one.node,
+            called_ns=one.called_ns,
+            returned_ns=one.returned_ns,
+            answer=one.answer,
+            index=one.index,
+            seen=one.seen,
+            server=one.server,
+        )
+        for one in history.watches
+        if one.answer is Answer.DONE and not one.is_stale
+    ]
+    return replace(history, operations=[*history.operations, *reads])
 
 
 def _until_recovered(history: History, server: str) -> list[Fault]:

@@ -46,7 +46,7 @@ from cluster.scenario import Scenario, encode_scenario
 from cluster.scenarios.generator import draw_storm
 from cluster.workload.clients import UNANSWERED, Request
 from cluster.workload.fleet import node_id, secret_id
-from nodestate.client import Client, Query
+from nodestate.client import Client
 from nodestate.errors import NodestateError
 from nodestate.local.ending import ClusterError, call_at_end
 from nodestate.model.holds import placed_holds
@@ -242,10 +242,10 @@ class _Soak:
 
     async def _purge_all(self) -> None:
         async with Client(list(self._stage.urls.values())) as client:
-            while len(nodes := await client.nodes.list(Query(consistent=True))):
+            while len(nodes := await client.nodes.list()):
                 for node in nodes:
                     # The purge of a held node is refused.
-                    whole = await client.nodes.read(node.id, Query(consistent=True))
+                    whole = await client.nodes.read(node.id)
                     for hold in placed_holds(whole.holds or ()):
                         await client.nodes.release_hold(node.id, hold.owner)
                     await client.nodes.purge(node.id)

@@ -11,6 +11,7 @@ from cluster.checkers.watches import CUT_OFF
 from cluster.flaws.catalogue import Patches, WallClock, flaw, instead_of
 from cluster.simulation.consumers import EVENTS
 from cluster.simulation.travellers import OUTAGES, PAST
+from nodestate.api.call import HttpCall
 from nodestate.calls import waiting
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.event_buffer import EventBuffer
@@ -116,6 +117,16 @@ def reads_what_it_has(patch: Patches) -> None:
         return True
 
     patch.put(Replica, "wait_until_applied", mutant)
+
+
+@flaw(LINEARIZABLE, "all", 40)
+@instead_of(HttpCall, "read_options")
+def answers_a_read_without_a_mode_at_once(real: Any, self: Any) -> Any:
+    """A read that names no mode is answered from the replica, as with `consistent=false`."""
+    options = real(self)
+    if "consistent" in self.query:
+        return options
+    return replace(options, is_consistent=False)
 
 
 @flaw(WATCHERS, "all", 100)

@@ -261,7 +261,7 @@ async def shares_a_round_that_has_begun(real: Any, self: Any, *arguments: Any) -
 async def answers_a_consistent_read_late(
     real: Any, self: Any, index: int, *, deadline_s: float
 ) -> Any:
-    """A follower that does not catch up in time answers from its old state."""
+    """A server that does not catch up in time answers from its old state."""
     await real(self, index, deadline_s=deadline_s)
     return True
 

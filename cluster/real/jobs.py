@@ -25,7 +25,7 @@ from nodestate.agents.assignments import Assignment
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink, Link
 from nodestate.agents.rpc import RpcLink
-from nodestate.client import ONCE, Client, Query
+from nodestate.client import ONCE, Client
 from nodestate.client.operator import SchedulerConfiguration
 from nodestate.clock import SystemClock
 from nodestate.config.settings import split_address
@@ -148,7 +148,7 @@ class RealJobs(Jobs):
             async with asyncio.timeout(SILENT_S_MAX + REST_S_MAX / 2):
                 while True:
                     with suppress(NodestateError):
-                        listed = await self._operator.jobs.list(Query(consistent=True))
+                        listed = await self._operator.jobs.list()
                         children = {one.id for one in listed if one.parent_id}
                         seen = children if seen is None else seen
                         if children - seen:

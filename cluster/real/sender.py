@@ -44,8 +44,8 @@ NODE: Final = re.compile("n([0-9]{1,7})")
 _VARIABLE_REQUESTS: Final = {
     VariableVerb.PUT: ("POST", "/v1/var/{}"),
     VariableVerb.DELETE: ("DELETE", "/v1/var/{}"),
-    VariableVerb.READ: ("GET", "/v1/var/{}?consistent"),
-    VariableVerb.LIST_KEYS: ("GET", "/v1/operator/keyring/keys?consistent"),
+    VariableVerb.READ: ("GET", "/v1/var/{}"),
+    VariableVerb.LIST_KEYS: ("GET", "/v1/operator/keyring/keys"),
     VariableVerb.ROTATE: ("POST", "/v1/operator/keyring/rotate"),
     VariableVerb.ROTATE_FULL: ("POST", "/v1/operator/keyring/rotate?full=true"),
     VariableVerb.REMOVE_KEY: ("DELETE", "/v1/operator/keyring/key/{}"),
@@ -160,7 +160,7 @@ def _number(node: str) -> int:
 
 def _query(read: Request) -> str:
     if not read.after_index:
-        return "" if read.is_stale else "?consistent"
+        return "?stale" if read.is_stale else ""
     stale = "&stale" if read.is_stale else ""
     return f"?index={read.after_index}&wait={read.wait_ms}ms{stale}"
 

@@ -800,7 +800,7 @@ class _Clients(NamedTuple):
         )
 
     def watch(self, count: int, begin_ms_max: int) -> list[Operation]:
-        """Draw watchers in pairs that share a node and a server."""
+        """Draw watchers in pairs that share a node and a server; the first reads with `stale`."""
         rng, nodes = self.rng, (*self.nodes, ALL_NODES)
         places = [(rng.choice(self.servers), rng.choice(nodes)) for _ in range(count)]
         return [
@@ -810,6 +810,7 @@ class _Clients(NamedTuple):
                 server=places[number // 2][0],
                 node=places[number // 2][1],
                 wait_ms=rng.choice((150, 1000, 10_000)),
+                is_consistent=number % 2 == 1,
             )
             for number in range(count)
         ]

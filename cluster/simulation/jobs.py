@@ -461,9 +461,10 @@ class _DirectLink(HttpLink):
 
 
 async def _assignments(call: DirectCall, query: Query, since: str) -> Listing:
-    options = ReadOptions(
-        query.index, WATCH_WAIT_S, is_consistent=query.consistent is not False
-    )
+    is_consistent = query.consistent
+    if is_consistent is None:
+        is_consistent = call.read_options().is_consistent
+    options = ReadOptions(query.index, WATCH_WAIT_S, is_consistent=is_consistent)
     await wait_until_fresh(call, options)
     listed = await agents.allocations_of(call, options, since)
     value = [Assignment(id=id_, removed=True) for id_ in listed.removed_ids or ()]

@@ -1,8 +1,8 @@
 """Sends requests to simulated servers by calling the functions behind the HTTP API.
 
 A client learns what it would over a socket: an answer, an error, or a broken
-connection. The sender also checks from inside that every call ends, that a consistent
-read is up to date, and that a blocking read is woken promptly.
+connection. The sender also checks from inside that every call ends, that a read without a mode
+is up to date, and that a blocking read is woken promptly.
 """
 
 import re
@@ -14,6 +14,7 @@ from typing import Any, Final, TypeVar
 from zlib import crc32
 
 import msgspec
+from msgspec.structs import replace
 from multidict import CIMultiDict
 from typing_extensions import override
 
@@ -37,7 +38,7 @@ from cluster.simulation.servers import (
 )
 from cluster.workload.clients import Reply, Request
 from cluster.workload.variables import Answered, answer_of
-from nodestate.api.call import HttpCall, contact_lines
+from nodestate.api.call import HttpCall, begin_read, contact_lines
 from nodestate.api.endpoints import variables
 from nodestate.api.replies import Reply as HttpReply
 from nodestate.api.request import IDEMPOTENCY_KEY
@@ -75,9 +76,9 @@ leaves room for a busy event loop."""
 KEYS_S_MAX: Final = 6.0
 """How much longer than its deadline a request may take for its exchanges of root keys."""
 _VARIABLE_ROUTES: Final = {
-    VariableVerb.PUT: ("PUT", "", variables.write_variable),
-    VariableVerb.DELETE: ("DELETE", "", variables.delete_variable),
-    VariableVerb.READ: ("GET", "consistent", variables.read_variable),
+    VariableVerb.PUT: ("PUT", variables.write_variable),
+    VariableVerb.DELETE: ("DELETE", variables.delete_variable),
+    VariableVerb.READ: ("GET", variables.read_variable),
 }
 _BROKEN: Final = "the connection broke"
 _KNOWS_LEADER: Final = b"X-Nomad-KnownLeader: true"
@@ -105,8 +106,11 @@ class DirectSender:
         try:
             if request.after_index:
                 return await ask_blocking(asked, self._block(asked, request))
-            serve = self._read if request.verb is Verb.READ else _write
-            return await self.ask_once(request.op, asked, serve(asked, request))
+            if request.verb is Verb.READ:
+                limit_s = asked.config.propose_timeout_s
+                reading = self._read(asked, request)
+                return await self.ask_once(request.op, asked, reading, limit_s)
+            return await self.ask_once(request.op, asked, _write(asked, request))
         except NoLeaderError:
             return Reply(Answer.FAILED)
         except OutcomeUnknownError:
@@ -119,8 +123,8 @@ class DirectSender:
         asked = self._cluster.running(server)
         if asked is None:
             return Answered(Answer.FAILED)
-        method, query, handler = _VARIABLE_ROUTES[verb]
-        call = DirectCall(asked, path, query, f"/v1/var/{path}", method, body)
+        method, handler = _VARIABLE_ROUTES[verb]
+        call = DirectCall(asked, path, "", f"/v1/var/{path}", method, body)
         limit_s = asked.config.propose_timeout_s + KEYS_S_MAX
         keys, mark = self._cluster.keys, self._cluster.keys.mark()
 
@@ -224,26 +228,32 @@ class DirectSender:
         return task.result()
 
     async def _read(self, server: SimulatedServer, request: Request) -> Reply:
-        if not request.is_stale:
-            newest = max(self._judge.entries, default=0)
-            await server.replica.wait_until_linearizable(deadline_s=DEADLINE_S)
-            applied = server.replica.applied_index()
-            if applied < newest:
-                self._judge.blame(
-                    LINEARIZABLE,
-                    f"{request.op} read {server.server_id} at {applied},"
-                    f" and {newest} was applied elsewhere before it was called",
-                )
-        else:
-            _refuse_unless_recovered(server)
+        await self._begin_read(server, request)
         return _show(server.replica.state(), request.node)
 
+    async def _begin_read(
+        self, server: SimulatedServer, request: Request
+    ) -> tuple[HttpCall, ReadOptions]:
+        """Wait as a route does before it reads. The server chooses the mode, unless it is stale."""
+        call = DirectCall(server, query="stale" if request.is_stale else "")
+        if request.is_stale:
+            _refuse_unless_recovered(server)
+        newest = max(self._judge.entries, default=0)
+        options = await begin_read(call)
+        applied = server.replica.applied_index()
+        if applied < newest and not request.is_stale:
+            self._judge.blame(
+                LINEARIZABLE,
+                f"{request.op} read {server.server_id} at {applied},"
+                f" and {newest} was applied elsewhere before it was called",
+            )
+        return call, options
+
     async def _block(self, server: SimulatedServer, request: Request) -> Reply:
-        _refuse_unless_recovered(server)
-        call = DirectCall(server)
+        call, options = await self._begin_read(server, request)
         key, index = NodeKey(request.node) or None, request.after_index
         watched = table_key(NODES) if key is None else record_key(NODES, key)
-        options = ReadOptions(index=index, wait_s=request.wait_ms / 1000, is_stale=True)
+        options = replace(options, index=index, wait_s=request.wait_ms / 1000)
         read = Parked(key, index)
         server.parked.append(read)
         try:
@@ -253,7 +263,8 @@ class DirectSender:
         finally:
             server.parked.remove(read)
             late_s = server.process.active_s() - read.due_s
-            if late_s > LATE_S_MAX:
+            # Any other read asks the leader once more after it is woken, which a fault may delay.
+            if request.is_stale and late_s > LATE_S_MAX:
                 self._judge.blame(
                     WATCHERS,
                     f"{request.op} on {server.server_id}, watching {key or 'all nodes'}"

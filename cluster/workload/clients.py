@@ -188,7 +188,8 @@ class Clients:
                 servers = itertools.islice(itertools.cycle(self._servers), first, last)
                 await self.ask(Request(op, Verb(step.verb), step.node), servers)
             case Follow():
-                request = Request(op, Verb.READ, step.node, True, 1, step.wait_ms)
+                is_stale = not step.is_consistent
+                request = Request(op, Verb.READ, step.node, is_stale, 1, step.wait_ms)
                 await self._follow(request, server, lambda: True)
 
     async def run(

@@ -60,17 +60,18 @@ class Write(_Request, frozen=True, kw_only=True, tag="write"):
 
 
 class Read(_Request, frozen=True, kw_only=True, tag="read"):
-    """Read one node on a server."""
+    """Read one node on a server: without a mode if `is_consistent`, otherwise with `stale`."""
 
     node: str
     is_consistent: bool = True
 
 
 class Follow(_Request, frozen=True, kw_only=True, tag="follow"):
-    """Watch one node (all for "") with blocking reads on one server."""
+    """Watch one node (all for "") with blocking reads on one server, in the modes of a read."""
 
     node: str
     wait_ms: int
+    is_consistent: bool = False
 
 
 class PutVariable(_Request, frozen=True, kw_only=True, tag="put_variable"):

@@ -54,7 +54,7 @@ def answer_of(status: int, outcome: str) -> Answer:
 
 
 Send = Callable[[str, VariableVerb, str, bytes], Awaitable[Answered]]
-"""Sends one request, given a server, a verb, a path and a body. Reads are consistent."""
+"""Sends one request, given a server, a verb, a path and a body. Reads name no mode."""
 
 
 class VariableClients:

@@ -28,6 +28,7 @@ from cluster.history import (
     History,
     Operation,
     Verb,
+    Watch,
 )
 from cluster.imagined import Drawn, draw_history
 from tests.cluster.told import told
@@ -227,3 +228,25 @@ def test_a_heartbeat_that_changes_nothing_explains_no_read():
     verdict = check_by_search(History(operations=operations, entries=entries))
 
     assert verdict.first.op == "op5"
+
+
+@pytest.mark.parametrize("is_stale", [False, True])
+def test_a_blocking_read_that_misses_a_write_fails_both_checks_unless_it_is_stale(
+    is_stale,
+):
+    asked = {"client": "w", "node": "n", "server": "s", "asked_index": 1, "wait_ms": 0}
+    shown = {"answer": Answer.DONE, "index": 1, "seen": ABSENT}
+    history = History(
+        operations=[told(Verb.REGISTER, 1, 2, index=2)],
+        watches=[
+            Watch(**asked, **shown, called_ns=3, returned_ns=4, is_stale=is_stale)
+        ],
+        entries=[
+            Entry(index=1),
+            Entry(index=2, op="op1", changes=(Change(Verb.REGISTER, "n"),)),
+        ],
+    )
+
+    violated = {one.promise for one in check_history(history) if one.first}
+
+    assert violated == (set() if is_stale else {LINEARIZABLE, SOME_ORDER})

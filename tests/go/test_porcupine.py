@@ -12,7 +12,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from cluster.history import Answer, Operation, Verb, read_history, write_history
+from cluster.checkers.everything import check_history
+from cluster.checkers.log import LINEARIZABLE
+from cluster.history import Answer, Operation, Verb, Watch, read_history, write_history
 from tests.go.flags import PLAINLY
 from tests.waiting import WORK_DEADLINE_S
 
@@ -98,17 +100,35 @@ def writes_between_reads(operations):
 
 
 def test_the_history_of_a_fault_storm_is_linearizable(judge, storm):
-    assert judge(storm.operations) == "linearizable"
+    assert judge([*storm.operations, *storm.watches]) == "linearizable"
 
+    assert any(one.node and one.answer is Answer.DONE for one in storm.watches)
     writes = [one for one in storm.operations if one.verb is not Verb.READ]
     assert any(one.answer is Answer.UNKNOWN for one in writes)
     assert len({one.term for one in storm.servers if one.role == "leader"}) > 1
 
 
-def test_a_storm_on_servers_that_read_too_early_is_rejected(judge, tmp_path):
-    flawed = play_storm(tmp_path, "--flaw", "reads_what_it_has")
+@pytest.mark.parametrize(
+    "flaw", ["reads_what_it_has", "answers_a_read_without_a_mode_at_once"]
+)
+def test_a_storm_on_servers_that_read_too_early_is_rejected(judge, tmp_path, flaw):
+    flawed = play_storm(tmp_path, "--flaw", flaw)
 
     assert judge(flawed.operations).startswith("not linearizable")
+    assert LINEARIZABLE in {one.promise for one in check_history(flawed) if one.first}
+
+
+@pytest.mark.parametrize("is_stale", [False, True])
+def test_a_blocking_read_that_misses_a_write_is_rejected_unless_it_is_stale(
+    judge, is_stale
+):
+    write = Operation(op="w", client="c", verb=Verb.REGISTER, node="n", called_ns=0)
+    write = replace(write, returned_ns=1, answer=Answer.DONE, index=2)
+    asked = {"client": "w", "node": "n", "server": "s", "asked_index": 1, "wait_ms": 1}
+    told = {"answer": Answer.DONE, "index": 1, "seen": "absent"}
+    watch = Watch(**asked, **told, called_ns=2, returned_ns=3, is_stale=is_stale)
+
+    assert judge([write, watch]).startswith("not linearizable") != is_stale
 
 
 def test_a_write_whose_effect_was_removed_is_rejected(judge, storm):

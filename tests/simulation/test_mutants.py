@@ -27,8 +27,8 @@ pytestmark = pytest.mark.release
 SHOWN = {piece.exhibit.flaw for piece in read_pieces()}
 DIRECTED = read_directed()
 FIRST_SEEDS = {
-    "answers_a_consistent_read_late": 21,
     "answers_a_cursor_that_is_ahead": 5,
+    "answers_a_read_without_a_mode_at_once": 3,
     "answers_before_anybody_else_has_it": 4,
     "believes_a_restored_snapshot": 13,
     "closes_nodes_that_are_missed": 4,

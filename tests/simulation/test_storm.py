@@ -165,7 +165,7 @@ def test_a_regression_scenario_breaks_no_promise(path):
 SCENARIO = Scenario(
     name="a leader dies",
     duration_ms=3000,
-    workload=Workload(operations_per_s=60, clients=6),
+    workload=Workload(operations_per_s=60, clients=6, nodes=6),
     steps=(Step(at_ms=1000, fault="kill", target="server1", for_ms=500),),
 )
 

@@ -31,7 +31,8 @@ const (
 	unknown  = "unknown"  // the write may have been applied, or may still be
 )
 
-// operation is one read or write, from its first attempt to its last answer.
+// operation is one read or write, from its first attempt to its last answer. A read that is not
+// stale has named no mode.
 type operation struct {
 	Type       string `json:"type"`
 	Op         string `json:"op"`
@@ -73,6 +74,9 @@ func readHistory(path string) ([]operation, error) {
 		op := operation{Answer: unknown} // a record leaves out its defaults
 		if err := records.Decode(&op); err != nil {
 			return nil, fmt.Errorf("%s: %w", path, err)
+		}
+		if op.Type == "watch" { // a blocking query is a read like any other
+			op.Type, op.Verb = "operation", "read"
 		}
 		if op.Type != "operation" || !op.isJudged() {
 			continue
