@@ -160,6 +160,8 @@ def reading_of(
                 value = value.get(part)
         if one.compared_with is not None and isinstance(value, str):
             value = value == one.compared_with
+        elif one.compared_with is not None and isinstance(value, dict):
+            value = bool(value)
         values.append(value)
     return FilterReading(inputs, crc32(MSGPACK.encode(values)))
 

@@ -494,7 +494,8 @@ class Census(msgspec.Struct, frozen=True, gc=False, array_like=True):
 class FilterInput(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """A value that a filter reads, by its path in the node's JSON.
 
-    If `compared_with` is set, the filter asks only whether the value is absent, or is that text.
+    If `compared_with` is set, the filter asks only whether the value is absent, is that text, or
+    is an empty map.
     """
 
     path: tuple[str, ...]

@@ -231,6 +231,7 @@ def test_a_silent_empty_node_that_is_eligible_is_doubted():
         (BUSY_NODES_VERSION, 'Meta.load != "8"', True),
         (BUSY_NODES_VERSION, 'Meta.load != "9"', False),
         (BUSY_NODES_VERSION, 'Meta.load not matches "8"', True),
+        (BUSY_NODES_VERSION, "Meta is not empty", True),
         (BUSY_NODES_VERSION - 1, 'Name != ""', False),
         (LATE_DECISIONS_VERSION, "", True),
         (OLDER, "", False),
@@ -249,6 +250,20 @@ def test_a_metadata_change_outdates_a_rules_step_only_if_it_may_matter_to_the_fi
     log.apply(step)
 
     assert log.closed() == ([1] if is_taken else [])
+
+
+def test_a_first_key_of_metadata_outdates_a_step_whose_filter_wants_none():
+    log = Ruled(1)
+    log.accept(put_rule(filter="Meta is empty"))
+    log.accept(ApplyNodeMeta(at_ns=1, key=key(1), meta={"load": "1"}, seed=b""))
+    emptied = dict.fromkeys(log.state.nodes[key(1)].meta)
+    log.accept(ApplyNodeMeta(at_ns=1, key=key(1), meta=emptied, seed=b""))
+    log.tell(1)
+    (step,) = log.due()
+
+    log.accept(ApplyNodeMeta(at_ns=1, key=key(1), meta={"load": "9"}, seed=b""))
+
+    log.refuse(step)
 
 
 @around(BUSY_NODES_VERSION)

@@ -306,6 +306,7 @@ def change_behind(fleet, monkeypatch, change, steps=tuple(Step)):
         'NodeClass == ""',
         'Meta.load != "high"',
         '"skip" not in Meta',
+        "Meta is not empty",
         'Name matches "node" and Holds is empty',
     ],
 )
