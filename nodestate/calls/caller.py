@@ -621,6 +621,9 @@ class Caller(ABC):
                 backend.last_outcome_s = backend.clock.monotonic_s()
                 self.is_replayed = outcome.is_replayed
                 if not isinstance(outcome, Refused):
+                    # The entry follows every earlier write. A permission check after this must
+                    # not try to catch up: its 503 would say that nothing was written.
+                    self.is_current = True
                     return outcome
                 is_outdated = outcome.code is RefusalCode.OUTDATED_PERMIT
                 if not is_outdated or self.is_out_of_time():

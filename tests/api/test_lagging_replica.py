@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from nodestate.api.route import READS
+from nodestate.errors import NoLeaderError
 from nodestate.jobspec.defaults import complete_job
 from nodestate.model.command import (
     RegisterJob,
@@ -16,11 +17,11 @@ from nodestate.model.encoding import MSGPACK
 from nodestate.model.node import NodePool
 from nodestate.model.outcome import Accepted, HeartbeatAnswer
 from nodestate.model.settings import SchedulerSettings
-from tests.api.conftest import NODE_ID, NODE_PATH, SECRET, TTL_NS
+from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, TTL_NS
 from tests.api.everything import ROUTE, QuietAgents, fill, requests
-from tests.api.guarding import KINDS, lagging
+from tests.api.guarding import KEY, KINDS, lagging
 from tests.api.working import submit
-from tests.build import job_body, key
+from tests.build import job_body, key, node_body
 from tests.fsm.acls import delete_tokens, uuid
 
 LOCAL = {
@@ -129,6 +130,20 @@ async def test_a_token_deleted_elsewhere_opens_no_event_stream(guarded):
     lagging(guarded.api.replica, delete_tokens(uuid(6)))
 
     assert (await guarded.get("/v1/event/stream", KINDS["management"])).status == 403
+
+
+async def test_a_batch_that_was_written_gets_no_503_for_hiding_a_node(guarded):
+    # A 503 would say that nothing was written.
+    guarded.api.replica.read_errors += [NoLeaderError("too slow")] * 3
+    nodes = [
+        node_body(NODE_ID, SecretID=SECRET, Name="renamed"),
+        node_body(OTHER_ID, SecretID=SECRET),
+    ]
+
+    answer = await guarded.put("/v1/nodes", "", {"Nodes": nodes})
+
+    assert guarded.api.replica.state().nodes[KEY].name == "renamed"
+    assert answer.status == 200, answer.text
 
 
 @pytest.mark.parametrize(
