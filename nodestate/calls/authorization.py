@@ -27,7 +27,12 @@ from nodestate.calls.waiting import (
     wait_until_recovered,
     why_behind,
 )
-from nodestate.errors import NoLeaderError, OutcomeUnknownError, PermissionDeniedError
+from nodestate.errors import (
+    BehindError,
+    NoLeaderError,
+    OutcomeUnknownError,
+    PermissionDeniedError,
+)
 from nodestate.fsm.state import State
 from nodestate.model.acl import canonical_uuid, secret_digest
 from nodestate.model.command import SERVER, BootstrapByDigest
@@ -199,10 +204,12 @@ async def make_current(call: Caller) -> None:
     """Catch up with the leader and check the permission again; call before showing secrets.
 
     This applies to `?stale` reads too, because a revocation may not have arrived here. Raises
-    `ProblemError`, not `NoLeaderError`, if this server cannot catch up.
+    `ProblemError`, not `NoLeaderError`, if this server has no leader.
     """
     try:
         await make_fresh(call)
+    except BehindError:
+        raise
     except NoLeaderError:
         raise ProblemError(NOT_CURRENT) from None
     call.permit_again()

@@ -267,6 +267,7 @@ class Caller(ABC):
 
     __slots__ = (
         "_checks",
+        "_fin_turn_count",
         "_identity",
         "_need",
         "_permit",
@@ -291,6 +292,7 @@ class Caller(ABC):
         self.is_replayed = False
         self.reason = ""
         self._checks: tuple[Callable[[Any], None], ...] = ()
+        self._fin_turn_count = 0
         self._identity = backend.unasked
         self._need: Need | None = None
         self._permit: Permit | None = None
@@ -566,7 +568,12 @@ class Caller(ABC):
             backend.polling_count -= 1
 
     async def _let_fin_be_read(self) -> None:
-        for _ in range(ITERATIONS_TO_READ_FIN):
+        """Give the event loop time to read a FIN that came with the request.
+
+        Once is enough: a whole fleet's heartbeats may be polling for a leader.
+        """
+        while self._fin_turn_count < ITERATIONS_TO_READ_FIN:
+            self._fin_turn_count += 1
             await self.backend.clock.sleep(0)
 
     # Writing

@@ -181,7 +181,7 @@ def _response_hint(error: ResponseError, command: str) -> str:
         return (
             NO_JOIN_TOKEN if command == "node agent" else _permission_hint(error.need)
         )
-    if error.status == 503 and "leader" in error.text:
+    if error.status == 503 and "No cluster leader" in error.text:
         takes_stale = command in DECLARED and DECLARED[command].takes_stale
         return f"{NO_LEADER}; -stale reads without one" if takes_stale else NO_LEADER
     if error.status == 429 or error.text.startswith("too m"):

@@ -564,7 +564,7 @@ async def test_saving_a_snapshot_is_503_if_the_leader_never_answers(guarded):
     asking = guarded.get("/v1/operator/snapshot", KINDS["management"])
 
     async with asyncio.timeout(DEADLINE_S):
-        assert (await guarded.api.within(60, asking)).status == 503
+        assert told(await guarded.api.within(60, asking)) == (503, NOT_CAUGHT_UP)
 
 
 async def test_without_a_leader_an_unknown_token_gets_503_at_once(guarded):

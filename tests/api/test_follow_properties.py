@@ -98,7 +98,9 @@ async def scanned(api, question):
 async def servers(request, make_api, monkeypatch):
     monkeypatch.setattr(changes, "WRITES_MAX", 12)
     monkeypatch.setattr(filters, "STEP_RECORDS_MAX", 2)
-    apis = [await make_api(history_enabled=False) for _ in range(3)]
+    # A linearizable read would end each server's lag.
+    settings = {"history_enabled": False, "read_consistency": "default"}
+    apis = [await make_api(**settings) for _ in range(3)]
     return Servers(apis, random.Random(request.param))
 
 

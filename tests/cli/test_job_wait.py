@@ -551,7 +551,7 @@ async def test_the_wait_outlasts_servers_that_do_not_answer(waiter, monkeypatch)
 
     ran = await waiter.wait(go_away, come_back, DONE)
 
-    assert (ran.code, "No cluster leader" in ran.out) == (0, True)
+    assert (ran.code, "did not catch up" in ran.out) == (0, True)
 
 
 @slow

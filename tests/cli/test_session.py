@@ -5,6 +5,7 @@ import io
 
 import pytest
 
+from nodestate.calls.problems import NOT_CAUGHT_UP
 from nodestate.cli import hints as texts
 from nodestate.cli.flags import (
     Flag,
@@ -291,6 +292,7 @@ def test_help_has_defaults_and_shared_flags_below_a_commands_own():
         ),
         (ResponseError(503, "No cluster leader"), texts.NO_LEADER),
         (ResponseError(503, "too many writes are under way"), texts.TOO_BUSY),
+        (ResponseError(503, NOT_CAUGHT_UP), ""),
         (ResponseError(503, "the audit log cannot be written"), ""),
         (ResponseError(403, "ACL token not found"), texts.BAD_TOKEN),
         (ResponseError(400, "ACL support disabled"), texts.NO_ACLS),

@@ -103,7 +103,7 @@ def test_the_key_reaches_servers_that_join_or_were_wiped(tmp_path):
         shutil.rmtree(tmp_path / "c")
         wiped = start("c")
         until(lambda: key_of(tmp_path / "c") == key)
-        until(lambda: wiped.get("/v1/vars").status == 200)
+        until(lambda: wiped.get("/v1/vars?stale").status == 200)
         first.kill()
         servers["b"].kill()
 

@@ -287,7 +287,8 @@ async def look_up_services(call: HttpCall) -> Reply:
     config = call.backend.config
     request.check_region(call.query, config)
     # Each name has its own index, in the body.
-    options = request.parse_read_options({**call.query, "index": ""}, config)
+    waiting = request.parse_read_options({"wait": call.query.get("wait", "")}, config)
+    options = replace(request.read_mode(call.query, config), wait_s=waiting.wait_s)
     index, changed = await lookups.changed_names(call, options, names)
 
     async def make() -> tuple[bytes, Body]:
