@@ -10,14 +10,14 @@ from functools import partial
 import pytest
 
 from nodestate.fsm import machine, requests, restores
-from nodestate.model.command import RaiseVersion, SetDrain
+from nodestate.model.command import RaiseVersion, ReportExternalNodes, SetDrain
 from nodestate.model.outcome import Origin, Request
 from nodestate.model.versions import (
     EXTERNAL_NODES_VERSION,
     LATEST_VERSION,
     LOCKS_VERSION,
 )
-from tests.build import external_node, new_state, register_external, set_version
+from tests.build import new_state, set_version
 from tests.fsm import replays
 from tests.fsm.entries import Log, drain, eligibility, purge, register
 from tests.fsm.noted_logs import LogWriter, read_tests
@@ -150,7 +150,8 @@ def test_a_guarded_rule_passes_and_a_newer_command_is_left_out(judge):
     version = EXTERNAL_NODES_VERSION - 1
 
     def story():
-        log = Log(register(), register_external(external_node(2)))
+        log = Log(register())
+        log.apply(ReportExternalNodes(at_ns=1, keys=(), is_down=True))
         log.put_allocation()
         log.apply(RaiseVersion(at_ns=0, version=LATEST_VERSION))
         log.apply(drain())

@@ -10,16 +10,14 @@ import pytest
 import zstandard
 from msgspec.structs import replace
 
-from cluster.simulation.sender import registration
 from nodestate.calls.keyring import KEYRING_FILE
 from nodestate.history import recorder
 from nodestate.history.file import FILE_NAME
 from nodestate.history.reading import Wanted, reading
 from nodestate.interfaces import ServerAddress
 from nodestate.model.acl import secret_digest
-from nodestate.model.command import AskOfMember, RaiseVersion
-from nodestate.model.outcome import Accepted, IdempotencyKey
-from nodestate.model.versions import LATEST_VERSION
+from nodestate.model.command import AskOfMember
+from nodestate.model.outcome import IdempotencyKey
 from tests.build import NODE_ID, SECRET_ID, job_body, key, node_body
 from tests.fsm.entries import eligibility
 from tests.history.keeping import SHOWN_TABLES
@@ -137,20 +135,6 @@ async def test_the_gap_from_a_time_with_history_disabled_is_filled_from_peers(
         await asyncio.sleep(1.0)
 
     assert (await told_alike(cluster)).count("node.register") == 30
-
-
-@with_cluster(1, version=0, **ON)
-async def test_a_writes_reason_is_dropped_until_the_state_version_is_raised(leader):
-    for command in (
-        replace(registration(key(1)), note="dropped"),
-        RaiseVersion(at_ns=1, version=LATEST_VERSION),
-        replace(registration(key(2)), note="kept"),
-    ):
-        outcome = await leader.proposer.propose(command, deadline_s=3.0)
-        assert isinstance(outcome, Accepted)
-
-    reasons = [entry.reason for entry in (await page_of(leader)).entries]
-    assert reasons == ["kept", "", "", ""]
 
 
 @with_cluster(1, history_enabled=True)

@@ -26,7 +26,7 @@ MUST_HAPPEN = (
 
 @pytest.mark.slow
 def test_tags_caches_and_external_nodes_keep_their_promises_under_faults():
-    plays = play_seeds((5, 6), 3, INVENTORY)
+    plays = play_seeds((5, 9), 3, INVENTORY)
 
     assert [(one.seed, one.violations) for one in plays if one.violations] == []
     counts = sum((Counter(one.counts) for one in plays), Counter())
