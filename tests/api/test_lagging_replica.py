@@ -19,10 +19,17 @@ from nodestate.model.outcome import Accepted, HeartbeatAnswer
 from nodestate.model.settings import SchedulerSettings
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, TTL_NS
 from tests.api.everything import ROUTE, QuietAgents, fill, requests
-from tests.api.guarding import KEY, KINDS, lagging
+from tests.api.guarding import FREE_NUMBER, KEY, KINDS, WRITES_ALL, lagging
 from tests.api.working import submit
 from tests.build import job_body, key, node_body
-from tests.fsm.acls import delete_tokens, uuid
+from tests.fsm.acls import (
+    delete_tokens,
+    new_token,
+    put_policies,
+    put_tokens,
+    secret_of,
+    uuid,
+)
 
 LOCAL = {
     # These describe the asked server, and must work without a quorum.
@@ -130,6 +137,41 @@ async def test_a_token_deleted_elsewhere_opens_no_event_stream(guarded):
     lagging(guarded.api.replica, delete_tokens(uuid(6)))
 
     assert (await guarded.get("/v1/event/stream", KINDS["management"])).status == 403
+
+
+async def test_a_token_that_was_just_made_elsewhere_costs_a_read_one_round(guarded):
+    replica = guarded.api.replica
+    lagging(replica, put_tokens(new_token(FREE_NUMBER, policies=("reading",))))
+    replica.linearizable_deadlines_s.clear()
+
+    assert (await guarded.get("/v1/nodes", secret_of(FREE_NUMBER))).status == 200
+    assert len(replica.linearizable_deadlines_s) == 1
+
+
+async def test_a_right_in_a_namespace_that_was_just_given_elsewhere_counts(guarded):
+    secret = guarded.may(other='namespace "team" { policy = "write" }')
+    (name,) = (x for x in guarded.api.replica.state().acl_policies if "other" in x)
+    lagging(guarded.api.replica, put_policies(**{name: WRITES_ALL}))
+
+    answer = await guarded.put("/v1/job/web/evaluate", secret)
+
+    assert answer.status == 200, answer.text
+
+
+@pytest.mark.parametrize(("share", "count"), [(0, 1), (1, 0), (2, 1)])
+async def test_a_local_lookup_catches_up_for_a_new_name_or_an_index_that_is_ahead(
+    api, share, count
+):
+    index = (await api.register()).index
+    path = f"{NODE_PATH}/service-lookup?consistent=false&wait=1ms"
+    body = {"Names": {"default.http": share * index}}
+
+    asking = asyncio.create_task(api.put(path, body))
+    while not asking.done():
+        await api.pass_time(asking, 1)
+
+    assert asking.result().status == 200
+    assert len(api.replica.linearizable_deadlines_s) == count
 
 
 async def test_a_batch_that_was_written_gets_no_503_for_hiding_a_node(guarded):

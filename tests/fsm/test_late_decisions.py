@@ -4,12 +4,14 @@ Each story is also played on a node that is written behind the leader's decision
 """
 
 from operator import methodcaller
+from zlib import crc32
 
 import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.fsm import machine
+from nodestate.fsm.rule_cases import census_of
 from nodestate.model.command import (
     ApplyNodeMeta,
     CompleteDrains,
@@ -27,6 +29,7 @@ from nodestate.model.versions import (
 )
 from nodestate.planning.drains import drain_commands, plan_drains
 from tests.build import key, new_state
+from tests.fsm.entries import register, registration
 from tests.fsm.ruling import Ruled, put_rule
 from tests.fsm.saving import restoring
 from tests.fsm.versions import around
@@ -282,6 +285,18 @@ def test_metadata_of_a_node_outside_the_filter_does_not_shrink_a_rules_budget(
         log.apply(step)
 
     assert log.closed() == ([1, 2, 3] if is_new else [1])
+
+
+@around(BUSY_NODES_VERSION)
+def test_a_census_has_the_checksum_that_stored_logs_have(version, is_new):
+    log = Ruled(1, version)
+    node = log.node(key(1))
+    kind = f"{node.datacenter}/{node.node_pool}/{node.node_class}"
+    text = f"{kind if is_new else node.computed_class}/{node.name}"
+
+    log.accept(register(registration(key(2))))  # too new to count
+
+    assert census_of(log.state, node.create_index).checksum == crc32(text.encode()) + 1
 
 
 def test_a_step_that_was_proposed_before_the_raise_still_goes_by_the_computed_class():

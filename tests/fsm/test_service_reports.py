@@ -48,6 +48,24 @@ def replacing(*instances):
     return replace(update_services(*instances), replaced_ids=(FIRST,))
 
 
+def test_a_call_that_was_awaited_after_the_last_report_is_not_refused():
+    log = serving()
+
+    log.accept(replace(update_services(OTHER), awaited_index=log.index))
+
+    assert len(log.state.services) == 2
+
+
+def test_state_12_applies_an_overtaken_call_and_asks_only_our_agent_to_repeat():
+    log = serving(LATE_DECISIONS_VERSION)
+
+    log.accept(replace(update_services(OTHER), awaited_index=1))
+    assert (len(log.state.services), asked_to_repeat(log)) == (2, [])
+
+    log.accept(arrived(log, update_services(removed=[OTHER]), "b"))
+    assert asked_to_repeat(log) == [FIRST]
+
+
 OVERTAKEN = {
     "newer changes nothing": (update_services(CRITICAL), update_services(PASSING)),
     "newer changes": (update_services(PASSING), update_services(CRITICAL)),

@@ -99,6 +99,12 @@ def test_batch_work_waits_without_a_limit_for_a_stop_that_hangs(
     assert site.lead().new.waits_for == site.wait_of(None if is_new else 30)
 
 
+def test_a_single_writer_waits_without_a_limit_before_batch_work_does():
+    site = Site(new_state(version=HUNG_BATCH_VERSION - 1)).run(**SINGLE)
+
+    assert site.drain(1).lead().new.waits_for == site.wait_of(None)
+
+
 def test_batch_work_that_has_finished_behind_a_hung_driver_does_not_run_again():
     site = drained_batch_work()
     site.now_ns += 3600 * SECOND_NS

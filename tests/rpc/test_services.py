@@ -9,6 +9,7 @@ from nodestate.calls.cutting import SERVICE_DROPPED
 from nodestate.errors import RpcError
 from nodestate.fsm.state import State
 from nodestate.model.versions import AWAITED_CALLS_VERSION
+from nodestate.rpc.connection import Connection
 from tests.api.conftest import OTHER_ID
 from tests.api.guarding import OTHER_SECRET, guard
 from tests.build import group_body, instance_body, set_version
@@ -286,3 +287,18 @@ async def test_a_template_gets_no_withheld_instance_but_its_own(serve):
     got = await agent.call(GET, AuthToken=token, ServiceName="http")
 
     assert [one["AllocID"] for one in got["Services"]] == [own_id]
+
+
+async def test_a_service_call_leaves_no_ping_behind(served, running, monkeypatch):
+    agent, id_ = running
+    ping, connections = Connection.ping, []
+
+    def noted(connection, on_answer):
+        connections.append(connection)
+        return ping(connection, on_answer)
+
+    monkeypatch.setattr(Connection, "ping", noted)
+
+    await agent.call(UPSERT, **service_calls(id_)[UPSERT])
+
+    assert [one._pinging for one in connections] == [{}]
