@@ -85,13 +85,24 @@ def _unreplaced(
     # After a scale-down, an allocation with a higher index may have filled a slot. Then that
     # allocation is the slot's last, and is the one to check.
     for position, one in enumerate(ended):
-        later = next((it for it in beyond if it.create_index >= one.modify_index), None)
+        later = next((it for it in beyond if _took_slot(job, it, one)), None)
         if later is not None:
             beyond.remove(later)
             ended[position] = later
     if job.type.runs_on_every_node:
         return ended, len(ended)
     return ended, group.count - len({one.index for one in filling})
+
+
+def _took_slot(job: Job, higher: Allocation, ended: Allocation) -> bool:
+    """Say whether an allocation with an index beyond the count has filled the slot of `ended`.
+
+    It was either placed after `ended` had ended, or outlived `ended` and was kept when the count
+    fell: only then does it have the job's present version.
+    """
+    is_kept = higher.job_version == job.version
+    since_index = higher.modify_index if is_kept else higher.create_index
+    return since_index >= ended.modify_index
 
 
 def _waits(one: Allocation) -> bool:
