@@ -113,7 +113,7 @@ def test_every_setting_can_be_set_by_the_environment(setting):
         "rpc_advertise": "nodes.example:4648",
         "log_level": "debug",
         "log_format": "json",
-        "read_consistency": "consistent",
+        "read_consistency": "default",
         "raft_heartbeat_s": "0.05",
         "blocking_wait_s_max": "301",
         "election_timeout_s_min": "0.5",

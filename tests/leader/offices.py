@@ -6,11 +6,12 @@ from nodestate.fsm.state import State
 from nodestate.leader.broker import rank_of
 from nodestate.leader.scheduler import Scheduler, SchedulerMetrics
 from nodestate.model.evaluation import Evaluation
+from tests.build import new_state
 from tests.fakes import FakeMetrics, settle
 from tests.leader.worlds import Clients
 
 ROUNDS = 20
-_NEVER_RESTORED = State()
+_NEVER_RESTORED = new_state()
 
 
 def rank(evaluation):
