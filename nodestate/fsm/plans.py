@@ -47,6 +47,7 @@ from nodestate.model.allocation import (
     COMPLETE,
     LOST,
     STOP,
+    UNKNOWN,
     AllocatedResources,
     Allocation,
     DeploymentStatus,
@@ -81,6 +82,7 @@ from nodestate.model.versions import (
     HELD_PORTS_VERSION,
     LATE_DECISIONS_VERSION,
     RAISED_PLANS_VERSION,
+    RECONNECTED_WORK_VERSION,
     SUCCESSORS_VERSION,
 )
 
@@ -162,15 +164,27 @@ def _overtaken_by_returns(state: State, plan: Plan) -> list[str]:
     """Return the ids of the parts that give up an allocation whose node has returned since.
 
     Such a part is a stop that marks the allocation as lost, or a placement that replaces the
-    allocation while the plan has no other kind of stop for it.
+    allocation while the plan has no other kind of stop for it. The work of a group with disconnect
+    settings has returned once its agent has reported on it.
     """
-    if not state.silences:
+    sees_reconnects = state.version >= RECONNECTED_WORK_VERSION
+    if not (state.silences or sees_reconnects):
         return []
     stops = {stop.id: stop for stop in plan.stops}
 
+    def has_returned(one: Allocation) -> bool:
+        is_known_again = bool(one.alloc_states) and one.client_status != UNKNOWN
+        if (
+            sees_reconnects
+            and is_known_again
+            and one.modify_index > plan.snapshot_index
+        ):
+            return True
+        return is_on_returned_node(state, one)
+
     def is_given_up_in_vain(id_: str) -> bool:
         one = state.allocations.get(id_)
-        if one is None or one.is_server_terminal or not is_on_returned_node(state, one):
+        if one is None or one.is_server_terminal or not has_returned(one):
             return False
         runs_on = not (one.is_client_terminal or one.is_migrating)
         if id_ in stops:
@@ -181,11 +195,12 @@ def _overtaken_by_returns(state: State, plan: Plan) -> list[str]:
         was_unknown = bool(one.alloc_states)
         return was_unknown and (runs_on or one.modify_index > plan.snapshot_index)
 
-    stop_ids = [id_ for id_ in stops if is_given_up_in_vain(id_)]
+    stop_ids = [id_ for id_ in stops if stops[id_].is_lost and is_given_up_in_vain(id_)]
     placement_ids = [
         placement.id
         for placement in plan.placements
-        if is_given_up_in_vain(placement.previous_allocation)
+        if placement.previous_allocation
+        and is_given_up_in_vain(placement.previous_allocation)
     ]
     return stop_ids + placement_ids
 

@@ -191,6 +191,8 @@ AWAITED_CALLS_VERSION: Final = 13
 """A service call of Nomad's agent is refused if a newer call may have overtaken it."""
 HUNG_BATCH_VERSION: Final = 13
 """Batch work waits without a limit for a predecessor that hangs while stopping."""
+RECONNECTED_WORK_VERSION: Final = 13
+"""A plan neither replaces nor gives up an unknown allocation that has reconnected since."""
 LATEST_VERSION: Final = 13
 """The newest version of the state that this code knows."""
 OLDEST_LIVE_VERSION: Final = 12

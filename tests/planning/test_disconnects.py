@@ -24,7 +24,7 @@ from nodestate.model.job import Disconnect, JobType, Lifecycle
 from nodestate.model.node import NodeStatus
 from nodestate.model.outcome import Refused
 from nodestate.model.text import Timestamp
-from nodestate.model.versions import WHOLE_STOPS_VERSION
+from nodestate.model.versions import RECONNECTED_WORK_VERSION, WHOLE_STOPS_VERSION
 from nodestate.planning.disconnects import reconnect_losers
 from nodestate.planning.scheduling import Scheduling
 from tests import build
@@ -394,6 +394,27 @@ def test_an_allocation_that_reconnects_during_planning_can_still_be_updated():
     cluster.rest().register(job(user="new")).rest()
 
     assert [one.job_version for one in cluster.live()] == [1]
+
+
+@around(RECONNECTED_WORK_VERSION)
+@pytest.mark.parametrize(
+    ("kind", "status"), [("service", "running"), ("batch", "complete")]
+)
+def test_a_plan_does_not_replace_an_allocation_that_has_reconnected_since(
+    kind, status, version, is_new
+):
+    cluster = running(job(kind))
+    build.set_version(cluster.state, version)
+    cluster.miss(1).now_ns += RESCHEDULE_DELAY_S * SECOND_NS
+    scheduling = Scheduling(cluster.pending()[0])
+    plan = finish(
+        scheduling.plan(cluster.state.shallow_copy(), cluster.index, cluster.now_ns)
+    )
+    assert plan.plan.placements
+
+    cluster.back(1, status).propose(scheduling, plan)
+
+    assert cluster.statuses() == ([status] if is_new else [status, "pending"])
 
 
 def test_with_replace_false_an_allocation_stays_unknown_until_an_operator_stops_it():
