@@ -187,13 +187,16 @@ def _overtaken_by_returns(state: State, plan: Plan) -> list[str]:
         if one is None or one.is_server_terminal or not has_returned(one):
             return False
         runs_on = not (one.is_client_terminal or one.is_migrating)
+        is_written_since = one.modify_index > plan.snapshot_index
         if id_ in stops:
-            return runs_on and stops[id_].is_lost
+            # The agent may have reported since that the work is finished, or has yet to stop.
+            is_news = sees_reconnects and is_written_since
+            return stops[id_].is_lost and (runs_on or is_news)
         # The plan has no stop for the allocation, so the planner saw it as lost or unknown. If the
         # allocation has ended or was marked since, the replacement would repeat finished work, or
         # run beside the allocation.
         was_unknown = bool(one.alloc_states)
-        return was_unknown and (runs_on or one.modify_index > plan.snapshot_index)
+        return was_unknown and (runs_on or is_written_since)
 
     stop_ids = [id_ for id_ in stops if stops[id_].is_lost and is_given_up_in_vain(id_)]
     placement_ids = [

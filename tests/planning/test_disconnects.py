@@ -417,6 +417,28 @@ def test_a_plan_does_not_replace_an_allocation_that_has_reconnected_since(
     assert cluster.statuses() == ([status] if is_new else [status, "pending"])
 
 
+@around(RECONNECTED_WORK_VERSION)
+@pytest.mark.parametrize(
+    ("kind", "status"), [("service", "running"), ("batch", "complete")]
+)
+def test_a_plan_does_not_give_up_a_migrating_allocation_that_has_reconnected_since(
+    kind, status, version, is_new
+):
+    cluster = running(job(kind))
+    build.set_version(cluster.state, version)
+    cluster.miss(1).drain(1, deadline_s=-1).move()
+    evaluation = cluster.pending()[0]
+    scheduling = Scheduling(evaluation)
+    plan = cluster.plan(scheduling, evaluation)
+    assert [stop.is_lost for stop in plan.plan.stops] == [True]
+
+    cluster.back(1, status).propose(scheduling, plan)
+
+    assert (cluster.statuses() == [status]) is is_new
+    is_done = is_new and status == "complete"
+    assert len(cluster.rest().live()) == (0 if is_done else 1)
+
+
 def test_with_replace_false_an_allocation_stays_unknown_until_an_operator_stops_it():
     cluster = disconnected(job(Replace=False))
     cluster.now_ns += 2 * HOUR_NS

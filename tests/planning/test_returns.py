@@ -393,6 +393,20 @@ def test_an_overtaken_plan_does_not_repeat_batch_work_that_has_finished():
     assert cluster.rest().statuses() == ["complete"]
 
 
+def test_a_plan_that_marks_batch_work_as_lost_does_not_repeat_it_once_it_has_finished():
+    cluster = running(job(**BATCH), 1).add(roomy(2)).rest().lose(1)
+    evaluation = cluster.pending()[0]
+    scheduling = Scheduling(evaluation)
+    command = cluster.plan(scheduling, evaluation)
+    assert [stop.is_lost for stop in command.plan.stops] == [True]
+
+    cluster.set_status(1, NodeStatus.READY)
+    cluster.report(cluster.original, client_status="complete")
+    cluster.propose(scheduling, command)
+
+    assert cluster.rest().statuses() == ["complete"]
+
+
 def test_a_plan_raced_by_a_nodes_return_starts_no_second_copy_of_sticky_work_marked_to_move():
     cluster = return_during_plan(job(**STICKY), stop_the_allocation)
     assert len(cluster.started()) == 1
