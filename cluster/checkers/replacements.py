@@ -97,10 +97,10 @@ def _unreplaced(
 def _took_slot(job: Job, higher: Allocation, ended: Allocation) -> bool:
     """Say whether an allocation with an index beyond the count has filled the slot of `ended`.
 
-    It was either placed after `ended` had ended, or outlived `ended` and was kept when the count
-    fell: only then does it have the job's present version.
+    It was either placed after `ended` had ended, or outlived `ended` and was kept in its place when
+    the count fell: only then does it have the job's present version, and `ended` an older one.
     """
-    is_kept = higher.job_version == job.version
+    is_kept = ended.job_version < higher.job_version == job.version
     since_index = higher.modify_index if is_kept else higher.create_index
     return since_index >= ended.modify_index
 

@@ -157,3 +157,21 @@ def test_a_failed_allocation_with_a_higher_name_index_excuses_one_earlier_lost_o
     change(cluster, higher, client_status="failed")
 
     assert len(gaps(cluster)) == count
+
+
+@pytest.mark.parametrize(("is_gap", "count"), [(False, 0), (True, 1)])
+def test_an_allocation_kept_in_a_scale_down_excuses_only_one_that_had_ended_by_then(
+    is_gap, count
+):
+    cluster = running(job(Count=3, ReschedulePolicy=NEVER))
+    cluster.fail(*(one for one in cluster.live() if one.index == 1)).rest()
+    cluster.register(job(Count=2, ReschedulePolicy=NEVER)).rest()
+    first, ended, kept = sorted(
+        cluster.state.allocations.values(), key=lambda x: x.index
+    )
+
+    completed = first if is_gap else ended
+    change(cluster, completed, client_status="complete", modify_index=cluster.index)
+    change(cluster, kept, client_status="failed", modify_index=cluster.index + 1)
+
+    assert len(gaps(cluster)) == count
