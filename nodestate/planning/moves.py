@@ -33,7 +33,7 @@ from nodestate.model.allocation import (
 from nodestate.model.evaluation import EVAL_PENDING
 from nodestate.model.job import DEFAULT_UPDATE, Job, JobKey, JobType, TaskGroup
 from nodestate.model.node import ELIGIBLE, NodeKey
-from nodestate.planning.reconciled import BY_CREATION, in_order
+from nodestate.planning.reconciled import BY_CREATION, in_order, supersedes
 from nodestate.planning.steps import Steps, filtered, mapped
 
 
@@ -150,6 +150,7 @@ class _Judge:
         self, moved: Allocation, allocations: list[Allocation]
     ) -> Missing | None:
         newest = max(allocations, key=lambda x: (not x.has_given_way, BY_CREATION(x)))
+        newest = next((one for one in allocations if supersedes(one, newest)), newest)
         if newest.was_stopped_for(StopReason.NOT_NEEDED):
             return None
         if any(map(self._serves, allocations)):

@@ -13,6 +13,7 @@ from operator import attrgetter
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
+from nodestate.fsm.availability import is_canary
 from nodestate.fsm.disconnects import (
     has_ended_early,
     is_in_doubt,
@@ -386,7 +387,8 @@ def in_succession(inputs: ReconcilerInput) -> Steps[list[Allocation]]:
 
     The order is by creation, except for names that have been through a disconnect. There the
     original may have outlasted its replacement, so the order is by how long each allocation is
-    known to have run the instance (`ran_until`).
+    known to have run the instance (`ran_until`). A promoted canary comes after those that it
+    `supersedes`.
     """
     allocations = yield from ordered(inputs.allocations, BY_CREATION)
     names = {
@@ -396,7 +398,31 @@ def in_succession(inputs: ReconcilerInput) -> Steps[list[Allocation]]:
     def turn(one: Allocation) -> Moment:
         return inputs.ran_until(one) if one.name in names else Moment(*CREATED(one))
 
-    return (yield from ordered(allocations, turn)) if names else allocations
+    if names:
+        allocations = yield from ordered(allocations, turn)
+    versions = yield from mapped(attrgetter("job_version"), allocations)
+    if len(set(versions)) < 2:
+        return allocations
+    instances = yield from filtered(lambda one: not is_canary(one), allocations)
+    last = dict((yield from mapped(lambda one: (one.name, one), instances)))
+    heirs = yield from filtered(lambda one: supersedes(one, last[one.name]), instances)
+    if not heirs:
+        return allocations
+    heir_ids = {one.id for one in heirs}
+    return (yield from ordered(allocations, lambda one: one.id in heir_ids))
+
+
+def supersedes(one: Allocation, later: Allocation) -> bool:
+    """Say whether `one` has the instance, although `later` was placed after it under that name.
+
+    The old version may be placed again while a canary runs, and the canary then be promoted.
+    """
+    return (
+        one.job_version > later.job_version
+        and one.job_create_index == later.job_create_index
+        and one.is_instance_wanted
+        and not (one.next_allocation or one.has_given_way or is_canary(one))
+    )
 
 
 def sweep_lost(

@@ -8,6 +8,7 @@ from nodestate.fsm.state import State
 from nodestate.model.allocation import DeploymentStatus, TaskState
 from nodestate.model.command import (
     FailDeployment,
+    MarkAllocations,
     PauseDeployment,
     PromoteDeployment,
 )
@@ -25,6 +26,7 @@ from nodestate.model.versions import DEFAULT_DEPLOYMENTS_VERSION
 from nodestate.planning import plan
 from nodestate.planning.deployments import plan_deployments
 from nodestate.planning.forecast import dry_run
+from nodestate.planning.moves import missing_work
 from nodestate.planning.scheduling import Scheduling
 from tests.build import new_state
 from tests.planning.clusters import Cluster, roomy
@@ -625,3 +627,49 @@ def test_a_system_job_without_a_pace_is_replaced_at_once(left_out):
     cluster.evaluate(*cluster.register(new).pending())
 
     assert (sum(cluster.versions()), cluster.pending()) == (5, [])
+
+
+def promoted_over_a_later_allocation():
+    """Return a cluster and its promoted canary, whose old namesake was placed after the canary."""
+    cluster = running(service(count=1)).register(service("new", count=1, canary=1))
+    cluster.rest()
+    (canary,) = cluster.canaries()
+    cluster.do(MarkAllocations, ids=(cluster.instances()[0].id,)).rest()
+    assert cluster.instances()[0].create_index > canary.create_index
+    cluster.ask(PromoteDeployment, is_all=True)
+    cluster.rest()
+    assert [one.id for one in cluster.live()] == [canary.id]
+    return cluster, cluster.state.allocations[canary.id]
+
+
+@pytest.mark.parametrize("end", ["moved", "complete"])
+def test_a_promoted_canary_is_the_predecessor_though_the_old_version_was_placed_later(
+    end,
+):
+    cluster, canary = promoted_over_a_later_allocation()
+    numbers = range(len(cluster.state.nodes))
+    for number in numbers:
+        cluster.set_eligibility(number, "ineligible")
+    if end == "moved":
+        cluster.do(MarkAllocations, ids=(canary.id,))
+    else:
+        cluster.report(canary, client_status="complete")
+    cluster.rest()
+
+    for number in numbers:
+        cluster.set_eligibility(number, "eligible")
+    cluster.wait(60)
+    cluster.rest()
+
+    assert [one.previous_allocation for one in cluster.live()] == [canary.id]
+
+
+def test_a_moved_promoted_canary_is_missed_though_the_old_version_was_placed_later():
+    cluster, canary = promoted_over_a_later_allocation()
+    for number in range(len(cluster.state.nodes)):
+        cluster.set_eligibility(number, "ineligible")
+
+    cluster.do(MarkAllocations, ids=(canary.id,)).rest()
+
+    (missing,) = finish(missing_work(cluster.state, canary.node_key, cluster.now_ns))
+    assert missing.moved.id == canary.id
