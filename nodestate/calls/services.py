@@ -408,19 +408,20 @@ async def update(
     replaced_ids: Sequence[str] = (),
     *,
     seen_index: int = 0,
+    session: int = 0,
     awaited_index: int = 0,
 ) -> int:
     """Register instances on the caller's node and remove `removed_ids`; return the log index.
 
     The instances must have passed `check_instance`. Each allocation in `replaced_ids` loses
-    every instance that is not in `instances`. Before `SERVICE_HEALTH_VERSION`, instances of
-    provider `consul` are dropped without an error. A wrong `secret` raises `ProblemError`; other
-    errors are those of `Caller.propose`.
+    every instance that is not in `instances`. A wrong `secret` raises `ProblemError`; other errors
+    are those of `Caller.propose`.
 
     `seen_index` is this server's applied index, read before the request's first wait. It lets the
     state machine notice that a newer report may have overtaken this one: during a wait, the agent
-    may give up, and send a newer report through another server. For Nomad's agent, which must not
-    be asked to repeat a report, pass `awaited_index` instead (`fsm.service_reports`).
+    may give up, and send a newer report through another server. `session` does the same for a
+    report that was delayed on its way here. For Nomad's agent, which must not be asked to repeat a
+    report, pass `awaited_index` instead (`fsm.service_reports`).
     """
     backend = caller.backend
     command = UpdateServices(
@@ -435,7 +436,7 @@ async def update(
         ),
         seen_index=seen_index,
         awaited_index=awaited_index,
-        server_id=backend.config.name if seen_index else "",
+        server_id=f"{backend.config.name} {session}" if seen_index else "",
         at_ns=backend.clock.now_ns(),
     )
     try:

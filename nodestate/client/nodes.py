@@ -594,6 +594,9 @@ def _blocking_headers(token: str) -> dict[str, str]:
 class Agents(Part):
     """The calls that a node's agent makes."""
 
+    _session = 0
+    """Joins the service reports that cannot have overtaken each other; 0 until it is drawn."""
+
     async def register(
         self,
         node: Mapping[str, object],
@@ -722,16 +725,22 @@ class Agents(Part):
         An allocation whose id is in `replace` loses all its instances that are not in
         `instances`.
         """
+        self._session = self._session or self._calls.new_number()
         body = {
             "SecretID": secret_id,
             "Services": instances,
             "Deregister": deregister,
             "Replace": replace,
+            "Session": self._session,
         }
         path = path_of("node", node_id, "services")
-        return await self._write_repeatable(
-            path, body, ServicesUpdated, idempotency_key
-        )
+        try:
+            return await self._write_repeatable(
+                path, body, ServicesUpdated, idempotency_key
+            )
+        except BaseException:
+            self._session = 0  # this report may still arrive, after the next one
+            raise
 
     async def look_up_services(
         self, node_id: str, secret_id: str, names: Mapping[str, int], wait_s: float

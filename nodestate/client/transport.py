@@ -189,6 +189,10 @@ class Transport:
             on_attempt=self._on_attempt,
         )
 
+    def new_number(self) -> int:
+        """Return a random positive number."""
+        return 1 + int(self._ids.jitter() * 2**31)
+
     async def close(self) -> None:
         for task in self.tasks:
             task.cancel()

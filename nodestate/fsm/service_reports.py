@@ -72,7 +72,7 @@ def _may_be_late(state: State, command: UpdateServices, one: Allocation) -> bool
     if not command.seen_index:
         return command.awaited_index < last.modify_index
     # A report that was delayed on its way to the server has a fresh `seen_index`, so a change of
-    # server counts too.
+    # server or of the agent's session counts too.
     return command.seen_index < last.modify_index or command.server_id != last.server_id
 
 

@@ -806,7 +806,7 @@ class UpdateServices(_Command, frozen=True, kw_only=True, tag="service.update"):
     """The last entry that the receiving server had applied when the report arrived there; 0 if
     the agent must not be asked to repeat itself (`fsm.service_reports`)."""
     server_id: Annotated[str, Since(12, is_optional=True)] = ""
-    """The server that received the report; set together with `seen_index`."""
+    """The server that received the report, and the agent's session; set with `seen_index`."""
     awaited_index: Annotated[int, Since(13, is_optional=True)] = 0
     """For a call of Nomad's agent: an entry after which the agent still awaited the call."""
 

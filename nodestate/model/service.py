@@ -76,7 +76,7 @@ class ServiceReport(Record, frozen=True, kw_only=True):
 
     modify_index: int = 0
     server_id: str = ""
-    """The server that received the report; empty for a call of Nomad's agent."""
+    """The server that received the report, and the agent's session; empty for Nomad's agent."""
 
 
 _Instance = TypeVar("_Instance", bound=ServiceInstance)

@@ -42,7 +42,8 @@ class ServicesSent(Record, frozen=True, kw_only=True):
 
     `Replace` has the ids of allocations that lose all instances but those in this request.
     `ConsulServices` has further instances, which count like `Services`. Agents of 0.12.0 send those
-    with the provider Consul there.
+    with the provider Consul there. `Session` is any number, which the agent draws anew when it
+    starts, and after a request that got no answer.
     """
 
     secret_id: str = ""
@@ -50,6 +51,7 @@ class ServicesSent(Record, frozen=True, kw_only=True):
     consul_services: list[ServiceInstance] | None = None
     deregister: list[str] | None = None
     replace: list[str] | None = None
+    session: int = 0
 
 
 class ServicesUpdated(Record, frozen=True, kw_only=True):

@@ -98,6 +98,21 @@ async def test_racing_service_reports_make_the_agent_fetch_the_allocation_again(
     assert fetch_index() > placed_index
 
 
+@pytest.mark.parametrize(("session", "is_asked_again"), [(2, False), (1, True)])
+async def test_a_change_by_another_session_makes_the_agent_fetch_the_allocation_again(
+    api, session, is_asked_again
+):
+    offering = group_body(Services=[{"Name": "http", "Provider": "nomad"}])
+    await run_job(api, TaskGroups=[offering])
+    (before,) = api.replica.state().allocations.values()
+    await register_services(api, instance_body(before.id, Port=1), Session=2)
+
+    await register_services(api, instance_body(before.id, Port=2), Session=session)
+
+    (after,) = api.replica.state().allocations.values()
+    assert (after.alloc_modify_index > before.alloc_modify_index) == is_asked_again
+
+
 @pytest.mark.sweep
 @pytest.mark.parametrize(
     "path",

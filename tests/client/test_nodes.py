@@ -3,7 +3,7 @@
 import pytest
 
 from nodestate.client import ONCE, Client, Query
-from nodestate.errors import RequestError, ResponseError
+from nodestate.errors import NodestateError, RequestError, ResponseError
 from nodestate.model.node import NodeStatus
 from nodestate.model.text import Timestamp
 from nodestate.wire.nodes import DrainSpec
@@ -178,3 +178,17 @@ async def test_a_start_first_drain_is_refused_if_the_server_does_not_support_it(
         await client.nodes.drain(NODE_ID, spec)
     with pytest.raises(RequestError, match="cannot start"):
         await client.nodes.hold(NODE_ID, "me", drain=spec)
+
+
+async def test_service_reports_share_a_session_until_one_fails(scripted):
+    path, done = f"/v1/node/{NODE_ID}/services", Answer({"Index": 1})
+    scripted.on(path, done, Answer("no upstream", status=502), done)
+
+    async with Client(scripted.address, retries=ONCE) as client:
+        await client.agents.update_services(NODE_ID, "secret")
+        with pytest.raises(NodestateError):
+            await client.agents.update_services(NODE_ID, "secret")
+        await client.agents.update_services(NODE_ID, "secret")
+
+    first, failed, last = (one["Session"] for one in scripted.bodies(path))
+    assert first == failed != last

@@ -272,6 +272,7 @@ async def update_node_services(call: HttpCall) -> Reply:
         sent.deregister or (),
         sent.replace or (),
         seen_index=seen_index,
+        session=sent.session,
     )
     return call.json(ServicesUpdated(index=index), headers=index_line(index))
 
