@@ -419,6 +419,7 @@ def supersedes(one: Allocation, later: Allocation) -> bool:
     """
     return (
         one.job_version > later.job_version
+        and BY_CREATION(one) < BY_CREATION(later)
         and one.job_create_index == later.job_create_index
         and one.is_instance_wanted
         and not (one.next_allocation or one.has_given_way or is_canary(one))

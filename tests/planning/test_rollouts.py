@@ -30,7 +30,16 @@ from nodestate.planning.moves import missing_work
 from nodestate.planning.scheduling import Scheduling
 from tests.build import new_state
 from tests.planning.clusters import Cluster, roomy
-from tests.planning.rolling import DEADLINE_S, Rolling, home, running, service, updating
+from tests.planning.flaky import HOUR_NS, Flaky
+from tests.planning.rolling import (
+    DEADLINE_S,
+    Rolling,
+    home,
+    running,
+    service,
+    updating,
+    with_group,
+)
 from tests.planning.works import SECOND_NS, changed, group, job, with_command
 from tests.steps import finish
 
@@ -673,3 +682,25 @@ def test_a_moved_promoted_canary_is_missed_though_the_old_version_was_placed_lat
 
     (missing,) = finish(missing_work(cluster.state, canary.node_key, cluster.now_ns))
     assert missing.moved.id == canary.id
+
+
+def test_a_reconnected_original_is_the_predecessor_though_a_newer_version_replaced_it():
+    def patient(command):
+        return with_group(service(command, count=1), max_client_disconnect=HOUR_NS)
+
+    cluster = running(patient("old"), node_count=2)
+    (original,) = cluster.live()
+    Flaky.miss(cluster, home(original))
+    cluster.rest().wait(60)
+    cluster.rest().register(patient("new")).settle()
+    (newer,) = (one for one in cluster.live() if one.job_version == 1)
+    cluster.set_eligibility(home(newer), "ineligible").ask(FailDeployment)
+    cluster.report(newer, client_status="complete").rest()
+    cluster.set_status(home(original), NodeStatus.READY)
+    cluster.report(original, client_status="running").rest()
+
+    cluster.set_eligibility(home(original), "ineligible")
+    cluster.do(MarkAllocations, ids=(original.id,)).rest()
+    cluster.set_eligibility(home(original), "eligible").wait(60)
+
+    assert [one.previous_allocation for one in cluster.rest().live()] == [original.id]
