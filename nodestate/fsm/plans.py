@@ -165,7 +165,7 @@ def _overtaken_by_returns(state: State, plan: Plan) -> list[str]:
 
     Such a part is a stop that marks the allocation as lost, or a placement that replaces the
     allocation while the plan has no other kind of stop for it. The work of a group with disconnect
-    settings has returned once its agent has reported on it.
+    settings has returned once its agent has reported on it, and so has any completed work.
     """
     sees_reconnects = state.version >= RECONNECTED_WORK_VERSION
     if not (state.silences or sees_reconnects):
@@ -173,7 +173,8 @@ def _overtaken_by_returns(state: State, plan: Plan) -> list[str]:
     stops = {stop.id: stop for stop in plan.stops}
 
     def has_returned(one: Allocation) -> bool:
-        is_known_again = bool(one.alloc_states) and one.client_status != UNKNOWN
+        has_reconnected = bool(one.alloc_states) and one.client_status != UNKNOWN
+        is_known_again = has_reconnected or one.client_status == COMPLETE
         if (
             sees_reconnects
             and is_known_again

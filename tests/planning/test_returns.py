@@ -393,8 +393,11 @@ def test_an_overtaken_plan_does_not_repeat_batch_work_that_has_finished():
     assert cluster.rest().statuses() == ["complete"]
 
 
-def test_a_plan_that_marks_batch_work_as_lost_does_not_repeat_it_once_it_has_finished():
-    cluster = running(job(**BATCH), 1).add(roomy(2)).rest().lose(1)
+@pytest.mark.parametrize("block", [{}, {"Disconnect": {"LostAfter": 0}}])
+def test_a_plan_that_marks_batch_work_as_lost_does_not_repeat_it_once_it_has_finished(
+    block,
+):
+    cluster = running(job(**BATCH, **block), 1).add(roomy(2)).rest().lose(1)
     evaluation = cluster.pending()[0]
     scheduling = Scheduling(evaluation)
     command = cluster.plan(scheduling, evaluation)
