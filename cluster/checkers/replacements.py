@@ -85,7 +85,7 @@ def _unreplaced(
     # After a scale-down, an allocation with a higher index may have filled a slot. Then that
     # allocation is the slot's last, and is the one to check.
     for position, one in enumerate(ended):
-        later = next((it for it in beyond if _took_slot(job, it, one)), None)
+        later = next((it for it in beyond if _took_slot(state, job, it, one)), None)
         if later is not None:
             beyond.remove(later)
             ended[position] = later
@@ -94,13 +94,16 @@ def _unreplaced(
     return ended, group.count - len({one.index for one in filling})
 
 
-def _took_slot(job: Job, higher: Allocation, ended: Allocation) -> bool:
+def _took_slot(state: State, job: Job, higher: Allocation, ended: Allocation) -> bool:
     """Say whether an allocation with an index beyond the count has filled the slot of `ended`.
 
     It was either placed after `ended` had ended, or outlived `ended` and was kept in its place when
-    the count fell: only then does it have the job's present version, and `ended` an older one.
+    the count fell: then it has the job's present version, and `ended` one with the higher count.
     """
-    is_kept = ended.job_version < higher.job_version == job.version
+    old_job = state.job_of(ended)
+    old_group = old_job and old_job.group(ended.task_group)
+    had_both = old_group is not None and higher.index < old_group.count
+    is_kept = had_both and higher.job_version == job.version
     since_index = higher.modify_index if is_kept else higher.create_index
     return since_index >= ended.modify_index
 

@@ -170,6 +170,9 @@ def test_an_allocation_kept_in_a_scale_down_excuses_only_one_that_had_ended_by_t
         cluster.state.allocations.values(), key=lambda x: x.index
     )
 
+    cluster.state.put(State.jobs, replace(cluster.job, version=2))
+    kept = replace(kept, job_version=2)  # a later update in place
+
     completed = first if is_gap else ended
     change(cluster, completed, client_status="complete", modify_index=cluster.index)
     change(cluster, kept, client_status="failed", modify_index=cluster.index + 1)
