@@ -595,7 +595,7 @@ class Agents(Part):
     """The calls that a node's agent makes."""
 
     _session = 0
-    """Joins the service reports that cannot have overtaken each other; 0 until it is drawn."""
+    """The `Session` of service reports, drawn anew after a report has failed; 0 until then."""
 
     async def register(
         self,
@@ -731,7 +731,8 @@ class Agents(Part):
             "Services": instances,
             "Deregister": deregister,
             "Replace": replace,
-            "Session": self._session,
+            # A request that is repeated under its key must have the same body.
+            "Session": 0 if idempotency_key else self._session,
         }
         path = path_of("node", node_id, "services")
         try:

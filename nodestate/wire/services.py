@@ -43,7 +43,7 @@ class ServicesSent(Record, frozen=True, kw_only=True):
     `Replace` has the ids of allocations that lose all instances but those in this request.
     `ConsulServices` has further instances, which count like `Services`. Agents of 0.12.0 send those
     with the provider Consul there. `Session` is any number, which the agent draws anew when it
-    starts, and after a request that got no answer.
+    starts, and once it has given up on a request.
     """
 
     secret_id: str = ""

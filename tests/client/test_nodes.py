@@ -192,3 +192,15 @@ async def test_service_reports_share_a_session_until_one_fails(scripted):
 
     first, failed, last = (one["Session"] for one in scripted.bodies(path))
     assert first == failed != last
+
+
+async def test_a_repeated_service_report_with_a_key_has_the_same_body(scripted, client):
+    path = f"/v1/node/{NODE_ID}/services"
+    scripted.on(path, Answer("too late", status=504), Answer({"Index": 1}))
+
+    with pytest.raises(NodestateError):
+        await client.agents.update_services(NODE_ID, "secret", idempotency_key="k")
+    await client.agents.update_services(NODE_ID, "secret", idempotency_key="k")
+
+    first, repeated = scripted.bodies(path)
+    assert first == repeated
