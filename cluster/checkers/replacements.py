@@ -101,7 +101,7 @@ def _took_slot(state: State, job: Job, higher: Allocation, ended: Allocation) ->
     the count fell: then it has the job's present version, and `ended` one with the higher count.
     """
     old_job = state.job_of(ended)
-    old_group = old_job and old_job.group(ended.task_group)
+    old_group = old_job.group(ended.task_group) if old_job else None
     had_both = old_group is not None and higher.index < old_group.count
     is_kept = had_both and higher.job_version == job.version
     since_index = higher.modify_index if is_kept else higher.create_index
