@@ -609,7 +609,7 @@ class _PlanBuilder:
         self._updates.append(updated)
         self._count_bytes(updated)
         if self._system is not None:
-            self._system.updated[update.group.name] += 1
+            self._system.note_update(allocation)
         return True
 
     def _place(self, selector: NodeSelector, request: PlacementRequest) -> Steps[None]:

@@ -46,7 +46,7 @@ class SystemRollout:
 
     Call `pace`, place the requests that it leaves, then place the requests from `turns`, and
     finally call `plan`. Meanwhile the caller counts, by group, the allocations that it has
-    `placed`, `updated` in place, and `retired` (stopped for the update).
+    `placed` and `retired` (stopped for the update), and calls `note_update` for those in place.
     """
 
     def __init__(
@@ -57,6 +57,7 @@ class SystemRollout:
         self._updates = paced_groups(job, state.version)
         self.placed: Counter[str] = Counter()
         self.updated: Counter[str] = Counter()
+        self._updated_down: Counter[str] = Counter()
         self.retired: Counter[str] = Counter()
         self._outdated: dict[str, dict[NodeKey, Allocation]] = defaultdict(dict)
         version = version_key(job)
@@ -127,6 +128,11 @@ class SystemRollout:
             return None
         return request._replace(name=name, group=group, old_job=stable)
 
+    def note_update(self, one: Allocation) -> None:
+        """Count an allocation that this pass updates in place."""
+        self.updated[one.task_group] += 1
+        self._updated_down[one.task_group] += not is_serving(self._state, one)
+
     def spares_unfit(self, group_name: str) -> bool:
         """Say whether old allocations stay on the nodes that the new version rules out.
 
@@ -171,7 +177,7 @@ class SystemRollout:
             if present_health(one) in NOT_WORKING:
                 # An allocation that does not work need not wait until the allocations that were
                 # updated in place are healthy.
-                used = down_count
+                used = down_count + self._updated_down[name]
             else:
                 used = unjudged_count + self.updated[name]
             if used + self.placed[name] >= self._updates[name].max_parallel:
