@@ -20,6 +20,7 @@ from nodestate.agents.host.lifecycle import inputs, stalls
 from nodestate.agents.host.lifecycle.health import CheckSummary, judged
 from nodestate.agents.host.lifecycle.record import (
     AllocationRecord,
+    RunPhase,
     StopCause,
     runs_once,
 )
@@ -38,7 +39,7 @@ from nodestate.agents.work import NOT_SERVING, Serving, Work
 from nodestate.clock import TIMER_GRAIN_S
 from nodestate.errors import RpcError
 from nodestate.model.allocation import TaskState, Wait
-from nodestate.model.service import PASSING
+from nodestate.model.service import PASSING, PENDING
 from nodestate.model.text import NO_TIME
 from nodestate.wire.agent_proxy import ResourceUsage
 
@@ -447,7 +448,8 @@ class HostAllocation(Work):
     def _serve(self, variables: Mapping[str, Mapping[str, str]]) -> None:
         is_sought = self.record.is_sought
         if is_sought and not self.record.is_from_earlier_boot:
-            return  # the tasks may well run, though their driver is silent
+            self._withdraw_not_found(variables)
+            return  # the other tasks may well run, though their driver is silent
         serving = NOT_SERVING
         # The checks have stopped, and an instance without checks would count as passing.
         owners = () if is_sought or is_ending(self.record) else to_list(self.record)
@@ -461,6 +463,21 @@ class HostAllocation(Work):
                 statuses = {one.id: one.check_status or "" for one in own}
                 self._site.note_own(self.assignment.id, statuses)
             self._on_change()
+
+    def _withdraw_not_found(self, variables: Mapping[str, Mapping[str, str]]) -> None:
+        """Take tasks without a run out of this node's answers, while other tasks are sought."""
+        phases = {
+            one.name: self.record.tasks[one.name].phase
+            for one in self.record.specs
+            if one.services
+        }
+        if RunPhase.IDLE not in phases.values():
+            return
+        may_run = (name for name in phases if phases[name] is not RunPhase.IDLE)
+        serving = Serving(0, (GROUP, *may_run), variables, {})
+        with suppress(Exception):  # it becomes an event when the registry is told
+            own = self.offered(serving, self._site.node).instances
+            self._site.note_own(self.assignment.id, {one.id: PENDING for one in own})
 
     @property
     @override
