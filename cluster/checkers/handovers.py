@@ -207,10 +207,12 @@ def _was_surplus(command: Command, before: State, one: Allocation) -> bool:
 
 
 def _has_surplus(state: State, one: Allocation, job: Job | None) -> bool:
-    """Say whether the job was stopped or scaled down, so that any instance may have to go."""
+    """Say whether the job was stopped, purged or scaled down, so any instance may have to go."""
+    if job is None or job.create_index != one.job_create_index:
+        return True
     group = _group(job, one)
     names = {x.name for x in _members(state, one) if not x.is_terminal}
-    return job is None or group is None or job.stop or len(names) > group.count
+    return group is None or job.stop or len(names) > group.count
 
 
 def _stays_double(state: State, old: Allocation) -> bool:
