@@ -390,13 +390,13 @@ class InstanceJudge:
             life.host.blame(ALONE, f"{text}, before stop_on_client_after")
 
     def _check_once(self, life: _Life, other: _Life) -> None:
-        """Check that a starting allocation does not repeat batch work that `other` has done."""
+        """Check that a starting allocation does not repeat batch work that is over in `other`."""
         one, done = life.record, other.record
         if (
             one.job_type.runs_to_completion
             and one.version_key == done.version_key
             and done.client_status == COMPLETE
-            and other.host.has_finished(done.id)
+            and self._is_over(other)
             # A restore makes the servers forget, and they replace work on an absent node.
             and not (other.is_undone or life.is_undone)
             and other.away_until_s < life.placed_s

@@ -240,7 +240,7 @@ def lets_a_dead_copy_win_a_reconnect(
 def repeats_work_that_finished_as_it_was_moved(patch: Patches) -> None:
     """A waiting replacement starts although its predecessor has done the work."""
     for module in (waits, numbers, standings):
-        patch.put(module, "has_done_its_work", lambda *_: False)
+        patch.put(module, "is_work_over", lambda *_: False)
 
 
 @flaw(STICKY, AGENTS, 0)

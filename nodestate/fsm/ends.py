@@ -72,6 +72,12 @@ def failed_if_cut_short(
     )
 
 
+def is_work_over(view: WorkView, one: Allocation) -> bool:
+    """Say whether batch work must not run again: it is done, or has used up its run time."""
+    is_out_of_time = one.client_status == COMPLETE and has_timed_out(one)
+    return is_out_of_time or has_done_its_work(view, one)
+
+
 def has_done_its_work(view: WorkView, one: Allocation) -> bool:
     """Say whether the allocation is complete batch work whose tasks' events show exit code 0.
 

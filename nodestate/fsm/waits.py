@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from nodestate.fsm.availability import is_canary
 from nodestate.fsm.disconnects import is_in_doubt, stopped_by_agent_at_ns
-from nodestate.fsm.ends import has_done_its_work
+from nodestate.fsm.ends import has_done_its_work, is_work_over
 from nodestate.fsm.registry import decides
 from nodestate.fsm.state import State
 from nodestate.model.allocation import (
@@ -46,6 +46,7 @@ from nodestate.model.versions import (
     DONE_WORK_VERSION,
     HARMLESS_RETURNS_VERSION,
     HUNG_BATCH_VERSION,
+    TIMED_OUT_WORK_VERSION,
     WAITS_VERSION,
     WHOLE_STOPS_VERSION,
 )
@@ -129,8 +130,11 @@ def _with_updated_wait(
         return replace(one, waits_for=UNSET)
     if is_canary(one):
         return None
+    is_over = (
+        is_work_over if state.version >= TIMED_OUT_WORK_VERSION else has_done_its_work
+    )
     if any(
-        other.version_key == one.version_key and has_done_its_work(state, other)
+        other.version_key == one.version_key and is_over(state, other)
         for other in chain(same_instance.values(), _earlier_runs(state, one))
     ):
         spared = replace(

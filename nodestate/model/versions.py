@@ -193,6 +193,8 @@ HUNG_BATCH_VERSION: Final = 13
 """Batch work waits without a limit for a predecessor that hangs while stopping."""
 RECONNECTED_WORK_VERSION: Final = 13
 """A plan neither replaces nor gives up an unknown allocation that has reconnected since."""
+TIMED_OUT_WORK_VERSION: Final = 13
+"""A waiting replacement is stopped if its predecessor has reached its `max_run_duration`."""
 LATEST_VERSION: Final = 13
 """The newest version of the state that this code knows."""
 OLDEST_LIVE_VERSION: Final = 12

@@ -8,7 +8,7 @@ from functools import cached_property
 from math import inf
 from operator import attrgetter
 
-from nodestate.fsm.ends import has_done_its_work
+from nodestate.fsm.ends import is_work_over
 from nodestate.fsm.shutdowns import WorkView, stays
 from nodestate.model.allocation import (
     COMPLETE,
@@ -235,7 +235,7 @@ class Places:
 
     def _has_finished(self, one: Allocation) -> bool:
         if one.is_server_terminal:  # killed tasks are reported as complete too
-            return has_done_its_work(self._inputs.view, one)
+            return is_work_over(self._inputs.view, one)
         return one.client_status == COMPLETE and not self._inputs.has_ended_early(one)
 
 

@@ -7,7 +7,7 @@ from typing import Final
 from nodestate.fsm.disconnects import (
     is_in_doubt,
 )
-from nodestate.fsm.ends import has_done_its_work
+from nodestate.fsm.ends import is_work_over
 from nodestate.fsm.shutdowns import WorkView, stays
 from nodestate.model.allocation import (
     COMPLETE,
@@ -208,7 +208,7 @@ def _classify_terminal(
         return
     if allocation.next_allocation or allocation.has_given_way:
         is_current = allocation.job_version == job.version
-        if is_current and has_done_its_work(inputs.view, allocation):
+        if is_current and is_work_over(inputs.view, allocation):
             sets.ended.append(allocation)  # it finished before it was stopped
     elif _is_lost(inputs, allocation) and inputs.stopped_at_ns(allocation):
         sets.vacated[allocation.name] = allocation

@@ -13,7 +13,11 @@ from nodestate.model.allocation import (
     TaskState,
 )
 from nodestate.model.job import JobType, ReschedulePolicy
-from nodestate.model.versions import CUT_SHORT_VERSION, DONE_WORK_VERSION
+from nodestate.model.versions import (
+    CUT_SHORT_VERSION,
+    DONE_WORK_VERSION,
+    TIMED_OUT_WORK_VERSION,
+)
 from nodestate.planning.scheduling import Scheduling
 from tests.build import new_state
 from tests.fsm.versions import around
@@ -187,6 +191,25 @@ def test_work_that_finishes_as_it_is_moved_does_not_run_again():
     assert site.new.alloc_modify_index == site.index
     assert site.register(site.wanted).lead().live() == []
     assert site.rest().register(site.wanted).lead().job.status == "dead"
+
+
+@around(TIMED_OUT_WORK_VERSION)
+def test_work_that_reaches_its_time_limit_as_it_is_moved_does_not_run_again(
+    version, is_new
+):
+    site = drained(version, spare=True)
+
+    site.report(site.old, **ending(KILLED), client_description=TIMED_OUT)
+
+    assert site.register(site.wanted).lead().live() == ([] if is_new else [site.new])
+
+
+def test_work_that_reaches_its_time_limit_while_it_waits_for_room_does_not_run_again():
+    site = drained()
+
+    site.report(site.old, **ending(KILLED), client_description=TIMED_OUT)
+
+    assert site.add(roomy(2)).register(site.wanted).lead().live() == []
 
 
 def test_an_original_that_finishes_stops_the_last_of_a_chain_of_replacements():
