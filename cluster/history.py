@@ -348,9 +348,8 @@ class Change(
     """What an entry does to one node.
 
     `modify_index` is the node's, as the leader saw it. A missed heartbeat that has one takes effect
-    only if the node was not modified later; the forced end of a drain, only if the drain has got no
-    new deadline since. `reports` and `at_ns` are for conditions; `at_ns` is the entry's own
-    timestamp, not the lab's time.
+    only if the node was not modified later. `reports` and `at_ns` are for conditions; `at_ns` is
+    the entry's own timestamp, not the lab's time.
     """
 
     verb: Verb
@@ -360,8 +359,6 @@ class Change(
     at_ns: int = 0
     spares_others: bool = False
     """Whether a report is dropped if its condition belongs to another source."""
-    is_forced: bool = False
-    """For a drain, whether it is forced at once; for its end, whether it reached its deadline."""
 
 
 class Entry(Record, frozen=True, kw_only=True, tag="entry"):

@@ -120,9 +120,9 @@ class _PerfectServer:
         return replace(asked, answer=Answer.DONE, index=index, seen=seen)
 
     def end_drain(self, node: str) -> None:
-        state, modified_at = self._nodes.get(node, (ABSENT, 0))
+        state, _ = self._nodes.get(node, (ABSENT, 0))
         if state.endswith("draining"):
-            self._apply("", Change(Verb.END_DRAIN, node, modified_at))
+            self._apply("", Change(Verb.END_DRAIN, node))
 
     def _apply(self, op: str, change: Change) -> tuple[Answer, int]:
         index = len(self._log) + 1

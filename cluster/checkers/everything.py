@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from cluster.checkers.blame import check_blame
 from cluster.checkers.followers import check_followers
-from cluster.checkers.jobs import REST, bodies_of, check_work
+from cluster.checkers.jobs import REST, bodies_of, check_work, without_early_ends
 from cluster.checkers.launches import GO_ON
 from cluster.checkers.linearizability import STEPS_MAX, check_by_search
 from cluster.checkers.load import Load
@@ -47,7 +47,8 @@ def check_history(history: History, *, steps_max: int = STEPS_MAX) -> list[Verdi
     load = Load(history.servers)
     if history.run.engine == REGISTERS:
         return check_registers(history) + _repeat_remarks(history.remarks, load)
-    modelled = modelled_part(history)
+    bodies = bodies_of(history)
+    modelled = modelled_part(without_early_ends(history, bodies))
     ordered = with_blocking_reads(modelled)
     verdicts = check_by_log(ordered)
     answers: list[Operation | Watch] = [*history.operations, *history.watches]
@@ -65,7 +66,7 @@ def check_history(history: History, *, steps_max: int = STEPS_MAX) -> list[Verdi
         verdicts += check_followers(history)
     verdicts += [_under_load(one, history.run, load) for one in check_work(history)]
     if not find_gap(history.entries):
-        verdicts += check_blame(bodies_of(history))
+        verdicts += check_blame(bodies)
     verdicts += check_variables(history)
     verdicts += check_replicas(history)
     verdicts += check_replacements(history)

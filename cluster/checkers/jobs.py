@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from typing import Final, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from cluster.checkers.devices import check_devices
 from cluster.checkers.handovers import (
@@ -65,7 +66,7 @@ from nodestate.model.event import (
 )
 from nodestate.model.holds import SHUTDOWN
 from nodestate.model.job import Job, JobKey, JobType, TaskGroup
-from nodestate.model.node import ELIGIBLE, Node, NodeKey, NodeStatus
+from nodestate.model.node import ELIGIBLE, DrainStrategy, Node, NodeKey, NodeStatus
 from nodestate.model.outcome import Origin
 from nodestate.model.secrets import REDACTED
 from nodestate.raft.entries import Body, Envelope
@@ -361,11 +362,61 @@ def _judge_completions(replayed: Replayed) -> Findings:
         may_say = is_forced(strategy, replayed.command.at_ns)
         if (held_up_by and not says_forced) or (says_forced and not may_say):
             yield DRAINS, f"{ends}, and says {details}"
-        for one in before.allocations_on(event.key):
-            is_ignored = one.job_type.is_daemon and strategy.ignore_system_jobs
-            may_stay = is_ignored or stays(before, one)
-            if not (one.is_terminal or one.is_migrating or may_stay):
-                yield DRAINS, f"{ends}, and {one.name} stays"
+        for one in _left_unmarked(before, event.key, strategy):
+            yield DRAINS, f"{ends}, and {one.name} stays"
+
+
+def _left_unmarked(
+    state: State, key: NodeKey, strategy: DrainStrategy
+) -> Iterator[Allocation]:
+    """Yield the allocations that the drain has yet to mark for migration."""
+    for one in state.allocations_on(key):
+        is_ignored = one.job_type.is_daemon and strategy.ignore_system_jobs
+        if not (one.is_terminal or one.is_migrating or is_ignored or stays(state, one)):
+            yield one
+
+
+def _has_work_to_drain(state: State, key: NodeKey, at_ns: int) -> bool:
+    """Say whether the node has a drain that must not end yet."""
+    strategy = drain_of(state, key)
+    if strategy is None:
+        return False
+    blockers = _drain_blockers(state, key)
+    if is_forced(strategy, at_ns):
+        # A forced drain waits for no agent, but must stop what runs until its copy is healthy.
+        blockers = [one for one in blockers if one.is_outgoing]
+    return bool(blockers or list(_left_unmarked(state, key, strategy)))
+
+
+def without_early_ends(history: History, bodies: Mapping[int, Body]) -> History:
+    """Return the history without each `END_DRAIN` that finds work left to drain.
+
+    Between the leader's decision and its entry, a drain may get a later deadline, new work, or the
+    order to move system jobs too. The entry must then leave the drain running. The node model knows
+    no work, and so cannot tell.
+    """
+    commands = {
+        index: body for index, body in bodies.items() if isinstance(body, Envelope)
+    }
+    has_jobs = any(isinstance(one.command, RegisterJob) for one in commands.values())
+    if not has_jobs or not (history.operations or history.watches):
+        return history
+    state = State()
+    entries = []
+    for entry in history.entries:
+        changes = entry.changes
+        if body := commands.get(entry.index):
+            command = body.command
+            if isinstance(command, CompleteDrains):
+                unfinished_ids = {
+                    state.nodes[one.key].id
+                    for one in command.drains
+                    if _has_work_to_drain(state, one.key, command.at_ns)
+                }
+                changes = tuple(x for x in changes if x.node not in unfinished_ids)
+            machine.apply(state, entry.index, command, body.request())
+        entries.append(replace(entry, changes=changes))
+    return replace(history, entries=entries)
 
 
 def left_behind(

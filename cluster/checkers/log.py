@@ -48,8 +48,6 @@ inconclusive."""
 # On Python 3.11, looking up an enum member costs more than checking an operation.
 _READ: Final = Verb.READ
 _OTHER: Final = Verb.OTHER
-_DRAIN: Final = Verb.DRAIN
-_END_DRAIN: Final = Verb.END_DRAIN
 _MISS: Final = Verb.MISS
 _OF_CONDITIONS: Final = frozenset({Verb.SUSPECT, Verb.REPORT, Verb.EXPIRE})
 _DOWN: Final = NodeStatus.DOWN
@@ -91,6 +89,8 @@ class Replay:
     `nodes` has the versions of each node and, under `ALL_NODES`, of the node list.
     `told` maps each operation to its entry's index, and to the index and answer that
     its client should get. `nameless` has the entries that name no operation.
+
+    The model knows no work, so each `END_DRAIN` ends a drain: see `jobs.without_early_ends`.
     """
 
     def __init__(self, entries: Sequence[Entry]) -> None:
@@ -100,8 +100,6 @@ class Replay:
         self.told: dict[str, tuple[int, int, Answer]] = {}
         self.nameless: dict[int, Entry] = {}
         self._conditions: dict[str, Conditions] = defaultdict(Conditions)
-        self._patient_since: dict[str, int] = {}
-        """By node, the entry that last set its drain; 0 if that drain was forced at once."""
         nodes, told, table = self.nodes, self.told, self.nodes[ALL_NODES]
         marks: dict[str, int] = {}
         listed = 0
@@ -115,7 +113,7 @@ class Replay:
                     versions = nodes[change.node] = Versions()
                 verb = change.verb
                 after, answer, is_change = STEPS[verb][versions.states[-1]]
-                if is_change and self._take(index, change, versions, after):
+                if is_change and self._take(change, versions, after):
                     versions.indexes.append(index)
                     versions.states.append(after)
                     mark = node_mark(change.node, after, index)
@@ -130,13 +128,9 @@ class Replay:
             elif entry.changes:
                 told[entry.op] = index, told_index, answer
 
-    def _take(self, index: int, change: Change, versions: Versions, after: str) -> bool:
+    def _take(self, change: Change, versions: Versions, after: str) -> bool:
         """Keep the node's conditions up to date, and say whether the change takes effect."""
         verb = change.verb
-        if verb is _DRAIN:
-            self._patient_since[change.node] = 0 if change.is_forced else index
-        if verb is _END_DRAIN:
-            return self._ends_drain(change)
         if verb is _MISS:
             return not 0 < change.modify_index < versions.indexes[-1]
         if verb in _OF_CONDITIONS:
@@ -146,13 +140,6 @@ class Replay:
         elif versions.states[-1].startswith(_DOWN) and not after.startswith(_DOWN):
             self._conditions[change.node].end_suspicion()
         return True
-
-    def _ends_drain(self, change: Change) -> bool:
-        """Say whether the leader's entry ends the drain of a node that is draining."""
-        # The model knows no work. But only a node with work reaches a deadline, and a drain that
-        # has got a new deadline since then waits for that work again.
-        has_new_deadline = self._patient_since.get(change.node, 0) > change.modify_index
-        return not (change.is_forced and has_new_deadline)
 
 
 class _OrderCheck:

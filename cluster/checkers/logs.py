@@ -197,17 +197,10 @@ def changes_of(command: Mapping[str, Any]) -> list[Change]:
         case {"type": "node.drain", "key": key, "strategy": None}:
             opens = command.get("mark_eligible", False)
             return [_change(Verb.UNDRAIN if opens else Verb.CANCEL_DRAIN, key)]
-        case {"type": "node.drain", "key": key, "strategy": strategy}:
-            is_forced = strategy.get("Deadline", 0) < 0
-            return [replace(_change(Verb.DRAIN, key), is_forced=is_forced)]
+        case {"type": "node.drain", "key": key}:
+            return [_change(Verb.DRAIN, key)]
         case {"type": "node.drain_complete", "drains": drains}:
-            return [
-                replace(
-                    _change(Verb.END_DRAIN, one["key"], one["modify_index"]),
-                    is_forced=one.get("deadline_reached", False),
-                )
-                for one in drains
-            ]
+            return [_change(Verb.END_DRAIN, one["key"]) for one in drains]
         case {"type": "node.eligibility", "key": key, "eligibility": eligibility}:
             return [_change(Verb.OPEN if eligibility == ELIGIBLE else Verb.CLOSE, key)]
         case {"type": "node.purge", "keys": keys}:

@@ -20,7 +20,13 @@ from cluster.checkers.clocks import TIMELY, untimely
 from cluster.checkers.everything import check_history
 from cluster.checkers.followers import FollowerJudge
 from cluster.checkers.inventory import InventoryJudge
-from cluster.checkers.jobs import DRAINS, Reference, WorkJudge, left_behind
+from cluster.checkers.jobs import (
+    DRAINS,
+    Reference,
+    WorkJudge,
+    left_behind,
+    without_early_ends,
+)
 from cluster.checkers.keys import KEYS_KEPT
 from cluster.checkers.locks import check_locks
 from cluster.checkers.logs import Found, changes_of, to_entries
@@ -199,6 +205,8 @@ async def _play(
         judge.blame(TIMELY, text)
     judge.count(f"ended at state version {reference.state.version}")
     history = _finish_history(stage, scenario, player, healed_ns, reference)
+    # The entries of a simulated history have no commands, so `check_history` cannot do this.
+    history = without_early_ends(history, bodies)
     keep(history)
     return _result(cluster, history, scenario.seed, work.counts + jobs.counts)
 

@@ -216,33 +216,6 @@ def test_a_heartbeat_is_matched_to_its_log_entry_by_index_not_by_operation_id():
 
 
 @pytest.mark.parametrize(
-    ("end", "is_drain_forced", "has_ended"),
-    [
-        ({"modify_index": 4}, False, True),
-        ({"modify_index": 3}, False, True),
-        ({"modify_index": 4, "is_forced": True}, False, True),
-        ({"modify_index": 3, "is_forced": True}, True, True),
-        ({"modify_index": 3, "is_forced": True}, False, False),
-    ],
-)
-def test_a_logged_drain_end_counts_unless_it_is_forced_and_a_later_drain_is_not(
-    end, is_drain_forced, has_ended
-):
-    set_drain = Change(Verb.DRAIN, "n", is_forced=is_drain_forced)
-    entries = (
-        *ENTRIES,
-        Entry(index=4, op="op5", changes=(set_drain,)),
-        Entry(index=5, changes=(Change(Verb.END_DRAIN, "n", **end),)),
-    )
-    drain = told(Verb.DRAIN, 5, 6, index=4)
-    ended = told(Verb.READ, 7, 8, index=5, seen="ready ineligible")
-
-    wrong = judged(*HISTORY, drain, ended, entries=entries)
-
-    assert wrong == ({} if has_ended else {TRUTH: "op7"})
-
-
-@pytest.mark.parametrize(
     ("entries", "reason"),
     [
         ((), "there is no log"),

@@ -19,10 +19,8 @@ from nodestate.model.command import (
     CompleteDrains,
     ExpireTokens,
     MissHeartbeats,
-    SetDrain,
 )
 from nodestate.model.encoding import encode_json
-from nodestate.model.node import DrainStrategy
 from nodestate.model.node_id import node_key
 from nodestate.model.outcome import IdempotencyKey, Origin
 from nodestate.raft.entries import NOOP_BODY, encode_command
@@ -60,7 +58,7 @@ async def test_every_verb_is_read_back_from_the_journal_as_its_change():
     assert [replace(entry, command=NO_COMMAND) for entry in entries] == [
         Entry(index=at, term=1, op=f"op{at}", changes=(change,))
         for at, verb in enumerate(WEIGHTS, 1)
-        for change in [Change(verb, node_id(1), is_forced=verb is Verb.DRAIN)]
+        for change in [Change(verb, node_id(1))]
     ]
     kinds = [msgspec.json.decode(entry.command)["type"] for entry in entries]
     assert kinds == [command.__struct_config__.tag for command in commands]
@@ -79,26 +77,8 @@ async def test_commands_that_servers_propose_themselves_are_read_back_too():
 
     assert [entry.changes for entry in entries] == [
         (Change(Verb.MISS, node_id(1)),),
-        (Change(Verb.END_DRAIN, node_id(1), 7),),
+        (Change(Verb.END_DRAIN, node_id(1)),),
         (),
-    ]
-
-
-async def test_a_logged_drain_and_its_end_say_whether_they_are_forced():
-    end = CompleteDrains(
-        at_ns=1, drains=(CompletedDrain(KEY, 7, deadline_reached=True),)
-    )
-    commands = (
-        SetDrain(at_ns=1, key=KEY, strategy=DrainStrategy(deadline=-1), seed=b""),
-        end,
-    )
-    bodies = [body_of(command, at) for at, command in enumerate(commands, 1)]
-
-    entries = to_entries(await journal_of(*bodies))
-
-    assert [change for entry in entries for change in entry.changes] == [
-        Change(Verb.DRAIN, node_id(1), is_forced=True),
-        Change(Verb.END_DRAIN, node_id(1), 7, is_forced=True),
     ]
 
 
