@@ -96,9 +96,14 @@ def instance_id(
     service: JobService,
     known: Mapping[str, str],
 ) -> str:
-    owner = f"group-{assignment.task_group}" if task is None else task.name
     name, label = (interpolate(x, known) for x in (service.name, service.port_label))
-    return f"{id_prefix(assignment.id)}{owner}-{name}-{label}"
+    return f"{owner_prefix(assignment, task.name if task else GROUP)}{name}-{label}"
+
+
+def owner_prefix(assignment: Assignment, owner: str) -> str:
+    """Return the prefix of the instance ids of the task with this name, or of `GROUP`."""
+    name = f"group-{assignment.task_group}" if owner == GROUP else owner
+    return f"{id_prefix(assignment.id)}{name}-"
 
 
 def locate(

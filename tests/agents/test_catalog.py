@@ -373,6 +373,20 @@ async def test_a_withdrawn_instance_stays_stopping_until_the_next_agents_check_p
     assert await registry.health() == ["passing"]
 
 
+@pytest.mark.parametrize(("prefixes", "waits"), [((), False), (("other.",), True)])
+@virtual
+async def test_a_saved_name_is_held_back_briefly_while_its_allocation_is_sought(
+    node, prefixes, waits
+):
+    registry = await knowing_db(node)
+    await registry.start()
+
+    registry.catalog.note_own("a", {}, prefixes)
+    await asyncio.sleep(catalog.ANSWER_S_MAX / 4)
+
+    assert (registry.catalog.known_instances("db") is None) is waits
+
+
 @virtual
 async def test_a_node_of_a_large_fleet_repeats_its_blocking_query_seldom(node):
     registry = await Registry(node).start()

@@ -390,7 +390,7 @@ async def test_without_a_record_check_restart_acts_only_after_the_check_has_pass
 @virtual
 async def test_a_check_failure_reaches_the_local_catalog_without_servers(node, site):
     noted = []
-    node.agent.catalog.note_own = lambda _, statuses: noted.append([*statuses.values()])
+    node.agent.catalog.note_own = lambda _, own, __: noted.append([*own.values()])
     site.start(node, allocation(consul()))
     await node.at(2)
     node.cut_off()

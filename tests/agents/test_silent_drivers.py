@@ -6,7 +6,9 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from cluster.simulation.machine import MemoryDriver
+from cluster.simulation.machine import MemoryDriver, SimulatedRun
+from nodestate.agents.services import INNER_ADDRESS
+from nodestate.wire.services import FoundInstance
 from tests.agents.virtual import OTHER_ID, task, virtual
 
 
@@ -167,3 +169,45 @@ async def test_services_of_the_current_boot_stay_registered_while_runs_are_taken
     for second in range(11, 30):
         await node.at(second)
         assert node.listed() == ["own", "shared"]
+
+
+@pytest.mark.parametrize("gone", ["web", "box"])
+@virtual
+async def test_only_a_task_without_a_run_loses_its_name_while_another_is_sought(
+    node, monkeypatch, gone
+):
+    """The next agent learns the address of the container `box` only when it finds the run."""
+    network = AsyncMock(return_value={INNER_ADDRESS: "172.17.0.2"})
+    monkeypatch.setattr(SimulatedRun, "network_variables", network)
+    in_box = {"Name": "box", "PortLabel": "80", "AddressMode": "driver"}
+    box = task(name="box", Driver="docker", Config={"image": "box"}, Services=[in_box])
+    start_with_docker(node).running = lambda start: node.machine.driver.running(
+        start._replace(launch={**start.launch, "command": ["program"]})
+    )
+    node.add(
+        "service", task(Services=[{"Name": "web"}]), box, Services=[{"Name": "group"}]
+    )
+    await node.at(10)
+    node.cluster.found = tuple(
+        FoundInstance(
+            id=one.id,
+            alloc_id=one.alloc_id,
+            node_id=node.id,
+            service_name=one.service_name,
+            health="passing",
+        )
+        for one in node.cluster.instances.values()
+    )
+
+    @asynccontextmanager
+    async def taken_up(start):
+        if start.task.name != gone:
+            await asyncio.Event().wait()
+        yield None
+
+    start_with_docker(node).taken_up = node.machine.driver.taken_up = taken_up
+    await node.at(20)
+
+    known = await node.agent.catalog.instances("any")
+    healthy = {one.service_name for one in known.value if one.is_healthy}
+    assert healthy == {"group", "web", "box"} - {gone}

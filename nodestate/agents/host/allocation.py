@@ -34,12 +34,12 @@ from nodestate.agents.host.lifecycle.steps import (
 )
 from nodestate.agents.host.recorder import SAVE_S_MAX, Recorder
 from nodestate.agents.host.task_runner import Site, TaskRunner, defect
-from nodestate.agents.services import GROUP, is_bridged
+from nodestate.agents.services import GROUP, is_bridged, owner_prefix
 from nodestate.agents.work import NOT_SERVING, Serving, Work
 from nodestate.clock import TIMER_GRAIN_S
 from nodestate.errors import RpcError
 from nodestate.model.allocation import TaskState, Wait
-from nodestate.model.service import PASSING, PENDING
+from nodestate.model.service import PASSING
 from nodestate.model.text import NO_TIME
 from nodestate.wire.agent_proxy import ResourceUsage
 
@@ -193,7 +193,7 @@ class HostAllocation(Work):
 
     async def _publish_end(self) -> None:
         self._serving = NOT_SERVING
-        self._site.note_own(self.assignment.id, {})
+        self._site.note_own(self.assignment.id, {}, ())
         self.recorder.put(inputs.cleared(self.record))
         await self._publish()
 
@@ -448,8 +448,14 @@ class HostAllocation(Work):
     def _serve(self, variables: Mapping[str, Mapping[str, str]]) -> None:
         is_sought = self.record.is_sought
         if is_sought and not self.record.is_from_earlier_boot:
-            self._withdraw_not_found(variables)
-            return  # the other tasks may well run, though their driver is silent
+            # Only a task without a run is known to be gone. The others may well run, though their
+            # driver is silent. Their instances cannot be computed yet, since those may need a
+            # container's address or a template's variables.
+            tasks = self.record.tasks
+            may_run = (name for name in tasks if tasks[name].phase is not RunPhase.IDLE)
+            prefixes = (owner_prefix(self.assignment, x) for x in (GROUP, *may_run))
+            self._site.note_own(self.assignment.id, {}, tuple(prefixes))
+            return
         serving = NOT_SERVING
         # The checks have stopped, and an instance without checks would count as passing.
         owners = () if is_sought or is_ending(self.record) else to_list(self.record)
@@ -461,23 +467,8 @@ class HostAllocation(Work):
             with suppress(Exception):  # it becomes an event when the registry is told
                 own = self.offered(serving, self._site.node).instances
                 statuses = {one.id: one.check_status or "" for one in own}
-                self._site.note_own(self.assignment.id, statuses)
+                self._site.note_own(self.assignment.id, statuses, ())
             self._on_change()
-
-    def _withdraw_not_found(self, variables: Mapping[str, Mapping[str, str]]) -> None:
-        """Take tasks without a run out of this node's answers, while other tasks are sought."""
-        phases = {
-            one.name: self.record.tasks[one.name].phase
-            for one in self.record.specs
-            if one.services
-        }
-        if RunPhase.IDLE not in phases.values():
-            return
-        may_run = (name for name in phases if phases[name] is not RunPhase.IDLE)
-        serving = Serving(0, (GROUP, *may_run), variables, {})
-        with suppress(Exception):  # it becomes an event when the registry is told
-            own = self.offered(serving, self._site.node).instances
-            self._site.note_own(self.assignment.id, {one.id: PENDING for one in own})
 
     @property
     @override

@@ -71,7 +71,8 @@ class Site(NamedTuple):
     clock: Clock
     renderer: Renderer
     ttl_end_s: Callable[[], float]
-    note_own: Callable[[str, Mapping[str, str]], None]
+    note_own: Callable[[str, Mapping[str, str], tuple[str, ...]], None]
+    """See `Catalog.note_own`."""
     are_alone: Callable[[str, Sequence[ServiceInstance]], Awaitable[bool]]
     """See `Catalog.are_alone`."""
 

@@ -87,6 +87,16 @@ class Known(NamedTuple, Generic[T]):
     value: tuple[T, ...]
 
 
+class _Own(NamedTuple):
+    """What the node knows of one of its allocations; see `Catalog.note_own`."""
+
+    statuses: Mapping[str, str]
+    unknown_prefixes: tuple[str, ...]
+
+
+_UNKNOWN: Final = _Own({}, ("",))
+
+
 @dataclass(slots=True)
 class _Entry:
     asked_s: float
@@ -120,7 +130,7 @@ class Catalog:
         self._store = store
         self._clock = clock
         self._entries: dict[str, _Entry] = {}
-        self._own: dict[str, Mapping[str, str]] = {}
+        self._own: dict[str, _Own] = {}
         self._failed: dict[str, str] = {}
         """By instance id, the bad statuses that the previous agent saved for instances on this
         node. It may have reported them to no server."""
@@ -222,8 +232,9 @@ class Catalog:
             entries.append(self._entries[key])
         # Saved entries may be days old. So just after the start, give the servers and the drivers a
         # moment to correct them.
-        is_early = now_s < self._saved_from_s and not (
-            self.has_heard and all(x.own_ids <= self._own.keys() for x in entries)
+        own = (self._own.get(id_, _UNKNOWN) for x in entries for id_ in x.own_ids)
+        is_early = now_s < self._saved_from_s and (
+            not self.has_heard or any(one.unknown_prefixes for one in own)
         )
         return None if is_early or any(x.found is None for x in entries) else entries
 
@@ -238,10 +249,19 @@ class Catalog:
 
     # Changes
 
-    def note_own(self, allocation_id: str, statuses: Mapping[str, str]) -> None:
-        """Note the check status of each instance that an allocation on this node still offers."""
+    def note_own(
+        self,
+        allocation_id: str,
+        statuses: Mapping[str, str],
+        unknown_prefixes: tuple[str, ...] = (),
+    ) -> None:
+        """Note the check status of each instance that an allocation on this node still offers.
+
+        Its other instances count as stopping, unless their ids begin with one of
+        `unknown_prefixes`: the node does not know yet whether it offers those.
+        """
         self._own.pop(allocation_id, None)
-        self._own[allocation_id] = statuses
+        self._own[allocation_id] = _Own(statuses, unknown_prefixes)
         for id_, status in statuses.items():
             if status != PENDING:
                 self._failed.pop(id_, None)
@@ -271,8 +291,9 @@ class Catalog:
         is_unheard = one.unheard or one.health == UNREACHABLE
         if is_unheard and may_follow and one.id in served_ids:
             one = replace(as_heard(one), unheard=UNSET)
-        own = self._own.get(one.alloc_id)
-        status = PENDING if own is None else own.get(one.id, STOPPING)
+        own = self._own.get(one.alloc_id, _UNKNOWN)
+        is_unknown = one.id.startswith(own.unknown_prefixes)
+        status = own.statuses.get(one.id, PENDING if is_unknown else STOPPING)
         if status == PENDING:
             status = self._failed.get(one.id, PENDING)
         is_cut_off = one.health == DISCONNECTED and status not in _WITHDRAWN
