@@ -45,6 +45,7 @@ from nodestate.fsm.state import ALLOCATIONS, NODES, State
 from nodestate.fsm.withholding import JUST_RETURNED, ReturnedNodes
 from nodestate.model.allocation import (
     COMPLETE,
+    FAILED,
     LOST,
     STOP,
     UNKNOWN,
@@ -165,7 +166,7 @@ def _overtaken_by_returns(state: State, plan: Plan) -> list[str]:
 
     Such a part is a stop that marks the allocation as lost, or a placement that replaces the
     allocation while the plan has no other kind of stop for it. The work of a group with disconnect
-    settings has returned once its agent has reported on it, and so has any completed work.
+    settings has returned once its agent has reported on it, and so has any work that has ended.
     """
     sees_reconnects = state.version >= RECONNECTED_WORK_VERSION
     if not (state.silences or sees_reconnects):
@@ -174,7 +175,7 @@ def _overtaken_by_returns(state: State, plan: Plan) -> list[str]:
 
     def has_returned(one: Allocation) -> bool:
         has_reconnected = bool(one.alloc_states) and one.client_status != UNKNOWN
-        is_known_again = has_reconnected or one.client_status == COMPLETE
+        is_known_again = has_reconnected or one.client_status in (COMPLETE, FAILED)
         if (
             sees_reconnects
             and is_known_again

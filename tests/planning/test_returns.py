@@ -393,21 +393,23 @@ def test_an_overtaken_plan_does_not_repeat_batch_work_that_has_finished():
     assert cluster.rest().statuses() == ["complete"]
 
 
+@pytest.mark.parametrize("status", ["complete", "failed"])
 @pytest.mark.parametrize("block", [{}, {"Disconnect": {"LostAfter": 0}}])
 def test_a_plan_that_marks_batch_work_as_lost_does_not_repeat_it_once_it_has_finished(
-    block,
+    block, status
 ):
-    cluster = running(job(**BATCH, **block), 1).add(roomy(2)).rest().lose(1)
+    once = {"ReschedulePolicy": {"Attempts": 0, "Unlimited": False}}
+    cluster = running(job(**BATCH, **block, **once), 1).add(roomy(2)).rest().lose(1)
     evaluation = cluster.pending()[0]
     scheduling = Scheduling(evaluation)
     command = cluster.plan(scheduling, evaluation)
     assert [stop.is_lost for stop in command.plan.stops] == [True]
 
     cluster.set_status(1, NodeStatus.READY)
-    cluster.report(cluster.original, client_status="complete")
+    cluster.report(cluster.original, client_status=status)
     cluster.propose(scheduling, command)
 
-    assert cluster.rest().statuses() == ["complete"]
+    assert cluster.rest().statuses() == [status]
 
 
 def test_a_plan_raced_by_a_nodes_return_starts_no_second_copy_of_sticky_work_marked_to_move():
