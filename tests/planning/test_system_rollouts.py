@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.fsm.jobs import reverted_to
-from nodestate.model.allocation import TaskEvent, TaskState
+from nodestate.model.allocation import DeploymentStatus, Standing, TaskEvent, TaskState
 from nodestate.model.command import FailDeployment, PauseDeployment
 from nodestate.model.job import DEFAULT_UPDATE, Constraint, JobType
 from nodestate.model.node import NodeStatus
@@ -271,6 +271,23 @@ def test_a_stale_plan_takes_no_second_node_down(status):
     stale = cluster.plan(Scheduling(evaluation), evaluation)
     cluster.report(first, client_status=status).apply(stale)
     assert versions(cluster).count(0) == 3
+
+
+@pytest.mark.parametrize("is_down", [False, True])
+def test_an_allocation_updated_in_place_delays_a_repair_only_if_it_is_down(is_down):
+    cluster = running(system("old"), node_count=2)
+    cluster.register(system("new")).lead()
+    (updated,) = cluster.unjudged()
+    (outdated,) = (one for one in cluster.live() if one.job_version == 0)
+    if not is_down:
+        cluster.judge(updated)
+    failing = DeploymentStatus(healthy=True, checks=Standing.FAILING)
+    cluster.report(outdated, client_status="running", deployment_status=failing)
+
+    cluster.register(system("new", min_healthy_time=SECOND_NS)).settle()
+
+    assert cluster.state.allocations[updated.id].job_version == 2
+    assert cluster.state.allocations[outdated.id].is_terminal is not is_down
 
 
 def test_a_stale_plan_replaces_an_ended_allocation_but_updates_no_further_node():
