@@ -135,6 +135,7 @@ REPEATABLE = {
     "job plan -": ("job/web/plan", "Error during plan"),
     "monitor": ("agent/monitor", "Error starting monitor"),
     "node drain -enable f7": ("nodes", "Error toggling drain mode"),
+    "node drain -monitor f7": ("nodes", "Error monitoring node"),
     "node drain -plan f7476465": (f"{NODE}/drain", "Error querying what a drain would do"),
     "node status": ("nodes", "Error querying node status"),
     "node status f747": ("nodes", "Error querying node info"),

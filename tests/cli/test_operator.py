@@ -11,7 +11,7 @@ from nodestate.raft.entries import NOOP_BODY
 from nodestate.storage.disk import LOCK_NAME, SystemDisk
 from nodestate.storage.journal import segment_name
 from nodestate.testing.simulated.disk import MemoryDisk
-from tests.cli.conftest import Ran, cells, run_command
+from tests.cli.conftest import NO_SERVER, Ran, cells, run_at, run_command
 from tests.replication.journals import entries, written
 from tests.scripted_server import Answer
 
@@ -480,6 +480,19 @@ async def test_server_members_without_a_leader_prints_the_table_and_an_error(
     assert ran.err == (
         'Error determining leaders: Region "global": '
         "Unexpected response code: 503 (No cluster leader)\n"
+    )
+
+
+async def test_an_unreachable_server_does_not_hide_that_the_cluster_has_no_leader(
+    with_members,
+):
+    with_members.on("/v1/status/leader", Answer("No cluster leader", 503))
+
+    ran = await run_at(f"{with_members.address},{NO_SERVER}", "server members")
+
+    assert ran.err.splitlines()[0] == (
+        'Error determining leaders: Region "global": '
+        "Unexpected response code: 503 (No cluster leader)"
     )
 
 

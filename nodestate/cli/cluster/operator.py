@@ -53,7 +53,7 @@ async def _members(session: Session, client: Client) -> int:
         console.output("Agent doesn't know about server members")
         return 0
     members = sorted(listed.members, key=lambda member: member.name)
-    leaders, complaint = await _leaders(client, members)
+    leaders, errors = await _leaders(client, members)
     if args.json:
         shown = [
             msgspec.structs.replace(
@@ -66,24 +66,28 @@ async def _members(session: Session, client: Client) -> int:
         return 0
     without = [] if args.verbose or args.detailed else ["Protocol", "Tags"]
     console.output(columns(_rows(members, leaders), empty="", without=without))
-    if complaint:
+    if errors:
         console.output("")
-        console.error(f"Error determining leaders: {complaint}")
-        return 1
+        text = "; ".join(f'Region "{name}": {error}' for name, error in errors.items())
+        # With the cause, one server's "No cluster leader" outranks another's refused connection.
+        *_, last = errors.values()
+        raise CommandError(f"Error determining leaders: {text}") from last
     return 0
 
 
-async def _leaders(client: Client, members: list[Member]) -> tuple[dict[str, str], str]:
-    """Return each region's leader address, and the errors of the lookups that failed."""
+async def _leaders(
+    client: Client, members: list[Member]
+) -> tuple[dict[str, str], dict[str, NodestateError]]:
+    """Return, by region, the leader's address, or else the error of the lookup."""
     regions = {each.tags.get("region", "") for each in members if each.status != _LEFT}
     leaders: dict[str, str] = {}
-    complaints = []
+    errors: dict[str, NodestateError] = {}
     for region in sorted(regions):
         try:
             leaders[region] = await client.status.leader(region)
         except NodestateError as error:
-            complaints.append(f'Region "{region}": {error}')
-    return leaders, "; ".join(complaints)
+            errors[region] = error
+    return leaders, errors
 
 
 def _is_leader(member: Member, leaders: dict[str, str]) -> bool:

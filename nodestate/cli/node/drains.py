@@ -50,6 +50,7 @@ from nodestate.wire.work import Allocation
 
 _DEFAULT: Final = "default"
 _PLANNING: Final = "Error querying what a drain would do"
+_MONITORING: Final = "Error monitoring node"
 
 
 async def show_plan(
@@ -195,7 +196,7 @@ async def monitor_only(
     session: Session, client: Client, node: Node, index: int
 ) -> None:
     if node.drain_strategy is None:
-        with error_prefix("Error monitoring node"):
+        with error_prefix(_MONITORING):
             found = await client.nodes.read(node.id, Query(consistent=True)).answer()
         node, index = found.value, found.index
     if node.drain_strategy is None:
@@ -235,7 +236,7 @@ async def _watch_node(
             read = client.nodes.read(node_id, Query(index=index, consistent=True))
             found = await patiently(session, read.answer)
         except NodestateError as error:
-            raise _monitor_error(session, f"Error monitoring node: {error}") from error
+            raise _monitor_error(session, f"{_MONITORING}: {error}") from error
         strategy = found.value.drain_strategy
         if strategy is None:
             if (ended := found.value.last_drain) and ended.status == "canceled":
@@ -360,7 +361,6 @@ def _monitor_error(session: Session, text: str) -> CommandError:
 
 DEADLINE_NS_DEFAULT: Final = 3_600_000_000_000
 FORCE_NS: Final = -1_000_000_000
-_TOGGLING: Final = "Error toggling drain mode"
 
 
 @command(
@@ -399,12 +399,14 @@ async def _drain(session: Session, client: Client, *nodes: NodeName) -> int:
         ignore_system_jobs=args.ignore_system,
         start_first=start_first_of(session),
     )
-    choice = await choose_nodes(
-        session, client, nodes, _PLANNING if args.plan else _TOGGLING
-    )
-    with error_prefix(
-        _PLANNING if args.plan else _TOGGLING
-    ):  # before any node is closed
+    if args.plan:
+        doing = _PLANNING
+    elif args.monitor:
+        doing = _MONITORING
+    else:
+        doing = "Error toggling drain mode"
+    choice = await choose_nodes(session, client, nodes, doing)
+    with error_prefix(doing):  # before any node is closed
         await require_order(client.nodes, choice.nodes[0].id, spec)
     if args.plan:
         if choice.is_single and not args.lost:
