@@ -113,7 +113,7 @@ def drains(user, name):
     user.join(f"{name}-spare", name)
     user.put(at(name, "drain"), {"DrainSpec": {"Deadline": -1}, "Reason": "kernel"})
     for job_id in list(kinds)[:2]:
-        until(lambda: len(user.allocations(job_id)) == 2)  # noqa: B023
+        until(lambda id_=job_id: len(user.allocations(id_)) == 2)
         user.obey(job_id)
 
 

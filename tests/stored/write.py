@@ -128,7 +128,7 @@ class OldServer(User):
             if index == before:
                 return
             before = index
-            time.sleep(REST_S)
+            time.sleep(REST_S)  # only a quiet period shows that no timer is pending
 
     def save(self, path):
         answer = self.ask("GET", path)
