@@ -102,6 +102,7 @@ from nodestate.model.versions import (
     CUT_SHORT_VERSION,
     DEFAULT_DEPLOYMENTS_VERSION,
     DEPLOYMENTS_VERSION,
+    HEALTHY_DRAINS_VERSION,
     LATE_DECISIONS_VERSION,
     PRESENT_HEALTH_VERSION,
     REBOOTS_VERSION,
@@ -170,7 +171,7 @@ class MoveLimit(NamedTuple):
 
 
 def is_expendable(allocation: Allocation) -> bool:
-    """Say whether a group with rolling updates loses nothing if the allocation moves.
+    """Say whether a group loses nothing if the allocation moves.
 
     That is true for a canary, for an allocation whose client status is `failed`, and for one that
     was judged unhealthy and has not passed its checks since.
@@ -194,12 +195,23 @@ def _is_judged_and_up(view: NodeView, one: Allocation) -> bool:
     return is_settled(one) and node_kind(view.node(one.node_key)) is not NodeKind.GONE
 
 
+def drains_by_health(state: State, job: Job, group: TaskGroup) -> bool:
+    """Say whether a drain counts only the group's available allocations as present.
+
+    Nomad counts every allocation that has a verdict, and so may move the last healthy one.
+    """
+    if state.version >= HEALTHY_DRAINS_VERSION:
+        return True
+    is_rolling = update_of(job, group, state.version) is not None
+    return is_rolling and state.version >= DEPLOYMENTS_VERSION
+
+
 def move_limit(state: State, job: Job, group: TaskGroup) -> MoveLimit:
     """Return how many of the group's allocations drains may move now.
 
     The `budget` is `migrate.max_parallel` minus the instances that are missing already; it is 0
-    without a `migrate` block. In a group with rolling updates, every instance that is not available
-    counts as missing. In other groups, `group_budget` computes the budget, and is not given the
+    without a `migrate` block. Every instance that is not available counts as missing. Under the
+    older rule (`drains_by_health`), `group_budget` computes the budget, and is not given the
     allocations that wait for their node or are on a suspected node.
 
     Each allocation that is marked `start_first` and is not client-terminal takes one of the
@@ -209,11 +221,8 @@ def move_limit(state: State, job: Job, group: TaskGroup) -> MoveLimit:
         return MoveLimit(NO_BUDGET)
     headcount = state.headcount(job.key)
     limit = group.migrate.max_parallel
-    is_rolling = (
-        state.version >= DEPLOYMENTS_VERSION
-        and update_of(job, group, state.version) is not None
-    )
-    if is_rolling:
+    goes_by_health = drains_by_health(state, job, group)
+    if goes_by_health:
         budget = limit - unavailable_count(state, group, headcount)
     else:
         present = [
@@ -248,7 +257,7 @@ def move_limit(state: State, job: Job, group: TaskGroup) -> MoveLimit:
         harmless = min(harmless, limit - extra_count)
     return MoveLimit(
         budget=max(NO_BUDGET, budget),
-        frees_expendable=is_rolling and bool(limit),
+        frees_expendable=goes_by_health and bool(limit),
         harmless_budget=harmless,
     )
 

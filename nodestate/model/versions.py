@@ -195,6 +195,8 @@ RECONNECTED_WORK_VERSION: Final = 13
 """A plan neither replaces nor gives up an unknown allocation that has reconnected since."""
 TIMED_OUT_WORK_VERSION: Final = 13
 """A waiting replacement is stopped if its predecessor has reached its `max_run_duration`."""
+HEALTHY_DRAINS_VERSION: Final = 13
+"""A drain counts only available allocations, even in a group without rolling updates."""
 LATEST_VERSION: Final = 13
 """The newest version of the state that this code knows."""
 OLDEST_LIVE_VERSION: Final = 12

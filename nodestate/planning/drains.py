@@ -16,7 +16,6 @@ from typing_extensions import override
 from nodestate.fsm.allocations import (
     deadline_ns,
     is_expendable,
-    is_settled,
     is_unfinished,
     move_limit,
     settled_count,
@@ -35,7 +34,6 @@ from nodestate.model.command import (
     CompleteDrains,
     MarkAllocations,
 )
-from nodestate.model.deployment import update_of
 from nodestate.model.job import Job, JobKey, JobType, TaskGroup
 from nodestate.model.node import DrainStrategy, Node, NodeKey
 from nodestate.planning.guard import UNGUARDED, Guard, of_job, of_node
@@ -516,12 +514,9 @@ class _DrainContext(NamedTuple):
         """Return what keeps a group from moving more at once."""
         if group.name in groups_without_room(self.state, job.key):
             return Waits.ROOM
-        is_judged = all(
+        is_whole = all(
             is_available(self.state, one)
-            if update_of(job, group, self.state.version)
-            else is_settled(one)
-            and present_health(one) not in (Health.FAILING, Health.RECOVERING)
             for one, _ in self.state.headcount(job.key)
             if one.task_group == group.name and is_unmarked(one)
         )
-        return Waits.MAX_PARALLEL if is_judged else Waits.HEALTH
+        return Waits.MAX_PARALLEL if is_whole else Waits.HEALTH

@@ -256,7 +256,7 @@ async def test_allocations_left_at_the_drain_deadline_are_forced_to_migrate(
     world, is_first
 ):
     """The leader of that moment forces the work, and none does so earlier."""
-    world.register(1, status=NodeStatus.DOWN)
+    world.register(1)
     place(world, 3)
     drain(world, 1, HOUR_NS)
     task = asyncio.create_task(drainer_of(world).run())

@@ -31,6 +31,7 @@ from nodestate.model.job import (
 )
 from nodestate.model.node import DrainStrategy
 from nodestate.model.text import Timestamp
+from nodestate.model.versions import HEALTHY_DRAINS_VERSION, LATEST_VERSION
 from nodestate.planning.drains import (
     DRAINS_PER_COMMAND_MAX,
     MARKS_PER_COMMAND_MAX,
@@ -46,6 +47,7 @@ from nodestate.planning.drains import (
 from nodestate.planning.guard import Guard, of_job, of_node
 from nodestate.planning.moves import Lack, Missing
 from tests.build import new_state
+from tests.fsm.versions import around
 from tests.planning.works import (
     MARK,
     NOW_NS,
@@ -67,8 +69,8 @@ LATER = Timestamp(NOW_NS + HOUR_NS)
 class World:
     """Node 1 drains for an hour, unless said otherwise; there is one job of each kind."""
 
-    def __init__(self, max_parallel=1, count=10, **strategy):
-        self.state = new_state()
+    def __init__(self, max_parallel=1, count=10, version=LATEST_VERSION, **strategy):
+        self.state = new_state(version=version)
         self._allocation_count = 0
         migrate = MigrateStrategy(max_parallel=max_parallel)
         self.add_job(SERVICE, group(count=count, migrate=migrate))
@@ -396,8 +398,16 @@ def test_drain_commands_batch_migration_marks_before_completions_and_flag_the_pa
 # What a drain waits for
 
 
+@around(HEALTHY_DRAINS_VERSION)
+def test_without_rolling_updates_too_the_last_healthy_allocation_stays(version, is_new):
+    world = World(count=2, version=version).add(1).add(1, **UNHEALTHY)
+
+    assert world.plan().paced_ids == (("a001",) if is_new else ("a000",))
+
+
 def test_a_drain_view_lists_the_moving_and_the_next_allocations():
-    world = World().add(1, **DONE).add(1, **STOPPING).add(1, **MARKED).add(4).add(9, 2)
+    world = World(5).add(1, **DONE).add(1, **STOPPING)
+    world.add(1, **MARKED).add(4).add(9, 2)
 
     assert view_drain(world.state, key_of(1), NOW_NS) == DrainView(
         is_draining=True,
@@ -413,7 +423,7 @@ def test_a_drain_view_lists_the_moving_and_the_next_allocations():
                 waiting_ids=(),
                 waits=Waits.NOTHING,
                 wanted_count=10,
-                max_parallel=1,
+                max_parallel=5,
                 settled_count=13,
                 finished_count=1,
                 outgoing=(),
@@ -483,7 +493,7 @@ def test_a_drain_view_is_advancing_while_work_can_leave_without_an_operator(
         (World(0).add(10), Waits.DEADLINE),
         (World().add(9).add(1, 2, **UNKNOWN, **MARKED), Waits.MAX_PARALLEL),
         (World().add(9).add(1, 2, **UNKNOWN, task_group="api"), Waits.MAX_PARALLEL),
-        (World().add(9).add(1, 2, **UNHEALTHY), Waits.MAX_PARALLEL),
+        (World().add(9).add(1, 2, **UNHEALTHY), Waits.HEALTH),
         (World().add_job(SERVICE, ROLLING).add(9).add(1, 2, **UNHEALTHY), Waits.HEALTH),
         (World().add_job(SERVICE, ROLLING).add(10), Waits.MAX_PARALLEL),
     ],
@@ -643,7 +653,7 @@ OVER = {"client_status": "complete"}
             id="over",
         ),
         (World().add(10, **UNKNOWN), 0, 0, False),
-        (World().add(1, 2, **UNHEALTHY).add(9), 1, 0, False),
+        (World().add(1, 2, **UNHEALTHY).add(9), 0, 0, False),
         (World().add(9, **DONE).add(1, GONE, **DONE), 0, 9, True),
         (World().add(1, **STOPPING), 0, 0, False),
         pytest.param(World().add(1, client_status="lost"), 0, 1, True, id="lost"),
