@@ -556,15 +556,28 @@ async def test_a_token_deleted_elsewhere_is_refused_after_a_retried_read_index(
     assert told(await asking) == NOT_FOUND
 
 
-async def test_saving_a_snapshot_is_503_if_the_leader_never_answers(guarded):
+@pytest.mark.parametrize("query", ["", "?stale"])
+async def test_saving_a_snapshot_is_503_if_the_leader_never_answers(guarded, query):
     async def lose(*, deadline_s):
         raise NoLeaderError("No cluster leader")
 
     guarded.api.replica.wait_until_linearizable = lose
-    asking = guarded.get("/v1/operator/snapshot", KINDS["management"])
+    asking = guarded.get(f"/v1/operator/snapshot{query}", KINDS["management"])
 
     async with asyncio.timeout(DEADLINE_S):
         assert told(await guarded.api.within(60, asking)) == (503, NOT_CAUGHT_UP)
+
+
+async def test_a_request_that_must_catch_up_asks_for_no_read_index_without_a_leader(
+    guarded,
+):
+    api = guarded.api
+    api.leadership.lose(None)
+    api.replica.linearizable_deadlines_s.clear()
+
+    await api.within(10, guarded.get("/v1/operator/snapshot", KINDS["management"]))
+
+    assert not api.replica.linearizable_deadlines_s
 
 
 async def test_without_a_leader_an_unknown_token_gets_503_at_once(guarded):

@@ -49,6 +49,11 @@ def diagnosis(*changes, count=3, is_local=False, has_leader=True):
         ([{"history_disk_short": 1, "checkup": None}], "disk", ["warning"]),
         ([{"answers": False}], "backups-off", []),
         (
+            [{"is_too_old": True}],
+            "server-away",
+            [],
+        ),  # upgraded, and not yet dialled again
+        (
             [SAVING, {**SAVING, "checkup": Checkup(seals_keys=True)}],
             "backups-unsealed",
             [],

@@ -26,6 +26,7 @@ from nodestate.wire.nodes import INDEX_CLUSTER_HEADER
 from tests.api.conftest import (
     NODE_PATH,
     SECRET,
+    node_body,
     request_bytes,
     reset_at_close,
     running_api,
@@ -440,8 +441,12 @@ def test_an_agent_report_from_a_third_party_client_is_written_although_the_clien
     run(test)
 
 
-def test_an_external_registration_delayed_by_a_server_freeze_is_applied_despite_a_fin():
-    body = {"Node": {"Name": "b", "External": True}}
+@pytest.mark.parametrize("is_external", [False, True])
+def test_a_registration_delayed_by_a_server_freeze_outlasts_a_fin_only_if_external(
+    is_external,
+):
+    node = {"Name": "b", "External": True} if is_external else node_body()
+    body = {"Node": node}
     registration = request_bytes("PUT", "/v1/nodes", body, OUR_HEADERS)
 
     async def test(api):
@@ -451,7 +456,7 @@ def test_an_external_registration_delayed_by_a_server_freeze_is_applied_despite_
         await read_all(finish(client, registration))
         await settle()
 
-        assert len(api.replica.state().nodes) == 2
+        assert len(api.replica.state().nodes) == (2 if is_external else 1)
 
     run(test)
 

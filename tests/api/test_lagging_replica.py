@@ -139,6 +139,21 @@ async def test_a_token_deleted_elsewhere_opens_no_event_stream(guarded):
     assert (await guarded.get("/v1/event/stream", KINDS["management"])).status == 403
 
 
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        ("/v1/validate/job", {"Job": job_body()}),
+        ("/v1/node/pool/a", {"Name": "b"}),
+    ],
+)
+async def test_a_token_deleted_elsewhere_gets_no_answer_that_needs_no_entry(
+    guarded, path, body
+):
+    lagging(guarded.api.replica, delete_tokens(uuid(6)))
+
+    assert (await guarded.put(path, KINDS["management"], body)).status == 403
+
+
 async def test_a_token_that_was_just_made_elsewhere_costs_a_read_one_round(guarded):
     replica = guarded.api.replica
     lagging(replica, put_tokens(new_token(FREE_NUMBER, policies=("reading",))))

@@ -10,7 +10,7 @@ from nodestate.fsm.snapshot import encode_pieces
 from nodestate.model.command import ExpireLocks
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.outcome import LOCK_NOT_HELD, LOCKED, NOT_LOCKED, IdempotencyKey
-from tests.api.guarding import KINDS, guard
+from tests.api.guarding import KINDS, guard, lagging
 from tests.api.streaming import streaming
 
 PATH = "/v1/var/leader"
@@ -130,6 +130,25 @@ async def test_a_held_locks_ttl_and_delay_cannot_change(api, query, field):
     answer = await api.put(PATH + query, ITEMS | {"Lock": held["Lock"] | {field: "1h"}})
 
     assert (answer.status, "cannot change" in answer.text) == (400, True)
+
+
+async def test_the_ttl_of_a_lock_that_was_just_acquired_elsewhere_cannot_change(api):
+    held = await acquire(api)
+    acquisition = api.proposer.commands[-1]
+    await api.put(f"{PATH}?lock-release", held)
+    lagging(api.replica, acquisition)
+
+    answer = await api.put(PATH, ITEMS | {"Lock": held["Lock"] | {"TTL": "1h"}})
+
+    assert (answer.status, "cannot change" in answer.text) == (400, True)
+
+
+async def test_a_holders_write_needs_no_read_index(api):
+    held = await acquire(api)
+    api.replica.linearizable_deadlines_s.clear()
+
+    assert (await api.put(PATH, ITEMS | held)).status == 200
+    assert not api.replica.linearizable_deadlines_s
 
 
 async def test_a_lock_in_the_body_without_lock_acquire_gets_a_warning(api):

@@ -40,7 +40,7 @@ from nodestate.model.outcome import (
     RefusalCode,
     Refused,
 )
-from nodestate.model.versions import OLDEST_LIVE_VERSION
+from nodestate.model.versions import LATEST_VERSION, OLDEST_LIVE_VERSION
 from nodestate.raft import core, entries
 from nodestate.raft.entries import Envelope
 from nodestate.raft.messages import TOO_MUCH_UNCOMMITTED, ProposalReply
@@ -108,6 +108,18 @@ async def test_an_old_state_takes_no_command(leader, follower):
         await leader.proposer.propose_as_leader(command, term=term, deadline_s=1.0)
 
     assert leader.replica.applied_index() == before
+
+
+@with_cluster(version=LATEST_VERSION - 1)
+async def test_a_replica_that_replays_below_the_latest_version_proposes_nothing(
+    follower,
+):
+    # The cluster may have left that version, and the command would lose its newer fields.
+    command = UpsertNodePools(at_ns=START_NS, pools=(NodePool(name="gpu"),))
+    follower.replica.is_caught_up = lambda: False
+
+    with pytest.raises(BehindError):
+        await follower.proposer.propose(command, deadline_s=1.0)
 
 
 @with_cluster(version=OLDEST_LIVE_VERSION - 1)

@@ -4,9 +4,11 @@ retry in a loop.
 
 import asyncio
 import json
+from unittest.mock import AsyncMock
 
 import pytest
 
+from nodestate.calls.caller import ITERATIONS_TO_READ_FIN
 from nodestate.errors import NoLeaderError, RpcError
 from nodestate.interfaces import Recovery, ServerAddress
 from nodestate.jobspec.agent_support import is_nomad_agent
@@ -68,6 +70,36 @@ async def test_the_heartbeat_of_an_agent_that_has_gone_reaches_no_later_leader(s
     await settle()
 
     assert len(asked) == 1
+
+
+async def test_a_heartbeat_with_a_fin_right_behind_it_is_no_sign_of_life(served):
+    agent, api = await served.join(), served.api
+    api.questions.clear()
+
+    beating = asyncio.create_task(agent.call("Node.UpdateStatus", Status="ready"))
+    await asyncio.sleep(0)  # the call is sent, and the server has yet to read it
+    agent.client.close()
+    await asyncio.gather(beating, return_exceptions=True)
+    await settle()
+
+    assert not api.questions
+
+
+async def test_a_heartbeat_that_polls_for_a_leader_waits_for_a_fin_only_once(
+    served, monkeypatch
+):
+    agent, api = await served.join(), served.api
+    refuse = AsyncMock(side_effect=NoLeaderError("none"))
+    api.leader_calls.answer_with(refuse)
+    sleep = AsyncMock(wraps=api.clock.sleep)
+    monkeypatch.setattr(api.clock, "sleep", sleep)
+
+    with pytest.raises(RpcError):
+        await api.within(60, agent.call("Node.UpdateStatus", Status="ready"))
+
+    pauses_s = [one.args[0] for one in sleep.await_args_list]
+    assert refuse.await_count > 1
+    assert pauses_s.count(0) == ITERATIONS_TO_READ_FIN
 
 
 async def test_a_restarted_agent_stays_ready_and_no_ttl_is_zero(served):

@@ -5,8 +5,9 @@ import asyncio
 import pytest
 
 from nodestate.errors import RpcError
-from tests.api.guarding import KINDS, guard
+from tests.api.guarding import KINDS, guard, lagging
 from tests.api.working import schedule
+from tests.fsm.acls import delete_tokens, uuid
 from tests.rpc.test_task_tokens import token_of
 
 READ, LIST = "Variables.Read", "Variables.List"
@@ -141,3 +142,13 @@ async def test_a_read_that_does_not_allow_stale_catches_up(
     await template(READ, Path="a", AllowStale=allows_stale)
 
     assert len(rounds) == count
+
+
+async def test_a_token_deleted_elsewhere_reads_no_variable_through_an_agent(serve):
+    served = await serve(acl_enabled=True)
+    guarded = await guard(served.api)
+    agent = await served.connect(*guarded.busy_node())
+    lagging(served.api.replica, delete_tokens(uuid(6)))
+
+    with pytest.raises(RpcError, match="not found"):
+        await agent.call(READ, AuthToken=KINDS["management"], Path="a")
