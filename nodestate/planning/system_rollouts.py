@@ -131,7 +131,8 @@ class SystemRollout:
     def note_update(self, one: Allocation) -> None:
         """Count an allocation that this pass updates in place."""
         self.updated[one.task_group] += 1
-        self._updated_down[one.task_group] += not is_serving(self._state, one)
+        if not is_serving(self._state, one):
+            self._updated_down[one.task_group] += 1
 
     def spares_unfit(self, group_name: str) -> bool:
         """Say whether old allocations stay on the nodes that the new version rules out.
