@@ -2,20 +2,17 @@
 
 import pytest
 
-from nodestate.model.command import ConditionReport, SetConditions, SetRuleStanding
+from nodestate.model.command import SetRuleStanding
 from nodestate.model.holds import is_owner_name
-from nodestate.model.node_id import node_key
 from nodestate.model.node_rule import Repair, Standing
 from nodestate.model.outcome import Accepted
-from nodestate.planning.node_rules import standing_command, step_command
-from nodestate.query.filters import compile_filter
 from tests.api.conftest import NODE_ID
 from tests.api.guarding import DENIED, KINDS, NODE_WRITER, told
 from tests.api.histories import entries
+from tests.api.ruling import act, add_nodes, put_rule, tell
 from tests.build import SECOND_NS, job_body
 from tests.fsm import ruling
 from tests.fsm.acls import uuid
-from tests.fsm.ruling import plan_rule
 
 PATH = "/v1/node-rule/disk"
 ADMIN = KINDS["management"]
@@ -29,47 +26,6 @@ EXAMPLE = {
 }
 REPAIRING = {"Condition": "disk", "Dispatch": {"JobID": "mend", "Namespace": "team"}}
 NODE_READER = 'node { policy = "read" }'
-
-
-async def add_nodes(api, count, first=1, **fields):
-    for number in range(first, first + count):
-        meta = {"rack": f"r{number % 2}"}
-        await api.register(uuid(number), Name=f"n{number}", Meta=meta, **fields)
-
-
-async def put_rule(api, name="disk", **fields):
-    answer = await api.put(f"/v1/node-rule/{name}", {"Condition": "disk", **fields})
-    assert answer.status == 200, answer.text
-    return answer
-
-
-def tell(api, *numbers, healthy=False, name="disk", message="full"):
-    """Report a condition of nodes, given by number or id."""
-    for one in numbers:
-        key = node_key(one if isinstance(one, str) else uuid(one))
-        reports = (ConditionReport(name, healthy, message),)
-        command = SetConditions(at_ns=api.clock.now_ns(), key=key, reports=reports)
-        assert isinstance(api.replica.apply(command), Accepted)
-
-
-def act(api, name="disk"):
-    """Take a rule's steps as a leader does that always finds room."""
-    state, now_ns = api.replica.state(), api.clock.now_ns()
-    while True:
-        rule = state.node_rules[name]
-        matching = {
-            key
-            for key, node in state.nodes.items()
-            if not rule.filter or compile_filter(rule.filter).matches(node)
-        }
-        plan = plan_rule(state, rule, matching, now_ns)
-        due = [one for one in plan.findings if one.step]
-        command = standing_command(plan, now_ns)
-        if due:
-            command = step_command(state, rule, due[0], now_ns, api.ids.new_seed())
-        if command is None:
-            return
-        assert isinstance(api.replica.apply(command), Accepted)
 
 
 def suspend(api):

@@ -15,7 +15,8 @@ from nodestate.model.node_id import node_key
 from nodestate.model.text import format_rfc3339, parse_rfc3339
 from tests.api.histories import write_down
 from tests.api.leading import leading_api
-from tests.api.test_node_rules import PATH, add_nodes, put_rule, tell
+from tests.api.ruling import add_nodes, put_rule, tell
+from tests.api.test_node_rules import PATH
 from tests.build import SECOND_NS, node_body
 from tests.fsm.acls import uuid
 from tests.fsm.entries import SEED

@@ -4,7 +4,7 @@ import pytest
 
 from nodestate.model.start_first import META_KEY
 from tests.api.conftest import NODE_ID, NODE_PATH, SECRET
-from tests.api.test_node_rules import act, put_rule, tell
+from tests.api.ruling import act, put_rule, tell
 from tests.api.working import add_node, schedule, submit
 from tests.build import job_body
 

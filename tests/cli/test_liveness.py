@@ -15,7 +15,7 @@ from nodestate.model.node_id import node_key
 from nodestate.model.text import format_rfc3339
 from tests.api.conftest import running_api
 from tests.api.guarding import guard
-from tests.api.test_node_rules import add_nodes, put_rule, tell, uuid
+from tests.api.ruling import add_nodes, put_rule, tell
 from tests.api.working import (
     add_node,
     placed,
@@ -27,6 +27,7 @@ from tests.api.working import (
 )
 from tests.build import NODE_ID, SECOND_NS, group_body, instance_body
 from tests.cli.test_node_rules import run
+from tests.fsm.acls import uuid
 
 KEY = node_key(NODE_ID)
 DOUBT_NS = 600 * SECOND_NS

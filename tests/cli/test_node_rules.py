@@ -12,7 +12,8 @@ from nodestate.model.node_rule import Action, Budget, Relapses, Repair, RuleDrai
 from tests.api.conftest import running_api
 from tests.api.guarding import guard
 from tests.api.leading import leading_api
-from tests.api.test_node_rules import EXAMPLE, act, add_nodes, put_rule, tell
+from tests.api.ruling import act, add_nodes, put_rule, tell
+from tests.api.test_node_rules import EXAMPLE
 from tests.api.working import add_node, report, submit
 from tests.build import NODE_ID, SECOND_NS
 from tests.cli.conftest import run_command
