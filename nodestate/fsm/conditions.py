@@ -15,6 +15,7 @@ from nodestate.fsm.registry import decides
 from nodestate.fsm.state import State
 from nodestate.model.command import ConditionReport, ExpireConditions, SetConditions
 from nodestate.model.conditions import (
+    ALERT_HEARD_NS,
     ALERTS_MAX,
     SERVERS_SOURCE,
     SUBSYSTEM,
@@ -31,11 +32,12 @@ from nodestate.model.node import (
     NodeKey,
 )
 from nodestate.model.outcome import RefusalCode, Refused
-from nodestate.model.text import Timestamp
+from nodestate.model.text import NANOSECONDS, Timestamp
 from nodestate.model.versions import (
     LIVENESS_VERSION,
     OWN_VERDICTS_VERSION,
     PROTECTED_CONDITIONS_VERSION,
+    UNHEARD_ALERTS_VERSION,
     without_newer_fields,
 )
 
@@ -47,6 +49,8 @@ PROTECTED: Final = Refused(
     "the node did not write this condition: changing or clearing it needs node:write",
 )
 BAD_TTL: Final = Refused(RefusalCode.INVALID, "a TTL is out of range (TTL_NS_MAX)")
+HEARD_SLACK_NS: Final = 3600 * NANOSECONDS
+"""Added to `ALERT_HEARD_NS`, so that a repeated alert costs at most one log entry an hour."""
 
 
 @decides(SetConditions)
@@ -90,7 +94,10 @@ def decide_set_conditions(
         ):
             conditions[report.name] = known  # the report is ignored
         elif report.alerts is not None:
-            if alerted := _alerted(known, report, command.at_ns):
+            alerted = _alerted(known, report, command.at_ns)
+            if alerted and state.version >= UNHEARD_ALERTS_VERSION:
+                alerted = _with_heard_times(alerted, known, report, command.at_ns)
+            if alerted:
                 conditions[report.name] = alerted
         elif report.healthy is not None:
             conditions[report.name] = _reported(known, report, command.at_ns)
@@ -200,6 +207,33 @@ def _alerted(
     return replace(
         _reported(known, summary, at_ns), alerts=alerts, alert_groups=alert_groups
     )
+
+
+def _with_heard_times(
+    alerted: Condition, known: Condition | None, report: ConditionReport, at_ns: int
+) -> Condition:
+    """Return the condition with the time until which each of its alerts counts as heard of."""
+    times: dict[str, Timestamp] = {}
+    for key in alerted.alerts or ():
+        until_ns = heard_until_ns(known, key) if known else 0
+        if key in (report.alerts or ()):
+            # As with a TTL, an end that lies too far ahead was written by a wrong clock.
+            if not 0 <= until_ns - (at_ns + ALERT_HEARD_NS) <= 2 * HEARD_SLACK_NS:
+                until_ns = at_ns + ALERT_HEARD_NS + HEARD_SLACK_NS
+        elif key in report.missing_alerts:
+            until_ns = min(until_ns, at_ns)
+        times[key] = Timestamp(until_ns)
+    return replace(alerted, alerts_heard_until=times or UNSET)
+
+
+def heard_until_ns(condition: Condition, alert_key: str) -> int:
+    """Return the time from which an alert of the condition counts as no longer heard of.
+
+    An alert from before `UNHEARD_ALERTS_VERSION` was last heard of at the condition's start, for
+    all that the state knows.
+    """
+    until = (condition.alerts_heard_until or {}).get(alert_key)
+    return condition.since.ns + ALERT_HEARD_NS if until is None else until.ns
 
 
 @decides(ExpireConditions)

@@ -419,6 +419,8 @@ class ConditionReport(msgspec.Struct, frozen=True, gc=False, omit_defaults=True)
     """A hash of the group in which Alertmanager sent `alerts`."""
     is_by_token: Annotated[bool, Since(7, is_optional=True)] = False
     """ACLs are on, and the caller is not the node itself."""
+    missing_alerts: Annotated[tuple[str, ...], Since(13, is_optional=True)] = ()
+    """The stored alerts that their group's notification lacks. They may still fire."""
 
 
 class SetConditions(_Command, frozen=True, kw_only=True, tag="node.conditions"):

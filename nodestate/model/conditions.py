@@ -3,7 +3,7 @@
 import re
 from typing import Final
 
-from nodestate.model.text import NANOSECONDS
+from nodestate.model.text import NANOSECONDS, short_digest
 
 SUBSYSTEM: Final = "Condition"
 """The `subsystem` of node events about conditions."""
@@ -38,14 +38,26 @@ TTL_NS_MIN: Final = NANOSECONDS
 TTL_NS_MAX: Final = 30 * 24 * 3600 * NANOSECONDS
 ALERTS_MAX: Final = 32
 """The most firing alerts that one condition keeps."""
+ALERT_HEARD_NS: Final = 25 * 3600 * NANOSECONDS
+"""How long an alert counts as heard of after a notification. Alertmanager repeats a notification
+after `repeat_interval`, which is 4 hours by default, and rarely over a day."""
+_NAME: Final = re.compile(rf"[a-zA-Z0-9_.:-]{{1,{NAME_CHARACTERS_MAX}}}")
 _NOT_IN_NAME: Final = re.compile(r"[^a-zA-Z0-9_.:-]")
 
 
 def as_condition_name(text: str) -> str:
-    """Return the text cut to a name's length, with `_` for each character that is not allowed."""
-    return _NOT_IN_NAME.sub("_", text[:NAME_CHARACTERS_MAX])
+    """Return the condition's name for an alert's name, with `_` for each space.
+
+    A name that loses any other character ends in a digest. Otherwise `load>5` and `load<5` would
+    be one condition, as would any two Chinese names of one length.
+    """
+    name = text.replace(" ", "_")
+    if not name or _NAME.fullmatch(name):
+        return name
+    end = f"_{short_digest(text)}"
+    return _NOT_IN_NAME.sub("_", name[: NAME_CHARACTERS_MAX - len(end)]) + end
 
 
 def is_condition_name(text: str) -> bool:
     # HTTP clients take `.` and `..` out of a path.
-    return text == as_condition_name(text) and bool(text.strip("."))
+    return bool(_NAME.fullmatch(text) and text.strip("."))

@@ -454,6 +454,10 @@ class Condition(Record, frozen=True, kw_only=True):
     """For each of `Alerts`, a hash of the group that sent it last."""
     protected: Annotated[bool | msgspec.UnsetType, Since(7)] = msgspec.UNSET
     """True if an ACL token made the last report; the node's secret then cannot change it."""
+    alerts_heard_until: Annotated[
+        dict[str, Timestamp] | msgspec.UnsetType, Since(13)
+    ] = msgspec.UNSET
+    """For each of `Alerts`, the time from which `doctor` reports it as no longer heard of."""
 
 
 class Node(Record, frozen=True, kw_only=True):

@@ -5,6 +5,7 @@ import re
 from collections.abc import Sequence
 from decimal import Decimal
 from functools import lru_cache
+from hashlib import sha256
 from typing import Final
 
 from typing_extensions import override
@@ -300,3 +301,8 @@ def fault_list(faults: Sequence[str]) -> str:
 
 def host_and_port(ip: str, port: int) -> str:
     return f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}"
+
+
+def short_digest(text: str) -> str:
+    """Return eight hex digits that tell apart texts whose other characters a name cannot hold."""
+    return sha256(text.encode(errors="surrogatepass")).hexdigest()[:8]

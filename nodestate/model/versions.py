@@ -197,6 +197,8 @@ TIMED_OUT_WORK_VERSION: Final = 13
 """A waiting replacement is stopped if its predecessor has reached its `max_run_duration`."""
 HEALTHY_DRAINS_VERSION: Final = 13
 """A drain counts only available allocations, even in a group without rolling updates."""
+UNHEARD_ALERTS_VERSION: Final = 13
+"""A condition says from when each of its alerts counts as no longer heard of."""
 LATEST_VERSION: Final = 13
 """The newest version of the state that this code knows."""
 OLDEST_LIVE_VERSION: Final = 12

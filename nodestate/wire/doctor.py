@@ -14,7 +14,8 @@ NOTE: Final = "note"
 SEVERITIES: Final = (CRITICAL, WARNING, UNKNOWN, NOTE)
 """All severities, the worst first."""
 CHECKS: Final = frozenset({
-    "address", "agents-without-tls", "audit-log", "backup-failing", "backup-old",
+    "address", "agents-without-tls", "alert-unheard", "audit-log",
+    "backup-failing", "backup-old",
     "backups-off", "backups-unsealed", "ca-expiry", "certificate-expiry",
     "certificate-names", "clock", "dead-nodes", "digests", "disk", "duplicate-agent",
     "history", "jobs-ignored", "jobs-short", "journal", "leader-service", "memory-limits",

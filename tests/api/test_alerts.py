@@ -20,11 +20,12 @@ from nodestate.model.settings import VERSION, StateVersion
 from nodestate.model.versions import LATEST_VERSION
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
 from tests.api.guarding import KEY, READER, WRITER, lagging
-from tests.fakes import as_old_release
+from tests.api.ruling import act, add_nodes, put_rule
 from tests.fsm.acls import delete_tokens, uuid
 from tests.fsm.saving import load, pieces_of
 
 PATH = "/v1/nodes/alertmanager"
+HOUR_S = 3600
 
 
 @pytest.fixture
@@ -123,7 +124,7 @@ async def test_condition_names_and_messages_are_sanitized_and_truncated(api):
     )
 
     assert await told(api) == {
-        "Disk_f_ll_" + "x" * 54: ("unhealthy", "m" * 200),
+        "Disk_f_ll_" + "x" * 45 + "_08a1c7ba": ("unhealthy", "m" * 200),
         "a": ("unhealthy", "long"),
         "b": ("unhealthy", "DiskFull"),
     }
@@ -370,6 +371,33 @@ async def test_each_part_of_a_large_notification_has_the_whole_deadline(api):
     assert deadlines_s == [deadlines_s[0]] * (WRITES_AT_ONCE_MAX + 1)
 
 
+@pytest.mark.parametrize(
+    "names",
+    [("磁盘已满", "内存不足"), ("load>5", "load<5"), ("x" * 64 + "a", "x" * 64 + "b")],
+)
+async def test_alerts_of_different_names_never_share_a_condition(api, names):
+    await notify(api, *(firing(one, alertname=one) for one in names))
+
+    assert {message for _, message in (await told(api)).values()} == set(names)
+
+
+async def test_spaces_in_an_alerts_name_only_become_underscores(api):
+    await notify(api, firing(alertname="Disk is full"))
+
+    assert [*await told(api)] == ["Disk_is_full"]
+
+
+async def test_an_alert_is_resolved_under_the_name_that_an_older_release_gave_it(api):
+    await notify(api, firing(alertname="磁盘已满"))
+    ((name, stored),) = (await conditions(api)).items()
+    reports = ConditionReport(name), ConditionReport("____", alerts=stored["Alerts"])
+    api.replica.apply(SetConditions(at_ns=1, key=KEY, reports=reports))
+
+    await notify(api, resolved(alertname="磁盘已满"))
+
+    assert await told(api) == {"____": ("healthy", "")}
+
+
 # Groups
 
 FULL, ENDED = {"DiskFull": ("unhealthy", "full")}, {"DiskFull": ("healthy", "")}
@@ -382,22 +410,77 @@ async def notify_group(api, *alerts, **fields):
     return answer.json
 
 
-@pytest.mark.slow
+async def hold_for_alert(api):
+    await add_nodes(api, 3)
+    await put_rule(api, Condition="DiskFull")
+    await notify_group(api, firing())
+    act(api)
+    assert (await api.read(NODE_ID))["SchedulingEligibility"] == "ineligible"
+
+
+async def unheard(api):
+    """Return what `doctor` says of alerts that are no longer heard of."""
+    listed = (await api.get("/v1/status/doctor")).json["Findings"]
+    return [one for one in listed if one["Check"] == "alert-unheard"]
+
+
 @pytest.mark.parametrize("later", [firing, resolved])
-async def test_an_alert_is_resolved_when_an_untruncated_notification_of_its_group_omits_it(
+async def test_an_alert_that_a_notification_lacks_opens_no_node_and_doctor_names_it(
     api, later
 ):
-    for _ in range(2):
-        await notify_group(api, firing())
-        await notify_group(api, firing(instance="web2"), truncatedAlerts=1)
-        assert await told(api) == FULL
-        assert load(pieces_of(api.replica.state())).nodes == api.replica.state().nodes
+    await hold_for_alert(api)
 
-        await notify_group(api, later(instance="web2"))
+    await notify_group(api, later(instance="web2"))
+    act(api)
 
-        assert await told(api) == ENDED
-        assert "AlertGroups" not in (await conditions(api))["DiskFull"]
-        assert (await notify_group(api, later(instance="web2")))["Index"] == 0
+    assert await told(api) == FULL
+    assert (await api.read(NODE_ID))["SchedulingEligibility"] == "ineligible"
+    (finding,) = await unheard(api)
+    assert "holds web1 for the alert DiskFull" in finding["Title"]
+    assert finding["Command"] == f"nodestate node condition clear {NODE_ID} DiskFull"
+    assert load(pieces_of(api.replica.state())).nodes == api.replica.state().nodes
+    assert (await notify_group(api, later(instance="web2")))["Index"] == 0
+
+
+async def test_an_alert_that_was_missing_is_heard_of_again_and_resolved(api):
+    await hold_for_alert(api)
+    since = (await conditions(api))["DiskFull"]["Since"]
+    await notify_group(api, firing(instance="web2"))
+    api.clock.pause(60)
+
+    await notify_group(api, firing())
+    assert await unheard(api) == []
+    assert (await conditions(api))["DiskFull"][
+        "Since"
+    ] == since  # or a repair would repeat
+
+    await notify_group(api, resolved())
+    assert await told(api) == ENDED
+    assert {"AlertGroups", "AlertsHeardUntil"}.isdisjoint(
+        (await conditions(api))["DiskFull"]
+    )
+
+
+async def test_doctor_names_a_held_node_whose_alert_is_not_repeated_for_a_day(api):
+    await hold_for_alert(api)
+    api.clock.pause(HOUR_S / 2)
+    assert (await notify_group(api, firing()))["Index"] == 0
+    api.clock.pause(4 * HOUR_S)
+    await notify_group(api, firing())
+
+    api.clock.pause(24.5 * HOUR_S)
+    assert await unheard(api) == []
+    api.clock.pause(2 * HOUR_S)
+    assert len(await unheard(api)) == 1
+
+
+async def test_doctor_is_silent_about_a_missing_alert_that_holds_no_node(api):
+    await put_rule(api, Condition="DiskFull", For=3600 * 10**9)
+    await notify_group(api, firing())
+
+    await notify_group(api, firing(instance="web2"))
+
+    assert await unheard(api) == []
 
 
 @pytest.mark.sweep
@@ -409,24 +492,27 @@ async def test_an_alert_is_resolved_when_an_untruncated_notification_of_its_grou
         {"receiver": "other"},
         {"externalURL": "http://other-site.example"},
         {"alerts": None},
+        {"truncatedAlerts": 1},
     ],
 )
-async def test_a_notification_of_another_group_resolves_no_alert(api, fields):
-    await notify_group(api, firing())
+async def test_only_a_whole_notification_of_its_own_group_can_lack_an_alert(
+    api, fields
+):
+    await hold_for_alert(api)
 
     await notify_group(api, firing(instance="web2"), **fields)
 
-    assert await told(api) == FULL
+    assert await unheard(api) == []
 
 
-async def test_an_alert_belongs_to_the_group_that_sent_it_last(api):
-    await notify_group(api, firing(), firing("a", disk="a"), truncatedAlerts=1)
-    await notify_group(api, firing(), groupKey="new")
+async def test_a_node_is_not_named_while_one_of_its_alerts_is_heard_of(api):
+    await hold_for_alert(api)
+    await notify_group(api, firing("a", disk="a"), groupKey="new")
 
     await notify_group(api, firing(instance="web2"))
-    assert await told(api) == FULL
+    assert await unheard(api) == []
     await notify_group(api, firing(instance="web2"), groupKey="new")
-    assert await told(api) == ENDED
+    assert len(await unheard(api)) == 1
 
 
 async def test_an_alert_of_a_renamed_node_lasts_until_it_is_resolved(api):
@@ -439,17 +525,17 @@ async def test_an_alert_of_a_renamed_node_lasts_until_it_is_resolved(api):
     assert await told(api) == ENDED
 
 
-async def test_an_alert_from_before_the_upgrade_gets_its_group_when_it_is_repeated(api):
-    api.replica.state().settings[VERSION] = StateVersion(number=6)
-    with as_old_release():
-        await notify_group(api, firing())
-    assert "AlertGroups" not in (await conditions(api))["DiskFull"]
+async def test_an_alert_from_before_the_upgrade_counts_as_heard_of_from_its_start(api):
+    api.replica.state().settings[VERSION] = StateVersion(number=12)
+    await hold_for_alert(api)
+    await notify_group(api, firing(instance="web2"))
+    assert await told(api) == FULL
+    assert "AlertsHeardUntil" not in (await conditions(api))["DiskFull"]
     api.replica.state().settings[VERSION] = StateVersion(number=LATEST_VERSION)
 
-    await notify_group(api, firing())
-    await notify_group(api, firing(instance="web2"))
-
-    assert await told(api) == ENDED
+    assert await unheard(api) == []
+    api.clock.pause(26 * HOUR_S)
+    assert len(await unheard(api)) == 1
 
 
 async def test_an_alert_named_unreachable_gets_a_warning_and_cannot_replace_the_servers_condition(

@@ -70,7 +70,7 @@ async def test_a_nodes_target_is_its_address_or_empty_without_one(api, query, en
 async def test_meta_keys_become_label_names_and_collisions_resolve_deterministically(
     api,
 ):
-    keys = ["a-b", "a_b", "a~b", "c.d", "c-d", "1 größe"]
+    keys = ["a-b", "a_b", "a~b", "c.d", "c-d", "机房", "机柜"]
     await api.register(Meta={key: key for key in keys})
 
     (group,) = (await api.get(PATH)).json
@@ -80,7 +80,7 @@ async def test_meta_keys_become_label_names_and_collisions_resolve_deterministic
         name.removeprefix(start): value
         for name, value in group["labels"].items()
         if name.startswith(start)
-    } == {"a_b": "a_b", "c_d": "c-d", "1_gr__e": "1 größe"}
+    } == {"a_b": "a_b", "c_d": "c-d", "___3c8bfb23": "机房", "___b16c1cdf": "机柜"}
 
 
 async def test_a_bad_port_or_filter_is_named(api):

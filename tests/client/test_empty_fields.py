@@ -42,6 +42,7 @@ async def real(api):  # noqa: F811  the fixture
         (Node, "conditions", {}),
         (Condition, "alerts", {}),
         (Condition, "alert_groups", {}),
+        (Condition, "alerts_heard_until", {}),
         (ServiceInstance, "meta", {}),
         (AllocMetric, "resources_exhausted", {}),
         (NamespaceCapabilities, "enabled_network_modes", ()),

@@ -135,17 +135,22 @@ class _Notification:
         # groups with different alerts.
         group = sent.external_url, sent.receiver, sent.group_key
         self._group = _hash(group) if sent.group_key else ""
+        self._is_complete = bool(sent.alerts) and not sent.truncated_alerts
+        self._resolved: set[str] = set()
         self._unresolved: set[str] = set()
         self._label = call.backend.config.alertmanager_node_label
         self._nodes = nodes
         self.alerts: dict[tuple[NodeKey, str], Alerts] = defaultdict(dict)
+        self._missing: dict[tuple[NodeKey, str], list[str]] = defaultdict(list)
         self.skipped: list[AlertSkipped] = []
         self._named_as: dict[NodeKey, str] = {}
 
     def add(self, alert: AlertSent) -> None:
         labels = alert.labels or {}
         alert_key = _hash(sorted(labels.items()))
-        if alert.status != RESOLVED:
+        if alert.status == RESOLVED:
+            self._resolved.add(alert_key)
+        else:
             self._unresolved.add(alert_key)
         name = labels.get(CONDITION_LABEL) or labels.get("alertname", "")
         name, node = as_condition_name(name), labels.get(self._label, "")
@@ -169,19 +174,27 @@ class _Notification:
                 self.alerts[key, name][alert_key] = message
                 self._named_as[key] = node
 
-    def end_missing(self, key: NodeKey) -> None:
-        """Resolve the node's stored alerts of this group that the notification no longer lists.
+    def compare(self, key: NodeKey) -> None:
+        """Find the node's stored alerts that the notification resolves or lacks.
 
-        Call this only if the notification is complete, and not truncated.
+        A resolved alert is found by its labels' hash, since its node or its condition may go by
+        another name now. A missing alert is not resolved: Alertmanager leaves out alerts that are
+        silenced or inhibited, and those that it has lost in a crash.
         """
         node = self._call.backend.view.state().node(key)
         if node is None:
             return
         for name, condition in (node.conditions or {}).items():
-            for alert_key, group in (condition.alert_groups or {}).items():
-                if group == self._group and alert_key not in self._unresolved:
+            for alert_key in condition.alerts or ():
+                group = (condition.alert_groups or {}).get(alert_key)
+                if alert_key in self._unresolved:
+                    continue
+                if alert_key in self._resolved:
                     self.alerts[key, name][alert_key] = None
-                    self._named_as.setdefault(key, node.name)
+                elif self._is_complete and group == self._group:
+                    self.alerts.setdefault((key, name), {})
+                    self._missing[key, name].append(alert_key)
+                self._named_as.setdefault(key, node.name)
 
     def _skip(self, name: str, node: str, reason: str) -> None:
         one = AlertSkipped(condition=name, node=node[:SHOWN_MAX], reason=reason)
@@ -198,7 +211,11 @@ class _Notification:
         known = node and node.condition(name)
         alerts = _bounded(self.alerts[key, name], (known and known.alerts) or ())
         report = ConditionReport(
-            name, source=SOURCE, alerts=alerts, alert_group=self._group
+            name,
+            source=SOURCE,
+            alerts=alerts,
+            alert_group=self._group,
+            missing_alerts=tuple(self._missing[key, name]),
         )
         command = SetConditions(
             key=key,
@@ -259,13 +276,13 @@ async def take_alerts(call: HttpCall) -> Reply:
     for alert in sent.alerts or ():
         notification.add(alert)
         await pace.pause_if_due()
-    if sent.alerts and sent.group_key and not sent.truncated_alerts:
-        # Alertmanager never sends the resolution of an alert that `max_alerts` cut off, or that is
-        # silenced. So an alert that is missing from a complete notification counts as resolved.
-        state = backend.view.state()
-        for key in sorted([*state.unhealthy_keys, *state.unhealthy_external_keys]):
-            notification.end_missing(key)
-            await pace.pause_if_due()
+    state = backend.view.state()
+    keys = {key for key, _ in notification.alerts}
+    if sent.group_key:
+        keys.update(state.unhealthy_keys, state.unhealthy_external_keys)
+    for key in sorted(keys):
+        notification.compare(key)
+        await pace.pause_if_due()
     if any(name == UNREACHABLE for _, name in notification.alerts):
         call.warn(RESERVED_NAME)
     indexes = await _write_all(call, notification)

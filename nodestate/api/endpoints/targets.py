@@ -14,7 +14,7 @@ from nodestate.api.shapes import encode
 from nodestate.calls.permissions import NODE_READ
 from nodestate.errors import RequestError
 from nodestate.model.node import PORT_MAX, Node
-from nodestate.model.text import excerpt
+from nodestate.model.text import excerpt, short_digest
 from nodestate.query.filters import records_per_step
 from nodestate.wire.targets import TargetGroup
 
@@ -75,6 +75,8 @@ def _meta_labels(meta: Mapping[str, str]) -> dict[str, str]:
     labels: dict[str, str] = {}
     for key in sorted(meta):
         name = _NOT_IN_LABEL_NAMES.sub("_", key)
+        if not key.isascii():
+            name += f"_{short_digest(key)}"  # or keys in Chinese would differ only in length
         labels.setdefault(f"__meta_nodestate_meta_{name}", meta.get(name, meta[key]))
     return labels
 

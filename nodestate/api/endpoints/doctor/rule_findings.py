@@ -15,12 +15,14 @@ from nodestate.acl.permissions import Permissions
 from nodestate.acl.policies import LIST_JOBS
 from nodestate.api.endpoints.metrics.gauges import missing_gauges
 from nodestate.calls.rule_filters import RuleFilter, current_plan
+from nodestate.fsm.conditions import heard_until_ns
 from nodestate.fsm.state import State
 from nodestate.jobspec.later_fields import ignored_parts
 from nodestate.model.conditions import DUPLICATE_AGENT, UNREACHABLE
+from nodestate.model.holds import hold_of
 from nodestate.model.job import JobStatus
 from nodestate.model.node import INELIGIBLE, ConditionStatus, Node, NodeKey
-from nodestate.model.node_rule import Standing
+from nodestate.model.node_rule import NodeRule, Standing
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.node_rules import Phase, RulePlan, has_work
 from nodestate.planning.steps import STEP_RECORDS, Steps
@@ -87,6 +89,7 @@ def find_about_nodes(state: State, now_ns: int) -> Steps[list[Finding]]:
         filters[rule.condition].append(RuleFilter(rule))
         if rule.standing is Standing.SUSPENDED or (yield from has_work(state, rule)):
             findings += _of_rule(state, (yield from current_plan(state, rule, now_ns)))
+        findings += yield from _of_unheard_alerts(state, rule, now_ns)
     twins = _NodeList()
     uncovered = _NodeList()
     names: set[str] = set()
@@ -130,6 +133,34 @@ def find_about_nodes(state: State, now_ns: int) -> Steps[list[Finding]]:
             )
         )
     return findings
+
+
+def _of_unheard_alerts(
+    state: State, rule: NodeRule, now_ns: int
+) -> Steps[list[Finding]]:
+    """Return a finding if the rule holds nodes for an alert whose end may never be sent."""
+    held = _NodeList()
+    for number, key in enumerate(state.unhealthy_keys, 1):
+        if number % STEP_RECORDS == 0:
+            yield
+        node = state.nodes[key]
+        condition = node.condition(rule.condition)
+        if condition and condition.alerts and hold_of(node, rule.owner):
+            times_ns = (heard_until_ns(condition, one) for one in condition.alerts)
+            if max(times_ns) <= now_ns:
+                held.add(node)
+    if not held.count:
+        return []
+    finding = Finding(
+        check="alert-unheard",
+        severity=WARNING,
+        title=f"The node rule {rule.name} holds {held.text} for the alert {rule.condition},"
+        " which Alertmanager no longer sends",
+        advice="Alertmanager sends neither a silenced or inhibited alert, nor the end of one."
+        " To open a node whose alert is over:",
+        command=f"nodestate node condition clear {held.first_id} {rule.condition}",
+    )
+    return [finding]
 
 
 def has_duplicate_agent(state: State) -> Steps[bool]:
