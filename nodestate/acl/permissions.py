@@ -3,6 +3,9 @@
 Rules with the same label add up, and a deny overrides them all, so their order never matters.
 Exactly one label applies to a name: the exact match, or else the matching glob with the most
 literal characters. The results of glob matching are cached.
+
+A variable's rule is chosen by namespace and path together, as in Nomad, so it may come from another
+block than the one that applies to the namespace. A deny in the block that applies still holds.
 """
 
 from collections.abc import Iterable, Mapping
@@ -54,6 +57,8 @@ NO_CAPABILITIES: Final[Capabilities] = frozenset()
 
 _PRECEDENCE: Final = (LIST, READ, WRITE, DENY)
 """Levels in ascending precedence."""
+_OF_OWN_PATHS: Final = (VARIABLE_READ, VARIABLE_LIST)
+"""What a task may do with its own variables, unless a policy has a rule for exactly such a path."""
 
 
 class Grants:
@@ -62,53 +67,51 @@ class Grants:
     The names are those of namespaces, host volumes, node pools or variables.
     """
 
-    __slots__ = ("_by_name", "_exact", "_globs")
+    __slots__ = ("_globs", "_granted", "_labels")
 
     def __init__(self, rules: Iterable[Rule]) -> None:
         merged: dict[str, set[Capability]] = {}
         for rule in rules:
             merged.setdefault(rule.label, set()).update(rule.capabilities)
-        granted = {
+        self._granted = {
             label: frozenset({DENY})
             if DENY in capabilities
             else frozenset(capabilities)
             for label, capabilities in merged.items()
         }
-        self._exact = {k: v for k, v in granted.items() if "*" not in k}
         # On a tie, the glob that sorts last wins.
         self._globs = [
-            (Glob(label), granted[label])
-            for label in sorted(granted, reverse=True)
+            (Glob(label), label)
+            for label in sorted(merged, reverse=True)
             if "*" in label
         ]
-        self._by_name: dict[str, Capabilities] = {}
+        self._labels: dict[str, str] = {}
 
     def of(self, name: str) -> Capabilities:
         """Return the capabilities for a name. If they include `deny`, they include nothing else."""
-        exact = self._exact.get(name)
-        if exact is not None:
-            return exact
-        if not self._globs:
-            return NO_CAPABILITIES
-        known = self._by_name.get(name)
-        if known is None:
-            known = self._closest(name)
-            if len(self._by_name) < NAMES_KEPT_MAX:
-                self._by_name[name] = known
-        return known
+        return self._granted.get(self.label_of(name), NO_CAPABILITIES)
 
-    def _closest(self, name: str) -> Capabilities:
+    def label_of(self, name: str) -> str:
+        """Return the label that applies to a name, or the name itself if no label does."""
+        if name in self._granted or not self._globs:
+            return name
+        label = self._labels.get(name)
+        if label is None:
+            label = self._closest(name)
+            if len(self._labels) < NAMES_KEPT_MAX:
+                self._labels[name] = label
+        return label
+
+    def _closest(self, name: str) -> str:
         matching = [item for item in self._globs if item[0].matches(name)]
         if not matching:
-            return NO_CAPABILITIES
+            return name
         # The closest glob is the one with the most literal characters.
         return max(matching, key=lambda item: item[0].letter_count)[1]
 
     def somewhere(self) -> Iterable[Capabilities]:
-        """Yield the capabilities of each label, whether it is an exact name or a glob."""
-        yield from self._exact.values()
-        for _, capabilities in self._globs:
-            yield capabilities
+        """Return the capabilities of each label, whether it is an exact name or a glob."""
+        return self._granted.values()
 
 
 class Permissions:
@@ -122,6 +125,9 @@ class Permissions:
         "_node",
         "_node_pools",
         "_operator",
+        "_own_namespace",
+        "_own_paths",
+        "_paths_by_label",
         "_variables",
         "is_management",
         "task",
@@ -137,10 +143,24 @@ class Permissions:
         policies = tuple(policies)
         self.is_management = is_management
         self.task = task
-        self._variables = Grants(_variable_rules(policies, task))
-        self._namespaces = Grants(
-            _expand_submit_job(rule) for each in policies for rule in each.namespaces
+        blocks = [rule for each in policies for rule in each.namespaces]
+        self._namespaces = Grants(map(_expand_submit_job, blocks))
+        self._variables = Grants(
+            replace(rule, label=_variable_label(block.label, rule.label))
+            for block in blocks
+            for rule in block.variables
         )
+        paths: dict[str, list[Rule]] = {}
+        for block in blocks:
+            paths.setdefault(block.label, []).extend(block.variables)
+        self._paths_by_label = {label: Grants(rules) for label, rules in paths.items()}
+        # A task's default access counts as granted by exact name, so no glob takes it away.
+        self._own_namespace: str | None = None
+        self._own_paths: set[str] = set()
+        if task is not None and not _denies_by_name(blocks, task.namespace):
+            self._own_namespace = task.namespace
+            replaced = {rule.label for rule in paths.get(task.namespace, ())}
+            self._own_paths = set(task.variable_paths()) - replaced
         self._host_volumes = Grants(
             rule for each in policies for rule in each.host_volumes
         )
@@ -167,18 +187,30 @@ class Permissions:
         )
 
     def allows_services(self, namespace: str) -> bool:
-        """Say whether the namespace's services may be read; a task may read any namespace's."""
-        return self.task is not None or self.allows_namespace(namespace, READ_JOB)
+        """Say whether the namespace's services may be read; a task needs only not to be denied."""
+        if self.task is None:
+            return self.allows_namespace(namespace, READ_JOB)
+        is_own = namespace == self._own_namespace
+        return is_own or DENY not in self._namespaces.of(namespace)
 
     def allows_variable(
         self, namespace: str, path: str, capability: Capability
     ) -> bool:
-        return self.is_management or capability in self._variables.of(
-            _variable_label(namespace, path)
-        )
+        if self.is_management:
+            return True
+        if namespace == self._own_namespace and path in self._own_paths:
+            return capability in _OF_OWN_PATHS
+        if DENY in self._namespaces.of(namespace):
+            return False
+        paths = self._paths_by_label.get(self._namespaces.label_of(namespace))
+        if paths is not None and DENY in paths.of(path):
+            return False
+        return capability in self._variables.of(_variable_label(namespace, path))
 
     def allows_some_variable(self, capability: Capability) -> bool:
         """Say whether any rule for variables grants the capability."""
+        if self._own_paths and capability in _OF_OWN_PATHS:
+            return True
         return self.is_management or any(
             capability in granted for granted in self._variables.somewhere()
         )
@@ -222,31 +254,11 @@ class Permissions:
     @property
     def allows_snapshot_save(self) -> bool:
         """Say whether the token may save a snapshot, which contains every secret."""
-        return self.allows_operator_write or self._may_save
+        return self.is_management or self._may_save
 
 
-def _variable_rules(policies: Iterable[Policy], task: Claims | None) -> list[Rule]:
-    """Return the rules for variables, each labelled with both namespace and path, as in Nomad.
-
-    A task also gets rules to read and list its own paths. A policy's rule for exactly such a path
-    replaces the task's rule, but a glob does not.
-    """
-    rules = [
-        replace(rule, label=_variable_label(namespace.label, rule.label))
-        for policy in policies
-        for namespace in policy.namespaces
-        for rule in namespace.variables
-    ]
-    if task is None:
-        return rules
-    own = {_variable_label(task.namespace, path) for path in task.variable_paths()}
-    own -= {rule.label for rule in rules}
-    # A job that is named `*` must not get a glob. No variable has `*` in its path.
-    return rules + [
-        Rule(label, capabilities=(VARIABLE_READ, VARIABLE_LIST))
-        for label in own
-        if "*" not in label
-    ]
+def _denies_by_name(blocks: Iterable[Rule], namespace: str) -> bool:
+    return any(one.label == namespace and DENY in one.capabilities for one in blocks)
 
 
 def _variable_label(namespace: str, path: str) -> str:

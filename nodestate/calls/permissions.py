@@ -81,13 +81,17 @@ def need_name(capability: Capability) -> str:
     return f"namespace:{SUBMIT_JOB if is_part else capability}"
 
 
+def _namespace_in(query: Query) -> str:
+    return query.get("namespace", "") or DEFAULT_NAMESPACE
+
+
 def _is_allowed(permissions: Permissions, query: Query, capability: Capability) -> bool:
     """Say whether the permissions grant a capability in the query's namespace.
 
     Without a namespace in the query, the default one is checked. For `*`, a grant in any one
     namespace is enough.
     """
-    namespace = query.get("namespace", "") or DEFAULT_NAMESPACE
+    namespace = _namespace_in(query)
     if namespace == ALL_NAMESPACES:
         # Only lists accept `*`, and they filter by permission.
         return permissions.allows_some_namespace(capability)
@@ -143,6 +147,19 @@ def sees_policies(allows: Callable[[Capability], bool], capability: Capability) 
     The caller needs `capability`, or may list and read jobs, which contain the policies anyway.
     """
     return allows(capability) or (allows(LIST_JOBS) and allows(READ_JOB))
+
+
+def may_read_services(permissions: Permissions, namespace: str) -> bool:
+    """Say whether the caller may read a namespace's services; for `*`, those of any namespace."""
+    if namespace == ALL_NAMESPACES:
+        is_task = permissions.task is not None
+        return is_task or permissions.allows_some_namespace(READ_JOB)
+    return permissions.allows_services(namespace)
+
+
+def may_list_services(permissions: Permissions, namespace: str) -> bool:
+    """Say whether the caller may list services. As in Nomad, `*` may give an empty list."""
+    return namespace == ALL_NAMESPACES or permissions.allows_services(namespace)
 
 
 def in_some_namespace(capability: Capability) -> Need:
@@ -261,9 +278,11 @@ DEPLOYMENT_CHANGE: Final = Need(
 DEPLOYMENT_READ: Final = in_some_namespace(READ_JOB)
 SERVICE_READ: Final = Need(
     f"namespace:{READ_JOB}, or a task's token",
-    lambda permissions, query: (
-        permissions.task is not None or _is_allowed(permissions, query, READ_JOB)
-    ),
+    lambda permissions, query: may_read_services(permissions, _namespace_in(query)),
+)
+SERVICE_LIST: Final = Need(
+    SERVICE_READ.name,
+    lambda permissions, query: may_list_services(permissions, _namespace_in(query)),
 )
 SERVICE_DELETE: Final = _in_namespace(DELETE_SERVICE)
 JOB_REVERT: Final = _in_namespace_of_job(REVERT_JOB)

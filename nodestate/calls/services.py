@@ -27,7 +27,7 @@ from nodestate.calls.problems import ProblemError
 from nodestate.calls.sizes import TEXT_CHARACTERS_MAX, check_sizes
 from nodestate.clock import Clock, in_slices
 from nodestate.errors import RequestError
-from nodestate.fsm.keys import service_key
+from nodestate.fsm.keys import namespace_services_key, service_key
 from nodestate.fsm.state import NODES, SERVICES, State
 from nodestate.jobspec.blocks import blocks_of
 from nodestate.model.command import UpdateServices
@@ -179,6 +179,19 @@ def as_served(
             yield as_heard(one)
         else:
             yield one
+
+
+def namespaces_in(
+    state: State, namespace: str, is_seen: Callable[[str], bool]
+) -> list[str]:
+    """Return `namespace`, or for `*` the sorted namespaces that have instances and are seen."""
+    if namespace != ALL_NAMESPACES:
+        return [namespace]
+    rows, position, found = state.services_by_name, 0, []
+    while position < len(rows):
+        found.append(rows[position][0])
+        position = _end_of(rows, (found[-1],))
+    return list(filter(is_seen, found))
 
 
 def instance_count(state: State, namespace: str, name: str) -> int:
@@ -374,6 +387,12 @@ def interest_in(
     With `choice`, only changes of instances that could be chosen count. Pass `choice` only if
     the read chooses among all instances, without a filter or paging.
     """
+    if namespace == ALL_NAMESPACES:
+        return Interest(
+            SERVICES,
+            namespace_services_key(namespace),
+            lambda _: lambda changed: changed.service_name == name,
+        )
     key = service_key(namespace, name)
     if choice is None:
         return Interest(SERVICES, key)

@@ -12,7 +12,7 @@ from msgspec import to_builtins
 from msgspec.structs import replace
 
 from nodestate.acl.agent_rules import rules_for_agent
-from nodestate.acl.permissions import nodes_with_secret, policy_names
+from nodestate.acl.permissions import Permissions, nodes_with_secret, policy_names
 from nodestate.acl.policies import VARIABLE_LIST, VARIABLE_READ, Policy
 from nodestate.acl.tasks import Signer, claims_of, signer_of
 from nodestate.calls import agents, nodes, services, variables
@@ -37,6 +37,8 @@ from nodestate.calls.permissions import (
     NODE_READ_OR_OWN_AGENT,
     NODE_WRITE,
     check_variable,
+    may_list_services,
+    may_read_services,
 )
 from nodestate.calls.problems import NO_LEADER, Problem, ProblemError
 from nodestate.calls.sent_nodes import read_ordinary_node
@@ -785,16 +787,15 @@ async def _update_patiently(
         call.restart_clock()
 
 
-async def _read_services(
-    call: RpcCall, namespace: str, interest: Interest, log_index: Callable[[State], int]
-) -> tuple[State, Message]:
+async def _permit_services(
+    call: RpcCall, namespace: str, may: Callable[[Permissions, str], bool]
+) -> None:
     def check(asking: RpcCall) -> None:
-        if not asking.identity().permissions.allows_services(namespace):
+        if not may(asking.identity().permissions, namespace):
             raise PermissionDeniedError(NAMESPACE_READ_JOB.name)
 
     await call.authenticate_reader()
     await authorize_if(call, check)
-    return await _read_for_template(call, interest, log_index)
 
 
 async def get_service(call: RpcCall) -> Message:
@@ -817,13 +818,17 @@ async def get_service(call: RpcCall) -> Message:
     interest = services.interest_in(
         namespace, name, choice if paging.is_whole else None, shown
     )
-    state, reply = await _read_services(call, namespace, interest, shown.index_in)
-    if paging.filter:
-        found = await services.instances_matching(
-            state, namespace, name, paging.filter, shown, call.backend.clock
-        )
-    else:
-        found = services.instances_of(state, namespace, name, shown=shown)
+    await _permit_services(call, namespace, may_read_services)
+    state, reply = await _read_for_template(call, interest, shown.index_in)
+    is_seen = call.identity().permissions.allows_services
+    found: list[ServiceInstance] = []
+    for each in services.namespaces_in(state, namespace, is_seen):
+        if paging.filter:
+            found += await services.instances_matching(
+                state, each, name, paging.filter, shown, call.backend.clock
+            )
+        else:
+            found += services.instances_of(state, each, name, shown=shown)
     page, token = await page_of(
         call, replace(paging, filter=""), found, ServiceInstance, lambda one: one.id
     )
@@ -838,7 +843,8 @@ async def list_services(call: RpcCall) -> Message:
     is_task = claims_of(call.backend.view.state(), call.token()) is not None
     key_of = service_names_key if is_task else namespace_services_key
     interest = Interest(SERVICES, key_of(namespace))
-    state, reply = await _read_services(call, namespace, interest, services.table_index)
+    await _permit_services(call, namespace, may_list_services)
+    state, reply = await _read_for_template(call, interest, services.table_index)
     is_seen = call.identity().permissions.allows_services
     listed = services.services_in(state, namespace, is_seen, is_for_task=is_task)
     return {**reply, "Services": listed}

@@ -28,6 +28,7 @@ from nodestate.acl.policies import (
     Rule,
     parse_policy,
 )
+from nodestate.acl.tasks import Claims
 
 
 def permissions(*rules):
@@ -135,7 +136,7 @@ RIGHTS = {
     "agent:write": (lambda p: p.allows_agent_write, {"agent-write"}),
     "operator:read": (lambda p: p.allows_operator_read, {"operator-read", "operator-write"}),
     "operator:write": (lambda p: p.allows_operator_write, {"operator-write"}),
-    "snapshot": (lambda p: p.allows_snapshot_save, {"operator-write"}),
+    "snapshot": (lambda p: p.allows_snapshot_save, set()),
     "management": (lambda p: p.is_management, set()),
     "list-jobs": (lambda p: p.allows_namespace("default", LIST_JOBS), {"ns-read", "ns-write", "ns-list"}),
     "read-job": (lambda p: p.allows_namespace("default", READ_JOB), {"ns-read", "ns-write"}),
@@ -241,7 +242,7 @@ def test_a_deny_in_a_repeated_block_does_not_vanish(rules):
         (('operator { capabilities = ["snapshot-save"] }',), True),
         (('operator { policy = "read" capabilities = ["snapshot-save"] }',), True),
         (('operator { policy = "read" }',), False),
-        (('operator { policy = "write" }',), True),
+        (('operator { policy = "write" }',), False),
         (('operator { capabilities = ["license-read"] }',), False),
         (('operator { capabilities = ["snapshot-save", "deny"] }',), False),
         (('operator { policy = "write" capabilities = ["deny"] }',), False),
@@ -249,9 +250,7 @@ def test_a_deny_in_a_repeated_block_does_not_vanish(rules):
         (('operator { capabilities = ["snapshot-save"] }', 'operator { policy = "deny" }'), False),
     ],
 )  # fmt: skip
-def test_saving_a_snapshot_needs_operator_write_or_snapshot_save_and_no_deny(
-    rules, may_save
-):
+def test_saving_a_snapshot_needs_snapshot_save_and_no_deny(rules, may_save):
     assert permissions(*rules).allows_snapshot_save is may_save
 
 
@@ -321,7 +320,7 @@ def test_the_cache_of_grants_by_name_is_bounded():
         assert grants.of(f"a{number}") == {READ_JOB}
         assert grants.of(f"b{number}") == set()
 
-    assert len(grants._by_name) == NAMES_KEPT_MAX
+    assert len(grants._labels) == NAMES_KEPT_MAX
 
 
 # Whatever the policies are
@@ -396,3 +395,59 @@ def test_adding_a_deny_never_allows_more(policies, data):
     )
 
     assert {name for name in after if after[name] and not before[name]} == set()
+
+
+# A deny holds for variables, and for tasks
+
+
+def of_variables(label, path, capability):
+    rule = f'path "{path}" {{ capabilities = ["{capability}"] }}'
+    return f'namespace "{label}" {{ variables {{ {rule} }} }}'
+
+
+def denying(label):
+    return f'namespace "{label}" {{ policy = "deny" }}'
+
+
+@pytest.mark.parametrize(
+    ("rules", "may_read"),
+    [
+        ((of_variables("*", "*", "read"), denying("prod")), False),
+        ((of_variables("*", "*", "read"), denying("pro*")), False),
+        ((of_variables("prod", "app/db", "read"), denying("prod")), False),
+        ((of_variables("*", "app/db", "read"), denying("*")), False),
+        ((of_variables("*", "app/db", "read"), of_variables("prod", "*", "deny")), False),
+        ((of_variables("*", "*", "read"), denying("other")), True),
+        ((of_variables("prod", "*", "read"), denying("*")), True),
+        ((of_variables("prod", "app/*", "read"), of_variables("prod", "*", "deny")), True),
+        ((of_variables("*", "*", "read"), of_variables("prod", "key", "deny")), True),
+        ((of_variables("*", "*", "read"), 'namespace "prod" { policy = "read" }'), True),
+    ],
+)  # fmt: skip
+def test_a_deny_in_the_block_that_applies_closes_variables(rules, may_read):
+    asked = permissions(*rules)
+
+    assert asked.allows_variable("prod", "app/db", VARIABLE_READ) is may_read
+
+
+@pytest.mark.parametrize(
+    ("rules", "readable"),
+    [
+        ((), {"own variable", "own services", "other services"}),
+        ((denying("prod"),), {"other services"}),
+        ((denying("other"),), {"own variable", "own services"}),
+        ((denying("*"), of_variables("*", "*", "read")), {"own variable", "own services"}),
+        ((of_variables("prod", "*", "deny"),), {"own variable", "own services", "other services"}),
+    ],
+)  # fmt: skip
+def test_a_task_loses_what_is_denied_but_its_own_only_by_exact_name(rules, readable):
+    task = Claims("prod", "web", "group", "task", "id")
+    asked = Permissions(map(parse_policy, rules), task=task)
+    answers = {
+        "own variable": asked.allows_variable("prod", "nomad/jobs/web", VARIABLE_READ),
+        "other variable": asked.allows_variable("prod", "app/db", VARIABLE_READ),
+        "own services": asked.allows_services("prod"),
+        "other services": asked.allows_services("other"),
+    }
+
+    assert {what for what, is_allowed in answers.items() if is_allowed} == readable

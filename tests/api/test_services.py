@@ -5,7 +5,6 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from nodestate.api.endpoints import services as routes
 from nodestate.calls.sizes import NAME_CHARACTERS_MAX
 from nodestate.fsm.state import State
 from tests.api.conftest import NODE_ID, OTHER_ID, SECRET
@@ -184,13 +183,39 @@ async def test_a_token_sees_the_services_of_the_namespaces_whose_jobs_it_reads(g
     labels = [one["Labels"] for one in (await ask("metrics")).json["Gauges"]]
     assert {one["namespace"] for one in labels if "service" in one} == {"team"}
     assert (await ask("service/http?namespace=team")).each("ID") == [own.id]
-    assert (await ask("service/http?namespace=*")).json == []
+    assert (await ask("service/http?namespace=*")).each("ID") == [own.id]
     assert (await ask("service/http")).status == 403
     assert (await ask(f"allocation/{allocation_id}/services")).json == []
     assert (await ask(f"service/http/{own.id}?namespace=team", "DELETE")).status == 403
-    listed = await ask("services")
-    assert listed.json == []
-    assert listed.headers["x-nodestate-warning"] == routes.NOT_SHOWN
+    assert (await ask("services")).status == 403
+    assert (await ask("job/web/services?namespace=*")).status == 400
+
+
+@pytest.mark.parametrize("more", ["", "&filter=Port+!=+1"])
+async def test_a_service_is_paged_through_all_namespaces(api, more):
+    places = [("a", "3"), ("a-b", "1"), ("a-b", "2"), ("b", "0")]
+    state = api.replica.state()
+    for namespace, id_ in places:
+        state.put(State.services, replace(instance("a", namespace=namespace), id=id_))
+    path = f"/v1/service/http?namespace=*&per_page=2{more}"
+
+    first = await api.get(path)
+    last = await api.get(f"{path}&next_token={first.headers['x-nomad-nexttoken']}")
+
+    assert [(one["Namespace"], one["ID"]) for one in first.json + last.json] == places
+    assert "x-nomad-nexttoken" not in last.headers
+
+
+async def test_a_read_of_a_service_in_all_namespaces_wakes_at_a_new_instance(working):
+    path = "/v1/service/http?namespace=*"
+    index = (await working.get(path)).index
+    sent = instance_body(next(iter(working.replica.state().allocations)))
+
+    answer = await working.read_during(
+        f"{path}&index={index}", lambda: register_services(working, sent)
+    )
+
+    assert answer.each("ID") == [sent["ID"]]
 
 
 class Counted:

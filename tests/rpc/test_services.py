@@ -11,7 +11,7 @@ from nodestate.fsm.state import State
 from nodestate.model.versions import AWAITED_CALLS_VERSION
 from nodestate.rpc.connection import Connection
 from tests.api.conftest import OTHER_ID
-from tests.api.guarding import OTHER_SECRET, guard
+from tests.api.guarding import IN_TEAM, OTHER_SECRET, guard
 from tests.build import group_body, instance_body, set_version
 from tests.fakes import settle
 from tests.fsm.versions import around
@@ -181,6 +181,23 @@ async def test_with_acls_a_task_reads_the_services_of_any_namespace(serve):
         assert len((await guarded.get(f"/v1/{path}?namespace=team", token)).json) == 1
     with pytest.raises(RpcError, match="Permission denied"):
         await agent.call(GET, AuthToken="", **asked)
+
+
+async def test_a_user_reads_a_service_in_all_readable_namespaces(serve):
+    served = await serve(acl_enabled=True)
+    guarded = await guard(served.api)
+    agent = await served.connect(*guarded.busy_node())
+    for id_, namespace in ("a", "default"), ("b", "team"):
+        served.api.replica.state().put(
+            State.services, instance(id_, namespace=namespace)
+        )
+    asked = {"AuthToken": guarded.may(team=IN_TEAM), "Namespace": "*"}
+
+    listed = await agent.call(LIST, **asked)
+    read = await agent.call(GET, ServiceName="http", **asked)
+
+    assert [one["Namespace"] for one in listed["Services"]] == ["team"]
+    assert [one["Namespace"] for one in read["Services"]] == ["team"]
 
 
 async def test_an_unusable_instance_fails_no_allocation(served, running):

@@ -112,6 +112,34 @@ async def test_with_acls_a_task_reads_only_its_own_paths(serve):
             await agent.call(READ, AuthToken=token, **place)
 
 
+async def test_no_route_shows_a_variable_of_a_denied_namespace(serve):
+    served = await serve(acl_enabled=True)
+    guarded = await guard(served.api)
+    agent = await served.connect(*guarded.busy_node())
+    await guarded.put("/v1/var/hidden", KINDS["management"], BODY)
+    token = guarded.may(
+        everywhere='namespace "*" { variables { path "*" { capabilities = ["read"] } } }',
+        but='namespace "default" { policy = "deny" }',
+    )
+    search = {"Context": "vars", "Prefix": "hid", "Text": "hid"}
+
+    answers = [
+        await guarded.get("/v1/vars?namespace=*", token),
+        await guarded.get("/v1/history?kind=variable", token),
+        await guarded.put("/v1/search?namespace=*", token, search | {"Text": ""}),
+        await guarded.put(
+            "/v1/search/fuzzy?namespace=*", token, search | {"Prefix": ""}
+        ),
+    ]
+
+    assert [(one.status, "hidden" in one.text) for one in answers] == [(200, False)] * 4
+    for path in "var/hidden", "event/stream?topic=Variable&namespace=*":
+        assert (await guarded.get(f"/v1/{path}", token)).status == 403
+    assert (await agent.call(LIST, AuthToken=token, Namespace="*"))["Data"] == []
+    with pytest.raises(RpcError, match="Permission denied"):
+        await agent.call(READ, AuthToken=token, Path="hidden")
+
+
 async def test_template_reads_work_without_a_leader_but_never_go_back_in_index(
     served, template
 ):

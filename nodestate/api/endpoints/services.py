@@ -19,7 +19,6 @@ from nodestate.api.call import (
     index_line,
     list_body,
     next_page_line,
-    no_effect,
     read_news,
     shared_list,
     written,
@@ -55,11 +54,11 @@ from nodestate.calls.changes import Interest
 from nodestate.calls.options import ALL_NAMESPACES
 from nodestate.calls.permissions import (
     ALLOCATION_READ,
-    ANY_TOKEN,
     NAMESPACE_READ_JOB,
     NODE_SECRET,
     OWN_AGENT,
     SERVICE_DELETE,
+    SERVICE_LIST,
     SERVICE_READ,
 )
 from nodestate.calls.problems import ProblemError, too_large
@@ -90,15 +89,10 @@ from nodestate.wire.services import (
 
 MISSING_NAME: Final = "missing service name"
 INVALID_URI: Final = "invalid URI"
-NOT_SHOWN: Final = "no service is shown: the token lacks namespace:read-job"
 
 
 async def list_services(call: HttpCall) -> Reply:
-    """Answer `GET /v1/services` with the services that the caller may see.
-
-    A token that may see no service gets a warning and no refusal, because earlier releases answer
-    any token.
-    """
+    """Answer `GET /v1/services` with the services that the caller may see."""
     options = await begin_read(call)
     namespace = request.read_namespace(call.query, may_be_all=True)
     # Any change of an instance wakes the reader, not only a change of names and tags: a proxy may
@@ -106,9 +100,6 @@ async def list_services(call: HttpCall) -> Reply:
     interest = Interest(SERVICES, namespace_services_key(namespace))
     state, headers = await read_news(call, options, registry.table_index, interest)
     permissions = call.identity().permissions
-    assert SERVICE_READ.is_met is not None
-    if not SERVICE_READ.is_met(permissions, call.query):
-        call.warn(NOT_SHOWN)
     is_task = claims_of(state, call.token()) is not None
     listed = registry.services_in(
         state, namespace, permissions.allows_services, is_for_task=is_task
@@ -126,12 +117,43 @@ async def list_failing_services(call: HttpCall) -> Reply:
     return call.json(registry.failing_in(state, namespace, is_seen), headers=headers)
 
 
-def _one_namespace(call: HttpCall) -> str:
-    """Return the request's namespace; `*` finds nothing, as in Nomad."""
-    namespace = request.read_namespace(call.query, may_be_all=True)
+def _namespaces(call: HttpCall, namespace: str) -> list[str]:
+    """Return `namespace`, or for `*` those whose services the caller may read now."""
+    is_seen = call.identity().permissions.allows_services
+    return registry.namespaces_in(call.backend.view.state(), namespace, is_seen)
+
+
+async def _instances_from_token(
+    call: HttpCall, namespace: str, shown: registry.Shown, count: int
+) -> list[ServiceInstance]:
+    """Return the service's instances from `next_token` on, by namespace and id.
+
+    If `count` is not 0, instances beyond that many may be left out.
+    """
+    name, backend = call.id_text, call.backend
+    token = call.query.get("next_token", "")
     if namespace == ALL_NAMESPACES:
-        call.warn(f"{no_effect('parameter', 'namespace')} unless it names one")
-    return namespace
+        first_namespace, _, first_id = token.partition(".")
+    else:
+        first_namespace, first_id = namespace, token.removeprefix(f"{namespace}.")
+    found: list[ServiceInstance] = []
+    for each in _namespaces(call, namespace):
+        if each < first_namespace:
+            continue
+        start_id = first_id if each == first_namespace else ""
+        state = backend.view.state()
+        if filter_text := call.query.get("filter", ""):
+            # Filter the whole service, and page afterwards. If nothing matches, the filter falls
+            # back on unreachable instances, which an empty last page would otherwise get.
+            matching = await registry.instances_matching(
+                state, each, name, filter_text, shown, backend.clock
+            )
+            found += (one for one in matching if one.id >= start_id)
+        else:
+            found += registry.instances_of(
+                state, each, name, start_id, count, shown=shown
+            )
+    return found
 
 
 async def read_service(call: HttpCall) -> Reply:
@@ -141,11 +163,11 @@ async def read_service(call: HttpCall) -> Reply:
         raise RequestError(INVALID_URI)
     if more:
         raise ProblemError(wrong_method(b"DELETE"))
-    query, backend, namespace = call.query, call.backend, _one_namespace(call)
+    query, backend = call.query, call.backend
+    namespace = request.read_namespace(query, may_be_all=True)
     choice = registry.parse_choice(query.get("choose", ""))
     wanted = filter_of(query.get("filter", ""), ServiceInstance)
     per_page = parse_per_page(query.get("per_page", ""))
-    first_id = query.get("next_token", "").removeprefix(f"{namespace}.")
     by_default = backend.config.services_healthy_only
     healthy = query.get("healthy") == "" or call.lenient_flag(
         "healthy", default=by_default
@@ -161,13 +183,16 @@ async def read_service(call: HttpCall) -> Reply:
         unheard = registry.unheard_for(backend.view.state(), claims)
         shown = shown._replace(unheard=unheard)
     if options.index:
-        is_whole = wanted is None and not per_page and not first_id
+        is_whole = wanted is None and not per_page and not query.get("next_token", "")
         interest = registry.interest_in(
             namespace, name, choice if is_whole else None, shown
         )
         await wait_for_news(call, options, interest, shown.index_in)
     if call.scan_gate is not None:
-        count = registry.instance_count(backend.view.state(), namespace, name)
+        count = sum(
+            registry.instance_count(backend.view.state(), each, name)
+            for each in _namespaces(call, namespace)
+        )
         if count > short_rows_max(records_per_step(query["filter"])):
             await call.wait_to_scan()
     # Set `own_id` only if it changes the answer, so that all other tasks share one answer.
@@ -179,21 +204,11 @@ async def read_service(call: HttpCall) -> Reply:
 
     async def make() -> tuple[bytes, Body]:
         headers = index_line(index())
-        state = backend.view.state()
-        if wanted is None:
-            count = per_page + 1 if per_page else 0
-            found = registry.instances_of(
-                state, namespace, name, first_id, count, shown=shown
-            )
-        else:
-            # Filter the whole service, and page afterwards. If nothing matches, the filter falls
-            # back on unreachable instances, which an empty last page would otherwise get.
-            matching = await registry.instances_matching(
-                state, namespace, name, query["filter"], shown, backend.clock
-            )
-            found = [one for one in matching if one.id >= first_id]
+        count = per_page + 1 if per_page else 0
+        found = await _instances_from_token(call, namespace, shown, count)
         if 0 < per_page < len(found):
-            headers += next_page_line(f"{namespace}.{found[per_page].id}")
+            following = found[per_page]
+            headers += next_page_line(f"{following.namespace}.{following.id}")
             del found[per_page:]
         parts = await encode_parts(
             backend.clock, registry.chosen(found, choice), encode
@@ -208,7 +223,7 @@ async def read_service(call: HttpCall) -> Reply:
 async def list_job_services(call: HttpCall) -> Reply:
     """Answer `GET /v1/job/:id/services`."""
     options = await begin_read(call)
-    key = JobKey((_one_namespace(call), call.id_text))
+    key = JobKey((request.read_namespace(call.query), call.id_text))
     interest = Interest(SERVICES, job_services_key(key))
     state, headers = await read_news(call, options, registry.table_index, interest)
     return await _reply(call, state, state.services_by_job.group(key), headers)
@@ -309,7 +324,7 @@ _DELETE_SERVICE: Final = write_of(
 _READ_SERVICE: Final = read_of(
     "List the instances of the service with this name",
     _INSTANCES,
-    NAMESPACE,
+    NAMESPACES,
     FILTER,
     flag(
         "healthy",
@@ -332,12 +347,8 @@ ROUTES: Final = (
         "/v1/services",
         "services.list",
         list_services,
-        ANY_TOKEN,
-        read_of(
-            "List the services of the namespaces in which the token has read-job",
-            list[NamespaceServices],
-            NAMESPACES,
-        ),
+        SERVICE_LIST,
+        read_of("List services, with their tags", list[NamespaceServices], NAMESPACES),
     ),
     Route(
         READS,
