@@ -5,6 +5,7 @@ from typing import Final
 from uuid import UUID
 
 from nodestate.api.call import HttpCall
+from nodestate.api.request import read_flag
 from nodestate.errors import RequestError
 from nodestate.model.text import NANOSECONDS, format_duration, parse_duration_ns
 from nodestate.model.variable import VariableLock
@@ -25,7 +26,8 @@ _MILLISECOND_NS: Final = 1_000_000
 
 def operation_of(call: HttpCall) -> str:
     """Return the request's lock parameter, empty if it has none."""
-    asked = [name for name in (ACQUIRE, RENEW, RELEASE, REVOKE) if name in call.query]
+    names = (ACQUIRE, RENEW, RELEASE, REVOKE)
+    asked = [name for name in names if read_flag(call.query, name)]
     if len(asked) > 1:
         raise RequestError(f"{asked[0]} and {asked[1]} cannot be asked for together")
     return asked[0] if asked else ""

@@ -40,6 +40,7 @@ from nodestate.wire.nodes import INDEX_CLUSTER_HEADER, REASON_CHARACTERS_MAX
 
 INVALID_WAIT: Final = "Invalid wait time"
 INVALID_INDEX: Final = "Invalid index"
+INVALID_CAS: Final = "Error parsing cas value: expected an index"
 ONE_NAMESPACE: Final = "namespace must be one, only lists take *"
 INDEX_MAX: Final = (1 << 64) - 1
 
@@ -120,11 +121,13 @@ def parse_read_options(query: Query, config: ServerConfig) -> ReadOptions:
 
 
 def read_mode(query: Query, config: ServerConfig) -> ReadOptions:
-    """Return the `ReadOptions` that `stale` and `consistent` ask for; `stale` wins."""
+    """Return the `ReadOptions` that `stale` and `consistent` ask for."""
     is_stale = read_flag(query, "stale")
     mode = bare_read(config)
     if "consistent" in query:
         mode = CONSISTENT_READ if read_flag(query, "consistent") else PLAIN_READ
+        if is_stale and mode.is_consistent:
+            raise RequestError("`stale` and `consistent` exclude each other")
     return STALE_READ if is_stale else mode
 
 
@@ -169,13 +172,15 @@ def _parse_wait(text: str, config: ServerConfig) -> float:
 
 def read_cas(query: Query) -> int | None:
     """Parse `?cas`; `None` makes the write unconditional."""
-    text = query.get("cas", "")
-    if not text:
+    text = query.get("cas")
+    if text is None:
         return None
+    if not text:  # as from `?cas=$INDEX` in a shell, with the variable unset
+        raise RequestError(INVALID_CAS)
     try:
         return parse_index(text)
     except RequestError:
-        raise RequestError("Error parsing cas value: expected an index") from None
+        raise RequestError(INVALID_CAS) from None
 
 
 def parse_index(text: str) -> int:

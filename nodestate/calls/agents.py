@@ -8,7 +8,7 @@ log line.
 External nodes have no agent, but are registered here too, because a batch may mix both kinds.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from hashlib import sha256
 from http import HTTPStatus
@@ -129,6 +129,7 @@ NO_REAL_AGENTS: Final = (
     "this cluster is a rehearsal or open to the network, "
     "and takes only simulated agents (real_agents_refused)"
 )
+REPEATED: Final = "an earlier entry of the batch has this {}"
 NO_EVENTS: Final = "no node events given"
 FORCED_DEADLINE_NS: Final = -1_000_000_000
 """The deadline for `Drain` without a strategy and for `?enable=true`: force the drain at once."""
@@ -275,6 +276,7 @@ async def register_many(
             judged.append(_judged(caller, one, may_write=may_write))
         else:
             judged.append(one)
+    judged = list(_without_repeats(judged))
     good = tuple(one for one in judged if isinstance(one, Registration))
     accepted = Accepted()
     ttls_ns: tuple[int, ...] = ()
@@ -313,6 +315,27 @@ def _judged(
         return _checked_registration(caller, sent)
     except RequestError as error:
         return NodeRegistered(id=sent.id, error=str(error))
+
+
+def _without_repeats(
+    judged: Iterable[Registration | NodeRegistered],
+) -> Iterator[Registration | NodeRegistered]:
+    """Yield a batch's entries, with an error in place of each that would replace an earlier one."""
+    keys: set[NodeKey] = set()
+    external_names: set[str] = set()
+    for one in judged:
+        if isinstance(one, NodeRegistered):
+            yield one
+        elif one.key in keys:
+            yield NodeRegistered(id=one.node.id, error=REPEATED.format("ID"))
+        elif one.node.external and one.node.name in external_names:
+            sent_id = "" if one.is_by_name else one.node.id
+            yield NodeRegistered(id=sent_id, error=REPEATED.format("Name"))
+        else:
+            keys.add(one.key)
+            if one.node.external:
+                external_names.add(one.node.name)
+            yield one
 
 
 def _batch_result(

@@ -1,33 +1,35 @@
 """Reads the nodes of a registration from parsed JSON, and finds the keys that have no effect.
 
-Nomad ignores `External`, `Address` and `TTL`. So a node that has all the fields which an agent must
-send is an ordinary node, whatever these three keys hold.
+An agent's node is another program's record, which may have keys that nodestate does not know. An
+external node is written for nodestate, and replaces the stored one: a misspelt key would erase a
+field, and is refused.
 """
 
 from collections.abc import Iterable, Iterator
 from difflib import get_close_matches
 from typing import Any, Final
 
+from nodestate.errors import RequestError
 from nodestate.model.decoding import (
     KEY_CHARACTERS_MAX,
     UNKNOWN_KEYS_MAX,
     keys_of,
     to_struct,
+    value_at,
 )
+from nodestate.model.text import excerpt
 from nodestate.wire.nodes import FullNode, NodeSent, NodeStub
 
-_REQUIRED_OF_ORDINARY: Final = ("id", "secretid", "name", "datacenter", "attributes")
 _ONLY_EXTERNAL: Final = frozenset({"external", "address", "ttl"})
 _ONLY_ORDINARY: Final = frozenset(
     {"httpaddr", "tlsenabled", "drivers", "hostvolumes", "hostnetworks", "cgroupparent"}
     | {"nodemaxallocs", "drain", "drainstrategy", "statusdescription"}
+    | {"resources", "reserved", "reservedresources"}
 )
-_FILLED_BY_READS: Final = frozenset({"resources", "reserved", "reservedresources"})
-"""More keys that an external node does not store. A read fills them in, so they are not reported as
-unused in a record that was read and sent back."""
-_KNOWN: Final = frozenset({*keys_of(FullNode), *keys_of(NodeStub)})
-"""All keys of a node, including those that servers set: clients send back records that they have
-read."""
+_KNOWN: Final = frozenset(
+    {*keys_of(FullNode), *keys_of(NodeStub), "allocated", "appliedkeys", "capacity"}
+)
+"""All keys that answers show of a node: clients send back records that they have read."""
 _MEANT: Final = {
     **{lower: key.name for lower, key in keys_of(NodeSent).items()},
     # What other inventories call these keys.
@@ -42,16 +44,24 @@ def _is_external(value: Any) -> bool:
     """Say whether a node is meant as external, even if its `External` has the wrong type."""
     if not isinstance(value, dict):
         return False
-    given = {key.lower(): part for key, part in value.items() if part is not None}
-    is_whole = all(map(given.get, _REQUIRED_OF_ORDINARY))
-    return given.get("external", False) is not False and not is_whole
+    return value_at(value, "External") not in (None, False)
 
 
 def read_node(value: Any, where: str = "Node") -> NodeSent:
     """Convert a node of either kind, or raise `RequestError`."""
-    if _is_external(value):
-        return to_struct(value, NodeSent, where)
-    return read_ordinary_node(value, where)
+    if not _is_external(value):
+        return read_ordinary_node(value, where)
+    sent = to_struct(value, NodeSent, where)
+    if not sent.name:
+        return sent  # `check_external` refuses it, and the missing name says more than a key
+    was_read = bool(value_at(value, "CreateIndex"))
+    for key, part in value.items():
+        lower = key.lower()
+        is_unused = lower not in _KNOWN or (lower in _ONLY_ORDINARY and not was_read)
+        if part and is_unused:
+            hint = hint_for(key) or "an external node has no such field"
+            raise RequestError(f"request body at {where}: field {excerpt(key)}: {hint}")
+    return sent
 
 
 def read_ordinary_node(value: Any, where: str = "Node") -> NodeSent:
@@ -66,20 +76,14 @@ def read_ordinary_node(value: Any, where: str = "Node") -> NodeSent:
 
 
 def unused_node_keys(values: Iterable[Any]) -> Iterator[str]:
-    """Yield each key that has a value but no effect, only once even if several nodes have it."""
+    """Yield each key of ordinary nodes that has a value but no effect, and each only once."""
     seen: set[str] = set()
     for value in values:
-        if not isinstance(value, dict):
+        if not isinstance(value, dict) or _is_external(value):
             continue
-        if not _is_external(value):
-            of_other_kind = _ONLY_EXTERNAL
-        elif "CreateIndex" in value:
-            of_other_kind = _ONLY_ORDINARY
-        else:
-            of_other_kind = _ONLY_ORDINARY | _FILLED_BY_READS
         for key, part in value.items():
             lower = key.lower()
-            is_unused = lower in of_other_kind or lower not in _KNOWN
+            is_unused = lower in _ONLY_EXTERNAL or lower not in _KNOWN
             if part and is_unused and lower not in seen:
                 yield key
                 seen.add(lower)
@@ -90,8 +94,6 @@ def unused_node_keys(values: Iterable[Any]) -> Iterator[str]:
 def hint_for(key: str) -> str:
     """Return advice on an unused key, or "". The search for a similar key is costly."""
     lower = key.lower()
-    if lower == "external":
-        return "a node with a SecretID is not external"
     if lower in _ONLY_EXTERNAL:
         return 'it needs "External": true, and no SecretID'
     if lower in _KNOWN:

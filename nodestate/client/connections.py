@@ -403,7 +403,7 @@ class Connections:
         parameters = {**self.everywhere, **request.parameters}
         is_consistent = request.parameters.get("consistent", "false") != "false"
         if is_consistent and "stale" not in request.parameters:
-            parameters.pop("stale", None)  # given both, a server would go by `stale`
+            parameters.pop("stale", None)  # a server refuses the two together
         query = urlencode(parameters, doseq=True)
         given, mark, ip = address.partition("#")
         text = f"{given}{request.path}?{query}".removesuffix("?")

@@ -115,7 +115,7 @@ def read_of_node(
 
 def _as_external(node: Mapping[str, object]) -> dict[str, object]:
     if value_at(node, "SecretID"):
-        # The servers would register a whole node with a secret as an ordinary one.
+        # Servers of 0.12.0 would register a whole node with a secret as an ordinary one.
         raise RequestError("an external node has no SecretID")
     return {**with_plain_times(node), "External": True}
 

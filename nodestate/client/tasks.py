@@ -131,12 +131,12 @@ class Tasks(Part):
         """Set keys of a node's metadata, and keep the others; a value of `None` removes the key.
 
         A real agent keeps its node's metadata itself. The node's record then shows the change a
-        little later, no reason is kept, and `cas` or `idempotency_key` raises `RequestError`.
+        little later, and `reason`, `cas` or `idempotency_key` raises `RequestError`.
         """
         node = await Nodes(self._calls).read(node_id, Query(consistent=True))
-        if node.has_real_agent and (cas is not None or idempotency_key):
+        if node.has_real_agent and (reason or cas is not None or idempotency_key):
             raise RequestError(
-                "the node's agent keeps its metadata, and takes no cas or idempotency key"
+                "the node's agent keeps its metadata, and takes no reason, cas or idempotency key"
             )
         reply = await self._calls.change(
             path_of("client", "metadata"),

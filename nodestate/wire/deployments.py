@@ -51,7 +51,7 @@ class PauseSent(DeploymentSent, frozen=True, kw_only=True):
 
 
 class PromotionSent(DeploymentSent, frozen=True, kw_only=True):
-    """The task groups whose canaries to promote; `All` overrides `Groups`."""
+    """The task groups whose canaries to promote: either `All`, or `Groups`."""
 
     all: bool = False
     groups: list[str] | None = None
@@ -67,23 +67,23 @@ class HealthSent(DeploymentSent, frozen=True, kw_only=True):
 
 
 class RevertSent(StrictBody, frozen=True, kw_only=True):
-    """The job version to revert to, and optionally the expected current version."""
+    """The required `JobVersion` to revert to, and optionally the expected current version."""
 
     decisive_key: ClassVar[str] = "JobVersion"
 
     job_id: str = ""
-    job_version: int = 0
+    job_version: int | None = None
     enforce_prior_version: int | None = None
     namespace: str = ""
 
 
 class StabilitySent(StrictBody, frozen=True, kw_only=True):
-    """A job version to mark as stable or unstable."""
+    """The required `JobVersion` to mark as stable or unstable."""
 
     decisive_key: ClassVar[str] = "JobVersion"
 
     job_id: str = ""
-    job_version: int = 0
+    job_version: int | None = None
     stable: bool = False
     namespace: str = ""
 

@@ -638,8 +638,7 @@ class DrainShown(Record, frozen=True, kw_only=True):
 
     `deadline` is when the drain is forced, if ever; `forced` says that this time has come.
     `preview` says where the allocations would go. It is there only with `room=true`, and not
-    in a blocking query or if the server is at a limit of previews. `missing` is there only
-    with `missing=true`.
+    if the server is at a limit of previews. `missing` is there only with `missing=true`.
     """
 
     node_id: str = ""

@@ -57,6 +57,11 @@ class VariableSent(StrictBody, frozen=True, kw_only=True):
     path: str = ""
     modify_time: int = 0
 
+    @property
+    def was_read(self) -> bool:
+        """Say whether this is a variable, or its lock, that a client has read and sends back."""
+        return bool(self.modify_time or (self.lock and self.lock.index))
+
     @override
     def __repr__(self) -> str:
         return f"VariableSent(path={self.path!r})"

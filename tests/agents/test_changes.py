@@ -275,16 +275,14 @@ async def test_a_read_without_a_cursor_gets_whole_lists_and_no_feed(api):
     assert not api.services.feeds._feeds
 
 
-async def test_a_read_at_an_index_gets_the_whole_list_and_leaves_the_cursor_valid(api):
-    ids = await place(api, "job", 2)
+async def test_a_read_of_the_past_refuses_a_cursor_and_leaves_the_cursor_valid(api):
+    await place(api, "job", 2)
     *_, cursor = await read(api)
     index = api.services.view.applied_index()
 
     answer = await api.get(f"{LIST}?since={cursor}&at_index={index}", OWN)
 
-    assert sorted(answer.each("ID")) == sorted(ids)
-    assert "since" in answer.headers["x-nodestate-warning"]
-    assert "x-nodestate-cursor" not in answer.headers
+    assert (answer.status, "since" in answer.text) == (400, True)
     assert await read(api, cursor) == ([], True, cursor)
 
 

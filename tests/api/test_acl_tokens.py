@@ -248,9 +248,7 @@ async def test_a_token_update_keeps_the_secret_accessor_and_creation_fields(acls
     token = await acls.token("reader")
     acls.api.clock.suspend(100)
 
-    answer = await change(
-        acls, token, Name="new", Policies=["a", "b"], SecretID=CHOSEN, CreateIndex=7
-    )
+    answer = await change(acls, token, Name="new", Policies=["a", "b"], CreateIndex=7)
 
     changed = answer.json
     assert answer.index == changed["ModifyIndex"] == table_index(acls)

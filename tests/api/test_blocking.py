@@ -432,7 +432,7 @@ async def test_a_consistent_blocking_query_gets_503_if_the_leader_is_lost(api):
     ("settings", "query", "count"),
     [
         ({}, "", 1), ({}, "?pretty", 1), ({}, "?stale=false", 1), ({}, "?stale", 0),
-        ({}, "?consistent=0", 0), ({}, "?consistent&stale", 0),
+        ({}, "?consistent=0", 0),
         ({"read_consistency": "default"}, "", 0), ({"read_consistency": "default"}, "?consistent", 1),
     ],
 )  # fmt: skip

@@ -423,11 +423,8 @@ async def test_a_report_cannot_use_the_servers_name_as_its_source(
 
     answer = await guarded.put(f"{NODE_PATH}/condition/{name}", caller, body)
 
-    node = guarded.api.replica.state().nodes[KEY]
-    assert answer.status == 200
-    assert "only the servers" in answer.headers[WARNING]
-    assert (node.condition(name).source, node.condition(name).healthy) == ("", False)
-    assert not node.is_unreachable
+    assert (answer.status, "only the servers" in answer.text) == (400, True)
+    assert guarded.api.replica.state().nodes[KEY].condition(name) is None
 
 
 async def test_a_report_named_unreachable_is_stored_with_a_warning(api):
@@ -460,7 +457,7 @@ async def test_a_report_is_answered_though_its_node_is_purged_right_after_it(
     ("method", "body"), [("PUT", {"Healthy": True}), ("DELETE", None)]
 )
 @pytest.mark.parametrize("headers", [None, {"Idempotency-Key": "k"}])
-async def test_a_write_to_the_servers_unreachable_condition_warns_of_no_effect(
+async def test_a_write_to_the_servers_unreachable_condition_is_refused(
     api, method, body, headers
 ):
     suspect(api)
@@ -468,8 +465,7 @@ async def test_a_write_to_the_servers_unreachable_condition_warns_of_no_effect(
 
     answer = await api.ask(method, UNREACHABLE, body, headers)
 
-    assert answer.status == 200
-    assert "has no effect" in answer.headers[WARNING]
+    assert (answer.status, "has no effect" in answer.text) == (409, True)
     assert await conditions(api) == before
 
 
@@ -481,7 +477,7 @@ async def test_a_first_registration_cannot_set_the_unreachable_condition(api):
     assert "Conditions" not in await api.read(OTHER_ID)
 
 
-async def test_a_nodes_own_unreachable_report_is_accepted_during_and_after_suspicion(
+async def test_a_nodes_own_unreachable_report_is_accepted_again_after_suspicion(
     guarded,
 ):
     api, report = guarded.api, {"Healthy": False, "Source": "ping"}
@@ -490,8 +486,7 @@ async def test_a_nodes_own_unreachable_report_is_accepted_during_and_after_suspi
 
     while_suspected = await guarded.put(UNREACHABLE, SECRET, report)
 
-    assert while_suspected.status == 200
-    assert "has no effect" in while_suspected.headers[WARNING]
+    assert while_suspected.status == 409
     assert api.replica.state().nodes[KEY].is_unreachable
 
     api.replica.apply(SuspectNodes(at_ns=2, keys=(), heard=(KEY,), seed=bytes(16)))

@@ -164,7 +164,8 @@ async def test_scaling_policies_are_listed_by_page_and_by_namespace(api):
 
 
 @pytest.mark.parametrize(
-    ("action", "body"), [("scale", {**GROUP, "Count": 2}), ("revert", {"JobID": "web"})]
+    ("action", "body"),
+    [("scale", {**GROUP, "Count": 2}), ("revert", {"JobID": "web", "JobVersion": 0})],
 )
 async def test_scale_and_revert_are_refused_while_job_registration_is_rejected(
     api, action, body

@@ -356,7 +356,6 @@ async def test_a_preview_of_losing_all_nodes_finds_no_room_for_their_allocations
 
 async def test_the_drain_view_has_no_preview_unless_one_is_requested(working):
     assert "Preview" not in await view(working)
-    assert "Preview" not in await view(working, "?index=1&room=true")
 
 
 @pytest.mark.sweep

@@ -56,7 +56,7 @@ async def test_concurrent_registrations_of_one_name_make_one_external_node(api):
     assert not api.replica.state().node_secrets
 
 
-async def test_each_free_text_is_stored_or_gets_a_warning(api):
+async def test_each_free_text_is_stored_or_refused(api):
     fields = msgspec.structs.fields(NodeSent)
     texts = {one.encode_name for one in fields if one.type is str}
     free_texts = texts - {"ID", "SecretID", "Status", "SchedulingEligibility"}
@@ -65,8 +65,10 @@ async def test_each_free_text_is_stored_or_gets_a_warning(api):
         for text in ("first", "second"):
             answer = await register(api, name=key, **{key: text})
 
-            node = await api.read(answer.json["ID"])
-            assert node.get(key) == text or key in warning(answer), (key, text)
+            if answer.status == 200:
+                assert (await api.read(answer.json["ID"]))[key] == text
+            else:
+                assert key in answer.text
 
 
 async def test_an_external_update_keeps_the_fields_that_the_servers_own(api):
@@ -110,15 +112,12 @@ async def test_an_id_renames_a_node_but_cannot_take_another_nodes_name(api):
     assert (await register(api, Name="db2")).json["ID"] == NODE_ID
 
 
-async def test_cas_applies_only_to_a_single_external_registration(api):
+async def test_cas_applies_to_an_external_registration(api):
     assert (await register(api, "?cas=7")).status == 409
     first = await register(api, "?cas=0")
     missed = await register(api, "?cas=0")
     assert (missed.status, missed.json["ModifyIndex"]) == (409, first.index)
     assert (await register(api, f"?cas={first.index}", TTL="1m")).index > first.index
-    batch = await api.put(f"{NODES}?cas=0", {"Nodes": [external_body(), node_body()]})
-    assert errors(batch) == ["cas is for one Node, not for Nodes", ""]
-    assert "cas" in warning(await api.put(f"{NODES}?cas=x", {"Node": node_body()}))
 
 
 async def test_a_node_switches_between_external_and_ordinary_only_after_a_purge(api):
@@ -165,10 +164,8 @@ async def test_an_invalid_external_node_field_is_named_and_fails_no_other_node_o
 
 
 async def test_a_batch_says_which_nodes_have_changed(api):
-    answer = await api.put(NODES, {"Nodes": [external_body(), external_body()]})
+    await api.put(NODES, {"Nodes": [external_body()]})
 
-    first, second = answer.json["Results"]
-    assert first["ID"] == second["ID"]
     again = await api.put(NODES, {"Nodes": [external_body(), external_body("db2")]})
     assert [one["Index"] for one in again.json["Results"]] == [0, again.index]
 
@@ -200,7 +197,7 @@ async def test_filters_and_fields_work_for_external_and_ordinary_nodes(api):
 # Warnings
 
 
-@pytest.mark.parametrize("key", ["External", "Address", "TTL"])
+@pytest.mark.parametrize("key", ["Address", "TTL"])
 async def test_external_only_fields_on_an_ordinary_node_are_dropped_with_a_warning(
     api, key
 ):
@@ -211,18 +208,12 @@ async def test_external_only_fields_on_an_ordinary_node_are_dropped_with_a_warni
 
 
 async def test_a_node_with_a_secret_is_told_why_it_is_not_external(api):
-    assert warning(await api.register(External=True)).endswith(
-        ": a node with a SecretID is not external"
-    )
     assert 'it needs "External": true' in warning(await api.register(TTL="5m"))
 
 
 async def test_an_unknown_key_gets_a_spelling_suggestion(api):
     for key, meant in {"Mtea": "Meta", "Tags": "Meta", "Class": "NodeClass"}.items():
         assert warning(await api.register(**{key: "x"})).endswith(f'mean "{meant}"?')
-    assert warning(await register(api, **{"ü\r\n": 1})).endswith("no effect here")
-    assert "Node.HTTPAddr" in warning(await register(api, HTTPAddr="a:1"))
-    assert "Node.Resources" in warning(await register(api, Resources={"CPU": 1}))
     misspelt = await api.put(NODES, {"Node": {"Name": "a", "Extrenal": True}})
     assert 'did you mean "External"?' in misspelt.text
 
@@ -248,7 +239,7 @@ async def test_a_simulated_agent_gets_no_warning(api):
 
 
 async def test_the_warnings_of_a_batch_are_limited(api):
-    nodes = [external_body(f"m{n}", Tags=["a"], **{f"k{n}": 1}) for n in range(100)]
+    nodes = [node_body() | {"Tags": ["a"], f"k{n}": 1} for n in range(100)]
 
     assert warning(await api.put(NODES, {"Nodes": nodes})) == "54 more warnings"
 
@@ -268,9 +259,7 @@ async def test_only_node_write_registers_and_strangers_learn_no_name(
 
     for kind in KINDS.keys() - {"write", "management"}:
         known, new = [
-            await guarded.put(
-                f"{NODES}?cas=0", KINDS[kind], {"Node": node, "JoinSecret": SECRET}
-            )
+            await guarded.put(f"{NODES}?cas=0", KINDS[kind], {"Node": node})
             for node in nodes
         ]
         assert told(known) == told(new) == (403, new.text)
@@ -355,24 +344,72 @@ async def test_the_history_credits_an_external_registration_to_its_caller(api, g
         assert (newest["Actor"], newest["Reason"]) == expected
 
 
-async def test_a_batch_warns_of_two_machines_with_one_name(api):
-    nodes = [external_body("db1", Address="a"), external_body("db2")]
-    assert warning(await api.put(NODES, {"Nodes": nodes})) == ""
+@pytest.mark.parametrize(
+    ("second", "key"),
+    [
+        (external_body("db1", Address="b"), "Name"),
+        (external_body("db3", ID=NODE_ID.upper(), Address="b"), "ID"),
+        (node_body(), "ID"),
+    ],
+)
+async def test_an_entry_that_would_replace_an_earlier_one_of_its_batch_gets_an_error(
+    api, second, key
+):
+    nodes = [
+        external_body("db1", ID=NODE_ID, Address="a"),
+        second,
+        external_body("db2"),
+    ]
 
-    nodes.append(external_body("db1", Address="b"))
     answer = await api.put(NODES, {"Nodes": nodes})
 
-    node_id = answer.json["Results"][0]["ID"]
-    assert f"2 entries have the Name of node {node_id}" in warning(answer)
-    assert (await api.read(node_id))["Address"] == "b"
+    assert errors(answer) == ["", f"an earlier entry of the batch has this {key}", ""]
+    assert (await api.read())["Address"] == "a"
 
 
-@pytest.mark.parametrize("is_external", [False, True])
-async def test_a_refused_registration_costs_no_spelling_hints(
-    guarded, monkeypatch, is_external
+@pytest.mark.parametrize(
+    ("fields", "advice"),
+    [
+        ({"Metadata": {"a": "2"}}, 'did you mean "Meta"?'),
+        ({"HTTPAddr": "a:1"}, "an external node does not store this field"),
+        ({"Resources": {"CPU": 1}}, "an external node does not store this field"),
+        ({"zzz": 1}, "an external node has no such field"),
+    ],
+)
+async def test_an_unknown_key_is_refused_and_erases_nothing_of_an_external_node(
+    api, fields, advice
 ):
+    await register(api, ID=NODE_ID, Meta={"a": "1"})
+    before = await api.read()
+
+    alone = await register(api, **fields)
+    (in_batch,) = errors(await api.put(NODES, {"Nodes": [external_body(**fields)]}))
+
+    (key,) = fields
+    assert alone.status == 400
+    assert alone.text.endswith(f'"{key}": {advice}')
+    assert in_batch.endswith(f'"{key}": {advice}')
+    assert await api.read() == before
+
+
+async def test_a_draining_external_node_can_be_sent_back_as_each_answer_shows_it(api):
+    await register(api, ID=NODE_ID)
+    await api.put(f"{NODE_PATH}/drain", {"DrainSpec": {}})
+    some = f"{NODES}?fields=Name,External,Capacity,Allocated,AppliedKeys"
+
+    for shown in (
+        await api.read(),
+        *(await api.get(NODES)).json,
+        *(await api.get(some)).json,
+    ):
+        answer = await api.put(NODES, {"Node": shown})
+
+        assert (answer.status, answer.index) == (200, 0)
+
+
+async def test_a_refused_registration_costs_no_spelling_hints(guarded, monkeypatch):
     unknown = {f"unknown{number}": 1 for number in range(64)}
-    node = external_body() if is_external else registration(UNKNOWN_ID, SECRET)["Node"]
+    node = registration(UNKNOWN_ID, SECRET)["Node"]
     node |= {"Mtea": 1, **unknown, "DrainStrategy": {"Deadline": 1, **unknown}}
     monkeypatch.delattr("difflib.SequenceMatcher")
 

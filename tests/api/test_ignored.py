@@ -308,14 +308,9 @@ async def test_a_request_with_an_index_blocks_or_gets_a_warning(make_api):
         ("GET", "/v1/nodes?filter=Name==a;b", None, UNREADABLE),
         ("GET", "/v1/nodes?prefix=ab&prefix=cd", None, 'parameter "prefix" has no effect here when it is repeated'),
         ("GET", "/v1/metrics?region=mars", None, 'parameter "region" has no effect here'),
-        ("GET", "/v1/metrics?format=xml", None, 'parameter "format" has no effect here unless it is prometheus'),
         ("DELETE", "/v1/job/web?purge", None, 'parameter "purge" has no effect here without a value'),
         ("DELETE", "/v1/job/web", {"Purge": True}, UNREAD_BODY),
-        ("PUT", "/v1/operator/scheduler/configuration?cas=", {}, 'parameter "cas" has no effect here without a value'),
-        ("PUT", f"{NODE_PATH}/purge", {"Raeson": "old"}, UNREAD_BODY),
-        ("PUT", f"{NODE_PATH}/drain?enable=true", {"Meta": {"a": "b"}}, UNREAD_BODY),
         ("PUT", f"{NODE_PATH}/drain", {"DrainSpec": {"Force": True}}, 'field "DrainSpec.Force" has no effect here'),
-        ("PUT", "/v1/jobs", {"Job": job_body(), "JobModifyIndex": 3}, 'field "JobModifyIndex" has no effect here without EnforceIndex'),
         ("PUT", "/v1/jobs", {"Job": job_body(VaultToken="s3cr3t")}, 'field "Job.VaultToken" has no effect here'),
         ("PUT", "/v1/validate/job", {"Job": job_body(), "EnforceIndex": True}, 'field "EnforceIndex" has no effect here'),
     ],
@@ -334,16 +329,6 @@ async def test_warnings_for_a_repeated_url_depend_on_the_method(api):
         assert await warnings_of(api, "GET", path, None) == (200, [])
         assert await warnings_of(api, "PUT", path, {"Name": "gpu"}) == warned
         assert (await warnings_of(api, "GET", "/v1/nodes?unknown=1", None))[1]
-
-
-async def test_a_secret_id_without_an_accessor_id_gets_a_warning(guarded_by_manager):
-    api, headers = guarded_by_manager
-    body = {"Type": "management", "SecretID": MANAGER}
-
-    assert await warnings_of(api, "PUT", "/v1/acl/token", body, headers) == (
-        200,
-        ['field "SecretID" has no effect here without AccessorID'],
-    )
 
 
 async def test_a_record_that_is_written_back_has_no_warning(guarded_by_manager):
@@ -423,7 +408,6 @@ async def test_the_client_logs_each_warning_once(api, caplog):
         (f"{NODE_PATH}/eligibility?eligibility=ineligible", {}, "eligibility"),
         ("/v1/nodes", {"Name": "x"}, "Name"),
         ("/v1/nodes", {"Node": {"ID": "x", "Datacentre": "a"}}, "Node.Datacentre"),
-        ("/v1/nodes", {"Node": {"External": True, "Nmae": "a"}}, "Node.Nmae"),
     ],
 )  # fmt: skip
 async def test_a_400_keeps_its_warnings(api, path, body, name):

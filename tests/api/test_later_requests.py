@@ -81,27 +81,14 @@ async def test_preserve_resources_keeps_cpu_and_memory_but_takes_the_new_ports(a
     assert (resources[0].memory_mb, len(resources[0].networks)) == (64, 1)
 
 
-@pytest.mark.parametrize(
-    ("sent", "priority", "warnings"),
-    [
-        ({"Priority": 80}, 80, 0),
-        ({"Priority": 0}, 60, 0),
-        ({"Priority": 500}, 60, 1),
-        ({"Priority": -1}, 60, 1),
-        ({"Priority": "80"}, 60, 1),
-        ({"Priorty": 80}, 60, 1),
-    ],
-)
-async def test_a_dispatch_takes_a_valid_priority_and_warns_of_an_invalid_priority(
-    api, sent, priority, warnings
-):
+@pytest.mark.parametrize(("sent", "priority"), [(80, 80), (0, 60)])
+async def test_a_dispatch_takes_its_own_priority_or_the_jobs(api, sent, priority):
     await submit(api, "print", **PRINT)
 
-    status, warned = await warnings_of(api, "PUT", "/v1/job/print/dispatch", sent)
+    await api.put("/v1/job/print/dispatch", {"Priority": sent})
 
     [evaluation] = api.replica.state().evaluations.values()
     child = api.replica.state().jobs["default", evaluation.job_id]
-    assert (status, len(warned)) == (200, warnings)
     assert (child.priority, evaluation.priority) == (priority, priority)
 
 
@@ -118,9 +105,6 @@ async def test_diff_version_compares_each_version_with_the_named_version(api):
     assert changes == [[("10", "30")], [("10", "20")], []]
     for plain in f"{path}0", "/v1/job/web/versions":
         assert await warnings_of(api, "GET", plain) == (200, [])
-    for unknown in "9", "x":
-        status, [warning] = await warnings_of(api, "GET", path + unknown)
-        assert (status, "no such version" in warning) == (200, True)
 
 
 @pytest.mark.sweep

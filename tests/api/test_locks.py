@@ -151,13 +151,6 @@ async def test_a_holders_write_needs_no_read_index(api):
     assert not api.replica.linearizable_deadlines_s
 
 
-async def test_a_lock_in_the_body_without_lock_acquire_gets_a_warning(api):
-    answer = await api.put(PATH, ITEMS | {"Lock": {"TTL": "15s"}})
-
-    assert "lock-acquire" in answer.headers["x-nodestate-warning"]
-    assert (answer.status, lease(api)) == (200, None)
-
-
 async def test_only_the_holder_sees_the_lock_id_and_a_renewal_sends_no_event(api):
     async with streaming(api, "topic=Variable") as stream:
         held = await acquire(api)
@@ -194,7 +187,7 @@ async def test_a_replayed_acquisition_renews_the_lock_or_is_refused_after_expiry
 
 
 async def test_a_releases_items_are_not_part_of_its_idempotency_fingerprint(api):
-    held, key = await acquire(api), {"Idempotency-Key": "k"}
+    held, key = await acquire(api, ITEMS), {"Idempotency-Key": "k"}
 
     for body in (held | ITEMS, held):
         answer = await api.ask("PUT", f"{PATH}?lock-release", json.dumps(body), key)

@@ -6,14 +6,11 @@ import json
 
 import pytest
 
-from nodestate.api.request import BODY_S_MAX
-from tests.api.conftest import NODE_PATH, UNKNOWN_ID, read_answer, request_bytes
+from tests.api.conftest import NODE_PATH, request_bytes
 from tests.build import job_body
 
 HOUR_NS = 3_600_000_000_000
-FORCED_NS = -1_000_000_000
 GENTLE = {"DrainSpec": {"Deadline": HOUR_NS, "IgnoreSystemJobs": True}}
-UNREAD = "the request body has no effect here"
 ONE = b'{"Node": {"External": true, "Name": "one"}}'
 
 
@@ -99,14 +96,6 @@ async def test_other_routes_warn_once_of_a_second_object(api, path, body):
     ])  # fmt: skip
 
 
-async def test_an_ignored_body_in_chunks_is_warned_of(api):
-    await api.register()
-    chunked = {"Transfer-Encoding": "chunked"}
-    head = request_bytes("PUT", f"{NODE_PATH}/purge", headers=chunked)
-
-    assert await send(api, head + b'8\r\n{"a": 1}\r\n0\r\n\r\n') == (200, [UNREAD])
-
-
 @pytest.mark.parametrize("key", ["DrainSpec", "drainspec"])
 async def test_a_body_that_also_starts_a_drain_overrides_the_enable_parameter(api, key):
     await api.register()
@@ -120,82 +109,22 @@ async def test_a_body_that_also_starts_a_drain_overrides_the_enable_parameter(ap
 
 
 @pytest.mark.parametrize(
-    ("body", "eligibility", "warning_count"),
+    ("body", "eligibility"),
     [
-        ({"DrainSpec": None}, "ineligible", 0),
-        ({"DrainSpec": None, "MarkEligible": True}, "eligible", 0),
-        ({}, "eligible", 0),
-        ("null", "eligible", 0),
-        (None, "eligible", 0),
-        ({"MarkEligible": False}, "eligible", 1),
-        (GENTLE, "eligible", 2),
+        ({"DrainSpec": None}, "ineligible"),
+        ({"DrainSpec": None, "MarkEligible": True}, "eligible"),
+        ({}, "eligible"),
+        ("null", "eligible"),
+        (None, "eligible"),
     ],
 )
-async def test_only_a_body_that_also_ends_a_drain_overrides_enable_false(
-    api, body, eligibility, warning_count
+async def test_a_body_that_also_ends_a_drain_overrides_enable_false(
+    api, body, eligibility
 ):
     await api.register()
     await api.put(f"{NODE_PATH}/drain", GENTLE)
 
-    status, warnings = await put(api, f"{NODE_PATH}/drain?enable=false", body)
+    assert await put(api, f"{NODE_PATH}/drain?enable=false", body) == (200, [])
 
     node = await api.read()
-    assert (status, len(warnings)) == (200, warning_count)
     assert (node["Drain"], node["SchedulingEligibility"]) == (False, eligibility)
-
-
-@pytest.mark.parametrize(
-    ("body", "headers", "cause"),
-    [
-        ({"DrainSpec": None}, None, "the opposite"),
-        ("{", None, "cannot be read"),
-        ("[]", None, "cannot be read"),
-        ({"DrainSpec": {"Deadline": "1h"}}, None, "cannot be read"),
-        (GENTLE | {"NodeID": UNKNOWN_ID}, None, "cannot be read"),
-        (GENTLE | {"Reason": "x" * 513}, None, "cannot be read"),
-        (GENTLE | {"Meta": {"a": "x" * 5000}}, None, "cannot be read"),
-        (GENTLE, {"Content-Encoding": "gzip"}, "cannot be read"),
-    ],
-)
-async def test_the_enable_parameter_overrides_a_contradicting_or_invalid_drain_body(
-    make_api, body, headers, cause
-):
-    api = await make_api(body_bytes_max=4096)
-    await api.register()
-
-    status, warnings = await put(api, f"{NODE_PATH}/drain?enable=true", body, headers)
-
-    assert status == 200
-    assert cause in warnings[0]
-    assert (await api.read())["DrainStrategy"]["Deadline"] == FORCED_NS
-
-
-async def test_the_enable_parameter_applies_if_the_drain_body_never_arrives(api, skip):
-    await api.register()
-    headers = {"Content-Length": "2", "Expect": "100-continue"}
-
-    async with api.connected() as (reader, writer):
-        writer.write(request_bytes("PUT", f"{NODE_PATH}/drain?enable=1", None, headers))
-        assert (await read_answer(reader)).status == 100
-        await api.clock.step(BODY_S_MAX)
-        await skip(BODY_S_MAX)
-        answer = await read_answer(reader)
-
-    assert (answer.status, answer.headers["connection"]) == (200, "close")
-    assert "cannot be read" in answer.headers["x-nodestate-warning"]
-
-
-@pytest.mark.parametrize(
-    ("first", "second", "is_replayed"),
-    [(GENTLE, GENTLE, True), (GENTLE, {"DrainSpec": {}}, False), ("{", None, True)],
-)
-async def test_a_drain_body_is_in_the_idempotency_fingerprint_only_if_it_overrides_enable(
-    api, first, second, is_replayed
-):
-    await api.register()
-    path, key = f"{NODE_PATH}/drain?enable=true", {"Idempotency-Key": "k"}
-    await api.ask("PUT", path, first, key)
-
-    answer = await api.ask("PUT", path, second, key)
-
-    assert ("idempotency-replayed" in answer.headers) == is_replayed

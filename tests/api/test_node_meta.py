@@ -196,7 +196,7 @@ async def test_a_real_agents_registration_drops_applied_keys_and_blocks_new_ones
     for answer in await api.get(PATH), await apply(api, {"a": None}):
         assert (answer.status, answer.text) == (404, "No path to node")
     async with Client(f"http://127.0.0.1:{api.port}") as client:
-        with pytest.raises(RequestError, match="takes no cas"):
+        with pytest.raises(RequestError, match="takes no reason, cas"):
             await client.tasks.apply_node_meta(NODE_ID, {"a": "b"}, cas=1)
     state = api.replica.state()
     late = ApplyNodeMeta(at_ns=1, key=KEY, meta={"a": "b"}, seed=b"s")

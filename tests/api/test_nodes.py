@@ -383,17 +383,6 @@ async def test_the_reason_in_the_body_overrides_the_header_and_has_a_limit(api, 
     )
 
 
-async def test_an_idempotent_purge_compares_only_the_reason_of_its_body(api):
-    await api.register()
-
-    answers = [
-        (await api.ask("PUT", f"{NODE_PATH}/purge", body, {"Idempotency-Key": "k"}))
-        for body in (None, "garbage", {"Reason": "sold"})
-    ]
-
-    assert [one.status for one in answers] == [200, 200, 422]
-
-
 async def test_a_purged_node_is_gone(api):
     await api.register()
 
@@ -523,11 +512,11 @@ async def test_a_body_for_the_same_node_is_fine(api, tail):
         *((word, False) for word in ("false", "False", "0", "f")),
     ],
 )
-async def test_the_legacy_enable_parameter_ignores_a_bad_body(api, word, drains):
+async def test_the_legacy_enable_parameter_needs_no_body(api, word, drains):
     await api.register()
     await api.put(f"{NODE_PATH}/eligibility", {"Eligibility": "ineligible"})
 
-    answer = await api.put(f"{NODE_PATH}/drain?enable={word}", "not JSON")
+    answer = await api.put(f"{NODE_PATH}/drain?enable={word}")
 
     node = await api.read()
     assert (answer.status, node["Drain"]) == (200, drains)

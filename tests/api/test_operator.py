@@ -664,7 +664,7 @@ async def test_a_cluster_can_be_closed_to_new_jobs(api):
 # Settings that are as they are: what is sent is held to them; and the index of the rest.
 
 
-@pytest.mark.parametrize(("text", "cas"), [("", None), ("0", 0), ("7", 7)])
+@pytest.mark.parametrize(("text", "cas"), [("0", 0), ("7", 7)])
 def test_read_cas_parses_the_cas_parameter(text, cas):
     assert read_cas({"cas": text}) == cas
 

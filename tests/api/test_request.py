@@ -122,13 +122,13 @@ def test_an_invalid_index_is_refused(text):
         ({"consistent": "false"}, "consistent", False, False),
         ({"stale": ""}, "consistent", False, True),
         ({"stale": "false"}, "consistent", True, False),
-        ({"stale": "", "consistent": ""}, "default", False, True),
+        ({"stale": "", "consistent": "false"}, "default", False, True),
     ],
 )
 def test_a_reads_mode_comes_from_stale_then_consistent_then_the_read_consistency_setting(
     query, mode, is_consistent, is_stale
 ):
-    """The setting is for reads that do not say; stale beats consistent."""
+    """The setting is for reads that do not say."""
     config = ServerConfig(read_consistency=mode)
 
     options = parse_read_options(query, config)

@@ -54,21 +54,6 @@ async def test_the_drains_node_event_records_start_first(api, path, key):
     assert event["Details"]["start_first"] == "true"
 
 
-@pytest.mark.parametrize(("path", "key"), WAYS)
-async def test_a_forced_drain_warns_that_it_cannot_start_first(api, path, key):
-    await api.register()
-
-    async def warning(spec):
-        answer = await api.put(f"{NODE_PATH}/{path}", {key: spec})
-        return answer.headers.get("x-nodestate-warning")
-
-    assert await warning(FIRST | {"Deadline": -1}) == (
-        "StartFirst has no effect: a negative Deadline stops all at once"
-    )
-    assert await warning(FIRST | {"Deadline": 0}) is None
-    assert await warning({"Deadline": -1}) is None
-
-
 async def test_one_of_several_holds_is_enough_to_start_first(api):
     await api.register()
     await api.put(f"{NODE_PATH}/hold/patient", {"Drain": FIRST})

@@ -125,69 +125,43 @@ async def test_the_node_id_parameter_selects_the_nodes_to_give_up(
     assert WARNING not in answer.headers
 
 
-@pytest.mark.parametrize(
-    ("query", "body"),
-    [
-        (f"node_id={NODE_ID},{UNKNOWN_ID}", None),
-        (f"node_id=web2&node_id={NODE_ID}", None),
-        (f"node_id={NODE_ID}&node={OTHER_ID}", None),
-        (f"node_id={OTHER_ID}", {"NodeIDs": [NODE_ID]}),
-    ],
-)
-async def test_a_named_node_that_is_not_given_up_gets_a_warning_header(
-    api, query, body
-):
-    answer = await api.put(f"{PATH}?{query}", body)
-
-    assert (answer.status, in_doubt(api)) == (200, ["web2"])
-    assert WARNING in answer.headers
-
-
 @pytest.mark.sweep
 @pytest.mark.parametrize(
     ("query", "body"),
     [
+        ("", {"NodeIDs": None}),
+        ("", {"NodeIDs": None, "NodeID": "web1"}),
+        ("", {"NodeIDs": [NODE_ID], "nodeids": None}),
+        (f"node_id={OTHER_ID}", {"NodeIDs": [NODE_ID]}),
+        (f"node_id=web2&node_id={NODE_ID}", None),
         ("node_id=", None),
         ("node_id", None),
         ("node_id=,", None),
-        ("node_id=web1", None),
-        ("node_id=100%", None),
         ("node_id=%ff", None),
         (f"node_id={NODE_ID[:8]}", None),
-        (f"node_id={UNKNOWN_ID}", None),
-        (f"node_id={NODE_ID};{OTHER_ID}", None),
-        *((f"{name}=", None) for name in ("node", "NodeID", "node_ids", "NodeIDs")),
-        *((f"{name}=web1", None) for name in ("id", "ids[]", "name", "node-name")),
-        *((f"{name}=a", None) for name in ("filter", "prefix", "pool", "datacenter")),
-        (f"except={NODE_ID}", None),
-        (NODE_ID, None),
-        ("", {"NodeIDs": None, "NodeID": "web1"}),
-        ("", {"NodeIDs": [NODE_ID], "nodeids": None}),
+        ("prefix=a", None),
     ],
 )
-async def test_a_malformed_node_parameter_gives_up_no_node_and_warns(api, query, body):
+async def test_a_malformed_choice_of_nodes_is_refused(api, query, body):
     answer = await api.put(f"{PATH}?{query}", body)
 
-    assert (answer.status, answer.json["NodeIDs"]) == (200, [])
-    assert in_doubt(api) == ["web1", "web2"]
-    assert WARNING in answer.headers
+    assert (answer.status, in_doubt(api)) == (400, ["web1", "web2"])
+
+
+async def test_an_unknown_node_in_the_query_gives_up_no_node(api):
+    answer = await api.put(f"{PATH}?node_id={NODE_ID},{UNKNOWN_ID}")
+
+    assert (answer.status, in_doubt(api)) == (404, ["web1", "web2"])
 
 
 @pytest.mark.sweep
 @pytest.mark.parametrize(
     "query", ["", "pretty&namespace=default", f"idempotency_token={UNKNOWN_ID}"]
 )
-@pytest.mark.parametrize("body", [None, {}, {"Namespace": "default"}])
+@pytest.mark.parametrize("body", [None, {}])
 async def test_a_request_that_names_no_node_gives_up_all(api, query, body):
     assert (await api.put(f"{PATH}?{query}", body)).status == 200
     assert in_doubt(api) == []
-
-
-async def test_a_null_node_list_gives_up_all_nodes_with_a_warning(api):
-    answer = await api.put(PATH, {"NodeIDs": None})
-
-    assert in_doubt(api) == []
-    assert "null" in answer.headers[WARNING]
 
 
 async def test_the_python_client_gives_up_all_nodes_only_if_no_list_is_passed(api):

@@ -24,7 +24,7 @@ _CHANGES = {
     *("status", "text", "text_pattern", "headers"),
     *("json", "set", "like_step", "as_get", "form", "elapsed", "events_last", "rule"),
     *("last_drain", "adds_secret", "drop_headers", "events_total", "event_indexes"),
-    *("having", "where", "add", "put", "is_gone", "is_later", "only"),
+    *("having", "where", "add", "put", "is_gone", "is_later", "only", "omits_body"),
 }
 
 
@@ -84,7 +84,7 @@ class DeviationList:
 
         With `adds_secret`, an agent's call carries the node's SecretID. With `as_get`, the expected
         answer is that of the GET request, without its body. With `is_later`, the step reports
-        something that has not happened yet.
+        something that has not happened yet. With `omits_body`, the request has no body.
         """
         for number, entry in self._of(step):
             if word in entry.change:

@@ -105,7 +105,8 @@ class Player:
             method, path, body = agent_request(step, secrets if add_secret else {})
         else:
             method = step["method"]
-            body = step.get("body")
+            omits_body = self._deviations.says("omits_body", number)
+            body = None if omits_body else step.get("body")
             path = _INDEX.sub(lambda m: str(indexes.translate(int(m[0]))), step["path"])
         return lambda: self._server.ask(method, path, body)
 

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from nodestate.calls.agents import registration_of, report_of
 from nodestate.calls.external_nodes import external_registration
-from nodestate.calls.sent_nodes import unused_node_keys
+from nodestate.calls.sent_nodes import _ONLY_EXTERNAL, _ONLY_ORDINARY
 from nodestate.errors import RequestError
 from nodestate.fsm.jobs import is_same_spec
 from nodestate.fsm.machine import apply
@@ -201,13 +201,12 @@ def register_node(sent):
 
 
 def fields_taken(sent):
-    """Return the fields of `NodeSent` that this kind of node takes without a warning."""
+    """Return the fields of `NodeSent` that this kind of node neither refuses nor warns of."""
+    other_kinds = _ONLY_ORDINARY if sent.external else _ONLY_EXTERNAL
     return {
         field.name
         for field in fields_of(NodeSent)
-        if not any(
-            unused_node_keys([{"External": sent.external, field.encode_name: 1}])
-        )
+        if field.encode_name.lower() not in other_kinds
     }
 
 

@@ -38,7 +38,6 @@ from nodestate.api.call import (
     filter_of,
     index_line,
     list_by_name,
-    no_effect,
     read_headers,
     read_list,
     select_page,
@@ -344,20 +343,23 @@ def _token_write(call: HttpCall, sent: TokenSent, now_ns: int) -> TokenWrite:
     )
     if not sent.accessor_id:
         if sent.secret_id:
-            call.warn(f"{no_effect('field', 'SecretID')} without AccessorID")
+            raise RequestError("SecretID needs AccessorID, to import a token")
         secret = Secret(call.backend.ids.new_id())
         accessor_id = call.backend.ids.new_id()
         return TokenWrite(_new_token(call, token, accessor_id, sent, ttl_ns), secret)
     accessor_id = record_id(sent.accessor_id, WRITE)
     chosen = canonical_uuid(sent.secret_id) or ""
-    is_known = accessor_id in call.backend.view.state().acl_tokens
+    state = call.backend.view.state()
+    known = state.acl_tokens.get(accessor_id)
     is_imported = bool(chosen) and sent.type == CLIENT and not call.id_text
-    if is_imported and not is_known:
+    if is_imported and known is None:
         # Import a token with its secret. The update route does not import, because an update could
         # then resurrect a token that was just deleted.
         return TokenWrite(
             _new_token(call, token, accessor_id, sent, ttl_ns), Secret(chosen)
         )
+    if sent.secret_id and known is not None and state.acl_token_of(chosen) != known:
+        raise RequestError("the SecretID of a token cannot be changed")
     changed = replace(
         token,
         accessor_id=accessor_id,
@@ -380,6 +382,9 @@ def _new_token(
         most_ns=round(config.acl_token_ttl_s_max * NANOSECONDS),
     )
     rules.check_token(token, *expiry.problems)
+    # A token that was read has both, and is imported with its `AccessorID`.
+    if ttl_ns and sent.expiration_time.ns and not sent.accessor_id:
+        raise RequestError("ExpirationTTL and ExpirationTime exclude each other")
     return replace(
         token,
         accessor_id=accessor_id,
@@ -548,15 +553,7 @@ async def read_policy(call: HttpCall) -> Reply:
     options = await _begin_read(call)
     name, backend = call.id_text, call.backend
     if name == SELF:
-        if options.index:
-            call.warn(no_effect("parameter", "index"))
-        state = backend.view.state()
-        identity = call.identity()
-        token = None if identity.token.is_management else token_now(state, identity)
-        names = [] if token is None else policy_names(state, token)
-        stubs = [policy_stub(state.acl_policies[name]) for name in names]
-        headers = read_headers(call, options, state.table_index(ACL_POLICIES))
-        return call.json(stubs, headers=headers)
+        return await _list_own_policies(call, options)
     _check_visible(backend.view.state(), call.identity(), name)
     state, headers = await api_call.read(
         call,
@@ -570,6 +567,21 @@ async def read_policy(call: HttpCall) -> Reply:
         return text_reply(404, ACL_POLICY_NOT_FOUND, headers)
     _warn_of(call, policy, _doubts(call, policy))
     return call.json(policy_answer(policy), headers=headers)
+
+
+async def _list_own_policies(call: HttpCall, options: ReadOptions) -> Reply:
+    def index(state: State) -> int:
+        token = token_now(state, call.identity())
+        own_index = 0 if token is None else token.modify_index
+        return max(own_index, *map(state.table_index, (ACL_POLICIES, ACL_ROLES)))
+
+    watched = map(table_key, (ACL_POLICIES, ACL_ROLES, ACL_TOKENS))
+    state, headers = await api_call.read(call, options, index, *watched)
+    identity = call.identity()
+    token = None if identity.token.is_management else token_now(state, identity)
+    names = [] if token is None else policy_names(state, token)
+    stubs = [policy_stub(state.acl_policies[name]) for name in names]
+    return call.json(stubs, headers=headers)
 
 
 def _check_visible(state: State, identity: Identity, name: str) -> None:

@@ -7,6 +7,7 @@ from typing import Final
 from aiohttp import web
 
 from nodestate.api.call import HttpCall, begin_read, index_line
+from nodestate.api.endpoints.nodes import check_same_node
 from nodestate.api.replies import NO_STORE, Reply, UpgradeReply
 from nodestate.api.request import check_region
 from nodestate.api.route import (
@@ -46,6 +47,7 @@ EVENTS_PER_CALL_MAX: Final = 1000
 async def heartbeat_node(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/heartbeat`."""
     sent = await call.decoded(HeartbeatSent)
+    check_same_node(call, sent.node_id)
     await call.prepare_write(catches_up=False)
     written = await agent_calls.heartbeat(call, sent)
     return call.json(written, headers=index_line(written.index))
@@ -54,6 +56,7 @@ async def heartbeat_node(call: HttpCall) -> Reply:
 async def emit_events(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/events`."""
     sent = await call.decoded(EventsSent, _check_event_count)
+    check_same_node(call, sent.node_id)
     await call.prepare_write(catches_up=False)
     answer = await agent_calls.emit_events(call, sent)
     return call.json(answer, headers=index_line(answer.index))

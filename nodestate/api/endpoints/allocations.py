@@ -17,7 +17,6 @@ from nodestate.api.call import (
     filter_of,
     index_line,
     list_body,
-    no_effect,
     read,
     read_headers,
     read_list,
@@ -139,6 +138,10 @@ async def list_allocations(call: HttpCall) -> Reply:
     )
     encode = None
     if query.get("fields", ""):
+        if shows_resources or not shows_task_states:
+            raise RequestError(
+                "`fields` takes no `resources` or `task_states`: it names all that is shown"
+            )
         encode = AllocationFields(query["fields"]).encode
         if selection.filter or selection.is_wanted is None:
             selection = replace(selection, look=encode)
@@ -500,8 +503,7 @@ STATUS_AND_JOB: Final = (
 
 async def _load_node_allocations(call: HttpCall, past: PastState) -> None:
     if call.query.get("since", ""):
-        call.warn(f"{no_effect('parameter', 'since')} on a read of the past")
-        call.query = {**call.query, "since": ""}
+        raise RequestError("`since` takes no `at` or `at_index`")
     key = call.node_key()
     if call.backend.config.real_agents_refused:
         # `refuse_former_agent` looks the node up. Agents do not read the past, so an empty table

@@ -9,7 +9,6 @@ from nodestate.api.call import (
     HttpCall,
     begin_read,
     index_line,
-    no_effect,
     read_job_record,
     text_reply,
 )
@@ -62,10 +61,11 @@ async def dispatch_job(call: HttpCall) -> Reply:
     key = await key_of_write(call, sent.namespace, DISPATCH_JOB)
     if sent.job_id not in {"", key[1]}:
         raise RequestError(OTHER_ID_IN_BODY)
-    in_body = sent.idempotency_token or sent.python_token
-    token = call.query.get("idempotency_token", "") or in_body
-    if in_body not in {"", token}:
-        call.warn(no_effect("field", "IdempotencyToken"))
+    in_query = call.query.get("idempotency_token", "")
+    tokens = {in_query, sent.idempotency_token, sent.python_token} - {""}
+    if len(tokens) > 1:
+        raise RequestError("`idempotency_token` and IdempotencyToken differ")
+    token = tokens.pop() if tokens else ""
     prefix = sent.id_prefix_template
     if len(token) > TOKEN_CHARACTERS_MAX or not token.isprintable():
         raise RequestError(
@@ -81,10 +81,10 @@ async def dispatch_job(call: HttpCall) -> Reply:
             f"Meta has {size} bytes, at most {DISPATCH_META_BYTES_MAX} are allowed"
         )
     payload = _decoded(sent.payload)
-    priority = sent.priority
-    if not 0 <= priority <= PRIORITY_MAX:
-        call.warn(f"{no_effect('field', 'Priority')} unless it is 1 to {PRIORITY_MAX}")
-        priority = 0
+    if not 0 <= sent.priority <= PRIORITY_MAX:
+        raise RequestError(
+            f"Priority must be from 1 to {PRIORITY_MAX}, or 0 for the job's"
+        )
     await authorize_if(call, check_open)
     now_ns, ids = call.backend.clock.now_ns(), call.backend.ids
     parts = (prefix, str(now_ns // NANOSECONDS), ids.new_id()[:8])
@@ -94,7 +94,7 @@ async def dispatch_job(call: HttpCall) -> Reply:
         payload=payload,
         meta=sent.meta or {},
         idempotency_token=token,
-        priority=priority,
+        priority=sent.priority,
         at_ns=now_ns,
         seed=ids.new_seed(),
     )

@@ -12,7 +12,7 @@ from nodestate.api.shapes import describe_update
 from nodestate.calls.agents import claimed_secret_digest
 from nodestate.calls.authorization import make_fresh
 from nodestate.calls.permissions import NODE_READ_OR_OWN_AGENT, NODE_WRITE_OR_OWN_AGENT
-from nodestate.calls.problems import refused
+from nodestate.calls.problems import Problem, ProblemError, refused
 from nodestate.errors import RequestError
 from nodestate.fsm.conditions import decide_set_conditions, is_overruled
 from nodestate.fsm.state import NODES
@@ -36,9 +36,7 @@ from nodestate.model.text import excerpt, format_duration
 from nodestate.watch import record_key
 from nodestate.wire.nodes import ConditionSent, NodeUpdated
 
-RESERVED_SOURCE: Final = (
-    f'field "Source" is left empty: only the servers may be "{SERVERS_SOURCE}"'
-)
+RESERVED_SOURCE: Final = f'only the servers may have the Source "{SERVERS_SOURCE}"'
 
 
 async def read_conditions(call: HttpCall) -> Reply:
@@ -64,11 +62,7 @@ async def set_condition(call: HttpCall) -> Reply:
     name = _name(call)
     if name == UNREACHABLE:
         call.warn(RESERVED_NAME)
-    source = sent.source
-    if source.strip().casefold() == SERVERS_SOURCE:
-        call.warn(RESERVED_SOURCE)
-        source = ""
-    report = ConditionReport(name, sent.healthy, sent.message, source, sent.ttl)
+    report = ConditionReport(name, sent.healthy, sent.message, sent.source, sent.ttl)
     return await _write(call, report)
 
 
@@ -88,6 +82,8 @@ def _name(call: HttpCall) -> str:
 def _check(sent: ConditionSent) -> None:
     if sent.healthy is None:
         raise RequestError(misfit_text("Healthy", "nothing", "true or false"))
+    if sent.source.strip().casefold() == SERVERS_SOURCE:
+        raise RequestError(RESERVED_SOURCE)
     for key, text, limit in (
         ("Message", sent.message, MESSAGE_CHARACTERS_MAX),
         ("Source", sent.source, SOURCE_CHARACTERS_MAX),
@@ -127,7 +123,7 @@ async def _write(call: HttpCall, report: ConditionReport) -> Reply:
     state = backend.view.state()
     node = state.node(command.key)
     if node is not None and is_overruled(state, node, report.name):
-        call.warn(OVERRULED)
+        raise ProblemError(Problem(409, OVERRULED))
     return call.json(describe_update(accepted), headers=index_line(accepted.index))
 
 

@@ -60,6 +60,7 @@ from nodestate.model.command import (
 from nodestate.model.deployment import Deployment
 from nodestate.model.node_id import ALLOCATION, record_id
 from nodestate.model.outcome import DEPLOYMENT_NOT_FOUND, Refused
+from nodestate.model.text import excerpt
 from nodestate.planning.deployments import (
     DeploymentWaits,
     GroupProgress,
@@ -232,18 +233,39 @@ async def promote_deployment(call: HttpCall) -> Reply:
     sent = await call.decoded(PromotionSent)
     id_ = await _permitted_id(call, PROMOTE_DEPLOYMENT, sent)
     groups = tuple(sent.groups or ())
+    if sent.all == bool(groups):
+        raise RequestError("either All or Groups must say what to promote")
+    _check_groups(call.backend.view.state(), id_, groups)
     make = partial(PromoteDeployment, id=id_, is_all=sent.all, groups=groups)
     return await _propose(call, make)
+
+
+def _check_groups(state: State, id_: str, names: tuple[str, ...]) -> None:
+    """Refuse a name that is no group of the deployment's job.
+
+    A group that the deployment does not update is no error: it has no canaries left to promote.
+    """
+    deployment = state.deployments.get(id_)
+    job = None if deployment is None else state.job(deployment.job_key)
+    if deployment is None or job is None:
+        return  # the state machine refuses the promotion
+    for name in names:
+        if name not in deployment.task_groups and job.group(name) is None:
+            raise RequestError(f"Groups: the job has no task group {excerpt(name)}")
 
 
 async def set_health(call: HttpCall) -> Reply:
     """Answer `PUT /v1/deployment/allocation-health/:id`."""
     sent = await call.decoded(HealthSent)
+    id_ = await _permitted_id(call, SET_ALLOC_HEALTH_DEPLOYMENT, sent)
+    healthy = tuple(record_id(one, ALLOCATION) for one in sent.healthy or ())
+    unhealthy = tuple(record_id(one, ALLOCATION) for one in sent.unhealthy or ())
+    if in_both := {*healthy} & {*unhealthy}:
+        raise RequestError(
+            f"{min(in_both)} is in both HealthyAllocationIDs and UnhealthyAllocationIDs"
+        )
     make = partial(
-        SetAllocationHealth,
-        id=await _permitted_id(call, SET_ALLOC_HEALTH_DEPLOYMENT, sent),
-        healthy_ids=tuple(record_id(one, ALLOCATION) for one in sent.healthy or ()),
-        unhealthy_ids=tuple(record_id(one, ALLOCATION) for one in sent.unhealthy or ()),
+        SetAllocationHealth, id=id_, healthy_ids=healthy, unhealthy_ids=unhealthy
     )
     return await _propose(call, make)
 

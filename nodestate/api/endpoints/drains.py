@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from nodestate.acl.policies import READ_JOB
 from nodestate.api import call as api_call, request
 from nodestate.api.call import HttpCall, text_reply
+from nodestate.api.endpoints.nodes import strategy_of
 from nodestate.api.replies import Reply
 from nodestate.api.route import (
     INDEX,
@@ -105,6 +106,9 @@ async def read_drain(call: HttpCall) -> Reply:
     starts_first = request.read_flag(call.query, "start_first")
     wants_room = request.read_flag(call.query, "room")
     wants_missing = call.lenient_flag("missing")
+    if wants_room and options.index:
+        # A change of any node in the fleet may change the preview, which copies the tables.
+        raise RequestError("`room` takes no `index`")
     backend = call.backend
     if options.index:
         state = backend.view.state()
@@ -146,10 +150,8 @@ async def read_drain(call: HttpCall) -> Reply:
         _group_shown(call, group, drained[group.job_key, group.task_group])
         for group in view.groups
     ]
-    # The preview is made only on request, and not for a blocking read: it costs a copy of the
-    # tables, and a change of any node in the fleet may change it.
     preview: PreviewShown | UnsetType = UNSET
-    if wants_room and not options.index:
+    if wants_room:
         # If the preview hits one of its limits, answer without the preview.
         with suppress(ProblemError):
             preview = await _preview(
@@ -347,7 +349,7 @@ async def preview_nodes(call: HttpCall) -> Reply:
     shown = await _preview(
         call,
         partial(_chosen_keys, ids, wanted),
-        None if sent.lost else spec.strategy(),
+        None if sent.lost else strategy_of(spec),
         PREVIEW_WORK_MAX,
         sent.parallel,
     )

@@ -81,13 +81,15 @@ as in the table's list. The ACL tables are left out: their history is only for m
 async def list_history(call: HttpCall) -> Reply:
     """Answer `GET /v1/history`."""
     tables = _tables(call)
+    name, prefix = call.query.get("name", ""), call.query.get("prefix", "")
     if not call.query.get("id", ""):
-        name, prefix = call.query.get("name", ""), call.query.get("prefix", "")
         return await _answer(
             call, _readable(call, tables), None, name=name, prefix=prefix
         )
     if len(tables) != 1:
         raise RequestError("`id` needs one `kind`")
+    if name or prefix:
+        raise RequestError("`id` takes no `name` or `prefix`")
     return await _answer(call, tables, _key(call, tables[0], call.query["id"]))
 
 

@@ -80,7 +80,7 @@ async def set_hold(call: HttpCall) -> Reply:
         owner=owner,
         reason=reason_for(call, sent.reason),
         until_ns=sent.until.ns,
-        drain=strategy_of(call, spec),
+        drain=strategy_of(spec),
         keeps_start_first=spec is not None and spec.keeps_start_first,
         meta=sent.meta,
         cas_index=read_cas(call.query),

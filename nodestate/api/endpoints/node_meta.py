@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from nodestate.api.call import HttpCall, index_line, no_effect
+from nodestate.api.call import HttpCall, index_line
 from nodestate.api.endpoints.agent_proxy.handlers import (
     NODE_ID,
     ask_agent,
@@ -68,10 +68,10 @@ async def apply_metadata(call: HttpCall) -> Reply:
 
 
 async def _apply_on_agent(call: HttpCall, key: NodeKey, sent: MetadataSent) -> Reply:
-    if call.query.get("cas"):
-        call.warn(f"{no_effect('parameter', 'cas')}: {BY_AGENT}")
+    if "cas" in call.query:
+        raise RequestError(f"`cas` cannot be used: {BY_AGENT}")
     if sent.reason:
-        call.warn(f"{no_effect('field', 'Reason')}: {BY_AGENT}")
+        raise RequestError(f"Reason cannot be recorded: {BY_AGENT}")
     if any(value is not None for value in sent.meta.values()):
         # Refuse metadata so large that the node's later registrations would be cut to fit. The
         # present metadata is read from the agent, because the node's record lags some seconds

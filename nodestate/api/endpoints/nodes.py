@@ -86,8 +86,9 @@ START_FIRST_KEPT: Final = (
     "StartFirst stays on, as in the drain under way:"
     " to stop the old allocations now, send false (-start-first=false)"
 )
-ENABLE_DISAGREES: Final = 'parameter "enable" wins: DrainSpec asks for the opposite'
-ENABLE_BESIDE_BAD_BODY: Final = 'parameter "enable" wins: the body cannot be read, or is not valid. Without the parameter, the error says why'
+ENABLE_DISAGREES: Final = (
+    "a body beside `enable` needs a DrainSpec that agrees with it: leave out `enable`"
+)
 ALL_FIELDS: Final = "*"
 
 # Reading one node
@@ -138,6 +139,10 @@ async def list_nodes(call: HttpCall) -> Reply:
     if query.get("fields", "") == ALL_FIELDS:
         encode = partial(_encode_in_full, call.backend.nodes)
     elif query.get("fields", ""):
+        if shows_resources or shows_os:
+            raise RequestError(
+                "`fields` takes no `resources` or `os`: name those fields"
+            )
         fields = NodeFields(query["fields"])
         is_of_now = not (options.index or query.keys() & {"since", "at", "at_index"})
         if fields.has_applied_keys and not is_of_now:
@@ -210,15 +215,11 @@ async def evaluate_node(call: HttpCall) -> Reply:
 
 
 async def purge_node(call: HttpCall) -> Reply:
-    """Answer `PUT /v1/node/:id/purge`; as in Nomad, a body without a reason is ignored."""
+    """Answer `PUT /v1/node/:id/purge`."""
     body = await call.body()
-    has_reason = b'"reason"' in body.lower()
-    reason = call.parsed(body, PurgeSent).reason if has_reason else ""
-    # Only the reason goes into the idempotency fingerprint: a retry that differs in the
-    # ignored rest of the body is still the same request.
-    call.stand_for(reason.encode())
+    sent = call.parsed(body, PurgeSent) if body.strip() else PurgeSent()
     await call.prepare_write(catches_up=False)
-    reason = reason_for(call, reason)
+    reason = reason_for(call, sent.reason)
     cas_index = request.read_cas(call.query)
     try:
         written = await purge(call, reason=reason, cas_index=cas_index)
@@ -233,20 +234,19 @@ async def drain_node(call: HttpCall) -> Reply:
         sent = await _drain_with_parameter(call, enable)
     else:
         sent = await call.decoded(DrainSent)
-        _check_meta_size(sent)
+    _check_meta_size(sent)
     await call.prepare_write(catches_up=False)
     key = call.node_key()
-    if sent.node_id:
-        _check_same_node(sent.node_id, key)
+    check_same_node(call, sent.node_id)
     spec = sent.drain_spec
     if spec is None and call.is_agents_change():
         # An agent may start a drain of its own node, but may not stop one: an operator may
         # have started that drain.
         raise PermissionDeniedError(NODE_WRITE.name)
-    # No warning for `MarkEligible` beside a drain: the command lines always send both.
+    # `MarkEligible` beside a drain is no contradiction: the command lines always send both.
     command = SetDrain(
         key=key,
-        strategy=strategy_of(call, spec),
+        strategy=strategy_of(spec),
         keeps_start_first=spec is not None and spec.keeps_start_first,
         mark_eligible=sent.mark_eligible,
         accessor_id=_accessor_text(call),
@@ -259,11 +259,15 @@ async def drain_node(call: HttpCall) -> Reply:
     return await write_node(call, command)
 
 
-def strategy_of(call: HttpCall, spec: DrainSpec | None) -> DrainStrategy | None:
-    """Return the strategy of a drain spec, if any; warn if its `StartFirst` has no effect."""
-    if spec is not None and spec.start_first and spec.deadline < 0:
-        call.warn("StartFirst has no effect: a negative Deadline stops all at once")
-    return None if spec is None else spec.strategy()
+def strategy_of(spec: DrainSpec | None) -> DrainStrategy | None:
+    """Return the strategy of a drain spec, if any; `RequestError` if the spec contradicts itself."""
+    if spec is None:
+        return None
+    if spec.start_first and spec.deadline < 0:
+        raise RequestError(
+            "StartFirst needs time: a negative Deadline stops all at once"
+        )
+    return spec.strategy()
 
 
 def _accessor_text(call: HttpCall) -> str:
@@ -283,48 +287,22 @@ def _check_meta_size(sent: DrainSent) -> None:
 async def _drain_with_parameter(call: HttpCall, text: str) -> DrainSent:
     """Return the drain that a request with `?enable=` asks for; `text` is the parameter's value.
 
-    A body with the key `DrainSpec` is used if it agrees with the parameter: both start a drain, or
-    both end one. Otherwise true forces a drain at once, and false stops the drain and marks the
-    node eligible. A `text` that is no boolean raises `RequestError`. A bad body only gets a
-    warning, because earlier releases never read the body.
+    Without a body, true forces a drain at once, and false stops the drain and marks the node
+    eligible. A body must say the same with its `DrainSpec`, and then gives the details.
     """
     is_enabled = parse_bool(text)
     if is_enabled is None:
         raise RequestError(INVALID_ENABLE)
-    try:
-        sent = await _body_with_drain_spec(call)
-    except (RequestError, ProblemError):
-        call.warn(ENABLE_BESIDE_BAD_BODY)
-        call.restart_clock()  # the wait for a body that never came has used up the deadline
-        sent = None
-    if sent is not None:
-        if (sent.drain_spec is not None) == is_enabled:
-            return sent
-        call.warn(ENABLE_DISAGREES)
-    call.stand_for(b"")  # an ignored body has no part in the idempotency fingerprint
-    if is_enabled:
-        return DrainSent(drain_spec=DrainSpec(deadline=FORCED_DEADLINE_NS))
-    return DrainSent(mark_eligible=True)
-
-
-async def _body_with_drain_spec(call: HttpCall) -> DrainSent | None:
-    """Return the decoded body if it has the key `DrainSpec`, else `None`.
-
-    An invalid body raises the error that it would get in a request without `?enable=`.
-    """
     body = await call.body()
-    if not body.strip():
-        return None
-    value = request.parse_body(body, call.warn)
-    if isinstance(value, dict | None) and "drainspec" not in map(
-        str.lower, value or ()
-    ):
-        return None
+    value = request.parse_body(body) if body.strip() else None
+    if value in (None, {}):
+        if is_enabled:
+            return DrainSent(drain_spec=DrainSpec(deadline=FORCED_DEADLINE_NS))
+        return DrainSent(mark_eligible=True)
     sent = call.parsed(body, DrainSent)
-    _check_meta_size(sent)
-    reason_for(call, sent.reason)
-    if sent.node_id:
-        _check_same_node(sent.node_id, call.node_key())
+    starts_drain = sent.drain_spec is not None
+    if "drainspec" not in map(str.lower, value) or starts_drain != is_enabled:
+        raise RequestError(ENABLE_DISAGREES)
     return sent
 
 
@@ -339,8 +317,7 @@ async def set_eligibility(call: HttpCall) -> Reply:
         word = quoted(sent.eligibility[:SHOWN_MAX])
         raise RequestError(f"invalid scheduling eligibility {word}")
     key = call.node_key()
-    if sent.node_id:
-        _check_same_node(sent.node_id, key)
+    check_same_node(call, sent.node_id)
     command = SetEligibility(
         key=key,
         eligibility=sent.eligibility,
@@ -352,11 +329,14 @@ async def set_eligibility(call: HttpCall) -> Reply:
     return await write_node(call, command)
 
 
-def _check_same_node(sent_id: str, key: NodeKey) -> None:
-    """Refuse a body whose `NodeID` is not the node in the path.
+def check_same_node(call: HttpCall, sent_id: str) -> None:
+    """Refuse a body with a `NodeID` that is not the node in the path.
 
     The caller's permission was checked only for the node in the path.
     """
+    if sent_id in {"", call.id_text}:
+        return
+    key = call.node_key()
     try:
         is_same = node_key(sent_id) == key
     except RequestError:
@@ -491,7 +471,7 @@ ROUTES: Final = (
                 NodeUpdated,
                 flag(
                     "enable",
-                    "Legacy form: force or stop a drain. A body whose `DrainSpec` agrees wins.",
+                    "Legacy form: force or stop a drain. A body must agree with it.",
                 ),
                 body=DrainSent,
                 is_body_required=False,

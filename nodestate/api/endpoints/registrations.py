@@ -1,6 +1,5 @@
 """Serves `PUT /v1/nodes`, which registers one node, or a batch with a result for each node."""
 
-from collections import Counter
 from http import HTTPStatus
 from typing import Any, Final
 
@@ -80,6 +79,9 @@ async def _register(call: HttpCall) -> Reply:
             source=call.address(),
             expected=f"client.{config.region}.nodestate",
         )
+    is_one_external = sent is not None and sent.external
+    if "cas" in call.query and not is_one_external:
+        raise RequestError("`cas` is only for one external Node")
     if outline.nodes is not None:
         if sent is not None:
             raise RequestError("the body has both Node and Nodes")
@@ -109,9 +111,8 @@ async def _register_single(
 ) -> Reply:
     if sent is not None and sent.external:
         if join_secret:
-            call.warn(no_effect("field", "JoinSecret"))
+            raise RequestError("JoinSecret is not for an external node")
         return await _register_external(call, sent)
-    _warn_of_cas(call)
     written = await agent_calls.register(call, sent, join_secret=join_secret)
     return call.json(written, headers=index_line(written.index))
 
@@ -147,11 +148,10 @@ async def _register_external(call: HttpCall, sent: NodeSent) -> Reply:
 
 
 async def _register_batch(call: HttpCall, batch: list[Any]) -> Reply:
-    _warn_of_cas(call)
     entries = []
     pace = Pace(call.backend.clock)
     for number, value in enumerate(batch):
-        entries.append(_read_entry(call, value, number))
+        entries.append(_read_entry(value, number))
         await pace.pause_if_due()
     answer = await agent_calls.register_many(call, entries)
     _warn_of_keys(call, "Nodes", batch)
@@ -161,31 +161,22 @@ async def _register_batch(call: HttpCall, batch: list[Any]) -> Reply:
         if isinstance(entry, NodeSent) and entry.external and not result.error
     ]
     _warn_of_kept_fields(call, "Nodes", accepted)
-    _warn_of_repeated_names(call, accepted)
     return call.json(answer, headers=index_line(answer.index))
 
 
-def _read_entry(call: HttpCall, value: Any, number: int) -> NodeSent | NodeRegistered:
+def _read_entry(value: Any, number: int) -> NodeSent | NodeRegistered:
     """Return one decoded node of a batch, or a `NodeRegistered` with the error if it is refused."""
     try:
-        sent = read_node(value, f"Nodes[{number}]")
+        return read_node(value, f"Nodes[{number}]")
     except RequestError as error:
         node_id = value_at(value, "ID") if isinstance(value, dict) else ""
         return NodeRegistered(
             id=node_id if isinstance(node_id, str) else "", error=str(error)
         )
-    if sent.external and call.query.get("cas"):
-        return NodeRegistered(id=sent.id, error="cas is for one Node, not for Nodes")
-    return sent
-
-
-def _warn_of_cas(call: HttpCall) -> None:
-    if call.query.get("cas"):
-        call.warn(no_effect("parameter", "cas"))
 
 
 def _warn_of_keys(call: HttpCall, where: str, values: list[Any]) -> list[str]:
-    """Warn of the nodes' unused keys, and return the warnings that have a hint.
+    """Warn of the unused keys of nodes with agents, and return the warnings that have a hint.
 
     Hints are costly, and anybody may send a registration. So call this only for an answer that
     shows the warnings.
@@ -198,19 +189,6 @@ def _warn_of_keys(call: HttpCall, where: str, values: list[Any]) -> list[str]:
             hinted.append(warning)
         call.warn(warning)
     return hinted
-
-
-def _warn_of_repeated_names(call: HttpCall, accepted: list[NodeSent]) -> None:
-    """Warn if several external nodes of a batch have the same name, so that the last one wins.
-
-    That happens, for example, after a row was copied in a file.
-    """
-    state = call.backend.view.state()
-    counts = Counter(sent.name for sent in accepted)
-    for name, count in counts.most_common(WARNINGS_MAX):
-        if count > 1 and (key := state.external_keys_by_name.get(name)):
-            node_id = state.nodes[key].id  # a warning quotes nothing of the body
-            call.warn(f"{count} entries have the Name of node {node_id}: the last wins")
 
 
 def _warn_of_kept_fields(call: HttpCall, where: str, accepted: list[NodeSent]) -> None:

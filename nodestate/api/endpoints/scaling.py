@@ -52,11 +52,13 @@ from nodestate.fsm.state import ALLOCATIONS, JOBS, SCALING_POLICIES, State
 from nodestate.jobspec.submission import warnings_text
 from nodestate.model.allocation import RUNNING, Allocation
 from nodestate.model.command import ScaleJob
+from nodestate.model.decoding import misfit_text
 from nodestate.model.deployment import ScalingHistory
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.job import Job, Scaling
 from nodestate.model.node_id import record_id, record_id_prefix
 from nodestate.model.outcome import JOB_NOT_FOUND
+from nodestate.model.text import excerpt
 from nodestate.query.paging import parse_record_token
 from nodestate.watch import table_key
 from nodestate.wire.deployments import (
@@ -73,6 +75,7 @@ OTHER_JOB: Final = "job ID in payload did not match URL"
 OTHER_NAMESPACE: Final = "namespace in payload did not match header"
 NO_GROUP: Final = "missing task group name for scaling action"
 COUNT_AND_ERROR: Final = "scaling action should not contain count if error is true"
+_TARGET_KEYS: Final = ("Namespace", "Job", "Group")
 _NO_EVENTS: Final = ScalingHistory()
 
 
@@ -82,6 +85,10 @@ async def scale_job(call: HttpCall) -> Reply:
     await call.prepare_write()
     key = key_of(call)
     (namespace, job_id), target = key, sent.target or {}
+    for name, value in target.items():
+        if value and name not in _TARGET_KEYS:
+            found = f"an unknown field {excerpt(name)}"
+            raise RequestError(misfit_text("Target", found, " or ".join(_TARGET_KEYS)))
     if target.get("Job", "") not in {"", job_id}:
         raise RequestError(OTHER_JOB)
     if target.get("Namespace", "") not in {"", namespace}:

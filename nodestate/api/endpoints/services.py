@@ -74,7 +74,6 @@ from nodestate.model.command import DeleteService
 from nodestate.model.decoding import list_at
 from nodestate.model.job import JobKey
 from nodestate.model.service import ServiceInstance
-from nodestate.model.text import parse_bool
 from nodestate.query.filters import records_per_step
 from nodestate.query.paging import parse_per_page
 from nodestate.wire.services import (
@@ -168,18 +167,17 @@ async def read_service(call: HttpCall) -> Reply:
     choice = registry.parse_choice(query.get("choose", ""))
     wanted = filter_of(query.get("filter", ""), ServiceInstance)
     per_page = parse_per_page(query.get("per_page", ""))
+    is_chosen = "healthy" in query
     by_default = backend.config.services_healthy_only
-    healthy = query.get("healthy") == "" or call.lenient_flag(
-        "healthy", default=by_default
-    )
+    healthy = request.read_flag(query, "healthy") if is_chosen else by_default
     options = await begin_read(call)
     claims = claims_of(backend.view.state(), call.token())
-    is_all = parse_bool(query.get("healthy", "")) is False
+    is_all = is_chosen and not healthy
     shown = registry.Shown(healthy, claims is not None, with_withheld=is_all)
     wants_marks = call.lenient_flag("unheard")
     if healthy and wants_marks:
         shown = shown._replace(unheard=registry.Unheard.MARKED)
-    elif healthy and "healthy" not in query:  # templates never send `healthy`
+    elif healthy and not is_chosen:  # templates never send `healthy`
         unheard = registry.unheard_for(backend.view.state(), claims)
         shown = shown._replace(unheard=unheard)
     if options.index:
@@ -250,14 +248,18 @@ async def _reply(
 
 
 async def delete_service(call: HttpCall) -> Reply:
-    """Answer `DELETE /v1/service/:name/:id`; as in Nomad, the id alone counts."""
-    _, _, id_ = call.id_text.partition("/")
+    """Answer `DELETE /v1/service/:name/:id`."""
+    name, _, id_ = call.id_text.partition("/")
     if not id_:
         raise ProblemError(wrong_method(b"GET, HEAD"))
     await call.prepare_write()
+    namespace = request.read_namespace(call.query)
+    known = call.backend.view.state().services.get(id_)
+    if known and known.namespace == namespace and known.service_name != name:
+        raise RequestError("the instance with this id belongs to another service")
     command = DeleteService(
         at_ns=call.backend.clock.now_ns(),
-        namespace=request.read_namespace(call.query),
+        namespace=namespace,
         # The log cannot encode an id that is not valid Unicode, and no instance has such an id.
         id=id_.encode(errors="replace").decode(),
     )

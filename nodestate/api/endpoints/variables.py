@@ -21,7 +21,6 @@ from nodestate.api.call import (
     begin_read,
     filter_of,
     index_line,
-    no_effect,
     read,
     read_list,
     read_news,
@@ -168,9 +167,9 @@ async def write_variable(call: HttpCall) -> Reply:
     if operation not in {"", locks.ACQUIRE} and "cas" in call.query:
         raise RequestError(f"cas cannot be used with {operation}")
     if operation == locks.REVOKE:
-        return await _revoke(call, key, lock)
-    if "force" in call.query:
-        call.warn(f"{no_effect('parameter', 'force')} without {locks.REVOKE}")
+        return await _revoke(call, key, sent)
+    if request.read_flag(call.query, "force"):
+        raise RequestError(f"`force` needs {locks.REVOKE}")
     if operation in {locks.RENEW, locks.RELEASE}:
         return await _renew_or_release(call, operation, key, sent)
     if not sent.items and not operation:
@@ -181,8 +180,8 @@ async def write_variable(call: HttpCall) -> Reply:
         durations_ns = locks.ttl_ns(lock), locks.delay_ns(lock)
         acquire = partial(_acquire, call, key, items, cas_index, durations_ns)
         return await _with_cipher(call, acquire)
-    if not lock.id and (lock.ttl or lock.lock_delay):
-        call.warn(f"{no_effect('field', 'Lock')} without its ID or {locks.ACQUIRE}")
+    if (lock.ttl or lock.lock_delay) and not (lock.id or sent.was_read):
+        raise RequestError(f"Lock needs its ID, or {locks.ACQUIRE}")
     await _check_durations(call, key, lock)
     put = partial(_put, call, key, items, cas_index, lock.id)
     return await _with_cipher(call, put)
@@ -315,7 +314,8 @@ async def _renew_or_release(
 ) -> Reply:
     """Renew or release the caller's lock on a variable, as `operation` says.
 
-    The variable's items are not changed, although Nomad's client sends them with every renewal.
+    A renewal ignores `Items`: Nomad's client repeats those of its acquisition with every renewal,
+    even if the holder has changed the items since.
     """
     lock = sent.lock or _NO_LOCK
     _check_path(call.id_text)
@@ -328,13 +328,27 @@ async def _renew_or_release(
         variable = _held_variable(call, key, lock.id)
         shown = variable_shown(variable, None, lock.id)
         return call.json(shown, headers=index_line(variable.modify_index) + NO_STORE)
-    if sent.items:
-        call.warn(no_effect("field", "Items"))
+    await _check_same_items(call, key, sent, operation)
     digest, at_ns = locks.digest_of(lock.id), call.backend.clock.now_ns()
     call.stand_for(digest)
     outcome = await call.propose(ReleaseLock(at_ns=at_ns, key=key, lock_sha256=digest))
     shown = variable_shown(replace(_stored(call, key), lock=None), None)
     return call.json(shown, headers=index_line(outcome.index))
+
+
+async def _check_same_items(
+    call: HttpCall, key: VariableKey, sent: VariableSent, operation: str
+) -> None:
+    """Refuse `Items` that the operation would lose; those that were read may be sent back."""
+    if not sent.items:
+        return
+    await make_fresh(call)
+    digest = locks.digest_of((sent.lock or _NO_LOCK).id)
+    has_ended = held_lease(call.backend.view.state(), key, digest) is None
+    if call.has_used_key() or (operation == locks.RELEASE and has_ended):
+        return  # the state machine replays its answer, or refuses
+    if sent.items != await _items(call, _stored(call, key)):
+        raise RequestError(f"{operation} stores no Items: write them first")
 
 
 def _check_management(call: HttpCall) -> None:
@@ -343,13 +357,17 @@ def _check_management(call: HttpCall) -> None:
         raise PermissionDeniedError(MANAGEMENT.name)
 
 
-async def _revoke(call: HttpCall, key: VariableKey, lock: LockSent) -> Reply:
+async def _revoke(call: HttpCall, key: VariableKey, sent: VariableSent) -> Reply:
     await authorize_if(call, _check_management)
     _check_path(call.id_text)
+    lock = sent.lock or _NO_LOCK
+    if lock.id and not lock.index:
+        raise RequestError(f"{locks.REVOKE} names a lock by Lock.Index, not by Lock.ID")
     if not _CAS.fullmatch(str(lock.index)):
         raise RequestError("Lock.Index must be the lock's fencing number")
     is_forced = request.read_flag(call.query, "force")
     await call.prepare_write()
+    await _check_same_items(call, key, sent, locks.REVOKE)
     # The idempotency fingerprint must not be made from the body, which may have secret items.
     call.stand_for(str(lock.index).encode())
     command = RevokeLock(
@@ -409,13 +427,17 @@ async def _items(call: HttpCall, variable: Variable) -> dict[str, str] | None:
 
 async def delete_variable(call: HttpCall) -> Reply:
     """Answer `DELETE /v1/var/:path`; a missing variable is no error."""
+    body = await call.body()
+    sent = call.parsed(body, VariableSent) if body.strip() else VariableSent()
+    call.take_namespace(sent.namespace)
     namespace = request.read_namespace(call.query)
     key = await _permitted_key(call, namespace, VARIABLE_DESTROY)
     cas_index = _cas_index(call)
     if _PATH.fullmatch(call.id_text) is None:
         # An invalid path matches no variable, and may not even be text that the log can encode.
         key = VariableKey((namespace, ""))
-    digest = locks.digest_of(await _lock_id_of_delete(call))
+    digest = locks.digest_of((sent.lock or _NO_LOCK).id)
+    call.stand_for(digest)  # the body may have secret items
     await call.prepare_write(catches_up=False)
     command = DeleteVariable(
         at_ns=call.backend.clock.now_ns(),
@@ -428,21 +450,6 @@ async def delete_variable(call: HttpCall) -> Reply:
         return Reply(204, index_line(index), Body(b""))
 
     return await _change(call, command, key, deleted)
-
-
-async def _lock_id_of_delete(call: HttpCall) -> str:
-    """Return the `Lock.ID` in the body of a delete, or "" if there is none.
-
-    An invalid or oversized body is no error, because earlier releases ignored the body.
-    """
-    if not 0 < (call.request.content_length or 0) <= call.backend.config.body_bytes_max:
-        return ""
-    lock = None
-    with suppress(RequestError):
-        lock = (await call.decoded(VariableSent)).lock
-    lock_id = lock.id if lock else ""
-    call.stand_for(locks.digest_of(lock_id))
-    return lock_id
 
 
 async def _permitted_key(
@@ -500,14 +507,16 @@ def _check_path(path: str) -> None:
 
 
 def _cas_index(call: HttpCall) -> int | None:
-    text = call.query.get("cas", "")
-    if text and _CAS.fullmatch(text) is None:
+    text = call.query.get("cas")
+    if text is None:
+        return None
+    if _CAS.fullmatch(text) is None:
         reason = "value out of range" if text.isdecimal() else "invalid syntax"
         shown = excerpt(text, LONG_SHOWN_MAX)
         raise RequestError(
             f"can not parse cas: strconv.ParseUint: parsing {shown}: {reason}"
         )
-    return int(text) if text else None
+    return int(text)
 
 
 async def list_root_keys(call: HttpCall) -> Reply:
@@ -640,7 +649,14 @@ ROUTES: Final = (
         delete_variable,
         of_some_variable(VARIABLE_DESTROY),
         replace(
-            write_of("Delete a variable", NO_CONTENT, NAMESPACE, CAS),
+            write_of(
+                "Delete a variable",
+                NO_CONTENT,
+                NAMESPACE,
+                CAS,
+                body=VariableSent,
+                is_body_required=False,
+            ),
             conflict=VariableShown,
         ),
     ),

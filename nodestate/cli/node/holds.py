@@ -60,7 +60,7 @@ def drain_of(hold: Hold) -> DrainSpec | None:
     return DrainSpec(
         deadline=hold.drain.deadline,
         ignore_system_jobs=hold.drain.ignore_system_jobs,
-        start_first=hold.drain.start_first is True,
+        start_first=hold.drain.start_first is True and hold.drain.deadline >= 0,
     )
 
 

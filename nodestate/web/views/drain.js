@@ -94,6 +94,7 @@ export function useDrainSpec() {
   const [deadline, setDeadline] = useState("after 1 h");
   const [keepsSystemJobs, setKeepsSystemJobs] = useState(false);
   const [startsFirst, setStartsFirst] = useState(false);
+  const hasTime = DEADLINES_NS[deadline] >= 0;
   const fields = html`
     <${Choice}
       look="segments"
@@ -102,7 +103,7 @@ export function useDrainSpec() {
       value=${deadline}
       onChoose=${setDeadline}
     />
-    <${Checkbox} label="Start replacements first" checked=${startsFirst} onChange=${setStartsFirst} />
+    ${hasTime && html`<${Checkbox} label="Start replacements first" checked=${startsFirst} onChange=${setStartsFirst} />`}
     <${Checkbox}
       label="Leave system jobs running"
       checked=${keepsSystemJobs}
@@ -111,7 +112,7 @@ export function useDrainSpec() {
   `;
   const spec = { Deadline: DEADLINES_NS[deadline], IgnoreSystemJobs: keepsSystemJobs };
   // Without the key, a drain that is under way keeps starting first. `false` would stop its work.
-  return [startsFirst ? { ...spec, StartFirst: true } : spec, fields];
+  return [startsFirst && hasTime ? { ...spec, StartFirst: true } : spec, fields];
 }
 
 /** Returns how many allocations a drain would leave waiting, and its preview. */

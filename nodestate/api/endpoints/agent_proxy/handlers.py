@@ -21,7 +21,7 @@ from nodestate.acl.policies import (
     READ_JOB,
     Capability,
 )
-from nodestate.api.call import HttpCall, begin_read, no_effect
+from nodestate.api.call import HttpCall, begin_read
 from nodestate.api.endpoints.agent_proxy import agent_exec
 from nodestate.api.endpoints.agent_proxy.merged_logs import (
     HEARTBEAT,
@@ -85,6 +85,7 @@ from nodestate.model.allocation import Allocation
 from nodestate.model.job import Task
 from nodestate.model.node import NodeKey, NodeStatus
 from nodestate.model.node_id import KEY_LENGTH, hyphenated, typed_digits
+from nodestate.model.text import parse_bool
 from nodestate.wire.agent_proxy import RestartSent, SignalSent
 
 ANSWER_S_MAX: Final = 120.0
@@ -101,6 +102,19 @@ READ_FS: Final = Capability("read-fs")
 READ_LOGS: Final = Capability("read-logs")
 ALLOC_EXEC: Final = Capability("alloc-exec")
 GC_ALLOCATION: Final = Capability("gc-allocation")
+
+_OF_LOGS: Final = ("task", "type", "origin", "offset", "follow")
+_FILE_PARAMETERS: Final = {
+    "ls": ("path",),
+    "stat": ("path",),
+    "cat": ("path", "plain"),
+    "readat": ("path", "plain", "offset", "limit"),
+    "stream": ("path", "origin", "offset", "follow"),
+    "logs": (*_OF_LOGS, "plain"),
+    "merged-logs": _OF_LOGS,
+}
+"""The parameters that each request below `/v1/client/fs/` obeys. The requests share one route,
+which declares the parameters of all."""
 
 _BYTE_COUNT: Final = re.compile("-1|[0-9]{1,18}")
 
@@ -246,6 +260,8 @@ async def named_node(
     named = call.query.get("node_id", "") or in_body
     if not named:
         raise RequestError(NO_NODE_NAMED)
+    if in_body and _key(in_body) != _key(named):
+        raise RequestError("NodeID in the body is not the node in `node_id`")
     await begin_read(call)
     if catches_up and _key(named) not in call.backend.view.state().nodes:
         await make_fresh(call)
@@ -325,12 +341,16 @@ async def ask_allocation(call: HttpCall) -> Reply:
             )
             return call.json(reply.get("Stats"))
         case "checks":
+            if call.query.get("task"):
+                raise RequestError("checks takes no `task`")
             return await read_checks(call)
         case "restart" | "signal" if call.is_reading():
             raise ProblemError(wrong_method(b"POST, PUT"))
         case "restart":
             allocation = await _allocation(call, id_text, ALLOC_LIFECYCLE)
             sent = await _optional_body(call, RestartSent)
+            if sent.task_name and sent.all_tasks:
+                raise RequestError("TaskName and AllTasks exclude each other")
             reply = await ask_agent(
                 call,
                 allocation,
@@ -382,7 +402,6 @@ async def execute(call: HttpCall, *, is_action: bool = False) -> Reply:
     # A script in a browser cannot see the HTTP status of a failed upgrade. So a browser's socket is
     # opened even for a refusal, which is then sent in the close frame.
     if not lacks_token and "Origin" not in headers:
-        call.warn(f"{no_effect('parameter', 'ws_handshake')} unless a token is missing")
         return await _execute(call, is_action=is_action)
     socket = agent_exec.new_socket(call)
     await socket.prepare(call.request)
@@ -481,12 +500,17 @@ def _position(call: HttpCall, *, follows: bool) -> dict[str, Any]:
 async def ask_files(call: HttpCall) -> Reply:
     """Answer `/v1/client/fs/:what/:id`."""
     what, _, id_text = call.id_text.partition("/")
+    if what not in _FILE_PARAMETERS:
+        raise ProblemError(no_such_path(call.request.path))
+    for name, value in call.query.items():
+        is_of_files = any(name in taken for taken in _FILE_PARAMETERS.values())
+        is_empty = not value or parse_bool(value) is False
+        if is_of_files and not is_empty and name not in _FILE_PARAMETERS[what]:
+            raise RequestError(f"{what} takes no `{name}`")
     if what == "logs":
         return await _logs(call, await _allocation(call, id_text, READ_LOGS, READ_FS))
     if what == "merged-logs":
         return await _merged_logs(call, id_text)
-    if what not in {"cat", "ls", "readat", "stat", "stream"}:
-        raise ProblemError(no_such_path(call.request.path))
     allocation, path = await _allocation(call, id_text, READ_FS), _text(call, "path")
     if what == "ls":
         return await _list_files(call, allocation, path or "/")

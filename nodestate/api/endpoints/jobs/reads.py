@@ -16,7 +16,6 @@ from nodestate.api.call import (
     begin_read,
     filter_of,
     list_body,
-    no_effect,
     read,
     read_job_record,
     read_list,
@@ -59,7 +58,7 @@ from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job, JobKey
 from nodestate.model.job_diff import JobDiff
 from nodestate.model.outcome import JOB_NOT_FOUND
-from nodestate.model.text import NANOSECONDS
+from nodestate.model.text import NANOSECONDS, excerpt
 from nodestate.planning.job_diff import compare_jobs
 from nodestate.wire.work import (
     ActionListed,
@@ -166,8 +165,8 @@ async def list_job_versions(call: HttpCall) -> Reply:
     index, versions = state.record_index(JOBS, job), tuple(state.history_of(job))
     base = next((one for one in versions if str(one.version) == base_text), None)
     if base_text and base is None:
-        call.warn(
-            f"{no_effect('parameter', 'diff_version')}: the job has no such version"
+        raise RequestError(
+            f"`diff_version`: the job has no version {excerpt(base_text)}"
         )
     diffs = (
         await _diffs(versions, base, call.backend.clock)

@@ -112,7 +112,7 @@ async def register_job(call: HttpCall) -> Reply:
     ):
         raise unsupported
     if sent.job_modify_index and not sent.enforce_index:
-        call.warn(f"{no_effect('field', 'JobModifyIndex')} without EnforceIndex")
+        raise RequestError('JobModifyIndex needs "EnforceIndex": true')
     await call.prepare_write()
     call.take_namespace(sent.namespace)
     submission = await submitted_job(call, sent.job, REGISTER_JOB, OTHER_JOB)
@@ -391,12 +391,15 @@ async def evaluate_job(call: HttpCall) -> Reply:
     return call.json(written, headers=index_line(accepted.index))
 
 
-def _check_repeated(call: HttpCall, job_id: str) -> None:
-    """Refuse a body that does not name the job in the path."""
-    if not job_id:
+def _named_version(call: HttpCall, sent: RevertSent | StabilitySent) -> int:
+    """Return the body's `JobVersion`; refuse a body that names no version of the path's job."""
+    if not sent.job_id:
         raise RequestError(NO_ID_IN_BODY)
-    if job_id != call.id_text:
+    if sent.job_id != call.id_text:
         raise RequestError(OTHER_ID_IN_BODY)
+    if sent.job_version is None:
+        raise RequestError("JobVersion must be specified")
+    return sent.job_version
 
 
 async def revert_job(call: HttpCall) -> Reply:
@@ -406,19 +409,19 @@ async def revert_job(call: HttpCall) -> Reply:
     version's host volumes.
     """
     sent, backend = await call.decoded(RevertSent), call.backend
-    _check_repeated(call, sent.job_id)
+    number = _named_version(call, sent)
     key = await key_of_write(call, sent.namespace, REVERT_JOB)
 
     def check_volumes(asking: HttpCall) -> None:
         for version in backend.view.state().versions_of(key):
-            if version.version == sent.job_version:
+            if version.version == number:
                 _check_volumes(asking, version)
 
     await authorize_if(call, check_open)
     await authorize_if(call, check_volumes)
     command = RevertJob(
         key=key,
-        version=sent.job_version,
+        version=number,
         prior_version=sent.enforce_prior_version,
         at_ns=backend.clock.now_ns(),
         seed=backend.ids.new_seed(),
@@ -435,11 +438,11 @@ async def revert_job(call: HttpCall) -> Reply:
 async def set_stability(call: HttpCall) -> Reply:
     """Answer `PUT /v1/job/:id/stable`."""
     sent = await call.decoded(StabilitySent)
-    _check_repeated(call, sent.job_id)
+    number = _named_version(call, sent)
     key = await key_of_write(call, sent.namespace, STABLE_JOB)
     command = SetJobStability(
         key=key,
-        version=sent.job_version,
+        version=number,
         is_stable=sent.stable,
         at_ns=call.backend.clock.now_ns(),
     )

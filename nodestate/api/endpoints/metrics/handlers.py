@@ -10,7 +10,7 @@ from nodestate.acl.permissions import (
     NOTHING as NOTHING_PERMITTED,
     Identity,
 )
-from nodestate.api.call import HttpBackend, HttpCall, no_effect
+from nodestate.api.call import HttpBackend, HttpCall
 from nodestate.api.endpoints.metrics.gauges import (
     AUTOPILOT_HEALTHY,
     GaugeTable,
@@ -38,6 +38,7 @@ from nodestate.clock import in_slices
 from nodestate.errors import (
     NoLeaderError,
     OutcomeUnknownError,
+    RequestError,
 )
 from nodestate.metrics import (
     PROMETHEUS_CONTENT_TYPE,
@@ -51,14 +52,15 @@ PEER_METRICS_S_MAX: Final = 1.0
 async def read_metrics(call: HttpCall) -> Reply:
     """Answer `GET /v1/metrics`."""
     backend = call.backend
+    wanted = call.query.get("format", "")
+    if wanted not in {"", "json", "prometheus"}:
+        raise RequestError("`format` must be json or prometheus")
     of_leader = await _state_gauges(call) + await _health_gauges(call)
-    if call.query.get("format", "") == "prometheus":
+    if wanted == "prometheus":
         header = f"Content-Type: {PROMETHEUS_CONTENT_TYPE}\r\n".encode("ascii")
         declared = backend.metrics.to_prometheus().encode()
         text = await in_slices(prometheus_parts(of_leader), backend.clock)
         return Reply(200, header, Body(b"".join([declared, *text])))
-    if call.query.get("format", "") not in {"", "json"}:
-        call.warn(f"{no_effect('parameter', 'format')} unless it is prometheus")
     summary = backend.metrics.summary(backend.clock.now_ns())
     parts = await in_slices(json_parts(of_leader), backend.clock)
     return call.json(msgspec.structs.replace(summary, gauges=[*summary.gauges, *parts]))
