@@ -756,7 +756,7 @@ async def list_by_name(
 ) -> Reply:
     """Answer the list of a table whose keys are names: with prefix, filter and pages."""
     options, query = call.read_options(), call.query
-    wanted = filter_of(query.get("filter", ""), view.table.types[1])
+    wanted = filter_of(query.get("filter", ""), view.filtered or view.table.types[1])
     token = query.get("next_token", "")
     if len(token) > NAME_CHARACTERS_MAX:
         raise RequestError("`next_token` is not one that was sent from here")

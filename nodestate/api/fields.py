@@ -10,16 +10,15 @@ from nodestate.api.route import Parameter
 from nodestate.api.shapes import (
     encode,
     encode_allocation_stub,
-    encode_node,
-    encode_stub,
 )
+from nodestate.calls.node_shapes import FilteredNode, amounts
 from nodestate.errors import RequestError
-from nodestate.fsm.capacity import NO_USAGE, Claim, Totals, Usage, claim_of, totals_of
+from nodestate.fsm.capacity import NO_USAGE, Usage, claim_of
 from nodestate.model.allocation import Allocation
 from nodestate.model.node import Node
 from nodestate.model.node_meta import NOTHING_APPLIED, AppliedMeta
 from nodestate.model.text import excerpt
-from nodestate.wire.nodes import APPLIED_KEYS, Amounts, FullNode
+from nodestate.wire.nodes import APPLIED_KEYS
 from nodestate.wire.work import AllocationStub
 
 FIELDS_MAX: Final = 64
@@ -31,36 +30,15 @@ FIELDS: Final = Parameter(
 _KEYS: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
 
 
-def _amounts(of: Claim | Totals | Usage) -> Amounts:
-    return Amounts(cpu=of.cpu, memory_mb=of.memory_mb, disk_mb=of.disk_mb)
-
-
-def _taken_from(answer: Callable[[Node], bytes], key: str) -> Callable[[Node], Any]:
-    """Return a getter that encodes a node with `answer`, and takes `key` from that JSON."""
-    return lambda node: _KEYS.decode(answer(node))[key]
-
-
 _NODE_GETTERS: Final[dict[str, Callable[[Node], Any]]] = {
-    **{key: _taken_from(encode_node, key) for key in FullNode.__struct_encode_fields__},
     **{one.encode_name: attrgetter(one.name) for one in msgspec.structs.fields(Node)},
-    "Address": attrgetter("host"),
-    "Version": _taken_from(encode_stub, "Version"),
-    **{
-        key: _taken_from(encode_node, key)
-        for key in ("NodeResources", "Reserved", "ReservedResources", "Resources")
-    },
+    **FilteredNode.readers,
     "Attributes": lambda node: node.attributes or {},
-    "Capacity": lambda node: _amounts(totals_of(node)),
     "Conditions": lambda node: node.conditions or None,
     "DoubtedUntil": lambda node: node.doubted_until or None,
     "Drivers": lambda node: node.drivers or {},
-    "External": lambda node: bool(node.external),
-    "ForeignIndex": lambda node: node.foreign_index or 0,
     "Holds": lambda node: node.holds or None,
     "Meta": lambda node: node.meta or {},
-    "NodeMaxAllocs": lambda node: node.node_max_allocs or 0,
-    "ShowsLife": lambda node: bool(node.shows_life),
-    "TTL": lambda node: node.ttl or 0,
 }
 
 
@@ -111,7 +89,7 @@ class NodeFields:
             texts = _NODE_GETTERS[name](node)
             entry[name] = {key: texts[key] for key in keys if key in texts}
         if self.has_allocated:
-            entry[ALLOCATED] = _amounts(usage)
+            entry[ALLOCATED] = amounts(usage)
         if self.has_applied_keys:
             entry[APPLIED_KEYS] = None if node.has_real_agent else applied.hidden
         return encode(entry)
@@ -134,5 +112,5 @@ class AllocationFields:
         )
         entry: dict[str, Any] = _KEYS.decode(stub)
         if ALLOCATED in self._names:
-            entry[ALLOCATED] = _amounts(claim_of(allocation.allocated_resources))
+            entry[ALLOCATED] = amounts(claim_of(allocation.allocated_resources))
         return encode({name: entry.get(name) for name in self._names})

@@ -301,7 +301,7 @@ def with_task_ports(allocation: Allocation) -> Allocation:
     return replace(allocation, allocated_resources=replace(resources, shared=shared))
 
 
-def _shown_allocated(resources: AllocatedResources) -> AllocatedResources:
+def shown_allocated(resources: AllocatedResources) -> AllocatedResources:
     tasks = {
         name: replace(
             task,
@@ -313,7 +313,7 @@ def _shown_allocated(resources: AllocatedResources) -> AllocatedResources:
     return replace(resources, tasks=tasks)
 
 
-def _shown_metric(metric: AllocMetric) -> AllocMetric:
+def shown_metric(metric: AllocMetric) -> AllocMetric:
     """Return placement metrics as they are sent, with 0 or `{}` for fields that are not set.
 
     Nomad sends null for `ResourcesExhausted`, but our API's description promises a map.
@@ -331,7 +331,7 @@ def shown_failures(
     """Return an evaluation's `FailedTGAllocs`: the metrics of failed placements, by group."""
     if by_group is None:
         return None
-    return {group: _shown_metric(metric) for group, metric in by_group.items()}
+    return {group: shown_metric(metric) for group, metric in by_group.items()}
 
 
 def encode_allocation(allocation: Allocation, job: msgspec.Raw) -> bytes:
@@ -351,8 +351,8 @@ def encode_allocation(allocation: Allocation, job: msgspec.Raw) -> bytes:
             resources=legacy_sum(resources),
             shared_resources=legacy_shared(resources),
             task_resources=legacy_tasks(resources),
-            allocated_resources=_shown_allocated(resources),
-            metrics=allocation.metrics and _shown_metric(allocation.metrics),
+            allocated_resources=shown_allocated(resources),
+            metrics=allocation.metrics and shown_metric(allocation.metrics),
             desired_status=allocation.desired_status,
             desired_description=allocation.desired_description,
             desired_transition=allocation.desired_transition,
@@ -417,7 +417,7 @@ def encode_allocation_stub(
             modify_time=allocation.modify_time,
             waits_for=allocation.waits_for or ABSENT,
             allocated_resources=(
-                _shown_allocated(allocation.allocated_resources)
+                shown_allocated(allocation.allocated_resources)
                 if shows_resources
                 else ABSENT
             ),
@@ -448,8 +448,12 @@ def encode_job(job: Job) -> bytes:
 def encode_job_stub(
     job: Job, summary: JobSummary | None, *, shows_meta: bool = False
 ) -> bytes:
+    return encode(job_stub(job, summary, shows_meta=shows_meta))
+
+
+def job_stub(job: Job, summary: JobSummary | None, *, shows_meta: bool) -> JobStub:
     """Return a job's entry in the list."""
-    stub = JobStub(
+    return JobStub(
         create_index=job.create_index,
         datacenters=job.datacenters,
         id=job.id,
@@ -470,7 +474,6 @@ def encode_job_stub(
         namespace=job.namespace,
         meta=job.meta if shows_meta and job.meta else ABSENT,
     )
-    return encode(stub)
 
 
 def listed_part(job: Job) -> Job:

@@ -111,6 +111,7 @@ class View(Generic[R]):
 
     - `id_of` returns the id by which a row is paged, found and streamed.
     - `encode` returns a row's JSON in the list.
+    - `filtered` has the fields that a filter may name, if they are not those of the record.
     - `sees` hides the rows that a caller may not see. `is_personal` says that this depends on the
       token itself, so that callers with equal permissions cannot share a list.
     - `may_read` says who may stream or search a namespace. Without it a stream needs a management
@@ -124,6 +125,7 @@ class View(Generic[R]):
     id_of: Callable[[Any], str]
     encode: Callable[[R], bytes] = encode
     sees: Sees = lambda _call, _namespace: None
+    filtered: type[Any] | None = None
     is_personal: bool = False
     may_read: Callable[[Permissions, str], bool] | None = None
     rows: Callable[[State], Rows] | None = None

@@ -20,6 +20,7 @@ from nodestate.acl.rules import (
     token_stub,
     with_current_roles,
 )
+from nodestate.api.filtered import FilteredPool
 from nodestate.api.shapes import (
     NULL_JOB,
     encode,
@@ -168,6 +169,7 @@ NODE_POOLS: Final = View[NodePool](
     seen_if(
         lambda permissions, pool: permissions.allows_node_pool(pool.name, POOL_READ)
     ),
+    filtered=FilteredPool,
     rows=lambda state: BUILT_IN_POOLS | state.node_pools,
     topic=Topic(
         "NodePool",

@@ -1,11 +1,13 @@
 """The forms in which readers get nodes, over HTTP and through Nomad's agent."""
 
+from collections.abc import Callable, Mapping
 from types import NoneType
-from typing import Final
+from typing import Any, ClassVar, Final
 
 import msgspec
 from msgspec.structs import asdict, replace
 
+from nodestate.fsm.capacity import Claim, Totals, Usage, totals_of
 from nodestate.jobspec.agent_support import is_own_agent
 from nodestate.model.node import (
     CpuResources,
@@ -16,7 +18,7 @@ from nodestate.model.node import (
 )
 from nodestate.planning.ports import DYNAMIC_PORT_MAX, DYNAMIC_PORT_MIN
 from nodestate.wire import ABSENT
-from nodestate.wire.nodes import FullNode, NodeStub
+from nodestate.wire.nodes import Amounts, FullNode, NodeStub
 
 _NO_NODE_RESOURCES: Final = NodeResources()
 _NOTHING_RESERVED: Final = ReservedResources()
@@ -39,17 +41,11 @@ def full_node(node: Node, *, fills_maps: bool = False) -> FullNode:
     `NodeResources` and `ReservedResources`, the legacy `Resources` and `Reserved` are filled
     from them. `fills_maps` puts `{}` for unset `Attributes`, `Drivers` and `Meta`.
     """
-    owned = _shown_resources(node)
-    reserved = _shown_reserved(node)
-    legacy = node.resources
-    if not legacy:
-        networks = owned.networks if is_own_agent(node) else None
-        legacy = replace(_in_old_form(owned), networks=networks)
     fields = asdict(node)
-    fields["resources"] = legacy
-    fields["reserved"] = node.reserved or _in_old_form(reserved)
-    fields["node_resources"] = owned
-    fields["reserved_resources"] = reserved
+    fields["resources"] = _legacy_resources(node)
+    fields["reserved"] = _legacy_reserved(node)
+    fields["node_resources"] = _shown_resources(node)
+    fields["reserved_resources"] = _shown_reserved(node)
     if fills_maps:
         fields["attributes"] = node.attributes or {}
         fields["drivers"] = node.drivers or {}
@@ -74,6 +70,26 @@ def _shown_resources(node: Node) -> NodeResources:
 def _shown_reserved(node: Node) -> ReservedResources:
     reserved = node.reserved_resources or _NOTHING_RESERVED
     return replace(reserved, cpu=_ReservedCpu(**asdict(reserved.cpu)))
+
+
+def _legacy_resources(node: Node) -> LegacyResources:
+    if node.resources:
+        return node.resources
+    owned = node.node_resources or _NO_NODE_RESOURCES
+    networks = owned.networks if is_own_agent(node) else None
+    return replace(_in_old_form(owned), networks=networks)
+
+
+def _legacy_reserved(node: Node) -> LegacyResources:
+    return node.reserved or _in_old_form(node.reserved_resources or _NOTHING_RESERVED)
+
+
+def _version(node: Node) -> str:
+    return (node.attributes or {}).get("nomad.version", "")
+
+
+def amounts(of: Claim | Totals | Usage) -> Amounts:
+    return Amounts(cpu=of.cpu, memory_mb=of.memory_mb, disk_mb=of.disk_mb)
 
 
 def _in_old_form(resources: NodeResources | ReservedResources) -> LegacyResources:
@@ -109,7 +125,7 @@ def node_stub(
         scheduling_eligibility=node.scheduling_eligibility,
         status=node.status,
         status_description=node.status_description,
-        version=attributes.get("nomad.version", ""),
+        version=_version(node),
         attributes={"os.name": attributes.get("os.name", "")} if shows_os else ABSENT,
         node_resources=_shown_resources(node) if shows_resources else ABSENT,
         reserved_resources=_shown_reserved(node) if shows_resources else ABSENT,
@@ -118,3 +134,42 @@ def node_stub(
         doubted_until=node.doubted_until or ABSENT,
         external=node.external or ABSENT,
     )
+
+
+class FilteredNode(FullNode, frozen=True, kw_only=True):
+    """The fields that a filter on nodes may name: those that any answer shows of a node alone."""
+
+    version: str = ""
+    capacity: Amounts = Amounts()
+
+    readers: ClassVar[Mapping[str, Callable[[Node], Any]]] = {
+        "Address": lambda node: node.host,
+        "CSIControllerPlugins": lambda _: {},
+        "CSINodePlugins": lambda _: {},
+        "Capacity": lambda node: amounts(totals_of(node)),
+        "External": lambda node: bool(node.external),
+        "ForeignIndex": lambda node: node.foreign_index or 0,
+        "LastAllocUpdateIndex": lambda _: 0,
+        "LastMissedHeartbeatIndex": lambda _: 0,
+        "NodeMaxAllocs": lambda node: node.node_max_allocs or 0,
+        "NodeResources": _shown_resources,
+        "Reserved": _legacy_reserved,
+        "ReservedResources": _shown_reserved,
+        "Resources": _legacy_resources,
+        "ShowsLife": lambda node: bool(node.shows_life),
+        "TTL": lambda node: node.ttl or 0,
+        "Version": _version,
+    }
+    sources: ClassVar[Mapping[str, tuple[tuple[str, ...], ...]]] = {
+        "Address": (("HTTPAddr",),),
+        "Capacity": (
+            ("NodeResources",),
+            ("ReservedResources",),
+            ("Resources",),
+            ("Reserved",),
+        ),
+        "Reserved": (("Reserved",), ("ReservedResources",)),
+        "Resources": (("Resources",), ("NodeResources",)),
+        "Version": (("Attributes", "nomad.version"),),
+    }
+    """For each field that is computed from other fields of an ordinary node, their paths."""

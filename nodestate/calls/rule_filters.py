@@ -9,6 +9,7 @@ from typing import Final
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from nodestate.calls.node_shapes import FilteredNode
 from nodestate.fsm.rule_cases import reading_of
 from nodestate.fsm.state import State
 from nodestate.model.command import FilterInput, TakeRuleStep
@@ -39,7 +40,9 @@ class RuleFilter:
 
     def __init__(self, rule: NodeRule) -> None:
         self._owner = rule.owner
-        self._filter = compile_filter(rule.filter) if rule.filter else None
+        self._filter = (
+            compile_filter(rule.filter, FilteredNode) if rule.filter else None
+        )
         self.error: Exception | None = None
 
     def matches(self, node: Node) -> bool:
@@ -92,22 +95,25 @@ def _inputs(
     """
     if isinstance(expression, FieldMatch):
         if expression.path[0] not in bound:
-            yield _input_of(expression)
+            yield from _sources_of(expression.path) or [_input_of(expression)]
     elif isinstance(expression, Negated):
         yield from _inputs(expression.part, bound)
     elif isinstance(expression, Each):
         if expression.path[0] not in bound:
-            yield FilterInput(expression.path)
+            yield from _sources_of(expression.path) or [FilterInput(expression.path)]
         yield from _inputs(expression.part, (*bound, *expression.names))
     else:
         for part in expression.parts:
             yield from _inputs(part, bound)
 
 
+def _sources_of(path: tuple[str, ...]) -> list[FilterInput]:
+    """Return the stored values from which a field is computed; none for a stored field."""
+    return [FilterInput(one) for one in FilteredNode.sources.get(path[0], ())]
+
+
 def _input_of(test: FieldMatch) -> FilterInput:
-    if test.path == ("Address",):
-        return FilterInput(("HTTPAddr",))  # see `Node.host`
-    kind = find_selector(test.path).kind
+    kind = find_selector(test.path, FilteredNode).kind
     if test.operator is MatchOperator.IN and kind is ValueKind.MAP:
         return FilterInput((*test.path, test.value), compared_with="")
     if test.operator in (MatchOperator.EQUAL, MatchOperator.EMPTY, MatchOperator.NULL):

@@ -93,9 +93,8 @@ _GRAMMAR: Final = r"""
     %ignore /[ \t\r\n]+/
 """
 _ESCAPE: Final = re.compile(
-    r"\\(?:([abfnrtv\\\"])|x([0-9A-Fa-f]{2})|u([0-9A-Fa-f]{4})|U([0-9A-Fa-f]{8})"
-    r"|([0-3][0-7]{2})|(.?))",
-    re.DOTALL,
+    rb"\\(?:([abfnrtv\\\"])|x([0-9A-Fa-f]{2})|u([0-9A-Fa-f]{4})|U([0-9A-Fa-f]{8})"
+    rb"|([0-3][0-7]{2})|)",
 )
 _ESCAPED: Final = {
     "a": "\a", "b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t", "v": "\v",
@@ -150,22 +149,30 @@ def _shown_terminal(terminal: str) -> str:
 
 
 def _unquoted(literal: str) -> str:
-    """Return the text of a double-quoted literal, with Go's escapes."""
+    r"""Return the text of a double-quoted literal, with Go's escapes.
 
-    def replaced(match: re.Match[str]) -> str:
-        simple, *numbers, octal, rest = match.groups()
+    As in Go, `\xc3` and `\303` stand for bytes of UTF-8, and `\u00c9` for a character.
+    """
+    shown = literal[:_SHOWN_CHARACTERS_MAX]
+
+    def replaced(match: re.Match[bytes]) -> bytes:
+        simple, in_hex, short, long, octal = match.groups()
         if simple:
-            return _ESCAPED[simple]
-        number = next((int(digits, 16) for digits in numbers if digits), None)
-        if octal:
-            number = int(octal, 8)
+            return _ESCAPED[simple.decode()].encode()
+        if in_hex or octal:
+            return bytes([int(in_hex, 16) if in_hex else int(octal, 8)])
+        number = int(short or long, 16) if short or long else None
         if number is None or number > 0x10FFFF or 0xD800 <= number <= 0xDFFF:
-            raise RequestError(
-                f"text {literal[:_SHOWN_CHARACTERS_MAX]} has an unknown escape, \\{rest}"
-            )
-        return chr(number)
+            rest = match.string[match.start() :].decode()
+            raise RequestError(f"text {shown} has an unknown escape, {rest[:2]}")
+        return chr(number).encode()
 
-    return _ESCAPE.sub(replaced, literal[1:-1])
+    try:
+        return _ESCAPE.sub(replaced, literal[1:-1].encode()).decode()
+    except UnicodeError:
+        raise RequestError(
+            f"text {shown} is not UTF-8: write a character as \\u and four hex digits"
+        ) from None
 
 
 def _pointer(text: str) -> tuple[str, ...]:

@@ -7,12 +7,21 @@ record is read.
 A missing value (an absent map key, a `null` object) is no error: it counts as empty, and
 `==`, `matches` and `contains` are false for it. Negated tests give the opposite.
 
+A filter sees what answers show. Where that differs from the stored record, the filter is compiled
+against a class that declares the shown fields, and has the class attribute `readers`. That maps a
+field's JSON name to a function that computes the field from the stored record.
+
+Untyped JSON, such as a task's `Config`, cannot be checked beforehand. There, a value of an
+unsuitable type fails the test.
+
 The body of an `any` or `all` is evaluated on a frame, which is the tuple (outer frame or
 record, key, value). A nested `any` or `all` may only iterate within that value, which keeps
 the cost linear in the size of the record.
 """
 
+from base64 import b64encode
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from enum import StrEnum
 from functools import cache, lru_cache
 from operator import attrgetter
@@ -24,7 +33,6 @@ from msgspec import inspect
 from msgspec.structs import replace
 
 from nodestate.errors import RequestError
-from nodestate.model.node import Node
 from nodestate.model.text import SHOWN_MAX, Timestamp, format_rfc3339, parse_bool
 from nodestate.query.tree import (
     AllOf,
@@ -55,6 +63,7 @@ class ValueKind(StrEnum):
     MAP = "a map"
     LIST = "a list"
     RECORD = "an object"
+    UNTYPED = "any JSON"
 
 
 class Selector(msgspec.Struct, frozen=True):
@@ -78,12 +87,22 @@ _SCALARS: Final = {
     inspect.IntType: ValueKind.WHOLE_NUMBER,
     inspect.FloatType: ValueKind.NUMBER,
     inspect.BoolType: ValueKind.BOOLEAN,
-    # Untyped JSON is opaque to filters.
-    inspect.AnyType: ValueKind.RECORD,
+    inspect.BytesType: ValueKind.TEXT,
+    inspect.AnyType: ValueKind.UNTYPED,
+    inspect.NoneType: ValueKind.UNTYPED,
+}
+_KINDS_OF_UNTYPED: Final = {
+    str: ValueKind.TEXT,
+    int: ValueKind.WHOLE_NUMBER,
+    float: ValueKind.NUMBER,
+    bool: ValueKind.BOOLEAN,
+    dict: ValueKind.MAP,
+    list: ValueKind.LIST,
+    tuple: ValueKind.LIST,
 }
 
 
-def find_selector(path: Sequence[str], record: type[msgspec.Struct] = Node) -> Selector:
+def find_selector(path: Sequence[str], record: type[msgspec.Struct]) -> Selector:
     """Resolve a path in a record type; raise `RequestError`, naming the part that is invalid."""
     return select_in(_type_of(record), path)
 
@@ -100,6 +119,8 @@ def select_in(found: inspect.Type, path: Sequence[str], *, name: str = "") -> Se
     if isinstance(found, inspect.CustomType):
         assert found.cls is Timestamp
         steps.append(_time_text)
+    elif isinstance(found, inspect.BytesType):
+        steps.append(lambda value: b64encode(value).decode())
     return Selector(
         shown_path(path), _kind(found), _reader(steps), is_nullable, _item(found)
     )
@@ -121,29 +142,26 @@ def _type_of(record: type[msgspec.Struct]) -> inspect.Type:
     return inspect.type_info(record)
 
 
-_AS_LISTED: Final[Mapping[str, _Step]] = {
-    "Address": lambda node: node.host,
-    "External": lambda node: bool(node.external),
-    "TTL": lambda node: node.ttl or 0,
-}
-"""How to read the fields that only an external node stores, but that lists show for every node."""
-
-
 def _follow(found: inspect.Type, part: str, where: str) -> tuple[inspect.Type, _Step]:
     if isinstance(found, inspect.StructType):
         field = _fields(found.cls).get(part)
         if field is None:
             raise RequestError(_unknown_field(found.cls, part, where))
-        if issubclass(found.cls, Node) and part in _AS_LISTED:
-            return field.type, _AS_LISTED[part]
-        return field.type, _field_step(field)
+        readers = getattr(found.cls, "readers", {})
+        return field.type, readers.get(part) or _field_step(field)
+    if _kind(found) is ValueKind.UNTYPED:
+        return found, _untyped_step(part)
     if isinstance(found, inspect.DictType):
         return found.value_type, _key_step(part)
     if isinstance(found, inspect.ListType | inspect.VarTupleType):
-        if not (part.isascii() and part.isdigit() and len(part) < 10):
+        if not _is_position(part):
             raise RequestError(f"{where} is a list: {part!r} is no position in it")
         return found.item_type, _position_step(int(part))
     raise RequestError(f"{where} is {_kind(found)}: there is no {part!r} in it")
+
+
+def _is_position(part: str) -> bool:
+    return part.isascii() and part.isdigit() and len(part) < 10
 
 
 def _unknown_field(record: type, part: str, where: str) -> str:
@@ -183,7 +201,7 @@ def _item(found: inspect.Type) -> inspect.Type | None:
         return found.value_type
     if isinstance(found, inspect.ListType | inspect.VarTupleType):
         return found.item_type
-    return None
+    return found if _kind(found) is ValueKind.UNTYPED else None
 
 
 def _field_step(field: inspect.Field) -> _Step:
@@ -205,6 +223,17 @@ def _key_step(key: str) -> _Step:
 def _position_step(position: int) -> _Step:
     def step(value: Sequence[Any]) -> Any:
         return value[position] if position < len(value) else None
+
+    return step
+
+
+def _untyped_step(part: str) -> _Step:
+    in_list = _position_step(int(part)) if _is_position(part) else None
+
+    def step(value: Any) -> Any:
+        if isinstance(value, dict):
+            return value.get(part)
+        return in_list(value) if in_list and isinstance(value, list | tuple) else None
 
     return step
 
@@ -297,7 +326,7 @@ def records_per_step(text: str) -> int:
 
 
 @lru_cache(maxsize=FILTERS_KEPT_MAX)
-def compile_filter(text: str, record: type[msgspec.Struct] = Node) -> Filter:
+def compile_filter(text: str, record: type[msgspec.Struct]) -> Filter:
     """Compile a filter for a record type, or raise `RequestError`."""
     from nodestate.query.expressions import parse_expression  # noqa: PLC0415  a large parser
 
@@ -375,7 +404,10 @@ def _each(wanted: Each, find: _Find, element: str) -> _Predicate:
         raise RequestError(_type_error(over, "be gone through"))
     is_map = over.kind is ValueKind.MAP
     key_name, value_name = wanted.names[0], wanted.names[-1]
-    if len(wanted.names) == 1:
+    # In untyped JSON, the type of the collection is known only for each record.
+    is_untyped = over.kind is ValueKind.UNTYPED
+    has_one_name = len(wanted.names) == 1
+    if has_one_name:
         key_name, value_name = (key_name, "") if is_map else ("", value_name)
 
     def find_within(path: Sequence[str]) -> Selector:
@@ -383,7 +415,7 @@ def _each(wanted: Each, find: _Find, element: str) -> _Predicate:
             assert over.item is not None
             return _from(select_in(over.item, path[1:], name=value_name), _VALUE)
         if path[0] == key_name:
-            kind = inspect.StrType() if is_map else inspect.IntType()
+            kind = _KEY_TYPES[over.kind]
             return _from(select_in(kind, path[1:], name=key_name), _KEY)
         return _from(find(path), _OUTER)
 
@@ -392,7 +424,12 @@ def _each(wanted: Each, find: _Find, element: str) -> _Predicate:
 
     def is_true(frame: Any) -> bool:
         items = read(frame) or ()
-        for key, value in items.items() if is_map and items else enumerate(items):
+        if is_untyped and not isinstance(items, dict | list | tuple):
+            items = ()
+        elif is_untyped and has_one_name:
+            items = [*items]  # the one name stands for a map's key
+        pairs = items.items() if isinstance(items, dict) else enumerate(items)
+        for key, value in pairs:
             if is_wanted((frame, key, value)) is not is_all:
                 return not is_all
         return is_all
@@ -400,6 +437,11 @@ def _each(wanted: Each, find: _Find, element: str) -> _Predicate:
     return is_true
 
 
+_KEY_TYPES: Final = {
+    ValueKind.MAP: inspect.StrType(),
+    ValueKind.LIST: inspect.IntType(),
+    ValueKind.UNTYPED: inspect.AnyType(),
+}
 _OUTER, _KEY, _VALUE = range(3)
 """The positions in a frame: the tuple on which the body of an `any` or `all` is evaluated."""
 
@@ -447,6 +489,8 @@ def _match(wanted: FieldMatch, find: _Find) -> _Predicate:
 
 def _value_test(selector: Selector, wanted: FieldMatch) -> _ValueTest:
     """Return the test for a value that is not `None`."""
+    if selector.kind is ValueKind.UNTYPED:
+        return _untyped_test(selector, wanted)
     match wanted.operator:
         case MatchOperator.EQUAL:
             return _equal(selector, wanted.value)
@@ -460,6 +504,18 @@ def _value_test(selector: Selector, wanted: FieldMatch) -> _ValueTest:
             return _matches(selector, wanted.value)
         case _:
             assert_never(wanted.operator)
+
+
+def _untyped_test(selector: Selector, wanted: FieldMatch) -> _ValueTest:
+    """Return a test that goes by each value's type, and is false for an unsuitable type."""
+    if wanted.operator is MatchOperator.MATCHES:  # an invalid pattern is still refused
+        is_found = _matches(replace(selector, kind=ValueKind.TEXT), wanted.value)
+        return lambda value: isinstance(value, str) and is_found(value)
+    tests = {}
+    for type_, kind in _KINDS_OF_UNTYPED.items():
+        with suppress(RequestError):
+            tests[type_] = _value_test(replace(selector, kind=kind), wanted)
+    return lambda value: type(value) in tests and tests[type(value)](value)
 
 
 def _equal(selector: Selector, text: str) -> _ValueTest:
@@ -492,6 +548,11 @@ def _wanted(selector: Selector, text: str) -> object:
 def _contains(selector: Selector, text: str) -> _ValueTest:
     if selector.kind is ValueKind.LIST and selector.item is not None:
         item = select_in(selector.item, (), name=selector.text)
+        if item.kind is ValueKind.UNTYPED:
+            is_equal = _untyped_test(
+                item, FieldMatch((), MatchOperator.EQUAL, text, False)
+            )
+            return lambda value: any(map(is_equal, value))
         if item.kind in _COMPARED:
             wanted = _wanted(item, text)
             return lambda value: wanted in value

@@ -28,7 +28,7 @@ from nodestate.calls.cutting import (
     cut_to_fit,
     note_cut,
 )
-from nodestate.calls.node_shapes import full_node, node_stub
+from nodestate.calls.node_shapes import FilteredNode, full_node, node_stub
 from nodestate.calls.options import ALL_NAMESPACES, PLAIN_READ, ReadOptions
 from nodestate.calls.permissions import (
     ANY_TOKEN,
@@ -394,7 +394,9 @@ async def list_nodes(call: RpcCall) -> Message:
     )
     found = [state.nodes[key] for key in sorted(state.nodes) if key.startswith(prefix)]
     paging = to_struct(call.body, Paging)
-    page, token = await page_of(call, paging, found, Node, lambda one: one.id.lower())
+    page, token = await page_of(
+        call, paging, found, FilteredNode, lambda one: one.id.lower()
+    )
     shown = fields if isinstance(fields := call.body.get("Fields"), dict) else {}
     stub = partial(
         node_stub,

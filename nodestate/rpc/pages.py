@@ -30,12 +30,12 @@ async def page_of(
     call: RpcCall,
     sent: Paging,
     records: Sequence[R],
-    kind: type[R],
+    kind: type[Record],
     id_of: Callable[[R], str],
 ) -> tuple[list[R], str]:
     """Return the page that a call asks for, and the token of the next one, as over HTTP.
 
-    `records` must be sorted by namespace and id.
+    `records` must be sorted by namespace and id. `kind` has the fields that a filter may name.
     """
     wanted = compile_filter(sent.filter, kind) if sent.filter else None
     first = tuple(sent.next_token.split(".", 1))

@@ -1,5 +1,6 @@
 """Sets up nodes, conditions and node rules behind the API, and takes the rules' steps."""
 
+from nodestate.calls.node_shapes import FilteredNode
 from nodestate.model.command import ConditionReport, SetConditions
 from nodestate.model.node_id import node_key
 from nodestate.model.outcome import Accepted
@@ -38,7 +39,8 @@ def act(api, name="disk"):
         matching = {
             key
             for key, node in state.nodes.items()
-            if not rule.filter or compile_filter(rule.filter).matches(node)
+            if not rule.filter
+            or compile_filter(rule.filter, FilteredNode).matches(node)
         }
         plan = plan_rule(state, rule, matching, now_ns)
         due = [one for one in plan.findings if one.step]

@@ -396,7 +396,7 @@ async def test_the_token_list_supports_global_prefix_reverse_and_filter(acls):
         ("per_page=x", "Expect a number for `per_page`"),
         ("global=x", "Expect `true` or `false` for `global`"),
         ('filter=SecretID=="a"', "failed to create result paginator: failed to read filter expression: no field is called 'SecretID'"),
-        ('filter=Hash=="a"', "failed to create result paginator: failed to read filter expression: no field is called 'Hash'"),
+        ('filter=Hush=="a"', "failed to create result paginator: failed to read filter expression: no field is called 'Hush'"),
         ('filter=Secret=="a"', "failed to create result paginator: failed to read filter expression: no field is called 'Secret'"),
     ],
 )  # fmt: skip

@@ -25,7 +25,7 @@ from nodestate.query.filters import (
 
 
 def matching(text, nodes):
-    found = compile_filter(text)
+    found = compile_filter(text, Node)
     return {name for name, node in nodes.items() if found.matches(node)}
 
 
@@ -144,7 +144,7 @@ def test_a_position_past_the_end_of_a_list_is_absent():
 )
 def test_an_invalid_filter_is_refused_when_it_is_compiled(text, complaint):
     with pytest.raises(RequestError) as caught:
-        compile_filter(text)
+        compile_filter(text, Node)
 
     assert complaint in str(caught.value)
 
@@ -152,32 +152,32 @@ def test_an_invalid_filter_is_refused_when_it_is_compiled(text, complaint):
 def test_more_than_8_regular_expressions_are_refused():
     question = "Name matches `x`"
 
-    compile_filter(" and ".join([question] * PATTERNS_MAX))
+    compile_filter(" and ".join([question] * PATTERNS_MAX), Node)
     with pytest.raises(RequestError, match="more than 8 regular expressions"):
-        compile_filter(" or ".join([f"not {question}"] * (PATTERNS_MAX + 1)))
+        compile_filter(" or ".join([f"not {question}"] * (PATTERNS_MAX + 1)), Node)
 
 
 def test_a_hostile_regular_expression_does_not_backtrack():
     """With a backtracking engine this takes longer than the universe has been there."""
     node = Node(name="a" * 5_000)
 
-    assert not compile_filter("Name matches `^(a+)+$b`").matches(node)
+    assert not compile_filter("Name matches `^(a+)+$b`", Node).matches(node)
 
 
 def test_compiled_filters_are_cached_up_to_a_limit():
-    kept = compile_filter("Name == kept")
+    kept = compile_filter("Name == kept", Node)
 
-    assert compile_filter("Name == kept") is kept
+    assert compile_filter("Name == kept", Node) is kept
     for number in range(FILTERS_KEPT_MAX):
-        compile_filter(f"Name == n{number}")
-    assert compile_filter("Name == kept") is not kept
+        compile_filter(f"Name == n{number}", Node)
+    assert compile_filter("Name == kept", Node) is not kept
 
 
 @pytest.mark.slow
 @given(strategies.text(alphabet='NameMt.[]{}"`()=! andortisemp0ly_,\\/\n', max_size=60))
 def test_any_text_compiles_to_a_filter_or_raises_a_request_error(text):
     try:
-        found = compile_filter(text)
+        found = compile_filter(text, Node)
     except RequestError:
         return
 
@@ -190,7 +190,7 @@ def test_other_records_are_filtered_by_their_own_fields():
     assert found.matches(Job(type=JobType.BATCH, meta={"owner": "as"}))
     assert not found.matches(Job(meta={"owner": "as"}))
     with pytest.raises(RequestError, match="no field is called 'Type'"):
-        compile_filter('Type == "batch"')
+        compile_filter('Type == "batch"', Node)
 
 
 WEB = Job(
@@ -301,13 +301,41 @@ def test_any_and_all_work_on_a_nodes_lists_and_maps(text, names):
 )  # fmt: skip
 def test_an_invalid_or_excessive_any_or_all_is_refused(text, complaint):
     with pytest.raises(RequestError) as caught:
-        compile_filter(text)
+        compile_filter(text, Node)
 
     assert complaint in str(caught.value)
 
 
-def test_an_opaque_block_can_be_tested_for_nil_but_its_fields_cannot_be_selected():
-    assert compile_filter("Vault is nil", Task).matches(Task())
-    assert not compile_filter("Vault is nil", Task).matches(Task(vault={"a": 1}))
-    with pytest.raises(RequestError, match="Vault is an object"):
-        compile_filter("Vault.Role == x", Task)
+CONFIG = {
+    "image": "redis",
+    "port": 80,
+    "tty": True,
+    "args": ["-a", 1],
+    "labels": {"k": "v"},
+}
+
+
+@pytest.mark.parametrize(
+    ("text", "is_true"),
+    [
+        ("Vault is nil and Config is not nil and Vault.Role is empty", True),
+        ("Config.image == redis and Config.port == 80 and Config.tty == true", True),
+        ("Config.args.1 == 1 and Config.labels.k == v and Config.port != redis", True),
+        ('"-a" in Config.args and 1 in Config.args and k in Config.labels', True),
+        ("Config.image matches `^r` and ed in Config.image", True),
+        ("any Config.args as one { one == 1 }", True),
+        ("any Config.args as position, one { position == 1 and one == 1 }", True),
+        ("any Config.labels as key { key == k }", True),
+        ("all Config.labels as key, value { key == k and value == v }", True),
+        ("Config.port matches `8` or Config.port is empty or 8 in Config.port", False),
+        ("Config.image.0 == r or Config.args.x == 1 or Config.labels == v", False),
+        ("any Config.image as one { one == r }", False),
+    ],
+)
+def test_untyped_json_is_tested_by_the_type_of_each_value(text, is_true):
+    assert compile_filter(text, Task).matches(Task(config=CONFIG)) is is_true
+
+
+def test_an_invalid_pattern_is_refused_for_untyped_json_too():
+    with pytest.raises(RequestError, match="regular expression"):
+        compile_filter("Config.image matches `(`", Task)

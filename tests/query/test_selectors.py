@@ -60,16 +60,18 @@ NODE = Node(
     ],
 )
 def test_a_selector_reads_the_value_that_the_json_shows(path, kind, value):
-    selector = find_selector(path.split("/"))
+    selector = find_selector(path.split("/"), Node)
 
     assert (selector.kind, selector.read(NODE)) == (kind, value)
 
 
 def test_a_selector_knows_whether_its_field_is_nullable():
-    assert find_selector(["DrainStrategy"]).is_nullable
-    assert not find_selector(["Status"]).is_nullable
+    assert find_selector(["DrainStrategy"], Node).is_nullable
+    assert not find_selector(["Status"], Node).is_nullable
     assert (
-        find_selector(["DrainStrategy"]).read(Node(drain_strategy=DrainStrategy()))
+        find_selector(["DrainStrategy"], Node).read(
+            Node(drain_strategy=DrainStrategy())
+        )
         == DrainStrategy()
     )
 
@@ -93,6 +95,6 @@ def test_a_selector_knows_whether_its_field_is_nullable():
 )
 def test_an_unknown_selector_path_is_refused_by_name(path, complaint):
     with pytest.raises(RequestError) as caught:
-        find_selector(path.split("/"))
+        find_selector(path.split("/"), Node)
 
     assert complaint in str(caught.value)

@@ -44,6 +44,7 @@ from nodestate.api.call import (
     text_reply,
     written,
 )
+from nodestate.api.filtered import FilteredToken
 from nodestate.api.replies import Reply
 from nodestate.api.route import (
     DELETES,
@@ -99,7 +100,6 @@ from nodestate.model.command import (
     UpsertTokens,
 )
 from nodestate.model.decoding import INTEGER_MAX, INTEGER_MIN
-from nodestate.model.node import Record
 from nodestate.model.node_id import record_id, record_id_prefix
 from nodestate.model.outcome import (
     ACL_BOOTSTRAP_DONE,
@@ -142,21 +142,6 @@ WRITE: Final = "token"
 """`READ` and `WRITE` begin the error texts for an accessor that is not a UUID."""
 
 
-class TokenFilter(Record, frozen=True, kw_only=True):
-    """The fields of a token that `?filter` may name. The secret is left out."""
-
-    accessor_id: str
-    name: str
-    type: str
-    policies: tuple[str, ...] | None
-    roles: tuple[RoleLink, ...] | None
-    is_global: bool = msgspec.field(name="Global")
-    create_time: Timestamp
-    expiration_time: Timestamp
-    create_index: int
-    modify_index: int
-
-
 async def _begin_read(call: HttpCall) -> ReadOptions:
     """Require ACLs to be on, wait for a fresh replica, and return the options."""
     options = call.read_options()
@@ -173,7 +158,7 @@ async def list_tokens(call: HttpCall) -> Reply:
     options = call.read_options()
     check_enabled(call)
     query = call.query
-    wanted = filter_of(query.get("filter", ""), TokenFilter)
+    wanted = filter_of(query.get("filter", ""), FilteredToken)
     is_global_only = request.read_flag(query, "global")
 
     def is_wanted(token: ACLToken) -> bool:

@@ -31,6 +31,7 @@ from nodestate.api.cursors import (
     encode_removal,
 )
 from nodestate.api.fields import FIELDS, AllocationFields
+from nodestate.api.filtered import FilteredAllocation, FilteredEvaluation
 from nodestate.api.lists import Selection, encode_parts
 from nodestate.api.past import PastState
 from nodestate.api.records import (
@@ -72,23 +73,20 @@ from nodestate.errors import RequestError
 from nodestate.fsm.evaluations import is_safe_to_delete
 from nodestate.fsm.keys import evaluation_allocations_key
 from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, State
+from nodestate.jobspec.shown import shown_job
 from nodestate.model.allocation import (
     COMPLETE,
     FAILED,
     Allocation,
     DesiredTransition,
-    legacy_shared,
-    legacy_sum,
-    legacy_tasks,
 )
 from nodestate.model.command import DeleteEvaluations, MarkAllocations, StartAllocation
 from nodestate.model.evaluation import Evaluation
-from nodestate.model.job import Job
-from nodestate.model.node import LegacyResources
+from nodestate.model.job import Job, JobVersionKey
 from nodestate.model.node_id import ALLOCATION, EVALUATION, record_id, record_id_prefix
 from nodestate.model.outcome import ALLOCATION_NOT_FOUND, EVALUATION_NOT_FOUND
 from nodestate.model.text import NANOSECONDS
-from nodestate.query.filters import Filter, compile_filter
+from nodestate.query.filters import Filter
 from nodestate.query.paging import parse_record_token
 from nodestate.watch import table_key
 from nodestate.wire.work import (
@@ -154,61 +152,42 @@ async def list_allocations(call: HttpCall) -> Reply:
     return await read_list(call, options, views.ALLOCATIONS, selection, encode=encode)
 
 
-class _AllocationFilter(Allocation, frozen=True, kw_only=True):
-    """The fields that `?filter` may name: the stored ones, and those that a full answer adds."""
+class _WithJob:
+    """Wraps an allocation for a filter, and adds its job."""
 
-    job: Job | None = None
-    resources: LegacyResources | None = None
-    shared_resources: LegacyResources | None = None
-    task_resources: dict[str, LegacyResources] | None = None
+    __slots__ = ("_allocation", "job")
 
-
-class _InFull:
-    """Wraps an allocation for a filter, and adds the extra fields of `_AllocationFilter`.
-
-    Each extra field is computed only when the filter reads it.
-    """
-
-    __slots__ = ("_allocation", "_state")
-
-    def __init__(self, state: State, allocation: Allocation) -> None:
-        self._state = state
+    def __init__(self, allocation: Allocation, job: Job | None) -> None:
         self._allocation = allocation
+        self.job = job
 
     def __getattr__(self, name: str) -> Any:
-        allocation = self._allocation
-        if name == "job":
-            job = self._state.job_of(allocation)
-            return None if job is None else job_as_run(job)
-        if name in _LEGACY_FIELDS:
-            return _LEGACY_FIELDS[name](allocation.allocated_resources)
-        return getattr(allocation, name)
-
-
-_LEGACY_FIELDS: Final = {
-    "resources": legacy_sum,
-    "shared_resources": legacy_shared,
-    "task_resources": legacy_tasks,
-}
+        return getattr(self._allocation, name)
 
 
 def _with_filter(call: HttpCall, selection: Selection, expression: str) -> Selection:
     """Return the selection, narrowed by the filter `expression`.
 
-    A filter that names only stored fields depends on the record alone, so its matches may be cached
-    (see `kept_filters`). Any other filter runs on an `_InFull`, and is not cached.
+    A filter that does not name the job depends on the record alone, so its matches may be cached
+    (see `kept_filters`).
     """
-    in_full = filter_of(expression, _AllocationFilter)
-    if in_full is None:
+    wanted = filter_of(expression, FilteredAllocation)
+    if wanted is None:
         return selection
-    try:
-        stored = compile_filter(expression, Allocation)
-    except RequestError:
-        state = call.backend.view.state
-        return replace(
-            selection, is_wanted=lambda one: in_full.matches(_InFull(state(), one))
-        )
-    return replace(selection, is_wanted=stored.matches, filter=expression)
+    if "Job" not in wanted.fields:
+        return replace(selection, is_wanted=wanted.matches, filter=expression)
+    # Completing a job is costly, and all allocations of a version show the same job.
+    shown_jobs: dict[JobVersionKey, Job] = {}
+
+    def is_wanted(allocation: Allocation) -> bool:
+        key = allocation.version_key
+        if key not in shown_jobs and (
+            job := call.backend.view.state().job_of(allocation)
+        ):
+            shown_jobs[key] = shown_job(job_as_run(job), is_for_agent=True)
+        return wanted.matches(_WithJob(allocation, shown_jobs.get(key)))
+
+    return replace(selection, is_wanted=is_wanted)
 
 
 async def list_evaluation_allocations(call: HttpCall) -> Reply:
@@ -422,7 +401,7 @@ async def delete_evaluations(call: HttpCall) -> Reply:
             f"must be {DELETED_IDS_MAX} or fewer"
         )
     ids = tuple(dict.fromkeys(record_id(one, EVALUATION) for one in sent.eval_ids))
-    wanted = filter_of(sent.filter, Evaluation)
+    wanted = filter_of(sent.filter, FilteredEvaluation)
     await call.prepare_write()
     count = 0
     if wanted is not None:
@@ -478,7 +457,7 @@ async def list_evaluations(call: HttpCall) -> Reply:
 
 def _wanted(query: Query) -> Callable[[Evaluation], bool] | None:
     """Combine `filter`, `status` and `job` into a predicate; `None` matches all."""
-    wanted = filter_of(query.get("filter", ""), Evaluation)
+    wanted = filter_of(query.get("filter", ""), FilteredEvaluation)
     status, job_id = query.get("status", ""), query.get("job", "")
     if not status and not job_id:
         return None if wanted is None else wanted.matches

@@ -27,6 +27,7 @@ from nodestate.api.route import (
     read_of,
 )
 from nodestate.calls.audit import Audit
+from nodestate.calls.node_shapes import FilteredNode
 from nodestate.calls.options import Query
 from nodestate.calls.permissions import NODE_READ
 from nodestate.calls.problems import Problem, ProblemError, too_large
@@ -48,7 +49,7 @@ from nodestate.model.allocation import (
     failure_text,
 )
 from nodestate.model.job import EphemeralDisk, JobKey, TaskGroup
-from nodestate.model.node import DrainStrategy, Node, NodeKey
+from nodestate.model.node import DrainStrategy, NodeKey
 from nodestate.model.node_id import node_key
 from nodestate.model.outcome import NODE_NOT_FOUND
 from nodestate.model.start_first import why_stateful
@@ -343,7 +344,7 @@ async def preview_nodes(call: HttpCall) -> Reply:
         raise RequestError("Parallel cannot be negative, or combined with Lost")
     if len(ids) > PREVIEW_NODES_MAX:
         raise too_large("NodeIDs", "PREVIEW_NODES_MAX", PREVIEW_NODES_MAX)
-    wanted = api_call.filter_of(sent.filter, Node)
+    wanted = api_call.filter_of(sent.filter, FilteredNode)
     spec = sent.drain_spec or DrainSpec(deadline=DEADLINE_NS_DEFAULT)
     await wait_until_fresh(call, options)
     shown = await _preview(

@@ -38,6 +38,7 @@ from nodestate.api.route import (
 )
 from nodestate.api.shapes import describe_pool, encode
 from nodestate.calls.authorization import authorize_if
+from nodestate.calls.node_shapes import FilteredNode
 from nodestate.calls.permissions import (
     ANY_TOKEN,
     NAMESPACE_READ_JOB,
@@ -53,7 +54,6 @@ from nodestate.model.command import DeleteNodePools, UpsertNodePools
 from nodestate.model.node import (
     ALL_POOLS,
     POOL_DESCRIPTION_MAX,
-    Node,
     NodePool,
     is_pool_name,
 )
@@ -100,7 +100,7 @@ async def list_pool_nodes(call: HttpCall) -> Reply:
         asked = call.query.get("filter", "")
         # Parse the caller's filter alone first. An invalid one such as `a) or (b` would become
         # valid between the parentheses below, and escape the condition on the pool.
-        filter_of(asked, Node)
+        filter_of(asked, FilteredNode)
         wanted = f"NodePool == {json.dumps(call.id_text)}"
         both = f"({asked}) and {wanted}" if asked else wanted
         call.query = {**call.query, "filter": both}

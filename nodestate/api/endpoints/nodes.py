@@ -40,6 +40,7 @@ from nodestate.api.route import (
 from nodestate.api.shapes import describe_update, encode, encode_node, encode_stub
 from nodestate.api.view import View
 from nodestate.calls.agents import FORCED_DEADLINE_NS
+from nodestate.calls.node_shapes import FilteredNode
 from nodestate.calls.nodes import evaluate, purge
 from nodestate.calls.permissions import (
     NODE_READ,
@@ -124,7 +125,7 @@ async def list_nodes(call: HttpCall) -> Reply:
     if call.asks_for_all():
         return await read_list(call, options, views.NODES, Selection())
     prefix = node_key_prefix(query.get("prefix", ""))
-    wanted = filter_of(query.get("filter", ""), Node)
+    wanted = filter_of(query.get("filter", ""), FilteredNode)
     selection = select_page(
         query,
         prefix=prefix,

@@ -12,13 +12,14 @@ from nodestate.api.past import TIME, open_history, parse_time
 from nodestate.api.replies import Reply
 from nodestate.api.route import BLOCKING, READING, READS, Operation, Parameter, Route
 from nodestate.api.shapes import encode
+from nodestate.calls.node_shapes import FilteredNode
 from nodestate.calls.permissions import NODE_READ
 from nodestate.clock import in_slices
 from nodestate.errors import RequestError
 from nodestate.history.outages import OutageSearch
 from nodestate.history.reading import AHEAD_NS_MAX
 from nodestate.history.uptime import summarize
-from nodestate.model.node import Node, NodeKey, Record
+from nodestate.model.node import NodeKey, Record
 from nodestate.model.node_id import node_key
 from nodestate.planning.steps import STEP_RECORDS, Steps
 from nodestate.wire.history import (
@@ -33,7 +34,7 @@ async def list_outages(call: HttpCall, *, is_summary: bool = False) -> Reply:
     """Answer `GET /v1/nodes/outages`, or `GET /v1/nodes/outages/summary`."""
     clock = call.backend.clock
     keys = _named_keys(call.query.get("node_id", ""))
-    wanted = filter_of(call.query.get("filter", ""), Node)
+    wanted = filter_of(call.query.get("filter", ""), FilteredNode)
     async with open_history(call) as timeline:
         now_ns = clock.now_ns()
         since_ns, until_ns = _window(call, now_ns)

@@ -11,6 +11,7 @@ from nodestate.api.lists import Selection
 from nodestate.api.replies import Reply
 from nodestate.api.route import FILTER, READS, Parameter, Route, integer, read_of
 from nodestate.api.shapes import encode
+from nodestate.calls.node_shapes import FilteredNode
 from nodestate.calls.permissions import NODE_READ
 from nodestate.errors import RequestError
 from nodestate.model.node import PORT_MAX, Node
@@ -25,7 +26,7 @@ async def list_targets(call: HttpCall) -> Reply:
     """Answer `GET /v1/nodes/prometheus`."""
     options = await begin_read(call)
     expression = call.query.get("filter", "")
-    wanted = filter_of(expression, Node)
+    wanted = filter_of(expression, FilteredNode)
     encode_group = partial(_encode_group, _parse_port(call.query.get("port")))
     selection = Selection(
         is_wanted=None if wanted is None else wanted.matches,

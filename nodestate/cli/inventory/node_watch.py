@@ -4,6 +4,7 @@ import shutil
 from collections.abc import Callable
 from typing import Final, NoReturn
 
+from nodestate.calls.node_shapes import FilteredNode
 from nodestate.cli.flags import Flag, duration, switch
 from nodestate.cli.hints import FILTER_EXAMPLE
 from nodestate.cli.inventory.alerts import Alerts
@@ -62,7 +63,7 @@ async def _watch(session: Session, client: Client) -> None:
     """
     args = session.args
     try:
-        wanted = compile_filter(args.filter, Node) if args.filter else None
+        wanted = compile_filter(args.filter, FilteredNode) if args.filter else None
     except NodestateError as error:
         raise CommandError(f"Error in -filter: {error}", hint=FILTER_EXAMPLE) from error
     if args.program and not shutil.which(args.program[0]):

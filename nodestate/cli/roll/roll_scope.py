@@ -7,6 +7,7 @@ from collections.abc import Set as AbstractSet
 from http import HTTPStatus
 from typing import Final
 
+from nodestate.calls.node_shapes import FilteredNode
 from nodestate.client import Query, Read
 from nodestate.client.nodes import Nodes
 from nodestate.errors import RequestError, ResponseError
@@ -25,7 +26,7 @@ _ORDINARY: Final = "External != true"
 async def matching(nodes: Nodes, query: Query, expression: str) -> list[NodeStub]:
     """Return the nodes that match `-filter`; external nodes only if the filter tests `External`."""
     try:
-        fields = compile_filter(expression).fields
+        fields = compile_filter(expression, FilteredNode).fields
     except RequestError:
         # Send the filter anyway: the server either reports the error, or is newer and knows more
         # fields.

@@ -1,5 +1,6 @@
 """Serves the reads of jobs, and of a job's allocations, evaluations and deployments."""
 
+from collections.abc import Callable
 from itertools import pairwise
 from typing import Any, Final
 from urllib.parse import unquote
@@ -27,6 +28,7 @@ from nodestate.api.endpoints.jobs.paths import (
     key_of,
     take_namesake,
 )
+from nodestate.api.filtered import JobWithSummary
 from nodestate.api.lists import encode_parts
 from nodestate.api.past import PastState
 from nodestate.api.problems import no_such_path
@@ -34,6 +36,7 @@ from nodestate.api.replies import JSON_TYPE, Reply
 from nodestate.api.shapes import (
     encode_job,
     encode_job_stub,
+    job_stub,
     listed_part,
 )
 from nodestate.api.view import seen_with
@@ -60,8 +63,10 @@ from nodestate.model.job_diff import JobDiff
 from nodestate.model.outcome import JOB_NOT_FOUND
 from nodestate.model.text import NANOSECONDS, excerpt
 from nodestate.planning.job_diff import compare_jobs
+from nodestate.query.filters import compile_filter
 from nodestate.wire.work import (
     ActionListed,
+    JobStub,
     JobVersions,
 )
 
@@ -283,24 +288,18 @@ async def list_jobs(call: HttpCall, node_pool: str = "") -> Reply:
     """Answer `GET /v1/jobs`, or list the readable jobs of a node pool."""
     options, query = call.read_options(), call.query
     namespace = request.read_namespace(query, may_be_all=True)
-    wanted = filter_of(query.get("filter", ""), Job)
+    matches = _job_filter(call)
 
     def is_wanted(row: JobRow) -> bool:
-        job = row.job
-        if node_pool not in {"", job.node_pool}:
-            return False
-        if wanted is None:
-            return True
-        # Without `read-job`, a filter must not reveal fields that the list omits.
-        is_read = call.may(READ_JOB, job.namespace)
-        return wanted.matches(job if is_read else listed_part(job))
+        is_in_pool = node_pool in {"", row.job.node_pool}
+        return is_in_pool and (matches is None or matches(row))
 
     selection = select_page(
         query,
         namespace=namespace,
         prefix=query.get("prefix", ""),
         token=parse_token(query.get("next_token", "")),
-        is_wanted=is_wanted if node_pool or wanted else None,
+        is_wanted=is_wanted if node_pool or matches else None,
     )
     shows_meta = request.read_word_flag(query, "meta")
 
@@ -318,6 +317,37 @@ async def list_jobs(call: HttpCall, node_pool: str = "") -> Reply:
         sees=seen_with(READ_JOB if node_pool else LIST_JOBS),
         encode=encode_with_meta if shows_meta else None,
     )
+
+
+def _job_filter(call: HttpCall) -> Callable[[JobRow], bool] | None:
+    """Return the test of `?filter`, which reads either the whole job or its entry in the list.
+
+    The two differ in type: the list shows `Periodic` and `ParameterizedJob` as true or false.
+    Without `read-job`, a filter must not reveal fields that the list omits.
+    """
+    expression = call.query.get("filter", "")
+    try:
+        wanted = filter_of(expression, JobWithSummary)
+    except RequestError as error:
+        try:
+            of_entry = compile_filter(expression, JobStub)
+        except RequestError:
+            raise error from None
+        return lambda row: of_entry.matches(
+            job_stub(*row, shows_meta=call.may(READ_JOB, row.namespace))
+        )
+    if wanted is None:
+        return None
+
+    def matches(row: JobRow) -> bool:
+        job = row.job
+        if not call.may(READ_JOB, job.namespace):
+            job = listed_part(job)
+        elif "TaskGroups" in wanted.fields:  # completing them is costly
+            job = shown_job(job)
+        return wanted.matches(JobWithSummary(**asdict(job), job_summary=row.summary))
+
+    return matches
 
 
 def parse_token(text: str) -> JobKey | str:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from nodestate.api.call import HttpCall
 from nodestate.api.request import check_namespace, parse_body
+from nodestate.calls.node_shapes import FilteredNode
 from nodestate.errors import RequestError
 from nodestate.fsm.state import State
 from nodestate.model import conditions
@@ -161,7 +162,7 @@ def _check_filter(text: str) -> None:
     if not text:
         return
     try:
-        fields = compile_filter(text).fields
+        fields = compile_filter(text, FilteredNode).fields
     except RequestError as error:
         raise RequestError(f"invalid Filter: {error}") from None
     if changed := sorted(fields & _CHANGED_BY_RULES):
