@@ -31,6 +31,7 @@ VALUES = {
     "text": "",
     "until": "2201-01-01T00:00:00Z",
     "cas": "1",
+    "stale": "false",
     "diff_version": "0",
     "choose": "1|a",
     "deadline": "1h",
@@ -106,6 +107,7 @@ class Told(NamedTuple):
 
 NOT_WITH_SINCE = ("since", "per_page", "next_token", "fields")
 LOCKS = ("lock-acquire", "lock-release", "lock-renew", "lock-revoke", "force")
+OF_LOGS = ("task", "type", "origin", "follow")
 NODE_SENT = {"Node": node_body(OTHER_ID, Name="beta", DrainStrategy=None)}
 EVENTS = [{"Message": "restarted", "Subsystem": "agent", "Details": {"a": "b"}}]
 
@@ -325,11 +327,11 @@ def particular_requests(state, allocation):
         Asked("client.allocation_gc", allocation),
         Asked("client.allocation_exec", allocation),
         Asked("job.action", "web", query={"action": "a", "allocID": allocation}, without=("action", "allocID")),
-        Asked("client.fs", f"ls/{allocation}"),
-        Asked("client.fs", f"readat/{allocation}"),
-        Asked("client.fs", f"logs/{allocation}", query={"type": "stdout"}, without=("type",)),
+        Asked("client.fs", f"ls/{allocation}", without=(*OF_LOGS, "limit")),
+        Asked("client.fs", f"readat/{allocation}", without=OF_LOGS),
+        Asked("client.fs", f"logs/{allocation}", query={"type": "stdout"}, without=("type", "path", "limit")),
         Asked("client.metadata_apply", body={"NodeID": NODE_ID, "Meta": {"a": "b"}}),
-        Asked("nodes.give_up", body={"NodeIDs": [NODE_ID]}),
+        Asked("nodes.give_up", body={"NodeIDs": [NODE_ID]}, without=("node_id",)),
         Asked("nodes.heartbeat", body={"Ready": ["nobody"], "Down": [NODE_ID]}),
         Asked("system.gc"),
         Asked("system.reconcile_summaries"),

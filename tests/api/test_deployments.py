@@ -270,6 +270,7 @@ async def test_deployment_and_scaling_routes_need_their_capability_in_the_jobs_n
         "DeploymentID": id_,
         "HealthyAllocationIDs": [state.allocations_in(state.deployments[id_])[0].id],
         "UnhealthyAllocationIDs": [],
+        "All": True,
         "Pause": True,
         "JobID": "web",
         "JobVersion": 0,

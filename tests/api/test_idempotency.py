@@ -53,7 +53,10 @@ OF_WORK = {
     "job.register": ("/v1/job/web", {"Job": job_body(Priority=60)}),
     "job.evaluate": ("/v1/job/web/evaluate", None),
     "job.revert": ("/v1/job/web/revert", {"JobID": "web", "JobVersion": 0}),
-    "job.stable": ("/v1/job/web/stable", {"JobID": "web", "Stable": True}),
+    "job.stable": (
+        "/v1/job/web/stable",
+        {"JobID": "web", "JobVersion": 0, "Stable": True},
+    ),
     "job.scale": ("/v1/job/web/scale", {"Target": {"Group": "grp"}}),
     "deployment.fail": ("/v1/deployment/fail/:id", {}),
     "deployment.pause": ("/v1/deployment/pause/:id", {"Pause": True}),
