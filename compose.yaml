@@ -20,6 +20,7 @@ x-settings: &settings
   NODESTATE_DATA_DIR: /var/lib/nodestate/data
   NODESTATE_CLUSTER_KEY_FILE: /etc/nodestate/cluster.key
   # Without ACLs anybody can submit a job, so no job may really run.
+  NODESTATE_ACL_ENABLED: "false"
   NODESTATE_REAL_AGENTS_REFUSED: "true"
 
 services:

@@ -29,7 +29,7 @@ from nodestate.clock import Clock, IdSource, SystemClock, SystemIdSource
 from nodestate.config.backup_keys import warnings_about_backup_keys
 from nodestate.config.listening import warning_about_container, warnings_about_loopback
 from nodestate.config.settings import ServerConfig
-from nodestate.config.sources import OPEN_TO_ALL, advice_if_open, warning_about_agents
+from nodestate.config.sources import check_access
 from nodestate.errors import (
     ConfigError,
     CorruptRecordError,
@@ -265,6 +265,7 @@ class Server:
         spawner.spawn(rpc.watch_freshness(), name="freshness")
         self._rpc = RpcListener(rpc, backend, spawner)
         self._listener = HttpListener(self._http, config)
+        self._backend = backend
         backend.http_authority = self._listener.authority
         metrics.gauge(
             "nodestate_api_certificate_expires_at_seconds",
@@ -405,6 +406,11 @@ class Server:
         """Once the log is replayed, exempt the loaded objects from garbage collection."""
         while not self.replica.is_caught_up():
             await self._clock.sleep(REPLAY_POLL_S)
+        if self._backend.has_acls and self._config.acl_enabled is None:
+            self._logger.warning(
+                "ACLs are on, because the cluster has tokens",
+                advice="add acl_enabled = true, or acl_enabled = false to serve without tokens",
+            )
         await asyncio.to_thread(self._prepare_parsers)
         gc.collect()
         gc.freeze()
@@ -414,7 +420,7 @@ class Server:
         from nodestate.query import expressions  # noqa: PLC0415  see above
 
         expressions.prepare()
-        if self._config.acl_enabled:
+        if self._backend.has_acls:
             from nodestate.hcl import parser  # noqa: PLC0415  see above
 
             parser.prepare()
@@ -463,11 +469,11 @@ def run(
     """
     if not __debug__:
         raise ConfigError("python -O: assertions guard the log and must be on")
+    check_access(config, settings)
     logs = LogFeed()
     configure_logging(config.log_level, config.log_format, sys.stderr, logs)
     logger = structlog.get_logger().bind(server_id=config.name)
     _raise_open_files_limit(config, logger)
-    _warn_if_open_to_all(config, logger)
     for warning in warnings_about_loopback(config):
         logger.warning("name resolves to loopback", advice=warning)
     if warning := warning_about_container(config, os.environ):
@@ -573,13 +579,3 @@ def _raise_open_files_limit(
             possible=most,
             advice=f"allow this process more open files than {limit} (LimitNOFILE)",
         )
-
-
-def _warn_if_open_to_all(
-    config: ServerConfig, logger: structlog.stdlib.BoundLogger
-) -> None:
-    """Warn if anybody who reaches the HTTP port may change everything, or if agents lack TLS."""
-    if advice := advice_if_open(config):
-        logger.warning(OPEN_TO_ALL, http=config.http, advice=advice)
-    if warning := warning_about_agents(config):
-        logger.warning("agents connect without TLS", advice=warning)

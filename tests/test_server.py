@@ -7,6 +7,7 @@ import os
 import resource
 import socket
 import threading
+from pathlib import Path
 
 import pytest
 import structlog
@@ -327,21 +328,13 @@ def test_a_server_logs_an_open_file_limit_too_low_for_connections_max(
     assert [line["possible"] for line in lines] == [2816] * is_told
 
 
-@pytest.mark.parametrize(
-    ("settings", "is_open"),
-    [
-        ({"http": "0.0.0.0:4646"}, True),
-        ({"http": "[::]:4646"}, True),
-        ({"http": "127.0.0.1:4646"}, False),
-        ({"http": "0.0.0.0:4646", "acl_enabled": True}, False),
-    ],
-)
-def test_a_server_on_a_public_address_without_acls_logs_a_warning(settings, is_open):
-    with structlog.testing.capture_logs() as said:
-        server._warn_if_open_to_all(ServerConfig(**settings), structlog.get_logger())
+def test_a_server_on_a_public_address_does_not_start_without_acl_enabled(tmp_path):
+    config = ServerConfig(http="0.0.0.0:0", data_dir=str(tmp_path / "data"))
 
-    assert [line["log_level"] for line in said] == ["warning"] * is_open
-    assert all("acl_enabled = true" in line["advice"] for line in said)
+    with pytest.raises(ConfigError, match=r"of a\.toml, add acl_enabled = true"):
+        server.run(config, settings=Path("a.toml"))
+
+    assert not (tmp_path / "data").exists()
 
 
 async def test_the_spawner_starts_no_task_while_the_server_is_failing():

@@ -897,7 +897,7 @@ ACL_DISABLED: Final = "ACL support disabled"
 
 def check_enabled(call: HttpCall) -> None:
     """Refuse an ACL request if ACLs are off."""
-    if not call.backend.config.acl_enabled:
+    if not call.backend.has_acls:
         raise RequestError(ACL_DISABLED)
 
 

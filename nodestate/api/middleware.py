@@ -108,7 +108,6 @@ class Middleware:
         extra_headers = header_lines(backend.config.http_response_headers)
         self._extra_headers = extra_headers.encode("ascii")
         self._targets: dict[str, Target] = {}
-        self._has_acls = backend.config.acl_enabled
         self._is_debugging = backend.config.log_level == "debug"
         self._latency = backend.metrics.timing(
             "nodestate_api_request_seconds",
@@ -337,7 +336,7 @@ class Middleware:
                 await wait_for_turn_to_parse(call)
             need = route.need
             if (
-                self._has_acls
+                call.has_acls
                 and need.is_met is not None
                 and not call.repeats_permitted(need)
                 and not permits_at_once(call, need)

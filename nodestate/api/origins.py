@@ -8,8 +8,9 @@ DNS rebinding: once loaded, a page can make its own name resolve to this machine
 browser then takes this server for the page's origin, and lets the page read. `Host` still
 has the page's name, so a loopback listener accepts only IP addresses and its own names.
 
-Clients other than browsers pass both checks: they send neither `Origin` nor `Sec-Fetch-Site`, and
-their `Host` is an address or a known name.
+On other addresses, tools know the server by any name. So there `Host` is checked only if the
+request comes from a browser, and only if nothing else keeps a page out: neither ACLs nor TLS.
+A name without a dot, such as a container's, passes too, because no website can have it.
 """
 
 import ipaddress
@@ -17,7 +18,7 @@ import re
 from typing import Final
 
 from aiohttp import web
-from aiohttp.hdrs import HOST, ORIGIN, UPGRADE
+from aiohttp.hdrs import ACCEPT_LANGUAGE, HOST, ORIGIN, REFERER, UPGRADE, USER_AGENT
 from multidict import istr
 
 from nodestate.api.web import WITHOUT_PAGE_HEADER, WebPage, lacks_page_header
@@ -30,6 +31,7 @@ from nodestate.model.text import SHOWN_MAX
 SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
 """Methods that are not checked for their origin, because they only read."""
 SEC_FETCH_SITE: Final = istr("Sec-Fetch-Site")
+PRIORITY: Final = istr("Priority")
 OTHER_SITES: Final = frozenset({"cross-site", "same-site"})
 """Values of `Sec-Fetch-Site` for a page of another origin."""
 HOSTS_KEPT_MAX: Final = 1024
@@ -46,8 +48,8 @@ class OriginCheck:
     def __init__(self, config: ServerConfig, page: WebPage | None = None) -> None:
         self._page = page
         host, _ = split_address(config.http)
-        # On other interfaces any `Host` is accepted, unless `http_hosts_allowed` is set.
-        self._looks_at_host = is_loopback(host) or bool(config.http_hosts_allowed)
+        self._checks_every_host = is_loopback(host) or bool(config.http_hosts_allowed)
+        self._checks_browsers = not (config.acl_enabled or config.has_http_tls)
         self._names = _own_names(config, host)
         self._origins = {origin.lower() for origin in config.http_origins_allowed}
         self._hosts_known: set[str] = set()
@@ -55,14 +57,14 @@ class OriginCheck:
     def problem_with(self, request: web.BaseRequest) -> Problem | None:
         """Return why a request is refused; `None` if it may go on."""
         headers = request.headers
-        if self._looks_at_host:
-            host = headers.get(HOST)
-            if (
-                host is not None
-                and host not in self._hosts_known
-                and not self._knows(host)
-            ):
-                return _refused_host(host)
+        host = headers.get(HOST)
+        if (
+            host is not None
+            and host not in self._hosts_known
+            and self._checks_host(host, request)
+            and not self._knows(host)
+        ):
+            return _refused_host(host)
         # A WebSocket begins as a GET, and browsers let any page open one.
         if request.method in SAFE_METHODS and UPGRADE not in headers:
             return None
@@ -70,11 +72,16 @@ class OriginCheck:
         if origin is None:
             if headers.get(SEC_FETCH_SITE) not in OTHER_SITES:
                 return None
-        elif origin.lower() in self._origins or _is_same(origin, headers.get(HOST)):
+        elif origin.lower() in self._origins or _is_same(origin, host):
             return WITHOUT_PAGE_HEADER if lacks_page_header(request) else None
         elif self._page is not None and self._page.has_failed_over(request):
             return None
         return _refused_origin(origin)
+
+    def _checks_host(self, host: str, request: web.BaseRequest) -> bool:
+        if self._checks_every_host:
+            return True
+        return self._checks_browsers and "." in host and _is_from_browser(request)
 
     def _knows(self, host: str) -> bool:
         name = _name_in(host)
@@ -85,6 +92,22 @@ class OriginCheck:
             self._hosts_known.clear()
         self._hosts_known.add(host)
         return True
+
+
+def _is_from_browser(request: web.BaseRequest) -> bool:
+    """Say whether a request has the signs of a browser, even if a script has tried to hide them.
+
+    A page can leave `Referer` out, and send `Accept-Language: *` as the `fetch` of Node.js does.
+    But Chromium keeps its `User-Agent`, and Firefox always sends `Priority`.
+    """
+    headers = request.headers
+    return (
+        ORIGIN in headers
+        or REFERER in headers
+        or PRIORITY in headers
+        or headers.get(ACCEPT_LANGUAGE, "*") != "*"
+        or "Gecko" in headers.get(USER_AGENT, "")
+    )
 
 
 def _own_names(config: ServerConfig, host: str) -> frozenset[str]:

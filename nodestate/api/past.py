@@ -212,7 +212,7 @@ async def _read_past(call: HttpCall, route: Route) -> Reply:
         past = PastState(call, timeline, index)
         past.state().indexes = await timeline.indexes_at(index)
         await route.load(call, past)
-        if backend.config.acl_enabled:
+        if backend.has_acls:
             await past.load(State.acl_tokens, {call.asked_by()})
         call.settle_permissions(past.state())
         call.backend = backend.in_the_past(cast("StateView", past))

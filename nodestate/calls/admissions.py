@@ -136,7 +136,7 @@ async def task_tokens(
     if is_trusted(state, key):
         needs_admit = TASK_KEY not in state.task_keys
     else:  # the node may have registered before the state recorded admissions
-        needs_admit = caller.joins_as_agent() or not backend.config.acl_enabled
+        needs_admit = caller.joins_as_agent() or not backend.has_acls
     if needs_admit:
         await admit(backend, {key: secret_sha256}, is_over_http=True)
         # Meanwhile the node may have been purged, and another node registered with its id.

@@ -208,7 +208,7 @@ async def _authorize_external(caller: Caller) -> None:
     The check also adds a permit to the caller's command. So the state machine refuses the write if
     the token has been revoked on the leader.
     """
-    if caller.backend.config.acl_enabled:
+    if caller.backend.has_acls:
         await authorize(caller, NODE_WRITE)
 
 
@@ -1008,7 +1008,7 @@ def refuse_former_agent(caller: Caller, state: State) -> None:
     key = caller.node_key()
     secret = caller.token()
     node = state.node(key)
-    if caller.backend.config.acl_enabled or not secret or node is None:
+    if caller.backend.has_acls or not secret or node is None:
         return
     if is_own_agent(node) and refuse_agent(state, key, secret_digest(secret)):
         raise RequestError(f"{NO_REAL_AGENTS}; a tool must send no token")

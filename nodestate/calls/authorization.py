@@ -224,7 +224,7 @@ async def is_refused_early(call: Caller, is_refused: Callable[[State], bool]) ->
     machine.
     """
     backend = call.backend
-    if not backend.config.acl_enabled or not is_refused(backend.view.state()):
+    if not backend.has_acls or not is_refused(backend.view.state()):
         return False
     if call.has_used_key() or not await try_to_catch_up(call):
         return False
@@ -237,7 +237,7 @@ async def may_add_nodes(call: Caller, keys: Iterable[NodeKey]) -> bool:
     Without ACLs, anyone may. Join tokens are not considered here. If all nodes in `keys` exist
     already, the answer does not matter, so a refusal is not checked again with the leader.
     """
-    if not call.backend.config.acl_enabled or call.has_agent_certificate():
+    if not call.backend.has_acls or call.has_agent_certificate():
         return True
     state = call.backend.view.state()
     try:
@@ -256,7 +256,7 @@ async def may_know_nodes(call: Caller) -> bool:
     That holds if ACLs are off, or the caller has an agent's certificate, `node:read`, or the
     SecretID of any node.
     """
-    if not call.backend.config.acl_enabled or call.has_agent_certificate():
+    if not call.backend.has_acls or call.has_agent_certificate():
         return True
     try:
         await authorize(call, NODE_READ_OR_AGENT)

@@ -38,6 +38,7 @@ from nodestate.calls.permissions import (
 from nodestate.calls.problems import (
     MISSING_NODE_ID,
     NO_LEADER,
+    NOT_CAUGHT_UP,
     Problem,
     ProblemError,
     refused,
@@ -120,6 +121,7 @@ NODE_KEYS_KEPT_MAX: Final = 20_000
 WITHOUT_ACLS: Final = Identity(ACLS_DISABLED_TOKEN, MANAGEMENT)
 UNASKED: Final = Identity(ANONYMOUS_TOKEN, NOTHING)
 """The identity on open routes, where no token is checked."""
+ACLS_CAME_ON: Final = "this server has just turned ACLs on: send the request again"
 NO_RIGHTS: Final = Permit(0, 0)
 
 
@@ -183,7 +185,7 @@ class Backend:
 
     def __post_init__(self) -> None:
         self.resolver = Resolver()
-        self.unasked = UNASKED if self.config.acl_enabled else WITHOUT_ACLS
+        self._present = self.view  # `in_the_past` replaces `view`
         self.waiters = WaiterCounts(self.config)
         for observer in self._new_observers():
             self.view.observe(observer)
@@ -206,6 +208,17 @@ class Backend:
         """When a caller's proposal last got an outcome, whether accepted or refused."""
         self.polling_count = 0
         self.is_stopping = False
+
+    @property
+    def has_acls(self) -> bool:
+        """Say whether tokens are required: as `acl_enabled` says, or else once there are tokens.
+
+        So a setting that is left out opens nothing. The answer can turn true at any entry, in a
+        replay or a restore too: see `Caller.check_acls_still_off`.
+        """
+        if self.config.acl_enabled is not None:
+            return self.config.acl_enabled
+        return self._present.state().has_tokens
 
     def _new_observers(self) -> list[Observer]:
         """Make and return everything that caches a part of the state."""
@@ -260,7 +273,8 @@ class Caller(ABC):
     Each protocol has a subclass, such as `HttpCall`. `id_text` is the id that the request names,
     as written, and `query` has the request's parameters. `is_replayed` is set when the outcome
     comes from an earlier request with the same idempotency key. `is_current` is set once the
-    replica has every write that was acknowledged before the request came.
+    replica has every write that was acknowledged before the request came. `has_acls` says whether
+    tokens were required when the request came.
     """
 
     is_over_http: ClassVar[bool] = True
@@ -269,10 +283,12 @@ class Caller(ABC):
         "_checks",
         "_fin_turn_count",
         "_identity",
+        "_is_unchecked",
         "_need",
         "_permit",
         "_rights",
         "backend",
+        "has_acls",
         "id_text",
         "is_current",
         "is_replayed",
@@ -293,7 +309,9 @@ class Caller(ABC):
         self.reason = ""
         self._checks: tuple[Callable[[Any], None], ...] = ()
         self._fin_turn_count = 0
-        self._identity = backend.unasked
+        self.has_acls = backend.has_acls
+        self._identity = UNASKED if self.has_acls else WITHOUT_ACLS
+        self._is_unchecked = not self.has_acls and backend.config.acl_enabled is None
         self._need: Need | None = None
         self._permit: Permit | None = None
         self._rights = NO_RIGHTS
@@ -401,11 +419,22 @@ class Caller(ABC):
         check(self)
         self._checks += (check,)
 
+    def check_acls_still_off(self) -> None:
+        """Raise a 503 if the request began without ACLs, and the state has got tokens since.
+
+        Nobody has checked such a request's token, so the caller must send the request again.
+        """
+        if self._is_unchecked and self.backend.has_acls:
+            # Nomad's agents repeat a call only if it fails with the text `NO_LEADER`.
+            text = ACLS_CAME_ON if self.is_over_http else NO_LEADER
+            raise ProblemError(Problem(503, text))
+
     def permit_again(self) -> None:
         """Repeat all permission checks so far on the current state, and raise if one fails.
 
-        This does nothing if `permit` was never called, or after `settle_permissions`.
+        There is nothing to repeat if `permit` was never called, or after `settle_permissions`.
         """
+        self.check_acls_still_off()
         if self._need is None:
             return
         self.permit(self._need)
@@ -425,6 +454,7 @@ class Caller(ABC):
 
     def permit_if_changed(self) -> None:
         """Repeat the permission checks, but only if the token, a policy or a role has changed."""
+        self.check_acls_still_off()
         if self._need is None:
             return
         accessor_id = self._identity.token.accessor_id
@@ -603,6 +633,10 @@ class Caller(ABC):
         try:
             if refuse_unknown(backend.view.state(), command) is not None:
                 await self._wait_for_version(command.version_needed)
+            if self._is_unchecked:
+                # A replica that still replays its log may not have come to the first token.
+                await self._wait_until_caught_up()
+                self.check_acls_still_off()
             if self._identity is WITHOUT_ACLS and not command.is_of_agent:
                 # Even without ACLs, a change that comes with the node's own SecretID is
                 # recorded as the agent's.
@@ -631,6 +665,7 @@ class Caller(ABC):
                     # The entry follows every earlier write. A permission check after this must
                     # not try to catch up: its 503 would say that nothing was written.
                     self.is_current = True
+                    self._is_unchecked = False
                     return outcome
                 is_outdated = outcome.code is RefusalCode.OUTDATED_PERMIT
                 if not is_outdated or self.is_out_of_time():
@@ -638,6 +673,12 @@ class Caller(ABC):
                 self.permit_again()
         finally:
             backend.writing_count -= 1
+
+    async def _wait_until_caught_up(self) -> None:
+        while not self.backend.view.is_caught_up():
+            if self.is_out_of_time() or self.backend.is_stopping:
+                raise BehindError(NOT_CAUGHT_UP)
+            await self.pause()
 
     async def _wait_for_version(self, version: int) -> None:
         """Wait up to `VERSION_S_MAX` for the state to reach `version`; a timeout is no error.
@@ -679,7 +720,7 @@ def caller_of(call: Caller) -> str:
     tokens are ignored, and every caller is anonymous.
     """
     backend = call.backend
-    secret = call.token() if backend.config.acl_enabled else ""
+    secret = call.token() if backend.has_acls else ""
     if not secret:
         return ANONYMOUS
     state = backend.view.state()

@@ -7,8 +7,8 @@ from typing import Final
 
 import msgspec
 
-from nodestate.config.settings import ServerConfig, is_loopback, split_address
-from nodestate.config.sources import advice_if_open, warning_about_agents
+from nodestate.config.settings import ServerConfig
+from nodestate.config.sources import advice_if_open, is_rpc_open, warning_about_agents
 from nodestate.interfaces import Disk
 from nodestate.tls.contexts import authorities_expire_at_s, warnings_about_names
 
@@ -87,7 +87,6 @@ class Checkups:
         if self._measuring is None or self._measuring.done():
             self._measuring = asyncio.create_task(self._disk.compute(self._free_bytes))
         done, _ = await asyncio.wait([self._measuring], timeout=DISK_S_MAX)
-        is_rpc_public = config.rpc and not is_loopback(split_address(config.rpc)[0])
         return Checkup(
             free_bytes=done.pop().result() if done else None,
             free_bytes_wanted=config.history_free_bytes_min,
@@ -95,7 +94,9 @@ class Checkups:
             name_warnings=self._name_warnings,
             authority_expires_at_s=self._authority_expires_at_s,
             advice_if_open=advice_if_open(config),
-            warning_about_agents=warning_about_agents(config) if is_rpc_public else "",
+            warning_about_agents=warning_about_agents(config)
+            if is_rpc_open(config)
+            else "",
             backup_error=self._backup_error(),
             seals_keys=bool(config.backup_public_keys),
             journal_loss=self._journal_loss(),

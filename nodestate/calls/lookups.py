@@ -62,7 +62,7 @@ async def changed_names(
         await wait_until_linearizable(caller, deadline_s=caller.remaining_s())
         caller.permit_again()
         newest = own_index()
-    if backend.config.acl_enabled and not is_trusted(view.state(), key):
+    if backend.has_acls and not is_trusted(view.state(), key):
         raise ProblemError(NOT_AN_AGENT)
     # An index that is ahead even after catching up is from another cluster: treat it as 0.
     asked = [

@@ -82,6 +82,7 @@ async def wait_until_recovered(call: Caller) -> None:
         if is_stuck or call.is_out_of_time() or backend.is_stopping:
             raise ProblemError(NOT_RECOVERED[backend.view.recovery()])
         await call.pause()
+    call.check_acls_still_off()
 
 
 async def _wait_until_recent(call: Caller) -> None:
@@ -99,6 +100,7 @@ async def wait_until_linearizable(call: Caller, *, deadline_s: float) -> None:
     except (NoLeaderError, OutcomeUnknownError):
         # A read has no outcome that could be unknown: it simply failed.
         raise why_behind(call.backend) from None
+    call.check_acls_still_off()
     call.is_current = True
 
 

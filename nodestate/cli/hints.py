@@ -56,6 +56,10 @@ NO_ACLS: Final = (
     "acl_enabled = true in the settings of every server turns ACLs on; "
     "until then no token is needed"
 )
+NO_NAMESPACE: Final = (
+    "'nodestate namespace list' shows the namespaces, and 'nodestate namespace apply NAME' "
+    "creates one"
+)
 TTL_BOUNDS: Final = "the servers set acl_token_ttl_s_min and acl_token_ttl_s_max"
 NODE_ADDRESS: Final = "-address names the server, and -node-address the machine"
 OTHER_SECRET: Final = (
@@ -76,6 +80,11 @@ TOO_BUSY: Final = (
     "try again in a moment; the error above says what there is too much of"
 )
 
+_BY_WORDS: Final = {
+    "ACL support disabled": NO_ACLS,
+    "expiration time cannot be": TTL_BOUNDS,
+    "is in nonexistent namespace": NO_NAMESPACE,
+}
 _BAD_FILTER: Final = "failed to read filter expression: "
 _NOT_OF_UP: Final = re.compile(r"https://|http://(?!127\.|localhost:|\[::1])")
 
@@ -190,14 +199,12 @@ def _response_hint(error: ResponseError, command: str) -> str:
         return OLD_SERVER
     if error.text.startswith("namespace must be one"):
         return NAME_NAMESPACE
-    if "expiration time cannot be" in error.text:
-        return TTL_BOUNDS
     if "UUID" in error.text:
         return (
             f"an id is wanted, or the start of one: 'nodestate {_listing(command)}' "
             "lists them"
         )
-    return NO_ACLS if "ACL support disabled" in error.text else ""
+    return next((hint for words, hint in _BY_WORDS.items() if words in error.text), "")
 
 
 def _permission_hint(need: str) -> str:

@@ -85,7 +85,7 @@ def _is_guarded(config: ServerConfig, setting: str) -> bool:
     """
     # The peers' own TLS needs no check here: `check_config` requires it if `peer` is a name.
     has_tls = config.has_http_tls and (setting != "rpc" or bool(config.rpc_tls_cert))
-    return has_tls and (config.acl_enabled or config.http_tls_verify_client)
+    return has_tls and bool(config.acl_enabled or config.http_tls_verify_client)
 
 
 def _expects_other_machines(config: ServerConfig, host: str) -> bool:

@@ -48,6 +48,7 @@ EVERYWHERE: Final = frozenset({"0.0.0.0", "::"})  # noqa: S104  looked for, not 
 
 NAME_RULE: Final = "1 to 63 letters, digits, '.', '_' or '-', a letter or digit first"
 _NAME: Final = r"^[A-Za-z0-9][A-Za-z0-9._-]{0,62}\Z"
+_OF_SWITCH: Final = "true or false"
 _MIB: Final = 1 << 20
 _TEN_YEARS_S: Final = 3650 * 86_400
 
@@ -71,7 +72,7 @@ def _rate(description: str) -> Meta:
 
 
 def _switch(description: str) -> Meta:
-    return Meta(description=description, extra={"allowed": "true or false"})
+    return Meta(description=description, extra={"allowed": _OF_SWITCH})
 
 
 def _text(description: str, allowed: str) -> Meta:
@@ -417,7 +418,7 @@ class ServerConfig(
     namespaces_required: Annotated[
         bool,
         _switch("refuse a job whose namespace does not exist, rather than create it"),
-    ] = False
+    ] = True
     real_agents_refused: Annotated[
         bool,
         _switch("refuse Nomad's agent and nodestate's, so that no task really runs"),
@@ -430,7 +431,13 @@ class ServerConfig(
         bool, _switch("a read of a service lists only healthy instances by default")
     ] = False
     # ACLs; all servers of a cluster should say the same
-    acl_enabled: Annotated[bool, _switch("require ACL tokens")] = False
+    acl_enabled: Annotated[
+        bool | None,
+        _switch(
+            "require ACL tokens; if unset, once the cluster has tokens. Must be set to listen "
+            "beyond loopback"
+        ),
+    ] = None
     acl_bootstrap_sha256: Annotated[
         str,
         Meta(
@@ -645,7 +652,7 @@ def allowed(setting: str) -> str:
 
 
 def is_switch(setting: str) -> bool:
-    return isinstance(_about(setting).type, msgspec.inspect.BoolType)
+    return allowed(setting) == _OF_SWITCH
 
 
 def is_path(setting: str) -> bool:

@@ -61,7 +61,6 @@ HEARTBEATS_PER_ELECTION_TIMEOUT: Final = 3
 
 A follower must be able to miss a heartbeat or two without starting an election.
 """
-OPEN_TO_ALL: Final = "everybody who reaches this server may change everything"
 OWN_HEADERS: Final = frozenset(
     {
         *("allow", "connection", "content-encoding", "content-length", "content-type"),
@@ -117,6 +116,37 @@ def check_config(
         raise ConfigError(f"{source}: {shown(setting, value)}: {complaint}") from None
 
 
+def check_access(config: ServerConfig, file: Path | None = None) -> None:
+    """Raise `ConfigError` if a port would be open to the network, and `acl_enabled` is unset.
+
+    This is no part of `check_config`, because the settings of an installed server must stay
+    readable, so that they can be replaced or removed.
+    """
+    if config.acl_enabled is not None:
+        return
+    if advice_if_open(config):
+        setting, power, other = "http", "read and change everything", ""
+    elif is_rpc_open(config):
+        setting, power = "rpc", "join and be given work"
+        other = "; or set rpc_tls_cert, rpc_tls_key and rpc_tls_ca"
+    else:
+        return
+    variable = environment_name("acl_enabled")
+    where = f"At the top of {file}, add" if file else "Set"
+    raise ConfigError(
+        f"{shown(setting, getattr(config, setting))}: everybody who reaches this address could "
+        f"{power}. {where} acl_enabled = true to require tokens, or acl_enabled = false to "
+        f"accept that (-acl-enabled=false, {variable}=false){other}"
+    )
+
+
+def is_rpc_open(config: ServerConfig) -> bool:
+    """Say whether the agents' port is open to other machines, and asks for no certificate."""
+    if not config.rpc or config.rpc_tls_cert:
+        return False
+    return not is_loopback(split_address(config.rpc)[0])
+
+
 def advice_if_open(config: ServerConfig) -> str:
     """Return advice if HTTP is open to other machines without authentication, else ""."""
     host, port = split_address(config.http)
@@ -137,7 +167,7 @@ def warning_about_agents(config: ServerConfig) -> str:
         return (
             f"with ACLs on, a new Nomad agent joins only by its certificate: {advice}"
         )
-    if is_loopback(split_address(config.rpc)[0]):
+    if not is_rpc_open(config):
         return ""
     return f"everybody who reaches {config.rpc} may join and be given work: {advice}"
 
@@ -237,7 +267,7 @@ def _check_http(config: ServerConfig) -> None:
             rule = "is no origin: http or https, a host, perhaps a port, no path"
             raise _UnfitError("http_origins_allowed", rule, found=origin)
     if config.acl_bootstrap_sha256 and not config.acl_enabled:
-        rule = "is of no use without acl_enabled"
+        rule = "is of no use without acl_enabled = true"
         raise _UnfitError("acl_bootstrap_sha256", rule)
     if config.audit_enforced and not config.audit_file:
         raise _UnfitError("audit_enforced", "is of no use without audit_file")

@@ -621,6 +621,11 @@ class State(Tables):
         """Return the evaluations that wait for capacity, sorted by id."""
         return [self.evaluations[id_] for id_ in sorted(self.blocked_ids)]
 
+    @property
+    def has_tokens(self) -> bool:
+        """Say whether the cluster has ACL tokens, or has had any."""
+        return bool(self.acl_bootstrap or self.acl_tokens)
+
     def acl_token_of(self, secret: str) -> ACLToken | None:
         """Return the token with this secret, a UUID in lower case; `None` if none has it."""
         digest = secret_digest(secret)

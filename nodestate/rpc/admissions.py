@@ -33,7 +33,7 @@ def is_of_agent(backend: Backend, connection: Connection, key: NodeKey) -> bool:
     """
     config = backend.config
     holder = holder_of(connection.transport.get_extra_info("peercert"), config.region)
-    if holder is Holder.AGENT or not config.acl_enabled:
+    if holder is Holder.AGENT or not backend.has_acls:
         return True
     is_nameless = holder is Holder.UNNAMED or not config.rpc_tls_cert
     return is_nameless and admission_of(backend.view.state(), key).had_revision

@@ -127,7 +127,7 @@ class RpcCall(Caller):
         Without ACLs everything may be read, but only with a task's token: the RPC port is open to
         other machines even where the HTTP port is not.
         """
-        if self.backend.config.acl_enabled:
+        if self.backend.has_acls:
             await authorize(self, ANY_TOKEN)
         elif claims_of(self.backend.view.state(), self.token()) is None:
             # The allocation may have been placed a moment ago.
@@ -144,7 +144,7 @@ class RpcCall(Caller):
         the secret only with its next heartbeat, so this waits for up to `PROOF_S_MAX`.
         """
         backend, connection = self.backend, self.connection
-        if backend.config.acl_enabled:
+        if backend.has_acls:
             await authorize(self, need)
             return
         until_s = backend.clock.monotonic_s() + PROOF_S_MAX

@@ -901,7 +901,7 @@ async def _identify(call: RpcCall) -> ACLToken | None:
     Such a token must not cause an error: after any error, an agent goes on with what it has cached.
     """
     await make_fresh(call)
-    if call.backend.config.acl_enabled:
+    if call.backend.has_acls:
         try:
             call.permit(ANY_TOKEN)
         except ProblemError:

@@ -83,7 +83,7 @@ def read_rehearsal(
     """
     read = read_snapshot(path, opens_variables=False, progress=progress)
     if has_acls is None:
-        has_acls = bool(read.state.acl_tokens or read.state.acl_bootstrap)
+        has_acls = read.state.has_tokens
     secret = Secret(SystemIdSource().new_id())
     # Copy only the tables, and not the outcomes of earlier requests, which belong to the old log.
     state = State()

@@ -310,7 +310,7 @@ def _calls(job: Job, group: TaskGroup, functions: re.Pattern[str]) -> bool:
 def with_settings(report: Report, state: State, config: ServerConfig) -> Report:
     """Return the report, plus the losses from server settings that do not fit the cluster."""
     losses = Findings()
-    if state.acl_tokens and not config.acl_enabled:
+    if state.acl_tokens and config.acl_enabled is False:
         losses.add("access control", "the cluster has tokens, but acl_enabled is off")
     for node in state.ordinary_nodes.values() if not config.rpc else ():
         if is_nomad_agent(node) and not node.is_silent:

@@ -8,7 +8,7 @@ from nodestate.model.node_id import node_key
 from nodestate.model.outcome import Accepted
 from nodestate.model.text import Timestamp
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET
-from tests.api.working import DRIVERS, ROOM, schedule
+from tests.api.working import DRIVERS, ROOM, add_namespaces, schedule
 from tests.build import job_body, node_body
 from tests.fsm.acls import (
     delete_tokens,
@@ -94,6 +94,7 @@ class Guarded:
 
     async def run_job(self, id_, namespace="default"):
         """Register a job in a namespace, and place it on the existing nodes."""
+        add_namespaces(self.api, namespace)
         body = {"Job": job_body(id_, Namespace=namespace)}
         path = f"/v1/jobs?namespace={namespace}"
         answer = await self.put(path, KINDS["management"], body)

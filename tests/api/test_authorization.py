@@ -741,7 +741,7 @@ def sent_with(secret, *, acl_enabled=True):
     state.put_at(State.nodes, key, Node(id=NODE_ID))
     state.put_at(State.node_secrets, key, secret_digest(SECRET))
     backend = SimpleNamespace(
-        config=SimpleNamespace(acl_enabled=acl_enabled),
+        has_acls=acl_enabled,
         view=SimpleNamespace(state=lambda: state),
         resolver=Resolver(),
         clock=FakeClock(),

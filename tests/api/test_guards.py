@@ -522,8 +522,32 @@ def test_a_refused_host_is_quoted_short_and_in_printable_ascii():
 
 
 @pytest.mark.parametrize("http", ["0.0.0.0:4646", "10.0.0.1:4646", "nodes.example:80"])
-def test_a_server_on_a_reachable_address_accepts_any_host_header(http):
-    assert check(http=http).problem_with(asked(Host="whatever.example")) is None
+@pytest.mark.parametrize("more", [{}, {"Accept_Language": "*", "User_Agent": "node"}])
+def test_a_tool_may_use_any_name_of_a_server_on_a_reachable_address(http, more):
+    assert check(http=http).problem_with(asked(Host="whatever.example", **more)) is None
+
+
+@pytest.mark.parametrize(
+    "sign",
+    [
+        {"Origin": "http://pages.example"},
+        {"Referer": "http://pages.example/"},
+        {"Accept_Language": "en"},
+        {"Accept_Language": ""},
+        {"User_Agent": "Mozilla/5.0 AppleWebKit/537.36 (KHTML, like Gecko)"},
+        {"Accept_Language": "*", "User_Agent": "node", "Priority": "u=4"},
+    ],
+)
+def test_a_browser_needs_a_known_name_if_nothing_else_guards_the_port(sign):
+    def problem(host, **settings):
+        told = check(http="0.0.0.0:4646", **settings)
+        return told.problem_with(asked(Host=host, **sign))
+
+    assert "http_hosts_allowed" in problem("pages.example", acl_enabled=False).text
+    assert problem("pages.example", acl_enabled=True) is None
+    assert problem("pages.example", http_tls_cert="server.pem") is None
+    for host in "container:4646", "10.0.0.1:4646", "app.localhost":
+        assert problem(host, acl_enabled=False) is None
 
 
 def test_http_hosts_allowed_restricts_a_server_on_a_reachable_address():

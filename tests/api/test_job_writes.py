@@ -6,7 +6,14 @@ from nodestate.jobspec.placement_rules import NO_CONSUL
 from nodestate.model.command import EvaluateJob, RegisterJob
 from tests.api.conftest import UNKNOWN_ID
 from tests.api.guarding import told
-from tests.api.working import add_node, evaluations, report, schedule, submit
+from tests.api.working import (
+    add_namespaces,
+    add_node,
+    evaluations,
+    report,
+    schedule,
+    submit,
+)
 from tests.build import group_body, job_body, set_version
 from tests.fakes import as_old_release
 from tests.fsm.pooling import raise_version
@@ -169,6 +176,7 @@ async def test_the_querys_namespace_overrides_the_jobs_namespace(
     api, query, named, expected
 ):
     await add_node(api)
+    add_namespaces(api, "team", "ops")
     body = {"Job": job_body(Namespace=named), "Diff": True}
 
     written = await api.put(f"/v1/jobs{query}", body)

@@ -12,7 +12,14 @@ from nodestate.fsm.state import State
 from nodestate.model.job import Job
 from tests.api.conftest import NODE_ID
 from tests.api.guarding import KINDS, told
-from tests.api.working import evaluations, report, run_job, schedule, submit
+from tests.api.working import (
+    add_namespaces,
+    evaluations,
+    report,
+    run_job,
+    schedule,
+    submit,
+)
 from tests.build import group_body, job_body
 from tests.fakes import Uncopied
 
@@ -125,8 +132,7 @@ async def test_a_job_id_in_a_path_may_have_percent_escaped_special_characters(ap
 @pytest.mark.sweep
 @pytest.mark.parametrize("tail", READS)
 async def test_a_job_is_not_found_through_another_namespace(api, tail):
-    body = job_body(Namespace="team", Priority=70)
-    await api.put("/v1/jobs?namespace=team", {"Job": body})
+    await submit(api, Namespace="team", Priority=70)
 
     mine = await api.get(f"/v1/job/web{tail}?namespace=team")
     others = await api.get(f"/v1/job/web{tail}")
@@ -531,6 +537,7 @@ def test_a_job_page_token_is_printable_and_parses_back_to_its_key(key):
 
 
 async def test_a_blocking_job_list_wakes_only_on_its_own_namespace(api):
+    add_namespaces(api, "team")
     index = (await submit(api)).index
 
     async def write():
@@ -597,8 +604,9 @@ async def names(api, query=""):
     return [one["Name"] for one in listed]
 
 
-async def test_a_namespace_is_created_with_its_first_job_and_outlives_its_last_job(api):
-    created = (await submit(api, Namespace="team")).index
+async def test_a_namespace_that_a_job_has_created_outlives_its_last_job(make_api):
+    api = await make_api(namespaces_required=False)
+    created = (await api.put("/v1/jobs", {"Job": job_body(Namespace="team")})).index
     await submit(api, "web2", Namespace="team")
     for id_ in ("web", "web2"):
         await api.ask("DELETE", f"/v1/job/{id_}?purge=true&namespace=team")

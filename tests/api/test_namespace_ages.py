@@ -13,7 +13,7 @@ from tests.api.guarding import IN_TEAM, KINDS, NEW_NODE
 from tests.api.histories import write_down
 from tests.api.restoring import snapshot_of
 from tests.api.streaming import streaming
-from tests.api.working import schedule
+from tests.api.working import add_namespaces, schedule
 from tests.build import job as built_job, job_body, new_state, node_body
 from tests.fsm.entries import Log
 from tests.fsm.pooling import raise_version
@@ -112,6 +112,7 @@ async def test_the_next_owner_of_a_namespace_name_cannot_read_its_earlier_histor
     await write(guarded, "DELETE", "namespace/team")
     await write_down(guarded.api)
     if is_created_again:
+        add_namespaces(guarded.api, "team")
         await submit(guarded, "fresh", "new-secret")
 
     told = await all_told(guarded, secret, *leaked)
@@ -153,6 +154,7 @@ async def test_a_job_registered_again_shows_the_namespaces_next_owner_no_old_val
     await write(guarded, "PUT", "jobs", {"Job": job | {"Meta": {"a": "old-secret"}}})
     await write(guarded, "DELETE", "job/team-web?namespace=team")
     await write(guarded, "DELETE", "namespace/team")
+    add_namespaces(guarded.api, "team")
     await write(guarded, "PUT", "jobs", {"Job": job | {"Meta": {"a": "new"}}})
     path = "/v1/job/team-web/history?namespace=team&per_page=1"
 

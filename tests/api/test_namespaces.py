@@ -38,8 +38,7 @@ def without_indexes(shown):
     }
 
 
-async def test_namespaces_and_variables_are_answered_as_nomad_1_6_3_does(make_api):
-    api = await make_api(namespaces_required=True)
+async def test_namespaces_and_variables_are_answered_as_nomad_1_6_3_does(api):
     steps = json.loads(RECORDING.read_text(encoding="utf-8"))["steps"]
     indexes = {}
 
@@ -118,9 +117,20 @@ async def test_a_namespace_can_be_sent_back_as_it_was_read(api):
     assert (await api.get("/v1/namespace/ops")).json["Hash"] == read["Hash"]
 
 
-async def test_a_job_creates_its_namespace_with_a_warning_that_names_the_most_similar(
-    api,
+async def test_a_job_in_an_unknown_namespace_is_refused(api):
+    body = {"Job": job_body("web", Namespace="stagign")}
+
+    answers = [await api.put(path, body) for path in ("/v1/jobs", "/v1/job/web/plan")]
+
+    assert [one.status for one in answers] == [400, 400]
+    assert 'is in nonexistent namespace "stagign"' in answers[0].text
+    assert (await api.get("/v1/namespaces")).each("Name") == ["default"]
+
+
+async def test_a_job_may_create_its_namespace_with_a_warning_that_names_the_most_similar(
+    make_api,
 ):
+    api = await make_api(namespaces_required=False)
     await api.put("/v1/namespace", {"Name": "prod"})
     body = {"Job": job_body("web", Namespace="prdo")}
 
@@ -141,7 +151,7 @@ async def test_a_job_creates_its_namespace_with_a_warning_that_names_the_most_si
 
 
 async def test_a_token_learns_only_of_its_own_namespaces_and_writes_none(make_api):
-    guarded = await guard(await make_api(acl_enabled=True))
+    guarded = await guard(await make_api(acl_enabled=True, namespaces_required=False))
     await guarded.put("/v1/namespace", KINDS["management"], {"Name": "teams"})
     in_team = guarded.may(team=IN_TEAM)
     in_tea = guarded.may(tea='namespace "tea" { policy = "write" }')

@@ -338,11 +338,11 @@ async def test_every_route_admits_exactly_the_kinds_of_token_that_it_should(
 
 async def test_without_acls_no_route_answers_403(make_api):
     """But agents have to prove themselves, and there are no ACLs to ask about."""
-    guarded = await guard(await make_api())
+    guarded = await guard(await make_api(acl_enabled=False))
     untouched = guarded.api.replica.applied_index()
     for route in ROUTES:
         if guarded.api.replica.applied_index() != untouched:
-            guarded = await guard(await make_api())
+            guarded = await guard(await make_api(acl_enabled=False))
         path = path_of(guarded, route)
         body = _PROOF if _SORT[route.methods] == WRITE else None
 

@@ -2,14 +2,17 @@
 
 import hashlib
 
+from nodestate.fsm.namespaces import all_namespaces
 from nodestate.model.allocation import ReportedAllocation
 from nodestate.model.command import (
     SERVER,
     AgentReport,
     ReportAllocations,
     UpdateEvaluations,
+    UpsertNamespace,
 )
 from nodestate.model.evaluation import EVAL_PENDING
+from nodestate.model.namespace import Namespace
 from nodestate.model.outcome import Accepted
 from nodestate.planning.scheduling import Scheduling
 from tests.api.conftest import NODE_ID, SECRET
@@ -25,8 +28,19 @@ ROOM = {
 DRIVERS = {"raw_exec": {"Detected": True, "Healthy": True}}
 
 
+def add_namespaces(api, *names):
+    """Create those of the namespaces that do not exist."""
+    for name in names:
+        if name not in all_namespaces(api.replica.state()):
+            at_ns = api.clock.now_ns()
+            api.replica.apply(
+                UpsertNamespace(at_ns=at_ns, namespace=Namespace(name=name))
+            )
+
+
 async def submit(api, id_="web", **fields):
-    """Register a job, and assert that it was accepted."""
+    """Register a job, with its namespace if that is new, and assert that it was accepted."""
+    add_namespaces(api, fields.get("Namespace") or "default")
     answer = await api.put("/v1/jobs", {"Job": job_body(id_, **fields)})
     assert answer.status == 200, answer.text
     return answer

@@ -83,6 +83,7 @@ def test_the_config_check_warns_of_a_loopback_address_in_a_container(
     path.write_text(f'http = "{http}"')
     flags = {"flag": ["-dev", f"-http={http}"], "file": [f"-config={path}"]}
     environment = {"NODESTATE_HTTP": http} if source == "environment" else {}
+    environment["NODESTATE_ACL_ENABLED"] = "false"
 
     ran = agent_run(
         "-check", *flags.get(source, []), NODESTATE_IN_CONTAINER=variable, **environment
@@ -272,11 +273,21 @@ def test_help_groups_the_settings_and_shows_choices_and_defaults():
     assert "(default info)" in text
 
 
-def test_the_config_check_warns_of_a_public_address_without_acls():
-    ran = agent_run("-check", "-http", "0.0.0.0:4646")
+@pytest.mark.parametrize(
+    "flags",
+    [
+        *("-http 0.0.0.0:4646", "-http [::]:4646", "-http nodes.example:4646"),
+        *("-rpc 10.0.0.1:4648", "-dev -http 0.0.0.0:4646"),
+    ],
+)
+def test_an_open_port_passes_the_check_only_if_acl_enabled_is_written(flags):
+    refused = agent_run("-check", *flags.split())
+    accepted = agent_run("-check", *flags.split(), "-acl-enabled=false")
 
-    assert ran.code == 0
-    assert "everybody who reaches this server may change everything" in ran.err
+    assert refused.code == 1
+    assert "acl_enabled = true to require tokens, or acl_enabled = false" in refused.err
+    assert (accepted.code, accepted.err) == (0, "")
+    assert agent_run("-check", *flags.split(), "-acl-enabled").code == 0
 
 
 # `agent -dev` as a real process, and a node's life through the command line.

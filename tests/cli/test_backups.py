@@ -285,11 +285,11 @@ async def test_restore_accepts_a_keyring_of_600_kb(old, new):
     assert (answer.status, keys_of(new)) == (200, keys_of(old))
 
 
-async def test_operator_write_may_save_a_snapshot_but_not_the_keyring(tmp_path):
+async def test_snapshot_save_may_save_a_snapshot_but_not_the_keyring(tmp_path):
     async with running_api(acl_enabled=True) as api:
         guarded = await guard(api)
         await guarded.put(VARIABLE, KINDS["management"], BODY)
-        weak = guarded.may(saver='operator { policy = "write" }')
+        weak = guarded.may(saver='operator { capabilities = ["snapshot-save"] }')
 
         refused = await snapshot(api, "save -keyring keys", weak)
 

@@ -96,7 +96,9 @@ def test_a_server_that_stays_on_loopback_is_warned_of(monkeypatch):
     monkeypatch.setattr(
         "socket.getaddrinfo", lambda *_: [(0, 0, 0, "", ("127.0.1.1",))]
     )
-    Path("prod/a/server.toml").write_text('http = "hidden.lan:4646"\n')
+    Path("prod/a/server.toml").write_text(
+        'acl_enabled = false\nhttp = "hidden.lan:4646"\n'
+    )
 
     ran = dry_run("server install prod/a")
 
@@ -157,6 +159,18 @@ def test_server_install_points_the_config_at_the_installed_keys_and_data():
     assert found["log_level"] == "debug"
     assert found["data_dir"] == str(server.HOME / "data")
     assert found["peer_tls_key"] == str(server.CONFIG.parent / "server-key.pem")
+
+
+def test_an_open_port_is_installed_only_once_acl_enabled_is_written():
+    settings = 'http = "10.0.0.1:4646"\n'
+    server.CONFIG.write_text(settings)
+
+    refused = dry_run("server install")
+    Path("prod/a/server.toml").write_text(f"acl_enabled = false\n{settings}")
+
+    assert refused.code == 1
+    assert f"At the top of {server.CONFIG}, add acl_enabled = true" in refused.err
+    assert "acl_enabled = false" in written(server.CONFIG, "server install prod/a")
 
 
 def test_an_installed_server_gets_the_keys_for_backups_from_its_folder():

@@ -42,7 +42,8 @@ def test_a_public_bind_exposes_only_http_and_refuses_real_agents(up, started, fl
     ran = up(f"-bind 0.0.0.0 {flags}")
 
     assert ran.code == 0
-    assert "the network, and web pages" in ran.err
+    assert "the network can read and write" in ran.err
+    assert {one.acl_enabled for one in started} == {False}
     assert [
         (one.http, one.peer, one.rpc, one.real_agents_refused) for one in started
     ] == [(f"0.0.0.0:{n}646", f"127.0.0.1:{n}647", "", True) for n in (4, 5, 6)]
@@ -101,7 +102,7 @@ def test_without_bind_a_public_nodestate_http_is_used_with_a_warning(up, started
     ran = up("-servers=1 -node", NODESTATE_HTTP="0.0.0.0:4646")
 
     assert [one.http for one in started] == ["0.0.0.0:4646"]
-    assert "run commands on this machine" in ran.err
+    assert started[0].acl_enabled is None, "so the server refuses to start"
     assert "-bind" in ran.err
 
 

@@ -8,7 +8,7 @@ from nodestate.client import ONCE, Client, Query
 from nodestate.errors import ResponseError
 from nodestate.wire.operator import Match
 from tests.api.conftest import NODE_ID, OTHER_ID, THREE, running_api
-from tests.api.working import submit
+from tests.api.working import add_namespaces, submit
 from tests.build import job_body
 from tests.scripted_server import Answer, scripted_server
 
@@ -73,6 +73,7 @@ async def test_settings_are_read_and_written(client):
 
 async def test_prefix_and_fuzzy_search_find_nodes_and_jobs(api, client):
     await api.register(NODE_ID, Name="alpha")
+    add_namespaces(api, "team")
     await api.put("/v1/jobs?namespace=team", {"Job": job_body(Namespace="team")})
 
     nodes = await client.search.by_prefix(NODE_ID[:5], "nodes")

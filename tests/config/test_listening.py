@@ -120,7 +120,9 @@ def test_a_check_says_where_the_server_would_listen(tmp_path):
     run_command(words, clock=SystemClock())
 
     ran = run_command(["agent", "-check", "-config", str(tmp_path / "a/server.toml")])
-    plain = run_command(["agent", "-check", "-http", "m21.lan:4646"])
+    plain = run_command(
+        ["agent", "-check", "-http", "m21.lan:4646", "-acl-enabled=false"]
+    )
 
     assert (ran.code, OPENED in ran.err) == (0, True)
     assert plain.code == 0

@@ -124,7 +124,7 @@ def test_every_setting_can_be_set_by_the_environment(setting):
         "services_healthy_only": "true",
         "acl_bootstrap_sha256": "0f" * 32,
         "paths_relative_to_file": "true",
-        "namespaces_required": "true",
+        "namespaces_required": "false",
         "metrics_of_dead_children": "false",
         "alertmanager_node_label": "node",
         "real_agents_refused": "true",

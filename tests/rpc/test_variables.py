@@ -7,7 +7,7 @@ import pytest
 from nodestate.errors import RpcError
 from tests.api.guarding import KINDS, guard, lagging
 from tests.api.working import schedule
-from tests.fsm.acls import delete_tokens, uuid
+from tests.fsm.acls import delete_tokens, new_token, put_tokens, uuid
 from tests.rpc.test_task_tokens import token_of
 
 READ, LIST = "Variables.Read", "Variables.List"
@@ -110,6 +110,17 @@ async def test_with_acls_a_task_reads_only_its_own_paths(serve):
     ):
         with pytest.raises(RpcError, match="Permission denied"):
             await agent.call(READ, AuthToken=token, **place)
+
+
+async def test_the_first_token_limits_a_task_if_acl_enabled_is_unset(served, template):
+    await served.api.put("/v1/var/other", BODY)
+    assert (await template(READ, Path="other"))["Data"] is not None
+    lagging(served.api.replica, put_tokens(new_token(1)))
+
+    with pytest.raises(RpcError, match="No cluster leader"):
+        await template(READ, Path="other", AllowStale=False)
+    with pytest.raises(RpcError, match="Permission denied"):
+        await template(READ, Path="other")
 
 
 async def test_no_route_shows_a_variable_of_a_denied_namespace(serve):

@@ -237,7 +237,7 @@ async def read_permissions(call: HttpCall) -> Reply:
     pools = [pool.name for pool in state.all_node_pools()]
     of_variables = (VARIABLE_LIST, VARIABLE_READ, VARIABLE_WRITE, VARIABLE_DESTROY)
     shown = PermissionsShown(
-        acls_enabled=call.backend.config.acl_enabled,
+        acls_enabled=call.backend.has_acls,
         accessor_id=token.accessor_id,
         name=token.name,
         management=may.is_management,

@@ -107,7 +107,7 @@ async def _write(call: HttpCall, report: ConditionReport) -> Reply:
     """
     await call.prepare_write(catches_up=False)
     backend = call.backend
-    if backend.config.acl_enabled and not call.is_agents_change():
+    if backend.has_acls and not call.is_agents_change():
         report = replace(report, is_by_token=True)
     command = SetConditions(
         key=call.node_key(),

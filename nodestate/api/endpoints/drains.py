@@ -524,7 +524,7 @@ def _left_behind(call: HttpCall, state: State, prospect: Prospect) -> str:
     is_copied = (
         is_nomad_agent(state.nodes[allocation.node_key])
         and is_nomad_agent(state.nodes[successor.node_key])
-        and not call.backend.config.acl_enabled
+        and not call.backend.has_acls
     )
     if group.ephemeral_disk.migrate and is_copied:
         group = replace(group, ephemeral_disk=EphemeralDisk())

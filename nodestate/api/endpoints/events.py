@@ -89,7 +89,7 @@ class Consumer:
         )
         self._first_line = HEARTBEAT if gap is None else gap_line(gap, is_first=True)
         self._beat_at_s = backend.clock.monotonic_s() + HEARTBEAT_S
-        self._has_acls = backend.config.acl_enabled
+        self._has_acls = call.has_acls
         self._acl_indexes = self._current_acl_indexes()
 
     async def pieces(self) -> AsyncGenerator[bytes, None]:
@@ -132,7 +132,7 @@ class Consumer:
         """Return why the server ends the stream, `""` if it goes on."""
         if self._backend.is_stopping:
             return STOPPING
-        if self._has_acls and not self._is_permitted():
+        if self._backend.has_acls and not (self._has_acls and self._is_permitted()):
             return NOT_PERMITTED
         if self._is_left_behind():
             return TOO_SLOW
@@ -262,7 +262,7 @@ async def stream_events(call: HttpCall) -> Reply:
     wanted_index = _parse_index(query.get("index", ""))
     options = request.read_mode(query, backend.config)
     request.check_region(query, backend.config)
-    if backend.config.acl_enabled:
+    if backend.has_acls:
         await authorize(call, selection.need())
     await wait_until_fresh(call, options)
     is_behind = wanted_index > backend.view.applied_index() + 1

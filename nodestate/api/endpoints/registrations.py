@@ -73,7 +73,7 @@ async def _register(call: HttpCall) -> Reply:
     single = None if outline.node is None else value_at(value, "Node")
     sent = None if outline.node is None else read_node(single)
     await call.prepare_write(catches_up=False)
-    if config.acl_enabled and call.certificate_holder() is Holder.UNNAMED:
+    if call.backend.has_acls and call.certificate_holder() is Holder.UNNAMED:
         call.backend.logger.warning(
             "a certificate without an agent's name may register nodes",
             source=call.address(),

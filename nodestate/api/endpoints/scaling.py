@@ -134,7 +134,7 @@ async def read_scale_status(call: HttpCall) -> Reply:
     options = await begin_read(call)
     key = key_of(call)
     if call.may(READ_JOB, key[0]) and take_namesake(call, "/scale"):
-        if call.backend.config.acl_enabled:
+        if call.backend.has_acls:
             call.permit(NAMESPACE_READ_JOB)
         return await read_job(call)
 

@@ -126,7 +126,7 @@ async def save_keyring(call: HttpCall) -> Reply:
 async def _catch_up(call: HttpCall) -> bool:
     """Wait until this server may hand out a backup; say whether the backup will be current."""
     backend, is_stale = call.backend, call.read_options().is_stale
-    is_current = not is_stale or backend.config.acl_enabled
+    is_current = not is_stale or backend.has_acls
     if is_stale and is_current:
         await make_current(call)
     elif is_current:
@@ -324,7 +324,9 @@ def _describe_if_foreign(call: HttpCall, uploaded: UploadedSnapshot) -> str:
     text = FOREIGN.format(
         _some([uploaded.cluster_id]), _contents(state), _contents(backend.view.state())
     )
-    if not backend.config.acl_enabled or state.acl_token_of(call.token()) is not None:
+    turns_acls_on = backend.config.acl_enabled is None and state.has_tokens
+    needs_token = backend.has_acls or turns_acls_on
+    if not needs_token or state.acl_token_of(call.token()) is not None:
         return text
     has_manager = any(one.is_management for one in state.acl_tokens.values())
     return text + LOCKED_OUT.format(USE_ITS_TOKENS if has_manager else NO_MANAGER)

@@ -38,7 +38,7 @@ from nodestate.calls.caller import ask_leader
 from nodestate.calls.permissions import AGENT_READ, AGENT_WRITE, NODE_READ, OPEN
 from nodestate.calls.problems import Problem, ProblemError, too_many
 from nodestate.calls.waiting import is_fresh
-from nodestate.config.settings import LOG_LEVELS, ServerConfig, split_address
+from nodestate.config.settings import LOG_LEVELS, split_address
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.state import ACL_TOKENS
 from nodestate.interfaces import (
@@ -291,16 +291,17 @@ async def read_self(call: HttpCall) -> Reply:
         ServerAddress(config.name, config.peer, config.http),
     )
     answer = AgentSelf(
-        config=_describe_config(config, own),
+        config=_describe_config(backend, own),
         member=describe_member(backend, own, len(servers)),
         stats=_stats(backend),
     )
     return call.json(answer)
 
 
-def _describe_config(config: ServerConfig, own: ServerAddress) -> AgentConfig:
+def _describe_config(backend: HttpBackend, own: ServerAddress) -> AgentConfig:
+    config = backend.config
     return AgentConfig(
-        acl=ACLConfig(enabled=config.acl_enabled),
+        acl=ACLConfig(enabled=backend.has_acls),
         advertise_addrs=Addresses(
             http=own.http_address, rpc=own.peer_address, serf=own.peer_address
         ),

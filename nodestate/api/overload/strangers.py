@@ -123,7 +123,7 @@ def with_stranger_limits(route: Route) -> Route:
         return route
 
     def handler(call: HttpCall) -> Awaitable[Reply]:
-        if not call.backend.config.acl_enabled or _is_exempt(call):
+        if not call.backend.has_acls or _is_exempt(call):
             return route.handler(call)
         return _by_server.setdefault(call.backend, _LargeBodies()).answer(call, route)
 

@@ -28,8 +28,7 @@ from nodestate.config.settings import (
     words_of,
 )
 from nodestate.config.sources import (
-    OPEN_TO_ALL,
-    advice_if_open,
+    check_access,
     dev_config,
     load_config,
     warning_about_agents,
@@ -132,6 +131,7 @@ def _check(session: Session, config: ServerConfig, path: Path | None = None) -> 
     """
     from nodestate.tls import contexts  # noqa: PLC0415  large, and only needed here
 
+    check_access(config, path)
     if config.has_peer_tls:
         contexts.PeerTls(config)
     contexts.http_context(config)
@@ -139,10 +139,8 @@ def _check(session: Session, config: ServerConfig, path: Path | None = None) -> 
     warnings = contexts.warnings_about_names(config) + warnings_about_loopback(config)
     if warning := warning_about_container(config, session.environment):
         warnings.append(warning)
-    if warning := warning_about_agents(config):
+    if config.acl_enabled and (warning := warning_about_agents(config)):
         warnings.append(warning)
-    if advice := advice_if_open(config):
-        warnings.append(f"{OPEN_TO_ALL}: {advice}")
     warnings += warnings_about_backup_keys(config, path)
     if config.backup_dir:
         parent = Path(config.backup_dir).resolve().parent

@@ -14,7 +14,7 @@ from nodestate.cli.named_files import warn_of_read_dash
 from nodestate.cli.session import CommandError, Session, as_json, command, error_prefix
 from nodestate.cli.terminal import Console, bar, columns, counted, short_id
 from nodestate.config.settings import ServerConfig
-from nodestate.config.sources import load_config
+from nodestate.config.sources import check_access, load_config
 from nodestate.local.ending import interrupted_at_end
 from nodestate.model.encoding import encode_json
 
@@ -65,6 +65,7 @@ def _import(session: Session, file: str) -> None:
     if args.config:
         with error_prefix("Error in configuration"):
             config = load_config(Path(args.config), session.environment, {})
+            check_access(config, Path(args.config))
         if servers := members.servers_around(Path(args.config)):
             entries = tuple(map(members.entry_of, servers.values()))
             config = replace(config, servers=entries)

@@ -197,17 +197,15 @@ def _warnings_about_listening(session: Session, cluster: LocalCluster) -> Iterat
     args = session.args
     if args.bind == ALL_INTERFACES:
         yield (
-            f"with -bind {ALL_INTERFACES}, the network, and web pages in any browser on it, "
-            "can read and write everything in this cluster"
+            f"with -bind {ALL_INTERFACES}, the network can read and write everything in this cluster"
         )
     address = session.environment.get(HTTP_VARIABLE)
     if address and args.bind:
         yield f"-bind overrides {HTTP_VARIABLE}"
     elif address:
-        power = "run commands on this machine" if args.node else "read and write"
         yield (
-            f"{HTTP_VARIABLE} gives every server the address {address}. Without ACLs, whoever "
-            f"reaches that address can {power}. Unset the variable, and use -port or -bind"
+            f"{HTTP_VARIABLE} gives every server the address {address}. "
+            "Unset the variable, and use -port or -bind"
         )
     if session.environment.get(CONTAINER_VARIABLE) and _is_closed(session, cluster):
         unsafe = [f"-{x}" for x in _UNSAFE_FLAGS if vars(args)[x.replace("-", "_")]]
@@ -285,9 +283,9 @@ def _found_cluster(session: Session, directory: Path) -> list[Path]:
     rehearsal = _read_rehearsal(session, snapshot) if snapshot else None
     directory.mkdir(parents=True, exist_ok=True)
     if args.bind == ALL_INTERFACES:
-        # An agent that is started later, or still runs from an earlier cluster, would
-        # otherwise join, and run a stranger's job.
-        settings = {"real_agents_refused": True}
+        # Real agents are refused: one that is started later, or still runs from an earlier
+        # cluster, would join, and run a stranger's job.
+        settings = {"acl_enabled": False, "real_agents_refused": True}
         return write_configs(directory, count, port, has_rpc=False, settings=settings)
     if rehearsal is None:
         return write_configs(directory, count, port, has_rpc=True)

@@ -15,7 +15,7 @@ from nodestate.cli.session import CommandError, Session, command
 from nodestate.config.backup_keys import warnings_about_backup_keys
 from nodestate.config.listening import warnings_about_loopback
 from nodestate.config.settings import SETTINGS, ServerConfig, environment_name, is_path
-from nodestate.config.sources import load_config
+from nodestate.config.sources import check_access, load_config
 from nodestate.systemd import NO_LEADER
 from nodestate.texts import read_text
 
@@ -64,6 +64,7 @@ def _install(session: Session, folder: str | None = None) -> None:
     shell = {one: session.environment.get(environment_name(one)) for one in SETTINGS}
     given = {name: text for name, text in shell.items() if text}
     config = load_config(source, {}, given)
+    check_access(config, source)
     settings = {"data_dir": config.data_dir} | tomllib.loads(read_text(source)) | given
     if config.backup_public_keys:
         # The keys may come from the folder's `backup.pub`. That file is not installed, so they

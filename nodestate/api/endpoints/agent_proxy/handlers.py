@@ -161,7 +161,7 @@ async def _arguments(
     if isinstance(target, Allocation):
         fields |= {"AllocID": target.id, "Namespace": target.namespace}
         target = target.node_key
-    if config.acl_enabled:
+    if call.backend.has_acls:
         # This call bypasses the log, so nothing else would catch a revoked token that
         # this server has not seen yet.
         await make_current(call)
@@ -398,7 +398,7 @@ async def execute(call: HttpCall, *, is_action: bool = False) -> Reply:
     headers = call.request.headers
     if not (call.lenient_flag("ws_handshake") and "Upgrade" in headers):
         return await _execute(call, is_action=is_action)
-    lacks_token = call.backend.config.acl_enabled and not call.token()
+    lacks_token = call.backend.has_acls and not call.token()
     # A script in a browser cannot see the HTTP status of a failed upgrade. So a browser's socket is
     # opened even for a refusal, which is then sent in the close frame.
     if not lacks_token and "Origin" not in headers:

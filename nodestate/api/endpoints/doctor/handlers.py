@@ -115,7 +115,7 @@ async def _about_nodes(call: HttpCall, *, has_agent_read: bool) -> tuple[Finding
 
 async def _is_permitted(call: HttpCall, need: Need, *, may_wait: bool = True) -> bool:
     backend = call.backend
-    if not backend.config.acl_enabled:
+    if not backend.has_acls:
         return True
     try:
         if (
@@ -143,7 +143,7 @@ def _facts(
     # While the server replays its log, its state is outdated.
     is_current = backend.view.is_caught_up()
     is_exposed = (
-        config.acl_enabled
+        backend.has_acls
         and is_current
         and not config.http_tls_verify_client
         and not is_loopback(split_address(config.http)[0])
@@ -159,7 +159,7 @@ def _facts(
         trailing_entries_max=state.autopilot.max_trailing_logs,
         silence_s_max=max(SILENCE_S_MIN, config.election_timeout_s_max),
         is_paused=is_current and state.scheduler.pause_eval_broker,
-        has_acls=config.acl_enabled,
+        has_acls=backend.has_acls,
         awaits_bootstrap=is_exposed
         and not (state.acl_bootstrap or config.acl_bootstrap_sha256),
         may_anybody_write=is_exposed and _may_anybody_write(backend),

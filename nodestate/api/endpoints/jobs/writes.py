@@ -218,7 +218,7 @@ async def _job_in_namespace(
         namespace=namespace,
         region=call.backend.config.region,
         nodes=state.ordinary_nodes.values(),
-        has_acls=call.backend.config.acl_enabled,
+        has_acls=call.backend.has_acls,
         oversubscribes=state.scheduler.memory_oversubscription_enabled,
         needs_id=needs_id,
     )
@@ -261,7 +261,7 @@ def check_open(call: HttpCall) -> None:
     """Refuse with 403 while `RejectJobRegistration` is set; management tokens are exempt."""
     if not call.backend.view.state().scheduler.reject_job_registration:
         return
-    has_acls = call.backend.config.acl_enabled
+    has_acls = call.backend.has_acls
     if not (has_acls and call.identity().permissions.is_management):
         raise ProblemError(Problem(403, REGISTRATION_DISABLED))
 

@@ -76,7 +76,7 @@ async def _state_gauges(call: HttpCall) -> list[GaugeTable]:
     if not backend.leadership.status().is_leader:
         return []
     state, permissions = backend.view.state(), MANAGEMENT_PERMISSIONS
-    if backend.config.acl_enabled:
+    if backend.has_acls:
         found = backend.resolver.resolve(state, call.token(), backend.clock.now_ns())
         permissions = (
             found.permissions if isinstance(found, Identity) else NOTHING_PERMITTED
