@@ -227,6 +227,7 @@ def check_while_mixed(upgrade, new_server):
         for one in upgrade.cluster.processes
     ]
     with SyncClient(new_server.files.url) as new:
+        new.namespaces.put("team")
         new.jobs.register(job_body("guest", Namespace="team"))
     for process in upgrade.cluster.processes:
         listed = get(process, "/v1/namespaces?consistent")

@@ -354,15 +354,11 @@ class HttpCall(Caller):
 
     @override
     def has_agent_certificate(self) -> bool:
-        """Say whether the client's certificate is an agent's, or a trusted one without a role.
-
-        A certificate from an operator's own CA may name no role.
-        """
-        return self.certificate_holder() is not Holder.OTHER
+        return self.certificate_holder() is Holder.AGENT
 
     @override
     def joins_as_agent(self) -> bool:
-        return self.certificate_holder() is Holder.AGENT
+        return self.has_agent_certificate()
 
     def certificate_holder(self) -> Holder:
         transport = self.request.transport

@@ -315,17 +315,17 @@ async def test_a_tokens_ttl_must_be_within_the_configured_bounds(make_api):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize(
-    ("name", "status", "is_warned_of"),
+    ("name", "status"),
     [
-        ("cli.global.nodestate", 403, False),
-        ("client.global.nodestate", 200, False),
-        ("web1.example", 200, True),
-        ("cli.global.nomad", 403, False),
-        ("client.mars.nomad", 403, False),
+        ("web1.example", 403),
+        ("cli.global.nodestate", 403),
+        ("client.global.nodestate", 200),
+        ("cli.global.nomad", 403),
+        ("client.mars.nomad", 403),
     ],
 )
 async def test_an_agents_certificate_may_register_a_new_node_and_other_certificates_may_not(
-    guarded, tmp_path, name, status, is_warned_of
+    guarded, tmp_path, name, status
 ):
     authority = make_authority()
     trusted = write_authority(tmp_path, authority)
@@ -352,9 +352,8 @@ async def test_an_agents_certificate_may_register_a_new_node_and_other_certifica
     try:
         assert await register(trusting(tmp_path, authority)) == 403
         assert await register(shown) == status
-        assert ("without an agent's name" in str(guarded.api.logs)) is is_warned_of
         is_agent = node_key(NEW_NODE) in guarded.api.replica.state().admissions
-        assert is_agent is (status == 200 and not is_warned_of)
+        assert is_agent is (status == 200)
         # It proves a machine of the cluster's, and is no token.
         assert status == 403 or guarded.api.proposer.commands[-1].asked_by == ANONYMOUS
     finally:

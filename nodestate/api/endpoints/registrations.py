@@ -24,7 +24,6 @@ from nodestate.errors import RequestError
 from nodestate.model.decoding import list_at, to_struct, unused_keys, value_at
 from nodestate.model.node_id import node_key
 from nodestate.model.outcome import NODE_CHANGED
-from nodestate.tls.contexts import Holder
 from nodestate.wire.nodes import (
     NodeRegistered,
     NodeSent,
@@ -73,15 +72,6 @@ async def _register(call: HttpCall) -> Reply:
     single = None if outline.node is None else value_at(value, "Node")
     sent = None if outline.node is None else read_node(single)
     await call.prepare_write(catches_up=False)
-    if call.backend.has_acls and call.certificate_holder() is Holder.UNNAMED:
-        call.backend.logger.warning(
-            "a certificate without an agent's name may register nodes",
-            source=call.address(),
-            expected=f"client.{config.region}.nodestate",
-        )
-    is_one_external = sent is not None and sent.external
-    if "cas" in call.query and not is_one_external:
-        raise RequestError("`cas` is only for one external Node")
     if outline.nodes is not None:
         if sent is not None:
             raise RequestError("the body has both Node and Nodes")
