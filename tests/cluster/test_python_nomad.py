@@ -544,8 +544,9 @@ def test_namespaces_are_listed_created_and_keep_their_jobs_apart(site):
     name = f"team-{site.number}"
     of_team = site.job(22, Namespace=name)
     in_team = nomad.Nomad(address=site.asked.url, namespace=name, timeout=ANSWER_S)
-    in_team.jobs.register_job(of_team)
     namespaces, namespace = site.nomad.namespaces, site.nomad.namespace
+    namespace.create_namespace({"Name": name})
+    in_team.jobs.register_job(of_team)
 
     assert {"default", name} <= {one["Name"] for one in namespaces}
     assert "default" in namespaces

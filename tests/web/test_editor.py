@@ -348,6 +348,7 @@ def test_editing_a_job_needs_write_access_to_its_namespace(page):
     with running_cluster(settings={"acl_enabled": True}) as cluster:
         root = cluster.client.acl.bootstrap().secret_id
         with SyncClient(cluster.url, token=root, namespace="team") as client:
+            client.namespaces.put("team")
             register_shop(client)
             with SyncClient(cluster.url, token=root) as other:
                 other.jobs.register(job("shop") | {"Stop": True})
