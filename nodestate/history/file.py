@@ -13,18 +13,21 @@ release 0.2.0 has written.
 
 The `sqlite3` module gives up the interpreter lock at every row, and getting the lock back from a
 busy event loop takes milliseconds. Therefore many values are passed in and out as one JSON text.
+
+Every statement must work with SQLite 3.26, which RHEL 8 has; `tests/history/test_old_sqlite.py`
+guards that.
 """
 
 import asyncio
 import os
 import shutil
 import sqlite3
-import threading
 import weakref
 from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
+from functools import partial
 from itertools import pairwise
 from operator import attrgetter
 from pathlib import Path
@@ -37,7 +40,6 @@ from msgspec.structs import astuple, replace
 from nodestate.errors import (
     DamagedHistoryError,
     DamagedPostingsError,
-    DisplacedHistoryError,
     HistoryError,
     system_reason,
 )
@@ -54,7 +56,6 @@ COPY_NAME: Final = f"{FILE_NAME}.tmp"
 FORMAT: Final = 1
 READABLE_FORMATS: Final = (FORMAT, 2)
 """Releases up to 0.12.0 gave the number 2 to a file with unindexed chunks. Its layout is the same."""
-DISPLACED: Final = "the disk was full, and the journal or a snapshot needed its room"
 FOREIGN: Final = "its path leads to another server's data"
 FILE_MODE: Final = 0o600
 PAGE_BYTES: Final = 4096
@@ -70,8 +71,9 @@ KEPT_BYTES_MIN: Final = 2 << 20
 SHORT_TRANSACTION_BYTES: Final = 256 << 10
 """How many bytes are added or freed at once while the disk is nearly full, unless one chunk is
 larger."""
-GIVE_WAY_S_MAX: Final = 5.0
-"""How long a writer that found the disk full waits for the file's thread."""
+VALUES_MAX: Final = 999
+"""How many values one statement takes in SQLite before 3.32."""
+READ_BYTES: Final = 1 << 20
 BUCKET_BITS: Final = 22
 """Hashes that differ only in this many low bits share one sum in the seal."""
 MODULUS: Final = 65521
@@ -154,7 +156,8 @@ CREATE TABLE IF NOT EXISTS seal (
     id INTEGER PRIMARY KEY, content BLOB NOT NULL, checksum INTEGER NOT NULL);
 COMMIT;
 """
-_PASSING: Final = frozenset(
+_TABLES: Final = ("owner", "spans", "chunks", "generations", "postings", "seal")
+_OF_MACHINE: Final = frozenset(
     {
         sqlite3.SQLITE_BUSY,
         sqlite3.SQLITE_CANTOPEN,
@@ -167,10 +170,19 @@ _PASSING: Final = frozenset(
         sqlite3.SQLITE_READONLY,
     }
 )
-"""SQLite errors that do not mean that the file is damaged."""
+"""SQLite's errors that are about the disk, the memory or a lock, and not the file's content."""
+_OF_CONTENT: Final = frozenset({sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB})
 _SUMS: Final = msgspec.json.Decoder(dict[int, int])
 _LOOKED_UP: Final = msgspec.json.Decoder(dict[int, tuple[int, list[int]]])
-_OF_BAD_VALUES: Final = (LookupError, OverflowError, TypeError, ValueError)
+_SUSPICIOUS: Final = (
+    sqlite3.Error,
+    msgspec.MsgspecError,
+    LookupError,
+    OverflowError,
+    TypeError,
+    ValueError,
+)
+"""The exceptions that damage can cause; a damaged row may have values of any type."""
 
 
 class HistoryFile:
@@ -185,12 +197,11 @@ class HistoryFile:
     def __init__(self, directory: Path | None) -> None:
         self._path = None if directory is None else directory / FILE_NAME
         self._thread: ThreadPoolExecutor | None = None
-        self._lock = threading.Lock()  # keeps `give_way` out during other work
-        self._closing = threading.Lock()  # interrupting a closing connection may crash
         self._connection: sqlite3.Connection | None = None
         self._bounds = Bounds(0, 0)
         self._inode = 0
-        self._is_displaced = False
+        self._examined_error = ""  # the last error after which the file was found sound
+        self._is_shrinkable = True
         self._seal = _Seal()
         self._generations: dict[int, int] = {}  # by each indexed chunk's first index
         self._chunk_counts: Counter[int] = Counter()  # by generation
@@ -254,7 +265,7 @@ class HistoryFile:
 
     @property
     def can_shrink(self) -> bool:
-        return self._unused_bytes > self.transaction_bytes
+        return self._is_shrinkable and self._unused_bytes > self.transaction_bytes
 
     async def open(self, cluster_id: str, bounds: Bounds) -> list[Span]:
         """Open or create the file, and return the spans of its chunks in order."""
@@ -312,45 +323,22 @@ class HistoryFile:
         """Delete the file; `open` makes a new one."""
         await self._run(self._discard)
 
-    def give_way(self) -> None:
-        """Delete the file to make room for a write that found the disk full.
-
-        This blocks, and may be called on any thread. Other calls raise `DisplacedHistoryError` from
-        then on, until `discard`.
-        """
-        with self._closing:
-            if self._connection is not None:
-                self._connection.interrupt()
-        if self._lock.acquire(timeout=GIVE_WAY_S_MAX):
-            try:
-                self._is_displaced |= self.is_there
-                self._delete()
-            except (HistoryError, OSError):
-                pass  # the writer fails again, and tells its own error
-            finally:
-                self._lock.release()
-
     def close(self) -> None:
         """Wait for the thread, and close the file. A database in memory keeps its contents."""
         if self._thread is not None:
-            self._thread.submit(self._alone, self._disconnect)
+            self._thread.submit(self._disconnect)
             self._thread.shutdown()
             self._thread = None
 
     async def _run(self, work: Callable[..., T], *arguments: Any) -> T:
         try:
             if self._path is None:
-                return self._alone(work, *arguments)
+                return self._try(work, *arguments)
             self._thread = self._thread or started_pool(1, "history")
             loop = asyncio.get_running_loop()
-            return await loop.run_in_executor(
-                self._thread, self._alone, work, *arguments
-            )
-        # A damaged row may have values of any type.
-        except (sqlite3.Error, msgspec.MsgspecError, *_OF_BAD_VALUES) as error:
-            code = getattr(error, "sqlite_errorcode", 0) & 0xFF
-            kind = HistoryError if code in _PASSING else DamagedHistoryError
-            raise kind(str(error)) from error
+            return await loop.run_in_executor(self._thread, self._try, work, *arguments)
+        except sqlite3.Error as error:  # the examination for damage has failed too
+            raise HistoryError(str(error)) from error
         except OSError as error:
             raise HistoryError(system_reason(error)) from error
         except (MemoryError, RuntimeError) as error:  # no thread can be started
@@ -358,15 +346,43 @@ class HistoryFile:
 
     # The methods below run on the file's thread.
 
-    def _alone(self, work: Callable[..., T], *arguments: Any) -> T:
-        with self._lock:
-            try:
-                return work(*arguments)
-            except sqlite3.Error as error:
-                if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_FULL:
-                    with suppress(sqlite3.Error):
-                        self._empty_log()
-                raise
+    def _try(self, work: Callable[..., T], *arguments: Any) -> T:
+        try:
+            return work(*arguments)
+        except _SUSPICIOUS as error:
+            if _code_of(error) == sqlite3.SQLITE_FULL:
+                with suppress(sqlite3.Error):
+                    self._empty_log()
+            if damage := self._find_damage(error):
+                raise DamagedHistoryError(f"{error}: {damage}") from error
+            if isinstance(error, sqlite3.IntegrityError):
+                # Only a stray posting can be in the way of a new row.
+                raise DamagedPostingsError(str(error)) from error
+            raise HistoryError(f"{error} (SQLite {sqlite3.sqlite_version})") from error
+
+    def _find_damage(self, error: Exception) -> str:
+        """Examine the file after an error, and describe its damage, or return "" if it has none.
+
+        No error proves damage. SQLite reports a read that failed with EIO as "malformed", and gives
+        one code to a bad row and to a statement that it does not know.
+        """
+        code = _code_of(error)
+        # A damaged number of a page can make SQLite report a full disk, too.
+        if self._path is None or code in _OF_MACHINE - {sqlite3.SQLITE_FULL}:
+            return ""
+        # The examination reads the whole file, so do not repeat it with each retry of a failing
+        # statement.
+        if code not in _OF_CONTENT and str(error) == self._examined_error:
+            return ""
+        self._check_in_place()
+        self._disconnect()
+        for path in filter(Path.exists, self._paths()):
+            _read_through(path)
+        damage = _damage_in(self._path)
+        if not damage:
+            self._examined_error = str(error)
+            self._connection = _connect(self._path)
+        return damage
 
     def _empty_log(self) -> None:
         self._execute("PRAGMA wal_checkpoint(TRUNCATE)")
@@ -377,21 +393,15 @@ class HistoryFile:
         return None if row is None else row[0]
 
     def _connected(self) -> sqlite3.Connection:
-        self._check_displaced()
         if self._connection is None:
             raise HistoryError("the file is not open")
         return self._connection
-
-    def _check_displaced(self) -> None:
-        if self._is_displaced:
-            raise DisplacedHistoryError(DISPLACED)
 
     def _check_path(self) -> None:
         if self.is_path_foreign():
             raise HistoryError(FOREIGN)
 
     def _check_in_place(self) -> None:
-        self._check_displaced()
         self._check_path()
         with suppress(FileNotFoundError):
             if self._path is None or self._path.stat().st_ino == self._inode:
@@ -403,7 +413,6 @@ class HistoryFile:
         self._measure()
 
     def _open(self, cluster_id: str) -> list[Span]:
-        self._check_displaced()
         self._check_path()
         if self._path is not None:
             self._disconnect()
@@ -416,24 +425,10 @@ class HistoryFile:
                 raise DamagedHistoryError("the file's header is damaged")
             self._inode = self._path.stat().st_ino
         if self._connection is None:
-            self._connection = sqlite3.connect(
-                self._path or ":memory:",
-                timeout=0,
-                isolation_level=None,
-                check_same_thread=False,
-            )
+            self._connection = _connect(self._path)
             if self._path is None:  # `close` leaves it open
                 weakref.finalize(self, self._connection.close)
         unsynced_bytes = min(self._bounds.transaction_bytes // 2, UNSYNCED_BYTES_MAX)
-        self._connection.executescript(
-            # Lock exclusively. Shared use needs a memory-mapped file, whose I/O errors would kill
-            # the process with SIGBUS; and another reader would keep the write-ahead log from being
-            # reused.
-            "PRAGMA locking_mode = EXCLUSIVE;"
-            f"PRAGMA page_size = {PAGE_BYTES};"
-            "PRAGMA secure_delete = OFF;"
-            "PRAGMA synchronous = NORMAL;"
-        )
         self.is_new = not self._execute("SELECT count(*) FROM sqlite_master")
         if self.is_new:
             self._execute("PRAGMA auto_vacuum = INCREMENTAL")
@@ -460,6 +455,7 @@ class HistoryFile:
         ):
             raise DamagedHistoryError("the list of its chunks is damaged")
         firsts = map(attrgetter("first"), spans)
+        self._is_shrinkable = True
         self._open_index(dict(zip(firsts, _integers(generations), strict=True)))
         self._measure()
         return in_order
@@ -551,6 +547,7 @@ class HistoryFile:
                 _json(hashes),
             )
             self._commit({*hashes}, dict.fromkeys(hashes, generation), sums)
+        self._examined_error = ""
         self._posted.update(hashes)
         self._posting_room -= sum(map(len, hashes.values()))
         self._measure()
@@ -592,9 +589,13 @@ class HistoryFile:
             del self._chunk_counts[generation]
 
     def _insert(self, table: str, rows: Sequence[tuple[Any, ...]]) -> None:
-        marks = ", ".join([f"({', '.join('?' * len(rows[0]))})"] * len(rows))
-        values = [value for row in rows for value in row]
-        self._execute(f"INSERT OR REPLACE INTO {table} VALUES {marks}", *values)  # noqa: S608  constants
+        row_marks = f"({', '.join('?' * len(rows[0]))})"
+        count = VALUES_MAX // len(rows[0])
+        for start in range(0, len(rows), count):
+            some = rows[start : start + count]
+            marks = ", ".join([row_marks] * len(some))
+            values = [value for row in some for value in row]
+            self._execute(f"INSERT OR REPLACE INTO {table} VALUES {marks}", *values)  # noqa: S608  constants
 
     def _read(self, spans: Sequence[Span]) -> list[Packed]:
         self._check_in_place()
@@ -614,11 +615,12 @@ class HistoryFile:
     def _find(self, hashes: Sequence[int]) -> Found:
         self._check_in_place()
         low_bits = (1 << BUCKET_BITS) - 1
+        matches = "group_concat(CASE WHEN hash = wanted.value THEN first END)"
         listed = self._execute(
             "SELECT json_group_object(wanted.value || '', json((SELECT json_array("  # noqa: S608  constants
-            f"ifnull(sum({_TERM}), 0), json_group_array(first) FILTER (WHERE hash ="
-            " wanted.value)) FROM postings WHERE generation IN (SELECT generation FROM"
-            f" generations) AND hash BETWEEN wanted.value & ~{low_bits} AND"
+            f"ifnull(sum({_TERM}), 0), json('[' || ifnull({matches}, '') || ']'))"
+            " FROM postings WHERE generation IN (SELECT generation FROM generations)"
+            f" AND hash BETWEEN wanted.value & ~{low_bits} AND"
             f" wanted.value | {low_bits}))) FROM json_each(?) AS wanted",
             _json(hashes),
         )
@@ -645,8 +647,8 @@ class HistoryFile:
             f"PRAGMA incremental_vacuum({count}); PRAGMA wal_checkpoint"
         )
         self._measure()
-        if self._unused_bytes >= unused_bytes:
-            raise DamagedHistoryError("its unused pages cannot be given back")
+        # A file without `auto_vacuum` gives no page back, but uses its free pages again.
+        self._is_shrinkable = self._unused_bytes < unused_bytes
 
     def _rewrite(self, cluster_id: str) -> list[Span]:
         self._check_in_place()
@@ -661,7 +663,7 @@ class HistoryFile:
         copy = self._path.with_name(COPY_NAME)
         try:
             _touch_and_sync(copy, os.O_CREAT | os.O_TRUNC | os.O_RDWR)
-            self._execute("VACUUM INTO ?", str(copy.absolute()))
+            self._copy_rows(copy)
             self._check_path()  # the copy may have taken long
             _touch_and_sync(copy, os.O_RDWR)
             self._empty_log()
@@ -672,6 +674,22 @@ class HistoryFile:
             copy.unlink(missing_ok=True)
         _touch_and_sync(self._path.parent, os.O_RDONLY)
         return self._open(cluster_id)
+
+    def _copy_rows(self, copy: Path) -> None:
+        """Fill the empty file `copy`, as `VACUUM INTO` would from SQLite 3.27 on."""
+        with closing(_connect(copy)) as connection:
+            connection.executescript(
+                f"PRAGMA journal_mode = OFF; PRAGMA auto_vacuum = INCREMENTAL;{_SCHEMA}"
+            )
+        self._execute("ATTACH ? AS copy", str(copy.absolute()))
+        try:
+            # The caller syncs the copy, or deletes it after an error.
+            self._execute("PRAGMA copy.journal_mode = OFF")
+            self._execute("PRAGMA copy.synchronous = OFF")
+            for table in _TABLES:
+                self._execute(f"INSERT INTO copy.{table} SELECT * FROM main.{table}")  # noqa: S608  constants
+        finally:
+            self._execute("DETACH copy")
 
     def _set_erased_index(self, index: int) -> None:
         seal = replace(self._seal, erased_index=index)
@@ -695,10 +713,6 @@ class HistoryFile:
             self._frozen_bytes = max(self.byte_count, KEPT_BYTES_MIN)
 
     def _discard(self) -> None:
-        self._is_displaced = False
-        self._delete()
-
-    def _delete(self) -> None:
         self._check_path()
         self._disconnect()
         self.byte_count = self._unused_bytes = self._frozen_bytes = 0
@@ -710,11 +724,87 @@ class HistoryFile:
         return [Path(self._path.parent, LOG_NAME), self._path] if self._path else []
 
     def _disconnect(self) -> None:
-        with self._closing:
-            connection, self._connection = self._connection, None
+        connection, self._connection = self._connection, None
         if connection is not None:
             with suppress(sqlite3.Error):
                 connection.close()
+
+
+def _connect(path: Path | None) -> sqlite3.Connection:
+    """Connect to a file, or to a new database in memory."""
+    connection = sqlite3.connect(
+        path or ":memory:", timeout=0, isolation_level=None, check_same_thread=False
+    )
+    # Checksums find a damaged text. An error of decoding would not say where it came from.
+    connection.text_factory = partial(str, encoding="utf-8", errors="replace")
+    try:
+        connection.executescript(
+            # Lock exclusively. Shared use needs a memory-mapped file, whose I/O errors would kill
+            # the process with SIGBUS; and another reader would keep the write-ahead log from being
+            # reused.
+            "PRAGMA locking_mode = EXCLUSIVE;"
+            f"PRAGMA page_size = {PAGE_BYTES};"
+            "PRAGMA secure_delete = OFF;"
+            "PRAGMA synchronous = NORMAL;"
+        )
+    except BaseException:
+        connection.close()
+        raise
+    return connection
+
+
+def _code_of(error: Exception) -> int:
+    """Return SQLite's primary code of an error, or 0 if it is not SQLite's."""
+    return getattr(error, "sqlite_errorcode", 0) & 0xFF
+
+
+def _read_through(path: Path) -> None:
+    """Raise `OSError` unless the disk can deliver every byte of a file."""
+    with path.open("rb") as file:
+        while file.read(READ_BYTES):
+            pass
+
+
+def _damage_in(path: Path) -> str:
+    """Describe the damage of a file that nobody has open, or return "" if none is found."""
+    # Examine a new database first. A statement that fails there says nothing about the file.
+    with closing(_connect(None)) as sound:
+        sound.executescript(_SCHEMA)
+        definitions = _definitions(sound)
+        _examine(sound, definitions)
+    try:
+        with closing(_connect(path)) as connection:
+            return _examine(connection, definitions)
+    except UnicodeDecodeError:  # SQLite's error quotes bytes of the schema
+        return "its schema is no text"
+    except sqlite3.Error as error:
+        if _code_of(error) in _OF_MACHINE:
+            raise
+        return "it cannot be examined"
+
+
+def _definitions(connection: sqlite3.Connection) -> dict[str, str]:
+    """Return the statement that made each table and index, by name."""
+    return dict(connection.execute("SELECT name, sql FROM sqlite_master"))
+
+
+def _examine(connection: sqlite3.Connection, definitions: dict[str, str]) -> str:
+    """Check a database's schema, pages and types of values; describe the first fault."""
+    found = _definitions(connection)
+    for name in definitions.keys() & found.keys():
+        if found[name] != definitions[name]:
+            return f"the definition of {name} is damaged"
+    if connection.execute("PRAGMA integrity_check(1)").fetchone() != ("ok",):
+        return "it fails SQLite's integrity check"
+    for table in found.keys() & _TABLES:
+        columns = connection.execute(f"PRAGMA table_info({table})").fetchall()
+        for _, column, kind, *_ in columns:
+            misfits = (
+                f"SELECT 1 FROM {table} WHERE typeof({column}) != lower(?) LIMIT 1"  # noqa: S608  as in `_SCHEMA`
+            )
+            if connection.execute(misfits, (kind,)).fetchone():
+                return f"{table}.{column} has a value of another type"
+    return ""
 
 
 def _checksum(span: Span) -> int:

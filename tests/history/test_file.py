@@ -1,14 +1,16 @@
 """Tests that a faulty history file, or a bug in writing it, loses only history and is reported."""
 
 import asyncio
+import errno
+import os
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 
 from nodestate.errors import DamagedChunkError, HistoryError, TrimmedHistoryError
-from nodestate.history import recorder
-from nodestate.history.chunks import Batch
+from nodestate.history import file as history_file, recorder
+from nodestate.history.chunks import Batch, key_hashes
 from nodestate.history.file import PAGE_BYTES
 from nodestate.history.reading import Wanted, reading
 from tests.build import key
@@ -43,6 +45,13 @@ HARMS = {
     "format": lambda path: run_sql(path, "UPDATE owner SET format = 99"),
     "cluster": lambda path: run_sql(path, "UPDATE owner SET cluster_id = 'theirs'"),
     "span": lambda path: run_sql(path, "UPDATE spans SET tables = '' WHERE first = 1"),
+    "schema format": lambda path: overwrite(path, 47, b"\x09"),
+    "column": lambda path: path.write_bytes(
+        path.read_bytes().replace(b"latest_ns", b"lbtest_ns")
+    ),
+    "no text": lambda path: run_sql(
+        path, "UPDATE spans SET tables = CAST(x'ff' AS TEXT)"
+    ),
     "types": lambda path: run_sql(path, "UPDATE spans SET last = 'x'"),
 }
 
@@ -271,6 +280,101 @@ async def test_history_loses_nothing_while_the_disk_is_briefly_full_or_read_only
     del file._add
 
     await check_recovered(kept)
+
+
+def of_sqlite(name):
+    error = sqlite3.DatabaseError(name)
+    error.sqlite_errorcode = getattr(sqlite3, name)
+    return error
+
+
+def raising(error):
+    def fail(*_):
+        raise error
+
+    return fail
+
+
+ERRORS = [
+    *map(of_sqlite, ["SQLITE_ERROR", "SQLITE_PROTOCOL", "SQLITE_TOOBIG"]),
+    # SQLite gives these for a read that the disk has failed, too.
+    *map(of_sqlite, ["SQLITE_CORRUPT", "SQLITE_NOTADB"]),
+    *map(of_sqlite, ["SQLITE_FULL", "SQLITE_IOERR_READ", "SQLITE_CANTOPEN"]),
+    *map(of_sqlite, ["SQLITE_BUSY", "SQLITE_READONLY", "SQLITE_NOMEM"]),
+    sqlite3.ProgrammingError("a bug"),
+    TypeError("a bug"),
+    OSError(errno.EMFILE, os.strerror(errno.EMFILE)),
+]
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("error", ERRORS, ids=repr)
+@pytest.mark.parametrize("method", ["_read", "_add", "_open_index"])
+async def test_no_error_deletes_a_sound_file(kept, method, error):
+    await kept.write(2)
+    setattr(kept.history.file, method, raising(error))
+    kept.history._is_open = method != "_open_index"
+
+    await kept.write()
+    with suppress(HistoryError):
+        await kept.page()
+
+    assert kept.events() == ["history file not usable"]
+    delattr(kept.history.file, method)
+    await check_recovered(kept)
+
+
+@pytest.mark.parametrize("failing", ["_read_through", "_definitions"])
+async def test_a_file_that_cannot_be_examined_is_kept(kept, monkeypatch, failing):
+    error = OSError(errno.EIO, "") if failing == "_read_through" else ERRORS[0]
+    await kept.write(2)
+    with monkeypatch.context() as patch:
+        patch.setattr(kept.history.file, "_read", raising(of_sqlite("SQLITE_CORRUPT")))
+        patch.setattr(history_file, failing, raising(error))
+        with pytest.raises(HistoryError):
+            await kept.page()
+
+    await check_recovered(kept)
+
+
+async def test_a_statement_that_always_fails_has_the_file_examined_once(
+    kept, monkeypatch
+):
+    await kept.write()
+    examined = []
+    monkeypatch.setattr(history_file, "_damage_in", examined.append)
+
+    for _ in range(2):
+        with pytest.raises(HistoryError, match=r"syntax error \(SQLite 3"):
+            await kept.history.file._run(kept.history.file._execute, "SELECT )")
+
+    assert examined == [kept.path]
+
+
+async def test_a_file_that_cannot_shrink_is_kept(start):
+    def stop_shrinking(path):
+        with closing(sqlite3.connect(path)) as connection:
+            connection.executescript(
+                "PRAGMA auto_vacuum = NONE; VACUUM;"
+                "CREATE TABLE filler AS SELECT zeroblob(1000000); DROP TABLE filler"
+            )
+
+    kept = await restarted_after(start, stop_shrinking, history_bytes_max=4 << 20)
+    await kept.write()
+
+    assert kept.events() == []
+    await kept.check_from(1)
+
+
+async def test_a_stray_posting_costs_only_the_index(start):
+    stray = f"INSERT INTO postings VALUES (2, {min(key_hashes([key(0)]))}, 16)"
+    kept = await restarted_after(start, lambda path: run_sql(path, stray))
+
+    await kept.write()
+    await kept.rest(recorder.UPKEEP_S)
+
+    assert kept.events() == ["history index discarded"]
+    await kept.check_from(1)
 
 
 async def test_a_file_that_another_program_holds_is_waited_for(start):
