@@ -20,6 +20,7 @@ BETWEEN_SERVERS = {
     "model.outcome:NODE_CHANGED": "the node has another ModifyIndex",
     "model.outcome:CAS_CONFLICT": "the variable has another index",
     "model.outcome:SERVICE_CALL_IS_OLD": "the allocation's services have been reported since",
+    "fsm.restores:NOT_EMPTY": "the cluster is not empty, and the snapshot is of another cluster",
     "fsm.node_rules:GONE": "down for a day",
     "fsm.conditions:TOO_MANY.reason": "node has 32 conditions (CONDITIONS_MAX)",
 }
@@ -34,6 +35,9 @@ FROM_AGENTS = {
 TO_AGENTS_AND_CLIENTS = {
     "wire.variables:WITHOUT_KEY": "the variable is encrypted with the key",
     "wire.variables:UNDECRYPTABLE": "the variable cannot be decrypted",
+    "wire.variables:KEYS_APART": "the snapshot alone cannot open its",
+    "wire.variables:KEYS_MISSING": "the keyring lacks keys that no server within reach has",
+    "wire.operator:NOT_CONSENTED": ". Nothing was changed: ",
     "model.outcome:NODE_NOT_FOUND": "node not found",
     "model.outcome:NODE_SECRET_MISMATCH": "node secret ID does not match",
     "model.outcome:REGISTER_SECRET_MISMATCH": "node secret ID does not match. Not registering node.",

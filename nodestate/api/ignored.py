@@ -42,7 +42,15 @@ _ALWAYS_SENT: Final = frozenset({"namespace", "wait"})
 """These parameters cause no warning: clients add them to every request, from their settings."""
 _TRUE_IF_BARE: Final = frozenset(
     {"consistent", "details", "force", "full", "global", "healthy"}
-    | {"ignore_system_jobs", "keyring", "pretty", "reverse", "room", "same_cluster"}
+    | {
+        "all_keys",
+        "ignore_system_jobs",
+        "keyring",
+        "pretty",
+        "reverse",
+        "room",
+        "same_cluster",
+    }
     | {"stale", "start_first"}
 )
 """The flags that are true when sent without a value (see `read_flag`). As in Nomad, all other flags

@@ -10,7 +10,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from nodestate.client import files
-from nodestate.client.messages import Repeat, Request, path_of
+from nodestate.client.messages import WARNING_HEADER, Repeat, Request, path_of
 from nodestate.client.reads import NOW, Query, Reading, nonempty_strings
 from nodestate.client.times import duration_text
 from nodestate.client.transport import Part
@@ -35,6 +35,7 @@ from nodestate.wire.operator import (
     SchedulerConfigurationSet,
     SearchAnswer,
 )
+from nodestate.wire.variables import KEYS_APART, KEYS_MISSING
 from nodestate.wire.work import CapabilitiesSent, JobStub, NamespaceSent
 
 # Operator
@@ -77,6 +78,8 @@ class SnapshotSent(msgspec.Struct, frozen=True, kw_only=True):
     index: int
     byte_count: int
     sha256: str
+    lacks_keys: bool = False
+    """Whether some variables can be restored neither from the snapshot nor with the keyring."""
 
 
 class Operator(Part):
@@ -221,9 +224,10 @@ class Operator(Part):
     ) -> SnapshotSent:
         """Download a snapshot, passing each chunk to `write`.
 
-        With `keyring`, the keys that encrypt the variables are saved too, which needs a
-        management token. They are added to the file if `keyring` is a path, and passed to it if
-        it is a function.
+        A server with `backup_public_keys` seals the keys of the variables into the snapshot.
+        With `keyring`, the keys are saved unsealed too, which needs a management token. They are
+        added to the file if `keyring` is a path, and passed to it if it is a function. The backup
+        is whole unless the result has `lacks_keys`.
 
         Raises `ResponseError` if the snapshot is damaged or does not match its digest, and
         `TextError` if the keys cannot be added to the file. After any error, discard what was
@@ -240,7 +244,7 @@ class Operator(Part):
         for_keys = msgspec.structs.replace(request, path=_KEYRING, parameters=staleness)
         # Fetch the keys both before and after the snapshot: a key that the snapshot needs may be
         # created or removed in between.
-        keys = b"" if keyring is None else (await self._calls.send(for_keys)).body
+        key_replies = [] if keyring is None else [await self._calls.send(for_keys)]
         download = _Download()
         async with await self._calls.stream(request) as response:
             async for piece in response.content.iter_any():
@@ -257,7 +261,8 @@ class Operator(Part):
         if download.is_damaged():
             raise ResponseError(response.status, _DAMAGED)
         if keyring is not None:
-            keys += (await self._calls.send(for_keys)).body
+            key_replies.append(await self._calls.send(for_keys))
+            keys = b"".join(one.body for one in key_replies)
             if callable(keyring):
                 keyring(keys)
             else:
@@ -266,6 +271,8 @@ class Operator(Part):
             index=int(response.headers.get("X-Nomad-Index", "0")),
             byte_count=download.byte_count,
             sha256=download.sha256().hex(),
+            lacks_keys=_warns_of_keys(response.headers)
+            or any(_warns_of_keys(one.headers) for one in key_replies),
         )
 
     async def restore_snapshot(
@@ -274,14 +281,18 @@ class Operator(Part):
         *,
         force: bool = False,
         keyring: Path | bytes | None = None,
-        same_cluster: bool = False,
+        same_cluster: bool | None = None,
+        all_keys: bool | None = None,
         idempotency_key: str = "",
     ) -> int:
         """Replace the cluster's state with a snapshot; return the restore's index.
 
         `force` abandons another unfinished restore. `keyring` is the file that was saved with
-        the snapshot, or the keys in that file. With `same_cluster`, a snapshot of another
-        cluster raises `ResponseError` with status 412.
+        the snapshot, or the keys in that file.
+
+        `ResponseError` with status 412 refuses another cluster's snapshot if `same_cluster` is
+        true, and a snapshot with variables that could not be decrypted if `all_keys` is true. By
+        default, either is refused only if the cluster would lose something; `False` accepts that.
 
         The snapshot's file is read twice, first for its digest. Raises `OSError` if it is a pipe
         or cannot be read, and `TextError` if the keyring's file cannot be read or is no keyring.
@@ -289,7 +300,10 @@ class Operator(Part):
         if is_pipe(path):
             raise OSError(errno.ESPIPE, PIPE_READ_ONCE, str(path))
         keys = files.read_keyring(keyring) if isinstance(keyring, Path) else keyring
-        parameters = nonempty_strings(force=force, same_cluster=same_cluster)
+        parameters = nonempty_strings(force=force)
+        for name, demand in ("same_cluster", same_cluster), ("all_keys", all_keys):
+            if demand is not None:
+                parameters[name] = "true" if demand else "false"
         if keys is not None:
             parameters["keyring_bytes"] = str(len(keys))
         with path.open("rb") as file:
@@ -350,6 +364,14 @@ class _Download:
         A snapshot of Nomad is a gzip archive without that checksum, and never counts as damaged.
         """
         return self._start != _GZIP and self._end != self._before_end.digest()
+
+
+def _warns_of_keys(headers: Mapping[str, str]) -> bool:
+    return any(
+        name.lower() == WARNING_HEADER.lower()
+        and text.startswith((KEYS_APART, KEYS_MISSING))
+        for name, text in headers.items()
+    )
 
 
 def _digest_header(sha256: bytes) -> str:

@@ -14,6 +14,10 @@ from nodestate.sealing import is_public_key
 from nodestate.texts import FILE_BYTES_MAX, ascii_of
 
 BACKUP_PUBLIC_KEY: Final = "backup.pub"
+NO_PUBLIC_KEY: Final = (
+    "the backups cannot restore variables: give a public key of age in backup_public_keys, or in "
+    f"the file {BACKUP_PUBLIC_KEY} beside the settings; to do without, add backup_public_keys = []"
+)
 
 
 class KeyFile(NamedTuple):
@@ -53,32 +57,27 @@ def key_file_content(keys: tuple[str, ...]) -> bytes:
     return "".join(f"{key}\n" for key in keys).encode()
 
 
+def lacks_public_key(config: ServerConfig) -> bool:
+    """Say whether the server saves backups without keys, although its settings do not ask for that.
+
+    `agent -check` then fails. The server starts all the same: a script that copies its files by
+    name may have left `backup.pub` behind, and that must not keep a cluster down.
+    """
+    return bool(config.backup_dir) and config.backup_public_keys is None
+
+
 def warnings_about_backup_keys(
     config: ServerConfig, settings: Path | None
 ) -> list[str]:
-    """Return warnings about keys without backups, backups without keys, or a damaged key file.
+    """Return warnings about a damaged key file, and about backups without keys.
 
-    `settings` is the path of the server's TOML file. If it is `None`, only keys without backups
-    are warned about. Damage is reported only if `backup_dir` is set and the keys in use are the
-    file's.
+    `settings` is the path of the server's TOML file, if it has one.
     """
-    if not config.backup_dir:
-        unused = (
-            "backup_public_keys is of no use without backup_dir: no backups are saved"
-        )
-        return [unused] if config.backup_public_keys else []
-    if settings is None:
-        return []
+    found = KeyFile(()) if settings is None else read_key_file(settings)
     warnings = []
-    found = read_key_file(settings)
     # The damage matters only if the keys in use are the file's, and not a setting's.
-    if found.damage and found.keys == config.backup_public_keys:
+    if found.damage and (found.keys or None) == config.backup_public_keys:
         warnings.append(found.damage)
-    if not config.backup_public_keys:
-        # A script that copies a server's files by name may have left the file behind.
-        path = settings.with_name(BACKUP_PUBLIC_KEY)
-        warnings.append(
-            "the backups cannot restore variables: give a public key of age in "
-            f"backup_public_keys, or in {path} without that setting"
-        )
+    if lacks_public_key(config):
+        warnings.append(NO_PUBLIC_KEY)
     return warnings

@@ -314,13 +314,13 @@ class ServerConfig(
         int, _number("backups that this server keeps", ge=1, le=10_000)
     ] = 24
     backup_public_keys: Annotated[
-        tuple[Word, ...],
+        tuple[Word, ...] | None,
         _other(
-            "backups have the root keys, sealed for each of these; if unset, for those in the "
-            "file backup.pub beside the settings",
-            "a list of age's public keys, age1…",
+            "backups and saved snapshots have the root keys, sealed for each of these; if unset, "
+            "for those in the file backup.pub beside the settings",
+            "a list of age's public keys, age1…, or []",
         ),
-    ] = ()
+    ] = None
     backup_free_bytes_min: Annotated[
         int,
         _number(

@@ -196,7 +196,7 @@ def _check_rpc(config: ServerConfig) -> None:
 
 
 def _check_backups(config: ServerConfig) -> None:
-    for key in config.backup_public_keys:
+    for key in config.backup_public_keys or ():
         if not is_public_key(key):
             rule = "is no public key of age: 'age-keygen -y FILE' prints one"
             raise _UnfitError("backup_public_keys", rule, found=key)
@@ -403,12 +403,8 @@ def load_config(
         for setting, source in sources.items():
             if source == file_name and is_path(setting):
                 values[setting] = str(path.absolute().parent / values[setting])
-    if (
-        path is not None
-        and values.get("backup_dir")
-        and "backup_public_keys" not in values
-    ):
-        values["backup_public_keys"] = read_key_file(path).keys
+    if path is not None and "backup_public_keys" not in values:
+        values["backup_public_keys"] = read_key_file(path).keys or None
     own_name = values.get("name", ServerConfig().name)
     for entry in values.get("servers", ()):
         if entry.name == own_name:
@@ -544,7 +540,8 @@ def _convert(source: str, setting: str, raw: object) -> Any:
         if setting in {"servers", "http_response_headers"}:
             return msgspec.json.decode(raw.encode(), type=kind)
         if setting in NAME_LISTS:
-            return msgspec.convert([word.strip() for word in raw.split(",")], kind)
+            words = [] if raw == "[]" else [word.strip() for word in raw.split(",")]
+            return msgspec.convert(words, kind)
         if words_of(setting):
             spellings = LOG_LEVELS if setting == "log_level" else {}
             return msgspec.convert(spellings.get(raw.lower(), raw.lower()), kind)

@@ -22,7 +22,7 @@ from nodestate.fsm.requests import expired_keys_index
 from nodestate.fsm.snapshot import StateLoader, version_of_head
 from nodestate.fsm.state import BOOTSTRAP_KEY, VARIABLES, State
 from nodestate.fsm.summaries import decide_children_recounted
-from nodestate.fsm.variables import keep_removals
+from nodestate.fsm.variables import keep_removals, keep_rotation
 from nodestate.model.command import (
     AbandonRestore,
     AddRestorePiece,
@@ -30,7 +30,9 @@ from nodestate.model.command import (
     FinishRestore,
     Restoring,
 )
-from nodestate.model.job import JobKey, job_text
+from nodestate.model.holds import SHUTDOWN, hold_of, is_pinned
+from nodestate.model.job import DEFAULT_NAMESPACE, JobKey, job_text
+from nodestate.model.node import BUILT_IN_POOLS, ELIGIBLE, Node
 from nodestate.model.outcome import RefusalCode, Refused, invalid
 from nodestate.model.settings import EarlyJob, StateVersion
 from nodestate.model.versions import (
@@ -42,6 +44,7 @@ from nodestate.model.versions import (
     RECONNECTS_VERSION,
     RESTORED_EARLY_JOBS_VERSION,
     RESTORED_ORDER_VERSION,
+    SAFE_RESTORES_VERSION,
     TRUE_COUNTS_VERSION,
 )
 
@@ -53,6 +56,7 @@ RESTORE_ID_LENGTH_MAX: Final = 64
 UNDER_WAY: Final = "another restore is under way"
 UNKNOWN: Final = "no such restore is under way: it was finished, abandoned or dropped"
 TOO_NEW: Final = "the snapshot is of a newer release: upgrade every server first"
+NOT_EMPTY: Final = "the cluster is not empty, and the snapshot is of another cluster"
 
 _UNKNOWN: Final = Refused(RefusalCode.NOT_FOUND, UNKNOWN)
 
@@ -95,6 +99,36 @@ def refuse_newer(state: State, command: Restoring) -> Refused | None:
         and state.version < LATEST_VERSION
     )
     return Refused(RefusalCode.CONFLICT, TOO_NEW) if is_too_new else None
+
+
+def made_by_users(state: State) -> dict[str, int]:
+    """Count by noun what a restore would take from the cluster's users; empty for a new cluster.
+
+    A cluster is still new with its first token, and with the nodes and pools that agents register:
+    a recovery meets those, and agents register again. `FinishRestore` is decided by this count, so
+    a change needs a new state version.
+    """
+
+    def is_closed(node: Node) -> bool:
+        is_shut_down = hold_of(node, SHUTDOWN) is not None
+        is_ineligible = node.scheduling_eligibility != ELIGIBLE and not is_shut_down
+        return is_ineligible or is_pinned(node, state.version)
+
+    described_pools = {
+        name for name, one in state.node_pools.items() if one.description or one.meta
+    }
+    counts = {
+        "job": len(state.jobs),
+        "variable": len(state.variables),
+        "external node": len(state.nodes) - len(state.ordinary_nodes),
+        "closed node": len([*filter(is_closed, state.ordinary_nodes.values())]),
+        "node rule": len(state.node_rules),
+        "node pool": len(described_pools - BUILT_IN_POOLS.keys()),
+        "namespace": len(state.namespaces.keys() - {DEFAULT_NAMESPACE}),
+        "ACL policy": len(state.acl_policies),
+        "token": len(state.acl_tokens) if len(state.acl_tokens) > 1 else 0,
+    }
+    return {noun: count for noun, count in counts.items() if count}
 
 
 def decide_step(state: State, command: Restoring) -> Refused | None:
@@ -186,6 +220,8 @@ def _decide_finish(state: State, command: FinishRestore) -> Refused | None:
         )
     if restore.received_sha256.digest() != restore.sha256:
         return invalid("the pieces do not have the SHA-256 that was announced")
+    if command.requires_empty and made_by_users(state):
+        return Refused(RefusalCode.CONFLICT, NOT_EMPTY)
     return None
 
 
@@ -193,8 +229,8 @@ def _finish(state: State, command: FinishRestore, index: int) -> None:
     """Replace the state's tables with the restored ones, and carry over what must survive.
 
     These survive: the tables with `is_restored=False`, the keys' expiry mark, the ACL bootstrap,
-    the locks that are held, and the records of removed root keys. But all one-time tokens are
-    removed.
+    the locks that are held, and the rotations and removals of root keys. But all one-time tokens
+    are removed.
 
     Raises `SnapshotError` if the pieces are not a whole state, or its version is too new.
     """
@@ -228,6 +264,8 @@ def _finish(state: State, command: FinishRestore, index: int) -> None:
         for event in decide_children_recounted(restored, index):
             restored.put(State.job_summaries, event.summary)
     keep_removals(state, restored)
+    if state.version >= SAFE_RESTORES_VERSION:
+        keep_rotation(state, restored, command.at_ns, index)
     keep_leases(state, restored, index)
     void_one_time_tokens(state)  # their ACL tokens are being replaced
     state.replace_tables(restored)

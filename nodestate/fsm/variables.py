@@ -5,7 +5,7 @@ Variables arrive encrypted, so every replica stores the same bytes and needs no 
 
 from bisect import bisect_left, bisect_right
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from hashlib import sha256
 from typing import Final
 
@@ -250,6 +250,43 @@ def keep_removals(state: State, restored: State) -> None:
         for key_id, key in sorted(state.removed_root_keys.items()):
             if key_id not in restored.root_keys:
                 restored.put(State.removed_root_keys, key)
+
+
+def keep_rotation(state: State, restored: State, at_ns: int, index: int) -> None:
+    """Keep the active root key active in a restored state that is from before a rotation.
+
+    An older key may have been rotated because it leaked. So the restored variables are encrypted
+    again, as after a full rotation. A state from before `ROTATIONS_VERSION` cannot record that.
+    """
+    active = newest_root_key(state)
+    if (
+        active is None
+        or active.key_id in restored.removed_root_keys
+        or restored.version < ROTATIONS_VERSION
+        or not may_write_with(restored, retired_key_ids(state))
+    ):
+        return
+    for key_id, key in sorted(restored.root_keys.items()):
+        if restored.variables_by_root_key.count(key_id):
+            restored.put(State.root_keys, replace(key, is_rekeying=True))
+        elif not key.used_until_time:
+            restored.put(State.root_keys, replace(key, used_until_time=at_ns))
+    added = _root_key_added(restored, active.key_id, active.create_time, index)
+    restored.put(State.root_keys, added.root_key)
+
+
+def may_write_with(state: State, key_ids: Collection[str]) -> bool:
+    """Say whether one of these root keys may encrypt the next variable that is written."""
+    active = newest_root_key(state)
+    if active is None:
+        # The first variable is encrypted with any key in the servers' files that is not removed.
+        return any(one not in state.removed_root_keys for one in key_ids)
+    return active.key_id in key_ids
+
+
+def retired_key_ids(state: State) -> set[str]:
+    known = state.root_keys.keys() | state.removed_root_keys.keys()
+    return {one for one in known if is_retired(state, one)}
 
 
 def is_retired(state: State, key_id: str) -> bool:

@@ -48,6 +48,7 @@ from nodestate.model.versions import (
     NODE_POOLS_VERSION,
     ONE_TIME_TOKENS_VERSION,
     ROTATIONS_VERSION,
+    SAFE_RESTORES_VERSION,
     SERVICES_VERSION,
     SET_ASIDE_VERSION,
     SETTINGS_VERSION,
@@ -582,6 +583,10 @@ class FinishRestore(_Command, frozen=True, kw_only=True, tag="restore.finish"):
     """Replace the state with the restored one, atomically."""
 
     restore_id: str
+    requires_empty: Annotated[bool, Since(SAFE_RESTORES_VERSION, is_optional=True)] = (
+        False
+    )
+    """Refuse if the state has anything that its users made."""
 
 
 class AbandonRestore(_Command, frozen=True, kw_only=True, tag="restore.abandon"):

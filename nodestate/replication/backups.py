@@ -13,15 +13,15 @@ from typing import Final
 
 from structlog.stdlib import BoundLogger
 
-from nodestate.calls.keyring import Cipher, ciphers_in
+from nodestate.calls.sealed_keys import save_with_keys
 from nodestate.clock import Clock
+from nodestate.config.backup_keys import NO_PUBLIC_KEY, lacks_public_key
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NodestateError, SnapshotError
 from nodestate.fsm.state import State
 from nodestate.interfaces import Metrics
 from nodestate.model.text import NANOSECONDS
 from nodestate.replication.replica import Replica
-from nodestate.sealing import seal
 from nodestate.storage.backups import BackupDirectory, BackupFile
 from nodestate.storage.writer import WriterThread
 
@@ -65,11 +65,16 @@ class Backups:
         self._work: asyncio.Future[None] | None = None
         self._error = ""
         self._scan_error = ""
+        self._lack = ""  # the error about keys that the last backup had
+        self._lacking_since_s = 0  # the time of the first backup with that error
         self._scan_due_s = self._started_s
         self._declare(metrics)
 
     def error(self) -> str:
-        """Return why the last scan or the last backup failed, "" if neither did."""
+        """Return why the last scan or the last backup failed, or the next will; else ""."""
+        # Do not wait for the next backup, or each restart would silence the alarm for an hour.
+        if lacks_public_key(self._config) and self._replica.state().variables:
+            return self._scan_error or self._error or NO_PUBLIC_KEY
         return self._scan_error or self._error
 
     async def run(self) -> None:
@@ -101,8 +106,9 @@ class Backups:
         """Save a backup if one is due, and return the seconds until the next check.
 
         A backup is due if there is none, or the newest is `backup_interval_s` old. It is saved
-        early if one of `FIRST_TABLES` has records now, but is empty in every kept backup. Nothing
-        is saved until this server has caught up, or while the directory cannot be scanned.
+        early if one of `FIRST_TABLES` has records now, but is empty in every kept backup; with a
+        public key, only backups with sealed keys count for that. Nothing is saved until this server
+        has caught up, or while the directory cannot be scanned.
         """
         replica = self._replica
         interval_s = self._config.backup_interval_s
@@ -122,8 +128,8 @@ class Backups:
         age_s = self._newest_age_s()
         left_s = 0.0 if age_s is None else interval_s - age_s
         saved_tables: set[str] = set()
-        for names in directory.tables.values():
-            if names is not None:
+        for file, names in directory.tables.items():
+            if names and (file.is_sealed or not self._config.backup_public_keys):
                 saved_tables.update(names)
         filled_tables = {
             table.name for table in FIRST_TABLES if table.count(replica.state())
@@ -158,7 +164,7 @@ class Backups:
 
         Raises, and writes nothing, if the disk lacks room, this server cannot confirm that its
         state is current, or no majority has the same state. A backup that lacks a root key is
-        written, but counts as a failure, and no file is removed.
+        written, but counts as a failure, and removes no backup that may have the key.
         """
         replica = self._replica
         await self._on_thread(directory.check_room)
@@ -167,39 +173,29 @@ class Backups:
         if replica.is_in_dispute():
             raise SnapshotError(IN_DISPUTE)
         at_s = self._clock.now_ns() // NANOSECONDS
-        # Collect the root keys both before and after the snapshot: keys may be added or removed
-        # while it is taken.
-        ciphers, missing = await self._root_keys()
-        saved = await replica.snapshots.save(deadline_s=STEP_S_MAX)
-        later_ciphers, later_missing = await self._root_keys()
-        ciphers |= later_ciphers
-        sealed_keys = b""
         public_keys = self._config.backup_public_keys
-        if public_keys:
-            lines = b"".join(one.line for one in ciphers.values())
-            sealed_keys = seal(lines, public_keys)
+        save = partial(replica.snapshots.save, deadline_s=STEP_S_MAX)
+        saved, sealed_keys, missing = await save_with_keys(
+            save, replica.state, replica.keyring, public_keys
+        )
         await self._on_thread(partial(directory.add, saved, at_s, sealed_keys))
         self._written.add()
         self._logger.info("backup written", file=str(directory.files[-1].path))
-        lacking = sorted((missing | later_missing) - ciphers.keys())
-        if lacking:
-            # Remove no older backup: it may be the last place that has the missing keys.
-            self._error = self._note_failure(KEYS_MISSING.format(", ".join(lacking)))
-            return
-        await self._on_thread(partial(directory.prune, spare_count))
-        self._error = ""
-
-    async def _root_keys(self) -> tuple[dict[str, Cipher], set[str]]:
-        """Return the root keys to seal into a backup, by id, and the ids of the missing keys.
-
-        A key is missing if a variable needs it, and neither this server nor a peer within reach
-        has it. Both results are empty without `backup_public_keys`.
-        """
-        if not self._config.backup_public_keys:
-            return {}, set()
-        keyring = self._replica.keyring
-        await keyring.fetch(self._replica.state().root_keys)
-        return ciphers_in(keyring.content()), set(keyring.missing_key_ids())
+        error = ""
+        if missing and public_keys:
+            error = KEYS_MISSING.format(", ".join(missing))
+        elif missing and lacks_public_key(self._config):
+            error = NO_PUBLIC_KEY
+        if error != self._lack:
+            self._lack = error
+            self._lacking_since_s = at_s if error else 0
+        # Earlier backups may be the last place that has the keys. Those that lack the same keys do
+        # go, or they would fill the disk, and no backup would be written any more.
+        prune = partial(
+            directory.prune, spare_count, keeps_sealed_before_s=self._lacking_since_s
+        )
+        await self._on_thread(prune)
+        self._error = self._note_failure(error) if error else ""
 
     async def _on_thread(self, work: Callable[[], None]) -> None:
         """Run `work` on the backup thread, and wait for it.

@@ -15,8 +15,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
 
-from msgspec import UNSET, MsgspecError
-from msgspec.structs import replace
+from msgspec import MsgspecError
 
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import SnapshotError
@@ -28,7 +27,7 @@ from nodestate.storage.disk import STAGED_BYTES_UNSYNCED_MAX, UNFINISHED_SUFFIX
 from nodestate.storage.snapshot_format import (
     OPENING_BYTES_MAX,
     OWN_FRAME_BYTES_MAX,
-    SnapshotEncoder,
+    KeyInserter,
     SnapshotScanner,
     decode_frame,
     decode_opening,
@@ -45,6 +44,7 @@ class BackupFile(NamedTuple):
     at_s: int
     byte_count: int
     path: Path
+    is_sealed: bool = False
     modified_ns: int = 0
 
 
@@ -147,13 +147,22 @@ class BackupDirectory:
         if self._is_parent_unsynced:
             self._sync_parent()
         self._unsynced = None
-        self.files = [*self.files, BackupFile(saved.index, at_s, byte_count, path)]
+        added = BackupFile(saved.index, at_s, byte_count, path, bool(sealed_keys))
+        self.files = [*self.files, added]
 
-    def prune(self, spare_count: int) -> None:
-        """Remove the oldest backups; call only after `add`."""
-        while len(self.files) > self._config.backup_files_max + spare_count:
-            self.files[0].path.unlink(missing_ok=True)
-            self.files = self.files[1:]
+    def prune(self, spare_count: int, *, keeps_sealed_before_s: int = 0) -> None:
+        """Remove the oldest backups; call only after `add`.
+
+        Backups with sealed keys from before `keeps_sealed_before_s` neither count nor are removed.
+        """
+        counted = [
+            one
+            for one in self.files
+            if not (one.is_sealed and one.at_s < keeps_sealed_before_s)
+        ]
+        for file in counted[: -(self._config.backup_files_max + spare_count)]:
+            file.path.unlink(missing_ok=True)
+            self.files = [one for one in self.files if one != file]
 
     def _sync_parent(self) -> None:
         sync_directory(self._path.parent)
@@ -194,7 +203,10 @@ class BackupDirectory:
         if (meta.cluster_id, meta.index) != (self._cluster_id, int(match[2])):
             return None
         at_s = int(at.timestamp())
-        return BackupFile(meta.index, at_s, status.st_size, path, status.st_mtime_ns)
+        is_sealed = bool(meta.sealed_keys)
+        return BackupFile(
+            meta.index, at_s, status.st_size, path, is_sealed, status.st_mtime_ns
+        )
 
 
 def _verified_tables(backup: BackupFile) -> set[str] | None:
@@ -214,14 +226,9 @@ def with_sealed_keys(source: BinaryIO, sealed_keys: bytes) -> Iterator[bytes]:
 
     If the source is damaged or incomplete, raises `SnapshotError` before the footer is yielded.
     """
-    meta = decode_opening(source.read(OPENING_BYTES_MAX))
-    source.seek(0)
-    scanner, encoder = SnapshotScanner(), SnapshotEncoder()
-    yield encoder.opening(replace(meta, sealed_keys=sealed_keys or UNSET))
-    for content in _slices(source):
-        yield from map(encoder.frame_of, scanner.feed(content))
-    scanner.finish()
-    yield encoder.footer()
+    inserter = KeyInserter(sealed_keys)
+    yield from map(inserter.feed, _slices(source))
+    yield inserter.finish()
 
 
 def _read_back(file: BinaryIO) -> bytes:

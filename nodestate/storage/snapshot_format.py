@@ -18,6 +18,7 @@ from zlib import crc32
 
 import msgspec
 import zstandard
+from msgspec.structs import replace
 
 from nodestate.errors import SnapshotError
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
@@ -151,13 +152,13 @@ class SnapshotScanner:
         self._sha256 = hashlib.sha256()
         self._position = 0
         self._frame_count = 0
-        self._meta: SnapshotMeta | None = None
+        self.meta: SnapshotMeta | None = None
         self._is_over = False
 
     def feed(self, data: bytes) -> list[bytes]:
         """Take the next bytes, and return the payloads that they complete, for `decode_frame`."""
         self._buffer += data
-        if self._meta is None and not self._take_opening():
+        if self.meta is None and not self._take_opening():
             return []
         payloads: list[bytes] = []
         if not self._is_over:
@@ -169,10 +170,10 @@ class SnapshotScanner:
 
     def finish(self) -> SnapshotMeta:
         """Return the header; `SnapshotError` if the end of the file is missing."""
-        if self._meta is None or not self._is_over:
+        if self.meta is None or not self._is_over:
             end = self._position + len(self._buffer)
             raise SnapshotError(f"it ends too early, at byte {end}")
-        return self._meta
+        return self.meta
 
     def _take_opening(self) -> bool:
         if len(self._buffer) < PREAMBLE_BYTES:
@@ -181,7 +182,7 @@ class SnapshotScanner:
         if len(self._buffer) < PREAMBLE_BYTES + length:
             return False
         opening = self._take(PREAMBLE_BYTES + length)
-        self._meta = _decode_header(opening[PREAMBLE_BYTES:], opening)
+        self.meta = _decode_header(opening[PREAMBLE_BYTES:], opening)
         return True
 
     def _take_frame(self) -> bytes | None:
@@ -225,6 +226,32 @@ class SnapshotScanner:
         self._sha256.update(data)
         self._position += length
         return data
+
+
+class KeyInserter:
+    """Copies a snapshot file that is fed to it in slices, and puts sealed keys into its header.
+
+    A damaged or incomplete file raises `SnapshotError` before the copy gets its footer.
+    """
+
+    def __init__(self, sealed_keys: bytes) -> None:
+        self._sealed_keys = sealed_keys
+        self._scanner = SnapshotScanner()
+        self._encoder = SnapshotEncoder()
+
+    def feed(self, data: bytes) -> bytes:
+        """Take the next bytes of the file, and return the next bytes of the copy, if any."""
+        payloads, meta = self._scanner.feed(data), self._scanner.meta
+        opening = b""
+        if meta is not None and self._encoder.byte_count == 0:
+            sealed = replace(meta, sealed_keys=self._sealed_keys or msgspec.UNSET)
+            opening = self._encoder.opening(sealed)
+        return opening + b"".join(map(self._encoder.frame_of, payloads))
+
+    def finish(self) -> bytes:
+        """Return the end of the copy."""
+        self._scanner.finish()
+        return self._encoder.footer()
 
 
 def decode_frame(payload: bytes, *, bytes_max: int = FRAME_BYTES_MAX) -> list[bytes]:

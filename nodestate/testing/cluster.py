@@ -252,7 +252,9 @@ class Cluster(HttpFaults):
         self.delay_stops(0)
         self._stop_agents()
         self.free_locks()  # a restore would keep the locks, even without their variables
-        self._first_index = self.client.operator.restore_snapshot(snapshot, force=True)
+        self._first_index = self.client.operator.restore_snapshot(
+            snapshot, force=True, all_keys=False
+        )
         self.free_locks()  # the locks that the checkpoint has brought back
         self._first_nodes = nodes
         self._loop.run(self.servers.catch_up())

@@ -1,6 +1,6 @@
 """Bodies of the operator's endpoints (Raft, autopilot, scheduler settings, health) and search."""
 
-from typing import Annotated, ClassVar
+from typing import Annotated, ClassVar, Final
 
 import msgspec
 
@@ -9,6 +9,9 @@ from nodestate.model.node import Record
 from nodestate.model.settings import BINPACK, FIRST_INDEX, MAX_TRAILING_LOGS
 from nodestate.model.text import NO_TIME, Timestamp
 from nodestate.wire import MAY_BE_ABSENT
+
+NOT_CONSENTED: Final = ". Nothing was changed: "
+"""In a restore's 412, this text stands between what would be lost and how to go on."""
 
 
 class RaftServer(Record, frozen=True, kw_only=True):

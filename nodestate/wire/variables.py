@@ -16,6 +16,9 @@ UNDECRYPTABLE: Final = "the variable cannot be decrypted"
 
 Agents match on both.
 """
+KEYS_APART: Final = "the snapshot alone cannot open its"
+KEYS_MISSING: Final = "the keyring lacks keys that no server within reach has"
+"""These two texts begin the warnings that a backup is not whole. Clients match on both."""
 
 
 class LockSent(StrictBody, frozen=True, kw_only=True):

@@ -423,7 +423,7 @@ def flags_that_are_true_if_bare():
     folder = Path(__file__).parents[2] / "nodestate/api"
     sources = (one.read_text("utf-8") for one in folder.rglob("*.py"))
     read = re.findall(r'read_flag\([\w.]+, "(\w+)"\)', "".join(sources))
-    return {*read, "healthy"}
+    return {*read, "healthy", "same_cluster", "all_keys"}
 
 
 def test_only_a_flag_that_needs_a_value_gets_a_warning_when_bare():

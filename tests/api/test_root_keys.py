@@ -17,9 +17,12 @@ from nodestate.model.command import (
     RekeyVariables,
     RotateRootKey,
 )
+from nodestate.model.versions import SAFE_RESTORES_VERSION
+from tests.api.conftest import running_api
 from tests.api.leading import leading_api
 from tests.api.restoring import restore, snapshot_of
 from tests.api.streaming import streaming
+from tests.build import set_version
 from tests.fakes import settle
 from tests.fsm.pooling import put_variable
 
@@ -351,16 +354,32 @@ async def test_a_replica_that_may_lag_erases_no_key(api, error):
 
 
 @pytest.mark.parametrize("has_key", [True, False])
-async def test_a_restore_that_undoes_a_key_rotation_gets_a_warning(api, has_key):
+async def test_a_restore_undoes_no_key_rotation(led, has_key):
     if has_key:
-        await api.put("/v1/var/a", BODY)
-    snapshot = snapshot_of(api.replica.state())
-    await api.put("/v1/var/a", BODY)
-    assert WARNING not in (await restore(api, snapshot)).headers
-    await api.put("/v1/var/a", BODY)
-    await rotate(api)
+        await led.put("/v1/var/a", BODY)
+    snapshot = snapshot_of(led.replica.state())
+    await led.put("/v1/var/a", BODY)
+    new = await rotate(led)
 
-    assert "rotate -full" in (await restore(api, snapshot)).headers[WARNING]
+    restored = await restore(led, snapshot)
+    await led.put("/v1/var/b", BODY)
+    await settle()
+
+    assert WARNING not in restored.headers
+    assert {one.key_id for one in led.replica.state().variables.values()} == {new}
+    assert await states(led) == ["inactive"] * has_key + ["active"]
+
+
+async def test_a_restore_in_a_cluster_of_the_last_release_warns_of_an_undone_rotation():
+    async with running_api() as api:
+        set_version(api.replica.state(), SAFE_RESTORES_VERSION - 1)
+        await api.put("/v1/var/a", BODY)
+        snapshot, old = snapshot_of(api.replica.state()), key_of(api, "a")
+        assert WARNING not in (await restore(api, snapshot)).headers
+        await rotate(api)
+
+        assert "rotate -full" in (await restore(api, snapshot)).headers[WARNING]
+        assert [*api.replica.state().root_keys] == [old]
 
 
 async def test_a_variable_write_reuses_the_existing_ciphers(api, monkeypatch):

@@ -246,7 +246,9 @@ def test_the_config_check_warns_of_a_backup_dir_that_would_not_be_created(
 ):
     data, backups = str(tmp_path / "a/data"), str(tmp_path / backups)
 
-    ran = agent_run("-check", "-data-dir", data, "-backup-dir", backups)
+    ran = agent_run(
+        "-check", "-data-dir", data, "-backup-dir", backups, "-backup-public-keys=[]"
+    )
 
     assert (ran.code, "is right" in ran.out) == (0, is_right)
     assert ("backups would fail" in ran.err) != is_right

@@ -117,17 +117,46 @@ async def test_a_key_that_is_removed_during_a_save_is_in_the_keyring(
     assert needed not in keys_of(old)
 
 
-async def test_snapshot_commands_warn_of_variables_that_need_the_keyring(old, new):
+async def test_a_save_without_the_keys_writes_the_file_but_fails(old, tmp_path):
     saved = await snapshot(old, "save")
     inspected = run_command(["operator", "snapshot", "inspect", "backup.snap"])
-    at_home = await snapshot(old, "restore")
-    elsewhere = await snapshot(new, "restore")
 
-    assert "cannot open its 1 variable" in saved.err
+    assert (saved.code, "-no-keys" in saved.hint) == (1, True)
     assert "cannot open its 1 variable" in inspected.out
-    assert (at_home.code, at_home.err, elsewhere.code) == (0, "", 0)
-    assert "1 variable cannot be read" in elsewhere.err
-    assert "default/app/db" in elsewhere.err
+    assert (await snapshot(old, "save -no-keys")).code == 0
+
+
+async def test_variables_that_would_not_open_are_restored_only_with_consent(old, new):
+    await snapshot(old, "save")
+
+    at_home = await snapshot(old, "restore")
+    unanswered = await snapshot(new, "restore")
+
+    assert (at_home.code, at_home.err, unanswered.code) == (0, "", 1)
+    assert "1 variable cannot be read" in unanswered.out
+    assert new.proposer.commands == []
+    consented = await snapshot(new, "restore -yes")
+    assert (consented.code, "default/app/db" in consented.err) == (0, True)
+
+
+async def test_a_server_with_a_public_key_seals_the_keys_into_every_snapshot(
+    new, tmp_path
+):
+    identity = pyrage.x25519.Identity.generate()
+    (tmp_path / "backup.key").write_text(str(identity))
+    async with running_api(backup_public_keys=(str(identity.to_public()),)) as old:
+        await old.put(VARIABLE, BODY)
+        saved = await snapshot(old, "save")
+        at_home = await snapshot(old, "restore")
+        elsewhere = await snapshot(new, "restore -identity backup.key")
+        old.replica.apply(put_variable("lost"))
+        lacking = await snapshot(old, "save")
+
+    assert (saved.code, saved.err, at_home.code, elsewhere.code) == (0, "", 0, 0)
+    assert (await new.get(VARIABLE)).json["Items"] == BODY["Items"]
+    assert keys_of(old).strip() not in (tmp_path / "backup.snap").read_bytes()
+    assert (lacking.code, 'within reach has: "k"' in lacking.err) == (1, True)
+    assert "1 of 2 variables" in verify("-identity backup.key").err
 
 
 @pytest.mark.sweep
@@ -231,13 +260,13 @@ async def test_the_keyring_and_the_snapshot_are_two_files(old, tmp_path):
     assert (ran.code, list(tmp_path.iterdir())) == (1, [])
 
 
-async def test_lost_root_keys_are_warned_of_and_fail_no_save_or_restore(old, new):
+async def test_a_backup_that_lacks_a_lost_root_key_fails_but_can_be_restored(old, new):
     old.replica.apply(put_variable("lost"))
 
     saved = await snapshot(old, "save -keyring keys")
-    restored = await snapshot(new, "restore -keyring keys")
+    restored = await snapshot(new, "restore -keyring keys -yes")
 
-    assert (saved.code, restored.code) == (0, 0)
+    assert (saved.code, restored.code) == (1, 0)
     assert saved.err.count('lacks keys that no server within reach has: "k"') == 1
     assert 'has: "default/lost". Restore' in restored.err
 
@@ -261,7 +290,7 @@ async def test_restore_does_not_warn_of_losing_a_token_that_the_snapshot_has():
         await snapshot(api, "save", KINDS["management"])
         api.admin.cluster_id = "new"
 
-        ran = await snapshot(api, "restore", KINDS["management"])
+        ran = await snapshot(api, "restore -yes", KINDS["management"])
 
     assert ("another cluster" in ran.err, "Your token" in ran.err) == (True, False)
 
@@ -295,7 +324,7 @@ async def test_snapshot_save_may_save_a_snapshot_but_not_the_keyring(tmp_path):
 
         assert (refused.code, list(tmp_path.iterdir())) == (1, [])
         assert "403" in refused.err
-        assert (await snapshot(api, "save", weak)).code == 0
+        assert (await snapshot(api, "save -no-keys", weak)).code == 0
         assert (await snapshot(api, "save -keyring k", KINDS["management"])).code == 0
 
 
@@ -307,10 +336,12 @@ async def test_snapshot_save_may_save_a_snapshot_but_not_the_keyring(tmp_path):
         (True, "", "\n", False),
         (True, "", "", False),
         (True, "-yes", "", True),
-        (False, "", "n\n", True),
+        (False, "", "", False),
+        (False, "", "y\n", True),
+        (False, "-yes", "", True),
     ],
 )
-async def test_restoring_a_foreign_snapshot_prompts_on_a_terminal_and_otherwise_warns(
+async def test_restoring_a_foreign_snapshot_needs_an_answer_with_or_without_a_terminal(
     old, monkeypatch, is_terminal, flags, typed, is_restored
 ):
     monkeypatch.setattr(Console, "is_interactive", is_terminal, raising=False)
@@ -325,7 +356,7 @@ async def test_restoring_a_foreign_snapshot_prompts_on_a_terminal_and_otherwise_
 
     assert (ran.code, not api.replica.state().jobs) == (1 - is_restored, is_restored)
     assert (keys_of(api) is not None) == is_restored
-    assert ("[y/N]" in ran.out) == (is_terminal and not flags)
+    assert ("[y/N]" in ran.out) == (not flags)
     for words in "another cluster", "no job,", "no token", "2 jobs", "bootstrap-reset":
         assert words in ran.out + ran.err
 

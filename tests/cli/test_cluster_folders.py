@@ -123,7 +123,7 @@ def test_init_keeps_an_existing_backup_key_file_and_warns(name):
 
     assert (ran.code, "open no variable" in ran.out) == (0, True)
     assert [one.read_text() for one in Path().glob("backup.*")] == ["mine"]
-    assert config_of("a").backup_public_keys == ()
+    assert config_of("a").backup_public_keys is None
 
 
 def test_add_server_makes_no_backup_key_if_the_folder_has_none():
@@ -133,7 +133,7 @@ def test_add_server_makes_no_backup_key_if_the_folder_has_none():
 
     good("cluster add-server -dir prod -server b=i")
 
-    assert config_of("prod/b").backup_public_keys == ()
+    assert config_of("prod/b").backup_public_keys is None
     assert list(Path("prod").rglob("backup.*")) == []
 
 
@@ -160,6 +160,7 @@ def test_the_backup_public_keys_setting_overrides_the_key_file(count):
     set_backup_keys(*keys)
 
     assert config_of("prod/a").backup_public_keys == keys
+    assert (run(CHECK).code, run(CHECK).err) == (0, "")
 
 
 @pytest.mark.slow
@@ -174,14 +175,13 @@ def test_backups_can_be_turned_off_and_a_later_server_still_gets_the_key():
     assert config_of("prod/b").backup_public_keys == (public,)
 
 
-def test_backup_public_keys_without_a_backup_dir_is_only_a_warning():
+def test_a_server_without_scheduled_backups_reads_the_key_for_saved_snapshots():
     good(f"cluster init -out prod -server a={LOCAL}")
-    set_backup_keys(new_public_key())
+
     edit_settings('backup_dir = "backups"\n', "")
 
-    ran = run(CHECK)
-
-    assert (ran.code, "no use without backup_dir" in ran.err) == (0, True)
+    public = Path("prod/backup.pub").read_text().strip()
+    assert config_of("prod/a").backup_public_keys == (public,)
 
 
 @pytest.mark.slow
@@ -199,7 +199,7 @@ def test_the_backup_key_file_may_have_crlf_comments_a_bom_or_utf_16(encoding):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("text", ["", "age1cut", "AGE-SECRET-KEY-1ABC", None])
-def test_a_damaged_or_missing_file_of_backup_keys_is_warned_of(text):
+def test_a_damaged_or_missing_file_of_backup_keys_fails_the_check(text):
     good(f"cluster init -out prod -server a={LOCAL}")
     path = Path("prod/a/backup.pub")
     path.unlink()
@@ -208,9 +208,9 @@ def test_a_damaged_or_missing_file_of_backup_keys_is_warned_of(text):
 
     ran = run(CHECK)
 
-    assert ran.code == 0
-    assert "cannot restore variables" in ran.err
-    assert str(path) in ran.err
+    assert ran.code == 1
+    assert "add backup_public_keys = []" in ran.err
+    assert (str(path) in ran.err) == bool(text)
     assert "KEY-1" not in ran.err
 
 

@@ -258,9 +258,16 @@ async def test_a_file_that_cannot_be_written_is_named(scripted, run, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("flags", "query"), [([], {}), (["-force"], {"force": "true"})]
+    ("version", "flags", "query"),
+    [
+        (13, [], {"all_keys": "true"}),
+        (12, ["-force"], {"force": "true", "same_cluster": "true"}),
+        (12, ["-yes"], {"all_keys": "false", "same_cluster": "false"}),
+    ],
 )
-async def test_a_snapshot_is_restored(scripted, run, tmp_path, flags, query):
+async def test_a_snapshot_is_restored(scripted, run, tmp_path, version, flags, query):
+    stats = {"raft": {"state_version_max": str(version)}}
+    scripted.on("/v1/agent/self", Answer({"stats": stats}))
     path = tmp_path / "backup.snap"
     path.write_bytes(CONTENT)
     scripted.on(SNAPSHOT, Answer(b""))
@@ -268,7 +275,7 @@ async def test_a_snapshot_is_restored(scripted, run, tmp_path, flags, query):
     ran = await run("operator snapshot restore", *flags, str(path))
 
     assert (ran.code, ran.out, ran.err) == (0, "Snapshot Restored\n", "")
-    (asked,) = scripted.asked
+    asked = scripted.asked[-1]
     assert (asked.body, asked.query) == (CONTENT, query)
     assert asked.headers["Digest"] == digest_of(CONTENT)
 

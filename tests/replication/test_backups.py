@@ -54,7 +54,9 @@ class Rig:
     def __init__(self, replica, client, url, config, path):
         self.url = url
         self.replica, self.client, self.path = replica, client, path
-        self.config = replace(config, backup_dir=str(path), backup_files_max=2)
+        self.config = replace(
+            config, backup_dir=str(path), backup_files_max=2, backup_public_keys=()
+        )
         self.now_s = 1_800_000_000
         self.restart()
 
@@ -561,18 +563,19 @@ async def test_sealed_keys_open_with_the_private_key_and_not_without(sealed):
 async def test_a_backup_has_the_keys_of_peers_from_before_and_after_its_snapshot(
     rig, sealed, monkeypatch
 ):
-    lines = [Cipher(bytes([one]) * 32).line for one in range(2)]
-    keyring, of_peers = SimpleNamespace(missing_key_ids=list), iter(lines)
+    ciphers = [Cipher(bytes([one]) * 32) for one in range(2)]
+    keyring, of_peers = SimpleNamespace(), iter(ciphers)
 
     async def fetch(_):
-        keyring.content = next(of_peers).strip
+        keyring.ciphers = [next(of_peers)].copy
 
     keyring.fetch = fetch
     monkeypatch.setattr(rig.replica, "keyring", keyring)
 
     await rig.after(HOUR_S)
 
-    assert unseal(read_sealed_keys(rig.files()[-1]), Path("key")) == b"".join(lines)
+    opened = unseal(read_sealed_keys(rig.files()[-1]), Path("key"))
+    assert opened == b"".join(one.line for one in ciphers)
 
 
 async def test_a_backup_also_opens_with_the_second_configured_key_pair(
@@ -585,7 +588,7 @@ async def test_a_backup_also_opens_with_the_second_configured_key_pair(
 
 async def test_a_keyring_adds_what_the_sealed_keys_lack(rig, sealed, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr(schedule, "ciphers_in", lambda _: {})
+        patch.setattr(rig.replica.keyring, "ciphers", list)
         await rig.after(HOUR_S)
     flags = f"-identity key -keyring data/{KEYRING_FILE} {rig.files()[-1]}"
 
@@ -679,15 +682,43 @@ async def test_a_private_key_is_refused_in_place_of_a_file_or_without_sealed_key
         assert (pasted.code, "KEY-1" in pasted.err) == (1, False)
 
 
-async def test_a_backup_that_lacks_a_root_key_fails_and_replaces_no_older_backup(
-    rig, sealed, monkeypatch
+@pytest.mark.parametrize("lack", ["root key", "public key"])
+async def test_backups_that_lack_a_key_go_on_but_fail_and_replace_no_whole_backup(
+    rig, sealed, monkeypatch, lack
 ):
-    monkeypatch.setattr(rig.replica.keyring, "missing_key_ids", lambda: ["lost"])
+    if lack == "root key":
+        monkeypatch.setattr(rig.replica.keyring, "ciphers", list)
+    else:
+        rig.restart(backup_public_keys=None, backup_files_max=1)
 
     await rig.after(HOUR_S)
+    second = rig.files()[-1]
     await rig.after(RETRY_S)
+    assert rig.files() == [sealed, second]
+    await rig.after(HOUR_S)
 
-    assert (len(rig.files()), sealed.exists(), rig.gauge("failing")) == (2, True, 1)
+    assert (len(rig.files()), sealed.exists(), second.exists()) == (2, True, False)
+    assert (rig.gauge("failing"), lack in rig.backups.error()) == (1, True)
+
+
+async def test_backups_without_a_public_key_fail_only_with_variables(rig):
+    rig.restart(backup_public_keys=None)
+    assert rig.gauge("failing") == 1
+
+    await rig.client.variables.delete("app/db")
+    await rig.after(0)
+
+    assert (len(rig.files()), rig.gauge("failing")) == (1, 0)
+
+
+async def test_a_server_that_gets_a_public_key_saves_a_whole_backup_at_once(rig):
+    await rig.after(0)
+
+    rig.restart(backup_public_keys=PUBLIC_KEYS)
+    for _ in range(2):
+        await rig.after(RETRY_S)
+
+    assert [bool(read_sealed_keys(one)) for one in rig.files()] == [False, True]
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,9 @@ from contextlib import contextmanager
 import psutil
 import pytest
 
+from nodestate.cli.cluster.snapshot_files import read_sealed_keys
 from nodestate.local.processes import take_free_ports
+from nodestate.sealing import new_key_pair, unseal
 from nodestate.testing import running_cluster
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
 from tests.rpc.box import Agent, ask, nomad, play_in_box
@@ -325,6 +327,28 @@ def a_restore_starts_what_has_ended_and_leaves_the_rest_alone(directory):
         assert len(sleeping(1001)) == 2
 
 
+def nomads_save_has_the_keys_and_its_restore_destroys_no_other_cluster(directory):
+    public, private = new_key_pair()
+    identity, saved = directory / "backup.key", directory / "saved.snap"
+    identity.write_bytes(private)
+    restore = ("operator", "snapshot", "restore", str(saved))
+    with running_site(directory, backup_public_keys=public) as site:
+        site.client.variables.put("db", {"password": "old"})
+        nomad(site.url, "operator", "snapshot", "save", str(saved))
+        site.client.variables.put("db", {"password": "new"})
+        nomad(site.url, *restore)
+        assert site.client.variables.read("db").items == {"password": "old"}
+
+    with running_site(directory) as site:
+        agent = site.join()
+        nomad(site.url, *restore)  # an agent is nothing to lose
+        assert "412" in nomad(site.url, *restore, exits=1)
+        keys = unseal(read_sealed_keys(saved), identity)
+        site.client.operator.restore_snapshot(saved, keyring=keys, same_cluster=False)
+        assert site.client.variables.read("db").items == {"password": "old"}
+        agent.kill()
+
+
 def an_agent_of_another_cluster_is_held_off_and_keeps_its_tasks(directory):
     def write_entries(site, count):
         for number in range(count):
@@ -370,6 +394,7 @@ def an_agent_of_another_cluster_is_held_off_and_keeps_its_tasks(directory):
         two_agents_with_one_secret_both_run_work,
         an_agents_own_port_follows_tokens_roles_and_policies,
         a_restore_starts_what_has_ended_and_leaves_the_rest_alone,
+        nomads_save_has_the_keys_and_its_restore_destroys_no_other_cluster,
         an_agent_of_another_cluster_is_held_off_and_keeps_its_tasks,
     ],
 )

@@ -4,8 +4,9 @@ import base64
 import contextlib
 import hashlib
 import re
-from collections.abc import AsyncIterator, Collection, Sequence, Sized
-from typing import Final
+from collections.abc import AsyncIterator, Collection, Sequence
+from functools import partial
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -43,6 +44,7 @@ from nodestate.calls.authorization import make_current
 from nodestate.calls.keyring import Cipher, ciphers_in
 from nodestate.calls.permissions import MANAGEMENT, OPERATOR_SNAPSHOT_SAVE
 from nodestate.calls.problems import OUTCOME_IS_UNKNOWN, Problem, ProblemError, refused
+from nodestate.calls.sealed_keys import save_with_keys
 from nodestate.calls.waiting import wait_until_linearizable, wait_until_recovered
 from nodestate.errors import (
     NodestateError,
@@ -50,9 +52,10 @@ from nodestate.errors import (
     RequestError,
     SnapshotError,
 )
-from nodestate.fsm.restores import StagedRestore
+from nodestate.fsm.requests import decide_key
+from nodestate.fsm.restores import NOT_EMPTY, StagedRestore, made_by_users
 from nodestate.fsm.state import State
-from nodestate.fsm.variables import is_retired, newest_root_key
+from nodestate.fsm.variables import may_write_with, retired_key_ids
 from nodestate.interfaces import (
     Recovery,
     SavedSnapshot,
@@ -68,17 +71,18 @@ from nodestate.model.command import (
 )
 from nodestate.model.outcome import Refused
 from nodestate.model.text import LONG_SHOWN_MAX, excerpt
+from nodestate.storage.snapshot_format import KeyInserter
+from nodestate.wire.operator import NOT_CONSENTED
+from nodestate.wire.variables import KEYS_APART, KEYS_MISSING
 
 SNAPSHOTS_MAX: Final = 1
 """The maximum number of snapshots that are taken at once for downloads; the downloads are not
 limited."""
 SNAPSHOT_S_MAX: Final = 60.0
 """How long taking a snapshot may last."""
-KEYS_APART: Final = (
-    "the snapshot alone cannot open its {} in a new cluster: save the keys too, with "
-    "-keyring FILE"
+NOT_SEALED: Final = (
+    f"{KEYS_APART} variables in a new cluster: the server has no backup_public_keys"
 )
-KEYS_MISSING: Final = "the keyring lacks keys that no server within reach has: {}"
 
 
 # Save
@@ -90,17 +94,26 @@ async def save_snapshot(call: HttpCall) -> Reply:
     The read is linearizable unless `?stale`. With ACLs it always is, because the file
     has every token's secret. The file is streamed twice, first for its digest, and
     never held in memory.
+
+    A snapshot that lacks keys is sent all the same, since it may be the last copy of the jobs. Its
+    warning tells our clients that the backup is not whole.
     """
     backend, has_keyring = call.backend, request.read_flag(call.query, "keyring")
     is_current = await _catch_up(call)
     with backend.limit("snapshots being made", "SNAPSHOTS_MAX", SNAPSHOTS_MAX):
         try:
-            saved = await backend.admin.save_snapshot(deadline_s=SNAPSHOT_S_MAX)
-            digest = await _digest(backend, saved)
+            saved, sealed_keys, missing = await save_with_keys(
+                partial(backend.admin.save_snapshot, deadline_s=SNAPSHOT_S_MAX),
+                backend.view.state,
+                backend.keyring,
+                backend.config.backup_public_keys,
+            )
+            pieces = partial(_pieces, backend, saved, sealed_keys)
+            digest, byte_count = await _digest_and_size(pieces())
         except SnapshotError as error:
             raise ProblemError(Problem(500, f"snapshot failed: {error}")) from error
-    if not has_keyring and (variables := backend.view.state().variables):
-        call.warn(KEYS_APART.format(_count(variables, "variable")))
+    if missing and not has_keyring:
+        call.warn(f"{KEYS_MISSING}: {_some(missing)}" if sealed_keys else NOT_SEALED)
     options = replace(call.read_options(), is_consistent=is_current)
     headers = (
         BYTES_TYPE
@@ -108,7 +121,7 @@ async def save_snapshot(call: HttpCall) -> Reply:
         + index_line(saved.index)
         + api_call.contact_lines(backend, options)
     )
-    return StreamReply(200, headers, saved.byte_count, _pieces_sent(backend, saved))
+    return StreamReply(200, headers, byte_count, _sent(backend, saved.name, pieces()))
 
 
 async def save_keyring(call: HttpCall) -> Reply:
@@ -119,7 +132,7 @@ async def save_keyring(call: HttpCall) -> Reply:
     await keyring.fetch(call.backend.view.state().root_keys)
     call.permit_again()
     if missing := keyring.missing_key_ids():
-        call.warn(KEYS_MISSING.format(_some(missing)))
+        call.warn(f"{KEYS_MISSING}: {_some(missing)}")
     return Reply(200, BYTES_TYPE + NO_STORE, Body(keyring.content()))
 
 
@@ -136,18 +149,18 @@ async def _catch_up(call: HttpCall) -> bool:
     return is_current
 
 
-async def _pieces_sent(
-    backend: HttpBackend, saved: SavedSnapshot
+async def _sent(
+    backend: HttpBackend, name: str, pieces: AsyncIterator[bytes]
 ) -> AsyncIterator[bytes]:
     """Yield the snapshot file for the reply.
 
     The headers have been sent by then, so an error can only abort the connection.
     """
     try:
-        async for piece in _pieces(backend, saved):
+        async for piece in pieces:
             yield piece
     except SnapshotError as error:
-        backend.logger.warning("snapshot not sent", name=saved.name, error=str(error))
+        backend.logger.warning("snapshot not sent", name=name, error=str(error))
         raise ConnectionAbortedError(str(error)) from error
 
 
@@ -165,24 +178,30 @@ def _is_last_resort(backend: HttpBackend) -> bool:
     )
 
 
-async def _digest(backend: HttpBackend, saved: SavedSnapshot) -> bytes:
-    """Return the file's SHA-256 in base64, as the header has it."""
-    sha256 = hashlib.sha256()
-    async for piece in _pieces(backend, saved):
+async def _digest_and_size(pieces: AsyncIterator[bytes]) -> tuple[bytes, int]:
+    """Return the file's SHA-256 in base64, as the header has it, and its number of bytes."""
+    sha256, byte_count = hashlib.sha256(), 0
+    async for piece in pieces:
         sha256.update(piece)
-    return base64.b64encode(sha256.digest())
+        byte_count += len(piece)
+    return base64.b64encode(sha256.digest()), byte_count
 
 
-async def _pieces(backend: HttpBackend, saved: SavedSnapshot) -> AsyncIterator[bytes]:
-    """Yield the file; `SnapshotError` if it ends early."""
+async def _pieces(
+    backend: HttpBackend, saved: SavedSnapshot, sealed_keys: bytes
+) -> AsyncIterator[bytes]:
+    """Yield the file, with any `sealed_keys` in its header; `SnapshotError` if it ends early."""
+    inserter = KeyInserter(sealed_keys) if sealed_keys else None
     offset = 0
     while offset < saved.byte_count:
         length = min(WRITE_SLICE_BYTES, saved.byte_count - offset)
         piece = await backend.admin.read_snapshot(saved, offset, length)
         if not piece:
             raise SnapshotError(f"{saved.name} ends at byte {offset}")
-        yield piece
+        yield piece if inserter is None else inserter.feed(piece)
         offset += len(piece)
+    if inserter is not None:
+        yield inserter.finish()
 
 
 # Restore: the upload is verified, then staged through the log in pieces. Only the final
@@ -216,9 +235,12 @@ INDEXES_LOWERED: Final = (
     "the snapshot is of a longer log, so the restore has lowered its records' indexes: a tool "
     "that remembers an index may miss changes; 'operator import' keeps the indexes"
 )
-FOREIGN: Final = (
-    "the snapshot is of another cluster ({}) and has {}. This cluster has {}: what it has is "
-    "lost, and agents stop the tasks that the snapshot does not have"
+FOREIGN: Final = "the snapshot is of another cluster ({}) and has {}"
+LOSS: Final = (
+    ". This cluster loses its {}, and agents stop the tasks that the snapshot lacks"
+)
+HOW_TO_CONSENT: Final = (
+    "to go on all the same, send {}, or run 'nodestate operator snapshot restore -yes'"
 )
 LOCKED_OUT: Final = ". Your token stops working: {}"
 USE_ITS_TOKENS: Final = "go on with one of the snapshot's"
@@ -230,6 +252,18 @@ NO_MANAGER: Final = (
 _SHA256: Final = "sha-256="
 
 
+class _Concern(NamedTuple):
+    """Something about a restore that its caller may not want; `text` is "" if it does not apply.
+
+    The request's flag `parameter` decides whether the restore is refused for it. Without that flag,
+    which Nomad's command line cannot send, it is refused only if it `destroys` something.
+    """
+
+    parameter: str
+    text: str = ""
+    destroys: bool = False
+
+
 async def restore_snapshot(call: HttpCall) -> Reply:
     """Answer `PUT /v1/operator/snapshot`.
 
@@ -239,7 +273,11 @@ async def restore_snapshot(call: HttpCall) -> Reply:
     """
     await call.prepare_write()
     is_forced = request.read_flag(call.query, "force")
-    is_own_only = request.read_flag(call.query, "same_cluster")
+    demands = {
+        name: request.read_flag(call.query, name)
+        for name in (SAME_CLUSTER.name, ALL_KEYS.name)
+        if name in call.query
+    }
     keyring_bytes, backend = _keyring_bytes(call), call.backend
     with backend.limit("restores under way", "RESTORES_MAX", RESTORES_MAX):
         upload = backend.receive_snapshot()
@@ -249,24 +287,28 @@ async def restore_snapshot(call: HttpCall) -> Reply:
             ciphers = (
                 {} if keyring_bytes is None else _its_keys(uploaded.state, keyring)
             )
-            foreign = _describe_if_foreign(call, uploaded)
-            unreadable = await _describe_unreadable(backend, uploaded.state, ciphers)
-            warnings = [text for text in (foreign, unreadable) if text]
-            if _undoes_rotation(backend.view.state(), uploaded.state):
-                warnings.append(ROTATION_UNDONE)
-            if foreign and is_own_only:
-                raise ProblemError(Problem(412, ". ".join(warnings)))
+            unreadable = await _unreadable(backend, uploaded.state, ciphers)
+            foreign = _foreign(call, uploaded)
+            _refuse_unasked(call, demands, foreign, unreadable)
             if is_forced:
                 await _abandon_other(call)
-            begun_index, index = await _restore(call, upload, uploaded, ciphers)
-            if max(uploaded.state.indexes.values()) > begun_index:
-                warnings.append(INDEXES_LOWERED)
+            retired = retired_key_ids(backend.view.state())
+            requires_empty = bool(foreign.text) and SAME_CLUSTER.name not in demands
+            begun_index, index = await _restore(
+                call, upload, uploaded, ciphers, requires_empty=requires_empty
+            )
         except SnapshotError as error:
             raise ProblemError(Problem(500, f"not restored: {error}")) from error
         finally:
             upload.close()
-    for text in () if call.is_replayed else warnings:
-        call.warn(text)
+    if not call.is_replayed:
+        for text in filter(None, (foreign.text, unreadable.text)):
+            call.warn(text)
+        if may_write_with(backend.view.state(), retired):
+            # Only if the cluster or the snapshot has too old a state version: see `keep_rotation`.
+            call.warn(ROTATION_UNDONE)
+        if max(uploaded.state.indexes.values()) > begun_index:
+            call.warn(INDEXES_LOWERED)
     return Reply(200, index_line(index), Body(b""))
 
 
@@ -291,56 +333,88 @@ def _its_keys(state: State, keyring: bytes) -> dict[str, Cipher]:
     return {key_id: one for key_id, one in given.items() if key_id in state.root_keys}
 
 
-async def _describe_unreadable(
-    backend: HttpBackend, state: State, given: Collection[str]
-) -> str:
-    """Return a warning about the variables in `state` that cannot be decrypted, or "" if none.
+async def _unreadable(
+    backend: HttpBackend, restored: State, given: Collection[str]
+) -> _Concern:
+    """Describe the variables in `restored` that cannot be decrypted.
 
     A variable can be decrypted if its key's id is in `given`, or a reachable server has the key.
+    One that cannot destroys the cluster's variable at its path, unless that has the same key.
     """
-    variables = state.variables.values()
+    variables = restored.variables.values()
     missing = await backend.keyring.fetch({one.key_id for one in variables} - {*given})
-    paths = sorted("/".join(one.key) for one in variables if one.key_id in missing)
-    return UNREADABLE.format(_count(paths, "variable"), _some(paths)) if paths else ""
+    keys = sorted(one.key for one in variables if one.key_id in missing)
+    if not keys:
+        return _Concern(ALL_KEYS.name)
+    text = UNREADABLE.format(
+        _count(len(keys), "variable"), _some(["/".join(one) for one in keys])
+    )
+    replaced = filter(None, map(backend.view.state().variables.get, keys))
+    destroys = any(one.key_id not in missing for one in replaced)
+    return _Concern(ALL_KEYS.name, text, destroys)
 
 
-def _undoes_rotation(state: State, restored: State) -> bool:
-    active = newest_root_key(restored)
-    # If the restored state has no root key, its first variable may be encrypted with any key in the
-    # servers' keyring files.
-    key_ids = state.root_keys if active is None else [active.key_id]
-    return any(is_retired(state, one) for one in key_ids)
+def _foreign(call: HttpCall, uploaded: UploadedSnapshot) -> _Concern:
+    """Describe a snapshot that is of another cluster.
 
-
-def _describe_if_foreign(call: HttpCall, uploaded: UploadedSnapshot) -> str:
-    """Return a warning if the snapshot is from another cluster, else "".
-
-    The warning says what the snapshot has, what this cluster would lose, and whether the caller's
+    The text says what the snapshot has, what this cluster would lose, and whether the caller's
     token would stop working.
     """
     backend, state = call.backend, uploaded.state
     if uploaded.cluster_id in {"", backend.admin.cluster_id}:
-        return ""
-    text = FOREIGN.format(
-        _some([uploaded.cluster_id]), _contents(state), _contents(backend.view.state())
-    )
+        return _Concern(SAME_CLUSTER.name)
+    contents = {
+        "job": len(state.jobs),
+        "node": len(state.nodes),
+        "variable": len(state.variables),
+        "token": len(state.acl_tokens),
+    }
+    text = FOREIGN.format(_some([uploaded.cluster_id]), _listed(contents))
+    if losses := made_by_users(backend.view.state()):
+        text += LOSS.format(_listed(losses))
     turns_acls_on = backend.config.acl_enabled is None and state.has_tokens
     needs_token = backend.has_acls or turns_acls_on
-    if not needs_token or state.acl_token_of(call.token()) is not None:
-        return text
-    has_manager = any(one.is_management for one in state.acl_tokens.values())
-    return text + LOCKED_OUT.format(USE_ITS_TOKENS if has_manager else NO_MANAGER)
+    if needs_token and state.acl_token_of(call.token()) is None:
+        has_manager = any(one.is_management for one in state.acl_tokens.values())
+        text += LOCKED_OUT.format(USE_ITS_TOKENS if has_manager else NO_MANAGER)
+    return _Concern(SAME_CLUSTER.name, text, destroys=bool(losses))
 
 
-def _contents(state: State) -> str:
-    return (
-        f"{_count(state.jobs, 'job')}, {_count(state.nodes, 'node')}, "
-        f"{_count(state.variables, 'variable')} and {_count(state.acl_tokens, 'token')}"
+def _refuse_unasked(
+    call: HttpCall, demands: dict[str, bool], *concerns: _Concern
+) -> None:
+    """Answer 412 if one of the concerns forbids the restore; `demands` are the request's flags."""
+    applying = [one for one in concerns if one.text]
+    forbidding = [one for one in applying if demands.get(one.parameter, one.destroys)]
+    if forbidding and not _is_repeat(call):
+        consent = "&".join(f"{one.parameter}=false" for one in forbidding)
+        text = ". ".join(one.text for one in applying)
+        raise ProblemError(
+            Problem(412, text + NOT_CONSENTED + HOW_TO_CONSENT.format(consent))
+        )
+
+
+def _is_repeat(call: HttpCall) -> bool:
+    """Say whether the request's idempotency key has an outcome, so that it will restore nothing.
+
+    The retry of a restore into an empty cluster finds that cluster full. A 412 would then deny a
+    restore that has happened.
+    """
+    key = call.idempotency()
+    finish = FinishRestore(
+        restore_id="", at_ns=call.backend.clock.now_ns(), asked_by=call.asked_by()
     )
+    return bool(key and decide_key(call.backend.view.state(), key, finish))
 
 
-def _count(things: Sized, noun: str) -> str:
-    return f"{len(things) or 'no'} {noun}{'s' if len(things) > 1 else ''}"
+def _listed(counts: dict[str, int]) -> str:
+    return ", ".join(_count(count, noun) for noun, count in counts.items())
+
+
+def _count(count: int, noun: str) -> str:
+    if count > 1:
+        noun = f"{noun[:-1]}ies" if noun.endswith("y") else f"{noun}s"
+    return f"{count or 'no'} {noun}"
 
 
 def _some(names: Sequence[str]) -> str:
@@ -386,10 +460,13 @@ async def _restore(
     upload: SnapshotUpload,
     uploaded: UploadedSnapshot,
     ciphers: dict[str, Cipher],
+    *,
+    requires_empty: bool,
 ) -> tuple[int, int]:
     """Stage and finish a restore; return the indexes of its first and its final entry.
 
-    The first one is the cap on the indexes of the restored records.
+    The first one is the cap on the indexes of the restored records. With `requires_empty`, a
+    write that arrives before the final entry makes the restore fail with 412.
     """
     backend = call.backend
     restore_id, at_ns = backend.ids.new_id(), backend.clock.now_ns()
@@ -419,17 +496,26 @@ async def _restore(
             await backend.keyring.store_on_majority(
                 ciphers.values(), call.remaining_s()
             )
+        if requires_empty:
+            # The final entry checks this too, but only from `SAFE_RESTORES_VERSION` on.
+            _refuse_unasked(call, {}, _foreign(call, uploaded))
     except NodestateError:
         await _abandon(call, restore_id)
         raise
     call.restart_clock()
+    finish = FinishRestore(
+        restore_id=restore_id, at_ns=at_ns, requires_empty=requires_empty
+    )
     try:
-        accepted = await call.propose(FinishRestore(restore_id=restore_id, at_ns=at_ns))
+        accepted = await call.propose(finish)
     except OutcomeUnknownError:
         problem = Problem(504, FINISH_UNKNOWN, outcome=OUTCOME_IS_UNKNOWN)
         raise ProblemError(problem) from None
-    except NodestateError:
+    except NodestateError as error:
         await _abandon(call, restore_id)
+        if str(error) == NOT_EMPTY:
+            how = HOW_TO_CONSENT.format(f"{SAME_CLUSTER.name}=false")
+            raise ProblemError(Problem(412, NOT_EMPTY + NOT_CONSENTED + how)) from None
         raise
     if call.is_replayed:
         # An earlier request with this key did the restore; do not undo later writes.
@@ -473,6 +559,16 @@ async def _abandon(call: HttpCall, restore_id: str) -> None:
 
 
 DIGEST: Final = Header("Digest", "`sha-256=` and the SHA-256 of the body in base64.")
+SAME_CLUSTER: Final = flag(
+    "same_cluster",
+    "Whether to refuse another cluster's snapshot, with 412. By default, it is refused unless "
+    "this cluster is empty.",
+)
+ALL_KEYS: Final = flag(
+    "all_keys",
+    "Whether to refuse a snapshot with a variable that could not be decrypted, with 412. By "
+    "default, it is refused if that variable would replace one that can be.",
+)
 
 ROUTES: Final = (
     Route(
@@ -518,7 +614,8 @@ ROUTES: Final = (
             parameters=(
                 *WRITING,
                 flag("force", "Abandon an unfinished restore."),
-                flag("same_cluster", "Refuse another cluster's snapshot, with 412."),
+                SAME_CLUSTER,
+                ALL_KEYS,
                 Parameter(
                     "keyring_bytes",
                     "The body begins with a keyring of this length.",

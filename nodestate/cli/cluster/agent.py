@@ -17,7 +17,7 @@ from nodestate import __version__, systemd
 from nodestate.cli.flags import Flag, boolean, switch, under
 from nodestate.cli.main import loading
 from nodestate.cli.session import EXIT_OK, CommandError, Session, command
-from nodestate.config.backup_keys import warnings_about_backup_keys
+from nodestate.config.backup_keys import lacks_public_key, warnings_about_backup_keys
 from nodestate.config.listening import warning_about_container, warnings_about_loopback
 from nodestate.config.settings import (
     SECRET_SETTINGS,
@@ -141,7 +141,10 @@ def _check(session: Session, config: ServerConfig, path: Path | None = None) -> 
         warnings.append(warning)
     if config.acl_enabled and (warning := warning_about_agents(config)):
         warnings.append(warning)
-    warnings += warnings_about_backup_keys(config, path)
+    about_keys = warnings_about_backup_keys(config, path)
+    if lacks_public_key(config):
+        raise ConfigError("; ".join(about_keys))
+    warnings += about_keys
     if config.backup_dir:
         parent = Path(config.backup_dir).resolve().parent
         # The server creates the parents of its data directory, but not those of `backup_dir`.

@@ -25,23 +25,26 @@ from nodestate.cli.session import (
 )
 from nodestate.cli.terminal import columns, counted, pairs, size
 from nodestate.client import Client, files
-from nodestate.errors import ResponseError
+from nodestate.client.operator import SnapshotSent
+from nodestate.errors import NodestateError, ResponseError
 from nodestate.model.encoding import encode_json
+from nodestate.model.versions import SAFE_RESTORES_VERSION
 from nodestate.sealing import is_public_key, seal, unseal
 from nodestate.texts import PIPE_READ_ONCE, is_pipe
+from nodestate.wire.operator import NOT_CONSENTED
 
 if TYPE_CHECKING:
     from nodestate.cli.cluster.snapshot_files import SnapshotFile, Unreadable
 
 
-ANOTHER_CLUSTER: Final = 412
+NEEDS_CONSENT: Final = 412
 UNREADABLE_SHOWN_MAX: Final = 20
 NOT_UNSEALED: Final = "Error opening the sealed keys"
 
 
 @command(
     "operator snapshot save",
-    "-public-key age1… backup.snap",
+    "backup.snap",
     does="read",
     asks="server",
     flags=[
@@ -53,15 +56,16 @@ NOT_UNSEALED: Final = "Error opening the sealed keys"
         ),
         repeated(
             "public-key",
-            "seal those keys into the file for this age key; may be repeated",
+            "seal those keys for this age key, and not the server's; may be repeated",
         ),
+        switch("no-keys", "succeed even if the backup cannot restore variables"),
     ],
 )
 async def _save(session: Session, client: Client, file: str) -> None:
     """Back up the cluster's state to a file.
 
-    The file alone is not enough to decrypt its variables. To write to a
-    pipe, name /dev/stdout.
+    A backup that lacks the keys of its variables is written, but fails the
+    command. To write to a pipe, name /dev/stdout.
     """
     path, keyring, console = Path(file), keyring_file(session, file), session.console
     check_public_keys("-public-key", session.args.public_key)
@@ -72,9 +76,9 @@ async def _save(session: Session, client: Client, file: str) -> None:
         error_prefix("Failed to get snapshot file"),
     ):
         if session.args.public_key:
-            await _save_sealed(session, client, write, save_keys)
+            sent = await _save_sealed(session, client, write, save_keys)
         else:
-            await client.operator.save_snapshot(
+            sent = await client.operator.save_snapshot(
                 _counted(session, write), stale=session.args.stale, keyring=save_keys
             )
     targets = [path] if keyring is None else [path, keyring]
@@ -83,6 +87,13 @@ async def _save(session: Session, client: Client, file: str) -> None:
         console.output(f"State file written to {path}")
         if keyring is not None:
             console.output(f"Keyring written to {keyring}: keep the two apart")
+    if sent.lacks_keys and not session.args.no_keys:
+        raise CommandError(
+            f"{path} was written, but lacks keys that its variables need",
+            hint="save the keys with -keyring FILE or -public-key KEY, or do without by -no-keys"
+            if keyring is None and not session.args.public_key
+            else "bring the lost keys back, or do without by -no-keys",
+        )
 
 
 def _save_keys(session: Session, keyring: Path, keys: bytes) -> None:
@@ -106,7 +117,7 @@ async def _save_sealed(
     client: Client,
     write: Write,
     save_keys: Write | None,
-) -> None:
+) -> SnapshotSent:
     """Save a snapshot with the variables' keys sealed into it, as in a scheduled backup.
 
     The keys belong in the file's header, but arrive after the snapshot. So the snapshot is first
@@ -117,7 +128,7 @@ async def _save_sealed(
 
     keys = bytearray()
     with tempfile.TemporaryFile() as plain:
-        await client.operator.save_snapshot(
+        sent = await client.operator.save_snapshot(
             _counted(session, plain.write),
             stale=session.args.stale,
             keyring=keys.extend,
@@ -128,6 +139,7 @@ async def _save_sealed(
         plain.seek(0)
         for piece in with_sealed_keys(plain, seal(lines, session.args.public_key)):
             write(piece)
+    return sent
 
 
 def keyring_file(session: Session, snapshot: str) -> Path | None:
@@ -188,7 +200,10 @@ def _unsealed(path: Path, identity: Path) -> bytes:
             "<file>",
             "the keys from 'save -keyring'; without them a new cluster opens no variable",
         ),
-        switch("yes", "do not ask before restoring another cluster's snapshot"),
+        switch(
+            "yes",
+            "restore even another cluster's snapshot, or variables without their keys",
+        ),
     ],
     error_prefix="Failed to restore snapshot",
 )
@@ -202,34 +217,51 @@ async def _restore(session: Session, client: Client, file: str) -> None:
     if identity := identity_file(session):
         keys = (keys or b"") + _unsealed(path, identity)
 
-    async def restore(*, asks: bool) -> str:
-        """Restore the snapshot; return "" on success.
-
-        With `asks`, the server refuses a snapshot of another cluster, and this function returns the
-        server's explanation.
-        """
+    async def restore(*, same_cluster: bool | None, all_keys: bool | None) -> None:
         try:
             console.progress(
                 f"Sending {size(path.stat().st_size)}, until every server has it …"  # noqa: ASYNC240  nothing else runs
             )
             await client.operator.restore_snapshot(
-                path, force=session.args.force, keyring=keys, same_cluster=asks
+                path,
+                force=session.args.force,
+                keyring=keys,
+                same_cluster=same_cluster,
+                all_keys=all_keys,
             )
         except OSError as error:
             raise CommandError(f"Error reading {path}: {error.strerror}") from error
-        except ResponseError as error:
-            if not (asks and error.status == ANOTHER_CLUSTER):
-                raise
-            return error.text
-        return ""
 
-    if foreign := await restore(asks=console.is_interactive and not session.args.yes):
+    try:
+        if session.args.yes:
+            await restore(same_cluster=False, all_keys=False)
+        elif await _guards_restores(client):
+            await restore(same_cluster=None, all_keys=True)
+        else:
+            await restore(same_cluster=True, all_keys=None)
+    except ResponseError as error:
+        if error.status != NEEDS_CONSENT:
+            raise
         console.progress("")
-        console.output(f"Warning: {foreign}.")
+        console.output(
+            f"Warning: {error.text.rpartition(NOT_CONSENTED)[0] or error.text}."
+        )
         if session.ask("Restore it all the same? [y/N]").lower() not in {"y", "yes"}:
-            raise CommandError("Not restored, and nothing was changed")
-        await restore(asks=False)
+            raise CommandError("Not restored, and nothing was changed") from None
+        await restore(same_cluster=False, all_keys=False)
     console.output("Snapshot Restored")
+
+
+async def _guards_restores(client: Client) -> bool:
+    """Say whether the server refuses by itself a restore that destroys something.
+
+    A server of 0.12.0 does not. It can only be told to refuse every snapshot of another cluster.
+    """
+    try:
+        raft = (await client.status.agent()).get("stats", {}).get("raft", {})
+    except NodestateError:  # the restore will meet the same error, and report it
+        return False
+    return int(raft.get("state_version_max", 0)) >= SAFE_RESTORES_VERSION
 
 
 @command(

@@ -12,7 +12,7 @@ from typing import Any, Final
 from nodestate.cli.install import service
 from nodestate.cli.install.service import InstalledFile, call, has_files
 from nodestate.cli.session import CommandError, Session, command
-from nodestate.config.backup_keys import warnings_about_backup_keys
+from nodestate.config.backup_keys import lacks_public_key, warnings_about_backup_keys
 from nodestate.config.listening import warnings_about_loopback
 from nodestate.config.settings import SETTINGS, ServerConfig, environment_name, is_path
 from nodestate.config.sources import check_access, load_config
@@ -98,7 +98,12 @@ def _install(session: Session, folder: str | None = None) -> None:
         return
     service.require_systemd()
     _check_reach(writable)
-    call(*service.program(), "agent", "-check", "-config", source, cwd=source.parent)
+    check = ["agent", "-check", "-config", str(source)]
+    if lacks_public_key(config):
+        check.append(
+            "-backup-public-keys=[]"
+        )  # a missing key must not hold up a recovery
+    call(*service.program(), *check, cwd=source.parent)
     service.add_user(USER, HOME)
     with service.replacing(session, UNIT, files), _owning(writable, brought, user):
         status = service.start(session, UNIT)

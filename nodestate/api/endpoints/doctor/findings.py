@@ -566,7 +566,9 @@ def _backups(facts: Facts) -> Iterator[Finding]:
             command="nodestate operator snapshot save -keyring backup.keyring backup.snap",
         )
     unsealed = [one for one in saving if one.checkup and not one.checkup.seals_keys]
-    if facts.has_variables and saving and unsealed == saving:
+    # Unless their settings ask for no keys, such backups fail, and have that finding.
+    is_failing = any(one.gauge("backup_failing") for one in saving)
+    if facts.has_variables and saving and unsealed == saving and not is_failing:
         yield Finding(
             check="backups-unsealed",
             severity=NOTE,

@@ -1,0 +1,47 @@
+"""Collects and seals the root keys that a backup of a snapshot needs.
+
+Scheduled backups and downloads both use this, so they agree on when a backup is whole.
+"""
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import NamedTuple
+
+from nodestate.calls.keyring import Cipher, Keyring
+from nodestate.fsm.state import State
+from nodestate.interfaces import SavedSnapshot
+from nodestate.sealing import seal
+
+
+class SnapshotWithKeys(NamedTuple):
+    """A saved snapshot, and the root keys for its header; `b""` without a public key."""
+
+    saved: SavedSnapshot
+    sealed_keys: bytes
+    missing_key_ids: list[str]
+    """The keys that variables need, and that `sealed_keys` lacks."""
+
+
+async def save_with_keys(
+    save: Callable[[], Awaitable[SavedSnapshot]],
+    state: Callable[[], State],
+    keyring: Keyring,
+    public_keys: Sequence[str] | None,
+) -> SnapshotWithKeys:
+    """Save a snapshot, and seal the root keys for `public_keys`. A missing key raises nothing."""
+    needed: set[str] = set()
+    ciphers: dict[str, Cipher] = {}
+
+    async def collect() -> None:
+        now = state()
+        needed.update(filter(now.variables_by_root_key.count, now.root_keys))
+        if public_keys:
+            await keyring.fetch(now.root_keys)
+            ciphers.update({one.key_id: one for one in keyring.ciphers()})
+
+    # Collect both before and after: keys may be added or removed while the snapshot is taken.
+    await collect()
+    saved = await save()
+    await collect()
+    lines = b"".join(one.line for one in ciphers.values())
+    sealed_keys = seal(lines, public_keys) if public_keys else b""
+    return SnapshotWithKeys(saved, sealed_keys, sorted(needed - ciphers.keys()))
