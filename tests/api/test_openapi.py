@@ -555,6 +555,7 @@ async def test_handlers_read_exactly_their_declared_parameters(make_api, looked_
         "namespace"
     )  # only the check of its permission reads that
     said["nodes.outage_summary"] |= {"index", "wait"}  # read only to refuse blocking
+    found["nodes.give_up"].discard("prefix")  # read only to refuse it
     assert found == said
 
 

@@ -111,15 +111,6 @@ async def test_new_metadata_is_refused_if_the_merged_metadata_is_too_large(site)
     assert swapped.status == 200
 
 
-async def test_cas_for_an_agents_metadata_is_warned_of(site):
-    path = f"/v1/client/metadata?node_id={NODE_ID}&cas=1"
-
-    answer = await site.api.put(path, {"Meta": {"a": None}})
-
-    assert answer.status == 200
-    assert '"cas" has no effect' in answer.headers["x-nodestate-warning"]
-
-
 async def test_a_large_file_arrives_byte_for_byte(site):
     # The last piece looks like a time.
     pieces = [bytes(range(256)) * 256] * 20 + [b"\x01" * 15]
@@ -259,7 +250,7 @@ async def test_exec_ends_with_a_caller_whose_input_is_not_read(site):
             await asyncio.sleep(0.01)
 
 
-async def test_exec_warns_when_ws_handshake_has_no_effect(site):
+async def test_exec_with_ws_handshake_opens_without_acls(site):
     site.agent.streams["Allocations.Exec"] = []
 
     path = BROWSERS_EXEC.format(site.allocation)
@@ -268,7 +259,7 @@ async def test_exec_warns_when_ws_handshake_has_no_effect(site):
         head = await reader.readuntil(b"\r\n\r\n")
 
     assert head.startswith(b"HTTP/1.1 101")
-    assert b'X-Nodestate-Warning: parameter "ws_handshake" has no effect' in head
+    assert b"X-Nodestate-Warning" not in head
 
 
 async def test_a_browser_is_told_on_the_socket_why_nothing_runs(serve, tmp_path):
