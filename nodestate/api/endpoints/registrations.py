@@ -72,6 +72,9 @@ async def _register(call: HttpCall) -> Reply:
     single = None if outline.node is None else value_at(value, "Node")
     sent = None if outline.node is None else read_node(single)
     await call.prepare_write(catches_up=False)
+    is_one_external = sent is not None and sent.external
+    if "cas" in call.query and not is_one_external:
+        raise RequestError("`cas` is only for one external Node")
     if outline.nodes is not None:
         if sent is not None:
             raise RequestError("the body has both Node and Nodes")
