@@ -7,8 +7,9 @@ server through `nodestate.interfaces`.
 
 Every request takes the same path. `server` listens, and builds aiohttp's server. `middleware` finds
 the route, checks the permission, runs the handler, turns errors into a status and a text with the
-table in `calls.problems`, records metrics, and writes the answer. A handler is given a
-`call.HttpCall`, and returns a `replies.Reply`.
+table in `calls.problems`, records metrics, and writes the answer. Before the handler,
+`request_check` reads the body, and refuses the parameters and keys that the route does not declare.
+A handler is given a `call.HttpCall`, and returns a `replies.Reply`.
 
 A `route.Route` is one row in `ROUTES`, at the end of its handler's module in `endpoints`. It has
 the path, the methods, the *need* (the permission that a caller must have), and the types of request

@@ -34,6 +34,7 @@ from nodestate.api.lists import (
     joined,
 )
 from nodestate.api.overload.gates import Gate
+from nodestate.api.problems import EMPTY_BODY
 from nodestate.api.replies import JSON_TYPE, TEXT_TYPE, Body, Reply
 from nodestate.api.request import STALE_QUERIES
 from nodestate.api.shapes import (
@@ -64,11 +65,11 @@ from nodestate.fsm.keys import job_key
 from nodestate.fsm.state import ACL_POLICIES, ACL_ROLES, JOBS, NODES, State
 from nodestate.fsm.tables import Change
 from nodestate.model.command import Command, Permit, RegisterNodes, SetConditions
-from nodestate.model.decoding import to_struct, unused_keys
+from nodestate.model.decoding import to_struct
 from nodestate.model.job import Job, JobKey
 from nodestate.model.node import NodeKey
 from nodestate.model.outcome import Accepted, IdempotencyKey
-from nodestate.model.text import NO_TIME, excerpt, parse_bool
+from nodestate.model.text import NO_TIME, excerpt
 from nodestate.observers import Observer
 from nodestate.query.filters import (
     SHORT_FILTER_CHARACTERS_MAX,
@@ -85,10 +86,14 @@ _READS: Final = frozenset({"GET", "HEAD"})
 _WHEN: Final = frozenset({"index", "wait", "stale", "consistent"})
 """The parameters that affect when a read is answered, but not what the answer contains."""
 _INDEX_LINE: Final = b"X-Nomad-Index: %d\r\n"
+TWO_NAMESPACES: Final = (
+    'Namespace in the body and the parameter "namespace" name different namespaces'
+)
 X_NOMAD_TOKEN: Final = istr("X-Nomad-Token")
 AUTHORIZATION: Final = istr("Authorization")
 
 _NO_GATE: Final = nullcontext()
+_NO_BODY: Final = object()
 
 T = TypeVar("T", bound=msgspec.Struct)
 
@@ -196,8 +201,10 @@ class HttpCall(Caller):
         "content",
         "gate",
         "has_waited",
+        "query_text",
         "request",
         "scan_gate",
+        "sent",
         "socket_token",
         "warnings",
     )
@@ -216,9 +223,12 @@ class HttpCall(Caller):
             query = api_request.parse_query(query_text)
         Caller.__init__(self, backend, id_text, query, started_at_s)
         self.request = request
+        self.query_text = query_text
         self._is_plain = not query_text or query_text in STALE_QUERIES
         self.content = b""
-        """The body, once a handler has read it."""
+        """The body's bytes, or what stands for them in the idempotency fingerprint."""
+        self.sent: Any = _NO_BODY
+        """The body's JSON, once `request_check` has read it."""
         self.gate: Gate | nullcontext[None] = _NO_GATE
         """The overload gate that admitted the request. Work inside `with call.gate:` counts towards
         that gate's limit on concurrent requests."""
@@ -229,7 +239,7 @@ class HttpCall(Caller):
         self.socket_token = ""
         """The token in a WebSocket's first message: a browser can set no header there."""
         self.warnings: tuple[str, ...] = ()
-        """Warnings about the parts of the request that have no effect; see `ignored`."""
+        """Warnings about the parts of the request that are dropped; see `droppable`."""
 
     # What was asked
 
@@ -241,13 +251,12 @@ class HttpCall(Caller):
             return STALE_READ
         config = self.backend.config
         options = api_request.parse_read_options(self.query, config)
-        self.is_pretty()
         api_request.check_region(self.query, config)
         return options
 
     def is_pretty(self) -> bool:
         """Say whether `?pretty` asks for indented JSON."""
-        return "pretty" in self.query and api_request.read_flag(self.query, "pretty")
+        return api_request.read_flag(self.query, "pretty")
 
     def asks_for_all(self) -> bool:
         """Say whether the request asks for a whole list: no filter, paging or extra fields."""
@@ -270,64 +279,43 @@ class HttpCall(Caller):
             None if permissions.is_management else permissions,
         )
 
-    async def body(self) -> bytes:
-        """Return the body, of at most `body_bytes_max` bytes."""
-        limit = self.backend.config.body_bytes_max
-        return await self.body_within("body_bytes_max", limit)
-
-    async def body_within(self, setting: str, limit: int) -> bytes:
-        """Return the body, of at most `limit` bytes."""
-        self.content = await api_request.read_body(
-            self.request, setting=setting, limit=limit
-        )
-        return self.content
-
     def stand_for(self, digest: bytes) -> None:
         """Use `digest` in place of the body for the idempotency fingerprint."""
         self.content = digest
 
-    async def decoded(self, kind: type[T], check: CountCheck | None = None) -> T:
-        """Return the body, decoded into a struct."""
-        return self.parsed(await self.body(), kind, check)
+    def has_body(self) -> bool:
+        """Say whether the request has a body that is more than white space."""
+        return self.sent is not _NO_BODY
 
-    def parsed(self, body: bytes, kind: type[T], check: CountCheck | None = None) -> T:
-        """Decode a body that was read already, and warn of keys that the struct lacks."""
-        value = api_request.parse_body(body, self.warn)
-        if check is not None and isinstance(value, dict):
-            check(value)
-        sent = to_struct(value, kind)
-        for path in unused_keys(value, kind):
-            self.warn(no_effect("field", path))
-        return sent
+    def decoded(self, kind: type[T], check: CountCheck | None = None) -> T:
+        """Return the body as `kind`, which is the type that the route declares."""
+        if self.sent is _NO_BODY:
+            raise RequestError(EMPTY_BODY)
+        if check is not None and isinstance(self.sent, dict):
+            check(self.sent)
+        return to_struct(self.sent, kind)
+
+    def optional_body(self, kind: type[T]) -> T:
+        """Like `decoded`, but no body counts as `{}`."""
+        return self.decoded(kind) if self.has_body() else kind()
 
     def take_namespace(self, named: str, *, overrides: bool = False) -> None:
         """Use `named`, the namespace in the body, as the request's namespace.
 
-        If the query names another namespace, the query wins unless `overrides` is set, and the
-        caller is warned of the ignored value. The handler must then check the permission in the
-        namespace, because the route's own check ran before the body was read.
+        Another namespace in the query is refused, unless `overrides` is set. The handler must then
+        check the permission in the namespace, because the route's own check ran before the body was
+        read.
         """
         asked = self.query.get("namespace", "")
         if named in {"", asked}:
             return
         if asked and not overrides:
-            self.warn(no_effect("field", "Namespace"))
-            return
+            raise RequestError(TWO_NAMESPACES)
         if named != ALL_NAMESPACES:
             api_request.check_namespace(named)
         if asked:
             self.warn(no_effect("parameter", "namespace"))
         self.query = {**self.query, "namespace": named}
-
-    def lenient_flag(self, name: str, *, default: bool = False) -> bool:
-        """Return a boolean parameter; an invalid value gives a warning and `default`.
-
-        This is for flags that earlier releases ignored, so that no value of them is an error.
-        """
-        value = parse_bool(self.query.get(name, "") or str(default))
-        if value is None:
-            self.warn(f"{no_effect('parameter', name)} unless it is true or false")
-        return default if value is None else value
 
     def warn(self, text: str) -> None:
         """Add a warning to the answer; `text` is one line of ASCII, and quotes no value."""
@@ -506,7 +494,6 @@ class HttpCall(Caller):
             self.reason = api_request.read_reason(headers)
         if self.query:
             api_request.check_region(self.query, self.backend.config)
-            self.is_pretty()
         await self.wait_until_writable()
         if catches_up:
             with self.gate:
@@ -540,10 +527,7 @@ class HttpCall(Caller):
 
     @override
     def idempotency(self) -> IdempotencyKey | None:
-        """Return the idempotency key with the request's fingerprint, or `None` without a key.
-
-        A body that the handler has not read is not part of the fingerprint.
-        """
+        """Return the idempotency key with the request's fingerprint, or `None` without a key."""
         if not self._key:
             return None
         fingerprint = api_request.fingerprint(

@@ -19,12 +19,11 @@ NOT_FOUND: Final = "job source not found"
 BAD_VERSION: Final = "Unable to parse job submission version parameter"
 
 
-async def read_registration(call: HttpCall) -> JobSent:
+def read_registration(call: HttpCall) -> JobSent:
     """Decode a job registration; only one with a job source may exceed `body_bytes_max`."""
     config = call.backend.config
-    body = await call.body_within("batch_body_bytes_max", config.batch_body_bytes_max)
-    sent = call.parsed(body, JobSent, check_counts)
-    if len(body) > config.body_bytes_max and (
+    sent = call.decoded(JobSent, check_counts)
+    if len(call.content) > config.body_bytes_max and (
         sent.submission is None or len(encode(sent.job)) > config.body_bytes_max
     ):
         raise too_large(BODY_LENGTH, "body_bytes_max", config.body_bytes_max)

@@ -1,8 +1,7 @@
 """The steps that every HTTP request passes: origin check, routing, limits, audit and metrics."""
 
 import re
-from collections.abc import Mapping
-from functools import lru_cache
+from functools import cache
 from http import HTTPStatus
 from typing import Final, NamedTuple
 from urllib.parse import unquote
@@ -21,22 +20,15 @@ from nodestate.api.call import (
 )
 from nodestate.api.connections import header_lines
 from nodestate.api.guards import NO_ROUTE, X_REQUEST_ID, Guards
-from nodestate.api.ignored import (
-    EMPTY_BODY_BYTES_MAX,
-    SCHEDULED_ROUTES,
-    UNREAD_BODY,
-    ParameterCheck,
-    warn_of_pause,
-    warning_lines,
-)
 from nodestate.api.origins import OriginCheck
 from nodestate.api.overload.gates import Gate
 from nodestate.api.overload.request_kinds import OTHERS, RequestKind, kind_of, places_of
 from nodestate.api.problems import malformed, no_such_path, wrong_method
 from nodestate.api.replies import EndlessReply, Reply, Sent, UpgradeReply, send
 from nodestate.api.request import REPLAYED, parse_query
-from nodestate.api.route import READS, Route
+from nodestate.api.route import Route
 from nodestate.api.routes import Match, RouteTable
+from nodestate.api.warnings import SCHEDULED_ROUTES, warn_of_pause, warning_lines
 from nodestate.api.web import WebPage
 from nodestate.calls.authorization import authorize
 from nodestate.calls.options import NO_QUERY, Query
@@ -72,15 +64,13 @@ _STATUS_LABELS: Final = {status.value: str(status.value) for status in HTTPStatu
 class Target(NamedTuple):
     """A request target, split into path and query, and the resource that it names.
 
-    `query` is `None` if it has too many parameters. `quiet_route` is a route on which the query is
-    known to cause no warning, so that the parameters need no check there.
+    `query` is `None` if it has too many parameters.
     """
 
     path: str
     query_text: str
     place: Match
     query: Query | None = NO_QUERY
-    quiet_route: Route | None = None
 
     @property
     def may_wait(self) -> bool:
@@ -88,11 +78,10 @@ class Target(NamedTuple):
         return "index=" in text or ("since=" in text and "wait=" in text)
 
 
-@lru_cache(maxsize=1)
-def _routing(region: str) -> tuple[RouteTable, Mapping[str, ParameterCheck]]:
-    """Return the route table and each route's `ParameterCheck`, shared by a process's servers."""
-    table = RouteTable()
-    return table, {one.name: ParameterCheck(one, region) for one in table.routes}
+@cache
+def _route_table() -> RouteTable:
+    """Return the route table, which a process's servers share."""
+    return RouteTable()
 
 
 class Middleware:
@@ -100,7 +89,7 @@ class Middleware:
 
     def __init__(self, backend: HttpBackend) -> None:
         self._backend = backend
-        self._routes, self._parameter_checks = _routing(backend.config.region)
+        self._routes = _route_table()
         self._gates: dict[RequestKind, Gate] = {}
         self._guards = Guards(backend)
         self._page = WebPage(backend)
@@ -177,16 +166,17 @@ class Middleware:
         return call, self._origins.problem_with(request)
 
     async def _serve(self, call: HttpCall, route: Route, target: Target) -> Reply:
-        """Check the query, run the route, and add the cluster's id if the caller asks for it."""
+        """Run the route, and add the cluster's id if the caller asks for it."""
         admin = self._backend.admin
         headers = call.request.headers
         index_of = headers.get(INDEX_CLUSTER_HEADER)
-        if call.query and index_of and index_of not in {"*", admin.cluster_id}:
+        if (
+            index_of
+            and "index" in call.query
+            and index_of not in {"*", admin.cluster_id}
+        ):
             # Another cluster's index means nothing here, so the query must not block.
             call.query = {**call.query, "index": "0"}
-        if target.query_text and route is not target.quiet_route:
-            check = self._parameter_checks[route.name]
-            call.warnings = tuple(check.warnings(call.query, target.query_text))
         try:
             reply = await self._answer(call, route)
         finally:
@@ -285,14 +275,9 @@ class Middleware:
         is_long = len(request.raw_path) > KEPT_TARGET_LENGTH_MAX
         if is_long or place.resource is None or query.keys() & {"index", "since"}:
             return Target(path, query_text, place, query)
-        route = place.resource.by_method.get(request.method) if query_text else None
-        if route and any(
-            self._parameter_checks[route.name].warnings(query, query_text)
-        ):
-            route = None
         if len(self._targets) >= KEPT_TARGETS_MAX:
             self._targets.clear()
-        target = Target(path, query_text, place, query, route)
+        target = Target(path, query_text, place, query)
         self._targets[request.raw_path] = target
         return target
 
@@ -357,11 +342,6 @@ class Middleware:
         except Exception as error:  # noqa: BLE001  one request must not end the server
             self._log_defect(call.request, route, error)
             return self._problem(INTERNAL, is_write=route.is_write)
-        if route.methods is not READS and not call.content:
-            # A body in chunks announces no length.
-            length = call.request.content_length or call.request.content.total_bytes
-            if length > EMPTY_BODY_BYTES_MAX:
-                call.warn(UNREAD_BODY)
         if route.name in SCHEDULED_ROUTES:
             warn_of_pause(call)
         if call.warnings:

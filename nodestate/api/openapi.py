@@ -50,7 +50,7 @@ from nodestate.wire.work import AllocationStub, FullAllocation, TaskStateShown
 
 # JSON Schemas. A record has one schema for requests and another for responses. Responses have every
 # field except opt-in ones, and may gain fields in a later release; `_allow_partial_entries` has the
-# exceptions. Requests may omit any field or set it to `null`, and unknown fields are ignored.
+# exceptions. Requests may omit any field or set it to `null`.
 
 REFERENCE: Final = "#/components/schemas/"
 RECEIVED: Final = "Sent"

@@ -1,12 +1,11 @@
 """Parses parameters, headers and bodies, with Nomad's order of checks and error texts."""
 
 import asyncio
-import json
 import re
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from hashlib import sha256
-from typing import Any, Final, NoReturn
+from typing import Any, Final
 from urllib.parse import unquote_plus, unquote_to_bytes
 
 import msgspec
@@ -14,7 +13,6 @@ from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 from multidict import CIMultiDictProxy, istr
 
-from nodestate.api.problems import EMPTY_BODY
 from nodestate.api.replies import waits_to_be_asked
 from nodestate.calls.options import (
     ALL_NAMESPACES,
@@ -32,8 +30,8 @@ from nodestate.model.decoding import misfit_text
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.job import DEFAULT_NAMESPACE
 from nodestate.model.namespace import NAMESPACE_PATTERN
-from nodestate.model.text import SHOWN_MAX, excerpt, parse_bool, parse_duration_ns
-from nodestate.texts import BYTE_ORDER_MARK, is_utf16, json_misfit
+from nodestate.model.text import excerpt, parse_bool, parse_duration_ns
+from nodestate.texts import BYTE_ORDER_MARK, is_utf16, place_of
 from nodestate.wire.nodes import INDEX_CLUSTER_HEADER, REASON_CHARACTERS_MAX
 
 # Query parameters: split, decoded, and validated in the same order as in Nomad.
@@ -41,6 +39,7 @@ from nodestate.wire.nodes import INDEX_CLUSTER_HEADER, REASON_CHARACTERS_MAX
 INVALID_WAIT: Final = "Invalid wait time"
 INVALID_INDEX: Final = "Invalid index"
 INVALID_CAS: Final = "Error parsing cas value: expected an index"
+NO_SWITCH: Final = "Expect `true` or `false` for `{name}` query string parameter"
 ONE_NAMESPACE: Final = "namespace must be one, only lists take *"
 INDEX_MAX: Final = (1 << 64) - 1
 
@@ -58,24 +57,29 @@ def bare_read(config: ServerConfig) -> ReadOptions:
 
 
 def parse_query(text: str) -> Query:
-    """Parse a query string; a repeated name keeps its first value, and bad pairs are dropped."""
+    """Parse a query string; a repeated name keeps its first value.
+
+    `request_check` refuses the pairs that are left out here.
+    """
     found: dict[str, str] = {}
-    for pair in text.split("&"):
-        # Go drops pairs that it cannot decode, and those with a semicolon.
-        if not pair or ";" in pair or _BROKEN_PERCENT.search(pair):
-            continue
-        name, _, value = pair.partition("=")
-        found.setdefault(_decoded(name), _decoded(value))
+    for part in text.split("&"):
+        if pair := pair_of(part):
+            found.setdefault(*pair)
     return found
 
 
 def values_of(query_text: str, name: str) -> tuple[str, ...]:
     """Return all values of a repeated parameter, in order."""
-    return tuple(
-        parsed[name]
-        for pair in query_text.split("&")
-        if name in (parsed := parse_query(pair))
-    )
+    pairs = filter(None, map(pair_of, query_text.split("&")))
+    return tuple(value for key, value in pairs if key == name)
+
+
+def pair_of(text: str) -> tuple[str, str] | None:
+    """Decode `name=value`; `None` if it is empty, or has a `;` or a stray `%`, as in Go."""
+    if not text or ";" in text or _BROKEN_PERCENT.search(text):
+        return None
+    name, _, value = text.partition("=")
+    return _decoded(name), _decoded(value)
 
 
 def _decoded(text: str) -> str:
@@ -83,32 +87,13 @@ def _decoded(text: str) -> str:
 
 
 def read_flag(query: Query, name: str) -> bool:
-    """Return whether a flag is on: present and empty, or true."""
+    """Say whether a flag is on; `request_check` has refused a bare flag that needs a value."""
     text = query.get(name)
     if text is None:
         return False
     value = True if text == "" else parse_bool(text)
     if value is None:
-        raise RequestError(
-            f"Expect `true` or `false` for `{name}` query string parameter"
-        )
-    return value
-
-
-NO_BOOL: Final = 'Failed to parse value of "{name}" ({text}) as a bool'
-
-
-def read_word_flag(
-    query: Query, name: str, refusal: str = f"{NO_BOOL}: expected true or false"
-) -> bool:
-    """Return a boolean parameter for which an empty value means false.
-
-    `refusal` is the error text for an invalid value; the default is the text for job endpoints.
-    """
-    text = query.get(name, "")
-    value = parse_bool(text) if text else False
-    if value is None:
-        raise RequestError(refusal.format(name=name, text=text[:SHOWN_MAX]))
+        raise RequestError(NO_SWITCH.format(name=name))
     return value
 
 
@@ -196,38 +181,26 @@ def parse_index(text: str) -> int:
     return int(digits)
 
 
-# Request bodies: read within limits, and parsed as leniently as Go does.
+# Request bodies: read within limits, and parsed as exactly one JSON value in valid Unicode.
 #
-# The last value of a repeated key counts, and anything after the first JSON value is
-# ignored, with a warning. `model.decoding` turns the parsed value into a struct.
+# Of a key that is repeated exactly, the last value counts, since the decoder does not show the
+# others. `model.decoding` turns the parsed value into a struct.
 
 BODY_S_MAX: Final = 10.0
 """How long a body may take to arrive; for a streamed upload, each piece."""
 BODY_LENGTH: Final = "the length of the body in bytes"
-DIGITS_MAX: Final = 20
-"""The maximum number of characters of an integer, with its sign. Longer integers never fit 64 bits,
-and are slow to parse."""
 
 PARTS_MAX: Final = 250_000
 """About how many JSON values a body may have, since parsing blocks the event loop. In the largest
 batch of registrations, this allows 500 values for each node."""
 
-NOT_UTF8: Final = "the body has bytes that are not UTF-8: they were read as U+FFFD"
-LONE_SURROGATE: Final = "the body has the escape of a lone surrogate, which UTF-8 lacks: it was read as U+FFFD"
-UNREAD_REST: Final = "the body goes on after its JSON value: the rest was ignored"
-SECOND_OBJECT: Final = (
-    "the body has a second object after its JSON value: only the first was read"
-)
-
 _CONTENT_ENCODING: Final = istr("Content-Encoding")
 _READ_AHEAD: Final = web.RequestKey("read_ahead", bytes)
 _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 _BEFORE_VALUE: Final = b",{["
-_WHITE_SPACE: Final = " \t\n\r"
-_NEXT_OBJECT: Final = re.compile(f"[{_WHITE_SPACE},{BYTE_ORDER_MARK}]*[{{]")
-"""Matches the start of a second object. Objects that were joined by hand have commas between them,
-and concatenated files may have byte-order marks."""
-_SURROGATES: Final = re.compile("[\ud800-\udfff]")
+_BYTE_ORDER_MARK: Final = BYTE_ORDER_MARK.encode()
+_JSON: Final = msgspec.json.Decoder()
+_FAULT: Final = re.compile(r"JSON is malformed: (.*) \(byte ([0-9]+)\)")
 
 
 # Reading
@@ -352,19 +325,15 @@ async def _read_piece(request: web.BaseRequest) -> bytes:
 # Parsing
 
 
-def parse_body(body: bytes, warn: Callable[[str], None] = lambda _: None) -> Any:
-    """Parse a JSON body; `RequestError` if it is malformed.
-
-    `warn` is called for each part that is replaced or ignored, with a text that quotes nothing from
-    the body.
-    """
+def parse_body(body: bytes) -> Any:
+    """Parse a JSON body, which may begin with a byte-order mark; `RequestError` if it is bad."""
     if len(body) > PARTS_MAX and _has_too_many_values(body):
         raise too_large("the number of values in the body", "PARTS_MAX", PARTS_MAX)
+    body = body.removeprefix(_BYTE_ORDER_MARK)
     try:
-        return _STRICT.decode(body)
-    except (msgspec.DecodeError, RecursionError, ValueError):
-        # The lenient parser accepts what Go's does, or says where the body is wrong.
-        return _parse_leniently(body, warn)
+        return _JSON.decode(body)
+    except (msgspec.DecodeError, RecursionError, UnicodeError) as error:
+        raise RequestError(_why_malformed(body, error)) from None
 
 
 def _has_too_many_values(body: bytes) -> bool:
@@ -378,69 +347,22 @@ def _has_too_many_values(body: bytes) -> bool:
     return sum(map(outside_strings.count, _BEFORE_VALUE)) > PARTS_MAX
 
 
-def _parse_leniently(body: bytes, warn: Callable[[str], None]) -> Any:
+def _why_malformed(body: bytes, error: Exception) -> str:
+    """Return the text for the decoder's error. It quotes nothing: the body may have secrets."""
     if is_utf16(body):
-        raise _misfit("", "UTF-16", "JSON in UTF-8")
-    try:
-        text = body.decode()
-    except UnicodeDecodeError:
-        warn(NOT_UTF8)
-        text = body.decode(errors="replace")
-    text = text.removeprefix(BYTE_ORDER_MARK)
-    start = len(text) - len(text.lstrip(_WHITE_SPACE))
-    if start == len(text):
-        raise RequestError(EMPTY_BODY)
-    try:
-        scanned, end = _SCANNER.raw_decode(text, start)
-        value = _without_surrogates(scanned)
-        if value != scanned:
-            warn(LONE_SURROGATE)
-    except json.JSONDecodeError as error:
-        raise _misfit(*json_misfit(error)) from None
-    except RecursionError:
-        raise _misfit("", "lists and objects nested too deeply", "fewer") from None
-    except ValueError:
-        raise _misfit("", "a word such as NaN", "a number") from None
-    if _NEXT_OBJECT.match(text, end):
-        warn(SECOND_OBJECT)
-    elif text[end:].strip(_WHITE_SPACE):
-        warn(UNREAD_REST)
-    return value
-
-
-def _refuse_constant(_: str) -> NoReturn:
-    raise ValueError("NaN and Infinity are no JSON")
-
-
-def _parse_integer(digits: str) -> int | float:
-    """Parse an integer; one that is too long becomes a float, as its field may be ignored."""
-    return int(digits) if len(digits) <= DIGITS_MAX else float(digits)
-
-
-def _without_surrogates(value: Any) -> Any:
-    """Replace lone surrogates, which JSON escapes can produce and UTF-8 cannot encode."""
-    match value:
-        case str():
-            return value if value.isascii() else _SURROGATES.sub("\ufffd", value)
-        case dict():
-            return {
-                _without_surrogates(key): _without_surrogates(part)
-                for key, part in value.items()
-            }
-        case list():
-            return [_without_surrogates(part) for part in value]
-        case _:
-            return value
-
-
-_STRICT: Final = msgspec.json.Decoder()
-_SCANNER: Final = json.JSONDecoder(
-    parse_int=_parse_integer, parse_constant=_refuse_constant
-)
-
-
-def _misfit(where: str, found: str, expected: str) -> RequestError:
-    return RequestError(misfit_text(where, found, expected))
+        return misfit_text("", "UTF-16", "JSON in UTF-8")
+    if isinstance(error, UnicodeError):
+        return misfit_text("", "bytes that are not UTF-8", "JSON in UTF-8")
+    if isinstance(error, RecursionError):
+        return misfit_text("", "lists and objects nested too deeply", "fewer")
+    fault = _FAULT.match(str(error))
+    if fault is None:
+        return f"request body is not one JSON value: {str(error).lower()}"
+    before = body[: int(fault[2])].decode(errors="replace")
+    return (
+        f"request body is not one JSON value: {fault[1]}"
+        f" near {place_of(before, len(before))}"
+    )
 
 
 # Idempotency keys: a write that is repeated with the same key is applied once.

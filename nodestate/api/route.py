@@ -12,8 +12,10 @@ import msgspec
 
 from nodestate.api.call import HttpCall
 from nodestate.api.replies import Reply
+from nodestate.api.request import NO_SWITCH
 from nodestate.calls.audit import Audit
 from nodestate.calls.permissions import NODE_SECRET, Need
+from nodestate.errors import RequestError
 from nodestate.query.paging import PER_PAGE_MAX
 
 Schema = dict[str, Any]
@@ -50,16 +52,27 @@ WRITES: Final = ("POST", "PUT")
 PUTS: Final = ("PUT",)
 """The methods of the few write routes on which Nomad accepts PUT but not POST."""
 DELETES: Final = ("DELETE",)
+NO_BOOL: Final = 'Failed to parse value of "{name}" ({text}) as a bool'
+BATCH_LIMIT: Final = "batch_body_bytes_max"
 
 
 class Parameter(msgspec.Struct, frozen=True):
-    """A query parameter of a route. The module `ignored` warns of undeclared parameters."""
+    """A query parameter of a route; `request_check` refuses those that a route does not declare."""
 
     name: str
     description: str
     schema: Schema = msgspec.field(default_factory=TEXT.copy)
     is_required: bool = False
     is_repeatable: bool = False
+    is_true_if_bare: bool = False
+    refusal: str = f"{NO_BOOL}: expected true or false"
+    """The error for a flag that is neither true nor false. Nomad has several texts."""
+
+    @property
+    def needs_value(self) -> bool:
+        """Say whether an empty value is refused. An empty text stands for the default."""
+        is_text = self.schema["type"] == "string" and "format" not in self.schema
+        return not (is_text or self.is_true_if_bare)
 
 
 class Header(msgspec.Struct, frozen=True):
@@ -76,7 +89,9 @@ class Header(msgspec.Struct, frozen=True):
 class Operation(msgspec.Struct, frozen=True, kw_only=True):
     """A route's request and response, for OpenAPI.
 
-    - `body`: the JSON type, `FILE` for bytes, or `None` if the body is ignored.
+    - `body`: the JSON type, `FILE` for bytes, or `None` if the route takes no body.
+    - `body_limit`: the setting that limits the body's length.
+    - `explain_bad_body`: returns the error to answer with, for a body that the check refuses.
     - `example`: a body that succeeds.
     - `answer`: the JSON type or a tuple of alternatives, `NOTHING` for an empty body,
       `FILE` for bytes, `NO_CONTENT` for a 204, `NEVER` if there is no 200.
@@ -91,6 +106,8 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
     parameters: tuple[Parameter, ...] = ()
     body: Any = None
     is_body_required: bool = True
+    body_limit: str = "body_bytes_max"
+    explain_bad_body: Callable[[HttpCall, RequestError], Exception] | None = None
     example: dict[str, Any] | None = None
     answer: Any
     answer_headers: tuple[Header, ...] = ()
@@ -170,11 +187,17 @@ NEVER: Final = _Mark()
 DURATION: Final = r"^[-+]?(0|(([0-9]+(\.[0-9]*)?|\.[0-9]+)(ns|us|µs|ms|s|m|h))+)$"
 
 
-def flag(name: str, description: str) -> Parameter:
-    return Parameter(name, description, BOOLEAN)
+def flag(name: str, description: str, **more: Any) -> Parameter:
+    """Declare a flag that needs a value, such as `?purge=true`."""
+    return Parameter(name, description, BOOLEAN, **more)
 
 
-PRETTY: Final = flag("pretty", "Indent the answer.")
+def switch(name: str, description: str) -> Parameter:
+    """Declare a flag that is also true without a value, such as `?stale`."""
+    return flag(name, description, is_true_if_bare=True, refusal=NO_SWITCH)
+
+
+PRETTY: Final = switch("pretty", "Indent the answer.")
 REGION: Final = Parameter("region", "The region; must be the servers' own.")
 BLOCKING: Final = (
     Parameter(
@@ -188,14 +211,14 @@ BLOCKING: Final = (
         {**TEXT, "pattern": DURATION},
     ),
 )
-CONSISTENT: Final = flag(
+CONSISTENT: Final = switch(
     "consistent",
     "True by default. With false, the answer may briefly lack a write that another server "
     "acknowledged.",
 )
 READING: Final = (
     *BLOCKING,
-    flag(
+    switch(
         "stale",
         "Answer without a leader, never from before what this server has served.",
     ),
@@ -226,7 +249,7 @@ LISTING: Final = (
         integer(minimum=0, maximum=PER_PAGE_MAX),
     ),
     Parameter("next_token", "The previous page's `X-Nomad-NextToken`."),
-    flag("reverse", "List in reverse order."),
+    switch("reverse", "List in reverse order."),
 )
 
 
@@ -307,6 +330,7 @@ def write_of(
     *parameters: Parameter,
     body: Any = None,
     is_body_required: bool = True,
+    body_limit: str = "body_bytes_max",
     example: dict[str, Any] | None = None,
     errors: tuple[int, ...] = (),
 ) -> Operation:
@@ -317,6 +341,7 @@ def write_of(
         parameters=(*WRITING, *parameters),
         body=body,
         is_body_required=is_body_required,
+        body_limit=body_limit,
         example=example,
         answer=answer,
         answer_headers=OF_WRITE,

@@ -52,6 +52,7 @@ from nodestate.api.overload.strangers import with_stranger_limits
 from nodestate.api.past import with_past
 from nodestate.api.replies import Reply
 from nodestate.api.request import DOUBLED_SLASHES
+from nodestate.api.request_check import with_check
 from nodestate.api.route import (
     ID,
     LAST_SEGMENTS,
@@ -125,7 +126,7 @@ _DECLARED: Final = (
     ),
 )
 ROUTES: Final[tuple[Route, ...]] = tuple(
-    with_stranger_limits(with_past(one)) for one in _DECLARED
+    with_stranger_limits(with_check(with_past(one))) for one in _DECLARED
 )
 
 

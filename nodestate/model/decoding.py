@@ -1,21 +1,20 @@
-"""Converts parsed JSON into structs as leniently as Go does.
+"""Converts parsed JSON into structs.
 
-Keys match exactly, or else in any case; the last match wins, and unknown keys are ignored
-(`unused_keys` names them). `null` is the same as an omitted field. Any other mismatch is an
-error that gives the path, the type that was found and the expected one, but never the value.
+As in Go, keys match in any case, and `null` is the same as an omitted field. Unknown keys are
+skipped: `api.request_check` judges those. A field in two spellings is an error, and so is any other
+mismatch. An error gives the path, the type that was found and the expected one, but never the value.
 
 `to_struct` converts a body in one pass, which heartbeats and registrations need for their speed.
 `respelled` reads only the keys: a job gets its defaults before it is converted.
 """
 
-import difflib
 import json
 import math
 import re
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from functools import cache, partial
 from types import NoneType
-from typing import Any, ClassVar, Final, NamedTuple, TypeVar, get_origin
+from typing import Any, Final, NamedTuple, TypeVar, get_origin
 
 import msgspec
 from msgspec import inspect
@@ -23,7 +22,6 @@ from msgspec import inspect
 from nodestate.errors import RequestError
 from nodestate.model.encoding import from_json_value
 from nodestate.model.fields import fields_of, types_in
-from nodestate.model.node import Record
 from nodestate.model.text import IN_NANOSECONDS, Timestamp
 
 INTEGER_MAX: Final = (1 << 63) - 1
@@ -33,31 +31,12 @@ NESTING_MAX: Final = 64
 WHERE_CHARACTERS_MAX: Final = 200
 UNKNOWN_KEYS_MAX: Final = 64
 KEY_CHARACTERS_MAX: Final = 64
-MISSPELT: Final = 0.75
-"""Similarity, from 0 to 1, from which a key counts as a misspelling: `Nmae` for `Name`."""
-PASSED_KEYS: Final = frozenset({"region", "namespace", "authtoken"})
-"""Keys that Nomad's own tools add to every body."""
-SERVER_KEYS: Final = frozenset(
-    {"createindex", "modifyindex", "createtime", "hash", "rulesjson"}
-)
-"""Keys that servers set, and that clients send back with a record that they have read."""
 
 _DURATION: Final = re.compile(r"-?(?:[0-9.]{1,20}(?:ns|us|ms|s|m|h|d)){1,6}")
 
 T = TypeVar("T", bound=msgspec.Struct)
 
 _Fit = Callable[[Any], Any]
-
-
-class StrictBody(Record, frozen=True, kw_only=True):
-    """A body that people also write by hand, so a misspelt key is refused.
-
-    If `decisive_key` is missing from the body, every unknown key is refused. Earlier releases
-    ignored the `lenient_keys`, so a misspelling or a wrong type of those is skipped, not refused.
-    """
-
-    decisive_key: ClassVar[str] = ""
-    lenient_keys: ClassVar[tuple[str, ...]] = ()
 
 
 def to_struct(value: Any, kind: type[T], where: str = "") -> T:
@@ -74,29 +53,6 @@ def to_struct(value: Any, kind: type[T], where: str = "") -> T:
             misfit_text(misfit.where(), misfit.found, misfit.expected)
         ) from None
     return fitted
-
-
-def unused_keys(value: Any, kind: type[msgspec.Struct]) -> list[str]:
-    """Return the paths of keys that `to_struct` has skipped, unless their value is zero or empty.
-
-    A nested object is searched only if it is a `StrictBody`, because agents send whole records.
-    """
-    paths: list[str] = []
-    known = keys_of(kind)
-    for written, part in (value or {}).items():
-        key = known.get(written.lower())
-        if key is None:
-            if part and written.lower() not in SERVER_KEYS:
-                paths.append(written)
-        elif key.name in getattr(kind, "lenient_keys", ()):
-            if part and to_struct({written: part}, kind) == kind():
-                paths.append(written)
-        elif key.record and issubclass(key.record, StrictBody):
-            for each in part if isinstance(part, list) else (part,):
-                paths += (f"{written}.{path}" for path in unused_keys(each, key.record))
-        if len(paths) >= UNKNOWN_KEYS_MAX:
-            break
-    return paths[:UNKNOWN_KEYS_MAX]
 
 
 def misfit_text(where: str, found: str, expected: str) -> str:
@@ -271,18 +227,22 @@ def _plan_struct(info: inspect.StructType) -> _Fit:
         key, is_nullable = one.encode_name, isinstance(one.type, inspect.UnionType)
         by_key[key] = one.name, key, _plan_for(one.type), is_nullable
     by_lower = {key.lower(): by_key[key] for key in reversed(by_key)}
-    lenient_keys = getattr(cls, "lenient_keys", ())
 
     def fit_object(value: Any) -> Any:
         if not isinstance(value, dict):
             raise _unfit(value, "an object")
         found: dict[str, Any] = {}
-        has_unknown = False
+        respelt: set[str] | None = None
         for key, part in value.items():
-            field = by_key.get(key) or by_lower.get(key.lower())
+            field = by_key.get(key)
             if field is None:
-                has_unknown = True
-                continue
+                field = by_lower.get(key.lower())
+                if field is None:
+                    continue
+                respelt = respelt or set()
+                if field[1] in value or field[1] in respelt:
+                    raise MisfitError(f"{field[1]} in two spellings", "one")
+                respelt.add(field[1])
             name, step, fit_part, is_nullable = field
             if part is None:
                 if is_nullable:
@@ -291,38 +251,11 @@ def _plan_struct(info: inspect.StructType) -> _Fit:
             try:
                 found[name] = fit_part(part)
             except MisfitError as misfit:
-                if step not in lenient_keys:
-                    misfit.path.append(step)
-                    raise
-        if has_unknown and issubclass(cls, StrictBody):
-            _refuse_misspelt(value, cls)
+                misfit.path.append(step)
+                raise
         return cls(**found)
 
     return fit_object
-
-
-def _refuse_misspelt(sent: Mapping[str, Any], kind: type[StrictBody]) -> None:
-    """Refuse an unknown key that resembles a missing one.
-
-    Other unknown keys come from other tools and versions, and are ignored. But if the
-    decisive key is missing, every unknown key is refused: it may be meant as that key.
-    """
-    known, given = keys_of(kind), {key.lower() for key in (*sent, *kind.lenient_keys)}
-    missing = {lower: key.name for lower, key in known.items() if lower not in given}
-    unknown = [key for key in sent if key.lower() not in known]
-    if len(unknown) > UNKNOWN_KEYS_MAX:
-        expected = f"at most {UNKNOWN_KEYS_MAX} (UNKNOWN_KEYS_MAX)"
-        raise MisfitError("too many unknown fields", expected)
-    for key in unknown:
-        lower = key.lower()[:KEY_CHARACTERS_MAX]
-        if lower in PASSED_KEYS:
-            continue
-        similar = difflib.get_close_matches(lower, missing, n=1, cutoff=MISSPELT)
-        if similar or kind.decisive_key.lower() in missing:
-            meant = missing[similar[0]] if similar else kind.decisive_key
-            # `meant` has no quotes: `nodestate test` masks from the first quote to the last.
-            found = f"an unknown field {json.dumps(key[:KEY_CHARACTERS_MAX])}"
-            raise MisfitError(found, meant)
 
 
 def _plan_map(info: inspect.DictType) -> _Fit:

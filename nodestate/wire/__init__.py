@@ -9,7 +9,8 @@ as they are (`Node`, `Job`, `Evaluation`, policies, roles) are in `nodestate.mod
 - A client ignores unknown keys, and missing keys have defaults: the servers may be older or
   newer than the client.
 - The class of a request body usually has the suffix `Sent`, and all of its fields are optional.
-  A `model.decoding.StrictBody` body is refused if it has a misspelt key.
+  A body without its `decisive_key` means something else, so it may have no unknown key at all,
+  not even an empty one.
 - The first sentence of a class's docstring is published in the OpenAPI document. So are the
   docstrings of the fields in `nodes`; `api.field_texts` says which records share them.
 

@@ -5,18 +5,17 @@ from typing import Any, ClassVar
 import msgspec
 from typing_extensions import override
 
-from nodestate.model.decoding import StrictBody
 from nodestate.model.node import Record
 from nodestate.model.text import NO_TIME, Timestamp
 
 
-class BootstrapSent(StrictBody, frozen=True, kw_only=True):
+class BootstrapSent(Record, frozen=True, kw_only=True):
     """An ACL bootstrap, optionally with the secret for the first token."""
 
     bootstrap_secret: str = ""
 
 
-class JobACLSent(StrictBody, frozen=True, kw_only=True):
+class JobACLSent(Record, frozen=True, kw_only=True):
     """The tasks that get a policy: those of a namespace, a job, a group, or one task."""
 
     namespace: str = ""
@@ -25,7 +24,7 @@ class JobACLSent(StrictBody, frozen=True, kw_only=True):
     task: str = ""
 
 
-class PolicySent(StrictBody, frozen=True, kw_only=True):
+class PolicySent(Record, frozen=True, kw_only=True):
     """An ACL policy to create or update."""
 
     decisive_key: ClassVar[str] = "Rules"
@@ -36,14 +35,14 @@ class PolicySent(StrictBody, frozen=True, kw_only=True):
     job_acl: JobACLSent | None = msgspec.field(name="JobACL", default=None)
 
 
-class RoleLinkSent(StrictBody, frozen=True, kw_only=True):
+class RoleLinkSent(Record, frozen=True, kw_only=True):
     """A role, named by `ID` or `Name`."""
 
     id: str = ""
     name: str = ""
 
 
-class TokenSent(StrictBody, frozen=True, kw_only=True):
+class TokenSent(Record, frozen=True, kw_only=True):
     """An ACL token to create, or to update if `AccessorID` is given."""
 
     accessor_id: str = ""
@@ -78,19 +77,19 @@ class OneTimeTokenAnswer(Record, frozen=True, kw_only=True):
     one_time_token: OneTimeTokenShown
 
 
-class ExchangeSent(StrictBody, frozen=True, kw_only=True):
+class ExchangeSent(Record, frozen=True, kw_only=True):
     """The secret of a one-time token."""
 
     one_time_secret_id: str = ""
 
 
-class PolicyLinkSent(StrictBody, frozen=True, kw_only=True):
+class PolicyLinkSent(Record, frozen=True, kw_only=True):
     """A policy, named by `Name`."""
 
     name: str = ""
 
 
-class RoleSent(StrictBody, frozen=True, kw_only=True):
+class RoleSent(Record, frozen=True, kw_only=True):
     """An ACL role to create, or to update if `ID` is given."""
 
     id: str = ""

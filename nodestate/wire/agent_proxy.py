@@ -1,11 +1,10 @@
 """Bodies that a server passes on to the agent of a node, and the agent's answers."""
 
 from collections.abc import Iterable, Mapping
-from typing import Any, ClassVar, Final, Self
+from typing import Any, Final, Self
 
 import msgspec
 
-from nodestate.model.decoding import StrictBody
 from nodestate.model.node import Record
 from nodestate.model.text import NO_TIME, Timestamp
 
@@ -15,24 +14,22 @@ SOCKET_MESSAGE_BYTES_MAX: Final = 256 << 10
 """The size limit of a message on the WebSocket between nodestate's own agent and a server."""
 
 
-class RestartSent(StrictBody, frozen=True, kw_only=True):
+class RestartSent(Record, frozen=True, kw_only=True):
     """The task to restart; by default all running tasks, with `AllTasks` every task."""
 
     task_name: str = ""
     all_tasks: bool = False
 
 
-class SignalSent(StrictBody, frozen=True, kw_only=True):
+class SignalSent(Record, frozen=True, kw_only=True):
     """The signal to send (by default SIGKILL), and the task (by default all tasks)."""
 
     task: str = ""
     signal: str = ""
 
 
-class MetadataSent(StrictBody, frozen=True, kw_only=True):
+class MetadataSent(Record, frozen=True, kw_only=True):
     """Node metadata to set, as an object of strings; null removes a key."""
-
-    lenient_keys: ClassVar[tuple[str, ...]] = ("Reason",)
 
     node_id: str = ""
     meta: Any = None

@@ -4,7 +4,6 @@ from typing import ClassVar
 
 import msgspec
 
-from nodestate.model.decoding import StrictBody
 from nodestate.model.deployment import Deployment, ScalingEvent
 from nodestate.model.job import Opaque
 from nodestate.model.node import Record
@@ -36,7 +35,7 @@ class DeploymentProgress(Record, frozen=True, kw_only=True):
     waits_for: tuple[GroupWaiting, ...] = ()
 
 
-class DeploymentSent(StrictBody, frozen=True, kw_only=True):
+class DeploymentSent(Record, frozen=True, kw_only=True):
     """A change of a deployment; `DeploymentID` repeats the id in the path."""
 
     deployment_id: str = ""
@@ -66,7 +65,7 @@ class HealthSent(DeploymentSent, frozen=True, kw_only=True):
     )
 
 
-class RevertSent(StrictBody, frozen=True, kw_only=True):
+class RevertSent(Record, frozen=True, kw_only=True):
     """The required `JobVersion` to revert to, and optionally the expected current version."""
 
     decisive_key: ClassVar[str] = "JobVersion"
@@ -77,7 +76,7 @@ class RevertSent(StrictBody, frozen=True, kw_only=True):
     namespace: str = ""
 
 
-class StabilitySent(StrictBody, frozen=True, kw_only=True):
+class StabilitySent(Record, frozen=True, kw_only=True):
     """The required `JobVersion` to mark as stable or unstable."""
 
     decisive_key: ClassVar[str] = "JobVersion"
@@ -94,7 +93,7 @@ class StabilityWritten(Record, frozen=True, kw_only=True):
     index: int = 0
 
 
-class ScaleSent(StrictBody, frozen=True, kw_only=True):
+class ScaleSent(Record, frozen=True, kw_only=True):
     """A new count for the task group in `Target`; without `Count`, only an event is recorded."""
 
     count: int | None = None

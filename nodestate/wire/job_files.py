@@ -2,10 +2,10 @@
 
 import msgspec
 
-from nodestate.model.decoding import StrictBody
+from nodestate.model.node import Record
 
 
-class ParseSent(StrictBody, frozen=True, kw_only=True):
+class ParseSent(Record, frozen=True, kw_only=True):
     """A job file in HCL to parse, with the text of a variable file and values as from `-var`."""
 
     job_hcl: str = msgspec.field(name="JobHCL", default="")

@@ -5,7 +5,6 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Protocol
 import msgspec
 from typing_extensions import override
 
-from nodestate.model.decoding import StrictBody
 from nodestate.model.node import (
     Condition,
     DrainStrategy,
@@ -246,7 +245,7 @@ class PoolShown(Record, frozen=True, kw_only=True):
     hash: bytes | None = None
 
 
-class DrainSpec(StrictBody, frozen=True, kw_only=True):
+class DrainSpec(Record, frozen=True, kw_only=True):
     """How to drain; `Deadline` is in ns: 0 for no deadline, negative to force at once."""
 
     deadline: int = 0
@@ -288,7 +287,7 @@ class DrainSpec(StrictBody, frozen=True, kw_only=True):
         ) -> None: ...
 
 
-class DrainSent(StrictBody, frozen=True, kw_only=True):
+class DrainSent(Record, frozen=True, kw_only=True):
     """A drain to start or change; without `DrainSpec` the drain is cancelled."""
 
     decisive_key: ClassVar[str] = "DrainSpec"
@@ -305,7 +304,7 @@ class DrainSent(StrictBody, frozen=True, kw_only=True):
     """Why, for the node's events and the history; replaces `X-Nodestate-Reason`."""
 
 
-class HoldSent(StrictBody, frozen=True, kw_only=True):
+class HoldSent(Record, frozen=True, kw_only=True):
     """A hold, which keeps a node ineligible; `Until` ends it, and `Drain` also drains the node."""
 
     reason: str = ""
@@ -333,7 +332,7 @@ class ShutdownProgress(Record, frozen=True, kw_only=True):
     should_wait: bool = False
 
 
-class ConditionSent(StrictBody, frozen=True, kw_only=True):
+class ConditionSent(Record, frozen=True, kw_only=True):
     """A report of a condition; `Healthy` is required, and `TTL` is a life time in ns."""
 
     healthy: bool | None = None
@@ -349,7 +348,7 @@ class PurgeSent(Record, frozen=True, kw_only=True):
     """Why, for the history; replaces `X-Nodestate-Reason`."""
 
 
-class GiveUpSent(StrictBody, frozen=True, kw_only=True):
+class GiveUpSent(Record, frozen=True, kw_only=True):
     """The silent nodes to stop waiting for; if the request names none, all that are in doubt."""
 
     decisive_key: ClassVar[str] = "NodeIDs"
@@ -364,7 +363,7 @@ class GivenUp(Record, frozen=True, kw_only=True):
     index: int = 0
 
 
-class ExternalHeartbeatsSent(StrictBody, frozen=True, kw_only=True):
+class ExternalHeartbeatsSent(Record, frozen=True, kw_only=True):
     """Heartbeats for external nodes: the names or ids of those that are `Ready`, and `Down`.
 
     An entry that is not a string is listed in the answer's `Errors`.
@@ -394,7 +393,7 @@ class AnythingSent(Record, frozen=True, kw_only=True):
     """An object whose content is ignored; only its presence is checked."""
 
 
-class EligibilitySent(StrictBody, frozen=True, kw_only=True):
+class EligibilitySent(Record, frozen=True, kw_only=True):
     """A change of a node's scheduling eligibility."""
 
     node_id: str = ""
@@ -410,7 +409,7 @@ class EligibilitySent(StrictBody, frozen=True, kw_only=True):
     reason: str = ""
 
 
-class HeartbeatSent(StrictBody, frozen=True, kw_only=True):
+class HeartbeatSent(Record, frozen=True, kw_only=True):
     """An agent's heartbeat, optionally with a new status for its node.
 
     With `UnlessDown`, a node that is down or disconnected stays so, and gets a TTL of 0.
@@ -561,7 +560,7 @@ class GroupShown(Record, frozen=True, kw_only=True):
     outgoing: tuple[MissingShown, ...] = ()
 
 
-class PreviewSent(StrictBody, frozen=True, kw_only=True):
+class PreviewSent(Record, frozen=True, kw_only=True):
     """A request to preview the drain of the nodes that are in `NodeIDs` or match `Filter`.
 
     Without `DrainSpec` the deadline is an hour. With `Lost` the nodes fall silent instead of being
@@ -653,14 +652,14 @@ class DrainShown(Record, frozen=True, kw_only=True):
     missing: tuple[MissingShown, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
-class PoolSchedulerSent(StrictBody, frozen=True, kw_only=True):
+class PoolSchedulerSent(Record, frozen=True, kw_only=True):
     """A node pool's scheduler settings; an empty field takes the cluster's setting."""
 
     scheduler_algorithm: str = ""
     memory_oversubscription_enabled: bool | None = None
 
 
-class PoolSent(StrictBody, frozen=True, kw_only=True):
+class PoolSent(Record, frozen=True, kw_only=True):
     """A node pool to create or update."""
 
     name: str = ""

@@ -4,7 +4,6 @@ from typing import Annotated, ClassVar, Final
 
 import msgspec
 
-from nodestate.model.decoding import StrictBody
 from nodestate.model.node import Record
 from nodestate.model.settings import BINPACK, FIRST_INDEX, MAX_TRAILING_LOGS
 from nodestate.model.text import NO_TIME, Timestamp
@@ -69,7 +68,7 @@ class AutopilotConfiguration(Record, frozen=True, kw_only=True):
     modify_index: int = 0
 
 
-class AutopilotSent(StrictBody, frozen=True, kw_only=True):
+class AutopilotSent(Record, frozen=True, kw_only=True):
     """New autopilot settings; an omitted field is reset to its default."""
 
     cleanup_dead_servers: bool = False
@@ -124,7 +123,7 @@ class ClusterHealth(Record, frozen=True, kw_only=True):
     leader_services: Annotated[tuple[ServiceTrouble, ...], MAY_BE_ABSENT] = ()
 
 
-class PreemptionConfig(StrictBody, frozen=True, kw_only=True):
+class PreemptionConfig(Record, frozen=True, kw_only=True):
     """Which job types may preempt other jobs; the switches are kept, and have no effect."""
 
     batch_scheduler_enabled: bool = False
@@ -133,7 +132,7 @@ class PreemptionConfig(StrictBody, frozen=True, kw_only=True):
     system_scheduler_enabled: bool = False
 
 
-class SchedulerConfiguration(StrictBody, frozen=True, kw_only=True):
+class SchedulerConfiguration(Record, frozen=True, kw_only=True):
     """The scheduler settings; a field omitted in a write is reset to its default."""
 
     decisive_key: ClassVar[str] = "SchedulerAlgorithm"

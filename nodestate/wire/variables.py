@@ -5,7 +5,6 @@ from typing import Any, ClassVar, Final
 from msgspec import UNSET, UnsetType
 from typing_extensions import override
 
-from nodestate.model.decoding import StrictBody
 from nodestate.model.node import Record
 from nodestate.model.text import format_duration
 from nodestate.model.variable import Variable, VariableLock
@@ -21,7 +20,7 @@ KEYS_MISSING: Final = "the keyring lacks keys that no server within reach has"
 """These two texts begin the warnings that a backup is not whole. Clients match on both."""
 
 
-class LockSent(StrictBody, frozen=True, kw_only=True):
+class LockSent(Record, frozen=True, kw_only=True):
     """A variable's lock: `TTL` and `LockDelay` (such as `15s`) to acquire it, or else its `ID`."""
 
     id: str = ""
@@ -48,7 +47,7 @@ class LockShown(Record, frozen=True, kw_only=True):
         return f"LockShown(ttl={self.ttl!r}, index={self.index})"
 
 
-class VariableSent(StrictBody, frozen=True, kw_only=True):
+class VariableSent(Record, frozen=True, kw_only=True):
     """The items of a variable. `Namespace` is used only if the query names no namespace."""
 
     decisive_key: ClassVar[str] = "Items"

@@ -1,6 +1,6 @@
 """Request bodies and answers for jobs, allocations, evaluations and namespaces."""
 
-from typing import Annotated, Any, ClassVar, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 
@@ -15,7 +15,6 @@ from nodestate.model.allocation import (
     TaskState,
     Wait,
 )
-from nodestate.model.decoding import StrictBody
 from nodestate.model.deployment import GroupRollout
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job, JobAction, JobSummary, Opaque
@@ -201,14 +200,12 @@ class JobSubmission(SubmissionSent, frozen=True, kw_only=True):
     version: int = 0
 
 
-class JobSent(StrictBody, frozen=True, kw_only=True):
+class JobSent(Record, frozen=True, kw_only=True):
     """A job to register.
 
     `EvalPriority` is for this request's evaluation only. `Submission` is kept with the job
     version that the request creates, and is deleted with that version.
     """
-
-    lenient_keys: ClassVar[tuple[str, ...]] = ("PreserveResources",)
 
     job: Opaque = None
     enforce_index: bool = False
@@ -220,10 +217,8 @@ class JobSent(StrictBody, frozen=True, kw_only=True):
     namespace: str = ""
 
 
-class DispatchSent(StrictBody, frozen=True, kw_only=True):
+class DispatchSent(Record, frozen=True, kw_only=True):
     """A request to dispatch a parameterized job, with the child's inputs; `Payload` is base64."""
-
-    lenient_keys: ClassVar[tuple[str, ...]] = ("Priority",)
 
     job_id: str = ""
     payload: str = ""
@@ -243,13 +238,13 @@ class ActionListed(JobAction, frozen=True, kw_only=True):
     task_name: str = ""
 
 
-class ValidationSent(StrictBody, frozen=True, kw_only=True):
+class ValidationSent(Record, frozen=True, kw_only=True):
     """A job to validate."""
 
     job: Opaque = None
 
 
-class PlanSent(StrictBody, frozen=True, kw_only=True):
+class PlanSent(Record, frozen=True, kw_only=True):
     """A job to plan in a dry run."""
 
     job: Opaque = None
@@ -257,7 +252,7 @@ class PlanSent(StrictBody, frozen=True, kw_only=True):
     namespace: str = ""
 
 
-class EvalOptionsSent(StrictBody, frozen=True, kw_only=True):
+class EvalOptionsSent(Record, frozen=True, kw_only=True):
     """Options for evaluating a job.
 
     `ForceReschedule` replaces the job's failed allocations at once.
@@ -266,7 +261,7 @@ class EvalOptionsSent(StrictBody, frozen=True, kw_only=True):
     force_reschedule: bool = False
 
 
-class EvaluationSent(StrictBody, frozen=True, kw_only=True):
+class EvaluationSent(Record, frozen=True, kw_only=True):
     """A request to evaluate a job; the body is optional."""
 
     job_id: str = ""
@@ -303,7 +298,7 @@ class FullEvaluation(Evaluation, frozen=True, kw_only=True):
     related_evals: Annotated[tuple[EvaluationStub, ...], MAY_BE_ABSENT] = ()
 
 
-class EvaluationsSent(StrictBody, frozen=True, kw_only=True):
+class EvaluationsSent(Record, frozen=True, kw_only=True):
     """The evaluations to delete: by their ids, or by a filter over all namespaces."""
 
     eval_ids: tuple[str, ...] = msgspec.field(name="EvalIDs", default=())
@@ -496,13 +491,8 @@ class AllocationsReported(Record, frozen=True, kw_only=True):
     index: int = 0
 
 
-class CapabilitiesSent(StrictBody, frozen=True, kw_only=True):
+class CapabilitiesSent(Record, frozen=True, kw_only=True):
     """The drivers and network modes allowed in a namespace; if any are enabled, only those are."""
-
-    lenient_keys: ClassVar[tuple[str, ...]] = (
-        "EnabledNetworkModes",
-        "DisabledNetworkModes",
-    )
 
     enabled_task_drivers: tuple[str, ...] | None = None
     disabled_task_drivers: tuple[str, ...] | None = None
@@ -510,7 +500,7 @@ class CapabilitiesSent(StrictBody, frozen=True, kw_only=True):
     disabled_network_modes: tuple[str, ...] | None = None
 
 
-class NamespaceSent(StrictBody, frozen=True, kw_only=True):
+class NamespaceSent(Record, frozen=True, kw_only=True):
     """A namespace to create or replace."""
 
     name: str = ""

@@ -8,7 +8,7 @@ from urllib.parse import quote
 from nodestate.api.route import READS
 from nodestate.api.routes import ROUTES
 from nodestate.errors import NoPathError
-from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, Answer
+from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, Answer, request_bytes
 from tests.api.leading import service
 from tests.api.restoring import snapshot_of
 from tests.api.working import add_node, report, schedule, submit
@@ -23,7 +23,6 @@ VALUES = {
     "eval_priority": "80",
     "address": "127.0.0.1:4647",
     "algo": "aes256-gcm",
-    "at": "",
     "by": "",
     "name": "",
     "kind": "node",
@@ -93,7 +92,7 @@ class Asked(NamedTuple):
         return {
             one.name: VALUES.get(one.name, "true")
             for one in self.operation.parameters
-            if one.name not in {*self.without, "at_index"}
+            if one.name not in {*self.without, "at", "at_index"}
         }
 
 
@@ -323,7 +322,8 @@ def particular_requests(state, allocation):
         Asked("job.dispatch", "print", {"Payload": "eA=="}),
         Asked("job.plan", "rolled", {"Job": service("2") | {"ID": "rolled"}}),
         Asked("scaling_policy.read", *state.scaling_policies),
-        Asked("client.allocation_write", f"{allocation}/restart"),
+        Asked("client.allocation_restart", allocation, {}),
+        Asked("client.allocation_signal", allocation, {"Signal": "SIGHUP"}),
         Asked("client.allocation_gc", allocation),
         Asked("client.allocation_exec", allocation),
         Asked("job.action", "web", query={"action": "a", "allocID": allocation}, without=("action", "allocID")),
@@ -434,3 +434,14 @@ async def ask_everything(make_api, parameters=lambda _: {}, **headers):
     for asked in of_acls:
         async for told in ask(guarded, asked):
             yield told
+
+
+async def warnings_of(api, method, path, body=None, headers=None):
+    """Return the status of an answer, and its warnings."""
+    async with api.connected() as (reader, writer):
+        writer.write(request_bytes(method, path, body, headers))
+        head = await reader.readuntil(b"\r\n\r\n")
+    status, *lines = head.decode("ascii").split("\r\n")
+    parts = (line.partition(": ") for line in lines)
+    warnings = [text for name, _, text in parts if name == "X-Nodestate-Warning"]
+    return int(status.split()[1]), warnings

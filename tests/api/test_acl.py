@@ -182,7 +182,7 @@ async def test_the_bootstrap_secret_may_be_chosen(acl_api):
         ({"BootstrapSecret": "s3cret"}, "invalid acl token"),
         ({"BootstrapSecret": CHOSEN[1:]}, "invalid acl token"),
         ({"BootstrapSecret": 7}, "failed to decode request body: "),
-        ("{", "failed to decode request body: "),
+        ("{", "request body is not one JSON value"),
         ("[]", "failed to decode request body: "),
     ],
 )

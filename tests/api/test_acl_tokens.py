@@ -2,7 +2,7 @@
 
 import pytest
 
-from nodestate.api import request
+from nodestate.api import request_check
 from nodestate.fsm.state import ACL_TOKENS
 from nodestate.model.command import UpsertTokens
 from nodestate.model.encoding import MSGPACK
@@ -173,13 +173,13 @@ async def test_a_token_that_has_expired_since_it_was_checked_writes_nothing(
     acls, monkeypatch
 ):
     token = await acls.token(Type="management", Policies=None, ExpirationTTL="1m")
-    read_body = request.read_body
+    read_body = request_check.read_body
 
     async def read_slowly(*arguments, **limits):
         acls.api.clock.suspend(61)
         return await read_body(*arguments, **limits)
 
-    monkeypatch.setattr(request, "read_body", read_slowly)
+    monkeypatch.setattr(request_check, "read_body", read_slowly)
     answer = await acls.put(TOKEN, body(), token["SecretID"])
 
     assert answer.status == 403

@@ -664,17 +664,17 @@ async def test_a_shutdown_delay_that_has_begun_can_be_cut_short(api, method, pat
 
 @pytest.mark.sweep
 @STOPS
-async def test_a_stop_that_cannot_skip_the_delay_succeeds_with_a_warning(
+async def test_a_stop_with_an_unreadable_no_shutdown_delay_is_refused(
     api, method, path
 ):
     await run_job(api)
     path = path.replace("ID", only_allocation(api).id)
+    before = api.replica.applied_index()
 
     answer = await api.ask(method, f"{path}no_shutdown_delay=perhaps")
 
-    assert answer.json["EvalID"]
-    assert "no_shutdown_delay" in answer.headers["x-nodestate-warning"]
-    assert only_allocation(api).desired_transition.no_shutdown_delay is None
+    assert (answer.status, "no_shutdown_delay" in answer.text) == (400, True)
+    assert api.replica.applied_index() == before
 
 
 async def test_an_allocation_that_is_read_alone_lists_its_tasks_ports_as_shared(api):

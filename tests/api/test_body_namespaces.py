@@ -40,7 +40,7 @@ def namespace_written(guarded):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("path", WRITES)
-async def test_the_bodys_namespace_counts_unless_the_query_has_one(
+async def test_the_bodys_namespace_counts_and_must_agree_with_the_query(
     guarded, twins, path
 ):
     body = WRITES[path] | {"Namespace": "team"}
@@ -53,8 +53,7 @@ async def test_the_bodys_namespace_counts_unless_the_query_has_one(
     path += "?namespace=default"
     assert (await guarded.put(path, twins["team"], body)).status == 403
     answer = await guarded.put(path, twins["default"], body)
-    assert (answer.status, namespace_written(guarded)) == (200, "default")
-    assert "Namespace" in answer.headers["x-nodestate-warning"]
+    assert (answer.status, "different namespaces" in answer.text) == (400, True)
 
 
 @pytest.mark.slow
@@ -89,7 +88,7 @@ async def test_a_search_is_in_the_bodys_namespace(guarded, twins, path):
     assert "team-web" in (await guarded.put(path, twins["team"], body)).text
     assert (await guarded.put(path, twins["default"], body)).status == 403
     in_default = await guarded.put(f"{path}?namespace=default", MANAGER, body)
-    assert "team-web" not in in_default.text
+    assert in_default.status == 400
 
 
 @pytest.mark.sweep
@@ -109,7 +108,7 @@ async def test_changing_a_deployment_needs_the_right_in_its_own_namespace(
 ):
     (found,) = (await guarded.get("/v1/deployments?namespace=team", MANAGER)).json
     path = f"/v1/deployment/pause/{found['ID']}"
-    body = {"DeploymentID": found["ID"], "Pause": True, "Namespace": "team"}
+    body = {"DeploymentID": found["ID"], "Pause": True}
 
     assert (await guarded.put(path, twins["default"], body)).status == 404
     assert (await guarded.put(path, twins["team"], body)).status == 200

@@ -64,12 +64,12 @@ async def test_an_unread_body_is_not_parsed_as_the_next_request(api):
 
     async with api.connected() as (reader, writer):
         evaluate = request_bytes(
-            "PUT", f"{NODE_PATH}/evaluate", "GET / HTTP/1.1\r\n\r\n"
+            "PUT", f"{NODE_PATH}/evaluate?unknown=1", "GET / HTTP/1.1\r\n\r\n"
         )
         writer.write(evaluate + request_bytes("GET", "/v1/regions"))
         answers = [await read_answer(reader) for _ in range(2)]
 
-    assert [answer.status for answer in answers] == [200, 200]
+    assert [answer.status for answer in answers] == [400, 200]
     assert answers[1].json == ["global"]
 
 
@@ -182,7 +182,7 @@ async def test_expect_100_continue_gets_a_continue_response(api):
 @pytest.mark.parametrize(
     ("path", "status"),
     [
-        (f"{NODE_PATH}/evaluate", 200),
+        (f"{NODE_PATH}/evaluate?unknown=1", 400),
         (f"{NODE_PATH}/drain?enable=maybe", 400),
         ("/v1/none", 404),
     ],

@@ -11,7 +11,7 @@ import pytest
 
 from nodestate.agents.identities import FleetSpec, identities
 from nodestate.api.call import HttpCall
-from nodestate.api.ignored import WARNINGS_MAX
+from nodestate.api.warnings import WARNINGS_MAX
 from nodestate.tls.contexts import Holder
 from nodestate.wire.nodes import NodeSent
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID

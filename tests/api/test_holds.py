@@ -116,7 +116,7 @@ async def test_a_bad_hold_is_refused_and_changes_nothing(api, owner, body, said)
     assert await api.read() == before
 
 
-@pytest.mark.parametrize("spelled", ["OPS%2DX", "OPS-X/", "OPS-X?x=a/b?c"])
+@pytest.mark.parametrize("spelled", ["OPS%2DX", "OPS-X/", "OPS-X?wait=a/b?c"])
 async def test_the_owner_is_the_last_part_of_the_path(api, spelled):
     await api.put(f"{NODE_PATH}/hold/{spelled}", {})
 

@@ -177,10 +177,10 @@ async def test_the_querys_namespace_overrides_the_jobs_namespace(
 ):
     await add_node(api)
     add_namespaces(api, "team", "ops")
-    body = {"Job": job_body(Namespace=named), "Diff": True}
+    body = {"Job": job_body(Namespace=named)}
 
     written = await api.put(f"/v1/jobs{query}", body)
-    planned = await api.put(f"/v1/job/web/plan{query}", body)
+    planned = await api.put(f"/v1/job/web/plan{query}", body | {"Diff": True})
 
     assert (written.status, planned.status) == (200, 200)
     listed = (await api.get("/v1/jobs?namespace=*")).json

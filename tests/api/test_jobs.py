@@ -277,7 +277,7 @@ async def test_allocations_of_a_purged_job_of_the_same_id_are_listed_only_with_a
 
     assert new["ID"] != old["ID"]
     assert [one["ID"] for one in both] == sorted([old["ID"], new["ID"]])
-    assert await allocations(api, "?all=false") == await allocations(api, "?all=")
+    assert await allocations(api, "?all=false") == await allocations(api)
     assert await allocations(api, "?all=0") == [new]
 
 

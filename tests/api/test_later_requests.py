@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.api.test_ignored import warnings_of
+from tests.api.everything import warnings_of
 from tests.api.working import submit
 from tests.build import group_body, job_body
 

@@ -332,8 +332,7 @@ async def test_a_bad_parameter_is_refused_on_every_read(api, path, query, text):
         "region=",
         "namespace=foo",
         "index=000",
-        "prefix=%zz",
-        "index=0&index=foo",
+        "index=0&index=0",
     ],
 )
 async def test_a_good_parameter_is_answered_at_once(api, query):
@@ -409,12 +408,11 @@ async def test_without_a_leader_a_write_is_refused_and_not_done(api, tail):
     before = await api.get(f"{NODE_PATH}?stale")
     api.leadership.lose(None)
     body = {
-        "SecretID": SECRET,
-        "NodeEvents": [{}],
-        "NodeEvent": None,
-        "Eligibility": "ineligible",
-        "DrainSpec": {},
-    }
+        "drain": {"DrainSpec": {}},
+        "eligibility": {"Eligibility": "ineligible"},
+        "events": {"SecretID": SECRET, "NodeEvents": [{}]},
+        "heartbeat": {"SecretID": SECRET},
+    }.get(tail)
 
     answer = await api.within(5, api.put(f"{NODE_PATH}/{tail}", body))
 
@@ -467,23 +465,6 @@ async def test_a_malformed_body_changes_nothing(api, tail, body):
     assert (await api.get(NODE_PATH)).body == before.body
 
 
-@pytest.mark.parametrize(
-    "body",
-    [
-        '{"Eligibility":"ineligible"} trailing }',
-        '{"Eligibility":"ineligible"}{"Eligibility":"eligible"}',
-        ' \n\t{"eligibility" : "ineligible"}',
-        '{"ELIGIBILITY":"ineligible","Extra":[1]}',
-        '{"Eligibility":"eligible","eligibility":"ineligible"}',
-    ],
-)
-async def test_a_body_is_read_as_leniently_as_nomad_reads_it(api, body):
-    await api.register()
-
-    assert (await api.put(f"{NODE_PATH}/eligibility", body)).status == 200
-    assert (await api.read())["SchedulingEligibility"] == "ineligible"
-
-
 async def test_json_strings_keep_html_and_non_ascii_characters_but_escape_u2028(api):
     await api.register(Name="<>&é/\u2028")
 
@@ -510,7 +491,7 @@ async def test_a_defect_is_logged_and_answered_with_a_bare_500(api):
     await api.register()
     api.proposer.errors.append(ZeroDivisionError("inside"))
 
-    answer = await api.put(f"{NODE_PATH}/evaluate", "secret body")
+    answer = await api.put(f"{NODE_PATH}/purge", {"Reason": "secret body"})
 
     assert told(answer) == (500, "internal error")
     assert answer.outcome == "unknown"

@@ -64,7 +64,7 @@ async def test_a_second_write_replaces_a_pool_and_keeps_its_create_index(api, pa
     sent = {"Name": "gpu", "Description": "machines", "Meta": {"env": "prod"}}
 
     written = await api.put(path, sent)
-    changed = await api.ask("POST", path, {**sent, "Meta": None, "Unknown": 1})
+    changed = await api.ask("POST", path, {**sent, "Meta": None})
 
     assert (written.status, written.body) == (200, b"")
     shown = (await api.get(f"{ONE}/gpu")).json

@@ -72,8 +72,11 @@ WRONG = [
     ({"Condition": ""}, "Condition must"),
     ({"Condition": "a b"}, "Condition must"),
     ({"Description": "x" * 257}, "Description has more"),
-    ({"Fliter": ""}, '"Fliter"; did you mean Filter?'),
-    ({"Budget": {"Max": 1}}, '"Max" in Budget; the keys are Nodes, Percent, Per'),
+    ({"Fliter": ""}, '"Fliter", expected Filter'),
+    (
+        {"Budget": {"Max": 1}},
+        'at Budget: found an unknown field "Max", expected Nodes or Percent or Per',
+    ),
     ({"Filter": "Class =="}, "invalid Filter"),
     ({"Filter": 'Class == "gpu"'}, "invalid Filter"),
     ({"Filter": 'not LastDrain.Status == "complete"'}, "changes LastDrain"),
@@ -336,9 +339,3 @@ async def test_the_history_has_the_changes_of_rules_and_of_their_budget(api):
         "disk",
         ["For"],
     )
-
-
-async def test_a_key_in_two_spellings_is_not_refused_as_unknown(api):
-    await put_rule(api, condition="memory")
-
-    assert api.replica.state().node_rules["disk"].condition == "memory"

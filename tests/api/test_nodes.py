@@ -188,8 +188,8 @@ async def test_stubs_omit_os_and_resources_unless_requested(api, word):
     assert (await api.get("/v1/nodes?os=1")).each("Attributes") == [{"os.name": ""}]
 
 
-async def test_unknown_parameters_change_nothing(api, six):
-    assert await ids(api, "_filter=x") == six
+async def test_a_parameter_that_resembles_nothing_changes_nothing(api, six):
+    assert await ids(api, "_=123") == six
 
 
 async def test_changing_one_node_changes_only_its_list_entry(api, six):
@@ -282,32 +282,32 @@ async def test_device_attributes_have_all_five_keys(api):
 # Evaluate and purge
 
 
-@pytest.mark.parametrize(
-    "tail", ["evaluate", "drain", "purge", "eligibility", "heartbeat"]
-)
-async def test_a_write_to_a_missing_node_is_404(api, tail):
-    body = {"Eligibility": "eligible", "DrainSpec": None, "SecretID": SECRET}
+BODIES = {
+    "evaluate": {},
+    "drain": {"DrainSpec": {}},
+    "purge": {},
+    "eligibility": {"Eligibility": "ineligible"},
+    "heartbeat": {"SecretID": SECRET},
+}
 
-    answer = await api.put(f"/v1/node/{UNKNOWN_ID}/{tail}", body)
+
+@pytest.mark.parametrize("tail", BODIES)
+async def test_a_write_to_a_missing_node_is_404(api, tail):
+    answer = await api.put(f"/v1/node/{UNKNOWN_ID}/{tail}", BODIES[tail])
 
     assert told(answer) == (404, "node not found")
     assert answer.outcome == "none"
 
 
-@pytest.mark.parametrize(
-    "tail", ["evaluate", "drain", "purge", "eligibility", "heartbeat"]
-)
+@pytest.mark.parametrize("tail", BODIES)
 async def test_a_write_to_a_malformed_id_is_400(api, tail):
-    answer = await api.put(
-        f"/v1/node/12345678/{tail}",
-        {"Eligibility": "eligible", "DrainSpec": None, "SecretID": SECRET},
-    )
+    answer = await api.put(f"/v1/node/12345678/{tail}", BODIES[tail])
 
     assert told(answer) == (400, f"{LOOKUP}UUID must be 36 characters")
     assert api.proposer.commands == []
 
 
-@pytest.mark.parametrize("body", [None, "garbage"])
+@pytest.mark.parametrize("body", [None, "null", {}])
 async def test_evaluating_a_node_without_jobs_writes_nothing(api, body):
     await api.register()
 
@@ -366,7 +366,7 @@ async def test_a_write_names_the_evaluations_that_it_makes(
 
 @pytest.mark.parametrize("tail", ["drain", "eligibility", "purge"])
 async def test_the_reason_in_the_body_overrides_the_header_and_has_a_limit(api, tail):
-    body = {"DrainSpec": {}, "Eligibility": "ineligible"}
+    body = BODIES[tail]
 
     async def write(**reason):
         await api.register()
@@ -488,7 +488,7 @@ async def test_a_misspelt_drain_spec_key_is_refused_and_does_not_end_the_drain(a
 async def test_a_body_for_another_node_is_refused(api, tail, other):
     await api.register()
     before = (await api.get(NODE_PATH)).body
-    body = {"NodeID": other, "DrainSpec": {}, "Eligibility": "ineligible"}
+    body = BODIES[tail] | {"NodeID": other}
 
     answer = await api.put(f"{NODE_PATH}/{tail}", body)
 
@@ -499,7 +499,7 @@ async def test_a_body_for_another_node_is_refused(api, tail, other):
 @pytest.mark.parametrize("tail", ["drain", "eligibility"])
 async def test_a_body_for_the_same_node_is_fine(api, tail):
     await api.register()
-    body = {"NodeID": NODE_ID.upper(), "DrainSpec": {}, "Eligibility": "ineligible"}
+    body = BODIES[tail] | {"NodeID": NODE_ID.upper()}
 
     assert (await api.put(f"{NODE_PATH}/{tail}", body)).status == 200
 
@@ -530,7 +530,7 @@ async def test_the_legacy_enable_parameter_needs_no_body(api, word, drains):
     ("word", "text"),
     [
         ("maybe", "invalid enable value"),
-        ("", "Request body is empty"),
+        ("", 'parameter "enable" needs a value'),
     ],
 )
 async def test_a_legacy_enable_parameter_that_is_not_boolean_is_refused(

@@ -15,7 +15,7 @@ from nodestate.api import middleware, request
 from nodestate.api.call import HttpCall
 from nodestate.api.openapi import JsonSchemas, describe, nullable, path_template
 from nodestate.api.request import INVALID_KEY
-from nodestate.api.route import BLOCKING, ID, LONG_ID, NEVER, READS
+from nodestate.api.route import BLOCKING, ID, LONG_ID, NEVER, PRETTY, READS
 from nodestate.api.routes import ROUTES
 from nodestate.calls import waiting
 from nodestate.model.job import JobType
@@ -547,6 +547,8 @@ async def test_handlers_read_exactly_their_declared_parameters(make_api, looked_
     async for told in ask_everything(make_api, every_parameter):
         assert told.answer.status < 500 or told.asked.operation.answer is NEVER, told
         found[told.asked.name] |= looked_at
+        if PRETTY in told.asked.operation.parameters:
+            found[told.asked.name].add("pretty")  # only an answer in JSON reads it
 
     said = {
         route.name: {one.name for one in route.operation.parameters} for route in ROUTES
@@ -554,6 +556,7 @@ async def test_handlers_read_exactly_their_declared_parameters(make_api, looked_
     said["jobs.parse"].remove(
         "namespace"
     )  # only the check of its permission reads that
+    said["events"].remove("topic")  # it is read from the query's text, with its repeats
     said["nodes.outage_summary"] |= {"index", "wait"}  # read only to refuse blocking
     found["nodes.give_up"].discard("prefix")  # read only to refuse it
     assert found == said

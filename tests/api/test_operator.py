@@ -468,7 +468,6 @@ async def test_an_enterprise_setting_is_refused_by_name(api, name):
         ("", {"LastContactThreshold": "-1s"}, "Error parsing autopilot config: "),
         ("", {"MaxTrailingLogs": "many"}, "Error parsing autopilot config: "),
         ("", {"MaxTrailingLogs": -1}, "Error parsing autopilot config: "),
-        ("", "{", "Error parsing autopilot config: "),
         ("", None, "Error parsing autopilot config: Request body is empty"),
         ("?cas=-1", {}, "Error parsing cas value: "),
         (f"?cas={10**30}", {}, "Error parsing cas value: "),

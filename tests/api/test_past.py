@@ -228,16 +228,12 @@ async def test_an_unanswerable_read_of_the_past_is_400(api, path, text):
 @pytest.mark.parametrize(
     "path", ["/v1/vars?at_index=10", f"{NODE_PATH}/drain?at=2023-11-14T22:13:20Z"]
 )
-async def test_a_route_that_ignores_at_and_at_index_warns_and_answers_with_the_present(
-    api, path
-):
+async def test_a_route_that_cannot_read_the_past_refuses_at_and_at_index(api, path):
     await add_node(api)
 
     answer = await api.get(path)
 
-    assert answer.status == 200
-    assert "has no effect" in answer.headers["x-nodestate-warning"]
-    assert "x-nodestate-at-index" not in answer.headers
+    assert (answer.status, 'takes no "at' in answer.text) == (400, True)
 
 
 async def test_the_history_shows_no_changed_fields_for_the_last_change_before_a_restore(

@@ -191,7 +191,8 @@ EXPECTED = {
     (READ, "/v1/client/metadata"): "node read",
     (READ, "/v1/allocation/:id/checks"): "read-job or an agent, else 404",
     (READ, "/v1/client/allocation/*id"): "read-job or an agent, else 404",
-    (WRITE, "/v1/client/allocation/*id"): "read-job or an agent, else 404",
+    (WRITE, "/v1/client/allocation/*id/restart"): "write; 404 without read",
+    (WRITE, "/v1/client/allocation/*id/signal"): "write; 404 without read",
     (READ, "/v1/client/fs/*id"): "write; 404 without read",
     (READ, "/v1/client/allocation/*id/gc"): "write; 404 without read",
     (READ, "/v1/client/allocation/*id/exec"): "write; 404 without read",
@@ -318,13 +319,15 @@ async def test_every_route_admits_exactly_the_kinds_of_token_that_it_should(
 ):
     allowed = LETS_THROUGH[what_it_takes(route)]
     path = path_of(guarded, route)
-    body = _PROOF if _SORT[route.methods] == WRITE else None
+    keys = getattr(route.operation.body, "__struct_encode_fields__", ())
+    body = {key: _PROOF[key] for key in keys if key in _PROOF} if keys else None
     expected, found = {}, {}
 
     if refused := [kind for kind in ("deny", "unknown") if kind not in allowed]:
         before = guarded.api.replica.applied_index()
         for method in route.methods:
-            answer = await guarded.ask(method, path, KINDS[refused[0]], "no JSON")
+            bad_body = "no JSON" if keys else None
+            answer = await guarded.ask(method, path, KINDS[refused[0]], bad_body)
             assert answer.status == 403, method
         assert guarded.api.replica.applied_index() == before
     # First who may not: who may is about to change what there is.

@@ -21,7 +21,7 @@ from nodestate.api.request import (
 from nodestate.calls.problems import ProblemError
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import RequestError
-from nodestate.model.decoding import UNKNOWN_KEYS_MAX, to_struct
+from nodestate.model.decoding import to_struct
 from nodestate.model.encoding import encode_json
 from nodestate.model.node import (
     DeviceResource,
@@ -36,10 +36,7 @@ from nodestate.model.node import (
     ReservedResources,
 )
 from nodestate.model.text import NO_TIME, Timestamp, parse_bool
-from nodestate.wire.acl import PolicySent, RoleSent, TokenSent
-from nodestate.wire.nodes import DrainSent, EligibilitySent, HeartbeatSent, PoolSent
-from nodestate.wire.operator import AutopilotSent, SchedulerConfiguration
-from nodestate.wire.work import JobSent, PlanSent
+from nodestate.wire.nodes import DrainSent, EligibilitySent
 
 # Query parameters.
 
@@ -219,12 +216,6 @@ TAKEN = {
     b"{}": Sent(),
     b"null": Sent(),
     b" \t\r\n{}": Sent(),
-    # garbage after the first value
-    b"{} }garbage": Sent(),
-    b"{}{": Sent(),
-    # bytes that are no text after it
-    b"{}\xff\x00": Sent(),
-    b"nullify": Sent(),
     # exact key
     b'{"Eligibility":"a"}': Sent(eligibility="a"),
     # upper case
@@ -235,12 +226,6 @@ TAKEN = {
     b'{"drainspec":{"DEADLINE":5}}': Sent(drain_spec=Spec(deadline=5)),
     # the last of two counts
     b'{"Eligibility":"a","Eligibility":"b"}': Sent(eligibility="b"),
-    # the last counts though the first is exact
-    b'{"Eligibility":"a","eligibility":"b"}': Sent(eligibility="b"),
-    # the last counts and is exact
-    b'{"eligibility":"a","Eligibility":"b"}': Sent(eligibility="b"),
-    # null leaves what was set before
-    b'{"Eligibility":"a","eligibility":null}': Sent(eligibility="a"),
     # null unsets what may be unset
     b'{"DrainSpec":{"Deadline":5},"DrainSpec":null}': Sent(),
     # unknown keys are passed over
@@ -258,8 +243,6 @@ TAKEN = {
     # a float without a point
     b'{"Weight":1}': Sent(weight=1.0),
     b'{"Weight":1e3}': Sent(weight=1000.0),
-    # a huge number that nobody reads
-    b'{"x":1e999}': Sent(),
     # a time
     b'{"At":"1970-01-01T00:00:01Z"}': Sent(at=Timestamp(1_000_000_000)),
     # a list of objects
@@ -272,12 +255,8 @@ TAKEN = {
     b'{"Meta":{"a":"x","b":null}}': Sent(meta={"a": "x", "b": ""}),
     # the last of a map's key counts
     b'{"Meta":{"a":"x","a":"y"}}': Sent(meta={"a": "y"}),
-    # a byte that is no UTF-8
-    b'{"Eligibility":"a\xffb"}': Sent(eligibility="a\ufffdb"),
-    # half of a surrogate pair
-    b'{"Eligibility":"\\ud800x"}': Sent(eligibility="\ufffdx"),
-    # half a pair as a key, a whole one as a value
-    b'{"Meta":{"\\udfff":"\\ud83d\\ude00"}}': Sent(meta={"\ufffd": "\U0001f600"}),
+    # a surrogate pair, and the replacement character itself
+    b'{"Meta":{"\\ufffd":"\\ud83d\\ude00"}}': Sent(meta={"\ufffd": "\U0001f600"}),
     # a byte-order mark
     b'\xef\xbb\xbf{"Count": 1}': Sent(count=1),
     # escapes
@@ -296,11 +275,6 @@ def test_a_valid_body_is_decoded(body, expected):
 # What is refused
 
 
-@pytest.mark.parametrize("body", [b"", b" ", b"\r\n\t "])
-def test_a_missing_body_is_refused_as_empty(body):
-    assert refusal(body) == "Request body is empty"
-
-
 @pytest.mark.parametrize(
     "body",
     [
@@ -316,7 +290,7 @@ def test_a_missing_body_is_refused_as_empty(body):
     ],
 )
 def test_a_truncated_body_is_refused_for_its_early_end(body):
-    assert " end" in refusal(body)
+    assert "truncated" in refusal(body)
 
 
 @pytest.mark.parametrize(
@@ -349,8 +323,33 @@ def test_a_truncated_body_is_refused_for_its_early_end(body):
         pytest.param(b"false", id="a boolean"),
     ],
 )
-def test_an_invalid_body_is_refused_with_what_was_expected(body):
-    assert "expected" in refusal(body)
+def test_an_invalid_body_is_refused(body):
+    assert refusal(body).startswith("request body")
+
+
+@pytest.mark.parametrize(
+    ("body", "text"),
+    [
+        (b'{"Eligibility":"s3cr3t\xe4"}', "utf-8"),
+        (b'{"s3cr3t\xe4":1}', "utf-8"),
+        (b"\xff\xfe{\0}\0", "UTF-16"),
+        (b'{"Eligibility":"s3cr3t\\ud800 and more"}', "surrogate"),
+        (b'{"Meta":{"\\udfff":"s3cr3t"}}', "surrogate"),
+        (b'{"Count":1}\n{"Count":2}', "trailing characters near line 2"),
+        (b"{} s3cr3t", "trailing characters"),
+        (b"{}\0", "trailing characters"),
+        (b"nullify", "trailing characters"),
+        (b'{"Other":1e999}', "out of range"),
+        (b'{"Meta":{"a":"s3cr3t"},"meta":{"b":"c"}}', "Meta in two spellings"),
+        (b'{"meta":null,"Meta":{}}', "Meta in two spellings"),
+        (b'{"DrainSpec":{"deadline":1,"DEADLINE":2}}', "DrainSpec: found Deadline in"),
+    ],
+)
+def test_a_body_is_refused_and_never_repaired_or_cut(body, text):
+    refused = refusal(body)
+
+    assert text.lower() in refused.lower()
+    assert "s3cr3t" not in refused
 
 
 @pytest.mark.parametrize(
@@ -368,7 +367,6 @@ def test_an_invalid_body_is_refused_with_what_was_expected(body):
         (b'{"Count":%d}' % (INT64_MAX + 1), "Count"),
         (b'{"Count":%d}' % (INT64_MIN - 1), "Count"),
         (b'{"Weight":"1"}', "Weight"),
-        (b'{"Weight":1e999}', "Weight"),
         (b'{"Weight":true}', "Weight"),
         (b'{"At":5}', "At"),
         (b'{"At":"yesterday"}', "At"),
@@ -395,64 +393,6 @@ def test_a_decimal_point_in_an_integer_is_explained_in_the_error():
     text = refusal(b'{"DrainSpec": {"Deadline": 1.0}}', DrainSent)
 
     assert "expected an integer, without a point or an exponent" in text
-
-
-# Unknown fields
-
-
-@pytest.mark.parametrize(
-    ("kind", "sent", "key", "meant"),
-    [
-        (DrainSent, {"DrianSpec": {"Deadline": 1}}, "DrianSpec", "DrainSpec"),
-        (DrainSent, {"drain_spec": {}}, "drain_spec", "DrainSpec"),
-        (DrainSent, {"Spec": {}, "NodeID": "n"}, "Spec", "DrainSpec"),
-        (DrainSent, {"Force": True}, "Force", "DrainSpec"),
-        (DrainSent, {"DrainSpec": {"Dedline": 1}}, "Dedline", "Deadline"),
-        (DrainSent, {"DrainSpec": {"IgnoreSystemJob": True}}, "IgnoreSystemJob", "IgnoreSystemJobs"),
-        (EligibilitySent, {"Elegibility": "x"}, "Elegibility", "Eligibility"),
-        (HeartbeatSent, {"Staus": "down"}, "Staus", "Status"),
-        (PolicySent, {"Name": "p", "Ruels": "x"}, "Ruels", "Rules"),
-        (PolicySent, {"Name": "p", "Policy": "x"}, "Policy", "Rules"),
-        (RoleSent, {"Name": "r", "Polices": []}, "Polices", "Policies"),
-        (TokenSent, {"Polices": ["p"]}, "Polices", "Policies"),
-        (TokenSent, {"ExpirationTLL": "8h"}, "ExpirationTLL", "ExpirationTTL"),
-        (PoolSent, {"Nmae": "gpu"}, "Nmae", "Name"),
-        (JobSent, {"Job": {}, "EnforceIndx": True}, "EnforceIndx", "EnforceIndex"),
-        (SchedulerConfiguration, {"Algorithm": "spread"}, "Algorithm", "SchedulerAlgorithm"),
-        (AutopilotSent, {"CleanupDeadServer": True}, "CleanupDeadServer", "CleanupDeadServers"),
-    ],
-)  # fmt: skip
-def test_a_misspelt_key_is_refused_with_the_intended_key(kind, sent, key, meant):
-    text = refusal(json.dumps(sent).encode(), kind)
-
-    assert f'found an unknown field "{key}", expected {meant}' in text
-
-
-@pytest.mark.parametrize(
-    ("kind", "keys"),
-    [
-        (DrainSent, ["Region", "Namespace", "AuthToken"]),
-        (EligibilitySent, ["UpdatedAt", "Region", "Namespace", "AuthToken"]),
-        (HeartbeatSent, ["NodeEvent", "UpdatedAt", "AuthToken", "Region"]),
-        (PolicySent, ["Rules", "RulesJSON", "CreateIndex", "ModifyIndex", "Hash"]),
-        (RoleSent, ["CreateIndex", "ModifyIndex", "Hash"]),
-        (TokenSent, ["CreateTime", "CreateIndex", "ModifyIndex", "Hash"]),
-        (PoolSent, ["NodeIdentityTTL", "CreateIndex", "ModifyIndex", "Hash"]),
-        (JobSent, ["Submission", "PolicyOverride", "PreserveCounts", "EvalPriority"]),
-        (JobSent, ["PreserveResources", "SecretID", "Region", "Namespace"]),
-        (PlanSent, ["PolicyOverride", "Region", "Namespace", "SecretID"]),
-        (SchedulerConfiguration, ["SchedulerAlgorithm", "NodeMaxAllocations"]),
-        (AutopilotSent, ["MinQuorum", "CreateIndex", "ModifyIndex"]),
-    ],
-)
-def test_extra_keys_of_nomads_own_tools_are_ignored(kind, keys):
-    assert decode_body(json.dumps(dict.fromkeys(keys)).encode(), kind) == kind()
-
-
-def test_too_many_unknown_keys_are_refused():
-    body = json.dumps({f"x{number}": 0 for number in range(UNKNOWN_KEYS_MAX + 1)})
-
-    assert "UNKNOWN_KEYS_MAX" in refusal(body.encode(), HeartbeatSent)
 
 
 def test_of_a_repeated_key_only_the_last_one_counts():
@@ -482,7 +422,7 @@ def test_deep_nesting_is_refused(opening):
     text = refusal(opening * 50_000)
 
     # Python 3.14 goes as deep as its stack allows, which may be to the end.
-    assert "nested" in text or "found the end" in text
+    assert "nested" in text or "truncated" in text
 
 
 @pytest.mark.parametrize(
@@ -646,12 +586,6 @@ def test_a_body_at_the_limit_of_values_is_read():
     assert decode_body(body, EligibilitySent) == EligibilitySent()
 
 
-def test_a_huge_integer_under_an_unknown_key_is_ignored():
-    body = b'{"Unknown":' + b"9" * 5000 + b"}"
-
-    assert decode_body(body, EligibilitySent) == EligibilitySent()
-
-
 class Kept(Record, frozen=True, kw_only=True):
     """A shape with a part of which only matters that it is kept."""
 
@@ -662,10 +596,8 @@ class Kept(Record, frozen=True, kw_only=True):
     ("sent", "kept"),
     [
         (b"null", None),
-        (b'"a\\ud800"', "a\ufffd"),
         (b'{"a":[1,1.5,true,null],"b":{}}', {"a": [1, 1.5, True, None], "b": {}}),
         (b'{"a":1,"a":2,"A":3}', {"a": 2, "A": 3}),
-        (b'{"\\udfff":1}', {"\ufffd": 1}),
         (b"[" * 65 + b"]" * 65, json.loads("[" * 65 + "]" * 65)),
     ],
 )
@@ -677,7 +609,6 @@ def test_a_free_form_config_is_kept_as_sent(sent, kept):
     ("sent", "text"),
     [
         (b"[" * 66 + b"]" * 66, "at most 64 levels"),
-        (b'{"a":1e999}', "Config.a: found a number out of range"),
     ],
 )
 def test_a_free_form_config_has_limits_too(sent, text):

@@ -84,7 +84,7 @@ async def test_meta_keys_become_label_names_and_collisions_resolve_deterministic
 
 
 async def test_a_bad_port_or_filter_is_named(api):
-    for port in ("", "0", "65536", "-1", "http", "80/x", "80%0A", "%D9%A1", "9" * 5000):
+    for port in ("0", "65536", "-1", "http", "80/x", "80%0A", "%D9%A1", "9" * 5000):
         answer = await api.get(f"{PATH}?port={port}")
         assert (answer.status, answer.text[:9]) == (400, "`port` is"), port
 

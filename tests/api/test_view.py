@@ -77,7 +77,7 @@ def next_release(monkeypatch):
     monkeypatch.setitem(views.VIEWS, "toys", TOYS)
     served = ((*routes.ROUTES, ROUTE),)
     monkeypatch.setattr(routes.RouteTable.__init__, "__defaults__", served)
-    monkeypatch.setattr(middleware, "_routing", middleware._routing.__wrapped__)
+    monkeypatch.setattr(middleware, "_route_table", middleware._route_table.__wrapped__)
     monkeypatch.setattr(build, "State", ToyState)
 
 

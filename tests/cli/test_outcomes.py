@@ -7,8 +7,8 @@ import json
 import pytest
 from msgspec.structs import replace
 
-from nodestate.api.ignored import SCHEDULED_ROUTES
 from nodestate.api.routes import ROUTES
+from nodestate.api.warnings import SCHEDULED_ROUTES
 from nodestate.cli.job import batch
 from nodestate.cli.main import execute
 from nodestate.cli.session import Session

@@ -25,6 +25,7 @@ _CHANGES = {
     *("json", "set", "like_step", "as_get", "form", "elapsed", "events_last", "rule"),
     *("last_drain", "adds_secret", "drop_headers", "events_total", "event_indexes"),
     *("having", "where", "add", "put", "is_gone", "is_later", "only", "omits_body"),
+    "omits_keys",
 }
 
 
@@ -92,6 +93,17 @@ class DeviationList:
                 return True
         return False
 
+    def body_of(self, step, recorded):
+        """Return the body to send: without the keys that a deviation lists in `omits_keys`."""
+        for number, entry in self._of(step):
+            if keys := entry.change.get("omits_keys"):
+                self._used.add((number, step))
+                is_text = isinstance(recorded, str)
+                return _without_keys(
+                    json.loads(recorded) if is_text else recorded, keys
+                )
+        return recorded
+
     def unused(self):
         """Yield the entries that made no difference to a step that they name."""
         for number, entry in enumerate(self._entries):
@@ -105,6 +117,14 @@ class DeviationList:
         for number, entry in enumerate(self._entries):
             if step in entry.steps:
                 yield number, entry
+
+
+def _without_keys(value, keys):
+    if not isinstance(value, dict):
+        return value
+    return {
+        key: _without_keys(one, keys) for key, one in value.items() if key not in keys
+    }
 
 
 def _is_of(kind, expected):

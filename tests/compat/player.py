@@ -106,7 +106,11 @@ class Player:
         else:
             method = step["method"]
             omits_body = self._deviations.says("omits_body", number)
-            body = None if omits_body else step.get("body")
+            body = (
+                None
+                if omits_body
+                else self._deviations.body_of(number, step.get("body"))
+            )
             path = _INDEX.sub(lambda m: str(indexes.translate(int(m[0]))), step["path"])
         return lambda: self._server.ask(method, path, body)
 

@@ -86,7 +86,9 @@ class RolloutPlayer:
                 elif step.get("stream"):
                     found = await self._judge_stream(number, step, stream)
                 else:
-                    answer = await (waiting.get(number) or self._ask_on_time(step))
+                    body = self._deviations.body_of(number, step.get("body"))
+                    asked = step | {"body": body}
+                    answer = await (waiting.get(number) or self._ask_on_time(asked))
                     found = [*self._judge(number, step, answer)]
                 where = f"{self._name} {number} ({step['why']})"
                 problems += [f"{where}: {one}" for one in found]

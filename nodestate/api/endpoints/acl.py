@@ -53,10 +53,10 @@ from nodestate.api.route import (
     READS,
     WRITES,
     Route,
-    flag,
     indexless_read,
     list_of,
     read_of,
+    switch,
     write_of,
 )
 from nodestate.calls.audit import Audit
@@ -282,9 +282,7 @@ def _canonical(text: str) -> str:
 async def write_token(call: HttpCall) -> Reply:
     """Answer `PUT /v1/acl/token[/:accessor]`; an existing accessor makes it an update."""
     check_enabled(call)
-    sent = await call.decoded(
-        TokenSent, partial(rules.check_link_count, "token", "roles")
-    )
+    sent = call.decoded(TokenSent, partial(rules.check_link_count, "token", "roles"))
     await call.prepare_write()
     if call.id_text and _canonical(sent.accessor_id) != _canonical(call.id_text):
         raise RequestError(OTHER_TOKEN)
@@ -422,7 +420,7 @@ BOOTSTRAPPED_BY_SETTING: Final = (
 async def bootstrap(call: HttpCall) -> Reply:
     """Answer `PUT /v1/acl/bootstrap`; a second bootstrap's refusal names the reset index."""
     check_enabled(call)
-    chosen = await _chosen_secret(call)
+    chosen = _chosen_secret(call)
     await call.prepare_write()
     reset_index = await _reset_index(call, chosen)
     ids = call.backend.ids
@@ -440,13 +438,10 @@ async def bootstrap(call: HttpCall) -> Reply:
     return shown_token(call, accepted)
 
 
-async def _chosen_secret(call: HttpCall) -> str:
+def _chosen_secret(call: HttpCall) -> str:
     """Return the secret in the body, or "" to have one generated."""
-    body = await call.body()
-    if not body.strip():
-        return ""
     try:
-        sent = call.parsed(body, BootstrapSent)
+        sent = call.optional_body(BootstrapSent)
     except RequestError as error:
         raise RequestError(f"failed to decode request body: {error}") from None
     if not sent.bootstrap_secret:
@@ -587,7 +582,7 @@ def _check_visible(state: State, identity: Identity, name: str) -> None:
 async def write_policy(call: HttpCall) -> Reply:
     """Answer `PUT /v1/acl/policy/:name`."""
     check_enabled(call)
-    sent = await call.decoded(PolicySent)
+    sent = call.decoded(PolicySent)
     await call.prepare_write()
     if sent.name != call.id_text:
         raise RequestError(OTHER_POLICY)
@@ -693,9 +688,7 @@ def _check_role_visible(
 async def write_role(call: HttpCall) -> Reply:
     """Answer `PUT /v1/acl/role[/:id]`; an existing id makes it an update."""
     check_enabled(call)
-    sent = await call.decoded(
-        RoleSent, partial(rules.check_link_count, "role", "policies")
-    )
+    sent = call.decoded(RoleSent, partial(rules.check_link_count, "role", "policies"))
     await call.prepare_write()
     if call.id_text and sent.id.lower() != call.id_text.lower():
         raise RequestError(OTHER_ROLE)
@@ -808,7 +801,7 @@ ROUTES: Final = (
         list_of(
             "List tokens",
             list[TokenStub],
-            flag("global", "Only global tokens."),
+            switch("global", "Only global tokens."),
         ),
     ),
     Route(

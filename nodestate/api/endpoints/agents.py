@@ -46,7 +46,7 @@ EVENTS_PER_CALL_MAX: Final = 1000
 
 async def heartbeat_node(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/heartbeat`."""
-    sent = await call.decoded(HeartbeatSent)
+    sent = call.decoded(HeartbeatSent)
     check_same_node(call, sent.node_id)
     await call.prepare_write(catches_up=False)
     written = await agent_calls.heartbeat(call, sent)
@@ -55,7 +55,7 @@ async def heartbeat_node(call: HttpCall) -> Reply:
 
 async def emit_events(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/events`."""
-    sent = await call.decoded(EventsSent, _check_event_count)
+    sent = call.decoded(EventsSent, _check_event_count)
     check_same_node(call, sent.node_id)
     await call.prepare_write(catches_up=False)
     answer = await agent_calls.emit_events(call, sent)
@@ -71,7 +71,7 @@ def _check_event_count(body: object) -> None:
 
 async def report_allocations(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/allocations`."""
-    sent = await call.decoded(
+    sent = call.decoded(
         ReportSent, lambda body: agent_calls.check_report_count(list_at(body, "Alloc"))
     )
     await call.prepare_write(catches_up=False)
@@ -81,7 +81,7 @@ async def report_allocations(call: HttpCall) -> Reply:
 
 async def read_task_tokens(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/task-tokens`; needs the node's secret even if ACLs are off."""
-    sent = await call.decoded(TaskTokensAsked)
+    sent = call.decoded(TaskTokensAsked)
     check_region(call.query, call.backend.config)
     digest = agent_calls.claimed_secret_digest(call, sent.secret_id)
     try:

@@ -13,7 +13,15 @@ from typing import Final
 from nodestate.api.call import HttpCall, index_line
 from nodestate.api.replies import Reply
 from nodestate.api.request import check_region
-from nodestate.api.route import INDEX, WITH_BODY, WRITES, WRITING, Operation, Route
+from nodestate.api.route import (
+    BATCH_LIMIT,
+    INDEX,
+    WITH_BODY,
+    WRITES,
+    WRITING,
+    Operation,
+    Route,
+)
 from nodestate.api.shapes import encode
 from nodestate.calls.authorization import make_fresh
 from nodestate.calls.permissions import NODE_WRITE
@@ -256,14 +264,12 @@ def _bounded(alerts: Alerts, known: Iterable[str]) -> Alerts:
 async def take_alerts(call: HttpCall) -> Reply:
     """Answer `POST /v1/nodes/alertmanager`."""
     backend, config = call.backend, call.backend.config
-    body = await call.body_within("batch_body_bytes_max", config.batch_body_bytes_max)
-    sent = call.parsed(body, AlertsSent)
+    sent = call.decoded(AlertsSent)
     if sent.version != VERSION:
         raise RequestError(
             misfit_text("version", excerpt(sent.version), f'"{VERSION}"')
         )
     check_region(call.query, config)
-    call.is_pretty()
     # This server looks up the nodes' names, and skips the alerts that change nothing in its state.
     # So it catches up first: a replica that lags would lose alerts.
     await make_fresh(call)
@@ -339,6 +345,7 @@ ROUTES: Final = (
             summary="Turn a notification of Alertmanager into conditions of nodes",
             parameters=WRITING,
             body=AlertsSent,
+            body_limit=BATCH_LIMIT,
             answer=AlertsTaken,
             answer_headers=(INDEX,),
             errors=(*WITH_BODY, 409, 503, 504),

@@ -130,8 +130,8 @@ async def list_allocations(call: HttpCall) -> Reply:
         is_wanted=None,
     )
     selection = _with_filter(call, selection, query.get("filter", ""))
-    shows_resources = request.read_word_flag(query, "resources")
-    shows_task_states = not query.get("task_states") or request.read_word_flag(
+    shows_resources = request.read_flag(query, "resources")
+    shows_task_states = "task_states" not in query or request.read_flag(
         query, "task_states"
     )
     encode = None
@@ -217,7 +217,7 @@ be large because each allocation repeats its job."""
 
 async def list_node_allocations(call: HttpCall) -> Reply:
     """Answer `GET /v1/node/:id/allocations`."""
-    omits_jobs = request.read_word_flag(call.query, "omit_finished_jobs")
+    omits_jobs = request.read_flag(call.query, "omit_finished_jobs")
     options = await begin_read(call)
     listed = await allocations_of(call, options, call.query.get("since", ""))
     state, allocations = listed.state, listed.allocations
@@ -266,7 +266,8 @@ async def stop_allocation(call: HttpCall) -> Reply:
         ids=(await _permitted_id(call),),
         transition=DesiredTransition(
             migrate=True,
-            no_shutdown_delay=call.lenient_flag(NO_SHUTDOWN_DELAY.name) or None,
+            no_shutdown_delay=request.read_flag(call.query, NO_SHUTDOWN_DELAY.name)
+            or None,
         ),
         at_ns=call.backend.clock.now_ns(),
         seed=call.backend.ids.new_seed(),
@@ -315,7 +316,7 @@ async def read_evaluation(call: HttpCall) -> Reply:
     """Answer `GET /v1/evaluation/:id`; an evaluation that the caller may not read gets a 404."""
     options = await begin_read(call)
     id_ = record_id(call.id_text, EVALUATION)
-    if call.lenient_flag("related"):
+    if request.read_flag(call.query, "related"):
         return await _read_with_related(call, options, id_)
     _, evaluation, headers = await read_record(call, options, State.evaluations, id_)
     if evaluation is None:
@@ -390,7 +391,7 @@ async def count_evaluations(call: HttpCall) -> Reply:
 
 async def delete_evaluations(call: HttpCall) -> Reply:
     """Answer `DELETE /v1/evaluations`."""
-    sent = await call.decoded(EvaluationsSent)
+    sent = call.decoded(EvaluationsSent)
     if sent.filter and sent.eval_ids:
         raise RequestError(IDS_AND_FILTER)
     if not sent.filter and not sent.eval_ids:

@@ -57,7 +57,7 @@ _BASE64: Final = re.compile(r"(?:[A-Za-z0-9+/]{4}|(?!))*+")
 
 async def dispatch_job(call: HttpCall) -> Reply:
     """Answer `PUT /v1/job/:id/dispatch`."""
-    sent = await call.decoded(DispatchSent)
+    sent = call.decoded(DispatchSent)
     key = await key_of_write(call, sent.namespace, DISPATCH_JOB)
     if sent.job_id not in {"", key[1]}:
         raise RequestError(OTHER_ID_IN_BODY)

@@ -57,7 +57,7 @@ async def read_conditions(call: HttpCall) -> Reply:
 
 async def set_condition(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/condition/:name`."""
-    sent = await call.decoded(ConditionSent)
+    sent = call.decoded(ConditionSent)
     _check(sent)
     name = _name(call)
     if name == UNREACHABLE:

@@ -216,21 +216,24 @@ async def _propose(call: HttpCall, make: Callable[..., Command]) -> Reply:
 
 
 async def fail_deployment(call: HttpCall) -> Reply:
-    """Answer `PUT /v1/deployment/fail/:id`; the body is ignored."""
-    id_ = await _permitted_id(call, FAIL_DEPLOYMENT, None)
+    """Answer `PUT /v1/deployment/fail/:id`; the body may be left out."""
+    sent = call.optional_body(DeploymentSent)
+    id_ = await _permitted_id(
+        call, FAIL_DEPLOYMENT, sent if sent.deployment_id else None
+    )
     return await _propose(call, partial(FailDeployment, id=id_))
 
 
 async def pause_deployment(call: HttpCall) -> Reply:
     """Answer `PUT /v1/deployment/pause/:id`."""
-    sent = await call.decoded(PauseSent)
+    sent = call.decoded(PauseSent)
     id_ = await _permitted_id(call, PAUSE_DEPLOYMENT, sent)
     return await _propose(call, partial(PauseDeployment, id=id_, is_paused=sent.pause))
 
 
 async def promote_deployment(call: HttpCall) -> Reply:
     """Answer `PUT /v1/deployment/promote/:id`."""
-    sent = await call.decoded(PromotionSent)
+    sent = call.decoded(PromotionSent)
     id_ = await _permitted_id(call, PROMOTE_DEPLOYMENT, sent)
     groups = tuple(sent.groups or ())
     if sent.all == bool(groups):
@@ -256,7 +259,7 @@ def _check_groups(state: State, id_: str, names: tuple[str, ...]) -> None:
 
 async def set_health(call: HttpCall) -> Reply:
     """Answer `PUT /v1/deployment/allocation-health/:id`."""
-    sent = await call.decoded(HealthSent)
+    sent = call.decoded(HealthSent)
     id_ = await _permitted_id(call, SET_ALLOC_HEALTH_DEPLOYMENT, sent)
     healthy = tuple(record_id(one, ALLOCATION) for one in sent.healthy or ())
     unhealthy = tuple(record_id(one, ALLOCATION) for one in sent.unhealthy or ())
@@ -275,7 +278,7 @@ async def unblock_deployment(call: HttpCall) -> Reply:
 
     A cluster has only one region, so no deployment is ever blocked.
     """
-    sent = await call.decoded(DeploymentSent)
+    sent = call.decoded(DeploymentSent)
     id_ = await _permitted_id(call, UNBLOCK_DEPLOYMENT, sent)
     found = find_active(call.backend.view.state(), id_, "unblock")
     if isinstance(found, Refused):
@@ -295,6 +298,8 @@ def _action(
     capability: Capability,
     summary: str,
     body: Any,
+    *,
+    is_body_required: bool = True,
 ) -> Route:
     return Route(
         WRITES,
@@ -302,7 +307,9 @@ def _action(
         f"deployment.{word.replace('-', '_')}",
         handler,
         in_some_namespace(capability),
-        write_of(summary, DeploymentWritten, body=body),
+        write_of(
+            summary, DeploymentWritten, body=body, is_body_required=is_body_required
+        ),
         missing_id=MISSING_ID,
     )
 
@@ -368,7 +375,14 @@ ROUTES: Final = (
         "Promote canaries",
         PromotionSent,
     ),
-    _action("fail", fail_deployment, FAIL_DEPLOYMENT, "Fail a deployment", None),
+    _action(
+        "fail",
+        fail_deployment,
+        FAIL_DEPLOYMENT,
+        "Fail a deployment",
+        DeploymentSent,
+        is_body_required=False,
+    ),
     _action(
         "pause",
         pause_deployment,

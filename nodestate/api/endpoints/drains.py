@@ -25,6 +25,7 @@ from nodestate.api.route import (
     Route,
     flag,
     read_of,
+    switch,
 )
 from nodestate.calls.audit import Audit
 from nodestate.calls.node_shapes import FilteredNode
@@ -106,7 +107,7 @@ async def read_drain(call: HttpCall) -> Reply:
     deadline_ns, ignores_system_jobs = _drain_asked_for(call.query)
     starts_first = request.read_flag(call.query, "start_first")
     wants_room = request.read_flag(call.query, "room")
-    wants_missing = call.lenient_flag("missing")
+    wants_missing = request.read_flag(call.query, "missing")
     if wants_room and options.index:
         # A change of any node in the fleet may change the preview, which copies the tables.
         raise RequestError("`room` takes no `index`")
@@ -333,7 +334,7 @@ LOST_AND_DRAINED: Final = "Lost cannot be combined with DrainSpec"
 
 async def preview_nodes(call: HttpCall) -> Reply:
     """Answer `PUT /v1/nodes/preview`; nothing is changed."""
-    sent = await call.decoded(PreviewSent)
+    sent = call.decoded(PreviewSent)
     options = call.read_options()
     ids = sent.node_ids or ()
     if not (ids or sent.filter):
@@ -578,12 +579,12 @@ ROUTES: Final = (
             "Show what a drain does, or would do",
             DrainShown,
             Parameter("deadline", "The deadline to preview, such as `1h`, or in ns."),
-            flag("ignore_system_jobs", "Preview a drain that leaves system jobs."),
-            flag("start_first", "Preview a drain that starts replacements first."),
-            flag("room", "Add `Preview`: where the allocations would go."),
-            Parameter(
+            switch("ignore_system_jobs", "Preview a drain that leaves system jobs."),
+            switch("start_first", "Preview a drain that starts replacements first."),
+            switch("room", "Add `Preview`: where the allocations would go."),
+            flag(
                 "missing",
-                "`true` adds `Missing`: the work that has left and does not serve again.",
+                "Add `Missing`: the work that has left and does not serve again.",
             ),
         ),
     ),

@@ -35,7 +35,7 @@ SWITCHED_OFF: Final = "its history is off, and history.sqlite is there: delete t
 
 async def erase_job(call: HttpCall) -> Reply:
     """Answer `PUT /v1/history/erasures`."""
-    sent = await call.decoded(ErasureSent)
+    sent = call.decoded(ErasureSent)
     await call.prepare_write()
     if not 0 < len(sent.job_id.encode()) <= JOB_ID_BYTES_MAX:
         raise RequestError(f"JobID must have 1 to {JOB_ID_BYTES_MAX} bytes")

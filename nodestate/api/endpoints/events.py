@@ -20,8 +20,8 @@ from nodestate.api.route import (
     Operation,
     Parameter,
     Route,
-    flag,
     integer,
+    switch,
 )
 from nodestate.calls.authorization import authorize
 from nodestate.calls.caller import client_of
@@ -253,7 +253,7 @@ NO_CACHE = b"Cache-Control: no-cache\r\n"
 async def stream_events(call: HttpCall) -> Reply:
     """Answer `GET /v1/event/stream`, checking permission before the first line."""
     query, backend = call.query, call.backend
-    topics = request.values_of(call.request.raw_path.partition("?")[2], "topic")
+    topics = request.values_of(call.query_text, "topic")
     selection = select(
         topics,
         request.read_namespace(query, may_be_all=True),
@@ -328,8 +328,10 @@ ROUTES: Final = (
                     integer(minimum=0),
                 ),
                 NAMESPACES,
-                flag("details", "Add time, actor, reason and a node's previous state."),
-                flag("stale", "Keep streaming while there is no leader."),
+                switch(
+                    "details", "Add time, actor, reason and a node's previous state."
+                ),
+                switch("stale", "Keep streaming while there is no leader."),
                 CONSISTENT,
                 REGION,
             ),

@@ -11,7 +11,7 @@ from typing import Final
 
 from nodestate.api.call import HttpCall, index_line
 from nodestate.api.replies import Reply
-from nodestate.api.route import WRITES, Route, write_of
+from nodestate.api.route import BATCH_LIMIT, WRITES, Route, write_of
 from nodestate.calls.audit import Audit
 from nodestate.calls.caller import ask_leader
 from nodestate.calls.permissions import NODE_WRITE
@@ -60,9 +60,7 @@ async def heartbeat_external_nodes(call: HttpCall) -> Reply:
     The idempotency key is ignored: a repeated request is a new heartbeat.
     """
     backend = call.backend
-    limit = backend.config.batch_body_bytes_max
-    body = await call.body_within("batch_body_bytes_max", limit)
-    sent = call.parsed(body, ExternalHeartbeatsSent, _check_count)
+    sent = call.decoded(ExternalHeartbeatsSent, _check_count)
     await call.prepare_write()
     state = backend.view.state()
     entries = await in_slices(_find_nodes(state, sent), backend.clock)
@@ -192,6 +190,7 @@ ROUTES: Final = (
             "Keep external nodes alive, or report them down",
             ExternalHeard,
             body=ExternalHeartbeatsSent,
+            body_limit=BATCH_LIMIT,
         ),
         audit=Audit.HARMLESS,
     ),

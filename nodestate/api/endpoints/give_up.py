@@ -34,7 +34,7 @@ async def give_up_nodes(call: HttpCall) -> Reply:
     finds nothing left to do, so its idempotency key is not stored.
     """
     backend = call.backend
-    named = await _named_keys(call)
+    named = _named_keys(call)
     await call.prepare_write()
     state = backend.view.state()
     keys = state.doubted_keys if named is None else named
@@ -58,22 +58,19 @@ async def give_up_nodes(call: HttpCall) -> Reply:
     return call.json(answer, headers=index_line(index))
 
 
-async def _named_keys(call: HttpCall) -> set[NodeKey] | None:
+def _named_keys(call: HttpCall) -> set[NodeKey] | None:
     """Return the nodes in `NodeIDs` or in `?node_id`, or `None` if the request is for all nodes.
 
     Giving up replaces work that may still run. So no attempt to choose nodes may end as "all", not
-    even with a part that other routes drop: `prefix`, or the `null` that Go sends for an empty list.
+    even the `null` that Go sends for an empty list.
     """
-    if call.query.get("prefix"):
-        raise RequestError("`prefix` chooses no nodes here: send whole ids in NodeIDs")
-    body = await call.body()
-    ids = call.parsed(body, GiveUpSent).node_ids if body else None
+    ids = call.optional_body(GiveUpSent).node_ids
     if "node_id" in call.query:
         if ids:
             raise RequestError("NodeIDs and `node_id` exclude each other")
-        values = request.values_of(call.request.raw_path.partition("?")[2], "node_id")
+        values = request.values_of(call.query_text, "node_id")
         ids = tuple(one.strip() for one in ",".join(values).split(","))
-    elif ids is None and body and request.parse_body(body):
+    elif ids is None and call.has_body() and call.sent:
         raise RequestError(NO_LIST)
     return None if ids is None else set(map(node_key, ids))
 

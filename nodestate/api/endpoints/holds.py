@@ -56,15 +56,14 @@ nodes."""
 
 async def set_hold(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/hold/:owner`."""
-    body = await call.body()
-    sent = call.parsed(body, HoldSent) if body else HoldSent()
+    sent = call.optional_body(HoldSent)
     byte_count = len(encode(sent.meta))
     if byte_count > HOLD_META_BYTES_MAX:
         expected = f"at most {HOLD_META_BYTES_MAX} (HOLD_META_BYTES_MAX)"
         raise RequestError(misfit_text("Meta", f"{byte_count} bytes", expected))
     # The idempotency fingerprint leaves out the HTTP method. Without this prefix, a PUT with an
     # empty body would have the same fingerprint as a DELETE.
-    call.stand_for(b"hold" + body)
+    call.stand_for(b"hold" + call.content)
     await call.prepare_write()
     spec = sent.drain
     owner = _owner(call)
@@ -113,7 +112,7 @@ async def follow_shutdown(call: HttpCall) -> Reply:
     over: the node went down under that hold, and is up again. Without a deadline there is no
     drain, and the agent is never told to wait.
     """
-    sent = await call.decoded(ShutdownSent)
+    sent = call.decoded(ShutdownSent)
     if (sent.wait or 0) < 0:
         raise RequestError("Wait cannot be negative")
     await call.prepare_write()

@@ -173,7 +173,7 @@ atexit.register(PARSER.close)
 
 async def parse_job(call: HttpCall) -> Reply:
     """Answer `PUT /v1/jobs/parse`; drop the file if its caller goes or the server stops."""
-    sent = await call.decoded(ParseSent)
+    sent = call.decoded(ParseSent)
     if not sent.job_hcl:
         raise RequestError(EMPTY)
     parsing = asyncio.create_task(PARSER.parse(sent, client_of(call)))

@@ -65,7 +65,7 @@ async def create_join_token(call: HttpCall) -> Reply:
     after ACLs are turned on.
     """
     check_enabled(call)
-    sent = await call.decoded(JoinTokenSent)
+    sent = call.decoded(JoinTokenSent)
     await call.prepare_write()
     now_ns = call.backend.clock.now_ns()
     token = _checked(sent, now_ns)

@@ -80,7 +80,7 @@ async def read_namespace(call: HttpCall) -> Reply:
 
 async def write_namespace(call: HttpCall) -> Reply:
     """Answer `PUT /v1/namespace` and `PUT /v1/namespace/:name`."""
-    sent = await call.decoded(NamespaceSent)
+    sent = call.decoded(NamespaceSent)
     await call.prepare_write()
     if call.id_text and sent.name != call.id_text:
         raise RequestError(OTHER_NAMESPACE)

@@ -53,7 +53,7 @@ async def read_metadata(call: HttpCall) -> Reply:
 
 async def apply_metadata(call: HttpCall) -> Reply:
     """Answer `PUT /v1/client/metadata`."""
-    sent = await call.decoded(MetadataSent)
+    sent = call.decoded(MetadataSent)
     if not sent.meta or not isinstance(sent.meta, dict):
         raise RequestError("missing required Meta object")
     for name, value in sent.meta.items():

@@ -126,7 +126,7 @@ async def _require_readable_pool(call: HttpCall) -> None:
 
 async def write_pool(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/pools` and `PUT /v1/node/pool/:name`."""
-    sent = await call.decoded(PoolSent)
+    sent = call.decoded(PoolSent)
     await call.prepare_write()
     if call.id_text and sent.name != call.id_text:
         raise RequestError(OTHER_POOL)

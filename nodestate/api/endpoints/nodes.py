@@ -26,6 +26,7 @@ from nodestate.api.lists import RecordCache, Selection
 from nodestate.api.past import PastState
 from nodestate.api.replies import Reply
 from nodestate.api.route import (
+    NO_BOOL,
     READS,
     WRITES,
     Operation,
@@ -64,7 +65,7 @@ from nodestate.model.decoding import misfit_text
 from nodestate.model.node import ELIGIBLE, INELIGIBLE, DrainStrategy, Node, NodeKey
 from nodestate.model.node_id import node_key, node_key_prefix
 from nodestate.model.outcome import NODE_CHANGED, NODE_NOT_FOUND
-from nodestate.model.text import SHOWN_MAX, parse_bool, quoted
+from nodestate.model.text import SHOWN_MAX, quoted
 from nodestate.query.paging import parse_token
 from nodestate.watch import record_key
 from nodestate.wire.nodes import (
@@ -80,7 +81,7 @@ from nodestate.wire.nodes import (
     PurgeSent,
 )
 
-INVALID_FIELDS: Final = f"Failed to parse node list fields: {request.NO_BOOL}"
+INVALID_FIELDS: Final = f"Failed to parse node list fields: {NO_BOOL}"
 INVALID_ENABLE: Final = "invalid enable value"
 NODE_EVENT_SET: Final = "node event must not be set"
 START_FIRST_KEPT: Final = (
@@ -133,8 +134,8 @@ async def list_nodes(call: HttpCall) -> Reply:
         is_wanted=None if wanted is None else wanted.matches,
     )
     selection = replace(selection, filter=query.get("filter", ""))
-    shows_resources = request.read_word_flag(query, "resources", INVALID_FIELDS)
-    shows_os = request.read_word_flag(query, "os", INVALID_FIELDS)
+    shows_resources = request.read_flag(query, "resources")
+    shows_os = request.read_flag(query, "os")
     view: View[Any] = views.NODES
     encode: Callable[[Any], bytes] | None = None
     if query.get("fields", "") == ALL_FIELDS:
@@ -209,7 +210,7 @@ def reason_for(call: HttpCall, reason: str) -> str:
 
 
 async def evaluate_node(call: HttpCall) -> Reply:
-    """Answer `PUT /v1/node/:id/evaluate`. The request's body is ignored."""
+    """Answer `PUT /v1/node/:id/evaluate`."""
     await call.prepare_write(catches_up=False)
     written = await evaluate(call)
     return call.json(written, headers=index_line(written.index))
@@ -217,8 +218,7 @@ async def evaluate_node(call: HttpCall) -> Reply:
 
 async def purge_node(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/purge`."""
-    body = await call.body()
-    sent = call.parsed(body, PurgeSent) if body.strip() else PurgeSent()
+    sent = call.optional_body(PurgeSent)
     await call.prepare_write(catches_up=False)
     reason = reason_for(call, sent.reason)
     cas_index = request.read_cas(call.query)
@@ -231,10 +231,10 @@ async def purge_node(call: HttpCall) -> Reply:
 
 async def drain_node(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/drain`."""
-    if enable := call.query.get("enable", ""):
-        sent = await _drain_with_parameter(call, enable)
+    if "enable" in call.query:
+        sent = _drain_with_parameter(call)
     else:
-        sent = await call.decoded(DrainSent)
+        sent = call.decoded(DrainSent)
     _check_meta_size(sent)
     await call.prepare_write(catches_up=False)
     key = call.node_key()
@@ -285,31 +285,27 @@ def _check_meta_size(sent: DrainSent) -> None:
         raise RequestError(misfit_text("Meta", f"{byte_count} bytes", expected))
 
 
-async def _drain_with_parameter(call: HttpCall, text: str) -> DrainSent:
-    """Return the drain that a request with `?enable=` asks for; `text` is the parameter's value.
+def _drain_with_parameter(call: HttpCall) -> DrainSent:
+    """Return the drain that a request with `?enable=` asks for.
 
     Without a body, true forces a drain at once, and false stops the drain and marks the node
     eligible. A body must say the same with its `DrainSpec`, and then gives the details.
     """
-    is_enabled = parse_bool(text)
-    if is_enabled is None:
-        raise RequestError(INVALID_ENABLE)
-    body = await call.body()
-    value = request.parse_body(body) if body.strip() else None
-    if value in (None, {}):
+    is_enabled = request.read_flag(call.query, "enable")
+    if not call.has_body() or call.sent in (None, {}):
         if is_enabled:
             return DrainSent(drain_spec=DrainSpec(deadline=FORCED_DEADLINE_NS))
         return DrainSent(mark_eligible=True)
-    sent = call.parsed(body, DrainSent)
+    sent = call.decoded(DrainSent)
     starts_drain = sent.drain_spec is not None
-    if "drainspec" not in map(str.lower, value) or starts_drain != is_enabled:
+    if "drainspec" not in map(str.lower, call.sent) or starts_drain != is_enabled:
         raise RequestError(ENABLE_DISAGREES)
     return sent
 
 
 async def set_eligibility(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/eligibility`."""
-    sent = await call.decoded(EligibilitySent)
+    sent = call.decoded(EligibilitySent)
     await call.prepare_write(catches_up=False)
     call.check_id_given()
     if sent.node_event is not None:
@@ -422,8 +418,12 @@ def list_of_nodes(summary: str, errors: tuple[int, ...] = ()) -> Operation:
     operation = list_of(
         summary,
         list[NodeStub],
-        flag("resources", "Show the resources of each node too."),
-        flag("os", "Show the operating system of each node too."),
+        flag(
+            "resources", "Show the resources of each node too.", refusal=INVALID_FIELDS
+        ),
+        flag(
+            "os", "Show the operating system of each node too.", refusal=INVALID_FIELDS
+        ),
         FIELDS,
         Parameter("since", "`0`, or the last answer's cursor to get only changes."),
         errors=errors,
@@ -473,6 +473,7 @@ ROUTES: Final = (
                 flag(
                     "enable",
                     "Legacy form: force or stop a drain. A body must agree with it.",
+                    refusal=INVALID_ENABLE,
                 ),
                 body=DrainSent,
                 is_body_required=False,

@@ -77,7 +77,7 @@ async def exchange_one_time_token(call: HttpCall) -> Reply:
     Anybody may ask, so a wrong secret is refused without a log entry.
     """
     check_enabled(call)
-    secret = (await call.decoded(ExchangeSent)).one_time_secret_id.lower()
+    secret = call.decoded(ExchangeSent).one_time_secret_id.lower()
     if not secret:
         raise RequestError("missing OneTimeSecretID")
     await call.prepare_write()

@@ -344,7 +344,7 @@ async def write_autopilot(call: HttpCall) -> Reply:
     """Answer `PUT /v1/operator/autopilot/configuration`: false if `cas` does not match."""
     cas = read_cas(call.query)
     try:
-        sent = await call.decoded(AutopilotSent)
+        sent = call.decoded(AutopilotSent)
         settings = _settings_from(sent)
     except RequestError as error:
         if isinstance(error, ProblemError) and error.problem.status != 400:
@@ -490,7 +490,7 @@ async def read_scheduler(call: HttpCall) -> Reply:
 async def write_scheduler(call: HttpCall) -> Reply:
     """Answer `PUT /v1/operator/scheduler/configuration`."""
     cas = read_cas(call.query)
-    sent = await call.decoded(SchedulerConfiguration)
+    sent = call.decoded(SchedulerConfiguration)
     algorithm = sent.scheduler_algorithm or BINPACK
     if algorithm not in ALGORITHMS:
         raise RequestError(f"invalid scheduler algorithm: {excerpt(algorithm)}")

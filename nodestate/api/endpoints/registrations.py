@@ -1,14 +1,17 @@
 """Serves `PUT /v1/nodes`, which registers one node, or a batch with a result for each node."""
 
-from http import HTTPStatus
 from typing import Any, Final
+
+from msgspec.structs import replace
 
 from nodestate.api.call import HttpCall, index_line, no_effect
 from nodestate.api.endpoints.nodes import changed_node_reply, unless_changed
-from nodestate.api.ignored import WARNINGS_MAX
+from nodestate.api.problems import EMPTY_BODY
 from nodestate.api.replies import Reply
-from nodestate.api.request import SECOND_OBJECT, parse_body, read_cas
-from nodestate.api.route import WRITES, Route, write_of
+from nodestate.api.request import read_cas
+from nodestate.api.request_check import check_keys
+from nodestate.api.route import BATCH_LIMIT, WRITES, Route, write_of
+from nodestate.api.warnings import WARNINGS_MAX
 from nodestate.calls import agents as agent_calls
 from nodestate.calls.audit import Audit
 from nodestate.calls.permissions import NODE_SECRET
@@ -21,7 +24,8 @@ from nodestate.calls.problems import (
 from nodestate.calls.sent_nodes import hint_for, read_node, unused_node_keys
 from nodestate.clock import Pace
 from nodestate.errors import RequestError
-from nodestate.model.decoding import list_at, to_struct, unused_keys, value_at
+from nodestate.model.decoding import list_at, to_struct, value_at
+from nodestate.model.node import NodeResources
 from nodestate.model.node_id import node_key
 from nodestate.model.outcome import NODE_CHANGED
 from nodestate.wire.nodes import (
@@ -32,45 +36,28 @@ from nodestate.wire.nodes import (
     RegistrationSent,
 )
 
-ONLY_FIRST_REGISTERED: Final = (
-    "the body has a second object after its JSON value: only the first was registered."
-    ' Send a batch as {"Nodes": [...]}'
-)
 _INCOMPLETE: Final = " for client registration"
 """The end of Nomad's texts for a missing part of a node."""
 
 
 async def register_nodes(call: HttpCall) -> Reply:
     """Answer `PUT /v1/nodes`."""
-    reply = await _register(call)
-    # Reword the warning only after a success: a refusal is sent with its warnings too, and must not
-    # say that a node was registered.
-    if SECOND_OBJECT in call.warnings and reply.status == HTTPStatus.OK:
-        call.warnings = tuple(
-            ONLY_FIRST_REGISTERED if one == SECOND_OBJECT else one
-            for one in call.warnings
-        )
-    return reply
-
-
-async def _register(call: HttpCall) -> Reply:
     config = call.backend.config
-    body = await call.body_within("batch_body_bytes_max", config.batch_body_bytes_max)
-    value = parse_body(body, call.warn)
+    if not call.has_body():
+        raise RequestError(EMPTY_BODY)
+    value = call.sent
     batch = list_at(value, "Nodes")
     if len(batch) > config.batch_nodes_max:
         raise too_large(
             "the number of Nodes", "batch_nodes_max", config.batch_nodes_max
         )
     outline = to_struct(_with_nodes_emptied(value), RegistrationSent)
-    for path in unused_keys(value, RegistrationSent):
-        call.warn(no_effect("field", path))
-    if outline.nodes is None and len(body) > config.body_bytes_max:
+    if outline.nodes is None and len(call.content) > config.body_bytes_max:
         raise too_large(
             "the length of the body in bytes", "body_bytes_max", config.body_bytes_max
         )
     single = None if outline.node is None else value_at(value, "Node")
-    sent = None if outline.node is None else read_node(single)
+    sent = None if outline.node is None else _read_node(call, single, "Node")
     await call.prepare_write(catches_up=False)
     is_one_external = sent is not None and sent.external
     if "cas" in call.query and not is_one_external:
@@ -97,6 +84,17 @@ async def _register(call: HttpCall) -> Reply:
         raise RequestError("; ".join(parts)) from None
     _warn_of_keys(call, "Node", [single])
     return reply
+
+
+def _explain_bad_body(call: HttpCall, error: RequestError) -> Exception:
+    """Add examples to the error for a body that has neither `Node` nor `Nodes`."""
+    if isinstance(error, ProblemError):
+        return error
+    if not call.has_body():  # it is malformed, as with one node on each line
+        return RequestError(f'{error}; send several nodes as {{"Nodes": [...]}}')
+    if value_at(call.sent, "Node") is None and value_at(call.sent, "Nodes") is None:
+        return RequestError(f"{error}; {SHORTEST_BODIES}")
+    return error
 
 
 async def _register_single(
@@ -144,7 +142,7 @@ async def _register_batch(call: HttpCall, batch: list[Any]) -> Reply:
     entries = []
     pace = Pace(call.backend.clock)
     for number, value in enumerate(batch):
-        entries.append(_read_entry(value, number))
+        entries.append(_read_entry(call, value, number))
         await pace.pause_if_due()
     answer = await agent_calls.register_many(call, entries)
     _warn_of_keys(call, "Nodes", batch)
@@ -157,10 +155,18 @@ async def _register_batch(call: HttpCall, batch: list[Any]) -> Reply:
     return call.json(answer, headers=index_line(answer.index))
 
 
-def _read_entry(value: Any, number: int) -> NodeSent | NodeRegistered:
+def _read_node(call: HttpCall, value: Any, where: str) -> NodeSent:
+    sent = read_node(value, where)
+    if sent.external:
+        resources = value_at(value, "NodeResources")
+        check_keys(call, resources, NodeResources, f"{where}.NodeResources")
+    return sent
+
+
+def _read_entry(call: HttpCall, value: Any, number: int) -> NodeSent | NodeRegistered:
     """Return one decoded node of a batch, or a `NodeRegistered` with the error if it is refused."""
     try:
-        return read_node(value, f"Nodes[{number}]")
+        return _read_node(call, value, f"Nodes[{number}]")
     except RequestError as error:
         node_id = value_at(value, "ID") if isinstance(value, dict) else ""
         return NodeRegistered(
@@ -206,20 +212,24 @@ ROUTES: Final = (
         "nodes.register",
         register_nodes,
         NODE_SECRET,
-        unless_changed(
-            write_of(
-                "Register a node or a batch; an external node needs node:write",
-                (NodeWritten, NodesRegistered),
-                body=RegistrationSent,
-                example={
-                    "Node": {
-                        "External": True,
-                        "Name": "web1",
-                        "Address": "192.0.2.10",
-                        "Meta": {"rack": "r1"},
-                    }
-                },
-            )
+        replace(
+            unless_changed(
+                write_of(
+                    "Register a node or a batch; an external node needs node:write",
+                    (NodeWritten, NodesRegistered),
+                    body=RegistrationSent,
+                    body_limit=BATCH_LIMIT,
+                    example={
+                        "Node": {
+                            "External": True,
+                            "Name": "web1",
+                            "Address": "192.0.2.10",
+                            "Meta": {"rack": "r1"},
+                        }
+                    },
+                )
+            ),
+            explain_bad_body=_explain_bad_body,
         ),
         # While the audit log fails, only known nodes register: `calls.agents` refuses the others.
         audit=Audit.HARMLESS,

@@ -81,7 +81,7 @@ _NO_EVENTS: Final = ScalingHistory()
 
 async def scale_job(call: HttpCall) -> Reply:
     """Answer `PUT /v1/job/:id/scale`."""
-    sent = await call.decoded(ScaleSent)
+    sent = call.decoded(ScaleSent)
     await call.prepare_write()
     key = key_of(call)
     (namespace, job_id), target = key, sent.target or {}

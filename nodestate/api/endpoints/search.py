@@ -77,7 +77,7 @@ def searched() -> dict[str, tuple[View[Any], Search]]:
 
 async def search(call: HttpCall) -> Reply:
     """Answer `PUT /v1/search`."""
-    sent = await call.decoded(SearchSent)
+    sent = call.decoded(SearchSent)
     call.take_namespace(sent.namespace)
     wanted = contexts_wanted(sent.context)
     options, asked = await begin(call, sent.prefix)
@@ -226,7 +226,7 @@ Gathered = dict[str, list[Match]]
 
 async def fuzzy_search(call: HttpCall) -> Reply:
     """Answer `PUT /v1/search/fuzzy`."""
-    sent = await call.decoded(FuzzySent)
+    sent = call.decoded(FuzzySent)
     call.take_namespace(sent.namespace)
     if len(sent.text) < TEXT_MIN:
         raise RequestError(

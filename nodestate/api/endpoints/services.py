@@ -45,6 +45,7 @@ from nodestate.api.route import (
     Route,
     flag,
     read_of,
+    switch,
     write_of,
 )
 from nodestate.api.shapes import encode
@@ -174,8 +175,7 @@ async def read_service(call: HttpCall) -> Reply:
     claims = claims_of(backend.view.state(), call.token())
     is_all = is_chosen and not healthy
     shown = registry.Shown(healthy, claims is not None, with_withheld=is_all)
-    wants_marks = call.lenient_flag("unheard")
-    if healthy and wants_marks:
+    if healthy and request.read_flag(query, "unheard"):
         shown = shown._replace(unheard=registry.Unheard.MARKED)
     elif healthy and not is_chosen:  # templates never send `healthy`
         unheard = registry.unheard_for(backend.view.state(), claims)
@@ -277,7 +277,7 @@ def _check_instance_count(body: object) -> None:
 async def update_node_services(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/services`."""
     seen_index = call.backend.view.applied_index()
-    sent = await call.decoded(ServicesSent, _check_instance_count)
+    sent = call.decoded(ServicesSent, _check_instance_count)
     await call.prepare_write(catches_up=False)
     instances = (sent.services or []) + (sent.consul_services or [])
     for instance in instances:
@@ -299,7 +299,7 @@ async def look_up_services(call: HttpCall) -> Reply:
 
     The read is a PUT because the names would not fit into a URL.
     """
-    names = (await call.decoded(NamesAsked)).names or {}
+    names = call.decoded(NamesAsked).names or {}
     if len(names) > NAMES_MAX:
         raise too_large("the number of names", "NAMES_MAX", NAMES_MAX)
     config = call.backend.config
@@ -328,7 +328,7 @@ _READ_SERVICE: Final = read_of(
     _INSTANCES,
     NAMESPACES,
     FILTER,
-    flag(
+    switch(
         "healthy",
         "Only healthy instances, or all; else as `services_healthy_only` says.",
     ),

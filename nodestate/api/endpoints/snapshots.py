@@ -35,9 +35,9 @@ from nodestate.api.route import (
     Operation,
     Parameter,
     Route,
-    flag,
     indexless_read,
     integer,
+    switch,
 )
 from nodestate.calls.audit import Audit
 from nodestate.calls.authorization import make_current
@@ -559,12 +559,12 @@ async def _abandon(call: HttpCall, restore_id: str) -> None:
 
 
 DIGEST: Final = Header("Digest", "`sha-256=` and the SHA-256 of the body in base64.")
-SAME_CLUSTER: Final = flag(
+SAME_CLUSTER: Final = switch(
     "same_cluster",
     "Whether to refuse another cluster's snapshot, with 412. By default, it is refused unless "
     "this cluster is empty.",
 )
-ALL_KEYS: Final = flag(
+ALL_KEYS: Final = switch(
     "all_keys",
     "Whether to refuse a snapshot with a variable that could not be decrypted, with 412. By "
     "default, it is refused if that variable would replace one that can be.",
@@ -581,7 +581,7 @@ ROUTES: Final = (
             summary="Save a snapshot",
             parameters=(
                 *READING,
-                flag(
+                switch(
                     "keyring",
                     "The caller saves the keyring too: leave out the warning.",
                 ),
@@ -613,7 +613,7 @@ ROUTES: Final = (
             summary="Restore a snapshot",
             parameters=(
                 *WRITING,
-                flag("force", "Abandon an unfinished restore."),
+                switch("force", "Abandon an unfinished restore."),
                 SAME_CLUSTER,
                 ALL_KEYS,
                 Parameter(

@@ -16,7 +16,7 @@ from nodestate.api.call import HttpBackend, HttpCall
 from nodestate.api.endpoints.agent_proxy.handlers import SHOWN_MAX, stream_agent_log
 from nodestate.api.problems import INVALID_METHOD
 from nodestate.api.replies import JSON_TYPE, TEXT_TYPE, Body, EndlessReply, Reply
-from nodestate.api.request import check_region, read_word_flag
+from nodestate.api.request import check_region, read_flag
 from nodestate.api.route import (
     NOTHING,
     PRETTY,
@@ -488,8 +488,8 @@ async def stream_log(call: HttpCall) -> Reply:
     level = LOG_LEVELS.get(named.lower())
     if level is None:
         raise RequestError(f"Unknown log level: {named[:MONITOR_NAME_MAX]}")
-    is_json = read_word_flag(query, "log_json", "Unknown option for log json: {text}")
-    is_plain = read_word_flag(query, "plain", "Unknown option for plain: {text}")
+    is_json = read_flag(query, "log_json")
+    is_plain = read_flag(query, "plain")
     request.check_region(query, call.backend.config)
     if query.get("node_id", ""):
         if query.get("server_id", ""):
@@ -661,8 +661,16 @@ ROUTES: Final = (
                     "The least important lines that are sent; `info` if left out.",
                     {**TEXT, "enum": ["trace", "debug", "info", "warn", "error"]},
                 ),
-                flag("log_json", "Format each line as a JSON object."),
-                flag("plain", "Send plain text instead of JSON frames."),
+                flag(
+                    "log_json",
+                    "Format each line as a JSON object.",
+                    refusal="Unknown option for log json: {text}",
+                ),
+                flag(
+                    "plain",
+                    "Send plain text instead of JSON frames.",
+                    refusal="Unknown option for plain: {text}",
+                ),
                 Parameter("node_id", "Stream the log of this node's agent instead."),
                 Parameter("server_id", "A name or `leader`; must be the asked server."),
                 REGION,

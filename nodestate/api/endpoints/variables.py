@@ -37,10 +37,10 @@ from nodestate.api.route import (
     WRITES,
     Parameter,
     Route,
-    flag,
     integer,
     list_of,
     read_of,
+    switch,
     write_of,
 )
 from nodestate.calls import variables
@@ -159,7 +159,7 @@ async def read_variable(call: HttpCall) -> Reply:
 
 async def write_variable(call: HttpCall) -> Reply:
     """Answer `PUT /v1/var/:path`, which also acquires, renews and ends its lock."""
-    sent = await call.decoded(VariableSent)
+    sent = call.decoded(VariableSent)
     call.take_namespace(sent.namespace, overrides=True)
     namespace = request.read_namespace(call.query)
     key = await _permitted_key(call, namespace, VARIABLE_WRITE)
@@ -427,8 +427,7 @@ async def _items(call: HttpCall, variable: Variable) -> dict[str, str] | None:
 
 async def delete_variable(call: HttpCall) -> Reply:
     """Answer `DELETE /v1/var/:path`; a missing variable is no error."""
-    body = await call.body()
-    sent = call.parsed(body, VariableSent) if body.strip() else VariableSent()
+    sent = call.optional_body(VariableSent)
     call.take_namespace(sent.namespace)
     namespace = request.read_namespace(call.query)
     key = await _permitted_key(call, namespace, VARIABLE_DESTROY)
@@ -636,7 +635,7 @@ ROUTES: Final = (
                     "Only take the lock from its holder, and let it run out. "
                     "Needs a management token.",
                 ),
-                flag("force", f"With `{locks.REVOKE}`: free the lock at once."),
+                switch("force", f"With `{locks.REVOKE}`: free the lock at once."),
                 body=VariableSent,
             ),
             conflict=VariableShown,
@@ -677,7 +676,7 @@ ROUTES: Final = (
         write_of(
             "Encrypt variables with a new key from now on",
             RootKeyRotated,
-            flag(
+            switch(
                 "full", "Also encrypt the existing variables again, in the background."
             ),
             Parameter("algo", f"The algorithm; only `{ALGORITHM}`."),

@@ -68,11 +68,8 @@ class _LargeBodies:
                 error = too_many(what, "STRANGERS_BYTES_MAX", STRANGERS_BYTES_MAX)
                 raise ProblemError(replace(error.problem, closes=True))
 
-        config = call.backend.config
-        if route.name == "nodes.register":
-            setting, limit = "batch_body_bytes_max", config.batch_body_bytes_max
-        else:
-            setting, limit = "body_bytes_max", config.body_bytes_max
+        setting = route.operation.body_limit
+        limit = getattr(call.backend.config, setting)
         try:
             async with read_ahead(call.request, count, setting=setting, limit=limit):
                 if counted_bytes:

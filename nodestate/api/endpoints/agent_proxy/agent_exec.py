@@ -8,9 +8,9 @@ import msgspec
 from aiohttp import WSCloseCode, WSMsgType, web
 
 from nodestate.api.call import HttpCall
-from nodestate.api.ignored import shown_warnings
 from nodestate.api.replies import UpgradeReply
 from nodestate.api.route import WARNING
+from nodestate.api.warnings import shown_warnings
 from nodestate.calls.problems import problem_of
 from nodestate.errors import FrameError, NodestateError, RequestError, RpcError
 from nodestate.interfaces import AgentStream

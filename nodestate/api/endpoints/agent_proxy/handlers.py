@@ -10,7 +10,7 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import ExitStack, asynccontextmanager, closing
 from functools import partial
 from http import HTTPStatus
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 import msgspec
 from aiohttp.web import WebSocketResponse
@@ -31,7 +31,7 @@ from nodestate.api.endpoints.agent_proxy.merged_logs import (
 )
 from nodestate.api.endpoints.agent_proxy.simulated_agents import SimulatedAgents
 from nodestate.api.endpoints.jobs.paths import key_of
-from nodestate.api.problems import no_such_path, wrong_method
+from nodestate.api.problems import no_such_path
 from nodestate.api.replies import (
     JSON_TYPE,
     TEXT_TYPE,
@@ -39,7 +39,7 @@ from nodestate.api.replies import (
     Reply,
     UpgradeReply,
 )
-from nodestate.api.request import read_word_flag
+from nodestate.api.request import read_flag
 from nodestate.api.route import (
     NAMESPACE,
     NEVER,
@@ -117,8 +117,6 @@ _FILE_PARAMETERS: Final = {
 which declares the parameters of all."""
 
 _BYTE_COUNT: Final = re.compile("-1|[0-9]{1,18}")
-
-T = TypeVar("T", bound=msgspec.Struct)
 
 
 # Calling an agent
@@ -226,11 +224,6 @@ def _key(text: str) -> NodeKey:
     """Return the hex digits of a whole node or allocation id, or "" for any other text."""
     digits = typed_digits(text) or ""
     return NodeKey(digits if len(digits) == KEY_LENGTH else "")
-
-
-async def _optional_body(call: HttpCall, kind: type[T]) -> T:
-    body = await call.body()
-    return call.parsed(body, kind) if body.strip() else kind()
 
 
 def _check_as_write(call: HttpCall) -> None:
@@ -344,25 +337,6 @@ async def ask_allocation(call: HttpCall) -> Reply:
             if call.query.get("task"):
                 raise RequestError("checks takes no `task`")
             return await read_checks(call)
-        case "restart" | "signal" if call.is_reading():
-            raise ProblemError(wrong_method(b"POST, PUT"))
-        case "restart":
-            allocation = await _allocation(call, id_text, ALLOC_LIFECYCLE)
-            sent = await _optional_body(call, RestartSent)
-            if sent.task_name and sent.all_tasks:
-                raise RequestError("TaskName and AllTasks exclude each other")
-            reply = await ask_agent(
-                call,
-                allocation,
-                "Allocations.Restart",
-                TaskName=sent.task_name,
-                AllTasks=sent.all_tasks,
-            )
-            return call.json(reply)
-        case "signal":
-            return await _signal(
-                call, await _allocation(call, id_text, ALLOC_LIFECYCLE)
-            )
         case "pause" | "snapshot":  # agents do not implement these
             await _allocation(call, id_text, READ_JOB)
             raise ProblemError(NO_PATH)
@@ -370,8 +344,26 @@ async def ask_allocation(call: HttpCall) -> Reply:
             raise ProblemError(no_such_path(call.request.path))
 
 
-async def _signal(call: HttpCall, allocation: Allocation) -> Reply:
-    sent = await _optional_body(call, SignalSent)
+async def restart_tasks(call: HttpCall) -> Reply:
+    """Answer `PUT /v1/client/allocation/:id/restart`."""
+    allocation = await _allocation(call, call.id_text, ALLOC_LIFECYCLE)
+    sent = call.optional_body(RestartSent)
+    if sent.task_name and sent.all_tasks:
+        raise RequestError("TaskName and AllTasks exclude each other")
+    reply = await ask_agent(
+        call,
+        allocation,
+        "Allocations.Restart",
+        TaskName=sent.task_name,
+        AllTasks=sent.all_tasks,
+    )
+    return call.json(reply)
+
+
+async def signal_tasks(call: HttpCall) -> Reply:
+    """Answer `PUT /v1/client/allocation/:id/signal`."""
+    allocation = await _allocation(call, call.id_text, ALLOC_LIFECYCLE)
+    sent = call.optional_body(SignalSent)
     node = call.backend.view.state().node(allocation.node_key)
     known = ((node and node.attributes) or {}).get("os.signals", "")
     signal = sent.signal.upper()
@@ -396,7 +388,7 @@ async def collect_allocation(call: HttpCall) -> Reply:
 async def execute(call: HttpCall, *, is_action: bool = False) -> Reply:
     """Run a command in a task over a WebSocket; with `is_action`, run one of the task's actions."""
     headers = call.request.headers
-    if not (call.lenient_flag("ws_handshake") and "Upgrade" in headers):
+    if not (read_flag(call.query, "ws_handshake") and "Upgrade" in headers):
         return await _execute(call, is_action=is_action)
     lacks_token = call.backend.has_acls and not call.token()
     # A script in a browser cannot see the HTTP status of a failed upgrade. So a browser's socket is
@@ -434,7 +426,7 @@ async def _execute(
     if not traits_of(tasks[name].driver).isolates:
         await _allocation(call, id_text, ALLOC_NODE_EXEC)
     _check_as_write(call)
-    has_tty = read_word_flag(call.query, "tty")
+    has_tty = read_flag(call.query, "tty")
     if is_action:
         command = _action_command(call, allocation, tasks[name])
     else:
@@ -493,7 +485,7 @@ def _position(call: HttpCall, *, follows: bool) -> dict[str, Any]:
     if origin not in {"start", "end"}:
         raise RequestError("origin must be start or end")
     if call.query.get("follow"):
-        follows = read_word_flag(call.query, "follow")
+        follows = read_flag(call.query, "follow")
     return {"Follow": follows, "Offset": _byte_count(call, "offset"), "Origin": origin}
 
 
@@ -584,7 +576,7 @@ def _which_log(call: HttpCall) -> dict[str, Any]:
 
 async def _logs(call: HttpCall, allocation: Allocation) -> Reply:
     fields = _which_log(call)
-    is_plain = read_word_flag(call.query, "plain")
+    is_plain = read_flag(call.query, "plain")
     return await _stream(
         call, allocation, "FileSystem.Logs", PlainText=is_plain, **fields
     )
@@ -687,11 +679,19 @@ ROUTES: Final = (
     ),
     Route(
         WRITES,
-        "/v1/client/allocation/*id",
-        "client.allocation_write",
-        ask_allocation,
-        ALLOCATION_READ,
-        of_agent("Ask for `ID/restart` or `ID/signal`; takes `alloc-lifecycle`"),
+        "/v1/client/allocation/*id/restart",
+        "client.allocation_restart",
+        restart_tasks,
+        ANY_TOKEN,
+        of_agent("Restart tasks; takes `alloc-lifecycle`", body=RestartSent),
+    ),
+    Route(
+        WRITES,
+        "/v1/client/allocation/*id/signal",
+        "client.allocation_signal",
+        signal_tasks,
+        ANY_TOKEN,
+        of_agent("Send a signal to tasks; takes `alloc-lifecycle`", body=SignalSent),
     ),
     Route(
         READS,

@@ -162,7 +162,7 @@ async def list_job_actions(call: HttpCall) -> Reply:
 async def list_job_versions(call: HttpCall) -> Reply:
     """Answer `GET /v1/job/:id/versions`."""
     key, options = await _begin(call)
-    shows_diffs = request.read_word_flag(call.query, "diffs")
+    shows_diffs = request.read_flag(call.query, "diffs")
     base_text = call.query.get("diff_version", "")
     state, job, headers = await read_job_record(call, options, key)
     if job is None:
@@ -207,7 +207,7 @@ async def _diffs(
 async def list_job_allocations(call: HttpCall) -> Reply:
     """Answer `GET /v1/job/:id/allocations`; `?all` adds those of purged jobs with the same id."""
     key, options = await _begin(call)
-    shows_all = request.read_word_flag(call.query, "all")
+    shows_all = request.read_flag(call.query, "all")
 
     def current_index(state: State) -> int:
         job = state.job(key)
@@ -301,7 +301,7 @@ async def list_jobs(call: HttpCall, node_pool: str = "") -> Reply:
         token=parse_token(query.get("next_token", "")),
         is_wanted=is_wanted if node_pool or matches else None,
     )
-    shows_meta = request.read_word_flag(query, "meta")
+    shows_meta = request.read_flag(query, "meta")
 
     def encode_with_meta(row: JobRow) -> bytes:
         if not call.may(READ_JOB, row.namespace):

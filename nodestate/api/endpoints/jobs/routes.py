@@ -12,6 +12,7 @@ from nodestate.api.endpoints.jobs import reads, writes
 from nodestate.api.records import NO_SHUTDOWN_DELAY
 from nodestate.api.replies import Reply
 from nodestate.api.route import (
+    BATCH_LIMIT,
     DELETES,
     INDEX,
     NAMESPACE,
@@ -85,7 +86,13 @@ ROUTES: Final = (
         "jobs.register",
         writes.register_job,
         JOB_REGISTER,
-        write_of("Register a job", JobWritten, NAMESPACE, body=JobSent),
+        write_of(
+            "Register a job",
+            JobWritten,
+            NAMESPACE,
+            body=JobSent,
+            body_limit=BATCH_LIMIT,
+        ),
     ),
     Route(
         WRITES,
@@ -117,8 +124,16 @@ ROUTES: Final = (
         "job.register",
         writes.register_job,
         JOB_REGISTER,
-        write_of(
-            "Register this job", JobWritten, NAMESPACE, body=JobSent, errors=(501,)
+        replace(
+            write_of(
+                "Register this job",
+                JobWritten,
+                NAMESPACE,
+                body=JobSent,
+                body_limit=BATCH_LIMIT,
+                errors=(501,),
+            ),
+            explain_bad_body=writes.explain_bad_registration,
         ),
     ),
     Route(

@@ -104,7 +104,7 @@ async def register_job(call: HttpCall) -> Reply:
     """Answer `PUT /v1/jobs` and `PUT /v1/job/:id`."""
     unsupported = _unsupported_endpoint(call)
     try:
-        sent = await job_sources.read_registration(call)
+        sent = job_sources.read_registration(call)
     except RequestError as error:
         raise unsupported or error from None
     if unsupported and not (
@@ -146,6 +146,11 @@ async def register_job(call: HttpCall) -> Reply:
         accepted, call.backend.view.applied_index(), warnings=submission.warnings
     )
     return call.json(written, headers=index_line(written.index))
+
+
+def explain_bad_registration(call: HttpCall, error: RequestError) -> Exception:
+    """Return the error for a refused body, which may be meant for an unsupported endpoint."""
+    return _unsupported_endpoint(call) or error
 
 
 def _checked_priority(priority: int) -> int:
@@ -292,7 +297,7 @@ def _check_volumes(call: HttpCall, job: Job) -> None:
 async def validate_job(call: HttpCall) -> Reply:
     """Answer `PUT /v1/validate/job`; an invalid job still gets a 200."""
     try:
-        sent = await call.decoded(ValidationSent, check_counts)
+        sent = call.decoded(ValidationSent, check_counts)
     except OversizedJobError as error:
         faults = (error.fault,)
         return call.json(
@@ -334,7 +339,7 @@ def _warnings_before_registration(call: HttpCall, submission: Submission) -> str
 
 async def deregister_job(call: HttpCall) -> Reply:
     """Answer `DELETE /v1/job/:id`; an unknown job is no error."""
-    is_purge = request.read_word_flag(call.query, "purge")
+    is_purge = request.read_flag(call.query, "purge")
     priority_text = call.query.get("eval_priority", "") or "0"
     if re.fullmatch("-?[0-9]{1,9}", priority_text) is None:
         raise RequestError(WRONG_PRIORITY)
@@ -348,7 +353,7 @@ async def deregister_job(call: HttpCall) -> Reply:
     command = DeregisterJob(
         key=key_of(call),
         is_purge=is_purge,
-        no_shutdown_delay=call.lenient_flag(NO_SHUTDOWN_DELAY.name),
+        no_shutdown_delay=request.read_flag(call.query, NO_SHUTDOWN_DELAY.name),
         eval_priority=eval_priority,
         at_ns=backend.clock.now_ns(),
         seed=backend.ids.new_seed(),
@@ -367,9 +372,8 @@ async def deregister_job(call: HttpCall) -> Reply:
 async def evaluate_job(call: HttpCall) -> Reply:
     """Answer `PUT /v1/job/:id/evaluate`; the body may be left out."""
     sent = EvaluationSent(job_id=call.id_text)
-    body = await call.body()
-    if body:
-        sent = call.parsed(body, EvaluationSent)
+    if call.has_body():
+        sent = call.decoded(EvaluationSent)
         if not sent.job_id:
             raise RequestError(NO_EVALUATION_JOB)
         if sent.job_id != call.id_text:
@@ -408,7 +412,7 @@ async def revert_job(call: HttpCall) -> Reply:
     The checks of a registration apply too: `RejectJobRegistration`, and the permissions for the old
     version's host volumes.
     """
-    sent, backend = await call.decoded(RevertSent), call.backend
+    sent, backend = call.decoded(RevertSent), call.backend
     number = _named_version(call, sent)
     key = await key_of_write(call, sent.namespace, REVERT_JOB)
 
@@ -437,7 +441,7 @@ async def revert_job(call: HttpCall) -> Reply:
 
 async def set_stability(call: HttpCall) -> Reply:
     """Answer `PUT /v1/job/:id/stable`."""
-    sent = await call.decoded(StabilitySent)
+    sent = call.decoded(StabilitySent)
     number = _named_version(call, sent)
     key = await key_of_write(call, sent.namespace, STABLE_JOB)
     command = SetJobStability(
@@ -459,7 +463,7 @@ table."""
 
 async def plan_job(call: HttpCall) -> Reply:
     """Answer `PUT /v1/job/:id/plan`; nothing is changed."""
-    sent = await call.decoded(PlanSent, check_counts)
+    sent = call.decoded(PlanSent, check_counts)
     options = call.read_options()
     call.take_namespace(sent.namespace)
     await wait_until_fresh(call, options)

@@ -4,24 +4,17 @@ import difflib
 import re
 from collections.abc import Iterator
 from heapq import nsmallest
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
 from nodestate.api.call import HttpCall
-from nodestate.api.request import check_namespace, parse_body
+from nodestate.api.request import check_namespace
 from nodestate.calls.node_shapes import FilteredNode
 from nodestate.errors import RequestError
 from nodestate.fsm.state import State
 from nodestate.model import conditions
-from nodestate.model.decoding import (
-    KEY_CHARACTERS_MAX,
-    PASSED_KEYS,
-    Keys,
-    keys_of,
-    respelled,
-)
 from nodestate.model.job import DEFAULT_NAMESPACE, JobKey
 from nodestate.model.node import Node
 from nodestate.model.node_rule import Budget, NodeRule, Repair, is_budget_key
@@ -54,7 +47,6 @@ _MILLISECOND_NS: Final = NANOSECONDS // 1000
 _CHANGED_BY_RULES: Final = frozenset({"Events", "LastDrain", "ModifyIndex"})
 """The fields of a node that a rule's filter must not read, because the rule itself changes them. A
 filter can be run as if the rule's hold were not there, but these changes cannot be undone."""
-_OF_ANY_BODY: Final = PASSED_KEYS | {"secretid"}
 _NODE_KEYS: Final = {
     "datacenter": "Datacenter",
     "node.datacenter": "Datacenter",
@@ -73,12 +65,12 @@ def is_rule_name(text: str) -> bool:
     return _NAME.fullmatch(text) is not None
 
 
-async def parse_rule(call: HttpCall) -> NodeRule:
+def parse_rule(call: HttpCall) -> NodeRule:
     """Return the request's rule in the form in which it is stored, or raise `RequestError`."""
     name = call.id_text
     if not is_rule_name(name):
         raise RequestError(f"invalid node rule name {excerpt(name)}: use {NAME_RULE}")
-    rule = await _strictly(call, NodeRule)
+    rule = _decoded(call, NodeRule)
     if rule.name not in {"", name}:
         raise RequestError("Name is not the name in the request's path")
     if not conditions.is_condition_name(rule.condition):
@@ -107,39 +99,17 @@ async def parse_rule(call: HttpCall) -> NodeRule:
     return replace(rule, name=name, budget=budget, dispatch=dispatch, drain=drain)
 
 
-async def parse_overall_budget(call: HttpCall) -> Budget:
-    budget = await _strictly(call, Budget)
+def parse_overall_budget(call: HttpCall) -> Budget:
+    budget = _decoded(call, Budget)
     if budget.per:
         raise RequestError("the budget over all rules has no Per")
     return _checked_budget(budget, "")
 
 
-async def _strictly(call: HttpCall, kind: type[T]) -> T:
-    """Decode the request's body as `kind`, and refuse every unknown key.
-
-    A warning would not be enough: a misspelt `Filter` would let a rule close any node.
-    """
-
-    def refuse(place: str, key: str, _value: Any, known: Keys) -> None:
-        if place == "body" and key.lower() in _OF_ANY_BODY:
-            return
-        if key.lower() in known:
-            return  # the key is known, and another spelling in the body overrides it
-        names = {lower: one.name for lower, one in known.items()}
-        similar = difflib.get_close_matches(key.lower()[:KEY_CHARACTERS_MAX], names, 1)
-        hint = f"did you mean {names[similar[0]]}?" if similar else ""
-        where = place.removeprefix("body").removeprefix(".")
-        raise RequestError(
-            f"unknown key {excerpt(key)}{f' in {where}' if where else ''};"
-            f" {hint or 'the keys are ' + ', '.join(names.values())}"
-        )
-
-    body = await call.body()
-    value = parse_body(body, call.warn)
-    if not isinstance(value, dict):
+def _decoded(call: HttpCall, kind: type[T]) -> T:
+    if call.sent is None:  # `null` would reset a budget
         raise RequestError("the request body must be a JSON object")
-    respelled(value, keys_of(kind), "body", refuse)
-    return call.parsed(body, kind)
+    return call.decoded(kind)
 
 
 def _check_length(name: str, text: str) -> None:

@@ -187,7 +187,7 @@ def _overall_budget(state: State) -> Budget:
 
 async def try_on_past(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node-rule/:name/test`; nothing is changed."""
-    rule, backend = await parse_rule(call), call.backend
+    rule, backend = parse_rule(call), call.backend
     since_ns = parse_time(call.query, "since") or 0
     async with open_history(call) as timeline:
         overall = _overall_budget(backend.view.state())
@@ -201,7 +201,7 @@ async def try_on_past(call: HttpCall) -> Reply:
 
 async def write_rule(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node-rule/:name`."""
-    rule = await parse_rule(call)
+    rule = parse_rule(call)
     await call.prepare_write()
     await _permit_dispatch(call, rule)
     command = UpsertNodeRule(
@@ -264,7 +264,7 @@ async def delete_rule(call: HttpCall) -> Reply:
 
 async def write_budget(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node-rules/budget`."""
-    budget = await parse_overall_budget(call)
+    budget = parse_overall_budget(call)
     await call.prepare_write()
     command = SetOverallBudget(at_ns=call.backend.clock.now_ns(), budget=budget)
     return written((await call.propose(command)).index)
