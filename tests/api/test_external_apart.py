@@ -120,11 +120,12 @@ async def alert(api, instance, status="firing"):
 @pytest.mark.parametrize(
     "instance", ["sw", "sw:1", "fd00::1", "[fd00::1]:1", EXTERNAL[0]]
 )
-async def test_an_alert_finds_an_external_node_and_ends_with_its_group(api, instance):
+async def test_an_alert_finds_an_external_node_and_is_resolved(api, instance):
     await add_external(api, Name="sw", Address="fd00::1")
 
     assert await alert(api, instance) == [EXTERNAL[0]]
-    assert await alert(api, "another") == []
+    assert await alert(api, "another") == [EXTERNAL[0]]
+    assert await alert(api, instance, "resolved") == []
 
 
 async def test_an_alert_prefers_an_ordinary_node_to_an_external_node_and_a_name_to_an_address(
