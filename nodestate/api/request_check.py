@@ -216,8 +216,10 @@ async def _read_declared_body(call: HttpCall, route: Route) -> None:
     if not call.content or call.content.isspace():
         return
     try:
-        call.sent = parse_body(call.content)
-        _KeyCheck(call, route).check(call.sent, about.body, "")
+        sent = call.sent = parse_body(call.content)
+        # Heartbeats and registrations are spared the walk.
+        if isinstance(sent, dict) and not _flat_names(about.body).issuperset(sent):
+            _KeyCheck(call, route).check(sent, about.body, "")
     except RequestError as error:
         if about.explain_bad_body is None:
             raise
@@ -244,6 +246,12 @@ def _records_in(kind: type) -> dict[str, tuple[Key, type]]:
         for lower, key in keys_of(kind).items()
         if key.record and key.record not in droppable.UNCHECKED_RECORDS
     }
+
+
+@cache
+def _flat_names(kind: type) -> frozenset[str]:
+    """Return the keys under which there is nothing more to check."""
+    return _names_of(kind) - {key.name for key, _ in _records_in(kind).values()}
 
 
 def _is_of_answer(lower: str, sent: dict[str, Any], kind: type) -> bool:

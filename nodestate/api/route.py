@@ -71,8 +71,7 @@ class Parameter(msgspec.Struct, frozen=True):
     @property
     def needs_value(self) -> bool:
         """Say whether an empty value is refused. An empty text stands for the default."""
-        is_text = self.schema["type"] == "string" and "format" not in self.schema
-        return not (is_text or self.is_true_if_bare)
+        return self.schema["type"] != "string" and not self.is_true_if_bare
 
 
 class Header(msgspec.Struct, frozen=True):

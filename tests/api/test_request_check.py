@@ -360,7 +360,7 @@ REFUSED = [
     ("GET", "/v1/allocations?job=web", None, "to choose by JobID"),
     ("GET", "/v1/job/web/allocations?status=running", None, "cannot be narrowed by ClientStatus"),
     ("GET", "/v1/job/web/allocations?filter=a==b", None, 'takes no "filter"'),
-    ("GET", "/v1/nodes?at=", None, '"at" needs a value'),
+    ("GET", "/v1/nodes?at_index=", None, '"at_index" needs a value'),
     ("GET", "/v1/service/web?healthy=yes", None, "`true` or `false` for `healthy`"),
     # A body on a route that takes none
     ("DELETE", "/v1/job/web", {"Purge": True}, '"Purge", expected no body'),
@@ -449,6 +449,10 @@ async def test_a_warning_says_what_is_dropped(api, method, path, body, warned):
     told = await warnings_of(api, method, path, body)
 
     assert told == (200, [f"{warned} has no effect here"])
+
+
+async def test_an_empty_text_stands_for_the_default(api):
+    assert await warnings_of(api, "GET", "/v1/nodes?at=&filter=&prefix=") == (200, [])
 
 
 async def test_a_list_that_is_always_empty_takes_any_parameter(api):
