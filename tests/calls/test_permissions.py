@@ -54,7 +54,7 @@ def test_only_open_and_node_secret_permissions_ignore_the_acl_token():
         (permissions.OPERATOR_WRITE, 'operator { policy = "read" }', False),
         (permissions.OPERATOR_WRITE, 'operator { policy = "write" }', True),
         (permissions.OPERATOR_SNAPSHOT_SAVE, 'operator { policy = "read" }', False),
-        (permissions.OPERATOR_SNAPSHOT_SAVE, 'operator { policy = "write" }', True),
+        (permissions.OPERATOR_SNAPSHOT_SAVE, 'operator { policy = "write" }', False),
         (
             permissions.OPERATOR_SNAPSHOT_SAVE,
             'operator { capabilities = ["snapshot-save"] }',
