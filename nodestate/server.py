@@ -60,7 +60,7 @@ from nodestate.rpc.listener import RpcListener
 from nodestate.rpc.router import Router
 from nodestate.rpc.server import RpcServer
 from nodestate.rpc.tunnels import Tunnels
-from nodestate.storage.disk import SystemDisk
+from nodestate.storage.disk import MakeRoom, SystemDisk
 from nodestate.storage.identity import LostIdentityError
 from nodestate.storage.snapshots import DiskUpload
 from nodestate.tls.contexts import PeerTls
@@ -86,7 +86,7 @@ class Parts(NamedTuple):
 
     clock: Clock = SystemClock()
     ids: IdSource = SystemIdSource()
-    make_disk: Callable[[Path], Disk] = SystemDisk
+    make_disk: Callable[[Path, MakeRoom], Disk] = SystemDisk
     make_history_file: Callable[[Path], HistoryFile] = HistoryFile
     make_network: Callable[..., Network] = SystemNetwork
     """Builds the network; it is called with the arguments of `SystemNetwork`."""
@@ -163,7 +163,7 @@ class Server:
         )
         self._watch = Watch()
         self._history_file = parts.make_history_file(Path(config.data_dir))
-        self._disk = parts.make_disk(Path(config.data_dir))
+        self._disk = parts.make_disk(Path(config.data_dir), self._make_room)
         self._history_file.is_path_foreign = self._disk.is_path_foreign
         history = None
         if config.history_enabled:
@@ -272,6 +272,10 @@ class Server:
             "Unix time at which the HTTP port's certificate expires; 0 without one.",
             self._listener.expires_at_s,
         )
+
+    def _make_room(self) -> None:
+        if self._config.history_enabled:
+            self._history_file.give_way()
 
     def _erased_without_history(self) -> int:
         is_left = self._history_file.is_there

@@ -17,8 +17,8 @@ encoding, and old changes can be dropped without a checkpoint.
 Nothing here may delay or fail a write to the cluster, so the history's tasks never raise. What
 cannot be kept becomes a gap, which answers report and peers can fill. The newest changes are only
 in memory. After a crash the log's replay records them again, but only those after the snapshot, so
-they are written before each snapshot. On a nearly full disk the history gives up its oldest changes
-to leave room for the journal. The whole file is deleted only if it is damaged.
+they are written before each snapshot. The journal has the first claim on disk space: a write that
+finds the disk full deletes the history file.
 
 Terms:
 

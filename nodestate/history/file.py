@@ -22,6 +22,7 @@ import asyncio
 import os
 import shutil
 import sqlite3
+import threading
 import weakref
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -40,6 +41,7 @@ from msgspec.structs import astuple, replace
 from nodestate.errors import (
     DamagedHistoryError,
     DamagedPostingsError,
+    DisplacedHistoryError,
     HistoryError,
     system_reason,
 )
@@ -56,6 +58,7 @@ COPY_NAME: Final = f"{FILE_NAME}.tmp"
 FORMAT: Final = 1
 READABLE_FORMATS: Final = (FORMAT, 2)
 """Releases up to 0.12.0 gave the number 2 to a file with unindexed chunks. Its layout is the same."""
+DISPLACED: Final = "the disk was full, and the journal or a snapshot needed its room"
 FOREIGN: Final = "its path leads to another server's data"
 FILE_MODE: Final = 0o600
 PAGE_BYTES: Final = 4096
@@ -71,6 +74,8 @@ KEPT_BYTES_MIN: Final = 2 << 20
 SHORT_TRANSACTION_BYTES: Final = 256 << 10
 """How many bytes are added or freed at once while the disk is nearly full, unless one chunk is
 larger."""
+GIVE_WAY_S_MAX: Final = 5.0
+"""How long a writer that found the disk full waits for the file's thread."""
 VALUES_MAX: Final = 999
 """How many values one statement takes in SQLite before 3.32."""
 READ_BYTES: Final = 1 << 20
@@ -197,9 +202,12 @@ class HistoryFile:
     def __init__(self, directory: Path | None) -> None:
         self._path = None if directory is None else directory / FILE_NAME
         self._thread: ThreadPoolExecutor | None = None
+        self._lock = threading.Lock()  # keeps `give_way` out during other work
+        self._closing = threading.Lock()  # interrupting a closing connection may crash
         self._connection: sqlite3.Connection | None = None
         self._bounds = Bounds(0, 0)
         self._inode = 0
+        self._is_displaced = False
         self._examined_error = ""  # the last error after which the file was found sound
         self._is_shrinkable = True
         self._seal = _Seal()
@@ -323,20 +331,40 @@ class HistoryFile:
         """Delete the file; `open` makes a new one."""
         await self._run(self._discard)
 
+    def give_way(self) -> None:
+        """Delete the file to make room for a write that found the disk full.
+
+        This blocks, and may be called on any thread. Other calls raise `DisplacedHistoryError` from
+        then on, until `discard`.
+        """
+        with self._closing:
+            if self._connection is not None:
+                self._connection.interrupt()
+        if self._lock.acquire(timeout=GIVE_WAY_S_MAX):
+            try:
+                self._is_displaced |= self.is_there
+                self._delete()
+            except (HistoryError, OSError):
+                pass  # the writer fails again, and tells its own error
+            finally:
+                self._lock.release()
+
     def close(self) -> None:
         """Wait for the thread, and close the file. A database in memory keeps its contents."""
         if self._thread is not None:
-            self._thread.submit(self._disconnect)
+            self._thread.submit(self._alone, self._disconnect)
             self._thread.shutdown()
             self._thread = None
 
     async def _run(self, work: Callable[..., T], *arguments: Any) -> T:
         try:
             if self._path is None:
-                return self._try(work, *arguments)
+                return self._alone(work, *arguments)
             self._thread = self._thread or started_pool(1, "history")
             loop = asyncio.get_running_loop()
-            return await loop.run_in_executor(self._thread, self._try, work, *arguments)
+            return await loop.run_in_executor(
+                self._thread, self._alone, work, *arguments
+            )
         except sqlite3.Error as error:  # the examination for damage has failed too
             raise HistoryError(str(error)) from error
         except OSError as error:
@@ -345,6 +373,10 @@ class HistoryFile:
             raise HistoryError(repr(error)) from error
 
     # The methods below run on the file's thread.
+
+    def _alone(self, work: Callable[..., T], *arguments: Any) -> T:
+        with self._lock:
+            return self._try(work, *arguments)
 
     def _try(self, work: Callable[..., T], *arguments: Any) -> T:
         try:
@@ -393,15 +425,21 @@ class HistoryFile:
         return None if row is None else row[0]
 
     def _connected(self) -> sqlite3.Connection:
+        self._check_displaced()
         if self._connection is None:
             raise HistoryError("the file is not open")
         return self._connection
+
+    def _check_displaced(self) -> None:
+        if self._is_displaced:
+            raise DisplacedHistoryError(DISPLACED)
 
     def _check_path(self) -> None:
         if self.is_path_foreign():
             raise HistoryError(FOREIGN)
 
     def _check_in_place(self) -> None:
+        self._check_displaced()
         self._check_path()
         with suppress(FileNotFoundError):
             if self._path is None or self._path.stat().st_ino == self._inode:
@@ -413,6 +451,7 @@ class HistoryFile:
         self._measure()
 
     def _open(self, cluster_id: str) -> list[Span]:
+        self._check_displaced()
         self._check_path()
         if self._path is not None:
             self._disconnect()
@@ -713,6 +752,10 @@ class HistoryFile:
             self._frozen_bytes = max(self.byte_count, KEPT_BYTES_MIN)
 
     def _discard(self) -> None:
+        self._is_displaced = False
+        self._delete()
+
+    def _delete(self) -> None:
         self._check_path()
         self._disconnect()
         self.byte_count = self._unused_bytes = self._frozen_bytes = 0
@@ -724,7 +767,8 @@ class HistoryFile:
         return [Path(self._path.parent, LOG_NAME), self._path] if self._path else []
 
     def _disconnect(self) -> None:
-        connection, self._connection = self._connection, None
+        with self._closing:
+            connection, self._connection = self._connection, None
         if connection is not None:
             with suppress(sqlite3.Error):
                 connection.close()

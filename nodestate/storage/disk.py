@@ -45,8 +45,11 @@ syncs."""
 STAGED_BYTES_UNSYNCED_MAX: Final = 4 << 20
 """How many bytes of a snapshot are written between syncs. One large sync would delay the journal's
 syncs."""
+NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 NO_SYNC: Final = "the file system cannot sync: a power cut may lose the file's changes"
 _ANEW: Final = os.O_RDWR | os.O_CREAT | os.O_TRUNC
+
+MakeRoom = Callable[[], None]
 
 
 class SystemDisk:
@@ -54,11 +57,14 @@ class SystemDisk:
 
     One thread writes and syncs the journal, one creates and removes the journal's segments, and one
     reads and writes snapshots. So the journal's writes never queue behind the other work.
+
+    A write that finds the disk full calls `make_room` on the writing thread, and is retried once.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, make_room: MakeRoom = lambda: None) -> None:
         self._path = path
         self._absolute_path = path
+        self._make_room = make_room
         self._lock: int | None = None
         # The last directory is in use. Earlier ones stay open, since a thread may still use them.
         self._directories: list[Directory] = []
@@ -216,14 +222,21 @@ class SystemDisk:
     def replace_file(self, name: str, content: bytes) -> None:
         """Replace the whole file atomically and durably."""
         directory = self._directory
-        path = self._path_of(name)
-        with _as_journal_error("write", path):
+        is_renamed = False
+
+        def replace() -> None:
+            nonlocal is_renamed
             _write_and_rename(directory, name, content)
+            is_renamed = True
+            directory.sync()
+
         try:
-            with _as_journal_error("write", path):
-                directory.sync()
+            with _as_journal_error("write", self._path_of(name)):
+                _with_room(self._make_room, replace)
         except JournalError as error:
-            raise UnsyncedNameError(str(error)) from error.__cause__
+            if is_renamed:
+                raise UnsyncedNameError(str(error)) from error.__cause__
+            raise
 
     def sync_file(self, name: str) -> None:
         path = self._path_of(name)
@@ -308,6 +321,7 @@ class SystemDisk:
             name,
             f"{name}.{self._staged_count}{UNFINISHED_SUFFIX}",
             self._snapshot_writer,
+            self._make_room,
         )
 
     async def read_piece(self, name: str, offset: int, length: int) -> bytes:
@@ -331,11 +345,13 @@ class SystemDisk:
             self._directories.pop().close()
 
     def _file(self, path: Path, descriptor: int) -> "SystemFile":
-        return SystemFile(path, descriptor, self._writer)
+        return SystemFile(path, descriptor, self._writer, self._make_room)
 
     def _allocated(self, path: Path, bytes_allocated: int) -> int:
         with _as_journal_error("create", path):
-            return _allocate(self._directory, path.name, bytes_allocated)
+            return _with_room(
+                self._make_room, _allocate, self._directory, path.name, bytes_allocated
+            )
 
     def _path_of(self, name: str) -> Path:
         assert name == Path(name).name, name
@@ -346,7 +362,10 @@ class SystemDisk:
 class SystemFile:
     """A file whose writes and syncs happen on the writer thread, one after another."""
 
-    def __init__(self, path: Path, descriptor: int, writer: WriterThread) -> None:
+    def __init__(
+        self, path: Path, descriptor: int, writer: WriterThread, make_room: MakeRoom
+    ) -> None:
+        self._make_room = make_room
         self._path = path
         self._descriptor = descriptor
         self._writer = writer
@@ -391,7 +410,7 @@ class SystemFile:
     def overwrite_start(self, data: bytes) -> None:
         """Overwrite the first bytes, on the calling thread."""
         try:
-            _write_all(self._descriptor, data, 0)
+            self._write_at(0, data)
         except OSError as error:
             raise _journal_error("write", self._path, error) from error
 
@@ -413,15 +432,19 @@ class SystemFile:
         # Any exception below leaves this set.
         self._has_failed = True
         try:
-            _write_all(self._descriptor, data, offset)
+            self._write_at(offset, data)
             sync_data(self._descriptor)
-            _write_all(self._descriptor, trailer, offset + len(data))
+            self._write_at(offset + len(data), trailer)
         except OSError as error:
             raise _journal_error("write", self._path, error) from error
         if note is not None:
             file, content = note
             file.overwrite_start(content)
         self._has_failed = False
+
+    def _write_at(self, offset: int, data: bytes) -> None:
+        # A file system that copies on write needs room to overwrite, too.
+        _with_room(self._make_room, _write_all, self._descriptor, data, offset)
 
 
 class MappedSystemFile:
@@ -446,7 +469,9 @@ class StagedSystemFile:
         name: str,
         unfinished: str,
         writer: ThreadPoolExecutor,
+        make_room: MakeRoom,
     ) -> None:
+        self._make_room = make_room
         self._directory = directory
         self._name = name
         self._unfinished = unfinished
@@ -484,7 +509,7 @@ class StagedSystemFile:
 
     def _append(self, data: bytes) -> None:
         with self._working() as descriptor:
-            _write_all(descriptor, data, self._size)
+            _with_room(self._make_room, _write_all, descriptor, data, self._size)
             self._size += len(data)
             self._bytes_unsynced += len(data)
             if self._bytes_unsynced > STAGED_BYTES_UNSYNCED_MAX:
@@ -525,7 +550,9 @@ class StagedSystemFile:
             raise JournalError(f"{path} is over and not tried again")
         with _as_journal_error("write", path):
             if self._descriptor is None:
-                self._descriptor = self._directory.open(self._unfinished, _ANEW)
+                self._descriptor = _with_room(
+                    self._make_room, self._directory.open, self._unfinished, _ANEW
+                )
             self._is_over = True
             yield self._descriptor
             self._is_over = False
@@ -594,6 +621,20 @@ def _as_journal_error(action: str, path: Path) -> Iterator[None]:
 
 def _journal_error(action: str, path: Path, error: OSError) -> JournalError:
     return JournalError(f"cannot {action} {path}: {system_reason(error)}")
+
+
+def _with_room(make_room: MakeRoom, work: Callable[..., T], *arguments: object) -> T:
+    """Call `work`; if the disk is full, call `make_room` and try `work` once more.
+
+    `work` must be safe to repeat. A sync alone is not: after a failed sync the data may be gone.
+    """
+    try:
+        return work(*arguments)
+    except OSError as error:
+        if error.errno not in NO_ROOM:
+            raise
+    make_room()
+    return work(*arguments)
 
 
 def _write_and_rename(directory: Directory, name: str, content: bytes) -> None:

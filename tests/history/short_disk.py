@@ -40,24 +40,12 @@ def main(directory, megabytes):
         assert server.get("/v1/history?per_page=1").status in {200, 503}
         assert "snapshot cannot be written" not in server.log(), server.log()
         server.kill()
+    with suppress(OSError), (data / "history.sqlite-wal").open("ab", 0) as log:
+        while True:
+            log.write(bytes(4096))
     with running_server(directory, **SETTINGS) as server:
         change_job(server, WRITES)
         assert server.get("/v1/job/web?consistent").json["Version"] == WRITES
-        check_history_outlasts_a_full_disk(server, data)
-
-
-def check_history_outlasts_a_full_disk(server, data):
-    assert server.get("/v1/operator/snapshot").status == 200  # writes the history
-    with suppress(OSError), (data / "filler").open("ab", 0) as filler:
-        while True:
-            filler.write(bytes(4096))
-
-    assert server.put("/v1/node/pools", {"Name": "more"}).status == 200
-    assert server.get("/v1/operator/snapshot").status == 500
-
-    (data / "filler").unlink()
-    assert "discarded" not in server.log(), server.log()
-    assert (data / "history.sqlite").stat().st_size > 1 << 20
 
 
 if __name__ == "__main__":

@@ -93,3 +93,18 @@ async def test_history_stops_writing_before_the_disk_is_completely_full(kept, di
 
     assert kept.disk_bytes() < disk.size
     assert "disk is full" in (await kept.page()).problem
+
+
+async def test_a_history_file_deleted_to_free_space_is_started_again_later(kept):
+    await kept.write(2)
+
+    kept.history.file.give_way()
+
+    assert kept.disk_bytes() == 0
+    await kept.write()
+    assert kept.disk_bytes() == 0
+    assert "room" in (await kept.page()).problem
+    await kept.check_from(11)
+    await kept.rest(recorder.RETRY_S)
+    assert (kept.gauge("failing"), kept.history.gaps()) == (False, [(1, 10)])
+    await kept.check_from(11)

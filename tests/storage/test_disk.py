@@ -126,6 +126,12 @@ def test_a_file_sync_error_is_raised_unless_the_file_system_lacks_fsync(
     [
         pytest.param({1: errno.EIO}, JournalError, b"old", id="the file"),
         pytest.param({2: errno.EIO}, UnsyncedNameError, b"new", id="the directory"),
+        pytest.param(
+            {2: errno.ENOSPC, 3: errno.ENOSPC},
+            UnsyncedNameError,
+            b"new",
+            id="the directory, and the file of the second attempt",
+        ),
     ],
 )
 def test_a_failed_sync_tells_whether_the_file_was_replaced(
@@ -312,6 +318,34 @@ async def test_a_snapshot_does_not_hold_up_the_journal(system_disk):
     gate.set()
     await computing
     file.close()
+
+
+async def test_each_kind_of_write_frees_space_and_retries_on_a_full_disk(
+    tmp_path, monkeypatch
+):
+    def fail(descriptor, data, offset):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    def fill():
+        monkeypatch.setattr(os, "pwrite", fail)
+
+    disk = SystemDisk(tmp_path, monkeypatch.undo)
+    disk.lock()
+    fill()
+    segment = await disk.prepare_file("segment", 4)
+    fill()
+    await segment.write_and_sync(0, b"data")
+    fill()
+    disk.replace_file("vote", b"data")
+    fill()
+    staged = disk.stage_file("snapshot")
+    await staged.append(b"data")
+    await staged.finish()
+    segment.close()
+    disk.close()
+
+    for name in ("segment", "vote", "snapshot"):
+        assert (tmp_path / name).read_bytes() == b"data"
 
 
 async def test_a_staged_file_on_a_full_disk_leaves_nothing(system_disk, monkeypatch):
