@@ -56,7 +56,9 @@ from nodestate.wire.work import (
 
 # Parameters that Nomad's clients send
 
-FROM_SETTINGS: Final = frozenset({"namespace", "region", "wait", "stale", "pretty"})
+FROM_SETTINGS: Final = frozenset(
+    {"namespace", "region", "wait", "stale", "consistent", "pretty"}
+)
 """Clients add these parameters to any request, so they are dropped without a warning."""
 OF_ANY_ROUTE: Final = frozenset({"idempotency_token"})
 OF_READS: Final = frozenset({"index", "prefix", "per_page", "next_token", "reverse"})

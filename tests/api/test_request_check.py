@@ -219,7 +219,9 @@ def test_a_route_declares_its_working_parameters_and_not_its_ignored_ones(name):
 @pytest.mark.slow
 async def test_a_usual_request_has_no_warning(make_api):
     async for api, method, asked, headers in every_request(make_api):
-        path = asked.path({"namespace": "default", "region": "global", "wait": "1s"})
+        path = asked.path(
+            {"namespace": "default", "region": "global", "wait": "1s", "consistent": ""}
+        )
         _, warnings = await warnings_of(api, method, path, asked.body, headers)
         assert warnings == [], asked.name
 
