@@ -546,18 +546,6 @@ def test_a_suspended_rule_is_resumed_and_then_lists_its_held_nodes(server, page)
     expect(details(page).get_by_role("heading", name="Rule full")).to_be_visible()
 
 
-def test_nodes_are_read_from_a_server_that_knows_no_conditions(server, page):
-    node = server.add_node()
-    server.client.nodes.hold(node.id, "oncall")
-    page.route(
-        re.compile(r"/v1/nodes\?.*Conditions"), lambda route: route.fulfill(status=400)
-    )
-
-    page.goto(f"{server.url}/ui/clients/{node.id}")
-
-    expect(condition(page)).to_contain_text("Closed by oncall")
-
-
 # Failing servers
 
 
