@@ -53,8 +53,12 @@ ONE_JOB: Final = 'its JobACL is for the one job "*": apply it again to give it t
 LEADING_SLASH: Final = "variable path {} begins with '/', so it matches no variable"
 
 
-def check_policy(policy: ACLPolicy, *, may_lack_job: bool = False) -> list[str]:
-    """Raise `RequestError` if the policy is invalid; otherwise return warnings about it."""
+def check_policy(policy: ACLPolicy, stored: ACLPolicy | None = None) -> list[str]:
+    """Raise `RequestError` if the policy is invalid; otherwise return warnings about it.
+
+    `stored` is the policy that it replaces, which an older release or Nomad may have accepted. A
+    misleading part that it has may be sent back unchanged.
+    """
     problems: list[str] = []
     parsed = Policy()
     if not is_key(policy.name):
@@ -69,24 +73,31 @@ def check_policy(policy: ACLPolicy, *, may_lack_job: bool = False) -> list[str]:
     problems += _description_problems(policy.description)
     if policy.job_acl is not None:
         problems += _scope_problems(policy.job_acl)
-    if policy.lacks_job and not may_lack_job:
+    if policy.lacks_job and (stored is None or stored.job_acl != policy.job_acl):
         problems.append(NO_JOB)
+    if stored is None or stored.rules != policy.rules:
+        # If such a rule is meant to deny or narrow another, the policy grants more than it says.
+        problems += _paths_with_slash(parsed)[:DOUBTS_SHOWN_MAX]
     _raise("policy", problems)
     return doubts_about(policy, parsed)
 
 
 def doubts_about(policy: ACLPolicy, parsed: Policy) -> list[str]:
     """Return a warning, in one line of ASCII, for each way in which a policy is misleading."""
-    paths = (path.label for rule in parsed.namespaces for path in rule.variables)
-    doubts = [
-        LEADING_SLASH.format(excerpt(path, KEY_CHARACTERS_MAX))
-        for path in dict.fromkeys(paths)
-        if path.startswith("/")
-    ]
+    doubts = _paths_with_slash(parsed)
     scope = policy.job_acl
     if scope and scope.job_id == ALL_JOBS and not policy.is_for_all_jobs:
         return [ONE_JOB, *doubts]
     return [NO_JOB, *doubts] if policy.lacks_job else doubts
+
+
+def _paths_with_slash(parsed: Policy) -> list[str]:
+    paths = (path.label for rule in parsed.namespaces for path in rule.variables)
+    return [
+        LEADING_SLASH.format(excerpt(path, KEY_CHARACTERS_MAX))
+        for path in dict.fromkeys(paths)
+        if path.startswith("/")
+    ]
 
 
 def _scope_problems(scope: JobACL) -> Iterator[str]:

@@ -154,10 +154,16 @@ def store(guarded, rules=READS_NODES, **fields):
     guarded.apply(UpsertPolicies(at_ns=1, policies=(policy,)))
 
 
-async def test_a_path_with_a_leading_slash_is_accepted_with_a_warning(task):
+async def test_a_path_with_a_leading_slash_is_refused_unless_it_is_stored(task):
     guarded, _, _ = task
     path, body = "/v1/acl/policy/tasks", {"Name": "tasks", "Rules": WITH_SLASH}
 
+    refused = await guarded.put(path, MANAGER, body)
+    assert (refused.status, "begins with '/'" in refused.text) == (400, True)
+    store(guarded)
+    assert (await guarded.put(path, MANAGER, body)).status == 400
+
+    store(guarded, WITH_SLASH)
     for answer in (
         await guarded.put(path, MANAGER, body),
         await guarded.get(path, MANAGER),

@@ -596,11 +596,8 @@ async def write_policy(call: HttpCall) -> Reply:
     )
     if scope.get("job_id") == ALL_JOBS:
         policy = msgspec.structs.replace(policy, is_for_all_jobs=True)
-    # A stored policy may have a `JobACL` that names no job. Such a policy may be sent back, as long
-    # as its `JobACL` stays the same.
     known = call.backend.view.state().acl_policies.get(policy.name)
-    has_same_tasks = known is not None and known.job_acl == policy.job_acl
-    _warn_of(call, policy, rules.check_policy(policy, may_lack_job=has_same_tasks))
+    _warn_of(call, policy, rules.check_policy(policy, known))
     command = UpsertPolicies(
         at_ns=call.backend.clock.now_ns(),
         policies=(policy,),
