@@ -221,16 +221,18 @@ class Operator(Part):
         *,
         stale: bool = False,
         keyring: Path | Callable[[bytes], object] | None = None,
+        all_keys: bool = True,
     ) -> SnapshotSent:
-        """Download a snapshot, passing each chunk to `write`.
+        """Download a snapshot to `write`; with `all_keys`, raise if its variables lack keys.
 
         A server with `backup_public_keys` seals the keys of the variables into the snapshot.
         With `keyring`, the keys are saved unsealed too, which needs a management token. They are
-        added to the file if `keyring` is a path, and passed to it if it is a function. The backup
-        is whole unless the result has `lacks_keys`.
+        added to the file if `keyring` is a path, and passed to it if it is a function. If a key is
+        in neither place, the whole snapshot is written, and then `ResponseError` is raised. With
+        `all_keys=False`, the result has `lacks_keys` instead.
 
-        Raises `ResponseError` if the snapshot is damaged or does not match its digest, and
-        `TextError` if the keys cannot be added to the file. After any error, discard what was
+        Also raises `ResponseError` if the snapshot is damaged or does not match its digest, and
+        `TextError` if the keys cannot be added to the file. After these errors, discard what was
         written.
         """
         staleness = Query(stale=stale).parameters()
@@ -267,12 +269,16 @@ class Operator(Part):
                 keyring(keys)
             else:
                 files.add_to_keyring(keyring, keys)
+        lacks_keys = _warns_of_keys(response.headers) or any(
+            _warns_of_keys(one.headers) for one in key_replies
+        )
+        if lacks_keys and all_keys:
+            raise ResponseError(response.status, _LACKS_KEYS)
         return SnapshotSent(
             index=int(response.headers.get("X-Nomad-Index", "0")),
             byte_count=download.byte_count,
             sha256=download.sha256().hex(),
-            lacks_keys=_warns_of_keys(response.headers)
-            or any(_warns_of_keys(one.headers) for one in key_replies),
+            lacks_keys=lacks_keys,
         )
 
     async def restore_snapshot(
@@ -326,6 +332,10 @@ class Operator(Part):
 
 
 _GZIP: Final = b"\x1f\x8b"
+_LACKS_KEYS: Final = (
+    "the backup lacks keys that its variables need: give the servers backup_public_keys, pass "
+    "keyring, or do without by all_keys=False"
+)
 _DAMAGED: Final = (
     "the server's snapshot is damaged: ask another server, or try again after any write"
 )

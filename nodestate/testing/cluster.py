@@ -227,7 +227,7 @@ class Cluster(HttpFaults):
         """Save the current state, for `rewind`."""
         path = self._directory / ("latest.snap" if self._checkpoints else "first.snap")
         with path.open("wb") as file:
-            self.client.operator.save_snapshot(file.write)
+            self.client.operator.save_snapshot(file.write, all_keys=False)
         nodes = self.client.run(nodes_now(self.client.asynchronous))
         latest = _Checkpoint(path, nodes, dict(self._secrets), list(self._fleets))
         self._checkpoints[1:] = [latest]

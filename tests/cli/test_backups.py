@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from nodestate.calls.keyring import KEYRING_FILE
 from nodestate.cli.terminal import Console
 from nodestate.client import Client, files
+from nodestate.errors import ResponseError
 from nodestate.fsm.state import State
 from nodestate.storage import snapshots
 from nodestate.takeover.keystore import read_keyring
@@ -124,6 +125,18 @@ async def test_a_save_without_the_keys_writes_the_file_but_fails(old, tmp_path):
     assert (saved.code, "-no-keys" in saved.hint) == (1, True)
     assert "cannot open its 1 variable" in inspected.out
     assert (await snapshot(old, "save -no-keys")).code == 0
+
+
+async def test_the_python_client_raises_for_a_backup_without_the_keys(old):
+    prepare_snapshot(old)
+    first, second = bytearray(), bytearray()
+
+    async with Client(address(old)) as client:
+        with pytest.raises(ResponseError, match="all_keys=False"):
+            await client.operator.save_snapshot(first.extend)
+        sent = await client.operator.save_snapshot(second.extend, all_keys=False)
+
+    assert (sent.lacks_keys, sent.byte_count) == (True, len(first))
 
 
 async def test_variables_that_would_not_open_are_restored_only_with_consent(old, new):

@@ -96,7 +96,7 @@ def saved_fleet(*, has_acls=False):
             NODES[1].node_id, NODES[1].secret_id, [in_container]
         )
         assert client.nodes.read(NODES[5].node_id).drain
-        client.operator.save_snapshot(pieces.append)
+        client.operator.save_snapshot(pieces.append, all_keys=False)
     secrets = [one.secret_id for one in NODES] + [PASSWORD, IN_A_FILE, token]
     return Saved(b"".join(pieces), _with_digests(filter(None, secrets)))
 

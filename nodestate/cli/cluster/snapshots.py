@@ -79,7 +79,10 @@ async def _save(session: Session, client: Client, file: str) -> None:
             sent = await _save_sealed(session, client, write, save_keys)
         else:
             sent = await client.operator.save_snapshot(
-                _counted(session, write), stale=session.args.stale, keyring=save_keys
+                _counted(session, write),
+                stale=session.args.stale,
+                keyring=save_keys,
+                all_keys=False,
             )
     targets = [path] if keyring is None else [path, keyring]
     # These lines would corrupt a target that is standard output, or a pipe that leads there.
@@ -132,6 +135,7 @@ async def _save_sealed(
             _counted(session, plain.write),
             stale=session.args.stale,
             keyring=keys.extend,
+            all_keys=False,
         )
         if save_keys is not None:
             save_keys(bytes(keys))
