@@ -98,14 +98,13 @@ UNCHECKED_ROUTES: Final = frozenset(
 
 # Keys that Nomad's clients send
 
-OF_ANY_BODY: Final = ("Region", "SecretID", "AuthToken")
-"""Go's `WriteRequest`, and Nomad's own. Their `Namespace` is obeyed or refused."""
+OF_ANY_BODY: Final = ("SecretID", "AuthToken")
+"""Go's `WriteRequest`, and Nomad's own. Their `Namespace` and `Region` are obeyed or refused."""
 _QUERY_OPTIONS: Final = (
     *("AllowStale", "WaitIndex", "WaitTime", "Params", "Headers"),
-    *("Prefix", "Filter", "PerPage", "NextToken", "Reverse"),
+    *("Prefix", "PerPage", "NextToken", "Reverse"),
 )
 OF_BODY: Final[Mapping[type, tuple[str, ...]]] = {
-    AutopilotSent: ("MinQuorum",),
     # python-nomad's examples have this key, which Nomad ignores too: the drain has no deadline.
     DrainSpec: ("Duration",),
     FuzzySent: _QUERY_OPTIONS,

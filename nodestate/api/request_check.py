@@ -22,6 +22,7 @@ from nodestate.api.call import HttpCall, no_effect
 from nodestate.api.replies import Reply
 from nodestate.api.request import pair_of, parse_body, read_body
 from nodestate.api.route import BOOLEAN, FILE, Parameter, Route
+from nodestate.calls.options import NO_SUCH_REGION
 from nodestate.errors import RequestError
 from nodestate.model.decoding import (
     KEY_CHARACTERS_MAX,
@@ -306,6 +307,10 @@ class _KeyCheck:
         )
         if lower == "namespace" and not where:
             self._check_namespace(value)
+            return
+        if lower == "region" and not where:
+            if value and value != self._call.backend.config.region:
+                raise RequestError(NO_SUCH_REGION)
             return
         if lower not in map(str.lower, listed):
             if _is_of_answer(lower, sent, kind):

@@ -280,7 +280,8 @@ class Nodes(Part):
     ) -> Reading[DrainShown]:
         """Read a drain's progress, or preview the drain `spec`; `room` adds where work would go.
 
-        `missing` adds the work that has left the node and does not serve again yet.
+        A read with `room` cannot block. `missing` adds the work that has left the node and does not
+        serve again yet.
         """
         options = nonempty_strings(room=room, missing=missing)
         spec = self._sent(spec)

@@ -9,6 +9,8 @@ from nodestate.model.versions import LATER_FIELDS_VERSION, Since
 
 FIRST_INDEX: Final = 1
 """The index at which the cluster was formed, and that of unchanged settings."""
+VOTERS_KEPT_MIN: Final = 3
+"""A dead voter stays a member if fewer voters than this would be left."""
 MAX_TRAILING_LOGS: Final = 250
 BINPACK: Final = "binpack"
 SPREAD: Final = "spread"

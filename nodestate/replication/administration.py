@@ -32,6 +32,7 @@ from nodestate.interfaces import (
     ServerAddress,
 )
 from nodestate.model.encoding import MSGPACK
+from nodestate.model.settings import VOTERS_KEPT_MIN
 from nodestate.model.text import NANOSECONDS
 from nodestate.raft.core import NO_LEADER, Engine
 from nodestate.raft.members import VOTERS_MAX, Configuration, MemberEntry, check_change
@@ -44,8 +45,6 @@ from nodestate.replication.replica import Replica
 
 DEAD_AFTER_S: Final = 600.0
 """How long a member must be silent before autopilot may remove it: longer than any restart."""
-VOTERS_KEPT_MIN: Final = 3
-"""A dead voter stays a member if fewer voters than this would be left."""
 
 
 class Measure(msgspec.Struct, frozen=True):

@@ -78,6 +78,8 @@ class AutopilotSent(Record, frozen=True, kw_only=True):
     enable_redundancy_zones: bool = False
     disable_upgrade_migration: bool = False
     enable_custom_upgrades: bool = False
+    min_quorum: int = 0
+    """At most 3, and not stored: the cleanup of dead servers always keeps three voters."""
 
 
 class ServerHealth(Record, frozen=True, kw_only=True):

@@ -48,7 +48,7 @@ class LockShown(Record, frozen=True, kw_only=True):
 
 
 class VariableSent(Record, frozen=True, kw_only=True):
-    """The items of a variable. `Namespace` is used only if the query names no namespace."""
+    """The items of a variable. As in Nomad, `Namespace` overrides the parameter `namespace`."""
 
     decisive_key: ClassVar[str] = "Items"
 

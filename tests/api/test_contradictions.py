@@ -4,7 +4,7 @@ import asyncio
 
 from nodestate.model.node import REVISION
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET
-from tests.api.everything import BOOTSTRAP, MANAGER, QuietAgents, fill
+from tests.api.everything import BOOTSTRAP, MANAGER, QuietAgents, fill, warnings_of
 from tests.api.working import register_services, submit
 from tests.build import external_body, job_body, node_body
 
@@ -42,6 +42,11 @@ def refusals(allocation, deployment):
         ("PUT", f"{VARIABLE}?lock-revoke", ITEMS, "Items"),
         ("PUT", f"{VARIABLE}?lock-revoke", {"Lock": {"ID": "x"}}, "Lock.ID"),
         ("DELETE", VARIABLE, {"Lock": "x"}, "Lock"),
+        ("PUT", VARIABLE, ITEMS | {"Path": "app/config/db"}, "Path"),
+        ("DELETE", VARIABLE, {"Path": "app/config/db"}, "Path"),
+        ("PUT", "/v1/operator/autopilot/configuration", {"CleanupDeadServers": True, "MinQuorum": 4}, "MinQuorum"),
+        ("PUT", "/v1/jobs", {"Job": job_body(), "Region": "mars"}, "No path to region"),
+        ("PUT", "/v1/search", {"Prefix": "w", "Context": "jobs", "Filter": "a == b"}, "Filter"),
         ("PUT", f"{NODE_PATH}/drain?enable=true", {"DrainSpec": {"Deadline": "1h"}}, "Deadline"),
         ("PUT", f"{NODE_PATH}/drain?enable=true", {"DrainSpec": None}, "enable"),
         ("PUT", f"{NODE_PATH}/drain?enable=true", "{", "body"),
@@ -134,6 +139,37 @@ async def test_a_variable_that_was_read_while_locked_can_be_sent_back(api):
 
     for body in (ITEMS | {"Lock": read["Lock"]}, as_go_keeps_it):
         assert (await api.put(VARIABLE, body)).status == 200
+
+
+async def test_a_variable_that_was_read_can_be_copied_to_another_path(api):
+    written = await api.put(VARIABLE, ITEMS | {"Path": "/app/config/"})
+
+    copied = await api.put("/v1/var/copy", written.json)
+
+    assert copied.json["Path"] == "copy"
+
+
+async def test_a_part_that_the_servers_obey_anyway_is_taken_without_a_warning(api):
+    for path, body in (
+        ("/v1/operator/autopilot/configuration", {"MinQuorum": 3}),
+        ("/v1/jobs", {"Job": job_body(), "Region": "global"}),
+    ):
+        assert await warnings_of(api, "PUT", path, body) == (200, [])
+
+
+async def test_a_role_link_may_have_an_outdated_name_but_not_another_roles(acl_api):
+    async def write(path, body):
+        return await acl_api.ask("PUT", f"/v1/acl/{path}", body, AS_MANAGER)
+
+    await acl_api.put("/v1/acl/bootstrap", BOOTSTRAP)
+    await write("policy/p", {"Name": "p", "Rules": 'node { policy = "read" }'})
+    for name in ("reader", "admin"):
+        role = (await write("role", {"Name": name, "Policies": [{"Name": "p"}]})).json
+
+    for name, status in ("admin", 200), ("former", 200), ("reader", 400):
+        link = {"ID": role["ID"], "Name": name}
+        answer = await write("token", {"Type": "client", "Roles": [link]})
+        assert answer.status == status, name
 
 
 async def test_a_lock_parameter_that_is_false_locks_nothing(api):

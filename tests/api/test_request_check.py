@@ -114,7 +114,7 @@ NOMAD = {
     "namespace.create": NAMESPACE,
     "namespace.write": NAMESPACE,
     "events": Parts("index namespace topic"),
-    "search": Parts("namespace Prefix Context", "AllowStale Filter PerPage"),
+    "search": Parts("namespace Prefix Context", "AllowStale PerPage"),
     "search.fuzzy": Parts("namespace Text Context", "WaitIndex Prefix Reverse"),
     "acl.bootstrap": Parts("BootstrapSecret"),
     "acl.one_time_exchange": Parts("OneTimeSecretID"),
@@ -127,9 +127,8 @@ NOMAD = {
     "acl.role_create": ROLE,
     "acl.role_update": ROLE,
     "operator.set_autopilot": Parts(
-        "cas CleanupDeadServers LastContactThreshold MaxTrailingLogs ServerStabilizationTime",
-        "MinQuorum",
-        "EnableRedundancyZones DisableUpgradeMigration EnableCustomUpgrades",
+        "cas CleanupDeadServers LastContactThreshold MaxTrailingLogs ServerStabilizationTime MinQuorum",
+        refused="EnableRedundancyZones DisableUpgradeMigration EnableCustomUpgrades",
     ),
     "operator.set_scheduler": Parts(
         "cas SchedulerAlgorithm RejectJobRegistration PauseEvalBroker "
@@ -170,7 +169,7 @@ SENT_AS_READS = {"allocation.stop", "node.purge", "search", "search.fuzzy"} | {
     f"client.{word}"
     for word in ("allocation_restart", "allocation_signal", "metadata_apply")
 }
-ANY_BODY = ("Region", "SecretID", "AuthToken")
+ANY_BODY = ("SecretID", "AuthToken")
 """Fields that Nomad takes from any body."""
 
 REFUSED_VALUES = {
@@ -574,10 +573,10 @@ async def test_dropped_fields_also_appear_in_an_answers_warnings_field(api, path
     await submit(api)
     await submit(api, Priority=60)
 
-    answer = await api.put(f"/v1/{path}", body | {"Region": "global"})
+    answer = await api.put(f"/v1/{path}", body | {"AuthToken": "s3cr3t"})
 
     assert answer.json["Warnings"] == (
-        '1 warning:\n\n* field "Region" has no effect here'
+        '1 warning:\n\n* field "AuthToken" has no effect here'
     )
 
 

@@ -286,6 +286,12 @@ async def write_token(call: HttpCall) -> Reply:
     await call.prepare_write()
     if call.id_text and _canonical(sent.accessor_id) != _canonical(call.id_text):
         raise RequestError(OTHER_TOKEN)
+    for link in sent.roles or ():
+        # The `ID` decides, so whoever changes only the `Name` would keep the former role's rights.
+        # A name that no role has may be from before a renaming.
+        named = call.backend.view.state().acl_role_named(link.name)
+        if link.id and named is not None and named.id != link.id:
+            raise RequestError(f"Roles: {excerpt(link.name)} has another ID")
     now_ns = call.backend.clock.now_ns()
     command = UpsertTokens(at_ns=now_ns, tokens=(_token_write(call, sent, now_ns),))
     accepted = await call.propose(command)

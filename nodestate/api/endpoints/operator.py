@@ -63,6 +63,7 @@ from nodestate.model.outcome import CollectedAnswer, CollectNow, NotAnswered
 from nodestate.model.settings import (
     BINPACK,
     SPREAD,
+    VOTERS_KEPT_MIN,
     AutopilotSettings,
     ChosenSetting,
     Preemption,
@@ -366,6 +367,11 @@ async def write_autopilot(call: HttpCall) -> Reply:
 def _settings_from(sent: AutopilotSent) -> AutopilotSettings:
     if sent.max_trailing_logs < 0:
         raise RequestError(f"negative MaxTrailingLogs {sent.max_trailing_logs}")
+    if sent.min_quorum > VOTERS_KEPT_MIN:
+        raise RequestError(
+            f"MinQuorum cannot be over {VOTERS_KEPT_MIN}:"
+            " to keep more servers, turn CleanupDeadServers off"
+        )
     return AutopilotSettings(
         cleanup_dead_servers=sent.cleanup_dead_servers,
         last_contact_threshold=_parse_ns(sent.last_contact_threshold),

@@ -160,6 +160,7 @@ async def read_variable(call: HttpCall) -> Reply:
 async def write_variable(call: HttpCall) -> Reply:
     """Answer `PUT /v1/var/:path`, which also acquires, renews and ends its lock."""
     sent = call.decoded(VariableSent)
+    _check_same_path(call, sent)
     call.take_namespace(sent.namespace, overrides=True)
     namespace = request.read_namespace(call.query)
     key = await _permitted_key(call, namespace, VARIABLE_WRITE)
@@ -428,6 +429,7 @@ async def _items(call: HttpCall, variable: Variable) -> dict[str, str] | None:
 async def delete_variable(call: HttpCall) -> Reply:
     """Answer `DELETE /v1/var/:path`; a missing variable is no error."""
     sent = call.optional_body(VariableSent)
+    _check_same_path(call, sent)
     call.take_namespace(sent.namespace)
     namespace = request.read_namespace(call.query)
     key = await _permitted_key(call, namespace, VARIABLE_DESTROY)
@@ -449,6 +451,12 @@ async def delete_variable(call: HttpCall) -> Reply:
         return Reply(204, index_line(index), Body(b""))
 
     return await _change(call, command, key, deleted)
+
+
+def _check_same_path(call: HttpCall, sent: VariableSent) -> None:
+    """Refuse a body for another variable, unless it was read, and so is being copied."""
+    if sent.path.strip("/") not in {"", call.id_text} and not sent.was_read:
+        raise RequestError("Path in the body is not the variable in the request's path")
 
 
 async def _permitted_key(
