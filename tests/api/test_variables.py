@@ -132,7 +132,7 @@ async def test_a_list_is_paged_and_filtered(api):
         ("a?cas=" + "9" * 30, BODY, "value out of range"),
         ("a", {"Items": {"a": [VALUE]}}, "found a list, expected a string"),
         ("a", {"Items": {"a": "é" * 33_000}}, "64KiB"),
-        ("a", '{"Items": {"a": "' + VALUE, "found the end"),
+        ("a", '{"Items": {"a": "' + VALUE, "not one JSON value"),
     ],
 )
 async def test_a_bad_write_changes_nothing_and_quotes_no_value(api, path, body, words):
