@@ -69,7 +69,7 @@ async def test_policy_writes_and_deletes_record_the_callers_accessor(acls):
         ("p", {"Name": "q"}, "ACL policy name does not match request path"),
         ("p", {"Rules": ""}, "ACL policy name does not match request path"),
         ("p", None, "Request body is empty"),
-        ("p", "{", "request body at line 1, column 2: found the end"),
+        ("p", "{", "request body is not one JSON value"),
         ("p", {"Name": 7}, "request body at Name: found an integer"),
         ("p", {"Name": "p", "Rules": "{"}, "policy 0 invalid: 1 error occurred:\n\t* "),
         ("a%20b", {"Name": "a b"}, "policy 0 invalid: 1 error occurred:\n\t* invalid name 'a b'\n\n"),

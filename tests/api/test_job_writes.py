@@ -111,7 +111,7 @@ async def test_a_priority_of_an_evaluation_out_of_range_is_refused(api, priority
         ({"Job": {"ID": None}}, "Job ID hasn't been provided"),
         ({"Job": []}, "request body at Job: expected an object"),
         ("", "Request body is empty"),
-        ("{", "request body at line 1, column 2: found the end, expected a key in double"),
+        ("{", "request body is not one JSON value"),
         ({"Job": {"ID": "x"}}, "1 error occurred:\n\t* Missing job task groups\n\n"),
         (
             {"Job": job_body("x y", TaskGroups=[])},

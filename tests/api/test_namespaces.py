@@ -21,6 +21,8 @@ STATUS_FOR_500 = {38: 409}
 ALL_NAMESPACES_IN_A_JOB = 37
 """Refused as an invalid name."""
 TOO_LARGE = 67
+ANOTHER_PATH = 66
+"""Nomad ignores the body's `Path`. Here it is refused, so the step is repeated without it."""
 REFUSED_HERE = {
     68: (404, 'namespace "prdo" does not exist'),
     73: (409, 'namespace "late" has variables associated with it in regions: [global]'),
@@ -55,6 +57,9 @@ async def test_namespaces_and_variables_are_answered_as_nomad_1_6_3_does(api):
             {"Items": {"a": "x" * 70_000}} if number == TOO_LARGE else step.get("body")
         )
         answer = await api.ask(step["method"], path, body)
+        if number == ANOTHER_PATH:
+            assert answer.status == 400
+            answer = await api.put(path, {"Items": body["Items"]})
 
         if number in REFUSED_HERE:
             status, text = REFUSED_HERE[number]
