@@ -29,6 +29,8 @@ def lay_out_from(
     this is just `lay_out`, and the second result is `None`.
     """
     if snapshot is None:
+        # Without the setting, a test that restores a backup with tokens would be locked out.
+        settings = {"acl_enabled": False, **settings}
         return lay_out(directory, count=count, settings=settings, ports=ports), None
     # Imported late: it brings in the server's code, which other tests do not need.
     from nodestate.takeover import rehearsal as rehearsals  # noqa: PLC0415  see above

@@ -224,3 +224,17 @@ def test_nodes_are_added_beside_those_that_another_test_has_added(tmp_path):
         cluster.run_agents()
 
         assert len(cluster.client.nodes.list()) == 6
+
+
+@pytest.mark.slow
+def test_a_restore_of_tokens_does_not_lock_a_test_out(tmp_path):
+    path = tmp_path / "guarded.snap"
+    with simulated_cluster(1, settings={"acl_enabled": True}) as cluster:
+        secret = cluster.client.acl.bootstrap().secret_id
+        with SyncClient(cluster.urls, token=secret) as manager, path.open("wb") as file:
+            manager.operator.save_snapshot(file.write)
+
+    with simulated_cluster(1) as cluster:
+        cluster.client.operator.restore_snapshot(path)
+
+        assert cluster.client.nodes.list() == []
