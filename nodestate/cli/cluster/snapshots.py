@@ -93,9 +93,8 @@ async def _save(session: Session, client: Client, file: str) -> None:
     if sent.lacks_keys and not session.args.no_keys:
         raise CommandError(
             f"{path} was written, but lacks keys that its variables need",
-            hint="save the keys with -keyring FILE or -public-key KEY, or do without by -no-keys"
-            if keyring is None and not session.args.public_key
-            else "bring the lost keys back, or do without by -no-keys",
+            hint="save the keys with -keyring FILE or -public-key KEY, bring them back if they "
+            "are lost, or do without by -no-keys",
         )
 
 

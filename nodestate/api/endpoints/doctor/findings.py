@@ -733,8 +733,7 @@ def _backup(server: ServerFacts, _: Facts) -> Iterator[Finding]:
             check="backup-failing",
             severity=WARNING,
             title=f"The backups of {server.name} fail, and {newest}",
-            advice=f"{f'The cause: {error}. ' if error else ''}The server tries again"
-            " within a minute. For its log, on its machine:",
+            advice=f"{f'The cause: {error}. ' if error else ''}For its log, on its machine:",
             command=READ_LOG,
         )
     elif age_s > BACKUP_INTERVALS_MAX * server.gauge("backup_interval_seconds"):
