@@ -1,11 +1,13 @@
 """Tests that a restore destroys nothing that its request has not consented to."""
 
 import pytest
+from msgspec.structs import replace
 
 from nodestate.calls.keyring import KEYRING_FILE
 from nodestate.fsm.state import State
 from nodestate.model.acl import ACLPolicy
 from nodestate.model.command import AddRestorePiece, FinishRestore
+from nodestate.model.holds import SHUTDOWN, with_holds
 from nodestate.model.node_rule import NodeRule
 from nodestate.model.versions import SAFE_RESTORES_VERSION
 from nodestate.storage.snapshot_format import SnapshotMeta
@@ -43,6 +45,14 @@ async def hold_node(api, owner="oncall"):
     return await api.put(f"{NODE_PATH}/hold/{owner}", {})
 
 
+async def hold_node_that_is_shut_down(api):
+    await hold_node(api)
+    state = api.replica.state()
+    ((key, node),) = state.nodes.items()
+    shutdown = replace(node.holds[0], owner=SHUTDOWN)
+    state.put_at(State.nodes, key, with_holds(node, [*node.holds, shutdown]))
+
+
 async def store(api, table, record):
     api.replica.state().put(table, record)
 
@@ -53,6 +63,7 @@ OWNED = {
     "1 external node": lambda api: api.put("/v1/nodes", {"Node": external_body()}),
     "1 closed node": close_node,
     "1 closed node,": hold_node,
+    "1 closed node, and": hold_node_that_is_shut_down,
     "1 node pool": lambda api: api.put(
         "/v1/node/pools", {"Name": "gpu", "Description": "ours"}
     ),
@@ -91,6 +102,17 @@ async def test_the_first_token_is_nothing_to_lose_but_a_second_one_is(foreign):
             statuses.append((await restore(api, foreign, X_Nomad_Token=first)).status)
 
     assert statuses == [200, 412]
+
+
+async def test_the_refusal_says_that_the_snapshots_tokens_would_turn_acls_on(api):
+    async with running_api(acl_enabled=True) as other:
+        await other.put("/v1/acl/bootstrap", None)
+        guarded = file_of(pieces_of(other.replica.state().shallow_copy()), THEIRS)
+
+    refused = await restore(api, guarded, "?same_cluster")
+
+    assert refused.status == 412
+    assert "stops working: go on with one of the snapshot's" in refused.text
 
 
 async def test_a_cluster_that_only_agents_have_joined_takes_any_snapshot(api, foreign):

@@ -292,6 +292,10 @@ def test_an_open_port_passes_the_check_only_if_acl_enabled_is_written(flags):
     assert agent_run("-check", *flags.split(), "-acl-enabled").code == 0
 
 
+def test_ports_on_loopback_need_no_acl_enabled():
+    assert agent_run("-check", "-rpc", "127.0.0.1:4648").code == 0
+
+
 # `agent -dev` as a real process, and a node's life through the command line.
 
 SECRET = "11111111-1111-4111-8111-111111111111"

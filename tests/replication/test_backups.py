@@ -298,7 +298,7 @@ async def test_a_damaged_snapshot_fails_no_backup_and_no_download(rig):
     assert (rig.gauge("files"), rig.gauge("failing")) == (1, 0)
 
     flip(path, 2)
-    await rig.client.operator.save_snapshot(sent.extend)
+    await rig.client.operator.save_snapshot(sent.extend, all_keys=False)
     assert read_snapshot_file(path).byte_count == len(sent)
     text = await rig.client.status.metrics_text()
     assert "nodestate_replication_snapshot_damages_total 2" in text
