@@ -43,7 +43,7 @@ UNEXPECTED_BODY_BYTES_MAX: Final = 4096
 """How much of a body is read on a route that takes none. Clients send `{}` or `null` for no body."""
 NO_BODY: Final = "this request takes no body"
 
-_NARROWING: Final = ("filter", "at", "at_index")
+_NARROWING: Final = ("filter", "at", "at_index", "diff_tag")
 """Parameters that even a read may not drop, since the answer would pass for what they ask for."""
 _WORD_BREAKS: Final = re.compile("[-_]")
 
@@ -115,6 +115,8 @@ class _ParameterCheck:
                 _check_value(parameter, value)
             elif name == "region" and value not in {"", call.backend.config.region}:
                 call.warn(no_effect("parameter", name))
+            elif name in _NARROWING and not value:
+                continue
             elif name not in droppable.FROM_SETTINGS:
                 if name not in self._droppable:
                     self._check_unknown(name, value)
@@ -183,7 +185,8 @@ def _listed_field(route: Route, name: str) -> str:
         if isinstance(record, type) and issubclass(record, msgspec.Struct):
             full = Node if record is NodeStub else record
             keys: Keys = {**keys_of(full), **keys_of(record)}
-            for spelling in (word, f"{word}id", f"node{word}", f"client{word}"):
+            for pattern in ("{}", "{}s", "{}id", "node{}", "client{}"):
+                spelling = pattern.format(word)
                 if spelling in keys:
                     return keys[spelling].name
     return ""
@@ -335,19 +338,29 @@ class _KeyCheck:
         decisive = getattr(kind, "decisive_key", "")
         if not meant and decisive in missing:
             meant = decisive
-        if not meant and sent[name] and kind not in droppable.OF_OTHER_PROGRAMS:
-            meant = _expected(name, [key.name for key in known.values()]) or "no body"
+        if not meant and kind not in droppable.OF_OTHER_PROGRAMS:
+            if self._takes_parameter(
+                name.lower()
+            ):  # even if empty: `"cas": 0` is a condition
+                meant = f"the parameter {name.lower()}"
+            elif sent[name]:
+                meant = (
+                    _expected(name, [key.name for key in known.values()]) or "no body"
+                )
         if meant:
             # `meant` has no quotes: `nodestate test` masks from the first quote to the last.
             found = f"an unknown field {excerpt(name, KEY_CHARACTERS_MAX)}"
             raise RequestError(misfit_text(where, found, meant))
 
+    def _takes_parameter(self, name: str) -> bool:
+        parameters = self._route.operation.parameters if self._route else ()
+        return any(one.name == name for one in parameters)
+
     def _check_namespace(self, named: Any) -> None:
         """Refuse a `Namespace` that the body's type lacks, unless the request is for it anyway."""
         if not named:
             return
-        parameters = self._route.operation.parameters if self._route else ()
-        if not any(one.name == "namespace" for one in parameters):
+        if not self._takes_parameter("namespace"):
             raise RequestError("this request takes no Namespace")
         if named != (self._call.query.get("namespace") or DEFAULT_NAMESPACE):
             raise RequestError(

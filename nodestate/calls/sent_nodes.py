@@ -55,9 +55,12 @@ def read_node(value: Any, where: str = "Node") -> NodeSent:
     if not sent.name:
         return sent  # `check_external` refuses it, and the missing name says more than a key
     was_read = bool(value_at(value, "CreateIndex"))
+    # `Holds` that somebody wrote by hand must not be dropped. A node that was read has its `ID`,
+    # even if the read chose a few fields.
+    known = _KNOWN if was_read or sent.id else keys_of(NodeSent)
     for key, part in value.items():
         lower = key.lower()
-        is_unused = lower not in _KNOWN or (lower in _ONLY_ORDINARY and not was_read)
+        is_unused = lower not in known or (lower in _ONLY_ORDINARY and not was_read)
         if part and is_unused:
             hint = hint_for(key) or "an external node has no such field"
             raise RequestError(f"request body at {where}: field {excerpt(key)}: {hint}")

@@ -361,6 +361,8 @@ REFUSED = [
     ("GET", "/v1/allocations?job=web", None, "to choose by JobID"),
     ("GET", "/v1/job/web/allocations?status=running", None, "cannot be narrowed by ClientStatus"),
     ("GET", "/v1/job/web/allocations?filter=a==b", None, 'takes no "filter"'),
+    ("GET", "/v1/service/web?tag=blue", None, "to choose by Tags"),
+    ("GET", "/v1/job/web/versions?diffs=true&diff_tag=v1", None, 'takes no "diff_tag"'),
     ("GET", "/v1/nodes?at_index=", None, '"at_index" needs a value'),
     ("GET", "/v1/service/web?healthy=yes", None, "`true` or `false` for `healthy`"),
     # A body on a route that takes none
@@ -374,6 +376,9 @@ REFUSED = [
     ("DELETE", "/v1/job/web", {"Namespace": "staging"}, "takes no Namespace"),
     ("DELETE", "/v1/evaluations", {"Filter": "a == b", "Namespace": "default"}, "takes no Namespace"),
     # Keys
+    ("PUT", "/v1/var/a", ITEMS | {"CAS": 0}, '"CAS", expected the parameter cas'),
+    ("PUT", "/v1/nodes", {"Node": EXTERNAL | {"Holds": [{"Owner": "me"}]}}, '"Holds"'),
+    ("PUT", "/v1/nodes", {"Node": EXTERNAL | {"Capacity": {"CPU": 500}}}, '"Capacity"'),
     ("PUT", "/v1/job/web/scale", {"Target": {"Group": "grp"}, "Cuont": 0}, '"Cuont", expected Count'),
     ("PUT", f"{NODE_PATH}/drain", {"Spec": None}, '"Spec", expected DrainSpec'),
     ("PUT", f"{NODE_PATH}/drain", {"DrainSpec": {"Force": True}}, 'at DrainSpec: found an unknown field "Force"'),
@@ -454,6 +459,7 @@ async def test_a_warning_says_what_is_dropped(api, method, path, body, warned):
 
 async def test_an_empty_text_stands_for_the_default(api):
     assert await warnings_of(api, "GET", "/v1/nodes?at=&filter=&prefix=") == (200, [])
+    assert await warnings_of(api, "GET", "/v1/status/peers?at=&filter=") == (200, [])
 
 
 async def test_a_list_that_is_always_empty_takes_any_parameter(api):
@@ -525,6 +531,7 @@ async def test_each_kind_of_record_that_was_read_can_be_sent_back(guarded_by_man
         (node, f"{node}/hold/me", lambda read: read["Holds"][0]),
         (node, f"{node}/condition/disk", lambda read: read["Conditions"]["disk"]),
         (f"/v1/nodes?prefix={id_[:8]}&filter=External==true", "/v1/nodes", lambda read: {"Nodes": read}),
+        ("/v1/nodes?fields=Name,External,Capacity,Holds&filter=External==true", "/v1/nodes", lambda read: {"Node": read[0]}),
         (NODE_PATH, f"{NODE_PATH}/drain", lambda read: {"DrainSpec": read["DrainStrategy"]}),
         (NODE_PATH, "/v1/nodes", lambda read: {"Node": read | {"SecretID": SECRET}}),
     ):  # fmt: skip
