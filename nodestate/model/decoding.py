@@ -480,6 +480,13 @@ def value_at(block: Mapping[str, Any], name: str) -> Any:
     return None
 
 
+def with_keys(block: Mapping[str, Any], keys: Mapping[str, Any]) -> dict[str, Any]:
+    """Return `block | keys` without the block's other spellings of `keys`, which are refused."""
+    replaced = set(map(str.lower, keys))
+    kept = {key: value for key, value in block.items() if key.lower() not in replaced}
+    return {**kept, **keys}
+
+
 def list_at(block: Any, name: str) -> list[Any]:
     """Return the list under a key of JSON that is not converted yet; `[]` for a wrong type."""
     found = value_at(block, name) if isinstance(block, dict) else None

@@ -5,6 +5,8 @@ from functools import partial
 
 import pytest
 
+from nodestate.client import Client
+from tests.build import node_body
 from tests.cli.conftest import cells, run_at
 
 REGISTER = "node register -external"
@@ -57,6 +59,18 @@ async def test_flags_are_defaults_for_the_nodes_of_a_file(api, run, text, monkey
     nodes = [await api.read(one["ID"]) for one in json.loads(ran.out)]
     assert [(one["Name"], one["TTL"] / 1e9) for one in nodes] == [("a", 1), ("b", 2)]
     assert (ran.code, ran.err) == (0, "")
+
+
+async def test_a_file_in_lower_case_gives_no_field_in_two_spellings(api, run):
+    external = {"name": "a", "external": True, "datacenter": "dc2"}
+    ordinary = {key.lower(): value for key, value in node_body(SecretID="").items()}
+
+    for flags, node in ("-external -datacenter dc3", external), ("", ordinary):
+        ran = await run(f"node register {flags} -file -", typed=json.dumps(node))
+        assert ran.code == 0, ran.err
+
+    async with Client(f"127.0.0.1:{api.port}") as client:
+        await client.nodes.register_external(external)
 
 
 async def test_a_refused_node_of_a_file_is_named(run):

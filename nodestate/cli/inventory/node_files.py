@@ -26,7 +26,7 @@ from nodestate.inventory.reading import (
     read_machines,
     read_nodes,
 )
-from nodestate.model.decoding import value_at
+from nodestate.model.decoding import value_at, with_keys
 from nodestate.texts import decode_text
 
 _READING = "Error reading nodes"
@@ -120,7 +120,7 @@ def _external_machines(session: Session) -> MachineList:
         del flags["NodeResources"]
     flags = {key: value for key, value in flags.items() if value}
     for position, machine in enumerate(given.machines):
-        node = _filled_in(machine.whole or {}, flags) | {"External": True}
+        node = with_keys(_filled_in(machine.whole or {}, flags), {"External": True})
         if value_at(node, "SecretID"):
             raise CommandError(
                 f"{_READING}: {args.file}: an external node has no SecretID"
@@ -165,16 +165,12 @@ def _check_flags(session: Session) -> None:
 
 
 def _filled_in(node: dict[str, Any], given: dict[str, Any]) -> dict[str, Any]:
-    """Return `node` with its missing keys taken from `given`, also within `Attributes` and `Meta`.
-
-    A file may spell those two keys in any letter case.
-    """
-    filled = given | node
+    """Return `node` with its missing keys from `given`, also within `Attributes` and `Meta`."""
+    filled = with_keys(given, node)
     for name in ("Attributes", "Meta"):
         own = value_at(node, name)
         if name in given and isinstance(own, dict | None):
-            filled = {key: filled[key] for key in filled if key.lower() != name.lower()}
-            filled[name] = given[name] | (own or {})
+            filled = with_keys(filled, {name: given[name] | (own or {})})
     return filled
 
 

@@ -225,11 +225,13 @@ def _ensure_secret(session: Session, node: dict[str, Any], secret_id: str) -> st
     """Set the node's secret; return it only if it was generated here."""
     if is_external(node):
         return ""
+    # A field may have only one spelling.
+    key = next((one for one in node if one.lower() == "secretid"), "SecretID")
     if secret_id:
-        node["SecretID"] = secret_id
-    elif not value_at(node, "SecretID"):
-        node["SecretID"] = session.ids.new_id()
-        return str(node["SecretID"])
+        node[key] = secret_id
+    elif not node.get(key):
+        node[key] = session.ids.new_id()
+        return str(node[key])
     return ""
 
 
