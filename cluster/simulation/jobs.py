@@ -22,7 +22,13 @@ from cluster.checkers.registry import REGISTRY, mismatches
 from cluster.checkers.replacements import REPLACED, shown_as_live
 from cluster.checkers.variables import kept_in
 from cluster.simulation.agent_rpc import NomadLink, RpcPorts
-from cluster.simulation.sender import DEADLINE_S, KEYS_S_MAX, DirectCall, ask_blocking
+from cluster.simulation.sender import (
+    DEADLINE_S,
+    KEYS_S_MAX,
+    DirectCall,
+    ask_blocking,
+    serve_route,
+)
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
 from cluster.simulation.stage import SimulatedStage
 from cluster.stage import NOBODY
@@ -32,7 +38,7 @@ from cluster.workload.jobs import LOOK_S, Jobs, identity_of, job_of, job_with_ta
 from nodestate.agents.assignments import AssignedJob, Assignment, Listing, Report
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink, Link
-from nodestate.api.endpoints import conditions, give_up
+from nodestate.api.endpoints import give_up
 from nodestate.calls import agents, services
 from nodestate.calls.caller import ask_leader
 from nodestate.calls.keyring import Cipher
@@ -188,12 +194,12 @@ class SimulatedJobs(Jobs):
         """
         node_id, first = identity_of(step.node).node_id, self._last_index()
         path = f"/v1/node/{node_id}/condition/{step.condition}"
-        method, handler, body = "DELETE", conditions.clear_condition, b""
+        method, route, body = "DELETE", "node.clear_condition", b""
         if step.status:
             sent = {"Healthy": step.status == "healthy", "TTL": step.ttl_ms * MS}
-            method, handler = "PUT", conditions.set_condition
+            method, route = "PUT", "node.set_condition"
             body = msgspec.json.encode(sent)
-        asked = handler(DirectCall(server, node_id, "", path, method, body))
+        asked = serve_route(route, DirectCall(server, node_id, "", path, method, body))
         await self._ask_route(server, op, asked)
         indexes = range(first, self._last_index() + 1)
         key = node_key(node_id)

@@ -42,6 +42,7 @@ from nodestate.api.call import HttpCall, begin_read, contact_lines
 from nodestate.api.endpoints import variables
 from nodestate.api.replies import Reply as HttpReply
 from nodestate.api.request import IDEMPOTENCY_KEY
+from nodestate.api.routes import ROUTES
 from nodestate.calls import waiting
 from nodestate.calls.options import ReadOptions
 from nodestate.calls.problems import ProblemError, problem_of
@@ -75,10 +76,11 @@ LATE_S_MAX: Final = 0.05
 leaves room for a busy event loop."""
 KEYS_S_MAX: Final = 6.0
 """How much longer than its deadline a request may take for its exchanges of root keys."""
+_ROUTES: Final = {route.name: route for route in ROUTES}
 _VARIABLE_ROUTES: Final = {
-    VariableVerb.PUT: ("PUT", variables.write_variable),
-    VariableVerb.DELETE: ("DELETE", variables.delete_variable),
-    VariableVerb.READ: ("GET", variables.read_variable),
+    VariableVerb.PUT: ("PUT", "variable.write"),
+    VariableVerb.DELETE: ("DELETE", "variable.delete"),
+    VariableVerb.READ: ("GET", "variable.read"),
 }
 _BROKEN: Final = "the connection broke"
 _KNOWS_LEADER: Final = b"X-Nomad-KnownLeader: true"
@@ -123,13 +125,13 @@ class DirectSender:
         asked = self._cluster.running(server)
         if asked is None:
             return Answered(Answer.FAILED)
-        method, handler = _VARIABLE_ROUTES[verb]
+        method, route = _VARIABLE_ROUTES[verb]
         call = DirectCall(asked, path, "", f"/v1/var/{path}", method, body)
         limit_s = asked.config.propose_timeout_s + KEYS_S_MAX
         keys, mark = self._cluster.keys, self._cluster.keys.mark()
 
         async def serve() -> tuple[int, HttpReply]:
-            reply = await handler(call)
+            reply = await serve_route(route, call)
             found = _INDEX.search(reply.headers)
             assert found is not None
             index = int(found[1])
@@ -161,7 +163,7 @@ class DirectSender:
         call = DirectCall(asked, path, query, f"/v1/var/{path}", "PUT", body, key=key)
         limit_s = asked.config.propose_timeout_s + KEYS_S_MAX
         try:
-            writing = variables.write_variable(call)
+            writing = serve_route("variable.write", call)
             reply = await self.ask_once(f"{path}?{query}", asked, writing, limit_s)
         except (NoLeaderError, OutcomeUnknownError, ProblemError) as error:
             problem = problem_of(error)
@@ -409,6 +411,11 @@ class _ArrivedBody:
 
     async def readany(self) -> bytes:
         return self.read_nowait()
+
+
+async def serve_route(name: str, call: HttpCall) -> HttpReply:
+    """Run the route of this name, with the check that reads the request's body."""
+    return await _ROUTES[name].handler(call)
 
 
 class DirectCall(HttpCall):

@@ -15,9 +15,8 @@ from typing import Final, NamedTuple
 import msgspec
 
 from cluster.checkers.raft import NO_SURPRISE
-from cluster.simulation.sender import DirectCall
+from cluster.simulation.sender import DirectCall, serve_route
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
-from nodestate.api.routes import ROUTES
 from nodestate.calls.problems import ProblemError
 from nodestate.errors import NoLeaderError, RequestError
 from nodestate.fsm.state import State
@@ -30,7 +29,6 @@ LOOK_S: Final = 0.1
 ANSWER_S_MAX: Final = 3.0
 LAST_READS: Final = 8
 """How many reads of past states each server gets once the cluster is healed."""
-_ROUTES: Final = {route.name: route for route in ROUTES}
 _OUT_OF_REACH: Final = ("before the history's beginning", "is not reached")
 
 
@@ -183,7 +181,7 @@ class Traveller:
             call = DirectCall(
                 server, asked.id, f"stale&{query}", f"/{asked.route}/{asked.id}"
             )
-            reply = await _ROUTES[asked.route].handler(call)
+            reply = await serve_route(asked.route, call)
             lines = reply.headers.splitlines()
             index_line = b"".join(
                 one for one in lines if one.startswith(b"X-Nomad-Index")
