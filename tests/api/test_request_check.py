@@ -363,6 +363,7 @@ REFUSED = [
     ("GET", "/v1/job/web/allocations?filter=a==b", None, 'takes no "filter"'),
     ("GET", "/v1/service/web?tag=blue", None, "to choose by Tags"),
     ("GET", "/v1/job/web/versions?diffs=true&diff_tag=v1", None, 'takes no "diff_tag"'),
+    ("GET", "/v1/status/peers?at=&filter=a==b", None, 'takes no "filter"'),
     ("GET", "/v1/nodes?at_index=", None, '"at_index" needs a value'),
     ("GET", "/v1/service/web?healthy=yes", None, "`true` or `false` for `healthy`"),
     # A body on a route that takes none
@@ -373,9 +374,11 @@ REFUSED = [
     # A namespace is never dropped
     ("PUT", "/v1/job/web/scale", SCALE | {"Namespace": "staging"}, "not the request's namespace"),
     ("PUT", "/v1/jobs?namespace=default", {"Job": job_body(), "Namespace": "staging"}, "different namespaces"),
+    ("PUT", "/v1/job/web/scale?namespace=staging", SCALE | {"Namespace": "default"}, "not the request's namespace"),
     ("DELETE", "/v1/job/web", {"Namespace": "staging"}, "takes no Namespace"),
     ("DELETE", "/v1/evaluations", {"Filter": "a == b", "Namespace": "default"}, "takes no Namespace"),
     # Keys
+    ("PUT", "/v1/var/a", "5", "expected an object"),
     ("PUT", "/v1/var/a", ITEMS | {"CAS": 0}, '"CAS", expected the parameter cas'),
     ("PUT", "/v1/nodes", {"Node": EXTERNAL | {"Holds": [{"Owner": "me"}]}}, '"Holds"'),
     ("PUT", "/v1/nodes", {"Node": EXTERNAL | {"Capacity": {"CPU": 500}}}, '"Capacity"'),
@@ -392,6 +395,7 @@ REFUSED = [
     ("PUT", "/v1/acl/policy/p", POLICY | {"JobACL": {"TaskGroup": "admin"}}, '"TaskGroup", expected Group or Task'),
     ("PUT", f"/v1/client/allocation/{NODE_ID}/signal", {"TaskName": "side"}, '"TaskName", expected Task'),
     ("PUT", "/v1/nodes", {"Node": EXTERNAL | {"NodeResources": {"RAM": 1}}}, "at Node.NodeResources: found an unknown"),
+    ("PUT", "/v1/nodes", {"Node": EXTERNAL | {"NodeResources": {"Devices": [{"Attributes": {"a": {"Text": "b"}}}]}}}, "Attributes[0]: found an unknown"),
     ("PUT", "/v1/validate/job", {"Job": job_body(), "EnforceIndex": True}, '"EnforceIndex"'),
     # A body is not repaired or cut
     ("PUT", "/v1/var/a", b'{"Items": {"a": "s3cr3t\xe4"}}', "-8"),
@@ -472,6 +476,19 @@ async def test_a_namespace_in_a_body_may_repeat_the_requests(api):
     answer = await api.put("/v1/job/web/scale", SCALE | {"Namespace": "default"})
 
     assert answer.status == 200
+
+
+async def test_gos_empty_write_request_is_dropped_on_a_route_without_a_namespace(api):
+    body = {"Name": "gpu", "Region": "", "Namespace": "", "SecretID": ""}
+
+    assert await warnings_of(api, "PUT", "/v1/node/pools", body) == (200, [])
+
+
+async def test_the_records_in_an_agents_body_may_have_unknown_keys(api):
+    await api.register()
+    body = {"SecretID": SECRET, "NodeEvents": [{"Message": "x", "Mesage": "later"}]}
+
+    assert await warnings_of(api, "PUT", f"{NODE_PATH}/events", body) == (200, [])
 
 
 def whole(record):
