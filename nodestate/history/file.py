@@ -105,12 +105,14 @@ class Bounds(NamedTuple):
         return min(self.bytes_max // 12, TRANSACTION_BYTES_MAX)
 
     @property
-    def kept_bytes(self) -> int:
-        """Return the size that the file is trimmed to.
+    def working_bytes(self) -> int:
+        """Return the room for one more transaction, and for the write-ahead log."""
+        return 4 * self.transaction_bytes
 
-        The rest of `bytes_max` is room for one more transaction, and for the write-ahead log.
-        """
-        return self.bytes_max - 4 * self.transaction_bytes
+    @property
+    def kept_bytes(self) -> int:
+        """Return the size that the file is trimmed to."""
+        return self.bytes_max - self.working_bytes
 
 
 def cost_of(chunk: Indexed) -> int:
@@ -399,9 +401,14 @@ class HistoryFile:
         one code to a bad row and to a statement that it does not know.
         """
         code = _code_of(error)
-        # A damaged number of a page can make SQLite report a full disk, too.
         if self._path is None or code in _OF_MACHINE - {sqlite3.SQLITE_FULL}:
             return ""
+        # A damaged number of a page can make SQLite report a full disk, too. But if the disk is
+        # full indeed, the journal may soon call `give_way`, which cannot outwait an examination.
+        if code == sqlite3.SQLITE_FULL:
+            free_bytes = shutil.disk_usage(self._path.parent).free
+            if free_bytes < self._bounds.working_bytes:
+                return ""
         # The examination reads the whole file, so do not repeat it with each retry of a failing
         # statement.
         if code not in _OF_CONTENT and str(error) == self._examined_error:
@@ -745,7 +752,7 @@ class HistoryFile:
         if self.is_disk_short:
             self._empty_log()
         self._free_bytes = shutil.disk_usage(self._path.parent).free
-        working_bytes = self._bounds.bytes_max - self._bounds.kept_bytes
+        working_bytes = self._bounds.working_bytes
         if self._free_bytes >= max(self._bounds.free_bytes_min, working_bytes):
             self._frozen_bytes = 0
         elif not self._frozen_bytes:

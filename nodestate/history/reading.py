@@ -382,10 +382,13 @@ class Timeline:
             )
         if index < begins.index:
             self._check_whole_after(index)
-            raise RequestError(
+            text = (
                 "that is before the history's beginning: this server can go back to"
                 f" {format_rfc3339(begins.time.ns)}, index {begins.index}"
             )
+            # The older changes may still be in a file that cannot be opened.
+            problem = self._history.problem
+            raise RequestError(f"{text}; {problem}" if problem else text)
         return index
 
     async def known_index_at(self, at_ns: int, begins: Moment) -> int:

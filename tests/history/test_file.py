@@ -5,14 +5,20 @@ import errno
 import os
 import sqlite3
 from contextlib import closing, suppress
+from types import SimpleNamespace
 
 import pytest
 
-from nodestate.errors import DamagedChunkError, HistoryError, TrimmedHistoryError
+from nodestate.errors import (
+    DamagedChunkError,
+    HistoryError,
+    RequestError,
+    TrimmedHistoryError,
+)
 from nodestate.history import file as history_file, recorder
 from nodestate.history.chunks import Batch, key_hashes
 from nodestate.history.file import PAGE_BYTES
-from nodestate.history.reading import Wanted, reading
+from nodestate.history.reading import Wanted, When, reading
 from tests.build import key
 
 
@@ -349,6 +355,33 @@ async def test_a_statement_that_always_fails_has_the_file_examined_once(
             await kept.history.file._run(kept.history.file._execute, "SELECT )")
 
     assert examined == [kept.path]
+
+
+@pytest.mark.parametrize(("free_bytes", "is_examined"), [(0, False), (1 << 40, True)])
+async def test_a_full_disk_has_the_file_examined_only_if_the_disk_has_room(
+    kept, monkeypatch, free_bytes, is_examined
+):
+    await kept.write()
+    examined, usage = [], SimpleNamespace(free=free_bytes)
+    monkeypatch.setattr(history_file, "_damage_in", examined.append)
+    monkeypatch.setattr(history_file.shutil, "disk_usage", lambda _: usage)
+
+    with pytest.raises(HistoryError, match="SQLITE_FULL"):
+        await kept.history.file._run(raising(of_sqlite("SQLITE_FULL")))
+
+    assert bool(examined) is is_examined
+
+
+async def test_a_read_of_the_past_names_the_file_that_cannot_be_opened(start):
+    def put_directory(path):
+        path.unlink()
+        path.mkdir()
+
+    kept = await restarted_after(start, put_directory)
+
+    with pytest.raises(RequestError, match=r"index 15; .* cannot be used: Is a dir"):
+        async with reading(kept.history, kept.replica) as timeline:
+            await timeline.index_at(When(3))
 
 
 async def test_a_file_that_cannot_shrink_is_kept(start):
