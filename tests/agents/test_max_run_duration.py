@@ -178,3 +178,26 @@ async def test_a_timeout_that_only_the_servers_know_still_skips_poststop(node):
     await node.at(70)
 
     assert (node.times("start", "last"), has_timed_out(node)) == ([], True)
+
+
+@virtual
+async def test_lost_work_has_not_timed_out_when_its_machine_returns_late(node):
+    node.add("batch", task(), LAST, **LIMIT)
+    await node.at(5)
+    node.machine.reboot(has_power_loss=True)
+    node.update(desired_status="stop", client_status="lost")
+    await node.at(70)
+    node.start()
+    await node.at(90)
+
+    assert (node.status(), node.times("start", "last")) == ("failed", [])
+
+
+@virtual
+async def test_the_limit_ends_the_poststop_task_of_stopped_work_without_a_timeout(node):
+    node.add("batch", task(), task("", "last", "poststop"), **LIMIT)
+    await node.at(5)
+    node.stop()
+    await node.at(90)
+
+    assert (node.times("end", "last"), has_timed_out(node)) == ([60], False)

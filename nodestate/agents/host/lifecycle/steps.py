@@ -196,14 +196,24 @@ class _Turn:
             ages_ns = (now.wall_ns - x.time for x in events if x.type in _BEGUN)
             began_s = now.monotonic_s - max([0, *ages_ns]) / 1e9
             self.record = record = replace(record, began_s=began_s)
-        limit_ns = record.assignment.max_run_ns
+        # The limit only ends the poststop tasks of work that the servers have stopped. If lost work
+        # were reported as timed out when its machine returns late, it would never run again.
+        if record.is_unwanted:
+            return
         is_left = not is_ending(record) or any(
             hook_of(x) == POSTSTOP and not record.tasks[x.name].is_dead
             for x in record.specs
         )
-        if limit_ns and is_left and self._has_come(began_s + limit_ns / 1e9):
+        if is_left and self._is_past_limit():
             record = inputs.changed(record, lambda x: tasks.timed_out(x, now.wall_ns))
             self.record = replace(record, is_timed_out=True)
+
+    def _is_past_limit(self) -> bool:
+        began_s = self.record.began_s
+        limit_ns = self.record.assignment.max_run_ns
+        if began_s is None or not limit_ns:
+            return False
+        return self._has_come(began_s + limit_ns / 1e9)
 
     def follow_disconnect(self) -> None:
         after_s = stop_on_client_after_s(self.record)
@@ -263,6 +273,7 @@ class _Turn:
         return (
             not self.record.has_begun
             or self.record.is_timed_out
+            or (self.record.is_unwanted and self._is_past_limit())
             or (dropped_s is not None and self._has_come(dropped_s + DROPPED_S_MAX))
         )
 
