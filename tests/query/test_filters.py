@@ -330,6 +330,7 @@ CONFIG = {
         ("Config.port matches `8` or Config.port is empty or 8 in Config.port", False),
         ("Config.image.0 == r or Config.args.x == 1 or Config.labels == v", False),
         ("any Config.image as one { one == r }", False),
+        ("Config.image matches `^x`", False),
     ],
 )
 def test_untyped_json_is_tested_by_the_type_of_each_value(text, is_true):
