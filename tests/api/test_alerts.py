@@ -474,6 +474,27 @@ async def test_doctor_names_a_held_node_whose_alert_is_not_repeated_for_a_day(ap
     assert len(await unheard(api)) == 1
 
 
+@pytest.mark.parametrize("name", ["DiskFull", "Other"])
+async def test_doctor_names_no_alert_for_a_node_that_is_held_without_one(api, name):
+    await hold_for_alert(api)
+    reports = ConditionReport("DiskFull"), ConditionReport(name, healthy=False)
+
+    api.replica.apply(SetConditions(at_ns=1, key=KEY, reports=reports))
+
+    assert await unheard(api) == []
+
+
+@pytest.mark.parametrize("disk", "ab")
+async def test_doctor_names_a_node_once_the_last_alert_that_is_sent_ends(api, disk):
+    await hold_for_alert(api)
+    await notify_group(api, firing(disk="a"), firing(disk="b"), resolved())
+
+    await notify_group(api, firing(disk=disk))
+    await notify_group(api, resolved(disk=disk), groupKey="new")
+
+    assert len(await unheard(api)) == 1
+
+
 async def test_doctor_is_silent_about_a_missing_alert_that_holds_no_node(api):
     await put_rule(api, Condition="DiskFull", For=3600 * 10**9)
     await notify_group(api, firing())

@@ -343,6 +343,44 @@ async def test_a_file_that_cannot_be_examined_is_kept(kept, monkeypatch, failing
     await check_recovered(kept)
 
 
+async def test_a_file_whose_examination_meets_a_fault_of_the_disk_is_kept(
+    kept, monkeypatch
+):
+    def connect(path, real=history_file._connect):
+        if path is not None and not failed:
+            failed.append(path)
+            raise of_sqlite("SQLITE_IOERR")
+        return real(path)
+
+    failed = []
+    await kept.write(2)
+    with monkeypatch.context() as patch:
+        patch.setattr(kept.history.file, "_read", raising(of_sqlite("SQLITE_CORRUPT")))
+        patch.setattr(history_file, "_connect", connect)
+        with pytest.raises(HistoryError):
+            await kept.page()
+
+    assert failed == [kept.path]
+    await check_recovered(kept)
+
+
+@pytest.mark.parametrize(
+    ("name", "count"), [("SQLITE_IOERR", 0), ("SQLITE_ERROR", 1), ("SQLITE_CORRUPT", 2)]
+)
+async def test_a_repeated_error_has_the_file_examined_again_only_if_it_tells_of_damage(
+    kept, monkeypatch, name, count
+):
+    await kept.write()
+    examined = []
+    monkeypatch.setattr(history_file, "_damage_in", examined.append)
+
+    for _ in range(2):
+        with pytest.raises(HistoryError, match=name):
+            await kept.history.file._run(raising(of_sqlite(name)))
+
+    assert len(examined) == count
+
+
 async def test_a_statement_that_always_fails_has_the_file_examined_once(
     kept, monkeypatch
 ):
