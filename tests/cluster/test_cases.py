@@ -89,8 +89,13 @@ async def test_reads_agree_by_index_across_all_servers(make_cluster):
                         assert answer.index == answer.json["ModifyIndex"] == index
                         assert answer.json["SchedulingEligibility"] == word
 
+        bodies = {
+            "evaluate": {},
+            "purge": {},
+            "drain": {"DrainSpec": None},
+            "eligibility": {"Eligibility": "eligible"},
+        }
         for files in cluster.servers:
-            for tail in ("evaluate", "purge", "drain", "eligibility"):
-                body = {"DrainSpec": None, "Eligibility": "eligible"}
+            for tail, body in bodies.items():
                 answer = await cluster.put(files, f"/v1/node/{NODE_ID}/{tail}", body)
                 assert (answer.status, answer.body) == (404, b"node not found")
