@@ -266,16 +266,17 @@ async def test_deployment_and_scaling_routes_need_their_capability_in_the_jobs_n
     state = guarded.api.replica.state()
     id_, (policy,) = deployment_id(guarded), state.scaling_policies
     method, path = call.format(id=id_, policy=policy).split()
-    body = {
-        "DeploymentID": id_,
-        "HealthyAllocationIDs": [state.allocations_in(state.deployments[id_])[0].id],
-        "UnhealthyAllocationIDs": [],
-        "All": True,
-        "Pause": True,
-        "JobID": "web",
-        "JobVersion": 0,
-        "Target": {"Group": "grp"},
+    healthy_ids = [state.allocations_in(state.deployments[id_])[0].id]
+    bodies = {
+        "pause": {"DeploymentID": id_, "Pause": True},
+        "unblock": {"DeploymentID": id_},
+        "promote": {"DeploymentID": id_, "All": True},
+        "allocation-health": {"DeploymentID": id_, "HealthyAllocationIDs": healthy_ids},
+        "revert": {"JobID": "web", "JobVersion": 0},
+        "stable": {"JobID": "web", "JobVersion": 0},
+        "scale": {"Target": {"Group": "grp"}},
     }
+    body = next((one for word, one in bodies.items() if f"/{word}" in path), {})
     served = []
     for grant in GRANTS:
         secret = guarded.may(

@@ -260,10 +260,11 @@ async def test_a_repeated_job_or_allocation_write_is_applied_once(api, name):
     schedule(api)
     (id_,) = api.replica.state().allocations
     path, body = OF_WORK[name]
+    if name == "deployment.allocation_health":
+        body = {"HealthyAllocationIDs": [id_]}
     if name.startswith("deployment."):
-        body = {**body, "HealthyAllocationIDs": [id_]}
         (id_,) = api.replica.state().deployments
-        body["DeploymentID"] = id_
+        body = {**body, "DeploymentID": id_}
     path = path.replace(":id", id_)
     if name == "node.report_allocations":
         reported = [{"ID": id_, "ClientStatus": "running"}]

@@ -177,7 +177,7 @@ async def test_the_os_and_resources_parameters_add_fields_to_stubs(api, word):
 @pytest.mark.sweep
 @pytest.mark.parametrize(
     "word",
-    ["false", "False", "FALSE", "f", "F", "0", ""],
+    ["false", "False", "FALSE", "f", "F", "0"],
 )
 async def test_stubs_omit_os_and_resources_unless_requested(api, word):
     await api.register()

@@ -128,6 +128,8 @@ class Client:
             method="GET",
             raw_path=path,
             path=path,
+            body_exists=False,
+            rel_url=SimpleNamespace(raw_path=path.partition("?")[0]),
             headers=CIMultiDict({"X-Nomad-Token": self.secret}),
             transport=self.connection.transport,
             protocol=self.connection,
@@ -143,6 +145,7 @@ class Client:
             self.api.clock.monotonic_s(),
         )
         reply = await middleware._answer(call, route)
+        assert reply.status not in {400, 500}, (path, bytes(reply.body.plain))
         told = re.search(rb"X-Nomad-Index: (\d+)", reply.headers)
         return reply.status, int(told[1]) if told else 0, bytes(reply.body.plain)
 

@@ -184,7 +184,7 @@ async def test_job_history_can_diff_against_version_0(site):
 
     assert 'Count: "3" => "7"' in ran.out
     assert "CPU" not in ran.out
-    assert "has no version 9" in unknown.err
+    assert 'has no version "9"' in unknown.err
 
 
 @pytest.mark.slow

@@ -348,22 +348,22 @@ def test_a_drain_plan_with_any_mark_or_completion_is_not_empty(part):
 def test_a_drain_keeps_count_minus_max_parallel_allocations_healthy(
     there, max_parallel, count
 ):
-    """What is settled after the marks is Count - MaxParallel, or what it was before."""
+    """What is healthy after the marks is Count - MaxParallel, or what it was before."""
     world = World(max_parallel, count)
     world.put(2, draining(2, deadline=0))
     for number, fields in there:
         world.add(1, number, **fields)
-    settled = [
+    healthy = {
         one.id
         for one in world.state.allocations.values()
-        if not one.is_terminal and not one.is_migrating and one.deployment_status
-    ]
+        if not one.is_terminal and not one.is_migrating and one.is_healthy
+    }
 
     plan = world.plan()
 
-    left = len([id_ for id_ in settled if id_ not in plan.paced_ids])
-    assert left >= count - max_parallel or not plan.paced_ids
-    assert len(plan.paced_ids) <= max(0, len(settled) - (count - max_parallel))
+    left = healthy - set(plan.paced_ids)
+    assert len(left) >= min(count - max_parallel, len(healthy))
+    assert len(healthy - left) <= max_parallel
     for id_ in plan.paced_ids:
         one = world.state.allocations[id_]
         assert one.node_key != key_of(3)
