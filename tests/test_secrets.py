@@ -206,8 +206,11 @@ def write_tokens(world, manager):
     world.made(world.ask("PUT", TOKEN, brought, manager))
     taken = {**body, "AccessorID": UNKNOWN, "SecretID": client["SecretID"]}
     assert world.ask("PUT", TOKEN, taken, manager).status == 409
-    changed = {**client, "Name": "m", "Roles": [{"Name": "r"}], "SecretID": GUESSED}
+    changed = {**client, "Name": "m", "Roles": [{"Name": "r"}]}
     path = f"{TOKEN}/{client['AccessorID']}"
+    assert (
+        world.ask("PUT", path, changed | {"SecretID": GUESSED}, manager).status == 400
+    )
     world.made(world.ask("PUT", path, changed, manager))
     gone = world.made(world.ask("PUT", TOKEN, {**body, "ExpirationTTL": "1h"}, manager))
     deleted = world.ask("DELETE", f"{TOKEN}/{gone['AccessorID']}", secret=manager)
@@ -259,7 +262,8 @@ def walk(world, manager, client):
             for number, path in enumerate(paths_of(route.path)):
                 for caller in callers if number == 0 else (manager,):
                     world.ask(method, path, None, caller)
-                world.ask(method, path + odd.format(client), None, manager)
+                for query in (odd.format(client), f"?pretty&token={client}"):
+                    world.ask(method, path + query, None, manager)
                 if method == "PUT":
                     for body in (
                         "{",

@@ -258,6 +258,15 @@ def _flat_names(kind: type) -> frozenset[str]:
     return _names_of(kind) - {key.name for key, _ in _records_in(kind).values()}
 
 
+def _are_flat(records: Collection[Any], kind: type) -> bool:
+    """Say whether records have nothing to check, without a step in Python for each.
+
+    A list that is over its limit would otherwise hold up the event loop before it is refused.
+    """
+    are_objects = set(map(type, records)) == {dict}
+    return are_objects and all(map(_flat_names(kind).issuperset, records))
+
+
 def _is_of_answer(lower: str, sent: dict[str, Any], kind: type) -> bool:
     """Say whether a key, in lower case, belongs to a record that was read and is sent back."""
     answer = droppable.ANSWERS.get(kind)
@@ -293,11 +302,12 @@ class _KeyCheck:
             key, record = records[name.lower()]
             place = f"{where}.{key.name}" if where else key.name
             is_map = key.is_map and isinstance(part, dict)
-            if is_map or isinstance(part, list):
-                for position, one in enumerate(part.values() if is_map else part):
-                    self.check(one, record, f"{place}[{position}]")
-            else:
+            entries = part.values() if is_map else part
+            if not (is_map or isinstance(part, list)):
                 self.check(part, record, place)
+            elif not _are_flat(entries, record):
+                for position, one in enumerate(entries):
+                    self.check(one, record, f"{place}[{position}]")
 
     def _check_unknown(
         self, name: str, sent: dict[str, Any], kind: type, where: str

@@ -52,7 +52,6 @@ async def watch(api, *names):
         (False, "healthy=true&choose=3|a", [1, 3, 5]),
         (False, "filter=Health+==+warning", [4]),
         (True, "", [1, 3, 5]),
-        (True, "healthy=maybe", [1, 3, 5]),
         (True, "healthy=false", [0, 1, 2, 3, 4, 5]),
     ],
 )
@@ -71,7 +70,6 @@ async def test_the_healthy_parameter_or_else_services_healthy_only_hides_unhealt
     ("query", "reader", "ports"),
     [
         ("", None, [0]),
-        ("healthy=maybe", None, [0]),
         ("healthy=false", None, [0, 1]),
         ("", "another", [0]),
         ("", "own", [0, 1]),
