@@ -271,5 +271,8 @@ def _classify_failed(
         sets.now.append(allocation)
         return
     sets.kept.append(allocation)
-    if not allocation.followup_eval_id:
+    # The follow-up may be over already: it found no room, and then a restarted agent reported a
+    # later time of failure.
+    follow_up = inputs.view.evaluations.get(follow_up_id)
+    if follow_up is None or follow_up.is_terminal:
         sets.later.append(DelayedReschedule(due, allocation))

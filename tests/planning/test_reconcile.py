@@ -280,11 +280,26 @@ def test_only_its_follow_up_evaluation_reschedules_an_allocation_early(followup)
     """An allocation that another evaluation will replace is left to that evaluation."""
     wanted = job(group(count=1, reschedule_policy=LATER))
     work = Work(wanted).runs([0]).change(0, followup_eval_id=followup, **failed(0))
+    work.evaluations["other"] = replace(work.evaluation, id="other", status="pending")
 
     found = work.reconcile()
 
     assert found.placed == ([0] if followup == "eval" else [])
     assert found.later == []
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_failed_allocation_that_is_not_due_gets_a_new_follow_up_if_its_own_is_over(
+    is_deleted,
+):
+    wanted = job(group(count=1, reschedule_policy=LATER))
+    work = Work(wanted).runs([0]).change(0, followup_eval_id="other", **failed(0))
+    if not is_deleted:
+        work.evaluations["other"] = replace(
+            work.evaluation, id="other", status="complete"
+        )
+
+    assert len(work.reconcile().later) == 1
 
 
 @pytest.mark.parametrize(

@@ -139,6 +139,7 @@ class Work:
             id="eval", job_id="job", triggered_by="job-register"
         )
     )
+    evaluations: dict[str, Evaluation] = field(default_factory=dict)
     now_ns: int = NOW_NS
 
     def node(self, key):
