@@ -264,15 +264,22 @@ def _classify_failed(
         sets.kept.append(allocation)
         return
     due = due_at_ns(allocation, policy)
-    follow_up_id = allocation.followup_eval_id
-    # A dry run's evaluation has no id, and nothing waits for it.
-    is_asked_for = follow_up_id != "" and follow_up_id == inputs.evaluation.id
-    if is_asked_for or due <= inputs.now_ns + SOON_NS:
+    if due <= inputs.now_ns + SOON_NS or _has_follow_up_come(inputs, allocation):
         sets.now.append(allocation)
         return
     sets.kept.append(allocation)
-    # The follow-up may be over already: it found no room, and then a restarted agent reported a
-    # later time of failure.
-    follow_up = inputs.view.evaluations.get(follow_up_id)
-    if follow_up is None or follow_up.is_terminal:
+    if not allocation.followup_eval_id:
         sets.later.append(DelayedReschedule(due, allocation))
+
+
+def _has_follow_up_come(inputs: ReconcilerInput, failed: Allocation) -> bool:
+    """Say whether the allocation's follow-up is the present evaluation, or is over.
+
+    Its delay is then served, even if a restarted agent has reported a later time of failure since.
+    Otherwise, if the follow-up found no room, no evaluation would ever replace the allocation.
+    """
+    id_ = failed.followup_eval_id
+    if not id_:
+        return False
+    follow_up = inputs.view.evaluations.get(id_)
+    return id_ == inputs.evaluation.id or follow_up is None or follow_up.is_terminal

@@ -289,7 +289,7 @@ def test_only_its_follow_up_evaluation_reschedules_an_allocation_early(followup)
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])
-def test_a_failed_allocation_that_is_not_due_gets_a_new_follow_up_if_its_own_is_over(
+def test_a_failed_allocation_is_due_once_its_follow_up_is_over(
     is_deleted,
 ):
     wanted = job(group(count=1, reschedule_policy=LATER))
@@ -299,7 +299,9 @@ def test_a_failed_allocation_that_is_not_due_gets_a_new_follow_up_if_its_own_is_
             work.evaluation, id="other", status="complete"
         )
 
-    assert len(work.reconcile().later) == 1
+    found = work.reconcile()
+
+    assert (found.placed, found.later) == ([0], [])
 
 
 @pytest.mark.parametrize(
