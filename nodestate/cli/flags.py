@@ -6,6 +6,7 @@ Arguments are normalised before argparse sees them, because argparse reads `-mes
 
 import argparse
 import difflib
+import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, Literal, NoReturn
 
@@ -16,6 +17,7 @@ from nodestate.cli.times import days_as_hours
 from nodestate.model.text import parse_bool
 
 _HELP: Final = frozenset({"h", "help"})
+_FILE_PLACE: Final = re.compile(r"\[?<[^>]*(file|dir|directory|folder)>\]?")
 
 
 class UsageError(Exception):
@@ -92,9 +94,9 @@ def one_of(name: str, words: Sequence[str], text: str) -> Flag:
     return Flag(name, f"<{'|'.join(words)}>", text, kind=chosen)
 
 
-def repeated(name: str, text: str) -> Flag:
+def repeated(name: str, text: str, metavar: str = "<value>") -> Flag:
     """Return a flag with a value that may be given many times."""
-    return Flag(name, "<value>", text, kind=list)
+    return Flag(name, metavar, text, kind=list)
 
 
 def key_values(name: str, text: str) -> Flag:
@@ -206,6 +208,7 @@ class Flags:
                     value = remaining.pop(0) if remaining else "--"
                 if value == "--":  # argparse would drop this value
                     raise UsageError(f"flag needs an argument: -{name}")
+                refuse_dash(f"-{name}", flag.metavar, value)
                 flags.append(f"-{name}={value}")
             elif flag.default is None:
                 said = value if has_value else self._take_boolean(remaining)
@@ -236,6 +239,17 @@ class Flags:
         if (is_on := parse_bool(value)) is None:
             raise UsageError(f'invalid boolean value "{value}" for -{name}')
         return is_on
+
+
+def refuse_dash(what: str, place: str, value: object) -> None:
+    """Raise `UsageError` if `-` is given for a file or folder that cannot be a standard stream.
+
+    `place` is the value as the help shows it: `<file>|-` takes a stream, and `<file>` does not.
+    """
+    if value == "-" and _FILE_PLACE.fullmatch(place):
+        raise UsageError(
+            f'{what} must be a name, and cannot be a standard stream: for the name "-", write ./-'
+        )
 
 
 def _action(flag: Flag) -> dict[str, Any]:

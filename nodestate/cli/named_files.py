@@ -1,20 +1,18 @@
-"""Files that a command is given by name, where `-` is a file's name too, as in Nomad.
+"""Writes the files that a command is given by name. A name may stand for an open stream.
 
 A file that is the command's standard output is written through that stream. Replacing the file
 would leave the program that reads the stream with the old one.
 """
 
-import io
 import os
-import shutil
+import re
 import stat
-import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Final
 
-from nodestate.cli.session import STANDARD_INPUT, CommandError, Session
-from nodestate.cli.streams import WaitingFile
+from nodestate.cli.session import CommandError, Session
 from nodestate.cli.terminal import Console
 from nodestate.client import files
 from nodestate.local.ending import cleaning_up_at_end
@@ -22,67 +20,53 @@ from nodestate.portable import sync_all
 
 Write = Callable[[bytes], object]
 
+_DESCRIPTOR: Final = re.compile(r"/dev/std(in|out|err)|/(dev|proc/self)/fd/\d+")
 
-def warn_of_written_dash(
-    session: Session, *names: str | None, takes_output: bool = False
-) -> None:
-    """Warn if one of the files that the command writes is named `-`.
 
-    `takes_output` says that the command can write those files to standard output.
+def is_stream(console: Console, name: str) -> bool:
+    """Say whether `name` stands for a stream that the caller has opened, as `/dev/stderr` does.
+
+    Such a file must not be emptied: the caller may have opened it with `>>`.
     """
-    advice = "; for a pipe, name /dev/stdout" if takes_output else ""
-    if STANDARD_INPUT in names and not session.console.is_output(Path(STANDARD_INPUT)):
-        session.console.error(
-            f'Warning: nothing goes to standard output: "-" is the name of a file{advice}'
-        )
-
-
-def warn_of_read_dash(session: Session, *names: str | None) -> None:
-    """Warn if one of the files that the command reads is named `-`, and exists."""
-    if STANDARD_INPUT in names and os.path.lexists(STANDARD_INPUT):
-        session.console.error(
-            'Warning: reading the file named "-", and not standard input'
-        )
+    return console.is_output(name) or bool(_DESCRIPTOR.fullmatch(name))
 
 
 @contextmanager
-def writing_secrets(session: Session, path: Path) -> Iterator[Write]:
+def writing_secrets(session: Session, name: str) -> Iterator[Write]:
     """Yield a write function for a file that only its owner may read.
 
-    A regular file is replaced atomically, unless it is standard output.
+    A regular file is replaced atomically. A stream that has content is refused, since the new
+    content could not be read behind the old.
     """
-    console = session.console
-    opened = _to_output(console) if console.is_output(path) else files.writing(path)
+    console, path = session.console, Path(name)
+    is_output = console.is_output(name)
     try:
+        if is_stream(console, name):
+            found = os.fstat(console.output_descriptor) if is_output else path.stat()
+            if stat.S_ISREG(found.st_mode) and found.st_size:
+                raise CommandError(
+                    f"Error writing {name}: it leads to a file that is not empty",
+                    hint="to replace a file, give its name, without a redirection",
+                )
+        opened = _to_output(console) if is_output else files.writing(path)
         with cleaning_up_at_end(), opened as write:
             yield write
     except OSError as error:
-        raise CommandError(f"Error writing {path}: {error.strerror}") from error
+        raise CommandError(f"Error writing {name}: {error.strerror}") from error
 
 
 @contextmanager
 def _to_output(console: Console) -> Iterator[Write]:
+    # A program that calls `main` may have a stream that takes only text. So the bytes go to the
+    # descriptor.
     descriptor = console.output_descriptor
-    before = os.fstat(descriptor)
-    is_regular = stat.S_ISREG(before.st_mode)
-    # A program that calls `main` may have a stream that takes only text, or drops what a full pipe
-    # refuses. So the bytes go to the descriptor.
-    file = WaitingFile(descriptor, "w", closefd=False)
-    with console.sparing_output(), io.BufferedWriter(file) as output:
-        if is_regular:
-            # A shell's `>` creates a file that everybody can read.
-            with suppress(OSError):  # the file may be another user's
-                os.fchmod(descriptor, 0o600)
-        if is_regular and before.st_size:
-            # After a shell's `>>`, the file may hold the last backup. A snapshot behind that one
-            # could not be read, so the old content goes, but only once the new content is whole.
-            with tempfile.TemporaryFile() as whole:
-                yield whole.write
-                whole.seek(0)  # flushes, which fails if the temporary folder is full
-                output.truncate(0)
-                output.seek(0)
-                shutil.copyfileobj(whole, output)
-        else:
-            yield output.write
+    os.set_blocking(descriptor, True)
+    is_regular = stat.S_ISREG(os.fstat(descriptor).st_mode)
+    if is_regular:
+        # A shell's `>` creates a file that everybody can read.
+        with suppress(OSError):  # the file may be another user's
+            os.fchmod(descriptor, 0o600)
+    with console.sparing_output(), os.fdopen(descriptor, "wb", closefd=False) as output:
+        yield output.write
     if is_regular:
         sync_all(descriptor)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
 import msgspec
 
-from nodestate.cli.flags import Flag, Flags, Program, switch, under
+from nodestate.cli.flags import Flag, Flags, Program, refuse_dash, switch, under
 from nodestate.cli.terminal import Console, point_in_time
 from nodestate.cli.times import FORMS, FORMS_AHEAD, is_local, parse_time
 from nodestate.clock import Clock, IdSource
@@ -437,6 +437,8 @@ class Command:
             inspect.Signature(self._arguments).bind(*given)
         except TypeError:
             raise session.refuse(f"This command takes {self._takes()}") from None
+        for place, value in zip(map(_place, self._arguments), given, strict=False):
+            refuse_dash(place, place, value)
         if session.has_template:
             session.check_template()
         if inspect.iscoroutinefunction(self._function):

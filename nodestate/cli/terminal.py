@@ -79,8 +79,10 @@ def open_streams() -> None:
     """
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
-            nothing = Path(os.devnull).open(mode, encoding="utf-8")  # noqa: SIM115  for good
-            setattr(sys, name, nothing)
+            # A write to a closed stdout must still fail, since that output is lost.
+            access = os.O_WRONLY if name == "stderr" else os.O_RDONLY
+            nothing = os.open(os.devnull, access)
+            setattr(sys, name, os.fdopen(nothing, mode, encoding="utf-8"))
     codecs.register_error(_ESCAPING, _escape_unencodable)
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
@@ -163,10 +165,15 @@ class Console:
     def output_descriptor(self) -> int:
         return self._out.fileno()
 
-    def is_output(self, path: Path) -> bool:
-        """Say whether `path` is the same file as standard output, as `/dev/stdout` is."""
+    def is_output(self, name: str) -> bool:
+        """Say whether a file's name stands for standard output, as `-` and `/dev/stdout` do."""
+        if name == "-":
+            return True
         try:
-            return os.path.samestat(path.stat(), os.fstat(self._out.fileno()))
+            descriptor = self._out.fileno()
+            # On macOS, `/dev/fd/1` has the device of `/dev`, and so differs from the open file.
+            is_named = os.path.realpath(name) == f"/dev/fd/{descriptor}"
+            return is_named or os.path.samestat(Path(name).stat(), os.fstat(descriptor))
         except (OSError, AttributeError):  # a caller's stream may lack `fileno`
             return False
 

@@ -46,14 +46,19 @@ def add_to_keyring(path: Path, keys: bytes) -> None:
     `OSError` is raised as `TextError` too.
     """
     try:
-        content = keyring_with(path, keys)
+        content = _keyring_with(path, keys)
         with writing(path) as write:
             write(content)
     except OSError as error:
         raise TextError(f"{path}: cannot be written: {error.strerror}") from error
 
 
-def keyring_with(path: Path, keys: bytes) -> bytes:
+def keyring_of(keys: bytes) -> bytes:
+    """Return the content of a keyring file that has these keys."""
+    return _keys_in(keys) or NO_KEYS
+
+
+def _keyring_with(path: Path, keys: bytes) -> bytes:
     """Return what `add_to_keyring` writes to the file; raises `TextError` or `OSError`."""
     before = _beginning(path) if path.is_file() else b""
     if len(before) == KEYRING_BYTES_MAX:
@@ -62,7 +67,7 @@ def keyring_with(path: Path, keys: bytes) -> bytes:
         has_only_keys = all(map(_KEY.fullmatch, key_words(line)))
         if not has_only_keys and not says_no_keys(line):
             raise TextError(f"{path}: is not replaced: line {number} is no key")
-    return _keys_in(before + b"\n" + keys) or NO_KEYS
+    return keyring_of(before + b"\n" + keys)
 
 
 def says_no_keys(content: bytes) -> bool:

@@ -30,7 +30,6 @@ from nodestate.takeover.archive import Archive, Progress
 from nodestate.takeover.conversion import Conversion
 from nodestate.takeover.keystore import read_keyring, read_nomad_keys
 from nodestate.takeover.report import NODESTATE, NOMAD, Report, Review
-from nodestate.texts import PIPE_READ_ONCE
 
 INDEX_MARGIN: Final = 1_000_000
 """How far above the snapshot's index the new log begins.
@@ -70,8 +69,6 @@ def read_snapshot(
     that agents are shown, so that they obey the new cluster however old the snapshot is. Without
     `opens_variables`, variables stay encrypted as in the file, and are not reported as lost.
     """
-    if path == Path("-") and not os.path.lexists(path):  # meant as standard input
-        raise SnapshotError(PIPE_READ_ONCE)
     try:
         # Without O_NONBLOCK, opening a named pipe would wait for its writer.
         descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)

@@ -331,12 +331,12 @@ async def test_a_question_with_standard_input_closed_fails(
     assert "-yes" in capsys.readouterr().err
 
 
-def test_commands_run_with_stdout_and_stderr_closed(monkeypatch):
+def test_a_closed_stdout_fails_only_a_command_that_writes_to_it(monkeypatch):
     monkeypatch.setattr("sys.stdout", None)
     monkeypatch.setattr("sys.stderr", None)
 
-    assert main(["version"]) == 0
     assert main(["nothing"]) == 2
+    assert main(["version"]) == 1
     sys.stdout.close()
     sys.stderr.close()
 

@@ -1,7 +1,6 @@
 """Tests files that a command is given by name: standard output, `-`, and signals while writing."""
 
 import asyncio
-import errno
 import io
 import os
 import signal
@@ -16,7 +15,7 @@ from types import SimpleNamespace
 import pytest
 
 from nodestate.cli.main import main
-from nodestate.client.files import NO_KEYS
+from nodestate.cli.terminal import Console
 from tests.api.restoring import SNAPSHOT, digest_of, file_of
 from tests.build import new_state
 from tests.cli.conftest import run_command
@@ -25,7 +24,7 @@ from tests.scripted_server import Answer
 from tests.waiting import DEADLINE_S, until
 
 CONTENT = file_of(pieces_of(new_state()))
-KEY, OLD_KEY = b"k" * 43 + b"=\n", b"o" * 43 + b"=\n"
+KEY = b"k" * 43 + b"=\n"
 COMMAND = [sys.executable, "-m", "nodestate"]
 SAVE = ["operator", "snapshot", "save"]
 WARNING = "save the keys too"
@@ -77,10 +76,9 @@ def names():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("target", ["/dev/stdout", "/dev/fd/1", "out"])
+@pytest.mark.parametrize("target", ["-", "/dev/stdout", "/dev/fd/1", "out"])
 async def test_a_snapshot_saved_to_stdout_has_no_other_output_mixed_in(save, target):
-    with opened("out", content=b"longer" * len(CONTENT)) as out:
-        out.seek(3)
+    with opened("out") as out:
         ran = await save(target, out)
 
         assert (ran.returncode, ran.stderr) == (0, f"Warning: {WARNING}\n".encode())
@@ -97,20 +95,59 @@ async def test_a_warning_does_not_get_into_the_snapshot(save):
 
 
 @pytest.mark.slow
-async def test_a_snapshot_replaces_the_content_of_a_stdout_that_appends(save):
+@pytest.mark.parametrize("line", ["-", "/dev/stdout", "-keyring - backup.snap"])
+async def test_a_stdout_that_has_content_is_refused_and_kept(save, line):
     with opened("out", "a+b", b"earlier") as out:
-        ran = await save("/dev/stdout", out)
+        ran = await save(line, out)
 
-        assert (ran.returncode, read_back(out)) == (0, CONTENT)
+        assert (ran.returncode, read_back(out)) == (1, b"earlier")
+        assert stat.S_IMODE(os.fstat(out.fileno()).st_mode) == 0o644
+    assert (b"not empty" in ran.stderr, names()) == (True, ["out"])
+
+
+async def test_another_descriptor_that_has_content_is_refused_and_kept(serving, run):
+    with opened("log", "a+b", b"earlier") as log:
+        ran = await run("operator snapshot save", f"/dev/fd/{log.fileno()}")
+
+    with Path("log").open("rb") as log:  # noqa: ASYNC230  nothing else runs
+        assert (ran.code, log.read()) == (1, b"earlier")
+
+
+def test_junit_appends_to_a_descriptor_that_has_content():
+    with opened("log", "a+b", b"earlier") as log:
+        junit = f"-junit=/dev/fd/{log.fileno()}"
+
+        run_command(["test", junit, "-snapshot", "none.snap", "--", "true"])
+
+        assert read_back(log).startswith(b"earlier<testsuite")
 
 
 @pytest.mark.slow
-async def test_a_failed_transfer_keeps_the_content_of_a_stdout_file(save, serving):
-    serving.on(SNAPSHOT, Answer(CONTENT[:-1], headers={"Digest": digest_of(CONTENT)}))
-    with opened("out", "a+b", b"earlier") as out:
-        ran = await save("/dev/stdout", out)
+@pytest.mark.parametrize("target", ["-", "/dev/stdout"])
+async def test_a_save_to_a_closed_stdout_fails(serving, target):
+    words = [*COMMAND, *SAVE, f"-address={serving.address}", target]
+    closing = ["sh", "-c", 'exec "$@" >&-', "sh", *words]
 
-        assert (ran.returncode, read_back(out)) == (1, b"earlier")
+    ran = await asyncio.to_thread(
+        subprocess.run, closing, stderr=subprocess.PIPE, timeout=DEADLINE_S
+    )
+
+    assert (ran.returncode, names()) == (1, [])
+    assert b"Bad file descriptor" in ran.stderr
+
+
+def test_stdout_is_recognised_where_its_name_has_another_device(monkeypatch):
+    with opened("out", "r+") as out:
+        console = Console(out, out, out)
+        # As on macOS, where `/dev/fd/1` is no link.
+        links = {"/dev/stdout": f"/dev/fd/{out.fileno()}"}
+        monkeypatch.setattr("os.path.realpath", lambda name: links.get(name, name))
+        monkeypatch.setattr("os.path.samestat", lambda *_: False)
+
+        found = console.is_output("/dev/stdout"), console.is_output("/dev/null")
+        monkeypatch.undo()
+
+    assert found == (True, False)
 
 
 @pytest.mark.slow
@@ -138,13 +175,20 @@ async def test_a_failed_transfer_to_standard_output_exits_with_1(save, serving):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("before", [b"", OLD_KEY])
-async def test_a_keyring_saved_to_stdout_has_no_other_output_mixed_in(save, before):
-    with opened("out", content=before) as out:
-        ran = await save("-keyring /dev/stdout backup.snap", out)
+@pytest.mark.parametrize("target", ["-", "/dev/stdout"])
+async def test_a_keyring_saved_to_stdout_has_no_other_output_mixed_in(save, target):
+    with opened("out") as out:
+        ran = await save(f"-keyring {target} backup.snap", out)
 
-        assert (ran.returncode, read_back(out)) == (0, before + KEY)
+        assert (ran.returncode, read_back(out)) == (0, KEY)
     assert names() == ["backup.snap", "out"]
+
+
+@pytest.mark.slow
+async def test_the_keys_do_not_go_into_the_snapshots_stream(save):
+    ran = await save("-keyring /dev/stdout -", subprocess.PIPE)
+
+    assert (ran.returncode, ran.stdout) == (1, b"")
 
 
 async def test_a_snapshot_is_saved_if_stdout_is_an_object_without_a_descriptor(
@@ -198,25 +242,6 @@ async def test_a_whole_snapshot_goes_into_a_callers_non_blocking_pipe(
     assert (code, digest_of(await received)) == (0, digest_of(content))
 
 
-async def test_a_full_temporary_folder_keeps_the_content_of_a_stdout_file(
-    serving, monkeypatch
-):
-    class FullDisk(io.BytesIO):
-        def write(self, _):
-            raise OSError(errno.ENOSPC, "No space left on device")
-
-    monkeypatch.setattr(
-        "tempfile.TemporaryFile", lambda: io.BufferedRandom(FullDisk(), 1 << 20)
-    )
-    with opened("out", "a+b", b"earlier") as out:
-        monkeypatch.setattr("sys.stdout", io.TextIOWrapper(out))
-
-        words = [*SAVE, f"-address={serving.address}", "out"]
-        code = await asyncio.to_thread(main, words)
-
-        assert (code, read_back(out)) == (1, b"earlier")
-
-
 async def test_an_open_file_without_a_name_is_written_in_place(serving, run):
     with opened("gone") as gone:
         Path("gone").unlink()  # noqa: ASYNC240  nothing else runs
@@ -226,64 +251,51 @@ async def test_an_open_file_without_a_name_is_written_in_place(serving, run):
         assert (ran.code, read_back(gone), names()) == (0, CONTENT, [])
 
 
-# `-` is a file's name
+# `-` is a standard stream, or is refused
 
 
-@pytest.mark.parametrize("line", ["-", "-keyring - backup.snap"])
-async def test_a_save_to_a_dash_writes_that_file_and_warns(serving, run, line):
-    ran = await run(f"operator snapshot save {line}")
+async def test_a_dash_in_a_path_is_a_file(serving, run):
+    saved = await run("operator snapshot save ./-")
+    read = await run("operator snapshot inspect ./-")
 
-    assert (ran.code, "-" in names()) == (0, True)
-    assert ran.out.startswith("State file written to ")
-    assert "nothing goes to standard output" in ran.err
-    assert "/dev/stdout" in ran.err
-
-
-async def test_a_dash_in_a_path_needs_no_warning(serving, run):
-    ran = await run("operator snapshot save ./-")
-
-    assert (ran.err, names()) == (f"Warning: {WARNING}\n", ["-"])
+    assert (saved.out, names()) == ("State file written to ./-\n", ["-"])
+    assert read.code == 0
 
 
 @pytest.mark.parametrize(
-    "line", ["job init -", "test -junit - -snapshot none.snap -- true"]
-)
-def test_job_init_and_junit_warn_when_writing_a_file_named_dash(line):
-    ran = run_command(line.split())
-
-    assert ("nothing goes to standard output" in ran.err, names()) == (True, ["-"])
-    assert ("/dev/stdout" in ran.err) is line.startswith("test")
-
-
-def test_a_dash_that_the_command_does_not_name_needs_no_warning():
-    with opened("-"), opened("backup.snap", content=CONTENT):
-        ran = run_command(["operator", "snapshot", "inspect", "backup.snap"])
-
-    assert (ran.code, ran.err) == (0, "")
-
-
-@pytest.mark.parametrize(
-    ("line", "content"),
+    "line",
     [
-        ("operator snapshot restore -", CONTENT),
-        ("operator snapshot inspect -", CONTENT),
-        ("operator snapshot verify -", CONTENT),
-        ("operator snapshot state -", CONTENT),
-        ("operator import -check -", CONTENT),
-        ("operator snapshot restore -keyring - backup.snap", NO_KEYS),
-        ("operator snapshot verify -keyring - backup.snap", NO_KEYS),
-        ("operator import -check -keyring - backup.snap", KEY),
+        "agent -config -",
+        "agent -check -audit-file -",
+        "cluster init -out - -server a=10.0.0.1",
+        "job init -",
+        "job validate -var-file - job.hcl",
+        "node agent -config -",
+        "node agent -data-dir=-",
+        "node status -ca-cert -",
+        "operator hand-back - copy.snap",
+        "operator hand-back -latest - old.snap copy.snap",
+        "operator hand-back old.snap -",
+        "operator import -check -",
+        "operator import -check -keystore - backup.snap",
+        "operator journal -",
+        "operator snapshot inspect -",
+        "operator snapshot restore -",
+        "operator snapshot restore -identity - backup.snap",
+        "operator snapshot restore -keyring - backup.snap",
+        "operator snapshot state -",
+        "operator snapshot verify -",
+        "operator snapshot verify -keyring - backup.snap",
+        "test -snapshot - -- true",
+        "up -from -",
     ],
-    ids=lambda one: one if isinstance(one, str) else "",
 )
-async def test_snapshot_commands_warn_when_reading_a_file_named_dash(
-    serving, run, line, content
-):
-    with opened("-", content=content), opened("backup.snap", content=CONTENT):
-        ran = await run(line, typed="piped")
+def test_a_dash_is_refused_where_no_stream_is_taken(line):
+    with opened("-", content=CONTENT):
+        ran = run_command(line.split(), typed=CONTENT)
 
-    assert ran.code == 0, ran.err
-    assert ran.err.count('reading the file named "-", and not standard input') == 1
+    assert (ran.code, names()) == (2, ["-"])
+    assert "cannot be a standard stream" in ran.err
 
 
 # Signals

@@ -46,7 +46,7 @@ def snapshot():
     return file_of(pieces_of(new_state()), meta)
 
 
-@pytest.mark.parametrize("kind", ["substituted", "fifo", "-"])
+@pytest.mark.parametrize("kind", ["substituted", "fifo"])
 @pytest.mark.parametrize(
     "line",
     [
@@ -78,16 +78,8 @@ def test_restore_and_hand_back_refuse_a_pipe_as_the_snapshot(
 )
 def test_an_import_says_why_it_takes_no_pipe(piped, snapshot, line):
     by_name = run_command(line.format(piped(snapshot)).split())
-    by_dash = run_command(line.format("-").split(), typed=snapshot)
 
     assert (by_name.code, "not a regular file" in by_name.err) == (1, True)
-    assert (by_dash.code, CAUSE in by_dash.err) == (1, True)
-
-
-async def test_snapshot_restore_reads_a_regular_file_named_dash(piped, snapshot, run):
-    Path("-").write_bytes(snapshot)  # noqa: ASYNC240  nothing else runs
-
-    assert "Error reading" not in (await run("operator snapshot restore -")).err
 
 
 async def test_the_client_refuses_to_restore_from_a_pipe(piped, snapshot):

@@ -24,6 +24,7 @@ from nodestate.config.settings import (
     SETTINGS,
     ServerConfig,
     description,
+    is_path,
     is_switch,
     words_of,
 )
@@ -64,7 +65,8 @@ def _setting_flags() -> Iterator[Flag]:
         elif setting not in SECRET_SETTINGS:
             if field.default and field.default is not msgspec.NODEFAULT:
                 text = f"{text} (default {field.default})"
-            metavar = f"<{'|'.join(words_of(setting)) or 'value'}>"
+            words = "file or dir" if is_path(setting) else "|".join(words_of(setting))
+            metavar = f"<{words or 'value'}>"
             yield Flag(name, metavar, text, heading=heading)
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 from xml.etree.ElementTree import Element, SubElement, tostring
 
+from nodestate.cli.named_files import is_stream
 from nodestate.cli.session import (
     EXIT_FAILED,
     EXIT_OK,
@@ -216,12 +217,14 @@ def ending_junit_stream(session: Session) -> Iterator[None]:
 
 def _is_junit_output(session: Session) -> bool:
     name = session.args.junit
-    return name is not None and session.console.is_output(Path(name))
+    return name is not None and session.console.is_output(name)
 
 
 def _is_junit_stream(session: Session) -> bool:
     name = session.args.junit
-    return _is_junit_output(session) or (name is not None and is_pipe(Path(name)))
+    if name is None:
+        return False
+    return is_stream(session.console, name) or is_pipe(Path(name))
 
 
 def _write_junit(
@@ -256,7 +259,9 @@ def _write_junit(
             with session.console.copying() as write:
                 write(f"{text}\n".encode())
         else:
-            Path(session.args.junit).write_text(f"{text}\n", encoding="utf-8")
+            mode = "a" if _is_junit_stream(session) else "w"
+            with Path(session.args.junit).open(mode, encoding="utf-8") as file:
+                file.write(f"{text}\n")
     except OSError as error:
         reason = system_reason(error)
         raise CommandError(f"-junit {session.args.junit}: {reason}") from None

@@ -18,7 +18,6 @@ from nodestate.cli.cluster.fault_report import (
     write_report,
 )
 from nodestate.cli.flags import Flag, duration, repeated, switch
-from nodestate.cli.named_files import warn_of_read_dash, warn_of_written_dash
 from nodestate.cli.session import (
     EXIT_OK,
     EXIT_USAGE,
@@ -93,7 +92,7 @@ _OF_SHELLS: Final = re.compile(r"[|&;<>]+|.*\$\{?(NOMAD|NODESTATE)_ADDR\b.*")
         duration("timeout", "a longer run hangs, or a daemon is late (default 5 times a clean run, at least 30s)"),
         Flag("replay", "<fault>@<write>", "try only this, and show the requests"),
         switch("json", "write the results as JSON"),
-        Flag("junit", "<file>", "also write the results there, as JUnit XML"),
+        Flag("junit", "<file>|-", "also write the results there, as JUnit XML"),
         switch("serve", "only keep the cluster up, with a control port, until the parent ends"),
     ],
 )  # fmt: skip
@@ -119,8 +118,6 @@ def _test(session: Session) -> int:
     named = args.faults.split(",") if args.faults else []
     faults = _faults(session, [only.fault] if only else named)
     asked = [*named, only.fault] if only else named
-    warn_of_read_dash(session, args.snapshot)
-    warn_of_written_dash(session, args.junit, takes_output=True)
     begin_junit(session)
     port = None if args.port is None else fixed_port.FixedPort(args.port)
     if args.self:

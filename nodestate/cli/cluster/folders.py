@@ -167,7 +167,7 @@ def _server_flags(text: str) -> list[Flag]:
         ),
         Flag(
             "data-dir",
-            "<path>",
+            "<dir>",
             "absolute path for a server's data; else in its folder",
         ),
         repeated(
@@ -177,7 +177,7 @@ def _server_flags(text: str) -> list[Flag]:
     ]
 
 
-_FOLDER_FLAG: Final = Flag("dir", "<path>", "the folder that 'cluster init' wrote")
+_FOLDER_FLAG: Final = Flag("dir", "<dir>", "the folder that 'cluster init' wrote")
 
 
 @command(
@@ -186,7 +186,7 @@ _FOLDER_FLAG: Final = Flag("dir", "<path>", "the folder that 'cluster init' wrot
     does="write",
     asks="nobody",
     flags=[
-        Flag("out", "<path>", "the folder to write"),
+        Flag("out", "<dir>", "the folder to write"),
         *_server_flags("one, three or five times"),
         Flag("region", "<name>", "the cluster's region", default="global"),
         repeated(

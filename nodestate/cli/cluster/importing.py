@@ -10,7 +10,6 @@ from msgspec.structs import replace
 
 from nodestate.cli.cluster import members, snapshots
 from nodestate.cli.flags import Flag, switch
-from nodestate.cli.named_files import warn_of_read_dash
 from nodestate.cli.session import CommandError, Session, as_json, command, error_prefix
 from nodestate.cli.terminal import Console, bar, columns, counted, short_id
 from nodestate.config.settings import ServerConfig
@@ -36,7 +35,9 @@ NAMES_MAX: Final = 3
     asks="nobody",
     flags=[
         Flag("config", "<file>", "the settings of any one server of the new cluster"),
-        Flag("keystore", "<path>", "Nomad's keystore, which opens its variables"),
+        Flag(
+            "keystore", "<file or dir>", "Nomad's keystore, which opens its variables"
+        ),
         snapshots.KEYRING_FLAG,
         snapshots.IDENTITY_FLAG,
         switch("check", "only say what would come along, and what would not"),
@@ -60,7 +61,6 @@ def _import(session: Session, file: str) -> None:
         raise session.refuse(
             "-config is required: give the settings of the server whose data directory is to be written"
         )
-    warn_of_read_dash(session, file, args.keyring, args.keystore, args.identity)
     config, updated = None, {}
     if args.config:
         with error_prefix("Error in configuration"):

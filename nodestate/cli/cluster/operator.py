@@ -3,7 +3,7 @@
 import os
 import shlex
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Annotated, Final, TypeVar
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -11,8 +11,6 @@ from msgspec.structs import asdict, replace
 from nodestate.cli.cluster import snapshots
 from nodestate.cli.flags import Flag, boolean, duration, switch
 from nodestate.cli.named_files import (
-    warn_of_read_dash,
-    warn_of_written_dash,
     writing_secrets,
 )
 from nodestate.cli.session import (
@@ -321,7 +319,11 @@ def report_update(session: Session, *, is_done: bool) -> int:
         )
     ],
 )
-def _hand_back(session: Session, imported: str, copy: str) -> None:
+def _hand_back(
+    session: Session,
+    imported: Annotated[str, "<imported file>"],
+    copy: Annotated[str, "<new file>"],
+) -> None:
     """Prepare a snapshot for going back to Nomad.
 
     Copies the Nomad snapshot that was imported, so that Nomad can take over
@@ -333,8 +335,6 @@ def _hand_back(session: Session, imported: str, copy: str) -> None:
     if os.path.lexists(copy):
         raise CommandError(f"{copy} exists: the copy must be a new file")
     snapshots.refuse_pipe(imported)
-    warn_of_read_dash(session, imported, args.latest)
-    warn_of_written_dash(session, copy)
     with error_prefix(f"Error reading {args.latest}"):
         latest = reading.read_snapshot(Path(args.latest)) if args.latest else None
     try:
@@ -343,7 +343,7 @@ def _hand_back(session: Session, imported: str, copy: str) -> None:
             Path(imported).open("rb") as file,
         ):
             back = handing_back.HandBack(file, latest, session.ids.new_id)
-            with writing_secrets(session, Path(copy)) as write:
+            with writing_secrets(session, copy) as write:
                 for piece in back.pieces():
                     write(piece)
     except OSError as error:

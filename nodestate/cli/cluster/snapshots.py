@@ -6,17 +6,14 @@ import tempfile
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 from nodestate.cli.flags import Flag, repeated, switch
 from nodestate.cli.named_files import (
     Write,
-    warn_of_read_dash,
-    warn_of_written_dash,
     writing_secrets,
 )
 from nodestate.cli.session import (
-    STANDARD_INPUT,
     CommandError,
     Session,
     as_json,
@@ -51,7 +48,7 @@ NOT_UNSEALED: Final = "Error opening the sealed keys"
         switch("stale", "save the asked server's state, even without a leader"),
         Flag(
             "keyring",
-            "<file>",
+            "<file>|-",
             "save the keys of variables there; takes a management token",
         ),
         repeated(
@@ -61,18 +58,27 @@ NOT_UNSEALED: Final = "Error opening the sealed keys"
         switch("no-keys", "succeed even if the backup cannot restore variables"),
     ],
 )
-async def _save(session: Session, client: Client, file: str) -> None:
+async def _save(
+    session: Session, client: Client, file: Annotated[str, "<file>|-"]
+) -> None:
     """Back up the cluster's state to a file.
 
     A backup that lacks the keys of its variables is written, but fails the
-    command. To write to a pipe, name /dev/stdout.
+    command.
     """
-    path, keyring, console = Path(file), keyring_file(session, file), session.console
+    keyring, console = session.args.keyring, session.console
+    if (
+        keyring_file(session, file)
+        and console.is_output(keyring)
+        and console.is_output(file)
+    ):
+        raise session.refuse(
+            "-keyring and the snapshot cannot both go to standard output"
+        )
     check_public_keys("-public-key", session.args.public_key)
-    warn_of_written_dash(session, file, session.args.keyring, takes_output=True)
     save_keys = None if keyring is None else partial(_save_keys, session, keyring)
     with (
-        writing_secrets(session, path) as write,
+        writing_secrets(session, file) as write,
         error_prefix("Failed to get snapshot file"),
     ):
         if session.args.public_key:
@@ -84,26 +90,30 @@ async def _save(session: Session, client: Client, file: str) -> None:
                 keyring=save_keys,
                 all_keys=False,
             )
-    targets = [path] if keyring is None else [path, keyring]
+    targets = [file] if keyring is None else [file, keyring]
     # These lines would corrupt a target that is standard output, or a pipe that leads there.
-    if all(one.is_file() and not console.is_output(one) for one in targets):
-        console.output(f"State file written to {path}")
+    if all(_is_plain_file(session, one) for one in targets):
+        console.output(f"State file written to {file}")
         if keyring is not None:
             console.output(f"Keyring written to {keyring}: keep the two apart")
     if sent.lacks_keys and not session.args.no_keys:
         raise CommandError(
-            f"{path} was written, but lacks keys that its variables need",
+            f"{file} was written, but lacks keys that its variables need",
             hint="save the keys with -keyring FILE or -public-key KEY, bring them back if they "
             "are lost, or do without by -no-keys",
         )
 
 
-def _save_keys(session: Session, keyring: Path, keys: bytes) -> None:
+def _is_plain_file(session: Session, name: str) -> bool:
+    return Path(name).is_file() and not session.console.is_output(name)
+
+
+def _save_keys(session: Session, keyring: str, keys: bytes) -> None:
     if session.console.is_output(keyring):
         with writing_secrets(session, keyring) as write:
-            write(files.keyring_with(keyring, keys))
+            write(files.keyring_of(keys))
     else:
-        files.add_to_keyring(keyring, keys)
+        files.add_to_keyring(Path(keyring), keys)
 
 
 def check_public_keys(flag: str, keys: list[str]) -> None:
@@ -172,7 +182,7 @@ IDENTITY_FLAG: Final = Flag(
     "identity", "<file>", "the private age key that opens a backup's sealed keys"
 )
 KEYRING_FLAG: Final = Flag(
-    "keyring", "<path>", "the keys from 'save -keyring', or a data directory"
+    "keyring", "<file or dir>", "the keys from 'save -keyring', or a data directory"
 )
 
 
@@ -214,7 +224,6 @@ async def _restore(session: Session, client: Client, file: str) -> None:
     """Replace the cluster's state with a snapshot."""
     path, keyring, console = Path(file), keyring_file(session, file), session.console
     refuse_pipe(file)
-    warn_of_read_dash(session, file, session.args.keyring, session.args.identity)
     with error_prefix("Error reading the keyring"):
         keys = None if keyring is None else files.read_keyring(keyring)
     if identity := identity_file(session):
@@ -280,7 +289,6 @@ def _inspect(session: Session, file: str) -> None:
     Also shows whether the snapshot needs a keyring.
     """
     path, console = Path(file), session.console
-    warn_of_read_dash(session, file)
     found = _read(path)
     if session.args.json:
         console.output(as_json(encode_json(_description(found))))
@@ -356,7 +364,6 @@ def _verify(session: Session, file: str) -> None:
     from nodestate.takeover.keystore import read_keyring  # noqa: PLC0415  slow to import
 
     path, keyring, console = Path(file), keyring_file(session, file), session.console
-    warn_of_read_dash(session, file, session.args.keyring, session.args.identity)
     with error_prefix("Error reading the keyring"):
         ciphers = {} if keyring is None else read_keyring(keyring)
     found = _read(path)
@@ -405,7 +412,6 @@ def _verdict(unreadable: "list[Unreadable]") -> str:
 @command("operator snapshot state", "backup.snap", does="read", asks="nobody")
 def _state(session: Session, file: str) -> None:
     """Print a snapshot's records as JSON Lines."""
-    warn_of_read_dash(session, file)
     records = _read(Path(file)).records()
     for count, (table, key, record) in enumerate(records, start=1):
         line = encode_json({"Table": table, "Key": key, "Record": record})
@@ -414,11 +420,11 @@ def _state(session: Session, file: str) -> None:
 
 
 def refuse_pipe(file: str) -> None:
-    """Raise `CommandError` if `file` is a pipe or standard input.
+    """Raise `CommandError` if `file` is a pipe.
 
     The caller reads the snapshot twice. The second time, a pipe would seem damaged, or hang.
     """
-    if is_pipe(Path(file)) or (file == STANDARD_INPUT and not os.path.lexists(file)):
+    if is_pipe(Path(file)):
         raise CommandError(f"Error reading {file}: {PIPE_READ_ONCE}")
 
 

@@ -12,7 +12,6 @@ from nodestate.agents.identities import NODES_MAX
 from nodestate.cli.catalog import all_commands
 from nodestate.cli.cluster.local import cluster_errors
 from nodestate.cli.flags import Flag, switch
-from nodestate.cli.named_files import warn_of_read_dash
 from nodestate.cli.session import (
     CommandError,
     Session,
@@ -307,7 +306,6 @@ def _read_rehearsal(session: Session, snapshot: str) -> "Rehearsal":
     from nodestate.takeover.rehearsal import read_rehearsal  # noqa: PLC0415
 
     console = session.console
-    warn_of_read_dash(session, snapshot)
     with error_prefix(f"Error reading {snapshot}"):
         rehearsal = read_rehearsal(
             Path(snapshot),

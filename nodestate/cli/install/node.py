@@ -146,8 +146,8 @@ def _given(args: argparse.Namespace) -> dict[str, Any]:
         value = getattr(args, flag.stored_as or key)
         if value in (None, []) or key == "config":
             continue
-        if flag.metavar in {"<file>", "<dir>"} and value not in {"", "-"}:
-            value = value if key == "join_file" else os.path.abspath(value)  # noqa: PTH100  keeps links
+        if flag.metavar in {"<file>", "<dir>"} and value:
+            value = os.path.abspath(value)  # noqa: PTH100  keeps links
         settings[key] = dict(value) if flag.kind is dict else value
     return settings
 

@@ -37,7 +37,7 @@ _REGISTERING = "Error registering node"
 _SECRET_ID_FLAGS: Final = [
     Flag(
         "secret-id-file",
-        "<file>",
+        "<file>|-",
         f"file with the node's secret; - reads standard input; else {SECRET_ID_VARIABLE}",
     ),
     Flag("secret-id", "<uuid>", "the secret itself; visible to others in 'ps'"),

@@ -114,7 +114,6 @@ def _init(session: Session, file: str | None = None) -> None:
     The file is HCL if its name ends in .hcl or .nomad, and otherwise JSON.
     """
     # Imported late: the other commands on jobs write no file.
-    from nodestate.cli.named_files import warn_of_written_dash  # noqa: PLC0415
     from nodestate.local.ending import cleaning_up_at_end  # noqa: PLC0415
 
     args = session.args
@@ -129,7 +128,6 @@ def _init(session: Session, file: str | None = None) -> None:
     text = files("nodestate").joinpath("examples", name).read_text("utf-8")
     if args.short:
         text = text.replace(f'"{JobType.SERVICE}"', f'"{args.type}"')
-    warn_of_written_dash(session, path)
     try:
         with (
             cleaning_up_at_end(),
@@ -161,7 +159,7 @@ _HCL: Final = re.compile(r"(?>\s|(?:#|//)[^\n]*|/\*.*?\*/|(?!))*+(\w+)", re.DOTA
 
 _VARIABLE_FLAGS: Final = [
     key_values("var", "set a variable of a job file in HCL"),
-    repeated("var-file", "read variables from a file"),
+    repeated("var-file", "read variables from a file", "<file>"),
     boolean("hcl2-strict", "=false lets -var and -var-file set undeclared ones"),
 ]
 

@@ -64,7 +64,7 @@ from nodestate.wire.join_tokens import JoinText
         switch("task-cgroups", "limit each raw_exec task's memory, and weigh its CPU"),
         *DOCKER_FLAGS,
         Flag("join", "<token>", "join token; else NODESTATE_JOIN_TOKEN"),
-        Flag("join-file", "<file>", "file that holds the join token"),
+        Flag("join-file", "<file>|-", "file that holds the join token"),
         switch("only-given-servers", "learn no servers besides those of -address"),
         Flag("name", "<name>", "the node's name; else the host name", default=""),
         Flag("datacenter", "<name>", "its datacenter", default="dc1"),
