@@ -8,7 +8,7 @@ import argparse
 import asyncio
 import shlex
 from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, chdir, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -16,18 +16,28 @@ from typing import Final
 import msgspec
 from typing_extensions import override
 
-from cluster.commands.arguments import input_path
+from cluster.commands.arguments import caller_path
 from cluster.inside.orders import LISTEN_VARIABLE, ORDERS_VARIABLE
 from cluster.real.servers import CHECKOUT
 from nodestate.cli.cluster.local import show_status
 from nodestate.cli.cluster.up import (
+    ACL_HELP,
     DEMO_HELP,
     NODE_HELP,
     NODES_HELP,
+    PORT_DEFAULT,
+    SERVERS_DEFAULT,
     chosen_guests,
 )
 from nodestate.cli.flags import UsageError
-from nodestate.local.cluster import CONFIGS, LocalCluster, Wording, put_json
+from nodestate.local.access import write_token
+from nodestate.local.cluster import (
+    CONFIGS,
+    LocalCluster,
+    Wording,
+    put_json,
+    write_configs,
+)
 from nodestate.local.ending import EXIT_OK, ClusterError
 from nodestate.local.keeper import WATCH_S, Guest, Keeper, shown
 from nodestate.local.processes import ServerProcess, take_free_ports
@@ -35,6 +45,14 @@ from nodestate.testing.relay import Links, Relay
 
 LOCAL: Final = Path(__file__).parents[1] / "local"
 """The default directory of the servers' configuration files."""
+WITH_ACLS: Final = Path(".data/acl")
+"""The directory of the cluster of `--acl`: ACLs cannot be switched off again for the same data."""
+_WORDING: Final = Wording(
+    up="scripts/run",
+    control="scripts/lab",
+    other_ports="`scripts/lab down` if servers of this checkout were left behind; "
+    "for a cluster on other ports, run `.venv/bin/nodestate up -port 14646`",
+)
 
 Add = Callable[..., argparse.ArgumentParser]
 
@@ -47,6 +65,7 @@ def add_up(add: Add) -> None:
     switch("--node", help=NODE_HELP)
     switch("--nodes", action="store", type=int, default=0, metavar="N", help=NODES_HELP)
     switch("--demo", help=DEMO_HELP)
+    switch("--acl", help=f"{ACL_HELP}; the data is in {WITH_ACLS}")
     switch("--links", help="put relays between them, for `scripts/lab cut`")
     switch(
         "flags", action="store", nargs="*", help="behind --: for the agent of --node"
@@ -81,7 +100,8 @@ def _add_command(
 
     def run(options: argparse.Namespace) -> int:
         flags = {key: value for key, value in vars(options).items() if key != "run"}
-        return act(open_cluster(flags.pop("config") or ()), **flags) or EXIT_OK
+        cluster = open_cluster(flags.pop("config") or (), acl=flags.pop("acl", False))
+        return act(cluster, **flags) or EXIT_OK
 
     flag = add(name, run, meaning).add_argument
     for server in servers:
@@ -89,7 +109,7 @@ def _add_command(
     flag(
         "--config",
         action="append",
-        type=input_path,
+        type=caller_path,
         metavar="FILE",
         help="settings of one server, once for each; relative paths inside them start in the "
         "checkout; default: cluster/local",
@@ -97,16 +117,28 @@ def _add_command(
     return partial(flag, action="store_true")
 
 
-def open_cluster(configs: Sequence[Path]) -> LocalCluster:
-    wording = Wording(
-        up="scripts/run",
-        control="scripts/lab",
-        control_flags=shlex.join(f"--config={shown(path)}" for path in configs),
-        other_ports="`scripts/lab down` if servers of this checkout were left behind; "
-        "for a cluster on other ports, run `.venv/bin/nodestate up -port 14646`",
+def open_cluster(configs: Sequence[Path], *, acl: bool = False) -> LocalCluster:
+    """Return the cluster of `configs` or `--acl`; without either, the one that runs."""
+    if acl and configs:
+        raise ClusterError("--acl has settings of its own, and takes no --config")
+    if acl and not any(WITH_ACLS.glob(CONFIGS)):
+        WITH_ACLS.mkdir(parents=True, exist_ok=True)
+        settings = {"acl_enabled": True}
+        write_configs(
+            WITH_ACLS, SERVERS_DEFAULT, PORT_DEFAULT, has_rpc=True, settings=settings
+        )
+    say = partial(print, flush=True)
+    if not configs and (paths := sorted(WITH_ACLS.absolute().glob(CONFIGS))):
+        wording = _WORDING._replace(up="scripts/run --acl")
+        cluster = LocalCluster(paths, WITH_ACLS.absolute(), say, wording)
+        if acl or cluster.keeper_pid() or cluster.pids():
+            write_token(cluster)
+            return cluster
+    flags = shlex.join(f"--config={shown(path)}" for path in configs)
+    wording = _WORDING._replace(control_flags=flags)
+    return LocalCluster(
+        configs or sorted(LOCAL.glob(CONFIGS)), Path.cwd(), say, wording
     )
-    paths = configs or sorted(LOCAL.glob(CONFIGS))
-    return LocalCluster(paths, Path.cwd(), partial(print, flush=True), wording)
 
 
 def _up(
@@ -120,23 +152,12 @@ def _up(
     links: bool,
 ) -> None:
     try:
-        guests = chosen_guests(_find_config(flags), node=node, nodes=nodes, demo=demo)
+        with chdir(caller_path(".")):
+            guests = chosen_guests(flags, node=node, nodes=nodes, demo=demo)
     except UsageError as error:
         raise ClusterError(str(error)) from error
     kind = _KeeperWithRelays if links else Keeper
     kind(cluster, guests).run(fresh=fresh)
-
-
-def _find_config(flags: Sequence[str]) -> list[str]:
-    """Return an agent's flags, with the file of `-config` looked up like the lab's other inputs."""
-    names, found = ("-config", "--config"), list(flags)
-    for place, word in enumerate(flags):
-        name, _, value = word.partition("=")
-        if word and place and flags[place - 1] in names:
-            found[place] = str(input_path(word))
-        elif value and name in names:
-            found[place] = f"{name}={input_path(value)}"
-    return found
 
 
 def _cut(cluster: LocalCluster, server: str, other: str) -> None:

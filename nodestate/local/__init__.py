@@ -5,7 +5,7 @@ The process of `up` is called the *keeper* (module `keeper`). It starts the serv
 machine's node (`node`), or simulated nodes (`simulated`). Simulated nodes are idle, play a `demo`,
 or stand in for the nodes of a snapshot, which is called a `rehearsal`. To run something else beside
 the servers, add a `keeper.Guest`. The keeper's children are in a process group that is killed when
-the keeper ends, even by SIGKILL.
+the keeper ends, even by SIGKILL. With ACLs, the keeper bootstraps them first (`access`).
 
 Commands in other terminals act on the cluster through `cluster`. They use signals, and files beside
 the data directories: the keeper's lock, and requests to start a server. A server has a *fault*

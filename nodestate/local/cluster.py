@@ -67,6 +67,8 @@ SECRET_NAME: Final = "rehearsal.token"  # noqa: S105  a file's name
 The file marks the directory of a rehearsal: a cluster that was started from a snapshot, with
 simulated agents.
 """
+TOKEN_NAME: Final = "management.token"  # noqa: S105  a file's name
+"""The name of the file, beside the data directories, that holds the token of `up -acl`."""
 PORT_STEP: Final = 1000
 """The distance between the ports of one server and the next: 4646, 5646, 6646."""
 NODE_STOP_S: Final = 40.0
@@ -181,12 +183,26 @@ class LocalCluster:
         return ",".join(files.url for files in self.servers)
 
     @property
+    def has_acls(self) -> bool:
+        """Say whether the servers' configuration files require tokens."""
+        settings = tomllib.loads(read_text(self.servers[0].config_path))
+        return settings.get("acl_enabled") is True
+
+    @property
+    def token_path(self) -> Path:
+        """Return the file for the management token; a rehearsal's secret is that token too."""
+        secret_path = self.servers[0].directory / SECRET_NAME
+        return secret_path if secret_path.exists() else self._lock.with_name(TOKEN_NAME)
+
+    @property
     def token(self) -> str:
-        """Return the management token if the cluster is a rehearsal with ACLs, else `""`."""
-        first = self.servers[0]
-        path = first.directory / SECRET_NAME
-        has_acls = tomllib.loads(read_text(first.config_path)).get("acl_enabled")
-        return read_text(path).strip() if has_acls and path.exists() else ""
+        """Return the management token if `up` has bootstrapped the cluster's ACLs, else `""`."""
+        if not (self.has_acls and self.token_path.exists()):
+            return ""
+        try:
+            return read_text(self.token_path).strip()
+        except TextError as error:
+            raise ClusterError(f"cannot read the management token: {error}") from error
 
     def faults(self, pids: Mapping[str, int] | None = None) -> dict[str, list[str]]:
         """Return the faults (`down`, `paused`, `isolated`) of each server that has any, by name."""

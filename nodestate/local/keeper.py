@@ -17,6 +17,7 @@ import aiohttp
 from nodestate.clock import SystemClock
 from nodestate.config.listening import CONTAINER_VARIABLE
 from nodestate.config.settings import split_address
+from nodestate.local.access import bootstrap, token_setup
 from nodestate.local.alarms import LogAlarms, with_plain_advice
 from nodestate.local.cluster import (
     SERVING_S,
@@ -48,6 +49,7 @@ from nodestate.local.switches import SWITCHES_VARIABLE
 
 WATCH_S: Final = 0.25
 HTTP_VARIABLE: Final = "NODESTATE_HTTP"
+ACL_VARIABLE: Final = "NODESTATE_ACL_ENABLED"
 
 
 class Welcome(NamedTuple):
@@ -58,8 +60,6 @@ class Welcome(NamedTuple):
 
     line: str
     commands: Sequence[str]
-    setup: Sequence[str] = ()
-    """Shell commands that the user must run before trying `commands`."""
 
 
 Guest = Callable[[LocalCluster], AbstractAsyncContextManager[Welcome]]
@@ -93,7 +93,7 @@ class Keeper:
         self._guests = guests
         self._say = cluster.say
         self._processes = [
-            ServerProcess(files, _environment(files, http_host))
+            ServerProcess(files, _environment(cluster, files, http_host))
             for files in cluster.servers
         ]
         self._alarms: dict[ServerProcess, LogAlarms] = {}
@@ -124,7 +124,10 @@ class Keeper:
     async def keep(self) -> None:
         """Start everything, and watch it until cancelled."""
         servers = self.cluster.servers
-        async with open_session() as session, AsyncExitStack() as guests:
+        async with (
+            open_session(self.cluster.token) as session,
+            AsyncExitStack() as guests,
+        ):
             for process in self._processes:
                 files = process.files
                 self._say(f"starting {files.name}, log {shown(files.log_path)}")
@@ -141,6 +144,8 @@ class Keeper:
             except TimeoutError as error:
                 raise ClusterError(str(error)) from error
             try:
+                if self.cluster.token:
+                    await bootstrap(self.cluster)
                 welcomes = [
                     await guests.enter_async_context(guest(self.cluster))
                     for guest in self._guests
@@ -229,11 +234,17 @@ class Keeper:
             await reporter.look(session, {one.files.name: one.pid for one in running})
 
 
-def _environment(files: ServerFiles, http_host: str | None) -> dict[str, str]:
+def _environment(
+    cluster: LocalCluster, files: ServerFiles, http_host: str | None
+) -> dict[str, str]:
     environment = {**os.environ, SWITCHES_VARIABLE: str(switches_path(files))}
     # `up` itself warns once that a container's servers listen only on loopback. Each server's own
     # warning would advise `-http`, a flag that `up` does not take.
     environment.pop(CONTAINER_VARIABLE, None)
+    if (
+        cluster.token
+    ):  # the variable would override the files, and could open the cluster
+        environment.pop(ACL_VARIABLE, None)
     # Set the host here, not in the server's configuration file: if SIGKILL leaves the directory
     # behind, a later start from it must not open the port.
     if http_host:
@@ -351,8 +362,10 @@ def _greeting(
     if program := program_off_path():
         lines.append(f"  export PATH={shlex.quote(str(program.parent))}:$PATH")
     lines.append(f"  export NODESTATE_ADDR={cluster.addresses}")
-    lines += [f"  {line}" for welcome in welcomes for line in welcome.setup]
-    commands = [one for welcome in welcomes for one in welcome.commands]
-    commands = [*(commands or _WITHOUT_GUESTS), *_WITH_ANY_CLUSTER]
+    if cluster.token_path.exists():
+        lines += [f"  {line}" for line in token_setup(cluster)]
+    of_guests = [one for welcome in welcomes for one in welcome.commands]
+    sign_in = ["ui -authenticate"] if cluster.token else []
+    commands = [*(of_guests or _WITHOUT_GUESTS), *sign_in, *_WITH_ANY_CLUSTER]
     lines += [f"  nodestate {command}" for command in commands]
     return "\n".join([*lines, "Ctrl-C stops all."])

@@ -5,6 +5,7 @@ import os
 import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -25,17 +26,24 @@ NAME: Final = "local"
 
 @asynccontextmanager
 async def local_node(
-    cluster: LocalCluster, flags: Sequence[str], name: str
+    cluster: LocalCluster,
+    flags: Sequence[str],
+    *,
+    name: str,
+    data_dir: Path | None,
+    directory: Path,
 ) -> AsyncIterator[Welcome]:
     """Run this machine's node agent during the block; its tasks get loopback addresses.
 
-    `flags` are passed to the agent, and override the flags that this function sets.
+    `flags` are passed to the agent, and override the flags that this function sets. `name` and
+    `data_dir` repeat what `flags` say. The agent runs in `directory`, where relative paths start.
     """
     first = cluster.servers[0]
     files = msgspec.structs.replace(
         first,
         name="the node's agent",
-        data_dir=first.data_dir.with_name("local-node"),
+        directory=directory,
+        data_dir=data_dir or first.data_dir.with_name("local-node"),
         log_path=first.data_dir.with_name("local-node.log"),
     )
     # A token, region or address in the environment is meant for another cluster.
@@ -44,11 +52,14 @@ async def local_node(
         for key, value in os.environ.items()
         if not key.startswith(("NODESTATE_", "NOMAD_"))
     }
+    if cluster.token:
+        environment["NODESTATE_JOIN_TOKEN"] = await _new_join_token(cluster)
     agent = ServerProcess(files, environment)
     cluster.say(f"starting node {name}, log {shown(files.log_path)}")
     agent.start(
         command=(
-            *(sys.executable, "-m", "nodestate", "node", "agent", "-raw-exec"),
+            # With -P, no module in the user's directory is imported in place of ours.
+            *(sys.executable, "-P", "-m", "nodestate", "node", "agent", "-raw-exec"),
             f"-name={name}",
             f"-data-dir={files.data_dir}",
             f"-address={cluster.addresses}",
@@ -71,9 +82,19 @@ async def local_node(
         unmount_secrets(files.data_dir)  # the agent may have been killed
 
 
+async def _new_join_token(cluster: LocalCluster) -> str:
+    """Return a token for the agent to join with; only then do its tasks get tokens too."""
+    try:
+        async with Client(cluster.addresses, token=cluster.token) as client:
+            text, _ = await client.join_tokens.create()
+    except NodestateError as error:
+        raise ClusterError(f"the node gets no join token: {error}") from error
+    return text.reveal()
+
+
 async def _until_ready(cluster: LocalCluster, agent: ServerProcess, name: str) -> None:
     deadline = StartDeadline(SERVING_S, lambda: [agent.pid])
-    async with Client(cluster.addresses) as client:
+    async with Client(cluster.addresses, token=cluster.token) as client:
         while not deadline.is_over():
             if not agent.is_running:
                 raise ClusterError(describe_exit(agent))

@@ -38,27 +38,20 @@ async def adopted_nodes(cluster: LocalCluster) -> AsyncIterator[Welcome]:
     try:
         secret = read_text(path).strip()
         spec = await adopted_fleet(cluster.addresses, secret)
-        async with running_fleet(cluster, spec, secret) as (fleet, client):
+        async with running_fleet(cluster, spec) as (fleet, client):
             await until_all_vote(client)
             await fleet.until_read()
-            yield _welcome(cluster, fleet, path)
+            yield _welcome(fleet)
     except (NodestateError, TextError, TimeoutError) as error:
         reason = str(error) or "the servers did not answer in time"
         raise ClusterError(f"the simulated agents cannot start: {reason}") from error
 
 
-def _welcome(cluster: LocalCluster, fleet: AgentFleet, secret_path: Path) -> Welcome:
-    # The user's terminal may well be set up for the real cluster.
-    lines = [
-        f"export NOMAD_ADDR={cluster.servers[0].url}",
-        "unset NODESTATE_TOKEN NOMAD_TOKEN",
-    ]
-    if cluster.token:
-        lines.append(f"export NOMAD_TOKEN=$(cat {shlex.quote(str(secret_path))})")
+def _welcome(fleet: AgentFleet) -> Welcome:
     commands = ["node status"]
     for node in fleet.spec.nodes[:1]:
         chosen = shlex.quote(f'Datacenter == "{node.node["Datacenter"]}"')
         commands += [f"local {verb} -filter {chosen}" for verb in ("silence", "revive")]
     counts = fleet.counts()
     line = f"simulated agents: {counts.nodes_up} up, {counts.nodes_silent} silent"
-    return Welcome(f"{line}; no task really runs", commands, lines)
+    return Welcome(f"{line}; no task really runs", commands)

@@ -49,7 +49,7 @@ class _Answer(msgspec.Struct, frozen=True):
 
 @asynccontextmanager
 async def running_fleet(
-    cluster: LocalCluster, spec: FleetSpec, token: str = ""
+    cluster: LocalCluster, spec: FleetSpec
 ) -> AsyncIterator[tuple[AgentFleet, Client]]:
     """Run the simulated nodes during the block, and serve the requests of other terminals.
 
@@ -57,6 +57,7 @@ async def running_fleet(
     NodestateError, even one from the block, is raised as ClusterError.
     """
     allow_open_files(connections_needed(spec) + FILES_SPARE)
+    token = cluster.token
     clients = [Client(one.url, token=token, retries=ONCE) for one in cluster.servers]
     fleet = AgentFleet(clients, spec, clock=SystemClock(), ids=SystemIdSource())
     client = Client(cluster.addresses, token=token, retries=_PATIENT)

@@ -1,6 +1,11 @@
 """Tests `up` and the `local` commands, which run and control a cluster on this machine."""
 
+import os
+import re
 import socket
+import subprocess
+import sys
+import uuid
 
 import pytest
 
@@ -12,7 +17,7 @@ from nodestate.local.processes import _claim_port, take_free_ports
 from nodestate.wire.doctor import Finding
 from tests.cli.conftest import run_command
 from tests.local.fleets import OF_NOMAD, all_bytes, secrets_of_nomad
-from tests.local.running import is_alive, ports_in, running_up
+from tests.local.running import NODESTATE, is_alive, ports_in, running_up
 from tests.waiting import until
 
 SLEEPER = {
@@ -176,6 +181,88 @@ def test_a_lone_server_is_healed_and_no_process_outlives_a_killed_up(tmp_path):
             assert [job.id for job in client.jobs.list()] == ["sleeper"]
         assert run_command(["local", "down", address]).out == "stopped\n"
         assert up.process.wait() == 0
+
+
+@pytest.mark.slow
+@pytest.mark.unforked
+def test_the_agent_of_up_finds_relative_paths_in_the_callers_folder(tmp_path):
+    (tmp_path / "msgspec.py").write_text("raise SystemExit('a module of the user')")
+    of_agent = "--", "-data-dir=mine"
+    program = sys.executable, "-P", "-m", "nodestate"
+    with running_up(tmp_path, "-servers=1", "-node", *of_agent, program=program):
+        pass
+
+    assert any((tmp_path / "mine").iterdir())
+
+
+# ACLs
+
+
+def exported_token(up):
+    """Return the token that a shell has after the `export` lines of the greeting."""
+    lines = re.findall(r"^  ((?:export|unset) .*)", up.output(), flags=re.MULTILINE)
+    script = "\n".join([*lines, "echo ${NODESTATE_TOKEN:-$NOMAD_TOKEN}"])
+    shell = ["env", "NODESTATE_TOKEN=other", "sh", "-c", script]
+    return subprocess.check_output(shell, text=True).strip()
+
+
+@pytest.mark.slow
+@pytest.mark.unforked
+def test_up_with_acls_runs_both_kinds_of_nodes_and_survives_a_restart(tmp_path):
+    flags = "-node", "-nodes=2", "-data-dir=kept"
+    with running_up(tmp_path, "-acl", *flags) as up:
+        address, token = f"-address={up.addresses}", exported_token(up)
+        assert "403" in run_command(["node", "status", address]).err
+        with SyncClient(up.addresses, token=token) as client:
+            assert [one.status for one in client.nodes.list()] == ["ready"] * 3
+        signed_in = run_command(["ui", "-authenticate", address, f"-token={token}"])
+        assert "?ott=" in signed_in.out
+        assert run_command(["local", "kill", "leader", address]).code == 0
+        assert run_command(["local", "heal", address]).code == 0
+        assert run_command(["local", "status", address]).code == 0
+        assert run_command(["local", "silence", "simulated-00000", address]).code == 0
+    logs = [path.read_text() for path in tmp_path.glob("kept/data/*.log")]
+    assert [text for text in (up.output(), *logs) if token in text] == []
+    assert (tmp_path / "kept/data/management.token").stat().st_mode & 0o077 == 0
+
+    # Neither the missing flag nor the variable opens the cluster.
+    environment = {**os.environ, "NODESTATE_ACL_ENABLED": "false"}
+    with running_up(tmp_path, *flags, environment=environment) as up:
+        assert exported_token(up) == token
+        assert "403" in run_command(["node", "status", address]).err
+        with SyncClient(up.addresses, token=token) as client:
+            assert [one.status for one in client.nodes.list()] == ["ready"] * 3
+
+
+@pytest.mark.slow
+@pytest.mark.unforked
+def test_the_variable_for_acls_gives_nodes_a_token_and_a_foreign_token_is_named(
+    tmp_path,
+):
+    environment = {**os.environ, "NODESTATE_ACL_ENABLED": "true"}
+    flags = "-servers=1", "-nodes=2", f"-data-dir={tmp_path}"
+    with (
+        running_up(tmp_path, *flags, environment=environment) as up,
+        SyncClient(up.addresses, token=exported_token(up)) as client,
+    ):
+        assert len(client.nodes.list()) == 2
+    (tmp_path / "data/management.token").write_text(str(uuid.uuid4()))
+
+    ran = subprocess.run(
+        [*NODESTATE, "up", *flags], capture_output=True, text=True, check=False
+    )
+
+    assert ran.returncode == 1
+    assert "write one of their management tokens into that file" in ran.stderr
+
+
+def test_acls_are_not_added_to_a_cluster_that_was_started_without(tmp_path):
+    write_configs(tmp_path, 1, take_free_ports(1)[0], has_rpc=True)
+
+    ran = run_command(["up", "-acl", f"-data-dir={tmp_path}"])
+
+    assert (ran.code, "was not started with -acl" in ran.err) == (1, True)
+    assert list(tmp_path.rglob("*.token")) == []
 
 
 # Rehearsals

@@ -190,6 +190,25 @@ def test_a_port_in_use_is_named(terminal, use):
         assert f"port in use: {address}" in terminal.do("up", code=1)
 
 
+def test_the_cluster_with_acls_has_its_own_data_and_is_the_default_while_it_runs(
+    tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("cluster.commands.by_hand.PORT_DEFAULT", 0)
+
+    cluster = open_cluster((), acl=True)
+
+    assert cluster.token == open_cluster((), acl=True).token != ""
+    assert cluster.servers[0].data_dir == tmp_path / ".data/acl/data/server1"
+    with cluster.kept(fresh=False):
+        assert open_cluster(()).servers == cluster.servers
+    assert open_cluster(()).servers[0].data_dir == tmp_path / ".data/server1"
+
+
+def test_acls_cannot_be_added_to_the_users_own_settings(terminal):
+    assert "takes no --config" in terminal.do("up", "--acl", code=1)
+
+
 def test_the_status_table_shows_each_servers_role_indexes_and_lag(tmp_path):
     standings = [
         Standing(role="leader", term=7, commit_index=20, applied_index=20),

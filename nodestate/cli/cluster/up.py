@@ -24,16 +24,18 @@ from nodestate.config.listening import (
     CONTAINER_VARIABLE,
     resolves_to_loopback,
 )
+from nodestate.local.access import write_token
 from nodestate.local.cluster import (
     CONFIGS,
     PORT_STEP,
     SECRET_NAME,
+    TOKEN_NAME,
     LocalCluster,
     write_configs,
 )
 from nodestate.local.demo import demo_fleet
 from nodestate.local.ending import ClusterError, ignoring_closed_output
-from nodestate.local.keeper import HTTP_VARIABLE, Guest, Keeper
+from nodestate.local.keeper import ACL_VARIABLE, HTTP_VARIABLE, Guest, Keeper
 from nodestate.local.node import NAME, local_node
 from nodestate.local.rehearsal import adopted_nodes, is_rehearsal, write_secret
 from nodestate.local.simulated import simulated_nodes
@@ -48,6 +50,7 @@ PORT_MAX: Final = 65_535
 NODE_HELP: Final = "make this machine a node: jobs can then run any command here"
 NODES_HELP: Final = "add this many simulated nodes, which only pretend to run tasks"
 DEMO_HELP: Final = "add 300 simulated nodes with jobs, GPUs, drains and a dead rack"
+ACL_HELP: Final = "require ACL tokens; prints how to use the management token"
 LOOPBACK: Final = "127.0.0.1"
 ALL_INTERFACES: Final = "0.0.0.0"  # noqa: S104  only with -bind
 _RUNS_JOBS: Final = "a stranger's job could then really run"
@@ -90,6 +93,7 @@ The servers inherit the environment, and it overrides their settings files.
         switch("docker", "with -node: also run docker tasks, at DOCKER_HOST"),
         Flag("nodes", "<n>", NODES_HELP, default=0, kind=int),
         switch("demo", DEMO_HELP),
+        switch("acl", ACL_HELP),
         Flag(
             "from",
             "<file>",
@@ -123,6 +127,12 @@ def _up(session: Session, *flags: Annotated[str, "[-- <flags of node agent>]"]) 
     with cluster_errors(), ExitStack() as stack:
         flags = ("-docker", *flags) if args.docker else flags
         guests = chosen_guests(flags, node=args.node, nodes=args.nodes, demo=args.demo)
+        # Servers would obey the variable anyway, but the guests can only work with a token.
+        if guests and session.environment.get(ACL_VARIABLE, "").lower() in (
+            "true",
+            "1",
+        ):
+            args.acl = True
         name = args.data_dir or stack.enter_context(
             tempfile.TemporaryDirectory(prefix="nodestate-up-")
         )
@@ -136,6 +146,8 @@ def _up(session: Session, *flags: Annotated[str, "[-- <flags of node agent>]"]) 
             configs = _found_cluster(session, directory)
         cluster = LocalCluster(configs, directory, session.console.output)
         _check_same_cluster(session, cluster)
+        if args.acl:
+            write_token(cluster)
         if is_rehearsal(directory):
             guests = [adopted_nodes]
         for warning in _warnings_about_listening(session, cluster):
@@ -148,8 +160,8 @@ def chosen_guests(
 ) -> list[Guest]:
     """Return what is to run beside the servers: this machine's node, simulated nodes or the demo.
 
-    `flags` are passed to the agent of this machine's node. That agent runs in the cluster's
-    directory, so it gets its `-config` as an absolute path.
+    `flags` are passed to the agent of this machine's node. Relative paths in them start in the
+    current directory.
     """
     if flags and not node:
         raise ClusterError(
@@ -165,11 +177,17 @@ def chosen_guests(
         given = all_commands("node")["node agent"].parser().parse(flags)
         if given.arguments:
             raise ClusterError(f'"{given.arguments[0]}" is not a flag of `node agent`')
-        if given.config and (config := Path(given.config)).exists():
-            if is_pipe(config):  # the agent reads it again
-                raise ClusterError(f"{given.config}: {PIPE_READ_ONCE}")
-            flags = (*flags, f"-config={config.absolute()}")
-        guests.append(partial(local_node, flags=flags, name=given.name or NAME))
+        if given.config and is_pipe(Path(given.config)):  # the agent reads it again
+            raise ClusterError(f"{given.config}: {PIPE_READ_ONCE}")
+        guests.append(
+            partial(
+                local_node,
+                flags=flags,
+                name=given.name or NAME,
+                data_dir=Path(given.data_dir).absolute() if given.data_dir else None,
+                directory=Path.cwd(),
+            )
+        )
     if nodes:
         guests.append(partial(simulated_nodes, count=nodes))
     return [*guests, demo_fleet] if demo else guests
@@ -194,7 +212,9 @@ def _check_bind(session: Session) -> None:
 
 def _warnings_about_listening(session: Session, cluster: LocalCluster) -> Iterator[str]:
     args = session.args
-    if args.bind == ALL_INTERFACES:
+    if args.bind == ALL_INTERFACES and args.acl:
+        yield f"with -bind {ALL_INTERFACES}, tokens cross the network unencrypted"
+    elif args.bind == ALL_INTERFACES:
         yield (
             f"with -bind {ALL_INTERFACES}, the network can read and write everything in this cluster"
         )
@@ -256,13 +276,14 @@ def _has_data(directory: Path) -> bool:
 
 
 def _forget_if_unused(directory: Path) -> None:
-    """Delete the settings files and the rehearsal's token, unless a server has a data directory.
+    """Delete the settings files and the tokens, unless a server has a data directory.
 
     Without data nothing depends on the configured ports, so the next start may choose others.
     """
     if not _has_data(directory):
-        for path in (*directory.glob(CONFIGS), *directory.glob(SECRET_NAME)):
-            path.unlink()
+        for pattern in (CONFIGS, SECRET_NAME, f"data/{TOKEN_NAME}"):
+            for path in directory.glob(pattern):
+                path.unlink()
 
 
 def _found_cluster(session: Session, directory: Path) -> list[Path]:
@@ -284,10 +305,11 @@ def _found_cluster(session: Session, directory: Path) -> list[Path]:
     if args.bind == ALL_INTERFACES:
         # Real agents are refused: one that is started later, or still runs from an earlier
         # cluster, would join, and run a stranger's job.
-        settings = {"acl_enabled": False, "real_agents_refused": True}
+        settings = {"acl_enabled": args.acl, "real_agents_refused": True}
         return write_configs(directory, count, port, has_rpc=False, settings=settings)
     if rehearsal is None:
-        return write_configs(directory, count, port, has_rpc=True)
+        settings = {"acl_enabled": True} if args.acl else {}
+        return write_configs(directory, count, port, has_rpc=True, settings=settings)
     for path in directory.glob(CONFIGS):  # a wiped cluster may have had more servers
         path.unlink()
     write_secret(directory, rehearsal.secret)
@@ -309,6 +331,7 @@ def _read_rehearsal(session: Session, snapshot: str) -> "Rehearsal":
     with error_prefix(f"Error reading {snapshot}"):
         rehearsal = read_rehearsal(
             Path(snapshot),
+            has_acls=session.args.acl or None,
             progress=lambda done, total: console.progress(
                 f"Reading {bar(done, total)}"
             ),
@@ -329,9 +352,9 @@ def _read_rehearsal(session: Session, snapshot: str) -> "Rehearsal":
 
 
 def _check_same_cluster(session: Session, cluster: LocalCluster) -> None:
-    """Refuse `-servers` or `-port` if it contradicts the cluster that the directory already has.
+    """Refuse `-servers`, `-port` or `-acl` if it contradicts the directory's cluster.
 
-    Neither can change, because the members' addresses are recorded in the Raft log.
+    The first two cannot change, because the members' addresses are recorded in the Raft log.
     """
     args, count = session.args, len(cluster.servers)
     port = int(cluster.servers[0].http.rpartition(":")[2])
@@ -339,4 +362,9 @@ def _check_same_cluster(session: Session, cluster: LocalCluster) -> None:
         raise CommandError(
             f"{args.data_dir} has a cluster with -servers {count} -port {port}",
             hint="leave these flags out, or name another -data-dir",
+        )
+    if args.acl and not cluster.has_acls:
+        raise CommandError(
+            f"{args.data_dir} has a cluster that was not started with -acl",
+            hint=f"leave out -acl and {ACL_VARIABLE}, or name another -data-dir",
         )
