@@ -411,6 +411,10 @@ def _paths(labelled: Item) -> Iterator[Rule]:
         if VARIABLE_READ in listed and VARIABLE_LIST not in listed:
             listed += (VARIABLE_LIST,)
         yield Rule(labelled.key, capabilities=listed)
+        # Only a stored policy has a path that begins with a slash, which no variable's does. Its
+        # deny closes what was meant. Its grant stays without effect: nobody may gain by an upgrade.
+        if DENY in listed and labelled.key.startswith("/"):
+            yield Rule(labelled.key.lstrip("/"), capabilities=(DENY,))
 
 
 def _parse_error(item: Item, reason: str) -> RequestError:

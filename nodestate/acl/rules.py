@@ -50,14 +50,14 @@ NO_JOB: Final = (
     'set JobID to a job, or to "*" for all'
 )
 ONE_JOB: Final = 'its JobACL is for the one job "*": apply it again to give it to every job of the namespace'
-LEADING_SLASH: Final = "variable path {} begins with '/', so it matches no variable"
+LEADING_SLASH: Final = "variable path {} begins with '/', as no variable's path does"
 
 
 def check_policy(policy: ACLPolicy, stored: ACLPolicy | None = None) -> list[str]:
     """Raise `RequestError` if the policy is invalid; otherwise return warnings about it.
 
-    `stored` is the policy that it replaces, which an older release or Nomad may have accepted. A
-    misleading part that it has may be sent back unchanged.
+    `stored` is the policy that it replaces, which an older release or Nomad may have accepted. Its
+    `JobACL` without a job may be sent back unchanged.
     """
     problems: list[str] = []
     parsed = Policy()
@@ -75,9 +75,8 @@ def check_policy(policy: ACLPolicy, stored: ACLPolicy | None = None) -> list[str
         problems += _scope_problems(policy.job_acl)
     if policy.lacks_job and (stored is None or stored.job_acl != policy.job_acl):
         problems.append(NO_JOB)
-    if stored is None or stored.rules != policy.rules:
-        # If such a rule is meant to deny or narrow another, the policy grants more than it says.
-        problems += _paths_with_slash(parsed)[:DOUBTS_SHOWN_MAX]
+    # If such a rule is meant to narrow another, the policy grants more than it says.
+    problems += _paths_with_slash(parsed)[:DOUBTS_SHOWN_MAX]
     _raise("policy", problems)
     return doubts_about(policy, parsed)
 

@@ -413,6 +413,8 @@ def denying(label):
     ("rules", "may_read"),
     [
         ((of_variables("*", "*", "read"), denying("prod")), False),
+        ((of_variables("*", "*", "read"), of_variables("*", "/app/*", "deny")), False),
+        ((of_variables("*", "/app/*", "read"),), False),
         ((of_variables("*", "*", "read"), denying("pro*")), False),
         ((of_variables("prod", "app/db", "read"), denying("prod")), False),
         ((of_variables("*", "app/db", "read"), denying("*")), False),
