@@ -12,6 +12,7 @@ import re
 from collections.abc import Awaitable, Collection, Iterable
 from difflib import get_close_matches
 from functools import cache
+from types import NoneType
 from typing import Any, Final, get_args
 
 import msgspec
@@ -263,8 +264,9 @@ def _are_flat(records: Collection[Any], kind: type) -> bool:
 
     A list that is over its limit would otherwise hold up the event loop before it is refused.
     """
-    are_objects = set(map(type, records)) == {dict}
-    return are_objects and all(map(_flat_names(kind).issuperset, records))
+    if not set(map(type, records)) <= {dict, NoneType}:
+        return False
+    return all(map(_flat_names(kind).issuperset, filter(None, records)))
 
 
 def _is_of_answer(lower: str, sent: dict[str, Any], kind: type) -> bool:
@@ -349,14 +351,12 @@ class _KeyCheck:
         if not meant and decisive in missing:
             meant = decisive
         if not meant and kind not in droppable.OF_OTHER_PROGRAMS:
-            if self._takes_parameter(
-                name.lower()
-            ):  # even if empty: `"cas": 0` is a condition
+            # A parameter counts even if it is empty: `"cas": 0` is a condition.
+            if self._takes_parameter(name.lower()):
                 meant = f"the parameter {name.lower()}"
             elif sent[name]:
-                meant = (
-                    _expected(name, [key.name for key in known.values()]) or "no body"
-                )
+                names = [key.name for key in known.values()]
+                meant = _expected(name, names) or "no body"
         if meant:
             # `meant` has no quotes: `nodestate test` masks from the first quote to the last.
             found = f"an unknown field {excerpt(name, KEY_CHARACTERS_MAX)}"
