@@ -28,7 +28,7 @@ from cluster.flaws.museum import (
 from cluster.foreign.storm import add_foreign_arguments, run_foreign
 from cluster.real.doctor import add_doctor_arguments, run_doctor
 from cluster.real.storm import add_storm_arguments, run_storm
-from nodestate.cli.terminal import open_streams, restart_in_utf8
+from nodestate.cli.terminal import open_streams
 from nodestate.local.ending import EXIT_FAILED, ClusterError, interrupted_at_end
 
 EXAMPLES: Final = """\
@@ -59,8 +59,6 @@ def main(
     parser: argparse.ArgumentParser | None = None,
 ) -> int:
     """Do what was asked, and return the exit code."""
-    if arguments is None:
-        restart_in_utf8()
     open_streams()
     options = (parser or _parser()).parse_args(arguments)
     run: Run = options.run

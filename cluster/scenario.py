@@ -16,7 +16,6 @@ Clients run the operations listed under `operations`, and others drawn from the 
 serves for simulated and for real servers.
 """
 
-import codecs
 import difflib
 import json
 import tomllib
@@ -33,7 +32,9 @@ from cluster.stage import TARGETS, Engine, names_of
 from cluster.workload.operations import AddMachine, Aim, Operation, RunTasks, Workload
 from nodestate.calls.changes import WRITES_MAX
 from nodestate.config.settings import ServerConfig
+from nodestate.errors import TextError
 from nodestate.model.versions import LATEST_VERSION, OLDEST_LIVE_VERSION
+from nodestate.texts import text_of
 
 DURATION_MS_MAX: Final = 24 * 3_600_000
 STEPS_MAX: Final = 10_000
@@ -149,13 +150,10 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 def read_scenario(path: Path) -> Scenario:
     """Read a scenario's file; raises `OSError`, or a `ScenarioError` that names the file."""
-    content = path.read_bytes()
-    # Editors and shells on Windows begin a file with a byte order mark.
-    is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     try:
-        text = content.decode("utf-16" if is_wide else "utf-8-sig")
+        text = text_of(path.read_bytes())
         return decode_scenario(text.replace("\r\n", "\n").replace("\r", "\n"))
-    except (ScenarioError, UnicodeDecodeError) as error:
+    except (ScenarioError, TextError) as error:
         raise ScenarioError(f"{path}: {error}") from error
 
 

@@ -1,6 +1,8 @@
 """The entry point of the command `nodestate`, and of `python -m nodestate`."""
 
 import gc
+import io
+import os
 import signal
 import sys
 
@@ -27,16 +29,26 @@ def _run() -> int:
     gc.disable()  # imports make no garbage; `cli.main.loading` turns it on again
     try:
         from nodestate.cli.main import main as run  # noqa: PLC0415  Ctrl-C may come here
-        from nodestate.cli.streams import let_streams_wait  # noqa: PLC0415  as above
 
-        # Done here and not in `run`, where a program that calls `run` would lose the output that
-        # its own streams have buffered.
-        let_streams_wait()
+        _keep_streams_whole()
         return run()
     except KeyboardInterrupt:
         return 130
     finally:
         gc.enable()
+
+
+def _keep_streams_whole() -> None:
+    """Undo the modes in which Python silently cuts input or output short.
+
+    This is not in `cli.main`, which must leave the streams of a program that calls it as they are.
+    """
+    # A non-blocking pipe would drop output when it is full, and seem to end when it is empty.
+    for stream in filter(None, (sys.__stdin__, sys.__stdout__, sys.__stderr__)):
+        os.set_blocking(stream.fileno(), True)
+    # Under PYTHONUNBUFFERED, nothing notices that a full disk took only a part of a write.
+    if isinstance(getattr(sys.stdout, "buffer", None), io.FileIO):
+        sys.stdout = os.fdopen(1, "w", 1, sys.stdout.encoding, closefd=False)
 
 
 if __name__ == "__main__":

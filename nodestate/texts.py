@@ -1,14 +1,14 @@
 """Decode users' files, standard input and request bodies.
 
-A byte-order mark is skipped. Only UTF-8 is accepted, except in key files. Errors give line and
-column.
+A file is in UTF-8, or in UTF-16 if a byte-order mark says so. No encoding is guessed, since nearly
+any bytes pass for a code page such as Windows-1252. Errors give line and column.
 """
 
-import json
+import re
 import stat
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, Final, NamedTuple, NoReturn
+from typing import Any, Final
 
 import msgspec
 
@@ -18,31 +18,13 @@ FILE_BYTES_MAX: Final = 1 << 20
 """The default limit on the size of an input file; it equals a server's default for a request
 body."""
 BYTE_ORDER_MARK: Final = "\ufeff"
-SAVED_AS_UTF16: Final = "is in UTF-16: save it as UTF-8"
 PIPE_READ_ONCE: Final = (
     "a pipe can be read only once, and that is not enough: save it to a file first"
 )
-NO_COMMENTS: Final = "a comment, which JSON does not have"
 
-_WHITE_SPACE: Final = " \t\n\r"
-_EXPECTED: Final = {
-    "Expecting value": "a JSON value",
-    "Expecting property name enclosed in double quotes": "a key in double quotes",
-    "Expecting ':' delimiter": "a colon",
-    "Expecting ',' delimiter": "a comma or the end of the list or object",
-    "Extra data": "the end",
-    "Illegal trailing comma before end of object": "a key in double quotes",
-    "Illegal trailing comma before end of array": "a JSON value",
-    "Unterminated string starting at": "a string with a closing quote",
-}
-
-
-class Misfit(NamedTuple):
-    """A syntax error: where, what was found, and what was expected."""
-
-    place: str
-    found: str
-    expected: str
+_JSON_FAULT: Final = re.compile(r"JSON is malformed: (.*) \(byte ([0-9]+)\)")
+_LAST_SURROGATE: Final = re.compile(rb"(?is)\\ud[89ab]..[^\\].{0,4}\Z")
+"""Matches half of a surrogate pair that is too near the end for the other half to fit."""
 
 
 def read_text(
@@ -54,9 +36,9 @@ def read_text(
             content = file.read(bytes_max + 1)
     except OSError as error:
         raise TextError(f"{path}: cannot be read: {error.strerror}") from error
-    if may_be_empty and not content.removeprefix(BYTE_ORDER_MARK.encode()).strip():
-        return ""
-    return decode_text(content, str(path), bytes_max=bytes_max)
+    return decode_text(
+        content, str(path), bytes_max=bytes_max, may_be_empty=may_be_empty
+    )
 
 
 def is_pipe(path: Path) -> bool:
@@ -71,27 +53,42 @@ def is_pipe(path: Path) -> bool:
     return stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)
 
 
-def decode_text(content: bytes, name: str, *, bytes_max: int = FILE_BYTES_MAX) -> str:
-    """Decode non-empty UTF-8; `name` identifies the input in errors."""
+def decode_text(
+    content: bytes,
+    name: str,
+    *,
+    bytes_max: int = FILE_BYTES_MAX,
+    may_be_empty: bool = False,
+) -> str:
+    """Return `text_of(content)` if its size is right; `name` identifies the input in errors."""
     if len(content) > bytes_max:
         raise TextError(f"{name}: is larger than {bytes_max} bytes")
-    if is_utf16(content):
-        raise TextError(f"{name}: {SAVED_AS_UTF16}")
     try:
-        text = content.decode("utf-8").removeprefix(BYTE_ORDER_MARK)
-    except UnicodeDecodeError as error:
-        before = content[: error.start].decode("utf-8").removeprefix(BYTE_ORDER_MARK)
-        where = place_of(before, len(before))
-        raise TextError(f"{name}: {where}: is not UTF-8: save it as that") from error
-    if not text.strip():
+        text = text_of(content)
+    except TextError as error:
+        raise TextError(f"{name}: {error}") from None
+    if not text.strip() and not may_be_empty:
         raise TextError(f"{name}: is empty")
     return text
 
 
-def is_utf16(content: bytes) -> bool:
-    """Detect UTF-16 by its byte-order mark, or a zero in the first two bytes."""
-    first = content[:2]
-    return first in {b"\xff\xfe", b"\xfe\xff"} or (len(first) == 2 and 0 in first)
+def text_of(content: bytes, remedy: str = "save it as UTF-8") -> str:
+    """Return a file's text without its byte-order mark, or raise a `TextError` with `remedy`."""
+    import webencodings  # noqa: PLC0415  the client library reads no such file
+
+    text: str
+    try:
+        text, _ = webencodings.decode(content, "utf-8", errors="strict")
+    except UnicodeDecodeError as error:
+        before = error.object[: error.start].decode(error.encoding)
+        where = place_of(before, len(before))
+        raise TextError(f"{where}: is not {error.encoding.upper()}: {remedy}") from None
+    # UTF-16 without a mark passes for UTF-8, with a zero beside each letter. So does the line that
+    # PowerShell's `>>` adds to a file.
+    if "\0" in text:
+        where = place_of(text, text.index("\0"))
+        raise TextError(f"{where}: has a zero byte, so it is not plain text: {remedy}")
+    return text.lstrip(BYTE_ORDER_MARK)
 
 
 def ascii_of(content: bytes) -> bytes:
@@ -118,44 +115,22 @@ def decode_json(text: str, name: str) -> Any:
 
 def parse_json(text: str) -> Any:
     """Parse JSON, or raise a `TextError` that says where and why."""
+    content = text.encode()
     try:
-        return msgspec.json.decode(text)
-    except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
-        try:
-            _STRICT.decode(text)
-        except json.JSONDecodeError as fault:
-            where, found, expected = json_misfit(fault)
-            raise TextError(f"{where}: found {found}, expected {expected}") from None
-        except (RecursionError, ValueError):
-            pass
-        reason, _, position = str(error).partition(" (byte ")
-        if position:
-            before = text.encode()[: int(position.removesuffix(")"))].decode()
-            reason = f"{place_of(text, len(before))}: {reason}"
-        raise TextError(reason) from error
+        return msgspec.json.decode(content)
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise TextError(f"is not valid JSON: {json_fault(content, error)}") from None
 
 
-def json_misfit(error: json.JSONDecodeError) -> Misfit:
-    """Translate a JSON syntax error into plain words."""
-    text, position = error.doc, error.pos
-    if error.msg == "Unterminated string starting at":
-        position = len(text)
-    elif error.msg.startswith("Illegal trailing comma"):
-        position = _next_word(text, position + 1)
-    else:
-        position = _next_word(text, position)
-    found = repr(text[position]) if position < len(text) else "the end"
-    if text.startswith(("//", "/*", "#"), position):
-        found = NO_COMMENTS
-    return Misfit(
-        place_of(text, position), found, _EXPECTED.get(error.msg, "valid JSON")
-    )
-
-
-def _next_word(text: str, position: int) -> int:
-    while position < len(text) and text[position] in _WHITE_SPACE:
-        position += 1
-    return position
+def json_fault(content: bytes, error: Exception) -> str:
+    """Return msgspec's error with line and column. It quotes nothing: JSON may have secrets."""
+    reason = str(error).lower()
+    if found := _JSON_FAULT.match(str(error)):
+        before = content[: int(found[2])].decode(errors="replace")
+        return f"{found[1]} near {place_of(before, len(before))}"
+    if "truncated" in reason and _LAST_SURROGATE.search(content[-12:]):
+        return "half of a utf-16 surrogate pair near the end"
+    return reason
 
 
 def place_of(text: str, position: int) -> str:
@@ -163,13 +138,6 @@ def place_of(text: str, position: int) -> str:
     line = text.count("\n", 0, position) + 1
     column = position - text.rfind("\n", 0, position)
     return f"line {line}, column {column}"
-
-
-def _refuse_constant(word: str) -> NoReturn:
-    raise ValueError(word)
-
-
-_STRICT: Final = json.JSONDecoder(parse_constant=_refuse_constant)
 
 
 def setting_in(environment: Mapping[str, str], name: str) -> str:

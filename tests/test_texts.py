@@ -12,7 +12,7 @@ from nodestate.texts import common_length, decode_json, decode_text, read_text
 SAVED = "name = 'é'\r\n"
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_a_byte_order_mark_is_no_part_of_a_text(tmp_path, encoding):
     path = tmp_path / "file"
     path.write_bytes(SAVED.encode(encoding))
@@ -23,9 +23,11 @@ def test_a_byte_order_mark_is_no_part_of_a_text(tmp_path, encoding):
 @pytest.mark.parametrize(
     ("content", "complaint"),
     [
-        (SAVED.encode("utf-16"), "is in UTF-16: save it as UTF-8"),
-        (SAVED.encode("utf-16-be"), "is in UTF-16: save it as UTF-8"),
-        (SAVED.encode("utf-16-le"), "is in UTF-16: save it as UTF-8"),
+        ("ab".encode("utf-16-be"), "line 1, column 1: has a zero byte"),
+        ("ab".encode("utf-16-le"), "line 1, column 2: has a zero byte"),
+        ("ab".encode("utf-32"), "line 1, column 1: has a zero byte"),
+        (b"a\n" + "b\n".encode("utf-16-le"), "line 2, column 2: has a zero byte"),
+        (SAVED.encode("utf-16")[:-1], "line 1, column 12: is not UTF-16"),
         (b"\n" + SAVED.encode("latin-1"), "line 2, column 9: is not UTF-8"),
         (codecs.BOM_UTF8 + b"a\xff", "line 1, column 2: is not UTF-8"),
         (codecs.BOM_UTF8 + b" \r\n", "is empty"),
@@ -43,32 +45,19 @@ def test_an_empty_oversized_or_non_utf_8_file_is_refused_with_the_reason(
 
 
 @pytest.mark.parametrize(
-    ("text", "where", "found"),
-    [
-        ('{\n  // note\n  "a": 1}', "line 2, column 3", "a comment"),
-        ('{"a": 1 /* note */}', "line 1, column 9", "a comment"),
-        ('{"a": 1,\n}', "line 2, column 1", "'}', expected a key"),
-        ('{"a": 1} {}', "line 1, column 10", "'{', expected the end"),
-        ('{"a": "b', "line 1, column 9", "the end"),
-        ('{"a"\n', "line 2, column 1", "the end, expected a colon"),
-    ],
-)
-def test_a_json_syntax_error_is_reported_with_line_and_column(text, where, found):
-    with pytest.raises(TextError) as caught:
-        decode_json(text, "web.json")
-
-    assert str(caught.value).startswith(f"web.json: {where}: found {found}")
-
-
-@pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ('{"é":\n NaN}', "line 2, column 2: JSON is malformed: invalid character"),
-        pytest.param("[" * 1_000_000, "(maximum recursion|Stack overflow)", id="deep"),
+        ('{\n  // note\n  "a": 1}', "keys must be strings near line 2, column 3"),
+        ('{"a": 1,\n}', "trailing comma in object near line 2, column 1"),
+        ('{"é":\n NaN}', "invalid character near line 2, column 2"),
+        ('{"a": "b', "truncated"),
+        (r'{"a": "\ud83d\ude', "truncated"),
+        (r'{"a": "\ud83d"}', "half of a utf-16 surrogate pair"),
+        pytest.param("[" * 1_000_000, "(maximum recursion|stack overflow)", id="deep"),
     ],
 )
-def test_nan_and_excessive_nesting_in_json_are_refused(text, reason):
-    with pytest.raises(TextError, match=rf"web\.json: {reason}"):
+def test_bad_json_is_refused_with_its_cause(text, reason):
+    with pytest.raises(TextError, match=rf"web\.json: is not valid JSON: .*{reason}"):
         decode_json(text, "web.json")
 
 

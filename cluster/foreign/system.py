@@ -12,7 +12,9 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
+from nodestate.errors import TextError
 from nodestate.local.ending import ClusterError
+from nodestate.texts import text_of
 
 VERSION_S_MAX: Final = 60.0
 PORTS: Final = {"client": 7001, "peer": 7002, "peer_listen": 7003}
@@ -56,14 +58,14 @@ def addresses(number: int) -> dict[str, str]:
 
 def read_system(path: Path) -> System:
     try:
-        system = msgspec.toml.decode(path.read_bytes(), type=System)
+        system = msgspec.toml.decode(text_of(path.read_bytes()), type=System)
         command = system.command_of(1, here=path.resolve().parent, data=Path())
     except KeyError as error:
         known = ", ".join([*addresses(1), "members", "here", "data"])
         raise ClusterError(
             f"{path}: no placeholder {error}; there are {known}"
         ) from None
-    except (OSError, ValueError, msgspec.MsgspecError) as error:
+    except (OSError, ValueError, TextError, msgspec.MsgspecError) as error:
         raise ClusterError(f"{path}: {error}") from error
     for program in (command[0], *system.version[:1]):
         if shutil.which(program) is None:

@@ -31,7 +31,7 @@ from nodestate.model.encoding import MSGPACK
 from nodestate.model.job import DEFAULT_NAMESPACE
 from nodestate.model.namespace import NAMESPACE_PATTERN
 from nodestate.model.text import excerpt, parse_bool, parse_duration_ns
-from nodestate.texts import BYTE_ORDER_MARK, is_utf16, place_of
+from nodestate.texts import BYTE_ORDER_MARK, json_fault
 from nodestate.wire.nodes import INDEX_CLUSTER_HEADER, REASON_CHARACTERS_MAX
 
 # Query parameters: split, decoded, and validated in the same order as in Nomad.
@@ -200,7 +200,6 @@ _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 _BEFORE_VALUE: Final = b",{["
 _BYTE_ORDER_MARK: Final = BYTE_ORDER_MARK.encode()
 _JSON: Final = msgspec.json.Decoder()
-_FAULT: Final = re.compile(r"JSON is malformed: (.*) \(byte ([0-9]+)\)")
 
 
 # Reading
@@ -349,20 +348,11 @@ def _has_too_many_values(body: bytes) -> bool:
 
 def _why_malformed(body: bytes, error: Exception) -> str:
     """Return the text for the decoder's error. It quotes nothing: the body may have secrets."""
-    if is_utf16(body):
-        return misfit_text("", "UTF-16", "JSON in UTF-8")
-    if isinstance(error, UnicodeError):
-        return misfit_text("", "bytes that are not UTF-8", "JSON in UTF-8")
+    if isinstance(error, UnicodeError) or b"\0" in body:  # as UTF-16 has
+        return misfit_text("", "bytes that are not text in UTF-8", "JSON in UTF-8")
     if isinstance(error, RecursionError):
         return misfit_text("", "lists and objects nested too deeply", "fewer")
-    fault = _FAULT.match(str(error))
-    if fault is None:
-        return f"request body is not one JSON value: {str(error).lower()}"
-    before = body[: int(fault[2])].decode(errors="replace")
-    return (
-        f"request body is not one JSON value: {fault[1]}"
-        f" near {place_of(before, len(before))}"
-    )
+    return f"request body is not one JSON value: {json_fault(body, error)}"
 
 
 # Idempotency keys: a write that is repeated with the same key is applied once.

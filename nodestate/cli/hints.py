@@ -136,7 +136,10 @@ def _may_mean_node_address(session: Session, cause: BaseException | None) -> boo
     args = session.args
     if session.command != "node register" or not isinstance(cause, NodestateError):
         return False
-    is_from_server = isinstance(cause, ResponseError) and cause.outcome
+    # The command reads before it writes, and a refused read names no outcome.
+    is_from_server = isinstance(cause, ResponseError) and (
+        cause.outcome or cause.status in {403, 503}
+    )
     if is_from_server or args.node_address:
         return False
     return bool(args.external and args.address)

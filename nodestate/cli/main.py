@@ -28,7 +28,7 @@ from nodestate.cli.session import (
     CommandError,
     Session,
 )
-from nodestate.cli.terminal import Console, open_streams, restart_in_utf8, wants_colour
+from nodestate.cli.terminal import Console, open_streams, wants_colour
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.resolving import ResolvingLoop
 
@@ -101,8 +101,6 @@ also more of the flag's value, so no error quotes it."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    if argv is None:
-        restart_in_utf8()
     arguments = list(sys.argv[1:] if argv is None else argv)
     open_streams()
     has_colour = sys.stdout.isatty() and wants_colour(os.environ, arguments)

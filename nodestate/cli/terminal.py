@@ -57,25 +57,13 @@ _STATUS: Final = re.compile(
 _ESCAPE: Final = re.compile(r"(\x1b\[[0-9;]*m)")
 _UNUSUAL: Final = re.compile(r"[^\t\n\x20-\x7e]")
 _USUAL: Final = b"\t\n" + bytes(range(0x20, 0x7F))
-_ESCAPING: Final = "nodestate.escaped"
-
-
-def restart_in_utf8() -> None:
-    """Under an ASCII locale, replace this process by the same one in Python's UTF-8 mode.
-
-    Otherwise no argument, path or variable could hold an accent. Python chooses that mode
-    by itself unless `PYTHONUTF8=0` is set.
-    """
-    if sys.getfilesystemencoding() == "ascii":
-        command = [sys.executable, "-X", "utf8", *sys.orig_argv[1:]]
-        os.execve(sys.executable, command, {**os.environ, "PYTHONUTF8": "1"})  # noqa: S606  this program
 
 
 def open_streams() -> None:
     """Open /dev/null for each closed standard stream, and make output safe in any encoding.
 
-    Otherwise the next file or socket would get a closed stream's descriptor. A character that
-    stdout or stderr cannot encode is written as a JSON escape.
+    Otherwise the next file or socket would get a closed stream's descriptor. A file or a pipe
+    gets UTF-8 whatever the locale, since programs read JSON and CSV as that.
     """
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
@@ -83,15 +71,10 @@ def open_streams() -> None:
             access = os.O_WRONLY if name == "stderr" else os.O_RDONLY
             nothing = os.open(os.devnull, access)
             setattr(sys, name, os.fdopen(nothing, mode, encoding="utf-8"))
-    codecs.register_error(_ESCAPING, _escape_unencodable)
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
-            stream.reconfigure(errors=_ESCAPING)
-
-
-def _escape_unencodable(error: UnicodeError) -> tuple[str, int]:
-    assert isinstance(error, UnicodeEncodeError)
-    return _escaped(error.object[error.start : error.end]), error.end
+            encoding = stream.encoding if stream.isatty() else "utf-8"
+            stream.reconfigure(encoding=encoding, errors="backslashreplace")
 
 
 def _escaped(text: str) -> str:

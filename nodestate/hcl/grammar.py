@@ -45,7 +45,7 @@ from nodestate.hcl.syntax import (
     quoted,
 )
 from nodestate.hcl.values import UnsuitableError, normalized, parse_number
-from nodestate.texts import BYTE_ORDER_MARK, FILE_BYTES_MAX, SAVED_AS_UTF16
+from nodestate.texts import BYTE_ORDER_MARK, FILE_BYTES_MAX
 
 _CLASH: Final = (
     "The module hcl2 is not that of python-hcl2. Another package, such as Checkov's "
@@ -123,10 +123,10 @@ def _parse(source: Source, start: str, mode: Mode) -> Any:
 def _readable(source: Source) -> Source:
     """Return the source without byte-order mark, and with the line ends of Unix."""
     text = source.text.removeprefix(BYTE_ORDER_MARK).replace("\r\n", "\n")
+    if "\n" not in text:
+        text = text.replace("\r", "\n")  # or a comment would run to the end of the file
     if len(text) > FILE_BYTES_MAX:
         raise LimitError(source.name, f"The file has over {FILE_BYTES_MAX} characters.")
-    if "\0" in text[:4]:
-        raise HclError(source.name, "Invalid encoding", f"The file {SAVED_AS_UTF16}.")
     source = Source(source.name, text)
     if found := re.search("[\ud800-\udfff]", text):
         span = Span(source, *found.span())
@@ -154,6 +154,12 @@ def _syntax_error(scanner: Scanner, token: Token, expected: set[str]) -> HclErro
         if token in _OTHER_QUOTES:
             detail += ' A string stands in plain double quotes (").'
         return HclError(span, "Invalid character", detail + hint)
+    if span.source.text.startswith("<<", span.start):
+        detail = (
+            "A heredoc opens with << or <<- and one word, such as <<EOT. Nothing may follow "
+            "the word on its line, not even a space."
+        )
+        return HclError(span, "Invalid heredoc", detail)
     found = _SHOWN.get(token) or quoted(token.strip())
     if "LSQB" in expected and "NAME" in expected:
         detail = f"Expected the start of an expression, but found {found}.{hint}"

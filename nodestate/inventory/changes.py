@@ -149,6 +149,9 @@ def change_for(
     applied = known.applied if known else {}
     given: dict[str, str | None] = {}
     if body is None:
+        if known and not known.is_external:
+            error = "the node with this id is not external"
+            return MachineChange(machine=machine, known=known, error=error)
         before = known.registered if known else {}
         cells = {field: one for field, one in machine.fields.items() if one is not None}
         given = {**machine.fields, **flags, **cells}

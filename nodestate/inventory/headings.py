@@ -54,8 +54,12 @@ _AS_EXPORTED: Final = re.compile(rf"({TTL}|NodeClass|NodePool)\Z|(Meta|Attribute
 _SECRET: Final = re.compile(
     r"pass_?(w|phrase|code)|pwd|pswd|secret(?!ar)|token|credential|community"
     r"|(api|access|auth|priv|private|ssh|licen[sc]e|product|recovery|shared|encryption)_?key"
-    r"|((?<!by)pass|pw|(^|_)(psk|pin|key|creds?))\d*($|_)"
-    r"|kennwort|senha|contrasena|mot_de_passe|wachtwoord|пароль|密码|パスワード"
+    r"|((?<!by)pass|pw|(^|_)(psk|pin|key|creds?|t?otp|claves?|mdp))\d*($|_)"
+    # Network gear: the password of privileged mode, and SNMP's strings.
+    r"|^(meta_)?enable$|snmp\w{0,9}(r[ow]|read|write|string|auth|priv)$|^r[ow]_string"
+    r"|kennwort|zugangsdaten|senha|contrasen|mot_?de_?passe|wachtwoord|parola|has[lł]o|heslo"
+    r"|jelszo|salasana|losenord|adgangskode|passord|sifre"
+    r"|парол|密[码碼]|口令|パスワード|비밀번호"
 )
 
 

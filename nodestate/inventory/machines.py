@@ -52,6 +52,10 @@ class MachineList(msgspec.Struct, kw_only=True):
     is_one_word: bool = False
     """The file has only one word, so it may be the error of a failed download, such as
     `Unauthorized`."""
+    is_unended: bool = False
+    """The file's last line has no line end, so the file may be cut off."""
+    will_prune: bool = False
+    """The list is read for `-prune`, so a row that lacks cells is a bad row."""
 
     def warn(self, text: str) -> None:
         self.remarks.append(f"Warning: {text}")

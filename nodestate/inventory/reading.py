@@ -29,20 +29,19 @@ from nodestate.inventory.machines import (
     MachineList,
 )
 from nodestate.inventory.sheets import (
+    LINE_ENDS,
     SEPARATORS,
     SPACES,
-    WINDOWS,
     Row,
     all_rows_of,
     check_size,
-    decoded,
     lines_of,
     rows_of,
 )
 from nodestate.inventory.tables import read_guessed, read_table
 from nodestate.model.decoding import value_at
 from nodestate.model.text import quoted
-from nodestate.texts import parse_json
+from nodestate.texts import parse_json, text_of
 
 _ZIP: Final = b"PK\x03\x04"
 _OLD_OFFICE: Final = b"\xd0\xcf\x11\xe0"
@@ -54,7 +53,9 @@ _HOSTS_LINE: Final = re.compile(r"(\d+(\.\d+){3}|::1)(\t+[a-z0-9.-]+)*\t* +[a-z]
 """Matches a line of a hosts file, which may mix tabs and spaces between address and names."""
 
 
-def read_machines(content: bytes, chosen: Chosen, sheet: str = "") -> MachineList:
+def read_machines(
+    content: bytes, chosen: Chosen, sheet: str = "", *, will_prune: bool = False
+) -> MachineList:
     """Return the machines of a file, and remarks. `sheet` names the sheet to read in a workbook.
 
     Raises `TextError` if the file is ambiguous, over a limit, or not a list of machines.
@@ -65,7 +66,7 @@ def read_machines(content: bytes, chosen: Chosen, sheet: str = "") -> MachineLis
         raise TextError(
             "is an .xls workbook, or has a password: save it as .xlsx or CSV"
         )
-    told = MachineList()
+    told = MachineList(will_prune=will_prune)
     if content.startswith(_ZIP):
         read_table(_rows_of_workbook(content, chosen, sheet, told), chosen, told)
     elif sheet:
@@ -78,12 +79,11 @@ def read_machines(content: bytes, chosen: Chosen, sheet: str = "") -> MachineLis
 
 
 def _read_text(content: bytes, chosen: Chosen, told: MachineList) -> None:
-    text, encoding = decoded(content)
+    text = text_of(content, 'save it as UTF-8; in Excel, as "CSV UTF-8" or .xlsx')
     if not text.strip():
         raise TextError("is empty")
-    if encoding == WINDOWS:
-        told.remarks.append(f"The file is not UTF-8, and is read as {WINDOWS}")
     if not is_json(text):
+        told.is_unended = not text.endswith(LINE_ENDS)
         _read_lines(lines_of(text), chosen, told)
         return
     if chosen:

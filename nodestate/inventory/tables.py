@@ -28,6 +28,7 @@ from nodestate.inventory.headings import (
     find_header,
     is_host_ip,
     is_ip,
+    looks_secret,
     plain,
     positions,
 )
@@ -50,6 +51,7 @@ _FOREIGN_HEADINGS: Final = (
     "serveur",
 )
 _COMMENT: Final = re.compile(r"#(?!\d+( |$))")
+_URL_WITH_PASSWORD: Final = re.compile(r"://[^\s/:@]*+:[^\s/@]++@")
 _AMOUNT: Final = re.compile(r"\W*+(\d[\d\s.,']*+\D*)?")
 
 
@@ -229,7 +231,7 @@ def read_guessed(rows: Sequence[Row], guess: Guess, told: MachineList) -> None:
 
 
 def _without_comments(rows: Sequence[Row]) -> list[Row]:
-    return [row for row in map(Row.without_comment, rows) if row.filled or row.error]
+    return [row for row in map(Row.without_comment, rows) if row.filled]
 
 
 class _Table:
@@ -258,21 +260,18 @@ class _Table:
         self._untitled = [
             n for n, one in enumerate(self._headings) if not one and n not in used
         ]
+        titled = {n for n, one in enumerate(self._headings) if one}
+        self._full_width = max(used | titled) + 1
+        self._has_secrets = any(looks_secret(self._headings[n]) for n in titled - used)
         self._lines_by_warning: defaultdict[str, list[str]] = defaultdict(list)
 
     def read(self, rows: Sequence[Row]) -> None:
         check_size(0, 0, len(rows) * len(self._headings))
         self._tell_columns()
         for row in rows:
-            if machine := self._machine(row):
+            is_unended = self._told.is_unended and row is rows[-1]
+            if machine := self._machine(row, is_unended=is_unended):
                 self._add(row, machine)
-            if row.swallowed:
-                self._warn(
-                    row,
-                    "a quoted cell takes in lines that look like rows; if they are machines, "
-                    "remove the stray quotes",
-                )
-                self._told.left_out.update(row.swallowed.column(self._name.position))
         for warning, lines in self._lines_by_warning.items():
             noun = "line" if len(lines) == 1 else "lines"
             self._told.warn(f"{noun} {some_of(lines)}: {warning}")
@@ -311,11 +310,11 @@ class _Table:
     def _warn(self, row: Row, text: str) -> None:
         self._lines_by_warning[text].append(str(row.line))
 
-    def _machine(self, row: Row) -> Machine | None:
+    def _machine(self, row: Row, *, is_unended: bool) -> Machine | None:
         """Return the row's machine, or `None` for a row that is clearly something else."""
         place = f"line {row.line}"
-        if row.error:
-            return Machine(place=place, name="", error=row.error)
+        if error := row.error or self._why_swallowing(row):
+            return Machine(place=place, name="", error=error)
         cells = row.cells + [""] * (len(self._headings) - len(row.cells))
         # The checks below look at the cell as typed, and not at its value, so that a leading
         # apostrophe exempts a name from them.
@@ -339,6 +338,8 @@ class _Table:
             return Machine(
                 place=place, name="", error="it does not fit the guessed columns"
             )
+        if error := self._why_too_short(row, is_unended=is_unended):
+            return Machine(place=place, name="", error=error)
 
         has_more = len(self._columns.keys() - {ADDRESS}) > 1
         if len(filled) == 1 and (has_more or (self._is_guess and not is_ip(typed))):
@@ -351,20 +352,57 @@ class _Table:
                 self._warn(
                     row, f"column {position + 1} has no heading, and is left out"
                 )
-        fields = {
-            field: from_cell(cells[column.position], field)
-            for field, column in self._columns.items()
-        }
-        if self._address:
-            fields[ADDRESS] = self._address_in(row, cells[self._address.position])
+        fields = self._fields(row, cells if row.is_whole else row.cells)
+        return Machine(place=place, name=fields[NAME] or "", fields=fields)
+
+    def _fields(self, row: Row, cells: list[str]) -> dict[str, str | None]:
+        """Return the fields that the cells give. A field without a cell stays as it is."""
+        fields = {}
         for field, column in self._columns.items():
-            if ERROR_VALUE.fullmatch(trimmed(cells[column.position])):
+            if column.position >= len(cells):
+                continue
+            cell = cells[column.position]
+            if ERROR_VALUE.fullmatch(trimmed(cell)):
                 self._warn(
                     row,
                     f"an error value such as #REF! is left out, and {field} stays as it is",
                 )
-                del fields[field]
-        return Machine(place=place, name=fields[NAME] or "", fields=fields)
+            elif field == ADDRESS:
+                fields[field] = self._address_in(row, cell)
+            elif field not in {NAME, column.heading} and _URL_WITH_PASSWORD.search(
+                cell
+            ):
+                self._warn(
+                    row,
+                    f"a URL with a password is left out, and {field} stays as it is",
+                )
+            else:
+                fields[field] = from_cell(cell, field)
+        return fields
+
+    def _why_swallowing(self, row: Row) -> str:
+        """Refuse a cell between two stray quotes, such as ditto marks, which are valid CSV."""
+        width = min(len(row.cells), self._full_width)
+        if row.inner_width < max(width, 2):
+            return ""
+        return (
+            "a quoted cell takes in lines that look like rows: remove the stray quotes; "
+            "if the lines are one note, save the list as .xlsx"
+        )
+
+    def _why_too_short(self, row: Row, *, is_unended: bool) -> str:
+        if row.is_whole or len(row.cells) >= self._full_width:
+            return ""
+        if is_unended or self._told.will_prune:
+            doubt = "the list may be cut off"
+        elif self._has_secrets:
+            doubt = "a secret may be in the wrong column"
+        else:
+            return ""
+        return (
+            f"it has {len(row.cells)} of {self._full_width} cells, so {doubt}: "
+            "give it a separator for each column"
+        )
 
     def _fits_guess(self, row: Row) -> bool:
         """Say whether a row fits the guessed columns.
@@ -442,7 +480,7 @@ class _Table:
     def _address_in(self, row: Row, cell: str) -> str | None:
         """Return the address in a cell, or `None`. The address is validated later."""
         text = from_cell(cell, ADDRESS)
-        if text is None or ERROR_VALUE.fullmatch(trimmed(cell)):
+        if text is None:
             return None
         is_word = (
             not re.search(r"\d", text)

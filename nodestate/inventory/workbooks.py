@@ -162,24 +162,20 @@ class Workbook:
                 if text := self._text_of(cell, doubts, is_formula=is_formula):
                     texts[cell.column] = text
             cells = [texts.get(n, "") for n in range(1, max(texts, default=0) + 1)]
-            yield Row(line, cells, is_after_gap=line > last_line + 1)
+            yield Row(line, cells, is_after_gap=line > last_line + 1, is_whole=True)
             last_line = line
 
     def _text_of(self, cell: Any, doubts: "_Doubts", *, is_formula: bool) -> str:
         value = cell.value
         if is_formula and value is None and cell.data_type == "n":
             doubts.valueless.append(cell.coordinate)
-        elif (
-            is_formula
-            and self._was_never_calculated
-            and value is not False
-            and not value
+        elif is_formula and (
+            value is None
+            or (self._was_never_calculated and value is not False and not value)
         ):
             # Libraries that do not calculate a formula write 0 as its result.
             doubts.uncalculated.append(cell.coordinate)
             return _UNCALCULATED
-        elif is_formula and value is None:
-            doubts.uncalculated.append(cell.coordinate)
         number_format = cell.number_format or ""
         if not is_understood(value, number_format):
             doubts.unformatted.append(cell.coordinate)

@@ -27,7 +27,7 @@ from nodestate.config.settings import (
 from nodestate.errors import ConfigError, PeerRefusedError
 from nodestate.portable import readable_file
 from nodestate.secret import parse_cluster_keys
-from nodestate.texts import PIPE_READ_ONCE, SAVED_AS_UTF16, is_utf16
+from nodestate.texts import PIPE_READ_ONCE
 
 PEM_BYTES_MAX: Final = 1 << 20
 _NAMES_SHOWN: Final = 3
@@ -378,8 +378,8 @@ def _read_file(
         raise _complaint(settings, setting, f"is empty: {PIPE_READ_ONCE}")
     if len(content) > PEM_BYTES_MAX:
         raise _complaint(settings, setting, f"is larger than {PEM_BYTES_MAX} bytes")
-    if is_utf16(content):
-        raise _complaint(settings, setting, SAVED_AS_UTF16)
+    if b"\0" in content[:4]:  # OpenSSL would only say that it finds no PEM
+        raise _complaint(settings, setting, "is in UTF-16: save it as UTF-8")
     if is_secret and _is_readable_by_others(status):
         mode = stat.S_IMODE(status.st_mode)
         raise _complaint(

@@ -182,13 +182,7 @@ async def test_a_refusal_is_quoted_and_an_unknown_outcome_exits_with_3(
         scripted.on(f"/v1/{path}", refusal)
         ran = await run(line, typed='{"ID": "web"}')
         quoted = f"Unexpected response code: {refusal.status} ({refusal.body})"
-        told = f"{doing}: {quoted}\n"
-        if "-external" in line and refusal.status == 503:
-            # The command first reads the same path, and tries its write even if that fails.
-            told = (
-                f"Warning: cannot tell what this removes from a node: {quoted}\n{told}"
-            )
-        assert (ran.code, ran.out, ran.err) == (failed, "", told)
+        assert (ran.code, ran.out, ran.err) == (failed, "", f"{doing}: {quoted}\n")
 
     scripted.on(f"/v1/{path}", lost)
     ran = await run(line, typed='{"ID": "web"}')

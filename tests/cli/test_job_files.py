@@ -105,7 +105,6 @@ async def test_hcl_file_and_path_functions_are_evaluated(
 @pytest.mark.parametrize(
     ("content", "flags", "said"),
     [
-        (WEB.encode("utf-16"), "", "x.hcl: is in UTF-16: save it as UTF-8"),
         (b'job "\xe9" {}', "", "x.hcl: line 1, column 6: is not UTF-8"),
         (b'jbo "a" {}', "", 'x.hcl:1,1-8: Unsupported block type; Blocks of type "jbo"'),
         (b'job "a" { type = file("none") }', "", "/none: No such file or directory"),

@@ -414,11 +414,10 @@ async def test_a_json_job_file_may_be_bare_or_wrapped_in_a_job_key(
         ('{"Job": 1}', "a job is a JSON object, alone or as the key Job of one"),
         ("{}", "the job has no ID"),
         ('{"Job": {"ID": 7}}', "the job has no ID"),
-        ("{", "line 1, column 2: found the end, expected a key in double quotes"),
+        ("{", "is not valid JSON: input data was truncated"),
         (
             '// the shop\n{"ID": "web"}',
-            "line 1, column 1: found a comment, which JSON does not have, "
-            "expected a JSON value",
+            "is not valid JSON: invalid character near line 1, column 1",
         ),
     ],
 )

@@ -162,19 +162,47 @@ async def test_an_import_keeps_node_fields_that_no_column_or_flag_sets(api, run)
     assert ran.err.endswith('Warning: removed from "a": Meta.rack "r0"\n')
 
 
-async def test_registering_an_external_node_again_warns_of_removed_fields(run):
+async def test_flags_change_only_their_fields_but_json_replaces_the_node(api, run):
     line = "node register -external -name a"
-    await run(
-        f"{line} -node-address a -ttl 5m -datacenter fra -meta os=bsd -meta password=x"
-    )
+    await run(f"{line} -node-address a -datacenter fra -meta os=bsd -meta password=x")
     await run("node meta apply -node-id a owner=ada")
 
-    ran = await run(f"{line} -meta rack=r1")
+    changed = await run(f"{line} -ttl 5m -meta rack=r1")
+    replaced = await run(IMPORT, typed='{"Name": "a"}')
 
-    assert ran.err == (
+    assert (changed.code, changed.err) == (0, "")
+    assert replaced.err == (
         'Warning: removed from "a": Address "a", Datacenter "fra", TTL "5m0s", '
-        'Meta.os "bsd", Meta.password <hidden>\n'
+        'Meta.os "bsd", Meta.password <hidden>, Meta.rack "r1"\n'
     )
+
+
+async def test_flags_give_a_ttl_without_an_address_and_rename_a_node_by_its_id(
+    api, run
+):
+    await run("node register -external -name a -ttl 5m")
+    await api.register(Name="agent")
+    line = "node register -external -name b -id"
+
+    refused = await run(line, nodes(api)["agent"].id)
+    await run(line, nodes(api)["a"].id)
+
+    assert (refused.code, "is not external" in refused.err) == (1, True)
+    assert (nodes(api).keys(), nodes(api)["b"].ttl) == ({"agent", "b"}, 300e9)
+
+
+@pytest.mark.parametrize(
+    "first", ["Name,IP,Rack\nweb1,::1,r1\nweb2,::22,r1\n", "web1\nweb2\n"]
+)
+async def test_a_list_that_is_cut_off_within_a_line_purges_nothing(api, run, first):
+    await run(
+        IMPORT, typed=f"{first}web3,::3,r1\n" if "," in first else f"{first}web3\n"
+    )
+
+    for end in range(first.index("web2") + 1, len(first)):
+        ran = await run(f"{IMPORT} -yes -prune External==true", typed=first[:end])
+
+        assert (ran.code, [*nodes(api)]) == (1, ["web1", "web2", "web3"]), first[:end]
 
 
 async def test_registering_an_ordinary_node_again_warns_of_removed_fields(run):
@@ -219,23 +247,30 @@ async def test_a_bad_row_lets_the_other_rows_register_but_cancels_prune(api, run
     )
 
 
-@pytest.mark.parametrize(
-    "text",
-    [
-        "Name,Address\na,first\nb,\na,last",
-        '[{"Name": "a", "Address": "first"}, {"Name": "b"}, {"Name": "a", "Address": "last"}]',
-    ],
-)
-async def test_of_two_rows_with_one_name_only_the_last_is_written(
-    api, run, text, monkeypatch
-):
-    monkeypatch.setattr("nodestate.cli.inventory.register_requests._BATCH_NODES", 1)
+REPEATING = [
+    "Name,Address\na,first\nb,\na,{}\n",
+    '[{"Name": "a", "Address": "first"}, {"Name": "b"}, {"Name": "a", "Address": "{}"}]',
+]
 
-    ran = await run(IMPORT, typed=text)
 
-    node = nodes(api)["a"]
-    assert (ran.code, node.address, node.modify_index) == (0, "last", node.create_index)
-    assert ran.err.count("Warning") == ran.err.count('Warning: "a" is in ') == 1
+@pytest.mark.parametrize("text", REPEATING)
+@pytest.mark.parametrize("second", ["last", "192.0.2.256"])
+async def test_different_rows_with_one_name_are_bad_rows(api, run, text, second):
+    await run(IMPORT, typed="old")
+
+    ran = await run(
+        f"{IMPORT} -yes -prune External==true", typed=text.replace("{}", second)
+    )
+
+    assert (ran.code, [*nodes(api)]) == (1, ["old", "b"])
+    assert ran.err.count("this name has different values in") == 2
+
+
+@pytest.mark.parametrize("text", REPEATING)
+async def test_equal_rows_are_one_machine(api, run, text):
+    ran = await run(IMPORT, typed=text.replace("{}", "first"))
+
+    assert (ran.code, "Warning" in ran.err, [*nodes(api)]) == (0, False, ["a", "b"])
     assert len(outcomes(ran)) == (3 if text[0] == "[" else 2)
 
 
@@ -429,11 +464,11 @@ async def test_the_status_flag_leaves_known_nodes_alone(api, run):
     [
         ("Unauthorized", "", 1, "a b c"),
         ("undefined\r\nundefined\r\n", "-column address=1", 1, "a b c"),
-        ("kiln", "-column name=1", 0, "c kiln"),
-        ("Name\nkiln", "", 0, "c kiln"),
-        ("kiln\nloom", "", 0, "c kiln loom"),
-        ("kiln,192.0.2.7\nloom,192.0.2.8", "", 1, "a b c kiln loom"),
-        ("kiln,192.0.2.7\nloom,192.0.2.8", "-column name=1", 0, "c kiln loom"),
+        ("kiln\n", "-column name=1", 0, "c kiln"),
+        ("Name\nkiln\n", "", 0, "c kiln"),
+        ("kiln\nloom\n", "", 0, "c kiln loom"),
+        ("kiln,192.0.2.7\nloom,192.0.2.8\n", "", 1, "a b c kiln loom"),
+        ("kiln,192.0.2.7\nloom,192.0.2.8\n", "-column name=1", 0, "c kiln loom"),
     ],
 )
 async def test_prune_purges_nothing_for_a_one_word_list_or_guessed_columns(
@@ -501,7 +536,7 @@ async def test_an_import_waits_after_a_429_but_not_for_ever(
     async with running_api(requests_per_second_max=1) as api:
         run = partial(run_at, f"http://127.0.0.1:{api.port}")
         await run(IMPORT, typed=SHEET)
-        ran = await run(f"{IMPORT} -yes", PRUNE, typed="d\ne")
+        ran = await run(f"{IMPORT} -yes", PRUNE, typed="d\ne\n")
 
         assert (ran.code, sorted(nodes(api))) == (code, names)
 

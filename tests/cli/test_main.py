@@ -342,7 +342,7 @@ def test_a_closed_stdout_fails_only_a_command_that_writes_to_it(monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["stdout", "stderr"])  # JSON logs go to stderr
-def test_an_ascii_stream_gets_other_characters_as_json_escapes(monkeypatch, name):
+def test_a_pipe_gets_utf_8_whatever_the_locale(monkeypatch, name):
     written = io.BytesIO()
     stream = io.TextIOWrapper(written, encoding="ascii", errors="backslashreplace")
     monkeypatch.setattr(sys, name, stream)
@@ -352,6 +352,7 @@ def test_an_ascii_stream_gets_other_characters_as_json_escapes(monkeypatch, name
     stream.flush()
 
     assert msgspec.json.decode(written.getvalue()) == "é…😀"
+    assert "é".encode() in written.getvalue()
 
 
 @pytest.mark.parametrize(

@@ -110,7 +110,7 @@ def test_a_pool_is_parsed_from_hcl_or_json(text, expected):
         ('{"Name": 1}', "Expected `str`"),
         ('{"SchedulerConfiguration": {"a": 1}}', "'SchedulerConfiguration' is not"),
         ("node_pool {", "Failed to parse"),
-        ('{"Name": "a"\n "Meta": {}}', "line 2, column 2: found"),
+        ('{"Name": "a"\n "Meta": {}}', "near line 2, column 2"),
     ],
 )
 def test_an_invalid_pool_file_is_refused_with_the_reason(text, reason):

@@ -339,7 +339,7 @@ async def test_register_with_json_prints_the_response_and_the_generated_secret(
 @pytest.mark.parametrize(
     ("content", "text"),
     [
-        ("{", "line 1, column 2: found the end"),
+        ("{", "is not valid JSON: input data was truncated"),
         ("[]", "expected the object of a node, or a list of them"),
         ("[1]", "expected the object of a node, or a list of them"),
         ('"x"', "expected the object of a node, or a list of them"),

@@ -246,7 +246,7 @@ def test_a_file_in_another_encoding_is_refused(tmp_path):
     path.write_bytes(b'name = "\xe9"')
 
     assert complaint(path) == (
-        f"{path}: line 1, column 9: is not UTF-8: save it as that"
+        f"{path}: line 1, column 9: is not UTF-8: save it as UTF-8"
     )
 
 

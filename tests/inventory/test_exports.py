@@ -19,7 +19,7 @@ from nodestate.inventory.reading import read_machines
 
 DATA = Path(__file__).parents[2] / ".data"
 PIECES = [
-    *"'\",;|=+-@#*(:. \t\r\n\0\ufeff\xa0aAé\u03080",
+    *"'\",;|=+-@#*(:. \t\r\n\ufeff\xa0aAé\u03080",
     *(
         "Name",
         "Address",
@@ -34,7 +34,10 @@ PIECES = [
     ),
     *("password", "192.0.2.1", "{{ x }}", "[web]", "'="),
 ]
-texts = st.lists(st.sampled_from(PIECES), max_size=3).map("".join) | st.text(max_size=4)
+letters = st.characters(codec="utf-8", min_codepoint=1)  # a file with a zero is refused
+texts = st.lists(st.sampled_from(PIECES), max_size=3).map("".join) | st.text(
+    letters, max_size=4
+)
 names = texts.map(lambda one: "".join(filter(str.isprintable, one)).strip() or "a")
 entries = st.fixed_dictionaries(
     {

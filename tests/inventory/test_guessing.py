@@ -215,7 +215,7 @@ def test_a_hosts_file_with_mostly_invalid_addresses_is_read_with_an_error_per_ba
 
 @pytest.mark.parametrize("comment", ["# Name, IP", "#IPv4 hosts, old", "# ip hostname"])
 def test_a_comment_above_a_hosts_file_fragment_is_not_a_heading_row(comment):
-    text = table(comment, "{ip} {name}")
+    text = table(comment, "{ip} {name}") + "\n"
 
     with pytest.raises(TextError, match=BY_NUMBER):
         read(text)
@@ -417,7 +417,7 @@ def test_a_machine_row_with_an_extra_vm_cell_is_not_taken_for_headings():
     ],
 )
 def test_a_heading_row_that_resembles_a_machine_is_not_imported(top, flags):
-    assert [*addresses(read(table(top, "{name},{ip}"), flags))] == [*BOTH]
+    assert [*addresses(read(table(top, "{name},{ip}") + "\n", flags))] == [*BOTH]
 
 
 @pytest.mark.parametrize(

@@ -48,16 +48,13 @@ VARIANTS = {
         f"line end {one!r}": SHEET.replace("\n", one)
         for one in ("\r\n", "\r", ",\n", "\n\n")
     },
-    **{
-        one: SHEET.encode(one)
-        for one in ("utf-8-sig", "utf-16", "utf-16-be", "utf-32", "cp1252")
-    },
+    **{one: SHEET.encode(one) for one in ("utf-8-sig", "utf-16")},
     "title": f"Our machines; all of them\nName:,Ada\n,,\n{SHEET}",
     "title that is a heading": f"Servers,,\n{SHEET}",
     "Excel's hint": "sep=;\n" + SHEET.replace(",", ";"),
     "capitals": SHEET.replace("Name,IP Address,Rack", "NAME,ip_address, RACK "),
-    "quotes": SHEET.replace("web1,", '"web1" , ').replace("r1", '"r1"'),
-    "short row": SHEET.rstrip(",\n"),
+    "quotes": SHEET.replace("web1,", '"web1", ').replace("r1", '"r1"'),
+    "no last line end": SHEET.rstrip("\n"),
     "empty first column": "".join(f",{line}\n" for line in SHEET.splitlines()),
     "totals": f"{SHEET}Total,2,\n(2 rows)\n",
     "comments": f"#{SHEET}#old,192.0.2.9,r1\n",
@@ -189,15 +186,20 @@ def test_remarks_list_the_columns_used_and_the_rows_and_columns_skipped():
 
 def test_only_columns_of_secrets_are_left_out():
     secret = "passwd,iLO PW,apiKey,SNMP Community,ansible_ssh_pass,Contraseña,sshPass,dbpass,ILOPW"
-    other = "Bypass,Ping,Keyboard,Meta.Token"
+    secret += ",enable,Clave,snmp_ro,SNMP RW,SNMPv3 Auth,Hasło,mdp"
+    other = "Bypass,Ping,Keyboard,Enabled,Enclave,SNMP Version,Meta.Token"
+    headings = f"Name,{secret},{other}"
 
-    (machine,) = read(f"Name,{secret},{other}\na").machines
+    (machine,) = read(f"{headings}\na" + "," * headings.count(",")).machines
 
     assert [*machine.fields] == [
         "Name",
         "Meta.bypass",
         "Meta.ping",
         "Meta.keyboard",
+        "Meta.enabled",
+        "Meta.enclave",
+        "Meta.snmp_version",
         "Meta.Token",
     ]
 
@@ -226,10 +228,6 @@ def test_a_heading_becomes_a_key_that_filters_and_node_meta_can_name(heading, ke
         ("b,192.0.2.2,x,y", "more cells"),
         ("b;192.0.2.2;x", "like a note"),
         ("Source: our wiki,,", "like a note"),
-        ('b,192.0.2.2,"19" rack"', "not valid CSV"),
-        ('b,192.0.2.2,"old', "none closes it"),
-        ('"b,192.0.2.2,x', "none closes it"),
-        pytest.param("b,," + "x" * 200_000, "field limit", id="long cell"),
     ],
 )
 def test_a_bad_row_is_reported_with_its_line_and_the_other_rows_are_read(row, why):
@@ -266,13 +264,16 @@ REFUSED = [
     ("a,192.0.2.1\nName,IP\nb,192.0.2.2", "above the headings"),
     ("Name,IP\na,192.0.2.1\nIP,Name\n192.0.2.2,b", "line 3: has other headings"),
     ("Name,a,b\nIP,192.0.2.1,192.0.2.2", "a column for each machine"),
-    ('Name,Note\na,"cut\nshort', "line 2: a quote"),
-    ('Name, Note, OS\na, "two\nlines" , x', "line 2: a quote"),
+    ('Name,Note\na,"cut\nshort', "line 2: is not valid CSV"),
+    ('Name,Note\na, "old\nb,x\n', "line 2: is not valid CSV"),
+    ('Name;Note\na;x\nb;"19" rack"\n', "line 3: is not valid CSV"),
+    ('Name,Note\n"a" ,x\n', "line 2: is not valid CSV"),
+    pytest.param("Name,Note\na," + "x" * 200_000, "field limit", id="long cell"),
     ("[web]\na\nb\nc", "INI or YAML"),
     ("a\nb\nc ansible_host=192.0.2.1", "INI or YAML"),
     ("all:\n  hosts:\n    a:\n", "INI or YAML"),
     ("- targets:\n  - a:9100\n", "INI or YAML"),
-    ('[\n{"Name": "a"},\n', "expected a JSON value"),
+    ('[\n{"Name": "a"},\n', "is not valid JSON"),
     ("{\na\nb\n", "line 2"),
     ("null\n", "expected the object of a node"),
     ('{"all": {"children": {"web": {}}}}', "no list of names"),
@@ -283,8 +284,9 @@ REFUSED = [
         "has no machines",
     ),
     ("\ufeff \n", "is empty"),
-    ("Name\n шлюз".encode("cp1251"), "line 2: is not UTF-8"),
-    ("Name\nü\n".encode() + b"\xfc", "line 3: is not UTF-8"),
+    ("Name\nŁódź".encode("cp1250"), 'line 2, column 1: is not UTF-8: .*"CSV UTF-8"'),
+    (SHEET.encode("cp1252"), "line 3, column 2: is not UTF-8"),
+    ("Name\na\n".encode("utf-16-le"), "zero byte"),
     (b"\xd0\xcf\x11\xe0", "save it as .xlsx"),
 ]
 
@@ -374,32 +376,59 @@ def test_a_cell_with_other_words_is_not_cut_to_its_first_address():
     assert addresses("Name,IP\na,192.0.2.1 old\n") == {"a": "192.0.2.1 old"}
 
 
-@pytest.mark.parametrize("rest", ["", "b,,x\n", 'b,, "x, y"\n'])
-def test_a_stray_quote_behind_a_space_is_text(rest):
-    machines = read(f'Name,IP,Note\na,192.0.2.3, "old banner\n{rest}').machines
+def test_a_quote_inside_a_cell_is_text():
+    (machine,) = read('Name,Note\na,19" rack\n').machines
 
-    assert machines[0].fields["Meta.note"] == '"old banner'
-    assert [one.name for one in machines] == ["a", *rest[:1]]
+    assert machine.fields["Meta.note"] == '19" rack'
 
 
 @pytest.mark.parametrize("separator", ",;\t")
-@pytest.mark.parametrize(("opening", "closing"), [('"old, slow', '19"'), ('"', '"')])
-def test_rows_swallowed_by_two_stray_quotes_are_warned_of_and_not_pruned(
-    opening, closing, separator
-):
-    text = f"Name,IP,Note\na,,{opening}\nb,192.0.2.2\nc,,{closing}\nd,,x"
+@pytest.mark.parametrize(
+    "rows",
+    [
+        'a,,"old, slow\nb,192.0.2.2\nc,,19"',
+        'a,,"\nb,192.0.2.2\nc,,"',
+        'a,",x\nb,",y',
+        'a,,"x\nb,",',
+        '"a,,\nb,,19"',
+    ],
+)
+def test_rows_between_two_stray_quotes_are_a_bad_row(rows, separator):
+    bad, last = read(f"Name,IP,Note\n{rows}\nd,,x".replace(",", separator)).machines
 
-    listed = read(text.replace(",", separator))
-
-    assert [one.name for one in listed.machines] == ["a", "d"]
-    assert "line 2: a quoted cell takes in lines" in listed.remarks[-1]
-    assert listed.left_out == {"a", "b", "c"}
+    assert (bad.place, "stray quotes" in bad.error, last.name) == ("line 2", True, "d")
 
 
-def test_rows_swallowed_by_a_ditto_mark_are_not_pruned():
-    listed = read('Site,Name\nfra,a\n",b\n\n",c')
+@pytest.mark.parametrize(
+    ("text", "will_prune", "why"),
+    [
+        ("Name,IP,Rack\na,::1,r1\nwe", False, "may be cut off"),
+        ("Name,IP,Password\na,::1,x\nb,192.0.2.1", False, "may be cut off"),
+        ("Name,IP,Rack\na,::1,r1\nwe\n", True, "may be cut off"),
+        ("Name,User,Password\na,ops,x\nb,hunter2\n", False, "a secret may be"),
+    ],
+)
+def test_a_doubtful_short_row_is_a_bad_row(text, will_prune, why):
+    good, bad = read_machines(text.encode(), {}, will_prune=will_prune).machines
 
-    assert listed.left_out == {"b", "c"}
+    assert (good.error, why in bad.error) == ("", True)
+
+
+def test_a_missing_cell_gives_no_field_and_an_empty_cell_clears_it():
+    listed = read("Name,IP,Rack,\na\nb,\nc,,")
+
+    assert [one.fields for one in listed.machines] == [
+        {"Name": "a"},
+        {"Name": "b", "Address": None},
+        {"Name": "c", "Address": None, "Meta.rack": None},
+    ]
+
+
+def test_a_url_with_a_password_is_left_out():
+    listed = read("Name,BMC,Wiki\na,ipmi://ops:hunter2@bmc,http://ada@wiki:80/a@b")
+
+    assert [*listed.machines[0].fields] == ["Name", "Meta.wiki"]
+    assert "line 2: a URL with a password is left out" in listed.remarks[-1]
 
 
 @pytest.mark.slow
@@ -420,11 +449,6 @@ def test_a_note_of_several_lines_gets_no_warning():
     listed = read('Name,Note,IP\na,"old\nand slow",192.0.2.1')
 
     assert (listed.remarks[1:], listed.left_out) == ([], set())
-
-
-def test_many_stray_quotes_are_refused():
-    with pytest.raises(TextError, match="STRAY_QUOTES_MAX"):
-        read("Name,Note\n" + 200 * 'a","b\n')
 
 
 @pytest.mark.parametrize("value", ["#REF!", "#N/A", "#DIV/0!", "#NAME?"])

@@ -238,12 +238,12 @@ def test_merged_cells_count_once_towards_the_cell_limit(monkeypatch):
 
 
 @pytest.mark.parametrize("result", ["", "<v/>"])
-def test_a_text_formula_gets_a_warning_only_without_a_result(result):
-    book = workbook(ours=[["Name", "Rack"], ["a", 12345], [None, 12345]])
+def test_a_text_formula_clears_its_field_only_with_an_empty_result(result):
+    book = workbook(ours=[["Name", "Rack"], ["a", 12345]])
     formula = 't="n"><v>12345</v>', f't="str"><f>C1</f>{result}'
 
     listed = read_machines(edited(book, formula, ('fullCalcOnLoad="1"', "")), {})
 
     (machine,) = listed.machines
-    assert machine.fields["Meta.rack"] is None
+    assert machine.fields.get("Meta.rack", "stays") == (None if result else "stays")
     assert ("the formula in B2" in listed.remarks[0]) == (not result)

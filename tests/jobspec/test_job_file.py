@@ -116,7 +116,8 @@ def test_an_error_in_a_task_block_is_explained(body, said):
     [
         ("", "Missing job block"),
         ('job "a" {}\njob "b" {}', "Duplicate job block"),
-        ('job "a" {}'.encode("utf-16-le").decode(), "is in UTF-16: save it as UTF-8"),
+        ("a = <<EOT \nb\nEOT\n", "1,5-6: Invalid heredoc; A heredoc opens with"),
+        ("a = [<<-EOT # note\nb\nEOT\n]", "Nothing may follow the word on its line"),
         ('job "\udcff" {}', "1,6-7: Invalid encoding"),
         ('job "a" {\ngroup "g" {\nscaling {}\n}\n}', 'The argument "max" is required'),
         ('locals {\na = local.b\nb = local.a\n}\njob "a" {}', "Cycle in locals"),

@@ -33,9 +33,13 @@ async def heartbeat_external(
     names = [one for one in arguments if one != STANDARD_INPUT]
     if STANDARD_INPUT in arguments:
         content = session.read_bytes(STANDARD_INPUT, NAMES_BYTES_MAX + 1)
-        if content.strip():  # a prober may have found no machine
-            text = decode_text(content, "standard input", bytes_max=NAMES_BYTES_MAX)
-            names += filter(None, map(str.strip, text.split("\n")))
+        text = decode_text(
+            content,
+            "standard input",
+            bytes_max=NAMES_BYTES_MAX,
+            may_be_empty=True,  # a prober may have found no machine
+        )
+        names += filter(None, map(str.strip, text.splitlines()))
 
     answers = []
     for start in range(0, len(names), NODES_PER_REQUEST_MAX):

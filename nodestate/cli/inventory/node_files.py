@@ -30,6 +30,7 @@ from nodestate.model.decoding import value_at, with_keys
 from nodestate.texts import decode_text
 
 _READING = "Error reading nodes"
+_FLAGS = "the flags"
 
 
 def given_machines(session: Session) -> MachineList:
@@ -45,13 +46,10 @@ def given_machines(session: Session) -> MachineList:
         return _external_machines(session)
     if args.node_address or args.ttl or args.cas is not None:
         raise session.refuse("-node-address, -ttl and -cas need -external")
-    if args.file is None:
-        return _only(_node_from_flags(session))
-    return _read_json(session)
-
-
-def _only(node: dict[str, Any]) -> MachineList:
-    machine = Machine(place="the flags", name=name_of(node), whole=node)
+    if args.file is not None:
+        return _read_json(session)
+    node = _node_from_flags(session)
+    machine = Machine(place=_FLAGS, name=name_of(node), whole=node)
     return MachineList(machines=[machine], is_single=True)
 
 
@@ -89,15 +87,17 @@ def _external_machines(session: Session) -> MachineList:
         )
     if args.file is None and not args.name:
         raise session.refuse("-external needs -name or -file")
-    given = _only({})
-    if args.file is not None:
-        chosen = _chosen_columns(session)
-        content, source = _read_file(session)
-        session.console.progress("Reading the list …")
-        try:
-            given = read_machines(content, chosen, args.sheet or "")
-        except TextError as error:
-            raise CommandError(f"{_READING}: {source}: {error}") from None
+    if args.file is None:
+        return _machine_from_flags(session)
+    chosen = _chosen_columns(session)
+    content, source = _read_file(session)
+    session.console.progress("Reading the list …")
+    try:
+        given = read_machines(
+            content, chosen, args.sheet or "", will_prune=bool(args.prune)
+        )
+    except TextError as error:
+        raise CommandError(f"{_READING}: {source}: {error}") from None
     is_for_one = args.id or args.name or args.node_address or args.cas is not None
     if is_for_one and not given.is_single:
         raise session.refuse(
@@ -127,6 +127,16 @@ def _external_machines(session: Session) -> MachineList:
             )
         given.machines[position] = replace(machine, name=name_of(node), whole=node)
     return given
+
+
+def _machine_from_flags(session: Session) -> MachineList:
+    """Return the flags as one row, which changes only the fields that it has."""
+    args = session.args
+    # As a cell, the TTL also applies to a machine that nothing probes.
+    cells = {"ID": args.id, NAME: args.name, ADDRESS: args.node_address, TTL: args.ttl}
+    fields = {field: one for field, one in cells.items() if one}
+    machine = Machine(place=_FLAGS, name=args.name, fields=fields)
+    return MachineList(machines=[machine], is_single=True)
 
 
 def _chosen_columns(session: Session) -> Chosen:

@@ -8,6 +8,7 @@ from http import HTTPStatus
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from nodestate.cli.inventory.node_files import flag_fields
 from nodestate.cli.node.node_lists import node_entries
@@ -38,18 +39,16 @@ class RegisterPlan(msgspec.Struct, frozen=True, kw_only=True):
     """What `node register` will do: one change for each given machine, in the input's order."""
 
     changes: list[MachineChange]
-    replaced_by: dict[int, int]
-    """If an external node is listed more than once, only its last entry counts. This maps the
-    position in `changes` of each earlier entry to the position of the last."""
+    repeats: dict[int, int]
+    """Of equal entries for an external node, only the first is sent. This maps the position in
+    `changes` of each later entry to the position of the first."""
     warnings: list[str]
 
     @property
     def counting(self) -> list[MachineChange]:
-        """Return the changes that are valid, and that no later one replaces."""
+        """Return the changes that are valid, and that repeat no other."""
         numbered = enumerate(self.changes)
-        return [
-            one for n, one in numbered if n not in self.replaced_by and not one.error
-        ]
+        return [one for n, one in numbered if n not in self.repeats and not one.error]
 
     @property
     def has_bad_row(self) -> bool:
@@ -81,7 +80,11 @@ def is_external(node: dict[str, Any]) -> bool:
 
 
 def _id_of(machine: Machine) -> str:
-    return str(value_at(machine.whole or {}, "ID") or "").lower()
+    return str(value_at(machine.whole or machine.fields, "ID") or "").lower()
+
+
+def _values(change: MachineChange) -> dict[str, Any]:
+    return change.machine.whole or change.machine.fields
 
 
 async def make_plan(
@@ -97,35 +100,46 @@ async def make_plan(
     except ResponseError as error:
         if given.machines[0].whole is None or args.plan or args.prune:
             raise
-        # A node given in JSON or by flags is sent whole. So it can be registered without a read,
-        # even by a caller who may not read nodes.
+        # A node that is sent whole can be registered without a read, even by a caller who may not
+        # read nodes.
         if error.status != HTTPStatus.FORBIDDEN:
             warnings.append(f"cannot tell what this removes from a node: {error}")
         may_read = False
         known = []
         changes = _compare(session, given, known)
 
-    repeats: defaultdict[tuple[str, str], list[int]] = defaultdict(list)
-    for position, change in enumerate(changes):
-        if not change.error and is_external(change.body):
-            repeats[change.machine.name, _id_of(change.machine)].append(position)
-    replaced_by: dict[int, int] = {}
-    for (name, _), (*earlier, last) in repeats.items():
-        if earlier:
-            replaced_by |= dict.fromkeys(earlier, last)
-            places = some_of([changes[n].machine.place for n in earlier])
-            warnings.append(
-                f"{quoted(name)} is in {places}, and again in {changes[last].machine.place}: "
-                "the last counts"
-            )
-    names = [name for name, _ in repeats]
+    repeats = _settle_repeats(changes)
+    names = [x.machine.name for x in changes if not x.error and is_external(x.body)]
     known_names = [one.name for one in known if one.is_external]
     if given.is_single and names and names[0] not in known_names and may_read:
         known_names = await _names_in_any_case(client, names[0])
     warnings += names_in_other_case(names, known_names)
-    plan = RegisterPlan(changes=changes, replaced_by=replaced_by, warnings=warnings)
+    plan = RegisterPlan(changes=changes, repeats=repeats, warnings=warnings)
     plan.warnings.extend(_overridden_cells(plan.counting))
     return plan
+
+
+def _settle_repeats(changes: list[MachineChange]) -> dict[int, int]:
+    """Return `RegisterPlan.repeats`, and refuse, in place, the entries of one name that differ.
+
+    Such entries may be two machines, and nothing says which of them the node is.
+    """
+    by_name: defaultdict[tuple[str, str], list[int]] = defaultdict(list)
+    for position, change in enumerate(changes):
+        if change.machine.name and is_external(change.body):
+            by_name[change.machine.name, _id_of(change.machine)].append(position)
+    repeats: dict[int, int] = {}
+    for first, *later in by_name.values():
+        if all(_values(changes[n]) == _values(changes[first]) for n in later):
+            repeats |= dict.fromkeys(later, first)
+            continue
+        places = some_of([changes[n].machine.place for n in (first, *later)])
+        error = f"this name has different values in {places}: keep one, or rename the others"
+        for position in first, *later:
+            change = changes[position]
+            machine = replace(change.machine, error=error)
+            changes[position] = replace(change, machine=machine, error=error)
+    return repeats
 
 
 async def _known_nodes(

@@ -17,7 +17,7 @@ from nodestate.client import Client
 from nodestate.errors import NodestateError, OutcomeUnknownError, ResponseError
 from nodestate.inventory.changes import MachineChange, shown_value
 from nodestate.inventory.machines import NAME, TTL, Machine
-from nodestate.model.decoding import value_at
+from nodestate.model.decoding import value_at, with_keys
 from nodestate.model.encoding import encode_json
 from nodestate.model.text import format_duration, quoted
 from nodestate.wire.nodes import NodeRegistered, NodeWritten
@@ -55,25 +55,28 @@ class Registrations:
         self._plan = plan
         self._is_single = is_single
         self._results: dict[int, NodeRegistered] = {}
-        self._new_secrets = [
-            ""
-            if one.machine.whole is None
-            else _ensure_secret(session, one.body, secret_id)
-            for one in plan.changes
-        ]
+        self._bodies = [one.body for one in plan.changes]
+        self._new_secrets: dict[int, str] = {}
+        for position, change in enumerate(plan.changes):
+            if change.machine.whole is None or is_external(change.body):
+                continue
+            secret = secret_id or value_at(change.body, "SecretID")
+            if not secret:
+                secret = self._new_secrets[position] = session.ids.new_id()
+            self._bodies[position] = with_keys(change.body, {"SecretID": secret})
         has_given_ids = session.args.id or session.args.file or session.args.external
         # If an id or a secret was generated here, a second run would generate another, and so would
         # not repeat this write. Such a request gets an idempotency key, with which the client
         # reports a lost answer as an unknown outcome.
-        self._needs_key = any(self._new_secrets) or not has_given_ids
+        self._needs_key = bool(self._new_secrets) or not has_given_ids
 
     async def run(self) -> bool:
         """Register the nodes, and return whether none was refused."""
         unsent = []
         for position, change in enumerate(self._plan.changes):
-            if position in self._plan.replaced_by:
+            if position in self._plan.repeats:
                 continue
-            if result := _result_without_request(change):
+            if result := self._result_without_request(change):
                 self._results[position] = result
             else:
                 unsent.append(position)
@@ -94,9 +97,23 @@ class Registrations:
         )
         return not any(result.error for result in self._results.values())
 
+    def _result_without_request(self, change: MachineChange) -> NodeRegistered | None:
+        """Return the result for a row that is invalid or changes nothing; `None` to send it."""
+        if change.machine.whole is not None and not change.machine.error:
+            return None  # only the servers know which of its keys have no effect
+        if change.error:
+            return NodeRegistered(error=change.error)
+        if change.known and change.is_needless and self._session.args.cas is None:
+            return NodeRegistered(
+                id=change.known.id,
+                node_modify_index=change.known.modify_index,
+                heartbeat_ttl=ttl_ns_of(change.wanted.get(TTL, "")),
+            )
+        return None
+
     async def _send(self, positions: Sequence[int]) -> None:
         """Send nodes in one request, or in halves if a server or proxy finds it too large."""
-        nodes = [self._plan.changes[n].body for n in positions]
+        nodes = [self._bodies[n] for n in positions]
         # Check the size first: if a body is far too large, a server may hang up before its refusal
         # can be read.
         if len(nodes) == 1 or len(msgspec.json.encode(nodes)) < _BATCH_BYTES:
@@ -148,11 +165,11 @@ class Registrations:
             counting = position
             if change.machine.whole is not None:
                 # Scripts expect a result for each entry of their JSON, also for a repeated name.
-                counting = self._plan.replaced_by.get(position, position)
+                counting = self._plan.repeats.get(position, position)
             result = self._results.get(counting)
             if result is None:
                 continue
-            secret_id = self._new_secrets[position]
+            secret_id = self._new_secrets.get(position, "")
             if session.args.json:
                 answer = msgspec.json.decode(encode_json(result))
                 answers.append(
@@ -187,24 +204,6 @@ class Registrations:
                 )
 
 
-def _result_without_request(change: MachineChange) -> NodeRegistered | None:
-    """Return the result for a row that is invalid or changes nothing; `None` if it must be sent.
-
-    A node in JSON is always sent: only the servers know which of its keys have no effect.
-    """
-    if change.machine.whole is not None:
-        return None
-    if change.error:
-        return NodeRegistered(error=change.error)
-    if change.known and change.is_needless:
-        return NodeRegistered(
-            id=change.known.id,
-            node_modify_index=change.known.modify_index,
-            heartbeat_ttl=ttl_ns_of(change.wanted.get(TTL, "")),
-        )
-    return None
-
-
 def refusal_of(machine: Machine, why: str) -> str:
     node = f"Node {shown_value(NAME, machine.name)}" if machine.name else "Row"
     return f"{node} refused: {machine.place}: {why}"
@@ -219,20 +218,6 @@ def _warn_of_losses(session: Session, change: MachineChange) -> None:
     if removed:
         name = quoted(change.machine.name)
         session.console.error(f"Warning: removed from {name}: {', '.join(removed)}")
-
-
-def _ensure_secret(session: Session, node: dict[str, Any], secret_id: str) -> str:
-    """Set the node's secret; return it only if it was generated here."""
-    if is_external(node):
-        return ""
-    # A field may have only one spelling.
-    key = next((one for one in node if one.lower() == "secretid"), "SecretID")
-    if secret_id:
-        node[key] = secret_id
-    elif not node.get(key):
-        node[key] = session.ids.new_id()
-        return str(node[key])
-    return ""
 
 
 def _as_result(written: NodeWritten, node: dict[str, Any]) -> NodeRegistered:

@@ -25,7 +25,7 @@ from nodestate.cli.session import (
 from nodestate.cli.terminal import counted
 from nodestate.client import Client
 from nodestate.inventory.exports import Entry
-from nodestate.inventory.machines import NAME
+from nodestate.inventory.machines import NAME, MachineList
 from nodestate.model.text import format_duration, quoted
 
 SECRET_ID_VARIABLE = "NODESTATE_SECRET_ID"  # noqa: S105  a name
@@ -62,8 +62,8 @@ def _allow_for_rate_limits(session: Session) -> None:
         ),
         switch(
             "external",
-            "machines without an agent; flags or JSON replace the node of that name, "
-            "and a list changes only what it has columns for",
+            "machines without an agent; JSON replaces the node of that name, "
+            "and flags or a list change only the fields that they give",
         ),
         Flag("node-address", "<host>", "an external node's IP address or host name"),
         duration("ttl", "an external node is down after so long without a heartbeat"),
@@ -128,12 +128,8 @@ async def _register(session: Session, client: Client) -> int:
     for warning in plan.warnings:
         console.error(f"Warning: {warning}")
     unlisted = await find_unlisted(session, client, given, plan) if args.prune else []
-    if unlisted and given.is_one_word and args.yes and not args.plan:
-        raise CommandError(
-            "The list has only one word, so it may be a failed download, and -prune would purge "
-            f"{counted(len(unlisted), 'node')}: nothing was changed",
-            hint="if that word is your only machine, give -column name=1",
-        )
+    if unlisted and args.yes and not args.plan:
+        _check_list_is_whole(given, len(unlisted))
     is_pruning_held = bool(unlisted and given.confirming_flags)
     if is_pruning_held:
         console.error(f"Nothing is purged until you give {given.confirming_flags}")
@@ -156,6 +152,23 @@ async def _register(session: Session, client: Client) -> int:
     elif args.prune:
         console.error(NOT_PRUNED)
     return EXIT_OK if is_complete and not is_pruning_held else EXIT_FAILED
+
+
+def _check_list_is_whole(given: MachineList, purge_count: int) -> None:
+    """Refuse to purge, with nobody to see the plan, by a list that may be a failed download."""
+    if given.is_one_word:
+        doubt = "has only one word, so it may be a failed download"
+        hint = "if that word is your only machine, give -column name=1"
+    elif given.is_unended:
+        doubt = "has no line end after its last line, so it may be cut off"
+        hint = "if the list is whole, add the line end"
+    else:
+        return
+    raise CommandError(
+        f"The list {doubt}, and -prune would purge {counted(purge_count, 'node')}: "
+        "nothing was changed",
+        hint=hint,
+    )
 
 
 def _check_plan_flags(session: Session) -> None:

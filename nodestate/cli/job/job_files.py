@@ -18,7 +18,7 @@ from nodestate.hcl.syntax import Source
 from nodestate.hcl.values import Budget, UnsuitableError, Value, as_string, set_of
 from nodestate.hcl.variables import Inputs
 from nodestate.jobspec.job_file import read_job_file
-from nodestate.texts import FILE_BYTES_MAX, SAVED_AS_UTF16, is_utf16, read_text
+from nodestate.texts import FILE_BYTES_MAX, read_text
 from nodestate.wire.work import SubmissionSent
 
 VARIABLE_PREFIX: Final = "NOMAD_VAR_"
@@ -88,8 +88,9 @@ def _file(path: Path) -> str:
     try:
         return content.decode()
     except UnicodeDecodeError as error:
-        reason = SAVED_AS_UTF16 if is_utf16(content) else "is not UTF-8"
-        raise UnsuitableError(f"{path} {reason}; filebase64 reads any bytes") from error
+        raise UnsuitableError(
+            f"{path} is not UTF-8: save it as UTF-8; filebase64 reads any bytes"
+        ) from error
 
 
 def _fileset(budget: Budget, folder: Path, pattern: str) -> Value:

@@ -21,7 +21,7 @@ from nodestate.agents.host.directory import replace_file
 from nodestate.cli.node.simulate_agents import client_for_each_server
 from nodestate.cli.session import CLIENT_VARIABLES, CommandError, Session, error_prefix
 from nodestate.errors import ConfigError, NodestateError, is_temporary, system_reason
-from nodestate.texts import read_text
+from nodestate.texts import read_text, text_of
 from nodestate.wire.join_tokens import (
     AuthorityShown,
     JoinText,
@@ -61,7 +61,8 @@ def read_join_token(session: Session) -> JoinText | None:
             content = b""
         if is_restart and not content.strip():
             return None
-        text = content.decode("utf-8-sig", errors="replace")
+        with error_prefix("Error reading the join token"):
+            text = text_of(content)
     if text is None:
         text = session.environment.get("NODESTATE_JOIN_TOKEN") or None
     if text is None:
