@@ -471,6 +471,9 @@ class MemoryFolders:
         if previous_id in self.written and not self.written.get(id_):
             self.written[id_] = self.written.pop(previous_id)
 
+    def is_empty(self, id_: str) -> bool:
+        return id_ not in self.made
+
     async def close(self, id_: str) -> None:
         await self._store.wait()
         self.closed.add(id_)

@@ -31,7 +31,7 @@ from nodestate.model.fields import without_empties
 from nodestate.model.node import Condition, NodeStatus
 from nodestate.model.outcome import NODE_NOT_FOUND
 from nodestate.model.service import ServiceInstance
-from nodestate.wire.nodes import NodeWritten
+from nodestate.wire.nodes import DiskPage, NodeWritten
 from nodestate.wire.services import NamesFound
 from nodestate.wire.waits import WATCH_WAIT_S
 
@@ -318,6 +318,13 @@ class HttpLink:
             node.node_id, node.secret_id, allocation_id
         )
         return sent.tokens
+
+    async def previous_disk(
+        self, node: Identity, allocation_id: str, page: int
+    ) -> DiskPage:
+        return await self._agents.previous_disk(
+            node.node_id, node.secret_id, allocation_id, page
+        )
 
     async def read_as_task(
         self, token: str, path: str, parameters: Mapping[str, str], query: Query

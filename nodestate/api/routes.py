@@ -42,7 +42,7 @@ from nodestate.api.endpoints import (
     unsupported,
     variables,
 )
-from nodestate.api.endpoints.agent_proxy import handlers as agent_proxy
+from nodestate.api.endpoints.agent_proxy import disks, handlers as agent_proxy
 from nodestate.api.endpoints.doctor import handlers as doctor
 from nodestate.api.endpoints.jobs import routes as jobs
 from nodestate.api.endpoints.metrics import handlers as metrics
@@ -113,6 +113,7 @@ _DECLARED: Final = (
     *doctor.ROUTES,
     *node_meta.ROUTES,
     *agent_proxy.ROUTES,
+    *disks.ROUTES,
     *unsupported.ROUTES,
     Route(
         READS,

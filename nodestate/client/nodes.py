@@ -30,6 +30,7 @@ from nodestate.model.text import NANOSECONDS, NO_TIME
 from nodestate.wire.history import OutageList, OutageSummary
 from nodestate.wire.nodes import (
     REQUIRE_LEADER_HEADER,
+    DiskPage,
     DrainShown,
     DrainSpec,
     ExternalHeard,
@@ -774,6 +775,18 @@ class Agents(Part):
         body = {"SecretID": secret_id, "AllocID": allocation_id}
         path = path_of("node", node_id, "task-tokens")
         return await self._calls.question(path, body, TaskTokens)
+
+    async def previous_disk(
+        self, node_id: str, secret_id: str, allocation_id: str, page: int
+    ) -> DiskPage:
+        """Return a page of the disk that an allocation with `migrate` takes over."""
+        reply = await self._calls.change(
+            path_of("node", node_id, "previous-disk"),
+            {"SecretID": secret_id, "AllocID": allocation_id, "Page": page},
+            headers={"Accept-Encoding": "identity"},
+            repeat=Repeat.HARMLESS,
+        )
+        return reply.decoded(DiskPage)
 
     async def shutdown(
         self,

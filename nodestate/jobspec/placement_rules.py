@@ -37,6 +37,7 @@ from nodestate.jobspec.drivers import RAW_EXEC, traits_of
 from nodestate.jobspec.features import (
     CHECKS,
     CONSUL_SERVICES,
+    DISK_MIGRATION,
     IDENTITY,
     MEMORY_LIMITS,
     SELINUX_LABEL,
@@ -97,7 +98,10 @@ SKIPPED_CHECKS: Final = (
     "Some of the job's nodes have nodestate's agent, which runs only http and tcp checks "
     "with a port, and Consul's script checks with a task: there health depends on no other"
 )
-NO_DISK_MIGRATION: Final = "With ACLs on, an ephemeral disk does not migrate to another node: it is only sticky"
+NO_DISK_MIGRATION: Final = (
+    "Some of the job's nodes have Nomad's agent: an ephemeral disk migrates from and to those "
+    "only between two of them, and only without ACLs"
+)
 
 _NOT_IN_NOMAD: Final = LATER_FEATURES | {SELINUX_LABEL}
 
@@ -294,7 +298,7 @@ def _quoted(text: str) -> str:
 def agent_warnings(job: Job, nodes: Iterable[Node], *, has_acls: bool) -> Iterator[str]:
     """Yield a warning for each part of a job that some agents on its nodes will not carry out."""
     uses_consul = any(needs_consul(job, group) for group in job.task_groups)
-    migrates = has_acls and any(one.ephemeral_disk.migrate for one in job.task_groups)
+    migrates = any(one.ephemeral_disk.migrate for one in job.task_groups)
     view = blocks_of(job)
     has_checks = not view.are_too_many and any(
         one.checks for group in job.task_groups for one in view.services_in(group)
@@ -322,7 +326,8 @@ def agent_warnings(job: Job, nodes: Iterable[Node], *, has_acls: bool) -> Iterat
         yield NEEDS_CONSUL if True in consuls else NO_CONSUL
     if True in consuls and any(map(is_own_agent, agents)):
         yield TWO_REGISTRIES
-    if migrates and any(map(is_nomad_agent, agents)):
+    loses_disks = has_acls or any(map(is_own_agent, agents))
+    if migrates and loses_disks and any(map(is_nomad_agent, agents)):
         yield NO_DISK_MIGRATION
     if later and any(map(is_nomad_agent, agents)):
         yield NOT_ON_NOMADS_AGENT.format("; ".join(dict.fromkeys(later)))
@@ -405,7 +410,11 @@ def _lacks_of_own_agent(job: Job) -> list[_Lack]:
                 CONSUL_SERVICES,
                 needs_consul(job, group),
             ),
-            ("moves no ephemeral disk to another node", "", disk.migrate),
+            (
+                "moves no ephemeral disk to another node until it is upgraded",
+                DISK_MIGRATION,
+                disk.migrate,
+            ),
             ("ignores dns and hostname", "", has_names and lacks_dns),
         ]
         asked += (

@@ -30,6 +30,7 @@ from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import NAME_LENGTH_MAX, Job, JobKey
 from nodestate.model.node import Node, NodeKey
 from nodestate.model.text import NANOSECONDS
+from nodestate.planning.disks import leads_to_awaited_disk
 from nodestate.planning.guard import UNGUARDED, Guard, of_job
 from nodestate.planning.steps import Steps
 
@@ -201,6 +202,7 @@ class _GarbageBatch:
             and is_allocation_spent(self._state, id_, removed_jobs)
             and not self._delays_replacement(allocation)
             and not self._awaits_room(allocation)
+            and not leads_to_awaited_disk(self._state, allocation)
             and not self._has_left_held_node(allocation)
         ):
             self._allocation_ids[id_] = None

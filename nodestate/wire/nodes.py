@@ -25,6 +25,7 @@ from nodestate.wire import MAY_BE_ABSENT
 
 __all__ = [
     "ClusterListed",
+    "DiskPage",
     "DrainShown",
     "DrainSpec",
     "ExternalHeard",
@@ -424,6 +425,22 @@ class HeartbeatSent(Record, frozen=True, kw_only=True):
     unless_down: bool = False
     has_socket: bool = False
     restarts: bool = False
+
+
+class DiskAsked(Record, frozen=True, kw_only=True):
+    """An agent's request for a page of the disk that its allocation takes over; the first is 0."""
+
+    secret_id: str = ""
+    alloc_id: str = ""
+    page: Annotated[int, msgspec.Meta(ge=0, lt=1 << 31)] = 0
+
+
+class DiskPage(Record, frozen=True, kw_only=True):
+    """A page of a disk in base64, or else a `Fault`; with `MayPass`, it is worth asking again."""
+
+    page: str = ""
+    fault: str = ""
+    may_pass: bool = False
 
 
 class TaskTokensAsked(Record, frozen=True, kw_only=True):

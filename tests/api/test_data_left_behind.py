@@ -13,6 +13,7 @@ MIGRATING = {"EphemeralDisk": {"Migrate": True}}
 HOUR = {"Deadline": 3_600_000_000_000}
 USABLE = {"NodeResources": ROOM, "Drivers": DRIVERS}
 OURS = {"kernel.name": "linux"}
+COPYING = {**OURS, "nodestate.features": "disk_migration,sticky_disk"}
 NOMADS = {**OURS, "nomad.version": "1.6.3", "nomad.revision": "a"}
 
 
@@ -38,6 +39,9 @@ async def left_behind(api, group, kind="service", spec=HOUR, agents=(OURS, OURS)
         (STICKY, {"kind": "batch", "spec": {}}, ""),
         (STICKY, {"agents": [NOMADS, NOMADS]}, "a sticky disk"),
         (MIGRATING, {"agents": [NOMADS, NOMADS]}, ""),
+        (MIGRATING, {"agents": [COPYING, COPYING]}, ""),
+        (MIGRATING, {"agents": [COPYING, OURS]}, "a sticky disk"),
+        (MIGRATING, {"agents": [NOMADS, COPYING]}, "a sticky disk"),
         (MIGRATING, {"agents": [NOMADS, OURS]}, "a sticky disk"),
         (MIGRATING, {"agents": [OURS, NOMADS]}, "a sticky disk"),
     ],

@@ -27,6 +27,7 @@ OF_AGENTS = [
     "allocations",
     "events",
     "heartbeat",
+    "previous-disk",
     "services",
     "shutdown",
     "task-tokens",

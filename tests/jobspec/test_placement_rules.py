@@ -292,10 +292,17 @@ def test_the_limits_of_our_own_agent_are_warned_of(task, attributes, lack):
     [
         ("", "Sticky", ["carries no ephemeral disk over"]),
         ("sticky_disk", "Sticky", []),
-        ("sticky_disk", "Migrate", ["moves no ephemeral disk to another node"]),
+        (
+            "sticky_disk",
+            "Migrate",
+            ["moves no ephemeral disk to another node until it is upgraded"],
+        ),
+        ("sticky_disk,disk_migration", "Migrate", []),
     ],
 )
-def test_our_own_agent_keeps_a_disk_only_on_its_node(features, disk, lacks):
+def test_only_an_older_agent_of_ours_is_said_to_leave_a_disk_behind(
+    features, disk, lacks
+):
     own = {"nomad.version": "1.6.3+nodestate", "nodestate.features": features}
     tasks = [{"Driver": "raw_exec", "Config": {"command": "x"}}]
 
@@ -311,6 +318,22 @@ def test_a_disk_does_not_migrate_between_agents_with_acls():
         NO_DISK_MIGRATION
     ]
     assert not warnings(None, AGENT, EphemeralDisk=disk)
+
+
+def test_a_disk_does_not_migrate_between_nomads_agent_and_ours():
+    own = {
+        "nomad.version": "1.6.3+nodestate",
+        "nodestate.features": "disk_migration,sticky_disk",
+    }
+    nodes = [
+        Node(datacenter="dc1", node_pool="default", attributes=x) for x in (own, AGENT)
+    ]
+    sent = {
+        "ID": "web",
+        "TaskGroups": [{"Name": "g", "EphemeralDisk": {"Migrate": True}}],
+    }
+
+    assert NO_DISK_MIGRATION in read_submission(sent, nodes=nodes).warnings
 
 
 def test_warnings_are_few_and_short():

@@ -4,6 +4,7 @@
 - `known_servers`: the servers that the agent may ask; `shutdown`: announces a shutdown to them;
 - `cleaning`: stops strays, and removes finished allocations;
 - `lineage`: which allocation replaces which, and so where a sticky disk is;
+- `migration`: copies a sticky disk from another node; `disk_pages`: reads and writes its files;
 - `machine`: the interface through which the agent uses its machine; `local`: the real machine;
 - `lifecycle`: an allocation's record, and what the allocation does next, as pure functions;
 - `allocation`, `task_runner`: carry those steps out; `recorder`, `record_file`: save the record;
@@ -28,7 +29,8 @@ Words used throughout the package:
 - A driver or a server is *silent* while it does not answer.
 - A *twin* is a second agent with this node's id, as after the data directory was copied.
 - A *restore* puts the servers back to a snapshot. It may bring back allocations that have ended.
-- A *sticky disk* is the data that an allocation passes on to its replacement on the same node.
+- A *sticky disk* is the data that an allocation passes on to its replacement: on the same node,
+  or with `migrate` on any node.
 
 Unless tasks are kept, no process outlives the agent. Each task's process is the child of a
 supervisor, which stops the task when its pipe from the agent closes. The kernel closes that pipe

@@ -69,6 +69,9 @@ class _Asked(Record, frozen=True, kw_only=True):
     meta: dict[str, str | None] | None = None
     cmd: tuple[str, ...] = ()
     tty: bool = False
+    alloc_ids: tuple[str, ...] = ()
+    tasks: tuple[str, ...] = ()
+    page: int = 0
 
 
 class Calls:
@@ -182,6 +185,11 @@ class Calls:
             case "FileSystem.Stat":
                 files = self._files(asked)
                 return {"Info": await _read(asked, files.describe, asked.path)}
+            case "FileSystem.DiskPage":
+                page = await self._collector.lend(
+                    asked.alloc_ids, asked.tasks, asked.page
+                )
+                return dict(msgspec.to_builtins(page))
             case _:
                 raise RpcError(f"{method} {NOT_OFFERED}")
         return {"Index": 0}

@@ -12,10 +12,12 @@ from nodestate.agents.host.drivers.interface import Driver
 from nodestate.agents.host.known_servers import KnownServers
 from nodestate.agents.host.lineage import Lineage
 from nodestate.agents.host.machine import Machine
+from nodestate.agents.host.migration import LentDisks, reason_of
 from nodestate.agents.host.record_file import FOLDER
 from nodestate.agents.host.threads import READERS, WRITERS
 from nodestate.errors import RpcError
 from nodestate.model.allocation import RUN
+from nodestate.wire.nodes import DiskPage
 
 FINISHED_KEPT_MAX: Final = 50
 """How many finished allocations keep their records and directories, and so their logs."""
@@ -121,7 +123,9 @@ class Collector:
         allocations: dict[str, HostAllocation],
         running: Mapping[str, object],
         known_servers: KnownServers,
+        lent: LentDisks,
     ) -> None:
+        self._lent = lent
         self._machine = machine
         self._agent = agent
         self._allocations = allocations
@@ -172,6 +176,8 @@ class Collector:
         A record holds its job's secrets, but still stays while the servers know the allocation.
         Without the record, finished batch work would run again after a snapshot restore.
         """
+        for id_ in self._lendable():
+            self._lent.shorten(id_)
         for id_ in self._finished(set(await READERS.run(self._machine.folders.ids))):
             await self._remove(id_)
         await self.collect()
@@ -190,6 +196,8 @@ class Collector:
 
     async def remove(self, id_: str) -> None:
         """Remove one finished allocation's directory on request; `RpcError` says why not."""
+        if id_ in self._lendable():
+            self._lent.shorten(id_)
         if not self._is_finished(id_):
             raise RpcError(
                 "No such allocation on client, or allocation not eligible for GC"
@@ -203,6 +211,28 @@ class Collector:
         if self._removed_id in ids:
             async with self._one_removal:
                 pass
+
+    async def lend(
+        self, ids: tuple[str, ...], tasks: tuple[str, ...], number: int
+    ) -> DiskPage:
+        """Return a page of these allocations' disk for another node, and keep the disk for more."""
+        if not all(id_ in self._agent.machines for id_ in ids):
+            return DiskPage(fault="the agent does not know it", may_pass=True)
+        if not all(map(self._has_ended, ids)):
+            return DiskPage(fault="it has not stopped", may_pass=True)
+        self._lent.note_asked(ids)
+        await self.until_removed(*ids)
+        if self._faults.keys() & ids:
+            return DiskPage(fault="its data has been removed in part")
+        try:
+            return DiskPage(page=await self._lent.page(ids, tasks, number))
+        except (OSError, ValueError) as error:
+            return DiskPage(fault=reason_of(error))
+
+    def is_lending(self) -> bool:
+        """Say whether another node copies a disk from here, or is about to."""
+        lendable = self._lendable().items()
+        return any(self._lent.is_busy(id_, was_moved=moved) for id_, moved in lendable)
 
     def _finished(self, ids: set[str], by_age: Collection[str] = ()) -> list[str]:
         """Return the finished allocations among `ids` in the order of removal, the oldest first.
@@ -258,7 +288,24 @@ class Collector:
         for id_ in related.intersection(works) - self._replaced_ids():
             if works[id_].is_over and works[id_].assignment.desired_status == RUN:
                 claimed.update(forgotten.intersection(lineage.disk_sources(id_)))
+        for id_, was_moved in self._lendable().items():
+            if self._lent.is_kept(id_, was_moved=was_moved):
+                claimed.add(id_)
         return claimed
+
+    def _lendable(self) -> dict[str, bool]:
+        """Return the finished allocations whose disks another node may want.
+
+        Each id comes with whether the servers have moved the allocation.
+        """
+        works = self._agent.machines
+        migrating = {id_ for id_, x in self._allocations.items() if x.record.migrates}
+        wanted = (migrating - self._replaced_ids()) | self._lent.asked_ids()
+        found = {}
+        for id_ in filter(self._has_ended, wanted.intersection(works)):
+            transition = works[id_].assignment.desired_transition
+            found[id_] = bool(transition and transition.migrate)
+        return found
 
     async def _remove(
         self,
@@ -273,6 +320,7 @@ class Collector:
             if not self._is_finished(id_):
                 return  # a restore has brought it back
             work, self._removed_id = self._agent.machines.get(id_), id_
+            self._lent.forget(id_)
             try:
                 if has_record and (work is None or work.is_settled):
                     await WRITERS.finish(self._machine.store.remove, f"{FOLDER}/{id_}")

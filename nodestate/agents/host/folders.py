@@ -20,6 +20,7 @@ from weakref import WeakValueDictionary
 import structlog
 
 from nodestate.agents.host.directory import make_passable
+from nodestate.agents.host.disk_pages import disk_folders, unfinished_copy
 from nodestate.agents.host.launch import Payload
 from nodestate.agents.host.mounts import mount_memory, mount_table, unmount
 from nodestate.agents.host.supervisor import Launch
@@ -142,11 +143,16 @@ class LocalFolders:
     async def inherit(self, id_: str, previous_id: str, tasks: Sequence[str]) -> None:
         old, new = Tree(self.root / previous_id), Tree(self.root / id_)
         await WRITERS.run(make_passable, new.root)
-        for folder, name in ((SHARED, "data"), *((one, "local") for one in tasks)):
+        for folder, name in disk_folders(tasks):
             await WRITERS.finish(_move, old, new, folder, name)
+
+    def is_empty(self, id_: str) -> bool:
+        directory = self.root / id_
+        return not (directory.exists() and any(directory.iterdir()))
 
     async def close(self, id_: str) -> None:
         await WRITERS.run(unmount_secrets, self.root / id_)
+        await WRITERS.run(remove_tree, unfinished_copy(self.root / id_))
 
     async def remove(self, id_: str) -> None:
         self._small.discard(id_)

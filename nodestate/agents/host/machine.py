@@ -56,8 +56,11 @@ class Folders(Protocol):
         It is harmless to repeat the call, or to make it when the disk is gone.
         """
 
+    def is_empty(self, id_: str) -> bool:
+        """Say whether an allocation has neither a sticky disk nor a task's directory yet."""
+
     async def close(self, id_: str) -> None:
-        """Drop the secrets that an allocation has in memory; call when no task runs."""
+        """Drop an allocation's secrets in memory and its unfinished copy; call when no task runs."""
 
     async def remove(self, id_: str) -> None:
         """Remove an allocation's directory if it exists, except for others' mounts inside it."""

@@ -26,6 +26,7 @@ from nodestate.agents.host.lifecycle import inputs
 from nodestate.agents.host.lineage import Lineage
 from nodestate.agents.host.machine import Machine
 from nodestate.agents.host.metadata import Metadata
+from nodestate.agents.host.migration import LentDisks, fetch_disk
 from nodestate.agents.host.names.catalog import Catalog
 from nodestate.agents.host.record_file import RecordFile, recorded_ids
 from nodestate.agents.host.recorder import RETRY_S, SAVE_S_MAX, Recorder, now_on
@@ -43,7 +44,7 @@ from nodestate.model.allocation import CLIENT_TERMINAL, LOST, RUNNING
 from nodestate.model.conditions import CHECKS_ATTRIBUTE, DUPLICATE_AGENT
 from nodestate.model.job import JobType
 from nodestate.model.outcome import JOINING_NODE_EXISTS
-from nodestate.wire.nodes import NodeWritten
+from nodestate.wire.nodes import DiskPage, NodeWritten
 
 UPKEEP_EVERY_S: Final = 15.0
 CLEAN_EVERY_S: Final = 5.0
@@ -52,6 +53,8 @@ LOST_WORK_S_MAX: Final = 60.0
 """How long a node that has joined again waits for its lost work to stop."""
 LEAVE_S_MAX: Final = 5.0
 AFTER_DRAIN_S: Final = 100.0
+LENDING_S_MAX: Final = 600.0
+"""How long an ending agent stays for the copies of its disks."""
 STOP_KILL_TIMEOUTS_MAX: Final = 5
 """How many kill timeouts the stop of an allocation may take: two shutdown delays, and one timeout
 each for its leader task, its other tasks and its sidecars."""
@@ -145,10 +148,15 @@ class HostAgent:
         self._agent.before_work = self._before_work
         self._agent.is_left_to_twin = self._is_left_to_twin
         self._strays = Strays(machine, self._running.__contains__)
-        self._collector = Collector(
-            machine, self._agent, self.allocations, self._running, self._known
-        )
         root, namespaces = machine.folders.root, machine.spec.service_namespaces
+        self._collector = Collector(
+            machine,
+            self._agent,
+            self.allocations,
+            self._running,
+            self._known,
+            LentDisks(root, clock),
+        )
         self._calls = Calls(self._agent, root, self._metadata, self._collector, clock)
         socket = partial(keep_socket, self._agent, view, self._calls.serve, clock, ids)
         self._agent.companions = [socket]
@@ -208,6 +216,7 @@ class HostAgent:
                 else:
                     await self._interrupt_all()
                 await self._until_ended([*self._running.values()])
+                await self._until_disks_are_copied(keeps_tasks=keeps_tasks)
                 serving.cancel()
                 if self._is_disk_stalled():  # the group ends only when the disk is back
                     has_told_end = True
@@ -233,6 +242,19 @@ class HostAgent:
         with suppress(OSError):
             await WRITERS.run(self._machine.store.remove, _NO_FILE)
         saying.cancel()
+
+    async def _until_disks_are_copied(self, *, keeps_tasks: bool) -> None:
+        """Stay while other nodes copy disks from here: a drain ends before those copies do.
+
+        An agent that keeps its tasks is about to be back, and the copies go on then.
+        """
+        if keeps_tasks or not self._collector.is_lending():
+            return
+        log.info("the agent ends when its disks have been copied")
+        systemd.extend_timeout(LENDING_S_MAX + AFTER_DRAIN_S)
+        end_s = self._clock.monotonic_s() + LENDING_S_MAX
+        while self._collector.is_lending() and self._clock.monotonic_s() < end_s:
+            await self._clock.sleep(RETRY_S)
 
     async def _interrupt_all(self) -> None:
         """Begin to stop all allocations; system jobs go last, since they may serve the others."""
@@ -582,6 +604,8 @@ class HostAgent:
             await self._until_room(work)
         if work.record.is_sticky:
             await self._take_sticky_disk(work)
+        if work.record.migrates and not work.record.has_begun:
+            await self._copy_disk(work)
 
     async def _until_room(self, work: HostAllocation) -> None:
         """Wait for stopping allocations that are in this allocation's way, then free disk space.
@@ -634,6 +658,21 @@ class HostAgent:
         for id_ in sources:
             if id_ not in self._running or self.allocations[id_].is_over:
                 await self._machine.folders.inherit(own.id, id_, own.task_names)
+
+    async def _copy_disk(self, work: HostAllocation) -> None:
+        """Copy the predecessor's disk from its node, unless the allocation has a disk by now."""
+        own, folders = work.record.assignment, self._machine.folders
+        if work.is_stopping or not own.previous_allocation:
+            return
+        servers, node = self._servers.apart(), self._agent.identity
+
+        async def ask(page: int) -> DiskPage:
+            return await servers.ask(
+                node.number, lambda link: link.previous_disk(node, own.id, page)
+            )
+
+        if await READERS.run(folders.is_empty, own.id):
+            await fetch_disk(work.recorder, folders.root / own.id, ask, self._clock)
 
     def _must_outwait(self, work: HostAllocation, writer_id: str) -> bool:
         writer = self.allocations[writer_id]

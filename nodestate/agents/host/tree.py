@@ -95,10 +95,13 @@ class Tree(NamedTuple):
             os.close(descriptor)
 
     @contextmanager
-    def opened(self, parts: Sequence[str], flags: int = os.O_RDONLY) -> Iterator[int]:
-        """Open a directory, or a regular file without further hard links; yield its descriptor."""
+    def opened(
+        self, parts: Sequence[str], flags: int = os.O_RDONLY, *, links_max: int = 1
+    ) -> Iterator[int]:
+        """Open a directory, or a regular file with at most `links_max` names; yield a descriptor."""
         with self.directory(parts[:-1]) as outer:
-            descriptor = _open(outer, parts[-1] if parts else ".", flags)
+            name = parts[-1] if parts else "."
+            descriptor = _open(outer, name, flags, links_max=links_max)
         try:
             yield descriptor
         finally:
@@ -139,16 +142,18 @@ def is_among_logs(parts: Sequence[str]) -> bool:
     return tuple(one.casefold() for one in parts[:2]) == LOGS
 
 
-def _open(outer: int, name: str, flags: int, *, may_be_own: bool = False) -> int:
+def _open(
+    outer: int, name: str, flags: int, *, may_be_own: bool = False, links_max: int = 1
+) -> int:
     if name == ".." or "/" in name:
         raise ValueError("not a name in a directory")
     # Checked first, since opening a FIFO or a device has effects; and again afterwards,
     # since the task may have swapped the name meanwhile.
     with suppress(FileNotFoundError):
-        _check_kind(name, os.lstat(name, dir_fd=outer))
+        _check_kind(name, os.lstat(name, dir_fd=outer), links_max)
     descriptor = os.open(name, flags | _CAREFULLY, 0o600, dir_fd=outer)
     try:
-        _check_kind(name, os.fstat(descriptor))
+        _check_kind(name, os.fstat(descriptor), links_max)
         if (id_ := mount_id(descriptor)) != mount_id(outer):
             mount = mount_table(id_).get(id_) if may_be_own else None
             if not (mount and mount.is_own):
@@ -159,14 +164,14 @@ def _open(outer: int, name: str, flags: int, *, may_be_own: bool = False) -> int
     return descriptor
 
 
-def _check_kind(name: str, status: os.stat_result) -> None:
+def _check_kind(name: str, status: os.stat_result, links_max: int) -> None:
     if stat.S_ISDIR(status.st_mode):
         return
     if stat.S_ISLNK(status.st_mode):
         raise UnsafeEntryError(name, "symbolic links are not followed", is_symlink=True)
     if not stat.S_ISREG(status.st_mode):
         raise UnsafeEntryError(name, "neither a regular file nor a directory")
-    if status.st_nlink > 1:  # its other name may be anywhere on the file system
+    if status.st_nlink > links_max:  # its other name may be anywhere on the file system
         raise UnsafeEntryError(name, "files with hard links are not read")
 
 

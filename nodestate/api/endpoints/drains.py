@@ -43,6 +43,7 @@ from nodestate.fsm.keys import (
 from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, NODES, State
 from nodestate.jobspec.agent_support import is_nomad_agent
 from nodestate.jobspec.drivers import driver_advice
+from nodestate.jobspec.features import DISK_MIGRATION, features_of
 from nodestate.model.allocation import (
     MISSING_DRIVERS,
     Allocation,
@@ -521,11 +522,10 @@ def _left_behind(call: HttpCall, state: State, prospect: Prospect) -> str:
     ):
         return ""
     successor = prospect.successor or allocation
-    # Only Nomad's agents copy a disk to another node, and only while ACLs are off.
-    is_copied = (
-        is_nomad_agent(state.nodes[allocation.node_key])
-        and is_nomad_agent(state.nodes[successor.node_key])
-        and not call.backend.has_acls
+    nodes = [state.nodes[one.node_key] for one in (allocation, successor)]
+    # A disk is copied only between agents of one kind, and by Nomad's only while ACLs are off.
+    is_copied = all(DISK_MIGRATION in features_of(one.attributes) for one in nodes) or (
+        all(map(is_nomad_agent, nodes)) and not call.backend.has_acls
     )
     if group.ephemeral_disk.migrate and is_copied:
         group = replace(group, ephemeral_disk=EphemeralDisk())

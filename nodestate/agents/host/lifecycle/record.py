@@ -167,6 +167,12 @@ class AllocationRecord(Record, frozen=True, kw_only=True):
         return disk is not None and (disk.sticky or disk.migrate)
 
     @property
+    def migrates(self) -> bool:
+        """Say whether the allocation's disk also passes from node to node."""
+        group = self.assignment.group
+        return group is not None and group.ephemeral_disk.migrate
+
+    @property
     def has_run_here(self) -> bool:
         """Say whether a task has run on this node, as far as the record knows.
 

@@ -1,0 +1,187 @@
+"""Tests that a disk's pages make a whole copy or none, and reach nothing outside the disk."""
+
+import os
+import stat
+
+import msgspec
+import pytest
+
+from nodestate.agents.host import disk_pages
+from nodestate.agents.host.disk_pages import DiskReader, DiskWriter, Page, Piece
+from nodestate.agents.host.folders import LocalFolders
+from tests.agents.mounting import mount  # noqa: F401  a fixture
+
+TASKS = ["web"]
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="gives files away")
+
+
+@pytest.fixture(autouse=True)
+def small_pages(monkeypatch):
+    monkeypatch.setattr(disk_pages, "PAGE_BYTES", 4096)
+    monkeypatch.setattr(disk_pages, "sync_all", lambda _: None)
+
+
+@pytest.fixture
+def old(tmp_path):
+    root = tmp_path / "old"
+    for folder in ("alloc/data", "alloc/logs", "web/local", "web/secrets", "web/tmp"):
+        (root / folder).mkdir(parents=True)
+        (root / folder / "file").write_text(folder)
+    (root / "alloc/data/large").write_bytes(os.urandom(10_000))
+    return root
+
+
+def copy(*olds):
+    new = olds[0].with_name("new")
+    reader, writer = DiskReader(olds, TASKS), DiskWriter(new, TASKS)
+    while not writer.write(reader.page(writer.page_count)):
+        assert not new.exists()
+    return new, writer
+
+
+def described(root):
+    def describe(path):
+        status = path.lstat()
+        if path.is_symlink():
+            return str(path.readlink()), status.st_uid
+        content = path.is_file() and path.read_bytes()
+        return content, status.st_mode, status.st_uid, status.st_gid, status.st_mtime_ns
+
+    return {str(x.relative_to(root)): describe(x) for x in root.glob("*/*/**/*")}
+
+
+def test_a_copy_has_the_shared_data_and_each_local_as_they_were_and_nothing_else(old):
+    local = old / "web/local"
+    (local / "closed/empty").mkdir(parents=True)
+    (local / "closed/nothing").touch(0o400)
+    (local / "closed").chmod(0o2550)
+    (local / os.fsdecode(b"caf\xe9")).write_bytes(bytes(9000))
+    (local / "link").symlink_to("../secrets/file")
+    (local / "twin").hardlink_to(old / "alloc/data/file")
+
+    new, writer = copy(old)
+
+    kept = ("alloc/data/", "web/local/")
+    assert described(new) == {
+        x: y for x, y in described(old).items() if x.startswith(kept)
+    }
+    assert sorted(x.name for x in new.glob("*/*")) == ["data", "local"]
+    assert (writer.left_out_count, new.with_suffix(".new").exists()) == (0, False)
+
+
+@needs_root
+def test_a_copy_keeps_owners_but_no_setuid(old):
+    os.chown(old / "web/local/file", 70, 71)
+    (old / "web/local/file").chmod(0o6755)
+
+    status = (copy(old)[0] / "web/local/file").stat()
+
+    assert (status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode)) == (
+        70,
+        71,
+        0o755,
+    )
+
+
+def test_what_leads_out_of_the_disk_is_left_out_and_counted(old):
+    (old / "alloc/data/hard").hardlink_to(old / "web/secrets/file")
+    os.mkfifo(old / "alloc/data/pipe")
+    (old / "web/local").rename(old / "web/was")
+    (old / "web/local").symlink_to("secrets")
+
+    new, writer = copy(old)
+
+    assert sorted(described(new)) == ["alloc/data/file", "alloc/data/large"]
+    assert (writer.left_out_count, writer.first_left_out) == (3, "alloc/data/hard")
+
+
+@pytest.mark.slow
+def test_a_mount_is_left_out(old, mount):  # noqa: F811
+    (old / "web/local/volume").mkdir()
+    mount("--bind", old / "web/secrets", old / "web/local/volume")
+
+    new, writer = copy(old)
+
+    assert os.listdir(new / "web/local") == ["file"]  # noqa: PTH208
+    assert writer.first_left_out == "web/local/volume"
+
+
+def test_a_folder_is_found_in_a_successor_that_never_started(old):
+    (old.with_name("next") / "alloc").mkdir(parents=True)
+    (old / "alloc/data").rename(old.with_name("next") / "alloc/data")
+
+    new, _ = copy(old.with_name("next"), old)
+
+    assert len(described(new)) == 3
+
+
+def test_a_removed_disk_is_not_taken_for_an_empty_one(tmp_path):
+    with pytest.raises(OSError, match="has been removed"):
+        copy(tmp_path / "old")
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_a_restarted_sender_goes_on_unless_it_finds_other_files(old, is_changed):
+    writer = DiskWriter(old.with_name("new"), TASKS)
+    writer.write(DiskReader([old], TASKS).page(0))
+    if is_changed:
+        (old / "alloc/data/file").unlink()
+        with pytest.raises(ValueError, match="has changed"):
+            writer.write(DiskReader([old], TASKS).page(1))
+        return
+    while not writer.write(DiskReader([old], TASKS).page(writer.page_count)):
+        pass
+
+    assert described(old.with_name("new")).items() <= described(old).items()
+    assert writer.byte_count == 10_019
+
+
+def test_a_page_is_the_same_when_it_is_asked_for_again(old):
+    reader = DiskReader([old], TASKS)
+    pages = [reader.page(number) for number in (0, 1, 1, 2, 0)]
+
+    assert (pages[1], pages[0]) == (pages[2], pages[4])
+
+
+async def test_an_unfinished_copy_is_no_disk_and_goes_with_its_allocation(old):
+    folders = LocalFolders(old.parent)
+    DiskWriter(old.with_name("new"), TASKS).write(DiskReader([old], TASKS).page(0))
+
+    assert old.with_name("new.new").exists()
+    assert not old.with_name("new").exists()
+    await folders.close("new")
+    assert not old.with_name("new.new").exists()
+
+
+def test_a_new_copy_keeps_nothing_of_an_unfinished_one(old):
+    (old.with_name("new.new") / "web/local/stale").mkdir(parents=True)
+
+    assert "web/local/stale" not in described(copy(old)[0])
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        "../x",
+        "/x",
+        "web/local/../../../x",
+        "web/secrets/x",
+        "web/local",
+        "db/local/x",
+        "web/local/link",
+        "web/local/link/x",
+    ],
+)
+@pytest.mark.parametrize("kind", ["file", "link"])
+def test_a_page_writes_nothing_outside_the_disk(tmp_path, path, kind):
+    (tmp_path / "outside").mkdir()
+    pieces = [
+        Piece(b"web/local/link", "link", content=bytes(tmp_path / "outside")),
+        Piece(path.encode(), kind, size=1, content=b"x"),
+    ]
+    page = msgspec.msgpack.encode(Page(pieces, 0, 0, is_last=True))
+
+    with pytest.raises((ValueError, OSError)):
+        DiskWriter(tmp_path / "new", TASKS).write(page)
+
+    assert [*tmp_path.rglob("x"), *tmp_path.glob("new")] == []

@@ -1,0 +1,172 @@
+"""Tests `migrate` in `ephemeral_disk` with three real servers, and a real agent at each."""
+
+import json
+import sys
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+
+from nodestate.client import Client
+from nodestate.client_tls import client_context
+from nodestate.errors import NodestateError, ResponseError
+from nodestate.wire.nodes import DrainSpec
+from tests.agents.hosts import agent, script
+from tests.agents.joined import job
+from tests.authorities import make_authority, server_pair, write_authority, write_pair
+from tests.cluster.running import RunningCluster
+from tests.waiting import read_soon, soon
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(
+        sys.platform != "linux", reason="names Linux's loopback interface"
+    ),
+]
+
+
+@asynccontextmanager
+async def site_in(path, *, is_guarded):
+    """Run the servers, with ACLs and TLS if `is_guarded`; `start(n)` runs an agent at server n."""
+    settings, environment, tls = {}, {}, None
+    if is_guarded:
+        authority = make_authority()
+        cert, key = write_pair(path, "server", server_pair(authority))
+        settings = {"acl_enabled": True, "http_tls_cert": cert, "http_tls_key": key}
+        environment["NODESTATE_CACERT"] = write_authority(path, authority)
+        tls = client_context(ca_cert=environment["NODESTATE_CACERT"])
+    cluster = RunningCluster(path, count=3, settings=settings)
+    urls = [one.url for one in cluster.servers]
+    async with AsyncExitStack() as stack:
+        stack.callback(cluster.destroy)
+        cluster.start_all()
+        anybody = await stack.enter_async_context(Client(urls[0], tls=tls))
+
+        async def has_leader():
+            try:
+                return await anybody.status.leader()
+            except NodestateError:
+                return False
+
+        await soon(has_leader)
+        token = (await anybody.acl.bootstrap()).secret_id if is_guarded else ""
+
+        def start(number):
+            reach = {"NODESTATE_ADDR": urls[number], "NODESTATE_TOKEN": token}
+            data, name = path / f"node{number}", f"-name=node{number}"
+            return stack.enter_context(agent(data, name, **reach, **environment))
+
+        yield SimpleNamespace(
+            client=await stack.enter_async_context(
+                Client(urls[0], tls=tls, token=token)
+            ),
+            strangers=[
+                await stack.enter_async_context(Client(x, tls=tls)) for x in urls
+            ],
+            start=start,
+            path=path,
+        )
+
+
+def identity(site, number):
+    saved = json.loads((site.path / f"node{number}/node.json").read_text())
+    return saved["ID"], saved["SecretID"]
+
+
+async def allocation_on(site, number, status):
+    def chosen(found):
+        return [
+            x
+            for x in found
+            if (x.node_name, x.client_status) == (f"node{number}", status)
+        ]
+
+    found = await read_soon(partial(site.client.jobs.allocations, "db"), chosen)
+    return chosen(found)[0]
+
+
+async def run_and_drain(site, text):
+    """Run a task on node 0, and drain that node to node 1; return the two agents."""
+    first = site.start(0)
+    group = {"EphemeralDisk": {"SizeMB": 10, "Migrate": True}}
+    await site.client.jobs.register(
+        job("db", script(text, KillTimeout=10**11), group=group)
+    )
+    await allocation_on(site, 0, "running")
+    await soon(lambda: list(site.path.glob("node0/alloc/*/web/ready")))
+    second = site.start(1)
+    await read_soon(
+        site.client.nodes.list, lambda x: [y.status for y in x] == ["ready"] * 2
+    )
+    await site.client.nodes.drain(
+        identity(site, 0)[0], DrainSpec(deadline=3600 * 10**9)
+    )
+    return first, second
+
+
+def migration_events(allocation):
+    events = allocation.task_states["web"].events
+    return [x.display_message for x in events if x.type == "Disk Migration"]
+
+
+@pytest.mark.parametrize("is_guarded", [False, True])
+async def test_a_drain_moves_the_last_write_and_only_the_replacements_node_may_read_it(
+    tmp_path, is_guarded
+):
+    text = (
+        f"trap 'until [ -e {tmp_path}/go ]; do sleep 0.1; done; echo last >>local/f; exit' INT;"
+        "echo start >>local/f; echo s >secrets/$NOMAD_ALLOC_ID;"
+        "head -c 3000000 /dev/urandom >>../alloc/data/large; touch ready; sleep 300 & wait"
+    )
+    async with site_in(tmp_path, is_guarded=is_guarded) as site:
+        await run_and_drain(site, text)
+        new = await allocation_on(site, 1, "pending")
+        site.start(2)
+        await read_soon(site.client.nodes.list, lambda found: len(found) == 3)
+        own_id, own_secret = identity(site, 1)
+        for stranger in site.strangers:  # the leader and both followers
+            ask = stranger.agents.previous_disk
+            assert (await ask(own_id, own_secret, new.id, 0)).may_pass
+            for node_id, secret, status in (
+                (*identity(site, 2), 404),
+                (own_id, identity(site, 2)[1], 403),
+            ):
+                with pytest.raises(ResponseError) as refusal:
+                    await ask(node_id, secret, new.id, 0)
+                assert refusal.value.status == status
+        (tmp_path / "go").touch()
+        new = await allocation_on(site, 1, "running")
+        late = await site.strangers[0].agents.previous_disk(
+            own_id, own_secret, new.id, 0
+        )
+        assert (late.page, late.fault) == ("", "the allocation waits for no disk")
+
+        (old,) = tmp_path.glob("node0/alloc/*-*")
+        here = tmp_path / "node1/alloc" / new.id
+        await soon((here / "web/ready").exists)
+        assert (here / "web/local/f").read_text().split() == ["start", "last", "start"]
+        large = (here / "alloc/data/large").read_bytes()
+        assert large[:3_000_000] == (old / "alloc/data/large").read_bytes()
+        assert [one.name for one in (here / "web/secrets").iterdir()] == [new.id]
+        assert migration_events(new)[1:] == ["Copied 3000011 bytes"]
+
+
+@pytest.mark.release
+async def test_a_copy_outlasts_a_crash_of_each_agent_and_a_forced_gc(tmp_path):
+    text = "[ -e local/f ] || head -c 100000000 /dev/urandom >local/f; touch ready; exec sleep 300"
+    async with site_in(tmp_path, is_guarded=False) as site:
+        first, second = await run_and_drain(site, text)
+        await soon(lambda: list(tmp_path.glob("node1/alloc/*.new/web/local/f")))
+        first.kill()
+        second.kill()
+        first.wait()
+        second.wait()
+        await site.client.operator.collect_garbage()
+        site.start(1)
+        site.start(0)
+        new = await allocation_on(site, 1, "running")
+
+        old, copied = sorted(tmp_path.glob("node*/alloc/*/web/local/f"))
+        assert old.read_bytes() == copied.read_bytes()
+        assert migration_events(new)[-1] == "Copied 100000000 bytes"
