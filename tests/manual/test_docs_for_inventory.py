@@ -81,10 +81,10 @@ def save_machines(path):
             [
                 [*header, "{{6*7}}", "ansible_host"],
                 [],
-                *rows,
+                *([*row, "", ""] for row in rows),
                 ["", " "],
                 odd,
-                ["spare"],
+                ["spare", *5 * [""]],
                 [],
             ]
         )
